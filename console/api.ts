@@ -379,4 +379,5 @@ export interface QueueJob {
 export interface QueueChange {
   jobs: number;
   more: boolean;
+  cursor?: string;
 }

@@ -138,6 +138,9 @@ features! {
     CompressedRuns = 21,
     /// Each replica removes stale index entries in its checkpoints, and leaders no longer do so through the log.
     CheckpointCleaning = 21,
+    /// Jobs can be scheduled, and read, canceled and rescheduled by id. Purges have cursors, and receives can be
+    /// withdrawn.
+    JobControl = 21,
     /// Shard 0 records a restore of all keys, and nodes reject applications until it has ended.
     RestoreRecord = 21,
     /// The recovery point can go back, after damage to the archive or the correction of a clock.

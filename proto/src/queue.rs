@@ -50,6 +50,18 @@ const ID_PARTITION_DIGITS: usize = 28;
 /// The number of hexadecimal digits of [`Receipt::claim`].
 pub const CLAIM_DIGITS: usize = 18;
 
+/// The `last_error` of a job whose visibility timeout has passed. Workers rely on it, so it must never change.
+pub const TIMED_OUT: &str = "the visibility timeout passed";
+
+/// The cursor with which a client asks for the first cursor of a redrive or a purge.
+pub const START_CURSOR: &str = "start";
+
+/// A field `delay_ms` holds a time if this was added to it. Earlier releases reject such a delay as too long.
+const SCHEDULED: u64 = 1 << 52;
+
+/// The times for which a job can be scheduled: the years 2000 to 9999. Others are durations, or have the wrong unit.
+pub const TIMES_MS: std::ops::Range<u64> = 946_684_800_000..253_402_300_800_000;
+
 /// Why a request for a queue is invalid.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{0}")]
@@ -92,10 +104,7 @@ impl Receipt {
     /// The text is not a receipt.
     pub fn parse(text: &str) -> Result<Self, QueueError> {
         let parse = || {
-            let (partition, rest) = text.split_once('-')?;
-            let (claim, version) = rest.split_once('-')?;
-            let partition = partition.parse().ok().filter(|partition| *partition < PARTITIONS)?;
-            let version = u64::from_str_radix(version, 16).ok().filter(|version| *version != 0)?;
+            let (partition, claim, version) = split_receipt(text)?;
             is_claim(claim.as_bytes()).then(|| Self { partition, claim: claim.to_owned(), version })
         };
         parse().ok_or_else(|| error("the receipt is malformed: pass the receipt of a received job unchanged"))
@@ -111,6 +120,93 @@ impl fmt::Display for Receipt {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}-{}-{:x}", self.partition, self.claim, self.version)
     }
+}
+
+/// Names a job that is not in flight, as it was when it was read. It takes the place of a receipt: an ack then cancels
+/// the job, a nack reschedules it, and an extension only checks that it is unchanged.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct JobHandle {
+    /// The job's partition.
+    pub partition: u32,
+    /// The job's id.
+    pub id: String,
+    /// The version of the job's key in the index of ids; not 0.
+    pub version: u64,
+}
+
+impl JobHandle {
+    /// Reads the text of a handle. Returns `None` for any other text, such as a receipt.
+    pub fn parse(text: &str) -> Option<Self> {
+        let (partition, id, version) = split_receipt(text)?;
+        is_hex(id.as_bytes(), ID_DIGITS).then(|| Self { partition, id: id.to_owned(), version })
+    }
+
+    /// The handle that an operation uses, if any.
+    pub fn of(operation: &v1::Operation) -> Option<Self> {
+        match operation.operation.as_ref()? {
+            Kind::Ack(v1::OperationAck { receipt, .. })
+            | Kind::Nack(v1::OperationNack { receipt, .. })
+            | Kind::Extend(v1::OperationExtend { receipt, .. }) => Self::parse(receipt),
+            _ => None,
+        }
+    }
+}
+
+impl fmt::Display for JobHandle {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}-{}-{:x}", self.partition, self.id, self.version)
+    }
+}
+
+/// What a transaction does with a job that it has read by id.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum JobEdit {
+    /// Only require that the job is unchanged.
+    Check,
+    /// Delete the job.
+    Cancel,
+    /// Schedule the job for a delay in milliseconds, or for a result of [`delay_until`].
+    Reschedule(u64),
+}
+
+impl JobEdit {
+    /// Validates the delay or the time.
+    ///
+    /// # Errors
+    /// It is out of range.
+    pub fn check(self) -> Result<(), QueueError> {
+        if let Self::Reschedule(delay_ms) = self { check_delay_or_time(delay_ms) } else { Ok(()) }
+    }
+
+    /// Returns the operation that applies the edit.
+    pub fn to_operation(self, queue: Bytes, handle: String) -> Kind {
+        let receipt = handle;
+        match self {
+            Self::Check => Kind::Extend(v1::OperationExtend { queue, receipt, visibility_ms: 0 }),
+            Self::Cancel => Kind::Ack(v1::OperationAck { queue, receipt }),
+            Self::Reschedule(delay_ms) => Kind::Nack(v1::OperationNack {
+                queue,
+                receipt,
+                delay_ms: Some(delay_ms),
+                ..Default::default()
+            }),
+        }
+    }
+}
+
+/// Returns the `delay_ms` that schedules a job for a time, in milliseconds since 1970.
+pub fn delay_until(time_ms: u64) -> u64 {
+    SCHEDULED + time_ms.min(SCHEDULED - 1)
+}
+
+/// Returns the `delay_ms` for a duration. However long that is, the result is never taken for a time.
+pub fn delay_of(duration_ms: u64) -> u64 {
+    duration_ms.min(SCHEDULED - 1)
+}
+
+/// The time that a field `delay_ms` holds, unless it holds a duration.
+pub fn scheduled_time_ms(delay_ms: u64) -> Option<u64> {
+    delay_ms.checked_sub(SCHEDULED).filter(|time_ms| *time_ms < SCHEDULED)
 }
 
 /// Whether the text has the form of [`Receipt::claim`].
@@ -179,7 +275,10 @@ pub fn partition_prefix(name: &str, partition: u32) -> Bytes {
 
 /// Validates an operation on a job, and returns its queue and partition. Returns `None` for any other operation.
 pub fn partition_of(operation: &v1::Operation) -> Option<Result<(&str, u32), QueueError>> {
-    let of_receipt = |receipt: &str| Receipt::parse(receipt).map(|receipt| receipt.partition);
+    let of_receipt = |text: &str| match JobHandle::parse(text) {
+        Some(handle) => Ok(handle.partition),
+        None => Receipt::parse(text).map(|receipt| receipt.partition),
+    };
     let (queue, partition) = match operation.operation.as_ref()? {
         Kind::Send(send) => (&send.queue, partition_of_send(send)),
         Kind::Ack(ack) => (&ack.queue, of_receipt(&ack.receipt)),
@@ -254,12 +353,36 @@ impl v1::QueueCounts {
     }
 }
 
+impl From<v1::StoredJob> for v1::QueueJob {
+    fn from(job: v1::StoredJob) -> Self {
+        Self {
+            id: job.id,
+            body: job.body,
+            receipt: job.receipt,
+            attempts: job.attempts,
+            group: job.group,
+            deduplication_id: job.deduplication_id,
+            sent_at_ms: job.sent_at_ms,
+            ready_at_ms: job.ready_at_ms,
+            last_error: job.last_error,
+        }
+    }
+}
+
+/// Returns the partition, the name and the version in a receipt or a handle.
+fn split_receipt(text: &str) -> Option<(u32, &str, u64)> {
+    let (partition, rest) = text.split_once('-')?;
+    let (name, version) = rest.split_once('-')?;
+    let partition = partition.parse().ok().filter(|partition| *partition < PARTITIONS)?;
+    Some((partition, name, u64::from_str_radix(version, 16).ok().filter(|version| *version != 0)?))
+}
+
 fn partition_of_send(send: &v1::OperationSend) -> Result<u32, QueueError> {
     check_id(&send.id)?;
     check_length("the body of a job", send.body.len(), JOB_BYTES_MAX)?;
     check_length("a group", send.group.len(), LABEL_BYTES_MAX)?;
     check_length("a deduplication id", send.deduplication_id.len(), LABEL_BYTES_MAX)?;
-    check_delay("a delay", send.delay_ms)?;
+    check_delay_or_time(send.delay_ms)?;
     let label = [&send.group, &send.deduplication_id].into_iter().find(|label| !label.is_empty());
     let text = label.map_or(&send.id[..ID_PARTITION_DIGITS], String::as_str);
     Ok((XxHash3_64::oneshot(text.as_bytes()) % u64::from(PARTITIONS)) as u32)
@@ -270,7 +393,23 @@ fn check_nack(nack: &v1::OperationNack) -> Result<(), QueueError> {
         return Err(error(format!("action {} of a nack is not supported by this release", nack.action)));
     }
     check_length("the error of a nack", nack.error.len(), ERROR_BYTES_MAX)?;
-    check_delay("a delay", nack.delay_ms())
+    match JobHandle::parse(&nack.receipt) {
+        Some(_) if nack.action() == v1::NackAction::DeadLetter => {
+            Err(error("cannot make a job a dead letter by its handle: receive or cancel it"))
+        }
+        Some(_) => check_delay_or_time(nack.delay_ms()),
+        None => check_delay("a delay", nack.delay_ms()),
+    }
+}
+
+fn check_delay_or_time(delay_ms: u64) -> Result<(), QueueError> {
+    match scheduled_time_ms(delay_ms) {
+        Some(time_ms) if TIMES_MS.contains(&time_ms) => Ok(()),
+        Some(_) => {
+            Err(error("the time of a job must be in the years 2000 to 9999: check its unit, or use a delay"))
+        }
+        None => check_delay("a delay", delay_ms),
+    }
 }
 
 fn check_length(what: &str, bytes: usize, bytes_max: usize) -> Result<(), QueueError> {
@@ -322,6 +461,16 @@ mod tests {
         for name in [&b""[..], b"a{}", b"a{b", b"a\n", b"\xff", &[b'q'; QUEUE_NAME_BYTES_MAX + 1]] {
             assert!(check_name(name).is_err(), "{name:?}");
         }
+    }
+
+    #[test]
+    fn time_in_the_wrong_unit_and_endless_delay_are_rejected() {
+        let now_ms = 1_800_000_000_000;
+        assert_eq!(check_delay_or_time(delay_until(now_ms)), Ok(()));
+        for time_ms in [now_ms / 1_000, now_ms * 1_000, u64::MAX] {
+            assert!(check_delay_or_time(delay_until(time_ms)).is_err(), "{time_ms}");
+        }
+        assert!(check_delay_or_time(delay_of(delay_until(now_ms))).is_err());
     }
 
     #[test]

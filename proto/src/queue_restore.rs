@@ -17,12 +17,12 @@ pub fn pause_key(key: &[u8]) -> Option<Bytes> {
 /// If a backup's key holds a job that its leader had not moved yet, returns the value to restore instead.
 pub fn with_commit_version(key: &[u8], value: &[u8], version: u64) -> Option<Bytes> {
     split(key).filter(|(_, area)| *area == b"new")?;
-    let job = v1::QueueJob::decode(value).ok()?;
-    Some(v1::QueueJob { sent_at_ms: commit_version(&job, version), ..job }.encode_to_vec().into())
+    let job = v1::StoredJob::decode(value).ok()?;
+    Some(v1::StoredJob { sent_at_ms: commit_version(&job, version), ..job }.encode_to_vec().into())
 }
 
 /// The version at which a new job was sent, given the version of its key.
-pub fn commit_version(job: &v1::QueueJob, key_version: u64) -> u64 {
+pub fn commit_version(job: &v1::StoredJob, key_version: u64) -> u64 {
     if job.sent_at_ms == 0 { key_version } else { job.sent_at_ms.min(key_version) }
 }
 
@@ -54,7 +54,7 @@ mod tests {
     fn new_job_keeps_its_first_version_through_several_restores() {
         let once = with_commit_version(&key("new/7.kq"), b"", 5).unwrap();
         let twice = with_commit_version(&key("new/7.kq"), &once, 8).unwrap();
-        assert_eq!(commit_version(&v1::QueueJob::decode(twice).unwrap(), 9), 5);
+        assert_eq!(commit_version(&v1::StoredJob::decode(twice).unwrap(), 9), 5);
         assert_eq!(with_commit_version(&key("ready/7.kq"), b"", 5), None);
     }
 }

@@ -548,7 +548,7 @@ fn log_to(command: &mut Command, path: &Path) {
 }
 
 /// Sends a signal to a process. It uses a shell, because the system call needs unsafe code.
-fn signal(name: &str, process: &str) {
+pub fn signal(name: &str, process: &str) {
     let script = format!("kill -s {name} -- {process}");
     // The process may already have exited.
     let _ = Command::new("sh").args(["-c", &script]).stderr(Stdio::null()).status();

@@ -1,6 +1,6 @@
 //! Converts Python's TTLs, deadlines and wait limits. The Rust client checks their ranges.
 
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use kritaclient::Expiry;
 use pyo3::exceptions::{PyOverflowError, PyTypeError};
@@ -50,6 +50,11 @@ pub(crate) fn wait_limit(object: Option<&Bound<'_, PyAny>>) -> PyResult<Option<D
 
 /// Converts a Unix timestamp or a `datetime` with a time zone.
 fn deadline(object: &Bound<'_, PyAny>) -> PyResult<Expiry> {
+    time(object, "expires_at", "ttl").map(Expiry::At)
+}
+
+/// Converts the argument `name`. An error refers to the argument `for_duration`.
+pub(crate) fn time(object: &Bound<'_, PyAny>, name: &str, for_duration: &str) -> PyResult<SystemTime> {
     /// The earliest accepted Unix timestamp, in September 2001. A smaller number is probably a TTL, and would remove
     /// the key at once.
     const SECONDS_MIN: f64 = 1e9;
@@ -58,17 +63,20 @@ fn deadline(object: &Bound<'_, PyAny>) -> PyResult<Expiry> {
     let py = object.py();
     let timestamp = match object.hasattr(intern!(py, "utcoffset"))? {
         true if object.call_method0("utcoffset")?.is_none() => {
-            return Err(invalid(py, "expires_at must have a time zone, as in datetime.now(timezone.utc)"));
+            return Err(invalid(
+                py,
+                format!("{name} must have a time zone, as in datetime.now(timezone.utc)"),
+            ));
         }
         true => object.call_method0("timestamp")?.extract()?,
-        false => number(object, "expires_at", "a Unix timestamp or a datetime")?,
+        false => number(object, name, "a Unix timestamp or a datetime")?,
     };
     if !(SECONDS_MIN..SECONDS_MAX).contains(&timestamp) {
         let message =
-            format!("expires_at must be seconds since 1970, not {timestamp}; for a duration, use ttl");
+            format!("{name} must be seconds since 1970, not {timestamp}; for a duration, use {for_duration}");
         return Err(invalid(py, message));
     }
-    Ok(Expiry::At(UNIX_EPOCH + Duration::from_millis((timestamp * 1000.0).round() as u64)))
+    Ok(UNIX_EPOCH + Duration::from_millis((timestamp * 1000.0).round() as u64))
 }
 
 /// Converts a number of seconds or a `timedelta`.

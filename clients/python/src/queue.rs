@@ -5,7 +5,9 @@ use std::future::Future;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use kritaclient::{Claimed, Client, Error, Job, JobUpdate, Nack, NewJob, ReceiveOptions, v1};
+use kritaclient::{
+    Claimed, Client, Error, Job, JobStatus, JobUpdate, Nack, NewJob, ReceiveOptions, Schedule, v1,
+};
 use pyo3::IntoPyObjectExt;
 use pyo3::exceptions::PyRuntimeError;
 use pyo3::prelude::*;
@@ -14,13 +16,16 @@ use tokio::sync::watch::Sender;
 
 use crate::call::Call;
 use crate::convert::{Reply, data, duration, failure, integer, invalid};
-use crate::expiry::seconds;
+use crate::expiry::{seconds, time};
 use crate::handle::Handle;
 use crate::process::{Owned, Process};
 
-/// The body, the delay, the group and the deduplication id of a job to send.
+/// The delay and the time of a job, of which at most one is set.
+pub(crate) type ScheduleArguments<'py> = (Option<Bound<'py, PyAny>>, Option<Bound<'py, PyAny>>);
+
+/// The body, the schedule, the group and the deduplication id of a job to send.
 pub(crate) type JobArguments<'py> =
-    (Bound<'py, PyAny>, Option<Bound<'py, PyAny>>, Option<String>, Option<String>);
+    (Bound<'py, PyAny>, ScheduleArguments<'py>, Option<String>, Option<String>);
 
 /// The kind of an update, its delay or visibility timeout, and its error text.
 pub(crate) type UpdateArguments<'py> = (String, Option<Bound<'py, PyAny>>, Option<String>);
@@ -46,11 +51,16 @@ pub(crate) enum QueueReply {
     Delivery(Delivery),
     Updates(Vec<Result<(), Error>>),
     Jobs(Vec<Job>),
+    Status(Option<Box<JobStatus>>),
     Queues(Vec<v1::QueueInfo>),
     Settings(v1::QueueSettings),
 }
 
 impl QueueReply {
+    pub(crate) fn status(status: Option<JobStatus>) -> Reply {
+        Reply::Queue(Self::Status(status.map(Box::new)))
+    }
+
     pub(crate) fn into_python(self, py: Python<'_>) -> PyResult<Py<PyAny>> {
         match self {
             Self::Ids(ids) => ids.into_py_any(py),
@@ -64,6 +74,11 @@ impl QueueReply {
                     .into_py_any(py)
             }
             Self::Jobs(jobs) => job_tuples(py, jobs)?.into_py_any(py),
+            Self::Status(None) => Ok(py.None()),
+            Self::Status(Some(status)) => {
+                let state = status.state.as_str_name().trim_start_matches("QUEUE_JOB_STATE_").to_lowercase();
+                (job_tuples(py, vec![status.job])?.pop(), state).into_py_any(py)
+            }
             Self::Queues(queues) => {
                 let tuple = |info: v1::QueueInfo| {
                     let v1::QueueCounts { ready, delayed, blocked, in_flight, dead } =
@@ -145,6 +160,28 @@ impl Queue {
         let update = job_update(py, update)?;
         self.call(py, timeout, |queue| async move {
             Ok(Reply::Queue(QueueReply::Updates(queue.update_many(&receipts, &update).await)))
+        })
+    }
+
+    /// Returns a job and its state, or `None`.
+    fn get(&self, py: Python<'_>, job_id: String, timeout: Option<f64>) -> PyResult<Call> {
+        self.call(py, timeout, |queue| async move { queue.get(&job_id).await.map(QueueReply::status) })
+    }
+
+    /// Reschedules a job, or cancels it without a schedule. Returns whether it has changed.
+    fn edit(
+        &self,
+        py: Python<'_>,
+        job_id: String,
+        schedule: ScheduleArguments<'_>,
+        timeout: Option<f64>,
+    ) -> PyResult<Call> {
+        let schedule = schedule_of(schedule)?;
+        self.call(py, timeout, move |queue| async move {
+            match schedule {
+                Some(schedule) => queue.reschedule(&job_id, schedule).await.map(Reply::Flag),
+                None => queue.cancel(&job_id).await.map(Reply::Flag),
+            }
         })
     }
 
@@ -235,9 +272,12 @@ impl Receiver {
             let mut is_closed = shared.is_closed.subscribe();
             tokio::select! {
                 biased;
-                _closed = async { is_closed.wait_for(|is_closed| *is_closed).await.is_ok() } => Ok(Reply::Nothing),
-                reply = shared.claim(process, limit, wait) => reply,
+                _closed = async { is_closed.wait_for(|is_closed| *is_closed).await.is_ok() } => {}
+                reply = shared.claim(process, limit, wait) => return reply,
             }
+            // Start the withdrawal before the loop ends, so that a program that exits next waits for it.
+            *shared.receiver.lock().await = None;
+            Ok(Reply::Nothing)
         }))
     }
 
@@ -300,8 +340,20 @@ impl Delivery {
     }
 }
 
-pub(crate) fn new_job((body, delay, group, deduplication_id): JobArguments<'_>) -> PyResult<NewJob> {
-    let job = NewJob::new(data(&body)?).delay(length(delay.as_ref(), "delay")?.unwrap_or_default());
+pub(crate) fn schedule_of(arguments: ScheduleArguments<'_>) -> PyResult<Option<Schedule>> {
+    match arguments {
+        (Some(_), Some(at)) => Err(invalid(at.py(), "a job must not have both delay and at")),
+        (None, Some(at)) => Ok(Some(time(&at, "at", "delay")?.into())),
+        (delay, None) => Ok(length(delay.as_ref(), "delay")?.map(Schedule::After)),
+    }
+}
+
+pub(crate) fn new_job((body, schedule, group, deduplication_id): JobArguments<'_>) -> PyResult<NewJob> {
+    let job = match (NewJob::new(data(&body)?), schedule_of(schedule)?) {
+        (job, Some(Schedule::At(time))) => job.at(time),
+        (job, Some(Schedule::After(delay))) => job.delay(delay),
+        (job, _) => job,
+    };
     Ok(job.group(group.unwrap_or_default()).deduplication_id(deduplication_id.unwrap_or_default()))
 }
 

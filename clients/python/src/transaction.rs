@@ -16,7 +16,9 @@ use crate::expiry::{self, ExpiryArguments};
 use crate::patch::PatchArguments;
 use crate::process::{Owned, Process};
 use crate::query::Query;
-use crate::queue::{JobArguments, UpdateArguments, job_update, new_job};
+use crate::queue::{
+    JobArguments, QueueReply, ScheduleArguments, UpdateArguments, job_update, new_job, schedule_of,
+};
 
 /// An attempt, from its start until `finish` or `abort`.
 #[pyclass(frozen, module = "kritaclient._native")]
@@ -164,6 +166,21 @@ impl Attempt {
         let jobs = jobs.into_iter().map(new_job).collect::<PyResult<Vec<_>>>()?;
         let (_, attempt) = self.running()?;
         Ok(jobs.into_iter().map(|job| attempt.send_job(queue, job)).collect())
+    }
+
+    /// Returns a job and its state, or `None`.
+    fn get_job(&self, queue: String, job_id: String) -> PyResult<Call> {
+        let (process, attempt) = self.running()?;
+        Ok(Call::new(process, async move { attempt.get_job(&queue, &job_id).await.map(QueueReply::status) }))
+    }
+
+    /// Reschedules a job, or cancels it without a schedule. Returns whether it will change.
+    fn edit_job(&self, queue: String, job_id: String, schedule: ScheduleArguments<'_>) -> PyResult<Call> {
+        let (schedule, (process, attempt)) = (schedule_of(schedule)?, self.running()?);
+        Ok(Call::new(
+            process,
+            async move { attempt.edit_job(&queue, &job_id, schedule).await.map(Reply::Flag) },
+        ))
     }
 
     /// Buffers an ack, a nack or an extension.

@@ -72,6 +72,7 @@ def test_public_objects_can_be_copied_and_pickled() -> None:
     settings = kritaclient.QueueSettings(10, 1.0, 900.0, 0, 300.0)
     made += [settings, kritaclient.QueueInfo("q", settings, 1, 2, 3, 4, 5, 0.5, False, 0), kritaclient.NewJob({})]
     made.append(kritaclient.JobInfo("id", kritaclient.Data(b"{}"), 1, None, None, None, 1.0, 2.0))
+    made.append(kritaclient.JobStatus("id", kritaclient.Data(b"{}"), 1, None, None, None, 1.0, 2.0, "ready"))
     codecs = {kritaclient.Codec, kritaclient.Json, kritaclient.Protobuf, kritaclient.MessagePack}
     public = {member for member in vars(kritaclient).values() if inspect.isclass(member)}
     classes = {member for member in vars(errors).values() if inspect.isclass(member)}

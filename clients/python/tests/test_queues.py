@@ -5,11 +5,14 @@ from __future__ import annotations
 import asyncio
 import signal
 import threading
+import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from datetime import datetime, timezone
 
 import pytest
 from kritaclient import (
+    AsyncJob,
     AsyncKritaClient,
     AsyncTransaction,
     Job,
@@ -161,6 +164,10 @@ def test_invalid_arguments_are_rejected(client: KritaClient, queue: Queue) -> No
         lambda: client.queue(""),
         lambda: queue.send(b"x" * (256 * 1024 + 1)),
         lambda: queue.send("x", delay=-1),
+        lambda: queue.send("x", at=60),
+        lambda: queue.send("x", at=datetime(2100, 1, 1)),
+        lambda: queue.send("x", at=time.time(), delay=1),
+        lambda: queue.cancel("7"),
         lambda: queue.send_many(range(1001)),
         lambda: queue.receive(visibility=0),
         lambda: queue.receive(prefetch=0),
@@ -171,4 +178,103 @@ def test_invalid_arguments_are_rejected(client: KritaClient, queue: Queue) -> No
     ):
         with pytest.raises(RequestError):
             call()
+    assert queue.info().depth == 0
+
+
+def state(queue: Queue, job_id: str) -> tuple[str, int] | None:
+    job = queue.get(job_id)
+    return None if job is None else (job.state, job.attempts)
+
+
+def test_prefetched_job_is_not_charged_for_its_timeout(queue: Queue) -> None:
+    queue.send_many(["started", "prefetched"])
+    with queue.receive(visibility=0.05, prefetch=2) as stalled:
+        next(stalled)
+        assert {job.text: job.attempts for job in (one(queue), one(queue))} == {"started": 2, "prefetched": 1}
+
+
+def test_scheduled_job_is_read_rescheduled_and_canceled(queue: Queue) -> None:
+    later = queue.send("later", at=datetime(2100, 1, 1, tzinfo=timezone.utc), group="g")
+    first = queue.send("first", group="g")
+    assert (one(queue).id, state(queue, first), state(queue, later)) == (first, ("in_flight", 1), ("delayed", 0))
+    assert queue.reschedule(later, delay=0)
+    assert state(queue, later) == ("blocked", 0)
+    assert [queue.cancel(job) for job in (first, later, later)] == [False, True, False]
+    with pytest.raises(TypeError):
+        queue.reschedule(later)
+
+
+def test_transaction_runs_again_if_its_job_is_claimed(client: KritaClient, queue: Queue, prefix: str) -> None:
+    sent = queue.send("job")
+    with pytest.raises(ZeroDivisionError):
+        client.transact(lambda t: (queue.within(t).cancel(sent), 1 / 0))
+
+    def cancel(t: Transaction) -> None:
+        t.put_json(prefix + "canceled", canceled := queue.within(t).cancel(sent))
+        if canceled:
+            assert queue.within(t).get(sent) is None
+            one(queue)
+
+    client.transact(cancel)
+    assert client.get(prefix + "canceled") == "false"
+
+
+def test_asyncio_transaction_must_await_its_cancellation(queue: Queue) -> None:
+    sent = queue.send("job")
+
+    async def main() -> None:
+        async with AsyncKritaClient() as client:
+            jobs, forgotten = client.queue(queue.name), []
+
+            async def forgetful(t: AsyncTransaction) -> None:
+                forgotten.append(jobs.within(t).cancel(sent))
+
+            with pytest.raises(TypeError):
+                await client.transact(forgetful)
+            forgotten[0].close()
+            assert await client.transact(lambda t: jobs.within(t).cancel(sent))
+            assert await jobs.get(sent) is None
+
+    asyncio.run(main())
+
+
+def test_worker_extends_and_finishes_its_jobs_after_a_signal(client: KritaClient, queue: Queue) -> None:
+    queue.configure(max_attempts=1)
+    ids = queue.send_many(["slow", "fails", "left"])
+    together = threading.Barrier(2, action=lambda: signal.raise_signal(signal.SIGTERM), timeout=30)
+
+    def handle(job: Job) -> None:
+        together.wait()
+        time.sleep(1.2)
+        assert job.text == "slow"
+
+    client.work({queue: handle, queue.name + "-idle": handle}, concurrency=2, visibility=0.9)
+    assert [state(queue, job) for job in ids] == [None, ("dead", 1), ("ready", 0)]
+    assert signal.getsignal(signal.SIGTERM) == signal.SIG_DFL
+
+
+def test_worker_acknowledges_no_job_whose_handler_has_not_run(client: KritaClient, queue: Queue) -> None:
+    queue.send("job")
+    with pytest.raises(TypeError, match="AsyncKritaClient"):
+        client.work({queue: lambda job: asyncio.sleep(0)})
+    assert queue.info().depth == 1
+
+
+def test_cancelled_asyncio_worker_finishes_its_job(queue: Queue) -> None:
+    ids = queue.send_many([NewJob(number, group="g") for number in range(3)])
+
+    async def main() -> None:
+        async with AsyncKritaClient() as client:
+
+            async def handle(job: AsyncJob) -> None:
+                worker.cancel()
+                await asyncio.sleep(0.05)
+
+            worker = asyncio.create_task(client.work({queue.name: handle}))
+            with pytest.raises(asyncio.CancelledError):
+                await worker
+            assert [state(queue, job) for job in ids] == [None, ("ready", 0), ("blocked", 0)]
+            await client.work({queue.name: handle}, concurrency=4, wait=0)
+
+    asyncio.run(main())
     assert queue.info().depth == 0

@@ -88,7 +88,7 @@ pub use codec::{Codec, CodecError, Json, Protobuf, encode_json};
 pub use core::lock::LockOptions;
 pub use core::parts::SnapshotPart;
 pub use core::query::RangeDelete;
-pub use core::queue::{Job, JobUpdate, Nack, NewJob, ReceiveOptions};
+pub use core::queue::{Job, JobStatus, JobUpdate, Nack, NewJob, ReceiveOptions, Schedule};
 pub use core::retry::RetryPolicy;
 pub use core::topology::Shard;
 pub use error::{Detail, Error, Result};
@@ -115,7 +115,7 @@ pub use options::{Options, Security};
 pub use profile::Profile;
 pub use query::{Direction, Explanation, Query, QueryPage, parse_filter, parse_path};
 #[cfg(feature = "tokio")]
-pub use queue::{Claimed, Queue, QueueTransaction, Receiver};
+pub use queue::{Claimed, Queue, QueueTransaction, Receiver, Shutdown, WorkOptions};
 #[cfg(feature = "tokio")]
 pub use scan::Scan;
 #[cfg(feature = "tokio")]

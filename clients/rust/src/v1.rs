@@ -3,6 +3,8 @@
 //! These are the messages of release 0.2.0. They gain no fields or variants, and later messages are not exported.
 //! The names in the `.proto` files cannot change, so this module adds aliases that use the terms of the manual.
 
+mod queue_copies;
+
 // Before you change one of these messages, read `docs/internals/client_compatibility.md`.
 pub use krita_proto::v1::node_order::Order as AdminCommand;
 pub use krita_proto::v1::{
@@ -41,32 +43,33 @@ pub use krita_proto::v1::{
     OperationNack, OperationPatch, OperationPatchExtended, OperationPut, OperationPutExpiring,
     OperationRenew, OperationResult, OperationSend, OperationTouch, OrderOutcome, OversizedTag, PeekJobs,
     PeekJobsReply, PeerProblem, PeerStatus, PreviousValue, PurgeScope, Put, Query, QueryNode, QueryNodeReply,
-    QueryOutput, QueryPlan, QueryPosition, QueryReply, QueryShards, QueryShardsReply, QueueClaim,
-    QueueCounts, QueueInfo, QueueJob, QueueJobState, QueuePartition, QueuePartitionReply, QueuePurge,
-    QueueRedrive, QueueReport, QueueResult, QueueSettings, QuotaUsage, QuotaUsageReply, RaftAppend,
-    RaftAppendReply, RaftBurst, RaftEntry, RaftHeal, RaftHeartbeat, RaftHeartbeatReply, RaftMessage,
-    RaftQuiesce, RaftQuiesceReply, RaftSuspect, RaftTimeoutNow, RaftVote, RaftVoteReply, RaftWake,
-    RangeContent, RateActivity, RateGrant, RateReport, RateUsage, ReadHistory, ReadHistoryReply, ReceiveJobs,
-    ReceiveJobsReply, RelayHistory, RelayHistoryReply, RelayedRead, RelayedResult, RememberedLogs,
-    RemovedReplica, RepairSource, ReplicaHash, RequestId, Scan, ScanItem, ScanReply, Scrub, ScrubReply,
-    SendJobs, SendJobsReply, ServedBy, Settle, SettleReply, ShardCut, ShardHistory, ShardIndex, ShardLook,
-    ShardMember, ShardOrder, ShardPage, ShardPlace, ShardQuotaUsage, ShardRange, ShardRecovery, ShardReport,
-    ShardStatistics, ShardStatus, ShardSwap, ShardVersion, ShardView, SlowRequest, SnapshotBegin,
-    SnapshotChunk, SnapshotClose, SnapshotCloseReply, SnapshotCoverage, SnapshotGet, SnapshotGetReply,
-    SnapshotItem, SnapshotOpen, SnapshotOpenReply, SnapshotPart, SnapshotQuery, SnapshotReply, SortBudget,
-    Stages, StorageStatus, TraceStep, Transact, TransactReply, TransactionDecision, TransactionId,
-    TransactionPart, TransactionState, TransactionStep, TransactionStepReply, Transfer, TransferProgress,
-    TransferReply, UpdateJobs, UpdateJobsReply, Verify, VerifyIndex, VerifyIndexReply, VerifyReply,
-    VersionList, Wait, WaitStart, WaitStarts, Watch, WatchReply, WriteReply, change_queue, cluster_change,
-    cluster_trial, condition, expiry, filter, gossip, hash_tag_report, json_scalar, key_outcome,
-    meta_command, meta_job, meta_rebuild_index, meta_start_change, meta_start_transfer, node_order,
-    operation, queue_partition, raft_message, shard_order, transaction_step, transfer, watch,
+    QueryOutput, QueryPlan, QueryPosition, QueryReply, QueryShards, QueryShardsReply, QueueCounts, QueueInfo,
+    QueueJob, QueueJobState, QueuePurge, QueueRedrive, QueueReport, QueueResult, QueueSettings, QuotaUsage,
+    QuotaUsageReply, RaftAppend, RaftAppendReply, RaftBurst, RaftEntry, RaftHeal, RaftHeartbeat,
+    RaftHeartbeatReply, RaftMessage, RaftQuiesce, RaftQuiesceReply, RaftSuspect, RaftTimeoutNow, RaftVote,
+    RaftVoteReply, RaftWake, RangeContent, RateActivity, RateGrant, RateReport, RateUsage, ReadHistory,
+    ReadHistoryReply, ReceiveJobs, ReceiveJobsReply, RelayHistory, RelayHistoryReply, RelayedRead,
+    RelayedResult, RememberedLogs, RemovedReplica, RepairSource, ReplicaHash, RequestId, Scan, ScanItem,
+    ScanReply, Scrub, ScrubReply, SendJobs, SendJobsReply, ServedBy, Settle, SettleReply, ShardCut,
+    ShardHistory, ShardIndex, ShardLook, ShardMember, ShardOrder, ShardPage, ShardPlace, ShardQuotaUsage,
+    ShardRange, ShardRecovery, ShardReport, ShardStatistics, ShardStatus, ShardSwap, ShardVersion, ShardView,
+    SlowRequest, SnapshotBegin, SnapshotChunk, SnapshotClose, SnapshotCloseReply, SnapshotCoverage,
+    SnapshotGet, SnapshotGetReply, SnapshotItem, SnapshotOpen, SnapshotOpenReply, SnapshotPart,
+    SnapshotQuery, SnapshotReply, SortBudget, Stages, StorageStatus, TraceStep, Transact, TransactReply,
+    TransactionDecision, TransactionId, TransactionPart, TransactionState, TransactionStep,
+    TransactionStepReply, Transfer, TransferProgress, TransferReply, UpdateJobs, UpdateJobsReply, Verify,
+    VerifyIndex, VerifyIndexReply, VerifyReply, VersionList, Wait, WaitStart, WaitStarts, Watch, WatchReply,
+    WriteReply, change_queue, cluster_change, cluster_trial, condition, expiry, filter, gossip,
+    hash_tag_report, json_scalar, key_outcome, meta_command, meta_job, meta_rebuild_index, meta_start_change,
+    meta_start_transfer, node_order, operation, raft_message, shard_order, transaction_step, transfer, watch,
 };
 pub use krita_proto::v1::{
     Moment as TakeSnapshot, MomentReply as TakeSnapshotReply, NodeOrder as NodeCommand,
     NodeOrderReply as NodeCommandReply, OrderOutcome as CommandOutcome, Settle as Resolve,
     SettleReply as ResolveReply, ShardOrder as ShardCommand,
 };
+
+pub use self::queue_copies::{QueueClaim, QueuePartition, QueuePartitionReply, queue_partition};
 
 /// Aliases for the fields of a [`TakeSnapshotReply`].
 pub trait TakeSnapshotReplyExt {

@@ -51,9 +51,11 @@ export type { AddOptions, Condition, Expiry, Operation, Result, Success } from '
 export type { Explanation, Page, PagingOptions, Query, QueryPage, Results, Scan, ScanPage } from './paging.js';
 export { Increment, type PatchOptions } from './patch.js';
 export type { FieldName, Path } from './paths.js';
-export type { JobState, Queue, QueueInfo, QueueSettings, QueueTransaction, SentJob } from './queue.js';
+export type { JobState, JobsTransaction, Queue, QueueInfo, QueueSettings, QueueTransaction, SentJob } from './queue.js';
 export type { AggregateOptions, QueryOptions, ReadOptions, Reader, ScanOptions } from './reader.js';
 export type { ReceiveOptions, Receiver } from './receiver.js';
+export type { JobStatus, Schedule } from './scheduling.js';
+export type { WorkOptions } from './worker.js';
 export type { ItemOptions, MatchOptions } from './selection.js';
 export type { Snapshot, SnapshotOptions } from './snapshot.js';
 export type { Consistency, Read } from './source.js';

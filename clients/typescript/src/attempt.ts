@@ -67,6 +67,10 @@ export class Attempt {
     this.#isHot = isHot;
   }
 
+  get call(): Call {
+    return this.#call;
+  }
+
   /** Whether all reads have seen one state, so that they need no validation. */
   get isConsistent(): boolean {
     return this.#readTimes <= 1 || this.#strategy.kind === 'snapshot';

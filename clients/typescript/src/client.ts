@@ -61,6 +61,7 @@ import { type TransactOptions, Transactor } from './transactor.js';
 import type { Fetch, Wire } from './transport.js';
 import { Typed, type TypedOptions } from './typed.js';
 import { Watch, type WatchOptions } from './watch.js';
+import { type Handler, type WorkOptions, work } from './worker.js';
 import { Writer, canceled } from './writer.js';
 
 /** How to reach a cluster. On Node.js, the environment and the profile supply what is missing. */
@@ -407,7 +408,16 @@ export abstract class Client extends Reader implements AsyncDisposable {
       this.#cluster.run(options, async (call) =>
         operations.length === 0 ? [] : (await this.#transactor.commit(call, operations)).results,
       );
-    return new Queue(this.#cluster, commit, name);
+    return new Queue(this.#cluster, commit, this.#transactor, name);
+  }
+
+  /**
+   * Calls a handler for each job of the named queues, and extends the job's visibility timeout meanwhile. The job is
+   * nacked if the handler throws. Otherwise it is acknowledged, unless the handler has acknowledged or nacked it, for
+   * example in a transaction. The worker waits through outages. Stop it with `signal` before closing the client.
+   */
+  work(handlers: Record<string, Handler>, options: WorkOptions = {}): Promise<void> {
+    return work(this.#cluster, (name) => this.queue(name), handlers, options);
   }
 
   /** Returns the queues that the token may read. */

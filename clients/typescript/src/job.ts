@@ -14,6 +14,8 @@ import type { Wire } from './transport.js';
 export interface SendOptions {
   /** Do not deliver the job until this many seconds after the commit. */
   delay?: number | undefined;
+  /** Instead of `delay`: the job's time. It joins its group only when it is due, whereas a delayed job blocks it. */
+  at?: Date | undefined;
   /** The jobs of one group are delivered one at a time, in the order of their commits. */
   group?: string | undefined;
   /** Drop the job if one of the same group had this ID within the queue's deduplication window. */
@@ -102,6 +104,7 @@ export class Job<T = unknown> extends JobInfo<T> {
   readonly #visibility: number;
   readonly #commit: Commit;
   readonly #options: OptionChecker;
+  #isSettled = false;
 
   /** @internal */
   constructor(wire: Wire['QueueJob'], queue: string, visibility: number, commit: Commit, options: OptionChecker) {
@@ -113,8 +116,14 @@ export class Job<T = unknown> extends JobInfo<T> {
     this.#options = options;
   }
 
+  /** @internal Whether the application has requested an ack or a nack. */
+  get isSettled(): boolean {
+    return this.#isSettled;
+  }
+
   /** Completes the job, which is then deleted. */
-  ack(options: CallOptions = {}): Promise<void> {
+  async ack(options: CallOptions = {}): Promise<void> {
+    this.#options.check('ack', options);
     return this.#now(options, (job) => job.ack());
   }
 
@@ -129,12 +138,14 @@ export class Job<T = unknown> extends JobInfo<T> {
   }
 
   /** Makes the job a dead letter now, because another attempt cannot succeed. */
-  deadLetter(error?: unknown, options: CallOptions = {}): Promise<void> {
+  async deadLetter(error?: unknown, options: CallOptions = {}): Promise<void> {
+    this.#options.check('deadLetter', options);
     return this.#now(options, (job) => job.deadLetter(error));
   }
 
   /** Restarts the visibility timeout, by default with the seconds that the job was received with. */
-  extend(visibility?: number, options: CallOptions = {}): Promise<void> {
+  async extend(visibility?: number, options: CallOptions = {}): Promise<void> {
+    this.#options.check('extend', options);
     return this.#now(options, (job) => job.extend(visibility));
   }
 
@@ -146,8 +157,10 @@ export class Job<T = unknown> extends JobInfo<T> {
 
   /** @internal Returns methods that pass their operation to `add`. */
   updates(add: (operation: Encoded) => void): JobTransaction {
-    const update = (name: string, fields?: object) =>
+    const update = (name: string, fields?: object) => {
       add(encode(name, this.#queue, { receipt: this.receipt, ...fields }));
+      this.#isSettled ||= name !== 'extend';
+    };
     const nack = (action: string, error: unknown, delay?: number) =>
       update('nack', { action, error: errorText(error), delay: durationOf(delay, 'delay') });
     return {
@@ -177,7 +190,7 @@ export function encodeSend(queue: string, job: NewJob): Encoded {
   if (typeof job !== 'object' || job === null || !('body' in job)) {
     throw new TypeError('sendMany takes a list of objects such as { body }');
   }
-  const { body, delay, group, deduplicationId } = job;
+  const { body, group, deduplicationId } = job;
   const isData = typeof body === 'string' || ArrayBuffer.isView(body);
   const label = (text: string | undefined, what: string) => {
     // The server would treat an empty label as none.
@@ -186,10 +199,21 @@ export function encodeSend(queue: string, job: NewJob): Encoded {
   };
   return encode('send', queue, {
     ...inBody('value', isData ? checked(body as Data, 'a body') : stringifyJson(body)),
-    delay: durationOf(delay, 'delay'),
+    ...scheduleFields(job),
     group: label(group, 'group'),
     deduplication_id: label(deduplicationId, 'deduplicationId'),
   });
+}
+
+/** @internal */
+export function scheduleFields({ at, delay }: Pick<SendOptions, 'at' | 'delay'>) {
+  if (at === undefined) return { delay: durationOf(delay, 'delay') };
+  // `instanceof` fails for the dates of another realm, such as those of a test runner.
+  if (Object.prototype.toString.call(at) !== '[object Date]' || Number.isNaN(at.getTime())) {
+    throw new TypeError('at must be a valid Date; for seconds from now, use delay');
+  }
+  if (delay !== undefined) throw new RequestError('a job must not have both delay and at');
+  return { at_ms: at.getTime() };
 }
 
 /** @internal */
@@ -202,8 +226,8 @@ export function checkTransaction(transaction: Transaction): void {
   if (!(transaction instanceof Transaction)) throw new TypeError('within takes the transaction that transact() passes');
 }
 
-/** The queue's prefix stands in for the keys of the job: a settle request is authorized by it. */
-function encode(name: string, queue: string, fields: object): Encoded {
+/** @internal The queue's prefix stands in for the keys of the job: a settle request is authorized by it. */
+export function encode(name: string, queue: string, fields: object): Encoded {
   return { key: `${queue}/`, isWrite: true, json: JSON.stringify({ [name]: { queue, ...fields } }) };
 }
 

@@ -68,6 +68,8 @@ export interface Encoded {
   isWrite: boolean;
   /** The operation checks a range that starts at `key`. */
   isRange?: boolean;
+  /** The operation depends on a job that was read by its ID, so its failure is a conflict. */
+  isOnReadJob?: boolean;
   json: string;
   /** Receives the operation's result when its transaction has committed. */
   onCommit?: (result: Wire['Result']) => void;

@@ -19,6 +19,7 @@ const GUARDS: Record<string, string> = {
   unique: 'isunique',
   deduplicationId: 'dedupid dedupeid deduplicationkey jobid idempotencykey',
   ids: 'id jobid jobids',
+  at: 'atms eta runat sendat deliverat scheduledat scheduledfor startafter notbefore',
   where: 'filter filters match query predicate condition conditions',
   prefix: 'startswith keyprefix',
   start: 'from begin startkey startat startafter gte gt',
@@ -53,7 +54,7 @@ const EXPIRY = 'ttl keepTtl expiresAt';
 const MATCH = 'where index useIndex';
 const ITEMS = 'select orderBy reverse keysOnly';
 const MEASURES = 'groupBy sum min max avg countOf decimals';
-const SEND = 'delay group deduplicationId';
+const SEND = 'delay at group deduplicationId';
 const CONNECTION = 'nodes host port token clusterName insecure ca profile fetch';
 
 const METHODS = {
@@ -106,6 +107,17 @@ const METHODS = {
   sendMany: takes('other', CALL),
   receive: takes('range', `visibility wait prefetch ${CALL}`),
   receiveBatch: takes('range', `visibility wait ${CALL}`),
+  work: takes('other', 'concurrency visibility wait signal onError'),
+  ack: takes('other', CALL),
+  ackMany: takes('other', CALL),
+  deadLetter: takes('other', CALL),
+  extend: takes('other', CALL),
+  info: takes('other', CALL),
+  configure: takes('other', CALL),
+  listQueues: takes('range', CALL),
+  'queue.get': takes('other', CALL),
+  cancel: takes('write', CALL),
+  reschedule: takes('write', `at delay ${CALL}`),
   nack: takes('other', `delay ${CALL}`),
   release: takes('other', `delay ${CALL}`),
   peek: takes('range', `limit ${CALL}`),

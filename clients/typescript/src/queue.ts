@@ -6,8 +6,10 @@ import { milliseconds, natural, segment } from './data.js';
 import { JobLost, KritaError, RequestError, allOrThrow } from './errors.js';
 import { type Commit, type Job, JobInfo, type NewJob, type SendOptions, checkTransaction, encodeSend } from './job.js';
 import { type Encoded, JOBS_MAX, checkJobCount } from './operations.js';
-import { Claims, type ReceiveOptions, Receiver } from './receiver.js';
+import { Claims, type ReceiveOptions, Receiver, checkLimit } from './receiver.js';
+import { type JobStatus, JobsById, type Schedule } from './scheduling.js';
 import type { Transaction } from './transaction.js';
+import type { Transactor } from './transactor.js';
 import type { Wire } from './transport.js';
 import { canceled } from './writer.js';
 
@@ -52,19 +54,33 @@ export interface QueueTransaction<T> {
   sendMany(jobs: Iterable<NewJob<T>>): SentJob[];
 }
 
+/**
+ * The methods of `Queue` for a job's ID, inside a transaction. Await them. If a job that is not in flight changes
+ * before the commit, the transaction runs again.
+ */
+export interface JobsTransaction<T> {
+  get(id: string): Promise<JobStatus<T> | undefined>;
+  cancel(id: string): Promise<boolean>;
+  reschedule(id: string, schedule: Schedule): Promise<boolean>;
+}
+
 /** A queue of jobs whose bodies have the type `T`. It needs no creation. */
 export class Queue<T = unknown> {
   readonly name: string;
   readonly #path: string;
   readonly #cluster: Cluster;
   readonly #commit: Commit;
+  readonly #transactor: Transactor;
+  readonly #byId: JobsById<T>;
 
   /** @internal */
-  constructor(cluster: Cluster, commit: Commit, name: string) {
+  constructor(cluster: Cluster, commit: Commit, transactor: Transactor, name: string) {
     this.name = name;
     this.#path = `/v1/queues/${segment(name)}`;
     this.#cluster = cluster;
     this.#commit = commit;
+    this.#transactor = transactor;
+    this.#byId = new JobsById(cluster, name);
   }
 
   /**
@@ -84,7 +100,7 @@ export class Queue<T = unknown> {
   }
 
   /** Returns the queue inside a transaction. */
-  within(transaction: Transaction): QueueTransaction<T> {
+  within(transaction: Transaction): QueueTransaction<T> & JobsTransaction<T> {
     checkTransaction(transaction);
     const sendMany = (jobs: Iterable<NewJob<T>>) =>
       this.#sends(jobs).map((operation) => {
@@ -92,22 +108,49 @@ export class Queue<T = unknown> {
         transaction.onJob({ ...operation, onCommit: (result) => (sent.id = idOf(result)) });
         return sent;
       });
-    return { send: (body, options) => sendMany([{ ...options, body }])[0] as SentJob, sendMany };
+    return {
+      send: (body, options) => sendMany([{ ...options, body }])[0] as SentJob,
+      sendMany,
+      get: (id) => this.#byId.getWithin(transaction, id),
+      cancel: (id) => this.#byId.cancel(transaction, id),
+      reschedule: (id, schedule) => this.#byId.reschedule(transaction, id, schedule),
+    };
+  }
+
+  /** Returns a job and its state, or `undefined` if it was acknowledged, canceled or never sent. */
+  async get(id: string, options: CallOptions = {}): Promise<JobStatus<T> | undefined> {
+    this.#cluster.options.check('queue.get', options);
+    return this.#cluster.run(options, (call) => this.#byId.get(call, id));
+  }
+
+  /** Deletes a job or a dead letter. Returns false if it is in flight or does not exist. */
+  async cancel(id: string, options: CallOptions = {}): Promise<boolean> {
+    this.#cluster.options.check('cancel', options);
+    return this.#cluster.run(options, (call) => this.#transactor.run(call, (t) => this.#byId.cancel(t, id)));
+  }
+
+  /**
+   * Gives a job a new time. It leaves its group, and joins its end when it is due. A dead letter starts again with no
+   * attempts counted. Returns false if the job is in flight or does not exist.
+   */
+  async reschedule(id: string, options: Schedule & CallOptions): Promise<boolean> {
+    const body = (t: Transaction) => this.#byId.reschedule(t, id, options);
+    return this.#cluster.run({ ...options }, (call) => this.#transactor.run(call, body));
   }
 
   /**
    * Iterates over jobs as they become ready, without polling. `prefetch` claims up to that many jobs per request; their
-   * visibility timeouts run while they wait for their turn.
+   * visibility timeouts run while they wait for their turn. If one passes, that attempt does not count.
    */
   receive(options: ReceiveOptions & { prefetch?: number | undefined } = {}): Receiver<T> {
     this.#cluster.options.check('receive', options);
-    return new Receiver(this.#claims(options.prefetch ?? 1, options), options.signal);
+    return new Receiver(this.claims(options), checkLimit(options.prefetch ?? 1), options.signal);
   }
 
   /** Returns up to `limit` jobs, at most 1,000, as soon as there is one. Returns none after `wait`. */
   async receiveBatch(limit: number, options: ReceiveOptions = {}): Promise<Job<T>[]> {
     this.#cluster.options.check('receiveBatch', options);
-    return this.#claims(limit, options).claim(options.signal);
+    return this.claims(options).claim({ limit: checkLimit(limit) }, options.signal);
   }
 
   /**
@@ -115,6 +158,7 @@ export class Queue<T = unknown> {
    * @throws ManyFailed if some acknowledgements failed for another reason.
    */
   async ackMany(jobs: Iterable<Job<T>>, options: CallOptions = {}): Promise<Job<T>[]> {
+    this.#cluster.options.check('ackMany', options);
     const listed = [...jobs];
     const errors: (KritaError | undefined)[] = [];
     for (let at = 0; at < listed.length; at += JOBS_MAX) {
@@ -127,6 +171,7 @@ export class Queue<T = unknown> {
 
   /** Returns the queue's settings and counts. A queue that was never used is empty. */
   async info(options: CallOptions = {}): Promise<QueueInfo> {
+    this.#cluster.options.check('info', options);
     return infoOf(await this.#cluster.fetch(options, { method: 'GET', path: this.#path }));
   }
 
@@ -150,6 +195,7 @@ export class Queue<T = unknown> {
 
   /** Changes the settings that are given, and returns all of them. */
   async configure(settings: Partial<QueueSettings>, options: CallOptions = {}): Promise<QueueSettings> {
+    this.#cluster.options.check('configure', options);
     const { maxAttempts, backoff, maxBackoff, maxDepth, deduplicationWindow, ...unknown } = settings;
     for (const name of Object.keys(unknown)) throw new TypeError(`a queue has no setting ${name}`);
     // JSON would turn an infinite number into null, which keeps the setting.
@@ -199,8 +245,9 @@ export class Queue<T = unknown> {
     return sends;
   }
 
-  #claims(limit: number, options: ReceiveOptions): Claims<T> {
-    return new Claims(this.#cluster, this.name, this.#commit, limit, options);
+  /** @internal */
+  claims(options: ReceiveOptions): Claims<T> {
+    return new Claims(this.#cluster, this.name, this.#commit, options);
   }
 
   /** Acknowledges the jobs together. One lost or repeated job fails them all, so it then tries each half. */
@@ -218,17 +265,25 @@ export class Queue<T = unknown> {
     }
   }
 
+  /** The first request only fixes the jobs that the change affects, so that no retry includes later ones. */
   async #change(request: Request, options: CallOptions): Promise<number> {
-    for (let total = 0; ;) {
-      const { jobs, more } = await this.#cluster.fetch<Wire['QueueChanged']>(options, request);
-      total += jobs;
-      if (!more) return total;
+    const send = (cursor?: string) =>
+      this.#cluster.fetch<Wire['QueueChanged']>(options, { ...request, query: { ...request.query, cursor } });
+    let reply = await send('start').catch((error: unknown) => {
+      // An earlier release rejects the parameter.
+      if (error instanceof RequestError) return send();
+      throw error;
+    });
+    for (let total = reply.jobs; ; total += reply.jobs) {
+      if (!reply.more) return total;
+      reply = await send(reply.cursor ?? undefined);
     }
   }
 }
 
 /** @internal */
 export async function listQueues(cluster: Cluster, options: CallOptions): Promise<QueueInfo[]> {
+  cluster.options.check('listQueues', options);
   const queues: QueueInfo[] = [];
   for (let cursor: string | null | undefined; cursor !== null;) {
     const request: Request = { method: 'GET', path: '/v1/queues', query: { cursor } };

@@ -1,7 +1,7 @@
 // Receives jobs with long polls, and releases those that never reach the application.
 //
-// A canceled poll runs to its end, because jobs in a response that is cut off would stay hidden until their visibility
-// timeout. Only closing the client cuts a poll off.
+// A poll whose response will not be used is withdrawn, so that the cluster releases its jobs even if the program exits
+// next. Earlier releases cannot do that, so a canceled poll also runs to its end, unless the client is closed.
 
 import './dispose.js';
 
@@ -25,10 +25,29 @@ export interface ReceiveOptions extends CallOptions {
 const VISIBILITY_DEFAULT = 30;
 const ATTEMPT_MS_FIRST = 3000;
 const ATTEMPT_MS_MAX = 24_000;
+const WITHDRAW_SECONDS = 1.5;
+
+/** For this long after a node has rejected the parameters that earlier releases lack, polls omit them. */
+const OLD_NODE_MS = 60_000;
+const oldNodeAt = new WeakMap<Cluster, number>();
+
+/** How many jobs a poll claims, and how many of those the application does not start at once. */
+interface Demand {
+  limit: number;
+  prefetch?: number;
+}
+
+/** @internal */
+export function checkLimit(limit: number): number {
+  if (natural(limit, 'the number of jobs') === 0) throw new RequestError('the number of jobs must be at least 1');
+  return limit;
+}
 
 /** @internal Claims and releases the jobs of one queue. */
 export class Claims<T> {
   readonly visibilityMs: number;
+  /** Resolves once the canceled polls are withdrawn. */
+  withdrawn: Promise<unknown> = Promise.resolve();
   readonly #path: string;
   readonly #waitMs: number;
   readonly #timeoutMs: number;
@@ -39,26 +58,29 @@ export class Claims<T> {
     readonly cluster: Cluster,
     queue: string,
     commit: Commit,
-    limit: number,
     { visibility = VISIBILITY_DEFAULT, wait = Infinity, timeout }: ReceiveOptions,
   ) {
-    if (natural(limit, 'the number of jobs') === 0) throw new RequestError('the number of jobs must be at least 1');
     this.visibilityMs = milliseconds(visibility, 'visibility');
     this.#path = `/v1/queues/${segment(queue)}`;
     this.#waitMs = milliseconds(wait, 'wait');
     this.#timeoutMs = timeout === undefined ? cluster.timeoutMs : milliseconds(timeout, 'timeout');
     this.#jobOf = (wire) => new Job(wire, queue, visibility, commit, cluster.options);
-    this.#query = { limit, visibility: durationOf(visibility, 'visibility') };
+    this.#query = { visibility: durationOf(visibility, 'visibility') };
   }
 
   /** Waits for jobs. Returns none after the wait. */
-  claim(signal: AbortSignal | undefined, ...endings: AbortSignal[]): Promise<Job<T>[]> {
+  claim(demand: Demand, signal: AbortSignal | undefined, ...endings: AbortSignal[]): Promise<Job<T>[]> {
     const until = clock.now() + this.#waitMs;
     const poll = async (call: Call) => {
       call.isPatient = this.#waitMs > 0;
       for (let failures = 0; ;) {
         try {
-          const jobs = await this.#poll(call, until, Math.min(ATTEMPT_MS_MAX, ATTEMPT_MS_FIRST * 2 ** failures));
+          const jobs = await this.#poll(
+            call,
+            demand,
+            until,
+            Math.min(ATTEMPT_MS_MAX, ATTEMPT_MS_FIRST * 2 ** failures),
+          );
           if (jobs.length > 0 || clock.now() >= until) return jobs;
           failures = 0;
         } catch (error) {
@@ -80,37 +102,61 @@ export class Claims<T> {
     await this.cluster.cleanUp((call) => this.cluster.send(call, request), { timeout: 2 }).catch(() => undefined);
   }
 
-  async #poll(call: Call, waitUntil: number, attemptMs: number): Promise<Job<T>[]> {
+  async #poll(call: Call, { limit, prefetch }: Demand, waitUntil: number, attemptMs: number): Promise<Job<T>[]> {
     const { cluster } = this;
-    const request: Request = { method: 'POST', path: `${this.#path}/receive`, query: this.#query, unqueued: true };
+    const request: Request = { method: 'POST', path: `${this.#path}/receive`, unqueued: true, waitUntil, attemptMs };
     await cluster.ready(call);
     call.throwIfCanceled();
-    const polled = cluster
-      .attempt(new Call(call.remainingMs, [cluster.closing], call.trace), { ...request, waitUntil, attemptMs })
-      .then((reply) => reply.json<Wire['QueueJobsReceived']>().jobs.map(this.#jobOf));
+    const send = (added?: Request['query']) =>
+      cluster.attempt(new Call(call.remainingMs, [cluster.closing], call.trace), {
+        ...request,
+        query: { ...this.#query, limit, ...added },
+      });
+    const sendToOldNode = async (error: unknown) => {
+      if (!(error instanceof RequestError)) throw error;
+      const reply = await send();
+      oldNodeAt.set(cluster, clock.now());
+      return reply;
+    };
+    const [random = 0n] = crypto.getRandomValues(new BigUint64Array(1));
+    const id = String((random >> 1n) | 1n);
+    const isOld = clock.now() - (oldNodeAt.get(cluster) ?? -Infinity) < OLD_NODE_MS;
+    const sent = isOld ? send() : send({ prefetch, receive_id: id }).catch(sendToOldNode);
+    const polled = sent.then((reply) => reply.json<Wire['QueueJobsReceived']>().jobs.map(this.#jobOf));
     try {
       return await call.race(polled);
     } catch (error) {
       polled.then((jobs) => this.release(jobs)).catch(() => undefined);
+      if (call.signals.some(({ aborted }) => aborted)) this.#withdraw(id);
       throw error;
     }
+  }
+
+  #withdraw(id: string): void {
+    const [{ cluster }, path] = [this, `${this.#path}/withdraw`];
+    const request: Request = { method: 'POST', path, query: { receive_id: id }, unqueued: true };
+    const sent = cluster.cleanUp((call) => cluster.send(call, request), { timeout: WITHDRAW_SECONDS });
+    this.withdrawn = Promise.allSettled([this.withdrawn, sent]);
   }
 }
 
 /** The jobs of a queue as they become ready. It claims jobs only while it is read. Leaving its loop closes it. */
 export class Receiver<T = unknown> implements AsyncIterable<Job<T>>, AsyncDisposable {
   readonly #claims: Claims<T>;
+  readonly #demand: Demand;
   readonly #signal: AbortSignal | undefined;
   readonly #closed = new AbortController();
   readonly #resource: Resource = { clientClosed: () => this.close() };
   /** The jobs that wait for their turn, and the time from which too little of their visibility timeout is left. */
   #prefetched: { job: Job<T>; staleAt: number }[] = [];
   #released: Promise<unknown> = Promise.resolve();
+  #claiming: Promise<unknown> | undefined;
 
   /** @internal */
-  constructor(claims: Claims<T>, signal: AbortSignal | undefined) {
+  constructor(claims: Claims<T>, limit: number, signal: AbortSignal | undefined) {
     claims.cluster.closing.throwIfAborted();
     this.#claims = claims;
+    this.#demand = { limit, prefetch: limit - 1 };
     this.#signal = signal;
   }
 
@@ -130,8 +176,9 @@ export class Receiver<T = unknown> implements AsyncIterable<Job<T>>, AsyncDispos
   async close(): Promise<void> {
     this.#closed.abort();
     this.#claims.cluster.resources.delete(this.#resource);
+    await this.#claiming?.catch(() => undefined);
     this.#releaseWhere(() => true);
-    await this.#released;
+    await Promise.all([this.#released, this.#claims.withdrawn]);
   }
 
   [Symbol.asyncDispose](): Promise<void> {
@@ -151,7 +198,7 @@ export class Receiver<T = unknown> implements AsyncIterable<Job<T>>, AsyncDispos
       try {
         // The poll must find the jobs that were just released.
         await this.#released;
-        const jobs = await this.#claims.claim(this.#signal, this.#closed.signal);
+        const jobs = await (this.#claiming = this.#claims.claim(this.#demand, this.#signal, this.#closed.signal));
         const staleAt = clock.now() + this.#claims.visibilityMs / 2;
         this.#prefetched.push(...jobs.map((job) => ({ job, staleAt })));
       } catch (error) {

@@ -4,6 +4,7 @@
 import { Aggregation, type Group, type Measures } from './aggregate.js';
 import type { Attempt, TransactionScanOptions } from './attempt.js';
 import { conditionFailed } from './buffer.js';
+import type { Call } from './call.js';
 import { type Data, type KeyRange, checked, checkedKey, checkedKeys, natural, withoutPrefix } from './data.js';
 import type { Entry } from './entry.js';
 import { type JsonOptions, stringifyJson } from './json.js';
@@ -175,6 +176,11 @@ export class Transaction {
     const { jobs } = this.#use();
     checkJobCount(jobs.length + 1);
     jobs.push(operation);
+  }
+
+  /** @internal Runs a read of a job, which the function must await. `use` gets its result while the attempt runs. */
+  readJob<T, R>(read: (call: Call) => Promise<T>, use: (result: T) => R): Promise<R> {
+    return this.#track(async () => use(await this.#read((attempt) => read(attempt.call))));
   }
 
   /** @internal Makes the commit wait for an asynchronous validation, and fail with it. */

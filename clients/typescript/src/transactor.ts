@@ -20,6 +20,7 @@ import {
   AddFailed,
   ConditionFailed,
   DeadlineExceeded,
+  JobLost,
   SnapshotEnded,
   UnavailableError,
   UniqueViolation,
@@ -134,6 +135,7 @@ export class Transactor {
       } catch (error) {
         const dependsOnData = error instanceof AddFailed || error instanceof UniqueViolation;
         if (dependsOnData) return await this.#failed(call, attempt, error, 'commit');
+        if (error instanceof JobLost && operations[error.operation ?? -1]?.isOnReadJob) return new Conflict(undefined);
         if (!(error instanceof ConditionFailed)) throw error;
         const failed = operations[error.operation ?? -1];
         const id = failed && !failed.isRange && identity(failed.key);

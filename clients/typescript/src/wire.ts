@@ -127,6 +127,15 @@ export interface components {
             complete: boolean;
             results: components["schemas"]["Result"][];
         };
+        CancelFields: {
+            handle: string;
+            queue: string;
+        };
+        CancelOperation: {
+            handle: string;
+            op: "cancel";
+            queue: string;
+        };
         Change: {
             cursor: string;
             ends_transaction: boolean;
@@ -159,6 +168,15 @@ export interface components {
             if_version?: number | null;
             key?: string | null;
             key_base64?: string | null;
+        };
+        CheckJobFields: {
+            handle: string;
+            queue: string;
+        };
+        CheckJobOperation: {
+            handle: string;
+            op: "check_job";
+            queue: string;
         };
         CheckOperation: {
             if_absent?: boolean;
@@ -667,6 +685,7 @@ export interface components {
             receipt: string;
         };
         NewQueueJob: {
+            at_ms?: number | null;
             deduplication_id?: string | null;
             delay?: (number | string) | null;
             group?: string | null;
@@ -707,7 +726,13 @@ export interface components {
             nack: components["schemas"]["NackFields"];
         } | {
             extend: components["schemas"]["ExtendFields"];
-        } | components["schemas"]["PutOperation"] | components["schemas"]["DeleteOperation"] | components["schemas"]["GetOperation"] | components["schemas"]["CheckOperation"] | components["schemas"]["CheckRangeOperation"] | components["schemas"]["AddOperation"] | components["schemas"]["TouchOperation"] | components["schemas"]["PatchOperation"] | components["schemas"]["SendOperation"] | components["schemas"]["AckOperation"] | components["schemas"]["NackOperation"] | components["schemas"]["ExtendOperation"];
+        } | {
+            cancel: components["schemas"]["CancelFields"];
+        } | {
+            reschedule: components["schemas"]["RescheduleFields"];
+        } | {
+            check_job: components["schemas"]["CheckJobFields"];
+        } | components["schemas"]["PutOperation"] | components["schemas"]["DeleteOperation"] | components["schemas"]["GetOperation"] | components["schemas"]["CheckOperation"] | components["schemas"]["CheckRangeOperation"] | components["schemas"]["AddOperation"] | components["schemas"]["TouchOperation"] | components["schemas"]["PatchOperation"] | components["schemas"]["SendOperation"] | components["schemas"]["AckOperation"] | components["schemas"]["NackOperation"] | components["schemas"]["ExtendOperation"] | components["schemas"]["CancelOperation"] | components["schemas"]["RescheduleOperation"] | components["schemas"]["CheckJobOperation"];
         Page: {
             check_range?: components["schemas"]["CheckedRange"];
             cursor: string | null;
@@ -836,6 +861,7 @@ export interface components {
             receipts: string[];
         };
         QueueChanged: {
+            cursor?: string | null;
             jobs: number;
             more: boolean;
         };
@@ -862,6 +888,14 @@ export interface components {
             value: string | null;
             value_base64: string;
         };
+        QueueJobChanged: {
+            changed: boolean;
+        };
+        QueueJobFound: {
+            handle: string | null;
+            job: components["schemas"]["QueueJob"] | null;
+            state: "ready" | "delayed" | "blocked" | "in_flight" | "dead" | null;
+        };
         QueueJobPage: {
             cursor: string | null;
             jobs: components["schemas"]["QueueJob"][];
@@ -887,6 +921,10 @@ export interface components {
         };
         QueueRedriveBody: {
             ids?: string[] | null;
+        };
+        QueueRescheduleBody: {
+            at_ms?: number | null;
+            delay?: (number | string) | null;
         };
         QueueSendBody: {
             jobs: components["schemas"]["NewQueueJob"][];
@@ -969,6 +1007,19 @@ export interface components {
         Released: {
             complete: boolean;
         };
+        RescheduleFields: {
+            at_ms?: number | null;
+            delay?: (number | string) | null;
+            handle: string;
+            queue: string;
+        };
+        RescheduleOperation: {
+            at_ms?: number | null;
+            delay?: (number | string) | null;
+            handle: string;
+            op: "reschedule";
+            queue: string;
+        };
         Result: {
             error: components["schemas"]["ErrorDetail"];
             shard: number;
@@ -1024,6 +1075,7 @@ export interface components {
             secret: string;
         };
         SendFields: {
+            at_ms?: number | null;
             deduplication_id?: string | null;
             delay?: (number | string) | null;
             group?: string | null;
@@ -1033,6 +1085,7 @@ export interface components {
             value_base64?: string | null;
         };
         SendOperation: {
+            at_ms?: number | null;
             deduplication_id?: string | null;
             delay?: (number | string) | null;
             group?: string | null;

@@ -65,13 +65,14 @@ export async function fillPage(size, start, read) {
 }
 
 /**
- * Repeats a redrive or a purge while it has more to do. It is bounded, because new jobs may keep arriving.
- * @param {() => Promise<QueueChange>} change @returns {Promise<QueueChange>}
+ * Repeats a redrive or a purge while it has more to do. The cursor keeps later jobs out of it.
+ * @param {(cursor: string) => Promise<QueueChange>} change @returns {Promise<QueueChange>}
  */
 export async function repeatChange(change) {
   let total = { jobs: 0, more: true };
-  for (let request = 0; request < REQUESTS_MAX && total.more; request++) {
-    const { jobs, more } = await change();
+  for (let request = 0, next = 'start'; request < REQUESTS_MAX && total.more; request++) {
+    const { jobs, more, cursor } = await change(next);
+    next = cursor ?? next;
     total = { jobs: total.jobs + jobs, more };
   }
   return total;

@@ -34,7 +34,10 @@ const queueCommand = (verb, operands, options) => command(`kritaclient queue ${v
 const repeating =
   (verb, noun, ...request) =>
   async () => {
-    const { jobs, more } = await repeatChange(() => /** @type {Promise<QueueChange>} */ (call(...request)));
+    const [method, target, options] = request;
+    /** @type {(cursor: string) => Promise<QueueChange>} */
+    const change = (cursor) => call(method, target, { ...options, query: { ...options?.query, cursor } });
+    const { jobs, more } = await repeatChange(change);
     const message = `${verb} ${plural(jobs, noun)}.`;
     return more ? notice('warning', `${message} More remain: repeat the action, or use the command.`) : message;
   };

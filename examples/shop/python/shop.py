@@ -15,7 +15,6 @@ from kritaclient import (
     ConditionFailed,
     F,
     Job,
-    JobLost,
     KritaClient,
     KritaError,
     OutcomeUnknown,
@@ -118,21 +117,16 @@ def place_order(user: Json, order_id: str, item: str, quantity: int) -> Json:
         raise Refusal(409, "sold out") from None
 
 
-def send_emails() -> None:
-    """Each instance runs one worker. If it dies, another one gets its job after the visibility timeout."""
-    for job in emails.receive(visibility=5):
-        email = job.json()
-        # A real shop passes `job.id` to its mail provider as an idempotency key, because this line can run twice.
-        print(f"mail to {email['to']}: {email['text']}\n", end="", flush=True)
+def send_email(job: Job) -> None:
+    email = job.json()
+    # A real shop passes `job.id` to its mail provider as an idempotency key, because this line can run twice.
+    print(f"mail to {email['to']}: {email['text']}\n", end="", flush=True)
 
-        def complete(t: Transaction, job: Job = job) -> None:
-            t.add("shop/emails-sent", 1)  # exactly once, because it commits with the acknowledgement
-            job.within(t).ack()
+    def complete(t: Transaction) -> None:
+        t.add("shop/emails-sent", 1)  # exactly once, because it commits with the acknowledgement
+        job.within(t).ack()
 
-        try:
-            db.transact(complete)
-        except (JobLost, UnavailableError, OutcomeUnknown) as error:
-            logging.warning("job %s may be delivered again: %s", job.id, error)
+    db.transact(complete)
 
 
 # HTTP
@@ -210,5 +204,4 @@ if __name__ == "__main__":
     server = ThreadingHTTPServer(("127.0.0.1", int(os.environ.get("PORT", "3000"))), Handler)
     threading.Thread(target=server.serve_forever, daemon=True).start()
     print(f"listening on http://127.0.0.1:{server.server_port}", flush=True)
-    with contextlib.suppress(KeyboardInterrupt):
-        send_emails()
+    db.work({emails: send_email}, visibility=5)  # until Ctrl-C or SIGTERM

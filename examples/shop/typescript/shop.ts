@@ -8,7 +8,7 @@ import { json } from 'node:stream/consumers';
 
 import {
   ConditionFailed,
-  JobLost,
+  type Job,
   Krita,
   OutOfBounds,
   OutcomeUnknown,
@@ -129,27 +129,14 @@ async function placeOrder(user: User, id: string, item: Item, quantity: number):
   }
 }
 
-/** Each instance runs one worker. If it dies, another one gets its job after the visibility timeout. */
-async function sendEmails(): Promise<void> {
-  for await (const job of emails.receive({ visibility: 5 })) {
-    const email = job.json();
-    // A real shop passes `job.id` to its mail provider as an idempotency key, because this line can run twice.
-    console.log(`mail to ${email.to}: ${email.text}`);
-    try {
-      await db.transact((t) => {
-        t.add('shop/emails-sent', 1); // exactly once, because it commits with the acknowledgement
-        job.within(t).ack();
-      });
-    } catch (error) {
-      if (!(error instanceof JobLost || isOutage(error))) throw error;
-      console.warn(`job ${job.id} may be delivered again: ${error.message}`);
-    }
-  }
-}
-
-/** Whether the client has retried and failed over in vain, until its timeout. */
-function isOutage(error: unknown): error is UnavailableError | OutcomeUnknown {
-  return error instanceof UnavailableError || error instanceof OutcomeUnknown;
+async function sendEmail(job: Job<Email>): Promise<void> {
+  const email = job.json();
+  // A real shop passes `job.id` to its mail provider as an idempotency key, because this line can run twice.
+  console.log(`mail to ${email.to}: ${email.text}`);
+  await db.transact((t) => {
+    t.add('shop/emails-sent', 1); // exactly once, because it commits with the acknowledgement
+    job.within(t).ack();
+  });
 }
 
 // HTTP
@@ -207,7 +194,8 @@ async function route(request: IncomingMessage): Promise<[number, object]> {
 
 function failure(error: unknown): [number, object] {
   if (error instanceof Refusal) return [error.status, { error: error.message }];
-  if (isOutage(error)) return [503, { error: 'try again' }];
+  // The client has already retried and failed over, until its timeout.
+  if (error instanceof UnavailableError || error instanceof OutcomeUnknown) return [503, { error: 'try again' }];
   console.error(error);
   return [500, { error: 'internal error' }];
 }
@@ -222,4 +210,7 @@ const server = createServer((request, response) => {
 });
 await once(server.listen(Number(process.env.PORT ?? 3000), '127.0.0.1'), 'listening');
 console.log(`listening on http://127.0.0.1:${(server.address() as AddressInfo).port}`);
-await sendEmails();
+const stop = new AbortController();
+for (const name of ['SIGINT', 'SIGTERM']) process.once(name, () => stop.abort());
+await db.work({ [emails.name]: sendEmail }, { visibility: 5, signal: stop.signal });
+process.exit();

@@ -107,6 +107,7 @@ operations! {
     ReceiveJobs:   frame ReceiveJobs,   "receive",       Write, WRITE,      None;
     ListQueues:    frame ListQueues,    "queue list",    Read,  READ,       None;
     PeekJobs:      frame PeekJobs,      "queue peek",    Read,  READ,       None;
+    GetJob:        frame GetJob,        "get job",       Read,  READ,       None;
     ChangeQueue:   frame ChangeQueue,   "queue change",  Write, WRITE,      None;
     Lock:                               "read for update", Write, WRITE,    None;
     Settle:        frame Settle,        "settle",        Write, WRITE,      None;
@@ -164,6 +165,7 @@ impl OperationKind {
             Self::ReceiveJobs => v1::ReceiveJobs::decode(body)?.queue,
             Self::ListQueues => v1::ListQueues::decode(body)?.queue,
             Self::PeekJobs => v1::PeekJobs::decode(body)?.queue,
+            Self::GetJob => v1::GetJob::decode(body)?.queue,
             Self::ChangeQueue => v1::ChangeQueue::decode(body)?.queue,
             Self::Batch
             | Self::Bundle

@@ -255,6 +255,7 @@ impl Responder {
                 | WatchReply
                 | FrameKind::ReceiveJobsReply
                 | FrameKind::PeekJobsReply
+                | FrameKind::GetJobReply
         ) && (!self.changes_data || bytes > SMALL_WRITE_RESPONSE_BYTES);
         if !has_values || self.sink.as_ref()?.admit(self.ticket, bytes) {
             return None;

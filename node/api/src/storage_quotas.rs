@@ -34,7 +34,7 @@ impl Transaction {
         self.operations.iter().enumerate().filter_map(|(index, (_, operation))| {
             let is_result = index > 0
                 && self.is_part_of_next(index - 1)
-                && parse(&operation.key).is_some_and(|key| key.area == Area::Result);
+                && parse(&operation.key).is_some_and(|key| matches!(key.area, Area::Result | Area::Edit));
             (!is_result).then_some(operation)
         })
     }

@@ -1,5 +1,5 @@
-//! Does for REST and gRPC clients what native clients do themselves: assigns the ids of jobs, and divides a bulk update
-//! by partition.
+//! Does for REST and gRPC clients what native clients do themselves: assigns the ids of jobs, divides a bulk update by
+//! partition, and changes a job by its id.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use krita_node_api::access::{Caller, Idempotency};
 use krita_node_api::queue::invalid;
 use krita_node_base::failure::Failure;
 use krita_proto::error::ErrorCode;
-use krita_proto::queue::{JOBS_MAX, JobIds, PARTITIONS, partition_of};
+use krita_proto::queue::{JOBS_MAX, JobEdit, JobIds, PARTITIONS, delay_of, delay_until, partition_of};
 use krita_proto::v1;
 use krita_proto::v1::key_outcome::Outcome;
 use krita_proto::v1::operation::Operation as Kind;
@@ -107,6 +107,51 @@ pub(super) async fn update<R: Runtime>(
     }
     lost.sort_unstable();
     Ok(v1::UpdateJobsReply { lost })
+}
+
+/// Reads a job and edits it, again if it has changed in between.
+pub(super) async fn change_job<R: Runtime>(
+    gateway: &Gateway<R>,
+    caller: &Caller,
+    request: v1::ChangeJob,
+    limit: Option<Duration>,
+) -> Result<v1::ChangeJobReply, Failure> {
+    let edit = edit_of(request.change)?;
+    // A retry would find another handle, and so be another transaction.
+    if caller.idempotency().is_some() {
+        return Err(Failure::invalid(
+            "cannot change a job by id with an idempotency key: use its handle in an atomic batch",
+        ));
+    }
+    let deadline = gateway.deadline(request.timeout_ms, limit);
+    let get = v1::GetJob { queue: request.queue, id: request.id, timeout_ms: request.timeout_ms };
+    loop {
+        let handle =
+            gateway.execute_within(caller, &get, Some(deadline.left(gateway.runtime())?)).await?.handle;
+        if handle.is_empty() {
+            return Ok(v1::ChangeJobReply { changed: false });
+        }
+        let operations =
+            vec![v1::Operation { operation: Some(edit.to_operation(get.queue.clone(), handle)) }];
+        match commit(gateway, caller, operations, 0, Some(deadline.left(gateway.runtime())?)).await {
+            Err(failure) if failure.code == ErrorCode::JobLost => {}
+            result => return result.map(|_| v1::ChangeJobReply { changed: true }),
+        }
+    }
+}
+
+/// Validates the change of a job.
+pub(crate) fn edit_of(change: Option<v1::change_job::Change>) -> Result<JobEdit, Failure> {
+    use v1::change_job::Change;
+    let edit = match change {
+        Some(Change::Cancel(true)) => JobEdit::Cancel,
+        Some(Change::AtMs(time_ms)) => JobEdit::Reschedule(delay_until(time_ms)),
+        Some(Change::DelayMs(delay_ms)) => JobEdit::Reschedule(delay_of(delay_ms)),
+        Some(Change::Cancel(false)) | None => {
+            return Err(Failure::invalid("the change of a job must be cancel, at_ms or delay_ms"));
+        }
+    };
+    edit.check().map(|()| edit).map_err(invalid)
 }
 
 /// Repeats a transaction without each job that it reports as lost. Returns the positions of those jobs.

@@ -40,7 +40,7 @@ impl RangeRequest {
                     .map(Rc::new)
                     .map(Self::Delete),
             ),
-            FrameKind::ListQueues | FrameKind::PeekJobs | FrameKind::ChangeQueue => Some(
+            FrameKind::ListQueues | FrameKind::PeekJobs | FrameKind::GetJob | FrameKind::ChangeQueue => Some(
                 QueueRequest::authorize(authorizer, caller, kind, body, timeout_default)
                     .map(Rc::new)
                     .map(Self::Queue),

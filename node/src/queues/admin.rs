@@ -7,7 +7,10 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
+use futures_util::StreamExt as _;
 use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
+use krita_node_api::context::MetaView;
 use krita_node_api::metrics::queues::Backlog;
 use krita_node_api::queue::invalid;
 use krita_node_api::queue::layout::{Area, Layout, REGISTRY};
@@ -15,11 +18,12 @@ use krita_node_api::queue::request::{QueueCommand, Visibility};
 use krita_node_api::request::long_poll::to_milliseconds;
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
-use krita_node_replica::context::LogClock;
+use krita_node_replica::context::{Handles, LogClock};
 use krita_proto::error::ErrorCode;
+use krita_proto::feature::Feature;
 use krita_proto::frame::RequestMessage;
 use krita_proto::keys::successor;
-use krita_proto::queue::{PARTITIONS, check_name, for_routing};
+use krita_proto::queue::{JOBS_MAX, PARTITIONS, START_CURSOR, check_name, for_routing};
 use krita_proto::ring::HashRange;
 use krita_proto::routing::KEY_BYTES_MAX;
 use krita_proto::v1;
@@ -47,12 +51,18 @@ pub(super) type PartitionResult = Result<v1::QueuePartitionReply, Failure>;
 pub(crate) struct Administrator<R: Runtime, Q> {
     runtime: R,
     clock: Rc<LogClock<R>>,
+    meta: Rc<MetaView>,
     requests: Q,
 }
 
 impl<R: Runtime, Q: Requests> Administrator<R, Q> {
-    pub(super) fn new(runtime: R, clock: Rc<LogClock<R>>, requests: Q) -> Self {
-        Self { runtime, clock, requests }
+    pub(super) fn new(handles: &Handles<'_, R>, requests: Q) -> Self {
+        Self {
+            runtime: handles.runtime.clone(),
+            clock: handles.clock.clone(),
+            meta: handles.meta.clone(),
+            requests,
+        }
     }
 
     /// Executes an authorized command within `timeout`, and responds.
@@ -71,8 +81,16 @@ impl<R: Runtime, Q: Requests> Administrator<R, Q> {
             QueueCommand::Peek { queue, state, jobs_max, cursor } => {
                 responder.result(self.peek(queue, *state, *jobs_max, cursor, deadline).await);
             }
-            QueueCommand::Change { queue, change } => {
-                responder.result(self.change(queue, change, deadline).await)
+            QueueCommand::Change { queue, change, cursor } => {
+                responder.result(self.change(queue, change, cursor, deadline).await);
+            }
+            QueueCommand::Get { .. } | QueueCommand::Withdraw { .. } if !self.has_job_control() => {
+                responder.fail(&Failure::needs_upgrade("lookups of jobs and withdrawals of receives"));
+            }
+            QueueCommand::Get { queue, id } => responder.result(self.get(queue, id, deadline).await),
+            QueueCommand::Withdraw { queue, receive_id } => {
+                let jobs = self.withdraw(queue, *receive_id, deadline).await;
+                responder.result(jobs.map(|jobs| v1::ChangeQueueReply { jobs, ..Default::default() }));
             }
         }
     }
@@ -85,8 +103,10 @@ impl<R: Runtime, Q: Requests> Administrator<R, Q> {
         action: Action,
         limit: Duration,
     ) -> PartitionResult {
-        let (queue, action, timeout_ms) = (queue.to_owned(), Some(action), to_milliseconds(limit).max(1));
-        self.requests.execute(v1::QueuePartition { queue, partition, action, timeout_ms }).await
+        let timeout_ms = to_milliseconds(limit).max(1);
+        self.requests
+            .execute(v1::QueuePartition { timeout_ms, ..request_for(queue, partition, action) })
+            .await
     }
 
     /// Sends a request to a partition, and repeats it briefly during an election or a transfer.
@@ -97,15 +117,65 @@ impl<R: Runtime, Q: Requests> Administrator<R, Q> {
         action: Action,
         deadline: Instant,
     ) -> PartitionResult {
-        self.retry(deadline, |timeout_ms| {
-            Ok(v1::QueuePartition {
-                queue: queue.to_owned(),
-                partition,
-                action: Some(action.clone()),
-                timeout_ms,
-            })
-        })
-        .await
+        self.send(request_for(queue, partition, action), deadline).await
+    }
+
+    /// Looks for a job in all partitions, because its id does not show its group.
+    pub(super) async fn get(
+        &self,
+        queue: &str,
+        id: &str,
+        deadline: Instant,
+    ) -> Result<v1::GetJobReply, Failure> {
+        let find = |partition| self.request(queue, partition, Action::Find(id.to_owned()), deadline);
+        let mut replies: FuturesUnordered<_> = (0..PARTITIONS).map(find).collect();
+        let mut result = Ok(v1::GetJobReply::default());
+        while let Some(reply) = replies.next().await {
+            match reply.map(|reply| reply.found) {
+                Ok(Some(found)) => return Ok(found),
+                Ok(None) => {}
+                Err(failure) => result = Err(failure),
+            }
+        }
+        result
+    }
+
+    /// Ends a receive's claims, wherever it is served. Returns the number of jobs that were released.
+    pub(super) async fn withdraw(
+        &self,
+        queue: &str,
+        receive_id: u64,
+        deadline: Instant,
+    ) -> Result<u64, Failure> {
+        let partitions = (0..PARTITIONS).map(|partition| async move {
+            let claimed = self.request(queue, partition, Action::Withdraw(receive_id), deadline).await?.jobs;
+            let mut released = 0;
+            for jobs in claimed.chunks(JOBS_MAX) {
+                match self.release(queue, jobs, deadline).await {
+                    Ok(()) => released += jobs.len() as u64,
+                    // The receive's client or its node has released them first.
+                    Err(failure) if failure.code == ErrorCode::JobLost => {}
+                    Err(failure) => return Err(failure),
+                }
+            }
+            Ok(released)
+        });
+        join_all(partitions).await.into_iter().sum()
+    }
+
+    /// Returns claimed jobs, without counting the attempt.
+    pub(super) async fn release(
+        &self,
+        queue: &str,
+        jobs: &[v1::QueueJob],
+        deadline: Instant,
+    ) -> Result<(), Failure> {
+        let (queue, action) = (Bytes::from(queue.to_owned()), v1::NackAction::Release as i32);
+        let nack = v1::OperationNack { queue, action, ..Default::default() };
+        let nacks = jobs
+            .iter()
+            .map(|job| Kind::Nack(v1::OperationNack { receipt: job.receipt.clone(), ..nack.clone() }));
+        self.transact(nacks.collect(), deadline).await
     }
 
     /// Commits a transaction of the node itself.
@@ -177,8 +247,9 @@ impl<R: Runtime, Q: Requests> Administrator<R, Q> {
         &self,
         queue: &str,
         change: &Change,
+        cursor: &str,
         deadline: Instant,
-    ) -> Result<v1::ChangeQueueReply, Failure> {
+    ) -> Result<v1::ChangeQueueReplyExtended, Failure> {
         let action = &match change {
             Change::Configure(changed) => {
                 let settings =
@@ -186,25 +257,34 @@ impl<R: Runtime, Q: Requests> Administrator<R, Q> {
                 if changed.max_depth.is_some() {
                     self.enforce_depth(queue, settings.max_depth()).await;
                 }
-                return Ok(v1::ChangeQueueReply { settings: Some(settings), ..Default::default() });
+                return Ok(v1::ChangeQueueReplyExtended { settings: Some(settings), ..Default::default() });
             }
             Change::Redrive(redrive) => Action::Redrive(redrive.clone()),
             Change::Purge(purge) => Action::Purge(*purge),
         };
         let stop_at = self.runtime.now() + deadline.since(self.runtime.now()) / 2;
-        let partitions = (0..PARTITIONS).map(|partition| async move {
-            // Include the sends and nacks that were acknowledged before this request.
-            self.request(queue, partition, Action::Report(v1::QueueReport::Exact as i32), deadline).await?;
+        let bounds = match cursor {
+            "" | START_CURSOR => self.next_versions(queue, deadline).await?,
+            cursor => decode_bounds(cursor).ok_or_else(invalid_cursor)?,
+        };
+        // An earlier release would not understand the cursor.
+        let next_cursor = (!cursor.is_empty() && self.has_job_control()).then(|| encode_bounds(&bounds));
+        if let Some(cursor) = next_cursor.clone().filter(|_| cursor == START_CURSOR) {
+            return Ok(v1::ChangeQueueReplyExtended { more: true, cursor, ..Default::default() });
+        }
+        let partitions = (0..).zip(bounds).map(|(partition, before_version)| async move {
+            let request =
+                v1::QueuePartition { before_version, ..request_for(queue, partition, action.clone()) };
             let mut jobs = 0;
             loop {
-                let reply = self.request(queue, partition, action.clone(), deadline).await?;
+                let reply = self.send(request.clone(), deadline).await?;
                 jobs += reply.changed;
                 if !reply.more || self.runtime.now() >= stop_at {
                     return Ok::<_, Failure>((jobs, reply.more));
                 }
             }
         });
-        let mut reply = v1::ChangeQueueReply::default();
+        let mut reply = v1::ChangeQueueReplyExtended::default();
         for result in join_all(partitions).await {
             let (jobs, more) = result.map_err(|failure| Failure {
                 message: format!(
@@ -215,6 +295,7 @@ impl<R: Runtime, Q: Requests> Administrator<R, Q> {
             })?;
             (reply.jobs, reply.more) = (reply.jobs + jobs, reply.more || more);
         }
+        reply.cursor = next_cursor.filter(|_| reply.more).unwrap_or_default();
         // The next send must find the space that a purge has freed.
         if matches!(change, Change::Purge(_))
             && let Ok(info) = self.inspect(queue, v1::QueueReport::Estimate, deadline).await
@@ -223,6 +304,23 @@ impl<R: Runtime, Q: Requests> Administrator<R, Q> {
             self.enforce_depth(queue, info.settings.unwrap_or_default().max_depth()).await;
         }
         Ok(reply)
+    }
+
+    /// For each partition, a version above those of the sends and nacks that were acknowledged before this call.
+    async fn next_versions(&self, queue: &str, deadline: Instant) -> Result<Vec<u64>, Failure> {
+        let reports = (0..PARTITIONS).map(|partition| {
+            let request = request_for(queue, partition, Action::Report(v1::QueueReport::Exact as i32));
+            self.send(v1::QueuePartition { sort_ms: 1, ..request }, deadline)
+        });
+        join_all(reports).await.into_iter().map(|report| Ok(report?.next_version)).collect()
+    }
+
+    fn has_job_control(&self) -> bool {
+        self.meta.feature() >= Feature::JobControl.version()
+    }
+
+    async fn send(&self, request: v1::QueuePartition, deadline: Instant) -> PartitionResult {
+        self.retry(deadline, |timeout_ms| Ok(v1::QueuePartition { timeout_ms, ..request.clone() })).await
     }
 
     /// Merges `changed` into the stored settings, and writes the result to all partitions atomically.
@@ -352,7 +450,10 @@ impl<R: Runtime, Q: Requests> Administrator<R, Q> {
             let page = self.retry(deadline, scan).await?;
             let items = page.items.into_iter().map(|item| {
                 let tail = item.key.slice(range.start.len().min(item.key.len())..);
-                ((tail, partition), layout.item(&item.key).and_then(|_| decode_job(item.value.clone())))
+                (
+                    (tail, partition),
+                    layout.item(&item.key).and_then(|_| decode_job(item.value.clone())).map(Into::into),
+                )
             });
             Ok::<_, Failure>((items.collect::<Vec<_>>(), page.more))
         });
@@ -362,7 +463,11 @@ impl<R: Runtime, Q: Requests> Administrator<R, Q> {
     async fn reports(&self, queue: &str, report: v1::QueueReport, deadline: Instant) -> Vec<PartitionResult> {
         // Leave time to report the partitions that have responded.
         let deadline = self.runtime.now() + deadline.since(self.runtime.now()) / 2;
-        let request = |partition| self.request(queue, partition, Action::Report(report as i32), deadline);
+        let sort_ms = to_milliseconds(deadline.since(self.runtime.now()) / 4).max(1);
+        let request = |partition| {
+            let request = request_for(queue, partition, Action::Report(report as i32));
+            self.send(v1::QueuePartition { sort_ms, ..request }, deadline)
+        };
         join_all((0..PARTITIONS).map(request)).await
     }
 
@@ -390,6 +495,21 @@ impl<R: Runtime, Q: Requests> Administrator<R, Q> {
             self.runtime.sleep(RETRY_INTERVAL).await;
         }
     }
+}
+
+fn request_for(queue: &str, partition: u32, action: Action) -> v1::QueuePartition {
+    v1::QueuePartition { queue: queue.to_owned(), partition, action: Some(action), ..Default::default() }
+}
+
+/// The cursor of a redrive or a purge: the `before_version` of each partition.
+fn encode_bounds(bounds: &[u64]) -> String {
+    bounds.iter().map(|version| format!("{version:x}")).collect::<Vec<_>>().join("-")
+}
+
+fn decode_bounds(cursor: &str) -> Option<Vec<u64>> {
+    let versions =
+        cursor.splitn(PARTITIONS as usize, '-').map(|version| u64::from_str_radix(version, 16).ok());
+    versions.collect::<Option<Vec<u64>>>().filter(|bounds| bounds.len() == PARTITIONS as usize)
 }
 
 /// The position of a key in a peek: the part after its area's prefix, and its partition.

@@ -2,7 +2,7 @@
 //! waits, and never touches a replica.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use futures_channel::oneshot;
@@ -10,11 +10,12 @@ use krita_node_api::metrics::queues::Backlog;
 use krita_node_api::queue::layout::{Area, Layout, ParsedKey};
 use krita_node_base::failure::Failure;
 use krita_node_replica::replica::queues::KeyChange;
+use krita_proto::queue_restore::commit_version;
 use krita_proto::v1;
 use krita_proto::v1::queue_partition::Action;
-use krita_runtime::Notify;
+use krita_runtime::{Instant, Notify};
 
-use crate::queues::store::{CACHED_BYTES_MAX, Item};
+use crate::queues::store::{CACHED_BYTES_MAX, Item, decode_job};
 
 /// The most new jobs of one partition whose keys are in memory, and the most whose values are.
 const NEW_KEYS_MAX: usize = if cfg!(test) { 300 } else { 16 * 1024 };
@@ -23,12 +24,27 @@ const NEW_VALUES_MAX: usize = 256;
 /// The most changes to claims that wait for the worker. Receivers cause far fewer, because the claims are limited.
 const CLAIM_CHANGES_MAX: usize = 64 * 1024;
 
+/// The most edits whose ids are in memory. A scan finds the others.
+const EDITS_MAX: usize = if cfg!(test) { 8 } else { 16 * 1024 };
+
+/// The most withdrawn receives that are remembered. A receive ends at its next claim, or when its client has gone.
+const WITHDRAWN_MAX: usize = 256;
+
+/// The most sends during a scan that are told apart from its results. Others may count twice until the next scan.
+const SENDS_IN_SCAN_MAX: usize = 128 * 1024;
+
 /// A request that waits for the partition's worker.
 pub(super) struct Request {
     pub(super) action: Action,
     /// The shard's version when the request arrived.
     pub(super) version: u64,
-    /// Whether a step has begun since the request arrived.
+    /// A redrive or a purge affects only the jobs that arrived before this version.
+    pub(super) before_version: u64,
+    /// When an exact report stops waiting for new jobs to be moved.
+    pub(super) sort_until: Option<Instant>,
+    /// Whether the edits from before the request are applied.
+    pub(super) is_edited: bool,
+    /// Whether a step has begun since then.
     pub(super) is_stepped: bool,
     pub(super) reply: oneshot::Sender<Result<v1::QueuePartitionReply, Failure>>,
 }
@@ -47,6 +63,10 @@ pub(super) struct Mailbox {
     pub(super) new_jobs: RefCell<NewJobs>,
     /// Claims, each with the log time at which it now needs the leader; `None` if it is gone.
     pub(super) claim_changes: RefCell<Vec<(String, Option<u64>)>>,
+    /// The ids of the jobs that have an edit, and whether a scan may find more.
+    pub(super) edits: RefCell<BTreeSet<String>>,
+    pub(super) has_unlisted_edits: Cell<bool>,
+    withdrawn: RefCell<VecDeque<u64>>,
     /// A client has changed the settings, the key that marks the queue as full, or the key in the registry.
     pub(super) is_reconfigured: Cell<bool>,
     /// A client, such as a restore, has changed a key that only the leader normally writes.
@@ -67,6 +87,9 @@ impl Mailbox {
             requests: RefCell::default(),
             new_jobs: RefCell::default(),
             claim_changes: RefCell::default(),
+            edits: RefCell::default(),
+            has_unlisted_edits: Cell::new(false),
+            withdrawn: RefCell::default(),
             is_reconfigured: Cell::new(false),
             is_disturbed: Cell::new(false),
             backlog: Cell::default(),
@@ -79,19 +102,18 @@ impl Mailbox {
     pub(super) fn record(&self, key: ParsedKey<'_>, change: &KeyChange<'_>) {
         match (key.area, change.deadline_ms) {
             (Area::New, Some(0)) => {
-                self.new_jobs.borrow_mut().insert(
-                    change.version,
-                    change.key,
-                    change.value.map(|value| &value[..]),
-                );
+                self.new_jobs.borrow_mut().insert_sent(change.version, change.key, change.value)
             }
+            (Area::Edit, Some(_)) => self.record_edit(key.item),
             // The ack of a job with a group leaves it to the leader to delete the job.
             (Area::Claimed, None) if !key.item.ends_with('g') => self.record_claim(key.item, None),
             (Area::Timer, Some(deadline_ms)) => self.record_claim(key.item, Some(deadline_ms)),
             (Area::Result, Some(_)) => self.record_claim(key.item, Some(0)),
             (Area::Settings | Area::Full, _) => self.is_reconfigured.set(true),
-            (Area::Timer | Area::Result, None) | (Area::Order | Area::Deduplication, _) => return,
-            (Area::New | Area::Claimed | Area::Paused, _)
+            (Area::Timer | Area::Result | Area::Edit, None) | (Area::Order | Area::Deduplication, _) => {
+                return;
+            }
+            (Area::New | Area::Claimed | Area::Paused | Area::Index | Area::Id, _)
             | (Area::Ready | Area::Delayed | Area::Blocked | Area::Dead | Area::Group | Area::Counts, _) => {
                 self.is_disturbed.set(true);
             }
@@ -113,6 +135,30 @@ impl Mailbox {
         requests.extract_if(.., |request| is_wanted(request)).collect()
     }
 
+    fn record_edit(&self, id: &str) {
+        let mut edits = self.edits.borrow_mut();
+        if edits.len() < EDITS_MAX {
+            edits.insert(id.to_owned());
+        } else {
+            self.has_unlisted_edits.set(true);
+        }
+    }
+
+    pub(super) fn has_edits(&self) -> bool {
+        self.has_unlisted_edits.get() || !self.edits.borrow().is_empty()
+    }
+
+    /// Denies a receive all further claims.
+    pub(super) fn withdraw(&self, receive_id: u64) {
+        let mut withdrawn = self.withdrawn.borrow_mut();
+        withdrawn.truncate(WITHDRAWN_MAX - 1);
+        withdrawn.push_front(receive_id);
+    }
+
+    pub(super) fn is_withdrawn(&self, receive_id: u64) -> bool {
+        receive_id != 0 && self.withdrawn.borrow().contains(&receive_id)
+    }
+
     fn record_claim(&self, claim: &str, due_ms: Option<u64>) {
         let mut changes = self.claim_changes.borrow_mut();
         match changes.len() < CLAIM_CHANGES_MAX {
@@ -125,39 +171,79 @@ impl Mailbox {
 /// The keys in [`Area::New`] in the order of their commits, which is by version and then by id.
 #[derive(Default)]
 pub(super) struct NewJobs {
-    /// Each key with its own version, and its value if that is cached. All are below `dropped_from`.
-    first: BTreeMap<(u64, Bytes), (u64, Option<Bytes>)>,
+    /// By the version of the send and the key. All are below `dropped_from`.
+    first: BTreeMap<(u64, Bytes), NewJob>,
     /// The first job that did not fit. It and all later ones must be found by a scan, once `first` is empty.
     dropped_from: Option<(u64, Bytes)>,
+    dropped: usize,
+    /// The number of jobs with a delay or a time, including those that did not fit.
+    delayed: usize,
+    /// During a scan, the keys that were sent since it began. It may find them too.
+    sent_in_scan: Option<BTreeSet<Bytes>>,
+}
+
+struct NewJob {
+    /// The version of the key. After a restore, it is above that of the send.
+    version: u64,
+    value: Option<Bytes>,
+    is_delayed: bool,
 }
 
 impl NewJobs {
-    pub(super) fn insert(&mut self, version: u64, key: &[u8], value: Option<&[u8]>) {
-        self.insert_at(version, version, key, value);
+    /// The state at the start of a scan.
+    pub(super) fn scanning() -> Self {
+        Self { sent_in_scan: Some(BTreeSet::new()), ..Self::default() }
     }
 
-    /// Inserts a job that was sent at `commit_version`. After a restore, that is below the `version` of its key.
-    pub(super) fn insert_at(&mut self, commit_version: u64, version: u64, key: &[u8], value: Option<&[u8]>) {
-        let order = (commit_version, Bytes::copy_from_slice(key));
+    pub(super) fn insert_scanned(&mut self, item: &Item, job: &v1::StoredJob) {
+        if !self.sent_in_scan.as_ref().is_some_and(|sent| sent.contains(&item.key)) {
+            self.insert(item.key.clone(), item.version, item.value.as_ref(), job);
+        }
+    }
+
+    pub(super) fn end_scan(&mut self) {
+        self.sent_in_scan = None;
+    }
+
+    fn insert_sent(&mut self, version: u64, key: &[u8], value: Option<&Bytes>) {
+        let key = Bytes::copy_from_slice(key);
+        if let Some(sent) = self.sent_in_scan.as_mut().filter(|sent| sent.len() < SENDS_IN_SCAN_MAX) {
+            sent.insert(key.clone());
+        }
+        self.insert(key, version, value, &value.cloned().and_then(decode_job).unwrap_or_default());
+    }
+
+    fn insert(&mut self, key: Bytes, version: u64, value: Option<&Bytes>, job: &v1::StoredJob) {
+        let (order, is_delayed) = ((commit_version(job, version), key), job.ready_at_ms != 0);
+        self.delayed += usize::from(is_delayed);
         if self.dropped_from.as_ref().is_some_and(|dropped| order >= *dropped) {
+            self.dropped += 1;
             return;
         }
         let value =
             value.filter(|value| value.len() <= CACHED_BYTES_MAX && self.first.len() < NEW_VALUES_MAX);
-        self.first.insert(order, (version, value.map(Bytes::copy_from_slice)));
+        let value = value.map(|value| Bytes::copy_from_slice(value));
+        let replaced = self.first.insert(order, NewJob { version, value, is_delayed });
+        self.delayed -= usize::from(replaced.is_some_and(|job| job.is_delayed));
         if self.first.len() > NEW_KEYS_MAX {
             self.dropped_from = self.first.pop_last().map(|(order, _)| order);
+            self.dropped += 1;
         }
     }
 
     pub(super) fn pop(&mut self) -> Option<Item> {
-        let ((_, key), (version, value)) = self.first.pop_first()?;
+        let ((_, key), NewJob { version, value, is_delayed }) = self.first.pop_first()?;
+        self.delayed -= usize::from(is_delayed);
         Some(Item { key, version, deadline_ms: 0, value })
     }
 
-    /// The number of jobs, not counting all those that did not fit.
     pub(super) fn count(&self) -> usize {
-        self.first.len() + usize::from(self.dropped_from.is_some())
+        self.first.len() + self.dropped
+    }
+
+    /// At most [`Self::count`].
+    pub(super) fn delayed_count(&self) -> usize {
+        self.delayed
     }
 
     pub(super) fn first_version(&self) -> Option<u64> {
@@ -167,5 +253,32 @@ impl NewJobs {
     /// Whether the next job can only be found by a scan.
     pub(super) fn needs_scan(&self) -> bool {
         self.first.is_empty() && self.dropped_from.is_some()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message as _;
+
+    use super::*;
+
+    #[test]
+    fn job_that_is_sent_during_a_scan_counts_once_even_if_it_does_not_fit() {
+        let mut jobs = NewJobs::scanning();
+        for version in 1..=1_000_u64 {
+            let job = v1::StoredJob {
+                id: format!("{version:032x}"),
+                ready_at_ms: version % 2,
+                ..Default::default()
+            };
+            let value = Some(job.encode_to_vec().into());
+            let item = Item { key: job.id.clone().into(), version, deadline_ms: 0, value };
+            if version > 200 {
+                jobs.insert_sent(version, &item.key, item.value.as_ref());
+            }
+            jobs.insert_scanned(&item, &job);
+        }
+        jobs.pop();
+        assert_eq!((jobs.count(), jobs.delayed_count()), (999, 499));
     }
 }

@@ -12,16 +12,27 @@ use krita_proto::v1;
 use krita_runtime::{Instant, Runtime};
 
 use crate::queues::partition::{MOVES_MAX, PAGE_ITEMS, Partition};
-use crate::queues::plan::{Allowance, Plan};
+use crate::queues::plan::{Allowance, Plan, is_first_of_group};
 use crate::queues::store::{Cursor, Item, Store};
 
-/// The areas that a purge of jobs empties. The blocked jobs go first, so that deleting a group's first job ends that
-/// group.
-const JOB_AREAS: [Area; 6] =
-    [Area::Blocked, Area::New, Area::Ready, Area::Delayed, Area::Claimed, Area::Group];
+/// The areas that a purge of jobs empties. The blocked jobs go first, so that deleting a group's first job releases
+/// only a job that is kept.
+const JOB_AREAS: [Area; 5] = [Area::Blocked, Area::New, Area::Ready, Area::Delayed, Area::Claimed];
+
+/// The areas without jobs: those that the deletion of a queue always empties, and those that kept jobs need.
+const OTHER_AREAS: [Area; 4] = [Area::Deduplication, Area::Settings, Area::Full, Area::Paused];
+const DEPENDENT_AREAS: [Area; 4] = [Area::Group, Area::Index, Area::Id, Area::Edit];
 
 /// The most groups that a repair has in memory.
 const REPAIR_GROUPS_MAX: usize = 64 * 1024;
+
+/// What one request of a redrive or a purge may do.
+#[derive(Clone, Copy)]
+pub(super) struct Limits {
+    /// It affects only the jobs that were sent, or became dead letters, before this version.
+    pub(super) before_version: u64,
+    pub(super) until: Instant,
+}
 
 /// How far a redrive or a purge has come.
 #[derive(Default)]
@@ -35,15 +46,15 @@ pub(super) struct Progress {
 pub(super) async fn redrive<R: Runtime>(
     partition: &mut Partition<'_, R>,
     request: &v1::QueueRedrive,
-    until: Instant,
+    Limits { before_version, until }: Limits,
 ) -> Result<Progress, Failure> {
     let (store, mut progress) = (partition.store, Progress::default());
     let ids: BTreeSet<&str> = request.ids.iter().map(String::as_str).collect();
-    let (mut plan, mut allowance) = (Plan::new(store, partition.counts)?, Allowance::new(MOVES_MAX));
+    let (mut plan, mut allowance) = (partition.plan()?, Allowance::new(MOVES_MAX));
     let mut dead = Cursor::new(store.layout.range(Area::Dead, ""), PAGE_ITEMS);
     while let Some(item) = dead.take(store).await? {
         let id = store.layout.item(&item.key).and_then(|name| name.get(PLACE_DIGITS..)).unwrap_or_default();
-        if !ids.is_empty() && !ids.contains(id) {
+        if item.version >= before_version || (!ids.is_empty() && !ids.contains(id)) {
             continue;
         }
         if !allowance.is_left() {
@@ -51,12 +62,18 @@ pub(super) async fn redrive<R: Runtime>(
             if store.runtime().now() >= until && progress.jobs > 0 {
                 return Ok(Progress { has_more: true, ..progress });
             }
-            (plan, allowance) = (Plan::new(store, partition.counts)?, Allowance::new(MOVES_MAX));
+            (plan, allowance) = (partition.plan()?, Allowance::new(MOVES_MAX));
         }
         let job = plan.remove(Area::Dead, &item).await?;
         allowance.spend(job.as_ref());
         if let Some(job) = job {
-            plan.admit(v1::QueueJob { attempts: 0, ready_at_ms: plan.now_ms, ..job }).await?;
+            plan.admit(v1::StoredJob {
+                attempts: 0,
+                ready_at_ms: plan.now_ms,
+                arrival_version: plan.stamp,
+                ..job
+            })
+            .await?;
             progress.jobs += 1;
         }
     }
@@ -68,58 +85,73 @@ pub(super) async fn redrive<R: Runtime>(
 pub(super) async fn purge<R: Runtime>(
     partition: &mut Partition<'_, R>,
     scope: v1::PurgeScope,
-    until: Instant,
+    Limits { before_version, until }: Limits,
 ) -> Result<Progress, Failure> {
     let (store, mut progress) = (partition.store, Progress::default());
     let areas = match scope {
         v1::PurgeScope::Unspecified => Vec::new(),
-        v1::PurgeScope::Jobs => JOB_AREAS.to_vec(),
+        v1::PurgeScope::Jobs => [&JOB_AREAS[..], &[Area::Group]].concat(),
         v1::PurgeScope::DeadLetters => vec![Area::Dead],
-        v1::PurgeScope::Queue => {
-            [&JOB_AREAS[..], &[Area::Dead, Area::Deduplication, Area::Settings, Area::Full, Area::Paused]]
-                .concat()
-        }
+        v1::PurgeScope::Queue => [&JOB_AREAS[..], &[Area::Dead], &DEPENDENT_AREAS, &OTHER_AREAS].concat(),
     };
+    let mut has_kept = false;
     for area in areas {
+        if has_kept && DEPENDENT_AREAS.contains(&area) {
+            continue;
+        }
+        let has_jobs = area == Area::Dead || JOB_AREAS.contains(&area);
         let mut cursor = Cursor::new(store.layout.range(area, ""), PAGE_ITEMS);
         while cursor.peek(store).await?.is_some() {
-            let mut plan = Plan::new(store, partition.counts)?;
-            for _ in 0..PAGE_ITEMS {
-                let Some(item) = cursor.take(store).await? else { break };
-                progress.jobs += u64::from(delete(&mut plan, store, area, item).await?);
+            let (mut plan, mut allowance) = (partition.plan()?, Allowance::new(PAGE_ITEMS));
+            while allowance.is_left()
+                && let Some(item) = cursor.take(store).await?
+            {
+                let job = if has_jobs { store.job(&item).await? } else { None };
+                // A job is never newer than its key.
+                let by_key = area == Area::New || scope == v1::PurgeScope::DeadLetters;
+                let is_later = |job: &v1::StoredJob| by_key || job.arrival_version >= before_version;
+                if item.version >= before_version && job.as_ref().is_some_and(is_later) {
+                    has_kept = true;
+                    continue;
+                }
+                allowance.spend(None);
+                progress.jobs += u64::from(has_jobs);
+                partition.forget(&item.key);
+                delete(&mut plan, store, area, item);
+                let Some(job) = job else { continue };
+                plan.unindex(area, &job.id);
+                match is_first_of_group(area, &job) {
+                    true if has_kept => plan.continue_group(&job.group, &mut allowance).await?,
+                    true => {
+                        plan.write(store.layout.key(Area::Group, &label(&job.group)), Action::Delete, None)
+                    }
+                    false => {}
+                }
             }
             partition.commit(plan).await?;
-            if store.runtime().now() >= until {
+            // The next request passes the kept jobs again, so this one stops only after it has deleted a key.
+            if allowance.jobs < PAGE_ITEMS && store.runtime().now() >= until {
                 return Ok(Progress { has_more: true, ..progress });
             }
         }
     }
-    if scope == v1::PurgeScope::Queue {
-        let mut plan = Plan::new(store, v1::QueueCounts::default())?;
+    if scope == v1::PurgeScope::Queue && !has_kept {
+        let mut plan = partition.plan()?;
+        plan.counts = v1::QueueCounts::default();
         plan.write(store.layout.registration(), Action::Delete, None);
         partition.commit(plan).await?;
     }
     Ok(progress)
 }
 
-/// Deletes a key and those that depend on it. Returns whether its area holds jobs.
-async fn delete<R: Runtime>(
-    plan: &mut Plan<'_, R>,
-    store: &Store<R>,
-    area: Area,
-    item: Item,
-) -> Result<bool, Failure> {
-    let is_first_of_group = matches!(area, Area::Ready | Area::Delayed | Area::Claimed);
-    if is_first_of_group && let Some(job) = store.job(&item).await?.filter(|job| !job.group.is_empty()) {
-        plan.write(store.layout.key(Area::Group, &label(&job.group)), Action::Delete, None);
-    }
+/// Deletes a key, and the other keys of its claim.
+fn delete<R: Runtime>(plan: &mut Plan<'_, R>, store: &Store<R>, area: Area, item: Item) {
     if let (Area::Claimed, Some(claim)) = (area, store.layout.item(&item.key)) {
         plan.write(store.layout.key(Area::Timer, claim), Action::Delete, None);
         plan.write(store.layout.key(Area::Result, claim), Action::Delete, None);
     }
     plan.write(item.key, Action::Delete, None);
     plan.uncount(area);
-    Ok(is_first_of_group || matches!(area, Area::Blocked | Area::New | Area::Dead))
 }
 
 /// Releases the next job of each group that has no first job.
@@ -147,7 +179,7 @@ pub(super) async fn repair_groups<R: Runtime>(partition: &mut Partition<'_, R>) 
         .await?;
         missing = missing.saturating_sub(stuck.len());
         while !stuck.is_empty() {
-            let (mut plan, mut allowance) = (Plan::new(store, partition.counts)?, Allowance::new(MOVES_MAX));
+            let (mut plan, mut allowance) = (partition.plan()?, Allowance::new(MOVES_MAX));
             while allowance.is_left()
                 && let Some(name) = stuck.pop_first()
             {
@@ -168,7 +200,7 @@ async fn visit_first_jobs<R: Runtime>(store: &Store<R>, mut visit: impl FnMut(&s
     for area in [Area::Ready, Area::Delayed, Area::Claimed] {
         let mut cursor = Cursor::new(store.layout.range(area, ""), PAGE_ITEMS);
         while let Some(item) = cursor.take(store).await? {
-            if let Some(job) = store.job(&item).await?.filter(|job| !job.group.is_empty()) {
+            if let Some(job) = store.job(&item).await?.filter(|job| is_first_of_group(area, job)) {
                 visit(&job.group);
             }
         }

@@ -15,6 +15,8 @@
 //! | `mailbox` | The same | Collects what arrives for a partition while its worker is busy |
 //! | `worker` | The same | Decides when a partition takes a step, and answers the requests |
 //! | `partition`, `plan`, `maintenance` | The same | The life cycle of jobs: what a step changes |
+//! | `claims` | The same | The claims in flight, and which request gets which job |
+//! | `by_id` | The same | The index of ids: finds, cancels and reschedules jobs |
 //! | `store` | The same | Reads and commits the keys of one partition |
 
 use std::rc::Rc;
@@ -28,6 +30,8 @@ use krita_proto::sharding::ShardRing;
 use krita_runtime::Runtime;
 
 mod admin;
+mod by_id;
+mod claims;
 mod mailbox;
 mod maintenance;
 mod partition;
@@ -61,7 +65,7 @@ pub(crate) struct Queues<R: Runtime, Q> {
 
 impl<R: Runtime, Q: Requests> Queues<R, Q> {
     pub(crate) fn new(handles: &Handles<'_, R>, admission: Rc<Admission<R>>, requests: Q) -> Self {
-        let admin = Rc::new(Administrator::new(handles.runtime.clone(), handles.clock.clone(), requests));
+        let admin = Rc::new(Administrator::new(handles, requests));
         let receivers = Rc::new(Receivers::new(handles.runtime.clone(), admin.clone()));
         Self { receivers, service: Rc::new(QueueService::new(handles, admission, admin.clone())), admin }
     }

@@ -1,8 +1,6 @@
 //! What the leader knows about one partition, and the step that moves its jobs. The state in memory is only a cache: it
 //! is dropped after any failure, and loaded again from the keys.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use bytes::Bytes;
 use krita_node_api::metrics::queues::{JobEvent, QueueMetrics};
 use krita_node_api::queue::layout::{Area, TIME_DIGITS, label};
@@ -10,12 +8,14 @@ use krita_node_api::request::Action;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::Expiry;
 use krita_node_machine::versions::VERSIONS_PER_MS;
-use krita_proto::queue::{ERROR_BYTES_MAX, JOBS_MAX, Receipt};
+use krita_proto::queue::{ERROR_BYTES_MAX, JOBS_MAX, Receipt, TIMED_OUT, scheduled_time_ms};
 use krita_proto::queue_restore::commit_version;
 use krita_proto::v1;
 use krita_runtime::Runtime;
 use prost::Message as _;
 
+use crate::queues::by_id::Index;
+use crate::queues::claims::{ClaimIds, Claims, Grants};
 use crate::queues::mailbox::{Mailbox, NewJobs};
 use crate::queues::plan::{Allowance, COUNTED, Plan, count_of};
 use crate::queues::store::{Cursor, Store};
@@ -40,49 +40,6 @@ const LOCKED_PAUSE_MS: u64 = 20;
 pub(super) const PAUSED: &str =
     "the queue is paused until its restore has finished; repeat the restore if it was interrupted";
 
-/// The claims in flight, each with the log time at which it needs the leader.
-#[derive(Default)]
-struct Claims {
-    by_name: BTreeMap<String, u64>,
-    by_time: BTreeSet<(u64, String)>,
-}
-
-impl Claims {
-    /// `None` removes the claim.
-    fn set(&mut self, claim: String, due_ms: Option<u64>) {
-        if let Some((name, before_ms)) = self.by_name.remove_entry(&claim) {
-            self.by_time.remove(&(before_ms, name));
-        }
-        if let Some(due_ms) = due_ms {
-            self.by_name.insert(claim.clone(), due_ms);
-            self.by_time.insert((due_ms, claim));
-        }
-    }
-}
-
-/// Distributes the jobs of one step among the requests for claims, in their order.
-struct Grants<'a> {
-    requests: &'a [v1::QueueClaim],
-    /// The jobs of each request, each with the name of its claim.
-    granted: Vec<Vec<(String, v1::QueueJob)>>,
-    /// The first request that may want more.
-    current: usize,
-    /// Never more jobs than the requests still want.
-    allowance: Allowance,
-}
-
-impl Grants<'_> {
-    /// The allowance must not be used up.
-    fn grant<R: Runtime>(&mut self, plan: &mut Plan<'_, R>, mut job: v1::QueueJob) {
-        while self.granted[self.current].len() >= self.requests[self.current].jobs_max as usize {
-            self.current += 1;
-        }
-        self.allowance.spend(Some(&job));
-        let claim = plan.claim(&mut job, self.requests[self.current].visibility_ms);
-        self.granted[self.current].push((claim, job));
-    }
-}
-
 /// Whether the counts that a partition has stored can be trusted.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum StoredCounts {
@@ -92,7 +49,7 @@ pub(super) enum StoredCounts {
 
 pub(super) struct Partition<'a, R: Runtime> {
     pub(super) store: &'a Store<R>,
-    mailbox: &'a Mailbox,
+    pub(super) mailbox: &'a Mailbox,
     metrics: &'a QueueMetrics,
     /// The settings that differ from the defaults; `None` if the queue was never configured.
     settings: Option<v1::QueueSettings>,
@@ -104,10 +61,14 @@ pub(super) struct Partition<'a, R: Runtime> {
     stored_counts: v1::QueueCounts,
     ready: Cursor,
     delayed: Cursor,
-    claims: Claims,
+    pub(super) claims: Claims,
+    pub(super) index: Index,
     /// When the first job in `ready` became ready, and when the first in `delayed` will.
     first_ready_ms: Option<u64>,
     first_delayed_ms: Option<u64>,
+    is_first_isolated: bool,
+    /// The shard's version at the last refresh.
+    version: u64,
     /// Since when there have been new jobs.
     new_since_ms: Option<u64>,
 }
@@ -142,6 +103,9 @@ impl<'a, R: Runtime> Partition<'a, R> {
             claims: Claims::default(),
             first_ready_ms: None,
             first_delayed_ms: None,
+            is_first_isolated: false,
+            version: 0,
+            index: Index::load(store, mailbox, stored).await?,
             new_since_ms: None,
         };
         partition.scan_new_jobs().await?;
@@ -167,11 +131,10 @@ impl<'a, R: Runtime> Partition<'a, R> {
             self.scan_new_jobs().await?;
         }
         for (claim, due_ms) in mailbox.claim_changes.take() {
-            if self.claims.by_name.contains_key(&claim) {
-                self.claims.set(claim, due_ms);
-            }
+            self.claims.set(&claim, due_ms);
         }
-        let (now_ms, _) = store.clocks()?;
+        let (now_ms, version) = store.clocks()?;
+        self.version = version;
         let has_new_jobs = mailbox.new_jobs.borrow().count() > 0;
         self.new_since_ms = has_new_jobs.then_some(self.new_since_ms.unwrap_or(now_ms));
         Ok(now_ms)
@@ -179,8 +142,9 @@ impl<'a, R: Runtime> Partition<'a, R> {
 
     /// The log time at which a step has work to do, even without a request.
     pub(super) fn due_ms(&self) -> Option<u64> {
-        let is_outdated = self.needs_registration() || self.counts != self.stored_counts;
-        let of_claims = self.claims.by_time.first().map(|(due_ms, _)| *due_ms);
+        let is_outdated =
+            self.needs_registration() || self.counts != self.stored_counts || self.has_index_work();
+        let of_claims = self.claims.first_due().map(|(due_ms, _)| *due_ms);
         [is_outdated.then_some(0), self.new_jobs_due_ms(), self.first_delayed_ms, of_claims]
             .into_iter()
             .flatten()
@@ -189,17 +153,22 @@ impl<'a, R: Runtime> Partition<'a, R> {
 
     /// The state as a reply reports it.
     pub(super) fn report(&self) -> v1::QueuePartitionReply {
-        let (new_jobs, in_flight) = (self.mailbox.new_jobs.borrow(), self.claims.by_name.len());
-        let ready = self.counts.ready.saturating_add(new_jobs.count() as u64);
+        let (new_jobs, in_flight) = (self.mailbox.new_jobs.borrow(), self.claims.count());
+        let (unsorted, unsorted_delayed) = (new_jobs.count() as u64, new_jobs.delayed_count() as u64);
+        let ready = self.counts.ready.saturating_add(unsorted - unsorted_delayed);
+        let delayed = self.counts.delayed.saturating_add(unsorted_delayed);
         let first_new_ms = new_jobs.first_version().map(|version| version / VERSIONS_PER_MS);
         let free_claims = if self.is_paused { 0 } else { CLAIMS_MAX.saturating_sub(in_flight) };
         v1::QueuePartitionReply {
-            counts: Some(v1::QueueCounts { ready, in_flight: in_flight as u64, ..self.counts }),
-            claimable: ready.min(free_claims as u64),
+            counts: Some(v1::QueueCounts { ready, delayed, in_flight: in_flight as u64, ..self.counts }),
+            // The delay of a new job may have passed.
+            claimable: ready.saturating_add(unsorted_delayed).min(free_claims as u64),
             oldest_ready_at_ms: self.first_ready_ms.or(first_new_ms).unwrap_or(0),
             settings: self.settings,
             full: self.is_full,
             paused: self.is_paused,
+            isolated: self.is_first_isolated,
+            next_version: self.version + 1,
             ..Default::default()
         }
     }
@@ -213,6 +182,28 @@ impl<'a, R: Runtime> Partition<'a, R> {
         self.settings.unwrap_or_default().or(v1::QueueSettings::DEFAULTS)
     }
 
+    pub(super) fn plan(&self) -> Result<Plan<'a, R>, Failure> {
+        Plan::new(self.store, self.counts, &self.index)
+    }
+
+    /// Records that a plan deletes a key from the middle of its area.
+    pub(super) fn forget(&mut self, key: &Bytes) {
+        self.ready.remove(key);
+        self.delayed.remove(key);
+    }
+
+    /// Returns the jobs that a receive has claimed, each with only its receipt.
+    pub(super) async fn claimed_by(&mut self, receive_id: u64) -> Result<Vec<v1::QueueJob>, Failure> {
+        let (store, mut jobs) = (self.store, Vec::new());
+        for claim in self.claims.select(store, |ids| receive_id != 0 && ids.receive == receive_id).await? {
+            if let Some(item) = store.get(store.layout.key(Area::Claimed, &claim)).await? {
+                let receipt = Receipt { partition: store.layout.partition(), claim, version: item.version };
+                jobs.push(v1::QueueJob { receipt: receipt.to_string(), ..Default::default() });
+            }
+        }
+        Ok(jobs)
+    }
+
     /// Does the work that is due and serves the requests, with at most one log entry. Returns each request's jobs.
     /// New jobs with a version up to `flush_through` are moved although they may not have lingered yet.
     pub(super) async fn step(
@@ -220,42 +211,63 @@ impl<'a, R: Runtime> Partition<'a, R> {
         requests: &[v1::QueueClaim],
         flush_through: u64,
     ) -> Result<Vec<Vec<v1::QueueJob>>, Failure> {
-        let mut plan = Plan::new(self.store, self.counts)?;
+        let mut plan = self.plan()?;
         let wanted = requests.iter().map(|request| request.jobs_max as usize).fold(0, usize::saturating_add);
-        let allowance =
-            Allowance::new(wanted.min(JOBS_MAX).min(CLAIMS_MAX.saturating_sub(self.claims.by_name.len())));
-        let mut grants =
-            Grants { requests, granted: vec![Vec::new(); requests.len()], current: 0, allowance };
+        let mut allowance =
+            Allowance::new(wanted.min(JOBS_MAX).min(CLAIMS_MAX.saturating_sub(self.claims.count())));
+        let (mut grants, mut granted) = (Grants::new(requests), vec![Vec::new(); requests.len()]);
+        // The claim of a job with an edit would fail the step.
+        let edits = &self.mailbox.edits;
+        let mut assign = |job: &mut v1::StoredJob| {
+            if edits.borrow().contains(&job.id) { None } else { grants.assign(job) }
+        };
+        let mut claim = |plan: &mut Plan<'_, R>, position: usize, mut job| {
+            granted[position].push((plan.claim(&mut job, requests[position].visibility_ms), job));
+        };
         if self.needs_registration() {
             plan.write(self.store.layout.registration(), Action::Put(Bytes::new()), None);
             self.is_registered = true;
         }
-        while grants.allowance.is_left()
-            && let Some(item) = self.ready.take(self.store).await?
+        while allowance.is_left()
+            && let Some(item) = self.ready.peek(self.store).await?
         {
-            if let Some(job) = plan.remove(Area::Ready, &item).await? {
-                grants.grant(&mut plan, job);
+            if let Some(mut job) = self.store.job(item).await? {
+                let Some(position) = assign(&mut job) else {
+                    // No later job overtakes this one.
+                    allowance.jobs = 0;
+                    break;
+                };
+                plan.delete(Area::Ready, item, &job);
+                allowance.spend(Some(&job));
+                claim(&mut plan, position, job);
             }
+            self.ready.take(self.store).await?;
         }
         self.end_claims(&mut plan).await?;
         self.promote_delayed(&mut plan).await?;
-        let demand = if grants.allowance.is_left() { grants.allowance.jobs } else { 0 };
+        let demand = if allowance.is_left() { allowance.jobs } else { 0 };
         self.admit_new_jobs(&mut plan, demand, flush_through).await?;
-        while grants.allowance.is_left()
+        while allowance.is_left()
+            && let Some(position) = plan.arrivals.front_mut().and_then(&mut assign)
             && let Some(job) = plan.arrivals.pop_front()
         {
-            grants.grant(&mut plan, job);
+            allowance.spend(Some(&job));
+            claim(&mut plan, position, job);
         }
         let version = self.commit(plan).await?;
         // The timers started before this time, so no claim is ended early.
         let (now_ms, _) = self.store.clocks()?;
         let mut delivered = Vec::with_capacity(requests.len());
-        for (request, granted) in requests.iter().zip(grants.granted) {
+        for (request, granted) in requests.iter().zip(granted) {
             let jobs = granted.into_iter().map(|(claim, job)| {
                 self.metrics.count(JobEvent::Delivered);
-                self.claims.set(claim.clone(), Some(now_ms + u64::from(request.visibility_ms)));
+                self.claims.insert(
+                    claim.clone(),
+                    now_ms + u64::from(request.visibility_ms),
+                    Some(ClaimIds::of(&job)),
+                );
                 let receipt = Receipt { partition: self.store.layout.partition(), claim, version };
-                v1::QueueJob { receipt: receipt.to_string(), ..job }
+                v1::QueueJob { receipt: receipt.to_string(), ..job.into() }
             });
             delivered.push(jobs.collect());
         }
@@ -282,7 +294,7 @@ impl<'a, R: Runtime> Partition<'a, R> {
 
     fn needs_registration(&self) -> bool {
         let has_jobs = self.new_since_ms.is_some() || self.counts != v1::QueueCounts::default();
-        !self.is_registered && (has_jobs || !self.claims.by_name.is_empty() || self.settings.is_some())
+        !self.is_registered && (has_jobs || self.claims.count() > 0 || self.settings.is_some())
     }
 
     fn new_jobs_due_ms(&self) -> Option<u64> {
@@ -311,11 +323,13 @@ impl<'a, R: Runtime> Partition<'a, R> {
                 self.metrics.count(JobEvent::Deduplicated);
                 continue;
             }
+            job.arrival_version = commit_version(&job, item.version);
             // A version tells the time of its commit, unless the version clock is ahead.
-            job.sent_at_ms = (commit_version(&job, item.version) / VERSIONS_PER_MS).min(plan.now_ms);
-            job.ready_at_ms = job.sent_at_ms.saturating_add(job.ready_at_ms);
+            job.sent_at_ms = (job.arrival_version / VERSIONS_PER_MS).min(plan.now_ms);
+            job.scheduled = scheduled_time_ms(job.ready_at_ms).is_some_and(|time_ms| time_ms > plan.now_ms);
+            job.ready_at_ms = due_ms(job.sent_at_ms, job.ready_at_ms);
             self.metrics.count(JobEvent::Sent);
-            plan.admit(job).await?;
+            if job.scheduled { plan.delay(&job) } else { plan.admit(job).await? }
         }
         if self.mailbox.new_jobs.borrow().count() == 0 {
             self.new_since_ms = None;
@@ -324,7 +338,7 @@ impl<'a, R: Runtime> Partition<'a, R> {
     }
 
     /// Checks the job's deduplication id, and records it if it is new.
-    async fn is_duplicate(&self, plan: &mut Plan<'_, R>, job: &v1::QueueJob) -> Result<bool, Failure> {
+    async fn is_duplicate(&self, plan: &mut Plan<'_, R>, job: &v1::StoredJob) -> Result<bool, Failure> {
         let ttl_ms = self.settings().deduplication_window_ms();
         if job.deduplication_id.is_empty() || ttl_ms == 0 {
             return Ok(false);
@@ -348,7 +362,10 @@ impl<'a, R: Runtime> Partition<'a, R> {
         {
             let job = plan.remove(Area::Delayed, &item).await?;
             allowance.spend(job.as_ref());
-            plan.arrivals.extend(job);
+            match job {
+                Some(job) if job.scheduled => plan.admit(v1::StoredJob { scheduled: false, ..job }).await?,
+                job => plan.arrivals.extend(job),
+            }
         }
         Ok(())
     }
@@ -358,10 +375,10 @@ impl<'a, R: Runtime> Partition<'a, R> {
         let mut allowance = Allowance::new(MOVES_MAX);
         while allowance.is_left()
             && let Some((_, claim)) =
-                self.claims.by_time.first().filter(|(due_ms, _)| *due_ms <= plan.now_ms).cloned()
+                self.claims.first_due().filter(|(due_ms, _)| *due_ms <= plan.now_ms).cloned()
         {
             let due_ms = self.end_claim(plan, &claim, &mut allowance).await?;
-            self.claims.set(claim, due_ms);
+            self.claims.set(&claim, due_ms);
         }
         Ok(())
     }
@@ -396,12 +413,8 @@ impl<'a, R: Runtime> Partition<'a, R> {
         plan.write(key(Area::Result), Action::Delete, result_version);
         let result = result.and_then(|item| v1::QueueResult::decode(item.value?).ok());
         let group = job.group.clone();
-        if self.apply_result(plan, job, result) == Fate::Left
-            && !group.is_empty()
-            && let Some(next) = plan.advance(label(&group)).await?
-        {
-            allowance.spend(Some(&next));
-            plan.schedule(next);
+        if self.apply_result(plan, job, result) == Fate::Left && !group.is_empty() {
+            plan.continue_group(&group, allowance).await?;
         }
         Ok(None)
     }
@@ -410,15 +423,25 @@ impl<'a, R: Runtime> Partition<'a, R> {
     fn apply_result(
         &self,
         plan: &mut Plan<'_, R>,
-        mut job: v1::QueueJob,
+        mut job: v1::StoredJob,
         result: Option<v1::QueueResult>,
     ) -> Fate {
         let settings = self.settings();
+        let was_prefetched = std::mem::take(&mut job.prefetched);
+        job.receive_id = 0;
         let (event, nack) = match result {
             Some(v1::QueueResult { nack: None }) => return Fate::Left,
             Some(v1::QueueResult { nack: Some(nack) }) => (JobEvent::Nacked, nack),
+            // The job may never have started. If it has crashed its client, the next attempt shows that.
+            None if was_prefetched => {
+                job.isolated = true;
+                let action = v1::NackAction::Release as i32;
+                (JobEvent::TimedOut, v1::OperationNack { action, ..Default::default() })
+            }
             None => {
-                let error = "the visibility timeout passed".to_owned();
+                // Another job of its batch may have crashed the client. One crash alone does not break up the batch.
+                job.isolated |= job.attempts >= 2 || settings.max_attempts() == 2;
+                let error = TIMED_OUT.to_owned();
                 (JobEvent::TimedOut, v1::OperationNack { delay_ms: Some(0), error, ..Default::default() })
             }
         };
@@ -441,19 +464,21 @@ impl<'a, R: Runtime> Partition<'a, R> {
                 return Fate::Left;
             }
         };
-        plan.schedule(v1::QueueJob { ready_at_ms: plan.now_ms.saturating_add(delay_ms), ..job });
+        plan.schedule(v1::StoredJob { ready_at_ms: plan.now_ms.saturating_add(delay_ms), ..job });
         Fate::Stays
     }
 
     /// Finds the first ready and the first delayed job, and corrects a count that contradicts them.
     async fn inspect_fronts(&mut self) -> Result<(), Failure> {
-        self.first_ready_ms = None;
+        (self.first_ready_ms, self.is_first_isolated) = (None, false);
         while self.first_ready_ms.is_none()
             && let Some(item) = self.ready.peek(self.store).await?
         {
-            self.first_ready_ms = self.store.job(item).await?.map(|job| job.ready_at_ms);
-            if self.first_ready_ms.is_none() {
-                self.ready.take(self.store).await?;
+            match self.store.job(item).await? {
+                Some(job) => {
+                    (self.first_ready_ms, self.is_first_isolated) = (Some(job.ready_at_ms), job.isolated)
+                }
+                None => drop(self.ready.take(self.store).await?),
             }
         }
         self.first_delayed_ms = self.next_delayed_ms().await?;
@@ -470,27 +495,27 @@ impl<'a, R: Runtime> Partition<'a, R> {
     }
 
     async fn scan_new_jobs(&self) -> Result<(), Failure> {
-        self.mailbox.new_jobs.replace(NewJobs::default());
+        self.mailbox.new_jobs.replace(NewJobs::scanning());
         let mut cursor = Cursor::new(self.store.layout.range(Area::New, ""), PAGE_ITEMS);
         while let Some(item) = cursor.take(self.store).await? {
             // A malformed key stays forever, and must not take the place of a job.
             if let Some(job) = self.store.job(&item).await? {
-                let (sent, value) = (commit_version(&job, item.version), item.value.as_deref());
-                self.mailbox.new_jobs.borrow_mut().insert_at(sent, item.version, &item.key, value);
+                self.mailbox.new_jobs.borrow_mut().insert_scanned(&item, &job);
             }
         }
+        self.mailbox.new_jobs.borrow_mut().end_scan();
         Ok(())
     }
 
     async fn scan_claims(&mut self) -> Result<(), Failure> {
         let store = self.store;
         let mut claimed = Cursor::new(store.layout.range(Area::Claimed, ""), PAGE_ITEMS);
-        while self.claims.by_name.len() < 2 * CLAIMS_MAX
+        while self.claims.count() < 2 * CLAIMS_MAX
             && let Some(item) = claimed.take(store).await?
         {
             let claim = store.layout.item(&item.key).expect("a cursor returns only the partition's keys");
             let timer = store.get(store.layout.key(Area::Timer, claim)).await?;
-            self.claims.set(claim.to_owned(), Some(timer.map_or(0, |timer| timer.deadline_ms)));
+            self.claims.insert(claim.to_owned(), timer.map_or(0, |timer| timer.deadline_ms), None);
         }
         Ok(())
     }
@@ -512,6 +537,11 @@ impl<'a, R: Runtime> Partition<'a, R> {
 enum Fate {
     Stays,
     Left,
+}
+
+/// When a job is due, given the time of a commit and its field `delay_ms`.
+pub(super) fn due_ms(commit_ms: u64, delay_ms: u64) -> u64 {
+    scheduled_time_ms(delay_ms).unwrap_or(commit_ms.saturating_add(delay_ms)).max(commit_ms)
 }
 
 /// The delay after a job's attempt with this number has failed.

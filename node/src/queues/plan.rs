@@ -18,6 +18,7 @@ use krita_proto::v1;
 use krita_runtime::Runtime;
 use prost::Message as _;
 
+use crate::queues::by_id::Index;
 use crate::queues::store::{CACHED_BYTES_MAX, Cursor, Item, Store};
 
 /// The latest time that fits in a key.
@@ -39,9 +40,9 @@ impl Allowance {
     }
 
     /// Accounts for one key, which may have turned out not to be a job.
-    pub(super) fn spend(&mut self, job: Option<&v1::QueueJob>) {
+    pub(super) fn spend(&mut self, job: Option<&v1::StoredJob>) {
         self.jobs = self.jobs.saturating_sub(1);
-        self.bytes = self.bytes.saturating_sub(job.map_or(0, v1::QueueJob::encoded_len));
+        self.bytes = self.bytes.saturating_sub(job.map_or(0, v1::StoredJob::encoded_len));
     }
 }
 
@@ -56,14 +57,16 @@ pub(super) struct Plan<'a, R: Runtime> {
     store: &'a Store<R>,
     pub(super) now_ms: u64,
     /// The first part of this step's places. It is above those of earlier steps, and at most the version of this one.
-    stamp: u64,
+    pub(super) stamp: u64,
+    /// Whether the partition keeps an index of ids.
+    is_indexed: bool,
     places: u16,
     operations: BTreeMap<Bytes, KeyOperation>,
     groups: BTreeMap<String, Group>,
     /// The numbers of jobs after this step, except for those in flight.
     pub(super) counts: v1::QueueCounts,
     /// The jobs that have become ready in this step. Those that are not claimed in it are stored at its end.
-    pub(super) arrivals: VecDeque<v1::QueueJob>,
+    pub(super) arrivals: VecDeque<v1::StoredJob>,
     /// The keys that this step adds to [`Area::Ready`] and [`Area::Delayed`].
     inserted: Vec<(Area, Item)>,
 }
@@ -76,13 +79,14 @@ pub(super) struct Committed {
 }
 
 impl<'a, R: Runtime> Plan<'a, R> {
-    pub(super) fn new(store: &'a Store<R>, counts: v1::QueueCounts) -> Result<Self, Failure> {
+    pub(super) fn new(store: &'a Store<R>, counts: v1::QueueCounts, index: &Index) -> Result<Self, Failure> {
         let (now_ms, version) = store.clocks()?;
         Ok(Self {
             store,
             now_ms,
             stamp: version_at(now_ms).max(version + 1),
             places: 0,
+            is_indexed: *index != Index::Absent,
             operations: BTreeMap::new(),
             groups: BTreeMap::new(),
             counts,
@@ -102,13 +106,32 @@ impl<'a, R: Runtime> Plan<'a, R> {
     }
 
     /// Deletes an item of an area and returns its job. An item that is not a job is left alone.
-    pub(super) async fn remove(&mut self, area: Area, item: &Item) -> Result<Option<v1::QueueJob>, Failure> {
+    pub(super) async fn remove(&mut self, area: Area, item: &Item) -> Result<Option<v1::StoredJob>, Failure> {
         let job = self.store.job(item).await?;
-        if job.is_some() {
-            self.write(item.key.clone(), Action::Delete, Some(item.version));
-            self.uncount(area);
+        if let Some(job) = &job {
+            self.delete(area, item, job);
         }
         Ok(job)
+    }
+
+    /// Like [`Self::remove`], for a job that has been read.
+    pub(super) fn delete(&mut self, area: Area, item: &Item, job: &v1::StoredJob) {
+        self.write(item.key.clone(), Action::Delete, Some(item.version));
+        self.uncount(area);
+        self.unindex(area, &job.id);
+    }
+
+    /// Records in the index of ids that a job is stored under `key`.
+    pub(super) fn index(&mut self, id: &str, key: &Bytes) {
+        let layout = &self.store.layout;
+        self.write(layout.key(Area::Id, id), Action::Put(key.slice(layout.prefix().len()..)), None);
+    }
+
+    /// Removes a job that leaves an area from the index of ids.
+    pub(super) fn unindex(&mut self, area: Area, id: &str) {
+        if self.is_indexed && COUNTED.contains(&area) {
+            self.write(self.store.layout.key(Area::Id, id), Action::Delete, None);
+        }
     }
 
     /// Records that a key of the area is deleted.
@@ -119,7 +142,7 @@ impl<'a, R: Runtime> Plan<'a, R> {
     }
 
     /// Adds a job to the partition. A job of a group goes to the end of that group.
-    pub(super) async fn admit(&mut self, job: v1::QueueJob) -> Result<(), Failure> {
+    pub(super) async fn admit(&mut self, job: v1::StoredJob) -> Result<(), Failure> {
         if job.group.is_empty() {
             self.schedule(job);
             return Ok(());
@@ -136,33 +159,42 @@ impl<'a, R: Runtime> Plan<'a, R> {
     }
 
     /// Makes a job ready, now or at its `ready_at_ms`. It must be the first of its group, if it has one.
-    pub(super) fn schedule(&mut self, job: v1::QueueJob) {
+    pub(super) fn schedule(&mut self, job: v1::StoredJob) {
         if job.ready_at_ms <= self.now_ms {
             return self.arrivals.push_back(job);
         }
+        self.delay(&job);
+    }
+
+    /// Stores a job until its `ready_at_ms`.
+    pub(super) fn delay(&mut self, job: &v1::StoredJob) {
         let item = format!("{:012x}{}", job.ready_at_ms.min(TIME_MS_MAX), self.next_place());
-        self.store_job(Area::Delayed, &item, &job);
+        self.store_job(Area::Delayed, &item, job);
     }
 
     /// Claims a job for one more attempt. Returns the name of the claim.
-    pub(super) fn claim(&mut self, job: &mut v1::QueueJob, visibility_ms: u32) -> String {
+    pub(super) fn claim(&mut self, job: &mut v1::StoredJob, visibility_ms: u32) -> String {
         job.attempts = job.attempts.saturating_add(1);
         let claim = self.next_place() + if job.group.is_empty() { "" } else { "g" };
         self.store_job(Area::Claimed, &claim, job);
         let timer = Action::PutExpiring(Bytes::new(), Expiry::After { ttl_ms: visibility_ms.into() });
         self.write(self.store.layout.key(Area::Timer, &claim), timer, None);
+        if self.is_indexed {
+            // This fails the step if a client cancels or reschedules the job first.
+            self.write(self.store.layout.key(Area::Edit, &job.id), Action::Check, Some(0));
+        }
         claim
     }
 
     /// Stores a job as a dead letter. The caller must then [`Self::advance`] its group.
-    pub(super) fn bury(&mut self, job: v1::QueueJob) {
+    pub(super) fn bury(&mut self, job: v1::StoredJob) {
         let item = format!("{}{}", self.next_place(), job.id);
-        self.store_job(Area::Dead, &item, &v1::QueueJob { ready_at_ms: self.now_ms, ..job });
+        self.store_job(Area::Dead, &item, &v1::StoredJob { ready_at_ms: self.now_ms, ..job });
     }
 
     /// Releases the next job of a group whose first job has left. It must precede every [`Self::admit`] of the step,
     /// because it finds only the blocked jobs that are already stored. `name` is the group's [`label`].
-    pub(super) async fn advance(&mut self, name: String) -> Result<Option<v1::QueueJob>, Failure> {
+    pub(super) async fn advance(&mut self, name: String) -> Result<Option<v1::StoredJob>, Failure> {
         let store = self.store;
         let after = self.group(&name).await?.cursor.clone().unwrap_or_default();
         let range = KeyRange {
@@ -181,6 +213,19 @@ impl<'a, R: Runtime> Plan<'a, R> {
         let (cursor, job) = next.unzip();
         self.groups.insert(name, Group { cursor, is_changed: true });
         Ok(job)
+    }
+
+    /// Releases and schedules the next job of a group, as in [`Self::advance`].
+    pub(super) async fn continue_group(
+        &mut self,
+        group: &str,
+        allowance: &mut Allowance,
+    ) -> Result<(), Failure> {
+        if let Some(next) = self.advance(label(group)).await? {
+            allowance.spend(Some(&next));
+            self.schedule(next);
+        }
+        Ok(())
     }
 
     /// Commits the step. `stored_counts` is the current value of [`Area::Counts`]. Returns `None`, and writes no entry,
@@ -226,10 +271,13 @@ impl<'a, R: Runtime> Plan<'a, R> {
         Ok(self.groups.get_mut(name).expect("the group has just been loaded"))
     }
 
-    fn store_job(&mut self, area: Area, item: &str, job: &v1::QueueJob) {
+    fn store_job(&mut self, area: Area, item: &str, job: &v1::StoredJob) {
         let (key, value) = (self.store.layout.key(area, item), Bytes::from(job.encode_to_vec()));
         if let Some(count) = count_of(&mut self.counts, area) {
             *count = count.saturating_add(1);
+        }
+        if self.is_indexed && COUNTED.contains(&area) {
+            self.index(&job.id, &key);
         }
         if matches!(area, Area::Ready | Area::Delayed) {
             let value = (value.len() <= CACHED_BYTES_MAX).then(|| value.clone());
@@ -242,6 +290,11 @@ impl<'a, R: Runtime> Plan<'a, R> {
         self.places = self.places.checked_add(1).expect("the allowances of a step are far smaller");
         format!("{:014x}{:04x}", self.stamp, self.places)
     }
+}
+
+/// Whether a job in this area blocks the other jobs of its group.
+pub(super) fn is_first_of_group(area: Area, job: &v1::StoredJob) -> bool {
+    matches!(area, Area::Ready | Area::Delayed | Area::Claimed) && !job.group.is_empty() && !job.scheduled
 }
 
 /// The areas whose numbers of keys are stored in [`Area::Counts`].

@@ -18,7 +18,6 @@ use krita_node_base::quota::{Quota, QuotaLimits, QuotaSlot};
 use krita_node_base::tenant::Tenant;
 use krita_proto::queue::PARTITIONS;
 use krita_proto::v1;
-use krita_proto::v1::operation::Operation as Kind;
 use krita_proto::v1::queue_partition::Action;
 use krita_runtime::{Instant, Notify, Runtime, TaskClass, timeout};
 
@@ -47,9 +46,6 @@ const HINT_TTL: Duration = Duration::from_secs(10);
 /// How long a receiver waits for all partitions to renew outdated hints, before it uses those that it has.
 const FIRST_PROBE_WAIT: Duration = Duration::from_millis(50);
 
-/// A receive that waits for less than this probes every partition before it reports that there is no job.
-const SHORT_WAIT_MS: u32 = 1_000;
-
 pub(crate) struct Receivers<R: Runtime, Q> {
     runtime: R,
     admin: Rc<Administrator<R, Q>>,
@@ -77,9 +73,22 @@ struct Hint {
     oldest_ready_at_ms: u64,
     failure: Option<Failure>,
     is_paused: bool,
+    /// The next job must be claimed alone.
+    is_isolated: bool,
+    /// The partition has confirmed, at this time or later, that it had no job.
+    empty_at: Option<Instant>,
     /// The number of jobs that this core's claims in flight are requesting.
     reserved: u64,
     is_watched: bool,
+}
+
+/// The result of one round of claims.
+#[derive(Default)]
+struct Claimed {
+    jobs: Vec<v1::QueueJob>,
+    /// One of the failures.
+    failure: Option<Failure>,
+    is_withdrawn: bool,
 }
 
 impl Hint {
@@ -97,6 +106,13 @@ impl Queue {
             let Some((partition, hint)) = available.min_by_key(|(_, hint)| hint.oldest_ready_at_ms) else {
                 break;
             };
+            if hint.is_isolated {
+                if shares.is_empty() {
+                    hint.reserved += 1;
+                    return vec![(partition, 1)];
+                }
+                break;
+            }
             let jobs = hint.unreserved().min(left.into()) as u32;
             hint.reserved += u64::from(jobs);
             shares.push((partition, jobs));
@@ -118,7 +134,18 @@ impl Queue {
         let result = if hint.is_paused { Err(Failure::unavailable(PAUSED)) } else { result };
         (hint.claimable, hint.oldest_ready_at_ms) =
             result.as_ref().map_or((0, 0), |reply| (reply.claimable, reply.oldest_ready_at_ms));
+        hint.is_isolated = result.as_ref().is_ok_and(|reply| reply.isolated);
         hint.failure = result.as_ref().err().cloned();
+        result
+    }
+
+    /// Like [`Self::record`], for a reply that a quorum has confirmed at `time` or later.
+    fn record_confirmed(&self, partition: u32, result: PartitionResult, time: Instant) -> PartitionResult {
+        let result = self.record(partition, result);
+        if result.as_ref().is_ok_and(|reply| reply.claimable == 0) {
+            let hint = &mut self.hints.borrow_mut()[partition as usize];
+            hint.empty_at = hint.empty_at.max(Some(time));
+        }
         result
     }
 
@@ -131,13 +158,16 @@ impl Queue {
         }
     }
 
-    /// The last failure, if a partition is paused or none responds. A pause may never end without an operator.
-    fn outage(&self) -> Option<Failure> {
+    /// The partitions that have not confirmed that they are empty after `since`, or have failed.
+    fn unconfirmed(&self, since: Instant) -> Vec<u32> {
         let hints = self.hints.borrow();
-        if let Some(paused) = hints.iter().find(|hint| hint.is_paused) {
-            return paused.failure.clone();
-        }
-        hints[0].failure.clone().filter(|_| hints.iter().all(|hint| hint.failure.is_some()))
+        let is_open = |hint: &Hint| hint.failure.is_some() || hint.empty_at.is_none_or(|time| time <= since);
+        (0..).zip(hints.iter()).filter(|(_, hint)| is_open(hint)).map(|(partition, _)| partition).collect()
+    }
+
+    /// The last failure of any partition.
+    fn outage(&self) -> Option<Failure> {
+        self.hints.borrow().iter().find_map(|hint| hint.failure.clone())
     }
 }
 
@@ -149,7 +179,7 @@ impl<R: Runtime, Q: Requests> Receivers<R, Q> {
     /// Serves a valid, authorized request whose defaults are filled in.
     pub(crate) async fn receive(
         self: Rc<Self>,
-        request: v1::ReceiveJobs,
+        request: v1::ReceiveJobsExtended,
         tenant: Tenant,
         responder: Responder,
     ) {
@@ -167,7 +197,13 @@ impl<R: Runtime, Q: Requests> Receivers<R, Q> {
         match result {
             Ok(jobs) if !jobs.is_empty() && !responder.is_wanted() => {
                 responder.fail(&abandoned());
-                Box::pin(self.release(&request, jobs)).await;
+                let release = self.admin.release(&queue.name, &jobs, self.runtime.now() + ROUND_TIMEOUT);
+                if let Err(failure) = Box::pin(release).await {
+                    tracing::debug!(
+                        reason = failure.message,
+                        "cannot release jobs; they are left to time out"
+                    );
+                }
             }
             result => responder.result(result.map(|jobs| v1::ReceiveJobsReply { jobs })),
         }
@@ -204,11 +240,12 @@ impl<R: Runtime, Q: Requests> Receivers<R, Q> {
     async fn claim_when_ready(
         self: &Rc<Self>,
         queue: &Rc<Queue>,
-        request: &v1::ReceiveJobs,
+        request: &v1::ReceiveJobsExtended,
         is_outdated: bool,
         client: &Responder,
     ) -> Result<Vec<v1::QueueJob>, Failure> {
-        let until = self.runtime.now() + Duration::from_millis(request.wait_ms.into());
+        let began = self.runtime.now();
+        let until = began + Duration::from_millis(request.wait_ms.into());
         let grace = Duration::from_millis(request.timeout_ms.into());
         let limit = grace.min(ROUND_TIMEOUT);
         queue.arrivals.update(|arrivals| arrivals + 1);
@@ -217,7 +254,7 @@ impl<R: Runtime, Q: Requests> Receivers<R, Q> {
         if is_outdated {
             stages.enter("probe");
             // The watches find whatever this misses.
-            let _ = timeout(&self.runtime, FIRST_PROBE_WAIT, Box::pin(self.probe(queue, limit))).await;
+            let _ = timeout(&self.runtime, FIRST_PROBE_WAIT, Box::pin(self.probe(queue, began, limit))).await;
         }
         // The last failure since the final probe began, if it has.
         let mut probed: Option<Option<Failure>> = None;
@@ -227,9 +264,13 @@ impl<R: Runtime, Q: Requests> Receivers<R, Q> {
             queue.wake_next();
             if !shares.is_empty() {
                 stages.enter("claim");
-                let (jobs, failure) = self.claim(queue, shares, request.visibility_ms, limit).await;
-                if !jobs.is_empty() || self.runtime.now() >= until + grace / 2 {
-                    return failure.filter(|_| jobs.is_empty()).map_or(Ok(jobs), Err);
+                let Claimed { jobs, failure, is_withdrawn } = self.claim(queue, shares, request, limit).await;
+                if !jobs.is_empty() || is_withdrawn {
+                    return Ok(jobs);
+                }
+                if self.runtime.now() >= until + grace / 2 {
+                    let busy = "cannot tell in time whether a job is ready: the queue is busy; retry";
+                    return Err(failure.unwrap_or_else(|| Failure::unavailable(busy)));
                 }
                 probed = probed.map(|earlier| failure.or(earlier));
             } else if now < until {
@@ -239,50 +280,68 @@ impl<R: Runtime, Q: Requests> Receivers<R, Q> {
                 // The next round finds out which of the three has happened.
                 let _ = timeout(&self.runtime, until.since(now), select(woken, abandoned)).await;
                 queue.parked.borrow_mut().remove(&arrival);
-            } else if request.wait_ms < SHORT_WAIT_MS && probed.is_none() {
+            } else if probed.is_none() {
                 stages.enter("probe");
-                probed = Some(Box::pin(self.probe(queue, limit)).await);
+                // After a long wait, the watches have confirmed the partitions that are available.
+                let since =
+                    if until.since(began) > Duration::from_millis(WATCH_MS.into()) { began } else { until };
+                probed = Some(Box::pin(self.probe(queue, since, limit)).await);
             } else {
-                return probed.unwrap_or_else(|| queue.outage()).map_or(Ok(Vec::new()), Err);
+                return probed.flatten().or_else(|| queue.outage()).map_or(Ok(Vec::new()), Err);
             }
         }
         Err(abandoned())
     }
 
-    /// Claims the reserved shares. Returns the jobs, and one of the failures.
+    /// Claims the reserved shares.
     async fn claim(
         self: &Rc<Self>,
         queue: &Rc<Queue>,
         shares: Vec<(u32, u32)>,
-        visibility_ms: u32,
+        request: &v1::ReceiveJobsExtended,
         limit: Duration,
-    ) -> (Vec<v1::QueueJob>, Option<Failure>) {
-        let claims = shares.into_iter().map(|(partition, jobs_max)| async move {
-            let action = Action::Claim(v1::QueueClaim { jobs_max, visibility_ms });
+    ) -> Claimed {
+        let (started, shared) = (request.jobs_max - request.prefetch, shares.len() > 1);
+        let v1::ReceiveJobsExtended { visibility_ms, receive_id, .. } = *request;
+        let shares = shares.into_iter().scan(started, |started, (partition, jobs_max)| {
+            let prefetch = jobs_max.saturating_sub(*started);
+            *started -= jobs_max - prefetch;
+            Some((partition, jobs_max, prefetch))
+        });
+        let claims = shares.map(|(partition, jobs_max, prefetch)| async move {
+            let action =
+                Action::Claim(v1::QueueClaim { jobs_max, visibility_ms, prefetch, shared, receive_id });
             let result = self.admin.request_once(&queue.name, partition, action, limit).await;
             queue.hints.borrow_mut()[partition as usize].reserved -= u64::from(jobs_max);
             let result = queue.record(partition, result);
             self.start_watches(queue);
             result
         });
-        let (mut jobs, mut failure) = (Vec::new(), None);
+        let mut claimed = Claimed::default();
         for result in join_all(claims).await {
             match result {
-                Ok(reply) => jobs.extend(reply.jobs),
-                Err(failed) => failure = Some(failed),
+                Ok(reply) => {
+                    claimed.jobs.extend(reply.jobs);
+                    claimed.is_withdrawn |= reply.withdrawn;
+                }
+                Err(failure) => claimed.failure = Some(failure),
             }
         }
-        jobs.sort_by_key(|job| job.ready_at_ms);
-        (jobs, failure)
+        // The jobs that count as started must stay ahead of the prefetched ones.
+        let middle = claimed.jobs.len().min(started as usize);
+        let (first, prefetched) = claimed.jobs.split_at_mut(middle);
+        first.sort_by_key(|job| job.ready_at_ms);
+        prefetched.sort_by_key(|job| job.ready_at_ms);
+        claimed
     }
 
-    /// Renews all hints by linearizable reads. Returns one of the failures.
-    async fn probe(&self, queue: &Queue, limit: Duration) -> Option<Failure> {
-        let deadline = self.runtime.now() + limit;
-        let probes = (0..PARTITIONS).map(|partition| async move {
+    /// Reads the partitions linearizably, unless they were found empty after `since`. Returns one of the failures.
+    async fn probe(&self, queue: &Queue, since: Instant, limit: Duration) -> Option<Failure> {
+        let now = self.runtime.now();
+        let probes = queue.unconfirmed(since).into_iter().map(|partition| async move {
             let action = Action::Report(v1::QueueReport::Confirmed as i32);
-            let result = self.admin.request(&queue.name, partition, action, deadline).await;
-            let result = queue.record(partition, result);
+            let result = self.admin.request(&queue.name, partition, action, now + limit).await;
+            let result = queue.record_confirmed(partition, result, now);
             queue.wake_next();
             result.err()
         });
@@ -306,9 +365,12 @@ impl<R: Runtime, Q: Requests> Receivers<R, Q> {
         let limit = Duration::from_millis(WATCH_MS.into()) + ROUND_TIMEOUT;
         loop {
             let is_paused = queue.hints.borrow()[partition as usize].is_paused;
-            let action = Action::WatchMs(if is_paused { PAUSED_WATCH_MS } else { WATCH_MS });
-            let result = self.admin.request_once(&queue.name, partition, action, limit).await;
-            let result = queue.record(partition, result);
+            let wait_ms = if is_paused { PAUSED_WATCH_MS } else { WATCH_MS };
+            // A watch without a job ends after its wait, with a read that a quorum confirms.
+            let end = self.runtime.now() + Duration::from_millis(wait_ms.into());
+            let result =
+                self.admin.request_once(&queue.name, partition, Action::WatchMs(wait_ms), limit).await;
+            let result = queue.record_confirmed(partition, result, end.min(self.runtime.now()));
             queue.wake_next();
             if result.is_err() {
                 self.runtime.sleep(RETRY_INTERVAL).await;
@@ -319,17 +381,6 @@ impl<R: Runtime, Q: Requests> Receivers<R, Q> {
                 hint.is_watched = false;
                 return;
             }
-        }
-    }
-
-    /// Returns the jobs that were claimed for a client that has gone, without counting the attempt.
-    async fn release(&self, request: &v1::ReceiveJobs, jobs: Vec<v1::QueueJob>) {
-        let nacks = jobs.into_iter().map(|job| {
-            let (queue, action) = (request.queue.clone(), v1::NackAction::Release as i32);
-            Kind::Nack(v1::OperationNack { queue, receipt: job.receipt, action, ..Default::default() })
-        });
-        if let Err(failure) = self.admin.transact(nacks.collect(), self.runtime.now() + ROUND_TIMEOUT).await {
-            tracing::debug!(reason = failure.message, "cannot release jobs; they are left to time out");
         }
     }
 }

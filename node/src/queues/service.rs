@@ -143,7 +143,9 @@ impl<R: Runtime, Q: Requests> QueueService<R, Q> {
         }
         let layout = Layout::new(&request.queue, request.partition);
         let action = request.action.expect("the request has been validated");
-        if matches!(action, Action::Report(report) if report != v1::QueueReport::Estimate as i32) {
+        if matches!(action, Action::Report(report) if report != v1::QueueReport::Estimate as i32)
+            || matches!(action, Action::Find(_) | Action::Withdraw(_))
+        {
             self.await_commits(shard, &layout, deadline).await?;
         }
         let led = match self.led_shard(shard) {
@@ -163,7 +165,18 @@ impl<R: Runtime, Q: Requests> QueueService<R, Q> {
         let watch =
             if let Action::WatchMs(ms) = action { Some(Duration::from_millis(ms.into())) } else { None };
         let (reply, replied) = oneshot::channel();
-        mailbox.requests.borrow_mut().push(Request { action, version, is_stepped: false, reply });
+        let before_version = if request.before_version == 0 { u64::MAX } else { request.before_version };
+        let sort_until = (request.sort_ms != 0)
+            .then(|| self.runtime.now() + Duration::from_millis(request.sort_ms.into()));
+        mailbox.requests.borrow_mut().push(Request {
+            action,
+            version,
+            before_version,
+            sort_until,
+            is_edited: !mailbox.has_edits(),
+            is_stepped: false,
+            reply,
+        });
         mailbox.notify_of_use();
         let left = deadline.since(self.runtime.now());
         match timeout(&self.runtime, watch.map_or(left, |watch| watch.min(left)), replied).await {

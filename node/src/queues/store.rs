@@ -124,7 +124,7 @@ impl<R: Runtime> Store<R> {
     }
 
     /// The job in an item; `None` if the key has changed, or if it does not hold a job.
-    pub(super) async fn job(&self, item: &Item) -> Result<Option<v1::QueueJob>, Failure> {
+    pub(super) async fn job(&self, item: &Item) -> Result<Option<v1::StoredJob>, Failure> {
         let value = match &item.value {
             Some(value) => Some(value.clone()),
             None => self
@@ -225,6 +225,11 @@ impl Cursor {
         Ok(self.front.pop_front())
     }
 
+    /// Records that a key of the range is deleted.
+    pub(super) fn remove(&mut self, key: &Bytes) {
+        self.front.retain(|item| item.key != *key);
+    }
+
     /// Records a key that was committed to the range.
     pub(super) fn insert(&mut self, item: Item) {
         let is_last = self.unread.is_none() && self.front.back().is_none_or(|last| last.key < item.key);
@@ -237,8 +242,8 @@ impl Cursor {
 }
 
 /// Decodes a stored job. Any client with write permission can store anything, so the limits are checked again.
-pub(super) fn decode_job(value: Bytes) -> Option<v1::QueueJob> {
-    let job = v1::QueueJob::decode(value).ok()?;
+pub(super) fn decode_job(value: Bytes) -> Option<v1::StoredJob> {
+    let job = v1::StoredJob::decode(value).ok()?;
     let is_valid = check_id(&job.id).is_ok()
         && job.receipt.is_empty()
         && job.body.len() <= JOB_BYTES_MAX

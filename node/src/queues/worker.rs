@@ -14,8 +14,9 @@ use krita_runtime::{Backoff, Instant, Runtime, TaskClass, timeout};
 
 use crate::queues::Requests;
 use crate::queues::admin::Administrator;
+use crate::queues::by_id::Lookup;
 use crate::queues::mailbox::{Mailbox, Request};
-use crate::queues::maintenance::{self, Progress};
+use crate::queues::maintenance::{self, Limits, Progress};
 use crate::queues::partition::{PAUSED, Partition, StoredCounts};
 use crate::queues::store::Store;
 
@@ -121,6 +122,10 @@ impl<R: Runtime, Q: Requests> Worker<R, Q> {
             if warn_at.take_if(|at| runtime.now() >= *at).is_some() {
                 tracing::warn!(prefix = self.store.layout.queue(), "{PAUSED}");
             }
+            mailbox.requests.borrow_mut().iter_mut().for_each(|request| request.is_edited = true);
+            if partition.has_index_work() && partition.obstacle().is_none() {
+                Box::pin(partition.do_index_work()).await?;
+            }
             let now_ms = partition.refresh().await?;
             let obstacle = partition.obstacle();
             match &obstacle {
@@ -130,6 +135,11 @@ impl<R: Runtime, Q: Requests> Worker<R, Q> {
                         Box::pin(maintenance::repair_groups(&mut partition)).await?;
                     }
                     self.step(&mut partition, now_ms).await?;
+                    let lookups = mailbox
+                        .take_requests(|it| matches!(it.action, Action::Find(_) | Action::Withdraw(_)));
+                    for request in lookups {
+                        Box::pin(self.look_up(&mut partition, request)).await?;
+                    }
                 }
             }
             if self.maintain(&mut partition).await? {
@@ -187,6 +197,11 @@ impl<R: Runtime, Q: Requests> Worker<R, Q> {
 
     /// Takes a step if anything needs one, and answers the claims.
     async fn step(&self, partition: &mut Partition<'_, R>, now_ms: u64) -> Result<(), Failure> {
+        let is_withdrawn =
+            |it: &Request| claim_of(it).is_some_and(|claim| self.mailbox.is_withdrawn(claim.receive_id));
+        for request in self.mailbox.take_requests(is_withdrawn) {
+            request.respond(Ok(v1::QueuePartitionReply { withdrawn: true, ..partition.report() }));
+        }
         let requests = self.mailbox.take_requests(|request| matches!(request.action, Action::Claim(_)));
         let claims: Vec<v1::QueueClaim> = requests.iter().filter_map(claim_of).collect();
         let flush_through = self.mailbox.requests.borrow().iter().filter_map(exact_version).max();
@@ -196,7 +211,11 @@ impl<R: Runtime, Q: Requests> Worker<R, Q> {
         {
             return Ok(());
         }
-        self.mailbox.requests.borrow_mut().iter_mut().for_each(|request| request.is_stepped = true);
+        self.mailbox
+            .requests
+            .borrow_mut()
+            .iter_mut()
+            .for_each(|request| request.is_stepped = request.is_edited);
         // After a failure, the requests are dropped, which fails them too.
         let delivered = partition.step(&claims, flush_through.unwrap_or(0)).await?;
         self.failures.set(0);
@@ -211,6 +230,26 @@ impl<R: Runtime, Q: Requests> Worker<R, Q> {
         Ok(())
     }
 
+    /// Serves a request for a job or for the claims of a receive, or leaves it for the next round.
+    async fn look_up(&self, partition: &mut Partition<'_, R>, request: Request) -> Result<(), Failure> {
+        let mut reply = v1::QueuePartitionReply::default();
+        if let Action::Withdraw(receive_id) = request.action {
+            self.mailbox.withdraw(receive_id);
+            reply.jobs = partition.claimed_by(receive_id).await?;
+        } else if let Action::Find(id) = &request.action {
+            match partition.find(id, request.version).await? {
+                Lookup::Found(found) => reply.found = Some(*found),
+                Lookup::Missing => {}
+                Lookup::Pending => {
+                    self.mailbox.requests.borrow_mut().push(request);
+                    return Ok(());
+                }
+            }
+        }
+        request.respond(Ok(reply));
+        Ok(())
+    }
+
     /// Serves one redrive or purge. Returns whether the partition must be loaded again.
     async fn maintain(&self, partition: &mut Partition<'_, R>) -> Result<bool, Failure> {
         let mut is_first = true;
@@ -218,29 +257,37 @@ impl<R: Runtime, Q: Requests> Worker<R, Q> {
             matches!(request.action, Action::Redrive(_) | Action::Purge(_)) && std::mem::take(&mut is_first)
         });
         let Some(request) = requests.into_iter().next() else { return Ok(false) };
-        let until = self.store.runtime().now() + MAINTENANCE_SLICE;
+        let limits = Limits {
+            before_version: request.before_version,
+            until: self.store.runtime().now() + MAINTENANCE_SLICE,
+        };
         // Boxed, so that the task of every partition does not carry these futures.
         let (Progress { jobs, has_more }, is_outdated) = match &request.action {
             Action::Redrive(redrive) => {
-                (Box::pin(maintenance::redrive(partition, redrive, until)).await?, false)
+                (Box::pin(maintenance::redrive(partition, redrive, limits)).await?, false)
             }
             Action::Purge(purge) => {
-                (Box::pin(maintenance::purge(partition, purge.scope(), until)).await?, true)
+                (Box::pin(maintenance::purge(partition, purge.scope(), limits)).await?, true)
             }
-            Action::WatchMs(_) | Action::Claim(_) | Action::Report(_) => unreachable!("they were not taken"),
+            Action::WatchMs(_)
+            | Action::Claim(_)
+            | Action::Report(_)
+            | Action::Find(_)
+            | Action::Withdraw(_) => unreachable!("they were not taken"),
         };
         request.respond(Ok(v1::QueuePartitionReply { changed: jobs, more: has_more, ..Default::default() }));
         Ok(is_outdated)
     }
 
     /// A confirmed report waits for a step that is due, which may free a job after an ack or a nack. An exact report
-    /// waits for a step, and until the jobs that were new at its arrival have moved, unless none can.
+    /// waits for a step, and until the jobs that were new at its arrival have moved, unless none can in time.
     fn answer_reports(&self, report: &v1::QueuePartitionReply, is_due: bool, is_stuck: bool) {
         let first_new = self.mailbox.new_jobs.borrow().first_version().unwrap_or(u64::MAX);
         let is_ready = |request: &Request| {
             let Action::Report(kind) = request.action else { return false };
+            let is_late = request.sort_until.is_some_and(|until| self.store.runtime().now() >= until);
             match exact_version(request) {
-                Some(version) => is_stuck || (request.is_stepped && version < first_new),
+                Some(version) => is_stuck || (request.is_stepped && (version < first_new || is_late)),
                 None => kind == v1::QueueReport::Estimate as i32 || request.is_stepped || !is_due,
             }
         };
@@ -312,7 +359,8 @@ fn claim_of(request: &Request) -> Option<v1::QueueClaim> {
     if let Action::Claim(claim) = request.action { Some(claim) } else { None }
 }
 
-/// If the request is for an exact report, returns the version up to which it must reflect new jobs.
+/// For an exact report or a lookup, returns the version up to which it must reflect new jobs.
 fn exact_version(request: &Request) -> Option<u64> {
-    (request.action == Action::Report(v1::QueueReport::Exact as i32)).then_some(request.version)
+    let is_exact = request.action == Action::Report(v1::QueueReport::Exact as i32);
+    (is_exact || matches!(request.action, Action::Find(_))).then_some(request.version)
 }

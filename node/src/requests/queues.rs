@@ -16,7 +16,7 @@ use crate::core::Core;
 
 pub(super) fn receive<R: Runtime>(
     core: &Core<R>,
-    request: v1::ReceiveJobs,
+    request: v1::ReceiveJobsExtended,
     tenant: Tenant,
     responder: Responder,
 ) {

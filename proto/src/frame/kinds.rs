@@ -186,6 +186,10 @@ kinds! {
     ReceiveJobs = 60, Request;
     /// The reply to `ReceiveJobs`.
     ReceiveJobsReply = 61, Reply;
+    /// Reads a job by its id.
+    GetJob = 62, Request;
+    /// The reply to `GetJob`.
+    GetJobReply = 63, Reply;
     /// Raft messages of many groups, from one core to another.
     RaftBurst = 64, OneWay;
     /// Node discovery and failure detection.
@@ -290,6 +294,26 @@ pub trait RequestMessage: FrameMessage {
     type Reply: FrameMessage;
 }
 
+impl FrameMessage for v1::ReceiveJobsExtended {
+    const KIND: FrameKind = FrameKind::ReceiveJobs;
+}
+
+impl RequestMessage for v1::ReceiveJobsExtended {
+    type Reply = v1::ReceiveJobsReply;
+}
+
+impl FrameMessage for v1::ChangeQueueExtended {
+    const KIND: FrameKind = FrameKind::ChangeQueue;
+}
+
+impl RequestMessage for v1::ChangeQueueExtended {
+    type Reply = v1::ChangeQueueReplyExtended;
+}
+
+impl FrameMessage for v1::ChangeQueueReplyExtended {
+    const KIND: FrameKind = FrameKind::ChangeQueueReply;
+}
+
 impl FrameMessage for v1::ClusterChangeExtension {
     const KIND: FrameKind = FrameKind::ClusterChange;
 }
@@ -327,6 +351,7 @@ requests! {
     ReceiveJobs => ReceiveJobsReply,
     ListQueues => ListQueuesReply,
     PeekJobs => PeekJobsReply,
+    GetJob => GetJobReply,
     ChangeQueue => ChangeQueueReply,
     QueuePartition => QueuePartitionReply,
     Batch => BatchReply,

@@ -1440,6 +1440,9 @@ pub struct OperationSend {
     #[prost(string, tag = "3")]
     pub id: ::prost::alloc::string::String,
     /// The job is not delivered until this many milliseconds after the commit; at most 366 days.
+    ///
+    /// To schedule the job for a time instead, add 2^52 to that time in milliseconds since the Unix epoch. A scheduled job
+    /// joins its group when it is due, whereas a delayed one blocks it. Scheduling requires feature version 21.
     #[prost(uint64, tag = "4")]
     pub delay_ms: u64,
     /// The jobs of one group are delivered one at a time, in the order of their commits. At most 128 bytes; empty = none.
@@ -1508,9 +1511,36 @@ pub struct ReceiveJobs {
     #[prost(uint32, tag = "5")]
     pub timeout_ms: u32,
 }
+/// Claims jobs, and waits if none is ready. Any node serves it. It is a long poll, and returns as soon as it has a job.
+/// It is safe to repeat: the jobs of a lost reply are delivered again after their visibility timeout. Requires read and
+/// write permission on the queue.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReceiveJobsExtended {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub queue: ::prost::bytes::Bytes,
+    /// The most jobs to return, capped at 1,000; 0 = 1.
+    #[prost(uint32, tag = "2")]
+    pub jobs_max: u32,
+    /// How long the jobs are hidden from other receivers, from their claim: 1 ms to 24 hours; 0 = 30,000.
+    #[prost(uint32, tag = "3")]
+    pub visibility_ms: u32,
+    /// How long to wait for a job, in milliseconds, capped at 60,000; 0 = do not wait.
+    #[prost(uint32, tag = "4")]
+    pub wait_ms: u32,
+    /// The timeout in addition to `wait_ms`, in milliseconds; 0 = the server's default.
+    #[prost(uint32, tag = "5")]
+    pub timeout_ms: u32,
+    /// The last this many of `jobs_max` jobs are prefetched: the caller does not start them at once. If one of them times
+    /// out, the attempt does not count, and the job is delivered alone from then on. The first is never prefetched.
+    #[prost(uint32, tag = "6")]
+    pub prefetch: u32,
+    /// A new random number, with which `ChangeQueue.withdraw` can undo this request; 0 = none.
+    #[prost(uint64, tag = "7")]
+    pub receive_id: u64,
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReceiveJobsReply {
-    /// Empty if no job became ready in time.
+    /// Empty if no job became ready in time, which every partition has confirmed.
     #[prost(message, repeated, tag = "1")]
     pub jobs: ::prost::alloc::vec::Vec<QueueJob>,
 }
@@ -1656,6 +1686,25 @@ pub struct ChangeQueue {
     #[prost(oneof = "change_queue::Change", tags = "2, 3, 4")]
     pub change: ::core::option::Option<change_queue::Change>,
 }
+/// Changes a queue. Any node serves it. It is safe to repeat. Requires read and write permission on the queue.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChangeQueueExtended {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub queue: ::prost::bytes::Bytes,
+    /// Timeout in milliseconds; 0 = the server's default.
+    #[prost(uint32, tag = "5")]
+    pub timeout_ms: u32,
+    /// Continues a redrive or a purge: the cursor of the previous reply. "start" only returns a cursor for the jobs that
+    /// exist now, so that no retry includes later ones. Empty = the jobs that exist when this request arrives.
+    #[prost(string, tag = "6")]
+    pub cursor: ::prost::alloc::string::String,
+    /// Instead of a change: the `receive_id` of a ReceiveJobs whose reply the caller will not use. It claims no more jobs,
+    /// and those that it has claimed are released.
+    #[prost(uint64, tag = "7")]
+    pub withdraw: u64,
+    #[prost(oneof = "change_queue::Change", tags = "2, 3, 4")]
+    pub change: ::core::option::Option<change_queue::Change>,
+}
 /// Nested message and enum types in `ChangeQueue`.
 pub mod change_queue {
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
@@ -1675,7 +1724,7 @@ pub struct QueueRedrive {
     #[prost(string, repeated, tag = "1")]
     pub ids: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
-/// Deletes jobs, not atomically. A job that is sent meanwhile may or may not be deleted.
+/// Deletes jobs, not atomically. A job that is sent after the purge has begun is kept.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct QueuePurge {
     #[prost(enumeration = "PurgeScope", tag = "1")]
@@ -1692,6 +1741,45 @@ pub struct ChangeQueueReply {
     /// After `configure`: the new settings. Every field is set.
     #[prost(message, optional, tag = "3")]
     pub settings: ::core::option::Option<QueueSettings>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChangeQueueReplyExtended {
+    /// The number of jobs that this request redrove or deleted.
+    #[prost(uint64, tag = "1")]
+    pub jobs: u64,
+    /// The request ran out of time: send it again to continue.
+    #[prost(bool, tag = "2")]
+    pub more: bool,
+    /// After `configure`: the new settings. Every field is set.
+    #[prost(message, optional, tag = "3")]
+    pub settings: ::core::option::Option<QueueSettings>,
+    /// With `more`, if the request had a cursor: the cursor of the next request. Empty below feature version 21.
+    #[prost(string, tag = "4")]
+    pub cursor: ::prost::alloc::string::String,
+}
+/// Reads a job by its id. Any node serves it. Requires read permission on the queue, and feature version 21.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetJob {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub queue: ::prost::bytes::Bytes,
+    #[prost(string, tag = "2")]
+    pub id: ::prost::alloc::string::String,
+    /// Timeout in milliseconds; 0 = the server's default.
+    #[prost(uint32, tag = "3")]
+    pub timeout_ms: u32,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetJobReply {
+    /// Not set = the queue has no such job, for example because it was acknowledged.
+    #[prost(message, optional, tag = "1")]
+    pub job: ::core::option::Option<QueueJob>,
+    #[prost(enumeration = "QueueJobState", tag = "2")]
+    pub state: i32,
+    /// Unless the job is in flight: takes the place of a receipt in a transaction or an atomic batch. With it, an ack
+    /// cancels the job, a nack reschedules it for its `delay_ms` as in OperationSend, and an extension changes nothing.
+    /// Each fails with JOB_LOST if the job has changed since this reply: get it again.
+    #[prost(string, tag = "3")]
+    pub handle: ::prost::alloc::string::String,
 }
 /// Opens a consistent snapshot of a key range. It contains every write acknowledged before it, and each transaction
 /// either completely or not at all. To read from it, send Scan with the reply's `scan_id`, the shard's `applied_index`
@@ -4941,7 +5029,13 @@ pub struct QueuePartition {
     /// The timeout, including `watch_ms`.
     #[prost(uint32, tag = "8")]
     pub timeout_ms: u32,
-    #[prost(oneof = "queue_partition::Action", tags = "3, 4, 5, 6, 7")]
+    /// A redrive or a purge affects only the jobs that arrived before this version; 0 = all.
+    #[prost(uint64, tag = "11")]
+    pub before_version: u64,
+    /// An exact report waits at most this long for new jobs to be moved; 0 = no limit.
+    #[prost(uint32, tag = "12")]
+    pub sort_ms: u32,
+    #[prost(oneof = "queue_partition::Action", tags = "3, 4, 5, 6, 7, 9, 10")]
     pub action: ::core::option::Option<queue_partition::Action>,
 }
 /// Nested message and enum types in `QueuePartition`.
@@ -4960,6 +5054,12 @@ pub mod queue_partition {
         Redrive(super::QueueRedrive),
         #[prost(message, tag = "7")]
         Purge(super::QueuePurge),
+        /// The id of a job to look up. Requires feature version 21.
+        #[prost(string, tag = "9")]
+        Find(::prost::alloc::string::String),
+        /// As in ChangeQueue. Requires feature version 21.
+        #[prost(uint64, tag = "10")]
+        Withdraw(u64),
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4968,10 +5068,19 @@ pub struct QueueClaim {
     pub jobs_max: u32,
     #[prost(uint32, tag = "2")]
     pub visibility_ms: u32,
+    /// The last this many of `jobs_max` jobs are prefetched.
+    #[prost(uint32, tag = "3")]
+    pub prefetch: u32,
+    /// The receive also claims from other partitions, so it must not get an isolated job.
+    #[prost(bool, tag = "4")]
+    pub shared: bool,
+    /// As in ReceiveJobs.
+    #[prost(uint64, tag = "5")]
+    pub receive_id: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct QueuePartitionReply {
-    /// The claimed jobs.
+    /// The claimed jobs. After `withdraw`, only their receipts.
     #[prost(message, repeated, tag = "1")]
     pub jobs: ::prost::alloc::vec::Vec<QueueJob>,
     #[prost(message, optional, tag = "2")]
@@ -4995,6 +5104,55 @@ pub struct QueuePartitionReply {
     /// A restore has paused the partition, so no job can be claimed.
     #[prost(bool, tag = "9")]
     pub paused: bool,
+    /// The first ready job is isolated.
+    #[prost(bool, tag = "10")]
+    pub isolated: bool,
+    /// The claim's receive was withdrawn.
+    #[prost(bool, tag = "11")]
+    pub withdrawn: bool,
+    /// Above the versions of all jobs so far, and at most those of later sends; 0 = unknown.
+    #[prost(uint64, tag = "12")]
+    pub next_version: u64,
+    /// The reply to `find`, if the partition has the job.
+    #[prost(message, optional, tag = "13")]
+    pub found: ::core::option::Option<GetJobReply>,
+}
+/// A job as its partition stores it. The first nine fields are those of QueueJob.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StoredJob {
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub body: ::prost::bytes::Bytes,
+    #[prost(string, tag = "3")]
+    pub receipt: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "4")]
+    pub attempts: u32,
+    #[prost(string, tag = "5")]
+    pub group: ::prost::alloc::string::String,
+    #[prost(string, tag = "6")]
+    pub deduplication_id: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "7")]
+    pub sent_at_ms: u64,
+    #[prost(uint64, tag = "8")]
+    pub ready_at_ms: u64,
+    #[prost(string, tag = "9")]
+    pub last_error: ::prost::alloc::string::String,
+    /// The version at which the job was sent or redriven; 0 = an earlier release has stored it.
+    #[prost(uint64, tag = "100")]
+    pub arrival_version: u64,
+    /// The job is delayed, and joins its group only when it is due. Requires feature version 21.
+    #[prost(bool, tag = "101")]
+    pub scheduled: bool,
+    /// The job is claimed, and its client may not have started it.
+    #[prost(bool, tag = "102")]
+    pub prefetched: bool,
+    /// The job may crash its client, so it is delivered alone.
+    #[prost(bool, tag = "103")]
+    pub isolated: bool,
+    /// The `receive_id` with which the job is claimed.
+    #[prost(uint64, tag = "104")]
+    pub receive_id: u64,
 }
 /// The value with which an ack or a nack leaves its result for the leader of the job's partition.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -6535,6 +6693,39 @@ pub struct UpdateJobsReply {
     /// The zero-based positions of the operations that failed with JOB_LOST, in ascending order. All others were applied.
     #[prost(uint32, repeated, tag = "1")]
     pub lost: ::prost::alloc::vec::Vec<u32>,
+}
+/// Changes a job that is not in flight. Requires read and write permission on the queue, and feature version 21.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChangeJob {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub queue: ::prost::bytes::Bytes,
+    #[prost(string, tag = "2")]
+    pub id: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "6")]
+    pub timeout_ms: u32,
+    #[prost(oneof = "change_job::Change", tags = "3, 4, 5")]
+    pub change: ::core::option::Option<change_job::Change>,
+}
+/// Nested message and enum types in `ChangeJob`.
+pub mod change_job {
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Change {
+        /// Delete the job. It must be true.
+        #[prost(bool, tag = "3")]
+        Cancel(bool),
+        /// Schedule the job for this time, in milliseconds since the Unix epoch.
+        #[prost(uint64, tag = "4")]
+        AtMs(u64),
+        /// Schedule the job for this many milliseconds after the commit; at most 366 days.
+        #[prost(uint64, tag = "5")]
+        DelayMs(u64),
+    }
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChangeJobReply {
+    /// False if the job is in flight or does not exist.
+    #[prost(bool, tag = "1")]
+    pub changed: bool,
 }
 /// The fields are as in OperationPatchExtended and Put.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

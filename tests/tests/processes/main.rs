@@ -55,6 +55,7 @@ mod point_in_time;
 mod prefix_restores;
 mod python;
 mod queue_clients;
+mod queue_workers;
 mod rates;
 mod released;
 mod released_clients;

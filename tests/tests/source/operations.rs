@@ -61,6 +61,7 @@ const OPERATIONS: &[(&str, [&str; 6])] = &[
     ("Extend",      ["OperationExtend",      "UpdateJobs",    "extendJobs",    "extend",         "extend",        "kritaclient queue extend"]),
     ("ListQueues",  ["ListQueues",           "ListQueues",    "listQueues",    "list_queues",    "list_queues",   "kritaclient queue list"]),
     ("PeekJobs",    ["PeekJobs",             "PeekJobs",      "peekJobs",      "peek",           "peek",          "kritaclient queue peek"]),
+    ("GetJob",      ["GetJob",               "GetJob",        "getQueueJob",   "get_job",        "get",           "kritaclient queue get"]),
     ("ChangeQueue", ["ChangeQueue",          "ChangeQueue",   "redriveJobs",   "redrive",        "redrive",       "kritaclient queue redrive"]),
 ];
 

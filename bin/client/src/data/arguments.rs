@@ -151,7 +151,7 @@ A put, a patch or an add may have a TTL, in seconds or with units. A touch chang
   {\"op\":\"patch\",\"key\":\"k\",\"increment\":\"stock=-1,at_least=0\",\"if_exists\":true}
 
 With --atomic, the batch is one transaction. It cannot contain gets, but it can check that a key is unchanged, or a \
-range that a REST scan or query returned, and it can send, ack, nack and extend jobs:
+range that a REST scan or query returned, and it can send, ack, nack, extend, cancel and reschedule jobs:
   {\"op\":\"check\",\"key\":\"e\",\"if_version\":7}
   {\"check_range\":{...}}
   {\"op\":\"send\",\"queue\":\"emails\",\"json\":{\"order\":7}}

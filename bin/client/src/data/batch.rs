@@ -256,7 +256,7 @@ enum Line {
 
 /// Converts the REST form `{"put": {...}}` to `{"op": "put", ...}`.
 fn flatten(mut object: Map<String, Value>) -> Map<String, Value> {
-    const NAMES: [&str; 12] = [
+    const NAMES: [&str; 15] = [
         "put",
         "patch",
         "add",
@@ -269,6 +269,9 @@ fn flatten(mut object: Map<String, Value>) -> Map<String, Value> {
         "ack",
         "nack",
         "extend",
+        "cancel",
+        "reschedule",
+        "check_job",
     ];
     let op = object.keys().find(|key| NAMES.contains(&key.as_str())).cloned();
     let Some(op) = op.filter(|op| object.len() == 1 && object[op].is_object()) else { return object };
@@ -311,6 +314,9 @@ fn parse(line: &[u8]) -> Result<Line, String> {
         Some("check_range") => return range_check(&object),
         Some("send") => return batch_jobs::send(&object).map(Line::Send),
         Some(op @ ("ack" | "nack" | "extend")) => return batch_jobs::update(op, &object).map(Line::Update),
+        Some(op @ ("cancel" | "reschedule" | "check_job")) => {
+            return batch_jobs::edit(op, &object).map(Line::Update);
+        }
         Some(_) | None => {}
     }
     if object.get("op").is_some_and(|op| op == "add") {
@@ -349,7 +355,8 @@ fn parse(line: &[u8]) -> Result<Line, String> {
         (Some("get"), None) => Err("a get takes no condition".to_owned()),
         (Some(op @ ("touch" | "delete" | "get" | "check")), Some(_)) => Err(format!("a {op} takes no value")),
         (Some(_) | None, _) => {
-            let names = "put, patch, add, touch, delete, get, check, check_range, send, ack, nack or extend";
+            let names = "put, patch, add, touch, delete, get, check, check_range, send, ack, nack, extend, \
+                         cancel, reschedule or check_job";
             Err(format!("\"op\" must be {names}"))
         }
     }

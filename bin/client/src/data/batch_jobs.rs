@@ -1,8 +1,9 @@
 //! Parses the lines of `batch` that send or update jobs. They have the fields of the REST batch.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use kritaclient::{JobUpdate, Nack, NewJob, ReceiveOptions};
+use krita_proto::queue::JobHandle;
+use kritaclient::{JobUpdate, Nack, NewJob, ReceiveOptions, Schedule};
 use serde_json::{Map, Value};
 
 use super::batch::check_fields;
@@ -11,12 +12,16 @@ use super::lines::bytes_of;
 
 /// Returns the queue and the job of a `send`.
 pub(super) fn send(object: &Map<String, Value>) -> Result<(String, NewJob), String> {
-    check_fields(object, &["op", "queue", "value", "value_base64", "delay", "group", "deduplication_id"])?;
+    check_fields(
+        object,
+        &["op", "queue", "value", "value_base64", "delay", "at_ms", "group", "deduplication_id"],
+    )?;
     let body = bytes_of(object, "value")?.ok_or("a send needs \"value\", \"value_base64\" or \"json\"")?;
     let job = NewJob::new(body)
         .delay(duration(object, "delay")?.unwrap_or_default())
         .group(text(object, "group")?.unwrap_or_default())
         .deduplication_id(text(object, "deduplication_id")?.unwrap_or_default());
+    let job = if let Some(time) = time(object)? { job.at(time) } else { job };
     Ok((required(object, "queue")?, job))
 }
 
@@ -34,6 +39,33 @@ pub(super) fn update(op: &str, object: &Map<String, Value>) -> Result<(String, S
     };
     check_fields(object, &[&["op", "queue", "receipt"][..], fields].concat())?;
     Ok((required(object, "queue")?, required(object, "receipt")?, update))
+}
+
+/// Returns the queue, the handle and the update of a `cancel`, a `reschedule` or a `check_job`.
+pub(super) fn edit(op: &str, object: &Map<String, Value>) -> Result<(String, String, JobUpdate), String> {
+    let (fields, update): (&[&str], _) = match op {
+        "reschedule" => {
+            let schedule =
+                time(object)?.map(Schedule::At).or(duration(object, "delay")?.map(Schedule::After));
+            let schedule = schedule.ok_or("a reschedule needs \"at_ms\" or \"delay\"")?;
+            (&["at_ms", "delay"], JobUpdate::Reschedule(schedule))
+        }
+        "cancel" => (&[], JobUpdate::Cancel),
+        _check => (&[], JobUpdate::Check),
+    };
+    check_fields(object, &[&["op", "queue", "handle"][..], fields].concat())?;
+    let handle = required(object, "handle")?;
+    JobHandle::parse(&handle).ok_or("\"handle\" must be the one that `queue get -o json` prints")?;
+    Ok((required(object, "queue")?, handle, update))
+}
+
+fn time(object: &Map<String, Value>) -> Result<Option<SystemTime>, String> {
+    let Some(value) = object.get("at_ms") else { return Ok(None) };
+    if object.contains_key("delay") {
+        return Err("both \"at_ms\" and \"delay\" are set: remove one".to_owned());
+    }
+    let time = value.as_u64().and_then(|time_ms| UNIX_EPOCH.checked_add(Duration::from_millis(time_ms)));
+    Ok(Some(time.ok_or("\"at_ms\" must be milliseconds since 1970")?))
 }
 
 fn nack(object: &Map<String, Value>) -> Result<Nack, String> {

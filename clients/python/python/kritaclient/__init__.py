@@ -26,7 +26,7 @@ from ._codecs import Codec, Json, MessagePack, Protobuf
 from ._documents import Index
 from ._filters import F, Filter
 from ._increments import Increment
-from ._jobs import JobInfo, NewJob, QueueInfo, QueueSettings
+from ._jobs import JobInfo, JobStatus, NewJob, QueueInfo, QueueSettings
 from ._lock import AsyncDistributedLock, DistributedLock
 from ._native import VERSION as __version__  # noqa: N811
 from ._query import AsyncQuery, Explanation, Query, QueryPage
@@ -131,6 +131,7 @@ __all__ = [
     "Job",
     "JobInfo",
     "JobLost",
+    "JobStatus",
     "JobTransaction",
     "Json",
     "KritaClient",

@@ -6,7 +6,7 @@ import asyncio
 import logging
 import os
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from types import TracebackType
 from typing import Any, TypeVar
 
@@ -16,13 +16,14 @@ from ._codecs import Codec
 from ._lock import AsyncDistributedLock, BaseLock, grant_of
 from ._options import guarded
 from ._query import AsyncQuery, Pager
-from ._queue import AsyncQueue
+from ._queue import AsyncJob, AsyncQueue
 from ._records import Namespace
 from ._transaction import AsyncTransaction
 from ._typed_asyncio import AsyncTyped
 from ._values import Bytes, Data, Duration, Item, ShardVersion, Value
 from ._waiting import discard, is_exiting
 from ._watch import AsyncWatch
+from ._worker import TaskLane, run_tasks
 from .errors import UnavailableError
 
 T = TypeVar("T")
@@ -112,6 +113,23 @@ class AsyncKritaClient(ClientMethods["AsyncScan", AsyncIterator[Data], "AsyncSna
     def queue(self, name: str, codec: Codec[Any] | None = None) -> AsyncQueue:
         """See :meth:`kritaclient.KritaClient.queue`."""
         return AsyncQueue(self, self._handle, name, self._resolver, codec)
+
+    async def work(
+        self,
+        handlers: Mapping[Any, Callable[[AsyncJob], object]],
+        *,
+        concurrency: int = 1,
+        visibility: Duration = 30,
+        wait: Duration | None = None,
+        stop: asyncio.Event | None = None,
+    ) -> None:
+        """See :meth:`kritaclient.KritaClient.work`. Each job runs in a task. A cancellation also waits for the running
+        jobs, and a second one cancels them.
+        """
+        if not isinstance(handlers, Mapping):
+            raise TypeError("handlers must be a dict from queues or their names to functions")
+        queues = {key if isinstance(key, AsyncQueue) else self.queue(key): handler for key, handler in handlers.items()}
+        await run_tasks([TaskLane(*served, concurrency, visibility, wait) for served in queues.items()], stop)
 
     def lock(
         self, key: Bytes, ttl: Duration, *, timeout: Duration | None = None, value: Bytes = b""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from types import TracebackType
 from typing import Any, TypeVar
 
@@ -14,7 +14,7 @@ from ._codecs import Codec
 from ._lock import BaseLock, DistributedLock, grant_of
 from ._options import guarded
 from ._query import Pager, Query
-from ._queue import Queue
+from ._queue import Job, Queue
 from ._records import Namespace
 from ._running import blocking
 from ._transaction import Transaction
@@ -22,6 +22,7 @@ from ._typed import Typed
 from ._values import Bytes, Data, Duration, Item, ShardVersion, Value
 from ._waiting import BackgroundCall, is_cooperative, wait
 from ._watch import Watch
+from ._worker import ThreadLane, run_threads
 from .errors import OutcomeUnknown
 
 T = TypeVar("T")
@@ -175,6 +176,35 @@ class KritaClient(BaseClient["Scan", Iterator[Data], "Snapshot", Watch, Query[It
         :param codec: encodes the bodies, and decodes them for :attr:`kritaclient.JobInfo.value`; see :meth:`typed`.
         """
         return Queue(self, self._handle, name, self._resolver, codec)
+
+    def work(
+        self,
+        handlers: Mapping[Any, Callable[[Job], object]],
+        *,
+        concurrency: int = 1,
+        visibility: Duration = 30,
+        wait: Duration | None = None,
+        stop: threading.Event | None = None,
+    ) -> None:
+        """Calls a handler for each job, on threads, and extends the job's visibility timeout meanwhile::
+
+            client.work({'emails': send_email, 'invoices': render}, concurrency=8)
+
+        The job is nacked if the handler raises. Otherwise it is acknowledged, unless the handler has acknowledged or
+        nacked it, for example in a transaction. The worker waits through outages. When it is stopped, it finishes the
+        running jobs and returns.
+
+        :param handlers: the function for each :class:`kritaclient.Queue`, or for each name of one.
+        :param concurrency: how many jobs of each queue run at a time.
+        :param visibility: how soon the jobs of a crashed worker are delivered again.
+        :param wait: stop serving a queue once it has had no job for this long. Default: no limit.
+        :param stop: stop when this is set. Without it, a worker in the main thread stops after SIGINT or SIGTERM,
+            unless the program handles those itself.
+        """
+        if not isinstance(handlers, Mapping):
+            raise TypeError("handlers must be a dict from queues or their names to functions")
+        queues = {key if isinstance(key, Queue) else self.queue(key): handler for key, handler in handlers.items()}
+        run_threads([ThreadLane(*served, concurrency, visibility, wait) for served in queues.items()], stop)
 
     def lock(
         self, key: Bytes, ttl: Duration, *, timeout: Duration | None = None, value: Bytes = b""

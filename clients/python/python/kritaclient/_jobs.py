@@ -9,13 +9,16 @@ from typing import Any, Literal
 from . import _calls, _json
 from ._codecs import Codec
 from ._records import decodable
-from ._values import Bytes, Data, Duration
+from ._values import Bytes, Data, Duration, Timestamp
 
 #: The state of a job; see :class:`QueueInfo`.
 JobState = Literal["ready", "delayed", "blocked", "in_flight", "dead"]
 
-#: The body, the delay, the group and the deduplication id of a job to send.
-JobArguments = tuple[Bytes, Duration | None, str | None, str | None]
+#: The delay and the time of a job.
+Schedule = tuple[Duration | None, Timestamp | None]
+
+#: The body, the schedule, the group and the deduplication id of a job to send.
+JobArguments = tuple[Bytes, Schedule, str | None, str | None]
 
 #: The kind of an update, its delay or visibility timeout, and its error text.
 Update = tuple[str, Duration | None, str | None]
@@ -29,6 +32,7 @@ class NewJob:
     delay: Duration | None = None
     group: str | None = None
     deduplication_id: str | None = None
+    at: Timestamp | None = field(default=None, kw_only=True)
 
 
 @dataclass(frozen=True)
@@ -64,6 +68,14 @@ class JobInfo:
     def json(self) -> Any:  # noqa: ANN401
         """The body parsed as JSON; see :meth:`kritaclient.Data.json`."""
         return self.body.json()
+
+
+@dataclass(frozen=True)
+class JobStatus(JobInfo):
+    """A job as :meth:`Queue.get` shows it."""
+
+    #: A scheduled job is ``'delayed'``.
+    state: JobState
 
 
 @dataclass(frozen=True)
@@ -116,7 +128,7 @@ def arguments_of(job: NewJob, codec: Codec[Any] | None) -> JobArguments:
     data = body if isinstance(body, (str, bytes, bytearray, memoryview)) else _json.dumps(body)
     if codec is not None:
         decodable(codec, _calls.data_of(data), "the job")
-    return data, job.delay, job.group, job.deduplication_id
+    return data, (job.delay, job.at), job.group, job.deduplication_id
 
 
 def arguments_of_many(jobs: Iterable[object], codec: Codec[Any] | None) -> list[JobArguments]:
@@ -130,6 +142,21 @@ def arguments_of_many(jobs: Iterable[object], codec: Codec[Any] | None) -> list[
 def job_fields(native: tuple[Any, ...]) -> tuple[Any, ...]:
     """Converts a native job to the fields of :class:`JobInfo`, followed by its receipt."""
     return native[0], Data(native[1]), *native[2:]
+
+
+def status_of(native: tuple[Any, ...] | None, codec: Codec[Any] | None) -> JobStatus | None:
+    """Converts a native job and its state."""
+    if native is None:
+        return None
+    fields = (*job_fields(native[0])[:-1], native[1])
+    return JobStatus(*fields, _codec=codec)
+
+
+def new_schedule(delay: Duration | None, at: Timestamp | None) -> Schedule:
+    """Validates the arguments of ``reschedule``. The native module would take an empty schedule for a cancellation."""
+    if delay is None and at is None:
+        raise TypeError("reschedule() needs at or delay")
+    return delay, at
 
 
 def queue_info_of(native: tuple[Any, ...]) -> QueueInfo:

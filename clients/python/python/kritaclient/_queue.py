@@ -5,14 +5,14 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections.abc import AsyncIterator, Iterable, Iterator
 from dataclasses import dataclass, field
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, TypeVar, overload
 
 from . import _calls, _jobs, _native
 from ._codecs import Codec
-from ._jobs import JobInfo, JobState, NewJob, QueueInfo, QueueSettings, Update
+from ._jobs import JobInfo, JobState, JobStatus, NewJob, QueueInfo, QueueSettings, Update
 from ._running import Runner, blocking
-from ._transaction import BaseTransaction
-from ._values import Duration
+from ._transaction import AsyncTransaction, BaseTransaction, TracksCalls, Transaction
+from ._values import Duration, Timestamp
 from .errors import JobLost, KritaError, OutcomeUnknown
 
 T = TypeVar("T")
@@ -43,6 +43,8 @@ class BaseJob(JobInfo):
     receipt: str = field(repr=False)
     _queue: BaseQueue[Any] = field(repr=False, compare=False)
     _visibility: Duration = field(repr=False, compare=False)
+    #: The kinds of updates that the application has requested, for a worker.
+    _requested: set[str] = field(default_factory=set, repr=False, compare=False, kw_only=True)
 
     def within(self, transaction: BaseTransaction) -> JobTransaction:
         """Returns the job inside a transaction. Acknowledging it there makes the transaction's writes happen exactly
@@ -56,6 +58,7 @@ class BaseJob(JobInfo):
         return "extend", self._visibility if visibility is None else visibility, None
 
     async def _update(self, update: Update, timeout: float | None) -> None:
+        self._requested.add(update[0])
         (error,) = await self._queue._update([self.receipt], update, timeout)
         if error is not None:
             raise error
@@ -118,6 +121,7 @@ class JobTransaction:
 
     def _update(self, update: Update) -> None:
         self._transaction._use().update_job(self._job._queue.name, self._job.receipt, update)
+        self._job._requested.add(update[0])
 
     def ack(self) -> None:
         """See :meth:`Job.ack`."""
@@ -141,7 +145,7 @@ class JobTransaction:
 
 
 class QueueTransaction:
-    """A queue inside a transaction. Its jobs are sent if and only if the transaction commits. Nothing is awaited."""
+    """A queue inside a transaction. Its jobs are sent if and only if the transaction commits. Sends are not awaited."""
 
     def __init__(self, name: str, transaction: BaseTransaction, codec: Codec[Any] | None) -> None:
         self._codec = codec
@@ -153,15 +157,50 @@ class QueueTransaction:
         body: object,
         *,
         delay: Duration | None = None,
+        at: Timestamp | None = None,
         group: str | None = None,
         deduplication_id: str | None = None,
     ) -> str:
         """See :meth:`Queue.send`. The returned id is valid if this attempt is the one that commits."""
-        return self.send_many([NewJob(body, delay, group, deduplication_id)])[0]
+        return self.send_many([NewJob(body, delay, group, deduplication_id, at=at)])[0]
 
     def send_many(self, jobs: Iterable[object]) -> list[str]:
         """See :meth:`Queue.send_many`."""
         return self._transaction._use().send_jobs(self._name, _jobs.arguments_of_many(jobs, self._codec))
+
+
+class QueueTransactionMethods(QueueTransaction):
+    """The methods of a queue inside a transaction that wait for the cluster."""
+
+    async def get(self, job_id: str) -> JobStatus | None:
+        """See :meth:`Queue.get`. If the job is not in flight and changes before the commit, the transaction retries."""
+        found = await self._transaction._run(self._transaction._use().get_job(self._name, job_id))
+        return _jobs.status_of(found, self._codec)
+
+    async def cancel(self, job_id: str) -> bool:
+        """Like :meth:`Queue.cancel`, if and only if the transaction commits."""
+        return await self._transaction._run(self._transaction._use().edit_job(self._name, job_id, (None, None)))
+
+    async def reschedule(self, job_id: str, *, at: Timestamp | None = None, delay: Duration | None = None) -> bool:
+        """Like :meth:`Queue.reschedule`, if and only if the transaction commits."""
+        schedule = _jobs.new_schedule(delay, at)
+        return await self._transaction._run(self._transaction._use().edit_job(self._name, job_id, schedule))
+
+
+class BlockingQueueTransaction(QueueTransaction):
+    """A queue inside a :class:`kritaclient.Transaction`."""
+
+    get = blocking(QueueTransactionMethods.get)
+    cancel = blocking(QueueTransactionMethods.cancel)
+    reschedule = blocking(QueueTransactionMethods.reschedule)
+
+
+class AsyncQueueTransaction(QueueTransactionMethods, TracksCalls):
+    """A queue inside a :class:`kritaclient.AsyncTransaction`. Await ``get``, ``cancel`` and ``reschedule``."""
+
+    def __init__(self, name: str, transaction: AsyncTransaction, codec: Codec[Any] | None) -> None:
+        super().__init__(name, transaction, codec)
+        self._coroutines = transaction._coroutines
 
 
 class BaseQueue(Runner, Generic[JobT]):
@@ -187,9 +226,17 @@ class BaseQueue(Runner, Generic[JobT]):
     async def _run(self, call: _native.Call[T]) -> T:
         return await self._client._run(call)
 
+    @overload
+    def within(self, transaction: AsyncTransaction) -> AsyncQueueTransaction: ...
+    @overload
+    def within(self, transaction: Transaction) -> BlockingQueueTransaction: ...
+    @overload
+    def within(self, transaction: BaseTransaction) -> QueueTransaction: ...
     def within(self, transaction: BaseTransaction) -> QueueTransaction:
         """Returns the queue inside a transaction. However often the transaction is retried, it sends its jobs once."""
-        return QueueTransaction(self.name, _check_transaction(transaction), self._codec)
+        if isinstance(transaction, AsyncTransaction):
+            return AsyncQueueTransaction(self.name, transaction, self._codec)
+        return BlockingQueueTransaction(self.name, _check_transaction(transaction), self._codec)
 
     async def _claim(
         self, receiver: _native.Receiver, limit: int, visibility: Duration, wait: Duration | None
@@ -217,6 +264,7 @@ class QueueMethods(BaseQueue[JobT]):
         body: object,
         *,
         delay: Duration | None = None,
+        at: Timestamp | None = None,
         group: str | None = None,
         deduplication_id: str | None = None,
         timeout: float | None = None,
@@ -225,11 +273,13 @@ class QueueMethods(BaseQueue[JobT]):
 
         :param body: at most 256 KiB. Without a codec, a ``str`` or ``bytes`` is stored unchanged, and the rest as JSON.
         :param delay: do not deliver the job until this long after the commit.
+        :param at: instead of ``delay``, a ``datetime`` with a time zone, or seconds since 1970. Such a job joins its
+            group only when it is due, whereas a delayed job blocks its group.
         :param group: the jobs of one group are delivered one at a time, in the order of their commits.
         :param deduplication_id: drop the job if one of the same group had this id within the deduplication window.
         :raises kritaclient.QueueFull: the queue has reached its maximum depth.
         """
-        job = _jobs.arguments_of(NewJob(body, delay, group, deduplication_id), self._codec)
+        job = _jobs.arguments_of(NewJob(body, delay, group, deduplication_id, at=at), self._codec)
         return (await self._run(self._queue.send([job], timeout)))[0]
 
     async def send_many(self, jobs: Iterable[object], *, timeout: float | None = None) -> list[str]:
@@ -248,10 +298,28 @@ class QueueMethods(BaseQueue[JobT]):
         :raises kritaclient.ManyFailed: some acknowledgements failed for another reason.
         """
         listed = list(jobs)
+        for job in listed:
+            job._requested.add("ack")
         errors = await self._update([job.receipt for job in listed], _ACK, timeout)
         if any(error is not None and not isinstance(error, JobLost) for error in errors):
             _calls.all_or_raise(errors, self._resolver)
         return [job for job, error in zip(listed, errors, strict=True) if error is not None]
+
+    async def get(self, job_id: str, *, timeout: float | None = None) -> JobStatus | None:
+        """Returns a job and its state, or ``None`` if it was acknowledged, canceled or never sent."""
+        return _jobs.status_of(await self._run(self._queue.get(job_id, timeout)), self._codec)
+
+    async def cancel(self, job_id: str, *, timeout: float | None = None) -> bool:
+        """Deletes a job or a dead letter. Returns ``False`` if it is in flight or does not exist."""
+        return await self._run(self._queue.edit(job_id, (None, None), timeout))
+
+    async def reschedule(
+        self, job_id: str, *, at: Timestamp | None = None, delay: Duration | None = None, timeout: float | None = None
+    ) -> bool:
+        """Gives a job a new time. It leaves its group, and joins its end when it is due. A dead letter starts again
+        with no attempts counted. Returns ``False`` if the job is in flight or does not exist.
+        """
+        return await self._run(self._queue.edit(job_id, _jobs.new_schedule(delay, at), timeout))
 
     async def info(self, *, timeout: float | None = None) -> QueueInfo:
         """Returns the queue's settings and counts. A queue that was never used is empty."""
@@ -288,7 +356,9 @@ class QueueMethods(BaseQueue[JobT]):
         return await self._run(self._queue.redrive(None if ids is None else _calls.collection_of(ids, "ids"), timeout))
 
     async def purge(self, *, dead: bool = False, timeout: float | None = None) -> int:
-        """Deletes all jobs except dead letters or, with ``dead``, only those. Returns their number. Not atomic."""
+        """Deletes all jobs except dead letters or, with ``dead``, only those. Returns their number. It is not
+        atomic, but keeps the jobs that are sent after it has begun.
+        """
         return await self._run(self._queue.purge("dead_letters" if dead else "jobs", timeout))
 
     async def delete(self, *, timeout: float | None = None) -> int:
@@ -315,12 +385,15 @@ class Queue(BaseQueue[Job]):
         :param wait: end the iteration if no job arrives for this long; 0 takes only the jobs that are ready. An outage
             that lasts this long raises :class:`kritaclient.UnavailableError`. Default: no limit.
         :param prefetch: claim up to this many jobs per request. Their visibility timeouts run while they wait for their
-            turn. By default, a job is claimed only while the loop waits for one.
+            turn; if one passes, that attempt does not count. By default, a job is claimed only while the loop waits.
         """
         return Receiver(self, visibility, wait, prefetch)
 
     send = blocking(QueueMethods.send)
     send_many = blocking(QueueMethods.send_many)
+    get = blocking(QueueMethods.get)
+    cancel = blocking(QueueMethods.cancel)
+    reschedule = blocking(QueueMethods.reschedule)
     info = blocking(QueueMethods.info)
     peek = blocking(QueueMethods.peek)
     configure = blocking(QueueMethods.configure)

@@ -1,20 +1,45 @@
 //! The synchronous methods for queues.
 
+use std::fmt::Display;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
 use serde::Serialize;
 
 use super::{Client, Threads, Transaction};
-use crate::core::queue::{Job, JobUpdate, Nack, NewJob, ReceiveOptions};
+use crate::core::queue::{Job, JobStatus, JobUpdate, Nack, NewJob, ReceiveOptions, Schedule};
 use crate::error::Result;
-use crate::queue::QueueTransaction;
+use crate::queue::{QueueTransaction, WorkOptions};
 use crate::v1;
 
 impl Client {
     /// See [`crate::Client::queue`].
     pub fn queue(&self, name: impl Into<String>) -> Queue {
         Queue { queue: self.client.queue(name), runtime: self.runtime.clone() }
+    }
+
+    /// See [`crate::Client::work`]. Each job runs on a thread of its own.
+    pub fn work<E: Display>(
+        &self,
+        queues: &[&str],
+        options: WorkOptions,
+        handler: impl Fn(&Queue, Job) -> Result<(), E> + Sync,
+    ) -> Result<()> {
+        let handler = &handler;
+        std::thread::scope(|scope| {
+            self.runtime.block_on(self.client.work(queues, options, |queue, job| async move {
+                let queue = Queue { queue, runtime: self.runtime.clone() };
+                let (sender, outcome) = tokio::sync::oneshot::channel();
+                let run = AssertUnwindSafe(move || {
+                    sender.send(handler(&queue, job).map_err(|error| error.to_string()))
+                });
+                std::thread::Builder::new()
+                    .spawn_scoped(scope, || drop(catch_unwind(run)))
+                    .map_err(|error| format!("cannot start a thread: {error}"))?;
+                outcome.await.map_err(|_| "the handler panicked".to_owned())?
+            }))
+        })
     }
 }
 
@@ -49,12 +74,21 @@ forward! { async Queue.queue:
     pub fn nack(&self, receipt: &str, nack: Nack) -> Result<()>;
     pub fn extend(&self, receipt: &str, visibility: Duration) -> Result<()>;
     pub fn update_many(&self, receipts: &[String], update: &JobUpdate) -> Vec<Result<()>>;
+    pub fn get(&self, id: &str) -> Result<Option<JobStatus>>;
+    pub fn cancel(&self, id: &str) -> Result<bool>;
+    pub fn reschedule(&self, id: &str, schedule: impl Into<Schedule>) -> Result<bool>;
     pub fn info(&self) -> Result<v1::QueueInfo>;
     pub fn peek(&self, state: v1::QueueJobState, limit: usize) -> Result<Vec<Job>>;
     pub fn configure(&self, settings: v1::QueueSettings) -> Result<v1::QueueSettings>;
     pub fn redrive(&self) -> Result<u64>;
     pub fn redrive_jobs(&self, ids: &[String]) -> Result<u64>;
     pub fn purge(&self, scope: v1::PurgeScope) -> Result<u64>;
+}
+
+forward! { async Transaction.transaction:
+    pub fn get_job(&mut self, queue: &str, id: &str) -> Result<Option<JobStatus>>;
+    pub fn cancel_job(&mut self, queue: &str, id: &str) -> Result<bool>;
+    pub fn reschedule_job(&mut self, queue: &str, id: &str, schedule: impl Into<Schedule>) -> Result<bool>;
 }
 
 forward! { sync Queue.queue:

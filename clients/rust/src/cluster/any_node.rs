@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use krita_proto::error::ErrorCode;
+use krita_proto::frame::FrameKind;
 use krita_proto::ring::slice_at;
 
 use super::Cluster;
@@ -22,7 +23,7 @@ impl Cluster {
     /// cores. A request inside one hash tag goes to that tag's shard instead. It fails over like any other request.
     pub(crate) async fn run_anywhere(&self, request: Request, timeout: Option<Duration>) -> Result<Response> {
         let mut call = self.call(CallKind::Read, timeout);
-        if matches!(request, Request::DeleteRange(_) | Request::ChangeQueue(_)) {
+        if matches!(request.kind(), FrameKind::DeleteRange | FrameKind::ChangeQueue) {
             // Use a long timeout per attempt. If an attempt times out, the keys that it deletes are missing from the
             // count.
             call = call.with_long_attempts();

@@ -4,7 +4,9 @@ use bytes::BytesMut;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::{self, Flags, Frame, FrameError, FrameKind};
 use krita_proto::routing::{KEY_BYTES_MAX, VALUE_BYTES_MAX, WAIT_MS_MAX};
+use krita_proto::v1::{GetJobReply, ReceiveJobsExtended};
 
+use super::envelope;
 use crate::error::{Detail, Error, Result};
 use crate::types::Condition;
 use crate::v1;
@@ -104,7 +106,7 @@ impl Request {
             Self::ListQueues(_) => FrameKind::ListQueues,
             Self::PeekJobs(_) => FrameKind::PeekJobs,
             Self::ChangeQueue(_) => FrameKind::ChangeQueue,
-            Self::Bundle(_) => FrameKind::Bundle,
+            Self::Bundle(_) => envelope::content(self).map_or(FrameKind::Bundle, |(kind, _)| kind),
         }
     }
 
@@ -139,7 +141,10 @@ impl Request {
             Self::ListQueues(message) => frame::encode(outgoing, Flags::NONE, correlation, message),
             Self::PeekJobs(message) => frame::encode(outgoing, Flags::NONE, correlation, message),
             Self::ChangeQueue(message) => frame::encode(outgoing, Flags::NONE, correlation, message),
-            Self::Bundle(message) => frame::encode(outgoing, Flags::NONE, correlation, message),
+            Self::Bundle(message) => match envelope::content(self) {
+                Some((kind, body)) => frame::encode_body(outgoing, kind, Flags::NONE, correlation, body),
+                None => frame::encode(outgoing, Flags::NONE, correlation, message),
+            },
         }
     }
 
@@ -299,7 +304,7 @@ impl Request {
         {
             return WAIT_MS_MAX.min(*wait_ms);
         }
-        0
+        envelope::open(self).map_or(0, |it: ReceiveJobsExtended| WAIT_MS_MAX.min(it.wait_ms))
     }
 
     /// Sets how long a long poll waits, in milliseconds. Has no effect on other requests.
@@ -311,6 +316,7 @@ impl Request {
         {
             *wait_ms = milliseconds;
         }
+        envelope::update(self, |it: &mut ReceiveJobsExtended| it.wait_ms = milliseconds);
     }
 
     /// Sets the server-side timeout in milliseconds. Has no effect on status requests and bundles.
@@ -340,11 +346,8 @@ impl Request {
             Self::ListQueues(message) => message.timeout_ms = milliseconds,
             Self::PeekJobs(message) => message.timeout_ms = milliseconds,
             Self::ChangeQueue(message) => message.timeout_ms = milliseconds,
-            Self::ClusterStatus(_)
-            | Self::NodeStatus(_)
-            | Self::Scrub(_)
-            | Self::NodeOrder(_)
-            | Self::Bundle(_) => {}
+            Self::ClusterStatus(_) | Self::NodeStatus(_) | Self::Scrub(_) | Self::NodeOrder(_) => {}
+            Self::Bundle(_) => envelope::set_timeout_ms(self, milliseconds),
         }
     }
 }
@@ -437,7 +440,8 @@ impl Response {
             FrameKind::ReceiveJobsReply => frame.decode().map(Self::ReceiveJobs),
             FrameKind::ListQueuesReply => frame.decode().map(Self::ListQueues),
             FrameKind::PeekJobsReply => frame.decode().map(Self::PeekJobs),
-            FrameKind::ChangeQueueReply => frame.decode().map(Self::ChangeQueue),
+            FrameKind::ChangeQueueReply => envelope::decode_change(frame),
+            FrameKind::GetJobReply => Ok(envelope::wrap_reply(&frame.decode::<GetJobReply>()?)),
             FrameKind::BundleReply => frame.decode().map(Self::Bundle),
             other => unreachable!("no client request has a {other} response"),
         }

@@ -23,6 +23,8 @@
 pub mod batch;
 pub mod call;
 pub mod connection;
+#[doc(hidden)]
+pub mod envelope;
 pub mod lock;
 pub mod merge;
 pub mod message;

@@ -13,7 +13,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 pub use krita_proto::queue::JobIds;
-use krita_proto::queue::{self as rules, ERROR_BYTES_MAX, JOBS_MAX, QueueError};
+use krita_proto::queue::{self as rules, ERROR_BYTES_MAX, JOBS_MAX, JobEdit, QueueError};
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Wire;
 use serde::Serialize;
@@ -26,11 +26,45 @@ use crate::codec::encode_json;
 use crate::error::{Error, Result};
 use crate::expiry::rounded_up_ms;
 
+/// When a job is due. A [`SystemTime`] and a [`Duration`] convert into it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum Schedule {
+    /// At this time by the cluster's clock, or at once if it has passed.
+    At(SystemTime),
+    /// This long after the commit; at most 366 days.
+    After(Duration),
+}
+
+impl Schedule {
+    /// The value of a field `delay_ms`.
+    pub(crate) fn delay_ms(self) -> u64 {
+        match self {
+            Self::At(time) => {
+                rules::delay_until(rounded_up_ms(time.duration_since(UNIX_EPOCH).unwrap_or_default()))
+            }
+            Self::After(delay) => rules::delay_of(rounded_up_ms(delay)),
+        }
+    }
+}
+
+impl From<SystemTime> for Schedule {
+    fn from(time: SystemTime) -> Self {
+        Self::At(time)
+    }
+}
+
+impl From<Duration> for Schedule {
+    fn from(delay: Duration) -> Self {
+        Self::After(delay)
+    }
+}
+
 /// A job to send. Strings and bytes convert into it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NewJob {
     body: Bytes,
-    delay: Duration,
+    schedule: Schedule,
     group: String,
     deduplication_id: String,
 }
@@ -39,7 +73,7 @@ impl NewJob {
     /// Creates a job with this body, of at most 256 KiB.
     pub fn new(body: impl Into<Bytes>) -> Self {
         let (group, deduplication_id) = (String::new(), String::new());
-        Self { body: body.into(), delay: Duration::ZERO, group, deduplication_id }
+        Self { body: body.into(), schedule: Schedule::After(Duration::ZERO), group, deduplication_id }
     }
 
     /// Creates a job whose body is the JSON encoding of `value`.
@@ -53,7 +87,14 @@ impl NewJob {
     /// Delivers the job no sooner than this long after its commit; at most 366 days.
     #[must_use]
     pub fn delay(self, delay: Duration) -> Self {
-        Self { delay, ..self }
+        Self { schedule: Schedule::After(delay), ..self }
+    }
+
+    /// Schedules the job for this time by the cluster's clock, instead of a delay. The job joins its group only when it
+    /// is due, whereas a delayed job blocks its group.
+    #[must_use]
+    pub fn at(self, time: SystemTime) -> Self {
+        Self { schedule: Schedule::At(time), ..self }
     }
 
     /// Delivers the jobs of this group one at a time, in the order of their commits. Empty means no group.
@@ -71,8 +112,8 @@ impl NewJob {
 
     /// Returns the operation that sends the job under this id.
     pub fn into_operation(self, queue: &str, id: String) -> v1::Operation {
-        let Self { body, delay, group, deduplication_id } = self;
-        let (queue, delay_ms) = (wire_name(queue), rounded_up_ms(delay));
+        let Self { body, schedule, group, deduplication_id } = self;
+        let (queue, delay_ms) = (wire_name(queue), schedule.delay_ms());
         let send = v1::OperationSend { queue, body, id, delay_ms, group, deduplication_id };
         v1::Operation { operation: Some(Wire::Send(send)) }
     }
@@ -122,7 +163,6 @@ impl Job {
 impl From<v1::QueueJob> for Job {
     fn from(job: v1::QueueJob) -> Self {
         let optional = |text: String| (!text.is_empty()).then_some(text);
-        let time = |ms| UNIX_EPOCH.checked_add(Duration::from_millis(ms)).unwrap_or(UNIX_EPOCH);
         Self {
             id: job.id,
             body: detached(job.body),
@@ -131,10 +171,23 @@ impl From<v1::QueueJob> for Job {
             group: optional(job.group),
             deduplication_id: optional(job.deduplication_id),
             last_error: optional(job.last_error),
-            sent_at: time(job.sent_at_ms),
-            ready_at: time(job.ready_at_ms),
+            sent_at: time_of(job.sent_at_ms),
+            ready_at: time_of(job.ready_at_ms),
         }
     }
+}
+
+/// A job that was read by its id.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct JobStatus {
+    /// The job, without a receipt.
+    pub job: Job,
+    /// The job's state. A scheduled job is delayed.
+    pub state: v1::QueueJobState,
+    /// Takes the place of the receipt for [`JobUpdate::Cancel`], [`JobUpdate::Reschedule`] and [`JobUpdate::Check`],
+    /// which fail with [`Error::JobLost`] once the job has changed. `None` if the job is in flight.
+    pub handle: Option<String>,
 }
 
 /// A negative acknowledgement: how a worker returns a job that it has not completed.
@@ -178,7 +231,7 @@ impl Nack {
     }
 }
 
-/// What a worker does with a job that it has received.
+/// What a client does with a job that it has received, or has read by its id.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum JobUpdate {
@@ -188,6 +241,12 @@ pub enum JobUpdate {
     Nack(Nack),
     /// Restart the job's visibility timeout with this length. The receipt stays the same.
     Extend(Duration),
+    /// Delete the job that a [`JobStatus::handle`] names.
+    Cancel,
+    /// Give a new time to the job that a [`JobStatus::handle`] names.
+    Reschedule(Schedule),
+    /// Require that the job that a [`JobStatus::handle`] names is unchanged.
+    Check,
 }
 
 impl JobUpdate {
@@ -196,6 +255,11 @@ impl JobUpdate {
         let (queue, receipt) = (wire_name(queue), receipt.to_owned());
         let operation = match self {
             Self::Ack => Wire::Ack(v1::OperationAck { queue, receipt }),
+            Self::Cancel => JobEdit::Cancel.to_operation(queue, receipt),
+            Self::Reschedule(schedule) => {
+                JobEdit::Reschedule(schedule.delay_ms()).to_operation(queue, receipt)
+            }
+            Self::Check => JobEdit::Check.to_operation(queue, receipt),
             Self::Nack(nack) => Wire::Nack(v1::OperationNack {
                 queue,
                 receipt,
@@ -220,7 +284,8 @@ pub struct ReceiveOptions {
     /// How long a job is hidden from other workers, from its claim: 1 ms to 24 hours. Default: 30 s.
     pub visibility: Duration,
     /// How many jobs one request may claim. The visibility timeouts of those that wait for their turn are already
-    /// running. Default: 1, which claims a job only while the caller waits for one.
+    /// running. Default: 1, which claims a job only while the caller waits for one. If a prefetched job times out,
+    /// the attempt does not count, and the job is delivered alone from then on.
     pub prefetch: usize,
 }
 
@@ -341,8 +406,12 @@ pub fn checked_name(queue: &str) -> Result<Bytes> {
     rules::check_name(queue.as_bytes()).map(wire_name).map_err(invalid)
 }
 
-pub(super) fn invalid(error: QueueError) -> Error {
+pub(crate) fn invalid(error: QueueError) -> Error {
     Error::invalid(error.to_string())
+}
+
+pub(super) fn time_of(time_ms: u64) -> SystemTime {
+    UNIX_EPOCH.checked_add(Duration::from_millis(time_ms)).unwrap_or(UNIX_EPOCH)
 }
 
 fn wire_name(queue: &str) -> Bytes {

@@ -1,16 +1,23 @@
 //! The async API for queues. The requests are built in [`crate::core::queue`], and [`receiver`] waits for jobs.
 
+mod by_id;
 mod receiver;
+mod worker;
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use krita_proto::queue::START_CURSOR;
+use krita_proto::v1;
+use krita_proto::v1::change_queue::Change;
 use serde::Serialize;
 
 pub use self::receiver::{Claimed, Receiver};
+pub use self::worker::{Shutdown, WorkOptions};
 use crate::client::Client;
 use crate::cluster::unexpected;
+use crate::core::envelope;
 use crate::core::message::{Request, Response};
 use crate::core::queue::{
     Job, JobIds, JobUpdate, Nack, NewJob, ReceiveOptions, Updates, checked_name, commit,
@@ -18,8 +25,6 @@ use crate::core::queue::{
 use crate::core::retry::milliseconds;
 use crate::error::Result;
 use crate::transaction::{Transaction, TransactionAttempt};
-use crate::v1;
-use crate::v1::change_queue::Change;
 
 impl Client {
     /// Returns the queue with this name, without any request. A queue needs no creation. Permissions on the key prefix
@@ -51,9 +56,13 @@ impl Client {
 
     /// Returns the ids for the jobs of one request.
     pub(crate) fn job_ids(&self) -> JobIds {
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        JobIds::new(milliseconds(now), self.cluster().with_context(|context| context.random))
+        JobIds::new(wall_time_ms(), self.cluster().with_context(|context| context.random))
     }
+}
+
+/// The milliseconds since 1970 by this machine's clock.
+pub(crate) fn wall_time_ms() -> u64 {
+    milliseconds(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default())
 }
 
 /// A queue of jobs; see [`Client::queue`]. It is cheap to clone.
@@ -182,23 +191,28 @@ impl Queue {
     }
 
     /// Deletes the jobs, the dead letters or the whole queue, and returns the number of deleted jobs. It is not atomic:
-    /// after an error, call it again to delete the rest.
+    /// after an error, call it again to delete the rest. A job that is sent after the purge has begun is kept.
     pub async fn purge(&self, scope: v1::PurgeScope) -> Result<u64> {
         Ok(self.change(Change::Purge(v1::QueuePurge { scope: scope as i32 })).await?.jobs)
     }
 
     /// Repeats a change until it is complete. Returns the last reply, with the jobs of all replies.
     async fn change(&self, change: Change) -> Result<v1::ChangeQueueReply> {
-        let request =
-            v1::ChangeQueue { queue: checked_name(&self.name)?, change: Some(change), timeout_ms: 0 };
+        let (queue, cursor) = (checked_name(&self.name)?, START_CURSOR.to_owned());
+        let mut request =
+            v1::ChangeQueueExtended { queue, change: Some(change), cursor, ..Default::default() };
         let mut jobs = 0;
         loop {
-            match self.run(Request::ChangeQueue(request.clone())).await? {
+            match self.run(envelope::wrap(&request)).await? {
                 Response::ChangeQueue(reply) if reply.more => jobs += reply.jobs,
                 Response::ChangeQueue(reply) => {
                     return Ok(v1::ChangeQueueReply { jobs: jobs + reply.jobs, ..reply });
                 }
-                other => return Err(unexpected(&other)),
+                other => {
+                    let reply: v1::ChangeQueueReplyExtended =
+                        envelope::reply(&other).ok_or_else(|| unexpected(&other))?;
+                    (jobs, request.cursor) = (jobs + reply.jobs, reply.cursor);
+                }
             }
         }
     }

@@ -1,14 +1,18 @@
 //! Waits for jobs, and releases those that were claimed but never reached the caller.
 //!
-//! The protocol cannot withdraw a long poll, so each poll runs to its end in a task of its own. Its jobs travel as a
-//! [`Claimed`], which releases them when it is dropped. If the caller has stopped waiting, that happens on arrival. If
-//! the caller waits again sooner, it takes over the poll, so cancelled waits do not accumulate polls.
+//! Each poll runs to its end in a task of its own. Its jobs travel as a [`Claimed`], which releases them when it is
+//! dropped. If the caller has stopped waiting, that happens on arrival. If the caller waits again sooner, it takes over
+//! the poll, so cancelled waits do not accumulate polls.
+//!
+//! A program may exit before its last poll ends. So a receiver that is dropped or closed withdraws its polls, and the
+//! cluster releases their jobs.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use krita_proto::placement::hash_tag;
 use krita_proto::queue::queue_prefix;
+use krita_proto::v1;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -17,21 +21,45 @@ use super::Queue;
 use crate::client::Client;
 use crate::cluster::unexpected;
 use crate::core::call::CallKind;
-use crate::core::message::{Request, Response};
+use crate::core::envelope;
+use crate::core::message::Response;
 use crate::core::queue::{Job, JobUpdate, Nack, ReceiveOptions};
 use crate::core::retry::milliseconds;
 use crate::core::topology::Topology;
 use crate::error::Result;
 use crate::lifetime::{Resource, shutting_down};
-use crate::v1;
 use crate::waiter::Waiter;
 
 /// The longest wait of one long poll. It bounds how long a worker stays on an unresponsive node, and how long a poll
 /// outlives its receiver.
 const POLL_WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// Where a poll in flight sends its result. It is empty once the poll has ended.
-type Mailbox = Mutex<Option<oneshot::Sender<Result<Claimed>>>>;
+/// The timeout of a withdrawal. After a failure, any jobs of the poll return after their visibility timeout.
+const WITHDRAW_TIMEOUT: Duration = Duration::from_millis(1_500);
+
+/// A poll in flight.
+#[derive(Debug)]
+struct Poll {
+    queue: Queue,
+    receive_id: u64,
+    runtime: Handle,
+    /// Where it sends its result. It is empty once the poll has ended or is withdrawn.
+    sender: Mutex<Option<oneshot::Sender<Result<Claimed>>>>,
+}
+
+impl Poll {
+    fn withdraw(&self) {
+        // The lock is held until the release counts as in flight, so that a program that exits next waits for it.
+        let mut sender = lock(&self.sender);
+        if sender.take().is_some() {
+            let (queue, withdraw) = (self.queue.name.clone().into(), self.receive_id);
+            let request = envelope::wrap(&v1::ChangeQueueExtended { queue, withdraw, ..Default::default() });
+            let cluster = self.queue.client.cluster().clone();
+            let withdrawal = async move { cluster.run_anywhere(request, Some(WITHDRAW_TIMEOUT)).await };
+            self.queue.client.cluster().lifetime.spawn_release(&self.runtime, withdrawal);
+        }
+    }
+}
 
 /// One worker's source of jobs; see [`Queue::receive`].
 ///
@@ -44,9 +72,9 @@ pub struct Receiver {
     /// Selects the node and core that serve the polls. It changes only after a failure, because a core remembers which
     /// partitions have jobs.
     choice: u32,
-    poll: Weak<Mailbox>,
-    /// Created by the first response that has more jobs than the caller wants.
-    prefetched: Option<Arc<Prefetched>>,
+    held: Arc<Held>,
+    /// Whether closing the client releases `held`.
+    is_registered: bool,
     has_failed: bool,
 }
 
@@ -56,7 +84,7 @@ impl Receiver {
             Some(_) => 0,
             None => queue.client.cluster().with_context(|context| context.random as u32),
         };
-        Self { queue, options, choice, poll: Weak::new(), prefetched: None, has_failed: false }
+        Self { queue, options, choice, held: Arc::default(), is_registered: false, has_failed: false }
     }
 
     /// Waits for the next job. Returns `None` once the client is closed, and after an error, such as a missing
@@ -92,8 +120,16 @@ impl Receiver {
     }
 
     async fn wait_for_jobs(&mut self, client: &Client, limit: usize, wait: Duration) -> Result<Claimed> {
-        let request = self.options.request(&self.queue.name, limit, 0)?;
-        let prefetched = self.prefetched.as_ref().and_then(|prefetched| lock(&prefetched.0).take());
+        let v1::ReceiveJobs { queue, jobs_max, visibility_ms, .. } =
+            self.options.request(&self.queue.name, limit, 0)?;
+        let prefetch = jobs_max - limit as u32;
+        let request =
+            v1::ReceiveJobsExtended { queue, jobs_max, visibility_ms, prefetch, ..Default::default() };
+        if !std::mem::replace(&mut self.is_registered, true) {
+            let resource: Arc<dyn Resource> = self.held.clone();
+            client.cluster().lifetime.register(Arc::downgrade(&resource))?;
+        }
+        let prefetched = lock(&self.held.prefetched).take();
         // Release jobs that have used half of their visibility timeout. The worker might not finish them in time.
         let age_max = self.options.visibility / 2;
         if let Some(claimed) = prefetched.filter(|claimed| claimed.arrived.elapsed() < age_max) {
@@ -114,36 +150,47 @@ impl Receiver {
     }
 
     /// Waits for the poll of a cancelled call if it is still in flight, and otherwise for a new one.
-    async fn next_response(&mut self, request: v1::ReceiveJobs, waiter: &Waiter<'_>) -> Result<Claimed> {
-        let remaining = waiter.remaining();
-        if !remaining.is_zero()
+    async fn next_response(
+        &mut self,
+        request: v1::ReceiveJobsExtended,
+        waiter: &Waiter<'_>,
+    ) -> Result<Claimed> {
+        // If the wait ends first, only a new poll can confirm that the queue is empty.
+        if !waiter.remaining().is_zero()
             && let Some(response) = self.take_over_poll()
+            && let Ok(response) = tokio::time::timeout(waiter.remaining(), response).await
         {
-            return match tokio::time::timeout(remaining, response).await {
-                Ok(response) => response.map_err(|_| shutting_down())?,
-                Err(_elapsed) => Ok(Claimed::new(self.queue.clone(), Vec::new())),
-            };
+            return response.map_err(|_| shutting_down())?;
         }
-        let wait_ms = milliseconds(remaining.min(POLL_WAIT_MAX)) as u32;
-        let (request, timeout) = (v1::ReceiveJobs { wait_ms, ..request }, waiter.request_timeout(wait_ms));
+        let wait_ms = milliseconds(waiter.remaining().min(POLL_WAIT_MAX)) as u32;
+        let receive_id = self.queue.client.cluster().with_context(|context| context.random).max(1);
+        let request = v1::ReceiveJobsExtended { wait_ms, receive_id, ..request };
         let (sender, response) = oneshot::channel();
-        let mailbox = Arc::new(Mutex::new(Some(sender)));
-        self.poll = Arc::downgrade(&mailbox);
-        let (queue, choice) = (self.queue.clone(), self.choice);
+        let (queue, sender) = (self.queue.clone(), Mutex::new(Some(sender)));
+        let polling = Arc::new(Poll { queue, receive_id, runtime: Handle::current(), sender });
+        self.held.replace_poll(Arc::downgrade(&polling));
+        self.check_open()?;
+        let (choice, timeout) = (self.choice, waiter.request_timeout(wait_ms));
         tokio::spawn(async move {
-            let result = poll(queue, choice, request, timeout).await;
-            let sender = lock(&mailbox).take().expect("only this task empties the mailbox");
+            let result = poll(polling.queue.clone(), choice, request, timeout).await;
             // If the caller is gone, this drops the result, which releases its jobs.
-            drop(sender.send(result));
+            if let Some(sender) = lock(&polling.sender).take() {
+                drop(sender.send(result));
+            }
         });
         response.await.map_err(|_| shutting_down())?
     }
 
     fn take_over_poll(&self) -> Option<oneshot::Receiver<Result<Claimed>>> {
-        let mailbox = self.poll.upgrade()?;
+        let poll = lock(&self.held.poll).upgrade()?;
         let (sender, response) = oneshot::channel();
-        *lock(&mailbox).as_mut()? = sender;
+        *lock(&poll.sender).as_mut()? = sender;
         Some(response)
+    }
+
+    /// Call it after a change of `held`, so that a concurrent `close` either finds the change or makes this fail.
+    fn check_open(&self) -> Result<()> {
+        self.queue.client.cluster().lifetime.check_open().inspect_err(|_| self.held.release())
     }
 
     /// Returns the first `limit` jobs, and keeps the others for later calls.
@@ -153,25 +200,24 @@ impl Receiver {
         }
         let mut surplus = Claimed::new(self.queue.clone(), claimed.jobs.split_off(limit));
         surplus.arrived = claimed.arrived;
-        let (is_registered, lifetime) = (self.prefetched.is_some(), &self.queue.client.cluster().lifetime);
-        let prefetched = self.prefetched.get_or_insert_default();
-        *lock(&prefetched.0) = Some(surplus);
-        let resource: Arc<dyn Resource> = prefetched.clone();
-        // Check only now, so that a concurrent `close` either finds the surplus or makes the check fail.
-        let open =
-            if is_registered { lifetime.check_open() } else { lifetime.register(Arc::downgrade(&resource)) };
-        open.map(|()| claimed).inspect_err(|_| resource.release())
+        *lock(&self.held.prefetched) = Some(surplus);
+        self.check_open().map(|()| claimed)
     }
 }
 
-async fn poll(queue: Queue, choice: u32, request: v1::ReceiveJobs, timeout: Duration) -> Result<Claimed> {
+async fn poll(
+    queue: Queue,
+    choice: u32,
+    request: v1::ReceiveJobsExtended,
+    timeout: Duration,
+) -> Result<Claimed> {
     let cluster = queue.client.cluster().clone();
     let mut call = cluster.call(CallKind::Read, Some(timeout));
     // A queue with a hash tag has `choice` 0 at first, and so starts at the slice of its tag.
     let prefix = queue_prefix(&queue.name);
     let slice_of = |map: &Topology| (map.slice_of(&prefix) - 1).wrapping_add(choice) % map.slice_count() + 1;
     let slice = cluster.with_topology(&mut call, slice_of).await?;
-    match cluster.run(call, CallKind::Read, slice, Request::ReceiveJobs(request)).await? {
+    match cluster.run(call, CallKind::Read, slice, envelope::wrap(&request)).await? {
         Response::ReceiveJobs(reply) => {
             Ok(Claimed::new(queue, reply.jobs.into_iter().map(Job::from).collect()))
         }
@@ -214,13 +260,33 @@ impl Drop for Claimed {
     }
 }
 
-/// The jobs that a receiver has claimed ahead of its caller.
+/// The jobs that a receiver has claimed ahead of its caller, and its last poll.
 #[derive(Debug, Default)]
-struct Prefetched(Mutex<Option<Claimed>>);
+struct Held {
+    prefetched: Mutex<Option<Claimed>>,
+    poll: Mutex<Weak<Poll>>,
+}
 
-impl Resource for Prefetched {
+impl Held {
+    /// Withdraws the previous poll if it is still in flight.
+    fn replace_poll(&self, next: Weak<Poll>) {
+        let mut poll = lock(&self.poll);
+        if let Some(previous) = std::mem::replace(&mut *poll, next).upgrade() {
+            previous.withdraw();
+        }
+    }
+}
+
+impl Resource for Held {
     fn release(&self) {
-        drop(lock(&self.0).take());
+        drop(lock(&self.prefetched).take());
+        self.replace_poll(Weak::new());
+    }
+}
+
+impl Drop for Held {
+    fn drop(&mut self) {
+        self.release();
     }
 }
 

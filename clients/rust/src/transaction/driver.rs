@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_json::Aggregation;
+use krita_proto::queue::JobEdit;
 use tokio::runtime::Handle;
 
 use crate::aggregate::Aggregates;
@@ -14,7 +15,7 @@ use crate::client::query::{self, QueryResults};
 use crate::cluster::outage::{LockHolder, on_behalf_of};
 use crate::core::call::CallKind;
 use crate::core::message::Response;
-use crate::core::queue::{JobUpdate, NewJob};
+use crate::core::queue::{JobStatus, JobUpdate, NewJob, Schedule, invalid};
 use crate::core::transaction::{
     Attempt, Context, Exchange, FunctionOutcome, Intent, KeyRange, LockPlan, QueryKind, QueryRead, RangeRead,
     Source, Step, Transaction,
@@ -23,6 +24,7 @@ use crate::error::{Error, Result};
 use crate::expiry::{Expiry, Record};
 use crate::lock::Fence;
 use crate::query::{Direction, Query};
+use crate::queue::wall_time_ms;
 use crate::scan::Scan;
 use crate::snapshot::Snapshot;
 use crate::types::{Add, Condition, Patch, ReadOptions, ScanOptions};
@@ -184,6 +186,25 @@ impl TransactionAttempt {
     /// Buffers an ack, a nack or an extension; see [`crate::QueueTransaction`].
     pub fn update_job(&self, queue: &str, receipt: &str, update: &JobUpdate) {
         self.write(|attempt| attempt.update_job(queue, receipt, update));
+    }
+
+    /// See [`crate::Transaction::get_job`].
+    pub async fn get_job(&self, queue: &str, id: &str) -> Result<Option<JobStatus>> {
+        let known = || self.with_attempt(|attempt| attempt.jobs_by_id().get(queue, id, wall_time_ms()));
+        if known()?.is_none() {
+            let status =
+                self.before_deadline(self.shared.client_until_deadline()?.queue(queue).get(id)).await?;
+            self.with_attempt(|attempt| attempt.jobs_by_id().fetched(queue, id, status))?;
+        }
+        known().map(Option::flatten)
+    }
+
+    /// Reschedules a job, or cancels it without a schedule; see [`crate::Transaction::cancel_job`].
+    pub async fn edit_job(&self, queue: &str, id: &str, schedule: Option<Schedule>) -> Result<bool> {
+        let edit = schedule.map_or(JobEdit::Cancel, |schedule| JobEdit::Reschedule(schedule.delay_ms()));
+        edit.check().map_err(invalid)?;
+        self.get_job(queue, id).await?;
+        self.with_attempt(|attempt| attempt.jobs_by_id().edit(queue, id, edit, wall_time_ms()))
     }
 
     /// Commits the attempt, or only validates its reads if the function failed. Returns `None` if the function's result

@@ -6,7 +6,7 @@ import { setTimeout as sleep } from 'node:timers/promises';
 
 import * as krita from 'kritaclient';
 
-import { intercepted, isWrite, loseResponse, range, rejection, until } from '../support.js';
+import { fetchOf, intercepted, isWrite, loseResponse, range, rejection, until } from '../support.js';
 import { db, node } from './node.js';
 
 const bodies = (count) => range(count).map((body) => ({ body }));
@@ -39,6 +39,9 @@ test('bad arguments fail at once', async () => {
     () => queue.send(undefined),
     () => queue.send(new ArrayBuffer(1)),
     () => queue.send('', { delay: 1e9 }),
+    () => queue.send('', { at: new Date(60) }),
+    () => queue.send('', { at: new Date(), delay: 1 }),
+    () => queue.cancel('7'),
     () => queue.send('', { group: '' }),
     () => queue.sendMany(bodies(1001)),
     () => queue.receiveBatch(1001),
@@ -200,4 +203,117 @@ test('a waiting receiver survives an outage, and ends when it is closed', async 
   // The polls of the closed client must not keep the next job.
   await db.queue('idle').send(2);
   assert.equal((await one(db.queue('idle'))).attempts, 1);
+});
+
+const states = (queue, ids) =>
+  Promise.all(ids.map((id) => queue.get(id).then((job) => job && `${job.state} ${job.attempts}`)));
+
+test('closing the client releases the jobs of a response that it cuts off', async () => {
+  let closed;
+  const client = intercepted(node, async (url, _, send) => {
+    if (!url.includes('/receive')) return send();
+    return loseResponse(() => send().finally(() => void (closed = client.close())));
+  });
+  const id = await db.queue('cut off').send('');
+  await rejection(client.queue('cut off').receiveBatch(1, { visibility: 600 }), krita.ClientClosed);
+  await closed;
+  assert.deepEqual(await states(db.queue('cut off'), [id]), ['ready 0']);
+});
+
+test('a prefetched job is not charged for its timeout', async () => {
+  const queue = db.queue('stalled');
+  await queue.sendMany(bodies(2));
+  const stalled = queue.receive({ prefetch: 2, visibility: 0.05 })[Symbol.asyncIterator]();
+  await stalled.next();
+  assert.deepEqual([(await one(queue)).attempts, (await one(queue)).attempts], [2, 1]);
+  await stalled.return();
+});
+
+test('receives and purges work on a node that rejects the new parameters', async () => {
+  const old = intercepted(node, (url, init) =>
+    fetchOf(node)(url.replace(/\b(cursor|prefetch|receive_id)=/, 'new='), init),
+  );
+  await old.queue('old').sendMany(bodies(2));
+  assert.deepEqual([(await one(old.queue('old'))).attempts, await old.queue('old').purge()], [1, 2]);
+});
+
+test('a retried purge keeps the jobs that were sent after it began', async () => {
+  let requests = 0;
+  const client = intercepted(node, (_, init, send) =>
+    init.method === 'DELETE' && ++requests === 2
+      ? db
+          .queue('purged')
+          .send('new')
+          .then(() => loseResponse(send))
+      : send(),
+  );
+  await db.queue('purged').send('old');
+  await client.queue('purged').purge();
+  assert.deepEqual(
+    (await db.queue('purged').peek()).map((job) => job.text()),
+    ['new'],
+  );
+});
+
+test('a job is scheduled, read, rescheduled and canceled, also in a transaction', async () => {
+  const [queue, at] = [db.queue('scheduled'), new Date('2100-01-01')];
+  const [later, first] = await queue.sendMany([
+    { body: 1, group: 'g', at },
+    { body: 2, group: 'g' },
+  ]);
+  assert.deepEqual((await db.transact((t) => queue.within(t).get(later))).readyAt, at);
+  await rejection(
+    db.transact((t) => void queue.within(t).cancel(first)),
+    TypeError,
+  );
+  const seen = [];
+  await db.transact(async (t) => {
+    t.add('cancellations');
+    seen.push(await queue.within(t).cancel(first), (await queue.within(t).get(first))?.state);
+    if (seen.length === 2) await one(queue);
+  });
+  assert.deepEqual(seen, [true, undefined, false, 'inFlight']);
+  assert.equal(await queue.reschedule(later, { delay: 0 }), true);
+  assert.deepEqual(await states(queue, [later]), ['blocked 0']);
+  assert.deepEqual([await queue.cancel(later), await queue.cancel(later)], [true, false]);
+  for (const schedule of [undefined, at, { at: 60 }, { runAt: at }])
+    await rejection(queue.reschedule(later, schedule), TypeError);
+});
+
+test('a worker extends and finishes its jobs after its signal', async () => {
+  const [queue, stop, errors] = [db.queue('worked'), new AbortController(), []];
+  await queue.configure({ maxAttempts: 1 });
+  const ids = await queue.sendMany(bodies(3));
+  const worked = async (job) => {
+    stop.abort();
+    await sleep(1200);
+    if (job.json() === 1) throw new RangeError('no');
+  };
+  const onError = (error) => errors.push(error.message);
+  await db.work({ worked, unused: worked }, { concurrency: 2, visibility: 0.9, signal: stop.signal, onError });
+  assert.deepEqual(await states(queue, ids), [undefined, 'dead 1', 'ready 0']);
+  await db.work({ worked: (job) => job.ack() }, { concurrency: 2, wait: 0, onError });
+  assert.deepEqual([errors, (await queue.info()).depth], [['no'], 0]);
+  await rejection(db.work({ worked, 'a{b': worked }), krita.RequestError);
+});
+
+test('every call on a queue checks its options', async () => {
+  const [strict, typo] = [node.client({ strict: true }), { timeuot: 1 }];
+  const queue = strict.queue('checked');
+  const [id, job] = [await queue.send(''), await one(queue)];
+  for (const call of [
+    () => job.ack(typo),
+    () => job.deadLetter('', typo),
+    () => job.extend(1, typo),
+    () => queue.ackMany([job], typo),
+    () => queue.info(typo),
+    () => queue.configure({}, typo),
+    () => queue.get(id, typo),
+    () => queue.cancel(id, typo),
+    () => queue.reschedule(id, { delay: 0, ...typo }),
+    () => strict.listQueues(typo),
+    () => strict.work({ checked: () => 0 }, typo),
+  ]) {
+    assert.match((await rejection(call(), TypeError)).message, /no option timeuot/);
+  }
 });

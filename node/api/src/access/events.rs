@@ -36,7 +36,7 @@ fn decode(kind: OperationKind, body: &Bytes, state: Option<&MetaState>) -> Resul
         OperationKind::Batch => of_operations(name, &v1::Batch::decode(body)?.operations),
         OperationKind::Transact => of_operations(name, &v1::Transact::decode(body)?.operations),
         OperationKind::DeleteRange => of_range_delete(name, &v1::DeleteRange::decode(body)?),
-        OperationKind::ChangeQueue => of_queue_change(kind, &v1::ChangeQueue::decode(body)?),
+        OperationKind::ChangeQueue => of_queue_change(kind, &v1::ChangeQueueExtended::decode(body)?),
         OperationKind::ClusterChange => of_change(v1::ClusterChange::decode(body)?.change, state),
         OperationKind::NodeOrder => of_node_command(v1::NodeOrder::decode(body)?.order),
         OperationKind::ShardOrder => of_shard_command(&v1::ShardOrder::decode(body)?),
@@ -68,7 +68,7 @@ pub fn of_key(kind: OperationKind, key: &[u8]) -> AuditEvent {
     AuditEvent { keys: vec![(kind.event_name(), key.to_vec())], ..AuditEvent::new(kind.event_name(), "") }
 }
 
-fn of_queue_change(kind: OperationKind, request: &v1::ChangeQueue) -> Described {
+fn of_queue_change(kind: OperationKind, request: &v1::ChangeQueueExtended) -> Described {
     use v1::change_queue::Change;
     let details = match &request.change {
         Some(Change::Configure(_)) => "configure",
@@ -76,6 +76,7 @@ fn of_queue_change(kind: OperationKind, request: &v1::ChangeQueue) -> Described 
         Some(Change::Purge(purge)) if purge.scope() == v1::PurgeScope::Queue => "delete",
         Some(Change::Purge(purge)) if purge.scope() == v1::PurgeScope::DeadLetters => "purge dead letters",
         Some(Change::Purge(_)) => "purge",
+        None if request.withdraw != 0 => "withdraw a receive",
         None => "",
     };
     let keys = of_key(kind, &request.queue).keys;

@@ -54,10 +54,16 @@ pub enum Area {
     Full,
     /// Exists while a restore writes the partition's keys.
     Paused,
+    /// Exists once the partition indexes its jobs by id. While the index is being built, it holds the next key to read.
+    Index,
+    /// `ID`: the area and the item of a job that is ready, delayed, blocked or dead.
+    Id,
+    /// `ID`: the cancellation or the new time that a client has left for the leader.
+    Edit,
 }
 
 /// The name of each area, indexed by [`Area`].
-const AREAS: [(Area, &str); 15] = [
+const AREAS: [(Area, &str); 18] = [
     (Area::New, "new"),
     (Area::Ready, "ready"),
     (Area::Delayed, "delayed"),
@@ -73,6 +79,9 @@ const AREAS: [(Area, &str); 15] = [
     (Area::Settings, "settings"),
     (Area::Full, "full"),
     (Area::Paused, "paused"),
+    (Area::Index, "index"),
+    (Area::Id, "id"),
+    (Area::Edit, "edit"),
 ];
 
 impl Area {
@@ -82,7 +91,7 @@ impl Area {
 
     fn allows(self, item: &str) -> bool {
         match self {
-            Self::New => is_hex(item.as_bytes(), ID_DIGITS),
+            Self::New | Self::Id | Self::Edit => is_hex(item.as_bytes(), ID_DIGITS),
             Self::Ready => is_hex(item.as_bytes(), PLACE_DIGITS),
             Self::Delayed => is_hex(item.as_bytes(), TIME_DIGITS + PLACE_DIGITS),
             Self::Blocked => {
@@ -91,7 +100,7 @@ impl Area {
             Self::Claimed | Self::Timer | Self::Result => is_claim(item.as_bytes()),
             Self::Dead => is_hex(item.as_bytes(), PLACE_DIGITS + ID_DIGITS),
             Self::Group | Self::Order | Self::Deduplication => !item.is_empty(),
-            Self::Counts | Self::Settings | Self::Full | Self::Paused => item.is_empty(),
+            Self::Counts | Self::Settings | Self::Full | Self::Paused | Self::Index => item.is_empty(),
         }
     }
 }

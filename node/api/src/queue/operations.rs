@@ -11,7 +11,7 @@ use bytes::Bytes;
 use krita_node_base::failure::Failure;
 use krita_proto::error::ErrorCode;
 use krita_proto::placement::KeyPlacement;
-use krita_proto::queue::{JOBS_MAX, Receipt, check_visibility, partition_of};
+use krita_proto::queue::{JOBS_MAX, JobHandle, Receipt, check_visibility, partition_of, scheduled_time_ms};
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Kind;
 use prost::Message as _;
@@ -51,6 +51,18 @@ impl Transaction {
         (0..self.operations.len()).any(|index| self.is_part_of_next(index))
     }
 
+    /// Whether the request schedules a job, or uses a job's handle.
+    pub fn has_job_control(&self) -> bool {
+        let is_scheduled = |value: &Bytes| {
+            v1::StoredJob::decode(value.clone()).is_ok_and(|job| scheduled_time_ms(job.ready_at_ms).is_some())
+        };
+        self.operations.iter().any(|(_, operation)| {
+            let area = parse(&operation.key).map(|key| key.area);
+            area == Some(Area::Edit)
+                || (area == Some(Area::New) && operation.action.value().is_some_and(is_scheduled))
+        })
+    }
+
     /// Whether the operation at this index of `operations` stands for the same job as the next one.
     pub fn is_part_of_next(&self, index: usize) -> bool {
         matches!(self.operations.get(index..index + 2), Some([(one, _), (other, _)]) if one == other)
@@ -64,9 +76,13 @@ impl Transaction {
         else {
             return failure;
         };
-        let is_send = parse(&self.operations[first].1.key).is_some_and(|key| key.area == Area::Full);
         let full = "cannot send the job: the queue has reached its maximum depth; nothing was applied";
-        let described = if is_send { Failure::new(ErrorCode::QueueFull, full) } else { job_lost() };
+        let changed = "the job has changed since it was read: get it again; nothing was applied";
+        let described = match parse(&self.operations[first].1.key).map(|key| key.area) {
+            Some(Area::Full) => Failure::new(ErrorCode::QueueFull, full),
+            Some(Area::Id) => Failure::new(ErrorCode::JobLost, changed),
+            Some(_) | None => job_lost(),
+        };
         Failure { operation: failure.operation, ..described }
     }
 }
@@ -101,6 +117,9 @@ impl Translator {
             }
             _ => unreachable!("`partition_of` accepts only operations on jobs"),
         };
+        if let Some(handle) = JobHandle::parse(receipt) {
+            return self.edit(&layout, &handle, &update);
+        }
         let receipt = Receipt::parse(receipt).map_err(invalid)?;
         let key = |area| layout.key(area, &receipt.claim);
         if !self.keys.insert(key(Area::Claimed)) {
@@ -116,19 +135,34 @@ impl Translator {
             Update::End(None) if !receipt.has_group() => vec![claimed(Action::Delete), timer(Action::Delete)],
             // The leader must move the job or release the next one of its group, so the job stays until it does.
             Update::End(nack) => {
-                let nack = nack.map(|nack| v1::OperationNack {
-                    queue: Bytes::new(),
-                    receipt: String::new(),
-                    ..nack.clone()
-                });
-                let result = Action::Put(v1::QueueResult { nack }.encode_to_vec().into());
                 vec![
                     claimed(Action::Check),
                     timer(Action::Delete),
-                    operation(key(Area::Result), result, None),
+                    operation(key(Area::Result), put_result(nack), None),
                 ]
             }
         })
+    }
+
+    /// The leader claims no job that has an edit, so the edit takes effect with the commit.
+    fn edit(
+        &mut self,
+        layout: &Layout,
+        handle: &JobHandle,
+        update: &Update<'_>,
+    ) -> Result<Vec<KeyOperation>, Failure> {
+        let (id, edit) = (layout.key(Area::Id, &handle.id), layout.key(Area::Edit, &handle.id));
+        if !self.keys.insert(id.clone()) {
+            return Err(Failure::invalid("a request must not use the same job twice"));
+        }
+        let action = match update {
+            Update::End(nack) => put_result(*nack),
+            Update::Extend(_) => Action::Check,
+        };
+        Ok(vec![
+            operation(id, Action::Check, Some(Condition::Version(handle.version))),
+            operation(edit, action, Some(Condition::Version(0))),
+        ])
     }
 
     fn send(&mut self, layout: &Layout, send: &v1::OperationSend) -> Result<Vec<KeyOperation>, Failure> {
@@ -145,7 +179,7 @@ impl Translator {
             body: send.body.clone(),
             group: send.group.clone(),
             deduplication_id: send.deduplication_id.clone(),
-            // The leader adds the time of the commit.
+            // The leader adds the time of the commit to a delay.
             ready_at_ms: send.delay_ms,
             ..Default::default()
         };
@@ -170,6 +204,13 @@ enum Update<'a> {
     End(Option<&'a v1::OperationNack>),
     /// A new visibility timeout, in milliseconds.
     Extend(u32),
+}
+
+/// Leaves an ack, or this nack, for the leader.
+fn put_result(nack: Option<&v1::OperationNack>) -> Action {
+    let nack =
+        nack.map(|nack| v1::OperationNack { queue: Bytes::new(), receipt: String::new(), ..nack.clone() });
+    Action::Put(v1::QueueResult { nack }.encode_to_vec().into())
 }
 
 fn operation(key: Bytes, action: Action, condition: Option<Condition>) -> KeyOperation {
@@ -213,6 +254,17 @@ mod tests {
             [0, 2, 3].map(code_at),
             [ErrorCode::QueueFull, ErrorCode::JobLost, ErrorCode::ConditionFailed]
         );
+    }
+
+    #[test]
+    fn only_schedules_and_handles_need_job_control() {
+        use krita_proto::queue::{JobEdit, delay_until};
+        let Kind::Send(plain) = send(2, "") else { unreachable!() };
+        let scheduled = Kind::Send(v1::OperationSend { delay_ms: delay_until(1_800_000_000_000), ..plain });
+        let cancel = JobEdit::Cancel.to_operation("q".into(), format!("3-{:032x}-7", 9));
+        let needs =
+            |job| transaction(vec![send(1, ""), job], KeyPlacement::HashTag).unwrap().has_job_control();
+        assert_eq!([ack(), scheduled, cancel].map(needs), [false, true, true]);
     }
 
     #[test]

@@ -52,6 +52,15 @@ pub enum QueueCommand {
     Change {
         queue: String,
         change: Change,
+        cursor: String,
+    },
+    Get {
+        queue: String,
+        id: String,
+    },
+    Withdraw {
+        queue: String,
+        receive_id: u64,
     },
 }
 
@@ -65,7 +74,7 @@ impl Visibility {
 }
 
 impl QueueRequest {
-    /// Decodes, validates and authorizes an encoded `ListQueues`, `PeekJobs` or `ChangeQueue`.
+    /// Decodes, validates and authorizes an encoded `ListQueues`, `PeekJobs`, `GetJob` or `ChangeQueue`.
     pub fn authorize(
         authorizer: &Authorizer,
         caller: &Caller,
@@ -104,16 +113,21 @@ impl QueueRequest {
                     (authorized(OperationKind::PeekJobs, &peek.queue)?, page_size(peek.jobs_max));
                 (QueueCommand::Peek { queue, state, jobs_max, cursor: peek.cursor }, peek.timeout_ms)
             }
+            FrameKind::GetJob => {
+                let get = v1::GetJob::decode(body.clone()).map_err(malformed)?;
+                check_id(&get.id).map_err(invalid)?;
+                let queue = authorized(OperationKind::GetJob, &get.queue)?;
+                (QueueCommand::Get { queue, id: get.id }, get.timeout_ms)
+            }
             FrameKind::ChangeQueue => {
-                let request = v1::ChangeQueue::decode(body.clone()).map_err(malformed)?;
-                let change = request.change.ok_or_else(|| unsupported("change"))?;
-                match &change {
-                    Change::Configure(settings) => settings.check().map_err(invalid)?,
-                    Change::Redrive(redrive) => check_redrive(redrive)?,
-                    Change::Purge(purge) => check_purge(purge)?,
-                }
+                let request = v1::ChangeQueueExtended::decode(body.clone()).map_err(malformed)?;
+                check_change(&request)?;
                 let queue = authorized(OperationKind::ChangeQueue, &request.queue)?;
-                (QueueCommand::Change { queue, change }, request.timeout_ms)
+                let command = match request.change {
+                    Some(change) => QueueCommand::Change { queue, change, cursor: request.cursor },
+                    None => QueueCommand::Withdraw { queue, receive_id: request.withdraw },
+                };
+                (command, request.timeout_ms)
             }
             other => return Err(Failure::invalid(format!("{other} is not a request for a queue"))),
         };
@@ -126,15 +140,16 @@ impl QueueRequest {
 
     /// Whether a lost response leaves the outcome unknown.
     pub fn changes_data(&self) -> bool {
-        matches!(self.command, QueueCommand::Change { .. })
+        matches!(self.command, QueueCommand::Change { .. } | QueueCommand::Withdraw { .. })
     }
 }
 
 /// Decodes a `ReceiveJobs`, and fills in its defaults. Also returns the prefix on which it needs permission.
-pub(crate) fn decode_receive(body: &[u8]) -> Result<(v1::ReceiveJobs, Bytes), Failure> {
-    let mut receive = v1::ReceiveJobs::decode(body).map_err(malformed)?;
+pub(crate) fn decode_receive(body: &[u8]) -> Result<(v1::ReceiveJobsExtended, Bytes), Failure> {
+    let mut receive = v1::ReceiveJobsExtended::decode(body).map_err(malformed)?;
     receive.visibility_ms = check_visibility(receive.visibility_ms).map_err(invalid)?;
     receive.jobs_max = receive.jobs_max.clamp(1, JOBS_MAX as u32);
+    receive.prefetch = receive.prefetch.min(receive.jobs_max - 1);
     let prefix = queue_prefix(check_name(&receive.queue).map_err(invalid)?);
     Ok((receive, prefix))
 }
@@ -151,12 +166,26 @@ pub(crate) fn decode_partition(body: &Bytes, ring: &ShardRing) -> Decoded {
         }
         Some(Action::Redrive(redrive)) => check_redrive(redrive)?,
         Some(Action::Purge(purge)) => check_purge(purge)?,
-        Some(Action::WatchMs(_) | Action::Report(_)) => {}
+        Some(Action::Find(id)) => check_id(id).map_err(invalid)?,
+        Some(Action::WatchMs(_) | Action::Report(_) | Action::Withdraw(_)) => {}
         None => return Err(unsupported("request for a partition")),
     }
     let route = Route::of_key(ring, &partition_prefix(&request.queue, request.partition));
     let timeout_ms = request.timeout_ms;
     Ok(Checked::new(route, ShardOperation::Queue(Box::new(request)), timeout_ms))
+}
+
+fn check_change(request: &v1::ChangeQueueExtended) -> Result<(), Failure> {
+    match (&request.change, request.withdraw) {
+        (Some(Change::Configure(settings)), 0) => settings.check().map_err(invalid),
+        (Some(Change::Redrive(redrive)), 0) => check_redrive(redrive),
+        (Some(Change::Purge(purge)), 0) => check_purge(purge),
+        (Some(_), _) => {
+            Err(Failure::invalid("a request must not both change a queue and withdraw a receive"))
+        }
+        (None, 0) => Err(unsupported("change")),
+        (None, _) => Ok(()),
+    }
 }
 
 fn check_redrive(redrive: &v1::QueueRedrive) -> Result<(), Failure> {
@@ -225,6 +254,29 @@ mod tests {
         for token in ["reader", "writer"] {
             assert_eq!(authorize(token, &redrive).err(), Some(ErrorCode::PermissionDenied));
         }
+    }
+
+    #[test]
+    fn reader_gets_and_checks_a_job_but_cannot_change_it() {
+        use krita_proto::queue::JobEdit;
+        let get = v1::GetJob { queue: "mail".into(), id: "0".repeat(32), timeout_ms: 0 };
+        assert!(authorize("reader", &get).is_ok());
+        assert_eq!(authorize("writer", &get).err(), Some(ErrorCode::PermissionDenied));
+        let withdraw = v1::ChangeQueueExtended { queue: "mail".into(), withdraw: 7, ..Default::default() };
+        assert_eq!(authorize("reader", &withdraw).err(), Some(ErrorCode::PermissionDenied));
+        let (authorizer, ring) = (authorizer(), ShardRing::plain(1).with_placement(KeyPlacement::HashTag));
+        let may = |token, edit: JobEdit| {
+            let operation = Some(edit.to_operation("mail".into(), format!("0-{}-1", get.id)));
+            let operations = vec![v1::Operation { operation }];
+            let body = encode(&v1::Transact { shard: 1, operations, ..Default::default() });
+            let request = ShardRequest::decode(FrameKind::Transact, &body, false, &ring, Duration::ZERO);
+            authorizer
+                .authorize(&authorizer.authenticate(token).unwrap(), &mut request.unwrap().unwrap())
+                .is_ok()
+        };
+        let edits = [JobEdit::Check, JobEdit::Cancel, JobEdit::Reschedule(0)];
+        assert_eq!(edits.map(|edit| may("reader", edit)), [true, false, false]);
+        assert_eq!(edits.map(|edit| may("writer", edit)), [false, true, true]);
     }
 
     #[test]

@@ -44,7 +44,7 @@ pub enum LongPoll {
     Acquire(v1::Acquire, Option<Receipt>),
     Watch(v1::Watch),
     /// The request with its defaults filled in, and the prefix of its queue.
-    Receive(v1::ReceiveJobs, Bytes),
+    Receive(v1::ReceiveJobsExtended, Bytes),
 }
 
 impl LongPoll {
@@ -121,7 +121,7 @@ impl LongPoll {
     pub fn duration_max(&self) -> Duration {
         let (Self::Wait(v1::Wait { wait_ms, timeout_ms, .. })
         | Self::Acquire(v1::Acquire { wait_ms, timeout_ms, .. }, _)
-        | Self::Receive(v1::ReceiveJobs { wait_ms, timeout_ms, .. }, _)
+        | Self::Receive(v1::ReceiveJobsExtended { wait_ms, timeout_ms, .. }, _)
         | Self::Watch(v1::Watch { wait_ms, timeout_ms, .. })) = self;
         Duration::from_millis(u64::from(wait_ms + timeout_ms))
     }
@@ -135,7 +135,7 @@ impl LongPoll {
     fn times_mut(&mut self) -> (&mut u32, &mut u32) {
         let (Self::Wait(v1::Wait { wait_ms, timeout_ms, .. })
         | Self::Acquire(v1::Acquire { wait_ms, timeout_ms, .. }, _)
-        | Self::Receive(v1::ReceiveJobs { wait_ms, timeout_ms, .. }, _)
+        | Self::Receive(v1::ReceiveJobsExtended { wait_ms, timeout_ms, .. }, _)
         | Self::Watch(v1::Watch { wait_ms, timeout_ms, .. })) = self;
         (wait_ms, timeout_ms)
     }

@@ -205,6 +205,8 @@ async fn dispatch<R: Runtime>(call: Call<R>, body: IncomingBody) -> Result<Respo
         "/krita.v1.Krita/ReceiveJobs" => data::native(&call, FrameKind::ReceiveJobs, body).await,
         "/krita.v1.Krita/UpdateJobs" => Box::pin(queues::update(&call, body)).await,
         "/krita.v1.Krita/ListQueues" => data::native(&call, FrameKind::ListQueues, body).await,
+        "/krita.v1.Krita/GetJob" => data::native(&call, FrameKind::GetJob, body).await,
+        "/krita.v1.Krita/ChangeJob" => Box::pin(queues::change_job(&call, body)).await,
         "/krita.v1.Krita/PeekJobs" => data::native(&call, FrameKind::PeekJobs, body).await,
         "/krita.v1.Krita/ChangeQueue" => data::native(&call, FrameKind::ChangeQueue, body).await,
         "/krita.v1.Krita/OpenSnapshot" => Box::pin(snapshots::open(&call, body)).await,

@@ -32,3 +32,15 @@ pub(super) async fn update<R: Runtime>(
     response.extensions_mut().insert(Done);
     Ok(response)
 }
+
+/// `ChangeJob`.
+pub(super) async fn change_job<R: Runtime>(
+    call: &Call<R>,
+    body: IncomingBody,
+) -> Result<Response<OutgoingBody>, Status> {
+    let caller = call.admit().await?;
+    let request = decode_request(call, body, BODY_BYTES_MAX).await?;
+    let mut response = unary(frame(&queues::change_job(&call.gateway, &caller, request, call.left()).await?));
+    response.extensions_mut().insert(Done);
+    Ok(response)
+}

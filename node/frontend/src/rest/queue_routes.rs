@@ -1,11 +1,12 @@
 //! The rows of the route table for queues.
 
-use krita_proto::queue::{JOBS_MAX, QUEUE_NAME_BYTES_MAX};
+use krita_proto::queue::{ID_DIGITS, JOBS_MAX, QUEUE_NAME_BYTES_MAX};
 
+use super::bodies::jobs::{QueueJobChanged, QueueJobFound, QueueRescheduleBody};
 use super::bodies::queues::{
-    Queue, QueueAckBody, QueueChanged, QueueExtendBody, QueueJobPage, QueueJobsReceived, QueueJobsSent,
-    QueueJobsUpdated, QueueNackBody, QueuePage, QueueRedriveBody, QueueSendBody, QueueSettings,
-    QueueSettingsBody,
+    ID_PATTERN, Queue, QueueAckBody, QueueChanged, QueueExtendBody, QueueJobPage, QueueJobsReceived,
+    QueueJobsSent, QueueJobsUpdated, QueueNackBody, QueuePage, QueueRedriveBody, QueueSendBody,
+    QueueSettings, QueueSettingsBody,
 };
 use super::durations::DURATION_PATTERN;
 use super::routes::{
@@ -29,6 +30,10 @@ pub(crate) enum QueueEndpoint {
     Nack,
     Extend,
     Redrive,
+    Get,
+    Cancel,
+    Reschedule,
+    Withdraw,
 }
 
 pub(super) const ROUTES: &[Route] = &[
@@ -48,6 +53,12 @@ pub(super) const ROUTES: &[Route] = &[
     Route { path: "/v1/queues/{queue}/nack", allow: "POST", operations: &[NACK] },
     Route { path: "/v1/queues/{queue}/extend", allow: "POST", operations: &[EXTEND] },
     Route { path: "/v1/queues/{queue}/redrive", allow: "POST", operations: &[REDRIVE] },
+    Route { path: "/v1/queues/{queue}/withdraw", allow: "POST", operations: &[WITHDRAW] },
+    Route {
+        path: "/v1/queues/{queue}/job",
+        allow: "GET, HEAD, PATCH, DELETE",
+        operations: &[GET, RESCHEDULE, CANCEL],
+    },
 ];
 
 const NAME: Parameter = Parameter {
@@ -66,6 +77,21 @@ const LIST_CURSOR: Parameter = query(
     "The cursor from the previous response.",
 );
 const PEEK_CURSOR: Parameter = Parameter { kind: Kind::Text { min: 0, max: 4 * 1024 }, ..LIST_CURSOR };
+const CHANGE_CURSOR: Parameter = query(
+    "cursor",
+    Kind::Pattern("^(start|[0-9a-f]{1,16}(-[0-9a-f]{1,16}){7})$", 5),
+    "The cursor from the previous response. Begin with start, which only returns a cursor for the jobs that exist \
+     now. Without a cursor, each request affects the jobs that exist when it arrives.",
+);
+const JOB_ID: Parameter = Parameter {
+    is_required: true,
+    ..query("id", Kind::Pattern(ID_PATTERN, ID_DIGITS), "The id that the send returned.")
+};
+const RECEIVE_ID: Parameter = query(
+    "receive_id",
+    Kind::Pattern("^[1-9][0-9]{0,18}$", 1),
+    "A random number that names one receive, so that it can be withdrawn.",
+);
 
 const CHANGE_ERRORS: &[u16] = &[400, 401, 403, 408, 413, 415, 421, 429, 431, 500, 503, 504, 507, 520];
 const UPDATE_ERRORS: &[u16] = &[400, 401, 403, 408, 409, 413, 415, 421, 429, 431, 500, 503, 504, 507, 520];
@@ -134,6 +160,7 @@ const DELETE: Operation = Operation {
     summary: "Delete a queue",
     description: "Deletes the jobs, the dead letters and the settings, not atomically. Repeat the request while more \
                   is true. Requires read and write permission.",
+    parameters: &[NAME, CHANGE_CURSOR, TIMEOUT],
     responses: &[ok("The number of jobs that were changed.", &[Content::json::<QueueChanged>()])],
     errors: ERRORS_WITHOUT_BODY,
     ..SHOW
@@ -145,7 +172,12 @@ const PURGE: Operation = Operation {
     summary: "Delete the jobs of a queue",
     description: "Deletes all jobs except dead letters, not atomically. Repeat the request while more is true. \
                   Requires read and write permission.",
-    parameters: &[NAME, query("dead", Kind::Switch, "Delete only the dead letters instead."), TIMEOUT],
+    parameters: &[
+        NAME,
+        query("dead", Kind::Switch, "Delete only the dead letters instead."),
+        CHANGE_CURSOR,
+        TIMEOUT,
+    ],
     ..DELETE
 };
 
@@ -191,6 +223,13 @@ const RECEIVE: Operation = Operation {
             "How long the jobs are hidden from other receivers: 1 ms to 24 hours. Default: 30 seconds.",
         ),
         query("wait", DURATION, "How long to wait for a job: at most 60 seconds. Default: 0."),
+        query(
+            "prefetch",
+            Kind::Number { min: 0, max: JOBS_MAX as u32 - 1 },
+            "How many of limit jobs, counted from the last, the caller does not start at once. If one of them times \
+             out, the attempt does not count. The first job is never prefetched. Default: 0.",
+        ),
+        RECEIVE_ID,
         TIMEOUT,
     ],
     responses: &[ok("The claimed jobs.", &[Content::json::<QueueJobsReceived<'_>>()])],
@@ -227,4 +266,49 @@ const EXTEND: Operation = Operation {
     description: "Restarts the visibility timeouts. The receipts stay the same. Errors are as for an ack.",
     body: &[Content::json::<QueueExtendBody>()],
     ..ACK
+};
+
+const WITHDRAW: Operation = Operation {
+    endpoint: Endpoint::Queue(QueueEndpoint::Withdraw),
+    method: "POST",
+    id: "withdrawReceive",
+    summary: "Withdraw a receive",
+    description: "Undoes a receive whose response the caller will not use. It claims no more jobs, and those that it \
+                  has claimed are released. Requires read and write permission.",
+    parameters: &[NAME, Parameter { is_required: true, ..RECEIVE_ID }, TIMEOUT],
+    ..DELETE
+};
+
+const GET: Operation = Operation {
+    endpoint: Endpoint::Queue(QueueEndpoint::Get),
+    id: "getQueueJob",
+    summary: "Read a job by its id",
+    description: "Returns the job and its state, without claiming it. Requires read permission.",
+    parameters: &[NAME, JOB_ID, TIMEOUT],
+    responses: &[ok("The job, if it exists.", &[Content::json::<QueueJobFound<'_>>()])],
+    errors: ERRORS_WITHOUT_BODY,
+    ..LIST
+};
+
+const CANCEL: Operation = Operation {
+    endpoint: Endpoint::Queue(QueueEndpoint::Cancel),
+    method: "DELETE",
+    id: "cancelQueueJob",
+    summary: "Cancel a job",
+    description: "Deletes a job that is not in flight. To do so together with other writes, use an atomic batch. \
+                  Requires read and write permission.",
+    responses: &[ok("Whether the job was changed.", &[Content::json::<QueueJobChanged>()])],
+    ..GET
+};
+
+const RESCHEDULE: Operation = Operation {
+    endpoint: Endpoint::Queue(QueueEndpoint::Reschedule),
+    method: "PATCH",
+    id: "rescheduleQueueJob",
+    summary: "Reschedule a job",
+    description: "Gives a new time to a job that is not in flight. It leaves its group until then. Requires read and \
+                  write permission.",
+    body: &[Content::json::<QueueRescheduleBody>()],
+    errors: CHANGE_ERRORS,
+    ..CANCEL
 };

@@ -7,11 +7,13 @@ use krita_node_base::failure::Failure;
 use krita_proto::error::ErrorCode;
 use krita_proto::queue::JOBS_MAX;
 use krita_proto::v1;
+use krita_proto::v1::change_job::Change as JobChange;
 use krita_proto::v1::change_queue::Change;
 use krita_proto::v1::operation::Operation as Kind;
 use krita_runtime::Runtime;
 use serde::Serialize;
 
+use super::bodies::jobs::{QueueJobChanged, QueueJobFound, QueueRescheduleBody};
 use super::bodies::queues::{
     Queue, QueueAckBody, QueueChanged, QueueExtendBody, QueueJob, QueueJobPage, QueueJobsReceived,
     QueueJobsSent, QueueJobsUpdated, QueueNackBody, QueuePage, QueueRedriveBody, QueueSendBody,
@@ -41,6 +43,17 @@ pub(super) async fn serve<R: Runtime>(
         QueueEndpoint::List | QueueEndpoint::Show => return list(gateway, call, queue).await,
         QueueEndpoint::Peek => return peek(gateway, call, queue).await,
         QueueEndpoint::Receive => return receive(gateway, call, queue).await,
+        QueueEndpoint::Withdraw => return withdraw(gateway, call, queue).await,
+        QueueEndpoint::Get => {
+            let reply =
+                gateway.execute(&call.caller, &v1::GetJob { queue, id: job_id(call)?, timeout_ms }).await?;
+            return Ok(response::json(StatusCode::OK, &QueueJobFound::from_wire(&reply)));
+        }
+        QueueEndpoint::Cancel => return change_job(gateway, call, queue, JobChange::Cancel(true)).await,
+        QueueEndpoint::Reschedule => {
+            let change = parse_json::<QueueRescheduleBody>(call, body, BODY_BYTES_MAX).await?.into_wire()?;
+            return change_job(gateway, call, queue, change).await;
+        }
         QueueEndpoint::Send => {
             let jobs =
                 parse_json::<QueueSendBody>(call, body, JSON_BODY_BYTES_MAX).await?.into_wire(&queue)?;
@@ -70,11 +83,18 @@ pub(super) async fn serve<R: Runtime>(
         QueueEndpoint::Purge => purge(v1::PurgeScope::Jobs),
         QueueEndpoint::Delete => purge(v1::PurgeScope::Queue),
     };
-    let reply =
-        gateway.execute(&call.caller, &v1::ChangeQueue { queue, change: Some(change), timeout_ms }).await?;
+    let request = v1::ChangeQueueExtended {
+        queue,
+        change: Some(change),
+        timeout_ms,
+        cursor: cursor(call)?,
+        withdraw: 0,
+    };
+    let reply = gateway.execute(&call.caller, &request).await?;
+    let cursor = unless_empty(&reply.cursor).map(str::to_owned);
     Ok(match endpoint == QueueEndpoint::Configure {
         true => done(&QueueSettings::from_wire(reply.settings)),
-        false => done(&QueueChanged { jobs: reply.jobs, more: reply.more }),
+        false => done(&QueueChanged { jobs: reply.jobs, more: reply.more, cursor }),
     })
 }
 
@@ -112,8 +132,10 @@ async fn peek<R: Runtime>(gateway: &Gateway<R>, call: &Call<'_>, queue: Bytes) -
 }
 
 async fn receive<R: Runtime>(gateway: &Gateway<R>, call: &Call<'_>, queue: Bytes) -> RestResult {
-    let request = v1::ReceiveJobs {
+    let request = v1::ReceiveJobsExtended {
         queue,
+        prefetch: call.query.number("prefetch", 0, JOBS_MAX as u32 - 1)?.unwrap_or(0),
+        receive_id: call.query.number("receive_id", 1, u64::MAX)?.unwrap_or(0),
         jobs_max: limit(call)?,
         visibility_ms: visibility_ms(call.query.text("visibility")?)?,
         wait_ms: call.query.wait_ms()?.unwrap_or(0),
@@ -133,6 +155,39 @@ async fn update<R: Runtime>(gateway: &Gateway<R>, call: &Call<'_>, updates: Vec<
     let lost = queues::update(gateway, &call.caller, request, None).await?.lost;
     // Respond with an error status, so that a script that checks only the status does not proceed.
     if is_single && !lost.is_empty() { Err(job_lost().into()) } else { Ok(done(&QueueJobsUpdated { lost })) }
+}
+
+async fn withdraw<R: Runtime>(gateway: &Gateway<R>, call: &Call<'_>, queue: Bytes) -> RestResult {
+    let withdraw = call.query.number("receive_id", 1, u64::MAX)?;
+    let withdraw = withdraw.ok_or_else(|| RestError::invalid("the parameter receive_id is required"))?;
+    let request = v1::ChangeQueueExtended {
+        queue,
+        withdraw,
+        timeout_ms: call.query.timeout_ms()?,
+        ..Default::default()
+    };
+    let jobs = gateway.execute(&call.caller, &request).await?.jobs;
+    Ok(done(&QueueChanged { jobs, more: false, cursor: None }))
+}
+
+async fn change_job<R: Runtime>(
+    gateway: &Gateway<R>,
+    call: &Call<'_>,
+    queue: Bytes,
+    change: JobChange,
+) -> RestResult {
+    let request = v1::ChangeJob {
+        queue,
+        id: job_id(call)?,
+        change: Some(change),
+        timeout_ms: call.query.timeout_ms()?,
+    };
+    let changed = Box::pin(queues::change_job(gateway, &call.caller, request, None)).await?.changed;
+    Ok(done(&QueueJobChanged { changed }))
+}
+
+fn job_id(call: &Call<'_>) -> Result<String, RestError> {
+    Ok(call.query.text("id")?.ok_or_else(|| RestError::invalid("the parameter id is required"))?.to_owned())
 }
 
 fn limit(call: &Call<'_>) -> Result<u32, RestError> {

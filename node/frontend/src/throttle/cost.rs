@@ -59,11 +59,15 @@ pub(super) fn of_request(kind: FrameKind, body: &Bytes, ring: &ShardRing) -> Opt
             let of_prefix = shards_of(ring, &prefix, &prefix_end(&prefix));
             (of_prefix.min(shards_of(ring, &start, &end)), Class::Query)
         }
+        // Like a nack, a withdrawal returns jobs.
+        FrameKind::ChangeQueue if decode::<v1::ChangeQueueExtended>(body).withdraw != 0 => {
+            (1, essential_if(true))
+        }
         FrameKind::DeleteRange | FrameKind::VerifyIndex | FrameKind::ChangeQueue => (1, Class::Query),
         FrameKind::Moment | FrameKind::ListLocks | FrameKind::ListIndexes | FrameKind::ListQueues => {
             (all_shards, Class::Ordinary)
         }
-        FrameKind::PeekJobs => (1, Class::Ordinary),
+        FrameKind::PeekJobs | FrameKind::GetJob => (1, Class::Ordinary),
         FrameKind::Watch => match decode(body) {
             v1::Watch { from: Some(v1::watch::From::Cursor(_)), .. } => (1, Class::Watch),
             v1::Watch { from: Some(v1::watch::From::Initial(_)), start, end, .. } => {

@@ -174,6 +174,7 @@ impl Origin<'_> {
                 (Feature::QueryChecks, transaction.has_queries(), "queries in transactions"),
                 (Feature::ExtendedPatches, transaction.has_patches(), "patches in atomic writes"),
                 (Feature::Queues, transaction.has_jobs(), "queues"),
+                (Feature::JobControl, transaction.has_job_control(), "scheduled and canceled jobs"),
             ],
             Self::Participant | Self::QueueWorker => &[],
         };

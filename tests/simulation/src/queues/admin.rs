@@ -81,8 +81,10 @@ pub(super) async fn check_keys(board: Board, mut client: Client) {
 
     let stored = keys(&mut client, queue_prefix(QUEUE)).await;
     let is_in = |key: &Bytes, area: &str| key.split(|byte| *byte == b'/').nth(2) == Some(area.as_bytes());
-    let (ids, others): (Vec<Bytes>, Vec<Bytes>) =
-        stored.into_iter().filter(|key| !is_in(key, "settings")).partition(|key| is_in(key, "dedup"));
+    let (ids, others): (Vec<Bytes>, Vec<Bytes>) = stored
+        .into_iter()
+        .filter(|key| !is_in(key, "settings") && !is_in(key, "index"))
+        .partition(|key| is_in(key, "dedup"));
     let used = {
         let history = board.borrow();
         history.duplicates().values().filter(|jobs| jobs.iter().any(|job| history.has_appeared(*job))).count()

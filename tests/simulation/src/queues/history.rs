@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use krita_proto::queue::JobEdit;
 use krita_proto::v1;
 
 /// Writes and jobs are numbered by their positions. A job's body is its number.
@@ -11,6 +12,8 @@ pub(super) struct History {
     pub(super) writes: Vec<Write>,
     pub(super) jobs: Vec<Job>,
     pub(super) deliveries: Vec<Delivery>,
+    /// A recent log time.
+    pub(super) log_time_ms: Option<u64>,
 }
 
 /// One transaction.
@@ -43,6 +46,19 @@ pub(super) struct Job {
     pub(super) deaths: Vec<u32>,
     /// When its first redrive was requested. A copy of that request can arrive at any later time.
     pub(super) redriven: Option<Duration>,
+    /// A lookup by id has returned it.
+    pub(super) was_found: bool,
+    /// Its only cancellation or new time.
+    pub(super) edit: Option<Edit>,
+}
+
+/// A change of a job by its handle.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Edit {
+    pub(super) kind: JobEdit,
+    /// The version in the handle. If the edit is applied, it precedes exactly the claims with higher versions.
+    pub(super) version: u64,
+    pub(super) write: usize,
 }
 
 /// A job that a worker has received. The job was claimed between `requested` and `received`.
@@ -55,6 +71,8 @@ pub(super) struct Delivery {
     pub(super) requested: Duration,
     pub(super) received: Duration,
     pub(super) visibility: Duration,
+    /// Its receive has prefetched jobs, so a timeout may not count.
+    pub(super) may_be_prefetched: bool,
     /// The uses of the receipt, each with the number of its write. None follows one whose client saw no outcome.
     pub(super) updates: Vec<(Update, usize)>,
 }
@@ -97,9 +115,25 @@ impl History {
         self.deliveries.iter().filter(move |delivery| delivery.job == job)
     }
 
-    /// Whether a job was delivered, or seen as a dead letter.
+    /// The job's edit, unless it is known to have failed.
+    pub(super) fn edit_of(&self, job: usize) -> Option<Edit> {
+        self.jobs[job].edit.filter(|edit| self.writes[edit.write].may_be_applied())
+    }
+
+    /// Whether the job may have been edited before the claim with this version.
+    pub(super) fn is_edited_before(&self, job: usize, version: u64) -> bool {
+        self.edit_of(job).is_some_and(|edit| edit.version < version)
+    }
+
+    pub(super) fn may_be_canceled(&self, job: usize) -> bool {
+        self.edit_of(job).is_some_and(|edit| edit.kind == JobEdit::Cancel)
+    }
+
+    /// Whether a job was delivered, found, or seen as a dead letter.
     pub(super) fn has_appeared(&self, job: usize) -> bool {
-        !self.jobs[job].deaths.is_empty() || self.deliveries_of(job).next().is_some()
+        self.jobs[job].was_found
+            || !self.jobs[job].deaths.is_empty()
+            || self.deliveries_of(job).next().is_some()
     }
 
     /// The numbers of the jobs with a deduplication id, by their group and that id.

@@ -1,11 +1,13 @@
 //! Producers and workers share one queue under faults, wrong clocks and operator actions, while shards split and merge.
 //!
 //! - `producers`, `workers`: send, receive and update jobs, and record what they did in the `history`.
+//! - `editor`: reads, cancels and reschedules jobs by id.
 //! - `writes`: sends a transaction, and determines its outcome.
 //! - `admin`: configures the queue and redrives dead letters. At the end, it empties the queue and inspects its keys.
 //! - `rules`: checks the history.
 
 mod admin;
+mod editor;
 mod history;
 mod producers;
 mod rules;
@@ -68,6 +70,7 @@ fn run_phases(harness: &mut Harness, board: &Board) -> ControlFlow<()> {
     harness.start();
     harness.require("the queue cannot be configured", |(), client| admin::configure(client), ())?;
     harness.spawn(&running, |client| admin::work(board.clone(), client));
+    harness.spawn(&running, |client| editor::work(board.clone(), client));
     for _ in 0..PRODUCERS {
         harness.spawn(&running, |client| producers::work(board.clone(), client));
     }

@@ -1,6 +1,6 @@
 //! The clients that send jobs: alone, in bulk, and in transactions that commit or abort.
 
-use krita_proto::queue::JobIds;
+use krita_proto::queue::{JobIds, delay_until};
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Wire;
 
@@ -42,6 +42,7 @@ pub(super) async fn work(board: Board, mut client: Client) {
 
 /// Records a new job, and returns the operation that sends it.
 fn draw_job(board: &Board, client: &Client, id: String, write: usize) -> Wire {
+    let log_time_ms = board.borrow().log_time_ms;
     let (jobs, random) = (&mut board.borrow_mut().jobs, client.random());
     let number = jobs.len();
     let send = v1::OperationSend {
@@ -49,7 +50,11 @@ fn draw_job(board: &Board, client: &Client, id: String, write: usize) -> Wire {
         // A large body is neither stored inline nor cached with its key.
         body: format!("{number}{}", " ".repeat(client.pick(&[0, 0, 0, 1_500]))).into(),
         id,
-        delay_ms: if random.chance(0.25) { random.between(100, 1_500) } else { 0 },
+        delay_ms: match log_time_ms {
+            _ if random.chance(0.25) => random.between(100, 1_500),
+            Some(time_ms) if random.chance(0.15) => delay_until(time_ms + random.between(0, 3_000)),
+            Some(_) | None => 0,
+        },
         group: client.pick(&GROUPS).to_owned(),
         deduplication_id: if random.chance(0.25) {
             (number / JOBS_PER_ID).to_string()
@@ -57,6 +62,13 @@ fn draw_job(board: &Board, client: &Client, id: String, write: usize) -> Wire {
             String::new()
         },
     };
-    jobs.push(Job { send: send.clone(), write, deaths: Vec::new(), redriven: None });
+    jobs.push(Job {
+        send: send.clone(),
+        write,
+        deaths: Vec::new(),
+        redriven: None,
+        was_found: false,
+        edit: None,
+    });
     Wire::Send(send)
 }

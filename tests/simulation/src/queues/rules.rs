@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
+use krita_proto::queue::{JobEdit, scheduled_time_ms};
 use krita_proto::v1::NackAction;
 
 use super::history::{Delivery, History, Outcome, Update};
@@ -28,6 +29,7 @@ pub(super) fn check(history: &History, tolerance: &Tolerances, counts: &mut Coun
     for job in 0..history.jobs.len() {
         let deliveries: Vec<&Delivery> = ordered.iter().copied().filter(|it| it.job == job).collect();
         checker.check_job(job, &deliveries);
+        checker.check_edit(job, &deliveries);
     }
     groups.remove("");
     for deliveries in groups.values() {
@@ -48,7 +50,7 @@ pub(super) fn check_completion(history: &History) -> Vec<String> {
         // An unknown ack that precedes another delivery was not applied.
         let last = history.deliveries_of(number).max_by_key(|delivery| delivery.version);
         let is_complete = last.is_some_and(|last| may_have(history, last, |update| update == Update::Ack));
-        if must_complete && !is_complete {
+        if must_complete && !is_complete && !history.may_be_canceled(number) {
             violations.push(format!("job {number} ({}) is lost; its last delivery is {last:?}", job.send.id));
         }
     }
@@ -99,11 +101,16 @@ impl Checker<'_> {
         if history.has_appeared(number) && !send.may_be_applied() {
             self.report(&format!("job {number} exists although its send is {send:?}"), deliveries);
         }
-        let due = send.started + Duration::from_millis(job.send.delay_ms);
-        if deliveries.iter().any(|delivery| self.is_before(send.started..delivery.received, due)) {
+        // A time is in log time, so the workers check it.
+        let is_scheduled = scheduled_time_ms(job.send.delay_ms).is_some();
+        let delay_ms = if is_scheduled { 0 } else { job.send.delay_ms };
+        let due = send.started + Duration::from_millis(delay_ms);
+        let mut unedited = deliveries.iter().filter(|it| !history.is_edited_before(number, it.version));
+        if unedited.any(|delivery| self.is_before(send.started..delivery.received, due)) {
             self.report(&format!("a job is delivered before its delay ends at {due:?}"), deliveries);
         }
-        self.counts.add("delayed jobs", u64::from(job.send.delay_ms > 0 && !deliveries.is_empty()));
+        self.counts.add("delayed jobs", u64::from(delay_ms > 0 && !deliveries.is_empty()));
+        self.counts.add("scheduled jobs", u64::from(is_scheduled && !deliveries.is_empty()));
         if deliveries.iter().any(|delivery| !(1..=ATTEMPTS_MAX).contains(&delivery.attempts)) {
             self.report("the attempts of a job are out of bounds", deliveries);
         }
@@ -123,11 +130,27 @@ impl Checker<'_> {
             if has(history, before, |update| update == Update::Ack) {
                 self.report("an acknowledged job is delivered again", pair);
             }
-            let is_counted = !may_have(history, before, is_nack(NackAction::Release));
+            let is_counted = !may_have(history, before, is_nack(NackAction::Release))
+                && (!before.may_be_prefetched || has(history, before, is_nack(NackAction::Retry)));
             let is_next_attempt = after.attempts >= before.attempts + u32::from(is_counted)
                 && !has(history, before, is_nack(NackAction::DeadLetter));
             if !is_next_attempt && !job.is_redriven_by(after.received) {
                 self.report("a job has an attempt too many", pair);
+            }
+        }
+    }
+
+    /// A canceled job is never claimed again, and a rescheduled one not before its time.
+    fn check_edit(&mut self, number: usize, deliveries: &[&Delivery]) {
+        let Some(edit) = self.history.edit_of(number) else { return };
+        let write = self.history.writes[edit.write];
+        for delivery in
+            deliveries.iter().filter(|it| write.outcome == Outcome::Applied && it.version > edit.version)
+        {
+            let is_allowed = matches!(edit.kind, JobEdit::Reschedule(delay_ms)
+                if !self.is_before(write.started..delivery.received, write.started + Duration::from_millis(delay_ms)));
+            if !is_allowed {
+                self.report(&format!("a job is delivered despite {edit:?}"), &[delivery]);
             }
         }
     }
@@ -139,9 +162,10 @@ impl Checker<'_> {
             self.counts.add("handovers in groups", 1);
             self.check_handover(pair[0], pair[1]);
         }
-        // A redriven job joins the end of its group, at a time that the clients do not know.
+        // A redriven or scheduled job joins the end of its group, at a time that the clients do not know.
         let mut turns = deliveries.to_vec();
         turns.retain(|delivery| !history.jobs[delivery.job].is_redriven_by(delivery.received));
+        turns.retain(|delivery| !history.is_edited_before(delivery.job, delivery.version));
         turns.dedup_by_key(|delivery| delivery.job);
         for (position, before) in turns.iter().copied().enumerate() {
             let is_overtaken =
@@ -157,7 +181,14 @@ impl Checker<'_> {
         let mut is_overlap = before.version == after.version;
         let mut earliest = self.claimed_after(before) + before.visibility;
         for (update, write) in self.history.updates(before) {
-            let end = write.started + hidden_for(update, before.attempts);
+            // An edit ends the delay of a nack.
+            let is_cut_short = matches!(update, Update::Nack { .. })
+                && self
+                    .history
+                    .edit_of(before.job)
+                    .is_some_and(|edit| (before.version..after.version).contains(&edit.version));
+            let end = write.started
+                + if is_cut_short { Duration::ZERO } else { hidden_for(update, before.attempts) };
             match write.outcome {
                 Outcome::Applied => {
                     earliest = end;
@@ -185,10 +216,11 @@ impl Checker<'_> {
         }
     }
 
-    /// Whether a job is known to have been committed before another.
+    /// Whether a job is known to have joined its group before another.
     fn precedes(&self, job: usize, other: usize) -> bool {
         let History { jobs, writes, .. } = self.history;
         match jobs[job].write == jobs[other].write {
+            _ if [job, other].iter().any(|it| scheduled_time_ms(jobs[*it].send.delay_ms).is_some()) => false,
             true => job < other,
             false => writes[jobs[job].write].ended < writes[jobs[other].write].started,
         }

@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use krita_node::machine::versions::VERSIONS_PER_MS;
-use krita_proto::queue::Receipt;
+use krita_proto::queue::{Receipt, scheduled_time_ms};
 use krita_proto::v1;
 use krita_proto::v1::NackAction;
 use krita_proto::v1::operation::Operation as Wire;
 use kritaclient::core::call::Attempt;
-use kritaclient::core::message::{Request, Response};
+use kritaclient::core::envelope;
+use kritaclient::core::message::Response;
 
 use super::history::{Delivery, Outcome, Update};
 use super::writes::{self, Form};
@@ -35,6 +36,8 @@ pub(super) async fn work(board: Board, mut client: Client) {
             continue;
         }
         let request = receive_request(client.pick(&[1, 1, 3]), visibility_ms, client.pick(&[0, 300, 1_000]));
+        let request =
+            v1::ReceiveJobsExtended { prefetch: client.pick(&[0, request.jobs_max - 1]), ..request };
         for held in receive(&board, &mut client, request).await {
             process(&board, &mut client, &held, visibility_ms).await;
         }
@@ -42,15 +45,19 @@ pub(super) async fn work(board: Board, mut client: Client) {
     }
 }
 
-pub(super) fn receive_request(jobs_max: u32, visibility_ms: u32, wait_ms: u32) -> v1::ReceiveJobs {
-    v1::ReceiveJobs { queue: QUEUE.into(), jobs_max, visibility_ms, wait_ms, timeout_ms: 0 }
+pub(super) fn receive_request(jobs_max: u32, visibility_ms: u32, wait_ms: u32) -> v1::ReceiveJobsExtended {
+    v1::ReceiveJobsExtended { queue: QUEUE.into(), jobs_max, visibility_ms, wait_ms, ..Default::default() }
 }
 
 /// Returns no jobs if the request fails.
-pub(super) async fn receive(board: &Board, client: &mut Client, request: v1::ReceiveJobs) -> Vec<Held> {
+pub(super) async fn receive(
+    board: &Board,
+    client: &mut Client,
+    request: v1::ReceiveJobsExtended,
+) -> Vec<Held> {
     let (requested, slice) =
         (client.now(), client.random().between(1, client.world.shard_count.into()) as u32);
-    let response = client.read(slice, Request::ReceiveJobs(request.clone())).await;
+    let response = client.read(slice, envelope::wrap(&request)).await;
     response.map(|response| record(board, client, &request, requested, response)).unwrap_or_default()
 }
 
@@ -85,10 +92,17 @@ pub(super) async fn update(
 
 /// Starts a long wait, and closes the connection before its end. Abandons any job that arrives first.
 async fn disconnect(board: &Board, client: &mut Client, visibility_ms: u32) {
-    let (request, requested) = (receive_request(1, visibility_ms, 2_000), client.now());
+    let (receive_id, requested) = (client.pick(&[0, client.random().next()]), client.now());
+    let request = v1::ReceiveJobsExtended { receive_id, ..receive_request(1, visibility_ms, 2_000) };
     let limit = Duration::from_millis(client.random().between(20, 300));
-    match client.worker.lane.send_to_any_node(&Request::ReceiveJobs(request.clone()), limit).await {
+    match client.worker.lane.send_to_any_node(&envelope::wrap(&request), limit).await {
         Ok(response) => drop(record(board, client, &request, requested, response)),
+        Err(Attempt::TimedOut) if receive_id != 0 => {
+            let withdrawal =
+                v1::ChangeQueueExtended { queue: QUEUE.into(), withdraw: receive_id, ..Default::default() };
+            let response = client.read(1, envelope::wrap(&withdrawal)).await;
+            client.add("withdrawn receives", u64::from(response.is_ok()));
+        }
         Err(Attempt::TimedOut) => client.count("disconnects while waiting"),
         Err(Attempt::Refused(_) | Attempt::NotSent(_) | Attempt::Lost(_)) => {}
     }
@@ -140,7 +154,7 @@ async fn process(board: &Board, client: &mut Client, held: &Held, mut visibility
 fn record(
     board: &Board,
     client: &Client,
-    request: &v1::ReceiveJobs,
+    request: &v1::ReceiveJobsExtended,
     requested: Duration,
     response: Response,
 ) -> Vec<Held> {
@@ -155,7 +169,11 @@ fn record(
         let job = history.identify(&received);
         let version = Receipt::parse(&received.receipt).expect("a node has issued the receipt").version;
         // This is in log time, so it holds however wrong the clocks are.
-        let due_ms = received.ready_at_ms.max(received.sent_at_ms + history.jobs[job].send.delay_ms);
+        let delay_ms =
+            if history.is_edited_before(job, version) { 0 } else { history.jobs[job].send.delay_ms };
+        let due_ms =
+            received.ready_at_ms.max(scheduled_time_ms(delay_ms).unwrap_or(received.sent_at_ms + delay_ms));
+        history.log_time_ms = Some(received.ready_at_ms);
         if version / VERSIONS_PER_MS < due_ms {
             client
                 .violation(format!("job {job} is due at {due_ms} ms, but was claimed at version {version}"));
@@ -168,6 +186,7 @@ fn record(
             requested,
             received: client.now(),
             visibility: Duration::from_millis(request.visibility_ms.into()),
+            may_be_prefetched: request.prefetch > 0,
             updates: Vec::new(),
         });
     }

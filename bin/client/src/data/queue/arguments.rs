@@ -2,7 +2,7 @@
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use clap::{Args, Subcommand, ValueEnum};
 use kritaclient::v1;
@@ -14,7 +14,7 @@ A queue needs no creation. Permissions on the key prefix NAME/ apply to it.
 
 Examples:
   kritaclient queue send emails '{\"order\": 7}' --delay 1m
-  kritaclient queue receive emails -- ./deliver.sh
+  kritaclient queue work emails --concurrency 4 -- ./deliver.sh
   kritaclient queue show emails
   kritaclient queue peek emails --state dead
   kritaclient queue redrive emails";
@@ -33,6 +33,13 @@ Examples:
   kritaclient queue receive emails --limit 0 --wait 0 --ack -o json     # drain the queue
   kritaclient queue receive emails -- ./deliver.sh";
 
+const WORK_HELP: &str = "\
+It runs the command once per job, as `queue receive` does. After Ctrl-C or SIGTERM, it claims no more jobs, waits for \
+the running commands, and exits with 0. A second signal kills them.
+
+Examples:
+  kritaclient queue work emails invoices --concurrency 4 -- ./handle.sh";
+
 /// The commands of `kritaclient queue`.
 #[derive(Subcommand, Debug)]
 pub enum QueueCommand {
@@ -41,6 +48,25 @@ pub enum QueueCommand {
     /// Wait for jobs, and print them or run a command for each.
     #[command(after_help = RECEIVE_HELP)]
     Receive(ReceiveArguments),
+    /// Run a command for each job of one or more queues, and finish the running jobs before exiting.
+    #[command(after_help = WORK_HELP)]
+    Work(WorkArguments),
+    /// Print the state, the body and the last error of a job. The exit code is 3 if it does not exist.
+    Get(JobName),
+    /// Delete a job. The exit code is 3 if it is in flight or does not exist.
+    Cancel(JobName),
+    /// Give a job a new time. The exit code is 3 if it is in flight or does not exist.
+    Reschedule {
+        /// The job.
+        #[command(flatten)]
+        job: JobName,
+        /// Deliver the job at this time, such as 2030-01-31T09:00:00+01:00.
+        #[arg(long, value_name = "TIME", value_parser = parse_time, required_unless_present = "delay")]
+        at: Option<SystemTime>,
+        /// Deliver the job this long from now.
+        #[arg(long, value_name = "DURATION", value_parser = parse_duration, conflicts_with = "at")]
+        delay: Option<Duration>,
+    },
     /// Complete a received job.
     Ack {
         /// The queue's name.
@@ -159,6 +185,9 @@ pub struct SendArguments {
     /// Do not deliver the job until this long after it is sent.
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub(super) delay: Option<Duration>,
+    /// Schedule the job for this time, such as 2030-01-31T09:00:00+01:00. It joins its group when it is due.
+    #[arg(long, value_name = "TIME", value_parser = parse_time, conflicts_with = "delay")]
+    pub(super) at: Option<SystemTime>,
     /// Deliver the jobs of this group one at a time, in order.
     #[arg(long)]
     pub(super) group: Option<String>,
@@ -187,6 +216,35 @@ pub struct ReceiveArguments {
     /// The command to run for each job, and its arguments.
     #[arg(last = true)]
     pub(super) command: Vec<OsString>,
+}
+
+/// The arguments of `queue work`.
+#[derive(Args, Debug)]
+pub struct WorkArguments {
+    /// The names of the queues.
+    #[arg(required = true)]
+    pub(super) names: Vec<String>,
+    /// Run up to this many jobs of each queue at a time.
+    #[arg(long, value_name = "JOBS", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=1000))]
+    pub(super) concurrency: u16,
+    /// Deliver the jobs again after this long if the worker crashes.
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse_visibility)]
+    pub(super) visibility: Duration,
+    /// Stop if no job arrives for this long [default: no limit].
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    pub(super) wait: Option<Duration>,
+    /// The command to run for each job, and its arguments.
+    #[arg(last = true, required = true)]
+    pub(super) command: Vec<OsString>,
+}
+
+/// Names one job.
+#[derive(Args, Debug)]
+pub struct JobName {
+    /// The queue's name.
+    pub(super) name: String,
+    /// The id that `queue send` printed.
+    pub(super) id: String,
 }
 
 /// The settings of a queue.
@@ -265,4 +323,23 @@ fn parse_visibility(text: &str) -> Result<Duration, String> {
     Some(parse_duration(text)?)
         .filter(|length| !length.is_zero())
         .ok_or_else(|| "it must be more than 0".to_owned())
+}
+
+/// Parses an RFC 3339 time. `humantime` knows only UTC.
+fn parse_time(text: &str) -> Result<SystemTime, String> {
+    let with_offset = || {
+        let (local, offset) = text.split_at_checked(text.len().checked_sub("+01:00".len())?)?;
+        let (sign, clock) = offset.split_at_checked(1)?;
+        let local = humantime::parse_rfc3339(&format!("{local}Z")).ok()?;
+        let offset = humantime::parse_rfc3339(&format!("1970-01-01T{clock}:00Z")).ok()?;
+        let offset = offset.duration_since(SystemTime::UNIX_EPOCH).ok()?;
+        match sign {
+            "+" => local.checked_sub(offset),
+            "-" => local.checked_add(offset),
+            _ => None,
+        }
+    };
+    let problem =
+        "it must have seconds and an offset, such as 2030-01-31T09:00:00Z or 2030-01-31T09:00:00+01:00";
+    with_offset().or_else(|| humantime::parse_rfc3339(text).ok()).ok_or_else(|| problem.to_owned())
 }

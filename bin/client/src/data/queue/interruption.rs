@@ -1,61 +1,45 @@
-//! Lets a worker release its job before SIGINT or SIGTERM ends the process.
+//! Lets a worker finish or release its jobs before SIGINT or SIGTERM ends the process.
 
 use std::io;
-use std::sync::Once;
-use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::OnceLock;
 
+use kritaclient::blocking::Client;
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::note;
-
-const IDLE: u8 = 0;
-const WORKING: u8 = 1;
 const EXIT_SIGINT: u8 = 130;
 const EXIT_SIGTERM: u8 = 143;
 
-/// [`IDLE`], [`WORKING`], or the exit code of a signal that has arrived.
-static STATE: AtomicU8 = AtomicU8::new(IDLE);
+static EXIT_CODE: OnceLock<u8> = OnceLock::new();
 
-/// Defers the first signal until [`end`]. A second one ends the process at once.
-pub(super) fn defer() {
-    static LISTEN: Once = Once::new();
-    STATE.store(WORKING, Ordering::SeqCst);
-    LISTEN.call_once(|| {
-        if let Err(error) = listen() {
-            note::say(format_args!("note: cannot handle signals, so Ctrl-C will not release a job: {error}"));
-        }
-    });
-}
-
-/// Whether a deferred signal has arrived.
-pub(super) fn is_pending() -> bool {
-    STATE.load(Ordering::SeqCst) > WORKING
-}
-
-/// Stops deferring. Returns the exit code of the signal that has arrived, if any.
-pub(super) fn end() -> Option<u8> {
-    STATE.compare_exchange(WORKING, IDLE, Ordering::SeqCst, Ordering::SeqCst).err()
-}
-
-fn listen() -> io::Result<()> {
+/// Runs `work`. The first signal closes the client, which ends its waits for jobs. A second one ends the process.
+pub(super) fn deferred<T>(client: &Client, work: impl FnOnce() -> T) -> io::Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let (mut interrupt, mut terminate) = {
         let _context = runtime.enter();
         (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?)
     };
-    std::thread::Builder::new().spawn(move || {
-        let exit_code = runtime.block_on(async {
-            loop {
-                let code = tokio::select! {
-                    _ = interrupt.recv() => EXIT_SIGINT,
-                    _ = terminate.recv() => EXIT_SIGTERM,
-                };
-                if STATE.swap(code, Ordering::SeqCst) != WORKING {
-                    break code;
-                }
+    let (working, mut ended) = tokio::sync::oneshot::channel::<()>();
+    let listen = async {
+        loop {
+            let code = tokio::select! {
+                _ = interrupt.recv() => EXIT_SIGINT,
+                _ = terminate.recv() => EXIT_SIGTERM,
+                _ = &mut ended => return,
+            };
+            if EXIT_CODE.set(code).is_err() {
+                std::process::exit(code.into());
             }
-        });
-        std::process::exit(exit_code.into());
-    })?;
-    Ok(())
+            client.close();
+        }
+    };
+    std::thread::scope(|scope| {
+        let _working = working;
+        std::thread::Builder::new().spawn_scoped(scope, || runtime.block_on(listen))?;
+        Ok(work())
+    })
+}
+
+/// The exit code of the signal that has arrived, if any.
+pub(super) fn exit_code() -> Option<u8> {
+    EXIT_CODE.get().copied()
 }

@@ -13,10 +13,10 @@ use std::time::Duration;
 
 use krita_proto::queue::{JOB_BYTES_MAX, JOBS_MAX};
 use kritaclient::blocking::{Client, Queue};
-use kritaclient::{Error, Nack, NewJob, ReceiveOptions, v1};
+use kritaclient::{Error, Nack, NewJob, ReceiveOptions, Schedule, v1};
 use serde_json::json;
 
-use self::arguments::{Confirmation, ReceiveArguments, SendArguments};
+use self::arguments::{Confirmation, JobName, ReceiveArguments, SendArguments};
 pub(super) use self::arguments::{QUEUE_HELP, QueueCommand};
 use crate::confirm::confirm;
 use crate::connection::Target;
@@ -27,14 +27,29 @@ use crate::output::Printer;
 /// A request of `send --lines` ends once its bodies have this many bytes, so that it fits in a cross-shard commit.
 const LINES_BYTES_MAX: usize = 256 * 1024;
 
-/// The exit code of a `receive` that got no job, as for a key that does not exist.
+/// The exit code of a command that finds no job, as for a key that does not exist.
 const EXIT_NO_JOB: u8 = 3;
 
 pub(super) fn run(command: &QueueCommand, target: &Target, print: &mut Printer<'_>) -> Result {
     let queue = |name: &String| target.client().map(|client| client.queue(name));
     match command {
         QueueCommand::Send(arguments) => send(arguments, &queue(&arguments.name)?, print),
+        QueueCommand::Receive(arguments) if !arguments.command.is_empty() => {
+            worker::receive(arguments, target.waiting_client()?)
+        }
         QueueCommand::Receive(arguments) => receive(arguments, target.waiting_client()?, print),
+        QueueCommand::Work(arguments) => worker::work(arguments, target.waiting_client()?),
+        QueueCommand::Get(JobName { name, id }) => {
+            let status = queue(name)?.get(id)?.ok_or_else(|| no_job("the job does not exist"))?;
+            Ok(report::status(print, &status)?)
+        }
+        QueueCommand::Cancel(JobName { name, id }) => {
+            report_edit(print, "canceled", queue(name)?.cancel(id)?)
+        }
+        QueueCommand::Reschedule { job: JobName { name, id }, at, delay } => {
+            let schedule = at.map_or(Schedule::After(delay.unwrap_or_default()), Schedule::At);
+            report_edit(print, "rescheduled", queue(name)?.reschedule(id, schedule)?)
+        }
         QueueCommand::Ack { name, receipt } => {
             queue(name)?.ack(receipt)?;
             Ok(report::count(print, "acknowledged", 1)?)
@@ -80,12 +95,24 @@ pub(super) fn run(command: &QueueCommand, target: &Target, print: &mut Printer<'
     }
 }
 
+fn report_edit(print: &mut Printer<'_>, done: &str, is_changed: bool) -> Result {
+    match is_changed {
+        true => Ok(report::count(print, done, 1)?),
+        false => Err(no_job("cannot change the job: it is in flight or does not exist")),
+    }
+}
+
+fn no_job(message: &str) -> Failure {
+    Failure::Exit { code: EXIT_NO_JOB, message: Some(message.to_owned()) }
+}
+
 fn send(arguments: &SendArguments, queue: &Queue, print: &mut Printer<'_>) -> Result {
     let new_job = |body: Vec<u8>| {
-        NewJob::new(body)
+        let job = NewJob::new(body)
             .delay(arguments.delay.unwrap_or_default())
             .group(arguments.group.clone().unwrap_or_default())
-            .deduplication_id(arguments.deduplication_id.clone().unwrap_or_default())
+            .deduplication_id(arguments.deduplication_id.clone().unwrap_or_default());
+        if let Some(time) = arguments.at { job.at(time) } else { job }
     };
     let source: Box<dyn Read + '_> = match (&arguments.file, arguments.body.as_deref()) {
         (Some(path), _) => Box::new(
@@ -148,22 +175,13 @@ fn check_size(body: &[u8], what: &str) -> Result {
 fn receive(arguments: &ReceiveArguments, client: &Client, print: &mut Printer<'_>) -> Result {
     let queue = client.queue(&arguments.name);
     let mut receiver = queue.receive(ReceiveOptions::default().visibility(arguments.visibility));
-    let (wait, is_worker) = (arguments.wait.unwrap_or(Duration::MAX), !arguments.command.is_empty());
-    let limit = match arguments.limit {
-        Some(0) => u64::MAX,
-        Some(limit) => limit,
-        None if is_worker => u64::MAX,
-        None => 1,
-    };
+    let wait = arguments.wait.unwrap_or(Duration::MAX);
+    let limit = if arguments.limit == Some(0) { u64::MAX } else { arguments.limit.unwrap_or(1) };
     let mut received = 0;
     while received < limit {
         let Some(jobs) = until_hangup(client, || receiver.next_batch(1, wait)) else { return Ok(()) };
         let Some(job) = jobs?.pop() else { break };
         received += 1;
-        if is_worker {
-            worker::run(&queue, &job, arguments)?;
-            continue;
-        }
         if let Err(error) = report::job(print, &job).and_then(|()| print.flush_items()) {
             // The job has reached no reader. If the release fails, it returns after its visibility timeout.
             let _released: Result<(), Error> = queue.nack(&job.receipt, Nack::release());
@@ -173,11 +191,7 @@ fn receive(arguments: &ReceiveArguments, client: &Client, print: &mut Printer<'_
             queue.ack(&job.receipt)?;
         }
     }
-    match (is_worker, received) {
-        (true, _) => Ok(()),
-        (false, 0) => Err(Failure::Exit { code: EXIT_NO_JOB, message: Some("no job is ready".to_owned()) }),
-        (false, _) => Ok(print.end_list()?),
-    }
+    if received == 0 { Err(no_job("no job is ready")) } else { Ok(print.end_list()?) }
 }
 
 fn purge(
@@ -204,10 +218,10 @@ fn purge(
 
 #[cfg(not(unix))]
 mod worker {
-    use super::{Failure, Nack, Queue, ReceiveArguments};
+    pub(super) use self::work as receive;
+    use super::{Client, Failure, Result};
 
-    pub(super) fn run(queue: &Queue, job: &kritaclient::Job, _: &ReceiveArguments) -> Result {
-        queue.nack(&job.receipt, Nack::release())?;
+    pub(super) fn work<A>(_: &A, _: &Client) -> Result {
         Err(Failure::Refused("cannot run a command for each job: it requires a Unix system".to_owned()))
     }
 }

@@ -4,7 +4,7 @@ use std::io::{self, Write};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use humantime::format_duration;
-use kritaclient::{Job, v1};
+use kritaclient::{Job, JobStatus, v1};
 use serde_json::{Map, Value, json};
 
 use crate::note;
@@ -15,25 +15,42 @@ pub(super) fn job(print: &mut Printer<'_>, job: &Job) -> io::Result<()> {
     if print.output() == Output::Raw {
         return print.bytes(&job.body);
     }
-    let (handle, body) = (if job.receipt.is_empty() { &job.id } else { &job.receipt }, shown(&job.body));
+    let name = if job.receipt.is_empty() { &job.id } else { &job.receipt };
+    print.item(|out| job_line(out, name, job), || job_value(job))
+}
+
+/// Prints a job that was read by its id. As text, it has its state first.
+pub(super) fn status(print: &mut Printer<'_>, status: &JobStatus) -> io::Result<()> {
+    if print.output() == Output::Raw {
+        return print.bytes(&status.job.body);
+    }
+    let state = status.state.as_str_name().trim_start_matches("QUEUE_JOB_STATE_").to_lowercase();
+    let mut value = job_value(&status.job);
+    value["state"] = json!(state);
+    value["handle"] = json!(status.handle);
+    print.result(|out| job_line(out, &state, &status.job), || value)
+}
+
+fn job_line(out: &mut dyn Write, first: &str, job: &Job) -> io::Result<()> {
     let error =
         job.last_error.as_ref().map(|error| format!("\t{}", shown(error.as_bytes()))).unwrap_or_default();
-    let value = || {
-        let ms = |time: SystemTime| time.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
-        let mut fields = Map::new();
-        insert_bytes(&mut fields, "value", &job.body);
-        let mut value = Value::Object(fields);
-        value["id"] = json!(job.id);
-        value["receipt"] = json!((!job.receipt.is_empty()).then_some(&job.receipt));
-        value["attempts"] = json!(job.attempts);
-        value["group"] = json!(job.group);
-        value["deduplication_id"] = json!(job.deduplication_id);
-        value["last_error"] = json!(job.last_error);
-        value["sent_at_ms"] = json!(ms(job.sent_at));
-        value["ready_at_ms"] = json!(ms(job.ready_at));
-        value
-    };
-    print.item(|out| writeln!(out, "{handle}\t{body}{error}"), value)
+    writeln!(out, "{first}\t{}{error}", shown(&job.body))
+}
+
+fn job_value(job: &Job) -> Value {
+    let ms = |time: SystemTime| time.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
+    let mut fields = Map::new();
+    insert_bytes(&mut fields, "value", &job.body);
+    let mut value = Value::Object(fields);
+    value["id"] = json!(job.id);
+    value["receipt"] = json!((!job.receipt.is_empty()).then_some(&job.receipt));
+    value["attempts"] = json!(job.attempts);
+    value["group"] = json!(job.group);
+    value["deduplication_id"] = json!(job.deduplication_id);
+    value["last_error"] = json!(job.last_error);
+    value["sent_at_ms"] = json!(ms(job.sent_at));
+    value["ready_at_ms"] = json!(ms(job.ready_at));
+    value
 }
 
 pub(super) fn queues(print: &mut Printer<'_>, queues: &[v1::QueueInfo]) -> io::Result<()> {

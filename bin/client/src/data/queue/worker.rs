@@ -1,33 +1,87 @@
-//! Runs a command for one job, extends the job's visibility timeout meanwhile, and reports the command's outcome.
+//! Runs a command for each job, extends the job's visibility timeout meanwhile, and reports the command's outcome.
 
+use std::ffi::OsString;
 use std::io::{self, Write};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use kritaclient::blocking::Queue;
-use kritaclient::{Error, Job, Nack};
+use kritaclient::blocking::{Client, Queue};
+use kritaclient::{Error, Job, Nack, ReceiveOptions};
 
-use super::arguments::ReceiveArguments;
+use super::arguments::{ReceiveArguments, WorkArguments};
 use super::interruption;
 use crate::data::lock::job::Job as Process;
 use crate::failure::{Failure, Result};
+use crate::hangup::until_hangup;
 use crate::note;
 
 /// The longest pause between two checks of the command.
 const CHECK_INTERVAL_MAX: Duration = Duration::from_millis(50);
 
-/// Processes a job. A failed command, a lost job and an outage only print a note, so that the worker continues.
-pub(super) fn run(queue: &Queue, job: &Job, arguments: &ReceiveArguments) -> Result {
-    interruption::defer();
-    let result = supervise(queue, job, arguments);
-    match interruption::end() {
-        Some(code) if result.is_ok() => Err(Failure::Exit { code, message: None }),
-        Some(_) | None => result,
-    }
+/// What SIGINT and SIGTERM do to a running command.
+#[derive(PartialEq, Eq)]
+enum OnSignal {
+    Kill,
+    Finish,
 }
 
-fn supervise(queue: &Queue, job: &Job, arguments: &ReceiveArguments) -> Result {
-    let mut process = start(queue, job, arguments).inspect_err(|_| {
+struct Worker<'a> {
+    command: &'a [OsString],
+    visibility: Duration,
+    wait: Option<Duration>,
+    on_signal: OnSignal,
+}
+
+/// `queue receive` with a command.
+pub(super) fn receive(arguments: &ReceiveArguments, client: &Client) -> Result {
+    let ReceiveArguments { ref name, ref command, visibility, wait, limit, .. } = *arguments;
+    let worker = Worker { command, visibility, wait, on_signal: OnSignal::Kill };
+    let limit = limit.filter(|limit| *limit > 0).unwrap_or(u64::MAX);
+    until_stopped(client, || serve(client, name, &worker, limit))?;
+    interruption::exit_code().map_or(Ok(()), |code| Err(Failure::Exit { code, message: None }))
+}
+
+/// `queue work`. Each slot is a thread with a receiver of its own. The failure of one stops them all.
+pub(super) fn work(arguments: &WorkArguments, client: &Client) -> Result {
+    let WorkArguments { ref names, ref command, concurrency, visibility, wait } = *arguments;
+    let worker = &Worker { command, visibility, wait, on_signal: OnSignal::Finish };
+    until_stopped(client, || {
+        std::thread::scope(|scope| {
+            let mut slots = Vec::new();
+            for name in names.iter().flat_map(|name| std::iter::repeat_n(name, concurrency.into())) {
+                let slot = move || serve(client, name, worker, u64::MAX).inspect_err(|_| client.close());
+                slots.push(
+                    std::thread::Builder::new().spawn_scoped(scope, slot).inspect_err(|_| client.close())?,
+                );
+            }
+            slots.into_iter().try_for_each(|slot| slot.join().expect("a slot does not panic"))
+        })
+    })
+}
+
+/// Runs `work`, and closes the client after a signal or once the reader of stdout has gone.
+fn until_stopped(client: &Client, work: impl FnOnce() -> Result) -> Result {
+    until_hangup(client, || interruption::deferred(client, work)).unwrap_or(Ok(Ok(())))?
+}
+
+/// Processes up to `limit` jobs, one at a time, until the client is closed.
+fn serve(client: &Client, name: &str, worker: &Worker<'_>, limit: u64) -> Result {
+    let queue = client.queue(name);
+    let mut receiver = queue.receive(ReceiveOptions::default().visibility(worker.visibility));
+    for _ in 0..limit {
+        let jobs = match receiver.next_batch(1, worker.wait.unwrap_or(Duration::MAX)) {
+            Err(_) if client.is_closed() => break,
+            jobs => jobs?,
+        };
+        let Some(job) = jobs.first() else { break };
+        supervise(&queue, job, worker)?;
+    }
+    Ok(())
+}
+
+/// Processes a job. A failed command, a lost job and an outage only print a note, so that the worker continues.
+fn supervise(queue: &Queue, job: &Job, worker: &Worker<'_>) -> Result {
+    let mut process = start(queue, job, worker).inspect_err(|_| {
         // The job is not at fault. If the release fails, the job returns after its visibility timeout.
         let _released = queue.nack(&job.receipt, Nack::release());
     })?;
@@ -35,7 +89,7 @@ fn supervise(queue: &Queue, job: &Job, arguments: &ReceiveArguments) -> Result {
     let reported = loop {
         match process.poll()? {
             Some(0) => break queue.ack(&job.receipt),
-            _ if interruption::is_pending() => {
+            _ if worker.on_signal == OnSignal::Kill && interruption::exit_code().is_some() => {
                 // Kill the command first, because another worker may get the job at once.
                 drop(process);
                 break queue.nack(&job.receipt, Nack::release());
@@ -47,11 +101,11 @@ fn supervise(queue: &Queue, job: &Job, arguments: &ReceiveArguments) -> Result {
             }
             None => {}
         }
-        if extended.elapsed() >= arguments.visibility / 3 {
+        if extended.elapsed() >= worker.visibility / 3 {
             let began = Instant::now();
-            match queue.extend(&job.receipt, arguments.visibility) {
+            match queue.extend(&job.receipt, worker.visibility) {
                 Ok(()) => extended = began,
-                Err(error) if is_outage(&error) && extended.elapsed() < arguments.visibility => {}
+                Err(error) if is_outage(&error) && extended.elapsed() < worker.visibility => {}
                 // Another worker may have the job. Dropping `process` kills the command.
                 Err(error) => break Err(error),
             }
@@ -68,8 +122,8 @@ fn supervise(queue: &Queue, job: &Job, arguments: &ReceiveArguments) -> Result {
     }
 }
 
-fn start(queue: &Queue, job: &Job, arguments: &ReceiveArguments) -> Result<Process> {
-    let (program, words) = arguments.command.split_first().expect("a worker has a command");
+fn start(queue: &Queue, job: &Job, worker: &Worker<'_>) -> Result<Process> {
+    let (program, words) = worker.command.split_first().expect("a worker has a command");
     let (input, mut writer) = io::pipe()?;
     let mut command = Command::new(program);
     command.args(words).stdin(input).env("KRITA_QUEUE", queue.name()).env("KRITA_JOB_ID", &job.id);

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use krita_proto::v1;
 
+use super::jobs::JobBuffer;
 use super::query::{QueryKind, QueryRead};
 use super::scan::{KeyRange, RangeRead, ScannedItems};
 use super::write::{PendingAdd, Write, check_condition, condition_failed};
@@ -42,8 +43,7 @@ pub struct Attempt {
     writes: BTreeMap<Bytes, Write>,
     /// The caller's conditions on written keys. They refer to the state before the transaction.
     conditions: BTreeMap<Bytes, Condition>,
-    /// The operations on the jobs of queues, in call order.
-    jobs: Vec<v1::Operation>,
+    jobs: JobBuffer,
     job_ids: Option<JobIds>,
     /// The error of the first write that could not be buffered. The commit fails with it.
     write_error: Option<Error>,
@@ -202,17 +202,23 @@ impl Attempt {
     /// Buffers the send of a job, and returns its id. `ids` must be new, and only the attempt's first send uses it.
     pub fn send_job(&mut self, queue: &str, job: NewJob, ids: JobIds) -> String {
         let id = self.job_ids.get_or_insert(ids).next_id();
-        self.jobs.push(job.into_operation(queue, id.clone()));
+        self.jobs.operations.push(job.into_operation(queue, id.clone()));
         id
     }
 
     /// Buffers an ack, a nack or an extension.
     pub fn update_job(&mut self, queue: &str, receipt: &str, update: &JobUpdate) {
-        self.jobs.push(update.to_operation(queue, receipt));
+        self.jobs.operations.push(update.to_operation(queue, receipt));
+    }
+
+    /// The jobs that the attempt reads and changes by id.
+    #[doc(hidden)]
+    pub fn jobs_by_id(&mut self) -> &mut JobBuffer {
+        &mut self.jobs
     }
 
     pub(super) fn jobs(&self) -> &[v1::Operation] {
-        &self.jobs
+        &self.jobs.operations
     }
 
     pub(super) fn is_missing(&self, key: &Bytes) -> bool {
@@ -260,7 +266,7 @@ impl Attempt {
     }
 
     pub(super) fn discard_writes(&mut self) {
-        self.jobs.clear();
+        self.jobs.operations.clear();
         (self.writes, self.conditions, self.write_error) = (BTreeMap::new(), BTreeMap::new(), None);
     }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use bytes::Bytes;
-use krita_proto::queue::{JOBS_MAX, for_routing};
+use krita_proto::queue::{JOBS_MAX, JobHandle, for_routing};
 use krita_proto::routing::coordinator_key;
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Wire;
@@ -70,6 +70,8 @@ pub struct Commit {
     /// The subject of each operation that is not on a job. The first `write_count` operations are writes.
     subjects: Vec<Subject>,
     write_count: usize,
+    /// The ids of the jobs that were read, by the positions of their operations.
+    jobs_read: BTreeMap<usize, String>,
 }
 
 impl Commit {
@@ -92,7 +94,7 @@ impl Commit {
     }
 
     /// Like [`Commit::new`], and also checks the results of queries and applies operations on jobs. The failure of such
-    /// an operation is never a conflict.
+    /// an operation is a conflict only if it has a handle.
     pub(crate) fn with_queries(
         checks: Vec<(Bytes, u64)>,
         ranges: Vec<ScannedRange>,
@@ -110,7 +112,12 @@ impl Commit {
                 return Err(Error::invalid("a key changed between two reads: restart the transaction"));
             }
         }
-        let mut commit = Self { operations: Vec::new(), subjects: Vec::new(), write_count: writes.len() };
+        let mut commit = Self {
+            operations: Vec::new(),
+            subjects: Vec::new(),
+            write_count: writes.len(),
+            jobs_read: BTreeMap::new(),
+        };
         for write in writes {
             let (key, version) = (write.key().clone(), versions.remove(write.key()));
             let subject = if version.is_some() { Subject::Read(key) } else { Subject::Write(key) };
@@ -132,6 +139,8 @@ impl Commit {
             let subject = Subject::Range(KeyRange { start: check.start.clone(), end: check.end.clone() });
             commit.push(Wire::CheckRange(check), subject);
         }
+        let numbered = (commit.operations.len()..).zip(&jobs);
+        commit.jobs_read.extend(numbered.filter_map(|(at, job)| Some((at, JobHandle::of(job)?.id))));
         commit.operations.extend(jobs);
         if commit.operations.is_empty() {
             return Err(Error::invalid("a transaction must have at least one operation"));
@@ -183,6 +192,11 @@ impl Commit {
 
     /// Attributes an error to an operation, or returns it unchanged if it concerns the whole request.
     pub(super) fn failure(&self, error: Error) -> Result<Failure> {
+        if let Error::JobLost { operation, .. } = &error
+            && let Some(id) = self.jobs_read.get(operation)
+        {
+            return Ok(Failure { subject: Subject::Read(format!("job {id}").into()), error });
+        }
         let (Error::ConditionFailed { operation, .. } | Error::AddFailed { operation, .. }) = &error else {
             return Err(error);
         };

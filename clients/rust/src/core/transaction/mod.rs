@@ -39,6 +39,7 @@ mod exchange;
 mod fence;
 mod footprint;
 mod hot_keys;
+mod jobs;
 mod locks;
 mod query;
 mod scan;

@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::fmt;
 
 use bytes::Bytes;
+use krita_proto::queue::JobEdit;
 use krita_proto::routing::BATCH_OPERATIONS_MAX;
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Kind;
@@ -18,6 +19,7 @@ use super::counter::BatchAdd;
 use super::encoding::{self, Base64, EncodedValue};
 use super::error::ErrorDetail;
 use super::expiry::{BatchTouch, Deadline, Ttl};
+use super::jobs::{BatchJob, BatchReschedule};
 use super::kv::Version;
 use super::locks::LockToken;
 use super::object::Object;
@@ -95,6 +97,9 @@ enum OperationBody {
     Ack(BatchAck),
     Nack(BatchNack),
     Extend(BatchExtend),
+    Cancel(BatchJob),
+    Reschedule(BatchReschedule),
+    CheckJob(BatchJob),
 }
 
 #[derive(Deserialize, JsonSchema, Debug)]
@@ -172,6 +177,9 @@ impl OperationBody {
             Self::Ack(ack) => ack.into_wire(),
             Self::Nack(nack) => nack.into_wire()?,
             Self::Extend(extend) => extend.into_wire()?,
+            Self::Cancel(job) => job.into_wire(JobEdit::Cancel)?,
+            Self::Reschedule(reschedule) => reschedule.into_wire()?,
+            Self::CheckJob(job) => job.into_wire(JobEdit::Check)?,
             Self::Patch(patch) => patch.into_wire(nulls)?.into_operation(),
         };
         Ok(v1::Operation { operation: Some(operation) })
@@ -192,6 +200,9 @@ impl OperationBody {
             "ack" => fields.parse().map(Self::Ack),
             "nack" => fields.parse().map(Self::Nack),
             "extend" => fields.parse().map(Self::Extend),
+            "cancel" => fields.parse().map(Self::Cancel),
+            "reschedule" => fields.parse().map(Self::Reschedule),
+            "check_job" => fields.parse().map(Self::CheckJob),
             _ => return None,
         })
     }
@@ -254,7 +265,8 @@ impl<'de> Deserialize<'de> for OperationBody {
 struct OperationVisitor;
 
 const NO_OPERATION: &str = "an operation must have one of the fields put, delete, add, touch, patch, get, check, \
-                            check_range, send, ack, nack or extend, or an op field with one of these names";
+                            check_range, send, ack, nack, extend, cancel, reschedule or check_job, or an op field \
+                            with one of these names";
 
 impl<'de> Visitor<'de> for OperationVisitor {
     type Value = OperationBody;

@@ -29,6 +29,7 @@ pub(super) mod feeds;
 mod filter;
 pub(super) mod health;
 pub(super) mod indexes;
+pub(super) mod jobs;
 pub(super) mod kv;
 pub(super) mod locks;
 pub(super) mod monitoring;

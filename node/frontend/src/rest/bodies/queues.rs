@@ -2,7 +2,8 @@
 
 use bytes::Bytes;
 use krita_proto::queue::{
-    DELAY_MS_MAX, ERROR_BYTES_MAX, JOBS_MAX, LABEL_BYTES_MAX, QUEUE_NAME_BYTES_MAX, VISIBILITY_MS_MAX,
+    DELAY_MS_MAX, ERROR_BYTES_MAX, JOBS_MAX, LABEL_BYTES_MAX, QUEUE_NAME_BYTES_MAX, TIMES_MS,
+    VISIBILITY_MS_MAX, delay_of, delay_until,
 };
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Kind;
@@ -20,7 +21,7 @@ use crate::rest::error::RestError;
 
 /// The regular expressions for a receipt and for the id of a job in the OpenAPI document.
 const RECEIPT_PATTERN: &str = "^[0-7]-[0-9a-f]{18}g?-[1-9a-f][0-9a-f]{0,15}$";
-const ID_PATTERN: &str = "^[0-9a-f]{32}$";
+pub(crate) const ID_PATTERN: &str = "^[0-9a-f]{32}$";
 
 // Seconds, or text with units.
 #[derive(Deserialize, JsonSchema, Debug)]
@@ -29,7 +30,7 @@ const ID_PATTERN: &str = "^[0-9a-f]{32}$";
     expecting = "a duration must be a number of seconds, or text such as \"500ms\" or \"1h30m\""
 )]
 #[schemars(inline)]
-enum Period {
+pub(super) enum Period {
     Seconds(#[schemars(extend("minimum" = 0, "maximum" = DELAY_MS_MAX / 1_000))] f64),
     Text(#[schemars(pattern(DURATION_PATTERN))] String),
 }
@@ -75,8 +76,8 @@ pub(crate) fn visibility_ms(text: Option<&str>) -> Result<u32, RestError> {
     }
 }
 
-fn delay_ms(delay: Option<Period>) -> Result<Option<u64>, RestError> {
-    delay.map(|delay| parse_ms("delay", &delay.into_text())).transpose()
+pub(super) fn delay_ms(delay: Option<Period>) -> Result<Option<u64>, RestError> {
+    delay.map(|delay| parse_ms("delay", &delay.into_text()).map(delay_of)).transpose()
 }
 
 #[derive(Deserialize, JsonSchema, Debug)]
@@ -88,7 +89,7 @@ pub(crate) struct QueueSendBody {
 
 #[derive(Deserialize, JsonSchema, Debug)]
 #[serde(deny_unknown_fields)]
-#[schemars(transform = rules::value_or_json)]
+#[schemars(transform = rules::value_or_json, transform = rules::schedule)]
 struct NewQueueJob {
     value: Option<String>,
     value_base64: Option<Base64<String>>,
@@ -98,6 +99,10 @@ struct NewQueueJob {
     json: Field<Box<RawValue>>,
     /// Deliver the job this long after the commit: seconds, or a duration such as 500ms or 1h30m.
     delay: Option<Period>,
+    /// Instead of delay: schedule the job for this time, in milliseconds since the Unix epoch. It joins its group only
+    /// when it is due.
+    #[schemars(range(min = TIMES_MS.start, max = TIMES_MS.end - 1))]
+    at_ms: Option<u64>,
     /// The jobs of one group are delivered in order, one at a time.
     #[schemars(length(max = LABEL_BYTES_MAX))]
     group: Option<String>,
@@ -108,7 +113,7 @@ struct NewQueueJob {
 
 #[derive(Deserialize, JsonSchema, Debug)]
 #[serde(deny_unknown_fields)]
-#[schemars(inline, transform = rules::value_or_json)]
+#[schemars(inline, transform = rules::value_or_json, transform = rules::schedule)]
 pub(super) struct BatchSend {
     #[schemars(length(min = 1, max = QUEUE_NAME_BYTES_MAX))]
     queue: String,
@@ -120,6 +125,10 @@ pub(super) struct BatchSend {
     pub(super) json: Field<Box<RawValue>>,
     /// Deliver the job this long after the commit: seconds, or a duration such as 500ms or 1h30m.
     delay: Option<Period>,
+    /// Instead of delay: schedule the job for this time, in milliseconds since the Unix epoch. It joins its group only
+    /// when it is due.
+    #[schemars(range(min = TIMES_MS.start, max = TIMES_MS.end - 1))]
+    at_ms: Option<u64>,
     /// The jobs of one group are delivered in order, one at a time.
     #[schemars(length(max = LABEL_BYTES_MAX))]
     group: Option<String>,
@@ -144,7 +153,12 @@ impl NewQueueJob {
             queue,
             body: encoding::value_or_json(self.value, self.value_base64, json_text(self.json))?,
             id: String::new(),
-            delay_ms: delay_ms(self.delay)?.unwrap_or(0),
+            delay_ms: match (delay_ms(self.delay)?, self.at_ms) {
+                (Some(_), Some(_)) => {
+                    return Err(RestError::invalid("a job must not have both delay and at_ms"));
+                }
+                (delay_ms, at_ms) => at_ms.map(delay_until).or(delay_ms).unwrap_or(0),
+            },
             group: self.group.unwrap_or_default(),
             deduplication_id: self.deduplication_id.unwrap_or_default(),
         })
@@ -153,8 +167,8 @@ impl NewQueueJob {
 
 impl BatchSend {
     pub(super) fn into_wire(self) -> Result<Kind, RestError> {
-        let Self { queue, value, value_base64, json, delay, group, deduplication_id } = self;
-        NewQueueJob { value, value_base64, json, delay, group, deduplication_id }
+        let Self { queue, value, value_base64, json, delay, at_ms, group, deduplication_id } = self;
+        NewQueueJob { value, value_base64, json, delay, at_ms, group, deduplication_id }
             .into_wire(queue.into())
             .map(Kind::Send)
     }
@@ -502,10 +516,13 @@ pub(crate) struct QueueJobsUpdated {
 #[derive(Serialize, JsonSchema)]
 #[schemars(deny_unknown_fields)]
 pub(crate) struct QueueChanged {
-    /// The number of jobs that this request redrove or deleted.
+    /// The number of jobs that this request redrove, deleted or released.
     pub(crate) jobs: u64,
     /// The request ran out of time: repeat it to continue.
     pub(crate) more: bool,
+    /// If the request had a cursor: the cursor of the next request.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) cursor: Option<String>,
 }
 
 #[cfg(test)]

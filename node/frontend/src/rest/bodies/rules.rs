@@ -89,6 +89,16 @@ pub(super) fn touch(schema: &mut Schema) {
     forbid(schema, json!({ "not": { "oneOf": [has_ttl(), is_true("persist")] } }));
 }
 
+/// A send has at most one of `delay` and `at_ms`.
+pub(super) fn schedule(schema: &mut Schema) {
+    not_both(schema, is_set("delay"), is_set("at_ms"));
+}
+
+/// A reschedule has exactly one of `delay` and `at_ms`.
+pub(super) fn reschedule(schema: &mut Schema) {
+    forbid(schema, json!({ "not": { "oneOf": [is_set("delay"), is_set("at_ms")] } }));
+}
+
 fn has_ttl() -> Value {
     json!({ "required": ["ttl"], "properties": { "ttl": { "type": ["string", "number"] } } })
 }

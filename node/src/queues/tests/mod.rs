@@ -1,7 +1,10 @@
 //! Tests the queue components on one real replica, which holds all partitions. A fake router executes a transaction as
 //! one write.
 
-use std::cell::RefCell;
+mod by_id;
+mod truthfulness;
+
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
@@ -47,6 +50,7 @@ type Service = QueueService<SimRuntime, Router>;
 struct Router {
     shard: Rc<Fixture>,
     service: Rc<RefCell<Weak<Service>>>,
+    frozen: Rc<Cell<Option<u32>>>,
 }
 
 impl Requests for Router {
@@ -60,6 +64,10 @@ impl Requests for Router {
             ShardRequest::decode(M::KIND, &body, false, &ring, TIMEOUT).expect("it is for a shard")?;
         let deadline = self.shard.context.runtime.now() + request.timeout;
         let reply = match request.operation {
+            ShardOperation::Queue(asked) if self.frozen.get() == Some(asked.partition) => {
+                self.shard.context.runtime.sleep(request.timeout).await;
+                return Err(Failure::deadline());
+            }
             ShardOperation::Queue(request) => {
                 let service =
                     self.service.borrow().upgrade().ok_or_else(|| Failure::unavailable("replaced"))?;
@@ -109,6 +117,8 @@ impl ReplySink for Connection {
 struct Test {
     shard: Rc<Fixture>,
     queues: Queues<SimRuntime, Router>,
+    /// A partition that does not respond.
+    frozen: Rc<Cell<Option<u32>>>,
 }
 
 fn run(test: impl AsyncFnOnce(Test) + 'static) {
@@ -123,6 +133,11 @@ fn run(test: impl AsyncFnOnce(Test) + 'static) {
 fn job(body: impl ToString, group: &str) -> v1::OperationSend {
     let (body, group) = (body.to_string().into(), group.to_owned());
     v1::OperationSend { queue: QUEUE.into(), body, group, ..Default::default() }
+}
+
+fn receive_request(jobs_max: u32, wait_ms: u32) -> v1::ReceiveJobsExtended {
+    let (queue, visibility_ms, timeout_ms) = (QUEUE.into(), 10_000, 5_000);
+    v1::ReceiveJobsExtended { queue, jobs_max, visibility_ms, wait_ms, timeout_ms, ..Default::default() }
 }
 
 fn ack(job: &v1::QueueJob) -> Kind {
@@ -142,12 +157,13 @@ impl Test {
     /// Starts components that know only what is stored, as on a new leader.
     fn new(shard: Rc<Fixture>) -> Self {
         let service = Rc::new(RefCell::new(Weak::new()));
-        let router = Router { shard: shard.clone(), service: service.clone() };
+        let frozen = Rc::new(Cell::new(None));
+        let router = Router { shard: shard.clone(), service: service.clone(), frozen: frozen.clone() };
         let admission = Admission::new(&shard.context.handles(), shard.replication.disk_space.clone());
         let queues = Queues::new(&shard.context.handles(), admission.into(), router);
         service.replace(Rc::downgrade(&queues.service));
         queues.service.tick(shard.context.runtime.now());
-        Self { shard, queues }
+        Self { shard, queues, frozen }
     }
 
     fn deadline(&self) -> Instant {
@@ -181,15 +197,16 @@ impl Test {
         jobs_max: u32,
         wait_ms: u32,
     ) -> Option<Vec<v1::QueueJob>> {
+        self.request_jobs(closes_after, receive_request(jobs_max, wait_ms)).await
+    }
+
+    async fn request_jobs(
+        &self,
+        closes_after: u64,
+        request: v1::ReceiveJobsExtended,
+    ) -> Option<Vec<v1::QueueJob>> {
         let connection =
             Rc::new(Connection { shard: self.shard.clone(), closes_after, reply: RefCell::new(None) });
-        let request = v1::ReceiveJobs {
-            queue: QUEUE.into(),
-            jobs_max,
-            visibility_ms: 10_000,
-            wait_ms,
-            timeout_ms: 5_000,
-        };
         let responder = Responder::new(connection.clone(), 0, false);
         self.queues.receivers.clone().receive(request, Tenant::default(), responder).await;
         let (kind, body) = connection.reply.take().unwrap();
@@ -204,7 +221,17 @@ impl Test {
     }
 
     async fn change(&self, change: Change) -> u64 {
-        self.queues.admin.change(QUEUE, &change, self.deadline()).await.unwrap().jobs
+        self.queues.admin.change(QUEUE, &change, "", self.deadline()).await.unwrap().jobs
+    }
+
+    /// Acknowledges jobs until there are none, and returns their bodies.
+    async fn drain(&self) -> Vec<String> {
+        let mut drained = Vec::new();
+        while let Some(job) = self.receive(1, 2_000).await.pop() {
+            self.commit(vec![ack(&job)]).await.unwrap();
+            drained.push(String::from_utf8_lossy(&job.body).into_owned());
+        }
+        drained
     }
 
     async fn stored_keys(&self) -> Vec<Bytes> {

@@ -1,0 +1,92 @@
+// Reads, cancels and reschedules jobs by their IDs. A change is part of a transaction, and carries the handle that the
+// read has returned. If the job has changed in between, the transaction runs again.
+
+import type { Call } from './call.js';
+import type { Cluster } from './cluster.js';
+import { segment } from './data.js';
+import { JobInfo, encode, scheduleFields } from './job.js';
+import type { Encoded } from './operations.js';
+import type { JobState } from './queue.js';
+import type { Transaction } from './transaction.js';
+import type { Wire } from './transport.js';
+
+/** A job's new time: a date, or the seconds after the commit. */
+export type Schedule = { at: Date; delay?: undefined } | { delay: number; at?: undefined };
+
+/** A job as `get` shows it. A scheduled job is `delayed`. */
+export type JobStatus<T = unknown> = JobInfo<T> & { readonly state: JobState };
+
+/** A job as one attempt sees it. Unless it is in flight or absent, it has an operation in the commit. */
+interface Read {
+  found: Wire['QueueJobFound'];
+  operation?: Encoded;
+}
+
+const readsOf = new WeakMap<Transaction, Map<string, Promise<Read>>>();
+
+/** @internal */
+export class JobsById<T> {
+  constructor(
+    readonly cluster: Cluster,
+    readonly queue: string,
+  ) {}
+
+  async get(call: Call, id: string): Promise<JobStatus<T> | undefined> {
+    return statusOf(await this.#fetch(call, id));
+  }
+
+  getWithin(transaction: Transaction, id: string): Promise<JobStatus<T> | undefined> {
+    return this.#read(transaction, id, ({ found }) => statusOf(found));
+  }
+
+  cancel(transaction: Transaction, id: string): Promise<boolean> {
+    return this.#read(transaction, id, (read) => this.#edit(read, 'cancel', {}, { job: null }));
+  }
+
+  reschedule(transaction: Transaction, id: string, schedule: Schedule): Promise<boolean> {
+    this.cluster.options.check('reschedule', schedule);
+    if (schedule?.at === undefined && schedule?.delay === undefined) throw new TypeError('pass { at } or { delay }');
+    const fields = scheduleFields(schedule);
+    const dueMs = fields.at_ms ?? Date.now() + (schedule.delay ?? 0) * 1000;
+    return this.#read(transaction, id, (read) => {
+      const job = read.found.job && { ...read.found.job, ready_at_ms: dueMs };
+      return this.#edit(read, 'reschedule', fields, { job, state: dueMs > Date.now() ? 'delayed' : 'ready' });
+    });
+  }
+
+  #edit({ found, operation }: Read, name: string, fields: object, after: Partial<Read['found']>): boolean {
+    if (!operation || !found.job) return false;
+    Object.assign(operation, encode(name, this.queue, { handle: found.handle, ...fields }));
+    Object.assign(found, after);
+    return true;
+  }
+
+  #read<R>(transaction: Transaction, id: string, use: (read: Read) => R): Promise<R> {
+    const [reads, name] = [readsOf.get(transaction) ?? new Map<string, Promise<Read>>(), `${id}/${this.queue}`];
+    readsOf.set(transaction, reads);
+    const fetch = async (call: Call): Promise<Read> => {
+      const found = await this.#fetch(call, id);
+      if (!found.handle) return { found };
+      const check = encode('check_job', this.queue, { handle: found.handle });
+      const operation = { ...check, isWrite: false, isOnReadJob: true };
+      transaction.onJob(operation);
+      return { found, operation };
+    };
+    return transaction.readJob((call) => {
+      const read = reads.get(name) ?? fetch(call);
+      reads.set(name, read);
+      return read;
+    }, use);
+  }
+
+  async #fetch(call: Call, id: string): Promise<Wire['QueueJobFound']> {
+    if (typeof id !== 'string') throw new TypeError('the ID of a job must be the string that its send has returned');
+    const path = `/v1/queues/${segment(this.queue)}/job`;
+    return (await this.cluster.send(call, { method: 'GET', path, query: { id } })).json();
+  }
+}
+
+function statusOf<T>({ job, state }: Wire['QueueJobFound']): JobStatus<T> | undefined {
+  if (!job || !state) return undefined;
+  return Object.assign(new JobInfo<T>(job), { state: state === 'in_flight' ? ('inFlight' as const) : state });
+}

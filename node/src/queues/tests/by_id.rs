@@ -1,0 +1,122 @@
+//! Scheduled jobs, and reading, canceling and rescheduling by id.
+
+use krita_proto::queue::{JobEdit, delay_until};
+use v1::QueueJobState as State;
+
+use super::*;
+
+fn id(number: usize) -> String {
+    format!("{number:032x}")
+}
+
+impl Test {
+    /// Sends jobs whose ids and bodies are their numbers.
+    async fn send_numbered(&self, numbers: std::ops::Range<usize>, group: &str) {
+        let send = |number| Kind::Send(v1::OperationSend { id: id(number), ..job(number, group) });
+        self.commit(numbers.map(send).collect()).await.unwrap();
+    }
+
+    async fn get(&self, number: usize) -> v1::GetJobReply {
+        self.queues.admin.get(QUEUE, &id(number), self.deadline()).await.unwrap()
+    }
+
+    async fn state(&self, number: usize) -> Option<State> {
+        Some(self.get(number).await).filter(|reply| reply.job.is_some()).map(|reply| reply.state())
+    }
+
+    async fn edit(&self, number: usize, edit: JobEdit) -> Kind {
+        edit.to_operation(QUEUE.into(), self.get(number).await.handle)
+    }
+}
+
+#[test]
+fn scheduled_job_joins_its_group_when_it_is_due() {
+    run(async |test| {
+        let delay_ms = delay_until(test.shard.now_ms() + 3_000);
+        test.send([v1::OperationSend { delay_ms, ..job("later", "g") }, job("a", "g"), job("b", "g")])
+            .await
+            .unwrap();
+        assert_eq!(test.counts().await, [1, 1, 1, 0, 0]);
+        test.shard.pass(3_100).await;
+        assert_eq!(test.counts().await, [1, 0, 2, 0, 0]);
+        assert_eq!(test.drain().await, ["a", "b", "later"]);
+    });
+}
+
+#[test]
+fn job_is_found_in_every_state_and_a_deleted_queue_leaves_no_index() {
+    run(async |test| {
+        assert_eq!((test.state(0).await, test.stored_keys().await), (None, Vec::new()));
+        test.send_numbered(0..2, "g").await;
+        assert_eq!([test.state(0).await, test.state(1).await], [State::Ready, State::Blocked].map(Some));
+        for (action, state) in
+            [(v1::NackAction::Retry, State::Delayed), (v1::NackAction::DeadLetter, State::Dead)]
+        {
+            let jobs = test.receive(1, 2_000).await;
+            assert_eq!(
+                (test.state(0).await, test.get(0).await.handle),
+                (Some(State::InFlight), String::new())
+            );
+            test.commit(vec![nack(&jobs[0], action)]).await.unwrap();
+            assert_eq!(test.state(0).await, Some(state));
+        }
+        test.commit(vec![ack(&test.receive(1, 0).await[0])]).await.unwrap();
+        assert_eq!(test.state(1).await, None);
+        test.change(Change::Purge(v1::QueuePurge { scope: v1::PurgeScope::Queue as i32 })).await;
+        assert!(test.stored_keys().await.is_empty());
+    });
+}
+
+#[test]
+fn first_lookup_indexes_a_backlog_and_later_ones_write_nothing() {
+    run(async |test| {
+        test.send_numbered(0..600, "").await;
+        test.send_numbered(600..1_200, "").await;
+        assert_eq!(test.counts().await[0], 1_200);
+        assert_eq!(test.state(1_199).await, Some(State::Ready));
+        let (entries, test) = (test.entries(), Test::new(test.shard));
+        assert_eq!([test.state(7).await, test.state(1_200).await], [Some(State::Ready), None]);
+        assert_eq!(test.entries(), entries);
+    });
+}
+
+#[test]
+fn edits_of_one_group_survive_a_new_leader_and_keep_the_rest_in_order() {
+    run(async |test| {
+        test.send_numbered(0..14, "g").await;
+        let mut edits =
+            vec![test.edit(0, JobEdit::Reschedule(1_000)).await, test.edit(13, JobEdit::Check).await];
+        for number in 1..12 {
+            edits.push(test.edit(number, JobEdit::Cancel).await);
+        }
+        test.shard.pass(100).await;
+        test.shard.replica(|replica| replica.role_mut().unwrap().queues.listen(Box::new(|_| {})));
+        test.commit(edits).await.unwrap();
+        let test = Test::new(test.shard);
+        assert_eq!(test.counts().await, [1, 1, 1, 0, 0]);
+        assert_eq!(test.drain().await, ["12", "13", "0"]);
+    });
+}
+
+#[test]
+fn either_the_cancellation_or_the_claim_succeeds() {
+    run(async |test| {
+        let mut outcomes = BTreeSet::new();
+        for number in 0..24 {
+            test.send_numbered(number..number + 1, "").await;
+            let cancel = test.edit(number, JobEdit::Cancel).await;
+            let canceling = async {
+                test.shard
+                    .context
+                    .runtime
+                    .sleep(std::time::Duration::from_micros(number.pow(3) as u64))
+                    .await;
+                test.commit(vec![cancel]).await
+            };
+            let (canceled, jobs) = join(canceling, test.receive(1, 100)).await;
+            assert_eq!(canceled, if jobs.is_empty() { Ok(()) } else { Err(ErrorCode::JobLost) });
+            outcomes.insert(canceled.is_ok());
+        }
+        assert_eq!(outcomes.len(), 2);
+    });
+}

@@ -1,0 +1,93 @@
+//! A job is charged only for attempts that started, and depths, empty replies and purges are exact.
+
+use krita_proto::queue::START_CURSOR;
+
+use super::*;
+
+#[test]
+fn job_that_crashes_its_client_becomes_a_dead_letter_alone() {
+    for (prefetch, attempts_max, attempts_of_good) in [(9, 1, 1), (0, 2, 2), (0, 4, 3)] {
+        run(async move |test| {
+            let settings = v1::QueueSettings { max_attempts: Some(attempts_max), ..Default::default() };
+            test.change(Change::Configure(settings)).await;
+            test.send([job("bad", "")]).await.unwrap();
+            for _ in 0..6 {
+                test.shard.pass(10).await;
+                test.send([job("good", "")]).await.unwrap();
+            }
+            let request = v1::ReceiveJobsExtended { prefetch, ..receive_request(10, 0) };
+            while test.counts().await != [0, 0, 0, 0, 1] {
+                let jobs = test.request_jobs(u64::MAX, request.clone()).await.unwrap();
+                assert!(!jobs.is_empty(), "{:?}", test.counts().await);
+                if bodies(&jobs).contains(&"bad") {
+                    test.shard.pass(10_500).await;
+                    continue;
+                }
+                assert!(jobs.iter().all(|job| job.attempts <= attempts_of_good), "{jobs:?}");
+                test.commit(jobs.iter().map(ack).collect()).await.unwrap();
+            }
+        });
+    }
+}
+
+#[test]
+fn withdrawn_receive_returns_its_jobs_and_claims_no_more() {
+    run(async |test| {
+        test.send([job("a", ""), job("b", "")]).await.unwrap();
+        let request = |receive_id| v1::ReceiveJobsExtended { receive_id, ..receive_request(1, 2_000) };
+        for receive_id in [7, 8] {
+            test.request_jobs(u64::MAX, request(receive_id)).await.unwrap();
+        }
+        // Let the watches end, because they would restart the old components.
+        test.shard.pass(6_000).await;
+        let test = Test::new(test.shard);
+        assert_eq!(test.queues.admin.withdraw(QUEUE, 7, test.deadline()).await.unwrap(), 1);
+        assert_eq!(test.request_jobs(u64::MAX, request(7)).await, Some(Vec::new()));
+        let jobs = test.receive(9, 0).await;
+        assert_eq!((bodies(&jobs), jobs[0].attempts), (vec!["a"], 1));
+    });
+}
+
+#[test]
+fn depth_includes_the_jobs_that_are_not_sorted_yet() {
+    run(async |test| {
+        let send = |number: u64| v1::OperationSend { delay_ms: number % 2 * 60_000, ..job(number, "") };
+        test.send((0..1_000).map(send)).await.unwrap();
+        let info =
+            test.queues.admin.inspect(QUEUE, v1::QueueReport::Estimate, test.deadline()).await.unwrap();
+        assert_eq!(info.counts, Some(v1::QueueCounts { ready: 500, delayed: 500, ..Default::default() }));
+    });
+}
+
+#[test]
+fn queue_is_not_empty_while_one_partition_is_silent() {
+    run(async |test| {
+        test.frozen.set(Some(3));
+        for wait_ms in [1_000, 0, 6_000] {
+            assert_eq!(test.receive_until(u64::MAX, 1, wait_ms).await, None, "{wait_ms}");
+        }
+    });
+}
+
+#[test]
+fn repeated_purge_keeps_later_jobs_and_their_groups() {
+    for scope in [v1::PurgeScope::Jobs, v1::PurgeScope::Queue] {
+        run(async move |test| {
+            let purge = Change::Purge(v1::QueuePurge { scope: scope as i32 });
+            let request =
+                async |cursor: &str| test.queues.admin.change(QUEUE, &purge, cursor, test.deadline()).await;
+            test.send([job("old", "g"), job("old", "g")]).await.unwrap();
+            let cursor = request(START_CURSOR).await.unwrap().cursor;
+            test.send([job("a", "g"), job("b", "g")]).await.unwrap();
+            // The claim gives an old job a new key.
+            assert_eq!(bodies(&test.receive(1, 0).await), ["old"]);
+            assert_eq!(test.counts().await, [0, 0, 3, 1, 0]);
+            test.send([job("c", "g")]).await.unwrap();
+            for deleted in [2, 0] {
+                assert_eq!(request(&cursor).await.unwrap().jobs, deleted);
+            }
+            assert_eq!(request("1-2").await.unwrap_err().code, ErrorCode::InvalidArgument);
+            assert_eq!(test.drain().await, ["a", "b", "c"]);
+        });
+    }
+}

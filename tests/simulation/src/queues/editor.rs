@@ -1,0 +1,80 @@
+//! A client that reads jobs by id while workers claim them, and cancels or reschedules some.
+
+use krita_proto::queue::{JobEdit, JobHandle};
+use krita_proto::v1;
+use kritaclient::core::envelope;
+
+use super::history::{Edit, History, Outcome, Update};
+use super::writes::{self, Form};
+use super::{Board, QUEUE};
+use crate::scenario::Phase;
+use crate::scenario::client::Client;
+
+/// The client reads one of this many latest jobs.
+const RECENT_JOBS: usize = 12;
+
+pub(super) async fn work(board: Board, mut client: Client) {
+    // The first lookup then has jobs to index.
+    client.pause(500, 3_000).await;
+    while client.phase() < Phase::Quiet {
+        client.pause(100, 500).await;
+        let Some(job) = board.borrow().jobs.len().checked_sub(1 + client.random().index(RECENT_JOBS)) else {
+            continue;
+        };
+        if let Some(reply) = look_up(&board, &mut client, job).await
+            && let Some(handle) = JobHandle::parse(&reply.handle)
+            && board.borrow().edit_of(job).is_none()
+        {
+            edit(&board, &mut client, job, &handle, reply.state()).await;
+        }
+    }
+}
+
+/// Checks that the job is found exactly from its send until its ack or its cancellation.
+async fn look_up(board: &Board, client: &mut Client, job: usize) -> Option<v1::GetJobReply> {
+    let (id, started) = (board.borrow().jobs[job].send.id.clone(), client.now());
+    let response =
+        client.read(1, envelope::wrap(&v1::GetJob { queue: QUEUE.into(), id, timeout_ms: 0 })).await.ok()?;
+    let reply: v1::GetJobReply = envelope::reply(&response).expect("it is the reply to a lookup");
+    let mut history = board.borrow_mut();
+    let is_done = |write: &usize| {
+        history.writes[*write].outcome == Outcome::Applied && history.writes[*write].ended < started
+    };
+    let (sent, ends) = (&history.jobs[job], endings(&history, job));
+    let is_wrong = match &reply.job {
+        Some(found) => history.identify(found) != job || ends.iter().any(is_done),
+        None => is_done(&sent.write) && sent.send.deduplication_id.is_empty() && ends.is_empty(),
+    };
+    if is_wrong {
+        client.violation(format!("the lookup of job {job} at {started:?} has returned {reply:?}"));
+    }
+    history.jobs[job].was_found |= reply.job.is_some();
+    Some(reply)
+}
+
+/// The writes that may have deleted the job.
+fn endings(history: &History, job: usize) -> Vec<usize> {
+    let updates = history.deliveries_of(job).flat_map(|delivery| &delivery.updates);
+    let acks = updates.filter(|(update, _)| *update == Update::Ack).map(|(_, write)| *write);
+    let cancel = history.edit_of(job).filter(|edit| edit.kind == JobEdit::Cancel).map(|edit| edit.write);
+    acks.chain(cancel).filter(|write| history.writes[*write].may_be_applied()).collect()
+}
+
+async fn edit(board: &Board, client: &mut Client, job: usize, handle: &JobHandle, state: v1::QueueJobState) {
+    client.pause(0, 150).await;
+    let kind =
+        client.pick(&[JobEdit::Cancel, JobEdit::Cancel, JobEdit::Reschedule(0), JobEdit::Reschedule(1_200)]);
+    let form = client.pick(&[Form::Standalone, Form::WithEffect, Form::WithEffect, Form::Aborting]);
+    let write = writes::begin(board, client, form);
+    board.borrow_mut().jobs[job].edit = Some(Edit { kind, version: handle.version, write });
+    if state == v1::QueueJobState::Dead {
+        board.borrow_mut().jobs[job].redriven.get_or_insert(client.now());
+    }
+    let operation = kind.to_operation(QUEUE.into(), handle.to_string());
+    match writes::commit(board, client, write, form, vec![operation]).await {
+        Outcome::Applied if kind == JobEdit::Cancel => client.count("canceled jobs"),
+        Outcome::Applied => client.count("rescheduled jobs"),
+        Outcome::Lost => client.count("edits refused for a changed job"),
+        Outcome::NotApplied | Outcome::Unknown => {}
+    }
+}

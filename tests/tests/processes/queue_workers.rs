@@ -1,0 +1,108 @@
+//! Stops and kills Python, asyncio and TypeScript workers, and a node, while they process one queue.
+//!
+//! The ordinary suite has 600 jobs and 6 interruptions; `KRITA_LONG=1` makes it 100,000 and 50.
+
+#![allow(clippy::disallowed_methods, reason = "this test drives real processes")]
+
+use std::fs::{self, File};
+use std::path::PathBuf;
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+use krita_tests::npm::typescript_program;
+use krita_tests::process::{Cluster, TestDirectory, end, signal, wait_until};
+use krita_tests::python::with_package;
+use krita_tests::seeds;
+use krita_tests::source::root;
+use kritaclient::blocking::Client;
+use kritaclient::{NewJob, ScanOptions};
+
+use crate::python::with_cluster;
+
+const WAIT: Duration = Duration::from_secs(300);
+
+/// A worker that prints a byte for each job. Dropping it kills the process.
+struct Worker {
+    process: Child,
+    output: PathBuf,
+}
+
+impl Worker {
+    fn start(command: &mut Command, output: PathBuf) -> Self {
+        Self {
+            process: command.stdin(Stdio::null()).stdout(File::create(&output).unwrap()).spawn().unwrap(),
+            output,
+        }
+    }
+
+    fn await_jobs(&mut self, jobs: usize) {
+        let has_worked = wait_until("the worker has started jobs", WAIT, || {
+            assert_eq!(self.process.try_wait().unwrap(), None, "the worker has ended");
+            (fs::metadata(&self.output).unwrap().len() >= jobs as u64).then_some(())
+        });
+        has_worked.unwrap();
+    }
+
+    fn stop(&mut self) {
+        signal("TERM", &self.process.id().to_string());
+        assert!(wait_until("the worker ends", WAIT, || self.process.try_wait().unwrap()).unwrap().success());
+    }
+}
+
+impl Drop for Worker {
+    fn drop(&mut self) {
+        end(&mut self.process);
+    }
+}
+
+#[test]
+fn each_effect_commits_once_through_stops_kills_and_a_failover() {
+    let (jobs, rounds) = if seeds::environment("KRITA_LONG").is_some() { (100_000, 50) } else { (600, 6) };
+    let Some(python) = with_package() else { return };
+    let Some(typescript) = typescript_program("clients/typescript/tests/queue-worker.ts") else { return };
+    let [threads, asyncio] = ["threads", "asyncio"].map(|kind| {
+        let mut command = Command::new(&python);
+        command.arg(root().join("clients/python/tests/queue_worker.py")).arg(kind);
+        command
+    });
+    let (mut cluster, directory) = (Cluster::start_automatic(3), TestDirectory::new("queue-workers"));
+    let mut commands = [threads, asyncio, typescript];
+    for command in &mut commands {
+        with_cluster(command, &cluster);
+    }
+    let mut start =
+        |round: usize| Worker::start(&mut commands[round % 3], directory.path().join(round.to_string()));
+    let client = Client::connect(cluster.client_options().timeout(WAIT)).unwrap();
+    let (queue, numbers) = (client.queue("jobs"), Vec::from_iter(0..jobs));
+
+    for (round, numbers) in numbers.chunks(jobs / rounds).enumerate() {
+        let mut worker = start(round);
+        for numbers in numbers.chunks(numbers.len() / 5) {
+            let group = |number: usize| {
+                if number.is_multiple_of(10) { (number % 997).to_string() } else { String::new() }
+            };
+            queue
+                .send_many(numbers.iter().map(|it| NewJob::new(it.to_string()).group(group(*it))).collect())
+                .unwrap();
+        }
+        if round == rounds / 2 {
+            // The workers start from node 1, and the leaders are spread over all nodes.
+            worker.await_jobs(1);
+            cluster.kill(2);
+        }
+        worker.await_jobs(numbers.len() / 2);
+        if round.is_multiple_of(2) {
+            worker.stop();
+        } else {
+            worker.process.kill().unwrap();
+        }
+    }
+
+    let _workers = [start(rounds), start(rounds + 1)];
+    let drained = wait_until("the queue is empty", 4 * WAIT, || {
+        queue.info().ok().filter(|info| info.unavailable_partitions == 0)?.counts.filter(|it| it.depth() == 0)
+    });
+    assert_eq!(drained.unwrap().dead, 0);
+    let effects: Vec<_> = client.scan(ScanOptions::prefix("effect/")).map(Result::unwrap).collect();
+    assert_eq!((effects.len(), effects.iter().find(|effect| effect.value != "1")), (jobs, None));
+}
