@@ -142,6 +142,9 @@ features! {
     CheckpointCleaning = 21,
     /// A range delete can spare queues, and its cursor names those that it has deleted from.
     QueueAwareDeletes = 21,
+    /// Jobs can be scheduled, and read, canceled and rescheduled by id. Purges have cursors, and receives can be
+    /// withdrawn.
+    JobControl = 21,
     /// Shard 0 records a restore of all keys, and nodes reject applications until it has ended.
     RestoreRecord = 21,
     /// The recovery point can go back, after damage to the archive or the correction of a clock.

@@ -3,6 +3,9 @@
 //! These are the messages of release 0.2.0. They gain no fields or variants, and later messages are not exported.
 //! The names in the `.proto` files cannot change, so this module adds aliases that use the terms of the manual.
 
+mod peer_copies;
+mod queue_copies;
+
 // Before you change one of these messages, read `docs/internals/client_compatibility.md`.
 pub use krita_proto::v1::node_order::Order as AdminCommand;
 pub use krita_proto::v1::{
@@ -41,26 +44,24 @@ pub use krita_proto::v1::{
     OperationPut, OperationPutExpiring, OperationRenew, OperationResult, OperationSend, OperationTouch,
     OrderOutcome, OversizedTag, PeekJobs, PeekJobsReply, PeerProblem, PeerStatus, PreviousValue, PurgeScope,
     Put, Query, QueryNode, QueryNodeReply, QueryOutput, QueryPlan, QueryPosition, QueryReply, QueryShards,
-    QueryShardsReply, QueueClaim, QueueCounts, QueueInfo, QueueJob, QueueJobState, QueuePartition,
-    QueuePartitionReply, QueuePurge, QueueRedrive, QueueReport, QueueResult, QueueSettings, QuotaUsage,
-    QuotaUsageReply, RaftAppend, RaftAppendReply, RaftBurst, RaftEntry, RaftHeal, RaftHeartbeat,
-    RaftHeartbeatReply, RaftMessage, RaftQuiesce, RaftQuiesceReply, RaftSuspect, RaftTimeoutNow, RaftVote,
-    RaftVoteReply, RaftWake, RangeContent, RateActivity, RateGrant, RateReport, RateUsage, ReadHistory,
-    ReadHistoryReply, ReceiveJobs, ReceiveJobsReply, RelayHistory, RelayHistoryReply, RelayedRead,
-    RelayedResult, RememberedLogs, RemovedReplica, RepairSource, ReplicaHash, RequestId, Scan, ScanItem,
-    ScanReply, Scrub, ScrubReply, SendJobs, SendJobsReply, ServedBy, Settle, SettleReply, ShardCut,
-    ShardHistory, ShardIndex, ShardLook, ShardMember, ShardOrder, ShardPage, ShardPlace, ShardQuotaUsage,
-    ShardRange, ShardRecovery, ShardReport, ShardStatistics, ShardStatus, ShardSwap, ShardVersion, ShardView,
-    SlowRequest, SnapshotBegin, SnapshotClose, SnapshotCloseReply, SnapshotCoverage, SnapshotGet,
-    SnapshotGetReply, SnapshotItem, SnapshotOpen, SnapshotOpenReply, SnapshotPart, SnapshotQuery,
-    SnapshotReply, SortBudget, Stages, StorageStatus, TraceStep, Transact, TransactReply,
-    TransactionDecision, TransactionId, TransactionPart, TransactionState, TransactionStep,
+    QueryShardsReply, QueueCounts, QueueInfo, QueueJob, QueueJobState, QueuePurge, QueueRedrive, QueueReport,
+    QueueResult, QueueSettings, QuotaUsage, QuotaUsageReply, RaftAppend, RaftAppendReply, RaftBurst,
+    RaftEntry, RaftHeal, RaftHeartbeat, RaftHeartbeatReply, RaftMessage, RaftQuiesce, RaftQuiesceReply,
+    RaftSuspect, RaftTimeoutNow, RaftVote, RaftVoteReply, RaftWake, RangeContent, RateActivity, RateGrant,
+    RateReport, RateUsage, ReadHistory, ReadHistoryReply, ReceiveJobs, ReceiveJobsReply, RelayHistory,
+    RelayHistoryReply, RelayedRead, RelayedResult, RememberedLogs, RemovedReplica, RepairSource, ReplicaHash,
+    RequestId, Scan, ScanItem, ScanReply, Scrub, ScrubReply, SendJobs, SendJobsReply, ServedBy, Settle,
+    SettleReply, ShardCut, ShardHistory, ShardIndex, ShardLook, ShardMember, ShardOrder, ShardPage,
+    ShardPlace, ShardQuotaUsage, ShardRange, ShardRecovery, ShardReport, ShardStatistics, ShardStatus,
+    ShardSwap, ShardVersion, ShardView, SlowRequest, SnapshotBegin, SnapshotClose, SnapshotCloseReply,
+    SnapshotCoverage, SnapshotGet, SnapshotGetReply, SnapshotItem, SnapshotOpen, SnapshotOpenReply,
+    SnapshotPart, SnapshotQuery, SnapshotReply, SortBudget, Stages, StorageStatus, TraceStep, Transact,
+    TransactReply, TransactionDecision, TransactionId, TransactionPart, TransactionState, TransactionStep,
     TransactionStepReply, Transfer, TransferProgress, TransferReply, UpdateJobs, UpdateJobsReply, Verify,
     VerifyIndex, VerifyIndexReply, VerifyReply, VersionList, Wait, WaitStart, WaitStarts, Watch, WatchReply,
     WriteReply, change_queue, cluster_change, cluster_trial, condition, expiry, filter, gossip,
     hash_tag_report, json_scalar, key_outcome, meta_command, meta_job, meta_rebuild_index, meta_start_change,
-    meta_start_transfer, node_order, operation, queue_partition, raft_message, shard_order, transaction_step,
-    transfer, watch,
+    meta_start_transfer, node_order, operation, raft_message, shard_order, transaction_step, transfer, watch,
 };
 pub use krita_proto::v1::{
     Moment as TakeSnapshot, MomentReply as TakeSnapshotReply, NodeOrder as NodeCommand,
@@ -68,45 +69,7 @@ pub use krita_proto::v1::{
     SettleReply as ResolveReply, ShardOrder as ShardCommand,
 };
 
-/// A request about claims on unique values, as nodes of release 0.2.0 send it to each other.
-#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
-pub struct ClaimStep {
-    /// The number of the shard.
-    #[prost(uint32, tag = "1")]
-    pub shard: u32,
-    /// The time limit.
-    #[prost(uint32, tag = "2")]
-    pub timeout_ms: u32,
-    /// A [`ClaimAction`].
-    #[prost(enumeration = "ClaimAction", tag = "3")]
-    pub action: i32,
-    /// 1 to 128 claims, each encoded as it is stored.
-    #[prost(bytes = "bytes", repeated, tag = "4")]
-    pub claims: Vec<bytes::Bytes>,
-}
-
-/// A chunk of a Raft snapshot, as nodes of release 0.2.0 send it to each other.
-#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
-pub struct SnapshotChunk {
-    /// The ID from [`SnapshotBegin`].
-    #[prost(fixed64, tag = "1")]
-    pub snapshot: u64,
-    /// Consecutive, starting at 0.
-    #[prost(uint64, tag = "2")]
-    pub sequence: u64,
-    /// The next keys.
-    #[prost(message, repeated, tag = "3")]
-    pub items: Vec<SnapshotItem>,
-    /// This is the last chunk: install the snapshot.
-    #[prost(bool, tag = "4")]
-    pub last: bool,
-    /// With `last`: the number of items in all chunks.
-    #[prost(uint64, tag = "5")]
-    pub items_total: u64,
-    /// The next part of the state machine's metadata.
-    #[prost(bytes = "bytes", tag = "6")]
-    pub machine: bytes::Bytes,
-}
+pub use self::queue_copies::{QueueClaim, QueuePartition, QueuePartitionReply, queue_partition};
 
 /// Aliases for the fields of a [`TakeSnapshotReply`].
 pub trait TakeSnapshotReplyExt {
