@@ -454,7 +454,9 @@ def test_jobs_and_skipped_values_are_told_from_documents() -> None:
     send = operation(send=data_pb2.OperationSend(queue=prefix[:-1], id="a" * 32, body=b"{}"))
     put = operation(put=data_pb2.OperationPut(key=prefix + b"1", value=b'{"n":"1"}'))
     STUB.Batch(service_pb2.KeyBatch(operations=[send, put], atomic=True), metadata=AUTHORIZED)
-    assert sum(reply.count for reply in all_replies(STUB.Query, data_pb2.Query(prefix=prefix))) == 1
+    count = data_pb2.Query(prefix=prefix, output=data_pb2.QUERY_OUTPUT_COUNT)
+    assert sum(reply.count for reply in all_replies(STUB.Query, count)) == 1
+    assert sum(reply.count for reply in all_replies(STUB.Query, data_pb2.Query(prefix=prefix))) > 1
     total = data_pb2.Measure(function=data_pb2.AGGREGATE_FUNCTION_SUM, field=data_pb2.JsonPath(names=["n"]))
     query = data_pb2.Query(prefix=prefix, aggregation=data_pb2.Aggregation(measures=[total]))
     reply = STUB.Aggregate(service_pb2.AggregateQuery(query=query), metadata=AUTHORIZED)

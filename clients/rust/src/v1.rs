@@ -69,6 +69,7 @@ pub use krita_proto::v1::{
     SettleReply as ResolveReply, ShardOrder as ShardCommand,
 };
 
+pub use self::peer_copies::{ClaimStep, SnapshotChunk};
 pub use self::queue_copies::{QueueClaim, QueuePartition, QueuePartitionReply, queue_partition};
 
 /// Aliases for the fields of a [`TakeSnapshotReply`].

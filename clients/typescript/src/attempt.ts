@@ -71,6 +71,12 @@ export class Attempt {
     return this.#call;
   }
 
+  /** Reads a job, which is another point in time even if it finds none. */
+  readJob<T>(read: (call: Call) => Promise<T>): Promise<T> {
+    if (this.#readTimes > 0) this.#readTimes++;
+    return read(this.#call);
+  }
+
   /** Whether all reads have seen one state, so that they need no validation. */
   get isConsistent(): boolean {
     return this.#readTimes <= 1 || this.#strategy.kind === 'snapshot';

@@ -152,14 +152,22 @@ export class Job<T = unknown> extends JobInfo<T> {
   /** Returns the job inside a transaction. An `ack` there makes the transaction's writes happen exactly once. */
   within(transaction: Transaction): JobTransaction {
     checkTransaction(transaction);
-    return this.updates((operation) => transaction.onJob(operation));
+    return this.#updates((operation, onCommit) => transaction.onJob({ ...operation, onCommit }));
   }
 
   /** @internal Returns methods that pass their operation to `add`. */
   updates(add: (operation: Encoded) => void): JobTransaction {
+    return this.#updates((operation, settle) => {
+      add(operation);
+      settle();
+    });
+  }
+
+  #updates(add: (operation: Encoded, settle: () => void) => void): JobTransaction {
     const update = (name: string, fields?: object) => {
-      add(encode(name, this.#queue, { receipt: this.receipt, ...fields }));
-      this.#isSettled ||= name !== 'extend';
+      add(encode(name, this.#queue, { receipt: this.receipt, ...fields }), () => {
+        this.#isSettled ||= name !== 'extend';
+      });
     };
     const nack = (action: string, error: unknown, delay?: number) =>
       update('nack', { action, error: errorText(error), delay: durationOf(delay, 'delay') });

@@ -182,7 +182,7 @@ export class Transaction {
 
   /** @internal Runs a read of a job, which the function must await. `use` gets its result while the attempt runs. */
   readJob<T, R>(read: (call: Call) => Promise<T>, use: (result: T) => R): Promise<R> {
-    return this.#track(async () => use(await this.#read((attempt) => read(attempt.call))));
+    return this.#track(async () => use(await this.#read((attempt) => attempt.readJob(read))));
   }
 
   /** @internal Makes the commit wait for an asynchronous validation, and fail with it. */

@@ -56,7 +56,7 @@ fn apply(store: &SimStore, index: Index, payload: &Bytes, built: Option<Change>)
 }
 
 /// Writes an entry, which may also insert an index entry without reading its key, as a build does.
-pub async fn write(store: &SimStore, operations: &[Operation], built: Option<Change>) {
+pub(crate) async fn write(store: &SimStore, operations: &[Operation], built: Option<Change>) {
     let record = entry(store.last_index(SHARD).unwrap().0 + 1, 1, operations);
     let mut batch = store.batch();
     batch.entry(SHARD, record.clone());
@@ -78,12 +78,12 @@ async fn write_randomly(store: &SimStore, random: &Random) {
     }
 }
 
-pub async fn checkpoint(store: &SimStore) -> Result<(), LogError> {
+pub(crate) async fn checkpoint(store: &SimStore) -> Result<(), LogError> {
     let meta = CheckpointMeta { applied: store.applied(SHARD).unwrap(), term: Term(1), ..Default::default() };
     store.checkpoint(SHARD, Checkpoint { meta, derivation: Some(Rc::new(FirstBytes)) }).await
 }
 
-pub async fn missing_and_stale(store: &SimStore) -> (usize, usize) {
+pub(crate) async fn missing_and_stale(store: &SimStore) -> (usize, usize) {
     let stored = store.scan_space(SHARD, ENTRIES, &[], None, usize::MAX, usize::MAX).await.unwrap();
     let stored: BTreeSet<Bytes> = stored.into_iter().map(|(entry, _)| entry).collect();
     let data = content(store, SHARD).await;

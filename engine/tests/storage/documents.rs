@@ -20,7 +20,7 @@ fn roomy() -> Options {
 }
 
 /// About 60 bytes of JSON per line.
-pub fn document(random: &Random, lines: u64) -> Bytes {
+pub(crate) fn document(random: &Random, lines: u64) -> Bytes {
     let line = |_| {
         format!(
             r#"{{"sku":"SKU-{:06}","title":"A thing","price":{:4},"n":1}}"#,

@@ -71,6 +71,8 @@ pub(super) struct Mailbox {
     pub(super) is_reconfigured: Cell<bool>,
     /// A client, such as a restore, has changed a key that only the leader normally writes.
     pub(super) is_disturbed: Cell<bool>,
+    /// Whether the worker has loaded the partition. Until then, a watch that it does not answer proves nothing.
+    pub(super) is_loaded: Cell<bool>,
     /// What the worker last reported, for the metrics.
     pub(super) backlog: Cell<Backlog>,
     /// The number of the service's ticks since the last request or change.
@@ -92,6 +94,7 @@ impl Mailbox {
             withdrawn: RefCell::default(),
             is_reconfigured: Cell::new(false),
             is_disturbed: Cell::new(false),
+            is_loaded: Cell::new(false),
             backlog: Cell::default(),
             idle_ticks: Cell::new(0),
             is_evicted: Cell::new(false),

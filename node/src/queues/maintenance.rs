@@ -11,6 +11,7 @@ use krita_node_base::failure::Failure;
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime};
 
+use crate::queues::by_id::Index;
 use crate::queues::partition::{MOVES_MAX, PAGE_ITEMS, Partition};
 use crate::queues::plan::{Allowance, Plan, is_first_of_group};
 use crate::queues::store::{Cursor, Item, Store};
@@ -119,6 +120,10 @@ pub(super) async fn purge<R: Runtime>(
                 partition.forget(&item.key);
                 delete(&mut plan, store, area, item);
                 let Some(job) = job else { continue };
+                // A dead letter that is being rescheduled must survive. Edits wait on a full disk, unlike a purge.
+                if area == Area::Dead && partition.index != Index::Absent && partition.obstacle().is_none() {
+                    plan.write(store.layout.key(Area::Edit, &job.id), Action::Check, Some(0));
+                }
                 plan.unindex(area, &job.id);
                 match is_first_of_group(area, &job) {
                     true if has_kept => plan.continue_group(&job.group, &mut allowance).await?,

@@ -46,6 +46,11 @@ const HINT_TTL: Duration = Duration::from_secs(10);
 /// How long a receiver waits for all partitions to renew outdated hints, before it uses those that it has.
 const FIRST_PROBE_WAIT: Duration = Duration::from_millis(50);
 
+/// How often a receiver checks whether the claims of others have left it a job.
+const RESERVED_POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+const BUSY: &str = "cannot tell in time whether a job is ready: the queue is busy; retry";
+
 pub(crate) struct Receivers<R: Runtime, Q> {
     runtime: R,
     admin: Rc<Administrator<R, Q>>,
@@ -269,8 +274,7 @@ impl<R: Runtime, Q: Requests> Receivers<R, Q> {
                     return Ok(jobs);
                 }
                 if self.runtime.now() >= until + grace / 2 {
-                    let busy = "cannot tell in time whether a job is ready: the queue is busy; retry";
-                    return Err(failure.unwrap_or_else(|| Failure::unavailable(busy)));
+                    return Err(failure.unwrap_or_else(|| Failure::unavailable(BUSY)));
                 }
                 probed = probed.map(|earlier| failure.or(earlier));
             } else if now < until {
@@ -286,6 +290,12 @@ impl<R: Runtime, Q: Requests> Receivers<R, Q> {
                 let since =
                     if until.since(began) > Duration::from_millis(WATCH_MS.into()) { began } else { until };
                 probed = Some(Box::pin(self.probe(queue, since, limit)).await);
+            } else if queue.hints.borrow().iter().any(|hint| hint.claimable > 0 && hint.reserved > 0) {
+                // Other receivers have reserved the jobs, but may get only some of them.
+                if now >= until + grace / 2 {
+                    return Err(Failure::unavailable(BUSY));
+                }
+                self.runtime.sleep(RESERVED_POLL_INTERVAL).await;
             } else {
                 return probed.flatten().or_else(|| queue.outage()).map_or(Ok(Vec::new()), Err);
             }

@@ -183,7 +183,7 @@ impl<R: Runtime, Q: Requests> QueueService<R, Q> {
             Ok(Ok(result)) => result,
             Ok(Err(_)) => Err(Failure::unavailable("the queue's partition was interrupted; retry")),
             // A leader that was deposed without noticing must not keep its watchers.
-            Err(_) if watch.is_some() => {
+            Err(_) if watch.is_some() && mailbox.is_loaded.get() => {
                 self.replicas.barrier(shard, self.runtime.now(), deadline).await.map(|_| Default::default())
             }
             Err(_) => Err(Failure::unavailable("the queue's partition did not respond in time; retry")),

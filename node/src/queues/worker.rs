@@ -93,7 +93,9 @@ impl<R: Runtime, Q: Requests> Worker<R, Q> {
                 self.stored_counts.set(StoredCounts::Suspect);
                 self.store.runtime().sleep(QUIET).await;
             }
-            match self.serve().await {
+            let exit = self.serve().await;
+            self.mailbox.is_loaded.set(false);
+            match exit {
                 Ok(Exit::Idle) => return,
                 Ok(Exit::Outdated) => {}
                 Err(failure) => {
@@ -115,6 +117,7 @@ impl<R: Runtime, Q: Requests> Worker<R, Q> {
         let (runtime, mailbox) = (self.store.runtime(), &*self.mailbox);
         let mut partition =
             Partition::load(&self.store, mailbox, &self.metrics.queues, self.stored_counts.get()).await?;
+        mailbox.is_loaded.set(true);
         let mut has_idled = false;
         let mut needs_repair = self.stored_counts.get() == StoredCounts::Suspect;
         let mut warn_at = partition.is_paused.then(|| runtime.now() + PAUSE_WARNING);

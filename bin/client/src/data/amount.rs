@@ -5,6 +5,9 @@ const CURRENCY_SIGNS: &str = "$€£¥￥₹₩₽₺₪₫₴₦₱฿円元";
 const CURRENCY_WORDS: [&str; 12] =
     ["kr", "kr.", "zł", "Kč", "Ft", "Fr.", "lei", "R", "RM", "Rp", "Rs", "Rs."];
 
+/// These look like currency codes, but scale the number.
+const MULTIPLES: [&str; 11] = ["TSD", "THS", "TYS", "MIL", "MIO", "MLN", "MRD", "MLD", "BIL", "BIO", "BLN"];
+
 const MINUS_SIGNS: [char; 2] = ['-', '\u{2212}'];
 
 /// A formatted number.
@@ -19,6 +22,13 @@ pub(super) struct Amount<'a> {
 impl<'a> Amount<'a> {
     /// Reads a cell whose decimal separator is `point`. Groups must be well-formed, so `12,50` is never 1250.
     pub(super) fn parse(cell: &'a str, point: char) -> Option<Self> {
+        // Excel's Accounting format writes zero as a dash.
+        if let Some((before, after)) = cell.split_once('-')
+            && let ["", currency] | [currency, ""] = [before.trim(), after.trim()]
+            && is_currency(currency)
+        {
+            return Some(Self { plain: "0".to_owned(), currency });
+        }
         let is_digit = |c: char| c.is_ascii_digit();
         let (first, last) = (cell.find(is_digit)?, cell.rfind(is_digit)?);
         let (before, digits, after) = (&cell[..first], &cell[first..=last], &cell[last + 1..]);
@@ -58,7 +68,10 @@ fn is_currency(text: &str) -> bool {
         Some(country) => {
             country.len() <= 2 && are_capitals(country) && !["K", "M", "B", "T"].contains(&country)
         }
-        None => (text.len() == 3 && are_capitals(text)) || CURRENCY_WORDS.contains(&text),
+        None => {
+            (text.len() == 3 && are_capitals(text) && !MULTIPLES.contains(&text))
+                || CURRENCY_WORDS.contains(&text)
+        }
     }
 }
 
@@ -83,6 +96,7 @@ mod tests {
         for (cell, point, plain, currency) in [
             ("$1,234.50", '.', "1234.50", "$"),
             ("-$5", '.', "-5", "$"),
+            (" $-  ", '.', "0", "$"),
             ("$ (1,000,000)", '.', "-1000000", "$"),
             ("CHF 1'234.05", '.', "1234.05", "CHF"),
             ("₹12,34,567", '.', "1234567", "₹"),
@@ -105,6 +119,7 @@ mod tests {
             "5%",
             "$5k",
             "5 M€",
+            "1.5 MIO",
             "(5",
             "-(5)",
             "$.5",

@@ -81,7 +81,7 @@ pub(super) fn run(
     let name = file.display().to_string();
     let bytes = length(file)?;
     let state_file = beside(file, ".import-state");
-    let new = State {
+    let mut new = State {
         cluster_name: target.options()?.cluster_name,
         cluster_id: Some(cluster_id_of(target)?),
         columns: columns.clone(),
@@ -89,7 +89,13 @@ pub(super) fn run(
         ..State::default()
     };
     let client = target.client()?;
-    let state = match begun(&state_file, again)? {
+    let begun = begun(&state_file, again)?;
+    // Release 0.2.0 converted nothing, and the rest of its import must get keys of the same form.
+    if let Some(begun) = begun.as_ref().filter(|_| columns.extended_json == ExtendedJson::Auto) {
+        new.columns.extended_json = begun.columns.extended_json;
+    }
+    let columns = &new.columns.clone();
+    let state = match begun {
         Some(begun) if !begun.can_resume_as(&new) => return Err(changed(&name)),
         Some(begun) => {
             if begun.cluster_id.is_none() {
@@ -465,7 +471,7 @@ impl State {
                     .unwrap_or_default(),
                 extended_json: text("extended_json")
                     .and_then(|name| ExtendedJson::from_str(&name, false).ok())
-                    .unwrap_or_default(),
+                    .unwrap_or(ExtendedJson::Keep),
                 last_wins: value["last_wins"].as_bool().unwrap_or_default(),
                 types,
             },

@@ -139,18 +139,16 @@ pub(super) fn parse_object(object: &Map<String, Value>) -> Result<Line, String> 
     if let Some((name, _)) = present.find(|(name, value)| asks(name, value)) {
         return Err(batch_only_error(name));
     }
-    let field = |name: &str| {
-        match object.get(name) {
+    let field = |name: &str| match object.get(name) {
         Some(other) if !other.is_string() => {
             Err(format!("\"{name}\" must be a string; to store its JSON text, pass --{name}-column {name}"))
         }
         _ => bytes_of(object, name)?.ok_or_else(|| {
-let is_mongodb = name == "key" && object.contains_key("_id");
-let example = if is_mongodb { ", such as _id for an export of MongoDB" } else { "" };
-format!("missing field \"{name}\" or \"{name}_base64\"; select another field with --{name}-column{example}"
-            )
+            let is_mongodb = name == "key" && object.contains_key("_id");
+            let example = if is_mongodb { ", such as _id for an export of MongoDB" } else { "" };
+            let advice = format!("select another field with --{name}-column{example}");
+            format!("missing field \"{name}\" or \"{name}_base64\"; {advice}")
         }),
-    }
     };
     let (key, value) = (field("key")?, field("value")?);
     if key.is_empty() {

@@ -17,6 +17,9 @@ def has_waiting_helper(transaction: object) -> bool:
         # Python 3.10 cannot tell that a task is being cancelled.
         if getattr(task, "cancelling", int)():
             continue
+        # A task that waits for the transaction itself can make no call before the commit.
+        if getattr(task, "_fut_waiter", None) is asyncio.current_task():
+            continue
         coroutine: object = task.get_coro()
         while inspect.iscoroutine(coroutine):
             if coroutine.cr_frame and _was_given(coroutine.cr_frame, transaction):

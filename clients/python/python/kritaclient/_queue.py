@@ -121,7 +121,7 @@ class JobTransaction:
 
     def _update(self, update: Update) -> None:
         self._transaction._use().update_job(self._job._queue.name, self._job.receipt, update)
-        self._job._requested.add(update[0])
+        self._job._requested.add("in a transaction")
 
     def ack(self) -> None:
         """See :meth:`Job.ack`."""

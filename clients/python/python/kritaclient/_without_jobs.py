@@ -33,11 +33,14 @@ class _Rest:
 
     def __init__(self, arguments: dict[str, Any]) -> None:
         self.arguments = dict(arguments)
+        #: How many jobs were met. Nodes of release 0.2.0 return them to the query too.
+        self.jobs = 0
 
     def accepts(self, item: Item) -> bool:
         """Counts a document toward the limit, or moves the range past a job."""
         if is_queue_key(item.key):
             self.arguments.update({"end": item.key} if self.arguments.get("reverse") else {"start": item.key + b"\0"})
+            self.jobs += 1
             return False
         if self.arguments.get("limit") is not None:
             self.arguments["limit"] -= 1
@@ -54,7 +57,8 @@ class Documents(Iterator[Item]):
 
     def __next__(self) -> Item:
         while not self._rest.accepts(item := next(self._items)):
-            self._items = self._source.query(**self._rest.arguments)
+            if self._rest.jobs == 1:
+                self._items = self._source.query(**self._rest.arguments)
         return item
 
 
@@ -68,5 +72,6 @@ class AsyncDocuments(AsyncIterator[Item]):
 
     async def __anext__(self) -> Item:
         while not self._rest.accepts(item := await anext(self._items)):
-            self._items = self._source.query(**self._rest.arguments)
+            if self._rest.jobs == 1:
+                self._items = self._source.query(**self._rest.arguments)
         return item

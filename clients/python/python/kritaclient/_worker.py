@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import inspect
 import logging
+import os
 import signal
 import threading
 from abc import ABC, abstractmethod
@@ -109,7 +110,8 @@ class Lane(ABC, Generic[JobT]):
         while not await self._until(lambda: not self._is_claiming and not self._running, self._visibility / 3):
             # A job's own ack reports that it is lost, or that the client is closed.
             with contextlib.suppress(KritaError, RuntimeError):
-                await self._queue._update(list(self._running), ("extend", self._visibility, None), None)
+                # An unavailable partition must not delay the next extension of the others.
+                await self._queue._update(list(self._running), ("extend", self._visibility, None), self._visibility / 3)
 
     async def _run_job(self, job: JobT) -> None:
         try:
@@ -122,6 +124,10 @@ class Lane(ABC, Generic[JobT]):
             else:
                 if job._requested <= {"extend"}:
                     await job._update(_ACK, None)
+                elif job._requested <= {"extend", "in a transaction"}:
+                    # The job is lost if that transaction has committed.
+                    with contextlib.suppress(JobLost):
+                        await job._update(_ACK, None)
         except (KritaError, RuntimeError) as error:
             _logger.warning("job %s may be delivered again: %s", job.id, error)
         finally:
@@ -249,32 +255,61 @@ async def run_tasks(lanes: Sequence[TaskLane], stop: asyncio.Event | None) -> No
             await running
 
 
+class _Signals:
+    """Stops all workers of the main thread at the first SIGINT or SIGTERM. A second one has its usual effect."""
+
+    def __init__(self) -> None:
+        self._stops: list[Callable[[], None]] = []
+        self._replaced: dict[signal.Signals, Any] = {}
+        self._process = 0
+
+    def add(self, stop: Callable[[], None]) -> None:
+        self._stops.append(stop)
+        self._process = os.getpid()
+        for number in (signal.SIGINT, signal.SIGTERM):
+            if signal.getsignal(number) in (signal.SIG_DFL, signal.default_int_handler):
+                self._replaced[number] = signal.signal(number, self._handle)
+
+    def remove(self, stop: Callable[[], None]) -> None:
+        if stop in self._stops:
+            self._stops.remove(stop)
+            if not self._stops:
+                self._restore()
+
+    def _restore(self) -> None:
+        while self._replaced:
+            signal.signal(*self._replaced.popitem())
+
+    def _handle(self, number: int, _frame: object) -> None:
+        self._restore()
+        # A child that a handler has forked inherits this function, but no worker.
+        if os.getpid() != self._process:
+            signal.raise_signal(number)
+        for stop in self._stops:
+            stop()
+
+
+_SIGNALS = _Signals()
+
+
 @contextlib.contextmanager
 def _supervised(lanes: Sequence[Lane[Any]], *, handles_signals: bool) -> Iterator[Callable[[], None]]:
     """Yields a function that stops all lanes, which a failure and a signal also call. Raises the first failure."""
     if not lanes:
         raise ValueError("a worker must have at least one queue")
-    replaced: dict[signal.Signals, Any] = {}
-
     def stop_all() -> None:
         for lane in lanes:
             lane.stop()
 
-    def end(*_: object) -> None:
-        stop_all()
-        while replaced:
-            signal.signal(*replaced.popitem())
-
     for lane in lanes:
         lane.on_failure = stop_all
     if handles_signals and threading.current_thread() is threading.main_thread():
-        for number in (signal.SIGINT, signal.SIGTERM):
-            if signal.getsignal(number) in (signal.SIG_DFL, signal.default_int_handler):
-                replaced[number] = signal.signal(number, end)
+        _SIGNALS.add(stop_all)
     try:
         yield stop_all
     finally:
-        end()
+        stop_all()
+        _SIGNALS.remove(stop_all)
     for lane in lanes:
         if lane.failure is not None:
             raise lane.failure

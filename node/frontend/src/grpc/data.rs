@@ -194,7 +194,10 @@ pub(super) async fn query<R: Runtime>(
     body: IncomingBody,
 ) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
-    let query = without_queues(decode_request(call, body, BODY_BYTES_MAX).await?).encode_to_vec().into();
+    let query: v1::Query = decode_request(call, body, BODY_BYTES_MAX).await?;
+    // Without a filter, this is also gRPC's reverse scan, from which an export must get the jobs.
+    let query = if query.output() == v1::QueryOutput::Count { without_queues(query) } else { query };
+    let query = query.encode_to_vec().into();
     Ok(unary(framed(&call.gateway.execute_encoded(&caller, FrameKind::Query, query, call.left()).await?)))
 }
 

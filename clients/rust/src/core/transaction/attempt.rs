@@ -258,6 +258,10 @@ impl Attempt {
 
     /// Whether the reads show one state of the database, even without validation.
     pub(super) fn is_consistent(&self) -> bool {
+        // A job is read by a request of its own, even if that finds none and so adds no check.
+        if self.jobs.has_reads() && self.has_reads() {
+            return false;
+        }
         let keys = self.stored.values().filter(|stored| stored.is_read).map(|stored| stored.source);
         let is_one_key = self.scans.is_empty() && self.queries.is_empty() && keys.clone().count() == 1;
         let scans = self.scans.iter().map(|(_, source)| *source);

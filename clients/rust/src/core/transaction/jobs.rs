@@ -17,6 +17,9 @@ pub struct JobBuffer {
 }
 
 impl JobBuffer {
+    pub(super) fn has_reads(&self) -> bool {
+        !self.read.is_empty()
+    }
     /// Returns a job as the attempt sees it, or `None` if it must be fetched first.
     pub fn get(&self, queue: &str, id: &str, now_ms: u64) -> Option<Option<JobStatus>> {
         let operation = self.position(queue, id).and_then(|at| self.operations[at].operation.as_ref());
