@@ -74,7 +74,7 @@ pub(super) struct Timeline {
     /// The copies of the metadata, oldest first, each with the time from which it applies.
     pub(super) metadata: Vec<(u64, StoredFile)>,
     /// The times of the copies that have been written. Each has an empty file, so that the loss of a copy shows.
-    marks: Vec<u64>,
+    pub(super) marks: Vec<u64>,
     /// The periods with unreliable times, oldest first.
     pub(super) doubts: Vec<Doubt>,
     /// The damage that only shortens the window.

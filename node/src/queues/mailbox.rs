@@ -71,8 +71,9 @@ pub(super) struct Mailbox {
     pub(super) is_reconfigured: Cell<bool>,
     /// A client, such as a restore, has changed a key that only the leader normally writes.
     pub(super) is_disturbed: Cell<bool>,
-    /// Whether the worker has loaded the partition. Until then, a watch that it does not answer proves nothing.
-    pub(super) is_loaded: Cell<bool>,
+    /// The worker's last report, with the sends and acks since. It answers for a worker that is busy sorting a burst.
+    /// `None` while the partition is not loaded.
+    pub(super) running_report: RefCell<Option<Box<v1::QueuePartitionReply>>>,
     /// What the worker last reported, for the metrics.
     pub(super) backlog: Cell<Backlog>,
     /// The number of the service's ticks since the last request or change.
@@ -94,7 +95,7 @@ impl Mailbox {
             withdrawn: RefCell::default(),
             is_reconfigured: Cell::new(false),
             is_disturbed: Cell::new(false),
-            is_loaded: Cell::new(false),
+            running_report: RefCell::default(),
             backlog: Cell::default(),
             idle_ticks: Cell::new(0),
             is_evicted: Cell::new(false),
@@ -103,6 +104,14 @@ impl Mailbox {
 
     /// Records a client's change to one of the partition's keys.
     pub(super) fn record(&self, key: ParsedKey<'_>, change: &KeyChange<'_>) {
+        if let Some(counts) =
+            self.running_report.borrow_mut().as_mut().and_then(|report| report.counts.as_mut())
+        {
+            let is_put = change.deadline_ms.is_some();
+            counts.ready = counts.ready.saturating_add(u64::from(key.area == Area::New && is_put));
+            counts.in_flight =
+                counts.in_flight.saturating_sub(u64::from(key.area == Area::Claimed && !is_put));
+        }
         match (key.area, change.deadline_ms) {
             (Area::New, Some(0)) => {
                 self.new_jobs.borrow_mut().insert_sent(change.version, change.key, change.value)

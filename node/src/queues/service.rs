@@ -164,7 +164,7 @@ impl<R: Runtime, Q: Requests> QueueService<R, Q> {
         })?;
         let watch =
             if let Action::WatchMs(ms) = action { Some(Duration::from_millis(ms.into())) } else { None };
-        let (reply, replied) = oneshot::channel();
+        let (reply, mut replied) = oneshot::channel();
         let before_version = if request.before_version == 0 { u64::MAX } else { request.before_version };
         let sort_until = (request.sort_ms != 0)
             .then(|| self.runtime.now() + Duration::from_millis(request.sort_ms.into()));
@@ -178,12 +178,24 @@ impl<R: Runtime, Q: Requests> QueueService<R, Q> {
             reply,
         });
         mailbox.notify_of_use();
+        // A count with a time limit does not wait for a long step or scan. Moves leave the depth unchanged.
+        if sort_until.is_some() {
+            match timeout(&self.runtime, deadline.since(self.runtime.now()) / 2, &mut replied).await {
+                Ok(result) => return result.unwrap_or_else(|_| Err(interrupted())),
+                Err(_) => {
+                    if let Some(report) = mailbox.running_report.borrow().clone() {
+                        return Ok(v1::QueuePartitionReply { next_version: version + 1, ..*report });
+                    }
+                }
+            }
+        }
         let left = deadline.since(self.runtime.now());
         match timeout(&self.runtime, watch.map_or(left, |watch| watch.min(left)), replied).await {
             Ok(Ok(result)) => result,
-            Ok(Err(_)) => Err(Failure::unavailable("the queue's partition was interrupted; retry")),
+            Ok(Err(_)) => Err(interrupted()),
             // A leader that was deposed without noticing must not keep its watchers.
-            Err(_) if watch.is_some() && mailbox.is_loaded.get() => {
+            // A partition that is not loaded may have jobs.
+            Err(_) if watch.is_some() && mailbox.running_report.borrow().is_some() => {
                 self.replicas.barrier(shard, self.runtime.now(), deadline).await.map(|_| Default::default())
             }
             Err(_) => Err(Failure::unavailable("the queue's partition did not respond in time; retry")),
@@ -298,6 +310,10 @@ impl<R: Runtime, Q: Requests> QueueService<R, Q> {
         });
         Some(mailbox)
     }
+}
+
+fn interrupted() -> Failure {
+    Failure::unavailable("the queue's partition was interrupted; retry")
 }
 
 /// Ends the workers beyond [`PARTITIONS_KEPT`]. Their state is only a cache, which the next request loads again.

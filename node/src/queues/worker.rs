@@ -94,7 +94,7 @@ impl<R: Runtime, Q: Requests> Worker<R, Q> {
                 self.store.runtime().sleep(QUIET).await;
             }
             let exit = self.serve().await;
-            self.mailbox.is_loaded.set(false);
+            self.mailbox.running_report.take();
             match exit {
                 Ok(Exit::Idle) => return,
                 Ok(Exit::Outdated) => {}
@@ -117,7 +117,7 @@ impl<R: Runtime, Q: Requests> Worker<R, Q> {
         let (runtime, mailbox) = (self.store.runtime(), &*self.mailbox);
         let mut partition =
             Partition::load(&self.store, mailbox, &self.metrics.queues, self.stored_counts.get()).await?;
-        mailbox.is_loaded.set(true);
+        mailbox.running_report.replace(Some(Box::new(partition.report())));
         let mut has_idled = false;
         let mut needs_repair = self.stored_counts.get() == StoredCounts::Suspect;
         let mut warn_at = partition.is_paused.then(|| runtime.now() + PAUSE_WARNING);
@@ -151,6 +151,7 @@ impl<R: Runtime, Q: Requests> Worker<R, Q> {
             let now_ms = partition.refresh().await?;
             let report = partition.report();
             let counts = report.counts.unwrap_or_default();
+            mailbox.running_report.replace(Some(Box::new(report.clone())));
             mailbox.backlog.set(Backlog { counts, oldest_ready_at_ms: report.oldest_ready_at_ms });
             let until_due = match obstacle {
                 Some(_) => Some(SPACE_CHECK),
