@@ -297,6 +297,7 @@ def _supervised(lanes: Sequence[Lane[Any]], *, handles_signals: bool) -> Iterato
     """Yields a function that stops all lanes, which a failure and a signal also call. Raises the first failure."""
     if not lanes:
         raise ValueError("a worker must have at least one queue")
+
     def stop_all() -> None:
         for lane in lanes:
             lane.stop()

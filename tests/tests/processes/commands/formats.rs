@@ -91,8 +91,17 @@ pub(super) fn every_client_command_has_every_format(world: &World) {
         ("queue-purge", vec!["queue", "purge", "format", "--yes"], b"", OK),
         ("queue-delete", vec!["queue", "delete", "format", "--yes"], b"", OK),
     ];
-    // `lock` only prints the output of the command that it runs. The Python package's test_lock_command.py tests it.
-    let others = ["lock", "queue-ack", "queue-nack", "queue-extend"];
+    // `lock` and `queue work` only print the output of the command that they run, and have tests of their own.
+    let others = [
+        "lock",
+        "queue-work",
+        "queue-get",
+        "queue-reschedule",
+        "queue-cancel",
+        "queue-ack",
+        "queue-nack",
+        "queue-extend",
+    ];
     assert_all_commands_are_covered(world, "kritaclient", &[&rows, &queues], &others);
     in_every_format(world, "kritaclient", &rows);
     in_every_format(world, "kritaclient", &queues);
@@ -106,9 +115,15 @@ pub(super) fn every_client_command_has_every_format(world: &World) {
     assert_eq!(listed("table").text().lines().count(), 4);
 }
 
-/// Each of these commands needs a job that has just been received.
+/// Each of these commands needs a job that has just been sent or received.
 fn update_jobs_in_every_format(world: &World) {
     for format in FORMATS {
+        let sent = json_of(&world.client(&["queue", "send", "updates", "job", "-o", "json"]).expect(OK));
+        let id = sent["id"].as_str().expect("a sent job has an id");
+        for (command, options) in [("get", &[][..]), ("reschedule", &["--delay", "1h"]), ("cancel", &[])] {
+            let arguments = [&["queue", command, "updates", id, "-o", format], options].concat();
+            assert_format(command, format, &world.client(&arguments).expect(OK));
+        }
         for (command, options) in
             [("ack", &[][..]), ("nack", &["--dead-letter"]), ("extend", &["--visibility", "1h"])]
         {
