@@ -25,7 +25,7 @@ use crate::merged::Merged;
 use crate::metadata::Metadata;
 use crate::storage::{self, ErrorKind, Folder, Lock};
 use crate::versions::Versions;
-use crate::{BackupError, Observer, Progress, Total};
+use crate::{BackupError, Observer, Progress, Total, idempotency, steps};
 
 /// The most earlier backups that an incremental backup may depend on. If it would need more, a full backup is made.
 const CHAIN_MAX: usize = 60;
@@ -56,6 +56,12 @@ pub fn create(folder: &Folder, options: CreateOptions, client: &Client) -> Resul
     // The lock comes before the choice of a base, so that pruning cannot delete that base.
     let lock = folder.lock(LOCK, "backup")?;
     let cluster = require_snapshots(client)?;
+    let state = steps::read_state(client)?;
+    if state.as_ref().is_some_and(crate::standby::is_standby) {
+        return Err(BackupError::Refused(
+            "cannot create a backup of a standby: back up its primary".to_owned(),
+        ));
+    }
     if let Some(state) = crate::unfinished_restore(client)? {
         let reason =
             format!("cannot create a backup: the restore of {state} is unfinished; see `kritactl status`");
@@ -70,6 +76,9 @@ pub fn create(folder: &Folder, options: CreateOptions, client: &Client) -> Resul
     let draft = Draft::begin(unfinished, manifest, &lock, Instant::now())?;
     let backup = BackupRun { client, clock, draft, is_full };
     let time = backup.copy(cluster.feature)?;
+    if let Some(state) = state {
+        backup.copy_idempotency_records(state.record_slices)?;
+    }
     let metadata = Metadata::read(client)?;
     if let Err(inaccessible) = &metadata {
         let reason = inaccessible.reason();
@@ -271,6 +280,14 @@ impl BackupRun<'_> {
                 return Err(self.interrupted(error.into()));
             }
         }
+    }
+
+    fn copy_idempotency_records(&self, record_slices: u32) -> Result<(), BackupError> {
+        let parts =
+            idempotency::export(self.client, &self.draft.folder).map_err(|it| self.interrupted(it))?;
+        let mut manifest = self.draft.manifest();
+        (manifest.idempotency, manifest.record_slices) = (parts, Some(record_slices));
+        Ok(())
     }
 
     /// Extends an error with how to continue.

@@ -13,6 +13,7 @@
 //! - [`archive_continuously`] stores every change between backups, so that any time can be restored (`archive`).
 //! - [`choose`] finds the files for a time. [`restore_all`] writes them and the `metadata` to a new cluster, and
 //!   [`PrefixPlan`] repairs one prefix of a live cluster. Both verify every file before their first write.
+//! - A [`standby`] is a restore that does not end, until it is promoted.
 //! - [`list`], [`verify`] and [`prune`] need neither a cluster nor a private key.
 //!
 //! Below all of these, `storage` provides atomic files, locks and encryption.
@@ -27,6 +28,7 @@ mod create;
 mod draft;
 mod error;
 mod feature;
+mod idempotency;
 mod inspect;
 mod listing;
 mod live;
@@ -36,6 +38,8 @@ mod metadata;
 mod observer;
 mod part;
 mod restore;
+pub mod standby;
+mod steps;
 mod storage;
 mod versions;
 

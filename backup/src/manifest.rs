@@ -45,6 +45,12 @@ pub(super) struct Manifest {
     pub(super) metadata: Option<Metadata>,
     /// One copy per slice. Index 0 is slice 1.
     pub(super) shards: Vec<ShardCopy>,
+    /// The [idempotency records](crate::idempotency). Each backup has its own.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) idempotency: Vec<Part>,
+    /// The number of slices by which those records are anchored; `None` if an earlier release has left them out.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) record_slices: Option<u32>,
     /// Present if and only if this manifest is redacted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) encryption: Option<Encryption>,
@@ -101,6 +107,8 @@ impl Manifest {
             keys: 0,
             metadata: None,
             shards: vec![ShardCopy::default(); slice_count],
+            idempotency: Vec::new(),
+            record_slices: None,
             encryption: None,
         }
     }
@@ -192,6 +200,8 @@ impl Manifest {
             keys: self.keys,
             metadata: None,
             shards: self.shards.iter().map(copy).collect(),
+            idempotency: self.idempotency.iter().map(part).collect(),
+            record_slices: self.record_slices,
             encryption: None,
         }
     }
@@ -227,7 +237,7 @@ impl Manifest {
     }
 
     pub(super) fn parts(&self) -> impl Iterator<Item = &Part> {
-        self.shards.iter().flat_map(|shard| &shard.parts)
+        self.shards.iter().flat_map(|shard| &shard.parts).chain(&self.idempotency)
     }
 
     /// The parts in this backup's own directory.

@@ -16,6 +16,9 @@ use kritaclient::{Error, v1};
 use serde::{Deserialize, Serialize};
 
 use crate::BackupError;
+use crate::standby::Lineage;
+
+mod mirror;
 
 /// The part of a cluster's state that applications depend on.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -33,6 +36,9 @@ pub(super) struct Metadata {
     /// Whether continuous backup was enabled.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) continuous_backup: bool,
+    /// The state with which the cluster was last promoted, if it has been a standby.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) promoted_from: Option<Lineage>,
     /// The source cluster's feature version; 0 if the metadata was read from a backup.
     #[serde(skip)]
     feature: u32,
@@ -146,7 +152,10 @@ impl Metadata {
     /// Reads the cluster's current metadata, if the client's token and the cluster's release allow it.
     pub(super) fn read(client: &Client) -> Result<Result<Self, Inaccessible>, BackupError> {
         match client.export_cluster() {
-            Ok(state) => Ok(Self::of(state)),
+            Ok(state) => {
+                let promoted_from = crate::standby::promoted_from(client)?;
+                Ok(Self::of(state).map(|metadata| Self { promoted_from, ..metadata }))
+            }
             Err(Error::Denied(_)) => Ok(Err(Inaccessible::NotAdmin)),
             Err(error) => Err(error.into()),
         }
@@ -185,6 +194,7 @@ impl Metadata {
                 .collect(),
             feature: state.feature,
             continuous_backup: state.archive.is_some(),
+            promoted_from: None,
             roles: state.roles.into_iter().map(|role| (role.name, grants_from_wire(role.grants))).collect(),
             tokens: state
                 .tokens

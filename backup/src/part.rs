@@ -128,17 +128,26 @@ pub(super) struct PartWriter {
 impl PartWriter {
     /// `label` distinguishes the part from the other listed parts of the backup.
     pub(super) fn create(folder: &Folder, label: &str, first_key: &[u8]) -> Result<Self, Error> {
-        let (is_remote, keys) = (folder.local_path().is_none(), folder.keys());
-        // In a bucket, a command that has lost its lock may still be writing. It must not hit its successor's parts.
-        let label = if is_remote { format!("{label}-{}", unique_id()) } else { label.to_owned() };
-        let mut data = folder.writer(&format!("{PART}{label}"), Audience::Data)?;
-        data.write(MARK)?;
+        let (is_remote, keys, label) =
+            (folder.local_path().is_none(), folder.keys(), unique_label(folder, label));
+        let part = Self::open(folder, &label, first_key)?;
         let has_catalog = if keys.encrypts() { keys.has_catalog_key() } else { is_remote };
         let catalog =
             has_catalog.then(|| folder.buffered_writer(&format!("{CATALOG}{label}"), Audience::Catalog));
         let mut catalog = catalog.transpose()?;
         catalog.iter_mut().try_for_each(|catalog| catalog.write(CATALOG_MARK))?;
-        Ok(Self { data, catalog, first_key: BASE64_STANDARD.encode(first_key) })
+        Ok(Self { catalog, ..part })
+    }
+
+    /// Like [`Self::create`], for a part on which no later backup builds.
+    pub(super) fn without_catalog(folder: &Folder, label: &str, first_key: &[u8]) -> Result<Self, Error> {
+        Self::open(folder, &unique_label(folder, label), first_key)
+    }
+
+    fn open(folder: &Folder, label: &str, first_key: &[u8]) -> Result<Self, Error> {
+        let mut data = folder.writer(&format!("{PART}{label}"), Audience::Data)?;
+        data.write(MARK)?;
+        Ok(Self { data, catalog: None, first_key: BASE64_STANDARD.encode(first_key) })
     }
 
     pub(super) fn write(&mut self, record: &Record) -> Result<(), Error> {
@@ -162,6 +171,11 @@ impl PartWriter {
         let catalog = self.catalog.map(Writer::finish).transpose()?;
         Ok(Part { file, first_key: self.first_key, bytes, sha256, catalog })
     }
+}
+
+/// In a bucket, a command that has lost its lock may still be writing. It must not hit its successor's parts.
+fn unique_label(folder: &Folder, label: &str) -> String {
+    if folder.local_path().is_none() { format!("{label}-{}", unique_id()) } else { label.to_owned() }
 }
 
 /// Encodes records like a part, in the given order.

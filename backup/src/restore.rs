@@ -17,21 +17,23 @@
 //! | [`queues`] | pauses queues, and keeps their order |
 
 pub(super) mod prefix;
-mod queues;
+pub(super) mod queues;
 mod quotas;
 pub(super) mod reconcile;
 pub(super) mod record;
 mod resume;
-mod sorter;
+pub(super) mod sorter;
 pub(super) mod source;
-mod state;
+pub(super) mod state;
 pub(super) mod time;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
-use krita_proto::restore::{Phase, Progress, Request};
+use krita_proto::restore::{Phase, Progress};
+use krita_proto::v1::MetaRestore;
+use krita_proto::v1::backup_step::Step;
 use krita_toolkit::chunks::{self, OnTimeout};
 use kritaclient::admin::all_settings;
 use kritaclient::blocking::Client;
@@ -39,6 +41,7 @@ use kritaclient::v1::cluster_change::Change;
 use kritaclient::{Error, ScanOptions, v1};
 
 use crate::feature::await_rise;
+use crate::idempotency::{self, Importer};
 use crate::metadata::{Counts, Inaccessible, Metadata, Plan};
 use crate::part::Record;
 use crate::{BackupError, Observer, Total};
@@ -131,7 +134,7 @@ pub fn restore_all(
     let (mut state, observer) = (source.state(Bytes::new()).map_err(nothing_restored)?, source.observer());
     await_rise(client)?;
     let present = Metadata::read(client)?;
-    let query = Request { keys_only: present.is_err(), ..source.query() };
+    let query = MetaRestore { keys_only: present.is_err(), ..source.query() };
     let (record, is_empty) = (RestoreRecord::read(client, query)?, check_cluster(client, mode)?);
     let remaining = match mode == Mode::Resume && !is_empty {
         true => {
@@ -208,6 +211,9 @@ impl Writer<'_> {
         record(client, observer, event);
         let (done, pauses) = (AtomicU64::new(0), Pauses::new(client, on_timeout));
         let written = self.put_all(state, &tracker, &pauses, &done).and_then(|()| {
+            if remaining == Remaining::Everything {
+                self.put_idempotency_records(&tracker)?;
+            }
             tracker.enter(Phase::Indexes)?;
             self.add_metadata(changes)?;
             pauses.end()?;
@@ -263,6 +269,36 @@ impl Writer<'_> {
         Ok(())
     }
 
+    /// The records follow the keys, so that an abandoned restore never confirms a write that it lacks.
+    fn put_idempotency_records(&self, tracker: &Tracker<'_>) -> Result<(), BackupError> {
+        let Self { source, client, options, .. } = *self;
+        tracker.check()?;
+        if let Tracker::Record(_) = tracker {
+            // The cluster may have served writes that the restored state lacks, before its keys were deleted.
+            idempotency::delete_all(client, 0)?;
+        }
+        let mut records = source.idempotency_records()?.peekable();
+        if records.peek().is_none() {
+            return Ok(());
+        }
+        let reason = match crate::steps::read_state(client)? {
+            None => "that requires feature version 21".to_owned(),
+            Some(_) => match client.backup_step(Step::RecordSlices(source.record_slices()), 0) {
+                Ok(_) => return Importer::new(client, 0).import(records),
+                Err(error @ (Error::InvalidRequest(_) | Error::Denied(_))) => error.to_string(),
+                Err(error) => return Err(error.into()),
+            },
+        };
+        let risk = format!(
+            "cannot restore the idempotency keys, so a retried write would be applied again: {reason}"
+        );
+        if options.mode != Mode::Mix && !options.allow_incomplete {
+            return Err(BackupError::Refused(format!("{risk}; to accept that, add --allow-incomplete")));
+        }
+        source.observer().warn(&risk);
+        Ok(())
+    }
+
     fn add_metadata(&self, changes: &[Change]) -> Result<(), BackupError> {
         // Tokens come last, because a cluster without the record does not reject applications.
         let (tokens, others): (Vec<_>, Vec<_>) =
@@ -281,35 +317,41 @@ impl Writer<'_> {
                 indexes.push(&index.name);
             }
         }
-        indexes.into_iter().try_for_each(|name| self.await_index(name))?;
+        indexes
+            .into_iter()
+            .try_for_each(|name| await_index(self.client, name, self.options, self.source.observer()))?;
         Ok(tokens.into_iter().try_for_each(|token| apply(token).map(drop))?)
-    }
-
-    fn await_index(&self, name: &str) -> Result<(), BackupError> {
-        let observer = self.source.observer();
-        let (progress, mut built) = (observer.begin("indexing", Total::PerMille), (0, 0));
-        loop {
-            let before = built;
-            let waited = self.client.wait_for_index_with(name, INDEX_STALL_MAX, |index| {
-                built = (index.keys_built, index.progress_per_mille);
-                progress(index.progress_per_mille.into());
-            });
-            match waited {
-                Err(Error::Unavailable(_)) if built != before => continue,
-                Err(error @ Error::IndexBuildFailed { .. }) if self.options.allow_incomplete => {
-                    observer.warn(&error.to_string());
-                }
-                Err(error @ Error::IndexBuildFailed { .. }) => {
-                    let advice = "to do without the index, add --allow-incomplete";
-                    return Err(BackupError::Refused(format!("{error}; {advice}")));
-                }
-                waited => drop(waited?),
-            }
-            return Ok(());
-        }
     }
 }
 
+/// Waits until an index is built. Fails if it has duplicates, unless the options allow that.
+pub(crate) fn await_index(
+    client: &Client,
+    name: &str,
+    options: RestoreOptions,
+    observer: &dyn Observer,
+) -> Result<(), BackupError> {
+    let (progress, mut built) = (observer.begin("indexing", Total::PerMille), (0, 0));
+    loop {
+        let before = built;
+        let waited = client.wait_for_index_with(name, INDEX_STALL_MAX, |index| {
+            built = (index.keys_built, index.progress_per_mille);
+            progress(index.progress_per_mille.into());
+        });
+        match waited {
+            Err(Error::Unavailable(_)) if built != before => continue,
+            Err(error @ Error::IndexBuildFailed { .. }) if options.allow_incomplete => {
+                observer.warn(&error.to_string());
+            }
+            Err(error @ Error::IndexBuildFailed { .. }) => {
+                let advice = "to do without the index, add --allow-incomplete";
+                return Err(BackupError::Refused(format!("{error}; {advice}")));
+            }
+            waited => drop(waited?),
+        }
+        return Ok(());
+    }
+}
 /// Reports and counts the restored metadata.
 fn note_metadata(plan: &Plan, options: RestoreOptions, observer: &dyn Observer) -> Counts {
     let counts @ Counts { roles, tokens, settings, feeds, indexes, quotas } = plan.counts();

@@ -37,6 +37,7 @@
 //! | `transfer` | Executes splits and merges: copies a hash range, hands it over, and purges it |
 //! | `hash_tags` | A shard's part in turning on hash tags, and the sampling of large shards |
 //! | `quotas` | Measures the usage of storage quotas, and records it in shard 0 |
+//! | `backup` | Exports and imports idempotency records, and fences the shards of a standby |
 //! | `core` | Builds the components, and drives the replicas: step, tick and emit |
 //! | `requests` | Routes a request to its shard's leader |
 //! | `node` | Startup, messages from other cores, configuration reload and shutdown |
@@ -46,6 +47,7 @@
 //! To follow a put, read the front ends' `native`, then `requests::router`, `writes::pipeline`, `replica`, `core::emit`
 //! and `replica::applying`.
 
+mod backup;
 mod changes;
 mod cluster;
 mod core;

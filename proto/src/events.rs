@@ -63,7 +63,8 @@ kinds! {
     "schema": IndexCreated "index_created", IndexDropped "index_dropped", FeedChanged "feed_changed",
         FeedDeleted "feed_deleted";
     "backup": BackupFinished "backup_finished", RestoreStarted "restore_started", RestoreFinished "restore_finished",
-        RestoreAbandoned "restore_abandoned" = 100, ContinuousBackupChanged "continuous_backup_changed" = 33,
+        RestoreAbandoned "restore_abandoned" = 100, StandbyChanged "standby_changed",
+        ContinuousBackupChanged "continuous_backup_changed" = 33,
         ContinuousBackupGap "continuous_backup_gap";
     "upgrade": NodeUpgraded "node_upgraded", FeatureRaised "feature_raised";
     "leadership": LeaderPinned "leader_pinned";

@@ -151,6 +151,10 @@ features! {
     RecoveryPointResets = 21,
     /// A range delete is recorded as an event.
     RangeDeleteEvents = 21,
+    /// Idempotency records can be exported and restored, and an archived history has the new ones.
+    RecordBackups = 21,
+    /// A cluster can be a read-only standby, and its shards can be fenced.
+    Standby = 21,
 }
 
 /// The lowest feature version that this release supports.

@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use krita_proto::feature::Feature;
 use krita_proto::restore::WITHDRAWN_POINT_MS;
 use kritaclient::blocking::Client;
 use kritaclient::{Error, v1};
@@ -40,7 +41,7 @@ const CHUNK_BYTES: usize = 8 << 20;
 const VERSION_BYTES_MAX: usize = 512 << 20;
 
 /// While continuous backup is on, a write's version is less than this far ahead of its time.
-const AHEAD_MS_MAX: u64 = 1_000;
+pub(super) const AHEAD_MS_MAX: u64 = 1_000;
 
 /// How often the archiver checks that its timeline still exists.
 const FIND_INTERVAL_MS: u64 = 10_000;
@@ -67,6 +68,7 @@ pub fn archive_continuously(
     client: Client,
 ) -> Result<(), BackupError> {
     let lock = lock(location)?;
+    crate::standby::await_promotion(&client, location.observer())?;
     let cluster = Cluster::enable(client, schedule.outage_max)?;
     let mut archiver = Archiver::new(location.clone(), lock, cluster, schedule.base_interval);
     location.observer().note(&format!("archiving to {location}"));
@@ -130,6 +132,8 @@ struct Run {
     /// When the timeline was last found in the location.
     found_ms: u64,
     base: NextBase,
+    /// Whether the last base, or else the next one, has idempotency records.
+    base_has_records: bool,
     auditor: Auditor,
     integrity: Integrity,
     /// The stored metadata, and the state from which a change to it can be detected.
@@ -240,7 +244,10 @@ impl<S: Source> Archiver<S> {
         };
         self.gap = None;
         let last_base_ms = timeline.bases.last().map(|base| base.usable_from.time_ms);
+        let manifest = timeline.bases.last().and_then(|base| Manifest::read(&timeline.backup_of(base)).ok());
+        let has_records = state.feature >= Feature::RecordBackups.version();
         Ok(Run {
+            base_has_records: manifest.map_or(has_records, |manifest| manifest.record_slices.is_some()),
             base: NextBase::Due {
                 at_ms: last_base_ms.map_or(0, |at| at.saturating_add(self.base_interval_ms)),
             },
@@ -503,6 +510,11 @@ impl Run {
         if state.archive.is_none() {
             let reason = "continuous backup has been disabled; run the command again to enable it";
             return Err(Problem::Fatal(BackupError::Refused(reason.to_owned())));
+        }
+        // The history has only the records from the upgrade on.
+        let is_upgraded = !self.base_has_records && state.feature >= Feature::RecordBackups.version();
+        if is_upgraded && matches!(self.base, NextBase::Due { .. }) {
+            (self.base, self.base_has_records) = (NextBase::Due { at_ms: 0 }, true);
         }
         self.metadata_index = state.applied_index;
         Ok(())

@@ -44,7 +44,7 @@ use timeline::Timeline;
 pub(super) const FOLDER: &str = "continuous";
 
 /// A version is a time in microseconds, unless its shard's clock is ahead.
-const VERSIONS_PER_MS: u64 = 1_000;
+pub(super) const VERSIONS_PER_MS: u64 = 1_000;
 
 /// The last time that RFC 3339 can express.
 const TIME_MS_MAX: u64 = 253_402_300_799_999;

@@ -1,5 +1,6 @@
 //! Reads the state at one point of a window: a base, overridden by the last archived change of each key.
 
+use super::archiver::AHEAD_MS_MAX;
 use super::chunk::{self, Chunk, Chunks};
 use super::doubt::Doubt;
 use super::timeline::{Base, Head, Timeline};
@@ -19,6 +20,7 @@ const BATCH_BYTES_MAX: u64 = 8 << 20;
 const FAR_AHEAD_MS: u64 = 3_000;
 
 /// One restorable state.
+#[derive(Clone)]
 pub(crate) struct Recovery {
     timeline: Timeline,
     base: Base,
@@ -54,6 +56,31 @@ impl Recovery {
         self.point
     }
 
+    pub(crate) fn timeline_name(&self) -> String {
+        self.timeline.folder.name()
+    }
+
+    /// The id of the archived cluster, in hexadecimal.
+    pub(crate) fn cluster_id(&self) -> &str {
+        &self.timeline.description.cluster_id
+    }
+
+    /// A time before which every acknowledged write has at most this version, which must not be after the point.
+    pub(crate) fn time_at(&self, version: u64) -> u64 {
+        let time_ms = (version / VERSIONS_PER_MS).saturating_sub(AHEAD_MS_MAX).min(self.point.time_ms);
+        if is_far_ahead(self.point) { 0 } else { time_ms }
+    }
+
+    /// The base has every change up to this version.
+    pub(crate) fn base_version(&self) -> u64 {
+        self.base.after
+    }
+
+    /// Whether the timeline may have grown beyond this point. That costs much less than opening the archive again.
+    pub(crate) fn is_outdated(&self) -> Result<bool, Error> {
+        self.timeline.has_grown()
+    }
+
     /// Why the point's time may be wrong.
     pub(crate) fn doubt(&self) -> Option<Doubt> {
         self.timeline.doubt_at(self.point.time_ms)
@@ -72,7 +99,12 @@ impl Recovery {
 
     /// The changes from the base to the point, in version order.
     pub(crate) fn changes(&self) -> Result<Changes, Error> {
-        let chain = Chain::new(&self.timeline, self.base.after, self.point.version)?;
+        self.changes_after(self.base.after)
+    }
+
+    /// Like [`Self::changes`], from any version of the timeline.
+    pub(crate) fn changes_after(&self, version: u64) -> Result<Changes, Error> {
+        let chain = Chain::new(&self.timeline, version, self.point.version)?;
         Ok(Changes { chain, fetched: Vec::new().into_iter().flatten() })
     }
 

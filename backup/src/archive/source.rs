@@ -139,7 +139,7 @@ impl Source for Cluster {
         let mut options = WatchOptions::prefix(Bytes::new());
         options.from = after.map_or(WatchFrom::Now, WatchFrom::AfterVersion);
         (options.progress_interval, options.page_changes) = (POLL_WAIT, PAGE_CHANGES);
-        options.timeout = Some(4 * TIMEOUT);
+        (options.timeout, options.idempotency_records) = (Some(4 * TIMEOUT), true);
         self.watch = Some(self.client.watch(options).map_err(|error| match error {
             // The version is the only argument that can be wrong: the cluster has not reached it.
             Error::InvalidRequest(_) if after.is_some() => {

@@ -149,6 +149,13 @@ impl Timeline {
         Ok(Some(timeline))
     }
 
+    /// Whether the stored timeline has a later end than it had when it was read.
+    pub(super) fn has_grown(&self) -> Result<bool, Error> {
+        let (end, head) = (self.head.end, Error::unless_missing(read_checked::<Head>(&self.folder, HEAD))?);
+        Ok(head.is_some_and(|head| head.end.time_ms > end.time_ms || head.end.version > end.version)
+            || chunk::Chunks::after(&self.folder, end.version)?.next()?.is_some())
+    }
+
     /// `None` until the timeline has a base.
     pub(super) fn window(&self) -> Option<Window> {
         let (from, to) = (self.bases.first()?.usable_from, self.head.end);

@@ -32,7 +32,7 @@ impl<'a> Pauses<'a> {
     }
 
     /// Adds the partition to which a key belongs, if any. Returns whether it is the key that pauses that partition.
-    pub(super) fn add(&self, key: &[u8]) -> bool {
+    pub(crate) fn add(&self, key: &[u8]) -> bool {
         let Some(pause) = pause_key(key) else { return false };
         let mut keys = self.keys.lock().unwrap_or_else(PoisonError::into_inner);
         if keys.all.insert(pause.clone()) {
@@ -63,7 +63,7 @@ impl<'a> Pauses<'a> {
 }
 
 /// Stores the version of a new job in its value, because the restored key gets another. Leaves other records alone.
-pub(super) fn keep_order(record: Record) -> Record {
+pub(crate) fn keep_order(record: Record) -> Record {
     let job = record.value.as_ref().and_then(|value| with_commit_version(&record.key, value, record.version));
     Record { value: job.or(record.value), ..record }
 }

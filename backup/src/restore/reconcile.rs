@@ -26,9 +26,11 @@ const POSTPONED_BYTES_MAX: usize = 256 << 20;
 
 /// What happens to the keys that the cluster already has.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Policy {
+pub(crate) enum Policy {
     /// Overwrite those that differ, and delete those that the stream lacks.
     Replace,
+    /// Like [`Self::Replace`], and also for leases.
+    Mirror,
     /// Overwrite those that differ.
     Merge,
     /// Leave them alone.
@@ -56,7 +58,7 @@ pub struct Counts {
 
 /// One write. Without a value, it is a delete.
 #[derive(Clone, Debug)]
-pub(super) struct Step {
+pub(crate) struct Step {
     wanted: Record,
     /// The key's version in the cluster; 0 if it is absent.
     version: u64,
@@ -85,11 +87,11 @@ impl Counts {
         self.created + self.overwritten + self.deleted
     }
 
-    pub(super) fn total(&self) -> u64 {
+    pub(crate) fn total(&self) -> u64 {
         self.writes() + self.unchanged + self.kept + self.leases + self.conflicts
     }
 
-    pub(super) fn add(&mut self, step: &Step) {
+    pub(crate) fn add(&mut self, step: &Step) {
         match (&step.wanted.value, step.version) {
             (None, _) => self.deleted += 1,
             (Some(_), 0) => self.created += 1,
@@ -138,7 +140,7 @@ impl Postponed {
 
 /// Compares two streams in key order. Counts the keys that need no write, and passes the other keys to `write` in
 /// batches, which may be empty.
-pub(super) fn compare(
+pub(crate) fn compare(
     wanted: Records<'_>,
     live: impl Iterator<Item = Result<(Bytes, Live), Error>>,
     policy: Policy,
@@ -166,12 +168,12 @@ pub(super) fn compare(
         }
         compared += 1;
         let may_change = match policy {
-            Policy::Replace => true,
+            Policy::Replace | Policy::Mirror => true,
             Policy::Merge => record.value.is_some(),
             Policy::Keep => false,
         };
         match &found {
-            Some(found) if is_lease(found) => counts.leases += 1,
+            Some(found) if is_lease(found) && policy != Policy::Mirror => counts.leases += 1,
             Some(_) if is_equal(&record, found.as_ref()) => counts.unchanged += 1,
             Some(_) if !may_change => counts.kept += 1,
             Some(_) | None => {
@@ -240,6 +242,10 @@ pub(super) fn apply(
 }
 
 impl Step {
+    pub(crate) fn into_record(self) -> Record {
+        self.wanted
+    }
+
     pub(super) fn key(&self) -> &[u8] {
         &self.wanted.key
     }

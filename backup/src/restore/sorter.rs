@@ -28,10 +28,10 @@ const FAN_IN: usize = 8;
 const REMOVED: u32 = u32::MAX;
 
 /// Records in key order, at most one per key, including tombstones.
-pub(super) type Records<'a> = Box<dyn Iterator<Item = Result<Record, BackupError>> + 'a>;
+pub(crate) type Records<'a> = Box<dyn Iterator<Item = Result<Record, BackupError>> + 'a>;
 
 /// Collects records. Only their keys, values and deadlines are preserved.
-pub(super) struct Sorter {
+pub(crate) struct Sorter {
     buffer: Vec<Record>,
     buffered_bytes: usize,
     buffer_bytes_max: usize,
@@ -40,7 +40,7 @@ pub(super) struct Sorter {
 }
 
 /// The result of a [`Sorter`]. It can be read several times.
-pub(super) struct Sorted(Storage);
+pub(crate) struct Sorted(Storage);
 
 enum Storage {
     Memory(Vec<Record>),
@@ -56,12 +56,12 @@ struct Run {
 }
 
 impl Sorter {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self { buffer: Vec::new(), buffered_bytes: 0, buffer_bytes_max: BUFFER_BYTES_MAX, runs: Vec::new() }
     }
 
     /// Adds a record, which overrides the earlier ones of its key.
-    pub(super) fn push(&mut self, record: Record) -> Result<(), BackupError> {
+    pub(crate) fn push(&mut self, record: Record) -> Result<(), BackupError> {
         self.buffered_bytes += RECORD_OVERHEAD_BYTES + record.bytes();
         self.buffer.push(record);
         if self.buffered_bytes >= self.buffer_bytes_max {
@@ -70,7 +70,7 @@ impl Sorter {
         Ok(())
     }
 
-    pub(super) fn finish(mut self) -> Result<Sorted, BackupError> {
+    pub(crate) fn finish(mut self) -> Result<Sorted, BackupError> {
         if self.runs.is_empty() {
             return Ok(Sorted(Storage::Memory(self.take_buffer())));
         }
@@ -111,7 +111,7 @@ impl Sorter {
 
 impl Sorted {
     /// Reads the records from the beginning.
-    pub(super) fn read(&mut self) -> Result<Records<'_>, BackupError> {
+    pub(crate) fn read(&mut self) -> Result<Records<'_>, BackupError> {
         match &mut self.0 {
             Storage::Memory(records) => Ok(Box::new(records.iter().cloned().map(Ok))),
             Storage::File(run) => run.read(),
@@ -120,7 +120,7 @@ impl Sorted {
 }
 
 /// Merges streams, oldest first. For each key, the last stream that has it wins.
-pub(super) fn merge(mut streams: Vec<Records<'_>>) -> Records<'_> {
+pub(crate) fn merge(mut streams: Vec<Records<'_>>) -> Records<'_> {
     if streams.len() <= 1 {
         return streams.pop().unwrap_or_else(|| Box::new(std::iter::empty()));
     }

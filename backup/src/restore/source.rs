@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use krita_proto::restore::Request;
+use krita_proto::v1::MetaRestore;
 use kritaclient::blocking::Client;
 
 use super::state::{State, Times};
@@ -14,23 +14,25 @@ use crate::clock::{Dated, SKEW_MS_MAX, local_ms, newest};
 use crate::inspect::verified_for_restore;
 use crate::listing::{backup_to_restore, backups_in, has_backup_name, is_backup, resolve_links};
 use crate::manifest::Manifest;
+use crate::merged::Merged;
 use crate::metadata::Metadata;
+use crate::part::Record;
 use crate::storage::{Error, Folder};
-use crate::{BackupError, Observer, OnDoubt, Total};
+use crate::{BackupError, Observer, OnDoubt, Total, idempotency};
 
 /// What a restore reads. All its files have been verified.
-pub(super) struct Source {
+pub(crate) struct Source {
     backup: Folder,
-    pub(super) manifest: Manifest,
+    pub(crate) manifest: Manifest,
     /// The changes after the backup; `None` if the backup is restored as it is.
     recovery: Option<Recovery>,
     /// Roles, tokens and settings at the time to restore.
-    pub(super) metadata: Option<Metadata>,
+    pub(crate) metadata: Option<Metadata>,
 }
 
 impl Source {
     /// Verifies the chosen files, which reads all of them.
-    pub(super) fn open(
+    pub(crate) fn open(
         Choice(mut backup, mut recovery): Choice,
         options: RestoreOptions,
     ) -> Result<Self, BackupError> {
@@ -58,57 +60,78 @@ impl Source {
         Ok(Self { backup, manifest, recovery, metadata })
     }
 
-    pub(super) fn observer(&self) -> &dyn Observer {
+    pub(crate) fn observer(&self) -> &dyn Observer {
         self.backup.observer()
     }
 
-    pub(super) fn restored<C>(&self, keys: u64, counts: C) -> Restored<C> {
+    pub(crate) fn restored<C>(&self, keys: u64, counts: C) -> Restored<C> {
         Restored { backup: self.backup.to_string(), taken_at: self.time(), keys, counts }
     }
 
-    pub(super) fn has_changes(&self) -> bool {
+    pub(crate) fn has_changes(&self) -> bool {
         self.recovery.is_some()
     }
 
     /// The time of the state, in a form that `--at` accepts.
-    pub(super) fn time(&self) -> String {
+    pub(crate) fn time(&self) -> String {
         self.recovery
             .as_ref()
             .map_or_else(|| self.manifest.taken_at.clone(), |it| format_time(it.point().time_ms))
     }
 
     /// Describes the start of a restore of all keys, for the cluster's events.
-    pub(super) fn report(&self) -> kritaclient::v1::ClusterRestore {
+    pub(crate) fn report(&self) -> kritaclient::v1::ClusterRestore {
         let as_of_ms = super::time::parse_time_ms(&self.time()).unwrap_or(0);
         kritaclient::v1::ClusterRestore { as_of_ms, of_prefix: false, keys: None }
     }
 
     /// The query for the record of this state's restore.
-    pub(super) fn query(&self) -> Request {
+    pub(crate) fn query(&self) -> MetaRestore {
         let id = self.manifest.cluster_id.get(..8).and_then(|start| u64::from_str_radix(start, 16).ok());
         let version = if self.has_changes() { 0 } else { self.version_max() as u32 };
-        Request {
+        MetaRestore {
             as_of_ms: self.report().as_of_ms,
             source: (id.unwrap_or(0) << 32) | u64::from(version),
             needs_archiver: self.has_changes()
                 || self.metadata.as_ref().is_some_and(|it| it.continuous_backup),
-            ..Request::default()
+            ..MetaRestore::default()
         }
     }
 
     /// An upper bound on the versions of all keys in the state, including deleted ones.
-    pub(super) fn version_max(&self) -> u64 {
+    pub(crate) fn version_max(&self) -> u64 {
         self.manifest.version_max().max(self.recovery.as_ref().map_or(0, |it| it.point().version))
     }
 
     /// Returns the times by which keys have expired if they are restored into this cluster.
-    pub(super) fn times(&self, client: &Client) -> Result<Times, BackupError> {
+    pub(crate) fn times(&self, client: &Client) -> Result<Times, BackupError> {
         let state_ms = self.recovery.as_ref().map_or(0, |it| it.point().time_ms);
         Ok(Times { state_ms, now_ms: client.cluster_status()?.log_time_ms })
     }
 
+    /// The number of slices by which the idempotency records are anchored.
+    pub(crate) fn record_slices(&self) -> u32 {
+        self.manifest.record_slices.unwrap_or(self.manifest.shards.len() as u32)
+    }
+
+    /// The idempotency records of the state, some of them twice.
+    pub(crate) fn idempotency_records(
+        &self,
+    ) -> Result<impl Iterator<Item = Result<Record, BackupError>>, BackupError> {
+        if self.manifest.record_slices.is_none() {
+            self.observer().note("the backup is from an earlier release and has no idempotency keys, so a retried write is applied again");
+        }
+        let (mut stored, version) =
+            (Merged::new(&self.backup, &self.manifest.idempotency, true)?, self.version_max());
+        let mut changes = self.recovery.as_ref().map(Recovery::changes).transpose()?;
+        let archived = std::iter::from_fn(move || changes.as_mut()?.next().transpose())
+            .filter_map(|change| change.map(|change| idempotency::in_change(&change)).transpose());
+        let all = std::iter::from_fn(move || stored.next_before(None).transpose()).chain(archived);
+        Ok(all.filter(move |it| !it.as_ref().is_ok_and(|it| it.version > version)).map(|it| Ok(it?)))
+    }
+
     /// Reads the changes, and returns the state of the keys with a prefix.
-    pub(super) fn state(&self, prefix: Bytes) -> Result<State<'_>, BackupError> {
+    pub(crate) fn state(&self, prefix: Bytes) -> Result<State<'_>, BackupError> {
         let mut changes = self.recovery.as_ref().map(Recovery::changes).transpose()?;
         let progress = self.observer().begin("reading changes", Total::PerMille);
         let mut count = 0_u64;
@@ -126,6 +149,12 @@ impl Source {
 
 /// A backup, and the changes to apply to it.
 pub struct Choice(Folder, Option<Recovery>);
+
+impl Choice {
+    pub(crate) fn of(recovery: Recovery) -> Self {
+        Self(recovery.base(), Some(recovery))
+    }
+}
 
 /// Finds the state at a time in milliseconds since 1970, or else the latest state. Reads no keys.
 pub fn choose(location: &Folder, time_ms: Option<u64>, on_doubt: OnDoubt) -> Result<Choice, BackupError> {
@@ -170,7 +199,7 @@ fn choose_latest(location: &Folder) -> Result<Choice, BackupError> {
             location.observer().note(&format!("the backup {backup} is newer than the continuous backup"));
             Ok(Choice(backup, None))
         }
-        None => Ok(Choice(recovery.base(), Some(recovery))),
+        None => Ok(Choice::of(recovery)),
     }
 }
 
@@ -182,7 +211,7 @@ fn newest_is_damaged(error: &Error) -> BackupError {
 fn choose_at(location: &Folder, time_ms: u64, on_doubt: OnDoubt) -> Result<Choice, BackupError> {
     let archive = Archive::open(location)?;
     let Outside { before, after } = match archive.at_time(time_ms, on_doubt)? {
-        Ok(recovery) => return Ok(Choice(recovery.base(), Some(recovery))),
+        Ok(recovery) => return Ok(Choice::of(recovery)),
         Err(outside) => outside,
     };
     let backups = dated_backups(location)?;

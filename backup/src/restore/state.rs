@@ -25,7 +25,7 @@ use crate::storage::{Folder, in_parallel};
 const INDEX_BYTES: usize = 4;
 
 /// The keys with one prefix.
-pub(super) struct State<'a> {
+pub(crate) struct State<'a> {
     backup: &'a Folder,
     slices: &'a [ShardCopy],
     prefix: Bytes,
@@ -35,26 +35,26 @@ pub(super) struct State<'a> {
 
 /// The times that decide which deadlines have passed, in milliseconds since 1970.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Times {
+pub(crate) struct Times {
     /// The time of the state, or 0 if it has no keys that had expired by then.
-    pub(super) state_ms: u64,
-    pub(super) now_ms: u64,
+    pub(crate) state_ms: u64,
+    pub(crate) now_ms: u64,
 }
 
 /// What [`State::read`] has found.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-pub(super) struct Totals {
+pub(crate) struct Totals {
     /// The keys that were returned.
-    pub(super) keys: u64,
+    pub(crate) keys: u64,
     /// The keys that were skipped, because they have expired since the time of the state.
-    pub(super) expired: u64,
+    pub(crate) expired: u64,
     /// The keys that were read from the backup, including those that a change overrides.
-    pub(super) in_backup: u64,
+    pub(crate) in_backup: u64,
 }
 
 impl<'a> State<'a> {
     /// Reads and sorts all changes, which must be in version order.
-    pub(super) fn new(
+    pub(crate) fn new(
         backup: &'a Folder,
         slices: &'a [ShardCopy],
         prefix: Bytes,
@@ -69,7 +69,8 @@ impl<'a> State<'a> {
         let mut sorters: Vec<Sorter> = slices.chunks(per_lane).map(|_| Sorter::new()).collect();
         for change in changes {
             let change = keep_order(change?);
-            if !change.key.starts_with(&prefix) {
+            // The empty key stands for an idempotency record.
+            if change.key.is_empty() || !change.key.starts_with(&prefix) {
                 continue;
             }
             // A backup does not say whether its cluster had hash tags. So the change goes to the slice that the key has
@@ -89,7 +90,7 @@ impl<'a> State<'a> {
     }
 
     /// Passes the existing keys to `consume`, in chunks, from several threads.
-    pub(super) fn read(
+    pub(crate) fn read(
         &mut self,
         times: Times,
         consume: impl Fn(Vec<Record>) -> Result<(), BackupError> + Sync,

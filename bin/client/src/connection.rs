@@ -243,6 +243,15 @@ pub struct Target {
 }
 
 impl Target {
+    /// A second cluster of a command. Flags and environment variables describe the first, so they do not apply.
+    ///
+    /// # Errors
+    /// The profile does not exist, or one of its files is unreadable.
+    pub fn of_profile(name: &str) -> Result<Self> {
+        let known = profile::find(Some(name), Path::new(""))?;
+        Ok(Self { known, is_traced: false, traceparent: None, tracestate: None, client: OnceCell::new() })
+    }
+
     /// The address of the node that the user named, or else of the profile's first node.
     pub fn address(&self) -> String {
         self.known.nodes.first().cloned().unwrap_or_else(|| self.known.address())

@@ -36,6 +36,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_proto::error::ErrorCode;
+use krita_proto::v1::{BackupStepReply, backup_step::Step};
 use tokio::runtime::{Handle, Runtime};
 
 pub use self::expiry::Lock;
@@ -330,6 +331,10 @@ forward! { async Client.client:
     pub fn compaction_status(&self, address: &str) -> Result<v1::CompactionStatus>;
     pub fn send_node_command(&self, address: &str, command: v1::AdminCommand) -> Result<()>;
     pub fn health(&self) -> Result<Vec<MemberHealth>>;
+    #[doc(hidden)]
+    pub fn backup_step(&self, step: Step, standby_epoch: u64) -> Result<BackupStepReply>;
+    #[doc(hidden)]
+    pub fn write_to_standby(&self, operations: Vec<v1::Operation>, standby_epoch: u64) -> Result<()>;
 }
 
 forward! { sync Client.client:

@@ -1,6 +1,7 @@
 //! The async client on tokio.
 
 mod aggregate;
+mod backup;
 mod batches;
 pub(crate) mod events;
 mod expiry;

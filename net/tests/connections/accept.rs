@@ -252,7 +252,7 @@ fn unknown_frame_kind_gets_an_error_without_closing_the_connection() {
         near.write_all(&frame_bytes(&hello())).await.unwrap();
         let mut incoming = here(accept(&world, far, Bytes::new(), &options(None)).await);
         let mut unknown = frame_bytes(&v1::Get::default());
-        unknown[4] = 47;
+        unknown[4] = 0;
         near.write_all(&unknown).await.unwrap();
         near.write_all(&frame_bytes(&v1::Get::default())).await.unwrap();
         assert_eq!(incoming.connection.receive().await.unwrap().kind, FrameKind::Get);

@@ -123,6 +123,8 @@ operations! {
     // The authorizer also lets the admin of a prefix read and manage the roles and tokens of that prefix.
     ClusterRead:   frame ClusterRead,   "ClusterRead",   Read,  MONITOR,    None;
     ClusterChange: frame ClusterChange, "ClusterChange", Admin, ADMINISTER, None;
+    // The authorizer and the audit log treat each kind of step by itself.
+    BackupStep:    frame BackupStep,    "backup step",   Admin, ADMINISTER, None;
     ShardOrder:    frame ShardOrder,    "ShardOrder",    Admin, ADMINISTER, None;
     NodeOrder:     frame NodeOrder,     "NodeOrder",     Admin, ADMINISTER, None;
     Scrub:         frame Scrub,         "scrub",         Admin, ADMINISTER, None;
@@ -190,6 +192,7 @@ impl OperationKind {
             | Self::ClusterRead
             | Self::ClusterChange
             | Self::ShardOrder
+            | Self::BackupStep
             | Self::NodeOrder
             | Self::Scrub => return Ok(None),
         }))

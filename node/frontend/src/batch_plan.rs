@@ -33,6 +33,7 @@ pub(super) enum Identity {
 /// Operations that one shard executes atomically.
 #[derive(PartialEq, Eq, Debug)]
 pub(super) struct Part {
+    /// [`SliceNumber::NONE`] if the part was grouped by the slices of another cluster.
     pub(super) slice: SliceNumber,
     /// The positions of the part's operations in the batch, in ascending order.
     pub(super) positions: Vec<usize>,
@@ -69,14 +70,17 @@ impl<'a> Plan<'a> {
     /// The parts of the whole batch.
     pub(super) fn parts(&self, ring: &ShardRing) -> Vec<Part> {
         let by_slice = self.group(0..self.operations.len(), |key| ring.slice_of(key));
-        let parts = by_slice.into_iter().map(|(slice, positions)| {
-            let is_recorded = self.identity != Identity::None && !self.are_gets(&positions);
-            Part { slice, positions, record: if is_recorded { Record::OfBatch } else { Record::None } }
-        });
+        let parts = by_slice.into_iter().map(|(slice, positions)| self.part(slice, positions));
         match ring.divides_a_slice() {
             true => parts.flat_map(|part| self.fit(ring, part)).collect(),
             false => parts.collect(),
         }
+    }
+
+    /// Like [`Self::parts`], but groups by the slices of the cluster from which this one was restored.
+    pub(super) fn parts_by(&self, ring: &ShardRing, slice_of: impl Fn(&[u8]) -> SliceNumber) -> Vec<Part> {
+        let groups = self.group(0..self.operations.len(), slice_of).into_values();
+        groups.flat_map(|positions| self.fit(ring, self.part(SliceNumber::NONE, positions))).collect()
     }
 
     /// Divides a part by shard. Writes that share a [`Record`] stay together.
@@ -117,6 +121,11 @@ impl<'a> Plan<'a> {
         let gets =
             (!positions.is_empty()).then_some(Part { slice: part.slice, positions, record: Record::None });
         (gets, writes)
+    }
+
+    fn part(&self, slice: SliceNumber, positions: Vec<usize>) -> Part {
+        let is_recorded = self.identity != Identity::None && !self.are_gets(&positions);
+        Part { slice, positions, record: if is_recorded { Record::OfBatch } else { Record::None } }
     }
 
     fn are_gets(&self, positions: &[usize]) -> bool {

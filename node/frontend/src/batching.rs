@@ -204,11 +204,15 @@ async fn transact<R: Runtime>(
     let of_key =
         |operation: &v1::Operation| operation.key().map_or(SliceNumber::NONE, |key| ring.slice_of(key));
     let slices: Vec<SliceNumber> = routed.iter().map(of_key).collect();
-    let slice = coordinator_slice(&routed, &coordinator_key, request_id.as_ref(), ring);
+    let restored = idempotency::restored_slices(gateway, caller).map(|slices| slices.count);
+    let slice_count = restored.unwrap_or(ring.slice_count());
+    let slice =
+        coordinator_slice(&routed, &coordinator_key, request_id.as_ref(), ring.placement(), slice_count);
     // A settle finds the position of a tag by a key that the client names, and a client does not know the keys of jobs.
     let is_by_key =
         request_id.is_none_or(|id| id.coordinate_by_key && !operations.iter().any(v1::Operation::is_on_job));
     let position = position_of_tag(&routed, ring).filter(|_| is_by_key);
+    let position = position.or(restored.map(|count| slice.range(count).first()));
     drop(routed);
     let request = v1::Transact {
         shard: position.map_or(slice, |position| SliceNumber::at(position, ring.slice_count())).0,
@@ -246,10 +250,11 @@ fn coordinator_slice(
     operations: &[v1::Operation],
     named_key: &Bytes,
     request_id: Option<&v1::RequestId>,
-    ring: &ShardRing,
+    placement: KeyPlacement,
+    slice_count: u32,
 ) -> SliceNumber {
     if let Some(id) = request_id.filter(|id| !id.coordinate_by_key) {
-        return session_slice(id, ring.slice_count());
+        return session_slice(id, slice_count);
     }
     let key = Some(named_key).filter(|key| !key.is_empty()).or_else(|| coordinator_key(operations));
     let key = key.expect("a validated batch has a key or a range");
@@ -257,11 +262,11 @@ fn coordinator_slice(
     // change, so its coordinator must not depend on the placement.
     let has_tagged_key = operations.iter().filter_map(v1::Operation::key).any(|key| hash_tag(key).is_some());
     let placement = if has_tagged_key || !idempotency::has_writes(operations) {
-        ring.placement()
+        placement
     } else {
         KeyPlacement::WholeKey
     };
-    SliceNumber(placement.slice_of(key, ring.slice_count()))
+    SliceNumber(placement.slice_of(key, slice_count))
 }
 
 /// Executes the parts of a batch that is not atomic, in rounds: a part whose hash range has moved is planned again.
@@ -300,7 +305,10 @@ async fn execute_by_slice<R: Runtime>(
         },
     };
     let plan = Plan::new(operations, identity);
-    let mut parts = plan.parts(&ring);
+    let mut parts = match idempotency::restored_slices(gateway, caller) {
+        Some(slices) => plan.parts_by(&ring, |key| slices.of_key(key)),
+        None => plan.parts(&ring),
+    };
     while !parts.is_empty() {
         let (round, mut moved, mut divided) = (std::mem::take(&mut parts), Vec::new(), Vec::new());
         let finish = |part: batch_plan::Part, result: Result<PartReply, Failure>| match result {
@@ -531,11 +539,12 @@ mod tests {
         let payment = [put_on(1), add_on(2, -5), add_on(3, 5)];
         for id in (1..20).map(|session| Some(id_by_key(session))).chain([None]) {
             assert_eq!(
-                coordinator_slice(&payment, &Bytes::new(), id.as_ref(), &ShardRing::plain(SHARD_COUNT)).0,
+                coordinator_slice(&payment, &Bytes::new(), id.as_ref(), KeyPlacement::WholeKey, SHARD_COUNT)
+                    .0,
                 3
             );
             assert_eq!(
-                coordinator_slice(&payment, &key_on(1), id.as_ref(), &ShardRing::plain(SHARD_COUNT)).0,
+                coordinator_slice(&payment, &key_on(1), id.as_ref(), KeyPlacement::WholeKey, SHARD_COUNT).0,
                 1
             );
         }
@@ -551,7 +560,8 @@ mod tests {
                     &operations,
                     &Bytes::new(),
                     Some(&id(session)),
-                    &ShardRing::plain(SHARD_COUNT)
+                    KeyPlacement::WholeKey,
+                    SHARD_COUNT
                 )
                 .0,
                 expected

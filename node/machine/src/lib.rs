@@ -76,6 +76,7 @@ const FORMAT_WITH_SECTIONS: u8 = 4;
 
 const HEADER_BYTES: usize = 1 + 3 * 8;
 const CLOCK_BYTES: usize = 8;
+const FENCE_BYTES: usize = 8;
 
 /// The maximum size of an encoded machine, in bytes. Raft snapshots and checkpoints carry the machine in chunks.
 pub const MACHINE_BYTES_MAX: usize = HEADER_BYTES
@@ -89,6 +90,7 @@ pub const MACHINE_BYTES_MAX: usize = HEADER_BYTES
     + tags::SECTION_BYTES_MAX
     + unique::SECTION_BYTES_MAX
     + escrow::SECTION_BYTES_MAX
+    + FENCE_BYTES
     + SESSIONS_BYTES_MAX
     + TRANSACTIONS_BYTES_MAX;
 
@@ -155,6 +157,7 @@ pub struct Machine {
     lease_clock: LeaseClock,
     /// The attempt to turn on hash tags that the shard takes part in.
     tag_check: Option<Box<TagCheck>>,
+    fence: u64,
 }
 
 /// What applying a command did.
@@ -413,6 +416,12 @@ impl Machine {
         self.applied_index
     }
 
+    /// The highest epoch of the standby record that the shard has seen. A leader with an older record admits no write.
+    #[inline]
+    pub fn standby_fence(&self) -> u64 {
+        self.fence
+    }
+
     /// The shard's sessions.
     pub fn sessions(&self) -> &Sessions {
         &self.sessions
@@ -434,6 +443,7 @@ impl Machine {
             indexes: self.indexes.encode(),
             unique: self.unique.encode(),
             escrow: self.escrow.encode(),
+            fence: (self.fence != 0).then(|| Bytes::copy_from_slice(&self.fence.to_le_bytes())),
             ownership: self.ownership.encode(),
             receipts: self.ledger.encode(),
             hash_tags: tags::encode(self.placement(), self.tag_check()),
@@ -504,6 +514,11 @@ impl Machine {
         };
         let history = History::decode(sections.history.as_ref())?;
         let has_deadlines = sections.expiry.is_some();
+        let fence = match sections.fence.as_deref().map(|it| it.try_into().map(u64::from_le_bytes)) {
+            None => 0,
+            Some(Ok(epoch @ 1..)) => epoch,
+            Some(_) => return Err(MachineError("its fence is invalid")),
+        };
         let (placement, tag_check) = tags::decode(sections.hash_tags.as_ref())?;
         Ok(Self {
             applied_index,
@@ -521,6 +536,7 @@ impl Machine {
             ledger: Ledger::decode(sections.receipts.as_ref())?,
             lease_clock: LeaseClock::decode(sections.expiry.as_deref().unwrap_or_default())?,
             tag_check: tag_check.map(Box::new),
+            fence,
         })
     }
 

@@ -5,7 +5,7 @@
 //! size  field, little-endian
 //!    1  number of sections, at least 1; then for each, by rising tag:
 //!    1  tag: 1 = expiry, 2 = history, 3 = indexes, 4 = ownership, 5 = idempotency records, 6 = hash tags,
-//!       7 = unique indexes, 8 = escrow
+//!       7 = unique indexes, 8 = escrow, 9 = standby fence
 //!    4  length
 //!    -  the section
 //! ```
@@ -23,10 +23,11 @@ const TAG_RECEIPTS: u8 = 5;
 const TAG_HASH_TAGS: u8 = 6;
 const TAG_UNIQUE: u8 = 7;
 const TAG_ESCROW: u8 = 8;
+const TAG_FENCE: u8 = 9;
 const SECTION_HEADER_BYTES: usize = 1 + 4;
 
 /// The most bytes that the encoding takes in addition to the sections' contents.
-pub(super) const SECTIONS_OVERHEAD_BYTES_MAX: usize = 1 + 8 * SECTION_HEADER_BYTES;
+pub(super) const SECTIONS_OVERHEAD_BYTES_MAX: usize = 1 + 9 * SECTION_HEADER_BYTES;
 
 /// The encoded state of each feature that the shard has used.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
@@ -39,6 +40,7 @@ pub(super) struct Sections {
     pub(super) hash_tags: Option<Bytes>,
     pub(super) unique: Option<Bytes>,
     pub(super) escrow: Option<Bytes>,
+    pub(super) fence: Option<Bytes>,
 }
 
 impl Sections {
@@ -81,6 +83,7 @@ impl Sections {
                 TAG_HASH_TAGS => &mut sections.hash_tags,
                 TAG_UNIQUE => &mut sections.unique,
                 TAG_ESCROW => &mut sections.escrow,
+                TAG_FENCE => &mut sections.fence,
                 _ => return Err(MachineError("it has a section that is unknown to this version")),
             };
             (*field, previous_tag) = (Some(Bytes::copy_from_slice(section)), tag);
@@ -98,6 +101,7 @@ impl Sections {
             (TAG_HASH_TAGS, &self.hash_tags),
             (TAG_UNIQUE, &self.unique),
             (TAG_ESCROW, &self.escrow),
+            (TAG_FENCE, &self.fence),
         ];
         all.into_iter().filter_map(|(tag, section)| Some((tag, section.as_ref()?)))
     }

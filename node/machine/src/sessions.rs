@@ -70,7 +70,9 @@ mod table;
 mod tests;
 mod transfer;
 
-pub(super) use remembered::{LARGEST_BYTES as OUTCOME_BYTES_MAX, decode_outcome, encode_outcome};
+pub(super) use remembered::{
+    LARGEST_BYTES as OUTCOME_BYTES_MAX, decode_outcome, decode_version, encode_outcome,
+};
 #[doc(hidden)]
 pub use transfer::SessionLimitReached as NoRoomForSessions;
 pub use transfer::{SESSION_CHUNK_BYTES_MAX, SessionChunk, SessionCursor, SessionLimitReached};

@@ -56,6 +56,10 @@ impl Machine {
             }
             Step::Receipt(step) => self.apply_receipt_step(step, command, versions),
             Step::Queue => self.write(command, versions),
+            Step::Fence(epoch) => {
+                self.fence = self.fence.max(*epoch);
+                Outcome::Finished.alone()
+            }
             Step::Tags(step) => self.apply_tag_step(step).alone(),
             Step::Expire(sweep) => self.sweep(sweep, versions),
             &Step::CheckpointLeases { after, elapsed_ms } => self.checkpoint_leases(after, elapsed_ms),

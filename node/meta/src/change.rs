@@ -5,7 +5,6 @@ use krita_node_machine::versions::CLOCK_MAX;
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
 use krita_proto::placement::KeyPlacement;
-use krita_proto::restore;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change as Wire;
 use krita_proto::v1::cluster_trial::Change as Trial;
@@ -69,8 +68,12 @@ pub enum MetaChange {
     RecordRestore(v1::ClusterRestore),
     /// Records a range delete as an event.
     RangeDeleted(v1::MetaRangeDeletion),
-    /// Reads or changes the restore record.
-    Restore(restore::Request),
+    /// Enters a phase of a restore of all keys.
+    Restore(v1::MetaRestore),
+    /// Replaces the standby record.
+    Standby(v1::MetaStandby),
+    /// Adopts the number of slices of a restore's source for idempotency records.
+    RecordSlices(u32),
     /// Enables continuous backup with this retention in milliseconds, or disables it with 0.
     SetArchive(u64),
     /// Records the progress of continuous backup.
@@ -141,10 +144,7 @@ impl MetaChange {
                 Err(Failure::invalid(format!("the version to advance to must be between 1 and {CLOCK_MAX}")))
             }
             Wire::RecordBackup(_) => Ok(Self::RecordBackup),
-            Wire::RecordRestore(report) => {
-                let request = restore::Request::from_wire(report).map_err(Failure::invalid)?;
-                Ok(request.map_or(Self::RecordRestore(report), Self::Restore))
-            }
+            Wire::RecordRestore(report) => Ok(Self::RecordRestore(report)),
             Wire::SetArchive(retain_ms) => Ok(Self::SetArchive(retain_ms)),
             Wire::ReportArchive(progress) => Ok(Self::ReportArchive(progress)),
             Wire::CreateFeed(feed) => Ok(Self::Feed(FeedChange::Create(Feed::from_wire(feed)))),
@@ -177,6 +177,8 @@ impl MetaChange {
             | Self::RecordBackup
             | Self::RecordRestore(_)
             | Self::Restore(_)
+            | Self::Standby(_)
+            | Self::RecordSlices(_)
             | Self::SetArchive(_)
             | Self::ReportArchive(_)
             | Self::Feed(_)
@@ -221,17 +223,9 @@ impl MetaChange {
             Self::RecordRestore(restore) => {
                 Ok(state.records_events().then_some(Command::RecordRestore(*restore)))
             }
-            &Self::Restore(restore::Request { phase, as_of_ms, source, keys_only, needs_archiver }) => {
-                let next = v1::MetaRestore {
-                    phase: 0,
-                    as_of_ms,
-                    source,
-                    keys_only,
-                    needs_archiver,
-                    since_ms: now_ms,
-                };
-                Ok(phase.map(|phase| Command::Restore(v1::MetaRestore { phase: phase as u32, ..next })))
-            }
+            Self::Restore(next) => Ok(Some(Command::Restore(v1::MetaRestore { since_ms: now_ms, ..*next }))),
+            Self::Standby(next) => Ok(Some(Command::Standby(next.clone()))),
+            Self::RecordSlices(count) => Ok(Some(Command::SetRecordSlices(*count))),
             Self::RangeDeleted(deletion) => Ok(Some(Command::RangeDeleted(deletion.clone()))),
             Self::SetArchive(retain_ms) => {
                 Ok(Some(Command::SetArchive { retain_ms: *retain_ms, at_ms: now_ms }))

@@ -206,6 +206,10 @@ pub enum Command {
     RecordRestore(v1::ClusterRestore),
     /// Begins, advances or ends a restore of all keys.
     Restore(v1::MetaRestore),
+    /// Replaces the standby record of the previous revision.
+    Standby(v1::MetaStandby),
+    /// Sets the number of slices by which idempotency records are anchored.
+    SetRecordSlices(u32),
     /// Records the processes in which members run, so that the leader notices the next restart.
     RecordProcesses(Vec<v1::MetaProcess>),
     /// Enables or disables continuous backup.
@@ -348,6 +352,8 @@ impl Command {
             Self::RecordBackup { .. } => Feature::BackupTime.version(),
             Self::RecordRestore(_) | Self::RecordProcesses(_) => Feature::Events.version(),
             Self::Restore(_) => Feature::RestoreRecord.version(),
+            Self::Standby(_) => Feature::Standby.version(),
+            Self::SetRecordSlices(_) => Feature::RecordBackups.version(),
             Self::ResetArchive(_) => Feature::RecoveryPointResets.version(),
             Self::RangeDeleted(_) => Feature::RangeDeleteEvents.version(),
             Self::SetTagPhase { .. } => Feature::HashTags.version(),

@@ -71,6 +71,7 @@ pub mod resharding;
 mod restore;
 mod settings;
 mod snapshot;
+mod standby;
 mod state;
 pub mod testing;
 mod transfer;
@@ -94,6 +95,7 @@ pub use refusal::{Effect, Outcome, Refusal};
 pub use restore::RestoreRecord;
 pub use settings::{Setting, Settings};
 pub use snapshot::{META_BYTES_MAX, SnapshotError};
+pub use standby::StandbyRecord;
 pub use state::MetaState;
 pub use transfer::{
     PastTransfer, RECENT_TRANSFERS_MAX, StartTransfer, Transfer, TransferCause, TransferKind, TransferPhase,

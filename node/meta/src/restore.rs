@@ -3,8 +3,7 @@
 //! While the restore is unfinished, every node reports it and rejects applications. The record outlasts the restore,
 //! so that `--resume` cannot repeat a finished one, and so that the cluster can report a missing archiver.
 
-use krita_proto::events::format_time_ms;
-use krita_proto::restore::{Phase, Progress, Request};
+use krita_proto::restore::{Phase, Progress, state_of};
 use krita_proto::v1;
 
 use crate::access::Rights;
@@ -19,11 +18,6 @@ impl RestoreRecord {
     #[inline]
     pub fn required_rights(&self) -> Option<Rights> {
         self.unfinished().map(|it| if it.keys_only { Rights::WRITE } else { Rights::ADMINISTER })
-    }
-
-    /// The reply to a query.
-    pub fn reply(&self, query: Request) -> v1::ClusterChangeReply {
-        self.progress(query.as_of_ms, query.source).to_wire(self.0.map(state_of).unwrap_or_default())
     }
 
     /// What makes every node unhealthy.
@@ -76,7 +70,7 @@ impl RestoreRecord {
             return Err(Refusal::Invalid("an admin token began the unfinished restore; use an admin token"));
         }
         let phase = Phase::from_number(next.phase).ok_or(Refusal::Invalid("the phase is unknown"))?;
-        self.0 = match (phase, self.progress(next.as_of_ms, next.source)) {
+        self.0 = match (phase, Progress::of(self.0, next)) {
             (Phase::Abandoned, Keys | Indexes | OtherUnfinished) => {
                 self.0.map(|it| v1::MetaRestore { phase: next.phase, needs_archiver: false, ..it })
             }
@@ -92,6 +86,18 @@ impl RestoreRecord {
         Ok(Effect::Changed)
     }
 
+    /// The record of a standby that has just been promoted. Its source had an archiver.
+    pub(crate) fn of_promotion(as_of_ms: u64) -> Self {
+        let phase = Phase::Finished as u32;
+        Self(Some(v1::MetaRestore {
+            phase,
+            as_of_ms,
+            since_ms: as_of_ms,
+            needs_archiver: true,
+            ..Default::default()
+        }))
+    }
+
     /// Records that continuous backup has been enabled or declined. Returns whether it was awaited.
     pub(crate) fn stop_awaiting_archiver(&mut self) -> bool {
         self.0.as_mut().is_some_and(|it| std::mem::take(&mut it.needs_archiver))
@@ -101,23 +107,6 @@ impl RestoreRecord {
     fn unfinished(&self) -> Option<v1::MetaRestore> {
         self.0.filter(|it| it.phase < Phase::Finished as u32)
     }
-
-    fn progress(&self, as_of_ms: u64, source: u64) -> Progress {
-        let Some(record) = self.0 else { return Progress::Unrecorded };
-        let is_same = (record.as_of_ms, record.source) == (as_of_ms, source);
-        match (Phase::from_number(record.phase).expect("the phase was checked"), is_same) {
-            (Phase::Keys, true) => Progress::Keys,
-            (Phase::Indexes, true) => Progress::Indexes,
-            (Phase::Finished, true) if record.keys_only => Progress::KeysOnly,
-            (Phase::Finished, true) => Progress::Finished,
-            (Phase::Keys | Phase::Indexes, false) => Progress::OtherUnfinished,
-            (Phase::Finished, false) | (Phase::Abandoned, _) => Progress::OtherEnded,
-        }
-    }
-}
-
-fn state_of(record: v1::MetaRestore) -> String {
-    format!("cluster {:08x} as of {}", record.source >> 32, format_time_ms(record.as_of_ms))
 }
 
 #[cfg(test)]
@@ -147,7 +136,7 @@ mod tests {
             assert!(record.apply(step(phase, 2)).is_err() && record.problem().is_some());
         }
         assert_eq!(
-            [1, 2].map(|source| record.progress(5, source)),
+            [1, 2].map(|source| Progress::of(record.0, step(Phase::Keys, source))),
             [Progress::Indexes, Progress::OtherUnfinished]
         );
         assert_eq!(record.apply(step(Phase::Finished, 1)), Ok(Effect::Changed));

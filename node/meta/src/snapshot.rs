@@ -25,6 +25,7 @@ use crate::member::{Member, MemberState, Tombstone};
 use crate::quotas::Quotas;
 use crate::restore::RestoreRecord;
 use crate::settings::{Setting, Settings};
+use crate::standby::StandbyRecord;
 use crate::state::MetaState;
 use crate::transfer::{PastTransfer, Transfer};
 use crate::types::{FEATURE_MAX, JobNumber, META_SHARD, NodeNumber, ShardNumber, Version};
@@ -61,7 +62,7 @@ impl MetaState {
     /// The state's bytes, at most [`META_BYTES_MAX`].
     pub fn encode(&self) -> Bytes {
         let mut bytes = v1::MetaSnapshot { events: self.events.to_wire(), ..to_wire(self) }.encode_to_vec();
-        bytes.extend(v1::MetaSnapshotExtension { restore: self.restore.to_wire() }.encode_to_vec());
+        bytes.extend(self.to_extension().encode_to_vec());
         assert!(bytes.len() <= META_BYTES_MAX, "every list is bounded");
         bytes.into()
     }
@@ -236,6 +237,9 @@ fn from_wire(m: v1::MetaSnapshot, extension: v1::MetaSnapshotExtension) -> Resul
         archive: Archive::from_wire(m.archive).ok_or(SnapshotError("its archive exceeds a limit"))?,
         restore: RestoreRecord::from_wire(extension.restore)
             .ok_or(SnapshotError("its restore is invalid"))?,
+        standby: StandbyRecord::from_wire(extension.standby.unwrap_or_default())
+            .ok_or(SnapshotError("its standby record is invalid"))?,
+        record_slices: extension.record_slices,
         feeds,
         quotas: Quotas::from_wire(m.quotas).ok_or(SnapshotError("its quotas are invalid"))?,
         recent_transfers: recent_transfers.ok_or(INVALID_TRANSFER)?,

@@ -24,6 +24,7 @@ use crate::quotas::Quotas;
 use crate::refusal::{Effect, Outcome, Refusal};
 use crate::restore::RestoreRecord;
 use crate::settings::{Setting, Settings};
+use crate::standby::StandbyRecord;
 use crate::transfer::PastTransfer;
 use crate::types::{FEATURE_MIN, JOBS_ENDED_MAX, JobNumber, META_SHARD, NodeNumber, Version, replica_id};
 
@@ -72,6 +73,10 @@ pub struct MetaState {
     pub archive: Archive,
     /// The last restore of all keys.
     pub restore: RestoreRecord,
+    /// Whether the cluster is a standby.
+    pub standby: StandbyRecord,
+    /// See [`Self::record_slices`]; 0 = the ring's.
+    pub(crate) record_slices: u32,
     /// The declarations of the secondary indexes.
     pub indexes: IndexCatalog,
     /// The last transfers that changed the ring, oldest first; at most RECENT_TRANSFERS_MAX.
@@ -146,6 +151,8 @@ impl MetaState {
             quotas: Quotas::default(),
             archive: Archive::default(),
             restore: RestoreRecord::default(),
+            standby: StandbyRecord::default(),
+            record_slices: 0,
             indexes: IndexCatalog::default(),
             recent_transfers: Vec::new(),
             tag_switch: TagSwitch::default(),
@@ -219,9 +226,17 @@ impl MetaState {
             Command::PutToken { name, expected, terms } => self.put_token(at, name, *expected, terms),
             Command::DeleteToken { name, expected } => self.delete_token(name, *expected),
             Command::UseToken { name, expected, at_ms } => self.use_token(at, name, *expected, *at_ms),
+            Command::SetArchive { retain_ms: 1.., .. } if self.standby.is_standby() => {
+                Err(Refusal::Invalid("a standby cannot be archived until it is promoted"))
+            }
             Command::SetArchive { retain_ms, at_ms } => {
                 let effect = self.archive.set(*retain_ms, *at_ms)?;
                 Ok(if self.restore.stop_awaiting_archiver() { Effect::Changed } else { effect })
+            }
+            Command::Standby(next) => self.set_standby(next),
+            Command::SetRecordSlices(count) => self.set_record_slices(*count),
+            Command::Restore(_) if self.standby.admit(0, 0).is_err() => {
+                Err(Refusal::Invalid("the cluster is read-only; see `kritactl standby status`"))
             }
             Command::Restore(next) => {
                 let needs_archiver = next.needs_archiver && self.archive.state().is_none();

@@ -94,6 +94,8 @@ fn from_extension(bytes: &[u8]) -> Result<Command, CommandError> {
     let extension = v1::MetaCommandExtension::decode(bytes).ok().and_then(|it| it.command);
     Ok(match extension.ok_or(Unknown("unknown command kind"))? {
         Extension::Restore(restore) => Command::Restore(restore),
+        Extension::Standby(record) => Command::Standby(record),
+        Extension::RecordSlices(count) => Command::SetRecordSlices(count),
         Extension::RangeDeleted(deletion) => Command::RangeDeleted(deletion),
         Extension::ResetArchive(progress) => Command::ResetArchive(progress),
     })
@@ -102,6 +104,8 @@ fn from_extension(bytes: &[u8]) -> Result<Command, CommandError> {
 fn to_wire(command: &Command) -> Encoded {
     Encoded::Plain(match command.clone() {
         Command::Restore(restore) => return Encoded::Extended(Extension::Restore(restore)),
+        Command::Standby(record) => return Encoded::Extended(Extension::Standby(record)),
+        Command::SetRecordSlices(count) => return Encoded::Extended(Extension::RecordSlices(count)),
         Command::RangeDeleted(deletion) => return Encoded::Extended(Extension::RangeDeleted(deletion)),
         Command::ResetArchive(progress) => return Encoded::Extended(Extension::ResetArchive(progress)),
         Command::Join(join) => Wire::Join(v1::MetaJoin {

@@ -138,13 +138,7 @@ impl<R: Runtime> MetaService<R> {
                 let has_moved = self.leader_transfers.complete(host, shard).await?;
                 v1::ClusterChangeReply { changed: reply.changed || has_moved, ..reply }
             }
-            MetaChange::Restore(query) if query.phase.is_none() => {
-                host.read_barrier(self.runtime.now() + BARRIER_TIMEOUT).await?;
-                let (_, state) = host
-                    .leader_state()
-                    .ok_or_else(|| Failure::unavailable("the leader of shard 0 has changed"))?;
-                state.restore.reply(query)
-            }
+
             MetaChange::Join(_) => self.admit(host, &change).await?,
             MetaChange::Trial(_) => {
                 let reply = self.commit(host, &change).await?;
@@ -160,6 +154,29 @@ impl<R: Runtime> MetaService<R> {
             secret: secret.map(|secret| secret.reveal().to_owned()).unwrap_or_default(),
             ..reply
         })
+    }
+
+    /// Commits a change, if there is one, and returns the records of restores and of the standby.
+    pub(crate) async fn backup_state(
+        &self,
+        group: &impl MetaGroup,
+        change: Option<MetaChange>,
+        deadline: Instant,
+    ) -> Result<v1::BackupStepReply, Failure> {
+        // Each change can be repeated, so an unknown outcome only calls for a retry.
+        let retryable = |failure: Failure| match failure.code == ErrorCode::UnknownOutcome {
+            true => Failure::unavailable(failure.message),
+            false => failure,
+        };
+        match change {
+            Some(change) => drop(self.commit(group, &change).await.map_err(retryable)?),
+            None => group.read_barrier(deadline).await?,
+        }
+        let (_, state) =
+            group.leader_state().ok_or_else(|| Failure::unavailable("the leader of shard 0 has changed"))?;
+        let state =
+            v1::MetaSnapshotExtension { record_slices: state.record_slices(), ..state.to_extension() };
+        Ok(v1::BackupStepReply { state: Some(state), ..Default::default() })
     }
 
     /// Executes a change that consists of one command.

@@ -250,6 +250,9 @@ impl<R: Runtime> Scraper<R> {
             let archive = serving.cluster.state.archive.status(self.clock.now_ms()).unwrap_or_default();
             sample.add_fraction(Id::RecoveryPointAge, &[], archive.age_ms as f64 / 1e3);
             sample.add(Id::LastArchiveGap, &[], archive.last_gap_ms / 1_000);
+            let standby = &serving.cluster.state.standby;
+            sample.add(Id::ClusterMode, &[], standby.mode() as u64);
+            sample.add_fraction(Id::StandbyLag, &[], standby.lag_ms(self.clock.now_ms()) as f64 / 1e3);
             for (token, rate) in serving.cluster.state.rates() {
                 let totals = self.node.input().rates.totals(token);
                 sample.add(Id::TokenRateLimit, &[token], rate.into());

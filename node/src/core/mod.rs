@@ -39,6 +39,7 @@ use krita_node_replica::replication::Replication;
 use krita_node_replica::storage::open::ReplicaOpener;
 use krita_runtime::{Mesh, Runtime};
 
+use crate::backup::BackupService;
 use crate::changes::waiters::Waiters;
 use crate::core::cluster::ClusterServices;
 use crate::core::history::HistoryComponents;
@@ -110,6 +111,7 @@ pub(crate) struct Core<R: Runtime> {
     pub(crate) part_executor: Rc<PartExecutor<R, TransactionHost<R>>>,
     pub(crate) view_finder: ViewFinder<R>,
     pub(crate) indexer: Rc<Indexer<R>>,
+    pub(crate) backup: BackupService<R>,
     pub(crate) unique: Unique<R>,
     pub(crate) transfers: Rc<Transfers<R>>,
     transfer_driver: Rc<TransferDriver<R>>,
@@ -215,6 +217,7 @@ impl<R: Runtime> Core<R> {
         let part_executor = PartExecutor::new(&handles, memory.clone(), stages.clone(), pipeline.clone());
         let divided_batches = DividedBatches::new(&handles, stages.clone());
         let view_finder = ViewFinder::new(&handles);
+        let backup = BackupService::new(&handles, stages.admission.clone());
         let indexer = Rc::new(Indexer::new(&handles, replication.disk_space.clone()));
         let transfers = Rc::new(Transfers::new(&handles, replication.disk_space.clone()));
         let transfer_driver = Rc::new(TransferDriver::new(&handles));
@@ -265,6 +268,7 @@ impl<R: Runtime> Core<R> {
             part_executor,
             view_finder,
             indexer,
+            backup,
             unique,
             transfers,
             transfer_driver,

@@ -89,6 +89,12 @@ impl<R: Runtime> Store<R> {
         self.leadership.term.inspect(|replica| replica.machine().is_written(key)).unwrap_or(false)
     }
 
+    /// The error with which the shard rejects all writes, if the cluster is read-only.
+    pub(super) fn read_only(&self) -> Option<Failure> {
+        let Leadership { term, admission, .. } = &*self.leadership;
+        term.inspect(|replica| admission.check_writable(replica, 0)).ok()?.err()
+    }
+
     /// The error with which the shard rejects values, if its disks are full.
     pub(super) fn lack_of_space(&self) -> Option<Failure> {
         let Leadership { term, admission, .. } = &*self.leadership;

@@ -89,6 +89,15 @@ impl<R: Runtime, Q: Requests> Worker<R, Q> {
     /// Serves the partition until it is idle, evicted or no longer led here. No request is left waiting.
     pub(super) async fn run(self) {
         loop {
+            while self.store.clocks().is_ok()
+                && let Some(failure) = self.store.read_only()
+            {
+                Box::pin(self.serve_read_only(&failure)).await;
+                if self.mailbox.is_evicted.get() {
+                    return self
+                        .fail(|_| true, &Failure::unavailable("the queue's partition was unloaded; retry"));
+                }
+            }
             while self.store.clocks().is_ok() && self.mailbox.is_disturbed.take() {
                 self.stored_counts.set(StoredCounts::Suspect);
                 self.store.runtime().sleep(QUIET).await;
@@ -121,7 +130,7 @@ impl<R: Runtime, Q: Requests> Worker<R, Q> {
         let mut has_idled = false;
         let mut needs_repair = self.stored_counts.get() == StoredCounts::Suspect;
         let mut warn_at = partition.is_paused.then(|| runtime.now() + PAUSE_WARNING);
-        while !mailbox.is_disturbed.get() {
+        while !mailbox.is_disturbed.get() && self.store.read_only().is_none() {
             if warn_at.take_if(|at| runtime.now() >= *at).is_some() {
                 tracing::warn!(prefix = self.store.layout.queue(), "{PAUSED}");
             }
@@ -184,6 +193,21 @@ impl<R: Runtime, Q: Requests> Worker<R, Q> {
             }
         }
         Ok(Exit::Outdated)
+    }
+
+    /// Answers the waiting reports of a read-only cluster, and rejects all else. A standby's follower changes the
+    /// partition all the time, so nothing is kept in memory. The stored counts are those of the primary.
+    async fn serve_read_only(&self, read_only: &Failure) {
+        let mailbox = &*self.mailbox;
+        self.fail(|request| !matches!(request.action, Action::Report(_)), read_only);
+        let reports = mailbox.take_requests(|_| true);
+        if reports.is_empty() {
+            let _ = timeout(self.store.runtime(), SPACE_CHECK, mailbox.wake.notified()).await;
+            return;
+        }
+        let loaded = Partition::load(&self.store, mailbox, &self.metrics.queues, StoredCounts::Trusted).await;
+        let report = loaded.map(|partition| partition.report());
+        reports.into_iter().for_each(|request| request.respond(report.clone()));
     }
 
     /// Rejects the requests that need a step. Receivers learn of a pause from a report, because they treat it unlike

@@ -83,7 +83,7 @@ impl<R: Runtime> Backend for CoreBackend<R> {
 
     fn execute_long_poll(&self, poll: LongPoll, tenant: Tenant, responder: Responder) {
         match poll {
-            LongPoll::Watch(watch) => super::watches::serve(self, watch, responder),
+            LongPoll::Watch(watch, receipts) => super::watches::serve(self, watch, receipts, responder),
             LongPoll::Receive(request, _) => super::queues::receive(&self.0, request, tenant, responder),
             LongPoll::Wait(wait) => {
                 let serve = self.waiters.relay.clone().wait(wait, tenant, responder);

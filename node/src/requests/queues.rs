@@ -20,7 +20,8 @@ pub(super) fn receive<R: Runtime>(
     tenant: Tenant,
     responder: Responder,
 ) {
-    if let Err(failure) = check_support(core) {
+    let writable = core.meta.state().as_ref().map_or(Ok(()), |state| state.standby.admit(0, 0));
+    if let Err(failure) = check_support(core).and(writable) {
         return responder.fail(&failure);
     }
     let receive = core.queues.receivers.clone().receive(request, tenant, responder);

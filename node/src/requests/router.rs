@@ -9,6 +9,7 @@ use bytes::Bytes;
 use futures_util::future::{Either, select};
 use krita_net::RequestError;
 use krita_node_api::context::messages::{CoreMessage, RequestFromCore};
+use krita_node_api::request::backup::BackupRequest;
 use krita_node_api::request::receipt::is_unclaimed;
 use krita_node_api::request::{KeyOperation, KeyOperationExt as _, ShardOperation, ShardRequest, Write};
 use krita_node_api::responder::{ReplySink, Responder};
@@ -297,6 +298,18 @@ impl<R: Runtime> Core<R> {
                 let changed =
                     async move { responder.result(core.cluster.metadata.change(&core, *change).await) };
                 self.runtime.spawn(TaskClass::Foreground, "meta-change", changed);
+            }
+            ShardOperation::Backup(request) => {
+                self.runtime.spawn(TaskClass::Foreground, "backup-step", async move {
+                    responder.result(match *request {
+                        BackupRequest::State(change) => {
+                            core.cluster.metadata.backup_state(&core, change, deadline).await
+                        }
+                        BackupRequest::Shard(start, step) => {
+                            core.backup.serve(shard, start, step, deadline).await
+                        }
+                    });
+                });
             }
             ShardOperation::Transact(transaction) => {
                 let transact = self.transactions.coordinator.clone().transact(

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use futures_util::future::{Either, select};
 use krita_node_api::access::Caller;
+use krita_node_api::request::long_poll::Receipts;
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_proto::feature::Feature;
@@ -20,7 +21,12 @@ use crate::core::Core;
 use crate::requests::backend::CoreBackend;
 
 /// Serves an authorized request in a task of its own, until the front end abandons it.
-pub(super) fn serve<R: Runtime>(core: &Rc<Core<R>>, request: v1::Watch, responder: Responder) {
+pub(super) fn serve<R: Runtime>(
+    core: &Rc<Core<R>>,
+    request: v1::Watch,
+    receipts: Receipts,
+    responder: Responder,
+) {
     let Some(cluster) = core.replicas.cluster() else { return responder.fail(&core.replicas.not_serving()) };
     if core.meta.feature() < Feature::Watch.version() {
         return responder.fail(&Failure::needs_upgrade("watches"));
@@ -38,7 +44,7 @@ pub(super) fn serve<R: Runtime>(core: &Rc<Core<R>>, request: v1::Watch, responde
     core.runtime.spawn(TaskClass::Foreground, "watch", async move {
         let stages = responder.stage_recorder();
         let result = match select(
-            pin!(owned.history.hub.poll(&owned, cluster, request, &stages)),
+            pin!(owned.history.hub.poll(&owned, cluster, request, receipts, &stages)),
             pin!(responder.abandoned()),
         )
         .await

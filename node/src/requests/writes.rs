@@ -10,6 +10,7 @@ use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;
 use krita_node_machine::Outcome;
+use krita_node_replica::replica::reads::read_failure;
 use krita_proto::frame::FrameKind;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
@@ -46,10 +47,31 @@ pub(super) async fn recorded_grant<R: Runtime>(
     match core.stages.records.outcome(shard, receipt, anchor).await? {
         Some(Outcome::Applied(results)) => {
             let version = results.first().map_or(0, |result| result.version);
+            check_restored_grant(core, shard, &acquire.key, version).await?;
             Ok(Some(v1::AcquireReply { acquired: true, version, ..Default::default() }))
         }
         Some(refused) => Err(refusal_of(&refused, 0)),
         None => Ok(None),
+    }
+}
+
+/// A restore or a standby copies the record of a grant, but not the lease, which another client may then acquire.
+async fn check_restored_grant<R: Runtime>(
+    core: &Core<R>,
+    shard: ShardNumber,
+    key: &[u8],
+    version: u64,
+) -> Result<(), Failure> {
+    if !core.meta.state().as_ref().is_some_and(|state| state.is_copy()) {
+        return Ok(());
+    }
+    let source =
+        core.replicas.inspect(shard, |replica| replica.source().clone()).ok_or_else(Failure::not_owner)?;
+    match source.store.get(source.shard, key).await.map_err(|error| read_failure(&error))? {
+        Some(slot) if slot.version.0 == version => Ok(()),
+        Some(_) | None => Err(Failure::invalid(
+            "the lease of this idempotency key has ended, or was lost in a restore; acquire it with a new key",
+        )),
     }
 }
 

@@ -28,7 +28,7 @@ mod patch;
 pub(crate) mod pipeline;
 pub(crate) mod range_delete;
 #[cfg(test)]
-mod testing;
+pub(crate) mod testing;
 #[cfg(test)]
 mod tests;
 

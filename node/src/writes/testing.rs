@@ -36,34 +36,34 @@ use crate::writes::pipeline::Pipeline;
 
 type Host = TransactionHost<SimRuntime>;
 
-pub(super) struct Leader {
-    pub(super) shard: Rc<Fixture>,
-    pub(super) stages: Rc<Stages<SimRuntime>>,
+pub(crate) struct Leader {
+    pub(crate) shard: Rc<Fixture>,
+    pub(crate) stages: Rc<Stages<SimRuntime>>,
     /// The number of receipts in each request for claims.
-    pub(super) claims_sent: RefCell<Vec<usize>>,
-    pub(super) transactions: TransactionService<Host>,
+    pub(crate) claims_sent: RefCell<Vec<usize>>,
+    pub(crate) transactions: TransactionService<Host>,
     unique: Unique<SimRuntime>,
     pipeline: Rc<Pipeline<SimRuntime, Host>>,
     parts: Rc<PartExecutor<SimRuntime, Host>>,
 }
 
 /// Runs a test on the leader of shard 1, a plain shard that owns the first of two slices.
-pub(super) fn run(test: impl AsyncFnOnce(Rc<Leader>) + 'static) {
+pub(crate) fn run(test: impl AsyncFnOnce(Rc<Leader>) + 'static) {
     crate::expiry::tests::run(async move |shard| test(Leader::new(shard)).await);
 }
 
-pub(super) fn stages(shard: &Fixture) -> Rc<Stages<SimRuntime>> {
+pub(crate) fn stages(shard: &Fixture) -> Rc<Stages<SimRuntime>> {
     shard.context.meta.set(state_with_tokens(&[]));
     Stages::new(&shard.context.handles(), shard.replication.disk_space.clone())
 }
 
 /// Returns the key with this number among those of a slice.
-pub(super) fn key_in(slice: u32, number: usize) -> Bytes {
+pub(crate) fn key_in(slice: u32, number: usize) -> Bytes {
     let keys = (0..1000).map(|number| Bytes::from(format!("k{number}")));
     keys.filter(|key| ShardRing::plain(2).slice_of(key).0 == slice).nth(number).unwrap()
 }
 
-pub(super) fn batch_of(operations: Vec<KeyOperation>) -> Write {
+pub(crate) fn batch_of(operations: Vec<KeyOperation>) -> Write {
     Write { operations, request_id: v1::RequestId::default(), is_batch: true, transaction: 0, receipt: None }
 }
 
@@ -94,13 +94,13 @@ impl Leader {
         leader
     }
 
-    pub(super) fn submit(&self, write: Write, claim: KeyClaim) -> Pending {
+    pub(crate) fn submit(&self, write: Write, claim: KeyClaim) -> Pending {
         let ((responder, pending), deadline) = (self.shard.responder(), self.shard.stamp().now + TIMEOUT);
         self.shard.replica(|replica| self.pipeline.submit(replica, write, claim, deadline, responder));
         pending
     }
 
-    pub(super) fn request(self: &Rc<Self>, kind: FrameKind, body: &Bytes, timeout: Duration) -> Pending {
+    pub(crate) fn request(self: &Rc<Self>, kind: FrameKind, body: &Bytes, timeout: Duration) -> Pending {
         let request = self.shard.context.replicas.decode(kind, body, false, timeout).unwrap().unwrap();
         let (responder, pending) = self.shard.responder();
         self.clone().send_to_shard(request, responder);
@@ -108,18 +108,18 @@ impl Leader {
     }
 
     /// Holds the operation's key in the lock queue until the result is dropped. `None` if another request has it.
-    pub(super) async fn hold(&self, operation: KeyOperation) -> Option<impl Sized + use<>> {
+    pub(crate) async fn hold(&self, operation: KeyOperation) -> Option<impl Sized + use<>> {
         let deadline = self.shard.stamp().now + Duration::from_millis(10);
         self.transactions.locks.acquire_for_write(SHARD, &batch_of(vec![operation]), deadline).await.ok()
     }
 
-    pub(super) fn change_metadata(&self, change: impl FnOnce(&mut MetaState)) {
+    pub(crate) fn change_metadata(&self, change: impl FnOnce(&mut MetaState)) {
         let mut state = MetaState::clone(&state_with_tokens(&[]));
         change(&mut state);
         self.shard.context.meta.set(state.into());
     }
 
-    pub(super) fn id(&self, sequence: u64) -> v1::RequestId {
+    pub(crate) fn id(&self, sequence: u64) -> v1::RequestId {
         let register_until_ms = self.shard.now_ms() + 20_000;
         v1::RequestId {
             session: 7,

@@ -11,8 +11,9 @@ use std::path::Path;
 use prost::Message;
 
 /// The files whose messages are sent in native frames, between nodes and between clients and nodes.
-const NATIVE: [&str; 5] = [
+const NATIVE: [&str; 6] = [
     "krita/v1/admin.proto",
+    "krita/v1/backup.proto",
     "krita/v1/data.proto",
     "krita/v1/gossip.proto",
     "krita/v1/meta.proto",
@@ -32,8 +33,13 @@ const GRPC: [&str; 5] = [
 const REFLECTED: [&str; 2] = ["google/rpc/status.proto", "google/rpc/error_details.proto"];
 
 /// The released messages that have gained fields, each with its last released field.
-const EXTENDED: [(&str, &str); 3] =
-    [("ReceiveJobs", "timeout_ms"), ("ChangeQueue", "timeout_ms"), ("ChangeQueueReply", "settings")];
+const EXTENDED: [(&str, &str); 5] = [
+    ("ReceiveJobs", "timeout_ms"),
+    ("ChangeQueue", "timeout_ms"),
+    ("ChangeQueueReply", "settings"),
+    ("Watch", "previous"),
+    ("Transact", "trace"),
+];
 
 fn main() -> Result<(), Box<dyn Error>> {
     let base =

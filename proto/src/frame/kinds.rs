@@ -92,6 +92,8 @@ kinds! {
     WriteReply = 11, Reply;
     /// Removes one key.
     Delete = 12, Request;
+    /// Executes a step of a backup, a restore or a standby cluster.
+    BackupStep = 13, Request;
     /// Reads one key.
     Get = 14, Request;
     /// The reply to `Get` and `Wait`.
@@ -158,6 +160,8 @@ kinds! {
     AcquireReply = 45, Reply;
     /// Reads one key once its version has changed.
     Wait = 46, Request;
+    /// The reply to `BackupStep`.
+    BackupStepReply = 47, Reply;
     /// Reads the next changes to a range of keys.
     Watch = 48, Request;
     /// The reply to `Watch`.
@@ -314,6 +318,14 @@ impl FrameMessage for v1::ChangeQueueReplyExtended {
     const KIND: FrameKind = FrameKind::ChangeQueueReply;
 }
 
+impl FrameMessage for v1::WatchExtended {
+    const KIND: FrameKind = FrameKind::Watch;
+}
+
+impl FrameMessage for v1::TransactExtended {
+    const KIND: FrameKind = FrameKind::Transact;
+}
+
 impl FrameMessage for v1::ClusterChangeExtension {
     const KIND: FrameKind = FrameKind::ClusterChange;
 }
@@ -352,6 +364,7 @@ requests! {
     ListQueues => ListQueuesReply,
     PeekJobs => PeekJobsReply,
     GetJob => GetJobReply,
+    BackupStep => BackupStepReply,
     ChangeQueue => ChangeQueueReply,
     QueuePartition => QueuePartitionReply,
     Batch => BatchReply,

@@ -694,6 +694,42 @@ pub struct Watch {
     /// Set `Change.previous`. Requires feature version 18; see `WatchReply.selected`.
     #[prost(bool, tag = "61")]
     pub previous: bool,
+    #[prost(oneof = "watch::From", tags = "3, 4, 5, 6")]
+    pub from: ::core::option::Option<watch::From>,
+}
+/// Reads the next changes to a range of keys, across all shards, in version order. Any node serves it. It is a long
+/// poll: to follow the range, send it again with the reply's `cursor`. The reply to a request without a cursor does
+/// not wait for changes; every write that starts after that reply is delivered.
+///
+/// Fails with HISTORY_GONE if changes after the starting point are no longer stored, or never were.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WatchExtended {
+    /// First key, inclusive; empty = from the first key.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub start: ::prost::bytes::Bytes,
+    /// End of the range, exclusive; empty = to the last key. To watch one key, pass it followed by a zero byte.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub end: ::prost::bytes::Bytes,
+    /// How long to wait for a change, in milliseconds, capped at 60,000; 0 = do not wait.
+    #[prost(uint32, tag = "7")]
+    pub wait_ms: u32,
+    /// Maximum number of changes in the reply, capped at 10,000; 0 = the server's default.
+    #[prost(uint32, tag = "8")]
+    pub changes_max: u32,
+    /// The timeout in addition to `wait_ms`, in milliseconds; 0 = the server's default.
+    #[prost(uint32, tag = "9")]
+    pub timeout_ms: u32,
+    /// Deliver only the changes of values that match this filter before or after the change. A change is also delivered if
+    /// one of those values is unknown. Requires feature version 18; see `WatchReply.selected`.
+    #[prost(message, optional, tag = "60")]
+    pub filter: ::core::option::Option<Filter>,
+    /// Set `Change.previous`. Requires feature version 18; see `WatchReply.selected`.
+    #[prost(bool, tag = "61")]
+    pub previous: bool,
+    /// For the archiver, over the native protocol: also deliver each new idempotency record, as a put of the empty key.
+    /// The watch must cover all keys.
+    #[prost(bool, tag = "70")]
+    pub idempotency_records: bool,
     /// Where to start. If none is set, the watch starts now.
     #[prost(oneof = "watch::From", tags = "3, 4, 5, 6")]
     pub from: ::core::option::Option<watch::From>,
@@ -839,6 +875,36 @@ pub struct Transact {
     pub position: ::core::option::Option<u64>,
     #[prost(bool, tag = "15")]
     pub trace: bool,
+}
+/// A transaction on keys of any shards: either all conditions hold and all writes are applied atomically, or nothing
+/// is applied. A transaction that contains only gets reads all its keys atomically. Gets cannot be mixed with other
+/// operations.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TransactExtended {
+    /// The slice that coordinates the transaction: the slice of one of the keys, or any slice if the transaction checks a
+    /// range.
+    #[prost(uint32, tag = "1")]
+    pub shard: u32,
+    /// Each key may appear only once. Checked ranges may contain these keys.
+    #[prost(message, repeated, tag = "2")]
+    pub operations: ::prost::alloc::vec::Vec<Operation>,
+    /// Must belong to a session with the coordinator shard.
+    #[prost(message, optional, tag = "3")]
+    pub request_id: ::core::option::Option<RequestId>,
+    #[prost(uint32, tag = "4")]
+    pub timeout_ms: u32,
+    /// The owner of the for-update locks that this transaction uses and releases.
+    #[prost(message, optional, tag = "5")]
+    pub lock_owner: ::core::option::Option<LockOwner>,
+    /// A ring position in the slice `shard`. The shard that owns this position is the coordinator. The default is the
+    /// slice's first position.
+    #[prost(fixed64, optional, tag = "6")]
+    pub position: ::core::option::Option<u64>,
+    #[prost(bool, tag = "15")]
+    pub trace: bool,
+    /// Only for the follower of a standby cluster: the epoch under which it may write. Requires admin permission.
+    #[prost(uint64, tag = "70")]
+    pub standby_epoch: u64,
 }
 /// The transaction committed.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3545,7 +3611,7 @@ pub mod meta_command {
 /// The commands that MetaCommand cannot gain; see docs/internals/client_compatibility.md. Since feature version 21.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MetaCommandExtension {
-    #[prost(oneof = "meta_command_extension::Command", tags = "70, 71, 72")]
+    #[prost(oneof = "meta_command_extension::Command", tags = "70, 71, 72, 73, 74")]
     pub command: ::core::option::Option<meta_command_extension::Command>,
 }
 /// Nested message and enum types in `MetaCommandExtension`.
@@ -3560,6 +3626,10 @@ pub mod meta_command_extension {
         ResetArchive(super::MetaArchiveProgress),
         #[prost(message, tag = "72")]
         RangeDeleted(super::MetaRangeDeletion),
+        #[prost(message, tag = "73")]
+        Standby(super::MetaStandby),
+        #[prost(uint32, tag = "74")]
+        RecordSlices(u32),
     }
 }
 /// The first page of a range delete, which is recorded as an event.
@@ -3583,10 +3653,34 @@ pub struct MetaRangeDeletion {
     pub before_ms: u64,
 }
 /// The fields that MetaSnapshot cannot gain. Since feature version 21.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MetaSnapshotExtension {
     #[prost(message, optional, tag = "70")]
     pub restore: ::core::option::Option<MetaRestore>,
+    #[prost(message, optional, tag = "71")]
+    pub standby: ::core::option::Option<MetaStandby>,
+    /// The number of slices by which writes with an idempotency key are grouped and anchored; 0 = the ring's. A restored
+    /// cluster keeps that of its source, so that a retry finds its record.
+    #[prost(uint32, tag = "72")]
+    pub record_slices: u32,
+}
+/// Whether this cluster is a standby, and how far it has followed its source.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MetaStandby {
+    #[prost(enumeration = "ClusterMode", tag = "1")]
+    pub mode: i32,
+    /// Counts the changes of this record.
+    #[prost(uint64, tag = "2")]
+    pub revision: u64,
+    /// Rises when a command takes over. A standby admits only the writes that name this epoch.
+    #[prost(uint64, tag = "3")]
+    pub epoch: u64,
+    /// The source's time up to which the standby has its data, in milliseconds since 1970.
+    #[prost(uint64, tag = "4")]
+    pub as_of_ms: u64,
+    /// The follower's own state, as JSON. The nodes do not read it.
+    #[prost(string, tag = "5")]
+    pub progress: ::prost::alloc::string::String,
 }
 /// The last restore of all keys into this cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4424,6 +4518,41 @@ pub struct MetaToken {
     #[prost(uint32, tag = "48")]
     pub rate: u32,
 }
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum ClusterMode {
+    Primary = 0,
+    /// Read-only, and follows nothing.
+    Demoted = 1,
+    /// A standby whose data is incomplete. It rejects reads too.
+    Loading = 2,
+    /// A standby that has a state of its source.
+    Following = 3,
+}
+impl ClusterMode {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Primary => "CLUSTER_MODE_PRIMARY",
+            Self::Demoted => "CLUSTER_MODE_DEMOTED",
+            Self::Loading => "CLUSTER_MODE_LOADING",
+            Self::Following => "CLUSTER_MODE_FOLLOWING",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "CLUSTER_MODE_PRIMARY" => Some(Self::Primary),
+            "CLUSTER_MODE_DEMOTED" => Some(Self::Demoted),
+            "CLUSTER_MODE_LOADING" => Some(Self::Loading),
+            "CLUSTER_MODE_FOLLOWING" => Some(Self::Following),
+            _ => None,
+        }
+    }
+}
 /// Reads the cluster metadata linearizably.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ClusterRead {
@@ -4815,6 +4944,78 @@ pub struct ClusterChangeReply {
     /// Only turning on the setting `hash_tags` does that.
     #[prost(string, tag = "9")]
     pub pending: ::prost::alloc::string::String,
+}
+/// Every step can be repeated. The key of an idempotency record starts with its ring position, big-endian.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupStep {
+    /// As in `Transact`, for the steps that change idempotency records.
+    #[prost(uint64, tag = "14")]
+    pub standby_epoch: u64,
+    /// Timeout in milliseconds; 0 = the server's default.
+    #[prost(uint32, tag = "15")]
+    pub timeout_ms: u32,
+    #[prost(oneof = "backup_step::Step", tags = "1, 2, 3, 4, 5, 6, 7, 8")]
+    pub step: ::core::option::Option<backup_step::Step>,
+}
+/// Nested message and enum types in `BackupStep`.
+pub mod backup_step {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Step {
+        /// Reads one page of the live idempotency records from this key on.
+        #[prost(bytes, tag = "1")]
+        ReadRecords(::prost::bytes::Bytes),
+        /// Deletes one page of idempotency records from this key on.
+        #[prost(bytes, tag = "2")]
+        DeleteRecords(::prost::bytes::Bytes),
+        /// Stores those of these records that belong to the shard of the first.
+        #[prost(message, tag = "3")]
+        WriteRecords(super::IdempotencyRecords),
+        /// Makes the owner of this ring position obey the standby record of `standby_epoch`, or a later one.
+        #[prost(uint64, tag = "4")]
+        Fence(u64),
+        /// Changes nothing. This step and the following ones return the records of shard 0.
+        #[prost(bool, tag = "5")]
+        ReadState(bool),
+        /// Enters a phase of a restore of all keys. `since_ms` is ignored.
+        #[prost(message, tag = "6")]
+        Restore(super::MetaRestore),
+        /// Replaces the standby record, if that has the previous revision.
+        #[prost(message, tag = "7")]
+        Standby(super::MetaStandby),
+        /// Sets `MetaSnapshotExtension.record_slices`, while the cluster is being restored.
+        #[prost(uint32, tag = "8")]
+        RecordSlices(u32),
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupStepReply {
+    #[prost(message, repeated, tag = "1")]
+    pub records: ::prost::alloc::vec::Vec<IdempotencyRecord>,
+    /// The step has covered all record keys below this one; empty = up to the end of the ring.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub next: ::prost::bytes::Bytes,
+    /// For a fence: no write that the shard has admitted under an earlier epoch has a higher version.
+    #[prost(uint64, tag = "3")]
+    pub version: u64,
+    /// The records of shard 0. `record_slices` is never 0.
+    #[prost(message, optional, tag = "4")]
+    pub state: ::core::option::Option<MetaSnapshotExtension>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct IdempotencyRecords {
+    /// By rising key.
+    #[prost(message, repeated, tag = "1")]
+    pub records: ::prost::alloc::vec::Vec<IdempotencyRecord>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct IdempotencyRecord {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub value: ::prost::bytes::Bytes,
+    /// The version of the write whose outcome this is; 0 for a claim or a failure.
+    #[prost(uint64, tag = "3")]
+    pub version: u64,
 }
 /// The envelope of every gossip message. A receiver rejects messages from other clusters.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

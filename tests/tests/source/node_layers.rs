@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use krita_tests::source::{SourceFile, assert_none, files};
 
 /// The layers, from the lowest to the highest. The `lib.rs` of each crate describes them.
-const LAYERS: [&str; 23] = [
+const LAYERS: [&str; 24] = [
     "peers",
     "replica",
     "context",
@@ -30,6 +30,7 @@ const LAYERS: [&str; 23] = [
     "transfer",
     "hash_tags",
     "quotas",
+    "backup",
     "core",
     "requests",
     "node",

@@ -67,6 +67,7 @@ const OPERATIONS: &[(&str, [&str; 6])] = &[
 
 /// The operations that inspect or administer the cluster, or only carry others.
 const NOT_DATA: &[&str] = &[
+    "BackupStep",
     "Bundle",
     "ClusterChange",
     "ClusterRead",

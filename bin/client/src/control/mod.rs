@@ -152,6 +152,9 @@ Examples:
     /// Create, verify and restore consistent backups of the cluster.
     #[command(subcommand)]
     Backup(backup::Backup),
+    /// Keep a read-only copy of a cluster at another site, and switch to it.
+    #[command(subcommand)]
+    Standby(backup::standby::Standby),
     /// Check that the replicas of each shard hold the same data, and that the indexes lack no key.
     #[command(after_help = "Examples:\n  kritactl verify\n  kritactl verify --shard 5 -o json")]
     Verify {
@@ -564,6 +567,7 @@ pub fn run(arguments: &Arguments, print: &mut Printer<'_>) -> Result {
             changes::set(&target()?, name, value, *dry_run, print)
         }
         Command::Backup(command) => backup::run(command, target, print),
+        Command::Standby(command) => backup::standby::run(command, &target()?, print),
         Command::Config(Config::Check { file }) => config_check::check(file, print),
         Command::Config(Config::Status) => config_status::status(&target()?, print),
         Command::Cert(command) => cert::run(command, &arguments.connection, print),

@@ -9,7 +9,14 @@ use krita_proto::v1;
 use super::message::{Request, Response};
 
 /// The kinds of requests that an envelope can hold.
-const KINDS: [FrameKind; 3] = [FrameKind::ReceiveJobs, FrameKind::ChangeQueue, FrameKind::GetJob];
+const KINDS: [FrameKind; 6] = [
+    FrameKind::BackupStep,
+    FrameKind::Transact,
+    FrameKind::Watch,
+    FrameKind::ReceiveJobs,
+    FrameKind::ChangeQueue,
+    FrameKind::GetJob,
+];
 
 /// Puts a request into an envelope.
 pub fn wrap<M: FrameMessage>(request: &M) -> Request {
@@ -45,10 +52,28 @@ pub(super) fn update<M: FrameMessage>(request: &mut Request, change: impl FnOnce
     }
 }
 
+/// The ring position whose owner serves the request in an envelope, if it names one.
+pub(crate) fn position(request: &Request) -> Option<u64> {
+    use v1::backup_step::Step;
+    let of_record = |key: &[u8]| key.first_chunk().copied().map(u64::from_be_bytes);
+    let Some(v1::BackupStep { step, .. }) = open(request) else {
+        return open::<v1::TransactExtended>(request)?.position;
+    };
+    match step? {
+        Step::ReadRecords(start) | Step::DeleteRecords(start) => of_record(&start),
+        Step::WriteRecords(list) => of_record(&list.records.first()?.key),
+        Step::Fence(position) => Some(position),
+        Step::ReadState(_) | Step::Restore(_) | Step::Standby(_) | Step::RecordSlices(_) => None,
+    }
+}
+
 pub(super) fn set_timeout_ms(request: &mut Request, timeout_ms: u32) {
     update(request, |it: &mut v1::ReceiveJobsExtended| it.timeout_ms = timeout_ms);
     update(request, |it: &mut v1::ChangeQueueExtended| it.timeout_ms = timeout_ms);
     update(request, |it: &mut v1::GetJob| it.timeout_ms = timeout_ms);
+    update(request, |it: &mut v1::BackupStep| it.timeout_ms = timeout_ms);
+    update(request, |it: &mut v1::TransactExtended| it.timeout_ms = timeout_ms);
+    update(request, |it: &mut v1::WatchExtended| it.timeout_ms = timeout_ms);
 }
 
 /// Decodes the reply to `ChangeQueue`. Only the reply to an envelope can have a cursor, and so need one too.

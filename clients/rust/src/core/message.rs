@@ -4,7 +4,7 @@ use bytes::BytesMut;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::{self, Flags, Frame, FrameError, FrameKind};
 use krita_proto::routing::{KEY_BYTES_MAX, VALUE_BYTES_MAX, WAIT_MS_MAX};
-use krita_proto::v1::{GetJobReply, ReceiveJobsExtended};
+use krita_proto::v1::{BackupStepReply, GetJobReply, ReceiveJobsExtended, TransactExtended, WatchExtended};
 
 use super::envelope;
 use crate::error::{Detail, Error, Result};
@@ -194,6 +194,7 @@ impl Request {
             Self::Batch(message) => message.request_id = Some(id),
             Self::Transact(message) => message.request_id = Some(id),
             Self::Acquire(message) => message.request_id = Some(id),
+            Self::Bundle(_) => envelope::update(self, |it: &mut TransactExtended| it.request_id = Some(id)),
             Self::Get(_)
             | Self::Wait(_)
             | Self::Watch(_)
@@ -205,7 +206,6 @@ impl Request {
             | Self::ListQueues(_)
             | Self::PeekJobs(_)
             | Self::ChangeQueue(_)
-            | Self::Bundle(_)
             | Self::Settle(_)
             | Self::Moment(_)
             | Self::Scan(_)
@@ -304,7 +304,9 @@ impl Request {
         {
             return WAIT_MS_MAX.min(*wait_ms);
         }
-        envelope::open(self).map_or(0, |it: ReceiveJobsExtended| WAIT_MS_MAX.min(it.wait_ms))
+        let of_receive = envelope::open(self).map(|it: ReceiveJobsExtended| it.wait_ms);
+        let wait_ms = of_receive.or_else(|| envelope::open(self).map(|it: WatchExtended| it.wait_ms));
+        WAIT_MS_MAX.min(wait_ms.unwrap_or(0))
     }
 
     /// Sets how long a long poll waits, in milliseconds. Has no effect on other requests.
@@ -317,6 +319,7 @@ impl Request {
             *wait_ms = milliseconds;
         }
         envelope::update(self, |it: &mut ReceiveJobsExtended| it.wait_ms = milliseconds);
+        envelope::update(self, |it: &mut WatchExtended| it.wait_ms = milliseconds);
     }
 
     /// Sets the server-side timeout in milliseconds. Has no effect on status requests and bundles.
@@ -441,6 +444,7 @@ impl Response {
             FrameKind::ListQueuesReply => frame.decode().map(Self::ListQueues),
             FrameKind::PeekJobsReply => frame.decode().map(Self::PeekJobs),
             FrameKind::ChangeQueueReply => envelope::decode_change(frame),
+            FrameKind::BackupStepReply => Ok(envelope::wrap_reply(&frame.decode::<BackupStepReply>()?)),
             FrameKind::GetJobReply => Ok(envelope::wrap_reply(&frame.decode::<GetJobReply>()?)),
             FrameKind::BundleReply => frame.decode().map(Self::Bundle),
             other => unreachable!("no client request has a {other} response"),

@@ -156,6 +156,7 @@ fn anchor(request: &Request) -> Anchor<'_> {
             Some(range) => Anchor::Position(range.first),
             None => anchor_of_batch(&batch.operations).map_or(Anchor::Slice, Anchor::Key),
         },
+        Request::Bundle(_) => or_slice(super::envelope::position(request)),
         Request::Scan(scan) => or_slice(scan.hash_range.map(|range| range.first)),
         Request::Transact(v1::Transact { position, .. }) | Request::Settle(v1::Settle { position, .. }) => {
             or_slice(*position)
@@ -174,7 +175,6 @@ fn anchor(request: &Request) -> Anchor<'_> {
         | Request::Watch(_)
         | Request::Query(_)
         | Request::DeleteRange(_)
-        | Request::Bundle(_)
         | Request::ReceiveJobs(_)
         | Request::ListQueues(_)
         | Request::PeekJobs(_)

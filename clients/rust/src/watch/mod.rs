@@ -17,6 +17,7 @@ use bytes::Bytes;
 use futures_core::Stream;
 use krita_proto::ring::slice_at;
 use krita_proto::routing::WAIT_MS_MAX;
+use krita_proto::v1::WatchExtended;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -24,6 +25,7 @@ pub use self::types::{Change, ChangeKind, Pause, WatchFrom, WatchOptions, WatchP
 use crate::client::Client;
 use crate::cluster::{Cluster, unexpected};
 use crate::core::call::CallKind;
+use crate::core::envelope;
 use crate::core::message::{Request, Response, check_key};
 use crate::core::retry::milliseconds;
 use crate::core::routing::position_of_watch;
@@ -358,7 +360,26 @@ impl Poller {
             previous: options.previous,
             timeout_ms: 0,
         };
-        match self.cluster.run(call, CallKind::Read, slice, Request::Watch(request)).await? {
+        let request = match options.idempotency_records {
+            true => {
+                let v1::Watch { start, end, from, wait_ms, changes_max, filter, previous, timeout_ms } =
+                    request;
+                let idempotency_records = true;
+                envelope::wrap(&WatchExtended {
+                    start,
+                    end,
+                    from,
+                    wait_ms,
+                    changes_max,
+                    filter,
+                    previous,
+                    timeout_ms,
+                    idempotency_records,
+                })
+            }
+            false => Request::Watch(request),
+        };
+        match self.cluster.run(call, CallKind::Read, slice, request).await? {
             Response::Watch(reply) if !reply.selected && (options.filter.is_some() || options.previous) => {
                 Err(Error::invalid(
                     "the node's release has no watches with a filter or previous values: upgrade every node",

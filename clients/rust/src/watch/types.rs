@@ -70,6 +70,9 @@ pub struct WatchOptions {
     pub filter: Option<Filter>,
     /// Deliver each key's [previous value](Change::previous).
     pub previous: bool,
+    /// For the archiver, which watches all keys: also deliver new idempotency records, as puts of the empty key.
+    #[doc(hidden)]
+    pub idempotency_records: bool,
 }
 
 impl WatchOptions {
@@ -83,6 +86,7 @@ impl WatchOptions {
             progress_interval: PROGRESS_INTERVAL_DEFAULT,
             timeout: None,
             filter: None,
+            idempotency_records: false,
             previous: false,
         }
     }

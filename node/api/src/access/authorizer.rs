@@ -137,8 +137,9 @@ impl Authorizer {
                 self.check(caller, |permissions| {
                     self.check_rate_escape(caller, permissions, request)?;
                     self.check_request(permissions, request)?;
-                    match request.operation {
+                    match &request.operation {
                         ShardOperation::MetaRead { .. } | ShardOperation::MetaChange(_) => Ok(()),
+                        ShardOperation::Backup(step) if restore::is_about_record(step) => Ok(()),
                         _ => restore::admit(self.state.borrow().as_deref(), permissions),
                     }
                 })
@@ -352,7 +353,15 @@ impl Authorizer {
                 check_somewhere(permissions, Rights::WRITE, "settle a write")
             }
             ShardOperation::Settle(settle) => on_key(OperationKind::Settle, &settle.key),
+            ShardOperation::Backup(request) => match restore::required_for(request) {
+                Rights::MONITOR if permissions.may_everywhere(Rights::READ) => Ok(()),
+                required @ (Rights::READ | Rights::WRITE) => check_range(permissions, required, &[], &[]),
+                required => check_everywhere(permissions, required),
+            },
             ShardOperation::Transact(transaction) => {
+                if transaction.standby_epoch != 0 {
+                    check_everywhere(permissions, Rights::ADMINISTER)?;
+                }
                 for (at, (index, operation)) in transaction.operations.iter().enumerate() {
                     // The check that guards a job's write needs no read permission.
                     if operation.is_write() || !transaction.is_part_of_next(at) {
@@ -428,12 +437,7 @@ impl Authorizer {
             MetaChange::Trial(change) => self.check_meta_change(permissions, change),
             MetaChange::RecordBackup => check_range(permissions, Rights::READ, &[], &[]),
             MetaChange::RecordRestore(_) => check_range(permissions, Rights::WRITE, &[], &[]),
-            MetaChange::Restore(request) => match request.phase {
-                None if permissions.may_everywhere(Rights::MONITOR) => Ok(()),
-                None => check_range(permissions, Rights::READ, &[], &[]),
-                Some(_) if request.keys_only => check_range(permissions, Rights::WRITE, &[], &[]),
-                Some(_) => check_everywhere(permissions, Rights::ADMINISTER),
-            },
+
             MetaChange::AdvanceVersions(floor) if !is_far_ahead(*floor, (self.now_ms)()) => {
                 match permissions.may_everywhere(Rights::WRITE) {
                     true => Ok(()),

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use krita_node_base::audit::AuditEvent;
 use krita_node_meta::{MetaState, NodeNumber, Rights, Setting};
 use krita_proto::frame::FrameKind;
-use krita_proto::restore::{self, Phase};
+use krita_proto::restore::Phase;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 use krita_proto::v1::cluster_trial::Change as Trial;
@@ -38,6 +38,7 @@ fn decode(kind: OperationKind, body: &Bytes, state: Option<&MetaState>) -> Resul
         OperationKind::DeleteRange => of_range_delete(name, &v1::DeleteRange::decode(body)?),
         OperationKind::ChangeQueue => of_queue_change(kind, &v1::ChangeQueueExtended::decode(body)?),
         OperationKind::ClusterChange => of_change(v1::ClusterChange::decode(body)?.change, state),
+        OperationKind::BackupStep => of_backup_step(&v1::BackupStep::decode(body)?),
         OperationKind::NodeOrder => of_node_command(v1::NodeOrder::decode(body)?.order),
         OperationKind::ShardOrder => of_shard_command(&v1::ShardOrder::decode(body)?),
         OperationKind::ClusterRead => match v1::ClusterRead::decode(body)?.with_digests {
@@ -81,6 +82,37 @@ fn of_queue_change(kind: OperationKind, request: &v1::ChangeQueueExtended) -> De
     };
     let keys = of_key(kind, &request.queue).keys;
     Described { event: AuditEvent { keys, ..AuditEvent::new(kind.event_name(), details) }, changes: true }
+}
+
+fn of_backup_step(request: &v1::BackupStep) -> Described {
+    use v1::backup_step::Step;
+    match &request.step {
+        Some(Step::Restore(next)) => match Phase::from_number(next.phase) {
+            Some(Phase::Abandoned) => changing("backup abandon-restore", ""),
+            Some(Phase::Keys) => changing("backup restore", "reject applications"),
+            Some(Phase::Indexes) => changing("backup restore", "build indexes"),
+            Some(Phase::Finished) | None => changing("backup restore", "admit applications"),
+        },
+        Some(Step::Standby(next)) => match next.mode() {
+            v1::ClusterMode::Primary => changing("standby promote", ""),
+            v1::ClusterMode::Demoted => changing("standby demote", ""),
+            v1::ClusterMode::Loading => changing("standby follow", "load"),
+            // The follower reports its progress several times a second.
+            v1::ClusterMode::Following => reading(changing("standby follow", "progress")),
+        },
+        Some(Step::WriteRecords(_) | Step::DeleteRecords(_)) if request.standby_epoch == 0 => {
+            changing("backup restore", "idempotency records")
+        }
+        Some(Step::RecordSlices(_)) => changing("backup restore", "idempotency records"),
+        Some(
+            Step::ReadRecords(_)
+            | Step::DeleteRecords(_)
+            | Step::WriteRecords(_)
+            | Step::Fence(_)
+            | Step::ReadState(_),
+        )
+        | None => reading(changing(OperationKind::BackupStep.event_name(), "")),
+    }
 }
 
 fn changing(what: &str, details: impl Into<String>) -> Described {
@@ -177,16 +209,7 @@ fn of_change(change: Option<Change>, state: Option<&MetaState>) -> Described {
         Some(Change::AdvanceVersions(floor)) => changing("advance versions", floor.to_string()),
         Some(Change::RecordBackup(_)) => changing("backup create", ""),
         Some(Change::RecordRestore(report)) => {
-            match restore::Request::from_wire(report).map(|it| it.map(|it| it.phase)) {
-                Ok(None) => {
-                    changing("backup restore", if report.keys.is_some() { "finished" } else { "started" })
-                }
-                Ok(Some(Some(Phase::Abandoned))) => changing("backup abandon-restore", ""),
-                Ok(Some(Some(Phase::Keys))) => changing("backup restore", "reject applications"),
-                Ok(Some(Some(Phase::Indexes))) => changing("backup restore", "build indexes"),
-                Ok(Some(Some(Phase::Finished))) => changing("backup restore", "admit applications"),
-                Ok(Some(None)) | Err(_) => reading(changing("progress of a restore", "")),
-            }
+            changing("backup restore", if report.keys.is_some() { "finished" } else { "started" })
         }
         Some(Change::SetArchive(0)) => changing("backup continuous", "disable"),
         Some(Change::SetArchive(retain_ms)) => {

@@ -1,13 +1,41 @@
 //! Access control during a restore of all keys: applications must neither read nor write incomplete data.
 
 use krita_node_base::failure::Failure;
-use krita_node_meta::MetaState;
+use krita_node_meta::change::MetaChange;
 use krita_node_meta::permissions::Permissions;
+use krita_node_meta::{MetaState, Rights};
+use krita_proto::v1::ClusterMode;
+
+use crate::request::backup::{BackupRequest, ShardStep};
+
+/// The permission on all keys that a step requires.
+pub(super) fn required_for(request: &BackupRequest) -> Rights {
+    match request {
+        BackupRequest::State(None) => Rights::MONITOR,
+        BackupRequest::Shard(_, ShardStep::ReadRecords) => Rights::READ,
+        BackupRequest::State(Some(MetaChange::Restore(next))) if next.keys_only => Rights::WRITE,
+        BackupRequest::State(Some(MetaChange::RecordSlices(_)))
+        | BackupRequest::Shard(
+            _,
+            ShardStep::WriteRecords { epoch: 0, .. } | ShardStep::DeleteRecords { epoch: 0 },
+        ) => Rights::WRITE,
+        BackupRequest::State(Some(_)) | BackupRequest::Shard(..) => Rights::ADMINISTER,
+    }
+}
+
+/// Whether a step only reads or changes the restore record, which has its own rules.
+pub(super) fn is_about_record(request: &BackupRequest) -> bool {
+    matches!(request, BackupRequest::State(None | Some(MetaChange::Restore(_))))
+}
 
 /// Rejects an access to keys while a restore is unfinished, unless the token could be that of the restore.
 #[inline]
 pub(super) fn admit(state: Option<&MetaState>, permissions: &Permissions) -> Result<(), Failure> {
-    match state.and_then(|state| state.restore.required_rights()) {
+    let required = |state: &MetaState| match state.standby.mode() == ClusterMode::Loading {
+        true => Some(Rights::ADMINISTER),
+        false => state.restore.required_rights(),
+    };
+    match state.and_then(required) {
         Some(required) if !permissions.may_everywhere(required) => Err(Failure::not_ready(
             "the cluster is being restored from a backup; retry once that has finished",
         )),
@@ -24,7 +52,7 @@ mod tests {
     use krita_node_meta::{Command, Rights};
     use krita_proto::error::ErrorCode;
     use krita_proto::frame::FrameMessage;
-    use krita_proto::restore::{Phase, Request};
+    use krita_proto::restore::Phase;
     use krita_proto::v1;
 
     use crate::access::Authorizer;
@@ -65,9 +93,9 @@ mod tests {
     #[test]
     fn record_is_changed_only_with_a_permission_on_all_keys() {
         for keys_only in [false, true] {
-            let request = Request { phase: Some(Phase::Finished), keys_only, ..Request::default() };
-            let change = Some(v1::cluster_change::Change::RecordRestore(request.to_wire()));
-            let change = v1::ClusterChange { change, timeout_ms: 0 };
+            let next = v1::MetaRestore { phase: Phase::Finished as u32, keys_only, ..Default::default() };
+            let change =
+                v1::BackupStep { step: Some(v1::backup_step::Step::Restore(next)), ..Default::default() };
             assert_eq!(allowed(&restoring(false), &change), [false, keys_only, true]);
         }
     }

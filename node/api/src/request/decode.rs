@@ -50,6 +50,7 @@ impl ShardRequest {
             FrameKind::Batch => decode_batch(body, ring),
             FrameKind::Scan => decode_scan(body, ring),
             FrameKind::Verify => decode_verify(body),
+            FrameKind::BackupStep => super::backup::decode(body, ring),
             FrameKind::QuotaUsage => decode_quota_usage(body),
             FrameKind::IndexProgress | FrameKind::VerifyIndex => index::decode(kind, body),
             FrameKind::ClaimStep => super::claims::decode(body),

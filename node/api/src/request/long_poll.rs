@@ -42,9 +42,16 @@ pub const WATCH_CURSOR_TEXT_MAX: usize = (1 + 4 + 8 + KEY_BYTES_MAX + 1 + 4).div
 pub enum LongPoll {
     Wait(v1::Wait),
     Acquire(v1::Acquire, Option<Receipt>),
-    Watch(v1::Watch),
+    Watch(v1::Watch, Receipts),
     /// The request with its defaults filled in, and the prefix of its queue.
     Receive(v1::ReceiveJobsExtended, Bytes),
+}
+
+/// Whether a watch delivers the idempotency records in the history.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Receipts {
+    Omit,
+    Deliver,
 }
 
 impl LongPoll {
@@ -68,7 +75,14 @@ impl LongPoll {
             FrameKind::Acquire => {
                 Self::Acquire(v1::Acquire::decode(body).map_err(malformed)?, receipt_of(body))
             }
-            FrameKind::Watch => Self::Watch(v1::Watch::decode(body).map_err(malformed)?),
+            FrameKind::Watch => {
+                let watch = v1::Watch::decode(body).map_err(malformed)?;
+                // The records are those of every token, so the watcher must be allowed to read all keys.
+                let is_archiver = watch.start.is_empty()
+                    && watch.end.is_empty()
+                    && v1::WatchExtended::decode(body).map_err(malformed)?.idempotency_records;
+                Self::Watch(watch, if is_archiver { Receipts::Deliver } else { Receipts::Omit })
+            }
             FrameKind::ReceiveJobs => {
                 let (receive, prefix) = decode_receive(body)?;
                 Self::Receive(receive, prefix)
@@ -95,7 +109,7 @@ impl LongPoll {
             Self::Receive(_, prefix) => {
                 KeyAccess { reveals_value: true, ..KeyAccess::key(OperationKind::ReceiveJobs, prefix) }
             }
-            Self::Watch(watch) => KeyAccess::range(OperationKind::Watch, &watch.start, &watch.end),
+            Self::Watch(watch, _) => KeyAccess::range(OperationKind::Watch, &watch.start, &watch.end),
         }
     }
 
@@ -105,7 +119,7 @@ impl LongPoll {
             Self::Wait(wait) => (FrameKind::Wait, wait.encode_to_vec().into()),
             Self::Acquire(acquire, _) => (FrameKind::Acquire, acquire.encode_to_vec().into()),
             Self::Receive(receive, _) => (FrameKind::ReceiveJobs, receive.encode_to_vec().into()),
-            Self::Watch(watch) => (FrameKind::Watch, watch.encode_to_vec().into()),
+            Self::Watch(watch, _) => (FrameKind::Watch, watch.encode_to_vec().into()),
         }
     }
 
@@ -113,7 +127,7 @@ impl LongPoll {
     pub fn changes_data(&self) -> bool {
         match self {
             Self::Acquire(..) | Self::Receive(..) => true,
-            Self::Wait(_) | Self::Watch(_) => false,
+            Self::Wait(_) | Self::Watch(..) => false,
         }
     }
 
@@ -122,7 +136,7 @@ impl LongPoll {
         let (Self::Wait(v1::Wait { wait_ms, timeout_ms, .. })
         | Self::Acquire(v1::Acquire { wait_ms, timeout_ms, .. }, _)
         | Self::Receive(v1::ReceiveJobsExtended { wait_ms, timeout_ms, .. }, _)
-        | Self::Watch(v1::Watch { wait_ms, timeout_ms, .. })) = self;
+        | Self::Watch(v1::Watch { wait_ms, timeout_ms, .. }, _)) = self;
         Duration::from_millis(u64::from(wait_ms + timeout_ms))
     }
 
@@ -136,7 +150,7 @@ impl LongPoll {
         let (Self::Wait(v1::Wait { wait_ms, timeout_ms, .. })
         | Self::Acquire(v1::Acquire { wait_ms, timeout_ms, .. }, _)
         | Self::Receive(v1::ReceiveJobsExtended { wait_ms, timeout_ms, .. }, _)
-        | Self::Watch(v1::Watch { wait_ms, timeout_ms, .. })) = self;
+        | Self::Watch(v1::Watch { wait_ms, timeout_ms, .. }, _)) = self;
         (wait_ms, timeout_ms)
     }
 
@@ -154,7 +168,7 @@ impl LongPoll {
                 check_lease_ttl(acquire.ttl_ms).map_err(|error| Failure::invalid(error.to_string()))?;
                 check_key(&acquire.key)
             }
-            Self::Watch(watch) => check_range(&watch.start, &watch.end),
+            Self::Watch(watch, _) => check_range(&watch.start, &watch.end),
         }
     }
 }
@@ -179,7 +193,7 @@ pub(super) fn decode_round(
         LongPoll::Wait(wait) => Round::Wait(wait),
         LongPoll::Acquire(acquire, receipt) if acquire.wait_ms == 0 => Round::Grant(acquire, receipt),
         LongPoll::Acquire(acquire, _) => Round::Queue(acquire),
-        LongPoll::Watch(_) | LongPoll::Receive(..) => unreachable!("it is not a request to one shard"),
+        LongPoll::Watch(..) | LongPoll::Receive(..) => unreachable!("it is not a request to one shard"),
     };
     Ok(Checked::new(route, ShardOperation::Round(Box::new(round)), timeout_ms))
 }

@@ -1,6 +1,7 @@
 //! Requests to one shard. They are decoded and validated once, when they enter the node, and the rest of the node
 //! assumes that they are valid.
 
+pub mod backup;
 pub mod claims;
 pub mod condition;
 mod decode;
@@ -123,6 +124,8 @@ pub enum ShardOperation {
     Claim(Box<[Receipt]>),
     /// Watch, claim from or change a partition of a queue.
     Queue(Box<v1::QueuePartition>),
+    /// Execute a step of a backup, a restore or a standby cluster.
+    Backup(Box<backup::BackupRequest>),
     /// Report the shard's usage of the storage quotas.
     QuotaUsage,
 }
@@ -383,6 +386,7 @@ impl ShardRequest {
             | ShardOperation::Verify
             | ShardOperation::Order(_)
             | ShardOperation::Recover(_)
+            | ShardOperation::Backup(_)
             | ShardOperation::MetaRead { .. } => false,
         }
     }
@@ -407,6 +411,7 @@ impl ShardRequest {
             | ShardOperation::Recover(_)
             | ShardOperation::MetaRead { .. }
             | ShardOperation::MetaChange(_)
+            | ShardOperation::Backup(_)
             | ShardOperation::Transact(_)
             | ShardOperation::Settle(_)
             | ShardOperation::Lock(_)
@@ -425,6 +430,7 @@ impl ShardRequest {
             // These requests are safe to repeat, so a lost response needs no special handling.
             ShardOperation::Order(_)
             | ShardOperation::Index(_)
+            | ShardOperation::Backup(_)
             | ShardOperation::UniqueClaims(_)
             | ShardOperation::Queue(_)
             | ShardOperation::QuotaUsage

@@ -46,6 +46,7 @@ impl ShardRequest {
             | ShardOperation::UniqueClaims(_)
             | ShardOperation::Queue(_)
             | ShardOperation::QuotaUsage
+            | ShardOperation::Backup(_)
             | ShardOperation::Transfer(_)
             | ShardOperation::Order(_)
             | ShardOperation::Recover(_)

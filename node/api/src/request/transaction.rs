@@ -38,6 +38,8 @@ pub struct Transaction {
     pub position: u64,
     /// The owner of the advisory locks that the transaction uses and releases.
     pub lock_owner: Option<v1::LockOwner>,
+    /// The epoch of the standby's follower that has sent the transaction; 0 for any other client.
+    pub standby_epoch: u64,
 }
 
 /// A range of keys over all shards.
@@ -135,7 +137,7 @@ pub enum IfUndecided {
 }
 
 pub(super) fn decode(body: &Bytes, ring: &ShardRing) -> Decoded {
-    let message = v1::Transact::decode(body.clone()).map_err(malformed)?;
+    let message = v1::TransactExtended::decode(body.clone()).map_err(malformed)?;
     let (route, position) = Route::in_slice(ring, SliceNumber(message.shard), message.position)?;
     let count = message.operations.len();
     if count == 0 || count > BATCH_OPERATIONS_MAX {
@@ -197,7 +199,14 @@ pub(super) fn decode(body: &Bytes, ring: &ShardRing) -> Decoded {
     let request = ClientRequest { receipt, ..request };
     let operations = indexes.into_iter().zip(operations).collect();
     let lock_owner = message.lock_owner.filter(|owner| owner.began_ms != 0 && owner.id != 0);
-    let transaction = Transaction { operations, ranges, request, position, lock_owner };
+    let transaction = Transaction {
+        operations,
+        ranges,
+        request,
+        position,
+        lock_owner,
+        standby_epoch: message.standby_epoch,
+    };
     let operation = ShardOperation::Transact(Box::new(transaction));
     Ok(Checked::new(route, operation, message.timeout_ms).traced(message.trace))
 }

@@ -146,7 +146,8 @@ where
 
     /// The shard that owns all keys of the part; `None` if a shard boundary divides them.
     fn owner(&self, ring: &ShardRing, part: &Part) -> Option<ShardNumber> {
-        ring.owner_of(part.slice.range(ring.slice_count())).or_else(|| {
+        let range = part.slice.exists(ring.slice_count()).then(|| part.slice.range(ring.slice_count()));
+        range.and_then(|range| ring.owner_of(range)).or_else(|| {
             let mut owners = self.operations(part).map(|operation| ring.shard_of(key_of(operation)));
             owners.next().filter(|first| owners.all(|owner| owner == *first))
         })

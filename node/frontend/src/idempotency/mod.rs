@@ -17,7 +17,9 @@ use krita_node_meta::Setting;
 use krita_node_meta::TagPhase;
 use krita_proto::feature::Feature;
 use krita_proto::frame::FrameKind;
+use krita_proto::placement::KeyPlacement;
 use krita_proto::placement::hash_tag;
+use krita_proto::sharding::SliceNumber;
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Kind;
 use krita_runtime::Runtime;
@@ -70,6 +72,28 @@ pub(super) fn attach_key<R: Runtime>(
     Ok(caller.with_idempotency(Idempotency::Key(id_of(&name, key_of(headers)?), TokenTag::of(&name))))
 }
 
+/// The slices of the cluster from which this one was restored, if they differ from the ring's. A write with an
+/// idempotency key is grouped, anchored and hashed by them, so that its retry finds the restored record.
+#[derive(Clone, Copy)]
+pub(super) struct RestoredSlices {
+    pub(super) count: u32,
+    placement: KeyPlacement,
+}
+
+impl RestoredSlices {
+    pub(super) fn of_key(self, key: &[u8]) -> SliceNumber {
+        SliceNumber(self.placement.slice_of(key, self.count))
+    }
+}
+
+/// Returns the slices that this caller's writes must use instead of the ring's.
+pub(super) fn restored_slices<R: Runtime>(gateway: &Gateway<R>, caller: &Caller) -> Option<RestoredSlices> {
+    caller.idempotency()?;
+    let state = gateway.meta().state();
+    let (count, ring) = state.as_ref().map(|state| (state.record_slices(), state.map().ring()))?;
+    (count != ring.slice_count()).then(|| RestoredSlices { count, placement: ring.placement() })
+}
+
 /// Attaches the receipt to a write, and claims the caller's key or leaves that to the leader. A read is returned as it
 /// is.
 pub(super) async fn prepare<R: Runtime>(
@@ -85,7 +109,9 @@ pub(super) async fn prepare<R: Runtime>(
         Some(Idempotency::Claimed(receipt)) => return unchanged(prepend(receipt, &body)),
         Some(Idempotency::Key(id, token)) => (*id, *token),
     };
-    let Some(summary) = summarize(kind, &body)? else { return unchanged(body) };
+    let Some(summary) = summarize(kind, &body, restored_slices(gateway, caller))? else {
+        return unchanged(body);
+    };
     let receipt = receipt_for(gateway, id, token, &summary)?;
     let caller = caller.with_idempotency(Idempotency::Claimed(receipt));
     if summary.is_single && gateway.feature() >= Feature::LeaderClaims.version() {
@@ -189,7 +215,11 @@ fn hash_to_id(bytes: &[u8]) -> ReceiptId {
 }
 
 /// Returns the summary of a write, or `None` if the request is not a write.
-fn summarize(kind: FrameKind, body: &Bytes) -> Result<Option<Summary>, Failure> {
+fn summarize(
+    kind: FrameKind,
+    body: &Bytes,
+    slices: Option<RestoredSlices>,
+) -> Result<Option<Summary>, Failure> {
     let body = body.clone();
     let mut is_single = matches!(kind, FrameKind::Put | FrameKind::Delete);
     let (timeout_ms, request_id, digest, has_tagged_key) = match kind {
@@ -221,6 +251,9 @@ fn summarize(kind: FrameKind, body: &Bytes) -> Result<Option<Summary>, Failure> 
             if !has_writes(&batch.operations) {
                 return Ok(None);
             }
+            if let Some((slices, key)) = slices.zip(batch.operations[0].key()) {
+                batch.shard = slices.of_key(key).0;
+            }
             is_single = batch.operations.len() == 1 && batch.parts.is_empty();
             (
                 take(&mut batch.timeout_ms),
@@ -234,6 +267,11 @@ fn summarize(kind: FrameKind, body: &Bytes) -> Result<Option<Summary>, Failure> 
                 v1::Transact { lock_owner: None, ..v1::Transact::decode(body).map_err(malformed)? };
             if !has_writes(&transact.operations) {
                 return Ok(None);
+            }
+            if let Some((slices, anchor)) = slices.zip(transact.position) {
+                let slice = SliceNumber::at(anchor, slices.count);
+                transact.shard = slice.0;
+                transact.position.take_if(|anchor| *anchor == slice.range(slices.count).first());
             }
             (
                 take(&mut transact.timeout_ms),

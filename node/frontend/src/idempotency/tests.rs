@@ -150,7 +150,7 @@ fn idempotency_keys_are_scoped_to_their_token_and_limited_in_length() {
 
 #[test]
 fn request_digest_ignores_the_wait_time_and_the_lock_owner() {
-    let digest = |kind, body| summarize(kind, &body).unwrap().map(|summary| summary.digest);
+    let digest = |kind, body| summarize(kind, &body, None).unwrap().map(|summary| summary.digest);
     let acquire =
         |wait_ms| encode(&v1::Acquire { wait_ms, ticket: u64::from(wait_ms), ..Default::default() });
     assert_eq!(digest(FrameKind::Acquire, acquire(1)), digest(FrameKind::Acquire, acquire(2)));
@@ -187,7 +187,7 @@ fn stored_ids_and_digests_never_change() {
                 encode(&v1::Transact { operations: operations.clone(), ..Default::default() }),
             ),
         ];
-        let digests = requests.map(|(kind, body)| summarize(kind, &body).unwrap().unwrap().digest);
+        let digests = requests.map(|(kind, body)| summarize(kind, &body, None).unwrap().unwrap().digest);
         assert_eq!(
             digests,
             [
@@ -221,7 +221,7 @@ fn stored_ids_and_digests_never_change() {
 fn retry_of_a_write_to_a_tagged_key_has_another_digest_once_hash_tags_are_on() {
     let digests = |key: &'static str| {
         let body = v1::Put { key: key.into(), ..Default::default() }.encode_to_vec().into();
-        let summary = summarize(FrameKind::Put, &body).unwrap().unwrap();
+        let summary = summarize(FrameKind::Put, &body, None).unwrap().unwrap();
         [TagPhase::Off, TagPhase::Fencing, TagPhase::On].map(|phase| placed_digest(&summary, phase).ok())
     };
     let ([off, fencing, on], plain) = (digests("cart/{ann}"), digests("cart/ann"));

@@ -6,7 +6,8 @@
 //!      0     1  step: 30 = record, 31 = stop idle recordings, 32 = reserve, 33 = advance, 34 = trim;
 //!               since feature version 16: 35 = stop the recordings that ended before a time;
 //!               since feature version 17: 36 = start archiving, 37 = stop archiving;
-//!               since feature version 18: 38 = record previous values
+//!               since feature version 18: 38 = record previous values;
+//!               since feature version 21: 39 = also archive idempotency records
 //!  steps 30 and 38:
 //!      1     -  the ranges, as in a prepare with ranges
 //!  reserve, advance and trim:
@@ -27,7 +28,7 @@ use crate::versions::VERSION_MAX;
 pub const RECORD_RANGES_MAX: usize = 64;
 
 /// The step numbers of [`HistoryStep`].
-pub(super) const STEPS: RangeInclusive<u8> = RECORD..=RECORD_PREVIOUS;
+pub(super) const STEPS: RangeInclusive<u8> = RECORD..=ARCHIVE_RECEIPTS;
 
 const RECORD: u8 = 30;
 const STOP_IDLE: u8 = 31;
@@ -38,6 +39,7 @@ const STOP_ENDED_BEFORE: u8 = 35;
 const START_ARCHIVING: u8 = 36;
 const STOP_ARCHIVING: u8 = 37;
 const RECORD_PREVIOUS: u8 = 38;
+const ARCHIVE_RECEIPTS: u8 = 39;
 
 /// A command that concerns the history, and changes no key.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -59,6 +61,8 @@ pub enum HistoryStep {
     Trim(u64),
     /// Sets [`History::is_archived`](crate::history::History::is_archived).
     SetArchived(bool),
+    /// Starts archiving, and sets [`History::has_receipts`](crate::history::History::has_receipts) until that stops.
+    ArchiveReceipts,
 }
 
 impl HistoryStep {
@@ -75,6 +79,7 @@ impl HistoryStep {
             Self::Record(_)
             | Self::RecordPrevious(_)
             | Self::StopIdle
+            | Self::ArchiveReceipts
             | Self::SetArchived(_)
             | Self::StopEndedBefore(_)
             | Self::Reserve(_)
@@ -89,7 +94,7 @@ impl HistoryStep {
             Self::Record(ranges) | Self::RecordPrevious(ranges) => {
                 2 + ranges.iter().map(KeyRange::encoded_bytes).sum::<usize>()
             }
-            Self::StopIdle | Self::SetArchived(_) => 0,
+            Self::StopIdle | Self::ArchiveReceipts | Self::SetArchived(_) => 0,
             Self::StopEndedBefore(_) | Self::Reserve(_) | Self::Advance(_) | Self::Trim(_) => {
                 size_of::<u64>()
             }
@@ -106,6 +111,7 @@ impl HistoryStep {
             Self::StopIdle => return out.put_u8(STOP_IDLE),
             Self::SetArchived(true) => return out.put_u8(START_ARCHIVING),
             Self::SetArchived(false) => return out.put_u8(STOP_ARCHIVING),
+            Self::ArchiveReceipts => return out.put_u8(ARCHIVE_RECEIPTS),
             Self::StopEndedBefore(time_ms) => (STOP_ENDED_BEFORE, time_ms),
             Self::Reserve(version) => (RESERVE, version),
             Self::Advance(version) => (ADVANCE, version),
@@ -124,6 +130,7 @@ impl HistoryStep {
                 if step == RECORD { Self::Record(ranges) } else { Self::RecordPrevious(ranges) }
             }
             STOP_IDLE => Self::StopIdle,
+            ARCHIVE_RECEIPTS => Self::ArchiveReceipts,
             START_ARCHIVING | STOP_ARCHIVING => Self::SetArchived(step == START_ARCHIVING),
             STOP_ENDED_BEFORE => Self::StopEndedBefore(reader.u64("end time")?),
             RESERVE => Self::Reserve(reader.u64("version")?),

@@ -9,9 +9,10 @@
 //!    4  the token's tag; 0 before feature version 16
 //!
 //! size  a step
-//!    1  90 = claim, 91 = sweep; since feature version 20: 92 = claims
+//!    1  90 = claim, 91 = sweep; since feature version 20: 92 = claims; since 21: 93 = delete, 94 = restore
 //!    8  claim: the number of records from which the shard rejects a token's new key
-//!    -  sweep: number of records (2), then the key of each (24), rising
+//!    -  sweep and delete: number of records (2), then the key of each (24), rising
+//!    -  restore: number of records (2), then the key (24), length (4) and value of each, by rising key
 //!    -  claims: the limit as for a claim (8), number of receipts (2), then each receipt (32), by rising claim key
 //! ```
 
@@ -40,11 +41,13 @@ pub const CLAIMS_MAX: usize = 128;
 /// The length of a [`ReceiptId`].
 pub const ID_BYTES: usize = 16;
 
-pub(super) const STEPS: RangeInclusive<u8> = CLAIM..=CLAIMS;
+pub(super) const STEPS: RangeInclusive<u8> = CLAIM..=RESTORE;
 
 const CLAIM: u8 = 90;
 const SWEEP: u8 = 91;
 const CLAIMS: u8 = 92;
+const DELETE: u8 = 93;
+const RESTORE: u8 = 94;
 
 /// A hash of an idempotency key and the name of its token.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -77,6 +80,10 @@ pub enum ReceiptStep {
     },
     /// Deletes each listed record if it is obsolete. The keys are in ascending order.
     Sweep(Vec<RecordKey>),
+    /// Like [`Self::Sweep`], but also deletes live records, whose writes a restore is about to replace.
+    Delete(Vec<RecordKey>),
+    /// Stores the records of a backup, which are in ascending order, whatever the tokens' limits are.
+    Restore(Vec<Record>),
     /// Claims each of these idempotency keys that is new. The outcome has a part for each receipt: `Finished` if this
     /// command has stored its claim, and `Over` if not.
     Claims {
@@ -176,7 +183,10 @@ impl WriteCommand {
         if let Some(Step::Receipt(ReceiptStep::Claims { receipts, .. })) = self.step() {
             return receipts.iter().map(Receipt::claim_key).collect();
         }
-        if let Some(Step::Receipt(ReceiptStep::Sweep(keys))) = self.step() {
+        if let Some(Step::Receipt(ReceiptStep::Restore(records))) = self.step() {
+            return records.iter().map(Record::key).collect();
+        }
+        if let Some(Step::Receipt(ReceiptStep::Sweep(keys) | ReceiptStep::Delete(keys))) = self.step() {
             return keys.clone();
         }
         if let Some(Step::Parts(parts)) = self.step() {
@@ -192,7 +202,15 @@ impl WriteCommand {
 impl ReceiptStep {
     pub(super) fn check(&self) -> Result<(), CommandError> {
         match self {
-            Self::Sweep(keys) if keys.len() > SWEEP_RECORDS_MAX || !keys.is_sorted_by(|a, b| a < b) => {
+            Self::Restore(records)
+                if records.len() > krita_proto::restore::STEP_RECORDS_MAX
+                    || !records.is_sorted_by(|a, b| a.key() < b.key()) =>
+            {
+                Err(CommandError::InvalidReceipt)
+            }
+            Self::Sweep(keys) | Self::Delete(keys)
+                if keys.len() > SWEEP_RECORDS_MAX || !keys.is_sorted_by(|a, b| a < b) =>
+            {
                 Err(CommandError::InvalidReceipt)
             }
             // Each claim is checked against the state before the command, so a key must not occur twice.
@@ -202,7 +220,11 @@ impl ReceiptStep {
             {
                 Err(CommandError::InvalidReceipt)
             }
-            Self::Sweep(_) | Self::Claim { .. } | Self::Claims { .. } => Ok(()),
+            Self::Sweep(_)
+            | Self::Delete(_)
+            | Self::Restore(_)
+            | Self::Claim { .. }
+            | Self::Claims { .. } => Ok(()),
         }
     }
 
@@ -210,7 +232,8 @@ impl ReceiptStep {
     pub(super) fn fields_bytes(&self) -> usize {
         match self {
             Self::Claim { .. } => 8,
-            Self::Sweep(keys) => 2 + keys.len() * RECORD_KEY_BYTES,
+            Self::Restore(records) => 2 + records.iter().map(idempotency_bytes).sum::<usize>(),
+            Self::Sweep(keys) | Self::Delete(keys) => 2 + keys.len() * RECORD_KEY_BYTES,
             Self::Claims { receipts, .. } => 8 + 2 + receipts.len() * RECEIPT_BYTES,
         }
     }
@@ -221,8 +244,12 @@ impl ReceiptStep {
                 out.put_u8(CLAIM);
                 out.put_u64_le(*records_max);
             }
-            Self::Sweep(keys) => {
-                out.put_u8(SWEEP);
+            Self::Restore(records) => {
+                out.put_u8(RESTORE);
+                put_records(out, records);
+            }
+            Self::Sweep(keys) | Self::Delete(keys) => {
+                out.put_u8(if matches!(self, Self::Sweep(_)) { SWEEP } else { DELETE });
                 out.put_u16_le(keys.len() as u16);
                 keys.iter().for_each(|key| out.put_slice(key.as_bytes()));
             }
@@ -239,13 +266,16 @@ impl ReceiptStep {
         if kind == CLAIM {
             return Ok(Self::Claim { records_max: reader.u64("limit of records")? });
         }
+        if kind == RESTORE {
+            return take_records(reader).map(Self::Restore);
+        }
         if kind == CLAIMS {
             let records_max = reader.u64("limit of records")?;
             let receipts = (0..reader.u16("number of receipts")?).map(|_| take_receipt(reader));
             return Ok(Self::Claims { records_max, receipts: receipts.collect::<Result<_, _>>()? });
         }
         let keys = (0..reader.u16("number of records")?).map(|_| take_record_key(reader));
-        keys.collect::<Result<_, _>>().map(Self::Sweep)
+        keys.collect::<Result<_, _>>().map(if kind == SWEEP { Self::Sweep } else { Self::Delete })
     }
 }
 
@@ -268,6 +298,28 @@ pub(super) fn take_receipt(reader: &mut Reader<'_>) -> Result<Receipt, CommandEr
     Receipt::decode(&reader.slice(RECEIPT_BYTES, "receipt")?).ok_or(CommandError::InvalidReceipt)
 }
 
-pub(super) fn take_record_key(reader: &mut Reader<'_>) -> Result<RecordKey, CommandError> {
+/// The encoded length of one record in a list.
+pub(super) fn idempotency_bytes(record: &Record) -> usize {
+    RECORD_KEY_BYTES + 4 + record.value().len()
+}
+
+pub(super) fn put_records(out: &mut BytesMut, records: &[Record]) {
+    out.put_u16_le(records.len() as u16);
+    for record in records {
+        out.put_slice(record.key().as_bytes());
+        out.put_u32_le(record.value().len() as u32);
+        out.put_slice(record.value());
+    }
+}
+
+pub(super) fn take_records(reader: &mut Reader<'_>) -> Result<Vec<Record>, CommandError> {
+    let records = (0..reader.u16("number of idempotency records")?).map(|_| {
+        let (key, length) = (take_record_key(reader)?, reader.u32("record's length")? as usize);
+        Record::decode(key, reader.slice(length, "record")?).ok_or(CommandError::InvalidReceipt)
+    });
+    records.collect()
+}
+
+fn take_record_key(reader: &mut Reader<'_>) -> Result<RecordKey, CommandError> {
     RecordKey::of_item(&reader.slice(RECORD_KEY_BYTES, "record's key")?).ok_or(CommandError::InvalidReceipt)
 }

@@ -78,6 +78,7 @@ const REFUSE_ADD: u8 = 13;
 const EXPIRE: u8 = 20;
 const CHECKPOINT_LEASES: u8 = 21;
 const QUEUE: u8 = 110;
+const FENCE: u8 = 22;
 
 const VERSION_BYTES: usize = 8;
 
@@ -298,6 +299,8 @@ pub enum Step {
     /// Applies the command's operations like a plain write. The step marks them as those of a queue's leader, which
     /// moves jobs between their states. Belongs to no transaction.
     Queue,
+    /// Raises [`Machine::standby_fence`](crate::Machine::standby_fence) to this epoch. Since feature version 21.
+    Fence(u64),
 }
 
 impl Step {
@@ -322,6 +325,7 @@ impl Step {
             | Self::Transfer(_)
             | Self::Receipt(_)
             | Self::Tags(_)
+            | Self::Fence(_)
             | Self::Queue
             | Self::PrepareRanges { .. } => 0,
         }
@@ -362,6 +366,7 @@ impl Step {
             Self::Parts(parts) => parts.fields_bytes(),
             Self::Receipt(step) => step.fields_bytes(),
             Self::Tags(_) => tags::FIELDS_BYTES,
+            Self::Fence(_) => size_of::<u64>(),
             Self::Transfer(step) => step.fields_bytes(),
             Self::Expire(sweep) => sweep.encoded_bytes(),
             Self::CheckpointLeases { .. } => 8 + 4,
@@ -400,6 +405,10 @@ impl Step {
             Self::Receipt(step) => step.encode(out),
             Self::Tags(step) => step.encode(out),
             Self::Queue => out.put_u8(QUEUE),
+            Self::Fence(epoch) => {
+                out.put_u8(FENCE);
+                out.put_u64_le(*epoch);
+            }
             Self::Transfer(step) => step.encode(out),
             Self::AdvanceClock(version) => put_versioned(out, ADVANCE_CLOCK, *version),
             Self::Finish { transaction, decision } => {
@@ -466,6 +475,7 @@ impl Step {
         Ok(match step {
             ADVANCE_CLOCK => Self::AdvanceClock(version),
             QUEUE => Self::Queue,
+            FENCE => Self::Fence(reader.u64("epoch")?),
             EXPIRE => Self::Expire(Sweep::decode(reader)?),
             CHECKPOINT_LEASES => Self::CheckpointLeases {
                 after: reader.u64("number of checkpoints")?,

@@ -36,7 +36,7 @@ use krita_proto::ring::HashRange;
 use krita_proto::routing::KEY_BYTES_MAX;
 use krita_proto::sharding::ShardNumber;
 
-use super::receipt::take_record_key;
+use super::receipt::{idempotency_bytes, put_records, take_records};
 use super::step::Step;
 use super::unique::{claims_bytes, put_claims, take_claims};
 use super::{
@@ -45,7 +45,7 @@ use super::{
 use crate::history::{Handover, HistoryRecord};
 use crate::indexes::{IndexId, put_string, take_string};
 use crate::ownership::journal::JournalPosition;
-use crate::receipts::{RECORD_KEY_BYTES, Record};
+use crate::receipts::Record;
 use crate::sessions::SessionChunk;
 use crate::unique::{Claim, ENFORCED_MAX};
 use crate::versions::VERSION_MAX;
@@ -552,11 +552,7 @@ impl Import {
             put_block(out, record.value());
         }
         put_block(out, self.sessions.as_ref().map_or(&[][..], |chunk| &chunk.as_bytes()[..]));
-        out.put_u16_le(self.records.len() as u16);
-        for record in &self.records {
-            out.put_slice(record.key().as_bytes());
-            put_block(out, record.value());
-        }
+        put_records(out, &self.records);
     }
 
     fn decode(reader: &mut Reader<'_>, lease_ttls: LeaseTtls) -> Result<Self, CommandError> {
@@ -575,11 +571,7 @@ impl Import {
         let history = history.collect::<Result<_, CommandError>>()?;
         let sessions = Some(take_block(reader)?).filter(|block| !block.is_empty()).map(SessionChunk::decode);
         let sessions = sessions.transpose().map_err(|_| CommandError::InvalidTransferStep)?;
-        let records = (0..reader.u16("number of idempotency records")?).map(|_| {
-            let key = take_record_key(reader)?;
-            Record::decode(key, take_block(reader)?).ok_or(CommandError::InvalidTransferStep)
-        });
-        let records = records.collect::<Result<_, CommandError>>()?;
+        let records = take_records(reader)?;
         Ok(Self {
             sequence,
             cursor,
@@ -629,10 +621,6 @@ pub(crate) fn take_optional_range(reader: &mut Reader<'_>) -> Result<Option<Hash
 
 fn record_bytes(record: &HistoryRecord) -> usize {
     2 + record.key().len() + 4 + record.value().len()
-}
-
-fn idempotency_bytes(record: &Record) -> usize {
-    RECORD_KEY_BYTES + 4 + record.value().len()
 }
 
 fn put_keys(out: &mut BytesMut, keys: &[Bytes]) {

@@ -28,6 +28,7 @@ mod buckets;
 mod flatten;
 mod periods;
 mod pieces;
+mod receipts;
 mod record;
 mod recordings;
 #[cfg(test)]
@@ -37,6 +38,7 @@ mod transfer;
 pub use buckets::{Buckets, Retention};
 use periods::Periods;
 pub use pieces::{LargeValue, is_piece};
+pub use receipts::{is_receipt, ring_position_of};
 use record::Event;
 pub use record::{
     Assembler, COPIED_VALUE_BYTES_MAX, HistoryRecord, Position, Previous, STORED_RECORD_BYTES_MAX, records_in,
@@ -62,6 +64,8 @@ const ARCHIVED: u64 = 1 << 63;
 
 /// The bit of the encoded ceiling that announces the recordings of previous values. No version has it.
 const HAS_PREVIOUS: u64 = 1 << 62;
+/// The bit of the encoded ceiling that stores [`History::has_receipts`]. No version has it.
+const HAS_RECEIPTS: u64 = 1 << 61;
 
 /// What a shard knows about its history, apart from the records.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
@@ -75,6 +79,8 @@ pub struct History {
     latest: u64,
     changes_total: u64,
     is_archived: bool,
+    /// Implies `is_archived`.
+    has_receipts: bool,
 }
 
 impl History {
@@ -127,6 +133,11 @@ impl History {
         self.is_archived
     }
 
+    /// Whether the history also gets each new idempotency record.
+    pub fn has_receipts(&self) -> bool {
+        self.has_receipts
+    }
+
     /// The length of the longest value of which the history keeps a copy.
     pub fn value_bytes_max(&self) -> usize {
         if self.is_archived { VALUE_BYTES_MAX } else { COPIED_VALUE_BYTES_MAX }
@@ -134,8 +145,8 @@ impl History {
 
     /// Encodes the history's section of the machine state: floor, ceiling, latest version and number of changes (u64
     /// each, little-endian), then the recordings, the buckets, and if there are any, the recordings of previous
-    /// values and the periods. `None` if the shard has never been watched. The ceiling includes [`ARCHIVED`] and
-    /// [`HAS_PREVIOUS`].
+    /// values and the periods. `None` if the shard has never been watched. The ceiling includes [`ARCHIVED`],
+    /// [`HAS_RECEIPTS`] and [`HAS_PREVIOUS`].
     pub(super) fn encode(&self) -> Option<Bytes> {
         if *self == Self::default() {
             return None;
@@ -143,6 +154,7 @@ impl History {
         let mut out = BytesMut::new();
         let ceiling = if self.is_archived { self.ceiling | ARCHIVED } else { self.ceiling };
         let ceiling = if self.previous_recordings.is_empty() { ceiling } else { ceiling | HAS_PREVIOUS };
+        let ceiling = if self.has_receipts { ceiling | HAS_RECEIPTS } else { ceiling };
         for field in [self.floor, ceiling, self.latest, self.changes_total] {
             out.put_u64_le(field);
         }
@@ -189,7 +201,8 @@ impl History {
         let (floor, ceiling) = (reader.u64("floor")?, reader.u64("ceiling")?);
         Ok(Self {
             floor,
-            ceiling: ceiling & !(ARCHIVED | HAS_PREVIOUS),
+            ceiling: ceiling & !(ARCHIVED | HAS_PREVIOUS | HAS_RECEIPTS),
+            has_receipts: ceiling & HAS_RECEIPTS != 0,
             is_archived: ceiling & ARCHIVED != 0,
             latest: reader.u64("latest version")?,
             changes_total: reader.u64("number of changes")?,
@@ -244,7 +257,11 @@ impl Machine {
             HistoryStep::StopEndedBefore(time_ms) => history.stop_ended_before(time_ms.min(now_ms)),
             HistoryStep::Reserve(ceiling) => history.ceiling = history.ceiling.max(ceiling),
             HistoryStep::Advance(promised) => self.clock.advance_to(promised),
-            HistoryStep::SetArchived(is_archived) => history.is_archived = is_archived,
+            HistoryStep::SetArchived(is_archived) => {
+                history.is_archived = is_archived;
+                history.has_receipts &= is_archived;
+            }
+            HistoryStep::ArchiveReceipts => (history.is_archived, history.has_receipts) = (true, true),
             HistoryStep::Trim(through) => {
                 history.floor = history.floor.max(through.min(history.buckets.newest()));
                 history.buckets.trim(history.floor);

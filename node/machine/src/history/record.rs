@@ -185,7 +185,7 @@ impl HistoryRecord {
             && position.ordinal < u16::MAX;
         let change = decode(position, &value).ok()?.filter(|_| is_valid)?;
         Some(Self {
-            position: Position { imported: Some(placement.position(&change.key)), ..position },
+            position: Position { imported: Some(super::ring_position_of(&change, placement)), ..position },
             value,
         })
     }
@@ -249,7 +249,8 @@ pub(super) fn inserts(
         Previous::Absent => (Some(ABSENT), &[][..]),
         Previous::Value(value) => (Some(value.len() as u32), &value[..]),
     };
-    assert!(value.len().max(previous.len()) <= COPIED_VALUE_BYTES_MAX, "a larger value is omitted");
+    // An idempotency record has no previous value, and may use its space.
+    assert!(value.len() + previous.len() <= 2 * COPIED_VALUE_BYTES_MAX, "a larger value is omitted");
     let kind = if previous_length.is_some() { kind | HAS_PREVIOUS } else { kind };
     let length = HEADER_BYTES + if deadline.is_none() { 0 } else { DEADLINE_BYTES } + key.len() + value.len();
     let length = length + previous_length.map_or(0, |_| PREVIOUS_LENGTH_BYTES + previous.len());

@@ -90,6 +90,7 @@ impl Machine {
                 | Step::Expire(_)
                 | Step::CheckpointLeases { .. }
                 | Step::Receipt(_)
+                | Step::Fence(_)
                 | Step::Tags(_),
             ) => owns_scope,
             // The positions of claims are checked when the step is applied.

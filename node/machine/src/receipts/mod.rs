@@ -80,6 +80,7 @@ impl Machine {
         if is_final(command, &applied.outcome) {
             let record = Record::new(key, receipt, self.log_time_ms, applied.version, &applied.outcome);
             self.store_record(&record, stored, &mut applied.changes);
+            self.add_receipt_to_history(&record, &mut applied.changes);
         }
     }
 
@@ -96,12 +97,20 @@ impl Machine {
             }
             ReceiptStep::Claim { .. } => Outcome::Applied(Vec::new()).alone(),
             ReceiptStep::Claims { records_max, receipts } => self.claim_all(receipts, *records_max, stored),
-            ReceiptStep::Sweep(keys) => {
+            ReceiptStep::Restore(records) => {
+                let mut applied = Outcome::Finished.alone();
+                for record in records {
+                    self.store_record(record, stored, &mut applied.changes);
+                    self.add_receipt_to_history(record, &mut applied.changes);
+                }
+                applied
+            }
+            ReceiptStep::Sweep(keys) | ReceiptStep::Delete(keys) => {
                 let mut applied = Outcome::Finished.alone();
                 // Check each record again, because its idempotency key may have been reused since the leader read the
                 // record.
                 for record in keys.iter().filter_map(|key| stored.record(*key)) {
-                    if self.is_obsolete(&record, self.log_time_ms) {
+                    if matches!(step, ReceiptStep::Delete(_)) || self.is_obsolete(&record, self.log_time_ms) {
                         self.ledger.remove(&record);
                         self.mix(0, 9 << 32, record.key().as_bytes());
                         applied.changes.extend(record.removals(0));
@@ -150,6 +159,7 @@ impl Machine {
         let claim =
             Record::new(receipt.claim_key(), receipt, self.log_time_ms, 0, &Outcome::Applied(Vec::new()));
         self.store_record(&claim, stored, changes);
+        self.add_receipt_to_history(&claim, changes);
     }
 
     fn store_record(&mut self, record: &Record, stored: &impl KeyVersions, changes: &mut Changes) {

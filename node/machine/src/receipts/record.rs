@@ -19,7 +19,7 @@ use krita_engine::{Change, INLINE_VALUE_BYTES_MAX};
 
 use crate::Outcome;
 use crate::command::receipt::{ID_BYTES, Receipt, ReceiptId, TokenTag};
-use crate::sessions::{OUTCOME_BYTES_MAX, decode_outcome, encode_outcome};
+use crate::sessions::{OUTCOME_BYTES_MAX, decode_outcome, decode_version, encode_outcome};
 use crate::spaces::RECEIPTS;
 
 /// The length of a [`RecordKey`].
@@ -44,6 +44,8 @@ const RECORD_BYTES_MAX: usize = HEADER_BYTES + TAG_BYTES + OUTCOME_BYTES_MAX;
 const CHUNKS_MAX: usize = RECORD_BYTES_MAX.div_ceil(INLINE_VALUE_BYTES_MAX);
 
 const _: () = {
+    assert!(RECORD_KEY_BYTES == krita_proto::restore::RECORD_KEY_BYTES);
+    assert!(RECORD_KEY_BYTES + RECORD_BYTES_MAX <= 2 * crate::history::COPIED_VALUE_BYTES_MAX);
     assert!(CHUNKS_MAX < u8::MAX as usize && CHUNKS_MAX < RECORD_PAGE_ITEMS_MAX);
     assert!(
         RECORD_BYTES_MAX + CHUNKS_MAX * (RECORD_KEY_BYTES + 1) < RECORD_PAGE_BYTES_MAX,
@@ -140,7 +142,8 @@ impl Record {
 
     /// Reads a record that a peer has sent; `None` if it is malformed.
     pub fn decode(key: RecordKey, value: Bytes) -> Option<Self> {
-        Some(Self { key, value }).filter(|record| record.outcome().is_some())
+        Some(Self { key, value })
+            .filter(|record| record.value.len() <= RECORD_BYTES_MAX && record.outcome().is_some())
     }
 
     /// Builds a record from the value of its first item; `None` if more chunks may follow.
@@ -171,7 +174,13 @@ impl Record {
         })
     }
 
-    pub(super) fn has_expired(&self, now_ms: u64) -> bool {
+    /// The version of the write whose outcome this is; 0 for a claim or a failure.
+    pub fn version(&self) -> u64 {
+        self.value.get(self.outcome_offset()..).and_then(decode_version).unwrap_or(0)
+    }
+
+    /// Whether the record counts as absent at a log time.
+    pub fn has_expired(&self, now_ms: u64) -> bool {
         self.field(0).is_some_and(|field| field & !HAS_TAG <= now_ms)
     }
 

@@ -406,3 +406,57 @@ fn only_a_step_that_completes_a_request_can_have_a_receipt() {
     let encoded = command.with_receipt(receipt(1, 1), ANCHOR).encode();
     assert_eq!(WriteCommand::decode(&encoded), Err(CommandError::InvalidReceipt));
 }
+
+#[test]
+fn archived_history_has_each_record_beside_its_writes() {
+    use crate::command::history::HistoryStep;
+    use crate::history::{Assembler, is_receipt, ring_position_of};
+    for (step, anchors) in
+        [(HistoryStep::SetArchived(true), vec![]), (HistoryStep::ArchiveReceipts, vec![ANCHOR - 1, ANCHOR])]
+    {
+        let mut shard = Shard::default();
+        for step in [step, HistoryStep::Record(vec![Default::default()])] {
+            shard.apply(shard.command(Vec::new(), Step::History(step)));
+        }
+        let command = two_parts(&shard);
+        let (applied, mut items) = (shard.machine.apply(3, &command, &shard.stored), BTreeMap::new());
+        for change in applied.changes {
+            if let Change::Insert { space: crate::spaces::HISTORY, key, value } = change {
+                assert_eq!(items.insert(key, value), None, "two changes have one position");
+            }
+        }
+        let changes =
+            items.into_iter().map(|(key, value)| Assembler::default().push(&key, value).unwrap().unwrap().0);
+        let (records, writes): (Vec<_>, Vec<_>) =
+            changes.inspect(|it| assert_eq!(it.version, applied.version)).partition(is_receipt);
+        let mut found =
+            Vec::from_iter(records.iter().map(|it| ring_position_of(it, shard.machine.placement())));
+        found.sort_unstable();
+        assert_eq!((found, writes.len()), (anchors, 2));
+    }
+}
+
+#[test]
+fn restored_record_answers_a_retry_until_it_is_deleted() {
+    let (mut source, mut target, key) =
+        (Shard::default(), Shard::default(), RecordKey::new(ANCHOR, receipt(1, 1).id));
+    let outcome = source.write(receipt(1, 1), add("a", 1));
+    let record = source.stored.record(key).unwrap();
+    assert_eq!(record.version(), source.stored.keys[&b"a"[..]].0);
+    for _ in 0..2 {
+        target.apply(target.command(Vec::new(), Step::Receipt(ReceiptStep::Restore(vec![record.clone()]))));
+    }
+    assert_eq!((target.write(receipt(1, 1), add("a", 1)), target.stored.keys.len()), (outcome, 0));
+    target.apply(target.command(Vec::new(), Step::Receipt(ReceiptStep::Delete(vec![key]))));
+    target.write(receipt(1, 1), add("a", 1));
+    assert_eq!(target.stored.keys.len(), 1);
+}
+
+#[test]
+fn fence_only_rises_and_survives_a_restart() {
+    let mut shard = Shard::default();
+    for epoch in [7, 3] {
+        shard.apply(shard.command(Vec::new(), Step::Fence(epoch)));
+    }
+    assert_eq!(shard.machine.standby_fence(), 7);
+}

@@ -121,6 +121,12 @@ pub(crate) fn decode_outcome(bytes: &[u8]) -> Option<Outcome> {
     reader.is_empty().then(|| remembered.result.outcome())
 }
 
+/// The version that was passed to [`encode_outcome`], if the outcome is a success.
+pub(crate) fn decode_version(bytes: &[u8]) -> Option<u64> {
+    let result = Remembered::decode(&mut ByteReader::new(bytes)).ok()?.result;
+    if let FinalOutcome::Applied { version, .. } = result { Some(version) } else { None }
+}
+
 fn digest_bytes(digest: u32) -> usize {
     if digest == 0 { 0 } else { DIGEST_BYTES }
 }

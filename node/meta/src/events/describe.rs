@@ -84,6 +84,7 @@ pub fn describe(state: &MetaState, command: &Command, now_ms: u64) -> Option<v1:
         Command::RecordBackup { .. } => Event::new(Kind::BackupFinished, "a backup has finished"),
         Command::RecordRestore(restore) => restored(restore),
         Command::RangeDeleted(deletion) => range_deleted(deletion),
+        Command::Standby(next) => standby_changed(state.standby.mode(), next)?,
         Command::Restore(next) if next.phase == Phase::Abandoned as u32 => {
             Event::new(Kind::RestoreAbandoned, "an unfinished restore was abandoned").warning()
         }
@@ -145,6 +146,7 @@ pub fn describe(state: &MetaState, command: &Command, now_ms: u64) -> Option<v1:
         | Command::SetTagPhase { .. }
         | Command::ReportArchive { .. }
         | Command::Restore(_)
+        | Command::SetRecordSlices(_)
         | Command::ResetArchive(_)
         | Command::Quota(QuotaCommand::RecordUsage(_))
         | Command::RebuildIndex(_) => return None,
@@ -415,6 +417,20 @@ fn range_deleted(deletion: &v1::MetaRangeDeletion) -> Event {
         "{caller} deleted {range} with {bound}{deleted} keys; to undo that, restore with --at {time}"
     );
     Event::new(Kind::RangeDeleted, message).prefix(prefix)
+}
+
+fn standby_changed(before: v1::ClusterMode, next: &v1::MetaStandby) -> Option<Event> {
+    use v1::ClusterMode::{Demoted, Following, Loading, Primary};
+    let message = match (before, next.mode()) {
+        (Primary, Primary) | (Demoted, Demoted) | (Loading | Following, Loading | Following) => return None,
+        (_, Demoted) => "the cluster was demoted, and is read-only".to_owned(),
+        (_, Loading | Following) => "the cluster has become a standby".to_owned(),
+        (Demoted, Primary) => "the demotion of the cluster was undone".to_owned(),
+        (Loading | Following, Primary) => {
+            format!("the standby was promoted with the data of {}", format_time(next.as_of_ms))
+        }
+    };
+    Some(Event::new(Kind::StandbyChanged, message))
 }
 
 fn restored(restore: &v1::ClusterRestore) -> Event {

@@ -85,11 +85,19 @@ impl<R: Runtime> Admission<R> {
         operations: impl Operations<'a>,
     ) -> Result<(), Failure> {
         origin.check_features(self.meta.feature())?;
+        self.check_mode(replica, origin)?;
         check_ownership(replica, origin)?;
         self.check_disk_space(replica, origin, operations.clone())?;
         self.check_quotas(origin)?;
         self.check_capacity(replica, origin)?;
         check_clock(replica, operations)
+    }
+
+    /// Fails if the cluster is read-only, unless `epoch` is that of the standby's follower. Other writers pass 0.
+    #[inline]
+    pub fn check_writable(&self, replica: &Replica<R>, epoch: u64) -> Result<(), Failure> {
+        let fence = replica.machine().data().map_or(0, |machine| machine.standby_fence());
+        self.meta.state().as_ref().map_or(Ok(()), |state| state.standby.admit(epoch, fence))
     }
 
     /// Whether the write stores a value under an exceeded quota.
@@ -124,6 +132,21 @@ impl<R: Runtime> Admission<R> {
         &self.capacity
     }
 
+    /// A transaction takes effect with its coordinator's decision, so its participants need no check.
+    #[inline]
+    fn check_mode(&self, replica: &Replica<R>, origin: Origin<'_>) -> Result<(), Failure> {
+        match origin {
+            Origin::Write(write) | Origin::Shrinking(write) if write.changes_data() => {
+                self.check_writable(replica, 0)
+            }
+            Origin::Coordinator(whole) if whole.changes_data() => {
+                self.check_writable(replica, whole.standby_epoch)
+            }
+            Origin::QueueWorker => self.check_writable(replica, 0),
+            Origin::Write(_) | Origin::Shrinking(_) | Origin::Coordinator(_) | Origin::Participant => Ok(()),
+        }
+    }
+
     #[inline]
     fn check_disk_space<'a>(
         &self,
@@ -143,6 +166,8 @@ impl<R: Runtime> Admission<R> {
     fn check_quotas(&self, origin: Origin<'_>) -> Result<(), Failure> {
         let exceeded = match origin {
             Origin::Write(write) => storage_quotas::exceeded(&self.meta, write.operations.iter()),
+            // The primary has admitted what a standby's follower writes.
+            Origin::Coordinator(whole) if whole.standby_epoch != 0 => None,
             Origin::Coordinator(whole) => storage_quotas::exceeded(&self.meta, whole.quota_operations()),
             Origin::Shrinking(_) | Origin::Participant | Origin::QueueWorker => None,
         };

@@ -44,6 +44,8 @@ pub enum Blocked {
 pub struct BlockedRequests {
     requests: Vec<Blocked>,
     is_retry_due: bool,
+    /// Until then, a write fails instead of being proposed again.
+    refuses_writes_until: Instant,
 }
 
 impl BlockedRequests {
@@ -173,6 +175,10 @@ impl Blocked {
     }
 }
 
+fn fenced() -> Failure {
+    Failure::unavailable("the cluster's mode has changed while the write waited for a lock; retry")
+}
+
 /// Whether a blocked write would still find a lock. In escrow, other transactions can outlast `holder`.
 fn is_still_locked(machine: &ShardMachine, holder: &TransactionId, keys: &[Bytes]) -> bool {
     machine.is_prepared(holder)
@@ -190,6 +196,14 @@ impl<R: Runtime> Replica<R> {
             || self.proposals.has_copy(identity, (self.state.applied_term, self.state.applied))
     }
 
+    /// Fails the writes that are blocked, and those that would be proposed again before `until`. They were admitted
+    /// earlier, so they could otherwise commit after the cluster has become read-only.
+    pub fn refuse_blocked_writes(&mut self, until: Instant) {
+        self.blocked.refuses_writes_until = until.max(self.blocked.refuses_writes_until);
+        let writes = self.blocked.requests.extract_if(.., |blocked| matches!(blocked, Blocked::Write { .. }));
+        writes.for_each(|blocked| blocked.fail(fenced()));
+    }
+
     /// Retries the blocked requests if a lock may have been released. Returns true if Raft may have new output.
     pub fn retry_blocked(&mut self, now: Instant) -> bool {
         let Some(requests) = self.blocked.take_for_retry() else { return false };
@@ -203,6 +217,7 @@ impl<R: Runtime> Replica<R> {
                 {
                     self.blocked.push(blocked)
                 }
+                Blocked::Write { .. } if now < self.blocked.refuses_writes_until => blocked.fail(fenced()),
                 Blocked::Write { payload, waiter, deadline, .. } => {
                     self.proposer().propose_again(now, payload, deadline, waiter);
                 }

@@ -126,6 +126,7 @@ impl<R: Runtime> UnconfirmedReads<'_, R> {
             | ShardOperation::UniqueClaims(_)
             | ShardOperation::Queue(_)
             | ShardOperation::QuotaUsage
+            | ShardOperation::Backup(_)
             | ShardOperation::Transfer(_)
             | ShardOperation::Order(_)
             | ShardOperation::Recover(_)

@@ -8,7 +8,7 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use krita_node_machine::history::Position;
+use krita_node_machine::history::{Position, ring_position_of};
 use krita_proto::placement::KeyPlacement;
 use krita_proto::ring::HashRange;
 use krita_proto::v1;
@@ -92,7 +92,7 @@ impl Merge {
             let next = sources.clone().map(|part| part.next.transaction_start()).min();
             let mut part = Part::new(hash_range, next.expect("the old parts cover the new ones"));
             let is_kept = |change: &&v1::Change| {
-                transaction_of(change) < part.next && placement.keys_in(hash_range).contains_key(&change.key)
+                transaction_of(change) < part.next && hash_range.contains(ring_position_of(change, placement))
             };
             let changes = sources.flat_map(|source| &source.complete).filter(is_kept).cloned().collect();
             part.append(changes);

@@ -2,7 +2,7 @@
 
 use krita_engine::PinnedView;
 use krita_node_base::failure::Failure;
-use krita_node_machine::history::{Assembler, History, Position, is_piece};
+use krita_node_machine::history::{Assembler, History, Position, is_piece, ring_position_of};
 use krita_node_machine::spaces::HISTORY;
 use krita_node_replica::replica::reads::index_failure;
 use krita_proto::error::ErrorCode;
@@ -155,7 +155,7 @@ impl ShardPage {
             .iter()
             .any(|RangeAfter { range, after }| change.version > *after && range.contains(&change.key))
             && is_piece(&change) == self.wants_pieces
-            && self.filter.is_none_or(|part| part.contains_key(&change.key))
+            && self.filter.is_none_or(|part| part.range.contains(ring_position_of(&change, part.placement)))
         {
             self.bytes_left = self.bytes_left.saturating_sub(size_of_change(&change));
             self.is_full = self.bytes_left == 0;

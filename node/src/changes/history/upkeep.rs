@@ -165,6 +165,13 @@ impl Policy {
         // that the target has imported.
         let is_transferring = ownership.stage().moving_range().is_some();
         let has_keys = ownership.is_plain() || ownership.range().is_some() || is_transferring;
+        if has_keys
+            && self.is_archived
+            && !history.has_receipts()
+            && self.feature >= Feature::RecordBackups.version()
+        {
+            return Some(HistoryStep::ArchiveReceipts);
+        }
         // A leader that has just started may not know yet that continuous backup is enabled.
         if has_keys && self.is_archived != history.is_archived() && (self.is_archived || has_led(TRIM_GRACE))
         {

@@ -42,6 +42,7 @@ use self::range::{Scope, WatchRange};
 pub(crate) use self::scan::ShardScanner;
 use krita_node_api::metrics;
 use krita_node_api::metrics::CoreMetrics;
+use krita_node_api::request::long_poll::Receipts;
 use krita_node_api::tracer::StageRecorder;
 use krita_node_base::budget::{Budget, Share};
 use krita_node_base::failure::Failure;
@@ -104,9 +105,10 @@ impl<R: Runtime, H: History + 'static> Hub<R, H> {
         scanner: &impl ShardScanner,
         cluster: ClusterInfo,
         request: v1::Watch,
+        receipts: Receipts,
         stages: &StageRecorder,
     ) -> Result<Bytes, Failure> {
-        let reply = poll::poll(self, scanner, cluster, request, stages).await?;
+        let reply = poll::poll(self, scanner, cluster, request, receipts, stages).await?;
         self.metrics.watches.changes.update(|changes| changes + reply.changes.len() as u64);
         Ok(reply.encode())
     }

@@ -9,8 +9,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use krita_node_api::request::long_poll::Receipts;
 use krita_node_api::tracer::StageRecorder;
 use krita_node_base::failure::Failure;
+use krita_node_machine::history::is_receipt;
 use krita_node_machine::versions::{VERSION_MAX, VERSIONS_PER_MS, version_at};
 use krita_proto::error::ErrorCode;
 use krita_proto::keys::successor;
@@ -59,6 +61,7 @@ pub(super) struct Poll<'a, R: Runtime, H: History, S> {
     codec: CursorCodec,
     limit: PageLimit,
     selection: Selection,
+    receipts: Receipts,
     began: Instant,
     /// The log time at `began`, as a version. A lower version is not in the future, even if no shard has issued it.
     present: u64,
@@ -98,6 +101,7 @@ pub(super) async fn poll<R: Runtime, H: History + 'static>(
     scanner: &impl ShardScanner,
     cluster: ClusterInfo,
     request: v1::Watch,
+    receipts: Receipts,
     stages: &StageRecorder,
 ) -> Result<Reply, Failure> {
     use v1::watch::From;
@@ -120,6 +124,7 @@ pub(super) async fn poll<R: Runtime, H: History + 'static>(
         range,
         limit: PageLimit { changes_max, bytes_max: REPLY_BYTES_MAX },
         selection: Selection::of(&request)?,
+        receipts,
         began: now,
         present: version_at(cluster.log_time_ms),
         wait_until: now + Duration::from_millis(wait_ms.min(WAIT_MS_MAX).into()),
@@ -527,12 +532,16 @@ impl<R: Runtime, H: History + 'static, S: ShardScanner> Poll<'_, R, H, S> {
         limit: PageLimit,
     ) -> Result<Page, Interrupt> {
         tail.reach(0).await?;
-        match tail.page(&self.range, from, until, limit) {
-            Some(page) => Ok(page),
+        let mut page = match tail.page(&self.range, from, until, limit) {
+            Some(page) => page,
             None => {
-                Box::pin(self.hub.catch_up(tail, Wanted { range: &self.range, from, until, limit })).await
+                Box::pin(self.hub.catch_up(tail, Wanted { range: &self.range, from, until, limit })).await?
             }
+        };
+        if self.receipts == Receipts::Omit {
+            page.items.retain(|item| !is_receipt(item.change()));
         }
+        Ok(page)
     }
 
     fn tail(&self) -> Rc<Tail> {

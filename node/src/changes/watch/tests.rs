@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::{join, join_all};
 use krita_node_api::metrics::CoreMetrics;
+use krita_node_api::request::long_poll::Receipts;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_meta::identity::ClusterId;
@@ -309,7 +310,8 @@ fn run(test: impl AsyncFnOnce(World) + 'static) {
 
 impl World {
     async fn poll_on(&self, node: usize, request: v1::Watch) -> Result<v1::WatchReply, ErrorCode> {
-        let reply = self.hubs[node].poll(&self.fake, CLUSTER, request, &Default::default()).await;
+        let reply =
+            self.hubs[node].poll(&self.fake, CLUSTER, request, Receipts::Omit, &Default::default()).await;
         Ok(v1::WatchReply::decode(reply.map_err(|failure| failure.code)?).unwrap())
     }
 

@@ -196,16 +196,21 @@ impl<R: Runtime> IdempotencyRecords<R> {
         receipt: Receipt,
         deadline: Instant,
     ) -> Result<Outcome, Failure> {
-        let admitted = self.replicas.inspect(shard, |replica| self.check_disk_space(replica, receipt.token));
-        admitted.ok_or_else(closed)?.inspect_err(|_| self.metrics.idempotency.count_claim(Claim::Full))?;
+        let admitted = self.replicas.inspect(shard, |replica| self.admit_claim(replica, receipt.token));
+        admitted.ok_or_else(closed)?.inspect_err(|failure| {
+            if failure.code != ErrorCode::PermissionDenied {
+                self.metrics.idempotency.count_claim(Claim::Full);
+            }
+        })?;
         let request = ClientRequest { receipt: Some(receipt), ..ClientRequest::default() };
         let request = request.within(HashRange::at(receipt.claim_position()));
         let step = ReceiptStep::Claim { records_max: self.meta.setting(Setting::IdempotencyRecordsMax) };
         self.commit(shard, request, Step::Receipt(step), deadline).await.map_err(not_recorded)
     }
 
-    /// Fails if the disks have no space for a new claim of this token.
-    fn check_disk_space(&self, replica: &Replica<R>, token: TokenTag) -> Result<(), Failure> {
+    /// Fails if the cluster is read-only, or if the disks have no space for a new claim of this token.
+    fn admit_claim(&self, replica: &Replica<R>, token: TokenTag) -> Result<(), Failure> {
+        self.admission.check_writable(replica, 0)?;
         match self.admission.disk_space().rejection_of_values(replica) {
             Some(disk_full) => Err(disk_full),
             None => {

@@ -2,6 +2,7 @@
 
 mod report;
 mod restore;
+pub(super) mod standby;
 
 use std::path::PathBuf;
 use std::time::Duration;

@@ -70,7 +70,7 @@ impl<R: Runtime> IdempotencyRecords<R> {
     ) -> Result<Vec<Receipt>, Failure> {
         let admitted = self.replicas.inspect(shard, |replica| {
             let is_admitted = |receipt: &Receipt| {
-                stores_claim(replica, receipt) && self.check_disk_space(replica, receipt.token).is_ok()
+                stores_claim(replica, receipt) && self.admit_claim(replica, receipt.token).is_ok()
             };
             receipts.iter().copied().filter(is_admitted).collect::<Vec<_>>()
         });
@@ -98,7 +98,7 @@ impl<R: Runtime> IdempotencyRecords<R> {
         let pending_entries = replica.raft().last_index().0.saturating_sub(replica.applied().0);
         let records = machine.ledger().records_of(receipt.token) + pending_entries * CLAIMS_MAX as u64;
         records < self.meta.setting(Setting::IdempotencyRecordsMax)
-            && self.check_disk_space(replica, receipt.token).is_ok()
+            && self.admit_claim(replica, receipt.token).is_ok()
     }
 }
 

@@ -1,0 +1,101 @@
+//! A standby cluster: a read-only copy that follows the archive of a primary, and can replace it.
+//! `docs/internals/standby.md` describes the design.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `record` | the standby record of shard 0, and the right to write that it gives to one command |
+//! | `batches` | divides the archived changes into transactions |
+//! | `load` | gives the cluster one state of the archive, whatever it had before |
+//! | `follower` | `standby follow` |
+//! | `switch` | `standby promote` and `standby demote` |
+
+mod batches;
+mod follower;
+mod load;
+mod record;
+mod switch;
+
+use std::time::Duration;
+
+pub use follower::{OnDivergence, follow};
+pub use krita_proto::v1::ClusterMode;
+use krita_proto::v1::MetaSnapshotExtension;
+use kritaclient::Error;
+use kritaclient::blocking::Client;
+pub(crate) use record::Lineage;
+use record::StandbyRecord;
+pub use switch::{Promotion, Switch, demote, promote, undo_demotion};
+
+use crate::steps::read_state;
+use crate::{BackupError, Mode, Observer, OnTimeout, RestoreOptions};
+
+/// How often a location, or a record that another command changes, is checked.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// A standby needs everything that a restore of all keys needs.
+const RESTORE: RestoreOptions = RestoreOptions {
+    mode: Mode::IntoEmpty,
+    dry_run: false,
+    on_timeout: OnTimeout::Retry,
+    allow_incomplete: false,
+};
+
+/// A cluster's part in a pair of primary and standby.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Status {
+    /// Whether it is a primary, demoted or a standby.
+    pub mode: ClusterMode,
+    /// What it follows, if it is a standby.
+    pub source: Option<Followed>,
+}
+
+/// How far a standby has followed its primary.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Followed {
+    /// The path or URL of the archive.
+    pub location: String,
+    /// The primary's time of the data that the standby has or is loading, in milliseconds since 1970.
+    pub as_of_ms: u64,
+    /// The age of that data by the standby's clock.
+    pub lag_ms: u64,
+}
+
+/// Requires the monitor permission, or read permission on all keys.
+pub fn status(client: &Client) -> Result<Status, BackupError> {
+    let record = StandbyRecord::read(client)?;
+    let (as_of_ms, location) = (record.as_of_ms, record.progress.location.clone());
+    let lag_ms = client.cluster_status()?.log_time_ms.saturating_sub(as_of_ms);
+    Ok(Status {
+        mode: record.mode,
+        source: record.is_standby().then_some(Followed { location, as_of_ms, lag_ms }),
+    })
+}
+
+pub(crate) fn is_standby(state: &MetaSnapshotExtension) -> bool {
+    state
+        .standby
+        .as_ref()
+        .is_some_and(|it| matches!(it.mode(), ClusterMode::Loading | ClusterMode::Following))
+}
+
+/// Returns once the cluster is not a standby. So both sites can run an archiver all the time.
+pub(crate) fn await_promotion(client: &Client, observer: &dyn Observer) -> Result<(), Error> {
+    let check = || Ok(read_state(client)?.as_ref().is_some_and(is_standby));
+    if check()? {
+        observer.note("this cluster is a standby, so archiving starts once it is promoted");
+        while matches!(check(), Ok(true) | Err(Error::Unavailable(_))) {
+            std::thread::sleep(4 * POLL_INTERVAL);
+        }
+    }
+    Ok(())
+}
+
+/// The state with which the cluster was last promoted.
+pub(crate) fn promoted_from(client: &Client) -> Result<Option<Lineage>, BackupError> {
+    let Some(state) = read_state(client)? else { return Ok(None) };
+    Ok(StandbyRecord::decode(client, state)?.progress.promoted_from)
+}
+
+fn refused<T>(reason: impl Into<String>) -> Result<T, BackupError> {
+    Err(BackupError::Refused(reason.into()))
+}

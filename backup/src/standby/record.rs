@@ -1,0 +1,163 @@
+//! The standby record of shard 0, as one command holds it.
+//!
+//! A command **takes over** by raising the record's epoch and fencing every shard. No write of an earlier epoch can
+//! commit after that, not even one whose outcome was unknown. So a command also takes over after each of its own
+//! failures.
+
+use krita_proto::routing::TRANSACTION_BYTES_MAX;
+use krita_proto::v1::{self, ClusterMode, backup_step::Step, operation::Operation};
+use kritaclient::blocking::Client;
+use kritaclient::{Error, Index};
+use serde::{Deserialize, Serialize};
+
+use super::batches::{CHANGES_MAX, Position, entry_bytes};
+use super::refused;
+use crate::BackupError;
+use crate::part::Record;
+use crate::steps::{in_lanes, position_of, read_state};
+use crate::storage::unique_id;
+
+/// A state of a cluster: all its changes up to a version.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct Lineage {
+    pub(super) cluster_id: String,
+    pub(super) version: u64,
+}
+
+/// The part of the record that only `kritactl` reads.
+#[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Progress {
+    /// Identifies the command that has last taken over.
+    pub(super) owner: String,
+    pub(super) location: String,
+    pub(super) source_cluster_id: String,
+    pub(super) timeline: String,
+    /// The changes of the timeline that are applied; `None` until a load is complete.
+    pub(super) position: Option<Position>,
+    /// The end of a batch that may be applied, in whole or without its idempotency records.
+    pub(super) pending: Option<Position>,
+    /// Whether the standby has all indexes of its primary. The follower sometimes drops the unique ones.
+    pub(super) has_indexes: bool,
+    /// For a demoted cluster: no write has a higher version.
+    pub(super) final_version: Option<u64>,
+    /// For a demoted cluster: the id of the standby that a planned switch promotes in its place.
+    pub(super) successor: Option<String>,
+    pub(super) promoted_from: Option<Lineage>,
+}
+
+/// A copy of the record. Changes to its fields take effect with [`Self::save`].
+pub(super) struct StandbyRecord<'a> {
+    client: &'a Client,
+    revision: u64,
+    epoch: u64,
+    pub(super) mode: ClusterMode,
+    pub(super) as_of_ms: u64,
+    pub(super) progress: Progress,
+}
+
+impl<'a> StandbyRecord<'a> {
+    pub(super) fn read(client: &'a Client) -> Result<Self, BackupError> {
+        match read_state(client)? {
+            Some(state) => Self::decode(client, state),
+            None => refused("standby clusters require feature version 21; upgrade every node"),
+        }
+    }
+
+    pub(super) fn decode(client: &'a Client, state: v1::MetaSnapshotExtension) -> Result<Self, BackupError> {
+        let v1::MetaStandby { mode, revision, epoch, as_of_ms, progress } = state.standby.unwrap_or_default();
+        match (mode.try_into(), serde_json::from_str(if revision == 0 { "{}" } else { &progress })) {
+            (Ok(mode), Ok(progress)) => Ok(Self { client, revision, epoch, mode, as_of_ms, progress }),
+            _ => refused("cannot read the standby record: upgrade kritactl"),
+        }
+    }
+
+    pub(super) fn client(&self) -> &'a Client {
+        self.client
+    }
+
+    pub(super) fn epoch(&self) -> u64 {
+        self.epoch
+    }
+
+    pub(super) fn is_standby(&self) -> bool {
+        matches!(self.mode, ClusterMode::Loading | ClusterMode::Following)
+    }
+
+    /// Stores the record. Fails if another command has changed it since it was read.
+    pub(super) fn save(&mut self) -> Result<(), Error> {
+        let Self { revision, epoch, mode, as_of_ms, .. } = *self;
+        let progress = serde_json::to_string(&self.progress).expect("its keys are text");
+        let next = v1::MetaStandby { mode: mode.into(), revision: revision + 1, epoch, as_of_ms, progress };
+        self.client.backup_step(Step::Standby(next), 0).map(|_| self.revision += 1)
+    }
+
+    /// Makes the next [`Self::take_over`] that of a new command.
+    pub(super) fn claim(&mut self) {
+        self.progress.owner = unique_id();
+    }
+
+    /// Stores the record under a new epoch, and returns once every shard obeys it. No write of an earlier epoch has a
+    /// version above the result.
+    pub(super) fn take_over(&mut self) -> Result<u64, BackupError> {
+        // With a time, the epoch exceeds the shards' fences even after a forced recovery of shard 0.
+        self.epoch = self.client.cluster_status()?.log_time_ms.max(self.epoch + 1);
+        self.save()?;
+        let versions = in_lanes(|lane| {
+            let mut version = 0;
+            lane.walk(|start| {
+                let fenced =
+                    self.client.backup_step(Step::Fence(position_of(&start).unwrap_or(0)), self.epoch)?;
+                version = fenced.version.max(version);
+                Ok(fenced.next)
+            })?;
+            Ok(version)
+        })?;
+        Ok(versions.into_iter().max().unwrap_or(0))
+    }
+
+    /// Drops the selected indexes. The follower creates them again once it has caught up.
+    pub(super) fn drop_indexes(&mut self, is_selected: fn(&Index) -> bool) -> Result<(), Error> {
+        for index in self.client.list_indexes()?.into_iter().filter(is_selected) {
+            self.progress.has_indexes = false;
+            self.save()?;
+            self.client.drop_index(&index.name)?;
+        }
+        Ok(())
+    }
+
+    /// Writes records with distinct keys in one transaction.
+    pub(super) fn write(&self, records: &[Record]) -> Result<(), Error> {
+        match records {
+            [] => Ok(()),
+            _ => self.client.write_to_standby(records.iter().map(operation).collect(), self.epoch),
+        }
+    }
+
+    /// Writes any number of records with distinct keys, but not atomically.
+    pub(super) fn write_in_parts(&self, records: &[Record]) -> Result<(), Error> {
+        assert!(self.mode == ClusterMode::Loading, "applications must not see a part of a transaction");
+        let bytes: usize = records.iter().map(entry_bytes).sum();
+        if records.len() == 1 || records.len() <= CHANGES_MAX && bytes <= TRANSACTION_BYTES_MAX {
+            match self.write(records) {
+                // Only the cluster knows the other limits, such as that on index entries.
+                Err(Error::InvalidRequest(_)) if records.len() > 1 => {}
+                written => return written,
+            }
+        }
+        records.chunks(records.len().div_ceil(2)).try_for_each(|half| self.write_in_parts(half))
+    }
+}
+
+fn operation(record: &Record) -> v1::Operation {
+    let (key, condition) = (record.key.clone(), None);
+    let operation = match (record.value.clone(), record.deadline_ms) {
+        (None, _) => Operation::Delete(v1::OperationDelete { key, condition }),
+        (Some(value), 0) => Operation::Put(v1::OperationPut { key, value, condition }),
+        (Some(value), at_ms) => {
+            let expiry = Some(v1::Expiry { expiry: Some(v1::expiry::Expiry::AtMs(at_ms)) });
+            Operation::PutExpiring(v1::OperationPutExpiring { key, value, condition, expiry })
+        }
+    };
+    v1::Operation { operation: Some(operation) }
+}

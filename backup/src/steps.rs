@@ -1,0 +1,61 @@
+//! Sends the `BackupStep` requests: reads the records of shard 0, and walks the ring for a step of every shard.
+
+use bytes::Bytes;
+use krita_proto::feature::Feature;
+use krita_proto::restore::RECORD_KEY_BYTES;
+use krita_proto::ring::HashRange;
+use krita_proto::v1::{self, backup_step::Step};
+use kritaclient::Error;
+use kritaclient::blocking::Client;
+
+use crate::storage::in_parallel;
+use crate::{BackupError, SHARDS_AT_ONCE};
+
+/// The records of restores and of the standby; `None` if the cluster's feature version is too low for any step.
+pub(crate) fn read_state(client: &Client) -> Result<Option<v1::MetaSnapshotExtension>, Error> {
+    if client.cluster_status()?.feature_version < Feature::RestoreRecord.version() {
+        return Ok(None);
+    }
+    Ok(client.backup_step(Step::ReadState(true), 0)?.state)
+}
+
+/// A part of the ring, which is walked by one thread.
+pub(crate) struct Lane {
+    pub(crate) number: u32,
+    range: HashRange,
+}
+
+/// Runs `walk` for lanes that cover the ring, in parallel. Returns the results in the order of the ring.
+pub(crate) fn in_lanes<T: Send>(
+    walk: impl Fn(Lane) -> Result<T, BackupError> + Sync,
+) -> Result<Vec<T>, BackupError> {
+    let count = SHARDS_AT_ONCE as u32;
+    in_parallel(
+        (1..=count).map(|number| Lane { number, range: HashRange::of_slice(number, count) }).collect(),
+        walk,
+    )
+}
+
+impl Lane {
+    /// Calls `step` with a record key until it has covered the lane. It returns the `next` of its reply.
+    pub(crate) fn walk(
+        &self,
+        mut step: impl FnMut(Bytes) -> Result<Bytes, BackupError>,
+    ) -> Result<(), BackupError> {
+        let mut first = self.range.first().to_be_bytes().to_vec();
+        first.resize(RECORD_KEY_BYTES, 0);
+        let mut start = Bytes::from(first);
+        while self.contains(&start) {
+            start = step(start)?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn contains(&self, record_key: &[u8]) -> bool {
+        position_of(record_key).is_some_and(|position| self.range.contains(position))
+    }
+}
+
+pub(crate) fn position_of(record_key: &[u8]) -> Option<u64> {
+    record_key.first_chunk().copied().map(u64::from_be_bytes)
+}

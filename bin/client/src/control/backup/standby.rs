@@ -1,0 +1,158 @@
+//! `kritactl standby`: its arguments, its confirmations and its output.
+
+use clap::{Args, Subcommand, ValueHint};
+use krita_backup::standby::{self, ClusterMode, Followed, OnDivergence, Promotion, Switch};
+use krita_backup::{Folder, Location, format_time};
+use serde_json::json;
+
+use super::{DecryptionOptions, Terminal, client, location_parser};
+use crate::confirm::confirm;
+use crate::connection::Target;
+use crate::failure::{Failure, Result};
+use crate::note;
+use crate::output::{Printer, shown};
+
+/// Keep a read-only copy of a cluster at another site, and switch to it.
+#[derive(Subcommand, Debug)]
+pub enum Standby {
+    /// Make this cluster a read-only standby, and apply the continuous backup of its primary as it grows.
+    #[command(after_help = "\
+The cluster must be new, demoted or a standby. Runs until the cluster is promoted, and is safe to stop at any time.
+Roles and tokens are replaced by the primary's, unless their names start with standby-. Requires admin permission.
+
+Examples:
+  kritactl standby follow s3://bucket/east --identity key.txt
+  kritactl standby follow /mnt/backups/west --discard-data")]
+    Follow {
+        /// Where the primary's archiver writes: a directory or s3://BUCKET/PATH.
+        #[arg(value_parser = location_parser())]
+        location: Location,
+        /// Delete the writes of this cluster that the primary lacks, as after a forced promotion.
+        #[arg(long)]
+        discard_data: bool,
+        #[command(flatten)]
+        decryption: DecryptionOptions,
+    },
+    /// Show whether this cluster is a primary or a standby, and its lag.
+    #[command(after_help = "Examples:\n  kritactl standby status\n  kritactl standby status -o json")]
+    Status,
+    /// Make this standby the primary.
+    #[command(after_help = "\
+With --primary, the old primary becomes read-only first, and nothing is lost. With --accept-data-loss, it is not
+contacted: keep applications away from it, and demote it once it is back. After a failure, run the command again.
+
+Examples:
+  kritactl standby promote --primary east
+  kritactl standby promote --accept-data-loss --identity key.txt")]
+    Promote(PromoteArguments),
+    /// Make this primary read-only, so that it can become a standby.
+    #[command(after_help = "Examples:\n  kritactl standby demote\n  kritactl standby demote --undo")]
+    Demote {
+        /// Admit writes again. Use it only if no standby was promoted.
+        #[arg(long)]
+        undo: bool,
+        /// Do not ask for confirmation.
+        #[arg(short, long)]
+        yes: bool,
+    },
+}
+
+/// The arguments of `standby promote`.
+#[derive(Args, Debug)]
+pub struct PromoteArguments {
+    /// Where the primary's archiver writes [default: the location of `standby follow`].
+    #[arg(value_parser = location_parser())]
+    location: Option<Location>,
+    /// Demote the primary that this profile describes, and wait for its last writes.
+    #[arg(long, value_name = "DIR|NAME", value_hint = ValueHint::DirPath, conflicts_with = "accept_data_loss")]
+    primary: Option<String>,
+    /// Promote without the primary, and lose the writes that it has not archived.
+    #[arg(long)]
+    accept_data_loss: bool,
+    /// Do not read the location, because it is lost or damaged.
+    #[arg(long, requires = "accept_data_loss", conflicts_with_all = ["location", "primary"])]
+    offline: bool,
+    /// Promote although a unique index has duplicates, or the last changes may be incomplete.
+    #[arg(long)]
+    allow_incomplete: bool,
+    #[command(flatten)]
+    decryption: DecryptionOptions,
+}
+
+/// Runs a `standby` subcommand.
+pub(crate) fn run(command: &Standby, target: &Target, print: &mut Printer<'_>) -> Result {
+    let client = client(target)?;
+    match command {
+        Standby::Follow { location, discard_data, decryption } => {
+            let on_divergence = if *discard_data { OnDivergence::Discard } else { OnDivergence::Refuse };
+            standby::follow(&Folder::open(location, decryption.keys()?, Terminal)?, on_divergence, &client)?;
+            note::say(
+                "note: this cluster was promoted, so it follows nothing until `kritactl standby demote`",
+            );
+        }
+        Standby::Status => {}
+        Standby::Promote(arguments) => return promote(arguments, target, print),
+        &Standby::Demote { undo, yes } => {
+            if !yes {
+                confirm(match undo {
+                    true => "admit writes again, which gives two primaries if a standby was promoted",
+                    false => "reject EVERY write to this cluster",
+                })?;
+            }
+            if undo { standby::undo_demotion(&client) } else { standby::demote(&client).map(drop) }?;
+        }
+    }
+    print_status(&standby::status(&client)?, print)
+}
+
+fn promote(given: &PromoteArguments, target: &Target, print: &mut Printer<'_>) -> Result {
+    let standby = client(target)?;
+    let Some(source) = standby::status(&standby)?.source else {
+        let reason = "cannot promote the cluster: it is not a standby; see `kritactl standby status`";
+        return Err(Failure::Refused(reason.to_owned()));
+    };
+    if given.primary.is_none() && !given.accept_data_loss {
+        return Err(Failure::Usage(format!(
+            "the standby has the data up to {}; pass --primary with the primary's profile to lose nothing, or \
+             --accept-data-loss if the primary is lost",
+            format_time(source.as_of_ms)
+        )));
+    }
+    let location = given.location.clone().map_or_else(|| Location::parse(source.location.into()), Ok);
+    let location = location.map_err(Failure::Usage)?;
+    let keys = given.decryption.keys()?;
+    let folder = (!given.offline).then(|| Folder::open(&location, keys, Terminal)).transpose()?;
+    let primary_target = given.primary.as_deref().map(Target::of_profile).transpose()?;
+    let primary = primary_target.as_ref().map(client).transpose()?;
+    let switch = match (&folder, &primary) {
+        (Some(folder), Some(primary)) => Switch::Planned(folder, primary),
+        (Some(folder), None) => Switch::Forced(folder),
+        (None, _) => Switch::Offline,
+    };
+    let promotion = Promotion { switch, allow_incomplete: given.allow_incomplete, observer: &Terminal };
+    let (time, is_lossless) = (format_time(standby::promote(&standby, promotion)?), primary.is_some());
+    let outcome = match is_lossless {
+        true => "no write is lost, and the old primary is read-only",
+        false => "later writes are lost; keep applications away from the old primary",
+    };
+    Ok(print.result(
+        |out| writeln!(out, "promoted with the data up to {time}; {outcome}"),
+        || json!({ "mode": "primary", "as_of": time, "lossless": is_lossless }),
+    )?)
+}
+
+fn print_status(status: &standby::Status, print: &mut Printer<'_>) -> Result {
+    let (mode, mut text) = match status.mode {
+        ClusterMode::Primary => ("primary", "this cluster is a primary".to_owned()),
+        ClusterMode::Demoted => ("demoted", "this cluster is demoted, and read-only".to_owned()),
+        ClusterMode::Loading => ("loading", "this standby is loading".to_owned()),
+        ClusterMode::Following => ("following", "this standby has".to_owned()),
+    };
+    let mut object = json!({ "mode": mode });
+    if let Some(Followed { location, as_of_ms, lag_ms }) = &status.source {
+        let (time, lag) = (format_time(*as_of_ms), *lag_ms as f64 / 1e3);
+        text += &format!(" the data up to {time} from {}; its lag is {lag:.1} s", shown(location.as_bytes()));
+        object = json!({ "mode": mode, "location": location, "as_of": time, "as_of_ms": as_of_ms, "lag_ms": lag_ms });
+    }
+    Ok(print.result(|out| writeln!(out, "{text}"), || object)?)
+}
