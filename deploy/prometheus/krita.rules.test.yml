@@ -558,6 +558,29 @@ tests:
               summary: "A hash tag exceeds shard_bytes_max, and its shard cannot split it"
               action: "Run kritactl status, which names the tag. Spread its keys over several tags."
 
+  - name: a standby that falls behind raises an alert, and needs no backup
+    interval: 1m
+    input_series:
+      - series: 'krita_standby_lag_seconds{job="stalled", instance="a"}'
+        values: "0+60x10"
+      - series: 'krita_standby_lag_seconds{job="fresh", instance="b"}'
+        values: "2x10"
+      - series: 'krita_cluster_mode{job="fresh", instance="b"}'
+        values: "3x1620"
+      - series: 'krita_last_backup_timestamp_seconds{job="fresh", instance="b"}'
+        values: "0x1620"
+    alert_rule_test:
+      - eval_time: 27h
+        alertname: KritaNoBackup
+        exp_alerts: []
+      - eval_time: 10m
+        alertname: KritaStandbyBehind
+        exp_alerts:
+          - exp_labels: { severity: page, job: stalled }
+            exp_annotations:
+              summary: "The standby is 10m 0s behind"
+              action: "Check the log of kritactl standby follow, and the archiver of the primary."
+
   - name: a stalled archiver and a gap in the archive each raise an alert, and a lagging node does not
     interval: 1m
     input_series:

@@ -163,7 +163,7 @@ fn fill_release(root: &Path, programs: &Path, release: &Path) -> Result<(), Stri
     }
     // Omit the timestamp, so that the files are reproducible.
     succeed(Command::new("gzip").args(["--best", "--no-name", "--recursive"]).arg(&manual))?;
-    for unit in ["kritad.service", "krita-backup.service"] {
+    for unit in ["kritad.service", "krita-backup.service", "krita-standby.service"] {
         copy(&root.join("deploy").join(unit), &release.join("lib/systemd/system").join(unit))?;
     }
     copy(&root.join("deploy/Containerfile"), &release.join("Containerfile"))?;

@@ -141,3 +141,22 @@ backup:
   resources:
     requests: {cpu: 250m, memory: 512Mi}
     limits: {memory: 1Gi}
+
+# Makes this cluster a read-only standby of another one. Turn it off after a promotion.
+standby:
+  enabled: false
+  # The primary's backup.location.
+  location: ""
+  existingClaim: ""
+  # A secret whose key `key.txt` has the age private key, if the primary's backups are encrypted.
+  identitySecret: ""
+  # Deletes the writes of a demoted cluster that the primary lacks. Set it only until the standby is loading.
+  discardData: false
+  # A secret whose key `token` is an admin token with a name that starts with `standby-`. Empty: the admin token.
+  tokenSecret: ""
+  env: []
+  envFrom: []
+  serviceAccountName: ""
+  resources:
+    requests: {cpu: 250m, memory: 512Mi}
+    limits: {memory: 1Gi}

@@ -62,7 +62,7 @@ cat >/usr/bin/systemctl <<'END'
 case "$*" in
 *is-enabled*) echo enabled ;;
 *is-active*) test -e /run/node ;;
-*restart*krita-backup*) ;;
+*restart*krita-backup* | *restart*krita-standby*) ;;
 *restart*) echo started >/run/node ;;
 *stop*) rm -f /run/node ;;
 esac

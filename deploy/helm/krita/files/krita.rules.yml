@@ -280,9 +280,9 @@ groups:
           summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its memory limit"
           action: "Lower block_cache_bytes, value_cache_bytes or memtable_bytes, or add memory, before the kernel kills the process."
 
-      # Both backup alerts assume daily backups.
+      # Both backup alerts assume daily backups. A standby has none.
       - alert: KritaBackupTooOld
-        expr: time() - (max by (job) (krita_last_backup_timestamp_seconds) > 0) > 26 * 3600
+        expr: time() - (max by (job) (krita_last_backup_timestamp_seconds) > 0) > 26 * 3600 unless on (job) krita_cluster_mode >= 2
         for: 5m
         labels:
           severity: ticket
@@ -291,7 +291,7 @@ groups:
           action: "Check the job that runs kritactl backup create."
 
       - alert: KritaNoBackup
-        expr: max by (job) (krita_last_backup_timestamp_seconds) == 0
+        expr: max by (job) (krita_last_backup_timestamp_seconds) == 0 unless on (job) krita_cluster_mode >= 2
         for: 26h
         labels:
           severity: ticket
@@ -308,6 +308,15 @@ groups:
         annotations:
           summary: "Continuous backup is {{ $value | humanizeDuration }} behind"
           action: "Check the log of kritactl backup continuous. If you have stopped it permanently, run it with --disable."
+
+      - alert: KritaStandbyBehind
+        expr: min by (job) (krita_standby_lag_seconds) > 60
+        for: 5m
+        labels:
+          severity: page
+        annotations:
+          summary: "The standby is {{ $value | humanizeDuration }} behind"
+          action: "Check the log of kritactl standby follow, and the archiver of the primary."
 
       - alert: KritaArchiveGap
         expr: time() - (max by (job) (krita_last_archive_gap_timestamp_seconds) > 0) < 6 * 3600

@@ -1,15 +1,17 @@
-{{- /* The pod of a backup command. Takes a list: the root context, the component, and the arguments of `kritactl backup`. */}}
+{{- /* The pod of a backup command. Takes a list: the root context, the component, and the arguments of `kritactl backup`
+or `kritactl standby`. */}}
 {{- define "krita.backupTemplate" -}}
 {{- $root := first . -}}
 {{- $component := index . 1 -}}
-{{- $backup := $root.Values.backup -}}
+{{- $command := eq $component "standby" | ternary "standby" "backup" -}}
+{{- $backup := index $root.Values $command -}}
 metadata:
   labels: {{ merge (include "krita.selector" (list $root $component) | fromYaml) (default dict $root.Values.podLabels) | toJson }}
   annotations: {{ toJson $root.Values.podAnnotations }}
 spec:
   {{- include "krita.pod" $root | nindent 2 }}
   securityContext: {{ include "krita.podSecurityContext" $root }}
-  restartPolicy: {{ eq $component "backup" | ternary "Always" "OnFailure" }}
+  restartPolicy: {{ eq $component "prune" | ternary "OnFailure" "Always" }}
   # The commands are safe to kill at any time.
   terminationGracePeriodSeconds: 5
   {{- with $backup.serviceAccountName }}
@@ -18,7 +20,7 @@ spec:
   containers:
     - name: {{ $component }}
       {{- include "krita.image" $root | nindent 6 }}
-      command: {{ concat (list "kritactl" "backup") (last .) | toJson | replace "$" "$$" }}
+      command: {{ concat (list "kritactl" $command) (last .) | toJson | replace "$" "$$" }}
       env: {{ prepend (default list $backup.env) (dict "name" "KRITA_PROFILE" "value" "/etc/krita") | toJson }}
       envFrom: {{ toJson $backup.envFrom }}
       resources: {{ toJson $backup.resources }}
@@ -28,12 +30,18 @@ spec:
         - {name: profile, mountPath: /etc/krita, readOnly: true}
         # For the catalog key, and for the temporary files of a restore under `kubectl exec`.
         - {name: scratch, mountPath: /var/tmp}
+        {{- if $backup.identitySecret }}
+        - {name: identity, mountPath: /etc/krita-identity, readOnly: true}
+        {{- end }}
         {{- if $backup.existingClaim }}
         - {name: backups, mountPath: /backups}
         {{- end }}
   volumes:
     - {{ include "krita.clientProfile" (list $root ($backup.tokenSecret | default (include "krita.tokenSecret" $root))) | indent 6 | trim }}
     - {name: scratch, emptyDir: {}}
+    {{- with $backup.identitySecret }}
+    - {name: identity, secret: {secretName: {{ quote . }}, defaultMode: 288}}
+    {{- end }}
     {{- with $backup.existingClaim }}
     - {name: backups, persistentVolumeClaim: {claimName: {{ quote . }}}}
     {{- end }}
