@@ -52,7 +52,7 @@ pub struct Cluster {
     token: String,
     // The cluster's directory. It is dropped after the nodes, which write into it.
     directory: TestDirectory,
-    _exclusive: MutexGuard<'static, ()>,
+    _exclusive: Option<MutexGuard<'static, ()>>,
 }
 
 static ONE_CLUSTER_AT_A_TIME: Mutex<()> = Mutex::new(());
@@ -131,13 +131,34 @@ impl Cluster {
     pub fn start_under(launcher: Vec<String>, nodes: u16, nodes_max: u16, settings: &[(&str, &str)]) -> Self {
         let mut cluster = Self::set_up(TestDirectory::new("empty"), nodes, nodes_max, settings, &[]);
         cluster.set_launcher(launcher);
-        for node in 1..=nodes {
-            // The demo's data directory has a different number of shards.
-            let fresh = cluster.directory.path().join(format!("node{node}/fresh"));
-            cluster.set_data_directory(node, fresh);
-            cluster.start_node(node);
-        }
+        cluster.start_without_data();
         cluster
+    }
+
+    /// Starts another empty cluster, with its own token and certificates, for a test that needs several.
+    ///
+    /// # Panics
+    /// If it does not become healthy in time.
+    #[must_use]
+    pub fn start_beside(&self, nodes: u16, shards: u32) -> Self {
+        let (directory, shards) = (TestDirectory::new("beside"), shards.to_string());
+        let mut cluster = Self::set_up_with(None, directory, nodes, nodes, &[("KRITA_SHARDS", &shards)], &[]);
+        cluster.start_without_data();
+        cluster.await_health(START_MAX);
+        cluster
+    }
+
+    fn start_without_data(&mut self) {
+        for node in self.numbers() {
+            // The demo's data directory has a different number of shards.
+            self.set_data_directory(node, self.directory.path().join(format!("node{node}/fresh")));
+            self.start_node(node);
+        }
+    }
+
+    /// The directory that `--profile` accepts.
+    pub fn profile(&self) -> &Path {
+        self.directory.path()
     }
 
     /// Starts a cluster in which node n runs on host n of `network`.
@@ -179,6 +200,17 @@ impl Cluster {
     ) -> Self {
         // A failed test leaves no shared state, so the poisoned lock is safe to use.
         let exclusive = ONE_CLUSTER_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
+        Self::set_up_with(Some(exclusive), directory, nodes, nodes_max, settings, demo_options)
+    }
+
+    fn set_up_with(
+        exclusive: Option<MutexGuard<'static, ()>>,
+        directory: TestDirectory,
+        nodes: u16,
+        nodes_max: u16,
+        settings: &[(&str, &str)],
+        demo_options: &[&str],
+    ) -> Self {
         let base_port = free_ports(nodes_max);
         set_up(directory.path(), nodes, base_port, demo_options);
         let configuration = read_text(&directory.path().join("node1/krita.yaml"));

@@ -16,7 +16,7 @@ use crate::test::{OPTIMIZED_TESTS, UNOPTIMIZED_TESTS};
 use crate::{minimum_rust, package, planted, table};
 
 /// The parts that run tests with `KRITA_LONG=1`: a name, a description, and a filter of cargo-nextest.
-const TESTS: [(&str, &str, &str); 11] = [
+const TESTS: [(&str, &str, &str); 12] = [
     (
         "upgrade",
         "Upgrades and a rollback with the previous release's server",
@@ -39,6 +39,7 @@ const TESTS: [(&str, &str, &str); 11] = [
         "The slow gRPC, Python and TypeScript tests",
         "binary(processes) & test(/^(grpc::|python::python_package|typescript::)/)",
     ),
+    ("drill", "100 restores and 20 promotions of a shop under faults", "test(/^recovery::drill::/)"),
     ("workers", "100,000 jobs through stops and kills of workers", "test(/^queue_workers::/)"),
     ("rest", "Random REST requests", "test(/^rest::rest_data/)"),
     (

@@ -58,6 +58,7 @@ mod python;
 mod queue_clients;
 mod queue_workers;
 mod rates;
+mod recovery;
 mod released;
 mod released_clients;
 mod released_output;

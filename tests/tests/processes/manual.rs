@@ -210,6 +210,40 @@ fn runbook_for_a_deleted_prefix_runs_as_written() {
 }
 
 #[test]
+fn runbook_for_a_standby_runs_as_written() {
+    let mut site = Site::new("standby");
+    site.desk.tool("kritad", KRITAD);
+    let as_service =
+        " >>services.log 2>&1 </dev/null & mkdir \"$MACHINES/$!\"; echo $! >\"$MACHINES/$!/pid\"; sleep 1\n";
+    site.desk
+        .words
+        .extend([("s3://bucket", "bucket"), (" &\n", as_service)].map(|(a, b)| (a.to_owned(), b.to_owned())));
+    let replicate = |from: &str, to: &str, key: &str| {
+        site.type_in(&format!(
+            "kritaclient --profile {from} put {key} 1\n\
+             until kritaclient --profile {to} get {key}; do sleep 0.2; done\n\
+             until kritactl --profile {to} standby status | grep 'standby has'; do sleep 0.2; done"
+        ))
+    };
+    site.type_in(
+        "start() { mkdir $1; cd $1; kritad init --no-examples --port $2; kritad; cd ..; }\n\
+         start east 8080; start west 8081\n\
+         until kritactl --profile east status && kritactl --profile west status; do sleep 0.2; done\n\
+         mkdir -p bucket/{east,west}/continuous\n\
+         kritactl --profile east backup continuous s3://bucket/east &\n\
+         kritactl --profile west standby follow s3://bucket/east &\n",
+    );
+    replicate("east", "west", "first");
+    assert!(site.type_in(&blocks("sh switch").concat()).contains("no write is lost"));
+    replicate("west", "east", "second");
+    let [promote, rejoin] = &blocks("sh site-lost")[..] else { panic!("the runbook has two blocks") };
+    assert!(site.type_in(promote).contains("later writes are lost"));
+    site.type_in(&format!("kritaclient --profile west put lost 1\n{rejoin}"));
+    replicate("east", "west", "third");
+    assert_eq!(site.type_in("kritaclient --profile west list-keys"), "first\nsecond\nthird");
+}
+
+#[test]
 fn manual_bootstrap_and_majority_loss_recovery_run_as_written() {
     let site = Site::new("by-hand");
     site.type_in(
