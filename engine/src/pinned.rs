@@ -53,6 +53,12 @@ impl<R: Runtime> Store<R> {
         inner.compaction.borrow().pressure_with_views(inner.used_bytes()).unwrap_or_default()
     }
 
+    /// How long a large write should wait before it is proposed. This starts before the log's own throttle, which
+    /// delays every write.
+    pub fn bulk_write_delay(&self, bytes: usize) -> std::time::Duration {
+        self.inner.compaction.borrow().bulk_write_delay(bytes, self.inner.used_bytes())
+    }
+
     /// How far the log's garbage collection lags behind writes. At 0 or below, it keeps up. At 1 or above, it runs at
     /// full speed and writers are throttled, so a bulk delete should slow down before the value reaches 1.
     pub fn garbage_pressure(&self) -> f64 {

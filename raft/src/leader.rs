@@ -50,7 +50,7 @@ pub(crate) struct Leader {
     reads: Reads,
     /// Index and cost of each of this leader's own entries that are not committed yet.
     pending: VecDeque<(Index, usize)>,
-    pending_bytes: usize,
+    pub(crate) pending_bytes: usize,
     /// No appends are sent while this is the last index of the log; see [`crate::Raft::hold_appends`].
     pub(crate) held_at: Option<Index>,
     pub(crate) transfer: Option<Transfer>,

@@ -286,6 +286,11 @@ impl<P: Payload> Raft<P> {
         }
     }
 
+    /// The bytes of the entries that this replica has proposed as the leader, and that are not committed yet.
+    pub fn pending_bytes(&self) -> usize {
+        if let Role::Leader(leader) = &self.role { leader.pending_bytes } else { 0 }
+    }
+
     /// Appends a command if this replica is the leader, and returns the term and index of its entry. The entry is not
     /// durable yet. The command takes effect if and only if the entry that is applied at that index has that term.
     pub fn propose(&mut self, now: Time, payload: P) -> Result<(Term, Index), ProposeError> {

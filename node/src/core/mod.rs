@@ -62,6 +62,7 @@ use crate::unique::Unique;
 use crate::writes::Stages;
 use crate::writes::batch_parts::PartExecutor;
 use crate::writes::divided_batches::DividedBatches;
+use crate::writes::pacer::Pacer;
 use crate::writes::pipeline::Pipeline;
 use crate::writes::range_delete::RangeDeleter;
 
@@ -108,6 +109,7 @@ pub(crate) struct Core<R: Runtime> {
     pub(crate) stages: Rc<Stages<R>>,
     pub(crate) pipeline: Rc<Pipeline<R, TransactionHost<R>>>,
     pub(crate) divided_batches: DividedBatches<R>,
+    pub(crate) pacer: Pacer,
     pub(crate) part_executor: Rc<PartExecutor<R, TransactionHost<R>>>,
     pub(crate) view_finder: ViewFinder<R>,
     pub(crate) indexer: Rc<Indexer<R>>,
@@ -265,6 +267,7 @@ impl<R: Runtime> Core<R> {
             stages,
             pipeline,
             divided_batches,
+            pacer: Pacer::new(),
             part_executor,
             view_finder,
             indexer,

@@ -18,6 +18,7 @@ use krita_node_api::topology::view::View;
 use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;
 use krita_node_meta::ShardNumber;
+use krita_node_meta::META_SHARD;
 use krita_node_replica::admission::Origin;
 use krita_node_replica::replica::Replica;
 use krita_node_replica::replica::proposer::KeyClaim;
@@ -199,6 +200,10 @@ impl<R: Runtime> Core<R> {
     ) {
         let (shard, deadline) = (request.shard, now + request.timeout);
         assert!(replica.shard() == shard, "the request has reached its own shard");
+        let is_write = shard != META_SHARD && request.changes_data();
+        if is_write && self.pacer.holds(request.body.len(), now) && !request.was_paced {
+            return super::writes::pace(self.clone(), request, deadline, responder);
+        }
         if request.has_span {
             self.tracer.begin_execution(&self.metrics, &mut request, &mut responder);
         }

@@ -19,6 +19,7 @@ use krita_runtime::{Instant, Runtime, TaskClass};
 use crate::core::Core;
 use crate::transaction::Host as _;
 use crate::writes::divided_batches::Router;
+use crate::writes::pacer::Backlog;
 
 #[cold]
 pub(super) fn serve_divided<R: Runtime>(
@@ -29,6 +30,32 @@ pub(super) fn serve_divided<R: Runtime>(
 ) {
     core.runtime.clone().spawn(TaskClass::Foreground, "divided-batch", async move {
         core.divided_batches.execute(&core, request, deadline, responder).await;
+    });
+}
+
+/// Submits a large write again once it is its turn. To the shard, that is like a delay in the network. The limits on
+/// requests in flight bound these tasks.
+#[cold]
+pub(super) fn pace<R: Runtime>(
+    core: Rc<Core<R>>,
+    request: ShardRequest,
+    deadline: Instant,
+    responder: Responder,
+) {
+    core.runtime.clone().spawn(TaskClass::Foreground, "pace-write", async move {
+        let backlog = || {
+            let delay =
+                core.replicas.inspect(request.shard, |it| it.store().bulk_write_delay(request.body.len()));
+            let serving = core.replicas.serving();
+            let pending =
+                serving.iter().flat_map(|it| it.replicas.values()).map(|it| it.raft().pending_bytes());
+            Backlog { pending_bytes: pending.sum(), delay: delay.unwrap_or_default() }
+        };
+        let _turn = core.pacer.wait(&core.runtime, request.timeout / 2, backlog).await;
+        let timeout = deadline.since(core.runtime.now());
+        core.submit(ShardRequest { timeout, was_paced: true, ..request }, responder);
+        // A batch is proposed by a task of its own, and the next write must see its entry.
+        core.runtime.pause().await;
     });
 }
 

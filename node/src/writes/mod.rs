@@ -3,6 +3,7 @@
 //! | Module | Job |
 //! |---|---|
 //! | `pipeline` | Takes a write through its stages: deduplicate, lock, resolve, admit, propose |
+//! | `pacer` | Holds large writes back, so that small ones overtake them |
 //! | `deduplicator` | Finds the other copies of a request, so that no response contradicts them |
 //! | `idempotency` | Commits the claims of idempotency keys, reads their records, and deletes old ones |
 //! | `conditions` | Resolves conditions on values to conditions on versions |
@@ -24,6 +25,7 @@ pub(crate) mod conditions;
 pub(crate) mod deduplicator;
 pub(crate) mod divided_batches;
 mod idempotency;
+pub(crate) mod pacer;
 mod patch;
 pub(crate) mod pipeline;
 pub(crate) mod range_delete;

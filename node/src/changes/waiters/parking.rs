@@ -271,6 +271,7 @@ fn local_request(
         body: Bytes::new(),
         forwarded: true,
         fans_out: false,
+        was_paced: false,
         timeout,
         consistency: v1::Consistency::Linearizable,
         is_traced: false,

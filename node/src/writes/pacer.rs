@@ -1,0 +1,111 @@
+//! Holds large writes back before they enter a log, so that a flood of them delays mainly itself. Each core has one
+//! [`Pacer`], for the shards that it leads.
+//!
+//! A log and a Raft group keep their order, so a small write waits for every large entry before it, and for the log's
+//! throttle. While the core also serves small writes, large ones therefore queue here, where small ones overtake them.
+//! CockroachDB's admission control likewise queues elastic work before it is proposed.
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use krita_node_base::budget::{Budget, Share};
+use krita_runtime::{Clock, Instant, timeout};
+
+/// A request of this size is a large write.
+const LARGE_BYTES: usize = 64 << 10;
+/// A large write waits while the core's leaders have this many uncommitted bytes.
+const PENDING_BYTES_MAX: usize = 1 << 20;
+/// The longest wait of one write for those bytes, so that a slow shard does not stop the large writes of the others.
+const PENDING_WAIT_MAX: Duration = Duration::from_millis(100);
+/// Large writes are paced for this long after a small one. Alone, they are faster in a deep pipeline.
+const PACED_FOR: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_micros(500);
+
+/// What a large write would have to wait for in the core's logs.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Backlog {
+    /// The uncommitted bytes of the core's leaders.
+    pub(crate) pending_bytes: usize,
+    /// The time that garbage collection needs for this write.
+    pub(crate) delay: Duration,
+}
+
+pub(crate) struct Pacer {
+    /// One large write at a time watches the backlog. The others wait in the order of their arrival.
+    turn: Rc<Budget>,
+    last_small_write: Cell<Option<Instant>>,
+}
+
+impl Pacer {
+    pub(crate) fn new() -> Self {
+        Self { turn: Budget::new(1), last_small_write: Cell::new(None) }
+    }
+
+    /// Records a write whose request has this size, and returns whether it must [wait](Self::wait).
+    #[inline]
+    pub(crate) fn holds(&self, bytes: usize, now: Instant) -> bool {
+        if bytes < LARGE_BYTES {
+            self.last_small_write.set(Some(now));
+            return false;
+        }
+        self.last_small_write.get().is_some_and(|at| now.since(at) < PACED_FOR)
+    }
+
+    /// Returns once a large write may be proposed, or after `limit`, so pacing alone fails no write. The next one
+    /// waits until the result is dropped.
+    pub(crate) async fn wait(
+        &self,
+        clock: &impl Clock,
+        limit: Duration,
+        backlog: impl Fn() -> Backlog,
+    ) -> Option<Share> {
+        let paced = async {
+            let turn = self.turn.take(1).await;
+            let began = clock.now();
+            loop {
+                let (Backlog { pending_bytes, delay }, waited) = (backlog(), clock.now().since(began));
+                if waited >= delay && (pending_bytes < PENDING_BYTES_MAX || waited >= PENDING_WAIT_MAX) {
+                    return turn;
+                }
+                clock.sleep(POLL_INTERVAL.max(waited / 16)).await;
+            }
+        };
+        timeout(clock, limit, paced).await.ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::future::join_all;
+
+    use super::*;
+    use crate::expiry::tests::run;
+
+    #[test]
+    fn large_writes_are_paced_only_beside_small_ones() {
+        let (pacer, start) = (Pacer::new(), Instant::default());
+        assert_eq!(
+            [LARGE_BYTES, 100, LARGE_BYTES].map(|bytes| pacer.holds(bytes, start)),
+            [false, false, true]
+        );
+        assert!(!pacer.holds(LARGE_BYTES, start + PACED_FOR));
+    }
+
+    #[test]
+    fn writes_take_turns_behind_a_backlog_but_never_wait_beyond_their_limit() {
+        run(async |shard| {
+            let (pacer, clock, ms) = (Pacer::new(), &shard.context.runtime, Duration::from_millis);
+            for (pending_bytes, delay, expected) in
+                [(0, ms(0), [0, 0, 0]), (PENDING_BYTES_MAX, ms(0), [1, 2, 3]), (0, ms(200), [2, 4, 5])]
+            {
+                let began = clock.now();
+                let write = async |_| {
+                    pacer.wait(clock, ms(500), || Backlog { pending_bytes, delay }).await;
+                    clock.now().since(began).as_millis() / 100
+                };
+                assert_eq!(join_all((0..3).map(write)).await, expected);
+            }
+        });
+    }
+}
