@@ -244,7 +244,6 @@ impl<'a, R: Runtime> Partition<'a, R> {
             self.ready.take(self.store).await?;
         }
         self.end_claims(&mut plan).await?;
-        self.promote_delayed(&mut plan).await?;
         let demand = if allowance.is_left() { allowance.jobs } else { 0 };
         self.admit_new_jobs(&mut plan, demand, flush_through).await?;
         while allowance.is_left()
@@ -302,16 +301,20 @@ impl<'a, R: Runtime> Partition<'a, R> {
         self.new_since_ms.map(|since_ms| if is_many { 0 } else { since_ms + LINGER_MS })
     }
 
-    /// Moves new jobs to their states: all if they are due, and otherwise only until `demand` jobs have arrived.
+    /// Moves new jobs to their states: all if they are due, and otherwise only until `demand` jobs have arrived. The
+    /// delayed jobs that are due go between them, by time.
     async fn admit_new_jobs(
         &mut self,
         plan: &mut Plan<'_, R>,
         demand: usize,
         flush_through: u64,
     ) -> Result<(), Failure> {
-        let is_due = self.new_jobs_due_ms().is_some_and(|due_ms| due_ms <= plan.now_ms);
-        let mut allowance = Allowance::new(MOVES_MAX.max(demand));
+        let is_due =
+            [self.new_jobs_due_ms(), self.first_delayed_ms].into_iter().flatten().any(|ms| ms <= plan.now_ms);
+        let (mut allowance, mut promotions) =
+            (Allowance::new(MOVES_MAX.max(demand)), Allowance::new(MOVES_MAX));
         while allowance.is_left() {
+            self.promote_delayed(plan, &mut promotions).await?;
             let first_version = self.mailbox.new_jobs.borrow().first_version();
             let is_wanted = |version| is_due || version <= flush_through || plan.arrivals.len() < demand;
             let item = first_version.is_some_and(is_wanted).then(|| self.mailbox.new_jobs.borrow_mut().pop());
@@ -326,7 +329,9 @@ impl<'a, R: Runtime> Partition<'a, R> {
             job.arrival_version = commit_version(&job, item.version);
             // A version tells the time of its commit, unless the version clock is ahead.
             job.sent_at_ms = (job.arrival_version / VERSIONS_PER_MS).min(plan.now_ms);
-            job.scheduled = scheduled_time_ms(job.ready_at_ms).is_some_and(|time_ms| time_ms > plan.now_ms);
+            // Even if its time has passed by now, a job follows the jobs of its group that were sent until then.
+            let joins_ms = if job.group.is_empty() { plan.now_ms } else { job.sent_at_ms };
+            job.scheduled = scheduled_time_ms(job.ready_at_ms).is_some_and(|time_ms| time_ms > joins_ms);
             job.ready_at_ms = due_ms(job.sent_at_ms, job.ready_at_ms);
             self.metrics.count(JobEvent::Sent);
             if job.scheduled { plan.delay(&job) } else { plan.admit(job).await? }
@@ -354,10 +359,19 @@ impl<'a, R: Runtime> Partition<'a, R> {
         Ok(false)
     }
 
-    async fn promote_delayed(&mut self, plan: &mut Plan<'_, R>) -> Result<(), Failure> {
-        let mut allowance = Allowance::new(MOVES_MAX);
+    /// Moves the delayed jobs that were due before the first new job was sent, so that none overtakes it.
+    async fn promote_delayed(
+        &mut self,
+        plan: &mut Plan<'_, R>,
+        allowance: &mut Allowance,
+    ) -> Result<(), Failure> {
+        let first_new_ms =
+            self.mailbox.new_jobs.borrow().first_version().unwrap_or(u64::MAX) / VERSIONS_PER_MS;
         while allowance.is_left()
-            && self.next_delayed_ms().await?.is_some_and(|due_ms| due_ms <= plan.now_ms)
+            && self
+                .next_delayed_ms()
+                .await?
+                .is_some_and(|due_ms| due_ms <= plan.now_ms && due_ms < first_new_ms)
             && let Some(item) = self.delayed.take(self.store).await?
         {
             let job = plan.remove(Area::Delayed, &item).await?;

@@ -44,6 +44,25 @@ fn scheduled_job_joins_its_group_when_it_is_due() {
 }
 
 #[test]
+fn scheduled_job_follows_the_unsorted_jobs_that_were_sent_before_its_time() {
+    // After the shorter wait, the scheduled job is not sorted either.
+    for wait_ms in [3_000, 0] {
+        run(async move |test| {
+            let time_ms = test.shard.now_ms() + wait_ms + 18;
+            test.send([v1::OperationSend { delay_ms: delay_until(time_ms), ..job("later", "g") }])
+                .await
+                .unwrap();
+            let pause = std::time::Duration::from_millis((time_ms - 15).saturating_sub(test.shard.now_ms()));
+            test.shard.context.runtime.sleep(pause).await;
+            test.send([job("a", "g")]).await.unwrap();
+            assert!(test.shard.now_ms() < time_ms);
+            test.shard.pass(100).await;
+            assert_eq!(test.drain().await, ["a", "later"], "{wait_ms}");
+        });
+    }
+}
+
+#[test]
 fn job_is_found_in_every_state_and_a_deleted_queue_leaves_no_index() {
     run(async |test| {
         assert_eq!((test.state(0).await, test.stored_keys().await), (None, Vec::new()));
