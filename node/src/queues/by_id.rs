@@ -15,7 +15,7 @@ use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::versions::VERSIONS_PER_MS;
 use krita_proto::keys::successor;
-use krita_proto::queue::JobHandle;
+use krita_proto::queue::{JobHandle, check_id};
 use krita_proto::routing::KEY_BYTES_MAX;
 use krita_proto::v1;
 use krita_runtime::Runtime;
@@ -23,7 +23,7 @@ use prost::Message as _;
 
 use crate::queues::mailbox::Mailbox;
 use crate::queues::partition::{MOVES_MAX, PAGE_ITEMS, Partition, StoredCounts, due_ms};
-use crate::queues::plan::{Allowance, is_first_of_group};
+use crate::queues::plan::{Allowance, Plan, is_first_of_group};
 use crate::queues::store::{Cursor, Item, Store};
 
 /// The areas that the index covers, in the order of their keys.
@@ -94,6 +94,11 @@ impl<R: Runtime> Partition<'_, R> {
             return Ok(Lookup::Pending);
         }
         if let Some(Located { state, job, index_version, .. }) = self.locate(id).await? {
+            // The duplicates that were sent so far must be dropped before a cancellation can free the id.
+            let first_new = self.mailbox.new_jobs.borrow().first_version();
+            if !job.deduplication_id.is_empty() && first_new.is_some_and(|first| first <= version) {
+                return Ok(Lookup::Pending);
+            }
             let handle =
                 JobHandle { partition: store.layout.partition(), id: id.to_owned(), version: index_version };
             return found(job, state, handle.to_string());
@@ -146,6 +151,43 @@ impl<R: Runtime> Partition<'_, R> {
         }
         while !ids.is_empty() {
             self.apply_edits(&mut ids).await?;
+        }
+        Ok(())
+    }
+
+    /// Whether a job has a cancellation that is not applied yet.
+    pub(super) async fn is_being_canceled(&self, plan: &mut Plan<'_, R>, id: &[u8]) -> Result<bool, Failure> {
+        let id = str::from_utf8(id).ok().filter(|id| self.index != Index::Absent && check_id(id).is_ok());
+        let Some(key) = id.map(|id| self.store.layout.key(Area::Edit, id)) else { return Ok(false) };
+        let Some(edit) = self.store.get(key.clone()).await? else {
+            // This fails the step if a transaction has committed the edit, and this shard has not learned that yet.
+            plan.write(key, Action::Check, Some(0));
+            return Ok(false);
+        };
+        Ok(edit
+            .value
+            .and_then(|value| v1::QueueResult::decode(value).ok())
+            .is_some_and(|it| it.nack.is_none()))
+    }
+
+    /// Forgets a canceled job's deduplication id, unless a later job holds it by now.
+    async fn free_deduplication_id(
+        &self,
+        plan: &mut Plan<'_, R>,
+        job: &v1::StoredJob,
+    ) -> Result<(), Failure> {
+        if job.deduplication_id.is_empty() {
+            return Ok(());
+        }
+        let key = self.deduplication_key(job);
+        let Some(holder) = self.store.get(key.clone()).await?.and_then(|seen| seen.value) else {
+            return Ok(());
+        };
+        // Earlier releases do not store the holder.
+        let is_recent =
+            plan.now_ms.saturating_sub(job.sent_at_ms) < self.settings().deduplication_window_ms();
+        if holder == job.id || (holder.is_empty() && is_recent) {
+            plan.write(key, Action::Delete, None);
         }
         Ok(())
     }
@@ -203,7 +245,10 @@ impl<R: Runtime> Partition<'_, R> {
             if is_first_of_group(area, &job) {
                 plan.continue_group(&job.group, &mut allowance).await?;
             }
-            let Some(nack) = result.nack else { continue };
+            let Some(nack) = result.nack else {
+                self.free_deduplication_id(&mut plan, &job).await?;
+                continue;
+            };
             if area == Area::Dead {
                 (job.attempts, job.arrival_version) = (0, edit.version);
             }

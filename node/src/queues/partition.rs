@@ -348,15 +348,22 @@ impl<'a, R: Runtime> Partition<'a, R> {
         if job.deduplication_id.is_empty() || ttl_ms == 0 {
             return Ok(false);
         }
-        let item = format!("{}-{}", label(&job.group), label(&job.deduplication_id));
-        let key = self.store.layout.key(Area::Deduplication, &item);
-        if plan.writes(&key)
-            || self.store.get(key.clone()).await?.is_some_and(|seen| seen.deadline_ms > plan.now_ms)
+        let key = self.deduplication_key(job);
+        if plan.writes(&key) {
+            return Ok(true);
+        }
+        if let Some(seen) = self.store.get(key.clone()).await?.filter(|seen| seen.deadline_ms > plan.now_ms)
+            && !self.is_being_canceled(plan, &seen.value.unwrap_or_default()).await?
         {
             return Ok(true);
         }
-        plan.write(key, Action::PutExpiring(Bytes::new(), Expiry::After { ttl_ms }), None);
+        plan.write(key, Action::PutExpiring(job.id.clone().into(), Expiry::After { ttl_ms }), None);
         Ok(false)
+    }
+
+    pub(super) fn deduplication_key(&self, job: &v1::StoredJob) -> Bytes {
+        let item = format!("{}-{}", label(&job.group), label(&job.deduplication_id));
+        self.store.layout.key(Area::Deduplication, &item)
     }
 
     /// Moves the delayed jobs that were due before the first new job was sent, so that none overtakes it.

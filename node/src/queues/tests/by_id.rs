@@ -139,3 +139,44 @@ fn either_the_cancellation_or_the_claim_succeeds() {
         assert_eq!(outcomes.len(), 2);
     });
 }
+
+fn send_once(number: usize) -> Kind {
+    Kind::Send(v1::OperationSend { id: id(number), deduplication_id: "x".to_owned(), ..job(number, "") })
+}
+
+#[test]
+fn cancellation_frees_the_deduplication_id_for_later_sends() {
+    run(async |test| {
+        test.commit(vec![send_once(0), send_once(1)]).await.unwrap();
+        test.commit(vec![test.edit(0, JobEdit::Cancel).await]).await.unwrap();
+        test.commit(vec![send_once(2)]).await.unwrap();
+        assert_eq!(test.state(2).await, Some(State::Ready));
+        test.commit(vec![test.edit(2, JobEdit::Cancel).await, send_once(3)]).await.unwrap();
+        test.commit(vec![test.edit(3, JobEdit::Reschedule(0)).await, send_once(4)]).await.unwrap();
+        assert_eq!(test.drain().await, ["3"]);
+    });
+}
+
+#[test]
+fn cancellation_revives_no_duplicate_in_a_backlog() {
+    run(async |test| {
+        test.commit(vec![send_once(0)]).await.unwrap();
+        test.get(0).await;
+        test.commit((1..1_000).map(send_once).collect()).await.unwrap();
+        test.commit(vec![test.edit(0, JobEdit::Cancel).await]).await.unwrap();
+        assert_eq!(test.counts().await, [0; 5]);
+    });
+}
+
+#[test]
+fn cancellation_leaves_a_deduplication_id_that_a_later_job_holds() {
+    run(async |test| {
+        let settings = v1::QueueSettings { deduplication_window_ms: Some(2_000), ..Default::default() };
+        test.change(Change::Configure(settings)).await;
+        test.commit(vec![send_once(0)]).await.unwrap();
+        test.shard.pass(2_500).await;
+        test.commit(vec![send_once(1)]).await.unwrap();
+        test.commit(vec![test.edit(0, JobEdit::Cancel).await, send_once(2)]).await.unwrap();
+        assert_eq!(test.drain().await, ["1"]);
+    });
+}

@@ -87,11 +87,17 @@ pub(super) async fn check_keys(board: Board, mut client: Client) {
         .partition(|key| is_in(key, "dedup"));
     let used = {
         let history = board.borrow();
-        history.duplicates().values().filter(|jobs| jobs.iter().any(|job| history.has_appeared(*job))).count()
+        let count = |holds: &dyn Fn(&usize) -> bool| {
+            history.duplicates().values().filter(|jobs| jobs.iter().any(holds)).count()
+        };
+        // A cancellation frees the id.
+        count(&|job| history.has_appeared(*job) && !history.may_be_canceled(*job))..=count(&|job| {
+            history.has_appeared(*job)
+        })
     };
-    if !others.is_empty() || ids.len() != used {
+    if !others.is_empty() || !used.contains(&ids.len()) {
         client.violation(format!(
-            "the empty queue has used {used} deduplication ids, but has {ids:?} and {others:?}"
+            "the empty queue has used {used:?} deduplication ids, but has {ids:?} and {others:?}"
         ));
     }
 

@@ -208,7 +208,8 @@ impl Checker<'_> {
         for jobs in history.duplicates().into_values() {
             let (appeared, others): (Vec<usize>, Vec<usize>) =
                 jobs.into_iter().partition(|job| history.has_appeared(*job));
-            if appeared.len() > 1 {
+            // A cancellation frees the id.
+            if appeared.iter().filter(|job| !history.may_be_canceled(**job)).count() > 1 {
                 self.report(&format!("jobs {appeared:?} have one deduplication id"), &[]);
             }
             let is_sent = |job: &usize| history.writes[history.jobs[*job].write].outcome == Outcome::Applied;
