@@ -40,6 +40,7 @@ pub(super) struct Request {
     pub(super) version: u64,
     /// A redrive or a purge affects only the jobs that arrived before this version.
     pub(super) before_version: u64,
+    pub(super) deadline: Instant,
     /// When an exact report stops waiting for new jobs to be moved.
     pub(super) sort_until: Option<Instant>,
     /// Whether the edits from before the request are applied.

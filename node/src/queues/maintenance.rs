@@ -95,29 +95,36 @@ pub(super) async fn purge<R: Runtime>(
         v1::PurgeScope::DeadLetters => vec![Area::Dead],
         v1::PurgeScope::Queue => [&JOB_AREAS[..], &[Area::Dead], &DEPENDENT_AREAS, &OTHER_AREAS].concat(),
     };
-    let mut has_kept = false;
+    let (mut has_kept, mut has_blocked) = (false, false);
     for area in areas {
         if has_kept && DEPENDENT_AREAS.contains(&area) {
             continue;
         }
         let has_jobs = area == Area::Dead || JOB_AREAS.contains(&area);
+        // A value can cost a read. Only a group's first job and an indexed one have other keys to delete.
+        let needs_values =
+            matches!(area, Area::Ready | Area::Delayed | Area::Claimed) || partition.index != Index::Absent;
         let mut cursor = Cursor::new(store.layout.range(area, ""), PAGE_ITEMS);
         while cursor.peek(store).await?.is_some() {
             let (mut plan, mut allowance) = (partition.plan()?, Allowance::new(PAGE_ITEMS));
             while allowance.is_left()
                 && let Some(item) = cursor.take(store).await?
             {
-                let job = if has_jobs { store.job(&item).await? } else { None };
+                let is_read = has_jobs && (needs_values || item.version >= before_version);
+                let job = if is_read { store.job(&item).await? } else { None };
                 // A job is never newer than its key.
                 let by_key = area == Area::New || scope == v1::PurgeScope::DeadLetters;
                 let is_later = |job: &v1::StoredJob| by_key || job.arrival_version >= before_version;
                 if item.version >= before_version && job.as_ref().is_some_and(is_later) {
-                    has_kept = true;
+                    (has_kept, has_blocked) = (true, has_blocked || area == Area::Blocked);
                     continue;
                 }
                 allowance.spend(None);
                 progress.jobs += u64::from(has_jobs);
-                partition.forget(&item.key);
+                // A stale front would distort the counts once blocked jobs are released. A current one costs a scan.
+                if has_blocked {
+                    partition.forget(&item.key);
+                }
                 delete(&mut plan, store, area, item);
                 let Some(job) = job else { continue };
                 // A dead letter that is being rescheduled must survive. Edits wait on a full disk, unlike a purge.
@@ -126,7 +133,7 @@ pub(super) async fn purge<R: Runtime>(
                 }
                 plan.unindex(area, &job.id);
                 match is_first_of_group(area, &job) {
-                    true if has_kept => plan.continue_group(&job.group, &mut allowance).await?,
+                    true if has_blocked => plan.continue_group(&job.group, &mut allowance).await?,
                     true => {
                         plan.write(store.layout.key(Area::Group, &label(&job.group)), Action::Delete, None)
                     }

@@ -172,6 +172,7 @@ impl<R: Runtime, Q: Requests> QueueService<R, Q> {
             action,
             version,
             before_version,
+            deadline,
             sort_until,
             is_edited: !mailbox.has_edits(),
             is_stepped: false,

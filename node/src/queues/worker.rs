@@ -29,7 +29,7 @@ const QUIET: Duration = Duration::from_millis(200);
 /// An empty partition's task ends after this long without work. It is also the longest sleep.
 const IDLE: Duration = Duration::from_secs(20);
 
-/// How long one redrive or purge may keep the partition from other work.
+/// How long one redrive or purge may keep the partition from other work; see also [`purge_slice`].
 const MAINTENANCE_SLICE: Duration = Duration::from_millis(250);
 
 /// How long the watchers that were notified of jobs have to claim them, before all others are notified too.
@@ -124,8 +124,10 @@ impl<R: Runtime, Q: Requests> Worker<R, Q> {
 
     async fn serve(&self) -> Result<Exit, Failure> {
         let (runtime, mailbox) = (self.store.runtime(), &*self.mailbox);
+        let began = runtime.now();
         let mut partition =
             Partition::load(&self.store, mailbox, &self.metrics.queues, self.stored_counts.get()).await?;
+        let load_time = runtime.now().since(began);
         mailbox.running_report.replace(Some(Box::new(partition.report())));
         let mut has_idled = false;
         let mut needs_repair = self.stored_counts.get() == StoredCounts::Suspect;
@@ -154,7 +156,7 @@ impl<R: Runtime, Q: Requests> Worker<R, Q> {
                     }
                 }
             }
-            if self.maintain(&mut partition).await? {
+            if self.maintain(&mut partition, load_time).await? {
                 return Ok(Exit::Outdated);
             }
             let now_ms = partition.refresh().await?;
@@ -279,22 +281,21 @@ impl<R: Runtime, Q: Requests> Worker<R, Q> {
     }
 
     /// Serves one redrive or purge. Returns whether the partition must be loaded again.
-    async fn maintain(&self, partition: &mut Partition<'_, R>) -> Result<bool, Failure> {
+    async fn maintain(&self, partition: &mut Partition<'_, R>, load_time: Duration) -> Result<bool, Failure> {
         let mut is_first = true;
         let requests = self.mailbox.take_requests(|request| {
             matches!(request.action, Action::Redrive(_) | Action::Purge(_)) && std::mem::take(&mut is_first)
         });
         let Some(request) = requests.into_iter().next() else { return Ok(false) };
-        let limits = Limits {
-            before_version: request.before_version,
-            until: self.store.runtime().now() + MAINTENANCE_SLICE,
-        };
+        let now = self.store.runtime().now();
+        let limits = |slice| Limits { before_version: request.before_version, until: now + slice };
         // Boxed, so that the task of every partition does not carry these futures.
         let (Progress { jobs, has_more }, is_outdated) = match &request.action {
             Action::Redrive(redrive) => {
-                (Box::pin(maintenance::redrive(partition, redrive, limits)).await?, false)
+                (Box::pin(maintenance::redrive(partition, redrive, limits(MAINTENANCE_SLICE))).await?, false)
             }
             Action::Purge(purge) => {
+                let limits = limits(purge_slice(load_time, request.deadline.since(now)));
                 (Box::pin(maintenance::purge(partition, purge.scope(), limits)).await?, true)
             }
             Action::WatchMs(_)
@@ -383,6 +384,12 @@ impl<R: Runtime, Q: Requests> Worker<R, Q> {
     }
 }
 
+/// How long one request of a purge may run. Each request and the load after it pass all tombstones and unsorted jobs.
+/// A fixed slice would soon be spent on that alone, and the purge would take quadratic time.
+fn purge_slice(load_time: Duration, time_left: Duration) -> Duration {
+    (8 * load_time).min(time_left / 2).max(MAINTENANCE_SLICE)
+}
+
 fn claim_of(request: &Request) -> Option<v1::QueueClaim> {
     if let Action::Claim(claim) = request.action { Some(claim) } else { None }
 }
@@ -391,4 +398,16 @@ fn claim_of(request: &Request) -> Option<v1::QueueClaim> {
 fn exact_version(request: &Request) -> Option<u64> {
     let is_exact = request.action == Action::Report(v1::QueueReport::Exact as i32);
     (is_exact || matches!(request.action, Action::Find(_))).then_some(request.version)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn purge_slice_grows_with_the_load_but_ends_before_the_deadline() {
+        let slice_ms =
+            |load_ms| purge_slice(Duration::from_millis(load_ms), Duration::from_secs(10)).as_millis();
+        assert_eq!([1, 300, 2_000].map(slice_ms), [250, 2_400, 5_000]);
+    }
 }

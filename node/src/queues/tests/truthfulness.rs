@@ -91,3 +91,23 @@ fn repeated_purge_keeps_later_jobs_and_their_groups() {
         });
     }
 }
+
+#[test]
+fn purge_does_not_read_the_bodies_of_blocked_jobs() {
+    run(async |test| {
+        for _ in 0..40 {
+            test.send([job("x".repeat(40_000), "g")]).await.unwrap();
+        }
+        assert_eq!(test.counts().await, [1, 0, 39, 0, 0]);
+        let reads = || {
+            let statistics = test.shard.replica(|replica| replica.store().statistics());
+            statistics.cache_hits + statistics.cache_misses
+        };
+        let before = reads();
+        assert_eq!(
+            test.change(Change::Purge(v1::QueuePurge { scope: v1::PurgeScope::Jobs as i32 })).await,
+            40
+        );
+        assert!((1..20).contains(&(reads() - before)), "{}", reads() - before);
+    });
+}
