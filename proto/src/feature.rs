@@ -142,6 +142,8 @@ features! {
     CheckpointCleaning = 21,
     /// A range delete can spare queues, and its cursor names those that it has deleted from.
     QueueAwareDeletes = 21,
+    /// The counts that reveal an aggregate's skipped values do not count toward its limits.
+    SkipCounts = 21,
     /// Jobs can be scheduled, and read, canceled and rescheduled by id. Purges have cursors, and receives can be
     /// withdrawn.
     JobControl = 21,

@@ -39,7 +39,8 @@ pub struct MeasureValue {
     /// The average has no finite decimal form, and was rounded to 34 significant digits.
     pub is_rounded: bool,
     /// The number of fields that were left out because of their type, such as strings in a sum. Null does not count.
-    /// Finding it takes one more measure per field, so it is `None` for the fields beyond the limit of 32 measures.
+    /// Finding it takes one more measure per field, so it is `None` for the fields beyond the limit of 32 measures,
+    /// and below feature version 21.
     pub skipped: Option<u64>,
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use krita_json::{Aggregation, Groups, SkipCounter};
 
 use super::Client;
-use super::query::fetch;
+use super::query::{feature_version, fetch};
 use crate::aggregate::{Aggregates, merge_page, validate};
 use crate::cluster::Cluster;
 use crate::core::query::Pager;
@@ -58,7 +58,7 @@ async fn read_all(
     mut pager: Pager,
     aggregation: &Aggregation,
 ) -> Result<Aggregates> {
-    let counter = SkipCounter::new(aggregation);
+    let counter = SkipCounter::new(aggregation, feature_version(cluster, timeout).await?);
     let aggregation = counter.aggregation();
     let mut groups = Groups::new(aggregation);
     while let Some(request) = pager.request()? {

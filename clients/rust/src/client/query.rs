@@ -13,8 +13,10 @@ use krita_proto::error::ErrorCode;
 
 use super::Client;
 use crate::cluster::{Cluster, unexpected};
+use crate::core::call::CallKind;
 use crate::core::message::{Request, Response};
 use crate::core::query::{Pager, RangeDelete};
+use crate::core::topology::Topology;
 use crate::error::{Detail, Error, Result};
 use crate::expiry::Record;
 use crate::query::{Explanation, Query, QueryPage};
@@ -289,6 +291,11 @@ pub(crate) async fn fetch(
         Response::Query(reply) => Ok(reply),
         other => Err(unexpected(&other)),
     }
+}
+
+/// The cluster's feature version, or a lower one if the client's map is old.
+pub(crate) async fn feature_version(cluster: &Cluster, timeout: Option<Duration>) -> Result<u32> {
+    cluster.with_topology(&mut cluster.call(CallKind::Read, timeout), Topology::feature_version).await
 }
 
 fn limited(query: Query) -> Query {

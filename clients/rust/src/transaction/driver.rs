@@ -129,9 +129,15 @@ impl TransactionAttempt {
     }
 
     async fn read_query(&self, query: Query, kind: QueryKind) -> Result<QueryRead> {
+        let feature = match kind {
+            QueryKind::Aggregate(_) => {
+                query::feature_version(self.shared.client.cluster(), Some(self.shared.remaining()?)).await?
+            }
+            QueryKind::Items | QueryKind::Count => 0,
+        };
         let written = self.with_attempt(|attempt| attempt.written_in(&KeyRange::of_query(&query)))?;
         self.before_deadline(self.fetch(&written, Intent::Read)).await?;
-        let read = self.with_attempt(|attempt| attempt.begin_query(query, &kind))??;
+        let read = self.with_attempt(|attempt| attempt.begin_query_at(query, &kind, feature))??;
         let (read, source) = self.before_deadline(Box::pin(self.fetch_query(read))).await?;
         self.with_attempt(|attempt| attempt.end_query(&read, source))??;
         Ok(read)

@@ -62,7 +62,12 @@ impl KeyRange {
 
 impl QueryRead {
     /// `writes` has the value of each written key of the range, or `None` if it is deleted.
-    pub(super) fn new(query: Query, kind: &QueryKind, writes: Vec<(Bytes, Option<Bytes>)>) -> Result<Self> {
+    pub(super) fn new(
+        query: Query,
+        kind: &QueryKind,
+        writes: Vec<(Bytes, Option<Bytes>)>,
+        feature: u32,
+    ) -> Result<Self> {
         query.filter.as_ref().map_or(Ok(()), Filter::validate).map_err(Error::invalid_json)?;
         let select = (!query.select.is_empty()).then(|| Projection::new(query.select.clone()));
         let projection = select.transpose().map_err(Error::invalid_json)?;
@@ -95,7 +100,7 @@ impl QueryRead {
             QueryKind::Count => (Pager::counting(stored), None, Groups::new(&Aggregation::default())),
             QueryKind::Aggregate(aggregation) => {
                 aggregate::validate(&query, aggregation)?;
-                counter = SkipCounter::new(aggregation);
+                counter = SkipCounter::new(aggregation, feature);
                 let aggregation = counter.aggregation();
                 let mut aggregator = Aggregator::new(aggregation, None);
                 for (_, record) in &own {
