@@ -109,3 +109,21 @@ fn aggregate_gets_no_added_counts_below_feature_21() {
     let result = Rest::of(&cluster, 1).call("POST", "/v1/aggregate", &headers, body).expect(200).json();
     assert_eq!(result["groups"][0].get("skipped"), None);
 }
+
+#[test]
+fn delete_command_names_a_queue_or_spares_it_below_feature_21() {
+    let (cluster, _client) = start_at_feature_20();
+    // A node of the previous release would include the jobs in a query's count.
+    let queries = || {
+        let metrics = String::from_utf8(Rest::of(&cluster, 1).get("/metrics").expect(200).body).unwrap();
+        let is_query = |line: &&str| line.starts_with("krita_requests_total") && line.contains("\"query\"");
+        metrics.lines().filter(is_query).collect::<String>()
+    };
+    let before = queries();
+    assert_eq!(run(&cluster, "delete --prefix ord --dry-run --keep-queues").0.trim(), "would delete 3 keys");
+    assert_eq!(queries(), before);
+    run(&cluster, "delete --prefix ord --dry-run");
+    assert_ne!(queries(), before);
+    assert_eq!(run(&cluster, "delete --prefix ord --yes --keep-queues").0.trim(), "deleted 3 keys");
+    assert!(run(&cluster, "delete --prefix ord --yes").1.contains("the queue \"orders\""));
+}

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use krita_proto::feature::Feature;
 use krita_proto::keys::prefix_end;
 use krita_proto::queue::{PARTITIONS, partition_prefix};
 use krita_proto::queue_keys::is_queue_key;
@@ -45,7 +46,7 @@ pub(super) fn range(delete: &DeleteArguments, target: &Target, print: &mut Print
         note::say(format_args!("warning: the prefix is empty, so it matches {which}"));
     }
     let client = target.client()?;
-    if (delete.dry_run || !delete.yes) && !delete.keep_queues {
+    if !delete.keep_queues && (delete.dry_run || !delete.yes || !knows_queues(client)) {
         // A cluster that cannot list queues can still delete keys.
         for queue in client.list_queues().unwrap_or_default().iter().filter(|it| selection.overlaps(&it.name))
         {
@@ -140,13 +141,20 @@ fn needs_upgrade(error: &Error) -> bool {
     error.code() == ErrorCode::NotReady
 }
 
+/// Whether all nodes can leave queues out of a count, and report those that they delete.
+fn knows_queues(client: &Client) -> bool {
+    client.feature_version().is_ok_and(|feature| feature >= Feature::QueueAwareDeletes.version())
+}
+
 fn count(client: &Client, selection: &Selection) -> Result<u64> {
+    let count_by_key = || Ok(selection.keys(client).try_fold(0, |keys, item| item.map(|_| keys + 1))?);
+    if selection.keeps_queues && !knows_queues(client) {
+        return count_by_key();
+    }
     let mut query = Query::from(selection.range.clone());
     query.includes_queues = !selection.keeps_queues;
     match client.count(query) {
-        Err(error) if needs_upgrade(&error) => {
-            Ok(selection.keys(client).try_fold(0, |keys, item| item.map(|_| keys + 1))?)
-        }
+        Err(error) if needs_upgrade(&error) => count_by_key(),
         keys => Ok(keys?),
     }
 }

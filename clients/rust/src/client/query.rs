@@ -107,6 +107,12 @@ impl Client {
         Ok(delete.deleted())
     }
 
+    /// The cluster's feature version, or a lower one if the client's map is old.
+    #[doc(hidden)]
+    pub async fn feature_version(&self) -> Result<u32> {
+        feature_version(&self.cluster, self.timeout).await
+    }
+
     fn results(&self, query: Query, pager: fn(Query) -> Pager) -> QueryResults {
         let timeout = query.timeout.or(self.timeout);
         QueryResults::new(self.cluster.clone(), timeout, pager(query))
