@@ -40,7 +40,6 @@ pub(crate) enum Reply {
     /// The items of a query, and the cursor after them.
     Page(Vec<(Bytes, Record)>, Option<String>, Explanation),
     Count(u64),
-    RangeDeleted(u64, Vec<String>),
     Groups(Vec<GroupFields>, Explanation),
     Indexes(Vec<Index>),
     Health(Vec<MemberHealth>),
@@ -310,7 +309,6 @@ impl Reply {
                 Ok(page.into_pyobject(py)?.into_any().unbind())
             }
             Self::Count(count) => Ok(count.into_pyobject(py)?.into_any().unbind()),
-            Self::RangeDeleted(keys, queues) => Ok((keys, queues).into_pyobject(py)?.into_any().unbind()),
             Self::Groups(groups, explanation) => {
                 Ok((groups, explanation_fields(py, explanation)?).into_pyobject(py)?.into_any().unbind())
             }

@@ -23,7 +23,7 @@ use crate::expiry::{self, ExpiryArguments};
 use crate::lock::Lock;
 use crate::process::{Owned, Process};
 use crate::query::{Query, direction, next_page, path};
-use crate::queue::QueueReply;
+use crate::queue::{DeletedQueues, QueueReply};
 use crate::scan::Scan;
 use crate::snapshot::Snapshot;
 use crate::transaction::Attempt;
@@ -503,7 +503,7 @@ impl Handle {
         })
     }
 
-    /// Deletes the keys in a range. Returns their number, and the queues that have lost keys.
+    /// Deletes the keys in a range. The call returns their number.
     fn delete_range(
         &self,
         py: Python<'_>,
@@ -512,14 +512,15 @@ impl Handle {
         end: Option<&Bound<'_, PyAny>>,
         keep_queues: bool,
         timeout: Option<f64>,
-    ) -> PyResult<Call> {
+    ) -> PyResult<(Call, DeletedQueues)> {
         let (range, timeout) = (scan_options(prefix, start, end)?, duration(timeout)?);
         let delete = kritaclient::RangeDelete::range(range.start, range.end);
         let mut delete = if keep_queues { delete.keep_queues() } else { delete };
-        self.call(py, move |client| async move {
-            let keys = with_timeout(client, timeout).delete_to_end(&mut delete).await?;
-            Ok(Reply::RangeDeleted(keys, delete.queues().map(str::to_owned).collect()))
-        })
+        let (queues, report) = DeletedQueues::new();
+        let call = self.call(py, move |client| async move {
+            with_timeout(client, timeout).delete_and_report(&mut delete, report).await.map(Reply::Count)
+        });
+        Ok((call?, queues))
     }
 
     /// Declares an index.

@@ -340,6 +340,28 @@ impl Delivery {
     }
 }
 
+/// The queues that a range delete has deleted from. It outlives a call that fails or is interrupted.
+#[pyclass(frozen, module = "kritaclient._native")]
+pub(crate) struct DeletedQueues(Arc<Mutex<Vec<String>>>);
+
+impl DeletedQueues {
+    /// Also returns the function that adds a queue.
+    pub(crate) fn new() -> (Self, impl Fn(&str)) {
+        let names = Arc::<Mutex<Vec<String>>>::default();
+        (Self(names.clone()), move |name| {
+            names.lock().unwrap_or_else(PoisonError::into_inner).push(name.to_owned())
+        })
+    }
+}
+
+#[pymethods]
+impl DeletedQueues {
+    /// Returns the names so far.
+    fn names(&self) -> Vec<String> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+}
+
 pub(crate) fn schedule_of(arguments: ScheduleArguments<'_>) -> PyResult<Option<Schedule>> {
     match arguments {
         (Some(_), Some(at)) => Err(invalid(at.py(), "a job must not have both delay and at")),

@@ -64,3 +64,23 @@ def test_a_delete_spares_a_queue_or_names_it(
     assert not caplog.text
     client.delete_prefix(prefix)
     assert f"the queue {prefix[:-1]!r}" in caplog.text
+
+
+def test_an_interrupted_delete_names_its_queue(
+    client: KritaClient, prefix: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def main() -> None:
+        async with AsyncKritaClient() as db:
+            deleting = asyncio.create_task(db.delete_prefix(prefix))
+            await asyncio.sleep(0)
+            # The second request deletes this key. The blocked loop keeps the task from finishing.
+            while client.get(prefix + "~10000") is not None:
+                pass
+            deleting.cancel()
+            with pytest.raises(asyncio.CancelledError):
+                await deleting
+
+    fill(client, prefix)
+    client.put_many({f"{prefix}~{number:05}": "" for number in range(10_001)})
+    asyncio.run(main())
+    assert f"the queue {prefix[:-1]!r}" in caplog.text

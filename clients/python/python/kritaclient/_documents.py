@@ -188,9 +188,7 @@ class RangeAndIndexMethods(Runner):
         :param keep_queues: spare the queues in the range. Otherwise their jobs are deleted, with a warning.
         :param timeout: the timeout for each of its requests.
         """
-        return _reported(
-            await self._run(self._handle.delete_range(_calls.data_of(prefix), None, None, keep_queues, timeout))
-        )
+        return await _delete(self, *self._handle.delete_range(_calls.data_of(prefix), None, None, keep_queues, timeout))
 
     @guarded()
     async def delete_range(
@@ -206,7 +204,7 @@ class RangeAndIndexMethods(Runner):
             if self._is_strict:
                 raise TypeError(message)
             _logger.warning(message)
-        return _reported(await self._run(self._handle.delete_range(None, start, end, keep_queues, timeout)))
+        return await _delete(self, *self._handle.delete_range(None, start, end, keep_queues, timeout))
 
     async def create_index(
         self,
@@ -261,12 +259,13 @@ class RangeAndIndexMethods(Runner):
         await self._run(self._handle.drop_index(name))
 
 
-def _reported(result: tuple[int, list[str]]) -> int:
-    """Returns the number of keys that a range delete has deleted, and warns about its queues."""
-    keys, queues = result
-    for queue in queues:
-        _logger.warning("the deleted range included the queue %r; to spare its jobs, pass keep_queues=True", queue)
-    return keys
+async def _delete(client: Runner, call: _native.Call[int], queues: _native.DeletedQueues) -> int:
+    """Runs a range delete, and warns about its queues even if it fails or is interrupted."""
+    try:
+        return await client._run(call)
+    finally:
+        for queue in queues.names():
+            _logger.warning("the deleted range included the queue %r; to spare its jobs, pass keep_queues=True", queue)
 
 
 def _index_of(fields: dict[str, Any]) -> Index:

@@ -1,5 +1,6 @@
 //! Queries, reverse scans, counts and range deletes on tokio. The paging logic is in [`crate::core::query`].
 
+use std::collections::BTreeSet;
 use std::collections::VecDeque;
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
@@ -88,20 +89,31 @@ impl Client {
     }
 
     async fn delete_and_warn(&self, mut delete: RangeDelete) -> Result<u64> {
-        let result = self.delete_to_end(&mut delete).await;
-        for queue in delete.queues() {
+        let warn = |queue: &str| {
             tracing::warn!(
                 prefix = queue,
                 "a range delete included a queue; to spare its jobs, use keep_queues"
             );
-        }
-        result
+        };
+        self.delete_and_report(&mut delete, warn).await
     }
 
     /// Like [`Client::delete_prefix`], for the rest of any [`RangeDelete`]. Returns [`RangeDelete::deleted`].
     pub async fn delete_to_end(&self, delete: &mut RangeDelete) -> Result<u64> {
+        self.delete_and_report(delete, |_| ()).await
+    }
+
+    /// Like [`Client::delete_to_end`]. It reports each queue at once, because the call may fail or be dropped later.
+    #[doc(hidden)]
+    pub async fn delete_and_report(
+        &self,
+        delete: &mut RangeDelete,
+        mut report: impl FnMut(&str),
+    ) -> Result<u64> {
+        let mut reported = BTreeSet::new();
         while !delete.is_done() {
             let result = self.delete_next(delete).await;
+            delete.queues().filter(|queue| reported.insert((*queue).to_owned())).for_each(&mut report);
             result.map_err(|error| partly_deleted(error, delete.deleted()))?;
         }
         Ok(delete.deleted())
