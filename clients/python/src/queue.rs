@@ -281,6 +281,16 @@ impl Receiver {
         }))
     }
 
+    /// Waits until the jobs of a closed receiver are released.
+    fn released(&self) -> Call {
+        let shared = Arc::clone(&self.shared);
+        Call::new(self.shared.process(), async move {
+            *shared.receiver.lock().await = None;
+            shared.client.wait_for_releases().await;
+            Ok(Reply::Nothing)
+        })
+    }
+
     /// Ends the waits for jobs, and releases the prefetched ones.
     fn close(&self) {
         let process = self.shared.process();

@@ -1,4 +1,7 @@
 // Runs handlers for the jobs of several queues. A job is claimed only when a slot is free, so it starts at once.
+//
+// A suspect is a job that may have crashed its earlier workers. It ends the current round of all queues, and runs
+// before the next one, while the worker holds no other job. So its crash costs no other job an attempt.
 
 import { onAbort } from './call.js';
 import { type Timer, clock } from './clock.js';
@@ -28,6 +31,21 @@ export type Handler = { handle(job: Job): unknown }['handle'];
 /** The `lastError` of a job whose visibility timeout has passed. The protocol defines it. */
 const TIMED_OUT = 'the visibility timeout passed';
 
+const SETTINGS_TIMEOUT_MS = 1000;
+
+/** One queue of a worker. `start` runs a job, and never rejects. */
+interface Lane {
+  queue: Queue;
+  claims: Claims<unknown>;
+  start: (job: Job) => Promise<void>;
+}
+
+/** A period in which all queues are served, until the worker stops or receives a suspect. */
+interface Round {
+  end: AbortController;
+  suspect?: { lane: Lane; job: Job; stopExtending: () => void };
+}
+
 /** @internal */
 export async function work(
   cluster: Cluster,
@@ -49,19 +67,28 @@ export async function work(
   const [stop, failures] = [new AbortController(), [] as unknown[]];
   const fail = (error: unknown) => (failures.push(error), stop.abort());
   const lanes = served.map(([name, handler]) => {
-    const claims = queueOf(name).claims({ visibility, wait });
-    return { claims, start: (job: Job) => run(job, handler, claims.visibilityMs, onError).catch(fail) };
+    const queue = queueOf(name);
+    const claims = queue.claims({ visibility, wait });
+    return { queue, claims, start: (job: Job) => run(job, handler, claims.visibilityMs, onError).catch(fail) };
   });
   const removals = [signal, cluster.closing].map((it) => it && onAbort(it, () => stop.abort()));
-  await Promise.all(
-    lanes.map(async ({ claims, start }) => {
-      const running = new Running();
-      await serve(claims, running, concurrency, start, stop.signal).catch(
-        (error) => stop.signal.aborted || fail(error),
-      );
-      await Promise.all([running.until(() => running.jobs.size === 0), claims.withdrawn]);
-    }),
-  );
+  while (!stop.signal.aborted) {
+    const round: Round = { end: new AbortController() };
+    const remove = onAbort(stop.signal, () => round.end.abort());
+    await Promise.all(
+      lanes.map(async (lane) => {
+        const running = new Running();
+        await serve(lane, running, concurrency, round).catch((error) => round.end.signal.aborted || fail(error));
+        await Promise.all([running.until(() => running.jobs.size === 0), lane.claims.withdrawn]);
+      }),
+    );
+    remove();
+    if (!round.suspect) break;
+    const { lane, job, stopExtending } = round.suspect;
+    stopExtending();
+    if (stop.signal.aborted) await lane.claims.release([job]);
+    else if (await extend(job)) await lane.start(job);
+  }
   for (const remove of removals) remove?.();
   if (failures.length > 0) throw failures[0];
 }
@@ -76,49 +103,66 @@ class Running {
     void finished.then(() => (this.jobs.delete(job), this.#onChange?.()));
   }
 
-  async until(condition: () => boolean, limitMs?: number): Promise<void> {
-    let timer: Timer | undefined;
-    await new Promise<void>((resolve) => {
-      if (limitMs !== undefined) timer = clock.setTimeout(resolve, limitMs);
-      (this.#onChange = () => void (condition() && resolve()))();
-    });
-    clock.clearTimeout(timer);
+  until(condition: () => boolean): Promise<void> {
+    return new Promise((resolve) => (this.#onChange = () => void (condition() && resolve()))());
   }
 }
 
-/** Claims a job for each free slot, until the queue has been idle for the wait. */
-async function serve(
-  claims: Claims<unknown>,
-  running: Running,
-  concurrency: number,
-  start: (job: Job) => Promise<void>,
-  stop: AbortSignal,
-): Promise<void> {
+/** Claims a job for each free slot, until the round ends or the queue has been idle for the wait. */
+async function serve(lane: Lane, running: Running, concurrency: number, round: Round): Promise<void> {
+  const { claims } = lane;
   for (;;) {
     await running.until(() => running.jobs.size < concurrency);
     const busy = running.jobs.size;
-    const jobs = await claims.claim({ limit: concurrency - busy }, stop);
-    for (const job of jobs) running.add(job, start(job));
-    const [first] = jobs;
-    if (!first) {
-      if (busy === 0) return;
-      // The end of a running job can make another one ready.
-      await running.until(() => running.jobs.size < busy);
-    } else if (first.attempts > 2 && first.lastError === TIMED_OUT) {
-      // Jobs that time out again and again take turns, so that one that crashes the process fails alone.
-      await running.until(() => !running.jobs.has(first), claims.visibilityMs);
+    const jobs = await claims.claim({ limit: concurrency - busy }, round.end.signal);
+    for (const job of jobs) {
+      if (!(await isSuspect(lane, job, jobs.length))) running.add(job, lane.start(job));
+      else if (round.suspect) running.add(job, claims.release([job]));
+      else {
+        round.suspect = { lane, job, stopExtending: keepClaimed(job, claims.visibilityMs) };
+        round.end.abort();
+      }
     }
+    if (jobs.length > 0) continue;
+    if (busy === 0) return;
+    // The end of a running job can make another one ready.
+    await running.until(() => running.jobs.size < busy);
   }
 }
 
-async function run(job: Job, handler: Handler, visibilityMs: number, onError: typeof warn): Promise<void> {
+/** Whether a job has timed out in its second or a later attempt, or with one attempt left. */
+async function isSuspect({ queue, claims }: Lane, job: Job, delivered: number): Promise<boolean> {
+  const hasTimedOut = job.lastError === TIMED_OUT;
+  // The cluster delivers a suspect alone, so other jobs need no request.
+  if (hasTimedOut && job.attempts === 2 && delivered === 1) {
+    const timeout = Math.min(SETTINGS_TIMEOUT_MS, claims.visibilityMs / 3) / 1000;
+    const info = await queue.info({ timeout }).catch(() => undefined);
+    return !info || info.settings.maxAttempts === 2;
+  }
+  return hasTimedOut && job.attempts > 2;
+}
+
+/** Returns `false` if the job is known to be lost. */
+async function extend(job: Job): Promise<boolean> {
+  return !((await job.extend().catch((error: unknown) => error)) instanceof JobLost);
+}
+
+/** Extends a job until it is lost, or the returned function is called. */
+function keepClaimed(job: Job, visibilityMs: number): () => void {
   let timer: Timer | undefined;
-  const extendLater = () => (timer = clock.setTimeout(() => void extend(), visibilityMs / 3));
-  const extend = async () => {
-    const failure: unknown = await job.extend().catch((error: unknown) => error);
-    if (timer !== undefined && !(failure instanceof JobLost)) extendLater();
+  const extendLater = () => (timer = clock.setTimeout(() => void extendNow(), visibilityMs / 3));
+  const extendNow = async () => {
+    if ((await extend(job)) && timer !== undefined) extendLater();
   };
   extendLater();
+  return () => {
+    clock.clearTimeout(timer);
+    timer = undefined;
+  };
+}
+
+async function run(job: Job, handler: Handler, visibilityMs: number, onError: typeof warn): Promise<void> {
+  const stopExtending = keepClaimed(job, visibilityMs);
   try {
     await handler(job);
   } catch (error) {
@@ -126,8 +170,7 @@ async function run(job: Job, handler: Handler, visibilityMs: number, onError: ty
     await job.nack(error).catch(() => undefined);
     return onError(error, job);
   } finally {
-    clock.clearTimeout(timer);
-    timer = undefined;
+    stopExtending();
   }
   if (!job.isSettled) await job.ack().catch((error: unknown) => onError(error, job));
 }

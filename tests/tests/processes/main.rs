@@ -56,6 +56,7 @@ mod point_in_time;
 mod prefix_restores;
 mod python;
 mod queue_clients;
+mod queue_suspects;
 mod queue_workers;
 mod rates;
 mod recovery;

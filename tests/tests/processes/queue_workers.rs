@@ -22,13 +22,13 @@ use crate::python::with_cluster;
 const WAIT: Duration = Duration::from_secs(300);
 
 /// A worker that prints a byte for each job. Dropping it kills the process.
-struct Worker {
+pub(crate) struct Worker {
     process: Child,
     output: PathBuf,
 }
 
 impl Worker {
-    fn start(command: &mut Command, output: PathBuf) -> Self {
+    pub(crate) fn start(command: &mut Command, output: PathBuf) -> Self {
         Self {
             process: command.stdin(Stdio::null()).stdout(File::create(&output).unwrap()).spawn().unwrap(),
             output,

@@ -1,4 +1,8 @@
-"""Runs handlers for the jobs of queues, on threads or in tasks. A job is claimed only when it can start at once."""
+"""Runs handlers for the jobs of queues, on threads or in tasks. A job is claimed only when it can start at once.
+
+A *suspect* is a job that may have crashed its earlier workers. It pauses all other queues, and runs while the worker
+holds no other job. So its crash costs no other job an attempt.
+"""
 
 from __future__ import annotations
 
@@ -13,8 +17,9 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from datetime import timedelta
 from queue import SimpleQueue
-from typing import Any, Generic
+from typing import Any, Generic, Literal
 
+from ._jobs import queue_info_of
 from ._queue import _ACK, AsyncJob, BaseQueue, Job, JobT, _text_of
 from ._running import blocking
 from ._values import Duration
@@ -26,6 +31,9 @@ _logger = logging.getLogger("kritaclient")
 _TIMED_OUT = "the visibility timeout passed"
 
 _CONCURRENCY_MAX = 1000
+
+#: The timeout for reading a queue's settings, in seconds.
+_SETTINGS_TIMEOUT = 1.0
 
 #: The seconds between two checks of ``stop``, because a thread cannot wait for two events at once.
 _STOP_INTERVAL = 0.05
@@ -55,12 +63,21 @@ class Lane(ABC, Generic[JobT]):
         self.is_stopped = False
         #: Why the whole worker must stop.
         self.failure: BaseException | None = None
-        self.on_failure: Callable[[], None] = self.stop
+        #: The worker's other lanes, and the lock that they share. The lane that has a suspect holds it.
+        self.others: Sequence[Lane[Any]] = []
+        self.turn = threading.Lock()
+        #: The holder of ``turn`` sets "pausing" and "serving". In between, this lane sets "paused".
+        self._state: Literal["serving", "pausing", "paused"] = "serving"
+        self._prepare()
 
     def stop(self) -> None:
         """Claims no more jobs. A signal handler may call it."""
         self.is_stopped = True
         self._receiver.close()
+
+    @abstractmethod
+    def _prepare(self) -> None:
+        """Creates what ``_notify`` needs, because another lane may call it before this one starts."""
 
     @abstractmethod
     def _start(self, job: JobT) -> None: ...
@@ -77,7 +94,12 @@ class Lane(ABC, Generic[JobT]):
 
     def _fail(self, error: BaseException) -> None:
         self.failure = self.failure or error
-        self.on_failure()
+        for lane in (self, *self.others):
+            lane.stop()
+
+    def _notify_others(self) -> None:
+        for lane in self.others:
+            lane._notify()
 
     async def _claim_jobs(self) -> None:
         try:
@@ -88,22 +110,86 @@ class Lane(ABC, Generic[JobT]):
         finally:
             self._is_claiming = False
             self._notify()
+            self._notify_others()
 
     async def _claim_once(self) -> bool:
         """Claims a job for each free slot. Returns whether to continue."""
         await self._until(lambda: len(self._running) < self._concurrency)
+        while self._state == "pausing":
+            await self._pause()
         busy = len(self._running)
         jobs = await self._queue._claim(self._receiver, self._concurrency - busy, self._visibility, self._wait)
         if not jobs:
             # The end of a running job can make another one ready.
-            return busy > 0 and await self._until(lambda: len(self._running) < busy)
+            return self._state != "serving" or (busy > 0 and await self._until(lambda: len(self._running) < busy))
+        suspect = None
         for job in jobs:
             self._running[job.receipt] = job
-            self._start(job)
-        # Jobs that time out again and again take turns, so that one that crashes the process fails alone.
-        if jobs[0].attempts > 2 and jobs[0].last_error == _TIMED_OUT:
-            await self._until(lambda: jobs[0].receipt not in self._running, self._visibility)
+            if not await self._is_suspect(job, len(jobs)):
+                self._start(job)
+            elif self.turn.acquire(blocking=False):
+                suspect = job
+            else:
+                await self._release(job)
+        if suspect is not None:
+            await self._run_alone(suspect)
         return True
+
+    async def _is_suspect(self, job: JobT, delivered: int) -> bool:
+        """Whether a job has timed out in its second or a later attempt, or with one attempt left."""
+        has_timed_out = job.last_error == _TIMED_OUT
+        # The cluster delivers a suspect alone, so other jobs need no request.
+        if has_timed_out and job.attempts == 2 and delivered == 1:
+            try:
+                (info,) = await self._queue._run(self._queue._queue.info(_SETTINGS_TIMEOUT))
+            except (KritaError, RuntimeError):
+                return True
+            return queue_info_of(info).settings.max_attempts == 2
+        return has_timed_out and job.attempts > 2
+
+    async def _run_alone(self, job: JobT) -> None:
+        """Runs a suspect once all other jobs have finished. The caller has acquired ``turn``."""
+        for lane in self.others:
+            lane._state = "pausing"
+            lane._receiver.close()
+        await self._until(lambda: all(lane._state == "paused" or not lane._is_claiming for lane in self.others))
+        await self._until(lambda: len(self._running) == 1)
+        if self.is_stopped or not await self._is_held(job):
+            await self._release(job)
+        else:
+            self._start(job)
+            await self._until(lambda: not self._running)
+        for lane in self.others:
+            lane._state = "serving"
+        self.turn.release()
+        self._notify_others()
+
+    async def _pause(self) -> None:
+        """Holds no job, and no poll that could claim one, until another lane's suspect has finished."""
+        await self._queue._run(self._receiver.released())
+        await self._until(lambda: not self._running)
+        self._state = "paused"
+        self._notify_others()
+        await self._until(lambda: self._state != "paused")
+        # If the client is closed, the closed receiver ends the lane.
+        with contextlib.suppress(RuntimeError):
+            self._receiver = self._queue._queue.receiver(self._visibility, 1)
+        if self.is_stopped:
+            self._receiver.close()
+
+    async def _is_held(self, job: JobT) -> bool:
+        """Whether a job that has waited can still be acknowledged, as far as is known."""
+        try:
+            await job._update(("extend", self._visibility, None), None)
+        except (KritaError, RuntimeError) as error:
+            return not isinstance(error, (JobLost, RuntimeError))
+        return True
+
+    async def _release(self, job: JobT) -> None:
+        del self._running[job.receipt]
+        # After a failure, the job returns after its visibility timeout.
+        with contextlib.suppress(KritaError, RuntimeError):
+            await job._update(("release", None, None), None)
 
     async def _extend_jobs(self) -> None:
         """Extends the running jobs, until the last one has finished."""
@@ -150,11 +236,13 @@ class ThreadLane(Lane[Job]):
     def start(self) -> threading.Event:
         """Returns an event that is set after the last job."""
         self._ended = threading.Event()
-        self._changed = threading.Condition()
         self._started: SimpleQueue[Job | None] = SimpleQueue()
         for target in [self._serve_slot] * self._concurrency + [self._extend, self._claim]:
             threading.Thread(target=target, name="kritaclient-worker", daemon=True).start()
         return self._ended
+
+    def _prepare(self) -> None:
+        self._changed = threading.Condition()
 
     def _claim(self) -> None:
         blocking(ThreadLane._claim_jobs)(self)
@@ -194,13 +282,15 @@ class TaskLane(Lane[AsyncJob]):
 
     async def run(self) -> None:
         """Returns after the last job. Cancelling it cancels the handlers."""
-        self._changed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._tasks: set[asyncio.Task[None]] = set()
         try:
             await asyncio.gather(self._claim_jobs(), self._extend_jobs())
         finally:
             for task in self._tasks:
                 task.cancel()
+
+    def _prepare(self) -> None:
+        self._changed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     def _start(self, job: AsyncJob) -> None:
         self._tasks.add(task := asyncio.create_task(self._run_job(job)))
@@ -294,7 +384,7 @@ _SIGNALS = _Signals()
 
 @contextlib.contextmanager
 def _supervised(lanes: Sequence[Lane[Any]], *, handles_signals: bool) -> Iterator[Callable[[], None]]:
-    """Yields a function that stops all lanes, which a failure and a signal also call. Raises the first failure."""
+    """Yields a function that stops all lanes, as a failure and a signal also do. Raises the first failure."""
     if not lanes:
         raise ValueError("a worker must have at least one queue")
 
@@ -303,7 +393,7 @@ def _supervised(lanes: Sequence[Lane[Any]], *, handles_signals: bool) -> Iterato
             lane.stop()
 
     for lane in lanes:
-        lane.on_failure = stop_all
+        lane.others, lane.turn = [other for other in lanes if other is not lane], lanes[0].turn
     if handles_signals and threading.current_thread() is threading.main_thread():
         _SIGNALS.add(stop_all)
     try:

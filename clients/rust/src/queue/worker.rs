@@ -1,19 +1,26 @@
 //! Runs a handler for the jobs of several queues. A job is claimed only when a slot is free, so it starts at once.
+//!
+//! A *suspect* is a job that may have crashed its earlier workers. It ends the current *round* of all queues, and runs
+//! before the next one, while the worker holds no other job. So its crash costs no other job an attempt.
 
 use std::fmt::Display;
 use std::panic::AssertUnwindSafe;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
 use krita_proto::queue::{JOBS_MAX, TIMED_OUT};
-use tokio::sync::{Semaphore, SemaphorePermit, mpsc, oneshot, watch};
+use tokio::sync::{Semaphore, SemaphorePermit, mpsc, watch};
 
 use super::Queue;
 use crate::client::Client;
 use crate::core::queue::{Job, Nack, ReceiveOptions};
 use crate::error::{Error, Result};
+
+/// The timeout for reading a queue's settings.
+const SETTINGS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Stops the workers that it was given to. Its clones share one state.
 #[derive(Clone, Debug, Default)]
@@ -76,8 +83,23 @@ impl WorkOptions {
     }
 }
 
-/// A job with its slot, and a sender that is dropped when it has finished.
-type Started<'a> = (Job, SemaphorePermit<'a>, oneshot::Sender<()>);
+/// A period in which all queues are served, until one fails or delivers a suspect.
+#[derive(Default)]
+struct Round {
+    end: Shutdown,
+    suspect: OnceLock<(Queue, Job)>,
+}
+
+impl Round {
+    /// Extends the suspect while it waits for the running jobs. It never returns.
+    async fn keep_suspect<T>(&self, visibility: Duration) -> T {
+        self.end.begun().await;
+        match self.suspect.get() {
+            Some((queue, job)) => keep_claimed(queue, &job.receipt, visibility).await,
+            None => std::future::pending().await,
+        }
+    }
+}
 
 impl Client {
     /// Calls `handler` for each job of these queues, and extends the job's visibility timeout meanwhile. The job is
@@ -103,13 +125,30 @@ impl Client {
                 "a worker must have a queue, and a concurrency of 1 to {JOBS_MAX}"
             )));
         }
-        let (failure, mut serving) = (Shutdown::default(), Vec::new());
-        for name in queues {
-            serving.push(serve(self.queue(*name), &options, &handler, &failure));
+        let visibility = options.receive.visibility;
+        loop {
+            let (round, mut serving) = (Round::default(), Vec::new());
+            for name in queues {
+                serving.push(serve(self.queue(*name), &options, &handler, &round));
+            }
+            let served = async {
+                let results = join_all(serving).await;
+                self.wait_for_releases().await;
+                results.into_iter().collect::<Result<()>>()
+            };
+            let result = tokio::select! {
+                result = served => result,
+                never = round.keep_suspect(visibility) => never,
+            };
+            let Some((queue, job)) = round.suspect.into_inner() else { return result };
+            if result.is_err() || *options.shutdown.0.borrow() || self.is_closed() {
+                release(&queue, &job).await;
+                return result;
+            }
+            if !matches!(queue.extend(&job.receipt, visibility).await, Err(Error::JobLost { .. })) {
+                run(&queue, job, visibility, &handler).await;
+            }
         }
-        let results = join_all(serving).await;
-        self.wait_for_releases().await;
-        results.into_iter().collect()
     }
 }
 
@@ -117,27 +156,24 @@ async fn serve<F: Future<Output = Result<(), impl Display>>>(
     queue: Queue,
     options: &WorkOptions,
     handler: &impl Fn(Queue, Job) -> F,
-    failure: &Shutdown,
+    round: &Round,
 ) -> Result<()> {
     let slots = Semaphore::new(options.concurrency);
     // The slots bound it.
     let (sender, mut started) = mpsc::unbounded_channel();
     let claiming = async {
-        tokio::select! {
-            biased;
-            () = options.shutdown.begun() => Ok(()),
-            () = failure.begun() => Ok(()),
-            result = claim(&queue, options, &slots, sender) => match result {
-                Err(_) if queue.client.is_closed() => Ok(()),
-                result => result.inspect_err(|_| failure.begin()),
-            },
+        match claim(&queue, options, round, &slots, sender).await {
+            Err(_) if queue.client.is_closed() => Ok(()),
+            result => result.inspect_err(|_| round.end.begin()),
         }
     };
     let running = async {
         let mut jobs = FuturesUnordered::new();
         loop {
             tokio::select! {
-                Some(job) = started.recv() => jobs.push(run(&queue, job, options.receive.visibility, handler)),
+                Some((job, slot)) = started.recv() => {
+                    jobs.push(run(&queue, job, options.receive.visibility, handler).map(|()| drop(slot)));
+                }
                 Some(()) = jobs.next() => {}
                 else => return,
             }
@@ -146,59 +182,87 @@ async fn serve<F: Future<Output = Result<(), impl Display>>>(
     tokio::join!(claiming, running).0
 }
 
-/// Claims a job for each free slot, until the queue has been idle for the wait.
+/// Claims a job for each free slot, until the round ends or the queue has been idle for the wait.
 async fn claim<'a>(
     queue: &Queue,
     options: &WorkOptions,
+    round: &Round,
     slots: &'a Semaphore,
-    started: mpsc::UnboundedSender<Started<'a>>,
+    started: mpsc::UnboundedSender<(Job, SemaphorePermit<'a>)>,
 ) -> Result<()> {
     let (mut receiver, mut free, mut is_idle) = (queue.receive(options.receive), Vec::new(), false);
     loop {
-        // The end of a running job can make another one ready.
-        if free.is_empty() || is_idle {
-            free.extend(slots.acquire().await);
-        }
-        free.extend(std::iter::from_fn(|| slots.try_acquire().ok()));
-        let jobs = receiver.next_batch(free.len(), options.wait).await?;
+        let next = async {
+            // The end of a running job can make another one ready.
+            if free.is_empty() || is_idle {
+                free.extend(slots.acquire().await);
+            }
+            free.extend(std::iter::from_fn(|| slots.try_acquire().ok()));
+            receiver.next_batch(free.len(), options.wait).await
+        };
+        let jobs = tokio::select! {
+            biased;
+            () = options.shutdown.begun() => return Ok(()),
+            () = round.end.begun() => return Ok(()),
+            jobs = next => jobs?,
+        };
         is_idle = jobs.is_empty();
         if is_idle && free.len() == options.concurrency {
             return Ok(());
         }
-        let mut suspect = None;
+        let delivered = jobs.len();
         for job in jobs {
-            let (running, finished) = oneshot::channel();
-            if job.attempts > 2 && job.last_error.as_deref() == Some(TIMED_OUT) {
-                suspect = Some(finished);
+            if !is_suspect(queue, &job, delivered, options.receive.visibility).await {
+                drop(started.send((job, free.pop().expect("each job has a slot"))));
+                continue;
             }
-            drop(started.send((job, free.pop().expect("each job has a slot"), running)));
+            match round.suspect.set((queue.clone(), job)) {
+                Ok(()) => round.end.begin(),
+                Err((_, job)) => release(queue, &job).await,
+            }
         }
-        // Jobs that time out again and again take turns, so that one that crashes the process fails alone.
-        if let Some(finished) = suspect {
-            drop(tokio::time::timeout(options.receive.visibility, finished).await);
+    }
+}
+
+/// Whether a job has timed out in its second or a later attempt, or with one attempt left. It came in a batch of
+/// `delivered` jobs.
+async fn is_suspect(queue: &Queue, job: &Job, delivered: usize, visibility: Duration) -> bool {
+    let has_timed_out = job.last_error.as_deref() == Some(TIMED_OUT);
+    // The cluster delivers a suspect alone, so other jobs need no request.
+    if has_timed_out && job.attempts == 2 && delivered == 1 {
+        let info =
+            queue.client.with_timeout(SETTINGS_TIMEOUT.min(visibility / 3)).queue(queue.name()).info().await;
+        return info.ok().and_then(|info| info.settings).is_none_or(|settings| settings.max_attempts() == 2);
+    }
+    has_timed_out && job.attempts > 2
+}
+
+/// After a failure, the job returns after its visibility timeout.
+async fn release(queue: &Queue, job: &Job) {
+    drop(queue.nack(&job.receipt, Nack::release()).await);
+}
+
+/// Extends a job until it is lost. It never returns.
+async fn keep_claimed<T>(queue: &Queue, receipt: &str, visibility: Duration) -> T {
+    loop {
+        tokio::time::sleep(visibility / 3).await;
+        if let Err(Error::JobLost { .. }) = queue.extend(receipt, visibility).await {
+            return std::future::pending().await;
         }
     }
 }
 
 async fn run<F: Future<Output = Result<(), impl Display>>>(
     queue: &Queue,
-    (job, _slot, _running): Started<'_>,
+    job: Job,
     visibility: Duration,
     handler: &impl Fn(Queue, Job) -> F,
 ) {
     let (id, receipt) = (job.id.clone(), job.receipt.clone());
     let handling = async { handler(queue.clone(), job).await.map_err(|error| error.to_string()) };
-    let extending = async {
-        loop {
-            tokio::time::sleep(visibility / 3).await;
-            if let Err(Error::JobLost { .. }) = queue.extend(&receipt, visibility).await {
-                return std::future::pending().await;
-            }
-        }
-    };
     let outcome = tokio::select! {
         outcome = AssertUnwindSafe(handling).catch_unwind() => outcome,
-        never = extending => never,
+        never = keep_claimed(queue, &receipt, visibility) => never,
     };
     let reported = match outcome.unwrap_or_else(|_| Err("the handler panicked".to_owned())) {
         Ok(()) => queue.ack(&receipt).await,

@@ -3,10 +3,11 @@
 use std::ffi::OsString;
 use std::io::{self, Write};
 use std::process::Command;
+use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use kritaclient::blocking::{Client, Queue};
-use kritaclient::{Error, Job, Nack, ReceiveOptions};
+use kritaclient::{Error, Job, Nack, ReceiveOptions, WorkOptions};
 
 use super::arguments::{ReceiveArguments, WorkArguments};
 use super::interruption;
@@ -32,6 +33,15 @@ struct Worker<'a> {
     on_signal: OnSignal,
 }
 
+/// How a command has ended.
+enum Outcome {
+    Succeeded,
+    Failed(String),
+    Interrupted,
+    /// It was killed, because its job could not be extended.
+    Lost(Error),
+}
+
 /// `queue receive` with a command.
 pub(super) fn receive(arguments: &ReceiveArguments, client: &Client) -> Result {
     let ReceiveArguments { ref name, ref command, visibility, wait, limit, .. } = *arguments;
@@ -41,22 +51,31 @@ pub(super) fn receive(arguments: &ReceiveArguments, client: &Client) -> Result {
     interruption::exit_code().map_or(Ok(()), |code| Err(Failure::Exit { code, message: None }))
 }
 
-/// `queue work`. Each slot is a thread with a receiver of its own. The failure of one stops them all.
+/// `queue work`. A command that cannot be run stops the whole worker.
 pub(super) fn work(arguments: &WorkArguments, client: &Client) -> Result {
     let WorkArguments { ref names, ref command, concurrency, visibility, wait } = *arguments;
     let worker = &Worker { command, visibility, wait, on_signal: OnSignal::Finish };
+    let names: Vec<&str> = names.iter().map(String::as_str).collect();
+    let options = WorkOptions::default().concurrency(concurrency.into()).visibility(visibility);
+    let failure = OnceLock::new();
+    let handle = |queue: &Queue, job: Job| match supervise(queue, &job, worker) {
+        Ok(Outcome::Succeeded) => Ok(()),
+        Ok(Outcome::Failed(reason)) => Err(reason),
+        Ok(Outcome::Interrupted) => unreachable!("a signal lets the command finish"),
+        Ok(Outcome::Lost(error)) => {
+            note_redelivery(&job, &error);
+            Err(error.to_string())
+        }
+        Err(error) => {
+            client.close();
+            drop(failure.set(error));
+            Err("cannot run the command".to_owned())
+        }
+    };
     until_stopped(client, || {
-        std::thread::scope(|scope| {
-            let mut slots = Vec::new();
-            for name in names.iter().flat_map(|name| std::iter::repeat_n(name, concurrency.into())) {
-                let slot = move || serve(client, name, worker, u64::MAX).inspect_err(|_| client.close());
-                slots.push(
-                    std::thread::Builder::new().spawn_scoped(scope, slot).inspect_err(|_| client.close())?,
-                );
-            }
-            slots.into_iter().try_for_each(|slot| slot.join().expect("a slot does not panic"))
-        })
-    })
+        Ok(client.work(&names, options.wait(wait.unwrap_or(Duration::MAX)), handle)?)
+    })?;
+    failure.into_inner().map_or(Ok(()), Err)
 }
 
 /// Runs `work`, and closes the client after a signal or once the reader of stdout has gone.
@@ -64,7 +83,8 @@ fn until_stopped(client: &Client, work: impl FnOnce() -> Result) -> Result {
     until_hangup(client, || interruption::deferred(client, work)).unwrap_or(Ok(Ok(())))?
 }
 
-/// Processes up to `limit` jobs, one at a time, until the client is closed.
+/// Processes up to `limit` jobs, one at a time, until the client is closed. A failed command, a lost job and an outage
+/// only print a note, so that the worker continues.
 fn serve(client: &Client, name: &str, worker: &Worker<'_>, limit: u64) -> Result {
     let queue = client.queue(name);
     let mut receiver = queue.receive(ReceiveOptions::default().visibility(worker.visibility));
@@ -74,30 +94,39 @@ fn serve(client: &Client, name: &str, worker: &Worker<'_>, limit: u64) -> Result
             jobs => jobs?,
         };
         let Some(job) = jobs.first() else { break };
-        supervise(&queue, job, worker)?;
+        let reported = match supervise(&queue, job, worker)? {
+            Outcome::Succeeded => queue.ack(&job.receipt),
+            Outcome::Failed(reason) => queue.nack(&job.receipt, Nack::retry().error(reason)),
+            Outcome::Interrupted => queue.nack(&job.receipt, Nack::release()),
+            Outcome::Lost(error) => Err(error),
+        };
+        match reported {
+            Err(error) if is_outage(&error) || matches!(error, Error::JobLost { .. }) => {
+                note_redelivery(job, &error)
+            }
+            reported => reported?,
+        }
     }
     Ok(())
 }
 
-/// Processes a job. A failed command, a lost job and an outage only print a note, so that the worker continues.
-fn supervise(queue: &Queue, job: &Job, worker: &Worker<'_>) -> Result {
+/// Runs the command for a job. The command has ended or is killed on return, so another worker may get the job.
+fn supervise(queue: &Queue, job: &Job, worker: &Worker<'_>) -> Result<Outcome> {
     let mut process = start(queue, job, worker).inspect_err(|_| {
         // The job is not at fault. If the release fails, the job returns after its visibility timeout.
         let _released = queue.nack(&job.receipt, Nack::release());
     })?;
     let (mut extended, mut pause) = (Instant::now(), Duration::from_millis(1));
-    let reported = loop {
+    loop {
         match process.poll()? {
-            Some(0) => break queue.ack(&job.receipt),
+            Some(0) => return Ok(Outcome::Succeeded),
             _ if worker.on_signal == OnSignal::Kill && interruption::exit_code().is_some() => {
-                // Kill the command first, because another worker may get the job at once.
-                drop(process);
-                break queue.nack(&job.receipt, Nack::release());
+                return Ok(Outcome::Interrupted);
             }
             Some(code) => {
                 let reason = format!("the command exited with {code}");
                 note::say(format_args!("note: job {} failed in attempt {}: {reason}", job.id, job.attempts));
-                break queue.nack(&job.receipt, Nack::retry().error(reason));
+                return Ok(Outcome::Failed(reason));
             }
             None => {}
         }
@@ -107,19 +136,16 @@ fn supervise(queue: &Queue, job: &Job, worker: &Worker<'_>) -> Result {
                 Ok(()) => extended = began,
                 Err(error) if is_outage(&error) && extended.elapsed() < worker.visibility => {}
                 // Another worker may have the job. Dropping `process` kills the command.
-                Err(error) => break Err(error),
+                Err(error) => return Ok(Outcome::Lost(error)),
             }
         }
         std::thread::sleep(pause);
         pause = (pause * 2).min(CHECK_INTERVAL_MAX);
-    };
-    match reported {
-        Err(error) if is_outage(&error) || matches!(error, Error::JobLost { .. }) => {
-            note::say(format_args!("note: job {} may be delivered again: {error}", job.id));
-            Ok(())
-        }
-        reported => Ok(reported?),
     }
+}
+
+fn note_redelivery(job: &Job, error: &Error) {
+    note::say(format_args!("note: job {} may be delivered again: {error}", job.id));
 }
 
 fn start(queue: &Queue, job: &Job, worker: &Worker<'_>) -> Result<Process> {
