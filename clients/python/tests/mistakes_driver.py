@@ -6,11 +6,31 @@ import asyncio
 import inspect
 import json
 import sys
+import threading
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
 from typing import Any
 
 import kritaclient
-from kritaclient import AsyncKritaClient, AsyncTransaction, Json, KritaClient
+from kritaclient import AsyncKritaClient, AsyncTransaction, Json, KritaClient, Transaction
+
+pool = ThreadPoolExecutor(1)
+ended = threading.Event()
+
+
+@dataclass
+class Unit:
+    t: AsyncTransaction
+
+    async def save(self) -> None:
+        await asyncio.sleep(60)
+        self.t.delete("count")
+
+
+def blocked_helper(t: Transaction) -> None:
+    ended.wait()
+    t.delete("count")
 
 
 async def helper(t: AsyncTransaction) -> None:
@@ -55,6 +75,7 @@ async def main(api: str, *calls: str) -> None:
             errors.append("")
         except Exception as error:
             errors.append(str(error))
+    ended.set()
     print(json.dumps(errors))
 
 

@@ -6,6 +6,8 @@ import asyncio
 import copy
 import dataclasses
 from collections.abc import AsyncIterator, Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
@@ -184,3 +186,22 @@ def test_use_after_the_commit_is_logged(client: KritaClient, prefix: str, caplog
     with pytest.raises(RuntimeError):
         ended.put(prefix, "late")
     assert "may have committed without this call" in caplog.text
+
+
+def test_finished_helper_and_unrelated_task_do_not_prevent_a_commit(client: KritaClient, prefix: str) -> None:
+    service = SimpleNamespace()
+    with ThreadPoolExecutor(2) as pool:
+        for _ in range(20):
+            client.transact(lambda t: (t, pool.submit(t.add, prefix).result()))
+
+    async def body(t: AsyncTransaction) -> None:
+        service.t = t
+        await asyncio.to_thread(t.add, prefix)
+
+    async def main() -> None:
+        unrelated = asyncio.create_task(asyncio.sleep(60, service))
+        await AsyncKritaClient().transact(body)
+        unrelated.cancel()
+
+    asyncio.run(main())
+    assert client.get(prefix) == "21"

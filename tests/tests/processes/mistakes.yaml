@@ -2,7 +2,11 @@
 # `{}` means that a front end cannot express the mistake. The text after ` < ` is stdin or the request's body.
 
 missing await:
-  python: {}
+  python:
+    "db.transact(lambda t: threading.Thread(target=blocked_helper, args=[t]).start())": nothing was written
+    "db.transact(lambda t: threading.Timer(0, lambda: blocked_helper(t)).start())": nothing was written
+    "db.transact(lambda t: (pool.submit(blocked_helper, t), t.get('count'), t.add('count')))": nothing was written
+    "db.transact(lambda t: (t.add('count'), pool.submit(blocked_helper, t=view.within(t))))": nothing was written
   asyncio:
     "db.transact(forgetting(lambda t: t.patch('doc/1', {'n': 2})))": nothing was written
     "db.transact(forgetting(lambda t: t.touch('doc/1', 60)))": nothing was written
@@ -10,6 +14,9 @@ missing await:
     "db.transact(forgetting(lambda t: asyncio.create_task(helper(t))))": nothing was written
     "db.transact(forgetting(lambda t: asyncio.create_task(slow_helper(t))))": nothing was written
     "db.transact(forgetting(lambda t: asyncio.gather(slow_helper(view.within(t)))))": nothing was written
+    "db.transact(forgetting(lambda t: asyncio.create_task(Unit(t).save())))": nothing was written
+    "db.transact(forgetting(lambda t: asyncio.create_task(asyncio.to_thread(blocked_helper, t))))": nothing was written
+    "db.transact(forgetting(lambda t: pool.submit(blocked_helper, t)))": nothing was written
     "db.transact(failing_helper)": the helper failed
   typescript:
     "db.transact(forgetting(helper))": nothing was written

@@ -1,17 +1,44 @@
-"""Finds the asyncio tasks that were given a transaction, and are waiting for something else."""
+"""Finds the tasks and threads that were given a transaction, and are waiting for something else.
+
+A correct program can keep a transaction that it has finished with, so a mere reference proves nothing. The searches run
+no code of the application's objects.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import gc
 import inspect
-from types import FrameType
+import itertools
+import sys
+import threading
+import traceback
+from collections.abc import Iterable, Iterator
+from concurrent.futures.thread import _WorkItem
+from contextvars import Context, ContextVar
+from functools import partial
+from queue import SimpleQueue
+from types import FunctionType, MethodType
+from typing import Any
+
+#: Identifies the attempt whose function is running. The tasks that the function creates inherit it.
+ORIGIN: ContextVar[object] = ContextVar("kritaclient.origin")
+
+#: The most members of one object, and the most queued calls of one pool, that are inspected.
+_MEMBERS_MAX = 64
+
+#: How many partial functions, methods and closures may wrap a transaction.
+_WRAPPERS_MAX = 3
+
+#: The seconds for which a thread that has reported its result may take to end.
+_EXIT_TIMEOUT = 0.5
 
 
-def has_waiting_helper(transaction: object) -> bool:
+def has_waiting_task(transaction: object, origin: object) -> bool:
     """Whether another task is inside a coroutine that has the transaction as an argument or in its closure.
 
-    It takes time in proportion to the number of tasks. Other variables do not count, because a caller or a long-lived
-    worker can keep a transaction that it has finished with.
+    If the transaction's function has created the task, their attributes and elements count too. It takes time in
+    proportion to the number of tasks.
     """
     for task in asyncio.all_tasks() - {asyncio.current_task()}:
         # Python 3.10 cannot tell that a task is being cancelled.
@@ -20,21 +47,87 @@ def has_waiting_helper(transaction: object) -> bool:
         # A task that waits for the transaction itself can make no call before the commit.
         if getattr(task, "_fut_waiter", None) is asyncio.current_task():
             continue
-        coroutine: object = task.get_coro()
-        while inspect.iscoroutine(coroutine):
-            if coroutine.cr_frame and _was_given(coroutine.cr_frame, transaction):
+        # Task.get_context needs Python 3.12.
+        is_child = any(type(it) is Context and it.get(ORIGIN) is origin for it in gc.get_referents(task))
+        for value in _arguments(task.get_coro()):
+            if _is_view(value, transaction) or (is_child and _includes([value, *_members(value)], transaction)):
                 return True
-            coroutine = coroutine.cr_await
     return False
 
 
-def _was_given(frame: FrameType, transaction: object) -> bool:
-    code, variables = frame.f_code, frame.f_locals
-    names = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount] + code.co_freevars
-    return any(value is transaction or _transaction_of(value) is transaction for value in map(variables.get, names))
+def has_waiting_thread(transaction: object) -> bool:
+    """Whether another thread, or an unfinished call in a ``ThreadPoolExecutor``, was created with the transaction.
+
+    Attributes of arguments do not count: a thread's parent is unknown, and unrelated threads may share an object.
+    """
+    threads = [thread for thread in threading.enumerate() if thread is not threading.current_thread()]
+    for thread in threads:
+        if _includes(_call_of(thread), transaction) and thread.is_alive():
+            thread.join(_EXIT_TIMEOUT)
+            if thread.is_alive():
+                return True
+    return any(_includes(_call_of(call), transaction) and not call.future.done() for call in _pool_calls(threads))
 
 
-def _transaction_of(value: object) -> object:
-    """The transaction of a result of ``within``. It runs no code of the application's objects."""
+def _pool_calls(threads: list[threading.Thread]) -> Iterator[Any]:
+    """The last queued calls of each pool, then the running ones. Pools have no public way to list them."""
+    queues = {thread: it for thread in threads for it in _call_of(thread) if type(it) is SimpleQueue}
+    for queue in set(queues.values()):
+        # Before Python 3.13, a queue keeps its items in a list.
+        for part in gc.get_referents(queue)[-_MEMBERS_MAX:]:
+            yield from (it for it in (part[-_MEMBERS_MAX:] if type(part) is list else [part]) if type(it) is _WorkItem)
+    idents = {thread.ident for thread in queues}
+    for top in [frame for ident, frame in sys._current_frames().items() if ident in idents]:
+        for frame, _ in traceback.walk_stack(top):
+            if frame.f_code is _WorkItem.run.__code__ and (call := frame.f_locals.get("self")):
+                yield call
+
+
+def _call_of(runner: object) -> list[object]:
+    """The attributes of a thread or of a pool's call, including its function and each of its arguments."""
+    values = []
+    for name, value in vars(runner).copy().items():
+        if name == "task" and type(value) is tuple:
+            # From Python 3.14 on, it has the function, the arguments and the keyword arguments of a pool's call.
+            values += [*value[:1], *(it for part in value[1:] for it in _members(part))]
+        else:
+            values += _members(value) if name.lstrip("_") in ("args", "kwargs") else [value]
+    return values
+
+
+def _arguments(coroutine: object) -> Iterator[object]:
+    """The arguments and the closures of a coroutine, and of those that it awaits."""
+    while inspect.iscoroutine(coroutine):
+        if frame := coroutine.cr_frame:
+            names, varargs, keywords, variables = inspect.getargvalues(frame)
+            yield from (variables.get(name) for name in (*names, varargs, keywords, *frame.f_code.co_freevars) if name)
+        coroutine = coroutine.cr_await
+
+
+def _members(value: object) -> list[object]:
+    """The first attributes or elements of an object."""
+    # An object may keep its attributes in a dict.
+    parts = (gc.get_referents(part) if type(part) is dict else [part] for part in gc.get_referents(value))
+    return list(itertools.islice(itertools.chain.from_iterable(parts), _MEMBERS_MAX))
+
+
+def _includes(values: Iterable[object], transaction: object, wrappers: int = _WRAPPERS_MAX) -> bool:
+    return any(
+        _is_view(value, transaction) or (wrappers > 0 and _includes(_bound(value), transaction, wrappers - 1))
+        for value in values
+    )
+
+
+def _bound(value: object) -> list[object]:
+    """The values that a callable carries with it."""
+    if type(value) is partial:
+        return [value.func, *value.args, *value.keywords.values()]
+    if type(value) is MethodType:
+        return [value.__self__]
+    return gc.get_referents(*value.__closure__ or ()) if type(value) is FunctionType else []
+
+
+def _is_view(value: object, transaction: object) -> bool:
+    """Whether a value is the transaction, or a result of ``within`` for it."""
     is_ours = str(type(value).__module__).startswith("kritaclient")
-    return getattr(value, "_transaction", None) if is_ours else None
+    return value is transaction or (is_ours and getattr(value, "_transaction", None) is transaction)

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from . import _calls, _json, _native
 from ._aggregates import Fields, Groups, aggregation_of, groups_of
 from ._filters import Field, Where, filter_of, path_of
-from ._helper_tasks import has_waiting_helper
+from ._helper_tasks import ORIGIN, has_waiting_task, has_waiting_thread
 from ._increments import split_patch
 from ._options import guarded
 from ._query import check_limit, selected
@@ -295,12 +295,15 @@ class Transaction(BaseTransaction):
     aggregate = blocking(TransactionMethods.aggregate)
 
     def _call(self, body: Callable[[Transaction], T]) -> T:
+        references = sys.getrefcount(self)
         try:
             result = body(self)
         finally:
             self._has_ended = True
         self._check_result(result, "use a plain def, or AsyncKritaClient")
-        if self._in_flight or self._was_used_late:
+        # The search is slow, and can succeed only if something still refers to this transaction.
+        is_shared = sys.getrefcount(self) > references
+        if self._in_flight or (is_shared and has_waiting_thread(self)) or self._was_used_late:
             raise TypeError(f"{_UNFINISHED}: wait for every thread that uses the transaction")
         self._is_accepted = True
         return result
@@ -362,6 +365,8 @@ class AsyncTransaction(TransactionMethods, TracksCalls):
 
     async def _call(self, body: Callable[[AsyncTransaction], Awaitable[T]]) -> T:
         references = sys.getrefcount(self)
+        outer = ORIGIN.get(None)
+        ORIGIN.set(origin := object())
         try:
             running = body(self)
             if not inspect.isawaitable(running):
@@ -372,10 +377,12 @@ class AsyncTransaction(TransactionMethods, TracksCalls):
             result = await running
         finally:
             self._has_ended = True
+            ORIGIN.set(outer)
         self._check_result(result, "add the missing await")
         await self._check_calls()
         # The search is slow, and can succeed only if something still refers to this transaction.
-        if sys.getrefcount(self) > references and has_waiting_helper(self):
-            raise TypeError(f"{_UNFINISHED}: await every task that was given the transaction")
+        is_shared = sys.getrefcount(self) > references
+        if (is_shared and (has_waiting_task(self, origin) or has_waiting_thread(self))) or self._was_used_late:
+            raise TypeError(f"{_UNFINISHED}: await every task and thread that was given the transaction")
         self._is_accepted = True
         return result
