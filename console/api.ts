@@ -8,7 +8,7 @@ export interface ErrorDetail {
   index?: string;
 }
 
-export type Permission = 'read' | 'write' | 'admin' | 'monitor';
+export type Permission = 'read' | 'write' | 'admin' | 'monitor' | 'backup';
 
 export interface Grant {
   prefix_base64: string;

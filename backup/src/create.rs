@@ -81,7 +81,7 @@ pub fn create(folder: &Folder, options: CreateOptions, client: &Client) -> Resul
     }
     let metadata = Metadata::read(client)?;
     if let Err(inaccessible) = &metadata {
-        let reason = inaccessible.reason();
+        let reason = inaccessible.backup_reason();
         observer.note(&format!("the backup contains keys only, no roles, tokens or settings: {reason}"));
     }
     let (manifest, complete) = backup.draft.complete(time, metadata.ok())?;

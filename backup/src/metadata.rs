@@ -9,7 +9,7 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use krita_proto::feature::Feature;
-use kritaclient::admin::{HASH_TAGS, SettingRow, all_settings};
+use kritaclient::admin::{HASH_TAGS, SettingRow, all_settings, rights_names};
 use kritaclient::blocking::Client;
 use kritaclient::v1::cluster_change::Change;
 use kritaclient::{Error, v1};
@@ -19,6 +19,8 @@ use crate::BackupError;
 use crate::standby::Lineage;
 
 mod mirror;
+
+const NO_BACKUP_PERMISSION: &str = "it has the backup permission, which requires feature version 21";
 
 /// The part of a cluster's state that applications depend on.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -111,6 +113,11 @@ pub(super) enum Inaccessible {
 }
 
 impl Inaccessible {
+    /// The reason for a backup, which needs fewer permissions than a restore.
+    pub(super) fn backup_reason(self) -> &'static str {
+        if self == Self::NotAdmin { "the token lacks the backup permission" } else { self.reason() }
+    }
+
     pub(super) fn reason(self) -> &'static str {
         match self {
             Self::NotAdmin => "the token lacks the admin permission on all keys",
@@ -212,6 +219,10 @@ impl Metadata {
             if present.roles.get(name).is_some_and(|other| other != grants) {
                 conflicting.insert(name);
                 plan.skipped.push(format!("role {name:?} is not restored: a different role has this name"));
+            } else if present.lacks_permission_of(grants) {
+                conflicting.insert(name);
+                plan.is_incomplete = true;
+                plan.skipped.push(format!("role {name:?} is not restored: {NO_BACKUP_PERMISSION}"));
             } else {
                 let role = v1::ClusterRole { name: name.clone(), grants: grants_to_wire(grants) };
                 plan.changes.push(Change::CreateRole(role));
@@ -225,6 +236,7 @@ impl Metadata {
                 None if present.tokens.get(name).is_some_and(|other| other != token) => {
                     "a different token has this name".to_owned()
                 }
+                None if present.lacks_permission_of(&token.grants) => NO_BACKUP_PERMISSION.to_owned(),
                 // An older node would restore the token without its rate.
                 None if token.rate.is_some() && present.feature < Feature::TokenRates.version() => {
                     "it has a rate, which requires feature version 19".to_owned()
@@ -268,6 +280,12 @@ impl Metadata {
         self.plan_indexes(present, &mut plan);
         self.plan_quotas(present, &mut plan);
         plan
+    }
+
+    /// Whether the grants have a permission that this cluster does not know.
+    fn lacks_permission_of(&self, grants: &[Grant]) -> bool {
+        self.feature < Feature::BackupPermission.version()
+            && grants.iter().any(|grant| rights_names(grant.rights).contains(&"backup"))
     }
 
     fn plan_quotas(&self, present: &Self, plan: &mut Plan) {

@@ -83,7 +83,8 @@ impl SettingRow {
 }
 
 /// The permissions that a grant can include: their names and bits.
-pub const RIGHTS: [(&str, u32); 4] = [("read", 1), ("write", 2), ("admin", 4), ("monitor", 8)];
+pub const RIGHTS: [(&str, u32); 5] =
+    [("read", 1), ("write", 2), ("admin", 4), ("monitor", 8), ("backup", 16)];
 
 /// The bit of a permission.
 pub fn right_named(name: &str) -> Option<u32> {

@@ -147,6 +147,8 @@ features! {
     /// Jobs can be scheduled, and read, canceled and rescheduled by id. Purges have cursors, and receives can be
     /// withdrawn.
     JobControl = 21,
+    /// Roles and tokens can have the backup permission.
+    BackupPermission = 21,
     /// Shard 0 records a restore of all keys, and nodes reject applications until it has ended.
     RestoreRecord = 21,
     /// The recovery point can go back, after damage to the archive or the correction of a clock.

@@ -174,7 +174,7 @@ impl Source for Cluster {
         Metadata::read(&self.client)?.map_err(|inaccessible| {
             BackupError::Denied(format!(
                 "cannot archive roles, tokens and settings: {}",
-                inaccessible.reason()
+                inaccessible.backup_reason()
             ))
         })
     }

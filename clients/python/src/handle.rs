@@ -642,6 +642,7 @@ impl Handle {
         write: Vec<Bound<'_, PyAny>>,
         admin: Vec<Bound<'_, PyAny>>,
         monitor: bool,
+        backup: bool,
         lifetime: Option<f64>,
     ) -> PyResult<Call> {
         let prefixes =
@@ -655,7 +656,10 @@ impl Handle {
             lifetime: duration(lifetime)?,
         };
         self.call(py, move |client| async move {
-            client.create_token(&name, permissions).await.map(Reply::Secret)
+            match backup {
+                true => client.create_backup_token(&name, permissions).await.map(Reply::Secret),
+                false => client.create_token(&name, permissions).await.map(Reply::Secret),
+            }
         })
     }
 

@@ -58,10 +58,29 @@ impl Client {
     /// # Errors
     /// The name is taken, or this client may not grant these permissions.
     pub async fn create_token(&self, name: &str, permissions: TokenPermissions) -> Result<String> {
+        self.create_token_with(name, permissions, None).await
+    }
+
+    /// Like [`Client::create_token`], but the token also gets the backup permission: it may read all keys and metadata,
+    /// and run the archiver. `permissions` may be empty.
+    ///
+    /// # Errors
+    /// The name is taken, this client lacks the admin permission on all keys, or the feature version is below 21.
+    pub async fn create_backup_token(&self, name: &str, permissions: TokenPermissions) -> Result<String> {
+        let backup = right_named("backup").map(|rights| v1::MetaGrant { key_prefix: Bytes::new(), rights });
+        self.create_token_with(name, permissions, backup).await
+    }
+
+    async fn create_token_with(
+        &self,
+        name: &str,
+        permissions: TokenPermissions,
+        extra: Option<v1::MetaGrant>,
+    ) -> Result<String> {
         let token = v1::ClusterToken {
             name: name.to_owned(),
             digest: Bytes::new(),
-            grants: permissions.grants(),
+            grants: permissions.grants().into_iter().chain(extra).collect(),
             roles: permissions.roles,
             lifetime_ms: permissions.lifetime.map_or(0, |lifetime| milliseconds(lifetime).max(1)),
             rate: 0,

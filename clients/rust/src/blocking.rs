@@ -322,6 +322,7 @@ forward! { async Client.client:
     pub fn list_locks(&self, limit: u32, involving_shard: Option<u32>) -> Result<v1::ListLocksReply>;
     pub fn change_cluster(&self, change: v1::cluster_change::Change) -> Result<v1::ClusterChangeReply>;
     pub fn create_token(&self, name: &str, permissions: TokenPermissions) -> Result<String>;
+    pub fn create_backup_token(&self, name: &str, permissions: TokenPermissions) -> Result<String>;
     pub fn rotate_token(&self, name: &str, keep: Duration) -> Result<String>;
     pub fn set_token_rate(&self, name: &str, rate: Option<std::num::NonZeroU32>) -> Result<()>;
     pub fn token_rates(&self) -> Result<Vec<v1::RateUsage>>;

@@ -17,6 +17,8 @@ export interface TokenOptions extends CallOptions {
   admin?: readonly Data[];
   /** Whether the token may read the cluster's status. */
   monitor?: boolean;
+  /** Whether the token may create backups and run the archiver. It can then read all keys. */
+  backup?: boolean;
   /** The seconds for which the token is valid. Default: until it is revoked. */
   lifetime?: number | undefined;
 }
@@ -41,6 +43,7 @@ export class Admin {
       (options[right] ?? []).map((prefix) => ({ ...inBody('prefix', checked(prefix, 'a prefix')), rights: [right] })),
     );
     if (options.monitor) grants.push({ prefix: '', rights: ['monitor'] });
+    if (options.backup) grants.push({ prefix: '', rights: ['backup'] });
     const lifetime = options.lifetime === undefined ? undefined : milliseconds(options.lifetime, 'lifetime');
     const body: Wire['TokenBody'] = { grants, roles: options.roles?.slice(), lifetime_ms: lifetime };
     return (await this.#change<Wire['Secret']>(options, `/v1/tokens/${segment(name)}`, body)).secret;

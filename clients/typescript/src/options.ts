@@ -126,7 +126,7 @@ const METHODS = {
   'queue.delete': takes('bulkDelete', CALL),
   'an index': takes('range', 'prefix field fields unique'),
   'indexes.create': takes('write', CALL),
-  createToken: takes('range', `roles read write admin monitor lifetime ${CALL}`),
+  createToken: takes('range', `roles read write admin monitor backup lifetime ${CALL}`),
   rotateToken: takes('other', `keep ${CALL}`),
   listLocks: takes('range', `limit ${CALL}`),
   splitShard: takes('other', `position ${CALL}`),

@@ -466,12 +466,12 @@ export interface components {
         Grant: {
             prefix?: string | null;
             prefix_base64?: string | null;
-            rights: ("read" | "write" | "admin" | "monitor")[];
+            rights: ("read" | "write" | "admin" | "monitor" | "backup")[];
         };
         Granted: {
             prefix: string | null;
             prefix_base64: string;
-            rights: ("read" | "write" | "admin" | "monitor")[];
+            rights: ("read" | "write" | "admin" | "monitor" | "backup")[];
         };
         Health: {
             checks?: {

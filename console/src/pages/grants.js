@@ -17,12 +17,21 @@ const CHOICES = [
   ['admin', 'Admin'],
 ];
 
+/** The permissions that have no prefix. @type {[string, string][]} */
+const CLUSTER_CHOICES = [
+  ['monitor', 'Monitor'],
+  ['backup', 'Backup'],
+];
+
+/** @param {string} permission */
+const hasPrefix = (permission) => CLUSTER_CHOICES.every(([name]) => name !== permission);
+
 /** @param {Grant[]} grants */
 export function grantList(grants) {
   if (grants.length === 0) return muted('None');
   return grants.map(({ rights, prefix_base64: prefix }) => {
     const tags = rights.map((right) => h('span', { class: 'tag' }, right));
-    return h('div', { class: 'inline grant' }, tags, rights.some((right) => right !== 'monitor') && prefixText(prefix));
+    return h('div', { class: 'inline grant' }, tags, rights.some(hasPrefix) && prefixText(prefix));
   });
 }
 
@@ -31,7 +40,7 @@ export const grantOptions = (grants) =>
   grants.flatMap(({ rights, prefix_base64: prefix }) =>
     rights.map(
       (right) =>
-        /** @type {import('../lib/command.js').Option} */ (right === 'monitor' ? [right] : [right, fromBase64(prefix)]),
+        /** @type {import('../lib/command.js').Option} */ (hasPrefix(right) ? [right, fromBase64(prefix)] : [right]),
     ),
   );
 
@@ -46,14 +55,14 @@ export function grantsEditor(session) {
   const changed = () => list.dispatchEvent(new Event('input', { bubbles: true }));
 
   function addRow() {
-    const choices = session.identity.may_administer ? CHOICES.concat([['monitor', 'Monitor']]) : CHOICES;
+    const choices = session.identity.may_administer ? CHOICES.concat(CLUSTER_CHOICES) : CHOICES;
     const permission = selectField('Permission', choices);
     const prefix = textField('Key prefix', { value: showKey(widestPrefix(session, 'admin')), placeholder: 'All keys' });
-    const isMonitor = () => permission.input.value === 'monitor';
-    permission.input.addEventListener('input', () => (prefix.input.disabled = isMonitor()));
+    const isClusterWide = () => !hasPrefix(permission.input.value);
+    permission.input.addEventListener('input', () => (prefix.input.disabled = isClusterWide()));
     const read = () => ({
       rights: /** @type {Permission[]} */ (permission.input.value.split(' ')),
-      prefix_base64: isMonitor() ? '' : toBase64(parseKey(prefix.input.value)),
+      prefix_base64: isClusterWide() ? '' : toBase64(parseKey(prefix.input.value)),
     });
     const remove = iconButton('close', 'Remove this permission', () => {
       rows.delete(read);

@@ -132,7 +132,7 @@ backup:
   # How far back everything stays restorable, such as 30d. Empty: no backup is ever deleted.
   keep: ""
   pruneSchedule: "17 3 * * *"
-  # A secret whose key `token` is a token created with `--admin= --read=`. Empty: the admin token.
+  # A secret whose key `token` is a token created with `--backup`. Empty: the admin token.
   tokenSecret: ""
   # The AWS_* variables, or a service account that your cloud maps to a role.
   env: []

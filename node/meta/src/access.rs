@@ -34,8 +34,11 @@ impl Rights {
     pub const ADMINISTER: Self = Self(4);
     /// Read the cluster's status, health and metrics. It concerns no keys, so it is granted only with the empty prefix.
     pub const MONITOR: Self = Self(8);
+    /// Read all metadata, enable continuous backup and report its progress. It implies [`Self::READ`] and
+    /// [`Self::MONITOR`], and is granted only with the empty prefix.
+    pub const BACKUP: Self = Self(16);
 
-    const ALL: u32 = 15;
+    const ALL: u32 = 31;
 
     /// Decodes a bit set; `None` if it is empty or has an unknown bit.
     pub fn from_bits(bits: u32) -> Option<Self> {
@@ -59,9 +62,17 @@ impl Rights {
         Self::from_bits(self.0 & !other.0)
     }
 
-    /// Whether all permissions in `other` are granted. The admin permission implies the others.
+    /// Whether all permissions in `other` are granted or implied.
     pub fn include(self, other: Self) -> bool {
-        self.0 & other.0 == other.0 || self.0 & Self::ADMINISTER.0 != 0
+        let missing = other.0 & !self.0;
+        missing == 0
+            || self.lists(Self::ADMINISTER)
+            || self.lists(Self::BACKUP) && missing & !(Self::READ.0 | Self::MONITOR.0) == 0
+    }
+
+    /// Whether any permission in `other` is granted explicitly.
+    pub fn lists(self, other: Self) -> bool {
+        self.0 & other.0 != 0
     }
 }
 
@@ -159,8 +170,12 @@ fn check_each_grant(grants: &[Grant]) -> Result<(), Refusal> {
     if grants.windows(2).any(|pair| pair[0].key_prefix >= pair[1].key_prefix) {
         return Err(Refusal::Invalid("grants must be sorted by prefix, without duplicates"));
     }
-    let monitors = |grant: &Grant| grant.rights.bits() & Rights::MONITOR.bits() != 0;
-    if grants.iter().any(|grant| monitors(grant) && !grant.key_prefix.is_empty()) {
+    let has_prefix =
+        |rights| grants.iter().any(|grant| grant.rights.lists(rights) && !grant.key_prefix.is_empty());
+    if has_prefix(Rights::BACKUP) {
+        return Err(Refusal::Invalid("the backup permission must be granted without a key prefix"));
+    }
+    if has_prefix(Rights::MONITOR) {
         return Err(Refusal::Invalid("the monitor permission must be granted without a key prefix"));
     }
     Ok(())

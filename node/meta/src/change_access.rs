@@ -249,14 +249,18 @@ fn check_revoked(name: &str, remaining: &[Grant], revoked: &[Grant]) -> Result<(
     for revoked in revoked {
         for (permission, bit) in RIGHTS.into_iter().filter(|(_, bit)| revoked.rights.bits() & bit != 0) {
             let wanted = Rights::from_bits(bit).expect("the table has valid permissions");
-            let overlaps = |prefix: &[u8]| match wanted == Rights::MONITOR {
-                // Only a grant on all keys allows monitoring.
+            let overlaps = |prefix: &[u8]| match wanted.lists(Rights::MONITOR.and(Rights::BACKUP)) {
+                // Only a grant on all keys allows monitoring and backups.
                 true => prefix.is_empty(),
                 false => prefix.starts_with(&revoked.key_prefix) || revoked.key_prefix.starts_with(prefix),
             };
             let allows = |grant: &&Grant| grant.rights.include(wanted) && overlaps(&grant.key_prefix);
             let Some(grant) = remaining.iter().find(allows) else { continue };
-            let held = if grant.rights.bits() & bit != 0 { permission } else { "admin" };
+            let held = match grant.rights {
+                rights if rights.lists(wanted) => permission,
+                rights if rights.lists(Rights::ADMINISTER) => "admin",
+                _ => "backup",
+            };
             return Err(Failure::invalid(format!(
                 "cannot revoke {} from role {name:?}: the role would still allow it through its grant of {}; nothing \
                  was changed. Revoke that grant too, then grant what the role should keep",
@@ -373,6 +377,7 @@ mod tests {
             (vec![read("a/"), read("a/b/")], read("a/"), r#"read on prefix "a/b/""#),
             (vec![admin("a/")], read("a/"), r#"admin on prefix "a/""#),
             (vec![admin("")], grant("", Rights::MONITOR), "admin on all keys"),
+            (vec![grant("", Rights::BACKUP)], grant("a/", Rights::READ), "backup on all keys"),
             (vec![read("a/")], grant("a/b/", Rights::READ.and(Rights::WRITE)), r#"read on prefix "a/""#),
         ] {
             let message = revoke(&granted, &[revoked]).expect_err("the role keeps the permission");

@@ -338,7 +338,13 @@ impl Command {
             | Self::ReportProgress { .. }
             | Self::CancelJob { .. }
             | Self::FinishJob { .. } => 1,
-            Self::PutRole { grants, .. } if has_new_rights(grants) => Feature::TokenTerms.version(),
+            Self::PutRole { grants, .. } if lists(grants, Rights::BACKUP) => {
+                Feature::BackupPermission.version()
+            }
+            Self::PutToken { terms, .. } if lists(&terms.grants, Rights::BACKUP) => {
+                Feature::BackupPermission.version()
+            }
+            Self::PutRole { grants, .. } if lists(grants, Rights::MONITOR) => Feature::TokenTerms.version(),
             Self::PutToken { terms, .. } if terms.rate != 0 => Feature::TokenRates.version(),
             Self::PutToken { terms, .. } if terms.previous.len() > 1 => {
                 Feature::SeveralPreviousSecrets.version()
@@ -373,7 +379,6 @@ impl Command {
     }
 }
 
-/// Whether the grants use a permission that feature version 2 lacks.
-fn has_new_rights(grants: &[Grant]) -> bool {
-    grants.iter().any(|grant| grant.rights.bits() & Rights::MONITOR.bits() != 0)
+fn lists(grants: &[Grant], rights: Rights) -> bool {
+    grants.iter().any(|grant| grant.rights.lists(rights))
 }

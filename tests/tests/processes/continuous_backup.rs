@@ -29,8 +29,9 @@ fn archiver_survives_a_kill_and_starts_a_new_window_after_a_restore() {
     let (cluster, directory) = (Cluster::start_empty(1, 1, 3), TestDirectory::new("continuous"));
     let client = Client::connect(cluster.client_options()).unwrap();
     let location = directory.path().to_str().unwrap();
+    let token = cluster.control(1, &["token", "create", "archiver", "--backup"]).expect(OK).text();
     let start = || {
-        let mut command = cluster.control_command(1, cluster.token(), &["backup", "continuous", location]);
+        let mut command = cluster.control_command(1, token.trim(), &["backup", "continuous", location]);
         Archiver(command.stdin(Stdio::null()).spawn().unwrap())
     };
     // Waits until a window includes a version, and returns the number of windows.

@@ -265,3 +265,36 @@ fn advancing_versions_far_into_the_future_requires_admin_permission() {
     advance(1).unwrap();
     assert!(matches!(advance(7_000_000_000_000_000), Err(kritaclient::Error::Denied(_))));
 }
+
+#[test]
+fn backup_permission_allows_a_full_backup_and_no_change() {
+    let source = SourceCluster::start();
+    source.cluster.control(1, &["role", "create", "backups", "--backup"]).expect(OK);
+    let secret = token(&source.cluster, &["nightly", "--role", "backups"]);
+    let (backup, _) = source.back_up(&secret);
+    for command in [
+        "backup continuous --disable",
+        "token create other --backup",
+        "token rotate app",
+        "cluster set replace_after_ms 3600000",
+    ] {
+        control(&source.cluster, &secret, &command.split(' ').collect::<Vec<_>>()).expect(DENIED);
+    }
+    let mut put =
+        source.cluster.client_command(1, source.cluster.cluster_name(), &secret, &["put", "a", "1"]);
+    run(&mut put, &[]).expect(DENIED);
+    drop(source.cluster);
+
+    let held_back = Cluster::start_empty_with(1, 1, 3, &[("KRITA_FEATURE_VERSION_MAX", "20")]);
+    let refused = held_back.control(1, &["backup", "restore", &backup]).expect(FAILED);
+    assert!(refused.stderr.contains("backup permission"), "{refused:?}");
+    for kind in ["role", "token"] {
+        let refused = held_back.control(1, &[kind, "create", "early", "--backup"]);
+        assert!(refused.stderr.contains("feature version"), "{refused:?}");
+    }
+    drop(held_back);
+
+    let target = empty_cluster();
+    target.control(1, &["backup", "restore", &backup]).expect(OK);
+    assert!(control(&target, &secret, &["role", "list"]).expect(OK).text().contains("backups  backup\n"));
+}

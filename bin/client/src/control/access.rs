@@ -80,6 +80,9 @@ pub struct PermissionArguments {
     /// Permission to view cluster status, health and metrics.
     #[arg(long)]
     pub monitor: bool,
+    /// Permission to create backups and run the archiver. Includes --read= and --monitor.
+    #[arg(long)]
+    pub backup: bool,
 }
 
 /// Manage tokens.
@@ -88,7 +91,7 @@ pub enum Token {
     /// Create a token and print its secret. The secret is shown only once.
     #[command(after_help = format!("{GRANT_HELP}\n\nExamples:\n  \
                                     kritactl token create till --role shop --expires 90d > till.token\n  \
-                                    kritactl token create backup --read= --monitor"))]
+                                    kritactl token create archiver --backup"))]
     Create(TokenArguments),
     /// List the tokens with their permissions, expiry and last use (accurate to an hour).
     List,
@@ -133,6 +136,9 @@ pub struct TokenArguments {
     /// Permission to view cluster status, health and metrics.
     #[arg(long, group = "allowed")]
     pub monitor: bool,
+    /// Permission to create backups and run the archiver. Includes --read= and --monitor.
+    #[arg(long, group = "allowed")]
+    pub backup: bool,
     /// The token's lifetime, such as 12h or 90d [default: no expiry].
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
     pub expires: Option<Duration>,
@@ -142,11 +148,16 @@ pub struct TokenArguments {
 }
 
 /// Converts the permission flags to grants.
-fn grants(read: &[String], write: &[String], admin: &[String], monitor: bool) -> Vec<v1::MetaGrant> {
+fn grants(
+    read: &[String],
+    write: &[String],
+    admin: &[String],
+    flags: [(&str, bool); 2],
+) -> Vec<v1::MetaGrant> {
     let named = [("read", read), ("write", write), ("admin", admin)];
     let of_keys =
         named.into_iter().flat_map(|(name, prefixes)| prefixes.iter().map(move |it| (name, it.as_str())));
-    let all = of_keys.chain(monitor.then_some(("monitor", "")));
+    let all = of_keys.chain(flags.into_iter().filter_map(|(name, is_set)| is_set.then_some((name, ""))));
     all.map(|(name, prefix)| v1::MetaGrant {
         key_prefix: prefix.to_owned().into(),
         rights: right_named(name).expect("these permission names exist"),
@@ -156,8 +167,11 @@ fn grants(read: &[String], write: &[String], admin: &[String], monitor: bool) ->
 
 impl RoleArguments {
     fn to_wire(&self) -> v1::ClusterRole {
-        let PermissionArguments { read, write, admin, monitor } = &self.rights;
-        v1::ClusterRole { name: self.name.clone(), grants: grants(read, write, admin, *monitor) }
+        let PermissionArguments { read, write, admin, monitor, backup } = &self.rights;
+        v1::ClusterRole {
+            name: self.name.clone(),
+            grants: grants(read, write, admin, [("monitor", *monitor), ("backup", *backup)]),
+        }
     }
 }
 
@@ -227,7 +241,7 @@ pub(super) fn role(target: &Target, command: &Role, print: &mut Printer<'_>) -> 
 pub(super) fn token(target: &Target, command: &Token, print: &mut Printer<'_>) -> Result {
     let client = target.client()?;
     match command {
-        Token::Create(TokenArguments { name, roles, read, write, admin, monitor, expires, rate }) => {
+        Token::Create(TokenArguments { name, roles, read, write, admin, monitor, backup, expires, rate }) => {
             if rate.is_some() {
                 rates::require_feature(client)?;
             }
@@ -235,7 +249,7 @@ pub(super) fn token(target: &Target, command: &Token, print: &mut Printer<'_>) -
                 name: name.clone(),
                 digest: Bytes::new(),
                 roles: roles.clone(),
-                grants: grants(read, write, admin, *monitor),
+                grants: grants(read, write, admin, [("monitor", *monitor), ("backup", *backup)]),
                 lifetime_ms: expires
                     .map_or(0, |time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX).max(1)),
                 rate: rate.unwrap_or(0),
@@ -282,11 +296,12 @@ pub(super) fn end_list(is_empty: bool, none: &str, print: &mut Printer<'_>) -> R
 /// Formats grants for text output.
 fn granted(grants: &[v1::MetaGrant]) -> String {
     let grant = |grant: &v1::MetaGrant| {
-        let rights = rights_names(grant.rights).join(" and ");
-        match (grant.key_prefix.is_empty(), grant.rights) {
-            (true, rights_bits) if Some(rights_bits) == right_named("monitor") => rights,
-            (true, _) => format!("{rights} all keys"),
-            (false, _) => format!("{rights} {}", shown(&grant.key_prefix)),
+        let names = rights_names(grant.rights);
+        let rights = names.join(" and ");
+        match grant.key_prefix.is_empty() {
+            true if names.iter().all(|name| ["monitor", "backup"].contains(name)) => rights,
+            true => format!("{rights} all keys"),
+            false => format!("{rights} {}", shown(&grant.key_prefix)),
         }
     };
     grants.iter().map(grant).collect::<Vec<String>>().join(", ")

@@ -519,6 +519,7 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
         write: Iterable[Bytes] = (),
         admin: Iterable[Bytes] = (),
         monitor: bool = False,
+        backup: bool = False,
         lifetime: float | None = None,
     ) -> Secret:
         """Creates a token with exactly these permissions and returns its secret, which cannot be retrieved later.
@@ -529,11 +530,12 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
         :param write: key prefixes that the token may write and delete.
         :param admin: key prefixes that the token may read and write, and within which it may manage tokens.
         :param monitor: whether the token may read the cluster's status.
+        :param backup: whether the token may create backups and run the archiver. It can then read all keys.
         :param lifetime: how many seconds the token is valid. ``None`` means until it is revoked.
         :raises kritaclient.AccessError: this client may not grant these permissions.
         """
         name, permissions = _calls.token_of(name, roles, read, write, admin)
-        return Secret(await self._run(self._handle.create_token(name, *permissions, monitor, lifetime)), name)
+        return Secret(await self._run(self._handle.create_token(name, *permissions, monitor, backup, lifetime)), name)
 
     async def rotate_token(self, name: str, *, keep: float = 0.0) -> Secret:
         """Replaces a token's secret and returns the new one. The old secret stays valid for ``keep`` seconds."""

@@ -323,6 +323,7 @@ class Handle:
         write: Sequence[Bytes],
         admin: Sequence[Bytes],
         monitor: bool,
+        backup: bool,
         lifetime: float | None,
     ) -> Call[str]: ...
     def rotate_token(self, name: str, keep: float) -> Call[str]: ...

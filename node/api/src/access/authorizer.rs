@@ -435,6 +435,10 @@ impl Authorizer {
                 false => Err(denied("manage an index with this prefix", permissions, Rights::ADMINISTER)),
             },
             MetaChange::Trial(change) => self.check_meta_change(permissions, change),
+            // A retention of 0 disables continuous backup and its alert, which only an admin may do.
+            MetaChange::SetArchive(1..) | MetaChange::ReportArchive(_) => {
+                check_everywhere(permissions, Rights::BACKUP)
+            }
             MetaChange::RecordBackup => check_range(permissions, Rights::READ, &[], &[]),
             MetaChange::RecordRestore(_) => check_range(permissions, Rights::WRITE, &[], &[]),
 
@@ -496,19 +500,22 @@ fn check_everywhere(permissions: &Permissions, required: Rights) -> Result<(), F
     }
     let message = match required {
         Rights::MONITOR => "this token may not view the cluster's status: it lacks the monitor permission",
+        Rights::BACKUP => {
+            "this token may not back up the cluster: it lacks the backup or admin permission on all keys"
+        }
         _ => "this token may not run this command: it lacks the admin permission on all keys",
     };
     Err(Failure::new(ErrorCode::PermissionDenied, message))
 }
 
 /// Restricts a read of the metadata to the roles and tokens that the caller administers. The caller must administer
-/// some prefix, or have the monitor permission, unless it reads only the storage quotas.
+/// some prefix, or have the monitor permission, unless it reads only the storage quotas. A backup reads everything.
 fn restrict_meta_read(
     permissions: &Permissions,
     feature: u32,
     request: &mut ShardRequest,
 ) -> Result<(), Failure> {
-    if permissions.may_everywhere(Rights::ADMINISTER) {
+    if permissions.may_everywhere(Rights::BACKUP) {
         return Ok(());
     }
     let read = v1::ClusterRead::decode(request.body.clone())
@@ -522,7 +529,7 @@ fn restrict_meta_read(
         check_everywhere(permissions, required)?;
     }
     if read.with_digests {
-        check_everywhere(permissions, Rights::ADMINISTER)?;
+        check_everywhere(permissions, Rights::BACKUP)?;
     }
     // The monitor permission is a grant on the empty prefix, so it shows all quotas.
     let quota_prefixes = permissions.by_prefix().map(|(prefix, _)| Bytes::copy_from_slice(prefix)).collect();

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use krita_node_base::audit::AuditEvent;
-use krita_node_meta::{MetaState, NodeNumber, Rights, Setting};
+use krita_node_meta::{MetaState, NodeNumber, Setting};
 use krita_proto::frame::FrameKind;
 use krita_proto::restore::Phase;
 use krita_proto::v1;
@@ -254,15 +254,8 @@ fn with_retention(feed: &v1::MetaFeed) -> String {
 
 /// The name of a role or token, followed by its grants.
 fn with_grants(name: &str, grants: &[v1::MetaGrant]) -> String {
-    const PERMISSIONS: [(Rights, &str); 4] = [
-        (Rights::READ, "read"),
-        (Rights::WRITE, "write"),
-        (Rights::ADMINISTER, "admin"),
-        (Rights::MONITOR, "monitor"),
-    ];
     let one = |grant: &v1::MetaGrant| {
-        let held = PERMISSIONS.iter().filter(|(right, _)| grant.rights & right.bits() != 0);
-        let names: Vec<&str> = held.map(|(_, name)| *name).collect();
+        let names = krita_proto::admin::rights_names(grant.rights);
         format!(", {} {:?}", names.join("+"), String::from_utf8_lossy(&grant.key_prefix))
     };
     name.chars().chain(grants.iter().map(one).collect::<String>().chars()).collect()

@@ -27,7 +27,7 @@ pub enum Backup {
     /// Back up a consistent snapshot of the cluster into a new subdirectory.
     #[command(after_help = "\
 If the location already has a complete backup of this cluster, the new backup is incremental and depends on it. An
-interrupted backup is resumed. The cluster stays writable. With an admin token, the backup also contains
+interrupted backup is resumed. The cluster stays writable. With the backup permission, the backup also contains
 roles, token digests and cluster settings.
 
 A bucket's credentials, region and endpoint come from the usual AWS variables, profiles and roles. With a recipient,
@@ -50,7 +50,7 @@ Examples:
     /// Archive every change and take periodic base backups, so that any time can be restored.
     #[command(after_help = "\
 Runs until it is stopped, which is safe at any time: the next run continues without a gap. If the cluster no longer has
-the changes, it prints a warning, raises an alert and starts a new window. Requires admin and read permission.
+the changes, it prints a warning, raises an alert and starts a new window. Requires the backup permission.
 
 Examples:
   kritactl backup continuous /var/backups/krita

@@ -301,11 +301,11 @@ impl<'a> Identity<'a> {
 }
 
 /// Returns the bits of all permissions that a grant implies. The monitor permission is included only if the grant
-/// covers all keys.
+/// covers all keys. The backup permission is never added, because clients of earlier releases do not know its name.
 fn implied(prefix: &[u8], rights: Rights) -> u32 {
     let monitor = prefix.is_empty().then_some(Rights::MONITOR);
     let all = [Rights::READ, Rights::WRITE, Rights::ADMINISTER].into_iter().chain(monitor);
-    all.filter(|right| rights.include(*right)).map(Rights::bits).sum()
+    all.filter(|right| rights.include(*right)).fold(rights, Rights::and).bits()
 }
 
 #[derive(Serialize, JsonSchema)]
