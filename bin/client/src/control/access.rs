@@ -365,7 +365,8 @@ mod tests {
     #[test]
     fn grants_are_formatted_as_text_and_json() {
         let texts = |texts: &[&str]| texts.iter().map(|text| (*text).to_owned()).collect::<Vec<String>>();
-        let typed = grants(&texts(&["item/", ""]), &texts(&["order/"]), &[], true);
+        let typed =
+            grants(&texts(&["item/", ""]), &texts(&["order/"]), &[], [("monitor", true), ("backup", false)]);
         assert_eq!(granted(&typed), "read item/, read all keys, write order/, monitor");
         assert_eq!(grants_value(&typed)[0], json!({ "prefix": "item/", "rights": ["read"] }));
     }
