@@ -2,11 +2,14 @@
 //!
 //! Most audits only list files. Some also read them, and verify their checksums. Both intervals grow with the archive,
 //! which bounds the average rate of requests and of bytes. An audit needs no key, and runs on a thread of its own.
+//!
+//! Earlier times also need the records of older bases and of doubts. An audit rewrites those from memory.
 
 use std::collections::BTreeSet;
 
+use super::doubt::Doubt;
 use super::recovery::{Chain, Recovery};
-use super::timeline::Timeline;
+use super::timeline::{Base, Timeline, read_checked, write_checked};
 use crate::inspect::{Verifier, read_if_all_exist};
 use crate::listing::DAMAGED;
 use crate::storage::{Error, ErrorKind};
@@ -77,7 +80,8 @@ impl Audit {
             found.filter(|it| it.bases.contains(base) && base.usable_from.version <= head.end.version);
         let lost = || Error::new(ErrorKind::NotFound, format!("{folder}: its last base is not usable"));
         // The stored head may be older than a chunk that is lost.
-        let timeline = Timeline { head: *head, ..found.ok_or_else(lost)? };
+        let mut timeline = Timeline { head: *head, ..found.ok_or_else(lost)? };
+        self.repair_records(&mut timeline)?;
         timeline.check_metadata(u64::MAX)?;
         let (backup, mut extent) =
             (timeline.backup_of(base), Extent { is_marked: location.has(DAMAGED)?, ..Extent::default() });
@@ -94,5 +98,33 @@ impl Audit {
             Recovery::new(&timeline, head.end).verify_checksums()?;
         }
         Ok(extent)
+    }
+
+    fn repair_records(&self, found: &mut Timeline) -> Result<(), Error> {
+        let Timeline { folder, bases, doubts, .. } = &self.expected;
+        let report =
+            |what: &str| folder.observer().warn(&format!("{folder}: rewrote the damaged record of {what}"));
+        for base in bases.iter().filter(|_| !found.problems.is_empty()) {
+            // A missing record may have been pruned.
+            if read_checked::<Base>(folder, &base.file())
+                .is_err_and(|error| error.kind() == ErrorKind::Corrupt)
+            {
+                write_checked(folder, &base.file(), base)?;
+                report("a base");
+            }
+        }
+        for (position, doubt) in doubts.iter().enumerate() {
+            // A doubt that was corrupt at the archiver's start has no end, but it had ended when the next one began.
+            let until_ms = doubt.until_ms.or(doubts.get(position + 1).map(|next| next.from_ms));
+            let doubt = Doubt { until_ms, ..*doubt };
+            // Only the archiver writes an open doubt, because it may be closing it now.
+            if until_ms.is_some_and(|until_ms| until_ms <= found.head.end.time_ms)
+                && !found.doubts.contains(&doubt)
+            {
+                found.put_doubt(doubt)?;
+                report("a clock error");
+            }
+        }
+        Ok(())
     }
 }

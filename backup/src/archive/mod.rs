@@ -144,11 +144,16 @@ impl Archive {
         }))
     }
 
-    /// The state at the end of the newest window. Fails if that timeline or a newer one is corrupt, because the caller
+    /// The state at the end of the newest window. Fails if its head or a newer timeline is corrupt, because the caller
     /// would otherwise restore older data than the user expects.
     pub(super) fn latest(&self) -> Result<Option<Recovery>, Error> {
         let last = self.timelines.iter().rev().find_map(|it| Some((it, it.window()?)));
-        let matters = |name: &String| last.as_ref().is_none_or(|(_, window)| *name >= window.timeline);
+        // The end of a window needs only one base, and no doubt.
+        let matters = |name: &String| {
+            last.as_ref().is_none_or(|(it, window)| {
+                *name > window.timeline || *name == window.timeline && it.is_head_corrupt
+            })
+        };
         if let Some((_, error)) = self.problems().find(|(name, _)| matters(name)) {
             let advice = "pass --at with a time that `kritactl backup list` shows, or the path of a backup";
             return Err(Error::new(error.kind(), format!("{error}; {advice}")));
@@ -164,7 +169,7 @@ impl Archive {
 
     /// The corruption that may have shortened or hidden a window, with the name of its timeline.
     pub(super) fn problems(&self) -> impl Iterator<Item = (String, &Error)> {
-        let shortened = self.timelines.iter().filter_map(|it| Some((it.folder.name(), it.problems.first()?)));
+        let shortened = self.timelines.iter().filter_map(|it| Some((it.folder.name(), it.problems.last()?)));
         self.unreadable.iter().map(|(name, error)| (name.clone(), error)).chain(shortened)
     }
 }

@@ -79,6 +79,8 @@ pub(super) struct Timeline {
     pub(super) doubts: Vec<Doubt>,
     /// The damage that only shortens the window.
     pub(super) problems: Vec<Error>,
+    /// Whether the last of them is the head, without which the window may end too early.
+    pub(super) is_head_corrupt: bool,
 }
 
 impl Description {
@@ -139,7 +141,9 @@ impl Timeline {
                 timeline.metadata.push((time_ms, stored));
             }
         }
+        let problems_before = timeline.problems.len();
         timeline.head = timeline.read_optional(HEAD)?.unwrap_or(timeline.head);
+        timeline.is_head_corrupt = timeline.problems.len() > problems_before;
         timeline.head.has_base |= has_base;
         if let Some(last) = chunk::last_before(&timeline.folder, u64::MAX)?
             && last.end.version > timeline.head.end.version
@@ -255,6 +259,7 @@ impl Timeline {
             marks: Vec::new(),
             doubts: Vec::new(),
             problems: Vec::new(),
+            is_head_corrupt: false,
         }
     }
 
@@ -277,11 +282,11 @@ pub(super) fn names(location: &Folder) -> Result<Vec<(u32, String)>, Error> {
 }
 
 /// Writes two lines of JSON: the value, and the SHA-256 of the first line without its line break.
-fn write_checked(folder: &Folder, name: &str, value: &impl Serialize) -> Result<(), Error> {
+pub(super) fn write_checked(folder: &Folder, name: &str, value: &impl Serialize) -> Result<(), Error> {
     folder.replace(name, with_checksum(&serde_json::to_vec(value).expect("its keys are text")).into())
 }
 
-fn read_checked<T: DeserializeOwned>(folder: &Folder, name: &str) -> Result<T, Error> {
+pub(super) fn read_checked<T: DeserializeOwned>(folder: &Folder, name: &str) -> Result<T, Error> {
     let (text, file) = (folder.read(name)?, folder.child(name));
     let line = text.split(|byte| *byte == b'\n').next().unwrap_or_default();
     if with_checksum(line) != text {

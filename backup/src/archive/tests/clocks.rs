@@ -69,3 +69,26 @@ fn clock_that_is_ahead_shortens_the_retention_by_an_hour_at_most() {
     let start_ms = |now_ms| prune::retention_start_ms(&location, Duration::from_secs(7_200), now_ms).unwrap();
     assert_eq!([START_MS, 2 * START_MS].map(start_ms), [START_MS - 7_200_000, START_MS - 3_600_000]);
 }
+
+#[test]
+fn corrupt_records_of_a_doubt_and_an_older_base_block_no_restore_and_are_rewritten() {
+    let scene = archived();
+    jump(&scene, 0, HOUR_MS);
+    jump(&scene, 0, 0);
+    let Timeline { folder, bases, doubts, .. } = scene.open().timelines.remove(0);
+    let once = std::sync::Once::new();
+    scene.archive(25, |world| {
+        if world.now_ms > START_MS + 35_000 {
+            once.call_once(|| {
+                let end = scene.open().windows()[0].to;
+                for file in [bases[0].file(), format!("doubt-{:015}.json", doubts[0].from_ms)] {
+                    folder.replace(&file, "dada".into()).unwrap();
+                }
+                assert_eq!(scene.problems().len(), 2);
+                assert_eq!(scene.open().latest().unwrap().unwrap().point(), end);
+            });
+        }
+    });
+    assert!(once.is_completed() && scene.problems().is_empty());
+    [5_000, 25_000].into_iter().for_each(|time_ms| scene.check(START_MS + time_ms));
+}
