@@ -31,8 +31,8 @@ const TESTS: [(&str, &str, &str); 12] = [
     ),
     (
         "backups",
-        "Restores across faults, splits and merges",
-        "binary(processes) & test(/^(point_in_time::|backups::long_)/)",
+        "Restores across faults, splits and merges, and from SeaweedFS",
+        "binary(processes) & test(/^(point_in_time::|backups::long_|buckets::long_)/)",
     ),
     (
         "clients",

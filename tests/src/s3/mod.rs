@@ -1,4 +1,4 @@
-//! A real S3 server on loopback, for tests of backups: MinIO, which checks signatures and has conditional writes.
+//! A real S3 server on loopback, for tests of backups: MinIO or SeaweedFS. Both have conditional writes.
 //! [`Proxy`] injects faults between it and a command. Tests reach the objects with `curl`, independently of the
 //! product's S3 client.
 //!
@@ -14,6 +14,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
+use proxy::Upstream;
 pub use proxy::{Fault, Proxy, Request};
 
 use crate::machine::{TestDirectory, end, free_ports, run, wait_until};
@@ -34,7 +35,7 @@ const START_MAX: Duration = Duration::from_secs(60);
 #[derive(Debug)]
 pub struct S3Server {
     child: Child,
-    port: u16,
+    upstream: Upstream,
     _directory: TestDirectory,
 }
 
@@ -70,9 +71,7 @@ impl S3Server {
             return None;
         }
         let (directory, port) = (TestDirectory::new("s3"), free_ports(1));
-        let log_path = directory.path().join("minio.log");
-        let log = File::create(&log_path).expect("the test's directory is writable");
-        let mut command = Command::new("minio");
+        let mut command = server_command("minio", &directory);
         command.args([
             "server",
             "--quiet",
@@ -82,29 +81,51 @@ impl S3Server {
             "certs",
             "data",
         ]);
-        command
-            .env_clear()
-            .envs(std::env::var_os("PATH").map(|path| ("PATH", path)))
-            .env("HOME", directory.path());
         command.envs([("MINIO_ROOT_USER", ACCESS_KEY_ID), ("MINIO_ROOT_PASSWORD", SECRET_ACCESS_KEY)]);
         command.env("MINIO_KMS_SECRET_KEY", format!("{KMS_KEY_ID}:{}=", "A".repeat(43)));
         // No update check, no telemetry, no web console, and small buffers.
         command.envs(["MINIO_UPDATE", "MINIO_CALLHOME_ENABLE", "MINIO_BROWSER"].map(|name| (name, "off")));
-        command.env("MINIO_CI_CD", "1").current_dir(directory.path()).stdin(Stdio::null());
+        command.env("MINIO_CI_CD", "1");
+        Some(Self::launch(command, port, directory))
+    }
+
+    /// Like [`Self::start`], for SeaweedFS, which has no KMS key. Its master, volume server, filer and S3 gateway run
+    /// in one process.
+    pub fn start_seaweedfs() -> Option<Self> {
+        if !has_tool("weed") || !has_tool("curl") {
+            return None;
+        }
+        let (directory, port) = (TestDirectory::new("seaweedfs"), free_ports(8));
+        let mut command = server_command("weed", &directory);
+        command.args(["-logtostderr", "server", "-dir=.", "-s3", "-s3.port.iceberg=0"]);
+        command.args(["-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-s3.ip.bind=127.0.0.1"]);
+        command.args(["-master.telemetry=false", "-master.peers=none", "-master.volumeSizeLimitMB=64"]);
+        command.args(["-volume.max=64", "-filer.localSocket=filer.sock", "-s3.localSocket=s3.sock"]);
+        for (port, part) in (port..).zip(["s3", "master", "volume", "filer"]) {
+            command.arg(format!("-{part}.port={port}")).arg(format!("-{part}.port.grpc={}", port + 4));
+        }
+        command.envs([("AWS_ACCESS_KEY_ID", ACCESS_KEY_ID), ("AWS_SECRET_ACCESS_KEY", SECRET_ACCESS_KEY)]);
+        Some(Self::launch(command, port, directory))
+    }
+
+    fn launch(mut command: Command, port: u16, directory: TestDirectory) -> Self {
+        let log_path = directory.path().join("server.log");
+        let log = File::create(&log_path).expect("the test's directory is writable");
         command.stderr(log.try_clone().expect("a file can be shared")).stdout(log);
-        let server = Self { child: command.spawn().expect("minio starts"), port, _directory: directory };
+        let upstream = Upstream { port, has_base64_tokens: command.get_program() == "minio" };
+        let server = Self { child: command.spawn().expect("it starts"), upstream, _directory: directory };
         let created = wait_until("the bucket is created", START_MAX, || {
             std::net::TcpStream::connect(("127.0.0.1", port)).ok()?;
             server.request("PUT", "", b"")
         });
         created
             .unwrap_or_else(|error| panic!("{error}: {}", fs::read_to_string(&log_path).unwrap_or_default()));
-        Some(server)
+        server
     }
 
     /// The server's URL.
     pub fn endpoint(&self) -> String {
-        format!("http://127.0.0.1:{}", self.port)
+        format!("http://127.0.0.1:{}", self.upstream.port)
     }
 
     /// Gives a command this server and its credentials, and no other AWS setting.
@@ -116,12 +137,27 @@ impl S3Server {
 
     /// Starts a proxy in front of the server.
     pub fn proxy(&self) -> Proxy {
-        Proxy::start(self.port, None)
+        Proxy::start(self.upstream, None)
     }
 
     /// Starts a proxy that serves HTTPS, and writes the certificate of its CA to `ca_file`.
     pub fn tls_proxy(&self, ca_file: &Path) -> Proxy {
-        Proxy::start(self.port, Some(ca_file))
+        Proxy::start(self.upstream, Some(ca_file))
+    }
+
+    /// Turns on versioning and Object Lock, so that every new version is retained for a day.
+    pub fn lock_objects(&self) {
+        let namespace = r#"xmlns="http://s3.amazonaws.com/doc/2006-03-01/""#;
+        let versioning = format!(
+            "<VersioningConfiguration {namespace}><Status>Enabled</Status></VersioningConfiguration>"
+        );
+        self.request("PUT", "?versioning=", versioning.as_bytes()).expect("the server has versioning");
+        let lock = format!(
+            "<ObjectLockConfiguration {namespace}><ObjectLockEnabled>Enabled</ObjectLockEnabled><Rule>\
+             <DefaultRetention><Mode>COMPLIANCE</Mode><Days>1</Days></DefaultRetention></Rule>\
+             </ObjectLockConfiguration>"
+        );
+        self.request("PUT", "?object-lock=", lock.as_bytes()).expect("the server has Object Lock");
     }
 
     /// Writes an object. Like all keys here, `key` must need no percent-encoding.
@@ -194,11 +230,20 @@ impl S3Server {
         ]);
         curl.args(["--user", &format!("{ACCESS_KEY_ID}:{SECRET_ACCESS_KEY}")]);
         if method == "PUT" {
-            curl.args(["--data-binary", "@-"]);
+            curl.args(["--header", "content-type: application/octet-stream", "--data-binary", "@-"]);
         }
         let response = run(curl.arg(format!("{}/{BUCKET}{target}", self.endpoint())), body);
         (response.code == Some(0)).then_some(response.stdout)
     }
+}
+
+/// A command that inherits no settings.
+fn server_command(program: &str, directory: &TestDirectory) -> Command {
+    let mut command = Command::new(program);
+    command.env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
+    command.env("HOME", directory.path()).env("AWS_EC2_METADATA_DISABLED", "true");
+    command.current_dir(directory.path()).stdin(Stdio::null());
+    command
 }
 
 impl Drop for S3Server {

@@ -55,7 +55,7 @@ pub struct Proxy {
 }
 
 struct Shared {
-    upstream: u16,
+    upstream: Upstream,
     tls: Option<Arc<ServerConfig>>,
     rule: Mutex<Rule>,
     received: Mutex<Vec<String>>,
@@ -90,8 +90,16 @@ impl Request {
     }
 }
 
+/// The real server.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Upstream {
+    pub(super) port: u16,
+    /// A listing continues after the key in its token. MinIO expects that key in base64, and SeaweedFS as it is.
+    pub(super) has_base64_tokens: bool,
+}
+
 impl Proxy {
-    pub(super) fn start(upstream: u16, ca_file: Option<&Path>) -> Self {
+    pub(super) fn start(upstream: Upstream, ca_file: Option<&Path>) -> Self {
         let listener = TcpListener::bind(("127.0.0.1", 0)).expect("loopback has a free port");
         let port = listener.local_addr().expect("it is bound").port();
         let shared = Arc::new(Shared {
@@ -166,7 +174,7 @@ impl Shared {
             Fault::LongListing
                 if request.is("GET", "delimiter=") && !request.is("GET", "continuation-token=") =>
             {
-                response(200, &invented_page(&request.target))
+                response(200, &invented_page(&request.target, self.upstream))
             }
             Fault::None | Fault::LongListing => self.forward(&request)?,
         };
@@ -179,13 +187,28 @@ impl Shared {
             request.headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
         let head =
             format!("{} {} HTTP/1.1\r\n{headers}connection: close\r\n\r\n", request.method, request.target);
-        let mut server = TcpStream::connect(("127.0.0.1", self.upstream))?;
+        let mut server = TcpStream::connect(("127.0.0.1", self.upstream.port))?;
         // The server may reject a request before it has read the body.
         let _ = server.write_all(&[head.as_bytes(), &request.body].concat());
-        let mut bytes = Vec::new();
-        let read = server.read_to_end(&mut bytes);
-        if bytes.is_empty() { read.map(|_| bytes) } else { Ok(bytes) }
+        let (mut bytes, mut buffer) = (Vec::new(), vec![0; 64 << 10]);
+        // SeaweedFS sometimes keeps the connection open after its response.
+        while !is_complete(&bytes, &request.method) {
+            match server.read(&mut buffer) {
+                Err(error) if bytes.is_empty() => return Err(error),
+                Ok(0) | Err(_) => break,
+                Ok(count) => bytes.extend_from_slice(&buffer[..count]),
+            }
+        }
+        Ok(bytes)
     }
+}
+
+fn is_complete(response: &[u8], method: &str) -> bool {
+    let Some(end) = response.windows(4).position(|four| four == b"\r\n\r\n") else { return false };
+    let (head, body) = (String::from_utf8_lossy(&response[..end]).to_lowercase(), &response[end + 4..]);
+    let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
+    let has_no_body = method == "HEAD" || head.starts_with("http/1.1 204");
+    has_no_body || length.map_or(body.ends_with(b"\r\n0\r\n\r\n"), |length| body.len() >= length)
 }
 
 fn response(status: u16, body: &str) -> Vec<u8> {
@@ -193,9 +216,8 @@ fn response(status: u16, body: &str) -> Vec<u8> {
         .into()
 }
 
-/// A full page of objects that sort before all real ones. MinIO accepts the last key, in base64, as the token for the
-/// next page.
-fn invented_page(target: &str) -> String {
+/// A full page of objects that sort before all real ones.
+fn invented_page(target: &str, upstream: Upstream) -> String {
     let prefix = target.split(['?', '&']).find_map(|pair| pair.strip_prefix("prefix=")).unwrap_or_default();
     let mut pieces = prefix.split('%');
     let start = pieces.next().unwrap_or_default().to_owned();
@@ -207,7 +229,7 @@ fn invented_page(target: &str) -> String {
     let rest = "<LastModified>2026-01-01T00:00:00Z</LastModified><Size>1</Size>";
     let objects: String =
         (0..1_000).map(|it| format!("<Contents><Key>{}</Key>{rest}</Contents>", key(it))).collect();
-    let token = BASE64_STANDARD.encode(key(999));
+    let token = if upstream.has_base64_tokens { BASE64_STANDARD.encode(key(999)) } else { key(999) };
     format!(
         "<ListBucketResult>{objects}<NextContinuationToken>{token}</NextContinuationToken></ListBucketResult>"
     )

@@ -35,20 +35,13 @@ struct World {
 }
 
 impl World {
-    fn start() -> Option<Self> {
-        let server = S3Server::start()?;
+    fn start(server: S3Server) -> Self {
         let cluster = Cluster::start_empty(1, 1, 2);
         let client = Client::connect(cluster.client_options()).expect("the cluster is available");
         let pairs =
             (0..200).map(|number| (format!("private/{number}").into(), "confidential ".repeat(8).into()));
         client.put_many(pairs.collect()).into_iter().for_each(|put| assert!(put.is_ok(), "{put:?}"));
-        Some(Self {
-            client,
-            cluster,
-            proxy: server.proxy(),
-            server,
-            directory: TestDirectory::new("buckets"),
-        })
+        Self { client, cluster, proxy: server.proxy(), server, directory: TestDirectory::new("buckets") }
     }
 
     /// Starts a scenario: turns the faults off, and returns the URL of `prefix`.
@@ -110,7 +103,7 @@ fn needs(created: &Value) -> usize {
 
 #[test]
 fn backups_work_in_a_bucket_and_with_encryption() {
-    let Some(world) = World::start() else { return };
+    let Some(world) = S3Server::start().map(World::start) else { return };
     run_scenarios! {
         survives_server_errors_cut_connections_and_long_listings(&world);
         failures_are_explained_and_leave_earlier_backups_intact(&world);
@@ -127,6 +120,42 @@ fn backups_work_in_a_bucket_and_with_encryption() {
         encryption::hides_everything_and_needs_no_private_key_to_back_up(&world);
         encryption::wrong_key_or_changed_byte_restores_nothing(&world);
     }
+}
+
+#[test]
+fn long_backups_work_in_seaweedfs() {
+    let Some(world) = S3Server::start_seaweedfs().map(World::start) else { return };
+    run_scenarios! {
+        survives_server_errors_cut_connections_and_long_listings(&world);
+        failures_are_explained_and_leave_earlier_backups_intact(&world);
+        running_backup_excludes_another_and_is_resumed_after_a_kill(&world);
+        policies::checksums_are_sent_only_if_the_server_needs_them(&world);
+        policies::etags_lose_their_quotes_if_the_server_needs_that(&world);
+        archive_is_pruned_and_restored(&world, "plain");
+    }
+    world.server.lock_objects();
+    archive_is_pruned_and_restored(&world, "locked");
+}
+
+fn archive_is_pruned_and_restored(world: &World, prefix: &str) {
+    let location = world.location(prefix);
+    world.create(&location, &[]);
+    world.create(&location, &["--full"]);
+    let mut archiver = world.command(&["continuous", &location]).stdin(Stdio::null()).spawn().unwrap();
+    // The second write follows the base, so only a chunk has it.
+    let archived = ["base", "chunk"].map(|value| {
+        let version = world.client.put("archived", value).expect("the cluster is available").version;
+        wait_until("a window includes the write", Duration::from_secs(60), || {
+            let rows = world.backup(&["list", &location, "-o", "json"]).json_lines();
+            rows.iter().any(|row| row["to_version"].as_u64() >= Some(version)).then_some(())
+        })
+    });
+    end(&mut archiver);
+    archived.into_iter().for_each(Result::unwrap);
+    world.backup(&["prune", &location, "--keep", "0s"]).expect(OK);
+    assert_eq!(world.states(&location), ["complete", "complete", "window"]);
+    world.backup(&["verify", &location]).expect(OK);
+    world.assert_restores(&[&location]);
 }
 
 fn survives_server_errors_cut_connections_and_long_listings(world: &World) {

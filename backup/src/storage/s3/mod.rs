@@ -18,7 +18,10 @@ use bytes::Bytes;
 use object_store::aws::{AmazonS3Builder, Checksum};
 use object_store::list::{PaginatedListOptions, PaginatedListStore};
 use object_store::path::Path;
-use object_store::{GetOptions, ObjectStore, ObjectStoreExt, PutMode, PutPayload, UpdateVersion};
+use object_store::{
+    ClientOptions, GetOptions, ObjectStore, ObjectStoreExt, PutMode, PutPayload, UpdateVersion,
+};
+use reqwest::header::{HeaderMap, HeaderValue};
 use tokio::runtime::Runtime;
 
 use super::{Entry, Error, ErrorKind};
@@ -38,7 +41,7 @@ pub(super) struct Bucket {
     store: Arc<dyn ObjectStore>,
     /// The same store, with a checksum header on each upload. Object Lock requires it, but some servers reject it.
     checksummed: Arc<dyn ObjectStore>,
-    /// True once an upload has succeeded only with that header.
+    /// True for Amazon S3, and once an upload has succeeded only with that header.
     needs_checksums: AtomicBool,
     /// True once a conditional write has succeeded only without the quotes of its ETag (Ceph tracker 64439).
     needs_bare_etags: AtomicBool,
@@ -79,8 +82,10 @@ impl Bucket {
             let first_page = PaginatedListOptions { max_keys: Some(1), ..Default::default() };
             let probe = || store.list_paginated(listed.as_deref(), first_page.clone());
             let Err(error) = session.send("open", prefix, probe)? else {
-                let checksummed = build(builder.with_checksum_algorithm(Checksum::SHA256))?;
-                return Ok(Self::new(Arc::new(store), Arc::new(checksummed), session));
+                let checksummed = build(with_checksums(builder))?;
+                let (_, is_amazon) = settings.endpoint("s3", &region).map_err(invalid)?;
+                let bucket = Self::new(Arc::new(store), Arc::new(checksummed), session);
+                return Ok(Self { needs_checksums: is_amazon.into(), ..bucket });
             };
             // Like the AWS tools, follow the server to the bucket's region.
             match Rejection::in_error(&error).and_then(|rejection| rejection.region.clone()) {
@@ -259,14 +264,19 @@ fn builder_of(
         .with_retry(no_retries())
         // Not every compatible server has bulk deletes.
         .with_disable_bulk_delete(true);
-    if is_amazon {
-        // A bucket with Object Lock rejects an upload without a checksum header.
-        builder = builder.with_checksum_algorithm(Checksum::SHA256);
-    }
     for (name, value) in settings.server_side_encryption()? {
         builder = builder.with_config(name.parse().expect("object_store has this setting"), value);
     }
     Ok((builder, server))
+}
+
+/// Configures a client for uploads only. For Object Lock, Amazon documents the header that names the algorithm as
+/// required, and `object_store` sends only the one with the checksum.
+fn with_checksums(builder: AmazonS3Builder) -> AmazonS3Builder {
+    let mut headers = HeaderMap::new();
+    headers.insert("x-amz-sdk-checksum-algorithm", HeaderValue::from_static("SHA256"));
+    let options = ClientOptions::new().with_default_headers(headers);
+    builder.with_checksum_algorithm(Checksum::SHA256).with_client_options(options)
 }
 
 impl Session {

@@ -9,7 +9,9 @@ pub(super) fn checksums_are_sent_only_if_the_server_needs_them(world: &World) {
     for is_required in [true, false] {
         let location = world.location(&format!("checksums/{is_required}"));
         world.proxy.set_rule(move |it| {
-            let is_wrong = it.method == "PUT" && it.header("x-amz-checksum-sha256").is_empty() == is_required;
+            let names = ["x-amz-checksum-sha256", "x-amz-sdk-checksum-algorithm"];
+            let is_wrong =
+                names.iter().any(|name| it.header(name).is_empty() == (is_required && it.method == "PUT"));
             if is_wrong { Fault::Error(400, "InvalidRequest") } else { Fault::None }
         });
         world.create(&location, &[]);
