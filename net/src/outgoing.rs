@@ -15,6 +15,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 use futures_util::io::AsyncWrite;
 use krita_proto::frame::{self, Flags, FrameError, FrameKind, FrameMessage};
+use krita_proto::version_floor;
 use krita_runtime::{Instant, Notify};
 
 use crate::NetRuntime;
@@ -129,6 +130,40 @@ impl FrameSender {
         body: &[u8],
     ) -> Result<(), SendError> {
         self.queue(|waiting| frame::encode_body(waiting, kind, flags, correlation, body))
+    }
+
+    /// Like [`Self::send_body`], with a [`version_floor`] field before the body. The field is omitted if the
+    /// version is 0, or if the frame would be too large.
+    #[inline]
+    pub fn send_with_version(
+        &self,
+        kind: FrameKind,
+        flags: Flags,
+        correlation: u64,
+        version: u64,
+        body: &[u8],
+    ) -> Result<(), SendError> {
+        if !Self::can_carry(version, body) {
+            return self.send_body(kind, flags, correlation, body);
+        }
+        self.queue(|waiting| {
+            frame::encode_with(
+                waiting,
+                kind,
+                flags,
+                correlation,
+                version_floor::FIELD_BYTES + body.len(),
+                |out| {
+                    out.extend_from_slice(&version_floor::field(version));
+                    out.extend_from_slice(body);
+                },
+            )
+        })
+    }
+
+    #[inline]
+    pub(crate) fn can_carry(version: u64, body: &[u8]) -> bool {
+        version != 0 && body.len() <= frame::BODY_BYTES_MAX - version_floor::FIELD_BYTES
     }
 
     /// Queues a frame without a correlation id. `write` appends the body, which must have exactly `body_bytes` bytes.

@@ -9,6 +9,7 @@
 //!
 //! A link with a [`Supervisor`] also measures its round trip (`probes`), and avoids a faulty path (`paths`).
 
+mod floors;
 mod paths;
 mod probes;
 
@@ -176,6 +177,7 @@ struct Inner<R: NetRuntime> {
     /// Wakes the probes.
     traffic: Notify,
     wants_probe: Cell<bool>,
+    floors: floors::Floors,
 }
 
 impl<R: NetRuntime> PeerLink<R> {
@@ -192,6 +194,7 @@ impl<R: NetRuntime> PeerLink<R> {
             changed: Waiters::default(),
             traffic: Notify::new(),
             wants_probe: Cell::new(false),
+            floors: floors::Floors::default(),
         });
         runtime.spawn(TaskClass::Foreground, "peer-link", inner.clone().run());
         Self { inner }
@@ -200,6 +203,16 @@ impl<R: NetRuntime> PeerLink<R> {
     /// The state of the link.
     pub fn state(&self) -> LinkState {
         self.inner.state.borrow().clone()
+    }
+
+    /// Sets the version floor that later forwarded requests and bundles carry.
+    pub fn set_floor(&self, floor: u64) {
+        self.inner.floors.floor.set(floor);
+    }
+
+    /// The highest version that the peer has reported in a response, or 0.
+    pub fn reported_version(&self) -> u64 {
+        self.inner.floors.reported.get()
     }
 
     /// Whether there is a connection now.
@@ -262,7 +275,14 @@ impl<R: NetRuntime> PeerLink<R> {
         request: &Q,
         deadline: Instant,
     ) -> Result<Q::Reply, RequestError> {
-        let send = |sender: &FrameSender, correlation| sender.send(Flags::NONE, correlation, request);
+        let send = |sender: &FrameSender, correlation| match Q::KIND == FrameKind::Bundle
+            && self.inner.floors.floor.get() != 0
+        {
+            true => {
+                self.inner.floors.send(sender, Q::KIND, Flags::NONE, correlation, &request.encode_to_vec())
+            }
+            false => sender.send(Flags::NONE, correlation, request),
+        };
         let frame = self.exchange(send, deadline).await?;
         frame.decode().map_err(RequestError::Answer)
     }
@@ -287,8 +307,9 @@ impl<R: NetRuntime> PeerLink<R> {
         body: &Bytes,
         deadline: Instant,
     ) -> Result<Frame, RequestError> {
-        let send =
-            |sender: &FrameSender, correlation| sender.send_body(kind, Flags::FORWARDED, correlation, body);
+        let send = |sender: &FrameSender, correlation| {
+            self.inner.floors.send(sender, kind, Flags::FORWARDED, correlation, body)
+        };
         match self.exchange(send, deadline).await {
             Err(RequestError::Refused(error)) => Ok(Frame {
                 kind: FrameKind::Error,
@@ -475,6 +496,7 @@ impl<R: NetRuntime> Inner<R> {
 
     fn connected(&self, sender: FrameSender, reply: v1::HelloReply, detour: Option<&Detour>) {
         *self.sender.borrow_mut() = Some(sender);
+        self.floors.on_connected(&reply);
         {
             let mut state = self.state.borrow_mut();
             state.connected = true;
@@ -519,7 +541,7 @@ impl<R: NetRuntime> Inner<R> {
     /// Delivers responses to their requests until the connection ends.
     async fn receive_answers(self: Rc<Self>, mut receiver: FrameReceiver<R>) -> String {
         loop {
-            let frame = match receiver.receive_within(&self.options.memory).await {
+            let mut frame = match receiver.receive_within(&self.options.memory).await {
                 Ok(Received::Frame(frame, _)) => frame,
                 Ok(Received::Rejected { kind, .. }) => return unexpected(kind),
                 Err(ReceiveError::Ended(reason)) => return reason.to_string(),
@@ -531,6 +553,7 @@ impl<R: NetRuntime> Inner<R> {
                     return reason.unwrap_or_else(|error| error.to_string());
                 }
                 KindRole::Reply => {
+                    self.floors.on_response(&mut frame);
                     // A request that has timed out no longer has an entry.
                     if let Some(give) = self.awaiting.borrow_mut().remove(&frame.correlation) {
                         let _ = give.send(Ok(frame));

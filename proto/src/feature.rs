@@ -149,6 +149,9 @@ features! {
     JobControl = 21,
     /// Roles and tokens can have the backup permission.
     BackupPermission = 21,
+    /// Requests between nodes carry a version floor. Nothing is stored, so two nodes use this once their handshake
+    /// shows that both can.
+    VersionFloors = 21,
     /// Shard 0 records a restore of all keys, and nodes reject applications until it has ended.
     RestoreRecord = 21,
     /// The recovery point can go back, after damage to the archive or the correction of a clock.

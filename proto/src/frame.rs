@@ -4,7 +4,7 @@
 //! offset  size  field
 //!      0     4  length of what follows this field, little-endian: 12 + body
 //!      4     1  kind (FrameKind)
-//!      5     1  flags (bit 0: forwarded once already)
+//!      5     1  flags (bit 0: forwarded once already; bit 6: the body begins with a node's version floor)
 //!      6     2  reserved, zero
 //!      8     8  correlation id, little-endian; the reply repeats it
 //!     16     -  body: the protobuf message of that kind
@@ -79,6 +79,7 @@ impl Flags {
     pub const NONE: Self = Self(0);
     /// Another node has forwarded the request. The receiver must serve or reject it, and not forward it again.
     pub const FORWARDED: Self = Self(1);
+    const NODE_FLOOR: u8 = 0x40;
 
     /// The byte on the wire.
     pub const fn bits(self) -> u8 {
@@ -90,8 +91,20 @@ impl Flags {
         self.0 & Self::FORWARDED.0 != 0
     }
 
+    /// Marks a request that begins with the sending node's own [version floor](crate::version_floor). Without this mark,
+    /// such a field is a client's, which a node may have forwarded unchecked.
+    #[must_use]
+    pub const fn with_node_floor(self) -> Self {
+        Self(self.0 | Self::NODE_FLOOR)
+    }
+
+    /// See [`Self::with_node_floor`].
+    pub const fn has_node_floor(self) -> bool {
+        self.0 & Self::NODE_FLOOR != 0
+    }
+
     const fn from_bits(bits: u8) -> Option<Self> {
-        if bits & !Self::FORWARDED.0 == 0 { Some(Self(bits)) } else { None }
+        if bits & !(Self::FORWARDED.0 | Self::NODE_FLOOR) == 0 { Some(Self(bits)) } else { None }
     }
 }
 
@@ -254,6 +267,17 @@ pub fn encode_body(
     put_header(outgoing, kind, flags, correlation, body.len())?;
     outgoing.extend_from_slice(body);
     Ok(())
+}
+
+/// Inserts an encoded field before the body of the last frame in `outgoing`, which begins at `start`. The caller checks
+/// that the frame stays within its size limit.
+pub fn prepend_field(outgoing: &mut BytesMut, start: usize, field: &[u8]) {
+    let (body, end) = (start + HEADER_BYTES, outgoing.len());
+    outgoing.resize(end + field.len(), 0);
+    outgoing.copy_within(body..end, body + field.len());
+    outgoing[body..body + field.len()].copy_from_slice(field);
+    let length = outgoing[start..].first_chunk_mut().expect("a frame begins with its length");
+    *length = (u32::from_le_bytes(*length) + field.len() as u32).to_le_bytes();
 }
 
 /// Appends a header, and reserves capacity for the body.

@@ -36,6 +36,7 @@ pub mod stages;
 pub mod survey;
 pub mod text;
 pub mod trace_context;
+pub mod version_floor;
 pub mod waits;
 pub mod yaml;
 

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use bytes::BytesMut;
 use prost::encoding::{decode_varint, encode_varint};
 
-use crate::frame::HEADER_BYTES;
+use crate::frame;
 
 /// The longest `tracestate` that is passed on, as the W3C recommends.
 pub const STATE_BYTES_MAX: usize = 512;
@@ -85,12 +85,7 @@ impl TraceContext {
     /// Adds the field to the last frame in `outgoing`, which begins at `start`. The caller checks that the frame stays
     /// within its size limit.
     pub fn insert_into_frame(&self, outgoing: &mut BytesMut, start: usize) {
-        let (body, end, field) = (start + HEADER_BYTES, outgoing.len(), self.field());
-        outgoing.resize(end + field.len(), 0);
-        outgoing.copy_within(body..end, body + field.len());
-        outgoing[body..body + field.len()].copy_from_slice(&field);
-        let length = outgoing[start..].first_chunk_mut().expect("a frame begins with its length");
-        *length = (u32::from_le_bytes(*length) + field.len() as u32).to_le_bytes();
+        frame::prepend_field(outgoing, start, &self.field());
     }
 
     fn new(trace_id: [u8; 16], span_id: [u8; 8]) -> Option<Self> {
@@ -109,7 +104,7 @@ fn hexadecimal<const N: usize>(text: Option<&str>) -> Result<[u8; N], InvalidTra
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::frame::{self, BODY_BYTES_MAX, Flags, FrameReader};
+    use crate::frame::{BODY_BYTES_MAX, Flags, FrameReader};
     use crate::v1;
 
     const TEXT: &str = "00-0102030405060708090a0b0c0d0e0f10-00000000000000ff-01";

@@ -99,6 +99,7 @@ pub fn run(arguments: &NodeArguments, build: Build) -> Result<(), Failure> {
         addresses,
         pulses: Default::default(),
         rates: Default::default(),
+        versions: Default::default(),
         descriptors,
         spans,
         build,

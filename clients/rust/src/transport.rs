@@ -29,6 +29,7 @@ use tokio_rustls::TlsConnector;
 
 use crate::core::call::Attempt;
 use crate::core::connection::{Connection, ConnectionError, Event, Greeting, IN_FLIGHT_MAX};
+use crate::core::floor::VersionFloor;
 use crate::core::message::{Request, Response};
 use crate::error::{Error, Result};
 use crate::options::{Options, Security};
@@ -176,6 +177,7 @@ pub(crate) struct Connector {
     connect_timeout: Duration,
     resolver: Resolver,
     tls: Option<TlsConnector>,
+    floor: VersionFloor,
     trace_source: TraceSource,
 }
 
@@ -192,6 +194,7 @@ impl Connector {
             connect_timeout: options.connect_timeout,
             resolver: Resolver::new(options.connect_timeout),
             trace_source: options.trace_source.clone(),
+            floor: VersionFloor::default(),
             tls,
         })
     }
@@ -230,7 +233,7 @@ impl Connector {
             core,
             client_name: self.client_name.clone(),
         };
-        let mut connection = Connection::new(&greeting);
+        let mut connection = Connection::new(&greeting).with_floor(self.floor.clone());
         let greeted = greet(&mut stream, &mut connection, address, self.tls.is_some()).await;
         let hello = greeted.map_err(|error| self.explained(error))?;
         Ok(Link { trace_source: self.trace_source.clone(), ..Link::start(stream, connection, &hello) })

@@ -13,6 +13,7 @@ import {
   UnavailableError,
   errorOf,
 } from './errors.js';
+import { VersionFloor } from './floor.js';
 import { Nodes } from './nodes.js';
 import { OptionChecker } from './options.js';
 import { type Hash, Routes } from './routes.js';
@@ -103,6 +104,7 @@ export class Cluster {
   readonly transport: Transport;
   readonly options: OptionChecker;
   readonly resources = new Set<Resource>();
+  readonly floor = new VersionFloor();
   readonly #nodes: Nodes;
   readonly #routes: Routes | undefined;
   readonly #discovers: boolean;
@@ -342,10 +344,11 @@ export class Cluster {
   }
 
   async #exchange(call: Call, request: Request, headers?: Record<string, string>): Promise<Reply> {
-    const { node, exchange, limitMs } = this.#start(call, request, headers);
+    const { node, exchange, limitMs, floor } = this.#start(call, request, headers);
     const sentAt = clock.now();
     const complete = exchange.response.then(async (head) => new Reply(node, head, await head.bytes()));
     const reply = await this.#await(call, node, exchange, complete, limitMs);
+    this.floor.learn(reply.head, floor);
     if (request.waitUntil === undefined) this.#nodes.observe(node, clock.now() - sentAt);
     const hint = request.routingKey && reply.head.header('krita-leader');
     if (hint) this.#routes?.learn(hint, node);
@@ -373,6 +376,7 @@ export class Cluster {
     );
     const headers = { ...this.#headers, ...request.headers, ...extraHeaders };
     if (call.trace) Object.assign(headers, call.trace);
+    const floor = this.floor.attach(request.method, headers);
     const body = request.json ?? request.body;
     if (body !== undefined) headers['content-type'] = `application/${request.json ? 'json' : 'octet-stream'}`;
     let node = this.#nodes.current;
@@ -384,7 +388,7 @@ export class Cluster {
     }
     const url = node + request.path + (query.length > 0 ? `?${query.join('&')}` : '');
     const exchange = this.transport.send(url, { method: request.method, headers, body });
-    return { node, exchange, limitMs: waitMs + timeoutMs + GRACE_MS };
+    return { node, exchange, limitMs: waitMs + timeoutMs + GRACE_MS, floor };
   }
 
   /** Waits for a step of an exchange. If that fails, ends the exchange and classifies the error. */

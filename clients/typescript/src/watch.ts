@@ -366,6 +366,7 @@ class Feed<T> {
         this.isEstablished = true;
       }
     }
+    for (const { version } of changes) this.#cluster.floor.observe(version);
     return { changes, cursor: this.#cursor, resolvedVersion: this.#resolvedVersion, unavailableShards };
   }
 }

@@ -19,4 +19,5 @@ pub mod shares;
 pub mod spans;
 pub mod tenant;
 pub mod twin_files;
+pub mod versions;
 pub mod wire;

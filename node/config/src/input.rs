@@ -10,6 +10,7 @@ use krita_node_base::pulses::Pulses;
 use krita_node_base::rates::Rates;
 use krita_node_base::recent_log::RecentLog;
 use krita_node_base::spans::SpanQueue;
+use krita_node_base::versions::NodeVersions;
 
 use crate::Config;
 
@@ -36,6 +37,8 @@ pub struct NodeInput {
     pub addresses: Addresses,
     /// The limiters of the tokens with a rate.
     pub rates: Rates,
+    /// The highest known version, and the floor of writes.
+    pub versions: NodeVersions,
     /// The signs of life of the cores.
     pub pulses: Pulses,
     /// The process's file descriptors.

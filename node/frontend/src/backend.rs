@@ -97,6 +97,9 @@ pub trait Management {
     /// Requests another member's view of the members and the shard map.
     fn member_cluster_status(&self, node_number: u32, limit: Duration) -> MemberReply<'_, v1::ClusterStatus>;
 
+    /// Raises this node's latest version to that of another member, if that responds in time.
+    fn learn_version(&self, node_number: u32, limit: Duration) -> LocalBoxFuture<'_, ()>;
+
     /// Requests another member's status.
     fn member_status(
         &self,

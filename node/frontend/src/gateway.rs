@@ -36,6 +36,7 @@ use crate::rest::console::Console;
 use crate::rest::cors::Cors;
 use crate::survey::Listers;
 use crate::throttle::{self, Part, Throttle};
+use crate::version_floors::Floors;
 use crate::watch_memory::WatchMemory;
 use crate::{Handles, host_check, idempotency, routing};
 
@@ -68,6 +69,7 @@ pub(crate) struct Gateway<R: Runtime> {
     cors: Cors,
     tracer: Rc<Tracer>,
     probes: Rc<Probes<R>>,
+    floors: Rc<Floors<R>>,
     backend: Box<dyn Backend>,
     management: Box<dyn Management>,
 }
@@ -100,6 +102,7 @@ impl<R: Runtime> Gateway<R> {
             cors: Cors::new(handles.running.clone()),
             tracer: Tracer::new(handles.runtime, &handles.node.input().spans),
             probes: Rc::new(Probes::new(handles.runtime.clone())),
+            floors: Floors::new(handles.runtime.clone(), handles.node.clone(), backend.clone()),
             backend: Box::new(backend.clone()),
             management: Box::new(backend),
         }
@@ -386,6 +389,10 @@ impl<R: Runtime> Gateway<R> {
 
     pub(super) fn cors(&self) -> &Cors {
         &self.cors
+    }
+
+    pub(super) fn floors(&self) -> &Rc<Floors<R>> {
+        &self.floors
     }
 
     pub(super) fn probes(&self) -> &Rc<Probes<R>> {

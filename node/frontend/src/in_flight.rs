@@ -11,6 +11,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 use krita_net::memory::UNMETERED_BYTES;
 use krita_net::{FrameSender, Lane, MemoryBudget, Reservation, SendError};
+use krita_node_api::context::LocalNode;
 use krita_node_api::responder::ReplySink;
 use krita_node_base::budget::{Budget, Share};
 use krita_node_base::failure::Failure;
@@ -37,6 +38,8 @@ pub(super) const REQUEST_BYTES: usize = 2 << 10;
 /// The state of one connection.
 pub(super) struct InFlight {
     sender: FrameSender,
+    /// Has the version that every response reports.
+    node: Rc<LocalNode>,
     memory: MemoryBudget,
     /// The number of requests whose response has not been queued yet.
     open: Cell<u32>,
@@ -71,9 +74,10 @@ struct Response {
 }
 
 impl InFlight {
-    pub(super) fn new(sender: FrameSender, memory: MemoryBudget) -> Rc<Self> {
+    pub(super) fn new(sender: FrameSender, memory: MemoryBudget, node: Rc<LocalNode>) -> Rc<Self> {
         Rc::new(Self {
             sender,
+            node,
             window: RefCell::new(memory.empty(Lane::SmallRequests)),
             memory,
             open: Cell::new(0),
@@ -158,7 +162,8 @@ impl InFlight {
 
     /// Queues a response, or returns it if the outgoing queue is full.
     fn queue(&self, response: Response) -> Option<Response> {
-        match self.sender.send_body(response.kind, Flags::NONE, response.correlation, &response.body) {
+        let (kind, latest) = (response.kind, self.node.input().versions.latest());
+        match self.sender.send_with_version(kind, Flags::NONE, response.correlation, latest, &response.body) {
             Ok(()) => match response.prepared.and_then(|prepared| prepared.reservation) {
                 Some(mut reservation) => {
                     reservation.shrink_to(response.body.len());

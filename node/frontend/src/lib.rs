@@ -53,6 +53,7 @@ mod survey;
 #[cfg(test)]
 mod testing;
 mod throttle;
+mod version_floors;
 mod watch_memory;
 mod watching;
 

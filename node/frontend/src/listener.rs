@@ -58,7 +58,14 @@ impl<R: Runtime, B: Backend + Management + PeerHandler + Clone + 'static> Listen
             tls: handles.tls.cloned(),
             auditor: handles.auditor.clone(),
             metrics: handles.metrics.clone(),
-            native: NativeFrontEnd::new(handles, admission.clone(), listers, translator, backend),
+            native: NativeFrontEnd::new(
+                handles,
+                admission.clone(),
+                listers,
+                translator,
+                gateway.floors().clone(),
+                backend,
+            ),
             http: Rc::new(HttpFrontEnd::new(gateway)),
             admission,
         })

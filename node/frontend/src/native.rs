@@ -16,7 +16,7 @@ use krita_node_api::access::events::Described;
 use krita_node_api::access::{Auditor, Authorizer, Caller, Origin};
 use krita_node_api::context::messages::NodeRequest;
 use krita_node_api::context::old_clients::Registration;
-use krita_node_api::context::{Lifecycle, MetaView, RunningConfig};
+use krita_node_api::context::{Lifecycle, LocalNode, MetaView, RunningConfig};
 use krita_node_api::metrics::{CoreMetrics, FrontEnd, Limit};
 use krita_node_api::request::ShardRequest;
 use krita_node_api::request::long_poll::LongPoll;
@@ -29,7 +29,7 @@ use krita_node_base::rates::{Charge, Limiter, Rejection};
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::{Frame, FrameKind};
 use krita_proto::ring::CLIENT_LEVEL_HASH_RANGES;
-use krita_proto::v1;
+use krita_proto::{v1, version_floor};
 use krita_runtime::{Runtime, TaskClass};
 
 use crate::admission::Admission;
@@ -43,6 +43,7 @@ use crate::released_clients::{ReleasedClient, Translator};
 use crate::slice_view::{Adaptation, AdaptingSink};
 use crate::survey::Listers;
 use crate::throttle::{ChargingSink, Throttle, Unread};
+use crate::version_floors::Floors;
 use crate::{Handles, long_polls, slice_view};
 
 /// How many frames of one connection are handled before its task yields.
@@ -51,6 +52,7 @@ const FRAMES_PER_TURN: u32 = 64;
 /// Serves native connections. It is generic over the backend, so that a request costs no dynamic call.
 pub(super) struct NativeFrontEnd<R: Runtime, B> {
     runtime: R,
+    node: Rc<LocalNode>,
     lifecycle: Rc<Lifecycle>,
     running: Rc<RunningConfig>,
     meta: Rc<MetaView>,
@@ -63,6 +65,7 @@ pub(super) struct NativeFrontEnd<R: Runtime, B> {
     listers: Rc<Listers<R>>,
     long_polls: Rc<LongPolls<R>>,
     translator: Rc<Translator<R>>,
+    floors: Rc<Floors<R>>,
     throttle: Throttle<R>,
     backend: B,
 }
@@ -135,6 +138,7 @@ impl<R: Runtime, B: Backend + PeerHandler> NativeFrontEnd<R, B> {
         admission: Rc<Admission<R>>,
         listers: Rc<Listers<R>>,
         translator: Rc<Translator<R>>,
+        floors: Rc<Floors<R>>,
         backend: B,
     ) -> Self {
         Self {
@@ -151,6 +155,8 @@ impl<R: Runtime, B: Backend + PeerHandler> NativeFrontEnd<R, B> {
             listers,
             long_polls: handles.long_polls.clone(),
             translator,
+            floors,
+            node: handles.node.clone(),
             throttle: Throttle::new(handles),
             backend,
         }
@@ -199,7 +205,7 @@ impl<R: Runtime, B: Backend + PeerHandler> NativeFrontEnd<R, B> {
         }
         let (receiver, sender) = connection.split();
         let memory = self.memory.for_owner(caller.memory_owner());
-        let in_flight = InFlight::new(sender.clone(), memory.clone());
+        let in_flight = InFlight::new(sender.clone(), memory.clone(), self.node.clone());
         let is_node = peer.is_some();
         let sink =
             Rc::new(ConnectionSink { runtime: self.runtime.clone(), in_flight: in_flight.clone(), is_node });
@@ -243,14 +249,26 @@ impl<R: Runtime, B: Backend + PeerHandler> NativeFrontEnd<R, B> {
             let admitted = self.throttle.admit_unread(&caller, Unread::of_frame(kind), bytes);
             admitted.map_err(|it| rejection.set(Some(it))).is_ok()
         };
+        // Pipelined writes often have the same floor, and an invalid one must not cost each of them a poll.
+        let mut last_floor = 0;
         while !self.lifecycle.is_ending() {
-            let received = receiver.receive_if(&memory, &admit).await;
+            let mut received = receiver.receive_if(&memory, &admit).await;
             // Peers must pass, because they raise the feature version. The node's status explains the wait.
             if self.meta.is_founding()
                 && session.peer.is_none()
                 && matches!(&received, Ok(Received::Frame(frame, _)) if frame.kind != FrameKind::NodeStatus)
             {
                 Box::pin(self.meta.founded(&self.runtime)).await;
+            }
+            if let Ok(Received::Frame(frame, _)) = &mut received
+                && (session.peer.is_none() || frame.flags.has_node_floor())
+                && let Some(floor) = version_floor::take(&mut frame.body)
+                && std::mem::replace(&mut last_floor, floor) != floor
+            {
+                match session.peer {
+                    Some(_) => self.floors.versions().raise_floor(floor),
+                    None => self.floors.admit(floor).await,
+                }
             }
             match received {
                 Ok(Received::Frame(frame, reservation)) if frame.kind == FrameKind::Bundle => {

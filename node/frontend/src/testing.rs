@@ -402,6 +402,10 @@ impl Management for Rc<FakeBackend> {
         unreachable_member(node_number)
     }
 
+    fn learn_version(&self, _: u32, _: Duration) -> LocalBoxFuture<'_, ()> {
+        Box::pin(async {})
+    }
+
     fn member_status(
         &self,
         node_number: u32,

@@ -102,6 +102,15 @@ impl<R: Runtime> Management for CoreBackend<R> {
             .boxed_local()
     }
 
+    fn learn_version(&self, node_number: u32, limit: Duration) -> LocalBoxFuture<'_, ()> {
+        Box::pin(async move {
+            if !self.peers.has_stopped_responding(node_number) {
+                // Every response carries the version, and this request is among the cheapest.
+                let _ = self.peers.request_any_core(node_number, &v1::Identify {}, limit).await;
+            }
+        })
+    }
+
     fn member_status(
         &self,
         node_number: u32,

@@ -4080,7 +4080,7 @@ pub struct MetaGrant {
     /// Empty = all keys.
     #[prost(bytes = "bytes", tag = "1")]
     pub key_prefix: ::prost::bytes::Bytes,
-    /// Permission bits: 1 read, 2 write, 4 admin, 8 monitor (only with an empty prefix).
+    /// Permission bits: 1 read, 2 write, 4 admin, 8 monitor, 16 backup. The last two require an empty prefix.
     #[prost(uint32, tag = "2")]
     pub rights: u32,
 }

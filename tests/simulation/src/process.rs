@@ -43,6 +43,7 @@ pub fn start(
         addresses: Addresses::default(),
         pulses: Default::default(),
         rates: Default::default(),
+        versions: Default::default(),
         descriptors: krita_node::Descriptors::default(),
         spans: Default::default(),
         // Use a fixed version, because gossip carries it and a new release must not change the run of a seed.

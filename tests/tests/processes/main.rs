@@ -87,6 +87,7 @@ mod transactions;
 mod tunnel;
 mod typescript;
 mod unique_claims;
+mod version_floors;
 mod waits;
 mod watch_clients;
 mod watches;

@@ -11,8 +11,9 @@ use krita_proto::frame::{
     self, BODY_BYTES_MAX, Flags, Frame, FrameError, FrameKind, FrameReader, PROTOCOL_VERSION,
 };
 use krita_proto::trace_context::TraceContext;
-use krita_proto::v1;
+use krita_proto::{v1, version_floor};
 
+use crate::core::floor::VersionFloor;
 use crate::core::message::{Request, Response, ServerError};
 
 /// The maximum number of requests in flight on one connection.
@@ -90,8 +91,9 @@ pub struct Connection {
     /// The largest body that the peer accepts.
     body_bytes_max: usize,
     next_correlation: u64,
-    /// The expected response kind for each correlation id; at most [`IN_FLIGHT_MAX`] entries.
-    in_flight: BTreeMap<u64, FrameKind>,
+    /// The expected response kind and the floor sent, by correlation id; at most [`IN_FLIGHT_MAX`] entries.
+    in_flight: BTreeMap<u64, (FrameKind, u64)>,
+    floor: VersionFloor,
 }
 
 impl Connection {
@@ -117,7 +119,13 @@ impl Connection {
             body_bytes_max: BODY_BYTES_MAX,
             next_correlation: HELLO_CORRELATION + 1,
             in_flight: BTreeMap::new(),
+            floor: VersionFloor::default(),
         }
+    }
+
+    /// Shares the version floor of the client's other connections.
+    pub(crate) fn with_floor(self, floor: VersionFloor) -> Self {
+        Self { floor, ..self }
     }
 
     /// Queues a request. Returns the correlation id that its response will carry.
@@ -142,7 +150,12 @@ impl Connection {
         }
         self.next_correlation += 1;
         let expected = request.kind().reply().expect("a client sends requests only");
-        self.in_flight.insert(correlation, expected);
+        let fits = bytes + version_floor::FIELD_BYTES <= self.body_bytes_max;
+        let floor = if fits { self.floor.for_request(request.kind()) } else { 0 };
+        if floor != 0 {
+            frame::prepend_field(&mut self.outgoing, before, &version_floor::field(floor));
+        }
+        self.in_flight.insert(correlation, (expected, floor));
         Ok(correlation)
     }
 
@@ -180,7 +193,7 @@ impl Connection {
     pub fn next_event(&mut self) -> Result<Option<Event>, ConnectionError> {
         match self.reader.next_frame()? {
             None => Ok(None),
-            Some(frame) if self.ready => self.answer(&frame).map(Some),
+            Some(mut frame) if self.ready => self.answer(&mut frame).map(Some),
             Some(frame) => self.greeted(&frame).map(Some),
         }
     }
@@ -203,17 +216,21 @@ impl Connection {
         Ok(Event::Ready(reply))
     }
 
-    fn answer(&mut self, frame: &Frame) -> Result<Event, ConnectionError> {
+    fn answer(&mut self, frame: &mut Frame) -> Result<Event, ConnectionError> {
         let correlation = frame.correlation;
         if correlation == 0 && frame.kind == FrameKind::Error {
             return Err(ConnectionError::Refused(ServerError::new(frame.decode()?)));
         }
-        let Some(expected) = self.in_flight.remove(&correlation) else {
+        let Some((expected, floor)) = self.in_flight.remove(&correlation) else {
             return Err(ConnectionError::Protocol(format!(
                 "received a {} frame with the unknown correlation id {correlation}",
                 frame.kind
             )));
         };
+        if let Some(reported) = version_floor::take(&mut frame.body) {
+            // A node may reject a request without reading it.
+            self.floor.observe(reported, if frame.kind == FrameKind::Error { 0 } else { floor });
+        }
         let answer = if frame.kind == FrameKind::Error {
             Err(ServerError::new(frame.decode()?))
         } else {

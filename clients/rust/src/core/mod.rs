@@ -25,6 +25,7 @@ pub mod call;
 pub mod connection;
 #[doc(hidden)]
 pub mod envelope;
+pub(crate) mod floor;
 pub mod lock;
 pub mod merge;
 pub mod message;

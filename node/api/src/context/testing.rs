@@ -168,6 +168,7 @@ fn input(settings: &str) -> NodeInput {
         addresses: Default::default(),
         pulses: Default::default(),
         rates: Default::default(),
+        versions: Default::default(),
         descriptors: Default::default(),
         spans: Default::default(),
         build: krita_node_config::input::Build {

@@ -18,7 +18,7 @@ mod snapshots;
 mod status;
 mod watch;
 
-use std::cell::OnceCell;
+use std::cell::{Cell, OnceCell};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -64,6 +64,8 @@ struct Call<R: Runtime> {
     /// When the caller stops waiting.
     deadline: Option<Instant>,
     routing: Option<Routing>,
+    /// The client's version floor. It is taken once the client is authenticated, and only then is it answered.
+    floor: Option<Rc<Cell<Option<u64>>>>,
 }
 
 impl<R: Runtime> Call<R> {
@@ -80,6 +82,9 @@ impl<R: Runtime> Call<R> {
         let mut caller = admitted?.at(self.origin);
         if let Some(routing) = &self.routing {
             routing.attach_to(&mut caller);
+        }
+        if let Some(floor) = self.floor.as_deref().and_then(Cell::take) {
+            self.gateway.floors().admit(floor).await;
         }
         let method = || self.uri.path().trim_start_matches('/').to_owned().into();
         self.gateway.begin_span(&mut caller, &self.headers, "grpc", method);
@@ -149,11 +154,13 @@ pub(crate) async fn serve<R: Runtime>(
         response.headers_mut().insert(header::ALLOW, HeaderValue::from_static("POST"));
         return response;
     }
+    let mut floor = None;
     let outcome = async {
         framing::require_protobuf(&head.headers)?;
         let encoding = Encoding::of(&head.headers)?;
         let deadline = framing::timeout(&head.headers)?.map(|timeout| gateway.runtime().now() + timeout);
         let routing = Routing::requested(&head.headers)?;
+        floor = crate::version_floors::requested(&head.headers)?.map(|floor| Rc::new(Cell::new(Some(floor))));
         let call = Call {
             gateway: gateway.clone(),
             headers: head.headers,
@@ -164,6 +171,7 @@ pub(crate) async fn serve<R: Runtime>(
             encoding,
             deadline,
             routing: routing.clone(),
+            floor: floor.clone(),
         };
         let mut response = dispatch(call, body).await?;
         if let Some(routing) = routing {
@@ -171,7 +179,11 @@ pub(crate) async fn serve<R: Runtime>(
         }
         Ok(response)
     };
-    outcome.await.unwrap_or_else(|status: Status| status.trailers_only())
+    let mut response = outcome.await.unwrap_or_else(|status: Status| status.trailers_only());
+    if floor.is_some_and(|floor| floor.get().is_none()) {
+        gateway.floors().report(response.headers_mut());
+    }
+    response
 }
 
 async fn dispatch<R: Runtime>(call: Call<R>, body: IncomingBody) -> Result<Response<OutgoingBody>, Status> {

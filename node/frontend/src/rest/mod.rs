@@ -148,13 +148,16 @@ pub(crate) async fn serve<R: Runtime>(
     let mut body = Some(body);
     let page = gateway.cors().page(&head.uri, &head.headers);
     let request = RequestHead { method: &head.method, uri: &head.uri, headers: &head.headers, origin, page };
-    let mut routing = None;
-    let mut response = match handle(&gateway, request, &mut body, &mut routing).await {
+    let (mut routing, mut floor) = (None, None);
+    let mut response = match handle(&gateway, request, &mut body, &mut routing, &mut floor).await {
         Ok(response) => response,
         Err(error) => watch::reconnect_later(request, &error).unwrap_or_else(|| error.response()),
     };
     if let Some(routing) = routing {
         routing.add_hint(&gateway, response.headers_mut());
+    }
+    if floor.is_some() {
+        gateway.floors().report(response.headers_mut());
     }
     gateway.cors().add_headers(page, response.headers_mut());
     if head.method == Method::HEAD {
@@ -242,12 +245,13 @@ impl RequestHead<'_> {
     }
 }
 
-/// Sets `routing` if the request asks for a hint, which an error response may carry too.
+/// Sets `routing` if the request asks for a hint, and `floor` if it has one. An error response answers them too.
 async fn handle<R: Runtime>(
     gateway: &Rc<Gateway<R>>,
     request: RequestHead<'_>,
     body: &mut Option<IncomingBody>,
     routing: &mut Option<Routing>,
+    floor: &mut Option<u64>,
 ) -> Result<Response<OutgoingBody>, RestError> {
     let RequestHead { method, uri, headers, origin, page } = request;
     if let Err(failure) = gateway.check_host(uri, headers, origin) {
@@ -282,9 +286,13 @@ async fn handle<R: Runtime>(
         .map_err(RestError::origin)?;
     let admitted = admit(gateway, operation, headers, origin).await;
     let mut caller = gateway.auditor().record_if_denied(&anonymous, || request.event(), admitted)?.at(origin);
-    // A client without a token must not be able to create spans.
+    // A client without a token must not be able to create spans, or to exchange floors.
     if operation.access != Access::Open {
         gateway.begin_span(&mut caller, headers, "rest", || operation.id.into());
+        *floor = crate::version_floors::requested(headers)?;
+    }
+    if let Some(floor) = *floor {
+        gateway.floors().admit(floor).await;
     }
     *routing = Routing::requested(headers)?;
     if let Some(routing) = routing {

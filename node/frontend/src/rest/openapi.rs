@@ -14,6 +14,15 @@ use super::routes::{
     Access, Content, IDEMPOTENCY_KEY, Kind, Location, Operation, Parameter, ResponseSpec, routes,
 };
 
+/// A parameter of every operation that takes an application's token.
+const VERSION_FLOOR: Parameter = Parameter {
+    name: "Krita-Version-Floor",
+    location: Location::Header,
+    is_required: false,
+    kind: Kind::LargeNumber,
+    description: "The highest floor or version that the client has received, or 0. A write commits above it.",
+};
+
 #[derive(JsonSchema)]
 #[schemars(rename = "Anything")]
 pub(crate) struct Document(#[schemars(with = "Map<String, Value>")] Value);
@@ -166,8 +175,9 @@ fn operation_object(operation: &Operation, schemas: &mut Schemas) -> Value {
         Access::Open => json!([{}, { "token": [] }]),
     };
     object.insert("security".to_owned(), security);
-    if !operation.parameters.is_empty() {
-        let parameters: Vec<Value> = operation.parameters.iter().map(parameter_object).collect();
+    let floor = (operation.access == Access::Token).then_some(&VERSION_FLOOR);
+    let parameters: Vec<Value> = operation.parameters.iter().chain(floor).map(parameter_object).collect();
+    if !parameters.is_empty() {
         object.insert("parameters".to_owned(), json!(parameters));
     }
     if !operation.body.is_empty() {
@@ -178,7 +188,13 @@ fn operation_object(operation: &Operation, schemas: &mut Schemas) -> Value {
     }
     let mut responses = Map::new();
     for spec in operation.responses {
-        responses.insert(spec.status.to_string(), response_object(spec, &mut schemas.responses));
+        let mut response = response_object(spec, &mut schemas.responses);
+        if let Some(floor) = floor {
+            let description = "The floor for later requests, if this request had one.";
+            response["headers"][floor.name] =
+                json!({ "description": description, "schema": parameter_object(floor)["schema"] });
+        }
+        responses.insert(spec.status.to_string(), response);
     }
     let reused_key = operation.has_header(IDEMPOTENCY_KEY.name).then_some(&422);
     for status in operation.errors.iter().chain(reused_key) {

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_net::RequestError;
+use krita_node_base::versions::NodeVersions;
 use krita_proto::frame::{Frame, FrameKind, RequestMessage};
 use krita_proto::sharding::ShardNumber;
 use krita_runtime::Runtime;
@@ -25,6 +26,12 @@ struct Route<R: Runtime> {
 }
 
 impl<R: Runtime> Peers<R> {
+    /// The node's versions. Requests carry its floor, and responses raise its latest version.
+    #[inline]
+    pub(crate) fn versions(&self) -> &NodeVersions {
+        &self.input.versions
+    }
+
     /// Sends a request to the core that owns the shard on another node, and waits for the response.
     pub async fn request<Q: RequestMessage>(
         &self,
@@ -46,10 +53,12 @@ impl<R: Runtime> Peers<R> {
     ) -> Result<Q::Reply, RequestError> {
         let Route { link, relay_to } = self.route(node_number, core, request.encoded_len())?;
         let deadline = self.runtime.now() + limit;
-        match relay_to {
+        let response = match relay_to {
             None => link.connection.request(request, deadline).await,
             Some(core) => link.connection.request_encoded::<Q>(&relay::encode(core, request), deadline).await,
-        }
+        };
+        self.versions().observe(link.connection.reported_version());
+        response
     }
 
     /// Sends a request that any core of another node can serve, and waits for the response. It takes no hop between
@@ -61,7 +70,9 @@ impl<R: Runtime> Peers<R> {
         limit: Duration,
     ) -> Result<Q::Reply, RequestError> {
         let link = self.route(node_number, None, request.encoded_len())?.link;
-        link.connection.request(request, self.runtime.now() + limit).await
+        let response = link.connection.request(request, self.runtime.now() + limit).await;
+        self.versions().observe(link.connection.reported_version());
+        response
     }
 
     /// Forwards a client's request, flagged as forwarded. The core that receives it routes it to the shard's core.
@@ -74,7 +85,9 @@ impl<R: Runtime> Peers<R> {
         limit: Duration,
     ) -> Result<Frame, RequestError> {
         let link = self.route(node_number, self.core_of_shard(node_number, shard), body.len())?.link;
-        link.connection.forward(kind, body, self.runtime.now() + limit).await
+        let response = link.connection.forward(kind, body, self.runtime.now() + limit).await;
+        self.versions().observe(link.connection.reported_version());
+        response
     }
 
     /// The route of a request of this size to `core`; `None` means any core. A large request on a link that carries
@@ -101,6 +114,7 @@ impl<R: Runtime> Peers<R> {
         if relay_to.is_some() {
             self.requests_relayed.update(|count| count + 1);
         }
+        link.connection.set_floor(self.versions().floor());
         Ok(Route { link, relay_to })
     }
 

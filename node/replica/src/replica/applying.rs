@@ -298,7 +298,12 @@ impl<R: Runtime> Replica<R> {
                 None
             }
         };
-        if let Some(proposal) = self.proposals.take(entry.term, entry.index) {
+        let proposal = self.proposals.take(entry.term, entry.index);
+        // The version of a held marker must not reach clients: their writes would take other shards past the cut.
+        if self.role.as_ref().map_or(proposal.is_some(), |role| entry.index < role.cuts.held_after()) {
+            self.state.source.peers.versions().observe(self.state.source.machine_version.get());
+        }
+        if let Some(proposal) = proposal {
             self.replier().complete(proposal, &entry.payload, outcome);
         }
         Ok(true)

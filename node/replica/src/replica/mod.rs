@@ -158,6 +158,7 @@ impl<R: Runtime> Replica<R> {
             machine: &self.state.machine,
             load: &self.state.source.load,
             clock: &self.state.source.clock,
+            floor: self.state.source.peers.versions().floor(),
             log_time: &mut self.state.log_time,
             proposals: &mut self.proposals,
             history: self.role.as_mut().map(|role| &mut role.history),

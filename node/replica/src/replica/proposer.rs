@@ -13,6 +13,7 @@ use krita_node_base::failure::Failure;
 use krita_node_base::wire::Payload;
 use krita_node_machine::command::WriteCommand;
 use krita_node_machine::command::step::Step;
+use krita_node_machine::versions::{CLOCK_MAX, version_at};
 use krita_node_machine::{Outcome, command};
 use krita_node_meta as meta;
 use krita_node_meta::replicated::entry_of;
@@ -60,6 +61,8 @@ pub struct Proposer<'a> {
     pub(super) machine: &'a ShardMachine,
     pub(super) load: &'a Load,
     pub(super) clock: &'a Cell<Clock>,
+    /// The version above which clients' writes must commit.
+    pub(super) floor: u64,
     pub(super) log_time: &'a mut LogTime,
     pub(super) proposals: &'a mut Proposals,
     /// `None` unless the replica has the leader's role.
@@ -105,6 +108,7 @@ impl Proposer<'_> {
             Ok(built) => built,
             Err(failure) => return responder.fail(&failure),
         };
+        self.commit_above_floor(stamp, log_time_ms);
         match self.append(now, Payload(command.encode())) {
             Ok(at) => {
                 self.log_time.proposed(now, log_time_ms);
@@ -147,6 +151,11 @@ impl Proposer<'_> {
         // Count no load for a commit, whose keys were counted when they were prepared, or for an import, which no
         // client has requested.
         let is_load = !matches!(step, Step::Finish { .. } | Step::Transfer(_));
+        // A transaction gets its version from its decision.
+        let is_prepare = matches!(step, Step::Prepare(_) | Step::PrepareRanges { .. });
+        if matches!(step, Step::Decide { .. }) || (is_load && !is_prepare && !operations.is_empty()) {
+            self.commit_above_floor(stamp, log_time_ms);
+        }
         let has_digest = stamp.feature >= Feature::TransactionDigests.version() && request.digest != 0;
         let command = WriteCommand::of_step(log_time_ms, request.id, operations, step);
         let command = command
@@ -217,6 +226,14 @@ impl Proposer<'_> {
         match self.append(now, command) {
             Ok(at) => self.proposals.push(now, at, deadline, waiter),
             Err(error) => waiter.fail(self.group.propose_failure(error)),
+        }
+    }
+
+    /// Usually the log time alone puts a command above the floor.
+    #[inline]
+    fn commit_above_floor(&mut self, stamp: Stamp, log_time_ms: u64) {
+        if self.floor >= version_at(log_time_ms) && stamp.feature >= Feature::Watch.version() {
+            self.commit_above(self.floor.min(CLOCK_MAX));
         }
     }
 

@@ -48,6 +48,8 @@ pub(super) struct HistoryLeader {
     wakeups: Wakeups,
     /// The last entry that [`LedHistory::propose`] appended.
     proposed: Index,
+    /// The highest argument of [`Self::commit_above`], so that writes with the same floor share one entry.
+    floor: u64,
 }
 
 impl<'a> LedHistory<'a> {
@@ -166,7 +168,10 @@ impl HistoryLeader {
     }
 
     pub(super) fn commit_above(&mut self, version: u64) {
-        self.promises.raise_unlogged(version);
+        if version > self.floor {
+            self.floor = version;
+            self.promises.raise_unlogged(version);
+        }
     }
 
     /// Called after entries were applied.

@@ -1,0 +1,31 @@
+// The highest version that any node has reported to a client. Its writes commit above it, so that watches and restores
+// order them after everything that the client has seen.
+
+import type { HttpResponse } from './transport.js';
+
+const HEADER = 'krita-version-floor';
+
+/** @internal */
+export class VersionFloor {
+  #version = 0;
+
+  observe(version: number): void {
+    if (version > this.#version) this.#version = version;
+  }
+
+  /** Adds the floor to a request, and returns it. A read sends 0, which only asks for the node's report. */
+  attach(method: string, headers: Record<string, string>): number {
+    const sent = method === 'GET' ? 0 : this.#version;
+    headers[HEADER] = String(sent);
+    return sent;
+  }
+
+  /** Records the report in a response. Nodes of earlier releases send none. */
+  learn(response: HttpResponse, sent: number): void {
+    const reported = Number(response.header(HEADER));
+    if (!Number.isSafeInteger(reported) || reported <= 0) return;
+    // A lower report refutes the floor: it stems from another cluster, and would hide all real versions.
+    if (sent === this.#version) this.#version = reported;
+    else this.observe(reported);
+  }
+}

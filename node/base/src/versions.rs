@@ -1,0 +1,48 @@
+//! The two versions by which a node orders writes after their causes. All cores share them.
+//! `docs/internals/version_floors.md` has the design.
+//!
+//! Relaxed ordering suffices: a core raises a value before it sends the message that depends on it, and the mesh orders
+//! that message.
+
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+
+/// Both versions only grow, and start at 0. The alignment keeps their writes from evicting other shared data.
+#[derive(Default, Debug)]
+#[repr(align(64))]
+pub struct NodeVersions {
+    latest: AtomicU64,
+    /// `floor <= latest`.
+    floor: AtomicU64,
+}
+
+impl NodeVersions {
+    /// The highest version that this node knows. It covers every write that a reply of this node can reveal.
+    #[inline]
+    pub fn latest(&self) -> u64 {
+        self.latest.load(Relaxed)
+    }
+
+    /// The version above which this node's writes must commit, including those that it forwards.
+    #[inline]
+    pub fn floor(&self) -> u64 {
+        self.floor.load(Relaxed)
+    }
+
+    /// Records a version that a leader on this node has applied, or that another node has reported.
+    #[inline]
+    pub fn observe(&self, version: u64) {
+        if version > self.latest() {
+            self.latest.fetch_max(version, Relaxed);
+        }
+    }
+
+    /// Raises the floor. A client's version must have been validated.
+    #[inline]
+    pub fn raise_floor(&self, version: u64) {
+        self.observe(version);
+        if version > self.floor() {
+            self.floor.fetch_max(version, Relaxed);
+        }
+    }
+}

@@ -1,0 +1,203 @@
+//! Validates the version floors of one core's clients, and raises the node's floor to them.
+//! `docs/internals/version_floors.md` has the design.
+//!
+//! A floor advances the clocks of shards, so it must be a time that has passed or a version that the cluster has
+//! issued. Any other floor is replaced by the cluster's latest version, so its write still succeeds.
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_channel::oneshot;
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use krita_net::http::{HeaderMap, HeaderName, HeaderValue};
+use krita_node_api::context::LocalNode;
+use krita_node_base::failure::Failure;
+use krita_node_base::versions::NodeVersions;
+use krita_node_machine::versions::{VERSION_MAX, VERSIONS_PER_MS, version_at};
+use krita_runtime::{Instant, Runtime, TaskClass};
+
+use crate::backend::Management;
+
+/// The header (or gRPC metadata) with the client's floor. The response to such a request has the next floor in it.
+const HEADER: HeaderName = HeaderName::from_static("krita-version-floor");
+
+/// How far another node's log time may be ahead before its versions need a poll.
+const SKEW_MS: u64 = 5;
+
+/// How fast other shards are assumed to advance while versions are ahead of time. It is slower than time, so a client
+/// that uses it up cannot keep versions ahead.
+const GROWTH_PER_MS: u64 = VERSIONS_PER_MS / 10;
+
+const POLL_TIMEOUT: Duration = Duration::from_millis(500);
+const POLL_PAUSE: Duration = Duration::from_millis(5);
+
+pub(super) struct Floors<R: Runtime> {
+    runtime: R,
+    node: Rc<LocalNode>,
+    management: Box<dyn Management>,
+    /// A version that the node knew at an instant. Floors may exceed it by [`GROWTH_PER_MS`].
+    anchor: Cell<(u64, Instant)>,
+    /// The floors that wait for the next poll, at most one per connection or stream. Dropping a sender ends its wait.
+    waiting: RefCell<Vec<(u64, oneshot::Sender<()>)>>,
+    is_polling: Cell<bool>,
+}
+
+/// Parses the floor of a REST or gRPC request.
+#[inline]
+pub(super) fn requested(headers: &HeaderMap) -> Result<Option<u64>, Failure> {
+    let Some(value) = headers.get(HEADER) else { return Ok(None) };
+    let floor = value.to_str().ok().and_then(|text| text.parse().ok()).filter(|floor| *floor <= VERSION_MAX);
+    floor.map(Some).ok_or_else(|| Failure::invalid("the Krita-Version-Floor header must be a version or 0"))
+}
+
+impl<R: Runtime> Floors<R> {
+    pub(super) fn new(runtime: R, node: Rc<LocalNode>, management: impl Management + 'static) -> Rc<Self> {
+        Rc::new(Self {
+            anchor: Cell::new((0, runtime.now())),
+            runtime,
+            node,
+            management: Box::new(management),
+            waiting: RefCell::default(),
+            is_polling: Cell::new(false),
+        })
+    }
+
+    /// Makes this node's later writes commit above a client's floor. It waits for at most two polls.
+    pub(super) async fn admit(self: &Rc<Self>, floor: u64) {
+        if self.try_admit(floor) {
+            return;
+        }
+        let (sender, polled) = oneshot::channel();
+        self.waiting.borrow_mut().push((floor, sender));
+        if !self.is_polling.replace(true) {
+            self.runtime.spawn(TaskClass::Foreground, "version-polls", self.clone().poll_members());
+        }
+        let _ = polled.await;
+        self.versions().raise_floor(floor.min(self.versions().latest()));
+    }
+
+    /// Adds the client's next floor to a response.
+    pub(super) fn report(&self, headers: &mut HeaderMap) {
+        headers.insert(HEADER, HeaderValue::from(self.versions().latest()));
+    }
+
+    #[inline]
+    pub(super) fn versions(&self) -> &NodeVersions {
+        &self.node.input().versions
+    }
+
+    #[inline]
+    fn try_admit(&self, floor: u64) -> bool {
+        let is_valid = floor <= self.versions().latest() || floor <= self.limit();
+        if is_valid {
+            self.versions().raise_floor(floor);
+        }
+        is_valid
+    }
+
+    /// The highest floor that needs no poll. An admitted floor never raises it, so it cannot be ratcheted.
+    fn limit(&self) -> u64 {
+        let (now, latest, (version, since)) =
+            (self.runtime.now(), self.versions().latest(), self.anchor.get());
+        let grown = version.saturating_add(now.since(since).as_micros() as u64 * GROWTH_PER_MS / 1_000);
+        if latest > grown {
+            self.anchor.set((latest, now));
+        }
+        grown.max(version_at(self.management.log_time_ms() + SKEW_MS))
+    }
+
+    /// Collects the other members' latest versions while floors wait. A floor joins only a poll that starts after its
+    /// arrival, because an earlier reply may predate its version.
+    async fn poll_members(self: Rc<Self>) {
+        while !self.waiting.borrow().is_empty() {
+            let (mut waiting, cluster) = (self.waiting.take(), self.management.cluster());
+            let members = cluster.iter().flat_map(|cluster| cluster.others());
+            let mut replies: FuturesUnordered<_> =
+                members.map(|member| self.management.learn_version(member.number, POLL_TIMEOUT)).collect();
+            loop {
+                waiting.retain(|(floor, _)| !self.try_admit(*floor));
+                if waiting.is_empty() || replies.next().await.is_none() {
+                    break;
+                }
+            }
+            // Moves the anchor, so that the floors that follow a confirmed one need no poll.
+            self.limit();
+            drop((waiting, replies));
+            self.runtime.sleep(POLL_PAUSE).await;
+        }
+        self.is_polling.set(false);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::future::join;
+    use krita_runtime::Clock as _;
+
+    use super::*;
+    use crate::testing::{READER_TOKEN, run};
+
+    const MINUTE: u64 = 60_000 * VERSIONS_PER_MS;
+
+    #[test]
+    fn unknown_floor_is_replaced_by_the_latest_version() {
+        run("", async |server| {
+            server.form_cluster(3);
+            let (floors, now) = (server.gateway().floors().clone(), version_at(server.backend.log_time_ms()));
+            floors.versions().observe(now);
+            for floor in [now + MINUTE / 600, now + MINUTE, u64::MAX] {
+                floors.admit(floor).await;
+                assert_eq!((floors.versions().floor(), floors.versions().latest()), (now, now));
+            }
+        });
+    }
+
+    #[test]
+    fn floor_that_a_member_confirms_is_admitted() {
+        run("", async |server| {
+            server.form_cluster(3);
+            let floors = server.gateway().floors().clone();
+            let ahead = version_at(server.backend.log_time_ms()) + MINUTE;
+            join(floors.admit(ahead), async { floors.versions().observe(ahead + 9) }).await;
+            assert_eq!(floors.versions().floor(), ahead);
+            server.runtime().sleep(Duration::from_millis(1)).await;
+            assert!(floors.try_admit(ahead + 50), "the next versions need no poll");
+        });
+    }
+
+    #[test]
+    fn ratcheting_is_slower_than_time() {
+        run("", async |server| {
+            let floors = server.gateway().floors().clone();
+            let ahead = version_at(server.backend.log_time_ms()) + MINUTE;
+            floors.versions().observe(ahead);
+            for _ in 0..1_000 {
+                while floors.try_admit(floors.versions().latest() + 10) {}
+                floors.versions().observe(floors.versions().latest() + 1);
+                server.runtime().sleep(Duration::from_millis(1)).await;
+            }
+            assert!(floors.versions().floor() < ahead + 200 * VERSIONS_PER_MS);
+        });
+    }
+
+    #[test]
+    fn only_an_authenticated_client_that_sends_a_floor_gets_one() {
+        run("", async |server| {
+            server.gateway().floors().versions().observe(77);
+            for (token, header, status, is_reported) in [
+                (READER_TOKEN, "krita-version-floor: 0\r\n", 404, true),
+                (READER_TOKEN, "", 404, false),
+                (READER_TOKEN, "krita-version-floor: soon\r\n", 400, false),
+                ("wrong", "krita-version-floor: 0\r\n", 401, false),
+            ] {
+                server.backend.respond(&krita_proto::v1::GetReply::default());
+                let response = server
+                    .http_with_headers("GET /v1/kv/shop/1", &format!("token: {token}\r\n{header}"))
+                    .await;
+                assert!(response.starts_with(&format!("HTTP/1.1 {status}")), "{response}");
+                assert_eq!(response.contains("krita-version-floor: 77"), is_reported, "{response}");
+            }
+        });
+    }
+}
