@@ -647,14 +647,9 @@ impl Handle {
     ) -> PyResult<Call> {
         let prefixes =
             |given: Vec<Bound<'_, PyAny>>| given.iter().map(data).collect::<PyResult<Vec<Bytes>>>();
-        let permissions = TokenPermissions {
-            roles,
-            read: prefixes(read)?,
-            write: prefixes(write)?,
-            admin: prefixes(admin)?,
-            monitor,
-            lifetime: duration(lifetime)?,
-        };
+        let (read, write, admin) = (prefixes(read)?, prefixes(write)?, prefixes(admin)?);
+        let lifetime = duration(lifetime)?;
+        let permissions = TokenPermissions { roles, read, write, admin, monitor, lifetime };
         self.call(py, move |client| async move {
             match backup {
                 true => client.create_backup_token(&name, permissions).await.map(Reply::Secret),
