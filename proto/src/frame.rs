@@ -91,8 +91,8 @@ impl Flags {
         self.0 & Self::FORWARDED.0 != 0
     }
 
-    /// Marks a request that begins with the sending node's own [version floor](crate::version_floor). Without this mark,
-    /// such a field is a client's, which a node may have forwarded unchecked.
+    /// Marks a request that begins with the sending node's own [version floor](crate::version_floor). Without this
+    /// mark, such a field is a client's, which a node may have forwarded unchecked.
     #[must_use]
     pub const fn with_node_floor(self) -> Self {
         Self(self.0 | Self::NODE_FLOOR)

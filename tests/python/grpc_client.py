@@ -307,6 +307,16 @@ def test_an_add_is_applied_once_and_within_its_bounds() -> None:
     assert (code, info.reason, get(STUB, key).value) == (grpc.StatusCode.OUT_OF_RANGE, "OUT_OF_BOUNDS", b"7")
 
 
+def test_a_write_commits_above_its_version_floor() -> None:
+    floor = 0
+    for stub, key in zip(STUBS, fresh_keys(len(STUBS)), strict=True):
+        metadata = [*AUTHORIZED, ("krita-version-floor", str(floor))]
+        reply, call = stub.Put.with_call(data_pb2.Put(key=key), metadata=metadata)
+        reported = int(dict(call.initial_metadata())["krita-version-floor"])
+        assert floor < reply.version <= reported
+        floor = reported
+
+
 def test_an_idempotency_key_returns_the_first_response() -> None:
     (key,) = fresh_keys(1)
     once = [*AUTHORIZED, ("idempotency-key", key.hex())]

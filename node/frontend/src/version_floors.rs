@@ -14,13 +14,16 @@ use krita_net::http::{HeaderMap, HeaderName, HeaderValue};
 use krita_node_api::context::LocalNode;
 use krita_node_base::failure::Failure;
 use krita_node_base::versions::NodeVersions;
-use krita_node_machine::versions::{VERSION_MAX, VERSIONS_PER_MS, version_at};
+use krita_node_machine::versions::{VERSIONS_PER_MS, version_at};
 use krita_runtime::{Instant, Runtime, TaskClass};
 
 use crate::backend::Management;
 
 /// The header (or gRPC metadata) with the client's floor. The response to such a request has the next floor in it.
 const HEADER: HeaderName = HeaderName::from_static("krita-version-floor");
+
+/// The length of the highest version.
+const DIGITS_MAX: usize = 16;
 
 /// How far another node's log time may be ahead before its versions need a poll.
 const SKEW_MS: u64 = 5;
@@ -47,7 +50,8 @@ pub(super) struct Floors<R: Runtime> {
 #[inline]
 pub(super) fn requested(headers: &HeaderMap) -> Result<Option<u64>, Failure> {
     let Some(value) = headers.get(HEADER) else { return Ok(None) };
-    let floor = value.to_str().ok().and_then(|text| text.parse().ok()).filter(|floor| *floor <= VERSION_MAX);
+    let is_valid = |text: &&str| text.len() <= DIGITS_MAX && text.bytes().all(|byte| byte.is_ascii_digit());
+    let floor = value.to_str().ok().filter(is_valid).and_then(|text| text.parse().ok());
     floor.map(Some).ok_or_else(|| Failure::invalid("the Krita-Version-Floor header must be a version or 0"))
 }
 

@@ -19,7 +19,7 @@ const VERSION_FLOOR: Parameter = Parameter {
     name: "Krita-Version-Floor",
     location: Location::Header,
     is_required: false,
-    kind: Kind::LargeNumber,
+    kind: Kind::Pattern("^[0-9]{1,16}$", 1),
     description: "The highest floor or version that the client has received, or 0. A write commits above it.",
 };
 
