@@ -231,6 +231,7 @@ export class Cluster {
     if (head.status !== 200) {
       throw this.#rejection(new Reply(node, head, await this.#await(call, node, exchange, head.bytes(), limitMs)));
     }
+    this.floor.learn(head, 0);
     const chunk = (reading: Call) =>
       this.#await(reading, node, exchange, head.chunk(), Math.min(silenceMs, reading.remainingMs + GRACE_MS));
     return { node, chunk, cancel: () => exchange.cancel() };

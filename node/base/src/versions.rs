@@ -1,4 +1,4 @@
-//! The two versions by which a node orders writes after their causes. All cores share them.
+//! The versions by which a node orders writes after their causes. All cores share them.
 //! `docs/internals/version_floors.md` has the design.
 //!
 //! Relaxed ordering suffices: a core raises a value before it sends the message that depends on it, and the mesh orders
@@ -7,13 +7,15 @@
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
-/// Both versions only grow, and start at 0. The alignment keeps their writes from evicting other shared data.
+/// The versions only grow, and start at 0. The alignment keeps their writes from evicting other shared data.
 #[derive(Default, Debug)]
 #[repr(align(64))]
 pub struct NodeVersions {
     latest: AtomicU64,
     /// `floor <= latest`.
     floor: AtomicU64,
+    /// The highest version that a follower on this node has applied.
+    followed: AtomicU64,
 }
 
 impl NodeVersions {
@@ -35,6 +37,20 @@ impl NodeVersions {
         if version > self.latest() {
             self.latest.fetch_max(version, Relaxed);
         }
+    }
+
+    /// Records a version that a follower has applied. It may be that of a snapshot's cut in progress, so responses
+    /// report it only after [`Self::observe_followers`].
+    #[inline]
+    pub fn follow(&self, version: u64) {
+        if version > self.followed.load(Relaxed) {
+            self.followed.fetch_max(version, Relaxed);
+        }
+    }
+
+    /// Raises the latest version to what the followers have applied.
+    pub fn observe_followers(&self) {
+        self.observe(self.followed.load(Relaxed));
     }
 
     /// Raises the floor. A client's version must have been validated.

@@ -79,6 +79,11 @@ pub trait Management {
     /// The log time, in milliseconds since the Unix epoch.
     fn log_time_ms(&self) -> u64;
 
+    /// The log time if it may enter a log, and 0 while no other clock has confirmed it.
+    fn trusted_time_ms(&self) -> u64 {
+        self.log_time_ms()
+    }
+
     /// What gossip reports about each member.
     fn sightings(&self) -> Vec<v1::NodeSighting>;
 

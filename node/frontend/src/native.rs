@@ -263,6 +263,7 @@ impl<R: Runtime, B: Backend + PeerHandler> NativeFrontEnd<R, B> {
             if let Ok(Received::Frame(frame, _)) = &mut received
                 && (session.peer.is_none() || frame.flags.has_node_floor())
                 && let Some(floor) = version_floor::take(&mut frame.body)
+                && (session.peer.is_none() || self.member_number(&session).is_some())
                 && std::mem::replace(&mut last_floor, floor) != floor
             {
                 match session.peer {

@@ -32,6 +32,9 @@ const SKEW_MS: u64 = 5;
 /// that uses it up cannot keep versions ahead.
 const GROWTH_PER_MS: u64 = VERSIONS_PER_MS / 10;
 
+/// How far a floor may exceed the result of a poll. With [`POLL_PAUSE`], that is also much slower than time.
+const UNAPPLIED_MAX: u64 = 32;
+
 const POLL_TIMEOUT: Duration = Duration::from_millis(500);
 const POLL_PAUSE: Duration = Duration::from_millis(5);
 
@@ -108,7 +111,7 @@ impl<R: Runtime> Floors<R> {
         if latest > grown {
             self.anchor.set((latest, now));
         }
-        grown.max(version_at(self.management.log_time_ms() + SKEW_MS))
+        grown.max(version_at(self.management.trusted_time_ms() + SKEW_MS))
     }
 
     /// Collects the other members' latest versions while floors wait. A floor joins only a poll that starts after its
@@ -116,14 +119,22 @@ impl<R: Runtime> Floors<R> {
     async fn poll_members(self: Rc<Self>) {
         while !self.waiting.borrow().is_empty() {
             let (mut waiting, cluster) = (self.waiting.take(), self.management.cluster());
+            self.versions().observe_followers();
             let members = cluster.iter().flat_map(|cluster| cluster.others());
             let mut replies: FuturesUnordered<_> =
                 members.map(|member| self.management.learn_version(member.number, POLL_TIMEOUT)).collect();
             loop {
                 waiting.retain(|(floor, _)| !self.try_admit(*floor));
+                // An invalid floor waits for the slowest member, and must not hold up those that arrive meanwhile.
+                self.waiting.borrow_mut().retain(|(floor, _)| !self.try_admit(*floor));
                 if waiting.is_empty() || replies.next().await.is_none() {
                     break;
                 }
+            }
+            // Followers apply the last entries of a crashed leader only after an election.
+            let limit = self.versions().latest().saturating_add(UNAPPLIED_MAX);
+            for (floor, _) in waiting.iter().filter(|(floor, _)| *floor <= limit) {
+                self.versions().raise_floor(*floor);
             }
             // Moves the anchor, so that the floors that follow a confirmed one need no poll.
             self.limit();
@@ -167,6 +178,18 @@ mod tests {
             assert_eq!(floors.versions().floor(), ahead);
             server.runtime().sleep(Duration::from_millis(1)).await;
             assert!(floors.try_admit(ahead + 50), "the next versions need no poll");
+        });
+    }
+
+    #[test]
+    fn floor_of_a_crashed_leader_is_confirmed_by_its_followers() {
+        run("", async |server| {
+            server.form_cluster(3);
+            let (floors, ahead) =
+                (server.gateway().floors().clone(), version_at(server.backend.log_time_ms()) + MINUTE);
+            floors.versions().follow(ahead - 1);
+            floors.admit(ahead).await;
+            assert_eq!(floors.versions().floor(), ahead);
         });
     }
 

@@ -77,6 +77,10 @@ impl<R: Runtime> Management for CoreBackend<R> {
         self.clock.now_ms()
     }
 
+    fn trusted_time_ms(&self) -> u64 {
+        self.clock.shared().get().for_log_ms(self.clock.now_ms())
+    }
+
     fn sightings(&self) -> Vec<v1::NodeSighting> {
         Management::cluster(self).map(|cluster| self.cluster.status.sightings(&cluster)).unwrap_or_default()
     }

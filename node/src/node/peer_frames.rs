@@ -127,7 +127,11 @@ impl<R: Runtime> PeerHandler for CoreBackend<R> {
         }
         let from = || Box::new(peer.clone());
         match (frame.kind, node_number) {
-            (FrameKind::Identify, _) => self.execute_on_node(NodeRequest::Identify, responder),
+            (FrameKind::Identify, _) => {
+                // The sender may be checking a floor whose leader has crashed.
+                self.node.input().versions.observe_followers();
+                self.execute_on_node(NodeRequest::Identify, responder);
+            }
             (FrameKind::Form, _) => decode_then(frame, responder, |form, responder| {
                 self.execute_on_node(NodeRequest::Form { from: from(), form: Box::new(form) }, responder);
             }),

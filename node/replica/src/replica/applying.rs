@@ -163,7 +163,13 @@ impl<R: Runtime> Replica<R> {
             }
             self.group.raft_mut().applied(self.state.applied);
             let mut replier = Replier { group: &self.group, state: &self.state, blocked: &mut self.blocked };
-            self.reads.release(self.state.applied, |read| replier.serve_read(read));
+            self.reads.release(self.state.applied, |read| {
+                // A deposed leader still serves the reads that it had confirmed.
+                if self.role.is_none() {
+                    self.state.source.peers.versions().observe_followers();
+                }
+                replier.serve_read(read);
+            });
             if let Some(role) = &mut self.role {
                 role.history.on_applied(&self.state.machine);
             }
@@ -302,6 +308,8 @@ impl<R: Runtime> Replica<R> {
         // The version of a held marker must not reach clients: their writes would take other shards past the cut.
         if self.role.as_ref().map_or(proposal.is_some(), |role| entry.index < role.cuts.held_after()) {
             self.state.source.peers.versions().observe(self.state.source.machine_version.get());
+        } else if self.role.is_none() {
+            self.state.source.peers.versions().follow(self.state.source.machine_version.get());
         }
         if let Some(proposal) = proposal {
             self.replier().complete(proposal, &entry.payload, outcome);

@@ -22,8 +22,11 @@ pub(super) type State = BTreeMap<String, String>;
 /// When a payment was first sent, and when it was acknowledged.
 pub(super) type Times = (u64, u64);
 
-/// A connection to the first node.
-pub(super) struct Shop(Connection);
+/// A client of the first node.
+pub(super) struct Shop {
+    connection: Connection,
+    version_floor: String,
+}
 
 impl Shop {
     pub(super) fn open(site: &Site) {
@@ -33,18 +36,19 @@ impl Shop {
     }
 
     pub(super) fn at(site: &Site) -> Self {
-        Self(Rest::of(&site.cluster, 1).connect().unwrap())
+        Self { connection: Rest::of(&site.cluster, 1).connect().unwrap(), version_floor: "0".to_owned() }
     }
 
     /// Sends a request until it has a final response.
     fn post(&mut self, path: &str, key: Option<&str>, body: &Value) -> Response {
-        let headers = Vec::from_iter(
-            [("Content-Type", "application/json")].into_iter().chain(key.map(|it| ("Idempotency-Key", it))),
-        );
+        let floor = self.version_floor.clone();
+        let mut headers = vec![("Content-Type", "application/json"), ("Krita-Version-Floor", &floor)];
+        headers.extend(key.map(|key| ("Idempotency-Key", key)));
         let body = if body.is_null() { String::new() } else { body.to_string() };
         let mut last = String::new();
         let send = || {
-            let response = self.0.call("POST", path, &headers, body.as_bytes()).unwrap();
+            let response = self.connection.call("POST", path, &headers, body.as_bytes()).unwrap();
+            self.version_floor = response.header("krita-version-floor").unwrap_or(&floor).to_owned();
             last = String::from_utf8_lossy(&response.body).into_owned();
             let is_retryable =
                 response.status >= 500 || response.status == 207 && !last.contains("read-only");
@@ -173,6 +177,10 @@ pub(super) fn check(state: &State) -> u64 {
         (count(state, "paid/"), |key| state.get(key).map_or(0, |it| it.parse::<i64>().unwrap()));
     assert_eq!([-balance("payer"), balance("merchant")], [paid as i64; 2], "{state:?}");
     assert_eq!([count(state, "doc/order/"), count(state, "receipt/")], [paid; 2], "{state:?}");
+    assert!(
+        count(state, "share/") >= paid.saturating_sub(1) * SHARES,
+        "a payment lacks earlier writes: {state:?}"
+    );
     let seats = Vec::from_iter(state.keys().filter_map(|key| key.strip_prefix("doc/seat/")));
     assert_eq!(seats, Vec::from_iter((paid > 0).then(|| paid.to_string())));
     for (key, value) in state {
@@ -180,9 +188,9 @@ pub(super) fn check(state: &State) -> u64 {
             continue;
         };
         assert_eq!(value, "1", "{key} was applied more than once");
-        if matches!(kind, "paid" | "shipped") {
-            assert!(order.parse::<u64>().unwrap() < paid, "{key} lacks its cause among {paid} payments");
-        }
+        let order: u64 = order.split('/').next().unwrap().parse().unwrap();
+        let has_cause = order < paid && (kind != "share" || state.contains_key(&format!("tip/{order}")));
+        assert!(has_cause, "{key} lacks its cause among {paid} payments");
     }
     paid
 }
