@@ -216,7 +216,8 @@ fn digest_or_none(digest: &[u8]) -> Result<[u8; 32], Failure> {
 /// Decodes grants, and merges those with the same prefix.
 fn grants_from_wire(grants: Vec<v1::MetaGrant>) -> Result<Vec<Grant>, Failure> {
     let grants: Result<Vec<Grant>, _> = grants.into_iter().map(grant_from_wire).collect();
-    let unknown = |_| Failure::invalid("permissions must be one or more of read, write, admin and monitor");
+    let unknown =
+        |_| Failure::invalid("permissions must be one or more of read, write, admin, monitor and backup");
     Ok(Permissions::of(&grants.map_err(unknown)?).grants())
 }
 
