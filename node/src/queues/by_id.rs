@@ -94,7 +94,7 @@ impl<R: Runtime> Partition<'_, R> {
             return Ok(Lookup::Pending);
         }
         if let Some(Located { state, job, index_version, .. }) = self.locate(id).await? {
-            // The duplicates that were sent so far must be dropped before a cancellation can free the id.
+            // A cancellation must sort the earlier sends first, and would serve no claims meanwhile.
             let first_new = self.mailbox.new_jobs.borrow().first_version();
             if !job.deduplication_id.is_empty() && first_new.is_some_and(|first| first <= version) {
                 return Ok(Lookup::Pending);
@@ -155,8 +155,13 @@ impl<R: Runtime> Partition<'_, R> {
         Ok(())
     }
 
-    /// Whether a job has a cancellation that is not applied yet.
-    pub(super) async fn is_being_canceled(&self, plan: &mut Plan<'_, R>, id: &[u8]) -> Result<bool, Failure> {
+    /// Whether a job has a cancellation that is not applied yet, and has committed by `version`.
+    pub(super) async fn is_being_canceled(
+        &self,
+        plan: &mut Plan<'_, R>,
+        id: &[u8],
+        version: u64,
+    ) -> Result<bool, Failure> {
         let id = str::from_utf8(id).ok().filter(|id| self.index != Index::Absent && check_id(id).is_ok());
         let Some(key) = id.map(|id| self.store.layout.key(Area::Edit, id)) else { return Ok(false) };
         let Some(edit) = self.store.get(key.clone()).await? else {
@@ -166,6 +171,7 @@ impl<R: Runtime> Partition<'_, R> {
         };
         Ok(edit
             .value
+            .filter(|_| edit.version <= version)
             .and_then(|value| v1::QueueResult::decode(value).ok())
             .is_some_and(|it| it.nack.is_none()))
     }
@@ -229,6 +235,15 @@ impl<R: Runtime> Partition<'_, R> {
             let Some(edit) = store.get(store.layout.key(Area::Edit, &id)).await? else { continue };
             let located = self.locate(&id).await?;
             let job = located.as_ref().map(|located| &located.job);
+            // The duplicates that were sent earlier must be dropped before a cancellation frees the id.
+            if job.is_some_and(|job| !job.deduplication_id.is_empty())
+                && self.mailbox.new_jobs.borrow().first_version().is_some_and(|first| first < edit.version)
+            {
+                ids.insert(id);
+                self.commit(plan).await?;
+                self.refresh().await?;
+                return self.step(&[], edit.version).await.map(drop);
+            }
             // A plan does not read its own writes, so it changes a group only once.
             if job.is_some_and(|job| !job.group.is_empty() && !groups.insert(job.group.clone())) {
                 ids.insert(id);

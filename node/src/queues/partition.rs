@@ -1,6 +1,8 @@
 //! What the leader knows about one partition, and the step that moves its jobs. The state in memory is only a cache: it
 //! is dropped after any failure, and loaded again from the keys.
 
+use std::collections::VecDeque;
+
 use bytes::Bytes;
 use krita_node_api::metrics::queues::{JobEvent, QueueMetrics};
 use krita_node_api::queue::layout::{Area, TIME_DIGITS, label};
@@ -313,8 +315,9 @@ impl<'a, R: Runtime> Partition<'a, R> {
             [self.new_jobs_due_ms(), self.first_delayed_ms].into_iter().flatten().any(|ms| ms <= plan.now_ms);
         let (mut allowance, mut promotions) =
             (Allowance::new(MOVES_MAX.max(demand)), Allowance::new(MOVES_MAX));
-        while allowance.is_left() {
-            self.promote_delayed(plan, &mut promotions).await?;
+        // The new scheduled jobs that are already due, by time. A plan cannot read them back from `delayed`.
+        let mut overdue = VecDeque::new();
+        while allowance.is_left() && self.promote_delayed(plan, &mut overdue, &mut promotions).await? {
             let first_version = self.mailbox.new_jobs.borrow().first_version();
             let is_wanted = |version| is_due || version <= flush_through || plan.arrivals.len() < demand;
             let item = first_version.is_some_and(is_wanted).then(|| self.mailbox.new_jobs.borrow_mut().pop());
@@ -322,7 +325,7 @@ impl<'a, R: Runtime> Partition<'a, R> {
             let job = plan.remove(Area::New, &item).await?;
             allowance.spend(job.as_ref());
             let Some(mut job) = job else { continue };
-            if self.is_duplicate(plan, &job).await? {
+            if self.is_duplicate(plan, &job, item.version).await? {
                 self.metrics.count(JobEvent::Deduplicated);
                 continue;
             }
@@ -334,16 +337,28 @@ impl<'a, R: Runtime> Partition<'a, R> {
             job.scheduled = scheduled_time_ms(job.ready_at_ms).is_some_and(|time_ms| time_ms > joins_ms);
             job.ready_at_ms = due_ms(job.sent_at_ms, job.ready_at_ms);
             self.metrics.count(JobEvent::Sent);
-            if job.scheduled { plan.delay(&job) } else { plan.admit(job).await? }
+            if !job.scheduled {
+                plan.admit(job).await?;
+            } else if job.ready_at_ms <= plan.now_ms {
+                overdue.insert(overdue.partition_point(|it| it.ready_at_ms <= job.ready_at_ms), job);
+            } else {
+                plan.delay(&job);
+            }
         }
+        overdue.iter().for_each(|job| plan.delay(job));
         if self.mailbox.new_jobs.borrow().count() == 0 {
             self.new_since_ms = None;
         }
         Ok(())
     }
 
-    /// Checks the job's deduplication id, and records it if it is new.
-    async fn is_duplicate(&self, plan: &mut Plan<'_, R>, job: &v1::StoredJob) -> Result<bool, Failure> {
+    /// Checks the deduplication id of a job that was sent at `version`, and records it if it is new.
+    async fn is_duplicate(
+        &self,
+        plan: &mut Plan<'_, R>,
+        job: &v1::StoredJob,
+        version: u64,
+    ) -> Result<bool, Failure> {
         let ttl_ms = self.settings().deduplication_window_ms();
         if job.deduplication_id.is_empty() || ttl_ms == 0 {
             return Ok(false);
@@ -353,7 +368,7 @@ impl<'a, R: Runtime> Partition<'a, R> {
             return Ok(true);
         }
         if let Some(seen) = self.store.get(key.clone()).await?.filter(|seen| seen.deadline_ms > plan.now_ms)
-            && !self.is_being_canceled(plan, &seen.value.unwrap_or_default()).await?
+            && !self.is_being_canceled(plan, &seen.value.unwrap_or_default(), version).await?
         {
             return Ok(true);
         }
@@ -366,29 +381,38 @@ impl<'a, R: Runtime> Partition<'a, R> {
         self.store.layout.key(Area::Deduplication, &item)
     }
 
-    /// Moves the delayed jobs that were due before the first new job was sent, so that none overtakes it.
+    /// Moves the delayed and `overdue` jobs that were due before the first new job was sent. Returns whether all have
+    /// moved, so that the new job overtakes none.
     async fn promote_delayed(
         &mut self,
         plan: &mut Plan<'_, R>,
+        overdue: &mut VecDeque<v1::StoredJob>,
         allowance: &mut Allowance,
-    ) -> Result<(), Failure> {
+    ) -> Result<bool, Failure> {
         let first_new_ms =
             self.mailbox.new_jobs.borrow().first_version().unwrap_or(u64::MAX) / VERSIONS_PER_MS;
-        while allowance.is_left()
-            && self
-                .next_delayed_ms()
-                .await?
-                .is_some_and(|due_ms| due_ms <= plan.now_ms && due_ms < first_new_ms)
-            && let Some(item) = self.delayed.take(self.store).await?
-        {
-            let job = plan.remove(Area::Delayed, &item).await?;
-            allowance.spend(job.as_ref());
+        loop {
+            let stored_ms = self.next_delayed_ms().await?.unwrap_or(u64::MAX);
+            let due_ms = overdue.front().map_or(stored_ms, |job| job.ready_at_ms.min(stored_ms));
+            if due_ms > plan.now_ms || due_ms >= first_new_ms {
+                return Ok(true);
+            }
+            let job = if due_ms < stored_ms {
+                overdue.pop_front()
+            } else if allowance.is_left()
+                && let Some(item) = self.delayed.take(self.store).await?
+            {
+                let job = plan.remove(Area::Delayed, &item).await?;
+                allowance.spend(job.as_ref());
+                job
+            } else {
+                return Ok(false);
+            };
             match job {
                 Some(job) if job.scheduled => plan.admit(v1::StoredJob { scheduled: false, ..job }).await?,
                 job => plan.arrivals.extend(job),
             }
         }
-        Ok(())
     }
 
     /// Ends the claims that have a result or have timed out.

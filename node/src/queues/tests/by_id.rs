@@ -180,3 +180,34 @@ fn cancellation_leaves_a_deduplication_id_that_a_later_job_holds() {
         assert_eq!(test.drain().await, ["1"]);
     });
 }
+
+#[test]
+fn duplicate_between_lookup_and_cancellation_does_not_displace_the_replacement() {
+    for duplicates in [1, 600] {
+        run(async move |test| {
+            test.commit(vec![send_once(0)]).await.unwrap();
+            let cancel = test.edit(0, JobEdit::Cancel).await;
+            test.commit((2..2 + duplicates).map(send_once).collect()).await.unwrap();
+            test.commit(vec![cancel, send_once(1)]).await.unwrap();
+            assert_eq!(test.counts().await, [1, 0, 0, 0, 0]);
+            assert_eq!(test.drain().await, ["1"]);
+        });
+    }
+}
+
+#[test]
+fn scheduled_jobs_precede_a_job_that_was_sent_after_their_time() {
+    // One step sorts both jobs, or more jobs are due than several steps can move.
+    for (jobs, wait_ms) in [(1, 8), (900, 1_000)] {
+        run(async move |test| {
+            let time_ms = test.shard.now_ms() + wait_ms;
+            let scheduled = v1::OperationSend { delay_ms: delay_until(time_ms), ..job("scheduled", "g") };
+            test.send(vec![scheduled; jobs]).await.unwrap();
+            let pause = std::time::Duration::from_millis(time_ms + 1 - test.shard.now_ms());
+            test.shard.context.runtime.sleep(pause).await;
+            test.send([job("last", "g")]).await.unwrap();
+            test.shard.pass(100).await;
+            assert_eq!(test.drain().await.iter().position(|body| body == "last"), Some(jobs));
+        });
+    }
+}
