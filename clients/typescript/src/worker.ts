@@ -2,6 +2,7 @@
 //
 // A suspect is a job that may have crashed its earlier workers. It ends the current round of all queues, and runs
 // before the next one, while the worker holds no other job. So its crash costs no other job an attempt.
+// A job may wait for another one, so neither a suspect nor a round waits for a job beyond its grace period.
 
 import { onAbort } from './call.js';
 import { type Timer, clock } from './clock.js';
@@ -33,10 +34,14 @@ const TIMED_OUT = 'the visibility timeout passed';
 
 const SETTINGS_TIMEOUT_MS = 1000;
 
+/** A job's grace period is its visibility timeout, but at least this long. */
+const GRACE_MS_MIN = 30_000;
+
 /** One queue of a worker. `start` runs a job, and never rejects. */
 interface Lane {
   queue: Queue;
   claims: Claims<unknown>;
+  running: Running;
   start: (job: Job) => Promise<void>;
 }
 
@@ -69,26 +74,31 @@ export async function work(
   const lanes = served.map(([name, handler]) => {
     const queue = queueOf(name);
     const claims = queue.claims({ visibility, wait });
-    return { queue, claims, start: (job: Job) => run(job, handler, claims.visibilityMs, onError).catch(fail) };
+    const start = (job: Job) => run(job, handler, claims.visibilityMs, onError).catch(fail);
+    return { queue, claims, start, running: new Running(Math.max(claims.visibilityMs, GRACE_MS_MIN)) };
   });
   const removals = [signal, cluster.closing].map((it) => it && onAbort(it, () => stop.abort()));
+  const drain = () =>
+    Promise.all(lanes.map(({ running }) => running.until(() => running.inGrace.size === 0, stop.signal)));
   while (!stop.signal.aborted) {
     const round: Round = { end: new AbortController() };
     const remove = onAbort(stop.signal, () => round.end.abort());
     await Promise.all(
       lanes.map(async (lane) => {
-        const running = new Running();
-        await serve(lane, running, concurrency, round).catch((error) => round.end.signal.aborted || fail(error));
-        await Promise.all([running.until(() => running.jobs.size === 0), lane.claims.withdrawn]);
+        await serve(lane, concurrency, round).catch((error) => round.end.signal.aborted || fail(error));
+        await lane.claims.withdrawn;
       }),
     );
     remove();
     if (!round.suspect) break;
     const { lane, job, stopExtending } = round.suspect;
+    await drain();
     stopExtending();
     if (stop.signal.aborted) await lane.claims.release([job]);
-    else if (await extend(job)) await lane.start(job);
+    else if (await extend(job)) lane.running.add(job, lane.start(job));
+    await drain();
   }
+  await Promise.all(lanes.map(({ running }) => running.until(() => running.jobs.size === 0)));
   for (const remove of removals) remove?.();
   if (failures.length > 0) throw failures[0];
 }
@@ -96,23 +106,33 @@ export async function work(
 /** The running jobs of one queue. One caller at a time waits for them. */
 class Running {
   readonly jobs = new Set<Job>();
+  readonly inGrace = new Set<Job>();
   #onChange: (() => void) | undefined;
+
+  constructor(readonly graceMs: number) {}
 
   add(job: Job, finished: Promise<void>): void {
     this.jobs.add(job);
-    void finished.then(() => (this.jobs.delete(job), this.#onChange?.()));
+    this.inGrace.add(job);
+    const endGrace = () => (this.inGrace.delete(job), this.#onChange?.());
+    const timer = clock.setTimeout(endGrace, this.graceMs);
+    void finished.then(() => (clock.clearTimeout(timer), this.jobs.delete(job), endGrace()));
   }
 
-  until(condition: () => boolean): Promise<void> {
-    return new Promise((resolve) => (this.#onChange = () => void (condition() && resolve()))());
+  /** Waits until the condition holds or the signal aborts. */
+  async until(condition: () => boolean, signal?: AbortSignal): Promise<void> {
+    const remove = signal && onAbort(signal, () => this.#onChange?.());
+    while (!condition() && !signal?.aborted) await new Promise<void>((resolve) => (this.#onChange = resolve));
+    remove?.();
   }
 }
 
 /** Claims a job for each free slot, until the round ends or the queue has been idle for the wait. */
-async function serve(lane: Lane, running: Running, concurrency: number, round: Round): Promise<void> {
-  const { claims } = lane;
+async function serve(lane: Lane, concurrency: number, round: Round): Promise<void> {
+  const { claims, running } = lane;
   for (;;) {
-    await running.until(() => running.jobs.size < concurrency);
+    await running.until(() => running.jobs.size < concurrency, round.end.signal);
+    if (round.end.signal.aborted) return;
     const busy = running.jobs.size;
     const jobs = await claims.claim({ limit: concurrency - busy }, round.end.signal);
     for (const job of jobs) {
@@ -126,7 +146,7 @@ async function serve(lane: Lane, running: Running, concurrency: number, round: R
     if (jobs.length > 0) continue;
     if (busy === 0) return;
     // The end of a running job can make another one ready.
-    await running.until(() => running.jobs.size < busy);
+    await running.until(() => running.jobs.size < busy, round.end.signal);
   }
 }
 

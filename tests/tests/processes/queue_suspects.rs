@@ -5,6 +5,7 @@
 #![allow(clippy::disallowed_methods, reason = "these tests drive real processes")]
 
 use std::process::Command;
+use std::sync::Mutex;
 use std::time::Duration;
 
 use krita_tests::npm::typescript_program;
@@ -38,9 +39,70 @@ fn send_suspect(client: &Client, name: &str, attempts_max: u32) -> String {
     id
 }
 
+/// A test with its own cluster. It is given a function that starts the worker.
+type Scenario = fn(&Client, &dyn Fn() -> Worker);
+
+/// Runs all scenarios at once, because two of them wait for a grace period.
 fn check(command: &mut Command) {
-    let (cluster, directory) = (Cluster::start_automatic(1), TestDirectory::new("queue-suspects"));
-    let client = Client::connect(cluster.client_options().timeout(WAIT)).unwrap();
+    let scenarios: [Scenario; 4] =
+        [suspect_runs_alone, drain_is_bounded, solo_run_is_bounded, stop_releases_a_waiting_suspect];
+    let command = &Mutex::new(command);
+    std::thread::scope(|scope| {
+        for scenario in scenarios {
+            scope.spawn(move || {
+                let (cluster, directory) =
+                    (Cluster::start_automatic(1), TestDirectory::new("queue-suspects"));
+                let client = Client::connect(cluster.client_options().timeout(WAIT)).unwrap();
+                scenario(&client, &|| {
+                    Worker::start(
+                        with_cluster(&mut command.lock().unwrap(), &cluster),
+                        directory.path().join("output"),
+                    )
+                });
+            });
+        }
+    });
+}
+
+fn await_start(client: &Client, body: &str) {
+    wait_until("the job starts", WAIT, || client.get(format!("running/{body}")).unwrap()).unwrap();
+}
+
+/// Starts a job that never ends, and then makes a suspect ready.
+fn block_suspect(client: &Client, start: &dyn Fn() -> Worker) -> Worker {
+    let (id, worker) = (send_suspect(client, "a", 3), start());
+    client.queue("c").send(NewJob::new("long")).unwrap();
+    await_start(client, "long");
+    assert!(client.queue("a").reschedule(&id, Duration::ZERO).unwrap());
+    worker
+}
+
+fn drain_is_bounded(client: &Client, start: &dyn Fn() -> Worker) {
+    let _worker = block_suspect(client, start);
+    await_start(client, "suspect-a");
+    client.delete("running/suspect-a").unwrap();
+    client.queue("b").send(NewJob::new("child")).unwrap();
+    await_start(client, "child");
+}
+
+fn solo_run_is_bounded(client: &Client, start: &dyn Fn() -> Worker) {
+    assert!(client.queue("a").reschedule(&send_suspect(client, "a", 3), Duration::ZERO).unwrap());
+    let _worker = start();
+    await_start(client, "suspect-a");
+    client.queue("b").send(NewJob::new("child")).unwrap();
+    await_start(client, "child");
+}
+
+fn stop_releases_a_waiting_suspect(client: &Client, start: &dyn Fn() -> Worker) {
+    let (worker, queue) = (block_suspect(client, start), client.queue("a"));
+    wait_until("the suspect waits", WAIT, || queue.info().unwrap().counts.filter(|it| it.in_flight == 1))
+        .unwrap();
+    worker.begin_stop();
+    let jobs = queue.receive(ReceiveOptions::default()).next_batch(1, WAIT / 4).unwrap();
+    assert_eq!(jobs.first().map(|job| job.attempts), Some(3));
+}
+
+fn suspect_runs_alone(client: &Client, start: &dyn Fn() -> Worker) {
     let running =
         || Vec::from_iter(client.scan(ScanOptions::prefix("running/")).map(|item| item.unwrap().key));
     let counts = || QUEUES.map(|name| client.queue(name).info().unwrap().counts.unwrap());
@@ -51,9 +113,9 @@ fn check(command: &mut Command) {
             wait_until("another job starts", OBSERVATION, || Some(running()).filter(|keys| keys.len() > 1));
         assert_eq!(others.ok(), None);
     };
-    let suspects = [("a", 2), ("b", 3)].map(|(name, attempts)| (name, send_suspect(&client, name, attempts)));
+    let suspects = [("a", 2), ("b", 3)].map(|(name, attempts)| (name, send_suspect(client, name, attempts)));
     client.queue("c").send(NewJob::new("long")).unwrap();
-    let _worker = Worker::start(with_cluster(command, &cluster), directory.path().join("output"));
+    let _worker = start();
 
     let long = next();
     let due = client.transact(|t| {
@@ -79,12 +141,19 @@ fn check(command: &mut Command) {
     .unwrap();
 }
 
+fn check_python(kind: &str) {
+    let Some(python) = with_package() else { return };
+    check(Command::new(&python).arg(root().join("clients/python/tests/suspect_worker.py")).arg(kind));
+}
+
 #[test]
 fn python_runs_a_suspect_alone() {
-    let Some(python) = with_package() else { return };
-    for kind in ["threads", "asyncio"] {
-        check(Command::new(&python).arg(root().join("clients/python/tests/suspect_worker.py")).arg(kind));
-    }
+    check_python("threads");
+}
+
+#[test]
+fn asyncio_runs_a_suspect_alone() {
+    check_python("asyncio");
 }
 
 #[test]

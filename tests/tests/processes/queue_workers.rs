@@ -10,7 +10,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use krita_tests::npm::typescript_program;
-use krita_tests::process::{Cluster, TestDirectory, end, signal, wait_until};
+use krita_tests::process::{Cluster, TestDirectory, command_path, end, signal, wait_until};
 use krita_tests::python::with_package;
 use krita_tests::seeds;
 use krita_tests::source::root;
@@ -43,8 +43,12 @@ impl Worker {
         has_worked.unwrap();
     }
 
-    fn stop(&mut self) {
+    pub(crate) fn begin_stop(&self) {
         signal("TERM", &self.process.id().to_string());
+    }
+
+    fn stop(&mut self) {
+        self.begin_stop();
         assert!(wait_until("the worker ends", WAIT, || self.process.try_wait().unwrap()).unwrap().success());
     }
 }
@@ -105,4 +109,19 @@ fn each_effect_commits_once_through_stops_kills_and_a_failover() {
     assert_eq!(drained.unwrap().dead, 0);
     let effects: Vec<_> = client.scan(ScanOptions::prefix("effect/")).map(Result::unwrap).collect();
     assert_eq!((effects.len(), effects.iter().find(|effect| effect.value != "1")), (jobs, None));
+}
+
+#[test]
+fn work_command_reports_a_failed_ack_or_nack() {
+    let (cluster, program) = (Cluster::start_automatic(1), command_path("kritaclient"));
+    let client = Client::connect(cluster.client_options().timeout(WAIT)).unwrap();
+    for code in [0, 1] {
+        client.queue("lost").send(NewJob::new("job")).unwrap();
+        let script = format!(r#""$0" delete --prefix lost/ --yes; exit {code}"#);
+        let mut command = Command::new(&program);
+        command.args(["queue", "work", "lost", "--wait", "1s", "--", "sh", "-c", &script]).arg(&program);
+        let output = with_cluster(&mut command, &cluster).output().unwrap();
+        let notes = String::from_utf8(output.stderr).unwrap();
+        assert!(output.status.success() && notes.contains("may be delivered again"), "{notes}");
+    }
 }

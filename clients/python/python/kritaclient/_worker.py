@@ -1,7 +1,8 @@
 """Runs handlers for the jobs of queues, on threads or in tasks. A job is claimed only when it can start at once.
 
 A *suspect* is a job that may have crashed its earlier workers. It pauses all other queues, and runs while the worker
-holds no other job. So its crash costs no other job an attempt.
+holds no other job. So its crash costs no other job an attempt. A job may wait for another one, so the worker waits for
+no job beyond its *grace period*.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ import logging
 import os
 import signal
 import threading
+import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from datetime import timedelta
@@ -34,6 +36,9 @@ _CONCURRENCY_MAX = 1000
 
 #: The timeout for reading a queue's settings, in seconds.
 _SETTINGS_TIMEOUT = 1.0
+
+#: A job's grace period is its visibility timeout, but at least this many seconds.
+_GRACE_MIN = 30.0
 
 #: The seconds between two checks of ``stop``, because a thread cannot wait for two events at once.
 _STOP_INTERVAL = 0.05
@@ -59,6 +64,8 @@ class Lane(ABC, Generic[JobT]):
         self._visibility = visibility.total_seconds() if isinstance(visibility, timedelta) else float(visibility)
         #: The running jobs by receipt.
         self._running: dict[str, JobT] = {}
+        #: When the grace period of each started job ends, by receipt.
+        self._grace_ends: dict[str, float] = {}
         self._is_claiming = True
         self.is_stopped = False
         #: Why the whole worker must stop.
@@ -114,19 +121,21 @@ class Lane(ABC, Generic[JobT]):
 
     async def _claim_once(self) -> bool:
         """Claims a job for each free slot. Returns whether to continue."""
-        await self._until(lambda: len(self._running) < self._concurrency)
-        while self._state == "pausing":
+        await self._until(lambda: len(self._running) < self._concurrency or self._state == "pausing")
+        if self._state == "pausing":
             await self._pause()
+            return True
         busy = len(self._running)
         jobs = await self._queue._claim(self._receiver, self._concurrency - busy, self._visibility, self._wait)
         if not jobs:
             # The end of a running job can make another one ready.
-            return self._state != "serving" or (busy > 0 and await self._until(lambda: len(self._running) < busy))
+            await self._until(lambda: busy == 0 or len(self._running) < busy or self._state == "pausing")
+            return busy > 0 or self._state == "pausing"
         suspect = None
         for job in jobs:
             self._running[job.receipt] = job
             if not await self._is_suspect(job, len(jobs)):
-                self._start(job)
+                self._begin(job)
             elif self.turn.acquire(blocking=False):
                 suspect = job
             else:
@@ -148,26 +157,40 @@ class Lane(ABC, Generic[JobT]):
         return has_timed_out and job.attempts > 2
 
     async def _run_alone(self, job: JobT) -> None:
-        """Runs a suspect once all other jobs have finished. The caller has acquired ``turn``."""
+        """Runs a suspect once the worker is drained. The caller has acquired ``turn``."""
         for lane in self.others:
             lane._state = "pausing"
             lane._receiver.close()
+        self._notify_others()
         await self._until(lambda: all(lane._state == "paused" or not lane._is_claiming for lane in self.others))
-        await self._until(lambda: len(self._running) == 1)
+        await self._drain()
         if self.is_stopped or not await self._is_held(job):
             await self._release(job)
         else:
-            self._start(job)
-            await self._until(lambda: not self._running)
+            self._begin(job)
+            await self._drain()
         for lane in self.others:
             lane._state = "serving"
         self.turn.release()
         self._notify_others()
 
+    def _begin(self, job: JobT) -> None:
+        self._grace_ends[job.receipt] = time.monotonic() + max(self._visibility, _GRACE_MIN)
+        self._start(job)
+
+    async def _drain(self) -> None:
+        """Waits until no job of the worker is in its grace period, or the worker stops."""
+
+        def is_drained() -> bool:
+            ends = (end for lane in (self, *self.others) for end in lane._grace_ends.copy().values())
+            return max(ends, default=0) <= time.monotonic()
+
+        while not self.is_stopped and not await self._until(is_drained, _STOP_INTERVAL):
+            pass
+
     async def _pause(self) -> None:
-        """Holds no job, and no poll that could claim one, until another lane's suspect has finished."""
+        """Holds no poll that could claim a job, until another lane's suspect has had its turn."""
         await self._queue._run(self._receiver.released())
-        await self._until(lambda: not self._running)
         self._state = "paused"
         self._notify_others()
         await self._until(lambda: self._state != "paused")
@@ -217,7 +240,7 @@ class Lane(ABC, Generic[JobT]):
         except (KritaError, RuntimeError) as error:
             _logger.warning("job %s may be delivered again: %s", job.id, error)
         finally:
-            del self._running[job.receipt]
+            del self._running[job.receipt], self._grace_ends[job.receipt]
             self._notify()
 
     def _reject_unstarted(self, result: object) -> None:

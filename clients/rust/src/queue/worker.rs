@@ -2,9 +2,11 @@
 //!
 //! A *suspect* is a job that may have crashed its earlier workers. It ends the current *round* of all queues, and runs
 //! before the next one, while the worker holds no other job. So its crash costs no other job an attempt.
+//! A job may wait for another one, so neither a suspect nor a round waits for a job beyond its *grace period*.
 
 use std::fmt::Display;
 use std::panic::AssertUnwindSafe;
+use std::pin::pin;
 use std::sync::OnceLock;
 use std::time::Duration;
 
@@ -21,6 +23,9 @@ use crate::error::{Error, Result};
 
 /// The timeout for reading a queue's settings.
 const SETTINGS_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A job's grace period is its visibility timeout, but at least this long.
+const GRACE_MIN: Duration = Duration::from_secs(30);
 
 /// Stops the workers that it was given to. Its clones share one state.
 #[derive(Clone, Debug, Default)]
@@ -44,6 +49,7 @@ pub struct WorkOptions {
     receive: ReceiveOptions,
     wait: Duration,
     shutdown: Shutdown,
+    is_manual: bool,
 }
 
 impl Default for WorkOptions {
@@ -53,6 +59,7 @@ impl Default for WorkOptions {
             receive: ReceiveOptions::default(),
             wait: Duration::MAX,
             shutdown: Shutdown::default(),
+            is_manual: false,
         }
     }
 }
@@ -81,23 +88,40 @@ impl WorkOptions {
     pub fn shutdown(self, shutdown: &Shutdown) -> Self {
         Self { shutdown: shutdown.clone(), ..self }
     }
+
+    /// Leaves extensions and acks to the handler, so that it sees their errors.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn manual(self) -> Self {
+        Self { is_manual: true, ..self }
+    }
 }
 
 /// A period in which all queues are served, until one fails or delivers a suspect.
 #[derive(Default)]
-struct Round {
+struct Round<'a> {
     end: Shutdown,
-    suspect: OnceLock<(Queue, Job)>,
+    suspect: OnceLock<Task<'a>>,
 }
 
-impl Round {
-    /// Extends the suspect while it waits for the running jobs. It never returns.
-    async fn keep_suspect<T>(&self, visibility: Duration) -> T {
-        self.end.begun().await;
-        match self.suspect.get() {
-            Some((queue, job)) => keep_claimed(queue, &job.receipt, visibility).await,
-            None => std::future::pending().await,
-        }
+/// A claimed job and its slot.
+struct Task<'a> {
+    queue: &'a Queue,
+    job: Job,
+    slot: SemaphorePermit<'a>,
+}
+
+/// Passes jobs to the loop that runs them.
+struct Starter<'a> {
+    /// The slots bound it.
+    tasks: mpsc::UnboundedSender<(Task<'a>, watch::Receiver<()>)>,
+    /// Each running job holds a receiver during its grace period.
+    grace: watch::Sender<()>,
+}
+
+impl<'a> Starter<'a> {
+    fn start(&self, task: Task<'a>) {
+        drop(self.tasks.send((task, self.grace.subscribe())));
     }
 }
 
@@ -125,70 +149,78 @@ impl Client {
                 "a worker must have a queue, and a concurrency of 1 to {JOBS_MAX}"
             )));
         }
-        let visibility = options.receive.visibility;
-        loop {
-            let (round, mut serving) = (Round::default(), Vec::new());
-            for name in queues {
-                serving.push(serve(self.queue(*name), &options, &handler, &round));
+        let lanes: Vec<_> =
+            queues.iter().map(|name| (self.queue(*name), Semaphore::new(options.concurrency))).collect();
+        let (tasks, mut started) = mpsc::unbounded_channel();
+        let claiming = claim_rounds(self, &lanes, &options, Starter { tasks, grace: watch::Sender::new(()) });
+        let running = async {
+            let mut jobs = FuturesUnordered::new();
+            loop {
+                tokio::select! {
+                    Some((task, grace)) = started.recv() => jobs.push(run(task, grace, &options, &handler)),
+                    Some(()) = jobs.next() => {}
+                    else => return,
+                }
             }
-            let served = async {
-                let results = join_all(serving).await;
-                self.wait_for_releases().await;
-                results.into_iter().collect::<Result<()>>()
+        };
+        tokio::join!(claiming, running).0
+    }
+}
+
+/// Alternates between rounds and suspects, until the worker stops or all queues are idle.
+async fn claim_rounds<'a>(
+    client: &Client,
+    lanes: &'a [(Queue, Semaphore)],
+    options: &WorkOptions,
+    starter: Starter<'a>,
+) -> Result<()> {
+    let visibility = options.receive.visibility;
+    loop {
+        let (round, mut claiming) = (Round::default(), Vec::new());
+        for (queue, slots) in lanes {
+            claiming.push(claim(queue, options, &round, slots, &starter).map(|result| match result {
+                Err(_) if client.is_closed() => Ok(()),
+                result => result.inspect_err(|_| round.end.begin()),
+            }));
+        }
+        let result = join_all(claiming).await.into_iter().collect::<Result<()>>();
+        let Some(suspect) = round.suspect.into_inner() else {
+            client.wait_for_releases().await;
+            return result;
+        };
+        let Task { queue, job, .. } = &suspect;
+        let draining = client.cluster().lifetime.until_closed(async {
+            client.wait_for_releases().await;
+            starter.grace.closed().await;
+            Ok(())
+        });
+        let is_drained = result.is_ok()
+            && tokio::select! {
+                biased;
+                () = options.shutdown.begun() => false,
+                drained = draining => drained.is_ok(),
+                never = keep_claimed(queue, &job.receipt, visibility) => never,
             };
-            let result = tokio::select! {
-                result = served => result,
-                never = round.keep_suspect(visibility) => never,
-            };
-            let Some((queue, job)) = round.suspect.into_inner() else { return result };
-            if result.is_err() || *options.shutdown.0.borrow() || self.is_closed() {
-                release(&queue, &job).await;
-                return result;
-            }
-            if !matches!(queue.extend(&job.receipt, visibility).await, Err(Error::JobLost { .. })) {
-                run(&queue, job, visibility, &handler).await;
-            }
+        if !is_drained {
+            // The process may be killed before its running jobs finish, which would cost the suspect an attempt.
+            release(queue, job).await;
+            client.wait_for_releases().await;
+            return result;
+        }
+        if !matches!(queue.extend(&job.receipt, visibility).await, Err(Error::JobLost { .. })) {
+            starter.start(suspect);
+            starter.grace.closed().await;
         }
     }
 }
 
-async fn serve<F: Future<Output = Result<(), impl Display>>>(
-    queue: Queue,
-    options: &WorkOptions,
-    handler: &impl Fn(Queue, Job) -> F,
-    round: &Round,
-) -> Result<()> {
-    let slots = Semaphore::new(options.concurrency);
-    // The slots bound it.
-    let (sender, mut started) = mpsc::unbounded_channel();
-    let claiming = async {
-        match claim(&queue, options, round, &slots, sender).await {
-            Err(_) if queue.client.is_closed() => Ok(()),
-            result => result.inspect_err(|_| round.end.begin()),
-        }
-    };
-    let running = async {
-        let mut jobs = FuturesUnordered::new();
-        loop {
-            tokio::select! {
-                Some((job, slot)) = started.recv() => {
-                    jobs.push(run(&queue, job, options.receive.visibility, handler).map(|()| drop(slot)));
-                }
-                Some(()) = jobs.next() => {}
-                else => return,
-            }
-        }
-    };
-    tokio::join!(claiming, running).0
-}
-
 /// Claims a job for each free slot, until the round ends or the queue has been idle for the wait.
 async fn claim<'a>(
-    queue: &Queue,
+    queue: &'a Queue,
     options: &WorkOptions,
-    round: &Round,
+    round: &Round<'a>,
     slots: &'a Semaphore,
-    started: mpsc::UnboundedSender<(Job, SemaphorePermit<'a>)>,
+    starter: &Starter<'a>,
 ) -> Result<()> {
     let (mut receiver, mut free, mut is_idle) = (queue.receive(options.receive), Vec::new(), false);
     loop {
@@ -212,13 +244,14 @@ async fn claim<'a>(
         }
         let delivered = jobs.len();
         for job in jobs {
-            if !is_suspect(queue, &job, delivered, options.receive.visibility).await {
-                drop(started.send((job, free.pop().expect("each job has a slot"))));
+            let task = Task { queue, job, slot: free.pop().expect("each job has a slot") };
+            if !is_suspect(queue, &task.job, delivered, options.receive.visibility).await {
+                starter.start(task);
                 continue;
             }
-            match round.suspect.set((queue.clone(), job)) {
+            match round.suspect.set(task) {
                 Ok(()) => round.end.begin(),
-                Err((_, job)) => release(queue, &job).await,
+                Err(task) => release(queue, &task.job).await,
             }
         }
     }
@@ -253,18 +286,32 @@ async fn keep_claimed<T>(queue: &Queue, receipt: &str, visibility: Duration) -> 
 }
 
 async fn run<F: Future<Output = Result<(), impl Display>>>(
+    Task { queue, job, slot: _slot }: Task<'_>,
+    grace: watch::Receiver<()>,
+    options: &WorkOptions,
+    handler: &impl Fn(Queue, Job) -> F,
+) {
+    let mut handling = pin!(handle(queue, job, options, handler));
+    if tokio::time::timeout(options.receive.visibility.max(GRACE_MIN), &mut handling).await.is_err() {
+        drop(grace);
+        handling.await;
+    }
+}
+
+async fn handle<F: Future<Output = Result<(), impl Display>>>(
     queue: &Queue,
     job: Job,
-    visibility: Duration,
+    options: &WorkOptions,
     handler: &impl Fn(Queue, Job) -> F,
 ) {
     let (id, receipt) = (job.id.clone(), job.receipt.clone());
     let handling = async { handler(queue.clone(), job).await.map_err(|error| error.to_string()) };
     let outcome = tokio::select! {
         outcome = AssertUnwindSafe(handling).catch_unwind() => outcome,
-        never = keep_claimed(queue, &receipt, visibility) => never,
+        never = keep_claimed(queue, &receipt, options.receive.visibility), if !options.is_manual => never,
     };
     let reported = match outcome.unwrap_or_else(|_| Err("the handler panicked".to_owned())) {
+        Ok(()) if options.is_manual => return,
         Ok(()) => queue.ack(&receipt).await,
         Err(error) => {
             tracing::warn!(job = id, %error, "a job has failed");

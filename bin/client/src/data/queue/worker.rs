@@ -1,5 +1,6 @@
 //! Runs a command for each job, extends the job's visibility timeout meanwhile, and reports the command's outcome.
 
+use std::convert::Infallible;
 use std::ffi::OsString;
 use std::io::{self, Write};
 use std::process::Command;
@@ -33,15 +34,6 @@ struct Worker<'a> {
     on_signal: OnSignal,
 }
 
-/// How a command has ended.
-enum Outcome {
-    Succeeded,
-    Failed(String),
-    Interrupted,
-    /// It was killed, because its job could not be extended.
-    Lost(Error),
-}
-
 /// `queue receive` with a command.
 pub(super) fn receive(arguments: &ReceiveArguments, client: &Client) -> Result {
     let ReceiveArguments { ref name, ref command, visibility, wait, limit, .. } = *arguments;
@@ -51,30 +43,21 @@ pub(super) fn receive(arguments: &ReceiveArguments, client: &Client) -> Result {
     interruption::exit_code().map_or(Ok(()), |code| Err(Failure::Exit { code, message: None }))
 }
 
-/// `queue work`. A command that cannot be run stops the whole worker.
+/// `queue work`. An error in supervising one job stops the whole worker.
 pub(super) fn work(arguments: &WorkArguments, client: &Client) -> Result {
     let WorkArguments { ref names, ref command, concurrency, visibility, wait } = *arguments;
     let worker = &Worker { command, visibility, wait, on_signal: OnSignal::Finish };
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
     let options = WorkOptions::default().concurrency(concurrency.into()).visibility(visibility);
-    let failure = OnceLock::new();
-    let handle = |queue: &Queue, job: Job| match supervise(queue, &job, worker) {
-        Ok(Outcome::Succeeded) => Ok(()),
-        Ok(Outcome::Failed(reason)) => Err(reason),
-        Ok(Outcome::Interrupted) => unreachable!("a signal lets the command finish"),
-        Ok(Outcome::Lost(error)) => {
-            note_redelivery(&job, &error);
-            Err(error.to_string())
-        }
-        Err(error) => {
-            client.close();
+    let (options, failure) = (options.wait(wait.unwrap_or(Duration::MAX)).manual(), OnceLock::new());
+    let handle = |queue: &Queue, job: Job| {
+        if let Err(error) = supervise(queue, &job, worker) {
             drop(failure.set(error));
-            Err("cannot run the command".to_owned())
+            client.close();
         }
+        Ok::<(), Infallible>(())
     };
-    until_stopped(client, || {
-        Ok(client.work(&names, options.wait(wait.unwrap_or(Duration::MAX)), handle)?)
-    })?;
+    until_stopped(client, || Ok(client.work(&names, options, handle)?))?;
     failure.into_inner().map_or(Ok(()), Err)
 }
 
@@ -83,8 +66,7 @@ fn until_stopped(client: &Client, work: impl FnOnce() -> Result) -> Result {
     until_hangup(client, || interruption::deferred(client, work)).unwrap_or(Ok(Ok(())))?
 }
 
-/// Processes up to `limit` jobs, one at a time, until the client is closed. A failed command, a lost job and an outage
-/// only print a note, so that the worker continues.
+/// Processes up to `limit` jobs, one at a time, until the client is closed.
 fn serve(client: &Client, name: &str, worker: &Worker<'_>, limit: u64) -> Result {
     let queue = client.queue(name);
     let mut receiver = queue.receive(ReceiveOptions::default().visibility(worker.visibility));
@@ -94,39 +76,30 @@ fn serve(client: &Client, name: &str, worker: &Worker<'_>, limit: u64) -> Result
             jobs => jobs?,
         };
         let Some(job) = jobs.first() else { break };
-        let reported = match supervise(&queue, job, worker)? {
-            Outcome::Succeeded => queue.ack(&job.receipt),
-            Outcome::Failed(reason) => queue.nack(&job.receipt, Nack::retry().error(reason)),
-            Outcome::Interrupted => queue.nack(&job.receipt, Nack::release()),
-            Outcome::Lost(error) => Err(error),
-        };
-        match reported {
-            Err(error) if is_outage(&error) || matches!(error, Error::JobLost { .. }) => {
-                note_redelivery(job, &error)
-            }
-            reported => reported?,
-        }
+        supervise(&queue, job, worker)?;
     }
     Ok(())
 }
 
-/// Runs the command for a job. The command has ended or is killed on return, so another worker may get the job.
-fn supervise(queue: &Queue, job: &Job, worker: &Worker<'_>) -> Result<Outcome> {
+/// Processes a job. A failed command, a lost job and an outage only print a note, so that the worker continues.
+fn supervise(queue: &Queue, job: &Job, worker: &Worker<'_>) -> Result {
     let mut process = start(queue, job, worker).inspect_err(|_| {
         // The job is not at fault. If the release fails, the job returns after its visibility timeout.
         let _released = queue.nack(&job.receipt, Nack::release());
     })?;
     let (mut extended, mut pause) = (Instant::now(), Duration::from_millis(1));
-    loop {
+    let reported = loop {
         match process.poll()? {
-            Some(0) => return Ok(Outcome::Succeeded),
+            Some(0) => break queue.ack(&job.receipt),
             _ if worker.on_signal == OnSignal::Kill && interruption::exit_code().is_some() => {
-                return Ok(Outcome::Interrupted);
+                // Kill the command first, because another worker may get the job at once.
+                drop(process);
+                break queue.nack(&job.receipt, Nack::release());
             }
             Some(code) => {
                 let reason = format!("the command exited with {code}");
                 note::say(format_args!("note: job {} failed in attempt {}: {reason}", job.id, job.attempts));
-                return Ok(Outcome::Failed(reason));
+                break queue.nack(&job.receipt, Nack::retry().error(reason));
             }
             None => {}
         }
@@ -136,16 +109,19 @@ fn supervise(queue: &Queue, job: &Job, worker: &Worker<'_>) -> Result<Outcome> {
                 Ok(()) => extended = began,
                 Err(error) if is_outage(&error) && extended.elapsed() < worker.visibility => {}
                 // Another worker may have the job. Dropping `process` kills the command.
-                Err(error) => return Ok(Outcome::Lost(error)),
+                Err(error) => break Err(error),
             }
         }
         std::thread::sleep(pause);
         pause = (pause * 2).min(CHECK_INTERVAL_MAX);
+    };
+    match reported {
+        Err(error) if is_outage(&error) || matches!(error, Error::JobLost { .. }) => {
+            note::say(format_args!("note: job {} may be delivered again: {error}", job.id));
+            Ok(())
+        }
+        reported => Ok(reported?),
     }
-}
-
-fn note_redelivery(job: &Job, error: &Error) {
-    note::say(format_args!("note: job {} may be delivered again: {error}", job.id));
 }
 
 fn start(queue: &Queue, job: &Job, worker: &Worker<'_>) -> Result<Process> {
