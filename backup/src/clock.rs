@@ -9,6 +9,7 @@ use krita_toolkit::unix_time;
 use kritaclient::blocking::Client;
 
 use crate::archive::format_time;
+use crate::steps::cluster_status;
 use crate::storage::{Error, ErrorKind};
 use crate::{BackupError, Observer};
 
@@ -35,7 +36,7 @@ pub(super) struct ClusterClock(SystemTime, Instant);
 impl ClusterClock {
     /// Warns if the local clock disagrees.
     pub(super) fn read(client: &Client, observer: &dyn Observer) -> Result<Self, BackupError> {
-        let now_ms = client.cluster_status()?.log_time_ms;
+        let now_ms = cluster_status(client)?.log_time_ms;
         if let Some(skew) = skew(now_ms, local_ms()) {
             observer.warn(&format!("{skew}; using the cluster's time"));
         }
@@ -49,7 +50,7 @@ impl ClusterClock {
 
 /// The cluster's time in milliseconds since 1970, from which an age is counted. Fails if the local clock disagrees.
 pub fn confirmed_time_ms(client: &Client) -> Result<u64, BackupError> {
-    let now_ms = client.cluster_status()?.log_time_ms;
+    let now_ms = cluster_status(client)?.log_time_ms;
     skew(now_ms, local_ms()).map_or(Ok(now_ms), |skew| {
         Err(BackupError::Refused(format!(
             "cannot tell the time: {skew}; correct it, or pass an exact time to --at"

@@ -23,6 +23,7 @@ use crate::live::{AllChanges, SuccessiveSnapshots};
 use crate::manifest::{Manifest, ShardCopy, has_all};
 use crate::merged::Merged;
 use crate::metadata::Metadata;
+use crate::steps::cluster_status;
 use crate::storage::{self, ErrorKind, Folder, Lock};
 use crate::versions::Versions;
 use crate::{BackupError, Observer, Progress, Total, idempotency, steps};
@@ -313,7 +314,7 @@ impl BackupRun<'_> {
         progress: &Progress,
         steps: &AtomicU64,
     ) -> Result<SystemTime, BackupError> {
-        let status = self.client.cluster_status()?;
+        let status = cluster_status(self.client)?;
         let (slice_count, placement) =
             (status.shards.len(), kritaclient::KeyPlacement::from_wire(status.hash_tags));
         let mut log =

@@ -5,15 +5,25 @@ use krita_proto::feature::Feature;
 use krita_proto::restore::RECORD_KEY_BYTES;
 use krita_proto::ring::HashRange;
 use krita_proto::v1::{self, backup_step::Step};
-use kritaclient::Error;
 use kritaclient::blocking::Client;
+use kritaclient::{Error, ErrorCode};
 
 use crate::storage::in_parallel;
 use crate::{BackupError, SHARDS_AT_ONCE};
 
+/// Like [`Client::cluster_status`], but waits for a slow cluster. That call gives each node only a second.
+pub(crate) fn cluster_status(client: &Client) -> Result<v1::ClusterStatusReply, Error> {
+    const RETRIES: usize = 20;
+    let is_late = |error: &Error| error.code() == ErrorCode::DeadlineExceeded;
+    // This waits for a node within the client's timeout, so only a cluster that has responded gets the retries.
+    client.cluster_id()?;
+    let mut attempts = std::iter::repeat_with(|| client.cluster_status()).take(RETRIES);
+    attempts.find(|status| !status.as_ref().is_err_and(is_late)).unwrap_or_else(|| client.cluster_status())
+}
+
 /// The records of restores and of the standby; `None` if the cluster's feature version is too low for any step.
 pub(crate) fn read_state(client: &Client) -> Result<Option<v1::MetaSnapshotExtension>, Error> {
-    if client.cluster_status()?.feature_version < Feature::RestoreRecord.version() {
+    if cluster_status(client)?.feature_version < Feature::RestoreRecord.version() {
         return Ok(None);
     }
     Ok(client.backup_step(Step::ReadState(true), 0)?.state)

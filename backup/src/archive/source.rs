@@ -16,6 +16,7 @@ use crate::change_log::Change;
 use crate::create::create;
 use crate::live;
 use crate::metadata::Metadata;
+use crate::steps::cluster_status;
 use crate::storage::{self, Folder};
 
 /// How long a request for changes waits if there are none.
@@ -106,7 +107,7 @@ impl Cluster {
             // Give the leaders time to start copying large values.
             thread::sleep(Duration::from_millis(500));
         }
-        let clock = (client.cluster_status()?.log_time_ms, Instant::now());
+        let clock = (cluster_status(&client)?.log_time_ms, Instant::now());
         Ok(Self {
             client: client.with_timeout(TIMEOUT),
             patient: client,

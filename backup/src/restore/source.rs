@@ -17,6 +17,7 @@ use crate::manifest::Manifest;
 use crate::merged::Merged;
 use crate::metadata::Metadata;
 use crate::part::Record;
+use crate::steps::cluster_status;
 use crate::storage::{Error, Folder};
 use crate::{BackupError, Observer, OnDoubt, Total, idempotency};
 
@@ -106,7 +107,7 @@ impl Source {
     /// Returns the times by which keys have expired if they are restored into this cluster.
     pub(crate) fn times(&self, client: &Client) -> Result<Times, BackupError> {
         let state_ms = self.recovery.as_ref().map_or(0, |it| it.point().time_ms);
-        Ok(Times { state_ms, now_ms: client.cluster_status()?.log_time_ms })
+        Ok(Times { state_ms, now_ms: cluster_status(client)?.log_time_ms })
     }
 
     /// The number of slices by which the idempotency records are anchored.

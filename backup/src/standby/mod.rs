@@ -26,7 +26,7 @@ pub(crate) use record::Lineage;
 use record::StandbyRecord;
 pub use switch::{Promotion, Switch, demote, promote, undo_demotion};
 
-use crate::steps::read_state;
+use crate::steps::{cluster_status, read_state};
 use crate::{BackupError, Mode, Observer, OnTimeout, RestoreOptions};
 
 /// How often a location, or a record that another command changes, is checked.
@@ -64,7 +64,7 @@ pub struct Followed {
 pub fn status(client: &Client) -> Result<Status, BackupError> {
     let record = StandbyRecord::read(client)?;
     let (as_of_ms, location) = (record.as_of_ms, record.progress.location.clone());
-    let lag_ms = client.cluster_status()?.log_time_ms.saturating_sub(as_of_ms);
+    let lag_ms = cluster_status(client)?.log_time_ms.saturating_sub(as_of_ms);
     Ok(Status {
         mode: record.mode,
         source: record.is_standby().then_some(Followed { location, as_of_ms, lag_ms }),

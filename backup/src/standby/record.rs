@@ -14,7 +14,7 @@ use super::batches::{CHANGES_MAX, Position, entry_bytes};
 use super::refused;
 use crate::BackupError;
 use crate::part::Record;
-use crate::steps::{in_lanes, position_of, read_state};
+use crate::steps::{cluster_status, in_lanes, position_of, read_state};
 use crate::storage::unique_id;
 
 /// A state of a cluster: all its changes up to a version.
@@ -101,7 +101,7 @@ impl<'a> StandbyRecord<'a> {
     /// version above the result.
     pub(super) fn take_over(&mut self) -> Result<u64, BackupError> {
         // With a time, the epoch exceeds the shards' fences even after a forced recovery of shard 0.
-        self.epoch = self.client.cluster_status()?.log_time_ms.max(self.epoch + 1);
+        self.epoch = cluster_status(self.client)?.log_time_ms.max(self.epoch + 1);
         self.save()?;
         let versions = in_lanes(|lane| {
             let mut version = 0;

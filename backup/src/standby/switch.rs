@@ -15,6 +15,7 @@ use super::record::{Lineage, Progress, StandbyRecord};
 use super::{POLL_INTERVAL, RESTORE, refused};
 use crate::archive::{Archive, VERSIONS_PER_MS};
 use crate::restore::await_index;
+use crate::steps::cluster_status;
 use crate::{BackupError, Folder, Observer, RestoreOptions};
 
 /// A planned switch does not demote the primary while the standby is further behind.
@@ -68,7 +69,7 @@ fn demote_for(client: &Client, successor: Option<String>) -> Result<u64, BackupE
         record.save()?;
         return Ok(version);
     }
-    (record.mode, record.as_of_ms) = (ClusterMode::Demoted, client.cluster_status()?.log_time_ms);
+    (record.mode, record.as_of_ms) = (ClusterMode::Demoted, cluster_status(client)?.log_time_ms);
     record.claim();
     let version = record.take_over()?;
     record.progress.final_version = Some(version);
@@ -100,7 +101,7 @@ pub fn promote(client: &Client, promotion: Promotion<'_>) -> Result<u64, BackupE
     Archive::open(location)?.latest()?.map(|recovery| recovery.metadata()).transpose()?;
     promotion.await_unique_indexes(client)?;
     let record = read_standby(client)?;
-    let lag_ms = primary.cluster_status()?.log_time_ms.saturating_sub(record.as_of_ms);
+    let lag_ms = cluster_status(primary)?.log_time_ms.saturating_sub(record.as_of_ms);
     let is_behind = lag_ms > LAG_MS_MAX || record.progress.position.is_none();
     if is_behind && StandbyRecord::read(primary)?.mode == ClusterMode::Primary {
         return refused(format!(
@@ -151,7 +152,7 @@ impl Promotion<'_> {
         let floor = match self.switch {
             Switch::Planned(..) => position.version,
             Switch::Forced(_) | Switch::Offline => {
-                let now = client.cluster_status()?.log_time_ms * VERSIONS_PER_MS;
+                let now = cluster_status(client)?.log_time_ms * VERSIONS_PER_MS;
                 now.max(position.version) + SKIP_MS * VERSIONS_PER_MS
             }
         };
