@@ -120,7 +120,8 @@ impl Source {
         &self,
     ) -> Result<impl Iterator<Item = Result<Record, BackupError>>, BackupError> {
         if self.manifest.record_slices.is_none() {
-            self.observer().note("the backup is from an earlier release and has no idempotency keys, so a retried write is applied again");
+            let note = "a backup from before feature version 21 has no idempotency keys, so retries are applied again";
+            self.observer().note(note);
         }
         let (mut stored, version) =
             (Merged::new(&self.backup, &self.manifest.idempotency, true)?, self.version_max());

@@ -77,7 +77,7 @@ pub fn follow(location: &Folder, on_divergence: OnDivergence, client: &Client) -
             Ok(recovery) => {
                 pause = RETRY_PAUSE;
                 let began = Instant::now();
-                while began.elapsed() < REOPEN_INTERVAL && recovery.is_outdated() == Ok(false) {
+                while began.elapsed() < REOPEN_INTERVAL && recovery.is_outdated() != Ok(true) {
                     sleep(POLL_INTERVAL);
                 }
             }
