@@ -9,4 +9,6 @@ async function handle(job: Job): Promise<void> {
   await db.wait(key, { afterVersion: await db.put(key, '') });
 }
 
-await db.work({ a: handle, b: handle, c: handle }, { concurrency: 2, visibility: 3 });
+const stop = new AbortController();
+process.once('SIGTERM', () => stop.abort());
+await db.work({ a: handle, b: handle, c: handle }, { concurrency: 2, visibility: 3, signal: stop.signal });

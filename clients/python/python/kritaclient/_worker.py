@@ -130,7 +130,7 @@ class Lane(ABC, Generic[JobT]):
         if not jobs:
             # The end of a running job can make another one ready.
             await self._until(lambda: busy == 0 or len(self._running) < busy or self._state == "pausing")
-            return busy > 0 or self._state == "pausing"
+            return busy > 0 or self._state != "serving"
         suspect = None
         for job in jobs:
             self._running[job.receipt] = job
