@@ -9,7 +9,6 @@ import sys
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
 from typing import Any
 
 import kritaclient
@@ -17,15 +16,6 @@ from kritaclient import AsyncKritaClient, AsyncTransaction, Json, KritaClient, T
 
 pool = ThreadPoolExecutor(1)
 ended = threading.Event()
-
-
-@dataclass
-class Unit:
-    t: AsyncTransaction
-
-    async def save(self) -> None:
-        await asyncio.sleep(60)
-        self.t.delete("count")
 
 
 def blocked_helper(t: Transaction) -> None:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import copy
 import dataclasses
+import threading
+import tracemalloc
 from collections.abc import AsyncIterator, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
@@ -13,6 +15,8 @@ from unittest import mock
 
 import pytest
 from kritaclient import AsyncKritaClient, AsyncTransaction, KritaClient, Put, Transaction, WriteConditionFailed
+from kritaclient._helper_tasks import _members
+from kritaclient._options import warn_once
 
 pytestmark = pytest.mark.filterwarnings("error")
 
@@ -205,3 +209,50 @@ def test_finished_helper_and_unrelated_task_do_not_prevent_a_commit(client: Krit
 
     asyncio.run(main())
     assert client.get(prefix) == "21"
+
+
+@pytest.mark.parametrize("kind", ["task", "thread"])
+def test_attribute_match_only_warns(
+    client: KritaClient, prefix: str, caplog: pytest.LogCaptureFixture, kind: str
+) -> None:
+    class Service(threading.Timer):
+        async def heartbeat(self) -> None:
+            await asyncio.sleep(60)
+
+        async def save(self, t: AsyncTransaction) -> None:
+            self.t = t
+            if kind == "task":
+                self.beating = asyncio.create_task(self.heartbeat())
+            else:
+                self.start()
+            t.put(prefix, "saved")
+
+    warn_once.cache_clear()
+    service = Service(60, int)
+    try:
+        asyncio.run(AsyncKritaClient().transact(service.save))
+    finally:
+        service.cancel()
+    assert client.get(prefix) == "saved"
+    assert "through an attribute" in caplog.text
+
+
+def test_event_loop_runs_while_a_helper_thread_ends(client: KritaClient, prefix: str) -> None:
+    async def body(t: AsyncTransaction) -> None:
+        ended = threading.Event()
+        threading.Thread(target=lambda _: ended.wait(60), args=[t], daemon=True).start()
+        asyncio.get_running_loop().call_later(0.05, ended.set)
+        t.put(prefix, "saved")
+
+    asyncio.run(AsyncKritaClient().transact(body))
+    assert client.get(prefix) == "saved"
+
+
+@pytest.mark.parametrize("container", [list, tuple, set, lambda items: dict(enumerate(items))])
+def test_helper_search_reads_only_the_first_elements(container: Body) -> None:
+    large = container(range(200_000))
+    tracemalloc.start()
+    members, (_, peak_bytes) = _members(large), tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+    assert members == list(range(64))
+    assert peak_bytes < 200_000

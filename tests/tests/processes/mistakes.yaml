@@ -14,7 +14,6 @@ missing await:
     "db.transact(forgetting(lambda t: asyncio.create_task(helper(t))))": nothing was written
     "db.transact(forgetting(lambda t: asyncio.create_task(slow_helper(t))))": nothing was written
     "db.transact(forgetting(lambda t: asyncio.gather(slow_helper(view.within(t)))))": nothing was written
-    "db.transact(forgetting(lambda t: asyncio.create_task(Unit(t).save())))": nothing was written
     "db.transact(forgetting(lambda t: asyncio.create_task(asyncio.to_thread(blocked_helper, t))))": nothing was written
     "db.transact(forgetting(lambda t: pool.submit(blocked_helper, t)))": nothing was written
     "db.transact(failing_helper)": the helper failed

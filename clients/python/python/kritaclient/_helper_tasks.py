@@ -12,6 +12,7 @@ import inspect
 import itertools
 import sys
 import threading
+import time
 import traceback
 from collections.abc import Iterable, Iterator
 from concurrent.futures.thread import _WorkItem
@@ -20,6 +21,8 @@ from functools import partial
 from queue import SimpleQueue
 from types import FunctionType, MethodType
 from typing import Any
+
+from ._options import warn_once
 
 #: Identifies the attempt whose function is running. The tasks that the function creates inherit it.
 ORIGIN: ContextVar[object] = ContextVar("kritaclient.origin")
@@ -30,15 +33,21 @@ _MEMBERS_MAX = 64
 #: How many partial functions, methods and closures may wrap a transaction.
 _WRAPPERS_MAX = 3
 
-#: The seconds for which a thread that has reported its result may take to end.
+#: The seconds for which a thread that has reported its result may take to end, and between two checks of that.
 _EXIT_TIMEOUT = 0.5
+_EXIT_INTERVAL = 0.002
+
+_SHARED = (
+    "a transaction commits while a task or thread can reach it through an attribute or element; "
+    "if that helper uses the transaction, wait for it in the transaction's function"
+)
 
 
 def has_waiting_task(transaction: object, origin: object) -> bool:
     """Whether another task is inside a coroutine that has the transaction as an argument or in its closure.
 
-    If the transaction's function has created the task, their attributes and elements count too. It takes time in
-    proportion to the number of tasks.
+    If the transaction's function has created the task, a match in their attributes and elements logs a warning. It
+    takes time in proportion to the number of tasks.
     """
     for task in asyncio.all_tasks() - {asyncio.current_task()}:
         # Python 3.10 cannot tell that a task is being cancelled.
@@ -50,8 +59,10 @@ def has_waiting_task(transaction: object, origin: object) -> bool:
         # Task.get_context needs Python 3.12.
         is_child = any(type(it) is Context and it.get(ORIGIN) is origin for it in gc.get_referents(task))
         for value in _arguments(task.get_coro()):
-            if _is_view(value, transaction) or (is_child and _includes([value, *_members(value)], transaction)):
+            if _is_view(value, transaction) or (is_child and _includes([value], transaction)):
                 return True
+            if is_child and _includes(_members(value), transaction):
+                warn_once(_SHARED)
     return False
 
 
@@ -60,13 +71,40 @@ def has_waiting_thread(transaction: object) -> bool:
 
     Attributes of arguments do not count: a thread's parent is unknown, and unrelated threads may share an object.
     """
-    threads = [thread for thread in threading.enumerate() if thread is not threading.current_thread()]
+    threads, end = _threads_with(transaction), time.monotonic() + _EXIT_TIMEOUT
     for thread in threads:
-        if _includes(_call_of(thread), transaction) and thread.is_alive():
-            thread.join(_EXIT_TIMEOUT)
-            if thread.is_alive():
-                return True
-    return any(_includes(_call_of(call), transaction) and not call.future.done() for call in _pool_calls(threads))
+        thread.join(max(0, end - time.monotonic()))
+    return any(thread.is_alive() for thread in threads) or _has_pool_call(transaction)
+
+
+async def has_waiting_thread_async(transaction: object) -> bool:
+    """Like :func:`has_waiting_thread`, without blocking the event loop."""
+    threads, end = _threads_with(transaction), time.monotonic() + _EXIT_TIMEOUT
+    while any(thread.is_alive() for thread in threads):
+        if time.monotonic() >= end:
+            return True
+        await asyncio.sleep(_EXIT_INTERVAL)
+    return _has_pool_call(transaction)
+
+
+def _other_threads() -> list[threading.Thread]:
+    return [thread for thread in threading.enumerate() if thread is not threading.current_thread()]
+
+
+def _threads_with(transaction: object) -> list[threading.Thread]:
+    """The live threads that were created with the transaction. A match in another attribute logs a warning."""
+    threads = []
+    for thread in filter(lambda thread: thread.is_alive(), _other_threads()):
+        if _includes(_call_of(thread), transaction):
+            threads.append(thread)
+        elif _includes(_members(thread), transaction):
+            warn_once(_SHARED)
+    return threads
+
+
+def _has_pool_call(transaction: object) -> bool:
+    calls = _pool_calls(_other_threads())
+    return any(_includes(_call_of(call), transaction) and not call.future.done() for call in calls)
 
 
 def _pool_calls(threads: list[threading.Thread]) -> Iterator[Any]:
@@ -84,14 +122,16 @@ def _pool_calls(threads: list[threading.Thread]) -> Iterator[Any]:
 
 
 def _call_of(runner: object) -> list[object]:
-    """The attributes of a thread or of a pool's call, including its function and each of its arguments."""
+    """The function and the arguments of a thread, a timer or a pool's call."""
     values = []
     for name, value in vars(runner).copy().items():
         if name == "task" and type(value) is tuple:
             # From Python 3.14 on, it has the function, the arguments and the keyword arguments of a pool's call.
             values += [*value[:1], *(it for part in value[1:] for it in _members(part))]
-        else:
-            values += _members(value) if name.lstrip("_") in ("args", "kwargs") else [value]
+        elif name.lstrip("_") in ("args", "kwargs"):
+            values += _members(value)
+        elif name in ("_target", "function", "fn"):
+            values.append(value)
     return values
 
 
@@ -100,14 +140,20 @@ def _arguments(coroutine: object) -> Iterator[object]:
     while inspect.iscoroutine(coroutine):
         if frame := coroutine.cr_frame:
             names, varargs, keywords, variables = inspect.getargvalues(frame)
-            yield from (variables.get(name) for name in (*names, varargs, keywords, *frame.f_code.co_freevars) if name)
+            yield from (variables.get(name) for name in (*names, *frame.f_code.co_freevars))
+            yield from (it for name in (varargs, keywords) if name for it in _members(variables.get(name)))
         coroutine = coroutine.cr_await
 
 
 def _members(value: object) -> list[object]:
     """The first attributes or elements of an object."""
+    # gc.get_referents would copy the whole container.
+    if type(value) is dict:
+        return list(itertools.islice(value.values(), _MEMBERS_MAX))
+    if type(value) is list or type(value) is tuple or type(value) is set or type(value) is frozenset:
+        return list(itertools.islice(value, _MEMBERS_MAX))
     # An object may keep its attributes in a dict.
-    parts = (gc.get_referents(part) if type(part) is dict else [part] for part in gc.get_referents(value))
+    parts = (_members(part) if type(part) is dict else [part] for part in gc.get_referents(value))
     return list(itertools.islice(itertools.chain.from_iterable(parts), _MEMBERS_MAX))
 
 

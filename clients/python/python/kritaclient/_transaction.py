@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from . import _calls, _json, _native
 from ._aggregates import Fields, Groups, aggregation_of, groups_of
 from ._filters import Field, Where, filter_of, path_of
-from ._helper_tasks import ORIGIN, has_waiting_task, has_waiting_thread
+from ._helper_tasks import ORIGIN, has_waiting_task, has_waiting_thread, has_waiting_thread_async
 from ._increments import split_patch
 from ._options import guarded
 from ._query import check_limit, selected
@@ -382,7 +382,8 @@ class AsyncTransaction(TransactionMethods, TracksCalls):
         await self._check_calls()
         # The search is slow, and can succeed only if something still refers to this transaction.
         is_shared = sys.getrefcount(self) > references
-        if (is_shared and (has_waiting_task(self, origin) or has_waiting_thread(self))) or self._was_used_late:
+        has_helper = is_shared and (has_waiting_task(self, origin) or await has_waiting_thread_async(self))
+        if has_helper or self._was_used_late:
             raise TypeError(f"{_UNFINISHED}: await every task and thread that was given the transaction")
         self._is_accepted = True
         return result
