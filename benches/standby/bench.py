@@ -98,7 +98,10 @@ def clock(client: KritaClient) -> float:
 def measure(options: argparse.Namespace, keys: int, stack: ExitStack) -> str:
     work = Path(stack.enter_context(tempfile.TemporaryDirectory()))
     pool = stack.enter_context(ThreadPoolExecutor(WRITERS + 1))
-    east, west = Site(options, work / "east", options.port, stack), Site(options, work / "west", options.port + 10, stack)
+    east, west = (
+        Site(options, work / "east", options.port, stack),
+        Site(options, work / "west", options.port + 10, stack),
+    )
     east.client.create_index("by_user", prefix="order/", fields=["user"])
     for first in range(0, keys, 2_000):
         east.client.put_many(documents(range(first, min(keys, first + 2_000))))

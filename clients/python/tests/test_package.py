@@ -109,10 +109,11 @@ def test_package_passes_strict_mypy() -> None:
     programs = [str(PROJECT.parent.parent / path) for path in ("examples/shop/python", "benches/failures")]
     checked = subprocess.run([*mypy, ".", *programs], cwd=HERE, capture_output=True, text=True)
     assert checked.returncode == 0, checked.stdout + checked.stderr
-    # Both benchmarks have modules with the same names, which one run cannot check.
-    documents = str(PROJECT.parent.parent / "benches/documents")
-    checked = subprocess.run([*mypy, documents], cwd=HERE, capture_output=True, text=True)
-    assert checked.returncode == 0, checked.stdout + checked.stderr
+    # The benchmarks have modules with the same names, which one run cannot check.
+    for benchmark in ("documents", "standby"):
+        folder = str(PROJECT.parent.parent / "benches" / benchmark)
+        checked = subprocess.run([*mypy, folder], cwd=HERE, capture_output=True, text=True)
+        assert checked.returncode == 0, checked.stdout + checked.stderr
 
 
 def test_mypy_rejects_wrong_types() -> None:
