@@ -21,6 +21,7 @@ const FILES: &[(&str, &str)] = embedded![
     "grpc/reflection/v1/reflection.proto",
     "grpc/reflection/v1alpha/reflection.proto",
     "krita/v1/admin.proto",
+    "krita/v1/backup.proto",
     "krita/v1/data.proto",
     "krita/v1/gossip.proto",
     "krita/v1/meta.proto",
