@@ -16,7 +16,7 @@ const WIDTH_MAX: usize = 120;
 const TABLE_WIDTH_MAX: usize = 150;
 
 /// Files that may call `sleep`, each with its reason.
-const MAY_SLEEP: [(&str, &str); 20] = [
+const MAY_SLEEP: [(&str, &str); 25] = [
     ("bin/server/src/layout.rs", "it tries a busy port once more, because a killed node releases it late"),
     ("backup/src/archive/source.rs", "the archiver paces its reads and its retries"),
     ("backup/src/archive/prune.rs", "a command that waits for a running backup to end"),
@@ -30,6 +30,9 @@ const MAY_SLEEP: [(&str, &str); 20] = [
     ("bin/client/src/control/may_stop.rs", "a command that waits up to a second for replicas to catch up"),
     ("backup/src/restore/quotas.rs", "waits for the cluster to measure freed space"),
     ("backup/src/feature.rs", "it polls a new cluster's feature version, within a bound"),
+    ("backup/src/standby/follower.rs", "it polls the location for new changes"),
+    ("backup/src/standby/mod.rs", "a standby's archiver polls until the promotion"),
+    ("backup/src/standby/switch.rs", "it polls until the standby has caught up, within a bound"),
     ("backup/src/storage/lock.rs", "it polls another process's lease, within a bound"),
     ("bin/client/src/control/by_hand.rs", "a command that polls nodes until they serve, within a bound"),
     (
@@ -41,6 +44,8 @@ const MAY_SLEEP: [(&str, &str); 20] = [
     ("benches/storage/src/measure.rs", "it waits for the background threads of stores to become idle"),
     ("tests/src/machine.rs", "wait_until polls a process, within a bound: the one place where tests wait"),
     ("tests/tests/processes/point_in_time.rs", "it paces a workload that must span real time"),
+    ("tests/tests/processes/recovery.rs", "it slows a bounded poll that starts a process each time"),
+    ("tests/tests/processes/recovery/shop.rs", "it paces a workload that must span real time"),
     ("xtask/src/steps.rs", "`compare` polls servers that it has started, within a bound"),
     ("xtask/src/planted.rs", "it polls a test with a planted bug, which may hang, within a bound"),
 ];
