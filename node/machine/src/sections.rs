@@ -127,7 +127,7 @@ mod tests {
     #[test]
     fn empty_unknown_repeated_and_truncated_sections_are_rejected() {
         let malformed: [&[u8]; 4] =
-            [b"\0", b"\x01\x09\0\0\0\0", b"\x02\x01\0\0\0\0\x01\0\0\0\0", b"\x01\x01\x01\0\0\0"];
+            [b"\0", b"\x01\xff\0\0\0\0", b"\x02\x01\0\0\0\0\x01\0\0\0\0", b"\x01\x01\x01\0\0\0"];
         for bytes in malformed {
             assert!(Sections::decode(&mut ByteReader::new(bytes)).is_err());
         }
