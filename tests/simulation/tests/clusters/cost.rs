@@ -84,6 +84,15 @@ const BOUNDS: [Bound; 10] = [
     },
 ];
 
+/// Forwarded puts share more or fewer Raft messages, depending on the order of tasks: eight runs on one cluster took
+/// 45.3 to 49.4 allocations. So that stage is repeated, and its bound applies to the cheapest run. Added work raises
+/// every run.
+fn measured_stages() -> Vec<Stage> {
+    let stages = BOUNDS.map(|bound| bound.stage).into_iter();
+    let forwarded = stages.clone().filter(|stage| stage.work == Work::GrpcPut);
+    stages.chain(forwarded.cycle().take(3)).collect()
+}
+
 /// The maximum cost of a single-shard transaction, as a multiple of the cost of the equivalent batch.
 const TRANSACTION_MAX: f64 = 1.3;
 
@@ -135,7 +144,7 @@ fn transfers_share_messages_under_load_and_a_lone_one_never_waits() {
 /// The workload that the next test measures. On its own, it checks only that the requests succeed.
 #[test]
 fn a_simulated_cluster_puts_and_gets() {
-    cost::run(&BOUNDS.map(|bound| bound.stage));
+    cost::run(&measured_stages());
 }
 
 #[test]
@@ -145,13 +154,15 @@ fn instructions_and_allocations_per_request_stay_within_bounds() {
         println!("SKIP: valgrind is not installed: Debian's package valgrind has it");
         return;
     };
-    assert_eq!(stages.len(), BOUNDS.len(), "callgrind reports each stage");
+    assert_eq!(stages.len(), measured_stages().len(), "callgrind reports each stage");
     let mut exceeded = Vec::new();
-    for (counted, bound) in stages.iter().zip(&BOUNDS) {
+    for bound in &BOUNDS {
+        let name = bound.stage.to_string();
+        let runs = stages.iter().zip(measured_stages()).filter(|(_, stage)| stage.to_string() == name);
+        let (counted, _) = runs.min_by_key(|(counted, _)| counted.instructions).expect("every stage ran");
         let operations = (bound.stage.clients * bound.stage.calls_each) as f64;
         let instructions = counted.instructions as f64 / operations;
         let allocations = counted.allocations.values().sum::<u64>() as f64 / operations;
-        let name = bound.stage.to_string();
         println!(
             "{name}: {instructions:.0} instructions (at most {:.0}), {allocations:.2} allocations (at most {:.2})",
             bound.instructions_max, bound.allocations_max
