@@ -19,6 +19,7 @@ use futures_channel::oneshot;
 use krita_runtime::{File, Instant, Runtime, timeout};
 
 use crate::batch::{self, BATCH_HEADER_BYTES, BatchHeader, FLAG_SEAL};
+use crate::discard::Discard;
 use crate::error::LogError;
 use crate::format::{BLOCK, length_u32, padded};
 use crate::inner::Inner;
@@ -418,6 +419,9 @@ async fn write_next<R: Runtime>(inner: &Rc<Inner<R>>) {
     // The log's size does not bound the memtables: a short touch copies its key's inline value into one.
     let write_delay =
         write_delay.max(MEMTABLE_DELAY_MAX.mul_f64((inner.memtable_excess() / 2.0).clamp(0.0, 1.0).powi(2)));
+    // A discard waits for its shard's queued entries, so the throttle would delay the very step that frees space.
+    let is_discarding = || inner.shards.borrow().values().any(|shard| shard.discard == Discard::Pending);
+    let write_delay = if write_delay.is_zero() || is_discarding() { Duration::ZERO } else { write_delay };
     let throttled = inner.log.borrow_mut().throttle(inner.runtime.now(), write_delay);
     if let Some(Throttled::All(left)) = throttled {
         // Meanwhile, new work may join the batch, and compaction may finish or queue a write.
