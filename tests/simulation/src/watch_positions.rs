@@ -175,12 +175,15 @@ pub fn version_of_a_shard_that_is_ahead_is_accepted(seed: u64) {
         poll(node, all_keys(Some(From::Cursor(cursor)))).await.expect("the cursor is valid");
     });
     scene.restart(0);
-    scene.on_node(0, async |node| {
-        let ahead = put(node, key(2, 0)).await;
-        assert!(put(node, key(1, 0)).await + 1_000_000 < ahead, "the watched shard is behind");
-        let started = poll(node, only(key(1, 0), Some(From::AfterVersion(ahead)))).await;
-        let from = Some(From::Cursor(started.expect("the cluster has issued the version").cursor));
-        let version = put(node, key(1, 0)).await;
+    // Each step has its own connection, because a client's version floor would advance the watched shard.
+    let put_on = |shard| scene.on_node(0, async move |node| put(node, key(shard, 0)).await);
+    let ahead = put_on(2);
+    assert!(put_on(1) + 1_000_000 < ahead, "the watched shard is behind");
+    let start = only(key(1, 0), Some(From::AfterVersion(ahead)));
+    let started = scene.on_node(0, async move |node| poll(node, start).await);
+    let from = Some(From::Cursor(started.expect("the cluster has issued the version").cursor));
+    let version = put_on(1);
+    scene.on_node(0, async move |node| {
         let changes = poll(node, only(key(1, 0), from)).await.expect("the cursor is valid").changes;
         assert_eq!(changes.iter().map(|change| change.version).collect::<Vec<_>>(), [version]);
     });

@@ -231,11 +231,15 @@ fn runbook_for_a_standby_runs_as_written() {
          until kritactl --profile east status && kritactl --profile west status; do sleep 0.2; done\n\
          mkdir -p bucket/{east,west}/continuous\n\
          kritactl --profile east backup continuous s3://bucket/east &\n\
+         echo $! >archiver.pid\n\
          kritactl --profile west standby follow s3://bucket/east &\n",
     );
     replicate("east", "west", "first");
     assert!(site.type_in(&blocks("sh switch").concat()).contains("no write is lost"));
     replicate("west", "east", "second");
+    // The demoted site's archiver holds its location until it exits. A service manager would restart a successor that
+    // starts before that, but this shell does not.
+    site.type_in("while grep -qs kritactl /proc/$(cat archiver.pid)/cmdline; do sleep 0.2; done");
     let [promote, rejoin] = &blocks("sh site-lost")[..] else { panic!("the runbook has two blocks") };
     assert!(site.type_in(promote).contains("later writes are lost"));
     site.type_in(&format!("kritaclient --profile west put lost 1\n{rejoin}"));

@@ -424,7 +424,7 @@ fn deletes_free_space_on_a_full_disk() {
     let client = Client::connect(cluster.client_options()).unwrap_or_else(|error| panic!("{error}"));
     let pair = |number: u64| (Bytes::from(key(number)), value(number, 1));
     let mut count = 0;
-    let refused = wait_until("the disk is full", 2 * WAIT_MAX, || {
+    let mut fill = || {
         let written = client.put_many((count..count + BATCH).map(pair).collect());
         match written.into_iter().find_map(Result::err) {
             None => {
@@ -435,16 +435,20 @@ fn deletes_free_space_on_a_full_disk() {
             Some(Error::Unavailable(_) | Error::UnknownOutcome(_)) => None,
             Some(error) => panic!("no full disk explains this error: {error}"),
         }
-    });
-    println!("{count} values of {VALUE_BYTES} bytes: {}", refused.unwrap_or_else(|error| panic!("{error}")));
+    };
+    let full =
+        wait_until("the disk is full", 2 * WAIT_MAX, &mut fill).unwrap_or_else(|error| panic!("{error}"));
     // Once every log has detected the full disk, transactions are rejected too: they cannot use the space reserved for
     // deletes.
     let both = || ["left", "right"].map(|key| Operation::put(key, vec![0; VALUE_BYTES])).into();
     let refused = wait_until("a transaction is refused as well", WAIT_MAX, || {
+        // Compaction can free space after the first rejection, and overwriting two keys would not use it up.
+        fill()?;
         let refused = client.commit(Vec::new(), both()).err()?;
         (refused.code() == ErrorCode::ResourceExhausted).then_some(())
     });
     refused.unwrap_or_else(|error| panic!("{error}"));
+    println!("{count} values of {VALUE_BYTES} bytes: {full}");
     // Delete two thirds of the keys, and those of the rejected batch.
     let kept = |number: u64| number.is_multiple_of(3) && number < count;
     let mut to_delete: Vec<u64> = (0..count + BATCH).filter(|number| !kept(*number)).collect();

@@ -69,6 +69,7 @@ fn count_returns_the_total_over_all_pages() {
 #[test]
 fn aggregate_merges_all_pages_into_exact_results() {
     run("", async |server| {
+        server.load_newest_metadata();
         for (sum, count, cursor) in [("1.10", 1, "a5"), ("2.20", 2, "")] {
             let value = v1::MeasureValue { json: sum.to_owned(), count, rounded: false };
             // The third measure is the count that reveals skipped values.

@@ -45,7 +45,7 @@ fn assert_all_commands_are_covered(world: &World, program: &str, rows: &[&[Row<'
         .filter(|name| {
             ![
                 "backup", "cert", "cluster", "config", "debug", "feed", "index", "job", "node", "queue",
-                "quota", "rate", "role", "shard", "token",
+                "quota", "rate", "role", "shard", "standby", "token",
             ]
             .contains(&name.as_str())
         })
@@ -166,7 +166,7 @@ pub(super) fn every_control_command_has_every_format(world: &World) {
     let backups = world.file("backups");
     let backup = json_of(&world.ctl(&["backup", "create", &backups, "-o", "json"]).expect(OK));
     let backup = backup["backup"].as_str().expect("its folder").to_owned();
-    let rows: [Row<'_>; 66] = [
+    let rows: [Row<'_>; 70] = [
         ("locks", vec!["locks"], b"", OK),
         ("status", vec!["status"], b"", OK),
         ("doctor", vec!["doctor"], b"", OK),
@@ -214,6 +214,11 @@ pub(super) fn every_control_command_has_every_format(world: &World) {
         ("backup-prune", vec!["backup", "prune", &backups, "--keep", "30d"], b"", OK),
         // Only this form ends by itself; see `continuous_backup.rs`.
         ("backup-continuous", vec!["backup", "continuous", "--disable"], b"", OK),
+        ("standby-status", vec!["standby", "status"], b"", OK),
+        // A primary with keys neither follows nor changes its mode here; see `recovery/standby.rs`.
+        ("standby-follow", vec!["standby", "follow", &backups], b"", FAILED),
+        ("standby-promote", vec!["standby", "promote", "--accept-data-loss"], b"", FAILED),
+        ("standby-demote", vec!["standby", "demote", "--undo", "--yes"], b"", OK),
         ("quota-set", vec!["quota", "set", "limited/", "1MiB"], b"", OK),
         ("quota-list", vec!["quota", "list"], b"", OK),
         ("quota-delete", vec!["quota", "delete", "nothing", "--yes"], b"", FAILED),
