@@ -31,6 +31,9 @@ use crate::types::{Budgets, Headroom, Index, LogPosition, Options, SegmentId, Sh
 /// How often to check for free space while the next segment does not fit.
 pub(crate) const SPACE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
+/// How often a log on a full disk flushes its directory.
+const FULL_FLUSH_INTERVAL: Duration = Duration::from_secs(2);
+
 /// The longest inline value in formats 4 and 5.
 pub(crate) const PLAIN_INLINE_BYTES_MAX: usize = 512;
 
@@ -488,7 +491,7 @@ impl<R: Runtime> Inner<R> {
 
 /// Preallocates spare segments before the writer needs them. Runs until the store is closed.
 pub(crate) async fn maintain<R: Runtime>(inner: Rc<Inner<R>>) {
-    let mut was_short = false;
+    let (mut was_short, mut unflushed_since) = (false, None);
     loop {
         if inner.closed.get() {
             return;
@@ -524,7 +527,16 @@ pub(crate) async fn maintain<R: Runtime>(inner: Rc<Inner<R>>) {
             }
         }
         was_short = is_short;
-        if is_short || inner.headroom() == Headroom::Full {
+        // A file system may release the space of a deleted run only once the removal is durable, and a full log creates
+        // no file that would flush the directory.
+        let (now, is_stuck) = (inner.runtime.now(), is_short || inner.headroom() == Headroom::Full);
+        if !is_stuck {
+            unflushed_since = None;
+        } else if now.since(*unflushed_since.get_or_insert(now)) >= FULL_FLUSH_INTERVAL {
+            unflushed_since = None;
+            inner.flush_removals().await;
+        }
+        if is_stuck {
             // No event signals that the file system has space again, so poll.
             let _ = timeout(&inner.runtime, SPACE_POLL_INTERVAL, inner.maintenance_wake.notified()).await;
         } else {

@@ -353,6 +353,18 @@ async fn evacuate<R: Runtime>(inner: &Rc<Inner<R>>, victim: Candidate, live: (u6
     inner.compaction.borrow_mut().not_before.insert(segment, inner.runtime.now() + retry_after);
 }
 
+impl<R: Runtime> Inner<R> {
+    /// Makes the removal of files durable. A failed flush poisons the log.
+    pub(crate) async fn flush_removals(&self) {
+        if self.poisoned().is_none()
+            && let Err(error) = self.runtime.sync_directory(&self.options.directory).await
+            && !lacks_descriptors(&error)
+        {
+            self.poison("cannot flush the directory".to_owned(), &error);
+        }
+    }
+}
+
 /// Deletes the spare segment files that will not be needed soon.
 async fn trim<R: Runtime>(inner: &Rc<Inner<R>>, before: Sizes) {
     while inner.poisoned().is_none() {
@@ -377,11 +389,8 @@ async fn trim<R: Runtime>(inner: &Rc<Inner<R>>, before: Sizes) {
         }
         // A file system may release the space only once the removal is durable, and a full log creates no file that
         // would flush the directory.
-        if now.is_disk_low
-            && let Err(error) = inner.runtime.sync_directory(&inner.options.directory).await
-            && !lacks_descriptors(&error)
-        {
-            inner.poison("cannot flush the directory".to_owned(), &error);
+        if now.is_disk_low {
+            inner.flush_removals().await;
         }
     }
 }
