@@ -25,7 +25,7 @@ const PAGE_KEYS: u32 = 256;
 
 /// Leaves the cluster in the mode `Loading`, without unique indexes, and records its position.
 pub(super) fn load(record: &mut StandbyRecord<'_>, recovery: &Recovery) -> Result<(), BackupError> {
-    // The files are verified first, so that a standby gives up its state only for one that can be restored.
+    // The files are verified first, so that a standby discards its state only for one that can be restored.
     let (client, source) = (record.client(), Source::open(Choice::of(recovery.clone()), RESTORE)?);
     let mut state = source.state(Bytes::new())?;
     let Progress { owner, location, .. } = std::mem::take(&mut record.progress);
