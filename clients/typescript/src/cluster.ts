@@ -118,6 +118,7 @@ export class Cluster {
   #onIdle: (() => void) | undefined;
   #greeting: Promise<void> | undefined;
   #greetedAt: number | undefined;
+  #id: string | undefined;
   /** The cluster's log time minus `clock.now()`. */
   #clockOffsetMs = 0;
   #freeSlots = REQUESTS_AT_ONCE;
@@ -142,12 +143,23 @@ export class Cluster {
     return this.#closing.signal;
   }
 
+  get id(): string | undefined {
+    return this.#id;
+  }
+
   get logTimeMs(): number {
     return Math.floor(clock.now() + this.#clockOffsetMs);
   }
 
   set logTimeMs(reported: number) {
     this.#clockOffsetMs = reported - clock.now();
+  }
+
+  /** Reads the ID again, because a standby may have taken over the addresses. A failure keeps the old one. */
+  async refreshId(call: Call): Promise<void> {
+    await this.attempt(call, { method: 'GET', path: '/v1/cluster', untimed: true })
+      .then((reply) => (this.#id = reply.json<Partial<Wire['Cluster']>>().cluster_id ?? this.#id))
+      .catch(() => undefined);
   }
 
   /** Runs a call of the API. `signals` cancel it in addition to the caller's. */
@@ -289,10 +301,12 @@ export class Cluster {
   async #discover(): Promise<void> {
     const call = new Call(Math.max(ATTEMPT_MS_MIN, this.timeoutMs), [this.#closed.signal]);
     const reply = await this.#exchange(call, { method: 'GET', path: '/v1/cluster', untimed: true });
-    const { cluster_name: name, log_time_ms: logTimeMs, members } = reply.json<Partial<Wire['Cluster']>>();
+    const cluster = reply.json<Partial<Wire['Cluster']>>();
+    const { cluster_name: name, log_time_ms: logTimeMs, members } = cluster;
     if (!name || logTimeMs === undefined || !members) throw new ConfigurationError(`${reply.node} is not a Krita node`);
     // A discovered address may belong to another cluster by the time it is used.
     this.#headers['krita-cluster'] = name;
+    this.#id = cluster.cluster_id;
     this.logTimeMs = logTimeMs;
     if (this.#discovers) this.#nodes.learn(members.map((member) => member.address));
     this.#greetedAt = clock.now();

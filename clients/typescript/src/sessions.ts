@@ -21,7 +21,10 @@ class Session {
   next = 1;
   isRetired = false;
 
-  constructor(readonly openedMs: number) {}
+  constructor(
+    readonly openedMs: number,
+    readonly clusterId: string | undefined,
+  ) {}
 
   get lowest(): number {
     const [first = this.next] = this.outstanding;
@@ -41,13 +44,16 @@ export class RequestId {
     session.outstanding.add(this.#sequence);
   }
 
-  /** Returns the header for an attempt, or for settling it. */
+  /** Returns the headers for an attempt, or for settling it. */
   headers(atomic: boolean): Record<string, string> {
-    const { id, lowest, openedMs } = this.#session;
+    const { id, lowest, openedMs, clusterId } = this.#session;
     const sequence = this.#sequence;
     const fields = `session=${id}, sequence=${sequence}, lowest_unacknowledged=${Math.min(lowest, sequence)}`;
     const coordinator = atomic ? ', coordinate_by_key=true' : '';
-    return { 'krita-request-id': `${fields}, register_until_ms=${openedMs + REGISTRATION_MS}${coordinator}` };
+    return {
+      'krita-request-id': `${fields}, register_until_ms=${openedMs + REGISTRATION_MS}${coordinator}`,
+      ...(clusterId && { 'krita-cluster-id': clusterId }),
+    };
   }
 
   /** Makes the shards remember the outcome for as long as the session, so that it can be settled. */
@@ -70,15 +76,16 @@ export class RequestId {
 export class Sessions {
   #current: Session | undefined;
 
-  begin(logTimeMs: number): RequestId {
+  begin(logTimeMs: number, clusterId: string | undefined): RequestId {
     let session = this.#current;
     if (
       !session ||
       session.isRetired ||
+      session.clusterId !== clusterId ||
       Math.abs(logTimeMs - session.openedMs) > OPEN_MS ||
       session.next - session.lowest >= WINDOW
     ) {
-      session = this.#current = new Session(logTimeMs);
+      session = this.#current = new Session(logTimeMs, clusterId);
     }
     return new RequestId(session);
   }

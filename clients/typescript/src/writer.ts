@@ -151,7 +151,7 @@ export class Writer {
     let sent: Sent | undefined;
     let pending = writes;
     const stamp = () => {
-      sent ??= { id: this.#sessions.begin(this.#cluster.logTimeMs), atomic: route.atomic, writes };
+      sent ??= { id: this.#sessions.begin(this.#cluster.logTimeMs, this.#cluster.id), atomic: route.atomic, writes };
       for (const write of pending) write.sent = sent;
       return sent.id.headers(route.atomic);
     };
@@ -183,7 +183,10 @@ export class Writer {
         }
         break;
       }
-      if (renewed.length > 0) await this.#deliver(call, renewed, route);
+      if (renewed.length > 0) {
+        await this.#cluster.refreshId(call);
+        await this.#deliver(call, renewed, route);
+      }
     }
     sent?.id.end();
   }

@@ -92,6 +92,21 @@ test('a write gets a new session if the client has the wrong time', async () => 
   assert.equal(await skewed.add('skewed'), 1n);
 });
 
+test('another cluster that takes over the address neither repeats nor settles a write', async () => {
+  const standby = await startNode();
+  let origin, headers;
+  await intercepted(standby, (url, init, send) => (({ origin } = new URL(url)), ({ headers } = init), send())).connect();
+  let isSwitched = false;
+  const client = intercepted(node, (url, init, send) => {
+    if (!isSwitched) return (isSwitched = isWrite(init)) ? loseResponse(send) : send();
+    const { pathname, search } = new URL(url);
+    return fetchOf(standby)(origin + pathname + search, { ...init, headers: { ...init.headers, ...headers } });
+  });
+  const error = await rejection(client.add('switched'), krita.OutcomeUnknown);
+  await rejection(client.resolve(error), krita.OutcomeUnknown);
+  assert.equal(await client.add('switched', 10), 10n);
+});
+
 test('concurrent calls share requests, and keep their own results', async () => {
   const token = await db.admin.createToken('sharer', { read: ['ours/'], write: ['ours/'] });
   let requests = 0;

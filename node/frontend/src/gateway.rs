@@ -46,6 +46,9 @@ pub(super) const TOKEN_HEADER: HeaderName = HeaderName::from_static("token");
 /// The header (or gRPC metadata) in which a client may name the cluster that it expects.
 const CLUSTER_HEADER: HeaderName = HeaderName::from_static("krita-cluster");
 
+/// The header (or gRPC metadata) that names the cluster to which a request ID belongs.
+const CLUSTER_ID_HEADER: HeaderName = HeaderName::from_static("krita-cluster-id");
+
 /// What the HTTP handlers of one core share.
 pub(crate) struct Gateway<R: Runtime> {
     runtime: R,
@@ -124,7 +127,22 @@ impl<R: Runtime> Gateway<R> {
         if let Some(name) = headers.get(CLUSTER_HEADER) {
             self.admission.check_cluster_name(name.as_bytes())?;
         }
-        self.admission.authenticate(token(headers).unwrap_or_default(), origin.address).await
+        let caller = self.admission.authenticate(token(headers).unwrap_or_default(), origin.address).await?;
+        headers.get(CLUSTER_ID_HEADER).map_or(Ok(()), |id| self.check_cluster_id(id.as_bytes()))?;
+        Ok(caller)
+    }
+
+    /// A standby or a restored cluster can have the name, address and data of another, but not its sessions. It would
+    /// apply a retry again, or settle it as not applied. So it responds as to a session that it has forgotten.
+    fn check_cluster_id(&self, hexadecimal: &[u8]) -> Result<(), Failure> {
+        let mut id = [0; 16];
+        hex::decode_to_slice(hexadecimal, &mut id)
+            .map_err(|_| Failure::invalid("Krita-Cluster-Id must be the cluster_id from /v1/cluster"))?;
+        if self.management.cluster().ok_or_else(|| self.backend.not_serving())?.record.cluster_id.0 == id {
+            return Ok(());
+        }
+        let message = "the request ID belongs to another cluster, which may have applied it; this attempt was not applied";
+        Err(Failure { log_time_ms: self.management.log_time_ms(), ..Failure::unknown_outcome(message) })
     }
 
     /// Begins the span of a client that has just been authenticated, if it has sent a sampled `traceparent`. An invalid
