@@ -70,10 +70,6 @@ impl<R: Runtime> DiskSpaceMonitor<R> {
         self.full_since.get().map_or(Duration::ZERO, |since| self.runtime.now().since(since))
     }
 
-    pub(crate) fn pending_bytes(&self) -> u64 {
-        self.pending_bytes.get()
-    }
-
     /// The error for a write that the leader must not propose because disks are full; `None` if it may.
     pub fn rejection<'a>(
         &self,

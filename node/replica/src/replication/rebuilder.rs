@@ -77,10 +77,8 @@ struct Candidate {
 /// The core's share of the disk.
 #[derive(Clone, Copy, Debug)]
 struct Capacity {
-    /// How much data fits without making the disk full.
+    /// How much data fits. Space for merges is not set aside, because a replica catches up without it.
     bytes: u64,
-    /// The space that is now set aside for checkpoints and merges.
-    pending_bytes: u64,
     /// A discarded replica waits for space, but compaction has no segment into which to move the others' values.
     is_deadlocked: bool,
 }
@@ -179,7 +177,9 @@ impl<R: Runtime> Rebuilder<R> {
         let mut guard = self.replicas.serving_mut();
         let Some(serving) = guard.as_mut() else { return };
         let candidates = data_replicas(serving).map(|replica| candidate(replica, reports, applied));
-        let chosen = choose(&candidates.collect::<Vec<_>>(), self.capacity(serving, compacted));
+        let (candidates, capacity) = (candidates.collect::<Vec<_>>(), self.capacity(serving, compacted));
+        let chosen = choose(&candidates, capacity);
+        tracing::debug!(?candidates, ?capacity, ?chosen, "checked the replicas of a full disk");
         for replica in serving.replicas.values_mut().filter(|replica| chosen.contains(&replica.shard())) {
             self.suspects.discard(replica, "its outdated data was discarded to free a full disk");
         }
@@ -196,7 +196,7 @@ impl<R: Runtime> Rebuilder<R> {
         Capacity {
             bytes: (stored + free_bytes / cores)
                 .saturating_sub((disk_reserve_bytes + 2 * segment_bytes) / cores),
-            pending_bytes: self.disk_space.pending_bytes(),
+
             is_deadlocked: free_bytes < segment_bytes
                 && segments_compacted(serving) == compacted
                 && data_replicas(serving).any(|replica| replica.lifecycle().is_quarantined()),
@@ -258,9 +258,8 @@ fn candidate<R: Runtime>(
 /// The replicas to discard. There are none unless all replicas fit afterwards: an outdated replica can still vote, and
 /// catches up if the disk is enlarged, whereas a discarded one needs all other voters for its repair.
 fn choose(candidates: &[Candidate], capacity: Capacity) -> BTreeSet<ShardNumber> {
-    let needed = || candidates.iter().map(|it| it.bytes_needed);
-    let merge_bytes = capacity.pending_bytes.min(needed().max().unwrap_or(0));
-    if with_margin(needed().fold(0, u64::saturating_add)).saturating_add(merge_bytes) > capacity.bytes {
+    if with_margin(candidates.iter().map(|it| it.bytes_needed).fold(0, u64::saturating_add)) > capacity.bytes
+    {
         return BTreeSet::new();
     }
     let redundant = || candidates.iter().filter(|it| it.is_redundant);
@@ -277,7 +276,7 @@ fn choose(candidates: &[Candidate], capacity: Capacity) -> BTreeSet<ShardNumber>
 mod tests {
     use super::*;
 
-    const CAPACITY: Capacity = Capacity { bytes: 150, pending_bytes: 0, is_deadlocked: false };
+    const CAPACITY: Capacity = Capacity { bytes: 150, is_deadlocked: false };
 
     fn stalled(shard: u32, bytes_needed: u64) -> Candidate {
         Candidate {
@@ -303,7 +302,6 @@ mod tests {
     #[test]
     fn nothing_is_discarded_unless_everything_fits_afterwards() {
         assert!(chosen(&[stalled(1, 0), stalled(2, 140)], CAPACITY).is_empty());
-        assert!(chosen(&[stalled(1, 80)], Capacity { pending_bytes: 100, ..CAPACITY }).is_empty());
     }
 
     #[test]

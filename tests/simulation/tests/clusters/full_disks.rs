@@ -5,7 +5,7 @@ use krita_tests::seeds;
 
 #[test]
 fn follower_recovers_after_deletes() {
-    seeds::chosen(0..4).into_iter().for_each(scripts::follower_recovers_after_deletes);
+    seeds::chosen((0..5).chain([12])).into_iter().for_each(scripts::follower_recovers_after_deletes);
 }
 
 #[test]
