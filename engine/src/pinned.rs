@@ -56,7 +56,8 @@ impl<R: Runtime> Store<R> {
     /// How long a large write should wait before it is proposed. This starts before the log's own throttle, which
     /// delays every write.
     pub fn bulk_write_delay(&self, bytes: usize) -> std::time::Duration {
-        self.inner.compaction.borrow().bulk_write_delay(bytes, self.inner.used_bytes())
+        let for_garbage = self.inner.compaction.borrow().bulk_write_delay(bytes, self.inner.used_bytes());
+        for_garbage.max(crate::free_space::checkpoint_delay(self.inner.memtable_excess(), bytes))
     }
 
     /// How far the log's garbage collection lags behind writes. At 0 or below, it keeps up. At 1 or above, it runs at

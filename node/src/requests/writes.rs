@@ -51,7 +51,7 @@ pub(super) fn pace<R: Runtime>(
                 serving.iter().flat_map(|it| it.replicas.values()).map(|it| it.raft().pending_bytes());
             Backlog { pending_bytes: pending.sum(), delay: delay.unwrap_or_default() }
         };
-        let _turn = core.pacer.wait(&core.runtime, request.timeout / 2, backlog).await;
+        let _turn = core.pacer.wait(&core.runtime, request.body.len(), request.timeout / 2, backlog).await;
         let timeout = deadline.since(core.runtime.now());
         core.submit(ShardRequest { timeout, was_paced: true, ..request }, responder);
         // A batch is proposed by a task of its own, and the next write must see its entry.

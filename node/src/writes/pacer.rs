@@ -13,10 +13,11 @@ use krita_node_base::budget::{Budget, Share};
 use krita_runtime::{Clock, Instant, timeout};
 
 /// A request of this size is a large write.
-const LARGE_BYTES: usize = 64 << 10;
+const LARGE_BYTES: usize = 16 << 10;
 /// A large write waits while the core's leaders have this many uncommitted bytes.
 const PENDING_BYTES_MAX: usize = 1 << 20;
-/// The longest wait of one write for those bytes, so that a slow shard does not stop the large writes of the others.
+/// The longest wait for those bytes by a write of that size or more. A smaller one waits proportionally less, so that a
+/// slow shard leaves at least 10 MB/s to the large writes of the others.
 const PENDING_WAIT_MAX: Duration = Duration::from_millis(100);
 /// Large writes are paced for this long after a small one. Alone, they are faster in a deep pipeline.
 const PACED_FOR: Duration = Duration::from_secs(10);
@@ -27,7 +28,7 @@ const POLL_INTERVAL: Duration = Duration::from_micros(500);
 pub(crate) struct Backlog {
     /// The uncommitted bytes of the core's leaders.
     pub(crate) pending_bytes: usize,
-    /// The time that garbage collection needs for this write.
+    /// The time that checkpoints and garbage collection need for this write.
     pub(crate) delay: Duration,
 }
 
@@ -57,15 +58,18 @@ impl Pacer {
     pub(crate) async fn wait(
         &self,
         clock: &impl Clock,
+        bytes: usize,
         limit: Duration,
         backlog: impl Fn() -> Backlog,
     ) -> Option<Share> {
+        let wait_max = PENDING_WAIT_MAX * bytes.min(PENDING_BYTES_MAX) as u32 / PENDING_BYTES_MAX as u32;
         let paced = async {
             let turn = self.turn.take(1).await;
             let began = clock.now();
             loop {
                 let (Backlog { pending_bytes, delay }, waited) = (backlog(), clock.now().since(began));
-                if waited >= delay && (pending_bytes < PENDING_BYTES_MAX || waited >= PENDING_WAIT_MAX) {
+                let is_due = delay < POLL_INTERVAL || waited >= delay;
+                if is_due && (pending_bytes < PENDING_BYTES_MAX || waited >= wait_max) {
                     return turn;
                 }
                 clock.sleep(POLL_INTERVAL.max(waited / 16)).await;
@@ -101,7 +105,7 @@ mod tests {
             {
                 let began = clock.now();
                 let write = async |_| {
-                    pacer.wait(clock, ms(500), || Backlog { pending_bytes, delay }).await;
+                    pacer.wait(clock, PENDING_BYTES_MAX, ms(500), || Backlog { pending_bytes, delay }).await;
                     clock.now().since(began).as_millis() / 100
                 };
                 assert_eq!(join_all((0..3).map(write)).await, expected);
