@@ -23,7 +23,8 @@ from phases import Phases, Workload
 from system import MONGODB_CACHE_MIB_MIN, Cluster, Setup
 
 SERVERS = {"krita": "kritad", "mongodb": "mongod", "postgresql": "postgres"}
-PHASES = ["load", "upgrade", "idle", "get", "overwrite", "scan", "aggregate", "outage", "rebuild", "split", "delete"]
+PHASES = ["load", "upgrade", "idle", "get", "overwrite", "scan", "aggregate"]
+PHASES += ["churn", "outage", "rebuild", "split", "delete"]
 CACHE_MIB_MIN = 16
 
 
@@ -50,15 +51,17 @@ def parse_arguments() -> argparse.Namespace:
     add("--headroom", type=int, default=384, help="Limit a node's memory to its caches plus this many MiB; 0: no limit")
     add("--quiet", type=int, default=12, help="End a phase after this many seconds without background work")
     add("--settle", type=int, default=300, help="Wait at most this many seconds for a phase's background work")
+    add("--verify-every", type=int, default=1, metavar="N", help="Verify all keys, but only every Nth document")
     add("--set", action="append", default=[], metavar="NAME=VALUE", help="Set an option on all Krita nodes")
     add("--port", type=int, default=26000, help="Listen on loopback, from this port upward")
     add("--directory", type=Path, default=tempfile.gettempdir(), help="Store the nodes' data here; not on tmpfs")
     add("--chart", type=Path, default="bystander.svg", help="Write the chart to this file")
     add("--logs", type=Path, help="Save the nodes' logs in this directory")
     arguments = parser.parse_args()
-    for name, minimum in {"documents": 100, "clients": 1, "headroom": 0, "quiet": 1, "settle": 0}.items():
+    minimums = {"documents": 100, "clients": 1, "headroom": 0, "quiet": 1, "settle": 0, "verify_every": 1}
+    for name, minimum in minimums.items():
         if getattr(arguments, name) < minimum:
-            parser.error(f"--{name} must be at least {minimum}")
+            parser.error(f"--{name.replace('_', '-')} must be at least {minimum}")
     if arguments.upgrade_from and (arguments.nodes != 3 or "upgrade" not in arguments.phases):
         parser.error("--upgrade-from needs three nodes and the upgrade phase")
     if not arguments.upgrade_from and arguments.phases is not PHASES and "upgrade" in arguments.phases:
@@ -129,7 +132,9 @@ def new_cluster(arguments: argparse.Namespace, target: Target) -> Iterator[Phase
         stack.callback(cluster.close)
         try:
             cluster.create()
-            workload = Workload(arguments.documents, arguments.clients, arguments.quiet, arguments.settle)
+            workload = Workload(
+                arguments.documents, arguments.clients, arguments.quiet, arguments.settle, arguments.verify_every
+            )
             yield Phases(cluster, workload, stack)
         except Exception:
             cluster.check_running()  # A dead node explains more than the request that failed.
@@ -146,6 +151,7 @@ def applies(arguments: argparse.Namespace, target: Target, phase: str) -> bool:
     is_krita, is_replicated = target.cluster is Krita, arguments.nodes > 1
     needs = {
         "upgrade": is_krita and bool(arguments.upgrade_from),
+        "churn": is_krita,
         "split": is_krita,
         "outage": is_replicated,
         "rebuild": is_replicated,

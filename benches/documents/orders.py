@@ -55,6 +55,14 @@ def order(number: int, revision: int) -> Order:
     }
 
 
+def status_and_total(number: int, revision: int) -> tuple[str, int]:
+    """Returns two fields of `order`, several times faster."""
+    draws = memoryview(hashlib.shake_128(b"%d" % number).digest(96)).cast("I")
+    end = 5 + 2 * (2 + draws[4] % 3)
+    total = sum(_PRODUCTS[draws[at] % len(_PRODUCTS)]["price"] * (1 + draws[at + 1] % 4) for at in range(5, end, 2))
+    return STATUSES[(draws[end + 2] + revision) % len(STATUSES)], total
+
+
 def encode(document: Order) -> str:
     """Returns compact JSON."""
     return json.dumps(document, separators=(",", ":"))

@@ -17,13 +17,15 @@ import machine
 from krita import Krita
 from loads import Request, Work
 from machine import BenchmarkError, expect
-from orders import STATUSES, key, order
+from orders import STATUSES, key, order, status_and_total
 from report import Result
 from system import Cluster
 
 # A node is quiet below these rates, which allow for the bystander.
 QUIET_BYTES_PER_SECOND = 1_000_000
 QUIET_CPU_MS_PER_SECOND = 200
+# The most single requests of a phase.
+REQUESTS_MAX = 100_000
 
 
 @dataclass(frozen=True)
@@ -34,6 +36,7 @@ class Workload:
     clients: int
     quiet_seconds: int
     settle_seconds_max: int
+    verify_every: int
 
 
 class Phases:
@@ -66,17 +69,25 @@ class Phases:
         return result
 
     def get(self) -> Result:
-        """Reads a tenth of the orders, each once."""
-        numbers = self._sample(self._workload.documents // 10)
+        """Reads up to a tenth of the orders, each once."""
+        numbers = self._sample(min(self._workload.documents // 10, REQUESTS_MAX))
         with self._measure(len(numbers)) as result:
             result.requests = self._distribute(loads.get, numbers)
         return result
 
     def overwrite(self) -> Result:
-        """Changes the status of half of the orders."""
-        numbers = self._sample(self._workload.documents // 2)
+        """Changes the status of up to a tenth of the orders, one at a time."""
+        numbers = self._sample(min(self._workload.documents // 10, REQUESTS_MAX))
         with self._measure(len(numbers)) as result:
             result.requests = self._overwrite(numbers)
+        self._verify_all()
+        return result
+
+    def churn(self) -> Result:
+        """Changes the status of half of Krita's orders in batches, which includes the cost of reclaiming space."""
+        numbers = self._sample(self._workload.documents // 2)
+        with self._measure(len(numbers)) as result:
+            result.requests = self._overwrite(numbers, loads.insert)
         self._verify_all()
         return result
 
@@ -93,8 +104,8 @@ class Phases:
         with self._measure(self._workload.documents) as result:
             totals = self._client.totals()
         expected: Counter[str] = Counter()
-        for document in map(order, range(result.documents), self._revisions):
-            expected[document["status"]] += document["total"]
+        for status, total in map(status_and_total, range(result.documents), self._revisions):
+            expected[status] += total
         expect("the aggregate", totals, dict(expected))
         return result
 
@@ -208,10 +219,10 @@ class Phases:
     def _sample(self, count: int) -> list[int]:
         return self._random.sample(range(self._workload.documents), count)
 
-    def _overwrite(self, numbers: list[int]) -> list[Request]:
+    def _overwrite(self, numbers: list[int], load: Callable[[Work], list[Request]] = loads.put) -> list[Request]:
         for number in numbers:
             self._revisions[number] += 1
-        return self._distribute(loads.put, numbers)
+        return self._distribute(load, numbers)
 
     def _distribute(self, load: Callable[[Work], list[Request]], numbers: Iterable[int]) -> list[Request]:
         work = [(number, self._revisions[number]) for number in numbers]
@@ -220,13 +231,15 @@ class Phases:
         return [request for requests in self._pool.map(load, chunks) for request in requests]
 
     def _verify_all(self) -> None:
-        """Compares every order with its expected revision, and checks one count from an index."""
+        """Checks every key, the contents of the selected orders, and one count from an index."""
         missing = {key(number): number for number in range(len(self._revisions))}
         statuses: Counter[str] = Counter()
         for name, encoded in self._client.scan():
-            document, number = self._client.decode(encoded), missing.pop(name, None)
-            expect(name, document, None if number is None else order(number, self._revisions[number]))
-            statuses[document["status"]] += 1
+            if (number := missing.pop(name, None)) is None:
+                raise BenchmarkError(f"{name} must not exist")
+            if number % self._workload.verify_every == 0:
+                expect(name, self._client.decode(encoded), order(number, self._revisions[number]))
+            statuses[status_and_total(number, self._revisions[number])[0]] += 1
         expect("the number of missing orders", len(missing), 0)
         expect("the count from the index", self._client.count(STATUSES[0]), statuses[STATUSES[0]])
 
