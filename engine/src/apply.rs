@@ -10,6 +10,7 @@ use crate::error::ReadError;
 use crate::format::{COMPRESSED_VERSION, SPACES_VERSION, VALUES_VERSION};
 use crate::index::{Prefetched, ShardIndex};
 use crate::inner::Inner;
+use crate::predicate::Predicates;
 use crate::shard::Shard;
 use crate::spaces::KeySpace;
 use crate::store::Store;
@@ -176,6 +177,17 @@ impl<R: Runtime> Inner<R> {
             }
             Change::Remove { space, key } => self.use_space(shard, space).remove(&key),
             Change::Trim { space, below } => self.use_space(shard, space).trim(&below, self.runtime.now()),
+            Change::DeleteWhere { space, predicate } => self.delete_where(shard, space, predicate),
+        }
+    }
+
+    #[cold]
+    fn delete_where(&self, shard: &mut Shard<R>, space: Space, predicate: Bytes) {
+        assert!(!space.is_queue(), "the runs of a queue are never merged into one");
+        let predicates = Predicates::decode([predicate], self.options.decode_predicate);
+        if let Some(index) = shard.index_mut(space) {
+            self.need_format(COMPRESSED_VERSION);
+            index.delete_where(predicates.expect("the state machine's predicates are valid"));
         }
     }
 

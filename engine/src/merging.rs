@@ -196,7 +196,8 @@ async fn merge<R: Runtime>(
         }
         write_error("cannot write the merged run", error)
     })?;
-    if oldest && space == Space::DATA {
+    // What a predicate hides says nothing about how much an item hides.
+    if oldest && space == Space::DATA && !runs.iter().any(|run| run.has_predicates()) {
         let bytes = |run: &Rc<Run<R>>| run.segments().values().sum::<u64>();
         let (before, after) = (runs.iter().map(bytes).sum(), made.run().map_or(0, bytes));
         let young = runs.split_last().map_or(&[][..], |(_, young)| young);

@@ -26,7 +26,7 @@ use crate::index::{Memtable, RunInput, RunTarget, WriteError, write_run};
 use crate::inner::Inner;
 use crate::manifest::{ManifestChange, MetaLocation, ShardRecord};
 use crate::run::{self, Run};
-use crate::shard::CheckpointFile;
+use crate::shard::{CheckpointFile, Shard};
 use crate::store::{INLINE_BYTES_MAX, Store};
 use crate::types::{CheckpointMeta, SegmentId, ShardId, Space};
 
@@ -57,7 +57,7 @@ impl<R: Runtime> Store<R> {
     /// 3. The one that needs the oldest segment, if recovery would read too many segments.
     /// 4. One whose runs point to a corrupt value that has since been repaired or overwritten.
     /// 5. One that keeps a garbage-collected segment from being reused.
-    /// 6. One whose runs a trim has made obsolete.
+    /// 6. One whose runs a trim or a predicate tombstone has made obsolete.
     /// 7. On a nearly full disk, the one whose memtable may hide the most dead bytes.
     /// 8. The one with the most replay work, if the log has too much.
     /// 9. One whose tombstones are dense or slow down scans.
@@ -96,7 +96,11 @@ impl<R: Runtime> Store<R> {
         let hiding = || inner.hides_most(may, |layers| layers.in_memory);
         let trimmed = || {
             let urgency = inner.trim_urgency();
-            able().find(|(_, shard)| shard.spaces.is_checkpoint_due(now, urgency)).map(|(id, _)| *id)
+            let is_due = |shard: &Shard<R>| {
+                shard.spaces.is_checkpoint_due(now, urgency)
+                    || shard.indexes().any(|(_, index)| index.has_unflushed_predicates())
+            };
+            able().find(|(_, shard)| is_due(shard)).map(|(id, _)| *id)
         };
         // Checkpoints for replay work and for tombstones are only optimizations, so they must not use the disk reserve.
         let free_bytes = inner.bytes_above_reserve();
@@ -219,7 +223,15 @@ pub(crate) async fn new_run<R: Runtime>(
         Ok(None) => return Ok(NewRun::new(None)),
         Ok(Some((record, sample))) => {
             inner.statistics.borrow_mut().run_bytes_written += record.length;
-            let opened = Run::open(&inner.runtime, directory, identity, record, &inner.run_caches).await;
+            let opened = Run::open(
+                &inner.runtime,
+                directory,
+                identity,
+                record,
+                &inner.run_caches,
+                inner.options.decode_predicate,
+            )
+            .await;
             let opened = opened.inspect(|run| {
                 if space == Space::DATA {
                     run.set_sample(sample);

@@ -312,7 +312,15 @@ impl<R: Runtime> Recovery<'_, R> {
         let opening = all.iter().map(|(shard, run)| async move {
             let (log, number, nonce) = (self.options.log, run.number, self.nonce);
             let identity = RunIdentity { log, shard: *shard, space: run.space, number, nonce };
-            Run::open(self.runtime, &self.options.directory, identity, *run, &self.run_caches).await
+            Run::open(
+                self.runtime,
+                &self.options.directory,
+                identity,
+                *run,
+                &self.run_caches,
+                self.options.decode_predicate,
+            )
+            .await
         });
         // Await all opens even if one fails, because in-flight I/O must not be dropped.
         let opened: Vec<_> = stream::iter(opening).buffered(RUNS_AT_ONCE).collect().await;

@@ -146,6 +146,8 @@ pub struct Options {
     /// A function that finds the values in an entry's payload. If `None`, compaction is off, and a segment is reused
     /// only once all its values are dead.
     pub regions_of: Option<RegionsOf>,
+    /// Interprets predicate tombstones. A run with one that this rejects is corrupt.
+    pub decode_predicate: crate::DecodePredicate,
     /// How large the log may grow before compaction, as a multiple of the bytes that are certainly live.
     pub compaction_factor: f32,
     /// How compaction finds a segment's live values.
@@ -239,6 +241,7 @@ impl Options {
             filter_bytes: 256 << 20,
             snapshot_floor_bytes: 256 << 20,
             regions_of: None,
+            decode_predicate: |_| None,
             compaction_factor: 1.75,
             compaction_search: LiveValueSearch::Cheaper,
             compaction_bytes_per_second: 64 << 20,
@@ -450,6 +453,14 @@ pub enum Change {
         space: Space,
         /// The new floor: at most [`SPACE_KEY_BYTES_MAX`] bytes.
         below: Bytes,
+    },
+    /// Deletes the present keys of a space that satisfy a predicate. It needs format 6, and causes a rewrite of the
+    /// space's other keys in the background. The caller deletes derived entries in the same log entry.
+    DeleteWhere {
+        /// The data, or a secondary space that is not a queue.
+        space: Space,
+        /// Bytes that [`Options::decode_predicate`] accepts.
+        predicate: Bytes,
     },
 }
 

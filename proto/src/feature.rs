@@ -162,6 +162,8 @@ features! {
     RecordBackups = 21,
     /// A cluster can be a read-only standby, and its shards can be fenced.
     Standby = 21,
+    /// A split seeds its new shard with a Raft snapshot, and one log entry purges all leftovers.
+    SeededSplits = 21,
 }
 
 /// The lowest feature version that this release supports.

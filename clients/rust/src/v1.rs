@@ -57,11 +57,11 @@ pub use krita_proto::v1::{
     SnapshotCoverage, SnapshotGet, SnapshotGetReply, SnapshotItem, SnapshotOpen, SnapshotOpenReply,
     SnapshotPart, SnapshotQuery, SnapshotReply, SortBudget, Stages, StorageStatus, TraceStep, Transact,
     TransactReply, TransactionDecision, TransactionId, TransactionPart, TransactionState, TransactionStep,
-    TransactionStepReply, Transfer, TransferProgress, TransferReply, UpdateJobs, UpdateJobsReply, Verify,
-    VerifyIndex, VerifyIndexReply, VerifyReply, VersionList, Wait, WaitStart, WaitStarts, Watch, WatchReply,
-    WriteReply, change_queue, cluster_change, cluster_trial, condition, expiry, filter, gossip,
-    hash_tag_report, json_scalar, key_outcome, meta_command, meta_job, meta_rebuild_index, meta_start_change,
-    meta_start_transfer, node_order, operation, raft_message, shard_order, transaction_step, transfer, watch,
+    TransactionStepReply, TransferProgress, TransferReply, UpdateJobs, UpdateJobsReply, Verify, VerifyIndex,
+    VerifyIndexReply, VerifyReply, VersionList, Wait, WaitStart, WaitStarts, Watch, WatchReply, WriteReply,
+    change_queue, cluster_change, cluster_trial, condition, expiry, filter, gossip, hash_tag_report,
+    json_scalar, key_outcome, meta_command, meta_job, meta_rebuild_index, meta_start_change,
+    meta_start_transfer, node_order, operation, raft_message, shard_order, transaction_step, watch,
 };
 pub use krita_proto::v1::{
     Moment as TakeSnapshot, MomentReply as TakeSnapshotReply, NodeOrder as NodeCommand,
@@ -69,7 +69,7 @@ pub use krita_proto::v1::{
     SettleReply as ResolveReply, ShardOrder as ShardCommand,
 };
 
-pub use self::peer_copies::{ClaimStep, SnapshotChunk};
+pub use self::peer_copies::{ClaimStep, SnapshotChunk, Transfer, transfer};
 pub use self::queue_copies::{QueueClaim, QueuePartition, QueuePartitionReply, queue_partition};
 
 /// Aliases for the fields of a [`TakeSnapshotReply`].

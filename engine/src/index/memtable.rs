@@ -26,6 +26,7 @@ use krita_runtime::Instant;
 use super::key::Key;
 use super::stored::Stored;
 use super::tombstones::Counts;
+use crate::predicate::Predicates;
 use crate::range::Direction;
 use crate::run::{DeletedItems, Entry};
 use crate::types::{Extent, Extents, SegmentId, SlotContent};
@@ -79,6 +80,8 @@ pub(crate) struct Memtable {
     flush_at: Cell<Option<Instant>>,
     /// The items of the runs that bulk deletes in this memtable hide.
     pub(super) deleted: DeletedItems,
+    /// These precede all of the memtable's writes.
+    pub(super) predicates: Predicates,
 }
 
 struct State {
@@ -106,6 +109,10 @@ struct State {
 
 impl Memtable {
     pub(crate) fn new() -> Self {
+        Self::with_predicates(Predicates::default())
+    }
+
+    pub(super) fn with_predicates(predicates: Predicates) -> Self {
         Self {
             state: RefCell::new(State {
                 newest: BTreeMap::new(),
@@ -124,6 +131,7 @@ impl Memtable {
             hides_corruption_since: Cell::new(None),
             flush_at: Cell::new(None),
             deleted: DeletedItems::default(),
+            predicates,
         }
     }
 
@@ -157,10 +165,12 @@ impl Memtable {
         self.state.borrow_mut().set(key, Stored::new(entry));
     }
 
-    /// Copies the current entry of every key into `other`.
-    pub(super) fn copy_into(&self, other: &Self) {
+    /// Copies the current entry of every key into `other`, unless one of the `newer` memtables hides it.
+    pub(super) fn copy_into(&self, other: &Self, newer: &[Rc<Self>]) {
         for (key, newest) in &self.state.borrow().newest {
-            other.set(key.as_slice(), newest.entry.to_entry());
+            if !newer.iter().any(|memtable| memtable.contains(key.as_slice())) {
+                other.set(key.as_slice(), newest.entry.to_entry());
+            }
         }
         self.flush_at.get().into_iter().for_each(|at| other.flush_by(at));
         if let Some(since) = self.hides_corruption_since.get() {
@@ -173,13 +183,14 @@ impl Memtable {
         let state = self.state.borrow();
         // Look up a short key as a `Key`, which compares faster than a slice.
         let newest = Key::short(key).map_or_else(|| state.newest.get(key), |short| state.newest.get(&short));
-        newest.map(|newest| newest.entry.to_entry())
+        newest.map(|newest| newest.entry.to_entry()).or_else(|| self.predicates.tombstone(key))
     }
 
     /// Whether the key has a value or a tombstone here.
     pub(crate) fn contains(&self, key: &[u8]) -> bool {
         let newest = &self.state.borrow().newest;
         Key::short(key).map_or_else(|| newest.contains_key(key), |short| newest.contains_key(&short))
+            || self.predicates.tombstone(key).is_some()
     }
 
     /// The bytes of the current keys and values, including values that are stored in the log.
@@ -237,7 +248,7 @@ impl Memtable {
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.state.borrow().newest.is_empty()
+        self.state.borrow().newest.is_empty() && self.predicates.is_empty()
     }
 
     /// How many keys map to a tombstone.
@@ -452,11 +463,12 @@ impl MemtableView {
 
     pub(super) fn get(&self, key: &[u8]) -> Option<Entry> {
         let state = self.memtable.state.borrow();
-        let (key, newest) = match Key::short(key) {
+        let found = match Key::short(key) {
             Some(short) => state.newest.get_key_value(&short),
             None => state.newest.get_key_value(key),
-        }?;
-        state.seen(key, newest, Some(self.sequence)).map(Stored::to_entry)
+        };
+        let seen = found.and_then(|(key, newest)| state.seen(key, newest, Some(self.sequence)));
+        seen.map(Stored::to_entry).or_else(|| self.memtable.predicates.tombstone(key))
     }
 
     pub(super) fn slice(&self, walk: Walk<'_>) -> Slice {

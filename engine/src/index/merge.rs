@@ -24,6 +24,7 @@ use krita_runtime::Runtime;
 
 use super::memtable::{Memtable, MemtableView, Slice, Walk};
 use crate::error::ReadError;
+use crate::predicate::Predicates;
 use crate::range::Direction;
 use crate::run::{
     Entry, ReverseRunCursor, Run, RunCursor, RunFormat, RunIdentity, RunRecord, RunWriter, Sample, Sampler,
@@ -170,6 +171,15 @@ impl<R: Runtime> LayerCursor<R> {
         Self { layer, head: None, ended: false }
     }
 
+    fn predicates(&self) -> &Predicates {
+        match &self.layer {
+            Layer::View(view, _) => &view.memtable().predicates,
+            Layer::Memtable(memtable, _) => &memtable.predicates,
+            Layer::Run(cursor) => cursor.run().predicates(),
+            Layer::ReverseRun(cursor) => cursor.run().predicates(),
+        }
+    }
+
     async fn fill(&mut self) -> Result<(), ReadError> {
         if self.head.is_some() || self.ended {
             return Ok(());
@@ -197,7 +207,8 @@ impl<R: Runtime> LayerCursor<R> {
             self.head = cursor.next().await?;
             self.ended = self.head.is_none();
         }
-        Ok(self.head.as_ref().filter(|(head, _)| head == key).map(|(_, entry)| entry.clone()))
+        let found = self.head.as_ref().filter(|(head, _)| head == key).map(|(_, entry)| entry.clone());
+        Ok(found.or_else(|| self.predicates().tombstone(key)))
     }
 }
 
@@ -212,17 +223,19 @@ pub(crate) struct MergeCursor<R: Runtime> {
     steps: usize,
     /// The position in `sources` of the layer that supplied the key which [`MergeCursor::next`] returned last.
     at: usize,
+    has_predicates: bool,
 }
 
 impl<R: Runtime> MergeCursor<R> {
     pub(super) fn new(runtime: &R, sources: Vec<LayerCursor<R>>, direction: Direction) -> Self {
-        Self { runtime: runtime.clone(), sources, direction, steps: 0, at: 0 }
+        let has_predicates = sources.iter().any(|source| !source.predicates().is_empty());
+        Self { runtime: runtime.clone(), sources, direction, steps: 0, at: 0, has_predicates }
     }
 
     /// A background cursor over `runs`, ordered newest first, from `start` on. Runs that end before `start` are not
     /// read.
     pub(crate) fn over_runs(runtime: &R, runs: &[Rc<Run<R>>], start: &[u8], purpose: Use) -> Self {
-        let runs = runs.iter().filter(|run| run.last_key() >= start);
+        let runs = runs.iter().filter(|run| run.has_predicates() || run.last_key() >= start);
         let sources = runs.map(|run| LayerCursor::run(run.cursor(Bound::Included(start), purpose)));
         Self::new(runtime, sources.collect(), Direction::Forward)
     }
@@ -269,8 +282,15 @@ impl<R: Runtime> MergeCursor<R> {
         }
         let Some((first, _)) = first else { return Ok(None) };
         self.at = first;
-        let found = self.sources[first].head.take();
-        if let Some((key, _)) = &found {
+        let mut found = self.sources[first].head.take();
+        if let Some((key, entry)) = &mut found {
+            // A hidden key is returned as a tombstone, so that the caller can bound its work.
+            if self.has_predicates
+                && let Some(tombstone) =
+                    self.sources[..first].iter().find_map(|it| it.predicates().tombstone(key))
+            {
+                *entry = tombstone;
+            }
             for source in &mut self.sources[first + 1..] {
                 source.head.take_if(|(other, _)| other == key);
             }
@@ -332,16 +352,20 @@ pub(crate) async fn write_run<R: Runtime>(
         }
     };
     let (mut writer, mut sampler) = (None, Sampler::default());
+    let create =
+        || RunWriter::create(target.runtime, target.directory, target.identity, target.format, items);
+    // The cursor applies the predicates to the input. They still apply to older runs, even if no item is left.
+    if cursor.has_predicates && !target.below.is_empty() {
+        let predicates = Predicates::union(cursor.sources.iter().map(LayerCursor::predicates));
+        writer = Some(create().await?.with_predicates(predicates));
+    }
     while let Some((key, entry)) = cursor.next().await? {
         if matches!(entry, Entry::Tombstone(_)) && !target.below.iter().any(|run| run.may_hold(&key)) {
             continue;
         }
         let writer = match &mut writer {
             Some(writer) => writer,
-            None => writer.insert(
-                RunWriter::create(target.runtime, target.directory, target.identity, target.format, items)
-                    .await?,
-            ),
+            None => writer.insert(create().await?),
         };
         writer.add(&key, &entry).await?;
         sampler.add(&key, &entry);

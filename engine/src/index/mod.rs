@@ -34,6 +34,7 @@ use krita_runtime::{Instant, Runtime};
 
 use crate::compact::{Layers, Newer};
 use crate::epochs::Epochs;
+use crate::predicate::Predicates;
 use crate::range::{Direction, ScanRange};
 use crate::run::{Entry, Now, Run};
 use crate::types::{Deadline, Index, KeyState, SegmentId, Slot, SlotContent};
@@ -43,7 +44,7 @@ pub(crate) use memtable::Memtable;
 pub(crate) use merge::{MergeCursor, RunInput, RunTarget, WriteError, merge_plan, write_run};
 pub(crate) use tombstones::Skipped;
 use tombstones::{CHECKPOINT_DELAY, Counts, DERIVED_DELAY, DERIVED_INSERTS, SkipTotals};
-pub(crate) use view::{IndexView, PageLimits, Prefetched};
+pub(crate) use view::{IndexView, PageLimits, Prefetched, in_runs};
 
 /// If there are more frozen memtables than this, they are combined into one.
 const FROZEN_MAX: usize = 8;
@@ -131,6 +132,24 @@ impl<R: Runtime> ShardIndex<R> {
             }
         }
         self.delete(key, version_for(if let Now::Found(entry) = newest { entry.into_slot() } else { None }));
+    }
+
+    /// Hides the matching keys of all present layers.
+    pub(crate) fn delete_where(&mut self, predicates: Predicates) {
+        if !self.active.is_empty() {
+            self.freeze();
+        }
+        self.active = Rc::new(Memtable::with_predicates(predicates));
+    }
+
+    /// Whether a memtable has a predicate tombstone.
+    pub(crate) fn has_unflushed_predicates(&self) -> bool {
+        self.memtables().any(|memtable| !memtable.predicates.is_empty())
+    }
+
+    /// Whether any layer has a predicate tombstone.
+    pub(crate) fn has_predicates(&self) -> bool {
+        self.has_unflushed_predicates() || self.runs.iter().any(|run| run.has_predicates())
     }
 
     /// Sets a key's deadline, and its version if one is given. The key's slot must be available from
@@ -273,8 +292,11 @@ impl<R: Runtime> ShardIndex<R> {
         if self.frozen.len() <= FROZEN_MAX {
             return;
         }
-        let joined = Memtable::new();
-        self.frozen.iter().rev().for_each(|memtable| memtable.copy_into(&joined));
+        let joined =
+            Memtable::with_predicates(Predicates::union(self.frozen.iter().map(|it| &it.predicates)));
+        for (position, memtable) in self.frozen.iter().enumerate() {
+            memtable.copy_into(&joined, &self.frozen[..position]);
+        }
         self.frozen = Rc::new([Rc::new(joined)]);
     }
 
@@ -325,6 +347,10 @@ impl<R: Runtime> ShardIndex<R> {
         if let Some(damaged) = self.runs.iter().position(|run| run.is_corrupt()) {
             // Leave the corrupt run, and merge only newer ones.
             return merge::merge_plan(&sizes[..=damaged], u64::MAX).filter(fits);
+        }
+        let hidden = self.runs.iter().position(|run| run.has_predicates()).map(|first| first..sizes.len());
+        if let Some(range) = hidden.filter(fits) {
+            return Some(range);
         }
         let base = self.runs.last()?;
         let young_bytes_max = if is_short {

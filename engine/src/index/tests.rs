@@ -156,7 +156,7 @@ impl<R: Runtime> Bench<R> {
             floor: &[],
         };
         let (record, _) = write_run(target, input).await.expect("the simulated disk does not fail")?;
-        let run = Run::open(runtime, directory, identity, record, &self.caches).await;
+        let run = Run::open(runtime, directory, identity, record, &self.caches, |_| None).await;
         Some(run.expect("the run was just written"))
     }
 

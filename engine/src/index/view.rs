@@ -145,7 +145,7 @@ impl<R: Runtime> IndexView<R> {
             keys.extend(memtable.large_keys(segment));
         }
         for run in self.runs.iter() {
-            keys.extend(run.large_keys(segment).await?.into_iter().map(|(key, _)| key));
+            keys.extend(run.large_keys(segment..=segment).await?.into_iter().map(|(key, _)| key));
         }
         Ok(keys)
     }
@@ -230,7 +230,10 @@ impl<R: Runtime> IndexView<R> {
     /// A cursor over the layers that overlap a range, which reads ahead for about `items` keys.
     fn page_cursor(&self, range: ScanRange<'_>, items: usize) -> MergeCursor<R> {
         let all = self.run_items().max(1);
-        let runs = self.runs.iter().filter(|run| range.overlaps(run.first_key(), run.last_key()));
+        let runs = self
+            .runs
+            .iter()
+            .filter(|run| run.has_predicates() || range.overlaps(run.first_key(), run.last_key()));
         let runs = runs.map(|run| {
             // The run's expected share of the page, assuming that keys are spread evenly over the runs.
             let bytes = run.record().length.saturating_mul(items as u64) / all;
@@ -259,7 +262,10 @@ impl<R: Runtime> IndexView<R> {
         let later = self.runs.iter().map(|run| run.first_key()).filter(|first| *first > start);
         let next = later.min().filter(|first| end.is_none_or(|end| *first < end));
         let from = Bound::Included(start);
-        let runs = self.runs.iter().filter(|run| (run.first_key()..=run.last_key()).contains(&start));
+        let runs = self
+            .runs
+            .iter()
+            .filter(|run| run.has_predicates() || (run.first_key()..=run.last_key()).contains(&start));
         let runs = runs.map(|run| LayerCursor::run(run.cursor(from, Use::Scan).expecting(0, next.or(end))));
         (self.merged(from, Direction::Forward, runs), next)
     }
@@ -293,7 +299,7 @@ impl<R: Runtime> IndexView<R> {
 }
 
 /// Looks up a key in `runs`, which are ordered newest first.
-async fn in_runs<R: Runtime>(runs: &[Rc<Run<R>>], key: &[u8]) -> Result<Option<Entry>, ReadError> {
+pub(crate) async fn in_runs<R: Runtime>(runs: &[Rc<Run<R>>], key: &[u8]) -> Result<Option<Entry>, ReadError> {
     for run in runs {
         match run.get_now(key) {
             Now::Found(entry) => return Ok(Some(entry)),

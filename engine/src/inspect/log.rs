@@ -277,6 +277,7 @@ impl LogReport {
             // Oldest first, so that a newer run's entry for a key replaces an older one's.
             for run in shard.runs.iter().rev() {
                 let Some(file) = open_named(directory, &run.file, shard.shard, findings)? else { continue };
+                let (older_keys, older_omitted) = (lost.keys.clone(), lost.omitted);
                 let mut found = inspect_run(file.as_ref(), &run.file, context, &mut |item| {
                     // Only data keys point into the log, and a key of another space cannot hide a data key.
                     if run.space == Space::DATA {
@@ -284,6 +285,12 @@ impl LogReport {
                     }
                     Ok(())
                 })?;
+                // Only a node can evaluate a predicate, and the values that it hides are freed before their slots.
+                if run.space == Space::DATA && found.predicates > 0 && !older_keys.is_empty() {
+                    lost.keys.retain(|key, value| older_keys.get(key) != Some(value));
+                    lost.omitted -= older_omitted;
+                    findings.notice(&run.file, 0, "cannot check the values of older runs during a purge");
+                }
                 let recorded = (run.length, run.root, run.items);
                 if !found.findings.has_corruption() && (found.length, found.root, found.items) != recorded {
                     findings.add_corruption(&run.file, 0, "the run file does not match the manifest");

@@ -41,7 +41,7 @@ impl<R: Runtime> Run<R> {
                 let left = deleted.entry((self.opened, number)).or_insert(items);
                 // A malformed count clears nothing.
                 *left = left.wrapping_sub(1);
-                Now::Found(entry)
+                Now::Found(self.footer.resolve(entry))
             }
             (Ok(None), _) => Now::Absent,
             (Ok(Some(_)) | Err(block::Malformed), _) => Now::Unknown,

@@ -16,7 +16,7 @@ use super::source::Walk;
 use super::{Run, RunFormat, RunIdentity, RunRecord, RunWriter, read_footer};
 use crate::error::ReadError;
 use crate::format::COMPRESSED_VERSION;
-use crate::types::{LogId, ShardId, Space};
+use crate::types::{INLINE_DATA_BYTES_MAX, LogId, ShardId, Space};
 
 const IN_TRANSIT: RunIdentity =
     RunIdentity { log: LogId(0), shard: ShardId(0), space: Space::DATA, number: 0, nonce: 0 };
@@ -37,9 +37,10 @@ pub(crate) struct RunImport<R: Runtime> {
 }
 
 impl<R: Runtime> RunExport<R> {
-    /// `None` if the run has an older format, or points into its log.
+    /// `None` if the run has an older format, or [`Run::large_keys`] does not list all of its values in the log.
     pub(crate) fn new(run: &Rc<Run<R>>) -> Option<Self> {
-        let is_portable = run.footer.format == RunFormat::Compressed && run.segments.is_empty();
+        let is_portable =
+            run.footer.format == RunFormat::Compressed && run.inlines_up_to(INLINE_DATA_BYTES_MAX);
         is_portable.then(|| Self { run: run.clone(), position: 0, root: run.source.identity.nonce })
     }
 
@@ -95,7 +96,7 @@ impl<R: Runtime> RunImport<R> {
             self.position += block.bytes.len() as u64;
             if block.content.kind == BlockKind::Footer {
                 let footer = Footer::decode(block.content.payload, self.position);
-                let footer = footer.filter(|it| it.filter_seed.is_some() && block.bytes.len() == BLOCK_SIZE);
+                let footer = footer.filter(|it| it.is_copy() && block.bytes.len() == BLOCK_SIZE);
                 self.footer = Some(footer.ok_or_else(invalid)?);
             } else {
                 self.writer.copy_block(block.content).await?;

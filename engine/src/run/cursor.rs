@@ -47,7 +47,12 @@ impl<R: Runtime> RunCursor<R> {
             let entry = block.next()?;
             Ok(entry.map(|entry| (Bytes::copy_from_slice(block.key()), entry)))
         };
-        self.in_blocks(take).await
+        let item = self.in_blocks(take).await?;
+        Ok(item.map(|(key, entry)| (key, self.run().footer.resolve(entry))))
+    }
+
+    pub(crate) fn run(&self) -> &Run<R> {
+        self.reader.run()
     }
 
     /// Skips the items below `key`.

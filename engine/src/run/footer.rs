@@ -2,8 +2,8 @@
 
 use krita_runtime::{BLOCK_SIZE, ByteReader};
 
-use super::RunFormat;
 use super::envelope::BlockKind;
+use super::{Entry, RunFormat};
 use crate::format::DiskFields as _;
 
 /// Length of the footer's payload. That of a compressed run has more fields.
@@ -91,6 +91,23 @@ impl Footer {
         let is_aligned = parts.into_iter().all(|part| part.is_multiple_of(footer.format.unit_bytes()));
         (reader.is_empty() && is_aligned && sum == length && footer.tombstones <= footer.items)
             .then_some(footer)
+    }
+
+    /// Whether the run is a copy from another log.
+    pub(super) fn is_copy(&self) -> bool {
+        self.filter_seed.is_some()
+    }
+
+    /// What a stored item means in this log. A copy's pointers into the other log count as tombstones: a newer run has
+    /// those of the values that were live.
+    #[inline]
+    pub(super) fn resolve(&self, entry: Entry) -> Entry {
+        match entry {
+            Entry::Put(slot) if self.is_copy() && !slot.extents().is_empty() => {
+                Entry::Tombstone(slot.version)
+            }
+            Entry::Put(_) | Entry::Tombstone(_) => entry,
+        }
     }
 
     /// The offset at which the data blocks end and the items with several extents begin.

@@ -10,7 +10,7 @@ use super::block::{BlockCursor, Malformed};
 use super::codec::Decompressor;
 use super::envelope::{BlockKind, Checked, check, claimed_bytes, content_seed, fold};
 use super::footer::Footer;
-use super::{Entry, RunIdentity, count_segments, decode_segments, parse_name};
+use super::{Entry, RunIdentity, count_segments, parse_name, table};
 use crate::format::{is_readable, what_is_read};
 use crate::inspect::{Findings, LogContext, ReadAt, Window};
 use crate::types::{Index, LogId, SegmentId, ShardId, Slot, Space};
@@ -73,6 +73,8 @@ pub struct RunReport {
     pub keys: Option<(Bytes, Bytes)>,
     /// The log bytes (regions and keys) that the run's slots point to, by segment.
     pub segments: BTreeMap<SegmentId, u64>,
+    /// The number of predicate tombstones, which hide keys of older runs.
+    pub predicates: usize,
     /// The problems found.
     pub findings: Findings,
 }
@@ -109,6 +111,7 @@ pub fn inspect_run(
         index_bytes: 0,
         root: 0,
         keys: None,
+        predicates: 0,
         segments: BTreeMap::new(),
         findings: Findings::default(),
     };
@@ -276,15 +279,10 @@ impl Walk<'_, '_> {
             self.sums.items += 1;
             let version = entry.version();
             match &entry {
-                Entry::Tombstone(_) => {
-                    self.sums.tombstones += 1;
-                    (self.visit)(RunItem { key, version, slot: None })?;
-                }
-                Entry::Put(slot) => {
-                    count_segments(&mut self.sums.segments, key, slot);
-                    (self.visit)(RunItem { key, version, slot: Some(slot) })?;
-                }
+                Entry::Tombstone(_) => self.sums.tombstones += 1,
+                Entry::Put(slot) => count_segments(&mut self.sums.segments, key, slot),
             }
+            (self.visit)(RunItem { key, version, slot: self.footer.resolve(entry).into_slot().as_ref() })?;
         }
     }
 
@@ -300,10 +298,14 @@ impl Walk<'_, '_> {
                 self.damage(position, "the footer does not match the data blocks");
             }
             let is_read = self.footer.segments_bytes <= SEGMENTS_BYTES_MAX;
-            if is_read && decode_segments(&self.sums.table).as_ref() != Some(&segments) {
+            let table = table::decode(&self.sums.table);
+            self.report.predicates = table.as_ref().map_or(0, |table| table.predicates.len());
+            if is_read && table.is_none_or(|table| table.segments != segments) {
                 self.damage(self.footer.large_end(), "the segment table does not match the items");
             }
         }
-        self.report.segments = segments;
+        if !self.footer.is_copy() {
+            self.report.segments = segments;
+        }
     }
 }

@@ -20,7 +20,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::io;
-use std::ops::Bound;
+use std::ops::{Bound, RangeBounds};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
@@ -30,6 +30,7 @@ use krita_runtime::{BLOCK_SIZE, Runtime, TaskClass};
 
 use crate::cache::BlockKey;
 use crate::error::{Corruption, ReadError};
+use crate::predicate::{DecodePredicate, Predicates};
 use crate::range::ScanRange;
 use crate::types::{Index, KeyState, LogId, SegmentId, ShardId, Slot, Space};
 
@@ -48,6 +49,7 @@ mod read_ahead;
 mod reverse;
 mod sample;
 mod source;
+mod table;
 #[cfg(test)]
 mod tests;
 mod verify;
@@ -70,7 +72,7 @@ pub(crate) use reverse::ReverseRunCursor;
 pub(crate) use sample::{Sample, Sampler};
 pub(crate) use writer::RunWriter;
 
-use block::{BlockCursor, Varints};
+use block::BlockCursor;
 use blocks::{Blocks, BlocksDecoder};
 use caches::FilterLease;
 use cleared::ClearedBlocks;
@@ -216,6 +218,7 @@ pub(crate) struct Run<R: Runtime> {
     blocks: Blocks,
     first_key: Box<[u8]>,
     filter: Option<(Filter, FilterLease)>,
+    predicates: Predicates,
     segments: BTreeMap<SegmentId, u64>,
     caches: Rc<RunCaches>,
     reading: RefCell<BTreeMap<u32, BlockRead>>,
@@ -236,6 +239,7 @@ impl<R: Runtime> Run<R> {
         identity: RunIdentity,
         record: RunRecord,
         caches: &Rc<RunCaches>,
+        decode_predicate: DecodePredicate,
     ) -> Result<Rc<Self>, ReadError> {
         let source = RunFile::open(runtime, directory, identity, &record).await?;
         let (footer, footer_sum) = read_footer(&source, &record).await?;
@@ -272,8 +276,9 @@ impl<R: Runtime> Run<R> {
             return Err(source.damaged(footer.index_end(), "the run file does not match the manifest"));
         }
         let malformed = |what| source.damaged(footer.large_end(), what);
-        let segments =
-            decode_segments(&parts.segments).ok_or_else(|| malformed("an invalid segment table"))?;
+        let table = table::decode(&parts.segments).ok_or_else(|| malformed("an invalid segment table"))?;
+        let predicates = Predicates::decode(table.predicates, decode_predicate)
+            .ok_or_else(|| malformed("an invalid predicate tombstone"))?;
         let mut decoder = BlocksDecoder::new(parts.index, footer.format)
             .ok_or_else(|| malformed("an invalid block index"))?;
         while decoder.step(STEP_BLOCKS).ok_or_else(|| malformed("a malformed block index"))? {
@@ -294,7 +299,8 @@ impl<R: Runtime> Run<R> {
             first_key: blocks.first_key().into(),
             blocks,
             filter,
-            segments,
+            predicates,
+            segments: if footer.is_copy() { BTreeMap::new() } else { table.segments },
             caches,
             opened,
             retired,
@@ -307,11 +313,12 @@ impl<R: Runtime> Run<R> {
 
     /// Looks up a key in the filter, the block index and the block cache. No I/O.
     pub(crate) fn get_now(&self, key: &[u8]) -> Now {
-        let Some(block) = self.locate(key) else { return Now::Absent };
+        let without_item = || self.predicates.tombstone(key).map_or(Now::Absent, Now::Found);
+        let Some(block) = self.locate(key) else { return without_item() };
         let Some(bytes) = self.caches.cached(self.block_key(block)) else { return Now::Unknown };
         match block::search(&bytes, key) {
-            Ok(Some(entry)) => Now::Found(entry),
-            Ok(None) => Now::Absent,
+            Ok(Some(entry)) => Now::Found(self.footer.resolve(entry)),
+            Ok(None) => without_item(),
             // The caller's read from disk will report the corruption.
             Err(block::Malformed) => Now::Unknown,
         }
@@ -319,12 +326,22 @@ impl<R: Runtime> Run<R> {
 
     /// Looks up a key with at most one read. The future may be dropped.
     pub(crate) async fn get(self: &Rc<Self>, key: &[u8]) -> Result<Option<Entry>, ReadError> {
-        let Some(block) = self.locate(key) else { return Ok(None) };
+        let Some(block) = self.locate(key) else { return Ok(self.predicates.tombstone(key)) };
         let bytes = self.block(block).await?;
-        block::search(&bytes, key).map_err(|block::Malformed| self.malformed(block))
+        let found = block::search(&bytes, key).map_err(|block::Malformed| self.malformed(block))?;
+        Ok(found.map(|entry| self.footer.resolve(entry)).or_else(|| self.predicates.tombstone(key)))
     }
 
-    /// False if the filter or the block index proves that the run has nothing for this key. No I/O.
+    /// The run's predicate tombstones. They also hide keys outside the range of its items.
+    pub(crate) fn predicates(&self) -> &Predicates {
+        &self.predicates
+    }
+
+    pub(crate) fn has_predicates(&self) -> bool {
+        !self.predicates.is_empty()
+    }
+
+    /// False if the filter or the block index proves that the run has no item for this key. No I/O.
     pub(crate) fn may_hold(&self, key: &[u8]) -> bool {
         self.locate(key).is_some()
     }
@@ -340,7 +357,7 @@ impl<R: Runtime> Run<R> {
     /// The bytes of the file that hold only keys below `key`. This is the entire file if all its keys are below `key`.
     /// No I/O.
     pub(crate) fn bytes_below(&self, key: &[u8]) -> u64 {
-        if self.last_key() < key {
+        if self.last_key() < key && !self.has_predicates() {
             return self.record.length;
         }
         self.blocks.find_before(key).and_then(|block| self.blocks.start(block)).unwrap_or(0)
@@ -436,11 +453,11 @@ impl<R: Runtime> Run<R> {
         &self.segments
     }
 
-    /// Returns, in key order, the keys and slots whose value is large and has an extent in `segment`. Reads only the
-    /// part of the file that lists such keys. A plain run lists only values with several extents.
+    /// Returns, in key order, the keys and slots whose value is large and has an extent in one of the `segments`. Reads
+    /// only the part of the file that lists such keys. A plain run lists only values with several extents.
     pub(crate) async fn large_keys(
         self: &Rc<Self>,
-        segment: SegmentId,
+        segments: impl RangeBounds<SegmentId>,
     ) -> Result<Vec<(Bytes, Slot)>, ReadError> {
         let mut large = Vec::new();
         let span = Walk {
@@ -453,8 +470,8 @@ impl<R: Runtime> Run<R> {
         let walk = self.source.walk(span, |_, block| {
             let mut cursor = BlockCursor::new(Bytes::copy_from_slice(block.bytes));
             while let Some(entry) = cursor.next().map_err(|block::Malformed| "malformed items")? {
-                if let Entry::Put(slot) = entry
-                    && slot.extents().iter().any(|extent| extent.segment == segment)
+                if let Entry::Put(slot) = self.footer.resolve(entry)
+                    && slot.extents().iter().any(|extent| segments.contains(&extent.segment))
                 {
                     large.push((Bytes::copy_from_slice(cursor.key()), slot));
                 }
@@ -585,16 +602,4 @@ fn count_segments(segments: &mut BTreeMap<SegmentId, u64>, key: &[u8], slot: &Sl
         *segments.entry(extent.segment).or_default() +=
             u64::from(extent.length) + std::mem::take(&mut key_bytes);
     }
-}
-
-fn decode_segments(bytes: &[u8]) -> Option<BTreeMap<SegmentId, u64>> {
-    let mut reader = Varints::new(bytes);
-    let count = reader.length()?;
-    let mut segments = BTreeMap::new();
-    let mut segment: u64 = 0;
-    for _ in 0..count {
-        segment = segment.checked_add(reader.number()?)?;
-        segments.insert(SegmentId(segment), reader.number()?);
-    }
-    (reader.rest().is_empty() && segments.len() == count).then_some(segments)
 }

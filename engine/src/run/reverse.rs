@@ -60,7 +60,7 @@ impl<R: Runtime> ReverseRunCursor<R> {
                 }
             };
             match found.map_err(|Malformed| self.reader.run().malformed(number))? {
-                Some(item) => return Ok(Some(item)),
+                Some((key, entry)) => return Ok(Some((key, self.run().footer.resolve(entry)))),
                 None => {
                     self.done = self.block.take().map(ReverseBlockCursor::into_first_key);
                     self.blocks_left = number;
@@ -68,6 +68,10 @@ impl<R: Runtime> ReverseRunCursor<R> {
             }
         }
         Ok(None)
+    }
+
+    pub(crate) fn run(&self) -> &Run<R> {
+        self.reader.run()
     }
 
     /// Starts reading a block, and returns its last item within the bound.

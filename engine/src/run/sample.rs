@@ -160,6 +160,7 @@ impl<R: Runtime> Run<R> {
             read_bytes += bytes.len() as u64;
             let mut cursor = BlockCursor::new(bytes);
             while let Some(entry) = cursor.next().map_err(|Malformed| self.malformed(block))? {
+                let entry = self.footer.resolve(entry);
                 sampler.add(cursor.key(), &entry);
                 if let Some(slot) = entry.into_slot().filter(|slot| !slot.extents().is_empty()) {
                     log_bytes += cursor.key().len() as u64 + slot.content.bytes();

@@ -66,7 +66,7 @@ impl World {
         let caches = caches.clone();
         self.run(move |runtime| async move {
             let directory = PathBuf::from(DIRECTORY);
-            Run::open(&runtime, &directory, IDENTITY, record, &caches).await
+            Run::open(&runtime, &directory, IDENTITY, record, &caches, |_| None).await
         })
     }
 
@@ -301,7 +301,7 @@ proptest! {
         prop_assert_eq!(run.segments(), &segments);
         for (segment, large) in many.into_iter().take(10) {
             let run = run.clone();
-            let found = world.run(move |_| async move { run.large_keys(segment).await }).unwrap();
+            let found = world.run(move |_| async move { run.large_keys(segment..=segment).await }).unwrap();
             prop_assert_eq!(found, large);
         }
         let tombstones = model.values().filter(|entry| matches!(entry, Entry::Tombstone(_))).count() as u64;
@@ -333,7 +333,7 @@ proptest! {
         while decoder.as_mut().and_then(|decoder| decoder.step(3)).unwrap_or(false) {}
         let blocks = decoder.and_then(|decoder| decoder.finish(u64::from(count) * BLOCK_SIZE as u64));
         let _ = blocks.map(|blocks| blocks.find(&key));
-        let _ = decode_segments(&payload);
+        let _ = table::decode(&payload);
         let _ = Footer::decode(&payload, u64::from(count));
     }
 

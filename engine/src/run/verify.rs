@@ -44,7 +44,7 @@ impl<R: Runtime> Run<R> {
         walk.await?;
         let right = sums.root == footer.data_root
             && (sums.items, sums.tombstones) == (footer.items, footer.tombstones)
-            && sums.segments == self.segments;
+            && (footer.is_copy() || sums.segments == self.segments);
         if !right {
             return Err(self.source.damaged(0, "the data does not match the footer"));
         }

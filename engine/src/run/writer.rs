@@ -8,14 +8,15 @@ use std::path::{Path, PathBuf};
 
 use krita_runtime::{BLOCK_SIZE, File, OpenOptions, Runtime};
 
-use super::block::{BlockBuilder, Built, put_varint};
+use super::block::{BlockBuilder, Built};
 use super::blocks::BlocksBuilder;
 use super::codec::Compressor;
 use super::envelope::{BlockKind, Codec, Envelope, PART_BYTES, content_seed, fold, seal};
 use super::filter::{Filter, LINE_BYTES};
 use super::footer::Footer;
-use super::{Entry, RunFormat, RunIdentity, RunRecord, count_segments};
+use super::{Entry, RunFormat, RunIdentity, RunRecord, count_segments, table};
 use crate::format::{COMPRESSED_VERSION, FORMAT_VERSION};
+use crate::predicate::Predicates;
 use crate::types::{SPACE_KEY_BYTES_MAX, SegmentId};
 
 /// Finished blocks are buffered up to this many bytes before they are written.
@@ -49,6 +50,7 @@ pub(crate) struct RunWriter<R: Runtime> {
     segments: BTreeMap<SegmentId, u64>,
     large: BlockBuilder,
     large_closed: Vec<Built>,
+    predicates: Predicates,
 }
 
 impl<R: Runtime> RunWriter<R> {
@@ -90,7 +92,14 @@ impl<R: Runtime> RunWriter<R> {
             segments: BTreeMap::new(),
             large: BlockBuilder::default(),
             large_closed: Vec::new(),
+            predicates: Predicates::default(),
         })
+    }
+
+    /// Gives the run these predicate tombstones.
+    pub(crate) fn with_predicates(self, predicates: Predicates) -> Self {
+        assert_eq!(self.footer.format, RunFormat::Compressed, "older releases must not open the log");
+        Self { predicates, ..self }
     }
 
     /// Appends an item. It writes to disk only when the buffer is full.
@@ -219,7 +228,7 @@ impl<R: Runtime> RunWriter<R> {
         self.footer.data_bytes = self.written + self.collected.len() as u64;
         self.runtime.pause().await;
         self.finish_large().await?;
-        let segments = encode_segments(&self.segments);
+        let segments = table::encode(&self.segments, &self.predicates);
         self.footer.segments_bytes = self.part(BlockKind::Segments, &segments).await?;
         self.filter.shrink(self.footer.items);
         self.finish_filter().await?;
@@ -277,17 +286,4 @@ impl<R: Runtime> RunWriter<R> {
         }
         Ok(())
     }
-}
-
-/// Encodes the segment count, then for each segment the difference from the previous segment ID, and its bytes.
-fn encode_segments(segments: &BTreeMap<SegmentId, u64>) -> Vec<u8> {
-    let mut out = Vec::new();
-    put_varint(&mut out, segments.len() as u64);
-    let mut before = 0;
-    for (segment, bytes) in segments {
-        put_varint(&mut out, segment.0 - before);
-        put_varint(&mut out, *bytes);
-        before = segment.0;
-    }
-    out
 }

@@ -1,7 +1,7 @@
 //! Writes a Raft snapshot next to a shard's state, and then replaces that state atomically.
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use bytes::Bytes;
@@ -17,7 +17,7 @@ use crate::log::{SpaceLimit, Work};
 use crate::manifest::{ManifestChange, ReplayRecord, Settled, ShardRecord};
 use crate::packed::Packer;
 use crate::publish::{NewRun, io_error, keep_on_error, write_meta};
-use crate::run::{self, Entry, Run, RunIdentity, RunImport, RunRecord, RunWriter};
+use crate::run::{self, Entry, Run, RunFormat, RunIdentity, RunImport, RunRecord, RunWriter};
 use crate::segment::Pin;
 use crate::shard::{EntryLocation, Shard};
 use crate::spaces;
@@ -63,10 +63,10 @@ struct Staged<R: Runtime> {
     unchecked_bytes: u64,
     writing: Option<Writing<R>>,
     copying: Option<(RunIdentity, RunImport<R>)>,
-    /// The key spaces that have arrived as files.
-    copied: BTreeSet<Space>,
-    /// Finished runs. Those of one key space are disjoint, or newest first.
+    /// Finished runs: first the copies, newest first, and then the disjoint runs of the items.
     runs: Vec<NewRun<R>>,
+    /// The number of copies among them.
+    copies: usize,
     /// Pins the segments that the installed slots point to.
     pin: Pin,
 }
@@ -97,11 +97,7 @@ impl<R: Runtime> Staged<R> {
             let key = (!item.is_floor()).then_some(&item.key);
             let last = self.last.as_ref().map(|(space, key)| (*space, key.as_ref()));
             let is_trimmed = self.floors.get(&item.space).is_some_and(|floor| item.key < *floor);
-            if last >= Some((item.space, key))
-                || is_trimmed
-                || self.copying.is_some()
-                || self.copied.contains(&item.space)
-            {
+            if last >= Some((item.space, key)) || is_trimmed || self.copying.is_some() {
                 return Err(LogError::Refused("the snapshot's keys are not in order".to_owned()));
             }
             let (key_bytes_max, value_bytes_max) = match item.space {
@@ -189,7 +185,7 @@ impl<R: Runtime> Staged<R> {
         }
         self.check_free_space(part.blocks.len() as u64).await?;
         self.format_needed = COMPRESSED_VERSION;
-        self.copied.insert(part.space);
+
         self.copy(part).await.map_err(|error| io_error("cannot copy a run", &error))
     }
 
@@ -206,10 +202,9 @@ impl<R: Runtime> Staged<R> {
             }
         };
         import.add(&blocks).await?;
-        if let Some((identity, import)) = self.copying.take_if(|(_, import)| import.is_complete())
-            && !self.open_run(identity, import.finish().await).await?.segments().is_empty()
-        {
-            return Err(std::io::Error::other("it points into the sender's log"));
+        if let Some((identity, import)) = self.copying.take_if(|(_, import)| import.is_complete()) {
+            self.open_run(identity, import.finish().await).await?;
+            self.copies += 1;
         }
         Ok(())
     }
@@ -229,14 +224,10 @@ impl<R: Runtime> Staged<R> {
             let inner = &self.inner;
             let identity = inner.run_identity(self.shard, space, inner.take_number());
             let directory = &inner.options.directory;
-            let writer = RunWriter::create(
-                &inner.runtime,
-                directory,
-                identity,
-                inner.run_format(),
-                self.items_expected,
-            )
-            .await?;
+            // If files have arrived, the log gets their format before any run is published.
+            let format = if self.copies > 0 { RunFormat::Compressed } else { inner.run_format() };
+            let writer =
+                RunWriter::create(&inner.runtime, directory, identity, format, self.items_expected).await?;
             let records = self.runs.iter().filter_map(NewRun::run).map(|run| run.record());
             let written = records.filter(|run| run.space == space).map(|run| run.length).sum();
             let bytes_left = spaces::installed_run_bytes(written);
@@ -267,7 +258,15 @@ impl<R: Runtime> Staged<R> {
             Ok(record) => {
                 inner.statistics.borrow_mut().run_bytes_written += record.length;
                 let directory = &inner.options.directory;
-                let opened = Run::open(&inner.runtime, directory, identity, record, &inner.run_caches).await;
+                let opened = Run::open(
+                    &inner.runtime,
+                    directory,
+                    identity,
+                    record,
+                    &inner.run_caches,
+                    inner.options.decode_predicate,
+                )
+                .await;
                 opened.map_err(|error| std::io::Error::other(error.to_string()))
             }
             Err(error) => Err(error),
@@ -291,7 +290,7 @@ impl<R: Runtime> Installer<R> {
             unchecked_bytes: 0,
             writing: None,
             copying: None,
-            copied: BTreeSet::new(),
+            copies: 0,
             runs: Vec::new(),
             pin: inner.staged.pin([]),
         };
@@ -407,6 +406,13 @@ async fn finish<R: Runtime>(
         return Err(LogError::Refused("the snapshot ends within a file".to_owned()));
     }
     staged.close_run().await.map_err(|error| io_error("cannot write a run", &error))?;
+    // With the lowest keys as the base, the data's runs look like a sorted load, which needs no merge.
+    let of_items = &mut staged.runs[staged.copies..];
+    let of_data =
+        of_items.partition_point(|new| new.run().is_some_and(|run| run.record().space == Space::DATA));
+    of_items[..of_data].reverse();
+    // The items replace what the copies have for the same keys, so their runs are the newer ones.
+    staged.runs.rotate_left(staged.copies);
     let present = inner.shards.borrow().contains_key(&shard);
     let _pass = if present {
         close_shard(inner, shard).await?.1

@@ -1,6 +1,6 @@
 //! Reads a Raft snapshot from a shard's last durable checkpoint.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::rc::Rc;
 
 use bytes::Bytes;
@@ -9,11 +9,15 @@ use krita_runtime::{Runtime, TaskClass};
 
 use crate::error::ReadError;
 use crate::gate::detached;
-use crate::index::MergeCursor;
+use crate::index::{MergeCursor, in_runs};
 use crate::inner::{Floor, Inner};
-use crate::run::{Entry, RunExport, Use};
+use crate::predicate::KeyPredicate;
+use crate::run::{Entry, Run, RunExport, Use};
 use crate::segment::Pin;
 use crate::types::{CheckpointMeta, ShardId, Slot, SnapshotItem, Space};
+
+/// The most bytes of large values that follow a space's files. Their keys, at most 32,768, are held in memory.
+const LISTED_BYTES_MAX: u64 = 1 << 30;
 
 /// How many values are read at the same time.
 const READS_MAX: usize = 16;
@@ -31,7 +35,7 @@ pub struct SnapshotSource<R: Runtime> {
     _pin: Pin,
     /// The key spaces that remain to be read. `None` after a read that failed or was dropped.
     sections: Option<VecDeque<Section<R>>>,
-    /// The runs that remain to be copied. Their key spaces are not among the sections.
+    /// The runs that remain to be copied.
     runs: VecDeque<RunExport<R>>,
     floor: u64,
 }
@@ -50,24 +54,62 @@ struct Section<R: Runtime> {
     space: Space,
     /// The space's floor, if it has not been returned yet; otherwise empty.
     floor: Bytes,
-    cursor: MergeCursor<R>,
-    /// The same contents as files, newest first, if all can be copied.
-    runs: Option<Vec<RunExport<R>>>,
+    /// The space's runs, newest first.
+    runs: Vec<Rc<Run<R>>>,
+    items: Items<R>,
+    /// The keys to return; all if `None`.
+    selection: Option<KeyPredicate>,
     /// An item that did not fit into the previous chunk.
     waiting: Option<(Bytes, Slot)>,
 }
 
+/// Which items of a section are sent individually.
+enum Items<R: Runtime> {
+    All(MergeCursor<R>),
+    /// Only those whose values are in the log, because the runs are copied. The keys are listed at the first read.
+    InLog(Option<BTreeSet<Bytes>>),
+}
+
 impl<R: Runtime> Section<R> {
-    async fn next(&mut self) -> Result<Option<(Bytes, Slot)>, ReadError> {
+    async fn next(&mut self, runtime: &R) -> Result<Option<(Bytes, Slot)>, ReadError> {
         if let Some(item) = self.waiting.take() {
             return Ok(Some(item));
         }
-        while let Some((key, entry)) = self.cursor.next().await? {
-            if let Entry::Put(slot) = entry {
+        loop {
+            let (key, slot) = match &mut self.items {
+                Items::All(cursor) => match cursor.next().await? {
+                    Some((key, entry)) => (key, entry.into_slot()),
+                    None => return Ok(None),
+                },
+                Items::InLog(Some(keys)) => {
+                    let Some(key) = keys.pop_first() else { return Ok(None) };
+                    runtime.pause().await;
+                    let slot = in_runs(&self.runs, &key).await?.and_then(Entry::into_slot);
+                    (key, slot.filter(|slot| !slot.extents().is_empty()))
+                }
+                Items::InLog(unlisted) => {
+                    let keys = unlisted.insert(BTreeSet::new());
+                    for run in &self.runs {
+                        keys.extend(run.large_keys(..).await?.into_iter().map(|(key, _)| key));
+                    }
+                    continue;
+                }
+            };
+            if let Some(slot) = slot.filter(|_| self.selection.as_ref().is_none_or(|selects| selects(&key))) {
                 return Ok(Some((key, slot)));
             }
         }
-        Ok(None)
+    }
+
+    /// The section as files, if all can be copied. Those of a trimmed space may be mostly garbage.
+    fn files(&self) -> Option<Vec<RunExport<R>>> {
+        let is_complete = self.floor.is_empty() && self.selection.is_none();
+        let log_bytes: u64 = self.runs.iter().flat_map(|run| run.segments().values()).sum();
+        self.runs
+            .iter()
+            .map(RunExport::new)
+            .collect::<Option<_>>()
+            .filter(|_| is_complete && log_bytes <= LISTED_BYTES_MAX)
     }
 }
 
@@ -81,10 +123,8 @@ impl<R: Runtime> SnapshotSource<R> {
         let sections = state.indexes().map(|(space, index)| {
             let floor = state.spaces.durable_floor(space);
             let cursor = MergeCursor::over_runs(&inner.runtime, index.runs(), &floor, Use::Merge);
-            // The files of a trimmed space may be mostly garbage.
-            let runs =
-                index.runs().iter().map(RunExport::new).collect::<Option<_>>().filter(|_| floor.is_empty());
-            Section { space, floor, cursor, runs, waiting: None }
+            let (runs, items) = (index.runs().to_vec(), Items::All(cursor));
+            Section { space, floor, runs, items, selection: None, waiting: None }
         });
         let sections = Some(sections.collect());
         let floor = inner.take_number();
@@ -131,10 +171,27 @@ impl<R: Runtime> SnapshotSource<R> {
         // The receiver presumably has the same reserve. It must also be able to merge the files, and to catch up.
         let bytes_max = free_bytes.saturating_sub(self.inner.options.reserve_bytes) / 4;
         let Some(sections) = &mut self.sections else { return };
-        let runs = sections.iter().flat_map(|section| section.runs.iter().flatten());
-        if runs.map(|run| run.record().length).sum::<u64>() <= bytes_max {
-            sections.retain_mut(|section| section.runs.take().map(|runs| self.runs.extend(runs)).is_none());
+        let files = sections.iter().filter_map(Section::files).flatten();
+        if files.map(|run| run.record().length).sum::<u64>() > bytes_max {
+            return;
         }
+        for section in sections {
+            if let Some(files) = section.files() {
+                self.runs.extend(files);
+                section.items = Items::InLog(None);
+            }
+        }
+    }
+
+    /// Restricts the snapshot to the keys that `selection` returns for each space; `None` omits a space. Call this before
+    /// reading. The log cannot bring such a part up to date, so it is no longer retained.
+    pub fn select(&mut self, selection: impl Fn(Space) -> Option<KeyPredicate>) {
+        self.release_log();
+        let Some(sections) = &mut self.sections else { return };
+        sections.retain_mut(|section| {
+            section.selection = selection(section.space);
+            section.selection.is_some()
+        });
     }
 
     /// The next part of a file, which exceeds `bytes` by at most one read; `None` after the last. After an error, or if
@@ -175,15 +232,19 @@ impl<R: Runtime> SnapshotSource<R> {
         self.sections = Some(sections);
         Ok(items)
     }
-}
 
-impl<R: Runtime> Drop for SnapshotSource<R> {
-    fn drop(&mut self) {
+    fn release_log(&self) {
         self.inner.floors.borrow_mut().remove(&self.floor);
         if let Some(state) = self.inner.shards.borrow_mut().get_mut(&self.shard) {
             state.release(self.floor, self.inner.options.entries_retained);
         }
         self.inner.maintenance_wake.notify();
+    }
+}
+
+impl<R: Runtime> Drop for SnapshotSource<R> {
+    fn drop(&mut self) {
+        self.release_log();
     }
 }
 
@@ -200,7 +261,7 @@ async fn read_items<R: Runtime>(
     }
     let (mut chosen, mut bytes) = (Vec::new(), 0);
     while let Some((key, slot)) =
-        section.next().await.inspect_err(|error| inner.report_index(shard, error))?
+        section.next(&inner.runtime).await.inspect_err(|error| inner.report_index(shard, error))?
     {
         let is_plain = space == Space::DATA && slot.deadline.is_none();
         bytes += key.len() as u64 + slot.value_length() + if is_plain { 0 } else { ITEM_OVERHEAD_BYTES };

@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_engine::{CheckpointMeta, HardState, LogError, Options, RunPart, SnapshotItem, Term};
+use krita_engine::{
+    Change, CheckpointMeta, HardState, LogError, Options, RunPart, SnapshotItem, Space, Term,
+};
 
 use crate::common::contents::read_snapshot;
 use crate::common::*;
@@ -160,8 +162,8 @@ fn snapshots(keys: u64, value: Vec<u8>) -> (Snapshot, Vec<SnapshotItem>) {
 
 #[test]
 fn copy_of_a_copy_has_the_same_items_and_finds_its_keys() {
-    // A value in the log keeps the data from travelling as files, but not the index.
-    for (value_bytes, items) in [(10, 0), (40_000, 2_999)] {
+    // Only a value that is in the log travels as an item.
+    for (value_bytes, items) in [(10, 0), (40_000, 1)] {
         let (mut snapshot, expected) = snapshots(3_000, vec![7; value_bytes]);
         for seed in [2, 3] {
             assert!(snapshot.items.len() == items && !snapshot.parts.is_empty());
@@ -182,7 +184,7 @@ fn copy_of_a_copy_has_the_same_items_and_finds_its_keys() {
 
 #[test]
 fn power_cut_during_a_copy_leaves_nothing_or_everything() {
-    let ((snapshot, expected), mut outcomes) = (snapshots(150, vec![7]), [0, 0]);
+    let ((snapshot, expected), mut outcomes) = (snapshots(150, vec![7; 40_000]), [0, 0]);
     for seed in 0..40 {
         let world = World::new(seed);
         let installing = install(create(&world, options()), snapshot.clone());
@@ -215,4 +217,50 @@ fn altered_or_truncated_file_is_refused_and_deleted() {
     }
     world.simulation.run_for(Duration::from_secs(1));
     assert!(world.files("run-").is_empty());
+}
+
+#[test]
+fn copied_pointers_never_refer_to_the_new_log() {
+    let world = World::new(1);
+    let store = loaded(&world, 1_500);
+    let (snapshot, expected) = world.run(async move {
+        let large = |number| Operation::Put(key(number), vec![1; 40_000].into());
+        write(&store, &[large(1), large(2), large(3)], None).await;
+        checkpoint(&store).await.unwrap();
+        write(&store, &[Operation::Delete(key(1)), Operation::Put(key(2), vec![2].into())], None).await;
+        checkpoint(&store).await.unwrap();
+        (export(store.clone(), u64::MAX).await, content(&store, SHARD).await)
+    });
+    assert!(snapshot.items.iter().map(|item| &item.key).eq([&key(3)]));
+    let world = World::new(2);
+    let store = create(&world, roomy());
+    world.run(async move {
+        install(store.clone(), snapshot).await.unwrap();
+        assert!(content(&store, SHARD).await == expected);
+        store.merge_all_runs(SHARD).await.unwrap();
+        assert!(content(&store, SHARD).await == expected);
+    });
+}
+
+#[test]
+fn predicate_tombstone_costs_one_rewrite_and_spares_later_puts_and_earlier_views() {
+    let world = World::new(1);
+    let store = loaded(&world, KEYS);
+    world.simulation.run_for(Duration::from_secs(5));
+    let (before, deleting) = (store.statistics(), store.clone());
+    world.run(async move {
+        let (store, view) = (&deleting, deleting.pinned(SHARD).unwrap());
+        let (index, mut batch) = (store.last_index(SHARD).unwrap().next(), store.batch());
+        batch.entry(SHARD, entry(index.0, 1, &[]));
+        store.write(batch).await.unwrap();
+        store.apply(SHARD, index, [Change::DeleteWhere { space: Space::DATA, predicate: vec![2, 1].into() }]);
+        write(store, &[Operation::Put(key(1), vec![1].into())], None).await;
+        assert_eq!(store.checkpoint_due(|_| true), Some(SHARD));
+        checkpoint(store).await.unwrap();
+        assert_eq!(content(store, SHARD).await.len() as u64, KEYS / 2 + 1);
+        assert_eq!(view.scan(&[], None, usize::MAX).await.unwrap().len() as u64, KEYS);
+    });
+    world.simulation.run_for(Duration::from_secs(5));
+    assert_eq!((store.has_predicate_tombstones(SHARD), store.keys_estimate(SHARD)), (false, KEYS / 2 + 1));
+    assert!(store.statistics().run_bytes_written - before.run_bytes_written < before.run_bytes * 3 / 5);
 }

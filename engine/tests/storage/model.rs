@@ -251,7 +251,7 @@ impl Driver {
     async fn create(&self, id: ShardId) {
         let fresh = Known {
             replica: self.random.below(1 << 30),
-            kinds: EXTENDED + u8::from(self.random.chance(0.4)),
+            kinds: [EXTENDED, EXTENDED, EXTENDED, PURGING, PURGING + 1][self.random.below(5) as usize],
             checkpoint: CheckpointMeta {
                 configuration: Bytes::from(vec![7; self.random.below(40) as usize * 1000]),
                 ..CheckpointMeta::default()

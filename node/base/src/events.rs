@@ -5,6 +5,8 @@
 pub const BECAME_LEADER: &str = "became_leader";
 /// A replica installed a Raft snapshot.
 pub const SNAPSHOT_INSTALLED: &str = "snapshot_installed";
+/// The new shard of a split installed its seed.
+pub const SEED_INSTALLED: &str = "seed_installed";
 /// A follower truncated entries that conflict with its leader's.
 pub const LOG_TRUNCATED: &str = "log_truncated";
 /// A node moves shards to the logs of new cores.

@@ -550,7 +550,10 @@ impl Machine {
             Change::Delete { key } => (2 << 32, key, Deadline::NONE),
             Change::Touch { key, deadline } => (5 << 32, key, *deadline),
             Change::Renew { key, deadline } => (6 << 32, key, *deadline),
-            Change::Insert { .. } | Change::Remove { .. } | Change::Trim { .. } => return,
+            Change::Insert { .. }
+            | Change::Remove { .. }
+            | Change::Trim { .. }
+            | Change::DeleteWhere { .. } => return,
         };
         self.mix(version, what, key);
         if !deadline.is_none() {

@@ -52,7 +52,8 @@ impl Shard {
                 | Change::Renew { .. }
                 | Change::Insert { .. }
                 | Change::Remove { .. }
-                | Change::Trim { .. } => None,
+                | Change::Trim { .. }
+                | Change::DeleteWhere { .. } => None,
             };
         }
         applied

@@ -83,6 +83,8 @@ pub enum Waiting {
     ForLeader,
     /// The job waits for the new replica to catch up.
     ForCatchUp,
+    /// The job waits for the first replica of a split's new shard to get its data.
+    ForSeed,
     /// The job waits for the shard to leave its joint configuration, which the shard does automatically.
     ForJointEnd,
     /// The job waits for a voter that can take the leadership, or for more live voters.

@@ -221,7 +221,7 @@ impl<R: Runtime> Core<R> {
         let view_finder = ViewFinder::new(&handles);
         let backup = BackupService::new(&handles, stages.admission.clone());
         let indexer = Rc::new(Indexer::new(&handles, replication.disk_space.clone()));
-        let transfers = Rc::new(Transfers::new(&handles, replication.disk_space.clone()));
+        let transfers = Rc::new(Transfers::new(&handles, &replication));
         let transfer_driver = Rc::new(TransferDriver::new(&handles));
         let hash_tags = Rc::new(HashTags::new(&handles));
         let cluster = ClusterServices::new(&handles, memory.clone());

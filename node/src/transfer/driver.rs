@@ -10,7 +10,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::select;
+use futures_util::future::{join, select};
 use krita_node_api::context::Lifecycle;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::transfer::{TransferAction, TransferId};
@@ -24,7 +24,7 @@ use krita_runtime::{Instant, Runtime, TaskClass};
 
 use crate::cluster::host::{MetaGroup, ShardRequests};
 use crate::transfer::RETRY_INTERVAL;
-use crate::transfer::plan::{Next, Situation, is_unused};
+use crate::transfer::plan::{Next, Situation, is_unused, may_seed};
 use crate::transfer::recovery::{Conflict, RESET_RETRY_INTERVAL, check_reset};
 use crate::transfer::remote::{Remote, Report};
 
@@ -260,6 +260,16 @@ impl<'a, R: Runtime, H: MetaGroup + ShardRequests> JobDriver<'a, R, H> {
     fn remote(&self, shard: ShardNumber) -> Remote<'a, H> {
         Remote { host: self.host, shard, id: TransferId(self.number.0) }
     }
+}
+
+/// Whether a shard's members must not change yet, because it is about to get a seed.
+pub(crate) async fn awaits_seed(host: &impl ShardRequests, state: &MetaState, shard: ShardNumber) -> bool {
+    let Some((number, transfer)) = state.transfers().find(|(_, it)| it.target == shard) else { return false };
+    let Some(job) = state.job(number).filter(|job| may_seed(state, job, &transfer)) else { return false };
+    let inspect = async |shard| Remote { host, shard, id: TransferId(number.0) }.inspect().await.ok();
+    let (source, target) = join(inspect(transfer.source), inspect(shard)).await;
+    let (source, target) = (source.as_ref(), target.as_ref());
+    Situation { state, job, transfer, source, target, target_silence: Duration::ZERO }.awaits_seed()
 }
 
 fn is_emptied(number: ShardNumber, shard: &Shard) -> bool {

@@ -11,7 +11,7 @@
 //! | `service` | Both leaders | Serves the `Transfer` requests of the driver and of the source |
 //! | `remote` | | Sends those requests |
 //! | `sender` | The source's leader | Sends the imports, seals, and orders the take-over |
-//! | `export`, `cursor`, `pacing` | | What the sender sends, where it continues, and when |
+//! | `seed`, `export`, `cursor`, `pacing` | | What the sender sends, where it continues, and when |
 //! | `upkeep` | Any leader | Purges leftovers |
 //! | `recovery` | Any leader | Follows the map after a forced recovery, if that loses no keys |
 //! | `leader` | | A task's access to the replica, for one term |
@@ -26,7 +26,10 @@ use krita_node_machine::ownership::Stage;
 use krita_node_replica::context::{Handles, LeaderHandle, ReplicaSet, ShardTasks};
 use krita_node_replica::peers::Peers;
 use krita_node_replica::replica::Replica;
+use krita_node_replica::replication::Replication;
+use krita_node_replica::replication::checkpointer::Checkpointer;
 use krita_node_replica::replication::disk_space::DiskSpaceMonitor;
+use krita_node_replica::replication::seed_receiver::SeedReceiver;
 use krita_runtime::{Runtime, TaskClass};
 
 use crate::cluster::host::ShardRequests;
@@ -41,13 +44,14 @@ mod pacing;
 mod plan;
 mod recovery;
 mod remote;
+mod seed;
 mod sender;
 mod service;
 #[cfg(test)]
 mod tests;
 mod upkeep;
 
-pub(crate) use driver::TransferDriver;
+pub(crate) use driver::{TransferDriver, awaits_seed};
 
 /// How long a task rests after a failure, or while it waits for another shard.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
@@ -63,6 +67,8 @@ pub(crate) struct Transfers<R: Runtime> {
     peers: Rc<Peers<R>>,
     metrics: Rc<CoreMetrics>,
     disk_space: Rc<DiskSpaceMonitor<R>>,
+    checkpointer: Rc<Checkpointer<R>>,
+    seeds: SeedReceiver<R>,
     tasks: ShardTasks,
 }
 
@@ -74,7 +80,7 @@ enum Work {
 }
 
 impl<R: Runtime> Transfers<R> {
-    pub(crate) fn new(handles: &Handles<'_, R>, disk_space: Rc<DiskSpaceMonitor<R>>) -> Self {
+    pub(crate) fn new(handles: &Handles<'_, R>, replication: &Replication<R>) -> Self {
         Self {
             runtime: handles.runtime.clone(),
             node: handles.node.clone(),
@@ -84,13 +90,20 @@ impl<R: Runtime> Transfers<R> {
             meta: handles.meta.clone(),
             peers: handles.peers.clone(),
             metrics: handles.metrics.clone(),
-            disk_space,
+            disk_space: replication.disk_space.clone(),
+            checkpointer: replication.checkpointer.clone(),
+            seeds: SeedReceiver::new(
+                handles.runtime.clone(),
+                handles.replicas.clone(),
+                replication.snapshot_receiver.clone(),
+            ),
             tasks: ShardTasks::default(),
         }
     }
 
     /// Starts a task for each shard that has work. Reads nothing from disk, and proposes nothing.
     pub(crate) fn tick(self: &Rc<Self>, host: &(impl ShardRequests + Clone + 'static)) {
+        self.seeds.expire();
         let tasks = self.tasks.begin(&self.replicas, |replica| {
             self.work_of(replica).map(|work| (Leader::new(self.clone(), replica), work))
         });

@@ -7,10 +7,11 @@ use std::time::Duration;
 
 use krita_node_machine::command::transfer::{Outgoing, TransferAction, TransferId};
 use krita_node_machine::ownership::Stage;
-use krita_node_meta::planner::admission::{NO_SPACE, has_voters, needed_bytes};
+use krita_node_meta::planner::admission::{NO_SPACE, has_nodes, has_voters, needed_bytes};
 use krita_node_meta::{
     Job, JobKind, JobState, MemberState, MetaState, ShardNumber, Transfer, TransferKind, TransferPhase,
 };
+use krita_proto::feature::Feature;
 
 use crate::transfer::recovery::is_erased;
 use crate::transfer::remote::Report;
@@ -71,6 +72,27 @@ impl Situation<'_> {
         }
     }
 
+    /// Whether the target should keep its single replica for now, so that it can install a seed.
+    pub(super) fn awaits_seed(&self) -> bool {
+        // If nodes or disk space are short, the split copies nothing until it has all its replicas and has checked their disks.
+        let can_start = || {
+            has_nodes(self.state, &self.transfer)
+                && self.source.is_none_or(|it| {
+                    it.free_bytes > needed_bytes(self.state, &self.transfer, it.stored_bytes)
+                })
+        };
+        // A second member would end a running seed, so one missing report must not admit it.
+        may_seed(self.state, self.job, &self.transfer)
+            && self.has_live_quorum(self.transfer.source)
+            && matches!(self.side(self.source), Side::Unavailable | Side::NotStarted | Side::Started)
+            && match self.side(self.target) == Side::NotStarted {
+                true => can_start(),
+                false => {
+                    self.target.is_none_or(|it| it.ownership.accepts_seed(TransferId(self.job.number.0)))
+                }
+            }
+    }
+
     fn before_switch(&self, source: Side, target: Side) -> Next {
         let is_cancelling = self.job.state == JobState::Cancelling;
         match source {
@@ -109,7 +131,7 @@ impl Situation<'_> {
             Side::NotStarted if [source.has_hash_tags, target.has_hash_tags] != [uses_tags; 2] => Next::Wait,
             Side::NotStarted if is_purging => Next::Wait,
             Side::NotStarted if target.free_bytes <= needed_bytes => Next::Fail(NO_SPACE),
-            Side::NotStarted if !has_voters(self.state, &self.transfer) => Next::Wait,
+            Side::NotStarted if !has_voters(self.state, &self.transfer) && !self.awaits_seed() => Next::Wait,
             Side::NotStarted => self.order_target(TransferAction::Accept(range)),
             Side::Started if target.free_bytes == 0 => Next::Fail(NO_SPACE),
             Side::Started if source_side == Side::NotStarted => {
@@ -193,11 +215,15 @@ impl Situation<'_> {
     /// Whether a split's target lacks a quorum. The source still has all of the target's data, so the split is
     /// cancelled.
     fn is_new_shard_lost(&self) -> bool {
-        let Some(shard) = self.state.map().shard(self.transfer.target) else { return false };
+        self.transfer.kind == TransferKind::Split
+            && (!self.has_live_quorum(self.transfer.target) || self.target_silence >= NEW_SHARD_TIMEOUT)
+    }
+
+    fn has_live_quorum(&self, shard: ShardNumber) -> bool {
+        let Some(shard) = self.state.map().shard(shard) else { return false };
         let members = shard.voters().filter_map(|voter| self.state.member(voter.node()));
         let live = members.filter(|member| !member.is_down() && member.state != MemberState::Retired).count();
-        self.transfer.kind == TransferKind::Split
-            && (2 * live <= shard.voters().count() || self.target_silence >= NEW_SHARD_TIMEOUT)
+        2 * live > shard.voters().count()
     }
 
     fn reset(&self, shard: ShardNumber) -> Next {
@@ -211,6 +237,19 @@ impl Situation<'_> {
     fn order_target(&self, action: TransferAction) -> Next {
         Next::Order(self.transfer.target, action)
     }
+}
+
+/// Whether the metadata allows a seed for this transfer.
+pub(super) fn may_seed(state: &MetaState, job: &Job, transfer: &Transfer) -> bool {
+    is_seedable(state, transfer.target)
+        && (job.state, transfer.kind, transfer.phase)
+            == (JobState::Running, TransferKind::Split, TransferPhase::Copying)
+}
+
+/// Whether all nodes know seeds, and the shard's members have never changed. A map that lacks the shard is outdated.
+pub(super) fn is_seedable(state: &MetaState, target: ShardNumber) -> bool {
+    state.feature().0 >= Feature::SeededSplits.version()
+        && state.map().shard(target).is_none_or(|shard| shard.configuration_index == 0)
 }
 
 /// Whether the shard was created for a split that was cancelled, so that it has never owned anything.

@@ -10,13 +10,17 @@ use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_proto::v1::transfer::Action;
+use prost::Message;
 
 use crate::cluster::host::ShardRequests;
+use crate::transfer::sender::Phase;
 use crate::transfer::upkeep::must_purge;
 
 /// The base timeout of a request. It grows with the request's size, so that a large value can cross a slow link.
 const TIMEOUT_MS: u32 = 2_000;
 const BYTES_PER_MS: usize = 256;
+/// The base timeout of a seed's chunk. It is long, because a failure restarts the seed.
+const SEED_TIMEOUT_MS: u32 = 10_000;
 
 /// How long a long poll waits: half of its timeout.
 pub(super) fn poll_duration(timeout: Duration) -> Duration {
@@ -74,6 +78,12 @@ impl<H: ShardRequests> Remote<'_, H> {
         self.send(Some(Action::Command(command)), timeout_ms).await
     }
 
+    /// Succeeds if the chunk is written, or if the shard no longer needs it.
+    pub(super) async fn seed(&self, chunk: v1::SeedChunk) -> Result<Report, Failure> {
+        let timeout_ms = SEED_TIMEOUT_MS + (chunk.encoded_len() / BYTES_PER_MS) as u32;
+        self.send(Some(Action::Seed(chunk)), timeout_ms).await
+    }
+
     async fn send(&self, action: Option<Action>, timeout_ms: u32) -> Result<Report, Failure> {
         Report::from_wire(
             self.host.send_request(&v1::Transfer { shard: self.shard.0, timeout_ms, action }).await?,
@@ -99,6 +109,7 @@ impl Report {
 
     pub(super) fn is_purging(&self) -> bool {
         must_purge(&self.ownership)
+            || self.progress.as_ref().is_some_and(|it| it.phase == Phase::Purging.name())
     }
 
     fn from_wire(reply: v1::TransferReply) -> Result<Self, Failure> {

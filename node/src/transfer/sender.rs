@@ -12,6 +12,8 @@ use krita_node_machine::command::transfer::{ImportBatch, LeaseTtls, Outgoing, Tr
 use krita_node_machine::ownership::{Incoming, Stage};
 use krita_node_machine::sessions::SessionCursor;
 use krita_node_machine::spaces::JOURNAL;
+use krita_node_meta::TransferPhase;
+use krita_node_meta::planner::admission::{WAITING_FOR_REPLICAS, has_voters, job_without_voters};
 use krita_node_replica::context::leader_handle::deposed;
 use krita_node_replica::replica::transfer::Drain;
 use krita_proto::feature::Feature;
@@ -26,7 +28,9 @@ use crate::transfer::cursor::{Cursor, Part};
 use crate::transfer::export::{Exporter, JOURNAL_IMPORT_BYTES_MAX, JOURNAL_PAGES_MAX};
 use crate::transfer::leader::{Leader, STEP_TIMEOUT, pin};
 use crate::transfer::pacing::{CatchUp, SealSchedule, SealTurn, rest_after};
+use crate::transfer::plan::is_seedable;
 use crate::transfer::remote::{Remote, Report, share_of};
+use crate::transfer::seed::Seed;
 use crate::transfer::service::{copied_bytes, ready_indexes};
 
 /// The source cancels a transfer whose journal grows beyond this, for example because the target is down.
@@ -38,6 +42,10 @@ const IMPORTS_PER_TRIM: u32 = 16;
 /// The pause between rounds while the range is unavailable or the leader drains its locks.
 const URGENT_INTERVAL: Duration = Duration::from_millis(10);
 
+/// After this many failed seeds, a leader sends imports. Those can resume, and fetch corrupt values from other replicas.
+const SEED_ATTEMPTS_MAX: u32 = 3;
+/// A split is cancelled if its new shard cannot get voters for this long, because the range is stored twice meanwhile.
+const WITHOUT_VOTERS_MAX: Duration = Duration::from_secs(600);
 /// Only one in this many consecutive failures is logged.
 const FAILURES_PER_WARNING: u32 = 100;
 
@@ -46,6 +54,7 @@ const FAILURES_PER_WARNING: u32 = 100;
 pub(super) enum Phase {
     Copying,
     CatchingUp,
+    WaitingForReplicas,
     WaitingForIndexes,
     WaitingForLocks,
     HandingOver,
@@ -65,6 +74,10 @@ pub(super) struct Sender<'a, R: Runtime, H> {
     range: HashRange,
     /// The target's reply to the last request, unless that failed.
     report: Option<Report>,
+    seed: Option<Seed<R>>,
+    seed_attempts: u32,
+    /// Since when a new target has lacked voters without getting any.
+    without_voters_since: Option<Instant>,
     catch_up: CatchUp,
     schedule: SealSchedule,
     untrimmed_imports: u32,
@@ -77,6 +90,7 @@ impl Phase {
         match self {
             Self::Copying => "copying",
             Self::CatchingUp => "catching up",
+            Self::WaitingForReplicas => WAITING_FOR_REPLICAS,
             Self::WaitingForIndexes => "waiting for indexes",
             Self::WaitingForLocks => "waiting for locks",
             Self::HandingOver => "handing over",
@@ -92,6 +106,9 @@ impl<'a, R: Runtime, H: ShardRequests> Sender<'a, R, H> {
             target: Remote { host, shard: outgoing.target, id },
             range: outgoing.range,
             report: None,
+            seed: None,
+            seed_attempts: 0,
+            without_voters_since: None,
             catch_up: CatchUp::default(),
             schedule: SealSchedule::default(),
             untrimmed_imports: 0,
@@ -163,6 +180,8 @@ impl<'a, R: Runtime, H: ShardRequests> Sender<'a, R, H> {
             }
             SourceStage::Offered => {}
         }
+        // A seed pins files, so it is kept only from one successful chunk to the next.
+        let seed = self.seed.take();
         let report = match self.report.take() {
             Some(report) => report,
             None => self.target.inspect().await?,
@@ -171,6 +190,19 @@ impl<'a, R: Runtime, H: ShardRequests> Sender<'a, R, H> {
         let Stage::Importing(incoming) = report.stage(self.target.id) else { return Ok(RETRY_INTERVAL) };
         if stage == SourceStage::Offered && report.free_bytes == 0 {
             return Ok(RETRY_INTERVAL);
+        }
+        if stage == SourceStage::Offered
+            && report.ownership.accepts_seed(self.target.id)
+            && self
+                .leader
+                .transfers
+                .meta
+                .state()
+                .as_ref()
+                .is_some_and(|state| is_seedable(state, self.target.shard))
+            && (seed.is_some() || self.seed_attempts < SEED_ATTEMPTS_MAX)
+        {
+            return self.send_seed(seed).await;
         }
         let cursor = match (self.resume(incoming, &journal_floor)?, stage) {
             (Some(cursor), _) => cursor,
@@ -215,6 +247,22 @@ impl<'a, R: Runtime, H: ShardRequests> Sender<'a, R, H> {
 
     fn start(&self) -> Result<Cursor, Failure> {
         self.leader.inspect(|replica, _| Cursor::start(self.leader.term(), replica.applied()))
+    }
+
+    /// Sends the next chunk of a seed, or the first of a new one.
+    async fn send_seed(&mut self, seed: Option<Seed<R>>) -> Result<Duration, Failure> {
+        let mut seed = match seed {
+            Some(seed) => seed,
+            None => {
+                self.seed_attempts += 1;
+                Seed::open(self.leader, self.target.id).await?
+            }
+        };
+        let (began, bytes_before) = (self.leader.now(), seed.cursor().bytes);
+        self.report = Some(self.target.seed(seed.next(self.leader).await?).await?);
+        self.set_progress(Phase::Copying, seed.cursor())?;
+        let bytes = self.seed.insert(seed).cursor().bytes - bytes_before;
+        Ok(rest_after(self.leader.now().since(began), bytes))
     }
 
     /// Sends the next keys, history records, idempotency records or claims.
@@ -262,12 +310,16 @@ impl<'a, R: Runtime, H: ShardRequests> Sender<'a, R, H> {
     }
 
     async fn try_to_seal(&mut self) -> Result<Duration, Failure> {
-        let report = match self.report.clone() {
+        let report = match self.report.take() {
             Some(report) => report,
             None => self.target.inspect().await?,
         };
         let Stage::Importing(incoming) = report.stage(self.target.id) else { return Ok(RETRY_INTERVAL) };
         let cursor = &Cursor::decode(&incoming.cursor).ok_or_else(malformed_cursor)?;
+        if report.ownership.range().is_none() && !self.is_new_shard_replicated() {
+            self.set_progress(Phase::WaitingForReplicas, cursor)?;
+            return self.wait_for_voters().await;
+        }
         let is_ready = |id| report.ready_indexes.contains(&id);
         if !self.leader.inspect(|_, machine| ready_indexes(machine).all(is_ready))? {
             self.set_progress(Phase::WaitingForIndexes, cursor)?;
@@ -293,6 +345,25 @@ impl<'a, R: Runtime, H: ShardRequests> Sender<'a, R, H> {
         let is_sealed = self.report.as_ref().is_some_and(can_take_over)
             && self.leader.commit(self.target.id, TransferAction::Seal).await? == Outcome::Finished;
         Ok(if is_sealed { Duration::ZERO } else { URGENT_INTERVAL })
+    }
+
+    /// Whether the new shard of a split has its voters. It gets them after its seed.
+    fn is_new_shard_replicated(&self) -> bool {
+        self.leader.transfers.meta.state().as_ref().is_some_and(|state| {
+            let transfer = state.transfers().find(|(job, _)| job.0 == self.target.id.0);
+            transfer.is_some_and(|(_, it)| it.phase == TransferPhase::Switched || has_voters(state, &it))
+        })
+    }
+
+    async fn wait_for_voters(&mut self) -> Result<Duration, Failure> {
+        let (now, source) = (self.leader.now(), self.leader.shard());
+        let stuck =
+            self.leader.transfers.meta.state().as_ref().and_then(|state| job_without_voters(state, source));
+        self.without_voters_since = stuck.map(|_| self.without_voters_since.unwrap_or(now));
+        match self.without_voters_since.is_some_and(|since| now.since(since) >= WITHOUT_VOTERS_MAX) {
+            true => self.cancel("too few nodes can take a replica of the new shard").await,
+            false => Ok(RETRY_INTERVAL),
+        }
     }
 
     fn on_sealed(&mut self) -> Result<(), Failure> {

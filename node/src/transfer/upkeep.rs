@@ -5,8 +5,9 @@ use std::time::Duration;
 use krita_engine::Slot;
 use krita_node_base::failure::Failure;
 use krita_node_machine::Outcome;
-use krita_node_machine::command::transfer::{Purge, TransferAction};
+use krita_node_machine::command::transfer::{Purge, TransferAction, TransferId};
 use krita_node_machine::ownership::{Ownership, Stage};
+use krita_proto::feature::Feature;
 use krita_proto::keys::successor;
 use krita_proto::v1;
 use krita_runtime::Runtime;
@@ -16,6 +17,11 @@ use crate::transfer::export::page_from;
 use crate::transfer::leader::{Leader, pin};
 use crate::transfer::pacing::{rest_after, rest_for_garbage};
 use crate::transfer::sender::Phase;
+
+/// Above this average size, keys are purged in batches. They are few, and the log's garbage collection must keep up.
+const PACED_KEY_BYTES: u64 = 16 << 10;
+/// How long a purge waits for the merge that frees its space. The merge may not fit on the disk.
+const MERGE_WAIT_MAX: Duration = Duration::from_secs(300);
 
 /// Whether the shard has leftovers to delete. A shard that owns nothing is removed instead, unless it has reopened its
 /// transfer.
@@ -47,6 +53,14 @@ async fn purge_page<R: Runtime>(leader: &Leader<R>) -> Result<Option<Duration>, 
     let (id, phase) = (ownership.last_transfer(), Phase::Purging.name().to_owned());
     let progress = v1::TransferProgress { job: id.0, phase, ..Default::default() };
     leader.change(|replica| replica.transfer_mut().set_progress(Some(progress)))?;
+    let has_large_values = leader.inspect(|replica, _| {
+        let (store, shard) = (replica.store(), replica.engine_shard());
+        store.data_bytes(shard) > store.keys_estimate(shard) * PACED_KEY_BYTES
+    })?;
+    if leader.transfers.meta.feature() >= Feature::SeededSplits.version() && !has_large_values {
+        drop(view);
+        return purge_all(leader, id).await.map(|()| None);
+    }
     let page = page_from(&view?, &leftovers.next).await?;
     let (keys, slots): (Vec<_>, Vec<_>) =
         page.items.into_iter().filter(|(key, _)| !ownership.owns_key(key)).unzip();
@@ -58,4 +72,21 @@ async fn purge_page<R: Runtime>(leader: &Leader<R>) -> Result<Option<Duration>, 
     }
     let pressure = leader.inspect(|replica, _| replica.store().garbage_pressure())?;
     Ok(Some(rest_after(leader.now().since(began), 0) + rest_for_garbage(log_bytes, pressure)))
+}
+
+/// Deletes all leftovers with one entry. Then waits for this replica's merge, because the planner trusts the shard's
+/// size once the purge has ended.
+async fn purge_all<R: Runtime>(leader: &Leader<R>, id: TransferId) -> Result<(), Failure> {
+    let (store, shard) = leader.inspect(|replica, _| (replica.store().clone(), replica.engine_shard()))?;
+    let (keys_before, until) = (store.keys_estimate(shard), leader.now() + MERGE_WAIT_MAX);
+    leader.commit(id, TransferAction::PurgeAll).await?;
+    while leader.inspect(|_, _| store.has_predicate_tombstones(shard))? && leader.now() < until {
+        leader.rest(RETRY_INTERVAL).await;
+    }
+    leader
+        .transfers
+        .metrics
+        .transfers
+        .count_purged(keys_before.saturating_sub(store.keys_estimate(shard)) as usize);
+    Ok(())
 }

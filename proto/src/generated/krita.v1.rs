@@ -6430,7 +6430,7 @@ pub struct Transfer {
     pub shard: u32,
     #[prost(uint32, tag = "2")]
     pub timeout_ms: u32,
-    #[prost(oneof = "transfer::Action", tags = "3, 4, 5")]
+    #[prost(oneof = "transfer::Action", tags = "3, 4, 5, 6")]
     pub action: ::core::option::Option<transfer::Action>,
 }
 /// Nested message and enum types in `Transfer`.
@@ -6448,7 +6448,30 @@ pub mod transfer {
         /// existing ones have ended.
         #[prost(uint64, tag = "5")]
         Drain(u64),
+        /// Sent to the new shard of a split, while it has one replica. Since feature version 21.
+        #[prost(message, tag = "6")]
+        Seed(super::SeedChunk),
     }
+}
+/// A part of the Raft snapshot with which the new shard of a split starts.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SeedChunk {
+    /// The id of the transfer.
+    #[prost(uint64, tag = "1")]
+    pub transfer: u64,
+    /// Chosen at random for each attempt.
+    #[prost(fixed64, tag = "2")]
+    pub attempt: u64,
+    /// Consecutive, starting at 0.
+    #[prost(uint64, tag = "3")]
+    pub sequence: u64,
+    #[prost(message, repeated, tag = "4")]
+    pub items: ::prost::alloc::vec::Vec<SnapshotItem>,
+    /// Only in the last chunk: what the new shard inherits from the source's state machine, and the sender's cursor.
+    #[prost(bytes = "bytes", tag = "5")]
+    pub machine: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "6")]
+    pub cursor: ::prost::bytes::Bytes,
 }
 /// The shard's state after the action, confirmed by a quorum.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -261,6 +261,9 @@ pub fn command_examples() -> Vec<Vec<u8>> {
 /// Decodes a shard's sessions and transactions from a checkpoint or a snapshot. A decoded state must also apply
 /// commands.
 pub fn machine(input: &[u8]) {
+    if let Some(matches) = krita_node::machine::ownership::decode_predicate(&input.to_vec().into()) {
+        matches(input);
+    }
     let Ok(mut machine) = Machine::decode(input) else { return };
     let again = Machine::decode(&machine.encode()).expect("an encoded value decodes");
     assert_eq!(again, machine, "the state round-trips");

@@ -26,6 +26,7 @@ struct Counts {
     /// How many times a replica became leader, by shard and term. More than once means two leaders.
     leads: BTreeMap<(u64, u64), u32>,
     snapshots_installed: u64,
+    seeds_installed: u64,
     conflicts: u64,
     handoffs: u64,
     corruptions: u64,
@@ -51,6 +52,7 @@ struct Counts {
 pub(crate) struct EventCounts {
     pub(crate) elections: u64,
     pub(crate) snapshots_installed: u64,
+    pub(crate) seeds_installed: u64,
     pub(crate) conflicts: u64,
     pub(crate) handoffs: u64,
     pub(crate) corruptions: u64,
@@ -91,6 +93,7 @@ impl EventLog {
         EventCounts {
             elections: counts.leads.len() as u64,
             snapshots_installed: counts.snapshots_installed,
+            seeds_installed: counts.seeds_installed,
             conflicts: counts.conflicts,
             handoffs: counts.handoffs,
             corruptions: counts.corruptions,
@@ -112,6 +115,7 @@ impl Counts {
         match name {
             events::BECAME_LEADER => *self.leads.entry((fields.shard, fields.term)).or_default() += 1,
             events::SNAPSHOT_INSTALLED => self.snapshots_installed += 1,
+            events::SEED_INSTALLED => self.seeds_installed += 1,
             events::LOG_TRUNCATED => self.conflicts += 1,
             events::LOGS_ADDED => self.handoffs += 1,
             events::CORRUPT_VALUE_READ => self.corruptions += 1,

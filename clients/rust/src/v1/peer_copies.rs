@@ -41,3 +41,34 @@ pub struct SnapshotChunk {
     #[prost(bytes = "bytes", tag = "6")]
     pub machine: bytes::Bytes,
 }
+
+/// A request about a split or a merge, as nodes of release 0.2.0 send it to each other.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct Transfer {
+    /// The number of the shard.
+    #[prost(uint32, tag = "1")]
+    pub shard: u32,
+    /// The time limit.
+    #[prost(uint32, tag = "2")]
+    pub timeout_ms: u32,
+    /// Without an action, the leader only reports its state.
+    #[prost(oneof = "transfer::Action", tags = "3, 4, 5")]
+    pub action: Option<transfer::Action>,
+}
+
+/// The nested types of [`Transfer`].
+pub mod transfer {
+    /// What the shard's leader does.
+    #[derive(Clone, PartialEq, Eq, Hash, prost::Oneof)]
+    pub enum Action {
+        /// Propose this encoded step.
+        #[prost(bytes, tag = "3")]
+        Command(bytes::Bytes),
+        /// Wait for the take-over in the transfer with this id.
+        #[prost(uint64, tag = "4")]
+        AwaitTakeOver(u64),
+        /// Drain the range locks and freezes for the transfer with this id.
+        #[prost(uint64, tag = "5")]
+        Drain(u64),
+    }
+}

@@ -1,10 +1,12 @@
 //! A model of everything that a shard holds: keys, deadlines and secondary key spaces.
 
 use std::collections::BTreeMap;
+use std::rc::Rc;
 
 use bytes::Bytes;
 use krita_engine::{
-    Change, Deadline, EntryRecord, Index, KeyState, ShardId, SnapshotItem, Space, value_checksum,
+    Change, Deadline, EntryRecord, Index, KeyPredicate, KeyState, ShardId, SnapshotItem, Space,
+    value_checksum,
 };
 
 use super::{SimStore, State, changes, content};
@@ -23,6 +25,15 @@ pub struct Contents {
 /// Entries of this kind set deadlines and change the secondary spaces, in addition to the operations in their payload.
 /// Those changes are derived from the entry's index, so replay repeats them.
 pub const EXTENDED: u8 = 3;
+
+/// Some entries of this kind also delete keys by a predicate.
+pub const PURGING: u8 = 4;
+
+/// The predicate `[n, r]` selects the keys whose last byte is `r` modulo `n`.
+pub fn decode_predicate(encoded: &Bytes) -> Option<KeyPredicate> {
+    let [modulus @ 1..=255, residue] = encoded[..] else { return None };
+    Some(Rc::new(move |key| key.last().is_some_and(|last| last % modulus == residue)))
+}
 
 /// A pseudo-random number that depends only on the arguments.
 fn draw(index: Index, purpose: u64) -> u64 {
@@ -81,6 +92,13 @@ impl Contents {
             }
             changes.extend(queue_changes(index));
         }
+        if entry.kind == PURGING && draw(index, 0).is_multiple_of(3) {
+            let predicate = Bytes::from(vec![4, draw(index, 1) as u8 % 4]);
+            changes.extend(
+                [Space::DATA, SPACES[1]]
+                    .map(|space| Change::DeleteWhere { space, predicate: predicate.clone() }),
+            );
+        }
         changes.iter().for_each(|change| self.follow(index, change.clone()));
         changes
     }
@@ -98,6 +116,12 @@ impl Contents {
             Change::Delete { key } => self.set_deadline(key, Deadline::NONE),
             Change::Insert { space, key, value } => drop(self.items.insert((space, key), value)),
             Change::Remove { space, key } => drop(self.items.remove(&(space, key))),
+            Change::DeleteWhere { space, predicate } => {
+                let matches = decode_predicate(&predicate).unwrap();
+                self.keys.retain(|key, _| space != Space::DATA || !matches(key));
+                self.deadlines.retain(|key, _| space != Space::DATA || !matches(key));
+                self.items.retain(|(other, key), _| space != *other || !matches(key));
+            }
             Change::Trim { space, below } => {
                 let floor = self.floors.entry(space).or_default();
                 *floor = below.max(floor.clone());

@@ -16,6 +16,7 @@ pub enum TransferRequest {
     Propose(Bytes),
     AwaitTakeOver(TransferId),
     Drain(TransferId),
+    Seed(v1::SeedChunk),
 }
 
 impl TransferRequest {
@@ -25,6 +26,7 @@ impl TransferRequest {
             Some(v1::transfer::Action::Command(command)) => Self::Propose(command),
             Some(v1::transfer::Action::AwaitTakeOver(id)) => Self::AwaitTakeOver(TransferId(id)),
             Some(v1::transfer::Action::Drain(id)) => Self::Drain(TransferId(id)),
+            Some(v1::transfer::Action::Seed(chunk)) => Self::Seed(chunk),
         }
     }
 }

@@ -8,7 +8,8 @@
 //!      0     1  step: 70 = accept, 71 = offer, 72 = import, 73 = trim the journal, 74 = seal, 75 = cancel,
 //!               76 = take over, 77 = release, 78 = abandon, 79 = purge, 80 = reset, 81 = reopen; since feature
 //!               version 16: 82 = import in which the TTL of each lease is what remains of it;
-//!               since feature version 18: 150 = import with claims, 151 = take over with unique indexes
+//!               since feature version 18: 150 = import with claims, 151 = take over with unique indexes;
+//!               since feature version 21: 83 = purge all
 //!      1     8  transfer id, not 0
 //!      9     4  the shard whose log this is
 //!     13     4  number of slices
@@ -56,7 +57,7 @@ pub const TRANSFER_ITEMS_MAX: usize = OPERATIONS_MAX;
 /// The longest cursor of an import, and the longest position of a purge.
 pub const CURSOR_BYTES_MAX: usize = KEY_BYTES_MAX + 128;
 
-pub(super) const STEPS: RangeInclusive<u8> = ACCEPT..=TIMED_IMPORT;
+pub(super) const STEPS: RangeInclusive<u8> = ACCEPT..=PURGE_ALL;
 pub(super) const UNIQUE_STEPS: RangeInclusive<u8> = IMPORT_WITH_CLAIMS..=TAKE_OVER_UNIQUE;
 
 const ACCEPT: u8 = 70;
@@ -72,6 +73,7 @@ const PURGE: u8 = 79;
 const RESET: u8 = 80;
 const REOPEN: u8 = 81;
 const TIMED_IMPORT: u8 = 82;
+const PURGE_ALL: u8 = 83;
 const IMPORT_WITH_CLAIMS: u8 = 150;
 const TAKE_OVER_UNIQUE: u8 = 151;
 
@@ -122,6 +124,8 @@ pub enum TransferAction {
     Abandon,
     /// Deletes one batch of leftovers: keys that the shard still stores but does not own.
     Purge(Purge),
+    /// Deletes all leftovers and their index entries.
+    PurgeAll,
     /// Ends any transfer, and makes the shard own this range. Only for a forced recovery, which may have lost steps.
     Reset(Option<HashRange>),
     /// Allows a cancelled or abandoned transfer to start again. Used only if the shard map already reflects the
@@ -355,12 +359,14 @@ impl TransferStep {
             | TransferAction::Release
             | TransferAction::Abandon
             | TransferAction::Reopen
+            | TransferAction::PurgeAll
             | TransferAction::Reset(_) => true,
         };
         let is_plain_put =
             |put: &Operation| matches!((&put.action, put.condition), (Action::Put(_), Condition::None));
         // Turning on hash tags can start a purge on a shard that has never taken part in a transfer.
-        let is_id_valid = self.id.0 != 0 || matches!(self.action, TransferAction::Purge { .. });
+        let is_id_valid =
+            self.id.0 != 0 || matches!(self.action, TransferAction::Purge(_) | TransferAction::PurgeAll);
         let is_valid = is_action_valid
             && is_id_valid
             && self.shard != ShardNumber(0)
@@ -407,6 +413,7 @@ impl TransferStep {
             | TransferAction::Cancel
             | TransferAction::Release
             | TransferAction::Abandon
+            | TransferAction::PurgeAll
             | TransferAction::Reopen => 0,
         };
         8 + 4 + 4 + action_bytes
@@ -449,6 +456,7 @@ impl TransferStep {
             | TransferAction::Cancel
             | TransferAction::Release
             | TransferAction::Abandon
+            | TransferAction::PurgeAll
             | TransferAction::Reopen => {}
         }
     }
@@ -482,6 +490,7 @@ impl TransferStep {
                 next: take_string(reader, "position")?,
                 keys: take_keys(reader)?,
             }),
+            PURGE_ALL => TransferAction::PurgeAll,
             RESET => TransferAction::Reset(take_optional_range(reader)?),
             REOPEN => TransferAction::Reopen,
             kind => return Err(CommandError::UnknownStep(kind)),
@@ -516,6 +525,7 @@ impl TransferAction {
             Self::Release => RELEASE,
             Self::Abandon => ABANDON,
             Self::Purge(_) => PURGE,
+            Self::PurgeAll => PURGE_ALL,
             Self::Reset(_) => RESET,
             Self::Reopen => REOPEN,
         }

@@ -365,9 +365,11 @@ impl Machine {
                 Cause::Write => Some((recorded(key)?, Event::Delete)),
                 Cause::Expiry => Some((recorded(key)?, Event::Expire)),
             },
-            Change::Renew { .. } | Change::Insert { .. } | Change::Remove { .. } | Change::Trim { .. } => {
-                None
-            }
+            Change::Renew { .. }
+            | Change::Insert { .. }
+            | Change::Remove { .. }
+            | Change::Trim { .. }
+            | Change::DeleteWhere { .. } => None,
         }
     }
 }

@@ -354,7 +354,8 @@ pub fn written(change: &Change) -> Option<(&Bytes, Option<&Bytes>)> {
         | Change::Renew { .. }
         | Change::Insert { .. }
         | Change::Remove { .. }
-        | Change::Trim { .. } => None,
+        | Change::Trim { .. }
+        | Change::DeleteWhere { .. } => None,
     }
 }
 

@@ -121,6 +121,8 @@ fn changed_key(change: &Change) -> Option<&Bytes> {
         | Change::Delete { key }
         | Change::Touch { key, .. }
         | Change::Renew { key, .. } => Some(key),
-        Change::Insert { .. } | Change::Remove { .. } | Change::Trim { .. } => None,
+        Change::Insert { .. } | Change::Remove { .. } | Change::Trim { .. } | Change::DeleteWhere { .. } => {
+            None
+        }
     }
 }

@@ -34,9 +34,13 @@ use crate::sessions::UNSLICED;
 
 mod guard;
 pub mod journal;
+mod predicate;
+mod seed;
 mod steps;
 #[cfg(test)]
 mod tests;
+
+pub use predicate::decode_predicate;
 
 /// The maximum size of the encoded state, in bytes.
 pub(super) const OWNERSHIP_BYTES_MAX: usize =

@@ -119,6 +119,10 @@ impl Machine {
                 changes.push(journal::trim(end));
             }
             (TransferAction::Purge(purge), _) => self.purge(purge, changes)?,
+            (TransferAction::PurgeAll, _) => {
+                self.state().leftovers.take().ok_or(Outcome::Over)?;
+                changes.extend(self.delete_foreign_keys());
+            }
             (TransferAction::Reopen, Stage::Cancelled | Stage::Abandoned) => self.state().stage = Stage::None,
             (TransferAction::Accept(_), Stage::Importing(_) | Stage::TakenOver)
             | (TransferAction::Reopen, Stage::None)
@@ -288,7 +292,7 @@ impl Machine {
         holder.map_or(Ok(()), |holder| Err(Outcome::Locked(holder)))
     }
 
-    fn state(&mut self) -> &mut State {
+    pub(super) fn state(&mut self) -> &mut State {
         self.ownership.state.as_deref_mut().expect("a shard that applies a transfer step is not plain")
     }
 }
@@ -315,6 +319,7 @@ impl State {
             | TransferAction::TakeOver(_)
             | TransferAction::Release
             | TransferAction::Purge(_)
+            | TransferAction::PurgeAll
             | TransferAction::Reset(_) => return Err(Outcome::Over),
         };
         let must_purge_first = self.leftovers.is_some() && stage.moving_range().is_some();

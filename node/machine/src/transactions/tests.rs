@@ -47,7 +47,8 @@ impl Shard {
                 | Change::Renew { .. }
                 | Change::Insert { .. }
                 | Change::Remove { .. }
-                | Change::Trim { .. } => {}
+                | Change::Trim { .. }
+                | Change::DeleteWhere { .. } => {}
             }
         }
         let bytes = self.machine.encode();

@@ -51,7 +51,8 @@ impl Shard {
                 | Change::Renew { .. }
                 | Change::Insert { .. }
                 | Change::Remove { .. }
-                | Change::Trim { .. } => {}
+                | Change::Trim { .. }
+                | Change::DeleteWhere { .. } => {}
             }
         }
         let restarted = Machine::decode(&self.machine.encode()).unwrap();

@@ -1,4 +1,4 @@
-//! The preconditions of a split or a merge: before any data is copied, the target needs enough replicas, and disk space
+//! The preconditions of a split or a merge: before it takes over, the target needs enough replicas, and disk space
 //! on each. The transfer's driver enforces both conditions; a node's status and a dry run report them.
 
 use std::collections::BTreeMap;
@@ -20,12 +20,18 @@ pub fn has_voters(state: &MetaState, transfer: &Transfer) -> bool {
     voters(state, transfer.target) >= needed_voters(state, transfer)
 }
 
-/// The transfer from this shard that is waiting for its target to have more voters, if any.
+/// Whether enough nodes are up for the target's voters.
+pub fn has_nodes(state: &MetaState, transfer: &Transfer) -> bool {
+    usable_members(state).count() >= needed_voters(state, transfer)
+}
+
+/// The transfer from this shard whose target lacks voters and is not getting them, if any.
 pub fn job_without_voters(state: &MetaState, source: ShardNumber) -> Option<JobNumber> {
     let number = state.map().shard(source)?.transfer?;
     let (_, transfer) = state.transfers().find(|(job, _)| *job == number)?;
     let is_waiting = transfer.source == source && transfer.phase == TransferPhase::Copying;
-    (is_waiting && !has_voters(state, &transfer)).then_some(number)
+    let is_growing = state.map().shard(transfer.target)?.job.is_some() && has_nodes(state, &transfer);
+    (is_waiting && !is_growing && !has_voters(state, &transfer)).then_some(number)
 }
 
 /// The numbers of all jobs that wait for their targets to have more voters.
@@ -49,10 +55,14 @@ pub fn free_bytes_for_split(
     transfer: &Transfer,
     free_bytes: &BTreeMap<NodeNumber, u64>,
 ) -> Option<u64> {
-    let usable = state.members().filter(|member| member.state == MemberState::Active && !member.is_down());
-    let mut free: Vec<u64> = usable.filter_map(|member| free_bytes.get(&member.number).copied()).collect();
+    let mut free: Vec<u64> =
+        usable_members(state).filter_map(|member| free_bytes.get(&member.number).copied()).collect();
     free.sort_unstable();
     free.into_iter().rev().nth(needed_voters(state, transfer).saturating_sub(1))
+}
+
+fn usable_members(state: &MetaState) -> impl Iterator<Item = &crate::Member> {
+    state.members().filter(|member| member.state == MemberState::Active && !member.is_down())
 }
 
 fn needed_voters(state: &MetaState, transfer: &Transfer) -> usize {

@@ -350,6 +350,9 @@ impl Describer<'_> {
                 format!("the new replica of {shard} on {node} to catch up"),
                 "A large shard takes a while. If the node is down, start it or cancel the job.",
             ),
+            Waiting::ForSeed => {
+                (format!("a split to fill the first replica of {shard}"), "A large shard takes a while.")
+            }
             Waiting::ForJointEnd => {
                 (format!("{shard} to commit its change of voters"), "If this lasts, check the shard's nodes.")
             }

@@ -7,9 +7,13 @@
 use krita_node_machine::ownership::{Ownership, Stage};
 use krita_proto::ring::HashRange;
 
-/// The upper bound on the estimate; `None` while the shard has no foreign keys.
+/// The upper bound on the estimate.
 #[derive(Default)]
-pub(super) struct KeyCount(Option<u64>);
+pub(super) struct KeyCount {
+    /// The bound from when the shard last began to store foreign keys.
+    bound: Option<u64>,
+    has_foreign_keys: bool,
+}
 
 impl KeyCount {
     /// Called after each transfer step, with the number of keys that were stored before it.
@@ -18,12 +22,17 @@ impl KeyCount {
         let sealed = if let Stage::Sealed(outgoing) = ownership.stage() { outgoing.range.width() } else { 0 };
         // Keys are spread evenly over the ring. The quotient is at most `stored`.
         let owned = (u128::from(stored) * width).checked_div(width + sealed).unwrap_or(0) as u64;
-        self.0 = ownership.has_foreign_keys().then_some(self.0.unwrap_or(owned));
+        if ownership.has_foreign_keys() && !self.has_foreign_keys {
+            self.bound = Some(owned);
+        }
+        self.has_foreign_keys = ownership.has_foreign_keys();
     }
 
-    pub(super) fn estimate(&self, ownership: &Ownership, stored: u64) -> u64 {
+    /// `counts_purged` means that the engine has yet to merge the purged keys away.
+    pub(super) fn estimate(&self, ownership: &Ownership, stored: u64, counts_purged: bool) -> u64 {
         let owns_nothing = !ownership.is_plain() && ownership.range().is_none();
-        if owns_nothing { 0 } else { self.0.map_or(stored, |bound| bound.min(stored)) }
+        let bound = self.bound.filter(|_| self.has_foreign_keys || counts_purged);
+        if owns_nothing { 0 } else { bound.map_or(stored, |bound| bound.min(stored)) }
     }
 }
 
@@ -56,7 +65,7 @@ mod tests {
             let command = WriteCommand::of_transfer(0, step, Vec::new()).unwrap();
             machine.apply(machine.applied_index() + 1, &command, &NoKeys);
             count.observe(machine.ownership(), stored);
-            count.estimate(machine.ownership(), stored)
+            count.estimate(machine.ownership(), stored, false)
         })
     }
 

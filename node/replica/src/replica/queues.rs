@@ -50,7 +50,8 @@ impl QueueChanges {
                 Change::Renew { .. }
                 | Change::Insert { .. }
                 | Change::Remove { .. }
-                | Change::Trim { .. } => continue,
+                | Change::Trim { .. }
+                | Change::DeleteWhere { .. } => continue,
             };
             if key.last_chunk() == Some(SUFFIX) {
                 self.report(command, KeyChange { key, version: applied.version, value, deadline_ms });

@@ -118,7 +118,10 @@ impl<R: Runtime> ShardState<R> {
     /// Approximately how many keys the shard owns. Does no I/O.
     pub fn owned_keys_estimate(&self) -> u64 {
         let stored = self.store().keys_estimate(self.engine_shard());
-        self.machine.data().map_or(stored, |machine| self.key_count.estimate(machine.ownership(), stored))
+        let counts_purged = self.store().has_predicate_tombstones(self.engine_shard());
+        self.machine
+            .data()
+            .map_or(stored, |machine| self.key_count.estimate(machine.ownership(), stored, counts_purged))
     }
 
     /// The approximate size of the index entries, in bytes.

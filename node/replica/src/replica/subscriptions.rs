@@ -75,7 +75,11 @@ fn key_with_new_version(change: &Change) -> Option<&Bytes> {
         | Change::Computed { key, .. }
         | Change::Touch { key, .. }
         | Change::Delete { key } => Some(key),
-        Change::Renew { .. } | Change::Insert { .. } | Change::Remove { .. } | Change::Trim { .. } => None,
+        Change::Renew { .. }
+        | Change::Insert { .. }
+        | Change::Remove { .. }
+        | Change::Trim { .. }
+        | Change::DeleteWhere { .. } => None,
     }
 }
 

@@ -37,6 +37,7 @@ pub mod metadata;
 pub mod node_removal;
 pub mod rebuilder;
 mod retention;
+pub mod seed_receiver;
 pub mod snapshot_receiver;
 pub mod snapshot_sender;
 pub mod suspects;

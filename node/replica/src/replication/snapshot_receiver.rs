@@ -288,6 +288,21 @@ impl<R: Runtime> SnapshotReceiver<R> {
                 return Err(undecodable_machine(error));
             }
         };
+        let index = meta.position.index.0;
+        self.replace_state(shard, installer, meta, checkpoint, machine).await?;
+        tracing::info!(name: events::SNAPSHOT_INSTALLED, shard = shard.0, index, items, "installed a snapshot");
+        Ok(v1::SnapshotReply { accepted: next_sequence, installed: true })
+    }
+
+    /// Ends the installation that the replica has begun. After an error, the replica continues with its old state.
+    pub(super) async fn replace_state(
+        &self,
+        shard: ShardNumber,
+        installer: Installer<R>,
+        meta: SnapshotMeta,
+        checkpoint: CheckpointMeta,
+        machine: ShardMachine,
+    ) -> Result<(), Failure> {
         // Nothing may be written to the shard while its state is replaced: stop new writes, and wait for those in
         // flight.
         let closed = || Failure::not_ready("the shard was closed");
@@ -312,14 +327,7 @@ impl<R: Runtime> SnapshotReceiver<R> {
         }
         let now = raft_time(self.runtime.now());
         self.replicas.with_replica(shard, |replica| replica.finish_install(now, machine, meta));
-        tracing::info!(
-            name: events::SNAPSHOT_INSTALLED,
-            shard = shard.0,
-            index = index.0,
-            items,
-            "installed a snapshot"
-        );
-        Ok(v1::SnapshotReply { accepted: next_sequence, installed: true })
+        Ok(())
     }
 
     /// Fails if the replica's writes wait for disk space. An installation would wait for them, and meanwhile keep
@@ -376,7 +384,7 @@ impl<R: Runtime> SnapshotReceiver<R> {
         }
     }
 
-    fn abort_install(&self, shard: ShardNumber) {
+    pub(super) fn abort_install(&self, shard: ShardNumber) {
         let now = raft_time(self.runtime.now());
         self.replicas.with_replica(shard, |replica| replica.abort_install(now));
     }
@@ -423,7 +431,7 @@ fn space_from_wire(space: u32) -> Space {
     Space(u8::try_from(space).unwrap_or(u8::MAX))
 }
 
-fn item_from_wire(item: v1::SnapshotItem) -> SnapshotItem {
+pub(super) fn item_from_wire(item: v1::SnapshotItem) -> SnapshotItem {
     SnapshotItem {
         space: space_from_wire(item.space),
         deadline: Deadline { at_ms: item.deadline_ms, lease_ms: item.lease_ms },

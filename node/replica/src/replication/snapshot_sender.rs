@@ -392,7 +392,8 @@ fn next_part(machine: &mut Bytes) -> Bytes {
     machine.split_to(machine.len().min(MACHINE_PART_BYTES))
 }
 
-fn item_to_wire(item: SnapshotItem) -> v1::SnapshotItem {
+/// The wire form of an item.
+pub fn item_to_wire(item: SnapshotItem) -> v1::SnapshotItem {
     let SnapshotItem { space, key, version, deadline, checksum, value } = item;
     let (space, deadline_ms, lease_ms) = (u32::from(space.0), deadline.at_ms, deadline.lease_ms);
     v1::SnapshotItem { key, version: version.0, value, checksum, space, deadline_ms, lease_ms }

@@ -49,6 +49,7 @@ pub(crate) fn log_options(config: &Config, log: u16, logs_total: u16) -> krita_e
     options.filter_bytes = share(config.filter_bytes, logs_total);
     options.reserve_bytes = config.disk_reserve_bytes;
     options.regions_of = Some(regions_of);
+    options.decode_predicate = krita_node_machine::ownership::decode_predicate;
     options.checkpoint_after_bytes = config.checkpoint_after_bytes;
     options.inline_value_bytes =
         usize::try_from(config.inline_value_bytes).expect("bounded by the configuration");

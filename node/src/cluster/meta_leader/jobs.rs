@@ -22,6 +22,7 @@ use krita_runtime::Runtime;
 
 use super::health::Health;
 use crate::cluster::host::{MetaGroup, ShardRequests};
+use crate::transfer::awaits_seed;
 
 /// How long a shard's leader has to return its configuration, and to execute a command.
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -118,6 +119,11 @@ impl<R: Runtime> JobDriver<R> {
             if let Some(node) = full_destination(&next, job, health) {
                 progress.full_node = Some(node);
                 next = Next::Propose(Command::CancelJob { job: job.number, expected: job.version });
+            }
+            if let Next::Order(order) = &next
+                && awaits_seed(host, &state, order.shard).await
+            {
+                next = Next::Wait(Waiting::ForSeed);
             }
             let mut failure =
                 view.is_none().then(|| Failure::unavailable("the shard's leader does not respond"));

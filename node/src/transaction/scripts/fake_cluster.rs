@@ -194,7 +194,8 @@ impl FakeCluster {
                     | Change::Renew { .. }
                     | Change::Insert { .. }
                     | Change::Remove { .. }
-                    | Change::Trim { .. } => None,
+                    | Change::Trim { .. }
+                    | Change::DeleteWhere { .. } => None,
                 };
             }
             (self.observer)(number, &command, &applied.outcome);

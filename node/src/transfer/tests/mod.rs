@@ -85,7 +85,7 @@ fn run(test: impl AsyncFnOnce(Rc<Fixture>) + 'static) {
         context.serve(1).await;
         let replication = Replication::new(&context.handles(), context.opener.clone());
         let indexer = Rc::new(Indexer::new(&context.handles(), replication.disk_space.clone()));
-        let transfers = Rc::new(Transfers::new(&context.handles(), replication.disk_space.clone()));
+        let transfers = Rc::new(Transfers::new(&context.handles(), &replication));
         let driver = Rc::new(TransferDriver::new(&context.handles()));
         context.drive_data_shards(replication);
         let fixture = Rc::new(Fixture {

@@ -87,13 +87,43 @@ fn next_after(
 }
 
 #[test]
-fn a_split_waits_for_the_replicas_of_its_new_shard() {
-    let empty = report(None, &[]);
-    assert_eq!(next(&splitting(3), &[], Some(&empty)), Next::Wait);
+fn a_split_starts_only_if_nodes_are_up_for_its_replicas() {
+    let (empty, mut state) = (report(None, &[]), splitting(3));
+    let down =
+        Command::ReportDown { number: NodeNumber(3), expected: version_of(&state, 3), down_since_ms: 1 };
+    apply(&mut state, &down).unwrap();
+    assert_eq!(next(&state, &[], Some(&empty)), Next::Wait);
     assert_eq!(
-        next(&splitting(1), &[], Some(&empty)),
+        next(&splitting(3), &[], Some(&empty)),
         Next::Order(TARGET, TransferAction::Accept(halves().1))
     );
+}
+
+#[test]
+fn seed_starts_only_with_nodes_and_space_but_then_continues_without() {
+    let mut state = splitting(3);
+
+    let awaits = |state: &MetaState, source: Option<&Report>| {
+        [&[][..], &[TransferAction::Accept(halves().1)]].map(|steps| {
+            let (job, (_, transfer)) = (state.job(JOB).unwrap(), state.transfers().next().unwrap());
+            Situation {
+                state,
+                job,
+                transfer,
+                source,
+                target: Some(&report(None, steps)),
+                target_silence: Duration::ZERO,
+            }
+            .awaits_seed()
+        })
+    };
+    let source = report(Some(HashRange::ALL), &[]);
+    assert_eq!([Some(&source), None].map(|source| awaits(&state, source)), [[true; 2]; 2]);
+    assert_eq!(awaits(&state, Some(&Report { free_bytes: 750, ..source.clone() })), [false, true]);
+    let down =
+        Command::ReportDown { number: NodeNumber(3), expected: version_of(&state, 3), down_since_ms: 1 };
+    apply(&mut state, &down).unwrap();
+    assert_eq!(awaits(&state, Some(&source)), [false, true]);
 }
 
 #[test]

@@ -280,6 +280,7 @@ impl Harness {
         counts.add("pages merged from several cores", self.run.event_log.counts().merges_of_cores);
         counts.add("elections", report.elections);
         counts.add("Raft snapshots", report.snapshots);
+        counts.add("seeded shards", self.run.event_log.counts().seeds_installed);
         counts.add("simulated seconds", self.run.simulation.now().as_secs());
         Ok(counts)
     }

@@ -30,7 +30,7 @@ fn every_workload_stays_correct_while_shards_split_and_merge() {
         }
         let of_workloads =
             ["bank transfers", "batches that span slices", "changes", "keys that a query had to return"];
-        for event in ["splits", "merges"].into_iter().chain(of_workloads) {
+        for event in ["splits", "seeded shards", "merges"].into_iter().chain(of_workloads) {
             assert!(total.get(event) > 0, "the seeds had no {event}");
         }
     }

@@ -24,6 +24,7 @@ use crate::spaces::JOURNAL;
 use crate::{KeyVersions, MACHINE_BYTES_MAX, Machine, Outcome};
 
 mod properties;
+mod seeds;
 mod steps;
 mod tags;
 
@@ -86,6 +87,11 @@ impl Engine {
                 self.items.insert((space, key));
             }
             Change::Remove { space, key } => drop(self.items.remove(&(space, key))),
+            Change::DeleteWhere { space, predicate } => {
+                let matches = super::decode_predicate(&predicate).unwrap();
+                self.keys.retain(|key, _| space != Space::DATA || !matches(key));
+                self.items.retain(|(of, key)| space != *of || !matches(key));
+            }
             Change::Trim { space, below } => {
                 self.items.retain(|(of, key)| *of != space || *key >= below);
                 let floor = self.floors.entry(space).or_default();

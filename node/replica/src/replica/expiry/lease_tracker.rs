@@ -73,6 +73,17 @@ impl LeaseTracker {
         self.timers.remaining_ms(lease, now).min(by_clock_ms)
     }
 
+    /// The lease clock as a checkpoint would leave it now, for a shard that inherits the leases.
+    pub fn clock_at(&self, now: Instant, log_time_ms: u64) -> LeaseClock {
+        let mut clock = self.clock.clone();
+        clock.checkpoint(clock.checkpoints(), self.elapsed_ms(now), log_time_ms);
+        clock
+    }
+
+    fn elapsed_ms(&self, now: Instant) -> u32 {
+        u32::try_from(milliseconds(now.since(self.checkpointed_by))).unwrap_or(u32::MAX)
+    }
+
     /// Records that the replica has applied a grant or a renewal.
     pub(super) fn observe_renewal(&mut self, lease: Deadline, now: Instant) {
         self.timers.record(lease, now);
@@ -140,8 +151,7 @@ impl LeaseTracker {
     pub(super) fn begin_checkpoint(&mut self, term: Term, now: Instant) -> Step {
         let first_at = self.proposed.filter(|proposed| proposed.term == term).map_or(now, |it| it.first_at);
         self.proposed = Some(Proposed { term, first_at, last_at: now, is_in_flight: true });
-        let elapsed_ms = u32::try_from(milliseconds(now.since(self.checkpointed_by))).unwrap_or(u32::MAX);
-        Step::CheckpointLeases { after: self.clock.checkpoints(), elapsed_ms }
+        Step::CheckpointLeases { after: self.clock.checkpoints(), elapsed_ms: self.elapsed_ms(now) }
     }
 }
 

@@ -135,7 +135,8 @@ impl Deadlines {
                 | Change::Computed { .. }
                 | Change::Touch { .. }
                 | Change::Remove { .. }
-                | Change::Trim { .. } => {}
+                | Change::Trim { .. }
+                | Change::DeleteWhere { .. } => {}
             }
         }
     }
