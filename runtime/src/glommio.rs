@@ -1,26 +1,40 @@
-//! The production runtime: one glommio executor per core, over io_uring.
+//! The production runtime: one executor per core, by default with glommio over io_uring.
 //!
-//! Only this module uses glommio, clocks, threads, files and sockets directly. Glommio schedules the tasks. All I/O and
-//! waiting goes through one [`ring`] per core, which takes far fewer system calls than glommio's three; see
-//! [`executor`]. The module also hides problems of glommio 0.12 from callers:
+//! Only this module uses glommio, clocks, threads, files and sockets directly. An [`executor`] has two parts, which
+//! [`crate::host`] chooses at startup:
+//!
+//! | Part | Default, only on Linux | Portable fallback |
+//! |---|---|---|
+//! | The [`scheduler`] runs the tasks | glommio | [`run_queues`] |
+//! | The [`reactor`] does all I/O and waiting | [`ring`] | [`poller`] and [`pool`] |
+//!
+//! The other calls that only Linux has are in [`os`]. The module also hides problems of glommio 0.12 from callers:
 //!
 //! - An executor may park although tasks are ready: an event between its poll and its first task is mistaken for
 //!   idleness. [`watchdog`] then interrupts it, and also reports stalls.
 //! - A panic ends one executor silently. [`start`](fn@start) makes each core report its exit.
 //!
 //! Threads: one per core, one watchdog, one helper for blocking file system calls, one for each running name lookup,
-//! and one for signals if requested.
+//! one for signals if requested, and each core's pools if it has no ring.
 
+mod buffer;
 mod clock;
 mod disk;
 mod executor;
 mod helper;
+mod iowait;
 mod mesh;
 mod network;
+mod os;
+mod poller;
+mod pool;
 mod preflight;
 mod random;
+mod reactor;
 mod resolver;
 mod ring;
+mod run_queues;
+mod scheduler;
 mod signals;
 mod start;
 mod tasks;
@@ -31,15 +45,17 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::rc::Rc;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use crate::{CoreId, CoreStatistics, Instant, Rng, Runtime, Spawn, TaskClass, WallTime};
+use crate::host::IoPlan;
+use crate::{CoreId, CoreStatistics, Instant, IoChoice, Rng, Runtime, Spawn, TaskClass, WallTime};
 
-pub use disk::{GlommioBuffer, GlommioFile};
-pub use helper::unpin_thread;
+pub use buffer::GlommioBuffer;
+pub use disk::GlommioFile;
 pub use mesh::GlommioMesh;
 pub use network::{GlommioHandoff, GlommioListener, GlommioStream};
+pub use os::unpin_thread;
 pub use preflight::{Preflight, PreflightError, preflight};
 pub use resolver::set_address_file;
 pub use signals::{Signal, Signals, signals};
@@ -69,6 +85,9 @@ struct CoreState {
 pub(crate) struct NodeState {
     pub(crate) beats: Vec<Arc<CoreBeat>>,
     pub(crate) listeners: ListenerRegistry,
+    pub(crate) plan: IoPlan,
+    /// The plan of the cores that could not create their rings, if there are any.
+    pub(crate) fallback: OnceLock<IoPlan>,
 }
 
 impl GlommioRuntime {
@@ -92,8 +111,8 @@ impl GlommioRuntime {
         self.inner.node.beats.iter().map(|beat| beat.health()).collect()
     }
 
-    fn ring(&self) -> &Rc<ring::Ring> {
-        &self.inner.event_loop.ring
+    fn reactor(&self) -> &reactor::Reactor {
+        &self.inner.event_loop.reactor
     }
 
     fn beat(&self) -> &Arc<CoreBeat> {
@@ -124,10 +143,11 @@ impl Runtime for GlommioRuntime {
     }
 
     fn resident_bytes(&self) -> Option<u64> {
-        // The kernel formats this file from counters, so it needs no helper thread, which a hung disk could block.
-        let status = std::fs::read_to_string("/proc/self/status").ok()?;
-        let size = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
-        size.trim().strip_suffix("kB")?.trim_end().parse::<u64>().ok()?.checked_mul(1024)
+        os::resident_bytes()
+    }
+
+    fn io_choice(&self) -> Option<IoChoice> {
+        Some(self.inner.node.fallback.get().unwrap_or(&self.inner.node.plan).choice)
     }
 }
 

@@ -4,7 +4,7 @@
 //! access to the outside world: a [`Clock`], a [`Disk`], a [`Network`], the [`Mesh`] to the other cores of its node,
 //! random numbers ([`Rng`]) and tasks ([`Spawn`]). There are two implementations:
 //!
-//! - [`mod@glommio`]: production. One executor per core over io_uring.
+//! - [`mod@glommio`]: production. One executor per core, over io_uring or the fallback [`IoBackend`].
 //! - [`sim`]: a seeded simulator. A whole cluster, with faulty disks and networks, on one thread in virtual
 //!   time; the same seed replays the same run.
 //!
@@ -19,6 +19,7 @@
 
 mod backoff;
 mod byte_reader;
+mod io_backend;
 mod names;
 mod rate_limit;
 pub mod sim;
@@ -30,6 +31,8 @@ mod wait;
 pub mod allocator;
 #[cfg(feature = "glommio")]
 pub mod glommio;
+#[cfg(feature = "host")]
+pub mod host;
 
 use std::fmt;
 use std::future::Future;
@@ -44,6 +47,7 @@ use futures_util::io::{AsyncRead, AsyncWrite};
 
 pub use backoff::{Backoff, jitter};
 pub use byte_reader::ByteReader;
+pub use io_backend::{IoBackend, IoChoice, IoReason};
 pub use rate_limit::{Rate, RateLimiter};
 pub use task_failures::{FailingTask, TaskFailures};
 pub use time::{Instant, WallTime};
@@ -83,6 +87,9 @@ pub trait Runtime: Clock + Disk + Network + Rng + Spawn + Clone + 'static {
 
     /// The resident memory of the process, if it is known. This never waits for a disk.
     fn resident_bytes(&self) -> Option<u64>;
+
+    /// The node's I/O backend, which is the fallback if any core uses that. `None` in the simulator.
+    fn io_choice(&self) -> Option<IoChoice>;
 }
 
 /// The statistics of a core's executor. All are 0 in the simulator.

@@ -18,6 +18,7 @@ use std::thread;
 use std::time::Duration;
 
 use krita_net::certificates;
+use krita_runtime::IoBackend;
 use kritaclient::Options;
 use kritaclient::blocking::Client;
 
@@ -41,6 +42,8 @@ pub struct Cluster {
     data: Vec<PathBuf>,
     /// The environment variables that all nodes start with.
     settings: Vec<(String, String)>,
+    /// The I/O backend of each node's next start. Empty if the nodes choose their own.
+    backends: Vec<IoBackend>,
     /// The program and the arguments that start `kritad`; empty = it starts directly.
     launcher: Vec<String>,
     /// The `kritad` that nodes start with.
@@ -72,6 +75,17 @@ impl Cluster {
     /// If it does not become healthy in time.
     pub fn start_in(directory: TestDirectory, nodes: u16, settings: &[(&str, &str)]) -> Self {
         Self::set_up(directory, nodes, nodes, settings, &["--shards", "64"]).start_all()
+    }
+
+    /// Like [`Cluster::start_in`], with three nodes on both I/O backends. Each node changes its backend at every
+    /// restart, so it recovers from what the other backend has written.
+    ///
+    /// # Panics
+    /// If the cluster does not become healthy in time.
+    pub fn start_mixed(directory: TestDirectory, settings: &[(&str, &str)]) -> Self {
+        let mut cluster = Self::set_up(directory, 3, 3, settings, &["--shards", "64"]);
+        cluster.backends = vec![IoBackend::Uring, IoBackend::Poll, IoBackend::Uring];
+        cluster.start_all()
     }
 
     /// Like [`Cluster::start`], with the default of one shard per core. The shards split and merge automatically.
@@ -224,6 +238,7 @@ impl Cluster {
             nodes: (0..nodes).map(|_| None).collect(),
             data: (1..=nodes).map(|node| directory.path().join(format!("node{node}/data"))).collect(),
             settings: settings.iter().map(|(name, value)| ((*name).into(), (*value).into())).collect(),
+            backends: Vec::new(),
             launcher: Vec::new(),
             server: command_path("kritad"),
             hosts: Vec::new(),
@@ -354,6 +369,13 @@ impl Cluster {
         command.env("KRITA_TLS_CERT_PATH", self.certificates());
         command.env("KRITA_DATA_DIRECTORY", self.data_directory(node));
         command.envs(self.settings.iter().map(|(name, value)| (name, value)));
+        if let Some(backend) = self.backends.get_mut(usize::from(node) - 1) {
+            command.env("KRITA_IO_BACKEND", backend.name());
+            *backend = match backend {
+                IoBackend::Uring => IoBackend::Poll,
+                IoBackend::Poll => IoBackend::Uring,
+            };
+        }
         log_to(&mut command, &folder.join("test.log"));
         let slot = &mut self.nodes[usize::from(node) - 1];
         assert!(slot.is_none(), "node {node} is running");

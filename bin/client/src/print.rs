@@ -3,6 +3,7 @@
 use std::io::{self, Write};
 use std::time::Duration;
 
+use krita_proto::io_status::IoStatus;
 use kritaclient::{Added, Deadline, Deleted, Error, MemberHealth, Record, Written, v1};
 use serde_json::{Map, Value, json};
 
@@ -290,6 +291,9 @@ fn member_value(member: &MemberHealth) -> Value {
         }
         Err(error) => json!({ "healthy": false, "state": "unreachable", "problems": [error.to_string()] }),
     };
+    if let Some(IoStatus { backend, reason }) = member.status.as_ref().ok().and_then(IoStatus::of) {
+        value["io_backend"] = json!({ "name": backend, "reason": reason });
+    }
     value["node_id"] = member.node_id.clone().into();
     value["node_number"] = member.node_number.into();
     value["address"] = member.address.clone().into();

@@ -17,7 +17,7 @@ use krita_runtime::glommio::{
     GlommioHandoff, GlommioMesh, GlommioRuntime, NodeOptions, Preflight, Signal, Signals, exit_on_hung_core,
     preflight, set_address_file, signals, start, unpin_thread,
 };
-use krita_runtime::{CoreId, Disk, Runtime, Spawn, TaskClass};
+use krita_runtime::{CoreId, Disk, IoChoice, Runtime, Spawn, TaskClass};
 use krita_toolkit::pinning::{Machine, NodeSettings};
 use kritaclient::Profile;
 
@@ -63,8 +63,12 @@ pub fn run(arguments: &NodeArguments, build: Build) -> Result<(), Failure> {
             members: &[&config.peers[..], &config.join[..]].concat(),
         })
         .map_err(Failure::new)?;
-    let options =
-        NodeOptions { cores: cores(&config), cpus: pinning.cpus().to_vec(), ..NodeOptions::default() };
+    let options = NodeOptions {
+        cores: cores(&config),
+        cpus: pinning.cpus().to_vec(),
+        io_backend: config.io_backend,
+        ..NodeOptions::default()
+    };
     let machine = preflight(&options).map_err(|error| Failure::new(error.to_string()))?;
     announce(build, &config, &options, &machine);
     tracing::info!("{pinning}");
@@ -177,6 +181,8 @@ fn announce(build: Build, config: &Config, options: &NodeOptions, machine: &Pref
         data = %config.data_directory.display(),
         "starting"
     );
+    let IoChoice { backend, reason } = machine.io;
+    tracing::info!(backend = backend.name(), %reason, advice = reason.advice(), "chose the I/O backend");
 }
 
 /// The external inputs of a running node.

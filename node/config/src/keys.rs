@@ -111,7 +111,7 @@ const fn integer(min: u64, max: u64, unit: &'static str) -> Kind {
 
 /// Every key, in the order of the documentation.
 #[rustfmt::skip]
-pub const KEYS: [Key; 54] = [
+pub const KEYS: [Key; 55] = [
     key("cluster_name", Kind::Name, None,
         "Name of the cluster. Nodes and clients that use a different name are rejected."),
     key("node_id", Kind::Name, None,
@@ -158,6 +158,9 @@ pub const KEYS: [Key; 54] = [
     key("pin_cpus", Kind::Pinning, Some("auto"),
         "Pin each core's thread to one CPU. auto: only if the node seems to have its CPUs to itself. on: always, on \
          CPUs that the node chooses. A list names the CPU of each core."),
+    key("io_backend", Kind::OneOf(&["auto", "io_uring", "poll"]), Some("auto"),
+        "How the node performs I/O. io_uring: the fastest; the node does not start without it. poll: epoll and thread \
+         pools, with the same durability and files. auto: io_uring if it is available, and otherwise poll."),
     key("shards", Kind::IntegerOrAuto { min: 1, max: 4096, unit: "shards" }, Some("auto"),
         "Number of shards in a new cluster. auto: one per core of the cluster, which then split and merge \
          automatically. It must be the same on all initial peers, and has no effect after the cluster is formed."),

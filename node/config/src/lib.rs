@@ -24,6 +24,7 @@ use std::time::Duration;
 
 use krita_proto::pinning::Pinning;
 use krita_proto::settings::parse_bytes;
+use krita_runtime::IoBackend;
 
 pub use document::text_of;
 pub use keys::{KEYS, Key, Kind};
@@ -79,6 +80,8 @@ pub struct Config {
     pub cores: Option<u16>,
     /// Whether the cores are pinned to CPUs. If it lists CPUs, `cores` is their number.
     pub pin_cpus: Pinning,
+    /// The required I/O backend; `None` = the best available.
+    pub io_backend: Option<IoBackend>,
     /// The number of data shards of a new cluster; `None` = the cluster shards automatically.
     pub shards: Option<u32>,
     /// The replication factor of a new cluster.
@@ -396,6 +399,7 @@ fn assemble(values: &Values<'_>, errors: &mut Errors<'_>, warnings: &mut Vec<Str
         insecure,
         cores: values.configured_cores(),
         pin_cpus: values.pinning(),
+        io_backend: IoBackend::from_name(values.text("io_backend")),
         shards: values.optional("shards").map(|_| values.number_u32("shards")),
         replication_factor: values.number_u32("replication_factor"),
         election_timeout: values.milliseconds("election_timeout_ms"),

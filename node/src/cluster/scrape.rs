@@ -283,6 +283,9 @@ impl<R: Runtime> Scraper<R> {
         sample.add(Id::Cores, &[], u64::from(self.cores));
         sample.add_fraction(Id::Uptime, &[], uptime.as_secs_f64());
         sample.add(Id::BuildInfo, &[self.node.input().build.version], 1);
+        if let Some(io) = self.runtime.io_choice() {
+            sample.add(Id::IoBackendInfo, &[io.backend.name(), io.reason.name()], 1);
+        }
     }
 
     /// Adds the kernel's statistics of this process, if `/proc` is available.

@@ -19,7 +19,7 @@ use krita_runtime::{Runtime, TaskClass};
 use crate::core::Core;
 use crate::requests::backend::CoreBackend;
 
-/// The file descriptors that one core needs regardless of its data: for its io_uring rings, its manifests, and the
+/// The file descriptors that one core needs regardless of its data: for its I/O backend, its manifests, and the
 /// files being written.
 const DESCRIPTORS_PER_CORE: u64 = 16;
 

@@ -7,6 +7,7 @@ use krita_node_api::context::messages::{CoreMessage, NodeRequest};
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_proto::frame::FrameKind;
+use krita_proto::io_status::IoStatus;
 use krita_proto::v1;
 use krita_runtime::{CoreId, Runtime, TaskClass};
 use prost::Message;
@@ -95,6 +96,12 @@ fn serve<R: Runtime>(core: &Rc<Core<R>>, request: NodeRequest, responder: Respon
                 if let Some(v1::DiagnosticsRequest { keys }) = request.diagnostics {
                     let metrics = task.cluster.scraper.render(&task, true).await;
                     status.diagnostics = Some(task.cluster.status.diagnostics(metrics, keys && sees_keys));
+                }
+                if (request.shards || request.diagnostics.is_some())
+                    && let Some(io) = task.runtime.io_choice()
+                {
+                    IoStatus { backend: io.backend.name(), reason: &io.reason.to_string() }
+                        .add_to(&mut status);
                 }
                 if !sees_keys {
                     status

@@ -2724,7 +2724,8 @@ pub struct NodeStatusReply {
     /// Only with `metrics_of_node`: the newest start times that the node knows.
     #[prost(message, optional, tag = "90")]
     pub wait_starts: ::core::option::Option<WaitStarts>,
-    /// Only if it was requested. Nodes of earlier releases do not set it.
+    /// Complete only if it was requested. Otherwise, with `shards`, it has just the entries `io_backend` and
+    /// `io_backend_reason` of `config`. Nodes of earlier releases do not set it.
     #[prost(message, optional, tag = "57")]
     pub diagnostics: ::core::option::Option<NodeDiagnostics>,
 }

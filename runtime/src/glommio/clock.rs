@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use super::os;
 use crate::{Instant, WallTime};
 
 /// Nanoseconds since boot, including time in suspend. Read through the vDSO, without entering the kernel.
 pub(crate) fn now() -> Instant {
-    Instant::from_nanoseconds(read(libc::CLOCK_BOOTTIME))
+    Instant::from_nanoseconds(read(os::CLOCK_THROUGH_SUSPEND))
 }
 
 /// Milliseconds since 1970.

@@ -1,25 +1,23 @@
-//! File I/O: data by direct I/O through io_uring, and metadata on the helper thread.
+//! File I/O: data by direct I/O through the core's reactor, and metadata on the helper thread.
 //!
-//! A data operation that has started finishes even if its caller is dropped, because the ring owns its buffer and file.
+//! A data operation that has started finishes even if its caller is dropped, because it owns its buffer and file.
 
 use std::ffi::CString;
 use std::fmt;
 use std::fs;
 use std::io::{self, Write as _};
 use std::mem::MaybeUninit;
-use std::ops::{Deref, DerefMut};
 use std::os::fd::{AsRawFd, RawFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Mutex;
 
-use ::glommio::io::DmaBuffer;
 use bytes::{Bytes, BytesMut};
 use rustix::fs::OFlags;
 
-use super::ring::{Descriptor, Ring};
-use super::{GlommioRuntime, helper};
+use super::reactor::{Descriptor, Reactor};
+use super::{GlommioBuffer, GlommioRuntime, helper, os};
 use crate::{BLOCK_SIZE, Disk, File, OpenOptions};
 
 /// The file that holds the lock of a directory.
@@ -34,36 +32,16 @@ static LOCKS: Mutex<Vec<fs::File>> = Mutex::new(Vec::new());
 /// An open file. Clones share the descriptor, which is closed when the last clone and the last operation are gone.
 #[derive(Clone)]
 pub struct GlommioFile {
-    descriptor: Rc<Descriptor>,
+    descriptor: Descriptor,
     /// The path at the time of opening, for error messages.
     path: Rc<Path>,
-}
-
-/// Memory aligned for direct I/O.
-pub struct GlommioBuffer(DmaBuffer);
-
-impl Deref for GlommioBuffer {
-    type Target = [u8];
-
-    fn deref(&self) -> &[u8] {
-        self.0.as_bytes()
-    }
-}
-
-impl DerefMut for GlommioBuffer {
-    fn deref_mut(&mut self) -> &mut [u8] {
-        self.0.as_bytes_mut()
-    }
 }
 
 impl File for GlommioFile {
     type Buffer = GlommioBuffer;
 
     fn buffer(&self, length: usize) -> GlommioBuffer {
-        assert!(length > 0 && length.is_multiple_of(BLOCK_SIZE), "buffer of {length} bytes is not aligned");
-        let buffer = ::glommio::allocate_dma_buffer(length);
-        assert_eq!(buffer.len(), length, "a buffer has the requested length");
-        GlommioBuffer(buffer)
+        GlommioBuffer::new(length)
     }
 
     fn write_at(
@@ -76,7 +54,7 @@ impl File for GlommioFile {
         let Self { descriptor, path } = self.clone();
         async move {
             let length = buffer.len();
-            let written = descriptor.write(buffer.0, position).await.map_err(file_error("write", &path))?;
+            let written = descriptor.write(buffer, position).await.map_err(file_error("write", &path))?;
             if written == length {
                 Ok(())
             } else {
@@ -129,22 +107,16 @@ impl std::error::Error for FileError {
     }
 }
 
-/// Opens a file for direct I/O, except on tmpfs, where older kernels do not support it.
-async fn open_direct(ring: &Rc<Ring>, path: &Path, options: OpenOptions) -> io::Result<Descriptor> {
-    let access = if options.write || options.create { libc::O_RDWR } else { libc::O_RDONLY };
-    let creation = if options.create { libc::O_CREAT } else { 0 };
-    let durability = if options.durable_writes { libc::O_DSYNC } else { 0 };
-    let flags = libc::O_CLOEXEC | access | creation | durability;
-    let file = ring.open(CString::new(path.as_os_str().as_bytes())?, flags).await?;
-    if rustix::fs::fstatfs(&file)?.f_type != libc::TMPFS_MAGIC {
-        rustix::fs::fcntl_setfl(&file, OFlags::DIRECT)?;
-    }
-    Ok(Descriptor::new(ring, file))
+async fn open_direct(reactor: &Reactor, path: &Path, options: OpenOptions) -> io::Result<Descriptor> {
+    let mut flags = if options.write || options.create { OFlags::RDWR } else { OFlags::RDONLY };
+    flags.set(OFlags::CREATE, options.create);
+    flags.set(os::DURABLE_WRITES, options.durable_writes);
+    reactor.open(CString::new(path.as_os_str().as_bytes())?, flags | OFlags::CLOEXEC).await
 }
 
 /// Reads the aligned blocks that cover the requested range, and returns the requested part. A short read is continued
 /// unless it reached the end of the file, which need not be aligned.
-async fn read_clamped(file: &Rc<Descriptor>, position: u64, length: usize) -> io::Result<Bytes> {
+async fn read_clamped(file: &Descriptor, position: u64, length: usize) -> io::Result<Bytes> {
     let block = BLOCK_SIZE as u64;
     let end = position.checked_add(length as u64).ok_or(io::ErrorKind::InvalidInput)?;
     let mut collected = BytesMut::new();
@@ -152,8 +124,8 @@ async fn read_clamped(file: &Rc<Descriptor>, position: u64, length: usize) -> io
     while next < end {
         let start = next - next % block;
         let span = usize::try_from(end.next_multiple_of(block) - start).map_err(io::Error::other)?;
-        let (filled, buffer) = file.read(::glommio::allocate_dma_buffer(span), start).await?;
-        let read = &buffer.as_bytes()[..filled];
+        let (filled, buffer) = file.read(GlommioBuffer::new(span), start).await?;
+        let read = &buffer[..filled];
         let read_end = start + read.len() as u64;
         let part = within(read, start, next, end);
         if next == position && (read_end >= end || read.is_empty()) {
@@ -195,8 +167,9 @@ impl Disk for GlommioRuntime {
     type File = GlommioFile;
 
     async fn open(&self, path: &Path, options: OpenOptions) -> io::Result<GlommioFile> {
-        let descriptor = open_direct(self.ring(), path, options).await.map_err(file_error("open", path))?;
-        Ok(GlommioFile { descriptor: Rc::new(descriptor), path: path.into() })
+        let descriptor =
+            open_direct(self.reactor(), path, options).await.map_err(file_error("open", path))?;
+        Ok(GlommioFile { descriptor, path: path.into() })
     }
 
     async fn create_directory(&self, path: &Path) -> io::Result<()> {

@@ -1,73 +1,50 @@
-//! The event loop of one core: glommio schedules the tasks, and a *driver* task does the I/O between their rounds.
+//! The event loop of one core: a [`Scheduler`] runs the tasks, and a *driver* task does the I/O between their rounds.
 //!
-//! When no task is ready, the driver waits in the core's [`Ring`]. To glommio it is a task that still runs, so glommio
-//! never parks. A wake-up thus costs one system call. Glommio's own park costs up to nine, including a `membarrier`,
-//! which interrupts every running thread of the process.
+//! When no task is ready, the driver waits in the core's [`Reactor`]. To the scheduler it is a task that still runs, so
+//! the scheduler never parks. A wake-up thus costs one system call. Glommio's own park costs up to nine, including a
+//! `membarrier`, which interrupts every running thread of the process.
 
 use std::cell::Cell;
 use std::future::{Future, poll_fn};
-use std::io;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use ::glommio::{
-    Latency, LocalExecutor, LocalExecutorBuilder, Placement, PoolPlacement, Shares, TaskQueueHandle,
-};
-
-use super::ring::Ring;
+use super::clock;
+use super::reactor::Reactor;
+use super::run_queues::Queue;
+use super::scheduler::{Scheduler, Spawner};
 use super::tasks::Tasks;
 use super::timers::Timers;
 use super::watchdog::{self, CoreBeat};
-use super::{NodeOptions, clock};
 use crate::TaskClass;
-
-/// The CPU shares of glommio's default queue, which runs a core's main future and the foreground tasks.
-const FOREGROUND_SHARES: usize = 1000;
-
-/// The CPU shares of the background queue.
-const BACKGROUND_SHARES: usize = 100;
-
-/// The depth of glommio's three rings, which carry only its own timers.
-const GLOMMIO_RING_DEPTH: usize = 16;
-
-/// Glommio's preempt timer cannot be turned off. It is not needed, because [`Tasks`] ends a long round.
-const GLOMMIO_PREEMPT_AFTER: Duration = Duration::from_secs(3600);
 
 /// The resources of a core that has not started yet.
 pub(crate) struct Executor {
-    glommio: LocalExecutor,
+    scheduler: Scheduler,
     tasks: Rc<Tasks>,
-    ring: Rc<Ring>,
+    reactor: Reactor,
     round_max: Duration,
 }
 
 /// The event loop of a running core.
 pub(crate) struct EventLoop {
-    pub(crate) ring: Rc<Ring>,
+    pub(crate) reactor: Reactor,
     pub(crate) timers: Rc<Timers>,
     tasks: Rc<Tasks>,
     beat: Arc<CoreBeat>,
-    foreground: TaskQueueHandle,
-    background: TaskQueueHandle,
+    spawner: Spawner,
     /// The time outside waits, up to the end of the last round.
     busy: Cell<Duration>,
 }
 
 impl Executor {
-    /// Creates an executor for the calling thread.
-    pub(crate) fn new(options: &NodeOptions) -> io::Result<Self> {
-        let glommio = LocalExecutorBuilder::new(Placement::Unbound)
-            .ring_depth(GLOMMIO_RING_DEPTH)
-            .io_memory(options.io_memory)
-            .preempt_timer(GLOMMIO_PREEMPT_AFTER)
-            .blocking_thread_pool_placement(PoolPlacement::Unbound(1))
-            .make()?;
-        let tasks = Rc::new(Tasks::new()?);
-        let ring = Rc::new(Ring::new(options.ring_depth, tasks.eventfd())?);
-        Ok(Self { glommio, tasks, ring, round_max: options.preempt_after })
+    /// Creates an executor that polls for I/O after about `round_max`, even if tasks are still ready.
+    pub(crate) fn new(scheduler: Scheduler, reactor: Reactor, round_max: Duration) -> Self {
+        let tasks = Rc::new(Tasks::new(reactor.waker(), scheduler.preemptor()));
+        Self { scheduler, tasks, reactor, round_max }
     }
 
     /// Runs the core until the future that `main` returns has completed.
@@ -76,18 +53,17 @@ impl Executor {
         beat: &Arc<CoreBeat>,
         main: impl FnOnce(Rc<EventLoop>) -> F,
     ) -> F::Output {
-        let Self { glommio, tasks, ring, round_max } = self;
+        let Self { scheduler, tasks, reactor, round_max } = self;
         tasks.enter();
-        let _leave = Leave { tasks: &tasks, ring: &ring };
+        let _leave = Leave { tasks: &tasks, reactor: &reactor };
         beat.begin();
-        glommio.run(async {
+        scheduler.run(async {
             let event_loop = Rc::new(EventLoop {
-                ring: Rc::clone(&ring),
+                reactor: reactor.clone(),
                 timers: Rc::default(),
                 tasks: Rc::clone(&tasks),
                 beat: Arc::clone(beat),
-                foreground: ::glommio::executor().current_task_queue(),
-                background: create_queue("background", BACKGROUND_SHARES),
+                spawner: scheduler.spawner(),
                 busy: Cell::default(),
             });
             event_loop.start(round_max);
@@ -103,19 +79,14 @@ impl Executor {
 /// Releases a core's resources, however it ends.
 struct Leave<'a> {
     tasks: &'a Tasks,
-    ring: &'a Ring,
+    reactor: &'a Reactor,
 }
 
 impl Drop for Leave<'_> {
     fn drop(&mut self) {
         self.tasks.leave();
-        self.ring.close();
+        self.reactor.close();
     }
-}
-
-fn create_queue(name: &str, shares: usize) -> TaskQueueHandle {
-    // Never use `Latency::Matters`: it can make an executor park permanently although tasks are ready.
-    ::glommio::executor().create_task_queue(Shares::Static(shares), Latency::NotImportant, name)
 }
 
 impl EventLoop {
@@ -125,10 +96,10 @@ impl EventLoop {
         let (task, beat) = (self.tasks.add(), Arc::clone(&self.beat));
         let tracked = poll_fn(move |context| beat.within(name, || task.poll(context, future.as_mut())));
         let queue = match class {
-            TaskClass::Foreground => self.foreground,
-            TaskClass::Background => self.background,
+            TaskClass::Foreground => Queue::Foreground,
+            TaskClass::Background => Queue::Background,
         };
-        ::glommio::spawn_local_into(tracked, queue).expect("the core's queues live as long as it").detach();
+        self.spawner.spawn(queue, tracked);
     }
 
     pub(crate) fn busy(&self) -> Duration {
@@ -143,11 +114,7 @@ impl EventLoop {
     fn start(self: &Rc<Self>, round_max: Duration) {
         let answer = watchdog::answer(Arc::clone(&self.beat));
         self.spawn(TaskClass::Foreground, self.beat.add_name("watchdog"), Box::pin(answer));
-        // The driver has its own queue, so that its waits do not count against the shares of the foreground.
-        let queue = create_queue("driver", FOREGROUND_SHARES);
-        ::glommio::spawn_local_into(Rc::clone(self).drive(round_max), queue)
-            .expect("the queue exists")
-            .detach();
+        self.spawner.spawn(Queue::Driver, Rc::clone(self).drive(round_max));
     }
 
     /// Between two rounds, submits and collects I/O until a task is ready.
@@ -161,7 +128,7 @@ impl EventLoop {
                 let before = clock::now();
                 self.busy.set(self.busy.get() + before.since(busy_since));
                 self.beat
-                    .within(name, || self.ring.turn(if may_wait { until_timer } else { Duration::ZERO }));
+                    .within(name, || self.reactor.turn(if may_wait { until_timer } else { Duration::ZERO }));
                 busy_since = if may_wait { clock::now() } else { before };
                 self.tasks.drain_inbox();
                 self.timers.wake_due();

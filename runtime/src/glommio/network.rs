@@ -1,4 +1,4 @@
-//! TCP networking, with readiness reported by io_uring.
+//! TCP networking, with readiness reported by the core's reactor.
 //!
 //! Accept and connect wait for readiness and then make the system call synchronously. So they are cancel-safe: dropping
 //! the future loses no connection.
@@ -9,7 +9,6 @@ use std::future::{Future, poll_fn};
 use std::io::{self, Read as _, Write as _};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream as StdStream};
 use std::pin::Pin;
-use std::rc::Rc;
 use std::sync::{Arc, Mutex, Weak};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -17,9 +16,9 @@ use std::time::Duration;
 use futures_util::io::{AsyncRead, AsyncWrite};
 use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
 
-use super::GlommioRuntime;
+use super::reactor::{Direction, Reactor, Readiness};
 use super::resolver::RESOLVER;
-use super::ring::{Readiness, Ring};
+use super::{GlommioRuntime, os};
 use crate::{Clock, Instant, Listener, Network, Stream, timeout};
 
 /// The listen backlog; the kernel caps it at `net.core.somaxconn`.
@@ -85,12 +84,12 @@ impl Listener for GlommioListener {
     type Stream = GlommioStream;
 
     async fn accept(&self) -> io::Result<GlommioStream> {
-        let ring = self.runtime.ring();
-        let mut readable = Readiness::readable(ring, &*self.listener);
+        let reactor = self.runtime.reactor();
+        let mut readable = reactor.readiness(&*self.listener, Direction::Read);
         loop {
             match poll_fn(|context| readable.poll_call(context, || self.listener.accept())).await {
                 Ok((stream, peer)) => match prepare(&stream) {
-                    Ok(()) => return Ok(GlommioStream::new(ring, stream, Some(peer))),
+                    Ok(()) => return Ok(GlommioStream::new(reactor, stream, Some(peer))),
                     // The peer has already disconnected.
                     Err(error) => tracing::debug!(%peer, %error, "an accepted connection failed immediately"),
                 },
@@ -120,26 +119,27 @@ fn out_of_descriptors(error: &io::Error) -> bool {
 fn prepare(stream: &StdStream) -> io::Result<()> {
     stream.set_nonblocking(true)?;
     stream.set_nodelay(true)?;
-    let socket = SockRef::from(stream);
-    socket.set_tcp_user_timeout(Some(UNACKNOWLEDGED_MAX))?;
+    os::set_stall_timeout(stream, UNACKNOWLEDGED_MAX)?;
     let keepalive = TcpKeepalive::new()
         .with_time(KEEPALIVE_AFTER)
         .with_interval(KEEPALIVE_EVERY)
         .with_retries(KEEPALIVE_PROBES);
-    socket.set_tcp_keepalive(&keepalive)
+    SockRef::from(stream).set_tcp_keepalive(&keepalive)
 }
 
 /// A TCP connection.
 pub struct GlommioStream {
-    stream: StdStream,
     readable: Readiness,
     writable: Readiness,
+    /// Declared after its readiness, which it must outlive.
+    stream: StdStream,
     peer: Option<SocketAddr>,
 }
 
 impl GlommioStream {
-    fn new(ring: &Rc<Ring>, stream: StdStream, peer: Option<SocketAddr>) -> Self {
-        let (readable, writable) = (Readiness::readable(ring, &stream), Readiness::writable(ring, &stream));
+    fn new(reactor: &Reactor, stream: StdStream, peer: Option<SocketAddr>) -> Self {
+        let readable = reactor.readiness(&stream, Direction::Read);
+        let writable = reactor.readiness(&stream, Direction::Write);
         Self { stream, readable, writable, peer }
     }
 }
@@ -150,7 +150,7 @@ impl Stream for GlommioStream {
     }
 
     fn set_stall_timeout(&self, longest: Duration) {
-        if let Err(error) = SockRef::from(&self.stream).set_tcp_user_timeout(Some(longest)) {
+        if let Err(error) = os::set_stall_timeout(&self.stream, longest) {
             tracing::debug!(%error, "cannot extend the TCP timeout; a slow client may be disconnected early");
         }
     }
@@ -166,7 +166,7 @@ impl AsyncRead for GlommioStream {
         let length = ready!(readable.poll_call(context, || stream.read(buffer)))?;
         if 0 < length && length < buffer.len() {
             // The socket is probably empty, so another read would be a wasted system call.
-            readable.clear();
+            readable.clear_after_short_read();
         }
         Poll::Ready(Ok(length))
     }
@@ -184,7 +184,7 @@ impl AsyncWrite for GlommioStream {
         buffers: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let Self { stream, writable, .. } = self.get_mut();
-        let buffers = &buffers[..buffers.len().min(libc::UIO_MAXIOV as usize)];
+        let buffers = &buffers[..buffers.len().min(os::WRITE_BUFFERS_MAX)];
         poll_send(writable, context, || {
             SockRef::from(&*stream).send_vectored_with_flags(buffers, libc::MSG_NOSIGNAL)
         })
@@ -211,7 +211,8 @@ fn poll_send(
     mut send: impl FnMut() -> io::Result<usize>,
 ) -> Poll<io::Result<usize>> {
     match send() {
-        Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted) => {
+        Err(error) if error.kind() == io::ErrorKind::Interrupted => writable.poll_call(context, send),
+        Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
             writable.clear();
             writable.poll_call(context, send)
         }
@@ -250,7 +251,7 @@ impl Network for GlommioRuntime {
     }
 
     fn attach(&self, handoff: GlommioHandoff) -> io::Result<GlommioStream> {
-        Ok(GlommioStream::new(self.ring(), handoff.stream, handoff.peer))
+        Ok(GlommioStream::new(self.reactor(), handoff.stream, handoff.peer))
     }
 }
 
@@ -265,7 +266,7 @@ async fn connect(runtime: &GlommioRuntime, address: &str, deadline: Instant) -> 
         Ok(literal) => vec![literal],
         Err(_) => RESOLVER.resolve(runtime, address).await?,
     };
-    connect_to_first(runtime, &addresses, deadline, |address| connect_to(runtime.ring(), address)).await
+    connect_to_first(runtime, &addresses, deadline, |address| connect_to(runtime.reactor(), address)).await
 }
 
 /// Tries one address after the other, in the resolver's order. Returns the first connection, or the last error.
@@ -290,13 +291,13 @@ async fn connect_to_first<T, F: Future<Output = io::Result<T>>>(
     Err(last)
 }
 
-async fn connect_to(ring: &Rc<Ring>, address: SocketAddr) -> io::Result<GlommioStream> {
+async fn connect_to(reactor: &Reactor, address: SocketAddr) -> io::Result<GlommioStream> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
     socket.set_nonblocking(true)?;
     match socket.connect(&address.into()) {
         Ok(()) => {}
         Err(error) if error.raw_os_error() == Some(libc::EINPROGRESS) => {
-            let mut writable = Readiness::writable(ring, &socket);
+            let mut writable = reactor.readiness(&socket, Direction::Write);
             writable.clear();
             poll_fn(|context| writable.poll(context)).await?;
         }
@@ -309,7 +310,7 @@ async fn connect_to(ring: &Rc<Ring>, address: SocketAddr) -> io::Result<GlommioS
     // This fails if the connection was not established after all.
     let peer = stream.peer_addr()?;
     prepare(&stream)?;
-    Ok(GlommioStream::new(ring, stream, Some(peer)))
+    Ok(GlommioStream::new(reactor, stream, Some(peer)))
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, LazyLock, Mutex, PoisonError};
 use std::{fs, thread};
 
-use super::helper::unpin_thread;
+use super::os::unpin_thread;
 use crate::Clock;
 use crate::names::Names;
 

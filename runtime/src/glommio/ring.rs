@@ -3,23 +3,29 @@
 //! Tasks only queue operations. [`Ring::turn`] submits them, waits, and collects the completions, all in one system
 //! call. The ring owns whatever the kernel uses until an operation completes, so dropping a future is always safe.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::ffi::CString;
+use std::fs::File;
 use std::future::Future;
-use std::io;
+use std::io::{self, Write as _};
 use std::mem;
 use std::os::fd::{AsRawFd, FromRawFd, IntoRawFd, OwnedFd, RawFd};
 use std::pin::Pin;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::task::{Context, Poll, Waker, ready};
+use std::task::{Context, Poll, Wake, Waker, ready};
 use std::time::Duration;
 
-use ::glommio::io::DmaBuffer;
 use io_uring::types::{Fd, FsyncFlags, SubmitArgs, Timespec};
 use io_uring::{EnterFlags, IoUring, opcode, squeue};
+use rustix::fs::OFlags;
 use slab::Slab;
+
+use super::iowait::{Idleness, wait_outside};
+use super::reactor::Direction;
+use super::{GlommioBuffer, clock};
 
 /// The user data of an entry whose result does not matter. Other entries carry their key in `operations`.
 const IGNORED: u64 = u64::MAX;
@@ -35,6 +41,9 @@ pub(crate) struct Ring {
     /// `None` once the core has ended.
     queues: RefCell<Option<Queues>>,
     operations: RefCell<Slab<Slot>>,
+    /// The reads, writes and flushes in flight. A wait counts as iowait only if there are any.
+    disk_operations: Cell<usize>,
+    eventfd: Arc<Eventfd>,
 }
 
 struct Queues {
@@ -42,7 +51,12 @@ struct Queues {
     /// Entries that have yet to move to the submission queue. There are at most two for each operation.
     queued: VecDeque<squeue::Entry>,
     wake_up: RawFd,
+    /// Tracked only if the kernel lacks [`EnterFlags::NO_IOWAIT`].
+    idleness: Option<Idleness>,
 }
+
+/// The eventfd with which other threads end a wait.
+struct Eventfd(File);
 
 struct Slot {
     state: State,
@@ -60,34 +74,53 @@ enum State {
 enum Held {
     Poll,
     Open { _path: CString },
-    File { _file: Rc<Descriptor>, buffer: Option<DmaBuffer> },
+    File { _file: Rc<RingFile>, buffer: Option<GlommioBuffer> },
 }
 
 /// An open file, which the ring closes.
-pub(crate) struct Descriptor {
+pub(crate) struct RingFile {
     ring: Rc<Ring>,
     raw: RawFd,
 }
 
 impl Ring {
-    /// Creates a ring for the calling thread. A write to the eventfd `wake_up`, which must stay open until
-    /// [`Ring::close`], ends a wait.
-    pub(crate) fn new(depth: u32, wake_up: RawFd) -> io::Result<Self> {
+    /// Creates a ring for the calling thread.
+    pub(crate) fn new(depth: u32) -> io::Result<Self> {
         // From Linux 5.19, a completion need not interrupt the thread: the next system call processes it.
         let ring = IoUring::builder().setup_coop_taskrun().build(depth).or_else(|_| IoUring::new(depth))?;
-        let queues = Queues { ring, queued: VecDeque::from([read_wake_up(wake_up)]), wake_up };
-        Ok(Self { queues: RefCell::new(Some(queues)), operations: RefCell::default() })
+        let eventfd = Arc::new(Eventfd::new()?);
+        let wake_up = eventfd.0.as_raw_fd();
+        let idleness = (!ring.params().is_feature_no_iowait()).then(Idleness::default);
+        let queues = Queues { ring, queued: VecDeque::from([read_wake_up(wake_up)]), wake_up, idleness };
+        Ok(Self {
+            queues: RefCell::new(Some(queues)),
+            operations: RefCell::default(),
+            disk_operations: Cell::new(0),
+            eventfd,
+        })
+    }
+
+    pub(crate) fn waker(&self) -> Waker {
+        Arc::clone(&self.eventfd).into()
     }
 
     /// Submits the queued operations, waits for a completion for at most `wait`, and wakes the tasks of those that have
     /// completed.
     pub(crate) fn turn(&self, wait: Duration) {
         if let Some(queues) = self.queues.borrow_mut().as_mut() {
-            queues.enter(wait);
+            if self.disk_operations.get() > 0 {
+                queues.enter(wait, EnterFlags::empty());
+            } else {
+                queues.enter_without_iowait(wait);
+            }
         }
         while let Some((key, result)) = self.next_completion() {
             let mut operations = self.operations.borrow_mut();
-            match mem::replace(&mut operations[key].state, State::Complete(result)) {
+            let slot = &mut operations[key];
+            if matches!(slot.held, Held::File { .. }) {
+                self.disk_operations.update(|count| count - 1);
+            }
+            match mem::replace(&mut slot.state, State::Complete(result)) {
                 State::InFlight(waker) => waker.into_iter().for_each(Waker::wake),
                 State::Abandoned => operations.remove(key).held.discard(result),
                 State::Complete(_) => unreachable!("an operation completes once"),
@@ -103,7 +136,8 @@ impl Ring {
     }
 
     /// Opens a file with the `flags` of open(2).
-    pub(crate) async fn open(self: &Rc<Self>, path: CString, flags: i32) -> io::Result<OwnedFd> {
+    pub(crate) async fn open(self: &Rc<Self>, path: CString, flags: OFlags) -> io::Result<OwnedFd> {
+        let flags = flags.bits().cast_signed();
         let entry = opcode::OpenAt::new(Fd(libc::AT_FDCWD), path.as_ptr()).flags(flags).mode(0o666).build();
         let (raw, _) = self.start(entry, Held::Open { _path: path }).await?;
         // SAFETY: the kernel has just created the descriptor, and it has no other owner.
@@ -147,7 +181,27 @@ impl Drop for Ring {
 }
 
 impl Queues {
-    fn enter(&mut self, wait: Duration) {
+    /// See [`super::iowait`].
+    fn enter_without_iowait(&mut self, wait: Duration) {
+        let Some(idleness) = self.idleness else { return self.enter(wait, EnterFlags::NO_IOWAIT) };
+        if wait.is_zero() {
+            return self.enter(wait, EnterFlags::empty());
+        }
+        let began = clock::now();
+        if idleness.is_idle() {
+            self.enter(Duration::ZERO, EnterFlags::empty());
+            // If the kernel has not taken every entry, the next turn must retry at once.
+            if self.ring.submission().is_empty() && self.ring.completion().is_empty() {
+                wait_outside(&self.ring, wait);
+            }
+        } else {
+            self.enter(wait, EnterFlags::empty());
+        }
+        self.idleness = Some(idleness.after_wait(clock::now().since(began)));
+    }
+
+    fn enter(&mut self, wait: Duration, flags: EnterFlags) {
+        let flags = (flags | EnterFlags::GETEVENTS | EnterFlags::EXT_ARG).bits();
         loop {
             let mut submission = self.ring.submission();
             while !submission.is_full()
@@ -160,7 +214,6 @@ impl Queues {
             drop(submission);
             let is_last = self.queued.is_empty();
             let completions = u32::from(is_last && !wait.is_zero());
-            let flags = (EnterFlags::GETEVENTS | EnterFlags::EXT_ARG).bits();
             let timeout = Timespec::from(wait);
             let arguments = SubmitArgs::new().timespec(&timeout);
             // SAFETY: `EXT_ARG` announces `arguments`, which the kernel reads only during the call.
@@ -174,6 +227,28 @@ impl Queues {
                 },
             }
         }
+    }
+}
+
+impl Eventfd {
+    fn new() -> io::Result<Self> {
+        // SAFETY: the call takes only integers.
+        let eventfd = unsafe { libc::eventfd(0, libc::EFD_CLOEXEC) };
+        if eventfd < 0 {
+            return Err(io::Error::last_os_error());
+        }
+        // SAFETY: the descriptor was just created and has no other owner.
+        Ok(Self(unsafe { File::from_raw_fd(eventfd) }))
+    }
+}
+
+impl Wake for Eventfd {
+    fn wake(self: Arc<Self>) {
+        self.wake_by_ref();
+    }
+
+    fn wake_by_ref(self: &Arc<Self>) {
+        (&self.0).write_all(&1_u64.to_ne_bytes()).expect("an eventfd accepts a write");
     }
 }
 
@@ -191,50 +266,43 @@ impl Held {
     }
 }
 
-impl Descriptor {
+impl RingFile {
     pub(crate) fn new(ring: &Rc<Ring>, file: OwnedFd) -> Self {
         Self { ring: Rc::clone(ring), raw: file.into_raw_fd() }
     }
 
-    /// Fills the buffer from `position`. Returns it with the number of bytes read.
-    pub(crate) async fn read(
-        self: &Rc<Self>,
-        mut buffer: DmaBuffer,
-        position: u64,
-    ) -> io::Result<(usize, DmaBuffer)> {
+    pub(crate) fn read(self: &Rc<Self>, mut buffer: GlommioBuffer, position: u64) -> Operation {
         let entry = opcode::Read::new(Fd(self.raw), buffer.as_mut_ptr(), length_of(&buffer));
-        let (length, buffer) = self.start(entry.offset(position).build(), Some(buffer)).await?;
-        Ok((length, buffer.expect("a read holds a buffer")))
+        self.start(entry.offset(position).build(), Some(buffer))
     }
 
-    /// Returns the number of bytes written.
-    pub(crate) async fn write(self: &Rc<Self>, buffer: DmaBuffer, position: u64) -> io::Result<usize> {
+    pub(crate) fn write(self: &Rc<Self>, buffer: GlommioBuffer, position: u64) -> Operation {
         let entry = opcode::Write::new(Fd(self.raw), buffer.as_ptr(), length_of(&buffer));
-        Ok(self.start(entry.offset(position).build(), Some(buffer)).await?.0)
+        self.start(entry.offset(position).build(), Some(buffer))
     }
 
-    pub(crate) async fn sync_data(self: &Rc<Self>) -> io::Result<()> {
-        let entry = opcode::Fsync::new(Fd(self.raw)).flags(FsyncFlags::DATASYNC).build();
-        self.start(entry, None).await.map(drop)
+    pub(crate) fn sync_data(self: &Rc<Self>) -> Operation {
+        self.start(opcode::Fsync::new(Fd(self.raw)).flags(FsyncFlags::DATASYNC).build(), None)
     }
 
-    fn start(self: &Rc<Self>, entry: squeue::Entry, buffer: Option<DmaBuffer>) -> Operation {
+    fn start(self: &Rc<Self>, entry: squeue::Entry, buffer: Option<GlommioBuffer>) -> Operation {
+        self.ring.disk_operations.update(|count| count + 1);
         self.ring.start(entry, Held::File { _file: Rc::clone(self), buffer })
     }
 }
 
 /// A longer buffer results in a short read or write.
-fn length_of(buffer: &DmaBuffer) -> u32 {
+fn length_of(buffer: &GlommioBuffer) -> u32 {
     buffer.len().min(1 << 30) as u32
 }
 
-impl AsRawFd for Descriptor {
+impl AsRawFd for RingFile {
     fn as_raw_fd(&self) -> RawFd {
         self.raw
     }
 }
 
-impl Drop for Descriptor {
+impl Drop for RingFile {
     fn drop(&mut self) {
         if !self.ring.queue(opcode::Close::new(Fd(self.raw)).build().user_data(IGNORED)) {
             // SAFETY: this value owns the descriptor.
@@ -244,14 +312,14 @@ impl Drop for Descriptor {
 }
 
 /// Completes with an operation's result and buffer. Dropping it cancels a poll, but lets a file operation finish.
-struct Operation {
+pub(crate) struct Operation {
     ring: Rc<Ring>,
     /// `None` once the result has been taken.
     key: Option<usize>,
 }
 
 impl Future for Operation {
-    type Output = io::Result<(usize, Option<DmaBuffer>)>;
+    type Output = io::Result<(usize, Option<GlommioBuffer>)>;
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let Self { ring, key: own_key } = self.get_mut();
@@ -291,11 +359,11 @@ impl Drop for Operation {
     }
 }
 
-/// Tracks whether a non-blocking descriptor is ready in one direction, for one task at a time.
+/// A [`super::reactor::Readiness`] on a ring.
 ///
 /// Each wait is a one-shot poll, which completes at once if the descriptor is already ready. So assuming wrongly that
 /// a descriptor is not ready loses no event.
-pub(crate) struct Readiness {
+pub(crate) struct RingReadiness {
     ring: Rc<Ring>,
     descriptor: RawFd,
     events: u32,
@@ -308,28 +376,21 @@ enum Readied {
     Polling(Operation),
 }
 
-impl Readiness {
-    pub(crate) fn readable(ring: &Rc<Ring>, descriptor: &impl AsRawFd) -> Self {
-        Self::new(ring, descriptor.as_raw_fd(), libc::POLLIN)
-    }
-
-    pub(crate) fn writable(ring: &Rc<Ring>, descriptor: &impl AsRawFd) -> Self {
-        Self::new(ring, descriptor.as_raw_fd(), libc::POLLOUT)
-    }
-
-    fn new(ring: &Rc<Ring>, descriptor: RawFd, events: i16) -> Self {
+impl RingReadiness {
+    pub(crate) fn new(ring: &Rc<Ring>, descriptor: RawFd, direction: Direction) -> Self {
+        let events = match direction {
+            Direction::Read => libc::POLLIN,
+            Direction::Write => libc::POLLOUT,
+        };
         Self { ring: Rc::clone(ring), descriptor, events: events as u32, state: Readied::Maybe }
     }
 
-    /// Records that the descriptor is not ready.
     pub(crate) fn clear(&mut self) {
         if matches!(self.state, Readied::Maybe) {
             self.state = Readied::No;
         }
     }
 
-    /// Is ready unless the kernel has reported nothing since [`Readiness::clear`]. An error or a hang-up counts as
-    /// ready.
     pub(crate) fn poll(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         if matches!(self.state, Readied::No) {
             let entry = opcode::PollAdd::new(Fd(self.descriptor), self.events).build();
@@ -340,21 +401,26 @@ impl Readiness {
         self.state = Readied::Maybe;
         Poll::Ready(result.map(drop))
     }
+}
 
-    /// Repeats a non-blocking system call, waiting for readiness in between, until it no longer fails with
-    /// `WouldBlock`.
-    pub(crate) fn poll_call<T>(
-        &mut self,
-        context: &mut Context<'_>,
-        mut call: impl FnMut() -> io::Result<T>,
-    ) -> Poll<io::Result<T>> {
-        loop {
-            ready!(self.poll(context))?;
-            match call() {
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => self.clear(),
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                result => return Poll::Ready(result),
-            }
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn wait_outside_the_ring_ends_at_its_timeout_or_a_wake_up() {
+        let ring = Ring::new(4).unwrap();
+        ring.queues.borrow_mut().as_mut().unwrap().idleness = Some(Idleness::default());
+        let time = |wait| {
+            let began = clock::now();
+            ring.turn(wait);
+            clock::now().since(began)
+        };
+        assert!(time(Duration::from_millis(5)) >= Duration::from_millis(5));
+        for _ in 0..200 {
+            let waker = ring.waker();
+            std::thread::spawn(|| waker.wake());
+            assert!(time(Duration::from_secs(60)) < Duration::from_secs(30));
         }
     }
 }

@@ -6,6 +6,8 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicI32, Ordering};
 use std::thread;
 
+use super::os;
+
 /// The signals that are handled.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Signal {
@@ -90,7 +92,7 @@ extern "C" fn handle(signal: libc::c_int) {
     // SAFETY: `write` is allowed in a handler; it reads one byte, which exists throughout the call. The interrupted
     // code must not see `errno` changed, so it is restored.
     unsafe {
-        let errno = libc::__errno_location();
+        let errno = os::errno_location();
         let before = *errno;
         libc::write(PIPE.load(Ordering::Acquire), (&raw const number).cast(), 1);
         *errno = before;
@@ -104,24 +106,11 @@ pub(crate) fn ignore_write_signals() -> io::Result<()> {
     install(libc::SIGXFSZ, libc::SIG_IGN)
 }
 
-/// Installs the SIGURG handler with which [`interrupt`] ends a thread's blocking system call. SIGURG has no effect on
-/// code that does not expect it.
+/// Installs the SIGURG handler with which [`os::interrupt`] ends a thread's blocking system call. SIGURG has no effect
+/// on code that does not expect it.
 pub(crate) fn allow_interrupts() -> io::Result<()> {
     extern "C" fn do_nothing(_: libc::c_int) {}
     install(libc::SIGURG, do_nothing as *const () as libc::sighandler_t)
-}
-
-/// Returns the calling thread's ID, to be passed to [`interrupt`].
-pub(crate) fn own_thread() -> libc::pid_t {
-    // SAFETY: `gettid` takes no arguments and cannot fail.
-    unsafe { libc::gettid() }
-}
-
-/// Interrupts the blocking system call of a thread of this process. Call [`allow_interrupts`] first. Harmless if the
-/// thread has ended.
-pub(crate) fn interrupt(thread: libc::pid_t) {
-    // SAFETY: only numbers are passed. The signal's handler does nothing.
-    unsafe { libc::syscall(libc::SYS_tgkill, libc::getpid(), thread, libc::SIGURG) };
 }
 
 fn install(signal: libc::c_int, handler: libc::sighandler_t) -> io::Result<()> {

@@ -5,16 +5,18 @@ use std::fmt;
 use std::future::Future;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::thread;
 use std::time::Duration;
 
 use super::executor::Executor;
 use super::network::ListenerRegistry;
-use super::preflight::MEMLOCK_FIX;
+use super::reactor::Reactor;
+use super::scheduler::Scheduler;
 use super::watchdog::{self, CoreBeat};
-use super::{GlommioMesh, GlommioRuntime, NodeState, helper};
-use crate::CoreId;
+use super::{GlommioMesh, GlommioRuntime, NodeState, os};
+use crate::host::{IoPlan, RING_DEPTH, UringRequired, uring_error_reason};
+use crate::{CoreId, IoBackend};
 
 /// How to run a node's cores.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -26,8 +28,8 @@ pub struct NodeOptions {
     pub cpus: Vec<usize>,
     /// Entries in each core's submission queue. A round that starts more operations takes several system calls.
     pub ring_depth: u32,
-    /// Bytes of preallocated I/O buffers per core. Once it is used up, direct I/O uses ordinary memory.
-    pub io_memory: usize,
+    /// The required I/O backend. `None` means io_uring if it is available, and otherwise the fallback.
+    pub io_backend: Option<IoBackend>,
     /// The capacity of a core's mesh queue, in messages.
     pub mesh_queue_length: usize,
     /// I/O is polled after this long even if the run queues are never empty.
@@ -41,12 +43,18 @@ impl Default for NodeOptions {
         Self {
             cores: 1,
             cpus: Vec::new(),
-            ring_depth: 1024,
-            io_memory: 64 << 10,
+            ring_depth: RING_DEPTH,
+            io_backend: None,
             mesh_queue_length: 4096,
             preempt_after: Duration::from_millis(10),
             thread_name: "krita".into(),
         }
+    }
+}
+
+impl NodeOptions {
+    pub(super) fn plan(&self) -> Result<IoPlan, UringRequired> {
+        IoPlan::new(self.io_backend, self.cores.into(), self.ring_depth)
     }
 }
 
@@ -59,12 +67,7 @@ pub struct StartError {
 
 impl fmt::Display for StartError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "cannot start {}: {}", self.core, self.source)?;
-        match self.source.raw_os_error() {
-            // Other processes of this user count against the same locked memory limit.
-            Some(libc::ENOMEM) => write!(f, ". Too little memory may be locked. Fix: {MEMLOCK_FIX}"),
-            _ => Ok(()),
-        }
+        write!(f, "cannot start {}: {}", self.core, self.source)
     }
 }
 
@@ -113,9 +116,9 @@ where
     Fut: Future<Output = ()> + 'static,
 {
     assert!(options.cores > 0, "a node has at least one core");
-    helper::record_affinity();
-    let node = new_node(options.cores);
+    os::record_affinity();
     let first = |source| StartError { core: CoreId(0), source };
+    let node = new_node(&options).map_err(first)?;
     watchdog::start(&node.beats).map_err(first)?;
     let (starts_sender, starts) = flume::unbounded();
     let (ends_sender, ends) = flume::unbounded();
@@ -143,9 +146,13 @@ where
     Ok(NodeHandle { ends, threads })
 }
 
-fn new_node(cores: u16) -> Arc<NodeState> {
-    let beats = (0..cores).map(|core| Arc::new(CoreBeat::new(CoreId(core)))).collect();
-    Arc::new(NodeState { beats, listeners: ListenerRegistry::default() })
+fn new_node(options: &NodeOptions) -> io::Result<Arc<NodeState>> {
+    Ok(Arc::new(NodeState {
+        beats: (0..options.cores).map(|core| Arc::new(CoreBeat::new(CoreId(core)))).collect(),
+        listeners: ListenerRegistry::default(),
+        plan: options.plan().map_err(io::Error::other)?,
+        fallback: OnceLock::new(),
+    }))
 }
 
 /// Aborts the start of a node, and lets the watchdog exit although some cores never started.
@@ -164,7 +171,7 @@ fn run_core<Fut: Future<Output = ()> + 'static>(
     starts: &flume::Sender<Result<(), (CoreId, io::Error)>>,
     main: impl FnOnce(GlommioRuntime) -> Fut,
 ) -> End {
-    let executor = match new_executor(options, options.cpus.get(usize::from(core.0)).copied()) {
+    let executor = match new_executor(options, node, options.cpus.get(usize::from(core.0)).copied()) {
         Ok(created) => created,
         Err(error) => {
             let _ = starts.send(Err((core, error)));
@@ -190,19 +197,39 @@ fn run_core<Fut: Future<Output = ()> + 'static>(
 
 /// Creates the calling thread's executor, and pins the thread to `cpu`. Glommio's own placement is not used, because it
 /// needs to parse the machine's topology, and a node must start even where that fails.
-fn new_executor(options: &NodeOptions, cpu: Option<usize>) -> io::Result<Executor> {
+fn new_executor(options: &NodeOptions, node: &NodeState, cpu: Option<usize>) -> io::Result<Executor> {
     // Move to the CPU, so that the rings are allocated on its NUMA node. Do not stay pinned yet, because the executor
     // starts a thread for blocking calls, which would inherit the affinity.
-    if cpu.is_some_and(|cpu| helper::pin_thread(cpu).is_ok()) {
-        helper::unpin_thread();
+    if cpu.is_some_and(|cpu| os::pin_thread(cpu).is_ok()) {
+        os::unpin_thread();
     }
-    let executor = Executor::new(options)?;
+    // The reactor comes first, so that glommio does not take the locked memory that the ring needs.
+    let (reactor, plan) = new_reactor(options, node)?;
+    let executor = Executor::new(Scheduler::new(plan.scheduler), reactor, options.preempt_after);
     if let Some(cpu) = cpu
-        && let Err(error) = helper::pin_thread(cpu)
+        && let Err(error) = os::pin_thread(cpu)
     {
         tracing::warn!(cpu, %error, "cannot pin a core to its CPU; it runs unpinned");
     }
     Ok(executor)
+}
+
+/// Creates the calling thread's reactor, and returns it with the plan that it follows.
+fn new_reactor(options: &NodeOptions, node: &NodeState) -> io::Result<(Reactor, IoPlan)> {
+    if node.plan.choice.backend == IoBackend::Poll {
+        return Ok((Reactor::poll()?, node.plan));
+    }
+    let reason = match Reactor::uring(node.plan.ring_depth) {
+        Ok(reactor) => return Ok((reactor, node.plan)),
+        // Usually, other processes of this user have taken the locked memory.
+        Err(error) => uring_error_reason(&error),
+    };
+    let plan = IoPlan::fall_back(options.io_backend, reason).map_err(io::Error::other)?;
+    if node.fallback.set(plan).is_ok() {
+        let advice = reason.advice();
+        tracing::warn!(%reason, advice, "cannot create a ring for every core; the others use the I/O backend poll");
+    }
+    Ok((Reactor::poll()?, plan))
 }
 
 fn message_of(panic: &(dyn Any + Send)) -> String {
@@ -238,11 +265,12 @@ where
     F: FnOnce(GlommioRuntime) -> Fut,
     Fut: Future<Output = T>,
 {
-    helper::record_affinity();
+    os::record_affinity();
     let core = CoreId(0);
     let failed = |source| StartError { core, source };
-    let executor = new_executor(&options, None).map_err(failed)?;
-    let node = new_node(1);
+    let options = NodeOptions { cores: 1, ..options };
+    let node = new_node(&options).map_err(failed)?;
+    let executor = new_executor(&options, &node, None).map_err(failed)?;
     watchdog::start(&node.beats).map_err(failed)?;
     let end = EndOnDrop(Arc::clone(&node.beats[0]));
     Ok(executor.run(&end.0, |event_loop| main(GlommioRuntime::new(core, node, event_loop))))

@@ -1,18 +1,15 @@
-//! Tracks which tasks of a core are ready, so that the core knows when it may wait in its own ring.
+//! Tracks which tasks of a core are ready, so that the core knows when it may wait in its reactor.
 //!
-//! Glommio schedules the tasks, but does not reveal whether any is ready, and sees a wake-up from another thread only
-//! when it polls its own rings. So every task is polled with a waker of this module. On the core's thread, that waker
-//! counts the task as ready and calls glommio's waker. On another thread, it adds the task to the core's [`Inbox`].
+//! Glommio does not reveal whether any task is ready, and sees a wake-up from another thread only when it polls its own
+//! rings. So every task is polled with a waker of this module. On the core's thread, that waker counts the task as
+//! ready and calls the scheduler's waker. On another thread, it adds the task to the core's [`Inbox`].
 //!
 //! A *round* ends when no task is ready, or when its time is up. The driver (see [`super::executor`]) then runs.
 
 use std::cell::{Cell, RefCell};
-use std::fs::File;
 use std::future::Future;
-use std::io::{self, Write as _};
 use std::mem;
-use std::os::fd::{AsRawFd, FromRawFd, RawFd};
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -44,6 +41,7 @@ pub(crate) struct Tasks {
     driver: Cell<Option<Waker>>,
     round_deadline: Cell<Instant>,
     phase: Cell<Phase>,
+    preempt: fn(),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -51,14 +49,14 @@ enum Phase {
     Running,
     /// The main future has completed. Ready tasks still run, for example to send a last reply.
     LastRound,
-    /// The last round has exceeded its deadline. No task is polled, so that glommio's queues run empty and it returns.
+    /// The last round has exceeded its deadline. No task is polled, so that the scheduler runs out of tasks.
     Halted,
 }
 
 struct Slot {
     state: State,
     waker: Arc<TaskWaker>,
-    /// Glommio's waker, from the task's first poll.
+    /// The scheduler's waker, from the task's first poll.
     scheduler: Option<Waker>,
 }
 
@@ -66,7 +64,7 @@ struct Slot {
 enum State {
     Free,
     Waiting,
-    /// The task is in one of glommio's run queues.
+    /// The task is in one of the scheduler's run queues.
     Ready,
 }
 
@@ -74,7 +72,7 @@ enum State {
 /// waits, or the other thread sees that it waits. That needs no `membarrier`.
 struct Inbox {
     state: Mutex<InboxState>,
-    eventfd: File,
+    reactor: Waker,
 }
 
 #[derive(Default)]
@@ -98,31 +96,20 @@ pub(crate) struct Task {
 }
 
 impl Tasks {
-    /// Fails if the process has no file descriptor left.
-    pub(crate) fn new() -> io::Result<Self> {
-        // SAFETY: the call takes only integers.
-        let eventfd = unsafe { libc::eventfd(0, libc::EFD_CLOEXEC) };
-        if eventfd < 0 {
-            return Err(io::Error::last_os_error());
-        }
-        // SAFETY: the descriptor was just created and has no other owner.
-        let eventfd = unsafe { File::from_raw_fd(eventfd) };
-        Ok(Self {
+    /// `reactor` ends the core's wait. `preempt` makes the scheduler choose among its queues again.
+    pub(crate) fn new(reactor: Waker, preempt: fn()) -> Self {
+        Self {
             slots: RefCell::default(),
             free: RefCell::default(),
             ready: Cell::new(0),
             polls: Cell::new(0),
-            inbox: Arc::new(Inbox { state: Mutex::default(), eventfd }),
+            inbox: Arc::new(Inbox { state: Mutex::default(), reactor }),
             spare: Cell::default(),
             driver: Cell::new(None),
             round_deadline: Cell::new(clock::now()),
             phase: Cell::new(Phase::Running),
-        })
-    }
-
-    /// The eventfd that other threads write to while the core waits.
-    pub(crate) fn eventfd(&self) -> RawFd {
-        self.inbox.eventfd.as_raw_fd()
+            preempt,
+        }
     }
 
     /// Makes the calling thread the one that runs these tasks.
@@ -139,7 +126,7 @@ impl Tasks {
         self.phase.get() != Phase::Running
     }
 
-    /// Releases the thread and glommio's wakers, after the executor has returned.
+    /// Releases the thread and the scheduler's wakers, after the executor has returned.
     pub(crate) fn leave(&self) {
         CURRENT.take();
         let schedulers: Vec<_> =
@@ -148,7 +135,7 @@ impl Tasks {
         drop((schedulers, self.driver.take()));
     }
 
-    /// Registers a task that glommio is about to poll for the first time.
+    /// Registers a task that the scheduler is about to poll for the first time.
     pub(crate) fn add(self: &Rc<Self>) -> Task {
         let mut slots = self.slots.borrow_mut();
         let slot = self.free.borrow_mut().pop().unwrap_or_else(|| {
@@ -170,7 +157,7 @@ impl Tasks {
         self.ready.get() > 0
     }
 
-    /// Returns whether the core may wait. If so, the next wake-up from another thread writes to the eventfd.
+    /// Returns whether the core may wait. If so, the next wake-up from another thread wakes the reactor.
     pub(crate) fn prepare_to_wait(&self) -> bool {
         if self.is_any_ready() {
             return false;
@@ -234,15 +221,13 @@ impl Tasks {
             if self.is_stopped() {
                 self.phase.set(Phase::Halted);
             }
-            // The first poll of this future makes glommio choose among its queues again, by their shares.
-            let executor = ::glommio::executor();
-            let _ = pin!(executor.yield_task_queue_now()).poll(&mut Context::from_waker(Waker::noop()));
+            (self.preempt)();
         }
     }
 }
 
 impl Task {
-    /// Polls the task's future. `context` is glommio's.
+    /// Polls the task's future. `context` is the scheduler's.
     pub(crate) fn poll<T>(&self, context: &Context<'_>, future: Pin<&mut dyn Future<Output = T>>) -> Poll<T> {
         if self.tasks.phase.get() == Phase::Halted {
             return Poll::Pending;
@@ -294,7 +279,7 @@ impl Wake for TaskWaker {
         let is_core_waiting = mem::take(&mut inbox.is_core_waiting);
         drop(inbox);
         if is_core_waiting {
-            (&self.inbox.eventfd).write_all(&1_u64.to_ne_bytes()).expect("an eventfd accepts a write");
+            self.inbox.reactor.wake_by_ref();
         }
     }
 }

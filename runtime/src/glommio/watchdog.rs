@@ -13,7 +13,7 @@ use std::task::{Poll, Waker};
 use std::thread;
 use std::time::Duration;
 
-use super::{clock, helper, signals};
+use super::{clock, os, signals};
 use crate::{CoreId, Instant};
 
 /// The interval between beats while every core answers.
@@ -108,7 +108,7 @@ impl CoreBeat {
 
     /// Registers the calling thread, which is about to run the core's executor.
     pub(crate) fn begin(&self) {
-        self.thread.store(signals::own_thread(), Ordering::Release);
+        self.thread.store(os::own_thread(), Ordering::Release);
     }
 
     /// Records that the core has ended, so that the watchdog stops watching it.
@@ -171,7 +171,7 @@ pub(crate) fn start(beats: &[Arc<CoreBeat>]) -> std::io::Result<()> {
         })
         .collect();
     thread::Builder::new().name("krita-watchdog".into()).spawn(move || {
-        helper::unpin_thread();
+        os::unpin_thread();
         loop {
             cores.retain(|core| !core.beat.ended.load(Ordering::Acquire));
             if cores.is_empty() {
@@ -213,7 +213,7 @@ impl Watched {
         }
         let thread = self.beat.thread.load(Ordering::Acquire);
         if is_overdue && thread != 0 && self.beat.current.load(Ordering::Relaxed) == NO_TASK {
-            signals::interrupt(thread);
+            os::interrupt(thread);
         }
         is_overdue
     }
@@ -225,7 +225,7 @@ impl Watched {
             return;
         }
         self.visits_missed += 1;
-        self.visits_blocked += u32::from(!is_runnable(self.beat.thread.load(Ordering::Acquire)));
+        self.visits_blocked += u32::from(!os::is_runnable(self.beat.thread.load(Ordering::Acquire)));
         if self.visits_blocked >= HUNG_AFTER_VISITS
             || self.visits_missed >= COMPUTING_FACTOR * HUNG_AFTER_VISITS
         {
@@ -259,13 +259,6 @@ impl Watched {
 /// lock.
 fn detach(work: impl FnOnce() + Send + 'static) {
     let _ = thread::Builder::new().spawn(work);
-}
-
-/// Whether a thread of this process runs or waits for a CPU. True if that is unknown.
-fn is_runnable(thread: i32) -> bool {
-    let status = std::fs::read_to_string(format!("/proc/self/task/{thread}/stat")).unwrap_or_default();
-    // The state follows the thread's name, which is in parentheses.
-    status.rsplit_once(") ").is_none_or(|(_, rest)| rest.starts_with('R'))
 }
 
 #[cfg(test)]

@@ -68,6 +68,10 @@ impl Runtime for SimRuntime {
         CoreStatistics::default()
     }
 
+    fn io_choice(&self) -> Option<crate::IoChoice> {
+        None
+    }
+
     fn resident_bytes(&self) -> Option<u64> {
         None
     }

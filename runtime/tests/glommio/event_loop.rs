@@ -9,10 +9,11 @@ use futures_channel::oneshot;
 use futures_util::io::{AsyncReadExt, AsyncWriteExt};
 use krita_runtime::glommio::{GlommioMesh, GlommioRuntime, NodeOptions, block_on, start};
 use krita_runtime::{
-    BLOCK_SIZE, Clock, CoreId, Disk, File, Listener, Mesh, Network, Rng, Runtime, Spawn, TaskClass, timeout,
+    BLOCK_SIZE, Clock, CoreId, Disk, File, IoBackend, Listener, Mesh, Network, Rng, Runtime, Spawn,
+    TaskClass, timeout,
 };
 
-use crate::{DURABLE, Directory, filled, local, options, pattern, run, spin, two_cores};
+use crate::{DURABLE, Directory, filled, local, on_both_backends, options, pattern, run, spin, two_cores};
 
 /// What keeps a core busy during a test of its wake-ups.
 #[derive(Clone, Copy, Debug)]
@@ -44,15 +45,14 @@ impl Load {
     }
 }
 
-#[test]
-fn every_source_of_wake_ups_is_served_when_idle_and_under_load() {
+fn every_source_of_wake_ups_is_served_when_idle_and_under_load(backend: IoBackend) {
     use TaskClass::{Background, Foreground};
-    let directory = Directory::new("wake-ups");
+    let directory = Directory::new("wake-ups", backend);
     let busy = [Foreground, Background].map(|class| [Load::Yielding(class), Load::Pausing(class)]);
     for load in busy.into_iter().flatten().chain([Load::Idle]) {
         for class in [Foreground, Background] {
             let path = directory.0.join("data");
-            let options = NodeOptions { preempt_after: Duration::from_micros(200), ..options() };
+            let options = NodeOptions { preempt_after: Duration::from_micros(200), ..options(backend) };
             let test = async |runtime: GlommioRuntime| {
                 load.start(&runtime);
                 let (done, is_done) = oneshot::channel();
@@ -86,8 +86,7 @@ async fn wait_for_every_source(runtime: &GlommioRuntime, path: &Path) {
 }
 
 /// The watchdog's next beat would repair a lost wake-up, so the test counts beats.
-#[test]
-fn wake_ups_between_cores_do_not_depend_on_the_watchdog() {
+fn wake_ups_between_cores_do_not_depend_on_the_watchdog(backend: IoBackend) {
     const ROUND_TRIPS: u64 = 2000;
     let main = |runtime: GlommioRuntime, mesh: GlommioMesh<u64>| async move {
         let other = CoreId(1 - runtime.core().0);
@@ -100,12 +99,11 @@ fn wake_ups_between_cores_do_not_depend_on_the_watchdog() {
             assert!(beats < 100 + number / 10, "{beats} beats for {number} messages");
         }
     };
-    start(two_cores(), main).unwrap().join().unwrap();
+    start(two_cores(backend), main).unwrap().join().unwrap();
 }
 
-#[test]
-fn sleeps_do_not_depend_on_the_watchdog() {
-    run(async |runtime| {
+fn sleeps_do_not_depend_on_the_watchdog(backend: IoBackend) {
+    run(backend, async |runtime| {
         for number in 0..300 {
             let (duration, began) = (Duration::from_micros(number), runtime.now());
             runtime.sleep(duration).await;
@@ -116,9 +114,8 @@ fn sleeps_do_not_depend_on_the_watchdog() {
     });
 }
 
-#[test]
-fn core_continues_after_a_task_wakes_itself_and_ends() {
-    run(async |runtime| {
+fn core_continues_after_a_task_wakes_itself_and_ends(backend: IoBackend) {
+    run(backend, async |runtime| {
         let last_poll = std::future::poll_fn(|context| {
             context.waker().wake_by_ref();
             std::task::Poll::Ready(())
@@ -129,17 +126,15 @@ fn core_continues_after_a_task_wakes_itself_and_ends() {
     });
 }
 
-#[test]
-fn ready_tasks_run_once_more_after_main_returns() {
+fn ready_tasks_run_once_more_after_main_returns(backend: IoBackend) {
     let has_run = Rc::new(Cell::new(false));
     let flag = Rc::clone(&has_run);
-    run(async |runtime| runtime.spawn(TaskClass::Foreground, "last", async move { flag.set(true) }));
+    run(backend, async |runtime| runtime.spawn(TaskClass::Foreground, "last", async move { flag.set(true) }));
     assert!(has_run.get());
 }
 
-#[test]
-fn more_operations_than_the_ring_holds_all_complete() {
-    let directory = Directory::new("overflow");
+fn more_operations_than_the_ring_holds_all_complete(backend: IoBackend) {
+    let directory = Directory::new("overflow", backend);
     let test = async |runtime: GlommioRuntime| {
         let file = runtime.open(&directory.0.join("data"), DURABLE).await.unwrap();
         file.write_at(filled(&file, BLOCK_SIZE, 0), 0).await.unwrap();
@@ -148,12 +143,11 @@ fn more_operations_than_the_ring_holds_all_complete() {
             assert_eq!(read.unwrap(), [pattern(0, position)].as_slice());
         }
     };
-    block_on(NodeOptions { ring_depth: 4, ..options() }, test).unwrap();
+    block_on(NodeOptions { ring_depth: 4, ..options(backend) }, test).unwrap();
 }
 
-#[test]
-fn dropping_a_stream_that_waits_to_read_closes_the_connection() {
-    run(async |runtime| {
+fn dropping_a_stream_that_waits_to_read_closes_the_connection(backend: IoBackend) {
+    run(backend, async |runtime| {
         let listener = runtime.listen(local(0)).await.unwrap();
         let address = listener.local_address().to_string();
         let mut client = runtime.connect(&address, Duration::from_secs(60)).await.unwrap();
@@ -164,9 +158,8 @@ fn dropping_a_stream_that_waits_to_read_closes_the_connection() {
     });
 }
 
-#[test]
-fn waiting_is_not_counted_as_busy_and_polls_no_tasks() {
-    run(async |runtime| {
+fn waiting_is_not_counted_as_busy_and_polls_no_tasks(backend: IoBackend) {
+    run(backend, async |runtime| {
         runtime.pause().await;
         let (before, began) = (runtime.core_statistics(), runtime.now());
         runtime.sleep(Duration::from_millis(300)).await;
@@ -175,4 +168,72 @@ fn waiting_is_not_counted_as_busy_and_polls_no_tasks() {
         // Besides the sleep, only the watchdog wakes the core.
         assert!(u128::from(after.task_polls - before.task_polls) < 10 + took.as_millis() / 20, "{after:?}");
     });
+}
+
+fn end_of_stream_that_arrives_with_the_last_bytes_is_read(backend: IoBackend) {
+    run(backend, async |runtime| {
+        let listener = runtime.listen(local(0)).await.unwrap();
+        let address = listener.local_address().to_string();
+        let mut client = runtime.connect(&address, Duration::from_secs(60)).await.unwrap();
+        let (mut server, mut received) = (listener.accept().await.unwrap(), Vec::new());
+        let send = async move { client.write_all(b"last").await.unwrap() };
+        futures_util::future::join(server.read_to_end(&mut received), send).await.0.unwrap();
+        assert_eq!(received, b"last");
+    });
+}
+
+fn stream_waits_in_both_directions_and_again_after_a_handoff(backend: IoBackend) {
+    // More than the sockets' buffers hold.
+    const BYTES: usize = 32 << 20;
+    run(backend, async |runtime| {
+        let listener = runtime.listen(local(0)).await.unwrap();
+        let address = listener.local_address().to_string();
+        let mut client = runtime.connect(&address, Duration::from_secs(60)).await.unwrap();
+        let mut server = listener.accept().await.unwrap();
+        runtime.spawn(TaskClass::Foreground, "server", async move {
+            while server.read_exact(&mut vec![0; BYTES]).await.is_ok() {
+                server.write_all(b"x").await.unwrap();
+            }
+        });
+        for _ in 0..2 {
+            let (mut reading, mut writing) = client.split();
+            futures_util::future::try_join(reading.read_exact(&mut [0]), writing.write_all(&vec![0; BYTES]))
+                .await
+                .unwrap();
+            client = runtime.attach(runtime.detach(reading.reunite(writing).unwrap())).unwrap();
+        }
+    });
+}
+
+fn failed_write_is_reported_and_a_dropped_file_is_closed(backend: IoBackend) {
+    let directory = Directory::new("closed", backend);
+    let path = directory.0.join("data");
+    std::fs::write(&path, "").unwrap();
+    let is_open = || {
+        let mut descriptors = std::fs::read_dir("/proc/self/fd").unwrap().flatten();
+        descriptors.any(|entry| entry.path().read_link().is_ok_and(|target| target == path))
+    };
+    run(backend, async |runtime| {
+        let read_only = runtime.open(&path, Default::default()).await.unwrap();
+        read_only.write_at(filled(&read_only, BLOCK_SIZE, 0), 0).await.unwrap_err();
+        assert!(is_open());
+        drop(read_only);
+        while is_open() {
+            runtime.sleep(Duration::from_millis(1)).await;
+        }
+    });
+}
+
+on_both_backends! {
+    every_source_of_wake_ups_is_served_when_idle_and_under_load,
+    wake_ups_between_cores_do_not_depend_on_the_watchdog,
+    sleeps_do_not_depend_on_the_watchdog,
+    core_continues_after_a_task_wakes_itself_and_ends,
+    ready_tasks_run_once_more_after_main_returns,
+    more_operations_than_the_ring_holds_all_complete,
+    dropping_a_stream_that_waits_to_read_closes_the_connection,
+    waiting_is_not_counted_as_busy_and_polls_no_tasks,
+    end_of_stream_that_arrives_with_the_last_bytes_is_read,
+    stream_waits_in_both_directions_and_again_after_a_handoff,
+    failed_write_is_reported_and_a_dropped_file_is_closed,
 }

@@ -35,5 +35,5 @@ fn pause_and_then_block() {
         let (_sender, receiver) = std::sync::mpsc::channel::<()>();
         receiver.recv_timeout(Duration::from_secs(120)).unwrap_err();
     };
-    block_on(super::options(), main).unwrap();
+    block_on(Default::default(), main).unwrap();
 }

@@ -1,9 +1,10 @@
-//! Tests of the production runtime on real io_uring: files, sockets, cores and resource limits.
+//! Tests of the production runtime: files, sockets, cores and resource limits. Most run on both I/O backends.
 #![cfg(feature = "glommio")]
 #![allow(missing_docs)]
 
 mod event_loop;
 mod hung_core;
+mod limits;
 
 use std::cell::{Cell, RefCell};
 use std::fs;
@@ -20,19 +21,23 @@ use std::time::Duration;
 use futures_channel::oneshot;
 use futures_util::io::{AsyncReadExt, AsyncWriteExt};
 use krita_runtime::glommio::{
-    GlommioHandoff, GlommioMesh, GlommioRuntime, NodeOptions, Signal, block_on, preflight, signals, start,
+    GlommioHandoff, GlommioMesh, GlommioRuntime, NodeOptions, Signal, block_on, signals, start,
 };
 use krita_runtime::{
-    BLOCK_SIZE, Clock, CoreId, Disk, File, Listener, Mesh, Network, OpenOptions, Rng, Runtime, Spawn, Stream,
-    TaskClass, timeout,
+    BLOCK_SIZE, Clock, CoreId, Disk, File, IoBackend, Listener, Mesh, Network, OpenOptions, Rng, Runtime,
+    Spawn, Stream, TaskClass, timeout,
 };
 
 /// A new directory in the target directory, which is on a real disk. It is removed afterwards.
 struct Directory(PathBuf);
 
 impl Directory {
-    fn new(name: &str) -> Self {
-        let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("{name}-{}", std::process::id()));
+    fn new(name: &str, backend: IoBackend) -> Self {
+        let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!(
+            "{name}-{}-{}",
+            backend.name(),
+            std::process::id()
+        ));
         let _ = fs::remove_dir_all(&path);
         fs::create_dir_all(&path).unwrap();
         Self(path)
@@ -45,17 +50,29 @@ impl Drop for Directory {
     }
 }
 
-fn options() -> NodeOptions {
-    NodeOptions { ring_depth: 256, ..NodeOptions::default() }
+/// Defines the tests `uring::NAME` and `poll::NAME` for each function that takes a backend.
+macro_rules! on_both_backends {
+    ($($test:ident,)*) => {
+        mod uring {
+            $(#[test] fn $test() { super::$test(krita_runtime::IoBackend::Uring) })*
+        }
+        mod poll {
+            $(#[test] fn $test() { super::$test(krita_runtime::IoBackend::Poll) })*
+        }
+    };
+}
+use on_both_backends;
+
+fn options(backend: IoBackend) -> NodeOptions {
+    NodeOptions { ring_depth: 256, io_backend: Some(backend), ..NodeOptions::default() }
 }
 
-fn two_cores() -> NodeOptions {
-    NodeOptions { cores: 2, ..options() }
+fn two_cores(backend: IoBackend) -> NodeOptions {
+    NodeOptions { cores: 2, ..options(backend) }
 }
 
-#[test]
-fn reading_the_core_statistics_does_not_reset_them() {
-    run(async |runtime| {
+fn reading_the_core_statistics_does_not_reset_them(backend: IoBackend) {
+    run(backend, async |runtime| {
         runtime.pause().await;
         let (first, second) = (runtime.core_statistics(), runtime.core_statistics());
         assert!(first.task_polls > 0);
@@ -63,10 +80,9 @@ fn reading_the_core_statistics_does_not_reset_them() {
     });
 }
 
-#[test]
-fn file_error_keeps_its_error_number() {
-    let directory = Directory::new("error-number");
-    run(async |runtime| {
+fn file_error_keeps_its_error_number(backend: IoBackend) {
+    let directory = Directory::new("error-number", backend);
+    run(backend, async |runtime| {
         let opened = runtime.open(&directory.0.join("missing"), OpenOptions::default()).await;
         let error = opened.err().expect("the file does not exist");
         let source = std::error::Error::source(&error).and_then(|source| source.downcast_ref::<io::Error>());
@@ -75,8 +91,8 @@ fn file_error_keeps_its_error_number() {
 }
 
 /// Runs a test on one core, and fails it if it hangs.
-fn run<Fut: Future<Output = ()>>(test: impl FnOnce(GlommioRuntime) -> Fut) {
-    block_on(options(), |runtime| async move {
+fn run<Fut: Future<Output = ()>>(backend: IoBackend, test: impl FnOnce(GlommioRuntime) -> Fut) {
+    block_on(options(backend), |runtime| async move {
         let limit = runtime.clone();
         timeout(&limit, Duration::from_secs(60), test(runtime)).await.expect("the test does not hang");
     })
@@ -97,10 +113,9 @@ fn pattern(seed: u8, index: usize) -> u8 {
     seed.wrapping_add((index % 251) as u8)
 }
 
-#[test]
-fn unaligned_reads_return_written_data() {
-    let directory = Directory::new("round-trip");
-    run(|runtime| async move {
+fn unaligned_reads_return_written_data(backend: IoBackend) {
+    let directory = Directory::new("round-trip", backend);
+    run(backend, |runtime| async move {
         let path = directory.0.join("data");
         let file = runtime.open(&path, DURABLE).await.unwrap();
         file.write_at(filled(&file, 4 * BLOCK_SIZE, 7), 0).await.unwrap();
@@ -122,13 +137,12 @@ fn unaligned_reads_return_written_data() {
     });
 }
 
-#[test]
-fn a_file_whose_length_is_not_aligned_can_be_read() {
-    let directory = Directory::new("unaligned");
+fn a_file_whose_length_is_not_aligned_can_be_read(backend: IoBackend) {
+    let directory = Directory::new("unaligned", backend);
     let path = directory.0.join("data");
     let content: Vec<u8> = (0..10_001).map(|index| pattern(3, index)).collect();
     fs::write(&path, &content).unwrap();
-    run(|runtime| async move {
+    run(backend, |runtime| async move {
         let file = runtime.open(&path, OpenOptions::default()).await.unwrap();
         assert_eq!(file.length().await.unwrap(), 10_001);
         assert_eq!(file.read_at(0, 20_000).await.unwrap(), content);
@@ -139,10 +153,9 @@ fn a_file_whose_length_is_not_aligned_can_be_read() {
     });
 }
 
-#[test]
-fn durable_writes_use_o_dsync_and_o_direct() {
-    let directory = Directory::new("flags");
-    run(|runtime| async move {
+fn durable_writes_use_o_dsync_and_o_direct(backend: IoBackend) {
+    let directory = Directory::new("flags", backend);
+    run(backend, |runtime| async move {
         let path = directory.0.join("data");
         let _file = runtime.open(&path, DURABLE).await.unwrap();
         let flags = fs::read_dir("/proc/self/fd")
@@ -153,15 +166,14 @@ fn durable_writes_use_o_dsync_and_o_direct() {
             .expect("the file is open");
         let flags = flags.lines().find_map(|line| line.strip_prefix("flags:")).unwrap().trim().to_owned();
         let flags = i32::from_str_radix(&flags, 8).unwrap();
-        assert_eq!(flags & libc::O_DSYNC, libc::O_DSYNC, "{flags:o}");
+        assert_eq!(flags & libc::O_SYNC, libc::O_DSYNC, "{flags:o}");
         assert_eq!(flags & libc::O_DIRECT, libc::O_DIRECT, "{flags:o}");
     });
 }
 
-#[test]
-fn dropped_write_still_completes() {
-    let directory = Directory::new("abandoned");
-    run(|runtime| async move {
+fn dropped_write_still_completes(backend: IoBackend) {
+    let directory = Directory::new("abandoned", backend);
+    run(backend, |runtime| async move {
         let path = directory.0.join("data");
         let file = runtime.open(&path, DURABLE).await.unwrap();
         for position in 0..32 {
@@ -186,10 +198,9 @@ fn dropped_write_still_completes() {
     });
 }
 
-#[test]
-fn files_in_a_directory_can_be_created_listed_renamed_and_removed() {
-    let directory = Directory::new("directories");
-    run(|runtime| async move {
+fn files_in_a_directory_can_be_created_listed_renamed_and_removed(backend: IoBackend) {
+    let directory = Directory::new("directories", backend);
+    run(backend, |runtime| async move {
         let deep = directory.0.join("a/b/c");
         runtime.create_directory(&deep).await.unwrap();
         runtime.create_directory(&deep).await.unwrap();
@@ -211,10 +222,9 @@ fn files_in_a_directory_can_be_created_listed_renamed_and_removed() {
     });
 }
 
-#[test]
-fn small_file_replacement_round_trips() {
-    let directory = Directory::new("small");
-    run(|runtime| async move {
+fn small_file_replacement_round_trips(backend: IoBackend) {
+    let directory = Directory::new("small", backend);
+    run(backend, |runtime| async move {
         let path = directory.0.join("identity");
         let kind = runtime.read_small_file(&path, 10).await.unwrap_err().kind();
         assert_eq!(kind, io::ErrorKind::NotFound);
@@ -227,10 +237,9 @@ fn small_file_replacement_round_trips() {
     });
 }
 
-#[test]
-fn directory_lock_is_exclusive() {
-    let directory = Directory::new("lock");
-    run(|runtime| async move {
+fn directory_lock_is_exclusive(backend: IoBackend) {
+    let directory = Directory::new("lock", backend);
+    run(backend, |runtime| async move {
         runtime.lock_directory(&directory.0).await.unwrap();
         let kind = runtime.lock_directory(&directory.0).await.unwrap_err().kind();
         assert_eq!(kind, io::ErrorKind::WouldBlock);
@@ -246,10 +255,9 @@ fn local(port: u16) -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], port))
 }
 
-#[test]
-fn listening_port_cannot_be_bound_by_another_socket() {
+fn listening_port_cannot_be_bound_by_another_socket(backend: IoBackend) {
     let taken = TcpListener::bind(local(0)).unwrap();
-    run(|runtime| async move {
+    run(backend, |runtime| async move {
         let kind = runtime.listen(taken.local_addr().unwrap()).await.err().unwrap().kind();
         assert_eq!(kind, io::ErrorKind::AddrInUse);
         let ours = runtime.listen(local(0)).await.unwrap();
@@ -275,8 +283,7 @@ enum Message {
     Done,
 }
 
-#[test]
-fn connections_move_between_cores() {
+fn connections_move_between_cores(backend: IoBackend) {
     const CONNECTIONS: usize = 20;
     async fn main(runtime: GlommioRuntime, mesh: GlommioMesh<Message>) {
         if runtime.core() == CoreId(0) {
@@ -330,11 +337,10 @@ fn connections_move_between_cores() {
             mesh.send(CoreId(0), Message::Done).ok().unwrap();
         }
     }
-    start(two_cores(), main).unwrap().join().unwrap();
+    start(two_cores(backend), main).unwrap().join().unwrap();
 }
 
-#[test]
-fn all_cores_accept_on_one_socket() {
+fn all_cores_accept_on_one_socket(backend: IoBackend) {
     let served: Arc<[AtomicU64; 2]> = Arc::default();
     let counters = Arc::clone(&served);
     let main = move |runtime: GlommioRuntime, mesh: GlommioMesh<SocketAddr>| {
@@ -363,13 +369,12 @@ fn all_cores_accept_on_one_socket() {
             mesh.receive().await;
         }
     };
-    start(two_cores(), main).unwrap().join().unwrap();
+    start(two_cores(backend), main).unwrap().join().unwrap();
     assert_eq!(served.iter().map(|count| count.load(Ordering::Relaxed)).sum::<u64>(), 100);
 }
 
-#[test]
-fn connecting_fails_in_bounded_time() {
-    run(|runtime| async move {
+fn connecting_fails_in_bounded_time(backend: IoBackend) {
+    run(backend, |runtime| async move {
         let closed = TcpListener::bind(local(0)).unwrap().local_addr().unwrap().to_string();
         let kind = runtime.connect(&closed, Duration::from_secs(5)).await.err().unwrap().kind();
         assert_eq!(kind, io::ErrorKind::ConnectionRefused);
@@ -398,9 +403,8 @@ fn connecting_fails_in_bounded_time() {
     });
 }
 
-#[test]
-fn connect_resolves_host_names() {
-    run(|runtime| async move {
+fn connect_resolves_host_names(backend: IoBackend) {
+    run(backend, |runtime| async move {
         let listener = runtime.listen(local(0)).await.unwrap();
         let address = format!("localhost:{}", listener.local_address().port());
         runtime.connect(&address, Duration::from_secs(10)).await.unwrap();
@@ -408,10 +412,9 @@ fn connect_resolves_host_names() {
     });
 }
 
-#[test]
-fn mesh_preserves_order_under_backpressure() {
+fn mesh_preserves_order_under_backpressure(backend: IoBackend) {
     const MESSAGES: u64 = 100_000;
-    let options = NodeOptions { mesh_queue_length: 64, ..two_cores() };
+    let options = NodeOptions { mesh_queue_length: 64, ..two_cores(backend) };
     let main = |runtime: GlommioRuntime, mesh: GlommioMesh<u64>| async move {
         let other = CoreId(1 - runtime.core().0);
         let sender = mesh.clone();
@@ -443,9 +446,8 @@ fn mesh_preserves_order_under_backpressure() {
     start(options, main).unwrap().join().unwrap();
 }
 
-#[test]
-fn send_to_a_full_mesh_queue_returns_the_message() {
-    let options = NodeOptions { mesh_queue_length: 2, ..options() };
+fn send_to_a_full_mesh_queue_returns_the_message(backend: IoBackend) {
+    let options = NodeOptions { mesh_queue_length: 2, ..options(backend) };
     start(options, |runtime: GlommioRuntime, mesh: GlommioMesh<&'static str>| async move {
         assert_eq!(mesh.cores(), 1);
         mesh.send(runtime.core(), "one").unwrap();
@@ -460,9 +462,8 @@ fn send_to_a_full_mesh_queue_returns_the_message() {
     .unwrap();
 }
 
-#[test]
-fn sleeps_timeouts_and_clocks_work() {
-    run(|runtime| async move {
+fn sleeps_timeouts_and_clocks_work(backend: IoBackend) {
+    run(backend, |runtime| async move {
         let before = runtime.now();
         let never = timeout(&runtime, Duration::from_millis(50), std::future::pending::<()>()).await;
         assert!(never.is_err());
@@ -477,9 +478,8 @@ fn sleeps_timeouts_and_clocks_work() {
     });
 }
 
-#[test]
-fn sleeps_stay_precise_with_thousands_of_timers() {
-    run(|runtime| async move {
+fn sleeps_stay_precise_with_thousands_of_timers(backend: IoBackend) {
+    run(backend, |runtime| async move {
         for number in 0..5000_u64 {
             let long = runtime.sleep(Duration::from_secs(60) + Duration::from_micros(number));
             runtime.spawn(TaskClass::Foreground, "sleeper", long);
@@ -507,8 +507,7 @@ fn sleeps_stay_precise_with_thousands_of_timers() {
     });
 }
 
-#[test]
-fn join_reports_the_panic_message_and_the_core_that_panicked() {
+fn join_reports_the_panic_message_and_the_core_that_panicked(backend: IoBackend) {
     let main = |runtime: GlommioRuntime, _: GlommioMesh<()>| async move {
         if runtime.core() == CoreId(1) {
             runtime.spawn(TaskClass::Background, "doomed", async { panic!("injected panic") });
@@ -516,17 +515,17 @@ fn join_reports_the_panic_message_and_the_core_that_panicked() {
         // The other core waits indefinitely.
         std::future::pending::<()>().await;
     };
-    let error = start(two_cores(), main).unwrap().join().unwrap_err();
+    let error = start(two_cores(backend), main).unwrap().join().unwrap_err();
     assert_eq!(error.core, CoreId(1));
     assert!(error.to_string().contains("injected panic"), "{error}");
 }
 
-#[test]
-fn cores_progress_however_short_their_rounds_are() {
+fn cores_progress_however_short_their_rounds_are(backend: IoBackend) {
     let (done, is_done) = std::sync::mpsc::channel();
     std::thread::spawn(move || {
         for nanoseconds in [0, 1, 1_000, 10_000, 100_000].repeat(20) {
-            let options = NodeOptions { preempt_after: Duration::from_nanos(nanoseconds), ..two_cores() };
+            let options =
+                NodeOptions { preempt_after: Duration::from_nanos(nanoseconds), ..two_cores(backend) };
             let main =
                 |runtime: GlommioRuntime, _| async move { runtime.sleep(Duration::from_millis(1)).await };
             start::<(), _, _>(options, main).unwrap().join().unwrap();
@@ -536,9 +535,8 @@ fn cores_progress_however_short_their_rounds_are() {
     is_done.recv_timeout(Duration::from_secs(60)).expect("all cores run");
 }
 
-#[test]
-fn watchdog_detects_a_stalled_core() {
-    run(|runtime| async move {
+fn watchdog_detects_a_stalled_core(backend: IoBackend) {
+    run(backend, |runtime| async move {
         runtime.sleep(Duration::from_millis(300)).await;
         // A busy machine may add a stall, or delay the watchdog so that it misses one. So allow several attempts.
         let mut seen = Vec::new();
@@ -561,7 +559,7 @@ fn watchdog_detects_a_stalled_core() {
 #[test]
 fn sigterm_and_sighup_are_delivered_to_the_signal_queue() {
     let signals = signals().unwrap();
-    run(|runtime| async move {
+    run(IoBackend::Uring, |runtime| async move {
         for (number, expected) in [(libc::SIGTERM, Signal::Terminate), (libc::SIGHUP, Signal::Hangup)] {
             assert_eq!(signals.try_next(), None);
             let mut kill = Command::new("kill");
@@ -572,40 +570,7 @@ fn sigterm_and_sighup_are_delivered_to_the_signal_queue() {
     });
 }
 
-#[test]
-fn preflight_reports_insufficient_limits() {
-    const CHILD: &str = "KRITA_TEST_PREFLIGHT_CHILD";
-    if std::env::var_os(CHILD).is_some() {
-        match preflight(&NodeOptions::default()) {
-            Ok(found) => println!("passed {found:?}"),
-            Err(error) => println!("refused {error}"),
-        }
-        return;
-    }
-    let found = preflight(&two_cores()).unwrap();
-    assert!(found.open_files >= 1024);
-    assert!(found.memlock_needed >= 512 << 10);
-
-    let refused = |limits: &str| {
-        let own = std::env::current_exe().unwrap();
-        let test = "preflight_reports_insufficient_limits";
-        let script = format!("{limits} && exec {} --exact {test} --nocapture", own.display());
-        let output = Command::new("sh").arg("-c").arg(script).env(CHILD, "1").output().unwrap();
-        String::from_utf8(output.stdout).unwrap()
-    };
-    let text = refused("ulimit -l 64");
-    assert!(text.contains("refused") && text.contains("64 KiB") && text.contains("LimitMEMLOCK"), "{text}");
-    let text = refused("ulimit -n 200");
-    assert!(
-        text.contains("refused") && text.contains("limit is 200") && text.contains("LimitNOFILE"),
-        "{text}"
-    );
-    let text = refused("ulimit -Sn 300");
-    assert!(text.contains("passed"), "a soft limit is raised: {text}");
-}
-
-#[test]
-fn foreground_and_background_tasks_both_progress_under_load() {
+fn foreground_and_background_tasks_both_progress_under_load(backend: IoBackend) {
     let finished = Arc::new(AtomicU64::new(0));
     let counter = Arc::clone(&finished);
     let main = move |runtime: GlommioRuntime, mesh: GlommioMesh<u64>| {
@@ -654,7 +619,7 @@ fn foreground_and_background_tasks_both_progress_under_load() {
             assert!(health.beats > 0);
         }
     };
-    start(two_cores(), main).unwrap().join().unwrap();
+    start(two_cores(backend), main).unwrap().join().unwrap();
     assert_eq!(finished.load(Ordering::Relaxed), 400);
 }
 
@@ -663,4 +628,29 @@ fn spin(clock: &impl Clock, duration: Duration) {
     while clock.now() < end {
         std::hint::spin_loop();
     }
+}
+
+on_both_backends! {
+    reading_the_core_statistics_does_not_reset_them,
+    file_error_keeps_its_error_number,
+    unaligned_reads_return_written_data,
+    a_file_whose_length_is_not_aligned_can_be_read,
+    durable_writes_use_o_dsync_and_o_direct,
+    dropped_write_still_completes,
+    files_in_a_directory_can_be_created_listed_renamed_and_removed,
+    small_file_replacement_round_trips,
+    directory_lock_is_exclusive,
+    listening_port_cannot_be_bound_by_another_socket,
+    connections_move_between_cores,
+    all_cores_accept_on_one_socket,
+    connecting_fails_in_bounded_time,
+    connect_resolves_host_names,
+    mesh_preserves_order_under_backpressure,
+    send_to_a_full_mesh_queue_returns_the_message,
+    sleeps_timeouts_and_clocks_work,
+    sleeps_stay_precise_with_thousands_of_timers,
+    join_reports_the_panic_message_and_the_core_that_panicked,
+    cores_progress_however_short_their_rounds_are,
+    watchdog_detects_a_stalled_core,
+    foreground_and_background_tasks_both_progress_under_load,
 }

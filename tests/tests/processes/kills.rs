@@ -1,5 +1,5 @@
 //! Kills real processes under load from the Rust client: the leaders of a busy cluster one after another, and all nodes
-//! at once after a bulk load.
+//! at once after a bulk load. Each node restarts on the other I/O backend.
 //!
 //! The ordinary suite kills six leaders; `KRITA_LONG=1` makes it twenty.
 
@@ -15,7 +15,7 @@ use bytes::Bytes;
 use krita_proto::routing::shard_of;
 use krita_tests::history::{Action, Condition, History, OperationId, Outcome, Recorder};
 use krita_tests::linearizability::{Verdict, check};
-use krita_tests::process::{Cluster, StopOnDrop, Stopwatch, wait_until};
+use krita_tests::process::{Cluster, StopOnDrop, Stopwatch, TestDirectory, wait_until};
 use krita_tests::source::files;
 use kritaclient::blocking::Client;
 use kritaclient::{Entry, Error, MemberHealth, WriteOptions};
@@ -33,7 +33,7 @@ const HEALTH_MAX: Duration = Duration::from_secs(60);
 /// The number of keys in the bulk load.
 const TEXT_KEYS: usize = 100_000;
 
-/// The number of shards that `Cluster::start` creates.
+/// The number of shards that `Cluster::start_mixed` creates.
 const SHARDS: u32 = 64;
 
 /// The threads that read and write during the kills, each with one operation at a time.
@@ -92,7 +92,7 @@ fn real_text(count: usize) -> Vec<(Bytes, Bytes)> {
 #[test]
 fn bulk_load_survives_killing_all_nodes() {
     const PAIRS_AT_ONCE: usize = 5_000;
-    let mut cluster = Cluster::start(3);
+    let mut cluster = Cluster::start_mixed(TestDirectory::new("cluster"), &[]);
     let pairs = real_text(TEXT_KEYS);
     let bytes: usize = pairs.iter().map(|(key, value)| key.len() + value.len()).sum();
     let loader = client(&cluster);
@@ -504,7 +504,7 @@ fn kill_leaders(cluster: &mut Cluster, workload: &Workload, kills: usize) -> Vec
 
 #[test]
 fn history_stays_linearizable_under_repeated_leader_kills() {
-    let mut cluster = Cluster::start(3);
+    let mut cluster = Cluster::start_mixed(TestDirectory::new("cluster"), &[]);
     let workload = Workload::new(&cluster);
     let recoveries = workload.run_during(|| kill_leaders(&mut cluster, &workload, kills()));
     let took = workload.watch.elapsed();

@@ -18,6 +18,10 @@ use serde_json::{Value, json};
 const EPERM: u32 = 1;
 const ENOSYS: u32 = 38;
 
+const URING_CALLS: [&str; 3] = ["io_uring_setup", "io_uring_enter", "io_uring_register"];
+
+const REASON: &str = "a seccomp profile blocks io_uring";
+
 const WAIT_MAX: Duration = Duration::from_secs(60);
 
 fn shipped_profile() -> PathBuf {
@@ -64,6 +68,15 @@ fn strict_profile(directory: &Path) -> PathBuf {
     path
 }
 
+/// Writes a profile under which only the system calls in `names` fail.
+fn blocking_profile(directory: &Path, names: &[&str], errno: u32) -> PathBuf {
+    let rule = json!({ "names": names, "action": "SCMP_ACT_ERRNO", "errnoRet": errno });
+    let text = json!({ "defaultAction": "SCMP_ACT_ALLOW", "syscalls": [rule] }).to_string();
+    let path = directory.join("blocking.json");
+    fs::write(&path, text).expect("the test's directory is writable");
+    path
+}
+
 /// Waits for one request from a node's trace exporter, and acknowledges it.
 fn receive_spans(collector: &TcpListener) {
     collector.set_nonblocking(true).expect("it is a socket");
@@ -106,7 +119,10 @@ fn cluster_works_under_the_shipped_profile() {
     for key in ["a", "b", "c"] {
         cluster.client_with_input(1, &["put", key, "-"], &value).expect(0);
     }
+    // The profile must allow the fallback too.
+    cluster.set("KRITA_IO_BACKEND", "poll");
     cluster.add_node();
+    cluster.set("KRITA_IO_BACKEND", "io_uring");
     cluster.await_health(WAIT_MAX);
     // `kubectl exec` runs commands under the same profile.
     let backups = directory.path().join("backups").display().to_string();
@@ -126,7 +142,7 @@ fn cluster_works_under_the_shipped_profile() {
 }
 
 #[test]
-fn node_names_the_cause_and_the_fix_if_io_uring_is_blocked() {
+fn node_and_doctor_name_the_cause_and_the_fix_if_required_io_uring_is_blocked() {
     if !has_libseccomp() {
         return;
     }
@@ -135,16 +151,37 @@ fn node_names_the_cause_and_the_fix_if_io_uring_is_blocked() {
     node.envs([("KRITA_CLUSTER_NAME", "c"), ("KRITA_NODE_ID", "n"), ("KRITA_INSECURE", "true")]);
     node.env("KRITA_PORT", free_ports(1).to_string())
         .env("KRITA_DATA_DIRECTORY", directory.path().join("data"));
-    let all = ["io_uring_setup", "io_uring_enter", "io_uring_register"];
+    let mut doctor = Command::new(command_path("kritactl"));
+    doctor.arg("doctor").env("KRITA_IO_BACKEND", "io_uring").env("KRITA_PORT", free_ports(1).to_string());
+    node.env("KRITA_IO_BACKEND", "io_uring");
+    let all = URING_CALLS;
     // The default profiles of Docker and containerd return EPERM, and those of Podman and CRI-O return ENOSYS.
     for (names, errno) in [(&all[..], EPERM), (&all[..], ENOSYS), (&all[1..2], EPERM), (&all[2..], ENOSYS)] {
-        let rule = json!({ "names": names, "action": "SCMP_ACT_ERRNO", "errnoRet": errno });
-        let profile = directory.path().join("blocking.json");
-        let text = json!({ "defaultAction": "SCMP_ACT_ALLOW", "syscalls": [rule] }).to_string();
-        fs::write(&profile, text).expect("the test's directory is writable");
+        let profile = blocking_profile(directory.path(), names, errno);
         let message = run(confined(&profile, &node).current_dir(directory.path()), b"").expect(1).stderr;
-        for expected in ["io_uring", "deploy/helm/krita/files/seccomp.json", "kubernetes.md#seccomp"] {
-            assert!(message.contains(expected), "{names:?} with errno {errno}: {message}");
+        let report = run(confined(&profile, &doctor).current_dir(directory.path()), b"").expect(10).text();
+        for text in [message, report] {
+            assert!(
+                text.contains(&format!("{REASON}; set io_backend to auto")),
+                "{names:?}, errno {errno}: {text}"
+            );
         }
+    }
+}
+
+#[test]
+fn node_falls_back_and_reports_why_if_io_uring_is_blocked() {
+    if !has_libseccomp() {
+        return;
+    }
+    let directory = TestDirectory::new("seccomp");
+    let profile = blocking_profile(directory.path(), &URING_CALLS, EPERM);
+    let cluster = Cluster::start_under(launcher(&profile), 1, 1, &[]);
+    cluster.await_health(WAIT_MAX);
+    cluster.client(1, &["put", "a", "1"]).expect(0);
+    for command in ["status", "doctor"] {
+        let command = cluster.control_command(1, cluster.token(), &[command]);
+        let text = run(&mut confined(&profile, &command), b"").text();
+        assert!(text.contains(&format!("poll ({REASON})")), "{text}");
     }
 }

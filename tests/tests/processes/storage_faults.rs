@@ -1,6 +1,6 @@
 //! Real nodes on failing disks: full file systems, flipped bits, deleted files and read-only directories. Clients write
 //! throughout. No acknowledged write may be lost, no wrong value may be read, and the cluster must recover without an
-//! operator.
+//! operator. Each cluster uses both I/O backends.
 //!
 //! The small file systems are image files, which are unmounted even if the test fails. Mounting requires root; without
 //! it, those tests print `SKIP` and pass.
@@ -361,7 +361,7 @@ fn full_disk_rejects_puts_until_space_is_freed() {
     let directory = TestDirectory::at(disk.path().join("cluster"));
     fs::create_dir(directory.path()).expect("the small disk is writable");
     let reserve = SHARED_RESERVE_BYTES.to_string();
-    let mut cluster = Cluster::start_in(directory, 3, &[("KRITA_DISK_RESERVE_BYTES", &reserve)]);
+    let mut cluster = Cluster::start_mixed(directory, &[("KRITA_DISK_RESERVE_BYTES", &reserve)]);
     let workload = Workload::new(&cluster);
     let client = Client::connect(cluster.client_options()).unwrap_or_else(|error| panic!("{error}"));
     workload.busy(|| {
@@ -420,7 +420,7 @@ fn deletes_free_space_on_a_full_disk() {
     let directory = TestDirectory::at(disk.path().join("cluster"));
     fs::create_dir(directory.path()).expect("the small disk is writable");
     let reserve = SHARED_RESERVE_BYTES.to_string();
-    let cluster = Cluster::start_in(directory, 3, &[("KRITA_DISK_RESERVE_BYTES", &reserve)]);
+    let cluster = Cluster::start_mixed(directory, &[("KRITA_DISK_RESERVE_BYTES", &reserve)]);
     let client = Client::connect(cluster.client_options()).unwrap_or_else(|error| panic!("{error}"));
     let pair = |number: u64| (Bytes::from(key(number)), value(number, 1));
     let mut count = 0;
@@ -486,7 +486,7 @@ fn one_full_disk_of_three_does_not_stop_writes() {
     let disk = SmallDisk::new(400 * MIB);
     let reserve = RESERVE_BYTES.to_string();
     let directory = TestDirectory::new("cluster");
-    let mut cluster = Cluster::start_in(directory, 3, &[("KRITA_DISK_RESERVE_BYTES", &reserve)]);
+    let mut cluster = Cluster::start_mixed(directory, &[("KRITA_DISK_RESERVE_BYTES", &reserve)]);
     cluster.stop(1, WAIT_MAX);
     let moved = disk.path().join("data");
     let copied = system("cp", &["-a", plain(cluster.data_directory(1)), plain(&moved)]);
@@ -560,7 +560,7 @@ fn busy_cluster() -> (Cluster, Workload) {
         ("KRITA_VALUE_CACHE_BYTES", "0"),
         ("KRITA_CHECKPOINT_AFTER_BYTES", "4MiB"),
     ];
-    let cluster = Cluster::start_in(TestDirectory::new("cluster"), 3, &settings);
+    let cluster = Cluster::start_mixed(TestDirectory::new("cluster"), &settings);
     let workload = Workload::new(&cluster);
     workload.busy(|| workload.await_writes(10 * WRITERS * KEYS, 2 * WAIT_MAX));
     (cluster, workload)

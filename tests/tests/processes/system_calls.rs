@@ -38,7 +38,7 @@ struct Calls {
 }
 
 const NETWORK: [&str; 4] = ["sendto", "sendmsg", "recvfrom", "recvmsg"];
-const EXECUTOR: [&str; 5] = ["io_uring_enter", "futex", "clock_nanosleep", "read", "write"];
+const EXECUTOR: [&str; 6] = ["io_uring_enter", "ppoll", "futex", "clock_nanosleep", "read", "write"];
 
 /// How many system calls an operation may cost, with TLS.
 ///

@@ -1,7 +1,8 @@
 //! Enforces the layering: which crates may depend on which, and which code may call the operating system.
 //!
 //! `bin → node → {engine, net, raft} → {runtime, proto}`; the clients use only `proto` and `json`. Only
-//! `runtime/src/glommio` uses glommio, clocks, files, sockets and threads, and only `runtime` has `unsafe` code.
+//! `runtime/src/glommio` uses glommio, clocks, files, sockets and threads, apart from the startup checks in
+//! `runtime/src/host`. Only `runtime` has `unsafe` code.
 //! Tests may call the operating system. Product code above the runtime may not, or a simulation would not replay.
 
 use std::collections::BTreeMap;
@@ -27,7 +28,11 @@ const MAY_DEPEND_ON: [(&str, &[&str], &str); 32] = [
         &["json", "node-base", "node-machine", "proto", "raft", "runtime"],
         "the metadata and the planner are pure: they use neither the store nor the network",
     ),
-    ("node/config", &["engine", "node-base", "node-meta", "proto"], "the configuration is plain data"),
+    (
+        "node/config",
+        &["engine", "node-base", "node-meta", "proto", "runtime"],
+        "the configuration is plain data",
+    ),
     (
         "node/api",
         &[
@@ -104,8 +109,8 @@ const MAY_DEPEND_ON: [(&str, &[&str], &str); 32] = [
     ("backup", &["client", "proto", "toolkit"], "backups are a library, and only a client of the cluster"),
     (
         "bin/client",
-        &["backup", "client", "engine", "net", "proto", "toolkit"],
-        "commands over the client library, the codecs of files, and what makes certificates",
+        &["backup", "client", "engine", "net", "proto", "runtime", "toolkit"],
+        "commands over the client library, the codecs of files, the checks of the host, and what makes certificates",
     ),
     ("bin/server", &["client", "net", "node", "proto", "runtime", "toolkit"], "share code through toolkit"),
     ("console", &[], "it only holds files, and changes to them must not recompile the server"),
@@ -334,7 +339,7 @@ fn product_code_does_not_call_the_operating_system() {
         let outside_nodes = ["backup/", "bin/", "clients/", "toolkit/", "tests/", "xtask/", "benches/"];
         if outside_nodes
             .iter()
-            .chain(&["proto/generator/", "runtime/src/glommio"])
+            .chain(&["proto/generator/", "runtime/src/glommio", "runtime/src/host"])
             .any(|start| path.starts_with(start))
         {
             continue;

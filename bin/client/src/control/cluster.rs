@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::io::{self, Write};
 
+use krita_proto::io_status::IoStatus;
 use kritaclient::{Error, MemberHealth, v1};
 use serde_json::{Value, json};
 
@@ -26,6 +27,7 @@ pub(super) fn status(target: &Target, print: &mut Printer<'_>) -> Result {
         |out| {
             members.iter().try_for_each(|member| print::health_text(out, member, style))?;
             members.iter().try_for_each(|member| storage(out, member))?;
+            io_backends(out, &members)?;
             if let Some(has_tags) = has_tags {
                 writeln!(out, "hash tags: {}", if has_tags { "on" } else { "off" })?;
             }
@@ -39,6 +41,21 @@ pub(super) fn status(target: &Target, print: &mut Printer<'_>) -> Result {
         },
     )?;
     require_healthy(&members)
+}
+
+/// Writes one line for each I/O backend and reason, with the nodes that report it.
+fn io_backends(out: &mut dyn Write, members: &[MemberHealth]) -> io::Result<()> {
+    let mut groups: BTreeMap<IoStatus<'_>, Vec<&str>> = BTreeMap::new();
+    for member in members {
+        if let Some(status) = member.status.as_ref().ok().and_then(IoStatus::of) {
+            groups.entry(status).or_default().push(&member.node_id);
+        }
+    }
+    groups.iter().try_for_each(|(IoStatus { backend, reason }, nodes)| {
+        let place =
+            if nodes.len() == members.len() { String::new() } else { format!(" on {}", nodes.join(", ")) };
+        writeln!(out, "I/O backend{place}: {backend} ({reason})")
+    })
 }
 
 fn storage(out: &mut dyn Write, member: &MemberHealth) -> io::Result<()> {

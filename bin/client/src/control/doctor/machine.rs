@@ -1,5 +1,5 @@
 //! Checks the clock, the free disk space, and the requirements that a node checks at startup
-//! (`runtime/src/glommio/preflight.rs`).
+//! (`runtime/src/host.rs`).
 
 use super::{Check, Subject};
 use crate::control::cert::timestamp;
@@ -45,25 +45,19 @@ mod linux {
     use std::path::Path;
 
     use krita_engine::bytes_for_new_logs;
+    use krita_runtime::host::{self, IoPlan, OPEN_FILES_MIN};
+    use krita_runtime::{IoBackend, IoChoice};
     use rustix::fs::IFlags;
-    use rustix::process::{Resource, getrlimit};
 
     use super::super::{Check, Subject};
 
-    const KERNEL_MIN: (u32, u32) = (5, 15);
-    const FILES_MIN: u64 = 1_024;
     /// The recommended limit on open files. Each client connection takes one file descriptor.
     const FILES_WANTED: u64 = 65_536;
-    const MEMLOCK_MIN: u64 = 512 << 10;
-    /// Locked memory per core: the io_uring queues, and a buffer for each of the three rings.
-    const MEMLOCK_PER_CORE: u64 = 1_024 * 384 + 3 * (64 << 10);
     /// `BTRFS_SUPER_MAGIC` of Linux' `magic.h`.
     const BTRFS: u64 = 0x9123_683e;
-    /// The bit of CAP_IPC_LOCK, which lifts the limit of locked memory.
-    const CAP_IPC_LOCK: u32 = 14;
 
     pub(super) fn checks(subject: &Subject) -> Vec<Check> {
-        let mut checks = vec![kernel(), io_uring(), memlock(subject.cores), open_files(), disk(subject)];
+        let mut checks = vec![kernel(), io_backend(subject), memlock(), open_files(), disk(subject)];
         checks.extend(copies_on_write(&subject.data_directory));
         checks.push(super::super::encryption::check(&subject.data_directory));
         checks
@@ -90,96 +84,56 @@ mod linux {
     }
 
     fn kernel() -> Check {
-        let Ok(release) = fs::read_to_string("/proc/sys/kernel/osrelease") else {
-            return Check::unknown("kernel", "cannot read the kernel version");
-        };
-        let release = release.trim();
-        let mut numbers = release.split(|letter: char| !letter.is_ascii_digit());
-        let mut number = || numbers.next()?.parse::<u32>().ok();
-        let version = number().zip(number());
-        let (major, minor) = KERNEL_MIN;
-        // Probe io_uring itself, because distributions backport its features to older kernels.
-        let has_newer_ring = || match io_uring::IoUring::new(2) {
-            Ok(ring) => ring.params().is_feature_native_workers(),
-            // The io_uring check reports why the ring cannot be created.
-            Err(_) => is_switched_off(),
-        };
-        match version {
-            Some(version) if version < KERNEL_MIN && !has_newer_ring() => Check::bad(
-                "kernel",
-                format!("Linux {release}"),
-                format!("a node needs {major}.{minor} or newer"),
-            ),
-            Some(_) => Check::good("kernel", format!("Linux {release}")),
-            None => Check::unknown("kernel", format!("Linux {release}: cannot parse the version")),
+        match host::kernel_release() {
+            Some(release) => Check::good("kernel", format!("Linux {release}")),
+            None => Check::unknown("kernel", "cannot read the kernel version"),
         }
     }
 
-    fn is_switched_off() -> bool {
-        let disabled = fs::read_to_string("/proc/sys/kernel/io_uring_disabled").unwrap_or_default();
-        matches!(disabled.trim(), "1" | "2")
-    }
-
-    fn io_uring() -> Check {
-        let Err(refused) = io_uring::IoUring::new(2) else {
-            return Check::good("io_uring", "available to this user");
-        };
-        let disabled = fs::read_to_string("/proc/sys/kernel/io_uring_disabled").unwrap_or_default();
-        match disabled.trim() {
-            "1" | "2" => Check::bad(
-                "io_uring",
-                format!("disabled (kernel.io_uring_disabled = {})", disabled.trim()),
-                "run `sysctl -w kernel.io_uring_disabled=0`, and add the setting to /etc/sysctl.d/ to make it \
-                 permanent",
-            ),
-            _other => Check::bad(
-                "io_uring",
-                format!("blocked ({refused}), for example by a container's seccomp profile"),
-                "allow io_uring_setup, io_uring_enter and io_uring_register, or run with \
-                 --security-opt seccomp=unconfined",
-            ),
+    /// Reports the I/O backend that a node would choose if it were started like this command.
+    fn io_backend(subject: &Subject) -> Check {
+        // Scripts know the check by this name.
+        const NAME: &str = "io_uring";
+        let setting = subject.io_backend.as_deref().unwrap_or("auto");
+        let required = IoBackend::from_name(setting);
+        if required.is_none() && setting != "auto" {
+            return Check::bad(
+                NAME,
+                format!("io_backend is {setting:?}"),
+                "set it to auto, io_uring or poll",
+            );
+        }
+        match IoPlan::new(required, subject.cores, host::RING_DEPTH).map(|plan| plan.choice) {
+            Err(error) => {
+                Check::bad(NAME, format!("io_backend requires it, but {}", error.0), error.advice())
+            }
+            Ok(IoChoice { backend, reason }) => {
+                let found = format!("the I/O backend is {} ({reason})", backend.name());
+                match reason.advice() {
+                    None => Check::good(NAME, found),
+                    Some(advice) => {
+                        Check::warning(NAME, found, format!("for the best performance, {advice}"))
+                    }
+                }
+            }
         }
     }
 
-    fn memlock(cores: u64) -> Check {
-        let needed = cores.saturating_mul(MEMLOCK_PER_CORE).max(MEMLOCK_MIN);
-        // Check the hard limit, because a node raises its soft limit to the hard limit.
-        let limit = getrlimit(Resource::Memlock).maximum;
-        let advice = "use fewer cores, or raise the limit. systemd: LimitMEMLOCK=infinity in the unit. Docker, Podman: \
-                      --ulimit memlock=-1:-1 (if rootless, raise the user's limit on the host first). Kubernetes: pods \
-                      inherit the limit, so set LimitMEMLOCK=infinity in the unit of containerd or CRI-O on the host. \
-                      Login shells: a memlock line in /etc/security/limits.conf";
-        match limit {
+    /// A node adapts to any limit. [`io_backend`] reports the effect of a low one.
+    fn memlock() -> Check {
+        match host::raise_memlock_limit() {
             None => Check::good("memlock", "no limit"),
-            Some(limit) if limit >= needed || (may_lock_any() && limit >= MEMLOCK_MIN) => Check::good(
-                "memlock",
-                format!("the limit is {} KiB; {cores} cores need {} KiB", limit >> 10, needed >> 10),
-            ),
-            Some(limit) => Check::bad(
-                "memlock",
-                format!("the limit is only {} KiB; {cores} cores need {} KiB", limit >> 10, needed >> 10),
-                advice,
-            ),
+            Some(limit) => Check::good("memlock", format!("the limit is {} KiB", limit >> 10)),
         }
-    }
-
-    fn may_lock_any() -> bool {
-        let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-        status
-            .lines()
-            .find_map(|line| line.strip_prefix("CapEff:"))
-            .and_then(|capabilities| u64::from_str_radix(capabilities.trim(), 16).ok())
-            .is_some_and(|capabilities| capabilities >> CAP_IPC_LOCK & 1 == 1)
     }
 
     fn open_files() -> Check {
-        let advice = "raise it with LimitNOFILE=1048576 in the systemd unit, --ulimit nofile=1048576 (Docker, \
-            Podman), or ulimit -n";
-        match getrlimit(Resource::Nofile).maximum {
+        let advice = host::OPEN_FILES_ADVICE;
+        match host::raise_open_files_limit() {
             None => Check::good("open files", "no limit"),
-            Some(limit) if limit < FILES_MIN => Check::bad(
+            Some(limit) if limit < OPEN_FILES_MIN => Check::bad(
                 "open files",
-                format!("the limit is {limit}; a node needs at least {FILES_MIN}"),
+                format!("the limit is {limit}; a node needs at least {OPEN_FILES_MIN}"),
                 advice,
             ),
             Some(limit) if limit < FILES_WANTED => Check::warning(

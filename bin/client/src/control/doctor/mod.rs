@@ -113,6 +113,7 @@ struct Subject {
     reserve_bytes: u64,
     segment_bytes: u64,
     cores: u64,
+    io_backend: Option<String>,
     certificates: Option<PathBuf>,
     is_node: bool,
 }
@@ -130,12 +131,16 @@ impl Subject {
         let configured = || config.and_then(|node| node.path("data_directory"));
         let data_directory = data_directory.map(Path::to_owned).or_else(configured);
         let data_directory = data_directory.unwrap_or_else(|| PathBuf::from("."));
+        // Containers usually set this key through its variable.
+        let io_backend = std::env::var("KRITA_IO_BACKEND").ok().filter(|name| !name.is_empty());
+        let io_backend = io_backend.or_else(|| config?.text("io_backend"));
         let Some(node) = config else {
             return Self {
                 data_directory,
                 reserve_bytes: reserve_bytes_for(available, SEGMENT_BYTES),
                 segment_bytes: SEGMENT_BYTES,
                 cores: available,
+                io_backend,
                 certificates,
                 is_node: false,
             };
@@ -153,6 +158,7 @@ impl Subject {
             reserve_bytes: reserve_bytes.unwrap_or_else(|| reserve_bytes_for(cores, segment_bytes)),
             segment_bytes,
             cores,
+            io_backend,
             certificates: if node.is_insecure() { None } else { own.or_else(|| Some(beside())) },
             is_node: true,
         }

@@ -1,0 +1,32 @@
+//! A node's I/O backend, as `NodeStatusReply` reports it. That released message cannot gain a field, so the backend is
+//! among the named values of its diagnostics.
+
+use crate::v1;
+
+const BACKEND: &str = "io_backend";
+const REASON: &str = "io_backend_reason";
+
+/// The I/O backend that a node uses.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct IoStatus<'a> {
+    /// The backend's name, as in the configuration.
+    pub backend: &'a str,
+    /// Why the node has chosen it, as human-readable text.
+    pub reason: &'a str,
+}
+
+impl<'a> IoStatus<'a> {
+    /// Reads the backend from a node's status. Nodes of earlier releases report none.
+    pub fn of(status: &'a v1::NodeStatusReply) -> Option<Self> {
+        let entries = &status.diagnostics.as_ref()?.config;
+        let value = |name| entries.iter().find(|entry| entry.name == name).map(|entry| entry.value.as_str());
+        Some(Self { backend: value(BACKEND)?, reason: value(REASON)? })
+    }
+
+    /// Adds the backend to a node's status.
+    pub fn add_to(self, status: &mut v1::NodeStatusReply) {
+        let entries = [(BACKEND, self.backend), (REASON, self.reason)]
+            .map(|(name, value)| v1::NamedValue { name: name.to_owned(), value: value.to_owned() });
+        status.diagnostics.get_or_insert_default().config.extend(entries);
+    }
+}
