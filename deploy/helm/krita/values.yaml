@@ -65,10 +65,10 @@ service:
 clusterDomain: cluster.local
 
 adminToken:
-  # A secret with the key `token`. Empty: the chart generates one.
+  # A secret with the key `token`. Empty: a job generates one.
   existingSecret: ""
 
-# The nodes' certificate. By default, the chart generates a CA and a certificate, both valid for ten years.
+# The nodes' certificate. By default, a job generates a CA and a certificate.
 tls:
   # More names and addresses at which REST and gRPC clients reach the cluster.
   extraHosts: []
@@ -81,12 +81,14 @@ tls:
     issuerRef: {}
     duration: 2160h
 
-# Default seccomp profiles block io_uring, so the nodes run under files/seccomp.json.
+# Default seccomp profiles block io_uring, so the nodes use a slower I/O backend. files/seccomp.json allows it.
 seccomp:
-  # The path of a profile that you have installed, relative to the kubelet's seccomp directory. Empty: the chart
-  # installs its profile on the hosts with a DaemonSet.
+  # The path of a profile that you have installed, relative to the kubelet's seccomp directory.
   localhostProfile: ""
   installer:
+    # Without localhostProfile, whether a DaemonSet installs the chart's profile on the hosts: true, false or auto.
+    # auto: only if you have changed namespace or kubeletDirectory, or the running nodes already use that profile.
+    enabled: auto
     # The DaemonSet mounts a host directory, which its namespace must allow. Empty: the namespace of the release.
     namespace: ""
     kubeletDirectory: /var/lib/kubelet

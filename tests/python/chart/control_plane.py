@@ -1,4 +1,4 @@
-"""A real Kubernetes control plane on loopback, and the commands that talk to it.
+"""A real Kubernetes control plane, and the commands that talk to it.
 
 It must run in a private network namespace, because its ports are fixed.
 """
@@ -13,10 +13,13 @@ import time
 
 PORT = 6443
 
+# The address of the service `kubernetes`, at which pods reach the API server.
+SERVICE_ADDRESS = '10.96.0.1'
+
 # No kubelet reports on the hosts, so the controllers that watch their health must stay off.
 CONTROLLERS = (
     'statefulset,daemonset,deployment,replicaset,job,disruption,endpointslice,serviceaccount,garbagecollector,'
-    'persistentvolume-binder,pvc-protection,pv-protection'
+    'persistentvolume-binder,pvc-protection,pv-protection,root-ca-cert-publisher'
 )
 
 
@@ -54,7 +57,7 @@ class ControlPlane:
             'kube-apiserver',
             *(['--feature-gates=PodTopologyLabelsAdmission=true'] if minor < 35 else []),
             '--etcd-servers=http://127.0.0.1:2379',
-            '--bind-address=127.0.0.1',
+            '--bind-address=0.0.0.0',
             '--advertise-address=127.0.0.1',
             f'--secure-port={PORT}',
             '--endpoint-reconciler-type=none',
@@ -90,7 +93,8 @@ class ControlPlane:
 
     def start_controllers(self):
         shared = (f'--kubeconfig={self.config}', '--leader-elect=false', '--secure-port=0')
-        self.start('kube-controller-manager', *shared, f'--controllers={CONTROLLERS}')
+        own = (f'--controllers={CONTROLLERS}', f'--root-ca-file={self.certificate}')
+        self.start('kube-controller-manager', *shared, *own)
         self.start('kube-scheduler', *shared)
 
     def start(self, *command):
@@ -129,6 +133,7 @@ class ControlPlane:
     def create(self, path, resource):
         status, body = self.request('POST', path, resource)
         assert status == 201, body
+        return json.loads(body)
 
     def create_namespace(self, name, level):
         """Creates a namespace that enforces a Pod Security Standard, and warns about workloads that violate it."""

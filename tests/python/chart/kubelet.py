@@ -2,7 +2,7 @@
 
 It runs each scheduled pod as real processes, with the pod's command, environment, volumes, user, seccomp profile and
 probes, and reports the pod's status. Each pod gets a network namespace and a new address on a private bridge.
-It does not pull images, enforce resource limits, apply default seccomp profiles or route service addresses.
+It does not pull images, enforce resource limits or route service addresses.
 """
 
 import base64
@@ -21,8 +21,17 @@ import time
 import traceback
 from pathlib import Path
 
+from control_plane import PORT, SERVICE_ADDRESS
+
 GATEWAY = '10.244.0.1'
 LIBRARIES = [path for path in ('/lib', '/lib64', '/usr/lib', '/usr/lib64') if os.path.isdir(path)]
+
+# Stands in for a container runtime's default seccomp profile.
+URING_CALLS = ['io_uring_setup', 'io_uring_enter', 'io_uring_register']
+RUNTIME_DEFAULT = {
+    'defaultAction': 'SCMP_ACT_ALLOW',
+    'syscalls': [{'names': URING_CALLS, 'action': 'SCMP_ACT_ERRNO', 'errnoRet': 1}],
+}
 
 # Like the kubelet's, the probes do not verify certificates.
 PROBE_TLS = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -68,6 +77,7 @@ class Kubelet:
         self.held = set()
         ip('link add pods type bridge')
         ip(f'address add {GATEWAY}/24 dev pods')
+        ip(f'address add {SERVICE_ADDRESS}/32 dev pods')
         ip('link set pods up')
         (self.directory / 'resolv.conf').write_text(f'nameserver {GATEWAY}\n')
         for number, zone in enumerate(zones):
@@ -166,6 +176,7 @@ class Pod:
         ip(f'link add {space} master pods up type veth peer name eth0 netns {space}')
         for words in (f'address add {self.address}/24 dev eth0', 'link set eth0 up', 'link set lo up'):
             ip(f'-n {space} {words}')
+        ip(f'-n {space} route add {SERVICE_ADDRESS} via {GATEWAY}')
         phase = 'Pending'
         self.report(phase)
         while phase in ('Pending', 'Running') and not self.deleted.wait(0.5):
@@ -277,6 +288,15 @@ class Pod:
     def project(self, sources):
         files = {}
         for source in sources:
+            if 'serviceAccountToken' in source:
+                path = f'{self.namespace}/serviceaccounts/{self.spec["serviceAccountName"]}/token'
+                token = self.api.create(path, {'spec': {}})['status']['token']
+                files[source['serviceAccountToken']['path']] = token.encode()
+                continue
+            if 'downwardAPI' in source:
+                for item in source['downwardAPI']['items']:
+                    files[item['path']] = self.metadata[item['fieldRef']['fieldPath'].split('.')[1]].encode()
+                continue
             kind, decode = ('secret', base64.b64decode) if 'secret' in source else ('configMap', str.encode)
             found = self.api.get(f'{self.namespace}/{kind.lower()}s/{source[kind]["name"]}')
             if found is None:
@@ -294,7 +314,7 @@ class Pod:
         return profile is None or profile.exists()
 
     def environment(self, container):
-        variables = {}
+        variables = {'KUBERNETES_SERVICE_HOST': SERVICE_ADDRESS, 'KUBERNETES_SERVICE_PORT': str(PORT)}
         for variable in container.get('env', []):
             if 'value' in variable:
                 value = expand(variable['value'], variables)
@@ -331,7 +351,7 @@ class Pod:
             'user': security['runAsUser'],
             'group': security.get('runAsGroup', 0),
             'groups': [security['fsGroup']] if 'fsGroup' in security else [],
-            'seccomp': profile and json.loads(profile.read_text()),
+            'seccomp': json.loads(profile.read_text()) if profile else RUNTIME_DEFAULT,
         }
         path = self.directory / f'spec{next(self.specs)}.json'
         path.write_text(json.dumps(spec, default=str))

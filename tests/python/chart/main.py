@@ -128,7 +128,10 @@ def accepted(api):
         return {kind for kind, _ in resources}
 
     required = {'StatefulSet', 'Service', 'ConfigMap', 'PodDisruptionBudget', 'Job'}
-    assert kinds(accept(api, 'krita', INSTALLER)) == required | {'Secret', 'DaemonSet'}
+    default = required | {'ServiceAccount', 'Role', 'RoleBinding'}
+    assert kinds(accept(api, 'krita', {})) == default
+    assert kinds(accept(api, 'krita', INSTALLER)) == default | {'DaemonSet'}
+    assert api.run('helm', 'template', 'krita', CHART) == api.run('helm', 'template', 'krita', CHART)
     assert kinds(accept(api, 'krita', OWN_RESOURCES)) == required
     issued = accept(api, 'krita', {**INSTALLER, 'tls': {'certManager': {'enabled': True, 'issuerRef': {'name': 'a'}}}})
     assert 'Issuer' not in kinds(issued) and issued['Certificate', 'krita']['spec']['issuerRef'] == {'name': 'a'}
@@ -170,7 +173,6 @@ class Release:
     def __init__(self, api, kubelet):
         self.api, self.kubelet = api, kubelet
         self.values = {
-            **INSTALLER,
             'replicaCount': 3,
             'minReadySeconds': 1,
             'spread': {'zones': 'required'},
@@ -277,6 +279,7 @@ def install(release):
     assert 'warning' not in release.control('cert', 'show', '/etc/krita/certs')
     assert len({pod.host for pod in release.nodes()}) == 3
     assert sorted(member['zone'] for member in release.members()) == ['a', 'b', 'c']
+    assert 'I/O backend: poll' in release.control('status')
     background(release.write)
 
 
@@ -303,8 +306,9 @@ def upgrade(release):
     background(count_ready)
     token = release.secret('krita-admin', 'token')
     config, tracing = {**release.values['config'], 'log_format': 'json'}, {'endpoint': 'http://127.0.0.1:4318'}
-    release.change('upgrade', image={'tag': 'next'}, config=config, tracing=tracing)
+    release.change('upgrade', image={'tag': 'next'}, config=config, tracing=tracing, **INSTALLER)
     is_done.set()
+    assert 'I/O backend: io_uring' in release.control('status')
     assert fewest == [2] and [pod.exit_codes for pod in before] == [[0]] * 3
     assert release.secret('krita-admin', 'token') == token
 
@@ -332,6 +336,19 @@ def add_a_host_name_and_backups(release):
     for pod in before:
         wait_until('the certificate is reloaded', lambda: release.request(pod, 'GET', 'shop/a', host='db.example'))
     assert release.nodes() == before
+
+
+def keep_secrets_that_helm_owns(release):
+    """Chart 0.2.0 has made its secrets part of the release."""
+    secrets = ('secret', 'krita-admin', 'krita-ca')
+    owner = ('meta.helm.sh/release-name=krita', 'meta.helm.sh/release-namespace=db')
+    release.api.run('kubectl', 'annotate', *secrets, *owner)
+    release.api.run('kubectl', 'label', *secrets, 'app.kubernetes.io/managed-by=Helm')
+    before = release.secret('krita-admin', 'token'), release.secret('krita-tls', 'ca.crt')
+    release.api.run('kubectl', 'delete', 'secret', 'krita-tls')
+    release.change('upgrade')
+    assert 'krita-secrets' not in release.api.run('helm', 'get', 'hooks', 'krita')
+    assert (release.secret('krita-admin', 'token'), release.secret('krita-tls', 'ca.crt')) == before
 
 
 def lose_the_secret_of_the_ca(release):
@@ -415,6 +432,7 @@ def lifecycle(api):
         lose_a_volume,
         check_the_backups,
         reinstall,
+        keep_secrets_that_helm_owns,
         lose_the_secret_of_the_ca,
         collect_a_support_bundle,
     )

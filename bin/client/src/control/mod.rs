@@ -20,6 +20,7 @@ mod indexes;
 mod inventory;
 mod jobs;
 mod json;
+mod kubernetes;
 mod lock;
 mod may_stop;
 mod noteworthy;
@@ -189,6 +190,9 @@ Examples:
     /// Inspect the data files of a stopped node and verify their checksums. Nothing is modified.
     #[command(subcommand)]
     Debug(Debug),
+    /// Create the missing secrets of a Helm release. The chart runs this in a pod.
+    #[command(hide = true)]
+    KubernetesSecrets(kubernetes::SecretsArguments),
     /// Print a shell completion script.
     #[command(after_help = "\
 Examples:
@@ -590,6 +594,7 @@ pub fn run(arguments: &Arguments, print: &mut Printer<'_>) -> Result {
         Command::Scrub { all, dry_run } => cluster::scrub(&target()?, *all, *dry_run, print),
         Command::Compact(arguments) => compact::run(&target()?, arguments, print),
         Command::Debug(command) => debug::run(command, print),
+        Command::KubernetesSecrets(arguments) => kubernetes::run(arguments, print),
         Command::Completions { shell } => documents::completions(Arguments::command(), *shell, print),
         Command::Manual { directory } => documents::manual(Arguments::command(), directory, print),
     }

@@ -40,6 +40,31 @@
 {{- .Values.adminToken.existingSecret | default (printf "%s-admin" (include "krita.name" .)) -}}
 {{- end }}
 
+{{- define "krita.caSecret" -}}
+{{- include "krita.name" . }}-ca
+{{- end }}
+
+{{/* Not empty if a secret exists and belongs to the Helm release. Takes a list: the root context and the name. */}}
+{{- define "krita.ownsSecret" -}}
+{{- $release := (first .).Release -}}
+{{- $secret := lookup "v1" "Secret" $release.Namespace (last .) -}}
+{{- if eq $release.Name (dig "metadata" "annotations" "meta.helm.sh/release-name" "" $secret) }}true{{ end -}}
+{{- end }}
+
+{{/* Not empty if the chart installs its seccomp profile; see seccomp.installer.enabled. */}}
+{{- define "krita.installsSeccomp" -}}
+{{- $installer := .Values.seccomp.installer | default dict -}}
+{{- $isEnabled := $installer.enabled -}}
+{{- if not (kindIs "bool" $isEnabled) -}}
+{{- $isEnabled = or $installer.namespace (ne ($installer.kubeletDirectory | default "/var/lib/kubelet") "/var/lib/kubelet") -}}
+{{- $running := lookup "apps/v1" "StatefulSet" .Release.Namespace (include "krita.name" .) -}}
+{{- range dig "spec" "template" "spec" "containers" list $running -}}
+{{- $isEnabled = or $isEnabled (dig "securityContext" "seccompProfile" "localhostProfile" "" . | hasPrefix "krita/") -}}
+{{- end -}}
+{{- end -}}
+{{- if and $isEnabled (not .Values.seccomp.localhostProfile) }}true{{ end -}}
+{{- end }}
+
 {{/* The installed profile is named after its content, so that releases and revisions do not overwrite each other's. */}}
 {{- define "krita.seccompFile" -}}
 {{- .Files.Get "files/seccomp.json" | sha256sum | trunc 16 }}.json

@@ -93,9 +93,11 @@ spec:
       resources: {{ toJson $resources }}
       securityContext:
         {{- include "krita.containerSecurity" . | nindent 8 }}
+        {{- if or .Values.seccomp.localhostProfile (include "krita.installsSeccomp" .) }}
         seccompProfile:
           type: Localhost
           localhostProfile: {{ .Values.seccomp.localhostProfile | default (printf "krita/%s" (include "krita.seccompFile" .)) | quote }}
+        {{- end }}
       volumeMounts:
         - {name: config, mountPath: /etc/krita, readOnly: true}
         - {name: data, mountPath: /var/lib/krita}

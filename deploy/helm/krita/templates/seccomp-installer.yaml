@@ -1,4 +1,4 @@
-{{- if not .Values.seccomp.localhostProfile }}
+{{- if include "krita.installsSeccomp" . }}
 {{- $installer := .Values.seccomp.installer }}
 {{- $namespace := $installer.namespace | default .Release.Namespace }}
 {{- /* Releases of several namespaces may share the installer's namespace. */}}

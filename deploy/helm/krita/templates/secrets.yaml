@@ -1,5 +1,6 @@
 {{- /*
-Each secret is generated once: an upgrade finds it with `lookup`. Like the volumes, the secrets outlive the release.
+The secrets that chart 0.2.0 has generated belong to the Helm release. They stay in it, because a rollback to a revision
+that has them could otherwise fail. Without them, this file renders nothing; see secrets-job.yaml.
 */}}
 {{- define "krita.secret" -}}
 {{- $root := first . -}}
@@ -14,26 +15,18 @@ metadata:
     helm.sh/resource-policy: keep
 {{- end }}
 
-{{- if not .Values.adminToken.existingSecret }}
 {{- $name := include "krita.tokenSecret" . }}
-{{- $token := dig "data" "token" "" (lookup "v1" "Secret" .Release.Namespace $name) }}
+{{- if and (not .Values.adminToken.existingSecret) (include "krita.ownsSecret" (list . $name)) }}
 ---
 {{ include "krita.secret" (list . $name) }}
 data:
-  token: {{ $token | default (printf "krita_%s" (randAlphaNum 43) | b64enc) }}
+  token: {{ (lookup "v1" "Secret" .Release.Namespace $name).data.token }}
 {{- end }}
 
-{{- if not (or .Values.tls.existingSecret .Values.tls.certManager.enabled) }}
-{{- $caName := printf "%s-ca" (include "krita.name" .) }}
-{{- $ca := dict }}
-{{- with (lookup "v1" "Secret" .Release.Namespace $caName).data }}
-{{- $ca = buildCustomCert (get . "tls.crt") (get . "tls.key") }}
-{{- else }}
-{{- if lookup "v1" "Secret" .Release.Namespace (include "krita.tlsSecret" .) }}
-{{- fail (printf "the secret %s is missing, and no client would trust a new CA: restore it, or keep the certificate with --set tls.existingSecret=%s" $caName (include "krita.tlsSecret" .)) }}
-{{- end }}
-{{- $ca = genCA (printf "Krita CA of %s" (include "krita.name" .)) 3650 }}
-{{- end }}
+{{- $caName := include "krita.caSecret" . }}
+{{- if and (not (or .Values.tls.existingSecret .Values.tls.certManager.enabled)) (include "krita.ownsSecret" (list . $caName)) }}
+{{- $stored := (lookup "v1" "Secret" .Release.Namespace $caName).data }}
+{{- $ca := buildCustomCert (get $stored "tls.crt") (get $stored "tls.key") }}
 ---
 # No pod mounts the CA's key.
 {{ include "krita.secret" (list . $caName) }}
