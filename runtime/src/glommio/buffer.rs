@@ -7,7 +7,7 @@ use std::slice;
 
 use crate::BLOCK_SIZE;
 
-/// Memory aligned for direct I/O. It is not cleared, so write each byte before reading it.
+/// Memory aligned for direct I/O.
 pub struct GlommioBuffer {
     start: NonNull<u8>,
     layout: Layout,
@@ -18,10 +18,10 @@ unsafe impl Send for GlommioBuffer {}
 
 impl GlommioBuffer {
     pub(crate) fn new(length: usize) -> Self {
-        assert!(length > 0 && length.is_multiple_of(BLOCK_SIZE), "buffer of {length} bytes is not aligned");
+        assert!(length > 0, "a buffer is not empty");
         let layout = Layout::from_size_align(length, BLOCK_SIZE).expect("a buffer fits in the address space");
         // SAFETY: the size is not zero.
-        let start = NonNull::new(unsafe { alloc::alloc(layout) });
+        let start = NonNull::new(unsafe { alloc::alloc_zeroed(layout) });
         Self { start: start.unwrap_or_else(|| alloc::handle_alloc_error(layout)), layout }
     }
 }
@@ -30,7 +30,7 @@ impl Deref for GlommioBuffer {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
-        // SAFETY: the buffer owns this many bytes. `File::buffer` requires callers to write them first.
+        // SAFETY: the buffer owns this many initialized bytes.
         unsafe { slice::from_raw_parts(self.start.as_ptr(), self.layout.size()) }
     }
 }

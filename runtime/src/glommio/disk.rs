@@ -35,12 +35,14 @@ pub struct GlommioFile {
     descriptor: Descriptor,
     /// The path at the time of opening, for error messages.
     path: Rc<Path>,
+    read_unit_bytes: u64,
 }
 
 impl File for GlommioFile {
     type Buffer = GlommioBuffer;
 
     fn buffer(&self, length: usize) -> GlommioBuffer {
+        assert!(length.is_multiple_of(BLOCK_SIZE), "buffer of {length} bytes is not aligned");
         GlommioBuffer::new(length)
     }
 
@@ -51,7 +53,7 @@ impl File for GlommioFile {
     ) -> impl Future<Output = io::Result<()>> + 'static {
         assert!(position.is_multiple_of(BLOCK_SIZE as u64), "position {position} is not aligned");
         assert!(buffer.len().is_multiple_of(BLOCK_SIZE), "{} bytes are not aligned", buffer.len());
-        let Self { descriptor, path } = self.clone();
+        let Self { descriptor, path, .. } = self.clone();
         async move {
             let length = buffer.len();
             let written = descriptor.write(buffer, position).await.map_err(file_error("write", &path))?;
@@ -65,12 +67,16 @@ impl File for GlommioFile {
     }
 
     fn read_at(&self, position: u64, length: usize) -> impl Future<Output = io::Result<Bytes>> + 'static {
-        let Self { descriptor, path } = self.clone();
-        async move { read_clamped(&descriptor, position, length).await.map_err(file_error("read", &path)) }
+        let Self { descriptor, path, read_unit_bytes } = self.clone();
+        async move {
+            read_clamped(&descriptor, read_unit_bytes, position, length)
+                .await
+                .map_err(file_error("read", &path))
+        }
     }
 
     fn sync_data(&self) -> impl Future<Output = io::Result<()>> + 'static {
-        let Self { descriptor, path } = self.clone();
+        let Self { descriptor, path, .. } = self.clone();
         async move { descriptor.sync_data().await.map_err(file_error("flush", &path)) }
     }
 
@@ -116,8 +122,7 @@ async fn open_direct(reactor: &Reactor, path: &Path, options: OpenOptions) -> io
 
 /// Reads the aligned blocks that cover the requested range, and returns the requested part. A short read is continued
 /// unless it reached the end of the file, which need not be aligned.
-async fn read_clamped(file: &Descriptor, position: u64, length: usize) -> io::Result<Bytes> {
-    let block = BLOCK_SIZE as u64;
+async fn read_clamped(file: &Descriptor, block: u64, position: u64, length: usize) -> io::Result<Bytes> {
     let end = position.checked_add(length as u64).ok_or(io::ErrorKind::InvalidInput)?;
     let mut collected = BytesMut::new();
     let mut next = position;
@@ -169,7 +174,8 @@ impl Disk for GlommioRuntime {
     async fn open(&self, path: &Path, options: OpenOptions) -> io::Result<GlommioFile> {
         let descriptor =
             open_direct(self.reactor(), path, options).await.map_err(file_error("open", path))?;
-        Ok(GlommioFile { descriptor, path: path.into() })
+        let read_unit_bytes = os::read_unit_bytes(descriptor.as_raw_fd());
+        Ok(GlommioFile { descriptor, path: path.into(), read_unit_bytes })
     }
 
     async fn create_directory(&self, path: &Path) -> io::Result<()> {
