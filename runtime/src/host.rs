@@ -91,6 +91,9 @@ impl IoPlan {
             None => IoReason::Default,
         };
         match linux::probe_uring() {
+            Ok(memlock) if memlock.share(cores) < memlock.ring_bytes(RING_DEPTH_MIN) => {
+                Self::fall_back(required, IoReason::Memlock)
+            }
             Ok(memlock) => Ok(memlock.plan(cores, ring_depth, reason)),
             Err(reason) => Self::fall_back(required, reason),
         }
@@ -139,7 +142,7 @@ struct Memlock {
 impl Memlock {
     /// Fits the cores into the limit: first by omitting glommio, and then with smaller rings.
     fn plan(self, cores: u64, mut ring_depth: u32, reason: IoReason) -> IoPlan {
-        let share = if self.is_exempt { u64::MAX } else { self.limit_bytes / cores.max(1) };
+        let share = self.share(cores);
         let usual = self.ring_bytes(ring_depth)
             + GLOMMIO_RINGS * (self.ring_bytes(GLOMMIO_RING_DEPTH) + GLOMMIO_BUFFER_BYTES);
         if share >= usual && self.limit_bytes >= GLOMMIO_MEMLOCK_MIN {
@@ -152,6 +155,11 @@ impl Memlock {
         }
         let choice = IoChoice { backend: IoBackend::Uring, reason: IoReason::Memlock };
         IoPlan { choice, scheduler: SchedulerKind::Portable, ring_depth, allows_huge_pages: true }
+    }
+
+    /// How much each core may lock.
+    fn share(self, cores: u64) -> u64 {
+        if self.is_exempt { u64::MAX } else { self.limit_bytes / cores.max(1) }
     }
 
     /// An upper bound on what a ring is charged, with pages of 4 KiB.

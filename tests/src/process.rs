@@ -78,13 +78,13 @@ impl Cluster {
     }
 
     /// Like [`Cluster::start_in`], with three nodes on both I/O backends. Each node changes its backend at every
-    /// restart, so it recovers from what the other backend has written.
+    /// restart, so it recovers from what the other backend has written. Nodes 1 and 3 start on `odd`.
     ///
     /// # Panics
     /// If the cluster does not become healthy in time.
-    pub fn start_mixed(directory: TestDirectory, settings: &[(&str, &str)]) -> Self {
+    pub fn start_mixed(directory: TestDirectory, odd: IoBackend, settings: &[(&str, &str)]) -> Self {
         let mut cluster = Self::set_up(directory, 3, 3, settings, &["--shards", "64"]);
-        cluster.backends = vec![IoBackend::Uring, IoBackend::Poll, IoBackend::Uring];
+        cluster.backends = vec![odd, other_backend(odd), odd];
         cluster.start_all()
     }
 
@@ -371,10 +371,7 @@ impl Cluster {
         command.envs(self.settings.iter().map(|(name, value)| (name, value)));
         if let Some(backend) = self.backends.get_mut(usize::from(node) - 1) {
             command.env("KRITA_IO_BACKEND", backend.name());
-            *backend = match backend {
-                IoBackend::Uring => IoBackend::Poll,
-                IoBackend::Poll => IoBackend::Uring,
-            };
+            *backend = other_backend(*backend);
         }
         log_to(&mut command, &folder.join("test.log"));
         let slot = &mut self.nodes[usize::from(node) - 1];
@@ -618,5 +615,12 @@ fn print_tail(path: &Path, lines_max: usize) {
     println!("--- {} (last {lines_max} lines)", path.display());
     for line in &lines[lines.len().saturating_sub(lines_max)..] {
         println!("{line}");
+    }
+}
+
+fn other_backend(backend: IoBackend) -> IoBackend {
+    match backend {
+        IoBackend::Uring => IoBackend::Poll,
+        IoBackend::Poll => IoBackend::Uring,
     }
 }

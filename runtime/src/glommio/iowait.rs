@@ -8,7 +8,8 @@ use std::io;
 use std::os::fd::AsRawFd;
 use std::time::Duration;
 
-/// A core is busy after this many consecutive waits that were shorter than [`SHORT_WAIT`].
+/// A core is busy after this many waits that were shorter than [`SHORT_WAIT`]. A longer wait cancels one for each
+/// millisecond, so that occasional gaps between requests do not make a core idle.
 const BUSY_AFTER_WAITS: u32 = 64;
 const SHORT_WAIT: Duration = Duration::from_millis(2);
 
@@ -24,7 +25,11 @@ impl Idleness {
     }
 
     pub(crate) fn after_wait(self, took: Duration) -> Self {
-        Self { short_waits: if took < SHORT_WAIT { self.short_waits.saturating_add(1) } else { 0 } }
+        let short_waits = match took < SHORT_WAIT {
+            true => (self.short_waits + 1).min(2 * BUSY_AFTER_WAITS),
+            false => self.short_waits.saturating_sub(took.as_millis().try_into().unwrap_or(u32::MAX)),
+        };
+        Self { short_waits }
     }
 }
 
@@ -52,6 +57,7 @@ mod tests {
         let after = |waits| (0..waits).fold(Idleness::default(), |core, _| core.after_wait(SHORT_WAIT / 2));
         assert!(after(BUSY_AFTER_WAITS - 1).is_idle());
         assert!(!after(BUSY_AFTER_WAITS).is_idle());
-        assert!(after(BUSY_AFTER_WAITS).after_wait(SHORT_WAIT).is_idle());
+        assert!(!after(1_000).after_wait(SHORT_WAIT).is_idle());
+        assert!(after(1_000).after_wait(50 * SHORT_WAIT).is_idle());
     }
 }

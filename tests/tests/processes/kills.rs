@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_proto::routing::shard_of;
+use krita_runtime::IoBackend;
 use krita_tests::history::{Action, Condition, History, OperationId, Outcome, Recorder};
 use krita_tests::linearizability::{Verdict, check};
 use krita_tests::process::{Cluster, StopOnDrop, Stopwatch, TestDirectory, wait_until};
@@ -92,7 +93,7 @@ fn real_text(count: usize) -> Vec<(Bytes, Bytes)> {
 #[test]
 fn bulk_load_survives_killing_all_nodes() {
     const PAIRS_AT_ONCE: usize = 5_000;
-    let mut cluster = Cluster::start_mixed(TestDirectory::new("cluster"), &[]);
+    let mut cluster = Cluster::start_mixed(TestDirectory::new("cluster"), IoBackend::Uring, &[]);
     let pairs = real_text(TEXT_KEYS);
     let bytes: usize = pairs.iter().map(|(key, value)| key.len() + value.len()).sum();
     let loader = client(&cluster);
@@ -504,7 +505,7 @@ fn kill_leaders(cluster: &mut Cluster, workload: &Workload, kills: usize) -> Vec
 
 #[test]
 fn history_stays_linearizable_under_repeated_leader_kills() {
-    let mut cluster = Cluster::start_mixed(TestDirectory::new("cluster"), &[]);
+    let mut cluster = Cluster::start_mixed(TestDirectory::new("cluster"), IoBackend::Uring, &[]);
     let workload = Workload::new(&cluster);
     let recoveries = workload.run_during(|| kill_leaders(&mut cluster, &workload, kills()));
     let took = workload.watch.elapsed();

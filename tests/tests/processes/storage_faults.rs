@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_proto::error::ErrorCode;
+use krita_runtime::IoBackend;
 use krita_tests::process::{Cluster, StopOnDrop, Stopwatch, TestDirectory, wait_until};
 use kritaclient::blocking::Client;
 use kritaclient::{Error, Operation, WriteOptions};
@@ -361,7 +362,8 @@ fn full_disk_rejects_puts_until_space_is_freed() {
     let directory = TestDirectory::at(disk.path().join("cluster"));
     fs::create_dir(directory.path()).expect("the small disk is writable");
     let reserve = SHARED_RESERVE_BYTES.to_string();
-    let mut cluster = Cluster::start_mixed(directory, &[("KRITA_DISK_RESERVE_BYTES", &reserve)]);
+    let mut cluster =
+        Cluster::start_mixed(directory, IoBackend::Uring, &[("KRITA_DISK_RESERVE_BYTES", &reserve)]);
     let workload = Workload::new(&cluster);
     let client = Client::connect(cluster.client_options()).unwrap_or_else(|error| panic!("{error}"));
     workload.busy(|| {
@@ -420,7 +422,8 @@ fn deletes_free_space_on_a_full_disk() {
     let directory = TestDirectory::at(disk.path().join("cluster"));
     fs::create_dir(directory.path()).expect("the small disk is writable");
     let reserve = SHARED_RESERVE_BYTES.to_string();
-    let cluster = Cluster::start_mixed(directory, &[("KRITA_DISK_RESERVE_BYTES", &reserve)]);
+    let cluster =
+        Cluster::start_mixed(directory, IoBackend::Uring, &[("KRITA_DISK_RESERVE_BYTES", &reserve)]);
     let client = Client::connect(cluster.client_options()).unwrap_or_else(|error| panic!("{error}"));
     let pair = |number: u64| (Bytes::from(key(number)), value(number, 1));
     let mut count = 0;
@@ -480,13 +483,17 @@ fn deletes_free_space_on_a_full_disk() {
 
 #[test]
 fn one_full_disk_of_three_does_not_stop_writes() {
+    [IoBackend::Uring, IoBackend::Poll].into_iter().for_each(fill_one_disk);
+}
+
+fn fill_one_disk(odd: IoBackend) {
     if !can_mount() {
         return;
     }
     let disk = SmallDisk::new(400 * MIB);
     let reserve = RESERVE_BYTES.to_string();
     let directory = TestDirectory::new("cluster");
-    let mut cluster = Cluster::start_mixed(directory, &[("KRITA_DISK_RESERVE_BYTES", &reserve)]);
+    let mut cluster = Cluster::start_mixed(directory, odd, &[("KRITA_DISK_RESERVE_BYTES", &reserve)]);
     cluster.stop(1, WAIT_MAX);
     let moved = disk.path().join("data");
     let copied = system("cp", &["-a", plain(cluster.data_directory(1)), plain(&moved)]);
@@ -554,13 +561,13 @@ fn flip_bits(path: &Path, flips: u64) -> std::io::Result<u64> {
 }
 
 /// Starts a cluster, and writes enough that it has both segments and runs.
-fn busy_cluster() -> (Cluster, Workload) {
+fn busy_cluster(odd: IoBackend) -> (Cluster, Workload) {
     let settings = [
         // Disable the value cache, so that no value is served from memory for long.
         ("KRITA_VALUE_CACHE_BYTES", "0"),
         ("KRITA_CHECKPOINT_AFTER_BYTES", "4MiB"),
     ];
-    let cluster = Cluster::start_mixed(TestDirectory::new("cluster"), &settings);
+    let cluster = Cluster::start_mixed(TestDirectory::new("cluster"), odd, &settings);
     let workload = Workload::new(&cluster);
     workload.busy(|| workload.await_writes(10 * WRITERS * KEYS, 2 * WAIT_MAX));
     (cluster, workload)
@@ -568,7 +575,11 @@ fn busy_cluster() -> (Cluster, Workload) {
 
 #[test]
 fn flipped_bits_are_never_served_and_are_repaired() {
-    let (mut cluster, workload) = busy_cluster();
+    [IoBackend::Uring, IoBackend::Poll].into_iter().for_each(flip_bits_of_one_node);
+}
+
+fn flip_bits_of_one_node(odd: IoBackend) {
+    let (mut cluster, workload) = busy_cluster(odd);
     for prefix in ["segment-", "run-"] {
         let mut corrupted = 0;
         for path in files_of(&cluster, 2, prefix).iter().take(4) {
@@ -594,7 +605,7 @@ fn flipped_bits_are_never_served_and_are_repaired() {
 
 #[test]
 fn deleted_data_files_lose_no_writes() {
-    let (mut cluster, workload) = busy_cluster();
+    let (mut cluster, workload) = busy_cluster(IoBackend::Uring);
     for prefix in ["run-", "segment-"] {
         // The node itself may just have removed the first files in the list.
         let mut files = files_of(&cluster, 3, prefix).into_iter();
@@ -611,10 +622,14 @@ fn deleted_data_files_lose_no_writes() {
 
 #[test]
 fn read_only_directory_stops_at_most_one_node() {
+    [IoBackend::Uring, IoBackend::Poll].into_iter().for_each(make_one_directory_read_only);
+}
+
+fn make_one_directory_read_only(odd: IoBackend) {
     if !can_mount() {
         return;
     }
-    let (mut cluster, workload) = busy_cluster();
+    let (mut cluster, workload) = busy_cluster(odd);
     let directory = cluster.data_directory(1).join("log-000");
     let read_only = ReadOnly::new(&directory);
     workload.busy(|| workload.await_writes(10 * WRITERS * KEYS, 2 * WAIT_MAX));
