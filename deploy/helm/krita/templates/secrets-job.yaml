@@ -65,8 +65,9 @@ spec:
   ttlSecondsAfterFinished: 600
   template:
     metadata:
-      labels: {{ merge (include "krita.selector" (list . "secrets") | fromYaml) (default dict .Values.podLabels) | toJson }}
-      annotations: {{ toJson .Values.podAnnotations }}
+      # A service mesh's sidecar would keep the job from completing.
+      labels: {{ merge (include "krita.selector" (list . "secrets") | fromYaml) (dict "sidecar.istio.io/inject" "false") (default dict .Values.podLabels) | toJson }}
+      annotations: {{ merge (dict "linkerd.io/inject" "disabled") (default dict .Values.podAnnotations) | toJson }}
     spec:
       {{- set (include "krita.pod" . | fromYaml) "automountServiceAccountToken" true | toYaml | nindent 6 }}
       serviceAccountName: {{ $name }}
