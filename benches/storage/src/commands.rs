@@ -5,11 +5,13 @@ use std::{fmt::Write, fs};
 
 use serde_json::json;
 
+use crate::documents::Step;
+use crate::orders::ORDER_BYTES;
 use crate::phase::{ColdReads, Opened, Outcome, ReadCost, Resident, Task, Written};
 use crate::report::{Report, bytes, number, ratio};
 use crate::run::{Bench, Running, run_child, settings};
 use crate::stores::{Budget, Failure, StoreKind};
-use crate::work::Work;
+use crate::work::{Values, Work};
 
 const PROCESS_BYTES: &str = "process: bytes that the store's process sent to the device (/proc/self/io) until it was \
     at rest, zero-filling of new segments counted apart; device: bytes that the whole device took meanwhile, the file \
@@ -30,6 +32,56 @@ fn report(
 
 fn unexpected(outcome: &Outcome) -> Failure {
     format!("a phase returned an unexpected outcome: {outcome:?}").into()
+}
+
+/// Measures each [`Step`] with this many indexed orders.
+pub fn documents(bench: &Bench, keys: u64) -> Result<Report, Failure> {
+    let work = Work { keys, values: Values::Orders, value_bytes: ORDER_BYTES, batch: 100, load_batch: 100 };
+    let size = keys * ORDER_BYTES as u64;
+    // A tenth of the data, divided as in a node's default configuration.
+    let budget = Budget { cache_bytes: size / 15, memtable_bytes: size / 30 };
+    let title = format!("{} JSON orders, about {}, with two indexes.", number(keys), bytes(size));
+    let columns = vec![
+        "phase", "store", "took", "settled", "p99", "max", "CPU", "read", "written", "device", "disk",
+        "tables", "memory",
+    ];
+    let mut report = report(bench, budget, title, columns)?;
+    report.notes.push(format!(
+        "settled: until background work had ended; p99, max: of a get or a batch of {} puts; device: written by all \
+         processes and the file system's journal; tables: disk space without logs; memory: peak RSS",
+        work.batch
+    ));
+    let remove_stores = || bench.stores.iter().try_for_each(|store| bench.finish(*store, work));
+    // An interrupted run may have left some.
+    remove_stores()?;
+    for step in [Step::Load, Step::Get, Step::Overwrite, Step::Scan, Step::Delete] {
+        let name = format!("{step:?}").to_lowercase();
+        for store in &bench.stores {
+            eprintln!("{}: {name}", store.name());
+            let outcome = run_child(&bench.phase(*store, work, budget, Task::Documents(step)))?;
+            let Outcome::Documents(cost) = outcome else { return Err(unexpected(&outcome)) };
+            let millis = |micros: u64| format!("{:.2} ms", micros as f64 / 1e3);
+            let (p99, max) = cost.latency_micros.unzip();
+            report.rows.push(vec![
+                name.clone(),
+                store.name().to_owned(),
+                format!("{:.2} s", cost.seconds),
+                format!("{:.2} s", cost.settled_seconds),
+                p99.map(millis).unwrap_or_default(),
+                max.map(millis).unwrap_or_default(),
+                format!("{:.2} s", cost.cpu_seconds),
+                bytes(cost.read_bytes),
+                bytes(cost.written_bytes),
+                cost.device_written_bytes.map_or("unknown".to_owned(), bytes),
+                bytes(cost.disk_bytes),
+                bytes(cost.table_bytes),
+                bytes(cost.memory_bytes),
+            ]);
+            report.data.push(json!({ "store": store, "work": work, "phase": name, "cost": cost }));
+        }
+    }
+    remove_stores()?;
+    Ok(report)
 }
 
 /// The parameters of a uniform overwrite workload.

@@ -1,6 +1,7 @@
 //! Compares Krita's engine with RocksDB under the same workloads.
 //!
 //! ```text
+//! cargo run --release -- documents --documents 5000000   # indexed JSON orders
 //! cargo run --release -- amplification --csv space.csv   # write and space amplification
 //! cargo run --release -- recovery --keys 1000000,10000000
 //! cargo run --release -- memory --keys 1000000,10000000
@@ -11,11 +12,14 @@
 //! Every store gets the same keys, values and batches (`work`), the same memory (`--cache-mib`, `--memtable-mib`) and
 //! one flush per batch. Each phase runs in its own process (`phase`), so that memory and I/O can be attributed to one
 //! store. Run it on an idle machine: other processes affect the latencies and the device's counters.
+//! `docs/internals/benchmarks.md` describes the method, and how to link a prebuilt RocksDB.
 
 #![allow(clippy::disallowed_methods, reason = "this program measures the real machine")]
 
 mod commands;
+mod documents;
 mod measure;
+mod orders;
 mod phase;
 mod report;
 mod run;
@@ -31,7 +35,7 @@ use krita_runtime::allocator::Allocator;
 use commands::Overwriting;
 use run::Bench;
 use stores::{Budget, Failure, StoreKind};
-use work::Work;
+use work::{Values, Work};
 
 // The same allocator as in `kritad`. RocksDB's C++ code uses the system allocator.
 #[global_allocator]
@@ -47,6 +51,21 @@ struct Arguments {
 
 #[derive(Subcommand, Debug)]
 enum Command {
+    /// Measure a load, gets, overwrites, a scan and a prefix delete of JSON orders with two indexes.
+    Documents {
+        /// Stores to compare.
+        #[arg(long, value_enum, value_delimiter = ',', default_values = DEFAULT_STORES)]
+        stores: Vec<StoreKind>,
+        /// The number of orders. Caches and memtables together get a tenth of their size.
+        #[arg(long, default_value_t = 500_000, value_parser = clap::value_parser!(u64).range(10_000..=1_000_000_000))]
+        documents: u64,
+        /// The directory for the stores.
+        #[arg(long, default_value = "target/comparison")]
+        directory: PathBuf,
+        /// Also write all results to this file, as JSON.
+        #[arg(long)]
+        json: Option<PathBuf>,
+    },
     /// Measure write and space amplification under uniform overwrites.
     Amplification {
         #[command(flatten)]
@@ -143,9 +162,9 @@ impl Common {
     }
 
     fn works(&self) -> Vec<Work> {
-        let (batch, load_batch) = (self.batch, self.load_batch);
+        let (values, batch, load_batch) = (Values::Random, self.batch, self.load_batch);
         let of = |keys: u64| {
-            let work = move |value_bytes: &usize| Work { keys, value_bytes: *value_bytes, batch, load_batch };
+            let work = move |&value_bytes: &usize| Work { keys, values, value_bytes, batch, load_batch };
             self.value_bytes.iter().map(work)
         };
         self.keys.iter().flat_map(|keys| of(*keys)).collect()
@@ -158,6 +177,10 @@ impl Common {
 
 fn run_command(command: Command) -> Result<(), Failure> {
     match command {
+        Command::Documents { stores, documents, directory, json } => {
+            commands::documents(&Bench { directory, stores, keep: false }, documents)?
+                .publish(json.as_deref())
+        }
         Command::Amplification { common, rounds, csv } => {
             let overwriting = Overwriting { rounds, samples_per_round: 50, csv };
             let report =

@@ -7,11 +7,18 @@ use std::path::Path;
 use std::time::Duration;
 
 use rustix::fs::{Advice, fadvise};
+use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 
 /// Sleeps. Stores with background threads do not report when they are idle, so callers must poll.
 pub fn sleep(duration: Duration) {
     std::thread::sleep(duration);
+}
+
+/// Returns the user and system time of all threads of this process.
+pub fn cpu_seconds() -> f64 {
+    let time = clock_gettime(ClockId::ProcessCPUTime);
+    time.tv_sec as f64 + time.tv_nsec as f64 / 1e9
 }
 
 /// A process's I/O according to `/proc/self/io`: the bytes that passed through the block layer on its behalf, whether
@@ -62,11 +69,20 @@ pub fn device_io(directory: &Path) -> io::Result<Option<DeviceIo>> {
 /// Returns this process's resident anonymous memory in bytes (`RssAnon` in `/proc/self/status`). It includes the
 /// allocations of both Rust and C++, but not the program's code or mapped files.
 pub fn resident_bytes() -> io::Result<u64> {
+    status_bytes("RssAnon:")
+}
+
+/// Returns this process's peak resident memory in bytes, including its code.
+pub fn peak_resident_bytes() -> io::Result<u64> {
+    status_bytes("VmHWM:")
+}
+
+fn status_bytes(name: &str) -> io::Result<u64> {
     let text = fs::read_to_string("/proc/self/status")?;
-    let line = text.lines().find_map(|line| line.strip_prefix("RssAnon:"));
+    let line = text.lines().find_map(|line| line.strip_prefix(name));
     let kib =
         line.and_then(|line| line.trim().strip_suffix("kB")).and_then(|number| number.trim().parse().ok());
-    kib.map(|kib: u64| kib * 1024).ok_or_else(|| io::Error::other("/proc/self/status has no RssAnon"))
+    kib.map(|kib: u64| kib * 1024).ok_or_else(|| io::Error::other(format!("/proc/self/status has no {name}")))
 }
 
 /// Calls `visit` for every file below a directory. Skips files that are deleted meanwhile.

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
 
+use crate::documents::{self, Cost, Step};
 use crate::measure::{self, DeviceIo, ProcessIo};
 use crate::stores::{Budget, Failure, Opener, Store, StoreKind};
 use crate::work::{self, Choices, Model, Work};
@@ -16,11 +17,17 @@ use crate::work::{self, Choices, Model, Work};
 /// The longest wait for a store to become idle.
 const IDLE_WAIT_MAX: Duration = Duration::from_secs(300);
 
-/// A store that has written nothing for this long is idle.
-const QUIET: Duration = Duration::from_secs(2);
+/// A store without I/O for this long is idle. After a bulk delete, Krita's merges start within 4 s.
+const QUIET: Duration = Duration::from_secs(5);
+
+/// Less I/O than this does not count, because RocksDB writes its info log seconds after the work has ended.
+const IDLE_BYTES_MAX: u64 = 256 << 10;
+
+/// How often the I/O counters are read while a store settles.
+const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The number of reads that verify the contents after a write phase.
-const CHECKS: u64 = 1_000;
+pub const CHECKS: u64 = 1_000;
 
 /// The number of puts between two progress reports of [`Task::Churn`].
 const CHURN_REPORT_PUTS: u64 = 1_000;
@@ -68,6 +75,8 @@ pub enum Task {
     },
     /// Open with nothing cached, and read every key with its value.
     ColdScan,
+    /// Run a step of the `documents` command.
+    Documents(Step),
 }
 
 /// The results of a cold scan.
@@ -170,6 +179,8 @@ pub enum Outcome {
     ColdReads(ColdReads),
     /// See [`Scanned`].
     Scanned(Scanned),
+    /// See [`Cost`].
+    Documents(Cost),
     /// A progress report of [`Task::Churn`]: the number of acknowledged puts.
     Churned(u64),
 }
@@ -186,6 +197,7 @@ pub async fn run<O: Opener>(opener: &O, phase: &Phase) -> Result<Outcome, Failur
         Task::Memory { gets } => memory(opener, phase, gets).await.map(Outcome::Resident),
         Task::ColdReads { gets } => cold_reads(opener, phase, gets).await.map(Outcome::ColdReads),
         Task::ColdScan => cold_scan(opener, phase).await.map(Outcome::Scanned),
+        Task::Documents(step) => documents::run(opener, phase, step).await.map(Outcome::Documents),
     }
 }
 
@@ -208,7 +220,7 @@ impl Meter {
         })
     }
 
-    /// Waits until the store is idle, and computes the results.
+    /// Flushes the memtables, waits until the store is idle, and computes the results.
     async fn finish<O: Opener>(
         self,
         opener: &O,
@@ -218,12 +230,13 @@ impl Meter {
     ) -> Result<Written, Failure> {
         let seconds = self.started.elapsed().as_secs_f64();
         let settling = Instant::now();
-        wait_until_idle(opener, settling).await?;
+        store.flush().await?;
+        let settled = wait_until_idle(opener).await?;
         let device = measure::device_io(&phase.directory)?;
         let device_bytes = device.zip(self.device).map(|(now, then)| now.written_bytes - then.written_bytes);
         Ok(Written {
             seconds,
-            settle_seconds: settling.elapsed().saturating_sub(QUIET).as_secs_f64(),
+            settle_seconds: (settled - settling).as_secs_f64(),
             user_bytes: phase.work.put_bytes(puts),
             process_bytes: measure::process_io()?.write_bytes.saturating_sub(self.process.write_bytes),
             preparation_bytes: store.preparation_bytes().saturating_sub(self.preparation_bytes),
@@ -239,18 +252,19 @@ impl Meter {
     }
 }
 
-/// Waits until the process has written nothing for a while.
-async fn wait_until_idle<O: Opener>(opener: &O, since: Instant) -> Result<(), Failure> {
-    let mut last = measure::process_io()?.write_bytes;
-    while since.elapsed() < IDLE_WAIT_MAX {
-        opener.wait(QUIET).await;
-        let now = measure::process_io()?.write_bytes;
-        if now == last {
-            return Ok(());
+/// Waits until the process has done no I/O for a while. Returns when its I/O ended.
+pub async fn wait_until_idle<O: Opener>(opener: &O) -> Result<Instant, Failure> {
+    let started = Instant::now();
+    let io_bytes = || measure::process_io().map(|io| io.read_bytes + io.write_bytes);
+    let (mut last, mut changed) = (io_bytes()?, started);
+    while changed.elapsed() < QUIET && started.elapsed() < IDLE_WAIT_MAX {
+        opener.wait(IDLE_POLL_INTERVAL).await;
+        let now = io_bytes()?;
+        if now.abs_diff(last) > IDLE_BYTES_MAX {
+            (last, changed) = (now, Instant::now());
         }
-        last = now;
     }
-    Ok(())
+    Ok(changed)
 }
 
 async fn load<O: Opener>(opener: &O, phase: &Phase) -> Result<Written, Failure> {

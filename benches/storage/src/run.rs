@@ -132,13 +132,14 @@ pub fn run_child(phase: &Phase) -> Result<Outcome, Failure> {
 pub fn run_here(phase: &Phase) -> Result<(), Failure> {
     let outcome = match phase.store {
         StoreKind::Krita => {
-            let main = |runtime| async move { phase::run(&OpenKrita { runtime }, phase).await };
+            let main =
+                |runtime| async move { phase::run(&OpenKrita { runtime, work: phase.work }, phase).await };
             block_on(NodeOptions::default(), main)?
         }
         #[cfg(feature = "rocksdb")]
         StoreKind::Rocksdb | StoreKind::RocksdbBlobs => {
             let blobs = phase.store == StoreKind::RocksdbBlobs;
-            pollster::block_on(phase::run(&OpenRocksdb { blobs }, phase))
+            pollster::block_on(phase::run(&OpenRocksdb { blobs, values: phase.work.values }, phase))
         }
         #[cfg(not(feature = "rocksdb"))]
         StoreKind::Rocksdb | StoreKind::RocksdbBlobs => Err("built without the feature rocksdb".into()),
@@ -151,9 +152,11 @@ pub fn settings(store: StoreKind, budget: Budget) -> Result<String, Failure> {
     Ok(match store {
         StoreKind::Krita => OpenKrita::settings(budget),
         #[cfg(feature = "rocksdb")]
-        StoreKind::Rocksdb => OpenRocksdb { blobs: false }.settings(budget),
+        StoreKind::Rocksdb => OpenRocksdb::settings(budget),
         #[cfg(feature = "rocksdb")]
-        StoreKind::RocksdbBlobs => OpenRocksdb { blobs: true }.settings(budget),
+        StoreKind::RocksdbBlobs => {
+            OpenRocksdb::settings(budget) + "; values of 64 bytes and more in blob files with collection"
+        }
         #[cfg(not(feature = "rocksdb"))]
         StoreKind::Rocksdb | StoreKind::RocksdbBlobs => {
             return Err("built without the feature rocksdb".into());

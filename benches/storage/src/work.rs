@@ -9,12 +9,23 @@ use serde::{Deserialize, Serialize};
 /// Length of every key in bytes.
 pub const KEY_BYTES: usize = 16;
 
+/// What a workload stores.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Values {
+    /// This module's incompressible values, without indexes.
+    Random,
+    /// The documents of [`crate::orders`], with two indexes.
+    Orders,
+}
+
 /// The size of a workload.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Work {
     /// The number of keys.
     pub keys: u64,
-    /// Length of every value in bytes.
+    /// The kind of values.
+    pub values: Values,
+    /// Length of every value in bytes; for orders, the average.
     pub value_bytes: usize,
     /// Writes per flush in the measured phases.
     pub batch: u64,
@@ -38,7 +49,7 @@ impl Work {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Put {
     /// The key.
-    pub key: [u8; KEY_BYTES],
+    pub key: Vec<u8>,
     /// Its new value.
     pub value: Vec<u8>,
 }
@@ -80,7 +91,7 @@ impl Choices {
         Self(mix(seed))
     }
 
-    /// The next number below `bound`, which must be much smaller than 2^32.
+    /// The next number below `bound`, which must be much smaller than 2^64.
     pub fn below(&mut self, bound: u64) -> u64 {
         self.0 = self.0.wrapping_add(1);
         // Lemire's multiply-and-shift method. Its bias is negligible here.
@@ -111,7 +122,7 @@ impl Model {
     pub fn overwrite(&mut self, number: u64) -> Put {
         let generation = &mut self.generations[number as usize];
         *generation += 1;
-        Put { key: key(number), value: value(number, *generation, self.work.value_bytes) }
+        Put { key: key(number).into(), value: value(number, *generation, self.work.value_bytes) }
     }
 
     /// The expected value of a key.
@@ -126,7 +137,7 @@ pub fn load_batches(work: Work) -> impl Iterator<Item = Vec<Put>> {
         let first = batch * work.load_batch;
         let end = work.keys.min(first + work.load_batch);
         (first..end)
-            .map(|number| Put { key: key(number), value: value(number, 0, work.value_bytes) })
+            .map(|number| Put { key: key(number).into(), value: value(number, 0, work.value_bytes) })
             .collect()
     })
 }
@@ -154,7 +165,7 @@ mod tests {
 
     #[test]
     fn initial_load_puts_every_key_once() {
-        let work = Work { keys: 1001, value_bytes: 8, batch: 1, load_batch: 100 };
+        let work = Work { keys: 1001, values: Values::Random, value_bytes: 8, batch: 1, load_batch: 100 };
         let puts: Vec<Put> = load_batches(work).flatten().collect();
         assert_eq!(puts.len(), 1001);
         assert_eq!(puts[1000].key, key(1000));

@@ -1,8 +1,8 @@
 //! The common interface of the stores that are compared.
 //!
 //! Each is configured as its authors advise for small, durable values: one flush per batch before it is acknowledged,
-//! no compression (the values are random), and the same cache budget. Each store's `settings` function lists its other
-//! settings, and every report includes them.
+//! zstd for documents, and the same memory budget. Each store's `settings` function lists its other settings, and every
+//! report includes them.
 
 pub mod krita;
 #[cfg(feature = "rocksdb")]
@@ -25,7 +25,7 @@ pub type Failure = Box<dyn Error>;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum StoreKind {
-    /// Krita's engine, whose log is also its value store.
+    /// Krita's engine.
     Krita,
     /// RocksDB: a log-structured merge tree in C++.
     Rocksdb,
@@ -49,7 +49,7 @@ impl StoreKind {
 pub struct Budget {
     /// Bytes of cache for blocks and values.
     pub cache_bytes: u64,
-    /// Bytes of memtables, for the stores that have them.
+    /// Bytes of memtables at which a flush starts. They keep growing while flushes lag.
     pub memtable_bytes: u64,
 }
 
@@ -67,8 +67,23 @@ pub trait Opener {
 
 /// An open store.
 pub trait Store {
-    /// Writes the whole batch, and returns once it is durable.
+    /// Writes the whole batch, and returns once it is durable. Orders must be new, and get their index entries.
     fn write(&mut self, batch: Vec<Put>) -> impl Future<Output = Result<(), Failure>>;
+
+    /// Like [`Store::write`], for existing orders. Their stale index entries are gone after the next flush.
+    fn overwrite_orders(&mut self, batch: Vec<Put>) -> impl Future<Output = Result<(), Failure>>;
+
+    /// Deletes all orders by their prefix, with their index entries. Durable on return.
+    fn delete_orders(&mut self) -> impl Future<Output = Result<(), Failure>>;
+
+    /// Counts the index entries.
+    fn index_entries(&self) -> impl Future<Output = Result<u64, Failure>>;
+
+    /// Writes the memtables to disk, so that a phase pays for the work that it has deferred.
+    fn flush(&self) -> impl Future<Output = Result<(), Failure>>;
+
+    /// The size of the runs, or of the SST and blob files.
+    fn table_bytes(&self) -> Result<u64, Failure>;
 
     /// The value of a key.
     fn get(&self, key: &[u8]) -> impl Future<Output = Result<Option<Vec<u8>>, Failure>>;
