@@ -41,7 +41,7 @@ const UNWRITTEN_CACHE_TTL: Duration = Duration::from_millis(10);
 /// A smaller budget of the memtables makes checkpoints frequent, but delays no work.
 const MEMTABLE_BUDGET_MIN: usize = 16 << 20;
 
-/// How long a large write waits for checkpoints at this [`Inner::memtable_excess`]. The allowed rate falls from 250 MB/s
+/// How long a large write waits for checkpoints at this [`Inner::memtable_excess`]. The rate falls from 250 MB/s
 /// at 1.25 budgets to 250 kB/s at two, where the log would start to delay every write.
 pub(crate) fn checkpoint_delay(excess: f64, bytes: usize) -> Duration {
     let pressure = (excess / 0.75 + 1.0).min(1.0);

@@ -95,10 +95,16 @@ test('a write gets a new session if the client has the wrong time', async () => 
 test('another cluster that takes over the address neither repeats nor settles a write', async () => {
   const standby = await startNode();
   let origin, headers;
-  await intercepted(standby, (url, init, send) => (({ origin } = new URL(url)), ({ headers } = init), send())).connect();
+  await intercepted(
+    standby,
+    (url, init, send) => (({ origin } = new URL(url)), ({ headers } = init), send()),
+  ).connect();
   let isSwitched = false;
   const client = intercepted(node, (url, init, send) => {
-    if (!isSwitched) return (isSwitched = isWrite(init)) ? loseResponse(send) : send();
+    if (!isSwitched) {
+      isSwitched = isWrite(init);
+      return isSwitched ? loseResponse(send) : send();
+    }
     const { pathname, search } = new URL(url);
     return fetchOf(standby)(origin + pathname + search, { ...init, headers: { ...init.headers, ...headers } });
   });

@@ -183,7 +183,7 @@ impl<R: Runtime> SnapshotSource<R> {
         }
     }
 
-    /// Restricts the snapshot to the keys that `selection` returns for each space; `None` omits a space. Call this before
+    /// Restricts the snapshot to the keys that `selection` returns for each space; `None` omits a space. Call it before
     /// reading. The log cannot bring such a part up to date, so it is no longer retained.
     pub fn select(&mut self, selection: impl Fn(Space) -> Option<KeyPredicate>) {
         self.release_log();

@@ -141,7 +141,8 @@ impl<R: Runtime> Gateway<R> {
         if self.management.cluster().ok_or_else(|| self.backend.not_serving())?.record.cluster_id.0 == id {
             return Ok(());
         }
-        let message = "the request ID belongs to another cluster, which may have applied it; this attempt was not applied";
+        let message =
+            "the request ID is another cluster's, which may have applied it; this attempt was not applied";
         Err(Failure { log_time_ms: self.management.log_time_ms(), ..Failure::unknown_outcome(message) })
     }
 

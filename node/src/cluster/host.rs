@@ -106,3 +106,9 @@ pub(crate) trait Checkpoints<R: Runtime> {
     /// Waits for any checkpoint in progress, and then checkpoints the shard if it has changed.
     async fn checkpoint_now(&self, store: &Store<R>, shard: ShardId) -> Result<(), LogError>;
 }
+
+/// What the changes of replicas must know about splits.
+pub(crate) trait Splits {
+    /// Whether a shard's members must not change yet, because it is about to get a seed.
+    async fn awaits_seed(&self, state: &MetaState, shard: ShardNumber) -> bool;
+}

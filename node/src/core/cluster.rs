@@ -26,7 +26,7 @@ use crate::cluster::compaction::Compactor;
 use crate::cluster::duplicates::DuplicateDetector;
 use crate::cluster::events;
 use crate::cluster::gossip::GossipService;
-use crate::cluster::host::{AuditTrail, Checkpoints, MembershipFollower, MetaGroup, ShardRequests};
+use crate::cluster::host::{AuditTrail, Checkpoints, MembershipFollower, MetaGroup, ShardRequests, Splits};
 use crate::cluster::meta_service::MetaService;
 use crate::cluster::metrics_copies::MetricsCopies;
 use crate::cluster::promise::Promises;
@@ -140,6 +140,12 @@ impl<R: Runtime> ShardRequests for Rc<Core<R>> {
         let step = v1::transaction_step::Step::AdvanceClock(floor);
         let message = step_message_for_part(part, &TransactionId::default(), step, timeout);
         fan_out_step(&self.transactions.host, message).await.map(drop)
+    }
+}
+
+impl<R: Runtime> Splits for Rc<Core<R>> {
+    async fn awaits_seed(&self, state: &MetaState, shard: ShardNumber) -> bool {
+        crate::transfer::awaits_seed(self, state, shard).await
     }
 }
 

@@ -74,7 +74,7 @@ impl Situation<'_> {
 
     /// Whether the target should keep its single replica for now, so that it can install a seed.
     pub(super) fn awaits_seed(&self) -> bool {
-        // If nodes or disk space are short, the split copies nothing until it has all its replicas and has checked their disks.
+        // If nodes or disk space are short, the split first gets all its replicas and checks their disks.
         let can_start = || {
             has_nodes(self.state, &self.transfer)
                 && self.source.is_none_or(|it| {

@@ -42,7 +42,7 @@ const IMPORTS_PER_TRIM: u32 = 16;
 /// The pause between rounds while the range is unavailable or the leader drains its locks.
 const URGENT_INTERVAL: Duration = Duration::from_millis(10);
 
-/// After this many failed seeds, a leader sends imports. Those can resume, and fetch corrupt values from other replicas.
+/// After this many failed seeds, a leader sends imports. Those can resume, and fetch corrupt values from peers.
 const SEED_ATTEMPTS_MAX: u32 = 3;
 /// A split is cancelled if its new shard cannot get voters for this long, because the range is stored twice meanwhile.
 const WITHOUT_VOTERS_MAX: Duration = Duration::from_secs(600);

@@ -73,7 +73,7 @@ impl<R: Runtime> Transfers<R> {
                 wait_for(&leader, until, has_taken_over).await?;
             }
             TransferRequest::Drain(id) => drain(&leader, id).await?,
-            // The last chunk ends this term, so the sender's retry gets the report.
+            // The last chunk ends this term, so its sender gets an error, and sees the seed in the next report.
             TransferRequest::Seed(chunk) => self.seeds.receive(shard, chunk).await?,
         }
         leader.inspect(|replica, machine| self.report(replica, machine))

@@ -1,7 +1,7 @@
 //! Receives the seeds of new shards on one core. `docs/internals/sharding.md` describes the design.
 //!
 //! The chunks are written as runs while the replica keeps leading its empty shard. After the last, it steps down and
-//! installs them as a Raft snapshot that follows its whole log. No entry leads to that state, which is safe only because
+//! installs them as a Raft snapshot that follows its whole log. No entry leads to that state, which is safe because
 //! no other replica has ever had a part of the log: each later one must start from a snapshot.
 
 use std::cell::RefCell;

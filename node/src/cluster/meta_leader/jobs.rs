@@ -21,8 +21,7 @@ use krita_proto::v1::OrderOutcome;
 use krita_runtime::Runtime;
 
 use super::health::Health;
-use crate::cluster::host::{MetaGroup, ShardRequests};
-use crate::transfer::awaits_seed;
+use crate::cluster::host::{MetaGroup, ShardRequests, Splits};
 
 /// How long a shard's leader has to return its configuration, and to execute a command.
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -83,7 +82,7 @@ impl<R: Runtime> JobDriver<R> {
     /// Advances the next running jobs concurrently.
     pub(super) async fn drive_all(
         &self,
-        host: &(impl MetaGroup + ShardRequests),
+        host: &(impl MetaGroup + ShardRequests + Splits),
         state: &MetaState,
         health: &Health,
         cursor: &mut JobCursor,
@@ -93,7 +92,7 @@ impl<R: Runtime> JobDriver<R> {
 
     async fn drive(
         &self,
-        host: &(impl MetaGroup + ShardRequests),
+        host: &(impl MetaGroup + ShardRequests + Splits),
         number: JobNumber,
         health: &Health,
     ) -> Progress {
@@ -121,7 +120,7 @@ impl<R: Runtime> JobDriver<R> {
                 next = Next::Propose(Command::CancelJob { job: job.number, expected: job.version });
             }
             if let Next::Order(order) = &next
-                && awaits_seed(host, &state, order.shard).await
+                && host.awaits_seed(&state, order.shard).await
             {
                 next = Next::Wait(Waiting::ForSeed);
             }

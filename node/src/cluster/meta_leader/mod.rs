@@ -27,7 +27,7 @@ use self::jobs::{JobCursor, JobDriver};
 use self::observer::{Observer, PollSchedule};
 use self::planning::{PlanSchedule, Rebalancer};
 use crate::cluster::events::process_commands;
-use crate::cluster::host::{AuditTrail, MetaGroup, ShardRequests};
+use crate::cluster::host::{AuditTrail, MetaGroup, ShardRequests, Splits};
 
 mod decisions;
 pub(super) mod health;
@@ -64,7 +64,7 @@ struct Memory {
     rebuilds: IndexRebuilds,
 }
 
-impl<R: Runtime, H: MetaGroup + ShardRequests + AuditTrail> MetaLeader<R, H> {
+impl<R: Runtime, H: MetaGroup + ShardRequests + Splits + AuditTrail> MetaLeader<R, H> {
     pub(crate) fn new(handles: &Handles<'_, R>, host: H) -> Self {
         Self {
             runtime: handles.runtime.clone(),

@@ -28,7 +28,7 @@ use krita_runtime::{Clock as _, CoreId, Disk as _, Instant, Spawn as _, TaskClas
 use prost::Message;
 
 use super::host::{
-    AuditTrail, Checkpoints, CoreRequests, MembershipFollower, MetaGroup, ShardRequests, Startup,
+    AuditTrail, Checkpoints, CoreRequests, MembershipFollower, MetaGroup, ShardRequests, Splits, Startup,
 };
 
 mod bootstrap;
@@ -179,6 +179,12 @@ impl MetaGroup for Rc<FakeHost> {
             self.apply(&competing).expect("the competing command wins");
         }
         Ok(self.state().check_proposal(command).and_then(|()| self.apply(command)))
+    }
+}
+
+impl Splits for Rc<FakeHost> {
+    async fn awaits_seed(&self, _: &MetaState, _: ShardNumber) -> bool {
+        false
     }
 }
 

@@ -167,7 +167,7 @@ fn a_deleted_key_stays_deleted_when_its_range_returns() {
 #[test]
 fn a_corrupt_value_is_never_skipped() {
     run(async |fixture| {
-        let value = vec![b'#'; 4_000];
+        let value = vec![b'#'; 40_000];
         fixture.write(put(moving_key(), value.clone())).await;
         let disk = fixture.context.simulation.disk(fixture.context.host);
         let find = |file: std::path::PathBuf| {

@@ -87,6 +87,7 @@ fn run(test: impl AsyncFnOnce(Rc<Fixture>) + 'static) {
         let indexer = Rc::new(Indexer::new(&context.handles(), replication.disk_space.clone()));
         let transfers = Rc::new(Transfers::new(&context.handles(), &replication));
         let driver = Rc::new(TransferDriver::new(&context.handles()));
+        context.runtime.spawn(TaskClass::Background, "checkpoints", replication.checkpointer.clone().run());
         context.drive_data_shards(replication);
         let fixture = Rc::new(Fixture {
             transfers,
