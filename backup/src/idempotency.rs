@@ -3,6 +3,10 @@
 //! A record never changes while it is live, so a backup needs no snapshot of them. It reads them after its keys, and a
 //! restore leaves out those whose version is later than its state. The archive has each new record among its changes,
 //! under the empty key.
+//!
+//! Claims and failures have no version, so those made during the backup are restored too. Anchors and digests depend on
+//! the number of slices. The restored cluster therefore permanently uses its source's number for writes with an
+//! idempotency key.
 
 use std::collections::BTreeMap;
 

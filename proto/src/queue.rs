@@ -1,5 +1,5 @@
 //! The rules of queues that clients and nodes share: limits, job ids, receipts, and where a job is stored.
-//! `docs/internals/queues.md` describes the design.
+//! `krita_node::queues` describes the design.
 //!
 //! A queue has [`PARTITIONS`] partitions. The keys of one partition share a prefix with a hash tag, so one shard owns
 //! them all. The choice of a partition and its prefix are part of the disk format, and must never change.

@@ -1,4 +1,4 @@
-//! What a restore must know about the keys of queues. `docs/internals/queues.md` describes them.
+//! What a restore must know about the keys of queues. `docs/internals/disk_format.md` describes them.
 //!
 //! A restore writes a partition's keys one by one, and gives them new versions. So it pauses the partition meanwhile,
 //! and stores the version of each new job, which is its place in the order of commits, in that job.

@@ -1,5 +1,5 @@
 //! Continuous backup: an archive of every change, which turns the backups of a location into windows of time that can
-//! be restored. `docs/internals/continuous_backup.md` describes the design and the format.
+//! be restored. `docs/internals/disk_format.md` specifies the files.
 //!
 //! A **timeline** is an unbroken history of one cluster. It has **chunks** of changes, and **bases**: ordinary backups
 //! that were taken while it ran. Its **window** reaches from its first base to its last archived change.
@@ -15,6 +15,21 @@
 //! | [`audit`] | checks that the recovery point can still be restored |
 //! | [`archiver`] | `backup continuous` |
 //! | [`inspect`], [`prune`] | the archive's part of `backup list` and `backup verify`, and `backup prune` |
+//!
+//! # The state at a time
+//!
+//! The state at a version is the last base before it, overridden by the last change of each key up to that version. A
+//! base is recorded only after the timeline has passed the backup's end, so no gap lies inside it. A transaction has
+//! one version, above the prepare of every shard that it read, so this state has whole transactions and all that they
+//! read. Version floors extend that to everything that a write's client had seen.
+//!
+//! A version is a time in microseconds, except that an election advances it to the history's ceiling. An archived shard
+//! reserves its ceiling only 0.8 s ahead, so the state at a time has every write acknowledged a second earlier. If
+//! versions are far ahead, as after a forced recovery, a restore uses the end of the last chunk before its time.
+//!
+//! Leaders retain changes back to the recovery point in shard 0, within the history's size limit. The archiver starts a
+//! new timeline on `HISTORY_GONE`, and also if shard 0 is behind the index in the head, which reveals a rollback of all
+//! data directories.
 
 pub(super) mod archiver;
 mod audit;

@@ -1,5 +1,4 @@
 //! A standby cluster: a read-only copy that follows the archive of a primary, and can replace it.
-//! `docs/internals/standby.md` describes the design.
 //!
 //! | module | purpose |
 //! |---|---|
@@ -8,6 +7,14 @@
 //! | `load` | gives the cluster one state of the archive, whatever it had before |
 //! | `follower` | `standby follow` |
 //! | `switch` | `standby promote` and `standby demote` |
+//!
+//! A leader admits a write only if its copy of the standby record says *primary*, or if the write is a transaction that
+//! names the current epoch. To **fence** its shard, it waits for the new record and commits that epoch, after every
+//! write that it admitted earlier. A later leader whose record is older than the fence admits nothing.
+//!
+//! The follower commits ordinary transactions, so reads need no special case and a promotion has nothing to build. It
+//! drops indexes before a round's changes and creates them afterwards, so a unique index never rejects what the primary
+//! admitted.
 
 mod batches;
 mod follower;

@@ -2,6 +2,11 @@
 //!
 //! A planned switch demotes the primary before it promotes the standby, so at most one of them admits writes, whenever
 //! the command is killed. Everything that can take long happens before the demotion.
+//!
+//! The highest version of the primary's fences bounds all its writes, so a switch that waits for that version loses
+//! nothing. A forced promotion advances the versions a minute beyond both the archive and the clock, past the lost
+//! writes. The new primary's archive names the cluster and version from which it was promoted, so a demoted cluster
+//! knows whether following would discard a write.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};

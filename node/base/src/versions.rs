@@ -1,8 +1,16 @@
 //! The versions by which a node orders writes after their causes. All cores share them.
-//! `docs/internals/version_floors.md` has the design.
 //!
 //! Relaxed ordering suffices: a core raises a value before it sends the message that depends on it, and the mesh orders
 //! that message.
+//!
+//! Watches and restores order writes by version, but after an election one shard's clock can be seconds ahead of the
+//! others. A client therefore passes the highest version that it knows to its next write as a **floor**, and the write
+//! commits above it. This is a Lamport clock, like the cluster time of MongoDB's drivers.
+//!
+//! Both numbers belong to the node, not to a request. A response thus covers whatever it reveals, even a delete or a
+//! count, and a floor covers every write that the node makes for a request. A leader does not report a snapshot's
+//! marker during its hold, because floors would take other shards past the cut. Followers cannot see holds, so they
+//! report only when they are polled.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;

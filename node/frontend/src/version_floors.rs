@@ -1,5 +1,5 @@
-//! Validates the version floors of one core's clients, and raises the node's floor to them.
-//! `docs/internals/version_floors.md` has the design.
+//! Validates the version floors of one core's clients, and raises the node's floor to them. `krita_node_base::versions`
+//! has the design.
 //!
 //! A floor advances the clocks of shards, so it must be a time that has passed or a version that the cluster has
 //! issued. Any other floor is replaced by the cluster's latest version, so its write still succeeds.

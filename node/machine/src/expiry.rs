@@ -1,4 +1,4 @@
-//! Deadlines in a shard's state machine. `docs/internals/expiry.md` has the design and the safety argument.
+//! Deadlines in a shard's state machine.
 //!
 //! A deadline is a log time, stored in the key's slot. A key with a TTL is absent once the applied log time reaches
 //! its deadline. A lease exists until a sweep deletes it, because log time can jump forward.
@@ -11,6 +11,28 @@
 //!
 //! Invariant: an item is inserted above the current log time, and a sweep removes only items at or below a log time
 //! that was already applied when the leader read them. A sweep therefore never removes an item that it has not seen.
+//!
+//! # Reads
+//!
+//! Log time is replicated and never falls, so an expired key cannot return. But it advances only with entries, so a
+//! deadline can have passed on the leader's clock and not in the log. A read must not return that key, nor report it
+//! absent, because a successor with a slower clock would show it again. The leader commits a no-op and repeats the read
+//! with the time of its first attempt, so keys that expire meanwhile cannot starve it.
+//!
+//! # Locks
+//!
+//! **A key does not expire while any lock from before its deadline covers it.** Otherwise a client could see the key
+//! expired before a transaction that validated it commits, and no serial order would explain both. Reads, writes and
+//! sweeps wait for the lock, and its holder evaluates expiry at the lock's time. A snapshot, or a get in a batch that
+//! also writes, sees the key. That is linearizable, because no operation has reported the key absent yet. A prepared
+//! write's TTL counts from its commit version, so a delayed commit extends nothing.
+//!
+//! # Leases
+//!
+//! A leader sweeps a lease only once its deadline has passed in log time, and monotonic clocks have measured the full
+//! TTL since its last renewal was proposed. The holder counts from when it sent that renewal, so it stops first if
+//! those clocks run at the same rate. A renewal keeps the longer TTL, so a delayed one cannot shorten a lease.
+//! Overlapping locks could starve the sweep, so the leader rejects new prepares that cover an overdue lease.
 
 use bytes::{BufMut, Bytes};
 use krita_engine::{Change, Deadline, Space};

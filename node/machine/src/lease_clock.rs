@@ -1,8 +1,17 @@
 //! The lease clock: monotonic time that a shard's leaders have measured, as replicated state. It carries the age of
-//! leases across restarts and Raft snapshots. `docs/internals/expiry.md` has the safety argument.
+//! leases across restarts and Raft snapshots.
 //!
 //! Each **lease checkpoint** advances the clock by time that has certainly passed since the previous checkpoint was
 //! proposed. It also leaves a **mark**, which dates all renewals before it. Nothing is stored for a single lease.
+//!
+//! The clock never runs ahead of true time. A leader starts measuring only once it has proposed, applied or loaded the
+//! previous checkpoint, and a checkpoint has no effect if another came between. Time in which no replica runs is not
+//! counted. The idea is from etcd, whose checkpoints store each lease's TTL every five minutes, and so do not help
+//! shorter leases.
+//!
+//! An import carries a lease's remaining TTL, or below feature version 16 its whole TTL, and a seed carries this clock.
+//! A forced recovery may lose renewals, so it discards the marks. If it loses every renewal since a transfer, the lease
+//! gets only the time that it had left then, and can end before its holder expects.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use krita_engine::ByteReader;

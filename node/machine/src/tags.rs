@@ -1,5 +1,4 @@
 //! How a shard places keys on the ring, and how it changes from whole keys to hash tags.
-//! `docs/internals/hash_tags.md` describes the design.
 //!
 //! The two placements differ only for **tagged keys**, those with a hash tag. A shard can therefore change its
 //! placement without moving anything, provided that it has no such key:

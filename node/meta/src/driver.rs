@@ -5,13 +5,16 @@
 //! where the previous one stopped. Repeating a step is harmless:
 //!
 //! - Each command to a shard names the index of the configuration that it changes. The shard's leader rejects it once
-//!   the configuration has changed (`docs/internals/membership.md`, "The meta group").
+//!   the configuration has changed.
 //! - The map is updated first, so no command builds on a configuration that the map lacks.
 //!
 //! A replica moves in four steps. The new replica is added as a learner. It catches up. One joint configuration, which
 //! the shard leaves automatically, promotes it and demotes the old replica. Finally the old replica is removed. If the
 //! old replica is the leader, it first transfers leadership. If it is the only voter, the new replica is promoted first
 //! and takes over leadership, and then the old one is demoted.
+//!
+//! A move that is cancelled before the promotion is rolled back, and a later one is completed. The command to add the
+//! learner may still be in flight, so a rollback adds and removes that learner itself, which makes the command stale.
 
 use krita_raft::ReplicaId;
 

@@ -1,4 +1,4 @@
-//! Shard 0's part in turning on hash tags. `docs/internals/hash_tags.md` describes the design.
+//! Shard 0's part in turning on hash tags. `krita_node_machine::tags` describes the design.
 //!
 //! An **attempt** goes from [`TagPhase::Checking`] through [`TagPhase::Fencing`] to [`TagPhase::On`], or back to
 //! [`TagPhase::Off`]. The leader of each data shard follows the phase. Shard 0's log orders the end of an attempt, so a

@@ -1,5 +1,5 @@
 //! The standby record: whether the cluster admits writes, and how far it has followed its source. Part of shard 0's
-//! state. `docs/internals/standby.md` describes the design.
+//! state. `krita_backup::standby` describes the design.
 //!
 //! `kritactl standby` replaces the record by compare-and-swap on its revision.
 

@@ -1,4 +1,4 @@
-//! Drives an attempt to turn on hash tags, on the leader of shard 0. See `docs/internals/hash_tags.md`.
+//! Drives an attempt to turn on hash tags, on the leader of shard 0. See `krita_node_machine::tags`.
 //!
 //! The data shards follow the attempt's phase by themselves. The driver only collects their reports, and advances or
 //! ends the attempt, so any new leader resumes it. The reason for a refusal names keys, and is therefore not stored in

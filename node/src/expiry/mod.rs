@@ -1,4 +1,4 @@
-//! The tasks of one core that act on deadlines. `docs/internals/expiry.md` describes the design.
+//! The tasks of one core that act on deadlines. `krita_node_machine::expiry` describes the design.
 //!
 //! The [`Sweeper`] deletes expired keys and ends leases. [`return_postponed_reads`] hands the reads that stopped at an
 //! expiring key back to their replicas.

@@ -1,8 +1,23 @@
-//! The work that hash tags require of a data shard's leader. `docs/internals/hash_tags.md` describes the design.
+//! The work that hash tags require of a data shard's leader.
 //!
 //! The leader makes its shard follow shard 0 while hash tags are being turned on: `krita_node_machine::tags` applies
 //! the steps, and `cluster::tag_driver` advances the phase. With hash tags on, it samples a shard that is too large.
 //! Nothing here is durable, so any new leader starts again. The core's tick starts at most one task for each shard.
+//!
+//! # What else depends on positions
+//!
+//! - The retry of a write to a tagged key would reach another shard. A shard is therefore clean only once its earlier
+//!   sessions have been unused, or it has observed, for a minute, after which they cannot register elsewhere. A REST or
+//!   gRPC client that uses one session in all slices must not retry such a write after that minute.
+//! - A write with a tagged key gets another digest, so an earlier idempotency key's retry fails at its claim.
+//! - A shard drops its history through the last change to a tagged key, once a continuous backup has passed it. A watch
+//!   that is further behind then fails instead of skipping that change.
+//! - A snapshot's view keeps its placement. Indexes need no rebuild, because no tagged key is stored.
+//!
+//! While shard 0 has no quorum, fences stay, and only tagged keys are unavailable. If a forced recovery discards a
+//! fence, the shard commits `Enable` and purges the keys that belong elsewhere. The operator must then run
+//! `kritactl verify`, and recreate any index that lacks entries. If shard 0 loses the attempt's end, the operator
+//! repeats the command.
 
 use std::cell::Cell;
 use std::rc::Rc;

@@ -1,4 +1,5 @@
-//! Maintains the secondary indexes of the shards that one core leads. `docs/internals/queries.md` describes the design.
+//! Maintains the secondary indexes of the shards that one core leads. `krita_node_machine::indexes` describes the
+//! design.
 //!
 //! The core's tick asks the [`Indexer`] for work. A shard that has some gets a background task, which ends when the
 //! work is done, so an idle shard causes no read and no log entry.

@@ -1,5 +1,5 @@
 //! Queries: reads of a key range across all shards that filter, project, count, aggregate, run backwards or follow an
-//! index. `docs/internals/queries.md` describes the design.
+//! index.
 //!
 //! Any core serves a client's `Query`, one page at a time, and keeps nothing between pages. It sends one `QueryNode` to
 //! each node that leads some of the shards. That node sends `QueryShards` to its cores, and both levels merge what they
@@ -20,6 +20,17 @@
 //! | `stream`, `sort` | The shards' core | Nominate keys: by reading in order, or by sorting a narrow range |
 //! | `progress`, `view_reader` | The shards' core | The position that those share, and their reads of the view |
 //! | `pacer` | The shards' core | Keeps long reads from delaying other requests |
+//!
+//! Each round pins new views, so a page is not a snapshot. In key order, each key is still examined once. With
+//! `order_by`, a key whose term changes can appear twice or not at all. A node's work per round is limited, because it
+//! cannot know that other nodes have already filled the page.
+//!
+//! Text terms and instant terms order only strings that start with a digit differently. A cursor at such a string
+//! therefore continues only with its own kind of terms.
+//!
+//! A query that may pass over entries of keys that its token cannot read is *confined*. Its parts end only at keys of
+//! its range, so no cursor reveals another key or term, and its reply hides the real counts. Its duration still depends
+//! on those keys, and so does whether it exceeds a timeout or a transaction's work limit.
 
 mod aggregates;
 mod check;

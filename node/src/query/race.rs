@@ -1,4 +1,4 @@
-//! Decides which way of reading a shard gets the next piece of work. `docs/internals/queries.md` derives the bounds.
+//! Decides which way of reading a shard gets the next piece of work.
 //!
 //! No statistics can tell where in an index the matches are, so the ways compete, and pay for their *waste*: the keys
 //! that they examine without finding a match.
@@ -7,6 +7,11 @@
 //! - A stream whose keys include all of another's can be cheaper only because that one has stale entries. It may waste
 //!   only as much as those have cost.
 //! - Waste earns credit, and a range is sorted once the credit covers its size.
+//!
+//! With k streams, a part thus costs its matches plus k times the least waste. The last rule is the break-even rule of
+//! the ski-rental problem: sorting costs at most what has been wasted. Each page starts without credit, so it costs at
+//! most about twice what its streams alone would, and paging takes linear time. These bounds hold up to one turn, and a
+//! few keys per shard and round.
 
 use krita_json::{RangeOrder, TermKind};
 use krita_node_api::range::planning::{IndexRead, MERGED_RANGES_MAX};

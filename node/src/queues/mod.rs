@@ -1,5 +1,4 @@
 //! Queues. Jobs are ordinary keys, which transactions send and acknowledge; this component does everything in between.
-//! `docs/internals/queues.md` describes the design and its invariants.
 //!
 //! ```text
 //! transaction ─▶ the shard's log ── applied changes ──▶ Mailbox ─▶ worker ─▶ Partition ─▶ Step::Queue
@@ -18,6 +17,27 @@
 //! | `claims` | The same | The claims in flight, and which request gets which job |
 //! | `by_id` | The same | The index of ids: finds, cancels and reschedules jobs |
 //! | `store` | The same | Reads and commits the keys of one partition |
+//!
+//! # Invariants
+//!
+//! 1. Only a committed claim is delivered, and the claim counts the attempt. Its visibility timeout is a TTL, so a late
+//!    ack fails even if no leader has noticed the timeout.
+//! 2. At most one job of a group is ready, delayed or claimed. The step that ends it releases the next. A scheduled job
+//!    joins its group only when it is due, after the jobs that were sent until then.
+//! 3. A group is ordered by commit. The worker moves new jobs by version and id, and a send locks its group, because
+//!    the clocks of two coordinators could otherwise invert their versions.
+//! 4. A receive reports that there is no job only after a linearizable read of every partition.
+//!
+//! # Trade-offs
+//!
+//! Reporting the start of a prefetched job would cost the round trip that prefetching saves. Its timeout therefore
+//! returns the attempt and *isolates* the job: it is then delivered alone, so its later attempts count. Repeated
+//! timeouts isolate a job too. The maximum depth is approximate, because an exact limit would make every send update
+//! one counter.
+//!
+//! A leader registers a partition just after its first send. If it fails in between, lists and metrics lack the queue
+//! until the next request for it. If a client writes a key that only the leader should write, the worker recounts the
+//! jobs and repairs the groups, but a new leader does not know of that write.
 
 use std::rc::Rc;
 use std::sync::Arc;

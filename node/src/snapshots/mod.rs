@@ -1,5 +1,4 @@
-//! Takes snapshots without locking any key. `docs/internals/snapshots.md` has the protocol and its correctness
-//! argument.
+//! Takes snapshots without locking any key.
 //!
 //! | Component | Job |
 //! |---|---|
@@ -8,6 +7,40 @@
 //!
 //! Nothing here is durable. If a coordinator or a leader fails, the attempt fails, and the other shards drop their cuts
 //! after a time limit. Below [`Feature::SnapshotCuts`], `transaction::snapshot` freezes the shards instead.
+//!
+//! # The cut
+//!
+//! A snapshot has exactly the writes up to one version, V. It takes three rounds:
+//!
+//! 1. **Probe.** The leaders that report their clocks become the **members**. V is slightly above all those clocks.
+//! 2. **Begin.** Each member proposes a **marker**, which advances its clock to V, and replies at once. It pins a view
+//!    at the marker, and **holds** later entries: it replicates them, but does not apply them.
+//! 3. **Confirm.** The holds end, and each member confirms its leadership. It waits for the transactions that were
+//!    prepared at its marker, and adds those that commit at or below V to its view.
+//!
+//! A write thus waits for one round trip and no disk write. The attempt fails if a member has passed V before its
+//! marker, or if its hold has timed out. Of concurrent cuts, the highest always proceeds.
+//!
+//! # Correctness
+//!
+//! Let t be the instant at which the coordinator has all replies of round 2. At t, every member has proposed its
+//! marker, has applied nothing after it, and still leads, as round 3 proves. The snapshot takes effect at t. Apart from
+//! leader leases, a wrong clock can only fail the attempt or make V needlessly high.
+//!
+//! - **Writes.** An entry before a marker was proposed before t, and one after it is applied after t. The former may be
+//!   uncommitted at t, so from round 2 on, linearizable reads wait for it.
+//! - **Transactions.** A decision precedes its coordinator's marker exactly if its version is at most V. If so, its
+//!   prepares and the writes that it read precede the other markers, and its keys stay locked until it is added to the
+//!   views. A later decision is finished after t, and is not added. If the coordinator is not a member, the version of
+//!   a prepared transaction proves nothing, so a read of its keys fails. A member waits only for writes in the
+//!   snapshot's key range, so its view refuses other keys.
+//! - **Escrow.** A sum at or below V is held only for a transaction that was prepared before the marker, so it is
+//!   written before the view is complete.
+//! - **Expiry.** A view uses its marker's log time. No read uses a later time before t, or an earlier one after t. The
+//!   attempt is repeated if an excluded transaction's write lock keeps alive a key that was due before the request.
+//! - **Transfers.** A member must own its range at its marker. A range that is sealed later is taken over after t, with
+//!   a clock above V. A shard that owns nothing is not a member, but its decisions are below the clock of the shard
+//!   that took its range, so a complete snapshot can still classify them by version.
 //!
 //! [`Feature::SnapshotCuts`]: krita_proto::feature::Feature::SnapshotCuts
 

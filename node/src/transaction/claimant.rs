@@ -1,5 +1,5 @@
 //! Claims the unique values of a write, on the core that is about to commit it. Transactions, plain writes and the
-//! verification of a new index all use it. `docs/internals/unique_indexes.md` has the protocol.
+//! verification of a new index all use it. `krita_node_machine::unique` has the protocol.
 //!
 //! The claimant registers its claims, and then challenges the key of every earlier claim on the same values. Of two
 //! writes that want one value, the later one therefore finds the other: it sees the value stored, or fences the key.

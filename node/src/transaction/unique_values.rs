@@ -2,6 +2,9 @@
 //!
 //! A transaction that gives a key a new unique value prepares on every shard, its coordinator included, and claims the
 //! value only then. Its locks make every challenge of its keys wait for the decision.
+//!
+//! It does not challenge the keys that it overwrites or deletes, which lets two keys swap values. Applying it fences
+//! those keys instead. If two transactions challenge each other, one aborts after a short wait and retries.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
 //! Executes splits and merges, which transfer a hash range from a source shard to a target shard.
-//! `docs/internals/sharding.md` describes the design, and `krita_node_machine::ownership` applies the steps.
+//! `krita_node_machine::ownership` applies the steps.
 //!
 //! Nothing here is durable: all progress is in the logs of the two shards and of shard 0, so any new leader resumes.
 //! The core's tick starts a task for each led shard that has work. Without a transfer, no task runs.
@@ -15,6 +15,29 @@
 //! | `upkeep` | Any leader | Purges leftovers |
 //! | `recovery` | Any leader | Follows the map after a forced recovery, if that loses no keys |
 //! | `leader` | | A task's access to the replica, for one term |
+//!
+//! # The protocol
+//!
+//! Runs are sorted by key, so every block has keys of both ranges, and shards cannot share files. A split cuts new
+//! files once, as a seed. A target that already serves gets the data through its log, as in MongoDB's chunk migration.
+//!
+//! 1. The driver has the target `Accept` and the source `Offer`. The source now journals every change in the range.
+//! 2. The source sends keys, history, idempotency records and claims, and then whatever the journal names.
+//! 3. Once the journal is nearly empty and the target has its voters and indexes, both leaders **drain** the locks that
+//!    are in the way, because locks do not move. The source commits `Seal`, and stops serving the range.
+//! 4. The source sends the last changes and the sessions, and then `TakeOver`, which also raises the target's clock and
+//!    log time. The range was unavailable for about three commits.
+//! 5. The driver commits `SwitchRing` in shard 0. It then sends `Release`, and the source purges its leftovers.
+//!
+//! To cancel, the driver sends `Cancel` to the source, and `Abandon` to the target only after that has taken effect.
+//!
+//! # Why the target has every write
+//!
+//! A key that does not change after `Offer` is in the seed, or the cursor passes it. A key that changes has a journal
+//! entry, and the import that passes this entry reads a view with the change, even on a deposed leader. The target
+//! applies only the next import in sequence, and the source trims its journal only up to a committed cursor. Nothing
+//! changes after `Seal`, and `TakeOver` follows the import that reached the journal's end in a sealed view. If no
+//! replica can read a value, the transfer waits; it never skips a key.
 
 use std::rc::Rc;
 use std::time::Duration;

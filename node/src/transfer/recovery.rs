@@ -4,6 +4,14 @@
 //! The map may be what the recovery has damaged, and a reset purges the keys that the shard no longer owns. So
 //! [`check_reset`] first asks the other shards: a reset must neither delete the only copy of a range, nor serve a range
 //! without its keys while another shard has them.
+//!
+//! | Lost | Result |
+//! |---|---|
+//! | What the cursor depends on | The transfer is undone, because copying over old imports would keep deleted keys. |
+//! | The take-over | It is repeated if the source still has the range. Otherwise the target serves what it has. |
+//! | The seal, after the take-over | The source is reset, and purges the range. |
+//! | The change of the map | The driver repeats it. |
+//! | A whole transfer | The keys stay, requests for the range fail, and the status reports it. Restore a backup. |
 
 use std::fmt;
 use std::time::Duration;

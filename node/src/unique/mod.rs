@@ -1,4 +1,4 @@
-//! Enforces unique indexes on the shards that one core leads. `docs/internals/unique_indexes.md` has the protocol.
+//! Enforces unique indexes on the shards that one core leads. `krita_node_machine::unique` has the protocol.
 //!
 //! | Module | Role |
 //! |---|---|

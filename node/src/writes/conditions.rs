@@ -1,5 +1,7 @@
 //! Turns conditions on values and on lists of versions into conditions on one version, which the state machine can
 //! check without reading a value. Runs on the core of the shard's leader.
+//!
+//! A retry must be answered from its session first, because the original attempt may have changed the value.
 
 use std::time::Duration;
 

@@ -1,5 +1,6 @@
 //! The keys of a queue's partition: `NAME/{TAG}/AREA/ITEM.kq`. They are part of the disk format, and
-//! `docs/internals/queues.md` lists their values. A key that does not have exactly this form is not part of a queue.
+//! `docs/internals/disk_format.md` lists their values. A key that does not have exactly this form is not part of a
+//! queue.
 
 use bytes::Bytes;
 use krita_node_machine::command::step::KeyRange;

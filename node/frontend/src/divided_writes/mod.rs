@@ -7,6 +7,10 @@
 //!
 //! Conditional parts go first, so a failed condition usually leaves nothing applied. Any failure after the first part
 //! is an unknown outcome, because the client takes every other error to mean that nothing was applied.
+//!
+//! The outcome also stays unknown if a merge has closed a derived session that a later part needs. So it does if a part
+//! without a registration limit was never applied and any shard has received a range in the last minute, because that
+//! shard cannot rule out an eviction. `Acquire` leaves no marker, so an abandoned grant lasts until its TTL ends.
 
 mod plan;
 mod sessions;

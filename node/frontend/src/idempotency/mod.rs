@@ -1,6 +1,5 @@
-//! Serves the `Idempotency-Key` of REST and gRPC, on the core that receives the request: attaches the key's receipt
-//! to each write, and claims the key unless the shard's leader does. `docs/internals/idempotency.md` describes the
-//! design.
+//! Serves the `Idempotency-Key` of REST and gRPC, on the core that receives the request: attaches the key's receipt to
+//! each write, and claims the key unless the shard's leader does. `krita_node_machine::receipts` describes the design.
 
 use std::mem::take;
 use std::time::Duration;

@@ -6,6 +6,9 @@
 //! by its own map. The translator executes the others as several requests, as the REST front end would.
 //!
 //! Writes go through [`divided_writes`], and scans and snapshots through [`reads`].
+//!
+//! A translated read for update is a plain read, whose versions the commit still validates. The command line programs
+//! of level 2 get a snapshot as one part, because their backups reject keys that they expect in another.
 
 mod reads;
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! The change history of one shard, as replicated state. `docs/internals/watch.md` describes the design.
+//! The change history of one shard, as replicated state. `krita_node::changes::history` describes the design.
 //!
 //! While a key is in a **recording**, every command that changes it also inserts a record into the shard's history key
 //! space, atomically with the change. The history is complete for a range above the start of its recording and above
@@ -8,6 +8,10 @@
 //!
 //! A second set of recordings names the keys whose records also get the **previous value**. Each record says whether it
 //! has one, so no reader relies on when those recordings started.
+//!
+//! The Raft log cannot serve as history: an entry does not show whether it took effect, segments are soon reused, and a
+//! replica that was filled from a snapshot has no log. Records copy their values, because references would keep the log
+//! from being reclaimed.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use krita_engine::Change;

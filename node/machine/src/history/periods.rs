@@ -5,6 +5,10 @@
 //! of each part. A reader's position is valid if a chain of periods leads from it to the recordings without a gap.
 //!
 //! Each period is correct independently of the others. Dropping one can only make a read fail with HISTORY_GONE.
+//!
+//! Using the higher floor and the later start instead would invalidate the cursors of an idle key only because its new
+//! neighbor is busy. The engine still has one floor per shard, so the target's limits of age and size can invalidate a
+//! cursor that the source would have accepted.
 
 use bytes::{BufMut, BytesMut};
 use krita_proto::ring::HashRange;

@@ -1,5 +1,5 @@
 //! How the history moves with a hash range: the target imports the range's records, and at the take-over it receives a
-//! [`Handover`] that describes what they cover. `docs/internals/watch.md` describes the design.
+//! [`Handover`] that describes what they cover.
 //!
 //! Records of a range that a shard does not own stay until retention drops them. Readers filter them out.
 

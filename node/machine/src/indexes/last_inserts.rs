@@ -4,6 +4,8 @@
 //! The table has a fixed size, like the version table of TL2 (Dice, Shalev and Shavit, DISC 2006): each entry hashes to
 //! a cell, which holds the log index of the last put that inserted any entry with that hash. A collision makes an entry
 //! look newer than it is, which only postpones its removal.
+//!
+//! Checking the key's version instead would need a lookup, and a hot key would never pass.
 
 use bytes::{BufMut, BytesMut};
 use twox_hash::XxHash3_64;

@@ -1,4 +1,4 @@
-//! The secondary indexes of one shard, as replicated state. `docs/internals/queries.md` describes the design.
+//! The secondary indexes of one shard, as replicated state.
 //!
 //! Every command that stores a value also inserts its **entries** in each index that covers the key, atomically with
 //! the change. It does not remove the entries of the previous value, so puts stay blind.
@@ -6,6 +6,19 @@
 //! Invariant: in a ready index, every stored key has an entry for each term of its value. While the index is
 //! being built, this holds for the keys before the build's position, and for those written since it was added. There
 //! may be other, **stale** entries, so a reader must check each entry against the key's value.
+//!
+//! # Why replicas compute the terms
+//!
+//! Terms in a command could be encoded before an index exists, and applied after the builder has passed their key, as
+//! in a prepared transaction. So every replica parses the value when it applies the put, which makes
+//! `krita_json::IndexFields` **a disk format**: all releases must compute the same terms from the same bytes. Golden
+//! vectors pin the function, and the entries are part of the state hash. A different term needs a new kind of index.
+//!
+//! # Stale definitions
+//!
+//! Shard 0 issues rising ids that are at least the log time, so they stay unique after a forced recovery. A leader's
+//! copy of the definitions may lag. It therefore drops an index only if that copy has issued an id at least as high,
+//! and a shard ignores an id that is not above the highest that it has added.
 
 use std::sync::Arc;
 

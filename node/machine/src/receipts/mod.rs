@@ -1,5 +1,4 @@
-//! Idempotency records: what makes a write with an idempotency key apply once. `docs/internals/idempotency.md`
-//! describes the design.
+//! Idempotency records: what makes a write with an idempotency key apply once.
 //!
 //! A command can carry a [`Receipt`](crate::command::receipt::Receipt). If the shard has a live record for it
 //! at the command's anchor, the command returns the recorded outcome and changes nothing. Otherwise it is applied, and
@@ -12,6 +11,12 @@
 //!
 //! The records are in a secondary key space. The machine only counts them in its [`Ledger`], and reads those that
 //! [`WriteCommand::record_keys`] names.
+//!
+//! The receipt's id is the first 16 bytes of the SHA-256 of the token's name and the key. Two different requests with
+//! one key share only that id, so only the shard that it selects can decide between them. Unless the write goes to that
+//! shard, it needs two commits in sequence. If they ran in parallel, a new leader could lose the claim of an applied
+//! write. If the write's shard stored the claim, every write would have to check all shards. A claim stays after a
+//! retryable error, because another copy of the write may still be applied.
 
 use krita_proto::ring::HashRange;
 

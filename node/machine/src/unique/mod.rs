@@ -1,5 +1,4 @@
-//! A shard's part in enforcing unique indexes, as replicated state. `docs/internals/unique_indexes.md` has the protocol
-//! and its correctness argument.
+//! A shard's part in enforcing unique indexes, as replicated state.
 //!
 //! Before a key gets a unique value, its writer registers a **claim** on the shard that owns the value's hash, and
 //! **challenges** the keys of all earlier claims. A challenge either finds that the key has the value, or **fences**
@@ -8,6 +7,25 @@
 //! Invariant: from the step that enforces an index, the shard applies or prepares a put with a value in that index only
 //! if its clearance includes the index, and is newer than the key's last fence. The keys from before that step are
 //! **verified** in batches, by the same claims and challenges.
+//!
+//! # Why no two keys get one value
+//!
+//! A clearance holds the version that the key's shard had before the claim. The value's shard orders the claims of two
+//! writes, so the later one challenges the key of the earlier. That key's log orders the earlier write and the fence:
+//!
+//! - If the write comes first, the challenge finds the value, or its fence fails a version check and it reads again.
+//! - If the fence comes first, it is newer than the clearance. The write is rejected, and retries with a later claim.
+//!
+//! A put that keeps its value needs no new claim, because no other key can get the value without a later fence. Only
+//! the key's own shard decides whether it has expired, when it applies the fence. A shard remembers only its recent
+//! fences, and treats every key as fenced before those, as it does at a take-over. Shards may start to enforce an index
+//! at different times, because every key is either verified or written with a clearance.
+//!
+//! A claim is removed only if its key was fenced after it, its write has failed, or a later claim of that key has
+//! fenced all claims in between. The next writer challenges the claim of a crashed one, so no timeout is needed.
+//!
+//! A write commits above its claim and its fences, and a claim is removed above its fence. The write that takes a value
+//! thus has a higher version than the one that freed it, so neither a watch nor a restore shows a duplicate.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use krita_engine::Change;

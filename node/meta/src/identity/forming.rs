@@ -22,6 +22,13 @@
 //! The price is liveness if a data directory is lost during forming: the record that names it can neither become final
 //! nor be replaced. The status explains this, and the directories hold no data yet, so their nodes may erase them
 //! ([`Forming::is_stuck`]).
+//!
+//! # The initial state
+//!
+//! Every release must derive the same state from the record, so it has only what all founders support. By default, a
+//! cluster starts at feature version 17, with 64 slices, one shard per core and hash tags. With a founder of version 15
+//! or 16 it starts at 15 with at most 64 shards, and with an older one it has 64. The log then raises the feature
+//! version, and founders briefly delay their clients until it has.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU32;

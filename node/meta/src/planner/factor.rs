@@ -3,6 +3,8 @@
 //! No current factor is stored. A shard gains replicas when enough nodes have been healthy for a while, and drops a
 //! replica only if its node is lost or leaving and no other node can take it. So node health never removes a live
 //! replica, however many nodes seem to be down (CockroachDB's issue 34122 describes what can happen otherwise).
+//!
+//! A shard keeps a lost replica if dropping it would leave an even number.
 
 use std::collections::BTreeMap;
 

@@ -30,6 +30,9 @@
 //! A plan also lists the work that it has to postpone, and why ([`waits`]).
 //!
 //! The planner does no I/O and uses no randomness, and the time is an argument. The same input gives the same plan.
+//!
+//! CockroachDB and TiKV also start from the current placement. Computing it from scratch, as Ceph's CRUSH does, needs
+//! no map but moves more data.
 
 pub mod admission;
 mod balance;

@@ -2,7 +2,7 @@
 //!
 //! A core has two kinds of links. It *keeps* a link to each core with which it shares a Raft group, and sends
 //! keep-alives on it. For requests it needs only one link per node, because that node's mesh reaches the right core.
-//! Such a link opens on demand, is silent, and closes when it is idle. `docs/internals/links.md` has the design.
+//! Such a link opens on demand, is silent, and closes when it is idle.
 //!
 //! - `bursts`: sends and receives Raft messages. `requests`: chooses the link for a request. `relay`: names its core.
 //! - `upkeep`: decides which links exist. `keep_alive`: how often they send. `connecting`: opens them.
@@ -11,6 +11,15 @@
 //! - `members`: the nodes' addresses. `directory`: their shards' cores. `log_memory`: their logs' positions.
 //! - `peer_clock`: the estimate of a peer's wall clock.
 //! - `supervisor`: the detours and probes of a link. `health`: which nodes are slow.
+//!
+//! A link carries Raft messages and requests one way, and only responses the other way. Only its sender closes it, and
+//! not while a request is pending. A connection to a machine that has lost power can seem open, so a new boot ID closes
+//! the links to the previous process. Followers keep links to each other too, because a vote that is sent while its
+//! link connects is lost.
+//!
+//! A node below feature version 17 cannot relay requests, and takes silence for a failure. Links to it are therefore
+//! direct, send keep-alives at the heartbeat interval, and stay open. A node of release 0.2.0 or earlier can be the
+//! destination of a detour, but opens or relays none, accuses no peer, and is never evicted.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;

@@ -1,5 +1,5 @@
-//! The leader's part in the cuts of snapshots. `krita_node::snapshots` drives it, on the replica's core, and
-//! `docs/internals/snapshots.md` has the protocol and its correctness argument.
+//! The leader's part in the cuts of snapshots. `krita_node::snapshots` drives it, on the replica's core, and has the
+//! protocol and its correctness argument.
 //!
 //! A cut divides the shard's log at a **marker**: an entry that advances the version clock to the cut's version. The
 //! leader pins a view when it applies the marker, and **holds** the entries after it: it replicates them, but applies

@@ -7,6 +7,9 @@
 //! limited. When the log needs space, old views are dropped immediately: compaction never waits longer than
 //! [`AGE_MAX_SHORT`]. That is safe, because the scan continues from a later state and reports this to the client.
 //! `view_shares` decides which token loses a view when there are too many.
+//!
+//! Letting the log grow instead would stall writers for seconds when compaction reclaims the space. MVCC would have
+//! that cost for every overwritten value.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;

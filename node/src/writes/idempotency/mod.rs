@@ -1,5 +1,5 @@
 //! The leader's work for idempotency keys, on the shards that this core leads: it claims the keys of single-key writes,
-//! commits claims, looks up the outcome of a retry, and deletes obsolete records. `docs/internals/idempotency.md`
+//! commits claims, looks up the outcome of a retry, and deletes obsolete records. `krita_node_machine::receipts`
 //! describes the design.
 
 use std::cell::{Cell, RefCell};
