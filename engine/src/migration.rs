@@ -110,7 +110,9 @@ pub(crate) async fn run<R: Runtime>(inner: Rc<Inner<R>>) {
         };
         if outdated.is_empty() {
             inner.migration_wake.notified().await;
+            continue;
         }
+        inner.compaction.borrow_mut().leave_to_migration(Some(inner.log.borrow().head.segment));
         let (log, mut resume_at) = (inner.options.log, inner.runtime.now());
         for shard in outdated {
             let converted = convert(&inner, shard).await;
@@ -132,6 +134,8 @@ pub(crate) async fn run<R: Runtime>(inner: Rc<Inner<R>>) {
                 }
             }
         }
+        // What a failed conversion has left is ordinary garbage until the retry, which may need its space.
+        inner.compaction.borrow_mut().leave_to_migration(None);
         while !inner.closed.get() && inner.runtime.now() < resume_at {
             rest(&inner, resume_at.since(inner.runtime.now())).await;
         }

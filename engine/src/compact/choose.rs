@@ -66,7 +66,7 @@ pub(crate) struct Sizes {
     /// The part of `leaving` that readers have pinned.
     pub(crate) read: u64,
     /// The part of `used` and `leaving` that neither relocation nor checkpoints can free. It is retained for views,
-    /// for Raft snapshots in transit, and for replicas that wait for one.
+    /// for Raft snapshots in transit, for replicas that wait for one, and for the migration.
     pub(crate) kept: u64,
     /// The part of `kept` that only views retain.
     pub(crate) viewed: u64,

@@ -60,12 +60,23 @@ pub(crate) struct Compaction {
     has_backlog: bool,
     /// Set by a manual compaction: garbage-collect the segments before this one, however small the log is.
     requested: Option<SegmentId>,
+    /// Set while the migration runs: it empties the segments before this one.
+    migrating_before: Option<SegmentId>,
+    /// The estimated dead bytes in those segments, at the last measurement.
+    migrating_dead_bytes: u64,
 }
 
 impl Compaction {
     /// Requests the garbage collection of all segments before `end` that have enough dead bytes.
     pub(crate) fn request(&mut self, end: SegmentId) {
         self.requested = self.requested.max(Some(end));
+        self.wake.notify();
+    }
+
+    /// Leaves the segments before `end` to the migration, or takes them back with `None`. The migration empties all of
+    /// them in one index walk. Garbage collection would walk the index for each, and throttle writers meanwhile.
+    pub(crate) fn leave_to_migration(&mut self, end: Option<SegmentId>) {
+        self.migrating_before = end;
         self.wake.notify();
     }
 
@@ -183,7 +194,8 @@ pub(crate) async fn evaluate<R: Runtime>(inner: &Rc<Inner<R>>) -> (Option<Candid
     }
     let is_urgent = inner.options.regions_of.is_some() && sizes.urgency() > 0.0;
     let is_due = is_urgent && !sizes.has_enough_copies();
-    let worth = choose::victim(&candidates, sizes.segment);
+    let migrating = candidates.partition_point(|candidate| is_migrating(inner, candidate.segment));
+    let worth = choose::victim(&candidates[migrating..], sizes.segment);
     let victim = worth.filter(|_| is_due);
     let mut compaction = inner.compaction.borrow_mut();
     let on_request = requested.and_then(|end| {
@@ -209,6 +221,11 @@ pub(crate) async fn evaluate<R: Runtime>(inner: &Rc<Inner<R>>) -> (Option<Candid
     compaction.has_backlog = worth.is_some() || is_held;
     compaction.observe(sizes, inner.statistics.borrow().segments_recycled);
     (victim.or(on_request), sizes)
+}
+
+/// Whether a segment is left to the migration. A nearly full disk cannot wait for it.
+fn is_migrating<R: Runtime>(inner: &Inner<R>, segment: SegmentId) -> bool {
+    Some(segment) < inner.compaction.borrow().migrating_before && !inner.is_disk_low.get()
 }
 
 /// Whether the task must poll, because it waits for an event that sends no notification.
@@ -243,7 +260,8 @@ fn sizes<R: Runtime>(inner: &Inner<R>, (live, uncertainty): (u64, u64)) -> Sizes
         inner.reclaiming.borrow().waiting_for_views(&inner.epochs).collect();
     viewed.retain(|segment| !inner.pins.is_pinned(*segment));
     let is_read = |segment| inner.pins.is_pinned(segment) || viewed.contains(&segment);
-    let kept = (inner.kept_segments() + viewed.len() as u64) * segment;
+    let migrating = if inner.is_disk_low.get() { 0 } else { inner.compaction.borrow().migrating_dead_bytes };
+    let kept = (inner.kept_segments() + viewed.len() as u64) * segment + migrating;
     let shards = inner.shards.borrow();
     let runs = shards.values().map(|shard| shard.index.run_bytes()).sum();
     let segments = inner.segments.borrow();
@@ -280,11 +298,15 @@ async fn survey<R: Runtime>(inner: &Inner<R>) -> (Sizes, Vec<Candidate>) {
     let segments = inner.segments.borrow();
     // The bytes that any layer points to. This includes the old locations of moved values, which `hidden` also counts.
     let everything: u64 = live.values().map(|live| compaction.overhead.apply(*live)).sum();
-    let mut total = 0;
+    let (mut total, mut migrating, mut migrating_live) = (0, 0_u64, 0_u64);
     let mut candidates = Vec::new();
     for segment in segments.used.keys().copied().filter(|segment| !inner.is_evacuated(*segment)) {
         let live = compaction.overhead.apply(live.get(&segment).copied().unwrap_or(0));
         total += live;
+        if Some(segment) < compaction.migrating_before {
+            migrating += u64::from(inner.segment_bytes());
+            migrating_live += live;
+        }
         // A segment without live bytes is reused without garbage collection. Also skip a segment that holds part of an
         // unfinished snapshot installation or payload, because slots may soon point into it.
         let is_open = inner.staged.is_pinned(segment) || unfinished.contains(&segment);
@@ -293,6 +315,8 @@ async fn survey<R: Runtime>(inner: &Inner<R>) -> (Sizes, Vec<Candidate>) {
         }
     }
     let (hidden, uncertainty) = (compaction.overhead.apply(hidden), compaction.overhead.apply(uncertainty));
+    compaction.migrating_dead_bytes = migrating.saturating_sub(migrating_live.saturating_sub(hidden));
+    drop(compaction);
     (sizes(inner, (everything.saturating_sub(hidden).min(total), uncertainty)), candidates)
 }
 

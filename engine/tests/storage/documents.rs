@@ -211,16 +211,37 @@ fn migration_survives_power_cuts_at_any_time() {
 }
 
 #[test]
+fn migration_is_not_repeated_by_garbage_collection() {
+    let world = World::new(8);
+    let node = Node::create(roomy(), &world);
+    let bytes = load(&world, &node, 15_000, |random| document(random, 10));
+    keep_checkpointing(&world, &node);
+    world.simulation.run_for(Duration::from_secs(10));
+    let relocated = node.store.statistics().relocated_values;
+    let before = world.simulation.statistics().disk_read_bytes;
+    run(&world, &node, async |node| node.store.enable_compression().await.unwrap());
+    assert!(
+        world.simulation.run_until(Duration::from_secs(400), || node.store.statistics().outdated_bytes == 0)
+    );
+    let read = world.simulation.statistics().disk_read_bytes - before;
+    assert_eq!(node.store.statistics().relocated_values, relocated);
+    assert!(read < 3 * bytes, "{read} for {bytes}");
+    assert_converts(&world, &node, bytes);
+}
+
+#[test]
 fn migration_waits_for_disk_space() {
     let world = World::new(5);
     let (node, bytes) = older_log(&world);
     let disk = world.simulation.disk(world.host);
     let used: usize = disk.files().iter().map(|path| world.read(path).len()).sum();
     disk.set_capacity(Some(used as u64 + (400 << 10)));
+    let run_bytes = node.store.statistics().run_bytes;
     run(&world, &node, async |node| node.store.enable_compression().await.unwrap());
     keep_checkpointing(&world, &node);
     world.simulation.run_for(Duration::from_secs(10));
     assert!(node.store.statistics().outdated_bytes > 0);
+    assert!(node.store.statistics().run_bytes <= run_bytes, "a conversion that cannot finish does not start");
     run(&world, &node, async |node| node.check().await);
     disk.set_capacity(Some(1 << 30));
     assert_converts(&world, &node, bytes);
