@@ -222,24 +222,12 @@ pub(crate) async fn new_run<R: Runtime>(
     let made = match write_run(target, input).await {
         Ok(None) => return Ok(NewRun::new(None)),
         Ok(Some((record, sample))) => {
-            inner.statistics.borrow_mut().run_bytes_written += record.length;
-            let opened = Run::open(
-                &inner.runtime,
-                directory,
-                identity,
-                record,
-                &inner.run_caches,
-                inner.options.decode_predicate,
-            )
-            .await;
-            let opened = opened.inspect(|run| {
+            let opened = open_written(inner, identity, record).await.inspect(|run| {
                 if space == Space::DATA {
                     run.set_sample(sample);
                 }
             });
-            // The new run could not be opened, but its input may be intact. So report an I/O error and not corruption.
-            // A retry writes a new file.
-            opened.map_err(|error| WriteError::Io(io::Error::other(error)))
+            opened.map_err(WriteError::Io)
         }
         Err(error) => Err(error),
     };
@@ -247,6 +235,20 @@ pub(crate) async fn new_run<R: Runtime>(
         run::remove_failed(&inner.runtime, directory, &identity).await;
     }
     made.map(|run| NewRun::new(Some(run)))
+}
+
+/// Opens a run that has just been written. Its input may be intact, so a failure is an I/O error and not corruption: a
+/// retry writes a new file.
+pub(crate) async fn open_written<R: Runtime>(
+    inner: &Inner<R>,
+    identity: run::RunIdentity,
+    record: run::RunRecord,
+) -> io::Result<Rc<Run<R>>> {
+    inner.statistics.borrow_mut().run_bytes_written += record.length;
+    let Inner { runtime, options, run_caches, .. } = inner;
+    let opened =
+        Run::open(runtime, &options.directory, identity, record, run_caches, options.decode_predicate);
+    opened.await.map_err(io::Error::other)
 }
 
 /// A checkpoint's metadata, ready for the manifest. Its file, if any, is deleted on drop unless [`NewMeta::keep`] was

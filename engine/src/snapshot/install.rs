@@ -255,20 +255,7 @@ impl<R: Runtime> Staged<R> {
     ) -> std::io::Result<Rc<Run<R>>> {
         let inner = self.inner.clone();
         let made = match written {
-            Ok(record) => {
-                inner.statistics.borrow_mut().run_bytes_written += record.length;
-                let directory = &inner.options.directory;
-                let opened = Run::open(
-                    &inner.runtime,
-                    directory,
-                    identity,
-                    record,
-                    &inner.run_caches,
-                    inner.options.decode_predicate,
-                )
-                .await;
-                opened.map_err(|error| std::io::Error::other(error.to_string()))
-            }
+            Ok(record) => crate::publish::open_written(&inner, identity, record).await,
             Err(error) => Err(error),
         };
         if made.is_err() {
