@@ -91,6 +91,7 @@ mod derived;
 mod discard;
 mod epochs;
 mod error;
+mod fair_share;
 mod format;
 mod free_space;
 mod gate;
@@ -137,6 +138,7 @@ pub use derived::{Derivation, ENTRIES_UNCHECKED};
 pub use error::{
     CorruptState, Corruption, CorruptionReport, IoFailure, LogError, OpenError, ReadError, is_unreadable,
 };
+pub use fair_share::LARGE_ENTRY_BYTES;
 pub use free_space::{bytes_for_new_logs, reserve_bytes_for};
 pub use manual::DiskUsage;
 pub use mark::LogMark;

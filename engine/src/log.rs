@@ -21,6 +21,7 @@ use krita_runtime::{File, Instant, Runtime, timeout};
 use crate::batch::{self, BATCH_HEADER_BYTES, BatchHeader, FLAG_SEAL};
 use crate::discard::Discard;
 use crate::error::LogError;
+use crate::fair_share::FairShare;
 use crate::format::{BLOCK, length_u32, padded};
 use crate::inner::Inner;
 use crate::record::{self, HARD_STATE_BYTES, RECORD_HEADER_BYTES, RecordHeader, RecordKind, record_bytes};
@@ -181,6 +182,7 @@ pub(crate) struct Log<R: Runtime> {
     throttled_since: Option<Instant>,
     /// The sum of the throttling delays that are still pending because each was too short for a sleep.
     owed: Duration,
+    pub(crate) fair_share: FairShare,
 }
 
 /// Which work is throttled so that compaction can catch up.
@@ -212,6 +214,7 @@ impl<R: Runtime> Log<R> {
             large: None,
             throttled_since: None,
             owed: Duration::ZERO,
+            fair_share: FairShare::default(),
         }
     }
 
@@ -285,6 +288,22 @@ impl<R: Runtime> Log<R> {
         let mut waiting_shards: BTreeSet<ShardId> = BTreeSet::new();
         let bypasses_throttle = self.queue.iter().any(|item| item.bypasses_throttle(&mut waiting_shards));
         Some(if bypasses_throttle { Throttled::Entries } else { Throttled::All(until.since(now)) })
+    }
+
+    /// Reports a durable batch of `bytes`, and when its write began and ended, to [`FairShare`].
+    fn record_share(
+        &mut self,
+        options: &crate::Options,
+        placed: &[Placed],
+        bytes: usize,
+        times: (Instant, Instant),
+    ) {
+        let entries = placed.iter().filter_map(|placed| {
+            let work = &placed.item.as_ref().or(self.large.as_ref())?.work;
+            let Work::Entry(EntryRecord { kind, payload, .. }) = work else { return None };
+            (options.is_client_write)(*kind, payload).then_some((payload.len(), placed.length))
+        });
+        self.fair_share.record(times, bytes, entries);
     }
 
     fn is_idle(&self) -> bool {
@@ -422,7 +441,8 @@ async fn write_next<R: Runtime>(inner: &Rc<Inner<R>>) {
     // A discard waits for its shard's queued entries, so the throttle would delay the very step that frees space.
     let is_discarding = || inner.shards.borrow().values().any(|shard| shard.discard == Discard::Pending);
     let write_delay = if write_delay.is_zero() || is_discarding() { Duration::ZERO } else { write_delay };
-    let throttled = inner.log.borrow_mut().throttle(inner.runtime.now(), write_delay);
+    let began = inner.runtime.now();
+    let throttled = inner.log.borrow_mut().throttle(began, write_delay);
     if let Some(Throttled::All(left)) = throttled {
         // Meanwhile, new work may join the batch, and compaction may finish or queue a write.
         let _ = timeout(&inner.runtime, left.min(THROTTLE_POLL_INTERVAL), inner.log_wake.notified()).await;
@@ -445,6 +465,9 @@ async fn write_next<R: Runtime>(inner: &Rc<Inner<R>>) {
             item.submission.complete(Err(error.clone()));
         }
         return;
+    }
+    if inner.log.borrow().fair_share.is_affected_by(used, began) {
+        inner.log.borrow_mut().record_share(&inner.options, &placed, used, (began, inner.runtime.now()));
     }
     finish_batch(inner, placed);
 }

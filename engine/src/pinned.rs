@@ -60,6 +60,12 @@ impl<R: Runtime> Store<R> {
         for_garbage.max(crate::free_space::checkpoint_delay(self.inner.memtable_excess(), bytes))
     }
 
+    /// Until when large writes should leave the log to small ones. It may be in the past, and is `None` if large
+    /// entries have never delayed small ones.
+    pub fn rests_until(&self) -> Option<krita_runtime::Instant> {
+        self.inner.log.borrow().fair_share.rests_until()
+    }
+
     /// How far the log's garbage collection lags behind writes. At 0 or below, it keeps up. At 1 or above, it runs at
     /// full speed and writers are throttled, so a bulk delete should slow down before the value reaches 1.
     pub fn garbage_pressure(&self) -> f64 {

@@ -146,6 +146,9 @@ pub struct Options {
     /// A function that finds the values in an entry's payload. If `None`, compaction is off, and a segment is reused
     /// only once all its values are dead.
     pub regions_of: Option<RegionsOf>,
+    /// Whether an entry of this kind and payload is a client's write. Only those count for
+    /// [`crate::Store::rests_until`], so that a bulk load does not yield to its own bookkeeping.
+    pub is_client_write: fn(kind: u8, payload: &[u8]) -> bool,
     /// Interprets predicate tombstones. A run with one that this rejects is corrupt.
     pub decode_predicate: crate::DecodePredicate,
     /// How large the log may grow before compaction, as a multiple of the bytes that are certainly live.
@@ -241,6 +244,7 @@ impl Options {
             filter_bytes: 256 << 20,
             snapshot_floor_bytes: 256 << 20,
             regions_of: None,
+            is_client_write: |_, _| true,
             decode_predicate: |_| None,
             compaction_factor: 1.75,
             compaction_search: LiveValueSearch::Cheaper,

@@ -201,7 +201,10 @@ impl<R: Runtime> Core<R> {
         let (shard, deadline) = (request.shard, now + request.timeout);
         assert!(replica.shard() == shard, "the request has reached its own shard");
         let is_write = shard != META_SHARD && request.changes_data();
-        if is_write && self.pacer.holds(request.body.len(), now) && !request.was_paced {
+        if is_write
+            && self.pacer.holds(request.body.len(), now, || replica.store().rests_until())
+            && !request.was_paced
+        {
             return super::writes::pace(self.clone(), request, deadline, responder);
         }
         if request.has_span {

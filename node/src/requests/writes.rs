@@ -44,12 +44,14 @@ pub(super) fn pace<R: Runtime>(
 ) {
     core.runtime.clone().spawn(TaskClass::Foreground, "pace-write", async move {
         let backlog = || {
-            let delay =
-                core.replicas.inspect(request.shard, |it| it.store().bulk_write_delay(request.body.len()));
+            let of_log = core.replicas.inspect(request.shard, |it| {
+                (it.store().bulk_write_delay(request.body.len()), it.store().rests_until())
+            });
+            let (delay, rests_until) = of_log.unwrap_or_default();
             let serving = core.replicas.serving();
             let pending =
                 serving.iter().flat_map(|it| it.replicas.values()).map(|it| it.raft().pending_bytes());
-            Backlog { pending_bytes: pending.sum(), delay: delay.unwrap_or_default() }
+            Backlog { pending_bytes: pending.sum(), delay, rests_until }
         };
         let _turn = core.pacer.wait(&core.runtime, request.body.len(), request.timeout / 2, backlog).await;
         let timeout = deadline.since(core.runtime.now());

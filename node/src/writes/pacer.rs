@@ -13,12 +13,15 @@ use krita_node_base::budget::{Budget, Share};
 use krita_runtime::{Clock, Instant, timeout};
 
 /// A request of this size is a large write.
-const LARGE_BYTES: usize = 16 << 10;
+const LARGE_BYTES: usize = krita_engine::LARGE_ENTRY_BYTES;
 /// A large write waits while the core's leaders have this many uncommitted bytes.
 const PENDING_BYTES_MAX: usize = 1 << 20;
 /// The longest wait for those bytes by a write of that size or more. A smaller one waits proportionally less, so that a
 /// slow shard leaves at least 10 MB/s to the large writes of the others.
 const PENDING_WAIT_MAX: Duration = Duration::from_millis(100);
+/// A large write waits for the log's rest at most this long per KiB. That leaves it 4 MB/s, even if leaders on other
+/// nodes keep prolonging the rest.
+const REST_WAIT_PER_KIB: Duration = Duration::from_micros(250);
 /// Large writes are paced for this long after a small one. Alone, they are faster in a deep pipeline.
 const PACED_FOR: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_micros(500);
@@ -30,6 +33,8 @@ pub(crate) struct Backlog {
     pub(crate) pending_bytes: usize,
     /// The time that checkpoints and garbage collection need for this write.
     pub(crate) delay: Duration,
+    /// Until when the log is left to small writes; see [`krita_engine::Store::rests_until`].
+    pub(crate) rests_until: Option<Instant>,
 }
 
 pub(crate) struct Pacer {
@@ -44,13 +49,19 @@ impl Pacer {
     }
 
     /// Records a write whose request has this size, and returns whether it must [wait](Self::wait).
+    /// `rests_until` shows whether the log has small entries of the shards that this core only follows.
     #[inline]
-    pub(crate) fn holds(&self, bytes: usize, now: Instant) -> bool {
+    pub(crate) fn holds(
+        &self,
+        bytes: usize,
+        now: Instant,
+        rests_until: impl FnOnce() -> Option<Instant>,
+    ) -> bool {
         if bytes < LARGE_BYTES {
             self.last_small_write.set(Some(now));
             return false;
         }
-        self.last_small_write.get().is_some_and(|at| now.since(at) < PACED_FOR)
+        self.last_small_write.get().max(rests_until()).is_some_and(|at| now < at + PACED_FOR)
     }
 
     /// Returns once a large write may be proposed, or after `limit`, so pacing alone fails no write. The next one
@@ -67,9 +78,12 @@ impl Pacer {
             let turn = self.turn.take(1).await;
             let began = clock.now();
             loop {
-                let (Backlog { pending_bytes, delay }, waited) = (backlog(), clock.now().since(began));
+                let (Backlog { pending_bytes, delay, rests_until }, now) = (backlog(), clock.now());
+                let waited = now.since(began);
+                let has_rested =
+                    rests_until <= Some(now) || waited >= REST_WAIT_PER_KIB * (bytes >> 10) as u32;
                 let is_due = delay < POLL_INTERVAL || waited >= delay;
-                if is_due && (pending_bytes < PENDING_BYTES_MAX || waited >= wait_max) {
+                if is_due && has_rested && (pending_bytes < PENDING_BYTES_MAX || waited >= wait_max) {
                     return turn;
                 }
                 clock.sleep(POLL_INTERVAL.max(waited / 16)).await;
@@ -90,22 +104,27 @@ mod tests {
     fn large_writes_are_paced_only_beside_small_ones() {
         let (pacer, start) = (Pacer::new(), Instant::default());
         assert_eq!(
-            [LARGE_BYTES, 100, LARGE_BYTES].map(|bytes| pacer.holds(bytes, start)),
+            [LARGE_BYTES, 100, LARGE_BYTES].map(|bytes| pacer.holds(bytes, start, || None)),
             [false, false, true]
         );
-        assert!(!pacer.holds(LARGE_BYTES, start + PACED_FOR));
+        assert!(!pacer.holds(LARGE_BYTES, start + PACED_FOR, || Some(start)));
+        assert!(pacer.holds(LARGE_BYTES, start + PACED_FOR, || Some(start + PACED_FOR / 2)));
     }
 
     #[test]
     fn writes_take_turns_behind_a_backlog_but_never_wait_beyond_their_limit() {
         run(async |shard| {
             let (pacer, clock, ms) = (Pacer::new(), &shard.context.runtime, Duration::from_millis);
-            for (pending_bytes, delay, expected) in
-                [(0, ms(0), [0, 0, 0]), (PENDING_BYTES_MAX, ms(0), [1, 2, 3]), (0, ms(200), [2, 4, 5])]
-            {
+            for (pending_bytes, delay, rest, expected) in [
+                (0, ms(0), ms(0), [0, 0, 0]),
+                (PENDING_BYTES_MAX, ms(0), ms(0), [1, 2, 3]),
+                (0, ms(200), ms(0), [2, 4, 5]),
+                (0, ms(0), ms(400), [2, 4, 4]),
+            ] {
                 let began = clock.now();
+                let backlog = Backlog { pending_bytes, delay, rests_until: Some(began + rest) };
                 let write = async |_| {
-                    pacer.wait(clock, PENDING_BYTES_MAX, ms(500), || Backlog { pending_bytes, delay }).await;
+                    pacer.wait(clock, PENDING_BYTES_MAX, ms(500), || backlog).await;
                     clock.now().since(began).as_millis() / 100
                 };
                 assert_eq!(join_all((0..3).map(write)).await, expected);

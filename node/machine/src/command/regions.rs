@@ -22,6 +22,11 @@ pub fn log_time_of(payload: &[u8]) -> u64 {
     payload.get(2..).and_then(<[u8]>::first_chunk).map_or(0, |time| u64::from_le_bytes(*time))
 }
 
+/// Whether the payload has operations on keys, and is not a compressed import.
+pub fn has_operations(payload: &[u8]) -> bool {
+    operations_of(payload).next().is_some()
+}
+
 /// Whether applying the payload may store a value; see [`super::Action::stores_value`].
 pub fn stores_values(payload: &[u8]) -> bool {
     super::is_compressed(payload)

@@ -49,6 +49,9 @@ pub(crate) fn log_options(config: &Config, log: u16, logs_total: u16) -> krita_e
     options.filter_bytes = share(config.filter_bytes, logs_total);
     options.reserve_bytes = config.disk_reserve_bytes;
     options.regions_of = Some(regions_of);
+    options.is_client_write = |kind, payload| {
+        wire::kind_of(kind.into()) == Some(EntryKind::Command) && command::has_operations(payload)
+    };
     options.decode_predicate = krita_node_machine::ownership::decode_predicate;
     options.checkpoint_after_bytes = config.checkpoint_after_bytes;
     options.inline_value_bytes =
