@@ -32,6 +32,9 @@ pub(crate) trait MetaGroup {
     /// The replica is not the leader, or the outcome is unknown.
     async fn propose_command(&self, command: &Command) -> Result<Outcome, Failure>;
 
+    /// The free space beyond the reserve on the fullest disk that could get a replica, as the leader has observed it.
+    fn least_free_bytes(&self, state: &MetaState) -> Option<u64>;
+
     /// Records one attempt of a background task of the leader; see [`krita_runtime::TaskFailures`].
     fn record_attempt(&self, action: &'static str, shard: ShardNumber, error: Option<&str>);
 

@@ -89,6 +89,10 @@ impl<R: Runtime> MetaGroup for Rc<Core<R>> {
         self.replication.metadata.leader_state()
     }
 
+    fn least_free_bytes(&self, state: &MetaState) -> Option<u64> {
+        krita_node_meta::planner::admission::least_free_bytes(state, &self.meta.observed().free_bytes)
+    }
+
     fn local_state(&self) -> Option<(Arc<MetaState>, v1::ServedBy)> {
         let read = |replica: &Replica<R>| {
             Some((replica.machine().meta_state()?.clone(), replica.group().served_by()))

@@ -140,7 +140,9 @@ impl<'a, R: Runtime, H: MetaGroup + ShardRequests> JobDriver<'a, R, H> {
             let target_silence = self.driver.runtime.now().since(target_seen_at);
             let source = self.remote(transfer.source).inspect().await.ok();
             let (source, target) = (source.as_ref(), target.as_ref());
-            let situation = Situation { state: &state, job: &job, transfer, source, target, target_silence };
+            let (state, job, least_free_bytes) = (&*state, &job, self.host.least_free_bytes(&state));
+            let situation =
+                Situation { state, job, transfer, source, target, target_silence, least_free_bytes };
             if !self.take_step(&situation, &mut memory).await {
                 self.driver.runtime.sleep(RETRY_INTERVAL).await;
             }
@@ -263,13 +265,18 @@ impl<'a, R: Runtime, H: MetaGroup + ShardRequests> JobDriver<'a, R, H> {
 }
 
 /// Whether a shard's members must not change yet, because it is about to get a seed.
-pub(crate) async fn awaits_seed(host: &impl ShardRequests, state: &MetaState, shard: ShardNumber) -> bool {
+pub(crate) async fn awaits_seed(
+    host: &(impl MetaGroup + ShardRequests),
+    state: &MetaState,
+    shard: ShardNumber,
+) -> bool {
     let Some((number, transfer)) = state.transfers().find(|(_, it)| it.target == shard) else { return false };
     let Some(job) = state.job(number).filter(|job| may_seed(state, job, &transfer)) else { return false };
     let inspect = async |shard| Remote { host, shard, id: TransferId(number.0) }.inspect().await.ok();
     let (source, target) = join(inspect(transfer.source), inspect(shard)).await;
     let (source, target) = (source.as_ref(), target.as_ref());
-    Situation { state, job, transfer, source, target, target_silence: Duration::ZERO }.awaits_seed()
+    let (target_silence, least_free_bytes) = (Duration::ZERO, host.least_free_bytes(state));
+    Situation { state, job, transfer, source, target, target_silence, least_free_bytes }.awaits_seed()
 }
 
 fn is_emptied(number: ShardNumber, shard: &Shard) -> bool {

@@ -46,6 +46,8 @@ pub(super) struct Situation<'a> {
     pub(super) target: Option<&'a Report>,
     /// The time since the target last responded, or since this driver started.
     pub(super) target_silence: Duration,
+    /// The free space on the fullest disk that could get a replica of the target, if known.
+    pub(super) least_free_bytes: Option<u64>,
 }
 
 /// One shard's progress in the transfer.
@@ -78,7 +80,8 @@ impl Situation<'_> {
         let can_start = || {
             has_nodes(self.state, &self.transfer)
                 && self.source.is_none_or(|it| {
-                    it.free_bytes > needed_bytes(self.state, &self.transfer, it.stored_bytes)
+                    let free_bytes = it.free_bytes.min(self.least_free_bytes.unwrap_or(u64::MAX));
+                    free_bytes > needed_bytes(self.state, &self.transfer, it.stored_bytes)
                 })
         };
         // A second member would end a running seed, so one missing report must not admit it.

@@ -93,7 +93,7 @@ impl<R: Runtime> Transfers<R> {
         }
     }
 
-    /// The free space beyond the reserve on the fullest disk that has a replica of the shard.
+    /// The space that a copy may take on the fullest disk that has a replica of the shard; 0 only if that is full.
     fn free_bytes(&self, replica: &Replica<R>) -> u64 {
         let free_bytes = replica.raft().configuration().members().into_iter().map(|id| {
             let space = match id == replica.id() {
@@ -102,7 +102,9 @@ impl<R: Runtime> Transfers<R> {
             };
             if space.is_full() { 0 } else { space.free_bytes }
         });
-        free_bytes.min().unwrap_or(0).saturating_sub(self.node.config().disk_reserve_bytes)
+        let free_bytes = free_bytes.min().unwrap_or(0).saturating_sub(self.node.config().disk_reserve_bytes);
+        // Peers do not report what their merges need, so this core's figure stands in for theirs.
+        free_bytes.saturating_sub(self.disk_space.pending_bytes()).max(free_bytes.min(1))
     }
 }
 

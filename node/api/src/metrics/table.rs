@@ -112,7 +112,7 @@ metrics! {
     TransferBytes, Counter, "krita_transfer_sent_bytes_total", [],
         "Bytes that this node has sent to another shard in splits and merges.";
     TransferKeysPurged, Counter, "krita_transfer_purged_keys_total", [],
-        "Keys of other shards that were deleted after a split or a cancelled merge, on the shards that this node leads.";
+        "Estimated keys of other shards that were deleted after a split or a cancelled merge, on the shards that this node leads.";
     TransferBackoffs, Counter, "krita_transfer_backoffs_total", [],
         "Attempts to hand over a hash range that ended because locks remained or the target was unavailable.";
     TransferHandovers, Counter, "krita_transfer_handovers_total", [],

@@ -61,6 +61,11 @@ pub fn free_bytes_for_split(
     free.into_iter().rev().nth(needed_voters(state, transfer).saturating_sub(1))
 }
 
+/// The least free disk space among the nodes that could get a replica. `None` if none is measured.
+pub fn least_free_bytes(state: &MetaState, free_bytes: &BTreeMap<NodeNumber, u64>) -> Option<u64> {
+    usable_members(state).filter_map(|member| free_bytes.get(&member.number).copied()).min()
+}
+
 fn usable_members(state: &MetaState) -> impl Iterator<Item = &crate::Member> {
     state.members().filter(|member| member.state == MemberState::Active && !member.is_down())
 }

@@ -115,6 +115,11 @@ impl<R: Runtime> DiskSpaceMonitor<R> {
             .saturating_sub(disk_reserve_bytes + segment_bytes + self.pending_bytes.get())
     }
 
+    /// The free space that this core's checkpoints and its largest merge need. Without it, the disk counts as full.
+    pub fn pending_bytes(&self) -> u64 {
+        self.pending_bytes.get()
+    }
+
     /// Whether values that a leader has already accepted may use the reserve, after waiting this long for space.
     pub(crate) async fn may_use_reserve(&self, waited: Duration) -> bool {
         let free_bytes = self.runtime.available_bytes(&self.node.config().data_directory).await;

@@ -157,6 +157,9 @@ impl FakeHost {
 }
 
 impl MetaGroup for Rc<FakeHost> {
+    fn least_free_bytes(&self, _: &MetaState) -> Option<u64> {
+        None
+    }
     fn leader_state(&self) -> Option<(Term, Arc<MetaState>)> {
         Some((Term(1), self.led.borrow().clone()?))
     }

@@ -385,6 +385,9 @@ impl ShardRequests for Rc<Fixture> {
 }
 
 impl MetaGroup for Rc<Fixture> {
+    fn least_free_bytes(&self, _: &MetaState) -> Option<u64> {
+        None
+    }
     fn leader_state(&self) -> Option<(Term, Arc<MetaState>)> {
         (self.now() >= self.meta_led_from.get()).then(|| (Term(1), self.state()))
     }

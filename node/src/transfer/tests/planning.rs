@@ -82,8 +82,16 @@ fn next_after(
     target: Option<&Report>,
 ) -> Next {
     let (source, (_, transfer)) = (report(Some(HashRange::ALL), source), state.transfers().next().unwrap());
-    Situation { state, job: state.job(JOB).unwrap(), transfer, source: Some(&source), target, target_silence }
-        .next()
+    Situation {
+        state,
+        job: state.job(JOB).unwrap(),
+        transfer,
+        source: Some(&source),
+        target,
+        target_silence,
+        least_free_bytes: None,
+    }
+    .next()
 }
 
 #[test]
@@ -103,7 +111,7 @@ fn a_split_starts_only_if_nodes_are_up_for_its_replicas() {
 fn seed_starts_only_with_nodes_and_space_but_then_continues_without() {
     let mut state = splitting(3);
 
-    let awaits = |state: &MetaState, source: Option<&Report>| {
+    let awaits_with = |state: &MetaState, source: Option<&Report>, least_free_bytes| {
         [&[][..], &[TransferAction::Accept(halves().1)]].map(|steps| {
             let (job, (_, transfer)) = (state.job(JOB).unwrap(), state.transfers().next().unwrap());
             Situation {
@@ -113,11 +121,14 @@ fn seed_starts_only_with_nodes_and_space_but_then_continues_without() {
                 source,
                 target: Some(&report(None, steps)),
                 target_silence: Duration::ZERO,
+                least_free_bytes,
             }
             .awaits_seed()
         })
     };
     let source = report(Some(HashRange::ALL), &[]);
+    let awaits = |state: &MetaState, source: Option<&Report>| awaits_with(state, source, None);
+    assert_eq!(awaits_with(&state, Some(&source), Some(750)), [false, true], "any node may get a replica");
     assert_eq!([Some(&source), None].map(|source| awaits(&state, source)), [[true; 2]; 2]);
     assert_eq!(awaits(&state, Some(&Report { free_bytes: 750, ..source.clone() })), [false, true]);
     let down =
