@@ -164,6 +164,10 @@ features! {
     Standby = 21,
     /// A split seeds its new shard with a Raft snapshot, and one log entry purges all leftovers.
     SeededSplits = 21,
+    /// More than 32 coordinators can add to one key at the same time.
+    MoreLanes = 21,
+    /// A shard records whether all times in an index are spelled in UTC.
+    UtcIndexes = 21,
 }
 
 /// The lowest feature version that this release supports.

@@ -76,7 +76,7 @@ impl Drop for ScanSlot {
     }
 }
 
-/// Paces the operations that lock something on every shard: range transactions and snapshots. Each writes to the logs
+/// Paces the operations that lock something on every shard: wide transactions and snapshots. Each writes to the logs
 /// of all shards, so a few clients that run them back to back can take most of a cluster's capacity.
 ///
 /// While another token is active, a core coordinates one such operation of a token at a time, and pauses after each

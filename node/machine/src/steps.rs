@@ -163,7 +163,7 @@ impl Machine {
             // No leader proposes a decision twice, but a duplicate must not be applied either.
             return Outcome::Settled(commit).alone();
         }
-        // A transaction with ranges, or with claims on unique values, has also prepared on the coordinator. It then
+        // A transaction with ranges, or with contested unique values, has also prepared on the coordinator. It then
         // holds the locks on its keys itself.
         let holds_locks = self.transactions.locks().holds_ranges(&transaction)
             || (command.clearance().is_some() && self.transactions.is_prepared(&transaction));

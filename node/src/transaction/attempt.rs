@@ -57,6 +57,7 @@ struct Commit<H: Host> {
     writers: Vec<ShardNumber>,
     /// The version that the commit version must exceed.
     above: u64,
+    clearance: Option<Clearance>,
     /// Holds the keys of `operations` until they are proposed.
     guard: Option<Guard<H>>,
     results: Vec<v1::OperationResult>,
@@ -102,11 +103,12 @@ impl<H: Host> Attempt<'_, H> {
         }
         let unique = UniqueValues::of(self.host, self.request, self.ring).await?;
         self.outages.check(&self, parts.keys().copied().chain(unique.shards(self.ring))).await?;
-        // A transaction with claims prepares on its coordinator, which escrow does not support.
-        self.id.escrow &= !unique.needs_claims();
+        let locks_own_keys = unique.needs_locks(self.request, &own);
+        // Escrow does not support a prepare on the coordinator.
+        self.id.escrow &= !locks_own_keys;
         let is_distributed_read =
             transaction.is_atomic_read() || (!transaction.changes_data() && !parts.is_empty());
-        let commit = match is_distributed_read || !transaction.ranges.is_empty() || unique.needs_claims() {
+        let commit = match is_distributed_read || !transaction.ranges.is_empty() || locks_own_keys {
             true => {
                 if !own.is_empty() || !transaction.ranges.is_empty() {
                     parts.insert(shard, own.clone());
@@ -119,7 +121,7 @@ impl<H: Host> Attempt<'_, H> {
             false => {
                 let writers = self.writers(&parts, |_| true)?;
                 self.check_own_versions(&own, &writers)?;
-                self.prepare_others(&parts, &own, writers, unique.clearance).await
+                self.prepare_others(&parts, &own, writers, &unique).await
             }
         };
         if let Err(error) = &commit {
@@ -127,9 +129,14 @@ impl<H: Host> Attempt<'_, H> {
         }
         let participants = parts.into_keys().collect();
         match commit {
-            Ok(commit) => self.decide(commit, participants, unique.clearance).await,
+            Ok(commit) => self.decide(commit, participants).await,
             Err(error) => {
                 self.finisher.broadcast(self.id, participants, Decision::Abort);
+                if matches!(error, AttemptError::Violation { .. }) && !locks_own_keys && can_fail(&own) {
+                    // A failed condition or add takes precedence. Only locks show that none fails at the same time.
+                    self.request.stop_racing();
+                    return Err(AttemptError::Retry(conflict()));
+                }
                 Err(error)
             }
         }
@@ -210,16 +217,23 @@ impl<H: Host> Attempt<'_, H> {
         parts: &BTreeMap<ShardNumber, Part>,
         own: &Part,
         writers: Vec<ShardNumber>,
-        clearance: Option<Clearance>,
+        unique: &UniqueValues,
     ) -> Result<Commit<H>, AttemptError> {
         let Request { shard, deadline, .. } = *self.request;
-        let above = match parts.is_empty() {
+        let mut clearance = unique.clearance;
+        let mut above = match parts.is_empty() {
             true => 0,
             false => {
                 prepare_all(self.host, self.participant, self.request, self.id, self.ring, parts, clearance)
                     .await?
             }
         };
+        if unique.needs_claims() {
+            // The version precedes the claims, so any challenge of them fences the coordinator's keys after it.
+            let since = self.host.with_shard(shard, |shard| shard.machine().version())?;
+            clearance = clearance.map(|clearance| Clearance { since, ..clearance });
+            above = above.max(Box::pin(unique.claim(self.host, self.request)).await?);
+        }
         let mut operations: Vec<KeyOperation> = own.iter().map(|(_, operation)| operation.clone()).collect();
         let mut guard = None;
         if operations.iter().any(KeyOperation::has_value_condition)
@@ -238,7 +252,7 @@ impl<H: Host> Attempt<'_, H> {
                 Err(failure) => return Err(failure.into()),
             };
         }
-        Ok(Commit { operations, writers, above, guard, results: Vec::new() })
+        Ok(Commit { operations, writers, above, clearance, guard, results: Vec::new() })
     }
 
     async fn acquire(
@@ -267,7 +281,7 @@ impl<H: Host> Attempt<'_, H> {
         Ok(guard)
     }
 
-    /// Prepares the coordinator's shard like a participant, for transactions with ranges, reads or new unique values.
+    /// Prepares the coordinator's shard like a participant, for transactions with ranges, reads or contested values.
     /// All keys are then locked at the same time. The decision only proves that the transaction was not aborted, and
     /// therefore that no lock was released early.
     async fn prepare_everywhere(
@@ -303,7 +317,7 @@ impl<H: Host> Attempt<'_, H> {
         let writes = own.iter().filter(|(_, operation)| operation.is_write());
         let operations =
             writes.map(|(_, operation)| KeyOperation { condition: None, ..operation.clone() }).collect();
-        Ok(Commit { operations, writers, above, guard: None, results })
+        Ok(Commit { operations, writers, above, clearance: unique.clearance, guard: None, results })
     }
 
     /// Reads the keys of an atomic read. `transaction` is the number under which they are locked, or 0.
@@ -327,14 +341,9 @@ impl<H: Host> Attempt<'_, H> {
     }
 
     /// Proposes the deciding entry, and delivers its outcome to the participants.
-    async fn decide(
-        &self,
-        commit: Commit<H>,
-        mut participants: Vec<ShardNumber>,
-        clearance: Option<Clearance>,
-    ) -> AttemptResult {
+    async fn decide(&self, commit: Commit<H>, mut participants: Vec<ShardNumber>) -> AttemptResult {
         self.request.stages.enter("decide");
-        let Commit { operations, writers, above, guard, results } = commit;
+        let Commit { operations, writers, above, clearance, guard, results } = commit;
         let (Request { shard, deadline, .. }, id) = (self.request, self.id);
         let operations =
             match self.host.admit(*shard, Origin::Coordinator(&self.request.transaction), &operations) {
@@ -363,7 +372,10 @@ impl<H: Host> Attempt<'_, H> {
                 return Err(not_applied_if_read_only(self.request, failure).into());
             }
         };
-        self.request.lost_races.update(|count| count + u32::from(matches!(outcome, Outcome::Locked(_))));
+        let is_fenced = clearance.is_some() && outcome == Outcome::LostRace;
+        self.request
+            .lost_races
+            .update(|count| count + u32::from(is_fenced || matches!(outcome, Outcome::Locked(_))));
         // Without a recorded commit, this attempt wrote nothing on other shards, even if an earlier copy of the request
         // did.
         let state = self.host.transactions(*shard, |known| (known.commit_of(&id), known.is_prepared(&id)));
@@ -373,6 +385,12 @@ impl<H: Host> Attempt<'_, H> {
         }
         result_of(self.host, self.request, &outcome).map(|_| results)
     }
+}
+
+/// Whether the state of its keys can make a part fail.
+fn can_fail(part: &Part) -> bool {
+    let is_blind = |action: &Action| action.value().is_some() || *action == Action::Delete;
+    part.iter().any(|(_, operation)| operation.condition.is_some() || !is_blind(&operation.action))
 }
 
 /// Converts an unknown outcome to a "not applied" error if the transaction writes nothing.

@@ -30,10 +30,11 @@ use krita_runtime::{Backoff, Clock as _, Instant, Rng as _, jitter, timeout};
 use crate::transaction::attempt::{Attempt, AttemptResult, not_applied_if_read_only, result_of};
 use crate::transaction::finisher::Finisher;
 use crate::transaction::host::{Host, HostExt as _, timeout_ms};
+use crate::transaction::lanes::LaneBudget;
 use crate::transaction::lock_manager::{LockManager, conflict};
 use crate::transaction::lock_queue::Priority;
 use crate::transaction::outages::Outages;
-use crate::transaction::pacing::within_share;
+use crate::transaction::pacing::{has_local_ranges, within_share};
 use crate::transaction::participant::Participant;
 use crate::transaction::patches::run_with_patches;
 use crate::transaction::prepare::{AttemptError, AttemptIds, Request, condition_failed, is_rejection};
@@ -52,10 +53,6 @@ const RETRY_MARGIN_MAX: Duration = Duration::from_millis(100);
 /// the order of two transactions from the same millisecond.
 const OWNER_BITS: u64 = u64::MAX << 32;
 
-/// Near a bound, an add in escrow can lose to the adds in flight, which its leader does not check. After this many
-/// losses a transaction locks its keys exclusively, so that it cannot starve.
-const LOST_RACES_MAX: u32 = 3;
-
 /// The result of a transaction. If it committed, this holds the results of the gets.
 type TransactResult = Result<Vec<v1::OperationResult>, Failure>;
 
@@ -67,6 +64,7 @@ pub(crate) struct Coordinator<H: Host> {
     lock_shares: Rc<LockShares>,
     range_order: RangeOrder,
     outages: Outages,
+    lanes: LaneBudget,
 }
 
 impl<H: Host> Coordinator<H> {
@@ -85,6 +83,7 @@ impl<H: Host> Coordinator<H> {
             lock_shares,
             range_order: RangeOrder::default(),
             outages: Outages::default(),
+            lanes: LaneBudget::default(),
         }
     }
 
@@ -122,6 +121,9 @@ impl<H: Host> Coordinator<H> {
                 let run = |responder| async {
                     self.respond(request, registration, self.run_in_order(request).await, responder).await;
                 };
+                if self.host.ring().is_ok_and(|ring| has_local_ranges(&ring, &request.transaction)) {
+                    return Box::pin(run(responder)).await;
+                }
                 return within_share(&self.host, &self.lock_shares, tenant, deadline, responder, run).await;
             }
         };
@@ -230,8 +232,13 @@ impl<H: Host> Coordinator<H> {
             id.number = owner.map_or(id.number, |owner| (owner.id & OWNER_BITS) | (id.number & !OWNER_BITS));
             id.read_only =
                 host.feature() >= Feature::Contention.version() && !request.transaction.changes_data();
-            id.escrow = uses_escrow(host.feature(), request);
+            id.escrow = host.feature() >= Feature::Escrow.version()
+                && request.transaction.has_adds()
+                && request.may_race();
             let ring = host.ring()?;
+            if id.escrow && host.feature() >= Feature::MoreLanes.version() {
+                id.lane_doublings = self.lanes.doublings(&ring, request.shard, || host.now());
+            }
             let attempt = Attempt { host, locks, finisher, participant, outages, request, id, ring: &ring };
             let result = match request.transaction.has_patches() {
                 // Boxed, so that other transactions do not pay for the size of its future.
@@ -248,6 +255,7 @@ impl<H: Host> Coordinator<H> {
                     return self.record(request, Step::Patch(step), patch_failed(position, error)).await;
                 }
                 Err(AttemptError::Violation { position, index }) => {
+                    host.metrics().indexes.count_violation();
                     let operation = FailedOperation::InRequest(u16::try_from(position).unwrap_or(0));
                     let failure = host.refusal(request.shard, &Outcome::UniqueViolation { operation, index });
                     let step = UniqueStep::Refuse { operation, index, patches: Vec::new() };
@@ -365,15 +373,6 @@ impl<H: Host> Coordinator<H> {
             AttemptError::Stale { .. } | AttemptError::Violation { .. } => conflict(),
         })
     }
-}
-
-/// Whether the next attempt shares the keys of its adds. A transaction with ranges prepares on its coordinator, which
-/// escrow does not support.
-fn uses_escrow(feature: u32, Request { transaction, lost_races, .. }: &Request) -> bool {
-    feature >= Feature::Escrow.version()
-        && transaction.has_adds()
-        && transaction.ranges.is_empty()
-        && lost_races.get() < LOST_RACES_MAX
 }
 
 /// Replaces the message of a failed range check, because a range has no version.

@@ -19,7 +19,7 @@ use krita_node_api::request::{Condition, KeyOperation, Write, request_id};
 use krita_node_base::failure::Failure;
 use krita_node_machine::Machine;
 use krita_node_machine::command::step::{KeyRange, TransactionId};
-use krita_node_machine::escrow::Verdict;
+use krita_node_machine::escrow::{Lane, Verdict};
 use krita_proto::sharding::ShardNumber;
 use krita_runtime::{Instant, Notify, timeout};
 
@@ -59,12 +59,12 @@ pub(super) struct Request<'a> {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Adds {
     Exclusive,
-    InEscrow,
+    InEscrow(Lane),
 }
 
 impl Adds {
     pub(super) fn of(transaction: &TransactionId) -> Self {
-        if transaction.escrow { Self::InEscrow } else { Self::Exclusive }
+        if transaction.escrow { Self::InEscrow(Lane::of(transaction)) } else { Self::Exclusive }
     }
 }
 
@@ -134,7 +134,7 @@ impl<H: Host> LockManager<H> {
             let mode = mode_of(operation, adds);
             queue.is_some_and(|queue| queue.is_claimed(&operation.key, mode))
                 || (locks.holders(&operation.key, mode != Mode::Read).next().is_some()
-                    && !(mode == Mode::Add && passes_reservations(machine, operation, shard)))
+                    && !matches!(adds, Adds::InEscrow(lane) if passes_reservations(machine, operation, lane)))
         })
     }
 
@@ -266,10 +266,10 @@ impl<H: Host> LockManager<H> {
             return Ok(None);
         }
         let queued = self.with_queue(guard.shard, |queue| queue.blocked_claim(guard.ticket)).flatten();
-        let coordinator = holding.map_or(guard.shard, |id| id.coordinator);
+        let lane = holding.as_ref().map_or(Lane::any_of(guard.shard), Lane::of);
         let obstacle = queued
             .map(|index| Obstacle::Queue { index })
-            .or_else(|| lock_obstacle(shard, claims, conditions, coordinator, self.host.now()));
+            .or_else(|| lock_obstacle(shard, claims, conditions, lane, self.host.now()));
         let Some(Obstacle::Queue { index } | Obstacle::Locks { index, .. }) = obstacle else {
             return Ok(None);
         };
@@ -437,15 +437,15 @@ pub(super) fn stale_condition<'a>(
 
 fn mode_of(operation: &KeyOperation, adds: Adds) -> Mode {
     match operation.action.is_exclusive() {
-        true if adds == Adds::InEscrow && operation.action.is_add() => Mode::Add,
+        true if adds != Adds::Exclusive && operation.action.is_add() => Mode::Add,
         true => Mode::Write,
         false => Mode::Read,
     }
 }
 
 /// Whether an add's key has reservations, and the state machine would decide on the add without waiting for them.
-fn passes_reservations(machine: &Machine, add: &KeyOperation, coordinator: ShardNumber) -> bool {
-    match machine.escrow().verdict(&add.key, &add.action, coordinator, machine.log_time_ms()) {
+fn passes_reservations(machine: &Machine, add: &KeyOperation, lane: Lane) -> bool {
+    match machine.escrow().verdict(&add.key, &add.action, lane, machine.log_time_ms()) {
         Some(Verdict::Admit | Verdict::Reject(_)) => true,
         Some(Verdict::Wait(_)) | None => false,
     }
@@ -457,7 +457,7 @@ fn lock_obstacle(
     shard: &dyn Shard,
     claims: &Claims,
     operations: &[KeyOperation],
-    coordinator: ShardNumber,
+    lane: Lane,
     now: Instant,
 ) -> Option<Obstacle> {
     let (machine, locks) = (shard.machine(), shard.machine().transactions().locks());
@@ -468,7 +468,7 @@ fn lock_obstacle(
     };
     for (index, (key, mode)) in claims.keys.iter().enumerate() {
         let shares_key = *mode == Mode::Add
-            && operations.get(index).is_some_and(|add| passes_reservations(machine, add, coordinator))
+            && operations.get(index).is_some_and(|add| passes_reservations(machine, add, lane))
             && !shard.has_waiter_for(key, now);
         if !shares_key {
             record(index, &mut locks.holders(key, matches!(mode, Mode::Write | Mode::Add)));

@@ -27,6 +27,7 @@ mod finisher;
 mod freezes;
 mod gets;
 mod host;
+mod lanes;
 mod listing;
 mod lock_manager;
 mod lock_queue;

@@ -35,6 +35,10 @@ use crate::transaction::wire::{
 /// A transaction's operations on one shard, each with its position in the client's request.
 pub(super) type Part = Vec<(usize, KeyOperation)>;
 
+/// An attempt that does not lock all its keys exclusively can lose a race: an add near a bound to the adds in flight,
+/// and a put to a fence. After this many losses a transaction locks them, so that it cannot starve.
+const LOST_RACES_MAX: u32 = 3;
+
 /// One client request, on its coordinator.
 pub(super) struct Request {
     /// The coordinator's shard.
@@ -43,12 +47,21 @@ pub(super) struct Request {
     pub(super) deadline: Instant,
     /// The positions of the operations that have waited for a lock, in any attempt.
     pub(super) contended: RefCell<BTreeSet<u32>>,
-    /// How many attempts had an entry that found a key locked, after the leader had let it pass.
+    /// How many attempts had an entry that found a key locked or fenced, after the leader had let it pass.
     pub(super) lost_races: Cell<u32>,
     pub(super) stages: StageRecorder,
 }
 
 impl Request {
+    /// Whether the next attempt may do without some exclusive locks. With ranges, it prepares on its coordinator.
+    pub(super) fn may_race(&self) -> bool {
+        self.transaction.ranges.is_empty() && self.lost_races.get() < LOST_RACES_MAX
+    }
+    /// Makes all later attempts lock their keys exclusively.
+    pub(super) fn stop_racing(&self) {
+        self.lost_races.set(LOST_RACES_MAX);
+    }
+
     /// Records that the claim with this index in a part has waited. Returns the claim's position in the request, and
     /// its key or the start of its range.
     pub(super) fn record_wait<'a>(&'a self, part: &'a Part, index: usize) -> (usize, &'a [u8]) {

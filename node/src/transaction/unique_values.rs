@@ -1,7 +1,9 @@
 //! Checks the puts of a transaction against the unique indexes, on its coordinator.
 //!
-//! A transaction that gives a key a new unique value prepares on every shard, its coordinator included, and claims the
-//! value only then. Its locks make every challenge of its keys wait for the decision.
+//! A transaction claims its new values after the participants have prepared, so their locks make every challenge wait
+//! for the decision. The coordinator's own keys are not locked: as for a plain write, a challenge fences them, which
+//! voids the decision's clearance. That saves a log entry, and lets the transaction's adds stay in escrow. The
+//! coordinator prepares too after several such losses, or to confirm a violation.
 //!
 //! It does not challenge the keys that it overwrites or deletes, which lets two keys swap values. Applying it fences
 //! those keys instead. If two transactions challenge each other, one aborts after a short wait and retries.
@@ -22,8 +24,12 @@ use krita_proto::v1;
 use crate::transaction::claimant::{Verdict, claim};
 use crate::transaction::gets::get_all;
 use crate::transaction::host::{Host, HostExt as _, timeout_ms};
-use crate::transaction::prepare::{AttemptError, Request};
+use crate::transaction::prepare::{AttemptError, Part, Request};
 use crate::transaction::wire::STEP_TIMEOUT;
+
+/// With more keys than this, the coordinator locks them. A commit fences its keys, and a shard remembers few fences,
+/// so large transactions would void each other's clearances.
+const UNLOCKED_KEYS_MAX: usize = 16;
 
 /// The unique values of one attempt.
 #[derive(Default)]
@@ -50,18 +56,23 @@ impl UniqueValues {
         !self.demands.wanted().is_empty()
     }
 
+    /// Whether the coordinator must lock its `own` keys before the claims.
+    pub(super) fn needs_locks(&self, request: &Request, own: &Part) -> bool {
+        self.needs_claims() && (!request.may_race() || own.len() > UNLOCKED_KEYS_MAX)
+    }
+
     /// The shards that store the claims.
     pub(super) fn shards(&self, ring: &ShardRing) -> impl Iterator<Item = ShardNumber> + Clone {
         self.demands.wanted().iter().map(|demand| ring.shard_at(demand.value.position))
     }
 
-    /// Claims the values, and returns the version to commit above. The transaction must hold the locks on all its keys.
+    /// Claims the values, and returns the version to commit above. The participants must have prepared.
     pub(super) async fn claim(&self, host: &impl Host, request: &Request) -> Result<u64, AttemptError> {
         match claim(host, &self.demands, request.deadline).await {
             Ok(Verdict::Free { above, .. }) => Ok(above),
             Ok(Verdict::Taken(conflicts)) => {
                 let demand = &conflicts[0].demand;
-                host.metrics().indexes.count_violation();
+
                 Err(AttemptError::Violation { position: demand.operation, index: demand.value.index })
             }
             Err(failure) if failure.code == ErrorCode::ResourceExhausted => Err(AttemptError::Fatal(failure)),

@@ -5862,8 +5862,11 @@ pub struct TransactionId {
     /// The transaction's adds share their keys with those of other such transactions. Since feature version 20.
     #[prost(bool, tag = "70")]
     pub escrow: bool,
+    /// Its commit version is congruent to `home` modulo `32 << lane_doublings`. From 0 to 4; since feature version 21.
+    #[prost(uint32, tag = "71")]
+    pub lane_doublings: u32,
 }
-/// One step of two-phase commit, executed by a shard's leader. docs/internals/transactions.md describes the order of the
+/// One step of two-phase commit, executed by a shard's leader. node/src/transaction describes the order of the
 /// steps.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TransactionStep {
@@ -5976,7 +5979,7 @@ pub struct RangeContent {
     #[prost(fixed64, tag = "2")]
     pub digest: u64,
 }
-/// Reads the change history of several shards that one core leads. docs/internals/watch.md describes the protocol.
+/// Reads the change history of several shards that one core leads. node/src/changes/history describes the protocol.
 /// In every mode, the request extends the recordings of its ranges.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReadHistory {
@@ -6328,7 +6331,7 @@ pub struct ShardCut {
     #[prost(message, optional, tag = "4")]
     pub error: ::core::option::Option<Error>,
 }
-/// Reads a shard's usage of the storage quotas from its leader. docs/internals/quotas.md describes the protocol.
+/// Reads a shard's usage of the storage quotas from its leader. node/src/quotas describes the protocol.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct QuotaUsage {
     #[prost(uint32, tag = "1")]
@@ -6392,7 +6395,7 @@ pub struct ShardIndex {
     pub verified_range: ::core::option::Option<HashRange>,
 }
 /// A request to a shard's leader about claims on the values of unique indexes.
-/// docs/internals/unique_indexes.md describes the protocol.
+/// node/machine/src/unique describes the protocol.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ClaimStep {
     #[prost(uint32, tag = "1")]
@@ -6424,7 +6427,7 @@ pub struct ClaimStepReply {
     pub standings: ::prost::alloc::vec::Vec<i32>,
 }
 /// A request to the leader of a shard that is the source or the target of a split or a merge.
-/// docs/internals/sharding.md describes the protocol. Without an action, the leader only reports its state.
+/// node/src/transfer describes the protocol. Without an action, the leader only reports its state.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Transfer {
     #[prost(uint32, tag = "1")]

@@ -345,6 +345,7 @@ fn id_from_wire(id: v1::TransactionId) -> TransactionId {
         began_ms: id.began_ms,
         read_only: id.read_only,
         escrow: id.escrow,
+        lane_doublings: id.lane_doublings.min(krita_node_machine::escrow::DOUBLINGS_MAX.into()) as u8,
     }
 }
 
@@ -357,5 +358,6 @@ pub fn id_to_wire(transaction: &TransactionId) -> v1::TransactionId {
         began_ms: transaction.began_ms,
         read_only: transaction.read_only,
         escrow: transaction.escrow,
+        lane_doublings: transaction.lane_doublings.into(),
     }
 }

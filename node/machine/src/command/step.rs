@@ -7,7 +7,7 @@
 //!               8 = freeze, 9 = prepare with ranges; since feature version 10: 10 = commit at a version,
 //!               11 = decide above a version, 12 = advance the clock; since feature version 11:
 //!               13 = refuse an add; since feature version 12: 20 = expire (see `sweep`); 30 to 35: see `history`;
-//!               40 to 45: see `index`; 60 and 61: see `patch`; since feature version 15: 70 to 80: see `transfer`;
+//!               40 to 47: see `index`; 60 and 61: see `patch`; since feature version 15: 70 to 80: see `transfer`;
 //!               90 and 91: see `receipt`; since feature version 16: 21 = checkpoint leases; 82: see `transfer`;
 //!               since feature version 17: 50 to 53: see `tags`; 62: see `parts`;
 //!               since feature version 18: 140 to 148: see `unique`; 150 and 151: see `transfer`; 110 = move jobs
@@ -37,7 +37,8 @@
 //!      0     8  deadline: the last log time at which it can be prepared or decided, in milliseconds
 //!      8     8  number: random
 //!     16     4  the coordinator shard; since feature version 11, bit 31 marks a read-only transaction;
-//!               since feature version 20, bit 30 marks one that uses escrow
+//!               since feature version 20, bit 30 marks one that uses escrow;
+//!               since feature version 21, bits 27 to 29 hold the doublings of its lanes
 //!     20     8  when the client's request began, in milliseconds since 1970
 //! ```
 
@@ -88,6 +89,9 @@ const READ_ONLY: u32 = 1 << 31;
 /// The bit that marks a transaction that uses escrow.
 const ESCROW: u32 = 1 << 30;
 
+/// The bits that hold [`TransactionId::lane_doublings`].
+const LANE_DOUBLINGS: u32 = 0b111 << 27;
+
 /// The length of an encoded [`TransactionId`].
 pub(crate) const TRANSACTION_BYTES: usize = 28;
 
@@ -107,6 +111,8 @@ pub struct TransactionId {
     /// True if the transaction's adds may share their keys with other adds; see [`crate::escrow`]. Such a transaction
     /// does not prepare on its coordinator.
     pub escrow: bool,
+    /// How often the number of [lanes](crate::escrow::Lane) is doubled for this transaction; below 8.
+    pub lane_doublings: u8,
 }
 
 impl TransactionId {
@@ -115,7 +121,8 @@ impl TransactionId {
         out.put_u64_le(self.deadline_ms);
         out.put_u64_le(self.number);
         let flags = if self.read_only { READ_ONLY } else { 0 } | if self.escrow { ESCROW } else { 0 };
-        out.put_u32_le(self.coordinator.0 | flags);
+        let doublings = u32::from(self.lane_doublings) << LANE_DOUBLINGS.trailing_zeros();
+        out.put_u32_le(self.coordinator.0 | flags | doublings);
         out.put_u64_le(self.began_ms);
     }
 
@@ -129,10 +136,11 @@ impl TransactionId {
         Ok(Self {
             deadline_ms,
             number,
-            coordinator: ShardNumber(coordinator & !(READ_ONLY | ESCROW)),
+            coordinator: ShardNumber(coordinator & !(READ_ONLY | ESCROW | LANE_DOUBLINGS)),
             began_ms,
             read_only,
             escrow: coordinator & ESCROW != 0,
+            lane_doublings: ((coordinator & LANE_DOUBLINGS) >> LANE_DOUBLINGS.trailing_zeros()) as u8,
         })
     }
 }

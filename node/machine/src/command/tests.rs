@@ -202,6 +202,7 @@ fn step_digest_counts_towards_the_entry_limit() {
         began_ms: 0,
         read_only: false,
         escrow: false,
+        lane_doublings: 0,
     };
     let of = |second: usize| {
         let second = Operation::put(key("b"), vec![0; second].into(), Condition::None);

@@ -122,8 +122,8 @@ pub enum UniqueStep {
 }
 
 impl Clearance {
-    /// The clearance of a transaction. No fence voids it: the transaction locks its keys before it claims their values,
-    /// and a locked key cannot be fenced.
+    /// The clearance for the keys that a transaction locks before it claims their values. No fence voids it, because a
+    /// locked key cannot be fenced.
     pub fn of_transaction(checked: IndexId) -> Self {
         Self { checked, since: u64::MAX, moves_values: false }
     }

@@ -20,8 +20,7 @@
 //! it. Until then, that reservation keeps the resolved version of watches below the held add, and delays snapshots.
 //!
 //! No two adds to a key have the same version. One coordinator never issues a version twice. It also issues only
-//! versions of its **lane**, which are those congruent to its shard number, and an add waits while another coordinator
-//! of its lane has a reservation on the key.
+//! versions of the transaction's [`Lane`], and an add waits while a reservation on its key has a colliding lane.
 //!
 //! # Bounds
 //!
@@ -49,22 +48,20 @@ use bytes::Bytes;
 use krita_engine::{Change, Deadline};
 use krita_proto::counter::{self, AddError, Addition};
 use krita_proto::routing::value_checksum;
-use krita_proto::sharding::ShardNumber;
 
 use crate::command::step::TransactionId;
 use crate::command::{Action, Operation};
 use crate::expiry::has_expired;
 
 mod encoding;
+mod lane;
 mod steps;
 #[cfg(test)]
 mod tests;
 
 pub(super) use encoding::SECTION_BYTES_MAX;
 
-/// The number of lanes. A decision skips to its lane, so a shard's versions keep pace with log time for up to about
-/// 31,000 such decisions per second.
-pub const LANES: u64 = 32;
+pub use lane::{DOUBLINGS_MAX, LANES, Lane};
 
 /// The most reserved and held adds of one key, and of one shard. One command may exceed the latter.
 const KEY_ADDS_MAX: usize = 4_096;
@@ -159,23 +156,21 @@ impl Escrow {
         self.accounts.contains_key(key)
     }
 
-    /// The verdict at this log time on an action of a transaction that `coordinator` decides. `None` unless the action
+    /// The verdict at this log time on an action of a transaction that commits in `lane`. `None` unless the action
     /// is an add and the key has an account.
     pub fn verdict<V>(
         &self,
         key: &[u8],
         action: &Action<V>,
-        coordinator: ShardNumber,
+        lane: Lane,
         log_time_ms: u64,
     ) -> Option<Verdict> {
         let Action::Add { addition, ttl_ms, .. } = action else { return None };
         let account = self.accounts.get(key)?;
         let may_set_ttl = ttl_ms.is_some() && account.stored.value.is_none();
         let is_full = self.is_full() || account.reserved.len() + account.held.len() >= KEY_ADDS_MAX;
-        let may_share_version = account.reserved.iter().any(|reservation| {
-            let other = reservation.transaction.coordinator;
-            other != coordinator && lane_of(other) == lane_of(coordinator)
-        });
+        let may_share_version =
+            account.reserved.iter().any(|it| lane.collides_with(Lane::of(&it.transaction)));
         if may_set_ttl || is_full || may_share_version || has_expired(account.stored.deadline, log_time_ms) {
             return Some(account.wait());
         }
@@ -302,13 +297,4 @@ impl Sum {
         let (key, value) = (self.key.clone(), self.value.clone());
         Change::Computed { key, value, checksum: self.checksum(), deadline: self.deadline }
     }
-}
-
-fn lane_of(coordinator: ShardNumber) -> u64 {
-    u64::from(coordinator.0) % LANES
-}
-
-/// The lowest version of the coordinator's lane that is not below `version`.
-fn in_lane(version: u64, coordinator: ShardNumber) -> u64 {
-    version + (LANES + lane_of(coordinator) - version % LANES) % LANES
 }

@@ -5,7 +5,7 @@ use std::slice;
 
 use krita_proto::counter::Addition;
 
-use super::{Escrow, Held, Reservation, Stored, Sum, Verdict, in_lane};
+use super::{Escrow, Held, Lane, Reservation, Stored, Sum, Verdict};
 use crate::command::step::{Decision, Step, TransactionId};
 use crate::command::{Action, Condition, Operation, WriteCommand};
 use crate::evaluate::{FoundKey, failed_at};
@@ -78,7 +78,7 @@ impl Machine {
         let operations = command.operations();
         let meets_account = operations.iter().any(|operation| self.escrow.has_account(&operation.key));
         if has_participants || meets_account {
-            self.clock.advance_to(in_lane(self.version(), transaction.coordinator));
+            self.clock.advance_to(Lane::of(&transaction).round_up(self.version()));
         }
         if !meets_account {
             return self.write(command, keys);
@@ -167,7 +167,7 @@ impl Machine {
         let (evaluation, mut evaluated) = (self.evaluation(version, now_ms), Evaluated::default());
         for (position, operation) in (0..).zip(operations) {
             let Operation { key, action, .. } = operation;
-            let (result, stored) = match self.escrow.verdict(key, action, transaction.coordinator, now_ms) {
+            let (result, stored) = match self.escrow.verdict(key, action, Lane::of(&transaction), now_ms) {
                 Some(Verdict::Admit) => (OperationOutcome { version, existed: false, sum: None }, None),
                 Some(Verdict::Reject(error)) => {
                     return Err(Outcome::AddFailed { operation: failed_at(position.into()), error });

@@ -1,6 +1,7 @@
 //! Adds in escrow on one shard, whose machine is restarted after every entry.
 
 use krita_proto::feature::Feature;
+use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -234,6 +235,23 @@ fn coordinators_of_one_lane_exclude_each_other() {
 }
 
 #[test]
+fn doubled_lanes_let_more_coordinators_share_a_key() {
+    let (mut shard, doubled) = (Shard::default(), |id| TransactionId { lane_doublings: 2, ..id });
+    let transactions = [id(1, 2), id(2, 34), id(3, 66)].map(doubled);
+    for transaction in transactions {
+        shard.reserve(transaction, [add("a", 1)]);
+        let step = Step::Decide { transaction, others: vec![ShardNumber(3)], above: 1 };
+        assert_eq!(
+            Shard::default().step(Vec::new(), step).version % 128,
+            u64::from(transaction.coordinator.0)
+        );
+    }
+    for colliding in [id(4, 98), doubled(id(5, 130))] {
+        assert_eq!(shard.prepare(colliding, add("a", 1)), Outcome::Locked(transactions[0]));
+    }
+}
+
+#[test]
 fn coordinators_with_equal_clocks_commit_at_different_versions() {
     let versions = [1, 2].map(|coordinator| {
         let step = Step::Decide { transaction: id(1, coordinator), others: vec![ShardNumber(3)], above: 1 };
@@ -247,7 +265,7 @@ fn coordinator_holds_its_add_once_and_applies_its_other_writes() {
     let mut shard = Shard::default();
     let prepared = shard.reserve(id(1, 2), [add("a", 1)]);
     let request = RequestId { session: 5, sequence: 1, lowest_unacknowledged: 1, register_until_ms: NOW + 1 };
-    let earlier = in_lane(prepared + 1, ShardNumber(2));
+    let earlier = Lane::any_of(ShardNumber(2)).round_up(prepared + 1);
     let [first, retry] = [2, 3].map(|number| {
         let operations = vec![add("a", 10), add("b", 7)];
         shard.apply(WriteCommand::of_step(NOW + 1, request, operations, decide(id(number, HERE))).unwrap())
@@ -306,10 +324,13 @@ fn adds_behind_a_transaction_in_doubt_are_limited() {
     let stored = Stored { value: None, deadline: Deadline::NONE };
     escrow.reserve(b"a", Some(stored), Reservation { transaction, version: 1, addition, position: 0 });
     for version in 2..=KEY_ADDS_MAX as u64 {
-        assert_eq!(escrow.verdict(b"a", &operations[0].action, ShardNumber(HERE), NOW), Some(Verdict::Admit));
+        assert_eq!(
+            escrow.verdict(b"a", &operations[0].action, Lane::any_of(ShardNumber(HERE)), NOW),
+            Some(Verdict::Admit)
+        );
         escrow.hold(b"a", Held { version, transaction: version, delta: 1, position: 0 });
     }
-    let verdict = escrow.verdict(b"a", &operations[0].action, ShardNumber(HERE), NOW);
+    let verdict = escrow.verdict(b"a", &operations[0].action, Lane::any_of(ShardNumber(HERE)), NOW);
     assert_eq!(verdict, Some(Verdict::Wait(transaction)));
     assert_eq!(escrow.finish(&transaction, &operations, None).len(), KEY_ADDS_MAX - 1);
     assert_eq!(escrow, Escrow::default());
@@ -404,7 +425,7 @@ impl Model {
                 };
                 let (transaction, adds) = (prepared.transaction, prepared.adds);
                 let clock = self.clocks.entry(transaction.coordinator).or_default();
-                let version = in_lane(prepared.version.max(*clock) + 1 + advance, transaction.coordinator);
+                let version = Lane::of(&transaction).round_up(prepared.version.max(*clock) + 1 + advance);
                 (*clock, prepared.decision) = (version, Decision::Commit { version });
                 self.commit(transaction.number, adds, version);
             }

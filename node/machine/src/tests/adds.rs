@@ -13,6 +13,7 @@ const TRANSACTION: TransactionId = TransactionId {
     began_ms: NOW,
     read_only: false,
     escrow: false,
+    lane_doublings: 0,
 };
 
 fn add(key: &'static str, delta: i64, at_least: Option<i64>) -> Operation {

@@ -95,6 +95,7 @@ fn transaction(number: u64) -> TransactionId {
         began_ms: NOW,
         read_only: false,
         escrow: false,
+        lane_doublings: 0,
     }
 }
 
@@ -373,6 +374,7 @@ fn number_of_remembered_aborts_is_limited() {
             began_ms: NOW,
             read_only: false,
             escrow: false,
+            lane_doublings: 0,
         };
         assert!(!transactions.finish(transaction, NOW));
     }

@@ -25,6 +25,7 @@ const TRANSACTION: TransactionId = TransactionId {
     began_ms: NOW_MS,
     read_only: false,
     escrow: false,
+    lane_doublings: 0,
 };
 
 /// A machine with a model of its store.

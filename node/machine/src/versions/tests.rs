@@ -91,6 +91,7 @@ const TRANSACTION: TransactionId = TransactionId {
     began_ms: NOW,
     read_only: false,
     escrow: false,
+    lane_doublings: 0,
 };
 
 fn put() -> Vec<Operation> {

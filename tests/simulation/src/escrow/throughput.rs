@@ -8,18 +8,21 @@ use std::time::Duration;
 use bytes::Bytes;
 use krita_proto::counter::Addition;
 use krita_proto::v1;
+use krita_proto::v1::cluster_change::Change;
 use krita_proto::v1::operation::Operation as Wire;
 use krita_runtime::sim::{Random, Simulation};
 use krita_tests::data::key_on;
-use kritaclient::RetryPolicy;
 use kritaclient::core::call::CallKind;
 use kritaclient::core::message::Request;
+use kritaclient::json::declare_index;
+use kritaclient::{Path, RetryPolicy};
 
 use crate::client::{ClientOptions, Lane, Shared};
 use crate::cluster::{CLUSTER_NAME, Cluster};
 use crate::cost::steady_world;
 use crate::plan::Plan;
-use crate::scenario::client::wrap;
+use crate::scenario::client::{put, wrap};
+use crate::sharding::send;
 
 const SEED: u64 = 1;
 const SHARDS: u32 = 3;
@@ -36,6 +39,8 @@ pub enum Load {
     Hot,
     /// Like [`Self::Hot`], while one more client reads the fee account without a pause.
     HotWithReader,
+    /// Like [`Self::Hot`], and each payment stores an order with a new value in a unique index.
+    HotWithOrders,
 }
 
 /// The requests that have completed.
@@ -75,6 +80,15 @@ pub fn run<const N: usize>(loads: [Load; N]) -> [Completed; N] {
     let shared = Shared::new(&simulation.runtime(host));
     let lane = || Lane::new(simulation.runtime(host), simulation.random(), options.clone(), shared.clone());
     loads.map(|load| {
+        if load == Load::HotWithOrders {
+            let (mut lane, field) = (lane(), Path::new(["id"]).expect("the name is valid"));
+            let index =
+                v1::MetaIndex { name: "id".into(), prefix: "order/".into(), ..declare_index(&[field], true) };
+            assert!(
+                simulation.block_on(host, async move |_| send(&mut lane, Change::CreateIndex(index)).await)
+            );
+            simulation.run_for(Duration::from_secs(5));
+        }
         let stage = Rc::new(Stage { load, completed: Cell::default(), is_over: Cell::new(false) });
         for client in 0..CLIENTS {
             let (stage, lane) = (stage.clone(), lane());
@@ -108,8 +122,16 @@ impl Stage {
         let payer = key_on("payer", 1, SHARDS, client);
         let merchant = key_on("merchant", 2, SHARDS, payee);
         let operations = wrap([add(payer, -10), add(merchant, 9), add(fees(payee), 1)]);
-        for shard in (1..=SHARDS).cycle().skip(client).take_while(|_| !self.is_over.get()) {
-            let payment = v1::Transact { shard, operations: operations.clone(), ..Default::default() };
+        for (number, shard) in
+            (1..=SHARDS).cycle().enumerate().skip(client).take_while(|_| !self.is_over.get())
+        {
+            let mut payment = v1::Transact { shard, operations: operations.clone(), ..Default::default() };
+            if self.load == Load::HotWithOrders {
+                let id = number * CLIENTS + client;
+                let order =
+                    put(&format!("order/{id}").into(), format!(r#"{{"id":{id}}}"#).into(), None, None);
+                payment.operations.extend(wrap([order]));
+            }
             let kind = CallKind::Write { condition_is_remembered: true };
             lane.run(kind, shard, Request::Transact(payment)).await.expect("the payment commits");
             self.completed.update(|done| Completed { payments: done.payments + 1, ..done });

@@ -17,7 +17,7 @@ use crate::money::Bank;
 use crate::scenario::Harness;
 use crate::trace::{self, EventLog};
 use crate::{Counts, Run, Variant, queries};
-pub(crate) use resharder::{Resharder, owning_shards, read_state, set};
+pub(crate) use resharder::{Resharder, owning_shards, read_state, send, set};
 
 /// Runs one seed. `shown`: the nodes' logs go to standard error, filtered by `RUST_LOG`.
 ///

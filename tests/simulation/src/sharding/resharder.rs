@@ -247,7 +247,7 @@ pub(crate) async fn set(lane: &mut Lane, setting: Setting, value: u64) {
 }
 
 /// Returns whether the change was acknowledged.
-pub(super) async fn send(lane: &mut Lane, change: Change) -> bool {
+pub(crate) async fn send(lane: &mut Lane, change: Change) -> bool {
     let request = Request::ClusterChange(v1::ClusterChange { change: Some(change.clone()), timeout_ms: 0 });
     let error = lane.run(CallKind::Read, 1, request).await.err();
     tracing::info!(?change, error = error.as_ref().map(ToString::to_string), "resharder");

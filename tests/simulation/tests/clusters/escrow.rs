@@ -29,3 +29,9 @@ fn payments_to_hot_accounts_run_in_parallel_and_starve_no_reader() {
     assert!(distinct.payments >= 100 && 10 * hot.payments >= 9 * distinct.payments, "{counts}");
     assert!(with_reader.reads >= 20 && 2 * with_reader.payments >= distinct.payments, "{counts}");
 }
+
+#[test]
+fn unique_index_adds_one_round_to_hot_payments() {
+    let [plain, unique] = throughput::run([Load::Hot, Load::HotWithOrders]).map(|done| done.payments);
+    assert!((plain / 2..plain * 9 / 10).contains(&unique), "{unique} instead of {plain}");
+}

@@ -116,7 +116,12 @@ impl Client {
 
     /// A transaction that checks that a range is empty.
     async fn lock_range(&self, timeout_ms: u32) -> Result<v1::TransactReply, ErrorCode> {
-        let range = v1::OperationCheckRange { start: "x".into(), end: "y".into(), ..Default::default() };
+        self.lock_prefix("", timeout_ms).await
+    }
+
+    async fn lock_prefix(&self, prefix: &str, timeout_ms: u32) -> Result<v1::TransactReply, ErrorCode> {
+        let [start, end] = ["x", "y"].map(|suffix| format!("{prefix}{suffix}").into());
+        let range = v1::OperationCheckRange { start, end, ..Default::default() };
         let operation = v1::Operation { operation: Some(v1::operation::Operation::CheckRange(range)) };
         self.call(v1::Transact { shard: 1, operations: vec![operation], timeout_ms, ..Default::default() })
             .await
@@ -273,6 +278,16 @@ fn token_cannot_exceed_its_share_of_range_transactions_while_another_is_active()
         let (rejected, others) = join(range_transactions_rejected(&app), others).await;
         assert!((41..60).contains(&rejected), "{rejected}");
         assert!(others.iter().all(Result::is_ok), "{others:?}");
+    });
+}
+
+#[test]
+fn ranges_inside_a_tag_are_not_paced() {
+    with_cluster(3, 2, async |runtime| {
+        let (app, other) = (tenant(&runtime, "app").await, tenant(&runtime, "other").await);
+        other[0].lock_range(0).await.unwrap();
+        let outcomes = join_all((0..60).map(|number| app[number % 3].lock_prefix("{a}", 200))).await;
+        assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
     });
 }
 

@@ -18,6 +18,7 @@ const TRANSACTION: TransactionId = TransactionId {
     began_ms: 0,
     read_only: false,
     escrow: false,
+    lane_doublings: 0,
 };
 
 fn halves(range: HashRange) -> (HashRange, HashRange) {
