@@ -14,6 +14,7 @@ use crate::document::{find_fields, visit_matches};
 use crate::error::check_limit;
 use crate::identity::{Identities, identities};
 use crate::scalar::Value;
+use crate::time::{Spelling, is_respelled};
 use crate::{
     Error, Filter, INDEX_ELEMENTS_MAX, INDEX_FIELDS_MAX, Path, TERM_BYTES_MAX, Term, TermKind, TermRange,
 };
@@ -116,18 +117,28 @@ impl IndexFields {
     ///
     /// An index stores [`Self::stored_terms`], which a reader of its entries must use instead.
     pub fn terms(&self, value: &[u8]) -> Vec<Vec<u8>> {
-        self.terms_up_to(value, INDEX_ELEMENTS_MAX)
+        self.terms_up_to(value, INDEX_ELEMENTS_MAX, &mut Spelling::Any)
     }
 
     /// Returns the terms under which an index lists a key. They are those of [`Self::terms`], but overflow too if they
     /// would take more than 64 KiB with a copy of the key each. This bounds what a small put makes every replica write.
     pub fn stored_terms(&self, key: &[u8], value: &[u8]) -> Vec<Vec<u8>> {
-        let terms = self.terms(value);
-        let bytes: usize = terms.iter().map(|term| term.len() + key.len()).sum();
-        if bytes > STORED_BYTES_MAX { self.terms_up_to(value, 0) } else { terms }
+        self.stored_terms_with_spelling(key, value, &mut Spelling::Any)
     }
 
-    fn terms_up_to(&self, value: &[u8], elements_max: usize) -> Vec<Vec<u8>> {
+    /// Like [`Self::stored_terms`]. It sets `spelling` to `Any` if one of the terms is a time that is not in UTC.
+    pub fn stored_terms_with_spelling(
+        &self,
+        key: &[u8],
+        value: &[u8],
+        spelling: &mut Spelling,
+    ) -> Vec<Vec<u8>> {
+        let terms = self.terms_up_to(value, INDEX_ELEMENTS_MAX, spelling);
+        let bytes: usize = terms.iter().map(|term| term.len() + key.len()).sum();
+        if bytes > STORED_BYTES_MAX { self.terms_up_to(value, 0, spelling) } else { terms }
+    }
+
+    fn terms_up_to(&self, value: &[u8], elements_max: usize, spelling: &mut Spelling) -> Vec<Vec<u8>> {
         let mut found = [None; INDEX_FIELDS_MAX];
         if find_fields(value, &self.stems, &mut found[..self.stems.len()]).is_none() {
             return Vec::new();
@@ -135,7 +146,8 @@ impl IndexFields {
         let mut compounds = vec![Vec::new()];
         for (position, path) in self.paths.iter().enumerate() {
             let stem = found[path.stem_position(&self.stems)];
-            let mut terms = stem.map(|stem| self.field_terms(path, stem, elements_max)).unwrap_or_default();
+            let mut terms =
+                stem.map(|stem| self.field_terms(path, stem, elements_max, spelling)).unwrap_or_default();
             if terms.is_empty() && position > 0 {
                 terms.push(vec![MISSING]);
             }
@@ -174,6 +186,16 @@ impl IndexFields {
     /// Returns how a query can read the index, or `None` if the index may lack some of its matches. A query with
     /// `order_by` matches only values that have a term for that field.
     pub fn access(&self, filter: Option<&Filter>, order_by: Option<&Path>) -> Option<Access> {
+        self.access_with_spelling(filter, order_by, Spelling::Any)
+    }
+
+    /// Like [`Self::access`], for an index whose times have this spelling.
+    pub fn access_with_spelling(
+        &self,
+        filter: Option<&Filter>,
+        order_by: Option<&Path>,
+        spelling: Spelling,
+    ) -> Option<Access> {
         let order_by = order_by.filter(|path| !path.has_elements());
         // The ranges are all concatenations of a prefix and a range of `last`, the first field that is not fixed.
         let mut prefixes = vec![Vec::new()];
@@ -182,7 +204,7 @@ impl IndexFields {
         let mut counts = Vec::new();
         let mut is_last_restricted = false;
         for path in &self.paths {
-            let of_filter = filter.and_then(|filter| filter.ranges_of(path, self.kind));
+            let of_filter = filter.and_then(|filter| filter.ranges_of(path, self.kind, spelling));
             let of_filter =
                 of_filter.filter(|it| prefixes.len() == 1 || prefixes.len() * it.len() <= RANGES_MAX);
             let Some(mut ranges) = of_filter else {
@@ -234,8 +256,20 @@ impl IndexFields {
     }
 
     /// Returns the sorted, distinct terms of one field, given the text of its stem.
-    fn field_terms(&self, path: &Path, stem: &str, elements_max: usize) -> Vec<Vec<u8>> {
-        let term = |text: &str| Value::of_field(text).map(|value| self.kind.encode(&value).into_bytes());
+    fn field_terms(
+        &self,
+        path: &Path,
+        stem: &str,
+        elements_max: usize,
+        spelling: &mut Spelling,
+    ) -> Vec<Vec<u8>> {
+        let mut term = |text: &str| {
+            let value = Value::of_field(text)?;
+            if *spelling == Spelling::Utc && matches!(&value, Value::String(text) if is_respelled(text)) {
+                *spelling = Spelling::Any;
+            }
+            Some(self.kind.encode(&value).into_bytes())
+        };
         if !path.has_elements() {
             return Vec::from_iter(term(stem));
         }

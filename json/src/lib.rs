@@ -55,3 +55,4 @@ pub use path::Path;
 pub use projection::Projection;
 pub use scalar::Scalar;
 pub use term::{TERM_BYTES_MAX, Term, TermKind, TermRange, order_term, term_of};
+pub use time::Spelling;

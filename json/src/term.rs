@@ -194,6 +194,15 @@ impl TermRange {
         Self { start: encode_string_prefix(&first.spelling()), end }
     }
 
+    /// Widens a range of strings, so that only their first `length` bytes decide whether it contains them.
+    pub(crate) fn truncated(mut self, length: usize) -> Self {
+        self.start.truncate(1 + length);
+        if self.end.len() > 1 + length {
+            self.end = prefix_end(&self.end[..=length]).into();
+        }
+        self
+    }
+
     /// The range of the compound terms that consist of `prefix`, a term in this range, and any further terms.
     pub(crate) fn after(&self, prefix: &[u8]) -> Self {
         Self { start: [prefix, &self.start].concat(), end: [prefix, &self.end].concat() }

@@ -10,6 +10,24 @@
 
 const MINUTES_PER_DAY: i32 = 24 * 60;
 
+/// The length of a time up to its whole seconds.
+pub(crate) const SECONDS_BYTES: usize = 19;
+
+/// What is known about the spelling of some times.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Spelling {
+    /// Each has a `T` and an offset of zero, so its text sorts like its instant, up to the whole second.
+    Utc,
+    /// Some may have another offset or separator.
+    Any,
+}
+
+/// Whether `text` is a time that is not [`Spelling::Utc`].
+pub(crate) fn is_respelled(text: &[u8]) -> bool {
+    let is_utc = matches!(text, [.., b'Z' | b'z'] | [.., b'0', b'0', b':', b'0', b'0']);
+    !(is_utc && text.get(10) == Some(&b'T')) && canonical(text).is_some()
+}
+
 /// Returns the canonical spelling of `text`, or `None` if it is not a time.
 pub(crate) fn canonical(text: &[u8]) -> Option<Vec<u8>> {
     let (head, rest) = text.split_at_checked(19)?;

@@ -1,12 +1,20 @@
 //! Computes the index ranges that contain all matches of a filter.
 //!
 //! A time's text and its canonical spelling start with dates that are at most a day apart. So where a condition
-//! compares one of them and the index holds the other, the range grows by a day at each end.
+//! compares one of them and the index holds the other, the range grows by a day at each end. If all stored times are
+//! spelled in UTC, it grows only to whole seconds.
 
 use super::{Comparison, Filter, Junction, Node, Predicate};
 use crate::scalar::Value;
-use crate::time::Date;
+use crate::time::{Date, SECONDS_BYTES, Spelling};
 use crate::{Path, Scalar, Term, TermKind, TermRange};
+
+/// How an index encodes times, and how its values spell them.
+#[derive(Clone, Copy)]
+struct Times {
+    kind: TermKind,
+    spelling: Spelling,
+}
 
 impl Filter {
     /// Returns sorted, disjoint ranges such that every matching value has a text term for `path` in one of them. Other
@@ -14,22 +22,27 @@ impl Filter {
     ///
     /// Returns `None` if the filter does not restrict the field to scalars, so that an index on it would miss matches.
     pub fn term_ranges(&self, path: &Path) -> Option<Vec<TermRange>> {
-        self.ranges_of(path, TermKind::Text)
+        self.ranges_of(path, TermKind::Text, Spelling::Any)
     }
 
     /// Like [`Filter::term_ranges`], for either kind of term.
-    pub(crate) fn ranges_of(&self, path: &Path, kind: TermKind) -> Option<Vec<TermRange>> {
-        of_node(&self.root, path, kind)
+    pub(crate) fn ranges_of(
+        &self,
+        path: &Path,
+        kind: TermKind,
+        spelling: Spelling,
+    ) -> Option<Vec<TermRange>> {
+        of_node(&self.root, path, Times { kind, spelling })
     }
 }
 
-fn of_node(node: &Node, indexed: &Path, kind: TermKind) -> Option<Vec<TermRange>> {
+fn of_node(node: &Node, indexed: &Path, times: Times) -> Option<Vec<TermRange>> {
     match node {
-        Node::Condition(path, predicate) if path == indexed => of_predicate(predicate, kind).map(normalize),
+        Node::Condition(path, predicate) if path == indexed => of_predicate(predicate, times).map(normalize),
         // A negation can hold for a value that lacks the field, and therefore has no term.
         Node::Condition(..) | Node::Not(_) => None,
         Node::List(Junction::And, nodes) => {
-            let operands = nodes.iter().filter_map(|node| of_node(node, indexed, kind));
+            let operands = nodes.iter().filter_map(|node| of_node(node, indexed, times));
             if indexed.has_elements() {
                 // Each operand may hold for another element, so no element need be in the intersection.
                 operands.min_by_key(|ranges| (!ranges.iter().all(TermRange::is_single_term), ranges.len()))
@@ -38,31 +51,31 @@ fn of_node(node: &Node, indexed: &Path, kind: TermKind) -> Option<Vec<TermRange>
             }
         }
         Node::List(Junction::Or, nodes) => {
-            let ranges: Option<Vec<_>> = nodes.iter().map(|node| of_node(node, indexed, kind)).collect();
+            let ranges: Option<Vec<_>> = nodes.iter().map(|node| of_node(node, indexed, times)).collect();
             Some(normalize(ranges?.concat()))
         }
     }
 }
 
-fn of_predicate(predicate: &Predicate, kind: TermKind) -> Option<Vec<TermRange>> {
+fn of_predicate(predicate: &Predicate, times: Times) -> Option<Vec<TermRange>> {
     match predicate {
-        Predicate::Compare(comparison, constant) => of_constant(*comparison, constant, kind),
+        Predicate::Compare(comparison, constant) => of_constant(*comparison, constant, times),
         Predicate::OneOf(constants) => {
             let ranges: Option<Vec<_>> =
-                constants.iter().map(|constant| of_constant(Comparison::Equal, constant, kind)).collect();
+                constants.iter().map(|constant| of_constant(Comparison::Equal, constant, times)).collect();
             Some(ranges?.concat())
         }
-        Predicate::StartsWith(prefix) => Some(of_text_range(TermRange::of_string_prefix(prefix), kind)),
+        Predicate::StartsWith(prefix) => Some(of_text_range(TermRange::of_string_prefix(prefix), times)),
         // `exists` also matches arrays and objects, which have no term.
         Predicate::Exists => None,
     }
 }
 
-fn of_constant(comparison: Comparison, constant: &Scalar, kind: TermKind) -> Option<Vec<TermRange>> {
+fn of_constant(comparison: Comparison, constant: &Scalar, times: Times) -> Option<Vec<TermRange>> {
     let value = constant.value();
     if constant.is_time() {
         let range = of_comparison(comparison, &value)?;
-        return Some(match kind {
+        return Some(match times.kind {
             TermKind::Instant => {
                 intersect(&[range], &[TermRange::of_dates(Date::BEFORE_FIRST, Date::AFTER_LAST)])
             }
@@ -74,18 +87,21 @@ fn of_constant(comparison: Comparison, constant: &Scalar, kind: TermKind) -> Opt
         });
     }
     if comparison == Comparison::Equal {
-        return Some(vec![TermRange::single(kind.encode(&value))]);
+        return Some(vec![TermRange::single(times.kind.encode(&value))]);
     }
-    Some(of_text_range(of_comparison(comparison, &value)?, kind))
+    Some(of_text_range(of_comparison(comparison, &value)?, times))
 }
 
 /// Returns the ranges with the terms of all values whose text term is in `range`.
-fn of_text_range(range: TermRange, kind: TermKind) -> Vec<TermRange> {
-    let times = match kind {
+fn of_text_range(range: TermRange, times: Times) -> Vec<TermRange> {
+    let dates = match times.kind {
         TermKind::Text => None,
         TermKind::Instant => Some(dates_in(&range)).filter(|(first, after)| first < after),
     };
-    let widened = times.map(|(first, after)| TermRange::of_dates(first.previous(), after));
+    let widened = dates.map(|(first, after)| match times.spelling {
+        Spelling::Utc => range.clone().truncated(SECONDS_BYTES),
+        Spelling::Any => TermRange::of_dates(first.previous(), after),
+    });
     [range].into_iter().chain(widened).collect()
 }
 

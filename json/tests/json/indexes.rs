@@ -1,7 +1,7 @@
 //! Compound terms, and that the ranges of an index contain every match, in the promised order.
 
 use krita_json::{
-    Field, Filter, INDEX_ELEMENTS_MAX, IndexFields, Path, RangeOrder, Scalar, TermKind, order_term,
+    Field, Filter, INDEX_ELEMENTS_MAX, IndexFields, Path, RangeOrder, Scalar, Spelling, TermKind, order_term,
 };
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -68,6 +68,16 @@ fn access_reports_fixed_fields_and_order() {
         let found = access.map(|it| (it.ranges.len(), it.fixed, it.order, it.sequential));
         assert_eq!(found, expected, "{text}");
     }
+}
+
+#[test]
+fn text_range_over_utc_times_grows_only_to_whole_seconds() {
+    let (index, filter) =
+        (index("a"), filter(r#"a >= "2026-03-01T09:00:10Z" and a < "2026-03-01T09:00:20Z""#));
+    let access = index.access_with_spelling(Some(&filter), None, Spelling::Utc).unwrap();
+    let terms = |second| index.terms(format!(r#"{{"a":"2026-03-01T09:00:{second}Z"}}"#).as_bytes());
+    let is_read = ["09.9", "10", "20.5", "21"].map(|second| access.first_term(&terms(second)).is_some());
+    assert_eq!(is_read, [false, true, true, false]);
 }
 
 #[test]
@@ -144,6 +154,18 @@ proptest! {
     }
 
     #[test]
+    fn ranges_for_the_reported_spelling_find_every_match(filter in condition(&["a"]), texts in vec(near_time(), 60)) {
+        let index = index("a");
+        let texts = texts.iter().flat_map(|text| [text.clone(), text.replace(['t', ' '], "T")]);
+        for value in texts.map(|text| format!(r#"{{"a":"{text}"}}"#)).filter(|value| filter.matches(value.as_bytes())) {
+            let mut spelling = Spelling::Utc;
+            let terms = index.stored_terms_with_spelling(b"", value.as_bytes(), &mut spelling);
+            let access = index.access_with_spelling(Some(&filter), None, spelling).unwrap();
+            prop_assert!(access.first_term(&terms).is_some(), "{spelling:?} {value}");
+        }
+    }
+
+#[test]
     fn compound_ranges_find_every_match_in_the_promised_order(
         fields in select(&["a,b", "c[]", "a,c[]", "c[],b", "a,b,c[]"][..]),
         conditions in vec(condition(&["a", "a", "b", "c[]", "c[]"]), 1..4),

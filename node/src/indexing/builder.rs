@@ -29,9 +29,10 @@ pub(super) async fn build<R: Runtime>(worker: &Worker<R>, id: IndexId) -> Result
     let keys = page.items.len() as u32;
     let work = page.items.iter().map(|entries| entries.len().div_ceil(2).max(1) as u64).sum();
     let cost = KEY_RATE.cost(work).max(BYTE_RATE.cost(view.bytes_read()));
+    let spelling = if view.has_other_spelling() { krita_json::Spelling::Any } else { index.spelling };
     drop(view);
     let (next, entries) = (page.next.unwrap_or_default(), page.items.into_iter().flatten().collect());
-    worker.commit(IndexStep::Build(BuildBatch { id, from, next, keys, entries })).await?;
+    worker.commit(IndexStep::Build(BuildBatch { id, from, next, keys, entries, spelling })).await?;
     worker.indexer.metrics.indexes.count_built(keys.into());
     worker.pace_bulk(cost).await;
     Ok(())

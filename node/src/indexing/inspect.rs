@@ -139,7 +139,7 @@ async fn verify_page<R: Runtime>(
 /// Estimates a build's progress by comparing the indexed keys with the remaining ones. The estimate thus ends at 100 %
 /// whatever the size of the prefix and the distribution of its keys.
 fn progress_of<R: Runtime>(replica: &Replica<R>, index: &ShardIndex) -> v1::ShardIndex {
-    let ShardIndex { definition, keys_built, phase } = index;
+    let ShardIndex { definition, keys_built, phase, .. } = index;
     let (ready, per_mille) = match phase {
         Phase::Ready { .. } => (true, 1_000),
         Phase::Building { next } => {

@@ -101,6 +101,7 @@ impl<R: Runtime> Indexer<R> {
             is_disk_full: self.disk_space.rejection_of_values(replica).is_some(),
             may_sweep: self.sweep_limiter.delay(now).is_zero(),
             may_hand_over: self.meta.feature() >= Feature::CheckpointCleaning.version(),
+            tracks_spelling: self.meta.feature() >= Feature::UtcIndexes.version(),
         };
         plan::jobs(catalog, indexes, cleaning, conditions)
     }

@@ -35,6 +35,8 @@ pub(super) struct Conditions {
     pub(super) may_sweep: bool,
     /// True if every replica can remove stale entries in its checkpoints.
     pub(super) may_hand_over: bool,
+    /// True if every replica can apply [`IndexStep::AddUtc`].
+    pub(super) tracks_spelling: bool,
 }
 
 /// The jobs of one round, at most one of each kind, so that none starves another.
@@ -42,7 +44,7 @@ pub(super) fn jobs<R: Runtime>(
     catalog: &IndexCatalog,
     indexes: &Indexes,
     cleaning: &Cleaning<R>,
-    Conditions { now, is_disk_full, may_sweep, may_hand_over }: Conditions,
+    Conditions { now, is_disk_full, may_sweep, may_hand_over, tracks_spelling }: Conditions,
 ) -> Vec<Job> {
     // A checkpoint finds only the stale entries of its own writes, so the leader must finish its window and its sweep.
     // Under load it would never be finished, so it first leaves the new writes to checkpoints.
@@ -54,8 +56,12 @@ pub(super) fn jobs<R: Runtime>(
             return vec![Job::Propose(IndexStep::Cleaned(CLEANING_ENDS))];
         }
     }
-    if let Some(step) = reconcile(catalog, indexes) {
-        return vec![Job::Propose(step)];
+    match reconcile(catalog, indexes) {
+        Some(IndexStep::Add(index)) if tracks_spelling => {
+            return vec![Job::Propose(IndexStep::AddUtc(index))];
+        }
+        Some(step) => return vec![Job::Propose(step)],
+        None => {}
     }
     let building = indexes.live().iter().find(|index| index.is_building());
     let is_idle = cleaning.idle_since(indexes).is_some_and(|since| now >= since + IDLE);

@@ -58,6 +58,7 @@ pub(super) struct IndexedView<R: Runtime> {
     placement: KeyPlacement,
     reading: Rc<Budget>,
     bytes_read: Cell<u64>,
+    has_other_spelling: Cell<bool>,
 }
 
 impl<R: Runtime> IndexedView<R> {
@@ -70,7 +71,15 @@ impl<R: Runtime> IndexedView<R> {
         let keys = source.store.pinned(source.shard).map_err(failure)?;
         let (indexes, reading) = (indexes.shared().clone(), reading.clone());
         let placement = source.owned.placement();
-        Ok(Self { source, keys, indexes, placement, reading, bytes_read: Cell::new(0) })
+        Ok(Self {
+            source,
+            keys,
+            indexes,
+            placement,
+            reading,
+            bytes_read: Cell::new(0),
+            has_other_spelling: Cell::new(false),
+        })
     }
 
     /// Combines the indexes of this view with the keys of an earlier view.
@@ -92,6 +101,11 @@ impl<R: Runtime> IndexedView<R> {
     /// Releases the view.
     pub(super) fn into_source(self) -> Rc<ReadSource<R>> {
         self.source
+    }
+
+    /// Whether a value that was read contradicts the [spelling](ShardIndex::spelling) of an index.
+    pub(super) fn has_other_spelling(&self) -> bool {
+        self.has_other_spelling.get()
     }
 
     pub(super) fn log_index(&self) -> u64 {
@@ -196,7 +210,8 @@ impl<R: Runtime> IndexedView<R> {
         let _memory = self.reading.take(slot.value_length()).await;
         let value = self.source.value(key, slot).await?;
         self.bytes_read.update(|bytes| bytes + slot.value_length());
-        Ok(self.indexes.entries_of(self.placement, key, &value).into())
+        let record = |_| self.has_other_spelling.set(true);
+        Ok(self.indexes.entries_with_spelling(self.placement, key, &value, record).into())
     }
 }
 

@@ -61,8 +61,8 @@ struct Request {
     query: Query,
     snapshot_id: Option<u64>,
     /// The indexes that the shards may use. Each has its ranges once a replica has supplied its definition, since this
-    /// core's metadata may lag behind.
-    indexes: Vec<(IndexId, OnceCell<Option<IndexRead>>)>,
+    /// core's metadata may lag behind. The ranges depend on the spelling of the shard's times.
+    indexes: Vec<(IndexId, [OnceCell<Option<IndexRead>>; 2])>,
     first_is_named: bool,
     rules: Rules,
     sort_bytes_max: usize,
@@ -135,7 +135,7 @@ impl<R: Runtime> QueryService<R> {
                 .index_ids
                 .iter()
                 .take(INDEXES_MAX)
-                .map(|id| (IndexId(*id), OnceCell::new()))
+                .map(|id| (IndexId(*id), Default::default()))
                 .collect(),
             first_is_named: plan.first_is_named,
             rules: Rules { terms, is_confined: plan.confined },
@@ -313,8 +313,9 @@ impl<R: Runtime> QueryService<R> {
                 let indexes = replica.machine().data()?.indexes();
                 let ready = request.indexes.iter().enumerate().filter_map(|(rank, (id, read))| {
                     let index = indexes.get(*id).filter(|_| indexes.is_ready_at(*id, log_index))?;
+                    let plan = || IndexRead::with_spelling(query, &index.definition, index.spelling);
                     Some(ReadyIndex {
-                        read: read.get_or_init(|| IndexRead::new(query, &index.definition)).as_ref()?,
+                        read: read[index.spelling as usize].get_or_init(plan).as_ref()?,
                         prefix: entry_prefix_for(*id, view.placement(), &query.range),
                         is_named: request.first_is_named && rank == 0,
                     })

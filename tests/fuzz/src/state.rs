@@ -79,6 +79,7 @@ const TRANSACTION: TransactionId = TransactionId {
     began_ms: 1_000,
     read_only: false,
     escrow: false,
+    lane_doublings: 0,
 };
 
 /// Example commands: writes, and each step of a transaction.
@@ -231,6 +232,7 @@ fn index_steps() -> [IndexStep; 8] {
         next: Bytes::new(),
         keys: 1,
         entries: entries.clone(),
+        spelling: krita_json::Spelling::Any,
     };
     [
         IndexStep::Add(index(1)),

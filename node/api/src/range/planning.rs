@@ -3,7 +3,7 @@
 
 use std::cmp::Reverse;
 
-use krita_json::{Access, IndexFields, Path, RangeOrder, TermKind};
+use krita_json::{Access, IndexFields, Path, RangeOrder, Spelling, TermKind};
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::indexes::{Definition, IndexId};
@@ -58,11 +58,17 @@ pub struct IndexRead {
 impl IndexRead {
     /// Returns `None` if the index may lack some of the query's matches.
     pub fn new(query: &Query, index: &Definition) -> Option<Self> {
+        Self::with_spelling(query, index, Spelling::Any)
+    }
+
+    /// Like [`Self::new`], on a shard that knows how the index's times are spelled.
+    pub fn with_spelling(query: &Query, index: &Definition, spelling: Spelling) -> Option<Self> {
         let keys = index.keys();
         if !query.range.is_empty() && query.range.intersection(&keys).as_ref() != Some(&query.range) {
             return None;
         }
-        let access = index.fields.access(query.filter.as_ref(), query.order_by.as_ref())?;
+        let access =
+            index.fields.access_with_spelling(query.filter.as_ref(), query.order_by.as_ref(), spelling)?;
         Some(Self { id: index.id, fields: index.fields.clone(), access, is_wider: keys != query.range })
     }
 

@@ -3,7 +3,8 @@
 //!
 //! ```text
 //! size  field, little-endian; a string follows its length (2 bytes)
-//!    1  step: 40 = add, 41 = build, 42 = drop, 43 = forget, 44 = remove, 45 = cleaned
+//!    1  step: 40 = add, 41 = build, 42 = drop, 43 = forget, 44 = remove, 45 = cleaned;
+//!       since feature version 21, 46 = add and 47 = build, for times that are spelled in UTC
 //!    8  for remove and cleaned: a log index; for the others: the index's id
 //!  then, for add:
 //!    -  the rest of the definition; see `Definition::encode`
@@ -19,6 +20,7 @@ use std::ops::RangeInclusive;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use krita_engine::SPACE_KEY_BYTES_MAX;
+use krita_json::Spelling;
 
 use super::{CommandError, Reader};
 use crate::indexes::{Definition, IndexId, POSITION_BYTES_MAX, entry_prefix, put_string, take_string};
@@ -33,7 +35,7 @@ pub const CLEANED_BY_CHECKPOINTS: u64 = u64::MAX;
 pub const CLEANING_ENDS: u64 = u64::MAX - 1;
 
 /// The step numbers of [`IndexStep`].
-pub(super) const STEPS: RangeInclusive<u8> = ADD..=CLEANED;
+pub(super) const STEPS: RangeInclusive<u8> = ADD..=BUILD_UTC;
 
 const ADD: u8 = 40;
 const BUILD: u8 = 41;
@@ -41,12 +43,16 @@ const DROP: u8 = 42;
 const FORGET: u8 = 43;
 const REMOVE: u8 = 44;
 const CLEANED: u8 = 45;
+const ADD_UTC: u8 = 46;
+const BUILD_UTC: u8 = 47;
 
 /// A command that maintains the indexes, and changes no key. Each step is safe to apply late or twice.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum IndexStep {
     /// Adds an index, so that writes maintain it, and starts its build.
     Add(Definition),
+    /// Like [`Self::Add`], and tracks whether all its times are spelled in UTC.
+    AddUtc(Definition),
     /// Continues a build: inserts the index entries for the next batch of keys.
     Build(BuildBatch),
     /// Drops an index.
@@ -78,6 +84,8 @@ pub struct BuildBatch {
     pub keys: u32,
     /// The index entries for the examined keys.
     pub entries: Vec<Bytes>,
+    /// The spelling of their times. It is `Any` unless the index was added with [`IndexStep::AddUtc`].
+    pub spelling: Spelling,
 }
 
 impl IndexStep {
@@ -87,7 +95,7 @@ impl IndexStep {
                 && entries.iter().all(|entry| entry.len() <= SPACE_KEY_BYTES_MAX)
         };
         let is_valid = match self {
-            Self::Add(definition) => definition.is_valid(),
+            Self::Add(definition) | Self::AddUtc(definition) => definition.is_valid(),
             Self::Build(BuildBatch { id, from, next, entries, .. }) => {
                 from.len().max(next.len()) <= POSITION_BYTES_MAX
                     && fit(entries)
@@ -103,7 +111,7 @@ impl IndexStep {
     pub(super) fn fields_bytes(&self) -> usize {
         let list_bytes = |entries: &[Bytes]| 2 + entries.iter().map(|entry| 2 + entry.len()).sum::<usize>();
         match self {
-            Self::Add(definition) => definition.encoded_bytes(),
+            Self::Add(definition) | Self::AddUtc(definition) => definition.encoded_bytes(),
             Self::Build(BuildBatch { from, next, entries, .. }) => {
                 8 + 2 + from.len() + 2 + next.len() + 4 + list_bytes(entries)
             }
@@ -115,12 +123,12 @@ impl IndexStep {
     /// Appends the step. All lengths fit their fields, as [`Self::check`] ensures.
     pub(super) fn encode(&self, out: &mut BytesMut) {
         match self {
-            Self::Add(definition) => {
-                out.put_u8(ADD);
+            Self::Add(definition) | Self::AddUtc(definition) => {
+                out.put_u8(if matches!(self, Self::Add(_)) { ADD } else { ADD_UTC });
                 definition.encode(out);
             }
-            Self::Build(BuildBatch { id, from, next, keys, entries }) => {
-                put_head(out, BUILD, id.0);
+            Self::Build(BuildBatch { id, from, next, keys, entries, spelling }) => {
+                put_head(out, if *spelling == Spelling::Utc { BUILD_UTC } else { BUILD }, id.0);
                 put_string(out, from);
                 put_string(out, next);
                 out.put_u32_le(*keys);
@@ -140,7 +148,9 @@ impl IndexStep {
     pub(super) fn decode(step: u8, reader: &mut Reader<'_>) -> Result<Self, CommandError> {
         Ok(match step {
             ADD => Self::Add(Definition::decode(reader)?),
-            BUILD => Self::Build(BuildBatch {
+            ADD_UTC => Self::AddUtc(Definition::decode(reader)?),
+            BUILD | BUILD_UTC => Self::Build(BuildBatch {
+                spelling: if step == BUILD_UTC { Spelling::Utc } else { Spelling::Any },
                 id: IndexId(reader.u64("index id")?),
                 from: take_string(reader, "position")?,
                 next: take_string(reader, "next position")?,

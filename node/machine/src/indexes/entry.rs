@@ -135,9 +135,18 @@ impl Definition {
         key: &'a [u8],
         value: &[u8],
     ) -> impl Iterator<Item = Bytes> + use<'a> {
+        self.entries_with_terms(placement, key, self.terms_of(key, value))
+    }
+
+    pub(super) fn entries_with_terms<'a>(
+        &self,
+        placement: KeyPlacement,
+        key: &'a [u8],
+        terms: Vec<Vec<u8>>,
+    ) -> impl Iterator<Item = Bytes> + use<'a> {
         let id = self.id;
         let tag_prefix = placement.uses_tags().then(|| tag_entry_prefix(id, key)).flatten();
-        self.terms_of(key, value).into_iter().flat_map(move |term| {
+        terms.into_iter().flat_map(move |term| {
             let of_tag =
                 tag_prefix.as_ref().map(|prefix| Bytes::from([&prefix[..], &term[..], key].concat()));
             std::iter::once(entry_key(id, &term, key)).chain(of_tag)

@@ -42,8 +42,26 @@ impl LiveIndexes {
 
     /// The entries that a key with this value must have in all indexes, sorted.
     pub fn entries_of(&self, placement: KeyPlacement, key: &[u8], value: &[u8]) -> Vec<Bytes> {
-        let mut entries: Vec<Bytes> =
-            self.covering(key).flat_map(|index| index.entries_of(placement, key, value)).collect();
+        self.entries_with_spelling(placement, key, value, |_| ())
+    }
+
+    /// Like [`Self::entries_of`]. It reports each index that has only times in UTC, but would get another one.
+    pub fn entries_with_spelling(
+        &self,
+        placement: KeyPlacement,
+        key: &[u8],
+        value: &[u8],
+        mut on_other_spelling: impl FnMut(IndexId),
+    ) -> Vec<Bytes> {
+        let mut entries = Vec::new();
+        for index in self.prefixes.covering(key).map(|position| &self.indexes[*position]) {
+            let mut spelling = index.spelling;
+            let terms = index.definition.fields.stored_terms_with_spelling(key, value, &mut spelling);
+            entries.extend(index.definition.entries_with_terms(placement, key, terms));
+            if spelling != index.spelling {
+                on_other_spelling(index.definition.id);
+            }
+        }
         entries.sort_unstable();
         entries
     }

@@ -24,6 +24,7 @@ use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use krita_engine::Change;
+use krita_json::Spelling;
 use krita_proto::routing::KEY_BYTES_MAX;
 
 use crate::command::index::{BuildBatch, CLEANING_ENDS, IndexStep};
@@ -64,6 +65,9 @@ const TRACKED_MAX: usize = 2 * LIVE_MAX;
 /// The maximum length of a build's position: one byte more than the longest key.
 pub(super) const POSITION_BYTES_MAX: usize = KEY_BYTES_MAX + 1;
 
+/// The bit of an encoded `keys_built` that marks [`Spelling::Utc`].
+const ONLY_UTC: u64 = 1 << 63;
+
 /// The maximum size of the encoded state, in bytes.
 pub(super) const INDEXES_BYTES_MAX: usize = 3 * 8
     + (2 + LIVE_MAX * (entry::DEFINITION_BYTES_MAX + 2 * 8 + 2 + POSITION_BYTES_MAX))
@@ -94,6 +98,8 @@ pub struct ShardIndex {
     pub keys_built: u64,
     /// The progress of the index's build.
     pub phase: Phase,
+    /// The spelling of all times that the index has ever had. It never returns to `Utc`, so it holds for old views too.
+    pub spelling: Spelling,
 }
 
 impl ShardIndex {
@@ -190,9 +196,9 @@ impl Indexes {
             out.put_u64_le(field);
         }
         out.put_u16_le(self.live().len() as u16);
-        for ShardIndex { definition, keys_built, phase } in self.live() {
+        for ShardIndex { definition, keys_built, phase, spelling } in self.live() {
             definition.encode(&mut out);
-            out.put_u64_le(*keys_built);
+            out.put_u64_le(keys_built | if *spelling == Spelling::Utc { ONLY_UTC } else { 0 });
             match phase {
                 Phase::Ready { since } => out.put_u64_le(*since),
                 Phase::Building { next } => {
@@ -224,7 +230,8 @@ impl Indexes {
                 0 => Phase::Building { next: Bytes::copy_from_slice(&take_string(reader, "position")?) },
                 since => Phase::Ready { since },
             };
-            Ok(ShardIndex { definition, keys_built, phase })
+            let spelling = if keys_built & ONLY_UTC == 0 { Spelling::Any } else { Spelling::Utc };
+            Ok(ShardIndex { definition, keys_built: keys_built & !ONLY_UTC, phase, spelling })
         });
         let live = Arc::new(live.collect::<Result<LiveIndexes, CommandError>>()?);
         let dropped = (0..reader.u16("number of dropped indexes")?).map(|_| reader.u64("id").map(IndexId));
@@ -246,13 +253,14 @@ impl Indexes {
             && self.dropped.iter().all(|id| *id <= self.last_id && self.get(*id).is_none())
     }
 
-    fn add(&mut self, definition: &Definition) {
+    fn add(&mut self, definition: &Definition, spelling: Spelling) {
         if self.can_add(definition) {
             self.last_id = definition.id;
             let phase = Phase::Building { next: definition.prefix.clone() };
             Arc::make_mut(&mut self.live).push(ShardIndex {
                 definition: definition.clone(),
                 keys_built: 0,
+                spelling,
                 phase,
             });
         }
@@ -264,7 +272,10 @@ impl Indexes {
         let continues =
             |index: &&mut ShardIndex| matches!(&index.phase, Phase::Building { next } if *next == batch.from);
         let Some(index) = Arc::make_mut(&mut self.live).get_mut(batch.id).filter(continues) else { return };
-        index.keys_built = index.keys_built.saturating_add(batch.keys.into());
+        index.keys_built = (index.keys_built + u64::from(batch.keys)).min(!ONLY_UTC);
+        if batch.spelling == Spelling::Any {
+            index.spelling = Spelling::Any;
+        }
         index.phase = match batch.next.is_empty() {
             true => Phase::Ready { since: log_index },
             false => Phase::Building { next: Bytes::copy_from_slice(&batch.next) },
@@ -311,7 +322,8 @@ impl Machine {
         let (log_index, indexes) = (self.applied_index, &mut self.indexes);
         let mut applied = Outcome::Finished.alone();
         match step {
-            IndexStep::Add(definition) => indexes.add(definition),
+            IndexStep::Add(definition) => indexes.add(definition, Spelling::Any),
+            IndexStep::AddUtc(definition) => indexes.add(definition, Spelling::Utc),
             IndexStep::Build(batch) => indexes.build(batch, log_index, &mut applied.changes),
             IndexStep::Drop(id) => indexes.drop_index(*id, &mut applied.changes),
             IndexStep::Forget(id) => indexes.dropped.retain(|dropped| dropped != id),
@@ -335,7 +347,7 @@ impl Machine {
     pub(super) fn add_to_indexes(&mut self, changes: &mut Changes) {
         let placement = self.placement();
         let Indexes { live, last_write, last_inserts, .. } = &mut self.indexes;
-        let mut digest = 0_u64;
+        let (mut digest, mut respelled) = (0_u64, Vec::new());
         for position in 0..changes.len() {
             let Some((key, value)) = written(&changes[position]) else { continue };
             if live.covering(key).next().is_none() {
@@ -343,12 +355,15 @@ impl Machine {
             }
             *last_write = self.applied_index;
             let Some(value) = value else { continue };
-            for entry in live.entries_of(placement, key, value) {
+            for entry in live.entries_with_spelling(placement, key, value, |id| respelled.push(id)) {
                 let hash = EntryHash::of(&entry);
                 last_inserts.record(hash, self.applied_index);
                 digest = digest.wrapping_add(hash.0);
                 changes.push(insert(entry));
             }
+        }
+        for id in respelled {
+            Arc::make_mut(live).get_mut(id).expect("the index covers a key").spelling = Spelling::Any;
         }
         if digest != 0 {
             // Hash the entries, so that the state hashes differ if replicas compute different terms.

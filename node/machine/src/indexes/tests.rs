@@ -19,6 +19,7 @@ const TRANSACTION: TransactionId = TransactionId {
     began_ms: NOW_MS,
     read_only: false,
     escrow: false,
+    lane_doublings: 0,
 };
 
 /// A machine with a model of its store.
@@ -81,7 +82,14 @@ impl Shard {
 
     fn build(&mut self, id: u64, from: &'static str, next: &'static str, entries: Vec<Bytes>) {
         let (from, next, keys) = (from.into(), next.into(), entries.len() as u32);
-        self.index_step(IndexStep::Build(BuildBatch { id: IndexId(id), from, next, keys, entries }));
+        self.index_step(IndexStep::Build(BuildBatch {
+            id: IndexId(id),
+            from,
+            next,
+            keys,
+            entries,
+            spelling: Spelling::Any,
+        }));
     }
 
     fn log_index(&self) -> u64 {
@@ -251,6 +259,7 @@ fn largest_index_state_fits_within_the_encoded_size_limit() {
     let largest = |id| ShardIndex {
         definition: Definition { id: IndexId(id), ..largest.clone() },
         keys_built: 0,
+        spelling: Spelling::Utc,
         phase: Phase::Building { next: vec![1; POSITION_BYTES_MAX].into() },
     };
     let mut indexes = Indexes {
@@ -267,8 +276,14 @@ fn largest_index_state_fits_within_the_encoded_size_limit() {
 
 #[test]
 fn invalid_steps_are_rejected() {
-    let batch =
-        |entries| BuildBatch { id: IndexId(1), from: "a/".into(), next: Bytes::new(), keys: 1, entries };
+    let batch = |entries| BuildBatch {
+        id: IndexId(1),
+        from: "a/".into(),
+        next: Bytes::new(),
+        keys: 1,
+        entries,
+        spelling: Spelling::Any,
+    };
     let steps = [
         IndexStep::Add(definition(0)),
         IndexStep::Add(definition(u64::MAX)),
@@ -333,7 +348,7 @@ fn put_gets_an_entry_and_a_tag_entry_for_each_distinct_element() {
 #[test]
 fn batch_with_too_many_element_entries_is_not_affordable() {
     let mut indexes = Indexes::default();
-    (1..=8).for_each(|id| indexes.add(&compound(id, "f[]")));
+    (1..=8).for_each(|id| indexes.add(&compound(id, "f[]"), Spelling::Any));
     let can_afford = |elements: u32| {
         let value = format!(r#"{{"f":{:?}}}"#, (0..elements).collect::<Vec<_>>());
         let key = format!("a/{{t}}{}", "x".repeat(240));
@@ -352,7 +367,22 @@ fn long_key_is_not_repeated_for_many_elements() {
 #[test]
 fn index_with_text_terms_keeps_the_limit_that_older_nodes_apply() {
     let mut indexes = Indexes::default();
-    (1..=100).for_each(|id| indexes.add(&definition(id)));
+    (1..=100).for_each(|id| indexes.add(&definition(id), Spelling::Any));
     assert_eq!(indexes.live().len(), TEXT_INDEXES_MAX);
     assert!(indexes.can_add(&compound(101, "f")));
+}
+
+#[test]
+fn one_time_with_an_offset_ends_the_utc_spelling_of_its_index() {
+    let mut shard = Shard::default();
+    for (id, field) in [(1, "f"), (2, "g"), (3, "h")] {
+        shard.index_step(IndexStep::AddUtc(compound(id, field)));
+    }
+    for time in ["2026-03-01T10:00:00+02:00", "2026-03-01T10:00:00Z"] {
+        let value = format!(r#"{{"f":"2026-03-01T10:00:00Z","g":"{time}"}}"#);
+        shard.write(vec![Operation::put("a/1".into(), value.into(), Condition::None)]);
+    }
+    shard.build(3, "a/", "", Vec::new());
+    let spellings = Vec::from_iter(shard.machine.indexes().live().iter().map(|index| index.spelling));
+    assert_eq!(spellings, [Spelling::Utc, Spelling::Any, Spelling::Any]);
 }

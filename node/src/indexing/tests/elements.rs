@@ -1,12 +1,13 @@
 //! Indexes in which a key has many entries, and the two indexes of a rebuild.
 
 use bytes::Bytes;
-use krita_json::{Path, declare_index};
+use krita_json::{Path, Spelling, declare_index};
 use krita_node_machine::command::index::IndexStep;
 use krita_node_machine::command::step::Step;
 use krita_node_machine::command::{Condition, Operation};
 use krita_node_machine::indexes::IndexId;
 use krita_node_meta::{NamedIndex, RebuildStep};
+use krita_proto::feature::Feature;
 use krita_proto::placement::KeyPlacement::WholeKey;
 use krita_proto::v1;
 
@@ -90,4 +91,16 @@ fn shard_keeps_both_indexes_of_a_rebuild_until_it_is_finished() {
         fixture.assert_exact_after(SECOND).await;
         assert!(!fixture.is_ready(old) && fixture.is_ready(old.next()));
     });
+}
+
+#[test]
+fn build_finds_a_time_with_an_offset() {
+    for (zone, spelling) in [("Z", Spelling::Utc), ("+02:00", Spelling::Any)] {
+        run(async move |fixture| {
+            fixture.change_metadata(|state| state.feature = Feature::UtcIndexes.version());
+            write_all(&fixture, format!(r#"{{"g":1,"list":[1,"2026-03-01T10:00:00{zone}"]}}"#).into()).await;
+            let id = create_and_build(&fixture).await;
+            assert_eq!(fixture.indexes(|indexes| indexes.get(id).unwrap().spelling), spelling);
+        });
+    }
 }

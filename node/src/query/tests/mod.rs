@@ -222,8 +222,14 @@ impl Fixture {
     /// Makes an index ready, with these entries for the keys that the shard has already.
     async fn build_index(&self, shard: u32, index: &Definition, entries: Vec<Bytes>) {
         self.step(shard, Vec::new(), Step::Index(IndexStep::Add(index.clone()))).await;
-        let batch =
-            BuildBatch { id: index.id, from: index.prefix.clone(), next: Bytes::new(), keys: 0, entries };
+        let batch = BuildBatch {
+            id: index.id,
+            from: index.prefix.clone(),
+            next: Bytes::new(),
+            keys: 0,
+            entries,
+            spelling: krita_json::Spelling::Any,
+        };
         self.step(shard, Vec::new(), Step::Index(IndexStep::Build(batch))).await;
     }
 
