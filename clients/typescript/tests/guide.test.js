@@ -1,13 +1,18 @@
-// Compiles the examples of the TypeScript guide with strict types, and runs them in order on one node.
+// Compiles the TypeScript examples of the manual with strict types, and runs them in order on one node.
 
 import assert from 'node:assert/strict';
-import { mkdirSync, rmSync, writeFileSync } from 'node:fs';
+import { mkdirSync, readFileSync, readdirSync, rmSync, writeFileSync } from 'node:fs';
 import { test } from 'node:test';
 
 import { CLEAN_ENVIRONMENT, PACKAGE, announced, blocks, run, startNode } from './support.js';
 
 test("the guide's examples print the documented output", async () => {
-  const examples = blocks('../../docs/develop/typescript.md', 'ts');
+  const pages = readdirSync(`${PACKAGE}/../../docs/develop`)
+    .sort()
+    .map((name) => `../../docs/develop/${name}`)
+    .filter((path) => readFileSync(`${PACKAGE}/${path}`, 'utf8').includes('```ts\n'));
+  assert.ok(pages.length > 0, 'the manual has no TypeScript example');
+  const examples = [...pages, '../../tests/examples.md'].flatMap((path) => blocks(path, 'ts'));
   const folder = `${PACKAGE}/build/guide`;
   rmSync(folder, { recursive: true, force: true });
   mkdirSync(folder, { recursive: true });

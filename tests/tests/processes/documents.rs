@@ -340,9 +340,11 @@ fn developer_guide_examples_print_the_documented_output() {
     let pages: Vec<_> =
         files(&[".md"]).into_iter().filter(|file| file.path.starts_with("docs/develop/")).collect();
     assert!(pages.len() >= 11, "the Develop pages were not found");
+    reader.follow("docs/start/tutorial.md");
     for page in pages {
         reader.follow(&page.path);
     }
+    reader.follow("tests/examples.md");
     reader.finish();
 }
 

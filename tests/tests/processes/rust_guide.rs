@@ -1,17 +1,18 @@
-//! Runs the examples of `docs/develop/rust.md` on a real node, and checks that the page shows exactly this code.
+//! Runs the Rust examples of `docs/develop` on a real node, and checks that the pages show exactly this code.
 
 #![allow(clippy::disallowed_methods, reason = "this test runs real processes")]
 
 use std::time::Duration;
 
 use krita_tests::process::Cluster;
+use krita_tests::source::files;
 use kritaclient::blocking::Client;
 use kritaclient::{
     Add, Bytes, Condition, Error, ErrorCode, Field, Json, Operation, Options, Query, Result, ScanOptions,
     parse_path,
 };
 
-use crate::desk::{blocks, document};
+use crate::desk::{blocks, document, fences};
 
 async fn connect(node: &str, cluster: &str, ca: &str, token: &str) -> Result<kritaclient::Client> {
     let options = Options::new(cluster, [node]).certificates(ca)?.token(token);
@@ -64,12 +65,6 @@ fn restock(client: &Client) -> Result<i64> {
     items.map(|item| Ok(parse(Some(item?.value)))).sum()
 }
 
-#[derive(serde::Serialize, serde::Deserialize)]
-struct Payment {
-    payer: String,
-    cents: u64,
-}
-
 fn add_fee(client: &Client) -> Result<u64> {
     let payments = client.typed("pay/", Json::<Payment>::new());
     payments.put("17", &Payment { payer: "ann".to_owned(), cents: 950 })?;
@@ -82,6 +77,12 @@ fn add_fee(client: &Client) -> Result<u64> {
         Ok(())
     })?;
     Ok(payments.get("17")?.map_or(0, |payment| payment.value.cents))
+}
+
+#[derive(serde::Serialize, serde::Deserialize)]
+struct Payment {
+    payer: String,
+    cents: u64,
 }
 
 fn largest_payments(client: &Client, payer: &str) -> Result<Vec<Payment>> {
@@ -152,11 +153,14 @@ fn the_rust_examples_run() {
 
 #[test]
 fn the_rust_guide_shows_the_tested_code() {
-    let examples = blocks(&document("docs/develop/rust.md"), &["rust"]);
-    let (first, others) = examples.split_first().expect("the page has examples");
+    let first = blocks(&document("docs/develop/rust.md"), &["rust"]).remove(0);
     // The crate's README is compiled as a doctest.
-    assert_eq!(*first, blocks(&document("clients/rust/README.md"), &["rust,no_run"])[0]);
-    for example in others {
-        assert!(include_str!("rust_guide.rs").contains(example), "this example is not tested:\n{example}");
+    assert_eq!(first, blocks(&document("clients/rust/README.md"), &["rust,no_run"])[0]);
+    let tested = [&first, include_str!("rust_guide.rs"), include_str!("queue_clients.rs")];
+    for page in files(&[".md"]).iter().filter(|file| file.path.starts_with("docs/develop/")) {
+        for (_, example) in fences(&page.text).filter(|(mark, _)| *mark == "rust") {
+            let is_tested = tested.iter().any(|code| code.contains(example));
+            assert!(is_tested, "{}: this example is not tested:\n{example}", page.path);
+        }
     }
 }

@@ -241,14 +241,33 @@ fn links_between_documents_resolve() {
 }
 
 #[test]
-fn the_index_lists_every_page_of_the_manual() {
-    let index = std::fs::read_to_string(root().join("docs/README.md")).expect("the index is there");
+fn pages_named_in_comments_and_messages_exist() {
+    let is_in_path = |c: char| c.is_alphanumeric() || "/_.".contains(c);
+    let mut findings = Vec::new();
+    for file in files(&[".rs", ".proto", ".py", ".md", ".toml", ".yaml", ".service"]) {
+        for (at, _) in file.text.match_indices("docs/") {
+            let path =
+                file.text[at..].split(|c| !is_in_path(c)).next().unwrap_or_default().trim_end_matches('.');
+            if path.ends_with(".md") && !root().join(path).exists() {
+                findings
+                    .push(format!("{}: {path} does not exist: name the page that replaced it", file.path));
+            }
+        }
+    }
+    assert_none(&findings);
+}
+
+#[test]
+fn the_table_of_contents_lists_every_page_of_the_manual() {
+    let index = std::fs::read_to_string(root().join("docs/SUMMARY.md")).expect("the file is there");
     let listed: Vec<String> = links(&index).into_iter().map(|(_, target)| format!("docs/{target}")).collect();
-    let is_page = |path: &str| path.strip_prefix("docs/").is_some_and(|rest| rest.contains('/'));
+    // `architecture.md` only forwards to its page in `internals`.
+    let not_pages = ["SUMMARY.md", "architecture.md"];
+    let is_page = |path: &str| path.strip_prefix("docs/").is_some_and(|rest| !not_pages.contains(&rest));
     let findings: Vec<String> = files(&[".md"])
         .iter()
         .filter(|file| is_page(&file.path) && !listed.contains(&file.path))
-        .map(|file| format!("{}: link to this page from docs/README.md", file.path))
+        .map(|file| format!("{}: link to this page from docs/SUMMARY.md", file.path))
         .collect();
     assert_none(&findings);
 }
