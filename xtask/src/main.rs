@@ -6,6 +6,7 @@
 
 mod api;
 mod backup;
+mod book;
 mod changed;
 mod compare;
 mod counts;
@@ -44,6 +45,8 @@ enum Command {
     Test(test::Options),
     /// Check that the Rust client keeps its released API.
     Api,
+    /// Build the manual and the API references as a site in target/book.
+    Book(book::Options),
     /// Regenerate the types of `krita-proto` from its .proto files.
     Proto,
     /// Benchmark Krita, etcd, NATS, Redis, MongoDB and PostgreSQL in turn on this machine, and print the results.
@@ -95,6 +98,7 @@ fn main() -> ExitCode {
     let good = match Arguments::parse().command {
         Command::Test(options) => test::run(&root(), &options),
         Command::Api => api::run(&root()),
+        Command::Book(options) => book::run(&root(), &options),
         Command::Proto => proto(&root()),
         Command::Compare(options) => compare::run(&root(), &options),
         Command::Counts(options) => counts::run(&root(), &options),
