@@ -5850,7 +5850,7 @@ pub struct TransactionId {
     /// A random number that distinguishes this attempt.
     #[prost(fixed64, tag = "2")]
     pub number: u64,
-    /// The coordinator shard.
+    /// The coordinator shard. Since feature version 21, bits 27 to 29 say how often the lanes of escrow are doubled.
     #[prost(uint32, tag = "3")]
     pub home: u32,
     /// When the client's request started. Of two transactions that conflict on a key, the older one has priority.
@@ -5862,9 +5862,6 @@ pub struct TransactionId {
     /// The transaction's adds share their keys with those of other such transactions. Since feature version 20.
     #[prost(bool, tag = "70")]
     pub escrow: bool,
-    /// Its commit version is congruent to `home` modulo `32 << lane_doublings`. From 0 to 4; since feature version 21.
-    #[prost(uint32, tag = "71")]
-    pub lane_doublings: u32,
 }
 /// One step of two-phase commit, executed by a shard's leader. node/src/transaction describes the order of the
 /// steps.

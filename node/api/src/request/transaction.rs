@@ -338,14 +338,15 @@ fn without_patches(operations: Vec<KeyOperation>) -> Result<Vec<KeyOperation>, F
 }
 
 fn id_from_wire(id: v1::TransactionId) -> TransactionId {
+    let (coordinator, lane_doublings) = TransactionId::unpack_lane(id.home);
     TransactionId {
         deadline_ms: id.deadline_ms,
         number: id.number,
-        coordinator: ShardNumber(id.home),
+        coordinator,
         began_ms: id.began_ms,
         read_only: id.read_only,
         escrow: id.escrow,
-        lane_doublings: id.lane_doublings.min(krita_node_machine::escrow::DOUBLINGS_MAX.into()) as u8,
+        lane_doublings,
     }
 }
 
@@ -354,10 +355,9 @@ pub fn id_to_wire(transaction: &TransactionId) -> v1::TransactionId {
     v1::TransactionId {
         deadline_ms: transaction.deadline_ms,
         number: transaction.number,
-        home: transaction.coordinator.0,
+        home: transaction.packed_lane(),
         began_ms: transaction.began_ms,
         read_only: transaction.read_only,
         escrow: transaction.escrow,
-        lane_doublings: transaction.lane_doublings.into(),
     }
 }

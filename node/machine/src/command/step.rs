@@ -116,13 +116,24 @@ pub struct TransactionId {
 }
 
 impl TransactionId {
+    /// The coordinator and the doublings of its lanes, as they are stored and sent.
+    pub fn packed_lane(&self) -> u32 {
+        self.coordinator.0 | u32::from(self.lane_doublings) << LANE_DOUBLINGS.trailing_zeros()
+    }
+
+    /// The inverse of [`Self::packed_lane`].
+    pub fn unpack_lane(packed: u32) -> (ShardNumber, u8) {
+        (
+            ShardNumber(packed & !LANE_DOUBLINGS),
+            ((packed & LANE_DOUBLINGS) >> LANE_DOUBLINGS.trailing_zeros()) as u8,
+        )
+    }
     /// Appends the encoding that the module describes.
     pub fn encode(&self, out: &mut BytesMut) {
         out.put_u64_le(self.deadline_ms);
         out.put_u64_le(self.number);
         let flags = if self.read_only { READ_ONLY } else { 0 } | if self.escrow { ESCROW } else { 0 };
-        let doublings = u32::from(self.lane_doublings) << LANE_DOUBLINGS.trailing_zeros();
-        out.put_u32_le(self.coordinator.0 | flags | doublings);
+        out.put_u32_le(self.packed_lane() | flags);
         out.put_u64_le(self.began_ms);
     }
 
@@ -132,16 +143,9 @@ impl TransactionId {
         let number = reader.u64("transaction's number")?;
         let coordinator = reader.u32("transaction's coordinator shard")?;
         let began_ms = reader.u64("transaction's start time")?;
-        let read_only = coordinator & READ_ONLY != 0;
-        Ok(Self {
-            deadline_ms,
-            number,
-            coordinator: ShardNumber(coordinator & !(READ_ONLY | ESCROW | LANE_DOUBLINGS)),
-            began_ms,
-            read_only,
-            escrow: coordinator & ESCROW != 0,
-            lane_doublings: ((coordinator & LANE_DOUBLINGS) >> LANE_DOUBLINGS.trailing_zeros()) as u8,
-        })
+        let (read_only, escrow) = (coordinator & READ_ONLY != 0, coordinator & ESCROW != 0);
+        let (coordinator, lane_doublings) = Self::unpack_lane(coordinator & !(READ_ONLY | ESCROW));
+        Ok(Self { deadline_ms, number, coordinator, began_ms, read_only, escrow, lane_doublings })
     }
 }
 
