@@ -232,10 +232,12 @@ fn migration_is_not_repeated_by_garbage_collection() {
 #[test]
 fn migration_waits_for_disk_space() {
     let world = World::new(5);
-    let (node, bytes) = older_log(&world);
+    let node = Node::create(roomy(), &world);
+    let bytes = load(&world, &node, 2_400, |random| document(random, 60));
     let disk = world.simulation.disk(world.host);
     let used: usize = disk.files().iter().map(|path| world.read(path).len()).sum();
-    disk.set_capacity(Some(used as u64 + (400 << 10)));
+    // That is ample for writers, but less than a shard.
+    disk.set_capacity(Some(used as u64 + bytes / 6));
     let run_bytes = node.store.statistics().run_bytes;
     run(&world, &node, async |node| node.store.enable_compression().await.unwrap());
     keep_checkpointing(&world, &node);
