@@ -58,9 +58,9 @@ impl NodeProcess {
             command.arg("--set").arg(set);
         }
         // Remove the caller's `KRITA_*` variables. They are meant for a single node or a client, and must not override
-        // these nodes' configuration files.
+        // these nodes' configuration files. The I/O backend is the exception, because it depends on the host.
         for (name, _) in std::env::vars_os() {
-            if name.to_string_lossy().starts_with("KRITA_") {
+            if name.to_string_lossy().starts_with("KRITA_") && name != "KRITA_IO_BACKEND" {
                 command.env_remove(&name);
             }
         }

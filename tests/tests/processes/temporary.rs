@@ -63,6 +63,14 @@ fn command_sees_an_empty_cluster_and_its_exit_code_is_returned() {
 }
 
 #[test]
+fn nodes_inherit_the_io_backend_but_no_other_setting() {
+    let parent = TestDirectory::new("temporary-backend");
+    let mut command =
+        temporary(&parent, &["sh", "-c", "grep -rq --include='*.log' 'set by io_backend' $KRITA_PROFILE"]);
+    run(command.env("KRITA_IO_BACKEND", "poll").env("KRITA_CORES", "invalid"), b"").expect(0);
+}
+
+#[test]
 fn signal_reaches_the_command_and_the_data_is_deleted() {
     let parent = TestDirectory::new("temporary-signal");
     assert_eq!(Running::start(&parent).signal("-TERM"), Some(128 + 15));
