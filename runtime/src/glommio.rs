@@ -8,7 +8,7 @@
 //! | The [`scheduler`] runs the tasks | glommio | [`run_queues`] |
 //! | The [`reactor`] does all I/O and waiting | [`ring`] | [`poller`] and [`pool`] |
 //!
-//! The other calls that only Linux has are in [`os`]. The module also hides problems of glommio 0.12 from callers:
+//! The other calls that differ by system are in [`os`]. The module also hides problems of glommio 0.12 from callers:
 //!
 //! - An executor may park although tasks are ready: an event between its poll and its first task is mistaken for
 //!   idleness. [`watchdog`] then interrupts it, and also reports stalls.
@@ -22,9 +22,12 @@ mod clock;
 mod disk;
 mod executor;
 mod helper;
+#[cfg(target_os = "linux")]
 mod iowait;
 mod mesh;
 mod network;
+#[cfg_attr(target_os = "linux", path = "glommio/os/linux.rs")]
+#[cfg_attr(target_os = "macos", path = "glommio/os/macos.rs")]
 mod os;
 mod poller;
 mod pool;
@@ -32,6 +35,7 @@ mod preflight;
 mod random;
 mod reactor;
 mod resolver;
+#[cfg(target_os = "linux")]
 mod ring;
 mod run_queues;
 mod scheduler;

@@ -2,7 +2,9 @@
 //!
 //! A node and `kritactl doctor` both call these functions, so they reach the same verdicts. `linux.rs` has the probes.
 
-mod linux;
+#[cfg_attr(target_os = "linux", path = "host/linux.rs")]
+#[cfg_attr(target_os = "macos", path = "host/macos.rs")]
+mod os;
 
 use std::fmt;
 
@@ -10,7 +12,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::{IoBackend, IoChoice, IoReason};
 
-pub use linux::{kernel_release, uring_error_reason};
+pub use os::{kernel_release, uring_error_reason};
 
 /// The default number of entries in a core's submission queue.
 pub const RING_DEPTH: u32 = 1024;
@@ -42,6 +44,14 @@ const HUGE_PAGE_BYTES: u64 = 2 << 20;
 
 /// Raises the soft limit on open files as far as possible, and returns it; `None` means no limit.
 pub fn raise_open_files_limit() -> Option<u64> {
+    // macOS may reject its own hard limit, and then allows `OPEN_MAX`. Its default of 256 is too low for a node.
+    #[cfg(target_os = "macos")]
+    {
+        const OPEN_MAX: u64 = 10_240;
+        let limit = getrlimit(Resource::Nofile);
+        let current = limit.current.map(|current| current.max(OPEN_MAX));
+        let _best_effort = setrlimit(Resource::Nofile, Rlimit { current, ..limit });
+    }
     raise_limit(Resource::Nofile)
 }
 
@@ -90,7 +100,7 @@ impl IoPlan {
             Some(IoBackend::Uring) => IoReason::Configured,
             None => IoReason::Default,
         };
-        match linux::probe_uring() {
+        match os::probe_uring() {
             Ok(memlock) if memlock.share(cores) < memlock.ring_bytes(RING_DEPTH_MIN) => {
                 Self::fall_back(required, IoReason::Memlock)
             }

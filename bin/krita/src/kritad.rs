@@ -3,19 +3,19 @@
 
 use std::process::ExitCode;
 
-#[cfg(target_os = "linux")]
+#[cfg(any(target_os = "linux", target_os = "macos"))]
 #[global_allocator]
 static ALLOCATOR: krita_runtime::allocator::Allocator = krita_runtime::allocator::Allocator;
 
-#[cfg(target_os = "linux")]
+#[cfg(any(target_os = "linux", target_os = "macos"))]
 fn main() -> ExitCode {
     let build = krita_server::Build { version: krita_version::SEMVER, console: krita_console::FILES };
     // A usage error exits here, with code 2.
     krita_server::kritad(&krita_cli::start::parse(krita_version::VERSION), build)
 }
 
-#[cfg(not(target_os = "linux"))]
+#[cfg(not(any(target_os = "linux", target_os = "macos")))]
 fn main() -> ExitCode {
-    eprintln!("kritad: nodes require Linux; only kritaclient and kritactl run on this system");
+    eprintln!("kritad: nodes require Linux or macOS; only kritaclient and kritactl run on this system");
     ExitCode::FAILURE
 }

@@ -24,6 +24,7 @@ pub mod demo;
 mod erase;
 mod examples;
 pub mod files;
+#[cfg(target_os = "linux")]
 mod in_place;
 pub mod init;
 mod layout;

@@ -27,7 +27,7 @@ use crate::certificates::{self, VerifiedSet};
 use crate::demo::{command_line, shown};
 use crate::files::load_config;
 use crate::reload::{self, ReloadTrigger};
-use crate::{audit, erase, in_place, log, readable, systemd, traces};
+use crate::{audit, erase, log, readable, systemd, traces};
 
 /// How long a shutdown may take before the process exits anyway. Acknowledged writes are already durable.
 const STOP_TIMEOUT: Duration = Duration::from_secs(9);
@@ -208,7 +208,8 @@ async fn core_main(
         exit_fatally(&failure.0);
     }
     let directory = &input.config.data_directory;
-    if is_fresh && let Err(error) = in_place::make(directory) {
+    #[cfg(target_os = "linux")]
+    if is_fresh && let Err(error) = crate::in_place::make(directory) {
         // If the directory cannot be created, `claim_directory` reports that.
         tracing::debug!(data = %directory.display(), %error, "cannot check or disable copy-on-write");
     }

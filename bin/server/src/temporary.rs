@@ -49,6 +49,9 @@ type Variables = [(&'static str, OsString); 6];
 pub(crate) fn run(arguments: &DemoArguments) -> Result<ExitCode, Failure> {
     let signals = demo::install_signal_handlers()?;
     let (ports, _reservations) = choose_ports(arguments.port.unwrap_or(0), arguments.nodes.unwrap_or(1))?;
+    // On macOS, a node cannot bind a port that is still reserved.
+    #[cfg(target_os = "macos")]
+    drop(_reservations);
     let parent = std::env::temp_dir();
     let directory = TemporaryDirectory::create(&parent).map_err(|error| {
         let parent = parent.display();

@@ -273,13 +273,6 @@ fn lock_directory(path: &Path) -> io::Result<()> {
 }
 
 fn available_bytes(path: &Path) -> io::Result<u64> {
-    let path = CString::new(path.as_os_str().as_bytes()).map_err(io::Error::other)?;
-    let mut status = MaybeUninit::<libc::statvfs>::uninit();
-    // SAFETY: the path is NUL-terminated, and `status` is large enough.
-    if unsafe { libc::statvfs(path.as_ptr(), status.as_mut_ptr()) } != 0 {
-        return Err(io::Error::last_os_error());
-    }
-    // SAFETY: statvfs succeeded, so the structure is filled.
-    let status = unsafe { status.assume_init() };
+    let status = rustix::fs::statvfs(path)?;
     Ok(status.f_bavail.saturating_mul(status.f_frsize))
 }

@@ -183,8 +183,15 @@ impl PooledFile {
     }
 
     pub(crate) async fn write(&self, buffer: GlommioBuffer, position: u64) -> io::Result<usize> {
-        let file = Arc::clone(&self.file);
-        self.pools.run(self.write_lane, move || Ok(retry_on_intr(|| pwrite(&file, &buffer, position))?)).await
+        let (file, lane) = (Arc::clone(&self.file), self.write_lane);
+        let write = move || {
+            let written = retry_on_intr(|| pwrite(&file, &buffer, position))?;
+            if matches!(lane, Lane::DurableWrite) {
+                os::finish_durable_write(&file)?;
+            }
+            Ok(written)
+        };
+        self.pools.run(lane, write).await
     }
 
     pub(crate) async fn sync_data(&self) -> io::Result<()> {

@@ -14,19 +14,27 @@ use rustix::fs::OFlags;
 
 use super::poller::{Poller, PollerReadiness};
 use super::pool::{FilePools, PooledFile};
+#[cfg(target_os = "linux")]
 use super::ring::{Ring, RingFile, RingReadiness};
 use super::{GlommioBuffer, os};
 
 /// The I/O of one core.
 #[derive(Clone)]
 pub(crate) enum Reactor {
+    #[cfg(target_os = "linux")]
     Uring(Rc<Ring>),
     Poll(Rc<Poller>, Rc<FilePools>),
 }
 
 impl Reactor {
+    #[cfg(target_os = "linux")]
     pub(crate) fn uring(depth: u32) -> io::Result<Self> {
         Ok(Self::Uring(Rc::new(Ring::new(depth)?)))
+    }
+
+    #[cfg(target_os = "macos")]
+    pub(crate) fn uring(_depth: u32) -> io::Result<Self> {
+        Err(io::ErrorKind::Unsupported.into())
     }
 
     pub(crate) fn poll() -> io::Result<Self> {
@@ -36,6 +44,7 @@ impl Reactor {
     /// Returns a waker with which any thread can end the current or the next wait.
     pub(crate) fn waker(&self) -> Waker {
         match self {
+            #[cfg(target_os = "linux")]
             Self::Uring(ring) => ring.waker(),
             Self::Poll(poller, _) => poller.waker(),
         }
@@ -44,6 +53,7 @@ impl Reactor {
     /// Starts the queued operations, waits for an event for about `wait` at most, and wakes the affected tasks.
     pub(crate) fn turn(&self, wait: Duration) {
         match self {
+            #[cfg(target_os = "linux")]
             Self::Uring(ring) => ring.turn(wait),
             Self::Poll(poller, pools) => {
                 pools.submit();
@@ -56,6 +66,7 @@ impl Reactor {
     /// end of a core.
     pub(crate) fn close(&self) {
         match self {
+            #[cfg(target_os = "linux")]
             Self::Uring(ring) => ring.close(),
             Self::Poll(poller, pools) => {
                 pools.close();
@@ -68,6 +79,7 @@ impl Reactor {
     pub(crate) async fn open(&self, path: CString, flags: OFlags) -> io::Result<Descriptor> {
         let direct = |file: OwnedFd| os::enable_direct_io(&file).map(|()| file);
         Ok(match self {
+            #[cfg(target_os = "linux")]
             Self::Uring(ring) => {
                 let file = direct(ring.open(path, flags).await?)?;
                 Descriptor::Uring(Rc::new(RingFile::new(ring, file)))
@@ -83,6 +95,7 @@ impl Reactor {
     pub(crate) fn readiness(&self, socket: &impl AsRawFd, direction: Direction) -> Readiness {
         let socket = socket.as_raw_fd();
         match self {
+            #[cfg(target_os = "linux")]
             Self::Uring(ring) => Readiness::Uring(RingReadiness::new(ring, socket, direction)),
             Self::Poll(poller, _) => Readiness::Poll(PollerReadiness::new(poller, socket, direction)),
         }
@@ -92,6 +105,7 @@ impl Reactor {
 /// An open file, which the backend closes once its last clone and its last operation are gone.
 #[derive(Clone)]
 pub(crate) enum Descriptor {
+    #[cfg(target_os = "linux")]
     Uring(Rc<RingFile>),
     Poll(Rc<PooledFile>),
 }
@@ -104,6 +118,7 @@ impl Descriptor {
         position: u64,
     ) -> io::Result<(usize, GlommioBuffer)> {
         match self {
+            #[cfg(target_os = "linux")]
             Self::Uring(file) => {
                 let (length, buffer) = file.read(buffer, position).await?;
                 Ok((length, buffer.expect("a read holds a buffer")))
@@ -115,6 +130,7 @@ impl Descriptor {
     /// Returns the number of bytes written.
     pub(crate) async fn write(&self, buffer: GlommioBuffer, position: u64) -> io::Result<usize> {
         match self {
+            #[cfg(target_os = "linux")]
             Self::Uring(file) => Ok(file.write(buffer, position).await?.0),
             Self::Poll(file) => file.write(buffer, position).await,
         }
@@ -122,6 +138,7 @@ impl Descriptor {
 
     pub(crate) async fn sync_data(&self) -> io::Result<()> {
         match self {
+            #[cfg(target_os = "linux")]
             Self::Uring(file) => file.sync_data().await.map(drop),
             Self::Poll(file) => file.sync_data().await,
         }
@@ -131,6 +148,7 @@ impl Descriptor {
 impl AsRawFd for Descriptor {
     fn as_raw_fd(&self) -> RawFd {
         match self {
+            #[cfg(target_os = "linux")]
             Self::Uring(file) => file.as_raw_fd(),
             Self::Poll(file) => file.as_raw_fd(),
         }
@@ -146,6 +164,7 @@ pub(crate) enum Direction {
 
 /// Tracks whether a socket is ready in one direction, for one task at a time.
 pub(crate) enum Readiness {
+    #[cfg(target_os = "linux")]
     Uring(RingReadiness),
     Poll(PollerReadiness),
 }
@@ -154,6 +173,7 @@ impl Readiness {
     /// Records that the kernel has just reported that a call would block.
     pub(crate) fn clear(&mut self) {
         match self {
+            #[cfg(target_os = "linux")]
             Self::Uring(readiness) => readiness.clear(),
             Self::Poll(readiness) => readiness.clear(),
         }
@@ -162,6 +182,7 @@ impl Readiness {
     /// Records that a read has just emptied the socket. The end of the stream may still be unread.
     pub(crate) fn clear_after_short_read(&mut self) {
         match self {
+            #[cfg(target_os = "linux")]
             Self::Uring(readiness) => readiness.clear(),
             Self::Poll(readiness) => readiness.clear_unless_closed(),
         }
@@ -171,6 +192,7 @@ impl Readiness {
     /// as ready.
     pub(crate) fn poll(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self {
+            #[cfg(target_os = "linux")]
             Self::Uring(readiness) => readiness.poll(context),
             Self::Poll(readiness) => readiness.poll(context),
         }

@@ -160,6 +160,10 @@ impl Exporter {
 
 /// The time since 1970 at which the clock of the cores started. It follows changes of the wall clock.
 fn boot_time() -> Duration {
-    let since_boot = Duration::try_from(clock_gettime(ClockId::Boottime)).unwrap_or_default();
+    #[cfg(target_os = "linux")]
+    let clock = ClockId::Boottime;
+    #[cfg(target_os = "macos")]
+    let clock = ClockId::Monotonic;
+    let since_boot = Duration::try_from(clock_gettime(clock)).unwrap_or_default();
     krita_toolkit::unix_time().saturating_sub(since_boot)
 }

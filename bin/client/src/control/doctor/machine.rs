@@ -28,12 +28,12 @@ fn clock() -> Check {
 
 #[cfg(not(target_os = "linux"))]
 mod linux {
-    //! A stub for other systems, because nodes run only on Linux.
+    //! A stub for other systems, because production nodes run only on Linux.
 
     use super::super::{Check, Subject};
 
     pub(super) fn checks(_subject: &Subject) -> Vec<Check> {
-        vec![Check::unknown("system", "nodes require Linux; this system can only run clients")]
+        vec![Check::unknown("system", "only Linux is checked, because production nodes require it")]
     }
 }
 

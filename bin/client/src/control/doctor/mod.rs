@@ -108,6 +108,7 @@ impl Check {
 }
 
 /// The node settings that the checks use.
+#[cfg_attr(not(target_os = "linux"), allow(dead_code, reason = "only Linux has checks of the machine"))]
 struct Subject {
     data_directory: PathBuf,
     reserve_bytes: u64,

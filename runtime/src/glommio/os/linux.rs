@@ -1,5 +1,6 @@
-//! The calls that both I/O backends need and that only Linux has. A port to another system replaces this file.
+//! The calls that both I/O backends need and that only Linux has. `macos.rs` has the same items.
 
+use std::fs::File;
 use std::io;
 use std::net::TcpStream;
 use std::os::fd::{BorrowedFd, OwnedFd, RawFd};
@@ -23,6 +24,11 @@ pub(crate) const DURABLE_WRITES: OFlags = OFlags::from_bits_retain(libc::O_DSYNC
 
 /// The maximum number of buffers in one vectored write.
 pub(crate) const WRITE_BUFFERS_MAX: usize = libc::UIO_MAXIOV as usize;
+
+/// Does nothing, because a write with [`DURABLE_WRITES`] is durable when it returns.
+pub(crate) fn finish_durable_write(_file: &File) -> io::Result<()> {
+    Ok(())
+}
 
 /// Makes a file bypass the page cache, except on tmpfs, where older kernels do not support that.
 pub(crate) fn enable_direct_io(file: &OwnedFd) -> io::Result<()> {
@@ -68,8 +74,8 @@ pub(crate) fn disable_huge_pages() {
 
 /// Returns the calling thread's ID, to be passed to [`interrupt`].
 pub(crate) fn own_thread() -> libc::pid_t {
-    // SAFETY: `gettid` takes no arguments and cannot fail.
-    unsafe { libc::gettid() }
+    // SAFETY: `gettid` takes no arguments and cannot fail. glibc has no wrapper for it before 2.30.
+    unsafe { libc::syscall(libc::SYS_gettid) as libc::pid_t }
 }
 
 /// Interrupts the blocking system call of a thread of this process. Harmless if the thread has ended. Call
