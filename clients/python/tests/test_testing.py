@@ -25,6 +25,16 @@ def test_missing_server_is_explained(tmp_path: Path) -> None:
         pass
 
 
+def test_server_is_found_in_an_inactive_environment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "kritad").write_text("#!/bin/sh\necho from the wheel >&2\nexit 1\n")
+    (tmp_path / "kritad").chmod(0o755)
+    monkeypatch.delenv("KRITAD", raising=False)
+    monkeypatch.setenv("PATH", str(tmp_path / "missing"))
+    monkeypatch.setattr("sysconfig.get_path", {"scripts": str(tmp_path)}.get)
+    with pytest.raises(RuntimeError, match="from the wheel"), temporary_node():
+        pass
+
+
 def test_server_startup_error_includes_the_reason(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TMPDIR", str(tmp_path / "missing"))
     with pytest.raises(RuntimeError, match="cannot create a directory"), temporary_node():

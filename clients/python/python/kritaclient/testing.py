@@ -1,4 +1,4 @@
-"""A throw-away Krita node for tests. It requires the ``kritad`` program, which runs on Linux.
+"""A throw-away Krita node for tests. It requires the ``kritad`` program, which the wheel ``kritad`` has.
 
     with temporary_node() as node, node.client() as client:
         client.put('key', 'value')
@@ -11,6 +11,7 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
+import sysconfig
 import tempfile
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -93,10 +94,11 @@ def temporary_node(*, kritad: str | os.PathLike[str] | None = None) -> Iterator[
 
 def _find_kritad(kritad: str | os.PathLike[str] | None) -> str:
     name = os.fspath(kritad or os.environ.get("KRITAD") or "kritad")
-    found = shutil.which(name)
+    # pip installs the server's wheel into the environment, which is on the PATH only while it is activated.
+    found = shutil.which(name) or shutil.which(name, path=sysconfig.get_path("scripts"))
     if found is None:
         raise FileNotFoundError(
             f"cannot start a temporary node: {name} was not found. The Python package does not include the server: "
-            "install Krita, then add kritad to the PATH or set KRITAD to its path"
+            "install the wheel kritad from a release of Krita, or add kritad to the PATH or set KRITAD to its path"
         )
     return found
