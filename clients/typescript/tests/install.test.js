@@ -1,7 +1,7 @@
 // Installs the package outside the checkout, and runs the transfer of its README.
 
 import assert from 'node:assert/strict';
-import { cpSync, mkdirSync, mkdtempSync, rmSync, writeFileSync } from 'node:fs';
+import { cpSync, mkdirSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from 'node:fs';
 import { tmpdir } from 'node:os';
 import { test } from 'node:test';
 
@@ -23,6 +23,14 @@ async function installAndTransfer(t, script) {
   assert.equal(stdout, announced(example));
 }
 
+test("the repository's manifest mirrors the package's", () => {
+  const own = JSON.parse(readFileSync(`${PACKAGE}/package.json`, 'utf8'));
+  const root = JSON.parse(readFileSync(`${PACKAGE}/../../package.json`, 'utf8').replaceAll('clients/typescript/', ''));
+  // The order of export conditions matters, so compare them as text.
+  for (const field of ['name', 'version', 'engines', 'exports', 'types', 'dependencies'])
+    assert.equal(JSON.stringify(root[field]), JSON.stringify(own[field]), field);
+});
+
 // The package is already built, and other tests are reading it.
 test('from the tarball', LONG, (t) =>
   installAndTransfer(t, () => `npm install "./$(npm pack --silent --ignore-scripts '${PACKAGE}')"`),
@@ -32,6 +40,7 @@ test("from a git URL, by the README's instructions", LONG, (t) =>
   installAndTransfer(t, (root) => {
     const filter = (path) => !/^\/?(node_modules|dist|build)$/.test(path.slice(PACKAGE.length));
     cpSync(PACKAGE, `${root}/origin/clients/typescript`, { recursive: true, filter });
+    cpSync(`${PACKAGE}/../../package.json`, `${root}/origin/package.json`);
     const commit = 'git init -q && git add . && git -c user.name=test -c user.email=test@localhost commit -qm test';
     return `(cd ../origin && ${commit})\n${blocks('README.md', 'sh')[0].replace('URL', `file://${root}/origin`)}`;
   }),
