@@ -1,5 +1,5 @@
 //! Development tasks: `cargo xtask test`, `simulate`, `counts`, `planted`, `proto`, `compare`, `backup`, `fuzz`,
-//! `production` and `package`.
+//! `production`, `package`, `set-version` and `release`.
 //!
 //! The tasks need cargo and a C compiler; `planted` also needs git. This crate uses the database's crates only through
 //! their directories and commands, so it builds without compiling them.
@@ -18,11 +18,13 @@ mod package;
 mod planted;
 mod production;
 mod quick;
+mod release;
 mod servers;
 mod simulate;
 mod steps;
 mod table;
 mod test;
+mod version;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -59,9 +61,18 @@ enum Command {
     Fuzz(fuzz::Options),
     /// Build production binaries with profile-guided optimization. Takes at least half an hour.
     Production(production::Options),
-    /// Build the release files in target/package, with profile-guided optimization: an archive, a Debian package and
+    /// Package for this system in target/package, with profile-guided optimization: an archive, a Debian package and
     /// checksums.
     Package(package::Options),
+    /// Set the version of the crates, the client packages and the Helm chart.
+    SetVersion {
+        /// The new version, such as 1.2.3.
+        #[arg(value_parser = version::parse)]
+        version: String,
+    },
+    /// Build a portable release for x86-64 and arm64 in target/dist: archives, Debian packages, wheels, the npm
+    /// package, the client's crates and checksums.
+    Release(release::Options),
     /// Run the cluster simulation over a range of seeds.
     Simulate {
         /// The seeds, from A (inclusive) to B (exclusive).
@@ -106,6 +117,8 @@ fn main() -> ExitCode {
         Command::Fuzz(options) => fuzz::run(&root(), &options),
         Command::Production(options) => production::run(&root(), &options),
         Command::Package(options) => package::run(&root(), &options),
+        Command::SetVersion { version } => version::run(&root(), &version),
+        Command::Release(options) => release::run(&root(), &options),
         Command::Simulate { seeds, planted: false, release } => simulate::run(&root(), seeds, release),
         Command::Simulate { seeds, planted: true, .. } => {
             planted::run(&root(), planted::Options { seeds: Some(seeds), ..planted::Options::default() })

@@ -1,4 +1,4 @@
-//! `cargo xtask package`: builds the release files in `target/package`: an archive of the programs and their
+//! `cargo xtask package`: packages for this system in `target/package`: an archive of the programs and their
 //! documentation, a Debian package with the same contents, and checksums. It needs binutils, and dpkg-dev for the
 //! Debian package. It uses profile-guided optimization if the machine can. The container image uses the archive.
 
@@ -14,10 +14,10 @@ use clap::Args;
 use crate::production;
 use crate::servers::{BASE_PORT, ServerOptions};
 use crate::steps::{self, Steps, succeed, text_of};
+use crate::version::VERSION;
 
-const VERSION: &str = env!("CARGO_PKG_VERSION");
-
-const PROGRAMS: [&str; 3] = ["kritad", "kritaclient", "kritactl"];
+/// The installed programs.
+pub(crate) const PROGRAMS: [&str; 3] = ["kritad", "kritaclient", "kritactl"];
 
 /// The paths at which shells look for completions. `*` stands for the program's name.
 const COMPLETIONS: [(&str, &str); 3] = [
@@ -27,9 +27,10 @@ const COMPLETIONS: [(&str, &str); 3] = [
 ];
 
 /// The documentation, the Helm chart, and the files for Prometheus and Grafana.
-const MANUAL: [&str; 14] = [
+const MANUAL: [&str; 15] = [
     "README.md",
     "LICENSE",
+    "CHANGELOG.md",
     "CONTRIBUTING.md",
     "SECURITY.md",
     "docs",
@@ -63,6 +64,16 @@ pub(crate) struct Options {
     base_port: u16,
 }
 
+/// Describes stripped programs that were built for any system of an architecture, which need not be this machine's.
+pub(crate) struct Portable<'a> {
+    pub(crate) architecture: &'a str,
+    pub(crate) debian_architecture: &'a str,
+    /// The oldest version of glibc, their only library.
+    pub(crate) glibc: &'a str,
+    /// The same programs for this machine, which generate the man pages and completions.
+    pub(crate) native: &'a Path,
+}
+
 /// Builds the release files. On failure, prints the reason and returns false.
 pub(crate) fn run(root: &Path, options: &Options) -> bool {
     let packed = pack(root, options);
@@ -80,7 +91,7 @@ pub(crate) fn lint(root: &Path, steps: &mut Steps) {
     }
     let check = || {
         // Build outside target/package, where the result could be mistaken for a release.
-        let made = pack_into(root, &build(root, "dev")?, &steps::target(root).join("package-lint"))?;
+        let made = pack_into(root, &build(root, "dev")?, &steps::target(root).join("package-lint"), None)?;
         let packages = made.iter().filter(|path| path.extension().is_some_and(|it| it == "deb"));
         succeed(Command::new("lintian").args(["--allow-root", "--fail-on", "error,warning"]).args(packages))
     };
@@ -100,7 +111,10 @@ fn pack(root: &Path, options: &Options) -> Result<Vec<PathBuf>, String> {
             or_plain_build(optimized, options, || build(root, "production"))?
         }
     };
-    pack_into(root, &programs, &steps::target(root).join("package"))
+    let folder = steps::target(root).join("package");
+    let mut files = pack_into(root, &programs, &folder, None)?;
+    files.push(write_checksums(&folder, &files)?);
+    Ok(files)
 }
 
 /// Falls back to `plain` if the build with profile-guided optimization has failed, unless the user has asked for it.
@@ -121,24 +135,34 @@ fn or_plain_build(
     plain().inspect(|_| eprintln!("warning: built without profile-guided optimization: {reason}"))
 }
 
-fn pack_into(root: &Path, programs: &Path, folder: &Path) -> Result<Vec<PathBuf>, String> {
-    let name = format!("krita-{VERSION}-linux-{ARCH}");
+/// Builds the archive and the Debian package in `folder`, and returns their paths.
+pub(crate) fn pack_into(
+    root: &Path,
+    programs: &Path,
+    folder: &Path,
+    portable: Option<&Portable<'_>>,
+) -> Result<Vec<PathBuf>, String> {
+    let name = format!("krita-{VERSION}-linux-{}", portable.map_or(ARCH, |it| it.architecture));
     let release = folder.join(&name);
     recreate_directory(&release)?;
-    fill_release(root, programs, &release)?;
+    fill_release(root, programs, &release, portable)?;
 
     let mut names = vec![format!("{name}.tar.gz")];
     let mut tar = Command::new("tar");
     tar.args(["--create", "--gzip", "--sort=name", "--owner=0", "--group=0", "--numeric-owner", "--file"]);
     succeed(tar.args([&names[0], &name]).current_dir(folder))?;
     match Command::new("dpkg-shlibdeps").arg("--version").stdout(Stdio::null()).status() {
-        Ok(_) => names.push(debian(root, &release, folder)?),
-        Err(_) => println!("skipped the Debian package: dpkg-dev is not installed"),
+        Err(_) if portable.is_none() => println!("skipped the Debian package: dpkg-dev is not installed"),
+        _ => names.push(debian(root, &release, folder, portable)?),
     }
-    let sums = text_of(Command::new("sha256sum").args(&names).current_dir(folder))?;
-    write(&folder.join("SHA256SUMS"), &sums)?;
-    names.push("SHA256SUMS".to_owned());
     Ok(names.iter().map(|name| folder.join(name)).collect())
+}
+
+/// Writes the checksums of `files`, which are in `folder`, and returns the path of the list.
+pub(crate) fn write_checksums(folder: &Path, files: &[PathBuf]) -> Result<PathBuf, String> {
+    let (list, names) = (folder.join("SHA256SUMS"), files.iter().filter_map(|file| file.file_name()));
+    write(&list, &text_of(Command::new("sha256sum").args(names).current_dir(folder))?)?;
+    Ok(list)
 }
 
 /// Builds the programs, and returns their directory.
@@ -149,12 +173,20 @@ fn build(root: &Path, profile: &str) -> Result<PathBuf, String> {
 }
 
 /// Fills the release directory. Its `bin`, `lib` and `share` can be copied to `/usr` or `/usr/local` unchanged.
-fn fill_release(root: &Path, programs: &Path, release: &Path) -> Result<(), String> {
+fn fill_release(
+    root: &Path,
+    programs: &Path,
+    release: &Path,
+    portable: Option<&Portable<'_>>,
+) -> Result<(), String> {
     let (bin, manual) = (release.join("bin"), release.join("share/man/man1"));
     recreate_directory(&bin)?;
     for name in PROGRAMS {
-        let program = bin.join(name);
-        succeed(Command::new("strip").arg("-o").args([&program, &programs.join(name)]))?;
+        match portable {
+            Some(_) => copy(&programs.join(name), &bin.join(name))?,
+            None => succeed(Command::new("strip").arg("-o").args([bin.join(name), programs.join(name)]))?,
+        }
+        let program = portable.map_or(&*bin, |it| it.native).join(name);
         text_of(Command::new(&program).arg("manual").arg(&manual))?;
         for (shell, path) in COMPLETIONS {
             let completions = text_of(Command::new(&program).args(["completions", shell]))?;
@@ -177,7 +209,12 @@ fn copy_manual(root: &Path, folder: &Path) -> Result<(), String> {
 }
 
 /// Builds a Debian package from the release directory, and returns its file name.
-fn debian(root: &Path, release: &Path, folder: &Path) -> Result<String, String> {
+fn debian(
+    root: &Path,
+    release: &Path,
+    folder: &Path,
+    portable: Option<&Portable<'_>>,
+) -> Result<String, String> {
     let source = root.join("deploy/debian");
     let work = folder.join("debian-package");
     let tree = work.join("debian/kritad");
@@ -209,13 +246,14 @@ fn debian(root: &Path, release: &Path, folder: &Path) -> Result<String, String> 
     // dpkg-shlibdeps finds the libraries that the programs need. All other metadata comes from these two files.
     copy(&source.join("control"), &work.join("debian/control"))?;
     write(&work.join("debian/changelog"), &changelog)?;
-    let programs = PROGRAMS.map(|name| format!("debian/kritad/usr/bin/{name}"));
-    succeed(Command::new("dpkg-shlibdeps").args(programs).current_dir(&work))?;
-    succeed(
-        Command::new("dpkg-gencontrol")
-            .args(["-Pdebian/kritad", &format!("-DMaintainer={maintainer}")])
-            .current_dir(&work),
-    )?;
+    let mut control = Command::new("dpkg-gencontrol");
+    if let Some(Portable { debian_architecture, glibc, .. }) = portable {
+        control.env("DEB_HOST_ARCH", debian_architecture).arg(format!("-Vshlibs:Depends=libc6 (>= {glibc})"));
+    } else {
+        let programs = PROGRAMS.map(|name| format!("debian/kritad/usr/bin/{name}"));
+        succeed(Command::new("dpkg-shlibdeps").args(programs).current_dir(&work))?;
+    }
+    succeed(control.args(["-Pdebian/kritad", &format!("-DMaintainer={maintainer}")]).current_dir(&work))?;
 
     let mut build = Command::new("dpkg-deb");
     build.args(["--root-owner-group", "--build", "debian/kritad", ".."]).current_dir(&work);
@@ -239,19 +277,20 @@ fn changelog(maintainer: &str) -> Result<String, String> {
 }
 
 /// Creates an empty directory, and deletes any previous contents.
-fn recreate_directory(folder: &Path) -> Result<(), String> {
+pub(crate) fn recreate_directory(folder: &Path) -> Result<(), String> {
     let _gone = fs::remove_dir_all(folder);
     fs::create_dir_all(folder).map_err(|error| format!("cannot make {}: {error}", folder.display()))
 }
 
-fn write(path: &Path, text: &str) -> Result<(), String> {
+/// Writes a file, and creates its directory.
+pub(crate) fn write(path: &Path, text: &str) -> Result<(), String> {
     let folder = path.parent().expect("a file is in a folder");
     let written = fs::create_dir_all(folder).and_then(|()| fs::write(path, text));
     written.map_err(|error| format!("cannot write {}: {error}", path.display()))
 }
 
 /// Copies a file with its permissions.
-fn copy(from: &Path, to: &Path) -> Result<(), String> {
+pub(crate) fn copy(from: &Path, to: &Path) -> Result<(), String> {
     let folder = to.parent().expect("a file is in a folder");
     let copied = fs::create_dir_all(folder).and_then(|()| fs::copy(from, to));
     copied.map(drop).map_err(|error| format!("cannot copy {} to {}: {error}", from.display(), to.display()))

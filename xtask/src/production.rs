@@ -74,8 +74,25 @@ fn check_training(base_port: u16) -> Result<(), String> {
     (0..CLUSTER.nodes).try_for_each(|node| check_port_free(base_port.saturating_add(node)))
 }
 
-/// Builds all programs, and returns their directory. It checks what profiling needs before the first build.
+/// Builds all programs, and returns their directory.
 pub(crate) fn build(
+    root: &Path,
+    llvm_profdata: Option<&Path>,
+    server_options: &ServerOptions,
+) -> Result<PathBuf, String> {
+    let profile = record_profile(root, llvm_profdata, server_options)?;
+    let others = server_options.build(root, "production", &OTHER_PROGRAMS)?;
+    let learning = steps::target(root).join("learning");
+    let kritad = build_kritad(root, &learning, &format!("-Cprofile-use={}", profile.display()))?;
+    // Use a separate directory, because cargo's next build would overwrite the optimized binary in cargo's output
+    // directory.
+    let optimised = steps::target(root).join("optimised");
+    gather(&kritad, &others, &optimised)?;
+    Ok(optimised)
+}
+
+/// Trains an instrumented `kritad`, and returns its profile. It checks what profiling needs before the first build.
+pub(crate) fn record_profile(
     root: &Path,
     llvm_profdata: Option<&Path>,
     server_options: &ServerOptions,
@@ -94,12 +111,7 @@ pub(crate) fn build(
     train(root, &folder, &server_options.like_a_deployment())?;
 
     merge(&llvm_profdata, &counts, &profile)?;
-    let kritad = build_kritad(root, &learning, &format!("-Cprofile-use={}", profile.display()))?;
-    // Use a separate directory, because cargo's next build would overwrite the optimized binary in cargo's output
-    // directory.
-    let optimised = steps::target(root).join("optimised");
-    gather(&kritad, &others, &optimised)?;
-    Ok(optimised)
+    Ok(profile)
 }
 
 /// Copies `kritad`, and the other programs from their directory, into `folder`.

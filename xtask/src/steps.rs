@@ -147,8 +147,15 @@ impl Steps {
 pub(crate) fn cargo(root: &Path, arguments: &[&str]) -> Command {
     // `CARGO` names the cargo that started this program, which preserves a pinned toolchain.
     let program = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
+    let mut command = build_tool(root, Path::new(&program));
+    command.args(arguments);
+    command
+}
+
+/// A command for cargo, or for a program that calls it.
+pub(crate) fn build_tool(root: &Path, program: &Path) -> Command {
     let mut command = Command::new(program);
-    command.args(arguments).current_dir(root);
+    command.current_dir(root);
     // Remove the variables that describe the xtask package. A build script that reads them, as ring's does, would rerun
     // each time, and all dependent crates would be recompiled.
     for (name, _) in std::env::vars_os() {
