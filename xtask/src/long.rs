@@ -123,6 +123,11 @@ pub(crate) fn list(parts: &[Part]) -> String {
     )
 }
 
+/// Formats the names of the parts for the job matrix of a workflow.
+pub(crate) fn names_as_json(parts: &[Part]) -> String {
+    parts.iter().map(|part| part.name.as_str()).collect::<serde_json::Value>().to_string()
+}
+
 /// Runs the parts. Those that would start after `minutes` are reported as skipped.
 pub(crate) fn run(root: &Path, steps: &mut Steps, parts: &[Part], minutes: Option<u64>) -> Vec<Test> {
     let (began, mut tests) = (now(), Vec::new());

@@ -38,6 +38,9 @@ pub(crate) struct Options {
     /// List the parts of the long suite; run nothing.
     #[arg(long, requires = "long")]
     list: bool,
+    /// List only their names, as a JSON array.
+    #[arg(long, requires = "list")]
+    json: bool,
     /// Start no further part of the long suite after this time, and report the remaining ones as skipped.
     #[arg(long, value_name = "N", requires = "long")]
     minutes: Option<u64>,
@@ -57,7 +60,7 @@ pub(crate) fn run(root: &Path, options: &Options) -> bool {
     let parts = options.long.as_ref().map_or(Ok(Vec::new()), |names| long::parts(root, names));
     let Ok(parts) = parts.inspect_err(|reason| eprintln!("{reason}")) else { return false };
     if options.list {
-        println!("{}", long::list(&parts));
+        println!("{}", if options.json { long::names_as_json(&parts) } else { long::list(&parts) });
         return true;
     }
     let mut tests = Vec::new();

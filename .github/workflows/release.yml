@@ -1,0 +1,39 @@
+# Drafts a release for a tag. A maintainer publishes it: see CONTRIBUTING.md.
+name: Release
+on:
+  push:
+    tags: ["v*"]
+permissions:
+  contents: read
+jobs:
+  test:
+    uses: ./.github/workflows/test.yml
+
+  build:
+    runs-on: ubuntu-24.04
+    steps:
+      - uses: actions/checkout@v5
+      - run: |
+          rustup default 1.95
+          rustup component add llvm-tools
+          rustup target add aarch64-unknown-linux-gnu
+      - run: cargo xtask release --tag "$GITHUB_REF_NAME"
+      - uses: actions/upload-artifact@v4
+        with:
+          name: dist
+          path: target/dist
+
+  # A separate job, so that no build script runs with write permission.
+  draft:
+    needs: [test, build]
+    runs-on: ubuntu-24.04
+    permissions:
+      contents: write
+    steps:
+      - uses: actions/download-artifact@v5
+        with:
+          name: dist
+      - run: gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes "Read CHANGELOG.md before you upgrade." ./*
+        env:
+          GH_REPO: ${{ github.repository }}
+          GH_TOKEN: ${{ github.token }}
