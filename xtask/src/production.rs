@@ -80,10 +80,11 @@ pub(crate) fn build(
     llvm_profdata: Option<&Path>,
     server_options: &ServerOptions,
 ) -> Result<PathBuf, String> {
-    let profile = record_profile(root, llvm_profdata, server_options)?;
-    let others = server_options.build(root, "production", &OTHER_PROGRAMS)?;
     let learning = steps::target(root).join("learning");
-    let kritad = build_kritad(root, &learning, &format!("-Cprofile-use={}", profile.display()))?;
+    let build_with = |flags: &str| build_kritad(root, &learning, flags);
+    let profile = record_profile(root, llvm_profdata, server_options, build_with)?;
+    let others = server_options.build(root, "production", &OTHER_PROGRAMS)?;
+    let kritad = build_with(&format!("-Cprofile-use={}", profile.display()))?;
     // Use a separate directory, because cargo's next build would overwrite the optimized binary in cargo's output
     // directory.
     let optimised = steps::target(root).join("optimised");
@@ -92,10 +93,12 @@ pub(crate) fn build(
 }
 
 /// Trains an instrumented `kritad`, and returns its profile. It checks what profiling needs before the first build.
+/// `build_with` builds `kritad` with compiler flags. It must build like the final build, or the symbols do not match.
 pub(crate) fn record_profile(
     root: &Path,
     llvm_profdata: Option<&Path>,
     server_options: &ServerOptions,
+    build_with: impl Fn(&str) -> Result<PathBuf, String>,
 ) -> Result<PathBuf, String> {
     let llvm_profdata = find_llvm_profdata(root, llvm_profdata)?;
     check_training(server_options.base_port)?;
@@ -104,7 +107,7 @@ pub(crate) fn record_profile(
     let (counts, profile) = (learning.join("counts"), learning.join("kritad.profdata"));
     let _erased = fs::remove_dir_all(&counts);
 
-    let instrumented = build_kritad(root, &learning, &format!("-Cprofile-generate={}", counts.display()))?;
+    let instrumented = build_with(&format!("-Cprofile-generate={}", counts.display()))?;
     let folder = learning.join("programs");
     gather(&instrumented, &others, &folder)?;
     train(root, &folder, server_options)?;

@@ -56,7 +56,13 @@ fn build(root: &Path, options: &Options) -> Result<(), String> {
     release.crates()?;
     let native = release.programs(ARCH)?;
     if !options.no_profiling {
-        let profile = production::record_profile(root, None, &ServerOptions::on_port(BASE_PORT))?;
+        let instrumented = |flags: &str| {
+            // Zig cannot link the profiler's runtime, and this program need not be portable.
+            succeed(release.zigbuild(ARCH, &format!("-Clinker=cc {flags}")).arg("--bin=kritad"))?;
+            Ok(native.join("kritad"))
+        };
+        let profile =
+            production::record_profile(root, None, &ServerOptions::on_port(BASE_PORT), instrumented)?;
         let flags = format!("-Cprofile-use={}", profile.display());
         succeed(release.zigbuild(ARCH, &flags).arg("--bin=kritad"))?;
     }
