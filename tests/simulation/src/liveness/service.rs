@@ -5,7 +5,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use krita_node::meta::generation_of;
 use krita_proto::v1;
+use krita_raft::ReplicaId;
 use krita_tests::data::key_on;
 use kritaclient::core::message::Request;
 
@@ -130,9 +132,10 @@ async fn check_status(cluster: &Cluster, fault: Fault, owners: &[u32], client: &
     let is_affected =
         |it: &v1::ShardStatus| fault.kind != Kind::SlowCore || it.core == fault.core % faulty.cores;
     // Peers observe a core through its traffic. A split can give a slow core its first leadership long after the fault
-    // has begun, so such a leadership gets its own time to move.
+    // has begun, so such a leadership gets its own time to move. Installing a seed takes it from term 1 to term 3.
     let is_late = |it: &v1::ShardStatus| {
-        fault.kind == Kind::SlowCore && it.shard > client.world.shard_count && it.term == 1
+        let is_first = generation_of(ReplicaId(it.replica_id)) == 0 && matches!(it.term, 1 | 3);
+        fault.kind == Kind::SlowCore && it.shard > client.world.shard_count && is_first
     };
     let (mut latest, until) = (faulty.clone(), client.now() + ADAPTS_WITHIN);
     while !fault.spares_nodes() && led(&latest, owners).any(is_affected) {
