@@ -160,7 +160,9 @@ impl Leader {
             ShardOperation::Step(step) if request.shard == SHARD => {
                 participant.clone().execute(SHARD, *step, deadline, responder).await;
             }
-            _ => responder.fail(&Failure::unavailable("the test has only one shard")),
+            // This replica also serves the other shard's claims, so it answers the probe after one has timed out.
+            ShardOperation::Scan { .. } => responder.message(&v1::ScanReply::default()),
+_ => responder.fail(&Failure::unavailable("the test has only one shard")),
         }
     }
 }
