@@ -161,8 +161,8 @@ impl Leader {
                 participant.clone().execute(SHARD, *step, deadline, responder).await;
             }
             // This replica also serves the other shard's claims, so it answers the probe after one has timed out.
-            ShardOperation::Scan { .. } => responder.message(&v1::ScanReply::default()),
-_ => responder.fail(&Failure::unavailable("the test has only one shard")),
+            ShardOperation::Scan(_) => responder.message(&v1::ScanReply::default()),
+            _ => responder.fail(&Failure::unavailable("the test has only one shard")),
         }
     }
 }
