@@ -72,7 +72,6 @@ impl UniqueValues {
             Ok(Verdict::Free { above, .. }) => Ok(above),
             Ok(Verdict::Taken(conflicts)) => {
                 let demand = &conflicts[0].demand;
-
                 Err(AttemptError::Violation { position: demand.operation, index: demand.value.index })
             }
             Err(failure) if failure.code == ErrorCode::ResourceExhausted => Err(AttemptError::Fatal(failure)),
