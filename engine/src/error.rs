@@ -125,6 +125,8 @@ pub struct CorruptState {
     pub replica: ReplicaId,
     /// The membership as of the checkpoint; empty if it cannot be read.
     pub configuration: Bytes,
+    /// The state machine as of the checkpoint; empty if it cannot be read.
+    pub machine: Bytes,
     /// The newest entry of each kind after the checkpoint, since one of them may have changed the membership. The
     /// payload is `None` if it is unreadable, or too long to be a membership change.
     pub newest_after_checkpoint: BTreeMap<u8, Option<Bytes>>,

@@ -410,7 +410,8 @@ impl<R: Runtime> Recovery<'_, R> {
                 shard: record.shard,
                 replica: record.replica,
                 configuration,
-                newest_after_checkpoint,
+                machine: shard.checkpoint.machine.clone(),
+newest_after_checkpoint,
                 corruption,
             });
         }

@@ -12,7 +12,7 @@
 //! | `remote` | | Sends those requests |
 //! | `sender` | The source's leader | Sends the imports, seals, and orders the take-over |
 //! | `seed`, `export`, `cursor`, `pacing` | | What the sender sends, where it continues, and when |
-//! | `upkeep` | Any leader | Purges leftovers |
+//! | `upkeep` | Any leader | Purges leftovers, and abandons a corrupt copy |
 //! | `recovery` | Any leader | Follows the map after a forced recovery, if that loses no keys |
 //! | `leader` | | A task's access to the replica, for one term |
 //!
@@ -45,7 +45,7 @@ use std::time::Duration;
 use krita_node_api::context::{Lifecycle, LocalNode, MetaView};
 use krita_node_api::metrics::CoreMetrics;
 use krita_node_machine::command::transfer::{Outgoing, TransferId};
-use krita_node_machine::ownership::Stage;
+use krita_node_machine::ownership::{Ownership, Stage};
 use krita_node_replica::context::{Handles, LeaderHandle, ReplicaSet, ShardTasks};
 use krita_node_replica::peers::Peers;
 use krita_node_replica::replica::Replica;
@@ -98,7 +98,8 @@ pub(crate) struct Transfers<R: Runtime> {
 /// What a shard's leader has to do.
 enum Work {
     Send(TransferId, Outgoing),
-    Purge,
+    Abandon(TransferId),
+Purge,
     Reset,
 }
 
@@ -144,7 +145,8 @@ impl<R: Runtime> Transfers<R> {
     async fn run(self: Rc<Self>, host: impl ShardRequests, leader: Leader<R>, work: Work) {
         match work {
             Work::Send(id, outgoing) => Sender::new(&leader, &host, id, outgoing).run().await,
-            Work::Purge => upkeep::purge(&leader).await,
+            Work::Abandon(id) => upkeep::abandon(&leader, id).await,
+Work::Purge => upkeep::purge(&leader).await,
             Work::Reset => recovery::follow_map(&leader, &host).await,
         }
         self.replicas.with_replica(leader.shard(), |replica| replica.transfer_mut().set_progress(None));
@@ -160,6 +162,18 @@ impl<R: Runtime> Transfers<R> {
         if let Stage::Offered(outgoing) | Stage::Sealed(outgoing) = ownership.stage() {
             return Some(Work::Send(ownership.last_transfer(), *outgoing));
         }
-        upkeep::must_purge(ownership).then_some(Work::Purge)
+        if self.has_corrupt_copy(replica, ownership) {
+            return Some(Work::Abandon(ownership.last_transfer()));
+        }
+upkeep::must_purge(ownership).then_some(Work::Purge)
+    }
+
+    /// Whether a new shard's leader has found corruption while it was the only voter. No replica can repair it, but the
+    /// split can still be cancelled.
+    fn has_corrupt_copy(&self, replica: &Replica<R>, ownership: &Ownership) -> bool {
+        replica.lifecycle().is_suspect()
+            && matches!(ownership.stage(), Stage::Importing(_))
+            && ownership.awaits_first_range()
+            && self.meta.state().as_ref().is_some_and(|it| it.map().range_of(replica.shard()).is_none())
     }
 }

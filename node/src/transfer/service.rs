@@ -134,6 +134,9 @@ async fn propose<R: Runtime>(leader: &Leader<R>, command: &Bytes, deadline: Inst
     let is_take_over = matches!(step.action, TransferAction::TakeOver(_));
     if is_take_over {
         drain(leader, step.id).await?;
+        if leader.inspect(|replica, machine| leader.transfers.has_corrupt_copy(replica, machine.ownership()))? {
+            return Err(Failure::unavailable("the new shard's copy is corrupt"));
+        }
     }
     let outcome = leader.commit_with(step.clone(), command.operations().to_vec(), deadline).await?;
     if outcome != Outcome::Finished {
@@ -142,6 +145,21 @@ async fn propose<R: Runtime>(leader: &Leader<R>, command: &Bytes, deadline: Inst
     }
     if is_take_over {
         leader.change(|replica| replica.transfer_mut().set_drain(None))?;
+        checkpoint_if_alone(leader)?;
+    }
+    Ok(())
+}
+
+/// Starts a checkpoint on a sole voter. If its files are corrupt at the next start, only the checkpoint can show that
+/// they are the only copy of a range.
+fn checkpoint_if_alone<R: Runtime>(leader: &Leader<R>) -> Result<(), Failure> {
+    let alone = leader.inspect(|it, _| it.group().is_alone().then(|| (it.store().clone(), it.engine_shard())))?;
+    if let Some((store, shard)) = alone {
+        let checkpointer = leader.transfers.checkpointer.clone();
+        leader.transfers.runtime.spawn(krita_runtime::TaskClass::Foreground, "checkpoint-take-over", async move {
+            // The checkpointer logs a failure.
+            let _ = checkpointer.checkpoint_now(&store, shard).await;
+        });
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! What a shard's leader does outside a transfer: it purges leftovers.
+//! What a shard's leader does without an order: it purges leftovers, and abandons a corrupt copy.
 
 use std::time::Duration;
 
@@ -27,6 +27,13 @@ const MERGE_WAIT_MAX: Duration = Duration::from_secs(300);
 /// transfer.
 pub(super) fn must_purge(ownership: &Ownership) -> bool {
     ownership.leftovers().is_some() && (ownership.range().is_some() || *ownership.stage() == Stage::None)
+}
+
+/// Ends a split on its new shard. The driver then cancels the job, and removes that shard.
+pub(super) async fn abandon<R: Runtime>(leader: &Leader<R>, id: TransferId) {
+    let abandoned = leader.commit(id, TransferAction::Abandon).await;
+    leader.term.record_attempt("cancel a split whose copy is corrupt", abandoned.as_ref().err());
+    leader.rest(RETRY_INTERVAL).await;
 }
 
 /// Deletes the keys that the shard does not own, until none is left or a round fails.

@@ -18,6 +18,12 @@ use crate::unique::UniqueIndexes;
 use crate::versions::VersionClock;
 
 impl Ownership {
+    /// Whether this is the new shard of a split, before its take-over. It then stores only copies.
+    pub fn awaits_first_range(&self) -> bool {
+        !self.is_plain()
+            && self.range().is_none()
+            && matches!(self.stage(), Stage::None | Stage::Importing(_) | Stage::Abandoned)
+    }
     /// Whether the shard has accepted this transfer and has no data, so that a seed would replace nothing.
     pub fn accepts_seed(&self, id: TransferId) -> bool {
         self.last_transfer() == id

@@ -214,7 +214,15 @@ impl<R: Runtime> Replica<R> {
 
     fn data_loss(&self) -> Option<String> {
         let mark = self.lifecycle.suspect_mark().filter(|_| self.group.is_alone())?;
-        let status = self.raft().status();
+        if self.machine().data().is_some_and(|machine| machine.ownership().awaits_first_range()) {
+            return Some(format!(
+                "the only replica of shard {}, which a split has created, is corrupt ({}); if the split has not \
+                 handed over its range, it is cancelled and nothing is lost; otherwise restore from a backup",
+                self.shard(),
+                mark.reason
+            ));
+        }
+let status = self.raft().status();
         let range = self.machine().data().and_then(|machine| match machine.ownership().is_plain() {
             true => Some(self.shard().plain_slice().range(self.state.slice_count)),
             false => machine.ownership().range(),

@@ -21,6 +21,8 @@ use krita_node_base::failure::NodeFailure;
 use krita_node_base::wire;
 use krita_node_config::Config;
 use krita_proto::sharding::{ShardNumber, ShardRing};
+use krita_node_machine::Machine;
+use krita_node_meta::META_SHARD;
 use krita_raft::{Configuration, EntryKind, Membership, ReplicaId};
 use krita_runtime::Runtime;
 
@@ -172,6 +174,11 @@ fn describe(corruption: &Corruption) -> String {
 /// checkpoint. Returns `None` if the checkpoint's membership is needed but unreadable. Learners do not count, because
 /// they may still be empty.
 fn is_only_copy(state: &CorruptState) -> Option<bool> {
+    // The source of a split has everything until the take-over, which a sole voter checkpoints at once.
+    let is_data = ShardNumber(state.shard.0) != META_SHARD;
+    if is_data && Machine::decode(&state.machine).is_ok_and(|it| it.ownership().awaits_first_range()) {
+        return Some(false);
+    }
     let is_sole = |members: &Configuration| members.is_sole_voter(ReplicaId(state.replica.0));
     if let Some(newest) = state.newest_after_checkpoint.get(&wire::kind_number(EntryKind::Configuration)) {
         let newest = newest.as_deref().and_then(Configuration::decode);
@@ -265,6 +272,7 @@ mod tests {
                 shard: krita_engine::ShardId(3),
                 replica: krita_engine::ReplicaId(1),
                 configuration: checkpoint,
+                machine: Machine::new().encode(),
                 newest_after_checkpoint: newest
                     .map(|newest| (wire::kind_number(EntryKind::Configuration), newest))
                     .into_iter()
