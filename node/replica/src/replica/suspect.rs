@@ -216,13 +216,13 @@ impl<R: Runtime> Replica<R> {
         let mark = self.lifecycle.suspect_mark().filter(|_| self.group.is_alone())?;
         if self.machine().data().is_some_and(|machine| machine.ownership().awaits_first_range()) {
             return Some(format!(
-                "the only replica of shard {}, which a split has created, is corrupt ({}); if the split has not \
-                 handed over its range, it is cancelled and nothing is lost; otherwise restore from a backup",
+                "the only replica of shard {}, which a split has created, is corrupt ({}); if the split was still \
+                 copying, it is cancelled and nothing is lost; `kritactl job list` shows its state",
                 self.shard(),
                 mark.reason
             ));
         }
-let status = self.raft().status();
+        let status = self.raft().status();
         let range = self.machine().data().and_then(|machine| match machine.ownership().is_plain() {
             true => Some(self.shard().plain_slice().range(self.state.slice_count)),
             false => machine.ownership().range(),

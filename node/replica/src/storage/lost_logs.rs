@@ -20,9 +20,9 @@ use krita_node_api::topology::cluster::Cluster;
 use krita_node_base::failure::NodeFailure;
 use krita_node_base::wire;
 use krita_node_config::Config;
-use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_node_machine::Machine;
 use krita_node_meta::META_SHARD;
+use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_raft::{Configuration, EntryKind, Membership, ReplicaId};
 use krita_runtime::Runtime;
 
@@ -124,7 +124,9 @@ pub async fn open<R: Runtime>(
             }
             Err(OpenError::StateCorrupt(found)) => {
                 let is_only_copy = |state: &CorruptState| {
-                    is_only_copy(state).unwrap_or_else(|| cluster.began_alone(ShardNumber(state.shard.0)))
+                    !is_unfinished_copy(cluster, state)
+                        && is_only_copy(state)
+                            .unwrap_or_else(|| cluster.began_alone(ShardNumber(state.shard.0)))
                 };
                 if let Some(state) = found.iter().find(|state| is_only_copy(state)) {
                     let reason = describe(&state.corruption);
@@ -170,15 +172,20 @@ fn describe(corruption: &Corruption) -> String {
     format!("{corruption}{}", range.unwrap_or_default())
 }
 
+/// Whether the replica belongs to a split that has not handed over its range, so that the source has all data. The
+/// checkpoint alone cannot prove that, but in a replicated cluster, a shard with one voter never takes over.
+fn is_unfinished_copy(cluster: &Cluster, state: &CorruptState) -> bool {
+    let (map, shard) = (cluster.state.map(), ShardNumber(state.shard.0));
+    let mut owners = map.shards().filter(|(_, it)| it.arc_start.is_some());
+    shard != META_SHARD
+        && owners.all(|(number, it)| number != shard && it.voters().count() > 1)
+        && Machine::decode(&state.machine).is_ok_and(|it| it.ownership().awaits_first_range())
+}
+
 /// Whether this replica may be its shard's only copy, according to the newest membership in its log, or else in its
 /// checkpoint. Returns `None` if the checkpoint's membership is needed but unreadable. Learners do not count, because
 /// they may still be empty.
 fn is_only_copy(state: &CorruptState) -> Option<bool> {
-    // The source of a split has everything until the take-over, which a sole voter checkpoints at once.
-    let is_data = ShardNumber(state.shard.0) != META_SHARD;
-    if is_data && Machine::decode(&state.machine).is_ok_and(|it| it.ownership().awaits_first_range()) {
-        return Some(false);
-    }
     let is_sole = |members: &Configuration| members.is_sole_voter(ReplicaId(state.replica.0));
     if let Some(newest) = state.newest_after_checkpoint.get(&wire::kind_number(EntryKind::Configuration)) {
         let newest = newest.as_deref().and_then(Configuration::decode);

@@ -3,6 +3,7 @@
 //! The seed selects the workload, and whether a shard boundary may lie inside a slice. The clients address slices, as
 //! released clients do; a lane adds the hash ranges that a divided slice needs.
 
+pub mod corruption;
 pub mod leases;
 mod resharder;
 mod scripted;

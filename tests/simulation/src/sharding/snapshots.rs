@@ -66,7 +66,7 @@ fn write_and_open(cluster: &mut Scripted, filler: u8) -> Open {
 }
 
 /// Writes values that consist of `filler`. Half of them are large enough to be stored in the log.
-fn write(cluster: &mut Scripted, filler: u8) {
+pub(super) fn write(cluster: &mut Scripted, filler: u8) {
     cluster.call(async move |lane| {
         for number in 0..KEYS {
             let (key, value) =
@@ -81,7 +81,7 @@ fn write(cluster: &mut Scripted, filler: u8) {
 }
 
 /// Scans and counts each snapshot.
-fn check(cluster: &mut Scripted, open: &[Open], event: &'static str) {
+pub(super) fn check(cluster: &mut Scripted, open: &[Open], event: &'static str) {
     cluster.pass(Duration::from_millis(500));
     for (snapshot, filler) in open.iter().cloned() {
         let (values, count) = cluster.call(async move |lane| {

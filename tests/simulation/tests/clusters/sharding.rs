@@ -95,3 +95,13 @@ fn lease_ends_despite_a_mix_of_events() {
 fn checkpoints_end_with_the_last_lease() {
     sharding::leases::checkpoints_end_with_the_last_lease();
 }
+
+#[test]
+fn split_is_cancelled_if_its_only_copy_is_corrupt() {
+    sharding::corruption::corrupt_the_seed(sharding::corruption::Found::WhileRunning);
+}
+
+#[test]
+fn node_starts_although_its_only_copy_of_a_seed_is_corrupt() {
+    sharding::corruption::corrupt_the_seed(sharding::corruption::Found::AtStart);
+}
