@@ -48,6 +48,14 @@ pub(crate) fn checkpoint_delay(excess: f64, bytes: usize) -> Duration {
     Duration::from_nanos(if pressure > 0.0 { (4 * bytes as u64) << (10.0 * pressure) as u32 } else { 0 })
 }
 
+/// How long the log delays a batch at this [`Inner::memtable_excess`]. No leader paces its writes for a follower whose
+/// checkpoints lag, so only this bounds that follower's memory.
+pub(crate) fn batch_delay(excess: f64, bytes: usize) -> Duration {
+    let by_size = checkpoint_delay(excess - 0.75, bytes).min(Duration::from_secs(2));
+    // A batch's size does not bound its effect: a short touch copies its key's inline value into a memtable.
+    by_size.max(Duration::from_millis(500).mul_f64((excess / 2.0).clamp(0.0, 1.0).powi(2)))
+}
+
 /// The reserve for a disk with `logs` logs. Each needs one segment, into which compaction can copy live values.
 pub fn reserve_bytes_for(logs: u64, segment_bytes: u64) -> u64 {
     RESERVE_BYTES_MIN.max(logs * segment_bytes)
@@ -205,5 +213,17 @@ impl<R: Runtime> Inner<R> {
         }
         let is_worthwhile = freed_total >= u64::from(self.segment_bytes()).min(total / 4);
         best.filter(|_| is_worthwhile).map(|(_, id, space)| (id, space))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn log_slows_to_two_megabytes_per_second_before_memtables_take_three_budgets() {
+        let delays_ms = [0.0, 0.25, 0.5, 0.75].map(|excess| batch_delay(excess, 4 << 20).as_millis());
+        assert_eq!(delays_ms, [0, 134, 1_073, 2_000]);
+        assert_eq!(batch_delay(0.5, 1_000).as_millis(), 31, "a small batch waits little");
     }
 }

@@ -429,15 +429,10 @@ fn capacity<R: Runtime>(inner: &Inner<R>) -> usize {
     left.min(inner.options.batch_bytes_max) as usize
 }
 
-/// The delay of each batch while the memtables take four times their budget.
-const MEMTABLE_DELAY_MAX: Duration = Duration::from_millis(500);
-
 async fn write_next<R: Runtime>(inner: &Rc<Inner<R>>) {
     let bytes = inner.log.borrow().queue_bytes().min(inner.options.batch_bytes_max as usize);
     let write_delay = inner.compaction.borrow().write_delay(bytes, inner.used_bytes());
-    // The log's size does not bound the memtables: a short touch copies its key's inline value into one.
-    let write_delay =
-        write_delay.max(MEMTABLE_DELAY_MAX.mul_f64((inner.memtable_excess() / 2.0).clamp(0.0, 1.0).powi(2)));
+    let write_delay = write_delay.max(crate::free_space::batch_delay(inner.memtable_excess(), bytes));
     // A discard waits for its shard's queued entries, so the throttle would delay the very step that frees space.
     let is_discarding = || inner.shards.borrow().values().any(|shard| shard.discard == Discard::Pending);
     let write_delay = if write_delay.is_zero() || is_discarding() { Duration::ZERO } else { write_delay };
