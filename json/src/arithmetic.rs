@@ -46,6 +46,12 @@ impl Number {
         let parts = Parts::of(text.as_bytes())
             .ok_or_else(|| Error::new("a number must be in JSON syntax, such as 7, -0.5 or 1e6"))?;
         let digits = parts.integer.iter().chain(parts.fraction).map(|byte| byte - b'0');
+        if parts.exponent == 0 && parts.integer.len() + parts.fraction.len() <= u64::MAX.ilog10() as usize {
+            let magnitude = i128::from(digits.fold(0_u64, |sum, digit| sum * 10 + u64::from(digit)));
+            let coefficient =
+                Coefficient::Small(if parts.sign == Sign::Minus { -magnitude } else { magnitude });
+            return Ok(Self { coefficient, scale: parts.fraction.len() as u32 });
+        }
         let digits = digits.skip_while(|digit| *digit == 0);
         let significant = digits.clone().count();
         let scale = (parts.fraction.len() as i64).saturating_sub(parts.exponent);

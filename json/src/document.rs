@@ -1,15 +1,16 @@
 //! Reads fields of a JSON value as slices of its text, without building a tree.
 //!
-//! `serde_json` validates what it skips, and does so without recursion, so a value may have any depth.
+//! What is skipped is still validated, without recursion, so a value may have any depth.
 
 use std::borrow::Cow;
 use std::fmt;
 
 use serde::Deserializer as _;
-use serde::de::{IgnoredAny, MapAccess, SeqAccess, Visitor};
+use serde::de::{IgnoredAny, SeqAccess, Visitor};
 use serde_json::Deserializer;
 use serde_json::value::RawValue;
 
+use crate::scanner::{Member, visit_members};
 use crate::{Error, Path};
 
 /// Returns whether `value` is one JSON text in UTF-8.
@@ -24,35 +25,15 @@ pub fn validate_json(value: &[u8]) -> Result<(), Error> {
     serde_json::from_str::<IgnoredAny>(text).map(drop).map_err(|error| invalid(&error))
 }
 
-/// A member of an object.
-#[derive(Clone, Copy)]
-pub(crate) struct Member<'a> {
-    /// The member's name as written, with its quotes.
-    pub(crate) quoted_name: &'a str,
-    /// The member's value: valid JSON without surrounding whitespace.
-    pub(crate) value: &'a str,
-}
-
 pub(crate) fn is_object(text: &str) -> bool {
     text.trim_ascii_start().starts_with('{')
-}
-
-/// Validates `text`, and visits its members in order if it is an object.
-pub(crate) fn visit_members<'a>(text: &'a str, visit: &mut dyn FnMut(Member<'a>)) -> serde_json::Result<()> {
-    let mut deserializer = Deserializer::from_str(text);
-    if is_object(text) {
-        deserializer.deserialize_map(Members(visit))?;
-    } else {
-        deserializer.deserialize_ignored_any(IgnoredAny)?;
-    }
-    deserializer.end()
 }
 
 /// Sets `found[i]` to the text of the field `paths[i]`, or to `None` if it is missing. Returns `None` if `value` is not
 /// JSON. `paths` must be sorted, distinct and without elements. Each object on the paths is parsed once.
 pub(crate) fn find_fields<'a>(value: &'a [u8], paths: &[Path], found: &mut [Option<&'a str>]) -> Option<()> {
     assert_eq!(paths.len(), found.len());
-    find_at_depth(str::from_utf8(value).ok()?, 0, paths, found).ok()
+    find_at_depth(str::from_utf8(value).ok()?, 0, paths, found)
 }
 
 /// Calls `visit` with the text of each field that `path` names, until it returns true. Returns whether it did. `stem`
@@ -109,16 +90,25 @@ fn find_at_depth<'a>(
     depth: usize,
     paths: &[Path],
     found: &mut [Option<&'a str>],
-) -> serde_json::Result<()> {
+) -> Option<()> {
     // Paths with the same next name form a group. The member's text is stored in the group's first slot of `found`.
     found.fill(None);
-    visit_members(text, &mut |member| {
-        let name = unquote(member.quoted_name);
-        let first = paths.partition_point(|path| path.names()[depth].as_bytes() < &*name);
+    let wanted = paths.iter().fold(0, |bits, path| bits | name_bit(path.names()[depth].as_bytes()));
+    visit_members(text, |Member { quoted_name, is_escaped, value }| {
+        let written = &quoted_name.as_bytes()[1..quoted_name.len() - 1];
+        if !is_escaped && wanted & name_bit(written) == 0 {
+            return;
+        }
+        let name = if is_escaped { unquote(quoted_name) } else { Cow::Borrowed(written) };
+        // Names are short and differ early, so comparing bytes here is faster than a call to `memcmp`.
+        let first = paths.partition_point(|path| path.names()[depth].as_bytes().iter().lt(name.iter()));
         if paths.get(first).is_some_and(|path| path.names()[depth].as_bytes() == &*name) {
-            found[first] = Some(member.value);
+            found[first] = Some(value);
         }
     })?;
+    if paths.iter().all(|path| path.names().len() == depth + 1) {
+        return Some(());
+    }
 
     let mut first = 0;
     for group in paths.chunk_by(|a, b| a.names()[depth] == b.names()[depth]) {
@@ -131,24 +121,12 @@ fn find_at_depth<'a>(
         }
         first += group.len();
     }
-    Ok(())
+    Some(())
 }
 
-struct Members<'v, 'a>(&'v mut dyn FnMut(Member<'a>));
-
-impl<'a> Visitor<'a> for Members<'_, 'a> {
-    type Value = ();
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("an object")
-    }
-
-    fn visit_map<A: MapAccess<'a>>(self, mut map: A) -> Result<(), A::Error> {
-        while let Some((name, value)) = map.next_entry::<&RawValue, &RawValue>()? {
-            (self.0)(Member { quoted_name: name.get(), value: value.get() });
-        }
-        Ok(())
-    }
+/// A name's bit in a Bloom filter of one word, which rules out most members without a search.
+fn name_bit(name: &[u8]) -> u64 {
+    1 << ((7 * name.len() + usize::from(name.first().copied().unwrap_or(0))) % 64)
 }
 
 /// Visits the elements of an array until the function returns true.

@@ -5,8 +5,9 @@ use std::fmt;
 
 use krita_proto::v1;
 
-use crate::document::{is_object, quote, unquote, visit_members};
+use crate::document::{is_object, quote, unquote};
 use crate::error::check_limit;
+use crate::scanner::visit_members;
 use crate::{Error, NUMBER_DIGITS_MAX, Number, Path, merge_patch};
 
 /// The maximum number of increments in a patch.
@@ -210,10 +211,10 @@ fn resembles_bound(name: &str) -> bool {
 /// each path has at least one more.
 fn patch_of_sums(object: &str, depth: usize, increments: &[Increment]) -> Result<String, IncrementError> {
     let mut members = BTreeMap::new();
-    let visited = visit_members(object, &mut |member| {
+    let visited = visit_members(object, |member| {
         members.insert(unquote(member.quoted_name), member.value);
     });
-    if visited.is_err() || !is_object(object) {
+    if visited.is_none() || !is_object(object) {
         return Err(IncrementError::NotANumber);
     }
     let mut changes = Vec::new();

@@ -29,6 +29,7 @@ mod patch;
 mod path;
 mod projection;
 mod scalar;
+mod scanner;
 mod term;
 mod text;
 mod time;

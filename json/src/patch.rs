@@ -3,8 +3,9 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-use crate::document::{Member, is_object, unquote, visit_members};
+use crate::document::{is_object, unquote};
 use crate::error::check_limit;
+use crate::scanner::{Member, visit_members};
 use crate::{Error, PATCH_DEPTH_MAX};
 
 /// Why a patch cannot be applied.
@@ -65,7 +66,7 @@ impl<'a> Change<'a> {
         }
         check_limit("a patch", depth, PATCH_DEPTH_MAX, "levels of nested objects")?;
         let mut edits = BTreeMap::new();
-        for (position, Member { quoted_name, value }) in members.into_iter().enumerate() {
+        for (position, Member { quoted_name, value, .. }) in members.into_iter().enumerate() {
             let change =
                 if is_object(value) { Self::parse_at_depth(value, depth + 1)? } else { Self::Replace(value) };
             edits.insert(unquote(quoted_name), Edit { position, quoted_name, change });
@@ -128,8 +129,10 @@ impl<'a> Change<'a> {
 /// Validates `text` and returns its members. The list is empty if `text` is not an object.
 fn members_of(text: &str) -> serde_json::Result<Vec<Member<'_>>> {
     let mut members = Vec::new();
-    visit_members(text, &mut |member| members.push(member))?;
-    Ok(members)
+    visit_members(text, |member| members.push(member)).map(|()| members).ok_or_else(|| {
+        let described = serde_json::from_str::<serde::de::IgnoredAny>(text).err();
+        described.unwrap_or_else(|| serde::de::Error::custom("invalid syntax"))
+    })
 }
 
 fn start_member(quoted_name: &str, output: &mut String) {
