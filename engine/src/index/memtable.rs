@@ -363,7 +363,8 @@ impl State {
         keys: impl Iterator<Item = (&'a Key, &'a Newest)>,
         sequence: Option<Sequence>,
     ) -> Slice {
-        let (mut items, mut last) = (Vec::new(), None);
+        let capacity = keys.size_hint().1.unwrap_or(0).min(self.newest.len());
+        let (mut items, mut last) = (Vec::with_capacity(capacity), None);
         for (key, newest) in keys {
             if let Some(entry) = self.seen(key, newest, sequence) {
                 items.push((key.to_bytes(), entry.to_entry()));

@@ -240,6 +240,15 @@ impl<R: Runtime> MergeCursor<R> {
         Self::new(runtime, sources.collect(), Direction::Forward)
     }
 
+    /// Lets the first search of the active memtable yield about this many keys. The range may end much earlier, so
+    /// the number is capped.
+    pub(super) fn expecting_newest(mut self, keys: usize) -> Self {
+        if let Layer::View(_, walk) = &mut self.sources[0].layer {
+            walk.steps_max = keys.clamp(FIRST_STEPS, STEPS / 4);
+        }
+        self
+    }
+
     /// Whether the last key of [`MergeCursor::next`] came from a run and not from a memtable.
     pub(super) fn is_at_run(&self) -> bool {
         matches!(self.sources[self.at].layer, Layer::Run(_) | Layer::ReverseRun(_))
@@ -269,7 +278,7 @@ impl<R: Runtime> MergeCursor<R> {
             self.runtime.pause().await;
         }
         self.steps += 1;
-        for source in &mut self.sources {
+        for source in self.sources.iter_mut().filter(|source| source.head.is_none() && !source.ended) {
             source.fill().await?;
         }
         let mut first: Option<(usize, &[u8])> = None;

@@ -174,10 +174,24 @@ impl<R: Runtime> IndexView<R> {
         keys: &[K],
         mut keep: impl FnMut(&[u8], Slot) -> T,
     ) -> Result<Vec<Option<T>>, ReadError> {
-        let lookups = stream::iter(keys.iter().map(|key| self.get(key.as_ref()))).buffered(READS_AT_ONCE);
-        let kept =
-            lookups.zip(stream::iter(keys)).map(|(slot, key)| Ok(slot?.map(|slot| keep(key.as_ref(), slot))));
-        kept.try_collect().await
+        // Keys are looked up in place until one needs I/O, because a concurrent lookup allocates.
+        let mut kept = Vec::with_capacity(keys.len());
+        for key in keys.iter().map(AsRef::as_ref) {
+            let slot = match self.in_memtables(key).map_or_else(|| in_runs_now(&self.runs, key), Now::Found) {
+                Now::Found(entry) => entry.into_slot(),
+                Now::Absent => None,
+                Now::Unknown => break,
+            };
+            kept.push(slot.map(|slot| keep(key, slot)));
+        }
+        if let rest @ [_, ..] = &keys[kept.len()..] {
+            let mut lookups =
+                stream::iter(rest.iter().map(|key| self.get(key.as_ref()))).buffered(READS_AT_ONCE);
+            while let Some(slot) = lookups.try_next().await? {
+                kept.push(slot.map(|slot| keep(keys[kept.len()].as_ref(), slot)));
+            }
+        }
+        Ok(kept)
     }
 
     /// Up to `items_max` keys in order, from `start` up to but not including `end`, or to the last key without an
@@ -246,7 +260,9 @@ impl<R: Runtime> IndexView<R> {
                 ),
             }
         });
-        self.merged(range.origin(), range.direction, runs)
+        let in_memory = self.active.memtable().len() as u64;
+        let expected = (items as u64).saturating_mul(in_memory).div_ceil(in_memory + all) as usize;
+        self.merged(range.origin(), range.direction, runs).expecting_newest(expected)
     }
 
     /// Walks all keys from a given bound on, including tombstones.

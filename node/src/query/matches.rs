@@ -1,7 +1,7 @@
 //! Decides whether a nominated key matches, and collects the matches of a shard's part: as items, as a count, or in an
 //! aggregator. Every match passes through here exactly once, whichever way the shard has found it. No I/O.
 
-use bytes::Bytes;
+use bytes::BytesMut;
 use krita_engine::Slot;
 use krita_json::{Aggregator, OrderedFilter, TermKind};
 use krita_node_api::range::query::Query;
@@ -16,6 +16,9 @@ use crate::query::progress::Nominee;
 /// The most values that one part checks for a type mismatch.
 pub(super) const TYPE_CHECKS_MAX: usize = 8;
 
+/// The most memory that is allocated for items in advance.
+const BUFFER_BYTES_MAX: usize = 4 << 10;
+
 pub(super) struct Matches<'a> {
     query: &'a Query,
     /// The filter of an ordered query.
@@ -23,6 +26,8 @@ pub(super) struct Matches<'a> {
     limits: Limits,
     part: v1::ShardPage,
     aggregator: Option<Aggregator<'a>>,
+    /// Space for the next items, which share an allocation.
+    buffer: BytesMut,
     bytes: usize,
     type_checks: usize,
     type_mismatch: String,
@@ -39,6 +44,7 @@ impl<'a> Matches<'a> {
             limits,
             part: v1::ShardPage::default(),
             aggregator: query.aggregation.as_ref().map(|it| Aggregator::new(it, query.filter.as_ref())),
+            buffer: BytesMut::new(),
             bytes: 0,
             type_checks: 0,
             type_mismatch: String::new(),
@@ -149,10 +155,20 @@ impl<'a> Matches<'a> {
             return;
         }
         self.bytes += nominee.key().len() + value.map_or(self.limits.bytes_max, <[u8]>::len);
-        self.part.terms.extend(self.query.order_by.as_ref().map(|_| Bytes::copy_from_slice(nominee.term())));
+        let bytes = nominee.sort_key.len() + value.map_or(0, <[u8]>::len);
+        if self.buffer.capacity() < bytes {
+            // An eighth is spare, because the items differ in size.
+            let items = self.missing().min(BUFFER_BYTES_MAX / bytes);
+            self.buffer = BytesMut::with_capacity(bytes.max(items * bytes * 9 / 8));
+            self.part.items.reserve(items);
+        }
+        self.buffer.extend_from_slice(&nominee.sort_key);
+        self.buffer.extend_from_slice(value.unwrap_or_default());
+        let mut copy = self.buffer.split().freeze();
+        self.part.terms.extend(self.query.order_by.as_ref().map(|_| copy.split_to(nominee.term_bytes)));
         self.part.items.push(v1::ScanItem {
-            key: Bytes::copy_from_slice(nominee.key()),
-            value: value.map(Bytes::copy_from_slice).unwrap_or_default(),
+            key: copy.split_to(nominee.key().len()),
+            value: copy,
             version: slot.version.0,
             omitted: value.is_none(),
             checksum: None,

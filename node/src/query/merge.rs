@@ -16,7 +16,7 @@
 
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use krita_engine::Direction;
 use krita_node_api::range::position::Position;
 use krita_node_api::range::query::Query;
@@ -40,9 +40,7 @@ const SHARD_BYTES_MIN: usize = 4 << 10;
 /// fits into a frame only on its own.
 const SHARD_BYTES_MAX: usize = PAGE_BYTES_MAX - 1;
 
-/// A node's share of a page is at least this many items and bytes. A small page thus takes one round even if a single
-/// node has all of its keys, as it does if they share a hash tag.
-const NODE_ITEMS_MIN: usize = 32;
+/// A node's share of a page is at least this many bytes.
 const NODE_BYTES_MIN: usize = 64 << 10;
 
 /// The most keys per shard that a node examines for one request.
@@ -222,6 +220,7 @@ impl Merge {
         until: &Position,
         part: v1::ShardPage,
     ) -> Result<(), Failure> {
+        let is_whole_page = self.is_whole_page(&part);
         let examined_to =
             Position::from_wire(self.direction, part.examined_to).unwrap_or_else(|| until.clone());
         let known = &mut self.sources[source as usize - 1].examined_to;
@@ -233,12 +232,22 @@ impl Merge {
         self.page.examined += part.examined;
         self.page.stale |= part.stale;
         self.matches += part.count;
-        let mut terms = part.terms.into_iter();
+        if is_whole_page {
+            self.page_bytes = part.items.iter().map(item_bytes).sum();
+            self.page.count = part.items.len() as u64;
+            (self.page.items, self.terms, self.position) = (part.items, part.terms, examined_to);
+            return Ok(());
+        }
+        let sort_bytes =
+            part.terms.iter().zip(&part.items).map(|(term, item)| term.len() + item.key.len()).sum();
+        let (mut sort_keys, mut terms) = (BytesMut::with_capacity(sort_bytes), part.terms.iter());
         for item in part.items {
-            let sort_key = terms
-                .next()
-                .map_or_else(|| item.key.clone(), |term| [&term[..], &item.key[..]].concat().into());
-            let position = Position::after(self.direction, sort_key);
+            let sort_key = terms.next().map(|term| {
+                sort_keys.extend_from_slice(term);
+                sort_keys.extend_from_slice(&item.key);
+                sort_keys.split().freeze()
+            });
+            let position = Position::after(self.direction, sort_key.unwrap_or_else(|| item.key.clone()));
             let after = std::mem::replace(&mut after, position.clone());
             self.buffer.insert((position, source), Buffered { after, content: Content::Item(item) });
         }
@@ -401,6 +410,17 @@ impl Merge {
         self.position = position;
     }
 
+    /// Whether a part's items can become the page as they are, because there is nothing to merge them with.
+    fn is_whole_page(&self, part: &v1::ShardPage) -> bool {
+        self.sources.len() == 1
+            && matches!(self.phase, Phase::Reading)
+            && self.page.items.is_empty()
+            && self.buffer.is_empty()
+            && (1..=self.items_max).contains(&part.items.len())
+            && part.items.iter().all(|item| !item.omitted)
+            && part.items.iter().map(item_bytes).sum::<usize>() <= self.bytes_max
+    }
+
     fn is_full(&self) -> bool {
         self.page.items.len() == self.items_max || self.page_bytes >= self.bytes_max
     }
@@ -444,11 +464,14 @@ impl Merge {
             .fold((0, 0), |(largest, total): (usize, usize), count| (largest.max(count), total + count));
         let missing = self.items_max - self.page.items.len();
         // Keys are hashed, so each source's share of the next matches is binomially distributed. Add two standard
-        // deviations for a shard, and five for a node.
+        // deviations. A node that falls short costs a round trip, so the margin grows with the number of nodes.
         let share = (missing * largest).div_ceil(total);
         let wanted = match self.level {
             Level::Shards => share + 2 * share.isqrt(),
-            Level::Nodes => (share + (25 * share * (total - largest) / total).isqrt()).max(NODE_ITEMS_MIN),
+            Level::Nodes => {
+                let deviations_squared = 2 + 2 * (total / largest).ilog2() as usize;
+                share + 1 + (deviations_squared * share * (total - largest) / total).isqrt()
+            }
         };
         wanted.min(missing)
     }

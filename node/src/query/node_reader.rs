@@ -21,13 +21,11 @@ use krita_runtime::{Instant, Runtime};
 use crate::query::aggregates::PageGroups;
 use crate::query::explain::Reports;
 use crate::query::merge::{Level, Merge, NODE_EXAMINED_MAX, Round};
+use crate::query::pacer::InProgress;
 use crate::query::rounds::{Host, Reads, ShardPart, timeout_ms};
 
 /// The most hash ranges in one request.
 pub(super) const PARTS_MAX: usize = 1_024;
-
-/// The most requests in progress on one core.
-const REQUESTS_MAX: usize = 256;
 
 /// Once a page has made progress, it starts no further round after this time or after a quarter of its timeout.
 const READ_TIME_MAX: Duration = Duration::from_millis(250);
@@ -63,15 +61,6 @@ enum Stopped {
     Request(Failure),
 }
 
-/// Counts a request until it is dropped.
-struct InProgress<'a>(&'a Cell<usize>);
-
-impl Drop for InProgress<'_> {
-    fn drop(&mut self) {
-        self.0.update(|count| count - 1);
-    }
-}
-
 impl<R: Runtime, H: Host> NodeReader<R, H> {
     pub(crate) fn new(runtime: R, host: H, memory: MemoryBudget) -> Self {
         Self { runtime, host, memory, in_progress: Cell::new(0) }
@@ -79,12 +68,8 @@ impl<R: Runtime, H: Host> NodeReader<R, H> {
 
     /// Reads the request's shards. `node` is the number of this node.
     pub(crate) async fn read(&self, node: u32, wire: v1::QueryNode) -> Result<v1::QueryNodeReply, Failure> {
-        if self.in_progress.get() >= REQUESTS_MAX {
-            return Err(Failure::overloaded("too many queries are in progress on a node; retry later"));
-        }
+        let _in_progress = InProgress::admit(&self.in_progress)?;
         let request = self.decode(node, wire)?;
-        self.in_progress.update(|count| count + 1);
-        let _in_progress = InProgress(&self.in_progress);
         let mut cores = request.parts.iter().map(|part| self.host.core_of(node, ShardNumber(part.shard)));
         if cores.next().is_some_and(|first| cores.any(|core| core != first)) {
             tracing::trace!(name: events::CORES_MERGED, parts = request.parts.len(), "merging several cores");

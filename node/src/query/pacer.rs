@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use krita_node_api::metrics::CoreMetrics;
 use krita_node_base::budget::Budget;
+use krita_node_base::failure::Failure;
 use krita_runtime::{Instant, Runtime};
 
 /// The units of work in one slice, which takes about 100 microseconds. A unit is reading and parsing [`UNIT_BYTES`], or
@@ -23,6 +24,28 @@ const SEEK_UNITS: usize = 4;
 /// continue.
 const REST: Duration = Duration::from_micros(500);
 const CONTENDED_FOR: Duration = Duration::from_millis(100);
+
+/// The most requests of one kind that are in progress on a core.
+const REQUESTS_MAX: usize = 256;
+
+/// Counts a request until it is dropped.
+pub(super) struct InProgress<'a>(&'a Cell<usize>);
+
+impl<'a> InProgress<'a> {
+    pub(super) fn admit(count: &'a Cell<usize>) -> Result<Self, Failure> {
+        if count.get() >= REQUESTS_MAX {
+            return Err(Failure::overloaded("too many queries are in progress on a node; retry later"));
+        }
+        count.update(|count| count + 1);
+        Ok(Self(count))
+    }
+}
+
+impl Drop for InProgress<'_> {
+    fn drop(&mut self) {
+        self.0.update(|count| count - 1);
+    }
+}
 
 /// Lets the queries of one core take turns.
 pub(super) struct Pacer<R: Runtime> {

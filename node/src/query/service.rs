@@ -28,14 +28,11 @@ use krita_proto::v1;
 use krita_runtime::{Instant, Runtime, TaskClass, timeout};
 
 use crate::query::merge::{EXAMINED_MAX, Limits};
-use crate::query::pacer::{Pacer, Slice};
+use crate::query::pacer::{InProgress, Pacer, Slice};
 use crate::query::progress::Progress;
 use crate::query::race::{ReadyIndex, Rules};
 use crate::query::shard_read::{Bounds, ShardRead};
 use crate::query::view_reader::ViewReader;
-
-/// The most requests in progress on one core.
-const REQUESTS_MAX: usize = 256;
 
 /// The shards' byte limits in one request add up to at most this.
 const REPLY_BYTES_MAX: usize = 2 * PAGE_BYTES_MAX;
@@ -91,28 +88,25 @@ impl<R: Runtime> QueryService<R> {
 
     /// Starts a task that answers the request.
     pub(crate) fn on_request(self: &Rc<Self>, wire: v1::QueryShards, responder: Responder) {
-        if !self.replicas.is_serving() {
-            return responder.fail(&self.replicas.not_serving());
-        }
-        if self.in_progress.get() >= REQUESTS_MAX {
-            return responder
-                .fail(&Failure::overloaded("too many queries are in progress on a node; retry later"));
-        }
-        let request = match self.decode(&wire) {
-            Ok(request) => request,
-            Err(failure) => return responder.fail(&failure),
-        };
-        self.in_progress.update(|count| count + 1);
         let service = self.clone();
         self.runtime.spawn(TaskClass::Foreground, "query-shards", async move {
-            let slice = match request.query.transaction {
-                0 => service.pacer.slice(),
-                _ => service.pacer.slice_under_locks(),
-            };
-            let parts = wire.positions.iter().map(|position| service.part(&request, position, &slice));
-            responder.message(&v1::QueryShardsReply { shards: join_all(parts).await });
-            service.in_progress.update(|count| count - 1);
+            responder.result(service.serve(&wire).await);
         });
+    }
+
+    /// Answers the request in the caller's task.
+    pub(crate) async fn serve(&self, wire: &v1::QueryShards) -> Result<v1::QueryShardsReply, Failure> {
+        if !self.replicas.is_serving() {
+            return Err(self.replicas.not_serving());
+        }
+        let _in_progress = InProgress::admit(&self.in_progress)?;
+        let request = self.decode(wire)?;
+        let slice = match request.query.transaction {
+            0 => self.pacer.slice(),
+            _ => self.pacer.slice_under_locks(),
+        };
+        let parts = wire.positions.iter().map(|position| self.part(&request, position, &slice));
+        Ok(v1::QueryShardsReply { shards: join_all(parts).await })
     }
 
     fn decode(&self, wire: &v1::QueryShards) -> Result<Request, Failure> {

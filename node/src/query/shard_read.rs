@@ -29,6 +29,9 @@ use crate::query::view_reader::{CHUNK_MAX, LOOKUPS_MAX, ViewReader};
 /// The fewest keys that a scan reads at once if a filter may reject some.
 const FILTERED_CHUNK_MIN: usize = 32;
 
+/// The longest value, and the longest filter, that count as quick to examine.
+const QUICK_BYTES_MAX: usize = 1 << 10;
+
 /// What bounds one attempt to read a part.
 #[derive(Clone, Copy)]
 pub(super) struct Bounds {
@@ -195,7 +198,12 @@ impl<'a, R: Runtime> ShardRead<'a, R> {
                     self.reader.record_miss(nominee.key());
                 }
                 self.charged += usize::from(self.end.is_some());
-                if self.is_complete() {
+                // A short, scanned value takes too little time to read the clock for. The turn's end does that.
+                let is_quick = self.query.filter_bytes <= QUICK_BYTES_MAX
+                    && nominee.slot.as_ref().is_some_and(|slot| {
+                        slot.extents().is_empty() && slot.value_length() as usize <= QUICK_BYTES_MAX
+                    });
+                if self.is_at_limit() || (!is_quick && self.is_complete()) {
                     return Ok(ControlFlow::Break(()));
                 }
             }
@@ -271,10 +279,11 @@ impl<'a, R: Runtime> ShardRead<'a, R> {
     }
 
     fn is_complete(&self) -> bool {
-        self.end.is_some()
-            && (self.matches.is_full()
-                || self.charged >= self.bounds.limits.examined_max
-                || self.reader.now() >= self.bounds.stop_at)
+        self.is_at_limit() || (self.end.is_some() && self.reader.now() >= self.bounds.stop_at)
+    }
+
+    fn is_at_limit(&self) -> bool {
+        self.end.is_some() && (self.matches.is_full() || self.charged >= self.bounds.limits.examined_max)
     }
 
     /// How many keys the part will probably need next: as many as it lacks, or as it has rejected. At least 1.

@@ -63,7 +63,18 @@ impl<R: Runtime> Host for ShardCores<R> {
         request: v1::QueryShards,
         limit: Duration,
     ) -> Result<v1::QueryShardsReply, Failure> {
-        self.request(to, request, NodeRequest::QueryShards, limit).await
+        if !self.is_local(to.node) || self.replicas.inspect(to.shard, |_| ()).is_none() {
+            return Box::pin(self.request(to, request, NodeRequest::QueryShards, limit)).await;
+        }
+        // This core has the shards, so the items need no encoding. A task of its own lets a read of a value finish
+        // even if the disk is slower than the limit.
+        let (service, (sender, reply)) =
+            (self.core()?.query_service.clone(), futures_channel::oneshot::channel());
+        self.runtime.spawn(TaskClass::Foreground, "query-shards", async move {
+            drop(sender.send(service.serve(&request).await));
+        });
+        let reply = krita_runtime::timeout(&self.runtime, limit, reply).await.ok().and_then(Result::ok);
+        reply.unwrap_or_else(|| Err(Failure::unavailable(format!("{} did not respond", self.runtime.core()))))
     }
 
     async fn send_to_node(

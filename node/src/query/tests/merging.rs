@@ -169,7 +169,7 @@ fn merge_rejects_a_shard_response_that_makes_no_progress() {
 }
 
 #[test]
-fn small_page_takes_one_round_even_if_one_node_has_all_of_its_keys() {
+fn each_node_is_asked_for_its_share_of_a_page_and_a_margin() {
     let items_max = |page_items| {
         let merge = Merge::new(
             Direction::Forward,
@@ -181,5 +181,5 @@ fn small_page_takes_one_round_even_if_one_node_has_all_of_its_keys() {
         );
         merge.next_round().unwrap().limits.items_max
     };
-    assert_eq!([20, 32, 1_000].map(items_max), [20, 32, 42]);
+    assert_eq!([20, 32, 1_000].map(items_max), [5, 5, 36]);
 }
