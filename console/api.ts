@@ -282,6 +282,7 @@ export interface Index {
   prefix_base64: string;
   fields: string[];
   unique: boolean;
+  per_tag?: boolean;
   failed: boolean;
   /** Examples from a failed build. Without another key, the key has too many values. */
   duplicates: { key_base64: string; other_key_base64: string }[];

@@ -20,6 +20,8 @@ use crate::standby::Lineage;
 
 mod mirror;
 
+pub(crate) const NO_HASH_TAGS: &str =
+    "it is unique per hash tag, which requires hash_tags and feature version 21";
 const NO_BACKUP_PERMISSION: &str = "it has the backup permission, which requires feature version 21";
 
 /// The part of a cluster's state that applications depend on.
@@ -44,6 +46,9 @@ pub(super) struct Metadata {
     /// The source cluster's feature version; 0 if the metadata was read from a backup.
     #[serde(skip)]
     feature: u32,
+    /// Whether the source cluster has hash tags; false if the metadata was read from a backup.
+    #[serde(skip)]
+    has_hash_tags: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -200,6 +205,7 @@ impl Metadata {
                 .map(|quota| Quota { prefix: Base64(quota.prefix), limit_bytes: quota.limit_bytes })
                 .collect(),
             feature: state.feature,
+            has_hash_tags: state.settings.iter().any(|set| set.setting == HASH_TAGS && set.value == 1),
             continuous_backup: state.archive.is_some(),
             promoted_from: None,
             roles: state.roles.into_iter().map(|role| (role.name, grants_from_wire(role.grants))).collect(),
@@ -209,6 +215,12 @@ impl Metadata {
                 .map(|token| (token.name.clone(), Token::from_wire(token)))
                 .collect(),
         })
+    }
+
+    /// Whether these are the fields of an index per hash tag, which this cluster cannot have.
+    pub(crate) fn lacks_tags_for(&self, fields: &[String]) -> bool {
+        fields.last().is_some_and(|last| last == kritaclient::json::TAG_FIELD)
+            && (!self.has_hash_tags || self.feature < Feature::UniquePerTag.version())
     }
 
     /// Plans the changes that add this metadata to a cluster whose current metadata is `present`.
@@ -313,6 +325,8 @@ impl Metadata {
                 "an older kritactl made the backup, and could not store its fields; create it again"
             } else if index.field.is_empty() && present.feature < Feature::CompoundIndexes.version() {
                 "compound, element and unique indexes require feature version 18; upgrade the cluster, then create it"
+            } else if present.lacks_tags_for(&index.fields) {
+                NO_HASH_TAGS
             } else if present.indexes.get(name).is_some_and(|other| other != index) {
                 "a different index has this name"
             } else {

@@ -411,7 +411,7 @@ impl<R: Runtime> Recovery<'_, R> {
                 replica: record.replica,
                 configuration,
                 machine: shard.checkpoint.machine.clone(),
-newest_after_checkpoint,
+                newest_after_checkpoint,
                 corruption,
             });
         }

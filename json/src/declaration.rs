@@ -2,10 +2,72 @@
 //!
 //! Programs that predate compound indexes know only `MetaIndex.field`, and ignore the rest. It is therefore set only if
 //! it describes the index completely. They reject an index without it.
+//!
+//! The released messages cannot gain fields, so an index that is unique per hash tag lists the tag as its last field.
 
 use krita_proto::v1;
 
 use crate::{Error, Path};
+
+/// Stands for the key's hash tag in a declaration. It is no valid path, so earlier releases reject the index.
+pub const TAG_FIELD: &str = "{tag}";
+
+/// Stands for the tag in a listing, which earlier clients must be able to parse. No real field is listed in this form.
+const LISTED_TAG_FIELD: &str = "\"{tag}\"";
+
+/// Which keys must differ in the fields of an index. The numbers are a disk format.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Uniqueness {
+    /// The index is not unique.
+    None = 0,
+    /// Any two keys of the index.
+    Global = 1,
+    /// Any two keys with the same hash tag.
+    PerTag = 2,
+}
+
+impl Uniqueness {
+    /// Combines the options `unique` and `per_tag` of a request.
+    pub fn from_options(unique: bool, per_tag: bool) -> Result<Self, Error> {
+        match (unique, per_tag) {
+            (false, false) => Ok(Self::None),
+            (false, true) => Err(Error::new("an index per hash tag must be unique: set `unique` too")),
+            (true, false) => Ok(Self::Global),
+            (true, true) => Ok(Self::PerTag),
+        }
+    }
+
+    /// The uniqueness that an index declares.
+    pub fn of(index: &v1::MetaIndex) -> Self {
+        match &index.fields[..] {
+            _ if !index.unique => Self::None,
+            [_, .., last] if last == TAG_FIELD => Self::PerTag,
+            _ => Self::Global,
+        }
+    }
+
+    /// Like [`declare_index`], with this uniqueness.
+    pub fn declare(self, fields: &[Path]) -> v1::MetaIndex {
+        let mut index = declare_index(fields, self != Self::None);
+        index.fields.extend((self == Self::PerTag).then(|| TAG_FIELD.to_owned()));
+        index
+    }
+
+    /// Returns `IndexInfo.fields`.
+    pub fn list(self, fields: &[Path]) -> Vec<v1::JsonPath> {
+        let tag = || v1::JsonPath { names: Vec::new(), text: LISTED_TAG_FIELD.to_owned() };
+        fields.iter().map(Path::to_wire).chain((self == Self::PerTag).then(tag)).collect()
+    }
+
+    /// Returns the uniqueness of a listed index, and its fields without the tag.
+    pub fn of_listed(index: &v1::IndexInfo) -> (Self, &[v1::JsonPath]) {
+        match &index.fields[..] {
+            fields if !index.unique => (Self::None, fields),
+            [fields @ .., last] if last.text == LISTED_TAG_FIELD => (Self::PerTag, fields),
+            fields => (Self::Global, fields),
+        }
+    }
+}
 
 /// Returns an index on these fields. The caller adds its name and prefix.
 pub fn declare_index(fields: &[Path], unique: bool) -> v1::MetaIndex {
@@ -23,12 +85,14 @@ pub fn declare_index(fields: &[Path], unique: bool) -> v1::MetaIndex {
 
 /// Returns the fields of an index. There is at least one.
 pub fn declared_fields(index: &v1::MetaIndex) -> Result<Vec<Path>, Error> {
-    match (index.field.is_empty(), index.fields.is_empty()) {
+    let fields =
+        &index.fields[..index.fields.len() - usize::from(Uniqueness::of(index) == Uniqueness::PerTag)];
+    match (index.field.is_empty(), fields.is_empty()) {
         (true, true) => Err(Error::new("an index must have at least one field")),
-        (true, false) if index.fields.len() > crate::INDEX_FIELDS_MAX => {
+        (true, false) if fields.len() > crate::INDEX_FIELDS_MAX => {
             Err(Error::new(format!("an index must have at most {} fields", crate::INDEX_FIELDS_MAX)))
         }
-        (true, false) => index.fields.iter().map(|text| Path::parse(text)).collect(),
+        (true, false) => fields.iter().map(|text| Path::parse(text)).collect(),
         (false, true) if !index.unique => Ok(vec![Path::new(&index.field)?]),
         (false, _) => Err(Error::new("`field` must not be combined with `fields` or `unique`")),
     }
@@ -37,6 +101,29 @@ pub fn declared_fields(index: &v1::MetaIndex) -> Result<Vec<Path>, Error> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn tag_is_never_mistaken_for_a_field_of_that_name() {
+        let fields = [Path::parse("a").unwrap(), Path::new([TAG_FIELD]).unwrap()];
+        for uniqueness in [Uniqueness::None, Uniqueness::Global, Uniqueness::PerTag] {
+            let index = uniqueness.declare(&fields);
+            assert_eq!(
+                (Uniqueness::of(&index), &declared_fields(&index).unwrap()[..]),
+                (uniqueness, &fields[..])
+            );
+            let info = v1::IndexInfo {
+                fields: uniqueness.list(&fields),
+                unique: index.unique,
+                ..Default::default()
+            };
+            assert_eq!(Uniqueness::of_listed(&info), (uniqueness, &info.fields[..2]));
+            assert!(
+                info.fields.iter().all(|field| Path::from_wire(field).is_ok()),
+                "earlier clients parse them"
+            );
+        }
+        assert!(Path::parse(TAG_FIELD).is_err(), "earlier nodes reject it");
+    }
 
     #[test]
     fn only_an_index_that_released_programs_understand_has_the_released_field() {

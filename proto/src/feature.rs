@@ -166,6 +166,12 @@ features! {
     SeededSplits = 21,
     /// More than 32 coordinators can add to one key at the same time.
     MoreLanes = 21,
+    /// A transaction can use escrow although it has ranges, or prepares on its coordinator.
+    PreparedEscrow = 21,
+    /// An index can be unique within each hash tag.
+    UniquePerTag = 21,
+    /// A write with an idempotency key can do without its claim.
+    WaivedClaims = 21,
     /// A shard records whether all times in an index are spelled in UTC.
     UtcIndexes = 21,
 }

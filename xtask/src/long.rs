@@ -57,7 +57,7 @@ const TESTS: [(&str, &str, &str); 12] = [
 
 /// The seeded simulations: a test program, a part of the tests' names, and the number of seeds that take one or two
 /// minutes.
-const SIMULATIONS: [(&str, &str, u64); 13] = [
+const SIMULATIONS: [(&str, &str, u64); 14] = [
     ("clusters", "cluster::", 40),
     ("clusters", "moves::replicas_move", 20),
     ("clusters", "contention::", 60),
@@ -67,6 +67,7 @@ const SIMULATIONS: [(&str, &str, u64); 13] = [
     ("clusters", "unique::", 100),
     ("clusters", "liveness::", 100),
     ("clusters", "escrow::bounded", 100),
+    ("clusters", "checkouts::", 30),
     ("clusters", "queues::", 100),
     ("clusters", "idempotency::", 100),
     ("simulated_group", "", 4_000),

@@ -181,7 +181,11 @@ fn training_loads() -> Vec<Load<'static>> {
         let each = [Load::new("put", 64), Load::new("get", 64), payment("pay", "add")];
         loads.extend(each.map(|load| Load { target, ..load }));
     }
-    loads.push(Load { target: "krita-rest", has_idempotency_keys: true, ..Load::new("put", 64) });
+    loads.extend(["token", "key"].map(|it| Load {
+        target: "krita-rest",
+        idempotency_scope: Some(it),
+        ..Load::new("put", 64)
+    }));
     loads
 }
 

@@ -365,8 +365,8 @@ pub(crate) struct Load<'a> {
     pub(crate) ttl: Option<u32>,
     /// `--follow-hints`.
     pub(crate) follows_hints: bool,
-    /// `--idempotency-keys`.
-    pub(crate) has_idempotency_keys: bool,
+    /// `--idempotency-keys`, with this scope.
+    pub(crate) idempotency_scope: Option<&'static str>,
     /// The number of clients.
     pub(crate) clients: u64,
     /// The number of operations that each client has in flight.
@@ -397,7 +397,7 @@ impl<'a> Load<'a> {
             method: None,
             ttl: None,
             follows_hints: false,
-            has_idempotency_keys: false,
+            idempotency_scope: None,
             clients,
             pipeline: 1,
             connections: None,
@@ -441,7 +441,9 @@ impl Bench {
             command.args(["--rate", &rate.to_string()]);
         }
         command.args(load.follows_hints.then_some("--follow-hints"));
-        command.args(load.has_idempotency_keys.then_some("--idempotency-keys"));
+        command.args(
+            load.idempotency_scope.iter().flat_map(|it| ["--idempotency-keys", "--idempotency-scope", it]),
+        );
         if !load.loads {
             command.arg("--no-load");
         }

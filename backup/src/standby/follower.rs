@@ -188,8 +188,8 @@ impl<'a> Follower<'a> {
         if !is_continued {
             load(&mut self.record, &recovery)?;
         }
-        self.mirror(&metadata, |_| true)?;
-        (self.mirrored, self.record.progress.has_indexes) = (Some(metadata), true);
+        self.record.progress.has_indexes = self.mirror(&metadata, |_| true)?;
+        self.mirrored = Some(metadata);
         self.reach(Position { version: recovery.point().version, skip: 0 }, recovery.point().time_ms)?;
         Ok(recovery)
     }
@@ -247,9 +247,11 @@ impl<'a> Follower<'a> {
     }
 
     /// Makes those of the changes towards `wanted` that are selected.
-    fn mirror(&mut self, wanted: &Metadata, is_selected: fn(&Change) -> bool) -> Result<(), BackupError> {
-        if self.mirrored.as_ref() == Some(wanted) && self.record.progress.has_indexes {
-            return Ok(());
+    /// Returns false if this cluster cannot have one of the indexes.
+    fn mirror(&mut self, wanted: &Metadata, is_selected: fn(&Change) -> bool) -> Result<bool, BackupError> {
+        let is_known = self.mirrored.as_ref() == Some(wanted);
+        if is_known && self.record.progress.has_indexes {
+            return Ok(true);
         }
         // The primary may have removed the duplicates, and created the same index again.
         self.record.drop_indexes(|index| index.has_failed)?;
@@ -258,12 +260,25 @@ impl<'a> Follower<'a> {
             Metadata::read(client)?.map_err(|cause| BackupError::Denied(cause.reason().to_owned()))?;
         let changes = wanted.mirror(&present);
         self.record.progress.has_indexes &= !changes.iter().any(|it| matches!(it, Change::CreateIndex(_)));
+        let mut is_complete = true;
         for change in changes.into_iter().filter(is_selected) {
+            if let Change::CreateIndex(index) = &change
+                && present.lacks_tags_for(&index.fields)
+            {
+                if !is_known {
+                    let reason = crate::metadata::NO_HASH_TAGS;
+                    self.location
+                        .observer()
+                        .warn(&format!("the standby lacks the index {:?}: {reason}", index.name));
+                }
+                is_complete = false;
+                continue;
+            }
             // The epoch does not protect the metadata, so check that the cluster has not been promoted.
             self.record.save()?;
             client.change_cluster(change)?;
         }
-        Ok(())
+        Ok(is_complete)
     }
 
     fn went_back(&self) -> BackupError {

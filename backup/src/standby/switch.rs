@@ -145,7 +145,13 @@ impl Promotion<'_> {
             return refused("cannot promote the standby: it has not loaded all data");
         };
         let is_whole = record.progress.has_indexes && record.progress.pending.is_none() && position.skip == 0;
-        if !is_whole && !self.allow_incomplete {
+        if !record.progress.has_indexes && !matches!(self.switch, Switch::Offline) && !self.allow_incomplete {
+            return refused(
+                "cannot promote the standby: it lacks an index that is unique per hash tag; to accept that, add \
+                 --allow-incomplete",
+            );
+        }
+if !is_whole && !self.allow_incomplete {
             return refused(
                 "cannot promote the standby without its location: the follower has stopped within a batch of \
                  changes, so some writes, idempotency keys or indexes may be missing; to accept that, add \

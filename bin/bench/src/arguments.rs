@@ -40,6 +40,9 @@ pub struct Arguments {
     /// Send a new Idempotency-Key with each put of the put workload. Requires the target krita-rest.
     #[arg(long)]
     pub idempotency_keys: bool,
+    /// Send this Krita-Idempotency-Scope with each key.
+    #[arg(long, requires = "idempotency_keys", value_parser = ["token", "key"], value_name = "SCOPE")]
+    pub idempotency_scope: Option<String>,
     /// Follow routing hints, and send each call for one key to the core that leads its shard. Requires the target
     /// krita-grpc or krita-rest.
     #[arg(long)]

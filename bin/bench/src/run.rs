@@ -96,6 +96,7 @@ fn discover(arguments: &Arguments) -> Result<(ClientSettings, u32), Failure> {
     let options = arguments.connection.target()?.options()?;
     let mut settings = ClientSettings {
         has_idempotency_keys: arguments.idempotency_keys,
+        idempotency_scope: arguments.idempotency_scope.clone(),
         follows_hints: arguments.follow_hints,
         ..ClientSettings::of(&options)
     };

@@ -530,10 +530,12 @@ impl Handle {
         prefix: &Bound<'_, PyAny>,
         fields: Vec<Bound<'_, PyAny>>,
         unique: bool,
+        per_tag: bool,
     ) -> PyResult<Call> {
         let (py, fields) = (prefix.py(), fields.iter().map(path).collect::<PyResult<Vec<_>>>()?);
         let mut definition = kritaclient::IndexDefinition::new(data(prefix)?, fields);
         definition.is_unique = unique;
+        definition.is_per_tag = per_tag;
         self.call(py, |client| async move {
             client.create_index_with(&name, definition).await.map(|()| Reply::Nothing)
         })

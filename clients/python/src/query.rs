@@ -129,6 +129,7 @@ pub(crate) fn index_fields(py: Python<'_>, index: &Index) -> PyResult<Py<PyAny>>
     fields.set_item("field", index.field.to_string())?;
     fields.set_item("fields", index.fields.iter().map(Path::to_string).collect::<Vec<_>>())?;
     fields.set_item("unique", index.is_unique)?;
+    fields.set_item("per_tag", index.is_per_tag)?;
     fields.set_item("is_ready", index.is_ready)?;
     fields.set_item("failed", index.has_failed)?;
     let pairs = index.duplicates.iter().map(|(key, other)| (PyBytes::new(py, key), PyBytes::new(py, other)));

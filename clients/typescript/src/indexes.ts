@@ -14,6 +14,8 @@ export type IndexDefinition<T = unknown> = {
   prefix: Data;
   /** Reject with `UniqueViolation` every write that would give two keys the same values in the fields. */
   unique?: boolean;
+  /** With `unique`: compare only keys that have the same hash tag. That saves a commit. */
+  perTag?: boolean;
 } & (
   | { field: FieldName<T>; fields?: never }
   | {
@@ -31,6 +33,8 @@ export interface Index {
   field: string;
   fields: string[];
   unique: boolean;
+  /** Set if the index is unique only within each hash tag. */
+  perTag?: true;
   /** The build of this unique index has found duplicates, so it never becomes ready. */
   failed: boolean;
   /** If it has failed: examples of keys with the same value, of those that the token may read. */
@@ -62,13 +66,14 @@ export class Indexes {
     this.#cluster.options.check('indexes.create', options);
     this.#cluster.options.check('an index', definition);
     const prefix = inBody('prefix', checked(definition.prefix, 'a prefix'));
-    const { field, fields, unique } = definition;
+    const { field, fields, unique, perTag } = definition;
     const body: Wire['IndexBody'] = {
       name,
       ...prefix,
       field: field === undefined ? undefined : fieldOf(field),
       fields: fields?.map((name) => fieldOf(name)),
       unique: unique || undefined,
+      per_tag: perTag || undefined,
     };
     await this.#cluster.fetch(options, {
       method: 'POST',
@@ -123,6 +128,7 @@ function indexOf(wire: Wire['Index']): Index {
     // Nodes of earlier releases omit these.
     fields: wire.fields ?? [wire.field],
     unique: wire.unique ?? false,
+    ...(wire.per_tag ? { perTag: true } : {}),
     failed: wire.failed ?? false,
     duplicates: (wire.duplicates ?? []).map((pair) => [
       pair.key ?? fromBase64(pair.key_base64),

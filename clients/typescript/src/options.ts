@@ -124,7 +124,7 @@ const METHODS = {
   redrive: takes('range', `ids ${CALL}`),
   purge: takes('bulkDelete', `dead ${CALL}`),
   'queue.delete': takes('bulkDelete', CALL),
-  'an index': takes('range', 'prefix field fields unique'),
+  'an index': takes('range', 'prefix field fields unique perTag'),
   'indexes.create': takes('write', CALL),
   createToken: takes('range', `roles read write admin monitor backup lifetime ${CALL}`),
   rotateToken: takes('other', `keep ${CALL}`),

@@ -40,7 +40,10 @@ export function indexesPage({ session, signal }) {
         {
           title: 'Index',
           kind: 'key',
-          cell: (index) => [h('strong', {}, index.name), index.unique && detail('Unique')],
+          cell: (index) => [
+            h('strong', {}, index.name),
+            index.unique && detail(index.per_tag ? 'Unique per tag' : 'Unique'),
+          ],
         },
         { title: 'Prefix', kind: 'key', cell: (index) => prefixText(index.prefix_base64) },
         { title: 'Fields', kind: 'key', cell: (index) => code(index.fields.join(', ')) },
@@ -107,24 +110,32 @@ export function createIndex(session, done, draft) {
       'One may name array elements, as tags[] or lines[].sku do.',
   });
   const uniqueness = checkbox('Unique: no two keys may have the same values in these fields');
-  function prepare() {
+  const scope = checkbox('Per tag: compare only keys with the same hash tag');
+function prepare() {
     const name = required(nameField.input, 'a name');
     const prefix = parseKey(range.input.value);
     const list = splitFields(paths.input.value);
     if (list.length === 0) throw new InputError('Enter a field.');
     const unique = uniqueness.input.checked;
-    const json = { name, prefix_base64: toBase64(prefix), fields: list, unique };
+    const perTag = scope.input.checked;
+    if (perTag && !unique) throw new InputError('An index per tag must be unique.');
+    const json = { name, prefix_base64: toBase64(prefix), fields: list, unique, per_tag: perTag || undefined };
     return {
       command: command(
         'kritactl index create',
         [name],
-        [['prefix', prefix], [list.length > 1 ? 'fields' : 'field', list.join(',')], unique && ['unique']],
+        [
+          ['prefix', prefix],
+          [list.length > 1 ? 'fields' : 'field', list.join(',')],
+          unique && ['unique'],
+          perTag && ['per-tag'],
+        ],
       ),
       perform: performing(`Building the index ${name}.`, 'POST', '/v1/indexes', { json }),
     };
   }
   const description = 'The index is built in the background, while reads and writes continue.';
-  const fields = [nameField.element, range.element, paths.element, uniqueness.element];
+  const fields = [nameField.element, range.element, paths.element, uniqueness.element, scope.element];
   openAction({ title: 'New index', description, verb: 'Create', fields, prepare, done });
 }
 

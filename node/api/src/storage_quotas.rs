@@ -74,8 +74,15 @@ mod tests {
         let mut quotas = Quotas::default();
         quotas.apply(1, &QuotaCommand::Set { prefix: "a/".into(), limit_bytes: 0 }).unwrap();
         let (ranges, request) = (Vec::new(), ClientRequest::default());
-        let transaction =
-            Transaction { operations, ranges, request, position: 0, lock_owner: None, standby_epoch: 0 };
+        let transaction = Transaction {
+            operations,
+            ranges,
+            request,
+            position: 0,
+            lock_owner: None,
+            standby_epoch: 0,
+            waives_claim: false,
+        };
         first_exceeded(&quotas, transaction.quota_operations()).is_some()
     }
 

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
-use krita_json::{Path, declared_fields};
+use krita_json::{Uniqueness, declared_fields};
 use krita_node_api::access::{Authorizer, Caller};
 use krita_node_base::failure::Failure;
 use krita_node_meta::Rights;
@@ -127,10 +127,10 @@ fn summarize(
             .collect(),
         keys_built: parts.fold(0, |keys, part| keys.saturating_add(part.keys_built)),
         progress_per_mille: progress / shards_total.max(1),
+        fields: Uniqueness::of(&index).list(&fields),
         name: index.name,
         prefix: index.prefix,
         field: Some(v1::JsonPath { names, ..Default::default() }),
-        fields: fields.iter().map(Path::to_wire).collect(),
         unique: index.unique,
     }
 }
@@ -178,8 +178,8 @@ mod tests {
             let expected = v1::IndexInfo {
                 name: "orders".into(),
                 prefix: "shop/orders/".into(),
-                field: Some(Path::new(["f"]).unwrap().to_wire()),
-                fields: vec![Path::new(["f"]).unwrap().to_wire()],
+                field: Some(krita_json::Path::new(["f"]).unwrap().to_wire()),
+                fields: vec![krita_json::Path::new(["f"]).unwrap().to_wire()],
                 unique: false,
                 failed: false,
                 duplicates: Vec::new(),

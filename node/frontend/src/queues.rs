@@ -35,7 +35,7 @@ pub(super) fn assign_ids<R: Runtime>(
         )
     };
     let first = || match (caller.idempotency(), request_id) {
-        (Some(Idempotency::Key(id, _)), _) => derived(&id.0),
+        (Some(Idempotency::Key(id, ..)), _) => derived(&id.0),
         (Some(Idempotency::Claimed(receipt)), _) => derived(&receipt.id.0),
         (None, Some(id)) => derived(&[id.session.to_le_bytes(), id.sequence.to_le_bytes()].concat()),
         (None, None) => JobIds::new(gateway.management().log_time_ms(), gateway.runtime().random_u64()),

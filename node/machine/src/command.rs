@@ -26,7 +26,7 @@
 //!     34     8  request id: register until, log time in milliseconds
 //!     42     2  number of operations, 1 to 10,000; a step may have none
 //!     44     -  the operations
-//!      -    18  for a step, optionally: a clearance (see `unique`)
+//!      -     -  for a step, optionally: a clearance (see `unique`)
 //!      -     -  for a step: the step (see `step`); from format 4 on, then the digest of the whole request (4 bytes)
 //!      -    16  from format 6 on: the scope, as its first and last position
 //!      -    32  from format 7 on: the receipt (see `receipt`)
@@ -94,7 +94,7 @@ pub use regions::{has_operations, is_sound_put, is_sound_step, log_time_of, regi
 use step::Step;
 pub use sweep::{DueKey, SWEEP_KEYS_MAX, Sweep};
 use transfer::{RANGE_BYTES, put_range, take_range};
-use unique::{CLEARANCE, CLEARANCE_BYTES, Clearance};
+use unique::{CLEARANCE, Clearance};
 
 /// The format of every command until the cluster is at [`Feature::SessionEviction`].
 pub const FORMAT_VERSION: u8 = 1;
@@ -504,7 +504,7 @@ impl WriteCommand {
     pub fn encoded_bytes(&self) -> usize {
         HEADER_BYTES
             + self.operations.iter().map(Operation::encoded_bytes).sum::<usize>()
-            + self.clearance.as_ref().map_or(0, |_| CLEARANCE_BYTES)
+            + self.clearance.as_ref().map_or(0, |clearance| clearance.encoded_bytes())
             + self.step.as_ref().map_or(0, |step| step.encoded_bytes())
             + if self.has_request_digest() { DIGEST_BYTES } else { 0 }
             + self.scope.map_or(0, |_| RANGE_BYTES)

@@ -306,12 +306,10 @@ impl Machine {
         if let Some(outcome) = self.recorded_outcome(command, versions) {
             return outcome.alone();
         }
-        if self.unique.is_active()
-            && let Some(outcome) = self.check_clearance(command)
-        {
-            return outcome.alone();
-        }
-
+        let claims = match self.unique.is_active().then(|| self.check_clearance(command)).transpose() {
+            Ok(claims) => claims,
+            Err(outcome) => return outcome.alone(),
+        };
         let mut applied = match command.step() {
             None => self.write(command, versions),
             Some(step) => self.apply_step(index, step, command, versions),
@@ -324,6 +322,9 @@ impl Machine {
         }
         if !self.indexes.live().is_empty() {
             self.add_to_indexes(&mut applied.changes);
+        }
+        if let (Some(claims), Outcome::Applied(_) | Outcome::Prepared { .. }) = (claims, &applied.outcome) {
+            self.register(&claims, &mut applied.changes);
         }
         self.record_outcome(command, versions, &mut applied);
         if let Stage::Offered(outgoing) = self.ownership.stage() {

@@ -40,7 +40,7 @@ impl Machine {
             return outcome.alone();
         }
         if self.unique.is_active()
-            && let Some(outcome) = self.check_clearance(part)
+            && let Err(outcome) = self.check_clearance(part)
         {
             return outcome.alone();
         }

@@ -6,7 +6,7 @@ use std::borrow::Cow;
 use krita_engine::Change;
 use krita_proto::sharding::ShardNumber;
 
-use crate::command::step::{Decision, Step, TransactionId};
+use crate::command::step::{Decision, KeyRange, Step, TransactionId};
 use crate::command::{Action, Expiry, Operation, PutValue, WriteCommand};
 use crate::sessions::Admission;
 use crate::transactions::LockTime;
@@ -151,8 +151,8 @@ impl Machine {
         if self.transactions.has_ended(&transaction, self.log_time_ms) {
             return Outcome::Over.alone();
         }
-        if transaction.escrow && self.transactions.is_prepared(&transaction) {
-            // No coordinator proposes this. The decision would release the locks, but not end the reservations.
+        if transaction.escrow && self.writes_own_reservation(&transaction, command.operations()) {
+            // No coordinator proposes this. The decision would apply a reserved add twice.
             return Outcome::Over.alone();
         }
         if !self.transactions.can_decide(others) {
@@ -166,8 +166,12 @@ impl Machine {
         // A transaction with ranges, or with contested unique values, has also prepared on the coordinator. It then
         // holds the locks on its keys itself.
         let holds_locks = self.transactions.locks().holds_ranges(&transaction)
-            || (command.clearance().is_some() && self.transactions.is_prepared(&transaction));
-        let applied = match holds_locks {
+            || ((transaction.escrow || command.clearance().is_some())
+                && self.transactions.is_prepared(&transaction));
+        if holds_locks && transaction.escrow {
+            self.enter_lane(&transaction);
+        }
+        let mut applied = match holds_locks {
             true => self.write_unlocked(command, self.expiry_time_of(&transaction), versions),
             false if transaction.escrow => {
                 self.decide_in_escrow(transaction, !others.is_empty(), command, versions)
@@ -176,6 +180,8 @@ impl Machine {
         };
         if remembered.is_none() && matches!(applied.outcome, Outcome::Applied(_)) {
             if holds_locks {
+                applied.sums =
+                    self.finish_in_escrow(&transaction, Decision::Commit { version: applied.version });
                 self.transactions.finish(transaction, self.log_time_ms);
             }
             // Participants get a commit version only if it is known to be above the versions of all prepares.
@@ -205,11 +211,14 @@ impl Machine {
         if self.transactions.has_ended(&transaction, self.log_time_ms) {
             return Outcome::Over;
         }
-        let locked = match step {
-            Step::Prepare(_) if transaction.escrow => {
-                self.prepare_in_escrow(transaction, step, operations, versions)
-            }
-            _ => self.lock_keys(transaction, step, operations, versions),
+        // No range lock may cover a key that has a reservation.
+        let is_outside =
+            |range: &KeyRange| !operations.iter().any(|it| it.action.is_add() && range.contains(&it.key));
+        let may_reserve = matches!(step, Step::Prepare(_))
+            || matches!(step, Step::PrepareRanges { ranges, .. } if ranges.iter().all(is_outside));
+        let locked = match transaction.escrow && may_reserve {
+            true => self.prepare_in_escrow(transaction, step, operations, versions),
+            false => self.lock_keys(transaction, step, operations, versions),
         };
         if let Err(refused) = locked {
             return refused;

@@ -174,7 +174,7 @@ impl Transactions {
     }
 
     /// The operations that the transaction has prepared; none if it is not prepared.
-    pub(super) fn prepared_operations(&self, transaction: &TransactionId) -> &[Operation] {
+    pub fn prepared_operations(&self, transaction: &TransactionId) -> &[Operation] {
         self.prepared.get(transaction).map_or(&[], WriteCommand::operations)
     }
 

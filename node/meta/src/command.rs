@@ -367,6 +367,9 @@ impl Command {
             Self::FailTransfer { .. } => Feature::TransferFailures.version(),
             Self::Quota(_) => Feature::StorageQuotas.version(),
             Self::PutFeed(_) | Self::DeleteFeed { .. } => Feature::Watch.version(),
+            Self::CreateIndex(index) | Self::CreateTenantIndex(index) if index.definition.is_per_tag() => {
+                Feature::UniquePerTag.version()
+            }
             Self::CreateIndex(index) if !index.definition.has_text_terms() => {
                 Feature::CompoundIndexes.version()
             }

@@ -9,7 +9,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use krita_json::{IndexFields, TermKind, declare_index, declared_fields};
+use krita_json::{IndexFields, TermKind, Uniqueness, declared_fields};
 use krita_node_base::failure::Failure;
 use krita_node_machine::indexes::{
     Definition, FIELDS_BYTES_MAX, INDEXES_MAX, IndexId, PREFIX_BYTES_MAX, TEXT_INDEXES_MAX,
@@ -27,6 +27,8 @@ use crate::types::NAME_BYTES_MAX;
 
 const NAME_TAKEN: &str = "cannot create the index: an index with another definition has this name; drop it, or \
                           choose another name";
+const NEEDS_TAGS: &str =
+    "cannot create an index that is unique per hash tag: turn on the cluster's hash tags first";
 const NO_SUCH_INDEX: &str = "there is no index with this name and prefix";
 
 /// One index of the cluster.
@@ -48,7 +50,7 @@ impl NamedIndex {
             .map_err(|error| Failure::invalid(format!("cannot index this field: {error}")))?;
         // Copy the prefix, so that the state pins no frame in memory.
         let prefix = Bytes::copy_from_slice(&wire.prefix);
-        let definition = Definition { id: IndexId(wire.id), prefix, fields, unique: wire.unique };
+        let definition = Definition { id: IndexId(wire.id), prefix, fields, unique: Uniqueness::of(&wire) };
         Ok(Self { name: wire.name, definition })
     }
 
@@ -60,7 +62,7 @@ impl NamedIndex {
             name: self.name.clone(),
             prefix: prefix.clone(),
             instant_terms: !self.definition.has_text_terms(),
-            ..declare_index(fields.paths(), *unique)
+            ..unique.declare(fields.paths())
         }
     }
 
@@ -341,6 +343,13 @@ impl IndexChange {
         let creator = if wire.by_tenant { Creator::Tenant } else { Creator::ClusterAdmin };
         // The cluster's feature version decides the kind of terms; see `command`.
         let index = NamedIndex::from_wire(v1::MetaIndex { instant_terms: false, ..wire })?;
+        // A listing shows the tag as such a field. A copy of that definition would silently enforce nothing.
+        let last = index.definition.fields.paths().last();
+        if index.definition.is_unique() && last.is_some_and(|last| last.names() == [krita_json::TAG_FIELD]) {
+            return Err(Failure::invalid(
+                "the last field of a unique index must not be named {tag}: declare the index as unique per tag",
+            ));
+        }
         Ok(Self::Create(index, creator))
     }
 
@@ -368,6 +377,9 @@ impl IndexChange {
                 Some(_) => Err(Failure::new(ErrorCode::ConditionFailed, NAME_TAKEN)),
                 None => {
                     index.check().map_err(|refusal| Failure::invalid(refusal.to_string()))?;
+                    if index.definition.is_per_tag() && state.tag_phase() != crate::TagPhase::On {
+                        return Err(Failure::invalid(NEEDS_TAGS));
+                    }
                     let index = index.with_id(IndexId(now_ms));
                     Ok(Some(match creator {
                         _ if state.feature < Feature::CompoundIndexes.version() => {
@@ -402,7 +414,7 @@ mod tests {
             id: 7,
             name: name.into(),
             prefix: prefix.to_owned().into(),
-            ..declare_index(&Path::parse_list(field).unwrap_or_default(), false)
+            ..Uniqueness::None.declare(&Path::parse_list(field).unwrap_or_default())
         }
     }
 

@@ -67,6 +67,7 @@ use crate::writes::pipeline::Pipeline;
 use crate::writes::range_delete::RangeDeleter;
 
 mod cluster;
+mod deferral;
 mod emit;
 pub(crate) mod history;
 pub(crate) mod leader_links;
@@ -214,8 +215,8 @@ impl<R: Runtime> Core<R> {
         let stages = Stages::new(&handles, replication.disk_space.clone());
         let host = TransactionHost::new(&handles, stages.clone(), router.clone(), leader_links.clone());
         let transactions = TransactionService::new(host);
-        let unique = Unique::new(&handles, replication.disk_space.clone());
-        let pipeline = Pipeline::new(&handles, stages.clone(), &transactions, unique.checker.clone());
+        let unique = Unique::new(&handles, replication.disk_space.clone(), &stages.unique);
+        let pipeline = Pipeline::new(&handles, stages.clone(), &transactions);
         let part_executor = PartExecutor::new(&handles, memory.clone(), stages.clone(), pipeline.clone());
         let divided_batches = DividedBatches::new(&handles, stages.clone());
         let view_finder = ViewFinder::new(&handles);

@@ -15,7 +15,9 @@ use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;
 use krita_node_frontend::executor::decode_failure;
 use krita_node_machine::command::step::{KeyRange, Step, TransactionId};
+use krita_node_machine::command::unique::Clearance;
 use krita_node_machine::expiry::Queue;
+use krita_node_machine::unique::Demands;
 use krita_node_machine::{Machine, Outcome, command};
 use krita_node_meta::ShardNumber;
 use krita_node_replica::admission::{Operations, Origin};
@@ -33,8 +35,10 @@ use krita_proto::sharding::ShardRing;
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime};
 
+use crate::core::deferral::Deferral;
 use crate::core::leader_links::LeaderLinks;
 use crate::core::router::RouterHandle;
+use crate::transaction::claimant::Claiming;
 use crate::transaction::{Host, Proposal, Shard, part_moved, shard_left};
 use crate::writes::Stages;
 use crate::writes::conditions::{self, Mismatch};
@@ -57,6 +61,7 @@ pub(crate) struct TransactionHost<R: Runtime> {
     stages: Rc<Stages<R>>,
     router: Rc<RouterHandle<R>>,
     links: Rc<LeaderLinks<R>>,
+    deferral: Rc<Deferral<R>>,
 }
 
 impl<R: Runtime> TransactionHost<R> {
@@ -78,6 +83,7 @@ impl<R: Runtime> TransactionHost<R> {
             stages,
             router,
             links,
+            deferral: Deferral::new(handles),
         }
     }
 
@@ -174,6 +180,26 @@ impl<R: Runtime> Host for TransactionHost<R> {
         }
     }
 
+    fn propose_deferred(
+        &self,
+        shard: ShardNumber,
+        operations: Vec<command::Operation>,
+        step: Step,
+        deadline: Instant,
+    ) -> Option<Proposal> {
+        if !self.deferral.allows(shard) {
+            return self.propose(shard, ClientRequest::default(), operations, step, deadline);
+        }
+        let stamp = self.leader.stamp();
+        self.deferral.defer(shard, |replica| {
+            replica.proposer().propose_step(stamp, ClientRequest::default(), operations, step, deadline)
+        })
+    }
+
+    fn expedite(&self, shard: ShardNumber) {
+        self.deferral.expedite(shard);
+    }
+
     async fn await_proposals(&self, shard: ShardNumber, deadline: Instant) -> Result<(), Failure> {
         self.replicas.await_proposals(shard, deadline).await
     }
@@ -247,6 +273,15 @@ impl<R: Runtime> Host for TransactionHost<R> {
             }
             resolved => self.check_owns_keys(shard, &operations).and(resolved).map(|()| operations),
         }
+    }
+
+    async fn check_per_tag(
+        &self,
+        shard: ShardNumber,
+        operations: &[KeyOperation],
+        claiming: Claiming,
+    ) -> Result<(Clearance, Demands), Failure> {
+        self.stages.unique.check_per_tag(shard, operations, claiming).await
     }
 
     async fn digest_ranges(

@@ -154,7 +154,7 @@ fn progress_of<R: Runtime>(replica: &Replica<R>, index: &ShardIndex) -> v1::Shar
     let ownership = replica.machine().data().map(|machine| machine.ownership());
     let has_range = |ownership: &Ownership| ownership.is_plain() || ownership.range().is_some();
     let (ready, per_mille, duplicates) = match unique.map(|unique| &unique.verification) {
-        _ if !definition.unique => (ready, per_mille, &[][..]),
+        _ if !definition.is_unique() => (ready, per_mille, &[][..]),
         Some(Verification::Passed) => (ready && ownership.is_some_and(has_range), per_mille, &[][..]),
         Some(Verification::Failed(duplicates)) => (false, per_mille / 2, &duplicates[..]),
         Some(Verification::Running { .. }) | None => (false, per_mille / 2, &[][..]),
@@ -166,7 +166,7 @@ fn progress_of<R: Runtime>(replica: &Replica<R>, index: &ShardIndex) -> v1::Shar
         duplicates: duplicates.iter().map(to_wire).collect(),
         verified_range: ownership
             .and_then(Ownership::range)
-            .filter(|_| definition.unique)
+            .filter(|_| definition.is_unique())
             .map(|it| it.to_wire()),
         keys_built: *keys_built,
         progress_per_mille: per_mille as u32,

@@ -10,7 +10,6 @@ use futures_util::future::{Either, select};
 use krita_net::RequestError;
 use krita_node_api::context::messages::{CoreMessage, RequestFromCore};
 use krita_node_api::request::backup::BackupRequest;
-use krita_node_api::request::receipt::is_unclaimed;
 use krita_node_api::request::{KeyOperation, KeyOperationExt as _, ShardOperation, ShardRequest, Write};
 use krita_node_api::responder::{ReplySink, Responder};
 use krita_node_api::topology::cluster::Cluster;
@@ -224,8 +223,10 @@ impl<R: Runtime> Core<R> {
                 self.part_executor.spawn(shard, batch, request.parts, deadline, responder);
             }
             ShardOperation::Write(mut write) => {
-                let is_unclaimed = write.receipt.is_some() && is_unclaimed(&request.body);
-                let claim = if is_unclaimed { KeyClaim::Pending } else { KeyClaim::Done };
+                let claim = write
+                    .receipt
+                    .as_ref()
+                    .map_or(KeyClaim::Done, |_| crate::writes::pipeline::claim_of(&request.body));
                 // A delayed release is routed again without its body, which says whether its key is claimed.
                 if !replica.subscriptions().is_empty() && write.receipt.is_none() {
                     match self.waiters.parking.intercept_release(shard, write, request.timeout, responder) {
@@ -378,8 +379,12 @@ impl<R: Runtime> Core<R> {
     }
 
     fn read(&self, replica: &mut Replica<R>, now: Instant, read: PendingRead) {
+        let blocked = replica.blocked().total();
         if let Some(read) = replica.read_at_once(now, read) {
             replica.read(now, read);
+            self.replicas.mark_dirty(replica);
+        } else if replica.blocked().total() != blocked {
+            // The read may wait for a lock whose release was deferred.
             self.replicas.mark_dirty(replica);
         }
     }

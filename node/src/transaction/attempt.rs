@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
+use bytes::Bytes;
 use krita_node_api::rejection::{add_failed, was_settled};
 use krita_node_api::request::{Action, ClientRequest, KeyOperation, KeyOperationExt as _};
 use krita_node_base::failure::Failure;
@@ -12,6 +13,7 @@ use krita_node_machine::command::unique::Clearance;
 use krita_node_machine::{FailedOperation, Outcome, ranks};
 use krita_node_replica::admission::Origin;
 use krita_proto::error::ErrorCode;
+use krita_proto::feature::Feature;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};
 use krita_proto::v1;
@@ -103,12 +105,14 @@ impl<H: Host> Attempt<'_, H> {
         }
         let unique = UniqueValues::of(self.host, self.request, self.ring).await?;
         self.outages.check(&self, parts.keys().copied().chain(unique.shards(self.ring))).await?;
-        let locks_own_keys = unique.needs_locks(self.request, &own);
-        // Escrow does not support a prepare on the coordinator.
-        self.id.escrow &= !locks_own_keys;
+        let locks_own_keys = !transaction.ranges.is_empty() || unique.needs_locks(self.request, &own);
+        if locks_own_keys {
+            self.id.escrow &= self.host.feature() >= Feature::PreparedEscrow.version()
+                && !self.request.adds_within_ranges();
+        }
         let is_distributed_read =
             transaction.is_atomic_read() || (!transaction.changes_data() && !parts.is_empty());
-        let commit = match is_distributed_read || !transaction.ranges.is_empty() || locks_own_keys {
+        let commit = match is_distributed_read || locks_own_keys {
             true => {
                 if !own.is_empty() || !transaction.ranges.is_empty() {
                     parts.insert(shard, own.clone());
@@ -134,7 +138,7 @@ impl<H: Host> Attempt<'_, H> {
                 self.finisher.broadcast(self.id, participants, Decision::Abort);
                 if matches!(error, AttemptError::Violation { .. }) && !locks_own_keys && can_fail(&own) {
                     // A failed condition or add takes precedence. Only locks show that none fails at the same time.
-                    self.request.stop_racing();
+                    self.request.has_met_violation.set(true);
                     return Err(AttemptError::Retry(conflict()));
                 }
                 Err(error)
@@ -228,11 +232,10 @@ impl<H: Host> Attempt<'_, H> {
                     .await?
             }
         };
-        if unique.needs_claims() {
-            // The version precedes the claims, so any challenge of them fences the coordinator's keys after it.
-            let since = self.host.with_shard(shard, |shard| shard.machine().version())?;
-            clearance = clearance.map(|clearance| Clearance { since, ..clearance });
-            above = above.max(Box::pin(unique.claim(self.host, self.request)).await?);
+        if let Some(unclaimed) = clearance {
+            let (claimed, version) =
+                Box::pin(unique.claim_unlocked(self.host, self.request, own, unclaimed)).await?;
+            (clearance, above) = (Some(claimed), above.max(version));
         }
         let mut operations: Vec<KeyOperation> = own.iter().map(|(_, operation)| operation.clone()).collect();
         let mut guard = None;
@@ -313,11 +316,25 @@ impl<H: Host> Attempt<'_, H> {
             // Some locks may have expired.
             return Err(AttemptError::Retry(Failure::overloaded("reading the keys took too long")));
         }
-        // The conditions hold, because the keys are locked.
-        let writes = own.iter().filter(|(_, operation)| operation.is_write());
+        // The conditions hold, because the keys are locked. The decision applies the reserved adds without naming them.
+        let reserved = match self.id.escrow && parts.contains_key(&self.request.shard) {
+            true => self.reserved_keys()?,
+            false => BTreeSet::new(),
+        };
+        let writes =
+            own.iter().filter(|(_, operation)| operation.is_write() && !reserved.contains(&operation.key));
         let operations =
             writes.map(|(_, operation)| KeyOperation { condition: None, ..operation.clone() }).collect();
         Ok(Commit { operations, writers, above, clearance: unique.clearance, guard: None, results })
+    }
+
+    /// The keys to which the coordinator's own prepare has reserved adds.
+    fn reserved_keys(&self) -> Result<BTreeSet<Bytes>, AttemptError> {
+        let keys = self.host.transactions(self.request.shard, |known| {
+            let adds = known.prepared_operations(&self.id).iter().filter(|it| it.action.is_add());
+            known.is_prepared(&self.id).then(|| adds.map(|add| add.key.clone()).collect())
+        });
+        keys.flatten().ok_or_else(|| AttemptError::Retry(conflict()))
     }
 
     /// Reads the keys of an atomic read. `transaction` is the number under which they are locked, or 0.

@@ -25,6 +25,14 @@ const REQUESTS_AT_ONCE: usize = 16;
 /// Each swap leaves a claim behind. They are challenged after a write that finds more than this many per moved value.
 const UNCHALLENGED_MAX: usize = 2;
 
+/// How a write claims new values in the indexes that are unique per hash tag.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Claiming {
+    InEntry,
+    /// A burst of other claims voids those in an entry, so a write that has lost a race registers its own separately.
+    Separately,
+}
+
 /// Whether a write may have its unique values.
 #[derive(Debug)]
 pub(crate) enum Verdict {
@@ -60,6 +68,9 @@ pub(crate) async fn claim<H: Host>(
     demands: &Demands,
     deadline: Instant,
 ) -> Result<Verdict, Failure> {
+    if demands.wanted().is_empty() {
+        return Ok(Verdict::Free { moves_values: false, above: 0 });
+    }
     let duplicates = demands.duplicates();
     if !duplicates.is_empty() {
         return Ok(Verdict::Taken(duplicates));

@@ -5,6 +5,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
+use krita_node_api::metrics::idempotency::Claim;
 use krita_node_api::metrics::transactions::AbortCause;
 use krita_node_api::rejection::{name_add_key, patch_failed};
 use krita_node_api::request::transaction::Transaction;
@@ -106,12 +107,27 @@ impl<H: Host> Coordinator<H> {
         }
         let registration = self.host.register(shard, &transaction);
         let (contended, lost_races, stages) = (RefCell::default(), Cell::new(0), responder.stage_recorder());
-        let request = &Request { shard, transaction, deadline, contended, lost_races, stages };
+        let request = &Request {
+            shard,
+            transaction,
+            deadline,
+            contended,
+            lost_races,
+            has_met_violation: Cell::new(false),
+            stages,
+        };
         // Each attempt looks up the session. An idempotency record may be on disk, so it is read only once.
         let recorded = match request.transaction.request.receipt {
             Some(_) => self.host.outcome(shard, &request.transaction, deadline).await,
             None => Ok(None),
         };
+        if let (Ok(outcome), true) = (&recorded, request.transaction.waives_claim) {
+            self.host.metrics().idempotency.count_claim(match outcome {
+                None => Claim::New,
+                Some(Outcome::KeyReused) => Claim::Reused,
+                Some(_) => Claim::Repeated,
+            });
+        }
         let result = match recorded {
             Err(failure) => Err(failure),
             Ok(Some(outcome)) => self.final_result(request, &outcome),

@@ -13,7 +13,9 @@ use krita_node_base::budget::Share;
 use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;
 use krita_node_machine::command::step::{KeyRange, Step, TransactionId};
+use krita_node_machine::command::unique::Clearance;
 use krita_node_machine::transactions::Transactions;
+use krita_node_machine::unique::Demands;
 use krita_node_machine::{Machine, Outcome, command};
 use krita_node_replica::admission::{Operations, Origin};
 use krita_node_replica::replica::proposer::Admitted;
@@ -25,6 +27,8 @@ use krita_proto::routing::RangeDigest;
 use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime};
+
+use crate::transaction::claimant::Claiming;
 
 /// A data shard's replica on this core.
 pub(crate) trait Shard {
@@ -117,6 +121,20 @@ pub(crate) trait Host: Clone + 'static {
         deadline: Instant,
     ) -> Option<Proposal>;
 
+    /// Like [`Self::propose`], but the entry may wait briefly for the shard's next round of replication.
+    fn propose_deferred(
+        &self,
+        shard: ShardNumber,
+        operations: Vec<command::Operation>,
+        step: Step,
+        deadline: Instant,
+    ) -> Option<Proposal> {
+        self.propose(shard, ClientRequest::default(), operations, step, deadline)
+    }
+
+    /// Reports that a request waits for a lock, so that the shard defers no entry for a while.
+    fn expedite(&self, _shard: ShardNumber) {}
+
     /// Waits until everything that has been proposed to the shard is applied.
     async fn await_proposals(&self, shard: ShardNumber, deadline: Instant) -> Result<(), Failure>;
 
@@ -168,6 +186,15 @@ pub(crate) trait Host: Clone + 'static {
         operations: Vec<KeyOperation>,
         deadline: Instant,
     ) -> Result<Vec<KeyOperation>, Failure>;
+
+    /// Checks a shard's operations against its indexes that are unique per hash tag. Returns the clearance for their
+    /// entry, and the values that the caller must still claim. With [`Claiming::Separately`], that is all of them.
+    async fn check_per_tag(
+        &self,
+        shard: ShardNumber,
+        operations: &[KeyOperation],
+        claiming: Claiming,
+    ) -> Result<(Clearance, Demands), Failure>;
 
     /// Digests the keys in `part` of each range, which the transaction has locked. It does not read the range of a
     /// query.

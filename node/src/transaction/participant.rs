@@ -9,6 +9,7 @@ use krita_node_base::failure::Failure;
 use krita_node_machine::Outcome;
 use krita_node_machine::command::step::{Decision, KeyRange, Step, TransactionId};
 use krita_node_machine::command::unique::Clearance;
+use krita_node_machine::unique::Demands;
 use krita_node_replica::admission::Origin;
 use krita_node_replica::replica::transfer::NewLocks;
 use krita_proto::feature::Feature;
@@ -18,6 +19,7 @@ use krita_proto::v1;
 use krita_proto::v1::TransactionState;
 use krita_runtime::Instant;
 
+use crate::transaction::claimant::{Claiming, Verdict, claim};
 use crate::transaction::finisher::Finisher;
 use crate::transaction::freezes::{Freezes, is_frozen_first};
 use crate::transaction::host::{Host, HostExt as _, part_moved};
@@ -25,6 +27,7 @@ use crate::transaction::listing::list_locks;
 use crate::transaction::lock_manager::{Adds, LockManager, Request, WaitError, claims_of};
 use crate::transaction::lock_queue::Priority;
 use crate::transaction::resolver::Resolver;
+use crate::transaction::unique_values::has_values_per_tag;
 use crate::transaction::wire::step_reply;
 
 type StepResult = Result<v1::TransactionStepReply, Failure>;
@@ -169,28 +172,34 @@ impl<H: Host> Participant<H> {
             Err(error) => return vote_to_abort(error),
         };
         let operations = self.host.resolve_conditions(shard, operations, deadline).await?;
-        let operations = self.host.admit(shard, Origin::Participant, &operations)?.convert(operations);
+
         let step = match ranges.is_empty() {
             true => Step::Prepare(transaction),
             false => Step::PrepareRanges { transaction, ranges },
         };
-        let version = match self
-            .host
-            .execute(
-                shard,
-                ClientRequest { scope, clearance, ..Default::default() },
-                operations,
-                step,
-                deadline,
-            )
-            .await?
-        {
+        let request = ClientRequest { scope, clearance, ..Default::default() };
+        let (outcome, demands) = self.lock(shard, request, operations, step, deadline).await?;
+        let version = match outcome {
             Outcome::Prepared { version } => version,
             rejected => return self.rejection(shard, &transaction, &rejected),
         };
         let mut reply = step_reply(TransactionState::Prepared, version);
         reply.contended = guard.waited_for().map(|index| index as u32);
         drop(guard);
+        if !demands.wanted().is_empty() {
+            match Box::pin(claim(&self.host, &demands, deadline)).await {
+                Err(failure) if failure.code == krita_proto::error::ErrorCode::Overloaded => {
+                    return Ok(conflict());
+                }
+                Err(failure) => return Err(failure),
+                Ok(Verdict::Free { above, .. }) => reply.version = version.max(above),
+                Ok(Verdict::Taken(conflicts)) => {
+                    let demand = &conflicts[0].demand;
+                    // The vote is still "prepared", so that the coordinator can check the ranges first.
+                    (reply.stale, reply.version) = (Some(demand.operation as u32), demand.value.index.0);
+                }
+            }
+        }
         if let Some(scope) = scope {
             // The ranges are locked, so they cannot change while they are read.
             let digests = self.host.digest_ranges(shard, &transaction, scope, &scanned).await?.into_iter();
@@ -198,6 +207,39 @@ impl<H: Host> Participant<H> {
                 digests.map(|found| v1::RangeContent { keys: found.keys, digest: found.digest }).collect();
         }
         Ok(reply)
+    }
+
+    /// Commits the prepare. Returns its outcome, and the values per hash tag that remain to be claimed under its locks.
+    async fn lock(
+        &self,
+        shard: ShardNumber,
+        request: ClientRequest,
+        operations: Vec<KeyOperation>,
+        step: Step,
+        deadline: Instant,
+    ) -> Result<(Outcome, Demands), Failure> {
+        let execute = async |clearance, operations: Vec<KeyOperation>, step| {
+            let operations = self.host.admit(shard, Origin::Participant, &operations)?.convert(operations);
+            self.host.execute(shard, ClientRequest { clearance, ..request }, operations, step, deadline).await
+        };
+        let (mut clearance, mut demands) = (request.clearance, Demands::default());
+        if let Some(Clearance { checked, .. }) = &mut clearance {
+            // The shard may start to enforce another index before it applies the prepare. Nothing has checked that one.
+            let is_per_tag = self.host.with_shard(shard, |shard| {
+                *checked = shard.machine().enforced().last_id().min(*checked);
+                has_values_per_tag(shard.machine(), operations.iter())
+            })?;
+            if is_per_tag {
+                let check = |claiming| Box::pin(self.host.check_per_tag(shard, &operations, claiming));
+                let (local, left) = check(Claiming::InEntry).await?;
+                let local = Some(Clearance { checked: *checked, ..local });
+                match execute(local, operations.clone(), step.clone()).await? {
+                    Outcome::LostRace => (_, demands) = check(Claiming::Separately).await?,
+                    outcome => return Ok((outcome, left)),
+                }
+            }
+        }
+        Ok((execute(clearance, operations, step).await?, demands))
     }
 
     /// Fails early if the shard does not own the step's scope or keys. That avoids a lock wait and a log entry.

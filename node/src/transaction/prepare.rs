@@ -49,17 +49,22 @@ pub(super) struct Request {
     pub(super) contended: RefCell<BTreeSet<u32>>,
     /// How many attempts had an entry that found a key locked or fenced, after the leader had let it pass.
     pub(super) lost_races: Cell<u32>,
+    /// An attempt has found a unique value taken. The next one prepares on the coordinator to confirm that.
+    pub(super) has_met_violation: Cell<bool>,
     pub(super) stages: StageRecorder,
 }
 
 impl Request {
-    /// Whether the next attempt may do without some exclusive locks. With ranges, it prepares on its coordinator.
+    /// Whether the next attempt may do without some exclusive locks.
     pub(super) fn may_race(&self) -> bool {
-        self.transaction.ranges.is_empty() && self.lost_races.get() < LOST_RACES_MAX
+        self.lost_races.get() < LOST_RACES_MAX
     }
-    /// Makes all later attempts lock their keys exclusively.
-    pub(super) fn stop_racing(&self) {
-        self.lost_races.set(LOST_RACES_MAX);
+
+    /// Whether the transaction adds to a key inside one of its own ranges, which needs an exclusive lock.
+    pub(super) fn adds_within_ranges(&self) -> bool {
+        let Transaction { operations, ranges, .. } = &self.transaction;
+        let adds = || operations.iter().filter(|(_, it)| it.action.is_add());
+        ranges.iter().any(|(_, scanned)| adds().any(|(_, add)| scanned.range.contains(&add.key)))
     }
 
     /// Records that the claim with this index in a part has waited. Returns the claim's position in the request, and
@@ -166,13 +171,13 @@ impl From<Failure> for AttemptError {
 /// shard's hash range, so that no part of the ring is missed.
 ///
 /// A vote to abort ends the phase at once, because other participants may wait for locks.
-pub(super) async fn prepare_all<H: Host>(
+pub(super) async fn prepare_all<'a, H: Host>(
     host: &H,
     participant: &Participant<H>,
     request: &Request,
     id: TransactionId,
     ring: &ShardRing,
-    parts: &BTreeMap<ShardNumber, Part>,
+    parts: &'a BTreeMap<ShardNumber, Part>,
     clearance: Option<Clearance>,
 ) -> Result<u64, AttemptError> {
     let checked_index = clearance.map_or(0, |clearance| clearance.checked.0);
@@ -181,7 +186,7 @@ pub(super) async fn prepare_all<H: Host>(
     let lock_owner = request.transaction.lock_owner.map_or(0, |owner| owner.id);
     let hash_ranges: BTreeMap<_, _> =
         if ranges.is_empty() { BTreeMap::new() } else { ring.shards().collect() };
-    let mut votes = parts.iter().map(|(shard, part)| {
+    let vote_of = |(shard, part): (&'a ShardNumber, &'a Part)| {
         let operations = part.iter().map(|(_, operation)| operation_to_wire(operation)).collect();
         let ranges = ranges.iter().map(|(_, range)| range_to_wire(range)).collect();
         let step =
@@ -201,12 +206,13 @@ pub(super) async fn prepare_all<H: Host>(
                 None => (part, send_step(host, message).await),
             }
         }
-    });
+    };
+    let mut votes = parts.iter().map(vote_of);
     let mut votes = match parts.len() {
         1 => Either::Left(stream::once(Box::pin(votes.next().expect("there is one part")))),
         _ => Either::Right(votes.collect::<FuturesUnordered<_>>()),
     };
-    let (mut above, mut unavailable) = (0, None::<Failure>);
+    let (mut above, mut unavailable, mut violation) = (0, None::<Failure>, None);
     let mut found = vec![RangeDigest::default(); ranges.len()];
     while let Some((part, vote)) = votes.next().await {
         let reply = match vote {
@@ -230,6 +236,7 @@ pub(super) async fn prepare_all<H: Host>(
                 continue;
             }
         };
+        violation = violation.or_else(|| violation_in(part, &reply).map(|error| (part, error)));
         above = above.max(reply.version);
         if let Some(index) = reply.contended {
             request.record_wait(part, index as usize);
@@ -249,7 +256,24 @@ pub(super) async fn prepare_all<H: Host>(
     if request.transaction.has_queries() {
         Box::pin(check_queries(host, request, id.number)).await?;
     }
+    // A violation comes last, because the transaction may have chosen its value from a read that is no longer valid.
+    if let Some((part, error)) = violation {
+        // The shard may have seen the value before the others had locked their keys. Its second vote follows them all.
+        let voter = parts.iter().find(|(_, it)| std::ptr::eq(*it, part)).filter(|_| parts.len() > 1);
+        let Some(voter) = voter else { return Err(error) };
+        let confirmed = Box::pin(vote_of(voter)).await.1.ok().and_then(|reply| violation_in(part, &reply));
+        return Err(confirmed.unwrap_or_else(|| AttemptError::Retry(conflict())));
+    }
     Ok(if host.feature() >= Feature::ClockVersions.version() { above } else { 0 })
+}
+
+/// The violation of an index per hash tag that a vote reports.
+fn violation_in(part: &Part, reply: &v1::TransactionStepReply) -> Option<AttemptError> {
+    let index = reply.stale.filter(|_| reply.state() == TransactionState::Prepared)?;
+    Some(AttemptError::Violation {
+        position: position_of(part, index as usize),
+        index: IndexId(reply.version),
+    })
 }
 
 fn conflict_of(request: &Request, part: &Part, reply: &v1::TransactionStepReply) -> AttemptError {

@@ -7,24 +7,29 @@
 //!
 //! It does not challenge the keys that it overwrites or deletes, which lets two keys swap values. Applying it fences
 //! those keys instead. If two transactions challenge each other, one aborts after a short wait and retries.
+//!
+//! Each shard checks the indexes that are unique per hash tag for its own keys, usually within its one entry.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use krita_json::Uniqueness;
 use krita_node_api::rejection::too_many_values;
-use krita_node_api::request::{Action, Condition, KeyOperationExt as _};
+use krita_node_api::request::{Action, Condition, KeyOperation, KeyOperationExt as _};
 use krita_node_base::failure::Failure;
+use krita_node_machine::Machine;
 use krita_node_machine::command::unique::Clearance;
+use krita_node_machine::indexes::Definition;
 use krita_node_machine::unique::{Demands, Enforced, UniqueValue};
 use krita_proto::error::ErrorCode;
 use krita_proto::routing::TRANSACTION_BYTES_MAX;
 use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;
 
-use crate::transaction::claimant::{Verdict, claim};
+use crate::transaction::claimant::{Claiming, Verdict, claim};
 use crate::transaction::gets::get_all;
 use crate::transaction::host::{Host, HostExt as _, timeout_ms};
-use crate::transaction::prepare::{AttemptError, Part, Request};
+use crate::transaction::prepare::{AttemptError, Part, Request, position_of};
 use crate::transaction::wire::STEP_TIMEOUT;
 
 /// With more keys than this, the coordinator locks them. A commit fences its keys, and a shard remembers few fences,
@@ -36,7 +41,49 @@ const UNLOCKED_KEYS_MAX: usize = 16;
 pub(super) struct UniqueValues {
     /// `None` if the transaction puts no key that a unique index of the coordinator's shard covers.
     pub(super) clearance: Option<Clearance>,
+    /// Whether it puts a key under an index that is unique per hash tag.
+    is_per_tag: bool,
+    /// Whether it is too large to prepare, which only a transaction on one shard may be.
+    is_oversized: bool,
+    /// The values of the indexes that span shards.
     demands: Demands,
+}
+
+/// Whether the shard must check these operations against an index that is unique per hash tag.
+pub(super) fn has_values_per_tag<'a>(
+    machine: &Machine,
+    mut operations: impl Iterator<Item = &'a KeyOperation>,
+) -> bool {
+    machine.unique().is_active() && {
+        let indexes = machine.enforced().only(Uniqueness::PerTag);
+        operations.any(|it| it.action.value().is_some() && indexes.cover(&it.key))
+    }
+}
+
+/// Claims values, and returns the version to commit above. `position` finds a demand's operation in the request.
+async fn claim_for(
+    host: &impl Host,
+    request: &Request,
+    demands: &Demands,
+    position: impl Fn(usize) -> usize,
+) -> Result<u64, AttemptError> {
+    match claim(host, demands, request.deadline).await.map_err(setback)? {
+        Verdict::Free { above, .. } => Ok(above),
+        Verdict::Taken(conflicts) => {
+            let demand = &conflicts[0].demand;
+            Err(AttemptError::Violation { position: position(demand.operation), index: demand.value.index })
+        }
+    }
+}
+
+fn setback(failure: Failure) -> AttemptError {
+    match matches!(
+        failure.code,
+        ErrorCode::ResourceExhausted | ErrorCode::InvalidArgument | ErrorCode::NotLeader
+    ) {
+        true => AttemptError::Fatal(failure),
+        false => AttemptError::Retry(failure),
+    }
 }
 
 impl UniqueValues {
@@ -58,7 +105,9 @@ impl UniqueValues {
 
     /// Whether the coordinator must lock its `own` keys before the claims.
     pub(super) fn needs_locks(&self, request: &Request, own: &Part) -> bool {
-        self.needs_claims() && (!request.may_race() || own.len() > UNLOCKED_KEYS_MAX)
+        (self.needs_claims() || self.is_per_tag)
+            && !self.is_oversized
+            && (!request.may_race() || request.has_met_violation.get() || own.len() > UNLOCKED_KEYS_MAX)
     }
 
     /// The shards that store the claims.
@@ -68,15 +117,36 @@ impl UniqueValues {
 
     /// Claims the values, and returns the version to commit above. The participants must have prepared.
     pub(super) async fn claim(&self, host: &impl Host, request: &Request) -> Result<u64, AttemptError> {
-        match claim(host, &self.demands, request.deadline).await {
-            Ok(Verdict::Free { above, .. }) => Ok(above),
-            Ok(Verdict::Taken(conflicts)) => {
-                let demand = &conflicts[0].demand;
-                Err(AttemptError::Violation { position: demand.operation, index: demand.value.index })
-            }
-            Err(failure) if failure.code == ErrorCode::ResourceExhausted => Err(AttemptError::Fatal(failure)),
-            Err(failure) => Err(AttemptError::Retry(failure)),
+        claim_for(host, request, &self.demands, |position| position).await
+    }
+
+    /// Like [`Self::claim`], if the coordinator has not locked its `own` keys. Also returns the decision's clearance.
+    pub(super) async fn claim_unlocked(
+        &self,
+        host: &impl Host,
+        request: &Request,
+        own: &Part,
+        mut clearance: Clearance,
+    ) -> Result<(Clearance, u64), AttemptError> {
+        let operations = || own.iter().map(|(_, operation)| operation);
+        // The version precedes the claims, so any challenge of them fences the coordinator's keys after it.
+        let (since, is_per_tag) = host.with_shard(request.shard, |shard| {
+            (shard.machine().version(), has_values_per_tag(shard.machine(), operations()))
+        })?;
+        if is_per_tag || self.needs_claims() {
+            clearance.since = since;
         }
+        let mut above = 0;
+        if is_per_tag {
+            let claiming =
+                if request.lost_races.get() == 0 { Claiming::InEntry } else { Claiming::Separately };
+            let operations: Vec<KeyOperation> = operations().cloned().collect();
+            let (local, left) =
+                host.check_per_tag(request.shard, &operations, claiming).await.map_err(setback)?;
+            clearance.claimed = local.claimed;
+            above = claim_for(host, request, &left, |index| position_of(own, index)).await?;
+        }
+        Ok((clearance, above.max(self.claim(host, request).await?)))
     }
 
     async fn under(
@@ -87,22 +157,31 @@ impl UniqueValues {
     ) -> Result<Self, Failure> {
         let operations = &request.transaction.operations;
         let mut values = Self::default();
+        let global = &enforced.only(Uniqueness::Global);
         for (position, operation) in operations {
             let json = operation.action.value().map(|value| &value[..]);
             if json.is_some() && enforced.cover(&operation.key) {
                 values.clearance = Some(Clearance::of_transaction(enforced.last_id()));
+                values.is_per_tag |= enforced.covering(&operation.key).any(Definition::is_per_tag);
+                // The key's shard would not know the operation's position in the request.
+                let wide = enforced
+                    .covering(&operation.key)
+                    .filter(|it| it.is_per_tag() && it.fields.has_elements());
+                UniqueValue::all(wide, &operation.key, json.unwrap_or_default())
+                    .map_err(|_| too_many_values(*position))?;
             }
             if json.is_some() || operation.action == Action::Delete {
-                let added = values.demands.add(enforced, *position, &operation.key, json);
+                let added = values.demands.add(global, *position, &operation.key, json);
                 added.map_err(|_| too_many_values(*position))?;
             }
         }
-        values.keep_unchanged(host, request, ring, enforced).await;
+        values.keep_unchanged(host, request, ring, global).await;
         let bytes: usize = operations.iter().map(|(_, operation)| operation.entry_bytes()).sum();
-        if values.needs_claims() && bytes > TRANSACTION_BYTES_MAX {
+        values.is_oversized = bytes > TRANSACTION_BYTES_MAX;
+        if values.is_oversized && request.has_met_violation.get() {
             return Err(Failure::invalid(format!(
-                "a transaction that sets a value of a unique index must have at most {TRANSACTION_BYTES_MAX} bytes of \
-                 keys and values, not {bytes}"
+                "a transaction with conditions or adds that sets a taken value of a unique index must have at most \
+                 {TRANSACTION_BYTES_MAX} bytes of keys and values, not {bytes}"
             )));
         }
         Ok(values)
@@ -137,7 +216,10 @@ impl UniqueValues {
         let mut held = BTreeMap::new();
         for ((key, version), stored) in expected.into_iter().zip(reply.unwrap_or_default().results) {
             if stored.version == version {
-                held.insert(key, UniqueValue::all(enforced.covering(key), &stored.value).unwrap_or_default());
+                held.insert(
+                    key,
+                    UniqueValue::all(enforced.covering(key), key, &stored.value).unwrap_or_default(),
+                );
             }
         }
         self.demands

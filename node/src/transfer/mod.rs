@@ -99,7 +99,7 @@ pub(crate) struct Transfers<R: Runtime> {
 enum Work {
     Send(TransferId, Outgoing),
     Abandon(TransferId),
-Purge,
+    Purge,
     Reset,
 }
 
@@ -146,7 +146,7 @@ impl<R: Runtime> Transfers<R> {
         match work {
             Work::Send(id, outgoing) => Sender::new(&leader, &host, id, outgoing).run().await,
             Work::Abandon(id) => upkeep::abandon(&leader, id).await,
-Work::Purge => upkeep::purge(&leader).await,
+            Work::Purge => upkeep::purge(&leader).await,
             Work::Reset => recovery::follow_map(&leader, &host).await,
         }
         self.replicas.with_replica(leader.shard(), |replica| replica.transfer_mut().set_progress(None));
@@ -165,7 +165,7 @@ Work::Purge => upkeep::purge(&leader).await,
         if self.has_corrupt_copy(replica, ownership) {
             return Some(Work::Abandon(ownership.last_transfer()));
         }
-upkeep::must_purge(ownership).then_some(Work::Purge)
+        upkeep::must_purge(ownership).then_some(Work::Purge)
     }
 
     /// Whether a new shard's leader has found corruption while it was the only voter. No replica can repair it, but the

@@ -112,7 +112,9 @@ impl<R: Runtime> Transfers<R> {
 pub(super) fn ready_indexes(machine: &Machine) -> impl Iterator<Item = u64> + '_ {
     let built =
         machine.indexes().live().iter().filter(|index| !index.is_building()).map(|index| &index.definition);
-    built.filter(|index| !index.unique || machine.unique().get(index.id).is_some()).map(|index| index.id.0)
+    built
+        .filter(|index| !index.is_unique() || machine.unique().get(index.id).is_some())
+        .map(|index| index.id.0)
 }
 
 /// The approximate size of what a transfer of the whole shard would send. It is an overestimate, because the disk space
@@ -134,7 +136,9 @@ async fn propose<R: Runtime>(leader: &Leader<R>, command: &Bytes, deadline: Inst
     let is_take_over = matches!(step.action, TransferAction::TakeOver(_));
     if is_take_over {
         drain(leader, step.id).await?;
-        if leader.inspect(|replica, machine| leader.transfers.has_corrupt_copy(replica, machine.ownership()))? {
+        if leader
+            .inspect(|replica, machine| leader.transfers.has_corrupt_copy(replica, machine.ownership()))?
+        {
             return Err(Failure::unavailable("the new shard's copy is corrupt"));
         }
     }
@@ -153,13 +157,18 @@ async fn propose<R: Runtime>(leader: &Leader<R>, command: &Bytes, deadline: Inst
 /// Starts a checkpoint on a sole voter. If its files are corrupt at the next start, only the checkpoint can show that
 /// they are the only copy of a range.
 fn checkpoint_if_alone<R: Runtime>(leader: &Leader<R>) -> Result<(), Failure> {
-    let alone = leader.inspect(|it, _| it.group().is_alone().then(|| (it.store().clone(), it.engine_shard())))?;
+    let alone =
+        leader.inspect(|it, _| it.group().is_alone().then(|| (it.store().clone(), it.engine_shard())))?;
     if let Some((store, shard)) = alone {
         let checkpointer = leader.transfers.checkpointer.clone();
-        leader.transfers.runtime.spawn(krita_runtime::TaskClass::Foreground, "checkpoint-take-over", async move {
-            // The checkpointer logs a failure.
-            let _ = checkpointer.checkpoint_now(&store, shard).await;
-        });
+        leader.transfers.runtime.spawn(
+            krita_runtime::TaskClass::Foreground,
+            "checkpoint-take-over",
+            async move {
+                // The checkpointer logs a failure.
+                let _ = checkpointer.checkpoint_now(&store, shard).await;
+            },
+        );
     }
     Ok(())
 }

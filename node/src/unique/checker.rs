@@ -2,11 +2,15 @@
 //!
 //! Such a write stays one entry of its own shard, with its session or receipt. Like a patch, it holds its keys in the
 //! lock queue, and is attempted again if it loses a race. Its clearance names the version at which its check began.
+//!
+//! The first half of that check also serves each shard of a transaction, for the indexes that are unique per hash tag.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use bytes::Bytes;
+use futures_util::future::try_join_all;
+use krita_json::Uniqueness;
 use krita_node_api::rejection::too_many_values;
 use krita_node_api::request::{Action, KeyOperation, Write};
 use krita_node_base::budget::{Budget, Share};
@@ -16,7 +20,7 @@ use krita_node_machine::command::patch::PatchStep;
 use krita_node_machine::command::step::Step;
 use krita_node_machine::command::unique::{Clearance, UniqueStep};
 use krita_node_machine::indexes::Definition;
-use krita_node_machine::unique::{Demand, Demands, Verification};
+use krita_node_machine::unique::{Demand, Demands, Enforced, UniqueValue, Verification};
 use krita_node_replica::context::{Handles, ReplicaSet};
 use krita_node_replica::replica::Replica;
 use krita_node_replica::replica::patch::Attempt;
@@ -24,7 +28,7 @@ use krita_proto::error::ErrorCode;
 use krita_proto::sharding::ShardNumber;
 use krita_runtime::{Instant, Runtime};
 
-use crate::transaction::claimant::{Verdict, claim};
+use crate::transaction::claimant::{Claiming, Verdict, claim};
 use crate::transaction::{Host, shard_left};
 use crate::unique::view::{KeyView, led_machine};
 
@@ -45,7 +49,7 @@ pub(crate) fn needs_check<R: Runtime>(replica: &Replica<R>, write: &Write) -> bo
 
 pub(crate) struct UniqueChecker<R: Runtime> {
     replicas: Rc<ReplicaSet<R>>,
-    reading: Rc<Budget>,
+    pub(super) reading: Rc<Budget>,
     claiming: Rc<Budget>,
 }
 
@@ -68,10 +72,13 @@ struct Start<R: Runtime> {
     view: KeyView<R>,
     /// The indexes of `demands` in which every key of the shard has claims on its values.
     verified: Vec<Definition>,
+    /// The values that the entry may claim itself, in the order of the bits of [`Clearance::claimed`].
+    carriable: Vec<UniqueValue>,
 }
 
 impl<R: Runtime> UniqueChecker<R> {
-    pub(super) fn new(handles: &Handles<'_, R>, reading: Rc<Budget>) -> Self {
+    pub(crate) fn new(handles: &Handles<'_, R>) -> Self {
+        let reading = Budget::new(super::READING_BYTES_MAX);
         Self { replicas: handles.replicas.clone(), reading, claiming: Budget::new(CLAIMING_BYTES_MAX) }
     }
 
@@ -80,15 +87,21 @@ impl<R: Runtime> UniqueChecker<R> {
     pub(crate) async fn check(
         &self,
         host: &impl Host,
-        shard: ShardNumber,
-        write: &Write,
+        (shard, write): (ShardNumber, &Write),
         attempt: Attempt,
+        claiming: Claiming,
         memory: &mut Option<Share>,
         deadline: Instant,
     ) -> Result<Attempt, Setback> {
-        let start = self.replicas.inspect(shard, |replica| self.start(replica, write, &attempt.operations));
-        let Start { clearance, mut demands, view, verified } = start.ok_or_else(shard_left)??;
-        keep_held(&mut demands, view, &verified).await?;
+        let start = self.replicas.inspect(shard, |replica| {
+            let enforced = led_machine(replica)?.enforced();
+            let demands = demands_of(Demands::serial(), &enforced, &attempt.operations).map_err(|index| {
+                let key = &attempt.operations[index].key;
+                too_many_values(write.operations.iter().position(|it| it.key == *key).unwrap_or(0))
+            })?;
+            self.start(replica, demands, claiming)
+        });
+        let (clearance, demands) = start.ok_or_else(shard_left)??.read().await?;
         if let Some(memory) = memory.as_mut().filter(|_| !demands.wanted().is_empty()) {
             let bytes: usize =
                 attempt.operations.iter().filter_map(|it| it.action.value()).map(Bytes::len).sum();
@@ -113,22 +126,34 @@ impl<R: Runtime> UniqueChecker<R> {
         }
     }
 
-    fn start(
+    /// See [`Host::check_per_tag`].
+    pub(crate) async fn check_per_tag(
         &self,
-        replica: &Replica<R>,
-        write: &Write,
+        shard: ShardNumber,
         operations: &[KeyOperation],
-    ) -> Result<Start<R>, Failure> {
+        claiming: Claiming,
+    ) -> Result<(Clearance, Demands), Failure> {
+        let start = self.replicas.inspect(shard, |replica| {
+            let enforced = led_machine(replica)?.enforced().only(Uniqueness::PerTag);
+            let demands = demands_of(Demands::default(), &enforced, operations).map_err(too_many_values)?;
+            self.start(replica, demands, claiming)
+        });
+        let start = start.ok_or_else(shard_left)??;
+        match claiming {
+            Claiming::InEntry => start.read().await,
+            Claiming::Separately => Ok((start.clearance, start.demands)),
+        }
+    }
+
+    fn start(&self, replica: &Replica<R>, demands: Demands, claiming: Claiming) -> Result<Start<R>, Failure> {
         let machine = led_machine(replica)?;
-        let (enforced, mut demands) = (machine.enforced(), Demands::serial());
-        for (index, operation) in operations.iter().enumerate() {
-            let json = operation.action.value().map(|value| &value[..]);
-            if json.is_some() || operation.action == Action::Delete {
-                let position = || write.operations.iter().position(|it| it.key == operation.key).unwrap_or(0);
-                demands
-                    .add(&enforced, index, &operation.key, json)
-                    .map_err(|_| too_many_values(position()))?;
-            }
+        let values = demands.wanted().iter().map(|demand| demand.value);
+        let mut carriable: Vec<UniqueValue> =
+            values.filter(|value| machine.is_per_tag(value.index)).collect();
+        // Only the claimant finds a value that the write gives to two keys.
+        let has_duplicates = carriable.len() > 1 && !demands.duplicates().is_empty();
+        if claiming == Claiming::Separately || carriable.len() > u64::BITS as usize || has_duplicates {
+            carriable.clear();
         }
         let ids: BTreeSet<_> = demands.wanted().iter().map(|demand| demand.value.index).collect();
         let verified = ids
@@ -138,15 +163,44 @@ impl<R: Runtime> UniqueChecker<R> {
             .collect();
         Ok(Start {
             clearance: Clearance {
-                checked: enforced.last_id(),
                 since: machine.version(),
-                moves_values: false,
+                ..Clearance::of_transaction(machine.enforced().last_id())
             },
+            carriable,
             demands,
             view: KeyView::pin(replica, machine.log_time_ms(), &self.reading)?,
             verified,
         })
     }
+}
+
+impl<R: Runtime> Start<R> {
+    /// Reads the view. Returns the clearance, and the demands that are left for the claimant.
+    async fn read(self) -> Result<(Clearance, Demands), Failure> {
+        let Self { mut clearance, mut demands, view, verified, carriable } = self;
+        let are_claimed = try_join_all(carriable.iter().map(|value| view.is_claimed(value))).await?;
+        for (bit, (value, _)) in carriable.iter().zip(are_claimed).enumerate().filter(|(_, (_, it))| !it) {
+            clearance.claimed |= 1 << bit;
+            demands.keep(|demand| demand.value == *value);
+        }
+        keep_held(&mut demands, view, &verified).await?;
+        Ok((clearance, demands))
+    }
+}
+
+/// Adds the puts and deletes to `demands`. The error is the index of an operation with too many values.
+fn demands_of(
+    mut demands: Demands,
+    enforced: &Enforced,
+    operations: &[KeyOperation],
+) -> Result<Demands, usize> {
+    for (index, operation) in operations.iter().enumerate() {
+        let json = operation.action.value().map(|value| &value[..]);
+        if json.is_some() || operation.action == Action::Delete {
+            demands.add(enforced, index, &operation.key, json).map_err(|_| index)?;
+        }
+    }
+    Ok(demands)
 }
 
 /// Spares the claims on the values that the keys have already. Another key can get such a value only after a fence,
@@ -156,7 +210,7 @@ async fn keep_held<R: Runtime>(
     view: KeyView<R>,
     verified: &[Definition],
 ) -> Result<(), Failure> {
-    if verified.is_empty() {
+    if verified.is_empty() || demands.wanted().is_empty() {
         return Ok(());
     }
     let mut keys: Vec<Bytes> = demands.wanted().iter().map(|demand| demand.key.clone()).collect();

@@ -13,7 +13,6 @@
 
 use std::rc::Rc;
 
-use krita_node_base::budget::Budget;
 use krita_node_replica::context::Handles;
 use krita_node_replica::replication::disk_space::DiskSpaceMonitor;
 use krita_runtime::Runtime;
@@ -38,17 +37,19 @@ const READING_BYTES_MAX: u64 = 32 << 20;
 
 /// The components of one core that enforce unique indexes.
 pub(crate) struct Unique<R: Runtime> {
-    pub(crate) checker: Rc<UniqueChecker<R>>,
     pub(crate) service: ClaimService<R>,
     verifier: Rc<Verifier<R>>,
     sweeper: Rc<ClaimSweeper<R>>,
 }
 
 impl<R: Runtime> Unique<R> {
-    pub(crate) fn new(handles: &Handles<'_, R>, disk_space: Rc<DiskSpaceMonitor<R>>) -> Self {
-        let reading = Budget::new(READING_BYTES_MAX);
+    pub(crate) fn new(
+        handles: &Handles<'_, R>,
+        disk_space: Rc<DiskSpaceMonitor<R>>,
+        checker: &UniqueChecker<R>,
+    ) -> Self {
+        let reading = checker.reading.clone();
         Self {
-            checker: Rc::new(UniqueChecker::new(handles, reading.clone())),
             service: ClaimService::new(handles, disk_space, reading.clone()),
             verifier: Rc::new(Verifier::new(handles, reading)),
             sweeper: Rc::new(ClaimSweeper::new(handles)),

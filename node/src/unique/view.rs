@@ -79,6 +79,12 @@ impl<R: Runtime> KeyView<R> {
         })
     }
 
+    /// Whether the shard stores any claim on the value.
+    pub(super) async fn is_claimed(&self, value: &UniqueValue) -> Result<bool, Failure> {
+        let (start, end) = (value.claims_from(0), value.claims_from(u64::MAX));
+        Ok(!read_claims(&self.keys, &start, Some(&end), 1).await?.is_empty())
+    }
+
     /// The first stored keys of a range.
     pub(super) async fn page(
         &self,
@@ -116,7 +122,7 @@ impl<R: Runtime> KeyView<R> {
         let json = self.source.value(key, slot).await.map_err(failure)?;
         let mut state = KeyState { version: slot.version.0, ..KeyState::default() };
         for index in indexes.iter().filter(|index| index.covers(key)) {
-            match UniqueValue::all([index], &json) {
+            match UniqueValue::all([index], key, &json) {
                 Ok(values) => state.values.extend(values),
                 Err(_) => state.overflows = true,
             }

@@ -20,6 +20,8 @@ use krita_node_replica::context::Handles;
 use krita_node_replica::replication::disk_space::DiskSpaceMonitor;
 use krita_runtime::Runtime;
 
+use crate::unique::UniqueChecker;
+
 pub(crate) mod batch_parts;
 pub(crate) mod conditions;
 pub(crate) mod deduplicator;
@@ -39,6 +41,7 @@ pub(crate) struct Stages<R: Runtime> {
     pub(crate) deduplicator: deduplicator::Deduplicator<R>,
     pub(crate) records: Rc<idempotency::IdempotencyRecords<R>>,
     pub(crate) patcher: patch::Patcher<R>,
+    pub(crate) unique: UniqueChecker<R>,
     pub(crate) admission: Rc<Admission<R>>,
 }
 
@@ -47,7 +50,13 @@ impl<R: Runtime> Stages<R> {
         let admission = Rc::new(Admission::new(handles, disk_space));
         let records = Rc::new(idempotency::IdempotencyRecords::new(handles, admission.clone()));
         let deduplicator = deduplicator::Deduplicator::new(handles, records.clone());
-        Rc::new(Self { deduplicator, records, patcher: patch::Patcher::new(handles), admission })
+        Rc::new(Self {
+            deduplicator,
+            records,
+            patcher: patch::Patcher::new(handles),
+            unique: UniqueChecker::new(handles),
+            admission,
+        })
     }
 }
 

@@ -8,7 +8,7 @@
 //! | 4. Admit | Checks feature version, ownership, disk space, quotas and other limits | [`Admitted`] |
 //! | 5. Propose | Appends the entry. The replica responds when it applies it. | |
 //!
-//! Each stage takes the value of the one before. The only shortcut is [`Pipeline::is_ready`], which finds that the
+//! Each stage takes the value of the one before. The only shortcut is in [`Pipeline::submit`], for when the
 //! first three have nothing to do. The first four never respond: they return a [`Stop`] for [`Pipeline::respond`]. One
 //! loop owns the retries, as in CockroachDB's `executeBatchWithConcurrencyRetries`.
 //!
@@ -24,6 +24,7 @@ use std::time::Duration;
 use futures_channel::oneshot;
 use krita_node_api::metrics::count;
 use krita_node_api::metrics::idempotency::Claim;
+use krita_node_api::request::receipt::{is_unclaimed, is_waived};
 use krita_node_api::request::{KeyOperation, KeyOperationExt as _, Write};
 use krita_node_api::responder::Responder;
 use krita_node_base::budget::Share;
@@ -39,8 +40,9 @@ use krita_node_replica::replica::proposer::{Admitted, KeyClaim};
 use krita_proto::sharding::ShardNumber;
 use krita_runtime::{Backoff, Instant, Runtime, TaskClass, jitter};
 
+use crate::transaction::claimant::Claiming;
 use crate::transaction::{Adds, Guard, Host, LockManager, TransactionService};
-use crate::unique::{Setback, UniqueChecker, needs_check};
+use crate::unique::{Setback, needs_check};
 use crate::writes::conditions::{self, Mismatch};
 use crate::writes::deduplicator::Registration;
 use crate::writes::{Stages, closed};
@@ -63,7 +65,6 @@ pub(crate) struct Pipeline<R: Runtime, H: Host> {
     leader: LeaderHandle<R>,
     stages: Rc<Stages<R>>,
     locks: Rc<LockManager<H>>,
-    unique: Rc<UniqueChecker<R>>,
     host: H,
 }
 
@@ -76,6 +77,7 @@ pub(crate) struct Request {
     registration: Option<Registration>,
     /// Whether the write is known to only free space under the exceeded quotas.
     is_shrinking: bool,
+    claiming: Claiming,
 }
 
 /// The write has no known outcome.
@@ -105,12 +107,21 @@ pub(super) enum Stop {
     Retry(Failure),
 }
 
+/// What the leader must do about the idempotency key of an encoded write.
+#[inline]
+pub(crate) fn claim_of(body: &[u8]) -> KeyClaim {
+    match (is_unclaimed(body), is_waived(body)) {
+        (true, _) => KeyClaim::Pending,
+        (_, true) => KeyClaim::Waived,
+        (false, false) => KeyClaim::Done,
+    }
+}
+
 impl<R: Runtime, H: Host> Pipeline<R, H> {
     pub(crate) fn new(
         handles: &Handles<'_, R>,
         stages: Rc<Stages<R>>,
         transactions: &TransactionService<H>,
-        unique: Rc<UniqueChecker<R>>,
     ) -> Rc<Self> {
         Rc::new(Self {
             runtime: handles.runtime.clone(),
@@ -118,7 +129,6 @@ impl<R: Runtime, H: Host> Pipeline<R, H> {
             leader: LeaderHandle::new(handles),
             stages,
             locks: transactions.locks.clone(),
-            unique,
             host: transactions.host.clone(),
         })
     }
@@ -134,10 +144,19 @@ impl<R: Runtime, H: Host> Pipeline<R, H> {
         deadline: Instant,
         responder: Responder,
     ) {
-        if self.is_ready(replica, &write)
+        let is_ready = match claim {
+            KeyClaim::Waived => {
+                self.stages.records.accepts_at_once(replica, &write) && !self.needs_lock(replica, &write)
+            }
+            KeyClaim::Done | KeyClaim::Pending => self.is_ready(replica, &write),
+        };
+        if is_ready
             && let Ok(admitted) =
                 self.stages.admission.admit(replica, Origin::Write(&write), write.operations.iter())
         {
+            if claim == KeyClaim::Waived {
+                self.host.metrics().idempotency.count_claim(Claim::New);
+            }
             replica.proposer().propose(admitted, self.leader.stamp(), write, claim, deadline, responder);
             return self.replicas.mark_dirty(replica);
         }
@@ -155,7 +174,15 @@ impl<R: Runtime, H: Host> Pipeline<R, H> {
         assert!(claim == KeyClaim::Done || write.receipt.is_some(), "only an idempotency key is claimed");
         let (shard, identity) = (replica.shard(), write.identity(replica.machine().placement()));
         let registration = self.stages.deduplicator.register(shard, identity);
-        Request { shard, write, claim, deadline, registration, is_shrinking: false }
+        Request {
+            shard,
+            write,
+            claim,
+            deadline,
+            registration,
+            is_shrinking: false,
+            claiming: Claiming::InEntry,
+        }
     }
 
     #[inline(never)]
@@ -189,6 +216,7 @@ impl<R: Runtime, H: Host> Pipeline<R, H> {
                     (Failure::overloaded(CONFLICT), returned)
                 }
             };
+            request.claiming = Claiming::Separately;
             // A patch loses only to an entry that was proposed before it got its keys, or to expiry, so it keeps its
             // turn. A conflict over unique values is with a write that may be waiting for these keys.
             let is_unique =
@@ -245,11 +273,22 @@ impl<R: Runtime, H: Host> Pipeline<R, H> {
         let outcome =
             self.stages.deduplicator.outcome(shard, write.request(placement), write.anchor(placement));
         if let Some(outcome) = outcome.await? {
-            if claim == KeyClaim::Pending {
+            if claim != KeyClaim::Done {
                 let claim = if outcome == Outcome::KeyReused { Claim::Reused } else { Claim::Repeated };
                 self.host.metrics().idempotency.count_claim(claim);
             }
             return Err(Stop::Repeat(outcome));
+        }
+        if let (KeyClaim::Waived, Some(receipt)) = (claim, write.receipt.as_deref()) {
+            let checked =
+                self.inspect(request, |it| self.stages.admission.check_waived_key(it, receipt.token))?;
+            self.host.metrics().idempotency.count_claim(if checked.is_ok() {
+                Claim::New
+            } else {
+                Claim::Full
+            });
+            checked?;
+            request.claim = KeyClaim::Done;
         }
         if let (KeyClaim::Pending, Some(receipt)) = (claim, write.receipt.as_deref()) {
             // The write's own entry can claim the key only if no later stage waits: the token's capacity could change.
@@ -318,8 +357,15 @@ impl<R: Runtime, H: Host> Pipeline<R, H> {
         // Patches come first, because the unique values are in their results.
         let mut attempt = Box::pin(self.stages.patcher.resolve(*shard, write, *deadline)).await?;
         if is_unique {
-            attempt =
-                Box::pin(self.unique.check(&self.host, *shard, write, attempt, memory, *deadline)).await?;
+            attempt = Box::pin(self.stages.unique.check(
+                &self.host,
+                (*shard, write),
+                attempt,
+                request.claiming,
+                memory,
+                *deadline,
+            ))
+            .await?;
         }
         Ok(Resolved { locked, attempt: Some(attempt) })
     }

@@ -10,7 +10,6 @@ use krita_net::MemoryBudget;
 use krita_node_api::access::testing::state_with_tokens;
 use krita_node_api::access::{Auditor, Authorizer};
 use krita_node_api::context::messages::NodeRequest;
-use krita_node_api::request::receipt::is_unclaimed;
 use krita_node_api::request::{KeyOperation, ShardOperation, ShardRequest, Write};
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
@@ -85,8 +84,8 @@ impl Leader {
         let links = LeaderLinks::new(&handles, shard.replication.node_removal.clone());
         let transactions =
             TransactionService::new(Host::new(&handles, stages.clone(), router.clone(), links));
-        let unique = Unique::new(&handles, shard.replication.disk_space.clone());
-        let pipeline = Pipeline::new(&handles, stages.clone(), &transactions, unique.checker.clone());
+        let unique = Unique::new(&handles, shard.replication.disk_space.clone(), &stages.unique);
+        let pipeline = Pipeline::new(&handles, stages.clone(), &transactions);
         let parts = PartExecutor::new(&handles, memory, stages.clone(), pipeline.clone());
         let claims_sent = RefCell::default();
         let leader = Rc::new(Self { shard, stages, claims_sent, transactions, unique, pipeline, parts });
@@ -139,7 +138,7 @@ impl Leader {
                 self.parts.spawn(SHARD, batch, request.parts, deadline, responder);
             }
             ShardOperation::Write(write) => {
-                let claim = if is_unclaimed(&request.body) { KeyClaim::Pending } else { KeyClaim::Done };
+                let claim = super::pipeline::claim_of(&request.body);
                 self.shard
                     .replica(|replica| self.pipeline.submit(replica, write, claim, deadline, responder));
             }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use krita_engine::Headroom;
 use krita_json::{IndexFields, Path, TermKind};
-use krita_node_api::request::receipt::{prepend, prepend_unclaimed};
+use krita_node_api::request::receipt::{prepend, prepend_unclaimed, prepend_waived};
 use krita_node_api::request::{Action, Identity, Write, request_id};
 use krita_node_base::clock::{Clock, Readings};
 use krita_node_machine::command::index::IndexStep;
@@ -50,6 +50,7 @@ enum Id {
     Session,
     ClaimedKey,
     UnclaimedKey,
+    WaivedKey,
 }
 
 #[derive(Clone, Copy, PartialEq, Debug)]
@@ -89,9 +90,9 @@ const SHORT: Duration = Duration::from_millis(300);
 fn refusal_agrees_with_every_earlier_copy() {
     for envelope in [Envelope::Single, Envelope::Part, Envelope::Transaction] {
         for kind in [Kind::Put, Kind::Add, Kind::IfValue, Kind::Patch, Kind::Unique] {
-            for id in [Id::Session, Id::ClaimedKey, Id::UnclaimedKey] {
+            for id in [Id::Session, Id::ClaimedKey, Id::UnclaimedKey, Id::WaivedKey] {
                 // The front end claims the key of a batch or a transaction.
-                if id != Id::UnclaimedKey || envelope == Envelope::Single {
+                if !matches!(id, Id::UnclaimedKey | Id::WaivedKey) || envelope == Envelope::Single {
                     run(async move |leader| check_all(&leader, envelope, kind, id).await);
                 }
             }
@@ -178,7 +179,12 @@ async fn check_all(leader: &Rc<Leader>, envelope: Envelope, kind: Kind, id: Id) 
     records.tick(now);
     if kind == Kind::Unique {
         let (id, fields) = (IndexId(5), IndexFields::new(TermKind::Instant, Path::parse_list("n").unwrap()));
-        let index = Definition { id, prefix: "k".into(), fields: fields.unwrap(), unique: true };
+        let index = Definition {
+            id,
+            prefix: "k".into(),
+            fields: fields.unwrap(),
+            unique: krita_json::Uniqueness::Global,
+        };
         leader.shard.step(Vec::new(), Step::Index(IndexStep::Add(index))).await;
         leader.shard.step(Vec::new(), Step::Unique(UniqueStep::Enforce { id, name: "n".to_owned() })).await;
     }
@@ -312,6 +318,7 @@ impl Case {
         let body = match id {
             Id::Session => body.into(),
             Id::ClaimedKey => prepend(&receipt, &body),
+            Id::WaivedKey => prepend_waived(&receipt, &body),
             Id::UnclaimedKey => prepend_unclaimed(&receipt, &body),
         };
         Self { envelope, key: key_in(1, number), body, identity }

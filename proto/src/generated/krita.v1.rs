@@ -1440,7 +1440,8 @@ pub struct IndexInfo {
     /// The indexed fields, in order. A node of an earlier release sets only `field`.
     #[prost(message, repeated, tag = "25")]
     pub fields: ::prost::alloc::vec::Vec<JsonPath>,
-    /// No two keys may have the same values in the fields.
+    /// No two keys may have the same values in the fields. If that holds only within each hash tag, `fields` ends with one
+    /// whose `text` is `"{tag}"`.
     #[prost(bool, tag = "26")]
     pub unique: bool,
     /// The build of this unique index has found duplicates. The index never becomes ready: drop it, correct the data, and
@@ -5955,6 +5956,7 @@ pub struct TransactionStepReply {
     #[prost(uint32, optional, tag = "5")]
     pub contended: ::core::option::Option<u32>,
     /// The position, in the TransactionPart, of an operation that expects a superseded version.
+    /// Prepared: that of a put that violates an index per hash tag. `version` is then the id of that index.
     #[prost(uint32, optional, tag = "6")]
     pub stale: ::core::option::Option<u32>,
     /// With `contended`: the coordinator shard of the lock's holder; 0 = it has none.
@@ -7138,7 +7140,7 @@ pub struct IndexCreate {
     #[prost(message, repeated, tag = "25")]
     pub fields: ::prost::alloc::vec::Vec<JsonPath>,
     /// No two keys may have the same values in the fields. Requires `fields`, so that a node of an earlier release rejects
-    /// the request.
+    /// the request. To require that only within each hash tag, append a field whose `text` is `{tag}`.
     #[prost(bool, tag = "26")]
     pub unique: bool,
 }

@@ -22,6 +22,7 @@
 //! - [`sharding`]: those workloads while shards split and merge. [`scale`]: automatic sharding as nodes come and go.
 //! - [`unique`]: writers that race for the values of a unique index, while shards split and merge.
 //! - [`escrow`]: concurrent bounded adds on several shards, while shards split and merge.
+//! - [`checkouts`]: escrow, unique indexes and queues in one transaction, on many shards.
 //! - [`queues`]: producers and workers of a queue, while shards split and merge.
 //! - [`liveness`]: those scenarios under a partial fault that does not end.
 //! - [`quotas`]: storage quotas through failures, transfers and retries.
@@ -51,6 +52,7 @@ pub mod background;
 pub mod boot_order;
 pub mod busy_move;
 pub mod busy_scans;
+pub mod checkouts;
 pub(crate) mod checks;
 pub(crate) mod client;
 pub(crate) mod cluster;

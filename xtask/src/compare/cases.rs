@@ -25,12 +25,12 @@ pub(super) struct Case {
     pub(super) clients: u64,
     /// Connections that the clients share; `None` for the value of `--connections`.
     pub(super) connections: Option<u32>,
-    pub(super) has_idempotency_keys: bool,
+    pub(super) idempotency_scope: Option<&'static str>,
 }
 
 impl Case {
     pub(super) fn new(target: Target, workload: &'static str, clients: u64) -> Self {
-        Self { target, workload, method: None, clients, connections: None, has_idempotency_keys: false }
+        Self { target, workload, method: None, clients, connections: None, idempotency_scope: None }
     }
 
     pub(super) fn by(self, method: &'static str) -> Self {
@@ -101,7 +101,7 @@ impl<'a> Rounds<'a> {
     /// Runs every case once. Fails if a read is wrong, or if the balances do not match the acknowledged payments.
     pub(super) fn run(&mut self, comparison: &Comparison, round: u32, seconds: u32) -> Result<(), String> {
         for row in &mut self.rows {
-            let Case { target, workload, method, clients, connections, has_idempotency_keys } = row.case;
+            let Case { target, workload, method, clients, connections, idempotency_scope } = row.case;
             let by = method.map(|method| format!(" by {method}")).unwrap_or_default();
             eprintln!("round {round}: {} {workload}{by}, {clients} clients", target.name());
             let cluster = comparison.started.iter().find(|cluster| cluster.target == target);
@@ -112,7 +112,7 @@ impl<'a> Rounds<'a> {
                 method,
                 clients,
                 connections: connections.or(defaults.connections),
-                has_idempotency_keys,
+                idempotency_scope,
                 keys: if method.is_some() { ACCOUNTS } else { defaults.keys },
                 // Loading for put-one-key writes nothing.
                 loads: workload != "put-one-key" && self.loaded.insert((target.database(), method.is_some())),
@@ -154,7 +154,8 @@ pub(super) fn json(rows: &[Row], ratios: Vec<Ratio>) -> Value {
             "method": case.method,
             "clients": case.clients,
             "shared_connections": case.connections,
-            "idempotency_keys": case.has_idempotency_keys,
+            "idempotency_keys": case.idempotency_scope.is_some(),
+            "idempotency_scope": case.idempotency_scope,
             "ops_per_second": median(rates),
             "p99_us": median(p99s_us),
             "server_cpu_us_per_op": median(cpu_times_us),

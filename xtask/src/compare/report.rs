@@ -31,7 +31,12 @@ fn throughput(workload: &'static str) -> Table {
         ("Krita, REST", vec![own(Target::KritaRest, 1), own(Target::KritaRest, CLIENTS), None]),
         ("Krita, REST with routing hints", only(Case::new(Target::KritaRestHints, workload, CLIENTS))),
     ];
-    lines.extend((workload == "put").then(|| ("Krita, REST with idempotency keys", only(keyed_put()))));
+    lines
+        .extend((workload == "put").then(|| ("Krita, REST with idempotency keys", only(keyed_put("token")))));
+    lines.extend(
+        (workload == "put")
+            .then(|| ("Krita, REST with idempotency keys in the scope `key`", only(keyed_put("key")))),
+    );
     lines.push(("NATS", all(Target::Nats)));
     let title = if workload == "put" { "Puts" } else { "Gets" };
     Table { header: vec![title, "1 client", "64 clients", "256 clients on 3 connections"], lines }
@@ -58,8 +63,8 @@ fn transfer(target: Target) -> Case {
     Case::new(target, "transfer", CLIENTS)
 }
 
-fn keyed_put() -> Case {
-    Case { has_idempotency_keys: true, ..Case::new(Target::KritaRest, "put", CLIENTS) }
+fn keyed_put(scope: &'static str) -> Case {
+    Case { idempotency_scope: Some(scope), ..Case::new(Target::KritaRest, "put", CLIENTS) }
 }
 
 pub(super) fn ratios() -> Vec<Ratio> {
@@ -86,7 +91,12 @@ pub(super) fn ratios() -> Vec<Ratio> {
         }
     }
     let plain_put = Case::new(Target::KritaRest, "put", CLIENTS);
-    ratios.push(rate("REST puts with an idempotency key / without", keyed_put(), plain_put));
+    ratios.push(rate("REST puts with an idempotency key / without", keyed_put("token"), plain_put));
+    ratios.push(rate(
+        "REST puts with an idempotency key in the scope `key` / without",
+        keyed_put("key"),
+        plain_put,
+    ));
     let name = "Transfers by two reads and a conditional write / etcd's";
     ratios.push(rate(name, transfer(Target::Krita), transfer(Target::Etcd)));
     let pay = |target, method| Case::new(target, "pay", CLIENTS).by(method);

@@ -35,6 +35,8 @@ pub struct ClientSettings {
     pub log_time: (u64, Instant),
     /// Whether each put has a new idempotency key; Krita over REST only.
     pub has_idempotency_keys: bool,
+    /// The scope of those keys, if it is not the default.
+    pub idempotency_scope: Option<String>,
     /// Whether calls follow routing hints; Krita over gRPC or REST only.
     pub follows_hints: bool,
 }
@@ -62,6 +64,7 @@ impl ClientSettings {
             token: String::new(),
             ca_pem: None,
             has_idempotency_keys: false,
+            idempotency_scope: None,
             follows_hints: false,
             log_time: (0, Instant::now()),
         }

@@ -253,6 +253,9 @@ impl KritaRest {
                 if self.settings.has_idempotency_keys {
                     put = put.header("idempotency-key", self.retries.new_key());
                 }
+                if let Some(scope) = &self.settings.idempotency_scope {
+                    put = put.header("krita-idempotency-scope", scope);
+                }
                 match self.send(route, put, value).await? {
                     (200..=299, ..) => Ok(Reply::Done),
                     (status, ..) => Err(problem(status)),

@@ -69,6 +69,9 @@ pub struct CreateArguments {
     /// Reject a write that would give two keys the same values in the fields.
     #[arg(long)]
     unique: bool,
+    /// Require uniqueness only among keys with the same hash tag, which saves a commit.
+    #[arg(long, requires = "unique")]
+    per_tag: bool,
     /// Return at once, while the build continues.
     #[arg(long)]
     no_wait: bool,
@@ -107,7 +110,7 @@ pub(super) fn run(target: &Target, command: &IndexCommand, print: &mut Printer<'
 }
 
 fn create(target: &Target, arguments: &CreateArguments, print: &mut Printer<'_>) -> Result {
-    let CreateArguments { name, prefix, field, fields, unique, no_wait } = arguments;
+    let CreateArguments { name, prefix, field, fields, unique, per_tag, no_wait } = arguments;
     let fields = match (field, fields.as_deref().unwrap_or_default()) {
         (Some(field), _) => {
             vec![Path::parse(field).map_err(|error| Failure::syntax("--field", field, &error))?]
@@ -116,6 +119,7 @@ fn create(target: &Target, arguments: &CreateArguments, print: &mut Printer<'_>)
     };
     let mut definition = IndexDefinition::new(prefix.clone(), fields);
     definition.is_unique = *unique;
+    definition.is_per_tag = *per_tag;
     let client = target.client()?;
     match client.create_index_with(name, definition) {
         // The name is taken. The usual advice for this code, to read the key again, does not apply.
@@ -176,7 +180,7 @@ fn shards(index: &Index) -> String {
 fn write_line(out: &mut dyn Write, index: &Index) -> io::Result<()> {
     write!(out, "{}  {}  {}  {}", index.name, label(&index.prefix), fields(index).join(","), state(index))?;
     if index.is_unique {
-        write!(out, "  unique")?;
+        write!(out, "  unique{}", if index.is_per_tag { " per tag" } else { "" })?;
     }
     if !index.is_ready && !index.has_failed {
         write!(out, "  {} %, {}", index.progress_per_mille / 10, shards(index))?;
@@ -193,7 +197,7 @@ fn write_details(out: &mut dyn Write, index: &Index) -> io::Result<()> {
         fields(index).join(",")
     )?;
     if index.is_unique {
-        writeln!(out, "unique: yes")?;
+        writeln!(out, "unique: {}", if index.is_per_tag { "per tag" } else { "yes" })?;
     }
     writeln!(out, "state: {}, {}", state(index), shards(index))?;
     writeln!(out, "build: {} %, {} keys examined", index.progress_per_mille / 10, index.keys_built)?;
@@ -216,6 +220,7 @@ fn to_json(index: &Index) -> Value {
             ("field", json!(index.field.to_string())),
             ("fields", json!(fields(index))),
             ("unique", json!(index.is_unique)),
+            ("per_tag", json!(index.is_per_tag)),
             ("state", json!(state(index))),
             ("shards_total", json!(index.shards_total)),
             ("shards_ready", json!(index.shards_ready)),

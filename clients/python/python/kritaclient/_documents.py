@@ -48,6 +48,8 @@ class Index:
     failed: bool = False
     #: If it has failed: up to 10 pairs of keys with the same value, of those that the token may read.
     duplicates: list[tuple[Data, Data]] = dataclasses.field(default_factory=list)
+    #: Whether it is unique only within each hash tag.
+    per_tag: bool = False
 
 
 class BaseQueries(Runner, Generic[QueryT]):
@@ -214,6 +216,7 @@ class RangeAndIndexMethods(Runner):
         field: Field | None = None,
         fields: Iterable[Field] | None = None,
         unique: bool = False,
+        per_tag: bool = False,
     ) -> None:
         """Declares an index on fields of the JSON values under a prefix. It requires ``admin`` on the prefix.
 
@@ -224,6 +227,7 @@ class RangeAndIndexMethods(Runner):
         :param fields: up to 8 fields. The index serves equality on its leading fields, with a range and an order on
             the next. One field may refer to array elements, as ``lines[].sku`` does.
         :param unique: reject a write that would give two keys the same values in the fields.
+        :param per_tag: with ``unique``, compare only keys that have the same hash tag. That saves a commit.
         :raises kritaclient.ConditionFailed: the name belongs to an index with another definition.
         """
         if field is not None and fields is None:
@@ -232,7 +236,7 @@ class RangeAndIndexMethods(Runner):
             paths = [path_of(each) for each in fields]
         else:
             raise TypeError("create_index needs either field='name' or fields=['first', 'second']")
-        await self._run(self._handle.create_index(name, prefix, paths, unique))
+        await self._run(self._handle.create_index(name, prefix, paths, unique, per_tag))
 
     async def wait_for_index(self, name: str, *, timeout: Duration | None = None) -> Index:
         """Waits until every shard has built an index.

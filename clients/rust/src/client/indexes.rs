@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_json::{IndexFields, Path, TermKind, declare_index};
+use krita_json::{IndexFields, Path, TermKind, Uniqueness};
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
 
@@ -46,18 +46,32 @@ pub struct IndexDefinition {
     pub fields: Vec<Path>,
     /// No two keys may have the same values in the fields.
     pub is_unique: bool,
+    /// With `is_unique`: only keys with the same hash tag must differ.
+    pub is_per_tag: bool,
 }
 
 impl IndexDefinition {
     /// An index on these fields of the values under `prefix`.
     pub fn new(prefix: impl Into<Bytes>, fields: impl IntoIterator<Item = Path>) -> Self {
-        Self { prefix: prefix.into(), fields: fields.into_iter().collect(), is_unique: false }
+        Self {
+            prefix: prefix.into(),
+            fields: fields.into_iter().collect(),
+            is_unique: false,
+            is_per_tag: false,
+        }
     }
 
     /// Makes the index unique.
     #[must_use]
     pub fn unique(self) -> Self {
         Self { is_unique: true, ..self }
+    }
+
+    /// Makes the index unique within each hash tag, which costs no second commit. A key without a tag conflicts with
+    /// no other.
+    #[must_use]
+    pub fn unique_per_tag(self) -> Self {
+        Self { is_per_tag: true, ..self.unique() }
     }
 }
 
@@ -75,6 +89,8 @@ pub struct Index {
     pub fields: Vec<Path>,
     /// No two keys may have the same values in the fields.
     pub is_unique: bool,
+    /// The index is unique only within each hash tag.
+    pub is_per_tag: bool,
     /// True if every shard has built the index.
     pub is_ready: bool,
     /// True if the build of this unique index has found duplicates. The index never becomes ready.
@@ -96,8 +112,10 @@ pub struct Index {
 
 impl Index {
     fn from_wire(info: v1::IndexInfo) -> Result<Self> {
+        let (uniqueness, fields) = Uniqueness::of_listed(&info);
         // A node of an earlier release reports only `field`.
-        let fields = if info.fields.is_empty() { vec![info.field.unwrap_or_default()] } else { info.fields };
+        let first = [info.field.clone().unwrap_or_default()];
+        let fields = if fields.is_empty() { &first } else { fields };
         let fields = fields.iter().map(Path::from_wire).collect::<std::result::Result<Vec<_>, _>>().map_err(
             |error| {
                 Error::new(
@@ -112,6 +130,7 @@ impl Index {
             field: fields[0].clone(),
             fields,
             is_unique: info.unique,
+            is_per_tag: uniqueness == Uniqueness::PerTag,
             is_ready: info.ready,
             has_failed: info.failed,
             duplicates: info.duplicates.into_iter().map(|pair| (pair.key, pair.other_key)).collect(),
@@ -166,16 +185,22 @@ impl Client {
 
     /// Like [`Client::create_index`], for an index that has several fields, lists array elements or is unique.
     pub async fn create_index_with(&self, name: &str, definition: IndexDefinition) -> Result<()> {
-        let IndexDefinition { prefix, fields, is_unique } = definition;
-        let fields = IndexFields::new(TermKind::Instant, fields)
-            .map_err(|error| Error::invalid(format!("cannot create the index: {error}")))?;
-        let index =
-            v1::MetaIndex { name: name.to_owned(), prefix, ..declare_index(fields.paths(), is_unique) };
+        let IndexDefinition { prefix, fields, is_unique, is_per_tag } = definition;
+        let invalid = |error| Error::invalid(format!("cannot create the index: {error}"));
+        let fields = IndexFields::new(TermKind::Instant, fields).map_err(invalid)?;
+        let uniqueness = Uniqueness::from_options(is_unique, is_per_tag).map_err(invalid)?;
+        let index = v1::MetaIndex { name: name.to_owned(), prefix, ..uniqueness.declare(fields.paths()) };
         let needs_new_release = index.field.is_empty();
         match self.change_cluster(Change::CreateIndex(index)).await {
             Ok(_) => Ok(()),
             Err(error @ Error::InvalidRequest(_)) if needs_new_release => match self.read_cluster(true).await
             {
+                Ok(state) if is_per_tag && state.feature < Feature::UniquePerTag.version() => {
+                    Err(Error::new(
+                        ErrorCode::NotReady,
+                        "an index that is unique per hash tag requires feature version 21: upgrade every node",
+                    ))
+                }
                 Ok(state) if state.feature < Feature::CompoundIndexes.version() => Err(Error::new(
                     ErrorCode::NotReady,
                     "compound, element and unique indexes require feature version 18: upgrade every node",

@@ -45,9 +45,18 @@ pub struct RemoteCaller {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Idempotency {
     /// The key that the client sent, which has not been claimed yet.
-    Key(ReceiptId, TokenTag),
+    Key(ReceiptId, TokenTag, IdempotencyScope),
     /// The request's writes carry this receipt. The key has been claimed, unless a write leaves that to its leader.
     Claimed(Receipt),
+}
+
+/// Among which requests the server must detect the reuse of an idempotency key.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum IdempotencyScope {
+    /// All requests of the token, which takes a claim.
+    Token,
+    /// Only the single-key writes of the same key.
+    Key,
 }
 
 /// The connection that a request arrived on.

@@ -12,4 +12,4 @@ pub mod testing;
 
 pub use auditor::Auditor;
 pub use authorizer::{Authorizer, Principal};
-pub use caller::{Caller, Idempotency, Origin};
+pub use caller::{Caller, Idempotency, IdempotencyScope, Origin};

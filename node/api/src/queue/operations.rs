@@ -236,7 +236,15 @@ mod tests {
             jobs.into_iter().map(|job| v1::Operation { operation: Some(job) }).enumerate().collect();
         let operations = translate(&jobs, placement)?;
         let (ranges, request) = (Vec::new(), ClientRequest::default());
-        Ok(Transaction { operations, ranges, request, position: 0, lock_owner: None, standby_epoch: 0 })
+        Ok(Transaction {
+            operations,
+            ranges,
+            request,
+            position: 0,
+            lock_owner: None,
+            standby_epoch: 0,
+            waives_claim: false,
+        })
     }
 
     #[test]

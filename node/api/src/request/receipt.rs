@@ -5,7 +5,8 @@
 //! has a receipt but no operations claims the idempotency key.
 //!
 //! From feature version 20, such a batch can have several receipts. And field 1003 can follow the receipt of a
-//! single-key write: it says that the key is *unclaimed*, so that the shard's leader must claim it.
+//! single-key write: it says that the key is *unclaimed*, so that the shard's leader must claim it. From version 21,
+//! it can instead say that the client has *waived* the claim of a write or a transaction.
 
 use std::time::Duration;
 
@@ -26,6 +27,9 @@ const FIELD_BYTES: usize = FIELD_HEADER.len() + RECEIPT_BYTES;
 /// Field 1003, with the value 1.
 const UNCLAIMED_FIELD: [u8; 3] = [0xd8, 0x3e, 1];
 
+/// Field 1003, with the value 2.
+const WAIVED_FIELD: [u8; 3] = [0xd8, 0x3e, 2];
+
 /// Returns the encoded request `body` with `receipt` prepended. The key must have been claimed.
 pub fn prepend(receipt: &Receipt, body: &[u8]) -> Bytes {
     encode(std::slice::from_ref(receipt), &[], body)
@@ -35,6 +39,11 @@ pub fn prepend(receipt: &Receipt, body: &[u8]) -> Bytes {
 /// release would not, so this requires feature version 20.
 pub fn prepend_unclaimed(receipt: &Receipt, body: &[u8]) -> Bytes {
     encode(std::slice::from_ref(receipt), &UNCLAIMED_FIELD, body)
+}
+
+/// Like [`prepend`], for a request whose key is never claimed. Its leader enforces the token's limit instead.
+pub fn prepend_waived(receipt: &Receipt, body: &[u8]) -> Bytes {
+    encode(std::slice::from_ref(receipt), &WAIVED_FIELD, body)
 }
 
 /// Encodes the batch that claims the keys of 1 to [`CLAIMS_MAX`] receipts, on the shard that owns the first claim.
@@ -57,9 +66,14 @@ pub fn is_unclaimed(body: &[u8]) -> bool {
     receipt_of(body).is_some() && body[FIELD_BYTES..].starts_with(&UNCLAIMED_FIELD)
 }
 
+/// Whether an encoded request has a receipt whose key is never claimed.
+pub fn is_waived(body: &[u8]) -> bool {
+    receipt_of(body).is_some() && body[FIELD_BYTES..].starts_with(&WAIVED_FIELD)
+}
+
 /// Divides an encoded request into the fields of its receipt, which may be absent, and the rest.
 pub(crate) fn split_receipt(body: &[u8]) -> (&[u8], &[u8]) {
-    let mark_bytes = if is_unclaimed(body) { UNCLAIMED_FIELD.len() } else { 0 };
+    let mark_bytes = if is_unclaimed(body) || is_waived(body) { UNCLAIMED_FIELD.len() } else { 0 };
     body.split_at(receipt_of(body).map_or(0, |_| FIELD_BYTES + mark_bytes))
 }
 

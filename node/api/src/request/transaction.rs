@@ -15,7 +15,7 @@ use krita_proto::v1;
 use prost::Message as _;
 
 use crate::queue::operations::{EXISTS, translate};
-use crate::request::receipt::receipt_of;
+use crate::request::receipt::{is_waived, receipt_of};
 use crate::request::{
     Action, Checked, ClientRequest, Decoded, KeyOperation, KeyOperationExt as _, Route, ShardOperation,
     batch_operation, check_distinct, check_range, malformed,
@@ -40,6 +40,8 @@ pub struct Transaction {
     pub lock_owner: Option<v1::LockOwner>,
     /// The epoch of the standby's follower that has sent the transaction; 0 for any other client.
     pub standby_epoch: u64,
+    /// The transaction has an idempotency key that was not claimed.
+    pub waives_claim: bool,
 }
 
 /// A range of keys over all shards.
@@ -206,6 +208,7 @@ pub(super) fn decode(body: &Bytes, ring: &ShardRing) -> Decoded {
         position,
         lock_owner,
         standby_epoch: message.standby_epoch,
+        waives_claim: is_waived(body),
     };
     let operation = ShardOperation::Transact(Box::new(transaction));
     Ok(Checked::new(route, operation, message.timeout_ms).traced(message.trace))

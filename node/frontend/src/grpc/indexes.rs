@@ -1,6 +1,6 @@
 //! The methods of `krita.v1.Krita` that create and drop a secondary index. Each sends the command of `kritactl index`.
 
-use krita_json::{Path, declare_index};
+use krita_json::{Path, TAG_FIELD, Uniqueness};
 use krita_net::http::{Done, IncomingBody, OutgoingBody, Response};
 use krita_node_api::access::Caller;
 use krita_node_base::failure::Failure;
@@ -19,16 +19,19 @@ pub(super) async fn create<R: Runtime>(
     body: IncomingBody,
 ) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
-    let v1::IndexCreate { name, prefix, field, timeout_ms, fields, unique } =
+    let v1::IndexCreate { name, prefix, field, timeout_ms, mut fields, unique } =
         decode_request(call, body, BODY_BYTES_MAX).await?;
     if field.is_some() && (unique || !fields.is_empty()) {
         return Err(
             Failure::invalid("`field` must not be combined with `fields` or `unique`: use `fields`").into()
         );
     }
+    let per_tag = fields.pop_if(|last| last.names.is_empty() && last.text == TAG_FIELD).is_some();
+    let unique =
+        Uniqueness::from_options(unique, per_tag).map_err(|error| Failure::invalid(error.to_string()))?;
     let fields: Result<Vec<Path>, _> = field.iter().chain(&fields).map(Path::from_wire).collect();
     let fields = fields.map_err(|error| Failure::invalid(format!("cannot index this field: {error}")))?;
-    let index = v1::MetaIndex { name, prefix, ..declare_index(&fields, unique) };
+    let index = v1::MetaIndex { name, prefix, ..unique.declare(&fields) };
     execute(call, &caller, Change::CreateIndex(index), timeout_ms).await
 }
 

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_net::http::{HeaderMap, HeaderName};
-use krita_node_api::access::{Caller, Idempotency};
+use krita_node_api::access::{Caller, Idempotency, IdempotencyScope};
 use krita_node_api::request::long_poll::LongPoll;
 use krita_node_api::request::malformed;
-use krita_node_api::request::receipt::{encode_claims, prepend, prepend_unclaimed};
+use krita_node_api::request::receipt::{encode_claims, prepend, prepend_unclaimed, prepend_waived};
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::receipt::{Receipt, ReceiptId, TokenTag};
 use krita_node_meta::Setting;
@@ -35,6 +35,9 @@ mod tests;
 /// The name of the HTTP header or gRPC metadata that carries the idempotency key.
 pub(super) const KEY_HEADER: HeaderName = HeaderName::from_static("idempotency-key");
 
+/// The header or metadata that selects the key's [`IdempotencyScope`].
+const SCOPE_HEADER: HeaderName = HeaderName::from_static("krita-idempotency-scope");
+
 /// The longest idempotency key, in bytes.
 pub(super) const KEY_BYTES_MAX: usize = 255;
 
@@ -53,6 +56,9 @@ struct Summary {
     has_tagged_key: bool,
     /// Whether the write is one operation, which no split can divide, so that its leader can claim the key.
     is_single: bool,
+    /// Whether one record covers the whole write, and nothing else depends on the idempotency key. The IDs of jobs
+    /// do, so a reused key could give two jobs the same ID.
+    may_waive_claim: bool,
     request_id: Option<v1::RequestId>,
     timeout_ms: u32,
 }
@@ -68,7 +74,11 @@ pub(super) fn attach_key<R: Runtime>(
         return Ok(caller);
     }
     let name = gateway.authorizer().name_of(&caller);
-    Ok(caller.with_idempotency(Idempotency::Key(id_of(&name, key_of(headers)?), TokenTag::of(&name))))
+    Ok(caller.with_idempotency(Idempotency::Key(
+        id_of(&name, key_of(headers)?),
+        TokenTag::of(&name),
+        scope_of(headers)?,
+    )))
 }
 
 /// The slices of the cluster from which this one was restored, if they differ from the ring's. A write with an
@@ -103,16 +113,19 @@ pub(super) async fn prepare<R: Runtime>(
     limit: Option<Duration>,
 ) -> Result<Prepared, Failure> {
     let unchanged = |body| Ok(Prepared { caller: caller.clone(), body, limit });
-    let (id, token) = match caller.idempotency() {
+    let (id, token, scope) = match caller.idempotency() {
         None => return unchanged(body),
         Some(Idempotency::Claimed(receipt)) => return unchanged(prepend(receipt, &body)),
-        Some(Idempotency::Key(id, token)) => (*id, *token),
+        Some(Idempotency::Key(id, token, scope)) => (*id, *token, *scope),
     };
     let Some(summary) = summarize(kind, &body, restored_slices(gateway, caller))? else {
         return unchanged(body);
     };
     let receipt = receipt_for(gateway, id, token, &summary)?;
     let caller = caller.with_idempotency(Idempotency::Claimed(receipt));
+    if scope == IdempotencyScope::Key && waives_claim(gateway, &summary)? {
+        return Ok(Prepared { caller, body: prepend_waived(&receipt, &body), limit });
+    }
     if summary.is_single && gateway.feature() >= Feature::LeaderClaims.version() {
         return Ok(Prepared { caller, body: prepend_unclaimed(&receipt, &body), limit });
     }
@@ -142,7 +155,7 @@ pub(super) async fn claim_batch<R: Runtime>(
     request_id: Option<v1::RequestId>,
     deadline: Deadline,
 ) -> Result<Caller, Failure> {
-    let Some(Idempotency::Key(id, token)) = caller.idempotency().filter(|_| has_writes(operations)) else {
+    let Some(Idempotency::Key(id, token, _)) = caller.idempotency().filter(|_| has_writes(operations)) else {
         return Ok(caller.clone());
     };
     // This batch leaves `shard` at 0, so its digest differs from the digests of its parts, which each name a slice.
@@ -152,6 +165,7 @@ pub(super) async fn claim_batch<R: Runtime>(
         digest,
         has_tagged_key: has_tagged_key(operations),
         is_single: false,
+        may_waive_claim: false,
         request_id,
         timeout_ms: 0,
     };
@@ -177,8 +191,9 @@ pub(super) fn receipt_of_write(caller: &Caller, key: &[u8]) -> Receipt {
 /// Returns the caller for one of the transactions of a request that has several. Each has its own key, derived from the
 /// client's. Receipts are stored, so the derivation must never change.
 pub(super) fn for_round(caller: &Caller, round: u32) -> Caller {
-    let Some(Idempotency::Key(id, token)) = caller.idempotency() else { return caller.clone() };
-    caller.with_idempotency(Idempotency::Key(hash_to_id(&[&id.0[..], &round.to_le_bytes()].concat()), *token))
+    let Some(Idempotency::Key(id, token, _)) = caller.idempotency() else { return caller.clone() };
+    let id = hash_to_id(&[&id.0[..], &round.to_le_bytes()].concat());
+    caller.with_idempotency(Idempotency::Key(id, *token, IdempotencyScope::Token))
 }
 
 /// The error for a range delete with an idempotency key.
@@ -202,6 +217,34 @@ fn key_of(headers: &HeaderMap) -> Result<&str, Failure> {
     }
 }
 
+fn scope_of(headers: &HeaderMap) -> Result<IdempotencyScope, Failure> {
+    let mut values = headers.get_all(SCOPE_HEADER).iter();
+    match (values.next().map(|value| value.as_bytes().trim_ascii()), values.next()) {
+        (None | Some(b"token"), None) => Ok(IdempotencyScope::Token),
+        (Some(b"key"), None) => Ok(IdempotencyScope::Key),
+        _ => Err(Failure::invalid(
+            "Krita-Idempotency-Scope must be given at most once, and be `token` or `key`",
+        )),
+    }
+}
+
+/// Whether a write in the narrow scope goes without a claim. Its receipt is the same either way, so a retry through an
+/// older node finds the record too.
+fn waives_claim<R: Runtime>(gateway: &Gateway<R>, summary: &Summary) -> Result<bool, Failure> {
+    // Turning on hash tags would separate the write from its record, which only a claim could reveal to a retry.
+    if summary.may_waive_claim && summary.has_tagged_key && tag_phase(gateway) != TagPhase::On {
+        return Err(Failure::invalid(
+            "Krita-Idempotency-Scope: key cannot be used for a key with braces while hash tags are off; if this is a \
+             retry after a restore, check whether the write was applied before you send it in the default scope",
+        ));
+    }
+    Ok(summary.may_waive_claim && gateway.feature() >= Feature::WaivedClaims.version())
+}
+
+fn tag_phase<R: Runtime>(gateway: &Gateway<R>) -> TagPhase {
+    gateway.meta().state().as_ref().map_or(TagPhase::Off, |state| state.tag_phase())
+}
+
 /// Derives the receipt id of a token's key. The hash is cryptographic, so that no client can choose a key that collides
 /// with another token's key.
 fn id_of(token_name: &str, key: &str) -> ReceiptId {
@@ -221,6 +264,7 @@ fn summarize(
 ) -> Result<Option<Summary>, Failure> {
     let body = body.clone();
     let mut is_single = matches!(kind, FrameKind::Put | FrameKind::Delete);
+    let mut is_atomic_without_jobs = false;
     let (timeout_ms, request_id, digest, has_tagged_key) = match kind {
         FrameKind::Put => {
             let mut put = v1::Put { trace: false, ..v1::Put::decode(body).map_err(malformed)? };
@@ -267,6 +311,8 @@ fn summarize(
             if !has_writes(&transact.operations) {
                 return Ok(None);
             }
+            is_atomic_without_jobs =
+                !transact.operations.iter().any(|it| matches!(it.operation, Some(Kind::Send(_))));
             if let Some((slices, anchor)) = slices.zip(transact.position) {
                 let slice = SliceNumber::at(anchor, slices.count);
                 transact.shard = slice.0;
@@ -282,7 +328,8 @@ fn summarize(
         FrameKind::DeleteRange => return Err(not_for_range_deletes()),
         _ => return Ok(None),
     };
-    Ok(Some(Summary { digest, has_tagged_key, is_single, request_id, timeout_ms }))
+    let may_waive_claim = is_single || is_atomic_without_jobs;
+    Ok(Some(Summary { digest, has_tagged_key, is_single, may_waive_claim, request_id, timeout_ms }))
 }
 
 fn is_tagged(key: &[u8]) -> bool {
@@ -319,8 +366,7 @@ fn receipt_for<R: Runtime>(
     }
     let token = if gateway.feature() < Feature::TokenTags.version() { TokenTag::NONE } else { token };
     let retain_ms = gateway.setting(Setting::IdempotencyRetainMs).try_into().unwrap_or(u32::MAX);
-    let phase = gateway.meta().state().as_ref().map_or(TagPhase::Off, |state| state.tag_phase());
-    Ok(Receipt { id, digest: placed_digest(summary, phase)?, retain_ms, token })
+    Ok(Receipt { id, digest: placed_digest(summary, tag_phase(gateway))?, retain_ms, token })
 }
 
 /// Returns the digest that a write's receipt stores. Turning on hash tags moves the anchor of a write with a tagged key

@@ -34,7 +34,11 @@ fn load_metadata_before_leader_claims(server: &TestServer) {
 fn only_a_single_operation_leaves_its_claim_to_the_leader() {
     run("", async |server| {
         server.load_newest_metadata();
-        let caller = server.admin().with_idempotency(Idempotency::Key(id_of("admin", "k"), TokenTag(1)));
+        let caller = server.admin().with_idempotency(Idempotency::Key(
+            id_of("admin", "k"),
+            TokenTag(1),
+            IdempotencyScope::Token,
+        ));
         let batch = |operations, parts| encode(&v1::Batch { operations, parts, ..Default::default() });
         let part = v1::BatchPart { operations: 1, ..Default::default() };
         let requests = [
@@ -96,7 +100,11 @@ fn rejected_request_does_not_claim_its_idempotency_key() {
         assert_eq!(status(&server, "POST /v1/leases/shop/a?ttl=9s", READER_TOKEN, "").await, 403);
         let request_id = "krita-request-id: session=1, sequence=1\r\n";
         assert_eq!(status(&server, "PUT /v1/kv/a", ADMIN_TOKEN, request_id).await, 400);
-        let caller = server.admin().with_idempotency(Idempotency::Key(id_of("admin", "k"), TokenTag(1)));
+        let caller = server.admin().with_idempotency(Idempotency::Key(
+            id_of("admin", "k"),
+            TokenTag(1),
+            IdempotencyScope::Token,
+        ));
         let delete = v1::DeleteRange { prefix: "a".into(), ..Default::default() };
         let failure = server.gateway().execute(&caller, &delete).await.unwrap_err();
         assert_eq!(failure.code, ErrorCode::InvalidArgument);
@@ -109,7 +117,11 @@ fn batch_claims_its_idempotency_key_once_for_all_parts() {
     run("", async |server| {
         server.load_newest_metadata();
         (0..3).for_each(|_| server.backend.respond(&v1::BatchReply::default()));
-        let caller = server.admin().with_idempotency(Idempotency::Key(id_of("admin", "k"), TokenTag(1)));
+        let caller = server.admin().with_idempotency(Idempotency::Key(
+            id_of("admin", "k"),
+            TokenTag(1),
+            IdempotencyScope::Token,
+        ));
         let request = v1::KeyBatch { operations: vec![put_on(1), put_on(2)], ..Default::default() };
         batch(&server.gateway(), &caller, request, None).await.unwrap();
         let receipts = server.backend.receipts();
@@ -200,7 +212,11 @@ fn stored_ids_and_digests_never_change() {
         );
 
         let (gateway, id) = (server.gateway(), id_of("token:shop", "order-7"));
-        let caller = server.admin().with_idempotency(Idempotency::Key(id, TokenTag::of("token:shop")));
+        let caller = server.admin().with_idempotency(Idempotency::Key(
+            id,
+            TokenTag::of("token:shop"),
+            IdempotencyScope::Token,
+        ));
         server.backend.respond(&v1::BatchReply::default());
         let batch =
             claim_batch(&gateway, &caller, &operations, None, gateway.deadline(0, None)).await.unwrap();
@@ -227,4 +243,25 @@ fn retry_of_a_write_to_a_tagged_key_has_another_digest_once_hash_tags_are_on() {
     let ([off, fencing, on], plain) = (digests("cart/{ann}"), digests("cart/ann"));
     assert!(off.is_some() && fencing.is_none() && on.is_some() && on != off);
     assert!(plain[0].is_some() && plain == [plain[0]; 3]);
+}
+
+#[test]
+fn narrow_scope_keeps_the_receipt_and_needs_no_claim_once_all_leaders_know_it() {
+    run("", async |server| {
+        let put = async |scope: &str| {
+            status(&server, "PUT /v1/kv/a", ADMIN_TOKEN, &format!("krita-idempotency-scope: {scope}\r\n"))
+                .await
+        };
+        (0..4).for_each(|_| server.backend.respond(&v1::WriteReply::default()));
+        load_metadata_before_leader_claims(&server);
+        assert_eq!(put("key").await, 200);
+        server.load_newest_metadata();
+        assert_eq!([put("key").await, put("token").await, put("keys").await], [200, 200, 400]);
+        assert_eq!(
+            server.backend.executed(),
+            [FrameKind::Batch, FrameKind::Put, FrameKind::Put, FrameKind::Put]
+        );
+        assert_eq!(server.backend.unclaimed(), [false, false, false, true]);
+        assert!(server.backend.receipts().windows(2).all(|pair| pair[0] == pair[1]));
+    });
 }

@@ -6,8 +6,9 @@ use super::expiry_routes::TTL;
 use super::management_routes::SHARD_MAX;
 use super::nulls::PREFER;
 use super::routes::{
-    Access, Content, Endpoint, IDEMPOTENCY_KEY, IF_MATCH, IF_NONE_MATCH_PUT, KEY, KEY_ENCODING, Kind,
-    Location, Operation, Parameter, READ_ERRORS, REQUEST_ID, ResponseSpec, Route, TIMEOUT,
+    Access, Content, Endpoint, IDEMPOTENCY_KEY, IDEMPOTENCY_SCOPE, IF_MATCH, IF_NONE_MATCH_PUT, KEY,
+    KEY_ENCODING, Kind, Location, Operation, Parameter, READ_ERRORS, REQUEST_ID, ResponseSpec, Route,
+    TIMEOUT,
 };
 use crate::lock_listing::ROWS_MAX;
 
@@ -39,6 +40,7 @@ const ADD: Operation = Operation {
         IF_MATCH,
         IF_NONE_MATCH_PUT,
         IDEMPOTENCY_KEY,
+        IDEMPOTENCY_SCOPE,
         REQUEST_ID,
         Parameter {
             description: "The TTL of the key if this add creates it: seconds, or a duration such as 500ms or 1h30m. An \

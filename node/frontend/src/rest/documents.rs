@@ -17,8 +17,9 @@ use super::expiry_routes::TTL;
 use super::kv::{self, Form, JSON_BODY_BYTES_MAX, PutOptions};
 use super::response::{self, JSON};
 use super::routes::{
-    Content, DELETE_KEY, Endpoint, GET_KEY, IDEMPOTENCY_KEY, IF_MATCH, IF_NONE_MATCH_PUT, KEY, KEY_ENCODING,
-    Kind, Location, NOT_MODIFIED, Operation, PUT_KEY, Parameter, REQUEST_ID, ResponseSpec, Route, TIMEOUT,
+    Content, DELETE_KEY, Endpoint, GET_KEY, IDEMPOTENCY_KEY, IDEMPOTENCY_SCOPE, IF_MATCH, IF_NONE_MATCH_PUT,
+    KEY, KEY_ENCODING, Kind, Location, NOT_MODIFIED, Operation, PUT_KEY, Parameter, REQUEST_ID, ResponseSpec,
+    Route, TIMEOUT,
 };
 use super::{Call, conditions};
 use crate::gateway::Gateway;
@@ -100,6 +101,7 @@ pub(super) const PATCH: Operation = Operation {
         IF_MATCH,
         IF_NONE_MATCH_PUT,
         IDEMPOTENCY_KEY,
+        IDEMPOTENCY_SCOPE,
         REQUEST_ID,
         PATCH_TTL,
         IF_EXISTS,

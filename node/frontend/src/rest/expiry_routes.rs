@@ -5,8 +5,8 @@ use super::bodies::kv::{Deleted, Item, Written};
 use super::durations::DURATION_PATTERN;
 use super::response::BYTES;
 use super::routes::{
-    Access, Content, Endpoint, IDEMPOTENCY_KEY, IF_MATCH, IF_NONE_MATCH_PUT, KEY, KEY_ENCODING, Kind,
-    Location, Operation, Parameter, REQUEST_ID, ResponseSpec, Route, TIMEOUT,
+    Access, Content, Endpoint, IDEMPOTENCY_KEY, IDEMPOTENCY_SCOPE, IF_MATCH, IF_NONE_MATCH_PUT, KEY,
+    KEY_ENCODING, Kind, Location, Operation, Parameter, REQUEST_ID, ResponseSpec, Route, TIMEOUT,
 };
 
 pub(super) const ROUTES: &[Route] = &[
@@ -67,6 +67,7 @@ const TOUCH: Operation = Operation {
         IF_MATCH,
         IF_NONE_MATCH_PUT,
         IDEMPOTENCY_KEY,
+        IDEMPOTENCY_SCOPE,
         REQUEST_ID,
     ],
     body: &[],

@@ -275,6 +275,13 @@ pub(super) const IDEMPOTENCY_KEY: Parameter = Parameter {
     description: "A unique string, such as a UUID. The request is applied once, and every retry with the same key gets \
                   the first response, on any node, for 24 hours by default.",
 };
+pub(super) const IDEMPOTENCY_SCOPE: Parameter = Parameter {
+    name: "Krita-Idempotency-Scope",
+    kind: Kind::OneOf(&["token", "key"]),
+    description: "With `key`, a write or an atomic batch saves a commit, and a different request with the same \
+                  Idempotency-Key may be applied instead of failing with 422. The default is `token`.",
+    ..IDEMPOTENCY_KEY
+};
 pub(super) const REQUEST_ID: Parameter = Parameter {
     name: "Krita-Request-Id",
     location: Location::Header,
@@ -398,6 +405,7 @@ pub(super) const PUT_KEY: Operation = Operation {
         IF_MATCH,
         IF_NONE_MATCH_PUT,
         IDEMPOTENCY_KEY,
+        IDEMPOTENCY_SCOPE,
         REQUEST_ID,
         TTL,
         KEEP_TTL,
@@ -419,7 +427,16 @@ pub(super) const DELETE_KEY: Operation = Operation {
     id: "deleteKey",
     summary: "Delete a key",
     description: "Also succeeds if the key does not exist; existed reports whether it did.",
-    parameters: &[KEY, KEY_ENCODING, TIMEOUT, IF_MATCH, IF_NONE_MATCH_PUT, IDEMPOTENCY_KEY, REQUEST_ID],
+    parameters: &[
+        KEY,
+        KEY_ENCODING,
+        TIMEOUT,
+        IF_MATCH,
+        IF_NONE_MATCH_PUT,
+        IDEMPOTENCY_KEY,
+        IDEMPOTENCY_SCOPE,
+        REQUEST_ID,
+    ],
     body: &[],
     responses: &[ResponseSpec {
         status: 200,
@@ -439,7 +456,7 @@ const BATCH: Operation = Operation {
                   transaction across all shards. Otherwise it is not atomic: some operations can fail while \
                   others are applied.",
     access: Access::Token,
-    parameters: &[CONSISTENCY, SNAPSHOT, TIMEOUT, IDEMPOTENCY_KEY, REQUEST_ID, PREFER],
+    parameters: &[CONSISTENCY, SNAPSHOT, TIMEOUT, IDEMPOTENCY_KEY, IDEMPOTENCY_SCOPE, REQUEST_ID, PREFER],
     body: &[Content::json::<BatchBody>()],
     responses: &[
         ResponseSpec {

@@ -108,8 +108,8 @@ pub struct TransactionId {
     pub began_ms: u64,
     /// True if the transaction writes nothing on any shard, so that its locks may expire without a decision.
     pub read_only: bool,
-    /// True if the transaction's adds may share their keys with other adds; see [`crate::escrow`]. Such a transaction
-    /// does not prepare on its coordinator.
+    /// True if the transaction's adds may share their keys with other adds; see [`crate::escrow`]. Below feature
+    /// version 21, such a transaction does not prepare on its coordinator.
     pub escrow: bool,
     /// How often the number of [lanes](crate::escrow::Lane) is doubled for this transaction; below 8.
     pub lane_doublings: u8,

@@ -6,7 +6,8 @@
 //!  140, a clearance, which precedes any other step:
 //!    8  the highest index id that was checked
 //!    8  the version at which the check began
-//!    1  1 if a value moves between the command's keys, else 0
+//!    1  bit 0: a value moves between the command's keys; since feature version 21, bit 1: the next field is present
+//!    8  the values that the command claims; not 0
 //!  141, enforce: the index's id (8); its name, a string
 //!  142, verified: the index's id (8); the round (8); the next key, a string; empty = the verification has passed
 //!  143, fail: the index's id (8); the round (8); a list of duplicates, each two strings
@@ -38,9 +39,8 @@ pub(crate) const NAME_BYTES_MAX: usize = 128;
 
 const _: () = assert!(DUPLICATES_MAX * 2 * (2 + DUPLICATE_KEY_BYTES_MAX) <= POSITION_BYTES_MAX);
 
-/// The step number of a [`Clearance`], and its length including that number.
+/// The step number of a [`Clearance`].
 pub(super) const CLEARANCE: u8 = 140;
-pub(super) const CLEARANCE_BYTES: usize = 1 + 8 + 8 + 1;
 
 /// The step numbers of [`UniqueStep`].
 pub(super) const STEPS: RangeInclusive<u8> = ENFORCE..=REFUSE;
@@ -63,6 +63,9 @@ pub struct Clearance {
     pub since: u64,
     /// The check relied on the command to take a value away from one of its own keys.
     pub moves_values: bool,
+    /// Bit n is set if the command itself claims its nth value in the indexes per hash tag. The values are numbered by
+    /// operation, and within one in ascending order.
+    pub claimed: u64,
 }
 
 /// An example of why the existing keys violate a unique index.
@@ -125,22 +128,32 @@ impl Clearance {
     /// The clearance for the keys that a transaction locks before it claims their values. No fence voids it, because a
     /// locked key cannot be fenced.
     pub fn of_transaction(checked: IndexId) -> Self {
-        Self { checked, since: u64::MAX, moves_values: false }
+        Self { checked, since: u64::MAX, moves_values: false, claimed: 0 }
+    }
+
+    /// The length of the encoding, including the step number.
+    pub(super) fn encoded_bytes(&self) -> usize {
+        1 + 8 + 8 + 1 + if self.claimed == 0 { 0 } else { 8 }
     }
 
     pub(super) fn encode(&self, out: &mut BytesMut) {
         out.put_u8(CLEARANCE);
         out.put_u64_le(self.checked.0);
         out.put_u64_le(self.since);
-        out.put_u8(self.moves_values.into());
+        out.put_u8(u8::from(self.moves_values) | u8::from(self.claimed != 0) << 1);
+        if self.claimed != 0 {
+            out.put_u64_le(self.claimed);
+        }
     }
 
     /// Reads a clearance, including its step number.
     pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Self, CommandError> {
         reader.u8("step")?;
         let (checked, since) = (IndexId(reader.u64("checked index")?), reader.u64("clearance's version")?);
-        match reader.u8("clearance's flag")? {
-            flag @ (0 | 1) => Ok(Self { checked, since, moves_values: flag == 1 }),
+        let flags = reader.u8("clearance's flags")?;
+        let claimed = if flags & 2 == 0 { 0 } else { reader.u64("claimed values")? };
+        match (flags, claimed) {
+            (0 | 1, _) | (2 | 3, 1..) => Ok(Self { checked, since, moves_values: flags & 1 == 1, claimed }),
             _ => Err(CommandError::InvalidUniqueStep),
         }
     }

@@ -5,7 +5,7 @@
 //! **reserves** the amount in the key's **account**. When the shard learns that it has committed, the add is **held**
 //! until it is next in version order, and then **released**: its [`Sum`] is written at its commit version. An add of
 //! the coordinator to a key with an account is held from its decision on. It needs no prepare, because a transaction
-//! returns no sums.
+//! returns no sums. If the coordinator prepares anyway, as it does for ranges, its decision ends its reservations.
 //!
 //! # Reads
 //!

@@ -78,7 +78,7 @@ impl Machine {
         let operations = command.operations();
         let meets_account = operations.iter().any(|operation| self.escrow.has_account(&operation.key));
         if has_participants || meets_account {
-            self.clock.advance_to(Lane::of(&transaction).round_up(self.version()));
+            self.enter_lane(&transaction);
         }
         if !meets_account {
             return self.write(command, keys);
@@ -101,6 +101,21 @@ impl Machine {
         ranks::rank_failure(self.placement(), command, &mut applied.outcome);
         self.sessions.remember(incoming, applied.version, &applied.outcome);
         applied
+    }
+
+    /// Advances the clock to the next version at which the transaction may commit.
+    pub(crate) fn enter_lane(&mut self, transaction: &TransactionId) {
+        self.clock.advance_to(Lane::of(transaction).round_up(self.version()));
+    }
+
+    /// Whether the transaction has prepared here, and one of these operations names a key that has reservations.
+    pub(crate) fn writes_own_reservation(
+        &self,
+        transaction: &TransactionId,
+        operations: &[Operation],
+    ) -> bool {
+        self.transactions.is_prepared(transaction)
+            && operations.iter().any(|it| self.escrow.has_account(&it.key))
     }
 
     /// Ends the reservations of a transaction that is still prepared, and returns the sums that this releases.

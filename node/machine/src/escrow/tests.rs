@@ -500,3 +500,30 @@ proptest! {
         prop_assert_eq!(model.shard.machine.escrow(), &Escrow::default());
     }
 }
+
+fn prepare_ranges(transaction: TransactionId) -> Step {
+    let ranges = vec![crate::command::step::KeyRange { start: "m".into(), end: "p".into() }];
+    Step::PrepareRanges { transaction, ranges }
+}
+
+#[test]
+fn decision_ends_the_reservations_of_a_coordinator_with_ranges() {
+    let (mut shard, own, other) = (Shard::with("a", 10), id(1, HERE), id(2, 2));
+    shard.step(vec![add("a", 1), put("n", 7)], prepare_ranges(own));
+    let earlier = shard.reserve(other, [add("a", 2)]) + 1;
+    assert_eq!(shard.commit(other, earlier), []);
+    assert_eq!(shard.step(vec![add("a", 1)], decide(own)).outcome, Outcome::Over, "it would add twice");
+    let decided = shard.step(vec![put("n", 7)], decide(own));
+    assert_eq!(sums(&decided), [(12, earlier), (13, decided.version)]);
+    assert_eq!((decided.version % LANES, shard.value("n")), (HERE.into(), 7));
+    assert!(shard.machine.escrow().is_empty() && shard.machine.transactions().locks().is_empty());
+}
+
+#[test]
+fn add_inside_its_own_range_takes_an_exclusive_lock() {
+    let (mut shard, own) = (Shard::with("n", 10), id(1, HERE));
+    shard.step(vec![add("n", 1)], prepare_ranges(own));
+    assert_eq!(shard.prepare(id(2, 2), add("n", 2)), Outcome::Locked(own));
+    shard.step(vec![add("n", 1)], decide(own));
+    assert_eq!(shard.value("n"), 11);
+}

@@ -20,7 +20,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use krita_engine::SPACE_KEY_BYTES_MAX;
 use krita_json::{
     COMPOUND_TERM_BYTES_MAX, INDEX_ELEMENTS_MAX, INDEX_FIELDS_MAX, IndexFields, PATH_DEPTH_MAX, Path,
-    TermKind, declare_index,
+    TermKind, Uniqueness, declare_index,
 };
 use krita_proto::keys::prefix_end;
 use krita_proto::placement::{KeyPlacement, common_hash_tag, through_hash_tag};
@@ -80,8 +80,8 @@ pub struct Definition {
     pub prefix: Bytes,
     /// The indexed fields, and how their terms encode times.
     pub fields: IndexFields,
-    /// No two keys may have the same values in the fields. Such an index has instant terms.
-    pub unique: bool,
+    /// Which keys must differ in the fields. A unique index has instant terms.
+    pub unique: Uniqueness,
 }
 
 impl Definition {
@@ -91,7 +91,17 @@ impl Definition {
     /// If the field has elements.
     pub fn with_text_terms(id: IndexId, prefix: Bytes, field: Path) -> Self {
         let fields = IndexFields::new(TermKind::Text, vec![field]).expect("the field has no elements");
-        Self { id, prefix, fields, unique: false }
+        Self { id, prefix, fields, unique: Uniqueness::None }
+    }
+
+    /// Whether the index is unique, in the cluster or within each hash tag.
+    pub fn is_unique(&self) -> bool {
+        self.unique != Uniqueness::None
+    }
+
+    /// Whether the index is unique within each hash tag.
+    pub fn is_per_tag(&self) -> bool {
+        self.unique == Uniqueness::PerTag
     }
 
     /// Whether the index was created below feature version 18, and orders times as text.
@@ -101,7 +111,7 @@ impl Definition {
 
     /// The length of the fields in their declaration.
     pub fn fields_bytes(&self) -> usize {
-        let declared = declare_index(self.fields.paths(), self.unique);
+        let declared = declare_index(self.fields.paths(), self.is_unique());
         declared.field.iter().chain(&declared.fields).map(String::len).sum()
     }
 
@@ -164,7 +174,7 @@ impl Definition {
         (IndexId(1)..=IndexId::MAX).contains(&self.id)
             && self.prefix.len() <= PREFIX_BYTES_MAX
             && self.fields_bytes() <= FIELDS_BYTES_MAX
-            && !(self.unique && self.has_text_terms())
+            && !(self.is_unique() && self.has_text_terms())
     }
 
     pub(crate) fn encoded_bytes(&self) -> usize {
@@ -183,7 +193,7 @@ impl Definition {
     ///    -  the path
     ///  or, with instant terms (since feature version 18):
     ///    2  0, which earlier releases reject as an empty path
-    ///    1  1 if the index is unique, else 0
+    ///    1  0 = not unique, 1 = unique; since feature version 21: 2 = unique per hash tag
     ///    1  number of paths; then each path
     /// ```
     ///
@@ -194,7 +204,7 @@ impl Definition {
         put_string(out, &self.prefix);
         if !self.has_text_terms() {
             out.put_u16_le(0);
-            out.put_slice(&[u8::from(self.unique), self.fields.paths().len() as u8]);
+            out.put_slice(&[self.unique as u8, self.fields.paths().len() as u8]);
         }
         self.fields.paths().iter().for_each(|path| put_path(out, path));
     }
@@ -206,17 +216,16 @@ impl Definition {
         let prefix = Bytes::copy_from_slice(&take_string(reader, "index prefix")?);
         let (kind, unique, paths) = match reader.u16("number of field names")? {
             0 => {
-                let [unique @ (0 | 1), count] = reader.u16("uniqueness and number of fields")?.to_le_bytes()
-                else {
-                    return Err(CommandError::InvalidIndexStep);
-                };
+                let [unique, count] = reader.u16("uniqueness and number of fields")?.to_le_bytes();
+                let known = [Uniqueness::None, Uniqueness::Global, Uniqueness::PerTag];
+                let unique = *known.get(usize::from(unique)).ok_or(CommandError::InvalidIndexStep)?;
                 let paths = (0..count).map(|_| {
                     let names = reader.u16("number of field names")?;
                     take_path(reader, names)
                 });
-                (TermKind::Instant, unique == 1, paths.collect::<Result<Vec<_>, _>>()?)
+                (TermKind::Instant, unique, paths.collect::<Result<Vec<_>, _>>()?)
             }
-            names => (TermKind::Text, false, vec![take_path(reader, names)?]),
+            names => (TermKind::Text, Uniqueness::None, vec![take_path(reader, names)?]),
         };
         let fields = IndexFields::new(kind, paths).map_err(|_| CommandError::InvalidIndexStep)?;
         Ok(Self { id, prefix, fields, unique })

@@ -319,7 +319,7 @@ fn key_with_a_tag_has_a_tag_entry_only_where_keys_are_placed_by_tag() {
 
 #[test]
 fn definitions_keep_their_encodings() {
-    let unique = Definition { unique: true, ..compound(1, "f, g[]") };
+    let unique = Definition { unique: krita_json::Uniqueness::Global, ..compound(1, "f, g[]") };
     let encodings: [(Definition, &[u8]); 2] = [
         (definition(1), b"\x01\0\0\0\0\0\0\0\x02\0a/\x01\0\x01\0f"),
         (unique, b"\x01\0\0\0\0\0\0\0\x02\0a/\0\0\x01\x02\x01\0\x01\0f\0\0\x03\0g[]"),

@@ -16,7 +16,8 @@
 //! one key share only that id, so only the shard that it selects can decide between them. Unless the write goes to that
 //! shard, it needs two commits in sequence. If they ran in parallel, a new leader could lose the claim of an applied
 //! write. If the write's shard stored the claim, every write would have to check all shards. A claim stays after a
-//! retryable error, because another copy of the write may still be applied.
+//! retryable error, because another copy of the write may still be applied. A client that needs no such check can waive
+//! the claim, and its write then takes one commit on its own shard.
 
 use krita_proto::ring::HashRange;
 

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! size  field, big-endian
-//!    8  the value's position on the ring: the first bytes of its SHA-256 digest
+//!    8  the value's position on the ring: the first bytes of its SHA-256 digest, or its hash tag's position
 //!    8  the index's id
 //!   16  the next bytes of the digest
 //!    8  the version of the log entry that registered the claim
@@ -18,6 +18,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use krita_engine::SPACE_KEY_BYTES_MAX;
 use krita_json::UNIQUE_VALUES_MAX;
+use krita_proto::placement::{KeyPlacement, hash_tag};
 use krita_proto::routing::KEY_BYTES_MAX;
 use ring::digest::{Context, SHA256, digest};
 
@@ -33,14 +34,14 @@ const _: () = {
     assert!(HEADER_BYTES + KEY_BYTES_MAX + 64 <= CURSOR_BYTES_MAX);
 };
 
-/// One value of one unique index, identified by 192 bits of a cryptographic hash.
+/// One value of one unique index, identified by at least 128 bits of a cryptographic hash.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct UniqueValue {
     /// The shard that owns this position stores the claims on the value.
     pub position: u64,
     /// The index.
     pub index: IndexId,
-    digest: [u8; DIGEST_BYTES],
+    pub(super) digest: [u8; DIGEST_BYTES],
 }
 
 /// A JSON value has more than [`UNIQUE_VALUES_MAX`] values in this index.
@@ -59,19 +60,23 @@ pub struct Claim {
 }
 
 impl UniqueValue {
-    /// The unique values that a JSON value has in these indexes.
+    /// The unique values that a key with this JSON value has in these indexes.
     pub fn all<'a>(
         indexes: impl IntoIterator<Item = &'a Definition>,
+        key: &[u8],
         json: &[u8],
     ) -> Result<BTreeSet<Self>, TooManyValues> {
         let mut values = BTreeSet::new();
         for index in indexes {
             let fields = index.fields.identities(json);
-            if fields.is_empty() {
+            let tag = index.is_per_tag().then(|| hash_tag(key));
+            if fields.is_empty() || tag == Some(None) {
                 continue;
             }
             let mut start = Context::new(&SHA256);
             start.update(&index.id.0.to_be_bytes());
+            // The fields follow as digests of a fixed length, so the tag needs no delimiter.
+            start.update(tag.flatten().unwrap_or_default());
             // At most one field has several identities, so this list grows only once.
             let mut hashes = vec![start];
             for identities in fields {
@@ -88,7 +93,9 @@ impl UniqueValue {
                 }
                 hashes = longer;
             }
-            values.extend(hashes.into_iter().map(|hash| Self::of_digest(index.id, hash.finish().as_ref())));
+            let position = tag.map(|_| KeyPlacement::HashTag.position(key));
+            let found = hashes.into_iter().map(|hash| Self::of_digest(index.id, hash.finish().as_ref()));
+            values.extend(found.map(|value| Self { position: position.unwrap_or(value.position), ..value }));
         }
         Ok(values)
     }

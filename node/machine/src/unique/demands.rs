@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use krita_json::Uniqueness;
 
 use super::{TooManyValues, UniqueValue};
 use crate::indexes::{Definition, IndexId, LiveIndexes};
@@ -13,6 +14,8 @@ use crate::indexes::{Definition, IndexId, LiveIndexes};
 pub struct Enforced {
     pub(super) live: Arc<LiveIndexes>,
     pub(super) last_id: IndexId,
+    /// If set, only the indexes with this uniqueness count.
+    pub(super) only: Option<Uniqueness>,
 }
 
 /// A unique value that a write gives to a key.
@@ -56,7 +59,14 @@ impl Enforced {
 
     /// The indexes that cover a key.
     pub fn covering(&self, key: &[u8]) -> impl Iterator<Item = &Definition> {
-        self.live.covering(key).filter(|index| index.unique && index.id <= self.last_id)
+        let is_wanted = |index: &Definition| self.only.map_or(index.is_unique(), |only| index.unique == only);
+        self.live.covering(key).filter(move |index| is_wanted(index) && index.id <= self.last_id)
+    }
+
+    /// Those of the indexes that have this uniqueness.
+    #[must_use]
+    pub fn only(&self, uniqueness: Uniqueness) -> Self {
+        Self { only: Some(uniqueness), ..self.clone() }
     }
 
     /// Whether any of the indexes covers the key.
@@ -81,7 +91,11 @@ impl Demands {
     ) -> Result<(), TooManyValues> {
         if indexes.cover(key) {
             self.replaced.insert(key.clone(), operation);
-            self.want(operation, key, UniqueValue::all(indexes.covering(key), json.unwrap_or_default())?);
+            self.want(
+                operation,
+                key,
+                UniqueValue::all(indexes.covering(key), key, json.unwrap_or_default())?,
+            );
         }
         Ok(())
     }
@@ -91,7 +105,7 @@ impl Demands {
         self.wanted.extend(values.into_iter().map(|value| Demand { operation, key: key.clone(), value }));
     }
 
-    /// Marks the values that need no claim, because their keys have them already.
+    /// Marks the values that the claimant can skip: their keys have them already, or the write's entry claims them.
     pub fn keep(&mut self, is_held: impl Fn(&Demand) -> bool) {
         let held = self.wanted.extract_if(.., |demand| is_held(demand));
         self.kept.extend(held.map(|demand| (demand.value, demand.key)));

@@ -43,6 +43,13 @@ impl Fences {
         move |key: &[u8]| is_all || hashes.contains(&XxHash3_64::oneshot(key))
     }
 
+    /// Like [`Self::after`], for one key.
+    pub(super) fn has_after(&self, since: u64, key: &[u8]) -> bool {
+        let mut later = self.recent.iter().rev().take_while(|(version, _)| *version > since);
+        let wanted = XxHash3_64::oneshot(key);
+        self.floor > since || later.any(|(_, hash)| *hash == wanted)
+    }
+
     pub(super) fn encode(&self, out: &mut BytesMut) {
         out.put_u64_le(self.floor);
         out.put_u16_le(self.recent.len() as u16);

@@ -6,7 +6,7 @@
 //!
 //! Invariant: from the step that enforces an index, the shard applies or prepares a put with a value in that index only
 //! if its clearance includes the index, and is newer than the key's last fence. The keys from before that step are
-//! **verified** in batches, by the same claims and challenges.
+//! **verified** in batches, by the same claims and challenges. `per_tag` saves the claim's commit within a hash tag.
 //!
 //! # Why no two keys get one value
 //!
@@ -45,6 +45,7 @@ use crate::{Applied, Changes, FailedOperation, KeyVersions, Machine, MachineErro
 mod claim;
 mod demands;
 mod fences;
+mod per_tag;
 #[cfg(test)]
 mod tests;
 
@@ -57,7 +58,7 @@ pub(crate) const ENFORCED_MAX: usize = 2 * INDEXES_MAX;
 
 /// The maximum size of the encoded state, in bytes. An index's duplicates are no larger than a position.
 pub(super) const SECTION_BYTES_MAX: usize = 8
-    + fences::ENCODED_BYTES_MAX
+    + 2 * fences::ENCODED_BYTES_MAX
     + 2
     + ENFORCED_MAX * (8 + 2 + NAME_BYTES_MAX + 1 + 8 + 2 + POSITION_BYTES_MAX);
 
@@ -73,6 +74,8 @@ pub struct UniqueIndexes {
     /// The highest id that was ever enforced.
     last_id: IndexId,
     fences: Fences,
+    /// The values of indexes per hash tag that have recently been claimed. It is encoded last, unless it is empty.
+    registered: Fences,
 }
 
 /// One unique index that a shard enforces.
@@ -150,6 +153,9 @@ impl UniqueIndexes {
                 }
             }
         }
+        if self.registered != Fences::default() {
+            self.registered.encode(&mut out);
+        }
         Some(out.freeze())
     }
 
@@ -177,7 +183,11 @@ impl UniqueIndexes {
             };
             enforced.push(UniqueIndex { id, name, verification });
         }
-        Ok(Self { enforced, last_id, fences })
+        let registered = (!reader.is_at_end()).then(|| Fences::decode(reader)).transpose()?;
+        if registered == Some(Fences::default()) {
+            return Err(CommandError::InvalidUniqueStep);
+        }
+        Ok(Self { enforced, last_id, fences, registered: registered.unwrap_or_default() })
     }
 
     fn is_valid(&self) -> bool {
@@ -205,13 +215,16 @@ impl Machine {
 
     /// The definitions of the unique indexes that the shard enforces now.
     pub fn enforced(&self) -> Enforced {
-        Enforced { live: self.indexes.shared().clone(), last_id: self.unique.last_id }
+        Enforced { live: self.indexes.shared().clone(), last_id: self.unique.last_id, only: None }
     }
 
     /// The unique index that the shard must enforce next, if it has one that it does not enforce yet.
     pub fn next_to_enforce(&self) -> Option<IndexId> {
         let definitions = self.indexes.live().iter().map(|index| &index.definition);
-        definitions.filter(|index| index.unique).map(|index| index.id).find(|id| *id > self.unique.last_id)
+        definitions
+            .filter(|index| index.is_unique())
+            .map(|index| index.id)
+            .find(|id| *id > self.unique.last_id)
     }
 
     /// Whether the shard stores a claim only because its hash range has moved to another shard.
@@ -221,26 +234,30 @@ impl Machine {
         !is_moving && !self.ownership.owns(HashRange::at(position))
     }
 
-    /// Returns the outcome of a command that must not be applied, because it lacks a valid clearance. Otherwise fences
-    /// the keys whose values the command may pass to other keys.
+    /// Fails with the outcome of a command that lacks a valid clearance. Otherwise fences the keys whose values the
+    /// command may pass to other keys, and returns the claims to register if it takes effect.
     #[inline(never)]
-    pub(super) fn check_clearance(&mut self, command: &WriteCommand) -> Option<Outcome> {
+    pub(super) fn check_clearance(&mut self, command: &WriteCommand) -> Result<Vec<Claim>, Outcome> {
         let (needs_clearance, is_commit) = match command.step() {
             // The source has checked the puts of an import, and each part of a batch is checked when it is applied.
-            Some(Step::Transfer(_) | Step::Parts(_)) => return None,
+            Some(Step::Transfer(_) | Step::Parts(_)) => return Ok(Vec::new()),
             // The prepare was checked, unless it preceded the index. The verification waits for such transactions.
             Some(Step::Finish { .. }) => (false, true),
             Some(Step::Prepare(transaction) | Step::PrepareRanges { transaction, .. }) => {
-                (!self.transactions.is_prepared(transaction), false)
+                // A repeated prepare that has read claims or values may rely on other ones than the first did.
+                let has_read = command.clearance().is_some_and(|it| it.since != u64::MAX);
+                (has_read || !self.transactions.is_prepared(transaction), false)
             }
             step => (true, matches!(step, Some(Step::Decide { .. }))),
         };
         let enforced = self.enforced();
-        if needs_clearance && !self.is_cleared(&enforced, command) {
+        let claims =
+            self.carried_claims(command).filter(|_| !needs_clearance || self.is_cleared(&enforced, command));
+        let Some(claims) = claims else {
             // An earlier copy of the request may have been applied.
             let remembered = |anchor| self.remembered(anchor, command.request(), command.digest());
-            return Some(command.anchor(self.placement()).and_then(remembered).unwrap_or(Outcome::LostRace));
-        }
+            return Err(command.anchor(self.placement()).and_then(remembered).unwrap_or(Outcome::LostRace));
+        };
         if is_commit || command.clearance().is_some_and(|clearance| clearance.moves_values) {
             let version = self.version();
             let written = command.operations().iter().filter(|operation| operation.action.is_write());
@@ -248,7 +265,7 @@ impl Machine {
                 self.unique.fences.add(version, &operation.key);
             }
         }
-        None
+        Ok(claims)
     }
 
     fn is_cleared(&self, enforced: &Enforced, command: &WriteCommand) -> bool {
@@ -288,7 +305,7 @@ impl Machine {
             }
             UniqueStep::Register(claims) => {
                 if claims.iter().all(|claim| self.ownership.owns(HashRange::at(claim.value.position))) {
-                    changes.extend(claims.iter().map(|claim| insert(&Claim { version, ..claim.clone() })));
+                    self.register(claims, &mut changes);
                     Outcome::Prepared { version }
                 } else {
                     Outcome::NotOwner
@@ -315,7 +332,9 @@ impl Machine {
     /// Stops enforcing the indexes that the shard has dropped.
     pub(super) fn forget_dropped_unique(&mut self) {
         let indexes = &self.indexes;
-        self.unique.enforced.retain(|index| indexes.get(index.id).is_some());
+        if self.unique.enforced.extract_if(.., |index| indexes.get(index.id).is_none()).count() > 0 {
+            self.void_carried_claims();
+        }
     }
 
     /// Whether the shard has learned of every index that the source of a transfer has verified.
@@ -331,6 +350,7 @@ impl Machine {
         // The range may have left the shard and returned since a write was cleared.
         let version = self.version();
         self.unique.fences.add_all(version);
+        self.void_carried_claims();
         for index in self.unique.enforced.iter_mut().filter(|index| !passed.contains(&index.id)) {
             if !matches!(index.verification, Verification::Failed(_)) {
                 index.verification = Verification::Running { round: self.applied_index, next: Bytes::new() };
@@ -345,6 +365,7 @@ impl Machine {
         let verification = Verification::Running { round: self.applied_index, next: Bytes::new() };
         self.unique.enforced.push(UniqueIndex { id, name: name.to_owned(), verification });
         self.unique.last_id = id;
+        self.void_carried_claims();
         Outcome::Finished
     }
 

@@ -56,7 +56,7 @@ impl KeyVersions for Keys {
 
 fn definition(id: IndexId, fields: &str) -> Definition {
     let fields = IndexFields::new(TermKind::Instant, Path::parse_list(fields).unwrap()).unwrap();
-    Definition { id, prefix: "user/".into(), fields, unique: true }
+    Definition { id, prefix: "user/".into(), fields, unique: krita_json::Uniqueness::Global }
 }
 
 fn put(key: &'static str, value: &'static str) -> Operation {
@@ -64,7 +64,7 @@ fn put(key: &'static str, value: &'static str) -> Operation {
 }
 
 fn claim(key: &'static str) -> Claim {
-    let values = UniqueValue::all([&definition(ID, "email")], ANN.as_bytes()).unwrap();
+    let values = UniqueValue::all([&definition(ID, "email")], b"", ANN.as_bytes()).unwrap();
     Claim { value: *values.first().unwrap(), version: 0, key: key.into() }
 }
 
@@ -129,7 +129,7 @@ impl Shard {
 
     fn clearance(&self) -> Clearance {
         let checked = self.machine.enforced().last_id();
-        Clearance { checked, since: self.machine.version(), moves_values: false }
+        Clearance { checked, since: self.machine.version(), moves_values: false, claimed: 0 }
     }
 
     fn transfer(&mut self, action: TransferAction) -> Outcome {
@@ -324,7 +324,7 @@ fn verification_ignores_stale_steps_and_pauses_while_a_range_is_sealed() {
 
 #[test]
 fn unique_values_depend_on_the_index_and_on_every_field() {
-    let values = |id, json: &str| UniqueValue::all([&definition(id, "shop, tags[]")], json.as_bytes());
+    let values = |id, json: &str| UniqueValue::all([&definition(id, "shop, tags[]")], b"", json.as_bytes());
     let both = values(ID, r#"{"shop": 1, "tags": ["a", "b", "a"]}"#).unwrap();
     assert_eq!(both.len(), 2);
     assert!(values(ID, r#"{"tags": ["b"], "shop": 1.0}"#).unwrap().is_subset(&both));
@@ -363,4 +363,53 @@ fn plain_batch_takes_values_only_from_its_earlier_operations() {
     }
     assert!(demands.frees(b"user/1", &demands.wanted()[1]));
     assert!(!demands.frees(b"user/2", &demands.wanted()[0]));
+}
+
+fn per_tag(id: IndexId) -> Definition {
+    Definition { unique: krita_json::Uniqueness::PerTag, ..definition(id, "email") }
+}
+
+/// Returns a shard with these indexes per tag, and a clearance that claims a command's first value.
+fn claiming_shard(ids: &[IndexId]) -> (Shard, Clearance) {
+    let mut shard = Shard::default();
+    for &id in ids {
+        shard.step(Vec::new(), Step::Index(IndexStep::Add(per_tag(id))), None);
+        shard.unique(UniqueStep::Enforce { id, name: "by_email".to_owned() });
+    }
+    let clearance = Clearance { claimed: 1, ..shard.clearance() };
+    (shard, clearance)
+}
+
+#[test]
+fn only_the_first_entry_claims_a_value_of_a_tag() {
+    let (mut shard, clearance) = claiming_shard(&[ID]);
+    assert!(is_applied(&shard.write(vec![put("user/{a}/1", ANN)], clearance)));
+    assert_eq!(shard.write(vec![put("user/{a}/2", ANN)], clearance), Outcome::LostRace);
+    shard.step(vec![put("user/{b}/1", ANN)], Step::Prepare(TRANSACTION), Some(clearance));
+    assert_eq!(shard.write(vec![put("user/{b}/2", ANN)], clearance), Outcome::LostRace);
+    let position = |key: &[u8]| krita_proto::placement::KeyPlacement::HashTag.position(key);
+    assert!(shard.claims.len() == 2 && shard.claims.iter().all(|it| it.value.position == position(&it.key)));
+}
+
+#[test]
+fn separate_registration_voids_a_claim_in_an_entry() {
+    let (mut shard, clearance) = claiming_shard(&[ID]);
+    let value = *UniqueValue::all([&per_tag(ID)], b"user/{a}/1", ANN.as_bytes()).unwrap().first().unwrap();
+    shard.unique(UniqueStep::Register(vec![Claim { value, version: 0, key: "user/{a}/1".into() }]));
+    assert_eq!(shard.write(vec![put("user/{a}/2", ANN)], clearance), Outcome::LostRace);
+}
+
+#[test]
+fn dropped_index_voids_the_numbering_of_claimed_values() {
+    let (mut shard, clearance) = claiming_shard(&[ID, ID.next()]);
+    shard.step(Vec::new(), Step::Index(IndexStep::Drop(ID)), None);
+    assert_eq!(shard.write(vec![put("user/{a}/1", ANN)], clearance), Outcome::LostRace);
+}
+
+#[test]
+fn failed_write_claims_nothing() {
+    let (mut shard, clearance) = claiming_shard(&[ID]);
+    let outcome = shard
+        .write(vec![Operation { condition: Condition::IfVersion(1), ..put("user/{a}/1", ANN) }], clearance);
+    assert!(matches!(outcome, Outcome::ConditionFailed { .. }) && shard.claims.is_empty());
 }

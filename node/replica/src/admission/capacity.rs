@@ -97,6 +97,15 @@ impl Capacity {
     }
 }
 
+/// The error of a token that has reached `idempotency_records_max`.
+pub fn at_capacity(shard: krita_node_meta::ShardNumber) -> Failure {
+    let message = format!(
+        "cannot accept a new idempotency key: this token has reached the setting idempotency_records_max on shard \
+         {shard}; raise it, or retry once older keys have expired; nothing was applied"
+    );
+    Failure::new(ErrorCode::ResourceExhausted, message)
+}
+
 impl Fullest {
     pub fn new(token: TokenTag, used: u64, limit: u64) -> Self {
         Self { token, fraction: (used as f64 / limit.max(1) as f64).min(1.0) }

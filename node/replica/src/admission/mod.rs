@@ -17,6 +17,8 @@ use krita_node_api::request::{Action, Condition, KeyOperation, KeyOperationExt a
 use krita_node_api::storage_quotas;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::Expiry;
+use krita_node_machine::command::receipt::TokenTag;
+use krita_node_meta::Setting;
 use krita_proto::feature::Feature;
 use krita_runtime::Runtime;
 
@@ -174,6 +176,21 @@ impl<R: Runtime> Admission<R> {
         exceeded.map_or(Ok(()), |quota| Err(storage_quotas::failure(&quota)))
     }
 
+    /// Fails if the disks have no space for a new idempotency key of this token.
+    pub fn check_space_for_key(&self, replica: &Replica<R>, token: TokenTag) -> Result<(), Failure> {
+        self.disk_space.rejection_of_values(replica).map_or(Ok(()), Err)?;
+        self.capacity.check_claim(token, self.disk_space.spare_bytes(replica))
+    }
+
+    /// Applies the limits of a claim to a key that has none. The writes in flight can exceed the number of records.
+    pub fn check_waived_key(&self, replica: &Replica<R>, token: TokenTag) -> Result<(), Failure> {
+        let records = replica.machine().data().map_or(0, |machine| machine.ledger().records_of(token));
+        match records < self.meta.setting(Setting::IdempotencyRecordsMax) {
+            true => self.check_space_for_key(replica, token),
+            false => Err(capacity::at_capacity(replica.shard())),
+        }
+    }
+
     /// Fails if the request has an idempotency key, and its token may not store another outcome.
     #[inline]
     pub fn check_capacity(&self, replica: &Replica<R>, origin: Origin<'_>) -> Result<(), Failure> {
@@ -183,7 +200,10 @@ impl<R: Runtime> Admission<R> {
             Origin::Participant | Origin::QueueWorker => None,
         };
         let Some(receipt) = receipt else { return Ok(()) };
-        let checked = self.capacity.check_outcome(receipt.token, self.disk_space.spare_bytes(replica));
+        let checked = match matches!(origin, Origin::Coordinator(transaction) if transaction.waives_claim) {
+            true => self.check_waived_key(replica, receipt.token),
+            false => self.capacity.check_outcome(receipt.token, self.disk_space.spare_bytes(replica)),
+        };
         checked.inspect_err(|_| self.metrics.idempotency.count_claim(Claim::Full))
     }
 }

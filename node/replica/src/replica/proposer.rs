@@ -44,6 +44,8 @@ pub enum KeyClaim {
     Done,
     /// The leader must claim the key, before or in the write's entry.
     Pending,
+    /// The client does not need a claim. The leader must check the token's limit on records.
+    Waived,
 }
 
 impl Admitted {

@@ -11,7 +11,12 @@ impl Fixture {
         self.set_feature(Feature::ShardPlanning);
         let name = fields.replace(", ", "_").replace("[]", "");
         let fields = IndexFields::new(TermKind::Instant, Path::parse_list(fields).unwrap()).unwrap();
-        let definition = Definition { id: IndexId(1), prefix: prefix.into(), fields, unique: false };
+        let definition = Definition {
+            id: IndexId(1),
+            prefix: prefix.into(),
+            fields,
+            unique: krita_json::Uniqueness::None,
+        };
         let index = NamedIndex { name, definition };
         self.change_metadata(|state| assert!(state.indexes.create(&index).is_ok()));
         let index = self.context.meta.state().as_ref().unwrap().indexes().named(&index.name).unwrap().clone();

@@ -21,6 +21,8 @@ use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;
 use krita_node_machine::command::WriteCommand;
 use krita_node_machine::command::step::{KeyRange, Step, TransactionId};
+use krita_node_machine::command::unique::Clearance;
+use krita_node_machine::unique::Demands;
 use krita_node_machine::{KeyVersions, Machine, Outcome, command};
 use krita_node_meta::FEATURE_MAX;
 use krita_node_replica::admission::{Operations, Origin};
@@ -37,6 +39,7 @@ use krita_runtime::sim::SimRuntime;
 use krita_runtime::{Clock as _, Instant, Spawn as _, TaskClass};
 use prost::Message as _;
 
+use crate::transaction::claimant::Claiming;
 use crate::transaction::host::{HostExt as _, outcome_of};
 use crate::transaction::wire::send;
 use crate::transaction::{Host, Proposal, Shard, TransactionService, settle_write};
@@ -425,6 +428,15 @@ impl Host for FakeHost {
 
     async fn query(&self, _: &v1::Query) -> Result<v1::QueryReply, Failure> {
         Err(Failure::invalid("the scripts have no queries"))
+    }
+
+    async fn check_per_tag(
+        &self,
+        _: ShardNumber,
+        _: &[KeyOperation],
+        _: Claiming,
+    ) -> Result<(Clearance, Demands), Failure> {
+        unreachable!("the scripts create no index")
     }
 
     async fn digest_ranges(

@@ -18,7 +18,7 @@ use krita_node_machine::receipts::{Ledger, RecordKey};
 use krita_node_machine::{FailedOperation, Machine, Outcome};
 use krita_node_meta::Setting;
 use krita_node_replica::admission::Admission;
-use krita_node_replica::admission::capacity::Fullest;
+use krita_node_replica::admission::capacity::{Fullest, at_capacity};
 use krita_node_replica::context::{Handles, LeaderHandle, ReplicaSet};
 use krita_node_replica::replica::Replica;
 use krita_node_replica::replica::reads::read_failure;
@@ -107,6 +107,16 @@ impl<R: Runtime> IdempotencyRecords<R> {
                 .map_err(|error| read_failure(&error))?,
         };
         Ok(record.and_then(|record| record.outcome_for(receipt, log_time_ms)))
+    }
+
+    /// Whether the key of a write without a claim is known to be new without a disk read, and its token may store it.
+    pub(crate) fn accepts_at_once(&self, replica: &Replica<R>, write: &Write) -> bool {
+        write.receipt.as_deref().is_some_and(|receipt| {
+            let key = RecordKey::new(write.anchor(replica.machine().placement()), receipt.id);
+            record_in_memory(replica.store(), replica.engine_shard(), key) == Some(None)
+                && replica.is_current()
+                && self.admission.check_waived_key(replica, receipt.token).is_ok()
+        })
     }
 
     /// Binds an idempotency key to the digest of its request.
@@ -211,12 +221,7 @@ impl<R: Runtime> IdempotencyRecords<R> {
     /// Fails if the cluster is read-only, or if the disks have no space for a new claim of this token.
     fn admit_claim(&self, replica: &Replica<R>, token: TokenTag) -> Result<(), Failure> {
         self.admission.check_writable(replica, 0)?;
-        match self.admission.disk_space().rejection_of_values(replica) {
-            Some(disk_full) => Err(disk_full),
-            None => {
-                self.admission.capacity().check_claim(token, self.admission.disk_space().spare_bytes(replica))
-            }
-        }
+        self.admission.check_space_for_key(replica, token)
     }
 
     async fn commit(
@@ -238,12 +243,4 @@ pub(super) fn not_recorded(failure: Failure) -> Failure {
         true => Failure::unavailable("cannot record the idempotency key now: retry"),
         false => failure,
     }
-}
-
-fn at_capacity(shard: ShardNumber) -> Failure {
-    let message = format!(
-        "cannot accept a new idempotency key: this token has reached the setting idempotency_records_max on shard \
-         {shard}; raise it, or retry once older keys have expired; nothing was applied"
-    );
-    Failure::new(ErrorCode::ResourceExhausted, message)
 }

@@ -87,6 +87,35 @@ pub fn query_inside_a_tag_examines_only_its_entries(seed: u64) {
     assert_eq!(query(TAGGED, r#""order_by":"total""#), (all, 20));
 }
 
+/// An index that is unique per tag adds no entry and no request to a write, whichever shard coordinates it.
+pub fn unique_value_of_a_tag_costs_no_entry(seed: u64) {
+    let cluster = Cluster::form(seed, Size { nodes: 3, cores: 1 }).0;
+    let index = r#"{"name":"n","prefix":"order/","fields":["n"],"unique":true,"per_tag":true}"#;
+    cluster.rest(TAGGED, "POST /v1/indexes", index);
+    cluster.simulation.run_for(15 * SECOND);
+    let listed = cluster.rest(TAGGED, "GET /v1/indexes/n", "");
+    assert!(listed.contains(r#""fields":["n"],"unique":true,"per_tag":true,"ready":true"#), "{listed}");
+    let put = |key: &str| drop(cluster.rest(TAGGED, &format!("PUT /v1/kv/order/{key}"), r#"{"n":0}"#));
+    assert_eq!(requests_of(&cluster, TAGGED, || put("%7Bann%7D/0")), 1);
+    for key in ["%7Bann%7D/0", "%7Bbob%7D/0", "untagged/1", "untagged/2"] {
+        assert_eq!(entries_of(&cluster, || put(key)), 1, "{key}");
+    }
+    for merchant in 1..=6 {
+        let entries = |prefix: &str| {
+            let order = format!(
+                r#"{{"put":{{"key":"{prefix}/{{ann}}/{merchant}","value":"{{\"n\":{merchant}}}"}}}}"#
+            );
+            let add = format!(r#"{{"add":{{"key":"m{merchant}","delta":1}}}}"#);
+            let batch = format!(r#"{{"atomic":true,"operations":[{order},{add}]}}"#);
+            entries_of(&cluster, || {
+                cluster.rest(TAGGED, "POST /v1/batch", &batch);
+                cluster.simulation.run_for(SECOND);
+            })
+        };
+        assert_eq!([entries("order"), entries("order")], [entries("plain"); 2], "an insert, and an update");
+    }
+}
+
 /// Runs each operation, and checks its result and that no node has sent a request for it.
 fn check_operations(cluster: &Cluster) {
     let call = |target: &str, body: &str| {

@@ -134,7 +134,17 @@ async fn send(
             };
             Ok(Some(Seen::new(only, &reply.results[0].value, reply.results[0].version)))
         }
-        _ => client.transact(effects.iter().map(to_wire).chain([receipt]).collect()).await.map(|()| None),
+        _ => {
+            // A range makes the coordinator prepare too. This one is always empty.
+            let range = v1::OperationCheckRange {
+                start: "{none}/".into(),
+                end: "{none}0".into(),
+                ..Default::default()
+            };
+            let range = number.is_multiple_of(4).then_some(Wire::CheckRange(range));
+            let operations = effects.iter().map(to_wire).chain(range).chain([receipt]);
+            client.transact(operations.collect()).await.map(|()| None)
+        }
     }
 }
 

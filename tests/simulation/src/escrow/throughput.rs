@@ -41,6 +41,8 @@ pub enum Load {
     HotWithReader,
     /// Like [`Self::Hot`], and each payment stores an order with a new value in a unique index.
     HotWithOrders,
+    /// Like [`Self::Hot`], and each payment checks an empty range inside a hash tag.
+    HotWithRanges,
 }
 
 /// The requests that have completed.
@@ -131,6 +133,14 @@ impl Stage {
                 let order =
                     put(&format!("order/{id}").into(), format!(r#"{{"id":{id}}}"#).into(), None, None);
                 payment.operations.extend(wrap([order]));
+            }
+            if self.load == Load::HotWithRanges {
+                let range = v1::OperationCheckRange {
+                    start: "{none}/".into(),
+                    end: "{none}0".into(),
+                    ..Default::default()
+                };
+                payment.operations.extend(wrap([Wire::CheckRange(range)]));
             }
             let kind = CallKind::Write { condition_is_remembered: true };
             lane.run(kind, shard, Request::Transact(payment)).await.expect("the payment commits");

@@ -110,7 +110,7 @@ impl Harness {
         Self::with_plan(seed, event_log, |plan| Plan { shards: plan.shards + 2, cores_max: 3, ..plan })
     }
 
-    fn with_plan(seed: u64, event_log: EventLog, change: fn(Plan) -> Plan) -> Self {
+    pub(crate) fn with_plan(seed: u64, event_log: EventLog, change: fn(Plan) -> Plan) -> Self {
         let random = Random::new(seed ^ 0x7761_7463);
         let joiners = usize::from(random.chance(0.5));
         let plan = change(Plan {

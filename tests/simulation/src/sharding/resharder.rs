@@ -20,7 +20,7 @@ use crate::Counts;
 use crate::client::Lane;
 use crate::workload::Worker;
 
-/// The operator stops splitting once there are this many shards.
+/// By default, the operator stops splitting once there are this many shards.
 const SHARDS_MAX: usize = 9;
 
 /// The numeric codes of `MetaJob.state` and `MetaTransfer.kind`.
@@ -29,6 +29,7 @@ const JOB_CANCELLED: u32 = 4;
 const SPLIT: u32 = 1;
 
 pub(crate) struct Resharder {
+    shards_max: usize,
     divides_slices: bool,
     /// Whether the cluster's own sharding policy starts transfers too.
     is_automatic: bool,
@@ -50,10 +51,16 @@ impl Resharder {
         let (divides_slices, is_automatic) = (random.chance(0.5), random.chance(0.25));
         Self {
             divides_slices,
+            shards_max: SHARDS_MAX,
             is_automatic,
             activity: Cell::new(Activity::Working),
             counts: RefCell::default(),
         }
+    }
+
+    /// For a cluster with many shards, which the cluster's own policy would merge.
+    pub(crate) fn up_to(self, shards_max: usize) -> Self {
+        Self { shards_max, is_automatic: false, ..self }
     }
 
     pub(crate) fn counts(&self) -> Counts {
@@ -129,7 +136,7 @@ impl Resharder {
         if !running.is_empty() && random.chance(0.12) {
             return Change::CancelJob(running[random.index(running.len())]);
         }
-        if shards.len() < SHARDS_MAX && (shards.len() == 1 || random.chance(0.55)) {
+        if shards.len() < self.shards_max && (shards.len() == 1 || random.chance(0.55)) {
             let position =
                 (self.divides_slices && random.chance(0.7)).then(|| position_in(random, state, shard));
             return Change::Split(v1::ClusterSplit { shard, position });

@@ -8,11 +8,11 @@ use bytes::Bytes;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 use kritaclient::core::message::{Request, Response};
-use kritaclient::json::declare_index;
+use kritaclient::json::Uniqueness;
 use kritaclient::{Error, Path};
 
 use super::writers::{Written, put_email, read};
-use super::{Board, CONTESTED, FIXED, KEYS, PREFIX, key, snapshots};
+use super::{Board, CONTESTED, FIXED, KEYS, PREFIX, snapshots};
 use crate::scenario::client::Client;
 use crate::scenario::{Phase, operator};
 
@@ -48,10 +48,10 @@ pub(super) async fn check_values(board: Rc<Board>, mut client: Client) {
         expect(&board, &mut client, PROBES + email, email, Written::Violation).await;
     }
     for number in 0..KEYS {
-        while read(&board, &mut client, &key(number)).await.is_none() {
+        while read(&board, &mut client, &board.key(number)).await.is_none() {
             client.pause(100, 200).await;
         }
-        delete(&mut client, &key(number)).await;
+        delete(&mut client, &board.key(number)).await;
     }
     for email in 0..CONTESTED {
         expect(&board, &mut client, PROBES + email, email, Written::Applied).await;
@@ -85,7 +85,7 @@ async fn advance(board: &Board, client: &mut Client) {
             }
             retire(board, client).await;
             let examples = info.duplicates.into_iter().flat_map(|pair| [pair.key, pair.other_key]);
-            for example in examples.filter(|example| (0..KEYS).any(|number| key(number) == *example)) {
+            for example in examples.filter(|example| (0..KEYS).any(|number| board.key(number) == *example)) {
                 delete(client, &example).await;
             }
         }
@@ -107,7 +107,8 @@ async fn retire(board: &Board, client: &mut Client) {
 fn definition(board: &Board) -> v1::MetaIndex {
     let email = Path::new(["email"]).expect("the name is valid");
     let name = format!("by_email_{}", board.generation.get());
-    v1::MetaIndex { name, prefix: PREFIX.into(), ..declare_index(&[email], true) }
+    let uniqueness = if board.is_per_tag { Uniqueness::PerTag } else { Uniqueness::Global };
+    v1::MetaIndex { name, prefix: PREFIX.into(), ..uniqueness.declare(&[email]) }
 }
 
 async fn change(client: &mut Client, change: Change) {

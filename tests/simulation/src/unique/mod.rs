@@ -33,6 +33,8 @@ const FIXED: std::ops::Range<u64> = 100..112;
 /// What the clients of a run know together.
 #[derive(Default)]
 struct Board {
+    /// Whether all keys have one hash tag, and the index is unique per tag.
+    is_per_tag: bool,
     /// The number of the index, from when it is reported ready until just before it is dropped.
     ready: Cell<Option<u64>>,
     /// The number of the latest index.
@@ -59,14 +61,18 @@ struct User {
 pub fn run(seed: u64, shown: bool) -> Result<Counts, String> {
     let (event_log, resharder) = (EventLog::default(), Rc::new(Resharder::draw(seed)));
     let outcome = trace::listen(&event_log, shown, || {
-        run_on(Harness::new(seed, event_log.clone()).resharded_by(resharder.clone()))
+        let board = Board { is_per_tag: seed % 3 == 2, ..Board::default() };
+        run_with(Harness::new(seed, event_log.clone()).resharded_by(resharder.clone()), board.into())
     });
     let counts = outcome.map_err(|violations| format!("{violations}\nwith {resharder}"))?;
     Ok([counts, resharder.counts()].into_iter().sum())
 }
 
-pub(crate) fn run_on(mut harness: Harness) -> Result<Counts, String> {
-    let board = Rc::<Board>::default();
+pub(crate) fn run_on(harness: Harness) -> Result<Counts, String> {
+    run_with(harness, Rc::default())
+}
+
+fn run_with(mut harness: Harness, board: Rc<Board>) -> Result<Counts, String> {
     if run_phases(&mut harness, &board).is_continue() {
         harness.check_cluster();
     }
@@ -97,11 +103,10 @@ fn run_phases(harness: &mut Harness, board: &Rc<Board>) -> ControlFlow<()> {
     harness.require("a value stays blocked", index::check_values, board.clone())
 }
 
-fn key(number: u64) -> Bytes {
-    format!("{PREFIX}{number}").into()
-}
-
 impl Board {
+    fn key(&self, number: u64) -> Bytes {
+        format!("{PREFIX}{}{number}", if self.is_per_tag { "{team}/" } else { "" }).into()
+    }
     fn next_write(&self) -> u64 {
         self.last_write.update(|write| write + 1);
         self.last_write.get()

@@ -9,7 +9,7 @@ use kritaclient::Error;
 use kritaclient::core::call::CallKind;
 use kritaclient::core::message::Request;
 
-use super::{Board, CONTESTED, FIXED, KEYS, User, key};
+use super::{Board, CONTESTED, FIXED, KEYS, User};
 use crate::scenario::Phase;
 use crate::scenario::client::{Client, Failure, put, wrap};
 
@@ -46,7 +46,7 @@ pub(super) async fn put_fixed_keys(board: Rc<Board>, mut client: Client) {
 }
 
 pub(super) async fn put_email(board: &Board, client: &mut Client, number: u64, email: u64) -> Written {
-    let (key, user) = (key(number), User { email: Some(email), write: board.next_write() });
+    let (key, user) = (board.key(number), User { email: Some(email), write: board.next_write() });
     send(board, client, Path::Batch, &key, user.write, vec![put(&key, user.to_value(), None, None)]).await
 }
 
@@ -60,8 +60,8 @@ pub(super) async fn work(board: Rc<Board>, mut client: Client) {
             0..=3 => assign(&board, &mut client, number).await,
             4 => update(&board, &mut client, number).await,
             5 | 6 => swap(&board, &mut client, number).await,
-            7 => touch(&mut client, &key(number)).await,
-            _ => drop(client.delete(&key(number), None).await),
+            7 => touch(&mut client, &board.key(number)).await,
+            _ => drop(client.delete(&board.key(number), None).await),
         }
     }
 }
@@ -77,7 +77,7 @@ async fn assign(board: &Board, client: &mut Client, number: u64) {
         2..=4 => Some(client.random().between(FIXED.start, FIXED.end - 1)),
         _ => Some(client.random().below(CONTESTED)),
     };
-    let (key, user) = (key(number), User { email, write: board.next_write() });
+    let (key, user) = (board.key(number), User { email, write: board.next_write() });
     let operation = match client.random().below(4) {
         0 => Wire::Patch(v1::OperationPatch { key: key.clone(), patch: user.to_value(), condition: None }),
         1 => put(&key, user.to_value(), Some(client.random().between(20, 600)), None),
@@ -95,7 +95,7 @@ async fn assign(board: &Board, client: &mut Client, number: u64) {
 
 /// Writes a key's address again, which needs no claim unless the key has lost it meanwhile.
 async fn update(board: &Board, client: &mut Client, number: u64) {
-    let key = key(number);
+    let key = board.key(number);
     let Some((email, version)) = read(board, client, &key).await else { return };
     let user = User { email, write: board.next_write() };
     let condition = v1::Condition { condition: Some(v1::condition::Condition::IfVersion(version)) };
@@ -107,7 +107,8 @@ async fn update(board: &Board, client: &mut Client, number: u64) {
 
 /// Exchanges the addresses of two keys atomically. It has no conditions, so only the index protects it.
 async fn swap(board: &Board, client: &mut Client, number: u64) {
-    let (first, second) = (key(number), key((number + client.random().between(1, KEYS - 1)) % KEYS));
+    let (first, second) =
+        (board.key(number), board.key((number + client.random().between(1, KEYS - 1)) % KEYS));
     let Some((first_email, _)) = read(board, client, &first).await else { return };
     let Some((second_email, _)) = read(board, client, &second).await else { return };
     let (write, is_one_slice) = (board.next_write(), client.shard_of(&first) == client.shard_of(&second));
@@ -160,7 +161,13 @@ async fn send(
     write: u64,
     operations: Vec<Wire>,
 ) -> Written {
-    let (shard, operations) = (client.shard_of(key), wrap(operations));
+    let (mut shard, mut operations) = (client.shard_of(key), wrap(operations));
+    if board.is_per_tag && path == Path::Transaction && write.is_multiple_of(2) {
+        // The tag's shard is then usually a participant.
+        let other = format!("other/{write}").into();
+        operations.extend(wrap([put(&other, Bytes::new(), None, None)]));
+        shard = client.shard_of(&other);
+    }
     let request = match path {
         Path::Batch => Request::Batch(v1::Batch { shard, operations, ..Default::default() }),
         Path::Transaction => Request::Transact(v1::Transact { shard, operations, ..Default::default() }),

@@ -101,3 +101,13 @@ fn size_is_parsed_as_nodes_and_cores() {
         assert!(wrong.parse::<Size>().is_err(), "{wrong}");
     }
 }
+
+#[test]
+fn idempotency_key_in_the_narrow_scope_takes_one_entry() {
+    scale::logged(|| counts::idempotency::narrow_scope_takes_one_entry(1));
+}
+
+#[test]
+fn unique_value_of_a_tag_costs_no_entry() {
+    scale::logged(|| counts::tags::unique_value_of_a_tag_costs_no_entry(1));
+}

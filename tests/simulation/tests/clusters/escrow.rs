@@ -35,3 +35,9 @@ fn unique_index_adds_one_round_to_hot_payments() {
     let [plain, unique] = throughput::run([Load::Hot, Load::HotWithOrders]).map(|done| done.payments);
     assert!((plain / 2..plain * 9 / 10).contains(&unique), "{unique} instead of {plain}");
 }
+
+#[test]
+fn hot_payments_with_a_range_still_run_in_parallel() {
+    let [plain, ranged] = throughput::run([Load::Hot, Load::HotWithRanges]).map(|done| done.payments);
+    assert!(ranged >= plain * 3 / 4, "{ranged} instead of {plain}");
+}

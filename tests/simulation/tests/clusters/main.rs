@@ -3,6 +3,7 @@
 
 mod adds;
 mod auto_join;
+mod checkouts;
 mod cluster;
 mod contention;
 mod corruption;

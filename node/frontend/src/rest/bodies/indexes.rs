@@ -1,6 +1,6 @@
 //! The bodies of `/v1/indexes`.
 
-use krita_json::{Path, declare_index};
+use krita_json::{Path, Uniqueness};
 use krita_proto::v1;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -26,6 +26,8 @@ pub(crate) struct IndexBody {
     fields: Option<Vec<FieldBody>>,
     /// No two keys may have the same values in the fields.
     unique: Option<bool>,
+    /// With `unique`: only keys with the same hash tag must differ.
+    per_tag: Option<bool>,
 }
 
 impl IndexBody {
@@ -37,7 +39,9 @@ impl IndexBody {
             _ => return Err(RestError::invalid("an index must have either field or fields")),
         };
         let fields: Vec<Path> = fields.into_iter().map(FieldBody::into_path).collect::<Result<_, _>>()?;
-        Ok(v1::MetaIndex { name: self.name, prefix, ..declare_index(&fields, self.unique.unwrap_or(false)) })
+        let unique = Uniqueness::from_options(self.unique == Some(true), self.per_tag == Some(true))
+            .map_err(|error| RestError::invalid(error.to_string()))?;
+        Ok(v1::MetaIndex { name: self.name, prefix, ..unique.declare(&fields) })
     }
 }
 
@@ -60,6 +64,9 @@ pub(crate) struct Index<'a> {
     fields: Vec<String>,
     /// No two keys may have the same values in the fields.
     unique: bool,
+    /// Present, and true, if only keys with the same hash tag must differ.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    per_tag: Option<bool>,
     /// Every shard has built the index.
     ready: bool,
     /// An estimate of the build's progress.
@@ -104,8 +111,9 @@ impl<'a> Duplicate<'a> {
 
 impl<'a> Index<'a> {
     pub(crate) fn from_wire(index: &'a v1::IndexInfo) -> Self {
+        let (uniqueness, fields) = Uniqueness::of_listed(index);
         let fields: Vec<String> =
-            index.fields.iter().filter_map(|field| Some(Path::from_wire(field).ok()?.to_string())).collect();
+            fields.iter().filter_map(|field| Some(Path::from_wire(field).ok()?.to_string())).collect();
         Self {
             name: &index.name,
             prefix: encoding::text(&index.prefix),
@@ -113,6 +121,7 @@ impl<'a> Index<'a> {
             field: fields.first().cloned().unwrap_or_default(),
             fields,
             unique: index.unique,
+            per_tag: (uniqueness == Uniqueness::PerTag).then_some(true),
             ready: index.ready,
             progress_per_mille: index.progress_per_mille,
             shards_ready: index.shards_ready,
