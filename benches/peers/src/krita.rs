@@ -77,6 +77,20 @@ impl Krita {
         ))
     }
 
+    /// Stores and indexes the copy that [`System::last_orders_in_tag`] reads.
+    pub async fn load_tagged(&self, orders: &Orders) -> Result<()> {
+        self.put_all(orders, |order| tagged_prefix(&order.user) + &order.key).await?;
+        self.create_index("tagged", IndexDefinition::new("tagged/", [path("user"), path("created")])).await
+    }
+
+    async fn put_all(&self, orders: &Orders, key: impl Fn(&Order) -> String) -> Result<()> {
+        let put = async |chunk: Vec<Order>| {
+            let pairs = chunk.iter().map(|order| (key(order).into(), order.json().into())).collect();
+            self.client.put_many(pairs).await.into_iter().try_for_each(|written| written.map(drop))
+        };
+        Ok(stream::iter(orders.chunks(1_000)).map(Ok).try_for_each_concurrent(4, put).await?)
+    }
+
     async fn create_index(&self, name: &str, definition: IndexDefinition) -> Result<()> {
         self.client.create_index_with(name, definition).await?;
         self.client.wait_for_index(name, BUILD_TIME_MAX).await?;
@@ -96,11 +110,7 @@ impl System for Krita {
     const NAME: &str = "Krita";
 
     async fn load(&self, orders: &Orders) -> Result<()> {
-        let put = async |chunk: Vec<Order>| {
-            let pairs = chunk.iter().map(|order| (order.key.clone().into(), order.json().into())).collect();
-            self.client.put_many(pairs).await.into_iter().try_for_each(|written| written.map(drop))
-        };
-        stream::iter(orders.chunks(1_000)).map(Ok).try_for_each_concurrent(4, put).await?;
+        self.put_all(orders, |order| order.key.clone()).await?;
         for field in ["status", "user"] {
             self.create_index(field, IndexDefinition::new("order/", [path(field), path("created")])).await?;
         }
@@ -113,6 +123,12 @@ impl System for Krita {
 
     async fn last_orders(&self, _client: usize, user: &str) -> Result<Vec<String>> {
         self.keys(last_orders(user)).await
+    }
+
+    async fn last_orders_in_tag(&self, _client: usize, user: &str) -> Result<Vec<String>> {
+        let (mut query, prefix) = (last_orders(user), tagged_prefix(user));
+        query.prefix = prefix.clone().into();
+        Ok(self.keys(query).await?.into_iter().map(|mut key| key.split_off(prefix.len())).collect())
     }
 
     async fn totals(&self) -> Result<BTreeMap<String, String>> {
@@ -150,6 +166,10 @@ fn open_orders() -> Query {
 
 fn last_orders(user: &str) -> Query {
     by_date("user", user).reverse().limit(USER_LIMIT)
+}
+
+fn tagged_prefix(user: &str) -> String {
+    format!("tagged/{{{user}}}/")
 }
 
 fn by_date(field: &str, value: &str) -> Query {

@@ -60,6 +60,12 @@ struct Options {
     /// Measure only Krita.
     #[arg(long)]
     krita_only: bool,
+    /// Leave out this system.
+    #[arg(long, value_name = "SYSTEM")]
+    without: Option<Peer>,
+    /// Run only these query and write workloads (comma-separated).
+    #[arg(long, value_delimiter = ',')]
+    workloads: Vec<Workload>,
     /// Instead, start only this system, and run the payment workloads that `cargo xtask compare` writes to standard
     /// input.
     #[arg(long, value_name = "SYSTEM", conflicts_with_all = ["orders", "rounds", "seconds", "kritad", "krita_only"])]
@@ -72,7 +78,17 @@ struct Options {
     base_port: u16,
 }
 
-#[derive(Clone, Copy, Debug, ValueEnum)]
+impl Options {
+    fn includes(&self, peer: Peer) -> bool {
+        !self.krita_only && self.without != Some(peer)
+    }
+
+    fn selects(&self, workload: Workload) -> bool {
+        self.workloads.is_empty() || self.workloads.contains(&workload)
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 enum Peer {
     Mongodb,
     Postgresql,
@@ -81,7 +97,8 @@ enum Peer {
 /// The running systems.
 struct Systems {
     krita: Krita,
-    peers: Option<(MongoDb, PostgreSql)>,
+    mongodb: Option<MongoDb>,
+    postgresql: Option<PostgreSql>,
 }
 
 #[tokio::main(flavor = "current_thread")]
@@ -117,26 +134,26 @@ async fn compare(options: &Options, orders: Orders) -> Result<()> {
     let directory = temporary_directory(options)?;
     let (folder, port) = (directory.path(), options.base_port);
     let krita = loaded(Krita::start(&options.kritad, folder, port).await?, &orders).await?;
-    let peers = if options.krita_only {
-        None
-    } else {
-        let mongodb = MongoDb::new(ReplicaSet::start(&options.mongod, folder, port + 3).await?);
-        let postgresql = Cluster::start(options.postgresql.as_deref(), folder, port + 6).await?;
-        let postgresql = PostgreSql::new(postgresql).await?;
-        Some((loaded(mongodb, &orders).await?, loaded(postgresql, &orders).await?))
-    };
-    let systems = Systems { krita, peers };
+    if options.selects(Workload::LastOrdersInTag) {
+        krita.load_tagged(&orders).await?;
+    }
+    let mut systems = Systems { krita, mongodb: None, postgresql: None };
+    if options.includes(Peer::Mongodb) {
+        let set = ReplicaSet::start(&options.mongod, folder, port + 3).await?;
+        systems.mongodb = Some(loaded(MongoDb::new(set), &orders).await?);
+    }
+    if options.includes(Peer::Postgresql) {
+        let cluster = Cluster::start(options.postgresql.as_deref(), folder, port + 6).await?;
+        systems.postgresql = Some(loaded(PostgreSql::new(cluster).await?, &orders).await?);
+    }
 
     println!("\n{} orders: operations per second, and median latency\n", orders.count());
     println!("| Workload | Clients | Krita | MongoDB | PostgreSQL |\n|---|--:|--:|--:|--:|");
     // The writes come last, because they change the results of the reads.
-    for workload in Workload::READS {
-        systems.print_row(options, &orders, workload).await?;
-    }
-    let costs = systems.krita.query_costs(&orders).await?;
-    for workload in Workload::WRITES {
-        systems.print_row(options, &orders, workload).await?;
-    }
+    systems.print_rows(options, &orders, &Workload::READS).await?;
+    let costs =
+        if options.workloads.is_empty() { systems.krita.query_costs(&orders).await? } else { String::new() };
+    systems.print_rows(options, &orders, &Workload::WRITES).await?;
     println!("\n{costs}");
     Ok(())
 }
@@ -149,19 +166,36 @@ async fn loaded<S: System>(system: S, orders: &Orders) -> Result<S> {
 }
 
 impl Systems {
+    async fn print_rows(&self, options: &Options, orders: &Orders, workloads: &[Workload]) -> Result<()> {
+        for &workload in workloads.iter().filter(|&&workload| options.selects(workload)) {
+            for &clients in workload.clients() {
+                self.print_row(options, orders, workload, clients).await?;
+            }
+        }
+        Ok(())
+    }
+
     /// Runs the rounds of a workload, on each system in turn. The first round warms the caches, and is not counted.
-    async fn print_row(&self, options: &Options, orders: &Orders, workload: Workload) -> Result<()> {
+    async fn print_row(
+        &self,
+        options: &Options,
+        orders: &Orders,
+        workload: Workload,
+        clients: usize,
+    ) -> Result<()> {
         let mut rounds: [Vec<Round>; 3] = Default::default();
         for round in 0..=options.rounds {
             let time = Duration::from_secs(if round == 0 { 1 } else { options.seconds });
-            rounds[0].push(workload.run(&self.krita, orders, time).await?);
-            if let Some((mongodb, postgresql)) = self.peers.as_ref().filter(|_| workload.runs_on_peers()) {
-                rounds[1].push(workload.run(mongodb, orders, time).await?);
-                rounds[2].push(workload.run(postgresql, orders, time).await?);
+            rounds[0].push(workload.run(&self.krita, orders, clients, time).await?);
+            if let Some(mongodb) = self.mongodb.as_ref().filter(|_| workload.runs_on_peers()) {
+                rounds[1].push(workload.run(mongodb, orders, clients, time).await?);
+            }
+            if let Some(postgresql) = self.postgresql.as_ref().filter(|_| workload.runs_on_peers()) {
+                rounds[2].push(workload.run(postgresql, orders, clients, time).await?);
             }
         }
         let cells = rounds.map(|rounds| rounds.get(1..).map(measure::summary).unwrap_or_default());
-        println!("| {} | {} | {} |", workload.name(), workload.clients(), cells.join(" | "));
+        println!("| {} | {clients} | {} |", workload.name(), cells.join(" | "));
         Ok(())
     }
 }

@@ -4,16 +4,18 @@ use std::fmt::Debug;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use clap::ValueEnum;
 use futures_util::TryStreamExt;
 use futures_util::stream::FuturesUnordered;
 
 use crate::orders::{Orders, scatter};
 use crate::system::{CLIENTS_MAX, System};
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub enum Workload {
-    OpenOrders { clients: usize },
-    LastOrders { clients: usize },
+    OpenOrders,
+    LastOrders,
+    LastOrdersInTag,
     Totals,
     IndexedPut,
     UniquePut,
@@ -36,19 +38,14 @@ pub struct Sample {
 }
 
 impl Workload {
-    pub const READS: [Self; 5] = [
-        Self::OpenOrders { clients: 1 },
-        Self::OpenOrders { clients: 16 },
-        Self::LastOrders { clients: 1 },
-        Self::LastOrders { clients: 16 },
-        Self::Totals,
-    ];
+    pub const READS: [Self; 4] = [Self::OpenOrders, Self::LastOrders, Self::LastOrdersInTag, Self::Totals];
     pub const WRITES: [Self; 3] = [Self::IndexedPut, Self::UniquePut, Self::ClaimKey];
 
     pub fn name(self) -> &'static str {
         match self {
-            Self::OpenOrders { .. } => "50 open orders by date",
-            Self::LastOrders { .. } => "A user's last 20 orders",
+            Self::OpenOrders => "50 open orders by date",
+            Self::LastOrders => "A user's last 20 orders",
+            Self::LastOrdersInTag => "A user's last 20 orders, inside a tag",
             Self::Totals => "Sum of all totals, by status",
             Self::IndexedPut => "Put with two compound indexes",
             Self::UniquePut => "Put with a unique index",
@@ -56,11 +53,13 @@ impl Workload {
         }
     }
 
-    pub fn clients(self) -> usize {
+    /// The number of clients in each of the workload's rows.
+    pub fn clients(self) -> &'static [usize] {
         match self {
-            Self::OpenOrders { clients } | Self::LastOrders { clients } => clients,
-            Self::Totals => 1,
-            Self::IndexedPut | Self::UniquePut | Self::ClaimKey => CLIENTS_MAX,
+            Self::OpenOrders | Self::LastOrders => &[1, 16],
+            Self::LastOrdersInTag => &[16],
+            Self::Totals => &[1],
+            Self::IndexedPut | Self::UniquePut | Self::ClaimKey => &[CLIENTS_MAX],
         }
     }
 
@@ -69,12 +68,18 @@ impl Workload {
     }
 
     /// Runs one round, in which each client starts operations for `time`.
-    pub async fn run<S: System>(self, system: &S, orders: &Orders, time: Duration) -> Result<Round> {
+    pub async fn run<S: System>(
+        self,
+        system: &S,
+        orders: &Orders,
+        clients: usize,
+        time: Duration,
+    ) -> Result<Round> {
         // Computing the expected sums must not count as the first operation's time.
         orders.totals();
         let began = Instant::now();
         let operate = async |client: &mut usize| self.operate(system, orders, *client).await;
-        let samples = closed_loop(0..self.clients(), time, operate).await;
+        let samples = closed_loop(0..clients, time, operate).await;
         let samples = samples.with_context(|| format!("{}: {}", S::NAME, self.name()))?;
         let per_second = samples.len() as f64 / began.elapsed().as_secs_f64();
         let latencies = samples.iter().map(|sample| sample.latency.as_secs_f64() * 1e3).collect();
@@ -85,10 +90,14 @@ impl Workload {
         let number = orders.fresh_number();
         let email = || format!("{:x}.{number}@example.com", scatter(number));
         match self {
-            Self::OpenOrders { .. } => check(&system.open_orders(client).await?, &orders.open_keys()),
-            Self::LastOrders { .. } => {
+            Self::OpenOrders => check(&system.open_orders(client).await?, &orders.open_keys()),
+            Self::LastOrders => {
                 let (user, keys) = orders.user(number);
                 check(&system.last_orders(client, &user).await?, &keys)
+            }
+            Self::LastOrdersInTag => {
+                let (user, keys) = orders.user(number);
+                check(&system.last_orders_in_tag(client, &user).await?, &keys)
             }
             Self::Totals => check(&system.totals().await?, orders.totals()),
             Self::IndexedPut => system.put_order(client, &orders.order(number)).await,

@@ -23,6 +23,11 @@ pub trait System {
     /// Fetches a user's last orders, and returns their keys.
     async fn last_orders(&self, client: usize, user: &str) -> Result<Vec<String>>;
 
+    /// The same, from a copy of the orders with the user as their hash tag. A system without shards needs no copy.
+    async fn last_orders_in_tag(&self, client: usize, user: &str) -> Result<Vec<String>> {
+        self.last_orders(client, user).await
+    }
+
     /// Returns the exact sum of the totals by status.
     async fn totals(&self) -> Result<BTreeMap<String, String>>;
 
