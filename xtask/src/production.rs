@@ -20,8 +20,12 @@ const OTHER_PROGRAMS: [&str; 4] = ["init", "krita-bench", "kritaclient", "kritac
 const CLUSTER: Krita = Krita { nodes: 3, shards: None, segment: "64MiB" };
 
 /// The training scenarios. The compiler optimizes code that no training run reaches for size instead of speed.
-const SCENARIOS: [&str; 3] =
-    ["queries --documents 20000", "queue --workers 16 --seconds 2", "watch --seconds 2"];
+const SCENARIOS: [&str; 4] = [
+    "queries --documents 20000",
+    "queue --workers 16 --seconds 2",
+    "watch --seconds 2",
+    "checkout --seconds 3",
+];
 
 /// The versions to try among Debian's names of llvm-profdata, such as `llvm-profdata-19`.
 const LLVM_VERSIONS: std::ops::RangeInclusive<u32> = 19..=30;

@@ -24,8 +24,8 @@ const VALUE_BYTES_MAX: u32 = 1 << 20;
 #[derive(Parser, Debug)]
 #[command(name = "krita-bench", version, after_help = PROFILE_HELP)]
 pub struct Arguments {
-    /// Choose the workload to run. The scenarios watch, lock-handover, mass-expiry, queries, queue, scans, split
-    /// and noisy-tenant have their own --help.
+    /// Choose the workload to run. The scenarios watch, lock-handover, mass-expiry, queries, queue, scans, split,
+    /// checkout and noisy-tenant have their own --help.
     #[arg(value_enum)]
     pub workload: Workload,
     /// Choose the database and protocol to test.

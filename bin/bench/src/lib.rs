@@ -6,6 +6,7 @@
 //! - [`values`] generates verifiable values, and [`ledger`] verifies every read.
 //! - [`accounts`]: the payment workloads, whose balances are checked at the end.
 //! - [`scenarios`]: watches, lock handovers and mass expiry, which have loops of their own.
+//! - `shop`: a whole application, for the `checkout` scenario and `benches/peers`.
 //! - [`tally`]: the counts and latencies. [`servers`]: the servers' resource use. [`report`]: the output.
 //!
 //! A client has as many operations in flight as its pipelining depth. Each starts when the previous one ends (closed
@@ -25,6 +26,7 @@ pub mod report;
 pub mod run;
 pub mod scenarios;
 pub mod servers;
+mod shop;
 pub mod sizes;
 pub mod tally;
 pub mod target;

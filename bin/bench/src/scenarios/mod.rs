@@ -3,6 +3,7 @@
 //! Each runs on one thread, so that the times at which different clients see one event are comparable. Krita is reached
 //! through its client library, and etcd through its gRPC API.
 
+mod checkout;
 mod database;
 mod handover;
 mod locality;
@@ -31,7 +32,7 @@ use crate::targets::etcd::Etcd;
 use crate::targets::{ClientSettings, on_tokio};
 use crate::{Failure, report};
 
-/// Measure watches, locks, expiry, queries, queues, scans, hash tags, splits or rates.
+/// Measure watches, locks, expiry, queries, queues, scans, hash tags, splits, rates or checkouts.
 #[derive(Parser, Debug)]
 #[command(name = "krita-bench")]
 pub struct Arguments {
@@ -59,6 +60,8 @@ enum Scenario {
     Split(WithTarget<split::Options>),
     /// Measure a tenant's latency beside another that floods the cluster, without and with a rate. Krita only.
     NoisyTenant(WithTarget<noisy_tenant::Options>),
+    /// Measure a whole application: checkouts, their jobs, and listings of orders. Krita only.
+    Checkout(WithTarget<checkout::Options>),
 }
 
 #[derive(clap::Args, Debug)]
@@ -120,6 +123,7 @@ pub fn run(arguments: &Arguments) -> Result<(), Failure> {
     | Scenario::Scans(WithTarget { common, .. })
     | Scenario::Locality(WithTarget { common, .. })
     | Scenario::NoisyTenant(WithTarget { common, .. })
+    | Scenario::Checkout(WithTarget { common, .. })
     | Scenario::Split(WithTarget { common, .. })) = &arguments.scenario;
     let results = on_tokio(async {
         let servers = Servers { pids: common.server_pids.clone(), device: None };
@@ -169,6 +173,13 @@ async fn measure(
         }
         Scenario::Locality(scenario) => locality::run(krita()?, &scenario.options, servers).await,
         Scenario::Split(scenario) => split::run(krita()?, &scenario.options).await,
+        Scenario::Checkout(scenario) => {
+            krita()?;
+            let connection = scenario.common.connection.target()?.options()?;
+            checkout::run(connection, &scenario.options)
+                .await
+                .map_err(|error| Failure::new(error.to_string()))
+        }
         Scenario::NoisyTenant(scenario) => {
             noisy_tenant::run(krita()?, scenario.common.connection.target()?.options()?, &scenario.options)
                 .await

@@ -1,0 +1,197 @@
+//! The shop on Krita. A user's account number is the hash tag of that user's balance and orders.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
+use kritaclient::{
+    Add, Bytes, Client, Condition, Error, Field, IndexDefinition, JobUpdate, NewJob, Options, Path, Query,
+    Queue, ReceiveOptions, Receiver, ScanOptions, TokenPermissions, v1,
+};
+
+use super::order::{OPENING_BALANCE, Order};
+use super::{Audit, LISTED_ORDERS, Outcome, Result, Role, Shop};
+
+/// Outlasts any run: the TTL of orders and tokens, and the limit for building an index.
+const DAY: Duration = Duration::from_secs(24 * 3_600);
+
+const RECEIVE_WAIT: Duration = Duration::from_secs(1);
+
+/// Departures from the plain checkout.
+#[derive(Clone, Copy, Default, Debug)]
+pub(crate) struct Variant {
+    /// The unique index spans all hash tags.
+    pub(crate) is_globally_unique: bool,
+    /// New orders expire.
+    pub(crate) has_ttl: bool,
+    /// The transaction first queries the user's last order.
+    pub(crate) has_query: bool,
+}
+
+pub(crate) struct KritaShop {
+    admin: Client,
+    storefront: Client,
+    worker: Client,
+    /// Starts all keys, and the names of the tokens and indexes.
+    prefix: String,
+    variant: Variant,
+}
+
+pub(crate) struct Session {
+    client: Client,
+    queue: Queue,
+    receiver: Receiver,
+}
+
+impl KritaShop {
+    /// Connects with an admin's options. Creates a token for each role, unless the cluster requires none.
+    pub(crate) async fn open(options: Options, prefix: String, variant: Variant) -> Result<Self> {
+        let admin = Client::connect(options.clone()).await?;
+        let connect = async |role: Role, scope: &str| {
+            let (mut options, keys) = (options.clone(), vec![Bytes::from(format!("{prefix}{scope}"))]);
+            if !options.token.is_empty() {
+                let permissions = TokenPermissions {
+                    read: keys.clone(),
+                    write: keys,
+                    lifetime: Some(DAY),
+                    ..Default::default()
+                };
+                options.token = admin.create_token(&format!("{prefix}{}", role.name()), permissions).await?;
+            }
+            Client::connect(options).await
+        };
+        let (storefront, worker) =
+            (connect(Role::Storefront, "").await?, connect(Role::Worker, "jobs/").await?);
+        Ok(Self { admin, storefront, worker, prefix, variant })
+    }
+
+    /// Deletes the indexes and the data. The tokens expire.
+    pub(crate) async fn remove(&self) -> Result<()> {
+        for (name, _) in self.indexes() {
+            self.admin.drop_index(&name).await?;
+        }
+        self.admin.queue(self.key("jobs")).purge(v1::PurgeScope::Queue).await?;
+        self.admin.delete_prefix(self.prefix.clone()).await?;
+        Ok(())
+    }
+
+    fn indexes(&self) -> [(String, IndexDefinition); 2] {
+        let by = |field| IndexDefinition::new(self.key("order/"), [path("user"), path(field)]);
+        let unique = match self.variant.is_globally_unique {
+            true => by("reference").unique(),
+            false => by("reference").unique(),
+        };
+        let name = |field| self.key(field).replace('/', "_");
+        [(name("reference"), unique), (name("created"), by("created"))]
+    }
+
+    fn key(&self, rest: &str) -> String {
+        format!("{}{rest}", self.prefix)
+    }
+
+    fn balance_key(&self, account: u64) -> Bytes {
+        format!("{}balance/{{{account:07}}}", self.prefix).into()
+    }
+
+    fn orders_of(&self, user: u64) -> String {
+        format!("{}order/{{{user:07}}}/", self.prefix)
+    }
+
+    fn pair(&self, order: &Order) -> (Bytes, Bytes) {
+        (format!("{}{:09}", self.orders_of(order.user), order.id).into(), order.json().into())
+    }
+
+    fn newest_first(&self, user: u64) -> Query {
+        let of_user = Query::prefix(self.orders_of(user)).filter(Field::new("user").equals(user));
+        of_user.order_by(path("created")).reverse()
+    }
+}
+
+impl Shop for KritaShop {
+    type Session = Session;
+
+    async fn load(&self, accounts: Range<u64>, orders: impl Iterator<Item = Vec<Order>>) -> Result<()> {
+        let put = async |pairs| self.admin.put_many(pairs).await.into_iter().try_for_each(|it| it.map(drop));
+        put(accounts.map(|it| (self.balance_key(it), OPENING_BALANCE.to_string().into())).collect()).await?;
+        let batches = orders.map(|batch| batch.iter().map(|order| self.pair(order)).collect());
+        stream::iter(batches).map(Ok).try_for_each_concurrent(4, &put).await?;
+        for (name, definition) in self.indexes() {
+            self.admin.create_index_with(&name, definition).await?;
+        }
+        for (name, _) in self.indexes() {
+            self.admin.wait_for_index(&name, DAY).await?;
+        }
+        Ok(())
+    }
+
+    async fn connect(&self, role: Role) -> Result<Session> {
+        let client = match role {
+            Role::Storefront => self.storefront.clone(),
+            Role::Worker => self.worker.clone(),
+        };
+        let queue = client.queue(self.key("jobs"));
+        Ok(Session { receiver: queue.receive(ReceiveOptions::default()), queue, client })
+    }
+
+    async fn check_out(&self, session: &mut Session, order: &Order) -> Result<Outcome> {
+        let committed = session.client.transact(async |transaction| {
+            if self.variant.has_query {
+                transaction.query(self.newest_first(order.user).limit(1)).await?;
+            }
+            let (key, value) = self.pair(order);
+            match self.variant.has_ttl {
+                true => transaction.put_expiring_if(key, value, DAY, Condition::IfVersion(0)),
+                false => transaction.put_if(key, value, Condition::IfVersion(0)),
+            }
+            session.queue.within(transaction).send(NewJob::new(order.id.to_string()));
+            for (account, change) in order.postings() {
+                let add = Add::new(self.balance_key(account), change);
+                transaction.add_with(if change < 0 { add.at_least(0) } else { add });
+            }
+            Ok(())
+        });
+        match committed.await {
+            Ok(()) => Ok(Outcome::Accepted),
+            Err(Error::WriteConditionFailed { .. } | Error::UniqueViolation { .. }) => Ok(Outcome::Duplicate),
+            Err(Error::AddFailed { .. }) => Ok(Outcome::Declined),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    async fn list(&self, session: &mut Session, user: u64) -> Result<Vec<u64>> {
+        let mut orders = session.client.query(self.newest_first(user).limit(LISTED_ORDERS));
+        let (mut ids, id_start) = (Vec::new(), self.orders_of(user).len());
+        while let Some(order) = orders.next().await {
+            ids.push(str::from_utf8(&order?.key[id_start..])?.parse()?);
+        }
+        Ok(ids)
+    }
+
+    async fn work(&self, session: &mut Session, limit: usize) -> Result<Vec<u64>> {
+        let (mut ids, mut receipts) = (Vec::new(), Vec::new());
+        for job in session.receiver.next_batch(limit, RECEIVE_WAIT).await? {
+            ids.push(str::from_utf8(&job.body)?.parse()?);
+            receipts.push(job.receipt);
+        }
+        for acknowledged in session.queue.update_many(&receipts, &JobUpdate::Ack).await {
+            acknowledged?;
+        }
+        Ok(ids)
+    }
+
+    async fn audit(&self) -> Result<Audit> {
+        let (mut scan, mut balances) =
+            (self.admin.scan(ScanOptions::prefix(self.key("balance/"))), Vec::new());
+        while let Some(account) = scan.next().await {
+            balances.push(str::from_utf8(&account?.value)?.parse()?);
+        }
+        let orders = self.admin.count(Query::prefix(self.key("order/"))).await?;
+        let v1::QueueCounts { ready, delayed, blocked, in_flight, dead } =
+            self.admin.queue(self.key("jobs")).info().await?.counts.unwrap_or_default();
+        Ok(Audit { balances, orders, jobs: ready + delayed + blocked + in_flight + dead })
+    }
+}
+
+pub(crate) fn path(field: &str) -> Path {
+    Path::parse(field).expect("the field's name is valid")
+}

@@ -1,0 +1,70 @@
+//! The shop's accounts and orders. Accounts are numbered: first the merchants, then the fee stripes, then the users.
+
+pub(crate) const MERCHANTS: u64 = 5_000;
+
+/// The fee account is striped by payer, so that it is not a hot row.
+const FEE_STRIPES: u64 = 1_000;
+
+pub(super) const FIRST_USER: u64 = MERCHANTS + FEE_STRIPES;
+
+/// The first balance of every account, in cents. No run exhausts it.
+pub(crate) const OPENING_BALANCE: i64 = 1_000_000_000_000;
+
+const ORDER_BYTES: usize = 600;
+
+/// The time of order 0, 2025-01-01, in milliseconds since 1970.
+const FIRST_TIME_MS: u64 = 1_735_689_600_000;
+
+#[derive(Clone, Debug)]
+pub(crate) struct Order {
+    /// The primary key. The client chooses it, so a repeated checkout is rejected.
+    pub(crate) id: u64,
+    pub(crate) user: u64,
+    pub(crate) merchant: u64,
+    /// Unique among the user's orders.
+    pub(crate) reference: String,
+    pub(crate) created_ms: u64,
+    pub(crate) cents: i64,
+}
+
+impl Order {
+    pub(super) fn new(id: u64, user: u64, merchant: u64) -> Self {
+        let cents = 500 + (hash(id, 0) % 20_000).cast_signed();
+        Self { id, user, merchant, reference: reference(id), created_ms: FIRST_TIME_MS + id, cents }
+    }
+
+    /// The accounts of the payer, the fee and the merchant, each with its change. The hottest is the last.
+    pub(crate) fn postings(&self) -> [(u64, i64); 3] {
+        let (stripe, fee) = (MERCHANTS + self.user % FEE_STRIPES, self.cents / 50);
+        [(self.user, -self.cents), (stripe, fee), (self.merchant, self.cents - fee)]
+    }
+
+    /// The whole order without its ID, padded to [`ORDER_BYTES`].
+    pub(crate) fn json(&self) -> String {
+        let Self { id, user, merchant, reference, created_ms, cents } = self;
+        let line = |line| {
+            let number = hash(*id, line);
+            let (sku, quantity, cents) = (number % 100_000, 1 + number % 3, number % 4_999);
+            format!(r#"{{"sku":"sku-{sku}","name":"Item {number:x}","quantity":{quantity},"cents":{cents}}}"#)
+        };
+        let lines = [1, 2, 3, 4].map(line).join(",");
+        let fields = [
+            format!(r#"{{"user":{user},"reference":"{reference}","created":{created_ms},"#),
+            format!(r#""merchant":{merchant},"cents":{cents},"details":{{"lines":[{lines}],"#),
+            format!(r#""address":{{"name":"Customer {user}","street":"{user} Main Street"}},"note":""#),
+        ];
+        format!(r#"{:.<width$}"}}}}"#, fields.concat(), width = ORDER_BYTES - 3)
+    }
+}
+
+pub(super) fn reference(id: u64) -> String {
+    format!("{:016x}", hash(id, 0))
+}
+
+/// Returns an order's pseudo-random numbers (SplitMix64). With one `salt`, no two orders get the same.
+pub(super) fn hash(id: u64, salt: u64) -> u64 {
+    let mixed = (id ^ (salt << 56)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    let mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    mixed ^ (mixed >> 31)
+}
