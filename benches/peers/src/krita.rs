@@ -2,17 +2,18 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::path::Path as FilePath;
+use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use futures_util::{StreamExt, TryStreamExt, stream};
-use kritaclient::{Aggregation, Client, Condition, Field, Group, IndexDefinition, Options, Path, Query};
+use kritaclient::{Aggregation, Client, Condition, Field, Group, IndexDefinition, Options, Query, v1};
 use rustix::process::Signal;
 
 use crate::orders::{CENTS_MAX, OPEN_LIMIT, Order, Orders, USER_LIMIT};
-use crate::process::{Server, when_ready};
+use crate::process::{Server, run, when_ready};
+use crate::shop::krita::path;
 use crate::system::System;
 
 const BUILD_TIME_MAX: Duration = Duration::from_secs(3_600);
@@ -21,35 +22,62 @@ const BUILD_TIME_MAX: Duration = Duration::from_secs(3_600);
 const PAGE_ITEMS: u32 = 100;
 
 pub struct Krita {
-    client: Client,
-    _servers: Vec<Server>,
+    /// The admin's client, and its options.
+    pub client: Client,
+    pub options: Options,
+    pub servers: Vec<Server>,
+}
+
+#[derive(Clone, Copy, Default, Debug)]
+pub struct Setup {
+    /// Require TLS and tokens. The cluster's directory then is a profile, with the certificates in `certs`.
+    pub has_tls: bool,
+    /// A fixed number of shards.
+    pub shards: Option<u32>,
 }
 
 impl Krita {
     /// Starts the nodes on three ports.
-    pub async fn start(kritad: &FilePath, directory: &FilePath, port: u16) -> Result<Self> {
+    pub async fn start(kritad: &Path, directory: &Path, port: u16, setup: Setup) -> Result<Self> {
         let address = |port| format!("127.0.0.1:{port}");
         let addresses: Vec<String> = (port..port + 3).map(address).collect();
         let peers: String = addresses.iter().map(|address| format!("  - address: \"{address}\"\n")).collect();
+        let mut options = Options::new("peers", addresses).timeout(Duration::from_secs(60));
+        let mut settings = setup.shards.map(|count| format!("shards: {count}\n")).unwrap_or_default();
+        if setup.has_tls {
+            // A relative path must not be resolved in the new working directory.
+            let mut init = Command::new(kritad.canonicalize().as_deref().unwrap_or(kritad));
+            init.args(["init", "--no-examples", "--cluster-name", "peers", "--port", &port.to_string()]);
+            run(init.current_dir(directory))?;
+            let token = fs::read_to_string(directory.join("admin.token"))?;
+            options = options.token(token.trim()).certificates(directory.join("certs"))?;
+            settings += &format!("token: {}\n", options.token);
+        } else {
+            options = options.insecure();
+            settings += "insecure: true\n";
+        }
         let mut servers = Vec::new();
         for port in port..port + 3 {
             let config = directory.join(format!("krita{port}.yaml"));
             let node = format!("node_id: n{port}\nport: {port}\ndata_directory: krita{port}\n");
-            fs::write(
-                &config,
-                format!("cluster_name: peers\ninsecure: true\ncores: 1\n{node}peers:\n{peers}"),
-            )?;
+            fs::write(&config, format!("cluster_name: peers\ncores: 1\n{settings}{node}peers:\n{peers}"))?;
             let mut command = Command::new(kritad);
             command.arg("--config").arg(&config);
             servers.push(Server::start(&mut command, port, &config.with_extension("log"), Signal::KILL)?);
         }
-        let options = Options::new("peers", addresses).insecure().timeout(Duration::from_secs(60));
         let client = when_ready("Krita", async || {
             let client = Client::connect(options.clone()).await?;
             client.count(Query::prefix("order/")).await?;
+            // A new cluster starts at an old feature version, until all its members have reported theirs.
+            let state = client.read_cluster(true).await?;
+            let is_current = |member: &v1::MetaMember| {
+                member.version != 0
+                    && member.node.as_ref().is_some_and(|node| node.feature_max == state.feature)
+            };
+            ensure!(state.members.iter().any(is_current), "the feature version is still {}", state.feature);
             Ok(client)
         });
-        Ok(Self { client: client.await?, _servers: servers })
+        Ok(Self { client: client.await?, options, servers })
     }
 
     /// Reports how many keys the queries examine, and what it costs to page through a tenth of the orders.
@@ -174,10 +202,6 @@ fn tagged_prefix(user: &str) -> String {
 
 fn by_date(field: &str, value: &str) -> Query {
     Query::prefix("order/").filter(Field::new(field).equals(value)).order_by(path("created"))
-}
-
-fn path(field: &str) -> Path {
-    Path::parse(field).expect("the field's name is valid")
 }
 
 fn user(email: &str) -> String {

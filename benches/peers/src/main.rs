@@ -3,30 +3,36 @@
 //! For each size, it starts all three systems on loopback, loads the same orders, and runs each workload on them in
 //! turns. Every system acknowledges a write only after two nodes have flushed it, and every result is checked.
 //!
-//! With `--payments`, it instead runs one system for `cargo xtask compare`; see [`payments`].
+//! With `--checkout` or `--matrix`, it instead runs a whole application; see [`checkout`] and [`matrix`].
+//! With `--payments`, it runs one system for `cargo xtask compare`; see [`payments`].
 
 #![allow(clippy::disallowed_methods, reason = "this program measures the real machine")]
 
 #[allow(dead_code, reason = "krita-bench uses the rest")]
 #[path = "../../../bin/bench/src/accounts.rs"]
 mod accounts;
+mod checkout;
 mod krita;
+mod matrix;
 mod measure;
 mod mongodb;
 mod orders;
 mod payments;
 mod postgresql;
 mod process;
+#[allow(dead_code, reason = "krita-bench uses the rest")]
+#[path = "../../../bin/bench/src/shop/mod.rs"]
+mod shop;
 mod system;
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Error, Result};
 use clap::{Parser, ValueEnum};
 use tempfile::TempDir;
 
-use crate::krita::Krita;
+use crate::krita::{Krita, Setup};
 use crate::measure::{Round, Workload};
 use crate::mongodb::ReplicaSet;
 use crate::mongodb::queries::MongoDb;
@@ -35,18 +41,21 @@ use crate::postgresql::Cluster;
 use crate::postgresql::queries::PostgreSql;
 use crate::system::System;
 
-/// Compare Krita's queries and indexed writes with those of MongoDB and PostgreSQL.
+/// Compare Krita's queries, indexed writes or checkouts with those of MongoDB and PostgreSQL.
 #[derive(Parser, Debug)]
 struct Options {
-    /// Load these numbers of orders, each into new clusters.
+    /// Load these numbers of orders, each into new clusters. The default is 1000000 with --checkout, and 10000 with
+    /// --matrix.
     #[arg(long, value_delimiter = ',', default_value = "200000,2000000")]
     #[arg(value_parser = clap::value_parser!(u64).range(10_000..=99_999_999))]
+    #[arg(default_value_ifs([("checkout", "true", "1000000"), ("matrix", "true", "10000")]))]
     orders: Vec<u64>,
     /// Report the median of this many rounds.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..))]
     rounds: u16,
-    /// Run each round for this many seconds.
+    /// Run each round for this many seconds. The default is 5 with --checkout, and 1 with --matrix.
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(default_value_ifs([("checkout", "true", "5"), ("matrix", "true", "1")]))]
     seconds: u64,
     /// Run this program as Krita's server.
     #[arg(long, default_value = "kritad", value_name = "PATH")]
@@ -64,11 +73,27 @@ struct Options {
     #[arg(long, value_name = "SYSTEM")]
     without: Option<Peer>,
     /// Run only these query and write workloads (comma-separated).
-    #[arg(long, value_delimiter = ',')]
+    #[arg(long, value_delimiter = ',', group = "mode")]
     workloads: Vec<Workload>,
+    /// Instead, compare a whole application: checkouts, their jobs, and listings of orders.
+    #[arg(long, group = "mode")]
+    checkout: bool,
+    /// Instead, run the checkout on Krita with each feature and each pair. kritactl must be next to kritad.
+    #[arg(long, group = "mode", conflicts_with = "rounds")]
+    matrix: bool,
+    /// Limit the matrix to these features (comma-separated).
+    #[arg(long, value_delimiter = ',', requires = "matrix")]
+    features: Vec<matrix::Feature>,
+    /// Limit the matrix to single features.
+    #[arg(long, requires = "matrix")]
+    no_pairs: bool,
+    /// Check out with this many concurrent clients.
+    #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..=256))]
+    clients: u16,
     /// Instead, start only this system, and run the payment workloads that `cargo xtask compare` writes to standard
     /// input.
     #[arg(long, value_name = "SYSTEM", conflicts_with_all = ["orders", "rounds", "seconds", "kritad", "krita_only"])]
+    #[arg(group = "mode")]
     payments: Option<Peer>,
     /// Store the data in a temporary subdirectory of this directory. It must be on a disk.
     #[arg(long, default_value = "/var/tmp", value_name = "FOLDER")]
@@ -79,6 +104,10 @@ struct Options {
 }
 
 impl Options {
+    fn time(&self) -> Duration {
+        Duration::from_secs(self.seconds)
+    }
+
     fn includes(&self, peer: Peer) -> bool {
         !self.krita_only && self.without != Some(peer)
     }
@@ -108,7 +137,13 @@ async fn main() -> Result<()> {
         return serve_payments(&options, peer).await;
     }
     for &count in &options.orders {
-        compare(&options, Orders::new(count)).await?;
+        if options.checkout {
+            checkout::compare(&options, count).await.map_err(Error::from_boxed)?;
+        } else if options.matrix {
+            matrix::compare(&options, count, &options.features).await.map_err(Error::from_boxed)?;
+        } else {
+            compare(&options, Orders::new(count)).await?;
+        }
     }
     Ok(())
 }
@@ -117,9 +152,11 @@ async fn serve_payments(options: &Options, peer: Peer) -> Result<()> {
     let directory = temporary_directory(options)?;
     let (folder, port) = (directory.path(), options.base_port);
     match peer {
-        Peer::Mongodb => payments::serve(&ReplicaSet::start(&options.mongod, folder, port).await?).await,
+        Peer::Mongodb => {
+            payments::serve(&ReplicaSet::start(&options.mongod, folder, port, None).await?).await
+        }
         Peer::Postgresql => {
-            payments::serve(&Cluster::start(options.postgresql.as_deref(), folder, port).await?).await
+            payments::serve(&Cluster::start(options.postgresql.as_deref(), folder, port, None).await?).await
         }
     }
 }
@@ -133,17 +170,17 @@ fn temporary_directory(options: &Options) -> Result<TempDir> {
 async fn compare(options: &Options, orders: Orders) -> Result<()> {
     let directory = temporary_directory(options)?;
     let (folder, port) = (directory.path(), options.base_port);
-    let krita = loaded(Krita::start(&options.kritad, folder, port).await?, &orders).await?;
+    let krita = loaded(Krita::start(&options.kritad, folder, port, Setup::default()).await?, &orders).await?;
     if options.selects(Workload::LastOrdersInTag) {
         krita.load_tagged(&orders).await?;
     }
     let mut systems = Systems { krita, mongodb: None, postgresql: None };
     if options.includes(Peer::Mongodb) {
-        let set = ReplicaSet::start(&options.mongod, folder, port + 3).await?;
+        let set = ReplicaSet::start(&options.mongod, folder, port + 3, None).await?;
         systems.mongodb = Some(loaded(MongoDb::new(set), &orders).await?);
     }
     if options.includes(Peer::Postgresql) {
-        let cluster = Cluster::start(options.postgresql.as_deref(), folder, port + 6).await?;
+        let cluster = Cluster::start(options.postgresql.as_deref(), folder, port + 6, None).await?;
         systems.postgresql = Some(loaded(PostgreSql::new(cluster).await?, &orders).await?);
     }
 

@@ -141,7 +141,7 @@ pub fn summary(rounds: &[Round]) -> String {
     format!("{per_second:.places$}, {latency:.2} ms")
 }
 
-fn median(values: Vec<f64>) -> f64 {
+pub fn median(values: Vec<f64>) -> f64 {
     quantile(values, 0.5)
 }
 

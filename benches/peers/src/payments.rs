@@ -22,7 +22,7 @@ const ACCOUNT_BATCH: u64 = 10_000;
 const BACKOFF_DOUBLINGS: u32 = 6;
 
 /// A run fails if one payment has this many conflicts.
-const ATTEMPTS_MAX: u32 = 1_000;
+pub const ATTEMPTS_MAX: u32 = 1_000;
 
 /// A running database that stores accounts.
 pub trait Bank {
@@ -167,8 +167,13 @@ async fn pay_with_retries<B: Bank>(
         if bank.pay(session, method, postings).await? == Attempt::Committed {
             return Ok(());
         }
-        let backoff_ms = fastrand::u64(..=1 << conflicts.min(BACKOFF_DOUBLINGS));
-        tokio::time::sleep(Duration::from_millis(backoff_ms)).await;
+        back_off(conflicts).await;
     }
     bail!("a payment still conflicts after {ATTEMPTS_MAX} attempts")
+}
+
+/// Waits after a conflict, given the number of earlier ones.
+pub async fn back_off(conflicts: u32) {
+    let backoff_ms = fastrand::u64(..=1 << conflicts.min(BACKOFF_DOUBLINGS));
+    tokio::time::sleep(Duration::from_millis(backoff_ms)).await;
 }

@@ -4,7 +4,6 @@
 use std::ops::Range;
 
 use anyhow::{Result, ensure};
-use futures_util::TryStreamExt;
 use mongodb::bson::{Document, doc};
 use mongodb::error::{Error, TRANSIENT_TRANSACTION_ERROR};
 use mongodb::options::ReadConcern;
@@ -24,9 +23,7 @@ impl Bank for ReplicaSet {
     }
 
     async fn balances(&self) -> Result<Vec<i64>> {
-        let cursor = self.accounts().find(doc! {}).sort(doc! { "_id": 1 }).await?;
-        let accounts: Vec<Document> = cursor.try_collect().await?;
-        accounts.iter().map(|account| Ok(account.get_i64("balance")?)).collect()
+        super::balances(&self.shop).await
     }
 
     async fn session(&self) -> Result<ClientSession> {
