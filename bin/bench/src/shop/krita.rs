@@ -79,7 +79,7 @@ impl KritaShop {
         let by = |field| IndexDefinition::new(self.key("order/"), [path("user"), path(field)]);
         let unique = match self.variant.is_globally_unique {
             true => by("reference").unique(),
-            false => by("reference").unique(),
+            false => by("reference").unique_per_tag(),
         };
         let name = |field| self.key(field).replace('/', "_");
         [(name("reference"), unique), (name("created"), by("created"))]
