@@ -51,7 +51,7 @@ pub(crate) fn checkpoint_delay(excess: f64, bytes: usize) -> Duration {
 /// How long the log delays a batch at this [`Inner::memtable_excess`]. No leader paces its writes for a follower whose
 /// checkpoints lag, so only this bounds that follower's memory.
 pub(crate) fn batch_delay(excess: f64, bytes: usize) -> Duration {
-    let by_size = checkpoint_delay(excess - 0.75, bytes).min(Duration::from_secs(2));
+    let by_size = checkpoint_delay(excess - 0.75, bytes);
     // A batch's size does not bound its effect: a short touch copies its key's inline value into a memtable.
     by_size.max(Duration::from_millis(500).mul_f64((excess / 2.0).clamp(0.0, 1.0).powi(2)))
 }
@@ -221,9 +221,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn log_slows_to_two_megabytes_per_second_before_memtables_take_three_budgets() {
+    fn log_nearly_stops_before_memtables_take_three_budgets() {
         let delays_ms = [0.0, 0.25, 0.5, 0.75].map(|excess| batch_delay(excess, 4 << 20).as_millis());
-        assert_eq!(delays_ms, [0, 134, 1_073, 2_000]);
+        assert_eq!(delays_ms, [0, 134, 1_073, 17_179]);
         assert_eq!(batch_delay(0.5, 1_000).as_millis(), 31, "a small batch waits little");
     }
 }
