@@ -67,7 +67,6 @@ use crate::writes::pipeline::Pipeline;
 use crate::writes::range_delete::RangeDeleter;
 
 mod cluster;
-mod deferral;
 mod emit;
 pub(crate) mod history;
 pub(crate) mod leader_links;

@@ -35,7 +35,6 @@ use krita_proto::sharding::ShardRing;
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime};
 
-use crate::core::deferral::Deferral;
 use crate::core::leader_links::LeaderLinks;
 use crate::core::router::RouterHandle;
 use crate::transaction::claimant::Claiming;
@@ -61,7 +60,6 @@ pub(crate) struct TransactionHost<R: Runtime> {
     stages: Rc<Stages<R>>,
     router: Rc<RouterHandle<R>>,
     links: Rc<LeaderLinks<R>>,
-    deferral: Rc<Deferral<R>>,
 }
 
 impl<R: Runtime> TransactionHost<R> {
@@ -83,7 +81,6 @@ impl<R: Runtime> TransactionHost<R> {
             stages,
             router,
             links,
-            deferral: Deferral::new(handles),
         }
     }
 
@@ -178,26 +175,6 @@ impl<R: Runtime> Host for TransactionHost<R> {
             true => self.leader.propose_batched(shard, request, operations, step, deadline),
             false => self.leader.propose(shard, request, operations, step, deadline),
         }
-    }
-
-    fn propose_deferred(
-        &self,
-        shard: ShardNumber,
-        operations: Vec<command::Operation>,
-        step: Step,
-        deadline: Instant,
-    ) -> Option<Proposal> {
-        if !self.deferral.allows(shard) {
-            return self.propose(shard, ClientRequest::default(), operations, step, deadline);
-        }
-        let stamp = self.leader.stamp();
-        self.deferral.defer(shard, |replica| {
-            replica.proposer().propose_step(stamp, ClientRequest::default(), operations, step, deadline)
-        })
-    }
-
-    fn expedite(&self, shard: ShardNumber) {
-        self.deferral.expedite(shard);
     }
 
     async fn await_proposals(&self, shard: ShardNumber, deadline: Instant) -> Result<(), Failure> {

@@ -379,12 +379,8 @@ impl<R: Runtime> Core<R> {
     }
 
     fn read(&self, replica: &mut Replica<R>, now: Instant, read: PendingRead) {
-        let blocked = replica.blocked().total();
         if let Some(read) = replica.read_at_once(now, read) {
             replica.read(now, read);
-            self.replicas.mark_dirty(replica);
-        } else if replica.blocked().total() != blocked {
-            // The read may wait for a lock whose release was deferred.
             self.replicas.mark_dirty(replica);
         }
     }

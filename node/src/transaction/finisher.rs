@@ -2,7 +2,6 @@
 //!
 //! A decision is queued for each participant, and a task sends that shard's queue once the ready tasks have run.
 //! The transactions that were decided together thus share a task and a request, and a lone one waits for nothing.
-//! No client waits for the finishing entry, so it usually shares the round of the shard's next entry.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -11,6 +10,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::{Either, join_all};
+use krita_node_api::request::ClientRequest;
 use krita_node_api::request::transaction::{DECISIONS_MAX, id_to_wire};
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::{Decision, SHARDS_MAX, Step, TransactionId};
@@ -200,7 +200,7 @@ impl<H: Host> Finisher<H> {
                 (_, false) => Vec::new(),
             };
             let step = Step::Finish { transaction, decision };
-            let proposal = self.host.propose_deferred(shard, operations, step, deadline);
+            let proposal = self.host.propose(shard, ClientRequest::default(), operations, step, deadline);
             proposals.push((transaction, proposal));
         }
         let mut result = Ok(());
@@ -219,7 +219,7 @@ impl<H: Host> Finisher<H> {
         for (shard, transactions) in self.finished.take() {
             for chunk in transactions.chunks(SHARDS_MAX) {
                 let (step, deadline) = (Step::Forget(chunk.to_vec()), self.host.now() + STEP_TIMEOUT);
-                drop(self.host.propose_deferred(shard, Vec::new(), step, deadline));
+                drop(self.host.propose(shard, ClientRequest::default(), Vec::new(), step, deadline));
             }
         }
     }

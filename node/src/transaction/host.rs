@@ -121,20 +121,6 @@ pub(crate) trait Host: Clone + 'static {
         deadline: Instant,
     ) -> Option<Proposal>;
 
-    /// Like [`Self::propose`], but the entry may wait briefly for the shard's next round of replication.
-    fn propose_deferred(
-        &self,
-        shard: ShardNumber,
-        operations: Vec<command::Operation>,
-        step: Step,
-        deadline: Instant,
-    ) -> Option<Proposal> {
-        self.propose(shard, ClientRequest::default(), operations, step, deadline)
-    }
-
-    /// Reports that a request waits for a lock, so that the shard defers no entry for a while.
-    fn expedite(&self, _shard: ShardNumber) {}
-
     /// Waits until everything that has been proposed to the shard is applied.
     async fn await_proposals(&self, shard: ShardNumber, deadline: Instant) -> Result<(), Failure>;
 

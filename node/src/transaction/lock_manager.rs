@@ -191,7 +191,6 @@ impl<H: Host> LockManager<H> {
             let (index, holder, state) = match obstacle {
                 Obstacle::Queue { index } => (index, None, State::Queued),
                 Obstacle::Locks { index, holders } => {
-                    self.host.expedite(shard);
                     let (holder, state) = self.wound_or_wait(shard, priority, &holders);
                     (index, Some(holder), state)
                 }

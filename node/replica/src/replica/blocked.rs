@@ -44,8 +44,6 @@ pub enum Blocked {
 pub struct BlockedRequests {
     requests: Vec<Blocked>,
     is_retry_due: bool,
-    /// How often a request has been blocked.
-    total: u64,
     /// Until then, a write fails instead of being proposed again.
     refuses_writes_until: Instant,
 }
@@ -53,11 +51,6 @@ pub struct BlockedRequests {
 impl BlockedRequests {
     pub fn is_empty(&self) -> bool {
         self.requests.is_empty()
-    }
-
-    /// A number that grows whenever a request is blocked.
-    pub fn total(&self) -> u64 {
-        self.total
     }
 
     /// Whether a lock may have been released since [`Replica::retry_blocked`] was last called.
@@ -87,7 +80,6 @@ impl BlockedRequests {
 
     /// Adds a request, or fails it if too many are blocked.
     pub(super) fn push(&mut self, blocked: Blocked) {
-        self.total += 1;
         if self.requests.len() < BLOCKED_MAX {
             self.requests.push(blocked);
         } else {
