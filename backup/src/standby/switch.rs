@@ -151,7 +151,7 @@ impl Promotion<'_> {
                  --allow-incomplete",
             );
         }
-if !is_whole && !self.allow_incomplete {
+        if !is_whole && !self.allow_incomplete {
             return refused(
                 "cannot promote the standby without its location: the follower has stopped within a batch of \
                  changes, so some writes, idempotency keys or indexes may be missing; to accept that, add \

@@ -95,7 +95,7 @@ pub fn unique_value_of_a_tag_costs_no_entry(seed: u64) {
     cluster.simulation.run_for(15 * SECOND);
     let listed = cluster.rest(TAGGED, "GET /v1/indexes/n", "");
     assert!(listed.contains(r#""fields":["n"],"unique":true,"per_tag":true,"ready":true"#), "{listed}");
-    let put = |key: &str| drop(cluster.rest(TAGGED, &format!("PUT /v1/kv/order/{key}"), r#"{"n":0}"#));
+    let put = |key: &str| drop(cluster.rest(TAGGED, &format!("PUT /v1/json/order/{key}"), r#"{"n":0}"#));
     assert_eq!(requests_of(&cluster, TAGGED, || put("%7Bann%7D/0")), 1);
     for key in ["%7Bann%7D/0", "%7Bbob%7D/0", "untagged/1", "untagged/2"] {
         assert_eq!(entries_of(&cluster, || put(key)), 1, "{key}");

@@ -23,6 +23,7 @@ pub enum Found {
 pub fn corrupt_the_seed(found: Found) {
     scripted::run(3, |cluster| {
         write(cluster, 7);
+        cluster.merge(2, 1);
 
         let (simulation, nodes) = (&cluster.run.simulation, &cluster.run.cluster);
         let host = cluster.run.clients[0];
@@ -56,7 +57,7 @@ pub fn corrupt_the_seed(found: Found) {
         assert_eq!(cluster.run.cluster.in_state(State::Up).len(), 3);
 
         cluster.split(1);
-        assert_eq!(cluster.call(owning_shards).len(), SLICES as usize + 1);
+        assert_eq!(cluster.call(owning_shards).len(), SLICES as usize);
         let snapshot = cluster.call(take_snapshot);
         check(cluster, &[(snapshot, 7)], "the second split");
     });
