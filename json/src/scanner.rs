@@ -210,7 +210,10 @@ mod tests {
 
     #[test]
     fn agrees_with_serde_after_any_edit_of_one_character() {
-        let text = r#" {"a\n": [true, {"b":null,"c":{}}, [], -10.5E+3], "é long name": "\ud800 \\ \/ text", "d":false,"e":"x"} "#;
+        let text = concat!(
+            r#" {"a\n": [true, {"b":null,"c":{}}, [], -10.5E+3], "#,
+            r#""é long name": "\ud800 \\ \/ text", "d":false,"e":"x"} "#
+        );
         for (at, character) in text.char_indices() {
             let (before, after) = (&text[..at], &text[at + character.len_utf8()..]);
             check(before);

@@ -516,6 +516,7 @@ export interface components {
             fields: string[];
             keys_built: number;
             name: string;
+            per_tag?: boolean | null;
             prefix: string | null;
             prefix_base64: string;
             progress_per_mille: number;
@@ -529,6 +530,7 @@ export interface components {
             field?: components["schemas"]["Field"] | null;
             fields?: components["schemas"]["Field"][] | null;
             name: string;
+            per_tag?: boolean | null;
             prefix?: string | null;
             prefix_base64?: string | null;
             unique?: boolean | null;

@@ -111,7 +111,7 @@ export function createIndex(session, done, draft) {
   });
   const uniqueness = checkbox('Unique: no two keys may have the same values in these fields');
   const scope = checkbox('Per tag: compare only keys with the same hash tag');
-function prepare() {
+  function prepare() {
     const name = required(nameField.input, 'a name');
     const prefix = parseKey(range.input.value);
     const list = splitFields(paths.input.value);
