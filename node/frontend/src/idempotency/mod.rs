@@ -70,15 +70,12 @@ pub(super) fn attach_key<R: Runtime>(
     caller: Caller,
     headers: &HeaderMap,
 ) -> Result<Caller, Failure> {
+    let scope = scope_of(headers)?;
     if !headers.contains_key(KEY_HEADER) {
         return Ok(caller);
     }
     let name = gateway.authorizer().name_of(&caller);
-    Ok(caller.with_idempotency(Idempotency::Key(
-        id_of(&name, key_of(headers)?),
-        TokenTag::of(&name),
-        scope_of(headers)?,
-    )))
+    Ok(caller.with_idempotency(Idempotency::Key(id_of(&name, key_of(headers)?), TokenTag::of(&name), scope)))
 }
 
 /// The slices of the cluster from which this one was restored, if they differ from the ring's. A write with an

@@ -257,6 +257,8 @@ fn narrow_scope_keeps_the_receipt_and_needs_no_claim_once_all_leaders_know_it() 
         assert_eq!(put("key").await, 200);
         server.load_newest_metadata();
         assert_eq!([put("key").await, put("token").await, put("keys").await], [200, 200, 400]);
+        let without_key = format!("token: {ADMIN_TOKEN}\r\nkrita-idempotency-scope: keys\r\n");
+        assert!(server.http_with_headers("DELETE /v1/kv/a", &without_key).await.starts_with("HTTP/1.1 400"));
         assert_eq!(
             server.backend.executed(),
             [FrameKind::Batch, FrameKind::Put, FrameKind::Put, FrameKind::Put]
