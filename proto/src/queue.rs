@@ -78,6 +78,26 @@ impl JobIds {
         Self((u128::from(now_ms) << 80) | (u128::from(random) << 16))
     }
 
+    /// Returns ids whose jobs go to a partition of `queue` that `is_near` accepts, given its prefix, if there is one.
+    /// A transaction prefers the shards that it writes anyway, because each other shard costs it two log entries.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn near(self, queue: &str, is_near: impl Fn(&[u8]) -> bool) -> Self {
+        let mut is_far = [false; PARTITIONS as usize];
+        // Only random bits change, so the ids stay unique, and spread evenly over the accepted partitions.
+        for candidate in (0..=u128::from(u8::MAX)).map(|bits| Self(self.0 ^ (bits << 16))) {
+            let partition = partition_of_label(&candidate.clone().next_id()[..ID_PARTITION_DIGITS]);
+            if !is_far[partition as usize] && is_near(&partition_prefix(queue, partition)) {
+                return candidate;
+            }
+            is_far[partition as usize] = true;
+            if !is_far.contains(&false) {
+                break;
+            }
+        }
+        self
+    }
+
     /// Returns the next id.
     pub fn next_id(&mut self) -> String {
         let id = format!("{:032x}", self.0);
@@ -384,8 +404,11 @@ fn partition_of_send(send: &v1::OperationSend) -> Result<u32, QueueError> {
     check_length("a deduplication id", send.deduplication_id.len(), LABEL_BYTES_MAX)?;
     check_delay_or_time(send.delay_ms)?;
     let label = [&send.group, &send.deduplication_id].into_iter().find(|label| !label.is_empty());
-    let text = label.map_or(&send.id[..ID_PARTITION_DIGITS], String::as_str);
-    Ok((XxHash3_64::oneshot(text.as_bytes()) % u64::from(PARTITIONS)) as u32)
+    Ok(partition_of_label(label.map_or(&send.id[..ID_PARTITION_DIGITS], String::as_str)))
+}
+
+fn partition_of_label(label: &str) -> u32 {
+    (XxHash3_64::oneshot(label.as_bytes()) % u64::from(PARTITIONS)) as u32
 }
 
 fn check_nack(nack: &v1::OperationNack) -> Result<(), QueueError> {
@@ -451,6 +474,18 @@ mod tests {
         assert!(of_one_request.is_sorted());
         assert_eq!(count(of_one_request, ""), 1);
         assert!(partition("é".repeat(16), "").is_err());
+    }
+
+    #[test]
+    fn ids_spread_over_the_near_partitions_or_else_over_all() {
+        let chosen = |near: &[u32]| -> BTreeSet<u32> {
+            let is_near = |prefix: &[u8]| near.iter().any(|it| partition_prefix("q", *it) == prefix);
+            let ids = (0..200).map(|random| JobIds::new(1, random << 8).near("q", is_near).next_id());
+            ids.map(|id| partition(id, "").unwrap()).collect()
+        };
+        assert_eq!(chosen(&[5]), [5].into());
+        assert_eq!(chosen(&[0, 3, 7]), [0, 3, 7].into());
+        assert_eq!(chosen(&[]), (0..PARTITIONS).collect());
     }
 
     #[test]

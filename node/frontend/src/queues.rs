@@ -1,7 +1,7 @@
 //! Does for REST and gRPC clients what native clients do themselves: assigns the ids of jobs, divides a bulk update by
 //! partition, and changes a job by its id.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -21,31 +21,45 @@ use crate::gateway::Gateway;
 use crate::{batching, idempotency};
 
 /// Gives an id to each send that has none. The ids of a request that can be retried follow from its identity, so that
-/// every retry is the same transaction.
+/// every retry is the same transaction. Only other requests can prefer their own shards, because the ring may change.
 pub(super) fn assign_ids<R: Runtime>(
     gateway: &Gateway<R>,
     caller: &Caller,
     request_id: Option<&v1::RequestId>,
     operations: &mut [v1::Operation],
 ) {
+    let first_queue = operations.iter().find_map(|operation| match &operation.operation {
+        Some(Kind::Send(send)) if send.id.is_empty() => Some(&send.queue),
+        _ => None,
+    });
+    let Some(queue) = first_queue else { return };
     let derived = |identity: &[u8]| {
         JobIds::new(
             XxHash3_64::oneshot_with_seed(1, identity) >> 16,
             XxHash3_64::oneshot_with_seed(2, identity),
         )
     };
-    let first = || match (caller.idempotency(), request_id) {
+    let near = |ids: JobIds| {
+        let Ok(ring) = gateway.ring() else { return ids };
+        let puts =
+            operations.iter().filter(|it| matches!(it.operation, Some(Kind::Put(_) | Kind::PutExpiring(_))));
+        let shards: BTreeSet<_> = puts.filter_map(|it| Some(ring.shard_of(it.key()?))).collect();
+        if shards.is_empty() {
+            return ids;
+        }
+        ids.near(&String::from_utf8_lossy(queue), |prefix| shards.contains(&ring.shard_of(prefix)))
+    };
+    let mut ids = match (caller.idempotency(), request_id) {
         (Some(Idempotency::Key(id, ..)), _) => derived(&id.0),
         (Some(Idempotency::Claimed(receipt)), _) => derived(&receipt.id.0),
         (None, Some(id)) => derived(&[id.session.to_le_bytes(), id.sequence.to_le_bytes()].concat()),
-        (None, None) => JobIds::new(gateway.management().log_time_ms(), gateway.runtime().random_u64()),
+        (None, None) => near(JobIds::new(gateway.management().log_time_ms(), gateway.runtime().random_u64())),
     };
-    let mut ids = None;
     for operation in operations {
         if let Some(Kind::Send(send)) = &mut operation.operation
             && send.id.is_empty()
         {
-            send.id = ids.get_or_insert_with(first).next_id();
+            send.id = ids.next_id();
         }
     }
 }

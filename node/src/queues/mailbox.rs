@@ -15,6 +15,7 @@ use krita_proto::v1;
 use krita_proto::v1::queue_partition::Action;
 use krita_runtime::{Instant, Notify};
 
+use crate::queues::partition::MOVES_MAX;
 use crate::queues::store::{CACHED_BYTES_MAX, Item, decode_job};
 
 /// The most new jobs of one partition whose keys are in memory, and the most whose values are.
@@ -191,6 +192,8 @@ pub(super) struct NewJobs {
     dropped: usize,
     /// The number of jobs with a delay or a time, including those that did not fit.
     delayed: usize,
+    /// Whether a job has had a deduplication id since there were no jobs.
+    has_deduplication: bool,
     /// During a scan, the keys that were sent since it began. It may find them too.
     sent_in_scan: Option<BTreeSet<Bytes>>,
 }
@@ -229,6 +232,8 @@ impl NewJobs {
     fn insert(&mut self, key: Bytes, version: u64, value: Option<&Bytes>, job: &v1::StoredJob) {
         let (order, is_delayed) = ((commit_version(job, version), key), job.ready_at_ms != 0);
         self.delayed += usize::from(is_delayed);
+        self.has_deduplication =
+            (self.has_deduplication && self.count() > 0) || !job.deduplication_id.is_empty();
         if self.dropped_from.as_ref().is_some_and(|dropped| order >= *dropped) {
             self.dropped += 1;
             return;
@@ -259,6 +264,16 @@ impl NewJobs {
         self.delayed
     }
 
+    /// How long the jobs stay where they were sent, in milliseconds. One that is claimed in that time is moved once
+    /// instead of twice, and the others share a log entry. But the window of a deduplication id starts with the move.
+    pub(super) fn linger_ms(&self) -> u64 {
+        match (self.count() >= MOVES_MAX / 2, self.has_deduplication) {
+            (true, _) => 0,
+            (false, true) => 20,
+            (false, false) => 100,
+        }
+    }
+
     pub(super) fn first_version(&self) -> Option<u64> {
         self.first.keys().next().or(self.dropped_from.as_ref()).map(|(version, _)| *version)
     }
@@ -274,6 +289,19 @@ mod tests {
     use prost::Message as _;
 
     use super::*;
+
+    #[test]
+    fn deduplication_id_shortens_the_wait_until_all_jobs_have_moved() {
+        let mut jobs = NewJobs::default();
+        let send = |jobs: &mut NewJobs, version, id: &str| {
+            let job = v1::StoredJob { deduplication_id: id.to_owned(), ..Default::default() };
+            jobs.insert(Bytes::new(), version, None, &job);
+            jobs.linger_ms()
+        };
+        assert_eq!([send(&mut jobs, 1, ""), send(&mut jobs, 2, "a"), send(&mut jobs, 3, "")], [100, 20, 20]);
+        while jobs.pop().is_some() {}
+        assert_eq!(send(&mut jobs, 4, ""), 100);
+    }
 
     #[test]
     fn job_that_is_sent_during_a_scan_counts_once_even_if_it_does_not_fit() {

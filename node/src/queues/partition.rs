@@ -32,9 +32,6 @@ pub(super) const MOVES_MAX: usize = 256;
 const FRONT_ITEMS: usize = 64;
 pub(super) const PAGE_ITEMS: usize = 512;
 
-/// How long new jobs stay where they were sent. One that is claimed in that time is moved once instead of twice.
-const LINGER_MS: u64 = 20;
-
 /// How long the end of a claim is postponed while a transaction has locked it.
 const LOCKED_PAUSE_MS: u64 = 20;
 
@@ -299,8 +296,8 @@ impl<'a, R: Runtime> Partition<'a, R> {
     }
 
     fn new_jobs_due_ms(&self) -> Option<u64> {
-        let is_many = self.mailbox.new_jobs.borrow().count() >= MOVES_MAX / 2;
-        self.new_since_ms.map(|since_ms| if is_many { 0 } else { since_ms + LINGER_MS })
+        let linger_ms = self.mailbox.new_jobs.borrow().linger_ms();
+        self.new_since_ms.map(|since_ms| if linger_ms == 0 { 0 } else { since_ms + linger_ms })
     }
 
     /// Moves new jobs to their states: all if they are due, and otherwise only until `demand` jobs have arrived. The
