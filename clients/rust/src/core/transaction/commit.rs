@@ -5,6 +5,7 @@ use std::fmt;
 
 use bytes::Bytes;
 use krita_proto::queue::{JOBS_MAX, JobHandle, for_routing};
+use krita_proto::ring::Ring;
 use krita_proto::routing::coordinator_key;
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Wire;
@@ -150,7 +151,7 @@ impl Commit {
 
     /// Builds the request of a commit that holds no locks. Call it once.
     pub fn request(&mut self, hot_keys: &HotKeys) -> Exchange {
-        self.exchange(&Locks::default(), hot_keys)
+        self.exchange(&Locks::default(), hot_keys, None)
     }
 
     /// Interprets the response, and records the keys that it reports as contended.
@@ -169,12 +170,13 @@ impl Commit {
 
     /// Builds the request, and prefers the shard of the most contended key as the coordinator. The coordinator applies
     /// its own writes without locking them, and earlier than the other shards.
-    pub(super) fn exchange(&mut self, locks: &Locks, hot_keys: &HotKeys) -> Exchange {
+    pub(super) fn exchange(&mut self, locks: &Locks, hot_keys: &HotKeys, ring: Option<&Ring>) -> Exchange {
         let routed = for_routing(&self.operations).expect("the operations on jobs are valid");
         let locked = self.written_keys().filter(|key| locks.is_exclusive(key));
         let coordinator = locked
             .max_by_key(|key| (locks.waited_for(key), hot_keys.recency(key)))
             .or_else(|| hot_keys.most_recently_contended(self.written_keys()))
+            .or_else(|| increment_beside_put(&self.operations, ring?))
             .or_else(|| coordinator_key(&routed))
             .expect("the request is built once, and has an operation")
             .clone();
@@ -222,6 +224,19 @@ impl Commit {
         self.operations.push(v1::Operation { operation: Some(operation) });
         self.subjects.push(subject);
     }
+}
+
+/// Returns the key of an increment on the shard of the first put, if there is one. Any increment is as likely to be
+/// contended as the first, but a participant would have to lock the put, and to log its value twice.
+fn increment_beside_put<'a>(operations: &'a [v1::Operation], ring: &Ring) -> Option<&'a Bytes> {
+    let is_put = |it: &&v1::Operation| matches!(it.operation, Some(Wire::Put(_) | Wire::PutExpiring(_)));
+    let shard = ring.shard_of(operations.iter().find(is_put)?.key()?);
+    operations.iter().find_map(|operation| match &operation.operation {
+        Some(Wire::Add(v1::OperationAdd { key, delta: 1.., at_least: None, at_most: None, .. })) => {
+            (ring.shard_of(key) == shard).then_some(key)
+        }
+        _ => None,
+    })
 }
 
 /// Encodes a write that requires its key to have `version`, if given.

@@ -389,7 +389,7 @@ impl Transaction {
         };
         match self.fence.commit(&self.attempt, writes, self.attempt.jobs().to_vec()) {
             Ok(mut commit) => {
-                let exchange = commit.exchange(&self.locks, context.hot_keys);
+                let exchange = commit.exchange(&self.locks, context.hot_keys, context.ring);
                 self.send(exchange, Phase::Committing(commit), context.now)
             }
             Err(error) => self.validate(Err(error), context),
@@ -488,7 +488,7 @@ impl Transaction {
     fn send_validation(&mut self, result: Result<()>, context: &mut Context<'_>) -> Step {
         match self.fence.commit(&self.attempt, Vec::new(), Vec::new()) {
             Ok(mut commit) => {
-                let exchange = commit.exchange(&self.locks, context.hot_keys);
+                let exchange = commit.exchange(&self.locks, context.hot_keys, context.ring);
                 self.send(exchange, Phase::Validating(commit, result), context.now)
             }
             Err(error) => self.done(Err(error)),

@@ -472,6 +472,20 @@ fn shard_of_a_contended_key_becomes_the_coordinator() {
 }
 
 #[test]
+fn increment_on_the_shard_of_a_put_becomes_the_coordinator() {
+    let mut orders = (0..).map(|number| Bytes::from(format!("order{number}")));
+    let order = orders.find(|key| slice_of(key, 64) == slice_of(b"shop", 64)).unwrap();
+    for (delta, coordinator) in [(5, &b"shop"[..]), (-5, b"fee")] {
+        let mut driver = Driver { ring: Ring::plain(64), ..Driver::new() };
+        driver.attempt().add(&Add::new("fee", 1));
+        driver.attempt().add(&Add::new("shop", delta));
+        driver.attempt().put(order.clone(), "1".into(), Condition::None);
+        driver.returns();
+        assert_eq!(driver.request().0, slice_of(coordinator, 64));
+    }
+}
+
+#[test]
 fn add_to_a_key_that_is_read_becomes_a_put() {
     let mut driver = Driver::new();
     driver.attempt().add(&Add::new("n", 2));
