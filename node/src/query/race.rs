@@ -60,6 +60,8 @@ pub(super) struct Race<'a> {
     sortables: Vec<Sortable<'a>>,
     /// Whether the client has named the only sortable index.
     must_sort: bool,
+    /// Whether the most selective index streams cheaply. Nothing is then sorted until a stream has wasted work.
+    prefers_stream: bool,
     budget: v1::SortBudget,
 }
 
@@ -107,6 +109,13 @@ impl Runner<'_> {
     }
 }
 
+/// Whether an index is read for fixed values, and restricts every field that another one does.
+fn is_most_selective(read: &IndexRead, indexes: &[ReadyIndex<'_>]) -> bool {
+    let restricted = || read.fields.paths().iter().take(read.access.restricted);
+    let mut all = indexes.iter().flat_map(|it| it.read.fields.paths().iter().take(it.read.access.restricted));
+    read.access.fixed > 0 && all.all(|path| restricted().any(|own| own == path))
+}
+
 impl<'a> Race<'a> {
     /// `indexes` has the most promising index first. With `order_by`, one of them must follow the order.
     pub(super) fn new(
@@ -121,6 +130,7 @@ impl<'a> Race<'a> {
         let runner = |stream, index| Runner { stream, index, is_narrower: false, tally: Tally::default() };
         let (order_by, direction) = (query.order_by.as_ref(), query.direction);
         let (mut runners, mut sortables) = (Vec::new(), Vec::new());
+        let mut prefers_stream = None;
         for &ReadyIndex { read, ref prefix, is_named } in if follows_named { &indexes[..1] } else { indexes }
         {
             let follows = read.follows_order(terms);
@@ -129,6 +139,7 @@ impl<'a> Race<'a> {
             }
             let is_awkward = read.access.order == RangeOrder::FieldThenOthers
                 || read.access.ranges.len() > MERGED_RANGES_MAX;
+            prefers_stream.get_or_insert_with(|| follows && !is_awkward && is_most_selective(read, indexes));
             if (!follows || is_awkward) && (is_named || named.is_none()) && !follows_named {
                 sortables.push(Sortable::of_index(read, prefix, keys));
             }
@@ -145,7 +156,8 @@ impl<'a> Race<'a> {
             let is_narrower = runners[number + 1..].iter().any(|later| runners[number].is_within(later));
             runners[number].is_narrower = is_narrower;
         }
-        Self { runners, sortables, must_sort: named.is_some() && !follows_named, budget }
+        let (must_sort, prefers_stream) = (named.is_some() && !follows_named, prefers_stream == Some(true));
+        Self { runners, sortables, must_sort, prefers_stream, budget }
     }
 
     /// Chooses the runner for the next turn. Returns its number, and the most keys that it may examine.
@@ -187,7 +199,10 @@ impl<'a> Race<'a> {
         wanted: usize,
     ) -> Option<SortAttempt<'_, 'a>> {
         let v1::SortBudget { credit, threshold } = self.budget;
-        if self.sortables.is_empty() || threshold == NEVER || credit < threshold {
+        if self.sortables.is_empty()
+            || threshold == NEVER
+            || credit < threshold.max(self.prefers_stream.into())
+        {
             return None;
         }
         let credit = if self.must_sort { SORTED_MAX } else { credit.min(SORTED_MAX as u64) as usize };

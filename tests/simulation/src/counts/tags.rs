@@ -7,7 +7,7 @@ use krita_proto::v1;
 use kritaclient::core::message::{Request, Response};
 
 use super::cluster::{Cluster, connect};
-use super::operations::{check_out, entries_of, put_all, requests_of};
+use super::operations::{check_out, entries_of, put_all, put_operation, requests_of};
 use super::{Size, TAGGED};
 
 /// [`TAGGED`] as a parameter of a URL.
@@ -87,6 +87,23 @@ pub fn query_inside_a_tag_examines_only_its_entries(seed: u64) {
     assert_eq!(query(TAGGED, r#""order_by":"total""#), (all, 20));
 }
 
+/// An index that supplies both the filter and the order is read alone, even if sorting another looks as cheap.
+pub fn last_orders_are_examined_once(seed: u64) {
+    let cluster = Cluster::form(seed, Size { nodes: 3, cores: 1 }).0;
+    for field in ["reference", "created"] {
+        let index = format!(r#"{{"name":"{field}","prefix":"order/","fields":["user","{field}"]}}"#);
+        cluster.rest(TAGGED, "POST /v1/indexes", &index);
+    }
+    cluster.simulation.run_for(15 * SECOND);
+    for order in 0..20 {
+        let value = format!(r#"{{"user":1,"reference":{},"created":{order}}}"#, 99 - order);
+        cluster.rest(TAGGED, &format!("PUT /v1/json/order/%7Bann%7D/1/{order}"), &value);
+    }
+    let query =
+        r#"{"prefix":"order/{ann}/1/","where":"user = 1","order_by":"created","reverse":true,"limit":20}"#;
+    assert_eq!(number(&cluster.rest(TAGGED, "POST /v1/query", query), "examined"), 20);
+}
+
 /// An index that is unique per tag adds no entry and no request to a write, whichever shard coordinates it.
 pub fn unique_value_of_a_tag_costs_no_entry(seed: u64) {
     let cluster = Cluster::form(seed, Size { nodes: 3, cores: 1 }).0;
@@ -113,6 +130,19 @@ pub fn unique_value_of_a_tag_costs_no_entry(seed: u64) {
             })
         };
         assert_eq!([entries("order"), entries("order")], [entries("plain"); 2], "an insert, and an update");
+    }
+}
+
+/// A put and a job commit in one entry. The queue takes another to make the job ready.
+pub fn job_commits_in_the_entry_of_its_transaction(seed: u64) {
+    let cluster = Cluster::form(seed, Size { nodes: 3, cores: 1 }).0;
+    for order in 0..10 {
+        let (put, send) = (put_operation(&format!("{{{order}}}")), r#"{"send":{"queue":"emails","json":1}}"#);
+        let batch = format!(r#"{{"atomic":true,"operations":[{put},{send}]}}"#);
+        let check_out = || drop(cluster.rest(TAGGED, "POST /v1/batch", &batch));
+        // The first job of a partition also registers it.
+        entries_of(&cluster, || (0..20).for_each(|_| check_out()));
+        assert_eq!(entries_of(&cluster, check_out), 2, "order {order}");
     }
 }
 

@@ -108,6 +108,16 @@ fn idempotency_key_in_the_narrow_scope_takes_one_entry() {
 }
 
 #[test]
+fn job_commits_in_the_entry_of_its_transaction() {
+    scale::logged(|| counts::tags::job_commits_in_the_entry_of_its_transaction(1));
+}
+
+#[test]
+fn last_orders_are_examined_once() {
+    scale::logged(|| counts::tags::last_orders_are_examined_once(1));
+}
+
+#[test]
 fn unique_value_of_a_tag_costs_no_entry() {
     scale::logged(|| counts::tags::unique_value_of_a_tag_costs_no_entry(1));
 }
