@@ -1,4 +1,4 @@
-//! The shop on Krita. A user's account number is the hash tag of that user's balance and orders.
+//! The shop on Krita. A user's balance and orders share a hash tag with the user's stripe of the fee account.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use kritaclient::{
     Queue, ReceiveOptions, Receiver, ScanOptions, TokenPermissions, v1,
 };
 
-use super::order::{OPENING_BALANCE, Order};
+use super::order::{FIRST_USER, OPENING_BALANCE, Order, fee_stripe};
 use super::{Audit, LISTED_ORDERS, Outcome, Result, Role, Shop};
 
 /// Outlasts any run: the TTL of orders and tokens, and the limit for building an index.
@@ -90,11 +90,12 @@ impl KritaShop {
     }
 
     fn balance_key(&self, account: u64) -> Bytes {
-        format!("{}balance/{{{account:07}}}", self.prefix).into()
+        let tag = if account < FIRST_USER { account } else { fee_stripe(account) };
+        format!("{}balance/{account:07}/{{{tag}}}", self.prefix).into()
     }
 
     fn orders_of(&self, user: u64) -> String {
-        format!("{}order/{{{user:07}}}/", self.prefix)
+        format!("{}order/{{{}}}/{user:07}/", self.prefix, fee_stripe(user))
     }
 
     fn pair(&self, order: &Order) -> (Bytes, Bytes) {
@@ -143,11 +144,11 @@ impl Shop for KritaShop {
                 true => transaction.put_expiring_if(key, value, DAY, Condition::IfVersion(0)),
                 false => transaction.put_if(key, value, Condition::IfVersion(0)),
             }
-            session.queue.within(transaction).send(NewJob::new(order.id.to_string()));
             for (account, change) in order.postings() {
                 let add = Add::new(self.balance_key(account), change);
                 transaction.add_with(if change < 0 { add.at_least(0) } else { add });
             }
+            session.queue.within(transaction).send(NewJob::new(order.id.to_string()));
             Ok(())
         });
         match committed.await {

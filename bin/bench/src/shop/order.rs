@@ -35,7 +35,7 @@ impl Order {
 
     /// The accounts of the payer, the fee and the merchant, each with its change. The hottest is the last.
     pub(crate) fn postings(&self) -> [(u64, i64); 3] {
-        let (stripe, fee) = (MERCHANTS + self.user % FEE_STRIPES, self.cents / 50);
+        let (stripe, fee) = (fee_stripe(self.user), self.cents / 50);
         [(self.user, -self.cents), (stripe, fee), (self.merchant, self.cents - fee)]
     }
 
@@ -55,6 +55,11 @@ impl Order {
         ];
         format!(r#"{:.<width$}"}}}}"#, fields.concat(), width = ORDER_BYTES - 3)
     }
+}
+
+/// The account that receives a user's fees.
+pub(super) fn fee_stripe(user: u64) -> u64 {
+    MERCHANTS + user % FEE_STRIPES
 }
 
 pub(super) fn reference(id: u64) -> String {
