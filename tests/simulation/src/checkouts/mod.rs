@@ -29,7 +29,12 @@ pub fn run(seed: u64, shown: bool) -> Result<Counts, String> {
     let (event_log, resharder) =
         (EventLog::default(), Rc::new(Resharder::draw(seed).up_to(2 * SHARDS as usize)));
     let outcome = trace::listen(&event_log, shown, || {
-        let harness = Harness::with_plan(seed, event_log.clone(), |plan| Plan { shards: SHARDS, ..plan });
+        // So many shards make each second expensive, so most seeds are short.
+        let adjust: fn(Plan) -> Plan = match seed % 20 {
+            0 => |plan| Plan { shards: SHARDS, ..plan },
+            _ => |plan| Plan { shards: SHARDS, load: plan.load / 4, ..plan },
+        };
+        let harness = Harness::with_plan(seed, event_log.clone(), adjust);
         let mut harness = harness.resharded_by(resharder.clone());
         if run_phases(&mut harness, &Rc::default()).is_continue() {
             harness.check_cluster();
