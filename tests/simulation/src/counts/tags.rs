@@ -104,6 +104,27 @@ pub fn last_orders_are_examined_once(seed: u64) {
     assert_eq!(number(&cluster.rest(TAGGED, "POST /v1/query", query), "examined"), 20);
 }
 
+/// Runs two stages for a profiler: checkouts with a unique order and a job, and as many queries of the last 20 orders.
+pub fn check_out_and_list(calls: u32) {
+    let cluster = Cluster::form(1, Size { nodes: 3, cores: 1 }).0;
+    let post = |path: &str, body: &str| cluster.rest(TAGGED, &format!("POST /v1/{path}"), body);
+    post("indexes", r#"{"name":"n","prefix":"order/","fields":["n"],"unique":true,"per_tag":true}"#);
+    cluster.simulation.run_for(15 * SECOND);
+    let stage = |call: &dyn Fn(u32)| {
+        crate::cost::begin_or_end();
+        (0..calls).for_each(call);
+        crate::cost::begin_or_end();
+        cluster.simulation.run_for(SECOND);
+    };
+    stage(&|order| {
+        let put = format!(r#"{{"put":{{"key":"{TAGGED}{order}","value":"{{\"n\":{order}}}"}}}}"#);
+        let rest = r#"{"add":{"key":"{ann}","delta":1}},{"send":{"queue":"emails","json":1}}"#;
+        post("batch", &format!(r#"{{"atomic":true,"operations":[{put},{rest}]}}"#));
+    });
+    let query = format!(r#"{{"prefix":"{TAGGED}","order_by":"n","reverse":true,"limit":20}}"#);
+    stage(&|_| assert_eq!(post("query", &query).matches(r#""key":"#).count(), 20));
+}
+
 /// An index that is unique per tag adds no entry and no request to a write, whichever shard coordinates it.
 pub fn unique_value_of_a_tag_costs_no_entry(seed: u64) {
     let cluster = Cluster::form(seed, Size { nodes: 3, cores: 1 }).0;

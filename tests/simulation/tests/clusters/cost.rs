@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::process::Command;
 
-use krita_simulation::{cost, cost_counts};
+use krita_simulation::{cost, cost_counts, counts};
 use krita_tests::callgrind;
 use krita_tests::process::run;
 use krita_tests::stage::{Stage, Work};
@@ -181,6 +181,30 @@ fn instructions_and_allocations_per_request_stay_within_bounds() {
         return println!("SKIP: {exceeded:?} exceed bounds that were measured with {MEASURED_WITH:?}");
     }
     assert!(exceeded.is_empty(), "out of bounds: {exceeded:?}");
+}
+
+const CHECKOUTS: u32 = 40;
+
+/// The workload that the next test measures. On its own, it checks only that the requests succeed.
+#[test]
+fn a_simulated_cluster_checks_out_and_lists() {
+    counts::tags::check_out_and_list(CHECKOUTS);
+}
+
+/// Measured over REST with one client: 684,513 and 642,331 instructions. The bounds have 10 % of headroom.
+#[test]
+fn checkout_and_small_query_stay_within_their_instructions() {
+    let work = "cost::a_simulated_cluster_checks_out_and_lists";
+    let Some(stages) = callgrind::count(work, "cost::begin_or_end") else {
+        return println!("SKIP: valgrind is not installed: Debian's package valgrind has it");
+    };
+    let each: Vec<u64> = stages.iter().map(|stage| stage.instructions / u64::from(CHECKOUTS)).collect();
+    println!("instructions per checkout and per query: {each:?}");
+    let is_within = matches!(each[..], [1..=755_000, 1..=710_000]);
+    if !is_within && !is_measured_toolchain() {
+        return println!("SKIP: {each:?} exceed bounds that were measured with {MEASURED_WITH:?}");
+    }
+    assert!(is_within, "out of bounds: {each:?}");
 }
 
 #[allow(clippy::disallowed_methods, reason = "it runs the compiler")]
