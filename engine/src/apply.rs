@@ -4,7 +4,6 @@
 //! that state in memory, so the caller checks for it, prefetches what is missing, and checks again.
 
 use bytes::Bytes;
-use krita_runtime::Runtime;
 
 use crate::error::ReadError;
 use crate::format::{COMPRESSED_VERSION, SPACES_VERSION, VALUES_VERSION};
@@ -19,7 +18,7 @@ use crate::types::{
     Slot, SlotContent, Space, StateNow, VALUE_CHECKSUM_BYTES,
 };
 
-impl<R: Runtime> Store<R> {
+impl Store {
     /// Applies the changes of entry `index`, which must be durable locally and follow the last applied entry. Call it
     /// also for an entry without changes. The changes stay in memory until the next checkpoint.
     ///
@@ -87,7 +86,7 @@ impl<R: Runtime> Store<R> {
         shard: ShardId,
         keys: Vec<Bytes>,
         keep: fn(Slot) -> T,
-        remember: fn(&mut ShardIndex<R>, Prefetched<T>) -> bool,
+        remember: fn(&mut ShardIndex, Prefetched<T>) -> bool,
     ) -> Result<(), ReadError> {
         loop {
             let prefetched =
@@ -102,15 +101,10 @@ impl<R: Runtime> Store<R> {
     }
 }
 
-impl<R: Runtime> Inner<R> {
+impl Inner {
     /// Advances the shard's applied index, and calls `apply` with the location of the entry's payload.
     #[inline]
-    pub(crate) fn apply_entry(
-        &self,
-        shard: ShardId,
-        index: Index,
-        apply: impl FnOnce(&mut Shard<R>, &Extents),
-    ) {
+    pub(crate) fn apply_entry(&self, shard: ShardId, index: Index, apply: impl FnOnce(&mut Shard, &Extents)) {
         let mut shards = self.shards.borrow_mut();
         let shard = shards.get_mut(&shard).expect("entries are applied to shards of this log");
         assert_eq!(index, shard.applied.next(), "entries are applied one by one, in order");
@@ -121,13 +115,7 @@ impl<R: Runtime> Inner<R> {
     }
 
     #[inline]
-    pub(crate) fn apply_change(
-        &self,
-        shard: &mut Shard<R>,
-        payload: &Extents,
-        version: Index,
-        change: Change,
-    ) {
+    pub(crate) fn apply_change(&self, shard: &mut Shard, payload: &Extents, version: Index, change: Change) {
         match change {
             Change::Put { key, payload_offset, payload_length, checksum, value, should_cache, deadline } => {
                 assert!(key.len() <= KEY_BYTES_MAX && payload_length >= VALUE_CHECKSUM_BYTES);
@@ -182,7 +170,7 @@ impl<R: Runtime> Inner<R> {
     }
 
     #[cold]
-    fn delete_where(&self, shard: &mut Shard<R>, space: Space, predicate: Bytes) {
+    fn delete_where(&self, shard: &mut Shard, space: Space, predicate: Bytes) {
         assert!(!space.is_queue(), "the runs of a queue are never merged into one");
         let predicates = Predicates::decode([predicate], self.options.decode_predicate);
         if let Some(index) = shard.index_mut(space) {
@@ -197,7 +185,7 @@ impl<R: Runtime> Inner<R> {
         }
     }
 
-    fn use_space<'a>(&self, shard: &'a mut Shard<R>, space: Space) -> &'a mut KeySpace<R> {
+    fn use_space<'a>(&self, shard: &'a mut Shard, space: Space) -> &'a mut KeySpace {
         self.need_format(SPACES_VERSION);
         shard.spaces.get_or_create(&self.runtime, space)
     }

@@ -6,8 +6,6 @@
 
 use std::cmp::Reverse;
 
-use krita_runtime::Runtime;
-
 use crate::shard::Shard;
 use crate::store::Store;
 use crate::types::ShardId;
@@ -21,7 +19,7 @@ const SHUTDOWN_WORK_MAX: u64 = 10_000;
 /// Reading this many bytes of entries counts as one unit of work at shutdown.
 const BYTES_PER_WORK: u64 = 1 << 10;
 
-impl<R: Runtime> Shard<R> {
+impl Shard {
     /// How many entries were applied since the last checkpoint.
     pub(crate) fn entries_to_replay(&self) -> u64 {
         self.applied.0 - self.checkpoint.applied.0
@@ -43,7 +41,7 @@ impl<R: Runtime> Shard<R> {
     }
 }
 
-impl<R: Runtime> Store<R> {
+impl Store {
     /// The shards to checkpoint before a clean shutdown, so that the next start has almost nothing to replay. The shard
     /// with the most work comes first, since the caller may run out of time. Empty if replay is short already.
     pub fn checkpoints_before_shutdown(&self) -> Vec<ShardId> {
@@ -72,8 +70,7 @@ impl<R: Runtime> Store<R> {
 
     /// Whether a checkpoint of the shard would record anything new.
     pub fn has_changed_since_checkpoint(&self, shard: ShardId) -> bool {
-        let has_changed =
-            |shard: &Shard<R>| shard.can_checkpoint() || shard.index.memtable_counts().items > 0;
+        let has_changed = |shard: &Shard| shard.can_checkpoint() || shard.index.memtable_counts().items > 0;
         self.inner.shards.borrow().get(&shard).is_some_and(has_changed)
     }
 }

@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use krita_runtime::{Instant, Runtime};
+use krita_runtime::Instant;
 
 use crate::derived::{CLEANED, Derivation};
 use crate::index::ShardIndex;
@@ -66,7 +66,7 @@ impl BulkDelete {
     }
 }
 
-impl<R: Runtime> Shard<R> {
+impl Shard {
     /// Whether the shard's merges wait for a bulk delete.
     pub(crate) fn is_shrinking(&self, now: Instant) -> bool {
         self.bulk_delete.pause(now).is_some_and(|pause| pause < END_PAUSE) || self.has_finished_shrinking(now)
@@ -81,11 +81,11 @@ impl<R: Runtime> Shard<R> {
 }
 
 /// Whether the merges of a shrinking shard's key space can wait without slowing down its readers.
-pub(crate) fn can_wait<R: Runtime>(index: &ShardIndex<R>) -> bool {
+pub(crate) fn can_wait(index: &ShardIndex) -> bool {
     index.runs().len() <= RUNS_MAX && !index.is_merge_paid_for()
 }
 
-impl<R: Runtime> Store<R> {
+impl Store {
     /// Like [`Store::apply_versioned`], but cheaper in the end if the entry has many deletes. `derivation` is what a
     /// checkpoint after this entry would get. The derived entries of a put must follow any delete of its key.
     pub fn apply_deletes(
@@ -109,11 +109,11 @@ impl<R: Runtime> Store<R> {
     }
 }
 
-impl<R: Runtime> Inner<R> {
+impl Inner {
     /// Deletes a key, and its derived entries if its value is at hand. Returns the work that those took.
     fn delete(
         &self,
-        shard: &mut Shard<R>,
+        shard: &mut Shard,
         key: &[u8],
         version: Index,
         derivation: Option<&dyn Derivation>,

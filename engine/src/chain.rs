@@ -15,7 +15,7 @@ use std::ops::Bound;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use krita_runtime::{File, Runtime};
+use krita_runtime::Runtime;
 
 use crate::batch::{self, BATCH_HEADER_BYTES, CheckedHeader};
 use crate::error::{Corruption, OpenError, is_unreadable};
@@ -47,8 +47,8 @@ pub(crate) struct Chain {
 }
 
 /// A segment file and the segment that it holds.
-pub(crate) struct UsedSegment<R: Runtime> {
-    pub(crate) file: SegmentFile<R>,
+pub(crate) struct UsedSegment {
+    pub(crate) file: SegmentFile,
     /// `None` if the header is invalid. The segment ID then comes from the batch headers.
     pub(crate) header: Option<SegmentHeader>,
     /// The file's length in bytes.
@@ -86,8 +86,8 @@ pub(crate) struct End {
 }
 
 /// Walks over the segments of one log.
-pub(crate) struct Walker<'a, R: Runtime> {
-    pub(crate) runtime: &'a R,
+pub(crate) struct Walker<'a> {
+    pub(crate) runtime: &'a Runtime,
     pub(crate) directory: &'a Path,
     pub(crate) log: LogId,
     pub(crate) nonce: u64,
@@ -106,15 +106,15 @@ struct Later {
 }
 
 /// A read buffer over a segment.
-struct Window<R: Runtime> {
-    file: SegmentFile<R>,
+struct Window {
+    file: SegmentFile,
     path: PathBuf,
     bytes: Bytes,
     start: usize,
     unreadable_is_corrupt: bool,
 }
 
-impl<R: Runtime> Window<R> {
+impl Window {
     /// Returns `length` bytes at `offset`, or fewer at the end of the file. With `unreadable_is_corrupt`, unreadable
     /// blocks are returned as zeros.
     async fn get(&mut self, offset: usize, length: usize) -> Result<Bytes, OpenError> {
@@ -150,12 +150,12 @@ impl<R: Runtime> Window<R> {
     }
 }
 
-impl<R: Runtime> Walker<'_, R> {
+impl Walker<'_> {
     pub(crate) fn path(&self, number: u32) -> PathBuf {
-        Segments::<R>::path(self.directory, number)
+        Segments::path(self.directory, number)
     }
 
-    fn window(&self, file: &SegmentFile<R>) -> Window<R> {
+    fn window(&self, file: &SegmentFile) -> Window {
         Window {
             file: file.clone(),
             path: self.path(file.number),
@@ -168,7 +168,7 @@ impl<R: Runtime> Walker<'_, R> {
     /// Walks from the first segment that is needed to the end of the log.
     pub(crate) async fn walk(
         &self,
-        segments: &BTreeMap<SegmentId, UsedSegment<R>>,
+        segments: &BTreeMap<SegmentId, UsedSegment>,
         expected: Expected,
         visit: &mut dyn FnMut(WalkItem<'_>),
     ) -> Result<End, OpenError> {
@@ -215,7 +215,7 @@ impl<R: Runtime> Walker<'_, R> {
     /// Describes corruption at `offset` in a segment, or in the log's directory if `segment` is `None`.
     fn damaged(
         &self,
-        segment: Option<&UsedSegment<R>>,
+        segment: Option<&UsedSegment>,
         offset: u32,
         what: String,
         sequences: (u64, u64),
@@ -229,7 +229,7 @@ impl<R: Runtime> Walker<'_, R> {
         &self,
         chain: Option<Chain>,
         id: SegmentId,
-        segment: &UsedSegment<R>,
+        segment: &UsedSegment,
         oldest: SegmentId,
         visit: &mut dyn FnMut(WalkItem<'_>),
     ) -> Option<Chain> {
@@ -258,7 +258,7 @@ impl<R: Runtime> Walker<'_, R> {
     /// segment is complete. Returns the highest sequence number in any valid batch header after the end of the chain.
     async fn walk_segment(
         &self,
-        file: &SegmentFile<R>,
+        file: &SegmentFile,
         chain: &mut Chain,
         after: Option<SegmentHeader>,
         visit: &mut dyn FnMut(WalkItem<'_>),
@@ -304,7 +304,7 @@ impl<R: Runtime> Walker<'_, R> {
     /// The next batch of the chain, if it exists and is intact.
     async fn next_batch(
         &self,
-        window: &mut Window<R>,
+        window: &mut Window,
         chain: &Chain,
     ) -> Result<Option<(CheckedHeader, Bytes)>, OpenError> {
         let batch = self.intact_batch(window, chain.segment, chain.offset).await?;
@@ -316,7 +316,7 @@ impl<R: Runtime> Walker<'_, R> {
     /// The batch at `offset` in `segment`, if it exists and is intact.
     async fn intact_batch(
         &self,
-        window: &mut Window<R>,
+        window: &mut Window,
         segment: SegmentId,
         offset: u32,
     ) -> Result<Option<(CheckedHeader, Bytes)>, OpenError> {
@@ -366,7 +366,7 @@ impl<R: Runtime> Walker<'_, R> {
     }
 
     /// Searches the rest of the segment for batches after the end of the chain.
-    async fn later(&self, window: &mut Window<R>, chain: &Chain) -> Result<Later, OpenError> {
+    async fn later(&self, window: &mut Window, chain: &Chain) -> Result<Later, OpenError> {
         let mut later = Later::default();
         for offset in (chain.offset..self.segment_bytes).step_by(BLOCK as usize) {
             let head = window.get(offset as usize, BATCH_HEADER_BYTES).await?;
@@ -390,7 +390,7 @@ impl<R: Runtime> Walker<'_, R> {
     /// the header, if the first batch is intact.
     pub(crate) async fn identify(
         &self,
-        file: &SegmentFile<R>,
+        file: &SegmentFile,
     ) -> Result<Option<(SegmentId, Option<SegmentHeader>)>, OpenError> {
         let mut window = self.window(file);
         let mut newest: Option<SegmentId> = None;

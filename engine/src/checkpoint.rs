@@ -8,7 +8,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use krita_runtime::{ByteReader, File, OpenOptions, Runtime};
+use krita_runtime::{ByteReader, OpenOptions, Runtime};
 
 use crate::error::{Corruption, ReadError};
 use crate::format::{
@@ -81,8 +81,8 @@ fn put_block(out: &mut Vec<u8>, identity: &CheckpointIdentity, kind: BlockKind, 
 }
 
 /// Writes a checkpoint file; durable on return, including its name.
-pub(crate) async fn write<R: Runtime>(
-    runtime: &R,
+pub(crate) async fn write(
+    runtime: &Runtime,
     directory: &Path,
     identity: CheckpointIdentity,
     meta: &CheckpointMeta,
@@ -115,8 +115,8 @@ pub(crate) async fn write<R: Runtime>(
 }
 
 /// Reads a checkpoint file. Fails unless it is complete and matches the manifest's record.
-pub(crate) async fn read<R: Runtime>(
-    runtime: &R,
+pub(crate) async fn read(
+    runtime: &Runtime,
     directory: &Path,
     identity: CheckpointIdentity,
     record: MetaFileRecord,

@@ -16,7 +16,6 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt as _};
-use krita_runtime::Runtime;
 
 use crate::error::ReadError;
 use crate::format::checksum;
@@ -57,7 +56,7 @@ pub trait Derivation {
     fn key_of<'a>(&self, entry: &'a [u8]) -> Option<&'a [u8]>;
 }
 
-impl<R: Runtime> Store<R> {
+impl Store {
     /// Reports that a derived entry led a reader to `key` in vain. If the key has changed since the last checkpoint,
     /// the entry may be stale, and the next checkpoint is due sooner.
     pub fn record_stale_lookup(&self, shard: ShardId, key: &[u8]) {
@@ -68,13 +67,13 @@ impl<R: Runtime> Store<R> {
 }
 
 /// Finds the stale entries of one checkpoint.
-pub(crate) struct Cleaner<R: Runtime> {
-    inner: Rc<Inner<R>>,
+pub(crate) struct Cleaner {
+    inner: Rc<Inner>,
     shard: ShardId,
     derivation: Rc<dyn Derivation>,
     /// The checkpoint's state. The view also keeps the previous values that are in the log.
-    data: IndexView<R>,
-    entries: IndexView<R>,
+    data: IndexView,
+    entries: IndexView,
     /// The inserted entries that have yet to be checked, by key.
     inserted: RefCell<BTreeMap<Bytes, Vec<Bytes>>>,
     /// The changed keys whose previous value is unreadable.
@@ -86,12 +85,12 @@ pub(crate) struct Cleaner<R: Runtime> {
     work: Cell<u64>,
 }
 
-impl<R: Runtime> Cleaner<R> {
+impl Cleaner {
     /// Captures the state of a shard whose memtables were just frozen. `None` if the space is not in use.
     pub(crate) fn new(
-        inner: &Rc<Inner<R>>,
+        inner: &Rc<Inner>,
         shard: ShardId,
-        state: &mut Shard<R>,
+        state: &mut Shard,
         derivation: Rc<dyn Derivation>,
     ) -> Option<Self> {
         let index = state.index_mut(derivation.space())?;
@@ -153,7 +152,7 @@ impl<R: Runtime> Cleaner<R> {
     }
 
     /// The next keys to check; empty at the end.
-    async fn next_keys(&self, changed: &mut MergeCursor<R>) -> Vec<Bytes> {
+    async fn next_keys(&self, changed: &mut MergeCursor) -> Vec<Bytes> {
         let mut keys = Vec::new();
         while keys.len() < BATCH_KEYS
             && let Some((key, _)) = changed.next().await.expect("memtables need no I/O")

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use krita_runtime::{Runtime, TaskClass};
+use krita_runtime::TaskClass;
 
 use crate::error::{Corruption, LogError};
 use crate::inner::Inner;
@@ -28,7 +28,7 @@ pub(crate) enum Discard {
     Done,
 }
 
-impl<R: Runtime> Store<R> {
+impl Store {
     /// Deletes a shard's keys and entries, and marks it as suspect for `reason`. Atomic, and durable on return. It
     /// writes only to the manifest. From the call on, the caller must apply nothing until it has installed a snapshot.
     ///
@@ -57,11 +57,7 @@ impl<R: Runtime> Store<R> {
     }
 }
 
-async fn replace_with_empty<R: Runtime>(
-    inner: &Rc<Inner<R>>,
-    id: ShardId,
-    reason: String,
-) -> Result<(), LogError> {
+async fn replace_with_empty(inner: &Rc<Inner>, id: ShardId, reason: String) -> Result<(), LogError> {
     let record = inner.manifest.shards().remove(&id).ok_or(LogError::UnknownShard(id))?;
     // After this, no write of the shard is in flight, so its hard state is final and replay will find no entry.
     drain(inner, id, record.replica).await?;

@@ -15,8 +15,6 @@
 
 use std::time::Duration;
 
-use krita_runtime::Runtime;
-
 use crate::compact::{Layers, Newer};
 use crate::error::LogError;
 use crate::inner::Inner;
@@ -66,7 +64,7 @@ pub fn bytes_for_new_logs(logs: u64, segment_bytes: u64) -> u64 {
     (logs * SEGMENTS_AT_START + SEGMENTS_FOR_VALUES) * segment_bytes
 }
 
-impl<R: Runtime> Inner<R> {
+impl Inner {
     /// See `Store::headroom`.
     pub(crate) fn headroom(&self) -> Headroom {
         let segment = u64::from(self.segment_bytes());
@@ -97,7 +95,7 @@ impl<R: Runtime> Inner<R> {
             return 0;
         }
         let unwritten =
-            |shard: &Shard<R>| shard.memtable_bytes().saturating_sub(shard.spaces.trimmed_memtable_bytes());
+            |shard: &Shard| shard.memtable_bytes().saturating_sub(shard.spaces.trimmed_memtable_bytes());
         self.shards.borrow().values().map(unwritten).sum::<usize>() as u64
     }
 
@@ -125,7 +123,7 @@ impl<R: Runtime> Inner<R> {
     /// Refreshes the free space and the size of the largest merge. If the file system query fails, the previous value
     /// of the free space is kept.
     pub(crate) async fn refresh_free_space(&self) {
-        let largest_of = |shard: &Shard<R>| {
+        let largest_of = |shard: &Shard| {
             shard.spaces.tables().map(|(_, table)| table.run_bytes()).fold(shard.index.run_bytes(), u64::max)
         };
         let largest = self.shards.borrow().values().map(largest_of).max();
@@ -195,7 +193,7 @@ impl<R: Runtime> Inner<R> {
     /// quarter of their size.
     pub(crate) fn table_to_shrink<'a>(
         &self,
-        shards: impl Iterator<Item = (&'a ShardId, &'a Shard<R>)>,
+        shards: impl Iterator<Item = (&'a ShardId, &'a Shard)>,
     ) -> Option<(ShardId, Space)> {
         if !self.compaction.borrow().wants_merges() {
             return None;

@@ -6,7 +6,7 @@ use std::future::Future;
 use std::rc::Rc;
 
 use futures_channel::oneshot;
-use krita_runtime::{Spawn, TaskClass};
+use krita_runtime::{Runtime, TaskClass};
 
 /// A fair mutex that may be held across an await. Waiters acquire it in FIFO order.
 #[derive(Default)]
@@ -67,14 +67,13 @@ impl Drop for GateGuard {
 
 /// Runs `future` in its own task and waits for it, so that cancelling the caller does not drop in-flight I/O. Returns
 /// `None` if the core shuts down first.
-pub(crate) async fn detached<S, F>(
-    runtime: &S,
+pub(crate) async fn detached<F>(
+    runtime: &Runtime,
     class: TaskClass,
     name: &'static str,
     future: F,
 ) -> Option<F::Output>
 where
-    S: Spawn,
     F: Future + 'static,
     F::Output: 'static,
 {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use krita_runtime::{FailingTask, Notify, Runtime, TaskClass};
+use krita_runtime::{FailingTask, Notify, TaskClass};
 
 use crate::error::{Corruption, CorruptionReport, LogError, ReadError};
 use crate::index::Relocated;
@@ -66,7 +66,7 @@ impl CorruptionReports {
     }
 }
 
-impl<R: Runtime> Inner<R> {
+impl Inner {
     /// Queues a corruption report for repair.
     pub(crate) fn report(&self, damage: CorruptionReport) {
         if self.corruptions.add(damage) {
@@ -137,7 +137,7 @@ impl<R: Runtime> Inner<R> {
     }
 }
 
-impl<R: Runtime> Store<R> {
+impl Store {
     /// Returns the corruption that reads and scrubbing have found since the last call, up to 256 reports. Anything that
     /// is not repaired will be reported again.
     pub fn take_corruption_reports(&self) -> Vec<CorruptionReport> {
@@ -253,8 +253,8 @@ impl<R: Runtime> Store<R> {
     }
 }
 
-async fn repair<R: Runtime>(
-    inner: &Rc<Inner<R>>,
+async fn repair(
+    inner: &Rc<Inner>,
     shard: ShardId,
     key: Bytes,
     slot: Slot,

@@ -44,16 +44,16 @@ fn inline_value_bytes(options: &Options, version: u16) -> Option<usize> {
 }
 
 /// One open store. Belongs to one core.
-pub(crate) struct Inner<R: Runtime> {
-    pub(crate) runtime: R,
+pub(crate) struct Inner {
+    pub(crate) runtime: Runtime,
     pub(crate) options: Options,
-    pub(crate) shards: RefCell<BTreeMap<ShardId, Shard<R>>>,
+    pub(crate) shards: RefCell<BTreeMap<ShardId, Shard>>,
     /// A mutex per shard, which allows one checkpoint, installation or removal at a time.
     pub(crate) gates: RefCell<BTreeMap<ShardId, Rc<Gate>>>,
-    pub(crate) log: RefCell<Log<R>>,
+    pub(crate) log: RefCell<Log>,
     pub(crate) log_wake: Notify,
-    pub(crate) manifest: Manifest<R>,
-    pub(crate) segments: RefCell<Segments<R>>,
+    pub(crate) manifest: Manifest,
+    pub(crate) segments: RefCell<Segments>,
     /// Held while a segment is being created.
     pub(crate) making: Rc<Gate>,
     pub(crate) maintenance_wake: Notify,
@@ -124,18 +124,18 @@ pub(crate) struct Floor {
 }
 
 /// The parts of a store's state that recovery provides.
-pub(crate) struct Parts<R: Runtime> {
-    pub(crate) shards: BTreeMap<ShardId, Shard<R>>,
-    pub(crate) log: Log<R>,
-    pub(crate) manifest: Manifest<R>,
-    pub(crate) segments: Segments<R>,
+pub(crate) struct Parts {
+    pub(crate) shards: BTreeMap<ShardId, Shard>,
+    pub(crate) log: Log,
+    pub(crate) manifest: Manifest,
+    pub(crate) segments: Segments,
     pub(crate) epochs: Rc<Epochs>,
     pub(crate) run_caches: Rc<RunCaches>,
     pub(crate) next_number: u64,
 }
 
-impl<R: Runtime> Inner<R> {
-    pub(crate) fn new(runtime: R, options: Options, parts: Parts<R>) -> Rc<Self> {
+impl Inner {
+    pub(crate) fn new(runtime: Runtime, options: Options, parts: Parts) -> Rc<Self> {
         let cache = RefCell::new(ValueCache::new(options.value_cache_bytes));
         let budgets = Cell::new(options.budgets());
         let inline_value_bytes = inline_value_bytes(&options, parts.manifest.version());
@@ -329,12 +329,12 @@ impl<R: Runtime> Inner<R> {
     }
 
     /// Returns the shard's replay record as it would be written to the manifest now.
-    pub(crate) fn tail_now(&self, id: ShardId, shard: &Shard<R>) -> ReplayRecord {
+    pub(crate) fn tail_now(&self, id: ShardId, shard: &Shard) -> ReplayRecord {
         self.tail_after(id, shard, shard.checkpoint.applied)
     }
 
     /// Like [`Inner::tail_now`], for a frame that also publishes a checkpoint at `applied`.
-    pub(crate) fn tail_after(&self, id: ShardId, shard: &Shard<R>, applied: Index) -> ReplayRecord {
+    pub(crate) fn tail_after(&self, id: ShardId, shard: &Shard, applied: Index) -> ReplayRecord {
         let next = self.next_position();
         let first = shard.entry(applied.next()).map(|entry| entry.place);
         let needed = [first, self.log.borrow().unfinished(id)].into_iter().flatten();
@@ -400,7 +400,7 @@ impl<R: Runtime> Inner<R> {
     pub(crate) async fn take_spare(
         self: &Rc<Self>,
         space_limit: SpaceLimit,
-    ) -> Result<segment::SegmentFile<R>, LogError> {
+    ) -> Result<segment::SegmentFile, LogError> {
         loop {
             self.check_poison()?;
             self.check_reserve(space_limit)?;
@@ -446,7 +446,7 @@ impl<R: Runtime> Inner<R> {
             }
             Err(error) => {
                 // If this fails, recovery deletes the file.
-                let _ = self.runtime.remove_file(&Segments::<R>::path(directory, file)).await;
+                let _ = self.runtime.remove_file(&Segments::path(directory, file)).await;
                 Err(match is_full(&error) {
                     true => LogError::DiskFull(error.to_string()),
                     false => LogError::Io(format!("cannot create a segment: {error}")),
@@ -490,7 +490,7 @@ impl<R: Runtime> Inner<R> {
 }
 
 /// Preallocates spare segments before the writer needs them. Runs until the store is closed.
-pub(crate) async fn maintain<R: Runtime>(inner: Rc<Inner<R>>) {
+pub(crate) async fn maintain(inner: Rc<Inner>) {
     let (mut was_short, mut unflushed_since) = (false, None);
     loop {
         if inner.closed.get() {

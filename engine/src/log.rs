@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
-use krita_runtime::{File, Instant, Runtime, timeout};
+use krita_runtime::{Instant, timeout};
 
 use crate::batch::{self, BATCH_HEADER_BYTES, BatchHeader, FLAG_SEAL};
 use crate::discard::Discard;
@@ -159,9 +159,9 @@ impl Item {
 }
 
 /// Where the next batch goes.
-pub(crate) struct Head<R: Runtime> {
+pub(crate) struct Head {
     pub(crate) segment: SegmentId,
-    pub(crate) file: SegmentFile<R>,
+    pub(crate) file: SegmentFile,
     pub(crate) offset: u32,
     /// The sequence number of the next batch.
     pub(crate) sequence: u64,
@@ -172,8 +172,8 @@ pub(crate) struct Head<R: Runtime> {
 }
 
 /// The writer's state.
-pub(crate) struct Log<R: Runtime> {
-    pub(crate) head: Head<R>,
+pub(crate) struct Log {
+    pub(crate) head: Head,
     queue: VecDeque<Item>,
     queue_bytes: usize,
     /// The payload that is being written in chunks.
@@ -205,8 +205,8 @@ struct Placed {
     offset: u32,
 }
 
-impl<R: Runtime> Log<R> {
-    pub(crate) fn new(head: Head<R>) -> Self {
+impl Log {
+    pub(crate) fn new(head: Head) -> Self {
         Self {
             head,
             queue: VecDeque::new(),
@@ -401,7 +401,7 @@ impl<R: Runtime> Log<R> {
 
 /// Runs the writer until the store is closed, the queue is empty, and all other tasks of the log have ended. It waits
 /// for those tasks because compaction may still need its copies to be written.
-pub(crate) async fn run<R: Runtime>(inner: Rc<Inner<R>>) {
+pub(crate) async fn run(inner: Rc<Inner>) {
     loop {
         if let Some(reason) = inner.poisoned() {
             inner.log.borrow_mut().fail_all(&LogError::Poisoned(reason));
@@ -424,12 +424,12 @@ pub(crate) async fn run<R: Runtime>(inner: Rc<Inner<R>>) {
 }
 
 /// Bytes that the next batch may take in the current segment.
-fn capacity<R: Runtime>(inner: &Inner<R>) -> usize {
+fn capacity(inner: &Inner) -> usize {
     let left = inner.segment_bytes() - inner.log.borrow().head.offset;
     left.min(inner.options.batch_bytes_max) as usize
 }
 
-async fn write_next<R: Runtime>(inner: &Rc<Inner<R>>) {
+async fn write_next(inner: &Rc<Inner>) {
     let bytes = inner.log.borrow().queue_bytes().min(inner.options.batch_bytes_max as usize);
     let write_delay = inner.compaction.borrow().write_delay(bytes, inner.used_bytes());
     let write_delay = write_delay.max(crate::free_space::batch_delay(inner.memtable_excess(), bytes));
@@ -469,7 +469,7 @@ async fn write_next<R: Runtime>(inner: &Rc<Inner<R>>) {
 
 /// Handles a failure to open the next segment. On a full disk, work that may use the reserve gets a segment from it;
 /// all other work fails.
-async fn handle_no_segment<R: Runtime>(inner: &Rc<Inner<R>>, error: LogError) {
+async fn handle_no_segment(inner: &Rc<Inner>, error: LogError) {
     let is_full = matches!(error, LogError::DiskFull(_));
     let some_left = is_full && inner.log.borrow_mut().fail_ordinary(&error);
     let failed = match some_left {
@@ -484,7 +484,7 @@ async fn handle_no_segment<R: Runtime>(inner: &Rc<Inner<R>>, error: LogError) {
 }
 
 /// Writes a batch whose only purpose is to prove that the one before it is durable.
-pub(crate) async fn seal<R: Runtime>(inner: &Rc<Inner<R>>) {
+pub(crate) async fn seal(inner: &Rc<Inner>) {
     if capacity(inner) < BLOCK as usize {
         // The next segment's header also proves that the last batch is durable. If there is no space for a new segment,
         // skip the seal: that loses the proof, but no data.
@@ -498,12 +498,7 @@ pub(crate) async fn seal<R: Runtime>(inner: &Rc<Inner<R>>) {
 }
 
 /// Encodes and writes one batch; durable on return. A failure poisons the log.
-async fn write_placed<R: Runtime>(
-    inner: &Rc<Inner<R>>,
-    placed: &[Placed],
-    used: usize,
-    flags: u32,
-) -> Result<(), LogError> {
+async fn write_placed(inner: &Rc<Inner>, placed: &[Placed], used: usize, flags: u32) -> Result<(), LogError> {
     let (file, header) = {
         let log = inner.log.borrow();
         let records = placed.iter().filter(|placed| placed.header_of(&log).is_some()).count();
@@ -539,11 +534,11 @@ async fn write_placed<R: Runtime>(
 }
 
 impl Placed {
-    fn source<'a, R: Runtime>(&'a self, log: &'a Log<R>) -> Option<&'a Item> {
+    fn source<'a>(&'a self, log: &'a Log) -> Option<&'a Item> {
         self.item.as_ref().or(log.large.as_ref())
     }
 
-    fn header_of<R: Runtime>(&self, log: &Log<R>) -> Option<RecordHeader> {
+    fn header_of(&self, log: &Log) -> Option<RecordHeader> {
         let item = self.source(log)?;
         let (kind, entry_kind, term, index) = item.work.describe()?;
         Some(RecordHeader {
@@ -563,7 +558,7 @@ impl Placed {
     }
 }
 
-fn encode_records<R: Runtime>(inner: &Inner<R>, placed: &[Placed], batch: &BatchHeader, buffer: &mut [u8]) {
+fn encode_records(inner: &Inner, placed: &[Placed], batch: &BatchHeader, buffer: &mut [u8]) {
     let log = inner.log.borrow();
     for placed in placed {
         let (Some(header), Some(item)) = (placed.header_of(&log), placed.source(&log)) else { continue };
@@ -577,7 +572,7 @@ fn encode_records<R: Runtime>(inner: &Inner<R>, placed: &[Placed], batch: &Batch
 }
 
 /// Applies a durable batch's records to the in-memory state, and completes their submissions.
-fn finish_batch<R: Runtime>(inner: &Rc<Inner<R>>, placed: Vec<Placed>) {
+fn finish_batch(inner: &Rc<Inner>, placed: Vec<Placed>) {
     let mut completed = Vec::new();
     {
         let mut log = inner.log.borrow_mut();
@@ -617,9 +612,9 @@ fn finish_batch<R: Runtime>(inner: &Rc<Inner<R>>, placed: Vec<Placed>) {
     }
 }
 
-impl<R: Runtime> Inner<R> {
+impl Inner {
     /// The offset in its segment of the batch that holds `placed`. The head has already advanced past that batch.
-    fn last_batch_offset(&self, log: &Log<R>, placed: &[Placed]) -> u32 {
+    fn last_batch_offset(&self, log: &Log, placed: &[Placed]) -> u32 {
         let end = placed.iter().filter(|placed| placed.header_of(log).is_some());
         let used = end.map(|placed| placed.offset as usize + record_bytes(placed.length)).max();
         log.head.offset - used.map_or(0, |used| length_u32(padded(used)))
@@ -654,10 +649,7 @@ impl<R: Runtime> Inner<R> {
 }
 
 /// Switches to the next segment. Its header proves that the last batch of this one is durable.
-pub(crate) async fn next_segment<R: Runtime>(
-    inner: &Rc<Inner<R>>,
-    space_limit: SpaceLimit,
-) -> Result<(), LogError> {
+pub(crate) async fn next_segment(inner: &Rc<Inner>, space_limit: SpaceLimit) -> Result<(), LogError> {
     let spare = inner.take_spare(space_limit).await?;
     let (segment, header) = {
         let log = inner.log.borrow();

@@ -139,18 +139,18 @@ pub(crate) fn other_version(bytes: &[u8]) -> Option<u16> {
 }
 
 /// The open manifest of a log.
-pub(crate) struct Manifest<R: Runtime> {
+pub(crate) struct Manifest {
     directory: PathBuf,
     pub(crate) identity: LogIdentity,
     gate: Rc<Gate>,
-    state: RefCell<State<R>>,
+    state: RefCell<State>,
     has_ballast: Cell<bool>,
 }
 
-struct State<R: Runtime> {
+struct State {
     version: u16,
     contents: Contents,
-    file: R::File,
+    file: File,
     number: u64,
     file_bytes: usize,
     offset: usize,
@@ -164,7 +164,7 @@ struct State<R: Runtime> {
     image: Option<(Bytes, usize)>,
 }
 
-impl<R: Runtime> State<R> {
+impl State {
     /// The header of the next frame.
     fn next(&self, identity: LogIdentity) -> FrameHeader {
         FrameHeader {
@@ -180,18 +180,22 @@ impl<R: Runtime> State<R> {
 }
 
 /// Exclusive access for appending a frame. While it is held, nothing else changes the manifest's state.
-pub(crate) struct Appender<'a, R: Runtime> {
-    manifest: &'a Manifest<R>,
+pub(crate) struct Appender<'a> {
+    manifest: &'a Manifest,
     _pass: GateGuard,
 }
 
-impl<R: Runtime> Manifest<R> {
+impl Manifest {
     pub(crate) fn path(directory: &Path, number: u64) -> PathBuf {
         directory.join(format!("{MANIFEST_PREFIX}{number}"))
     }
 
     /// Creates the manifest of a new log. Durable on return.
-    pub(crate) async fn create(runtime: &R, directory: &Path, identity: LogIdentity) -> io::Result<Self> {
+    pub(crate) async fn create(
+        runtime: &Runtime,
+        directory: &Path,
+        identity: LogIdentity,
+    ) -> io::Result<Self> {
         let header = FrameHeader {
             version: FORMAT_VERSION,
             identity,
@@ -205,7 +209,7 @@ impl<R: Runtime> Manifest<R> {
         Ok(Self::with(directory, identity, state))
     }
 
-    fn with(directory: &Path, identity: LogIdentity, state: State<R>) -> Self {
+    fn with(directory: &Path, identity: LogIdentity, state: State) -> Self {
         Self {
             directory: directory.to_owned(),
             identity,
@@ -217,7 +221,7 @@ impl<R: Runtime> Manifest<R> {
 
     /// Reads the manifest without changing any file. Returns `None` for a new log, which has no files or only an
     /// incomplete first manifest.
-    pub(crate) async fn load(runtime: &R, directory: &Path) -> Result<Option<Self>, OpenError> {
+    pub(crate) async fn load(runtime: &Runtime, directory: &Path) -> Result<Option<Self>, OpenError> {
         let names = runtime.list_directory(directory).await.map_err(|e| OpenError::io(directory, e))?;
         let mut numbers: Vec<u64> =
             names.iter().filter_map(|name| number_after(name, MANIFEST_PREFIX)).collect();
@@ -250,7 +254,7 @@ impl<R: Runtime> Manifest<R> {
     }
 
     /// Removes manifest files other than the current one.
-    pub(crate) async fn remove_others(&self, runtime: &R) -> io::Result<()> {
+    pub(crate) async fn remove_others(&self, runtime: &Runtime) -> io::Result<()> {
         let current = self.state.borrow().number;
         for name in runtime.list_directory(&self.directory).await? {
             if number_after(&name, MANIFEST_PREFIX).is_some_and(|number| number != current) {
@@ -267,7 +271,7 @@ impl<R: Runtime> Manifest<R> {
     /// not enough: data that an earlier flush failed to write stays readable, but no later flush writes it. So this
     /// rewrites the file in place, and reads it back to detect a disk that loses writes. If the check fails, it
     /// switches to a new file.
-    pub(crate) async fn secure(&self, runtime: &R) -> io::Result<()> {
+    pub(crate) async fn secure(&self, runtime: &Runtime) -> io::Result<()> {
         let (file, image, repair, next) = {
             let mut state = self.state.borrow_mut();
             (state.file.clone(), state.image.take(), state.repair.take(), state.next(self.identity))
@@ -341,7 +345,7 @@ impl<R: Runtime> Manifest<R> {
 
     /// Sets space aside for the next file, if there still is any. Everything that frees space needs a frame, so a full
     /// manifest on a full disk would be a deadlock.
-    pub(crate) async fn reserve_next_file(&self, runtime: &R) {
+    pub(crate) async fn reserve_next_file(&self, runtime: &Runtime) {
         if !self.has_ballast.get() {
             let _pass = self.gate.enter().await;
             self.create_ballast(runtime).await;
@@ -349,13 +353,13 @@ impl<R: Runtime> Manifest<R> {
     }
 
     /// The caller must hold the gate, or this could overwrite a file that has become the manifest.
-    async fn create_ballast(&self, runtime: &R) {
+    async fn create_ballast(&self, runtime: &Runtime) {
         self.has_ballast
             .set(preallocate(runtime, &self.directory.join(BALLAST), FILE_BYTES_MIN).await.is_ok());
     }
 
     /// Locks the manifest for appending.
-    pub(crate) async fn appender(&self) -> Appender<'_, R> {
+    pub(crate) async fn appender(&self) -> Appender<'_> {
         Appender { manifest: self, _pass: self.gate.enter().await }
     }
 }
@@ -378,9 +382,13 @@ impl From<AppendError> for io::Error {
     }
 }
 
-impl<R: Runtime> Appender<'_, R> {
+impl Appender<'_> {
     /// Appends one frame, atomically. Durable on return.
-    pub(crate) async fn append(&self, runtime: &R, changes: Vec<ManifestChange>) -> Result<(), AppendError> {
+    pub(crate) async fn append(
+        &self,
+        runtime: &Runtime,
+        changes: Vec<ManifestChange>,
+    ) -> Result<(), AppendError> {
         let manifest = self.manifest;
         let (file, offset, header) = {
             let state = manifest.state.borrow();
@@ -405,10 +413,10 @@ impl<R: Runtime> Appender<'_, R> {
 
     /// Verifies the manifest file by reading it back. If it is corrupt, writes a new file from memory and returns
     /// false. The last frame's copy only needs to be readable, because the next frame overwrites it.
-    pub(crate) async fn verify(&self, runtime: &R) -> Result<bool, AppendError> {
+    pub(crate) async fn verify(&self, runtime: &Runtime) -> Result<bool, AppendError> {
         let manifest = self.manifest;
         let next = manifest.state.borrow().next(manifest.identity);
-        let path = Manifest::<R>::path(&manifest.directory, next.number);
+        let path = Manifest::path(&manifest.directory, next.number);
         // Any error leads to a rewrite, which is safe because memory has the full state.
         if let Ok(file) = runtime.open(&path, OPEN).await
             && can_append(&file, &path, &next).await
@@ -421,7 +429,7 @@ impl<R: Runtime> Appender<'_, R> {
     }
 
     /// Converts the log to a later format version. Durable on return.
-    pub(crate) async fn upgrade(&self, runtime: &R, version: u16) -> Result<(), AppendError> {
+    pub(crate) async fn upgrade(&self, runtime: &Runtime, version: u16) -> Result<(), AppendError> {
         let header = self.manifest.state.borrow().next(self.manifest.identity);
         // Recovery reads the version from the first frame, so an upgrade needs a new file.
         self.roll(runtime, FrameHeader { version, ..header }, Vec::new()).await
@@ -430,7 +438,7 @@ impl<R: Runtime> Appender<'_, R> {
     /// Creates the next manifest file, which holds the full state after `changes`.
     async fn roll(
         &self,
-        runtime: &R,
+        runtime: &Runtime,
         header: FrameHeader,
         changes: Vec<ManifestChange>,
     ) -> Result<(), AppendError> {
@@ -441,7 +449,7 @@ impl<R: Runtime> Appender<'_, R> {
         }
         let directory = &manifest.directory;
         let first = FrameHeader { number: header.number + 1, offset: 0, flags: FLAG_FULL_STATE, ..header };
-        let (path, had_ballast) = (Manifest::<R>::path(directory, first.number), manifest.has_ballast.take());
+        let (path, had_ballast) = (Manifest::path(directory, first.number), manifest.has_ballast.take());
         if had_ballast {
             // A crash here leaves a file without a valid frame, which recovery ignores. After an error, a new file may
             // still fit.
@@ -455,7 +463,7 @@ impl<R: Runtime> Appender<'_, R> {
         }
         // Remove the old file before anything is appended to the new one: an outdated manifest must never be the only
         // valid one.
-        match runtime.remove_file(&Manifest::<R>::path(directory, header.number)).await {
+        match runtime.remove_file(&Manifest::path(directory, header.number)).await {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(AppendError::Unknown(error)),
             Ok(()) | Err(_) => {}
         }
@@ -471,7 +479,7 @@ impl<R: Runtime> Appender<'_, R> {
 
 /// Whether `next` can be appended to a file. All earlier frames must be intact without the last frame's copy, because
 /// `next` overwrites that copy.
-async fn can_append<F: File>(file: &F, path: &Path, next: &FrameHeader) -> bool {
+async fn can_append(file: &File, path: &Path, next: &FrameHeader) -> bool {
     let end = (next.offset as usize, next.sequence, next.previous);
     let found = manifest_file::read(file, path, next.number).await.ok().flatten();
     found.is_some_and(|found| found.end == end && found.repair.is_none() && found.is_readable)
@@ -487,17 +495,17 @@ pub(crate) fn file_bytes(first_frame: usize) -> usize {
 }
 
 /// Writes a new file with its first frame.
-async fn write_new_file<R: Runtime>(
-    runtime: &R,
+async fn write_new_file(
+    runtime: &Runtime,
     directory: &Path,
     header: FrameHeader,
     contents: Contents,
-) -> Result<State<R>, AppendError> {
+) -> Result<State, AppendError> {
     let changes = contents.changes();
     let FrameHeader { version, number, sequence, .. } = header;
     let (frame, sum) = encode_frame(&header, &changes);
     let file_bytes = file_bytes(frame.len());
-    let path = Manifest::<R>::path(directory, number);
+    let path = Manifest::path(directory, number);
     let file = preallocate(runtime, &path, file_bytes).await?;
     let written = async {
         let mut buffer = file.buffer(2 * frame.len());
@@ -525,7 +533,7 @@ async fn write_new_file<R: Runtime>(
 }
 
 /// Creates a zero-filled file, so that later writes need no more space. If it fails, no frame was written.
-async fn preallocate<R: Runtime>(runtime: &R, path: &Path, bytes: usize) -> Result<R::File, AppendError> {
+async fn preallocate(runtime: &Runtime, path: &Path, bytes: usize) -> Result<File, AppendError> {
     let options = OpenOptions { write: true, create: true, durable_writes: false };
     let made = async {
         let file = runtime.open(path, options).await?;
@@ -546,7 +554,7 @@ async fn preallocate<R: Runtime>(runtime: &R, path: &Path, bytes: usize) -> Resu
 
 /// Runs `work`, and retries it while it fails for lack of file descriptors. Returning that error would poison the log,
 /// because a frame may already be durable.
-async fn with_descriptor<R: Runtime, T>(runtime: &R, work: impl AsyncFn() -> io::Result<T>) -> io::Result<T> {
+async fn with_descriptor<T>(runtime: &Runtime, work: impl AsyncFn() -> io::Result<T>) -> io::Result<T> {
     for _ in 0..DESCRIPTOR_ATTEMPTS {
         match work().await {
             Err(error) if lacks_descriptors(&error) => {
@@ -568,11 +576,11 @@ fn write_twice(buffer: &mut [u8], frame: &[u8]) {
 const OPEN: OpenOptions = OpenOptions { write: true, create: false, durable_writes: true };
 
 /// Opens one manifest file and reads it. `None` if it has no valid frame.
-async fn load_file<R: Runtime>(
-    runtime: &R,
+async fn load_file(
+    runtime: &Runtime,
     path: &Path,
     number: u64,
-) -> Result<Option<(LogIdentity, State<R>)>, OpenError> {
+) -> Result<Option<(LogIdentity, State)>, OpenError> {
     let file = runtime.open(path, OPEN).await.map_err(|error| OpenError::io(path, error))?;
     let found = manifest_file::read(&file, path, number).await?;
     let state = |found: ParsedFile| {

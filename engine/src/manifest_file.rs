@@ -43,11 +43,7 @@ struct Image {
 }
 
 /// Reads a file. `None` if it has no valid frame.
-pub(crate) async fn read<F: File>(
-    file: &F,
-    path: &Path,
-    number: u64,
-) -> Result<Option<ParsedFile>, OpenError> {
+pub(crate) async fn read(file: &File, path: &Path, number: u64) -> Result<Option<ParsedFile>, OpenError> {
     let image = image(file).await.map_err(|error| OpenError::io(path, error))?;
     let found = parse(&image.bytes, path, number);
     let Some((error, offsets)) = image.unreadable else { return found };
@@ -63,7 +59,7 @@ pub(crate) async fn read<F: File>(
 }
 
 /// Reads all complete blocks of a file. If reading them all at once fails, reads them one by one.
-async fn image<F: File>(file: &F) -> io::Result<Image> {
+async fn image(file: &File) -> io::Result<Image> {
     let length = usize::try_from(file.length().await?).unwrap_or(usize::MAX);
     let length = length - length % BLOCK as usize;
     let error = match file.read_at(0, length).await {

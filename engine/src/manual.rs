@@ -7,7 +7,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_runtime::{Runtime, TaskClass};
+use krita_runtime::TaskClass;
 
 use crate::compact;
 use crate::error::LogError;
@@ -30,7 +30,7 @@ pub struct DiskUsage {
     pub segment_bytes: u64,
 }
 
-impl<R: Runtime> Store<R> {
+impl Store {
     /// The disk space that this log takes now.
     pub fn disk_usage(&self) -> DiskUsage {
         let statistics = self.statistics();
@@ -70,7 +70,7 @@ impl<R: Runtime> Store<R> {
 
 /// Waits until the compaction task has finished with the segments before `end`, and the collected ones are free for
 /// reuse.
-async fn wait_until_collected<R: Runtime>(inner: &Rc<Inner<R>>, end: SegmentId) -> Result<(), LogError> {
+async fn wait_until_collected(inner: &Rc<Inner>, end: SegmentId) -> Result<(), LogError> {
     let collected = || inner.statistics.borrow().segments_compacted;
     let (mut seen, mut since) = (collected(), inner.runtime.now());
     loop {

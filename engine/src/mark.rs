@@ -1,8 +1,6 @@
 //! A log's durable position, in a form that peers can store. Comparing positions detects a log that has lost its tail
 //! but looks complete.
 
-use krita_runtime::Runtime;
-
 use crate::store::Store;
 
 /// A log's durable position at some point in time.
@@ -14,7 +12,7 @@ pub struct LogMark {
     pub sequence: u64,
 }
 
-impl<R: Runtime> Store<R> {
+impl Store {
     /// The log's current durable position.
     pub fn log_mark(&self) -> LogMark {
         LogMark { nonce: self.inner.nonce(), sequence: self.inner.log.borrow().durable_sequence() }

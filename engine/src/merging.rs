@@ -9,7 +9,7 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_runtime::{Instant, Runtime, timeout};
+use krita_runtime::{Instant, timeout};
 
 use crate::bulk_delete::{END_PAUSE, can_wait};
 use crate::error::LogError;
@@ -26,7 +26,7 @@ use crate::types::{ShardId, Space};
 const RETRY_AFTER_FAILURE: Duration = Duration::from_secs(10);
 
 /// Merges runs whenever the merge policy requires it. Ends when the store is closed.
-pub(crate) async fn run<R: Runtime>(inner: Rc<Inner<R>>) {
+pub(crate) async fn run(inner: Rc<Inner>) {
     // A shard whose merge failed is skipped until this task next wakes.
     let mut failed: Vec<(ShardId, LogError)> = Vec::new();
     loop {
@@ -71,7 +71,7 @@ pub(crate) async fn run<R: Runtime>(inner: Rc<Inner<R>>) {
 }
 
 /// See `Store::merge_all_runs`.
-pub(crate) async fn merge_all<R: Runtime>(inner: &Rc<Inner<R>>, shard: ShardId) -> Result<(), LogError> {
+pub(crate) async fn merge_all(inner: &Rc<Inner>, shard: ShardId) -> Result<(), LogError> {
     let _pass = inner.merging.enter().await;
     // Drop trimmed runs first, because that may free the space that the other merges need.
     loop {
@@ -98,7 +98,7 @@ pub(crate) async fn merge_all<R: Runtime>(inner: &Rc<Inner<R>>, shard: ShardId) 
 }
 
 /// Merges all runs of one key space, unless there is nothing to gain. The caller holds `Inner::merging`.
-async fn merge_space<R: Runtime>(inner: &Rc<Inner<R>>, shard: ShardId, space: Space) -> Result<(), LogError> {
+async fn merge_space(inner: &Rc<Inner>, shard: ShardId, space: Space) -> Result<(), LogError> {
     inner.refresh_free_space().await;
     let (runs, needed) = {
         let shards = inner.shards.borrow();
@@ -122,8 +122,8 @@ async fn merge_space<R: Runtime>(inner: &Rc<Inner<R>>, shard: ShardId, space: Sp
 
 /// Chooses the runs to merge next. It prefers runs that a trim has made obsolete. Otherwise it chooses the key space
 /// with the most runs among those that are due for a merge.
-fn due<R: Runtime>(
-    inner: &Inner<R>,
+fn due(
+    inner: &Inner,
     failed: &[(ShardId, LogError)],
     now: Instant,
 ) -> Option<(ShardId, Space, Range<usize>)> {
@@ -161,7 +161,7 @@ fn due<R: Runtime>(
             if let Some((shard, space)) = inner.table_to_shrink(able()) {
                 return Some((shard, space, 0..shards.get(&shard)?.runs_of(space).len()));
             }
-            let fits = |shard: &Shard<R>| shard.index.is_intact() && shard.index.run_bytes() <= free_bytes;
+            let fits = |shard: &Shard| shard.index.is_intact() && shard.index.run_bytes() <= free_bytes;
             let may = |id| able().any(|(able, shard)| *able == id && fits(shard));
             let shard = inner.hides_most(may, |layers| layers.young)?;
             Some((shard, Space::DATA, 0..shards.get(&shard)?.index.runs().len()))
@@ -170,12 +170,7 @@ fn due<R: Runtime>(
 }
 
 /// Merges the runs at these positions, as of the future's first poll. The caller holds `Inner::merging`.
-async fn merge<R: Runtime>(
-    inner: &Rc<Inner<R>>,
-    shard: ShardId,
-    space: Space,
-    range: Range<usize>,
-) -> Result<(), LogError> {
+async fn merge(inner: &Rc<Inner>, shard: ShardId, space: Space, range: Range<usize>) -> Result<(), LogError> {
     let (present, floor) = {
         let shards = inner.shards.borrow();
         let state = shards.get(&shard).ok_or(LogError::UnknownShard(shard))?;
@@ -198,7 +193,7 @@ async fn merge<R: Runtime>(
     })?;
     // What a predicate hides says nothing about how much an item hides.
     if oldest && space == Space::DATA && !runs.iter().any(|run| run.has_predicates()) {
-        let bytes = |run: &Rc<Run<R>>| run.segments().values().sum::<u64>();
+        let bytes = |run: &Rc<Run>| run.segments().values().sum::<u64>();
         let (before, after) = (runs.iter().map(bytes).sum(), made.run().map_or(0, bytes));
         let young = runs.split_last().map_or(&[][..], |(_, young)| young);
         let items = young.iter().map(|run| run.record().items).sum();

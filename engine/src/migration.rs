@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use krita_runtime::{Runtime, TaskClass, timeout};
+use krita_runtime::{TaskClass, timeout};
 
 use crate::compact::LiveValue;
 use crate::error::{LogError, ReadError};
@@ -40,7 +40,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The pause after a failure. A retry walks the shard again, but the status ignores failures that are much rarer.
 const RETRY_AFTER_FAILURE: Duration = Duration::from_secs(90);
 
-impl<R: Runtime> Store<R> {
+impl Store {
     /// Enables inline values of up to 512 bytes. An inline value needs one disk read fewer than a value in the log, and
     /// compaction never moves it. This permanently converts the log to format 4, which older releases cannot open.
     /// Durable on return, and idempotent.
@@ -72,21 +72,21 @@ impl<R: Runtime> Store<R> {
     }
 }
 
-impl<R: Runtime> Inner<R> {
+impl Inner {
     /// The format of new runs. The manifest changes first, so no older release meets a run that it cannot read.
     pub(crate) fn run_format(&self) -> RunFormat {
         if self.manifest.version() >= COMPRESSED_VERSION { RunFormat::Compressed } else { RunFormat::Plain }
     }
 
     /// Whether the run has yet to be converted. Those of a queue never are, because a trim deletes them.
-    pub(crate) fn is_outdated(&self, run: &Run<R>) -> bool {
+    pub(crate) fn is_outdated(&self, run: &Run) -> bool {
         self.run_format() == RunFormat::Compressed
             && !run.record().space.is_queue()
             && !run.inlines_up_to(self.options.inline_value_bytes)
     }
 
     /// The size of a shard's outdated runs, with the values that they point to.
-    pub(crate) fn outdated_bytes(&self, shard: &Shard<R>) -> u64 {
+    pub(crate) fn outdated_bytes(&self, shard: &Shard) -> u64 {
         let outdated = shard.runs().filter(|run| self.is_outdated(run));
         outdated.map(|run| run.record().length + run.segments().values().sum::<u64>()).sum()
     }
@@ -102,7 +102,7 @@ enum Failure {
 }
 
 /// Converts the shards that have outdated runs. Ends when the store is closed.
-pub(crate) async fn run<R: Runtime>(inner: Rc<Inner<R>>) {
+pub(crate) async fn run(inner: Rc<Inner>) {
     while !inner.closed.get() {
         let outdated: Vec<ShardId> = {
             let shards = inner.shards.borrow();
@@ -142,7 +142,7 @@ pub(crate) async fn run<R: Runtime>(inner: Rc<Inner<R>>) {
     }
 }
 
-async fn convert<R: Runtime>(inner: &Rc<Inner<R>>, shard: ShardId) -> Result<(), Failure> {
+async fn convert(inner: &Rc<Inner>, shard: ShardId) -> Result<(), Failure> {
     // If nothing compresses, the runs take the place of the log, and as much again is set aside for merging them.
     inner.refresh_free_space().await;
     let needed = with(inner, shard, |state| inner.outdated_bytes(state))?;
@@ -177,8 +177,8 @@ async fn convert<R: Runtime>(inner: &Rc<Inner<R>>, shard: ShardId) -> Result<(),
 }
 
 /// Finds the next values to inline. Also returns the last key that it examined, unless it has reached the end.
-async fn find_values<R: Runtime>(
-    inner: &Inner<R>,
+async fn find_values(
+    inner: &Inner,
     shard: ShardId,
     from: Bound<Bytes>,
 ) -> Result<(Vec<LiveValue>, Option<Bytes>), ReadError> {
@@ -198,7 +198,7 @@ async fn find_values<R: Runtime>(
     Ok((values, None))
 }
 
-async fn inline<R: Runtime>(inner: &Rc<Inner<R>>, live: &LiveValue) -> Result<(), ReadError> {
+async fn inline(inner: &Rc<Inner>, live: &LiveValue) -> Result<(), ReadError> {
     match read::uncached(inner, live.shard, &live.key, &live.slot).await {
         Ok((_, value)) => live.point_to(inner, SlotContent::Inline(value[..].into())).await.map(drop),
         Err(error) if live.is_current(inner).await? => {
@@ -211,7 +211,7 @@ async fn inline<R: Runtime>(inner: &Rc<Inner<R>>, live: &LiveValue) -> Result<()
 }
 
 /// Waits until what the shard's memtables hold now is in runs.
-async fn await_checkpoint<R: Runtime>(inner: &Inner<R>, shard: ShardId) -> Result<(), Failure> {
+async fn await_checkpoint(inner: &Inner, shard: ShardId) -> Result<(), Failure> {
     let now = inner.runtime.now();
     with(inner, shard, |state| state.index.memtables().for_each(|memtable| memtable.flush_by(now)))?;
     while with(inner, shard, |state| state.index.is_flush_due(now))? {
@@ -225,15 +225,11 @@ async fn await_checkpoint<R: Runtime>(inner: &Inner<R>, shard: ShardId) -> Resul
 }
 
 /// Sleeps for at most `duration`. A checkpoint ends the sleep, and so does closing the store.
-async fn rest<R: Runtime>(inner: &Inner<R>, duration: Duration) {
+async fn rest(inner: &Inner, duration: Duration) {
     let _ = timeout(&inner.runtime, duration, inner.migration_wake.notified()).await;
 }
 
-fn with<R: Runtime, T>(
-    inner: &Inner<R>,
-    shard: ShardId,
-    read: impl FnOnce(&Shard<R>) -> T,
-) -> Result<T, ReadError> {
+fn with<T>(inner: &Inner, shard: ShardId, read: impl FnOnce(&Shard) -> T) -> Result<T, ReadError> {
     if inner.closed.get() {
         return Err(ReadError::Closed);
     }

@@ -11,7 +11,7 @@ use std::cell::RefCell;
 use std::rc::Rc;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use krita_runtime::{ByteReader, Runtime};
+use krita_runtime::ByteReader;
 
 use crate::error::LogError;
 use crate::format::length_u32;
@@ -116,7 +116,7 @@ pub(crate) struct RelocatedValues {
     _pin: Pin,
 }
 
-impl<R: Runtime> Inner<R> {
+impl Inner {
     /// The longest payload of a record with several values.
     pub(crate) fn packed_bytes_max(&self) -> usize {
         self.options.chunk_bytes as usize
@@ -129,7 +129,7 @@ impl<R: Runtime> Inner<R> {
         shard: ShardId,
         replica: ReplicaId,
         packer: Packer,
-    ) -> impl Future<Output = Result<RelocatedValues, LogError>> + use<R> {
+    ) -> impl Future<Output = Result<RelocatedValues, LogError>> + use<> {
         self.relocate_in(SpaceLimit::Reserve, shard, replica, packer)
     }
 
@@ -140,7 +140,7 @@ impl<R: Runtime> Inner<R> {
         shard: ShardId,
         replica: ReplicaId,
         packer: Packer,
-    ) -> impl Future<Output = Result<RelocatedValues, LogError>> + use<R> {
+    ) -> impl Future<Output = Result<RelocatedValues, LogError>> + use<> {
         let (payload, items) = packer.finish();
         let sum_of = |item: &PackedItem| ByteReader::new(&payload[item.offset as usize..]).u32();
         let checksums: Vec<u32> = items.iter().map(|item| sum_of(item).unwrap_or_default()).collect();

@@ -3,7 +3,6 @@
 use std::rc::Rc;
 
 use bytes::Bytes;
-use krita_runtime::Runtime;
 
 use crate::error::ReadError;
 use crate::index::{Generation, IndexView, PageLimits};
@@ -20,13 +19,13 @@ use crate::types::{Index, ShardId, Slot, Space};
 /// A view costs space: it retains overwritten versions and flushed memtables ([`PinnedView::retained_bytes`]), and
 /// delays the reuse of segments that slots have pointed to. So hold it briefly, and drop it when
 /// [`Store::space_pressure`] is high.
-pub struct PinnedView<R: Runtime> {
-    inner: Rc<Inner<R>>,
+pub struct PinnedView {
+    inner: Rc<Inner>,
     shard: ShardId,
     applied: Index,
-    view: IndexView<R>,
+    view: IndexView,
     /// Views of the secondary spaces that were in use when this view was taken.
-    spaces: Vec<SpaceView<R>>,
+    spaces: Vec<SpaceView>,
 }
 
 /// Identifies the memory that a view retains. Views with equal identifiers retain the same memory, except for
@@ -34,9 +33,9 @@ pub struct PinnedView<R: Runtime> {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct RetainedMemory(Generation, u64);
 
-impl<R: Runtime> Store<R> {
+impl Store {
     /// A fixed view of the shard as it is now.
-    pub fn pinned(&self, shard: ShardId) -> Result<PinnedView<R>, ReadError> {
+    pub fn pinned(&self, shard: ShardId) -> Result<PinnedView, ReadError> {
         let view = self.view(shard)?;
         let pinned = self.with(shard, |state| (state.applied, state.spaces.views()));
         let (applied, spaces) = pinned.ok_or(ReadError::UnknownShard(shard))?;
@@ -73,7 +72,7 @@ impl<R: Runtime> Store<R> {
     }
 }
 
-impl<R: Runtime> PinnedView<R> {
+impl PinnedView {
     /// The last entry whose changes this view includes.
     pub fn applied(&self) -> Index {
         self.applied
@@ -143,7 +142,7 @@ impl<R: Runtime> PinnedView<R> {
         }
     }
 
-    fn space(&self, space: Space) -> Option<&SpaceView<R>> {
+    fn space(&self, space: Space) -> Option<&SpaceView> {
         self.spaces.iter().find(|view| view.space() == space)
     }
 
@@ -157,7 +156,7 @@ impl<R: Runtime> PinnedView<R> {
     /// [`RetainedMemory`]. It is 0 until the view's memtables are flushed.
     pub fn retained_bytes(&self) -> usize {
         let shards = self.inner.shards.borrow();
-        let is_current = |view: &IndexView<R>| {
+        let is_current = |view: &IndexView| {
             let mut indexes = shards.get(&self.shard).into_iter().flat_map(Shard::indexes);
             indexes.any(|(_, index)| index.generation() == view.generation())
         };

@@ -8,7 +8,6 @@
 use std::rc::Rc;
 
 use bytes::Bytes;
-use krita_runtime::Runtime;
 
 use crate::run::Entry;
 use crate::store::Store;
@@ -20,7 +19,7 @@ pub type KeyPredicate = Rc<dyn Fn(&[u8]) -> bool>;
 /// Decodes the predicate of a [`crate::Change::DeleteWhere`]; `None` if it is malformed.
 pub type DecodePredicate = fn(&Bytes) -> Option<KeyPredicate>;
 
-impl<R: Runtime> Store<R> {
+impl Store {
     /// Whether keys that a [`crate::Change::DeleteWhere`] has deleted still take space and count in estimates.
     pub fn has_predicate_tombstones(&self, shard: ShardId) -> bool {
         self.with(shard, |state| state.indexes().any(|(_, index)| index.has_predicates())) == Some(true)

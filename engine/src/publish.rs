@@ -16,7 +16,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_runtime::{Instant, Runtime};
+use krita_runtime::Instant;
 
 use crate::checkpoint;
 use crate::derived::{Cleaner, Derivation};
@@ -49,7 +49,7 @@ impl From<CheckpointMeta> for Checkpoint {
     }
 }
 
-impl<R: Runtime> Store<R> {
+impl Store {
     /// The shard to checkpoint now, among those for which `may` returns true. In order of priority:
     ///
     /// 1. The one with the most log since its checkpoint, if that exceeds the threshold.
@@ -96,7 +96,7 @@ impl<R: Runtime> Store<R> {
         let hiding = || inner.hides_most(may, |layers| layers.in_memory);
         let trimmed = || {
             let urgency = inner.trim_urgency();
-            let is_due = |shard: &Shard<R>| {
+            let is_due = |shard: &Shard| {
                 shard.spaces.is_checkpoint_due(now, urgency)
                     || shard.indexes().any(|(_, index)| index.has_unflushed_predicates())
             };
@@ -132,8 +132,8 @@ impl<R: Runtime> Store<R> {
 }
 
 /// A checkpoint whose state is captured but not yet written.
-pub(crate) struct StartedCheckpoint<R: Runtime> {
-    cleaner: Option<Cleaner<R>>,
+pub(crate) struct StartedCheckpoint {
+    cleaner: Option<Cleaner>,
     shard: ShardId,
     meta: CheckpointMeta,
     /// The memtables that the checkpoint must write as new runs, ordered by key space and then oldest first.
@@ -145,11 +145,11 @@ pub(crate) struct StartedCheckpoint<R: Runtime> {
 }
 
 /// Captures the state that a new checkpoint will write.
-pub(crate) fn start<R: Runtime>(
-    inner: &Rc<Inner<R>>,
+pub(crate) fn start(
+    inner: &Rc<Inner>,
     shard: ShardId,
     Checkpoint { meta, derivation }: Checkpoint,
-) -> Result<StartedCheckpoint<R>, LogError> {
+) -> Result<StartedCheckpoint, LogError> {
     inner.check_poison()?;
     let busy = || LogError::Refused(format!("{shard} is being checkpointed, replaced or removed"));
     let pass = inner.gate(shard).try_enter().ok_or_else(busy)?;
@@ -171,26 +171,26 @@ pub(crate) fn start<R: Runtime>(
 }
 
 /// A run that is durable but not yet published. Its file is deleted on drop unless [`NewRun::keep`] was called.
-pub(crate) struct NewRun<R: Runtime> {
-    run: Option<Rc<Run<R>>>,
+pub(crate) struct NewRun {
+    run: Option<Rc<Run>>,
 }
 
-impl<R: Runtime> NewRun<R> {
-    pub(crate) fn new(run: Option<Rc<Run<R>>>) -> Self {
+impl NewRun {
+    pub(crate) fn new(run: Option<Rc<Run>>) -> Self {
         Self { run }
     }
 
-    pub(crate) fn run(&self) -> Option<&Rc<Run<R>>> {
+    pub(crate) fn run(&self) -> Option<&Rc<Run>> {
         self.run.as_ref()
     }
 
     /// Keeps the file, since the run is published.
-    pub(crate) fn keep(mut self) -> Option<Rc<Run<R>>> {
+    pub(crate) fn keep(mut self) -> Option<Rc<Run>> {
         self.run.take()
     }
 }
 
-impl<R: Runtime> Drop for NewRun<R> {
+impl Drop for NewRun {
     fn drop(&mut self) {
         if let Some(run) = &self.run {
             run.retire();
@@ -199,21 +199,21 @@ impl<R: Runtime> Drop for NewRun<R> {
 }
 
 /// The position of a new run in its key space.
-pub(crate) struct RunDestination<'a, R: Runtime> {
+pub(crate) struct RunDestination<'a> {
     pub(crate) shard: ShardId,
     pub(crate) space: Space,
     /// All runs of the space that are older than the input.
-    pub(crate) below: &'a [Rc<Run<R>>],
+    pub(crate) below: &'a [Rc<Run>],
     /// The space's floor in the checkpoint to which the run will belong.
     pub(crate) floor: &'a [u8],
 }
 
 /// Writes a run and opens it.
-pub(crate) async fn new_run<R: Runtime>(
-    inner: &Rc<Inner<R>>,
-    place: RunDestination<'_, R>,
-    input: RunInput<'_, R>,
-) -> Result<NewRun<R>, WriteError> {
+pub(crate) async fn new_run(
+    inner: &Rc<Inner>,
+    place: RunDestination<'_>,
+    input: RunInput<'_>,
+) -> Result<NewRun, WriteError> {
     let RunDestination { shard, space, below, floor } = place;
     let identity = inner.run_identity(shard, space, inner.take_number());
     let directory = &inner.options.directory;
@@ -239,11 +239,11 @@ pub(crate) async fn new_run<R: Runtime>(
 
 /// Opens a run that has just been written. Its input may be intact, so a failure is an I/O error and not corruption: a
 /// retry writes a new file.
-pub(crate) async fn open_written<R: Runtime>(
-    inner: &Inner<R>,
+pub(crate) async fn open_written(
+    inner: &Inner,
     identity: run::RunIdentity,
     record: run::RunRecord,
-) -> io::Result<Rc<Run<R>>> {
+) -> io::Result<Rc<Run>> {
     inner.statistics.borrow_mut().run_bytes_written += record.length;
     let Inner { runtime, options, run_caches, .. } = inner;
     let opened =
@@ -274,8 +274,8 @@ impl Drop for NewMeta {
 }
 
 /// Prepares a checkpoint's metadata: inline if it is short, and otherwise in a durable file.
-pub(crate) async fn write_meta<R: Runtime>(
-    inner: &Rc<Inner<R>>,
+pub(crate) async fn write_meta(
+    inner: &Rc<Inner>,
     shard: ShardId,
     meta: &CheckpointMeta,
 ) -> Result<NewMeta, LogError> {
@@ -299,10 +299,10 @@ pub(crate) async fn write_meta<R: Runtime>(
 }
 
 /// Writes the checkpoint's memtables. Returns the runs of each, oldest first.
-async fn write_memtables<R: Runtime>(
-    inner: &Rc<Inner<R>>,
-    started: &mut StartedCheckpoint<R>,
-) -> Result<Vec<Vec<NewRun<R>>>, LogError> {
+async fn write_memtables(
+    inner: &Rc<Inner>,
+    started: &mut StartedCheckpoint,
+) -> Result<Vec<Vec<NewRun>>, LogError> {
     let shard = started.shard;
     let mut new_runs = Vec::new();
     for memtables in started.memtables.chunk_by(|one, other| one.0 == other.0) {
@@ -335,10 +335,7 @@ async fn write_memtables<R: Runtime>(
 }
 
 /// Writes and publishes the checkpoint.
-pub(crate) async fn run<R: Runtime>(
-    inner: &Rc<Inner<R>>,
-    mut started: StartedCheckpoint<R>,
-) -> Result<(), LogError> {
+pub(crate) async fn run(inner: &Rc<Inner>, mut started: StartedCheckpoint) -> Result<(), LogError> {
     let shard = started.shard;
     // A log is converted only when it must store something new, so that older releases can open it until then.
     inner.upgrade_format(inner.format_needed.get()).await?;
@@ -398,9 +395,9 @@ pub(crate) async fn run<R: Runtime>(
 
 /// Keeps the new files if the manifest write poisoned the log, because the manifest may refer to them; recovery
 /// decides. After any other failure, they are unreferenced and are deleted.
-pub(crate) fn keep_on_error<R: Runtime>(
+pub(crate) fn keep_on_error(
     published: &Result<bool, LogError>,
-    made: RefCell<Option<(Vec<NewRun<R>>, NewMeta)>>,
+    made: RefCell<Option<(Vec<NewRun>, NewMeta)>>,
 ) {
     if published.as_ref().is_err_and(|error| matches!(error, LogError::Poisoned(_)))
         && let Some((runs, meta)) = made.take()

@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use bytes::{Bytes, BytesMut};
-use krita_runtime::{ByteReader, File, Runtime, TaskClass};
+use krita_runtime::{ByteReader, TaskClass};
 
 use crate::cache::Lookup;
 use crate::error::{Corruption, ReadError};
@@ -28,11 +28,11 @@ const RUN_BYTES_MAX: u32 = 1 << 20;
 /// value pins its chunk until it is dropped, so the chunks are small.
 const INLINE_CHUNK_BYTES: usize = 4 << 10;
 
-impl<R: Runtime> Inner<R> {
+impl Inner {
     pub(crate) fn corruption(&self, segment: SegmentId, offset: u32, what: String) -> Corruption {
         let number = self.segments.borrow().used.get(&segment).map_or(u32::MAX, |file| file.number);
         Corruption {
-            file: Segments::<R>::path(&self.options.directory, number),
+            file: Segments::path(&self.options.directory, number),
             offset: u64::from(offset),
             what,
             sequences: None,
@@ -54,7 +54,7 @@ impl<R: Runtime> Inner<R> {
         };
         let read = file.file.read_at(u64::from(offset), length as usize).await;
         let bytes = read.map_err(|error| ReadError::Io {
-            file: Segments::<R>::path(&self.options.directory, file.number),
+            file: Segments::path(&self.options.directory, file.number),
             cause: (&error).into(),
         })?;
         if bytes.len() != length as usize {
@@ -67,7 +67,7 @@ impl<R: Runtime> Inner<R> {
     pub(crate) async fn scan(
         &self,
         shard: ShardId,
-        view: &IndexView<R>,
+        view: &IndexView,
         start: &[u8],
         end: Option<&[u8]>,
         items_max: usize,
@@ -82,7 +82,7 @@ impl<R: Runtime> Inner<R> {
         &self,
         shard: ShardId,
         space: Space,
-        view: &IndexView<R>,
+        view: &IndexView,
         range: ScanRange<'_>,
         limits: PageLimits,
     ) -> Result<ScanPage<(Bytes, Slot)>, ReadError> {
@@ -164,8 +164,8 @@ impl<R: Runtime> Inner<R> {
 }
 
 /// Reads a value; see `Store::value`.
-pub(crate) async fn value<R: Runtime>(
-    inner: &Rc<Inner<R>>,
+pub(crate) async fn value(
+    inner: &Rc<Inner>,
     shard: ShardId,
     key: &[u8],
     slot: &Slot,
@@ -201,8 +201,8 @@ pub(crate) async fn value<R: Runtime>(
 }
 
 /// Reads a value from disk, even if it is cached.
-pub(crate) async fn uncached<R: Runtime>(
-    inner: &Rc<Inner<R>>,
+pub(crate) async fn uncached(
+    inner: &Rc<Inner>,
     shard: ShardId,
     key: &[u8],
     slot: &Slot,
@@ -235,8 +235,8 @@ struct Chunk {
 }
 
 /// Reads entries; see `Store::read_entries`.
-pub(crate) async fn entries<R: Runtime>(
-    inner: &Rc<Inner<R>>,
+pub(crate) async fn entries(
+    inner: &Rc<Inner>,
     shard: ShardId,
     from: Index,
     through: Index,
@@ -246,16 +246,16 @@ pub(crate) async fn entries<R: Runtime>(
 }
 
 /// Reads one entry from disk, even if it is in memory.
-pub(crate) async fn entries_on_disk<R: Runtime>(
-    inner: &Rc<Inner<R>>,
+pub(crate) async fn entries_on_disk(
+    inner: &Rc<Inner>,
     shard: ShardId,
     index: Index,
 ) -> Result<Vec<EntryRecord>, ReadError> {
     load_entries(inner, shard, (index, index), 1, false).await
 }
 
-async fn load_entries<R: Runtime>(
-    inner: &Rc<Inner<R>>,
+async fn load_entries(
+    inner: &Rc<Inner>,
     shard_id: ShardId,
     (from, through): (Index, Index),
     bytes_max: usize,
@@ -300,8 +300,8 @@ async fn load_entries<R: Runtime>(
         .unwrap_or(Err(ReadError::Closed))
 }
 
-async fn read_from_disk<R: Runtime>(
-    inner: &Inner<R>,
+async fn read_from_disk(
+    inner: &Inner,
     shard: ShardId,
     replica: ReplicaId,
     wanted: Vec<EntryRead>,

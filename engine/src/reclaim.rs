@@ -12,8 +12,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use krita_runtime::Runtime;
-
 use crate::epochs::{EpochNumber, Epochs};
 use crate::error::LogError;
 use crate::inner::Inner;
@@ -96,7 +94,7 @@ impl Reclaiming {
     }
 }
 
-impl<R: Runtime> Inner<R> {
+impl Inner {
     /// Records that a slot is about to point to this region.
     pub(crate) fn point_to(&self, region: &Extents) {
         let mut reclaiming = self.reclaiming.borrow_mut();

@@ -12,7 +12,7 @@ use std::rc::Rc;
 
 use bytes::{Bytes, BytesMut};
 use futures_util::stream::{self, StreamExt};
-use krita_runtime::{File, OpenOptions, Runtime, is_flush_unsupported};
+use krita_runtime::{OpenOptions, Runtime, is_flush_unsupported};
 
 use crate::chain::{End, Expected, UsedSegment, WalkItem, Walker};
 use crate::checkpoint::{self, CheckpointIdentity};
@@ -30,7 +30,7 @@ use crate::spaces;
 use crate::types::{CheckpointMeta, LogPosition, Options, SegmentId, ShardId};
 
 /// A shard's runs, newest first, or the corruption found in one of them.
-type Opened<R> = Result<Vec<Rc<Run<R>>>, Corruption>;
+type Opened = Result<Vec<Rc<Run>>, Corruption>;
 
 /// How many runs are opened at the same time.
 const RUNS_AT_ONCE: usize = 16;
@@ -39,19 +39,19 @@ const RUNS_AT_ONCE: usize = 16;
 const SHORT_BYTES_MAX: u64 = 64 << 10;
 
 /// The state of a log after recovery.
-pub(crate) struct Recovered<R: Runtime> {
-    pub(crate) manifest: Manifest<R>,
-    pub(crate) segments: Segments<R>,
-    pub(crate) head: Head<R>,
+pub(crate) struct Recovered {
+    pub(crate) manifest: Manifest,
+    pub(crate) segments: Segments,
+    pub(crate) head: Head,
     /// Each shard with the manifest's record of it.
-    pub(crate) shards: BTreeMap<ShardId, (Shard<R>, ShardRecord)>,
+    pub(crate) shards: BTreeMap<ShardId, (Shard, ShardRecord)>,
     pub(crate) epochs: Rc<Epochs>,
     pub(crate) run_caches: Rc<RunCaches>,
     pub(crate) next_number: u64,
 }
 
 /// Opens a log, or creates one.
-pub(crate) async fn recover<R: Runtime>(runtime: &R, options: &Options) -> Result<Recovered<R>, OpenError> {
+pub(crate) async fn recover(runtime: &Runtime, options: &Options) -> Result<Recovered, OpenError> {
     let directory = &options.directory;
     let failed = |error| OpenError::io(directory, error);
     runtime.create_directory(directory).await.map_err(failed)?;
@@ -87,7 +87,7 @@ pub(crate) async fn recover<R: Runtime>(runtime: &R, options: &Options) -> Resul
 }
 
 /// Fails unless the directory is empty. Existing files belong to another program, or to a log that lost its manifest.
-async fn refuse_foreign<R: Runtime>(runtime: &R, directory: &Path) -> Result<(), OpenError> {
+async fn refuse_foreign(runtime: &Runtime, directory: &Path) -> Result<(), OpenError> {
     let names = runtime.list_directory(directory).await.map_err(|error| OpenError::io(directory, error))?;
     let harmless = |name: &PathBuf| {
         // Allow an incomplete first manifest, and the contents of a new file system.
@@ -115,11 +115,11 @@ async fn refuse_foreign<R: Runtime>(runtime: &R, directory: &Path) -> Result<(),
 }
 
 /// A log while it is being opened.
-pub(crate) struct Recovery<'a, R: Runtime> {
-    pub(crate) runtime: &'a R,
+pub(crate) struct Recovery<'a> {
+    pub(crate) runtime: &'a Runtime,
     pub(crate) options: &'a Options,
     pub(crate) nonce: u64,
-    pub(crate) manifest: Manifest<R>,
+    pub(crate) manifest: Manifest,
     epochs: Rc<Epochs>,
     run_caches: Rc<RunCaches>,
     /// The newest segment that any durable data can refer to.
@@ -127,21 +127,21 @@ pub(crate) struct Recovery<'a, R: Runtime> {
 }
 
 /// The segment files, classified by their state.
-struct SegmentFiles<R: Runtime> {
-    used: BTreeMap<SegmentId, UsedSegment<R>>,
-    spare: VecDeque<SegmentFile<R>>,
+struct SegmentFiles {
+    used: BTreeMap<SegmentId, UsedSegment>,
+    spare: VecDeque<SegmentFile>,
     /// Files whose header is invalid, and their lengths.
-    unidentified: Vec<(SegmentFile<R>, u64)>,
+    unidentified: Vec<(SegmentFile, u64)>,
     /// The files of segments in use that are shorter than the segment size.
-    short: Vec<SegmentFile<R>>,
+    short: Vec<SegmentFile>,
     /// Reconstructed headers, which will overwrite the invalid ones.
-    headers: Vec<(SegmentFile<R>, SegmentHeader)>,
+    headers: Vec<(SegmentFile, SegmentHeader)>,
     orphans: Vec<PathBuf>,
     next_file: u32,
 }
 
-impl<R: Runtime> Recovery<'_, R> {
-    async fn run(mut self) -> Result<Recovered<R>, OpenError> {
+impl Recovery<'_> {
+    async fn run(mut self) -> Result<Recovered, OpenError> {
         let mut found = self.find_segments().await?;
         self.identify(&mut found).await?;
         let mut replaying = self.load_checkpoints(self.manifest.shards()).await?;
@@ -151,7 +151,7 @@ impl<R: Runtime> Recovery<'_, R> {
         if self.options.refuses_corrupt_state {
             self.refuse_corrupt(&found, &replaying).await?;
         }
-        let evaluated: Vec<EvaluatedShard<R>> = replaying.into_values().map(evaluate).collect();
+        let evaluated: Vec<EvaluatedShard> = replaying.into_values().map(evaluate).collect();
         let orphans = self.orphans(&evaluated, &mut found).await?;
         self.finish(found, end, evaluated, orphans).await
     }
@@ -161,7 +161,7 @@ impl<R: Runtime> Recovery<'_, R> {
         self.newest_known
     }
 
-    fn walker(&self) -> Walker<'_, R> {
+    fn walker(&self) -> Walker<'_> {
         Walker {
             runtime: self.runtime,
             directory: &self.options.directory,
@@ -172,7 +172,7 @@ impl<R: Runtime> Recovery<'_, R> {
         }
     }
 
-    async fn find_segments(&self) -> Result<SegmentFiles<R>, OpenError> {
+    async fn find_segments(&self) -> Result<SegmentFiles, OpenError> {
         let directory = &self.options.directory;
         let names = self.runtime.list_directory(directory).await.map_err(|e| OpenError::io(directory, e))?;
         let mut found = SegmentFiles {
@@ -194,8 +194,8 @@ impl<R: Runtime> Recovery<'_, R> {
         Ok(found)
     }
 
-    async fn find_segment(&self, number: u32, found: &mut SegmentFiles<R>) -> Result<(), OpenError> {
-        let path = Segments::<R>::path(&self.options.directory, number);
+    async fn find_segment(&self, number: u32, found: &mut SegmentFiles) -> Result<(), OpenError> {
+        let path = Segments::path(&self.options.directory, number);
         let failed = |error| OpenError::io(&path, error);
         let file = self.runtime.open(&path, SEGMENT_OPEN).await.map_err(failed)?;
         let length = file.length().await.map_err(failed)?;
@@ -236,7 +236,7 @@ impl<R: Runtime> Recovery<'_, R> {
 
     /// Classifies the files with invalid headers. Each either holds a segment in use, or was being created or reused
     /// when the node crashed.
-    async fn identify(&self, found: &mut SegmentFiles<R>) -> Result<(), OpenError> {
+    async fn identify(&self, found: &mut SegmentFiles) -> Result<(), OpenError> {
         let generations = self.manifest.generations();
         let mut unknown = Vec::new();
         let has_full_length = |length| length >= u64::from(self.manifest.identity.segment_bytes);
@@ -265,7 +265,7 @@ impl<R: Runtime> Recovery<'_, R> {
             match (missing.is_empty(), has_full_length) {
                 (true, true) => found.spare.push_back(file),
                 (true, false) => {
-                    found.orphans.push(Segments::<R>::path(&self.options.directory, file.number));
+                    found.orphans.push(Segments::path(&self.options.directory, file.number));
                 }
                 // This file may hold the missing segment, so leave it unchanged.
                 (false, true | false) => {}
@@ -288,7 +288,7 @@ impl<R: Runtime> Recovery<'_, R> {
 
     /// Fails unless there is space for one segment, counting spares; with less, even compaction could not run. A log
     /// that has used its reserve still opens, and reports that it is full.
-    async fn check_free_space(&self, found: &SegmentFiles<R>) -> Result<(), OpenError> {
+    async fn check_free_space(&self, found: &SegmentFiles) -> Result<(), OpenError> {
         let path = self.options.directory.clone();
         let free = self.runtime.available_bytes(&path).await.map_err(|error| OpenError::io(&path, error))?;
         let segment = u64::from(self.manifest.identity.segment_bytes);
@@ -305,7 +305,7 @@ impl<R: Runtime> Recovery<'_, R> {
     async fn load_checkpoints(
         &self,
         records: BTreeMap<ShardId, ShardRecord>,
-    ) -> Result<BTreeMap<ShardId, Replaying<R>>, OpenError> {
+    ) -> Result<BTreeMap<ShardId, Replaying>, OpenError> {
         let sound = records.values().filter(|record| !record.damaged);
         let all = sound.flat_map(|record| record.runs.iter().map(|run| (record.shard, *run)));
         let all: Vec<(ShardId, RunRecord)> = all.collect();
@@ -324,7 +324,7 @@ impl<R: Runtime> Recovery<'_, R> {
         });
         // Await all opens even if one fails, because in-flight I/O must not be dropped.
         let opened: Vec<_> = stream::iter(opening).buffered(RUNS_AT_ONCE).collect().await;
-        let mut runs: BTreeMap<ShardId, Opened<R>> = BTreeMap::new();
+        let mut runs: BTreeMap<ShardId, Opened> = BTreeMap::new();
         for ((shard, _), run) in all.iter().zip(opened) {
             let run = self.damage(run)?;
             let of_shard = runs.entry(*shard).or_insert_with(|| Ok(Vec::new()));
@@ -342,7 +342,7 @@ impl<R: Runtime> Recovery<'_, R> {
         Ok(replaying)
     }
 
-    async fn load_checkpoint(&self, record: ShardRecord, runs: Opened<R>) -> Result<Replaying<R>, OpenError> {
+    async fn load_checkpoint(&self, record: ShardRecord, runs: Opened) -> Result<Replaying, OpenError> {
         let directory = &self.options.directory;
         let meta = match &record.meta {
             MetaLocation::Inline { .. } => Ok(record.inline_meta().unwrap_or_default()),
@@ -391,8 +391,8 @@ impl<R: Runtime> Recovery<'_, R> {
     /// the file is how an operator agrees to discard the replica.
     async fn refuse_corrupt(
         &self,
-        found: &SegmentFiles<R>,
-        shards: &BTreeMap<ShardId, Replaying<R>>,
+        found: &SegmentFiles,
+        shards: &BTreeMap<ShardId, Replaying>,
     ) -> Result<(), OpenError> {
         let mut damaged = Vec::new();
         for Replaying { shard, record, .. } in shards.values().filter(|shard| !shard.record.damaged) {
@@ -419,7 +419,7 @@ impl<R: Runtime> Recovery<'_, R> {
     }
 
     /// Reads a replayed entry's payload from disk, if it is short. It may not have been retained in memory.
-    async fn short_payload(&self, found: &SegmentFiles<R>, entry: &EntryLocation) -> Option<Bytes> {
+    async fn short_payload(&self, found: &SegmentFiles, entry: &EntryLocation) -> Option<Bytes> {
         if entry.payload.length() > SHORT_BYTES_MAX {
             return None;
         }
@@ -455,7 +455,7 @@ impl<R: Runtime> Recovery<'_, R> {
         }
     }
 
-    fn newest_referred(&self, shards: &BTreeMap<ShardId, Replaying<R>>) -> SegmentId {
+    fn newest_referred(&self, shards: &BTreeMap<ShardId, Replaying>) -> SegmentId {
         let replays = shards.values().map(|shard| shard.record.tail.replay.segment);
         let runs = shards.values().flat_map(|shard| shard.shard.index.runs());
         let slots = runs.filter_map(|run| run.segments().last_key_value().map(|(segment, _)| *segment));
@@ -465,8 +465,8 @@ impl<R: Runtime> Recovery<'_, R> {
     /// Follows the chain of batches from the first segment that a shard needs to the end of the log.
     async fn scan(
         &self,
-        found: &SegmentFiles<R>,
-        shards: &mut BTreeMap<ShardId, Replaying<R>>,
+        found: &SegmentFiles,
+        shards: &mut BTreeMap<ShardId, Replaying>,
     ) -> Result<End, OpenError> {
         let tails = || shards.values().map(|shard| shard.record.tail);
         let newest = found.used.keys().next_back().copied().unwrap_or_default();
@@ -497,8 +497,8 @@ impl<R: Runtime> Recovery<'_, R> {
 
     async fn orphans(
         &self,
-        shards: &[EvaluatedShard<R>],
-        found: &mut SegmentFiles<R>,
+        shards: &[EvaluatedShard],
+        found: &mut SegmentFiles,
     ) -> Result<Vec<PathBuf>, OpenError> {
         let directory = &self.options.directory;
         let names = self.runtime.list_directory(directory).await.map_err(|e| OpenError::io(directory, e))?;
@@ -526,11 +526,11 @@ impl<R: Runtime> Recovery<'_, R> {
     /// Finishes opening the log. This is the first step of recovery that may change the disk.
     async fn finish(
         self,
-        found: SegmentFiles<R>,
+        found: SegmentFiles,
         end: End,
-        mut evaluated: Vec<EvaluatedShard<R>>,
+        mut evaluated: Vec<EvaluatedShard>,
         orphans: Vec<PathBuf>,
-    ) -> Result<Recovered<R>, OpenError> {
+    ) -> Result<Recovered, OpenError> {
         let directory = &self.options.directory;
         let failed = |error| OpenError::io(directory, error);
         // After a kill, the log's tail and a new segment's length and name may be only in a cache. Make them durable

@@ -1,7 +1,5 @@
 //! Replays a log's records into their shards in log order during recovery, also across corrupt parts.
 
-use krita_runtime::Runtime;
-
 use crate::chain::Gap;
 use crate::error::Corruption;
 use crate::manifest::ShardRecord;
@@ -11,8 +9,8 @@ use crate::shard::{EntryLocation, Shard};
 use crate::types::{Extent, Extents, Index, LogPosition};
 
 /// A shard during replay.
-pub(crate) struct Replaying<R: Runtime> {
-    pub(crate) shard: Shard<R>,
+pub(crate) struct Replaying {
+    pub(crate) shard: Shard,
     pub(crate) record: ShardRecord,
     /// An entry whose last chunks are still to come.
     partial: Option<Partial>,
@@ -33,8 +31,8 @@ struct Partial {
     first: LogPosition,
 }
 
-impl<R: Runtime> Replaying<R> {
-    pub(crate) fn new(shard: Shard<R>, record: ShardRecord) -> Self {
+impl Replaying {
+    pub(crate) fn new(shard: Shard, record: ShardRecord) -> Self {
         Self { shard, record, partial: None, is_lossy: false, loss: None, ahead_since: None }
     }
 

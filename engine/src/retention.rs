@@ -11,8 +11,6 @@
 //!
 //! Retention is not durable. A restart finds only the entries after the checkpoint.
 
-use krita_runtime::Runtime;
-
 use crate::inner::Inner;
 use crate::shard::{EntryLocation, Shard};
 use crate::store::Store;
@@ -37,7 +35,7 @@ impl Retention {
     }
 }
 
-impl<R: Runtime> Store<R> {
+impl Store {
     /// Keeps a shard's entries readable beyond its checkpoints, within limits. `needed` has the next entry of each
     /// replica that may lag; one that can no longer catch up from the log is ignored. Replaces the previous request.
     pub fn retain_entries(&self, shard: ShardId, needed: impl IntoIterator<Item = Index>) {
@@ -53,7 +51,7 @@ impl<R: Runtime> Store<R> {
     }
 }
 
-impl<R: Runtime> Shard<R> {
+impl Shard {
     /// The first entry that only a lagging replica needs.
     pub(crate) fn retained_from(&self) -> Option<Index> {
         self.retention.from.filter(|from| (self.first()..=self.checkpoint.applied).contains(from))
@@ -74,7 +72,7 @@ impl<R: Runtime> Shard<R> {
     }
 }
 
-impl<R: Runtime> Inner<R> {
+impl Inner {
     /// The oldest segment that a lagging replica needs.
     pub(crate) fn oldest_retained(&self) -> Option<SegmentId> {
         self.shards.borrow().values().filter_map(Shard::retained_segment).min()

@@ -26,8 +26,6 @@
 use std::collections::VecDeque;
 use std::io;
 
-use krita_runtime::{File, Runtime};
-
 use crate::chain::End;
 use crate::error::Corruption;
 use crate::format::BLOCK;
@@ -129,8 +127,8 @@ enum Cut {
 }
 
 /// A shard after replay, with its verdict.
-pub(crate) struct EvaluatedShard<R: Runtime> {
-    pub(crate) shard: Shard<R>,
+pub(crate) struct EvaluatedShard {
+    pub(crate) shard: Shard,
     pub(crate) record: ShardRecord,
     cut: Cut,
     /// Whether the manifest's record must be updated.
@@ -138,7 +136,7 @@ pub(crate) struct EvaluatedShard<R: Runtime> {
 }
 
 /// Decides which of a shard's records are ignored, and whether it is suspect.
-pub(crate) fn evaluate<R: Runtime>(replaying: Replaying<R>) -> EvaluatedShard<R> {
+pub(crate) fn evaluate(replaying: Replaying) -> EvaluatedShard {
     let Replaying { mut shard, record, loss, ahead_since, .. } = replaying;
     let (mut cut, mut reason) = (Cut::None, None);
     if let Some(loss) = loss {
@@ -183,7 +181,7 @@ pub(crate) fn evaluate<R: Runtime>(replaying: Replaying<R>) -> EvaluatedShard<R>
     EvaluatedShard { shard, record, cut, is_changed }
 }
 
-impl<R: Runtime> EvaluatedShard<R> {
+impl EvaluatedShard {
     /// Updates the shard's manifest record for a log that continues at `next`.
     fn settle(&mut self, next: LogPosition) {
         let (shard, record) = (&mut self.shard, &mut self.record);
@@ -204,15 +202,15 @@ impl<R: Runtime> EvaluatedShard<R> {
     }
 }
 
-impl<R: Runtime> Recovery<'_, R> {
+impl Recovery<'_> {
     /// Persists each shard's recovery verdict, if there was corruption. Returns the new head if the log must continue
     /// in a new segment.
     pub(crate) async fn salvage(
         &self,
-        segments: &mut Segments<R>,
+        segments: &mut Segments,
         end: &End,
-        evaluated: &mut [EvaluatedShard<R>],
-    ) -> io::Result<Option<Head<R>>> {
+        evaluated: &mut [EvaluatedShard],
+    ) -> io::Result<Option<Head>> {
         let needs_new_segment = end.open || evaluated.iter().any(|evaluated| evaluated.cut != Cut::None);
         let head = if needs_new_segment { Some(self.begin_next_segment(segments, end).await?) } else { None };
         let mut changes = Vec::new();
@@ -236,7 +234,7 @@ impl<R: Runtime> Recovery<'_, R> {
     }
 
     /// Opens a new segment with a higher ID than all known ones.
-    async fn begin_next_segment(&self, segments: &mut Segments<R>, end: &End) -> io::Result<Head<R>> {
+    async fn begin_next_segment(&self, segments: &mut Segments, end: &End) -> io::Result<Head> {
         let newest = segments.used.keys().chain(&self.manifest.generations()).max().copied();
         let known = newest.unwrap_or_default().max(self.newest_known());
         // After a lost tail, the sequence number jumps too. Every shard's manifest record accounts for the jump.
@@ -247,11 +245,11 @@ impl<R: Runtime> Recovery<'_, R> {
     /// Opens a spare or newly created file as `segment`.
     pub(crate) async fn begin_segment(
         &self,
-        segments: &mut Segments<R>,
+        segments: &mut Segments,
         segment: SegmentId,
         first_sequence: u64,
         previous: u64,
-    ) -> io::Result<Head<R>> {
+    ) -> io::Result<Head> {
         let log = self.options.log;
         let mut header = SegmentHeader {
             log,
@@ -278,7 +276,7 @@ impl<R: Runtime> Recovery<'_, R> {
     }
 
     /// Extends a truncated segment file with zeros, so that it can be reused once its contents are dead.
-    pub(crate) async fn lengthen(&self, file: &SegmentFile<R>) -> io::Result<()> {
+    pub(crate) async fn lengthen(&self, file: &SegmentFile) -> io::Result<()> {
         const SLICE: u64 = 1 << 20;
         let (block, full_length) = (u64::from(BLOCK), u64::from(self.manifest.identity.segment_bytes));
         let length = file.file.length().await?;
@@ -298,11 +296,7 @@ impl<R: Runtime> Recovery<'_, R> {
 }
 
 /// Writes a segment's header block, durably.
-pub(crate) async fn write_header<R: Runtime>(
-    file: &SegmentFile<R>,
-    header: &SegmentHeader,
-    nonce: u64,
-) -> io::Result<()> {
+pub(crate) async fn write_header(file: &SegmentFile, header: &SegmentHeader, nonce: u64) -> io::Result<()> {
     let mut block = file.file.buffer(BLOCK as usize);
     header.encode(&mut block, nonce);
     file.file.write_at(block, 0).await

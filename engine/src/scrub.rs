@@ -14,7 +14,7 @@
 use std::rc::Rc;
 
 use bytes::{Bytes, BytesMut};
-use krita_runtime::{File, Rate, Runtime, TaskClass};
+use krita_runtime::{Rate, TaskClass};
 
 use crate::batch::{self, BATCH_HEADER_BYTES, CheckedHeader};
 use crate::checkpoint;
@@ -55,15 +55,15 @@ impl CorruptRange {
     }
 }
 
-struct ScrubPass<R: Runtime> {
-    inner: Rc<Inner<R>>,
+struct ScrubPass {
+    inner: Rc<Inner>,
     bytes_per_second: u64,
     /// The first [`REPORTS_MAX`] reports.
     corruptions: Vec<CorruptionReport>,
     ranges: Vec<CorruptRange>,
 }
 
-impl<R: Runtime> Store<R> {
+impl Store {
     /// Verifies the indexes, values, log and manifest once, at no more than `bytes_per_second`.
     ///
     /// It repairs what it can rebuild locally. It reports other corruption through [`Store::take_corruption_reports`]
@@ -82,7 +82,7 @@ impl<R: Runtime> Store<R> {
     }
 }
 
-impl<R: Runtime> ScrubPass<R> {
+impl ScrubPass {
     fn shards(&self) -> Vec<ShardId> {
         self.inner.shards.borrow().keys().copied().collect()
     }
@@ -233,7 +233,7 @@ impl<R: Runtime> ScrubPass<R> {
         }
     }
 
-    async fn header(&self, file: &SegmentFile<R>) -> Option<SegmentHeader> {
+    async fn header(&self, file: &SegmentFile) -> Option<SegmentHeader> {
         let read = file.file.read_at(0, BLOCK as usize);
         let block =
             detached(&self.inner.runtime, TaskClass::Background, "segment scrub", read).await?.ok()?;
@@ -241,7 +241,7 @@ impl<R: Runtime> ScrubPass<R> {
     }
 
     /// Verifies one segment up to `end`. `after` is the next segment's first sequence number.
-    async fn segment(&mut self, mut reader: SegmentReader<R>, end: u32, after: Option<u64>) {
+    async fn segment(&mut self, mut reader: SegmentReader, end: u32, after: Option<u64>) {
         let header = self.header(&reader.file).await.filter(|header| header.segment == reader.segment);
         let mut expected = header.map(|header| header.first_sequence);
         let mut position = SEGMENT_BODY;
@@ -289,7 +289,7 @@ impl<R: Runtime> ScrubPass<R> {
     }
 
     /// The header of the batch at `position`, and whether its body is intact.
-    async fn batch_at(&self, reader: &mut SegmentReader<R>, position: u32) -> Option<(CheckedHeader, bool)> {
+    async fn batch_at(&self, reader: &mut SegmentReader, position: u32) -> Option<(CheckedHeader, bool)> {
         let nonce = self.inner.nonce();
         let head = self.read(reader, position, BATCH_HEADER_BYTES).await?;
         let checked = batch::decode_header(&head, nonce)?;
@@ -306,7 +306,7 @@ impl<R: Runtime> ScrubPass<R> {
     }
 
     /// Reads bytes of a segment; `None` if they are unreadable. Buffered bytes before `position` are discarded.
-    async fn read(&self, reader: &mut SegmentReader<R>, position: u32, length: usize) -> Option<Bytes> {
+    async fn read(&self, reader: &mut SegmentReader, position: u32, length: usize) -> Option<Bytes> {
         let position = position as usize;
         if position < reader.start || position > reader.start + reader.buffer.len() {
             reader.buffer.clear();
@@ -339,7 +339,7 @@ impl<R: Runtime> ScrubPass<R> {
     }
 
     /// Rebuilds a corrupt segment header from the segment's first batch.
-    async fn restore_header(&self, reader: &SegmentReader<R>, first: &CheckedHeader) {
+    async fn restore_header(&self, reader: &SegmentReader, first: &CheckedHeader) {
         let (log, file, segment) = (self.inner.options.log, reader.file.number, reader.segment);
         let (first_sequence, previous) = (first.header.sequence, first.header.previous);
         let header = SegmentHeader { log, file, segment, first_sequence, previous };
@@ -483,8 +483,8 @@ impl<R: Runtime> ScrubPass<R> {
 }
 
 /// A segment being read.
-struct SegmentReader<R: Runtime> {
-    file: SegmentFile<R>,
+struct SegmentReader {
+    file: SegmentFile,
     segment: SegmentId,
     buffer: BytesMut,
     start: usize,

@@ -81,28 +81,28 @@ impl SegmentHeader {
 }
 
 /// A segment file that is open for reading and durable writing.
-pub(crate) struct SegmentFile<R: Runtime> {
+pub(crate) struct SegmentFile {
     pub(crate) number: u32,
-    pub(crate) file: R::File,
+    pub(crate) file: File,
 }
 
-impl<R: Runtime> Clone for SegmentFile<R> {
+impl Clone for SegmentFile {
     fn clone(&self) -> Self {
         Self { number: self.number, file: self.file.clone() }
     }
 }
 
 /// All segments of a log.
-pub(crate) struct Segments<R: Runtime> {
+pub(crate) struct Segments {
     /// Segments that may still be needed, including the one being written.
-    pub(crate) used: BTreeMap<SegmentId, SegmentFile<R>>,
+    pub(crate) used: BTreeMap<SegmentId, SegmentFile>,
     /// Files ready to be used again.
-    pub(crate) spare: VecDeque<SegmentFile<R>>,
+    pub(crate) spare: VecDeque<SegmentFile>,
     /// The number for the next new file, above all existing ones.
     pub(crate) next_file: u32,
 }
 
-impl<R: Runtime> Segments<R> {
+impl Segments {
     pub(crate) fn path(directory: &Path, number: u32) -> PathBuf {
         directory.join(format!("{SEGMENT_PREFIX}{number}"))
     }
@@ -116,16 +116,16 @@ pub(crate) const SEGMENT_OPEN: OpenOptions = OpenOptions { write: true, create: 
 ///
 /// After each slice, it awaits `pause` with the bytes zeroed so far and the slice's duration. Slices are small, because
 /// the log's writes queue behind them on the device.
-pub(crate) async fn make<R: Runtime>(
-    runtime: &R,
+pub(crate) async fn make(
+    runtime: &Runtime,
     directory: &Path,
     length: u32,
     header: SegmentHeader,
     nonce: u64,
     pause: impl AsyncFn(u32, Duration),
-) -> std::io::Result<SegmentFile<R>> {
+) -> std::io::Result<SegmentFile> {
     const SLICE: u32 = 256 << 10;
-    let path = Segments::<R>::path(directory, header.file);
+    let path = Segments::path(directory, header.file);
     let file = runtime.open(&path, OpenOptions { write: true, create: true, durable_writes: false }).await?;
     let mut position = 0;
     while position < length {

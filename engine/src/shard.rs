@@ -12,7 +12,6 @@ use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 
 use bytes::Bytes;
-use krita_runtime::Runtime;
 
 use crate::bulk_delete::BulkDelete;
 use crate::discard::Discard;
@@ -59,7 +58,7 @@ impl Drop for CheckpointFile {
 }
 
 /// One shard's state; see the module. `first - 1 <= checkpoint.applied <= applied <= last`.
-pub(crate) struct Shard<R: Runtime> {
+pub(crate) struct Shard {
     pub(crate) replica: ReplicaId,
     pub(crate) hard_state: HardState,
     pub(crate) checkpoint: CheckpointMeta,
@@ -78,9 +77,9 @@ pub(crate) struct Shard<R: Runtime> {
     pub(crate) last_queued: Index,
     /// The index of the shard's data. Its runs belong to the durable checkpoint, and its memtables hold the newer
     /// changes.
-    pub(crate) index: ShardIndex<R>,
+    pub(crate) index: ShardIndex,
     /// The secondary key spaces, each layered like `index`.
-    pub(crate) spaces: Spaces<R>,
+    pub(crate) spaces: Spaces,
     pub(crate) bulk_delete: BulkDelete,
     /// Pins on the segments that each run's slots point to, keyed by run number.
     run_pins: BTreeMap<u64, Pin>,
@@ -103,7 +102,7 @@ pub(crate) struct Shard<R: Runtime> {
     pub(crate) runs_unread: Vec<RunRecord>,
 }
 
-impl<R: Runtime> Store<R> {
+impl Store {
     /// Returns the indexes of the durable, still readable entries of this kind, in order. Needs no I/O.
     pub fn entries_of_kind(&self, shard: ShardId, kind: u8) -> Vec<Index> {
         let shards = self.inner.shards.borrow();
@@ -116,13 +115,13 @@ impl<R: Runtime> Store<R> {
     }
 }
 
-impl<R: Runtime> Shard<R> {
+impl Shard {
     pub(crate) fn new(
         replica: ReplicaId,
         hard_state: HardState,
         checkpoint: CheckpointMeta,
         file: Option<Rc<CheckpointFile>>,
-        (index, spaces): (ShardIndex<R>, Spaces<R>),
+        (index, spaces): (ShardIndex, Spaces),
     ) -> Self {
         let applied = checkpoint.applied;
         Self {
@@ -164,22 +163,22 @@ impl<R: Runtime> Shard<R> {
     }
 
     /// The index of each key space that is in use, starting with the data.
-    pub(crate) fn indexes(&self) -> impl Iterator<Item = (Space, &ShardIndex<R>)> {
+    pub(crate) fn indexes(&self) -> impl Iterator<Item = (Space, &ShardIndex)> {
         std::iter::once((Space::DATA, &self.index)).chain(self.spaces.indexes())
     }
 
     /// The index of a key space that is in use.
-    pub(crate) fn index_mut(&mut self, space: Space) -> Option<&mut ShardIndex<R>> {
+    pub(crate) fn index_mut(&mut self, space: Space) -> Option<&mut ShardIndex> {
         if space == Space::DATA { Some(&mut self.index) } else { self.spaces.index_mut(space) }
     }
 
     /// The runs of the durable checkpoint: by key space, and newest first.
-    pub(crate) fn runs(&self) -> impl Iterator<Item = &Rc<Run<R>>> {
+    pub(crate) fn runs(&self) -> impl Iterator<Item = &Rc<Run>> {
         self.indexes().flat_map(|(_, index)| index.runs())
     }
 
     /// The runs of one key space, newest first.
-    pub(crate) fn runs_of(&self, space: Space) -> &[Rc<Run<R>>] {
+    pub(crate) fn runs_of(&self, space: Space) -> &[Rc<Run>] {
         self.indexes().find(|(other, _)| *other == space).map_or(&[], |(_, index)| index.runs())
     }
 

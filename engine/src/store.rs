@@ -39,10 +39,7 @@ pub(crate) const INLINE_BYTES_MAX: usize = 16 << 10;
 
 /// Opens the log in `options.directory`, or creates it if the directory has none, and brings it to the state of the
 /// last acknowledged write. Returns the shards in ascending order.
-pub async fn open<R: Runtime>(
-    runtime: R,
-    options: Options,
-) -> Result<(Store<R>, Vec<RecoveredShard>), OpenError> {
+pub async fn open(runtime: Runtime, options: Options) -> Result<(Store, Vec<RecoveredShard>), OpenError> {
     check_options(&options)?;
     let task = (runtime.clone(), options.clone());
     let recovering = async move { recovery::recover(&task.0, &task.1).await };
@@ -137,11 +134,11 @@ fn fitted(options: Options, segment_bytes: u32) -> Options {
 }
 
 /// Closes the store when its last user handle is dropped.
-struct Handle<R: Runtime> {
-    inner: Rc<Inner<R>>,
+struct Handle {
+    inner: Rc<Inner>,
 }
 
-impl<R: Runtime> Drop for Handle<R> {
+impl Drop for Handle {
     fn drop(&mut self) {
         self.inner.closed.set(true);
         self.inner.log_wake.notify();
@@ -167,18 +164,18 @@ pub struct NewShard {
 
 /// One open log and its shards. A cheap handle; belongs to one core. Work that is under way when the last handle is
 /// dropped is finished first.
-pub struct Store<R: Runtime> {
-    pub(crate) inner: Rc<Inner<R>>,
-    _handle: Rc<Handle<R>>,
+pub struct Store {
+    pub(crate) inner: Rc<Inner>,
+    _handle: Rc<Handle>,
 }
 
-impl<R: Runtime> Clone for Store<R> {
+impl Clone for Store {
     fn clone(&self) -> Self {
         Self { inner: self.inner.clone(), _handle: self._handle.clone() }
     }
 }
 
-impl<R: Runtime> Store<R> {
+impl Store {
     /// Closes the store and waits until it no longer touches the log's files, so that the log may be opened again. The
     /// caller must first drop all other handles, and all views and other objects obtained from the store.
     pub async fn close(self) {
@@ -262,7 +259,7 @@ impl<R: Runtime> Store<R> {
         read::entries(&self.inner, shard, from, through, bytes_max).await
     }
 
-    pub(crate) fn with<T>(&self, shard: ShardId, read: impl FnOnce(&Shard<R>) -> T) -> Option<T> {
+    pub(crate) fn with<T>(&self, shard: ShardId, read: impl FnOnce(&Shard) -> T) -> Option<T> {
         self.inner.shards.borrow().get(&shard).map(read)
     }
 
@@ -345,7 +342,7 @@ impl<R: Runtime> Store<R> {
         Ok(found)
     }
 
-    pub(crate) fn view(&self, shard: ShardId) -> Result<IndexView<R>, ReadError> {
+    pub(crate) fn view(&self, shard: ShardId) -> Result<IndexView, ReadError> {
         let shards = self.inner.shards.borrow();
         let state = shards.get(&shard).ok_or(ReadError::UnknownShard(shard))?;
         state.check_intact()?;
@@ -433,7 +430,7 @@ impl<R: Runtime> Store<R> {
     }
 
     /// Opens the last durable checkpoint of a shard for sending.
-    pub async fn snapshot_source(&self, shard: ShardId) -> Result<SnapshotSource<R>, ReadError> {
+    pub async fn snapshot_source(&self, shard: ShardId) -> Result<SnapshotSource, ReadError> {
         SnapshotSource::open(&self.inner, shard)
     }
 
@@ -442,7 +439,7 @@ impl<R: Runtime> Store<R> {
         &self,
         shard: ShardId,
         replica: ReplicaId,
-    ) -> Result<Installer<R>, LogError> {
+    ) -> Result<Installer, LogError> {
         self.inner.check_poison()?;
         Ok(Installer::new(self.inner.clone(), shard, replica))
     }
@@ -505,7 +502,7 @@ fn known_slot(now: Now) -> Option<Option<Slot>> {
 }
 
 /// Validates a batch against the shards' state, and converts it to items for the write queue, in order.
-fn to_work<R: Runtime>(inner: &Inner<R>, batch: &Batch) -> Result<Vec<(ShardId, ReplicaId, Work)>, LogError> {
+fn to_work(inner: &Inner, batch: &Batch) -> Result<Vec<(ShardId, ReplicaId, Work)>, LogError> {
     let mut shards = inner.shards.borrow_mut();
     for id in batch.hard_states.keys().chain(batch.changes.iter().map(|(id, _)| id)) {
         match shards.get(id) {
@@ -546,11 +543,7 @@ fn to_work<R: Runtime>(inner: &Inner<R>, batch: &Batch) -> Result<Vec<(ShardId, 
 }
 
 /// Waits until all work of a shard that is in the queue is durable.
-pub(crate) async fn drain<R: Runtime>(
-    inner: &Rc<Inner<R>>,
-    shard: ShardId,
-    replica: ReplicaId,
-) -> Result<(), LogError> {
+pub(crate) async fn drain(inner: &Rc<Inner>, shard: ShardId, replica: ReplicaId) -> Result<(), LogError> {
     inner.check_poison()?;
     let done = inner.log.borrow_mut().submit(vec![(shard, replica, Work::Barrier)], SpaceLimit::Reserve);
     inner.log_wake.notify();
@@ -558,8 +551,8 @@ pub(crate) async fn drain<R: Runtime>(
 }
 
 /// Refuses new writes to a shard, and waits for its queued writes.
-pub(crate) async fn close_shard<R: Runtime>(
-    inner: &Rc<Inner<R>>,
+pub(crate) async fn close_shard(
+    inner: &Rc<Inner>,
     shard: ShardId,
 ) -> Result<(Rc<Gate>, GateGuard), LogError> {
     let gate = inner.gate(shard);
@@ -577,8 +570,8 @@ pub(crate) async fn close_shard<R: Runtime>(
 }
 
 /// Accepts writes to a shard again if the operation that closed the shard has failed.
-pub(crate) fn reopen_on_error<R: Runtime, T>(
-    inner: &Inner<R>,
+pub(crate) fn reopen_on_error<T>(
+    inner: &Inner,
     shard: ShardId,
     result: Result<T, LogError>,
 ) -> Result<T, LogError> {
@@ -590,7 +583,7 @@ pub(crate) fn reopen_on_error<R: Runtime, T>(
     result
 }
 
-async fn create_shards<R: Runtime>(inner: &Rc<Inner<R>>, shards: Vec<NewShard>) -> Result<(), LogError> {
+async fn create_shards(inner: &Rc<Inner>, shards: Vec<NewShard>) -> Result<(), LogError> {
     let mut passes = Vec::new();
     let mut metas = Vec::new();
     for new in &shards {
@@ -644,7 +637,7 @@ async fn create_shards<R: Runtime>(inner: &Rc<Inner<R>>, shards: Vec<NewShard>) 
 }
 
 /// Marks the files of a removed or replaced shard, so that each is deleted with its last reference.
-pub(crate) fn retire_files<R: Runtime>(inner: &Rc<Inner<R>>, id: ShardId, shard: Shard<R>) {
+pub(crate) fn retire_files(inner: &Rc<Inner>, id: ShardId, shard: Shard) {
     if let Some(file) = &shard.file {
         file.retired.set(true);
     }

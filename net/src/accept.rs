@@ -19,9 +19,8 @@ use krita_proto::error::ErrorCode;
 use krita_proto::frame::{self, Flags, FrameError, FrameReader, HELLO_BODY_BYTES_MAX, PROTOCOL_VERSION};
 use krita_proto::routing::core_of_server_name;
 use krita_proto::v1;
-use krita_runtime::{CoreId, Instant, Stream, timeout};
+use krita_runtime::{CoreId, Instant, Runtime, Stream, timeout};
 
-use crate::NetRuntime;
 use crate::connection::{Connection, ConnectionOptions, PeerFacts, ReceiveError, hello_reader};
 use crate::http::{HttpConnection, HttpVersion};
 use crate::tls::{self, TlsConfig};
@@ -57,27 +56,27 @@ impl AcceptOptions {
 }
 
 /// The result of accepting a socket.
-pub enum Accepted<R: NetRuntime> {
+pub enum Accepted {
     /// The connection uses the native protocol, and this core serves it.
-    Here(Box<Incoming<R>>),
+    Here(Box<Incoming>),
     /// The connection uses HTTP, and this core serves it.
-    Http(Box<HttpConnection<R>>),
+    Http(Box<HttpConnection>),
     /// The peer requests another core. Detach the stream, send it to that core with the received bytes, and accept it
     /// there.
     Elsewhere {
         /// The requested core, which exists and is not this one.
         core: CoreId,
         /// The socket.
-        stream: R::Stream,
+        stream: Stream,
         /// The bytes already read from it.
         received: Bytes,
     },
 }
 
 /// A connection whose hello must still be answered, with [`Connection::accept`] or [`Connection::refuse`].
-pub struct Incoming<R: NetRuntime> {
+pub struct Incoming {
     /// The connection.
-    pub connection: Connection<R>,
+    pub connection: Connection,
     /// The peer's hello. Its token and cluster name have not been checked yet.
     pub hello: v1::Hello,
     /// The correlation id of the hello.
@@ -246,12 +245,12 @@ pub fn classify(bytes: &[u8]) -> FirstBytes {
 ///
 /// Ends within the hello's timeout, plus about two seconds to send a refusal. Memory is limited by the size of a hello.
 /// Run this in its own task, so that a silent socket delays no other.
-pub async fn accept<R: NetRuntime>(
-    runtime: &R,
-    mut stream: R::Stream,
+pub async fn accept(
+    runtime: &Runtime,
+    mut stream: Stream,
     received: Bytes,
     options: &AcceptOptions,
-) -> Result<Accepted<R>, AcceptError> {
+) -> Result<Accepted, AcceptError> {
     let peer = stream.peer_address();
     let error = |failure| AcceptError { peer, failure };
     let deadline = runtime.now() + options.hello_timeout;
@@ -316,11 +315,7 @@ pub async fn accept<R: NetRuntime>(
     Ok(Accepted::Here(Box::new(incoming)))
 }
 
-fn http<R: NetRuntime>(
-    transport: Transport<R::Stream>,
-    received: Bytes,
-    version: HttpVersion,
-) -> Accepted<R> {
+fn http(transport: Transport, received: Bytes, version: HttpVersion) -> Accepted {
     Accepted::Http(Box::new(HttpConnection { transport, received, version, is_surplus: false }))
 }
 
@@ -340,11 +335,7 @@ enum Peeked {
 }
 
 /// Reads until the protocol and the requested core are known. All bytes stay in `received`.
-async fn peek<S: Stream>(
-    stream: &mut S,
-    received: &mut BytesMut,
-    with_tls: bool,
-) -> Result<Peeked, AcceptFailure> {
+async fn peek(stream: &mut Stream, received: &mut BytesMut, with_tls: bool) -> Result<Peeked, AcceptFailure> {
     let mut scratch = [0; 4096];
     let mut client_hello = ClientHello::default();
     loop {
@@ -438,16 +429,14 @@ impl ClientHello {
 }
 
 /// A TLS session, the bytes read from it, and its protocol.
-struct Encrypted<S> {
-    session: TlsStream<Prefixed<S>>,
+struct Encrypted {
+    session: TlsStream<Prefixed>,
     received: Bytes,
     protocol: Protocol,
 }
 
 /// Detects the protocol inside TLS, from ALPN or else from the first bytes.
-async fn detect_inner_protocol<S: Stream>(
-    mut session: TlsStream<Prefixed<S>>,
-) -> Result<Encrypted<S>, AcceptFailure> {
+async fn detect_inner_protocol(mut session: TlsStream<Prefixed>) -> Result<Encrypted, AcceptFailure> {
     let agreed = match session.get_ref().1.alpn_protocol() {
         None => None,
         Some(tls::ALPN_HTTP1) => Some(Protocol::Http(HttpVersion::One)),
@@ -477,12 +466,12 @@ async fn detect_inner_protocol<S: Stream>(
     Ok(Encrypted { session, received: received.freeze(), protocol })
 }
 
-fn native_encrypted<R: NetRuntime>(
-    runtime: &R,
-    session: TlsStream<Prefixed<R::Stream>>,
+fn native_encrypted(
+    runtime: &Runtime,
+    session: TlsStream<Prefixed>,
     received: &[u8],
     options: &AcceptOptions,
-) -> Connection<R> {
+) -> Connection {
     let facts = PeerFacts { is_node: tls::peer_is_node(&session), connected_to_us: true };
     let mut reader = hello_reader();
     reader.feed(received);
@@ -491,12 +480,12 @@ fn native_encrypted<R: NetRuntime>(
 }
 
 /// Waits for the hello, and checks everything that does not depend on the cluster.
-async fn take_hello<R: NetRuntime>(
-    runtime: &R,
-    mut connection: Connection<R>,
+async fn take_hello(
+    runtime: &Runtime,
+    mut connection: Connection,
     deadline: Instant,
     with_tls: bool,
-) -> Result<Incoming<R>, AcceptFailure> {
+) -> Result<Incoming, AcceptFailure> {
     let receive = async { connection.receive().await.map_err(AcceptFailure::Hello) };
     let frame = match within(runtime, deadline, receive).await {
         Ok(frame) => frame,
@@ -528,13 +517,13 @@ async fn take_hello<R: NetRuntime>(
     Ok(Incoming { connection, hello, correlation })
 }
 
-async fn refuse_hello<R: NetRuntime>(connection: Connection<R>, error: FrameError) -> AcceptFailure {
+async fn refuse_hello(connection: Connection, error: FrameError) -> AcceptFailure {
     connection.refuse(&refusal(ErrorCode::InvalidArgument, error.to_string())).await;
     AcceptFailure::Hello(error.into())
 }
 
-async fn within<R: NetRuntime, T>(
-    runtime: &R,
+async fn within<T>(
+    runtime: &Runtime,
     deadline: Instant,
     future: impl Future<Output = Result<T, AcceptFailure>>,
 ) -> Result<T, AcceptFailure> {

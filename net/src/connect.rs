@@ -6,9 +6,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use krita_proto::frame::{Flags, FrameError, FrameKind, FrameMessage, PROTOCOL_VERSION, RequestMessage};
 use krita_proto::v1;
-use krita_runtime::timeout;
+use krita_runtime::{Runtime, timeout};
 
-use crate::NetRuntime;
 use crate::connection::{Connection, ConnectionOptions, PeerFacts, ReceiveError, hello_reader};
 use crate::outgoing::SendError;
 use crate::tls::{self, TlsConfig, TlsError};
@@ -73,22 +72,22 @@ impl ConnectError {
 }
 
 /// Connects and sends the hello, after filling in the protocol version and the requested core.
-pub async fn connect<R: NetRuntime>(
-    runtime: &R,
+pub async fn connect(
+    runtime: &Runtime,
     options: &ConnectOptions,
     hello: v1::Hello,
-) -> Result<(Connection<R>, v1::HelloReply), ConnectError> {
+) -> Result<(Connection, v1::HelloReply), ConnectError> {
     let limit = options.timeout;
     timeout(runtime, limit, connect_unbounded(runtime, options, hello))
         .await
         .unwrap_or(Err(ConnectError::Timeout))
 }
 
-async fn connect_unbounded<R: NetRuntime>(
-    runtime: &R,
+async fn connect_unbounded(
+    runtime: &Runtime,
     options: &ConnectOptions,
     mut hello: v1::Hello,
-) -> Result<(Connection<R>, v1::HelloReply), ConnectError> {
+) -> Result<(Connection, v1::HelloReply), ConnectError> {
     let stream = runtime.connect(&options.address, options.timeout).await.map_err(ConnectError::Io)?;
     let transport = match &options.tls {
         None => Transport::Plain(stream),
@@ -110,8 +109,8 @@ async fn connect_unbounded<R: NetRuntime>(
 }
 
 /// Sends a request on a connection that carries nothing else yet, and waits for the reply.
-pub(crate) async fn call<R: NetRuntime, Q: RequestMessage>(
-    connection: &mut Connection<R>,
+pub(crate) async fn call<Q: RequestMessage>(
+    connection: &mut Connection,
     request: &Q,
 ) -> Result<Q::Reply, ConnectError> {
     connection.sender().send(Flags::NONE, HELLO_CORRELATION, request)?;

@@ -15,9 +15,8 @@ use krita_proto::frame::{
     BODY_BYTES_MAX, Flags, Frame, FrameError, FrameKind, FrameReader, HELLO_BODY_BYTES_MAX,
 };
 use krita_proto::v1;
-use krita_runtime::{Instant, TaskClass, timeout};
+use krita_runtime::{Instant, Runtime, Stream, TaskClass, timeout};
 
-use crate::NetRuntime;
 use crate::memory::{Lane, MemoryBudget, Reservation, UNMETERED_BYTES, WAIT_MAX, transfer_time_max};
 use crate::outgoing::{Ending, FrameSender, SendError, write_queued};
 use crate::transport::{Transport, linger};
@@ -114,16 +113,16 @@ pub(crate) struct PeerFacts {
 }
 
 /// A connection that can both send and receive; see [`Connection::split`].
-pub struct Connection<R: NetRuntime> {
-    receiver: FrameReceiver<R>,
+pub struct Connection {
+    receiver: FrameReceiver,
     sender: FrameSender,
 }
 
-impl<R: NetRuntime> Connection<R> {
+impl Connection {
     /// Starts the writer's task. `reader` may hold bytes that were received already.
     pub(crate) fn start(
-        runtime: &R,
-        transport: Transport<R::Stream>,
+        runtime: &Runtime,
+        transport: Transport,
         reader: FrameReader,
         facts: PeerFacts,
         options: &ConnectionOptions,
@@ -154,7 +153,7 @@ impl<R: NetRuntime> Connection<R> {
 
     /// A connection over a plain stream without a hello, for tests and tools. It accepts the frames that are reserved
     /// for nodes.
-    pub fn plain(runtime: &R, stream: R::Stream, options: &ConnectionOptions) -> Self {
+    pub fn plain(runtime: &Runtime, stream: Stream, options: &ConnectionOptions) -> Self {
         let facts = PeerFacts { is_node: true, connected_to_us: false };
         let reader = FrameReader::new(options.body_bytes_max);
         Self::start(runtime, Transport::Plain(stream), reader, facts, options)
@@ -199,7 +198,7 @@ impl<R: NetRuntime> Connection<R> {
     /// Splits the connection: one task receives, and the sender may be cloned to any task of this core.
     ///
     /// Dropping the receiver closes the connection once everything queued has been written.
-    pub fn split(self) -> (FrameReceiver<R>, FrameSender) {
+    pub fn split(self) -> (FrameReceiver, FrameSender) {
         (self.receiver, self.sender)
     }
 
@@ -223,9 +222,9 @@ impl<R: NetRuntime> Connection<R> {
 }
 
 /// The receiving half of a connection.
-pub struct FrameReceiver<R: NetRuntime> {
-    runtime: R,
-    transport: Rc<RefCell<Transport<R::Stream>>>,
+pub struct FrameReceiver {
+    runtime: Runtime,
+    transport: Rc<RefCell<Transport>>,
     reader: FrameReader,
     sender: FrameSender,
     facts: PeerFacts,
@@ -243,7 +242,7 @@ pub struct FrameReceiver<R: NetRuntime> {
     is_paced: bool,
 }
 
-impl<R: NetRuntime> FrameReceiver<R> {
+impl FrameReceiver {
     /// The next frame. After an error the connection cannot be used any more; drop it.
     ///
     /// If the other side connected to us, frames of unknown kind are answered with an error here and skipped. The
@@ -451,7 +450,7 @@ impl<R: NetRuntime> FrameReceiver<R> {
     }
 }
 
-impl<R: NetRuntime> Drop for FrameReceiver<R> {
+impl Drop for FrameReceiver {
     fn drop(&mut self) {
         self.sender.close("the connection is no longer read");
     }

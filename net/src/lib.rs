@@ -1,7 +1,6 @@
 //! Framed connections, TLS, and links to other nodes: how bytes become frames between nodes and with clients.
 //!
-//! Everything is generic over [`NetRuntime`], the part of `krita_runtime::Runtime` that a connection needs, and
-//! belongs to one core. Start with:
+//! Everything belongs to one core. Start with:
 //!
 //! - [`accept`](accept::accept) takes a new socket, and detects its protocol (TLS, native or HTTP) and the requested
 //!   core. The result is a [`Connection`] with its hello, a socket for another core, or a refusal that the peer can
@@ -30,8 +29,6 @@ mod transport;
 pub mod tunnel;
 mod waiting;
 
-use krita_runtime::{Clock, Network, Rng, Spawn};
-
 pub use accept::{AcceptError, AcceptFailure, AcceptOptions, Accepted, Incoming, accept};
 pub use connect::{ConnectError, ConnectOptions, connect};
 pub use connection::{Connection, ConnectionOptions, FrameReceiver, ReceiveError, Received};
@@ -40,8 +37,3 @@ pub use memory::{Lane, MemoryBudget, Reservation};
 pub use outgoing::{FrameSender, SendError};
 pub use peer::{LinkEvent, LinkState, PeerLink, PeerOptions, RequestError, Supervisor};
 pub use tls::{TlsConfig, TlsError};
-
-/// What a connection needs from a runtime. Every `krita_runtime::Runtime` has it.
-pub trait NetRuntime: Clock + Network + Rng + Spawn + Clone + 'static {}
-
-impl<R: Clock + Network + Rng + Spawn + Clone + 'static> NetRuntime for R {}

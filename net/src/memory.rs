@@ -30,7 +30,7 @@ use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_runtime::{Clock, Instant};
+use krita_runtime::{Instant, Runtime};
 
 use crate::connection::FRAME_BYTES_PER_SECOND_MIN;
 
@@ -184,7 +184,7 @@ impl MemoryBudget {
     /// message must be rejected. Dropping the future leaves the queue.
     pub async fn reserve(
         &self,
-        clock: &impl Clock,
+        clock: &Runtime,
         lane: Lane,
         bytes: usize,
         wait_max: Duration,

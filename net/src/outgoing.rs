@@ -16,9 +16,8 @@ use bytes::BytesMut;
 use futures_util::io::AsyncWrite;
 use krita_proto::frame::{self, Flags, FrameError, FrameKind, FrameMessage};
 use krita_proto::version_floor;
-use krita_runtime::{Instant, Notify};
+use krita_runtime::{Instant, Notify, Runtime};
 
-use crate::NetRuntime;
 use crate::connection::BYTES_PER_TURN;
 use crate::memory::{ReadPace, Reservation};
 use crate::transport::Transport;
@@ -294,9 +293,9 @@ impl FrameSender {
 }
 
 /// Writes everything queued until the connection closes or fails. One task per connection.
-pub(crate) async fn write_queued<R: NetRuntime>(
-    runtime: R,
-    transport: Rc<RefCell<Transport<R::Stream>>>,
+pub(crate) async fn write_queued(
+    runtime: Runtime,
+    transport: Rc<RefCell<Transport>>,
     sender: FrameSender,
     stall_timeout: Duration,
 ) {
@@ -319,7 +318,7 @@ pub(crate) async fn write_queued<R: NetRuntime>(
     queue.wake_all();
 }
 
-async fn write_until_closed<R: NetRuntime>(writer: &mut Writer<R>, queue: &Queue) -> io::Result<()> {
+async fn write_until_closed(writer: &mut Writer, queue: &Queue) -> io::Result<()> {
     let mut buffer = BytesMut::new();
     loop {
         std::mem::swap(&mut buffer, &mut *queue.waiting.borrow_mut());
@@ -345,14 +344,14 @@ async fn write_until_closed<R: NetRuntime>(writer: &mut Writer<R>, queue: &Queue
     }
 }
 
-struct Writer<R: NetRuntime> {
-    runtime: R,
-    transport: Rc<RefCell<Transport<R::Stream>>>,
+struct Writer {
+    runtime: Runtime,
+    transport: Rc<RefCell<Transport>>,
     stall_timeout: Duration,
     alarm: Alarm,
 }
 
-impl<R: NetRuntime> Writer<R> {
+impl Writer {
     async fn write_all(
         &mut self,
         mut bytes: &[u8],
@@ -388,7 +387,7 @@ impl<R: NetRuntime> Writer<R> {
     /// Performs one step of writing. Fails if the peer accepts no bytes within the stall timeout.
     async fn step<T>(
         &mut self,
-        mut poll: impl FnMut(Pin<&mut Transport<R::Stream>>, &mut Context<'_>) -> Poll<io::Result<T>>,
+        mut poll: impl FnMut(Pin<&mut Transport>, &mut Context<'_>) -> Poll<io::Result<T>>,
     ) -> io::Result<T> {
         let mut deadline = None;
         poll_fn(|context| {

@@ -27,9 +27,8 @@ use futures_util::future::{Either, select};
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::{Flags, Frame, FrameError, FrameKind, FrameMessage, KindRole, RequestMessage};
 use krita_proto::v1;
-use krita_runtime::{Backoff, Instant, Notify, TaskClass, jitter, timeout};
+use krita_runtime::{Backoff, Instant, Notify, Runtime, TaskClass, jitter, timeout};
 
-use crate::NetRuntime;
 use crate::connect::ConnectOptions;
 use crate::connection::{FrameReceiver, ReceiveError, Received};
 use crate::memory::{Lane, MemoryBudget, UNMETERED_BYTES};
@@ -152,18 +151,18 @@ pub enum RequestError {
 
 /// A persistent connection to one core of one node, which reconnects automatically. It is cheap to clone, and belongs
 /// to this core.
-pub struct PeerLink<R: NetRuntime> {
-    inner: Rc<Inner<R>>,
+pub struct PeerLink {
+    inner: Rc<Inner>,
 }
 
-impl<R: NetRuntime> Clone for PeerLink<R> {
+impl Clone for PeerLink {
     fn clone(&self) -> Self {
         Self { inner: self.inner.clone() }
     }
 }
 
-struct Inner<R: NetRuntime> {
-    runtime: R,
+struct Inner {
+    runtime: Runtime,
     options: PeerOptions,
     state: RefCell<LinkState>,
     /// The sending half of the current connection; `None` while disconnected.
@@ -180,9 +179,9 @@ struct Inner<R: NetRuntime> {
     floors: floors::Floors,
 }
 
-impl<R: NetRuntime> PeerLink<R> {
+impl PeerLink {
     /// Starts connecting.
-    pub fn start(runtime: &R, options: PeerOptions) -> Self {
+    pub fn start(runtime: &Runtime, options: PeerOptions) -> Self {
         let inner = Rc::new(Inner {
             runtime: runtime.clone(),
             options,
@@ -371,7 +370,7 @@ impl<R: NetRuntime> PeerLink<R> {
     async fn send_request(
         &self,
         send: impl Fn(&FrameSender, u64) -> Result<(), SendError>,
-    ) -> Result<(Awaited<R>, oneshot::Receiver<Result<Frame, RequestError>>), RequestError> {
+    ) -> Result<(Awaited, oneshot::Receiver<Result<Frame, RequestError>>), RequestError> {
         let inner = &self.inner;
         loop {
             let sender = inner.first_connection().await.map_err(RequestError::NotSent)?;
@@ -397,18 +396,18 @@ fn unexpected(kind: FrameKind) -> String {
 }
 
 /// A guard that removes a request's entry from `awaiting` when the request is dropped.
-struct Awaited<R: NetRuntime> {
-    inner: Rc<Inner<R>>,
+struct Awaited {
+    inner: Rc<Inner>,
     correlation: u64,
 }
 
-impl<R: NetRuntime> Drop for Awaited<R> {
+impl Drop for Awaited {
     fn drop(&mut self) {
         self.inner.awaiting.borrow_mut().remove(&self.correlation);
     }
 }
 
-impl<R: NetRuntime> Inner<R> {
+impl Inner {
     /// Charges a large frame that was just queued to the memory budget, until it has been written.
     fn charge(&self, sender: &FrameSender, bytes: usize) {
         if bytes > UNMETERED_BYTES {
@@ -457,7 +456,7 @@ impl<R: NetRuntime> Inner<R> {
     }
 
     /// Connects, and runs until the connection is lost. Returns what ended it.
-    async fn connect_once(self: &Rc<Self>, paths: &Paths<'_, R>, failures: &mut u32) -> String {
+    async fn connect_once(self: &Rc<Self>, paths: &Paths<'_>, failures: &mut u32) -> String {
         let mut opened = match paths.connect(*failures).await {
             Ok(opened) => opened,
             Err(problem) => return problem,
@@ -511,7 +510,7 @@ impl<R: NetRuntime> Inner<R> {
     }
 
     /// Probes the current connection, and completes when a better one is open.
-    async fn supervise(self: &Rc<Self>, paths: &Paths<'_, R>, detour: Option<&Detour>) -> Opened<R> {
+    async fn supervise(self: &Rc<Self>, paths: &Paths<'_>, detour: Option<&Detour>) -> Opened {
         let Some(supervisor) = &self.options.supervisor else { return pending().await };
         let alarms = Alarms::default();
         let probes = probes::run(PeerLink { inner: self.clone() }, &**supervisor, &alarms);
@@ -539,7 +538,7 @@ impl<R: NetRuntime> Inner<R> {
     }
 
     /// Delivers responses to their requests until the connection ends.
-    async fn receive_answers(self: Rc<Self>, mut receiver: FrameReceiver<R>) -> String {
+    async fn receive_answers(self: Rc<Self>, mut receiver: FrameReceiver) -> String {
         loop {
             let mut frame = match receiver.receive_within(&self.options.memory).await {
                 Ok(Received::Frame(frame, _)) => frame,

@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::{Buf, Bytes};
 use futures_rustls::TlsStream;
 use futures_util::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
-use krita_runtime::{Clock, Stream, timeout};
+use krita_runtime::{Runtime, Stream, timeout};
 
 /// How long, and for how many bytes, to keep reading from a refused peer, so that a TCP reset does not overtake the
 /// refusal.
@@ -22,7 +22,7 @@ pub(crate) const UPLOAD_LIMITS: (Duration, usize) = (Duration::from_secs(5), 64 
 
 /// Reads and discards until the other side closes, within limits.
 pub(crate) async fn linger(
-    clock: &impl Clock,
+    clock: &Runtime,
     poll_read: impl FnMut(&mut Context<'_>, &mut [u8]) -> Poll<io::Result<usize>>,
 ) {
     linger_within(clock, (LINGER, LINGER_BYTES_MAX), poll_read).await;
@@ -30,7 +30,7 @@ pub(crate) async fn linger(
 
 /// Like [`linger`], but with limits that the caller chooses.
 pub(crate) async fn linger_within(
-    clock: &impl Clock,
+    clock: &Runtime,
     (longest, bytes_max): (Duration, usize),
     mut poll_read: impl FnMut(&mut Context<'_>, &mut [u8]) -> Poll<io::Result<usize>>,
 ) {
@@ -49,7 +49,7 @@ pub(crate) async fn linger_within(
 }
 
 /// Sends a final message in the peer's protocol, and closes the stream. This is best effort, and takes a limited time.
-pub(crate) async fn send_and_close<S: Stream>(clock: &impl Clock, mut stream: S, bytes: &[u8]) {
+pub(crate) async fn send_and_close(clock: &Runtime, mut stream: Stream, bytes: &[u8]) {
     let send = async {
         stream.write_all(bytes).await?;
         stream.flush().await?;
@@ -61,18 +61,18 @@ pub(crate) async fn send_and_close<S: Stream>(clock: &impl Clock, mut stream: S,
 }
 
 /// A stream together with bytes that were already read from it. Reads return those bytes first.
-pub(crate) struct Prefixed<S> {
+pub(crate) struct Prefixed {
     prefix: Bytes,
-    stream: S,
+    stream: Stream,
 }
 
-impl<S> Prefixed<S> {
-    pub(crate) fn new(prefix: Bytes, stream: S) -> Self {
+impl Prefixed {
+    pub(crate) fn new(prefix: Bytes, stream: Stream) -> Self {
         Self { prefix, stream }
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Prefixed<S> {
+impl AsyncRead for Prefixed {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -91,7 +91,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Prefixed<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Prefixed<S> {
+impl AsyncWrite for Prefixed {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -110,14 +110,14 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Prefixed<S> {
 }
 
 /// A connected stream, encrypted or not.
-pub(crate) enum Transport<S> {
+pub(crate) enum Transport {
     /// Plain bytes.
-    Plain(S),
+    Plain(Stream),
     /// TLS, as client or server. Boxed, since a session is large and transports are moved often.
-    Tls(Box<TlsStream<Prefixed<S>>>),
+    Tls(Box<TlsStream<Prefixed>>),
 }
 
-impl<S: Stream> Transport<S> {
+impl Transport {
     /// The address of the other end.
     pub(crate) fn peer_address(&self) -> Option<SocketAddr> {
         match self {
@@ -142,7 +142,7 @@ impl<S: Stream> Transport<S> {
     }
 }
 
-impl<S: Stream> AsyncRead for Transport<S> {
+impl AsyncRead for Transport {
     fn poll_read(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -155,7 +155,7 @@ impl<S: Stream> AsyncRead for Transport<S> {
     }
 }
 
-impl<S: Stream> AsyncWrite for Transport<S> {
+impl AsyncWrite for Transport {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         match self.get_mut() {
             Self::Plain(stream) => Pin::new(stream).poll_write(context, bytes),

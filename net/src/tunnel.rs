@@ -10,9 +10,8 @@ use futures_util::future::select;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::{Flags, Frame};
 use krita_proto::v1;
-use krita_runtime::timeout;
+use krita_runtime::{Runtime, timeout};
 
-use crate::NetRuntime;
 use crate::connect::{ConnectError, ConnectOptions, call, connect};
 use crate::connection::{Connection, FrameReceiver, ReceiveError};
 use crate::outgoing::FrameSender;
@@ -32,12 +31,12 @@ pub struct Detour {
 }
 
 /// Like [`connect`], to a core of the detour's destination.
-pub(crate) async fn open<R: NetRuntime>(
-    runtime: &R,
+pub(crate) async fn open(
+    runtime: &Runtime,
     detour: &Detour,
     core: Option<u16>,
     mut hello: v1::Hello,
-) -> Result<(Connection<R>, v1::HelloReply), ConnectError> {
+) -> Result<(Connection, v1::HelloReply), ConnectError> {
     let both_hops = async {
         // The remembered log positions are those of the destination.
         let first = v1::Hello { remembered: None, ..hello.clone() };
@@ -52,11 +51,11 @@ pub(crate) async fn open<R: NetRuntime>(
 
 /// Serves the `Tunnel` request of the node `origin`, until either end closes. `locate` returns how to connect to a core
 /// of a member; the request itself cannot name an address.
-pub async fn serve<R: NetRuntime>(
-    runtime: &R,
+pub async fn serve(
+    runtime: &Runtime,
     request: &Frame,
     origin: &v1::NodeIdentity,
-    (from_origin, to_origin): (FrameReceiver<R>, &FrameSender),
+    (from_origin, to_origin): (FrameReceiver, &FrameSender),
     locate: impl FnOnce(u32, u16) -> Option<ConnectOptions>,
 ) {
     let second_hop = async {
@@ -81,7 +80,7 @@ pub async fn serve<R: NetRuntime>(
     }
 }
 
-async fn copy<R: NetRuntime>(mut from: FrameReceiver<R>, to: &FrameSender) -> Result<(), ReceiveError> {
+async fn copy(mut from: FrameReceiver, to: &FrameSender) -> Result<(), ReceiveError> {
     loop {
         to.drained_below(QUEUED_BYTES_MAX).await;
         let Frame { kind, flags, correlation, body } = from.receive().await?;

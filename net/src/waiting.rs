@@ -6,7 +6,7 @@ use std::future::Future;
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 
-use krita_runtime::{Clock, Instant};
+use krita_runtime::{Instant, Runtime};
 
 /// Tasks that wait for the same change. All are woken together, and each then checks its own condition.
 #[derive(Default)]
@@ -45,7 +45,7 @@ impl Alarm {
     /// Ready once `deadline` has passed.
     pub(crate) fn poll_passed(
         &mut self,
-        clock: &impl Clock,
+        clock: &Runtime,
         deadline: Instant,
         context: &mut Context<'_>,
     ) -> Poll<()> {

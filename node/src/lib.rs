@@ -1,6 +1,6 @@
 //! A Krita database node: it hosts Raft replicas of shards, and routes client requests to them.
 //!
-//! A node runs [`run_core`] once on each of its cores. All code is generic over [`krita_runtime::Runtime`], so it runs
+//! A node runs [`run_core`] once on each of its cores. All code uses a [`krita_runtime::Runtime`], so it runs
 //! unchanged on io_uring and in the simulator. Time, tasks, sockets and files come only from the runtime. Only a core's
 //! own thread accesses its state, so there are no locks.
 //!

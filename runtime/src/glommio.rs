@@ -17,7 +17,6 @@
 //! Threads: one per core, one watchdog, one helper for blocking file system calls, one for each running name lookup,
 //! one for signals if requested, and each core's pools if it has no ring.
 
-mod buffer;
 mod clock;
 mod disk;
 mod executor;
@@ -47,32 +46,30 @@ mod watchdog;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::future::Future;
 use std::rc::Rc;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use crate::host::IoPlan;
-use crate::{CoreId, CoreStatistics, Instant, IoChoice, Rng, Runtime, Spawn, TaskClass, WallTime};
+use crate::{
+    Backend, CoreId, CoreStatistics, Instant, IoChoice, OwnedFuture, Rng, Spawn, TaskClass, WallTime,
+};
 
-pub use buffer::GlommioBuffer;
-pub use disk::GlommioFile;
-pub use mesh::GlommioMesh;
-pub use network::{GlommioHandoff, GlommioListener, GlommioStream};
 pub use os::unpin_thread;
 pub use preflight::{Preflight, PreflightError, preflight};
 pub use resolver::set_address_file;
 pub use signals::{Signal, Signals, signals};
 pub use start::{JoinError, NodeHandle, NodeOptions, StartError, block_on, start};
-pub use watchdog::{CoreHealth, exit_on_hung_core};
+pub use watchdog::exit_on_hung_core;
 
 use executor::EventLoop;
+use mesh::GlommioMesh;
 use network::ListenerRegistry;
 use watchdog::CoreBeat;
 
 /// The handle of one core. Cheap to clone; must stay on its core.
 #[derive(Clone)]
-pub struct GlommioRuntime {
+pub(crate) struct GlommioRuntime {
     inner: Rc<CoreState>,
 }
 
@@ -109,12 +106,6 @@ impl GlommioRuntime {
         }
     }
 
-    /// Returns the health of each core of the node: the watchdog beats that it answered, its stalls, and its longest
-    /// stall.
-    pub fn health(&self) -> Vec<CoreHealth> {
-        self.inner.node.beats.iter().map(|beat| beat.health()).collect()
-    }
-
     fn reactor(&self) -> &reactor::Reactor {
         &self.inner.event_loop.reactor
     }
@@ -128,9 +119,7 @@ impl GlommioRuntime {
     }
 }
 
-impl Runtime for GlommioRuntime {
-    type Mesh<M: Send + 'static> = GlommioMesh<M>;
-
+impl Backend for GlommioRuntime {
     fn core(&self) -> CoreId {
         self.inner.core
     }
@@ -141,6 +130,7 @@ impl Runtime for GlommioRuntime {
             busy: self.inner.event_loop.busy(),
             cpu_time: clock::thread_cpu_time(),
             task_polls: self.inner.event_loop.task_polls(),
+            beats: health.beats,
             stalls: health.stalls,
             stall_longest: health.stall_longest,
         }
@@ -164,8 +154,8 @@ impl crate::Clock for GlommioRuntime {
         clock::wall_clock()
     }
 
-    fn sleep(&self, duration: Duration) -> impl Future<Output = ()> + 'static {
-        self.inner.event_loop.timers.sleep(duration)
+    fn sleep(&self, duration: Duration) -> OwnedFuture<()> {
+        Box::pin(self.inner.event_loop.timers.sleep(duration))
     }
 }
 
@@ -176,14 +166,11 @@ impl Rng for GlommioRuntime {
 }
 
 impl Spawn for GlommioRuntime {
-    fn spawn<F>(&self, class: TaskClass, name: &'static str, future: F)
-    where
-        F: Future<Output = ()> + 'static,
-    {
-        self.inner.event_loop.spawn(class, self.name_index(name), Box::pin(future));
+    fn spawn_boxed(&self, class: TaskClass, name: &'static str, future: OwnedFuture<()>) {
+        self.inner.event_loop.spawn(class, self.name_index(name), future);
     }
 
-    fn pause(&self) -> impl Future<Output = ()> + 'static {
-        self.inner.event_loop.timers.pause()
+    fn pause(&self) -> OwnedFuture<()> {
+        Box::pin(self.inner.event_loop.timers.pause())
     }
 }

@@ -1,8 +1,8 @@
 //! The interface between Krita and the machine it runs on.
 //!
-//! Everything above this crate is ordinary async code, generic over one trait, [`Runtime`]. It combines all of a core's
-//! access to the outside world: a [`Clock`], a [`Disk`], a [`Network`], the [`Mesh`] to the other cores of its node,
-//! random numbers ([`Rng`]) and tasks ([`Spawn`]). There are two implementations:
+//! Everything above this crate is ordinary async code that holds a [`Runtime`]. This handle combines all of a core's
+//! access to the outside world: a [`Clock`], a [`Disk`], a [`Network`], random numbers ([`Rng`]) and tasks ([`Spawn`]).
+//! A [`Mesh`] connects it to the other cores of its node. There are two [`Backend`]s:
 //!
 //! - [`mod@glommio`]: production. One executor per core, over io_uring or the fallback [`IoBackend`].
 //! - [`sim`]: a seeded simulator. A whole cluster, with faulty disks and networks, on one thread in virtual
@@ -18,6 +18,7 @@
 //! [`TaskFailures`].
 
 mod backoff;
+mod buffer;
 mod byte_reader;
 mod io_backend;
 mod names;
@@ -34,18 +35,23 @@ pub mod glommio;
 #[cfg(feature = "host")]
 pub mod host;
 
+use std::any::Any;
 use std::fmt;
 use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
-use std::ops::{Deref, DerefMut};
+use std::ops::Deref;
 use std::path::{Path, PathBuf};
+use std::pin::Pin;
+use std::rc::Rc;
 use std::time::Duration;
 
+use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::io::{AsyncRead, AsyncWrite};
 
 pub use backoff::{Backoff, jitter};
+pub use buffer::Buffer;
 pub use byte_reader::ByteReader;
 pub use io_backend::{IoBackend, IoChoice, IoReason};
 pub use rate_limit::{Rate, RateLimiter};
@@ -75,10 +81,40 @@ impl fmt::Display for CoreId {
 }
 
 /// All of a core's access to the outside world. Cheap to clone; belongs to one core.
-pub trait Runtime: Clock + Disk + Network + Rng + Spawn + Clone + 'static {
-    /// The endpoint of this core on a mesh of messages `M`.
-    type Mesh<M: Send + 'static>: Mesh<M>;
+///
+/// It has the methods of [`Backend`] and its supertraits, which callers need not import. The backend is a trait object
+/// and not a type parameter, so that the node is compiled once for the server, the simulator and all tests. That costs
+/// an indirect call per operation, and an allocation per timer and file operation. A program that never starts a
+/// simulation does not link the simulator.
+#[derive(Clone)]
+pub struct Runtime(Rc<dyn Backend>);
 
+impl Runtime {
+    pub(crate) fn new(backend: impl Backend + 'static) -> Self {
+        Self(Rc::new(backend))
+    }
+
+    /// Starts a task on this core and detaches it. It ends when its future does, or with the core.
+    /// `name` shows in stall reports.
+    pub fn spawn(&self, class: TaskClass, name: &'static str, future: impl Future<Output = ()> + 'static) {
+        self.0.spawn_boxed(class, name, Box::pin(future));
+    }
+}
+
+impl Deref for Runtime {
+    type Target = dyn Backend;
+
+    #[inline]
+    fn deref(&self) -> &Self::Target {
+        &*self.0
+    }
+}
+
+/// A future that borrows nothing, and stays on its core.
+pub type OwnedFuture<T> = Pin<Box<dyn Future<Output = T>>>;
+
+/// An implementation of [`Runtime`].
+pub trait Backend: Clock + Disk + Network + Rng + Spawn {
     /// Which core of the node this is.
     fn core(&self) -> CoreId;
 
@@ -102,6 +138,8 @@ pub struct CoreStatistics {
     pub cpu_time: Duration,
     /// How many times a task was polled.
     pub task_polls: u64,
+    /// How many times the core answered its watchdog.
+    pub beats: u64,
     /// How many times the core did not answer its watchdog in time.
     pub stalls: u64,
     /// The longest stall.
@@ -118,7 +156,7 @@ pub trait Clock {
     fn wall_clock(&self) -> WallTime;
 
     /// Completes once `duration` has passed.
-    fn sleep(&self, duration: Duration) -> impl Future<Output = ()> + 'static;
+    fn sleep(&self, duration: Duration) -> OwnedFuture<()>;
 }
 
 /// Random numbers: from the system in production, from the seed in the simulator.
@@ -139,55 +177,50 @@ pub enum TaskClass {
 
 /// Tasks on this core.
 pub trait Spawn {
-    /// Starts a task on this core and detaches it. It ends when its future does, or with the core.
-    /// `name` shows in stall reports.
-    fn spawn<F>(&self, class: TaskClass, name: &'static str, future: F)
-    where
-        F: Future<Output = ()> + 'static;
+    /// Implements [`Runtime::spawn`].
+    fn spawn_boxed(&self, class: TaskClass, name: &'static str, future: OwnedFuture<()>);
 
     /// Lets other ready tasks and the I/O poll run. Call it after about 100 microseconds of work and after
     /// a bounded number of frames, requests or entries.
-    fn pause(&self) -> impl Future<Output = ()> + 'static;
+    fn pause(&self) -> OwnedFuture<()>;
 }
 
 /// File access. File data is read and written by direct I/O in aligned blocks. Two separate methods handle small files
 /// that are always read or replaced as a whole (identity, configuration).
+#[async_trait(?Send)]
 pub trait Disk {
-    /// An open file.
-    type File: File;
-
     /// Opens or creates a file. Creation is durable only after [`Disk::sync_directory`].
-    fn open(&self, path: &Path, options: OpenOptions) -> impl Future<Output = io::Result<Self::File>>;
+    async fn open(&self, path: &Path, options: OpenOptions) -> io::Result<File>;
 
     /// Creates a directory and its missing parents.
-    fn create_directory(&self, path: &Path) -> impl Future<Output = io::Result<()>>;
+    async fn create_directory(&self, path: &Path) -> io::Result<()>;
 
     /// The names in a directory, sorted.
-    fn list_directory(&self, path: &Path) -> impl Future<Output = io::Result<Vec<PathBuf>>>;
+    async fn list_directory(&self, path: &Path) -> io::Result<Vec<PathBuf>>;
 
     /// Makes creations, renames and removals in a directory durable.
-    fn sync_directory(&self, path: &Path) -> impl Future<Output = io::Result<()>>;
+    async fn sync_directory(&self, path: &Path) -> io::Result<()>;
 
     /// Renames a file, replacing the target. Durable only after [`Disk::sync_directory`].
-    fn rename(&self, from: &Path, to: &Path) -> impl Future<Output = io::Result<()>>;
+    async fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
 
     /// Removes a file. Durable only after [`Disk::sync_directory`].
-    fn remove_file(&self, path: &Path) -> impl Future<Output = io::Result<()>>;
+    async fn remove_file(&self, path: &Path) -> io::Result<()>;
 
     /// Reads an entire small file. Fails with `NotFound` if the file is absent, and with `InvalidData` if it is longer
     /// than `length_max`.
-    fn read_small_file(&self, path: &Path, length_max: usize) -> impl Future<Output = io::Result<Vec<u8>>>;
+    async fn read_small_file(&self, path: &Path, length_max: usize) -> io::Result<Vec<u8>>;
 
     /// Replaces a small file atomically and durably: writes a new file, flushes it, renames it and flushes the
     /// directory. After a crash the file has either the old or the new content.
-    fn replace_small_file(&self, path: &Path, content: &[u8]) -> impl Future<Output = io::Result<()>>;
+    async fn replace_small_file(&self, path: &Path, content: &[u8]) -> io::Result<()>;
 
     /// Takes an exclusive lock on a directory for the lifetime of the process; a second holder gets
     /// `WouldBlock`.
-    fn lock_directory(&self, path: &Path) -> impl Future<Output = io::Result<()>>;
+    async fn lock_directory(&self, path: &Path) -> io::Result<()>;
 
     /// How many more bytes this process could write to the file system that contains `path`.
-    fn available_bytes(&self, path: &Path) -> impl Future<Output = io::Result<u64>>;
+    async fn available_bytes(&self, path: &Path) -> io::Result<u64>;
 }
 
 /// Whether an error means that this process can never flush the directory. That happens with parent directories, which
@@ -209,82 +242,94 @@ pub struct OpenOptions {
     pub durable_writes: bool,
 }
 
-/// An open file, read and written by direct I/O.
+/// An open file. Clones share it.
+pub type File = Rc<dyn DirectFile>;
+
+/// The operations of a [`File`], which is read and written by direct I/O.
 ///
 /// An operation in flight must be awaited to completion and never dropped, since the kernel still uses its buffer. If
 /// the caller might be dropped, the engine runs the operation in a separate task.
-pub trait File: Clone + 'static {
-    /// Memory that may be handed to the device.
-    type Buffer: Deref<Target = [u8]> + DerefMut + 'static;
-
+pub trait DirectFile {
     /// Allocates a buffer of exactly `length` bytes (a multiple of [`BLOCK_SIZE`]). Its content is
     /// unspecified: write all of it.
-    fn buffer(&self, length: usize) -> Self::Buffer;
+    fn buffer(&self, length: usize) -> Buffer;
 
     /// Writes the whole buffer at `position` (both multiples of [`BLOCK_SIZE`]). A short write is an error.
     /// Durable on return only if the file was opened with `durable_writes`.
-    fn write_at(&self, buffer: Self::Buffer, position: u64)
-    -> impl Future<Output = io::Result<()>> + 'static;
+    fn write_at(&self, buffer: Buffer, position: u64) -> OwnedFuture<io::Result<()>>;
 
     /// Reads up to `length` bytes at any `position`, and fewer only at the end of the file. The implementation takes
     /// care of alignment.
-    fn read_at(&self, position: u64, length: usize) -> impl Future<Output = io::Result<Bytes>> + 'static;
+    fn read_at(&self, position: u64, length: usize) -> OwnedFuture<io::Result<Bytes>>;
 
     /// Makes all completed writes of this file durable (`fdatasync`). After an error, any write since the last
     /// success may be lost.
-    fn sync_data(&self) -> impl Future<Output = io::Result<()>> + 'static;
+    fn sync_data(&self) -> OwnedFuture<io::Result<()>>;
 
     /// The file's length in bytes.
-    fn length(&self) -> impl Future<Output = io::Result<u64>> + 'static;
+    fn length(&self) -> OwnedFuture<io::Result<u64>>;
 }
 
 /// Streams of bytes between nodes and from clients.
+#[async_trait(?Send)]
 pub trait Network {
-    /// A connected byte stream.
-    type Stream: Stream;
-    /// A listening socket.
-    type Listener: Listener<Stream = Self::Stream>;
-    /// A connected stream in transit to another core.
-    type Handoff: Send + 'static;
-
     /// Listens on `address`. All cores of a node that listen on one address share one socket, and each accepts a part
     /// of the connections. If another process uses the address, the error is `AddrInUse`.
-    fn listen(&self, address: SocketAddr) -> impl Future<Output = io::Result<Self::Listener>>;
+    async fn listen(&self, address: SocketAddr) -> io::Result<Listener>;
 
     /// Connects to `host:port`, within `timeout`. Names are resolved again at every call, outside the core. If that is
     /// slow or fails, the last answer is used.
-    fn connect(&self, address: &str, timeout: Duration) -> impl Future<Output = io::Result<Self::Stream>>;
-
-    /// Detaches a stream from this core, so that it can be sent to another core. No operation on it may be in flight.
-    fn detach(&self, stream: Self::Stream) -> Self::Handoff;
+    async fn connect(&self, address: &str, timeout: Duration) -> io::Result<Stream>;
 
     /// Puts a detached stream on this core.
-    fn attach(&self, handoff: Self::Handoff) -> io::Result<Self::Stream>;
+    fn attach(&self, handoff: Handoff) -> io::Result<Stream>;
 }
 
-/// Accepts connections.
-pub trait Listener: 'static {
-    /// The streams that it accepts.
-    type Stream: Stream;
+/// A listening socket.
+pub type Listener = Box<dyn Accept>;
 
+/// The operations of a [`Listener`].
+#[async_trait(?Send)]
+pub trait Accept {
     /// The next connection.
-    fn accept(&self) -> impl Future<Output = io::Result<Self::Stream>>;
+    async fn accept(&self) -> io::Result<Stream>;
 
     /// The bound address, with the actual port if port 0 was requested.
     fn local_address(&self) -> SocketAddr;
 }
 
 /// A connected byte stream: ordered, and reliable until it fails.
-pub trait Stream: AsyncRead + AsyncWrite + Unpin + 'static {
+pub type Stream = Box<dyn ByteStream>;
+
+/// The operations of a [`Stream`].
+pub trait ByteStream: AsyncRead + AsyncWrite + Unpin {
     /// The address of the other end.
     fn peer_address(&self) -> Option<SocketAddr>;
 
     /// Sets how long the peer may leave sent data unread before the connection fails, in place of the default.
     fn set_stall_timeout(&self, _longest: Duration) {}
+
+    /// Detaches the stream from this core, so that it can be sent to another core. No operation on it may be in flight.
+    fn detach(self: Box<Self>) -> Handoff;
+}
+
+/// A connected stream in transit to another core; see [`Network::attach`]. Dropping it closes the connection.
+#[derive(Debug)]
+pub struct Handoff(Box<dyn Any + Send>);
+
+impl Handoff {
+    /// Returns the backend's own representation.
+    fn into_inner<T: Any>(self) -> T {
+        *self.0.downcast().expect("all cores of a node have the same backend")
+    }
 }
 
 /// This core's endpoint on the mesh that connects all cores of a node.
-pub trait Mesh<M: Send + 'static>: Clone + 'static {
+pub type Mesh<M> = Rc<dyn MeshEndpoint<M>>;
+
+/// The operations of a [`Mesh`].
+#[async_trait(?Send)]
+pub trait MeshEndpoint<M> {
     /// How many cores the node has.
     fn cores(&self) -> u16;
 
@@ -292,7 +337,7 @@ pub trait Mesh<M: Send + 'static>: Clone + 'static {
     fn send(&self, to: CoreId, message: M) -> Result<(), MeshFull<M>>;
 
     /// The next message for this core. Messages from one sender keep their order. Only one task may receive.
-    fn receive(&self) -> impl Future<Output = M>;
+    async fn receive(&self) -> M;
 
     /// The next message, if there is one.
     fn try_receive(&self) -> Option<M>;

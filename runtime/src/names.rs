@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use futures_channel::oneshot;
 
-use crate::{Clock, Instant, timeout};
+use crate::{Instant, Runtime, timeout};
 
 /// How long an attempt waits for a new answer if it has an earlier one.
 const REFRESH_WAIT: Duration = Duration::from_millis(100);
@@ -41,7 +41,7 @@ impl Names {
     /// `start_lookup` must lead to a call of [`Self::record`].
     pub(crate) async fn resolve(
         &self,
-        clock: &impl Clock,
+        clock: &Runtime,
         name: &str,
         start_lookup: impl FnOnce(),
     ) -> io::Result<Vec<SocketAddr>> {

@@ -1,8 +1,8 @@
 //! The seeded simulator: a whole cluster on one thread, in virtual time.
 //!
 //! A [`Simulation`] holds hosts, each with a disk, clocks and an address. [`Simulation::boot`] starts a node on a
-//! host, with any number of cores; [`Simulation::spawn_on`] starts a client or a script. They run on [`SimRuntime`],
-//! the simulator's [`crate::Runtime`], which behaves like a worst-case machine. The seed decides which ready task runs
+//! host, with any number of cores; [`Simulation::spawn_on`] starts a client or a script. They run on a simulated
+//! [`Runtime`], which behaves like a worst-case machine. The seed decides which ready task runs
 //! next, how long everything takes, how bytes are split into reads and writes, and which unflushed sectors survive a
 //! crash. The same seed replays the same run; compare [`Simulation::trace_hash`] to verify that.
 //!
@@ -13,12 +13,11 @@
 //! use std::time::Duration;
 //! use futures_util::io::{AsyncReadExt, AsyncWriteExt};
 //! use krita_runtime::sim::{Simulation, SimulationOptions};
-//! use krita_runtime::{Listener, Network};
 //!
 //! let simulation = Simulation::new(42, SimulationOptions::default());
 //! let server = simulation.add_host("server");
 //! let client = simulation.add_host("client");
-//! simulation.boot(server, 1, |runtime, _mesh: krita_runtime::sim::SimMesh<()>| async move {
+//! simulation.boot(server, 1, |runtime, _mesh: krita_runtime::Mesh<()>| async move {
 //!     let listener = runtime.listen("0.0.0.0:8080".parse().unwrap()).await.unwrap();
 //!     let mut stream = listener.accept().await.unwrap();
 //!     let mut question = [0; 4];
@@ -31,7 +30,7 @@
 //!     let mut stream = loop {
 //!         match runtime.connect("server:8080", limit).await {
 //!             Ok(stream) => break stream,
-//!             Err(_) => krita_runtime::Clock::sleep(&runtime, Duration::from_millis(10)).await,
+//!             Err(_) => runtime.sleep(Duration::from_millis(10)).await,
 //!         }
 //!     };
 //!     stream.write_all(b"ping").await.unwrap();
@@ -102,25 +101,27 @@ mod write_fault;
 use std::cell::RefCell;
 use std::future::Future;
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
-use crate::{CoreId, TaskClass};
+use crate::{CoreId, Mesh, Runtime, TaskClass};
 use host::{Host, ProcessKind};
+use mesh::SimMesh;
+use runtime::SimRuntime;
 use world::World;
 
 pub use control::{DiskControl, NameServer, NetworkControl};
-pub use disk::{SimBuffer, SimFile};
-pub use mesh::SimMesh;
 pub use options::{
     CrashOptions, DiskFaultOptions, DiskOptions, Latency, NetworkOptions, SimulationOptions, Survival,
 };
 pub use random::Random;
 pub use rot::{CorruptionKind, InjectedCorruption};
-pub use runtime::SimRuntime;
 pub use statistics::Statistics;
 pub use storage::{AfterFailedSync, ReadFault};
-pub use stream::{SimHandoff, SimListener, SimStream};
 pub use tap::{Endpoint, Socket, Tap};
 pub use write_fault::WriteFault;
 
@@ -180,7 +181,7 @@ impl Simulation {
     pub fn boot<M, F, Fut>(&self, host: HostId, cores: u16, main: F)
     where
         M: Send + 'static,
-        F: Fn(SimRuntime, SimMesh<M>) -> Fut,
+        F: Fn(Runtime, Mesh<M>) -> Fut,
         Fut: Future<Output = ()> + 'static,
     {
         let world = &self.world;
@@ -188,7 +189,7 @@ impl Simulation {
         let cores = process.cores.borrow().clone();
         let endpoints = SimMesh::connect(world, &cores, world.random.fork(process.id));
         for (core, endpoint) in cores.into_iter().zip(endpoints) {
-            let future = main(SimRuntime::new(world, &core), endpoint);
+            let future = main(Runtime::new(SimRuntime::new(world, &core)), Rc::new(endpoint));
             let ending = (Rc::clone(world), Rc::clone(&core));
             let until_end = async move {
                 future.await;
@@ -200,7 +201,11 @@ impl Simulation {
 
     /// Returns the runtime of the host's script process, which runs client workloads and tests of single components.
     /// That process has its own core, separate from the node's. It dies with the host; call this again afterwards.
-    pub fn runtime(&self, host: HostId) -> SimRuntime {
+    pub fn runtime(&self, host: HostId) -> Runtime {
+        Runtime::new(self.script_core(host))
+    }
+
+    fn script_core(&self, host: HostId) -> SimRuntime {
         let world = &self.world;
         let host = world.host(host);
         let process = host.script().unwrap_or_else(|| world.start_process(&host, ProcessKind::Script, 1));
@@ -211,37 +216,55 @@ impl Simulation {
     /// Starts a task in the host's script process (see [`Self::runtime`]).
     pub fn spawn_on<F, Fut>(&self, host: HostId, main: F)
     where
-        F: FnOnce(SimRuntime) -> Fut,
+        F: FnOnce(Runtime) -> Fut,
         Fut: Future<Output = ()> + 'static,
     {
         let runtime = self.runtime(host);
         let future = main(runtime.clone());
-        crate::Spawn::spawn(&runtime, TaskClass::Foreground, "script", future);
+        runtime.spawn(TaskClass::Foreground, "script", future);
     }
 
     /// Runs a future in the host's script process, and advances the simulation until it completes. Panics after an hour
     /// of simulated time, or if the host dies.
     pub fn block_on<F, Fut>(&self, host: HostId, main: F) -> Fut::Output
     where
-        F: FnOnce(SimRuntime) -> Fut,
+        F: FnOnce(Runtime) -> Fut,
         Fut: Future + 'static,
         Fut::Output: 'static,
     {
         let output = Rc::new(RefCell::new(None));
         let result = Rc::clone(&output);
-        let runtime = self.runtime(host);
+        let core = self.script_core(host);
+        let runtime = Runtime::new(core.clone());
         let future = main(runtime.clone());
-        crate::Spawn::spawn(&runtime, TaskClass::Foreground, "script", async move {
+        runtime.spawn(TaskClass::Foreground, "script", async move {
             let value = future.await;
             *result.borrow_mut() = Some(value);
         });
-        self.run_until(BLOCK_ON_LIMIT, || output.borrow().is_some() || !runtime.is_alive());
+        self.run_until(BLOCK_ON_LIMIT, || output.borrow().is_some() || !core.is_alive());
         let value = output.borrow_mut().take();
         let seed = self.seed();
-        value.unwrap_or_else(|| match runtime.is_alive() {
+        value.unwrap_or_else(|| match core.is_alive() {
             true => panic!("the future did not complete within {BLOCK_ON_LIMIT:?} (seed {seed})"),
             false => panic!("the host died before the future completed (seed {seed})"),
         })
+    }
+
+    /// Like [`Self::block_on`], for a future that borrows from the test. The future belongs to no host: its polls take
+    /// no time, and faults do not affect it.
+    pub fn drive<T>(&self, future: impl Future<Output = T>) -> T {
+        let woken = Arc::new(WakeFlag::default());
+        let waker = Waker::from(Arc::clone(&woken));
+        let deadline = self.now() + BLOCK_ON_LIMIT;
+        let mut future = pin!(future);
+        loop {
+            if let Poll::Ready(output) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
+                return output;
+            }
+            let is_woken = self
+                .run_until(deadline.saturating_sub(self.now()), || woken.0.swap(false, Ordering::Relaxed));
+            assert!(is_woken, "the future did not complete within {BLOCK_ON_LIMIT:?} (seed {})", self.seed());
+        }
     }
 
     /// Power loss: all tasks end at once, and unflushed data is kept, lost or torn sector by sector (see
@@ -333,5 +356,15 @@ impl Simulation {
     /// The address of a port of a host.
     pub fn address(&self, host: HostId, port: u16) -> SocketAddr {
         SocketAddr::new(self.world.host(host).address.get(), port)
+    }
+}
+
+/// A waker that only records that it was called.
+#[derive(Default)]
+struct WakeFlag(AtomicBool);
+
+impl Wake for WakeFlag {
+    fn wake(self: Arc<Self>) {
+        self.0.store(true, Ordering::Relaxed);
     }
 }

@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
-use crate::Clock;
+use crate::Runtime;
 
 /// Wakes one waiting task of this core. If no task waits, one notification is stored, so a task that checks its queue
 /// and then waits misses nothing.
@@ -64,13 +64,9 @@ impl fmt::Display for Elapsed {
 impl std::error::Error for Elapsed {}
 
 /// Runs `future` for at most `limit`. On [`Elapsed`] the future is dropped: never wrap file I/O in this.
-pub async fn timeout<C: Clock, F: Future>(
-    clock: &C,
-    limit: Duration,
-    future: F,
-) -> Result<F::Output, Elapsed> {
+pub async fn timeout<F: Future>(runtime: &Runtime, limit: Duration, future: F) -> Result<F::Output, Elapsed> {
     let mut future = pin!(future);
-    let mut sleep = pin!(clock.sleep(limit));
+    let mut sleep = runtime.sleep(limit);
     poll_fn(|context| {
         if let Poll::Ready(output) = future.as_mut().poll(context) {
             return Poll::Ready(Ok(output));

@@ -14,10 +14,10 @@ use krita_node::{
     Addresses, Build, CoreMessage, NodeInput, Reload, StopSignal, claim_directory, run_core, run_first_core,
 };
 use krita_runtime::glommio::{
-    GlommioHandoff, GlommioMesh, GlommioRuntime, NodeOptions, Preflight, Signal, Signals, exit_on_hung_core,
-    preflight, set_address_file, signals, start, unpin_thread,
+    NodeOptions, Preflight, Signal, Signals, exit_on_hung_core, preflight, set_address_file, signals, start,
+    unpin_thread,
 };
-use krita_runtime::{CoreId, Disk, IoChoice, Runtime, Spawn, TaskClass};
+use krita_runtime::{CoreId, IoChoice, Mesh, Runtime, TaskClass};
 use krita_toolkit::pinning::{Machine, NodeSettings};
 use kritaclient::Profile;
 
@@ -194,8 +194,8 @@ struct ExternalInputs {
 
 /// The main function of one core. If a core fails, the whole node exits.
 async fn core_main(
-    runtime: GlommioRuntime,
-    mesh: GlommioMesh<CoreMessage<GlommioHandoff>>,
+    runtime: Runtime,
+    mesh: Mesh<CoreMessage>,
     input: Arc<NodeInput>,
     ExternalInputs { signals, trigger, reloads }: ExternalInputs,
     is_fresh: bool,
@@ -219,7 +219,7 @@ async fn core_main(
     // the running node's file.
     pid_file.write().unwrap_or_else(|failure| exit_fatally(&failure.0));
     set_address_file(Some(directory.join(ADDRESS_FILE)));
-    run_first_core(runtime, mesh, input, claimed, reloads.into_stream(), systemd::notify_ready)
+    run_first_core(runtime, mesh, input, claimed, Box::pin(reloads.into_stream()), systemd::notify_ready)
         .await
         .unwrap_or_else(|failure| exit_fatally(&failure.0));
 }
@@ -277,7 +277,7 @@ fn stop_when_stdin_closes(stop: StopSignal) -> Result<(), Failure> {
 
 /// Checks that a new node has disk space for the reserve and its first segments. On an existing node, each log runs its
 /// own check, because only the log knows how much space it can free.
-async fn check_storage(runtime: &GlommioRuntime, config: &Config, is_fresh: bool) -> Result<(), Failure> {
+async fn check_storage(runtime: &Runtime, config: &Config, is_fresh: bool) -> Result<(), Failure> {
     warn_of_small_reserve(config);
     if !is_fresh {
         return Ok(());

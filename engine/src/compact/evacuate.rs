@@ -21,7 +21,7 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use krita_runtime::{ByteReader, Instant, Runtime};
+use krita_runtime::{ByteReader, Instant};
 
 use super::choose::{self, Candidate, WALK_ITEMS_PER_KEY};
 use super::scan::{Assembled, Assembly, SegmentScan, Step};
@@ -82,17 +82,13 @@ pub(crate) struct LiveValue {
 
 impl LiveValue {
     /// Whether the key still refers to this copy of its value.
-    pub(crate) async fn is_current<R: Runtime>(&self, inner: &Inner<R>) -> Result<bool, ReadError> {
+    pub(crate) async fn is_current(&self, inner: &Inner) -> Result<bool, ReadError> {
         let Some(view) = view(inner, self.shard) else { return Ok(false) };
         Ok(view.get(&self.key).await?.is_some_and(|slot| slot.has_same_copy(&self.slot)))
     }
 
     /// Points the key to a copy with a compare-and-set. Returns false if the key has been overwritten or deleted.
-    pub(crate) async fn point_to<R: Runtime>(
-        &self,
-        inner: &Inner<R>,
-        to: SlotContent,
-    ) -> Result<bool, ReadError> {
+    pub(crate) async fn point_to(&self, inner: &Inner, to: SlotContent) -> Result<bool, ReadError> {
         let (mut from, mut generation) = (self.slot.clone(), self.generation);
         loop {
             let relocated = inner
@@ -134,8 +130,8 @@ pub(super) struct Outcome {
 }
 
 /// One garbage collection pass over one segment.
-pub(super) struct Pass<R: Runtime> {
-    inner: Rc<Inner<R>>,
+pub(super) struct Pass {
+    inner: Rc<Inner>,
     victim: Candidate,
     /// The next segment's first sequence number, if known. A scan that ends before this number has hit corruption.
     end_sequence: Option<u64>,
@@ -186,9 +182,9 @@ impl Found {
     }
 }
 
-impl<R: Runtime> Pass<R> {
+impl Pass {
     pub(super) fn new(
-        inner: &Rc<Inner<R>>,
+        inner: &Rc<Inner>,
         victim: Candidate,
         end_sequence: Option<u64>,
         live: (u64, u64),
@@ -326,7 +322,7 @@ impl<R: Runtime> Pass<R> {
         self.copy(live).await
     }
 
-    async fn look_up(&self, view: &IndexView<R>, keys: Vec<Bytes>) -> Result<Vec<(Bytes, Slot)>, ReadError> {
+    async fn look_up(&self, view: &IndexView, keys: Vec<Bytes>) -> Result<Vec<(Bytes, Slot)>, ReadError> {
         let mut found = Vec::new();
         if view.run_items().max(view.run_plain_bytes() / WALKED_ITEM_BYTES) / WALK_ITEMS_PER_KEY
             >= keys.len() as u64
@@ -588,7 +584,7 @@ fn add_entry(round: &mut Round, header: &RecordHeader, payload: &Bytes, regions_
     }
 }
 
-fn view<R: Runtime>(inner: &Inner<R>, shard: ShardId) -> Option<IndexView<R>> {
+fn view(inner: &Inner, shard: ShardId) -> Option<IndexView> {
     inner.shards.borrow().get(&shard).map(|state| state.index.view())
 }
 
@@ -597,13 +593,13 @@ fn points_into(slot: &Slot, segment: SegmentId) -> bool {
 }
 
 /// The cost of walking the indexes of these shards, in items.
-fn items<R: Runtime>(inner: &Inner<R>, shards: &BTreeSet<ShardId>) -> u64 {
+fn items(inner: &Inner, shards: &BTreeSet<ShardId>) -> u64 {
     let all = inner.shards.borrow();
     shards.iter().filter_map(|shard| all.get(shard)).map(|shard| shard.index.walk_cost()).sum()
 }
 
 /// Returns the shards whose index has a slot that points into this segment, in any layer.
-fn holders<R: Runtime>(inner: &Inner<R>, segment: SegmentId) -> BTreeSet<ShardId> {
+fn holders(inner: &Inner, segment: SegmentId) -> BTreeSet<ShardId> {
     let shards = inner.shards.borrow();
     let holders = shards.iter().filter(|(_, shard)| shard.index.holds(segment));
     holders.map(|(id, _)| *id).collect()

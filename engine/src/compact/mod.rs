@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_runtime::{Instant, Notify, Runtime, timeout};
+use krita_runtime::{Instant, Notify, timeout};
 
 use crate::error::{ReadError, lacks_descriptors};
 use crate::inner::Inner;
@@ -159,7 +159,7 @@ impl Compaction {
 }
 
 /// Runs until the store is closed.
-pub(crate) async fn run<R: Runtime>(inner: Rc<Inner<R>>) {
+pub(crate) async fn run(inner: Rc<Inner>) {
     let wake = inner.compaction.borrow().wake.clone();
     while !inner.closed.get() {
         if inner.poisoned().is_none() {
@@ -181,7 +181,7 @@ pub(crate) async fn run<R: Runtime>(inner: Rc<Inner<R>>) {
 }
 
 /// Measures the log and updates the write throttle. Returns the segment to garbage-collect, if one is due.
-pub(crate) async fn evaluate<R: Runtime>(inner: &Rc<Inner<R>>) -> (Option<Candidate>, Sizes) {
+pub(crate) async fn evaluate(inner: &Rc<Inner>) -> (Option<Candidate>, Sizes) {
     // Read the manual compaction request first, so that a measurement that began before the request cannot mark it as
     // finished.
     let requested = inner.compaction.borrow().requested;
@@ -224,18 +224,18 @@ pub(crate) async fn evaluate<R: Runtime>(inner: &Rc<Inner<R>>) -> (Option<Candid
 }
 
 /// Whether a segment is left to the migration. A nearly full disk cannot wait for it.
-fn is_migrating<R: Runtime>(inner: &Inner<R>, segment: SegmentId) -> bool {
+fn is_migrating(inner: &Inner, segment: SegmentId) -> bool {
     Some(segment) < inner.compaction.borrow().migrating_before && !inner.is_disk_low.get()
 }
 
 /// Whether the task must poll, because it waits for an event that sends no notification.
-fn is_waiting<R: Runtime>(inner: &Inner<R>) -> bool {
+fn is_waiting(inner: &Inner) -> bool {
     !inner.compaction.borrow().not_before.is_empty() || inner.reclaiming.borrow().is_waiting()
 }
 
 /// Returns three values: an upper bound of each segment's live bytes over all shards, an estimate of how many of those
 /// bytes newer slots hide, and the uncertainty of that estimate.
-async fn live<R: Runtime>(inner: &Inner<R>) -> (BTreeMap<SegmentId, u64>, u64, u64) {
+async fn live(inner: &Inner) -> (BTreeMap<SegmentId, u64>, u64, u64) {
     let (mut live, mut hidden, mut uncertainty) = (BTreeMap::new(), 0, 0);
     let shards: Vec<ShardId> = inner.shards.borrow().keys().copied().collect();
     for shards in shards.chunks(SHARDS_AT_ONCE) {
@@ -253,7 +253,7 @@ async fn live<R: Runtime>(inner: &Inner<R>) -> (BTreeMap<SegmentId, u64>, u64, u
 }
 
 /// Returns the log's sizes, given an estimate of `live` bytes that may be too high by up to `uncertainty`.
-fn sizes<R: Runtime>(inner: &Inner<R>, (live, uncertainty): (u64, u64)) -> Sizes {
+fn sizes(inner: &Inner, (live, uncertainty): (u64, u64)) -> Sizes {
     let segment = u64::from(inner.segment_bytes());
     // Throttling cannot end a view, and the view's owner may itself be waiting for a write.
     let mut viewed: BTreeSet<SegmentId> =
@@ -289,7 +289,7 @@ fn sizes<R: Runtime>(inner: &Inner<R>, (live, uncertainty): (u64, u64)) -> Sizes
 }
 
 /// Measures the log, and lists the segments that may be garbage-collected.
-async fn survey<R: Runtime>(inner: &Inner<R>) -> (Sizes, Vec<Candidate>) {
+async fn survey(inner: &Inner) -> (Sizes, Vec<Candidate>) {
     let (live, hidden, uncertainty) = live(inner).await;
     let (oldest, now) = (inner.oldest_needed(), inner.runtime.now());
     let unfinished = inner.log.borrow().unfinished_segments();
@@ -321,8 +321,8 @@ async fn survey<R: Runtime>(inner: &Inner<R>) -> (Sizes, Vec<Candidate>) {
 }
 
 /// Caches the sequence number of the batch that follows each segment, while the next segment's header still exists.
-async fn learn_ends<R: Runtime>(inner: &Inner<R>) {
-    let unknown: Vec<(SegmentId, SegmentFile<R>)> = {
+async fn learn_ends(inner: &Inner) {
+    let unknown: Vec<(SegmentId, SegmentFile)> = {
         let segments = inner.segments.borrow();
         let mut compaction = inner.compaction.borrow_mut();
         compaction.ends.retain(|segment, _| segments.used.contains_key(segment));
@@ -337,7 +337,7 @@ async fn learn_ends<R: Runtime>(inner: &Inner<R>) {
     }
 }
 
-async fn evacuate<R: Runtime>(inner: &Rc<Inner<R>>, victim: Candidate, live: (u64, u64)) {
+async fn evacuate(inner: &Rc<Inner>, victim: Candidate, live: (u64, u64)) {
     let segment = victim.segment;
     let end = inner.compaction.borrow().end_of(segment);
     let record =
@@ -377,7 +377,7 @@ async fn evacuate<R: Runtime>(inner: &Rc<Inner<R>>, victim: Candidate, live: (u6
     inner.compaction.borrow_mut().not_before.insert(segment, inner.runtime.now() + retry_after);
 }
 
-impl<R: Runtime> Inner<R> {
+impl Inner {
     /// Makes the removal of files durable. A failed flush poisons the log.
     pub(crate) async fn flush_removals(&self) {
         if self.poisoned().is_none()
@@ -390,7 +390,7 @@ impl<R: Runtime> Inner<R> {
 }
 
 /// Deletes the spare segment files that will not be needed soon.
-async fn trim<R: Runtime>(inner: &Rc<Inner<R>>, before: Sizes) {
+async fn trim(inner: &Rc<Inner>, before: Sizes) {
     while inner.poisoned().is_none() {
         let now = sizes(inner, (before.live, before.uncertainty));
         // Keep fewer spares on a nearly full disk, because another log on that disk may need the space.
@@ -404,7 +404,7 @@ async fn trim<R: Runtime>(inner: &Rc<Inner<R>>, before: Sizes) {
             segments.spare.pop_back()
         };
         let Some(file) = file else { return };
-        let path = Segments::<R>::path(&inner.options.directory, file.number);
+        let path = Segments::path(&inner.options.directory, file.number);
         drop(file);
         // If this fails, the file becomes a spare again when the log is next opened.
         if let Err(error) = inner.runtime.remove_file(&path).await {

@@ -1,7 +1,6 @@
 //! Reads a sealed segment batch by batch, to find the keys whose values were written there.
 
 use bytes::{Bytes, BytesMut};
-use krita_runtime::{File, Runtime};
 
 use crate::batch::{self, BATCH_HEADER_BYTES};
 use crate::format::{BLOCK, padded};
@@ -14,8 +13,8 @@ use crate::types::{PAYLOAD_BYTES_MAX, SegmentId};
 const WINDOW_BYTES: u32 = 1 << 20;
 
 /// A walk over the batches of one segment.
-pub(super) struct SegmentScan<R: Runtime> {
-    file: SegmentFile<R>,
+pub(super) struct SegmentScan {
+    file: SegmentFile,
     segment: SegmentId,
     nonce: u64,
     /// The offset of the next batch. The next field holds that batch's sequence number.
@@ -36,18 +35,14 @@ pub(super) enum Step {
 }
 
 /// The header of a segment, if it can be read and belongs to this segment.
-pub(super) async fn header<R: Runtime>(
-    inner: &Inner<R>,
-    file: &SegmentFile<R>,
-    segment: SegmentId,
-) -> Option<SegmentHeader> {
+pub(super) async fn header(inner: &Inner, file: &SegmentFile, segment: SegmentId) -> Option<SegmentHeader> {
     let block = file.file.read_at(0, BLOCK as usize).await.ok()?;
     SegmentHeader::decode(&block, inner.nonce()).filter(|header| header.segment == segment)
 }
 
-impl<R: Runtime> SegmentScan<R> {
+impl SegmentScan {
     /// Returns `None` if the segment's header is corrupt.
-    pub(super) async fn open(inner: &Inner<R>, segment: SegmentId) -> Option<Self> {
+    pub(super) async fn open(inner: &Inner, segment: SegmentId) -> Option<Self> {
         let file = inner.segments.borrow().used.get(&segment).cloned()?;
         let header = header(inner, &file, segment).await?;
         Some(Self {

@@ -45,14 +45,14 @@ const FIRST_STEPS: usize = 4;
 const FINDS: usize = 16;
 
 /// Whether a run consists mostly of inline values.
-pub(crate) fn holds_values<R: Runtime>(run: &Run<R>) -> bool {
+pub(crate) fn holds_values(run: &Run) -> bool {
     run.plain_length() > run.record().items * POINTER_ITEM_BYTES_MAX
 }
 
 /// The size limit of the young runs above this base. It is low for an index of pointers, because only a merge reveals
 /// how much of the log is dead. Runs with inline values are most of the data and expensive to merge, so they may grow
 /// as large as the base.
-pub(crate) fn young_bytes_max<R: Runtime>(base: &Run<R>) -> u64 {
+pub(crate) fn young_bytes_max(base: &Run) -> u64 {
     if holds_values(base) { base.record().length } else { young_bytes_least(base.record()) }
 }
 
@@ -64,16 +64,16 @@ pub(crate) fn young_bytes_least(base: &RunRecord) -> u64 {
 
 /// Estimates the bytes of inline values in `base` that this many tombstones hide. Tombstones are short, so without
 /// this, deletes alone would never trigger the merge that frees the values and speeds up scans.
-pub(crate) fn hidden_inline_bytes<R: Runtime>(tombstones: u64, base: &Run<R>) -> u64 {
+pub(crate) fn hidden_inline_bytes(tombstones: u64, base: &Run) -> u64 {
     let RunRecord { length, items, .. } = *base.record();
     if holds_values(base) { tombstones.saturating_mul(length / items.max(1)) } else { 0 }
 }
 
 /// The size of the young runs of inline values whose keys follow those of all older runs, as a sorted load writes them.
 /// They hide nothing, so they extend the base.
-pub(crate) fn appended_bytes<R: Runtime>(runs: &[Rc<Run<R>>]) -> u64 {
+pub(crate) fn appended_bytes(runs: &[Rc<Run>]) -> u64 {
     let pairs = runs.windows(2).rev();
-    let is_inline = |run: &Run<R>| holds_values(run) && run.segments().is_empty();
+    let is_inline = |run: &Run| holds_values(run) && run.segments().is_empty();
     let appended = pairs.take_while(|pair| is_inline(&pair[0]) && pair[0].first_key() > pair[1].last_key());
     appended.map(|pair| pair[0].record().length).sum()
 }
@@ -97,19 +97,19 @@ pub(crate) fn merge_plan(sizes: &[u64], young_bytes_max: u64) -> Option<Range<us
 }
 
 /// One layer of a merge.
-pub(super) struct LayerCursor<R: Runtime> {
-    layer: Layer<R>,
+pub(super) struct LayerCursor {
+    layer: Layer,
     /// The next key of this layer, if it was read already.
     head: Option<(Bytes, Entry)>,
     ended: bool,
 }
 
-enum Layer<R: Runtime> {
+enum Layer {
     /// The view is held as long as the cursor exists.
     View(MemtableView, MemtableWalk),
     Memtable(Rc<Memtable>, MemtableWalk),
-    Run(Box<RunCursor<R>>),
-    ReverseRun(Box<ReverseRunCursor<R>>),
+    Run(Box<RunCursor>),
+    ReverseRun(Box<ReverseRunCursor>),
 }
 
 /// A cursor's position in a memtable.
@@ -149,7 +149,7 @@ impl MemtableWalk {
     }
 }
 
-impl<R: Runtime> LayerCursor<R> {
+impl LayerCursor {
     pub(super) fn view(view: MemtableView, from: Bound<&[u8]>, direction: Direction) -> Self {
         Self::new(Layer::View(view, MemtableWalk::new(from, direction)))
     }
@@ -159,15 +159,15 @@ impl<R: Runtime> LayerCursor<R> {
         Self::new(Layer::Memtable(memtable.clone(), MemtableWalk::new(from, direction)))
     }
 
-    pub(super) fn run(cursor: RunCursor<R>) -> Self {
+    pub(super) fn run(cursor: RunCursor) -> Self {
         Self::new(Layer::Run(Box::new(cursor)))
     }
 
-    pub(super) fn reverse_run(cursor: ReverseRunCursor<R>) -> Self {
+    pub(super) fn reverse_run(cursor: ReverseRunCursor) -> Self {
         Self::new(Layer::ReverseRun(Box::new(cursor)))
     }
 
-    fn new(layer: Layer<R>) -> Self {
+    fn new(layer: Layer) -> Self {
         Self { layer, head: None, ended: false }
     }
 
@@ -214,10 +214,10 @@ impl<R: Runtime> LayerCursor<R> {
 
 /// A merging iterator over several layers, in either direction. For each key, it returns the newest layer's entry. It
 /// yields periodically, and must not be used after an error.
-pub(crate) struct MergeCursor<R: Runtime> {
-    runtime: R,
+pub(crate) struct MergeCursor {
+    runtime: Runtime,
     /// The cursors of the merged layers, newest first.
-    sources: Vec<LayerCursor<R>>,
+    sources: Vec<LayerCursor>,
     /// The direction of this cursor and of all its sources.
     direction: Direction,
     steps: usize,
@@ -226,15 +226,15 @@ pub(crate) struct MergeCursor<R: Runtime> {
     has_predicates: bool,
 }
 
-impl<R: Runtime> MergeCursor<R> {
-    pub(super) fn new(runtime: &R, sources: Vec<LayerCursor<R>>, direction: Direction) -> Self {
+impl MergeCursor {
+    pub(super) fn new(runtime: &Runtime, sources: Vec<LayerCursor>, direction: Direction) -> Self {
         let has_predicates = sources.iter().any(|source| !source.predicates().is_empty());
         Self { runtime: runtime.clone(), sources, direction, steps: 0, at: 0, has_predicates }
     }
 
     /// A background cursor over `runs`, ordered newest first, from `start` on. Runs that end before `start` are not
     /// read.
-    pub(crate) fn over_runs(runtime: &R, runs: &[Rc<Run<R>>], start: &[u8], purpose: Use) -> Self {
+    pub(crate) fn over_runs(runtime: &Runtime, runs: &[Rc<Run>], start: &[u8], purpose: Use) -> Self {
         let runs = runs.iter().filter(|run| run.has_predicates() || run.last_key() >= start);
         let sources = runs.map(|run| LayerCursor::run(run.cursor(Bound::Included(start), purpose)));
         Self::new(runtime, sources.collect(), Direction::Forward)
@@ -309,23 +309,23 @@ impl<R: Runtime> MergeCursor<R> {
 }
 
 /// Where a run is written to.
-pub(crate) struct RunTarget<'a, R: Runtime> {
-    pub(crate) runtime: &'a R,
+pub(crate) struct RunTarget<'a> {
+    pub(crate) runtime: &'a Runtime,
     pub(crate) directory: &'a Path,
     pub(crate) identity: RunIdentity,
     pub(crate) format: RunFormat,
     /// All runs that are older than the new one. A tombstone is dropped unless one of them may hold its key.
-    pub(crate) below: &'a [Rc<Run<R>>],
+    pub(crate) below: &'a [Rc<Run>],
     /// Keys below this one are left out of the new run. Empty, except in a secondary space that was trimmed.
     pub(crate) floor: &'a [u8],
 }
 
 /// The source of a new run.
-pub(crate) enum RunInput<'a, R: Runtime> {
+pub(crate) enum RunInput<'a> {
     /// Frozen memtables, newest first.
     Memtables(&'a [Rc<Memtable>]),
     /// Neighbouring runs, newest first.
-    Runs(&'a [Rc<Run<R>>]),
+    Runs(&'a [Rc<Run>]),
 }
 
 /// Why a run was not written. The caller deletes the partial file.
@@ -341,9 +341,9 @@ pub(crate) enum WriteError {
 
 /// Writes a run durably, in slices, and samples it. If nothing is left to write, it creates no run and no file. The
 /// future must not be dropped before it completes.
-pub(crate) async fn write_run<R: Runtime>(
-    target: RunTarget<'_, R>,
-    input: RunInput<'_, R>,
+pub(crate) async fn write_run(
+    target: RunTarget<'_>,
+    input: RunInput<'_>,
 ) -> Result<Option<(RunRecord, Sample)>, WriteError> {
     let (mut cursor, items) = match input {
         RunInput::Memtables(memtables) => {

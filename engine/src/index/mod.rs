@@ -79,14 +79,14 @@ pub(crate) enum Relocated {
 }
 
 /// The index of one shard; see the module.
-pub(crate) struct ShardIndex<R: Runtime> {
-    runtime: R,
+pub(crate) struct ShardIndex {
+    runtime: Runtime,
     epochs: Rc<Epochs>,
     active: Rc<Memtable>,
     /// The frozen memtables, newest first.
     frozen: Rc<[Rc<Memtable>]>,
     /// The index's runs, newest first.
-    runs: Rc<[Rc<Run<R>>]>,
+    runs: Rc<[Rc<Run>]>,
     generation: Generation,
     known: PrefetchCache,
     skips: SkipTotals,
@@ -94,9 +94,9 @@ pub(crate) struct ShardIndex<R: Runtime> {
     deleting_since: Option<Instant>,
 }
 
-impl<R: Runtime> ShardIndex<R> {
+impl ShardIndex {
     /// Creates an index from these runs, ordered newest first. Its views enter the store's `epochs`.
-    pub(crate) fn new(runtime: &R, epochs: &Rc<Epochs>, runs: Vec<Rc<Run<R>>>) -> Self {
+    pub(crate) fn new(runtime: &Runtime, epochs: &Rc<Epochs>, runs: Vec<Rc<Run>>) -> Self {
         Self {
             runtime: runtime.clone(),
             epochs: epochs.clone(),
@@ -233,7 +233,7 @@ impl<R: Runtime> ShardIndex<R> {
     }
 
     /// A view of the current state. It is cheap, but retains overwritten versions in memory while it is held.
-    pub(crate) fn view(&self) -> IndexView<R> {
+    pub(crate) fn view(&self) -> IndexView {
         IndexView::new(
             &self.runtime,
             self.epochs.enter(),
@@ -302,7 +302,7 @@ impl<R: Runtime> ShardIndex<R> {
 
     /// Replaces the oldest frozen memtable with its durable runs, newest first. There is none if there was nothing to
     /// write.
-    pub(crate) fn flushed(&mut self, memtable: &Rc<Memtable>, runs: impl IntoIterator<Item = Rc<Run<R>>>) {
+    pub(crate) fn flushed(&mut self, memtable: &Rc<Memtable>, runs: impl IntoIterator<Item = Rc<Run>>) {
         let (last, rest) = self.frozen.split_last().expect("a flushed memtable was frozen");
         assert!(Rc::ptr_eq(last, memtable), "memtables are flushed in the order in which they were frozen");
         self.known.flushed(memtable);
@@ -319,7 +319,7 @@ impl<R: Runtime> ShardIndex<R> {
     }
 
     /// Replaces the adjacent runs `old` with their durable merge result, which is `None` if it was empty.
-    pub(crate) fn merged(&mut self, old: &[Rc<Run<R>>], new: Option<Rc<Run<R>>>) {
+    pub(crate) fn merged(&mut self, old: &[Rc<Run>], new: Option<Rc<Run>>) {
         let first = old.first().expect("a merge has inputs");
         let start = self.runs.iter().position(|run| Rc::ptr_eq(run, first));
         let start = start.expect("merged runs belong to the index");
@@ -427,7 +427,7 @@ impl<R: Runtime> ShardIndex<R> {
     /// Which runs to merge because of their tombstones, if they fit into `free_bytes`; see [`tombstones`].
     pub(crate) fn tombstone_merge_due(&self, free_bytes: u64) -> Option<Range<usize>> {
         let (_, young) = self.runs.split_last()?;
-        let can_merge = |runs: &[Rc<Run<R>>]| {
+        let can_merge = |runs: &[Rc<Run>]| {
             runs.iter().map(|run| run.record().length).sum::<u64>() <= free_bytes
                 && !runs.iter().any(|run| run.is_corrupt())
         };
@@ -476,7 +476,7 @@ impl<R: Runtime> ShardIndex<R> {
     }
 
     /// Returns the index's runs, newest first.
-    pub(crate) fn runs(&self) -> &[Rc<Run<R>>] {
+    pub(crate) fn runs(&self) -> &[Rc<Run>] {
         &self.runs
     }
 
@@ -579,7 +579,7 @@ impl<R: Runtime> ShardIndex<R> {
 }
 
 /// Counts the items and tombstones in these runs.
-fn counts_of<R: Runtime>(runs: &[Rc<Run<R>>]) -> Counts {
-    let of = |run: &Rc<Run<R>>| Counts { items: run.record().items, tombstones: run.tombstones() };
+fn counts_of(runs: &[Rc<Run>]) -> Counts {
+    let of = |run: &Rc<Run>| Counts { items: run.record().items, tombstones: run.tombstones() };
     runs.iter().fold(Counts::default(), |sum, run| sum + of(run))
 }

@@ -7,14 +7,12 @@
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
-use krita_runtime::Runtime;
-
 use super::ShardIndex;
 use crate::run::Run;
 use crate::store::Store;
 use crate::types::ShardId;
 
-impl<R: Runtime> ShardIndex<R> {
+impl ShardIndex {
     /// Estimates the bytes of the live keys and values. No I/O.
     ///
     /// For a layer without a sample, all newer bytes are assumed to replace its own, so the estimate errs low. This
@@ -39,13 +37,13 @@ impl<R: Runtime> ShardIndex<R> {
 
     /// Returns the runs from the newest up to and including the first one whose sample is missing or not yet checked
     /// against newer runs.
-    fn unchecked_run(&self) -> Option<&[Rc<Run<R>>]> {
+    fn unchecked_run(&self) -> Option<&[Rc<Run>]> {
         let position = self.runs.iter().position(|run| !run.has_checked_sample())?;
         Some(&self.runs[..=position])
     }
 }
 
-impl<R: Runtime> Store<R> {
+impl Store {
     /// Like [`Store::data_bytes`], but overestimates the size if a run has no sample yet. Use it to check for disk
     /// space.
     pub fn data_bytes_high(&self, shard: ShardId) -> u64 {
@@ -74,7 +72,7 @@ impl<R: Runtime> Store<R> {
 }
 
 /// Removes from the sample of `run` every key that a `newer` run hides. A key that cannot be read counts as live.
-async fn check_sample<R: Runtime>(run: &Run<R>, keys: Vec<Box<[u8]>>, newer: &[Rc<Run<R>>]) {
+async fn check_sample(run: &Run, keys: Vec<Box<[u8]>>, newer: &[Rc<Run>]) {
     let mut hidden = BTreeSet::new();
     for key in keys {
         for other in newer {

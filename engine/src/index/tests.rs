@@ -9,7 +9,7 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use krita_runtime::sim::{Simulation, SimulationOptions};
-use krita_runtime::{Runtime, Spawn, TaskClass};
+use krita_runtime::{Runtime, TaskClass};
 use proptest::prelude::*;
 
 use super::memtable::{MemtableView, Walk, contributions};
@@ -92,21 +92,21 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 /// An index under test, with a model of its expected contents.
-struct Bench<R: Runtime> {
-    runtime: R,
+struct Bench {
+    runtime: Runtime,
     directory: PathBuf,
     caches: Rc<RunCaches>,
     epochs: Rc<Epochs>,
-    index: ShardIndex<R>,
+    index: ShardIndex,
     model: Model,
     number: u64,
     looked_up: Vec<(Bytes, Slot, Generation)>,
-    views: Vec<(IndexView<R>, Model)>,
+    views: Vec<(IndexView, Model)>,
     walks: Rc<Cell<usize>>,
 }
 
-impl<R: Runtime> Bench<R> {
-    async fn new(runtime: R) -> Self {
+impl Bench {
+    async fn new(runtime: Runtime) -> Self {
         let directory = Path::new("/data/log0").to_owned();
         runtime.create_directory(&directory).await.expect("a directory is made");
         let epochs = Rc::new(Epochs::default());
@@ -143,7 +143,7 @@ impl<R: Runtime> Bench<R> {
     }
 
     /// Writes and opens a run; `None` if there was nothing to write.
-    async fn write(&mut self, input: RunInput<'_, R>, below: &[Rc<Run<R>>]) -> Option<Rc<Run<R>>> {
+    async fn write(&mut self, input: RunInput<'_>, below: &[Rc<Run>]) -> Option<Rc<Run>> {
         let number = self.take_number();
         let identity = RunIdentity { log: LogId(0), shard: SHARD, space: Space::DATA, number, nonce: 77 };
         let (runtime, directory) = (&self.runtime, &self.directory);
@@ -352,11 +352,7 @@ impl<R: Runtime> Bench<R> {
 }
 
 /// Reads a range page by page, continuing as [`crate::ScanPage::examined_to`] describes.
-async fn all_pages<R: Runtime>(
-    view: &IndexView<R>,
-    range: ScanRange<'_>,
-    items_max: usize,
-) -> Vec<(Bytes, Slot)> {
+async fn all_pages(view: &IndexView, range: ScanRange<'_>, items_max: usize) -> Vec<(Bytes, Slot)> {
     let (mut start, mut end, mut items) = (range.start.to_vec(), range.end.map(<[u8]>::to_vec), Vec::new());
     loop {
         let rest = ScanRange { start: &start, end: end.as_deref(), ..range };
@@ -372,9 +368,7 @@ async fn all_pages<R: Runtime>(
     }
 }
 
-fn simulate<F: Future<Output = ()> + 'static>(
-    test: impl FnOnce(krita_runtime::sim::SimRuntime) -> F + 'static,
-) {
+fn simulate<F: Future<Output = ()> + 'static>(test: impl FnOnce(krita_runtime::Runtime) -> F + 'static) {
     let simulation = Simulation::new(1, SimulationOptions::default());
     let host = simulation.add_host("node1");
     simulation.block_on(host, test);

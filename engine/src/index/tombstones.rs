@@ -17,8 +17,6 @@ use std::iter::Sum;
 use std::ops::Add;
 use std::time::Duration;
 
-use krita_runtime::Runtime;
-
 use super::MergeCursor;
 
 /// How long the oldest tombstone stays in the memtables before tombstone density triggers a checkpoint. A bulk delete
@@ -119,7 +117,7 @@ impl Skipped {
     }
 
     /// Counts the tombstone that a cursor has just returned.
-    pub(crate) fn count<R: Runtime>(&mut self, cursor: &MergeCursor<R>) {
+    pub(crate) fn count(&mut self, cursor: &MergeCursor) {
         *(if cursor.is_at_run() { &mut self.in_runs } else { &mut self.in_memtables }) += 1;
     }
 }

@@ -56,17 +56,17 @@ pub(crate) struct Prefetched<T> {
 }
 
 /// A point-in-time view of the index; see the module. Its async methods may be cancelled.
-pub(crate) struct IndexView<R: Runtime> {
-    runtime: R,
+pub(crate) struct IndexView {
+    runtime: Runtime,
     active: MemtableView,
     frozen: Rc<[Rc<Memtable>]>,
-    runs: Rc<[Rc<Run<R>>]>,
+    runs: Rc<[Rc<Run>]>,
     generation: Generation,
     /// Delays the reuse of the segments that this view's slots point to.
     _epoch: Rc<Epoch>,
 }
 
-impl<R: Runtime> Clone for IndexView<R> {
+impl Clone for IndexView {
     fn clone(&self) -> Self {
         Self {
             runtime: self.runtime.clone(),
@@ -79,13 +79,13 @@ impl<R: Runtime> Clone for IndexView<R> {
     }
 }
 
-impl<R: Runtime> IndexView<R> {
+impl IndexView {
     pub(super) fn new(
-        runtime: &R,
+        runtime: &Runtime,
         epoch: Epoch,
         active: &Rc<Memtable>,
         frozen: Rc<[Rc<Memtable>]>,
-        runs: Rc<[Rc<Run<R>>]>,
+        runs: Rc<[Rc<Run>]>,
         generation: Generation,
     ) -> Self {
         let active = MemtableView::new(active);
@@ -123,7 +123,7 @@ impl<R: Runtime> IndexView<R> {
     }
 
     /// The view's runs, newest first.
-    pub(crate) fn runs(&self) -> &[Rc<Run<R>>] {
+    pub(crate) fn runs(&self) -> &[Rc<Run>] {
         &self.runs
     }
 
@@ -133,7 +133,7 @@ impl<R: Runtime> IndexView<R> {
     }
 
     /// Walks the keys that have changed since the last checkpoint, including tombstones.
-    pub(crate) fn unflushed(&self) -> MergeCursor<R> {
+    pub(crate) fn unflushed(&self) -> MergeCursor {
         self.merged(Bound::Unbounded, Direction::Forward, std::iter::empty())
     }
 
@@ -242,7 +242,7 @@ impl<R: Runtime> IndexView<R> {
     }
 
     /// A cursor over the layers that overlap a range, which reads ahead for about `items` keys.
-    fn page_cursor(&self, range: ScanRange<'_>, items: usize) -> MergeCursor<R> {
+    fn page_cursor(&self, range: ScanRange<'_>, items: usize) -> MergeCursor {
         let all = self.run_items().max(1);
         let runs = self
             .runs
@@ -266,7 +266,7 @@ impl<R: Runtime> IndexView<R> {
     }
 
     /// Walks all keys from a given bound on, including tombstones.
-    pub(crate) fn cursor(&self, from: Bound<&[u8]>, purpose: Use) -> MergeCursor<R> {
+    pub(crate) fn cursor(&self, from: Bound<&[u8]>, purpose: Use) -> MergeCursor {
         let runs = self.runs.iter().map(|run| LayerCursor::run(run.cursor(from, purpose)));
         self.merged(from, Direction::Forward, runs)
     }
@@ -274,7 +274,7 @@ impl<R: Runtime> IndexView<R> {
     /// Prepares the first stage of a scan from `start` to `end`. Returns a cursor over the layers that may hold
     /// `start`, and the key at which the next run begins, if that is before `end`. The cursor is valid only below that
     /// key. Scanning in stages means that a scan over many runs with disjoint keys reads only the runs that it reaches.
-    pub(crate) fn scan_stage(&self, start: &[u8], end: Option<&[u8]>) -> (MergeCursor<R>, Option<&[u8]>) {
+    pub(crate) fn scan_stage(&self, start: &[u8], end: Option<&[u8]>) -> (MergeCursor, Option<&[u8]>) {
         let later = self.runs.iter().map(|run| run.first_key()).filter(|first| *first > start);
         let next = later.min().filter(|first| end.is_none_or(|end| *first < end));
         let from = Bound::Included(start);
@@ -291,8 +291,8 @@ impl<R: Runtime> IndexView<R> {
         &self,
         from: Bound<&[u8]>,
         direction: Direction,
-        runs: impl Iterator<Item = LayerCursor<R>>,
-    ) -> MergeCursor<R> {
+        runs: impl Iterator<Item = LayerCursor>,
+    ) -> MergeCursor {
         let mut sources = vec![LayerCursor::view(self.active.clone(), from, direction)];
         sources.extend(self.frozen.iter().map(|memtable| LayerCursor::memtable(memtable, from, direction)));
         sources.extend(runs);
@@ -315,7 +315,7 @@ impl<R: Runtime> IndexView<R> {
 }
 
 /// Looks up a key in `runs`, which are ordered newest first.
-pub(crate) async fn in_runs<R: Runtime>(runs: &[Rc<Run<R>>], key: &[u8]) -> Result<Option<Entry>, ReadError> {
+pub(crate) async fn in_runs(runs: &[Rc<Run>], key: &[u8]) -> Result<Option<Entry>, ReadError> {
     for run in runs {
         match run.get_now(key) {
             Now::Found(entry) => return Ok(Some(entry)),
@@ -331,7 +331,7 @@ pub(crate) async fn in_runs<R: Runtime>(runs: &[Rc<Run<R>>], key: &[u8]) -> Resu
 }
 
 /// Like [`in_runs`], but without I/O.
-pub(super) fn in_runs_now<R: Runtime>(runs: &[Rc<Run<R>>], key: &[u8]) -> Now {
+pub(super) fn in_runs_now(runs: &[Rc<Run>], key: &[u8]) -> Now {
     let answers = runs.iter().map(|run| run.get_now(key));
     answers.into_iter().find(|now| *now != Now::Absent).unwrap_or(Now::Absent)
 }

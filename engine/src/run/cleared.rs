@@ -6,8 +6,6 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
-use krita_runtime::Runtime;
-
 use super::{Now, Run, block, envelope};
 
 /// Skipping fewer blocks saves less than the additional read costs.
@@ -29,7 +27,7 @@ impl ClearedBlocks {
     }
 }
 
-impl<R: Runtime> Run<R> {
+impl Run {
     /// Like [`Run::get_now`], but also counts the key's item as deleted. The caller writes a tombstone into the
     /// memtable that owns `deleted`. That memtable must not have the key yet, so that no item counts twice.
     pub(crate) fn get_to_delete(&self, key: &[u8], deleted: &DeletedItems) -> Now {

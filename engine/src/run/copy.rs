@@ -22,23 +22,23 @@ const IN_TRANSIT: RunIdentity =
     RunIdentity { log: LogId(0), shard: ShardId(0), space: Space::DATA, number: 0, nonce: 0 };
 
 /// A run that is being read for a copy.
-pub(crate) struct RunExport<R: Runtime> {
-    run: Rc<Run<R>>,
+pub(crate) struct RunExport {
+    run: Rc<Run>,
     position: u64,
     /// The combined checksum of the blocks before `position`.
     root: u64,
 }
 
 /// A copy that is being written.
-pub(crate) struct RunImport<R: Runtime> {
-    writer: RunWriter<R>,
+pub(crate) struct RunImport {
+    writer: RunWriter,
     position: u64,
     footer: Option<Footer>,
 }
 
-impl<R: Runtime> RunExport<R> {
+impl RunExport {
     /// `None` if the run has an older format, or [`Run::large_keys`] does not list all of its values in the log.
-    pub(crate) fn new(run: &Rc<Run<R>>) -> Option<Self> {
+    pub(crate) fn new(run: &Rc<Run>) -> Option<Self> {
         let is_portable =
             run.footer.format == RunFormat::Compressed && run.inlines_up_to(INLINE_DATA_BYTES_MAX);
         is_portable.then(|| Self { run: run.clone(), position: 0, root: run.source.identity.nonce })
@@ -80,8 +80,12 @@ impl<R: Runtime> RunExport<R> {
     }
 }
 
-impl<R: Runtime> RunImport<R> {
-    pub(crate) async fn create(runtime: &R, directory: &Path, identity: RunIdentity) -> io::Result<Self> {
+impl RunImport {
+    pub(crate) async fn create(
+        runtime: &Runtime,
+        directory: &Path,
+        identity: RunIdentity,
+    ) -> io::Result<Self> {
         let writer = RunWriter::create(runtime, directory, identity, RunFormat::Compressed, 0).await?;
         Ok(Self { writer, position: 0, footer: None })
     }

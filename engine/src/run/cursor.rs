@@ -4,7 +4,6 @@ use std::ops::Bound;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use krita_runtime::Runtime;
 
 use super::block::{BlockCursor, Malformed};
 use super::read_ahead::{ReadAhead, Use};
@@ -13,8 +12,8 @@ use crate::error::ReadError;
 use crate::range::Direction;
 
 /// A position in a run. The cursor keeps the run's file from being deleted.
-pub(crate) struct RunCursor<R: Runtime> {
-    reader: ReadAhead<R>,
+pub(crate) struct RunCursor {
+    reader: ReadAhead,
     /// The block to read next.
     next: u32,
     /// The bound at which to start reading block `next`.
@@ -24,8 +23,8 @@ pub(crate) struct RunCursor<R: Runtime> {
     done: Option<Vec<u8>>,
 }
 
-impl<R: Runtime> RunCursor<R> {
-    pub(super) fn new(run: &Rc<Run<R>>, from: Bound<&[u8]>, purpose: Use) -> Self {
+impl RunCursor {
+    pub(super) fn new(run: &Rc<Run>, from: Bound<&[u8]>, purpose: Use) -> Self {
         let next = match from {
             Bound::Unbounded => 0,
             Bound::Included(key) | Bound::Excluded(key) => run.blocks.find_before(key).unwrap_or(0),
@@ -51,7 +50,7 @@ impl<R: Runtime> RunCursor<R> {
         Ok(item.map(|(key, entry)| (key, self.run().footer.resolve(entry))))
     }
 
-    pub(crate) fn run(&self) -> &Run<R> {
+    pub(crate) fn run(&self) -> &Run {
         self.reader.run()
     }
 

@@ -210,8 +210,8 @@ pub(crate) enum Now {
 type BlockRead = WeakShared<LocalBoxFuture<'static, Result<Bytes, ReadError>>>;
 
 /// An open run. A retired run's file is deleted with its last reference.
-pub(crate) struct Run<R: Runtime> {
-    source: RunFile<R>,
+pub(crate) struct Run {
+    source: RunFile,
     record: RunRecord,
     footer: Footer,
     seed: u64,
@@ -230,11 +230,11 @@ pub(crate) struct Run<R: Runtime> {
     sample: RefCell<Option<Sample>>,
 }
 
-impl<R: Runtime> Run<R> {
+impl Run {
     /// Reads and verifies everything except the data blocks. If the filter exceeds the budget of `caches`, it is not
     /// loaded, and looking up an absent key then reads a block.
     pub(crate) async fn open(
-        runtime: &R,
+        runtime: &Runtime,
         directory: &Path,
         identity: RunIdentity,
         record: RunRecord,
@@ -443,7 +443,7 @@ impl<R: Runtime> Run<R> {
     }
 
     /// Walks the run in key order from a bound.
-    pub(crate) fn cursor(self: &Rc<Self>, from: Bound<&[u8]>, purpose: Use) -> RunCursor<R> {
+    pub(crate) fn cursor(self: &Rc<Self>, from: Bound<&[u8]>, purpose: Use) -> RunCursor {
         RunCursor::new(self, from, purpose)
     }
 
@@ -533,18 +533,18 @@ impl<R: Runtime> Run<R> {
 }
 
 /// Removes a block from [`Run::reading`] when its read ends or is dropped.
-struct ReadingEntry<R: Runtime> {
-    run: Rc<Run<R>>,
+struct ReadingEntry {
+    run: Rc<Run>,
     block: u32,
 }
 
-impl<R: Runtime> Drop for ReadingEntry<R> {
+impl Drop for ReadingEntry {
     fn drop(&mut self) {
         self.run.reading.borrow_mut().remove(&self.block);
     }
 }
 
-impl<R: Runtime> Drop for Run<R> {
+impl Drop for Run {
     fn drop(&mut self) {
         if !self.retired.get() {
             return;
@@ -560,7 +560,7 @@ impl<R: Runtime> Drop for Run<R> {
 }
 
 /// Deletes a run that could not be written, published or read. If that fails, recovery deletes it.
-pub(crate) async fn remove_failed<R: Runtime>(runtime: &R, directory: &Path, identity: &RunIdentity) {
+pub(crate) async fn remove_failed(runtime: &Runtime, directory: &Path, identity: &RunIdentity) {
     let path = identity.path(directory);
     match runtime.remove_file(&path).await {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
@@ -578,10 +578,7 @@ struct Parts {
     index: Vec<u8>,
 }
 
-async fn read_footer<R: Runtime>(
-    source: &RunFile<R>,
-    record: &RunRecord,
-) -> Result<(Footer, u64), ReadError> {
+async fn read_footer(source: &RunFile, record: &RunRecord) -> Result<(Footer, u64), ReadError> {
     let unit = BLOCK_SIZE as u64;
     let position = record.length.checked_sub(unit).filter(|position| position.is_multiple_of(unit));
     let position =

@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use bytes::Bytes;
-use krita_runtime::{BLOCK_SIZE, Runtime, TaskClass};
+use krita_runtime::{BLOCK_SIZE, TaskClass};
 
 use super::Run;
 use crate::error::ReadError;
@@ -27,8 +27,8 @@ pub(crate) enum Use {
 }
 
 /// The block reader of one cursor. It keeps the run's file from being deleted.
-pub(super) struct ReadAhead<R: Runtime> {
-    run: Rc<Run<R>>,
+pub(super) struct ReadAhead {
+    run: Rc<Run>,
     purpose: Use,
     direction: Direction,
     /// Bytes read for the blocks from `buffer_from` on.
@@ -40,8 +40,8 @@ pub(super) struct ReadAhead<R: Runtime> {
     limit: u32,
 }
 
-impl<R: Runtime> ReadAhead<R> {
-    pub(super) fn new(run: &Rc<Run<R>>, purpose: Use, direction: Direction) -> Self {
+impl ReadAhead {
+    pub(super) fn new(run: &Rc<Run>, purpose: Use, direction: Direction) -> Self {
         let read_bytes_max = match purpose {
             Use::Scan => 0,
             Use::Merge | Use::Rewrite => MERGE_BYTES,
@@ -54,7 +54,7 @@ impl<R: Runtime> ReadAhead<R> {
         Self { run, purpose, direction, buffer, buffer_from: 0, read_bytes_max, limit }
     }
 
-    pub(super) fn run(&self) -> &Run<R> {
+    pub(super) fn run(&self) -> &Run {
         &self.run
     }
 

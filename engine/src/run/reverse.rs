@@ -8,7 +8,6 @@ use std::ops::Range;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use krita_runtime::Runtime;
 
 use super::block::{Items, Malformed, RESTART_ITEMS, Varints};
 use super::read_ahead::{ReadAhead, Use};
@@ -20,8 +19,8 @@ use crate::range::Direction;
 const GROUP_KEY_BYTES: usize = 1 << 10;
 
 /// A position in a run that moves towards its first key. The cursor keeps the run's file from being deleted.
-pub(crate) struct ReverseRunCursor<R: Runtime> {
-    reader: ReadAhead<R>,
+pub(crate) struct ReverseRunCursor {
+    reader: ReadAhead,
     /// The number of blocks that are not yet completely read. The cursor is in the highest of them.
     blocks_left: u32,
     block: Option<ReverseBlockCursor>,
@@ -31,9 +30,9 @@ pub(crate) struct ReverseRunCursor<R: Runtime> {
     done: Option<Vec<u8>>,
 }
 
-impl<R: Runtime> ReverseRunCursor<R> {
+impl ReverseRunCursor {
     /// A cursor for a scan that begins with the last key below `end`.
-    pub(crate) fn new(run: &Rc<Run<R>>, end: Option<&[u8]>) -> Self {
+    pub(crate) fn new(run: &Rc<Run>, end: Option<&[u8]>) -> Self {
         let blocks_left = match end {
             Some(end) => run.blocks.find_before(end).map_or(0, |block| block + 1),
             None => run.blocks.count(),
@@ -70,7 +69,7 @@ impl<R: Runtime> ReverseRunCursor<R> {
         Ok(None)
     }
 
-    pub(crate) fn run(&self) -> &Run<R> {
+    pub(crate) fn run(&self) -> &Run {
         self.reader.run()
     }
 

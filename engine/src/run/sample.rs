@@ -7,7 +7,7 @@
 //! Samples are not stored. A run gets its sample while it is written, or from [`Run::read_sample`] after a restart.
 
 use bytes::Bytes;
-use krita_runtime::{Runtime, TaskClass};
+use krita_runtime::TaskClass;
 
 use super::block::{BlockCursor, Malformed};
 use super::{Entry, Run};
@@ -102,7 +102,7 @@ impl Sample {
     }
 }
 
-impl<R: Runtime> Run<R> {
+impl Run {
     /// Gives the run the sample that was taken while it was written.
     pub(crate) fn set_sample(&self, sample: Sample) {
         self.sample.replace(Some(sample));

@@ -17,17 +17,17 @@ const WALK_BYTES: usize = 256 << 10;
 const SLICE_BYTES: usize = 16 << 10;
 
 /// A run's file.
-pub(super) struct RunFile<R: Runtime> {
-    pub(super) runtime: R,
-    file: R::File,
+pub(super) struct RunFile {
+    pub(super) runtime: Runtime,
+    file: File,
     pub(super) path: PathBuf,
     pub(super) identity: RunIdentity,
 }
 
-impl<R: Runtime> RunFile<R> {
+impl RunFile {
     /// Opens the run's file. Fails unless it exists and has the length given in the manifest's record.
     pub(super) async fn open(
-        runtime: &R,
+        runtime: &Runtime,
         directory: &Path,
         identity: RunIdentity,
         record: &RunRecord,
@@ -80,7 +80,7 @@ impl<R: Runtime> RunFile<R> {
         &self,
         position: u64,
         length: usize,
-    ) -> impl Future<Output = Option<Bytes>> + use<R> {
+    ) -> impl Future<Output = Option<Bytes>> + use<> {
         let (runtime, read) = (self.runtime.clone(), Box::pin(self.file.read_at(position, length)));
         let read: std::pin::Pin<Box<dyn Future<Output = io::Result<Bytes>>>> = read;
         async move { detached(&runtime, TaskClass::Foreground, "run read-ahead", read).await?.ok() }

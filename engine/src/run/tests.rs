@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 use bytes::Bytes;
-use krita_runtime::sim::{HostId, SimRuntime, Simulation, SimulationOptions};
-use krita_runtime::{BLOCK_SIZE, Clock, Disk};
+use krita_runtime::sim::{HostId, Simulation, SimulationOptions};
+use krita_runtime::{BLOCK_SIZE, Runtime};
 use proptest::prelude::*;
 
 use super::*;
@@ -23,7 +23,7 @@ const IDENTITY: RunIdentity =
 const FORMATS: [RunFormat; 2] = [RunFormat::Plain, RunFormat::Compressed];
 
 type Model = BTreeMap<Bytes, Entry>;
-type SimRun = Rc<Run<SimRuntime>>;
+type SimRun = Rc<Run>;
 
 struct World {
     simulation: Simulation,
@@ -42,7 +42,7 @@ impl World {
 
     fn run<F, Fut>(&self, main: F) -> Fut::Output
     where
-        F: FnOnce(SimRuntime) -> Fut + 'static,
+        F: FnOnce(Runtime) -> Fut + 'static,
         Fut: Future + 'static,
         Fut::Output: 'static,
     {
@@ -51,7 +51,7 @@ impl World {
 
     fn write(&self, identity: RunIdentity, model: &Model, items_expected: u64) -> RunRecord {
         let (model, format) = (model.clone(), self.format);
-        let write = move |runtime: SimRuntime| async move {
+        let write = move |runtime: Runtime| async move {
             let directory = Path::new(DIRECTORY);
             let mut writer = RunWriter::create(&runtime, directory, identity, format, items_expected).await?;
             for (key, entry) in &model {
@@ -91,11 +91,7 @@ impl World {
         self.take(run.cursor(from, purpose), items_max)
     }
 
-    fn take(
-        &self,
-        mut cursor: RunCursor<SimRuntime>,
-        items_max: usize,
-    ) -> Result<Vec<(Bytes, Entry)>, ReadError> {
+    fn take(&self, mut cursor: RunCursor, items_max: usize) -> Result<Vec<(Bytes, Entry)>, ReadError> {
         self.run(move |_| async move {
             let mut items = Vec::new();
             while items.len() < items_max
@@ -110,7 +106,7 @@ impl World {
     /// Returns up to `items_max` items in descending key order.
     fn take_backward(
         &self,
-        mut cursor: ReverseRunCursor<SimRuntime>,
+        mut cursor: ReverseRunCursor,
         items_max: usize,
     ) -> Result<Vec<(Bytes, Entry)>, ReadError> {
         self.run(move |_| async move {

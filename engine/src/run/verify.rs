@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use krita_runtime::{Runtime, TaskClass};
+use krita_runtime::TaskClass;
 
 use super::block::{BlockCursor, Malformed};
 use super::envelope::{BlockKind, Checked, fold};
@@ -22,7 +22,7 @@ struct Sums {
     last_key: Option<Vec<u8>>,
 }
 
-impl<R: Runtime> Run<R> {
+impl Run {
     /// Verifies the entire file in the background, at no more than `bytes_per_second`. The future may be dropped.
     pub(crate) async fn verify(self: &Rc<Self>, bytes_per_second: Option<u64>) -> Result<(), ReadError> {
         let (footer, footer_sum) = read_footer(&self.source, &self.record).await?;

@@ -10,7 +10,6 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use futures_util::future::{FutureExt as _, LocalBoxFuture, Shared};
-use krita_runtime::Runtime;
 
 use super::Run;
 
@@ -74,7 +73,7 @@ impl Windows {
     }
 }
 
-impl<R: Runtime> Run<R> {
+impl Run {
     /// Records that a reader needs a block which is not in the cache.
     pub(super) fn count_miss(&self, block: u32) {
         let mut windows = self.caches.windows.0.borrow_mut();

@@ -27,11 +27,11 @@ const SLICE_BYTES: u64 = 64 << 10;
 const FILTER_PART_LINES: usize = PART_BYTES / LINE_BYTES;
 
 /// Writes one run from items in strictly ascending order of keys. Its futures must not be dropped before they end.
-pub(crate) struct RunWriter<R: Runtime> {
-    runtime: R,
+pub(crate) struct RunWriter {
+    runtime: Runtime,
     directory: PathBuf,
     identity: RunIdentity,
-    file: R::File,
+    file: File,
     seed: u64,
     /// Bytes written so far; `collected` comes after them.
     written: u64,
@@ -53,11 +53,11 @@ pub(crate) struct RunWriter<R: Runtime> {
     predicates: Predicates,
 }
 
-impl<R: Runtime> RunWriter<R> {
+impl RunWriter {
     /// Creates the run's file. `items_expected` sizes the filter, and should be at least the number of items. With more
     /// items, the false positive rate rises; with fewer, the filter is folded at the end.
     pub(crate) async fn create(
-        runtime: &R,
+        runtime: &Runtime,
         directory: &Path,
         identity: RunIdentity,
         format: RunFormat,

@@ -6,7 +6,7 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
-use krita_runtime::{Runtime, TaskClass};
+use krita_runtime::TaskClass;
 
 use super::RunPart;
 use crate::error::LogError;
@@ -37,21 +37,21 @@ const SPACE_CHECK_DIVISOR: u64 = 16;
 
 /// A snapshot that is being received. The shard stays as it is until [`Installer::finish`] returns; dropping the
 /// installer abandons it. Its memory does not grow with the snapshot: large values go to the log, all else into runs.
-pub struct Installer<R: Runtime> {
-    inner: Rc<Inner<R>>,
+pub struct Installer {
+    inner: Rc<Inner>,
     shard: ShardId,
     replica: ReplicaId,
     /// The installation's state. It is `None` while a call is in progress, and stays `None` if that call fails or is
     /// dropped.
-    staged: Option<Box<Staged<R>>>,
+    staged: Option<Box<Staged>>,
     /// The ID of the floor that retains the log from the first added entry on.
     floor: Option<u64>,
     entries: Rc<RefCell<Vec<(Index, EntryLocation)>>>,
 }
 
 /// An unfinished installation.
-struct Staged<R: Runtime> {
-    inner: Rc<Inner<R>>,
+struct Staged {
+    inner: Rc<Inner>,
     shard: ShardId,
     /// The space and key of the last item. The key is `None` if that item was a floor.
     last: Option<(Space, Option<Bytes>)>,
@@ -61,10 +61,10 @@ struct Staged<R: Runtime> {
     items_expected: u64,
     /// The bytes written to runs since the last check of the free space.
     unchecked_bytes: u64,
-    writing: Option<Writing<R>>,
-    copying: Option<(RunIdentity, RunImport<R>)>,
+    writing: Option<Writing>,
+    copying: Option<(RunIdentity, RunImport)>,
     /// Finished runs: first the copies, newest first, and then the disjoint runs of the items.
-    runs: Vec<NewRun<R>>,
+    runs: Vec<NewRun>,
     /// The number of copies among them.
     copies: usize,
     /// Pins the segments that the installed slots point to.
@@ -72,15 +72,15 @@ struct Staged<R: Runtime> {
 }
 
 /// A run that is being written.
-struct Writing<R: Runtime> {
-    writer: RunWriter<R>,
+struct Writing {
+    writer: RunWriter,
     identity: RunIdentity,
     items: u64,
     /// For a queue space, how many more bytes of keys and values this run may take.
     bytes_left: u64,
 }
 
-impl<R: Runtime> Drop for Staged<R> {
+impl Drop for Staged {
     fn drop(&mut self) {
         let copying = self.copying.take().map(|(identity, _)| identity);
         let Some(identity) = self.writing.take().map(|writing| writing.identity).or(copying) else { return };
@@ -91,7 +91,7 @@ impl<R: Runtime> Drop for Staged<R> {
     }
 }
 
-impl<R: Runtime> Staged<R> {
+impl Staged {
     fn check(&mut self, items: &[SnapshotItem]) -> Result<(), LogError> {
         for item in items {
             let key = (!item.is_floor()).then_some(&item.key);
@@ -213,7 +213,7 @@ impl<R: Runtime> Staged<R> {
         for extent in slot.extents() {
             self.pin.add(extent.segment);
         }
-        let is_full = |writing: &Writing<R>| match space == Space::DATA {
+        let is_full = |writing: &Writing| match space == Space::DATA {
             true => writing.items >= self.items_expected,
             false => space.is_queue() && writing.bytes_left == 0,
         };
@@ -252,7 +252,7 @@ impl<R: Runtime> Staged<R> {
         &mut self,
         identity: RunIdentity,
         written: std::io::Result<RunRecord>,
-    ) -> std::io::Result<Rc<Run<R>>> {
+    ) -> std::io::Result<Rc<Run>> {
         let inner = self.inner.clone();
         let made = match written {
             Ok(record) => crate::publish::open_written(&inner, identity, record).await,
@@ -265,8 +265,8 @@ impl<R: Runtime> Staged<R> {
     }
 }
 
-impl<R: Runtime> Installer<R> {
-    pub(crate) fn new(inner: Rc<Inner<R>>, shard: ShardId, replica: ReplicaId) -> Self {
+impl Installer {
+    pub(crate) fn new(inner: Rc<Inner>, shard: ShardId, replica: ReplicaId) -> Self {
         let staged = Staged {
             inner: inner.clone(),
             shard,
@@ -306,7 +306,7 @@ impl<R: Runtime> Installer<R> {
 
     async fn stage(
         &mut self,
-        step: impl AsyncFnOnce(&mut Staged<R>) -> Result<(), LogError> + 'static,
+        step: impl AsyncFnOnce(&mut Staged) -> Result<(), LogError> + 'static,
     ) -> Result<(), LogError> {
         self.inner.check_poison()?;
         let mut staged = self.staged.take().ok_or_else(already_failed)?;
@@ -364,7 +364,7 @@ impl<R: Runtime> Installer<R> {
     }
 }
 
-impl<R: Runtime> Drop for Installer<R> {
+impl Drop for Installer {
     fn drop(&mut self) {
         let mut installing = self.inner.installing.borrow_mut();
         if let Some(place) = installing.iter().position(|shard| *shard == self.shard) {
@@ -382,9 +382,9 @@ fn already_failed() -> LogError {
     LogError::Refused("an earlier chunk of the snapshot failed".to_owned())
 }
 
-async fn finish<R: Runtime>(
-    installer: &Installer<R>,
-    mut staged: Box<Staged<R>>,
+async fn finish(
+    installer: &Installer,
+    mut staged: Box<Staged>,
     meta: CheckpointMeta,
     hard_state: HardState,
 ) -> Result<(), LogError> {
@@ -412,11 +412,7 @@ async fn finish<R: Runtime>(
     reopen_on_error(inner, shard, result)
 }
 
-fn check<R: Runtime>(
-    installer: &Installer<R>,
-    meta: &CheckpointMeta,
-    hard_state: &HardState,
-) -> Result<(), LogError> {
+fn check(installer: &Installer, meta: &CheckpointMeta, hard_state: &HardState) -> Result<(), LogError> {
     let shards = installer.inner.shards.borrow();
     if let Some(state) = shards.get(&installer.shard)
         // A suspect replica's state may be corrupt, so even an older snapshot may replace it.
@@ -439,9 +435,9 @@ fn check<R: Runtime>(
 }
 
 /// Replaces the shard by the staged snapshot. One frame of the manifest is the commit point.
-async fn replace<R: Runtime>(
-    installer: &Installer<R>,
-    mut staged: Box<Staged<R>>,
+async fn replace(
+    installer: &Installer,
+    mut staged: Box<Staged>,
     meta: CheckpointMeta,
     hard_state: HardState,
 ) -> Result<(), LogError> {

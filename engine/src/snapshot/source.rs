@@ -26,17 +26,17 @@ const ITEM_OVERHEAD_BYTES: u64 = 24;
 
 /// Streams a shard's last durable checkpoint. It pins the segments that it needs, and retains the entries after the
 /// checkpoint, up to a limit.
-pub struct SnapshotSource<R: Runtime> {
-    inner: Rc<Inner<R>>,
+pub struct SnapshotSource {
+    inner: Rc<Inner>,
     shard: ShardId,
     meta: CheckpointMeta,
     items_estimate: u64,
     /// The segments to which the slots of the checkpoint's runs point.
     _pin: Pin,
     /// The key spaces that remain to be read. `None` after a read that failed or was dropped.
-    sections: Option<VecDeque<Section<R>>>,
+    sections: Option<VecDeque<Section>>,
     /// The runs that remain to be copied.
-    runs: VecDeque<RunExport<R>>,
+    runs: VecDeque<RunExport>,
     floor: u64,
 }
 
@@ -50,13 +50,13 @@ pub struct RunPart {
 }
 
 /// The unread part of one key space in a snapshot.
-struct Section<R: Runtime> {
+struct Section {
     space: Space,
     /// The space's floor, if it has not been returned yet; otherwise empty.
     floor: Bytes,
     /// The space's runs, newest first.
-    runs: Vec<Rc<Run<R>>>,
-    items: Items<R>,
+    runs: Vec<Rc<Run>>,
+    items: Items,
     /// The keys to return; all if `None`.
     selection: Option<KeyPredicate>,
     /// An item that did not fit into the previous chunk.
@@ -64,14 +64,14 @@ struct Section<R: Runtime> {
 }
 
 /// Which items of a section are sent individually.
-enum Items<R: Runtime> {
-    All(MergeCursor<R>),
+enum Items {
+    All(MergeCursor),
     /// Only those whose values are in the log, because the runs are copied. The keys are listed at the first read.
     InLog(Option<BTreeSet<Bytes>>),
 }
 
-impl<R: Runtime> Section<R> {
-    async fn next(&mut self, runtime: &R) -> Result<Option<(Bytes, Slot)>, ReadError> {
+impl Section {
+    async fn next(&mut self, runtime: &Runtime) -> Result<Option<(Bytes, Slot)>, ReadError> {
         if let Some(item) = self.waiting.take() {
             return Ok(Some(item));
         }
@@ -102,7 +102,7 @@ impl<R: Runtime> Section<R> {
     }
 
     /// The section as files, if all can be copied. Those of a trimmed space may be mostly garbage.
-    fn files(&self) -> Option<Vec<RunExport<R>>> {
+    fn files(&self) -> Option<Vec<RunExport>> {
         let is_complete = self.floor.is_empty() && self.selection.is_none();
         let log_bytes: u64 = self.runs.iter().flat_map(|run| run.segments().values()).sum();
         self.runs
@@ -113,8 +113,8 @@ impl<R: Runtime> Section<R> {
     }
 }
 
-impl<R: Runtime> SnapshotSource<R> {
-    pub(crate) fn open(inner: &Rc<Inner<R>>, shard: ShardId) -> Result<Self, ReadError> {
+impl SnapshotSource {
+    pub(crate) fn open(inner: &Rc<Inner>, shard: ShardId) -> Result<Self, ReadError> {
         let mut shards = inner.shards.borrow_mut();
         let state = shards.get_mut(&shard).ok_or(ReadError::UnknownShard(shard))?;
         state.check_intact()?;
@@ -242,17 +242,17 @@ impl<R: Runtime> SnapshotSource<R> {
     }
 }
 
-impl<R: Runtime> Drop for SnapshotSource<R> {
+impl Drop for SnapshotSource {
     fn drop(&mut self) {
         self.release_log();
     }
 }
 
 /// The next items of a section; empty at its end.
-async fn read_items<R: Runtime>(
-    inner: &Rc<Inner<R>>,
+async fn read_items(
+    inner: &Rc<Inner>,
     shard: ShardId,
-    section: &mut Section<R>,
+    section: &mut Section,
     bytes_max: usize,
 ) -> Result<Vec<SnapshotItem>, ReadError> {
     let space = section.space;

@@ -34,13 +34,13 @@ pub(crate) use policy::{Urgency, installed_run_bytes};
 pub(crate) use view::SpaceView;
 
 /// The secondary spaces of one shard. A space is created by the first change to it.
-pub(crate) struct Spaces<R: Runtime> {
-    spaces: BTreeMap<Space, KeySpace<R>>,
+pub(crate) struct Spaces {
+    spaces: BTreeMap<Space, KeySpace>,
 }
 
 /// One secondary space.
-pub(crate) struct KeySpace<R: Runtime> {
-    index: ShardIndex<R>,
+pub(crate) struct KeySpace {
+    index: ShardIndex,
     /// Keys below this one do not exist. The floor never decreases.
     floor: Bytes,
     /// The floor of the last checkpoint: `durable_floor <= floor`.
@@ -53,12 +53,12 @@ pub(crate) struct KeySpace<R: Runtime> {
 
 /// Rebuilds the data index and the secondary spaces from a checkpoint's runs. Within a space, the newest run comes
 /// first.
-pub(crate) fn restore<R: Runtime>(
-    runtime: &R,
+pub(crate) fn restore(
+    runtime: &Runtime,
     epochs: &Rc<Epochs>,
-    runs: Vec<Rc<Run<R>>>,
+    runs: Vec<Rc<Run>>,
     floors: &BTreeMap<Space, Bytes>,
-) -> (ShardIndex<R>, Spaces<R>) {
+) -> (ShardIndex, Spaces) {
     let mut by_space: BTreeMap<Space, Vec<_>> = floors.keys().map(|space| (*space, Vec::new())).collect();
     for run in runs {
         by_space.entry(run.record().space).or_default().push(run);
@@ -71,33 +71,33 @@ pub(crate) fn restore<R: Runtime>(
 }
 
 /// Which runs of a queue to merge so that their number stays small, if they fit into `free_bytes`.
-pub(crate) fn merge_due<R: Runtime>(index: &ShardIndex<R>, free_bytes: u64) -> Option<Range<usize>> {
+pub(crate) fn merge_due(index: &ShardIndex, free_bytes: u64) -> Option<Range<usize>> {
     policy::merge(&run_sizes(index, &[]), free_bytes)
 }
 
-impl<R: Runtime> Inner<R> {
+impl Inner {
     /// How urgently background work should free the disk space of trimmed keys.
     pub(crate) fn trim_urgency(&self) -> Urgency {
         if self.is_disk_low.get() { Urgency::DiskFull } else { Urgency::Normal }
     }
 }
 
-impl<R: Runtime> Spaces<R> {
-    pub(crate) fn get_or_create(&mut self, runtime: &R, space: Space) -> &mut KeySpace<R> {
+impl Spaces {
+    pub(crate) fn get_or_create(&mut self, runtime: &Runtime, space: Space) -> &mut KeySpace {
         assert!(space.is_secondary(), "{space} is a secondary space");
         self.spaces.entry(space).or_insert_with(|| KeySpace::new(runtime, Vec::new(), Bytes::new()))
     }
 
-    pub(crate) fn indexes(&self) -> impl Iterator<Item = (Space, &ShardIndex<R>)> {
+    pub(crate) fn indexes(&self) -> impl Iterator<Item = (Space, &ShardIndex)> {
         self.spaces.iter().map(|(space, keys)| (*space, &keys.index))
     }
 
     /// The spaces that are tables; see [`Space::is_table`].
-    pub(crate) fn tables(&self) -> impl Iterator<Item = (Space, &ShardIndex<R>)> {
+    pub(crate) fn tables(&self) -> impl Iterator<Item = (Space, &ShardIndex)> {
         self.indexes().filter(|(space, _)| space.is_table())
     }
 
-    pub(crate) fn index_mut(&mut self, space: Space) -> Option<&mut ShardIndex<R>> {
+    pub(crate) fn index_mut(&mut self, space: Space) -> Option<&mut ShardIndex> {
         self.spaces.get_mut(&space).map(|keys| &mut keys.index)
     }
 
@@ -107,7 +107,7 @@ impl<R: Runtime> Spaces<R> {
     }
 
     /// A fixed view of each space.
-    pub(crate) fn views(&self) -> Vec<SpaceView<R>> {
+    pub(crate) fn views(&self) -> Vec<SpaceView> {
         self.spaces.iter().map(|(space, keys)| SpaceView::new(*space, keys)).collect()
     }
 
@@ -150,8 +150,8 @@ impl<R: Runtime> Spaces<R> {
     }
 }
 
-impl<R: Runtime> KeySpace<R> {
-    fn new(runtime: &R, runs: Vec<Rc<Run<R>>>, floor: Bytes) -> Self {
+impl KeySpace {
+    fn new(runtime: &Runtime, runs: Vec<Rc<Run>>, floor: Bytes) -> Self {
         // No slot points into the log, so views of this index need not keep segments from being reused.
         let index = ShardIndex::new(runtime, &Rc::default(), runs);
         Self { index, durable_floor: floor.clone(), floor, trimmed_since: None, trimmed_memtable_bytes: 0 }
@@ -192,8 +192,8 @@ impl<R: Runtime> KeySpace<R> {
     }
 }
 
-fn run_sizes<R: Runtime>(index: &ShardIndex<R>, floor: &[u8]) -> Vec<RunSize> {
-    let size = |run: &Rc<Run<R>>| RunSize {
+fn run_sizes(index: &ShardIndex, floor: &[u8]) -> Vec<RunSize> {
+    let size = |run: &Rc<Run>| RunSize {
         bytes: run.record().length,
         trimmed_bytes: run.bytes_below(floor),
         is_corrupt: run.is_corrupt(),

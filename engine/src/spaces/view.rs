@@ -1,7 +1,6 @@
 //! Reads secondary key spaces: fixed views, lookups, scans and sizes.
 
 use bytes::Bytes;
-use krita_runtime::Runtime;
 
 use super::KeySpace;
 use crate::error::ReadError;
@@ -12,7 +11,7 @@ use crate::run::{Entry, Now};
 use crate::store::Store;
 use crate::types::{ShardId, Space};
 
-impl<R: Runtime> Store<R> {
+impl Store {
     /// Returns the keys and values of a secondary space in order, as of the future's first poll. The scan covers
     /// `start` up to but not including `end`, or up to the last key if `end` is `None`. It stops once it has
     /// `items_max` items, or `bytes_max` bytes of keys and values, so a result below both limits has reached the end.
@@ -91,20 +90,20 @@ impl<R: Runtime> Store<R> {
         self.with_space(shard, space, |keys| keys.floor.clone()).unwrap_or_default()
     }
 
-    fn with_space<T>(&self, shard: ShardId, space: Space, read: impl FnOnce(&KeySpace<R>) -> T) -> Option<T> {
+    fn with_space<T>(&self, shard: ShardId, space: Space, read: impl FnOnce(&KeySpace) -> T) -> Option<T> {
         self.with(shard, |state| state.spaces.spaces.get(&space).map(read))?
     }
 }
 
 /// A point-in-time view of one secondary space. Its async methods may be cancelled.
-pub(crate) struct SpaceView<R: Runtime> {
+pub(crate) struct SpaceView {
     space: Space,
     floor: Bytes,
-    index: IndexView<R>,
+    index: IndexView,
 }
 
-impl<R: Runtime> SpaceView<R> {
-    pub(super) fn new(space: Space, keys: &KeySpace<R>) -> Self {
+impl SpaceView {
+    pub(super) fn new(space: Space, keys: &KeySpace) -> Self {
         Self { space, floor: keys.floor.clone(), index: keys.index.view() }
     }
 
@@ -112,14 +111,14 @@ impl<R: Runtime> SpaceView<R> {
         self.space
     }
 
-    pub(crate) fn index(&self) -> &IndexView<R> {
+    pub(crate) fn index(&self) -> &IndexView {
         &self.index
     }
 
     /// See [`Store::get_space`]. Reports corruption.
     pub(crate) async fn get(
         &self,
-        inner: &Inner<R>,
+        inner: &Inner,
         shard: ShardId,
         key: &[u8],
     ) -> Result<Option<Bytes>, ReadError> {
@@ -132,7 +131,7 @@ impl<R: Runtime> SpaceView<R> {
     /// See [`crate::PinnedView::space_keys`].
     pub(crate) async fn keys(
         &self,
-        inner: &Inner<R>,
+        inner: &Inner,
         shard: ShardId,
         range: ScanRange<'_>,
         items_max: usize,
@@ -146,7 +145,7 @@ impl<R: Runtime> SpaceView<R> {
     /// See [`Store::scan_space`]. Reports corruption, and counts the skipped tombstones.
     pub(crate) async fn scan(
         &self,
-        inner: &Inner<R>,
+        inner: &Inner,
         shard: ShardId,
         (start, end): (&[u8], Option<&[u8]>),
         items_max: usize,

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_engine::{
-    Change, CheckpointMeta, HardState, LogError, Options, RunPart, SnapshotItem, Space, Term,
+    Change, CheckpointMeta, HardState, LogError, Options, RunPart, SnapshotItem, Space, Store, Term,
 };
 
 use crate::common::contents::read_snapshot;
@@ -23,7 +23,7 @@ fn key(number: u64) -> Bytes {
 }
 
 /// Loads indexed documents in key order, with a checkpoint after each third.
-fn loaded(world: &World, keys: u64) -> SimStore {
+fn loaded(world: &World, keys: u64) -> Store {
     let (store, random) = (create(world, roomy()), world.simulation.random());
     world.run(async move {
         store.enable_compression().await.unwrap();
@@ -43,7 +43,7 @@ fn loaded(world: &World, keys: u64) -> SimStore {
     })
 }
 
-async fn delete(store: &SimStore, numbers: impl Iterator<Item = u64>) {
+async fn delete(store: &Store, numbers: impl Iterator<Item = u64>) {
     for keys in numbers.map(key).collect::<Vec<_>>().chunks(100) {
         store.prefetch(SHARD, keys.to_vec()).await.unwrap();
         write(store, &keys.iter().cloned().map(Operation::Delete).collect::<Vec<_>>(), None).await;
@@ -125,7 +125,7 @@ struct Snapshot {
     items: Vec<SnapshotItem>,
 }
 
-async fn export(store: SimStore, bytes_max: u64) -> Snapshot {
+async fn export(store: Store, bytes_max: u64) -> Snapshot {
     let mut source = store.snapshot_source(SHARD).await.unwrap();
     source.prefer_files(bytes_max);
     let (mut parts, mut items) = (Vec::new(), Vec::new());
@@ -138,7 +138,7 @@ async fn export(store: SimStore, bytes_max: u64) -> Snapshot {
     Snapshot { meta: source.meta().clone(), parts, items }
 }
 
-async fn install(store: SimStore, Snapshot { meta, parts, items }: Snapshot) -> Result<(), LogError> {
+async fn install(store: Store, Snapshot { meta, parts, items }: Snapshot) -> Result<(), LogError> {
     let mut installer = store.snapshot_installer(SHARD, REPLICA).await?;
     for part in parts {
         installer.add_run_part(part).await?;

@@ -6,7 +6,6 @@ use std::time::Duration;
 use crate::common::node::*;
 use crate::common::*;
 use krita_engine::{CorruptionReport, LiveValueSearch, Options, ShardId, Slot, Statistics};
-use krita_runtime::Clock;
 
 fn eager() -> Options {
     Options { compaction_factor: 1.0, ..options() }

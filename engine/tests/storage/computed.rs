@@ -2,12 +2,12 @@
 
 use bytes::Bytes;
 use krita_engine::inspect::inspect_log;
-use krita_engine::{Change, Deadline, Index, value_checksum};
+use krita_engine::{Change, Deadline, Index, Store, value_checksum};
 
-use crate::common::{SHARD, SimStore, State, World, checkpoint, content, entry, write_entries};
+use crate::common::{SHARD, State, World, checkpoint, content, entry, write_entries};
 use crate::inspect::image;
 
-async fn apply_computed(store: &SimStore) {
+async fn apply_computed(store: &Store) {
     write_entries(store, SHARD, vec![entry(1, 1, &[])]).await;
     let (key, value) = (Bytes::from_static(b"counter"), Bytes::from_static(b"42"));
     store.apply(

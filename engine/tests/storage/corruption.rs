@@ -8,7 +8,7 @@ use crate::common::*;
 use bytes::Bytes;
 use krita_engine::{
     CheckpointMeta, CorruptionReport, EntryRecord, HardState, Index, OpenError, ReadError, RecoveredShard,
-    ReplicaId, ShardId, Term, open,
+    ReplicaId, ShardId, Store, Term, open,
 };
 use krita_runtime::sim::{CorruptionKind, InjectedCorruption, Random};
 
@@ -102,7 +102,7 @@ fn build(world: &World, random: &Random) -> Vec<Model> {
     models
 }
 
-async fn take_checkpoint(store: &SimStore, shard: ShardId, machine_bytes: usize) {
+async fn take_checkpoint(store: &Store, shard: ShardId, machine_bytes: usize) {
     let applied = store.applied(shard).unwrap();
     let term = store.term_at(shard, applied).unwrap_or_default();
     let machine = Bytes::from(vec![9; machine_bytes]);
@@ -137,7 +137,7 @@ fn check_shard(found: &RecoveredShard, model: &Model, faults: &[InjectedCorrupti
 
 /// Applies the entries after the checkpoint, and compares everything readable with the model. Unless the shard is
 /// `repaired`, reads may report corruption.
-async fn check_content(store: SimStore, found: RecoveredShard, model: Model, repaired: bool) {
+async fn check_content(store: Store, found: RecoveredShard, model: Model, repaired: bool) {
     let shard = found.shard;
     let mut model = model;
     model.entries.truncate(found.last_index.0 as usize);
@@ -183,7 +183,7 @@ async fn check_content(store: SimStore, found: RecoveredShard, model: Model, rep
 
 /// Repairs the corruption that scrubbing finds, until all remaining corruption needs a Raft snapshot. Returns the
 /// shards that need one.
-async fn repair_all(store: SimStore, models: Vec<Model>) -> BTreeSet<ShardId> {
+async fn repair_all(store: Store, models: Vec<Model>) -> BTreeSet<ShardId> {
     let mut lost = BTreeSet::new();
     for round in 0.. {
         let corruptions = store.scrub(u64::MAX).await;

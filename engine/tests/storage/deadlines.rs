@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_engine::{Change, CorruptionReport, Deadline, Index, KeyState, Options, StateNow};
+use krita_engine::{Change, CorruptionReport, Deadline, Index, KeyState, Options, StateNow, Store};
 
 use crate::common::contents::*;
 use crate::common::*;
@@ -16,7 +16,7 @@ fn uncached() -> Options {
     Options { block_cache_bytes: 0, value_cache_bytes: 0, ..roomy() }
 }
 
-async fn touch(store: &SimStore, key: Bytes) {
+async fn touch(store: &Store, key: Bytes) {
     store.prefetch_slots(SHARD, vec![key.clone()]).await.unwrap();
     apply_changes(store, vec![Change::Touch { key, deadline: LEASE }]).await;
 }

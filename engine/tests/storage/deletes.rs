@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_engine::{LogError, LogId, Options, Statistics};
+use krita_engine::{LogError, LogId, Options, Statistics, Store};
 
 use crate::common::*;
 
@@ -28,7 +28,7 @@ pub(crate) fn key(prefix: &str, number: u64) -> Bytes {
 /// A store with one shard, which the test drives as a node would.
 pub(crate) struct Shard {
     pub(crate) world: World,
-    pub(crate) store: SimStore,
+    pub(crate) store: Store,
 }
 
 impl Shard {
@@ -49,7 +49,7 @@ impl Shard {
         shard
     }
 
-    pub(crate) fn run<T: 'static>(&self, work: impl AsyncFnOnce(SimStore) -> T + 'static) -> T {
+    pub(crate) fn run<T: 'static>(&self, work: impl AsyncFnOnce(Store) -> T + 'static) -> T {
         let store = self.store.clone();
         self.world.run(async move { work(store).await })
     }

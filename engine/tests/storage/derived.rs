@@ -7,9 +7,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join;
 use krita_engine::{
-    BULK_DELETES_MIN, Change, Checkpoint, CheckpointMeta, Derivation, Index, LogError, Space, Term,
+    BULK_DELETES_MIN, Change, Checkpoint, CheckpointMeta, Derivation, Index, LogError, Space, Store, Term,
 };
-use krita_runtime::Clock as _;
 use krita_runtime::sim::Random;
 
 use crate::common::*;
@@ -42,7 +41,7 @@ fn insert(key: Bytes) -> Change {
     Change::Insert { space: ENTRIES, key, value: Bytes::new() }
 }
 
-fn apply(store: &SimStore, index: Index, payload: &Bytes, built: Option<Change>) {
+fn apply(store: &Store, index: Index, payload: &Bytes, built: Option<Change>) {
     let data = changes(index, payload, &mut State::new(), false);
     let entries = data.iter().flat_map(|change| match change {
         Change::Put { key, value, .. } => FirstBytes.entries_of(key, value),
@@ -56,7 +55,7 @@ fn apply(store: &SimStore, index: Index, payload: &Bytes, built: Option<Change>)
 }
 
 /// Writes an entry, which may also insert an index entry without reading its key, as a build does.
-pub(crate) async fn write(store: &SimStore, operations: &[Operation], built: Option<Change>) {
+pub(crate) async fn write(store: &Store, operations: &[Operation], built: Option<Change>) {
     let record = entry(store.last_index(SHARD).unwrap().0 + 1, 1, operations);
     let mut batch = store.batch();
     batch.entry(SHARD, record.clone());
@@ -64,7 +63,7 @@ pub(crate) async fn write(store: &SimStore, operations: &[Operation], built: Opt
     apply(store, record.index, &record.payload, built);
 }
 
-async fn write_randomly(store: &SimStore, random: &Random) {
+async fn write_randomly(store: &Store, random: &Random) {
     let key = || format!("key{}", random.below(60));
     let only_deletes = random.chance(0.2);
     for _ in 0..random.below(8) {
@@ -78,12 +77,12 @@ async fn write_randomly(store: &SimStore, random: &Random) {
     }
 }
 
-pub(crate) async fn checkpoint(store: &SimStore) -> Result<(), LogError> {
+pub(crate) async fn checkpoint(store: &Store) -> Result<(), LogError> {
     let meta = CheckpointMeta { applied: store.applied(SHARD).unwrap(), term: Term(1), ..Default::default() };
     store.checkpoint(SHARD, Checkpoint { meta, derivation: Some(Rc::new(FirstBytes)) }).await
 }
 
-pub(crate) async fn missing_and_stale(store: &SimStore) -> (usize, usize) {
+pub(crate) async fn missing_and_stale(store: &Store) -> (usize, usize) {
     let stored = store.scan_space(SHARD, ENTRIES, &[], None, usize::MAX, usize::MAX).await.unwrap();
     let stored: BTreeSet<Bytes> = stored.into_iter().map(|(entry, _)| entry).collect();
     let data = content(store, SHARD).await;

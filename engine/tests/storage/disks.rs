@@ -7,9 +7,8 @@ use std::time::Duration;
 use crate::common::*;
 use bytes::Bytes;
 use krita_engine::{
-    CheckpointMeta, HardState, Headroom, Index, LogError, OpenError, Options, ReplicaId, ShardId, Term,
+    CheckpointMeta, HardState, Headroom, Index, LogError, OpenError, Options, ReplicaId, ShardId, Store, Term,
 };
-use krita_runtime::Clock as _;
 use krita_runtime::sim::AfterFailedSync;
 
 #[test]
@@ -141,7 +140,7 @@ fn completely_full_disk_does_not_poison_the_log() {
     world.simulation.run_for(Duration::from_millis(100));
     let disk = world.simulation.disk(world.host);
     disk.set_capacity(Some(disk.used_bytes()));
-    let meta = |store: &SimStore| CheckpointMeta {
+    let meta = |store: &Store| CheckpointMeta {
         applied: store.applied(SHARD).unwrap(),
         // This metadata does not fit into the remaining space of the manifest file.
         configuration: Bytes::from(vec![7; 12_000]),

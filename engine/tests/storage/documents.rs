@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_engine::{Direction, Index, Options, ScanRange};
+use krita_runtime::TaskClass;
 use krita_runtime::sim::Random;
-use krita_runtime::{Clock as _, Spawn as _, TaskClass};
 
 use crate::common::node::{Node, key, with};
 use crate::common::*;

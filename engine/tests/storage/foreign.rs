@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use crate::common::{DIRECTORY, World, checkpoint, options, put, write_and_apply};
 use krita_engine::{LogId, OpenError, Options, open};
-use krita_runtime::{Disk, File, OpenOptions};
+use krita_runtime::OpenOptions;
 use twox_hash::XxHash3_64;
 
 /// All files in the log's directory.

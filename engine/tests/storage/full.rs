@@ -6,9 +6,10 @@ use crate::common::contents::snapshot_item;
 use crate::common::node::*;
 use crate::common::*;
 use bytes::Bytes;
-use krita_engine::{CheckpointMeta, HardState, Headroom, Index, LogError, Options, ReplicaId, ShardId, Term};
-use krita_runtime::sim::SimRuntime;
-use krita_runtime::{Clock, Disk, File, OpenOptions};
+use krita_engine::{
+    CheckpointMeta, HardState, Headroom, Index, LogError, Options, ReplicaId, ShardId, Store, Term,
+};
+use krita_runtime::{OpenOptions, Runtime};
 
 /// Creates a node whose disk has a capacity of `segments` segments.
 fn on_a_small_disk(seed: u64, options: &Options, segments: u64) -> (World, Node) {
@@ -188,7 +189,7 @@ fn delete_inline_values(large_values: u64) {
 }
 
 /// A deleted file takes space until its directory is flushed, which a real file system does periodically.
-async fn flush_directory(runtime: &SimRuntime) {
+async fn flush_directory(runtime: &Runtime) {
     runtime.sync_directory(DIRECTORY.as_ref()).await.unwrap();
 }
 
@@ -368,7 +369,7 @@ fn incoming_snapshot_does_not_use_the_reserve() {
     assert!(free >= 4 << 20, "{free} bytes are free");
 }
 
-async fn try_checkpoint(store: &SimStore) -> Result<(), LogError> {
+async fn try_checkpoint(store: &Store) -> Result<(), LogError> {
     let applied = store.applied(SHARD).unwrap();
     store.checkpoint(SHARD, CheckpointMeta { applied, ..CheckpointMeta::default() }).await
 }

@@ -10,7 +10,7 @@ use crate::common::*;
 use bytes::Bytes;
 use krita_engine::{
     CheckpointMeta, CorruptionReport, HardState, Index, LogError, LogId, OpenError, Options, ReadError,
-    RecoveredShard, ReplicaId, ShardId, Term,
+    RecoveredShard, ReplicaId, ShardId, Store, Term,
 };
 
 pub(crate) const SEGMENT: &str = "/data/log0/segment-1";
@@ -539,7 +539,7 @@ fn manifest_with_a_single_frame_stores_a_copy_of_that_frame() {
 
 /// Creates a store with a checkpoint, and later entries in a later segment. The first segment then has values but
 /// nothing to replay.
-fn past_the_first_segment(world: &World) -> SimStore {
+fn past_the_first_segment(world: &World) -> Store {
     let store = World::with_shard(world);
     let writer = store.clone();
     world.run(async move {

@@ -7,15 +7,14 @@ use std::ops::Range;
 use std::time::Duration;
 
 use crate::common::{
-    Operation, REPLICA, SHARD, SimStore, State, World, checkpoint, entry, put, write_and_apply,
-    write_hard_state,
+    Operation, REPLICA, SHARD, State, World, checkpoint, entry, put, write_and_apply, write_hard_state,
 };
 use bytes::Bytes;
 use krita_engine::inspect::{
     LogContext, LogReport, SegmentItem, SegmentState, Severity, inspect_log, inspect_manifest,
     inspect_segment,
 };
-use krita_engine::{CheckpointMeta, HardState, Index, Options, ReplicaId, ShardId, Term, open};
+use krita_engine::{CheckpointMeta, HardState, Index, Options, ReplicaId, ShardId, Store, Term, open};
 use proptest::prelude::*;
 
 type Image = BTreeMap<String, Vec<u8>>;
@@ -46,7 +45,7 @@ fn sample(seed: u64) -> Image {
     image(&world)
 }
 
-async fn write_sample(store: &SimStore) {
+async fn write_sample(store: &Store) {
     store.create_shard(SHARD, REPLICA, CheckpointMeta::default()).await.unwrap();
     store.create_shard(ShardId(2), ReplicaId(21), CheckpointMeta::default()).await.unwrap();
     write_hard_state(store, ShardId(2), HardState { term: Term(3), vote: Some(9), commit: Index(0) }).await;

@@ -10,9 +10,8 @@ use crate::common::*;
 use crate::images::{SEGMENT, all_files, five_entries, manifest_frames};
 use krita_engine::{
     CheckpointMeta, CorruptionReport, HardState, Index, LogError, OpenError, Options, ReplicaId, ShardId,
-    open,
+    Store, open,
 };
-use krita_runtime::Disk;
 use krita_runtime::sim::{CrashOptions, ReadFault, Survival, WriteFault};
 
 const MANIFEST: &str = "/data/log0/manifest-1";
@@ -264,7 +263,7 @@ fn recovery_does_not_treat_a_failure_to_open_a_file_as_corruption() {
 }
 
 /// A checkpoint whose metadata has a file of its own.
-async fn checkpoint_with_file(store: &SimStore) -> Result<(), LogError> {
+async fn checkpoint_with_file(store: &Store) -> Result<(), LogError> {
     let (applied, machine) = (store.applied(SHARD).unwrap(), vec![9; 40_000].into());
     store.checkpoint(SHARD, CheckpointMeta { applied, machine, ..CheckpointMeta::default() }).await
 }

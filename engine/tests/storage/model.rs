@@ -13,7 +13,7 @@ use crate::common::*;
 use bytes::Bytes;
 use krita_engine::{
     CheckpointMeta, Direction, EntryRecord, HardState, Index, LogError, RecoveredShard, ReplicaId, ScanRange,
-    ShardId, StateNow, Term,
+    ShardId, StateNow, Store, Term,
 };
 use krita_runtime::sim::Random;
 
@@ -178,7 +178,7 @@ fn random_steps(random: &Random, known: &Known, counts: &mut Counts) -> Vec<Step
     steps
 }
 
-fn to_batch(store: &SimStore, shard: ShardId, steps: &[Step]) -> krita_engine::Batch {
+fn to_batch(store: &Store, shard: ShardId, steps: &[Step]) -> krita_engine::Batch {
     let mut batch = store.batch();
     for step in steps {
         match step {
@@ -200,7 +200,7 @@ fn first_of<T>(mut items: Vec<T>, direction: Direction, count: usize) -> Vec<T> 
 }
 
 struct Driver {
-    store: SimStore,
+    store: Store,
     random: Random,
     model: Rc<RefCell<ShardModel>>,
     counts: Rc<RefCell<Counts>>,
@@ -514,7 +514,7 @@ fn possible(model: &ShardModel) -> Vec<Option<Known>> {
     states.into_iter().map(Some).collect()
 }
 
-async fn matches(store: &SimStore, found: &RecoveredShard, known: &Known) -> Result<(), String> {
+async fn matches(store: &Store, found: &RecoveredShard, known: &Known) -> Result<(), String> {
     let mut expected = known.hard;
     expected.commit = expected.commit.max(known.checkpoint.applied).min(Index(known.last()));
     if found.hard_state != expected {
@@ -550,7 +550,7 @@ async fn matches(store: &SimStore, found: &RecoveredShard, known: &Known) -> Res
 
 /// Matches each recovered shard to a possible state, and replays its entries up to the previous applied index.
 async fn verify(
-    store: SimStore,
+    store: Store,
     found: Vec<RecoveredShard>,
     models: Vec<Rc<RefCell<ShardModel>>>,
     counts: Rc<RefCell<Counts>>,

@@ -4,7 +4,7 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use krita_engine::{Change, Direction, ScanPage, ScanRange, Space};
+use krita_engine::{Change, Direction, ScanPage, ScanRange, Space, Store};
 
 use crate::common::*;
 use crate::deletes::{Shard, key, roomy};
@@ -115,7 +115,7 @@ fn rewriting_index_entries_keeps_their_size_and_read_cost_low() {
     let runs = shard.settle().runs;
     assert!(shard.store.space_bytes(SHARD, INDEX) <= once * 5 / 4);
     for direction in DIRECTIONS {
-        let seek = async move |store: SimStore| {
+        let seek = async move |store: Store| {
             let entry = entry_key(77);
             let range = ScanRange { start: &entry[..8], end: Some(&[&entry[..8], b"0"].concat()), direction };
             let page = store.pinned(SHARD).unwrap().space_keys(INDEX, range, 100).await.unwrap();

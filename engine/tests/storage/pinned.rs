@@ -2,8 +2,7 @@
 
 use crate::common::*;
 use bytes::Bytes;
-use krita_engine::{Index, Options, ReadError, Slot, SlotContent};
-use krita_runtime::Clock as _;
+use krita_engine::{Index, Options, ReadError, Slot, SlotContent, Store};
 
 #[test]
 fn inline_value_is_verified_on_every_read() {
@@ -62,7 +61,7 @@ fn key(number: u64) -> String {
 }
 
 /// Writes every key once, and takes checkpoints that are due. Returns the index of the last entry.
-async fn overwrite(store: &SimStore, mut index: u64, filling: u8) -> u64 {
+async fn overwrite(store: &Store, mut index: u64, filling: u8) -> u64 {
     for number in 0..KEYS {
         index += 1;
         write_and_apply(store, index, &[put(&key(number), vec![filling; VALUE_BYTES])]).await;

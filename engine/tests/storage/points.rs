@@ -7,7 +7,7 @@ use crate::common::*;
 use bytes::Bytes;
 use krita_engine::{
     CheckpointMeta, EntryRecord, HardState, Index, LogError, RecoveredShard, ReplicaId, ShardId,
-    SnapshotItem, Term,
+    SnapshotItem, Store, Term,
 };
 
 const STEP: Duration = Duration::from_micros(60);
@@ -16,11 +16,11 @@ const STEP: Duration = Duration::from_micros(60);
 /// `check` on each recovered store, with a flag that says whether `work` had completed.
 pub(crate) fn at_every_point<W>(
     seed: u64,
-    prepare: impl Fn(&World) -> SimStore,
+    prepare: impl Fn(&World) -> Store,
     work: W,
-    check: impl Fn(&World, SimStore, Vec<RecoveredShard>, bool),
+    check: impl Fn(&World, Store, Vec<RecoveredShard>, bool),
 ) where
-    W: AsyncFn(SimStore) + Clone + 'static,
+    W: AsyncFn(Store) + Clone + 'static,
 {
     let mut points = 0;
     loop {
@@ -46,7 +46,7 @@ pub(crate) fn at_every_point<W>(
     assert!(points > 7, "{points} points are too few");
 }
 
-fn with_entries(world: &World) -> SimStore {
+fn with_entries(world: &World) -> Store {
     let store = World::with_shard(world);
     let writer = store.clone();
     world.run(async move {
@@ -63,7 +63,7 @@ fn with_entries(world: &World) -> SimStore {
     store
 }
 
-fn index_and_log(world: &World, store: SimStore, shard: ShardId, last: Index) -> State {
+fn index_and_log(world: &World, store: Store, shard: ShardId, last: Index) -> State {
     world.run(async move {
         let mut state = content(&store, shard).await;
         let from = store.applied(shard).unwrap().next();
@@ -102,7 +102,7 @@ fn checkpoint_is_atomic() {
 }
 
 /// Enough checkpoints for runs to be merged, with some deleted keys.
-fn with_runs(world: &World) -> SimStore {
+fn with_runs(world: &World) -> Store {
     let store = World::with_shard(world);
     let writer = store.clone();
     world.run(async move {
@@ -125,7 +125,7 @@ fn changed_at(index: u64) -> Vec<Operation> {
 
 #[test]
 fn consecutive_checkpoints_and_merges_are_atomic() {
-    let work = async |store: SimStore| {
+    let work = async |store: Store| {
         let (mut index, before) = (8, store.statistics().merges);
         while store.statistics().merges < before + 2 {
             index += 1;
@@ -180,7 +180,7 @@ fn is_new(state: &State) {
 
 #[test]
 fn snapshot_installation_is_atomic() {
-    let install = async |store: SimStore| {
+    let install = async |store: Store| {
         let mut installer = store.snapshot_installer(SHARD, REPLICA).await.unwrap();
         for part in snapshot_items().chunks(5) {
             installer.add(part.to_vec()).await.unwrap();
@@ -211,7 +211,7 @@ fn moving_a_shard_in_from_another_log_is_atomic() {
     const MOVED: ShardId = ShardId(2);
     let entries: Vec<EntryRecord> =
         (61..64).map(|index| entry(index, 2, &[put(&format!("moved{index}"), vec![7; 9_000])])).collect();
-    let arrive = async move |store: SimStore| {
+    let arrive = async move |store: Store| {
         let mut installer = store.snapshot_installer(MOVED, ReplicaId(8)).await.unwrap();
         installer.add(snapshot_items()).await.unwrap();
         installer.entries(entries.clone()).await.unwrap();
@@ -233,7 +233,7 @@ fn moving_a_shard_in_from_another_log_is_atomic() {
 
 #[test]
 fn format_upgrade_is_atomic() {
-    let work = async |store: SimStore| {
+    let work = async |store: Store| {
         store.enable_inline_values().await.unwrap();
         write_and_apply(&store, 31, &[put("k0", "small"), put("k1", vec![31; 3_000])]).await;
         checkpoint(&store).await;
@@ -255,7 +255,7 @@ fn format_upgrade_is_atomic() {
 
 #[test]
 fn shard_removal_is_atomic() {
-    let remove = async |store: SimStore| {
+    let remove = async |store: Store| {
         store.remove_shard(SHARD).await.unwrap();
         let fresh = CheckpointMeta { generation: 5, ..CheckpointMeta::default() };
         store.create_shard(SHARD, ReplicaId(99), fresh).await.unwrap();

@@ -8,11 +8,11 @@ use std::time::Duration;
 use crate::common::*;
 use crate::images::SEGMENT;
 use bytes::Bytes;
-use krita_engine::{CorruptionReport, Index, Options, ReadError};
-use krita_runtime::{Clock, Spawn, TaskClass};
+use krita_engine::{CorruptionReport, Index, Options, ReadError, Store};
+use krita_runtime::TaskClass;
 
 /// All of the shard's values, read through a snapshot.
-async fn snapshot(store: &SimStore) -> Result<Vec<Bytes>, ReadError> {
+async fn snapshot(store: &Store) -> Result<Vec<Bytes>, ReadError> {
     let mut source = store.snapshot_source(SHARD).await?;
     let mut values = Vec::new();
     loop {

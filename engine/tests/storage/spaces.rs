@@ -7,7 +7,7 @@ use bytes::Bytes;
 use krita_engine::inspect::inspect_log;
 use krita_engine::{
     Change, CheckpointMeta, CorruptionReport, HardState, Headroom, INLINE_VALUE_BYTES_MAX, Index, LogError,
-    Options, SPACE_KEY_BYTES_MAX, ShardId, SnapshotItem, Space,
+    Options, SPACE_KEY_BYTES_MAX, ShardId, SnapshotItem, Space, Store,
 };
 
 use crate::common::contents::*;
@@ -34,12 +34,12 @@ fn numbers(items: Vec<(Bytes, Bytes)>) -> Vec<u64> {
     items.into_iter().map(|(key, _)| u64::from_be_bytes(key[..].try_into().unwrap())).collect()
 }
 
-async fn queued(store: &SimStore) -> Vec<u64> {
+async fn queued(store: &Store) -> Vec<u64> {
     numbers(store.scan_space(SHARD, QUEUE, b"", None, usize::MAX, usize::MAX).await.unwrap())
 }
 
 /// Writes `runs` runs of 100 consecutive keys each, starting at key 0.
-async fn fill(store: &SimStore, runs: u64) {
+async fn fill(store: &Store, runs: u64) {
     for run in 0..runs {
         apply_changes(store, inserts(run * 100..(run + 1) * 100)).await;
         checkpoint(store).await;
@@ -253,7 +253,7 @@ fn all_key_spaces_recover_to_the_same_checkpoint_after_a_power_loss() {
     };
     let deadline = |index| krita_engine::Deadline { at_ms: index, lease_ms: 0 };
     // The first checkpoint converts the log to format 5, and the second makes it possible to drop a run.
-    let work = async move |store: SimStore| {
+    let work = async move |store: Store| {
         for index in [2, 3] {
             store.prefetch_slots(SHARD, vec!["k".into()]).await.unwrap();
             let touch = Change::Touch { key: "k".into(), deadline: deadline(index) };

@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_engine::{Change, Headroom, Options, Space};
-use krita_runtime::Disk as _;
-use krita_runtime::sim::SimRuntime;
+use krita_runtime::Runtime;
 
 use crate::common::*;
 use crate::deletes::{Shard, roomy};
@@ -90,7 +89,7 @@ fn deletes_free_space_on_a_full_disk_even_if_tombstones_are_sparse() {
     write_run(&shard, (0..6_000).map(remove));
     assert!(shard.settle().run_bytes < table_bytes * 9 / 10);
     // The simulated disk frees a removed file only when its directory is synced.
-    let sync = async |runtime: SimRuntime| runtime.sync_directory(DIRECTORY.as_ref()).await.unwrap();
+    let sync = async |runtime: Runtime| runtime.sync_directory(DIRECTORY.as_ref()).await.unwrap();
     shard.world.simulation.block_on(shard.world.host, sync);
     shard.wait(Duration::from_secs(1));
     assert_ne!(shard.store.headroom(), Headroom::Full);

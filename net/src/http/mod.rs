@@ -25,7 +25,6 @@ pub use self::options::HttpOptions;
 pub use self::server::HttpServer;
 use bytes::Bytes;
 
-use crate::NetRuntime;
 use crate::transport::Transport;
 
 pub use ::http::{
@@ -67,8 +66,8 @@ pub enum HttpVersion {
 }
 
 /// A connection that speaks HTTP, to be passed to [`HttpServer::serve`].
-pub struct HttpConnection<R: NetRuntime> {
-    pub(crate) transport: Transport<R::Stream>,
+pub struct HttpConnection {
+    pub(crate) transport: Transport,
     /// The bytes already read from it.
     pub(crate) received: Bytes,
     pub(crate) version: HttpVersion,

@@ -5,13 +5,12 @@
 //! exceeded.
 
 use std::cell::{Cell, RefCell};
-use std::future::{Future, poll_fn};
-use std::pin::Pin;
+use std::future::poll_fn;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use krita_runtime::{Clock, Instant};
+use krita_runtime::{Instant, OwnedFuture, Runtime};
 
 use super::multiplex::ExtraStream;
 use super::{HttpEnd, HttpOptions, HttpVersion};
@@ -38,23 +37,7 @@ const RESETS_PER_SECOND: u64 = 100;
 /// work running. A burst may reset every open stream once.
 const IDLE_RESETS_PER_SECOND: u64 = 10_000;
 
-/// A clock without its concrete type, so that bodies need no type parameter.
-pub(super) trait DynClock {
-    fn now(&self) -> Instant;
-    fn sleep(&self, duration: Duration) -> Timer;
-}
-
-pub(super) type Timer = Pin<Box<dyn Future<Output = ()>>>;
-
-impl<C: Clock> DynClock for C {
-    fn now(&self) -> Instant {
-        Clock::now(self)
-    }
-
-    fn sleep(&self, duration: Duration) -> Timer {
-        Box::pin(Clock::sleep(self, duration))
-    }
-}
+pub(super) type Timer = OwnedFuture<()>;
 
 /// A token bucket.
 struct TokenBucket {
@@ -95,7 +78,7 @@ impl TokenBucket {
 
 /// The state of one connection; see the module.
 pub(super) struct Monitor {
-    pub(super) clock: Rc<dyn DynClock>,
+    pub(super) clock: Runtime,
     pub(super) options: Rc<HttpOptions>,
     pub(super) version: HttpVersion,
     /// The number of requests whose response has not been sent completely.
@@ -125,7 +108,7 @@ pub(super) struct Monitor {
 }
 
 impl Monitor {
-    pub(super) fn new(clock: Rc<dyn DynClock>, options: Rc<HttpOptions>, version: HttpVersion) -> Self {
+    pub(super) fn new(clock: Runtime, options: Rc<HttpOptions>, version: HttpVersion) -> Self {
         let now = clock.now();
         let (resets_max, streams_max) = (u64::from(options.resets_max), u64::from(options.streams_max));
         Self {

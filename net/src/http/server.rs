@@ -13,15 +13,14 @@ use ::http::{HeaderValue, Request, Response, header};
 use futures_util::io::{AsyncRead, AsyncWriteExt};
 use http_body::Body as _;
 use hyper::server::conn::{http1, http2};
-use krita_runtime::{Instant, Notify, TaskClass, timeout};
+use krita_runtime::{Instant, Notify, Runtime, TaskClass, timeout};
 
 use super::body::{BodyRules, IncomingBody, OutgoingBody, UNMETERED_HTTP2_BYTES};
 use super::cork::Corked;
-use super::monitor::{Active, DynClock, Monitor};
+use super::monitor::{Active, Monitor};
 use super::multiplex::Multiplex;
 use super::stream::{HttpStream, SCRATCH_BYTES, Scratch};
 use super::{HttpConnection, HttpEnd, HttpOptions, HttpPeer, HttpService, HttpVersion};
-use crate::NetRuntime;
 use crate::memory::{Lane, MemoryBudget, NO_OWNER, Reservation, UNMETERED_BYTES, WAIT_MAX};
 use crate::transport::{Transport, UPLOAD_LIMITS, linger_within};
 
@@ -45,8 +44,8 @@ const SEND_BUFFER_BYTES: usize = 128 * 1024;
 const READ_BUFFER_BYTES: usize = 128 * 1024;
 
 /// The HTTP server of one core.
-pub struct HttpServer<R: NetRuntime, S: HttpService> {
-    runtime: R,
+pub struct HttpServer<S: HttpService> {
+    runtime: Runtime,
     service: Rc<S>,
     options: Rc<HttpOptions>,
     memory: MemoryBudget,
@@ -61,21 +60,21 @@ pub struct HttpServer<R: NetRuntime, S: HttpService> {
 }
 
 /// A guard that removes a connection from the server's list when the connection ends for any reason.
-struct Listed<R: NetRuntime, S: HttpService> {
-    server: Rc<HttpServer<R, S>>,
+struct Listed<S: HttpService> {
+    server: Rc<HttpServer<S>>,
     number: u64,
 }
 
-impl<R: NetRuntime, S: HttpService> Drop for Listed<R, S> {
+impl<S: HttpService> Drop for Listed<S> {
     fn drop(&mut self) {
         self.server.connections.borrow_mut().remove(&self.number);
         self.server.gone.notify();
     }
 }
 
-impl<R: NetRuntime, S: HttpService> HttpServer<R, S> {
+impl<S: HttpService> HttpServer<S> {
     /// Creates a server that passes requests to `service`. Large bodies are charged to `memory`.
-    pub fn new(runtime: R, service: S, options: HttpOptions, memory: MemoryBudget) -> Rc<Self> {
+    pub fn new(runtime: Runtime, service: S, options: HttpOptions, memory: MemoryBudget) -> Rc<Self> {
         Rc::new(Self {
             runtime,
             service: Rc::new(service),
@@ -120,13 +119,12 @@ impl<R: NetRuntime, S: HttpService> HttpServer<R, S> {
     ///
     /// # Errors
     /// [`HttpEnd`] names the limit that the peer exceeded, or the failure.
-    pub async fn serve(self: &Rc<Self>, connection: HttpConnection<R>) -> Result<(), HttpEnd> {
+    pub async fn serve(self: &Rc<Self>, connection: HttpConnection) -> Result<(), HttpEnd> {
         let HttpConnection { transport, received, version, is_surplus } = connection;
         // The monitor closes a connection whose peer does not read, so the transport's own stall timeout must be longer
         // than the monitor's.
         transport.set_stall_timeout(self.options.stall_timeout + 10 * CLOSE_TIMEOUT);
-        let clock: Rc<dyn DynClock> = Rc::new(self.runtime.clone());
-        let monitor = Rc::new(Monitor::new(clock, self.options.clone(), version));
+        let monitor = Rc::new(Monitor::new(self.runtime.clone(), self.options.clone(), version));
         let number = self.connections_ever.get();
         self.connections_ever.set(number + 1);
         self.connections.borrow_mut().insert(number, monitor.clone());
@@ -161,8 +159,8 @@ impl<R: NetRuntime, S: HttpService> HttpServer<R, S> {
 
     async fn serve_http1(
         &self,
-        stream: HttpStream<Transport<R::Stream>>,
-        calls: Calls<R, S>,
+        stream: HttpStream<Transport>,
+        calls: Calls<S>,
         monitor: &Monitor,
     ) -> Result<(), HttpEnd> {
         let mut builder = http1::Builder::new();
@@ -219,8 +217,8 @@ impl<R: NetRuntime, S: HttpService> HttpServer<R, S> {
 
     async fn serve_http2(
         &self,
-        stream: HttpStream<Corked<Transport<R::Stream>>>,
-        calls: Calls<R, S>,
+        stream: HttpStream<Corked<Transport>>,
+        calls: Calls<S>,
         monitor: &Monitor,
     ) -> Result<(), HttpEnd> {
         let mut builder = http2::Builder::new(Tasks(self.runtime.clone()));
@@ -293,11 +291,7 @@ struct Shutdown {
 
 impl Shutdown {
     /// Returns true if the graceful shutdown must begin now. It returns true at most once.
-    fn should_close<R: NetRuntime, S: HttpService>(
-        &mut self,
-        server: &HttpServer<R, S>,
-        monitor: &Monitor,
-    ) -> bool {
+    fn should_close<S: HttpService>(&mut self, server: &HttpServer<S>, monitor: &Monitor) -> bool {
         if self.ends_at.is_some() || !(self.is_idle || server.ends(monitor)) {
             return false;
         }
@@ -308,9 +302,9 @@ impl Shutdown {
     }
 
     /// Ready with the reason if the connection must close at once, or with `None` if its graceful shutdown must begin.
-    fn poll<R: NetRuntime, S: HttpService>(
+    fn poll<S: HttpService>(
         &mut self,
-        server: &HttpServer<R, S>,
+        server: &HttpServer<S>,
         monitor: &Monitor,
         context: &mut std::task::Context<'_>,
     ) -> Poll<Option<HttpEnd>> {
@@ -336,23 +330,23 @@ impl Shutdown {
 
 /// Runs hyper's tasks as tasks of the core.
 #[derive(Clone)]
-struct Tasks<R>(R);
+struct Tasks(Runtime);
 
-impl<R: NetRuntime, F: Future<Output = ()> + 'static> hyper::rt::Executor<F> for Tasks<R> {
+impl<F: Future<Output = ()> + 'static> hyper::rt::Executor<F> for Tasks {
     fn execute(&self, future: F) {
         self.0.spawn(TaskClass::Foreground, "http-request", future);
     }
 }
 
 /// Passes the requests of one connection to the service.
-struct Calls<R: NetRuntime, S: HttpService> {
-    server: Rc<HttpServer<R, S>>,
+struct Calls<S: HttpService> {
+    server: Rc<HttpServer<S>>,
     rules: Rc<BodyRules>,
 }
 
 type ResponseFuture = Pin<Box<dyn Future<Output = Result<Response<OutgoingBody>, Infallible>>>>;
 
-impl<R: NetRuntime, S: HttpService> hyper::service::Service<Request<hyper::body::Incoming>> for Calls<R, S> {
+impl<S: HttpService> hyper::service::Service<Request<hyper::body::Incoming>> for Calls<S> {
     type Response = Response<OutgoingBody>;
     type Error = Infallible;
     type Future = ResponseFuture;

@@ -13,9 +13,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::{Either, select};
 use krita_proto::v1;
-use krita_runtime::{Backoff, Instant, Notify, timeout};
+use krita_runtime::{Backoff, Instant, Notify, Runtime, timeout};
 
-use crate::NetRuntime;
 use crate::connect::{ConnectError, call, connect};
 use crate::connection::Connection;
 use crate::peer::{LinkEvent, PeerOptions, STABLE_AFTER};
@@ -56,8 +55,8 @@ const TEST_INTERVAL: Duration = Duration::from_secs(1);
 const FORGET_AFTER: Duration = Duration::from_secs(300);
 
 /// A connection whose handshake is complete.
-pub(super) struct Opened<R: NetRuntime> {
-    pub(super) connection: Connection<R>,
+pub(super) struct Opened {
+    pub(super) connection: Connection,
     pub(super) reply: v1::HelloReply,
     /// `None` if the connection is direct.
     pub(super) detour: Option<Detour>,
@@ -79,8 +78,8 @@ pub(super) struct Alarms {
 }
 
 /// The history of one link's paths.
-pub(super) struct Paths<'a, R> {
-    runtime: &'a R,
+pub(super) struct Paths<'a> {
+    runtime: &'a Runtime,
     options: &'a PeerOptions,
     /// Selects the next detour to try.
     turn: Cell<u64>,
@@ -92,8 +91,8 @@ pub(super) struct Paths<'a, R> {
     short_lives: Cell<u32>,
 }
 
-impl<'a, R: NetRuntime> Paths<'a, R> {
-    pub(super) fn new(runtime: &'a R, options: &'a PeerOptions) -> Self {
+impl<'a> Paths<'a> {
+    pub(super) fn new(runtime: &'a Runtime, options: &'a PeerOptions) -> Self {
         let (turn, recent_detours, returned_at, boot_id, short_lives) = Default::default();
         Self { runtime, options, turn, recent_detours, returned_at, boot_id, short_lives }
     }
@@ -113,7 +112,7 @@ impl<'a, R: NetRuntime> Paths<'a, R> {
     }
 
     /// Connects after this many consecutive failures. The error is that of the direct path.
-    pub(super) async fn connect(&self, failures: u32) -> Result<Opened<R>, String> {
+    pub(super) async fn connect(&self, failures: u32) -> Result<Opened, String> {
         if self.short_lives.get() >= SHORT_LIVES_MAX
             && let Some(opened) = self.open_detour().await
         {
@@ -151,7 +150,7 @@ impl<'a, R: NetRuntime> Paths<'a, R> {
     }
 
     /// Completes when the link should move from the path `current` to the returned connection.
-    pub(super) async fn find_better(&self, current: Option<&Detour>, alarms: &Alarms) -> Opened<R> {
+    pub(super) async fn find_better(&self, current: Option<&Detour>, alarms: &Alarms) -> Opened {
         let other = pin!(self.await_lost_trial(current, alarms));
         match current {
             None => other.await,
@@ -159,7 +158,7 @@ impl<'a, R: NetRuntime> Paths<'a, R> {
         }
     }
 
-    async fn await_lost_trial(&self, current: Option<&Detour>, alarms: &Alarms) -> Opened<R> {
+    async fn await_lost_trial(&self, current: Option<&Detour>, alarms: &Alarms) -> Opened {
         let mut fruitless = 0_u32;
         loop {
             let late = async {
@@ -185,7 +184,7 @@ impl<'a, R: NetRuntime> Paths<'a, R> {
     }
 
     /// Completes when the direct path has been about as good as the detour for the whole probation.
-    async fn await_repair(&self, detour: &Detour) -> Opened<R> {
+    async fn await_repair(&self, detour: &Detour) -> Opened {
         let mut good_since = self.runtime.now();
         let is_relapse = good_since.since(self.returned_at.get()) < FORGET_AFTER;
         self.recent_detours.update(|count| if is_relapse { count.saturating_add(1) } else { 1 });
@@ -213,7 +212,7 @@ impl<'a, R: NetRuntime> Paths<'a, R> {
     }
 
     /// Runs a trial. Returns the connection on the path `other` if it wins clearly.
-    async fn challenge(&self, current: Option<&Detour>, other: Option<&Detour>) -> Option<Opened<R>> {
+    async fn challenge(&self, current: Option<&Detour>, other: Option<&Detour>) -> Option<Opened> {
         let began = self.runtime.now();
         match select(pin!(self.exercise(current, TRIAL_PADDING)), pin!(self.exercise(other, TRIAL_PADDING)))
             .await
@@ -228,7 +227,7 @@ impl<'a, R: NetRuntime> Paths<'a, R> {
     }
 
     /// Opens a connection, and runs the exchange of a trial on it.
-    async fn exercise(&self, detour: Option<&Detour>, padding: &'static [u8]) -> Option<Opened<R>> {
+    async fn exercise(&self, detour: Option<&Detour>, padding: &'static [u8]) -> Option<Opened> {
         let probe = v1::Probe { slow: false, padding: Bytes::from_static(padding) };
         let exchange = async {
             let mut opened = self.open(detour).await.ok()?;
@@ -251,11 +250,11 @@ impl<'a, R: NetRuntime> Paths<'a, R> {
         self.options.supervisor.as_ref()?.detour(self.turn.replace(self.turn.get() + 1))
     }
 
-    async fn open_detour(&self) -> Option<Opened<R>> {
+    async fn open_detour(&self) -> Option<Opened> {
         self.open(Some(&self.next_detour()?)).await.ok()
     }
 
-    async fn open(&self, detour: Option<&Detour>) -> Result<Opened<R>, Failure> {
+    async fn open(&self, detour: Option<&Detour>) -> Result<Opened, Failure> {
         let (direct, hello) = (&self.options.connect, (self.options.hello)());
         let connected = match detour {
             None => Box::pin(connect(self.runtime, direct, hello)).await,

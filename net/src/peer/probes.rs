@@ -9,7 +9,6 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use krita_runtime::{jitter, timeout};
 
-use crate::NetRuntime;
 use crate::peer::paths::Alarms;
 use crate::peer::{PeerLink, RequestError, Supervisor};
 
@@ -28,11 +27,7 @@ const STALLED_AFTER: Duration = Duration::from_millis(400);
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Probes the link's current connection. It never completes.
-pub(super) async fn run<R: NetRuntime, T>(
-    link: PeerLink<R>,
-    supervisor: &dyn Supervisor,
-    alarms: &Alarms,
-) -> T {
+pub(super) async fn run<T>(link: PeerLink, supervisor: &dyn Supervisor, alarms: &Alarms) -> T {
     let (runtime, traffic) = (&link.inner.runtime, &link.inner.traffic);
     let (mut fastest, mut count) = (Duration::MAX, 0_u64);
     loop {

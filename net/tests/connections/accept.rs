@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::support::{Link, MemoryStream, World};
+use crate::support::{Link, World};
 use bytes::{Bytes, BytesMut};
 use futures_util::io::{AsyncReadExt, AsyncWriteExt};
 use krita_net::accept::{FirstBytes, classify};
@@ -19,7 +19,7 @@ use krita_net::{
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::{self, Flags, FrameKind, FrameReader, HELLO_BODY_BYTES_MAX};
 use krita_proto::v1;
-use krita_runtime::{CoreId, Listener, Network, Spawn, TaskClass};
+use krita_runtime::{CoreId, Stream, TaskClass};
 
 fn options(tls: Option<TlsConfig>) -> AcceptOptions {
     AcceptOptions::new(tls, CoreId(0), 4)
@@ -49,7 +49,7 @@ fn tls(set: &CertificateSet) -> TlsConfig {
     TlsConfig::from_pem(set.ca_crt.as_bytes(), set.node_crt.as_bytes(), set.node_key.as_bytes()).unwrap()
 }
 
-fn here(accepted: Result<Accepted<World>, AcceptError>) -> Incoming<World> {
+fn here(accepted: Result<Accepted, AcceptError>) -> Incoming {
     match accepted.unwrap() {
         Accepted::Here(incoming) => *incoming,
         Accepted::Elsewhere { core, .. } => panic!("sent to {core}"),
@@ -57,11 +57,11 @@ fn here(accepted: Result<Accepted<World>, AcceptError>) -> Incoming<World> {
     }
 }
 
-fn failure(accepted: Result<Accepted<World>, AcceptError>) -> AcceptFailure {
+fn failure(accepted: Result<Accepted, AcceptError>) -> AcceptFailure {
     match accepted {
         Ok(_) => panic!("accepted"),
         Err(error) => {
-            assert!(error.to_string().contains("192.0.2.1"), "the log line names the peer: {error}");
+            assert!(error.to_string().contains("10.0.0.1"), "the log line names the peer: {error}");
             error.failure
         }
     }
@@ -269,10 +269,10 @@ fn unknown_frame_kind_gets_an_error_without_closing_the_connection() {
 
 /// Opens a TLS stream as a third-party client would, without this crate's connecting code.
 async fn stock_client(
-    near: MemoryStream,
+    near: Stream,
     ca: &CertificateSet,
     name: &str,
-) -> io::Result<futures_rustls::client::TlsStream<MemoryStream>> {
+) -> io::Result<futures_rustls::client::TlsStream<Stream>> {
     let config = client_config(ca.ca_crt.as_bytes()).unwrap();
     let connector = futures_rustls::TlsConnector::from(config);
     connector.connect(name.to_owned().try_into().unwrap(), near).await
@@ -365,7 +365,7 @@ fn serve(world: &World, address: &str, tls: Option<TlsConfig>) {
                     Ok(Accepted::Elsewhere { core, stream: moved, received: bytes }) => {
                         assert_ne!(core, options.core);
                         options.core = core;
-                        stream = world.attach(world.detach(moved)).unwrap();
+                        stream = world.attach(moved.detach()).unwrap();
                         received = bytes;
                     }
                     Ok(Accepted::Http(_)) | Err(_) => return,

@@ -4,20 +4,20 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use crate::support::{Link, MemoryStream, World};
+use crate::support::{Link, World};
 use bytes::{Bytes, BytesMut};
 use futures_util::io::{AsyncReadExt, AsyncWriteExt};
 use krita_net::{Connection, ConnectionOptions, ReceiveError, SendError};
 use krita_proto::frame::{self, BODY_BYTES_MAX, Flags, FrameKind};
 use krita_proto::routing::VALUE_BYTES_MAX;
 use krita_proto::v1;
-use krita_runtime::{Clock, Spawn, TaskClass};
+use krita_runtime::{Runtime, Stream, TaskClass};
 
 fn get(key: &str) -> v1::Get {
     v1::Get { key: key.to_owned().into(), ..Default::default() }
 }
 
-fn connected(world: &World, options: &ConnectionOptions) -> (Connection<World>, Connection<World>) {
+fn connected(world: &World, options: &ConnectionOptions) -> (Connection, Connection) {
     let (left, right) = world.pair();
     (Connection::plain(world, left, options), Connection::plain(world, right, options))
 }
@@ -48,7 +48,6 @@ fn frames_arrive_in_order_regardless_of_stream_chunk_size() {
 fn queued_frames_share_one_write() {
     let world = World::default();
     let (left, right) = world.pair();
-    let writes = right.writes_received();
     let left = Connection::plain(&world, left, &ConnectionOptions::default());
     let mut right = Connection::plain(&world, right, &ConnectionOptions::default());
     world.block_on(async {
@@ -59,7 +58,7 @@ fn queued_frames_share_one_write() {
             right.receive().await.unwrap();
         }
     });
-    assert_eq!(writes(), 1);
+    assert_eq!(world.writes(), 1);
 }
 
 #[test]
@@ -85,27 +84,40 @@ fn maximum_size_value_is_delivered_through_a_small_stream_buffer() {
 fn large_frame_does_not_starve_other_tasks() {
     const BYTES: usize = 8 << 20;
     // The link accepts all bytes at once, so they have all arrived before the first read.
-    let world = World::with_link(Link { chunk: 16 << 10, capacity: usize::MAX });
+    let world = World::with_link(Link { chunk: 16 << 10, capacity: 2 * BYTES });
     let options = ConnectionOptions { outgoing_bytes_max: 2 * BYTES, ..Default::default() };
     let (left, mut right) = connected(&world, &options);
-    let turns = Rc::new(Cell::new(0));
-    world.block_on(async {
-        let (counted, others) = (turns.clone(), world.clone());
-        world.spawn(TaskClass::Foreground, "others", async move {
-            while counted.get() < 10_000 {
-                counted.set(counted.get() + 1);
-                others.pause().await;
-            }
-        });
+    world.run_as_task(async move |runtime| {
         left.sender().send_body(FrameKind::Put, Flags::NONE, 1, &vec![0; BYTES]).unwrap();
-        while left.sender().queued_bytes() > 0 {
-            world.pause().await;
-        }
-        let written = turns.replace(0);
-        assert!((16..1000).contains(&written), "{written} turns while it was written");
-        assert_eq!(right.receive().await.unwrap().body.len(), BYTES);
-        assert!((16..1000).contains(&turns.get()), "{} turns while it was read", turns.get());
+        let writing = async {
+            while left.sender().queued_bytes() > 0 {
+                runtime.pause().await;
+            }
+        };
+        let turns = turns_during(&runtime, writing).await;
+        assert!((16..1000).contains(&turns), "{turns} turns while it was written");
+        runtime.sleep(Duration::from_millis(1)).await;
+        let reading = async { assert_eq!(right.receive().await.unwrap().body.len(), BYTES) };
+        let turns = turns_during(&runtime, reading).await;
+        assert!((16..1000).contains(&turns), "{turns} turns while it was read");
     });
+}
+
+/// Counts how often another task, which is always ready, runs during `work`.
+async fn turns_during(runtime: &Runtime, work: impl Future<Output = ()>) -> u32 {
+    const TURNS_MAX: u32 = 10_000;
+    let turns = Rc::new(Cell::new(0));
+    let counted = turns.clone();
+    let other = runtime.clone();
+    runtime.spawn(TaskClass::Foreground, "other", async move {
+        while counted.get() < TURNS_MAX {
+            counted.set(counted.get() + 1);
+            other.pause().await;
+        }
+    });
+    work.await;
+    // This also ends the other task.
+    turns.replace(TURNS_MAX)
 }
 
 #[test]
@@ -228,7 +240,7 @@ fn dropping_the_receiver_closes_the_connection_after_flushing_queued_frames() {
     });
 }
 
-async fn read_all(stream: &mut MemoryStream) -> Vec<u8> {
+async fn read_all(stream: &mut Stream) -> Vec<u8> {
     let mut bytes = Vec::new();
     stream.read_to_end(&mut bytes).await.unwrap();
     bytes

@@ -6,7 +6,7 @@ use std::future::Future;
 use std::rc::Rc;
 use std::time::Duration;
 
-use crate::support::{MemoryStream, World};
+use crate::support::World;
 use bytes::Bytes;
 use futures_util::io::{AsyncReadExt, AsyncWriteExt};
 use krita_net::accept::accept;
@@ -15,7 +15,7 @@ use krita_net::http::{
     Method, OutgoingBody, Request, Response, StatusCode, Uri,
 };
 use krita_net::{AcceptOptions, Accepted, Lane, MemoryBudget};
-use krita_runtime::{Clock, CoreId, Spawn, TaskClass, timeout};
+use krita_runtime::{CoreId, Runtime, Stream, TaskClass, timeout};
 
 mod streams;
 
@@ -101,7 +101,7 @@ type End = Rc<RefCell<Option<Result<(), HttpEnd>>>>;
 /// A server with the given limits, in its own simulated world.
 struct Bench {
     world: World,
-    server: Rc<HttpServer<World, Echo>>,
+    server: Rc<HttpServer<Echo>>,
     echo: Echo,
     memory: MemoryBudget,
 }
@@ -119,12 +119,12 @@ impl Bench {
             answered: Rc::default(),
             senders: Rc::default(),
         };
-        let server = HttpServer::new(world.clone(), echo.clone(), options, memory.clone());
+        let server = HttpServer::new(Runtime::clone(&world), echo.clone(), options, memory.clone());
         Self { world, server, echo, memory }
     }
 
     /// Returns a new connection, and the cell that receives its result.
-    fn connect(&self) -> (MemoryStream, End) {
+    fn connect(&self) -> (Stream, End) {
         let (near, far) = self.world.pair();
         let end = End::default();
         let (world, server, note) = (self.world.clone(), self.server.clone(), end.clone());
@@ -140,7 +140,7 @@ impl Bench {
 }
 
 /// Reads everything until the other side closes, or sends nothing for a long time.
-async fn read_all(world: &World, stream: &mut MemoryStream) -> Vec<u8> {
+async fn read_all(world: &World, stream: &mut Stream) -> Vec<u8> {
     let mut all = Vec::new();
     let mut scratch = [0; 4096];
     while let Ok(Ok(read)) = timeout(world, Duration::from_secs(3600), stream.read(&mut scratch)).await {
@@ -153,7 +153,7 @@ async fn read_all(world: &World, stream: &mut MemoryStream) -> Vec<u8> {
 }
 
 /// Reads until the given text has arrived.
-async fn read_until(stream: &mut MemoryStream, end: &[u8]) -> Vec<u8> {
+async fn read_until(stream: &mut Stream, end: &[u8]) -> Vec<u8> {
     let mut all = Vec::new();
     let mut scratch = [0; 4096];
     while !all.windows(end.len()).any(|window| window == end) {
@@ -295,14 +295,14 @@ fn bodies_are_bounded_in_size_and_time() {
 }
 
 /// Opens a connection and sends the first byte of a body of 30,000 bytes.
-async fn begin_upload(bench: &Bench) -> MemoryStream {
+async fn begin_upload(bench: &Bench) -> Stream {
     let (mut stream, _) = bench.connect();
     stream.write_all(b"PUT / HTTP/1.1\r\ncontent-length: 30000\r\n\r\nx").await.unwrap();
     bench.world.sleep(Duration::from_millis(1)).await;
     stream
 }
 
-async fn assert_status(stream: &mut MemoryStream, status: u16) {
+async fn assert_status(stream: &mut Stream, status: u16) {
     let answer = text(&read_until(stream, b"\r\n\r\n").await);
     assert!(answer.starts_with(&format!("HTTP/1.1 {status} ")), "{answer}");
 }
@@ -485,7 +485,7 @@ mod h2 {
 
 /// Sends all of `input` without reading any response, like a flooding client. Returns when the server closes the
 /// connection.
-async fn flood(stream: &mut MemoryStream, world: &World, input: Vec<u8>) {
+async fn flood(stream: &mut Stream, world: &World, input: Vec<u8>) {
     let (mut reader, mut writer) = futures_util::io::AsyncReadExt::split(stream);
     let write = async {
         let _ = writer.write_all(&input).await;

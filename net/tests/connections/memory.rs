@@ -13,9 +13,9 @@ use krita_net::{
 };
 use krita_proto::frame::{self, Flags, FrameKind, PROTOCOL_VERSION};
 use krita_proto::v1;
-use krita_runtime::{Clock, CoreId, Spawn, TaskClass};
+use krita_runtime::{CoreId, Stream, TaskClass};
 
-use crate::support::{MemoryStream, World};
+use crate::support::World;
 
 const MIB: usize = 1 << 20;
 const LARGE: Lane = Lane::LargeRequests;
@@ -32,7 +32,7 @@ fn encoded(kind: FrameKind, correlation: u64, body_bytes: usize) -> BytesMut {
 }
 
 /// Opens a client connection. Returns the node's receiver and sender, and the client's stream.
-async fn client(world: &World) -> (FrameReceiver<World>, FrameSender, MemoryStream) {
+async fn client(world: &World) -> (FrameReceiver, FrameSender, Stream) {
     let (mut near, far) = world.pair();
     let mut hello = BytesMut::new();
     let message = v1::Hello { protocol_version: PROTOCOL_VERSION, ..Default::default() };
@@ -48,7 +48,7 @@ async fn client(world: &World) -> (FrameReceiver<World>, FrameSender, MemoryStre
 }
 
 /// Writes `bytes` in chunks with a pause after each, and then keeps the stream open.
-fn send(world: &World, mut stream: MemoryStream, bytes: Vec<u8>, chunk_bytes: usize, pause: Duration) {
+fn send(world: &World, mut stream: Stream, bytes: Vec<u8>, chunk_bytes: usize, pause: Duration) {
     let clock = world.clone();
     world.spawn(TaskClass::Foreground, "sender", async move {
         for chunk in bytes.chunks(chunk_bytes) {

@@ -13,7 +13,7 @@ use krita_net::{
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::{Flags, FrameKind};
 use krita_proto::v1;
-use krita_runtime::{Clock, CoreId, Listener, Network, Spawn, TaskClass};
+use krita_runtime::{CoreId, TaskClass};
 
 const ADDRESS: &str = "127.0.0.1:8080";
 

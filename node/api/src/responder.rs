@@ -202,7 +202,7 @@ impl Responder {
 
     /// Reserves buffer space for a response of `bytes`. Waits while unread responses fill the budgets, but not beyond
     /// the request's deadline.
-    pub async fn reserve_space<R: Runtime>(&self, runtime: &R, bytes: u64) -> Result<(), Failure> {
+    pub async fn reserve_space(&self, runtime: &Runtime, bytes: u64) -> Result<(), Failure> {
         if bytes > self.value_bytes_max() as u64 {
             return Err(Failure::invalid(
                 "the values read by the batch exceed its value_bytes_max: get fewer keys",

@@ -35,19 +35,12 @@ const SHARD_REQUESTS_MAX: u32 = 256;
 pub struct Tracer {
     queue: SpanQueue,
     core: u16,
-    now: Box<dyn Fn() -> Instant>,
-    random: Box<dyn Fn() -> u64>,
+    runtime: Runtime,
 }
 
 impl Tracer {
-    pub fn new(runtime: &impl Runtime, queue: &SpanQueue) -> Rc<Self> {
-        let (clock, generator) = (runtime.clone(), runtime.clone());
-        Rc::new(Self {
-            queue: queue.clone(),
-            core: runtime.core().0,
-            now: Box::new(move || clock.now()),
-            random: Box::new(move || generator.random_u64()),
-        })
+    pub fn new(runtime: &Runtime, queue: &SpanQueue) -> Rc<Self> {
+        Rc::new(Self { queue: queue.clone(), core: runtime.core().0, runtime: runtime.clone() })
     }
 
     /// Whether tracing is on. If not, a front end need not look for a context.
@@ -64,7 +57,7 @@ impl Tracer {
         front_end: &'static str,
         name: Cow<'static, str>,
     ) -> Option<Span> {
-        let now = (self.now)();
+        let now = self.runtime.now();
         self.queue.admit(tenant, now).then(|| self.span(parent, name, Subject::Request { front_end }, now))
     }
 
@@ -97,7 +90,8 @@ impl Tracer {
         let Some(parent) = context_of(&request.body) else { return };
         let key = only_key(&request.operation).filter(|_| self.queue.names_keys());
         let key = key.map(|key| String::from_utf8_lossy(&key[..key.len().min(KEY_BYTES_KEPT)]).into_owned());
-        let began = responder.report_stages(|| metrics.follow(request.kind)).unwrap_or_else(&self.now);
+        let began =
+            responder.report_stages(|| metrics.follow(request.kind)).unwrap_or_else(|| self.runtime.now());
         let span =
             self.span(parent, "execute".into(), Subject::Shard { number: request.shard.0, key }, began);
         responder.wrap_sink(|sink| span.end_with_response(sink));
@@ -110,7 +104,7 @@ impl Tracer {
         subject: Subject,
         began: Instant,
     ) -> Span {
-        let span_id = ((self.random)() & !STAGES_MAX).max(STAGES_MAX + 1).to_be_bytes();
+        let span_id = (self.runtime.random_u64() & !STAGES_MAX).max(STAGES_MAX + 1).to_be_bytes();
         let record = SpanRecord {
             parent_id: parent.span_id,
             context: TraceContext { span_id, ..parent },
@@ -154,7 +148,7 @@ impl Span {
     pub fn trace_part(&self, sink: Rc<dyn ReplySink>) -> Rc<dyn ReplySink> {
         let Some(context) = self.context_for_child() else { return sink };
         self.tracer
-            .span(context, "execute".into(), Subject::Part, (self.tracer.now)())
+            .span(context, "execute".into(), Subject::Part, self.tracer.runtime.now())
             .end_with_response(sink)
     }
 
@@ -168,7 +162,7 @@ impl Span {
 
     #[cold]
     fn enter(&self, stage: &'static str) {
-        self.record.borrow_mut().enter(stage, (self.tracer.now)());
+        self.record.borrow_mut().enter(stage, self.tracer.runtime.now());
     }
 
     /// Sets the outcome; `None` is a success.
@@ -187,7 +181,9 @@ impl Span {
 
 impl Drop for Span {
     fn drop(&mut self) {
-        self.tracer.queue.push(SpanRecord { ended: (self.tracer.now)(), ..self.record.get_mut().clone() });
+        self.tracer
+            .queue
+            .push(SpanRecord { ended: self.tracer.runtime.now(), ..self.record.get_mut().clone() });
     }
 }
 
@@ -289,7 +285,6 @@ mod tests {
 
     use krita_node_base::failure::Failure;
     use krita_node_machine::command::receipt::{RECEIPT_BYTES, Receipt};
-    use krita_runtime::Clock as _;
 
     use super::*;
     use crate::access::testing::shard_request;
@@ -302,7 +297,7 @@ mod tests {
         v1::Get { key: "a".into(), ..Default::default() }
     }
 
-    fn enabled(runtime: &impl Runtime, names_keys: bool) -> (SpanQueue, Rc<Tracer>) {
+    fn enabled(runtime: &Runtime, names_keys: bool) -> (SpanQueue, Rc<Tracer>) {
         let queue = SpanQueue::default();
         queue.configure(10, names_keys);
         (queue.clone(), Tracer::new(runtime, &queue))

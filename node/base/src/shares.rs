@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
-use krita_runtime::{Clock, Instant, timeout};
+use krita_runtime::{Instant, Runtime, timeout};
 
 use crate::budget::{Budget, Share};
 use crate::tenant::Tenant;
@@ -117,7 +117,7 @@ impl LockShares {
     /// Waits for the token's turn, for at most `wait_max`.
     pub async fn acquire(
         &self,
-        clock: &impl Clock,
+        clock: &Runtime,
         tenant: Tenant,
         wait_max: Duration,
     ) -> Result<LockPermit, ShareExceeded> {
@@ -131,7 +131,7 @@ impl LockShares {
     }
 
     /// Ends a lock operation, and waits until the token's next one may begin.
-    pub async fn release(&self, clock: &impl Clock, permit: LockPermit) {
+    pub async fn release(&self, clock: &Runtime, permit: LockPermit) {
         let now = clock.now();
         if let Some(turn) = &permit.turn
             && self.has_competition(permit.tenant, now)
@@ -160,7 +160,8 @@ impl LockShares {
 #[cfg(test)]
 mod tests {
     use futures_util::future::join;
-    use krita_runtime::sim::{SimRuntime, Simulation, SimulationOptions};
+    use krita_runtime::Runtime;
+    use krita_runtime::sim::{Simulation, SimulationOptions};
 
     use super::*;
     use crate::auth::TokenDigest;
@@ -175,7 +176,7 @@ mod tests {
         (0..1000).map_while(|_| shares.admit(tenant(number), memory)).collect()
     }
 
-    fn simulate<F: Future<Output = ()> + 'static>(test: impl FnOnce(SimRuntime) -> F + 'static) {
+    fn simulate<F: Future<Output = ()> + 'static>(test: impl FnOnce(Runtime) -> F + 'static) {
         let simulation = Simulation::new(1, SimulationOptions::default());
         simulation.block_on(simulation.add_host("node"), test);
     }

@@ -10,7 +10,7 @@ use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use krita_runtime::Disk;
+use krita_runtime::Runtime;
 
 /// The suffix of a copy's name.
 const COPY_SUFFIX: &str = ".copy";
@@ -30,7 +30,7 @@ impl<T> Twins<T> {
     ///
     /// # Errors
     /// The disk failed, or is full.
-    pub async fn repair<R: Disk>(self, runtime: &R) -> io::Result<T> {
+    pub async fn repair(self, runtime: &Runtime) -> io::Result<T> {
         if let Some(outdated) = &self.outdated {
             tracing::warn!(
                 path = %outdated.display(),
@@ -57,7 +57,7 @@ pub fn original_name(name: &str) -> &str {
 ///
 /// # Errors
 /// The disk failed. The old or the new content is still intact.
-pub async fn replace<R: Disk>(runtime: &R, path: &Path, content: &[u8]) -> io::Result<()> {
+pub async fn replace(runtime: &Runtime, path: &Path, content: &[u8]) -> io::Result<()> {
     runtime.replace_small_file(path, content).await?;
     runtime.replace_small_file(&copy_of(path), content).await
 }
@@ -68,8 +68,8 @@ pub async fn replace<R: Disk>(runtime: &R, path: &Path, content: &[u8]) -> io::R
 /// # Errors
 /// Neither the file nor its copy is intact. Returns the error of `decode` for the file, or for the copy if the file is
 /// missing.
-pub async fn read<R: Disk, T, E>(
-    runtime: &R,
+pub async fn read<T, E>(
+    runtime: &Runtime,
     path: &Path,
     length_max: usize,
     decode: impl Fn(&Path, io::Result<&[u8]>) -> Result<T, E>,
@@ -96,7 +96,7 @@ pub async fn read<R: Disk, T, E>(
     }
 }
 
-async fn read_one<R: Disk>(runtime: &R, path: &Path, length_max: usize) -> Option<io::Result<Vec<u8>>> {
+async fn read_one(runtime: &Runtime, path: &Path, length_max: usize) -> Option<io::Result<Vec<u8>>> {
     match runtime.read_small_file(path, length_max).await {
         Err(error) if error.kind() == io::ErrorKind::NotFound => None,
         read => Some(read),

@@ -39,8 +39,8 @@ const NEW_TOKEN_INTERVAL: Duration = Duration::from_millis(25);
 const DESCRIPTORS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Decides which connections and credentials one core accepts.
-pub(super) struct Admission<R: Runtime> {
-    runtime: R,
+pub(super) struct Admission {
+    runtime: Runtime,
     node: Rc<LocalNode>,
     running: Rc<RunningConfig>,
     authorizer: Rc<Authorizer>,
@@ -49,8 +49,8 @@ pub(super) struct Admission<R: Runtime> {
     log_throttle: LogThrottle,
 }
 
-impl<R: Runtime> Admission<R> {
-    pub(super) fn new(handles: &Handles<'_, R>) -> Self {
+impl Admission {
+    pub(super) fn new(handles: &Handles<'_>) -> Self {
         Self {
             runtime: handles.runtime.clone(),
             node: handles.node.clone(),
@@ -240,7 +240,6 @@ pub(super) fn too_many_connections() -> Failure {
 
 #[cfg(test)]
 mod tests {
-    use krita_runtime::Clock as _;
 
     use super::*;
     use crate::testing::{ADMIN_TOKEN, run};

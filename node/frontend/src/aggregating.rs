@@ -8,7 +8,6 @@ use krita_node_base::failure::Failure;
 use krita_proto::frame::FrameKind;
 use krita_proto::routing::TIMEOUT_MS_MAX;
 use krita_proto::v1;
-use krita_runtime::Runtime;
 
 use crate::executor::Scope;
 use crate::gateway::Gateway;
@@ -24,8 +23,8 @@ pub(crate) struct Aggregated {
 /// Runs a query's aggregation over its whole range. `limit` is the time limit of the transport.
 ///
 /// The query's timeout covers the whole call. Without one, each page has the default timeout, and the call the maximum.
-pub(crate) async fn aggregate<R: Runtime>(
-    gateway: &Gateway<R>,
+pub(crate) async fn aggregate(
+    gateway: &Gateway,
     caller: &Caller,
     query: v1::Query,
     limit: Option<Duration>,
@@ -52,8 +51,8 @@ pub(crate) fn add_counts(total: v1::QueryReply, next: v1::QueryReply) -> v1::Que
     }
 }
 
-async fn read_all<R: Runtime>(
-    gateway: &Gateway<R>,
+async fn read_all(
+    gateway: &Gateway,
     caller: &Caller,
     mut query: v1::Query,
     limit: Option<Duration>,

@@ -25,7 +25,6 @@ use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};
 use krita_proto::v1;
 use krita_proto::v1::key_outcome::Outcome;
 use krita_proto::v1::operation::Operation as Kind;
-use krita_runtime::Runtime;
 use prost::Message as _;
 
 use crate::batch_audit::AuditedBatch;
@@ -45,8 +44,8 @@ pub(super) const PARTS_AT_ONCE: usize = 64;
 /// # Errors
 /// Nothing was applied, unless the error is an unknown outcome. If the batch is split by shard, the errors of the
 /// shards are outcomes in the response instead.
-pub(super) async fn batch<R: Runtime>(
-    gateway: &Gateway<R>,
+pub(super) async fn batch(
+    gateway: &Gateway,
     caller: &Caller,
     request: v1::KeyBatch,
     limit: Option<Duration>,
@@ -68,8 +67,8 @@ fn worst_error(reply: &v1::KeyBatchReply) -> Option<ErrorCode> {
     errors.min_by_key(|code| is_served(*code))
 }
 
-async fn execute_batch<R: Runtime>(
-    gateway: &Gateway<R>,
+async fn execute_batch(
+    gateway: &Gateway,
     caller: &Caller,
     mut request: v1::KeyBatch,
     limit: Option<Duration>,
@@ -97,8 +96,8 @@ async fn execute_batch<R: Runtime>(
 
 /// Executes a native batch of gets on any shards, atomically unless it may be stale. Locks are advisory, so a
 /// read for update is a plain read, which the reply reports by its missing owner.
-pub(super) async fn get_together<R: Runtime>(
-    gateway: &Gateway<R>,
+pub(super) async fn get_together(
+    gateway: &Gateway,
     caller: &Caller,
     batch: v1::Batch,
 ) -> Result<v1::BatchReply, Failure> {
@@ -124,8 +123,8 @@ pub(super) async fn get_together<R: Runtime>(
 }
 
 /// Executes a single add. Returns the sum, if `return_value` is set, and the key's new version.
-pub(super) async fn add<R: Runtime>(
-    gateway: &Gateway<R>,
+pub(super) async fn add(
+    gateway: &Gateway,
     caller: &Caller,
     add: v1::OperationAdd,
     request_id: Option<v1::RequestId>,
@@ -139,8 +138,8 @@ pub(super) async fn add<R: Runtime>(
 }
 
 /// Executes a single write that has no native frame kind of its own: a put with a TTL, a touch, a renewal or a patch.
-pub(super) async fn write<R: Runtime>(
-    gateway: &Gateway<R>,
+pub(super) async fn write(
+    gateway: &Gateway,
     caller: &Caller,
     operation: Kind,
     request_id: Option<v1::RequestId>,
@@ -152,8 +151,8 @@ pub(super) async fn write<R: Runtime>(
 }
 
 /// Executes a batch of one operation on a key.
-async fn execute_one<R: Runtime>(
-    gateway: &Gateway<R>,
+async fn execute_one(
+    gateway: &Gateway,
     caller: &Caller,
     operation: Kind,
     request_id: Option<v1::RequestId>,
@@ -178,8 +177,8 @@ fn missing_result() -> Failure {
 }
 
 /// Executes an atomic batch as one transaction.
-async fn transact<R: Runtime>(
-    gateway: &Gateway<R>,
+async fn transact(
+    gateway: &Gateway,
     caller: &Caller,
     request: v1::KeyBatch,
     limit: Option<Duration>,
@@ -270,8 +269,8 @@ fn coordinator_slice(
 }
 
 /// Executes the parts of a batch that is not atomic, in rounds: a part whose hash range has moved is planned again.
-async fn execute_by_slice<R: Runtime>(
-    gateway: &Gateway<R>,
+async fn execute_by_slice(
+    gateway: &Gateway,
     caller: &Caller,
     request: v1::KeyBatch,
     limit: Option<Duration>,
@@ -341,8 +340,8 @@ async fn execute_by_slice<R: Runtime>(
 }
 
 /// Applies a part that has a request id, and whose writes no shard can execute together.
-async fn apply_divided<R: Runtime>(
-    gateway: &Gateway<R>,
+async fn apply_divided(
+    gateway: &Gateway,
     caller: &Caller,
     request: &v1::KeyBatch,
     part: &batch_plan::Part,

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use krita_node_base::failure::Failure;
 use krita_proto::routing::TIMEOUT_MS_MAX;
-use krita_runtime::{Clock, Instant};
+use krita_runtime::{Instant, Runtime};
 
 /// When the client stops waiting.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -19,12 +19,7 @@ pub(crate) struct Deadline {
 impl Deadline {
     /// Returns the deadline of a request that starts now. `timeout_ms` is the request's own timeout (0 for `default`),
     /// and `limit` is the timeout of its transport.
-    pub(crate) fn of(
-        clock: &impl Clock,
-        timeout_ms: u32,
-        default: Duration,
-        limit: Option<Duration>,
-    ) -> Self {
+    pub(crate) fn of(clock: &Runtime, timeout_ms: u32, default: Duration, limit: Option<Duration>) -> Self {
         let stated = match timeout_ms {
             0 => default,
             milliseconds => Duration::from_millis(u64::from(milliseconds.min(TIMEOUT_MS_MAX))),
@@ -33,7 +28,7 @@ impl Deadline {
     }
 
     /// The deadline `duration` from now.
-    pub(crate) fn within(clock: &impl Clock, duration: Duration) -> Self {
+    pub(crate) fn within(clock: &Runtime, duration: Duration) -> Self {
         let now = clock.now();
         Self { until: now + duration, search_until: now + duration * 3 / 4 }
     }
@@ -42,13 +37,13 @@ impl Deadline {
     ///
     /// # Errors
     /// The deadline has passed, so the caller must not start another request.
-    pub(crate) fn left(self, clock: &impl Clock) -> Result<Duration, Failure> {
+    pub(crate) fn left(self, clock: &Runtime) -> Result<Duration, Failure> {
         let left = self.until.since(clock.now());
         if left.is_zero() { Err(Failure::deadline()) } else { Ok(left) }
     }
 
     /// Whether a read that may fall back to any replica should still wait for a leader.
-    pub(crate) fn has_time_to_search(self, clock: &impl Clock) -> bool {
+    pub(crate) fn has_time_to_search(self, clock: &Runtime) -> bool {
         clock.now() < self.search_until
     }
 }

@@ -60,8 +60,8 @@ pub(super) enum Scope<'a> {
 
 /// Executes the requests of one core's tasks. Each method takes the backend as an argument, so that the backend can own
 /// the executor.
-pub struct Executor<R: Runtime> {
-    runtime: R,
+pub struct Executor {
+    runtime: Runtime,
     running: Rc<RunningConfig>,
     authorizer: Rc<Authorizer>,
     auditor: Rc<Auditor>,
@@ -69,9 +69,9 @@ pub struct Executor<R: Runtime> {
     memory: MemoryBudget,
 }
 
-impl<R: Runtime> Executor<R> {
+impl Executor {
     pub fn new(
-        runtime: R,
+        runtime: Runtime,
         running: Rc<RunningConfig>,
         authorizer: Rc<Authorizer>,
         auditor: Rc<Auditor>,
@@ -481,7 +481,6 @@ mod tests {
     use krita_node_api::access::testing::encode;
     use krita_node_base::auth::TokenDigest;
     use krita_node_base::shares::ScanMemory;
-    use krita_runtime::Clock as _;
 
     use super::*;
     use crate::testing::{READER_TOKEN, TestServer, key_on, run};

@@ -50,38 +50,38 @@ const CLUSTER_HEADER: HeaderName = HeaderName::from_static("krita-cluster");
 const CLUSTER_ID_HEADER: HeaderName = HeaderName::from_static("krita-cluster-id");
 
 /// What the HTTP handlers of one core share.
-pub(crate) struct Gateway<R: Runtime> {
-    runtime: R,
+pub(crate) struct Gateway {
+    runtime: Runtime,
     node: Rc<LocalNode>,
     lifecycle: Rc<Lifecycle>,
     running: Rc<RunningConfig>,
     meta: Rc<MetaView>,
-    admission: Rc<Admission<R>>,
+    admission: Rc<Admission>,
     authorizer: Rc<Authorizer>,
     auditor: Rc<Auditor>,
-    executor: Rc<Executor<R>>,
-    long_polls: Rc<LongPolls<R>>,
+    executor: Rc<Executor>,
+    long_polls: Rc<LongPolls>,
     metrics: Rc<CoreMetrics>,
     memory: MemoryBudget,
     watch_memory: WatchMemory,
-    listers: Rc<Listers<R>>,
+    listers: Rc<Listers>,
     /// Each token's share of the scans in progress.
     scan_shares: ScanShares,
-    throttle: Throttle<R>,
+    throttle: Throttle,
     console: Console,
     cors: Cors,
     tracer: Rc<Tracer>,
-    probes: Rc<Probes<R>>,
-    floors: Rc<Floors<R>>,
+    probes: Rc<Probes>,
+    floors: Rc<Floors>,
     backend: Box<dyn Backend>,
     management: Box<dyn Management>,
 }
 
-impl<R: Runtime> Gateway<R> {
+impl Gateway {
     pub(super) fn new(
-        handles: &Handles<'_, R>,
-        admission: Rc<Admission<R>>,
-        listers: Rc<Listers<R>>,
+        handles: &Handles<'_>,
+        admission: Rc<Admission>,
+        listers: Rc<Listers>,
         backend: impl Backend + Management + Clone + 'static,
     ) -> Self {
         Self {
@@ -370,7 +370,7 @@ impl<R: Runtime> Gateway<R> {
         self.lifecycle.is_stopping() || self.lifecycle.is_ending()
     }
 
-    pub(super) fn runtime(&self) -> &R {
+    pub(super) fn runtime(&self) -> &Runtime {
         &self.runtime
     }
 
@@ -386,7 +386,7 @@ impl<R: Runtime> Gateway<R> {
         &self.memory
     }
 
-    pub(super) fn throttle(&self) -> &Throttle<R> {
+    pub(super) fn throttle(&self) -> &Throttle {
         &self.throttle
     }
 
@@ -410,11 +410,11 @@ impl<R: Runtime> Gateway<R> {
         &self.cors
     }
 
-    pub(super) fn floors(&self) -> &Rc<Floors<R>> {
+    pub(super) fn floors(&self) -> &Rc<Floors> {
         &self.floors
     }
 
-    pub(super) fn probes(&self) -> &Rc<Probes<R>> {
+    pub(super) fn probes(&self) -> &Rc<Probes> {
         &self.probes
     }
 

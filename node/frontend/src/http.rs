@@ -22,13 +22,13 @@ const CLOSE_WAIT_MAX: Duration = Duration::from_secs(2);
 const STREAM_BUDGETS: usize = 4;
 
 /// The HTTP connections of one core.
-pub struct HttpFrontEnd<R: Runtime> {
-    runtime: R,
-    server: Rc<HttpServer<R, Service<R>>>,
+pub struct HttpFrontEnd {
+    runtime: Runtime,
+    server: Rc<HttpServer<Service>>,
 }
 
-impl<R: Runtime> HttpFrontEnd<R> {
-    pub(super) fn new(gateway: Rc<Gateway<R>>) -> Self {
+impl HttpFrontEnd {
+    pub(super) fn new(gateway: Rc<Gateway>) -> Self {
         let (runtime, memory) = (gateway.runtime().clone(), gateway.memory().clone());
         let options = options(memory.statistics().limit_bytes);
         let server = HttpServer::new(runtime.clone(), Service(gateway), options, memory);
@@ -36,7 +36,7 @@ impl<R: Runtime> HttpFrontEnd<R> {
     }
 
     /// Serves a connection until it ends.
-    pub(super) async fn serve(&self, connection: HttpConnection<R>) {
+    pub(super) async fn serve(&self, connection: HttpConnection) {
         match self.server.serve(connection).await {
             Ok(()) => {}
             Err(end @ (HttpEnd::Protocol(_) | HttpEnd::Write(_) | HttpEnd::Idle | HttpEnd::Closing)) => {
@@ -72,9 +72,9 @@ pub(super) fn origin(body: &IncomingBody) -> Origin {
     Origin { address: peer.address, front_end: "http", is_surplus: peer.is_surplus }
 }
 
-struct Service<R: Runtime>(Rc<Gateway<R>>);
+struct Service(Rc<Gateway>);
 
-impl<R: Runtime> HttpService for Service<R> {
+impl HttpService for Service {
     fn call(&self, request: Request<IncomingBody>) -> impl Future<Output = Response<OutgoingBody>> + 'static {
         let gateway = self.0.clone();
         async move {
@@ -109,7 +109,7 @@ impl<R: Runtime> HttpService for Service<R> {
     }
 }
 
-impl<R: Runtime> Service<R> {
+impl Service {
     /// Returns an error response. `headers`, from the request or from a response, determine whether it is gRPC or REST.
     fn refuse(&self, failure: Failure, headers: &HeaderMap, page: Page<'_>) -> Response<OutgoingBody> {
         if grpc::is_grpc(headers.get(header::CONTENT_TYPE)) {

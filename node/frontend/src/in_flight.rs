@@ -204,15 +204,15 @@ impl InFlight {
 
 /// Sends responses to the connection's outgoing queue. A burst of responses can exceed the queue's capacity even if the
 /// client reads promptly, so the excess waits in a separate list.
-pub(super) struct ConnectionSink<R: Runtime> {
-    pub(super) runtime: R,
+pub(super) struct ConnectionSink {
+    pub(super) runtime: Runtime,
     pub(super) in_flight: Rc<InFlight>,
     /// True if the other end is a node. Its connection also carries Raft messages, so it is never closed for being
     /// slow.
     pub(super) is_node: bool,
 }
 
-impl<R: Runtime> ReplySink for ConnectionSink<R> {
+impl ReplySink for ConnectionSink {
     fn reply(&self, correlation: u64, kind: FrameKind, body: Bytes) {
         let in_flight = &self.in_flight;
         let prepared = in_flight.prepared.borrow_mut().remove(&correlation);

@@ -13,7 +13,6 @@ use krita_node_meta::Rights;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
-use krita_runtime::Runtime;
 use prost::Message as _;
 
 use crate::Handles;
@@ -27,13 +26,13 @@ const LISTINGS_MAX: usize = 16;
 const DUPLICATES_MAX: usize = 10;
 
 /// Lists the secondary indexes of the cluster.
-pub(super) struct IndexLister<R: Runtime> {
-    surveyor: Surveyor<R>,
+pub(super) struct IndexLister {
+    surveyor: Surveyor,
     authorizer: Rc<Authorizer>,
 }
 
-impl<R: Runtime> IndexLister<R> {
-    pub(super) fn new(handles: &Handles<'_, R>, backend: impl Backend + 'static) -> Self {
+impl IndexLister {
+    pub(super) fn new(handles: &Handles<'_>, backend: impl Backend + 'static) -> Self {
         Self {
             surveyor: Surveyor::new(handles, backend, LISTINGS_MAX),
             authorizer: handles.authorizer.clone(),

@@ -66,17 +66,17 @@ use krita_node_api::metrics::CoreMetrics;
 use krita_runtime::Runtime;
 
 /// The constructor arguments of a core's front ends. Each of them clones the handles that it needs.
-pub struct Handles<'a, R: Runtime> {
-    pub runtime: &'a R,
+pub struct Handles<'a> {
+    pub runtime: &'a Runtime,
     pub node: &'a Rc<LocalNode>,
     pub lifecycle: &'a Rc<Lifecycle>,
     pub running: &'a Rc<RunningConfig>,
     pub meta: &'a Rc<MetaView>,
-    pub mesh: &'a Rc<CoreMesh<R>>,
+    pub mesh: &'a Rc<CoreMesh>,
     pub authorizer: &'a Rc<Authorizer>,
     pub auditor: &'a Rc<Auditor>,
-    pub executor: &'a Rc<executor::Executor<R>>,
-    pub long_polls: &'a Rc<long_polls::LongPolls<R>>,
+    pub executor: &'a Rc<executor::Executor>,
+    pub long_polls: &'a Rc<long_polls::LongPolls>,
     pub metrics: &'a Rc<CoreMetrics>,
     pub memory: &'a MemoryBudget,
     pub tls: Option<&'a TlsConfig>,

@@ -14,7 +14,7 @@ use krita_node_api::metrics::CoreMetrics;
 use krita_node_base::addresses::ConnectionSlot;
 use krita_node_base::failure::Failure;
 use krita_proto::error::ErrorCode;
-use krita_runtime::{Listener as _, Runtime, Stream as _, TaskClass, timeout};
+use krita_runtime::{Runtime, Stream, TaskClass, timeout};
 
 use crate::Handles;
 use crate::admission::Admission;
@@ -33,20 +33,20 @@ const SURPLUS_LIFETIME_MAX: Duration = Duration::from_secs(5);
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The front ends of one core. The listener's own tasks keep it alive, so the backend does not have to own it.
-pub struct Listener<R: Runtime, B> {
-    runtime: R,
+pub struct Listener<B> {
+    runtime: Runtime,
     lifecycle: Rc<Lifecycle>,
-    mesh: Rc<CoreMesh<R>>,
+    mesh: Rc<CoreMesh>,
     tls: Option<TlsConfig>,
-    admission: Rc<Admission<R>>,
+    admission: Rc<Admission>,
     auditor: Rc<Auditor>,
     metrics: Rc<CoreMetrics>,
-    native: NativeFrontEnd<R, B>,
-    http: Rc<HttpFrontEnd<R>>,
+    native: NativeFrontEnd<B>,
+    http: Rc<HttpFrontEnd>,
 }
 
-impl<R: Runtime, B: Backend + Management + PeerHandler + Clone + 'static> Listener<R, B> {
-    pub fn new(handles: &Handles<'_, R>, backend: B) -> Rc<Self> {
+impl<B: Backend + Management + PeerHandler + Clone + 'static> Listener<B> {
+    pub fn new(handles: &Handles<'_>, backend: B) -> Rc<Self> {
         let admission = Rc::new(Admission::new(handles));
         let listers = Rc::new(Listers::new(handles, backend.clone()));
         let gateway = Rc::new(Gateway::new(handles, admission.clone(), listers.clone(), backend.clone()));
@@ -72,7 +72,7 @@ impl<R: Runtime, B: Backend + Management + PeerHandler + Clone + 'static> Listen
     }
 
     /// The HTTP front end, which must be closed before the core ends.
-    pub fn http(&self) -> &Rc<HttpFrontEnd<R>> {
+    pub fn http(&self) -> &Rc<HttpFrontEnd> {
         &self.http
     }
 
@@ -82,7 +82,7 @@ impl<R: Runtime, B: Backend + Management + PeerHandler + Clone + 'static> Listen
     }
 
     /// Accepts connections until the core ends.
-    pub async fn accept_connections(self: Rc<Self>, socket: R::Listener) {
+    pub async fn accept_connections(self: Rc<Self>, socket: krita_runtime::Listener) {
         while !self.lifecycle.is_ending() {
             match socket.accept().await {
                 Ok(stream) => self.spawn_connection(stream, Bytes::new()),
@@ -95,7 +95,7 @@ impl<R: Runtime, B: Backend + Management + PeerHandler + Clone + 'static> Listen
     }
 
     /// Serves a connection in a task of its own. `received` holds the bytes that another core has read from it.
-    pub fn spawn_connection(self: &Rc<Self>, stream: R::Stream, received: Bytes) {
+    pub fn spawn_connection(self: &Rc<Self>, stream: Stream, received: Bytes) {
         let Some(slot) = self.admission.admit_connection(stream.peer_address()) else { return };
         // A connection that another core handed over was already counted against the handshake limit there.
         if received.is_empty() && !self.admission.admit_handshake(stream.peer_address()) {
@@ -110,7 +110,7 @@ impl<R: Runtime, B: Backend + Management + PeerHandler + Clone + 'static> Listen
         });
     }
 
-    async fn serve(&self, stream: R::Stream, received: Bytes, slot: ConnectionSlot) {
+    async fn serve(&self, stream: Stream, received: Bytes, slot: ConnectionSlot) {
         let address = stream.peer_address();
         let options = AcceptOptions::new(self.tls.clone(), self.runtime.core(), self.mesh.cores());
         // The handshake and HTTP have large futures. They are boxed, so that a native connection does not retain them.
@@ -135,7 +135,7 @@ impl<R: Runtime, B: Backend + Management + PeerHandler + Clone + 'static> Listen
                 }
             }
             Ok(Accepted::Elsewhere { core, stream, received }) => {
-                let handoff = self.runtime.detach(stream);
+                let handoff = stream.detach();
                 self.mesh.send(core, CoreMessage::Connection { handoff, prefix: received });
             }
             Err(error) if error.failure.is_health_probe() => tracing::debug!("{error}"),

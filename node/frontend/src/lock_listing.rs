@@ -11,7 +11,6 @@ use krita_node_api::operation::{KeyAccess, OperationKind};
 use krita_node_base::failure::Failure;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
-use krita_runtime::Runtime;
 use prost::Message as _;
 
 use crate::Handles;
@@ -28,13 +27,13 @@ pub(super) const ROWS_MAX: u32 = 1_000;
 const LISTINGS_MAX: usize = 4;
 
 /// Lists the locks of the whole cluster.
-pub(super) struct LockLister<R: Runtime> {
-    surveyor: Surveyor<R>,
+pub(super) struct LockLister {
+    surveyor: Surveyor,
     authorizer: Rc<Authorizer>,
 }
 
-impl<R: Runtime> LockLister<R> {
-    pub(super) fn new(handles: &Handles<'_, R>, backend: impl Backend + 'static) -> Self {
+impl LockLister {
+    pub(super) fn new(handles: &Handles<'_>, backend: impl Backend + 'static) -> Self {
         Self {
             surveyor: Surveyor::new(handles, backend, LISTINGS_MAX),
             authorizer: handles.authorizer.clone(),

@@ -14,7 +14,6 @@ use krita_proto::bundle::LOCKS_IN_ORDER_MAX;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::{ShardRing, SliceNumber};
 use krita_proto::v1;
-use krita_runtime::Runtime;
 
 use crate::batching::{Outcomes, divide, key_of};
 use crate::deadline::Deadline;
@@ -32,8 +31,8 @@ const PARTS_AT_ONCE: usize = 4_096;
 /// # Errors
 /// The first shard failed, or a later one failed and there is no remaining get whose outcome could report that. Any
 /// locks that were granted expire with their lease.
-pub(super) async fn read_for_update<R: Runtime>(
-    gateway: &Gateway<R>,
+pub(super) async fn read_for_update(
+    gateway: &Gateway,
     caller: &Caller,
     request: v1::KeyBatch,
     mut lock: v1::LockRequest,
@@ -98,8 +97,8 @@ pub(super) async fn read_for_update<R: Runtime>(
 ///
 /// # Errors
 /// A shard failed, and its part has no get whose outcome could report that. The other shards were still contacted.
-pub(super) async fn release<R: Runtime>(
-    gateway: &Gateway<R>,
+pub(super) async fn release(
+    gateway: &Gateway,
     caller: &Caller,
     request: v1::KeyBatch,
     lock: v1::LockRequest,
@@ -140,8 +139,8 @@ pub(super) async fn release<R: Runtime>(
     unreported.map_or_else(|| Ok(plan.reply(outcomes)), Err)
 }
 
-async fn execute<R: Runtime>(
-    gateway: &Gateway<R>,
+async fn execute(
+    gateway: &Gateway,
     caller: &Caller,
     batch: &v1::Batch,
     deadline: Deadline,
@@ -151,8 +150,8 @@ async fn execute<R: Runtime>(
 }
 
 /// Executes the batches of many parts at once.
-async fn execute_all<R: Runtime>(
-    gateway: &Gateway<R>,
+async fn execute_all(
+    gateway: &Gateway,
     caller: &Caller,
     batches: Vec<(HashRange, v1::Batch)>,
     deadline: Deadline,

@@ -39,8 +39,8 @@ const SHUTDOWN_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 const TRANSPORT_MARGIN: Duration = Duration::from_millis(250);
 
 /// Admits and supervises the long polls of one core.
-pub struct LongPolls<R: Runtime> {
-    runtime: R,
+pub struct LongPolls {
+    runtime: Runtime,
     lifecycle: Rc<Lifecycle>,
     running: Rc<RunningConfig>,
     authorizer: Rc<Authorizer>,
@@ -48,7 +48,7 @@ pub struct LongPolls<R: Runtime> {
     metrics: Rc<CoreMetrics>,
     quota: Quota,
     /// The polls that await their response, by sequence number.
-    open: RefCell<BTreeMap<u64, Weak<OpenPoll<R>>>>,
+    open: RefCell<BTreeMap<u64, Weak<OpenPoll>>>,
     last_number: Cell<u64>,
     is_supervising: Cell<bool>,
 }
@@ -62,9 +62,9 @@ pub(super) struct Received<'a> {
     pub(super) limit: Option<Duration>,
 }
 
-impl<R: Runtime> LongPolls<R> {
+impl LongPolls {
     pub fn new(
-        runtime: R,
+        runtime: Runtime,
         lifecycle: Rc<Lifecycle>,
         running: Rc<RunningConfig>,
         authorizer: Rc<Authorizer>,
@@ -193,8 +193,8 @@ fn shutting_down() -> Failure {
 }
 
 /// An admitted long poll. It receives the backend's response and passes it to the client.
-struct OpenPoll<R: Runtime> {
-    polls: Rc<LongPolls<R>>,
+struct OpenPoll {
+    polls: Rc<LongPolls>,
     number: u64,
     caller: Caller,
     poll: LongPoll,
@@ -206,7 +206,7 @@ struct OpenPoll<R: Runtime> {
     abandonment: Notify,
 }
 
-impl<R: Runtime> OpenPoll<R> {
+impl OpenPoll {
     fn authorize(&self) -> Result<(), Failure> {
         self.polls.authorizer.authorize_access(&self.caller, self.poll.access())
     }
@@ -261,7 +261,7 @@ impl<R: Runtime> OpenPoll<R> {
     }
 }
 
-impl<R: Runtime> ReplySink for OpenPoll<R> {
+impl ReplySink for OpenPoll {
     fn reply(&self, _ticket: u64, kind: FrameKind, body: Bytes) {
         if let Err(denial) = self.authorize() {
             return self.fail(&denial);
@@ -294,13 +294,13 @@ impl<R: Runtime> ReplySink for OpenPoll<R> {
 
 /// Abandons a task's poll as soon as the task is cancelled, so that cancelled polls do not fill the quota until the
 /// next check.
-struct Awaited<'a, R: Runtime> {
-    polls: &'a LongPolls<R>,
+struct Awaited<'a> {
+    polls: &'a LongPolls,
     number: Option<u64>,
     receiver: oneshot::Receiver<(FrameKind, Bytes)>,
 }
 
-impl<R: Runtime> Drop for Awaited<'_, R> {
+impl Drop for Awaited<'_> {
     fn drop(&mut self) {
         self.receiver.close();
         let poll = self.number.and_then(|number| self.polls.open.borrow().get(&number)?.upgrade());

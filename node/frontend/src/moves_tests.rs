@@ -179,7 +179,7 @@ fn range_lock_is_sent_to_both_shards_after_a_split() {
     });
 }
 
-fn scanner(server: &TestServer) -> Scanner<krita_runtime::sim::SimRuntime> {
+fn scanner(server: &TestServer) -> Scanner {
     let range = ScanRange {
         start: Bytes::new(),
         end: Bytes::new(),

@@ -50,23 +50,23 @@ use crate::{Handles, long_polls, slice_view};
 const FRAMES_PER_TURN: u32 = 64;
 
 /// Serves native connections. It is generic over the backend, so that a request costs no dynamic call.
-pub(super) struct NativeFrontEnd<R: Runtime, B> {
-    runtime: R,
+pub(super) struct NativeFrontEnd<B> {
+    runtime: Runtime,
     node: Rc<LocalNode>,
     lifecycle: Rc<Lifecycle>,
     running: Rc<RunningConfig>,
     meta: Rc<MetaView>,
-    admission: Rc<Admission<R>>,
+    admission: Rc<Admission>,
     authorizer: Rc<Authorizer>,
     auditor: Rc<Auditor>,
     metrics: Rc<CoreMetrics>,
     tracer: Rc<Tracer>,
     memory: MemoryBudget,
-    listers: Rc<Listers<R>>,
-    long_polls: Rc<LongPolls<R>>,
-    translator: Rc<Translator<R>>,
-    floors: Rc<Floors<R>>,
-    throttle: Throttle<R>,
+    listers: Rc<Listers>,
+    long_polls: Rc<LongPolls>,
+    translator: Rc<Translator>,
+    floors: Rc<Floors>,
+    throttle: Throttle,
     backend: B,
 }
 
@@ -132,13 +132,13 @@ impl Session {
     }
 }
 
-impl<R: Runtime, B: Backend + PeerHandler> NativeFrontEnd<R, B> {
+impl<B: Backend + PeerHandler> NativeFrontEnd<B> {
     pub(super) fn new(
-        handles: &Handles<'_, R>,
-        admission: Rc<Admission<R>>,
-        listers: Rc<Listers<R>>,
-        translator: Rc<Translator<R>>,
-        floors: Rc<Floors<R>>,
+        handles: &Handles<'_>,
+        admission: Rc<Admission>,
+        listers: Rc<Listers>,
+        translator: Rc<Translator>,
+        floors: Rc<Floors>,
         backend: B,
     ) -> Self {
         Self {
@@ -163,7 +163,7 @@ impl<R: Runtime, B: Backend + PeerHandler> NativeFrontEnd<R, B> {
     }
 
     /// Replies to the hello, and serves the connection until it ends.
-    pub(super) async fn serve(&self, incoming: Incoming<R>, slot: ConnectionSlot) {
+    pub(super) async fn serve(&self, incoming: Incoming, slot: ConnectionSlot) {
         let Incoming { mut connection, hello, correlation } = incoming;
         let (address, peer) = (connection.peer_address(), hello.node.as_ref());
         // A client is counted before its token is checked, so that a delayed rejection does not occupy the capacity
@@ -243,7 +243,7 @@ impl<R: Runtime, B: Backend + PeerHandler> NativeFrontEnd<R, B> {
         }
     }
 
-    async fn serve_frames(&self, mut receiver: FrameReceiver<R>, mut session: Session, memory: MemoryBudget) {
+    async fn serve_frames(&self, mut receiver: FrameReceiver, mut session: Session, memory: MemoryBudget) {
         let (mut frames, caller, rejection) = (0, session.caller.clone(), Cell::new(None));
         let admit = |kind, bytes| {
             let admitted = self.throttle.admit_unread(&caller, Unread::of_frame(kind), bytes);
@@ -326,7 +326,7 @@ impl<R: Runtime, B: Backend + PeerHandler> NativeFrontEnd<R, B> {
     }
 
     /// Turns a member's connection into a tunnel to another member.
-    async fn serve_tunnel(&self, session: &Session, request: &Frame, receiver: FrameReceiver<R>) {
+    async fn serve_tunnel(&self, session: &Session, request: &Frame, receiver: FrameReceiver) {
         let Some(peer) = &session.peer else { return };
         let locate =
             |node, core| self.member_number(session).and_then(|_| self.backend.locate_member(node, core));
@@ -693,7 +693,6 @@ mod tests {
     use krita_net::{ConnectError, Connection};
     use krita_node_meta::testing::{formed, resharding_state};
     use krita_proto::frame::{Flags, FrameMessage};
-    use krita_runtime::sim::SimRuntime;
 
     use super::*;
     use crate::testing::{ADMIN_TOKEN, MEMBER, READER_TOKEN, run};
@@ -714,7 +713,7 @@ mod tests {
     }
 
     async fn request(
-        connection: &mut Connection<SimRuntime>,
+        connection: &mut Connection,
         flags: Flags,
         message: &impl FrameMessage,
     ) -> Result<FrameKind, ErrorCode> {

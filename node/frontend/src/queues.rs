@@ -13,7 +13,6 @@ use krita_proto::queue::{JOBS_MAX, JobEdit, JobIds, PARTITIONS, delay_of, delay_
 use krita_proto::v1;
 use krita_proto::v1::key_outcome::Outcome;
 use krita_proto::v1::operation::Operation as Kind;
-use krita_runtime::Runtime;
 use twox_hash::XxHash3_64;
 
 use crate::deadline::Deadline;
@@ -22,8 +21,8 @@ use crate::{batching, idempotency};
 
 /// Gives an id to each send that has none. The ids of a request that can be retried follow from its identity, so that
 /// every retry is the same transaction. Only other requests can prefer their own shards, because the ring may change.
-pub(super) fn assign_ids<R: Runtime>(
-    gateway: &Gateway<R>,
+pub(super) fn assign_ids(
+    gateway: &Gateway,
     caller: &Caller,
     request_id: Option<&v1::RequestId>,
     operations: &mut [v1::Operation],
@@ -73,8 +72,8 @@ pub(super) fn committed_result(operation: &v1::Operation) -> v1::OperationResult
 }
 
 /// Sends jobs in one transaction.
-pub(super) async fn send<R: Runtime>(
-    gateway: &Gateway<R>,
+pub(super) async fn send(
+    gateway: &Gateway,
     caller: &Caller,
     request: v1::SendJobs,
     limit: Option<Duration>,
@@ -90,8 +89,8 @@ pub(super) async fn send<R: Runtime>(
 }
 
 /// Applies acks, nacks and extensions, with one transaction for each partition.
-pub(super) async fn update<R: Runtime>(
-    gateway: &Gateway<R>,
+pub(super) async fn update(
+    gateway: &Gateway,
     caller: &Caller,
     request: v1::UpdateJobs,
     limit: Option<Duration>,
@@ -124,8 +123,8 @@ pub(super) async fn update<R: Runtime>(
 }
 
 /// Reads a job and edits it, again if it has changed in between.
-pub(super) async fn change_job<R: Runtime>(
-    gateway: &Gateway<R>,
+pub(super) async fn change_job(
+    gateway: &Gateway,
     caller: &Caller,
     request: v1::ChangeJob,
     limit: Option<Duration>,
@@ -169,8 +168,8 @@ pub(crate) fn edit_of(change: Option<v1::change_job::Change>) -> Result<JobEdit,
 }
 
 /// Repeats a transaction without each job that it reports as lost. Returns the positions of those jobs.
-async fn update_part<R: Runtime>(
-    gateway: &Gateway<R>,
+async fn update_part(
+    gateway: &Gateway,
     caller: &Caller,
     partition: u32,
     mut part: Vec<(u32, v1::Operation)>,
@@ -197,8 +196,8 @@ async fn update_part<R: Runtime>(
     Ok(lost)
 }
 
-async fn commit<R: Runtime>(
-    gateway: &Gateway<R>,
+async fn commit(
+    gateway: &Gateway,
     caller: &Caller,
     operations: Vec<v1::Operation>,
     timeout_ms: u32,

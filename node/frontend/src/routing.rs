@@ -13,7 +13,6 @@ use krita_node_base::failure::Failure;
 use krita_proto::frame::FrameKind;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
-use krita_runtime::Runtime;
 use prost::Message as _;
 
 use crate::gateway::Gateway;
@@ -55,13 +54,13 @@ impl Routing {
     }
 
     /// Adds a hint to the response, if the client could have sent its call to a better place.
-    pub(super) fn add_hint<R: Runtime>(&self, gateway: &Gateway<R>, headers: &mut HeaderMap) {
+    pub(super) fn add_hint(&self, gateway: &Gateway, headers: &mut HeaderMap) {
         if let Some(hint) = self.hint(gateway) {
             headers.insert(LEADER_HEADER, hint);
         }
     }
 
-    fn hint<R: Runtime>(&self, gateway: &Gateway<R>) -> Option<HeaderValue> {
+    fn hint(&self, gateway: &Gateway) -> Option<HeaderValue> {
         let v1::ServedBy { node_number, core, shard_number, .. } = self.leader.get()?;
         let cluster = gateway.management().cluster()?;
         let is_best_core = self.precision == Precision::Node || core == u32::from(gateway.runtime().core().0);

@@ -19,7 +19,6 @@ use krita_proto::error::ErrorCode;
 use krita_proto::placement::KeyPlacement;
 use krita_proto::sharding::SliceNumber;
 use krita_proto::v1;
-use krita_runtime::Runtime;
 
 use crate::batching::PARTS_AT_ONCE;
 use crate::deadline::Deadline;
@@ -45,8 +44,8 @@ pub(super) fn session_slice(id: &v1::RequestId, slice_count: u32) -> SliceNumber
 
 /// Returns whether a write was applied; if not, it never will be. The request names a shard or a key of the write.
 /// `atomic` says whether the write was an atomic batch, and is `None` if the client did not say.
-pub(super) async fn settle<R: Runtime>(
-    gateway: &Gateway<R>,
+pub(super) async fn settle(
+    gateway: &Gateway,
     caller: &Caller,
     request: v1::Settle,
     atomic: Option<bool>,
@@ -87,8 +86,8 @@ pub(super) async fn settle<R: Runtime>(
 }
 
 /// Settles a write that is not an atomic batch.
-async fn settle_plain<R: Runtime>(
-    gateway: &Gateway<R>,
+async fn settle_plain(
+    gateway: &Gateway,
     caller: &Caller,
     request: &v1::Settle,
     limit: Option<Duration>,
@@ -104,8 +103,8 @@ async fn settle_plain<R: Runtime>(
 
 /// Looks for the record of a write on every shard of its slice. `outcome` is the response for the request's own key,
 /// which has authorized the client.
-async fn search_slice<R: Runtime>(
-    gateway: &Gateway<R>,
+async fn search_slice(
+    gateway: &Gateway,
     request: &v1::Settle,
     mut outcome: Result<v1::SettleReply, Failure>,
     deadline: Deadline,
@@ -135,8 +134,8 @@ async fn search_slice<R: Runtime>(
 
 /// Settles an atomic batch. Asks the two likely coordinators first, and all other shards only if neither of them
 /// applied the batch.
-async fn settle_atomic<R: Runtime>(
-    gateway: &Gateway<R>,
+async fn settle_atomic(
+    gateway: &Gateway,
     caller: &Caller,
     request: &v1::Settle,
     slice_count: u32,

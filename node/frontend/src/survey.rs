@@ -29,21 +29,21 @@ const ROWS_AT_ONCE: usize = 128 * 1_024;
 const SHARD_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// The lock and index listers of one core, which all of its front ends share.
-pub(super) struct Listers<R: Runtime> {
-    pub(super) locks: LockLister<R>,
-    pub(super) indexes: IndexLister<R>,
+pub(super) struct Listers {
+    pub(super) locks: LockLister,
+    pub(super) indexes: IndexLister,
 }
 
-impl<R: Runtime> Listers<R> {
-    pub(super) fn new(handles: &Handles<'_, R>, backend: impl Backend + Clone + 'static) -> Self {
+impl Listers {
+    pub(super) fn new(handles: &Handles<'_>, backend: impl Backend + Clone + 'static) -> Self {
         Self { locks: LockLister::new(handles, backend.clone()), indexes: IndexLister::new(handles, backend) }
     }
 }
 
 /// Starts the surveys of one kind of listing, and limits their number.
-pub(super) struct Surveyor<R: Runtime> {
-    runtime: R,
-    executor: Rc<Executor<R>>,
+pub(super) struct Surveyor {
+    runtime: Runtime,
+    executor: Rc<Executor>,
     backend: Box<dyn Backend>,
     meta: Rc<MetaView>,
     /// Each survey in progress holds a clone, so the reference count gives their number.
@@ -52,16 +52,16 @@ pub(super) struct Surveyor<R: Runtime> {
 }
 
 /// One listing in progress. Its requests have the node's own permissions.
-pub(super) struct Survey<'a, R: Runtime> {
-    surveyor: &'a Surveyor<R>,
+pub(super) struct Survey<'a> {
+    surveyor: &'a Surveyor,
     ring: Arc<ShardRing>,
     deadline: Deadline,
     _in_progress: Rc<()>,
 }
 
-impl<R: Runtime> Surveyor<R> {
+impl Surveyor {
     pub(super) fn new(
-        handles: &Handles<'_, R>,
+        handles: &Handles<'_>,
         backend: impl Backend + 'static,
         in_progress_max: usize,
     ) -> Self {
@@ -76,7 +76,7 @@ impl<R: Runtime> Surveyor<R> {
     }
 
     /// Starts a survey for a request with this timeout, whose client waits no longer than `limit`.
-    pub(super) fn begin(&self, timeout_ms: u32, limit: Option<Duration>) -> Result<Survey<'_, R>, Failure> {
+    pub(super) fn begin(&self, timeout_ms: u32, limit: Option<Duration>) -> Result<Survey<'_>, Failure> {
         let ring = self.backend.ring().ok_or_else(|| self.backend.not_serving())?;
         if Rc::strong_count(&self.in_progress) > self.in_progress_max {
             return Err(Failure::overloaded(
@@ -90,7 +90,7 @@ impl<R: Runtime> Surveyor<R> {
     }
 }
 
-impl<R: Runtime> Survey<'_, R> {
+impl Survey<'_> {
     /// Which shard owned which hash range when the survey began.
     pub(super) fn ring(&self) -> &ShardRing {
         &self.ring

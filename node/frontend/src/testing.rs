@@ -32,8 +32,7 @@ use krita_proto::frame::{Frame, FrameKind, FrameMessage, PROTOCOL_VERSION};
 use krita_proto::ring::slice_of;
 use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;
-use krita_runtime::sim::SimRuntime;
-use krita_runtime::{Clock as _, Network as _, Spawn as _, TaskClass, WallTime};
+use krita_runtime::{Runtime, TaskClass, WallTime};
 
 use crate::Handles;
 use crate::admission::Admission;
@@ -67,10 +66,10 @@ pub(super) struct TestServer {
     pub(super) backend: Rc<FakeBackend>,
     pub(super) records: Records,
     pub(super) authorizer: Rc<Authorizer>,
-    pub(super) executor: Rc<Executor<SimRuntime>>,
+    pub(super) executor: Rc<Executor>,
     pub(super) metrics: Rc<CoreMetrics>,
     context: TestContext,
-    long_polls: Rc<LongPolls<SimRuntime>>,
+    long_polls: Rc<LongPolls>,
     auditor: Rc<Auditor>,
     memory: MemoryBudget,
     address: String,
@@ -139,11 +138,11 @@ pub(super) fn key_on(slice: u32) -> Bytes {
 }
 
 impl TestServer {
-    pub(super) fn runtime(&self) -> &SimRuntime {
+    pub(super) fn runtime(&self) -> &Runtime {
         &self.context.runtime
     }
 
-    pub(super) fn handles(&self) -> Handles<'_, SimRuntime> {
+    pub(super) fn handles(&self) -> Handles<'_> {
         let TestContext { runtime, node, lifecycle, running, meta, mesh, .. } = &self.context;
         let Self { authorizer, auditor, executor, long_polls, metrics, memory, .. } = self;
         Handles {
@@ -163,7 +162,7 @@ impl TestServer {
         }
     }
 
-    pub(super) fn gateway(&self) -> Gateway<SimRuntime> {
+    pub(super) fn gateway(&self) -> Gateway {
         let handles = self.handles();
         let listers = Rc::new(Listers::new(&handles, self.backend.clone()));
         Gateway::new(&handles, Rc::new(Admission::new(&handles)), listers, self.backend.clone())
@@ -185,7 +184,7 @@ impl TestServer {
     }
 
     /// Opens a native connection.
-    pub(super) async fn connect(&self, hello: v1::Hello) -> Result<Connection<SimRuntime>, ConnectError> {
+    pub(super) async fn connect(&self, hello: v1::Hello) -> Result<Connection, ConnectError> {
         let options = ConnectOptions {
             address: self.address.clone(),
             core: None,

@@ -38,8 +38,8 @@ const UNAPPLIED_MAX: u64 = 32;
 const POLL_TIMEOUT: Duration = Duration::from_millis(500);
 const POLL_PAUSE: Duration = Duration::from_millis(5);
 
-pub(super) struct Floors<R: Runtime> {
-    runtime: R,
+pub(super) struct Floors {
+    runtime: Runtime,
     node: Rc<LocalNode>,
     management: Box<dyn Management>,
     /// A version that the node knew at an instant. Floors may exceed it by [`GROWTH_PER_MS`].
@@ -58,8 +58,12 @@ pub(super) fn requested(headers: &HeaderMap) -> Result<Option<u64>, Failure> {
     floor.map(Some).ok_or_else(|| Failure::invalid("the Krita-Version-Floor header must be a version or 0"))
 }
 
-impl<R: Runtime> Floors<R> {
-    pub(super) fn new(runtime: R, node: Rc<LocalNode>, management: impl Management + 'static) -> Rc<Self> {
+impl Floors {
+    pub(super) fn new(
+        runtime: Runtime,
+        node: Rc<LocalNode>,
+        management: impl Management + 'static,
+    ) -> Rc<Self> {
         Rc::new(Self {
             anchor: Cell::new((0, runtime.now())),
             runtime,
@@ -148,7 +152,6 @@ impl<R: Runtime> Floors<R> {
 #[cfg(test)]
 mod tests {
     use futures_util::future::join;
-    use krita_runtime::Clock as _;
 
     use super::*;
     use crate::testing::{READER_TOKEN, run};

@@ -14,7 +14,6 @@ use krita_node_api::access::Caller;
 use krita_node_base::failure::Failure;
 use krita_proto::frame::FrameKind;
 use krita_proto::v1;
-use krita_runtime::Runtime;
 use prost::Message as _;
 
 use crate::gateway::Gateway;
@@ -46,8 +45,8 @@ pub(super) enum Stage {
 }
 
 /// A watch whose first reply has not been sent yet.
-pub(super) struct WatchStream<R: Runtime> {
-    poller: Poller<R>,
+pub(super) struct WatchStream {
+    poller: Poller,
     first: Bytes,
 }
 
@@ -57,8 +56,8 @@ pub(super) enum End {
     Failed(Failure),
 }
 
-struct Poller<R: Runtime> {
-    gateway: Rc<Gateway<R>>,
+struct Poller {
+    gateway: Rc<Gateway>,
     caller: Caller,
     /// The next request.
     request: v1::Watch,
@@ -81,11 +80,11 @@ struct Progress {
     resolved_version: u64,
 }
 
-impl<R: Runtime> WatchStream<R> {
+impl WatchStream {
     /// Executes the first poll without waiting for changes, so that an error can be returned as the HTTP or gRPC
     /// status. The request's `wait_ms` is the interval of progress reports.
     pub(super) async fn open(
-        gateway: Rc<Gateway<R>>,
+        gateway: Rc<Gateway>,
         caller: Caller,
         request: v1::Watch,
         render: Render,
@@ -119,8 +118,8 @@ impl<R: Runtime> WatchStream<R> {
 
 /// Sends a chunk. Aborts the stream if its client has stopped reading while the stream holds memory that another watch
 /// needs.
-async fn send<R: Runtime>(
-    gateway: &Gateway<R>,
+async fn send(
+    gateway: &Gateway,
     owner: u64,
     sender: &mut BodySender,
     chunk: Bytes,
@@ -142,7 +141,7 @@ async fn send<R: Runtime>(
     Err(ReaderGone)
 }
 
-impl<R: Runtime> Poller<R> {
+impl Poller {
     async fn next(&mut self) -> Result<Bytes, Failure> {
         loop {
             let changes_max = match (self.reduced_changes_max, self.request.changes_max) {
@@ -189,7 +188,7 @@ mod tests {
     use krita_net::Lane;
     use krita_net::http::OutgoingBody;
     use krita_net::memory::NO_OWNER;
-    use krita_runtime::{Clock as _, timeout};
+    use krita_runtime::timeout;
 
     use super::*;
     use crate::testing::run;

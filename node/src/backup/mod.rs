@@ -35,12 +35,12 @@ mod tests;
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Executes the steps for the shards that one core leads.
-pub(crate) struct BackupService<R: Runtime> {
-    runtime: R,
-    replicas: Rc<ReplicaSet<R>>,
-    leader: LeaderHandle<R>,
+pub(crate) struct BackupService {
+    runtime: Runtime,
+    replicas: Rc<ReplicaSet>,
+    leader: LeaderHandle,
     meta: Rc<MetaView>,
-    admission: Rc<Admission<R>>,
+    admission: Rc<Admission>,
 }
 
 /// The part of the ring that one request covers.
@@ -53,8 +53,8 @@ struct Span {
     deadline: Instant,
 }
 
-impl<R: Runtime> BackupService<R> {
-    pub(crate) fn new(handles: &Handles<'_, R>, admission: Rc<Admission<R>>) -> Self {
+impl BackupService {
+    pub(crate) fn new(handles: &Handles<'_>, admission: Rc<Admission>) -> Self {
         let (runtime, replicas, meta) =
             (handles.runtime.clone(), handles.replicas.clone(), handles.meta.clone());
         Self { runtime, replicas, leader: LeaderHandle::new(handles), meta, admission }
@@ -84,8 +84,7 @@ impl<R: Runtime> BackupService<R> {
     async fn export(&self, span: Span) -> Result<v1::BackupStepReply, Failure> {
         // In a base backup, each record must be in this page or else in the history.
         let is_archived = || self.meta.state().as_ref().is_some_and(|state| state.archive.state().is_some());
-        let has_receipts =
-            |replica: &Replica<R>| replica.state().history().is_some_and(|it| it.has_receipts());
+        let has_receipts = |replica: &Replica| replica.state().history().is_some_and(|it| it.has_receipts());
         self.until(span.shard, span.deadline, |replica| !is_archived() || has_receipts(replica)).await?;
         let (page, now_ms) = (self.read(span).await?, self.now_ms(span)?);
         let records = page.records.iter().filter(|record| !record.has_expired(now_ms)).map(|record| {
@@ -103,7 +102,7 @@ impl<R: Runtime> BackupService<R> {
                 || self.meta.state().as_ref().is_some_and(|it| it.restore.required_rights().is_some());
             self.until(span.shard, span.deadline, |_| epoch != 0 || is_restoring()).await?;
             // The journal of a transfer names no deletions, so its target would keep the records.
-            let stage = |replica: &Replica<R>| replica.machine().data()?.ownership().stage().moving_range();
+            let stage = |replica: &Replica| replica.machine().data()?.ownership().stage().moving_range();
             if self.inspect(span.shard, stage)?.is_some() {
                 return Err(Failure::unavailable(format!(
                     "shard {} is being split or merged; retry",
@@ -188,7 +187,7 @@ impl<R: Runtime> BackupService<R> {
         &self,
         shard: ShardNumber,
         deadline: Instant,
-        test: impl Fn(&Replica<R>) -> bool,
+        test: impl Fn(&Replica) -> bool,
     ) -> Result<(), Failure> {
         while !self.inspect(shard, &test)? {
             if self.runtime.now() + POLL_INTERVAL >= deadline {
@@ -205,7 +204,7 @@ impl<R: Runtime> BackupService<R> {
         self.inspect(span.shard, |replica| replica.state().log_time_now(self.runtime.now()))
     }
 
-    fn inspect<T>(&self, shard: ShardNumber, read: impl FnOnce(&Replica<R>) -> T) -> Result<T, Failure> {
+    fn inspect<T>(&self, shard: ShardNumber, read: impl FnOnce(&Replica) -> T) -> Result<T, Failure> {
         self.replicas.inspect(shard, read).ok_or_else(Failure::not_owner)
     }
 }

@@ -32,14 +32,14 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(4);
 const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
 const APPLY_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-pub(crate) struct Admission<R: Runtime> {
-    runtime: R,
-    replicas: Rc<ReplicaSet<R>>,
-    peers: Rc<Peers<R>>,
+pub(crate) struct Admission {
+    runtime: Runtime,
+    replicas: Rc<ReplicaSet>,
+    peers: Rc<Peers>,
 }
 
-impl<R: Runtime> Admission<R> {
-    pub(crate) fn new(handles: &Handles<'_, R>) -> Self {
+impl Admission {
+    pub(crate) fn new(handles: &Handles<'_>) -> Self {
         Self {
             runtime: handles.runtime.clone(),
             replicas: handles.replicas.clone(),

@@ -17,7 +17,7 @@ use krita_node_meta::{MemberState, MetaState, NodeNumber};
 use krita_node_replica::context::{Handles, ReplicaSet};
 use krita_node_replica::peers::Peers;
 use krita_proto::v1;
-use krita_runtime::{CoreId, Runtime};
+use krita_runtime::CoreId;
 
 use crate::cluster::host::CoreRequests;
 
@@ -27,18 +27,18 @@ const MEMBER_TIMEOUT: Duration = Duration::from_millis(800);
 /// The commit index of each shard that another node leads.
 type Commits = BTreeMap<u32, u64>;
 
-pub(super) struct CatchUp<R: Runtime> {
+pub(super) struct CatchUp {
     cores: u16,
-    replicas: Rc<ReplicaSet<R>>,
-    peers: Rc<Peers<R>>,
+    replicas: Rc<ReplicaSet>,
+    peers: Rc<Peers>,
     /// The commit indexes at the previous check. Reaching those suffices, because under load a follower is always a
     /// little behind the current ones.
     previous: RefCell<Commits>,
     has_succeeded: Cell<bool>,
 }
 
-impl<R: Runtime> CatchUp<R> {
-    pub(super) fn new(handles: &Handles<'_, R>) -> Self {
+impl CatchUp {
+    pub(super) fn new(handles: &Handles<'_>) -> Self {
         Self {
             cores: handles.mesh.cores(),
             replicas: handles.replicas.clone(),

@@ -18,15 +18,15 @@ use krita_runtime::{CoreId, Runtime, TaskClass};
 
 use crate::cluster::host::{Checkpoints, CoreRequests};
 
-pub(crate) struct Compactor<R: Runtime> {
-    runtime: R,
+pub(crate) struct Compactor {
+    runtime: Runtime,
     cores: u16,
     lifecycle: Rc<Lifecycle>,
-    replicas: Rc<ReplicaSet<R>>,
+    replicas: Rc<ReplicaSet>,
 }
 
-impl<R: Runtime> Compactor<R> {
-    pub(crate) fn new(handles: &Handles<'_, R>) -> Self {
+impl Compactor {
+    pub(crate) fn new(handles: &Handles<'_>) -> Self {
         Self {
             runtime: handles.runtime.clone(),
             cores: handles.mesh.cores(),
@@ -56,7 +56,7 @@ impl<R: Runtime> Compactor<R> {
     /// Like [`Self::on_node`], for this core's logs only.
     pub(crate) fn on_core(
         self: &Rc<Self>,
-        checkpoints: &(impl Checkpoints<R> + Clone + 'static),
+        checkpoints: &(impl Checkpoints + Clone + 'static),
         request: &v1::NodeCompact,
     ) -> Result<v1::CompactionStatus, Failure> {
         let guard = self.replicas.serving();
@@ -81,8 +81,8 @@ impl<R: Runtime> Compactor<R> {
     /// Compacts one log until no shard is waiting.
     async fn run(
         self: Rc<Self>,
-        checkpoints: impl Checkpoints<R>,
-        store: Store<R>,
+        checkpoints: impl Checkpoints,
+        store: Store,
         progress: Rc<RefCell<ManualCompaction>>,
     ) {
         let fail = |problem: String| {
@@ -120,9 +120,9 @@ impl<R: Runtime> Compactor<R> {
     }
 }
 
-async fn compact_shard<R: Runtime>(
-    checkpoints: &impl Checkpoints<R>,
-    store: &Store<R>,
+async fn compact_shard(
+    checkpoints: &impl Checkpoints,
+    store: &Store,
     shard: ShardId,
 ) -> Result<(), LogError> {
     checkpoints.checkpoint_now(store, shard).await?;

@@ -6,7 +6,7 @@ use std::path::Path;
 use krita_node_meta::identity;
 use krita_node_meta::identity::{FormatMark, Identity};
 use krita_proto::feature::Feature;
-use krita_runtime::Disk;
+use krita_runtime::Runtime;
 
 /// Owned by the task on core 0 that follows the cluster's state.
 #[derive(Default)]
@@ -18,7 +18,7 @@ impl DowngradeGuard {
     /// Marks the directory if the cluster's feature version requires it. After an error, the next call tries again.
     pub(crate) async fn follow(
         &mut self,
-        disk: &impl Disk,
+        disk: &Runtime,
         directory: &Path,
         node: &Identity,
         feature: u32,

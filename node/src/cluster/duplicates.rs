@@ -34,19 +34,19 @@ const PROBATION: Duration = Duration::from_secs(600);
 const FOUNDED_FILE: &str = "founded-ms";
 const FOUNDED_BYTES_MAX: usize = 64;
 
-pub(crate) struct DuplicateDetector<R: Runtime> {
-    runtime: R,
+pub(crate) struct DuplicateDetector {
+    runtime: Runtime,
     node: Rc<LocalNode>,
     lifecycle: Rc<Lifecycle>,
-    replicas: Rc<ReplicaSet<R>>,
-    peers: Rc<Peers<R>>,
+    replicas: Rc<ReplicaSet>,
+    peers: Rc<Peers>,
     probation_until: Cell<Option<Instant>>,
     /// At most one node of another cluster is queried at a time.
     is_querying: Cell<bool>,
 }
 
-impl<R: Runtime> DuplicateDetector<R> {
-    pub(crate) fn new(handles: &Handles<'_, R>) -> Self {
+impl DuplicateDetector {
+    pub(crate) fn new(handles: &Handles<'_>) -> Self {
         Self {
             runtime: handles.runtime.clone(),
             node: handles.node.clone(),

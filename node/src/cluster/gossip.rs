@@ -52,25 +52,25 @@ const REPEAT_INTERVAL: Duration = Duration::from_secs(5);
 const LEAVE_TIMEOUT: Duration = Duration::from_millis(800);
 
 /// The gossip service of one core. Except on core 0, only [`Self::set_view`] has an effect.
-pub(crate) struct GossipService<R: Runtime> {
-    runtime: R,
+pub(crate) struct GossipService {
+    runtime: Runtime,
     node: Rc<LocalNode>,
     lifecycle: Rc<Lifecycle>,
-    replicas: Rc<ReplicaSet<R>>,
-    mesh: Rc<CoreMesh<R>>,
+    replicas: Rc<ReplicaSet>,
+    mesh: Rc<CoreMesh>,
     meta: Rc<MetaView>,
-    peers: Rc<Peers<R>>,
+    peers: Rc<Peers>,
     /// `None` until [`Self::start`].
-    active: RefCell<Option<Active<R>>>,
+    active: RefCell<Option<Active>>,
 }
 
 /// The state of a node that takes part in gossip.
-struct Active<R: Runtime> {
+struct Active {
     gossip: Gossip,
     /// The addresses at which the protocol searches for other nodes.
     seeds: Vec<String>,
     /// The connections by address; at most [`LINKS_MAX`].
-    links: BTreeMap<String, Link<R>>,
+    links: BTreeMap<String, Link>,
     /// This node's identity, for handshakes.
     identity: v1::NodeIdentity,
     started_at: Instant,
@@ -84,8 +84,8 @@ struct Active<R: Runtime> {
     load: LoadMeter,
 }
 
-struct Link<R: Runtime> {
-    link: PeerLink<R>,
+struct Link {
+    link: PeerLink,
     used_at: Instant,
 }
 
@@ -96,8 +96,8 @@ struct LoadMeter {
     log_writes_ms: u64,
 }
 
-impl<R: Runtime> GossipService<R> {
-    pub(crate) fn new(handles: &Handles<'_, R>) -> Self {
+impl GossipService {
+    pub(crate) fn new(handles: &Handles<'_>) -> Self {
         Self {
             runtime: handles.runtime.clone(),
             node: handles.node.clone(),
@@ -269,12 +269,12 @@ impl<R: Runtime> GossipService<R> {
         }
     }
 
-    fn with_active<T>(&self, change: impl FnOnce(&mut Active<R>) -> T) -> Option<T> {
+    fn with_active<T>(&self, change: impl FnOnce(&mut Active) -> T) -> Option<T> {
         self.active.borrow_mut().as_mut().map(change)
     }
 }
 
-impl<R: Runtime> Active<R> {
+impl Active {
     fn on_event(&mut self, event: Event) {
         let name = |uuid: GossipUuid| {
             self.gossip.member(uuid).map_or_else(|| uuid.to_string(), |member| member.profile.node_id.clone())
@@ -325,7 +325,7 @@ impl<R: Runtime> Active<R> {
     }
 
     /// The connection to an address, which is opened on first use.
-    fn link(&mut self, peers: &Peers<R>, address: &str, now: Instant) -> PeerLink<R> {
+    fn link(&mut self, peers: &Peers, address: &str, now: Instant) -> PeerLink {
         if let Some(open) = self.links.get_mut(address) {
             open.used_at = now;
             return open.link.clone();

@@ -24,18 +24,18 @@ use crate::cluster::host::ShardRequests;
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const READ_TIMEOUT_MS: u32 = 2_000;
 
-pub(crate) struct ShardGroups<R: Runtime, H> {
-    runtime: R,
+pub(crate) struct ShardGroups<H> {
+    runtime: Runtime,
     lifecycle: Rc<Lifecycle>,
-    replicas: Rc<ReplicaSet<R>>,
-    membership: Rc<ReplicaMembership<R>>,
+    replicas: Rc<ReplicaSet>,
+    membership: Rc<ReplicaMembership>,
     host: H,
     /// The applied index of shard 0 at some time after this process started. It is read when it is first needed.
     confirmed_index: Option<u64>,
 }
 
-impl<R: Runtime, H: ShardRequests> ShardGroups<R, H> {
-    pub(crate) fn new(handles: &Handles<'_, R>, membership: Rc<ReplicaMembership<R>>, host: H) -> Self {
+impl<H: ShardRequests> ShardGroups<H> {
+    pub(crate) fn new(handles: &Handles<'_>, membership: Rc<ReplicaMembership>, host: H) -> Self {
         Self {
             runtime: handles.runtime.clone(),
             lifecycle: handles.lifecycle.clone(),

@@ -13,7 +13,7 @@ use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_raft::Term;
-use krita_runtime::{CoreId, Instant, Runtime};
+use krita_runtime::{CoreId, Instant};
 
 /// This core's replica of shard 0, the meta group.
 pub(crate) trait MetaGroup {
@@ -105,9 +105,9 @@ pub(crate) trait MembershipFollower {
 }
 
 /// Writes checkpoints outside their schedule.
-pub(crate) trait Checkpoints<R: Runtime> {
+pub(crate) trait Checkpoints {
     /// Waits for any checkpoint in progress, and then checkpoints the shard if it has changed.
-    async fn checkpoint_now(&self, store: &Store<R>, shard: ShardId) -> Result<(), LogError>;
+    async fn checkpoint_now(&self, store: &Store, shard: ShardId) -> Result<(), LogError>;
 }
 
 /// What the changes of replicas must know about splits.

@@ -25,15 +25,15 @@ pub(super) struct Admitted {
 }
 
 /// Sends one join request at a time, without retries. Errors are messages for the operator.
-pub(super) struct JoinClient<R: Runtime> {
-    runtime: R,
-    replicas: Rc<ReplicaSet<R>>,
+pub(super) struct JoinClient {
+    runtime: Runtime,
+    replicas: Rc<ReplicaSet>,
     cluster_name: String,
     description: NodeDescription,
 }
 
-impl<R: Runtime> JoinClient<R> {
-    pub(super) fn new(handles: &Handles<'_, R>) -> Self {
+impl JoinClient {
+    pub(super) fn new(handles: &Handles<'_>) -> Self {
         Self {
             runtime: handles.runtime.clone(),
             replicas: handles.replicas.clone(),
@@ -43,7 +43,7 @@ impl<R: Runtime> JoinClient<R> {
     }
 
     /// Asks the member at `address` to admit this node. Idempotent, because the data directory has a UUID.
-    pub(super) async fn join(&self, links: &NodeLinks<R>, address: &str) -> Result<Admitted, String> {
+    pub(super) async fn join(&self, links: &NodeLinks, address: &str) -> Result<Admitted, String> {
         let admitted =
             parse_admission(&self.request(links, address, self.cluster_id()).await?, &self.cluster_name)?;
         let founder = admitted.joined.record.member_by_number(admitted.joined.number);
@@ -56,7 +56,7 @@ impl<R: Runtime> JoinClient<R> {
     /// Fetches the metadata of this node's cluster from the member at `address`, even if this node was removed.
     pub(super) async fn fetch_metadata(
         &self,
-        links: &NodeLinks<R>,
+        links: &NodeLinks,
         address: &str,
     ) -> Result<Arc<MetaState>, String> {
         let reply = self.request(links, address, self.cluster_id()).await?;
@@ -69,7 +69,7 @@ impl<R: Runtime> JoinClient<R> {
     }
 
     /// Asks the node at `address` whether the cluster `id` has removed this data directory and can do without it.
-    pub(super) async fn may_erase(&self, links: &NodeLinks<R>, address: &str, id: ClusterId) -> bool {
+    pub(super) async fn may_erase(&self, links: &NodeLinks, address: &str, id: ClusterId) -> bool {
         self.request(links, address, Some(id)).await.is_ok_and(|reply| reply.may_erase)
     }
 
@@ -79,7 +79,7 @@ impl<R: Runtime> JoinClient<R> {
 
     async fn request(
         &self,
-        links: &NodeLinks<R>,
+        links: &NodeLinks,
         address: &str,
         cluster_id: Option<ClusterId>,
     ) -> Result<v1::JoinReply, String> {

@@ -11,20 +11,19 @@ use krita_node_meta::{NodeNumber, ShardNumber};
 use krita_node_replica::context::{Handles, ReplicaSet};
 use krita_node_replica::peers::Peers;
 use krita_proto::v1;
-use krita_runtime::Runtime;
 
 use crate::cluster::host::{MetaGroup, ShardRequests};
 
 /// The time limit of each request to the shard.
 const TIMEOUT: Duration = Duration::from_millis(1_500);
 
-pub(super) struct LeaderTransfers<R: Runtime> {
-    replicas: Rc<ReplicaSet<R>>,
-    peers: Rc<Peers<R>>,
+pub(super) struct LeaderTransfers {
+    replicas: Rc<ReplicaSet>,
+    peers: Rc<Peers>,
 }
 
-impl<R: Runtime> LeaderTransfers<R> {
-    pub(super) fn new(handles: &Handles<'_, R>) -> Self {
+impl LeaderTransfers {
+    pub(super) fn new(handles: &Handles<'_>) -> Self {
         Self { replicas: handles.replicas.clone(), peers: handles.peers.clone() }
     }
 

@@ -7,22 +7,21 @@ use std::rc::Rc;
 use krita_net::PeerLink;
 use krita_node_api::context::LocalNode;
 use krita_node_replica::peers::Peers;
-use krita_runtime::Runtime;
 
 /// The connections of one operation, which must call [`Self::stop`] when it ends.
-pub(super) struct NodeLinks<R: Runtime> {
-    peers: Rc<Peers<R>>,
+pub(super) struct NodeLinks {
+    peers: Rc<Peers>,
     node: Rc<LocalNode>,
-    links: RefCell<BTreeMap<String, PeerLink<R>>>,
+    links: RefCell<BTreeMap<String, PeerLink>>,
 }
 
-impl<R: Runtime> NodeLinks<R> {
-    pub(super) fn new(peers: &Rc<Peers<R>>, node: &Rc<LocalNode>) -> Self {
+impl NodeLinks {
+    pub(super) fn new(peers: &Rc<Peers>, node: &Rc<LocalNode>) -> Self {
         Self { peers: peers.clone(), node: node.clone(), links: RefCell::default() }
     }
 
     /// The connection to an address, which is opened on first use.
-    pub(super) fn link(&self, address: &str) -> PeerLink<R> {
+    pub(super) fn link(&self, address: &str) -> PeerLink {
         let mut links = self.links.borrow_mut();
         let open = || self.peers.forming_link(address, self.node.bare_identity());
         links.entry(address.to_owned()).or_insert_with(open).clone()

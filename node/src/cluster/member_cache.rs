@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use krita_node_api::topology::cluster::Cluster;
 use krita_node_meta::{META_BYTES_MAX, MetaState};
-use krita_runtime::Disk;
+use krita_runtime::Runtime;
 
 /// The name of the file in the data directory. It holds a CRC-32, then the encoded state.
 const FILE: &str = "members";
@@ -30,7 +30,7 @@ impl MemberCache {
     /// applied its whole log yet. After an error, the next update tries again.
     pub(super) async fn update(
         &mut self,
-        disk: &impl Disk,
+        disk: &Runtime,
         directory: &Path,
         cluster: &Cluster,
     ) -> std::io::Result<()> {
@@ -61,7 +61,7 @@ impl MemberCache {
 }
 
 /// Reads the saved metadata. A corrupt file is treated as missing.
-pub(super) async fn load(disk: &impl Disk, directory: &Path) -> Option<Arc<MetaState>> {
+pub(super) async fn load(disk: &Runtime, directory: &Path) -> Option<Arc<MetaState>> {
     let file = disk.read_small_file(&directory.join(FILE), CHECKSUM_BYTES + META_BYTES_MAX).await.ok()?;
     let (checksum, state) = file.split_at_checked(CHECKSUM_BYTES)?;
     let is_intact = crc32fast::hash(state).to_le_bytes() == checksum;

@@ -49,21 +49,21 @@ const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a dry run waits for the size of a shard.
 const INSPECT_TIMEOUT_MS: u32 = 1_000;
 
-pub(crate) struct MetaService<R: Runtime> {
-    runtime: R,
-    clock: Rc<LogClock<R>>,
+pub(crate) struct MetaService {
+    runtime: Runtime,
+    clock: Rc<LogClock>,
     meta: Rc<MetaView>,
-    rebalancer: Rebalancer<R>,
-    leader_transfers: LeaderTransfers<R>,
-    tag_driver: Rc<TagDriver<R>>,
+    rebalancer: Rebalancer,
+    leader_transfers: LeaderTransfers,
+    tag_driver: Rc<TagDriver>,
     rates: RefCell<Ledger>,
     /// Set while a node is being admitted. Nodes join one at a time, because the checks for each must see the previous
     /// admission.
     is_admitting: Cell<bool>,
 }
 
-impl<R: Runtime> MetaService<R> {
-    pub(crate) fn new(handles: &Handles<'_, R>) -> Self {
+impl MetaService {
+    pub(crate) fn new(handles: &Handles<'_>) -> Self {
         Self {
             runtime: handles.runtime.clone(),
             clock: handles.clock.clone(),
@@ -77,7 +77,7 @@ impl<R: Runtime> MetaService<R> {
     }
 
     /// The driver of the attempts to turn on hash tags that this service starts.
-    pub(crate) fn tag_driver(&self) -> &Rc<TagDriver<R>> {
+    pub(crate) fn tag_driver(&self) -> &Rc<TagDriver> {
         &self.tag_driver
     }
 

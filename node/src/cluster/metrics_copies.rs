@@ -25,19 +25,19 @@ const DELAY_MS: u64 = 700;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-pub(crate) struct MetricsCopies<R: Runtime> {
-    runtime: R,
+pub(crate) struct MetricsCopies {
+    runtime: Runtime,
     lifecycle: Rc<Lifecycle>,
-    clock: Rc<LogClock<R>>,
-    replicas: Rc<ReplicaSet<R>>,
-    peers: Rc<Peers<R>>,
+    clock: Rc<LogClock>,
+    replicas: Rc<ReplicaSet>,
+    peers: Rc<Peers>,
     meta: Rc<MetaView>,
     /// By node number. It contains only members whose keeper this node is, or was.
     copies: RefCell<BTreeMap<u32, History>>,
 }
 
-impl<R: Runtime> MetricsCopies<R> {
-    pub(crate) fn new(handles: &Handles<'_, R>) -> Self {
+impl MetricsCopies {
+    pub(crate) fn new(handles: &Handles<'_>) -> Self {
         Self {
             runtime: handles.runtime.clone(),
             lifecycle: handles.lifecycle.clone(),

@@ -19,8 +19,8 @@ use krita_runtime::Runtime;
 const FILE: &str = "promised-ms";
 const FILE_BYTES_MAX: usize = 64;
 
-pub(crate) struct Promises<R: Runtime> {
-    runtime: R,
+pub(crate) struct Promises {
+    runtime: Runtime,
     running: Rc<RunningConfig>,
     path: PathBuf,
     /// The longest election timeout that this process has used.
@@ -29,8 +29,8 @@ pub(crate) struct Promises<R: Runtime> {
     persisted: Mutex<Option<Duration>>,
 }
 
-impl<R: Runtime> Promises<R> {
-    pub(crate) fn new(handles: &Handles<'_, R>) -> Self {
+impl Promises {
+    pub(crate) fn new(handles: &Handles<'_>) -> Self {
         Self {
             runtime: handles.runtime.clone(),
             running: handles.running.clone(),

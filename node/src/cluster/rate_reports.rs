@@ -21,16 +21,16 @@ const TIME_PER_TOKEN: Duration = Duration::from_micros(20);
 
 const TIMEOUT_MS: u32 = 1_000;
 
-pub(crate) struct RateReporter<R: Runtime, H> {
-    runtime: R,
+pub(crate) struct RateReporter<H> {
+    runtime: Runtime,
     node: Rc<LocalNode>,
     lifecycle: Rc<Lifecycle>,
-    replicas: Rc<ReplicaSet<R>>,
+    replicas: Rc<ReplicaSet>,
     shards: H,
 }
 
-impl<R: Runtime, H: ShardRequests> RateReporter<R, H> {
-    pub(crate) fn new(handles: &Handles<'_, R>, shards: H) -> Self {
+impl<H: ShardRequests> RateReporter<H> {
+    pub(crate) fn new(handles: &Handles<'_>, shards: H) -> Self {
         Self {
             runtime: handles.runtime.clone(),
             node: handles.node.clone(),

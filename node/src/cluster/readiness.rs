@@ -87,19 +87,19 @@ fn is_initializing(active: u32, attainable: impl FnOnce() -> u32) -> bool {
     STARTING_VERSIONS.contains(&active) && attainable() > active
 }
 
-pub(crate) struct ReadinessCheck<R: Runtime> {
-    runtime: R,
+pub(crate) struct ReadinessCheck {
+    runtime: Runtime,
     cores: u16,
     node: Rc<LocalNode>,
     lifecycle: Rc<Lifecycle>,
-    replicas: Rc<ReplicaSet<R>>,
+    replicas: Rc<ReplicaSet>,
     meta: Rc<MetaView>,
-    peers: Rc<Peers<R>>,
-    catch_up: CatchUp<R>,
+    peers: Rc<Peers>,
+    catch_up: CatchUp,
 }
 
-impl<R: Runtime> ReadinessCheck<R> {
-    pub(crate) fn new(handles: &Handles<'_, R>) -> Self {
+impl ReadinessCheck {
+    pub(crate) fn new(handles: &Handles<'_>) -> Self {
         Self {
             runtime: handles.runtime.clone(),
             cores: handles.mesh.cores(),
@@ -173,7 +173,7 @@ impl<R: Runtime> ReadinessCheck<R> {
     }
 
     /// What delays this core's startup, as problems for the node's status.
-    pub(super) fn startup_problems(&self, serving: &Serving<R>) -> Vec<String> {
+    pub(super) fn startup_problems(&self, serving: &Serving) -> Vec<String> {
         let mut problems = Vec::new();
         let shards = replaying(serving);
         if shards > 0 {
@@ -191,7 +191,7 @@ impl<R: Runtime> ReadinessCheck<R> {
     /// record, so an earlier one that joins, or is rolled back to, would replay the log from a different state.
     pub(crate) async fn hold_clients(&self) {
         let deadline = self.runtime.now() + FOUNDING_MAX;
-        let will_rise = |serving: &Serving<R>| self.meta.feature() < self.attainable_feature(serving);
+        let will_rise = |serving: &Serving| self.meta.feature() < self.attainable_feature(serving);
         self.meta.set_founding(true);
         while self.runtime.now() < deadline && self.replicas.serving().as_ref().is_some_and(will_rise) {
             self.runtime.sleep(FOUNDING_POLL).await;
@@ -199,12 +199,12 @@ impl<R: Runtime> ReadinessCheck<R> {
         self.meta.set_founding(false);
     }
 
-    fn is_cluster_initializing(&self, serving: &Serving<R>) -> bool {
+    fn is_cluster_initializing(&self, serving: &Serving) -> bool {
         is_initializing(self.meta.feature(), || self.attainable_feature(serving))
     }
 
     /// The feature version that the cluster can reach now. A member that is not known yet does not limit it.
-    fn attainable_feature(&self, serving: &Serving<R>) -> u32 {
+    fn attainable_feature(&self, serving: &Serving) -> u32 {
         // Use gossip, because the cluster's state cannot distinguish an unregistered member from one that supports only
         // the lowest version.
         let view = self.meta.gossip_view();
@@ -220,7 +220,7 @@ impl<R: Runtime> ReadinessCheck<R> {
     }
 
     /// This node, and the members that it is connected to and that gossip has not declared down.
-    fn reachable_nodes(&self, serving: &Serving<R>) -> BTreeSet<u32> {
+    fn reachable_nodes(&self, serving: &Serving) -> BTreeSet<u32> {
         let view = self.meta.gossip_view();
         let others = serving.cluster.others().filter(|member| {
             let is_down = view.standing(member.node_uuid).is_some_and(|it| it.down_since().is_some());
@@ -230,7 +230,7 @@ impl<R: Runtime> ReadinessCheck<R> {
     }
 }
 
-fn replaying<R: Runtime>(serving: &Serving<R>) -> u32 {
+fn replaying(serving: &Serving) -> u32 {
     serving.replicas.values().map(|replica| u32::from(replica.is_replaying())).sum()
 }
 

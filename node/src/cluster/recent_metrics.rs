@@ -25,14 +25,14 @@ use crate::cluster::status::StatusReporter;
 /// interval that ends within this time counts as already recorded.
 const EARLY_MS_MAX: u64 = 500;
 
-pub(crate) struct RecentMetrics<R: Runtime> {
-    runtime: R,
+pub(crate) struct RecentMetrics {
+    runtime: Runtime,
     cores: u16,
     lifecycle: Rc<Lifecycle>,
-    clock: Rc<LogClock<R>>,
-    replicas: Rc<ReplicaSet<R>>,
+    clock: Rc<LogClock>,
+    replicas: Rc<ReplicaSet>,
     metrics: Rc<CoreMetrics>,
-    status: Rc<StatusReporter<R>>,
+    status: Rc<StatusReporter>,
     /// This core's running totals at the end of the previous interval.
     totals: RefCell<MetricsInterval>,
     /// When the previous interval ended.
@@ -41,8 +41,8 @@ pub(crate) struct RecentMetrics<R: Runtime> {
     history: RefCell<History>,
 }
 
-impl<R: Runtime> RecentMetrics<R> {
-    pub(crate) fn new(handles: &Handles<'_, R>, status: Rc<StatusReporter<R>>) -> Self {
+impl RecentMetrics {
+    pub(crate) fn new(handles: &Handles<'_>, status: Rc<StatusReporter>) -> Self {
         Self {
             runtime: handles.runtime.clone(),
             cores: handles.mesh.cores(),

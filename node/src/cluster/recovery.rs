@@ -31,16 +31,16 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// indexes, so that a version that a client remembers never refers to a different value.
 const LOST_ENTRIES: u64 = 1_000;
 
-pub(crate) struct ShardRecovery<R: Runtime> {
-    runtime: R,
-    replicas: Rc<ReplicaSet<R>>,
-    clock: Rc<LogClock<R>>,
-    peers: Rc<Peers<R>>,
-    metadata: Rc<MetaService<R>>,
+pub(crate) struct ShardRecovery {
+    runtime: Runtime,
+    replicas: Rc<ReplicaSet>,
+    clock: Rc<LogClock>,
+    peers: Rc<Peers>,
+    metadata: Rc<MetaService>,
 }
 
-impl<R: Runtime> ShardRecovery<R> {
-    pub(crate) fn new(handles: &Handles<'_, R>, metadata: Rc<MetaService<R>>) -> Self {
+impl ShardRecovery {
+    pub(crate) fn new(handles: &Handles<'_>, metadata: Rc<MetaService>) -> Self {
         Self {
             runtime: handles.runtime.clone(),
             replicas: handles.replicas.clone(),
@@ -75,7 +75,7 @@ impl<R: Runtime> ShardRecovery<R> {
             lost_nodes = listed(&recovery.lost_nodes),
             "forced recovery with possible data loss: this replica is now the only member of its Raft group"
         );
-        let view_if_done = |replica: &mut Replica<R>| {
+        let view_if_done = |replica: &mut Replica| {
             let is_done = replica.is_leader() && replica.raft().applied_membership().set_by.index >= index;
             is_done.then(|| replica.view(OrderOutcome::Done, String::new()))
         };
@@ -111,8 +111,8 @@ impl<R: Runtime> ShardRecovery<R> {
 }
 
 /// Removes all other members from the replica's group, unless an earlier request has. Returns the index of that change.
-fn force_group<R: Runtime>(
-    replica: &mut Replica<R>,
+fn force_group(
+    replica: &mut Replica,
     now: Instant,
     recovery: &Recovery,
     state: &MetaState,

@@ -27,20 +27,20 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The membership is fetched after this time without a leader of shard 0.
 const LEADERLESS_MAX: Duration = Duration::from_secs(2);
 
-pub(crate) struct MembershipRefresher<R: Runtime, H> {
-    runtime: R,
+pub(crate) struct MembershipRefresher<H> {
+    runtime: Runtime,
     node: Rc<LocalNode>,
     lifecycle: Rc<Lifecycle>,
-    replicas: Rc<ReplicaSet<R>>,
-    mesh: Rc<CoreMesh<R>>,
+    replicas: Rc<ReplicaSet>,
+    mesh: Rc<CoreMesh>,
     meta: Rc<MetaView>,
-    peers: Rc<Peers<R>>,
-    join_client: JoinClient<R>,
+    peers: Rc<Peers>,
+    join_client: JoinClient,
     host: H,
 }
 
-impl<R: Runtime, H: MembershipFollower> MembershipRefresher<R, H> {
-    pub(crate) fn new(handles: &Handles<'_, R>, host: H) -> Self {
+impl<H: MembershipFollower> MembershipRefresher<H> {
+    pub(crate) fn new(handles: &Handles<'_>, host: H) -> Self {
         Self {
             runtime: handles.runtime.clone(),
             node: handles.node.clone(),

@@ -26,17 +26,17 @@ use crate::cluster::links::NodeLinks;
 /// The pause between two checks of the node's state, and between two rounds of requests.
 const INTERVAL: Duration = Duration::from_millis(500);
 
-pub(crate) struct Rejoiner<R: Runtime> {
-    runtime: R,
+pub(crate) struct Rejoiner {
+    runtime: Runtime,
     node: Rc<LocalNode>,
     lifecycle: Rc<Lifecycle>,
-    replicas: Rc<ReplicaSet<R>>,
-    peers: Rc<Peers<R>>,
-    join_client: JoinClient<R>,
+    replicas: Rc<ReplicaSet>,
+    peers: Rc<Peers>,
+    join_client: JoinClient,
 }
 
-impl<R: Runtime> Rejoiner<R> {
-    pub(crate) fn new(handles: &Handles<'_, R>) -> Self {
+impl Rejoiner {
+    pub(crate) fn new(handles: &Handles<'_>) -> Self {
         Self {
             runtime: handles.runtime.clone(),
             node: handles.node.clone(),
@@ -70,9 +70,8 @@ impl<R: Runtime> Rejoiner<R> {
 
     /// Waits until the node learns of its removal, or of a leader of shard 0, which talks only to members.
     async fn was_removed_before_start(&self) -> bool {
-        let has_had_leader = |replica: &Replica<R>| {
-            replica.group().leader().is_some() || replica.group().led_until().is_some()
-        };
+        let has_had_leader =
+            |replica: &Replica| replica.group().leader().is_some() || replica.group().led_until().is_some();
         while !self.lifecycle.is_stopping() && self.replicas.inspect(META_SHARD, has_had_leader) != Some(true)
         {
             if self.replicas.status().is_removed {
@@ -98,7 +97,7 @@ impl<R: Runtime> Rejoiner<R> {
     }
 
     /// Whether a member allows this node to erase its data directory.
-    async fn is_released(&self, links: &NodeLinks<R>, cluster_id: ClusterId) -> bool {
+    async fn is_released(&self, links: &NodeLinks, cluster_id: ClusterId) -> bool {
         for address in self.node.config().other_nodes() {
             if self.join_client.may_erase(links, address, cluster_id).await {
                 return true;

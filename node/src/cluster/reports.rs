@@ -26,16 +26,16 @@ const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(2);
 const TOKEN_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Reports to shard 0. Each task owns one reporter and calls one of its methods.
-pub(crate) struct Reporter<R: Runtime, H> {
-    runtime: R,
+pub(crate) struct Reporter<H> {
+    runtime: Runtime,
     lifecycle: Rc<Lifecycle>,
-    replicas: Rc<ReplicaSet<R>>,
+    replicas: Rc<ReplicaSet>,
     description: NodeDescription,
     shards: H,
 }
 
-impl<R: Runtime, H: ShardRequests> Reporter<R, H> {
-    pub(crate) fn new(handles: &Handles<'_, R>, shards: H) -> Self {
+impl<H: ShardRequests> Reporter<H> {
+    pub(crate) fn new(handles: &Handles<'_>, shards: H) -> Self {
         Self {
             runtime: handles.runtime.clone(),
             lifecycle: handles.lifecycle.clone(),
@@ -112,7 +112,7 @@ impl<R: Runtime, H: ShardRequests> Reporter<R, H> {
 }
 
 /// This node's description, which does not change while it runs.
-pub(super) fn describe<R: Runtime>(handles: &Handles<'_, R>) -> NodeDescription {
+pub(super) fn describe(handles: &Handles<'_>) -> NodeDescription {
     let (config, identity) = (handles.node.config(), handles.node.identity());
     NodeDescription {
         node_id: identity.node_id.clone(),

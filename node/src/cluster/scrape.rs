@@ -36,27 +36,27 @@ const PROCESS_FILE_BYTES_MAX: usize = 64 << 10;
 /// The unit of CPU times in `/proc` (`USER_HZ`).
 const TICKS_PER_SECOND: f64 = 100.0;
 
-pub(crate) struct Scraper<R: Runtime> {
-    runtime: R,
+pub(crate) struct Scraper {
+    runtime: Runtime,
     cores: u16,
     node: Rc<LocalNode>,
-    replicas: Rc<ReplicaSet<R>>,
-    clock: Rc<LogClock<R>>,
+    replicas: Rc<ReplicaSet>,
+    clock: Rc<LogClock>,
     meta: Rc<MetaView>,
     running: Rc<RunningConfig>,
-    peers: Rc<Peers<R>>,
+    peers: Rc<Peers>,
     counters: Rc<Counters>,
     metrics: Rc<CoreMetrics>,
-    views: Rc<Views<R>>,
+    views: Rc<Views>,
     memory: MemoryBudget,
-    status: Rc<StatusReporter<R>>,
-    mesh: Rc<CoreMesh<R>>,
+    status: Rc<StatusReporter>,
+    mesh: Rc<CoreMesh>,
     samples_taken: Cell<u64>,
     last_samples: RefCell<LastSamples>,
 }
 
-impl<R: Runtime> Scraper<R> {
-    pub(crate) fn new(handles: &Handles<'_, R>, memory: MemoryBudget, status: Rc<StatusReporter<R>>) -> Self {
+impl Scraper {
+    pub(crate) fn new(handles: &Handles<'_>, memory: MemoryBudget, status: Rc<StatusReporter>) -> Self {
         Self {
             runtime: handles.runtime.clone(),
             cores: handles.mesh.cores(),
@@ -192,7 +192,7 @@ impl<R: Runtime> Scraper<R> {
         }
     }
 
-    fn sample_indexes(&self, serving: &Serving<R>, sample: &mut CoreSample) {
+    fn sample_indexes(&self, serving: &Serving, sample: &mut CoreSample) {
         let led = serving.replicas.values().filter_map(Replica::led_indexes);
         let building = led.flat_map(|(indexes, _)| indexes.live()).filter(|index| index.is_building());
         sample.add(Id::IndexesBuilding, &[], building.count() as u64);
@@ -204,7 +204,7 @@ impl<R: Runtime> Scraper<R> {
         self.metrics.indexes.sample(sample);
     }
 
-    fn sample_tags(&self, serving: &Serving<R>, sample: &mut CoreSample) {
+    fn sample_tags(&self, serving: &Serving, sample: &mut CoreSample) {
         let settings = serving.cluster.state.settings();
         let tags: Vec<_> =
             serving.replicas.values().flat_map(|replica| replica.oversized_tags(settings)).collect();
@@ -213,7 +213,7 @@ impl<R: Runtime> Scraper<R> {
         sample.add(Id::OversizedTags, &["shard_load_max"], (tags.len() - large) as u64);
     }
 
-    fn sample_history(&self, serving: &Serving<R>, sample: &mut CoreSample) {
+    fn sample_history(&self, serving: &Serving, sample: &mut CoreSample) {
         let histories = || serving.replicas.values().filter_map(|replica| replica.state().history());
         sample.add(Id::HistoryBytes, &[], histories().map(|history| history.buckets().bytes()).sum());
         sample.add(
@@ -336,7 +336,7 @@ const ROLES: [(RoleKind, &str); 4] = [
     (RoleKind::PreCandidate, "pre_candidate"),
 ];
 
-fn sample_shards<R: Runtime>(serving: &Serving<R>, detail: bool, sample: &mut CoreSample) {
+fn sample_shards(serving: &Serving, detail: bool, sample: &mut CoreSample) {
     let mut roles = [0; ROLES.len()];
     let (mut terms, mut uncommitted, mut unapplied) = (0, 0, 0);
     for replica in serving.replicas.values() {
@@ -354,7 +354,7 @@ fn sample_shards<R: Runtime>(serving: &Serving<R>, detail: bool, sample: &mut Co
     for ((_, role), count) in ROLES.iter().zip(roles) {
         sample.add(Id::Shards, &[role], count);
     }
-    let count = |is: fn(&Replica<R>) -> bool| serving.replicas.values().filter(|it| is(it)).count() as u64;
+    let count = |is: fn(&Replica) -> bool| serving.replicas.values().filter(|it| is(it)).count() as u64;
     sample.add(Id::ShardsWithoutLeader, &[], count(|replica| replica.group().leader().is_none()));
     sample.add(Id::ShardsSuspect, &[], count(|replica| replica.lifecycle().is_suspect()));
     sample.add(Id::ShardsStopped, &[], count(|replica| replica.lifecycle().is_stopped()));
@@ -363,7 +363,7 @@ fn sample_shards<R: Runtime>(serving: &Serving<R>, detail: bool, sample: &mut Co
     sample.add(Id::RaftUnapplied, &[], unapplied);
 }
 
-fn sample_replica<R: Runtime>(replica: &Replica<R>, sample: &mut CoreSample) {
+fn sample_replica(replica: &Replica, sample: &mut CoreSample) {
     let status = replica.raft().status();
     let shard = replica.shard().to_string();
     sample.add(Id::ShardLeader, &[&shard], u64::from(replica.is_leader()));

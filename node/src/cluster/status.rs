@@ -36,23 +36,23 @@ use crate::cluster::readiness::ReadinessCheck;
 /// A disk is stalled if a write has been in flight for this long.
 pub(super) const DISK_STALL_MS: u64 = 2_000;
 
-pub(crate) struct StatusReporter<R: Runtime> {
-    runtime: R,
+pub(crate) struct StatusReporter {
+    runtime: Runtime,
     cores: u16,
     node: Rc<LocalNode>,
     lifecycle: Rc<Lifecycle>,
-    replicas: Rc<ReplicaSet<R>>,
-    clock: Rc<LogClock<R>>,
+    replicas: Rc<ReplicaSet>,
+    clock: Rc<LogClock>,
     meta: Rc<MetaView>,
     running: Rc<RunningConfig>,
-    peers: Rc<Peers<R>>,
+    peers: Rc<Peers>,
     counters: Rc<Counters>,
     metrics: Rc<CoreMetrics>,
-    readiness: Rc<ReadinessCheck<R>>,
+    readiness: Rc<ReadinessCheck>,
 }
 
-impl<R: Runtime> StatusReporter<R> {
-    pub(crate) fn new(handles: &Handles<'_, R>, readiness: Rc<ReadinessCheck<R>>) -> Self {
+impl StatusReporter {
+    pub(crate) fn new(handles: &Handles<'_>, readiness: Rc<ReadinessCheck>) -> Self {
         Self {
             runtime: handles.runtime.clone(),
             cores: handles.mesh.cores(),
@@ -317,7 +317,7 @@ impl<R: Runtime> StatusReporter<R> {
         }
     }
 
-    fn storage_status(&self, serving: &Serving<R>) -> v1::StorageStatus {
+    fn storage_status(&self, serving: &Serving) -> v1::StorageStatus {
         let space = self.peers.own_space();
         let mut status = v1::StorageStatus {
             free_bytes: space.free_bytes,
@@ -399,12 +399,7 @@ fn election_state(status: &v1::NodeStatusReply) -> String {
     }
 }
 
-fn shard_status<R: Runtime>(
-    core: CoreId,
-    state: &MetaState,
-    replica: &Replica<R>,
-    copies: Copies,
-) -> v1::ShardStatus {
+fn shard_status(core: CoreId, state: &MetaState, replica: &Replica, copies: Copies) -> v1::ShardStatus {
     let status = replica.raft().status();
     let checkpoint = replica.store().checkpoint_meta(replica.engine_shard());
     let load = replica.source().load.rates();
@@ -450,7 +445,7 @@ fn shard_status<R: Runtime>(
 }
 
 /// The progress of a transfer that has not started, because its target lacks replicas.
-fn waiting_transfer<R: Runtime>(state: &MetaState, replica: &Replica<R>) -> Option<v1::TransferProgress> {
+fn waiting_transfer(state: &MetaState, replica: &Replica) -> Option<v1::TransferProgress> {
     let job = admission::job_without_voters(state, replica.shard()).filter(|_| replica.is_leader())?;
     let phase = admission::WAITING_FOR_REPLICAS.to_owned();
     Some(v1::TransferProgress { job: job.0, phase, ..Default::default() })

@@ -24,20 +24,20 @@ const LEADS_EVERY_SAMPLES: u32 = 30;
 /// The maximum number of shard ranges in one log line.
 const RANGES_MAX: usize = 64;
 
-pub(crate) struct StatusLogger<R: Runtime, H> {
-    runtime: R,
+pub(crate) struct StatusLogger<H> {
+    runtime: Runtime,
     node: Rc<LocalNode>,
     lifecycle: Rc<Lifecycle>,
-    status: Rc<StatusReporter<R>>,
-    gossip: Rc<GossipService<R>>,
+    status: Rc<StatusReporter>,
+    gossip: Rc<GossipService>,
     host: H,
 }
 
-impl<R: Runtime, H: CoreRequests> StatusLogger<R, H> {
+impl<H: CoreRequests> StatusLogger<H> {
     pub(crate) fn new(
-        handles: &Handles<'_, R>,
-        status: Rc<StatusReporter<R>>,
-        gossip: Rc<GossipService<R>>,
+        handles: &Handles<'_>,
+        status: Rc<StatusReporter>,
+        gossip: Rc<GossipService>,
         host: H,
     ) -> Self {
         let (node, lifecycle) = (handles.node.clone(), handles.lifecycle.clone());

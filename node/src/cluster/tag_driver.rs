@@ -40,10 +40,10 @@ const REFUSAL_KEPT: Duration = Duration::from_secs(600);
 /// The most keys that a refusal lists.
 const EXAMPLES_MAX: usize = 10;
 
-pub(crate) struct TagDriver<R: Runtime> {
-    runtime: R,
+pub(crate) struct TagDriver {
+    runtime: Runtime,
     lifecycle: Rc<Lifecycle>,
-    clock: Rc<LogClock<R>>,
+    clock: Rc<LogClock>,
     is_running: Cell<bool>,
     /// What the attempt was waiting for in its last round.
     waits_for: RefCell<Option<String>>,
@@ -62,8 +62,8 @@ enum Verdict {
     Refuse(Failure),
 }
 
-impl<R: Runtime> TagDriver<R> {
-    pub(crate) fn new(handles: &Handles<'_, R>) -> Self {
+impl TagDriver {
+    pub(crate) fn new(handles: &Handles<'_>) -> Self {
         Self {
             runtime: handles.runtime.clone(),
             lifecycle: handles.lifecycle.clone(),

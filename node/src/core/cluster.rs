@@ -18,7 +18,7 @@ use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_raft::Term;
-use krita_runtime::{Instant, Runtime};
+use krita_runtime::Instant;
 
 use crate::cluster::admission::Admission;
 use crate::cluster::bootstrap::Bootstrap;
@@ -42,24 +42,24 @@ use crate::transaction::{fan_out_step, step_message_for_part};
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The cluster components that serve requests. The others are owned by their tasks.
-pub(crate) struct ClusterServices<R: Runtime> {
-    pub(crate) bootstrap: Rc<Bootstrap<R>>,
-    pub(crate) duplicates: Rc<DuplicateDetector<R>>,
-    pub(crate) admission: Rc<Admission<R>>,
-    pub(crate) gossip: Rc<GossipService<R>>,
-    pub(crate) promises: Rc<Promises<R>>,
-    pub(crate) metadata: Rc<MetaService<R>>,
-    pub(crate) recovery: ShardRecovery<R>,
-    pub(crate) readiness: Rc<ReadinessCheck<R>>,
-    pub(crate) status: Rc<StatusReporter<R>>,
-    pub(crate) scraper: Scraper<R>,
-    pub(crate) recent_metrics: Rc<RecentMetrics<R>>,
-    pub(crate) metrics_copies: Rc<MetricsCopies<R>>,
-    pub(crate) compactor: Rc<Compactor<R>>,
+pub(crate) struct ClusterServices {
+    pub(crate) bootstrap: Rc<Bootstrap>,
+    pub(crate) duplicates: Rc<DuplicateDetector>,
+    pub(crate) admission: Rc<Admission>,
+    pub(crate) gossip: Rc<GossipService>,
+    pub(crate) promises: Rc<Promises>,
+    pub(crate) metadata: Rc<MetaService>,
+    pub(crate) recovery: ShardRecovery,
+    pub(crate) readiness: Rc<ReadinessCheck>,
+    pub(crate) status: Rc<StatusReporter>,
+    pub(crate) scraper: Scraper,
+    pub(crate) recent_metrics: Rc<RecentMetrics>,
+    pub(crate) metrics_copies: Rc<MetricsCopies>,
+    pub(crate) compactor: Rc<Compactor>,
 }
 
-impl<R: Runtime> ClusterServices<R> {
-    pub(super) fn new(handles: &Handles<'_, R>, memory: MemoryBudget) -> Self {
+impl ClusterServices {
+    pub(super) fn new(handles: &Handles<'_>, memory: MemoryBudget) -> Self {
         let duplicates = Rc::new(DuplicateDetector::new(handles));
         let gossip = Rc::new(GossipService::new(handles));
         let promises = Rc::new(Promises::new(handles));
@@ -84,7 +84,7 @@ impl<R: Runtime> ClusterServices<R> {
     }
 }
 
-impl<R: Runtime> MetaGroup for Rc<Core<R>> {
+impl MetaGroup for Rc<Core> {
     fn leader_state(&self) -> Option<(Term, Arc<MetaState>)> {
         self.replication.metadata.leader_state()
     }
@@ -94,9 +94,8 @@ impl<R: Runtime> MetaGroup for Rc<Core<R>> {
     }
 
     fn local_state(&self) -> Option<(Arc<MetaState>, v1::ServedBy)> {
-        let read = |replica: &Replica<R>| {
-            Some((replica.machine().meta_state()?.clone(), replica.group().served_by()))
-        };
+        let read =
+            |replica: &Replica| Some((replica.machine().meta_state()?.clone(), replica.group().served_by()));
         self.replicas.inspect(META_SHARD, read)?
     }
 
@@ -113,7 +112,7 @@ impl<R: Runtime> MetaGroup for Rc<Core<R>> {
     async fn propose_command(&self, command: &Command) -> Result<Outcome, Failure> {
         let now = self.runtime.now();
         let (gossip, now_ms) = (self.meta.gossip_view(), self.clock.now_ms());
-        let propose = |replica: &mut Replica<R>| {
+        let propose = |replica: &mut Replica| {
             let annotation = events::annotation(replica.machine().meta_state()?, &gossip, command, now_ms);
             let outcome = replica.proposer().propose_meta(now, command, &annotation, now + PROPOSE_TIMEOUT);
             Some((outcome, annotation.event))
@@ -130,7 +129,7 @@ impl<R: Runtime> MetaGroup for Rc<Core<R>> {
     }
 }
 
-impl<R: Runtime> ShardRequests for Rc<Core<R>> {
+impl ShardRequests for Rc<Core> {
     async fn send_request<M: RequestMessage>(&self, request: &M) -> Result<M::Reply, Failure> {
         self.router.ask(request).await
     }
@@ -147,19 +146,19 @@ impl<R: Runtime> ShardRequests for Rc<Core<R>> {
     }
 }
 
-impl<R: Runtime> Splits for Rc<Core<R>> {
+impl Splits for Rc<Core> {
     async fn awaits_seed(&self, state: &MetaState, shard: ShardNumber) -> bool {
         crate::transfer::awaits_seed(self, state, shard).await
     }
 }
 
-impl<R: Runtime> AuditTrail for Rc<Core<R>> {
+impl AuditTrail for Rc<Core> {
     fn audit(&self, event: AuditEvent) {
         self.auditor.record_automatic(event);
     }
 }
 
-impl<R: Runtime> MembershipFollower for Rc<Core<R>> {
+impl MembershipFollower for Rc<Core> {
     fn on_new_metadata(&self) {
         self.replication.metadata.reload(&**self);
     }
@@ -169,8 +168,8 @@ impl<R: Runtime> MembershipFollower for Rc<Core<R>> {
     }
 }
 
-impl<R: Runtime> Checkpoints<R> for Rc<Core<R>> {
-    async fn checkpoint_now(&self, store: &Store<R>, shard: ShardId) -> Result<(), LogError> {
+impl Checkpoints for Rc<Core> {
+    async fn checkpoint_now(&self, store: &Store, shard: ShardId) -> Result<(), LogError> {
         self.replication.checkpointer.checkpoint_now(store, shard).await
     }
 }

@@ -10,14 +10,14 @@ use krita_node_replica::replica::Replica;
 use krita_node_replica::replica::applying::Applied;
 use krita_node_replica::replication::group_commit::Durability;
 use krita_proto::sharding::ShardNumber;
-use krita_runtime::{Instant, Runtime};
+use krita_runtime::Instant;
 
 use crate::core::Core;
 
 /// The most slices of entries that one replica applies in a round.
 const APPLY_SLICES_MAX: usize = 8;
 
-impl<R: Runtime> Core<R> {
+impl Core {
     /// Emits the replicas' output at the end of every round, until the core shuts down.
     pub(crate) async fn emit_rounds(self: Rc<Self>) {
         loop {
@@ -63,7 +63,7 @@ impl<R: Runtime> Core<R> {
     }
 
     /// Hands all of Raft's output to the components that perform it.
-    fn take_readies(&self, now: Instant, replica: &mut Replica<R>, log: &mut LogWriter<R>) {
+    fn take_readies(&self, now: Instant, replica: &mut Replica, log: &mut LogWriter) {
         while let Some(mut ready) = replica.ready(now) {
             let durability = self.replication.group_commit.append(replica, log, &mut ready);
             for load in ready.log_loads {
@@ -82,7 +82,7 @@ impl<R: Runtime> Core<R> {
         }
     }
 
-    fn apply_committed(&self, now: Instant, replica: &mut Replica<R>, log: &mut LogWriter<R>) {
+    fn apply_committed(&self, now: Instant, replica: &mut Replica, log: &mut LogWriter) {
         for _ in 0..APPLY_SLICES_MAX {
             let applied = replica.apply();
             if replica.blocked().is_retry_due() {
@@ -104,10 +104,7 @@ impl<R: Runtime> Core<R> {
 }
 
 /// The replica of a shard and its log, if the replica may emit.
-fn emitting<R: Runtime>(
-    serving: &mut Serving<R>,
-    shard: ShardNumber,
-) -> Option<(&mut Replica<R>, &mut LogWriter<R>)> {
+fn emitting(serving: &mut Serving, shard: ShardNumber) -> Option<(&mut Replica, &mut LogWriter)> {
     let replica = serving.replicas.get_mut(shard).filter(|replica| replica.lifecycle().may_emit())?;
     let log = &mut serving.logs[replica.log().position()];
     Some((replica, log))

@@ -21,22 +21,22 @@ use crate::changes::watch::Hub;
 use crate::core::Core;
 use crate::core::shard_cores::ShardCores;
 
-pub(crate) struct HistoryComponents<R: Runtime> {
-    pub(crate) hub: Rc<Hub<R, HistoryClient<HistoryHost<R>>>>,
-    pub(crate) service: Rc<HistoryService<R>>,
-    pub(crate) relay: Rc<RelayService<R, Rc<ShardCores<R>>>>,
-    pub(crate) upkeep: Rc<HistoryUpkeep<R>>,
+pub(crate) struct HistoryComponents {
+    pub(crate) hub: Rc<Hub<HistoryClient<HistoryHost>>>,
+    pub(crate) service: Rc<HistoryService>,
+    pub(crate) relay: Rc<RelayService<Rc<ShardCores>>>,
+    pub(crate) upkeep: Rc<HistoryUpkeep>,
 }
 
 /// Sends the requests of this core's readers, directly or through the relay.
-pub(crate) struct HistoryHost<R: Runtime> {
-    cores: Rc<ShardCores<R>>,
-    relay: Rc<RelayClient<R, Rc<ShardCores<R>>>>,
+pub(crate) struct HistoryHost {
+    cores: Rc<ShardCores>,
+    relay: Rc<RelayClient<Rc<ShardCores>>>,
 }
 
-impl<R: Runtime> HistoryComponents<R> {
+impl HistoryComponents {
     /// Returns a function that builds the components once a reference to the core exists.
-    pub(super) fn prepare(handles: &Handles<'_, R>) -> impl FnOnce(Weak<Core<R>>) -> Self + use<R> {
+    pub(super) fn prepare(handles: &Handles<'_>) -> impl FnOnce(Weak<Core>) -> Self + use<> {
         let (service, upkeep) = (Rc::new(HistoryService::new(handles)), Rc::new(HistoryUpkeep::new(handles)));
         let (runtime, metrics) = (handles.runtime.clone(), handles.metrics.clone());
         let cores = ShardCores::prepare(handles);
@@ -49,7 +49,7 @@ impl<R: Runtime> HistoryComponents<R> {
     }
 }
 
-impl<R: Runtime> RelayLink for Rc<ShardCores<R>> {
+impl RelayLink for Rc<ShardCores> {
     async fn poll(
         &self,
         node: u32,
@@ -61,14 +61,14 @@ impl<R: Runtime> RelayLink for Rc<ShardCores<R>> {
     }
 }
 
-impl<R: Runtime> LocalCores for Rc<ShardCores<R>> {
+impl LocalCores for Rc<ShardCores> {
     async fn read(&self, request: v1::ReadHistory, limit: Duration) -> Result<v1::ReadHistoryReply, Failure> {
         let node = self.replicas.cluster().ok_or_else(|| self.replicas.not_serving())?.node_number;
         send_directly(self, node, request, limit).await
     }
 }
 
-impl<R: Runtime> Topology for HistoryHost<R> {
+impl Topology for HistoryHost {
     /// Prefers this node if this core leads the shard. Clients send a watch of one key or one tag to that core.
     fn voters(&self, shard: ShardNumber) -> Vec<u32> {
         let mut voters = self.cores.voters(shard);
@@ -83,10 +83,8 @@ impl<R: Runtime> Topology for HistoryHost<R> {
     }
 }
 
-impl<R: Runtime> Host for HistoryHost<R> {
-    type Runtime = R;
-
-    fn runtime(&self) -> &R {
+impl Host for HistoryHost {
+    fn runtime(&self) -> &Runtime {
         &self.cores.runtime
     }
 
@@ -131,8 +129,8 @@ impl<R: Runtime> Host for HistoryHost<R> {
 }
 
 /// Sends a request to the node's core that owns its first shard.
-async fn send_directly<R: Runtime>(
-    cores: &ShardCores<R>,
+async fn send_directly(
+    cores: &ShardCores,
     node: u32,
     request: v1::ReadHistory,
     limit: Duration,

@@ -24,17 +24,17 @@ pub(crate) const RESPONSE_TIME: Duration = Duration::from_millis(250);
 /// How often a forwarded request checks whether its shard has a new leader.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-pub(crate) struct LeaderLinks<R: Runtime> {
-    runtime: R,
-    replicas: Rc<ReplicaSet<R>>,
-    peers: Rc<Peers<R>>,
-    node_removal: Rc<NodeRemoval<R>>,
+pub(crate) struct LeaderLinks {
+    runtime: Runtime,
+    replicas: Rc<ReplicaSet>,
+    peers: Rc<Peers>,
+    node_removal: Rc<NodeRemoval>,
     /// The leaders that the other cores of this node have reported.
     pub(crate) table: LeaderTable,
 }
 
-impl<R: Runtime> LeaderLinks<R> {
-    pub(crate) fn new(handles: &Handles<'_, R>, node_removal: Rc<NodeRemoval<R>>) -> Rc<Self> {
+impl LeaderLinks {
+    pub(crate) fn new(handles: &Handles<'_>, node_removal: Rc<NodeRemoval>) -> Rc<Self> {
         let (replicas, peers, table) =
             (handles.replicas.clone(), handles.peers.clone(), LeaderTable::default());
         Rc::new(Self { runtime: handles.runtime.clone(), replicas, peers, node_removal, table })

@@ -5,11 +5,10 @@ use std::sync::Arc;
 use krita_node_api::topology::cluster::Cluster;
 use krita_node_meta::MetaState;
 use krita_node_replica::replication::metadata::MetadataObserver;
-use krita_runtime::Runtime;
 
 use crate::core::Core;
 
-impl<R: Runtime> MetadataObserver for Core<R> {
+impl MetadataObserver for Core {
     fn on_state(&self, state: &Arc<MetaState>) {
         self.authorizer.follow(state);
         self.history.upkeep.on_new_metadata();

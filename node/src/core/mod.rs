@@ -80,71 +80,71 @@ pub(crate) mod transaction_host;
 mod waiter_host;
 
 /// The handles and components of one core.
-pub(crate) struct Core<R: Runtime> {
-    pub(crate) runtime: R,
+pub(crate) struct Core {
+    pub(crate) runtime: Runtime,
     pub(crate) node: Rc<LocalNode>,
     pub(crate) lifecycle: Rc<Lifecycle>,
-    pub(crate) replicas: Rc<ReplicaSet<R>>,
-    pub(crate) clock: Rc<LogClock<R>>,
-    pub(crate) router: Rc<RouterHandle<R>>,
-    pub(crate) mesh: Rc<CoreMesh<R>>,
+    pub(crate) replicas: Rc<ReplicaSet>,
+    pub(crate) clock: Rc<LogClock>,
+    pub(crate) router: Rc<RouterHandle>,
+    pub(crate) mesh: Rc<CoreMesh>,
     pub(crate) meta: Rc<MetaView>,
     pub(crate) running: Rc<RunningConfig>,
-    pub(crate) replication: Replication<R>,
-    pub(crate) repair: Repair<R>,
-    pub(crate) history: HistoryComponents<R>,
-    pub(crate) shard_cores: ShardCores<R>,
-    pub(crate) bundler: Rc<Bundler<R, ShardCores<R>>>,
+    pub(crate) replication: Replication,
+    pub(crate) repair: Repair,
+    pub(crate) history: HistoryComponents,
+    pub(crate) shard_cores: ShardCores,
+    pub(crate) bundler: Rc<Bundler<ShardCores>>,
     /// Where the requests of a fan-out go first.
     pub(crate) shard_leaders: LeaderCache,
-    pub(crate) leader_links: Rc<LeaderLinks<R>>,
-    pub(crate) node_reader: NodeReader<R, ShardCores<R>>,
-    pub(crate) query_coordinator: Coordinator<R, ShardCores<R>>,
-    pub(crate) query_service: Rc<QueryService<R>>,
-    pub(crate) snapshot_coordinator: Rc<SnapshotCoordinator<R, ShardCores<R>>>,
-    pub(crate) cut_service: Rc<CutService<R>>,
-    pub(crate) range_deleter: RangeDeleter<R>,
-    pub(crate) sweeper: Rc<Sweeper<R>>,
-    pub(crate) queues: Queues<R, QueueHost<R>>,
-    pub(crate) stages: Rc<Stages<R>>,
-    pub(crate) pipeline: Rc<Pipeline<R, TransactionHost<R>>>,
-    pub(crate) divided_batches: DividedBatches<R>,
+    pub(crate) leader_links: Rc<LeaderLinks>,
+    pub(crate) node_reader: NodeReader<ShardCores>,
+    pub(crate) query_coordinator: Coordinator<ShardCores>,
+    pub(crate) query_service: Rc<QueryService>,
+    pub(crate) snapshot_coordinator: Rc<SnapshotCoordinator<ShardCores>>,
+    pub(crate) cut_service: Rc<CutService>,
+    pub(crate) range_deleter: RangeDeleter,
+    pub(crate) sweeper: Rc<Sweeper>,
+    pub(crate) queues: Queues<QueueHost>,
+    pub(crate) stages: Rc<Stages>,
+    pub(crate) pipeline: Rc<Pipeline<TransactionHost>>,
+    pub(crate) divided_batches: DividedBatches,
     pub(crate) pacer: Pacer,
-    pub(crate) part_executor: Rc<PartExecutor<R, TransactionHost<R>>>,
-    pub(crate) view_finder: ViewFinder<R>,
-    pub(crate) indexer: Rc<Indexer<R>>,
-    pub(crate) backup: BackupService<R>,
-    pub(crate) unique: Unique<R>,
-    pub(crate) transfers: Rc<Transfers<R>>,
-    transfer_driver: Rc<TransferDriver<R>>,
-    hash_tags: Rc<HashTags<R>>,
+    pub(crate) part_executor: Rc<PartExecutor<TransactionHost>>,
+    pub(crate) view_finder: ViewFinder,
+    pub(crate) indexer: Rc<Indexer>,
+    pub(crate) backup: BackupService,
+    pub(crate) unique: Unique,
+    pub(crate) transfers: Rc<Transfers>,
+    transfer_driver: Rc<TransferDriver>,
+    hash_tags: Rc<HashTags>,
     pub(crate) tls: Option<TlsConfig>,
     pub(crate) authorizer: Rc<Authorizer>,
     pub(crate) auditor: Rc<Auditor>,
     pub(crate) tracer: Rc<Tracer>,
-    pub(crate) executor: Rc<Executor<R>>,
-    pub(crate) peers: Rc<Peers<R>>,
-    pub(crate) cluster: ClusterServices<R>,
+    pub(crate) executor: Rc<Executor>,
+    pub(crate) peers: Rc<Peers>,
+    pub(crate) cluster: ClusterServices,
     counters: Rc<Counters>,
     pub(crate) metrics: Rc<CoreMetrics>,
-    pub(crate) opener: Rc<ReplicaOpener<R>>,
+    pub(crate) opener: Rc<ReplicaOpener>,
     /// Bounds the bytes of requests and responses in flight.
     pub(crate) memory: MemoryBudget,
     /// The HTTP front end, which the shutdown needs. The reference is weak because the front ends own this core as
     /// their backend.
-    pub(crate) http: RefCell<Weak<HttpFrontEnd<R>>>,
-    pub(crate) transactions: TransactionService<TransactionHost<R>>,
-    pub(crate) waiters: Waiters<WaiterHost<R>>,
+    pub(crate) http: RefCell<Weak<HttpFrontEnd>>,
+    pub(crate) transactions: TransactionService<TransactionHost>,
+    pub(crate) waiters: Waiters<WaiterHost>,
     /// Views of this core's shards that scans read from.
-    pub(crate) views: Rc<Views<R>>,
+    pub(crate) views: Rc<Views>,
     /// When a read without a quorum was last logged.
     pub(crate) fell_back_at: Cell<Option<krita_runtime::Instant>>,
 }
 
-impl<R: Runtime> Core<R> {
+impl Core {
     pub(crate) fn new(
-        runtime: R,
-        mesh: R::Mesh<CoreMessage<R::Handoff>>,
+        runtime: Runtime,
+        mesh: Mesh<CoreMessage>,
         input: Arc<NodeInput>,
         identity: Identity,
     ) -> Result<Rc<Self>, NodeFailure> {
@@ -298,7 +298,7 @@ impl<R: Runtime> Core<R> {
     }
 
     /// Returns the handles for constructing the components that run as tasks.
-    pub(crate) fn handles(&self) -> Handles<'_, R> {
+    pub(crate) fn handles(&self) -> Handles<'_> {
         let Self {
             runtime,
             node,

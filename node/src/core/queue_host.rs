@@ -7,18 +7,17 @@ use krita_node_base::failure::Failure;
 use krita_node_replica::context::ReplicaSet;
 use krita_proto::frame::RequestMessage;
 use krita_proto::sharding::ShardRing;
-use krita_runtime::Runtime;
 
 use crate::core::router::RouterHandle;
 use crate::queues::Requests;
 
 /// The [`Requests`] of a real core.
-pub(crate) struct QueueHost<R: Runtime> {
-    pub(super) replicas: Rc<ReplicaSet<R>>,
-    pub(super) router: Rc<RouterHandle<R>>,
+pub(crate) struct QueueHost {
+    pub(super) replicas: Rc<ReplicaSet>,
+    pub(super) router: Rc<RouterHandle>,
 }
 
-impl<R: Runtime> Requests for QueueHost<R> {
+impl Requests for QueueHost {
     fn ring(&self) -> Result<Arc<ShardRing>, Failure> {
         Ok(self.replicas.cluster().ok_or_else(|| self.replicas.not_serving())?.ring().clone())
     }

@@ -30,9 +30,9 @@ pub(crate) trait Router {
     fn backend(self: Rc<Self>) -> Box<dyn Backend>;
 }
 
-pub(crate) struct RouterHandle<R: Runtime> {
-    runtime: R,
-    executor: Rc<Executor<R>>,
+pub(crate) struct RouterHandle {
+    runtime: Runtime,
+    executor: Rc<Executor>,
     /// Weak, because the router owns the components that hold this handle.
     router: OnceCell<Weak<dyn Router>>,
 }
@@ -40,8 +40,8 @@ pub(crate) struct RouterHandle<R: Runtime> {
 /// Passes a response to a task of this core.
 struct LocalSink(Cell<Option<oneshot::Sender<(FrameKind, Bytes)>>>);
 
-impl<R: Runtime> RouterHandle<R> {
-    pub(crate) fn new(runtime: R, executor: Rc<Executor<R>>) -> Rc<Self> {
+impl RouterHandle {
+    pub(crate) fn new(runtime: Runtime, executor: Rc<Executor>) -> Rc<Self> {
         Rc::new(Self { runtime, executor, router: OnceCell::new() })
     }
 

@@ -28,18 +28,18 @@ use crate::core::Core;
 const SILENCE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Sends requests from this core to any core of the cluster.
-pub(crate) struct ShardCores<R: Runtime> {
-    pub(crate) runtime: R,
-    pub(crate) replicas: Rc<ReplicaSet<R>>,
+pub(crate) struct ShardCores {
+    pub(crate) runtime: Runtime,
+    pub(crate) replicas: Rc<ReplicaSet>,
     pub(crate) meta: Rc<MetaView>,
-    peers: Rc<Peers<R>>,
+    peers: Rc<Peers>,
     /// Weak, because the core owns the components that hold this.
-    core: Weak<Core<R>>,
+    core: Weak<Core>,
 }
 
-impl<R: Runtime> ShardCores<R> {
+impl ShardCores {
     /// Returns a function that builds this component once a reference to the core exists.
-    pub(super) fn prepare(handles: &Handles<'_, R>) -> impl Fn(Weak<Core<R>>) -> Self + use<R> {
+    pub(super) fn prepare(handles: &Handles<'_>) -> impl Fn(Weak<Core>) -> Self + use<> {
         let (runtime, replicas) = (handles.runtime.clone(), handles.replicas.clone());
         let (meta, peers) = (handles.meta.clone(), handles.peers.clone());
         move |core| Self {
@@ -51,7 +51,7 @@ impl<R: Runtime> ShardCores<R> {
         }
     }
 
-    pub(crate) fn core(&self) -> Result<Rc<Core<R>>, Failure> {
+    pub(crate) fn core(&self) -> Result<Rc<Core>, Failure> {
         self.core.upgrade().ok_or_else(|| Failure::not_ready("the node is shutting down"))
     }
 
@@ -156,7 +156,7 @@ fn failure_of(node: u32, error: RequestError) -> Failure {
     }
 }
 
-impl<R: Runtime> Links for ShardCores<R> {
+impl Links for ShardCores {
     async fn forward(&self, to: Destination, kind: FrameKind, body: &Bytes, limit: Duration) -> Response {
         self.unless_silent(to.node, self.peers.forward(to.node, to.shard, kind, body, limit)).await
     }
@@ -171,7 +171,7 @@ impl<R: Runtime> Links for ShardCores<R> {
     }
 }
 
-impl<R: Runtime> Topology for ShardCores<R> {
+impl Topology for ShardCores {
     fn voters(&self, shard: ShardNumber) -> Vec<u32> {
         self.replicas.cluster().map(|cluster| cluster.voting_nodes(shard)).unwrap_or_default()
     }

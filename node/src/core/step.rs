@@ -12,11 +12,10 @@ use krita_node_meta::{node_of, shard_of};
 use krita_node_replica::context::Serving;
 use krita_node_replica::replica::raft_time;
 use krita_raft::{Body, EntryKind, Message};
-use krita_runtime::Runtime;
 
 use crate::core::Core;
 
-impl<R: Runtime> Core<R> {
+impl Core {
     /// Steps the messages of one burst. `node_number` is authenticated, so a message that claims to come from a replica
     /// on another node is dropped.
     pub(crate) fn step_messages(&self, node_number: u32, messages: Vec<GroupMessage>) {
@@ -41,7 +40,7 @@ impl<R: Runtime> Core<R> {
 
     fn step_message(
         &self,
-        serving: &mut Serving<R>,
+        serving: &mut Serving,
         now: krita_raft::Time,
         node_number: u32,
         message: GroupMessage,

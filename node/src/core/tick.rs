@@ -10,14 +10,14 @@ use krita_node_replica::peers::PeerCore;
 use krita_node_replica::replica::{Replica, raft_time};
 use krita_proto::feature::Feature;
 use krita_raft::{ReplicaId, Time};
-use krita_runtime::{Instant, Runtime};
+use krita_runtime::Instant;
 
 use crate::core::Core;
 
 /// How often the deadlines of waiting requests are checked.
 const EXPIRE_INTERVAL: Duration = Duration::from_millis(50);
 
-impl<R: Runtime> Core<R> {
+impl Core {
     /// Ticks the replicas until the node begins to shut down. It never waits for a disk.
     pub(crate) async fn tick(self: Rc<Self>) {
         let mut expire_at = self.runtime.now();
@@ -153,9 +153,9 @@ impl<R: Runtime> Core<R> {
     /// also included if it is unknown which of the peer's cores owns it.
     fn for_each_member_on(
         &self,
-        serving: &mut Serving<R>,
+        serving: &mut Serving,
         peer: PeerCore,
-        mut report: impl FnMut(&mut Replica<R>, ReplicaId),
+        mut report: impl FnMut(&mut Replica, ReplicaId),
     ) {
         for replica in serving.replicas.values_mut() {
             let owner = self.peers.core_of_shard(peer.node_number, replica.shard());

@@ -48,26 +48,26 @@ const TIMEOUT_DEFAULT: Duration = Duration::from_secs(2);
 
 /// The [`Host`] of a real core. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct TransactionHost<R: Runtime> {
-    runtime: R,
+pub(crate) struct TransactionHost {
+    runtime: Runtime,
     lifecycle: Rc<Lifecycle>,
-    replicas: Rc<ReplicaSet<R>>,
-    clock: Rc<LogClock<R>>,
-    leader: LeaderHandle<R>,
+    replicas: Rc<ReplicaSet>,
+    clock: Rc<LogClock>,
+    leader: LeaderHandle,
     meta: Rc<MetaView>,
     metrics: Rc<CoreMetrics>,
     running: Rc<RunningConfig>,
-    stages: Rc<Stages<R>>,
-    router: Rc<RouterHandle<R>>,
-    links: Rc<LeaderLinks<R>>,
+    stages: Rc<Stages>,
+    router: Rc<RouterHandle>,
+    links: Rc<LeaderLinks>,
 }
 
-impl<R: Runtime> TransactionHost<R> {
+impl TransactionHost {
     pub(crate) fn new(
-        handles: &Handles<'_, R>,
-        stages: Rc<Stages<R>>,
-        router: Rc<RouterHandle<R>>,
-        links: Rc<LeaderLinks<R>>,
+        handles: &Handles<'_>,
+        stages: Rc<Stages>,
+        router: Rc<RouterHandle>,
+        links: Rc<LeaderLinks>,
     ) -> Self {
         Self {
             runtime: handles.runtime.clone(),
@@ -109,11 +109,10 @@ impl<R: Runtime> TransactionHost<R> {
     }
 }
 
-impl<R: Runtime> Host for TransactionHost<R> {
-    type Runtime = R;
+impl Host for TransactionHost {
     type Registration = Option<Registration>;
 
-    fn runtime(&self) -> &R {
+    fn runtime(&self) -> &Runtime {
         &self.runtime
     }
 
@@ -214,7 +213,7 @@ impl<R: Runtime> Host for TransactionHost<R> {
         origin: Origin<'_>,
         operations: impl Operations<'a>,
     ) -> Result<(), Failure> {
-        let check = |replica: &Replica<R>| self.stages.admission.check(replica, origin, operations);
+        let check = |replica: &Replica| self.stages.admission.check(replica, origin, operations);
         self.replicas.inspect(shard, check).ok_or_else(shard_left)?
     }
 
@@ -224,7 +223,7 @@ impl<R: Runtime> Host for TransactionHost<R> {
         origin: Origin<'_>,
         operations: &[KeyOperation],
     ) -> Result<Admitted, Failure> {
-        let admit = |replica: &Replica<R>| self.stages.admission.admit(replica, origin, operations.iter());
+        let admit = |replica: &Replica| self.stages.admission.admit(replica, origin, operations.iter());
         self.replicas.inspect(shard, admit).ok_or_else(shard_left)?
     }
 
@@ -326,18 +325,18 @@ impl<R: Runtime> Host for TransactionHost<R> {
 }
 
 /// The replica of any shard but shard 0.
-struct DataShard<'a, R: Runtime> {
-    replica: &'a Replica<R>,
+struct DataShard<'a> {
+    replica: &'a Replica,
     machine: &'a Machine,
 }
 
-impl<'a, R: Runtime> DataShard<'a, R> {
-    fn of(replica: &'a Replica<R>) -> Option<Self> {
+impl<'a> DataShard<'a> {
+    fn of(replica: &'a Replica) -> Option<Self> {
         Some(Self { replica, machine: replica.machine().data()? })
     }
 }
 
-impl<R: Runtime> Shard for DataShard<'_, R> {
+impl Shard for DataShard<'_> {
     fn served_by(&self) -> v1::ServedBy {
         self.replica.group().served_by()
     }

@@ -22,19 +22,17 @@ use crate::core::router::RouterHandle;
 
 /// The [`Host`] of a real core.
 #[derive(Clone)]
-pub(crate) struct WaiterHost<R: Runtime> {
-    pub(super) runtime: R,
-    pub(super) replicas: Rc<ReplicaSet<R>>,
-    pub(super) clock: Rc<LogClock<R>>,
+pub(crate) struct WaiterHost {
+    pub(super) runtime: Runtime,
+    pub(super) replicas: Rc<ReplicaSet>,
+    pub(super) clock: Rc<LogClock>,
     pub(super) meta: Rc<MetaView>,
     pub(super) metrics: Rc<CoreMetrics>,
-    pub(super) router: Rc<RouterHandle<R>>,
+    pub(super) router: Rc<RouterHandle>,
 }
 
-impl<R: Runtime> Host for WaiterHost<R> {
-    type Runtime = R;
-
-    fn runtime(&self) -> &R {
+impl Host for WaiterHost {
+    fn runtime(&self) -> &Runtime {
         &self.runtime
     }
 

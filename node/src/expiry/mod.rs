@@ -8,7 +8,6 @@ use std::rc::Rc;
 use krita_node_base::failure::Failure;
 use krita_node_replica::context::{Handles, LeaderHandle};
 use krita_node_replica::replica::expiry::PostponedReads;
-use krita_runtime::Runtime;
 
 mod pace;
 mod sweeper;
@@ -16,10 +15,10 @@ mod sweeper;
 pub(crate) use sweeper::Sweeper;
 
 /// Returns a task that runs until the core ends. It is separate from the sweeper, which waits for the disk.
-pub(crate) fn return_postponed_reads<R: Runtime>(
-    handles: &Handles<'_, R>,
+pub(crate) fn return_postponed_reads(
+    handles: &Handles<'_>,
     reads: Rc<PostponedReads>,
-) -> impl Future<Output = ()> + use<R> {
+) -> impl Future<Output = ()> + use<> {
     let (lifecycle, replicas) = (handles.lifecycle.clone(), handles.replicas.clone());
     let (leader, metrics) = (LeaderHandle::new(handles), handles.metrics.clone());
     async move {

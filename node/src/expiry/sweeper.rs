@@ -41,11 +41,11 @@ const REST: Duration = Duration::from_millis(50);
 /// How long a shard's sweeps pause after a read error. The store has already reported any corruption.
 const REST_AFTER_ERROR: Duration = Duration::from_secs(1);
 
-pub(crate) struct Sweeper<R: Runtime> {
-    runtime: R,
+pub(crate) struct Sweeper {
+    runtime: Runtime,
     lifecycle: Rc<Lifecycle>,
-    replicas: Rc<ReplicaSet<R>>,
-    leader: LeaderHandle<R>,
+    replicas: Rc<ReplicaSet>,
+    leader: LeaderHandle,
     meta: Rc<MetaView>,
     metrics: Rc<CoreMetrics>,
     pace: RefCell<Pace>,
@@ -75,8 +75,8 @@ struct Front {
     is_truncated: bool,
 }
 
-impl<R: Runtime> Sweeper<R> {
-    pub(crate) fn new(handles: &Handles<'_, R>) -> Self {
+impl Sweeper {
+    pub(crate) fn new(handles: &Handles<'_>) -> Self {
         Self {
             runtime: handles.runtime.clone(),
             lifecycle: handles.lifecycle.clone(),
@@ -144,7 +144,7 @@ impl<R: Runtime> Sweeper<R> {
         due.map(Replica::shard).filter(|shard| !unavailable.contains_key(&(*shard, queue))).collect()
     }
 
-    fn needs_checkpoint(&self, replica: &Replica<R>, queue: Queue, now: Instant) -> bool {
+    fn needs_checkpoint(&self, replica: &Replica, queue: Queue, now: Instant) -> bool {
         queue == Queue::Leases
             && replica.is_lease_checkpoint_due(now)
             && self.meta.feature() >= Feature::LeaseClock.version()
@@ -152,7 +152,7 @@ impl<R: Runtime> Sweeper<R> {
 
     /// Runs one round on a shard. Returns how long to pause.
     async fn sweep(self: &Rc<Self>, shard: ShardNumber, queue: Queue) -> Duration {
-        let begin = |replica: &mut Replica<R>| {
+        let begin = |replica: &mut Replica| {
             let from_ms = replica.deadlines_mut().begin_reading_queue(queue);
             (replica.source().clone(), from_ms, replica.machine().log_time_ms())
         };
@@ -166,7 +166,7 @@ impl<R: Runtime> Sweeper<R> {
         };
         // Without due items, the sweep only advances log time, and the next round finds them.
         let rest = if front.is_truncated || front.items == 0 { Duration::ZERO } else { REST };
-        let propose = |replica: &mut Replica<R>, stamp: Stamp| {
+        let propose = |replica: &mut Replica, stamp: Stamp| {
             replica.deadlines_mut().end_reading_queue(queue, front.first_ms);
             if self.needs_checkpoint(replica, queue, stamp.now) {
                 replica.propose_lease_checkpoint(stamp);
@@ -212,12 +212,7 @@ impl<R: Runtime> Sweeper<R> {
 }
 
 /// Reads the items from `from_ms` up to `checked_ms`, which must be the applied log time. `None`: a read failed.
-async fn read_front<R: Runtime>(
-    source: &ReadSource<R>,
-    queue: Queue,
-    from_ms: u64,
-    checked_ms: u64,
-) -> Option<Front> {
+async fn read_front(source: &ReadSource, queue: Queue, from_ms: u64, checked_ms: u64) -> Option<Front> {
     let (store, shard, as_of) = (&source.store, source.shard, AsOf::now(source));
     let start = queue_item(from_ms, &[]);
     let items = store.scan_space(shard, queue.space(), &start, None, ITEMS_MAX, ITEM_BYTES_MAX).await.ok()?;
@@ -244,6 +239,6 @@ async fn read_front<R: Runtime>(
 }
 
 /// For how long an item has been due; 0 if that is not known yet.
-fn lag_of<R: Runtime>(replica: &Replica<R>, since_ms: u64, now: Instant) -> u64 {
+fn lag_of(replica: &Replica, since_ms: u64, now: Instant) -> u64 {
     if since_ms == 0 { 0 } else { replica.state().log_time_now(now).saturating_sub(since_ms) }
 }

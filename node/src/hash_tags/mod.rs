@@ -49,11 +49,11 @@ const SIZE_INTERVAL: Duration = Duration::from_secs(1);
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs the tasks of the shards that one core leads.
-pub(crate) struct HashTags<R: Runtime> {
-    runtime: R,
+pub(crate) struct HashTags {
+    runtime: Runtime,
     lifecycle: Rc<Lifecycle>,
-    replicas: Rc<ReplicaSet<R>>,
-    leader: LeaderHandle<R>,
+    replicas: Rc<ReplicaSet>,
+    leader: LeaderHandle,
     meta: Rc<MetaView>,
     tasks: ShardTasks,
     sizes_due_at: Cell<Instant>,
@@ -71,8 +71,8 @@ enum Work {
     DropCensus,
 }
 
-impl<R: Runtime> HashTags<R> {
-    pub(crate) fn new(handles: &Handles<'_, R>) -> Self {
+impl HashTags {
+    pub(crate) fn new(handles: &Handles<'_>) -> Self {
         Self {
             runtime: handles.runtime.clone(),
             lifecycle: handles.lifecycle.clone(),
@@ -105,7 +105,7 @@ impl<R: Runtime> HashTags<R> {
 
     /// What the replica's shard must do to follow `state`, which may be arbitrarily old. Nothing unless the replica
     /// leads.
-    fn switch_work(&self, replica: &Replica<R>, state: &MetaState) -> Option<Work> {
+    fn switch_work(&self, replica: &Replica, state: &MetaState) -> Option<Work> {
         let (machine, phase, current) = (replica.led_machine()?, state.tag_phase(), state.tag_switch.attempt);
         if machine.has_hash_tags() {
             return None;
@@ -131,7 +131,7 @@ impl<R: Runtime> HashTags<R> {
         }
     }
 
-    fn census_work(&self, replica: &Replica<R>, state: &MetaState) -> Option<Work> {
+    fn census_work(&self, replica: &Replica, state: &MetaState) -> Option<Work> {
         let ownership = replica.led_machine().filter(|machine| machine.has_hash_tags())?.ownership();
         if replica.state().stored_bytes() <= state.settings().get(Setting::ShardBytesMax) {
             return replica.tag_findings()?.census.as_ref().map(|_| Work::DropCensus);
@@ -143,7 +143,7 @@ impl<R: Runtime> HashTags<R> {
         (is_due && !is_in_transfer).then_some(Work::Census)
     }
 
-    async fn run(self: Rc<Self>, term: LeaderTerm<R>, work: Work) {
+    async fn run(self: Rc<Self>, term: LeaderTerm, work: Work) {
         let scanner =
             Scanner { runtime: &self.runtime, lifecycle: &self.lifecycle, meta: &self.meta, term: &term };
         let result = match work {
@@ -160,7 +160,7 @@ impl<R: Runtime> HashTags<R> {
         self.tasks.finish(term.shard());
     }
 
-    async fn commit(&self, term: &LeaderTerm<R>, step: TagStep) -> Result<(), Failure> {
+    async fn commit(&self, term: &LeaderTerm, step: TagStep) -> Result<(), Failure> {
         let deadline = self.runtime.now() + STEP_TIMEOUT;
         let tagged = term.inspect(|replica| replica.tag_search(step.attempt).map(|it| it.history_version))?;
         // Readers filter the history by position, and would skip the changes of a key whose position has changed.

@@ -36,14 +36,14 @@ const CENSUS_REST_FACTOR: u32 = 20;
 const CENSUS_INTERVAL_MIN: Duration = Duration::from_secs(10);
 
 /// One task's access to the replica, for one term.
-pub(super) struct Scanner<'a, R: Runtime> {
-    pub(super) runtime: &'a R,
+pub(super) struct Scanner<'a> {
+    pub(super) runtime: &'a Runtime,
     pub(super) lifecycle: &'a Lifecycle,
     pub(super) meta: &'a MetaView,
-    pub(super) term: &'a LeaderTerm<R>,
+    pub(super) term: &'a LeaderTerm,
 }
 
-impl<R: Runtime> Scanner<'_, R> {
+impl Scanner<'_> {
     /// Searches an observing shard for tagged keys. It finds every such key that has been stored since before the shard
     /// began to observe; the state machine notices all others.
     pub(super) async fn search(&self, attempt: u64) -> Result<(), Failure> {
@@ -152,15 +152,15 @@ impl<R: Runtime> Scanner<'_, R> {
         view.page(range, PAGE_KEYS_MAX).await.map_err(|error| read_failure(&error))
     }
 
-    fn pin(&self) -> Result<PinnedView<R>, Failure> {
+    fn pin(&self) -> Result<PinnedView, Failure> {
         self.inspect(|replica, _| replica.store().pinned(replica.engine_shard()))?
             .map_err(|error| read_failure(&error))
     }
 
     /// Fails once the replica cannot serve as the leader, or the core ends.
-    fn inspect<T>(&self, read: impl FnOnce(&Replica<R>, &Machine) -> T) -> Result<T, Failure> {
+    fn inspect<T>(&self, read: impl FnOnce(&Replica, &Machine) -> T) -> Result<T, Failure> {
         let is_running = !self.lifecycle.is_ending() && !self.lifecycle.is_stopping();
-        let read = |replica: &Replica<R>| Some(read(replica, replica.led_machine().filter(|_| is_running)?));
+        let read = |replica: &Replica| Some(read(replica, replica.led_machine().filter(|_| is_running)?));
         self.term.inspect(read)?.ok_or_else(deposed)
     }
 

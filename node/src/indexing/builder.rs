@@ -7,7 +7,7 @@ use krita_node_base::failure::Failure;
 use krita_node_machine::command::index::{BuildBatch, IndexStep};
 use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::indexes::{IndexId, Phase};
-use krita_runtime::{Rate, Runtime};
+use krita_runtime::Rate;
 
 use crate::indexing::cleaner;
 use crate::indexing::worker::Worker;
@@ -17,7 +17,7 @@ pub(super) const KEY_RATE: Rate = Rate::per_second(100_000);
 const BYTE_RATE: Rate = Rate::per_second(100_000_000);
 
 /// Reads and commits the next batch.
-pub(super) async fn build<R: Runtime>(worker: &Worker<R>, id: IndexId) -> Result<(), Failure> {
+pub(super) async fn build(worker: &Worker, id: IndexId) -> Result<(), Failure> {
     // First clean any window that began before the index was added. For a key written earlier in such a window, the
     // window has neither the value nor the entry that a batch inserts. If the window also recorded the next write to
     // that key, the batch's stale entry would never be removed.

@@ -16,7 +16,7 @@ use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::indexes::{IndexId, LiveIndexes};
 use krita_node_replica::replica::indexing::{Event, Window};
 use krita_proto::error::ErrorCode;
-use krita_runtime::{Rate, Runtime};
+use krita_runtime::Rate;
 
 use crate::indexing::Indexer;
 use crate::indexing::builder::KEY_RATE;
@@ -47,7 +47,7 @@ struct Removal {
 }
 
 /// Removes the entries that the writes of the current window have made stale.
-pub(super) async fn clean<R: Runtime>(worker: &Worker<R>) -> Result<(), Failure> {
+pub(super) async fn clean(worker: &Worker) -> Result<(), Failure> {
     let now = worker.indexer.runtime.now();
     let Some(window) = worker.with_cleaning(|_, cleaning| cleaning.take_window(now))? else { return Ok(()) };
     let cleaned = clean_window(worker, window).await;
@@ -58,7 +58,7 @@ pub(super) async fn clean<R: Runtime>(worker: &Worker<R>) -> Result<(), Failure>
 }
 
 /// Checks one page of entries of the live indexes, and removes the stale ones.
-pub(super) async fn sweep<R: Runtime>(worker: &Worker<R>) -> Result<(), Failure> {
+pub(super) async fn sweep(worker: &Worker) -> Result<(), Failure> {
     let Indexer { runtime, sweep_limiter, metrics, .. } = &*worker.indexer;
     let from = worker.with_cleaning(|_, cleaning| {
         cleaning.sweep_from.clone().unwrap_or_else(|| {
@@ -98,7 +98,7 @@ pub(super) async fn sweep<R: Runtime>(worker: &Worker<R>) -> Result<(), Failure>
 }
 
 /// Removes one batch of a dropped index's entries, and forgets the index after the last batch.
-pub(super) async fn purge<R: Runtime>(worker: &Worker<R>, id: IndexId) -> Result<(), Failure> {
+pub(super) async fn purge(worker: &Worker, id: IndexId) -> Result<(), Failure> {
     let (from, all) = (worker.with_cleaning(|_, cleaning| cleaning.purge_from.clone())?, id.entries());
     let range = if all.contains(&from) { KeyRange { start: from, ..all } } else { all };
     let view = worker.view()?;
@@ -114,7 +114,7 @@ pub(super) async fn purge<R: Runtime>(worker: &Worker<R>, id: IndexId) -> Result
 
 /// Removes the stale entries of a window. It checks every entry that a key had before the window or got during it,
 /// except those of the key's last write.
-async fn clean_window<R: Runtime>(worker: &Worker<R>, window: Window<R>) -> Result<(), Failure> {
+async fn clean_window(worker: &Worker, window: Window) -> Result<(), Failure> {
     let Window { before, events, .. } = window;
     let before = worker.view()?.with_keys(before);
     let indexes = before.indexes().clone();
@@ -155,10 +155,7 @@ async fn clean_window<R: Runtime>(worker: &Worker<R>, window: Window<R>) -> Resu
 }
 
 /// Removes those of the given entries that no longer match the current value of their key.
-async fn remove_if_stale<R: Runtime>(
-    worker: &Worker<R>,
-    mut suspects: Vec<Bytes>,
-) -> Result<Removal, Failure> {
+async fn remove_if_stale(worker: &Worker, mut suspects: Vec<Bytes>) -> Result<Removal, Failure> {
     let indexes = worker.view()?.indexes().clone();
     suspects.sort_by_cached_key(|entry| entry.slice_ref(key_of(&indexes, entry)));
     let (mut unchecked, mut removal) = (&suspects[..], Removal::default());
@@ -180,11 +177,7 @@ async fn remove_if_stale<R: Runtime>(
 }
 
 /// Proposes the removal of entries that are stale in the view. Returns how many were removed.
-async fn remove<R: Runtime>(
-    worker: &Worker<R>,
-    view: IndexedView<R>,
-    entries: Vec<Bytes>,
-) -> Result<usize, Failure> {
+async fn remove(worker: &Worker, view: IndexedView, entries: Vec<Bytes>) -> Result<usize, Failure> {
     if entries.is_empty() {
         return Ok(0);
     }

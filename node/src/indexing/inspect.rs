@@ -17,7 +17,7 @@ use krita_node_replica::replica::Replica;
 use krita_proto::feature::Feature;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
-use krita_runtime::{Instant, Runtime};
+use krita_runtime::Instant;
 
 use crate::indexing::Indexer;
 use crate::indexing::view::IndexedView;
@@ -29,7 +29,7 @@ const VERIFY_TIME_MAX: Duration = Duration::from_millis(500);
 const MISSING_KEYS_MAX: usize = 10;
 const LOOKUPS_AT_ONCE: usize = 16;
 
-impl<R: Runtime> Indexer<R> {
+impl Indexer {
     /// Responds to a request for a shard that this core leads.
     pub(crate) async fn serve(
         self: Rc<Self>,
@@ -98,19 +98,19 @@ impl<R: Runtime> Indexer<R> {
         &self,
         shard: ShardNumber,
         deadline: Instant,
-        read: impl FnOnce(&Replica<R>) -> T,
+        read: impl FnOnce(&Replica) -> T,
     ) -> Result<T, Failure> {
         let (now, closed) = (self.runtime.now(), || Failure::unavailable("the shard was closed"));
         let confirmed =
             self.replicas.with_replica(shard, |replica| replica.confirm_leadership(now, deadline));
         let as_of = confirmed.ok_or_else(closed)?.await.map_err(|_| closed())??;
-        let read = |replica: &Replica<R>| as_of.check(replica.source()).map(|()| read(replica));
+        let read = |replica: &Replica| as_of.check(replica.source()).map(|()| read(replica));
         self.replicas.inspect(shard, read).ok_or_else(closed)?
     }
 }
 
-async fn verify_page<R: Runtime>(
-    view: &IndexedView<R>,
+async fn verify_page(
+    view: &IndexedView,
     range: &KeyRange,
     reply: &mut v1::VerifyIndexReply,
 ) -> Result<(), Failure> {
@@ -138,7 +138,7 @@ async fn verify_page<R: Runtime>(
 
 /// Estimates a build's progress by comparing the indexed keys with the remaining ones. The estimate thus ends at 100 %
 /// whatever the size of the prefix and the distribution of its keys.
-fn progress_of<R: Runtime>(replica: &Replica<R>, index: &ShardIndex) -> v1::ShardIndex {
+fn progress_of(replica: &Replica, index: &ShardIndex) -> v1::ShardIndex {
     let ShardIndex { definition, keys_built, phase, .. } = index;
     let (ready, per_mille) = match phase {
         Phase::Ready { .. } => (true, 1_000),

@@ -41,14 +41,14 @@ mod worker;
 const READING_BYTES_MAX: u64 = 16 << 20;
 
 /// Starts the tasks that maintain indexes, and holds their shared state.
-pub(crate) struct Indexer<R: Runtime> {
-    runtime: R,
+pub(crate) struct Indexer {
+    runtime: Runtime,
     lifecycle: Rc<Lifecycle>,
-    replicas: Rc<ReplicaSet<R>>,
-    leader: LeaderHandle<R>,
+    replicas: Rc<ReplicaSet>,
+    leader: LeaderHandle,
     meta: Rc<MetaView>,
     metrics: Rc<CoreMetrics>,
-    disk_space: Rc<DiskSpaceMonitor<R>>,
+    disk_space: Rc<DiskSpaceMonitor>,
     reading: Rc<Budget>,
     tasks: ShardTasks,
     /// Limits the rate of builds and of the removal of dropped indexes. Sweeps have their own limiter.
@@ -56,8 +56,8 @@ pub(crate) struct Indexer<R: Runtime> {
     sweep_limiter: RateLimiter,
 }
 
-impl<R: Runtime> Indexer<R> {
-    pub(crate) fn new(handles: &Handles<'_, R>, disk_space: Rc<DiskSpaceMonitor<R>>) -> Self {
+impl Indexer {
+    pub(crate) fn new(handles: &Handles<'_>, disk_space: Rc<DiskSpaceMonitor>) -> Self {
         Self {
             runtime: handles.runtime.clone(),
             lifecycle: handles.lifecycle.clone(),
@@ -84,7 +84,7 @@ impl<R: Runtime> Indexer<R> {
     }
 
     /// What the replica's shard needs now; nothing if the replica does not lead it.
-    fn jobs(&self, replica: &Replica<R>) -> Vec<Job> {
+    fn jobs(&self, replica: &Replica) -> Vec<Job> {
         let state = self.meta.state();
         let Some(catalog) = state.as_ref().map(|state| state.indexes()) else { return Vec::new() };
         let has_indexes =

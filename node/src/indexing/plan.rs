@@ -6,7 +6,7 @@ use krita_node_machine::command::index::{CLEANED_BY_CHECKPOINTS, CLEANING_ENDS, 
 use krita_node_machine::indexes::{IndexId, Indexes};
 use krita_node_meta::IndexCatalog;
 use krita_node_replica::replica::indexing::Cleaning;
-use krita_runtime::{Instant, Runtime};
+use krita_runtime::Instant;
 
 /// After this long without a write, the leader records that the shard is clean, so that its successor need not sweep.
 const IDLE: Duration = Duration::from_secs(10);
@@ -40,10 +40,10 @@ pub(super) struct Conditions {
 }
 
 /// The jobs of one round, at most one of each kind, so that none starves another.
-pub(super) fn jobs<R: Runtime>(
+pub(super) fn jobs(
     catalog: &IndexCatalog,
     indexes: &Indexes,
-    cleaning: &Cleaning<R>,
+    cleaning: &Cleaning,
     Conditions { now, is_disk_full, may_sweep, may_hand_over, tracks_spelling }: Conditions,
 ) -> Vec<Job> {
     // A checkpoint finds only the stale entries of its own writes, so the leader must finish its window and its sweep.

@@ -20,7 +20,6 @@ use krita_node_replica::replica::reads::read_failure;
 use krita_node_replica::replica::source::ReadSource;
 use krita_proto::keys::successor;
 use krita_proto::placement::KeyPlacement;
-use krita_runtime::Runtime;
 use smallvec::SmallVec;
 
 /// The limits of one page: the number of keys or entries, and the approximate bytes of keys and values.
@@ -51,9 +50,9 @@ pub(super) struct Page<T> {
 }
 
 /// A shard at one log index, with the indexes that it had then.
-pub(super) struct IndexedView<R: Runtime> {
-    source: Rc<ReadSource<R>>,
-    keys: PinnedView<R>,
+pub(super) struct IndexedView {
+    source: Rc<ReadSource>,
+    keys: PinnedView,
     indexes: Arc<LiveIndexes>,
     placement: KeyPlacement,
     reading: Rc<Budget>,
@@ -61,9 +60,9 @@ pub(super) struct IndexedView<R: Runtime> {
     has_other_spelling: Cell<bool>,
 }
 
-impl<R: Runtime> IndexedView<R> {
+impl IndexedView {
     /// Pins a view of the shard's current state. Fails unless the replica is the leader.
-    pub(super) fn pin(replica: &Replica<R>, reading: &Rc<Budget>) -> Result<Self, Failure> {
+    pub(super) fn pin(replica: &Replica, reading: &Rc<Budget>) -> Result<Self, Failure> {
         let not_ready =
             || Failure::unavailable(format!("the leader of shard {} is not ready yet", replica.shard()));
         let (indexes, _) = replica.led_indexes().ok_or_else(not_ready)?;
@@ -83,7 +82,7 @@ impl<R: Runtime> IndexedView<R> {
     }
 
     /// Combines the indexes of this view with the keys of an earlier view.
-    pub(super) fn with_keys(self, keys: PinnedView<R>) -> Self {
+    pub(super) fn with_keys(self, keys: PinnedView) -> Self {
         Self { keys, ..self }
     }
 
@@ -94,12 +93,12 @@ impl<R: Runtime> IndexedView<R> {
         Some((self, index))
     }
 
-    pub(super) fn source(&self) -> &ReadSource<R> {
+    pub(super) fn source(&self) -> &ReadSource {
         &self.source
     }
 
     /// Releases the view.
-    pub(super) fn into_source(self) -> Rc<ReadSource<R>> {
+    pub(super) fn into_source(self) -> Rc<ReadSource> {
         self.source
     }
 

@@ -14,7 +14,6 @@ use krita_node_machine::indexes::Indexes;
 use krita_node_replica::context::leader_handle::{LeaderTerm, deposed};
 use krita_node_replica::replica::Replica;
 use krita_node_replica::replica::indexing::Cleaning;
-use krita_runtime::Runtime;
 
 use crate::indexing::plan::Job;
 use crate::indexing::view::IndexedView;
@@ -26,13 +25,13 @@ const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 const REST_AFTER_FAILURE: Duration = Duration::from_secs(1);
 
 /// The indexing task of one shard. Every method fails once the term has ended.
-pub(super) struct Worker<R: Runtime> {
-    pub(super) indexer: Rc<Indexer<R>>,
-    pub(super) leader: LeaderTerm<R>,
+pub(super) struct Worker {
+    pub(super) indexer: Rc<Indexer>,
+    pub(super) leader: LeaderTerm,
 }
 
-impl<R: Runtime> Worker<R> {
-    pub(super) fn new(indexer: Rc<Indexer<R>>, replica: &Replica<R>) -> Self {
+impl Worker {
+    pub(super) fn new(indexer: Rc<Indexer>, replica: &Replica) -> Self {
         Self { leader: indexer.leader.term_of(replica), indexer }
     }
 
@@ -65,14 +64,14 @@ impl<R: Runtime> Worker<R> {
     }
 
     /// Pins a view of the shard's current state.
-    pub(super) fn view(&self) -> Result<IndexedView<R>, Failure> {
+    pub(super) fn view(&self) -> Result<IndexedView, Failure> {
         self.leader.inspect(|replica| IndexedView::pin(replica, &self.indexer.reading))?
     }
 
     /// Reads or changes what the leader knows about stale entries.
     pub(super) fn with_cleaning<T>(
         &self,
-        change: impl FnOnce(&Indexes, &mut Cleaning<R>) -> T,
+        change: impl FnOnce(&Indexes, &mut Cleaning) -> T,
     ) -> Result<T, Failure> {
         self.leader
             .change(|replica| replica.led_indexes_mut().map(|(indexes, cleaning)| change(indexes, cleaning)))?

@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use krita_node_api::context::messages::CoreMessage;
 use krita_node_base::failure::NodeFailure;
-use krita_runtime::{Runtime, TaskClass};
+use krita_runtime::TaskClass;
 
 use crate::core::Core;
 use crate::node::front_ends::{self, FrontEnds};
@@ -23,7 +23,7 @@ fn advice(kind: ErrorKind) -> &'static str {
     }
 }
 
-impl<R: Runtime> Core<R> {
+impl Core {
     /// Starts the tasks that run until the core ends.
     pub(super) async fn start(self: &Rc<Self>) -> Result<(), NodeFailure> {
         self.router.connect(self);
@@ -57,14 +57,14 @@ impl<R: Runtime> Core<R> {
         Ok(())
     }
 
-    async fn receive_from_cores(self: Rc<Self>, front_ends: FrontEnds<R>) {
+    async fn receive_from_cores(self: Rc<Self>, front_ends: FrontEnds) {
         while !self.lifecycle.is_ending() {
             let message = self.mesh.receive().await;
             self.on_core_message(&front_ends, message);
         }
     }
 
-    fn on_core_message(self: &Rc<Self>, front_ends: &FrontEnds<R>, message: CoreMessage<R::Handoff>) {
+    fn on_core_message(self: &Rc<Self>, front_ends: &FrontEnds, message: CoreMessage) {
         match message {
             CoreMessage::Identity(_) => {}
             CoreMessage::Connection { handoff, prefix } => match self.runtime.attach(handoff) {

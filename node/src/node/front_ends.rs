@@ -14,7 +14,7 @@ use krita_node_frontend::backend::{Management, MemberReply};
 use krita_node_frontend::listener::Listener;
 use krita_node_frontend::long_polls::LongPolls;
 use krita_proto::v1;
-use krita_runtime::{Runtime, TaskClass};
+use krita_runtime::TaskClass;
 
 use crate::core::Core;
 use crate::requests::backend::CoreBackend;
@@ -24,10 +24,10 @@ use crate::requests::backend::CoreBackend;
 const DESCRIPTORS_PER_CORE: u64 = 16;
 
 /// The front ends with a core as their backend.
-pub(super) type FrontEnds<R> = Rc<Listener<R, CoreBackend<R>>>;
+pub(super) type FrontEnds = Rc<Listener<CoreBackend>>;
 
 /// Builds the front ends, and starts the task that reserves file descriptors so that clients cannot use them up.
-pub(super) fn start<R: Runtime>(core: &Rc<Core<R>>) -> FrontEnds<R> {
+pub(super) fn start(core: &Rc<Core>) -> FrontEnds {
     let long_polls = LongPolls::new(
         core.runtime.clone(),
         core.lifecycle.clone(),
@@ -60,7 +60,7 @@ pub(super) fn start<R: Runtime>(core: &Rc<Core<R>>) -> FrontEnds<R> {
 }
 
 /// How many file descriptors the core's storage and peer connections need.
-fn descriptors_needed<R: Runtime>(core: &Core<R>) -> u64 {
+fn descriptors_needed(core: &Core) -> u64 {
     let guard = core.replicas.serving();
     let Some(serving) = guard.as_ref() else { return DESCRIPTORS_PER_CORE };
     let statistics = serving.logs.iter().map(|log| log.store.statistics());
@@ -68,7 +68,7 @@ fn descriptors_needed<R: Runtime>(core: &Core<R>) -> u64 {
     DESCRIPTORS_PER_CORE + files + core.peers.descriptors_needed()
 }
 
-impl<R: Runtime> Management for CoreBackend<R> {
+impl Management for CoreBackend {
     fn cluster(&self) -> Option<Arc<Cluster>> {
         self.replicas.serving().as_ref().map(|serving| serving.cluster.clone())
     }

@@ -7,13 +7,13 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::stream::{self, Stream};
+use futures_util::stream::{self, LocalBoxStream};
 use krita_node_api::context::messages::CoreMessage;
 use krita_node_base::failure::NodeFailure;
 use krita_node_config::input::{NodeInput, Reload};
 use krita_node_meta::identity;
 use krita_node_meta::identity::Identity;
-use krita_runtime::{CoreId, Mesh, Runtime, TaskClass, is_flush_unsupported};
+use krita_runtime::{CoreId, Mesh, OwnedFuture, Runtime, TaskClass, is_flush_unsupported};
 
 use crate::cluster::rejoin::Rejoiner;
 use crate::cluster::status_log::StatusLogger;
@@ -37,17 +37,29 @@ pub struct Claimed(Identity);
 /// Runs one core of a node until it is stopped or fails. Every core of the node calls this with the same
 /// input.
 ///
+/// The future is boxed here, and the function is never inlined: the compiler would generate an `async fn`, and with it
+/// most of the node, again in each crate that awaits it.
+///
 /// # Errors
 /// The node cannot start or cannot continue safely; the process must exit with a failure, whatever the other cores do.
-pub async fn run_core<R: Runtime>(
-    runtime: R,
-    mesh: R::Mesh<CoreMessage<R::Handoff>>,
+#[inline(never)]
+pub fn run_core(
+    runtime: Runtime,
+    mesh: Mesh<CoreMessage>,
+    input: Arc<NodeInput>,
+) -> OwnedFuture<Result<(), NodeFailure>> {
+    Box::pin(run_any_core(runtime, mesh, input))
+}
+
+async fn run_any_core(
+    runtime: Runtime,
+    mesh: Mesh<CoreMessage>,
     input: Arc<NodeInput>,
 ) -> Result<(), NodeFailure> {
     match runtime.core() {
         CoreId(0) => {
             let claimed = claim_directory(&runtime, &input).await?;
-            run_first_core(runtime, mesh, input, claimed, stream::pending(), || ()).await
+            run_first_core(runtime, mesh, input, claimed, Box::pin(stream::pending()), || ()).await
         }
         CoreId(_) => loop {
             if let CoreMessage::Identity(identity) = mesh.receive().await {
@@ -62,13 +74,25 @@ pub async fn run_core<R: Runtime>(
 ///
 /// # Errors
 /// As [`run_core`].
-pub async fn run_first_core<R: Runtime>(
-    runtime: R,
-    mesh: R::Mesh<CoreMessage<R::Handoff>>,
+#[inline(never)]
+pub fn run_first_core(
+    runtime: Runtime,
+    mesh: Mesh<CoreMessage>,
+    input: Arc<NodeInput>,
+    claimed: Claimed,
+    reloads: LocalBoxStream<'static, Reload>,
+    on_started: fn(),
+) -> OwnedFuture<Result<(), NodeFailure>> {
+    Box::pin(start_and_run_first_core(runtime, mesh, input, claimed, reloads, on_started))
+}
+
+async fn start_and_run_first_core(
+    runtime: Runtime,
+    mesh: Mesh<CoreMessage>,
     input: Arc<NodeInput>,
     Claimed(identity): Claimed,
-    reloads: impl Stream<Item = Reload> + 'static,
-    on_started: impl FnOnce(),
+    reloads: LocalBoxStream<'static, Reload>,
+    on_started: fn(),
 ) -> Result<(), NodeFailure> {
     for core in (1..mesh.cores()).map(CoreId) {
         if mesh.send(core, CoreMessage::Identity(identity.clone())).is_err() {
@@ -94,9 +118,9 @@ pub async fn run_first_core<R: Runtime>(
 }
 
 /// Runs a core that is not the first.
-async fn run_other_core<R: Runtime>(
-    runtime: R,
-    mesh: R::Mesh<CoreMessage<R::Handoff>>,
+async fn run_other_core(
+    runtime: Runtime,
+    mesh: Mesh<CoreMessage>,
     input: Arc<NodeInput>,
     identity: Identity,
 ) -> Result<(), NodeFailure> {
@@ -110,7 +134,7 @@ async fn run_other_core<R: Runtime>(
 ///
 /// # Errors
 /// The directory belongs to another node or program, or cannot be used.
-pub async fn claim_directory<R: Runtime>(runtime: &R, input: &NodeInput) -> Result<Claimed, NodeFailure> {
+pub async fn claim_directory(runtime: &Runtime, input: &NodeInput) -> Result<Claimed, NodeFailure> {
     let directory = &input.config.data_directory;
     let bad = |what: String| NodeFailure(format!("data directory {}: {what}", directory.display()));
     runtime.create_directory(directory).await.map_err(|error| {
@@ -145,7 +169,7 @@ pub async fn claim_directory<R: Runtime>(runtime: &R, input: &NodeInput) -> Resu
 
 /// Locks the data directory. A killed process holds its lock until its pending disk I/O completes, so this waits for
 /// a bounded time.
-async fn lock_directory<R: Runtime>(runtime: &R, directory: &Path) -> std::io::Result<()> {
+async fn lock_directory(runtime: &Runtime, directory: &Path) -> std::io::Result<()> {
     let until = runtime.now() + LOCK_WAIT_MAX;
     let mut has_warned = false;
     loop {

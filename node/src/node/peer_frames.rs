@@ -14,14 +14,14 @@ use krita_proto::error::ErrorCode;
 use krita_proto::frame::{BODY_BYTES_MAX, Frame, FrameKind, FrameMessage, PROTOCOL_VERSION};
 use krita_proto::v1;
 use krita_proto::v1::node_order::Order;
-use krita_runtime::{CoreId, Runtime};
+use krita_runtime::CoreId;
 
 use crate::core::Core;
 use crate::requests::backend::CoreBackend;
 use crate::requests::queries;
 use crate::requests::router::MeshSink;
 
-impl<R: Runtime> PeerHandler for CoreBackend<R> {
+impl PeerHandler for CoreBackend {
     fn on_peer_hello(&self, peer: &v1::NodeIdentity) {
         if self.node.is_first_core() {
             self.cluster.duplicates.check_peer(peer);
@@ -209,15 +209,15 @@ impl<R: Runtime> PeerHandler for CoreBackend<R> {
 }
 
 /// Serves another node's request that has entered this node at another core.
-pub(super) fn serve_relayed<R: Runtime>(core: &Rc<Core<R>>, request: RequestFromPeer) {
+pub(super) fn serve_relayed(core: &Rc<Core>, request: RequestFromPeer) {
     let RequestFromPeer { from, ticket, peer, node_number, frame } = request;
     let responder = Responder::new(Rc::new(MeshSink { core: core.clone(), to: from }), ticket, false);
     CoreBackend(core.clone()).on_peer_request(&peer, Some(node_number), frame, responder);
 }
 
 /// Passes a member's request to the core that it names.
-fn relay_to_core<R: Runtime>(
-    core: &Core<R>,
+fn relay_to_core(
+    core: &Core,
     to: CoreId,
     peer: &v1::NodeIdentity,
     node_number: u32,

@@ -9,11 +9,10 @@ use krita_net::TlsConfig;
 use krita_node_api::context::messages::CoreMessage;
 use krita_node_config::input::{Certificates, Reload};
 use krita_node_replica::storage::open::{log_budgets, share};
-use krita_runtime::Runtime;
 
 use crate::core::Core;
 
-impl<R: Runtime> Core<R> {
+impl Core {
     /// Applies each reload on all cores. Runs on core 0.
     pub(super) async fn follow_reloads(self: Rc<Self>, reloads: impl Stream<Item = Reload>) {
         let mut reloads = pin!(reloads);

@@ -9,7 +9,7 @@ use krita_node_base::failure::NodeFailure;
 use krita_node_replica::replication::health_monitor::HealthMonitor;
 use krita_node_replica::storage::size_sampler::sample_sizes;
 use krita_proto::condition;
-use krita_runtime::{Runtime, TaskClass};
+use krita_runtime::TaskClass;
 
 use crate::cluster::groups::ShardGroups;
 use crate::cluster::host::Startup;
@@ -21,7 +21,7 @@ use crate::core::Core;
 use crate::expiry::return_postponed_reads;
 use crate::quotas::{Meter, collect_usage};
 
-impl<R: Runtime> Startup for Rc<Core<R>> {
+impl Startup for Rc<Core> {
     fn start_serving(&self, serve: Arc<Serve>) {
         self.begin_serving(serve);
         let refresher = MembershipRefresher::new(&self.handles(), self.clone());
@@ -29,7 +29,7 @@ impl<R: Runtime> Startup for Rc<Core<R>> {
     }
 }
 
-impl<R: Runtime> Core<R> {
+impl Core {
     /// Spawns a task that opens this core's logs and starts serving.
     pub(super) fn begin_serving(self: &Rc<Self>, serve: Arc<Serve>) {
         self.running.promise(serve.promised);

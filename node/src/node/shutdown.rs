@@ -10,7 +10,7 @@ use krita_node_meta::node_of;
 use krita_node_replica::replica::raft_time;
 use krita_proto::sharding::ShardNumber;
 use krita_raft::{ReplicationMode, Term};
-use krita_runtime::{Instant, Runtime};
+use krita_runtime::Instant;
 
 use crate::core::Core;
 
@@ -28,7 +28,7 @@ const TRANSFER_MAX: Duration = Duration::from_secs(3);
 /// leaders anyway.
 const TRANSFER_AFTER_FAILURE_MAX: Duration = Duration::from_millis(500);
 
-impl<R: Runtime> Core<R> {
+impl Core {
     /// Transfers every leadership, within a time limit, and ends the core.
     pub(super) async fn shut_down(self: &Rc<Self>) {
         if self.node.input().stop.is_clean() {

@@ -45,10 +45,10 @@ use crate::query::rounds::{Host, Reads, ShardPart, failure_of_request, timeout_m
 const PAGE_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// The queries of one core's clients.
-pub(crate) struct Coordinator<R: Runtime, H> {
-    runtime: R,
+pub(crate) struct Coordinator<H> {
+    runtime: Runtime,
     host: H,
-    replicas: Rc<ReplicaSet<R>>,
+    replicas: Rc<ReplicaSet>,
     meta: Rc<MetaView>,
     metrics: Rc<CoreMetrics>,
     memory: MemoryBudget,
@@ -58,8 +58,8 @@ pub(crate) struct Coordinator<R: Runtime, H> {
 }
 
 /// One page in progress.
-struct Page<'a, R: Runtime, H> {
-    coordinator: &'a Coordinator<R, H>,
+struct Page<'a, H> {
+    coordinator: &'a Coordinator<H>,
     request: &'a ClientQuery,
     stages: &'a StageRecorder,
     node_number: u32,
@@ -122,12 +122,9 @@ struct Response {
     reports: Vec<(usize, v1::ShardReport)>,
 }
 
-impl<R: Runtime, H: Host> Coordinator<R, H> {
+impl<H: Host> Coordinator<H> {
     /// Returns a function that builds the coordinator once its host exists.
-    pub(crate) fn prepare(
-        handles: &Handles<'_, R>,
-        memory: MemoryBudget,
-    ) -> impl FnOnce(H) -> Self + use<R, H> {
+    pub(crate) fn prepare(handles: &Handles<'_>, memory: MemoryBudget) -> impl FnOnce(H) -> Self + use<H> {
         let (runtime, replicas) = (handles.runtime.clone(), handles.replicas.clone());
         let (meta, metrics) = (handles.meta.clone(), handles.metrics.clone());
         let (leaders, shares) = Default::default();
@@ -222,7 +219,7 @@ impl<R: Runtime, H: Host> Coordinator<R, H> {
     }
 }
 
-impl<R: Runtime, H: Host> Page<'_, R, H> {
+impl<H: Host> Page<'_, H> {
     /// Reads the page, and adds its cursor and its explanation.
     async fn read(mut self, plan: &Plan<'_>) -> Result<v1::QueryReply, Failure> {
         let (mut reply, position) = self.run().await?;

@@ -30,8 +30,8 @@ pub(super) const PARTS_MAX: usize = 1_024;
 /// Once a page has made progress, it starts no further round after this time or after a quarter of its timeout.
 const READ_TIME_MAX: Duration = Duration::from_millis(250);
 
-pub(crate) struct NodeReader<R: Runtime, H> {
-    runtime: R,
+pub(crate) struct NodeReader<H> {
+    runtime: Runtime,
     host: H,
     memory: MemoryBudget,
     in_progress: Cell<usize>,
@@ -61,8 +61,8 @@ enum Stopped {
     Request(Failure),
 }
 
-impl<R: Runtime, H: Host> NodeReader<R, H> {
-    pub(crate) fn new(runtime: R, host: H, memory: MemoryBudget) -> Self {
+impl<H: Host> NodeReader<H> {
+    pub(crate) fn new(runtime: Runtime, host: H, memory: MemoryBudget) -> Self {
         Self { runtime, host, memory, in_progress: Cell::new(0) }
     }
 

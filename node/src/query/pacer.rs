@@ -48,8 +48,8 @@ impl Drop for InProgress<'_> {
 }
 
 /// Lets the queries of one core take turns.
-pub(super) struct Pacer<R: Runtime> {
-    runtime: R,
+pub(super) struct Pacer {
+    runtime: Runtime,
     metrics: Rc<CoreMetrics>,
     turn: Rc<Budget>,
     /// The last value of [`CoreMetrics::activity_besides_queries`], and the time until which the core counts as busy.
@@ -57,25 +57,25 @@ pub(super) struct Pacer<R: Runtime> {
 }
 
 /// The current slice of one request, which all its shards share.
-pub(super) struct Slice<'a, R: Runtime> {
-    pacer: &'a Pacer<R>,
+pub(super) struct Slice<'a> {
+    pacer: &'a Pacer,
     units: Cell<usize>,
     holds_locks: bool,
 }
 
-impl<R: Runtime> Pacer<R> {
-    pub(super) fn new(runtime: R, metrics: Rc<CoreMetrics>) -> Self {
+impl Pacer {
+    pub(super) fn new(runtime: Runtime, metrics: Rc<CoreMetrics>) -> Self {
         Self { runtime, metrics, turn: Budget::new(1), activity: Cell::default() }
     }
 
     /// The first slice of a request.
-    pub(super) fn slice(&self) -> Slice<'_, R> {
+    pub(super) fn slice(&self) -> Slice<'_> {
         Slice { pacer: self, units: Cell::new(0), holds_locks: false }
     }
 
     /// The first slice of a query that a transaction checks. Writers wait for its locks, so it yields between slices,
     /// but never sleeps.
-    pub(super) fn slice_under_locks(&self) -> Slice<'_, R> {
+    pub(super) fn slice_under_locks(&self) -> Slice<'_> {
         Slice { holds_locks: true, ..self.slice() }
     }
 
@@ -91,7 +91,7 @@ impl<R: Runtime> Pacer<R> {
     }
 }
 
-impl<R: Runtime> Slice<'_, R> {
+impl Slice<'_> {
     /// Called before each piece of work. Waits for the next slice if this one is used up.
     pub(super) async fn proceed(&self) {
         if self.units.get() < SLICE_UNITS {
@@ -130,7 +130,6 @@ mod tests {
     use krita_node_api::metrics::FrontEnd;
     use krita_node_replica::context::testing::run;
     use krita_proto::frame::FrameKind;
-    use krita_runtime::Clock as _;
 
     use super::*;
 

@@ -18,7 +18,6 @@ use krita_node_api::range::planning::{IndexRead, MERGED_RANGES_MAX};
 use krita_node_api::range::query::Query;
 use krita_node_machine::command::step::KeyRange;
 use krita_proto::v1;
-use krita_runtime::Runtime;
 
 use crate::query::progress::Progress;
 use crate::query::sort::{Sortable, Sorted};
@@ -192,9 +191,9 @@ impl<'a> Race<'a> {
 
     /// Returns the ranges to sort now, if the credit may cover one. `wanted` is the number of matches that the part
     /// needs. The caller reports the result to [`Self::record_sort`].
-    pub(super) fn sort_attempt<R: Runtime>(
+    pub(super) fn sort_attempt(
         &self,
-        reader: &ViewReader<'_, R>,
+        reader: &ViewReader<'_>,
         progress: &Progress,
         wanted: usize,
     ) -> Option<SortAttempt<'_, 'a>> {

@@ -45,11 +45,11 @@ const SHARD_SORT_BYTES_MAX: usize = 8 << 20;
 /// A shard stops reading after this time, or after a quarter of the request's timeout.
 const READ_TIME_MAX: Duration = Duration::from_millis(250);
 
-pub(crate) struct QueryService<R: Runtime> {
-    runtime: R,
-    replicas: Rc<ReplicaSet<R>>,
+pub(crate) struct QueryService {
+    runtime: Runtime,
+    replicas: Rc<ReplicaSet>,
     metrics: Rc<CoreMetrics>,
-    pacer: Pacer<R>,
+    pacer: Pacer,
     in_progress: Cell<usize>,
 }
 
@@ -70,13 +70,13 @@ struct Request {
 }
 
 /// A shard's view, or the wait for it.
-enum Pinned<R: Runtime> {
-    Now(Rc<ShardView<R>>),
-    Later(PendingView<R>),
+enum Pinned {
+    Now(Rc<ShardView>),
+    Later(PendingView),
 }
 
-impl<R: Runtime> QueryService<R> {
-    pub(crate) fn new(handles: &Handles<'_, R>) -> Self {
+impl QueryService {
+    pub(crate) fn new(handles: &Handles<'_>) -> Self {
         Self {
             runtime: handles.runtime.clone(),
             replicas: handles.replicas.clone(),
@@ -151,7 +151,7 @@ impl<R: Runtime> QueryService<R> {
         &self,
         request: &Request,
         position: &v1::QueryPosition,
-        slice: &Slice<'_, R>,
+        slice: &Slice<'_>,
     ) -> v1::ShardPage {
         let shard = position.shard;
         match self.read(request, position, slice).await {
@@ -173,7 +173,7 @@ impl<R: Runtime> QueryService<R> {
         &self,
         request: &Request,
         position: &v1::QueryPosition,
-        slice: &Slice<'_, R>,
+        slice: &Slice<'_>,
     ) -> Result<v1::ShardPage, Failure> {
         let Request { query, limits, deadline, .. } = request;
         let after = Position::from_wire(query.direction, position.after.clone()).unwrap_or(Position::Start);
@@ -233,7 +233,7 @@ impl<R: Runtime> QueryService<R> {
         position: &v1::QueryPosition,
         part: HashRange,
         keys: &KeyRange,
-    ) -> Result<(Rc<ReadSource<R>>, Pinned<R>), Failure> {
+    ) -> Result<(Rc<ReadSource>, Pinned), Failure> {
         let (now, mut guard) = (self.runtime.now(), self.replicas.serving_mut());
         let serving = guard.as_mut().expect("a core that serves continues to");
         if let Some((id, replica)) = request.snapshot_id.zip(serving.stored(ShardNumber(position.shard))) {
@@ -276,9 +276,9 @@ impl<R: Runtime> QueryService<R> {
     async fn await_view(
         &self,
         shard: ShardNumber,
-        view: PendingView<R>,
+        view: PendingView,
         deadline: Instant,
-    ) -> Result<Rc<ShardView<R>>, Failure> {
+    ) -> Result<Rc<ShardView>, Failure> {
         match timeout(&self.runtime, deadline.since(self.runtime.now()), view).await {
             Ok(Ok(view)) => view.map(Rc::new),
             Ok(Err(_)) => Err(Failure::unavailable(format!("the replica of shard {shard} was removed"))),
@@ -299,7 +299,7 @@ impl<R: Runtime> QueryService<R> {
         &self,
         request: &'a Request,
         shard: ShardNumber,
-        view: &ShardView<R>,
+        view: &ShardView,
     ) -> Result<Vec<ReadyIndex<'a>>, Failure> {
         let Request { query, rules, .. } = request;
         let ready_at = |log_index| {

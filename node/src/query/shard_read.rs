@@ -17,7 +17,7 @@ use krita_node_machine::command::step::KeyRange;
 use krita_node_replica::replica::reads::Stopped;
 use krita_proto::queue_keys::QueueKey;
 use krita_proto::v1;
-use krita_runtime::{Instant, Runtime};
+use krita_runtime::Instant;
 
 use crate::query::matches::{Matches, TYPE_CHECKS_MAX};
 use crate::query::merge::Limits;
@@ -45,10 +45,10 @@ pub(super) struct Bounds {
 }
 
 /// One attempt to read a part.
-pub(super) struct ShardRead<'a, R: Runtime> {
+pub(super) struct ShardRead<'a> {
     query: &'a Query,
     rules: Rules,
-    reader: &'a ViewReader<'a, R>,
+    reader: &'a ViewReader<'a>,
     keys: &'a KeyRange,
     bounds: Bounds,
     progress: Progress,
@@ -65,12 +65,12 @@ pub(super) struct ShardRead<'a, R: Runtime> {
 /// Whether to continue reading. `Break` means that the part ends at [`ShardRead::end`].
 type Flow = Result<ControlFlow<()>, Stopped>;
 
-impl<'a, R: Runtime> ShardRead<'a, R> {
+impl<'a> ShardRead<'a> {
     /// Prepares to read the matches among `keys` whose sort keys are ahead of `progress`.
     pub(super) fn new(
         query: &'a Query,
         rules: Rules,
-        reader: &'a ViewReader<'a, R>,
+        reader: &'a ViewReader<'a>,
         keys: &'a KeyRange,
         progress: Progress,
         bounds: Bounds,

@@ -11,7 +11,7 @@ use krita_node_api::range::query::Query;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::spaces::INDEXES;
 use krita_node_replica::replica::reads::Stopped;
-use krita_runtime::{Instant, Runtime};
+use krita_runtime::Instant;
 
 use crate::query::progress::{NOMINEE_BYTES, Nominee, Progress, continue_after};
 use crate::query::stream::{FREE_SEEKS_MAX, with_prefix};
@@ -28,8 +28,8 @@ pub(super) struct Sortable<'a> {
 }
 
 /// One attempt to sort.
-pub(super) struct Sorter<'a, R: Runtime> {
-    pub(super) reader: &'a ViewReader<'a, R>,
+pub(super) struct Sorter<'a> {
+    pub(super) reader: &'a ViewReader<'a>,
     pub(super) query: &'a Query,
     pub(super) terms: TermKind,
     pub(super) keys: &'a KeyRange,
@@ -80,7 +80,7 @@ impl<'a> Sortable<'a> {
     }
 
     /// A low estimate of the work to collect the keys, up to `items_max`.
-    pub(super) fn estimate<R: Runtime>(&self, reader: &ViewReader<'_, R>, items_max: usize) -> usize {
+    pub(super) fn estimate(&self, reader: &ViewReader<'_>, items_max: usize) -> usize {
         let seeks = (self.ranges.len() * self.seek_cost()).min(items_max);
         seeks + reader.estimate(self.space(), &self.ranges, items_max - seeks)
     }
@@ -108,7 +108,7 @@ impl Collection<'_, '_> {
     }
 }
 
-impl<R: Runtime> Sorter<'_, R> {
+impl Sorter<'_> {
     /// Sorts the smallest of the candidates, each of which comes with its estimate. It always continues with the one
     /// that seems cheapest, so exact estimates waste nothing, and useless ones lead to an even race.
     pub(super) async fn run<'a>(

@@ -16,7 +16,6 @@ use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::spaces::INDEXES;
 use krita_node_replica::replica::reads::Stopped;
 use krita_proto::keys::prefix_end;
-use krita_runtime::Runtime;
 
 use crate::query::progress::{NOMINEE_BYTES, Nominee, Progress, continue_after};
 use crate::query::view_reader::ViewReader;
@@ -124,12 +123,7 @@ impl<'a> Stream<'a> {
     }
 
     /// A low estimate of the items that are left, up to `items_max`.
-    pub(super) fn estimate<R: Runtime>(
-        &self,
-        reader: &ViewReader<'_, R>,
-        progress: &Progress,
-        items_max: usize,
-    ) -> usize {
+    pub(super) fn estimate(&self, reader: &ViewReader<'_>, progress: &Progress, items_max: usize) -> usize {
         let rest = progress.rest();
         let segments = self.lanes.iter().flat_map(|lane| &lane.segments);
         segments.fold(0, |items, segment| {
@@ -140,9 +134,9 @@ impl<'a> Stream<'a> {
 
     /// Returns up to `count` nominees, after at most one read of the view. `expected` is the number that the caller
     /// expects to need in all.
-    pub(super) async fn next<R: Runtime>(
+    pub(super) async fn next(
         &mut self,
-        reader: &ViewReader<'_, R>,
+        reader: &ViewReader<'_>,
         progress: &Progress,
         keys: &KeyRange,
         count: usize,
@@ -185,9 +179,9 @@ impl<'a> Stream<'a> {
 
 impl Lane<'_> {
     /// Reads the next chunk. Returns its overhead, or `None` if there was nothing to read.
-    async fn fill<R: Runtime>(
+    async fn fill(
         &mut self,
-        reader: &ViewReader<'_, R>,
+        reader: &ViewReader<'_>,
         progress: &Progress,
         keys: &KeyRange,
         count: usize,

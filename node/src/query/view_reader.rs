@@ -8,7 +8,7 @@ use krita_node_machine::command::step::KeyRange;
 use krita_node_replica::replica::reads::{Stopped, index_failure};
 use krita_node_replica::replica::source::{ReadSource, ShardView};
 use krita_proto::placement::PlacedRange;
-use krita_runtime::{Instant, Runtime};
+use krita_runtime::Instant;
 
 use crate::query::pacer::Slice;
 
@@ -21,12 +21,12 @@ pub(super) const LOOKUPS_MAX: usize = 32;
 /// The work, counted in keys, that is charged when a run of a few thousand tombstones ends a read of the view early.
 const TOMBSTONE_RUN_KEYS: usize = 1_024;
 
-pub(super) struct ViewReader<'a, R: Runtime> {
-    pub(super) source: &'a Rc<ReadSource<R>>,
-    pub(super) view: &'a ShardView<R>,
+pub(super) struct ViewReader<'a> {
+    pub(super) source: &'a Rc<ReadSource>,
+    pub(super) view: &'a ShardView,
     /// The hash range to read; `None` if the view has no keys outside it.
     pub(super) part: Option<PlacedRange>,
-    pub(super) slice: &'a Slice<'a, R>,
+    pub(super) slice: &'a Slice<'a>,
 }
 
 /// The result of one read.
@@ -39,7 +39,7 @@ pub(super) struct Chunk {
     pub(super) skipped: usize,
 }
 
-impl<R: Runtime> ViewReader<'_, R> {
+impl ViewReader<'_> {
     pub(super) fn now(&self) -> Instant {
         self.source.runtime.now()
     }

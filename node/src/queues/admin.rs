@@ -48,15 +48,15 @@ const QUEUES_AT_ONCE: usize = 16;
 
 pub(super) type PartitionResult = Result<v1::QueuePartitionReply, Failure>;
 
-pub(crate) struct Administrator<R: Runtime, Q> {
-    runtime: R,
-    clock: Rc<LogClock<R>>,
+pub(crate) struct Administrator<Q> {
+    runtime: Runtime,
+    clock: Rc<LogClock>,
     meta: Rc<MetaView>,
     requests: Q,
 }
 
-impl<R: Runtime, Q: Requests> Administrator<R, Q> {
-    pub(super) fn new(handles: &Handles<'_, R>, requests: Q) -> Self {
+impl<Q: Requests> Administrator<Q> {
+    pub(super) fn new(handles: &Handles<'_>, requests: Q) -> Self {
         Self {
             runtime: handles.runtime.clone(),
             clock: handles.clock.clone(),

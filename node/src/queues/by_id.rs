@@ -18,7 +18,6 @@ use krita_proto::keys::successor;
 use krita_proto::queue::{JobHandle, check_id};
 use krita_proto::routing::KEY_BYTES_MAX;
 use krita_proto::v1;
-use krita_runtime::Runtime;
 use prost::Message as _;
 
 use crate::queues::mailbox::Mailbox;
@@ -44,8 +43,8 @@ pub(super) enum Index {
 }
 
 impl Index {
-    pub(super) async fn load<R: Runtime>(
-        store: &Store<R>,
+    pub(super) async fn load(
+        store: &Store,
         mailbox: &Mailbox,
         stored: StoredCounts,
     ) -> Result<Self, Failure> {
@@ -78,7 +77,7 @@ struct Located {
     index_version: u64,
 }
 
-impl<R: Runtime> Partition<'_, R> {
+impl Partition<'_> {
     /// Looks up a job for a request that arrived at `version`.
     pub(super) async fn find(&mut self, id: &str, version: u64) -> Result<Lookup, Failure> {
         let store = self.store;
@@ -158,7 +157,7 @@ impl<R: Runtime> Partition<'_, R> {
     /// Whether a job has a cancellation that is not applied yet, and has committed by `version`.
     pub(super) async fn is_being_canceled(
         &self,
-        plan: &mut Plan<'_, R>,
+        plan: &mut Plan<'_>,
         id: &[u8],
         version: u64,
     ) -> Result<bool, Failure> {
@@ -177,11 +176,7 @@ impl<R: Runtime> Partition<'_, R> {
     }
 
     /// Forgets a canceled job's deduplication id, unless a later job holds it by now.
-    async fn free_deduplication_id(
-        &self,
-        plan: &mut Plan<'_, R>,
-        job: &v1::StoredJob,
-    ) -> Result<(), Failure> {
+    async fn free_deduplication_id(&self, plan: &mut Plan<'_>, job: &v1::StoredJob) -> Result<(), Failure> {
         if job.deduplication_id.is_empty() {
             return Ok(());
         }

@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use krita_node_api::queue::layout::Area;
 use krita_node_base::failure::Failure;
 use krita_proto::v1;
-use krita_runtime::Runtime;
 
 use crate::queues::store::Store;
 
@@ -61,9 +60,9 @@ impl Claims {
     }
 
     /// Returns the names of the claims that `is_wanted` selects.
-    pub(super) async fn select<R: Runtime>(
+    pub(super) async fn select(
         &mut self,
-        store: &Store<R>,
+        store: &Store,
         is_wanted: impl Fn(&ClaimIds) -> bool,
     ) -> Result<Vec<String>, Failure> {
         let mut names = Vec::new();

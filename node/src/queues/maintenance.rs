@@ -9,7 +9,7 @@ use krita_node_api::queue::layout::{Area, PLACE_DIGITS, label};
 use krita_node_api::request::Action;
 use krita_node_base::failure::Failure;
 use krita_proto::v1;
-use krita_runtime::{Instant, Runtime};
+use krita_runtime::Instant;
 
 use crate::queues::by_id::Index;
 use crate::queues::partition::{MOVES_MAX, PAGE_ITEMS, Partition};
@@ -44,8 +44,8 @@ pub(super) struct Progress {
 
 /// Admits dead letters again, until the time `until`. They are stored in the order in which they have failed, which
 /// within a group is the order of that group. A request with ids therefore reads the keys of all dead letters.
-pub(super) async fn redrive<R: Runtime>(
-    partition: &mut Partition<'_, R>,
+pub(super) async fn redrive(
+    partition: &mut Partition<'_>,
     request: &v1::QueueRedrive,
     Limits { before_version, until }: Limits,
 ) -> Result<Progress, Failure> {
@@ -83,8 +83,8 @@ pub(super) async fn redrive<R: Runtime>(
 }
 
 /// Deletes keys until the time `until`. The partition must be loaded again afterwards.
-pub(super) async fn purge<R: Runtime>(
-    partition: &mut Partition<'_, R>,
+pub(super) async fn purge(
+    partition: &mut Partition<'_>,
     scope: v1::PurgeScope,
     Limits { before_version, until }: Limits,
 ) -> Result<Progress, Failure> {
@@ -157,7 +157,7 @@ pub(super) async fn purge<R: Runtime>(
 }
 
 /// Deletes a key, and the other keys of its claim.
-fn delete<R: Runtime>(plan: &mut Plan<'_, R>, store: &Store<R>, area: Area, item: Item) {
+fn delete(plan: &mut Plan<'_>, store: &Store, area: Area, item: Item) {
     if let (Area::Claimed, Some(claim)) = (area, store.layout.item(&item.key)) {
         plan.write(store.layout.key(Area::Timer, claim), Action::Delete, None);
         plan.write(store.layout.key(Area::Result, claim), Action::Delete, None);
@@ -167,7 +167,7 @@ fn delete<R: Runtime>(plan: &mut Plan<'_, R>, store: &Store<R>, area: Area, item
 }
 
 /// Releases the next job of each group that has no first job.
-pub(super) async fn repair_groups<R: Runtime>(partition: &mut Partition<'_, R>) -> Result<(), Failure> {
+pub(super) async fn repair_groups(partition: &mut Partition<'_>) -> Result<(), Failure> {
     let store = partition.store;
     let all_groups = || Cursor::new(store.layout.range(Area::Group, ""), PAGE_ITEMS);
     let (mut groups, mut missing) = (all_groups(), 0_usize);
@@ -208,7 +208,7 @@ pub(super) async fn repair_groups<R: Runtime>(partition: &mut Partition<'_, R>) 
 }
 
 /// Calls `visit` with the group of each job that is the first of one.
-async fn visit_first_jobs<R: Runtime>(store: &Store<R>, mut visit: impl FnMut(&str)) -> Result<(), Failure> {
+async fn visit_first_jobs(store: &Store, mut visit: impl FnMut(&str)) -> Result<(), Failure> {
     for area in [Area::Ready, Area::Delayed, Area::Claimed] {
         let mut cursor = Cursor::new(store.layout.range(area, ""), PAGE_ITEMS);
         while let Some(item) = cursor.take(store).await? {

@@ -47,7 +47,6 @@ use krita_node_replica::admission::Admission;
 use krita_node_replica::context::Handles;
 use krita_proto::frame::RequestMessage;
 use krita_proto::sharding::ShardRing;
-use krita_runtime::Runtime;
 
 mod admin;
 mod by_id;
@@ -77,14 +76,14 @@ pub(crate) trait Requests: 'static {
 }
 
 /// The queue components of one core.
-pub(crate) struct Queues<R: Runtime, Q> {
-    pub(crate) receivers: Rc<Receivers<R, Q>>,
-    pub(crate) admin: Rc<Administrator<R, Q>>,
-    pub(crate) service: Rc<QueueService<R, Q>>,
+pub(crate) struct Queues<Q> {
+    pub(crate) receivers: Rc<Receivers<Q>>,
+    pub(crate) admin: Rc<Administrator<Q>>,
+    pub(crate) service: Rc<QueueService<Q>>,
 }
 
-impl<R: Runtime, Q: Requests> Queues<R, Q> {
-    pub(crate) fn new(handles: &Handles<'_, R>, admission: Rc<Admission<R>>, requests: Q) -> Self {
+impl<Q: Requests> Queues<Q> {
+    pub(crate) fn new(handles: &Handles<'_>, admission: Rc<Admission>, requests: Q) -> Self {
         let admin = Rc::new(Administrator::new(handles, requests));
         let receivers = Rc::new(Receivers::new(handles.runtime.clone(), admin.clone()));
         Self { receivers, service: Rc::new(QueueService::new(handles, admission, admin.clone())), admin }

@@ -13,7 +13,6 @@ use krita_node_machine::versions::VERSIONS_PER_MS;
 use krita_proto::queue::{ERROR_BYTES_MAX, JOBS_MAX, Receipt, TIMED_OUT, scheduled_time_ms};
 use krita_proto::queue_restore::commit_version;
 use krita_proto::v1;
-use krita_runtime::Runtime;
 use prost::Message as _;
 
 use crate::queues::by_id::Index;
@@ -46,8 +45,8 @@ pub(super) enum StoredCounts {
     Suspect,
 }
 
-pub(super) struct Partition<'a, R: Runtime> {
-    pub(super) store: &'a Store<R>,
+pub(super) struct Partition<'a> {
+    pub(super) store: &'a Store,
     pub(super) mailbox: &'a Mailbox,
     metrics: &'a QueueMetrics,
     /// The settings that differ from the defaults; `None` if the queue was never configured.
@@ -72,10 +71,10 @@ pub(super) struct Partition<'a, R: Runtime> {
     new_since_ms: Option<u64>,
 }
 
-impl<'a, R: Runtime> Partition<'a, R> {
+impl<'a> Partition<'a> {
     /// Reads the new jobs, the claims, and the fronts of the ready and the delayed jobs.
     pub(super) async fn load(
-        store: &'a Store<R>,
+        store: &'a Store,
         mailbox: &'a Mailbox,
         metrics: &'a QueueMetrics,
         stored: StoredCounts,
@@ -181,7 +180,7 @@ impl<'a, R: Runtime> Partition<'a, R> {
         self.settings.unwrap_or_default().or(v1::QueueSettings::DEFAULTS)
     }
 
-    pub(super) fn plan(&self) -> Result<Plan<'a, R>, Failure> {
+    pub(super) fn plan(&self) -> Result<Plan<'a>, Failure> {
         Plan::new(self.store, self.counts, &self.index)
     }
 
@@ -220,7 +219,7 @@ impl<'a, R: Runtime> Partition<'a, R> {
         let mut assign = |job: &mut v1::StoredJob| {
             if edits.borrow().contains(&job.id) { None } else { grants.assign(job) }
         };
-        let mut claim = |plan: &mut Plan<'_, R>, position: usize, mut job| {
+        let mut claim = |plan: &mut Plan<'_>, position: usize, mut job| {
             granted[position].push((plan.claim(&mut job, requests[position].visibility_ms), job));
         };
         if self.needs_registration() {
@@ -273,7 +272,7 @@ impl<'a, R: Runtime> Partition<'a, R> {
     }
 
     /// Commits a plan, and returns its version; 0 if it was empty.
-    pub(super) async fn commit(&mut self, plan: Plan<'_, R>) -> Result<u64, Failure> {
+    pub(super) async fn commit(&mut self, plan: Plan<'_>) -> Result<u64, Failure> {
         if self.mailbox.is_disturbed.get() {
             return Err(Failure::unavailable("a client has changed the keys of the queue; retry"));
         }
@@ -304,7 +303,7 @@ impl<'a, R: Runtime> Partition<'a, R> {
     /// delayed jobs that are due go between them, by time.
     async fn admit_new_jobs(
         &mut self,
-        plan: &mut Plan<'_, R>,
+        plan: &mut Plan<'_>,
         demand: usize,
         flush_through: u64,
     ) -> Result<(), Failure> {
@@ -352,7 +351,7 @@ impl<'a, R: Runtime> Partition<'a, R> {
     /// Checks the deduplication id of a job that was sent at `version`, and records it if it is new.
     async fn is_duplicate(
         &self,
-        plan: &mut Plan<'_, R>,
+        plan: &mut Plan<'_>,
         job: &v1::StoredJob,
         version: u64,
     ) -> Result<bool, Failure> {
@@ -382,7 +381,7 @@ impl<'a, R: Runtime> Partition<'a, R> {
     /// moved, so that the new job overtakes none.
     async fn promote_delayed(
         &mut self,
-        plan: &mut Plan<'_, R>,
+        plan: &mut Plan<'_>,
         overdue: &mut VecDeque<v1::StoredJob>,
         allowance: &mut Allowance,
     ) -> Result<bool, Failure> {
@@ -413,7 +412,7 @@ impl<'a, R: Runtime> Partition<'a, R> {
     }
 
     /// Ends the claims that have a result or have timed out.
-    async fn end_claims(&mut self, plan: &mut Plan<'_, R>) -> Result<(), Failure> {
+    async fn end_claims(&mut self, plan: &mut Plan<'_>) -> Result<(), Failure> {
         let mut allowance = Allowance::new(MOVES_MAX);
         while allowance.is_left()
             && let Some((_, claim)) =
@@ -428,7 +427,7 @@ impl<'a, R: Runtime> Partition<'a, R> {
     /// Ends one claim. If it turns out to be alive, returns when to check it again.
     async fn end_claim(
         &self,
-        plan: &mut Plan<'_, R>,
+        plan: &mut Plan<'_>,
         claim: &str,
         allowance: &mut Allowance,
     ) -> Result<Option<u64>, Failure> {
@@ -464,7 +463,7 @@ impl<'a, R: Runtime> Partition<'a, R> {
     /// Decides what becomes of a job whose claim has ended. Without a result, it has timed out.
     fn apply_result(
         &self,
-        plan: &mut Plan<'_, R>,
+        plan: &mut Plan<'_>,
         mut job: v1::StoredJob,
         result: Option<v1::QueueResult>,
     ) -> Fate {

@@ -15,7 +15,6 @@ use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::versions::version_at;
 use krita_proto::queue::is_hex;
 use krita_proto::v1;
-use krita_runtime::Runtime;
 use prost::Message as _;
 
 use crate::queues::by_id::Index;
@@ -53,8 +52,8 @@ struct Group {
     is_changed: bool,
 }
 
-pub(super) struct Plan<'a, R: Runtime> {
-    store: &'a Store<R>,
+pub(super) struct Plan<'a> {
+    store: &'a Store,
     pub(super) now_ms: u64,
     /// The first part of this step's places. It is above those of earlier steps, and at most the version of this one.
     pub(super) stamp: u64,
@@ -78,8 +77,8 @@ pub(super) struct Committed {
     pub(super) inserted: Vec<(Area, Item)>,
 }
 
-impl<'a, R: Runtime> Plan<'a, R> {
-    pub(super) fn new(store: &'a Store<R>, counts: v1::QueueCounts, index: &Index) -> Result<Self, Failure> {
+impl<'a> Plan<'a> {
+    pub(super) fn new(store: &'a Store, counts: v1::QueueCounts, index: &Index) -> Result<Self, Failure> {
         let (now_ms, version) = store.clocks()?;
         Ok(Self {
             store,

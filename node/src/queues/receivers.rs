@@ -51,9 +51,9 @@ const RESERVED_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 const BUSY: &str = "cannot tell in time whether a job is ready: the queue is busy; retry";
 
-pub(crate) struct Receivers<R: Runtime, Q> {
-    runtime: R,
-    admin: Rc<Administrator<R, Q>>,
+pub(crate) struct Receivers<Q> {
+    runtime: Runtime,
+    admin: Rc<Administrator<Q>>,
     quota: Quota,
     queues: RefCell<BTreeMap<String, Rc<Queue>>>,
 }
@@ -176,8 +176,8 @@ impl Queue {
     }
 }
 
-impl<R: Runtime, Q: Requests> Receivers<R, Q> {
-    pub(super) fn new(runtime: R, admin: Rc<Administrator<R, Q>>) -> Self {
+impl<Q: Requests> Receivers<Q> {
+    pub(super) fn new(runtime: Runtime, admin: Rc<Administrator<Q>>) -> Self {
         Self { runtime, admin, quota: Quota::new(QUEUE_LIMITS), queues: RefCell::default() }
     }
 

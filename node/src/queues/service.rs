@@ -44,38 +44,38 @@ const TICK_INTERVAL: Duration = Duration::from_millis(500);
 /// The pause before the registry is read again after an error.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-pub(crate) struct QueueService<R: Runtime, Q> {
-    runtime: R,
-    replicas: Rc<ReplicaSet<R>>,
-    leader: LeaderHandle<R>,
-    clock: Rc<LogClock<R>>,
+pub(crate) struct QueueService<Q> {
+    runtime: Runtime,
+    replicas: Rc<ReplicaSet>,
+    leader: LeaderHandle,
+    clock: Rc<LogClock>,
     meta: Rc<MetaView>,
     metrics: Rc<CoreMetrics>,
-    admission: Rc<Admission<R>>,
-    admin: Rc<Administrator<R, Q>>,
-    shards: RefCell<BTreeMap<ShardNumber, Rc<LedShard<R>>>>,
+    admission: Rc<Admission>,
+    admin: Rc<Administrator<Q>>,
+    shards: RefCell<BTreeMap<ShardNumber, Rc<LedShard>>>,
     workers: Rc<Cell<usize>>,
     next_tick: Cell<Instant>,
 }
 
 /// A shard that this core leads, with the partitions that have a worker.
-struct LedShard<R: Runtime> {
-    leadership: Rc<Leadership<R>>,
+struct LedShard {
+    leadership: Rc<Leadership>,
     range: Option<HashRange>,
     /// By prefix. A worker removes its own entry when it ends.
     mailboxes: RefCell<BTreeMap<Bytes, Rc<Mailbox>>>,
 }
 
 /// A replica's reference to its [`LedShard`]. Dropping it ends the shard's workers.
-struct Subscriber<R: Runtime>(Weak<LedShard<R>>);
+struct Subscriber(Weak<LedShard>);
 
-impl<R: Runtime> Subscriber<R> {
-    fn shard(&self) -> Option<Rc<LedShard<R>>> {
+impl Subscriber {
+    fn shard(&self) -> Option<Rc<LedShard>> {
         self.0.upgrade()
     }
 }
 
-impl<R: Runtime> Drop for Subscriber<R> {
+impl Drop for Subscriber {
     fn drop(&mut self) {
         if let Some(shard) = self.shard() {
             shard.leadership.has_ended.set(true);
@@ -84,12 +84,8 @@ impl<R: Runtime> Drop for Subscriber<R> {
     }
 }
 
-impl<R: Runtime, Q: Requests> QueueService<R, Q> {
-    pub(super) fn new(
-        handles: &Handles<'_, R>,
-        admission: Rc<Admission<R>>,
-        admin: Rc<Administrator<R, Q>>,
-    ) -> Self {
+impl<Q: Requests> QueueService<Q> {
+    pub(super) fn new(handles: &Handles<'_>, admission: Rc<Admission>, admin: Rc<Administrator<Q>>) -> Self {
         Self {
             next_tick: Cell::new(handles.runtime.now()),
             runtime: handles.runtime.clone(),
@@ -216,7 +212,7 @@ impl<R: Runtime, Q: Requests> QueueService<R, Q> {
     }
 
     /// Returns the shard if this core leads it and is current. Starts again if its term or its hash range has changed.
-    fn led_shard(self: &Rc<Self>, number: ShardNumber) -> Option<Rc<LedShard<R>>> {
+    fn led_shard(self: &Rc<Self>, number: ShardNumber) -> Option<Rc<LedShard>> {
         let range =
             self.replicas.inspect(number, |replica| Some(replica.led_machine()?.ownership().range()))??;
         let previous = self.shards.borrow().get(&number).cloned();
@@ -253,7 +249,7 @@ impl<R: Runtime, Q: Requests> QueueService<R, Q> {
         Some(shard)
     }
 
-    async fn open_registered(self: Rc<Self>, shard: Rc<LedShard<R>>) {
+    async fn open_registered(self: Rc<Self>, shard: Rc<LedShard>) {
         let mut range = with_prefix(Bytes::from_static(REGISTRY));
         while !shard.leadership.has_ended.get() {
             let Ok((items, next)) = shard.leadership.scan(&range, PAGE_ITEMS).await else {
@@ -269,7 +265,7 @@ impl<R: Runtime, Q: Requests> QueueService<R, Q> {
         }
     }
 
-    fn on_change(&self, shard: &Rc<LedShard<R>>, change: &KeyChange<'_>) {
+    fn on_change(&self, shard: &Rc<LedShard>, change: &KeyChange<'_>) {
         let Some(key) = layout::parse(change.key) else {
             // A client that deletes all keys also deletes the registry.
             if let Some(layout) = Layout::of_registration(change.key)
@@ -291,7 +287,7 @@ impl<R: Runtime, Q: Requests> QueueService<R, Q> {
 
     /// Returns the partition's mailbox, and starts its worker if it has none. Returns `None` at the core's limit. A
     /// worker whose shard does not own the partition ends at once.
-    fn open(&self, shard: &Rc<LedShard<R>>, layout: Layout) -> Option<Rc<Mailbox>> {
+    fn open(&self, shard: &Rc<LedShard>, layout: Layout) -> Option<Rc<Mailbox>> {
         if let Some(mailbox) = shard.mailboxes.borrow().get(layout.prefix()) {
             return Some(mailbox.clone());
         }

@@ -33,10 +33,10 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) const CACHED_BYTES_MAX: usize = 1024;
 
 /// One term of leadership of a shard, during which its hash range stays the same.
-pub(super) struct Leadership<R: Runtime> {
-    pub(super) term: LeaderTerm<R>,
-    pub(super) source: Rc<ReadSource<R>>,
-    pub(super) admission: Rc<Admission<R>>,
+pub(super) struct Leadership {
+    pub(super) term: LeaderTerm,
+    pub(super) source: Rc<ReadSource>,
+    pub(super) admission: Rc<Admission>,
     pub(super) has_ended: Cell<bool>,
 }
 
@@ -52,13 +52,13 @@ pub(super) struct Item {
 }
 
 /// The keys of one partition.
-pub(super) struct Store<R: Runtime> {
-    leadership: Rc<Leadership<R>>,
+pub(super) struct Store {
+    leadership: Rc<Leadership>,
     pub(super) layout: Layout,
 }
 
-impl<R: Runtime> Store<R> {
-    pub(super) fn new(leadership: Rc<Leadership<R>>, layout: Layout) -> Self {
+impl Store {
+    pub(super) fn new(leadership: Rc<Leadership>, layout: Layout) -> Self {
         Self { leadership, layout }
     }
 
@@ -68,7 +68,7 @@ impl<R: Runtime> Store<R> {
         self.leadership.term.record_attempt("serve a queue", failure.as_ref());
     }
 
-    pub(super) fn runtime(&self) -> &R {
+    pub(super) fn runtime(&self) -> &Runtime {
         &self.leadership.source.runtime
     }
 
@@ -167,7 +167,7 @@ impl<R: Runtime> Store<R> {
     }
 }
 
-impl<R: Runtime> Leadership<R> {
+impl Leadership {
     /// Reads up to `items_max` keys. Also returns where to continue, unless the range is finished.
     pub(super) async fn scan(
         &self,
@@ -210,7 +210,7 @@ impl Cursor {
     }
 
     /// The first key that has the form of the partition's keys.
-    pub(super) async fn peek<R: Runtime>(&mut self, store: &Store<R>) -> Result<Option<&Item>, Failure> {
+    pub(super) async fn peek(&mut self, store: &Store) -> Result<Option<&Item>, Failure> {
         while self.front.is_empty()
             && let Some(start) = self.unread.clone()
         {
@@ -226,7 +226,7 @@ impl Cursor {
     }
 
     /// Returns the first key, and passes it.
-    pub(super) async fn take<R: Runtime>(&mut self, store: &Store<R>) -> Result<Option<Item>, Failure> {
+    pub(super) async fn take(&mut self, store: &Store) -> Result<Option<Item>, Failure> {
         self.peek(store).await?;
         Ok(self.front.pop_front())
     }

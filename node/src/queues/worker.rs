@@ -10,7 +10,7 @@ use krita_node_base::failure::Failure;
 use krita_proto::queue::PARTITIONS;
 use krita_proto::v1;
 use krita_proto::v1::queue_partition::Action;
-use krita_runtime::{Backoff, Instant, Runtime, TaskClass, timeout};
+use krita_runtime::{Backoff, Instant, TaskClass, timeout};
 
 use crate::queues::Requests;
 use crate::queues::admin::Administrator;
@@ -51,11 +51,11 @@ enum Exit {
     Outdated,
 }
 
-pub(super) struct Worker<R: Runtime, Q> {
-    store: Store<R>,
+pub(super) struct Worker<Q> {
+    store: Store,
     mailbox: Rc<Mailbox>,
     metrics: Rc<CoreMetrics>,
-    admin: Rc<Administrator<R, Q>>,
+    admin: Rc<Administrator<Q>>,
     stored_counts: Cell<StoredCounts>,
     /// The number of failures since the last step that succeeded.
     failures: Cell<u32>,
@@ -66,12 +66,12 @@ pub(super) struct Worker<R: Runtime, Q> {
     is_checking_depth: Rc<Cell<bool>>,
 }
 
-impl<R: Runtime, Q: Requests> Worker<R, Q> {
+impl<Q: Requests> Worker<Q> {
     pub(super) fn new(
-        store: Store<R>,
+        store: Store,
         mailbox: Rc<Mailbox>,
         metrics: Rc<CoreMetrics>,
-        admin: Rc<Administrator<R, Q>>,
+        admin: Rc<Administrator<Q>>,
     ) -> Self {
         Self {
             store,
@@ -214,7 +214,7 @@ impl<R: Runtime, Q: Requests> Worker<R, Q> {
 
     /// Rejects the requests that need a step. Receivers learn of a pause from a report, because they treat it unlike
     /// other failures.
-    fn reject_steps(&self, partition: &Partition<'_, R>, obstacle: &Failure) {
+    fn reject_steps(&self, partition: &Partition<'_>, obstacle: &Failure) {
         if partition.is_paused {
             let is_receiver =
                 |request: &Request| matches!(request.action, Action::Claim(_) | Action::WatchMs(_));
@@ -226,7 +226,7 @@ impl<R: Runtime, Q: Requests> Worker<R, Q> {
     }
 
     /// Takes a step if anything needs one, and answers the claims.
-    async fn step(&self, partition: &mut Partition<'_, R>, now_ms: u64) -> Result<(), Failure> {
+    async fn step(&self, partition: &mut Partition<'_>, now_ms: u64) -> Result<(), Failure> {
         let is_withdrawn =
             |it: &Request| claim_of(it).is_some_and(|claim| self.mailbox.is_withdrawn(claim.receive_id));
         for request in self.mailbox.take_requests(is_withdrawn) {
@@ -261,7 +261,7 @@ impl<R: Runtime, Q: Requests> Worker<R, Q> {
     }
 
     /// Serves a request for a job or for the claims of a receive, or leaves it for the next round.
-    async fn look_up(&self, partition: &mut Partition<'_, R>, request: Request) -> Result<(), Failure> {
+    async fn look_up(&self, partition: &mut Partition<'_>, request: Request) -> Result<(), Failure> {
         let mut reply = v1::QueuePartitionReply::default();
         if let Action::Withdraw(receive_id) = request.action {
             self.mailbox.withdraw(receive_id);
@@ -281,7 +281,7 @@ impl<R: Runtime, Q: Requests> Worker<R, Q> {
     }
 
     /// Serves one redrive or purge. Returns whether the partition must be loaded again.
-    async fn maintain(&self, partition: &mut Partition<'_, R>, load_time: Duration) -> Result<bool, Failure> {
+    async fn maintain(&self, partition: &mut Partition<'_>, load_time: Duration) -> Result<bool, Failure> {
         let mut is_first = true;
         let requests = self.mailbox.take_requests(|request| {
             matches!(request.action, Action::Redrive(_) | Action::Purge(_)) && std::mem::take(&mut is_first)

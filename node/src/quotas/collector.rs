@@ -28,7 +28,7 @@ type Report = (HashRange, Option<v1::QuotaUsageReply>);
 
 /// Runs until the node stops.
 pub(crate) async fn collect_usage(
-    runtime: impl Runtime,
+    runtime: Runtime,
     lifecycle: Rc<Lifecycle>,
     host: impl MetaGroup + ShardRequests,
 ) {

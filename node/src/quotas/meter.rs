@@ -30,16 +30,16 @@ const PAGE_KEYS_MAX: usize = 256;
 #[cfg(test)]
 pub(super) const KEYS_PER_PASS: usize = PAGES_PER_PASS * PAGE_KEYS_MAX;
 
-pub(crate) struct Meter<R: Runtime> {
-    runtime: R,
+pub(crate) struct Meter {
+    runtime: Runtime,
     lifecycle: Rc<Lifecycle>,
-    replicas: Rc<ReplicaSet<R>>,
-    leader: LeaderHandle<R>,
+    replicas: Rc<ReplicaSet>,
+    leader: LeaderHandle,
     meta: Rc<MetaView>,
 }
 
-impl<R: Runtime> Meter<R> {
-    pub(crate) fn new(handles: &Handles<'_, R>) -> Self {
+impl Meter {
+    pub(crate) fn new(handles: &Handles<'_>) -> Self {
         Self {
             runtime: handles.runtime.clone(),
             lifecycle: handles.lifecycle.clone(),
@@ -60,7 +60,7 @@ impl<R: Runtime> Meter<R> {
 
     /// Visits each shard that has work. Returns how many pages it has scanned.
     pub(super) async fn pass(&self, quotas: &Quotas) -> usize {
-        let terms: Vec<LeaderTerm<R>> = {
+        let terms: Vec<LeaderTerm> = {
             let serving = self.replicas.serving();
             let replicas = serving.iter().flat_map(|serving| serving.replicas.values());
             replicas.filter(|it| it.needs_metering(quotas)).map(|it| self.leader.term_of(it)).collect()
@@ -79,7 +79,7 @@ impl<R: Runtime> Meter<R> {
 
     async fn measure(
         &self,
-        term: &LeaderTerm<R>,
+        term: &LeaderTerm,
         quotas: &Quotas,
         pages_left: &mut usize,
     ) -> Result<(), Failure> {
@@ -105,7 +105,7 @@ impl<R: Runtime> Meter<R> {
     }
 
     /// Counts the difference between the new and the earlier size of each written key.
-    async fn resolve(&self, term: &LeaderTerm<R>, window: Window<R>) -> Result<(), Failure> {
+    async fn resolve(&self, term: &LeaderTerm, window: Window) -> Result<(), Failure> {
         let (keys, sizes): (Vec<Bytes>, Vec<u64>) = window.sizes.into_iter().unzip();
         for (keys, sizes) in keys.chunks(PAGE_KEYS_MAX).zip(sizes.chunks(PAGE_KEYS_MAX)) {
             let slots = window.before.get_many(keys).await.map_err(|error| read_failure(&error))?;
@@ -121,16 +121,13 @@ impl<R: Runtime> Meter<R> {
     }
 }
 
-fn with_usage<R: Runtime, T>(
-    term: &LeaderTerm<R>,
-    change: impl FnOnce(&mut Usage<R>) -> T,
-) -> Result<T, Failure> {
+fn with_usage<T>(term: &LeaderTerm, change: impl FnOnce(&mut Usage) -> T) -> Result<T, Failure> {
     term.change(|replica| replica.usage_mut().map(change))?.ok_or_else(deposed)
 }
 
 /// Reads the keys of a prefix from `start` on. Also returns the start of the next page, if there is one.
-async fn page<R: Runtime>(
-    view: &PinnedView<R>,
+async fn page(
+    view: &PinnedView,
     start: &[u8],
     prefix: &[u8],
 ) -> Result<(Vec<(Bytes, Slot)>, Option<Bytes>), Failure> {

@@ -12,8 +12,6 @@ use krita_node_replica::context::testing::{self, TestContext};
 use krita_node_replica::replica::Replica;
 use krita_node_replica::replication::Replication;
 use krita_proto::sharding::ShardNumber;
-use krita_runtime::Clock as _;
-use krita_runtime::sim::SimRuntime;
 
 use crate::quotas::Meter;
 use crate::quotas::meter::KEYS_PER_PASS;
@@ -23,7 +21,7 @@ const SECOND: Duration = Duration::from_secs(1);
 
 struct Fixture {
     context: TestContext,
-    meter: Meter<SimRuntime>,
+    meter: Meter,
     /// Quotas on `a/` and `a/b/`.
     quotas: Quotas,
 }

@@ -19,17 +19,17 @@ use krita_proto::frame::FrameKind;
 use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;
 use krita_proto::v1::node_order::Order;
-use krita_runtime::{CoreId, Runtime, TaskClass};
+use krita_runtime::{CoreId, TaskClass};
 
 use crate::core::Core;
 use crate::core::router::Router;
 
 /// A core as its front ends see it. It implements the traits of [`krita_node_frontend::backend`].
 #[derive(Clone)]
-pub(crate) struct CoreBackend<R: Runtime>(pub(crate) Rc<Core<R>>);
+pub(crate) struct CoreBackend(pub(crate) Rc<Core>);
 
-impl<R: Runtime> Deref for CoreBackend<R> {
-    type Target = Rc<Core<R>>;
+impl Deref for CoreBackend {
+    type Target = Rc<Core>;
 
     #[inline]
     fn deref(&self) -> &Self::Target {
@@ -37,7 +37,7 @@ impl<R: Runtime> Deref for CoreBackend<R> {
     }
 }
 
-impl<R: Runtime> Router for Core<R> {
+impl Router for Core {
     fn send_to_shard(self: Rc<Self>, request: ShardRequest, responder: Responder) {
         self.dispatch(request, responder);
     }
@@ -51,7 +51,7 @@ impl<R: Runtime> Router for Core<R> {
     }
 }
 
-impl<R: Runtime> Backend for CoreBackend<R> {
+impl Backend for CoreBackend {
     fn is_lost(&self, shard: ShardNumber) -> bool {
         let (view, now) = (self.meta.gossip_view(), self.runtime.now());
         self.replicas.cluster().is_some_and(|cluster| super::failover::is_lost(&cluster, &view, shard, now))
@@ -135,7 +135,7 @@ impl<R: Runtime> Backend for CoreBackend<R> {
 }
 
 /// The node and core that a request's trace records. `None` if the core does not serve yet.
-pub(super) fn trace_place<R: Runtime>(core: &Core<R>) -> Option<TracedCore> {
+pub(super) fn trace_place(core: &Core) -> Option<TracedCore> {
     let node_number = core.replicas.serving().as_ref()?.cluster.node_number;
     Some(TracedCore { node_number, core: core.runtime.core().0 })
 }

@@ -10,7 +10,7 @@ use krita_node_api::topology::cluster::Cluster;
 use krita_node_api::topology::view::View;
 use krita_node_replica::replica::{Replica, raft_time};
 use krita_proto::sharding::ShardNumber;
-use krita_runtime::{Instant, Runtime, TaskClass};
+use krita_runtime::{Instant, TaskClass};
 
 use crate::core::Core;
 
@@ -37,20 +37,15 @@ pub(super) fn is_lost(cluster: &Cluster, view: &View, shard: ShardNumber, now: I
 }
 
 /// Whether a request with this deadline should wait for the next leader.
-pub(super) fn should_wait<R: Runtime>(replica: &Replica<R>, now: Instant, deadline: Instant) -> bool {
+pub(super) fn should_wait(replica: &Replica, now: Instant, deadline: Instant) -> bool {
     replica.raft().is_failing_over(raft_time(now)) && now + EXECUTION_TIME < deadline
 }
 
 /// Submits the request again once it should not wait any longer. The limits on requests in flight bound these tasks.
 #[cold]
-pub(super) fn wait<R: Runtime>(
-    core: Rc<Core<R>>,
-    request: ShardRequest,
-    deadline: Instant,
-    responder: Responder,
-) {
+pub(super) fn wait(core: Rc<Core>, request: ShardRequest, deadline: Instant, responder: Responder) {
     core.runtime.clone().spawn(TaskClass::Foreground, "await-leader", async move {
-        let waits = |replica: &Replica<R>| should_wait(replica, core.runtime.now(), deadline);
+        let waits = |replica: &Replica| should_wait(replica, core.runtime.now(), deadline);
         while core.replicas.inspect(request.shard, waits) == Some(true) {
             core.runtime.sleep(CHECK_INTERVAL).await;
         }

@@ -14,7 +14,7 @@ use krita_proto::error::ErrorCode;
 use krita_proto::frame::FrameKind;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
-use krita_runtime::{Runtime, TaskClass};
+use krita_runtime::TaskClass;
 
 use crate::core::Core;
 
@@ -28,7 +28,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(1);
 const OUTAGE_DURATION: Duration = Duration::from_secs(5);
 const OUTAGE_SEARCH_MAX: Duration = Duration::from_millis(500);
 
-impl<R: Runtime> Core<R> {
+impl Core {
     /// Whether a read of this consistency level may fall back to any replica when no leader confirms it.
     #[inline]
     pub(super) fn may_fall_back(&self, consistency: v1::Consistency) -> bool {

@@ -15,7 +15,7 @@ use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
 use krita_proto::frame::FrameKind;
 use krita_proto::v1;
-use krita_runtime::{Runtime, TaskClass};
+use krita_runtime::TaskClass;
 
 use crate::core::Core;
 use crate::core::leader_links::forward_failure;
@@ -32,7 +32,7 @@ enum Attempt {
 
 /// Handles a request that has `fans_out` set.
 #[cold]
-pub(super) fn dispatch<R: Runtime>(core: &Rc<Core<R>>, request: ShardRequest, responder: Responder) {
+pub(super) fn dispatch(core: &Rc<Core>, request: ShardRequest, responder: Responder) {
     let request = ShardRequest { fans_out: false, ..request };
     let Some(to) = destination(core, &request) else { return core.dispatch(request, responder) };
     let deadline = core.runtime.now() + request.timeout;
@@ -72,7 +72,7 @@ pub(super) fn dispatch<R: Runtime>(core: &Rc<Core<R>>, request: ShardRequest, re
 }
 
 /// The node to try first. `None` if ordinary routing is at least as good.
-fn destination<R: Runtime>(core: &Core<R>, request: &ShardRequest) -> Option<Destination> {
+fn destination(core: &Core, request: &ShardRequest) -> Option<Destination> {
     let (cores, shard) = (&core.shard_cores, request.shard);
     if core.meta.feature() < Feature::NodeFanOut.version() || !core.replicas.is_serving() {
         return None;

@@ -9,7 +9,7 @@ use krita_node_base::failure::Failure;
 use krita_proto::frame::FrameKind;
 use krita_proto::io_status::IoStatus;
 use krita_proto::v1;
-use krita_runtime::{CoreId, Runtime, TaskClass};
+use krita_runtime::{CoreId, TaskClass};
 use prost::Message;
 
 use crate::cluster::host::CoreRequests;
@@ -19,7 +19,7 @@ use crate::requests::router::MeshSink;
 /// How long a core has to respond to another core.
 const CORE_TIMEOUT: Duration = Duration::from_secs(1);
 
-impl<R: Runtime> Core<R> {
+impl Core {
     /// Sends a request to core 0, which responds to it.
     pub(crate) fn answer_node_request(self: &Rc<Self>, request: NodeRequest, responder: Responder) {
         send(self, CoreId(0), request, responder);
@@ -53,14 +53,14 @@ impl<R: Runtime> Core<R> {
     }
 }
 
-impl<R: Runtime> CoreRequests for Rc<Core<R>> {
+impl CoreRequests for Rc<Core> {
     async fn query_core<M: Message + Default>(&self, core: CoreId, request: NodeRequest) -> Option<M> {
         self.router.ask_core(core, request, CORE_TIMEOUT).await.ok()
     }
 }
 
 /// Sends a request to a core, which may be this one.
-pub(super) fn send<R: Runtime>(core: &Rc<Core<R>>, to: CoreId, request: NodeRequest, responder: Responder) {
+pub(super) fn send(core: &Rc<Core>, to: CoreId, request: NodeRequest, responder: Responder) {
     let from = core.runtime.core();
     if to == from {
         serve(core, request, responder);
@@ -69,7 +69,7 @@ pub(super) fn send<R: Runtime>(core: &Rc<Core<R>>, to: CoreId, request: NodeRequ
     }
 }
 
-fn serve<R: Runtime>(core: &Rc<Core<R>>, request: NodeRequest, responder: Responder) {
+fn serve(core: &Rc<Core>, request: NodeRequest, responder: Responder) {
     let cluster = &core.cluster;
     match request {
         NodeRequest::Identify => responder.result(cluster.bootstrap.identify()),
@@ -153,7 +153,7 @@ fn compaction_reply(status: v1::CompactionStatus) -> v1::NodeOrderReply {
 }
 
 /// Starts a scrub on every core. Fails if any core did not start one.
-async fn scrub_all_cores<R: Runtime>(core: &Rc<Core<R>>) -> Result<v1::ScrubReply, Failure> {
+async fn scrub_all_cores(core: &Rc<Core>) -> Result<v1::ScrubReply, Failure> {
     let mut result = Ok(v1::ScrubReply {});
     for id in (0..core.mesh.cores()).map(CoreId) {
         if core.query_core::<v1::ScrubReply>(id, NodeRequest::CoreScrub).await.is_none() {

@@ -12,7 +12,7 @@ use krita_node_meta::indexes::NamedIndex;
 use krita_node_replica::context::fan_out::Destination;
 use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1::{self, Consistency};
-use krita_runtime::{Runtime, TaskClass};
+use krita_runtime::TaskClass;
 use prost::Message as _;
 
 use crate::core::Core;
@@ -20,12 +20,7 @@ use crate::core::shard_cores::ShardCores;
 use crate::query::Host;
 
 /// Serves one page in a task of its own.
-pub(super) fn serve<R: Runtime>(
-    core: &Rc<Core<R>>,
-    query: Rc<ClientQuery>,
-    timeout: Duration,
-    responder: Responder,
-) {
+pub(super) fn serve(core: &Rc<Core>, query: Rc<ClientQuery>, timeout: Duration, responder: Responder) {
     if let Some(removed) = core.replication.node_removal.failure() {
         return responder.fail(&removed);
     }
@@ -44,7 +39,7 @@ pub(super) fn serve<R: Runtime>(
 }
 
 /// Serves another node's request for this node's shards, in a task of its own.
-pub(crate) fn serve_node<R: Runtime>(core: &Rc<Core<R>>, request: v1::QueryNode, responder: Responder) {
+pub(crate) fn serve_node(core: &Rc<Core>, request: v1::QueryNode, responder: Responder) {
     let Some(cluster) = core.replicas.cluster() else { return responder.fail(&core.replicas.not_serving()) };
     let owned = core.clone();
     core.runtime.spawn(TaskClass::Foreground, "query-node", async move {
@@ -52,7 +47,7 @@ pub(crate) fn serve_node<R: Runtime>(core: &Rc<Core<R>>, request: v1::QueryNode,
     });
 }
 
-impl<R: Runtime> Host for ShardCores<R> {
+impl Host for ShardCores {
     fn ring(&self) -> Arc<ShardRing> {
         self.replicas.serving_ring()
     }

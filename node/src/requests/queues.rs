@@ -10,16 +10,11 @@ use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;
 use krita_proto::feature::Feature;
 use krita_proto::v1;
-use krita_runtime::{Runtime, TaskClass};
+use krita_runtime::TaskClass;
 
 use crate::core::Core;
 
-pub(super) fn receive<R: Runtime>(
-    core: &Core<R>,
-    request: v1::ReceiveJobsExtended,
-    tenant: Tenant,
-    responder: Responder,
-) {
+pub(super) fn receive(core: &Core, request: v1::ReceiveJobsExtended, tenant: Tenant, responder: Responder) {
     let writable = core.meta.state().as_ref().map_or(Ok(()), |state| state.standby.admit(0, 0));
     if let Err(failure) = check_support(core).and(writable) {
         return responder.fail(&failure);
@@ -28,12 +23,7 @@ pub(super) fn receive<R: Runtime>(
     core.runtime.spawn(TaskClass::Foreground, "receive-jobs", receive);
 }
 
-pub(super) fn serve<R: Runtime>(
-    core: &Core<R>,
-    request: Rc<QueueRequest>,
-    timeout: Duration,
-    responder: Responder,
-) {
+pub(super) fn serve(core: &Core, request: Rc<QueueRequest>, timeout: Duration, responder: Responder) {
     if let Err(failure) = check_support(core) {
         return responder.fail(&failure);
     }
@@ -43,7 +33,7 @@ pub(super) fn serve<R: Runtime>(
     });
 }
 
-fn check_support<R: Runtime>(core: &Core<R>) -> Result<(), Failure> {
+fn check_support(core: &Core) -> Result<(), Failure> {
     let cluster = core.replicas.cluster().ok_or_else(|| core.replicas.not_serving())?;
     if core.meta.feature() < Feature::Queues.version() {
         return Err(Failure::needs_upgrade("queues"));

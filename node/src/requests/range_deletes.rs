@@ -11,18 +11,13 @@ use krita_proto::events::format_time_ms;
 use krita_proto::feature::Feature;
 use krita_proto::sharding::ShardRing;
 use krita_proto::v1;
-use krita_runtime::{Runtime, TaskClass};
+use krita_runtime::TaskClass;
 
 use crate::core::Core;
 use crate::writes::range_delete::Requests;
 
 /// Deletes one page in a task of its own, which continues if the client disconnects.
-pub(super) fn serve<R: Runtime>(
-    core: &Rc<Core<R>>,
-    request: Rc<RangeDelete>,
-    timeout: Duration,
-    responder: Responder,
-) {
+pub(super) fn serve(core: &Rc<Core>, request: Rc<RangeDelete>, timeout: Duration, responder: Responder) {
     if !core.replicas.is_serving() {
         return responder.fail(&core.replicas.not_serving());
     }
@@ -43,7 +38,7 @@ pub(super) fn serve<R: Runtime>(
 }
 
 /// Records a range delete as an event, or else in this node's log.
-async fn record<R: Runtime>(core: &Core<R>, deletion: v1::MetaRangeDeletion) {
+async fn record(core: &Core, deletion: v1::MetaRangeDeletion) {
     let change = v1::ClusterChangeExtension { range_deleted: Some(deletion.clone()) };
     if core.meta.feature() < Feature::RangeDeleteEvents.version() || core.router.ask(&change).await.is_err() {
         let v1::MetaRangeDeletion { caller, start, deleted, complete, before_ms, .. } = deletion;
@@ -52,7 +47,7 @@ async fn record<R: Runtime>(core: &Core<R>, deletion: v1::MetaRangeDeletion) {
     }
 }
 
-impl<R: Runtime> Requests for Rc<Core<R>> {
+impl Requests for Rc<Core> {
     fn ring(&self) -> Arc<ShardRing> {
         self.replicas.serving_ring()
     }

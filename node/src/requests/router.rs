@@ -28,7 +28,7 @@ use krita_proto::feature::Feature;
 use krita_proto::frame::{Frame, FrameKind};
 use krita_proto::sharding::SliceNumber;
 use krita_proto::v1;
-use krita_runtime::{CoreId, Instant, Runtime, TaskClass};
+use krita_runtime::{CoreId, Instant, TaskClass};
 use prost::Message as _;
 
 use crate::core::Core;
@@ -39,18 +39,18 @@ use crate::transaction::settle_write;
 use crate::transaction::snapshot_views::Hop;
 
 /// Returns a response through the mesh to the core that sent the request.
-pub(crate) struct MeshSink<R: Runtime> {
-    pub(crate) core: Rc<Core<R>>,
+pub(crate) struct MeshSink {
+    pub(crate) core: Rc<Core>,
     pub(crate) to: CoreId,
 }
 
-impl<R: Runtime> ReplySink for MeshSink<R> {
+impl ReplySink for MeshSink {
     fn reply(&self, ticket: u64, kind: FrameKind, body: Bytes) {
         self.core.mesh.send_in_round(self.to, CoreMessage::Reply { ticket, kind, body });
     }
 }
 
-impl<R: Runtime> Core<R> {
+impl Core {
     /// The entry point for a client's request. The responder always receives a response.
     pub(crate) fn route(self: &Rc<Self>, request: ShardRequest, responder: Responder) {
         match request.is_read() && self.falls_back(&request) {
@@ -192,7 +192,7 @@ impl<R: Runtime> Core<R> {
     #[inline]
     fn serve_as_leader(
         self: &Rc<Self>,
-        replica: &mut Replica<R>,
+        replica: &mut Replica,
         mut request: ShardRequest,
         now: Instant,
         mut responder: Responder,
@@ -378,7 +378,7 @@ impl<R: Runtime> Core<R> {
         }
     }
 
-    fn read(&self, replica: &mut Replica<R>, now: Instant, read: PendingRead) {
+    fn read(&self, replica: &mut Replica, now: Instant, read: PendingRead) {
         if let Some(read) = replica.read_at_once(now, read) {
             replica.read(now, read);
             self.replicas.mark_dirty(replica);
@@ -492,7 +492,7 @@ impl<R: Runtime> Core<R> {
     }
 
     /// Checks that a request may be sent to another node. The caller holds the result until that node has responded.
-    fn admit_forwarded(&self, request: &ShardRequest) -> Result<impl Sized + use<R>, Failure> {
+    fn admit_forwarded(&self, request: &ShardRequest) -> Result<impl Sized + use<>, Failure> {
         if matches!(request.operation, ShardOperation::Index(_))
             && self.meta.feature() < Feature::Queries.version()
         {

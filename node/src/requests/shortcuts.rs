@@ -8,7 +8,7 @@ use krita_node_api::responder::Responder;
 use krita_node_meta::node_of;
 use krita_node_replica::context::leader_table::Reported;
 use krita_proto::v1;
-use krita_runtime::{CoreId, Instant, Runtime};
+use krita_runtime::{CoreId, Instant};
 
 use crate::core::Core;
 
@@ -20,12 +20,7 @@ pub(super) struct Detour {
 }
 
 /// Routes a request for a shard that `owner`, another core of this node, owns.
-pub(super) fn dispatch<R: Runtime>(
-    core: &Rc<Core<R>>,
-    owner: CoreId,
-    request: ShardRequest,
-    responder: Responder,
-) {
+pub(super) fn dispatch(core: &Rc<Core>, owner: CoreId, request: ShardRequest, responder: Responder) {
     let shard = request.shard;
     let reported =
         if needs_leader(&request) { core.leader_links.table.get(owner, shard) } else { Reported::Unknown };
@@ -59,7 +54,7 @@ fn needs_leader(request: &ShardRequest) -> bool {
 
 /// The node of the shard's preferred leader, if the map agrees that this node has no replica. Otherwise the replica is
 /// just being created or removed, and its core knows more than the map.
-fn preferred_elsewhere<R: Runtime>(core: &Core<R>, request: &ShardRequest) -> Option<u32> {
+fn preferred_elsewhere(core: &Core, request: &ShardRequest) -> Option<u32> {
     let guard = core.replicas.serving();
     let cluster = &guard.as_ref()?.cluster;
     let shard = cluster.state.map().shard(request.shard)?;

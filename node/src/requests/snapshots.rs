@@ -13,7 +13,7 @@ use krita_node_replica::context::fan_out::Destination;
 use krita_proto::feature::Feature;
 use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;
-use krita_runtime::{Runtime, TaskClass};
+use krita_runtime::TaskClass;
 
 use crate::core::Core;
 use crate::core::shard_cores::ShardCores;
@@ -21,13 +21,13 @@ use crate::snapshots::{Host, Job};
 use crate::transaction::{self, within_share};
 
 /// Whether snapshots are cuts, which any core can coordinate. A freeze needs the leader of a shard.
-pub(super) fn has_cuts<R: Runtime>(core: &Core<R>) -> bool {
+pub(super) fn has_cuts(core: &Core) -> bool {
     core.meta.feature() >= Feature::SnapshotCuts.version()
 }
 
 /// Coordinates a snapshot on the core that has received its request. Requires [`has_cuts`].
 #[cold]
-pub(super) fn serve_here<R: Runtime>(core: &Rc<Core<R>>, request: ShardRequest, responder: Responder) {
+pub(super) fn serve_here(core: &Rc<Core>, request: ShardRequest, responder: Responder) {
     let ShardRequest { shard, operation: ShardOperation::Snapshot(snapshot), tenant, timeout, .. } = request
     else {
         unreachable!("the router passes only requests for snapshots")
@@ -39,7 +39,7 @@ pub(super) fn serve_here<R: Runtime>(core: &Rc<Core<R>>, request: ShardRequest, 
 }
 
 /// Takes a snapshot in a task of its own. Unless the cluster [`has_cuts`], this core must lead `shard`.
-pub(super) fn serve<R: Runtime>(core: &Rc<Core<R>>, shard: ShardNumber, job: Job, responder: Responder) {
+pub(super) fn serve(core: &Rc<Core>, shard: ShardNumber, job: Job, responder: Responder) {
     if !has_cuts(core) {
         let freeze = core.transactions.snapshots.clone().open(job.tenant, shard, job.deadline, responder);
         core.runtime.spawn(TaskClass::Foreground, "moment", freeze);
@@ -58,7 +58,7 @@ pub(super) fn serve<R: Runtime>(core: &Rc<Core<R>>, shard: ShardNumber, job: Job
     });
 }
 
-impl<R: Runtime> Host for ShardCores<R> {
+impl Host for ShardCores {
     fn ring(&self) -> Arc<ShardRing> {
         self.replicas.serving_ring()
     }

@@ -14,19 +14,14 @@ use krita_proto::frame::FrameKind;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardRing;
 use krita_proto::v1;
-use krita_runtime::{Runtime, TaskClass};
+use krita_runtime::TaskClass;
 
 use crate::changes::watch::{ClusterInfo, ShardScanner};
 use crate::core::Core;
 use crate::requests::backend::CoreBackend;
 
 /// Serves an authorized request in a task of its own, until the front end abandons it.
-pub(super) fn serve<R: Runtime>(
-    core: &Rc<Core<R>>,
-    request: v1::Watch,
-    receipts: Receipts,
-    responder: Responder,
-) {
+pub(super) fn serve(core: &Rc<Core>, request: v1::Watch, receipts: Receipts, responder: Responder) {
     let Some(cluster) = core.replicas.cluster() else { return responder.fail(&core.replicas.not_serving()) };
     if core.meta.feature() < Feature::Watch.version() {
         return responder.fail(&Failure::needs_upgrade("watches"));
@@ -59,7 +54,7 @@ pub(super) fn serve<R: Runtime>(
     });
 }
 
-impl<R: Runtime> ShardScanner for Rc<Core<R>> {
+impl ShardScanner for Rc<Core> {
     fn ring(&self) -> Arc<ShardRing> {
         self.replicas.serving_ring()
     }

@@ -14,7 +14,7 @@ use krita_node_replica::replica::reads::read_failure;
 use krita_proto::frame::FrameKind;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
-use krita_runtime::{Instant, Runtime, TaskClass};
+use krita_runtime::{Instant, TaskClass};
 
 use crate::core::Core;
 use crate::transaction::Host as _;
@@ -22,12 +22,7 @@ use crate::writes::divided_batches::Router;
 use crate::writes::pacer::Backlog;
 
 #[cold]
-pub(super) fn serve_divided<R: Runtime>(
-    core: Rc<Core<R>>,
-    request: ShardRequest,
-    deadline: Instant,
-    responder: Responder,
-) {
+pub(super) fn serve_divided(core: Rc<Core>, request: ShardRequest, deadline: Instant, responder: Responder) {
     core.runtime.clone().spawn(TaskClass::Foreground, "divided-batch", async move {
         core.divided_batches.execute(&core, request, deadline, responder).await;
     });
@@ -36,12 +31,7 @@ pub(super) fn serve_divided<R: Runtime>(
 /// Submits a large write again once it is its turn. To the shard, that is like a delay in the network. The limits on
 /// requests in flight bound these tasks.
 #[cold]
-pub(super) fn pace<R: Runtime>(
-    core: Rc<Core<R>>,
-    request: ShardRequest,
-    deadline: Instant,
-    responder: Responder,
-) {
+pub(super) fn pace(core: Rc<Core>, request: ShardRequest, deadline: Instant, responder: Responder) {
     core.runtime.clone().spawn(TaskClass::Foreground, "pace-write", async move {
         let backlog = || {
             let of_log = core.replicas.inspect(request.shard, |it| {
@@ -63,8 +53,8 @@ pub(super) fn pace<R: Runtime>(
 
 /// The recorded response to a round that requests a grant with an idempotency key. Such a retry must not join the
 /// lease's queue, where it would wait for its own lease.
-pub(super) async fn recorded_grant<R: Runtime>(
-    core: &Core<R>,
+pub(super) async fn recorded_grant(
+    core: &Core,
     shard: ShardNumber,
     round: &Round,
     deadline: Instant,
@@ -85,8 +75,8 @@ pub(super) async fn recorded_grant<R: Runtime>(
 }
 
 /// A restore or a standby copies the record of a grant, but not the lease, which another client may then acquire.
-async fn check_restored_grant<R: Runtime>(
-    core: &Core<R>,
+async fn check_restored_grant(
+    core: &Core,
     shard: ShardNumber,
     key: &[u8],
     version: u64,
@@ -104,7 +94,7 @@ async fn check_restored_grant<R: Runtime>(
     }
 }
 
-impl<R: Runtime> Router for Rc<Core<R>> {
+impl Router for Rc<Core> {
     async fn transact(&self, body: Bytes) -> Result<(), Failure> {
         self.transactions.host.send(FrameKind::Transact, body, Tenant::default()).await.map(drop)
     }

@@ -59,8 +59,8 @@ pub(crate) trait Host: Topology + 'static {
 }
 
 /// The snapshots of one core's clients.
-pub(crate) struct SnapshotCoordinator<R: Runtime, H> {
-    runtime: R,
+pub(crate) struct SnapshotCoordinator<H> {
+    runtime: Runtime,
     host: H,
     running: Rc<RunningConfig>,
     meta: Rc<MetaView>,
@@ -82,8 +82,8 @@ type Part = (ShardNumber, HashRange);
 type Member = (Destination, HashRange);
 
 /// The attempts of one job.
-struct Attempts<'a, R: Runtime, H> {
-    coordinator: &'a Rc<SnapshotCoordinator<R, H>>,
+struct Attempts<'a, H> {
+    coordinator: &'a Rc<SnapshotCoordinator<H>>,
     job: &'a Job,
     began: Instant,
     /// The parts that the snapshot will lack.
@@ -99,9 +99,9 @@ struct Survey {
     clocks: Clocks,
 }
 
-impl<R: Runtime, H: Host> SnapshotCoordinator<R, H> {
+impl<H: Host> SnapshotCoordinator<H> {
     /// Returns a function that builds the coordinator once its host exists.
-    pub(crate) fn prepare(handles: &Handles<'_, R>) -> impl FnOnce(H) -> Rc<Self> + use<R, H> {
+    pub(crate) fn prepare(handles: &Handles<'_>) -> impl FnOnce(H) -> Rc<Self> + use<H> {
         let (runtime, running, metrics) =
             (handles.runtime.clone(), handles.running.clone(), handles.metrics.clone());
         let meta = handles.meta.clone();
@@ -225,7 +225,7 @@ impl<R: Runtime, H: Host> SnapshotCoordinator<R, H> {
     }
 }
 
-impl<R: Runtime, H: Host> Attempts<'_, R, H> {
+impl<H: Host> Attempts<'_, H> {
     async fn run(mut self) -> Result<v1::MomentReply, Failure> {
         let coordinator = self.coordinator;
         let mut failures = 0;

@@ -31,12 +31,12 @@ use krita_proto::sharding::ShardNumber;
 use krita_proto::v1::{self, CutRound};
 use krita_runtime::{Instant, Runtime, TaskClass, timeout};
 
-pub(crate) struct CutService<R: Runtime> {
-    runtime: R,
-    replicas: Rc<ReplicaSet<R>>,
-    leader: LeaderHandle<R>,
+pub(crate) struct CutService {
+    runtime: Runtime,
+    replicas: Rc<ReplicaSet>,
+    leader: LeaderHandle,
     meta: Rc<MetaView>,
-    views: Rc<Views<R>>,
+    views: Rc<Views>,
     metrics: Rc<CoreMetrics>,
 }
 
@@ -46,8 +46,8 @@ type Part = (ShardNumber, HashRange);
 /// Completes once a quorum has confirmed that a replica leads.
 type Leadership = oneshot::Receiver<Result<AsOf, Failure>>;
 
-impl<R: Runtime> CutService<R> {
-    pub(crate) fn new(handles: &Handles<'_, R>) -> Self {
+impl CutService {
+    pub(crate) fn new(handles: &Handles<'_>) -> Self {
         Self {
             runtime: handles.runtime.clone(),
             replicas: handles.replicas.clone(),
@@ -151,7 +151,7 @@ impl<R: Runtime> CutService<R> {
         id: u64,
         shard: ShardNumber,
         deadline: Instant,
-    ) -> Result<(PendingCut<R>, Leadership), Failure> {
+    ) -> Result<(PendingCut, Leadership), Failure> {
         self.with_replica(shard, |replica, stamp| {
             let cut = replica.role_mut().ok_or_else(deposed)?.cuts.release(id);
             let cut = cut.ok_or_else(|| Failure::unavailable("it stopped waiting for the other shards"))?;
@@ -164,7 +164,7 @@ impl<R: Runtime> CutService<R> {
         &self,
         scan: Scan,
         shard: ShardNumber,
-        released: Result<(PendingCut<R>, Leadership), Failure>,
+        released: Result<(PendingCut, Leadership), Failure>,
         deadline: Instant,
     ) -> Result<v1::ShardCut, Failure> {
         let (cut, leadership) = released?;
@@ -182,7 +182,7 @@ impl<R: Runtime> CutService<R> {
     /// Cancels the cut if its coordinator has not released it.
     fn expire_hold(&self, id: u64, shard: ShardNumber) {
         let is_holding =
-            |replica: &mut Replica<R>| replica.role_mut().is_some_and(|role| role.cuts.is_holding(id));
+            |replica: &mut Replica| replica.role_mut().is_some_and(|role| role.cuts.is_holding(id));
         if self.replicas.with_replica(shard, is_holding) == Some(true) {
             count(&self.metrics.snapshots.holds_expired);
             self.cancel(id, shard);
@@ -201,7 +201,7 @@ impl<R: Runtime> CutService<R> {
     fn with_replica<T>(
         &self,
         shard: ShardNumber,
-        change: impl FnOnce(&mut Replica<R>, Stamp) -> Result<T, Failure>,
+        change: impl FnOnce(&mut Replica, Stamp) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
         let changed = self.leader.with_stamp(shard, |replica, stamp| {
             (!replica.lifecycle().is_removing()).then(|| change(replica, stamp))

@@ -35,8 +35,7 @@ use krita_proto::frame::FrameKind;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1::{self, CutRound, SnapshotCoverage};
-use krita_runtime::sim::SimRuntime;
-use krita_runtime::{Clock as _, timeout};
+use krita_runtime::timeout;
 use prost::Message as _;
 
 use super::*;
@@ -50,13 +49,13 @@ const ID: u64 = 7;
 struct Fixture {
     context: TestContext,
     network: Rc<Network>,
-    coordinator: Rc<SnapshotCoordinator<SimRuntime, Rc<Network>>>,
+    coordinator: Rc<SnapshotCoordinator<Rc<Network>>>,
     transactions: Cell<u64>,
 }
 
 /// Routes each shard to its own "core" of node 1.
 struct Network {
-    service: Rc<CutService<SimRuntime>>,
+    service: Rc<CutService>,
     /// Shard 2 cannot be reached.
     is_down: Cell<bool>,
     /// The next request of this round to shard 2 is lost.
@@ -231,7 +230,7 @@ impl Fixture {
         self.round(CutRound::Confirm, v1::CutShards::default())
     }
 
-    fn view(&self, scan_id: u64, version: u64) -> Rc<ShardView<SimRuntime>> {
+    fn view(&self, scan_id: u64, version: u64) -> Rc<ShardView> {
         let scan =
             Scan { part: HashRange::of_slice(1, 2), scan_id, applied_index: version, ..Scan::default() };
         let now = self.context.runtime.now();

@@ -17,7 +17,7 @@ use krita_proto::feature::Feature;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};
 use krita_proto::v1;
-use krita_runtime::{Spawn as _, TaskClass};
+use krita_runtime::TaskClass;
 
 use crate::transaction::finisher::Finisher;
 use crate::transaction::gets::get_all;

@@ -14,7 +14,7 @@ use krita_node_machine::unique::{Claim, Conflict, Demand, Demands, UniqueValue};
 use krita_proto::error::ErrorCode;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1::{self, ClaimAction, ClaimStanding};
-use krita_runtime::{Instant, Spawn as _, TaskClass};
+use krita_runtime::{Instant, TaskClass};
 
 use crate::transaction::host::{Host, HostExt as _, timeout_ms};
 use crate::transaction::wire::{STEP_TIMEOUT, send};

@@ -26,7 +26,7 @@ use krita_proto::feature::Feature;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
-use krita_runtime::{Backoff, Clock as _, Instant, Rng as _, jitter, timeout};
+use krita_runtime::{Backoff, Instant, jitter, timeout};
 
 use crate::transaction::attempt::{Attempt, AttemptResult, not_applied_if_read_only, result_of};
 use crate::transaction::finisher::Finisher;

@@ -18,7 +18,7 @@ use krita_node_machine::transactions::Transactions;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_proto::v1::TransactionState;
-use krita_runtime::{Backoff, Clock as _, Instant, Spawn as _, TaskClass};
+use krita_runtime::{Backoff, Instant, TaskClass};
 
 use crate::transaction::freezes::Freezes;
 use crate::transaction::host::{Host, HostExt as _, outcome_of, shard_left};

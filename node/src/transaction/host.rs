@@ -76,10 +76,9 @@ pub(crate) type Proposal = oneshot::Receiver<Result<Outcome, Failure>>;
 
 /// The node, as the transaction components see it.
 pub(crate) trait Host: Clone + 'static {
-    type Runtime: Runtime;
     type Registration;
 
-    fn runtime(&self) -> &Self::Runtime;
+    fn runtime(&self) -> &Runtime;
 
     fn metrics(&self) -> &CoreMetrics;
 
@@ -213,7 +212,7 @@ pub(crate) trait Host: Clone + 'static {
 /// Conveniences on top of [`Host`].
 pub(super) trait HostExt: Host {
     fn now(&self) -> Instant {
-        krita_runtime::Clock::now(self.runtime())
+        self.runtime().now()
     }
 
     /// Like [`Host::inspect`], but fails if the shard has no replica on this core.

@@ -20,7 +20,6 @@ use krita_proto::ring::HashRange;
 use krita_proto::routing::TRANSACTION_BYTES_MAX;
 use krita_proto::sharding::ShardRing;
 use krita_proto::v1;
-use krita_runtime::Spawn as _;
 
 use crate::transaction::attempt::{Attempt, AttemptResult};
 use crate::transaction::gets::get_all;

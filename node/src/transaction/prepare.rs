@@ -22,7 +22,7 @@ use krita_proto::routing::RangeDigest;
 use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;
 use krita_proto::v1::TransactionState;
-use krita_runtime::{Instant, Rng as _};
+use krita_runtime::Instant;
 
 use crate::transaction::host::{Host, HostExt as _};
 use crate::transaction::lock_manager::conflict;

@@ -12,7 +12,7 @@ use krita_node_machine::command::step::KeyRange;
 use krita_proto::feature::Feature;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
-use krita_runtime::{Instant, Rng as _};
+use krita_runtime::Instant;
 
 use crate::transaction::gets::get_all;
 use crate::transaction::host::{Host, HostExt as _, timeout_ms};

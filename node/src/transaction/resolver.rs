@@ -15,7 +15,7 @@ use krita_node_machine::command::step::{Decision, TransactionId};
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_proto::v1::TransactionState;
-use krita_runtime::{Instant, Notify, Spawn as _, TaskClass};
+use krita_runtime::{Instant, Notify, TaskClass};
 
 use crate::transaction::finisher::Finisher;
 use crate::transaction::host::{Host, HostExt as _, Shard};

@@ -28,7 +28,7 @@ use krita_proto::ring::HashRange;
 use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};
 use krita_proto::v1;
 use krita_proto::v1::TransactionState;
-use krita_runtime::{Clock as _, Instant, Rng as _, Spawn as _, TaskClass, jitter};
+use krita_runtime::{Instant, TaskClass, jitter};
 
 use crate::transaction::finisher::Finisher;
 use crate::transaction::freezes::{Freezes, is_frozen_first};

@@ -37,10 +37,10 @@ const SWITCH_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// How often an emptied shard is checked.
 const REMOVAL_INTERVAL: Duration = Duration::from_secs(1);
 
-pub(crate) struct TransferDriver<R: Runtime> {
-    runtime: R,
+pub(crate) struct TransferDriver {
+    runtime: Runtime,
     lifecycle: Rc<Lifecycle>,
-    clock: Rc<LogClock<R>>,
+    clock: Rc<LogClock>,
     tasks: RefCell<BTreeSet<Task>>,
 }
 
@@ -51,8 +51,8 @@ enum Task {
 }
 
 /// The task of one job.
-struct JobDriver<'a, R: Runtime, H> {
-    driver: &'a TransferDriver<R>,
+struct JobDriver<'a, H> {
+    driver: &'a TransferDriver,
     host: &'a H,
     number: JobNumber,
 }
@@ -66,8 +66,8 @@ struct Memory {
     reported_at: Instant,
 }
 
-impl<R: Runtime> TransferDriver<R> {
-    pub(crate) fn new(handles: &Handles<'_, R>) -> Self {
+impl TransferDriver {
+    pub(crate) fn new(handles: &Handles<'_>) -> Self {
         let (runtime, lifecycle, clock) =
             (handles.runtime.clone(), handles.lifecycle.clone(), handles.clock.clone());
         Self { runtime, lifecycle, clock, tasks: RefCell::default() }
@@ -92,7 +92,7 @@ impl<R: Runtime> TransferDriver<R> {
     async fn run(self: Rc<Self>, host: impl MetaGroup + ShardRequests, task: Task) {
         match task {
             Task::Drive(number) => {
-                let job = JobDriver { driver: &*self, host: &host, number };
+                let job = JobDriver { driver: &self, host: &host, number };
                 select(pin!(job.take_steps()), pin!(job.switch_after_take_over())).await;
             }
             Task::Remove(shard) => {
@@ -127,7 +127,7 @@ impl<R: Runtime> TransferDriver<R> {
     }
 }
 
-impl<'a, R: Runtime, H: MetaGroup + ShardRequests> JobDriver<'a, R, H> {
+impl<'a, H: MetaGroup + ShardRequests> JobDriver<'a, H> {
     /// Runs until the job has ended, or this node no longer leads.
     async fn take_steps(&self) {
         let mut memory = Memory { failure: None, conflict: None, reported_at: self.driver.runtime.now() };

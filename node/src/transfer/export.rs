@@ -17,7 +17,6 @@ use krita_node_replica::replica::reads::read_failure;
 use krita_node_replica::replica::source::ReadSource;
 use krita_proto::keys::successor;
 use krita_proto::ring::HashRange;
-use krita_runtime::Runtime;
 
 use crate::changes::history::export as history;
 use crate::transfer::cursor::Part;
@@ -39,9 +38,9 @@ const READS_AT_ONCE: usize = 16;
 const _: () = assert!(JOURNAL_PAGES_MAX * PAGE_ITEMS_MAX <= TRANSFER_ITEMS_MAX);
 
 /// Fills one import.
-pub(super) struct Exporter<R: Runtime> {
-    source: Rc<ReadSource<R>>,
-    view: PinnedView<R>,
+pub(super) struct Exporter {
+    source: Rc<ReadSource>,
+    view: PinnedView,
     range: HashRange,
     lease_ttls: LeaseTtls,
     batch: ImportBatch,
@@ -57,18 +56,15 @@ pub(super) struct JournalRead {
 }
 
 /// Reads one page of a shard's keys, beginning at `start`.
-pub(super) async fn page_from<R: Runtime>(
-    view: &PinnedView<R>,
-    start: &[u8],
-) -> Result<ScanPage<(Bytes, Slot)>, Failure> {
+pub(super) async fn page_from(view: &PinnedView, start: &[u8]) -> Result<ScanPage<(Bytes, Slot)>, Failure> {
     let range = ScanRange { start, end: None, direction: Direction::Forward };
     view.page(range, PAGE_ITEMS_MAX).await.map_err(failure)
 }
 
-impl<R: Runtime> Exporter<R> {
+impl Exporter {
     pub(super) fn new(
-        source: Rc<ReadSource<R>>,
-        view: PinnedView<R>,
+        source: Rc<ReadSource>,
+        view: PinnedView,
         range: HashRange,
         lease_ttls: LeaseTtls,
     ) -> Self {
@@ -241,17 +237,13 @@ impl ByteBudget {
     }
 }
 
-async fn record_page<R: Runtime>(
-    view: &PinnedView<R>,
-    start: RecordKey,
-    end: Option<&[u8]>,
-) -> Result<RecordPage, Failure> {
+async fn record_page(view: &PinnedView, start: RecordKey, end: Option<&[u8]>) -> Result<RecordPage, Failure> {
     let (items_max, bytes_max) = (RECORD_PAGE_ITEMS_MAX, RECORD_PAGE_BYTES_MAX);
     let items = view.scan_space(RECEIPTS, start.as_bytes(), end, items_max, bytes_max).await;
     Ok(RecordPage::of(&items.map_err(failure)?))
 }
 
-async fn read_record<R: Runtime>(view: &PinnedView<R>, key: RecordKey) -> Result<Option<Record>, Failure> {
+async fn read_record(view: &PinnedView, key: RecordKey) -> Result<Option<Record>, Failure> {
     let Some(chunk) = view.get_space(RECEIPTS, &key.first_item()).await.map_err(failure)? else {
         return Ok(None);
     };

@@ -14,7 +14,7 @@ use krita_node_replica::replica::Replica;
 use krita_node_replica::replica::reads::read_failure;
 use krita_proto::sharding::ShardNumber;
 use krita_raft::Term;
-use krita_runtime::{Instant, Runtime};
+use krita_runtime::Instant;
 
 use crate::transfer::Transfers;
 
@@ -22,18 +22,18 @@ use crate::transfer::Transfers;
 pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A [`LeaderTerm`] whose methods also fail while the replica cannot serve as the leader, and once the core ends.
-pub(super) struct Leader<R: Runtime> {
-    pub(super) transfers: Rc<Transfers<R>>,
-    pub(super) term: LeaderTerm<R>,
+pub(super) struct Leader {
+    pub(super) transfers: Rc<Transfers>,
+    pub(super) term: LeaderTerm,
 }
 
 /// Pins a view of the shard's current state.
-pub(super) fn pin<R: Runtime>(replica: &Replica<R>) -> Result<PinnedView<R>, Failure> {
+pub(super) fn pin(replica: &Replica) -> Result<PinnedView, Failure> {
     replica.store().pinned(replica.engine_shard()).map_err(|error| read_failure(&error))
 }
 
-impl<R: Runtime> Leader<R> {
-    pub(super) fn new(transfers: Rc<Transfers<R>>, replica: &Replica<R>) -> Self {
+impl Leader {
+    pub(super) fn new(transfers: Rc<Transfers>, replica: &Replica) -> Self {
         Self { term: transfers.leader.term_of(replica), transfers }
     }
 
@@ -57,13 +57,13 @@ impl<R: Runtime> Leader<R> {
         }
     }
 
-    pub(super) fn inspect<T>(&self, read: impl FnOnce(&Replica<R>, &Machine) -> T) -> Result<T, Failure> {
+    pub(super) fn inspect<T>(&self, read: impl FnOnce(&Replica, &Machine) -> T) -> Result<T, Failure> {
         let is_running = !self.transfers.lifecycle.is_ending();
-        let read = |replica: &Replica<R>| Some(read(replica, replica.led_machine().filter(|_| is_running)?));
+        let read = |replica: &Replica| Some(read(replica, replica.led_machine().filter(|_| is_running)?));
         self.term.inspect(read)?.ok_or_else(deposed)
     }
 
-    pub(super) fn change<T>(&self, change: impl FnOnce(&mut Replica<R>) -> T) -> Result<T, Failure> {
+    pub(super) fn change<T>(&self, change: impl FnOnce(&mut Replica) -> T) -> Result<T, Failure> {
         self.inspect(|_, _| ())?;
         self.term.change(change)
     }

@@ -80,18 +80,18 @@ pub(crate) use driver::{TransferDriver, awaits_seed};
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Runs the transfer tasks of the shards that one core leads.
-pub(crate) struct Transfers<R: Runtime> {
-    runtime: R,
+pub(crate) struct Transfers {
+    runtime: Runtime,
     node: Rc<LocalNode>,
     lifecycle: Rc<Lifecycle>,
-    replicas: Rc<ReplicaSet<R>>,
-    leader: LeaderHandle<R>,
+    replicas: Rc<ReplicaSet>,
+    leader: LeaderHandle,
     meta: Rc<MetaView>,
-    peers: Rc<Peers<R>>,
+    peers: Rc<Peers>,
     metrics: Rc<CoreMetrics>,
-    disk_space: Rc<DiskSpaceMonitor<R>>,
-    checkpointer: Rc<Checkpointer<R>>,
-    seeds: SeedReceiver<R>,
+    disk_space: Rc<DiskSpaceMonitor>,
+    checkpointer: Rc<Checkpointer>,
+    seeds: SeedReceiver,
     tasks: ShardTasks,
 }
 
@@ -103,8 +103,8 @@ enum Work {
     Reset,
 }
 
-impl<R: Runtime> Transfers<R> {
-    pub(crate) fn new(handles: &Handles<'_, R>, replication: &Replication<R>) -> Self {
+impl Transfers {
+    pub(crate) fn new(handles: &Handles<'_>, replication: &Replication) -> Self {
         Self {
             runtime: handles.runtime.clone(),
             node: handles.node.clone(),
@@ -142,7 +142,7 @@ impl<R: Runtime> Transfers<R> {
         }
     }
 
-    async fn run(self: Rc<Self>, host: impl ShardRequests, leader: Leader<R>, work: Work) {
+    async fn run(self: Rc<Self>, host: impl ShardRequests, leader: Leader, work: Work) {
         match work {
             Work::Send(id, outgoing) => Sender::new(&leader, &host, id, outgoing).run().await,
             Work::Abandon(id) => upkeep::abandon(&leader, id).await,
@@ -154,7 +154,7 @@ impl<R: Runtime> Transfers<R> {
     }
 
     /// What the replica's shard needs now; nothing if the replica does not lead it.
-    fn work_of(&self, replica: &Replica<R>) -> Option<Work> {
+    fn work_of(&self, replica: &Replica) -> Option<Work> {
         let ownership = replica.led_machine()?.ownership();
         if self.needs_reset(replica, ownership) {
             return Some(Work::Reset);
@@ -170,7 +170,7 @@ impl<R: Runtime> Transfers<R> {
 
     /// Whether a new shard's leader has found corruption while it was the only voter. No replica can repair it, but the
     /// split can still be cancelled.
-    fn has_corrupt_copy(&self, replica: &Replica<R>, ownership: &Ownership) -> bool {
+    fn has_corrupt_copy(&self, replica: &Replica, ownership: &Ownership) -> bool {
         replica.lifecycle().is_suspect()
             && matches!(ownership.stage(), Stage::Importing(_))
             && ownership.awaits_first_range()

@@ -23,7 +23,6 @@ use krita_node_meta::{MemberState, MetaState, ShardNumber};
 use krita_node_replica::replica::Replica;
 use krita_proto::ring::HashRange;
 use krita_raft::Term;
-use krita_runtime::Runtime;
 
 use crate::cluster::host::ShardRequests;
 use crate::transfer::Transfers;
@@ -51,9 +50,9 @@ struct Holding {
     held: Option<HashRange>,
 }
 
-impl<R: Runtime> Transfers<R> {
+impl Transfers {
     /// Whether a shard has had a forced recovery, and its ownership state disagrees with the shard map.
-    pub(super) fn needs_reset(&self, replica: &Replica<R>, ownership: &Ownership) -> bool {
+    pub(super) fn needs_reset(&self, replica: &Replica, ownership: &Ownership) -> bool {
         let shard = replica.shard();
         replica.raft().term().follows_recovery(Term(0))
             && self.meta.state().as_deref().is_some_and(|state| differs(state, shard, ownership))
@@ -61,7 +60,7 @@ impl<R: Runtime> Transfers<R> {
 }
 
 /// Runs until the shard agrees with the map, or the term has ended. Meanwhile, the node's status reports the conflict.
-pub(super) async fn follow_map<R: Runtime>(leader: &Leader<R>, host: &impl ShardRequests) {
+pub(super) async fn follow_map(leader: &Leader, host: &impl ShardRequests) {
     let (shard, mut reported) = (leader.shard(), None);
     let report = |conflict: Option<Conflict>| {
         let problem =

@@ -12,7 +12,6 @@ use krita_node_machine::ownership::Stage;
 use krita_node_replica::replication::snapshot_sender::item_to_wire;
 use krita_proto::v1;
 use krita_raft::Index;
-use krita_runtime::Runtime;
 
 use crate::transfer::cursor::{Cursor, Part};
 use crate::transfer::leader::Leader;
@@ -21,8 +20,8 @@ use crate::transfer::leader::Leader;
 const CHUNK_BYTES_MAX: usize = 128 << 10;
 
 /// One attempt to send a seed.
-pub(super) struct Seed<R: Runtime> {
-    source: SnapshotSource<R>,
+pub(super) struct Seed {
+    source: SnapshotSource,
     checkpoint: Machine,
     attempt: u64,
     chunks: u64,
@@ -30,9 +29,9 @@ pub(super) struct Seed<R: Runtime> {
     cursor: Cursor,
 }
 
-impl<R: Runtime> Seed<R> {
+impl Seed {
     /// Checkpoints the source, and opens the offered range.
-    pub(super) async fn open(leader: &Leader<R>, id: TransferId) -> Result<Self, Failure> {
+    pub(super) async fn open(leader: &Leader, id: TransferId) -> Result<Self, Failure> {
         let (store, shard) =
             leader.inspect(|replica, _| (replica.store().clone(), replica.engine_shard()))?;
         leader.transfers.checkpointer.checkpoint_now(&store, shard).await.map_err(unreadable)?;
@@ -54,7 +53,7 @@ impl<R: Runtime> Seed<R> {
     }
 
     /// Reads the next chunk. Only the last has a state machine.
-    pub(super) async fn next(&mut self, leader: &Leader<R>) -> Result<v1::SeedChunk, Failure> {
+    pub(super) async fn next(&mut self, leader: &Leader) -> Result<v1::SeedChunk, Failure> {
         let items = self.source.next(CHUNK_BYTES_MAX).await.map_err(unreadable)?;
         let keys = || items.iter().filter(|item| item.space == Space::DATA);
         let (count, bytes) =

@@ -20,7 +20,7 @@ use krita_proto::feature::Feature;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::SliceNumber;
 use krita_proto::v1;
-use krita_runtime::{Instant, Runtime};
+use krita_runtime::Instant;
 
 use crate::cluster::host::ShardRequests;
 use crate::transfer::RETRY_INTERVAL;
@@ -68,13 +68,13 @@ enum SourceStage {
     Sealed,
 }
 
-pub(super) struct Sender<'a, R: Runtime, H> {
-    leader: &'a Leader<R>,
+pub(super) struct Sender<'a, H> {
+    leader: &'a Leader,
     target: Remote<'a, H>,
     range: HashRange,
     /// The target's reply to the last request, unless that failed.
     report: Option<Report>,
-    seed: Option<Seed<R>>,
+    seed: Option<Seed>,
     seed_attempts: u32,
     /// Since when a new target has lacked voters without getting any.
     without_voters_since: Option<Instant>,
@@ -99,8 +99,8 @@ impl Phase {
     }
 }
 
-impl<'a, R: Runtime, H: ShardRequests> Sender<'a, R, H> {
-    pub(super) fn new(leader: &'a Leader<R>, host: &'a H, id: TransferId, outgoing: Outgoing) -> Self {
+impl<'a, H: ShardRequests> Sender<'a, H> {
+    pub(super) fn new(leader: &'a Leader, host: &'a H, id: TransferId, outgoing: Outgoing) -> Self {
         Self {
             leader,
             target: Remote { host, shard: outgoing.target, id },
@@ -250,7 +250,7 @@ impl<'a, R: Runtime, H: ShardRequests> Sender<'a, R, H> {
     }
 
     /// Sends the next chunk of a seed, or the first of a new one.
-    async fn send_seed(&mut self, seed: Option<Seed<R>>) -> Result<Duration, Failure> {
+    async fn send_seed(&mut self, seed: Option<Seed>) -> Result<Duration, Failure> {
         let mut seed = match seed {
             Some(seed) => seed,
             None => {
@@ -466,7 +466,7 @@ impl<'a, R: Runtime, H: ShardRequests> Sender<'a, R, H> {
         Ok(RETRY_INTERVAL)
     }
 
-    fn exporter(&self) -> Result<Exporter<R>, Failure> {
+    fn exporter(&self) -> Result<Exporter, Failure> {
         let has_lease_clock = self.leader.transfers.meta.feature() >= Feature::LeaseClock.version();
         let lease_ttls = if has_lease_clock { LeaseTtls::Remaining } else { LeaseTtls::Full };
         self.leader.inspect(|replica, _| {

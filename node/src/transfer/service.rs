@@ -21,7 +21,7 @@ use krita_node_replica::replica::transfer::Drain;
 use krita_proto::feature::Feature;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
-use krita_runtime::{Instant, Runtime};
+use krita_runtime::Instant;
 
 use crate::transfer::Transfers;
 use crate::transfer::cursor::Cursor;
@@ -36,7 +36,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const DRAIN_DURATION: Duration = Duration::from_millis(500);
 const DRAIN_WAIT_MAX: Duration = Duration::from_millis(50);
 
-impl<R: Runtime> Transfers<R> {
+impl Transfers {
     /// Responds to a request for a shard that this core leads.
     pub(crate) async fn serve(
         self: Rc<Self>,
@@ -79,7 +79,7 @@ impl<R: Runtime> Transfers<R> {
         leader.inspect(|replica, machine| self.report(replica, machine))
     }
 
-    fn report(&self, replica: &Replica<R>, machine: &Machine) -> v1::TransferReply {
+    fn report(&self, replica: &Replica, machine: &Machine) -> v1::TransferReply {
         let transactions = machine.transactions();
         v1::TransferReply {
             ownership: machine.ownership().encode().unwrap_or_default(),
@@ -94,7 +94,7 @@ impl<R: Runtime> Transfers<R> {
     }
 
     /// The space that a copy may take on the fullest disk that has a replica of the shard; 0 only if that is full.
-    fn free_bytes(&self, replica: &Replica<R>) -> u64 {
+    fn free_bytes(&self, replica: &Replica) -> u64 {
         let free_bytes = replica.raft().configuration().members().into_iter().map(|id| {
             let space = match id == replica.id() {
                 true => self.peers.own_space(),
@@ -119,7 +119,7 @@ pub(super) fn ready_indexes(machine: &Machine) -> impl Iterator<Item = u64> + '_
 
 /// The approximate size of what a transfer of the whole shard would send. It is an overestimate, because the disk space
 /// check uses it.
-pub(super) fn copied_bytes<R: Runtime>(replica: &Replica<R>) -> u64 {
+pub(super) fn copied_bytes(replica: &Replica) -> u64 {
     let (store, shard) = (replica.store(), replica.engine_shard());
     store.data_bytes_high(shard)
         + store.space_bytes(shard, HISTORY)
@@ -127,7 +127,7 @@ pub(super) fn copied_bytes<R: Runtime>(replica: &Replica<R>) -> u64 {
         + record_bytes(replica.state())
 }
 
-async fn propose<R: Runtime>(leader: &Leader<R>, command: &Bytes, deadline: Instant) -> Result<(), Failure> {
+async fn propose(leader: &Leader, command: &Bytes, deadline: Instant) -> Result<(), Failure> {
     let command = WriteCommand::decode(command).and_then(|command| command.verify_values().map(|()| command));
     let command = command.map_err(|error| Failure::invalid(error.to_string()))?;
     let step = command.transfer().filter(|step| step.shard == leader.shard());
@@ -156,7 +156,7 @@ async fn propose<R: Runtime>(leader: &Leader<R>, command: &Bytes, deadline: Inst
 
 /// Starts a checkpoint on a sole voter. If its files are corrupt at the next start, only the checkpoint can show that
 /// they are the only copy of a range.
-fn checkpoint_if_alone<R: Runtime>(leader: &Leader<R>) -> Result<(), Failure> {
+fn checkpoint_if_alone(leader: &Leader) -> Result<(), Failure> {
     let alone =
         leader.inspect(|it, _| it.group().is_alone().then(|| (it.store().clone(), it.engine_shard())))?;
     if let Some((store, shard)) = alone {
@@ -175,7 +175,7 @@ fn checkpoint_if_alone<R: Runtime>(leader: &Leader<R>) -> Result<(), Failure> {
 
 /// Rejects an import like any put while disks are full. After the seal, the range is unavailable until the few
 /// remaining imports are committed, so those may use the reserve.
-fn check_disk_space<R: Runtime>(leader: &Leader<R>, action: &TransferAction) -> Result<(), Failure> {
+fn check_disk_space(leader: &Leader, action: &TransferAction) -> Result<(), Failure> {
     let TransferAction::Import(import) = action else { return Ok(()) };
     if Cursor::decode(&import.cursor).is_some_and(|cursor| cursor.is_sealed) {
         return Ok(());
@@ -184,7 +184,7 @@ fn check_disk_space<R: Runtime>(leader: &Leader<R>, action: &TransferAction) -> 
 }
 
 /// Rejects new range locks and freezes on a target, and waits briefly for the existing ones to end.
-async fn drain<R: Runtime>(leader: &Leader<R>, id: TransferId) -> Result<(), Failure> {
+async fn drain(leader: &Leader, id: TransferId) -> Result<(), Failure> {
     let is_importing = leader.inspect(|_, machine| {
         let ownership = machine.ownership();
         ownership.last_transfer() == id && matches!(ownership.stage(), Stage::Importing(_))
@@ -207,8 +207,8 @@ async fn drain<R: Runtime>(leader: &Leader<R>, id: TransferId) -> Result<(), Fai
 }
 
 /// Waits for a condition. Returns whether it held in time.
-async fn wait_for<R: Runtime>(
-    leader: &Leader<R>,
+async fn wait_for(
+    leader: &Leader,
     until: Instant,
     condition: impl Fn(&Machine) -> bool,
 ) -> Result<bool, Failure> {

@@ -10,7 +10,6 @@ use krita_node_machine::ownership::{Ownership, Stage};
 use krita_proto::feature::Feature;
 use krita_proto::keys::successor;
 use krita_proto::v1;
-use krita_runtime::Runtime;
 
 use crate::transfer::RETRY_INTERVAL;
 use crate::transfer::export::page_from;
@@ -30,14 +29,14 @@ pub(super) fn must_purge(ownership: &Ownership) -> bool {
 }
 
 /// Ends a split on its new shard. The driver then cancels the job, and removes that shard.
-pub(super) async fn abandon<R: Runtime>(leader: &Leader<R>, id: TransferId) {
+pub(super) async fn abandon(leader: &Leader, id: TransferId) {
     let abandoned = leader.commit(id, TransferAction::Abandon).await;
     leader.term.record_attempt("cancel a split whose copy is corrupt", abandoned.as_ref().err());
     leader.rest(RETRY_INTERVAL).await;
 }
 
 /// Deletes the keys that the shard does not own, until none is left or a round fails.
-pub(super) async fn purge<R: Runtime>(leader: &Leader<R>) {
+pub(super) async fn purge(leader: &Leader) {
     loop {
         let purged = purge_page(leader).await;
         leader.term.record_attempt("delete the keys of a moved range", purged.as_ref().err());
@@ -53,7 +52,7 @@ pub(super) async fn purge<R: Runtime>(leader: &Leader<R>) {
 }
 
 /// Returns how long to rest; `None` if there are no leftovers.
-async fn purge_page<R: Runtime>(leader: &Leader<R>) -> Result<Option<Duration>, Failure> {
+async fn purge_page(leader: &Leader) -> Result<Option<Duration>, Failure> {
     let began = leader.now();
     let (ownership, view) = leader.inspect(|replica, machine| (machine.ownership().clone(), pin(replica)))?;
     let Some(leftovers) = ownership.leftovers() else { return Ok(None) };
@@ -83,7 +82,7 @@ async fn purge_page<R: Runtime>(leader: &Leader<R>) -> Result<Option<Duration>, 
 
 /// Deletes all leftovers with one entry. Then waits for this replica's merge, because the planner trusts the shard's
 /// size once the purge has ended.
-async fn purge_all<R: Runtime>(leader: &Leader<R>, id: TransferId) -> Result<(), Failure> {
+async fn purge_all(leader: &Leader, id: TransferId) -> Result<(), Failure> {
     let (store, shard) = leader.inspect(|replica, _| (replica.store().clone(), replica.engine_shard()))?;
     let (keys_before, until) = (store.keys_estimate(shard), leader.now() + MERGE_WAIT_MAX);
     leader.commit(id, TransferAction::PurgeAll).await?;

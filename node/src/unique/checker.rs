@@ -26,7 +26,7 @@ use krita_node_replica::replica::Replica;
 use krita_node_replica::replica::patch::Attempt;
 use krita_proto::error::ErrorCode;
 use krita_proto::sharding::ShardNumber;
-use krita_runtime::{Instant, Runtime};
+use krita_runtime::Instant;
 
 use crate::transaction::claimant::{Claiming, Verdict, claim};
 use crate::transaction::{Host, shard_left};
@@ -38,7 +38,7 @@ const CLAIMING_BYTES_MAX: u64 = 32 << 20;
 
 /// Whether the write puts or patches a key that a unique index covers.
 #[inline]
-pub(crate) fn needs_check<R: Runtime>(replica: &Replica<R>, write: &Write) -> bool {
+pub(crate) fn needs_check(replica: &Replica, write: &Write) -> bool {
     replica.machine().data().is_some_and(|machine| {
         machine.unique().is_active() && {
             let enforced = machine.enforced();
@@ -47,8 +47,8 @@ pub(crate) fn needs_check<R: Runtime>(replica: &Replica<R>, write: &Write) -> bo
     })
 }
 
-pub(crate) struct UniqueChecker<R: Runtime> {
-    replicas: Rc<ReplicaSet<R>>,
+pub(crate) struct UniqueChecker {
+    replicas: Rc<ReplicaSet>,
     pub(super) reading: Rc<Budget>,
     claiming: Rc<Budget>,
 }
@@ -66,18 +66,18 @@ impl From<Failure> for Setback {
 }
 
 /// What a check takes from the replica, all at one log index.
-struct Start<R: Runtime> {
+struct Start {
     clearance: Clearance,
     demands: Demands,
-    view: KeyView<R>,
+    view: KeyView,
     /// The indexes of `demands` in which every key of the shard has claims on its values.
     verified: Vec<Definition>,
     /// The values that the entry may claim itself, in the order of the bits of [`Clearance::claimed`].
     carriable: Vec<UniqueValue>,
 }
 
-impl<R: Runtime> UniqueChecker<R> {
-    pub(crate) fn new(handles: &Handles<'_, R>) -> Self {
+impl UniqueChecker {
+    pub(crate) fn new(handles: &Handles<'_>) -> Self {
         let reading = Budget::new(super::READING_BYTES_MAX);
         Self { replicas: handles.replicas.clone(), reading, claiming: Budget::new(CLAIMING_BYTES_MAX) }
     }
@@ -145,7 +145,7 @@ impl<R: Runtime> UniqueChecker<R> {
         }
     }
 
-    fn start(&self, replica: &Replica<R>, demands: Demands, claiming: Claiming) -> Result<Start<R>, Failure> {
+    fn start(&self, replica: &Replica, demands: Demands, claiming: Claiming) -> Result<Start, Failure> {
         let machine = led_machine(replica)?;
         let values = demands.wanted().iter().map(|demand| demand.value);
         let mut carriable: Vec<UniqueValue> =
@@ -174,7 +174,7 @@ impl<R: Runtime> UniqueChecker<R> {
     }
 }
 
-impl<R: Runtime> Start<R> {
+impl Start {
     /// Reads the view. Returns the clearance, and the demands that are left for the claimant.
     async fn read(self) -> Result<(Clearance, Demands), Failure> {
         let Self { mut clearance, mut demands, view, verified, carriable } = self;
@@ -205,11 +205,7 @@ fn demands_of(
 
 /// Spares the claims on the values that the keys have already. Another key can get such a value only after a fence,
 /// which would void the clearance.
-async fn keep_held<R: Runtime>(
-    demands: &mut Demands,
-    view: KeyView<R>,
-    verified: &[Definition],
-) -> Result<(), Failure> {
+async fn keep_held(demands: &mut Demands, view: KeyView, verified: &[Definition]) -> Result<(), Failure> {
     if verified.is_empty() || demands.wanted().is_empty() {
         return Ok(());
     }

@@ -15,7 +15,6 @@ use std::rc::Rc;
 
 use krita_node_replica::context::Handles;
 use krita_node_replica::replication::disk_space::DiskSpaceMonitor;
-use krita_runtime::Runtime;
 
 use crate::transaction::Host;
 
@@ -36,17 +35,17 @@ pub(crate) use view::read_claims;
 const READING_BYTES_MAX: u64 = 32 << 20;
 
 /// The components of one core that enforce unique indexes.
-pub(crate) struct Unique<R: Runtime> {
-    pub(crate) service: ClaimService<R>,
-    verifier: Rc<Verifier<R>>,
-    sweeper: Rc<ClaimSweeper<R>>,
+pub(crate) struct Unique {
+    pub(crate) service: ClaimService,
+    verifier: Rc<Verifier>,
+    sweeper: Rc<ClaimSweeper>,
 }
 
-impl<R: Runtime> Unique<R> {
+impl Unique {
     pub(crate) fn new(
-        handles: &Handles<'_, R>,
-        disk_space: Rc<DiskSpaceMonitor<R>>,
-        checker: &UniqueChecker<R>,
+        handles: &Handles<'_>,
+        disk_space: Rc<DiskSpaceMonitor>,
+        checker: &UniqueChecker,
     ) -> Self {
         let reading = checker.reading.clone();
         Self {

@@ -44,22 +44,18 @@ const LOCK_CHECK_INTERVAL: Duration = Duration::from_millis(2);
 /// How often a challenge reads its keys again after one of them has changed.
 const RACES_MAX: u32 = 3;
 
-pub(crate) struct ClaimService<R: Runtime> {
-    runtime: R,
-    replicas: Rc<ReplicaSet<R>>,
-    leader: LeaderHandle<R>,
+pub(crate) struct ClaimService {
+    runtime: Runtime,
+    replicas: Rc<ReplicaSet>,
+    leader: LeaderHandle,
     meta: Rc<MetaView>,
     metrics: Rc<CoreMetrics>,
-    disk_space: Rc<DiskSpaceMonitor<R>>,
+    disk_space: Rc<DiskSpaceMonitor>,
     reading: Rc<Budget>,
 }
 
-impl<R: Runtime> ClaimService<R> {
-    pub(super) fn new(
-        handles: &Handles<'_, R>,
-        disk_space: Rc<DiskSpaceMonitor<R>>,
-        reading: Rc<Budget>,
-    ) -> Self {
+impl ClaimService {
+    pub(super) fn new(handles: &Handles<'_>, disk_space: Rc<DiskSpaceMonitor>, reading: Rc<Budget>) -> Self {
         Self {
             runtime: handles.runtime.clone(),
             replicas: handles.replicas.clone(),
@@ -107,7 +103,7 @@ impl<R: Runtime> ClaimService<R> {
     /// Stores the claims, and then reads the earlier claims on the same values.
     async fn register(
         &self,
-        leader: &LeaderTerm<R>,
+        leader: &LeaderTerm,
         claims: Vec<Claim>,
         deadline: Instant,
     ) -> Result<v1::ClaimStepReply, Failure> {
@@ -143,7 +139,7 @@ impl<R: Runtime> ClaimService<R> {
     /// Finds out whether the key of each claim has the claimed value, and fences the keys that do not.
     async fn challenge<Guard>(
         &self,
-        leader: &LeaderTerm<R>,
+        leader: &LeaderTerm,
         claims: &[Claim],
         deadline: Instant,
         hold: impl AsyncFn(&Write, Instant) -> Result<Guard, Failure>,
@@ -189,7 +185,7 @@ impl<R: Runtime> ClaimService<R> {
     /// Reads the keys once no transaction has locked them for writing. It omits those that are still locked at `until`.
     async fn read_unlocked(
         &self,
-        leader: &LeaderTerm<R>,
+        leader: &LeaderTerm,
         keys: &[Bytes],
         indexes: &[Definition],
         until: Instant,

@@ -39,11 +39,11 @@ const REMOVED_RATE: Rate = Rate::per_second(20_000);
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(super) struct ClaimSweeper<R: Runtime> {
-    runtime: R,
+pub(super) struct ClaimSweeper {
+    runtime: Runtime,
     lifecycle: Rc<Lifecycle>,
-    replicas: Rc<ReplicaSet<R>>,
-    leader: LeaderHandle<R>,
+    replicas: Rc<ReplicaSet>,
+    leader: LeaderHandle,
     meta: Rc<MetaView>,
     metrics: Rc<CoreMetrics>,
     /// When the next pass starts; `None` during a pass.
@@ -52,8 +52,8 @@ pub(super) struct ClaimSweeper<R: Runtime> {
     positions: RefCell<BTreeMap<ShardNumber, Bytes>>,
 }
 
-impl<R: Runtime> ClaimSweeper<R> {
-    pub(super) fn new(handles: &Handles<'_, R>) -> Self {
+impl ClaimSweeper {
+    pub(super) fn new(handles: &Handles<'_>) -> Self {
         Self {
             runtime: handles.runtime.clone(),
             lifecycle: handles.lifecycle.clone(),
@@ -75,7 +75,7 @@ impl<R: Runtime> ClaimSweeper<R> {
             return;
         }
         self.due.set(None);
-        let leaders: Vec<LeaderTerm<R>> = {
+        let leaders: Vec<LeaderTerm> = {
             let serving = self.replicas.serving();
             let replicas = serving.iter().flat_map(|serving| serving.replicas.values());
             replicas.filter(|it| it.led_machine().is_some()).map(|it| self.leader.term_of(it)).collect()
@@ -90,7 +90,7 @@ impl<R: Runtime> ClaimSweeper<R> {
         });
     }
 
-    async fn sweep(&self, host: &impl Host, leader: &LeaderTerm<R>, mut start: Bytes) {
+    async fn sweep(&self, host: &impl Host, leader: &LeaderTerm, mut start: Bytes) {
         while !self.lifecycle.is_ending() {
             let swept = self.sweep_page(host, leader, &start).await;
             leader.record_attempt("delete unique claims", swept.as_ref().err());
@@ -110,7 +110,7 @@ impl<R: Runtime> ClaimSweeper<R> {
     async fn sweep_page(
         &self,
         host: &impl Host,
-        leader: &LeaderTerm<R>,
+        leader: &LeaderTerm,
         start: &[u8],
     ) -> Result<Option<Bytes>, Failure> {
         let view = leader.inspect(pin)??;

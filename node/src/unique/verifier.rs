@@ -42,11 +42,11 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 const LOCK_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 const REST_AFTER_FAILURE: Duration = Duration::from_millis(200);
 
-pub(super) struct Verifier<R: Runtime> {
-    runtime: R,
+pub(super) struct Verifier {
+    runtime: Runtime,
     lifecycle: Rc<Lifecycle>,
-    replicas: Rc<ReplicaSet<R>>,
-    leader: LeaderHandle<R>,
+    replicas: Rc<ReplicaSet>,
+    leader: LeaderHandle,
     meta: Rc<MetaView>,
     reading: Rc<Budget>,
     tasks: ShardTasks,
@@ -72,8 +72,8 @@ struct Batch {
     cost: Duration,
 }
 
-impl<R: Runtime> Verifier<R> {
-    pub(super) fn new(handles: &Handles<'_, R>, reading: Rc<Budget>) -> Self {
+impl Verifier {
+    pub(super) fn new(handles: &Handles<'_>, reading: Rc<Budget>) -> Self {
         Self {
             runtime: handles.runtime.clone(),
             lifecycle: handles.lifecycle.clone(),
@@ -99,7 +99,7 @@ impl<R: Runtime> Verifier<R> {
         }
     }
 
-    fn job(&self, replica: &Replica<R>) -> Option<Job> {
+    fn job(&self, replica: &Replica) -> Option<Job> {
         let machine = replica.led_machine()?;
         if let Some(id) = machine.next_to_enforce()
             && let Some(name) =
@@ -117,7 +117,7 @@ impl<R: Runtime> Verifier<R> {
         })
     }
 
-    async fn run(&self, host: &impl Host, leader: &LeaderTerm<R>) {
+    async fn run(&self, host: &impl Host, leader: &LeaderTerm) {
         while !self.lifecycle.is_ending() {
             let Ok(Some(job)) = leader.inspect(|replica| self.job(replica)) else { break };
             let result = self.execute(host, leader, job).await;
@@ -137,7 +137,7 @@ impl<R: Runtime> Verifier<R> {
         self.tasks.finish(leader.shard());
     }
 
-    async fn execute(&self, host: &impl Host, leader: &LeaderTerm<R>, job: Job) -> Result<(), Failure> {
+    async fn execute(&self, host: &impl Host, leader: &LeaderTerm, job: Job) -> Result<(), Failure> {
         let step = match job {
             Job::Enforce(step) => step,
             Job::Verify { index, round, from } => {
@@ -152,7 +152,7 @@ impl<R: Runtime> Verifier<R> {
         leader.commit(Step::Unique(step), Vec::new(), self.runtime.now() + TIMEOUT).await.map(drop)
     }
 
-    async fn read(&self, leader: &LeaderTerm<R>, index: &Definition, from: Bytes) -> Result<Batch, Failure> {
+    async fn read(&self, leader: &LeaderTerm, index: &Definition, from: Bytes) -> Result<Batch, Failure> {
         let log_time_ms = self.await_transactions(leader, index).await?;
         let (ownership, view) = leader.inspect(|replica| {
             let ownership = led_machine(replica)?.ownership().clone();
@@ -189,7 +189,7 @@ impl<R: Runtime> Verifier<R> {
     /// Waits for the transactions that have prepared a covered key. One that prepared before the index was enforced
     /// commits unchecked puts, and any may extend a key that has expired since it was locked. Returns a log time at
     /// which no other transaction had such a lock.
-    async fn await_transactions(&self, leader: &LeaderTerm<R>, index: &Definition) -> Result<u64, Failure> {
+    async fn await_transactions(&self, leader: &LeaderTerm, index: &Definition) -> Result<u64, Failure> {
         let (waiting, log_time_ms) = leader.inspect(|replica| {
             led_machine(replica).map(|machine| {
                 let prepared = machine.transactions().prepared_commands();
@@ -212,7 +212,7 @@ impl<R: Runtime> Verifier<R> {
     async fn find_duplicates(
         &self,
         host: &impl Host,
-        leader: &LeaderTerm<R>,
+        leader: &LeaderTerm,
         batch: &Batch,
     ) -> Result<Vec<Duplicate>, Failure> {
         if let Some(key) = &batch.overflowing {
@@ -248,7 +248,7 @@ impl<R: Runtime> Verifier<R> {
 
     async fn are_unchanged(
         &self,
-        leader: &LeaderTerm<R>,
+        leader: &LeaderTerm,
         keys: &[Bytes],
         batch: &Batch,
     ) -> Result<bool, Failure> {

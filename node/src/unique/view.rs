@@ -17,7 +17,6 @@ use krita_node_machine::unique::{Claim, UniqueValue};
 use krita_node_replica::replica::Replica;
 use krita_node_replica::replica::reads::read_failure;
 use krita_node_replica::replica::source::ReadSource;
-use krita_runtime::Runtime;
 
 /// The most values that are read concurrently.
 pub(super) const READS_AT_ONCE: usize = 16;
@@ -36,16 +35,16 @@ pub(super) struct KeyState {
 }
 
 /// The keys of a shard at one log index.
-pub(super) struct KeyView<R: Runtime> {
-    source: Rc<ReadSource<R>>,
-    keys: PinnedView<R>,
+pub(super) struct KeyView {
+    source: Rc<ReadSource>,
+    keys: PinnedView,
     /// The log time at which expiry is evaluated.
     log_time_ms: u64,
     reading: Rc<Budget>,
 }
 
 /// The state machine of a replica that leads its shard, and has applied the entries of earlier leaders.
-pub(super) fn led_machine<R: Runtime>(replica: &Replica<R>) -> Result<&Machine, Failure> {
+pub(super) fn led_machine(replica: &Replica) -> Result<&Machine, Failure> {
     replica.led_machine().ok_or_else(|| match replica.is_leader() {
         true => Failure::unavailable(format!("the leader of shard {} is not ready yet", replica.shard())),
         false => replica.group().not_leader(),
@@ -53,13 +52,13 @@ pub(super) fn led_machine<R: Runtime>(replica: &Replica<R>) -> Result<&Machine, 
 }
 
 /// Pins the replica's current state.
-pub(super) fn pin<R: Runtime>(replica: &Replica<R>) -> Result<PinnedView<R>, Failure> {
+pub(super) fn pin(replica: &Replica) -> Result<PinnedView, Failure> {
     replica.store().pinned(replica.engine_shard()).map_err(failure)
 }
 
 /// Reads the first claims from `start` up to `end`. The list is shorter than `count` only if there are no more.
-pub(crate) async fn read_claims<R: Runtime>(
-    view: &PinnedView<R>,
+pub(crate) async fn read_claims(
+    view: &PinnedView,
     start: &[u8],
     end: Option<&[u8]>,
     count: usize,
@@ -69,8 +68,8 @@ pub(crate) async fn read_claims<R: Runtime>(
     claims.ok_or_else(|| Failure::unavailable("a stored claim on a unique value is malformed"))
 }
 
-impl<R: Runtime> KeyView<R> {
-    pub(super) fn pin(replica: &Replica<R>, log_time_ms: u64, reading: &Rc<Budget>) -> Result<Self, Failure> {
+impl KeyView {
+    pub(super) fn pin(replica: &Replica, log_time_ms: u64, reading: &Rc<Budget>) -> Result<Self, Failure> {
         Ok(Self {
             source: replica.source().clone(),
             keys: pin(replica)?,

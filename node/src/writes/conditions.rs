@@ -12,7 +12,7 @@ use krita_node_replica::context::ReplicaSet;
 use krita_node_replica::replica::reads::value_of;
 use krita_proto::error::ErrorCode;
 use krita_proto::sharding::ShardNumber;
-use krita_runtime::{Instant, Runtime};
+use krita_runtime::Instant;
 
 use crate::writes::closed;
 
@@ -29,8 +29,8 @@ pub(crate) enum Mismatch {
 }
 
 /// Reads the keys linearizably, and replaces their conditions. The caller holds the keys in the lock queue.
-pub(crate) async fn resolve<R: Runtime>(
-    replicas: &ReplicaSet<R>,
+pub(crate) async fn resolve(
+    replicas: &ReplicaSet,
     shard: ShardNumber,
     operations: &mut [KeyOperation],
     mismatch: Mismatch,

@@ -38,10 +38,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The number of tasks that execute each request; never 0. The limits on requests in flight bound the map.
 type Tasks = Rc<RefCell<BTreeMap<(ShardNumber, Identity), u32>>>;
 
-pub(crate) struct Deduplicator<R: Runtime> {
-    runtime: R,
-    replicas: Rc<ReplicaSet<R>>,
-    records: Rc<IdempotencyRecords<R>>,
+pub(crate) struct Deduplicator {
+    runtime: Runtime,
+    replicas: Rc<ReplicaSet>,
+    records: Rc<IdempotencyRecords>,
     tasks: Tasks,
 }
 
@@ -51,8 +51,8 @@ pub(crate) struct Registration {
     request: (ShardNumber, Identity),
 }
 
-impl<R: Runtime> Deduplicator<R> {
-    pub(super) fn new(handles: &Handles<'_, R>, records: Rc<IdempotencyRecords<R>>) -> Self {
+impl Deduplicator {
+    pub(super) fn new(handles: &Handles<'_>, records: Rc<IdempotencyRecords>) -> Self {
         Self {
             runtime: handles.runtime.clone(),
             replicas: handles.replicas.clone(),
@@ -79,7 +79,7 @@ impl<R: Runtime> Deduplicator<R> {
             return self.records.outcome(shard, receipt, anchor).await;
         }
         // The state of a stopped replica may be corrupt.
-        let remembered = |replica: &Replica<R>| {
+        let remembered = |replica: &Replica| {
             replica.state().remembered(anchor, request).filter(|_| !replica.lifecycle().is_stopped())
         };
         self.replicas.inspect(shard, remembered).ok_or_else(closed)
@@ -164,7 +164,7 @@ impl<R: Runtime> Deduplicator<R> {
             || self.replicas.inspect(shard, |replica| replica.holds_copy(identity)) == Some(true)
         {
             // A deposed leader may never learn the outcome, so it sends the client to its successor.
-            let deposed = |replica: &Replica<R>| (!replica.is_leader()).then(|| replica.group().not_leader());
+            let deposed = |replica: &Replica| (!replica.is_leader()).then(|| replica.group().not_leader());
             if let Some(redirect) = self.replicas.inspect(shard, deposed).ok_or_else(closed)? {
                 return Err(redirect);
             }
@@ -180,7 +180,7 @@ impl<R: Runtime> Deduplicator<R> {
     async fn confirm_leadership(&self, shard: ShardNumber, deadline: Instant) -> Result<(), Failure> {
         // With a lease, do not wait for this term's entries: none is a copy, and a full disk may be delaying them.
         let now = self.runtime.now();
-        let has_lease = |replica: &mut Replica<R>| {
+        let has_lease = |replica: &mut Replica| {
             replica.led_machine().is_some() && replica.raft_mut().read_by_lease(raft_time(now)).is_some()
         };
         match self.replicas.with_replica(shard, has_lease) {

@@ -18,7 +18,6 @@ use krita_node_base::failure::Failure;
 use krita_node_replica::admission::Admission;
 use krita_node_replica::context::Handles;
 use krita_node_replica::replication::disk_space::DiskSpaceMonitor;
-use krita_runtime::Runtime;
 
 use crate::unique::UniqueChecker;
 
@@ -37,16 +36,16 @@ pub(crate) mod testing;
 mod tests;
 
 /// The components of one core that both the pipeline and the coordinator of transactions call.
-pub(crate) struct Stages<R: Runtime> {
-    pub(crate) deduplicator: deduplicator::Deduplicator<R>,
-    pub(crate) records: Rc<idempotency::IdempotencyRecords<R>>,
-    pub(crate) patcher: patch::Patcher<R>,
-    pub(crate) unique: UniqueChecker<R>,
-    pub(crate) admission: Rc<Admission<R>>,
+pub(crate) struct Stages {
+    pub(crate) deduplicator: deduplicator::Deduplicator,
+    pub(crate) records: Rc<idempotency::IdempotencyRecords>,
+    pub(crate) patcher: patch::Patcher,
+    pub(crate) unique: UniqueChecker,
+    pub(crate) admission: Rc<Admission>,
 }
 
-impl<R: Runtime> Stages<R> {
-    pub(crate) fn new(handles: &Handles<'_, R>, disk_space: Rc<DiskSpaceMonitor<R>>) -> Rc<Self> {
+impl Stages {
+    pub(crate) fn new(handles: &Handles<'_>, disk_space: Rc<DiskSpaceMonitor>) -> Rc<Self> {
         let admission = Rc::new(Admission::new(handles, disk_space));
         let records = Rc::new(idempotency::IdempotencyRecords::new(handles, admission.clone()));
         let deduplicator = deduplicator::Deduplicator::new(handles, records.clone());

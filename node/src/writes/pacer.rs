@@ -10,7 +10,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_node_base::budget::{Budget, Share};
-use krita_runtime::{Clock, Instant, timeout};
+use krita_runtime::{Instant, Runtime, timeout};
 
 /// A request of this size is a large write.
 const LARGE_BYTES: usize = krita_engine::LARGE_ENTRY_BYTES;
@@ -68,7 +68,7 @@ impl Pacer {
     /// waits until the result is dropped.
     pub(crate) async fn wait(
         &self,
-        clock: &impl Clock,
+        clock: &Runtime,
         bytes: usize,
         limit: Duration,
         backlog: impl Fn() -> Backlog,

@@ -59,11 +59,11 @@ const IMMEDIATE_RETRIES_MAX: u32 = 16;
 const CONFLICT: &str =
     "conflict with other writes of the same keys or unique values; this attempt was not applied";
 
-pub(crate) struct Pipeline<R: Runtime, H: Host> {
-    runtime: R,
-    replicas: Rc<ReplicaSet<R>>,
-    leader: LeaderHandle<R>,
-    stages: Rc<Stages<R>>,
+pub(crate) struct Pipeline<H: Host> {
+    runtime: Runtime,
+    replicas: Rc<ReplicaSet>,
+    leader: LeaderHandle,
+    stages: Rc<Stages>,
     locks: Rc<LockManager<H>>,
     host: H,
 }
@@ -117,10 +117,10 @@ pub(crate) fn claim_of(body: &[u8]) -> KeyClaim {
     }
 }
 
-impl<R: Runtime, H: Host> Pipeline<R, H> {
+impl<H: Host> Pipeline<H> {
     pub(crate) fn new(
-        handles: &Handles<'_, R>,
-        stages: Rc<Stages<R>>,
+        handles: &Handles<'_>,
+        stages: Rc<Stages>,
         transactions: &TransactionService<H>,
     ) -> Rc<Self> {
         Rc::new(Self {
@@ -138,7 +138,7 @@ impl<R: Runtime, H: Host> Pipeline<R, H> {
     #[inline]
     pub(crate) fn submit(
         self: &Rc<Self>,
-        replica: &mut Replica<R>,
+        replica: &mut Replica,
         write: Write,
         claim: KeyClaim,
         deadline: Instant,
@@ -165,7 +165,7 @@ impl<R: Runtime, H: Host> Pipeline<R, H> {
 
     pub(super) fn enter(
         &self,
-        replica: &Replica<R>,
+        replica: &Replica,
         write: Write,
         claim: KeyClaim,
         deadline: Instant,
@@ -436,18 +436,14 @@ impl<R: Runtime, H: Host> Pipeline<R, H> {
     }
 
     /// The result of the first three stages, if they have nothing to do.
-    pub(super) fn shortcut(
-        &self,
-        replica: &Replica<R>,
-        Request { write, .. }: &Request,
-    ) -> Option<Resolved<H>> {
+    pub(super) fn shortcut(&self, replica: &Replica, Request { write, .. }: &Request) -> Option<Resolved<H>> {
         let locked = self.is_ready(replica, write).then(|| Locked { write: write.clone(), guard: None })?;
         Some(Resolved { locked, attempt: None })
     }
 
     /// A small write leaves its session to the state machine, because a lookup here would checksum its values twice.
     #[inline]
-    fn is_ready(&self, replica: &Replica<R>, write: &Write) -> bool {
+    fn is_ready(&self, replica: &Replica, write: &Write) -> bool {
         let is_retry = || {
             let placement = replica.machine().placement();
             replica.state().remembered(write.anchor(placement), write.request(placement)).is_some()
@@ -456,14 +452,14 @@ impl<R: Runtime, H: Host> Pipeline<R, H> {
     }
 
     #[inline]
-    fn needs_lock(&self, replica: &Replica<R>, write: &Write) -> bool {
+    fn needs_lock(&self, replica: &Replica, write: &Write) -> bool {
         write.needs_resolving() || needs_check(replica, write) || self.is_contended(replica, write)
     }
 
     /// Whether the write may have to wait for its keys. The gets of a batch count too: if they had to wait for a lock
     /// after its writes were applied, they would see a later state. A new leader does not know all locks yet.
     #[inline]
-    pub(super) fn is_contended(&self, replica: &Replica<R>, write: &Write) -> bool {
+    pub(super) fn is_contended(&self, replica: &Replica, write: &Write) -> bool {
         let is_taken =
             |machine| self.locks.is_contended(replica.shard(), machine, &write.operations, Adds::Exclusive);
         replica.machine().data().is_some_and(is_taken)
@@ -472,7 +468,7 @@ impl<R: Runtime, H: Host> Pipeline<R, H> {
                 && !replica.is_current())
     }
 
-    fn inspect<T>(&self, request: &Request, read: impl FnOnce(&Replica<R>) -> T) -> Result<T, Failure> {
+    fn inspect<T>(&self, request: &Request, read: impl FnOnce(&Replica) -> T) -> Result<T, Failure> {
         self.replicas.inspect(request.shard, read).ok_or_else(closed)
     }
 }
@@ -498,11 +494,7 @@ impl<H: Host> Resolved<H> {
     }
 
     /// Converts the write for an entry that it shares with others. The guard holds its keys.
-    pub(super) fn into_part<R: Runtime>(
-        self,
-        admitted: Admitted,
-        replica: &Replica<R>,
-    ) -> (ResolvedPart, Option<Guard<H>>) {
+    pub(super) fn into_part(self, admitted: Admitted, replica: &Replica) -> (ResolvedPart, Option<Guard<H>>) {
         let Locked { write, guard } = self.locked;
         (ResolvedPart::new(admitted, write, replica.machine().placement(), self.attempt), guard)
     }

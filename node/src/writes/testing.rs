@@ -20,8 +20,7 @@ use krita_node_replica::replica::proposer::KeyClaim;
 use krita_proto::frame::FrameKind;
 use krita_proto::sharding::ShardRing;
 use krita_proto::v1;
-use krita_runtime::sim::SimRuntime;
-use krita_runtime::{Clock as _, CoreId, Spawn as _, TaskClass};
+use krita_runtime::{CoreId, TaskClass};
 
 use crate::core::leader_links::LeaderLinks;
 use crate::core::router::{Router, RouterHandle};
@@ -33,17 +32,17 @@ use crate::writes::Stages;
 use crate::writes::batch_parts::PartExecutor;
 use crate::writes::pipeline::Pipeline;
 
-type Host = TransactionHost<SimRuntime>;
+type Host = TransactionHost;
 
 pub(crate) struct Leader {
     pub(crate) shard: Rc<Fixture>,
-    pub(crate) stages: Rc<Stages<SimRuntime>>,
+    pub(crate) stages: Rc<Stages>,
     /// The number of receipts in each request for claims.
     pub(crate) claims_sent: RefCell<Vec<usize>>,
     pub(crate) transactions: TransactionService<Host>,
-    unique: Unique<SimRuntime>,
-    pipeline: Rc<Pipeline<SimRuntime, Host>>,
-    parts: Rc<PartExecutor<SimRuntime, Host>>,
+    unique: Unique,
+    pipeline: Rc<Pipeline<Host>>,
+    parts: Rc<PartExecutor<Host>>,
 }
 
 /// Runs a test on the leader of shard 1, a plain shard that owns the first of two slices.
@@ -51,7 +50,7 @@ pub(crate) fn run(test: impl AsyncFnOnce(Rc<Leader>) + 'static) {
     crate::expiry::tests::run(async move |shard| test(Leader::new(shard)).await);
 }
 
-pub(crate) fn stages(shard: &Fixture) -> Rc<Stages<SimRuntime>> {
+pub(crate) fn stages(shard: &Fixture) -> Rc<Stages> {
     shard.context.meta.set(state_with_tokens(&[]));
     Stages::new(&shard.context.handles(), shard.replication.disk_space.clone())
 }

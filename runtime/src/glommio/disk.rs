@@ -13,12 +13,13 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Mutex;
 
+use async_trait::async_trait;
 use bytes::{Bytes, BytesMut};
 use rustix::fs::OFlags;
 
 use super::reactor::{Descriptor, Reactor};
-use super::{GlommioBuffer, GlommioRuntime, helper, os};
-use crate::{BLOCK_SIZE, Disk, File, OpenOptions};
+use super::{GlommioRuntime, helper, os};
+use crate::{BLOCK_SIZE, Buffer, DirectFile, Disk, File, OpenOptions, OwnedFuture};
 
 /// The file that holds the lock of a directory.
 const LOCK_FILE: &str = "lock";
@@ -31,30 +32,24 @@ static LOCKS: Mutex<Vec<fs::File>> = Mutex::new(Vec::new());
 
 /// An open file. Clones share the descriptor, which is closed when the last clone and the last operation are gone.
 #[derive(Clone)]
-pub struct GlommioFile {
+pub(crate) struct GlommioFile {
     descriptor: Descriptor,
     /// The path at the time of opening, for error messages.
     path: Rc<Path>,
     read_unit_bytes: u64,
 }
 
-impl File for GlommioFile {
-    type Buffer = GlommioBuffer;
-
-    fn buffer(&self, length: usize) -> GlommioBuffer {
+impl DirectFile for GlommioFile {
+    fn buffer(&self, length: usize) -> Buffer {
         assert!(length.is_multiple_of(BLOCK_SIZE), "buffer of {length} bytes is not aligned");
-        GlommioBuffer::new(length)
+        Buffer::new(length)
     }
 
-    fn write_at(
-        &self,
-        buffer: GlommioBuffer,
-        position: u64,
-    ) -> impl Future<Output = io::Result<()>> + 'static {
+    fn write_at(&self, buffer: Buffer, position: u64) -> OwnedFuture<io::Result<()>> {
         assert!(position.is_multiple_of(BLOCK_SIZE as u64), "position {position} is not aligned");
         assert!(buffer.len().is_multiple_of(BLOCK_SIZE), "{} bytes are not aligned", buffer.len());
         let Self { descriptor, path, .. } = self.clone();
-        async move {
+        Box::pin(async move {
             let length = buffer.len();
             let written = descriptor.write(buffer, position).await.map_err(file_error("write", &path))?;
             if written == length {
@@ -63,25 +58,25 @@ impl File for GlommioFile {
                 let message = format!("short write at offset {position}: {written} of {length} bytes");
                 Err(io::Error::new(io::ErrorKind::WriteZero, message))
             }
-        }
+        })
     }
 
-    fn read_at(&self, position: u64, length: usize) -> impl Future<Output = io::Result<Bytes>> + 'static {
+    fn read_at(&self, position: u64, length: usize) -> OwnedFuture<io::Result<Bytes>> {
         let Self { descriptor, path, read_unit_bytes } = self.clone();
-        async move {
+        Box::pin(async move {
             read_clamped(&descriptor, read_unit_bytes, position, length)
                 .await
                 .map_err(file_error("read", &path))
-        }
+        })
     }
 
-    fn sync_data(&self) -> impl Future<Output = io::Result<()>> + 'static {
+    fn sync_data(&self) -> OwnedFuture<io::Result<()>> {
         let Self { descriptor, path, .. } = self.clone();
-        async move { descriptor.sync_data().await.map_err(file_error("flush", &path)) }
+        Box::pin(async move { descriptor.sync_data().await.map_err(file_error("flush", &path)) })
     }
 
-    fn length(&self) -> impl Future<Output = io::Result<u64>> + 'static {
-        std::future::ready(length_of(self.descriptor.as_raw_fd()))
+    fn length(&self) -> OwnedFuture<io::Result<u64>> {
+        Box::pin(std::future::ready(length_of(self.descriptor.as_raw_fd())))
     }
 }
 
@@ -129,7 +124,7 @@ async fn read_clamped(file: &Descriptor, block: u64, position: u64, length: usiz
     while next < end {
         let start = next - next % block;
         let span = usize::try_from(end.next_multiple_of(block) - start).map_err(io::Error::other)?;
-        let (filled, buffer) = file.read(GlommioBuffer::new(span), start).await?;
+        let (filled, buffer) = file.read(Buffer::new(span), start).await?;
         let read = &buffer[..filled];
         let read_end = start + read.len() as u64;
         let part = within(read, start, next, end);
@@ -168,14 +163,13 @@ fn length_of(descriptor: RawFd) -> io::Result<u64> {
     u64::try_from(status.st_size).map_err(io::Error::other)
 }
 
+#[async_trait(?Send)]
 impl Disk for GlommioRuntime {
-    type File = GlommioFile;
-
-    async fn open(&self, path: &Path, options: OpenOptions) -> io::Result<GlommioFile> {
+    async fn open(&self, path: &Path, options: OpenOptions) -> io::Result<File> {
         let descriptor =
             open_direct(self.reactor(), path, options).await.map_err(file_error("open", path))?;
         let read_unit_bytes = os::read_unit_bytes(descriptor.as_raw_fd());
-        Ok(GlommioFile { descriptor, path: path.into(), read_unit_bytes })
+        Ok(Rc::new(GlommioFile { descriptor, path: path.into(), read_unit_bytes }))
     }
 
     async fn create_directory(&self, path: &Path) -> io::Result<()> {

@@ -2,20 +2,16 @@
 
 use std::sync::Arc;
 
-use crate::{CoreId, Mesh, MeshFull};
+use async_trait::async_trait;
+
+use crate::{CoreId, MeshEndpoint, MeshFull};
 
 /// One core's endpoint, which can send to every core's queue and receives from its own.
 ///
 /// Each message takes one lock, and wakes the other core if it is parked, so send in batches.
-pub struct GlommioMesh<M> {
+pub(crate) struct GlommioMesh<M> {
     senders: Arc<[flume::Sender<M>]>,
     receiver: flume::Receiver<M>,
-}
-
-impl<M> Clone for GlommioMesh<M> {
-    fn clone(&self) -> Self {
-        Self { senders: Arc::clone(&self.senders), receiver: self.receiver.clone() }
-    }
 }
 
 impl<M: Send + 'static> GlommioMesh<M> {
@@ -27,7 +23,8 @@ impl<M: Send + 'static> GlommioMesh<M> {
     }
 }
 
-impl<M: Send + 'static> Mesh<M> for GlommioMesh<M> {
+#[async_trait(?Send)]
+impl<M: Send + 'static> MeshEndpoint<M> for GlommioMesh<M> {
     fn cores(&self) -> u16 {
         u16::try_from(self.senders.len()).expect("a mesh is made from a u16")
     }

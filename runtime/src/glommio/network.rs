@@ -13,13 +13,14 @@ use std::sync::{Arc, Mutex, Weak};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use async_trait::async_trait;
 use futures_util::io::{AsyncRead, AsyncWrite};
 use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
 
 use super::reactor::{Direction, Reactor, Readiness};
 use super::resolver::RESOLVER;
 use super::{GlommioRuntime, os};
-use crate::{Clock, Instant, Listener, Network, Stream, timeout};
+use crate::{Accept, ByteStream, Clock, Handoff, Instant, Listener, Network, Runtime, Stream, timeout};
 
 /// The listen backlog; the kernel caps it at `net.core.somaxconn`.
 const BACKLOG: i32 = 1024;
@@ -73,23 +74,22 @@ fn bind(address: SocketAddr) -> io::Result<TcpListener> {
 }
 
 /// A listening socket of a node, as one core uses it.
-pub struct GlommioListener {
+pub(crate) struct GlommioListener {
     /// Shared with the other cores, which find it in the node's registry.
     listener: Arc<TcpListener>,
     address: SocketAddr,
     runtime: GlommioRuntime,
 }
 
-impl Listener for GlommioListener {
-    type Stream = GlommioStream;
-
-    async fn accept(&self) -> io::Result<GlommioStream> {
+#[async_trait(?Send)]
+impl Accept for GlommioListener {
+    async fn accept(&self) -> io::Result<Stream> {
         let reactor = self.runtime.reactor();
         let mut readable = reactor.readiness(&*self.listener, Direction::Read);
         loop {
             match poll_fn(|context| readable.poll_call(context, || self.listener.accept())).await {
                 Ok((stream, peer)) => match prepare(&stream) {
-                    Ok(()) => return Ok(GlommioStream::new(reactor, stream, Some(peer))),
+                    Ok(()) => return Ok(Box::new(GlommioStream::new(reactor, stream, Some(peer)))),
                     // The peer has already disconnected.
                     Err(error) => tracing::debug!(%peer, %error, "an accepted connection failed immediately"),
                 },
@@ -128,7 +128,7 @@ fn prepare(stream: &StdStream) -> io::Result<()> {
 }
 
 /// A TCP connection.
-pub struct GlommioStream {
+pub(crate) struct GlommioStream {
     readable: Readiness,
     writable: Readiness,
     /// Declared after its readiness, which it must outlive.
@@ -144,7 +144,7 @@ impl GlommioStream {
     }
 }
 
-impl Stream for GlommioStream {
+impl ByteStream for GlommioStream {
     fn peer_address(&self) -> Option<SocketAddr> {
         self.peer
     }
@@ -153,6 +153,10 @@ impl Stream for GlommioStream {
         if let Err(error) = os::set_stall_timeout(&self.stream, longest) {
             tracing::debug!(%error, "cannot extend the TCP timeout; a slow client may be disconnected early");
         }
+    }
+
+    fn detach(self: Box<Self>) -> Handoff {
+        Handoff(Box::new(GlommioHandoff { stream: self.stream, peer: self.peer }))
     }
 }
 
@@ -221,37 +225,35 @@ fn poll_send(
 }
 
 /// A connection in transit to another core. Dropping it closes the connection.
-pub struct GlommioHandoff {
+pub(crate) struct GlommioHandoff {
     stream: StdStream,
     peer: Option<SocketAddr>,
 }
 
+#[async_trait(?Send)]
 impl Network for GlommioRuntime {
-    type Stream = GlommioStream;
-    type Listener = GlommioListener;
-    type Handoff = GlommioHandoff;
-
-    async fn listen(&self, address: SocketAddr) -> io::Result<GlommioListener> {
+    async fn listen(&self, address: SocketAddr) -> io::Result<Listener> {
         let turn = if address.port() == 0 {
             self.inner.ephemeral_listens.replace(self.inner.ephemeral_listens.get() + 1)
         } else {
             0
         };
         let listener = self.inner.node.listeners.socket(address, turn)?;
-        Ok(GlommioListener { address: listener.local_addr()?, listener, runtime: self.clone() })
+        Ok(Box::new(GlommioListener { address: listener.local_addr()?, listener, runtime: self.clone() }))
     }
 
-    async fn connect(&self, address: &str, limit: Duration) -> io::Result<GlommioStream> {
-        let connected = timeout(self, limit, connect(self, address, self.now() + limit)).await;
-        connected.unwrap_or_else(|_| Err(connect_timeout_error(address, limit)))
+    async fn connect(&self, address: &str, limit: Duration) -> io::Result<Stream> {
+        let runtime = Runtime::new(self.clone());
+        let connecting = connect(&runtime, self.reactor(), address, self.now() + limit);
+        match timeout(&runtime, limit, connecting).await {
+            Ok(stream) => Ok(Box::new(stream?)),
+            Err(_) => Err(connect_timeout_error(address, limit)),
+        }
     }
 
-    fn detach(&self, stream: GlommioStream) -> GlommioHandoff {
-        GlommioHandoff { stream: stream.stream, peer: stream.peer }
-    }
-
-    fn attach(&self, handoff: GlommioHandoff) -> io::Result<GlommioStream> {
-        Ok(GlommioStream::new(self.reactor(), handoff.stream, handoff.peer))
+    fn attach(&self, handoff: Handoff) -> io::Result<Stream> {
+        let GlommioHandoff { stream, peer } = handoff.into_inner();
+        Ok(Box::new(GlommioStream::new(self.reactor(), stream, peer)))
     }
 }
 
@@ -261,12 +263,17 @@ fn connect_timeout_error(address: impl fmt::Display, limit: Duration) -> io::Err
 }
 
 /// Resolves a name, and connects to the first of its addresses that accepts.
-async fn connect(runtime: &GlommioRuntime, address: &str, deadline: Instant) -> io::Result<GlommioStream> {
+async fn connect(
+    runtime: &Runtime,
+    reactor: &Reactor,
+    address: &str,
+    deadline: Instant,
+) -> io::Result<GlommioStream> {
     let addresses = match address.parse::<SocketAddr>() {
         Ok(literal) => vec![literal],
         Err(_) => RESOLVER.resolve(runtime, address).await?,
     };
-    connect_to_first(runtime, &addresses, deadline, |address| connect_to(runtime.reactor(), address)).await
+    connect_to_first(runtime, &addresses, deadline, |address| connect_to(reactor, address)).await
 }
 
 /// Tries one address after the other, in the resolver's order. Returns the first connection, or the last error.
@@ -274,7 +281,7 @@ async fn connect(runtime: &GlommioRuntime, address: &str, deadline: Instant) -> 
 /// Each address gets an equal share of the remaining time. A firewall may drop all packets of one address family, and
 /// those addresses must not use up the whole timeout.
 async fn connect_to_first<T, F: Future<Output = io::Result<T>>>(
-    clock: &impl Clock,
+    clock: &Runtime,
     addresses: &[SocketAddr],
     deadline: Instant,
     connect: impl Fn(SocketAddr) -> F,

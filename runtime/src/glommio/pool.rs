@@ -16,7 +16,8 @@ use futures_channel::oneshot;
 use rustix::fs::{Mode, OFlags};
 use rustix::io::{pread, pwrite, retry_on_intr};
 
-use super::{GlommioBuffer, os};
+use super::os;
+use crate::Buffer;
 
 /// The file operations that share a pool.
 #[derive(Clone, Copy, Debug)]
@@ -172,17 +173,13 @@ impl PooledFile {
         Self { pools: Rc::clone(pools), file: Arc::new(file.into()), write_lane }
     }
 
-    pub(crate) async fn read(
-        &self,
-        mut buffer: GlommioBuffer,
-        position: u64,
-    ) -> io::Result<(usize, GlommioBuffer)> {
+    pub(crate) async fn read(&self, mut buffer: Buffer, position: u64) -> io::Result<(usize, Buffer)> {
         let file = Arc::clone(&self.file);
         let read = move || Ok((retry_on_intr(|| pread(&file, &mut buffer[..], position))?, buffer));
         self.pools.run(Lane::Read, read).await
     }
 
-    pub(crate) async fn write(&self, buffer: GlommioBuffer, position: u64) -> io::Result<usize> {
+    pub(crate) async fn write(&self, buffer: Buffer, position: u64) -> io::Result<usize> {
         let (file, lane) = (Arc::clone(&self.file), self.write_lane);
         let write = move || {
             let written = retry_on_intr(|| pwrite(&file, &buffer, position))?;

@@ -12,11 +12,12 @@ use std::time::Duration;
 
 use rustix::fs::OFlags;
 
+use super::os;
 use super::poller::{Poller, PollerReadiness};
 use super::pool::{FilePools, PooledFile};
 #[cfg(target_os = "linux")]
 use super::ring::{Ring, RingFile, RingReadiness};
-use super::{GlommioBuffer, os};
+use crate::Buffer;
 
 /// The I/O of one core.
 #[derive(Clone)]
@@ -112,11 +113,7 @@ pub(crate) enum Descriptor {
 
 impl Descriptor {
     /// Fills the buffer from `position`. Returns it with the number of bytes read.
-    pub(crate) async fn read(
-        &self,
-        buffer: GlommioBuffer,
-        position: u64,
-    ) -> io::Result<(usize, GlommioBuffer)> {
+    pub(crate) async fn read(&self, buffer: Buffer, position: u64) -> io::Result<(usize, Buffer)> {
         match self {
             #[cfg(target_os = "linux")]
             Self::Uring(file) => {
@@ -128,7 +125,7 @@ impl Descriptor {
     }
 
     /// Returns the number of bytes written.
-    pub(crate) async fn write(&self, buffer: GlommioBuffer, position: u64) -> io::Result<usize> {
+    pub(crate) async fn write(&self, buffer: Buffer, position: u64) -> io::Result<usize> {
         match self {
             #[cfg(target_os = "linux")]
             Self::Uring(file) => Ok(file.write(buffer, position).await?.0),

@@ -8,7 +8,7 @@ use std::sync::{Arc, LazyLock, Mutex, PoisonError};
 use std::{fs, thread};
 
 use super::os::unpin_thread;
-use crate::Clock;
+use crate::Runtime;
 use crate::names::Names;
 
 pub(super) static RESOLVER: LazyLock<Arc<Resolver>> =
@@ -37,7 +37,7 @@ impl Resolver {
     /// See [`Names::resolve`].
     pub(super) async fn resolve(
         self: &Arc<Self>,
-        clock: &impl Clock,
+        clock: &Runtime,
         name: &str,
     ) -> io::Result<Vec<SocketAddr>> {
         let start_lookup = || {

@@ -23,9 +23,10 @@ use io_uring::{EnterFlags, IoUring, opcode, squeue};
 use rustix::fs::OFlags;
 use slab::Slab;
 
+use super::clock;
 use super::iowait::{Idleness, wait_outside};
 use super::reactor::Direction;
-use super::{GlommioBuffer, clock};
+use crate::Buffer;
 
 /// The user data of an entry whose result does not matter. Other entries carry their key in `operations`.
 const IGNORED: u64 = u64::MAX;
@@ -74,7 +75,7 @@ enum State {
 enum Held {
     Poll,
     Open { _path: CString },
-    File { _file: Rc<RingFile>, buffer: Option<GlommioBuffer> },
+    File { _file: Rc<RingFile>, buffer: Option<Buffer> },
 }
 
 /// An open file, which the ring closes.
@@ -271,12 +272,12 @@ impl RingFile {
         Self { ring: Rc::clone(ring), raw: file.into_raw_fd() }
     }
 
-    pub(crate) fn read(self: &Rc<Self>, mut buffer: GlommioBuffer, position: u64) -> Operation {
+    pub(crate) fn read(self: &Rc<Self>, mut buffer: Buffer, position: u64) -> Operation {
         let entry = opcode::Read::new(Fd(self.raw), buffer.as_mut_ptr(), length_of(&buffer));
         self.start(entry.offset(position).build(), Some(buffer))
     }
 
-    pub(crate) fn write(self: &Rc<Self>, buffer: GlommioBuffer, position: u64) -> Operation {
+    pub(crate) fn write(self: &Rc<Self>, buffer: Buffer, position: u64) -> Operation {
         let entry = opcode::Write::new(Fd(self.raw), buffer.as_ptr(), length_of(&buffer));
         self.start(entry.offset(position).build(), Some(buffer))
     }
@@ -285,14 +286,14 @@ impl RingFile {
         self.start(opcode::Fsync::new(Fd(self.raw)).flags(FsyncFlags::DATASYNC).build(), None)
     }
 
-    fn start(self: &Rc<Self>, entry: squeue::Entry, buffer: Option<GlommioBuffer>) -> Operation {
+    fn start(self: &Rc<Self>, entry: squeue::Entry, buffer: Option<Buffer>) -> Operation {
         self.ring.disk_operations.update(|count| count + 1);
         self.ring.start(entry, Held::File { _file: Rc::clone(self), buffer })
     }
 }
 
 /// A longer buffer results in a short read or write.
-fn length_of(buffer: &GlommioBuffer) -> u32 {
+fn length_of(buffer: &Buffer) -> u32 {
     buffer.len().min(1 << 30) as u32
 }
 
@@ -319,7 +320,7 @@ pub(crate) struct Operation {
 }
 
 impl Future for Operation {
-    type Output = io::Result<(usize, Option<GlommioBuffer>)>;
+    type Output = io::Result<(usize, Option<Buffer>)>;
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let Self { ring, key: own_key } = self.get_mut();

@@ -5,6 +5,7 @@ use std::fmt;
 use std::future::Future;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::rc::Rc;
 use std::sync::{Arc, OnceLock};
 use std::thread;
 use std::time::Duration;
@@ -16,7 +17,7 @@ use super::scheduler::Scheduler;
 use super::watchdog::{self, CoreBeat};
 use super::{GlommioMesh, GlommioRuntime, NodeState, os};
 use crate::host::{IoPlan, RING_DEPTH, UringRequired, uring_error_reason};
-use crate::{CoreId, IoBackend};
+use crate::{CoreId, IoBackend, Mesh, Runtime};
 
 /// How to run a node's cores.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -112,7 +113,7 @@ enum End {
 pub fn start<M, F, Fut>(options: NodeOptions, main: F) -> Result<NodeHandle, StartError>
 where
     M: Send + 'static,
-    F: Fn(GlommioRuntime, GlommioMesh<M>) -> Fut + Send + Clone + 'static,
+    F: Fn(Runtime, Mesh<M>) -> Fut + Send + Clone + 'static,
     Fut: Future<Output = ()> + 'static,
 {
     assert!(options.cores > 0, "a node has at least one core");
@@ -130,7 +131,8 @@ where
         let core_options = options.clone();
         let name = format!("{}-{}", options.thread_name, core.0);
         let thread = thread::Builder::new().name(name).spawn(move || {
-            let end = run_core(core, &core_options, &core_node, &starts, |runtime| main(runtime, mesh));
+            let end =
+                run_core(core, &core_options, &core_node, &starts, |runtime| main(runtime, Rc::new(mesh)));
             core_node.beats[usize::from(core.0)].end();
             // The node handle may have been dropped.
             let _ = ends.send((core, end));
@@ -169,7 +171,7 @@ fn run_core<Fut: Future<Output = ()> + 'static>(
     options: &NodeOptions,
     node: &Arc<NodeState>,
     starts: &flume::Sender<Result<(), (CoreId, io::Error)>>,
-    main: impl FnOnce(GlommioRuntime) -> Fut,
+    main: impl FnOnce(Runtime) -> Fut,
 ) -> End {
     let executor = match new_executor(options, node, options.cpus.get(usize::from(core.0)).copied()) {
         Ok(created) => created,
@@ -182,7 +184,7 @@ fn run_core<Fut: Future<Output = ()> + 'static>(
     let outcome = catch_unwind(AssertUnwindSafe(|| {
         executor.run(&node.beats[usize::from(core.0)], |event_loop| {
             let _ = starts.send(Ok(()));
-            main(GlommioRuntime::new(core, Arc::clone(node), event_loop))
+            main(Runtime::new(GlommioRuntime::new(core, Arc::clone(node), event_loop)))
         });
     }));
     match outcome {
@@ -262,7 +264,7 @@ impl NodeHandle {
 /// Runs one core without a mesh on the calling thread until `main` ends; for tools.
 pub fn block_on<T, F, Fut>(options: NodeOptions, main: F) -> Result<T, StartError>
 where
-    F: FnOnce(GlommioRuntime) -> Fut,
+    F: FnOnce(Runtime) -> Fut,
     Fut: Future<Output = T>,
 {
     os::record_affinity();
@@ -273,7 +275,7 @@ where
     let executor = new_executor(&options, &node, None).map_err(failed)?;
     watchdog::start(&node.beats).map_err(failed)?;
     let end = EndOnDrop(Arc::clone(&node.beats[0]));
-    Ok(executor.run(&end.0, |event_loop| main(GlommioRuntime::new(core, node, event_loop))))
+    Ok(executor.run(&end.0, |event_loop| main(Runtime::new(GlommioRuntime::new(core, node, event_loop)))))
 }
 
 /// Marks the core as ended, however it ends.

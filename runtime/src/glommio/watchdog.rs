@@ -65,15 +65,15 @@ pub(crate) struct CoreBeat {
 
 /// The stall statistics of one core since it started.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct CoreHealth {
+pub(crate) struct CoreHealth {
     /// Which core.
-    pub core: CoreId,
+    pub(crate) core: CoreId,
     /// The number of watchdog beats that the core has answered.
-    pub beats: u64,
+    pub(crate) beats: u64,
     /// How many times the core took longer than 200 ms to answer a beat.
-    pub stalls: u64,
+    pub(crate) stalls: u64,
     /// The longest stall; zero if there was none.
-    pub stall_longest: Duration,
+    pub(crate) stall_longest: Duration,
 }
 
 impl CoreBeat {

@@ -3,9 +3,8 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
-use std::future::{Future, poll_fn};
+use std::future::poll_fn;
 use std::io;
-use std::ops::{Deref, DerefMut};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::task::{Poll, Waker};
@@ -19,7 +18,7 @@ use super::random::Random;
 use super::storage::{Inode, Storage};
 use super::world::{Action, World};
 use super::write_fault::Write;
-use crate::{BLOCK_SIZE, File, OpenOptions};
+use crate::{BLOCK_SIZE, Buffer, DirectFile, OpenOptions, OwnedFuture};
 
 /// The file that holds the lock of a directory, as on a real machine.
 const LOCK_FILE: &str = "lock";
@@ -405,7 +404,7 @@ impl DiskAccess {
             })
             .await?;
         if !content.is_empty() {
-            self.write(Rc::clone(&inode), 0, SimBuffer(content), false).await?;
+            self.write(Rc::clone(&inode), 0, content.into(), false).await?;
         }
         self.sync(inode).await?;
         let directory = path.parent().unwrap_or(Path::new("/")).to_owned();
@@ -437,15 +436,9 @@ impl DiskAccess {
         .await
     }
 
-    async fn write(
-        &self,
-        inode: Rc<Inode>,
-        position: u64,
-        bytes: SimBuffer,
-        durable: bool,
-    ) -> io::Result<()> {
+    async fn write(&self, inode: Rc<Inode>, position: u64, bytes: Bytes, durable: bool) -> io::Result<()> {
         let id = self.world.next_identifier();
-        let write = Write { inode, position, bytes: Rc::new(bytes) };
+        let write = Write { inode, position, bytes };
         self.disk().writing.borrow_mut().insert(id, write.clone());
         let host = Rc::clone(&self.process.host);
         let listed = WriteGuard { host, id };
@@ -506,41 +499,23 @@ impl Drop for OperationGuard {
 
 /// An open simulated file.
 #[derive(Clone)]
-pub struct SimFile {
+pub(crate) struct SimFile {
     access: DiskAccess,
     inode: Rc<Inode>,
     options: OpenOptions,
 }
 
-/// A buffer for a simulated device. Its content is unspecified, so it starts out filled with garbage.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct SimBuffer(Vec<u8>);
-
-impl Deref for SimBuffer {
-    type Target = [u8];
-
-    fn deref(&self) -> &[u8] {
-        &self.0
-    }
-}
-
-impl DerefMut for SimBuffer {
-    fn deref_mut(&mut self) -> &mut [u8] {
-        &mut self.0
-    }
-}
-
-impl File for SimFile {
-    type Buffer = SimBuffer;
-
-    fn buffer(&self, length: usize) -> SimBuffer {
+impl DirectFile for SimFile {
+    fn buffer(&self, length: usize) -> Buffer {
         assert!(length > 0 && length.is_multiple_of(BLOCK_SIZE), "a buffer of {length} bytes is not aligned");
-        SimBuffer(vec![0xd5; length])
+        let mut buffer = Buffer::new(length);
+        buffer.fill(0xd5);
+        buffer
     }
 
-    fn write_at(&self, buffer: SimBuffer, position: u64) -> impl Future<Output = io::Result<()>> + 'static {
+    fn write_at(&self, buffer: Buffer, position: u64) -> OwnedFuture<io::Result<()>> {
         let file = self.clone();
-        async move {
+        Box::pin(async move {
             if !position.is_multiple_of(BLOCK_SIZE as u64) || !buffer.len().is_multiple_of(BLOCK_SIZE) {
                 return Err(io::ErrorKind::InvalidInput.into());
             }
@@ -550,13 +525,20 @@ impl File for SimFile {
             if buffer.is_empty() {
                 return Ok(());
             }
-            file.access.write(Rc::clone(&file.inode), position, buffer, file.options.durable_writes).await
-        }
+            file.access
+                .write(
+                    Rc::clone(&file.inode),
+                    position,
+                    Bytes::from_owner(buffer),
+                    file.options.durable_writes,
+                )
+                .await
+        })
     }
 
-    fn read_at(&self, position: u64, length: usize) -> impl Future<Output = io::Result<Bytes>> + 'static {
+    fn read_at(&self, position: u64, length: usize) -> OwnedFuture<io::Result<Bytes>> {
         let file = self.clone();
-        async move {
+        Box::pin(async move {
             let inode = Rc::clone(&file.inode);
             file.access
                 .operate(Work::Read, move |disk, world| {
@@ -567,19 +549,19 @@ impl File for SimFile {
                     Ok(bytes)
                 })
                 .await
-        }
+        })
     }
 
-    fn sync_data(&self) -> impl Future<Output = io::Result<()>> + 'static {
+    fn sync_data(&self) -> OwnedFuture<io::Result<()>> {
         let file = self.clone();
-        async move { file.access.sync(Rc::clone(&file.inode)).await }
+        Box::pin(async move { file.access.sync(Rc::clone(&file.inode)).await })
     }
 
-    fn length(&self) -> impl Future<Output = io::Result<u64>> + 'static {
+    fn length(&self) -> OwnedFuture<io::Result<u64>> {
         let file = self.clone();
-        async move {
+        Box::pin(async move {
             let inode = Rc::clone(&file.inode);
             file.access.change(move |_, _| Ok(inode.length())).await
-        }
+        })
     }
 }

@@ -6,14 +6,16 @@ use std::future::poll_fn;
 use std::rc::Rc;
 use std::task::{Poll, Waker};
 
+use async_trait::async_trait;
+
 use super::executor::Core;
 use super::random::Random;
 use super::tap::Endpoint;
 use super::world::World;
-use crate::{CoreId, Mesh, MeshFull};
+use crate::{CoreId, MeshEndpoint, MeshFull};
 
 /// A core's endpoint on its node's simulated mesh.
-pub struct SimMesh<M> {
+pub(crate) struct SimMesh<M> {
     core: CoreId,
     shared: Rc<Shared<M>>,
 }
@@ -54,13 +56,8 @@ impl<M: Send + 'static> SimMesh<M> {
     }
 }
 
-impl<M> Clone for SimMesh<M> {
-    fn clone(&self) -> Self {
-        Self { core: self.core, shared: Rc::clone(&self.shared) }
-    }
-}
-
-impl<M: Send + 'static> Mesh<M> for SimMesh<M> {
+#[async_trait(?Send)]
+impl<M: Send + 'static> MeshEndpoint<M> for SimMesh<M> {
     fn cores(&self) -> u16 {
         self.shared.cores.len() as u16
     }

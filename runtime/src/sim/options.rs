@@ -89,6 +89,8 @@ pub struct NetworkOptions {
     pub window_bytes_min: usize,
     /// The upper bound of the window.
     pub window_bytes_max: usize,
+    /// The most bytes that one read or write transfers.
+    pub transfer_bytes_max: usize,
     /// Chance that a write accepts only a part of its bytes.
     pub short_write_chance: f64,
     /// The probability that a read returns only part of the available bytes.
@@ -115,6 +117,7 @@ impl Default for NetworkOptions {
             nanoseconds_per_byte: 1,
             window_bytes_min: 16 << 10,
             window_bytes_max: 1 << 20,
+            transfer_bytes_max: usize::MAX,
             short_write_chance: 0.1,
             short_read_chance: 0.1,
             loss_chance: 0.001,

@@ -1,4 +1,4 @@
-//! The simulator's [`Runtime`]: a handle to one core of one simulated process.
+//! The simulator's [`Backend`]: a handle to one core of one simulated process.
 
 use std::future::Future;
 use std::io;
@@ -9,23 +9,22 @@ use std::rc::Rc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use super::HostId;
-use super::disk::{DiskAccess, SimFile};
+use async_trait::async_trait;
+
+use super::disk::DiskAccess;
 use super::executor::Core;
 use super::host::{Host, Process};
-use super::mesh::SimMesh;
 use super::random::nanoseconds;
 use super::storage::normalize;
-use super::stream::{SimHandoff, SimListener, SimStream};
 use super::world::{Event, TimerState, World};
 use crate::{
-    Clock, CoreId, CoreStatistics, Disk, Instant, Network, OpenOptions, Rng, Runtime, Spawn, TaskClass,
-    WallTime,
+    Backend, Clock, CoreId, CoreStatistics, Disk, File, Handoff, Instant, Listener, Network, OpenOptions,
+    OwnedFuture, Rng, Runtime, Spawn, Stream, TaskClass, WallTime,
 };
 
 /// One core of one process on a simulated host. Once that process has died, calls to this handle have no effect.
 #[derive(Clone)]
-pub struct SimRuntime {
+pub(crate) struct SimRuntime {
     inner: Rc<Inner>,
 }
 
@@ -41,13 +40,8 @@ impl SimRuntime {
         Self { inner: Rc::new(Inner { world: Rc::clone(world), process, core: Rc::clone(core) }) }
     }
 
-    /// The host that this runs on.
-    pub fn host(&self) -> HostId {
-        self.inner.process.host.id
-    }
-
     /// Whether the core that this belongs to still exists.
-    pub fn is_alive(&self) -> bool {
+    pub(crate) fn is_alive(&self) -> bool {
         self.inner.core.is_alive()
     }
 
@@ -56,9 +50,7 @@ impl SimRuntime {
     }
 }
 
-impl Runtime for SimRuntime {
-    type Mesh<M: Send + 'static> = SimMesh<M>;
-
+impl Backend for SimRuntime {
     fn core(&self) -> CoreId {
         self.inner.core.id
     }
@@ -86,8 +78,8 @@ impl Clock for SimRuntime {
         self.inner.process.host.wall_clock(self.inner.world.now())
     }
 
-    fn sleep(&self, duration: Duration) -> impl Future<Output = ()> + 'static {
-        self.inner.world.sleep(&self.inner.process.host, duration)
+    fn sleep(&self, duration: Duration) -> OwnedFuture<()> {
+        Box::pin(self.inner.world.sleep(&self.inner.process.host, duration))
     }
 }
 
@@ -98,23 +90,19 @@ impl Rng for SimRuntime {
 }
 
 impl Spawn for SimRuntime {
-    fn spawn<F>(&self, class: TaskClass, name: &'static str, future: F)
-    where
-        F: Future<Output = ()> + 'static,
-    {
-        self.inner.world.spawn(&self.inner.core, class, name, Box::pin(future));
+    fn spawn_boxed(&self, class: TaskClass, name: &'static str, future: OwnedFuture<()>) {
+        self.inner.world.spawn(&self.inner.core, class, name, future);
     }
 
-    fn pause(&self) -> impl Future<Output = ()> + 'static {
-        Pause { paused: false }
+    fn pause(&self) -> OwnedFuture<()> {
+        Box::pin(Pause { paused: false })
     }
 }
 
+#[async_trait(?Send)]
 impl Disk for SimRuntime {
-    type File = SimFile;
-
-    async fn open(&self, path: &Path, options: OpenOptions) -> io::Result<SimFile> {
-        self.disk().open(normalize(path), options).await
+    async fn open(&self, path: &Path, options: OpenOptions) -> io::Result<File> {
+        Ok(Rc::new(self.disk().open(normalize(path), options).await?))
     }
 
     async fn create_directory(&self, path: &Path) -> io::Result<()> {
@@ -154,16 +142,13 @@ impl Disk for SimRuntime {
     }
 }
 
+#[async_trait(?Send)]
 impl Network for SimRuntime {
-    type Stream = SimStream;
-    type Listener = SimListener;
-    type Handoff = SimHandoff;
-
-    async fn listen(&self, address: SocketAddr) -> io::Result<SimListener> {
-        self.inner.world.listen(&self.inner.core, address)
+    async fn listen(&self, address: SocketAddr) -> io::Result<Listener> {
+        Ok(Box::new(self.inner.world.listen(&self.inner.core, address)?))
     }
 
-    async fn connect(&self, address: &str, timeout: Duration) -> io::Result<SimStream> {
+    async fn connect(&self, address: &str, timeout: Duration) -> io::Result<Stream> {
         let Inner { world, core, .. } = &*self.inner;
         let (host, began) = (&core.process.host, self.now());
         let target = match host.name_server.get() == super::NameServer::default() {
@@ -174,20 +159,17 @@ impl Network for SimRuntime {
                 target
             }
             false => {
-                let lookup = host.names.resolve(self, address, || world.start_lookup(host, address));
-                crate::timeout(self, timeout, lookup).await.map_err(|_| io::ErrorKind::TimedOut)??[0]
+                let runtime = Runtime::new(self.clone());
+                let lookup = host.names.resolve(&runtime, address, || world.start_lookup(host, address));
+                crate::timeout(&runtime, timeout, lookup).await.map_err(|_| io::ErrorKind::TimedOut)??[0]
             }
         };
         let left = timeout.saturating_sub(self.now().since(began));
-        Rc::clone(world).connect(Rc::clone(core), target, left).await
+        Ok(Box::new(Rc::clone(world).connect(Rc::clone(core), target, left).await?))
     }
 
-    fn detach(&self, stream: SimStream) -> SimHandoff {
-        stream.detach()
-    }
-
-    fn attach(&self, handoff: SimHandoff) -> io::Result<SimStream> {
-        self.inner.world.attach(&self.inner.core, handoff)
+    fn attach(&self, handoff: Handoff) -> io::Result<Stream> {
+        Ok(Box::new(self.inner.world.attach(&self.inner.core, handoff.into_inner())?))
     }
 }
 

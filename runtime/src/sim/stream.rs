@@ -11,18 +11,19 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use async_trait::async_trait;
 use bytes::{Buf, Bytes};
 use futures_util::io::{AsyncRead, AsyncWrite};
 
-use super::HostId;
 use super::executor::{Core, WokenList};
 use super::host::{Host, Process};
 use super::network::{Connection, Detached, End, ListenerEntry, Side};
 use super::world::World;
-use crate::{CoreId, Listener, Stream};
+use super::{HostId, NetworkOptions};
+use crate::{Accept, ByteStream, CoreId, Handoff, Stream};
 
 /// One end of a simulated connection. Dropping it closes the connection as a kernel would.
-pub struct SimStream {
+pub(crate) struct SimStream {
     world: Rc<World>,
     process: Rc<Process>,
     side: Side,
@@ -41,16 +42,6 @@ impl SimStream {
         }
         self.connection.as_ref().ok_or_else(|| io::ErrorKind::NotConnected.into())
     }
-
-    pub(crate) fn detach(mut self) -> SimHandoff {
-        let world = Rc::clone(&self.world);
-        let id = world.next_identifier();
-        if let Some(connection) = self.connection.take() {
-            let detached = Detached { connection, side: self.side, process: self.process.id };
-            world.network.handoffs.borrow_mut().insert(id, detached);
-        }
-        SimHandoff { id, attached: false, dropped: Arc::clone(&world.executor.woken) }
-    }
 }
 
 impl AsyncRead for SimStream {
@@ -64,7 +55,7 @@ impl AsyncRead for SimStream {
             return Poll::Ready(Ok(0));
         }
         let network = &self.world.network;
-        let short_read_chance = network.options.borrow().short_read_chance;
+        let NetworkOptions { short_read_chance, transfer_bytes_max, .. } = *network.options.borrow();
         connection.with(self.side, |here, there| {
             if here.received_bytes == 0 {
                 if let Some(error) = here.error {
@@ -76,7 +67,7 @@ impl AsyncRead for SimStream {
                 here.read_waker = Some(context.waker().clone());
                 return Poll::Pending;
             }
-            let mut length = buffer.len().min(here.received_bytes);
+            let mut length = buffer.len().min(here.received_bytes).min(transfer_bytes_max);
             if length > 1 && network.random.chance(short_read_chance) {
                 length = network.random.between(1, length as u64 - 1) as usize;
                 self.world.count(|statistics| statistics.short_reads += 1);
@@ -120,7 +111,7 @@ impl AsyncWrite for SimStream {
         });
         let mut length = match ready {
             Poll::Ready(Ok(0)) | Poll::Ready(Err(_)) | Poll::Pending => return ready,
-            Poll::Ready(Ok(length)) => length,
+            Poll::Ready(Ok(length)) => length.min(network.options.borrow().transfer_bytes_max),
         };
         if length > 1 && network.random.chance(network.options.borrow().short_write_chance) {
             length = network.random.between(1, length as u64 - 1) as usize;
@@ -148,9 +139,19 @@ impl AsyncWrite for SimStream {
     }
 }
 
-impl Stream for SimStream {
+impl ByteStream for SimStream {
     fn peer_address(&self) -> Option<SocketAddr> {
         self.connection.as_ref().map(|connection| connection.end(self.side.other()).address)
+    }
+
+    fn detach(mut self: Box<Self>) -> Handoff {
+        let world = Rc::clone(&self.world);
+        let id = world.next_identifier();
+        if let Some(connection) = self.connection.take() {
+            let detached = Detached { connection, side: self.side, process: self.process.id };
+            world.network.handoffs.borrow_mut().insert(id, detached);
+        }
+        Handoff(Box::new(SimHandoff { id, attached: false, dropped: Arc::clone(&world.executor.woken) }))
     }
 }
 
@@ -165,7 +166,7 @@ impl Drop for SimStream {
 }
 
 /// A stream in transit between two cores. Dropping it closes the connection.
-pub struct SimHandoff {
+pub(crate) struct SimHandoff {
     id: u64,
     attached: bool,
     dropped: Arc<WokenList>,
@@ -180,7 +181,7 @@ impl Drop for SimHandoff {
 }
 
 /// One core's part of a simulated listening socket.
-pub struct SimListener {
+pub(crate) struct SimListener {
     world: Rc<World>,
     process: Rc<Process>,
     backlog: Rc<Backlog>,
@@ -195,16 +196,17 @@ pub(crate) struct Backlog {
     closed: Cell<bool>,
 }
 
-impl Listener for SimListener {
-    type Stream = SimStream;
-
-    async fn accept(&self) -> io::Result<SimStream> {
+#[async_trait(?Send)]
+impl Accept for SimListener {
+    async fn accept(&self) -> io::Result<Stream> {
         poll_fn(|context| {
             if self.backlog.closed.get() || !self.process.alive.get() {
                 return Poll::Ready(Err(io::ErrorKind::NotConnected.into()));
             }
             if let Some(connection) = self.backlog.waiting.borrow_mut().pop_front() {
-                return Poll::Ready(Ok(SimStream::new(&self.world, &self.process, connection, Side::Server)));
+                let stream: Stream =
+                    Box::new(SimStream::new(&self.world, &self.process, connection, Side::Server));
+                return Poll::Ready(Ok(stream));
             }
             *self.backlog.waker.borrow_mut() = Some(context.waker().clone());
             Poll::Pending

@@ -6,7 +6,9 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
 
-use super::disk::{DiskState, SimBuffer, Work};
+use bytes::Bytes;
+
+use super::disk::{DiskState, Work};
 use super::faults::Refusal;
 use super::random::nanoseconds;
 use super::storage::{Inode, SECTOR_SIZE, normalize};
@@ -47,7 +49,7 @@ struct WriteTarget {
 pub(crate) struct Write {
     pub(crate) inode: Rc<Inode>,
     pub(crate) position: u64,
-    pub(crate) bytes: Rc<SimBuffer>,
+    pub(crate) bytes: Bytes,
 }
 
 impl Write {

@@ -7,11 +7,8 @@ use std::time::Duration;
 
 use futures_channel::oneshot;
 use futures_util::io::{AsyncReadExt, AsyncWriteExt};
-use krita_runtime::glommio::{GlommioMesh, GlommioRuntime, NodeOptions, block_on, start};
-use krita_runtime::{
-    BLOCK_SIZE, Clock, CoreId, Disk, File, IoBackend, Listener, Mesh, Network, Rng, Runtime, Spawn,
-    TaskClass, timeout,
-};
+use krita_runtime::glommio::{NodeOptions, block_on, start};
+use krita_runtime::{BLOCK_SIZE, CoreId, IoBackend, Mesh, Runtime, TaskClass, timeout};
 
 use crate::{DURABLE, Directory, filled, local, on_both_backends, options, pattern, run, spin, two_cores};
 
@@ -25,7 +22,7 @@ enum Load {
 }
 
 impl Load {
-    fn start(self, runtime: &GlommioRuntime) {
+    fn start(self, runtime: &Runtime) {
         let own = runtime.clone();
         match self {
             Self::Idle => {}
@@ -53,7 +50,7 @@ fn every_source_of_wake_ups_is_served_when_idle_and_under_load(backend: IoBacken
         for class in [Foreground, Background] {
             let path = directory.0.join("data");
             let options = NodeOptions { preempt_after: Duration::from_micros(200), ..options(backend) };
-            let test = async |runtime: GlommioRuntime| {
+            let test = async |runtime: Runtime| {
                 load.start(&runtime);
                 let (done, is_done) = oneshot::channel();
                 let own = runtime.clone();
@@ -68,7 +65,7 @@ fn every_source_of_wake_ups_is_served_when_idle_and_under_load(backend: IoBacken
     }
 }
 
-async fn wait_for_every_source(runtime: &GlommioRuntime, path: &Path) {
+async fn wait_for_every_source(runtime: &Runtime, path: &Path) {
     runtime.sleep(Duration::from_millis(1)).await;
     runtime.pause().await;
     // The helper thread.
@@ -88,14 +85,14 @@ async fn wait_for_every_source(runtime: &GlommioRuntime, path: &Path) {
 /// The watchdog's next beat would repair a lost wake-up, so the test counts beats.
 fn wake_ups_between_cores_do_not_depend_on_the_watchdog(backend: IoBackend) {
     const ROUND_TRIPS: u64 = 2000;
-    let main = |runtime: GlommioRuntime, mesh: GlommioMesh<u64>| async move {
+    let main = |runtime: Runtime, mesh: Mesh<u64>| async move {
         let other = CoreId(1 - runtime.core().0);
         for number in 0..ROUND_TRIPS {
             // Vary the point at which the message meets the other core on its way into the wait.
             spin(&runtime, Duration::from_nanos(runtime.random_u64() % 20_000));
             mesh.send(other, number).unwrap();
             assert_eq!(mesh.receive().await, number);
-            let beats = runtime.health()[0].beats;
+            let beats = runtime.core_statistics().beats;
             assert!(beats < 100 + number / 10, "{beats} beats for {number} messages");
         }
     };
@@ -109,7 +106,7 @@ fn sleeps_do_not_depend_on_the_watchdog(backend: IoBackend) {
             runtime.sleep(duration).await;
             assert!(runtime.now().since(began) >= duration);
         }
-        let beats = runtime.health()[0].beats;
+        let beats = runtime.core_statistics().beats;
         assert!(beats < 150, "{beats} beats");
     });
 }
@@ -135,7 +132,7 @@ fn ready_tasks_run_once_more_after_main_returns(backend: IoBackend) {
 
 fn more_operations_than_the_ring_holds_all_complete(backend: IoBackend) {
     let directory = Directory::new("overflow", backend);
-    let test = async |runtime: GlommioRuntime| {
+    let test = async |runtime: Runtime| {
         let file = runtime.open(&directory.0.join("data"), DURABLE).await.unwrap();
         file.write_at(filled(&file, BLOCK_SIZE, 0), 0).await.unwrap();
         let reads = futures_util::future::join_all((0..500).map(|position| file.read_at(position, 1)));
@@ -200,7 +197,7 @@ fn stream_waits_in_both_directions_and_again_after_a_handoff(backend: IoBackend)
             futures_util::future::try_join(reading.read_exact(&mut [0]), writing.write_all(&vec![0; BYTES]))
                 .await
                 .unwrap();
-            client = runtime.attach(runtime.detach(reading.reunite(writing).unwrap())).unwrap();
+            client = runtime.attach(reading.reunite(writing).unwrap().detach()).unwrap();
         }
     });
 }

@@ -3,7 +3,6 @@
 use std::process::Command;
 use std::time::Duration;
 
-use krita_runtime::Clock;
 use krita_runtime::glommio::{block_on, exit_on_hung_core};
 
 const CHILD: &str = "KRITA_TEST_HUNG_CHILD";
@@ -26,7 +25,7 @@ fn pause_and_then_block() {
         println!("{reason}");
         std::process::exit(42)
     });
-    let main = async |runtime: krita_runtime::glommio::GlommioRuntime| {
+    let main = async |runtime: krita_runtime::Runtime| {
         runtime.sleep(Duration::from_millis(500)).await;
         // The core waits for this command, so a beat is overdue throughout the pause.
         let pause = "sleep 0.5; kill -STOP $PPID; sleep 11; kill -CONT $PPID; sleep 0.5";

@@ -3,8 +3,8 @@
 use std::process::Command;
 use std::time::Duration;
 
-use krita_runtime::glommio::{GlommioRuntime, NodeOptions, block_on, preflight, start};
-use krita_runtime::{BLOCK_SIZE, Clock, Disk, File, IoBackend, Runtime};
+use krita_runtime::glommio::{NodeOptions, block_on, preflight, start};
+use krita_runtime::{BLOCK_SIZE, IoBackend, Runtime};
 
 use crate::{DURABLE, Directory, filled};
 
@@ -34,7 +34,7 @@ fn write_on_every_core() {
     if let Err(error) = preflight(&options) {
         return println!("{error}");
     }
-    let main = |runtime: GlommioRuntime, _| async move {
+    let main = |runtime: Runtime, _| async move {
         let directory = Directory::new(&format!("limits-{}", runtime.core()), IoBackend::Uring);
         let file = runtime.open(&directory.0.join("data"), DURABLE).await.unwrap();
         file.write_at(filled(&file, BLOCK_SIZE, 0), 0).await.unwrap();
@@ -48,7 +48,7 @@ fn write_on_every_core() {
 fn core_that_gets_no_ring_falls_back_unless_io_uring_is_required() {
     // Only the creation of the core's own ring notices that this depth is invalid.
     let options = |io_backend| NodeOptions { ring_depth: 0, io_backend, ..NodeOptions::default() };
-    let main = async |runtime: GlommioRuntime| runtime.io_choice().unwrap().backend;
+    let main = async |runtime: Runtime| runtime.io_choice().unwrap().backend;
     assert_eq!(block_on(options(None), main).unwrap(), IoBackend::Poll);
     let error = block_on(options(Some(IoBackend::Uring)), main).unwrap_err();
     assert!(error.to_string().contains("set io_backend to auto"), "{error}");

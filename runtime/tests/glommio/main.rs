@@ -20,12 +20,9 @@ use std::time::Duration;
 
 use futures_channel::oneshot;
 use futures_util::io::{AsyncReadExt, AsyncWriteExt};
-use krita_runtime::glommio::{
-    GlommioHandoff, GlommioMesh, GlommioRuntime, NodeOptions, Signal, block_on, signals, start,
-};
+use krita_runtime::glommio::{NodeOptions, Signal, block_on, signals, start};
 use krita_runtime::{
-    BLOCK_SIZE, Clock, CoreId, Disk, File, IoBackend, Listener, Mesh, Network, OpenOptions, Rng, Runtime,
-    Spawn, Stream, TaskClass, timeout,
+    BLOCK_SIZE, Buffer, CoreId, File, Handoff, IoBackend, Mesh, OpenOptions, Runtime, TaskClass, timeout,
 };
 
 /// A new directory in the target directory, which is on a real disk. It is removed afterwards.
@@ -91,7 +88,7 @@ fn file_error_keeps_its_error_number(backend: IoBackend) {
 }
 
 /// Runs a test on one core, and fails it if it hangs.
-fn run<Fut: Future<Output = ()>>(backend: IoBackend, test: impl FnOnce(GlommioRuntime) -> Fut) {
+fn run<Fut: Future<Output = ()>>(backend: IoBackend, test: impl FnOnce(Runtime) -> Fut) {
     block_on(options(backend), |runtime| async move {
         let limit = runtime.clone();
         timeout(&limit, Duration::from_secs(60), test(runtime)).await.expect("the test does not hang");
@@ -101,7 +98,7 @@ fn run<Fut: Future<Output = ()>>(backend: IoBackend, test: impl FnOnce(GlommioRu
 
 const DURABLE: OpenOptions = OpenOptions { write: true, create: true, durable_writes: true };
 
-fn filled<F: File>(file: &F, length: usize, seed: u8) -> F::Buffer {
+fn filled(file: &File, length: usize, seed: u8) -> Buffer {
     let mut buffer = file.buffer(length);
     for (index, byte) in buffer.iter_mut().enumerate() {
         *byte = pattern(seed, index);
@@ -279,13 +276,13 @@ fn listening_port_cannot_be_bound_by_another_socket(backend: IoBackend) {
 /// Messages between the two cores of the hand-off test.
 enum Message {
     Listening(SocketAddr),
-    Connection(GlommioHandoff),
+    Connection(Handoff),
     Done,
 }
 
 fn connections_move_between_cores(backend: IoBackend) {
     const CONNECTIONS: usize = 20;
-    async fn main(runtime: GlommioRuntime, mesh: GlommioMesh<Message>) {
+    async fn main(runtime: Runtime, mesh: Mesh<Message>) {
         if runtime.core() == CoreId(0) {
             let listener = runtime.listen(local(0)).await.unwrap();
             mesh.send(CoreId(1), Message::Listening(listener.local_address())).ok().unwrap();
@@ -295,7 +292,7 @@ fn connections_move_between_cores(backend: IoBackend) {
                 let mut hello = [0; 5];
                 stream.read_exact(&mut hello).await.unwrap();
                 assert_eq!(&hello, b"hello");
-                mesh.send(CoreId(1), Message::Connection(runtime.detach(stream))).ok().unwrap();
+                mesh.send(CoreId(1), Message::Connection(stream.detach())).ok().unwrap();
             }
             assert!(matches!(mesh.receive().await, Message::Done));
         } else {
@@ -343,7 +340,7 @@ fn connections_move_between_cores(backend: IoBackend) {
 fn all_cores_accept_on_one_socket(backend: IoBackend) {
     let served: Arc<[AtomicU64; 2]> = Arc::default();
     let counters = Arc::clone(&served);
-    let main = move |runtime: GlommioRuntime, mesh: GlommioMesh<SocketAddr>| {
+    let main = move |runtime: Runtime, mesh: Mesh<SocketAddr>| {
         let served = Arc::clone(&counters);
         async move {
             let listener = runtime.listen(local(0)).await.unwrap();
@@ -415,7 +412,7 @@ fn connect_resolves_host_names(backend: IoBackend) {
 fn mesh_preserves_order_under_backpressure(backend: IoBackend) {
     const MESSAGES: u64 = 100_000;
     let options = NodeOptions { mesh_queue_length: 64, ..two_cores(backend) };
-    let main = |runtime: GlommioRuntime, mesh: GlommioMesh<u64>| async move {
+    let main = |runtime: Runtime, mesh: Mesh<u64>| async move {
         let other = CoreId(1 - runtime.core().0);
         let sender = mesh.clone();
         let pausing = runtime.clone();
@@ -448,7 +445,7 @@ fn mesh_preserves_order_under_backpressure(backend: IoBackend) {
 
 fn send_to_a_full_mesh_queue_returns_the_message(backend: IoBackend) {
     let options = NodeOptions { mesh_queue_length: 2, ..options(backend) };
-    start(options, |runtime: GlommioRuntime, mesh: GlommioMesh<&'static str>| async move {
+    start(options, |runtime: Runtime, mesh: Mesh<&'static str>| async move {
         assert_eq!(mesh.cores(), 1);
         mesh.send(runtime.core(), "one").unwrap();
         mesh.send(runtime.core(), "two").unwrap();
@@ -508,7 +505,7 @@ fn sleeps_stay_precise_with_thousands_of_timers(backend: IoBackend) {
 }
 
 fn join_reports_the_panic_message_and_the_core_that_panicked(backend: IoBackend) {
-    let main = |runtime: GlommioRuntime, _: GlommioMesh<()>| async move {
+    let main = |runtime: Runtime, _: Mesh<()>| async move {
         if runtime.core() == CoreId(1) {
             runtime.spawn(TaskClass::Background, "doomed", async { panic!("injected panic") });
         }
@@ -526,8 +523,7 @@ fn cores_progress_however_short_their_rounds_are(backend: IoBackend) {
         for nanoseconds in [0, 1, 1_000, 10_000, 100_000].repeat(20) {
             let options =
                 NodeOptions { preempt_after: Duration::from_nanos(nanoseconds), ..two_cores(backend) };
-            let main =
-                |runtime: GlommioRuntime, _| async move { runtime.sleep(Duration::from_millis(1)).await };
+            let main = |runtime: Runtime, _| async move { runtime.sleep(Duration::from_millis(1)).await };
             start::<(), _, _>(options, main).unwrap().join().unwrap();
         }
         done.send(()).unwrap();
@@ -541,10 +537,10 @@ fn watchdog_detects_a_stalled_core(backend: IoBackend) {
         // A busy machine may add a stall, or delay the watchdog so that it misses one. So allow several attempts.
         let mut seen = Vec::new();
         for _ in 0..10 {
-            let before = runtime.health()[0];
+            let before = runtime.core_statistics();
             std::thread::sleep(Duration::from_millis(700));
             runtime.sleep(Duration::from_millis(300)).await;
-            let after = runtime.health()[0];
+            let after = runtime.core_statistics();
             assert!(before.beats > 0);
             assert!(after.beats > before.beats);
             if after.stalls == before.stalls + 1 {
@@ -573,7 +569,7 @@ fn sigterm_and_sighup_are_delivered_to_the_signal_queue() {
 fn foreground_and_background_tasks_both_progress_under_load(backend: IoBackend) {
     let finished = Arc::new(AtomicU64::new(0));
     let counter = Arc::clone(&finished);
-    let main = move |runtime: GlommioRuntime, mesh: GlommioMesh<u64>| {
+    let main = move |runtime: Runtime, mesh: Mesh<u64>| {
         let finished = Arc::clone(&counter);
         async move {
             let end = runtime.now() + Duration::from_secs(4);
@@ -615,7 +611,7 @@ fn foreground_and_background_tasks_both_progress_under_load(backend: IoBackend) 
                 }
             });
             all_done.await.unwrap();
-            let health = runtime.health()[usize::from(runtime.core().0)];
+            let health = runtime.core_statistics();
             assert!(health.beats > 0);
         }
     };
@@ -623,7 +619,7 @@ fn foreground_and_background_tasks_both_progress_under_load(backend: IoBackend) 
     assert_eq!(finished.load(Ordering::Relaxed), 400);
 }
 
-fn spin(clock: &impl Clock, duration: Duration) {
+fn spin(clock: &Runtime, duration: Duration) {
     let end = clock.now() + duration;
     while clock.now() < end {
         std::hint::spin_loop();

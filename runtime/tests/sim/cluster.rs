@@ -6,13 +6,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::io::{AsyncReadExt, AsyncWriteExt};
-use krita_runtime::sim::{HostId, Latency, SimMesh, SimRuntime, SimStream, Simulation, SimulationOptions};
-use krita_runtime::{
-    BLOCK_SIZE, Clock, CoreId, Disk, File, Listener, Mesh, Network, Notify, OpenOptions, Rng, Runtime, Spawn,
-    TaskClass,
-};
+use krita_runtime::sim::{HostId, Latency, Simulation, SimulationOptions};
+use krita_runtime::{BLOCK_SIZE, CoreId, Mesh, Notify, OpenOptions, Runtime, Stream, TaskClass};
 
-type NoMesh = SimMesh<()>;
+type NoMesh = Mesh<()>;
 
 fn new(seed: u64) -> (Simulation, HostId) {
     let simulation = Simulation::new(seed, SimulationOptions::default());
@@ -56,7 +53,7 @@ fn sleep_follows_host_clock_drift() {
 #[test]
 fn step_wall_clock_shifts_the_wall_time_of_a_host() {
     let (simulation, host) = new(1);
-    let read = |runtime: SimRuntime| async move { runtime.wall_clock().0 };
+    let read = |runtime: Runtime| async move { runtime.wall_clock().0 };
     let before = simulation.block_on(host, read);
     simulation.step_wall_clock(host, -3_600_000);
     let after = simulation.block_on(host, read);
@@ -166,7 +163,7 @@ fn mesh_messages_keep_each_senders_order_and_queues_are_bounded() {
     let host = simulation.add_host("node1");
     let received = Rc::new(RefCell::new(Vec::new()));
     let sink = received.clone();
-    simulation.boot(host, 3, move |runtime, mesh: SimMesh<(u16, u32)>| {
+    simulation.boot(host, 3, move |runtime, mesh: Mesh<(u16, u32)>| {
         let sink = sink.clone();
         async move {
             assert_eq!(mesh.cores(), 3);
@@ -203,7 +200,7 @@ fn send_to_ended_core_fails() {
     let (simulation, host) = new(1);
     let refused = Rc::new(Cell::new(false));
     let seen = refused.clone();
-    simulation.boot(host, 2, move |runtime, mesh: SimMesh<u8>| {
+    simulation.boot(host, 2, move |runtime, mesh: Mesh<u8>| {
         let seen = seen.clone();
         async move {
             if runtime.core() == CoreId(0) {
@@ -243,7 +240,7 @@ fn busy_loop_does_not_starve_other_tasks() {
 }
 
 /// A node that writes what it receives to its log, durably, and echoes it. Frames reach core 1 over the mesh.
-async fn node(runtime: SimRuntime, mesh: SimMesh<u64>) {
+async fn node(runtime: Runtime, mesh: Mesh<u64>) {
     let path = format!("/log{}", runtime.core().0);
     let options = OpenOptions { write: true, create: true, durable_writes: true };
     let file = runtime.open(Path::new(&path), options).await.unwrap();
@@ -261,7 +258,7 @@ async fn node(runtime: SimRuntime, mesh: SimMesh<u64>) {
     }
 }
 
-async fn connection(mut stream: SimStream, mesh: SimMesh<u64>) {
+async fn connection(mut stream: Stream, mesh: Mesh<u64>) {
     let mut frame = [0; 256];
     while stream.read_exact(&mut frame).await.is_ok() {
         // If the queue is full, the write is dropped: this is only a load, not a database.
@@ -272,7 +269,7 @@ async fn connection(mut stream: SimStream, mesh: SimMesh<u64>) {
     }
 }
 
-async fn client(runtime: SimRuntime, server: String, done: Rc<Cell<u64>>) {
+async fn client(runtime: Runtime, server: String, done: Rc<Cell<u64>>) {
     loop {
         let Ok(mut stream) = runtime.connect(&server, Duration::from_secs(1)).await else {
             runtime.sleep(Duration::from_millis(50)).await;

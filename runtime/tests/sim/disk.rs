@@ -4,8 +4,8 @@ use std::io::ErrorKind;
 use std::path::Path;
 use std::time::Duration;
 
-use krita_runtime::sim::{CrashOptions, SimFile, SimRuntime, Simulation, SimulationOptions, Survival};
-use krita_runtime::{BLOCK_SIZE, Disk, File, OpenOptions, Spawn, TaskClass};
+use krita_runtime::sim::{CrashOptions, Simulation, SimulationOptions, Survival};
+use krita_runtime::{BLOCK_SIZE, File, OpenOptions, Runtime, TaskClass};
 
 const FILE: &str = "/data/log";
 
@@ -19,14 +19,14 @@ fn new(seed: u64) -> (Simulation, krita_runtime::sim::HostId) {
     (simulation, host)
 }
 
-async fn write(file: &SimFile, block: u64, blocks: usize, value: u8) -> std::io::Result<()> {
+async fn write(file: &File, block: u64, blocks: usize, value: u8) -> std::io::Result<()> {
     let mut buffer = file.buffer(blocks * BLOCK_SIZE);
     buffer.fill(value);
     file.write_at(buffer, block * BLOCK_SIZE as u64).await
 }
 
 /// Creates a file with `blocks` durable blocks of `value`, and makes its name durable too.
-async fn create(runtime: &SimRuntime, options: OpenOptions, blocks: usize, value: u8) -> SimFile {
+async fn create(runtime: &Runtime, options: OpenOptions, blocks: usize, value: u8) -> File {
     runtime.create_directory(Path::new("/data")).await.unwrap();
     let file = runtime.open(Path::new(FILE), options).await.unwrap();
     if blocks > 0 {

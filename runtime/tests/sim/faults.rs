@@ -7,10 +7,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_runtime::sim::{
-    AfterFailedSync, CorruptionKind, DiskFaultOptions, DiskOptions, HostId, Latency, ReadFault, SimFile,
-    SimRuntime, Simulation, SimulationOptions, Statistics, WriteFault,
+    AfterFailedSync, CorruptionKind, DiskFaultOptions, DiskOptions, HostId, Latency, ReadFault, Simulation,
+    SimulationOptions, Statistics, WriteFault,
 };
-use krita_runtime::{BLOCK_SIZE, Disk, File, OpenOptions};
+use krita_runtime::{BLOCK_SIZE, File, OpenOptions, Runtime};
 
 const FILE: &str = "/data/log";
 const OTHER: &str = "/data/other";
@@ -29,14 +29,14 @@ fn healthy(seed: u64) -> (Simulation, HostId) {
     world(seed, DiskFaultOptions::default())
 }
 
-async fn write(file: &SimFile, block: u64, blocks: usize, value: u8) -> std::io::Result<()> {
+async fn write(file: &File, block: u64, blocks: usize, value: u8) -> std::io::Result<()> {
     let mut buffer = file.buffer(blocks * BLOCK_SIZE);
     buffer.fill(value);
     file.write_at(buffer, block * BLOCK).await
 }
 
 /// Creates a file with durable blocks of `value`, and makes its name durable too.
-async fn create(runtime: &SimRuntime, path: &str, options: OpenOptions, blocks: usize, value: u8) -> SimFile {
+async fn create(runtime: &Runtime, path: &str, options: OpenOptions, blocks: usize, value: u8) -> File {
     runtime.create_directory(Path::new("/data")).await.unwrap();
     let file = runtime.open(Path::new(path), options).await.unwrap();
     write(&file, 0, blocks, value).await.unwrap();
@@ -56,7 +56,7 @@ fn first_bytes(simulation: &Simulation, host: HostId, path: &str) -> Vec<u8> {
 fn run<F: Future<Output = ()> + 'static>(
     simulation: &Simulation,
     host: HostId,
-    work: impl FnOnce(SimRuntime, SimFile) -> F + 'static,
+    work: impl FnOnce(Runtime, File) -> F + 'static,
 ) -> Statistics {
     simulation.block_on(host, |runtime| async move {
         create(&runtime, OTHER, WRITING, 8, 2).await;
@@ -310,7 +310,7 @@ fn killed_process_keeps_its_lock_until_its_writes_have_completed() {
     disk.unhang();
     simulation.run_for(Duration::from_millis(10));
     let lock = || {
-        let attempt = |runtime: SimRuntime| async move { runtime.lock_directory(Path::new("/data")).await };
+        let attempt = |runtime: Runtime| async move { runtime.lock_directory(Path::new("/data")).await };
         simulation.block_on(host, attempt)
     };
     assert!(lock().is_ok(), "the dead process has no operations in flight");
@@ -330,7 +330,7 @@ fn killed_process_keeps_its_lock_until_its_writes_have_completed() {
         simulation.run_for(Duration::from_secs(3));
         simulation.kill(host);
         disk.slow(Duration::ZERO);
-        let attempt = |runtime: SimRuntime| async move { runtime.lock_directory(Path::new("/data")).await };
+        let attempt = |runtime: Runtime| async move { runtime.lock_directory(Path::new("/data")).await };
         let outcome = simulation.block_on(host, attempt);
         assert_eq!(outcome.unwrap_err().kind(), ErrorKind::WouldBlock, "its write is in flight");
         assert!(!first_bytes(&simulation, host, FILE).contains(&9));
@@ -342,7 +342,7 @@ fn killed_process_keeps_its_lock_until_its_writes_have_completed() {
 }
 
 /// Reads and writes for a while, and ignores failures.
-async fn work(runtime: SimRuntime, file: SimFile) {
+async fn work(runtime: Runtime, file: File) {
     for round in 0..400_u64 {
         let value = 3 + (round % 200) as u8;
         let _ = write(&file, round % 8, 1, value).await;

@@ -6,12 +6,12 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::io::{AsyncReadExt, AsyncWriteExt};
-use krita_runtime::sim::{HostId, SimMesh, SimRuntime, SimStream, Simulation, SimulationOptions};
-use krita_runtime::{Clock, Listener, Mesh, Network, Runtime, Spawn, Stream, TaskClass, timeout};
+use krita_runtime::sim::{HostId, Simulation, SimulationOptions};
+use krita_runtime::{Mesh, Runtime, Stream, TaskClass, timeout};
 
 const LIMIT: Duration = Duration::from_secs(5);
 
-type NoMesh = SimMesh<()>;
+type NoMesh = Mesh<()>;
 
 fn new(seed: u64) -> (Simulation, HostId, HostId) {
     let simulation = Simulation::new(seed, SimulationOptions::default());
@@ -20,7 +20,7 @@ fn new(seed: u64) -> (Simulation, HostId, HostId) {
     (simulation, server, client)
 }
 
-async fn echo(mut stream: SimStream) {
+async fn echo(mut stream: Stream) {
     let mut buffer = vec![0; 64 << 10];
     while let Ok(length @ 1..) = stream.read(&mut buffer).await {
         if stream.write_all(&buffer[..length]).await.is_err() {
@@ -30,7 +30,7 @@ async fn echo(mut stream: SimStream) {
 }
 
 /// Echoes on port 80 until the host dies.
-async fn serve(runtime: SimRuntime) {
+async fn serve(runtime: Runtime) {
     let listener = runtime.listen("0.0.0.0:80".parse().unwrap()).await.unwrap();
     while let Ok(stream) = listener.accept().await {
         runtime.spawn(TaskClass::Foreground, "echo", echo(stream));
@@ -42,7 +42,7 @@ fn boot_echo(simulation: &Simulation, server: HostId) {
     simulation.run_for(Duration::from_millis(1));
 }
 
-async fn exchange(stream: &mut SimStream, bytes: &[u8]) -> std::io::Result<()> {
+async fn exchange(stream: &mut Stream, bytes: &[u8]) -> std::io::Result<()> {
     stream.write_all(bytes).await?;
     let mut answer = vec![0; bytes.len()];
     stream.read_exact(&mut answer).await?;
@@ -133,7 +133,7 @@ fn listening_address_is_exclusive_to_its_process() {
             let listener = runtime.listen("10.0.0.1:80".parse().unwrap()).await.unwrap();
             let again = runtime.listen("0.0.0.0:80".parse().unwrap()).await;
             assert_eq!(again.err().unwrap().kind(), ErrorKind::AddrInUse);
-            let _streams: Vec<SimStream> = loop {
+            let _streams: Vec<Stream> = loop {
                 listener.accept().await.unwrap();
                 counts.borrow_mut()[usize::from(runtime.core().0)] += 1;
             };
@@ -365,7 +365,7 @@ fn killing_a_process_closes_its_connections() {
 #[test]
 fn a_stream_moves_between_cores() {
     let (simulation, server, client) = new(2);
-    simulation.boot(server, 2, |runtime, mesh: SimMesh<krita_runtime::sim::SimHandoff>| async move {
+    simulation.boot(server, 2, |runtime, mesh: Mesh<krita_runtime::Handoff>| async move {
         if runtime.core().0 == 1 {
             loop {
                 let stream = runtime.attach(mesh.receive().await).unwrap();
@@ -377,7 +377,7 @@ fn a_stream_moves_between_cores() {
             let mut stream = listener.accept().await.unwrap();
             let mut first = [0; 1];
             stream.read_exact(&mut first).await.unwrap();
-            let handoff = runtime.detach(stream);
+            let handoff = stream.detach();
             match first[0] {
                 b'm' => assert!(mesh.send(krita_runtime::CoreId(1), handoff).is_ok()),
                 _ => drop(handoff),

@@ -6,8 +6,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::io::{AsyncReadExt, AsyncWriteExt};
-use krita_runtime::sim::{Endpoint, HostId, SimHandoff, SimMesh, Simulation, SimulationOptions, Socket, Tap};
-use krita_runtime::{CoreId, Listener, Mesh, Network, Runtime};
+use krita_runtime::sim::{Endpoint, HostId, Simulation, SimulationOptions, Socket, Tap};
+use krita_runtime::{CoreId, Handoff, Mesh};
 
 const SERVER: Endpoint = Endpoint { host: HostId(0), core: CoreId(1) };
 const CLIENT: Endpoint = Endpoint { host: HostId(1), core: CoreId(0) };
@@ -35,7 +35,7 @@ fn exchange(tap: Option<Rc<dyn Tap>>) -> Simulation {
     if let Some(tap) = tap {
         simulation.network().set_tap(tap);
     }
-    simulation.boot(server, 2, |runtime, mesh: SimMesh<SimHandoff>| async move {
+    simulation.boot(server, 2, |runtime, mesh: Mesh<Handoff>| async move {
         if runtime.core() == SERVER.core {
             let mut stream = runtime.attach(mesh.receive().await).unwrap();
             stream.write_all(b"pong").await.unwrap();
@@ -43,7 +43,7 @@ fn exchange(tap: Option<Rc<dyn Tap>>) -> Simulation {
         }
         let listener = runtime.listen("0.0.0.0:80".parse().unwrap()).await.unwrap();
         let stream = listener.accept().await.unwrap();
-        assert!(mesh.send(SERVER.core, runtime.detach(stream)).is_ok());
+        assert!(mesh.send(SERVER.core, stream.detach()).is_ok());
     });
     simulation.run_for(Duration::from_millis(1));
     simulation.block_on(client, |runtime| async move {

@@ -13,8 +13,8 @@ use krita_engine::{
     Change, CheckpointMeta, Deadline, EntryRecord, HardState, Index, LogId, Options, ReplicaId, ShardId,
     Space, Store, Term, open as open_store, value_checksum,
 };
-use krita_runtime::sim::{SimRuntime, Simulation, SimulationOptions};
-use krita_runtime::{Disk, File, OpenOptions};
+use krita_runtime::sim::{Simulation, SimulationOptions};
+use krita_runtime::{OpenOptions, Runtime};
 use twox_hash::XxHash3_64;
 
 /// The contents of a log's files, by file name.
@@ -44,7 +44,7 @@ fn key(number: u64) -> Bytes {
     format!("key/{number:05}").into()
 }
 
-async fn fill(store: &Store<SimRuntime>) {
+async fn fill(store: &Store) {
     let meta = CheckpointMeta { machine: vec![3; 20_000].into(), ..CheckpointMeta::default() };
     store.create_shard(SHARD, ReplicaId(1), meta.clone()).await.expect("the disk has no faults");
     for number in 1..=KEYS {
@@ -210,7 +210,7 @@ pub fn file_examples() -> Vec<Vec<u8>> {
     examples
 }
 
-async fn write(runtime: &SimRuntime, name: &str, content: &[u8]) {
+async fn write(runtime: &Runtime, name: &str, content: &[u8]) {
     let path = Path::new(DIRECTORY).join(name);
     let options = OpenOptions { write: true, create: true, durable_writes: false };
     let file = runtime.open(&path, options).await.expect("the disk has no faults");
@@ -245,7 +245,7 @@ pub fn open(input: &[u8]) {
 }
 
 /// Uses a recovered shard as a replica would. Corruption errors are acceptable.
-async fn use_all(store: &Store<SimRuntime>, shard: ShardId) {
+async fn use_all(store: &Store, shard: ShardId) {
     for number in 1..=KEYS {
         let key = key(number);
         if let Ok(Some(slot)) = store.get(shard, &key).await {

@@ -9,8 +9,8 @@ use std::time::Duration;
 use futures_util::io::{AsyncReadExt, AsyncWriteExt};
 use krita_proto::frame::{FrameKind, PROTOCOL_VERSION};
 use krita_proto::v1;
-use krita_runtime::sim::{HostId, SimRuntime, SimStream, Simulation, SimulationOptions};
-use krita_runtime::{Clock, Network, timeout};
+use krita_runtime::sim::{HostId, Simulation, SimulationOptions};
+use krita_runtime::{Runtime, Stream, timeout};
 use krita_simulation::process;
 use prost::Message;
 
@@ -71,7 +71,7 @@ impl FuzzedNode {
 }
 
 /// Connects, sends the bytes, and returns what arrives until the timeout expires or the connection closes.
-async fn exchange(runtime: &SimRuntime, bytes: Vec<u8>) -> Vec<u8> {
+async fn exchange(runtime: &Runtime, bytes: Vec<u8>) -> Vec<u8> {
     let Ok(mut stream) = runtime.connect(ADDRESS, RESPONSE_TIMEOUT).await else { return Vec::new() };
     let mut response = Vec::new();
     let talk = async {
@@ -85,7 +85,7 @@ async fn exchange(runtime: &SimRuntime, bytes: Vec<u8>) -> Vec<u8> {
     response
 }
 
-async fn read_response(stream: &mut SimStream, response: &mut Vec<u8>) {
+async fn read_response(stream: &mut Stream, response: &mut Vec<u8>) {
     let mut buffer = vec![0; 16 << 10];
     while response.len() < RESPONSE_BYTES_MAX {
         match stream.read(&mut buffer).await {

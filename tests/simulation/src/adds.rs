@@ -5,7 +5,6 @@ use std::time::Duration;
 use krita_proto::counter::{self, Addition};
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Wire;
-use krita_runtime::Clock as _;
 use kritaclient::ErrorCode;
 use kritaclient::core::call::Attempt;
 use kritaclient::core::message::{Request, Response};

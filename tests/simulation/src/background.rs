@@ -11,8 +11,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::io::{AsyncReadExt, AsyncWriteExt};
 use krita_proto::v1;
-use krita_runtime::sim::{Latency, Random, SimRuntime, Simulation, SimulationOptions};
-use krita_runtime::{Clock, Network};
+use krita_runtime::Runtime;
+use krita_runtime::sim::{Latency, Random, Simulation, SimulationOptions};
 use kritaclient::core::call::CallKind;
 use kritaclient::core::message::{Request, Response};
 
@@ -189,7 +189,7 @@ impl LoadedCluster {
 }
 
 /// Sums a metric over these nodes and over all of the metric's labels.
-pub(super) async fn sum_of_metric(runtime: &SimRuntime, addresses: &[String], name: &str) -> u64 {
+pub(super) async fn sum_of_metric(runtime: &Runtime, addresses: &[String], name: &str) -> u64 {
     let mut sum = 0;
     for address in addresses {
         let text = scrape(runtime, address).await;
@@ -200,7 +200,7 @@ pub(super) async fn sum_of_metric(runtime: &SimRuntime, addresses: &[String], na
     sum
 }
 
-pub(super) async fn scrape(runtime: &SimRuntime, address: &str) -> String {
+pub(super) async fn scrape(runtime: &Runtime, address: &str) -> String {
     let stream = runtime.connect(address, Duration::from_secs(5)).await;
     let mut stream = stream.unwrap_or_else(|error| panic!("{address}: {error}"));
     let request = format!("GET /metrics HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n\r\n");

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Wire;
-use krita_runtime::{Clock, Spawn, TaskClass};
+use krita_runtime::TaskClass;
 use krita_tests::data::key_on;
 use kritaclient::core::message::Request;
 

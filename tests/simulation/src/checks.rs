@@ -6,8 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_proto::v1;
-use krita_runtime::Clock;
-use krita_runtime::sim::SimRuntime;
+use krita_runtime::Runtime;
 
 use super::client::node_status;
 use super::cluster::CLUSTER_NAME;
@@ -54,7 +53,7 @@ async fn read_all(worker: &mut Worker) {
 
 /// Fetches every node's own status.
 pub(crate) async fn fetch_statuses(
-    runtime: &SimRuntime,
+    runtime: &Runtime,
     addresses: &[String],
     statuses: &Rc<RefCell<Statuses>>,
 ) {

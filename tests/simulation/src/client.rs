@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use krita_proto::ring::{HashRange, Ring};
 use krita_proto::v1;
-use krita_runtime::sim::{Random, SimRuntime};
-use krita_runtime::{Clock, Instant};
+use krita_runtime::sim::Random;
+use krita_runtime::{Instant, Runtime};
 use kritaclient::core::Moment;
 use kritaclient::core::call::{Attempt, Call, CallKind, Next, Retry};
 use kritaclient::core::connection::Greeting;
@@ -53,7 +53,7 @@ pub(crate) struct ClientOptions {
 
 /// One of a client's lanes. A lane makes one call at a time, on its own connections.
 pub(crate) struct Lane {
-    pub(crate) runtime: SimRuntime,
+    pub(crate) runtime: Runtime,
     pub(crate) random: Random,
     options: Rc<ClientOptions>,
     shared: Rc<RefCell<Shared>>,
@@ -68,7 +68,7 @@ pub(crate) struct Lane {
 }
 
 impl Shared {
-    pub(crate) fn new(runtime: &SimRuntime) -> Rc<RefCell<Self>> {
+    pub(crate) fn new(runtime: &Runtime) -> Rc<RefCell<Self>> {
         Rc::new(RefCell::new(Self {
             topology: None,
             sessions: Sessions::default(),
@@ -80,7 +80,7 @@ impl Shared {
 
 impl Lane {
     pub(crate) fn new(
-        runtime: SimRuntime,
+        runtime: Runtime,
         random: Random,
         options: Rc<ClientOptions>,
         shared: Rc<RefCell<Shared>>,
@@ -478,7 +478,7 @@ impl Lane {
 
 /// Requests one node's own status. Reuses `link` if it is open.
 pub(crate) async fn node_status(
-    runtime: &SimRuntime,
+    runtime: &Runtime,
     cluster_name: &str,
     address: &str,
     link: &mut Option<Link>,

@@ -10,9 +10,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use krita_proto::v1;
-use krita_runtime::Network as _;
+use krita_runtime::Stream;
 use krita_runtime::sim::{
-    DiskOptions, HostId, Latency, NetworkOptions, Random, SimStream, Simulation, SimulationOptions,
+    DiskOptions, HostId, Latency, NetworkOptions, Random, Simulation, SimulationOptions,
 };
 use kritaclient::RetryPolicy;
 use kritaclient::core::call::CallKind;
@@ -119,9 +119,9 @@ struct Client {
     lane: Lane,
     /// The address of the node for gRPC calls, and the connection, which the first call opens.
     address: String,
-    grpc: Option<(GrpcClient, SimStream)>,
+    grpc: Option<(GrpcClient, Stream)>,
     /// The connection to the leader of the client's shard.
-    routed: Option<(GrpcClient, SimStream)>,
+    routed: Option<(GrpcClient, Stream)>,
     shard: u32,
     key: Bytes,
     /// A second key on the shard of the client's main key.

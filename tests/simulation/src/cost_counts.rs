@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use krita_node::base::events;
-use krita_runtime::sim::SimRuntime;
+use krita_runtime::Runtime;
 use krita_tests::stage::Stage;
 use tracing::{Event, Subscriber};
 use tracing_subscriber::filter::filter_fn;
@@ -55,7 +55,7 @@ pub fn count(stages: &[Stage]) -> Vec<Counts> {
     counts.collect()
 }
 
-async fn entries_and_messages(runtime: SimRuntime, addresses: Vec<String>) -> (u64, u64) {
+async fn entries_and_messages(runtime: Runtime, addresses: Vec<String>) -> (u64, u64) {
     let messages = sum_of_metric(&runtime, &addresses, "krita_raft_messages_total{direction=\"sent\"").await;
     let mut entries = 0;
     for address in &addresses {

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use krita_proto::v1;
-use krita_runtime::Clock;
-use krita_runtime::sim::{Latency, Random, SimRuntime, Simulation};
+use krita_runtime::Runtime;
+use krita_runtime::sim::{Latency, Random, Simulation};
 use kritaclient::RetryPolicy;
 use kritaclient::core::Moment;
 use kritaclient::core::call::{Call, CallKind};
@@ -33,7 +33,7 @@ pub fn a_snapshot_succeeds(seed: u64) {
     (0..3).for_each(|node| cluster.boot(node));
     let client = simulation.add_host("client");
     let wait = |seconds| {
-        simulation.block_on(client, async move |runtime: SimRuntime| {
+        simulation.block_on(client, async move |runtime: Runtime| {
             runtime.sleep(Duration::from_secs(seconds)).await
         });
     };
@@ -45,7 +45,7 @@ pub fn a_snapshot_succeeds(seed: u64) {
     }
     wait(15);
     let address = cluster.nodes[0].address.clone();
-    simulation.block_on(client, async move |runtime: SimRuntime| {
+    simulation.block_on(client, async move |runtime: Runtime| {
         let mut node_client = NodeClient::reach(&runtime, &address).await.expect("the node serves");
         let call = Call::new(CallKind::Read, RetryPolicy::default(), Moment(0), BACKUP_TIMEOUT_MS);
         let attempt_ms = call.with_long_attempts().attempt_ms(Moment(0)).expect("it has just begun");

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use krita_proto::v1;
-use krita_runtime::Clock;
-use krita_runtime::sim::{Random, SimRuntime, Simulation};
+use krita_runtime::Runtime;
+use krita_runtime::sim::{Random, Simulation};
 use kritaclient::core::message::{Request, Response};
 
 use crate::cluster::Cluster;
@@ -30,7 +30,7 @@ pub fn first_feature_versions(seed: u64, supported: &[u32]) -> Vec<u32> {
     })
 }
 
-async fn first_feature_version(runtime: &SimRuntime, address: &str) -> u32 {
+async fn first_feature_version(runtime: &Runtime, address: &str) -> u32 {
     let request = Request::ClusterStatus(v1::ClusterStatus::default());
     for _ in 0..2_000 {
         if let Some(mut node) = NodeClient::reach(runtime, address).await

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_proto::v1;
-use krita_runtime::Clock as _;
 use krita_runtime::sim::Random;
 use krita_tests::data::key_on;
 use krita_tests::seeds;

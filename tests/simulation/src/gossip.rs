@@ -7,7 +7,6 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_proto::v1;
-use krita_runtime::Clock;
 use krita_runtime::sim::{HostId, Random, Simulation};
 
 use super::client::node_status;

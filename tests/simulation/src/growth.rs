@@ -13,7 +13,6 @@ use bytes::Bytes;
 use krita_proto::admin::node_of_replica;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
-use krita_runtime::Clock;
 use krita_runtime::sim::{HostId, Random, Simulation};
 use kritaclient::core::call::CallKind;
 use kritaclient::core::message::{Request, Response};
@@ -204,7 +203,7 @@ impl LoadedCluster {
     pub(super) fn run<T: 'static, F: Future<Output = T> + 'static>(
         &self,
         what: &str,
-        script: impl FnOnce(krita_runtime::sim::SimRuntime, Vec<String>) -> F + 'static,
+        script: impl FnOnce(krita_runtime::Runtime, Vec<String>) -> F + 'static,
     ) -> Result<T, String> {
         let (found, addresses) = (Rc::new(RefCell::new(None)), self.world.cluster.addresses());
         let slot = found.clone();

@@ -1,7 +1,7 @@
 //! A minimal gRPC client for simulated streams: unary calls, one at a time, with messages that fit one HTTP/2 frame.
 
 use futures_util::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use krita_runtime::sim::SimStream;
+use krita_runtime::Stream;
 use prost::Message;
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
@@ -58,7 +58,7 @@ impl GrpcClient {
     /// Returns the response's message, or `None` if the call failed. All calls must use the same stream.
     pub async fn call<M: Message>(
         &mut self,
-        stream: &mut SimStream,
+        stream: &mut Stream,
         method: &str,
         request: &M,
     ) -> Option<Vec<u8>> {
@@ -91,7 +91,7 @@ impl GrpcClient {
     }
 }
 
-async fn receive(stream: &mut SimStream, id: u32) -> Option<Vec<u8>> {
+async fn receive(stream: &mut Stream, id: u32) -> Option<Vec<u8>> {
     let mut response = Vec::new();
     loop {
         let mut head = [0; 9];

@@ -15,8 +15,7 @@ use futures_util::future::{join, join_all};
 use futures_util::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use krita_node::meta::Setting;
 use krita_proto::counter;
-use krita_runtime::sim::SimRuntime;
-use krita_runtime::{Network as _, timeout};
+use krita_runtime::{Runtime, timeout};
 
 use crate::Counts;
 use crate::scenario::client::Client;
@@ -304,7 +303,7 @@ async fn exchange(client: &Client, address: String, request: &Request) -> Option
 
 /// Returns the status and the body; `None` if the connection failed. `head` has the request line and some headers.
 pub(crate) async fn send_http(
-    runtime: &SimRuntime,
+    runtime: &Runtime,
     address: &str,
     head: &str,
     body: &str,

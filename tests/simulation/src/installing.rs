@@ -6,7 +6,6 @@ use std::time::Duration;
 use krita_proto::v1;
 use krita_proto::v1::MemberRole;
 use krita_proto::v1::shard_order::Action;
-use krita_runtime::Clock;
 use krita_tests::data;
 use kritaclient::core::call::CallKind;
 use kritaclient::core::message::Request;

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use krita_proto::v1;
-use krita_runtime::sim::{Random, SimRuntime, Simulation};
+use krita_runtime::Runtime;
+use krita_runtime::sim::{Random, Simulation};
 use kritaclient::core::message::{Request, Response};
 
 use super::cluster::Cluster;
@@ -29,7 +30,7 @@ pub fn a_batch_of_gets_needs_a_quorum() {
     let client = simulation.add_host("client");
     let is_served = |node: usize| {
         let address = cluster.nodes[node].address.clone();
-        simulation.block_on(client, async move |runtime: SimRuntime| {
+        simulation.block_on(client, async move |runtime: Runtime| {
             let get = v1::operation::Operation::Get(v1::OperationGet { key: "key".into(), shared: false });
             let (shard, operations) =
                 (shard_of(b"key", SHARDS), vec![v1::Operation { operation: Some(get) }]);

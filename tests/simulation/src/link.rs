@@ -7,8 +7,7 @@ use std::time::Duration;
 
 use bytes::Buf;
 use futures_util::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
-use krita_runtime::sim::{SimRuntime, SimStream};
-use krita_runtime::{Network, timeout};
+use krita_runtime::{Runtime, Stream, timeout};
 use kritaclient::core::call::Attempt;
 use kritaclient::core::connection::{Connection, ConnectionError, Event, Greeting};
 use kritaclient::core::message::{Request, Response};
@@ -17,7 +16,7 @@ use kritaclient::{Error, ErrorCode};
 /// A connection that has completed its handshake. It carries one request at a time, and skips late responses to
 /// requests that have timed out.
 pub(crate) struct Link {
-    stream: SimStream,
+    stream: Stream,
     connection: Connection,
     /// Whether any bytes were received since the last request was sent.
     has_received: bool,
@@ -27,7 +26,7 @@ pub(crate) struct Link {
 impl Link {
     /// Connects and completes the handshake within `limit`. Also returns the node's log time.
     pub(crate) async fn open(
-        runtime: &SimRuntime,
+        runtime: &Runtime,
         address: &str,
         greeting: &Greeting,
         limit: Duration,
@@ -50,7 +49,7 @@ impl Link {
     /// Sends a request and waits for its answer.
     pub(crate) async fn call(
         &mut self,
-        runtime: &SimRuntime,
+        runtime: &Runtime,
         request: &Request,
         limit: Duration,
     ) -> Result<Response, Attempt> {

@@ -4,7 +4,6 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_runtime::Clock;
 use krita_runtime::sim::{HostId, Random, ReadFault, Simulation};
 
 use super::cluster::Cluster;

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
-use krita_runtime::Clock;
-use krita_runtime::sim::{HostId, Random, SimRuntime, Simulation};
+use krita_runtime::Runtime;
+use krita_runtime::sim::{HostId, Random, Simulation};
 use kritaclient::core::connection::Greeting;
 use kritaclient::core::message::{Request, Response};
 
@@ -47,7 +47,7 @@ impl MetaCluster {
     fn run<T: 'static, F: Future<Output = T> + 'static>(
         &self,
         what: &str,
-        script: impl FnOnce(SimRuntime, Vec<String>) -> F + 'static,
+        script: impl FnOnce(Runtime, Vec<String>) -> F + 'static,
     ) -> Result<T, String> {
         let (found, addresses) = (Rc::new(RefCell::new(None)), self.cluster.addresses());
         let slot = found.clone();
@@ -164,7 +164,7 @@ impl MetaCluster {
 }
 
 /// Sends a request to these nodes in turn, and returns the first successful response.
-pub(super) async fn call_any_node(runtime: &SimRuntime, addresses: &[String], request: &Request) -> Response {
+pub(super) async fn call_any_node(runtime: &Runtime, addresses: &[String], request: &Request) -> Response {
     loop {
         for address in addresses {
             let greeting = Greeting {

@@ -9,7 +9,6 @@ use std::time::Duration;
 use krita_proto::v1;
 use krita_proto::v1::shard_order::Action;
 use krita_proto::v1::{MemberRole, OrderOutcome};
-use krita_runtime::Clock;
 use kritaclient::core::message::Request;
 
 use super::moves::{Mover, PAUSE, swap};

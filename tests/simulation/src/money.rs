@@ -21,7 +21,6 @@ use krita_proto::ring::HashRange;
 use krita_proto::routing::RangeDigest;
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Wire;
-use krita_runtime::Clock;
 use kritaclient::core::call::CallKind;
 use kritaclient::core::message::{Request, Response};
 use kritaclient::core::parts::SnapshotViews;

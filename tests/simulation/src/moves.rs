@@ -12,7 +12,6 @@ use std::time::Duration;
 use krita_proto::v1;
 use krita_proto::v1::shard_order::Action;
 use krita_proto::v1::{MemberRole, OrderOutcome};
-use krita_runtime::Clock;
 use kritaclient::core::call::CallKind;
 use kritaclient::core::message::{Request, Response};
 

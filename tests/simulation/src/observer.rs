@@ -7,8 +7,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_proto::v1;
-use krita_runtime::Clock;
-use krita_runtime::sim::SimRuntime;
+use krita_runtime::Runtime;
 
 use super::client::node_status;
 use super::cluster::CLUSTER_NAME;
@@ -88,7 +87,7 @@ impl Observed {
 
 /// Polls every node until the run is closed.
 pub(crate) async fn observe(
-    runtime: SimRuntime,
+    runtime: Runtime,
     addresses: Vec<String>,
     observed: Rc<RefCell<Observed>>,
     scene: Rc<Scene>,

@@ -3,7 +3,6 @@
 use bytes::Bytes;
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Wire;
-use krita_runtime::Clock as _;
 use kritaclient::ErrorCode;
 use kritaclient::core::message::{Request, Response};
 

@@ -6,8 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_proto::v1;
-use krita_runtime::sim::SimRuntime;
-use krita_runtime::{Clock, Spawn, TaskClass};
+use krita_runtime::{Runtime, TaskClass};
 use kritaclient::core::message::{Request, Response};
 
 use super::link::Link;
@@ -26,7 +25,7 @@ pub struct OpenScan {
 }
 
 /// Takes a snapshot and releases it.
-async fn snapshot(runtime: &SimRuntime, link: &mut Link) -> bool {
+async fn snapshot(runtime: &Runtime, link: &mut Link) -> bool {
     let take_snapshot = Request::Moment(v1::Moment { shard: SHARD, ..Default::default() });
     let Ok(Response::Moment(held)) = link.call(runtime, &take_snapshot, LIMIT).await else { return false };
     let scan = v1::Scan { shard: SHARD, scan_id: held.scan_id, release: true, ..Default::default() };

@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_proto::v1;
-use krita_runtime::Clock;
 use krita_runtime::sim::Simulation;
 use kritaclient::core::call::CallKind;
 use kritaclient::core::message::{Request, Response};

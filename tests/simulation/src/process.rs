@@ -8,8 +8,8 @@ use std::sync::Arc;
 use krita_node::audit::AuditLog;
 use krita_node::config::{Config, Sources, load};
 use krita_node::{Addresses, CoreMessage, NodeInput, StopSignal, run_core};
-use krita_runtime::sim::{HostId, SimHandoff, SimMesh, SimRuntime, Simulation};
-use krita_runtime::{CoreId, Runtime};
+use krita_runtime::sim::{HostId, Simulation};
+use krita_runtime::{CoreId, Mesh, Runtime};
 
 /// Parses the text of a `krita.yaml`.
 ///
@@ -50,7 +50,7 @@ pub fn start(
         build: krita_node::Build { version: "0.1.0", console: &[] },
     });
     let (world, on_failure): (_, Rc<dyn Fn(CoreId, String)>) = (simulation.clone(), Rc::new(on_failure));
-    let main = move |runtime: SimRuntime, mesh: SimMesh<CoreMessage<SimHandoff>>| {
+    let main = move |runtime: Runtime, mesh: Mesh<CoreMessage>| {
         let (input, on_failure, world) = (input.clone(), on_failure.clone(), world.clone());
         async move {
             let core = runtime.core();

@@ -10,8 +10,8 @@ use krita_proto::error::ErrorCode;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 use krita_proto::v1::operation::Operation;
-use krita_runtime::Clock as _;
-use krita_runtime::sim::{HostId, Random, SimRuntime, Simulation};
+use krita_runtime::Runtime;
+use krita_runtime::sim::{HostId, Random, Simulation};
 use kritaclient::core::message::{Request, Response};
 
 use crate::adds::{operations, transaction};
@@ -241,7 +241,7 @@ impl World {
     /// Runs a script as soon as a node accepts a connection.
     fn run(&self, node: usize, script: impl AsyncFnOnce(&mut NodeClient) + 'static) {
         let address = self.cluster.nodes[node].address.clone();
-        self.simulation.block_on(self.client, async move |runtime: SimRuntime| {
+        self.simulation.block_on(self.client, async move |runtime: Runtime| {
             let until = runtime.now() + 60 * SECOND;
             loop {
                 match NodeClient::reach(&runtime, &address).await {

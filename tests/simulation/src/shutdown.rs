@@ -6,7 +6,6 @@ use bytes::Bytes;
 use krita_engine::{LogId, Options};
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation;
-use krita_runtime::Clock;
 use krita_runtime::sim::{Random, Simulation};
 use kritaclient::core::message::{Request, Response};
 

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_proto::v1;
-use krita_runtime::Clock;
-use krita_runtime::sim::{Random, SimRuntime, Simulation};
+use krita_runtime::Runtime;
+use krita_runtime::sim::{Random, Simulation};
 use kritaclient::core::connection::Greeting;
 use kritaclient::core::message::{Request, Response};
 
@@ -17,7 +17,7 @@ pub(super) const LIMIT: Duration = Duration::from_secs(10);
 
 /// A client of one node.
 pub(super) struct NodeClient {
-    pub(super) runtime: SimRuntime,
+    pub(super) runtime: Runtime,
     pub(super) address: String,
     pub(super) link: Link,
 }
@@ -63,7 +63,7 @@ pub(super) fn with_planned_node<F: Future<Output = ()> + 'static>(
 }
 
 impl NodeClient {
-    async fn connect(runtime: &SimRuntime, address: &str) -> Option<Link> {
+    async fn connect(runtime: &Runtime, address: &str) -> Option<Link> {
         let greeting = Greeting {
             cluster_name: CLUSTER_NAME.to_owned(),
             token: String::new(),
@@ -74,7 +74,7 @@ impl NodeClient {
     }
 
     /// Connects to the node. Returns `None` if it does not serve.
-    pub(super) async fn reach(runtime: &SimRuntime, address: &str) -> Option<Self> {
+    pub(super) async fn reach(runtime: &Runtime, address: &str) -> Option<Self> {
         let link = Self::connect(runtime, address).await?;
         Some(Self { runtime: runtime.clone(), address: address.to_owned(), link })
     }

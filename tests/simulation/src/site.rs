@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use krita_node::StopSignal;
 use krita_proto::v1;
-use krita_runtime::Clock;
 use krita_runtime::sim::{DiskControl, HostId, Latency, Random, Simulation};
 
 use super::client::node_status;

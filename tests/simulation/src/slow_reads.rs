@@ -8,8 +8,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Wire;
-use krita_runtime::sim::{DiskControl, Random, SimRuntime, Simulation};
-use krita_runtime::{Clock, Spawn, TaskClass};
+use krita_runtime::sim::{DiskControl, Random, Simulation};
+use krita_runtime::{Runtime, TaskClass};
 use kritaclient::core::call::Attempt;
 use kritaclient::core::message::{Request, Response};
 
@@ -45,7 +45,7 @@ fn with_a_node<F: Future<Output = ()> + 'static>(
     cluster.boot(0);
     let (address, client) = (cluster.addresses().remove(0), simulation.add_host("client"));
     let disk = simulation.disk(cluster.nodes[0].host);
-    simulation.block_on(client, async move |runtime: SimRuntime| {
+    simulation.block_on(client, async move |runtime: Runtime| {
         let mut node = loop {
             match NodeClient::reach(&runtime, &address).await {
                 Some(node) => break node,

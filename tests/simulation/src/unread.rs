@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_proto::v1;
-use krita_runtime::Clock;
 use kritaclient::core::message::Request;
 
 use super::background::scrape;

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use krita_proto::v1;
-use krita_runtime::Clock;
 use kritaclient::core::message::{Request, Response};
 
 use super::single_node::{LIMIT, NodeClient};

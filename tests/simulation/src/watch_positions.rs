@@ -16,8 +16,8 @@ use krita_proto::ring::{CLIENT_LEVEL_HASH_RANGES, HashRange};
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 use krita_proto::v1::watch::From;
-use krita_runtime::sim::{HostId, Random, SimRuntime, Simulation};
-use krita_runtime::{Clock as _, Network as _};
+use krita_runtime::Runtime;
+use krita_runtime::sim::{HostId, Random, Simulation};
 use krita_tests::data::key_on;
 use kritaclient::core::message::{Request, Response};
 
@@ -197,7 +197,7 @@ pub fn event_source_survives_a_restart(seed: u64) {
         [format!("last-event-id: {cursor}"), "accept: text/event-stream".to_owned()].map(|header| {
             let responses = Rc::new(RefCell::new(Vec::new()));
             let (address, received) = (scene.cluster.nodes[0].address.clone(), responses.clone());
-            scene.simulation.spawn_on(scene.client, async move |runtime: SimRuntime| {
+            scene.simulation.spawn_on(scene.client, async move |runtime: Runtime| {
                 loop {
                     let response = first_bytes_of_stream(&runtime, &address, &header).await;
                     received.borrow_mut().extend(response);
@@ -266,7 +266,7 @@ impl WatchCluster {
         script: impl AsyncFnOnce(&mut NodeClient) -> T + 'static,
     ) -> T {
         let address = self.cluster.nodes[position].address.clone();
-        self.simulation.block_on(self.client, async move |runtime: SimRuntime| {
+        self.simulation.block_on(self.client, async move |runtime: Runtime| {
             let until = runtime.now() + LIMIT;
             while runtime.now() < until {
                 match NodeClient::reach(&runtime, &address).await {
@@ -339,7 +339,7 @@ pub(crate) async fn put(node: &mut NodeClient, key: Bytes) -> u64 {
 }
 
 /// Opens a watch over REST, and returns the first bytes of the response, or `None` after a network error.
-async fn first_bytes_of_stream(runtime: &SimRuntime, address: &str, header: &str) -> Option<String> {
+async fn first_bytes_of_stream(runtime: &Runtime, address: &str, header: &str) -> Option<String> {
     let mut stream = runtime.connect(address, SECOND).await.ok()?;
     let request = format!("GET /v1/watch?prefix=k HTTP/1.1\r\nhost: {address}\r\n{header}\r\n\r\n");
     stream.write_all(request.as_bytes()).await.ok()?;

@@ -11,7 +11,6 @@ use krita_proto::ring::{CLIENT_LEVEL_HASH_RANGES, HashRange};
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 use krita_proto::v1::watch::From;
-use krita_runtime::Clock as _;
 use kritaclient::core::message::{Request, Response};
 
 use crate::sharding::scripts::{await_shards, call, change};

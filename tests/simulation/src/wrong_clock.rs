@@ -5,8 +5,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Wire;
-use krita_runtime::Clock;
-use krita_runtime::sim::{DiskControl, HostId, Random, SimRuntime, Simulation};
+use krita_runtime::Runtime;
+use krita_runtime::sim::{DiskControl, HostId, Random, Simulation};
 use krita_tests::data::key_on;
 use kritaclient::ErrorCode;
 use kritaclient::core::call::Attempt;
@@ -54,7 +54,7 @@ impl SingleNode {
     /// Runs a client script once all shards serve.
     pub(super) fn run_script<T: 'static, F: Future<Output = T> + 'static>(
         &self,
-        script: impl FnOnce(NodeClient, SimRuntime) -> F + 'static,
+        script: impl FnOnce(NodeClient, Runtime) -> F + 'static,
     ) -> T {
         self.run_on_shards(1..=SHARDS, script)
     }
@@ -71,10 +71,10 @@ impl SingleNode {
     fn run_on_shards<T: 'static, F: Future<Output = T> + 'static>(
         &self,
         shards: std::ops::RangeInclusive<u32>,
-        script: impl FnOnce(NodeClient, SimRuntime) -> F + 'static,
+        script: impl FnOnce(NodeClient, Runtime) -> F + 'static,
     ) -> T {
         let address = self.cluster.nodes[0].address.clone();
-        self.simulation.block_on(self.client, async move |runtime: SimRuntime| {
+        self.simulation.block_on(self.client, async move |runtime: Runtime| {
             let until = runtime.now() + MINUTE;
             let mut node = loop {
                 match NodeClient::reach(&runtime, &address).await {

@@ -19,7 +19,7 @@ use krita_engine::{
     Batch, Change, CheckpointMeta, Deadline, EntryRecord, HardState, Index, LogId, Options, ReplicaId,
     ShardId, Store, Term, open, value_checksum,
 };
-use krita_runtime::sim::{SimRuntime, Simulation, SimulationOptions};
+use krita_runtime::sim::{Simulation, SimulationOptions};
 use krita_tests::process::{Cluster, CommandResult, TestDirectory, command_path, run};
 
 const CORRUPT: i32 = 11;
@@ -53,7 +53,7 @@ fn sample_log() -> TestDirectory {
     directory
 }
 
-async fn write_sample(store: &Store<SimRuntime>) {
+async fn write_sample(store: &Store) {
     store.create_shard(SHARD, ReplicaId(11), CheckpointMeta::default()).await.unwrap();
     store.create_shard(ShardId(2), ReplicaId(21), CheckpointMeta::default()).await.unwrap();
     let mut batch = store.batch();
@@ -75,7 +75,7 @@ fn entry(batch: &mut Batch, index: u64, payload: &Bytes) {
     batch.entry(SHARD, EntryRecord { index: Index(index), term: Term(1), kind: 0, payload: payload.clone() });
 }
 
-async fn put(store: &Store<SimRuntime>, index: u64, key: Vec<u8>, length: usize) {
+async fn put(store: &Store, index: u64, key: Vec<u8>, length: usize) {
     let value = vec![index as u8; length];
     let checksum = value_checksum(&key, &value);
     let mut payload = checksum.to_le_bytes().to_vec();
@@ -98,7 +98,7 @@ async fn put(store: &Store<SimRuntime>, index: u64, key: Vec<u8>, length: usize)
     store.apply(SHARD, Index(index), vec![change]);
 }
 
-async fn delete(store: &Store<SimRuntime>, index: u64, key: &'static str) {
+async fn delete(store: &Store, index: u64, key: &'static str) {
     let mut batch = store.batch();
     entry(&mut batch, index, &Bytes::new());
     store.write(batch).await.unwrap();

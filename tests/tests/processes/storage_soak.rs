@@ -28,8 +28,8 @@ use krita_engine::{
     Options, ReadError, RecoveredShard, ReplicaId, ShardId, Store, Term, VALUE_CHECKSUM_BYTES, open,
     value_checksum,
 };
-use krita_runtime::glommio::{GlommioRuntime, NodeOptions, block_on};
-use krita_runtime::{Clock, Disk, Spawn, TaskClass};
+use krita_runtime::glommio::{NodeOptions, block_on};
+use krita_runtime::{Runtime, TaskClass};
 use krita_tests::process::{Stopwatch, TestDirectory};
 use serde_json::{Value, json};
 
@@ -315,8 +315,8 @@ type Entries = Vec<(u32, u64, Bytes)>;
 type Flight = LocalBoxFuture<'static, Result<(), LogError>>;
 
 struct Writer {
-    store: Store<GlommioRuntime>,
-    runtime: GlommioRuntime,
+    store: Store,
+    runtime: Runtime,
     model: Model,
     /// The last entry of each shard that was handed to the log.
     submitted: Vec<u64>,
@@ -326,7 +326,7 @@ struct Writer {
 
 impl Writer {
     /// Opens the log, replays the entries after its checkpoints, and checks that no acknowledged entry is lost.
-    async fn open(runtime: GlommioRuntime, parameters: &Parameters) -> Self {
+    async fn open(runtime: Runtime, parameters: &Parameters) -> Self {
         runtime.create_directory(&parameters.directory).await.expect("the directory is writable");
         // The previous writer may have writes in flight until its lock is released.
         while let Err(error) = runtime.lock_directory(&parameters.directory).await {

@@ -287,7 +287,7 @@ fn only_the_runtime_crate_refers_to_glommio() {
             let declares = path == "runtime/src/lib.rs" && line.trim() == "pub mod glommio;";
             let allowed = in_glommio || declares || (is_main && through_seam);
             if names(&line, "glommio") && !allowed {
-                let advice = "be generic over krita_runtime::Runtime; only mains choose";
+                let advice = "take a krita_runtime::Runtime; only mains choose";
                 findings.push(format!("{path}:{number}: glommio: {advice}"));
             }
         }
@@ -305,7 +305,7 @@ fn product_code_does_not_refer_to_the_simulator() {
         }
         for (number, line) in file.product_code() {
             if line.contains("krita_runtime::sim") {
-                let advice = "be generic over krita_runtime::Runtime";
+                let advice = "take a krita_runtime::Runtime";
                 findings.push(format!("{path}:{number}: the simulator in product code: {advice}"));
             }
         }

@@ -16,8 +16,7 @@ use futures_util::future::select;
 use futures_util::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use krita_proto::routing::{CORE_DOMAIN, server_name_for_core};
 use krita_proto::v1;
-use krita_runtime::glommio::GlommioRuntime;
-use krita_runtime::{Clock, Network, Spawn, TaskClass, timeout};
+use krita_runtime::{Runtime, TaskClass, timeout};
 use kritaclient::RetryPolicy;
 use kritaclient::core::connection::{Connection, Event, Greeting};
 use kritaclient::core::message::{Request, Response, ServerError};
@@ -70,7 +69,7 @@ impl ConnectFailure {
 impl Link {
     /// Connects and performs the handshake.
     pub(super) async fn connect(
-        runtime: &GlommioRuntime,
+        runtime: &Runtime,
         address: &str,
         tls: Option<&Arc<ClientConfig>>,
         greeting: &Greeting,
@@ -83,7 +82,7 @@ impl Link {
     }
 
     async fn connect_unbounded(
-        runtime: &GlommioRuntime,
+        runtime: &Runtime,
         address: &str,
         tls: Option<&Arc<ClientConfig>>,
         greeting: &Greeting,
@@ -152,7 +151,7 @@ impl Link {
     }
 
     /// Completes when the server has stopped responding. One timer for the link is cheaper than one for each request.
-    async fn await_silence(&self, runtime: &GlommioRuntime) {
+    async fn await_silence(&self, runtime: &Runtime) {
         while self.state.borrow().silent_checks <= SILENCE_CHECKS {
             runtime.sleep(RetryPolicy::default().attempt_timeout / SILENCE_CHECKS).await;
             let mut state = self.state.borrow_mut();
@@ -161,7 +160,7 @@ impl Link {
     }
 
     /// Does the I/O until the connection closes or falls silent, and then fails the pending requests.
-    async fn drive(self: Rc<Self>, runtime: GlommioRuntime, mut stream: Box<dyn Stream>) {
+    async fn drive(self: Rc<Self>, runtime: Runtime, mut stream: Box<dyn Stream>) {
         let mut is_flushed = true;
         let io = poll_fn(|context| self.state.borrow_mut().poll(context, &mut stream, &mut is_flushed));
         select(io, pin!(self.await_silence(&runtime))).await;

@@ -17,8 +17,7 @@ use futures_util::future::join_all;
 use krita_proto::error::ErrorCode;
 use krita_proto::ring::Ring;
 use krita_proto::v1;
-use krita_runtime::glommio::GlommioRuntime;
-use krita_runtime::{Clock, Instant, Rng, Spawn, TaskClass};
+use krita_runtime::{Instant, Runtime, TaskClass};
 use kritaclient::core::Moment;
 use kritaclient::core::call::{CallKind, Retry};
 use kritaclient::core::connection::Greeting;
@@ -60,7 +59,7 @@ enum Slot {
 
 /// One thread's connections to a cluster.
 pub struct Native {
-    runtime: GlommioRuntime,
+    runtime: Runtime,
     settings: ClientSettings,
     tls: Option<Arc<ClientConfig>>,
     started: Instant,
@@ -82,7 +81,7 @@ impl Native {
     /// # Errors
     /// The cluster cannot be reached, or refuses this client.
     pub async fn connect(
-        runtime: GlommioRuntime,
+        runtime: Runtime,
         settings: ClientSettings,
         connections: u32,
     ) -> Result<Self, Failure> {

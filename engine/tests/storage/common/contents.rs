@@ -5,11 +5,11 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use krita_engine::{
-    Change, Deadline, EntryRecord, Index, KeyPredicate, KeyState, ShardId, SnapshotItem, Space,
+    Change, Deadline, EntryRecord, Index, KeyPredicate, KeyState, ShardId, SnapshotItem, Space, Store,
     value_checksum,
 };
 
-use super::{SimStore, State, changes, content};
+use super::{State, changes, content};
 
 pub const SPACES: [Space; 2] = [Space(1), Space(7)];
 
@@ -173,7 +173,7 @@ impl Contents {
     }
 
     /// Reads everything back from the store.
-    pub async fn read(store: &SimStore, shard: ShardId) -> Self {
+    pub async fn read(store: &Store, shard: ShardId) -> Self {
         let mut found = Self { keys: content(store, shard).await, ..Self::default() };
         for (key, slot) in store.scan(shard, b"", None, usize::MAX).await.unwrap() {
             found.set_deadline(key, slot.deadline);
@@ -196,7 +196,7 @@ pub fn snapshot_item(key: Bytes, version: Index, value: Bytes) -> SnapshotItem {
 }
 
 /// The items of the shard's last checkpoint, read in chunks of `chunk_bytes`.
-pub async fn read_snapshot(store: &SimStore, shard: ShardId, chunk_bytes: usize) -> Vec<SnapshotItem> {
+pub async fn read_snapshot(store: &Store, shard: ShardId, chunk_bytes: usize) -> Vec<SnapshotItem> {
     let (mut source, mut items) = (store.snapshot_source(shard).await.unwrap(), Vec::new());
     loop {
         let chunk = source.next(chunk_bytes).await.unwrap();

@@ -15,10 +15,9 @@ use krita_engine::{
     Change, CheckpointMeta, Deadline, EntryRecord, HardState, Index, KeyRegion, LiveValueSearch, LogId,
     OpenError, Options, ReadError, RecoveredShard, ReplicaId, ShardId, Store, Term, open, value_checksum,
 };
-use krita_runtime::sim::{HostId, SimRuntime, Simulation, SimulationOptions};
+use krita_runtime::sim::{HostId, Simulation, SimulationOptions};
 
-pub type SimStore = Store<SimRuntime>;
-pub type Opened = Result<(SimStore, Vec<RecoveredShard>), OpenError>;
+pub type Opened = Result<(Store, Vec<RecoveredShard>), OpenError>;
 /// A map from each of a shard's keys to its version and value.
 pub type State = BTreeMap<Bytes, (Index, Bytes)>;
 
@@ -72,7 +71,7 @@ impl World {
         self.simulation.block_on(self.host, |runtime| open(runtime, options))
     }
 
-    pub fn open(&self) -> (SimStore, Vec<RecoveredShard>) {
+    pub fn open(&self) -> (Store, Vec<RecoveredShard>) {
         self.try_open().unwrap_or_else(|error| panic!("the log opens: {error}"))
     }
 
@@ -85,7 +84,7 @@ impl World {
     }
 
     /// A store with one new shard.
-    pub fn with_shard(&self) -> SimStore {
+    pub fn with_shard(&self) -> Store {
         let (store, shards) = self.open();
         assert!(shards.is_empty());
         let created = store.clone();
@@ -190,7 +189,7 @@ pub fn put(key: &str, value: impl Into<Bytes>) -> Operation {
 }
 
 /// Writes one entry and applies it.
-pub async fn write_and_apply(store: &SimStore, index: u64, operations: &[Operation]) {
+pub async fn write_and_apply(store: &Store, index: u64, operations: &[Operation]) {
     let record = entry(index, 1, operations);
     let mut batch = store.batch();
     batch.entry(SHARD, record.clone());
@@ -200,7 +199,7 @@ pub async fn write_and_apply(store: &SimStore, index: u64, operations: &[Operati
 }
 
 /// Writes an empty entry, even on a full disk, and applies it with these changes.
-pub async fn apply_changes(store: &SimStore, changes: Vec<Change>) {
+pub async fn apply_changes(store: &Store, changes: Vec<Change>) {
     let index = store.applied(SHARD).unwrap().next();
     let mut batch = store.batch();
     batch.may_use_reserve(true);
@@ -209,7 +208,7 @@ pub async fn apply_changes(store: &SimStore, changes: Vec<Change>) {
     store.apply(SHARD, index, changes);
 }
 
-pub async fn write_entries(store: &SimStore, shard: ShardId, entries: Vec<EntryRecord>) {
+pub async fn write_entries(store: &Store, shard: ShardId, entries: Vec<EntryRecord>) {
     let mut batch = store.batch();
     for entry in entries {
         batch.entry(shard, entry);
@@ -217,13 +216,13 @@ pub async fn write_entries(store: &SimStore, shard: ShardId, entries: Vec<EntryR
     store.write(batch).await.unwrap();
 }
 
-pub async fn write_hard_state(store: &SimStore, shard: ShardId, state: HardState) {
+pub async fn write_hard_state(store: &Store, shard: ShardId, state: HardState) {
     let mut batch = store.batch();
     batch.hard_state(shard, state);
     store.write(batch).await.unwrap();
 }
 
-pub async fn checkpoint(store: &SimStore) {
+pub async fn checkpoint(store: &Store) {
     let meta = CheckpointMeta {
         applied: store.applied(SHARD).unwrap(),
         term: Term(1),
@@ -235,7 +234,7 @@ pub async fn checkpoint(store: &SimStore) {
 }
 
 /// Every key with its value, read back from the store.
-pub async fn content(store: &SimStore, shard: ShardId) -> State {
+pub async fn content(store: &Store, shard: ShardId) -> State {
     let mut state = State::new();
     for (key, slot) in store.scan(shard, b"", None, usize::MAX).await.unwrap() {
         let mut slot = slot;
@@ -282,7 +281,7 @@ pub fn open_with(world: &World, options: Options) -> Opened {
 }
 
 /// A store with one new shard, opened with these options.
-pub fn create(world: &World, options: Options) -> SimStore {
+pub fn create(world: &World, options: Options) -> Store {
     let (store, _) = open_with(world, options).unwrap();
     let created = store.clone();
     world.run(async move { created.create_shard(SHARD, REPLICA, CheckpointMeta::default()).await }).unwrap();

@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use krita_engine::{
-    CheckpointMeta, EntryRecord, LogError, Options, RecoveredShard, ReplicaId, ShardId, Term, open,
+    CheckpointMeta, EntryRecord, LogError, Options, RecoveredShard, ReplicaId, ShardId, Store, Term, open,
 };
 use krita_runtime::sim::Random;
 
@@ -13,7 +13,7 @@ use super::*;
 
 pub const SHARDS: u32 = 3;
 
-pub fn with(options: Options, world: &World) -> (SimStore, Vec<RecoveredShard>) {
+pub fn with(options: Options, world: &World) -> (Store, Vec<RecoveredShard>) {
     let opened = world.simulation.block_on(world.host, |runtime| open(runtime, options));
     opened.unwrap_or_else(|error| panic!("the log opens: {error}"))
 }
@@ -21,7 +21,7 @@ pub fn with(options: Options, world: &World) -> (SimStore, Vec<RecoveredShard>) 
 /// Drives a store as a node does: writes entries in order, and takes checkpoints when they are due.
 #[derive(Clone)]
 pub struct Node {
-    pub store: SimStore,
+    pub store: Store,
     pub state: Rc<std::cell::RefCell<State>>,
 }
 

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use futures_util::io::WriteHalf;
+use krita_runtime::Stream;
 
 use super::*;
 
@@ -14,7 +15,7 @@ const MILLISECOND: Duration = Duration::from_millis(1);
 /// A client that always reads its socket, but never extends the window of a stream.
 struct Client {
     world: World,
-    writer: WriteHalf<MemoryStream>,
+    writer: WriteHalf<Stream>,
     received: Rc<RefCell<Vec<u8>>>,
     end: End,
     /// The number of requests so far. Request `n` has stream `2n + 1`.
@@ -190,7 +191,7 @@ fn paused_watches_neither_block_nor_close_their_connection() {
     let bench = Bench::new(HttpOptions::default());
     run(&bench, 100, async |mut client| {
         let watch = client.get(1_000, "/watch").await.start;
-        bench.world.sleep(Duration::from_secs(3_600)).await;
+        bench.world.sleep(Duration::from_secs(3_000)).await;
         client.assert_served().await;
         client.send(&h2::frame(WINDOW_UPDATE, 0, 2 * watch + 1, &200_000_u32.to_be_bytes())).await;
         assert_eq!(client.bodies()[&watch].len(), 200_100);

@@ -21,7 +21,7 @@ pub struct LocalNode {
 
 impl LocalNode {
     /// A node that starts now.
-    pub fn new(runtime: &impl Runtime, input: Arc<NodeInput>, identity: Identity) -> Self {
+    pub fn new(runtime: &Runtime, input: Arc<NodeInput>, identity: Identity) -> Self {
         let (started_at, started_wall) = (runtime.now(), runtime.wall_clock());
         Self { input, identity, core: runtime.core(), started_at, started_wall }
     }

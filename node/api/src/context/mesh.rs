@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_node_base::failure::Failure;
-use krita_runtime::{CoreId, Mesh, MeshFull, Network, Notify, Runtime, TaskClass};
+use krita_runtime::{CoreId, Mesh, MeshFull, Notify, Runtime, TaskClass};
 
 use crate::context::Lifecycle;
 use crate::context::messages::CoreMessage;
@@ -23,23 +23,21 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(1);
 /// The most messages in a batch. A full one leaves at once, so that the other core can start to work.
 const BATCH_MESSAGES_MAX: usize = 64;
 
-type Message<R> = CoreMessage<<R as Network>::Handoff>;
-
 /// Sends and receives [`CoreMessage`]s. A request carries a ticket, which its reply repeats.
-pub struct CoreMesh<R: Runtime> {
-    runtime: R,
-    endpoint: R::Mesh<Message<R>>,
+pub struct CoreMesh {
+    runtime: Runtime,
+    endpoint: Mesh<CoreMessage>,
     lifecycle: Rc<Lifecycle>,
     last_ticket: Cell<u64>,
     /// The responders of the requests that await a reply, by ticket; at most [`TICKETS_MAX`].
     tickets: RefCell<BTreeMap<u64, Responder>>,
     /// The messages that leave at the end of this round, by destination. No list is empty.
-    outgoing: RefCell<BTreeMap<CoreId, Vec<Message<R>>>>,
+    outgoing: RefCell<BTreeMap<CoreId, Vec<CoreMessage>>>,
     round: Notify,
 }
 
-impl<R: Runtime> CoreMesh<R> {
-    pub fn new(runtime: R, endpoint: R::Mesh<Message<R>>, lifecycle: Rc<Lifecycle>) -> Self {
+impl CoreMesh {
+    pub fn new(runtime: Runtime, endpoint: Mesh<CoreMessage>, lifecycle: Rc<Lifecycle>) -> Self {
         Self {
             runtime,
             endpoint,
@@ -57,13 +55,13 @@ impl<R: Runtime> CoreMesh<R> {
     }
 
     /// Queues a message, or returns it if the queue is full.
-    pub fn try_send(&self, to: CoreId, message: Message<R>) -> Result<(), MeshFull<Message<R>>> {
+    pub fn try_send(&self, to: CoreId, message: CoreMessage) -> Result<(), MeshFull<CoreMessage>> {
         self.endpoint.send(to, message)
     }
 
     /// Queues a message that must not be lost. If the queue is full, a task retries until this core ends, so a later
     /// message may overtake this one.
-    pub fn send(self: &Rc<Self>, to: CoreId, message: Message<R>) {
+    pub fn send(self: &Rc<Self>, to: CoreId, message: CoreMessage) {
         if let Err(MeshFull(mut message)) = self.try_send(to, message) {
             let mesh = self.clone();
             self.runtime.spawn(TaskClass::Foreground, "mesh-retry", async move {
@@ -80,7 +78,7 @@ impl<R: Runtime> CoreMesh<R> {
 
     /// Sends a request or a reply at the end of this round, in one message with the others for that core. If its queue
     /// is full, a request fails as overloaded, and a reply is retried as in [`Self::send`].
-    pub fn send_in_round(self: &Rc<Self>, to: CoreId, message: Message<R>) {
+    pub fn send_in_round(self: &Rc<Self>, to: CoreId, message: CoreMessage) {
         let mut outgoing = self.outgoing.borrow_mut();
         let batch = outgoing.entry(to).or_default();
         batch.push(message);
@@ -112,7 +110,7 @@ impl<R: Runtime> CoreMesh<R> {
     }
 
     #[cold]
-    fn on_full_queue(self: &Rc<Self>, to: CoreId, message: Message<R>) {
+    fn on_full_queue(self: &Rc<Self>, to: CoreId, message: CoreMessage) {
         match message {
             CoreMessage::Batch(batch) => {
                 batch.into_iter().for_each(|message| self.on_full_queue(to, message))
@@ -128,14 +126,14 @@ impl<R: Runtime> CoreMesh<R> {
     }
 
     /// Sends a message to every other core, as [`Self::send`] does.
-    pub fn broadcast(self: &Rc<Self>, message: impl Fn() -> Message<R>) {
+    pub fn broadcast(self: &Rc<Self>, message: impl Fn() -> CoreMessage) {
         for core in (0..self.cores()).map(CoreId).filter(|core| *core != self.runtime.core()) {
             self.send(core, message());
         }
     }
 
     /// The next message for this core. Only one task may receive.
-    pub fn receive(&self) -> impl Future<Output = Message<R>> {
+    pub fn receive(&self) -> impl Future<Output = CoreMessage> {
         self.endpoint.receive()
     }
 
@@ -164,7 +162,6 @@ mod tests {
     use krita_proto::frame::FrameKind;
     use krita_proto::sharding::ShardRing;
     use krita_proto::v1;
-    use krita_runtime::{Clock as _, Spawn as _};
     use prost::Message as _;
 
     use super::*;
@@ -172,7 +169,7 @@ mod tests {
     use crate::context::testing;
     use crate::request::ShardRequest;
 
-    fn reply<H>(ticket: u64) -> CoreMessage<H> {
+    fn reply(ticket: u64) -> CoreMessage {
         CoreMessage::Reply { ticket, kind: FrameKind::GetReply, body: bytes::Bytes::new() }
     }
 

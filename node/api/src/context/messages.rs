@@ -11,7 +11,7 @@ use krita_node_meta::identity::Identity;
 use krita_proto::frame::{Frame, FrameKind};
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
-use krita_runtime::CoreId;
+use krita_runtime::{CoreId, Handoff};
 
 use crate::metrics::last_samples::LastSamples;
 use crate::request::ShardRequest;
@@ -19,16 +19,16 @@ use crate::topology::cluster::Cluster;
 use crate::topology::peer_summary::PeerSummary;
 use crate::topology::view::View;
 
-/// One message between cores. `H` is a connection that is being handed over to the core that its client requested.
+/// One message between cores.
 #[derive(Debug)]
-pub enum CoreMessage<H> {
+pub enum CoreMessage {
     /// The node's identity: the first message from core 0.
     Identity(Identity),
     /// A connection that is handed over to this core, with the bytes that were already read to determine the target
     /// core.
     Connection {
         /// The detached stream.
-        handoff: H,
+        handoff: Handoff,
         /// The bytes that were already read from the stream.
         prefix: Bytes,
     },
@@ -55,7 +55,7 @@ pub enum CoreMessage<H> {
         body: Bytes,
     },
     /// Several [`CoreMessage::Request`]s and [`CoreMessage::Reply`]s of one round, in order.
-    Batch(Vec<CoreMessage<H>>),
+    Batch(Vec<CoreMessage>),
     /// The leaders of the sender's replicas have changed.
     Leaders(Arc<CoreLeaders>),
     /// Raft messages that arrived at another core, for shards of this core.

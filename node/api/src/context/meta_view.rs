@@ -9,7 +9,7 @@ use std::time::Duration;
 use krita_node_meta::planner::Observed;
 use krita_node_meta::planner::explain::WaitBoard;
 use krita_node_meta::{FEATURE_MIN, MetaState, Setting, ShardNumber};
-use krita_runtime::Clock;
+use krita_runtime::Runtime;
 
 use crate::context::old_clients::OldClients;
 use crate::topology::view::View;
@@ -72,7 +72,7 @@ impl MetaView {
     }
 
     /// Completes once [`Self::is_founding`] is false.
-    pub async fn founded(&self, clock: &impl Clock) {
+    pub async fn founded(&self, clock: &Runtime) {
         while self.is_founding() {
             clock.sleep(FOUNDING_POLL).await;
         }

@@ -14,8 +14,8 @@ use krita_node_config::{Sources, load};
 use krita_node_meta::MetaState;
 use krita_node_meta::identity::{ClusterId, ClusterRecord, Identity, Member, NodeUuid};
 use krita_proto::frame::{FrameKind, FrameMessage};
-use krita_runtime::sim::{HostId, SimHandoff, SimMesh, SimRuntime, Simulation, SimulationOptions};
-use krita_runtime::{Clock as _, CoreId, Runtime as _, Spawn as _, TaskClass};
+use krita_runtime::sim::{HostId, Simulation, SimulationOptions};
+use krita_runtime::{CoreId, Mesh, Runtime, TaskClass};
 
 use crate::context::messages::CoreMessage;
 use crate::context::{CoreMesh, Lifecycle, LocalNode, MetaView, RunningConfig};
@@ -28,16 +28,16 @@ use crate::topology::cluster::Cluster;
 const TEST_DURATION_MAX: Duration = Duration::from_secs(2 * 3600);
 
 /// One core's end of the mesh.
-pub type Endpoint = SimMesh<CoreMessage<SimHandoff>>;
+pub type Endpoint = Mesh<CoreMessage>;
 
 /// The handles of core 0 of a two-core node that has not started to serve.
 pub struct TestContext {
     pub simulation: Simulation,
     pub host: HostId,
-    pub runtime: SimRuntime,
+    pub runtime: Runtime,
     pub node: Rc<LocalNode>,
     pub lifecycle: Rc<Lifecycle>,
-    pub mesh: Rc<CoreMesh<SimRuntime>>,
+    pub mesh: Rc<CoreMesh>,
     pub meta: Rc<MetaView>,
     pub running: Rc<RunningConfig>,
     pub metrics: Rc<CoreMetrics>,
@@ -116,7 +116,7 @@ pub fn run_with_config(settings: &str, test: impl AsyncFnOnce(TestContext) + 'st
     let simulation = Simulation::new(1, SimulationOptions::default());
     let cores = RefCell::new(Vec::new());
     let host = simulation.add_host("node1");
-    simulation.boot(host, 2, |runtime: SimRuntime, endpoint: Endpoint| {
+    simulation.boot(host, 2, |runtime: Runtime, endpoint: Endpoint| {
         cores.borrow_mut().push((runtime, endpoint));
         std::future::pending()
     });

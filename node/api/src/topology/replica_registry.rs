@@ -148,7 +148,7 @@ impl ReplicaRegistry {
     }
 
     /// Replaces the log's registry file with these notes. The file is durable when this returns.
-    pub async fn store<R: Runtime>(&self, runtime: &R, config: &Config, log: u16) -> std::io::Result<()> {
+    pub async fn store(&self, runtime: &Runtime, config: &Config, log: u16) -> std::io::Result<()> {
         twin_files::replace(runtime, &path(config, log), &self.encode()).await
     }
 }
@@ -161,10 +161,7 @@ fn path(config: &Config, log: u16) -> PathBuf {
 ///
 /// # Errors
 /// Both copies of a file are corrupt. The node then cannot know which replicas were removed.
-pub async fn load<R: Runtime>(
-    runtime: &R,
-    config: &Config,
-) -> Result<BTreeMap<u16, ReplicaRegistry>, NodeFailure> {
+pub async fn load(runtime: &Runtime, config: &Config) -> Result<BTreeMap<u16, ReplicaRegistry>, NodeFailure> {
     let directory = &config.data_directory;
     let files = runtime.list_directory(directory).await.map_err(|error| file_error(directory, &error))?;
     let mut notes = BTreeMap::new();
@@ -191,8 +188,8 @@ pub async fn load<R: Runtime>(
 /// Copies each note in `known` to the registry file of its shard's current log, unless that file or the initial
 /// registry (`founding`) already has it. This must run before any log serves: a shard that has moved between logs has
 /// its note only in the old log's file, which is about to be rewritten without it.
-pub async fn carry_over<R: Runtime>(
-    runtime: &R,
+pub async fn carry_over(
+    runtime: &Runtime,
     config: &Config,
     files: &BTreeMap<u16, ReplicaRegistry>,
     (known, founding): (&ReplicaRegistry, &ReplicaRegistry),

@@ -21,7 +21,7 @@ use krita_proto::feature::Feature;
 use krita_proto::routing::ENTRY_BYTES_MAX;
 use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;
-use krita_runtime::Clock;
+use krita_runtime::Runtime;
 use prost::Message as _;
 
 use crate::batch_plan::{Part, Record};
@@ -39,8 +39,8 @@ const VALUE_BYTES_AT_ONCE: usize = 8 * ENTRY_BYTES_MAX;
 const OPERATION_OVERHEAD_BYTES: usize = 64;
 
 /// Sends the parts of one batch.
-pub(super) struct Sender<'a, C, S> {
-    pub(super) clock: &'a C,
+pub(super) struct Sender<'a, S> {
+    pub(super) clock: &'a Runtime,
     pub(super) deadline: Deadline,
     pub(super) batch: &'a v1::KeyBatch,
     /// The client, with the receipt if the batch has claimed an idempotency key.
@@ -81,7 +81,7 @@ impl Request {
     }
 }
 
-impl<C: Clock, S, F> Sender<'_, C, S>
+impl<S, F> Sender<'_, S>
 where
     S: Fn(Caller, v1::Batch, Duration) -> F,
     F: Future<Output = Result<v1::BatchReply, Failure>>,

@@ -84,9 +84,9 @@ impl Bundles {
 
     /// Handles a `Bundle` frame. For a new bundle, returns its sink and its requests. The caller must count each
     /// request as open on the connection, and respond to it through the sink.
-    pub(super) fn on_frame<R: Runtime>(
+    pub(super) fn on_frame(
         self: &Rc<Self>,
-        runtime: &R,
+        runtime: &Runtime,
         sender: Sender,
         frame: &Frame,
         responder: Responder,
@@ -138,7 +138,7 @@ impl Bundles {
 
 impl Gathering {
     /// Replies until all responses are sent, or the sender stops fetching them.
-    async fn run<R: Runtime>(self: Rc<Self>, runtime: R, mut responder: Responder) {
+    async fn run(self: Rc<Self>, runtime: Runtime, mut responder: Responder) {
         loop {
             self.until(|| (!self.responses.borrow().is_empty()).then_some(())).await;
             let _ = timeout(&runtime, LINGER, self.until(|| self.is_reply_due().then_some(()))).await;

@@ -3,22 +3,17 @@
 use krita_net::Connection;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::FrameMessage;
-use krita_runtime::Clock as _;
-use krita_runtime::sim::SimRuntime;
 
 use super::*;
 use crate::executor::decode_failure;
 use crate::testing::{ADMIN_TOKEN, READER_TOKEN, TestServer, run};
 
-async fn connect(server: &TestServer, token: &str) -> Connection<SimRuntime> {
+async fn connect(server: &TestServer, token: &str) -> Connection {
     let hello = v1::Hello { cluster_name: "test".to_owned(), token: token.to_owned(), ..Default::default() };
     server.connect(hello).await.unwrap()
 }
 
-async fn send(
-    connection: &mut Connection<SimRuntime>,
-    bundle: &v1::Bundle,
-) -> Result<v1::BundleReply, ErrorCode> {
+async fn send(connection: &mut Connection, bundle: &v1::Bundle) -> Result<v1::BundleReply, ErrorCode> {
     connection.sender().send(Flags::NONE, 7, bundle).unwrap();
     let frame = connection.receive().await.unwrap();
     assert_eq!(frame.correlation, 7);

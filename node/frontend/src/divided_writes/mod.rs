@@ -32,7 +32,6 @@ use krita_proto::placement::KeyPlacement;
 use krita_proto::routing::BATCH_OPERATIONS_MAX;
 use krita_proto::sharding::{ShardRing, SliceNumber};
 use krita_proto::v1;
-use krita_runtime::Runtime;
 
 use self::plan::Part;
 use self::sessions::PartSession;
@@ -46,8 +45,8 @@ use crate::gateway::Gateway;
 const REGISTRATION_LEFT_MIN_MS: u64 = 5_000;
 
 /// One attempt of a write.
-struct Attempt<'a, R: Runtime> {
-    gateway: &'a Gateway<R>,
+struct Attempt<'a> {
+    gateway: &'a Gateway,
     caller: &'a Caller,
     ring: &'a ShardRing,
     operations: &'a [v1::Operation],
@@ -59,8 +58,8 @@ struct Attempt<'a, R: Runtime> {
 }
 
 /// Executes a batch that has a write. `of_sender` is the placement by which its sender has computed the anchor.
-pub(crate) async fn apply<R: Runtime>(
-    gateway: &Gateway<R>,
+pub(crate) async fn apply(
+    gateway: &Gateway,
     caller: &Caller,
     batch: v1::Batch,
     of_sender: KeyPlacement,
@@ -120,7 +119,7 @@ fn validate(operations: &[v1::Operation]) -> Result<Vec<KeyOperation>, Failure> 
     check_distinct(&decoded).map(|()| decoded)
 }
 
-impl<R: Runtime> Attempt<'_, R> {
+impl Attempt<'_> {
     /// Applies all parts, and returns the indexes and the results of each.
     async fn write(
         &self,

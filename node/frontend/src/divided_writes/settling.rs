@@ -13,7 +13,6 @@ use krita_node_base::failure::Failure;
 use krita_proto::error::ErrorCode;
 use krita_proto::sharding::{ShardRing, SliceNumber};
 use krita_proto::v1;
-use krita_runtime::Runtime;
 
 use super::sessions::PartSession;
 use crate::batching::PARTS_AT_ONCE;
@@ -25,16 +24,16 @@ use crate::gateway::Gateway;
 const REGISTRATION_MS: u64 = 20_000;
 
 /// The search for one write.
-struct Search<'a, R: Runtime> {
-    gateway: &'a Gateway<R>,
+struct Search<'a> {
+    gateway: &'a Gateway,
     request: &'a v1::Settle,
     ring: Arc<ShardRing>,
     deadline: Deadline,
 }
 
 /// Returns whether a write was applied; if not, it never will be.
-pub(crate) async fn settle<R: Runtime>(
-    gateway: &Gateway<R>,
+pub(crate) async fn settle(
+    gateway: &Gateway,
     caller: &Caller,
     request: &v1::Settle,
 ) -> Result<v1::SettleReply, Failure> {
@@ -59,8 +58,8 @@ pub(crate) async fn settle<R: Runtime>(
 
 /// Returns the outcome of a write, given the reply of the shard that has its session. The request for that reply must
 /// have authorized the client.
-pub(crate) async fn follow_marker<R: Runtime>(
-    gateway: &Gateway<R>,
+pub(crate) async fn follow_marker(
+    gateway: &Gateway,
     request: &v1::Settle,
     at_anchor: v1::SettleReply,
 ) -> Result<v1::SettleReply, Failure> {
@@ -84,8 +83,8 @@ pub(crate) async fn follow_marker<R: Runtime>(
     Ok(last)
 }
 
-impl<'a, R: Runtime> Search<'a, R> {
-    fn new(gateway: &'a Gateway<R>, request: &'a v1::Settle) -> Result<Self, Failure> {
+impl<'a> Search<'a> {
+    fn new(gateway: &'a Gateway, request: &'a v1::Settle) -> Result<Self, Failure> {
         Ok(Self {
             gateway,
             request,

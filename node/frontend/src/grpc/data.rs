@@ -13,7 +13,7 @@ use krita_proto::range_delete::read_report;
 use krita_proto::ring::CLIENT_LEVEL_HASH_RANGES;
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Kind;
-use krita_runtime::{Runtime, TaskClass, timeout};
+use krita_runtime::{TaskClass, timeout};
 use prost::Message as _;
 
 use super::Call;
@@ -32,8 +32,8 @@ const PAGE_ITEMS_MAX: usize = 10_000;
 const PAGE_BYTES_MAX: usize = 256 * 1024;
 
 /// Serves a method whose messages are those of the native protocol, and passes them through unchanged.
-pub(super) async fn native<R: Runtime>(
-    call: &Call<R>,
+pub(super) async fn native(
+    call: &Call,
     kind: FrameKind,
     body: IncomingBody,
 ) -> Result<Response<OutgoingBody>, Status> {
@@ -44,12 +44,9 @@ pub(super) async fn native<R: Runtime>(
 }
 
 /// Returns the node's status. Its replicas are listed by slice, unless the client's level supports hash ranges.
-pub(super) async fn node_status<R: Runtime>(
-    call: &Call<R>,
-    body: IncomingBody,
-) -> Result<Response<OutgoingBody>, Status> {
+pub(super) async fn node_status(call: &Call, body: IncomingBody) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
-    let request = decode_request::<R, v1::NodeStatus>(call, body, BODY_BYTES_MAX).await?;
+    let request = decode_request::<v1::NodeStatus>(call, body, BODY_BYTES_MAX).await?;
     let mut status = call.gateway.execute_within(&caller, &request, call.left()).await?;
     let meta = call.gateway.meta();
     let is_by_slice = request.shards && request.client_level < CLIENT_LEVEL_HASH_RANGES;
@@ -61,10 +58,7 @@ pub(super) async fn node_status<R: Runtime>(
 }
 
 /// Adds to a counter and returns the sum.
-pub(super) async fn add<R: Runtime>(
-    call: &Call<R>,
-    body: IncomingBody,
-) -> Result<Response<OutgoingBody>, Status> {
+pub(super) async fn add(call: &Call, body: IncomingBody) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
     let v1::KeyAdd { key, delta, at_least, at_most, request_id, timeout_ms, ttl_ms } =
         decode_request(call, body, BODY_BYTES_MAX).await?;
@@ -78,10 +72,7 @@ pub(super) async fn add<R: Runtime>(
 }
 
 /// Writes a key that expires.
-pub(super) async fn put_expiring<R: Runtime>(
-    call: &Call<R>,
-    body: IncomingBody,
-) -> Result<Response<OutgoingBody>, Status> {
+pub(super) async fn put_expiring(call: &Call, body: IncomingBody) -> Result<Response<OutgoingBody>, Status> {
     write(call, body, |v1::KeyPutExpiring { key, value, condition, expiry, request_id, timeout_ms }| {
         (
             Kind::PutExpiring(v1::OperationPutExpiring { key, value, condition, expiry }),
@@ -93,10 +84,7 @@ pub(super) async fn put_expiring<R: Runtime>(
 }
 
 /// Changes the deadline of a key.
-pub(super) async fn touch<R: Runtime>(
-    call: &Call<R>,
-    body: IncomingBody,
-) -> Result<Response<OutgoingBody>, Status> {
+pub(super) async fn touch(call: &Call, body: IncomingBody) -> Result<Response<OutgoingBody>, Status> {
     write(call, body, |v1::KeyTouch { key, ttl_ms, persist, condition, request_id, timeout_ms }| {
         (Kind::Touch(v1::OperationTouch { key, ttl_ms, persist, condition }), request_id, timeout_ms)
     })
@@ -104,10 +92,7 @@ pub(super) async fn touch<R: Runtime>(
 }
 
 /// Applies a JSON merge patch.
-pub(super) async fn patch<R: Runtime>(
-    call: &Call<R>,
-    body: IncomingBody,
-) -> Result<Response<OutgoingBody>, Status> {
+pub(super) async fn patch(call: &Call, body: IncomingBody) -> Result<Response<OutgoingBody>, Status> {
     write(call, body, |v1::KeyPatch { key, patch, condition, request_id, timeout_ms }| {
         (Kind::Patch(v1::OperationPatch { key, patch, condition }), request_id, timeout_ms)
     })
@@ -115,8 +100,8 @@ pub(super) async fn patch<R: Runtime>(
 }
 
 /// Applies a patch with a TTL or increments.
-pub(super) async fn patch_extended<R: Runtime>(
-    call: &Call<R>,
+pub(super) async fn patch_extended(
+    call: &Call,
     body: IncomingBody,
 ) -> Result<Response<OutgoingBody>, Status> {
     write(call, body, |request: v1::KeyPatchExtended| {
@@ -137,10 +122,7 @@ pub(super) async fn patch_extended<R: Runtime>(
 }
 
 /// Extends a lease.
-pub(super) async fn renew<R: Runtime>(
-    call: &Call<R>,
-    body: IncomingBody,
-) -> Result<Response<OutgoingBody>, Status> {
+pub(super) async fn renew(call: &Call, body: IncomingBody) -> Result<Response<OutgoingBody>, Status> {
     write(call, body, |v1::KeyRenew { key, version, ttl_ms, timeout_ms }| {
         (Kind::Renew(v1::OperationRenew { key, version, ttl_ms }), None, timeout_ms)
     })
@@ -149,8 +131,8 @@ pub(super) async fn renew<R: Runtime>(
 
 /// Serves a method whose request is a single write. `into_parts` splits the request into its operation, request id and
 /// timeout.
-async fn write<R: Runtime, M: prost::Message + Default>(
-    call: &Call<R>,
+async fn write<M: prost::Message + Default>(
+    call: &Call,
     body: IncomingBody,
     into_parts: impl FnOnce(M) -> (Kind, Option<v1::RequestId>, u32),
 ) -> Result<Response<OutgoingBody>, Status> {
@@ -162,23 +144,17 @@ async fn write<R: Runtime, M: prost::Message + Default>(
 }
 
 /// Resolves the unknown outcome of a write.
-pub(super) async fn settle<R: Runtime>(
-    call: &Call<R>,
-    body: IncomingBody,
-) -> Result<Response<OutgoingBody>, Status> {
+pub(super) async fn settle(call: &Call, body: IncomingBody) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
-    let request = decode_request::<R, v1::Settle>(call, body, BODY_BYTES_MAX).await?;
+    let request = decode_request::<v1::Settle>(call, body, BODY_BYTES_MAX).await?;
     let reply = settling::settle(&call.gateway, &caller, request, None, call.left()).await?;
     Ok(unary(frame(&reply)))
 }
 
 /// Executes a batch of operations on any keys.
-pub(super) async fn batch<R: Runtime>(
-    call: &Call<R>,
-    body: IncomingBody,
-) -> Result<Response<OutgoingBody>, Status> {
+pub(super) async fn batch(call: &Call, body: IncomingBody) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
-    let request = decode_request::<R, v1::KeyBatch>(call, body, BODY_BYTES_MAX).await?;
+    let request = decode_request::<v1::KeyBatch>(call, body, BODY_BYTES_MAX).await?;
     let only_reads = request.operations.iter().all(|it| matches!(it.operation, Some(Kind::Get(_))));
     let reply = batching::batch(&call.gateway, &caller, request, call.left()).await?;
     let mut response = unary(frame(&reply));
@@ -189,10 +165,7 @@ pub(super) async fn batch<R: Runtime>(
 }
 
 /// Reads one page of a query.
-pub(super) async fn query<R: Runtime>(
-    call: &Call<R>,
-    body: IncomingBody,
-) -> Result<Response<OutgoingBody>, Status> {
+pub(super) async fn query(call: &Call, body: IncomingBody) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
     let query: v1::Query = decode_request(call, body, BODY_BYTES_MAX).await?;
     // Without a filter, this is also gRPC's reverse scan, from which an export must get the jobs.
@@ -202,12 +175,9 @@ pub(super) async fn query<R: Runtime>(
 }
 
 /// Deletes one page of a range. The response's metadata names the queues that have lost keys.
-pub(super) async fn delete_range<R: Runtime>(
-    call: &Call<R>,
-    body: IncomingBody,
-) -> Result<Response<OutgoingBody>, Status> {
+pub(super) async fn delete_range(call: &Call, body: IncomingBody) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
-    let request = decode_request::<R, v1::DeleteRange>(call, body, BODY_BYTES_MAX).await?;
+    let request = decode_request::<v1::DeleteRange>(call, body, BODY_BYTES_MAX).await?;
     let reply = call.gateway.execute_within(&caller, &request, call.left()).await?;
     let mut queues = BTreeSet::new();
     let cursor = read_report(&reply.cursor, &mut queues).to_owned();
@@ -220,12 +190,9 @@ pub(super) async fn delete_range<R: Runtime>(
 }
 
 /// Aggregates a whole range.
-pub(super) async fn aggregate<R: Runtime>(
-    call: &Call<R>,
-    body: IncomingBody,
-) -> Result<Response<OutgoingBody>, Status> {
+pub(super) async fn aggregate(call: &Call, body: IncomingBody) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
-    let request = decode_request::<R, v1::AggregateQuery>(call, body, BODY_BYTES_MAX).await?;
+    let request = decode_request::<v1::AggregateQuery>(call, body, BODY_BYTES_MAX).await?;
     let mut query = request.query.unwrap_or_default();
     if query.snapshot.is_some() {
         return Err(Failure::invalid("query.snapshot must not be set: the token names the snapshot").into());
@@ -237,9 +204,9 @@ pub(super) async fn aggregate<R: Runtime>(
 }
 
 /// The state of a scan whose pages are being streamed.
-struct ScanStream<R: Runtime> {
-    call: Call<R>,
-    scanner: Scanner<R>,
+struct ScanStream {
+    call: Call,
+    scanner: Scanner,
     checksum: RangeChecksum,
     scan_id: u64,
     size: PageSize,
@@ -250,12 +217,9 @@ struct ScanStream<R: Runtime> {
 }
 
 /// Streams the keys of a range from all shards, in order.
-pub(super) async fn scan<R: Runtime>(
-    call: Call<R>,
-    body: IncomingBody,
-) -> Result<Response<OutgoingBody>, Status> {
+pub(super) async fn scan(call: Call, body: IncomingBody) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
-    let request = decode_request::<R, v1::KeyScan>(&call, body, BODY_BYTES_MAX).await?;
+    let request = decode_request::<v1::KeyScan>(&call, body, BODY_BYTES_MAX).await?;
     let (range, checksum) = range(&request, call.gateway.runtime().random_u64())?;
     let scan_id = range.scan.id;
     let items_max = match request.page_items as usize {
@@ -275,7 +239,7 @@ pub(super) async fn scan<R: Runtime>(
     Ok(framing::with_body(body))
 }
 
-impl<R: Runtime> ScanStream<R> {
+impl ScanStream {
     async fn next(&mut self) -> Result<Page, Status> {
         let left = usize::try_from(self.left).unwrap_or(usize::MAX);
         let size = PageSize { items_max: self.size.items_max.min(left), ..self.size };

@@ -103,9 +103,9 @@ impl Messages {
     }
 
     /// The next message; `None` at the end of the body.
-    pub(super) async fn next<R: Runtime>(
+    pub(super) async fn next(
         &mut self,
-        runtime: &R,
+        runtime: &Runtime,
         bytes_max: usize,
     ) -> Result<Option<Bytes>, Status> {
         loop {
@@ -127,11 +127,7 @@ impl Messages {
 }
 
 /// Reads a body that must contain exactly one message, and returns that message without decoding it.
-pub(super) async fn read_request<R: Runtime>(
-    call: &Call<R>,
-    body: IncomingBody,
-    bytes_max: usize,
-) -> Result<Bytes, Status> {
+pub(super) async fn read_request(call: &Call, body: IncomingBody, bytes_max: usize) -> Result<Bytes, Status> {
     let rejection = Cell::new(None);
     let admit = |bytes| {
         call.admit_unread(bytes).map_err(|it| {
@@ -159,8 +155,8 @@ pub(super) async fn read_request<R: Runtime>(
 }
 
 /// Reads and decodes a body that must contain exactly one message.
-pub(super) async fn decode_request<R: Runtime, M: Message + Default>(
-    call: &Call<R>,
+pub(super) async fn decode_request<M: Message + Default>(
+    call: &Call,
     body: IncomingBody,
     bytes_max: usize,
 ) -> Result<M, Status> {
@@ -193,9 +189,9 @@ impl Prefix {
     }
 
     /// Returns the message, decompressed if necessary.
-    async fn read<R: Runtime>(
+    async fn read(
         self,
-        runtime: &R,
+        runtime: &Runtime,
         encoding: Encoding,
         message: Bytes,
         bytes_max: usize,
@@ -213,8 +209,8 @@ impl Prefix {
 }
 
 /// Decompresses a message. Fails if the result exceeds `bytes_max` or the owner's share of the memory budget.
-async fn decompressed<R: Runtime>(
-    runtime: &R,
+async fn decompressed(
+    runtime: &Runtime,
     message: &[u8],
     bytes_max: usize,
     memory: &MemoryBudget,

@@ -8,7 +8,7 @@ use krita_node_api::readiness::Readiness;
 use krita_node_base::failure::Failure;
 use krita_proto::grpc_health::health_check_response::ServingStatus;
 use krita_proto::grpc_health::{HealthCheckRequest, HealthCheckResponse};
-use krita_runtime::{Runtime, TaskClass, timeout};
+use krita_runtime::{TaskClass, timeout};
 
 use super::framing::{decode_request, frame, unary, with_body};
 use super::status::Status;
@@ -26,11 +26,8 @@ const REQUEST_BYTES_MAX: usize = 4 * 1024;
 const SERVICES: [&str; 2] = ["", KRITA_SERVICE];
 
 /// `Check`: returns the current status.
-pub(super) async fn check<R: Runtime>(
-    call: &Call<R>,
-    body: IncomingBody,
-) -> Result<Response<OutgoingBody>, Status> {
-    let request = decode_request::<R, HealthCheckRequest>(call, body, REQUEST_BYTES_MAX).await?;
+pub(super) async fn check(call: &Call, body: IncomingBody) -> Result<Response<OutgoingBody>, Status> {
+    let request = decode_request::<HealthCheckRequest>(call, body, REQUEST_BYTES_MAX).await?;
     if !SERVICES.contains(&request.service.as_str()) {
         return Err(Status::not_found(format!("unknown service: use \"\" or {KRITA_SERVICE}")));
     }
@@ -39,11 +36,8 @@ pub(super) async fn check<R: Runtime>(
 }
 
 /// `Watch`: sends the current status and each change, until the client cancels or the node shuts down.
-pub(super) async fn watch<R: Runtime>(
-    call: Call<R>,
-    body: IncomingBody,
-) -> Result<Response<OutgoingBody>, Status> {
-    let request = decode_request::<R, HealthCheckRequest>(&call, body, REQUEST_BYTES_MAX).await?;
+pub(super) async fn watch(call: Call, body: IncomingBody) -> Result<Response<OutgoingBody>, Status> {
+    let request = decode_request::<HealthCheckRequest>(&call, body, REQUEST_BYTES_MAX).await?;
     let is_known = SERVICES.contains(&request.service.as_str());
     let (sender, body) = OutgoingBody::channel();
     let runtime = call.gateway.runtime().clone();
@@ -51,7 +45,7 @@ pub(super) async fn watch<R: Runtime>(
     Ok(with_body(body))
 }
 
-async fn send_changes<R: Runtime>(call: Call<R>, is_known: bool, mut sender: BodySender) {
+async fn send_changes(call: Call, is_known: bool, mut sender: BodySender) {
     let gateway = &call.gateway;
     let mut last_sent = None;
     for round in 0u32.. {
@@ -80,7 +74,7 @@ async fn send_changes<R: Runtime>(call: Call<R>, is_known: bool, mut sender: Bod
     }
 }
 
-async fn state<R: Runtime>(call: &Call<R>) -> ServingStatus {
+async fn state(call: &Call) -> ServingStatus {
     match call.gateway.management().readiness().await == Readiness::Ready {
         true => ServingStatus::Serving,
         false => ServingStatus::NotServing,

@@ -7,17 +7,13 @@ use krita_node_base::failure::Failure;
 use krita_proto::frame::BODY_BYTES_MAX;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
-use krita_runtime::Runtime;
 
 use super::Call;
 use super::framing::{decode_request, frame, unary};
 use super::status::Status;
 
 /// `CreateIndex`.
-pub(super) async fn create<R: Runtime>(
-    call: &Call<R>,
-    body: IncomingBody,
-) -> Result<Response<OutgoingBody>, Status> {
+pub(super) async fn create(call: &Call, body: IncomingBody) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
     let v1::IndexCreate { name, prefix, field, timeout_ms, mut fields, unique } =
         decode_request(call, body, BODY_BYTES_MAX).await?;
@@ -36,10 +32,7 @@ pub(super) async fn create<R: Runtime>(
 }
 
 /// `DropIndex`.
-pub(super) async fn remove<R: Runtime>(
-    call: &Call<R>,
-    body: IncomingBody,
-) -> Result<Response<OutgoingBody>, Status> {
+pub(super) async fn remove(call: &Call, body: IncomingBody) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
     let v1::IndexDrop { name, timeout_ms } = decode_request(call, body, BODY_BYTES_MAX).await?;
     // Look up the index first: the drop command is authorized by the index's prefix, so it must include that prefix.
@@ -54,8 +47,8 @@ pub(super) async fn remove<R: Runtime>(
     execute(call, &caller, Change::DropIndex(index), timeout_ms).await
 }
 
-async fn execute<R: Runtime>(
-    call: &Call<R>,
+async fn execute(
+    call: &Call,
     caller: &Caller,
     change: Change,
     timeout_ms: u32,

@@ -31,7 +31,7 @@ use krita_node_base::audit::AuditEvent;
 use krita_node_base::failure::Failure;
 use krita_node_base::rates::Rejection;
 use krita_proto::frame::FrameKind;
-use krita_runtime::{Instant, Runtime};
+use krita_runtime::Instant;
 
 use self::framing::Encoding;
 use self::status::Status;
@@ -52,8 +52,8 @@ pub(crate) const CONTENT_TYPE: &str = "application/grpc";
 const RESPONSE_MARGIN_MAX: Duration = Duration::from_millis(50);
 
 /// The context of one call: everything except its messages.
-struct Call<R: Runtime> {
-    gateway: Rc<Gateway<R>>,
+struct Call {
+    gateway: Rc<Gateway>,
     headers: HeaderMap,
     uri: Uri,
     origin: Origin,
@@ -68,7 +68,7 @@ struct Call<R: Runtime> {
     floor: Option<Rc<Cell<Option<u64>>>>,
 }
 
-impl<R: Runtime> Call<R> {
+impl Call {
     /// Authenticates the client, and attaches its span and its idempotency key.
     async fn admit(&self) -> Result<Caller, Status> {
         if self.origin.is_surplus {
@@ -140,10 +140,7 @@ pub(crate) fn refused(failure: Failure) -> Response<OutgoingBody> {
 }
 
 /// Serves one gRPC request.
-pub(crate) async fn serve<R: Runtime>(
-    gateway: Rc<Gateway<R>>,
-    request: Request<IncomingBody>,
-) -> Response<OutgoingBody> {
+pub(crate) async fn serve(gateway: Rc<Gateway>, request: Request<IncomingBody>) -> Response<OutgoingBody> {
     let (head, body) = request.into_parts();
     // A client that does not use POST over HTTP/2 cannot read a gRPC status, so it gets an HTTP status.
     if head.version != Version::HTTP_2 {
@@ -186,7 +183,7 @@ pub(crate) async fn serve<R: Runtime>(
     response
 }
 
-async fn dispatch<R: Runtime>(call: Call<R>, body: IncomingBody) -> Result<Response<OutgoingBody>, Status> {
+async fn dispatch(call: Call, body: IncomingBody) -> Result<Response<OutgoingBody>, Status> {
     // The combined future is as large as the largest handler's, and every call copies it, so the large handlers are
     // boxed.
     match call.uri.path() {

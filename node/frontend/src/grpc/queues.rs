@@ -2,7 +2,6 @@
 
 use krita_net::http::{Done, IncomingBody, OutgoingBody, Response};
 use krita_proto::frame::BODY_BYTES_MAX;
-use krita_runtime::Runtime;
 
 use super::Call;
 use super::framing::{decode_request, frame, unary};
@@ -10,10 +9,7 @@ use super::status::Status;
 use crate::queues;
 
 /// `SendJobs`.
-pub(super) async fn send<R: Runtime>(
-    call: &Call<R>,
-    body: IncomingBody,
-) -> Result<Response<OutgoingBody>, Status> {
+pub(super) async fn send(call: &Call, body: IncomingBody) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
     let request = decode_request(call, body, BODY_BYTES_MAX).await?;
     let mut response = unary(frame(&queues::send(&call.gateway, &caller, request, call.left()).await?));
@@ -22,10 +18,7 @@ pub(super) async fn send<R: Runtime>(
 }
 
 /// `UpdateJobs`.
-pub(super) async fn update<R: Runtime>(
-    call: &Call<R>,
-    body: IncomingBody,
-) -> Result<Response<OutgoingBody>, Status> {
+pub(super) async fn update(call: &Call, body: IncomingBody) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
     let request = decode_request(call, body, BODY_BYTES_MAX).await?;
     let mut response = unary(frame(&queues::update(&call.gateway, &caller, request, call.left()).await?));
@@ -34,10 +27,7 @@ pub(super) async fn update<R: Runtime>(
 }
 
 /// `ChangeJob`.
-pub(super) async fn change_job<R: Runtime>(
-    call: &Call<R>,
-    body: IncomingBody,
-) -> Result<Response<OutgoingBody>, Status> {
+pub(super) async fn change_job(call: &Call, body: IncomingBody) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
     let request = decode_request(call, body, BODY_BYTES_MAX).await?;
     let mut response = unary(frame(&queues::change_job(&call.gateway, &caller, request, call.left()).await?));

@@ -25,7 +25,7 @@ const REQUEST_BYTES_MAX: usize = 4 * 1024;
 const REQUESTS_MAX: usize = 1_000;
 
 /// Responds to each request of the stream in turn.
-pub(super) fn serve<R: Runtime>(call: Call<R>, body: IncomingBody) -> Result<Response<OutgoingBody>, Status> {
+pub(super) fn serve(call: Call, body: IncomingBody) -> Result<Response<OutgoingBody>, Status> {
     let (sender, outgoing) = OutgoingBody::channel();
     let runtime = call.gateway.runtime().clone();
     let messages = Messages::new(call.encoding, body);
@@ -35,7 +35,7 @@ pub(super) fn serve<R: Runtime>(call: Call<R>, body: IncomingBody) -> Result<Res
     Ok(with_body(outgoing))
 }
 
-async fn serve_stream<R: Runtime>(runtime: &R, mut messages: Messages, mut sender: BodySender) {
+async fn serve_stream(runtime: &Runtime, mut messages: Messages, mut sender: BodySender) {
     let files = match Files::read() {
         Ok(files) => files,
         Err(failure) => return sender.finish(Some(Status::from(failure).trailers())),

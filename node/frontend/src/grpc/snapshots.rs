@@ -5,7 +5,6 @@ use krita_node_base::failure::Failure;
 use krita_proto::frame::BODY_BYTES_MAX;
 use krita_proto::queue_keys::without_queues;
 use krita_proto::v1;
-use krita_runtime::Runtime;
 
 use super::Call;
 use super::framing::{decode_request, frame, unary};
@@ -14,22 +13,16 @@ use crate::snapshots;
 use crate::snapshots::Snapshot;
 
 /// `OpenSnapshot`.
-pub(super) async fn open<R: Runtime>(
-    call: &Call<R>,
-    body: IncomingBody,
-) -> Result<Response<OutgoingBody>, Status> {
+pub(super) async fn open(call: &Call, body: IncomingBody) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
-    let request = decode_request::<R, v1::SnapshotOpen>(call, body, BODY_BYTES_MAX).await?;
+    let request = decode_request::<v1::SnapshotOpen>(call, body, BODY_BYTES_MAX).await?;
     Ok(unary(frame(&snapshots::open(&call.gateway, &caller, request, call.left()).await?)))
 }
 
 /// `GetSnapshot`.
-pub(super) async fn get<R: Runtime>(
-    call: &Call<R>,
-    body: IncomingBody,
-) -> Result<Response<OutgoingBody>, Status> {
+pub(super) async fn get(call: &Call, body: IncomingBody) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
-    let request = decode_request::<R, v1::SnapshotGet>(call, body, BODY_BYTES_MAX).await?;
+    let request = decode_request::<v1::SnapshotGet>(call, body, BODY_BYTES_MAX).await?;
     let snapshot = Snapshot::from_token(&call.gateway, &request.snapshot)?;
     let deadline = call.gateway.deadline(request.timeout_ms, call.left());
     let results = snapshot.get(&call.gateway, &caller, &request.keys, deadline).await?;
@@ -37,12 +30,9 @@ pub(super) async fn get<R: Runtime>(
 }
 
 /// `QuerySnapshot`.
-pub(super) async fn query<R: Runtime>(
-    call: &Call<R>,
-    body: IncomingBody,
-) -> Result<Response<OutgoingBody>, Status> {
+pub(super) async fn query(call: &Call, body: IncomingBody) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
-    let request = decode_request::<R, v1::SnapshotQuery>(call, body, BODY_BYTES_MAX).await?;
+    let request = decode_request::<v1::SnapshotQuery>(call, body, BODY_BYTES_MAX).await?;
     let query = request.query.unwrap_or_default();
     if query.snapshot.is_some() {
         return Err(Failure::invalid("query.snapshot must not be set: the token names the snapshot").into());
@@ -54,12 +44,9 @@ pub(super) async fn query<R: Runtime>(
 }
 
 /// `CloseSnapshot`.
-pub(super) async fn close<R: Runtime>(
-    call: &Call<R>,
-    body: IncomingBody,
-) -> Result<Response<OutgoingBody>, Status> {
+pub(super) async fn close(call: &Call, body: IncomingBody) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
-    let request = decode_request::<R, v1::SnapshotClose>(call, body, BODY_BYTES_MAX).await?;
+    let request = decode_request::<v1::SnapshotClose>(call, body, BODY_BYTES_MAX).await?;
     let snapshot = Snapshot::from_token(&call.gateway, &request.snapshot)?;
     snapshot.close(&call.gateway, &caller, call.gateway.deadline(request.timeout_ms, call.left())).await;
     Ok(unary(frame(&v1::SnapshotCloseReply {})))

@@ -3,7 +3,7 @@
 use krita_net::http::{BodySender, IncomingBody, OutgoingBody, Response};
 use krita_node_base::failure::Failure;
 use krita_proto::v1;
-use krita_runtime::{Runtime, TaskClass, timeout};
+use krita_runtime::{TaskClass, timeout};
 
 use super::Call;
 use super::framing::{self, decode_request, framed};
@@ -13,12 +13,9 @@ use crate::watching::{End, WatchStream};
 /// The maximum size of a request. It is enough for the longest bounds, cursor and filter.
 const REQUEST_BYTES_MAX: usize = 160 << 10;
 
-pub(super) async fn watch<R: Runtime>(
-    call: Call<R>,
-    body: IncomingBody,
-) -> Result<Response<OutgoingBody>, Status> {
+pub(super) async fn watch(call: Call, body: IncomingBody) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
-    let request = decode_request::<R, v1::Watch>(&call, body, REQUEST_BYTES_MAX).await?;
+    let request = decode_request::<v1::Watch>(&call, body, REQUEST_BYTES_MAX).await?;
     let open = WatchStream::open(call.gateway.clone(), caller, request, |reply, _| framed(&reply));
     let stream = until_deadline(&call, open).await??;
     let (sender, body) = OutgoingBody::channel();
@@ -30,14 +27,14 @@ pub(super) async fn watch<R: Runtime>(
     Ok(framing::with_body(body))
 }
 
-async fn forward<R: Runtime>(call: Call<R>, stream: WatchStream<R>, mut sender: BodySender) {
+async fn forward(call: Call, stream: WatchStream, mut sender: BodySender) {
     match until_deadline(&call, stream.forward(&mut sender)).await {
         Ok(End::ClientGone) => {}
         Ok(End::Failed(failure)) | Err(failure) => sender.finish(Some(Status::from(failure).trailers())),
     }
 }
 
-async fn until_deadline<R: Runtime, T>(call: &Call<R>, work: impl Future<Output = T>) -> Result<T, Failure> {
+async fn until_deadline<T>(call: &Call, work: impl Future<Output = T>) -> Result<T, Failure> {
     match call.left() {
         Some(left) => timeout(call.gateway.runtime(), left, work).await.map_err(|_| Failure::deadline()),
         None => Ok(work.await),

@@ -21,7 +21,6 @@ use krita_proto::placement::hash_tag;
 use krita_proto::sharding::SliceNumber;
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Kind;
-use krita_runtime::Runtime;
 use prost::Message;
 use ring::digest::{SHA256, digest};
 use twox_hash::XxHash3_64;
@@ -65,11 +64,7 @@ struct Summary {
 
 /// Returns the caller with the idempotency key from `headers` attached, if there is one.
 #[inline]
-pub(super) fn attach_key<R: Runtime>(
-    gateway: &Gateway<R>,
-    caller: Caller,
-    headers: &HeaderMap,
-) -> Result<Caller, Failure> {
+pub(super) fn attach_key(gateway: &Gateway, caller: Caller, headers: &HeaderMap) -> Result<Caller, Failure> {
     let scope = scope_of(headers)?;
     if !headers.contains_key(KEY_HEADER) {
         return Ok(caller);
@@ -93,7 +88,7 @@ impl RestoredSlices {
 }
 
 /// Returns the slices that this caller's writes must use instead of the ring's.
-pub(super) fn restored_slices<R: Runtime>(gateway: &Gateway<R>, caller: &Caller) -> Option<RestoredSlices> {
+pub(super) fn restored_slices(gateway: &Gateway, caller: &Caller) -> Option<RestoredSlices> {
     caller.idempotency()?;
     let state = gateway.meta().state();
     let (count, ring) = state.as_ref().map(|state| (state.record_slices(), state.map().ring()))?;
@@ -102,8 +97,8 @@ pub(super) fn restored_slices<R: Runtime>(gateway: &Gateway<R>, caller: &Caller)
 
 /// Attaches the receipt to a write, and claims the caller's key or leaves that to the leader. A read is returned as it
 /// is.
-pub(super) async fn prepare<R: Runtime>(
-    gateway: &Gateway<R>,
+pub(super) async fn prepare(
+    gateway: &Gateway,
     caller: &Caller,
     kind: FrameKind,
     body: Bytes,
@@ -145,8 +140,8 @@ pub(super) async fn prepare<R: Runtime>(
 
 /// Claims the caller's idempotency key for an authorized, non-atomic batch. Returns the caller with the receipt
 /// attached, for executing the batch's parts.
-pub(super) async fn claim_batch<R: Runtime>(
-    gateway: &Gateway<R>,
+pub(super) async fn claim_batch(
+    gateway: &Gateway,
     caller: &Caller,
     operations: &[v1::Operation],
     request_id: Option<v1::RequestId>,
@@ -227,7 +222,7 @@ fn scope_of(headers: &HeaderMap) -> Result<IdempotencyScope, Failure> {
 
 /// Whether a write in the narrow scope goes without a claim. Its receipt is the same either way, so a retry through an
 /// older node finds the record too.
-fn waives_claim<R: Runtime>(gateway: &Gateway<R>, summary: &Summary) -> Result<bool, Failure> {
+fn waives_claim(gateway: &Gateway, summary: &Summary) -> Result<bool, Failure> {
     // Turning on hash tags would separate the write from its record, which only a claim could reveal to a retry.
     if summary.may_waive_claim && summary.has_tagged_key && tag_phase(gateway) != TagPhase::On {
         return Err(Failure::invalid(
@@ -238,7 +233,7 @@ fn waives_claim<R: Runtime>(gateway: &Gateway<R>, summary: &Summary) -> Result<b
     Ok(summary.may_waive_claim && gateway.feature() >= Feature::WaivedClaims.version())
 }
 
-fn tag_phase<R: Runtime>(gateway: &Gateway<R>) -> TagPhase {
+fn tag_phase(gateway: &Gateway) -> TagPhase {
     gateway.meta().state().as_ref().map_or(TagPhase::Off, |state| state.tag_phase())
 }
 
@@ -347,8 +342,8 @@ fn digest_of(kind: FrameKind, message: &impl Message) -> u64 {
     XxHash3_64::oneshot_with_seed(kind as u64, &message.encode_to_vec())
 }
 
-fn receipt_for<R: Runtime>(
-    gateway: &Gateway<R>,
+fn receipt_for(
+    gateway: &Gateway,
     id: ReceiptId,
     token: TokenTag,
     summary: &Summary,
@@ -380,12 +375,7 @@ fn placed_digest(summary: &Summary, phase: TagPhase) -> Result<u64, Failure> {
 }
 
 /// Validates and authorizes a write with the same checks that its execution applies.
-fn check<R: Runtime>(
-    gateway: &Gateway<R>,
-    caller: &Caller,
-    kind: FrameKind,
-    body: &Bytes,
-) -> Result<(), Failure> {
+fn check(gateway: &Gateway, caller: &Caller, kind: FrameKind, body: &Bytes) -> Result<(), Failure> {
     if LongPoll::has_kind(kind) {
         return gateway
             .authorizer()
@@ -395,10 +385,6 @@ fn check<R: Runtime>(
     gateway.authorizer().authorize(caller, &mut decoded.expect("a write is a request to one shard")?)
 }
 
-async fn claim<R: Runtime>(
-    gateway: &Gateway<R>,
-    receipt: &Receipt,
-    deadline: Deadline,
-) -> Result<(), Failure> {
+async fn claim(gateway: &Gateway, receipt: &Receipt, deadline: Deadline) -> Result<(), Failure> {
     gateway.execute_claim(encode_claims(&[*receipt], deadline.left(gateway.runtime())?)).await
 }

@@ -5,8 +5,6 @@ use krita_net::Connection;
 use krita_node_api::access::testing::state_with_tokens;
 use krita_proto::frame::{Flags, FrameMessage};
 use krita_proto::v1;
-use krita_runtime::Clock as _;
-use krita_runtime::sim::SimRuntime;
 
 use super::*;
 use crate::testing::{ADMIN_TOKEN, READER_TOKEN, TestServer, run};
@@ -20,7 +18,7 @@ fn acquire() -> v1::Acquire {
 }
 
 /// Sends a request on a new connection, and lets it reach the backend.
-async fn send(server: &TestServer, token: &str, request: &impl FrameMessage) -> Connection<SimRuntime> {
+async fn send(server: &TestServer, token: &str, request: &impl FrameMessage) -> Connection {
     let hello = v1::Hello { cluster_name: "test".to_owned(), token: token.to_owned(), ..Default::default() };
     let connection = server.connect(hello).await.unwrap();
     connection.sender().send(Flags::NONE, 1, request).unwrap();
@@ -28,7 +26,7 @@ async fn send(server: &TestServer, token: &str, request: &impl FrameMessage) -> 
     connection
 }
 
-async fn receive(connection: &mut Connection<SimRuntime>) -> Result<FrameKind, ErrorCode> {
+async fn receive(connection: &mut Connection) -> Result<FrameKind, ErrorCode> {
     let frame = connection.receive().await.unwrap();
     if frame.kind == FrameKind::Error { Err(decode_failure(&frame.body).code) } else { Ok(frame.kind) }
 }

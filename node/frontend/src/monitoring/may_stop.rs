@@ -7,15 +7,14 @@ use krita_node_base::failure::Failure;
 use krita_node_meta::META_SHARD;
 use krita_proto::survey::{RECHECK_INTERVAL, StopCheck, Survey};
 use krita_proto::v1;
-use krita_runtime::Runtime;
 
 use super::survey;
 use crate::gateway::Gateway;
 
 /// Returns the shards that would have no up-to-date majority if the node stopped, and the names of the members that did
 /// not respond.
-pub(crate) async fn interrupted_shards<R: Runtime>(
-    gateway: &Gateway<R>,
+pub(crate) async fn interrupted_shards(
+    gateway: &Gateway,
     cluster: &Cluster,
     node: u32,
 ) -> Result<(BTreeSet<u32>, Vec<String>), Failure> {

@@ -7,7 +7,6 @@ use futures_util::future::join_all;
 use krita_node_api::metrics::history::{HISTORY_MS, holders};
 use krita_node_api::topology::cluster::Cluster;
 use krita_proto::v1;
-use krita_runtime::Runtime;
 
 use super::survey;
 use crate::gateway::Gateway;
@@ -24,8 +23,8 @@ pub(crate) struct CollectedMetrics {
 
 /// Collects the intervals after `since_ms`, of all members or of `only` one. They are those of the last hour, except
 /// that a single member that is down has the hour before its failure.
-pub(crate) async fn collect<R: Runtime>(
-    gateway: &Gateway<R>,
+pub(crate) async fn collect(
+    gateway: &Gateway,
     cluster: &Cluster,
     only: Option<u32>,
     since_ms: u64,
@@ -60,12 +59,7 @@ pub(crate) async fn collect<R: Runtime>(
 }
 
 /// The intervals of a member that its present and former keepers hold, with duplicates.
-async fn copies<R: Runtime>(
-    gateway: &Gateway<R>,
-    cluster: &Cluster,
-    node: u32,
-    since_ms: u64,
-) -> Vec<v1::MetricsInterval> {
+async fn copies(gateway: &Gateway, cluster: &Cluster, node: u32, since_ms: u64) -> Vec<v1::MetricsInterval> {
     let numbers: Vec<u32> = cluster.members().map(|member| member.number).collect();
     let asked = cluster.members().filter(|member| holders(&numbers, node).any(|it| it == member.number));
     let request = v1::NodeStatus { metrics_since_ms: since_ms, metrics_of_node: node, ..Default::default() };

@@ -24,7 +24,7 @@ use futures_util::future::join_all;
 use krita_node_api::topology::cluster::Cluster;
 use krita_node_meta::identity::Member;
 use krita_proto::v1;
-use krita_runtime::{Runtime, timeout};
+use krita_runtime::timeout;
 
 use self::overview::Overview;
 use crate::gateway::Gateway;
@@ -44,7 +44,7 @@ pub(crate) struct MemberSurvey {
 }
 
 /// The state of the cluster as this node sees it. It does not wait long for a member that hangs.
-pub(super) async fn overview<R: Runtime>(gateway: &Rc<Gateway<R>>) -> Overview {
+pub(super) async fn overview(gateway: &Rc<Gateway>) -> Overview {
     let management = gateway.management();
     let Some(cluster) = management.cluster() else {
         let status = own_status(gateway, v1::NodeStatus::default(), SURVEY_TIMEOUT).await;
@@ -60,8 +60,8 @@ pub(super) async fn overview<R: Runtime>(gateway: &Rc<Gateway<R>>) -> Overview {
 }
 
 /// Sends a request to these members concurrently. Skips members whose most recent probe has failed.
-pub(super) async fn survey<R: Runtime>(
-    gateway: &Gateway<R>,
+pub(super) async fn survey(
+    gateway: &Gateway,
     members: impl Iterator<Item = Member>,
     request: v1::NodeStatus,
 ) -> MemberSurvey {
@@ -83,8 +83,8 @@ pub(super) async fn survey<R: Runtime>(
 }
 
 /// The status of a member, which may be this node, or why there is none.
-pub(super) async fn member_status<R: Runtime>(
-    gateway: &Gateway<R>,
+pub(super) async fn member_status(
+    gateway: &Gateway,
     number: u32,
     request: v1::NodeStatus,
     limit: Duration,
@@ -99,8 +99,8 @@ pub(super) async fn member_status<R: Runtime>(
 }
 
 /// The status of this node, or why there is none.
-pub(super) async fn own_status<R: Runtime>(
-    gateway: &Gateway<R>,
+pub(super) async fn own_status(
+    gateway: &Gateway,
     request: v1::NodeStatus,
     limit: Duration,
 ) -> Result<v1::NodeStatusReply, String> {

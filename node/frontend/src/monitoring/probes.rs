@@ -48,8 +48,8 @@ pub(crate) struct Report {
     pub status: Rc<v1::NodeStatusReply>,
 }
 
-pub(crate) struct Probes<R: Runtime> {
-    runtime: R,
+pub(crate) struct Probes {
+    runtime: Runtime,
     /// The probe state by node number. It contains only the members that the last request asked for.
     members: RefCell<BTreeMap<u32, Probed>>,
 }
@@ -63,8 +63,8 @@ struct Probed {
     in_flight: Option<Shared<oneshot::Receiver<()>>>,
 }
 
-impl<R: Runtime> Probes<R> {
-    pub(crate) fn new(runtime: R) -> Self {
+impl Probes {
+    pub(crate) fn new(runtime: Runtime) -> Self {
         Self { runtime, members: RefCell::default() }
     }
 

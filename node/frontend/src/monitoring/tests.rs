@@ -6,8 +6,7 @@ use std::time::Duration;
 
 use krita_node_api::context::testing::{TestContext, run};
 use krita_proto::{condition, v1};
-use krita_runtime::Clock as _;
-use krita_runtime::sim::SimRuntime;
+use krita_runtime::Runtime;
 
 use super::MEMBER_TIMEOUT;
 use super::diagnosis::{Diagnosis, FindingKind, Severity, diagnose};
@@ -18,8 +17,8 @@ const NOW_MS: u64 = 1_000_000;
 
 /// A fake member that responds at once, unless the test has made it hang.
 struct Member {
-    runtime: SimRuntime,
-    probes: Rc<Probes<SimRuntime>>,
+    runtime: Runtime,
+    probes: Rc<Probes>,
     is_hung: Cell<bool>,
     requests: Cell<u32>,
 }

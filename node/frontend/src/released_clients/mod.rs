@@ -28,7 +28,7 @@ use krita_proto::ring::{CLIENT_LEVEL_HASH_RANGES, CLIENT_LEVEL_HASH_TAGS, HashRa
 use krita_proto::sharding::{ShardRing, SliceNumber};
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Kind;
-use krita_runtime::{Runtime, TaskClass};
+use krita_runtime::TaskClass;
 use prost::Message as _;
 
 use crate::batching::{get_together, is_get};
@@ -64,8 +64,8 @@ pub(super) enum Translated {
 }
 
 /// Executes [`Translated`] requests.
-pub(super) struct Translator<R: Runtime> {
-    gateway: Rc<Gateway<R>>,
+pub(super) struct Translator {
+    gateway: Rc<Gateway>,
     limits: RegistrationLimits,
 }
 
@@ -134,8 +134,8 @@ impl Translated {
     }
 }
 
-impl<R: Runtime> Translator<R> {
-    pub(super) fn new(gateway: Rc<Gateway<R>>) -> Rc<Self> {
+impl Translator {
+    pub(super) fn new(gateway: Rc<Gateway>) -> Rc<Self> {
         Rc::new(Self { gateway, limits: RegistrationLimits::default() })
     }
 

@@ -13,7 +13,6 @@ use krita_proto::ring::HashRange;
 use krita_proto::routing::{PAGE_BYTES_MAX, SCAN_ITEMS_DEFAULT, SCAN_ITEMS_MAX};
 use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};
 use krita_proto::v1;
-use krita_runtime::Runtime;
 
 use super::{is_tagged, part_of};
 use crate::executor::Scope;
@@ -40,8 +39,8 @@ pub(super) fn tagged_key<'a>(ring: &ShardRing, scan: &'a v1::Scan) -> Option<&'a
 }
 
 /// Reads or releases one page of a part of the ring that any number of shards own.
-pub(super) async fn scan<R: Runtime>(
-    gateway: &Gateway<R>,
+pub(super) async fn scan(
+    gateway: &Gateway,
     caller: &Caller,
     scan: v1::Scan,
 ) -> Result<v1::ScanReply, Failure> {
@@ -85,8 +84,8 @@ pub(super) async fn scan<R: Runtime>(
 }
 
 /// Creates a snapshot, and presents it as a single part.
-pub(super) async fn snapshot<R: Runtime>(
-    gateway: &Gateway<R>,
+pub(super) async fn snapshot(
+    gateway: &Gateway,
     caller: &Caller,
     request: v1::Moment,
 ) -> Result<v1::MomentReply, Failure> {
@@ -104,8 +103,8 @@ pub(super) async fn snapshot<R: Runtime>(
 }
 
 /// Executes a query on a snapshot that was presented as a single part.
-pub(super) async fn query<R: Runtime>(
-    gateway: &Gateway<R>,
+pub(super) async fn query(
+    gateway: &Gateway,
     caller: &Caller,
     mut query: v1::Query,
 ) -> Result<v1::QueryReply, Failure> {
@@ -137,8 +136,8 @@ pub(super) async fn query<R: Runtime>(
 }
 
 /// Sends a scan to one shard. For a snapshot, also returns the node that has the view.
-async fn read_shard<R: Runtime>(
-    gateway: &Gateway<R>,
+async fn read_shard(
+    gateway: &Gateway,
     caller: &Caller,
     shard: ShardNumber,
     part: HashRange,

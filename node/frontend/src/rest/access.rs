@@ -8,7 +8,6 @@ use krita_node_base::failure::Failure;
 use krita_proto::feature::Feature;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
-use krita_runtime::Runtime;
 
 use super::bodies::access::{
     Identity, RateBody, Rates, RoleBody, Roles, RotationBody, Secret, TokenBody, Tokens,
@@ -19,14 +18,14 @@ use super::{Call, response};
 use crate::gateway::Gateway;
 
 /// `GET /v1/whoami`.
-pub(crate) fn who_am_i<R: Runtime>(gateway: &Gateway<R>, call: &Call<'_>) -> Response<OutgoingBody> {
+pub(crate) fn who_am_i(gateway: &Gateway, call: &Call<'_>) -> Response<OutgoingBody> {
     let principal = gateway.authorizer().principal(&call.caller);
     response::json(StatusCode::OK, &Identity::new(principal.as_ref(), gateway.node().config()))
 }
 
 /// `GET /v1/roles`.
-pub(crate) async fn roles<R: Runtime>(
-    gateway: &Rc<Gateway<R>>,
+pub(crate) async fn roles(
+    gateway: &Rc<Gateway>,
     call: &Call<'_>,
 ) -> Result<Response<OutgoingBody>, RestError> {
     let state = state(gateway, call).await?;
@@ -34,11 +33,7 @@ pub(crate) async fn roles<R: Runtime>(
 }
 
 /// Fails with 404 unless all of these roles exist.
-async fn find_roles<R: Runtime>(
-    gateway: &Rc<Gateway<R>>,
-    call: &Call<'_>,
-    names: &[String],
-) -> Result<(), RestError> {
+async fn find_roles(gateway: &Rc<Gateway>, call: &Call<'_>, names: &[String]) -> Result<(), RestError> {
     let state = state(gateway, call).await?;
     let exists = |name: &&String| state.roles.iter().any(|role| role.name == **name);
     match names.iter().find(|name| !exists(name)) {
@@ -47,11 +42,7 @@ async fn find_roles<R: Runtime>(
     }
 }
 
-async fn find_token<R: Runtime>(
-    gateway: &Rc<Gateway<R>>,
-    call: &Call<'_>,
-    name: &str,
-) -> Result<(), RestError> {
+async fn find_token(gateway: &Rc<Gateway>, call: &Call<'_>, name: &str) -> Result<(), RestError> {
     match state(gateway, call).await?.tokens.iter().any(|token| token.name == name) {
         true => Ok(()),
         false => Err(not_found(format!("there is no token named {name:?}"))),
@@ -59,8 +50,8 @@ async fn find_token<R: Runtime>(
 }
 
 /// `POST /v1/roles/{role}`.
-pub(crate) async fn create_role<R: Runtime>(
-    gateway: &Rc<Gateway<R>>,
+pub(crate) async fn create_role(
+    gateway: &Rc<Gateway>,
     call: &Call<'_>,
     body: &mut Option<IncomingBody>,
 ) -> Result<Response<OutgoingBody>, RestError> {
@@ -70,8 +61,8 @@ pub(crate) async fn create_role<R: Runtime>(
 }
 
 /// `POST /v1/roles/{role}/grant` and `/revoke`.
-pub(crate) async fn change_role<R: Runtime>(
-    gateway: &Rc<Gateway<R>>,
+pub(crate) async fn change_role(
+    gateway: &Rc<Gateway>,
     call: &Call<'_>,
     body: &mut Option<IncomingBody>,
     change: fn(v1::ClusterRole) -> Change,
@@ -83,8 +74,8 @@ pub(crate) async fn change_role<R: Runtime>(
 }
 
 /// `DELETE /v1/roles/{role}`.
-pub(crate) async fn delete_role<R: Runtime>(
-    gateway: &Rc<Gateway<R>>,
+pub(crate) async fn delete_role(
+    gateway: &Rc<Gateway>,
     call: &Call<'_>,
 ) -> Result<Response<OutgoingBody>, RestError> {
     let name = call.named()?;
@@ -93,8 +84,8 @@ pub(crate) async fn delete_role<R: Runtime>(
 }
 
 /// `GET /v1/tokens`.
-pub(crate) async fn tokens<R: Runtime>(
-    gateway: &Rc<Gateway<R>>,
+pub(crate) async fn tokens(
+    gateway: &Rc<Gateway>,
     call: &Call<'_>,
 ) -> Result<Response<OutgoingBody>, RestError> {
     let state = state(gateway, call).await?;
@@ -102,8 +93,8 @@ pub(crate) async fn tokens<R: Runtime>(
 }
 
 /// `POST /v1/tokens/{token}`.
-pub(crate) async fn create_token<R: Runtime>(
-    gateway: &Rc<Gateway<R>>,
+pub(crate) async fn create_token(
+    gateway: &Rc<Gateway>,
     call: &Call<'_>,
     body: &mut Option<IncomingBody>,
 ) -> Result<Response<OutgoingBody>, RestError> {
@@ -117,8 +108,8 @@ pub(crate) async fn create_token<R: Runtime>(
 }
 
 /// `POST /v1/tokens/{token}/rotate`.
-pub(crate) async fn rotate_token<R: Runtime>(
-    gateway: &Rc<Gateway<R>>,
+pub(crate) async fn rotate_token(
+    gateway: &Rc<Gateway>,
     call: &Call<'_>,
     body: &mut Option<IncomingBody>,
 ) -> Result<Response<OutgoingBody>, RestError> {
@@ -129,8 +120,8 @@ pub(crate) async fn rotate_token<R: Runtime>(
     respond_with_secret(gateway, call, Change::RotateToken(rotation)).await
 }
 
-async fn respond_with_secret<R: Runtime>(
-    gateway: &Rc<Gateway<R>>,
+async fn respond_with_secret(
+    gateway: &Rc<Gateway>,
     call: &Call<'_>,
     change: Change,
 ) -> Result<Response<OutgoingBody>, RestError> {
@@ -139,8 +130,8 @@ async fn respond_with_secret<R: Runtime>(
 }
 
 /// `DELETE /v1/tokens/{token}`.
-pub(crate) async fn revoke_token<R: Runtime>(
-    gateway: &Rc<Gateway<R>>,
+pub(crate) async fn revoke_token(
+    gateway: &Rc<Gateway>,
     call: &Call<'_>,
 ) -> Result<Response<OutgoingBody>, RestError> {
     let name = call.named()?;
@@ -149,8 +140,8 @@ pub(crate) async fn revoke_token<R: Runtime>(
 }
 
 /// `GET /v1/rates`.
-pub(crate) async fn rates<R: Runtime>(
-    gateway: &Rc<Gateway<R>>,
+pub(crate) async fn rates(
+    gateway: &Rc<Gateway>,
     call: &Call<'_>,
 ) -> Result<Response<OutgoingBody>, RestError> {
     let read = v1::ClusterRead { without_shards: true, ..Default::default() };
@@ -159,8 +150,8 @@ pub(crate) async fn rates<R: Runtime>(
 }
 
 /// `PUT /v1/tokens/{token}/rate`.
-pub(crate) async fn put_rate<R: Runtime>(
-    gateway: &Rc<Gateway<R>>,
+pub(crate) async fn put_rate(
+    gateway: &Rc<Gateway>,
     call: &Call<'_>,
     body: &mut Option<IncomingBody>,
 ) -> Result<Response<OutgoingBody>, RestError> {
@@ -168,8 +159,8 @@ pub(crate) async fn put_rate<R: Runtime>(
 }
 
 /// Sets the rate of the token in the path; 0 = no limit.
-pub(crate) async fn set_rate<R: Runtime>(
-    gateway: &Rc<Gateway<R>>,
+pub(crate) async fn set_rate(
+    gateway: &Rc<Gateway>,
     call: &Call<'_>,
     rate: u32,
 ) -> Result<Response<OutgoingBody>, RestError> {
@@ -179,7 +170,7 @@ pub(crate) async fn set_rate<R: Runtime>(
 }
 
 /// Fails unless all nodes support rates. A leader of an older release would create a token without its rate.
-async fn require_rates<R: Runtime>(gateway: &Rc<Gateway<R>>, call: &Call<'_>) -> Result<(), RestError> {
+async fn require_rates(gateway: &Rc<Gateway>, call: &Call<'_>) -> Result<(), RestError> {
     match state(gateway, call).await?.feature >= Feature::TokenRates.version() {
         true => Ok(()),
         false => Err(Failure::needs_upgrade("rates").into()),

@@ -10,7 +10,6 @@ use krita_node_base::failure::Failure;
 use krita_proto::routing::KEY_BYTES_MAX;
 use krita_proto::v1::key_outcome::Outcome;
 use krita_proto::{counter, v1};
-use krita_runtime::Runtime;
 
 use super::bodies::batch::{BatchBody, BatchResults, OperationResult, Shard};
 use super::bodies::counter::sum_text;
@@ -22,8 +21,8 @@ use crate::batching;
 use crate::gateway::Gateway;
 
 /// `POST /v1/batch`.
-pub(crate) async fn batch<R: Runtime>(
-    gateway: &Rc<Gateway<R>>,
+pub(crate) async fn batch(
+    gateway: &Rc<Gateway>,
     call: &Call<'_>,
     body: &mut Option<IncomingBody>,
 ) -> Result<Response<OutgoingBody>, RestError> {

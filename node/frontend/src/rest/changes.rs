@@ -15,7 +15,6 @@ use krita_proto::error::ErrorCode;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
-use krita_runtime::Runtime;
 use serde::de::DeserializeOwned;
 
 use super::bodies::admin::{
@@ -34,8 +33,8 @@ use crate::monitoring::overview::Overview;
 const BODY_BYTES_MAX: usize = 64 << 10;
 
 /// `POST /v1/nodes/{node}/drain`, `/decommission` and `/call-back`.
-pub(crate) async fn member<R: Runtime>(
-    gateway: &Rc<Gateway<R>>,
+pub(crate) async fn member(
+    gateway: &Rc<Gateway>,
     call: &Call<'_>,
     action: fn(u32) -> Action,
 ) -> Result<Response<OutgoingBody>, RestError> {
@@ -44,8 +43,8 @@ pub(crate) async fn member<R: Runtime>(
 }
 
 /// `POST /v1/nodes/{node}/retire`.
-pub(crate) async fn retire<R: Runtime>(
-    gateway: &Rc<Gateway<R>>,
+pub(crate) async fn retire(
+    gateway: &Rc<Gateway>,
     call: &Call<'_>,
 ) -> Result<Response<OutgoingBody>, RestError> {
     let number = number_of(&state(gateway, call).await?, &call.named()?)?;
@@ -63,8 +62,8 @@ pub(crate) async fn retire<R: Runtime>(
 }
 
 /// `POST /v1/shards/{shard}/move`.
-pub(crate) async fn move_replica<R: Runtime>(
-    gateway: &Rc<Gateway<R>>,
+pub(crate) async fn move_replica(
+    gateway: &Rc<Gateway>,
     call: &Call<'_>,
     body: &mut Option<IncomingBody>,
 ) -> Result<Response<OutgoingBody>, RestError> {
@@ -78,8 +77,8 @@ pub(crate) async fn move_replica<R: Runtime>(
 }
 
 /// `POST /v1/shards/{shard}/transfer-leader`.
-pub(crate) async fn transfer_leader<R: Runtime>(
-    gateway: &Rc<Gateway<R>>,
+pub(crate) async fn transfer_leader(
+    gateway: &Rc<Gateway>,
     call: &Call<'_>,
     body: &mut Option<IncomingBody>,
 ) -> Result<Response<OutgoingBody>, RestError> {
@@ -91,8 +90,8 @@ pub(crate) async fn transfer_leader<R: Runtime>(
 }
 
 /// `POST /v1/shards/{shard}/split`.
-pub(crate) async fn split<R: Runtime>(
-    gateway: &Rc<Gateway<R>>,
+pub(crate) async fn split(
+    gateway: &Rc<Gateway>,
     call: &Call<'_>,
     body: &mut Option<IncomingBody>,
 ) -> Result<Response<OutgoingBody>, RestError> {
@@ -104,8 +103,8 @@ pub(crate) async fn split<R: Runtime>(
 }
 
 /// `POST /v1/shards/{shard}/merge`.
-pub(crate) async fn merge<R: Runtime>(
-    gateway: &Rc<Gateway<R>>,
+pub(crate) async fn merge(
+    gateway: &Rc<Gateway>,
     call: &Call<'_>,
     body: &mut Option<IncomingBody>,
 ) -> Result<Response<OutgoingBody>, RestError> {
@@ -116,8 +115,8 @@ pub(crate) async fn merge<R: Runtime>(
 }
 
 /// `POST /v1/cluster/rebalance`.
-pub(crate) async fn rebalance<R: Runtime>(
-    gateway: &Rc<Gateway<R>>,
+pub(crate) async fn rebalance(
+    gateway: &Rc<Gateway>,
     call: &Call<'_>,
 ) -> Result<Response<OutgoingBody>, RestError> {
     let dry_run = call.query.switch("dry_run")?;
@@ -128,8 +127,8 @@ pub(crate) async fn rebalance<R: Runtime>(
 }
 
 /// `GET /v1/cluster/settings`.
-pub(crate) async fn settings<R: Runtime>(
-    gateway: &Rc<Gateway<R>>,
+pub(crate) async fn settings(
+    gateway: &Rc<Gateway>,
     call: &Call<'_>,
 ) -> Result<Response<OutgoingBody>, RestError> {
     let cluster = || gateway.management().cluster().ok_or_else(|| gateway.backend().not_serving());
@@ -150,8 +149,8 @@ pub(crate) async fn settings<R: Runtime>(
 }
 
 /// `PUT /v1/cluster/settings/{setting}`.
-pub(crate) async fn set<R: Runtime>(
-    gateway: &Rc<Gateway<R>>,
+pub(crate) async fn set(
+    gateway: &Rc<Gateway>,
     call: &Call<'_>,
     body: &mut Option<IncomingBody>,
 ) -> Result<Response<OutgoingBody>, RestError> {
@@ -176,8 +175,8 @@ pub(crate) async fn set<R: Runtime>(
 }
 
 /// `GET /v1/jobs`.
-pub(crate) async fn jobs<R: Runtime>(
-    gateway: &Rc<Gateway<R>>,
+pub(crate) async fn jobs(
+    gateway: &Rc<Gateway>,
     call: &Call<'_>,
 ) -> Result<Response<OutgoingBody>, RestError> {
     let state = state(gateway, call).await?;
@@ -190,10 +189,7 @@ pub(crate) async fn jobs<R: Runtime>(
 }
 
 /// `GET /v1/jobs/{job}`.
-pub(crate) async fn job<R: Runtime>(
-    gateway: &Rc<Gateway<R>>,
-    call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, RestError> {
+pub(crate) async fn job(gateway: &Rc<Gateway>, call: &Call<'_>) -> Result<Response<OutgoingBody>, RestError> {
     let (number, state) = (u64::from(call.number()?), state(gateway, call).await?);
     let job = state.jobs.iter().find(|job| job.job == number).ok_or_else(|| no_job(number))?;
     let overview = overview_if_active(gateway, std::slice::from_ref(job)).await;
@@ -205,20 +201,20 @@ pub(crate) async fn job<R: Runtime>(
 }
 
 /// Probes the members for the cluster's waits, unless all of these jobs have ended.
-async fn overview_if_active<R: Runtime>(gateway: &Rc<Gateway<R>>, jobs: &[v1::MetaJob]) -> Option<Overview> {
+async fn overview_if_active(gateway: &Rc<Gateway>, jobs: &[v1::MetaJob]) -> Option<Overview> {
     if jobs.iter().any(is_active) { Some(overview(gateway).await) } else { None }
 }
 
 /// Returns the job numbers of the transfers whose target shards still lack replicas, according to this node's shard
 /// map.
-fn waiting_jobs<R: Runtime>(gateway: &Gateway<R>) -> Vec<u64> {
+fn waiting_jobs(gateway: &Gateway) -> Vec<u64> {
     let cluster = gateway.management().cluster();
     cluster.map(|cluster| admission::jobs_without_voters(&cluster.state)).unwrap_or_default()
 }
 
 /// `DELETE /v1/jobs/{job}`.
-pub(crate) async fn cancel<R: Runtime>(
-    gateway: &Rc<Gateway<R>>,
+pub(crate) async fn cancel(
+    gateway: &Rc<Gateway>,
     call: &Call<'_>,
 ) -> Result<Response<OutgoingBody>, RestError> {
     let number = u64::from(call.number()?);
@@ -236,10 +232,7 @@ pub(crate) async fn parse<T: DeserializeOwned>(
 }
 
 /// Reads the cluster's metadata from shard 0, without the shard map.
-pub(crate) async fn state<R: Runtime>(
-    gateway: &Rc<Gateway<R>>,
-    call: &Call<'_>,
-) -> Result<v1::MetaSnapshot, RestError> {
+pub(crate) async fn state(gateway: &Rc<Gateway>, call: &Call<'_>) -> Result<v1::MetaSnapshot, RestError> {
     let read = v1::ClusterRead { without_shards: true, ..Default::default() };
     let reply = gateway.execute(&call.caller, &read).await?;
     reply
@@ -247,16 +240,16 @@ pub(crate) async fn state<R: Runtime>(
         .ok_or_else(|| Failure::unavailable("the response from shard 0 has no cluster metadata").into())
 }
 
-pub(crate) async fn send_change<R: Runtime>(
-    gateway: &Rc<Gateway<R>>,
+pub(crate) async fn send_change(
+    gateway: &Rc<Gateway>,
     call: &Call<'_>,
     change: Change,
 ) -> Result<v1::ClusterChangeReply, Failure> {
     gateway.execute(&call.caller, &v1::ClusterChange { change: Some(change), timeout_ms: 0 }).await
 }
 
-pub(crate) async fn apply_change<R: Runtime>(
-    gateway: &Rc<Gateway<R>>,
+pub(crate) async fn apply_change(
+    gateway: &Rc<Gateway>,
     call: &Call<'_>,
     change: Change,
 ) -> Result<Response<OutgoingBody>, RestError> {

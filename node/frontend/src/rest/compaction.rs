@@ -14,7 +14,7 @@ use krita_proto::error::ErrorCode;
 use krita_proto::frame::FrameKind;
 use krita_proto::v1;
 use krita_proto::v1::node_order::Order;
-use krita_runtime::{Runtime, TaskClass};
+use krita_runtime::TaskClass;
 
 use super::bodies::admin::Compaction;
 use super::changes::not_found;
@@ -70,8 +70,8 @@ pub(super) const SHOW: Operation = Operation {
 };
 
 /// `POST /v1/nodes/{node}/compact`.
-pub(super) async fn start<R: Runtime>(
-    gateway: &Rc<Gateway<R>>,
+pub(super) async fn start(
+    gateway: &Rc<Gateway>,
     call: &Call<'_>,
 ) -> Result<Response<OutgoingBody>, RestError> {
     let shard = call.query.number("shard", 0, SHARD_MAX)?;
@@ -80,15 +80,15 @@ pub(super) async fn start<R: Runtime>(
 }
 
 /// `GET /v1/nodes/{node}/compact`.
-pub(super) async fn show<R: Runtime>(
-    gateway: &Rc<Gateway<R>>,
+pub(super) async fn show(
+    gateway: &Rc<Gateway>,
     call: &Call<'_>,
 ) -> Result<Response<OutgoingBody>, RestError> {
     serve(gateway, call, v1::NodeCompact::default()).await
 }
 
-async fn serve<R: Runtime>(
-    gateway: &Rc<Gateway<R>>,
+async fn serve(
+    gateway: &Rc<Gateway>,
     call: &Call<'_>,
     request: v1::NodeCompact,
 ) -> Result<Response<OutgoingBody>, RestError> {
@@ -135,8 +135,8 @@ async fn serve<R: Runtime>(
     Ok(response::json(StatusCode::OK, &Compaction::from_wire(&node, &status)))
 }
 
-async fn forward<R: Runtime>(
-    gateway: &Gateway<R>,
+async fn forward(
+    gateway: &Gateway,
     number: u32,
     node: &str,
     request: v1::NodeCompact,

@@ -8,7 +8,6 @@ use krita_node_base::failure::Failure;
 use krita_proto::error::ErrorCode;
 use krita_proto::routing::PATCH_BYTES_MAX;
 use krita_proto::v1;
-use krita_runtime::Runtime;
 use schemars::SchemaGenerator;
 use serde_json::Value;
 
@@ -116,10 +115,7 @@ pub(super) const PATCH: Operation = Operation {
 };
 
 /// `GET /v1/json/{key}`.
-pub(super) async fn get<R: Runtime>(
-    gateway: &Gateway<R>,
-    call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, RestError> {
+pub(super) async fn get(gateway: &Gateway, call: &Call<'_>) -> Result<Response<OutgoingBody>, RestError> {
     conditions::negotiate(call.headers, &[JSON])?;
     kv::read(gateway, call, Form::Document).await
 }
@@ -137,8 +133,8 @@ pub(super) fn response(value: Bytes) -> Result<Response<OutgoingBody>, RestError
 }
 
 /// `PUT /v1/json/{key}`.
-pub(super) async fn put<R: Runtime>(
-    gateway: &Gateway<R>,
+pub(super) async fn put(
+    gateway: &Gateway,
     call: &Call<'_>,
     body: &mut Option<IncomingBody>,
 ) -> Result<Response<OutgoingBody>, RestError> {
@@ -150,8 +146,8 @@ pub(super) async fn put<R: Runtime>(
 }
 
 /// `PATCH /v1/kv/{key}` and `/v1/json/{key}`.
-pub(super) async fn patch<R: Runtime>(
-    gateway: &Gateway<R>,
+pub(super) async fn patch(
+    gateway: &Gateway,
     call: &Call<'_>,
     body: &mut Option<IncomingBody>,
 ) -> Result<Response<OutgoingBody>, RestError> {

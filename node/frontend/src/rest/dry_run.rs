@@ -12,7 +12,6 @@ use krita_node_meta::{JobKind, JobNumber, MemberState, MetaState, NodeNumber, Se
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 pub(super) use krita_proto::v1::cluster_trial::Change as Action;
-use krita_runtime::Runtime;
 
 use super::bodies::admin::Changed;
 use super::changes::send_change;
@@ -30,8 +29,8 @@ pub(super) const DRY_RUN: Parameter = Parameter {
 };
 
 /// Executes an action, or only validates it if the request is a dry run.
-pub(super) async fn execute<R: Runtime>(
-    gateway: &Rc<Gateway<R>>,
+pub(super) async fn execute(
+    gateway: &Rc<Gateway>,
     call: &Call<'_>,
     action: Action,
 ) -> Result<Response<OutgoingBody>, RestError> {
@@ -39,8 +38,8 @@ pub(super) async fn execute<R: Runtime>(
 }
 
 /// Executes or validates an action like [`execute`], but returns only the body of the response.
-pub(super) async fn outcome<R: Runtime>(
-    gateway: &Rc<Gateway<R>>,
+pub(super) async fn outcome(
+    gateway: &Rc<Gateway>,
     call: &Call<'_>,
     action: Action,
 ) -> Result<Changed, RestError> {

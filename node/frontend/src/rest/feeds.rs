@@ -6,7 +6,6 @@ use bytes::Bytes;
 use krita_net::http::{IncomingBody, OutgoingBody, Response, StatusCode};
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
-use krita_runtime::Runtime;
 
 use super::bodies::feeds::{FeedBody, Feeds};
 use super::changes::{apply_change, not_found, parse, state};
@@ -67,16 +66,16 @@ const DELETE: Operation = Operation {
 };
 
 /// `GET /v1/feeds`.
-pub(super) async fn list<R: Runtime>(
-    gateway: &Rc<Gateway<R>>,
+pub(super) async fn list(
+    gateway: &Rc<Gateway>,
     call: &Call<'_>,
 ) -> Result<Response<OutgoingBody>, RestError> {
     Ok(response::json(StatusCode::OK, &Feeds::from_wire(&state(gateway, call).await?.feeds)))
 }
 
 /// `PUT /v1/feeds`.
-pub(super) async fn put<R: Runtime>(
-    gateway: &Rc<Gateway<R>>,
+pub(super) async fn put(
+    gateway: &Rc<Gateway>,
     call: &Call<'_>,
     body: &mut Option<IncomingBody>,
 ) -> Result<Response<OutgoingBody>, RestError> {
@@ -87,8 +86,8 @@ pub(super) async fn put<R: Runtime>(
 }
 
 /// `DELETE /v1/feeds`.
-pub(super) async fn delete<R: Runtime>(
-    gateway: &Rc<Gateway<R>>,
+pub(super) async fn delete(
+    gateway: &Rc<Gateway>,
     call: &Call<'_>,
 ) -> Result<Response<OutgoingBody>, RestError> {
     let prefix = prefix(call)?;
@@ -105,10 +104,6 @@ fn prefix(call: &Call<'_>) -> Result<Bytes, RestError> {
     call.query.key(PREFIX.name)?.ok_or_else(missing)
 }
 
-async fn exists<R: Runtime>(
-    gateway: &Rc<Gateway<R>>,
-    call: &Call<'_>,
-    prefix: &Bytes,
-) -> Result<bool, RestError> {
+async fn exists(gateway: &Rc<Gateway>, call: &Call<'_>, prefix: &Bytes) -> Result<bool, RestError> {
     Ok(state(gateway, call).await?.feeds.iter().any(|feed| feed.prefix == prefix))
 }

@@ -6,7 +6,6 @@ use std::rc::Rc;
 use futures_util::future::join;
 use krita_net::http::{OutgoingBody, Response, StatusCode};
 use krita_node_api::readiness::Readiness;
-use krita_runtime::Runtime;
 
 use super::bodies::cluster::{Gossip, Member};
 use super::bodies::health::{Check, Health, Process, ShardCounts};
@@ -16,10 +15,7 @@ use super::{Call, response};
 use crate::gateway::Gateway;
 
 /// `GET /livez`: succeeds whenever this core can respond.
-pub(crate) fn live<R: Runtime>(
-    gateway: &Rc<Gateway<R>>,
-    call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, RestError> {
+pub(crate) fn live(gateway: &Rc<Gateway>, call: &Call<'_>) -> Result<Response<OutgoingBody>, RestError> {
     let mut body = Health { healthy: true, ..Health::default() };
     if call.query.switch("verbose")? {
         let uptime = gateway.runtime().now().since(gateway.node().started_at());
@@ -32,8 +28,8 @@ pub(crate) fn live<R: Runtime>(
 }
 
 /// `GET /readyz`: whether a load balancer should send requests to this node.
-pub(crate) async fn ready<R: Runtime>(
-    gateway: &Rc<Gateway<R>>,
+pub(crate) async fn ready(
+    gateway: &Rc<Gateway>,
     call: &Call<'_>,
 ) -> Result<Response<OutgoingBody>, RestError> {
     let verbose = call.query.switch("verbose")?;
@@ -51,8 +47,8 @@ pub(crate) async fn ready<R: Runtime>(
 }
 
 /// `GET /healthcheck`: the same as `/readyz`, with the node's name and problems.
-pub(crate) async fn node<R: Runtime>(
-    gateway: &Rc<Gateway<R>>,
+pub(crate) async fn node(
+    gateway: &Rc<Gateway>,
     call: &Call<'_>,
 ) -> Result<Response<OutgoingBody>, RestError> {
     let verbose = call.query.switch("verbose")?;
@@ -73,8 +69,8 @@ fn readiness_body(readiness: Readiness, own: &MemberReport) -> Health<'_> {
 }
 
 /// `GET /healthz`, `GET /cluster/healthcheck`: every member's state.
-pub(crate) async fn cluster<R: Runtime>(
-    gateway: &Rc<Gateway<R>>,
+pub(crate) async fn cluster(
+    gateway: &Rc<Gateway>,
     call: &Call<'_>,
 ) -> Result<Response<OutgoingBody>, RestError> {
     let verbose = call.query.switch("verbose")?;

@@ -4,7 +4,6 @@ use std::rc::Rc;
 
 use krita_net::http::{IncomingBody, OutgoingBody, Response, StatusCode};
 use krita_proto::v1;
-use krita_runtime::Runtime;
 
 use super::bodies::indexes::{Index, IndexBody, Indexes};
 use super::changes::{not_found, parse};
@@ -81,25 +80,19 @@ const DROP: Operation = Operation {
 };
 
 /// `GET /v1/indexes`.
-pub(super) async fn list<R: Runtime>(
-    gateway: &Gateway<R>,
-    call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, RestError> {
+pub(super) async fn list(gateway: &Gateway, call: &Call<'_>) -> Result<Response<OutgoingBody>, RestError> {
     let indexes = read(gateway, call, String::new()).await?;
     Ok(response::json(StatusCode::OK, &Indexes { indexes: indexes.iter().map(Index::from_wire).collect() }))
 }
 
 /// `GET /v1/indexes/{index}`.
-pub(super) async fn show<R: Runtime>(
-    gateway: &Gateway<R>,
-    call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, RestError> {
+pub(super) async fn show(gateway: &Gateway, call: &Call<'_>) -> Result<Response<OutgoingBody>, RestError> {
     Ok(response::json(StatusCode::OK, &Index::from_wire(&find(gateway, call).await?)))
 }
 
 /// `POST /v1/indexes`.
-pub(super) async fn create<R: Runtime>(
-    gateway: &Rc<Gateway<R>>,
+pub(super) async fn create(
+    gateway: &Rc<Gateway>,
     call: &Call<'_>,
     body: &mut Option<IncomingBody>,
 ) -> Result<Response<OutgoingBody>, RestError> {
@@ -108,8 +101,8 @@ pub(super) async fn create<R: Runtime>(
 }
 
 /// `DELETE /v1/indexes/{index}`.
-pub(super) async fn remove<R: Runtime>(
-    gateway: &Rc<Gateway<R>>,
+pub(super) async fn remove(
+    gateway: &Rc<Gateway>,
     call: &Call<'_>,
 ) -> Result<Response<OutgoingBody>, RestError> {
     let v1::IndexInfo { name, prefix, .. } = find(gateway, call).await?;
@@ -118,7 +111,7 @@ pub(super) async fn remove<R: Runtime>(
 }
 
 /// The index that the path names.
-async fn find<R: Runtime>(gateway: &Gateway<R>, call: &Call<'_>) -> Result<v1::IndexInfo, RestError> {
+async fn find(gateway: &Gateway, call: &Call<'_>) -> Result<v1::IndexInfo, RestError> {
     let name = call.named()?;
     let index = read(gateway, call, name.clone()).await?.pop();
     index.ok_or_else(|| {
@@ -126,11 +119,7 @@ async fn find<R: Runtime>(gateway: &Gateway<R>, call: &Call<'_>) -> Result<v1::I
     })
 }
 
-async fn read<R: Runtime>(
-    gateway: &Gateway<R>,
-    call: &Call<'_>,
-    name: String,
-) -> Result<Vec<v1::IndexInfo>, RestError> {
+async fn read(gateway: &Gateway, call: &Call<'_>, name: String) -> Result<Vec<v1::IndexInfo>, RestError> {
     let request = v1::ListIndexes { name, timeout_ms: call.query.timeout_ms()? };
     Ok(gateway.execute(&call.caller, &request).await?.indexes)
 }

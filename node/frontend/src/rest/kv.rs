@@ -13,7 +13,6 @@ use krita_proto::error::ErrorCode;
 use krita_proto::routing::VALUE_BYTES_MAX;
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation;
-use krita_runtime::Runtime;
 use serde::de::DeserializeOwned;
 
 use super::bodies::counter::{AddBody, Added, sum_text};
@@ -51,16 +50,13 @@ impl Form {
 }
 
 /// `GET` and `HEAD /v1/kv/{key}`.
-pub(crate) async fn get<R: Runtime>(
-    gateway: &Gateway<R>,
-    call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, RestError> {
+pub(crate) async fn get(gateway: &Gateway, call: &Call<'_>) -> Result<Response<OutgoingBody>, RestError> {
     read(gateway, call, Form::negotiate(call.headers)?).await
 }
 
 /// Reads the key that the URL path names.
-pub(super) async fn read<R: Runtime>(
-    gateway: &Gateway<R>,
+pub(super) async fn read(
+    gateway: &Gateway,
     call: &Call<'_>,
     form: Form,
 ) -> Result<Response<OutgoingBody>, RestError> {
@@ -80,10 +76,7 @@ pub(super) async fn read<R: Runtime>(
 }
 
 /// `GET /v1/wait/{key}`.
-pub(crate) async fn wait<R: Runtime>(
-    gateway: &Gateway<R>,
-    call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, RestError> {
+pub(crate) async fn wait(gateway: &Gateway, call: &Call<'_>) -> Result<Response<OutgoingBody>, RestError> {
     let form = Form::negotiate(call.headers)?;
     let request = v1::Wait {
         key: call.key()?,
@@ -144,8 +137,8 @@ fn read_response(
 }
 
 /// `POST /v1/settle`.
-pub(crate) async fn settle<R: Runtime>(
-    gateway: &Rc<Gateway<R>>,
+pub(crate) async fn settle(
+    gateway: &Rc<Gateway>,
     call: &Call<'_>,
 ) -> Result<Response<OutgoingBody>, RestError> {
     let key = call.query.key("key")?.ok_or_else(|| {
@@ -172,8 +165,8 @@ pub(crate) async fn settle<R: Runtime>(
 }
 
 /// `PUT /v1/kv/{key}`.
-pub(crate) async fn put<R: Runtime>(
-    gateway: &Rc<Gateway<R>>,
+pub(crate) async fn put(
+    gateway: &Rc<Gateway>,
     call: &Call<'_>,
     body: &mut Option<IncomingBody>,
 ) -> Result<Response<OutgoingBody>, RestError> {
@@ -220,9 +213,9 @@ impl PutOptions {
     }
 
     /// Stores the value.
-    pub(super) async fn put<R: Runtime>(
+    pub(super) async fn put(
         self,
-        gateway: &Gateway<R>,
+        gateway: &Gateway,
         call: &Call<'_>,
         value: Bytes,
     ) -> Result<Response<OutgoingBody>, RestError> {
@@ -238,10 +231,7 @@ impl PutOptions {
 }
 
 /// `POST /v1/touch/{key}`.
-pub(crate) async fn touch<R: Runtime>(
-    gateway: &Gateway<R>,
-    call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, RestError> {
+pub(crate) async fn touch(gateway: &Gateway, call: &Call<'_>) -> Result<Response<OutgoingBody>, RestError> {
     let touch = durations::check_touch(v1::OperationTouch {
         key: call.key()?,
         ttl_ms: call.query.ttl_ms()?,
@@ -254,8 +244,8 @@ pub(crate) async fn touch<R: Runtime>(
 }
 
 /// Executes one operation on the key that the URL path names.
-pub(super) async fn execute_operation<R: Runtime>(
-    gateway: &Gateway<R>,
+pub(super) async fn execute_operation(
+    gateway: &Gateway,
     call: &Call<'_>,
     operation: Operation,
     request_id: Option<v1::RequestId>,
@@ -273,10 +263,7 @@ pub(super) fn written(version: u64) -> Response<OutgoingBody> {
 }
 
 /// `DELETE /v1/kv/{key}`.
-pub(crate) async fn delete<R: Runtime>(
-    gateway: &Gateway<R>,
-    call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, RestError> {
+pub(crate) async fn delete(gateway: &Gateway, call: &Call<'_>) -> Result<Response<OutgoingBody>, RestError> {
     let request = v1::Delete {
         key: call.key()?,
         condition: conditions::write_condition(call.headers)?,
@@ -289,8 +276,8 @@ pub(crate) async fn delete<R: Runtime>(
 }
 
 /// `POST /v1/add/{key}`.
-pub(crate) async fn add<R: Runtime>(
-    gateway: &Rc<Gateway<R>>,
+pub(crate) async fn add(
+    gateway: &Rc<Gateway>,
     call: &Call<'_>,
     body: &mut Option<IncomingBody>,
 ) -> Result<Response<OutgoingBody>, RestError> {

@@ -7,7 +7,6 @@ use krita_proto::expiry::LEASE_VALUE_BYTES_MAX;
 use krita_proto::v1;
 use krita_proto::v1::condition::Condition;
 use krita_proto::v1::operation::Operation;
-use krita_runtime::Runtime;
 
 use super::bodies::expiry::{LeaseBusy, LeaseGranted};
 use super::bodies::kv::Version;
@@ -16,8 +15,8 @@ use super::{Call, conditions, kv, response};
 use crate::gateway::Gateway;
 
 /// `POST /v1/leases/{key}`.
-pub(crate) async fn acquire<R: Runtime>(
-    gateway: &Gateway<R>,
+pub(crate) async fn acquire(
+    gateway: &Gateway,
     call: &Call<'_>,
     body: &mut Option<IncomingBody>,
 ) -> Result<Response<OutgoingBody>, RestError> {
@@ -42,10 +41,7 @@ pub(crate) async fn acquire<R: Runtime>(
 }
 
 /// `PUT /v1/leases/{key}`.
-pub(crate) async fn renew<R: Runtime>(
-    gateway: &Gateway<R>,
-    call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, RestError> {
+pub(crate) async fn renew(gateway: &Gateway, call: &Call<'_>) -> Result<Response<OutgoingBody>, RestError> {
     let renew =
         v1::OperationRenew { key: call.key()?, version: fence(call)?, ttl_ms: call.query.lease_ttl_ms()? };
     let reply = kv::execute_operation(gateway, call, Operation::Renew(renew), None).await?;
@@ -54,10 +50,7 @@ pub(crate) async fn renew<R: Runtime>(
 
 /// `DELETE /v1/leases/{key}`: releases a lease by deleting its key. The request must give the lease's version in
 /// `If-Match`.
-pub(crate) async fn release<R: Runtime>(
-    gateway: &Gateway<R>,
-    call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, RestError> {
+pub(crate) async fn release(gateway: &Gateway, call: &Call<'_>) -> Result<Response<OutgoingBody>, RestError> {
     fence(call)?;
     kv::delete(gateway, call).await
 }

@@ -7,7 +7,6 @@ use std::rc::Rc;
 use krita_net::http::{IncomingBody, OutgoingBody, Response, StatusCode};
 use krita_proto::v1;
 use krita_proto::v1::key_outcome::Outcome;
-use krita_runtime::Runtime;
 
 use super::batch::{self, Operations};
 use super::bodies::locks::{LockBody, LockToken, Locked, Locks, ReleaseBody, Released};
@@ -20,8 +19,8 @@ use crate::gateway::Gateway;
 use crate::lock_listing::ROWS_MAX;
 
 /// `POST /v1/locks`.
-pub(super) async fn lock<R: Runtime>(
-    gateway: &Rc<Gateway<R>>,
+pub(super) async fn lock(
+    gateway: &Rc<Gateway>,
     call: &Call<'_>,
     body: &mut Option<IncomingBody>,
 ) -> Result<Response<OutgoingBody>, RestError> {
@@ -39,8 +38,8 @@ pub(super) async fn lock<R: Runtime>(
 }
 
 /// `POST /v1/locks/release`.
-pub(super) async fn release<R: Runtime>(
-    gateway: &Rc<Gateway<R>>,
+pub(super) async fn release(
+    gateway: &Rc<Gateway>,
     call: &Call<'_>,
     body: &mut Option<IncomingBody>,
 ) -> Result<Response<OutgoingBody>, RestError> {
@@ -56,8 +55,8 @@ pub(super) async fn release<R: Runtime>(
 }
 
 /// `GET /v1/locks`.
-pub(super) async fn list<R: Runtime>(
-    gateway: &Rc<Gateway<R>>,
+pub(super) async fn list(
+    gateway: &Rc<Gateway>,
     call: &Call<'_>,
 ) -> Result<Response<OutgoingBody>, RestError> {
     let request = v1::ListLocks {

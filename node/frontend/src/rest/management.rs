@@ -6,7 +6,7 @@ use std::rc::Rc;
 use futures_util::future::join_all;
 use krita_net::http::{OutgoingBody, Response, StatusCode};
 use krita_proto::{condition, v1};
-use krita_runtime::{Runtime, timeout};
+use krita_runtime::timeout;
 
 use super::bodies::cluster::{Cluster, Gossip, Member, MemberDetails, MemberStatus, Nodes, Shards};
 use super::error::RestError;
@@ -59,17 +59,13 @@ impl MemberReport {
 }
 
 /// `GET /v1/cluster`.
-pub(crate) async fn cluster<R: Runtime>(
-    gateway: &Rc<Gateway<R>>,
-) -> Result<Response<OutgoingBody>, RestError> {
+pub(crate) async fn cluster(gateway: &Rc<Gateway>) -> Result<Response<OutgoingBody>, RestError> {
     let status = gateway.execute_as_node(&v1::ClusterStatus {}).await?;
     Ok(response::json(StatusCode::OK, &Cluster::from_wire(&status, gateway.slice_count()?)))
 }
 
 /// `GET /v1/shards`.
-pub(crate) async fn shards<R: Runtime>(
-    gateway: &Rc<Gateway<R>>,
-) -> Result<Response<OutgoingBody>, RestError> {
+pub(crate) async fn shards(gateway: &Rc<Gateway>) -> Result<Response<OutgoingBody>, RestError> {
     let mut status = gateway.execute_as_node(&v1::ClusterStatus {}).await?;
     fill_in_leaders(gateway, &mut status).await;
     Ok(response::json(StatusCode::OK, &Shards::from_wire(&status)))
@@ -77,7 +73,7 @@ pub(crate) async fn shards<R: Runtime>(
 
 /// Fills in the leaders of the shards that have no replica on this node. It queries the members that do have a replica,
 /// and waits at most [`MEMBER_TIMEOUT`].
-async fn fill_in_leaders<R: Runtime>(gateway: &Rc<Gateway<R>>, status: &mut v1::ClusterStatusReply) {
+async fn fill_in_leaders(gateway: &Rc<Gateway>, status: &mut v1::ClusterStatusReply) {
     let unknown = status.places().filter(|place| place.leader_node == 0);
     let holders: BTreeSet<u32> = unknown.flat_map(|place| place.nodes.iter().copied()).collect();
     let others: Vec<u32> = match gateway.management().cluster() {
@@ -108,7 +104,7 @@ async fn fill_in_leaders<R: Runtime>(gateway: &Rc<Gateway<R>>, status: &mut v1::
 }
 
 /// `GET /v1/nodes`.
-pub(crate) async fn nodes<R: Runtime>(gateway: &Rc<Gateway<R>>) -> Result<Response<OutgoingBody>, RestError> {
+pub(crate) async fn nodes(gateway: &Rc<Gateway>) -> Result<Response<OutgoingBody>, RestError> {
     let members = member_reports(gateway).await;
     let nodes = members.iter().map(MemberReport::detailed).collect();
     Ok(response::json(StatusCode::OK, &Nodes { nodes }))
@@ -116,7 +112,7 @@ pub(crate) async fn nodes<R: Runtime>(gateway: &Rc<Gateway<R>>) -> Result<Respon
 
 /// Requests the status of all members concurrently, and waits at most [`MEMBER_TIMEOUT`]. A node that has not joined a
 /// cluster yet returns only its own status.
-pub(crate) async fn member_reports<R: Runtime>(gateway: &Rc<Gateway<R>>) -> Vec<MemberReport> {
+pub(crate) async fn member_reports(gateway: &Rc<Gateway>) -> Vec<MemberReport> {
     let others: Vec<(u32, String, String)> = match gateway.management().cluster() {
         None => Vec::new(),
         Some(cluster) => cluster
@@ -141,7 +137,7 @@ pub(crate) async fn member_reports<R: Runtime>(gateway: &Rc<Gateway<R>>) -> Vec<
 }
 
 /// This node's own state.
-pub(crate) async fn own_report<R: Runtime>(gateway: &Rc<Gateway<R>>) -> MemberReport {
+pub(crate) async fn own_report(gateway: &Rc<Gateway>) -> MemberReport {
     let status = own_status(gateway, v1::NodeStatus::default(), MEMBER_TIMEOUT).await;
     let identity = status.as_ref().ok().and_then(|status| status.node.clone());
     let identity = identity.unwrap_or_else(|| gateway.node().bare_identity());

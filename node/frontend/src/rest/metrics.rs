@@ -5,15 +5,14 @@ use std::rc::Rc;
 use bytes::Bytes;
 use krita_net::http::{OutgoingBody, Response, StatusCode};
 use krita_node_api::metrics::CONTENT_TYPE;
-use krita_runtime::Runtime;
 
 use super::error::RestError;
 use super::{Call, response};
 use crate::gateway::Gateway;
 
 /// `GET /metrics`.
-pub(crate) async fn metrics<R: Runtime>(
-    gateway: &Rc<Gateway<R>>,
+pub(crate) async fn metrics(
+    gateway: &Rc<Gateway>,
     call: &Call<'_>,
 ) -> Result<Response<OutgoingBody>, RestError> {
     let shards = match call.query.text("detail")? {

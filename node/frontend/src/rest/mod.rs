@@ -27,7 +27,7 @@ use krita_node_meta::Rights;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::BODY_BYTES_MAX;
 use krita_proto::v1::cluster_change::Change;
-use krita_runtime::{Runtime, TaskClass, timeout};
+use krita_runtime::{TaskClass, timeout};
 
 use self::dry_run::Action;
 use self::error::RestError;
@@ -139,10 +139,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 const DRAINED_UNAUTHENTICATED_BYTES_MAX: u64 = 64 * 1024;
 
 /// Serves one request that is not gRPC.
-pub(crate) async fn serve<R: Runtime>(
-    gateway: Rc<Gateway<R>>,
-    request: Request<IncomingBody>,
-) -> Response<OutgoingBody> {
+pub(crate) async fn serve(gateway: Rc<Gateway>, request: Request<IncomingBody>) -> Response<OutgoingBody> {
     let (head, body) = request.into_parts();
     let origin = origin(&body);
     let mut body = Some(body);
@@ -204,7 +201,7 @@ async fn drain(mut body: IncomingBody, headers: &HeaderMap, bytes_max: u64) -> b
 
 /// Discards an unused HTTP/2 body while the response is being sent. Dropping the body would reset the stream, and a
 /// client that is still sending would see the reset instead of the response.
-fn drain_in_background<R: Runtime>(gateway: &Rc<Gateway<R>>, body: IncomingBody) {
+fn drain_in_background(gateway: &Rc<Gateway>, body: IncomingBody) {
     if body.is_end() {
         return;
     }
@@ -246,8 +243,8 @@ impl RequestHead<'_> {
 }
 
 /// Sets `routing` if the request asks for a hint, and `floor` if it has one. An error response answers them too.
-async fn handle<R: Runtime>(
-    gateway: &Rc<Gateway<R>>,
+async fn handle(
+    gateway: &Rc<Gateway>,
     request: RequestHead<'_>,
     body: &mut Option<IncomingBody>,
     routing: &mut Option<Routing>,
@@ -412,8 +409,8 @@ async fn handle<R: Runtime>(
 
 /// Authenticates the client. An open route accepts a request without a token. An invalid token is an error on every
 /// route, so that a misconfigured probe reports an authentication error instead of an unhealthy node.
-async fn admit<R: Runtime>(
-    gateway: &Gateway<R>,
+async fn admit(
+    gateway: &Gateway,
     operation: &Operation,
     headers: &HeaderMap,
     origin: Origin,

@@ -9,7 +9,6 @@ use krita_node_api::topology::cluster::Cluster;
 use krita_node_machine::versions::VERSION_MAX;
 use krita_proto::events::{EVENTS_MAX, EventFilter, parse_kind};
 use krita_proto::v1;
-use krita_runtime::Runtime;
 
 use super::bodies::events::ClusterEvents;
 use super::bodies::monitoring::{Activity, MayStop, RecentMetrics, ShardReports};
@@ -22,8 +21,8 @@ use crate::gateway::Gateway;
 use crate::monitoring::{may_stop, metrics, overview, survey};
 
 /// Responds to a caller that has the monitor permission.
-pub(super) async fn serve<R: Runtime>(
-    gateway: &Rc<Gateway<R>>,
+pub(super) async fn serve(
+    gateway: &Rc<Gateway>,
     call: &Call<'_>,
     report: Report,
 ) -> Result<Response<OutgoingBody>, RestError> {
@@ -68,8 +67,8 @@ fn events(call: &Call<'_>, cluster: &Cluster, sees_keys: bool) -> Result<Respons
     Ok(response::json(StatusCode::OK, &ClusterEvents::new(&cluster.state, &filter, limit, sees_keys)))
 }
 
-async fn metrics<R: Runtime>(
-    gateway: &Gateway<R>,
+async fn metrics(
+    gateway: &Gateway,
     call: &Call<'_>,
     cluster: &Cluster,
 ) -> Result<Response<OutgoingBody>, RestError> {
@@ -80,8 +79,8 @@ async fn metrics<R: Runtime>(
     Ok(response::json(StatusCode::OK, &RecentMetrics::new(collected)))
 }
 
-async fn may_stop<R: Runtime>(
-    gateway: &Gateway<R>,
+async fn may_stop(
+    gateway: &Gateway,
     call: &Call<'_>,
     cluster: &Cluster,
 ) -> Result<Response<OutgoingBody>, RestError> {
@@ -94,11 +93,7 @@ async fn may_stop<R: Runtime>(
     Ok(response::json(StatusCode::OK, &body))
 }
 
-async fn activity<R: Runtime>(
-    gateway: &Gateway<R>,
-    call: &Call<'_>,
-    cluster: &Cluster,
-) -> Response<OutgoingBody> {
+async fn activity(gateway: &Gateway, call: &Call<'_>, cluster: &Cluster) -> Response<OutgoingBody> {
     let survey = survey(gateway, cluster.members(), with_shards()).await;
     let authorizer = gateway.authorizer();
     // A truncated key is a prefix of the real key, so a caller that may read the prefix may also read the key.

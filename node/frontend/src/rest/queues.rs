@@ -10,7 +10,6 @@ use krita_proto::v1;
 use krita_proto::v1::change_job::Change as JobChange;
 use krita_proto::v1::change_queue::Change;
 use krita_proto::v1::operation::Operation as Kind;
-use krita_runtime::Runtime;
 use serde::Serialize;
 
 use super::bodies::jobs::{QueueJobChanged, QueueJobFound, QueueRescheduleBody};
@@ -31,8 +30,8 @@ const BODY_BYTES_MAX: usize = 256 * 1024;
 
 type RestResult = Result<Response<OutgoingBody>, RestError>;
 
-pub(super) async fn serve<R: Runtime>(
-    gateway: &Gateway<R>,
+pub(super) async fn serve(
+    gateway: &Gateway,
     call: &Call<'_>,
     endpoint: QueueEndpoint,
     body: &mut Option<IncomingBody>,
@@ -99,7 +98,7 @@ pub(super) async fn serve<R: Runtime>(
 }
 
 /// Lists all queues if `queue` is empty, and otherwise shows that one.
-async fn list<R: Runtime>(gateway: &Gateway<R>, call: &Call<'_>, queue: Bytes) -> RestResult {
+async fn list(gateway: &Gateway, call: &Call<'_>, queue: Bytes) -> RestResult {
     let (queues_max, cursor, timeout_ms) = (limit(call)?, cursor(call)?, call.query.timeout_ms()?);
     let request = v1::ListQueues { queue, queues_max, cursor, timeout_ms };
     let reply = gateway.execute(&call.caller, &request).await?;
@@ -112,7 +111,7 @@ async fn list<R: Runtime>(gateway: &Gateway<R>, call: &Call<'_>, queue: Bytes) -
     Ok(response::json(StatusCode::OK, &queue))
 }
 
-async fn peek<R: Runtime>(gateway: &Gateway<R>, call: &Call<'_>, queue: Bytes) -> RestResult {
+async fn peek(gateway: &Gateway, call: &Call<'_>, queue: Bytes) -> RestResult {
     let state = match call.query.text("state")? {
         None | Some("ready") => v1::QueueJobState::Ready,
         Some("delayed") => v1::QueueJobState::Delayed,
@@ -131,7 +130,7 @@ async fn peek<R: Runtime>(gateway: &Gateway<R>, call: &Call<'_>, queue: Bytes) -
     Ok(response::json(StatusCode::OK, &QueueJobPage { jobs, cursor: unless_empty(&reply.cursor) }))
 }
 
-async fn receive<R: Runtime>(gateway: &Gateway<R>, call: &Call<'_>, queue: Bytes) -> RestResult {
+async fn receive(gateway: &Gateway, call: &Call<'_>, queue: Bytes) -> RestResult {
     let request = v1::ReceiveJobsExtended {
         queue,
         prefetch: call.query.number("prefetch", 0, JOBS_MAX as u32 - 1)?.unwrap_or(0),
@@ -148,7 +147,7 @@ async fn receive<R: Runtime>(gateway: &Gateway<R>, call: &Call<'_>, queue: Bytes
     ))
 }
 
-async fn update<R: Runtime>(gateway: &Gateway<R>, call: &Call<'_>, updates: Vec<Kind>) -> RestResult {
+async fn update(gateway: &Gateway, call: &Call<'_>, updates: Vec<Kind>) -> RestResult {
     let is_single = updates.len() == 1;
     let operations = updates.into_iter().map(|update| v1::Operation { operation: Some(update) }).collect();
     let request = v1::UpdateJobs { operations, timeout_ms: call.query.timeout_ms()? };
@@ -157,7 +156,7 @@ async fn update<R: Runtime>(gateway: &Gateway<R>, call: &Call<'_>, updates: Vec<
     if is_single && !lost.is_empty() { Err(job_lost().into()) } else { Ok(done(&QueueJobsUpdated { lost })) }
 }
 
-async fn withdraw<R: Runtime>(gateway: &Gateway<R>, call: &Call<'_>, queue: Bytes) -> RestResult {
+async fn withdraw(gateway: &Gateway, call: &Call<'_>, queue: Bytes) -> RestResult {
     let withdraw = call.query.number("receive_id", 1, u64::MAX)?;
     let withdraw = withdraw.ok_or_else(|| RestError::invalid("the parameter receive_id is required"))?;
     let request = v1::ChangeQueueExtended {
@@ -170,12 +169,7 @@ async fn withdraw<R: Runtime>(gateway: &Gateway<R>, call: &Call<'_>, queue: Byte
     Ok(done(&QueueChanged { jobs, more: false, cursor: None }))
 }
 
-async fn change_job<R: Runtime>(
-    gateway: &Gateway<R>,
-    call: &Call<'_>,
-    queue: Bytes,
-    change: JobChange,
-) -> RestResult {
+async fn change_job(gateway: &Gateway, call: &Call<'_>, queue: Bytes, change: JobChange) -> RestResult {
     let request = v1::ChangeJob {
         queue,
         id: job_id(call)?,

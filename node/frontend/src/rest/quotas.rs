@@ -6,7 +6,6 @@ use bytes::Bytes;
 use krita_net::http::{IncomingBody, OutgoingBody, Response, StatusCode};
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
-use krita_runtime::Runtime;
 
 use super::bodies::quotas::{QuotaBody, Quotas};
 use super::changes::{apply_change, not_found, parse};
@@ -67,16 +66,16 @@ const DELETE: Operation = Operation {
 };
 
 /// `GET /v1/quotas`.
-pub(super) async fn list<R: Runtime>(
-    gateway: &Rc<Gateway<R>>,
+pub(super) async fn list(
+    gateway: &Rc<Gateway>,
     call: &Call<'_>,
 ) -> Result<Response<OutgoingBody>, RestError> {
     Ok(response::json(StatusCode::OK, &Quotas::from_wire(&read(gateway, call).await?)))
 }
 
 /// `PUT /v1/quotas`.
-pub(super) async fn put<R: Runtime>(
-    gateway: &Rc<Gateway<R>>,
+pub(super) async fn put(
+    gateway: &Rc<Gateway>,
     call: &Call<'_>,
     body: &mut Option<IncomingBody>,
 ) -> Result<Response<OutgoingBody>, RestError> {
@@ -86,8 +85,8 @@ pub(super) async fn put<R: Runtime>(
 }
 
 /// `DELETE /v1/quotas`.
-pub(super) async fn delete<R: Runtime>(
-    gateway: &Rc<Gateway<R>>,
+pub(super) async fn delete(
+    gateway: &Rc<Gateway>,
     call: &Call<'_>,
 ) -> Result<Response<OutgoingBody>, RestError> {
     let prefix = prefix(call)?;
@@ -102,10 +101,7 @@ fn prefix(call: &Call<'_>) -> Result<Bytes, RestError> {
     call.query.key(PREFIX.name)?.ok_or_else(missing)
 }
 
-async fn read<R: Runtime>(
-    gateway: &Rc<Gateway<R>>,
-    call: &Call<'_>,
-) -> Result<Vec<v1::MetaQuota>, RestError> {
+async fn read(gateway: &Rc<Gateway>, call: &Call<'_>) -> Result<Vec<v1::MetaQuota>, RestError> {
     let read = v1::ClusterRead { without_shards: true, only_quotas: true, ..Default::default() };
     Ok(gateway.execute(&call.caller, &read).await?.state.unwrap_or_default().quotas)
 }

@@ -11,7 +11,6 @@ use krita_proto::frame::RequestMessage;
 use krita_proto::queue_keys::without_queues;
 use krita_proto::range_delete::{KEEP_QUEUES, read_report, with_report, without_report};
 use krita_proto::v1;
-use krita_runtime::Runtime;
 
 use super::bodies::aggregate::AggregateBody;
 use super::bodies::query::{Count, QueryBody, QueryItem, QueryPage, RangeDeleted};
@@ -26,8 +25,8 @@ use crate::gateway::Gateway;
 const QUERY_BYTES_MAX: usize = 1 << 20;
 
 /// `POST /v1/query`.
-pub(super) async fn query<R: Runtime>(
-    gateway: &Gateway<R>,
+pub(super) async fn query(
+    gateway: &Gateway,
     call: &Call<'_>,
     body: &mut Option<IncomingBody>,
 ) -> Result<Response<OutgoingBody>, RestError> {
@@ -48,8 +47,8 @@ pub(super) async fn query<R: Runtime>(
 }
 
 /// `POST /v1/aggregate`.
-pub(super) async fn aggregate<R: Runtime>(
-    gateway: &Gateway<R>,
+pub(super) async fn aggregate(
+    gateway: &Gateway,
     call: &Call<'_>,
     body: &mut Option<IncomingBody>,
 ) -> Result<Response<OutgoingBody>, RestError> {
@@ -66,10 +65,7 @@ pub(super) async fn aggregate<R: Runtime>(
 }
 
 /// `GET /v1/count`.
-pub(super) async fn count<R: Runtime>(
-    gateway: &Gateway<R>,
-    call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, RestError> {
+pub(super) async fn count(gateway: &Gateway, call: &Call<'_>) -> Result<Response<OutgoingBody>, RestError> {
     let (start, end) = call.query.range()?;
     let query = v1::Query {
         start,
@@ -85,10 +81,7 @@ pub(super) async fn count<R: Runtime>(
 }
 
 /// `DELETE /v1/range`.
-pub(super) async fn delete<R: Runtime>(
-    gateway: &Gateway<R>,
-    call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, RestError> {
+pub(super) async fn delete(gateway: &Gateway, call: &Call<'_>) -> Result<Response<OutgoingBody>, RestError> {
     let ((start, end), all) = (call.query.range()?, call.query.switch("all")?);
     if all != (start.is_empty() && end.is_empty()) {
         return Err(RestError::invalid("pass either a prefix, start or end that is not empty, or all=true"));
@@ -170,8 +163,8 @@ impl Stepwise for v1::DeleteRange {
 /// # Errors
 /// Only an error of the first step is returned, because returning a later one would lose the progress. If a later error
 /// persists, the caller's next request reports it.
-async fn execute_steps<R: Runtime, M: Stepwise>(
-    gateway: &Gateway<R>,
+async fn execute_steps<M: Stepwise>(
+    gateway: &Gateway,
     call: &Call<'_>,
     mut request: M,
 ) -> Result<M::Reply, RestError> {

@@ -26,8 +26,8 @@ pub(crate) fn json<T: Serialize>(status: StatusCode, body: &T) -> Response<Outgo
 
 /// Builds a JSON page by inserting the items into `envelope`, whose first field must be an empty `items`. A large page
 /// is written in chunks, and the task yields between them.
-pub(crate) async fn page<R: Runtime>(
-    runtime: &R,
+pub(crate) async fn page(
+    runtime: &Runtime,
     envelope: &impl Serialize,
     items: impl Iterator<Item: Serialize>,
 ) -> Response<OutgoingBody> {

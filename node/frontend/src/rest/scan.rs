@@ -119,12 +119,12 @@ struct ScanOptions {
 }
 
 /// Where the pages come from.
-enum PageSource<R: Runtime> {
-    Shards(Box<Scanner<R>>),
-    Queries(Box<QueryScanner<R>>),
+enum PageSource {
+    Shards(Box<Scanner>),
+    Queries(Box<QueryScanner>),
 }
 
-impl<R: Runtime> PageSource<R> {
+impl PageSource {
     async fn next_page(&mut self, size: PageSize) -> Result<Page, Failure> {
         match self {
             Self::Shards(scanner) => scanner.next_page(size).await,
@@ -140,8 +140,8 @@ impl<R: Runtime> PageSource<R> {
 }
 
 /// `GET /v1/scan`.
-pub(crate) async fn scan<R: Runtime>(
-    gateway: &Rc<Gateway<R>>,
+pub(crate) async fn scan(
+    gateway: &Rc<Gateway>,
     call: &Call<'_>,
 ) -> Result<Response<OutgoingBody>, RestError> {
     let consistency = call.query.consistency()?;
@@ -215,10 +215,10 @@ fn item_body(item: &v1::ScanItem, keys_only: bool) -> Item<'_> {
 }
 
 /// The page as JSON.
-async fn page<R: Runtime>(
-    runtime: &R,
+async fn page(
+    runtime: &Runtime,
     options: &ScanOptions,
-    source: &PageSource<R>,
+    source: &PageSource,
     page: &Page,
 ) -> Response<OutgoingBody> {
     let ScanOptions { range, scan, keys_only, .. } = options;
@@ -237,9 +237,9 @@ async fn page<R: Runtime>(
 
 /// Sends each item as a line, followed by an end line. A client can tell from a missing end line that the stream was
 /// interrupted.
-async fn stream<R: Runtime>(
-    gateway: Rc<Gateway<R>>,
-    mut source: PageSource<R>,
+async fn stream(
+    gateway: Rc<Gateway>,
+    mut source: PageSource,
     options: ScanOptions,
     first: Page,
     mut sender: BodySender,

@@ -7,7 +7,6 @@
 use krita_node_meta::Setting;
 use krita_proto::ring::CLIENT_LEVEL_HASH_RANGES;
 use krita_proto::sharding::{ShardNumber, ShardRing};
-use krita_runtime::Runtime;
 
 use super::Call;
 use super::error::RestError;
@@ -29,11 +28,7 @@ pub(super) fn client_level(call: &Call<'_>) -> Result<Option<u32>, RestError> {
 }
 
 /// Fails if the number is ambiguous, unless the request confirms that it names a shard.
-pub(super) fn check<R: Runtime>(
-    gateway: &Gateway<R>,
-    call: &Call<'_>,
-    shard: ShardNumber,
-) -> Result<(), RestError> {
+pub(super) fn check(gateway: &Gateway, call: &Call<'_>, shard: ShardNumber) -> Result<(), RestError> {
     let level = client_level(call)?;
     let is_confirmed =
         level == Some(CLIENT_LEVEL_HASH_RANGES) || gateway.meta().setting(Setting::BalanceCores) == 1;

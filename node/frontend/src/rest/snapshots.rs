@@ -3,7 +3,6 @@
 use bytes::Bytes;
 use krita_net::http::{OutgoingBody, Response, StatusCode};
 use krita_proto::v1;
-use krita_runtime::Runtime;
 
 use super::bodies::snapshots::OpenedSnapshot;
 use super::error::RestError;
@@ -70,10 +69,7 @@ const CLOSE: Operation = Operation {
 };
 
 /// `POST /v1/snapshots`.
-pub(super) async fn open<R: Runtime>(
-    gateway: &Gateway<R>,
-    call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, RestError> {
+pub(super) async fn open(gateway: &Gateway, call: &Call<'_>) -> Result<Response<OutgoingBody>, RestError> {
     let (start, end) = call.query.range()?;
     let (timeout_ms, complete) = (call.query.timeout_ms()?, call.query.switch(COMPLETE.name)?);
     let request = v1::SnapshotOpen { start, end, prefix: Bytes::new(), timeout_ms, complete };
@@ -83,10 +79,7 @@ pub(super) async fn open<R: Runtime>(
 }
 
 /// `DELETE /v1/snapshots`.
-pub(super) async fn close<R: Runtime>(
-    gateway: &Gateway<R>,
-    call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, RestError> {
+pub(super) async fn close(gateway: &Gateway, call: &Call<'_>) -> Result<Response<OutgoingBody>, RestError> {
     let snapshot = named(gateway, call)?
         .ok_or_else(|| RestError::invalid("the snapshot query parameter is required: pass the token"))?;
     snapshot.close(gateway, &call.caller, gateway.deadline(call.query.timeout_ms()?, None)).await;
@@ -94,19 +87,12 @@ pub(super) async fn close<R: Runtime>(
 }
 
 /// The snapshot that the request names, if any.
-pub(super) fn named<R: Runtime>(
-    gateway: &Gateway<R>,
-    call: &Call<'_>,
-) -> Result<Option<Snapshot>, RestError> {
+pub(super) fn named(gateway: &Gateway, call: &Call<'_>) -> Result<Option<Snapshot>, RestError> {
     Ok(call.query.text(SNAPSHOT.name)?.map(|token| Snapshot::from_token(gateway, token)).transpose()?)
 }
 
 /// Makes a query read the snapshot that the request names, if any.
-pub(super) fn bind<R: Runtime>(
-    gateway: &Gateway<R>,
-    call: &Call<'_>,
-    query: v1::Query,
-) -> Result<v1::Query, RestError> {
+pub(super) fn bind(gateway: &Gateway, call: &Call<'_>, query: v1::Query) -> Result<v1::Query, RestError> {
     Ok(match named(gateway, call)? {
         Some(snapshot) => snapshot.bind(query),
         None => query,
@@ -114,8 +100,8 @@ pub(super) fn bind<R: Runtime>(
 }
 
 /// Serves a get from a snapshot.
-pub(super) async fn get<R: Runtime>(
-    gateway: &Gateway<R>,
+pub(super) async fn get(
+    gateway: &Gateway,
     call: &Call<'_>,
     snapshot: Snapshot,
     request: v1::Get,
@@ -128,8 +114,8 @@ pub(super) async fn get<R: Runtime>(
 }
 
 /// Serves a batch of gets from a snapshot.
-pub(super) async fn batch<R: Runtime>(
-    gateway: &Gateway<R>,
+pub(super) async fn batch(
+    gateway: &Gateway,
     call: &Call<'_>,
     snapshot: Snapshot,
     request: v1::KeyBatch,

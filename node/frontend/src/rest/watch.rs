@@ -13,7 +13,7 @@ use krita_proto::keys::successor;
 use krita_proto::routing::WAIT_MS_MAX;
 use krita_proto::v1;
 use krita_proto::v1::watch::From;
-use krita_runtime::{Runtime, TaskClass};
+use krita_runtime::TaskClass;
 use prost::Message as _;
 
 use super::bodies::error::ErrorBody;
@@ -32,8 +32,8 @@ pub(super) const LAST_EVENT_ID: &str = "Last-Event-ID";
 /// stream.
 const RECONNECT_MS_MIN: u32 = 1_000;
 
-pub(super) async fn watch<R: Runtime>(
-    gateway: &Rc<Gateway<R>>,
+pub(super) async fn watch(
+    gateway: &Rc<Gateway>,
     call: &Call<'_>,
 ) -> Result<Response<OutgoingBody>, RestError> {
     conditions::negotiate(call.headers, &[EVENT_STREAM])?;
@@ -108,7 +108,7 @@ fn request(query: &Query, headers: &HeaderMap) -> Result<v1::Watch, RestError> {
     })
 }
 
-async fn forward<R: Runtime>(stream: WatchStream<R>, mut sender: BodySender) {
+async fn forward(stream: WatchStream, mut sender: BodySender) {
     let End::Failed(failure) = stream.forward(&mut sender).await else { return };
     let mut text = Vec::new();
     write_error(&mut text, None, &failure.into());

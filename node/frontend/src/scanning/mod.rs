@@ -36,7 +36,6 @@ use krita_proto::merge::{Fetch, Merge, MergeOptions, Merged};
 use krita_proto::routing::{KEY_BYTES_MAX, RangeDigest, SCAN_ITEMS_DEFAULT};
 use krita_proto::sharding::{ShardRing, SliceNumber};
 use krita_proto::v1;
-use krita_runtime::Runtime;
 
 pub(crate) use self::queries::QueryScanner;
 use krita_node_api::access::{Caller, events};
@@ -147,8 +146,8 @@ enum Pace {
 }
 
 /// A running scan.
-pub(crate) struct Scanner<R: Runtime> {
-    gateway: Rc<Gateway<R>>,
+pub(crate) struct Scanner {
+    gateway: Rc<Gateway>,
     caller: Caller,
     range: ScanRange,
     slice_count: u32,
@@ -172,13 +171,13 @@ pub(crate) struct Scanner<R: Runtime> {
     _slot: ScanSlot,
 }
 
-impl<R: Runtime> Scanner<R> {
+impl Scanner {
     /// Creates a scanner. It sends no request until the first page is read.
     ///
     /// # Errors
     /// A bound is longer than a key can be, the caller may not read the range, the node does not serve yet, or the
     /// token has too many scans in progress.
-    pub(crate) fn new(gateway: &Rc<Gateway<R>>, caller: Caller, range: ScanRange) -> Result<Self, Failure> {
+    pub(crate) fn new(gateway: &Rc<Gateway>, caller: Caller, range: ScanRange) -> Result<Self, Failure> {
         if range.start.len() > KEY_BYTES_MAX + 1 || range.end.len() > KEY_BYTES_MAX + 1 {
             return Err(Failure::invalid(
                 "the start and end of a scan must not be longer than the maximum key size",

@@ -8,15 +8,14 @@ use krita_node_api::metrics::RequestMeter;
 use krita_node_base::failure::Failure;
 use krita_proto::frame::FrameKind;
 use krita_proto::v1;
-use krita_runtime::Runtime;
 
 use super::{Page, PageSize, ScanRange};
 use crate::executor::Scope;
 use crate::gateway::Gateway;
 
 /// A running scan that reads each page with a query.
-pub(crate) struct QueryScanner<R: Runtime> {
-    gateway: Rc<Gateway<R>>,
+pub(crate) struct QueryScanner {
+    gateway: Rc<Gateway>,
     caller: Caller,
     /// The next request.
     query: v1::Query,
@@ -40,9 +39,9 @@ impl ScanRange {
     }
 }
 
-impl<R: Runtime> QueryScanner<R> {
+impl QueryScanner {
     /// Creates a scanner. The scan is authorized when its first page is read.
-    pub(crate) fn new(gateway: &Rc<Gateway<R>>, caller: Caller, query: v1::Query) -> Self {
+    pub(crate) fn new(gateway: &Rc<Gateway>, caller: Caller, query: v1::Query) -> Self {
         let meter = gateway.meter(&caller, FrameKind::Scan, [&query.start]);
         Self { gateway: gateway.clone(), caller, query, is_stale: false, meter }
     }

@@ -3,7 +3,6 @@
 use std::pin::pin;
 
 use futures_util::FutureExt as _;
-use krita_runtime::sim::SimRuntime;
 
 use super::*;
 use crate::testing::{TestServer, run};
@@ -11,7 +10,7 @@ use crate::testing::{TestServer, run};
 const SHARDS: usize = 32;
 const PAGE: PageSize = PageSize { items_max: 10, bytes_max: usize::MAX };
 
-fn scanner(server: &TestServer) -> Scanner<SimRuntime> {
+fn scanner(server: &TestServer) -> Scanner {
     server.backend.set_ring(Some(ShardRing::plain(SHARDS as u32)));
     let range = ScanRange {
         start: Bytes::new(),

@@ -19,7 +19,6 @@ use krita_proto::ring::HashRange;
 use krita_proto::routing::{BATCH_OPERATIONS_MAX, KEY_BYTES_MAX, TIMEOUT_MS_MAX, VALUE_BYTES_MAX};
 use krita_proto::sharding::{ShardNumber, SliceNumber};
 use krita_proto::v1;
-use krita_runtime::Runtime;
 
 pub(crate) use self::token::TOKEN_CHARS_MAX;
 use krita_node_api::access::Caller;
@@ -60,8 +59,8 @@ struct View {
 }
 
 /// Opens a snapshot, and returns its token. `limit` is the time limit of the transport.
-pub(crate) async fn open<R: Runtime>(
-    gateway: &Gateway<R>,
+pub(crate) async fn open(
+    gateway: &Gateway,
     caller: &Caller,
     request: v1::SnapshotOpen,
     limit: Option<Duration>,
@@ -90,14 +89,14 @@ impl Snapshot {
     ///
     /// # Errors
     /// The token is malformed or belongs to another cluster, or the node does not serve yet.
-    pub(crate) fn from_token<R: Runtime>(gateway: &Gateway<R>, text: &str) -> Result<Self, Failure> {
+    pub(crate) fn from_token(gateway: &Gateway, text: &str) -> Result<Self, Failure> {
         token::decode(text, cluster_id(gateway)?, gateway.slice_count()?)
     }
 
     /// Reads keys, and returns one result for each. The first error fails the call.
-    pub(crate) async fn get<R: Runtime>(
+    pub(crate) async fn get(
         &self,
-        gateway: &Gateway<R>,
+        gateway: &Gateway,
         caller: &Caller,
         keys: &[Bytes],
         deadline: Deadline,
@@ -107,9 +106,9 @@ impl Snapshot {
         meter.observe(self.read_all(gateway, caller, keys, deadline).await)
     }
 
-    async fn read_all<R: Runtime>(
+    async fn read_all(
         &self,
-        gateway: &Gateway<R>,
+        gateway: &Gateway,
         caller: &Caller,
         keys: &[Bytes],
         deadline: Deadline,
@@ -156,7 +155,7 @@ impl Snapshot {
     }
 
     /// Releases the views. A view that cannot be reached expires by itself.
-    pub(crate) async fn close<R: Runtime>(&self, gateway: &Gateway<R>, caller: &Caller, deadline: Deadline) {
+    pub(crate) async fn close(&self, gateway: &Gateway, caller: &Caller, deadline: Deadline) {
         let meter = gateway.meter(caller, FrameKind::Moment, []);
         let releases = self.views.iter().filter(|view| view.held_by != 0).map(|view| async move {
             let request = v1::Scan { release: true, ..self.request(view, view.hash_range) };
@@ -185,9 +184,9 @@ impl Snapshot {
         }
     }
 
-    async fn read<R: Runtime>(
+    async fn read(
         &self,
-        gateway: &Gateway<R>,
+        gateway: &Gateway,
         caller: &Caller,
         key: &Bytes,
         deadline: Deadline,
@@ -243,7 +242,7 @@ impl Snapshot {
     }
 }
 
-fn cluster_id<R: Runtime>(gateway: &Gateway<R>) -> Result<ClusterId, Failure> {
+fn cluster_id(gateway: &Gateway) -> Result<ClusterId, Failure> {
     let cluster = gateway.management().cluster().ok_or_else(|| gateway.backend().not_serving())?;
     Ok(cluster.record.cluster_id)
 }

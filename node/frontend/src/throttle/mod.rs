@@ -56,8 +56,8 @@ impl Unread {
 }
 
 /// Finds the limiters of tokens, and admits their requests.
-pub(super) struct Throttle<R: Runtime> {
-    runtime: R,
+pub(super) struct Throttle {
+    runtime: Runtime,
     node: Rc<LocalNode>,
     meta: Rc<MetaView>,
     authorizer: Rc<Authorizer>,
@@ -80,8 +80,8 @@ pub(super) struct Part<'a> {
     pub(super) limit: &'a mut Option<Duration>,
 }
 
-impl<R: Runtime> Throttle<R> {
-    pub(super) fn new(handles: &Handles<'_, R>) -> Self {
+impl Throttle {
+    pub(super) fn new(handles: &Handles<'_>) -> Self {
         Self {
             runtime: handles.runtime.clone(),
             node: handles.node.clone(),

@@ -8,7 +8,6 @@ use krita_proto::error::ErrorCode;
 use krita_proto::frame::{Flags, FrameMessage};
 use krita_proto::placement::KeyPlacement;
 use krita_proto::v1::operation::Operation as Kind;
-use krita_runtime::Clock as _;
 
 use super::*;
 use crate::testing::{SHARD_COUNT, TestServer, run};

@@ -28,7 +28,7 @@ use krita_node_base::twin_files;
 use krita_node_base::twin_files::Twins;
 use krita_proto::placement::KeyPlacement;
 use krita_proto::v1;
-use krita_runtime::{Disk, Rng};
+use krita_runtime::Runtime;
 use prost::Message;
 
 use crate::placement::shards_for_cores;
@@ -345,8 +345,8 @@ pub enum IdentityError {
 ///
 /// # Errors
 /// The directory is not this node's, or cannot be used.
-pub async fn check_directory<R: Disk>(
-    runtime: &R,
+pub async fn check_directory(
+    runtime: &Runtime,
     directory: &Path,
     logs: &[&Path],
     node_id: &str,
@@ -354,8 +354,8 @@ pub async fn check_directory<R: Disk>(
     Ok(find_identity(runtime, directory, logs, node_id).await?.map(|found| found.value))
 }
 
-async fn find_identity<R: Disk>(
-    runtime: &R,
+async fn find_identity(
+    runtime: &Runtime,
     directory: &Path,
     logs: &[&Path],
     node_id: &str,
@@ -377,8 +377,8 @@ async fn find_identity<R: Disk>(
 ///
 /// # Errors
 /// The directory is not this node's, or cannot be used; then nothing was written.
-pub async fn load_or_create_identity<R: Disk + Rng>(
-    runtime: &R,
+pub async fn load_or_create_identity(
+    runtime: &Runtime,
     directory: &Path,
     logs: &[&Path],
     node_id: &str,
@@ -397,8 +397,8 @@ pub async fn load_or_create_identity<R: Disk + Rng>(
 ///
 /// # Errors
 /// The disk failed; the file is intact in one of the two formats.
-pub async fn exclude_older_releases<R: Disk>(
-    runtime: &R,
+pub async fn exclude_older_releases(
+    runtime: &Runtime,
     directory: &Path,
     identity: &Identity,
     mark: FormatMark,
@@ -418,7 +418,7 @@ pub async fn exclude_older_releases<R: Disk>(
 ///
 /// # Errors
 /// The file cannot be used.
-pub async fn load_cluster<R: Disk>(runtime: &R, directory: &Path) -> Result<Option<Origin>, IdentityError> {
+pub async fn load_cluster(runtime: &Runtime, directory: &Path) -> Result<Option<Origin>, IdentityError> {
     let path = directory.join(CLUSTER_FILE);
     let found = read_checked(runtime, &path, &CLUSTER_MAGIC, decode_cluster).await?;
     let Some(found) = found else { return Ok(None) };
@@ -429,8 +429,8 @@ pub async fn load_cluster<R: Disk>(runtime: &R, directory: &Path) -> Result<Opti
 ///
 /// # Errors
 /// The disk failed. The file holds either the old or the new state, intact.
-pub async fn store_cluster<R: Disk>(
-    runtime: &R,
+pub async fn store_cluster(
+    runtime: &Runtime,
     directory: &Path,
     state: &ClusterState,
 ) -> Result<(), IdentityError> {
@@ -446,11 +446,7 @@ pub async fn store_cluster<R: Disk>(
 ///
 /// # Errors
 /// The disk failed. The record may or may not have been stored.
-pub async fn store_joined<R: Disk>(
-    runtime: &R,
-    directory: &Path,
-    joined: &Joined,
-) -> Result<(), IdentityError> {
+pub async fn store_joined(runtime: &Runtime, directory: &Path, joined: &Joined) -> Result<(), IdentityError> {
     write_checked(
         runtime,
         &directory.join(CLUSTER_FILE),
@@ -460,8 +456,8 @@ pub async fn store_joined<R: Disk>(
 }
 
 /// Fails unless the directory is new. A new identity in a directory with data would give old logs a new owner.
-async fn refuse_unless_fresh<R: Disk>(
-    runtime: &R,
+async fn refuse_unless_fresh(
+    runtime: &Runtime,
     directory: &Path,
     logs: &[&Path],
 ) -> Result<(), IdentityError> {
@@ -549,14 +545,14 @@ fn decode_record(record: &[u8]) -> Result<ClusterRecord, &'static str> {
     ClusterRecord::try_from(&message).map_err(|invalid| invalid.0)
 }
 
-async fn write_checked<R: Disk>(runtime: &R, path: &Path, content: &[u8]) -> Result<(), IdentityError> {
+async fn write_checked(runtime: &Runtime, path: &Path, content: &[u8]) -> Result<(), IdentityError> {
     assert!(content.len() <= FILE_BYTES_MAX, "members and names are bounded");
     let result = twin_files::replace(runtime, path, content).await;
     result.map_err(|source| IdentityError::Io { path: path.to_owned(), source })
 }
 
-async fn read_checked<R: Disk, T>(
-    runtime: &R,
+async fn read_checked<T>(
+    runtime: &Runtime,
     path: &Path,
     magic: &[u8; 8],
     decode: impl Fn(&[u8]) -> Result<T, &'static str>,

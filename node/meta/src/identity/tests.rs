@@ -1,110 +1,41 @@
 //! Tests of the identity and cluster files: they round-trip, and a foreign, newer or corrupt file is never modified.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::future::Future;
-use std::pin::pin;
-use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
-use krita_runtime::Rng;
+use krita_runtime::sim::{Simulation, SimulationOptions};
 use proptest::prelude::*;
 
 use super::*;
 
-/// An in-memory disk that supports only small files.
+/// The files of a data directory, which a test can inspect and change between operations.
 #[derive(Default)]
 struct SmallFiles {
     files: RefCell<BTreeMap<PathBuf, Vec<u8>>>,
-    random: std::cell::Cell<u64>,
+    seed: Cell<u64>,
 }
 
-impl Rng for SmallFiles {
-    fn random_u64(&self) -> u64 {
-        self.random.set(self.random.get() + 1);
-        self.random.get().wrapping_mul(0x9e37_79b9_7f4a_7c15)
-    }
-}
-
-#[derive(Clone)]
-struct NoFile;
-
-impl krita_runtime::File for NoFile {
-    type Buffer = Vec<u8>;
-
-    fn buffer(&self, length: usize) -> Vec<u8> {
-        vec![0; length]
-    }
-
-    fn write_at(&self, _: Vec<u8>, _: u64) -> impl Future<Output = io::Result<()>> + 'static {
-        std::future::ready(Err(io::ErrorKind::Unsupported.into()))
-    }
-
-    fn read_at(&self, _: u64, _: usize) -> impl Future<Output = io::Result<Bytes>> + 'static {
-        std::future::ready(Err(io::ErrorKind::Unsupported.into()))
-    }
-
-    fn sync_data(&self) -> impl Future<Output = io::Result<()>> + 'static {
-        std::future::ready(Err(io::ErrorKind::Unsupported.into()))
-    }
-
-    fn length(&self) -> impl Future<Output = io::Result<u64>> + 'static {
-        std::future::ready(Err(io::ErrorKind::Unsupported.into()))
-    }
-}
-
-impl Disk for SmallFiles {
-    type File = NoFile;
-
-    async fn open(&self, _: &Path, _: krita_runtime::OpenOptions) -> io::Result<NoFile> {
-        Err(io::ErrorKind::Unsupported.into())
-    }
-
-    async fn create_directory(&self, _: &Path) -> io::Result<()> {
-        Err(io::ErrorKind::Unsupported.into())
-    }
-
-    async fn list_directory(&self, _: &Path) -> io::Result<Vec<PathBuf>> {
-        Ok(self.files.borrow().keys().map(|path| path.file_name().unwrap_or_default().into()).collect())
-    }
-
-    async fn sync_directory(&self, _: &Path) -> io::Result<()> {
-        Ok(())
-    }
-
-    async fn rename(&self, _: &Path, _: &Path) -> io::Result<()> {
-        Err(io::ErrorKind::Unsupported.into())
-    }
-
-    async fn remove_file(&self, _: &Path) -> io::Result<()> {
-        Err(io::ErrorKind::Unsupported.into())
-    }
-
-    async fn read_small_file(&self, path: &Path, length_max: usize) -> io::Result<Vec<u8>> {
-        let files = self.files.borrow();
-        let content = files.get(path).ok_or(io::ErrorKind::NotFound)?;
-        if content.len() > length_max { Err(io::ErrorKind::InvalidData.into()) } else { Ok(content.clone()) }
-    }
-
-    async fn replace_small_file(&self, path: &Path, content: &[u8]) -> io::Result<()> {
-        self.files.borrow_mut().insert(path.to_owned(), content.to_vec());
-        Ok(())
-    }
-
-    async fn lock_directory(&self, _: &Path) -> io::Result<()> {
-        Ok(())
-    }
-
-    async fn available_bytes(&self, _: &Path) -> io::Result<u64> {
-        Ok(0)
-    }
-}
-
-/// Runs a future that completes immediately.
-fn now<T>(future: impl Future<Output = T>) -> T {
-    match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
-        Poll::Ready(value) => value,
-        Poll::Pending => panic!("small files in memory never wait"),
+impl SmallFiles {
+    /// Runs an operation on a simulated disk that has these files. Each run draws different random numbers.
+    fn run<T>(&self, operation: impl AsyncFnOnce(&Runtime) -> T) -> T {
+        let simulation =
+            Simulation::new(self.seed.replace(self.seed.get() + 1), SimulationOptions::default());
+        let host = simulation.add_host("node");
+        let runtime = simulation.runtime(host);
+        let result = simulation.drive(async {
+            runtime.create_directory(&directory()).await.expect("the disk works");
+            for (path, content) in self.files.take() {
+                runtime.replace_small_file(&path, &content).await.expect("the disk works");
+            }
+            operation(&runtime).await
+        });
+        let disk = simulation.disk(host);
+        for path in disk.files() {
+            let content = disk.read(&path).expect("it was listed");
+            self.files.borrow_mut().insert(path, content);
+        }
+        result
     }
 }
 
@@ -113,7 +44,9 @@ fn directory() -> PathBuf {
 }
 
 fn load(disk: &SmallFiles, node_id: &str) -> Result<Identity, IdentityError> {
-    now(load_or_create_identity(disk, &directory(), &[Path::new("/data/krita.log")], node_id))
+    disk.run(async |runtime| {
+        load_or_create_identity(runtime, &directory(), &[Path::new("/data/krita.log")], node_id).await
+    })
 }
 
 fn state() -> ClusterState {
@@ -141,10 +74,7 @@ fn identity_is_created_once() {
     let disk = SmallFiles::default();
     let made = load(&disk, "node1").expect("fresh");
     assert_eq!(load(&disk, "node1").expect("again"), made);
-    assert_ne!(
-        load(&SmallFiles { random: 7.into(), ..SmallFiles::default() }, "node1").expect("fresh"),
-        made
-    );
+    assert_ne!(load(&SmallFiles { seed: 7.into(), ..SmallFiles::default() }, "node1").expect("fresh"), made);
     let shown = made.node_uuid.to_string();
     assert_eq!((shown.len(), &shown[14..15]), (36, "4"), "{shown}");
     let error = load(&disk, "node2").expect_err("another node's directory").to_string();
@@ -179,11 +109,11 @@ fn directory_with_data_but_no_identity_file_is_not_modified() {
 #[test]
 fn cluster_state_round_trips() {
     let disk = SmallFiles::default();
-    assert!(matches!(now(load_cluster(&disk, &directory())), Ok(None)));
+    assert!(matches!(disk.run(async |runtime| load_cluster(runtime, &directory()).await), Ok(None)));
     for formed in [false, true] {
         let state = ClusterState { formed, ..state() };
-        now(store_cluster(&disk, &directory(), &state)).expect("stored");
-        let stored = now(load_cluster(&disk, &directory())).expect("loaded");
+        disk.run(async |runtime| store_cluster(runtime, &directory(), &state).await).expect("stored");
+        let stored = disk.run(async |runtime| load_cluster(runtime, &directory()).await).expect("loaded");
         assert_eq!(stored, Some(Origin::Founder(state)));
     }
 }
@@ -193,9 +123,12 @@ fn accepted_record_with_hash_tags_excludes_older_releases() {
     for (placement, format) in [(KeyPlacement::WholeKey, 1), (KeyPlacement::HashTag, 5)] {
         let (disk, mut state) = (SmallFiles::default(), state());
         state.record.placement = placement;
-        now(store_cluster(&disk, &directory(), &state)).expect("stored");
+        disk.run(async |runtime| store_cluster(runtime, &directory(), &state).await).expect("stored");
         assert_eq!(disk.files.borrow()[&directory().join(CLUSTER_FILE)][8], format);
-        assert_eq!(now(load_cluster(&disk, &directory())).expect("loaded"), Some(Origin::Founder(state)));
+        assert_eq!(
+            disk.run(async |runtime| load_cluster(runtime, &directory()).await).expect("loaded"),
+            Some(Origin::Founder(state))
+        );
     }
 }
 
@@ -203,7 +136,7 @@ fn accepted_record_with_hash_tags_excludes_older_releases() {
 fn corrupt_file_is_restored_from_its_copy() {
     let disk = SmallFiles::default();
     let made = load(&disk, "node1").expect("fresh");
-    now(store_cluster(&disk, &directory(), &state())).expect("stored");
+    disk.run(async |runtime| store_cluster(runtime, &directory(), &state()).await).expect("stored");
     let intact = disk.files.borrow().clone();
     assert_eq!(intact.len(), 4, "two files, each twice");
     let corruptions: [fn(&mut Vec<u8>); 4] =
@@ -212,25 +145,33 @@ fn corrupt_file_is_restored_from_its_copy() {
         for corrupt_file in corruptions {
             corrupt_file(disk.files.borrow_mut().get_mut(path).expect("it is there"));
             assert_eq!(load(&disk, "node1").expect("one copy is intact"), made);
-            let cluster = now(load_cluster(&disk, &directory())).expect("one copy is intact");
+            let cluster = disk
+                .run(async |runtime| load_cluster(runtime, &directory()).await)
+                .expect("one copy is intact");
             assert_eq!(cluster, Some(Origin::Founder(state())));
             assert_eq!(*disk.files.borrow(), intact);
         }
         disk.files.borrow_mut().remove(path);
         assert_eq!(load(&disk, "node1").expect("the other is there"), made);
-        now(load_cluster(&disk, &directory())).expect("the other is there");
+        disk.run(async |runtime| load_cluster(runtime, &directory()).await).expect("the other is there");
         assert_eq!(*disk.files.borrow(), intact);
     }
     // After a crash between the two writes, the first copy is the newer one.
     let formed = ClusterState { formed: true, ..state() };
     let newer = seal(&CLUSTER_MAGIC, &encode_cluster(&formed));
     disk.files.borrow_mut().insert(directory().join(CLUSTER_FILE), newer);
-    assert_eq!(now(load_cluster(&disk, &directory())).expect("intact"), Some(Origin::Founder(formed)));
+    assert_eq!(
+        disk.run(async |runtime| load_cluster(runtime, &directory()).await).expect("intact"),
+        Some(Origin::Founder(formed))
+    );
     // If both copies are corrupt, loading fails instead of creating a new identity.
     disk.files.borrow_mut().values_mut().for_each(|file| file[30] ^= 1);
     let corrupted = disk.files.borrow().clone();
     assert!(matches!(load(&disk, "node1"), Err(IdentityError::Corrupt { .. })));
-    assert!(matches!(now(load_cluster(&disk, &directory())), Err(IdentityError::Corrupt { .. })));
+    assert!(matches!(
+        disk.run(async |runtime| load_cluster(runtime, &directory()).await),
+        Err(IdentityError::Corrupt { .. })
+    ));
     assert_eq!(*disk.files.borrow(), corrupted);
 }
 
@@ -312,8 +253,8 @@ fn state_of_a_joined_node_round_trips_unless_it_has_the_number_of_a_founder() {
     let record = state().record;
     let founders = u32::try_from(record.members.len()).expect("few");
     let joined = Joined { number: founders + 4, record };
-    now(store_joined(&disk, &directory(), &joined)).expect("stored");
-    let stored = now(load_cluster(&disk, &directory())).expect("loaded");
+    disk.run(async |runtime| store_joined(runtime, &directory(), &joined).await).expect("stored");
+    let stored = disk.run(async |runtime| load_cluster(runtime, &directory()).await).expect("loaded");
     assert_eq!(stored, Some(Origin::Joined(joined.clone())));
     for number in [0, 1, founders] {
         let body = encode_joined(&Joined { number, ..joined.clone() });

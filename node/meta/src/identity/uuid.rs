@@ -3,7 +3,7 @@
 use std::fmt;
 
 use bytes::Bytes;
-use krita_runtime::Rng;
+use krita_runtime::Runtime;
 
 /// 16 random bytes that permanently identify a data directory.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -25,7 +25,7 @@ impl NodeUuid {
     }
 
     /// Generates a UUID from unguessable random numbers.
-    pub fn random(random: &impl Rng) -> Self {
+    pub fn random(random: &Runtime) -> Self {
         Self(random_uuid(random))
     }
 }
@@ -42,7 +42,7 @@ impl ClusterId {
     }
 
     /// Generates a cluster id from unguessable random numbers.
-    pub fn random(random: &impl Rng) -> Self {
+    pub fn random(random: &Runtime) -> Self {
         Self(random_uuid(random))
     }
 }
@@ -72,7 +72,7 @@ impl fmt::Debug for ClusterId {
 }
 
 /// A random uuid (RFC 9562, version 4).
-fn random_uuid(random: &impl Rng) -> [u8; 16] {
+fn random_uuid(random: &Runtime) -> [u8; 16] {
     let (high, low) = (random.random_u64(), random.random_u64());
     let mut bytes = [0; 16];
     bytes[..8].copy_from_slice(&high.to_le_bytes());

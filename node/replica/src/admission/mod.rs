@@ -20,7 +20,6 @@ use krita_node_machine::command::Expiry;
 use krita_node_machine::command::receipt::TokenTag;
 use krita_node_meta::Setting;
 use krita_proto::feature::Feature;
-use krita_runtime::Runtime;
 
 use crate::context::Handles;
 use crate::replica::Replica;
@@ -52,15 +51,15 @@ pub trait Operations<'a>: Iterator<Item = &'a KeyOperation> + Clone {}
 
 impl<'a, I: Iterator<Item = &'a KeyOperation> + Clone> Operations<'a> for I {}
 
-pub struct Admission<R: Runtime> {
+pub struct Admission {
     meta: Rc<MetaView>,
     metrics: Rc<CoreMetrics>,
-    disk_space: Rc<DiskSpaceMonitor<R>>,
+    disk_space: Rc<DiskSpaceMonitor>,
     capacity: Capacity,
 }
 
-impl<R: Runtime> Admission<R> {
-    pub fn new(handles: &Handles<'_, R>, disk_space: Rc<DiskSpaceMonitor<R>>) -> Self {
+impl Admission {
+    pub fn new(handles: &Handles<'_>, disk_space: Rc<DiskSpaceMonitor>) -> Self {
         let (meta, metrics) = (handles.meta.clone(), handles.metrics.clone());
         Self { meta, metrics, disk_space, capacity: Capacity::default() }
     }
@@ -69,7 +68,7 @@ impl<R: Runtime> Admission<R> {
     #[inline]
     pub fn admit<'a>(
         &self,
-        replica: &Replica<R>,
+        replica: &Replica,
         origin: Origin<'_>,
         operations: impl Operations<'a>,
     ) -> Result<Admitted, Failure> {
@@ -82,7 +81,7 @@ impl<R: Runtime> Admission<R> {
     #[inline]
     pub fn check<'a>(
         &self,
-        replica: &Replica<R>,
+        replica: &Replica,
         origin: Origin<'_>,
         operations: impl Operations<'a>,
     ) -> Result<(), Failure> {
@@ -97,7 +96,7 @@ impl<R: Runtime> Admission<R> {
 
     /// Fails if the cluster is read-only, unless `epoch` is that of the standby's follower. Other writers pass 0.
     #[inline]
-    pub fn check_writable(&self, replica: &Replica<R>, epoch: u64) -> Result<(), Failure> {
+    pub fn check_writable(&self, replica: &Replica, epoch: u64) -> Result<(), Failure> {
         let fence = replica.machine().data().map_or(0, |machine| machine.standby_fence());
         self.meta.state().as_ref().map_or(Ok(()), |state| state.standby.admit(epoch, fence))
     }
@@ -110,7 +109,7 @@ impl<R: Runtime> Admission<R> {
 
     /// Whether each value that the write stores under an exceeded quota replaces a given version of a longer one. That
     /// needs neither a lock nor a quorum: a version has only one value, and the state machine checks the version.
-    pub async fn only_shrinks(&self, store: &Store<R>, shard: ShardId, write: &Write) -> bool {
+    pub async fn only_shrinks(&self, store: &Store, shard: ShardId, write: &Write) -> bool {
         let is_limited = |it: &&KeyOperation| storage_quotas::exceeded(&self.meta, once(*it)).is_some();
         for KeyOperation { key, condition, action } in write.operations.iter().filter(is_limited) {
             let (Some(Condition::Version(version)), Some(value)) = (condition, action.value()) else {
@@ -126,7 +125,7 @@ impl<R: Runtime> Admission<R> {
         true
     }
 
-    pub fn disk_space(&self) -> &DiskSpaceMonitor<R> {
+    pub fn disk_space(&self) -> &DiskSpaceMonitor {
         &self.disk_space
     }
 
@@ -136,7 +135,7 @@ impl<R: Runtime> Admission<R> {
 
     /// A transaction takes effect with its coordinator's decision, so its participants need no check.
     #[inline]
-    fn check_mode(&self, replica: &Replica<R>, origin: Origin<'_>) -> Result<(), Failure> {
+    fn check_mode(&self, replica: &Replica, origin: Origin<'_>) -> Result<(), Failure> {
         match origin {
             Origin::Write(write) | Origin::Shrinking(write) if write.changes_data() => {
                 self.check_writable(replica, 0)
@@ -152,7 +151,7 @@ impl<R: Runtime> Admission<R> {
     #[inline]
     fn check_disk_space<'a>(
         &self,
-        replica: &Replica<R>,
+        replica: &Replica,
         origin: Origin<'_>,
         operations: impl Operations<'a>,
     ) -> Result<(), Failure> {
@@ -177,13 +176,13 @@ impl<R: Runtime> Admission<R> {
     }
 
     /// Fails if the disks have no space for a new idempotency key of this token.
-    pub fn check_space_for_key(&self, replica: &Replica<R>, token: TokenTag) -> Result<(), Failure> {
+    pub fn check_space_for_key(&self, replica: &Replica, token: TokenTag) -> Result<(), Failure> {
         self.disk_space.rejection_of_values(replica).map_or(Ok(()), Err)?;
         self.capacity.check_claim(token, self.disk_space.spare_bytes(replica))
     }
 
     /// Applies the limits of a claim to a key that has none. The writes in flight can exceed the number of records.
-    pub fn check_waived_key(&self, replica: &Replica<R>, token: TokenTag) -> Result<(), Failure> {
+    pub fn check_waived_key(&self, replica: &Replica, token: TokenTag) -> Result<(), Failure> {
         let records = replica.machine().data().map_or(0, |machine| machine.ledger().records_of(token));
         match records < self.meta.setting(Setting::IdempotencyRecordsMax) {
             true => self.check_space_for_key(replica, token),
@@ -193,7 +192,7 @@ impl<R: Runtime> Admission<R> {
 
     /// Fails if the request has an idempotency key, and its token may not store another outcome.
     #[inline]
-    pub fn check_capacity(&self, replica: &Replica<R>, origin: Origin<'_>) -> Result<(), Failure> {
+    pub fn check_capacity(&self, replica: &Replica, origin: Origin<'_>) -> Result<(), Failure> {
         let receipt = match origin {
             Origin::Write(write) | Origin::Shrinking(write) => write.receipt.as_deref(),
             Origin::Coordinator(transaction) => transaction.request.receipt.as_ref(),
@@ -259,10 +258,7 @@ impl Origin<'_> {
 
 /// Fails if the index entries of one log entry would take too much memory. Those of a single put never do.
 #[inline]
-pub fn check_index_entries<'a, R: Runtime>(
-    replica: &Replica<R>,
-    operations: impl Operations<'a>,
-) -> Result<(), Failure> {
+pub fn check_index_entries<'a>(replica: &Replica, operations: impl Operations<'a>) -> Result<(), Failure> {
     let values = operations.clone().filter_map(|it| Some((&it.key[..], &it.action.value()?[..])));
     if operations.count() > 1
         && let Some(machine) = replica.machine().data()
@@ -279,7 +275,7 @@ pub fn check_index_entries<'a, R: Runtime>(
 /// The state machine checks that the shard owns the written keys. A batch's gets are not in the log, and are read
 /// after its writes, when it is too late to redirect the batch.
 #[inline]
-fn check_ownership<R: Runtime>(replica: &Replica<R>, origin: Origin<'_>) -> Result<(), Failure> {
+fn check_ownership(replica: &Replica, origin: Origin<'_>) -> Result<(), Failure> {
     let (Origin::Write(write) | Origin::Shrinking(write)) = origin else { return Ok(()) };
     if !write.is_batch {
         return Ok(());
@@ -291,10 +287,7 @@ fn check_ownership<R: Runtime>(replica: &Replica<R>, origin: Origin<'_>) -> Resu
 /// Refuses a TTL that a later correction of log time could cut short. A lease is safe, because it also needs its whole
 /// TTL on a monotonic clock.
 #[inline]
-fn check_clock<'a, R: Runtime>(
-    replica: &Replica<R>,
-    mut operations: impl Operations<'a>,
-) -> Result<(), Failure> {
+fn check_clock<'a>(replica: &Replica, mut operations: impl Operations<'a>) -> Result<(), Failure> {
     let has_ttl = |operation: &KeyOperation| {
         matches!(
             operation.action,

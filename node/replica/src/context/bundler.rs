@@ -39,8 +39,8 @@ pub trait Links: 'static {
     ) -> Result<v1::BundleReply, RequestError>;
 }
 
-pub struct Bundler<R: Runtime, L> {
-    runtime: R,
+pub struct Bundler<L> {
+    runtime: Runtime,
     links: L,
     /// The requests that wait for the task of their node. No list is empty.
     queued: RefCell<BTreeMap<u32, Vec<Queued>>>,
@@ -54,8 +54,8 @@ struct Queued {
     waiter: oneshot::Sender<Response>,
 }
 
-impl<R: Runtime, L: Links> Bundler<R, L> {
-    pub fn new(runtime: R, links: L) -> Self {
+impl<L: Links> Bundler<L> {
+    pub fn new(runtime: Runtime, links: L) -> Self {
         Self { runtime, links, queued: RefCell::default() }
     }
 
@@ -67,7 +67,7 @@ impl<R: Runtime, L: Links> Bundler<R, L> {
         kind: FrameKind,
         body: Bytes,
         limit: Duration,
-    ) -> impl Future<Output = Response> + use<R, L> {
+    ) -> impl Future<Output = Response> + use<L> {
         let (waiter, response) = oneshot::channel();
         let (runtime, deadline) = (self.runtime.clone(), self.runtime.now() + limit);
         let is_first = !self.queued.borrow().contains_key(&to.node);
@@ -146,7 +146,7 @@ mod tests {
 
     use krita_node_base::failure::Failure;
     use krita_proto::sharding::ShardNumber;
-    use krita_runtime::sim::SimRuntime;
+    use krita_runtime::Runtime;
 
     use super::*;
     use crate::context::testing::run;
@@ -185,7 +185,7 @@ mod tests {
 
     /// Sends a scan to each of the nodes. Returns the frames that were sent, and the kind of each response.
     async fn scan(
-        runtime: &SimRuntime,
+        runtime: &Runtime,
         nodes: &[u32],
         responses: impl IntoIterator<Item = Reply>,
     ) -> (Vec<(u32, FrameKind)>, Vec<Result<FrameKind, RequestError>>) {

@@ -23,23 +23,23 @@ use crate::replica::proposer::PendingOutcome;
 
 /// Proposes to any replica of the core; Raft rejects the proposal unless that replica leads. Cheap to clone.
 #[derive(Clone)]
-pub struct LeaderHandle<R: Runtime> {
-    runtime: R,
-    replicas: Rc<ReplicaSet<R>>,
-    clock: Rc<LogClock<R>>,
+pub struct LeaderHandle {
+    runtime: Runtime,
+    replicas: Rc<ReplicaSet>,
+    clock: Rc<LogClock>,
     meta: Rc<MetaView>,
 }
 
 /// A task's access to one replica during one term. Every method fails with [`deposed`] once the term has ended. A
 /// leader can also step down within its term: Raft then rejects a `commit`, and `Replica::led_machine` is `None`.
-pub struct LeaderTerm<R: Runtime> {
-    handle: LeaderHandle<R>,
+pub struct LeaderTerm {
+    handle: LeaderHandle,
     shard: ShardNumber,
     term: Term,
 }
 
-impl<R: Runtime> LeaderHandle<R> {
-    pub fn new(handles: &Handles<'_, R>) -> Self {
+impl LeaderHandle {
+    pub fn new(handles: &Handles<'_>) -> Self {
         Self {
             runtime: handles.runtime.clone(),
             replicas: handles.replicas.clone(),
@@ -59,7 +59,7 @@ impl<R: Runtime> LeaderHandle<R> {
     pub fn with_stamp<T>(
         &self,
         shard: ShardNumber,
-        propose: impl FnOnce(&mut Replica<R>, Stamp) -> T,
+        propose: impl FnOnce(&mut Replica, Stamp) -> T,
     ) -> Option<T> {
         let stamp = self.stamp();
         self.replicas.with_replica(shard, |replica| propose(replica, stamp))
@@ -108,12 +108,12 @@ impl<R: Runtime> LeaderHandle<R> {
     }
 
     /// Returns a handle to this replica that is valid for the rest of its current term.
-    pub fn term_of(&self, replica: &Replica<R>) -> LeaderTerm<R> {
+    pub fn term_of(&self, replica: &Replica) -> LeaderTerm {
         LeaderTerm { handle: self.clone(), shard: replica.shard(), term: replica.raft().term() }
     }
 }
 
-impl<R: Runtime> LeaderTerm<R> {
+impl LeaderTerm {
     pub fn shard(&self) -> ShardNumber {
         self.shard
     }
@@ -122,13 +122,13 @@ impl<R: Runtime> LeaderTerm<R> {
         self.term
     }
 
-    pub fn inspect<T>(&self, read: impl FnOnce(&Replica<R>) -> T) -> Result<T, Failure> {
-        let read = |replica: &Replica<R>| (replica.raft().term() == self.term).then(|| read(replica));
+    pub fn inspect<T>(&self, read: impl FnOnce(&Replica) -> T) -> Result<T, Failure> {
+        let read = |replica: &Replica| (replica.raft().term() == self.term).then(|| read(replica));
         self.handle.replicas.inspect(self.shard, read).flatten().ok_or_else(deposed)
     }
 
     /// Changes the replica, and marks it dirty.
-    pub fn change<T>(&self, change: impl FnOnce(&mut Replica<R>) -> T) -> Result<T, Failure> {
+    pub fn change<T>(&self, change: impl FnOnce(&mut Replica) -> T) -> Result<T, Failure> {
         self.inspect(|_| ())?;
         self.handle.replicas.with_replica(self.shard, change).ok_or_else(deposed)
     }
@@ -171,8 +171,6 @@ mod tests {
     use krita_node_machine::command::Sweep;
     use krita_proto::error::ErrorCode;
     use krita_raft::{Body, Index, Message, ReplicaId, Round};
-    use krita_runtime::Clock as _;
-    use krita_runtime::sim::SimRuntime;
 
     use super::*;
     use crate::context::testing::{TestContext, run};
@@ -180,7 +178,7 @@ mod tests {
     use crate::replication::Replication;
 
     /// Starts a node with one replica per shard, and waits until it leads shard 1.
-    async fn lead(context: &TestContext) -> LeaderTerm<SimRuntime> {
+    async fn lead(context: &TestContext) -> LeaderTerm {
         context.serve(1).await;
         context.drive_data_shards(Replication::new(&context.handles(), context.opener.clone()));
         while context.replicas.inspect(ShardNumber(1), |replica| replica.led_machine().is_none())

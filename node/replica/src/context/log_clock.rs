@@ -11,14 +11,14 @@ use crate::context::ReplicaSet;
 use crate::peers::Peers;
 
 /// A clock that follows the majority of the nodes' wall clocks.
-pub struct LogClock<R: Runtime> {
-    runtime: R,
+pub struct LogClock {
+    runtime: Runtime,
     clock: Rc<Cell<Clock>>,
 }
 
-impl<R: Runtime> LogClock<R> {
+impl LogClock {
     /// Starts from the wall clock at the node's start.
-    pub fn new(runtime: R, node: &LocalNode) -> Self {
+    pub fn new(runtime: Runtime, node: &LocalNode) -> Self {
         Self { runtime, clock: Rc::new(Cell::new(Clock::new(node.started_at(), node.started_wall().0))) }
     }
 
@@ -44,7 +44,7 @@ impl<R: Runtime> LogClock<R> {
     }
 
     /// Compares this node's wall clock with those of the peers. Does nothing until the core serves.
-    pub fn adjust(&self, peers: &Peers<R>, replicas: &ReplicaSet<R>) {
+    pub fn adjust(&self, peers: &Peers, replicas: &ReplicaSet) {
         let guard = replicas.serving();
         let Some(serving) = guard.as_ref() else { return };
         let logged = serving.replicas.values().map(|replica| replica.machine().log_time_ms());
@@ -58,7 +58,7 @@ impl<R: Runtime> LogClock<R> {
     }
 
     /// What is wrong with the clocks, for the node's status.
-    pub fn problem(&self, peers: &Peers<R>) -> Option<String> {
+    pub fn problem(&self, peers: &Peers) -> Option<String> {
         let (wall_ms, now_ms) = (self.runtime.wall_clock().0, self.now_ms());
         let error_ms = wall_ms.abs_diff(now_ms);
         match self.clock.get().trust() {
@@ -82,7 +82,6 @@ mod tests {
     use std::time::Duration;
 
     use krita_proto::v1;
-    use krita_runtime::Clock as _;
 
     use crate::context::testing::run;
     use crate::peers::PeerCore;

@@ -13,7 +13,7 @@ use krita_node_base::wire;
 use krita_node_base::wire::Payload;
 use krita_proto::sharding::ShardNumber;
 use krita_raft::{Entry, HardState, Index, Message, ReadyNumber};
-use krita_runtime::{Instant, Runtime};
+use krita_runtime::Instant;
 
 use crate::context::compaction::ManualCompaction;
 
@@ -28,8 +28,8 @@ const TRANSFER_NS_PER_BYTE: u64 = 20;
 const LARGE_ENTRY_BYTES: usize = 1 << 20;
 
 /// One log of this core.
-pub struct LogWriter<R: Runtime> {
-    pub store: Store<R>,
+pub struct LogWriter {
+    pub store: Store,
     /// The number of the log.
     pub number: u16,
     /// The position up to which the log was durable when it was opened.
@@ -112,8 +112,8 @@ pub struct BatchContents {
 }
 
 /// A log as it was opened.
-pub struct OpenedLog<R: Runtime> {
-    pub store: Store<R>,
+pub struct OpenedLog {
+    pub store: Store,
     pub number: u16,
     pub found: LogMark,
     pub(crate) was_replaced: bool,
@@ -127,8 +127,8 @@ pub struct PendingReady {
     pub(crate) messages_after: Vec<Message<Payload>>,
 }
 
-impl<R: Runtime> LogWriter<R> {
-    pub fn new(opened: OpenedLog<R>) -> Self {
+impl LogWriter {
+    pub fn new(opened: OpenedLog) -> Self {
         let OpenedLog { store, number, found, was_replaced } = opened;
         let lanes = [store.batch(), store.batch()].map(LaneState::new);
         Self {

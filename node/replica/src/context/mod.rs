@@ -33,17 +33,17 @@ pub use replica_set::{ReplicaSet, Serving};
 pub use shard_tasks::ShardTasks;
 
 /// The argument of the components' constructors. Each component stores only the handles that it uses.
-pub struct Handles<'a, R: Runtime> {
-    pub runtime: &'a R,
+pub struct Handles<'a> {
+    pub runtime: &'a Runtime,
     pub node: &'a Rc<LocalNode>,
     pub lifecycle: &'a Rc<Lifecycle>,
-    pub replicas: &'a Rc<ReplicaSet<R>>,
-    pub clock: &'a Rc<LogClock<R>>,
-    pub mesh: &'a Rc<CoreMesh<R>>,
+    pub replicas: &'a Rc<ReplicaSet>,
+    pub clock: &'a Rc<LogClock>,
+    pub mesh: &'a Rc<CoreMesh>,
     pub meta: &'a Rc<MetaView>,
     pub running: &'a Rc<RunningConfig>,
-    pub peers: &'a Rc<Peers<R>>,
+    pub peers: &'a Rc<Peers>,
     pub counters: &'a Rc<Counters>,
-    pub views: &'a Rc<Views<R>>,
+    pub views: &'a Rc<Views>,
     pub metrics: &'a Rc<CoreMetrics>,
 }

@@ -20,16 +20,16 @@ use krita_proto::frame::FrameKind;
 use krita_proto::placement::KeyPlacement;
 use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;
-use krita_runtime::{FailingTask, Instant, Notify, Runtime, TaskFailures};
+use krita_runtime::{FailingTask, Instant, Notify, TaskFailures};
 
 use crate::context::log_writer::LogWriter;
 use crate::replica::Replica;
 use crate::replica::reads::{AsOf, PendingRead, Read};
 
 /// Gives access to a core's replicas once it serves. Until then, reports why it does not serve.
-pub struct ReplicaSet<R: Runtime> {
+pub struct ReplicaSet {
     /// `None` until the cluster is formed and this core's logs are open.
-    serving: RefCell<Option<Serving<R>>>,
+    serving: RefCell<Option<Serving>>,
     /// The shards whose replicas may have output, each at most once.
     dirty: RefCell<Vec<ShardNumber>>,
     round: Notify,
@@ -38,12 +38,12 @@ pub struct ReplicaSet<R: Runtime> {
 }
 
 /// The state of a core that serves.
-pub struct Serving<R: Runtime> {
+pub struct Serving {
     pub cluster: Arc<Cluster>,
-    pub logs: Vec<LogWriter<R>>,
-    pub replicas: ByShard<Replica<R>>,
+    pub logs: Vec<LogWriter>,
+    pub replicas: ByShard<Replica>,
     /// Removed replicas whose data is retained for open snapshots. They only serve pinned views and take checkpoints.
-    pub retained: ByShard<Replica<R>>,
+    pub retained: ByShard<Replica>,
     /// Which replicas of this core's shards exist here, and which were removed permanently.
     pub notes: ReplicaRegistry,
     /// For each shard whose local replica was removed, the nodes that had the other replicas at that time.
@@ -62,14 +62,14 @@ pub struct ServingStatus {
     pub is_removed: bool,
 }
 
-impl<R: Runtime> Serving<R> {
+impl Serving {
     /// The replica whose data this core stores for a shard, even if it has been removed.
-    pub fn stored(&self, shard: ShardNumber) -> Option<&Replica<R>> {
+    pub fn stored(&self, shard: ShardNumber) -> Option<&Replica> {
         self.replicas.get(shard).or_else(|| self.retained.get(shard))
     }
 }
 
-impl<R: Runtime> Default for ReplicaSet<R> {
+impl Default for ReplicaSet {
     /// Creates an empty set. The core does not serve yet.
     fn default() -> Self {
         Self {
@@ -86,9 +86,9 @@ impl<R: Runtime> Default for ReplicaSet<R> {
     }
 }
 
-impl<R: Runtime> ReplicaSet<R> {
+impl ReplicaSet {
     /// Installs the opened logs and replicas.
-    pub fn start_serving(&self, serving: Serving<R>) {
+    pub fn start_serving(&self, serving: Serving) {
         *self.serving.borrow_mut() = Some(serving);
     }
 
@@ -97,12 +97,12 @@ impl<R: Runtime> ReplicaSet<R> {
     }
 
     /// Borrows the logs and replicas, if the core serves.
-    pub fn serving(&self) -> Ref<'_, Option<Serving<R>>> {
+    pub fn serving(&self) -> Ref<'_, Option<Serving>> {
         self.serving.borrow()
     }
 
     /// Borrows the logs and replicas mutably. The caller must [`Self::mark_dirty`] each replica that it changes.
-    pub fn serving_mut(&self) -> RefMut<'_, Option<Serving<R>>> {
+    pub fn serving_mut(&self) -> RefMut<'_, Option<Serving>> {
         self.serving.borrow_mut()
     }
 
@@ -131,7 +131,7 @@ impl<R: Runtime> ReplicaSet<R> {
     }
 
     /// Reads the replica of a shard, if this core has one.
-    pub fn inspect<T>(&self, shard: ShardNumber, read: impl FnOnce(&Replica<R>) -> T) -> Option<T> {
+    pub fn inspect<T>(&self, shard: ShardNumber, read: impl FnOnce(&Replica) -> T) -> Option<T> {
         self.serving.borrow().as_ref()?.replicas.get(shard).map(read)
     }
 
@@ -142,16 +142,12 @@ impl<R: Runtime> ReplicaSet<R> {
     }
 
     /// Like [`Self::inspect`], but also finds a removed replica whose data is retained.
-    pub fn inspect_stored<T>(&self, shard: ShardNumber, read: impl FnOnce(&Replica<R>) -> T) -> Option<T> {
+    pub fn inspect_stored<T>(&self, shard: ShardNumber, read: impl FnOnce(&Replica) -> T) -> Option<T> {
         self.serving.borrow().as_ref()?.stored(shard).map(read)
     }
 
     /// Changes the replica of a shard, if this core has one, and marks it dirty.
-    pub fn with_replica<T>(
-        &self,
-        shard: ShardNumber,
-        change: impl FnOnce(&mut Replica<R>) -> T,
-    ) -> Option<T> {
+    pub fn with_replica<T>(&self, shard: ShardNumber, change: impl FnOnce(&mut Replica) -> T) -> Option<T> {
         let mut guard = self.serving.borrow_mut();
         let replica = guard.as_mut()?.replicas.get_mut(shard)?;
         let result = change(replica);
@@ -207,7 +203,7 @@ impl<R: Runtime> ReplicaSet<R> {
     }
 
     /// Records that a replica may have output, and requests a round.
-    pub fn mark_dirty(&self, replica: &mut Replica<R>) {
+    pub fn mark_dirty(&self, replica: &mut Replica) {
         if replica.set_dirty() {
             self.dirty.borrow_mut().push(replica.shard());
             self.round.notify();

@@ -4,7 +4,6 @@ use std::cell::RefCell;
 use std::collections::BTreeSet;
 
 use krita_proto::sharding::ShardNumber;
-use krita_runtime::Runtime;
 
 use crate::context::ReplicaSet;
 use crate::replica::Replica;
@@ -21,11 +20,7 @@ impl ShardTasks {
     ///
     /// `task_of` must not spawn the task itself: a task may start at once, and the replicas are borrowed meanwhile.
     #[must_use]
-    pub fn begin<R: Runtime, T>(
-        &self,
-        replicas: &ReplicaSet<R>,
-        mut task_of: impl FnMut(&Replica<R>) -> Option<T>,
-    ) -> Vec<T> {
+    pub fn begin<T>(&self, replicas: &ReplicaSet, mut task_of: impl FnMut(&Replica) -> Option<T>) -> Vec<T> {
         let (mut running, mut tasks) = (self.running.borrow_mut(), Vec::new());
         for replica in replicas.serving().iter().flat_map(|serving| serving.replicas.values()) {
             if !running.contains(&replica.shard())

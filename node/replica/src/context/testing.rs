@@ -1,7 +1,6 @@
 //! Builds the handles of core 0 on the simulated runtime, for unit tests of components.
 //!
-//! The tests of `krita-node` use this module too, so every build has it. `#[inline]` and `async` keep the compiler from
-//! generating the replicas' code for the simulated runtime unless a test calls it.
+//! The tests of `krita-node` use this module too, so every build has it. The linker removes it from the server.
 
 use std::ops::{Deref, DerefMut};
 use std::rc::Rc;
@@ -11,8 +10,7 @@ use krita_net::MemoryBudget;
 use krita_node_api::context::testing;
 use krita_proto::sharding::ShardNumber;
 use krita_raft::Timing;
-use krita_runtime::sim::SimRuntime;
-use krita_runtime::{Clock as _, Disk as _, Spawn as _, TaskClass, timeout};
+use krita_runtime::{TaskClass, timeout};
 
 use crate::context::{Handles, LogClock, ReplicaSet};
 use crate::peers::Peers;
@@ -33,12 +31,12 @@ pub const ADMITTED: Admitted = Admitted(());
 /// The handles of core 0 of a node with two cores, which does not serve yet.
 pub struct TestContext {
     shared: testing::TestContext,
-    pub replicas: Rc<ReplicaSet<SimRuntime>>,
-    pub clock: Rc<LogClock<SimRuntime>>,
-    pub peers: Rc<Peers<SimRuntime>>,
+    pub replicas: Rc<ReplicaSet>,
+    pub clock: Rc<LogClock>,
+    pub peers: Rc<Peers>,
     pub counters: Rc<Counters>,
-    pub views: Rc<Views<SimRuntime>>,
-    pub opener: Rc<ReplicaOpener<SimRuntime>>,
+    pub views: Rc<Views>,
+    pub opener: Rc<ReplicaOpener>,
 }
 
 impl Deref for TestContext {
@@ -56,7 +54,7 @@ impl DerefMut for TestContext {
 }
 
 impl TestContext {
-    pub fn handles(&self) -> Handles<'_, SimRuntime> {
+    pub fn handles(&self) -> Handles<'_> {
         let Self { shared, replicas, clock, peers, counters, views, .. } = self;
         let testing::TestContext { runtime, node, lifecycle, mesh, meta, running, metrics, .. } = shared;
         Handles {
@@ -93,8 +91,7 @@ impl TestContext {
     }
 
     /// Spawns a task that does for the data shards what `core::emit` and `core::tick` do.
-    #[inline]
-    pub fn drive_data_shards(&self, replication: Replication<SimRuntime>) {
+    pub fn drive_data_shards(&self, replication: Replication) {
         let (runtime, replicas) = (self.runtime.clone(), self.replicas.clone());
         self.runtime.spawn(TaskClass::Foreground, "emit", async move {
             loop {
@@ -128,8 +125,7 @@ impl TestContext {
     }
 
     /// A tracker for the suspect replicas of this core.
-    #[inline]
-    pub fn suspects(&self) -> Rc<SuspectTracker<SimRuntime>> {
+    pub fn suspects(&self) -> Rc<SuspectTracker> {
         Rc::new(SuspectTracker::new(
             self.runtime.clone(),
             self.lifecycle.clone(),
@@ -139,8 +135,7 @@ impl TestContext {
     }
 
     /// The store of the log that [`Self::serve`] opened.
-    #[inline]
-    pub fn store(&self) -> krita_engine::Store<SimRuntime> {
+    pub fn store(&self) -> krita_engine::Store {
         self.replicas.serving().as_ref().expect("the core serves").logs[0].store.clone()
     }
 }

@@ -10,7 +10,7 @@ use krita_node_base::wire;
 use krita_node_base::wire::{GroupMessage, Queued};
 use krita_proto::frame::FrameKind;
 use krita_proto::v1;
-use krita_runtime::{Instant, Runtime};
+use krita_runtime::Instant;
 
 use crate::peers::contacts::BurstChanges;
 use crate::peers::express::{BULK_BYTES, LONG_BYTES};
@@ -36,7 +36,7 @@ pub struct PeerFailures {
     pub silent: Vec<PeerCore>,
 }
 
-impl<R: Runtime> Peers<R> {
+impl Peers {
     /// Queues a message for the core that owns its shard on the given node.
     pub fn queue(&self, node_number: u32, message: GroupMessage) {
         let mut state = self.state.borrow_mut();
@@ -99,7 +99,7 @@ impl<R: Runtime> Peers<R> {
             state.refresh_at = None;
         }
         let due = state.links.iter().filter(|(_, link)| link.is_keep_alive_due(now));
-        let due: Vec<(PeerCore, Rc<Link<R>>)> = due.map(|(peer, link)| (peer, link.clone())).collect();
+        let due: Vec<(PeerCore, Rc<Link>)> = due.map(|(peer, link)| (peer, link.clone())).collect();
         state.express.retain(now, |_| false);
         drop(state);
         for (peer, link) in due {
@@ -111,7 +111,7 @@ impl<R: Runtime> Peers<R> {
     }
 
     /// The express link to a peer core, if the regular link is busy.
-    fn express_link(&self, peer: PeerCore, regular: &Link<R>) -> Option<PeerLink<R>> {
+    fn express_link(&self, peer: PeerCore, regular: &Link) -> Option<PeerLink> {
         let mut state = self.state.borrow_mut();
         // This is on the path of every put, so it avoids reading the clock.
         match state.express.is_empty() {
@@ -121,7 +121,7 @@ impl<R: Runtime> Peers<R> {
     }
 
     /// Sends messages on `connection`, which is that of `link` or of its express link.
-    fn send_all(&self, peer: PeerCore, link: &Link<R>, connection: &PeerLink<R>, mut messages: &[Queued]) {
+    fn send_all(&self, peer: PeerCore, link: &Link, connection: &PeerLink, mut messages: &[Queued]) {
         if messages.len() == 1 {
             return self.send_burst(peer, link, connection, messages);
         }
@@ -138,7 +138,7 @@ impl<R: Runtime> Peers<R> {
         }
     }
 
-    fn send_burst(&self, peer: PeerCore, link: &Link<R>, connection: &PeerLink<R>, messages: &[Queued]) {
+    fn send_burst(&self, peer: PeerCore, link: &Link, connection: &PeerLink, messages: &[Queued]) {
         let space = self.own_space.get();
         let facts = v1::RaftBurst {
             messages: Vec::new(),

@@ -8,7 +8,7 @@ use krita_net::connection::ConnectionOptions;
 use krita_net::{ConnectOptions, LinkEvent, PeerLink, PeerOptions};
 use krita_node_api::topology::peer_summary::Handshake;
 use krita_proto::v1;
-use krita_runtime::{Instant, Runtime};
+use krita_runtime::Instant;
 
 use crate::peers::directory::Directory;
 use crate::peers::handshake::{check_reply, hello};
@@ -22,9 +22,9 @@ const PEER_QUEUE_BYTES_MAX: usize = 64 << 20;
 /// The time limit for connecting to a peer.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-impl<R: Runtime> Peers<R> {
+impl Peers {
     /// Opens a link for forming the cluster, when nodes have no numbers yet.
-    pub fn forming_link(&self, address: &str, identity: v1::NodeIdentity) -> PeerLink<R> {
+    pub fn forming_link(&self, address: &str, identity: v1::NodeIdentity) -> PeerLink {
         let cluster_name = self.input.config.cluster_name.clone();
         let hello = move || hello(&cluster_name, identity.clone(), None);
         PeerLink::start(&self.runtime, PeerOptions::new(self.connect_options(address, 0), Rc::new(hello)))
@@ -36,7 +36,7 @@ impl<R: Runtime> Peers<R> {
         address: &str,
         identity: v1::NodeIdentity,
         outgoing_bytes_max: usize,
-    ) -> PeerLink<R> {
+    ) -> PeerLink {
         let cluster_name = self.input.config.cluster_name.clone();
         let hello = move || hello(&cluster_name, identity.clone(), None);
         let mut connect = self.connect_options(address, 0);
@@ -52,7 +52,7 @@ impl<R: Runtime> Peers<R> {
 
     /// The link to a member's core, which is opened on first use. `None` if the node is not a member.
     #[inline]
-    pub(super) fn link(&self, peer: PeerCore) -> Option<Rc<Link<R>>> {
+    pub(super) fn link(&self, peer: PeerCore) -> Option<Rc<Link>> {
         if let Some(link) = self.state.borrow().links.get(peer) {
             link.on_use();
             return Some(link.clone());
@@ -72,7 +72,7 @@ impl<R: Runtime> Peers<R> {
     }
 
     #[cold]
-    fn open_link(&self, peer: PeerCore) -> Option<Rc<Link<R>>> {
+    fn open_link(&self, peer: PeerCore) -> Option<Rc<Link>> {
         let mut options = self.member_options(peer)?;
         let (state, runtime) = (Rc::downgrade(&self.state), self.runtime.clone());
         options.on_event = Rc::new(move |event| {
@@ -126,7 +126,7 @@ impl<R: Runtime> Peers<R> {
     }
 }
 
-impl<R: Runtime> State<R> {
+impl State {
     fn on_event(&mut self, peer: PeerCore, event: LinkEvent, now: Instant) {
         let Some(link) = self.links.get(peer) else { return };
         match event {

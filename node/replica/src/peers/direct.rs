@@ -2,7 +2,6 @@
 //! a hop through the mesh of one of the two nodes, and closes when it is idle.
 
 use krita_proto::sharding::ShardNumber;
-use krita_runtime::Runtime;
 
 use crate::peers::directory::Directory;
 use crate::peers::{PeerCore, Peers, State};
@@ -13,7 +12,7 @@ const DEMAND_MIN: u32 = 8;
 /// A cluster with more cores has no direct links, because their number grows with the square of its cores.
 const CLUSTER_CORES_MAX: u32 = 48;
 
-impl<R: Runtime> Peers<R> {
+impl Peers {
     /// Whether a connected link leads to the core that owns the shard on another node. If not, counts the request
     /// towards opening one. No request waits for its handshake.
     pub fn reaches_directly(&self, node_number: u32, shard: ShardNumber) -> bool {
@@ -34,7 +33,7 @@ impl<R: Runtime> Peers<R> {
     }
 }
 
-impl<R: Runtime> State<R> {
+impl State {
     /// Whether the cluster is small enough for every core to have a link to every other.
     pub(super) fn allows_direct_links(&self) -> bool {
         let Some(cluster) = self.members.cluster() else { return false };

@@ -10,7 +10,7 @@ use std::time::Duration;
 use krita_net::PeerLink;
 use krita_node_base::wire::Queued;
 use krita_proto::sharding::ShardNumber;
-use krita_runtime::{Instant, Runtime};
+use krita_runtime::Instant;
 
 use crate::peers::PeerCore;
 
@@ -30,8 +30,8 @@ const DRAIN_TIME: Duration = Duration::from_secs(2);
 /// shards elect a leader that can also send values.
 const STUCK_AFTER: Duration = Duration::from_secs(5);
 
-struct Express<R: Runtime> {
-    link: PeerLink<R>,
+struct Express {
+    link: PeerLink,
     until: Instant,
     /// The regular link is busy until at least this time.
     busy_until: Instant,
@@ -44,9 +44,9 @@ struct Express<R: Runtime> {
 }
 
 /// The express links of one core.
-pub(super) struct ExpressLinks<R: Runtime>(BTreeMap<PeerCore, Express<R>>);
+pub(super) struct ExpressLinks(BTreeMap<PeerCore, Express>);
 
-impl<R: Runtime> ExpressLinks<R> {
+impl ExpressLinks {
     pub(super) fn new() -> Self {
         Self(BTreeMap::new())
     }
@@ -63,7 +63,7 @@ impl<R: Runtime> ExpressLinks<R> {
         true
     }
 
-    pub(super) fn add(&mut self, peer: PeerCore, link: PeerLink<R>, now: Instant) {
+    pub(super) fn add(&mut self, peer: PeerCore, link: PeerLink, now: Instant) {
         let (until, busy_until) = (now + IDLE_MAX, now + DRAIN_TIME);
         self.0.insert(
             peer,
@@ -96,12 +96,7 @@ impl<R: Runtime> ExpressLinks<R> {
     }
 
     /// The express link, if short messages should use it to bypass the regular link.
-    pub(super) fn bypass(
-        &mut self,
-        peer: PeerCore,
-        regular: &PeerLink<R>,
-        now: Instant,
-    ) -> Option<PeerLink<R>> {
+    pub(super) fn bypass(&mut self, peer: PeerCore, regular: &PeerLink, now: Instant) -> Option<PeerLink> {
         let express = self.0.get_mut(&peer)?;
         let (written, queued) = (regular.bytes_written(), regular.queued_bytes());
         if written != express.written || queued == 0 {

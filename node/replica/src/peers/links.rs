@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_net::{LinkState, PeerLink};
-use krita_runtime::{Instant, Runtime};
+use krita_runtime::Instant;
 
 use crate::peers::PeerCore;
 use crate::peers::directory::Directory;
@@ -18,15 +18,15 @@ use crate::peers::keep_alive::Pace;
 const IDLE_MAX: Duration = Duration::from_secs(60);
 
 /// The open links, and the counters of the closed ones.
-pub(super) struct Links<R: Runtime> {
-    open: BTreeMap<PeerCore, Rc<Link<R>>>,
+pub(super) struct Links {
+    open: BTreeMap<PeerCore, Rc<Link>>,
     /// By node number.
     closed: BTreeMap<u32, LinkTotals>,
 }
 
 /// A link to one core of another node.
-pub(super) struct Link<R: Runtime> {
-    pub(super) connection: PeerLink<R>,
+pub(super) struct Link {
+    pub(super) connection: PeerLink,
     pub(super) address: String,
     /// What the handshake of the current connection revealed; `None` while there is no connection.
     remote: Cell<Option<Remote>>,
@@ -53,20 +53,20 @@ pub struct LinkTotals {
     pub bursts_dropped: u64,
 }
 
-impl<R: Runtime> Links<R> {
+impl Links {
     pub(super) fn new() -> Self {
         Self { open: BTreeMap::new(), closed: BTreeMap::new() }
     }
 
-    pub(super) fn get(&self, peer: PeerCore) -> Option<&Rc<Link<R>>> {
+    pub(super) fn get(&self, peer: PeerCore) -> Option<&Rc<Link>> {
         self.open.get(&peer)
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = (PeerCore, &Rc<Link<R>>)> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = (PeerCore, &Rc<Link>)> {
         self.open.iter().map(|(peer, link)| (*peer, link))
     }
 
-    pub(super) fn of_node(&self, node_number: u32) -> impl Iterator<Item = (PeerCore, &Rc<Link<R>>)> {
+    pub(super) fn of_node(&self, node_number: u32) -> impl Iterator<Item = (PeerCore, &Rc<Link>)> {
         self.open.range(PeerCore::all_of(node_number)).map(|(peer, link)| (*peer, link))
     }
 
@@ -77,7 +77,7 @@ impl<R: Runtime> Links<R> {
         kept.map(|(_, link)| link.connection.is_connected()).max()
     }
 
-    pub(super) fn add(&mut self, peer: PeerCore, connection: PeerLink<R>, address: String) -> Rc<Link<R>> {
+    pub(super) fn add(&mut self, peer: PeerCore, connection: PeerLink, address: String) -> Rc<Link> {
         let link = Rc::new(Link {
             connection,
             address,
@@ -92,7 +92,7 @@ impl<R: Runtime> Links<R> {
     }
 
     /// Closes the selected links, and returns their cores.
-    pub(super) fn close_where(&mut self, is_selected: impl Fn(PeerCore, &Link<R>) -> bool) -> Vec<PeerCore> {
+    pub(super) fn close_where(&mut self, is_selected: impl Fn(PeerCore, &Link) -> bool) -> Vec<PeerCore> {
         let mut peers = Vec::new();
         self.open.retain(|peer, link| {
             let closes = is_selected(*peer, link);
@@ -119,7 +119,7 @@ impl<R: Runtime> Links<R> {
     }
 }
 
-impl<R: Runtime> Link<R> {
+impl Link {
     pub(super) fn is_kept(&self) -> bool {
         self.pace.get().is_some()
     }

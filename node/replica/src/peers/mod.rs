@@ -92,8 +92,8 @@ impl PeerCore {
 }
 
 /// One core's links to the other nodes, and what those nodes have reported.
-pub struct Peers<R: Runtime> {
-    runtime: R,
+pub struct Peers {
+    runtime: Runtime,
     input: Arc<NodeInput>,
     tls: Option<TlsConfig>,
     /// The core's budget, to which large frames are charged.
@@ -117,14 +117,14 @@ pub struct Peers<R: Runtime> {
     requests_relayed: Cell<u64>,
     health: Rc<Health>,
     /// Never borrowed while a link is started, because the link's task may run at once and borrow it too.
-    state: Rc<RefCell<State<R>>>,
+    state: Rc<RefCell<State>>,
 }
 
-struct State<R: Runtime> {
+struct State {
     members: Members,
     directories: Directories,
-    links: Links<R>,
-    express: ExpressLinks<R>,
+    links: Links,
+    express: ExpressLinks,
     /// How many requests have lacked a direct link since the last refresh, by peer core.
     demand: BTreeMap<PeerCore, u32>,
     /// Messages of this round, by peer core.
@@ -145,8 +145,13 @@ struct State<R: Runtime> {
     refresh_at: Option<Instant>,
 }
 
-impl<R: Runtime> Peers<R> {
-    pub fn new(runtime: &R, input: &Arc<NodeInput>, tls: Option<TlsConfig>, budget: MemoryBudget) -> Self {
+impl Peers {
+    pub fn new(
+        runtime: &Runtime,
+        input: &Arc<NodeInput>,
+        tls: Option<TlsConfig>,
+        budget: MemoryBudget,
+    ) -> Self {
         let config = &input.config;
         Self {
             runtime: runtime.clone(),

@@ -13,13 +13,13 @@ use krita_node_base::clock::milliseconds;
 use krita_node_meta::identity::Member;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
-use krita_runtime::{Instant, Runtime};
+use krita_runtime::Instant;
 
 use crate::peers::contacts::Contact;
 use crate::peers::directory::Directory;
 use crate::peers::{PeerCore, Peers, State};
 
-impl<R: Runtime> Peers<R> {
+impl Peers {
     /// Whether the node can be reached, according to this core's kept links or, if it has none, those of core 0.
     pub fn is_connected(&self, node_number: u32) -> bool {
         let state = self.state.borrow();
@@ -153,7 +153,7 @@ impl<R: Runtime> Peers<R> {
     }
 }
 
-impl<R: Runtime> State<R> {
+impl State {
     /// Makes a new summary on core 0, unless the latest one is still accurate.
     pub(super) fn summarize(&mut self, others: &[u32]) -> Option<Arc<PeerSummary>> {
         let known = &self.summary.nodes;

@@ -11,7 +11,6 @@ use krita_net::RequestError;
 use krita_node_base::versions::NodeVersions;
 use krita_proto::frame::{Frame, FrameKind, RequestMessage};
 use krita_proto::sharding::ShardNumber;
-use krita_runtime::Runtime;
 
 use crate::peers::directory::Directory;
 use crate::peers::express::LONG_BYTES;
@@ -19,13 +18,13 @@ use crate::peers::links::Link;
 use crate::peers::{PeerCore, Peers, State, relay};
 
 /// The way of one request.
-struct Route<R: Runtime> {
-    link: Rc<Link<R>>,
+struct Route {
+    link: Rc<Link>,
     /// The core that must serve the request, if the link leads to another.
     relay_to: Option<u16>,
 }
 
-impl<R: Runtime> Peers<R> {
+impl Peers {
     /// The node's versions. Requests carry its floor, and responses raise its latest version.
     #[inline]
     pub(crate) fn versions(&self) -> &NodeVersions {
@@ -92,8 +91,8 @@ impl<R: Runtime> Peers<R> {
 
     /// The route of a request of this size to `core`; `None` means any core. A large request on a link that carries
     /// Raft messages also opens the express link. It avoids a direct link, where it would delay the small requests.
-    fn route(&self, node_number: u32, core: Option<u16>, bytes: usize) -> Result<Route<R>, RequestError> {
-        let is_usable = |link: &&Rc<Link<R>>| {
+    fn route(&self, node_number: u32, core: Option<u16>, bytes: usize) -> Result<Route, RequestError> {
+        let is_usable = |link: &&Rc<Link>| {
             link.is_kept() || (bytes < LONG_BYTES && link.is_direct() && link.connection.is_connected())
         };
         let straight = core.and_then(|core| {
@@ -119,11 +118,7 @@ impl<R: Runtime> Peers<R> {
     }
 
     /// The link for a request to a core to which this core keeps none.
-    fn entry_link(
-        &self,
-        node_number: u32,
-        core: Option<u16>,
-    ) -> Result<(PeerCore, Rc<Link<R>>), RequestError> {
+    fn entry_link(&self, node_number: u32, core: Option<u16>) -> Result<(PeerCore, Rc<Link>), RequestError> {
         let peer = self.state.borrow().entry(node_number, core, self.runtime.core().0);
         let Some(link) = self.link(peer) else {
             return Err(RequestError::NotSent(format!("node {node_number} is not a cluster member")));
@@ -139,14 +134,14 @@ impl<R: Runtime> Peers<R> {
     }
 }
 
-impl<R: Runtime> State<R> {
+impl State {
     /// The core at which a request for `core` enters a node.
     fn entry(&self, node_number: u32, core: Option<u16>, own_core: u16) -> PeerCore {
         let relays = self.directories.get(node_number).is_some_and(Directory::has_idle_links);
         if let Some(core) = core.filter(|_| !relays) {
             return PeerCore { node_number, core };
         }
-        let is_usable = |(peer, link): &(PeerCore, &Rc<Link<R>>)| {
+        let is_usable = |(peer, link): &(PeerCore, &Rc<Link>)| {
             let is_silent = self.contacts.get(*peer).is_some_and(|contact| contact.is_silent);
             link.is_kept() && link.connection.is_connected() && !is_silent
         };

@@ -18,17 +18,17 @@ const LATE_AFTER: Duration = Duration::from_millis(250);
 /// The first half of each cycle of turns considers only the nodes that this core reaches well.
 const TURNS_PER_CYCLE: u64 = 14;
 
-pub(super) struct LinkSupervisor<R: Runtime> {
-    pub(super) runtime: R,
+pub(super) struct LinkSupervisor {
+    pub(super) runtime: Runtime,
     pub(super) peer: PeerCore,
     /// How the link connects directly.
     pub(super) direct: ConnectOptions,
     /// The state holds the link, so the link must not hold the state.
-    pub(super) state: Weak<RefCell<State<R>>>,
+    pub(super) state: Weak<RefCell<State>>,
     pub(super) health: Rc<Health>,
 }
 
-impl<R: Runtime> Supervisor for LinkSupervisor<R> {
+impl Supervisor for LinkSupervisor {
     fn detour(&self, turn: u64) -> Option<Detour> {
         let state = self.state.upgrade()?;
         let (state, to_node) = (state.borrow(), self.peer.node_number);

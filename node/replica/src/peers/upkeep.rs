@@ -16,7 +16,7 @@ use krita_node_api::topology::cluster::Cluster;
 use krita_node_api::topology::peer_summary::PeerSummary;
 use krita_node_api::topology::view::View;
 use krita_proto::sharding::ShardNumber;
-use krita_runtime::{Instant, Runtime};
+use krita_runtime::Instant;
 
 use crate::peers::directory::Directory;
 use crate::peers::keep_alive::{Paces, Relation};
@@ -32,7 +32,7 @@ const WITNESSES_MIN: usize = 2;
 /// The cores to which a core keeps links.
 type Relations = BTreeMap<PeerCore, Relation>;
 
-impl<R: Runtime> Peers<R> {
+impl Peers {
     /// Starts to connect, once the cluster is formed.
     pub fn begin(&self, cluster: &Arc<Cluster>) {
         self.follow(cluster);
@@ -107,7 +107,7 @@ impl<R: Runtime> Peers<R> {
     }
 }
 
-impl<R: Runtime> State<R> {
+impl State {
     /// `others` lists the other members in ascending order.
     fn relations<M: IntoIterator<Item = (u32, Relation)>>(
         &self,

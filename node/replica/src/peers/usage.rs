@@ -1,7 +1,5 @@
 //! What one core's links use and have done: file descriptors, and the numbers for its metrics.
 
-use krita_runtime::Runtime;
-
 use crate::peers::Peers;
 use crate::peers::links::LinkTotals;
 
@@ -22,7 +20,7 @@ pub struct LinkUsage {
     pub requests_relayed: u64,
 }
 
-impl<R: Runtime> Peers<R> {
+impl Peers {
     pub fn usage(&self) -> LinkUsage {
         let state = self.state.borrow();
         let count = |is_kept: bool| {

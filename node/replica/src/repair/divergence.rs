@@ -71,23 +71,23 @@ fn compare(hashes: &[(ReplicaId, u64)], voters: &[ReplicaId]) -> Verdict {
 type HashesByIndex = BTreeMap<u64, Vec<(ReplicaId, u64)>>;
 
 /// Compares the replicas of the shards that this core leads, and responds to the comparisons of other leaders.
-pub struct DivergenceChecker<R: Runtime> {
-    runtime: R,
+pub struct DivergenceChecker {
+    runtime: Runtime,
     lifecycle: Rc<Lifecycle>,
-    replicas: Rc<ReplicaSet<R>>,
-    peers: Rc<Peers<R>>,
+    replicas: Rc<ReplicaSet>,
+    peers: Rc<Peers>,
     counters: Rc<Counters>,
-    suspects: Rc<SuspectTracker<R>>,
+    suspects: Rc<SuspectTracker>,
 }
 
-impl<R: Runtime> DivergenceChecker<R> {
+impl DivergenceChecker {
     pub fn new(
-        runtime: R,
+        runtime: Runtime,
         lifecycle: Rc<Lifecycle>,
-        replicas: Rc<ReplicaSet<R>>,
-        peers: Rc<Peers<R>>,
+        replicas: Rc<ReplicaSet>,
+        peers: Rc<Peers>,
         counters: Rc<Counters>,
-        suspects: Rc<SuspectTracker<R>>,
+        suspects: Rc<SuspectTracker>,
     ) -> Self {
         Self { runtime, lifecycle, replicas, peers, counters, suspects }
     }
@@ -224,7 +224,7 @@ impl<R: Runtime> DivergenceChecker<R> {
 
     /// Quarantines the local replica if it differs from the majority's hash.
     fn on_divergence(&self, point: &v1::AppliedHash) {
-        let differs = |replica: &Replica<R>| {
+        let differs = |replica: &Replica| {
             replica.state().hashes().at(point.index).is_some_and(|own| own != point.state_hash)
         };
         self.replicas.with_replica(ShardNumber(point.shard), |replica| {
@@ -266,7 +266,7 @@ impl<R: Runtime> DivergenceChecker<R> {
         deadline: Instant,
     ) -> Result<v1::VerifyReply, Failure> {
         let deposed = || Failure::unavailable("the shard's leader has changed");
-        let current = |replica: &Replica<R>| {
+        let current = |replica: &Replica| {
             let index = replica.applied().0;
             let hash = replica.state().hashes().at(index).filter(|_| replica.is_leader())?;
             Some((index, vec![(replica.id(), hash)]))
@@ -314,21 +314,19 @@ impl<R: Runtime> DivergenceChecker<R> {
 #[cfg(test)]
 mod tests {
     use krita_proto::error::ErrorCode;
-    use krita_runtime::Clock as _;
-    use krita_runtime::sim::SimRuntime;
 
     use super::*;
     use crate::context::testing::{self, Responses, TestContext};
     use crate::replication::Replication;
 
     /// A checker whose replica of shard 1 is a follower with the hash 5 at index 1.
-    async fn checker(context: &TestContext) -> Rc<DivergenceChecker<SimRuntime>> {
+    async fn checker(context: &TestContext) -> Rc<DivergenceChecker> {
         context.serve(3).await;
         context.replicas.with_replica(ShardNumber(1), |replica| replica.hashes_mut().reset(1, 5));
         new_checker(context)
     }
 
-    fn new_checker(context: &TestContext) -> Rc<DivergenceChecker<SimRuntime>> {
+    fn new_checker(context: &TestContext) -> Rc<DivergenceChecker> {
         Rc::new(DivergenceChecker::new(
             context.runtime.clone(),
             context.lifecycle.clone(),
@@ -344,10 +342,7 @@ mod tests {
     }
 
     /// Sends a request for the hashes at indexes 1 and 2, and returns those in the response.
-    fn request(
-        checker: &DivergenceChecker<SimRuntime>,
-        diverged: Vec<v1::AppliedHash>,
-    ) -> Vec<v1::AppliedHash> {
+    fn request(checker: &DivergenceChecker, diverged: Vec<v1::AppliedHash>) -> Vec<v1::AppliedHash> {
         let responses = Rc::new(Responses::default());
         let request = v1::CompareHashes { hashes: vec![point(1, 0), point(2, 0)], diverged };
         checker.on_compare_hashes(request, responses.responder());

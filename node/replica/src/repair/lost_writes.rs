@@ -36,27 +36,27 @@ const FILE_BYTES_MAX: usize = 1 << 20;
 const EARLY_REPORTS_MAX: usize = 4096;
 
 /// Checks this core's logs against the reports of peers, and persists the positions of the peers' logs.
-pub struct LostWriteDetector<R: Runtime> {
-    runtime: R,
+pub struct LostWriteDetector {
+    runtime: Runtime,
     node: Rc<LocalNode>,
     lifecycle: Rc<Lifecycle>,
-    replicas: Rc<ReplicaSet<R>>,
-    mesh: Rc<CoreMesh<R>>,
-    peers: Rc<Peers<R>>,
-    suspects: Rc<SuspectTracker<R>>,
+    replicas: Rc<ReplicaSet>,
+    mesh: Rc<CoreMesh>,
+    peers: Rc<Peers>,
+    suspects: Rc<SuspectTracker>,
     /// Reports that arrived before the core served, with the sender's node number. A peer does not repeat them.
     early_reports: RefCell<Vec<(u32, v1::RememberedLogs)>>,
 }
 
-impl<R: Runtime> LostWriteDetector<R> {
+impl LostWriteDetector {
     pub fn new(
-        runtime: R,
+        runtime: Runtime,
         node: Rc<LocalNode>,
         lifecycle: Rc<Lifecycle>,
-        replicas: Rc<ReplicaSet<R>>,
-        mesh: Rc<CoreMesh<R>>,
-        peers: Rc<Peers<R>>,
-        suspects: Rc<SuspectTracker<R>>,
+        replicas: Rc<ReplicaSet>,
+        mesh: Rc<CoreMesh>,
+        peers: Rc<Peers>,
+        suspects: Rc<SuspectTracker>,
     ) -> Self {
         Self { runtime, node, lifecycle, replicas, mesh, peers, suspects, early_reports: RefCell::default() }
     }
@@ -181,13 +181,11 @@ fn evidence_of_loss(found: LogMark, reported: LogMark, was_replaced: bool) -> Op
 #[cfg(test)]
 mod tests {
     use krita_proto::sharding::ShardNumber;
-    use krita_runtime::Mesh as _;
-    use krita_runtime::sim::SimRuntime;
 
     use super::*;
     use crate::context::testing::{self, TestContext};
 
-    fn detector(context: &TestContext) -> LostWriteDetector<SimRuntime> {
+    fn detector(context: &TestContext) -> LostWriteDetector {
         LostWriteDetector::new(
             context.runtime.clone(),
             context.node.clone(),

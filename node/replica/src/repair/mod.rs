@@ -9,8 +9,6 @@
 
 use std::rc::Rc;
 
-use krita_runtime::Runtime;
-
 use crate::context::Handles;
 use crate::replication::suspects::SuspectTracker;
 
@@ -25,16 +23,16 @@ pub use repairer::Repairer;
 pub use scrubber::Scrubber;
 
 /// The repair components of one core.
-pub struct Repair<R: Runtime> {
-    pub scrubber: Rc<Scrubber<R>>,
-    pub repairer: Rc<Repairer<R>>,
-    pub divergence: Rc<DivergenceChecker<R>>,
-    pub lost_writes: Rc<LostWriteDetector<R>>,
+pub struct Repair {
+    pub scrubber: Rc<Scrubber>,
+    pub repairer: Rc<Repairer>,
+    pub divergence: Rc<DivergenceChecker>,
+    pub lost_writes: Rc<LostWriteDetector>,
 }
 
-impl<R: Runtime> Repair<R> {
+impl Repair {
     /// Builds the components. It starts no task.
-    pub fn new(handles: &Handles<'_, R>, suspects: &Rc<SuspectTracker<R>>) -> Self {
+    pub fn new(handles: &Handles<'_>, suspects: &Rc<SuspectTracker>) -> Self {
         let runtime = || handles.runtime.clone();
         let lifecycle = || handles.lifecycle.clone();
         let replicas = || handles.replicas.clone();

@@ -26,25 +26,25 @@ use crate::replication::suspects::SuspectTracker;
 const REPAIR_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Repairs this core's replicas, and serves intact values to the replicas on other nodes.
-pub struct Repairer<R: Runtime> {
-    runtime: R,
+pub struct Repairer {
+    runtime: Runtime,
     lifecycle: Rc<Lifecycle>,
-    replicas: Rc<ReplicaSet<R>>,
-    suspects: Rc<SuspectTracker<R>>,
+    replicas: Rc<ReplicaSet>,
+    suspects: Rc<SuspectTracker>,
 }
 
-impl<R: Runtime> Repairer<R> {
+impl Repairer {
     pub fn new(
-        runtime: R,
+        runtime: Runtime,
         lifecycle: Rc<Lifecycle>,
-        replicas: Rc<ReplicaSet<R>>,
-        suspects: Rc<SuspectTracker<R>>,
+        replicas: Rc<ReplicaSet>,
+        suspects: Rc<SuspectTracker>,
     ) -> Self {
         Self { runtime, lifecycle, replicas, suspects }
     }
 
     /// Repairs the corruption in one log until the core ends.
-    pub async fn run(self: Rc<Self>, store: Store<R>) {
+    pub async fn run(self: Rc<Self>, store: Store) {
         while !self.lifecycle.is_ending() {
             store.corruption_found().await;
             for damage in store.take_corruption_reports() {
@@ -81,7 +81,7 @@ impl<R: Runtime> Repairer<R> {
         });
     }
 
-    async fn repair(&self, store: &Store<R>, damage: CorruptionReport) {
+    async fn repair(&self, store: &Store, damage: CorruptionReport) {
         match damage {
             CorruptionReport::Value { shard, key, slot, corruption } => {
                 let source = self.replicas.inspect(ShardNumber(shard.0), |replica| replica.source().clone());
@@ -124,13 +124,11 @@ impl<R: Runtime> Repairer<R> {
 mod tests {
     use krita_engine::Corruption;
     use krita_proto::error::ErrorCode;
-    use krita_runtime::Clock as _;
-    use krita_runtime::sim::SimRuntime;
 
     use super::*;
     use crate::context::testing::{self, Responses, TestContext};
 
-    async fn repairer(context: &TestContext) -> Repairer<SimRuntime> {
+    async fn repairer(context: &TestContext) -> Repairer {
         context.serve(3).await;
         Repairer::new(
             context.runtime.clone(),

@@ -21,8 +21,8 @@ const FIRST_PASS_DELAY: Duration = Duration::from_secs(60);
 const ON_DEMAND_BYTES_PER_SECOND: u64 = 8 << 20;
 
 /// Runs one scrubbing task per log.
-pub struct Scrubber<R: Runtime> {
-    runtime: R,
+pub struct Scrubber {
+    runtime: Runtime,
     lifecycle: Rc<Lifecycle>,
     running: Rc<RunningConfig>,
     counters: Rc<Counters>,
@@ -30,9 +30,9 @@ pub struct Scrubber<R: Runtime> {
     requests: RefCell<Vec<Notify>>,
 }
 
-impl<R: Runtime> Scrubber<R> {
+impl Scrubber {
     pub fn new(
-        runtime: R,
+        runtime: Runtime,
         lifecycle: Rc<Lifecycle>,
         running: Rc<RunningConfig>,
         counters: Rc<Counters>,
@@ -41,7 +41,7 @@ impl<R: Runtime> Scrubber<R> {
     }
 
     /// Scrubs a log until the core ends. The node's `logs_total` logs share the configured speed equally.
-    pub fn start(self: &Rc<Self>, store: Store<R>, logs_total: u16) {
+    pub fn start(self: &Rc<Self>, store: Store, logs_total: u16) {
         let requested = Notify::new();
         let position = self.requests.borrow().len();
         self.requests.borrow_mut().push(requested.clone());
@@ -54,7 +54,7 @@ impl<R: Runtime> Scrubber<R> {
         self.requests.borrow().iter().for_each(Notify::notify);
     }
 
-    async fn run(self: Rc<Self>, store: Store<R>, position: usize, logs_total: u16, requested: Notify) {
+    async fn run(self: Rc<Self>, store: Store, position: usize, logs_total: u16, requested: Notify) {
         let mut delay = FIRST_PASS_DELAY;
         while !self.lifecycle.is_ending() {
             let bytes_per_second = match self.running.config().scrub_bytes_per_second / u64::from(logs_total)
@@ -86,13 +86,11 @@ impl<R: Runtime> Scrubber<R> {
 
 #[cfg(test)]
 mod tests {
-    use krita_runtime::Clock as _;
-    use krita_runtime::sim::SimRuntime;
 
     use super::*;
     use crate::context::testing::{self, TestContext};
 
-    async fn start(context: &TestContext) -> Rc<Scrubber<SimRuntime>> {
+    async fn start(context: &TestContext) -> Rc<Scrubber> {
         context.serve(1).await;
         let scrubber = Rc::new(Scrubber::new(
             context.runtime.clone(),

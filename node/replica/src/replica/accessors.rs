@@ -7,7 +7,6 @@ use krita_engine::{ShardId, Store};
 use krita_node_base::wire::Payload;
 use krita_proto::sharding::ShardNumber;
 use krita_raft::{Index, Raft, ReplicaId};
-use krita_runtime::Runtime;
 
 use crate::replica::Replica;
 use crate::replica::applying::Applier;
@@ -24,7 +23,7 @@ use crate::replica::state::ShardState;
 use crate::replica::subscriptions::Subscriptions;
 use crate::replica::transfer::TransferState;
 
-impl<R: Runtime> Replica<R> {
+impl Replica {
     pub fn shard(&self) -> ShardNumber {
         self.group.shard()
     }
@@ -59,7 +58,7 @@ impl<R: Runtime> Replica<R> {
         &mut self.group
     }
 
-    pub fn state(&self) -> &ShardState<R> {
+    pub fn state(&self) -> &ShardState {
         &self.state
     }
 
@@ -67,11 +66,11 @@ impl<R: Runtime> Replica<R> {
         &self.state.machine
     }
 
-    pub fn store(&self) -> &Store<R> {
+    pub fn store(&self) -> &Store {
         self.state.store()
     }
 
-    pub fn source(&self) -> &Rc<ReadSource<R>> {
+    pub fn source(&self) -> &Rc<ReadSource> {
         &self.state.source
     }
 
@@ -105,7 +104,7 @@ impl<R: Runtime> Replica<R> {
     }
 
     /// `None` unless this replica leads.
-    pub fn role_mut(&mut self) -> Option<&mut LeaderRole<R>> {
+    pub fn role_mut(&mut self) -> Option<&mut LeaderRole> {
         self.role.as_mut()
     }
 

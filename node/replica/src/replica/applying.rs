@@ -11,7 +11,6 @@ use krita_node_machine::command::step::Step;
 use krita_node_machine::command::{WriteCommand, is_compressed};
 use krita_node_meta::replicated::decode_entry;
 use krita_raft::{Entry, EntryKind, Index, Position, Term};
-use krita_runtime::Runtime;
 
 use crate::replica::Replica;
 use crate::replica::expiry::LeaseTracker;
@@ -95,7 +94,7 @@ impl Applier {
     }
 }
 
-impl<R: Runtime> Replica<R> {
+impl Replica {
     /// Applies up to one slice of the entries that Raft has in memory.
     pub fn apply(&mut self) -> Applied {
         let committed = self.applier.apply_through;
@@ -334,11 +333,7 @@ fn is_bulk_delete(changes: &[Change]) -> bool {
 }
 
 /// Plans the read of the key state that `entries` need. The first of them cannot be applied without it.
-fn plan_read<R: Runtime>(
-    read_ahead: &mut ReadAhead,
-    state: &ShardState<R>,
-    entries: &[Entry<Payload>],
-) -> Wanted {
+fn plan_read(read_ahead: &mut ReadAhead, state: &ShardState, entries: &[Entry<Payload>]) -> Wanted {
     let commands = entries.iter().filter(|entry| entry.kind == EntryKind::Command);
     let payloads = commands.map(|entry| &entry.payload.0);
     let wanted = read_ahead.plan(state.store(), state.engine_shard(), payloads.clone());
@@ -365,7 +360,7 @@ fn may_unblock(command: &WriteCommand, machine: &Machine) -> bool {
 }
 
 /// Applies the first entry of `term` to a data shard.
-fn start_term<R: Runtime>(machine: &mut Machine, source: &ReadSource<R>, previous: Term, term: Term) {
+fn start_term(machine: &mut Machine, source: &ReadSource, previous: Term, term: Term) {
     machine.start_term();
     if term.follows_recovery(previous) {
         machine.start_after_recovery();

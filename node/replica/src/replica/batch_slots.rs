@@ -4,7 +4,6 @@
 //! drops most long values, and loads them again from a view of the same state once the read is admitted.
 
 use krita_engine::{INLINE_DATA_BYTES_MAX, PinnedView, ReadError, ShardId, Slot, Store};
-use krita_runtime::Runtime;
 
 use crate::replica::expiry::ReadTime;
 use crate::replica::reads::{Stopped, index_failure};
@@ -23,19 +22,19 @@ enum Lookup {
 }
 
 /// The live slots of some keys, all as of one state.
-pub(super) struct BatchSlots<R: Runtime> {
+pub(super) struct BatchSlots {
     /// The number of live keys, and the total length of their values.
     pub(super) found: u64,
     pub(super) value_bytes: u64,
     lookups: Vec<Option<Lookup>>,
     /// The state of the lookup, if it has dropped a slot.
-    view: Option<Box<PinnedView<R>>>,
+    view: Option<Box<PinnedView>>,
 }
 
-impl<R: Runtime> BatchSlots<R> {
+impl BatchSlots {
     /// Looks up the keys as of the first poll.
     pub(super) async fn look_up(
-        store: &Store<R>,
+        store: &Store,
         shard: ShardId,
         time: &ReadTime,
         keys: &[&[u8]],
@@ -68,7 +67,7 @@ impl<R: Runtime> BatchSlots<R> {
     pub(super) async fn load(
         self,
         keys: &[&[u8]],
-    ) -> Result<impl Iterator<Item = Option<Slot>> + use<R>, ReadError> {
+    ) -> Result<impl Iterator<Item = Option<Slot>> + use<>, ReadError> {
         let mut loaded = Vec::new().into_iter();
         if let Some(view) = self.view {
             let dropped =

@@ -12,7 +12,7 @@ use krita_node_base::wire::Payload;
 use krita_node_machine::command::WriteCommand;
 use krita_node_machine::command::step::{KeyRange, TransactionId};
 use krita_node_machine::transactions::Transactions;
-use krita_runtime::{Instant, Runtime};
+use krita_runtime::Instant;
 
 use crate::replica::Replica;
 use crate::replica::expiry::{Basis, Postponed};
@@ -185,7 +185,7 @@ fn is_still_locked(machine: &ShardMachine, holder: &TransactionId, keys: &[Bytes
         || machine.data().is_some_and(|machine| keys.iter().any(|key| machine.escrow().has_account(key)))
 }
 
-impl<R: Runtime> Replica<R> {
+impl Replica {
     /// Whether this replica has proposed a copy of the request that can still be applied: now, or again after a lock.
     pub fn holds_copy(&self, identity: Identity) -> bool {
         let is_copy = |blocked: &Blocked| match blocked {

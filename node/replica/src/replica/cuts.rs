@@ -25,7 +25,7 @@ use krita_node_machine::expiry::has_expired;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
 use krita_raft::Index;
-use krita_runtime::{Instant, Runtime};
+use krita_runtime::Instant;
 
 use crate::replica::Replica;
 use crate::replica::expiry::Basis;
@@ -64,31 +64,31 @@ pub struct CutClock {
 }
 
 /// Yields the view of a cut once it is complete. The sender is dropped if the cut is lost.
-pub type PendingCut<R> = oneshot::Receiver<Result<PinnedCut<R>, Failure>>;
+pub type PendingCut = oneshot::Receiver<Result<PinnedCut, Failure>>;
 
 /// The cuts in progress on one leader.
-pub struct Cuts<R: Runtime> {
+pub struct Cuts {
     /// In the order of their markers.
-    cuts: Vec<Cut<R>>,
+    cuts: Vec<Cut>,
     /// The marker of the first cut that holds entries; the highest index if there is none.
     held_after: Index,
     /// The version of the last marker that was proposed.
     last_version: u64,
 }
 
-struct Cut<R: Runtime> {
+struct Cut {
     plan: Rc<CutPlan>,
     part: HashRange,
     marker: Index,
     /// `None` until the marker is applied.
-    pinned: Option<Result<PinnedCut<R>, Failure>>,
+    pinned: Option<Result<PinnedCut, Failure>>,
     /// `None` while the cut holds entries.
-    waiter: Option<oneshot::Sender<Result<PinnedCut<R>, Failure>>>,
+    waiter: Option<oneshot::Sender<Result<PinnedCut, Failure>>>,
 }
 
 /// A cut whose marker is applied.
-pub struct PinnedCut<R: Runtime> {
-    view: ShardView<R>,
+pub struct PinnedCut {
+    view: ShardView,
     /// The log time of the marker, at which the view evaluates expiry.
     log_time_ms: u64,
     /// The log time at which the snapshot was requested.
@@ -100,7 +100,7 @@ pub struct PinnedCut<R: Runtime> {
     locked_earlier: Vec<Bytes>,
 }
 
-impl<R: Runtime> Replica<R> {
+impl Replica {
     /// The shard's clocks, if this replica leads and owns `part`.
     pub fn cut_clock(&self, stamp: Stamp, part: HashRange) -> Result<CutClock, Failure> {
         let (machine, role) =
@@ -143,7 +143,7 @@ impl<R: Runtime> Replica<R> {
     }
 }
 
-impl<R: Runtime> Cuts<R> {
+impl Cuts {
     pub(super) fn new() -> Self {
         Self { cuts: Vec::new(), held_after: Index(u64::MAX), last_version: 0 }
     }
@@ -155,7 +155,7 @@ impl<R: Runtime> Cuts<R> {
     }
 
     /// Ends the hold of a cut. Returns `None` unless the cut has held entries since it began.
-    pub fn release(&mut self, id: u64) -> Option<PendingCut<R>> {
+    pub fn release(&mut self, id: u64) -> Option<PendingCut> {
         let cut = self.cuts.iter_mut().find(|cut| cut.plan.id == id && cut.is_holding())?;
         let (sender, pinned) = oneshot::channel();
         cut.waiter = Some(sender);
@@ -178,7 +178,7 @@ impl<R: Runtime> Cuts<R> {
     #[inline]
     pub(super) fn on_step(
         &mut self,
-        state: &ShardState<R>,
+        state: &ShardState,
         index: Index,
         command: &WriteCommand,
         sums: &[Sum],
@@ -192,7 +192,7 @@ impl<R: Runtime> Cuts<R> {
     #[inline(never)]
     fn advance(
         &mut self,
-        state: &ShardState<R>,
+        state: &ShardState,
         index: Index,
         command: &WriteCommand,
         sums: &[Sum],
@@ -233,7 +233,7 @@ impl<R: Runtime> Cuts<R> {
     }
 }
 
-impl<R: Runtime> Cut<R> {
+impl Cut {
     fn is_holding(&self) -> bool {
         self.waiter.is_none()
     }
@@ -247,13 +247,13 @@ impl<R: Runtime> Cut<R> {
     }
 }
 
-impl<R: Runtime> PinnedCut<R> {
+impl PinnedCut {
     /// Returns the complete view.
     ///
     /// # Errors
     /// The view shows a key that was due before the snapshot was requested, because of the lock of a transaction that
     /// is not in the snapshot. That transaction has ended, so the next attempt does not show the key.
-    pub async fn into_view(self) -> Result<ShardView<R>, Failure> {
+    pub async fn into_view(self) -> Result<ShardView, Failure> {
         let Self { view, requested_ms, locked_earlier, .. } = self;
         let slots = view.keys.get_many(&locked_earlier).await.map_err(|error| index_failure(&error))?;
         let has_overdue_key = locked_earlier.iter().zip(slots).any(|(key, slot)| {
@@ -269,7 +269,7 @@ impl<R: Runtime> PinnedCut<R> {
 
     /// Pins the state just after the marker.
     fn new(
-        state: &ShardState<R>,
+        state: &ShardState,
         machine: &Machine,
         plan: &CutPlan,
         part: HashRange,
@@ -309,7 +309,7 @@ impl<R: Runtime> PinnedCut<R> {
     /// Called for each step after the marker. Adds a transaction that commits at or below the cut's version.
     fn observe(
         &mut self,
-        state: &ShardState<R>,
+        state: &ShardState,
         machine: &Machine,
         command: &WriteCommand,
         sums: &[Sum],
@@ -360,7 +360,7 @@ impl<R: Runtime> PinnedCut<R> {
     /// other write has changed it.
     fn add_write(
         &mut self,
-        state: &ShardState<R>,
+        state: &ShardState,
         machine: &Machine,
         key: &Bytes,
         write: &Operation,

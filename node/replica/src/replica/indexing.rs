@@ -11,7 +11,7 @@ use krita_engine::{Change, PinnedView};
 use krita_node_machine::Machine;
 use krita_node_machine::indexes::{IndexId, Indexes, written};
 use krita_node_machine::spaces::INDEXES;
-use krita_runtime::{Instant, Runtime};
+use krita_runtime::Instant;
 
 use crate::replica::source::ReadSource;
 
@@ -27,9 +27,9 @@ const WINDOW_BYTES_MAX: usize = 4 << 20;
 const EVENT_BYTES: usize = size_of::<Event>() + 16;
 
 /// The writes to covered keys that the cleaner has yet to examine.
-pub struct Window<R: Runtime> {
+pub struct Window {
     /// A view of the shard before the window's first write. It has the values that the writes replaced.
-    pub before: PinnedView<R>,
+    pub before: PinnedView,
     /// The window's events, in the order in which they were applied.
     pub events: Vec<Event>,
     /// The newest index when the window was opened. The window's events may lack the entries of later indexes.
@@ -49,8 +49,8 @@ pub enum Event {
 }
 
 /// What a leader keeps in memory about stale entries. It lasts for one term.
-pub struct Cleaning<R: Runtime> {
-    window: Option<Window<R>>,
+pub struct Cleaning {
+    window: Option<Window>,
     /// Writes up to this log index may have left stale entries that neither a window nor the current sweep covers.
     missed_through: u64,
     /// When the last window was opened, or leadership began.
@@ -61,7 +61,7 @@ pub struct Cleaning<R: Runtime> {
     pub purge_from: Bytes,
 }
 
-impl<R: Runtime> Cleaning<R> {
+impl Cleaning {
     /// Creates the state for a new leader, which has not recorded the writes that `machine` has already applied.
     pub(super) fn new(machine: Option<&Machine>, now: Instant) -> Self {
         let missed_through = machine.map_or(0, |machine| machine.indexes().last_write());
@@ -70,7 +70,7 @@ impl<R: Runtime> Cleaning<R> {
 
     /// Records a command that writes covered keys. The store must not have applied it yet.
     #[inline(never)]
-    pub(super) fn record(&mut self, source: &ReadSource<R>, indexes: &Indexes, changes: &[Change]) {
+    pub(super) fn record(&mut self, source: &ReadSource, indexes: &Indexes, changes: &[Change]) {
         let events = changes.iter().filter_map(|change| match (written(change), change) {
             // Copy the key, so that the window pins no log entry in memory.
             (Some((key, _)), _) => indexes.cover(key).then(|| Event::Written(Bytes::copy_from_slice(key))),
@@ -81,7 +81,7 @@ impl<R: Runtime> Cleaning<R> {
     }
 
     /// Adds these entries to the next window, so that the cleaner retries them.
-    pub fn retry(&mut self, source: &ReadSource<R>, indexes: &Indexes, entries: Vec<Bytes>) {
+    pub fn retry(&mut self, source: &ReadSource, indexes: &Indexes, entries: Vec<Bytes>) {
         self.extend(source, indexes, entries.into_iter().map(Event::Rejected));
     }
 
@@ -91,7 +91,7 @@ impl<R: Runtime> Cleaning<R> {
     }
 
     /// Takes the window, if it is due.
-    pub fn take_window(&mut self, now: Instant) -> Option<Window<R>> {
+    pub fn take_window(&mut self, now: Instant) -> Option<Window> {
         self.window.take_if(|window| window.due_at <= now)
     }
 
@@ -121,7 +121,7 @@ impl<R: Runtime> Cleaning<R> {
         (self.window.is_none() && !self.needs_sweep(indexes)).then_some(self.active_at)
     }
 
-    fn extend(&mut self, source: &ReadSource<R>, indexes: &Indexes, events: impl Iterator<Item = Event>) {
+    fn extend(&mut self, source: &ReadSource, indexes: &Indexes, events: impl Iterator<Item = Event>) {
         if self.window.is_none() {
             self.active_at = source.runtime.now();
             let (before, due_at) = (source.store.pinned(source.shard).ok(), self.active_at + WINDOW);

@@ -2,7 +2,6 @@
 //! `replication::snapshot_receiver` writes the chunks, and calls these steps in order.
 
 use krita_raft::{Index, ReplicaId, SnapshotMeta, Time};
-use krita_runtime::Runtime;
 
 use crate::replica::Replica;
 use crate::replica::shard_machine::ShardMachine;
@@ -16,7 +15,7 @@ pub enum SnapshotOffer {
     Rejected,
 }
 
-impl<R: Runtime> Replica<R> {
+impl Replica {
     /// Starts to receive a snapshot, if the replica can use it. Raft's log is then frozen until
     /// [`Self::finish_install`] or [`Self::abort_install`].
     pub(crate) fn begin_install(&mut self, now: Time, from: ReplicaId, meta: &SnapshotMeta) -> SnapshotOffer {

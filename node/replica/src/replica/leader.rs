@@ -14,7 +14,7 @@ use krita_node_base::failure::Failure;
 use krita_node_machine::Machine;
 use krita_node_machine::indexes::Indexes;
 use krita_raft::{Index, Term};
-use krita_runtime::{Instant, Runtime};
+use krita_runtime::Instant;
 
 use crate::replica::Replica;
 use crate::replica::cuts::Cuts;
@@ -25,19 +25,19 @@ use crate::replica::tags::TagFindings;
 use crate::replica::usage::Usage;
 
 /// The state of one term of leadership.
-pub struct LeaderRole<R: Runtime> {
+pub struct LeaderRole {
     pub(super) history: HistoryLeader,
-    pub(super) cleaning: Cleaning<R>,
+    pub(super) cleaning: Cleaning,
     pub(super) tags: TagFindings,
-    pub cuts: Cuts<R>,
+    pub cuts: Cuts,
     pub queues: QueueChanges,
-    pub(super) usage: Usage<R>,
+    pub(super) usage: Usage,
     /// A sweep with at least this log time has been proposed for postponed reads.
     pub(super) sweep_proposed_ms: u64,
     is_newly_elected: bool,
 }
 
-impl<R: Runtime> LeaderRole<R> {
+impl LeaderRole {
     /// `machine` is `None` on shard 0.
     pub(super) fn new(machine: Option<&Machine>, now: Instant) -> Self {
         Self {
@@ -63,7 +63,7 @@ impl<R: Runtime> LeaderRole<R> {
     }
 }
 
-impl<R: Runtime> Replica<R> {
+impl Replica {
     /// Whether the replica has applied an entry of its current term, and so everything that earlier leaders committed.
     pub fn is_current(&self) -> bool {
         self.state.applied_term == self.group.raft().term()
@@ -76,12 +76,12 @@ impl<R: Runtime> Replica<R> {
     }
 
     /// The shard's indexes and the cleaner's state, under the conditions of [`Self::led_machine`].
-    pub fn led_indexes(&self) -> Option<(&Indexes, &Cleaning<R>)> {
+    pub fn led_indexes(&self) -> Option<(&Indexes, &Cleaning)> {
         Some((self.led_machine()?.indexes(), &self.role.as_ref()?.cleaning))
     }
 
     /// Like [`Self::led_indexes`], for changing the cleaner's state.
-    pub fn led_indexes_mut(&mut self) -> Option<(&Indexes, &mut Cleaning<R>)> {
+    pub fn led_indexes_mut(&mut self) -> Option<(&Indexes, &mut Cleaning)> {
         self.led_machine()?;
         Some((self.state.machine.data()?.indexes(), &mut self.role.as_mut()?.cleaning))
     }

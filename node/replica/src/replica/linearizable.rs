@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 use futures_channel::oneshot;
 use krita_node_base::failure::Failure;
 use krita_raft::{Index, ReadError, ReadOutcome, ReadToken};
-use krita_runtime::{Instant, Runtime};
+use krita_runtime::Instant;
 
 use crate::replica::group::Group;
 use crate::replica::reads::{AsOf, PendingRead, Read};
@@ -123,7 +123,7 @@ impl PendingReads {
     }
 }
 
-impl<R: Runtime> Replica<R> {
+impl Replica {
     /// Serves a read immediately if the lease is valid and all committed entries are applied, which is the common
     /// case. Otherwise returns the read.
     pub fn read_at_once(&mut self, now: Instant, mut read: PendingRead) -> Option<PendingRead> {

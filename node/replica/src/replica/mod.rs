@@ -22,7 +22,7 @@ use krita_node_base::wire::Payload;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_raft::{Change as RaftChange, Index, Position, Raft, Ready, ReadyNumber, Term, Time};
-use krita_runtime::{Instant, Runtime};
+use krita_runtime::Instant;
 
 use crate::replica::applying::Applier;
 use crate::replica::blocked::BlockedRequests;
@@ -88,14 +88,14 @@ mod view_shares;
 pub mod views;
 
 /// One replica.
-pub struct Replica<R: Runtime> {
+pub struct Replica {
     group: Group,
-    state: ShardState<R>,
+    state: ShardState,
     lifecycle: ReplicaLifecycle,
     applier: Applier,
     proposals: Proposals,
     /// `Some` exactly while `group` names this replica as the leader.
-    role: Option<LeaderRole<R>>,
+    role: Option<LeaderRole>,
     transfer: TransferState,
     reads: PendingReads,
     blocked: BlockedRequests,
@@ -107,12 +107,12 @@ pub struct Replica<R: Runtime> {
 }
 
 /// The parts of a new replica.
-pub struct ReplicaParts<R: Runtime> {
+pub struct ReplicaParts {
     pub shard: ShardNumber,
     pub log: usize,
     pub raft: Raft<Payload>,
     pub machine: ShardMachine,
-    pub source: ReadSource<R>,
+    pub source: ReadSource,
     pub now: Instant,
     pub served_by: v1::ServedBy,
     pub applied: Index,
@@ -127,8 +127,8 @@ pub fn raft_time(now: Instant) -> Time {
     Time(now.as_nanoseconds())
 }
 
-impl<R: Runtime> Replica<R> {
-    pub fn new(parts: ReplicaParts<R>) -> Self {
+impl Replica {
+    pub fn new(parts: ReplicaParts) -> Self {
         let startup = Startup::new(&parts.raft.status(), parts.now);
         let group = Group::new(parts.shard, parts.raft, parts.served_by, parts.now);
         parts.source.others.replace(group.other_nodes());
@@ -166,11 +166,11 @@ impl<R: Runtime> Replica<R> {
     }
 
     #[inline]
-    pub fn replier(&mut self) -> Replier<'_, R> {
+    pub fn replier(&mut self) -> Replier<'_> {
         Replier { group: &self.group, state: &self.state, blocked: &mut self.blocked }
     }
 
-    pub fn unconfirmed_reads(&self) -> UnconfirmedReads<'_, R> {
+    pub fn unconfirmed_reads(&self) -> UnconfirmedReads<'_> {
         UnconfirmedReads { group: &self.group, state: &self.state, lifecycle: &self.lifecycle }
     }
 

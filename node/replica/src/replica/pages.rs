@@ -15,7 +15,6 @@ use krita_proto::placement::PlacedRange;
 use krita_proto::routing::{PAGE_BYTES_MAX, RangeDigest};
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
-use krita_runtime::Runtime;
 
 use crate::replica::expiry::ReadTime;
 use crate::replica::expiry::live_keys::{Effort, LiveKeys, PageError, live_keys};
@@ -32,8 +31,8 @@ const PAGE_TIME_MAX: Duration = Duration::from_secs(1);
 const DIGEST_CHUNK_KEYS: usize = 500;
 
 /// Reserves the memory for reading and sending one page. A page without values needs none.
-pub(super) async fn reserve_page_memory<R: Runtime>(
-    source: &Rc<ReadSource<R>>,
+pub(super) async fn reserve_page_memory(
+    source: &Rc<ReadSource>,
     scan: &Scan,
     responder: &Responder,
 ) -> Result<Option<Share>, Failure> {
@@ -50,9 +49,9 @@ pub(super) async fn reserve_page_memory<R: Runtime>(
 ///
 /// # Errors
 /// The view belongs to a snapshot that cannot read some of the page's key range.
-pub(super) async fn pinned_page<R: Runtime>(
-    source: &Rc<ReadSource<R>>,
-    view: &ShardView<R>,
+pub(super) async fn pinned_page(
+    source: &Rc<ReadSource>,
+    view: &ShardView,
     scan: &Scan,
 ) -> Result<Option<v1::ScanReply>, Failure> {
     view.check_readable(&scan.range())?;
@@ -69,8 +68,8 @@ pub(super) async fn pinned_page<R: Runtime>(
 
 /// Reads a page from the scan's pinned view if it has one. Otherwise reads the current state, and pins that for the
 /// next page.
-pub(super) async fn read_page<R: Runtime>(
-    source: &Rc<ReadSource<R>>,
+pub(super) async fn read_page(
+    source: &Rc<ReadSource>,
     scan: &Scan,
     confirmed: Confirmed,
     time: ReadTime,
@@ -118,9 +117,9 @@ pub(super) async fn read_page<R: Runtime>(
 
 /// Reads one page of a view. The page ends before it exceeds [`PAGE_BYTES_MAX`] bytes, or after [`PAGE_TIME_MAX`].
 /// Only the request's own `bytes_max` can end it before its first live key.
-async fn page_of<R: Runtime>(
-    source: &Rc<ReadSource<R>>,
-    view: &ShardView<R>,
+async fn page_of(
+    source: &Rc<ReadSource>,
+    view: &ShardView,
     scan: &Scan,
     effort: Effort,
 ) -> Result<v1::ScanReply, PageError> {
@@ -161,8 +160,8 @@ async fn page_of<R: Runtime>(
 }
 
 /// The digest of a locked range, without the keys outside `filter`. Stops once there are more than `keys_max` keys.
-pub async fn range_digest<R: Runtime>(
-    source: &Rc<ReadSource<R>>,
+pub async fn range_digest(
+    source: &Rc<ReadSource>,
     as_of: AsOf,
     time: &ReadTime,
     range: &KeyRange,

@@ -8,7 +8,7 @@ use futures_channel::oneshot;
 use krita_engine::{ReadError, Slot};
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::KeyRange;
-use krita_runtime::{Instant, Runtime};
+use krita_runtime::Instant;
 
 use crate::replica::Replica;
 use crate::replica::expiry::{Postponed, ReadTime};
@@ -26,11 +26,11 @@ pub struct RangeRead {
 }
 
 /// Yields the view of a [`RangeRead`].
-pub type PendingView<R> = oneshot::Receiver<Result<ShardView<R>, Failure>>;
+pub type PendingView = oneshot::Receiver<Result<ShardView, Failure>>;
 
-impl<R: Runtime> Replica<R> {
+impl Replica {
     /// Pins the range as a linearizable read. The caller must mark the replica dirty unless the view is ready at once.
-    pub fn pin_confirmed(&mut self, now: Instant, range: KeyRange, deadline: Instant) -> PendingView<R> {
+    pub fn pin_confirmed(&mut self, now: Instant, range: KeyRange, deadline: Instant) -> PendingView {
         let (read, view) = range_read(&self.state.source, range, deadline);
         if let Some(read) = self.read_at_once(now, PendingRead { read, deadline }) {
             self.read(now, read);
@@ -39,14 +39,14 @@ impl<R: Runtime> Replica<R> {
     }
 }
 
-impl<R: Runtime> ReadSource<R> {
+impl ReadSource {
     /// Pins the range again for a confirmed read that has stopped at an expiring key, once its obstacle is gone.
     pub fn pin_after(
         self: &Rc<Self>,
         postponed: Postponed,
         range: KeyRange,
         deadline: Instant,
-    ) -> PendingView<R> {
+    ) -> PendingView {
         let (read, view) = range_read(self, range, deadline);
         reads::postpone(self, read, postponed);
         view
@@ -66,11 +66,7 @@ impl<R: Runtime> ReadSource<R> {
     }
 }
 
-fn range_read<R: Runtime>(
-    source: &Rc<ReadSource<R>>,
-    range: KeyRange,
-    deadline: Instant,
-) -> (Read, PendingView<R>) {
+fn range_read(source: &Rc<ReadSource>, range: KeyRange, deadline: Instant) -> (Read, PendingView) {
     let (source, (sender, view)) = (source.clone(), oneshot::channel());
     let pin = move |time: Result<ReadTime, Failure>| {
         // The task may have timed out.

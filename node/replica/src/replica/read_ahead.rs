@@ -24,7 +24,6 @@ use krita_node_machine::history::Previous;
 use krita_node_machine::receipts::{Record, RecordKey};
 use krita_node_machine::{KeyVersions, needs_version};
 use krita_proto::counter::{self, COUNTER_BYTES_MAX};
-use krita_runtime::Runtime;
 
 use crate::replica::receipts::{read_record, record_in_memory};
 
@@ -126,9 +125,9 @@ pub struct KeyState<'a> {
 impl ReadAhead {
     /// The state that the machine needs for the next command; `None` if some of it must be read first.
     #[inline]
-    pub(crate) fn state_for<'a, R: Runtime>(
+    pub(crate) fn state_for<'a>(
         &self,
-        store: &Store<R>,
+        store: &Store,
         shard: ShardId,
         command: &'a WriteCommand,
     ) -> Option<KeyState<'a>> {
@@ -167,9 +166,9 @@ impl ReadAhead {
 
     /// Plans a read for the next commands. It covers a whole window in one round of I/O, or only the first command if a
     /// window read has already been tried.
-    pub fn plan<'a, R: Runtime>(
+    pub fn plan<'a>(
         &mut self,
-        store: &Store<R>,
+        store: &Store,
         shard: ShardId,
         payloads: impl Iterator<Item = &'a Bytes>,
     ) -> Wanted {
@@ -255,7 +254,7 @@ impl ReadAhead {
     }
 
     /// The key's state. `None`: it must be read.
-    fn stored<R: Runtime>(&self, store: &Store<R>, shard: ShardId, key: &[u8]) -> Option<Stored> {
+    fn stored(&self, store: &Store, shard: ShardId, key: &[u8]) -> Option<Stored> {
         find(&self.versions, key).or_else(|| match store.state_now(shard, key) {
             StateNow::Known(state) => Some(state.map(|state| (state.version.0, state.deadline))),
             StateNow::Unknown => None,
@@ -265,7 +264,7 @@ impl ReadAhead {
 
 impl Wanted {
     /// Reads from the disk. The replica must not apply anything meanwhile.
-    pub async fn read<R: Runtime>(self, store: &Store<R>, shard: ShardId) -> Result<Fetched, ReadError> {
+    pub async fn read(self, store: &Store, shard: ShardId) -> Result<Fetched, ReadError> {
         let versions = match self.scope {
             Scope::Window => store.prefetch(shard, self.versions).await.map(|()| None)?,
             Scope::NextEntry => Some(
@@ -341,7 +340,7 @@ fn find<T: Copy>(items: &Option<ByKey<T>>, key: &[u8]) -> Option<T> {
 }
 
 /// An existing key's current value, if that needs no I/O.
-fn counter_in_memory<R: Runtime>(store: &Store<R>, shard: ShardId, key: &[u8]) -> Option<Counter> {
+fn counter_in_memory(store: &Store, shard: ShardId, key: &[u8]) -> Option<Counter> {
     let slot = store.slot_now(shard, key)?;
     let value = if is_too_long(&slot) { None } else { counter::parse(slot.inline_value(key)?) };
     Some(Counter { version: slot.version.0, value })
@@ -353,12 +352,12 @@ fn is_too_long(slot: &Slot) -> bool {
 }
 
 /// Returns each key with what `keep` selects of its slot.
-async fn look_up<R: Runtime, T>(
-    store: &Store<R>,
+async fn look_up<T>(
+    store: &Store,
     shard: ShardId,
     keys: Vec<Bytes>,
     keep: fn(Slot) -> T,
-) -> Result<impl Iterator<Item = (Bytes, Option<T>)> + use<R, T>, ReadError> {
+) -> Result<impl Iterator<Item = (Bytes, Option<T>)> + use<T>, ReadError> {
     let borrowed: Vec<&[u8]> = keys.iter().map(|key| &key[..]).collect();
     let kept = store.get_many_as(shard, &borrowed, |_, slot| keep(slot)).await?;
     Ok(keys.into_iter().zip(kept))

@@ -94,12 +94,12 @@ pub struct AsOf(Option<Index>);
 
 impl AsOf {
     /// Captures the applied index for a read that is confirmed now.
-    pub fn now<R: Runtime>(source: &ReadSource<R>) -> Self {
+    pub fn now(source: &ReadSource) -> Self {
         Self(source.store.applied(source.shard))
     }
 
     /// Fails if the store is now behind the index at which the read was confirmed.
-    pub fn check<R: Runtime>(self, source: &ReadSource<R>) -> Result<(), Failure> {
+    pub fn check(self, source: &ReadSource) -> Result<(), Failure> {
         match self.is_reached_by(source.store.applied(source.shard)) {
             true => Ok(()),
             false => Err(Failure::unavailable("this replica is catching up after corruption: retry")),
@@ -162,8 +162,8 @@ impl Confirmed {
 }
 
 /// Serves a read from the current applied state.
-pub fn serve<R: Runtime>(
-    source: &Rc<ReadSource<R>>,
+pub fn serve(
+    source: &Rc<ReadSource>,
     served_by: v1::ServedBy,
     confirmed: Confirmed,
     time: ReadTime,
@@ -221,7 +221,7 @@ pub fn serve<R: Runtime>(
 
 /// Returns a read to its replica, which starts it again once the obstacle is gone.
 #[cold]
-pub(super) fn postpone<R: Runtime>(source: &ReadSource<R>, read: Read, postponed: Postponed) {
+pub(super) fn postpone(source: &ReadSource, read: Read, postponed: Postponed) {
     let deadline = match &read {
         Read::Get { responder, .. } | Read::Scan { responder, .. } => {
             responder.deadline().unwrap_or_default()
@@ -235,8 +235,8 @@ pub(super) fn postpone<R: Runtime>(source: &ReadSource<R>, read: Read, postponed
 
 /// Serves a page of a scan from its pinned view. It never falls back to the current state, which no quorum has
 /// confirmed for this request.
-pub fn serve_pinned<R: Runtime>(
-    source: &Rc<ReadSource<R>>,
+pub fn serve_pinned(
+    source: &Rc<ReadSource>,
     served_by: v1::ServedBy,
     scan: Box<Scan>,
     mut responder: Responder,
@@ -262,8 +262,8 @@ pub fn serve_pinned<R: Runtime>(
 }
 
 /// Reads the gets of a batch whose writes have been applied, and sends the reply.
-pub(crate) fn complete_batch<R: Runtime>(
-    source: &Rc<ReadSource<R>>,
+pub(crate) fn complete_batch(
+    source: &Rc<ReadSource>,
     served_by: v1::ServedBy,
     confirmed: Confirmed,
     time: ReadTime,
@@ -352,19 +352,15 @@ impl Stopped {
 }
 
 /// Reads a key from the current state, even if the key has expired. Fails if that state is older than `as_of`.
-pub async fn value_of<R: Runtime>(
-    source: &Rc<ReadSource<R>>,
-    as_of: AsOf,
-    key: &[u8],
-) -> Result<Found, Failure> {
+pub async fn value_of(source: &Rc<ReadSource>, as_of: AsOf, key: &[u8]) -> Result<Found, Failure> {
     let mut values =
         values_of(source, as_of, &ReadTime::default(), &[key], None).await.map_err(Stopped::into_failure)?;
     Ok(values.pop().flatten())
 }
 
 /// Reads a key for a get. Stops early if the client is no longer waiting.
-async fn value_for<R: Runtime>(
-    source: &Rc<ReadSource<R>>,
+async fn value_for(
+    source: &Rc<ReadSource>,
     time: &ReadTime,
     key: &[u8],
     responder: &Responder,
@@ -388,8 +384,8 @@ async fn value_for<R: Runtime>(
 /// must pin a view meanwhile. A single key is looked up again if it was overwritten before its value was read. Several
 /// keys are never looked up again: a later state might show a write but miss an earlier transaction that still has
 /// another of the keys locked.
-async fn values_of<R: Runtime>(
-    source: &Rc<ReadSource<R>>,
+async fn values_of(
+    source: &Rc<ReadSource>,
     as_of: AsOf,
     time: &ReadTime,
     keys: &[&[u8]],
@@ -448,8 +444,8 @@ async fn values_of<R: Runtime>(
 
 /// Retries the read of a value in a pinned view after it was found corrupt. The value may have been repaired since, or
 /// a peer may be able to send it now.
-pub(super) async fn reread_value<R: Runtime>(
-    source: &Rc<ReadSource<R>>,
+pub(super) async fn reread_value(
+    source: &Rc<ReadSource>,
     key: &[u8],
     version: Index,
 ) -> Result<Bytes, ReadError> {
@@ -465,10 +461,7 @@ pub(super) async fn reread_value<R: Runtime>(
 }
 
 /// Reserves memory for `bytes` of values from the core's budget for reads.
-pub(super) async fn reserve_read_memory<R: Runtime>(
-    source: &Rc<ReadSource<R>>,
-    bytes: u64,
-) -> Result<Share, Failure> {
+pub(super) async fn reserve_read_memory(source: &Rc<ReadSource>, bytes: u64) -> Result<Share, Failure> {
     let share = timeout(&source.runtime, READING_WAIT_MAX, source.reading.take(bytes)).await;
     share.map_err(|_| Failure::overloaded("this node is reading too many large values at once"))
 }
@@ -517,7 +510,7 @@ pub fn read_failure(error: &ReadError) -> Failure {
 }
 
 /// Polls a future immediately, and spawns it as a task only if it has to wait.
-fn run<R: Runtime>(runtime: &R, name: &'static str, future: impl Future<Output = ()> + 'static) {
+fn run(runtime: &Runtime, name: &'static str, future: impl Future<Output = ()> + 'static) {
     let mut future: Pin<Box<dyn Future<Output = ()>>> = Box::pin(future);
     if future.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
         runtime.spawn(TaskClass::Foreground, name, future);

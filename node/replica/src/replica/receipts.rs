@@ -6,16 +6,11 @@ use krita_node_machine::receipts::{
 };
 use krita_node_machine::spaces::RECEIPTS;
 use krita_proto::ring::HashRange;
-use krita_runtime::Runtime;
 
 use crate::replica::state::ShardState;
 
 /// Reads one record.
-pub async fn read_record<R: Runtime>(
-    store: &Store<R>,
-    shard: ShardId,
-    key: RecordKey,
-) -> Result<Option<Record>, ReadError> {
+pub async fn read_record(store: &Store, shard: ShardId, key: RecordKey) -> Result<Option<Record>, ReadError> {
     let Some(chunk) = store.get_space(shard, RECEIPTS, &key.first_item()).await? else { return Ok(None) };
     match Record::of_first_chunk(key, chunk) {
         Some(record) => Ok(Some(record)),
@@ -24,11 +19,7 @@ pub async fn read_record<R: Runtime>(
 }
 
 /// The result of [`read_record`], if it needs no I/O.
-pub fn record_in_memory<R: Runtime>(
-    store: &Store<R>,
-    shard: ShardId,
-    key: RecordKey,
-) -> Option<Option<Record>> {
+pub fn record_in_memory(store: &Store, shard: ShardId, key: RecordKey) -> Option<Option<Record>> {
     match store.get_space_now(shard, RECEIPTS, &key.first_item())? {
         Some(chunk) => Record::of_first_chunk(key, chunk).map(Some),
         None => Some(None),
@@ -37,7 +28,7 @@ pub fn record_in_memory<R: Runtime>(
 
 /// The approximate size of a replica's records. Records of a range that has moved away are excluded; otherwise the
 /// shard would be split again before they are swept.
-pub fn record_bytes<R: Runtime>(state: &ShardState<R>) -> u64 {
+pub fn record_bytes(state: &ShardState) -> u64 {
     let Some(machine) = state.machine.data().filter(|machine| machine.ledger().records() > 0) else {
         return 0;
     };
@@ -63,8 +54,8 @@ pub fn record_bytes<R: Runtime>(state: &ShardState<R>) -> u64 {
 }
 
 /// Reads the records from `start` on.
-pub async fn read_page<R: Runtime>(
-    store: &Store<R>,
+pub async fn read_page(
+    store: &Store,
     shard: ShardId,
     start: RecordKey,
     end: Option<&[u8]>,

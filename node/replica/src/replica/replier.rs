@@ -13,7 +13,7 @@ use krita_node_machine as machine;
 use krita_node_machine::Outcome;
 use krita_proto::error::ErrorCode;
 use krita_proto::{counter, v1};
-use krita_runtime::{Instant, Runtime};
+use krita_runtime::Instant;
 
 use crate::replica::blocked::{Blocked, BlockedRequests};
 use crate::replica::expiry::{Basis, Postponed, ReadTime};
@@ -23,13 +23,13 @@ use crate::replica::reads::{self, BatchGets, Confirmed, PendingRead, Read};
 use crate::replica::state::ShardState;
 
 /// The parts of a replica that a reply needs.
-pub struct Replier<'a, R: Runtime> {
+pub struct Replier<'a> {
     pub(super) group: &'a Group,
-    pub(super) state: &'a ShardState<R>,
+    pub(super) state: &'a ShardState,
     pub(super) blocked: &'a mut BlockedRequests,
 }
 
-impl<R: Runtime> Replier<'_, R> {
+impl Replier<'_> {
     /// Replies to a batch of gets whose read is confirmed.
     pub fn reply_to_gets(&mut self, write: Write, responder: Responder) {
         let basis = if write.transaction == 0 { Basis::Now } else { Basis::Lock(write.transaction) };

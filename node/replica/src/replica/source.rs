@@ -64,16 +64,16 @@ impl Counters {
 }
 
 /// Reads the values of one replica.
-pub struct ReadSource<R: Runtime> {
-    pub runtime: R,
-    pub store: Store<R>,
+pub struct ReadSource {
+    pub runtime: Runtime,
+    pub store: Store,
     pub shard: ShardId,
-    pub peers: Rc<Peers<R>>,
+    pub peers: Rc<Peers>,
     /// The nodes with the group's other replicas.
     pub others: RefCell<Vec<u32>>,
     pub counters: Rc<Counters>,
     /// Views that scans read from.
-    pub views: Rc<Views<R>>,
+    pub views: Rc<Views>,
     /// Limits the memory of values that are read for replies, over all replicas of this core.
     pub reading: Rc<Budget>,
     /// The version of the last command that the shard's state machine has applied to `store`.
@@ -90,8 +90,8 @@ pub struct ReadSource<R: Runtime> {
 }
 
 /// A pinned view of a shard, with the shard's version at that point.
-pub struct ShardView<R: Runtime> {
-    pub keys: ViewKeys<R>,
+pub struct ShardView {
+    pub keys: ViewKeys,
     /// See [`ReadSource::version_at`]. For the view of a cut, it is the cut's version.
     pub version: u64,
     /// The read time, which decides which of the view's keys have expired.
@@ -107,7 +107,7 @@ pub struct ShardView<R: Runtime> {
     pub(super) in_doubt: BTreeSet<Bytes>,
 }
 
-impl<R: Runtime> ShardView<R> {
+impl ShardView {
     /// Fails unless the view has the state of all these keys.
     pub fn check_readable(&self, keys: &KeyRange) -> Result<(), Failure> {
         if !keys.is_empty() && self.range.intersection(keys).as_ref() != Some(keys) {
@@ -156,7 +156,7 @@ impl<R: Runtime> ShardView<R> {
     }
 }
 
-impl<R: Runtime> ReadSource<R> {
+impl ReadSource {
     /// The shard's version at applied index `applied`. No key has a higher version, and it grows with every change. The
     /// protocol calls it `applied_index`, because the two are equal until the version clock starts.
     pub fn version_at(&self, applied: u64) -> u64 {
@@ -171,7 +171,7 @@ impl<R: Runtime> ReadSource<R> {
     }
 
     /// Pins a view of the shard's current state.
-    pub fn pinned(&self, time: ReadTime) -> Result<ShardView<R>, ReadError> {
+    pub fn pinned(&self, time: ReadTime) -> Result<ShardView, ReadError> {
         let keys = ViewKeys::new(self.store.pinned(self.shard)?);
         let (version, ownership) = (self.version_at(keys.applied().0), self.owned.current());
         let (skipped, range, in_doubt) = Default::default();

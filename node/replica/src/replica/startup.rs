@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use krita_raft::{Index, Position};
-use krita_runtime::{Instant, Runtime};
+use krita_runtime::Instant;
 
 use crate::replica::Replica;
 
@@ -39,7 +39,7 @@ impl Startup {
     }
 }
 
-impl<R: Runtime> Replica<R> {
+impl Replica {
     /// Whether this replica is still applying the log that it found on disk.
     pub fn is_replaying(&self) -> bool {
         if self.state.applied >= self.startup.log_end.index

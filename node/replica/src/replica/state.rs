@@ -13,7 +13,7 @@ use krita_node_machine::history::History;
 use krita_node_machine::spaces::INDEXES;
 use krita_node_machine::{Machine, Outcome};
 use krita_raft::{Index, Position, Term};
-use krita_runtime::{Instant, Runtime};
+use krita_runtime::Instant;
 
 use crate::replica::expiry::{Deadlines, LeaseTracker};
 use crate::replica::hashes::Hashes;
@@ -23,9 +23,9 @@ use crate::replica::shard_machine::ShardMachine;
 use crate::replica::source::ReadSource;
 
 /// The applied state of one replica.
-pub struct ShardState<R: Runtime> {
+pub struct ShardState {
     pub(super) machine: ShardMachine,
-    pub(super) source: Rc<ReadSource<R>>,
+    pub(super) source: Rc<ReadSource>,
     /// The index and the term of the last applied entry.
     pub(super) applied: Index,
     pub(super) applied_term: Term,
@@ -37,10 +37,10 @@ pub struct ShardState<R: Runtime> {
     pub(super) slice_count: u32,
 }
 
-impl<R: Runtime> ShardState<R> {
+impl ShardState {
     pub(super) fn new(
         machine: ShardMachine,
-        source: ReadSource<R>,
+        source: ReadSource,
         applied: Position,
         slice_count: u32,
     ) -> Self {
@@ -72,7 +72,7 @@ impl<R: Runtime> ShardState<R> {
         self.applied_term = applied.term;
     }
 
-    pub(super) fn store(&self) -> &Store<R> {
+    pub(super) fn store(&self) -> &Store {
         &self.source.store
     }
 

@@ -12,7 +12,6 @@ use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1::RepairSource;
 use krita_raft::{Suspicion, Time};
-use krita_runtime::Runtime;
 
 use crate::replica::Replica;
 
@@ -155,7 +154,7 @@ pub enum Marked {
     Unrepairable,
 }
 
-impl<R: Runtime> Replica<R> {
+impl Replica {
     /// Marks the replica as suspect, in memory.
     pub(crate) fn become_suspect(&mut self, now: Time, suspicion: Suspicion, reason: &str) -> Marked {
         if self.group.is_alone() {

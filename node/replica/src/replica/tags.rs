@@ -9,7 +9,7 @@ use krita_proto::ring::HashRange;
 use krita_proto::v1;
 use krita_proto::v1::hash_tag_report::State;
 use krita_raft::Index;
-use krita_runtime::{Instant, Runtime};
+use krita_runtime::Instant;
 
 use crate::replica::Replica;
 use crate::replica::key_sample::ByteSampler;
@@ -44,7 +44,7 @@ pub struct ByteCensus {
     pub due_at: Instant,
 }
 
-impl<R: Runtime> Replica<R> {
+impl Replica {
     /// `None` unless the replica leads.
     pub fn tag_findings(&self) -> Option<&TagFindings> {
         self.role.as_ref().map(|role| &role.tags)

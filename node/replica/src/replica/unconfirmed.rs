@@ -13,7 +13,7 @@ use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::KeyRange;
 use krita_proto::ring::HashRange;
 use krita_proto::v1;
-use krita_runtime::{Instant, Runtime};
+use krita_runtime::Instant;
 
 use crate::replica::expiry::{Basis, ReadTime};
 use crate::replica::group::Group;
@@ -38,13 +38,13 @@ pub enum Unconfirmed {
 }
 
 /// The parts of a replica that these reads need.
-pub struct UnconfirmedReads<'a, R: Runtime> {
+pub struct UnconfirmedReads<'a> {
     pub(super) group: &'a Group,
-    pub(super) state: &'a ShardState<R>,
+    pub(super) state: &'a ShardState,
     pub(super) lifecycle: &'a ReplicaLifecycle,
 }
 
-impl<R: Runtime> UnconfirmedReads<'_, R> {
+impl UnconfirmedReads<'_> {
     /// Decides whether this replica can serve the request without a quorum. Performs a release immediately.
     pub fn classify(&self, request: ShardRequest) -> Unconfirmed {
         let accepts_stale = request.consistency == v1::Consistency::Any && request.is_read();
@@ -144,7 +144,7 @@ impl<R: Runtime> UnconfirmedReads<'_, R> {
     }
 
     /// Pins the applied state, for a stale read.
-    pub fn pin_applied(&self) -> Result<ShardView<R>, Failure> {
+    pub fn pin_applied(&self) -> Result<ShardView, Failure> {
         self.unreadable().map_or(Ok(()), Err)?;
         self.state
             .source
@@ -155,7 +155,7 @@ impl<R: Runtime> UnconfirmedReads<'_, R> {
     /// Pins a range that the transaction with this number has locked. Returns `None` unless this replica has applied
     /// that lock, and not its end. The range cannot change in between, so the view needs no quorum, and does not wait
     /// for the transaction's own writes.
-    pub fn pin_locked(&self, transaction: u64, range: &KeyRange) -> Option<ShardView<R>> {
+    pub fn pin_locked(&self, transaction: u64, range: &KeyRange) -> Option<ShardView> {
         let is_locked = self.state.machine.transactions()?.prepared().any(|id| id.number == transaction);
         if !is_locked || self.unreadable().is_some() {
             return None;
@@ -170,7 +170,7 @@ impl<R: Runtime> UnconfirmedReads<'_, R> {
         scan_id: u64,
         version: u64,
         part: HashRange,
-    ) -> Result<Rc<ShardView<R>>, Failure> {
+    ) -> Result<Rc<ShardView>, Failure> {
         let scan = Scan { part, scan_id, applied_index: version, ..Scan::default() };
         let view = self.state.source.views.find(self.group.shard(), &scan, ViewKind::Confirmed, now);
         view.filter(|view| view.version == version && self.lifecycle.may_serve_views())

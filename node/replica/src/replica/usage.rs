@@ -13,7 +13,6 @@ use krita_node_machine::indexes::written;
 use krita_node_meta::Quotas;
 use krita_proto::ring::HashRange;
 use krita_proto::v1;
-use krita_runtime::Runtime;
 
 use crate::replica::Replica;
 use crate::replica::source::ReadSource;
@@ -25,19 +24,19 @@ const WINDOW_BYTES_MAX: usize = 4 << 20;
 const ENTRY_BYTES: usize = 80;
 
 /// The usage of one shard.
-pub struct Usage<R: Runtime> {
+pub struct Usage {
     quotas: Quotas,
     /// One for each of `quotas`.
     tallies: Vec<Tally>,
     /// The hash range that the tallies count. `None` if they are not valid, or the shard owns nothing.
     range: Option<HashRange>,
-    window: Option<Window<R>>,
+    window: Option<Window>,
 }
 
 /// The writes to covered keys that the tallies do not include yet.
-pub struct Window<R: Runtime> {
+pub struct Window {
     /// A view of the shard before the first of them.
-    pub before: PinnedView<R>,
+    pub before: PinnedView,
     /// The new size of each key with its value; 0 if it is deleted.
     pub sizes: BTreeMap<Bytes, u64>,
     memory_bytes: usize,
@@ -53,21 +52,21 @@ struct Tally {
     growth_bytes: i64,
 }
 
-impl<R: Runtime> Usage<R> {
+impl Usage {
     pub(super) fn new() -> Self {
         Self { quotas: Quotas::default(), tallies: Vec::new(), range: None, window: None }
     }
 
     /// Records the changes of a command. The store must not have applied them yet.
     #[inline]
-    pub(super) fn observe(&mut self, source: &ReadSource<R>, changes: &[Change]) {
+    pub(super) fn observe(&mut self, source: &ReadSource, changes: &[Change]) {
         if !self.tallies.is_empty() {
             self.record(source, changes);
         }
     }
 
     /// Invalidates the tallies if a split or a merge has changed the shard's range.
-    pub(super) fn check_range(&mut self, source: &ReadSource<R>) {
+    pub(super) fn check_range(&mut self, source: &ReadSource) {
         if self.range.is_some() && self.range != source.owned.current().range() {
             self.invalidate();
         }
@@ -80,7 +79,7 @@ impl<R: Runtime> Usage<R> {
 
     /// Adopts the current quotas, and takes the window. The caller must pass the window's keys to [`Self::add_write`],
     /// and only then continue the scans, in a view from the time of this call.
-    pub fn begin_pass(&mut self, quotas: &Quotas, range: Option<HashRange>) -> Option<Window<R>> {
+    pub fn begin_pass(&mut self, quotas: &Quotas, range: Option<HashRange>) -> Option<Window> {
         let unscanned = |quota: &v1::MetaQuota, growth_bytes| Tally {
             bytes: 0,
             scan_from: Some(quota.prefix.clone()),
@@ -127,7 +126,7 @@ impl<R: Runtime> Usage<R> {
     }
 
     #[inline(never)]
-    fn record(&mut self, source: &ReadSource<R>, changes: &[Change]) {
+    fn record(&mut self, source: &ReadSource, changes: &[Change]) {
         for (key, value) in changes.iter().filter_map(written) {
             // A split or a merge imports and purges keys that another shard owns and counts.
             if self.quotas.covering(key).next().is_none() || source.owned.check_key(key).is_err() {
@@ -146,7 +145,7 @@ impl<R: Runtime> Usage<R> {
     }
 }
 
-impl<R: Runtime> Window<R> {
+impl Window {
     /// Returns false if the window is full.
     fn insert(&mut self, key: &[u8], size: u64) -> bool {
         if let Some(known) = self.sizes.get_mut(key) {
@@ -163,9 +162,9 @@ impl<R: Runtime> Window<R> {
     }
 }
 
-impl<R: Runtime> Replica<R> {
+impl Replica {
     /// `None` unless the replica leads a data shard.
-    pub fn usage_mut(&mut self) -> Option<&mut Usage<R>> {
+    pub fn usage_mut(&mut self) -> Option<&mut Usage> {
         self.state.machine.data()?;
         self.role.as_mut().map(|role| &mut role.usage)
     }

@@ -12,14 +12,13 @@ use bytes::Bytes;
 use krita_engine::{Direction, Index, PinnedView, ReadError, RetainedMemory, ScanPage, ScanRange, Slot};
 use krita_node_machine::spaces::INDEXES;
 use krita_proto::keys::successor;
-use krita_runtime::Runtime;
 
 /// The memory overhead of an item of the overlay, besides its key and value.
 const ITEM_BYTES: usize = size_of::<(Bytes, Option<Slot>)>();
 
 /// Reads like a [`PinnedView`], whose methods have the same contracts.
-pub struct ViewKeys<R: Runtime> {
-    pinned: PinnedView<R>,
+pub struct ViewKeys {
+    pinned: PinnedView,
     writes: Overlay<Slot>,
     /// The index entries of `writes`. The entries of the values that they replace become stale, which is harmless.
     entries: Overlay<()>,
@@ -29,8 +28,8 @@ pub struct ViewKeys<R: Runtime> {
 /// Items that replace those of the pinned view. `None` deletes the key.
 type Overlay<T> = BTreeMap<Bytes, Option<T>>;
 
-impl<R: Runtime> ViewKeys<R> {
-    pub(super) fn new(pinned: PinnedView<R>) -> Self {
+impl ViewKeys {
+    pub(super) fn new(pinned: PinnedView) -> Self {
         Self { pinned, writes: Overlay::new(), entries: Overlay::new(), overlay_bytes: 0 }
     }
 

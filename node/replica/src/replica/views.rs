@@ -22,7 +22,7 @@ use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
-use krita_runtime::{Instant, Runtime};
+use krita_runtime::Instant;
 
 use crate::replica::source::{ReadSource, ShardView};
 use crate::replica::view_shares::{self, Pin, Usage};
@@ -74,12 +74,12 @@ enum Memory {
     Overlay(u64, ShardNumber),
 }
 
-type PinnedParts<R> = BTreeMap<Part, PinnedPart<R>>;
+type PinnedParts = BTreeMap<Part, PinnedPart>;
 
 #[derive(Clone)]
-struct PinnedPart<R: Runtime> {
-    view: Rc<ShardView<R>>,
-    store: Store<R>,
+struct PinnedPart {
+    view: Rc<ShardView>,
+    store: Store,
     tenant: Tenant,
     /// A quorum confirmed the view when it was pinned.
     is_confirmed: bool,
@@ -93,13 +93,13 @@ struct PinnedPart<R: Runtime> {
 }
 
 /// The views of one core.
-pub struct Views<R: Runtime> {
-    pinned: RefCell<PinnedParts<R>>,
+pub struct Views {
+    pinned: RefCell<PinnedParts>,
     pinned_bytes_max: Cell<usize>,
     evicted: Cell<u64>,
 }
 
-impl<R: Runtime> Default for Views<R> {
+impl Default for Views {
     fn default() -> Self {
         Self {
             pinned: RefCell::default(),
@@ -109,7 +109,7 @@ impl<R: Runtime> Default for Views<R> {
     }
 }
 
-impl<R: Runtime> Views<R> {
+impl Views {
     /// Adjusts the limit on pinned memory to the size limit of the core's memtables.
     pub fn set_memtable_bytes(&self, memtable_bytes: usize) {
         // A checkpoint starts only once the memtables exceed their budget, and one view may pin all of them.
@@ -136,7 +136,7 @@ impl<R: Runtime> Views<R> {
         scan: &Scan,
         kind: ViewKind,
         now: Instant,
-    ) -> Option<Rc<ShardView<R>>> {
+    ) -> Option<Rc<ShardView>> {
         if !self.has(shard, scan, kind) {
             return None;
         }
@@ -175,9 +175,9 @@ impl<R: Runtime> Views<R> {
     /// The view is for a snapshot, and its token has used up its share.
     pub fn hold(
         &self,
-        source: &ReadSource<R>,
+        source: &ReadSource,
         scan: &Scan,
-        view: Rc<ShardView<R>>,
+        view: Rc<ShardView>,
         is_confirmed: bool,
     ) -> Result<(), Failure> {
         let now = source.runtime.now();
@@ -191,7 +191,7 @@ impl<R: Runtime> Views<R> {
         }
         subtract(&mut pinned, part);
         if pinned.len() >= VIEWS_MAX {
-            let usage = |(part, entry): (&Part, &PinnedPart<R>)| Usage {
+            let usage = |(part, entry): (&Part, &PinnedPart)| Usage {
                 key: *part,
                 tenant: entry.tenant,
                 of_snapshot: entry.of_snapshot,
@@ -273,26 +273,23 @@ impl<R: Runtime> Views<R> {
 }
 
 /// The parts of a scan on all shards of the core.
-fn parts_of<R: Runtime>(
-    pinned: &PinnedParts<R>,
-    scan_id: u64,
-) -> impl Iterator<Item = (&Part, &PinnedPart<R>)> {
+fn parts_of(pinned: &PinnedParts, scan_id: u64) -> impl Iterator<Item = (&Part, &PinnedPart)> {
     let first = Part { scan_id, shard: ShardNumber(0), range: HashRange::at(0) };
     pinned.range(first..).take_while(move |(part, _)| part.scan_id == scan_id)
 }
 
 /// The part that has all of the page's hash range.
-fn covering<'a, R: Runtime>(
-    pinned: &'a PinnedParts<R>,
+fn covering<'a>(
+    pinned: &'a PinnedParts,
     shard: ShardNumber,
     scan: &Scan,
-) -> Option<(&'a Part, &'a PinnedPart<R>)> {
+) -> Option<(&'a Part, &'a PinnedPart)> {
     parts_of(pinned, scan.scan_id).find(|(part, _)| part.shard == shard && part.range.covers(scan.part))
 }
 
 /// Removes a hash range from the parts of its scan and shard. If that splits a part while the core is at its limit of
 /// views, only one side is kept.
-fn subtract<R: Runtime>(pinned: &mut PinnedParts<R>, removed: Part) {
+fn subtract(pinned: &mut PinnedParts, removed: Part) {
     let overlaps =
         |part: &Part| part.shard == removed.shard && part.range.intersection(removed.range).is_some();
     let parts: Vec<Part> =

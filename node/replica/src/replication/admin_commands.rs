@@ -27,15 +27,15 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 const RUNNING_MAX: u32 = 256;
 
 /// Retries each command until it has a result.
-pub struct AdminCommands<R: Runtime> {
-    runtime: R,
-    replicas: Rc<ReplicaSet<R>>,
+pub struct AdminCommands {
+    runtime: Runtime,
+    replicas: Rc<ReplicaSet>,
     /// The number of commands in progress; at most [`RUNNING_MAX`].
     running: Cell<u32>,
 }
 
-impl<R: Runtime> AdminCommands<R> {
-    pub fn new(runtime: R, replicas: Rc<ReplicaSet<R>>) -> Self {
+impl AdminCommands {
+    pub fn new(runtime: Runtime, replicas: Rc<ReplicaSet>) -> Self {
         Self { runtime, replicas, running: Cell::new(0) }
     }
 

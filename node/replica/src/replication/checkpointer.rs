@@ -39,24 +39,24 @@ const CONCURRENT_MAX: usize = 8;
 const BUSY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Takes the checkpoints. The engine decides which shards are due.
-pub struct Checkpointer<R: Runtime> {
-    runtime: R,
+pub struct Checkpointer {
+    runtime: Runtime,
     lifecycle: Rc<Lifecycle>,
-    replicas: Rc<ReplicaSet<R>>,
+    replicas: Rc<ReplicaSet>,
     meta: Rc<MetaView>,
-    peers: Rc<Peers<R>>,
-    suspects: Rc<SuspectTracker<R>>,
+    peers: Rc<Peers>,
+    suspects: Rc<SuspectTracker>,
     laggards: RefCell<Laggards>,
 }
 
-impl<R: Runtime> Checkpointer<R> {
+impl Checkpointer {
     pub fn new(
-        runtime: R,
+        runtime: Runtime,
         lifecycle: Rc<Lifecycle>,
-        replicas: Rc<ReplicaSet<R>>,
+        replicas: Rc<ReplicaSet>,
         meta: Rc<MetaView>,
-        peers: Rc<Peers<R>>,
-        suspects: Rc<SuspectTracker<R>>,
+        peers: Rc<Peers>,
+        suspects: Rc<SuspectTracker>,
     ) -> Self {
         Self { runtime, lifecycle, replicas, meta, peers, suspects, laggards: RefCell::default() }
     }
@@ -91,7 +91,7 @@ impl<R: Runtime> Checkpointer<R> {
     }
 
     /// Waits for any checkpoint in progress, and then checkpoints the shard if it has changed.
-    pub async fn checkpoint_now(&self, store: &Store<R>, shard: ShardId) -> Result<(), LogError> {
+    pub async fn checkpoint_now(&self, store: &Store, shard: ShardId) -> Result<(), LogError> {
         while store.is_busy(shard) && !self.lifecycle.is_ending() {
             self.runtime.sleep(BUSY_INTERVAL).await;
         }
@@ -108,14 +108,14 @@ impl<R: Runtime> Checkpointer<R> {
 
     /// Checkpoints the shards that would make the next start slow, each at most once. The future may be dropped.
     pub async fn before_shutdown(&self) {
-        let stores: Vec<Store<R>> = self
+        let stores: Vec<Store> = self
             .replicas
             .serving()
             .iter()
             .flat_map(|serving| &serving.logs)
             .map(|log| log.store.clone())
             .collect();
-        let of_log = async |store: &Store<R>| {
+        let of_log = async |store: &Store| {
             let checkpoint = |shard| async move {
                 if self.are_all_replicas_connected(shard) {
                     // A failure is logged, and only makes the next start slower.
@@ -159,7 +159,7 @@ impl<R: Runtime> Checkpointer<R> {
     }
 
     /// Converts the log to the newest format that all members can read; `None` if it has that format.
-    async fn upgrade_format(&self, store: &Store<R>) -> Option<Result<(), LogError>> {
+    async fn upgrade_format(&self, store: &Store) -> Option<Result<(), LogError>> {
         let has = |feature: Feature| self.meta.feature() >= feature.version();
         if has(Feature::CompressedRuns) && !store.compresses() {
             Some(store.enable_compression().await)
@@ -172,7 +172,7 @@ impl<R: Runtime> Checkpointer<R> {
 
     /// Reports to the log which entries the other members of its shards may need. A report that has become outdated
     /// only retains more than necessary.
-    fn retain_entries(&self, store: &Store<R>) {
+    fn retain_entries(&self, store: &Store) {
         let (mut laggards, now) = (self.laggards.borrow_mut(), self.runtime.now());
         for shard in store.shards() {
             let first = Index(store.first_index(shard).unwrap_or_default().0);
@@ -200,7 +200,7 @@ impl<R: Runtime> Checkpointer<R> {
     }
 
     /// Checkpoints a shard at its applied index. A failure is logged here.
-    async fn checkpoint_shard(&self, store: &Store<R>, shard: ShardId) -> Result<(), LogError> {
+    async fn checkpoint_shard(&self, store: &Store, shard: ShardId) -> Result<(), LogError> {
         let meta = self.replicas.inspect_stored(ShardNumber(shard.0), Replica::checkpoint);
         let meta = meta.ok_or(LogError::UnknownShard(shard))?;
         let written = store.checkpoint(shard, meta).await;

@@ -6,7 +6,6 @@ use krita_node_api::topology::view::View;
 use krita_node_meta::planner::factor;
 use krita_node_meta::{META_SHARD, ShardNumber, node_of};
 use krita_raft::{Configuration, FollowerStatus, ReplicaId};
-use krita_runtime::Runtime;
 
 use crate::context::Serving;
 use crate::peers::Peers;
@@ -78,12 +77,7 @@ fn wanted(cluster: &Cluster, shard: ShardNumber, configuration: &Configuration) 
 }
 
 /// The copies of a shard, if this replica leads it. `view` is the current gossip view.
-pub fn copies<R: Runtime>(
-    peers: &Peers<R>,
-    view: &View,
-    cluster: &Cluster,
-    replica: &Replica<R>,
-) -> Option<Copies> {
+pub fn copies(peers: &Peers, view: &View, cluster: &Cluster, replica: &Replica) -> Option<Copies> {
     if !replica.is_leader() {
         return None;
     }
@@ -114,7 +108,7 @@ pub fn copies<R: Runtime>(
 }
 
 /// What a follower knows: the relays without which it could not be elected. Its leader does not see those links.
-pub fn follower_copies<R: Runtime>(peers: &Peers<R>, replica: &Replica<R>) -> Copies {
+pub fn follower_copies(peers: &Peers, replica: &Replica) -> Copies {
     let (mut copies, configuration) = (Copies::default(), replica.raft().configuration());
     if configuration.is_voter(replica.id()) {
         let is_reached = |id| id == replica.id() || peers.is_connected(node_of(id).0);
@@ -124,7 +118,7 @@ pub fn follower_copies<R: Runtime>(peers: &Peers<R>, replica: &Replica<R>) -> Co
 }
 
 /// How many of the shards that this core leads have fewer copies than they should.
-pub fn under_replicated<R: Runtime>(peers: &Peers<R>, view: &View, serving: &Serving<R>) -> u32 {
+pub fn under_replicated(peers: &Peers, view: &View, serving: &Serving) -> u32 {
     // Only shards with data count.
     let data = serving.replicas.values().filter(|replica| replica.shard() != META_SHARD);
     let copies = data.filter_map(|replica| copies(peers, view, &serving.cluster, replica));

@@ -34,25 +34,25 @@ const TRANSFERS_MAX: usize = 16;
 const TRANSFER_RETRY: Duration = Duration::from_secs(2);
 
 /// Measures the local disk. The peers report their free space in their bursts.
-pub struct DiskSpaceMonitor<R: Runtime> {
-    runtime: R,
+pub struct DiskSpaceMonitor {
+    runtime: Runtime,
     node: Rc<LocalNode>,
     lifecycle: Rc<Lifecycle>,
-    replicas: Rc<ReplicaSet<R>>,
-    peers: Rc<Peers<R>>,
+    replicas: Rc<ReplicaSet>,
+    peers: Rc<Peers>,
     /// The free space that this core's checkpoints and its largest merge need, as of the last measurement.
     pending_bytes: Cell<u64>,
     /// Since when every measurement has found the disk full.
     full_since: Cell<Option<Instant>>,
 }
 
-impl<R: Runtime> DiskSpaceMonitor<R> {
+impl DiskSpaceMonitor {
     pub fn new(
-        runtime: R,
+        runtime: Runtime,
         node: Rc<LocalNode>,
         lifecycle: Rc<Lifecycle>,
-        replicas: Rc<ReplicaSet<R>>,
-        peers: Rc<Peers<R>>,
+        replicas: Rc<ReplicaSet>,
+        peers: Rc<Peers>,
     ) -> Self {
         Self {
             runtime,
@@ -73,7 +73,7 @@ impl<R: Runtime> DiskSpaceMonitor<R> {
     /// The error for a write that the leader must not propose because disks are full; `None` if it may.
     pub fn rejection<'a>(
         &self,
-        replica: &Replica<R>,
+        replica: &Replica,
         mut operations: impl Iterator<Item = &'a KeyOperation>,
     ) -> Option<Failure> {
         let puts_something = operations.any(|operation| operation.action.stores_value());
@@ -82,7 +82,7 @@ impl<R: Runtime> DiskSpaceMonitor<R> {
 
     /// Like [`Self::rejection`], for anything that is known to add data to the shard.
     #[inline]
-    pub fn rejection_of_values(&self, replica: &Replica<R>) -> Option<Failure> {
+    pub fn rejection_of_values(&self, replica: &Replica) -> Option<Failure> {
         if !(self.local_space(replica).is_full() || self.peers.is_any_full()) {
             return None;
         }
@@ -105,7 +105,7 @@ impl<R: Runtime> DiskSpaceMonitor<R> {
 
     /// About how many bytes can be added before the leader rejects values. Followers are assumed to need as much space
     /// for checkpoints and merges as this core.
-    pub fn spare_bytes(&self, replica: &Replica<R>) -> u64 {
+    pub fn spare_bytes(&self, replica: &Replica) -> u64 {
         let free_bytes = |id: ReplicaId| match id == replica.id() {
             true => self.peers.own_space().free_bytes,
             false => self.peers.space_of(node_of(id).0, replica.shard()).free_bytes,
@@ -150,7 +150,7 @@ impl<R: Runtime> DiskSpaceMonitor<R> {
     }
 
     /// The free space for a replica's log. The log itself can detect a full disk before the next measurement does.
-    fn local_space(&self, replica: &Replica<R>) -> FreeSpace {
+    fn local_space(&self, replica: &Replica) -> FreeSpace {
         let space = self.peers.own_space();
         match replica.store().headroom() {
             Headroom::Full => {
@@ -187,7 +187,7 @@ impl<R: Runtime> DiskSpaceMonitor<R> {
         FreeSpace { free_bytes, ..space }
     }
 
-    fn for_each_log(&self, mut visit: impl FnMut(&Store<R>)) {
+    fn for_each_log(&self, mut visit: impl FnMut(&Store)) {
         self.replicas.serving().iter().flat_map(|serving| &serving.logs).for_each(|log| visit(&log.store));
     }
 
@@ -240,7 +240,7 @@ impl<R: Runtime> DiskSpaceMonitor<R> {
         }
     }
 
-    fn best_successor(&self, replica: &Replica<R>) -> Option<ReplicaId> {
+    fn best_successor(&self, replica: &Replica) -> Option<ReplicaId> {
         let status = replica.raft().status();
         let eligible = status.followers.iter().filter(|follower| {
             let node = node_of(follower.id).0;

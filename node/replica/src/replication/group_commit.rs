@@ -44,23 +44,23 @@ pub enum Durability {
 }
 
 /// Runs at most one write per log and lane at a time.
-pub struct GroupCommit<R: Runtime> {
-    runtime: R,
+pub struct GroupCommit {
+    runtime: Runtime,
     lifecycle: Rc<Lifecycle>,
-    replicas: Rc<ReplicaSet<R>>,
-    peers: Rc<Peers<R>>,
+    replicas: Rc<ReplicaSet>,
+    peers: Rc<Peers>,
     metrics: Rc<CoreMetrics>,
-    disk_space: Rc<DiskSpaceMonitor<R>>,
+    disk_space: Rc<DiskSpaceMonitor>,
 }
 
-impl<R: Runtime> GroupCommit<R> {
+impl GroupCommit {
     pub fn new(
-        runtime: R,
+        runtime: Runtime,
         lifecycle: Rc<Lifecycle>,
-        replicas: Rc<ReplicaSet<R>>,
-        peers: Rc<Peers<R>>,
+        replicas: Rc<ReplicaSet>,
+        peers: Rc<Peers>,
         metrics: Rc<CoreMetrics>,
-        disk_space: Rc<DiskSpaceMonitor<R>>,
+        disk_space: Rc<DiskSpaceMonitor>,
     ) -> Self {
         Self { runtime, lifecycle, replicas, peers, metrics, disk_space }
     }
@@ -70,8 +70,8 @@ impl<R: Runtime> GroupCommit<R> {
     #[inline]
     pub fn append(
         &self,
-        replica: &mut Replica<R>,
-        log: &mut LogWriter<R>,
+        replica: &mut Replica,
+        log: &mut LogWriter,
         ready: &mut Ready<Payload>,
     ) -> Durability {
         let has_records = ready.has_records();
@@ -122,13 +122,13 @@ impl<R: Runtime> GroupCommit<R> {
     }
 
     /// Starts the log's writes that are due. `position` is the log's index among the core's logs.
-    pub fn start_write(self: &Rc<Self>, log: &mut LogWriter<R>, position: usize) {
+    pub fn start_write(self: &Rc<Self>, log: &mut LogWriter, position: usize) {
         while let Some(lane) = log.lane_due() {
             self.spawn_write(log, position, lane);
         }
     }
 
-    fn spawn_write(self: &Rc<Self>, log: &mut LogWriter<R>, position: usize, lane: Lane) {
+    fn spawn_write(self: &Rc<Self>, log: &mut LogWriter, position: usize, lane: Lane) {
         let (mut batch, contents, readies) = log.begin_write(lane, self.runtime.now());
         let (commit, store) = (self.clone(), log.store.clone());
         self.runtime.spawn(TaskClass::Foreground, "log-write", async move {
@@ -157,7 +157,7 @@ impl<R: Runtime> GroupCommit<R> {
         self.peers.set_log_marks(marks.collect());
     }
 
-    fn send(&self, replica: &Replica<R>, messages: Vec<Message<Payload>>) {
+    fn send(&self, replica: &Replica, messages: Vec<Message<Payload>>) {
         for message in messages {
             metrics::count(&self.metrics.raft_messages_sent);
             self.peers.queue(node_of(message.to).0, GroupMessage { shard: replica.shard(), message });
@@ -173,7 +173,7 @@ impl<R: Runtime> GroupCommit<R> {
         &self,
         position: usize,
         lane: Lane,
-        store: &Store<R>,
+        store: &Store,
         batch: &mut Batch,
         contents: BatchContents,
     ) -> Result<(), LogError> {

@@ -22,13 +22,13 @@ const PULSES_PER_PERIOD: u16 = 2;
 /// count.
 const MISSED_PULSES_MAX: u32 = 4;
 
-pub struct HealthMonitor<R: Runtime> {
-    runtime: R,
+pub struct HealthMonitor {
+    runtime: Runtime,
     node: Rc<LocalNode>,
     running: Rc<RunningConfig>,
     lifecycle: Rc<Lifecycle>,
-    replicas: Rc<ReplicaSet<R>>,
-    peers: Rc<Peers<R>>,
+    replicas: Rc<ReplicaSet>,
+    peers: Rc<Peers>,
     siblings: Siblings,
     /// When the vitals were last measured, and the core's CPU time until then.
     measured: (Instant, Duration),
@@ -37,8 +37,8 @@ pub struct HealthMonitor<R: Runtime> {
 /// The last beat of each core of the node, and how often it has been seen again since.
 struct Siblings(Vec<(u16, u32)>);
 
-impl<R: Runtime> HealthMonitor<R> {
-    pub fn new(handles: &Handles<'_, R>) -> Self {
+impl HealthMonitor {
+    pub fn new(handles: &Handles<'_>) -> Self {
         Self {
             runtime: handles.runtime.clone(),
             node: handles.node.clone(),

@@ -36,21 +36,21 @@ const EVICTION_RETRY: Backoff = Backoff::new(BALANCE_INTERVAL, Duration::from_se
 const EVICTION_TRANSFERS_MAX: u32 = 3;
 
 /// Campaigns at startup, and then transfers leaderships, a few at a time.
-pub struct LeaderBalancer<R: Runtime> {
-    runtime: R,
+pub struct LeaderBalancer {
+    runtime: Runtime,
     lifecycle: Rc<Lifecycle>,
     running: Rc<RunningConfig>,
-    replicas: Rc<ReplicaSet<R>>,
-    peers: Rc<Peers<R>>,
+    replicas: Rc<ReplicaSet>,
+    peers: Rc<Peers>,
 }
 
-impl<R: Runtime> LeaderBalancer<R> {
+impl LeaderBalancer {
     pub fn new(
-        runtime: R,
+        runtime: Runtime,
         lifecycle: Rc<Lifecycle>,
         running: Rc<RunningConfig>,
-        replicas: Rc<ReplicaSet<R>>,
-        peers: Rc<Peers<R>>,
+        replicas: Rc<ReplicaSet>,
+        peers: Rc<Peers>,
     ) -> Self {
         Self { runtime, lifecycle, running, replicas, peers }
     }
@@ -108,7 +108,7 @@ impl<R: Runtime> LeaderBalancer<R> {
     }
 
     /// Whether a replica's node could lead, once the replica has caught up.
-    fn can_lead(&self, replica: &Replica<R>, to: ReplicaId) -> bool {
+    fn can_lead(&self, replica: &Replica, to: ReplicaId) -> bool {
         let node = node_of(to).0;
         self.peers.is_connected(node)
             // Require ample space. Otherwise leadership would move back as soon as that node's disk is full again.

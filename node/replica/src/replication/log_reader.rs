@@ -23,10 +23,10 @@ const LOAD_BYTES_MAX: usize = 1 << 20;
 const READ_RETRY: Duration = Duration::from_millis(200);
 
 /// Performs the reads, and reports corruption to the [`SuspectTracker`].
-pub struct LogReader<R: Runtime> {
-    runtime: R,
-    replicas: Rc<ReplicaSet<R>>,
-    suspects: Rc<SuspectTracker<R>>,
+pub struct LogReader {
+    runtime: Runtime,
+    replicas: Rc<ReplicaSet>,
+    suspects: Rc<SuspectTracker>,
 }
 
 /// Why entries could not be read.
@@ -39,13 +39,13 @@ enum LoadError {
     Unavailable,
 }
 
-impl<R: Runtime> LogReader<R> {
-    pub fn new(runtime: R, replicas: Rc<ReplicaSet<R>>, suspects: Rc<SuspectTracker<R>>) -> Self {
+impl LogReader {
+    pub fn new(runtime: Runtime, replicas: Rc<ReplicaSet>, suspects: Rc<SuspectTracker>) -> Self {
         Self { runtime, replicas, suspects }
     }
 
     /// Reads committed entries, and applies them.
-    pub fn load_to_apply(self: &Rc<Self>, replica: &mut Replica<R>, from: Index, through: Index) {
+    pub fn load_to_apply(self: &Rc<Self>, replica: &mut Replica, from: Index, through: Index) {
         replica.applier_mut().pause();
         let (reader, store, shard) = (self.clone(), replica.store().clone(), replica.shard());
         self.runtime.spawn(TaskClass::Foreground, "load-to-apply", async move {
@@ -76,7 +76,7 @@ impl<R: Runtime> LogReader<R> {
 
     /// Reads the state of the keys that the next entries need, and then resumes applying. If the store has evicted that
     /// state by then, because the shard's runs changed, the replica requests it again.
-    pub fn fetch_to_apply(self: &Rc<Self>, replica: &mut Replica<R>, wanted: Wanted) {
+    pub fn fetch_to_apply(self: &Rc<Self>, replica: &mut Replica, wanted: Wanted) {
         replica.applier_mut().pause();
         let (reader, store, shard) = (self.clone(), replica.store().clone(), replica.shard());
         let from = replica.applied().next();
@@ -112,7 +112,7 @@ impl<R: Runtime> LogReader<R> {
     }
 
     /// Reads entries for a lagging follower, and passes them to Raft.
-    pub fn load_to_send(self: &Rc<Self>, replica: &Replica<R>, load: LogLoad) {
+    pub fn load_to_send(self: &Rc<Self>, replica: &Replica, load: LogLoad) {
         let (reader, store, shard) = (self.clone(), replica.store().clone(), replica.shard());
         self.runtime.spawn(TaskClass::Foreground, "load-to-send", async move {
             let entries = reader.read_entries(&store, shard, load.from, load.through, load.bytes_max).await;
@@ -153,7 +153,7 @@ impl<R: Runtime> LogReader<R> {
     }
 
     /// Writes a checkpoint that covers `through`, if there is none and the replica has applied that entry.
-    async fn checkpoint_through(&self, store: &Store<R>, shard: ShardNumber, through: Index) {
+    async fn checkpoint_through(&self, store: &Store, shard: ShardNumber, through: Index) {
         let exists = has_checkpoint_through(store, shard, through);
         let meta = self.replicas.inspect(shard, |replica| {
             let is_possible = replica.lifecycle().has_valid_state() && through <= replica.applied();
@@ -173,7 +173,7 @@ impl<R: Runtime> LogReader<R> {
 
     async fn read_entries(
         &self,
-        store: &Store<R>,
+        store: &Store,
         shard: ShardNumber,
         from: Index,
         through: Index,
@@ -210,7 +210,7 @@ impl<R: Runtime> LogReader<R> {
     }
 }
 
-fn has_checkpoint_through<R: Runtime>(store: &Store<R>, shard: ShardNumber, through: Index) -> bool {
+fn has_checkpoint_through(store: &Store, shard: ShardNumber, through: Index) -> bool {
     store.checkpoint_meta(ShardId(shard.0)).is_some_and(|meta| meta.applied.0 >= through.0)
 }
 

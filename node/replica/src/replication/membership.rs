@@ -77,28 +77,28 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 const QUERIES_MAX: usize = 4096;
 
 /// Adds replicas to the core's replica set, and removes them.
-pub struct ReplicaMembership<R: Runtime> {
-    runtime: R,
+pub struct ReplicaMembership {
+    runtime: Runtime,
     node: Rc<LocalNode>,
     lifecycle: Rc<Lifecycle>,
-    replicas: Rc<ReplicaSet<R>>,
-    peers: Rc<Peers<R>>,
-    views: Rc<Views<R>>,
-    opener: Rc<ReplicaOpener<R>>,
-    timing: Rc<RaftTiming<R>>,
-    snapshot_receiver: Rc<SnapshotReceiver<R>>,
+    replicas: Rc<ReplicaSet>,
+    peers: Rc<Peers>,
+    views: Rc<Views>,
+    opener: Rc<ReplicaOpener>,
+    timing: Rc<RaftTiming>,
+    snapshot_receiver: Rc<SnapshotReceiver>,
     /// The shards whose replica is being opened, removed or retained.
     changing: RefCell<BTreeSet<ShardNumber>>,
     /// A task is writing a log's list of replicas.
     is_saving: Cell<bool>,
 }
 
-impl<R: Runtime> ReplicaMembership<R> {
+impl ReplicaMembership {
     pub(super) fn new(
-        handles: &Handles<'_, R>,
-        opener: Rc<ReplicaOpener<R>>,
-        timing: Rc<RaftTiming<R>>,
-        snapshot_receiver: Rc<SnapshotReceiver<R>>,
+        handles: &Handles<'_>,
+        opener: Rc<ReplicaOpener>,
+        timing: Rc<RaftTiming>,
+        snapshot_receiver: Rc<SnapshotReceiver>,
     ) -> Self {
         Self {
             runtime: handles.runtime.clone(),
@@ -119,7 +119,7 @@ impl<R: Runtime> ReplicaMembership<R> {
     /// node. The message is dropped; the leader will resend it.
     pub fn on_message_for_unknown(
         self: &Rc<Self>,
-        serving: &mut Serving<R>,
+        serving: &mut Serving,
         node_number: u32,
         message: &GroupMessage,
     ) {
@@ -144,7 +144,7 @@ impl<R: Runtime> ReplicaMembership<R> {
     }
 
     /// Creates the first replica of a new shard, as the only voter of its group, unless this node has had it before.
-    pub fn create_first(self: &Rc<Self>, serving: &Serving<R>, id: ReplicaId) {
+    pub fn create_first(self: &Rc<Self>, serving: &Serving, id: ReplicaId) {
         if serving.notes.may_open(id) {
             self.spawn_creation(serving, id, Membership::first(Configuration::new([id], [])));
         }
@@ -152,7 +152,7 @@ impl<R: Runtime> ReplicaMembership<R> {
 
     /// Starts a task that creates a replica. Does nothing while too many replicas are being opened or removed; the
     /// caller retries.
-    fn spawn_creation(self: &Rc<Self>, serving: &Serving<R>, id: ReplicaId, members: Membership) {
+    fn spawn_creation(self: &Rc<Self>, serving: &Serving, id: ReplicaId, members: Membership) {
         let shard = shard_of(id);
         if serving.retained.get(shard).is_some() {
             // Drop the views of the retained replica, because the group's redundancy matters more than a cluster-wide
@@ -249,14 +249,14 @@ impl<R: Runtime> ReplicaMembership<R> {
     }
 
     /// Removes a replica if it has applied a configuration that excludes it.
-    pub fn remove_if_excluded(self: &Rc<Self>, replica: &mut Replica<R>) {
+    pub fn remove_if_excluded(self: &Rc<Self>, replica: &mut Replica) {
         if replica.group_mut().has_been_removed() {
             self.remove(replica, "it was removed from its Raft group");
         }
     }
 
     /// Removes the replicas of the shards that the map says were removed.
-    pub fn drop_removed_shards(self: &Rc<Self>, serving: &mut Serving<R>) {
+    pub fn drop_removed_shards(self: &Rc<Self>, serving: &mut Serving) {
         let map = serving.cluster.state.map();
         serving.departed.retain(|shard, _| !map.is_removed(*shard));
         for replica in serving.replicas.values_mut().filter(|it| map.is_removed(it.shard())) {
@@ -265,7 +265,7 @@ impl<R: Runtime> ReplicaMembership<R> {
     }
 
     /// Takes a replica out of service, and deletes its data in the background.
-    fn remove(self: &Rc<Self>, replica: &mut Replica<R>, reason: &'static str) {
+    fn remove(self: &Rc<Self>, replica: &mut Replica, reason: &'static str) {
         let shard = replica.shard();
         if replica.lifecycle().is_removing() {
             return;

@@ -10,7 +10,6 @@ use krita_node_api::context::{CoreMesh, Lifecycle, LocalNode, MetaView};
 use krita_node_api::topology::cluster::Cluster;
 use krita_node_meta::{META_SHARD, MetaState, Setting};
 use krita_raft::Term;
-use krita_runtime::Runtime;
 
 use crate::context::{Handles, ReplicaSet};
 use crate::peers::Peers;
@@ -28,26 +27,26 @@ pub trait MetadataObserver {
 }
 
 /// Publishes the metadata on core 0, and reloads it on every core.
-pub struct MetadataPublisher<R: Runtime> {
+pub struct MetadataPublisher {
     node: Rc<LocalNode>,
     lifecycle: Rc<Lifecycle>,
-    replicas: Rc<ReplicaSet<R>>,
-    mesh: Rc<CoreMesh<R>>,
+    replicas: Rc<ReplicaSet>,
+    mesh: Rc<CoreMesh>,
     meta: Rc<MetaView>,
-    peers: Rc<Peers<R>>,
-    timing: Rc<RaftTiming<R>>,
-    snapshot_sender: Rc<SnapshotSender<R>>,
-    node_removal: Rc<NodeRemoval<R>>,
+    peers: Rc<Peers>,
+    timing: Rc<RaftTiming>,
+    snapshot_sender: Rc<SnapshotSender>,
+    node_removal: Rc<NodeRemoval>,
     /// The setting `read_fallback`, cached because every read checks it.
     reads_fall_back: Cell<bool>,
 }
 
-impl<R: Runtime> MetadataPublisher<R> {
+impl MetadataPublisher {
     pub(super) fn new(
-        handles: &Handles<'_, R>,
-        timing: Rc<RaftTiming<R>>,
-        snapshot_sender: Rc<SnapshotSender<R>>,
-        node_removal: Rc<NodeRemoval<R>>,
+        handles: &Handles<'_>,
+        timing: Rc<RaftTiming>,
+        snapshot_sender: Rc<SnapshotSender>,
+        node_removal: Rc<NodeRemoval>,
     ) -> Self {
         Self {
             node: handles.node.clone(),

@@ -5,8 +5,6 @@
 
 use std::rc::Rc;
 
-use krita_runtime::Runtime;
-
 use crate::context::Handles;
 use crate::replication::admin_commands::AdminCommands;
 use crate::replication::checkpointer::Checkpointer;
@@ -46,26 +44,26 @@ mod tests;
 pub mod timing;
 
 /// The replication components of one core.
-pub struct Replication<R: Runtime> {
-    pub admin_commands: Rc<AdminCommands<R>>,
-    pub checkpointer: Rc<Checkpointer<R>>,
-    pub disk_space: Rc<DiskSpaceMonitor<R>>,
-    pub group_commit: Rc<GroupCommit<R>>,
-    pub leader_balancer: Rc<LeaderBalancer<R>>,
-    pub log_reader: Rc<LogReader<R>>,
-    pub membership: Rc<ReplicaMembership<R>>,
-    pub metadata: MetadataPublisher<R>,
-    pub node_removal: Rc<NodeRemoval<R>>,
-    pub rebuilder: Rc<Rebuilder<R>>,
-    pub snapshot_receiver: Rc<SnapshotReceiver<R>>,
-    pub snapshot_sender: Rc<SnapshotSender<R>>,
-    pub suspects: Rc<SuspectTracker<R>>,
-    pub timing: Rc<RaftTiming<R>>,
+pub struct Replication {
+    pub admin_commands: Rc<AdminCommands>,
+    pub checkpointer: Rc<Checkpointer>,
+    pub disk_space: Rc<DiskSpaceMonitor>,
+    pub group_commit: Rc<GroupCommit>,
+    pub leader_balancer: Rc<LeaderBalancer>,
+    pub log_reader: Rc<LogReader>,
+    pub membership: Rc<ReplicaMembership>,
+    pub metadata: MetadataPublisher,
+    pub node_removal: Rc<NodeRemoval>,
+    pub rebuilder: Rc<Rebuilder>,
+    pub snapshot_receiver: Rc<SnapshotReceiver>,
+    pub snapshot_sender: Rc<SnapshotSender>,
+    pub suspects: Rc<SuspectTracker>,
+    pub timing: Rc<RaftTiming>,
 }
 
-impl<R: Runtime> Replication<R> {
+impl Replication {
     /// Builds the components. It starts no task.
-    pub fn new(handles: &Handles<'_, R>, opener: Rc<ReplicaOpener<R>>) -> Self {
+    pub fn new(handles: &Handles<'_>, opener: Rc<ReplicaOpener>) -> Self {
         let runtime = || handles.runtime.clone();
         let node = || handles.node.clone();
         let lifecycle = || handles.lifecycle.clone();

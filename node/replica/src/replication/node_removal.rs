@@ -27,16 +27,16 @@ const REMOVED_FILE_BYTES_MAX: usize = 64 << 10;
 const MEMBERS_LISTED_MAX: usize = 16;
 
 /// Whether the cluster has removed this node.
-pub struct NodeRemoval<R: Runtime> {
-    runtime: R,
+pub struct NodeRemoval {
+    runtime: Runtime,
     node: Rc<LocalNode>,
-    replicas: Rc<ReplicaSet<R>>,
+    replicas: Rc<ReplicaSet>,
     /// The removal message, which is set once the node is removed.
     reason: OnceCell<String>,
 }
 
-impl<R: Runtime> NodeRemoval<R> {
-    pub fn new(runtime: R, node: Rc<LocalNode>, replicas: Rc<ReplicaSet<R>>) -> Self {
+impl NodeRemoval {
+    pub fn new(runtime: Runtime, node: Rc<LocalNode>, replicas: Rc<ReplicaSet>) -> Self {
         Self { runtime, node, replicas, reason: OnceCell::new() }
     }
 

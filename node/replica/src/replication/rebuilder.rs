@@ -49,16 +49,16 @@ const ERROR_DIVISOR: u64 = 8;
 /// The replicas that can stand in for a local one.
 type Reports = BTreeMap<ReplicaId, v1::ShardStatus>;
 
-pub struct Rebuilder<R: Runtime> {
-    runtime: R,
+pub struct Rebuilder {
+    runtime: Runtime,
     cores: u16,
     node: Rc<LocalNode>,
     lifecycle: Rc<Lifecycle>,
-    replicas: Rc<ReplicaSet<R>>,
-    peers: Rc<Peers<R>>,
-    disk_space: Rc<DiskSpaceMonitor<R>>,
-    suspects: Rc<SuspectTracker<R>>,
-    receiver: Rc<SnapshotReceiver<R>>,
+    replicas: Rc<ReplicaSet>,
+    peers: Rc<Peers>,
+    disk_space: Rc<DiskSpaceMonitor>,
+    suspects: Rc<SuspectTracker>,
+    receiver: Rc<SnapshotReceiver>,
 }
 
 /// What decides whether one local replica is discarded.
@@ -83,12 +83,12 @@ struct Capacity {
     is_deadlocked: bool,
 }
 
-impl<R: Runtime> Rebuilder<R> {
+impl Rebuilder {
     pub fn new(
-        handles: &Handles<'_, R>,
-        disk_space: Rc<DiskSpaceMonitor<R>>,
-        suspects: Rc<SuspectTracker<R>>,
-        receiver: Rc<SnapshotReceiver<R>>,
+        handles: &Handles<'_>,
+        disk_space: Rc<DiskSpaceMonitor>,
+        suspects: Rc<SuspectTracker>,
+        receiver: Rc<SnapshotReceiver>,
     ) -> Self {
         Self {
             runtime: handles.runtime.clone(),
@@ -132,7 +132,7 @@ impl<R: Runtime> Rebuilder<R> {
         let Some(serving) = guard.as_mut() else { return };
         let dead_bytes: u64 = serving.logs.iter().map(|log| log.store.statistics().dead_bytes).sum();
         let spare_bytes = self.peers.own_space().free_bytes.saturating_add(dead_bytes);
-        let helps = |replica: &&mut Replica<R>| {
+        let helps = |replica: &&mut Replica| {
             let Candidate { shard, bytes, bytes_needed, is_redundant, .. } =
                 candidate(replica, reports, &BTreeMap::new());
             let (raft, kept_bytes) = (replica.raft(), disk_reserve_bytes + 2 * segment_bytes);
@@ -185,7 +185,7 @@ impl<R: Runtime> Rebuilder<R> {
         }
     }
 
-    fn capacity(&self, serving: &Serving<R>, compacted: u64) -> Capacity {
+    fn capacity(&self, serving: &Serving, compacted: u64) -> Capacity {
         let Config { disk_reserve_bytes, segment_bytes, .. } = *self.node.config();
         let (free_bytes, cores) = (self.peers.own_space().free_bytes, u64::from(self.cores));
         let logs = serving.logs.iter().map(|log| log.store.statistics());
@@ -204,11 +204,11 @@ impl<R: Runtime> Rebuilder<R> {
     }
 }
 
-fn data_replicas<R: Runtime>(serving: &Serving<R>) -> impl Iterator<Item = &Replica<R>> {
+fn data_replicas(serving: &Serving) -> impl Iterator<Item = &Replica> {
     serving.replicas.values().filter(|replica| replica.shard() != META_SHARD)
 }
 
-fn segments_compacted<R: Runtime>(serving: &Serving<R>) -> u64 {
+fn segments_compacted(serving: &Serving) -> u64 {
     serving.logs.iter().map(|log| log.store.statistics().segments_compacted).sum()
 }
 
@@ -229,11 +229,7 @@ fn is_stored_elsewhere(configuration: &Configuration, last: Index, reports: &Rep
         && configuration.is_quorum(|voter| reports.get(&voter).is_some_and(|it| it.applied_index >= last.0))
 }
 
-fn candidate<R: Runtime>(
-    replica: &Replica<R>,
-    reports: &Reports,
-    applied: &BTreeMap<ReplicaId, Index>,
-) -> Candidate {
+fn candidate(replica: &Replica, reports: &Reports, applied: &BTreeMap<ReplicaId, Index>) -> Candidate {
     let (configuration, state) = (replica.raft().configuration(), replica.state());
     let others = || configuration.all_voters().filter_map(|voter| reports.get(&voter));
     let bytes = replica.store().data_bytes(replica.engine_shard())

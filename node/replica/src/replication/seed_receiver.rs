@@ -34,16 +34,16 @@ const STEP_DOWN_POLL: Duration = Duration::from_millis(1);
 const STEP_DOWN_POLLS_MAX: u32 = 5_000;
 
 /// Holds at most one partial seed for each shard.
-pub struct SeedReceiver<R: Runtime> {
-    runtime: R,
-    replicas: Rc<ReplicaSet<R>>,
-    snapshots: Rc<SnapshotReceiver<R>>,
+pub struct SeedReceiver {
+    runtime: Runtime,
+    replicas: Rc<ReplicaSet>,
+    snapshots: Rc<SnapshotReceiver>,
     /// A seed is absent while one of its chunks is being written.
-    partial: RefCell<BTreeMap<ShardNumber, Partial<R>>>,
+    partial: RefCell<BTreeMap<ShardNumber, Partial>>,
 }
 
-struct Partial<R: Runtime> {
-    installer: Installer<R>,
+struct Partial {
+    installer: Installer,
     transfer: TransferId,
     /// The attempt and the sequence of the last chunk.
     last: (u64, u64),
@@ -51,8 +51,8 @@ struct Partial<R: Runtime> {
     active_at: Instant,
 }
 
-impl<R: Runtime> SeedReceiver<R> {
-    pub fn new(runtime: R, replicas: Rc<ReplicaSet<R>>, snapshots: Rc<SnapshotReceiver<R>>) -> Self {
+impl SeedReceiver {
+    pub fn new(runtime: Runtime, replicas: Rc<ReplicaSet>, snapshots: Rc<SnapshotReceiver>) -> Self {
         Self { runtime, replicas, snapshots, partial: RefCell::default() }
     }
 
@@ -91,11 +91,7 @@ impl<R: Runtime> SeedReceiver<R> {
         self.replicas.inspect(shard, |replica| replica.machine().data().is_some_and(accepts)) == Some(true)
     }
 
-    async fn installer_for(
-        &self,
-        shard: ShardNumber,
-        chunk: &v1::SeedChunk,
-    ) -> Result<Installer<R>, Failure> {
+    async fn installer_for(&self, shard: ShardNumber, chunk: &v1::SeedChunk) -> Result<Installer, Failure> {
         let alone = self.replicas.inspect(shard, |replica| {
             is_alone(replica).then(|| (replica.store().clone(), replica.engine_shard(), replica.id()))
         });
@@ -117,7 +113,7 @@ impl<R: Runtime> SeedReceiver<R> {
     async fn install(
         &self,
         shard: ShardNumber,
-        installer: Installer<R>,
+        installer: Installer,
         last: &v1::SeedChunk,
     ) -> Result<(), Failure> {
         let seed = Machine::decode(&last.machine).map_err(|error| Failure::invalid(error.to_string()))?;
@@ -157,7 +153,7 @@ impl<R: Runtime> SeedReceiver<R> {
 }
 
 /// Whether the replica is intact, and has always been its group's only member.
-fn is_alone<R: Runtime>(replica: &Replica<R>) -> bool {
+fn is_alone(replica: &Replica) -> bool {
     let (membership, lifecycle) = (replica.raft().membership(), replica.lifecycle());
     membership.set_by == Position::default()
         && membership.configuration.members().into_iter().eq([replica.id()])
@@ -166,7 +162,7 @@ fn is_alone<R: Runtime>(replica: &Replica<R>) -> bool {
 }
 
 /// Freezes the replica's log, and returns the snapshot's position: after that log and after the source's.
-fn begin_install<R: Runtime>(replica: &mut Replica<R>, seed: &Machine, now: Instant) -> Option<SnapshotMeta> {
+fn begin_install(replica: &mut Replica, seed: &Machine, now: Instant) -> Option<SnapshotMeta> {
     if !is_alone(replica) {
         return None;
     }

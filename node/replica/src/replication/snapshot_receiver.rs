@@ -43,12 +43,12 @@ const BLOCKED_AFTER: Duration = Duration::from_secs(1);
 const MISFIT_PAUSE: Duration = Duration::from_secs(8);
 
 /// Handles the snapshot requests of other nodes.
-pub struct SnapshotReceiver<R: Runtime> {
-    runtime: R,
-    replicas: Rc<ReplicaSet<R>>,
+pub struct SnapshotReceiver {
+    runtime: Runtime,
+    replicas: Rc<ReplicaSet>,
     /// The snapshots in progress, keyed by the sender's snapshot ID. The replica of each entry is in the receiving
     /// state.
-    incoming: RefCell<BTreeMap<u64, Incoming<R>>>,
+    incoming: RefCell<BTreeMap<u64, Incoming>>,
     misfits: RefCell<BTreeMap<ShardNumber, Misfits>>,
 }
 
@@ -68,10 +68,10 @@ impl Misfits {
 }
 
 /// A partially received snapshot.
-struct Incoming<R: Runtime> {
+struct Incoming {
     shard: ShardNumber,
     /// `None` while a chunk is being written.
-    installer: Option<Installer<R>>,
+    installer: Option<Installer>,
     meta: SnapshotMeta,
     checkpoint: CheckpointMeta,
     machine: MachineParts,
@@ -80,8 +80,8 @@ struct Incoming<R: Runtime> {
     active_at: Instant,
 }
 
-impl<R: Runtime> SnapshotReceiver<R> {
-    pub fn new(runtime: R, replicas: Rc<ReplicaSet<R>>) -> Self {
+impl SnapshotReceiver {
+    pub fn new(runtime: Runtime, replicas: Rc<ReplicaSet>) -> Self {
         Self { runtime, replicas, incoming: RefCell::default(), misfits: RefCell::default() }
     }
 
@@ -270,8 +270,8 @@ impl<R: Runtime> SnapshotReceiver<R> {
     /// Makes a complete snapshot the shard's state, durably, and tells the replica.
     async fn install(
         &self,
-        incoming: Incoming<R>,
-        installer: Installer<R>,
+        incoming: Incoming,
+        installer: Installer,
         items_total: u64,
     ) -> Result<v1::SnapshotReply, Failure> {
         let Incoming { shard, meta, mut checkpoint, machine, next_sequence, items, .. } = incoming;
@@ -298,7 +298,7 @@ impl<R: Runtime> SnapshotReceiver<R> {
     pub(super) async fn replace_state(
         &self,
         shard: ShardNumber,
-        installer: Installer<R>,
+        installer: Installer,
         meta: SnapshotMeta,
         checkpoint: CheckpointMeta,
         machine: ShardMachine,
@@ -365,7 +365,7 @@ impl<R: Runtime> SnapshotReceiver<R> {
         );
     }
 
-    fn abort_where(&self, is_selected: impl Fn(&Incoming<R>) -> bool) {
+    fn abort_where(&self, is_selected: impl Fn(&Incoming) -> bool) {
         let selected: Vec<u64> = self
             .incoming
             .borrow()

@@ -56,21 +56,21 @@ const MACHINE_PART_BYTES: usize = 8 << 20;
 const _: () = assert!(MACHINE_PART_BYTES <= VALUE_BYTES_MAX, "a part fits in a frame");
 
 /// Runs one background task per snapshot.
-pub struct SnapshotSender<R: Runtime> {
-    runtime: R,
+pub struct SnapshotSender {
+    runtime: Runtime,
     lifecycle: Rc<Lifecycle>,
-    replicas: Rc<ReplicaSet<R>>,
-    peers: Rc<Peers<R>>,
+    replicas: Rc<ReplicaSet>,
+    peers: Rc<Peers>,
     transfers: Transfers,
     throttle: Throttle,
 }
 
-impl<R: Runtime> SnapshotSender<R> {
+impl SnapshotSender {
     pub fn new(
-        runtime: R,
+        runtime: Runtime,
         lifecycle: Rc<Lifecycle>,
-        replicas: Rc<ReplicaSet<R>>,
-        peers: Rc<Peers<R>>,
+        replicas: Rc<ReplicaSet>,
+        peers: Rc<Peers>,
     ) -> Self {
         Self {
             runtime,
@@ -88,7 +88,7 @@ impl<R: Runtime> SnapshotSender<R> {
     }
 
     /// Sends the shard's last checkpoint to a follower in the background, and reports the result to Raft.
-    pub fn send(self: &Rc<Self>, replica: &Replica<R>, to: ReplicaId) {
+    pub fn send(self: &Rc<Self>, replica: &Replica, to: ReplicaId) {
         let (sender, shard, store) = (self.clone(), replica.shard(), replica.store().clone());
         let transfer = self.transfers.begin(shard, to);
         self.runtime.spawn(TaskClass::Background, "send-snapshot", async move {
@@ -125,7 +125,7 @@ impl<R: Runtime> SnapshotSender<R> {
     }
 
     /// Keeps the snapshot open, which retains the log after it, until the follower no longer needs that log.
-    async fn retain_log(&self, source: SnapshotSource<R>, transfer: Transfer) {
+    async fn retain_log(&self, source: SnapshotSource, transfer: Transfer) {
         let mut progress = (Index(0), self.runtime.now());
         while !self.lifecycle.is_ending() {
             self.runtime.sleep(CATCH_UP_POLL).await;
@@ -149,11 +149,7 @@ impl<R: Runtime> SnapshotSender<R> {
     }
 
     /// Returns the snapshot once the follower has installed it.
-    async fn send_checkpoint(
-        &self,
-        store: &Store<R>,
-        transfer: Transfer,
-    ) -> Result<SnapshotSource<R>, String> {
+    async fn send_checkpoint(&self, store: &Store, transfer: Transfer) -> Result<SnapshotSource, String> {
         let Transfer { shard, to, is_urgent, .. } = transfer;
         let about = self.replicas.inspect(shard, |replica| {
             let is_learner = replica.raft().configuration().learners.contains(&to);
@@ -259,7 +255,7 @@ impl<R: Runtime> SnapshotSender<R> {
 
     /// A suspect follower may have discarded its data for lack of space. An old checkpoint and the log after it would
     /// fill its disk again, with values that have been deleted since.
-    fn needs_new_checkpoint(&self, store: &Store<R>, Transfer { shard, to, .. }: Transfer) -> bool {
+    fn needs_new_checkpoint(&self, store: &Store, Transfer { shard, to, .. }: Transfer) -> bool {
         let id = ShardId(shard.0);
         let is_suspect = self.replicas.inspect(shard, |replica| {
             replica.lifecycle().has_valid_state()
@@ -371,9 +367,9 @@ pub(super) fn item_count(chunk: &v1::SnapshotChunk) -> u64 {
 }
 
 /// Reads the contents of the next chunk: first the rest of the state machine, then the files, and then the items.
-async fn next_chunk<R: Runtime>(
+async fn next_chunk(
     machine: &mut Bytes,
-    source: &mut SnapshotSource<R>,
+    source: &mut SnapshotSource,
 ) -> Result<v1::SnapshotChunk, ReadError> {
     let mut chunk = v1::SnapshotChunk::default();
     if !machine.is_empty() {

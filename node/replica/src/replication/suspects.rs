@@ -26,19 +26,19 @@ enum Data {
 }
 
 /// Takes reports of lost or corrupt data from the other components.
-pub struct SuspectTracker<R: Runtime> {
-    runtime: R,
+pub struct SuspectTracker {
+    runtime: Runtime,
     lifecycle: Rc<Lifecycle>,
-    replicas: Rc<ReplicaSet<R>>,
-    peers: Rc<Peers<R>>,
+    replicas: Rc<ReplicaSet>,
+    peers: Rc<Peers>,
 }
 
-impl<R: Runtime> SuspectTracker<R> {
+impl SuspectTracker {
     pub fn new(
-        runtime: R,
+        runtime: Runtime,
         lifecycle: Rc<Lifecycle>,
-        replicas: Rc<ReplicaSet<R>>,
-        peers: Rc<Peers<R>>,
+        replicas: Rc<ReplicaSet>,
+        peers: Rc<Peers>,
     ) -> Self {
         Self { runtime, lifecycle, replicas, peers }
     }
@@ -52,7 +52,7 @@ impl<R: Runtime> SuspectTracker<R> {
     /// its group, and therefore cannot be repaired.
     pub(crate) fn suspect_replica(
         self: &Rc<Self>,
-        replica: &mut Replica<R>,
+        replica: &mut Replica,
         suspicion: Suspicion,
         reason: &str,
     ) -> bool {
@@ -69,7 +69,7 @@ impl<R: Runtime> SuspectTracker<R> {
 
     /// Quarantines a replica if a read of its index failed because of corruption. Returns false if it cannot be
     /// repaired.
-    pub(crate) fn on_index_error(self: &Rc<Self>, replica: &mut Replica<R>, error: &ReadError) -> bool {
+    pub(crate) fn on_index_error(self: &Rc<Self>, replica: &mut Replica, error: &ReadError) -> bool {
         match error.clone().into_corruption() {
             Ok(_) => self.suspect_replica(replica, Suspicion::NeedsSnapshot, &error.to_string()),
             Err(_) => true,
@@ -82,7 +82,7 @@ impl<R: Runtime> SuspectTracker<R> {
     /// 2. The store records the mark and the deletion atomically.
     /// 3. Only then does the mark count as durable, which a snapshot must wait for. So the deletion cannot overtake the
     ///    repair, and hit a replica that counts for quorums again.
-    pub(crate) fn discard(self: &Rc<Self>, replica: &mut Replica<R>, reason: &str) {
+    pub(crate) fn discard(self: &Rc<Self>, replica: &mut Replica, reason: &str) {
         assert!(replica.lifecycle().may_discard(), "the caller has checked the replica's state");
         if replica.become_suspect(raft_time(self.runtime.now()), Suspicion::NeedsSnapshot, reason)
             == Marked::New
@@ -93,11 +93,11 @@ impl<R: Runtime> SuspectTracker<R> {
     }
 
     /// Saves the replica's current mark in the background, or clears the stored one if it has none.
-    pub fn save_mark(self: &Rc<Self>, replica: &mut Replica<R>) {
+    pub fn save_mark(self: &Rc<Self>, replica: &mut Replica) {
         self.spawn_save(replica, Data::Keep);
     }
 
-    fn spawn_save(self: &Rc<Self>, replica: &mut Replica<R>, data: Data) {
+    fn spawn_save(self: &Rc<Self>, replica: &mut Replica, data: Data) {
         if !replica.lifecycle_mut().suspect.begin_save() {
             return;
         }
@@ -113,7 +113,7 @@ impl<R: Runtime> SuspectTracker<R> {
 
     /// Saves the mark once. Returns false if the write failed or the mark changed meanwhile; the caller must then try
     /// again.
-    async fn try_save_mark(&self, shard: ShardNumber, store: &Store<R>, data: Data) -> bool {
+    async fn try_save_mark(&self, shard: ShardNumber, store: &Store, data: Data) -> bool {
         let mark =
             self.replicas.inspect(shard, |replica| replica.lifecycle().suspect_mark().map(SuspectMark::text));
         let Some(mark) = mark else { return true };

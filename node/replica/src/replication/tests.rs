@@ -20,8 +20,7 @@ use krita_proto::counter::Addition;
 use krita_proto::error::ErrorCode;
 use krita_proto::v1;
 use krita_raft::{Body, Index, Message, ReplicaId, Round, Suspicion, Term};
-use krita_runtime::sim::SimRuntime;
-use krita_runtime::{Clock as _, Disk as _, Mesh as _, Notify, Spawn as _, TaskClass};
+use krita_runtime::{Notify, TaskClass};
 
 use super::*;
 use crate::context::log_writer::{Lane, PendingReady};
@@ -40,7 +39,7 @@ const SNAPSHOT_INDEX: u64 = 50;
 /// Node 1 of a new cluster.
 struct Fixture {
     context: TestContext,
-    replication: Replication<SimRuntime>,
+    replication: Replication,
     responses: Rc<Responses>,
 }
 
@@ -63,7 +62,7 @@ fn heartbeat(to: ReplicaId) -> Message<Payload> {
 }
 
 impl Fixture {
-    fn replica<T>(&self, change: impl FnOnce(&mut Replica<SimRuntime>) -> T) -> T {
+    fn replica<T>(&self, change: impl FnOnce(&mut Replica) -> T) -> T {
         self.context.replicas.with_replica(SHARD, change).expect("the replica exists")
     }
 

@@ -26,23 +26,23 @@ use crate::peers::Peers;
 use crate::replica::raft_time;
 
 /// Computes the timeouts, and applies them to the replicas.
-pub struct RaftTiming<R: Runtime> {
-    runtime: R,
+pub struct RaftTiming {
+    runtime: Runtime,
     running: Rc<RunningConfig>,
-    replicas: Rc<ReplicaSet<R>>,
-    mesh: Rc<CoreMesh<R>>,
-    peers: Rc<Peers<R>>,
+    replicas: Rc<ReplicaSet>,
+    mesh: Rc<CoreMesh>,
+    peers: Rc<Peers>,
     /// The timeouts that the replicas currently use, and the promise that the bursts report.
     applied: Cell<Option<(Timing, Duration)>>,
 }
 
-impl<R: Runtime> RaftTiming<R> {
+impl RaftTiming {
     pub fn new(
-        runtime: R,
+        runtime: Runtime,
         running: Rc<RunningConfig>,
-        replicas: Rc<ReplicaSet<R>>,
-        mesh: Rc<CoreMesh<R>>,
-        peers: Rc<Peers<R>>,
+        replicas: Rc<ReplicaSet>,
+        mesh: Rc<CoreMesh>,
+        peers: Rc<Peers>,
     ) -> Self {
         Self { runtime, running, replicas, mesh, peers, applied: Cell::new(None) }
     }

@@ -45,8 +45,8 @@ fn suspect_file_path(config: &Config, log: u16) -> PathBuf {
 }
 
 /// Returns the reason in a log's suspect file, or `None` if there is no such file.
-pub(crate) async fn read_suspect_file<R: Runtime>(
-    runtime: &R,
+pub(crate) async fn read_suspect_file(
+    runtime: &Runtime,
     config: &Config,
     log: u16,
 ) -> Result<Option<String>, NodeFailure> {
@@ -62,8 +62,8 @@ pub(crate) async fn read_suspect_file<R: Runtime>(
 }
 
 /// Durably records that all replicas of a log must become suspect. An existing file keeps its reason.
-pub(crate) async fn write_suspect_file<R: Runtime>(
-    runtime: &R,
+pub(crate) async fn write_suspect_file(
+    runtime: &Runtime,
     config: &Config,
     log: u16,
     reason: &str,
@@ -78,11 +78,11 @@ pub(crate) async fn write_suspect_file<R: Runtime>(
 
 /// If the log has a suspect file, durably marks all its replicas as suspect, and then deletes the file. The marks are
 /// also set in `shards`.
-pub(crate) async fn apply_suspect_file<'a, R: Runtime>(
-    runtime: &R,
+pub(crate) async fn apply_suspect_file<'a>(
+    runtime: &Runtime,
     config: &Config,
     log: u16,
-    store: &Store<R>,
+    store: &Store,
     shards: impl Iterator<Item = &'a mut RecoveredShard>,
 ) -> Result<(), NodeFailure> {
     let Some(reason) = read_suspect_file(runtime, config, log).await? else { return Ok(()) };
@@ -106,12 +106,12 @@ pub(crate) async fn apply_suspect_file<'a, R: Runtime>(
 
 /// Opens a log. If the corruption is not confined to single shards, this writes the suspect file, moves the log's files
 /// aside, and opens an empty log instead. The returned flag is true in that case.
-pub async fn open<R: Runtime>(
-    runtime: &R,
+pub async fn open(
+    runtime: &Runtime,
     config: &Config,
     cluster: &Cluster,
     log: u16,
-) -> Result<(Store<R>, Vec<RecoveredShard>, bool), NodeFailure> {
+) -> Result<(Store, Vec<RecoveredShard>, bool), NodeFailure> {
     let mut options = log_options(config, log, cluster.logs_total);
     options.refuses_corrupt_state = true;
     let failed = |error: &OpenError| NodeFailure(format!("cannot open log {log}: {error}"));
@@ -233,7 +233,7 @@ fn affects_single_shards(path: &Path) -> bool {
 }
 
 /// Moves a log's files into a new sibling directory, and returns its path.
-async fn set_aside<R: Runtime>(runtime: &R, config: &Config, log: u16) -> io::Result<PathBuf> {
+async fn set_aside(runtime: &Runtime, config: &Config, log: u16) -> io::Result<PathBuf> {
     let from = log_directory(config, log);
     let to = unused_aside_path(runtime, config, log).await?;
     runtime.create_directory(&to).await?;
@@ -247,7 +247,7 @@ async fn set_aside<R: Runtime>(runtime: &R, config: &Config, log: u16) -> io::Re
     Ok(to)
 }
 
-async fn unused_aside_path<R: Runtime>(runtime: &R, config: &Config, log: u16) -> io::Result<PathBuf> {
+async fn unused_aside_path(runtime: &Runtime, config: &Config, log: u16) -> io::Result<PathBuf> {
     let taken = runtime.list_directory(&config.data_directory).await?;
     let is_free =
         |name: &String| !taken.iter().any(|path| path.file_name() == Some(Path::new(name).as_os_str()));

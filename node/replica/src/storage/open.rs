@@ -96,28 +96,28 @@ pub struct Opened {
 }
 
 /// Opens the logs of one core and builds its replicas.
-pub struct ReplicaOpener<R: Runtime> {
-    runtime: R,
+pub struct ReplicaOpener {
+    runtime: Runtime,
     node: Rc<LocalNode>,
     running: Rc<RunningConfig>,
-    peers: Rc<Peers<R>>,
+    peers: Rc<Peers>,
     counters: Rc<Counters>,
-    views: Rc<Views<R>>,
+    views: Rc<Views>,
     /// Limits the memory of values that all replicas of the core read for responses.
     reading: Rc<Budget>,
-    clock: Rc<LogClock<R>>,
+    clock: Rc<LogClock>,
     postponed: Rc<PostponedReads>,
 }
 
-impl<R: Runtime> ReplicaOpener<R> {
+impl ReplicaOpener {
     pub fn new(
-        runtime: R,
+        runtime: Runtime,
         node: Rc<LocalNode>,
         running: Rc<RunningConfig>,
-        peers: Rc<Peers<R>>,
+        peers: Rc<Peers>,
         counters: Rc<Counters>,
-        views: Rc<Views<R>>,
-        clock: Rc<LogClock<R>>,
+        views: Rc<Views>,
+        clock: Rc<LogClock>,
     ) -> Self {
         let (reading, postponed) = (Budget::new(READING_BYTES_MAX), Rc::default());
         Self { runtime, node, running, peers, counters, views, reading, clock, postponed }
@@ -134,7 +134,7 @@ impl<R: Runtime> ReplicaOpener<R> {
         &self,
         cluster: Arc<Cluster>,
         timing: impl Fn() -> Timing,
-    ) -> Result<Serving<R>, NodeFailure> {
+    ) -> Result<Serving, NodeFailure> {
         let here = self.runtime.core();
         let mut logs = Vec::new();
         let mut replicas = ByShard::default();
@@ -160,11 +160,7 @@ impl<R: Runtime> ReplicaOpener<R> {
     }
 
     /// Opens one log, creates the shards that it should own but lacks, and removes those that it does not own.
-    async fn open_log(
-        &self,
-        cluster: &Cluster,
-        log: u16,
-    ) -> Result<(OpenedLog<R>, Vec<Opened>), NodeFailure> {
+    async fn open_log(&self, cluster: &Cluster, log: u16) -> Result<(OpenedLog, Vec<Opened>), NodeFailure> {
         let config = self.node.config();
         let (store, recovered, is_set_aside) = lost_logs::open(&self.runtime, config, cluster, log).await?;
         let found = store.mark_at_open();
@@ -224,7 +220,7 @@ impl<R: Runtime> ReplicaOpener<R> {
         &self,
         cluster: &Cluster,
         log: u16,
-        store: &Store<R>,
+        store: &Store,
         missing: Vec<ShardNumber>,
         owned: &mut BTreeMap<ShardNumber, Opened>,
     ) -> Result<(), NodeFailure> {
@@ -242,12 +238,12 @@ impl<R: Runtime> ReplicaOpener<R> {
     pub fn restore(
         &self,
         cluster: &Cluster,
-        store: &Store<R>,
+        store: &Store,
         log: usize,
         opened: Opened,
         memberships_after_applied: Vec<Membership>,
         timing: Timing,
-    ) -> Result<Replica<R>, NodeFailure> {
+    ) -> Result<Replica, NodeFailure> {
         let Opened { shard: recovered, is_new } = opened;
         let shard = ShardNumber(recovered.shard.0);
         let bad = |what: &str| NodeFailure(format!("the checkpoint of shard {shard} has no valid {what}"));
@@ -333,8 +329,8 @@ impl<R: Runtime> ReplicaOpener<R> {
 }
 
 /// Reads the membership changes that follow a shard's checkpoint, without reading the other log entries.
-async fn read_membership_changes<R: Runtime>(
-    store: &Store<R>,
+async fn read_membership_changes(
+    store: &Store,
     recovered: &RecoveredShard,
 ) -> Result<Vec<Membership>, NodeFailure> {
     let mut memberships = Vec::new();

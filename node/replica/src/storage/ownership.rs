@@ -192,7 +192,7 @@ impl Ownership {
 }
 
 /// Whether a file exists.
-pub async fn exists<R: Runtime>(runtime: &R, path: &Path) -> bool {
+pub async fn exists(runtime: &Runtime, path: &Path) -> bool {
     !matches!(
         runtime.read_small_file(path, FILE_BYTES_MAX).await,
         Err(error) if error.kind() == io::ErrorKind::NotFound
@@ -200,7 +200,7 @@ pub async fn exists<R: Runtime>(runtime: &R, path: &Path) -> bool {
 }
 
 /// Durably records that a log's shards have been created. From now on, a shard that is missing from the log was lost.
-pub(crate) async fn mark_created<R: Runtime>(runtime: &R, marker: &Path) -> Result<(), NodeFailure> {
+pub(crate) async fn mark_created(runtime: &Runtime, marker: &Path) -> Result<(), NodeFailure> {
     runtime
         .replace_small_file(marker, b"the shards of this log have been created\n")
         .await
@@ -209,8 +209,8 @@ pub(crate) async fn mark_created<R: Runtime>(runtime: &R, marker: &Path) -> Resu
 
 /// Loads or creates the ownership file, and moves shards so that every core has its share. Runs only on core 0, before
 /// any log is open. `has_replica` covers the founding shards and every later one that the node has had.
-pub async fn prepare<R: Runtime>(
-    runtime: &R,
+pub async fn prepare(
+    runtime: &Runtime,
     config: &Config,
     founding: FoundingShards,
     has_replica: &[bool],
@@ -258,8 +258,8 @@ pub async fn prepare<R: Runtime>(
 /// Fails if the data directory contains logs although the file `missing` does not exist. The cluster record and the
 /// ownership file are written before the first log, so that file was lost. Recreating it is unsafe: a new assignment
 /// could name another log for a shard, which would then be deleted from the log that has it.
-pub async fn refuse_orphan_logs<R: Runtime>(
-    runtime: &R,
+pub async fn refuse_orphan_logs(
+    runtime: &Runtime,
     config: &Config,
     missing: &str,
 ) -> Result<(), NodeFailure> {
@@ -281,7 +281,7 @@ pub async fn refuse_orphan_logs<R: Runtime>(
     }
 }
 
-async fn save<R: Runtime>(runtime: &R, path: &Path, ownership: &Ownership) -> Result<(), NodeFailure> {
+async fn save(runtime: &Runtime, path: &Path, ownership: &Ownership) -> Result<(), NodeFailure> {
     twin_files::replace(runtime, path, &ownership.encode())
         .await
         .map_err(|error| NodeFailure(format!("cannot write {}: {error}", path.display())))
@@ -309,8 +309,8 @@ struct Growth<'a> {
 
 /// Copies the shards, and then saves the new assignment. The old logs delete the originals when they are next opened.
 /// If a log is corrupt, nothing moves: this start repairs the log in place, and a later start moves its shards.
-async fn hand_off<R: Runtime>(
-    runtime: &R,
+async fn hand_off(
+    runtime: &Runtime,
     config: &Config,
     path: &Path,
     ownership: &mut Ownership,
@@ -354,17 +354,17 @@ async fn hand_off<R: Runtime>(
     save(runtime, path, ownership).await
 }
 
-type OpenLog<R> = (Store<R>, Vec<RecoveredShard>);
+type OpenLog = (Store, Vec<RecoveredShard>);
 
 /// Opens all existing logs, in order. Returns `None` if one is corrupt or has lost a shard.
-async fn open_sources<R: Runtime>(
-    runtime: &R,
+async fn open_sources(
+    runtime: &Runtime,
     config: &Config,
     ownership: &Ownership,
     has_replica: &[bool],
     logs_total: u16,
-) -> Result<Option<Vec<OpenLog<R>>>, NodeFailure> {
-    let mut sources: Vec<OpenLog<R>> = Vec::new();
+) -> Result<Option<Vec<OpenLog>>, NodeFailure> {
+    let mut sources: Vec<OpenLog> = Vec::new();
     let mut problem = None;
     for log in 0..ownership.logs_total {
         let options = Options { refuses_corrupt_state: true, ..log_options(config, log, logs_total) };
@@ -396,7 +396,7 @@ async fn open_sources<R: Runtime>(
 }
 
 /// Abandons the handoff until the next start, and closes the logs.
-async fn postpone<R: Runtime>(stores: impl IntoIterator<Item = Store<R>>, why: &str) {
+async fn postpone(stores: impl IntoIterator<Item = Store>, why: &str) {
     tracing::warn!(why, "cannot move shards to new logs now; will retry at the next start");
     for store in stores {
         store.close().await;
@@ -404,11 +404,7 @@ async fn postpone<R: Runtime>(stores: impl IntoIterator<Item = Store<R>>, why: &
 }
 
 /// Copies the moving shards into the new logs. Returns the reason if that fails.
-async fn copy_all<R: Runtime>(
-    runtime: &R,
-    growth: &Growth<'_>,
-    sources: &[OpenLog<R>],
-) -> Result<(), String> {
+async fn copy_all(runtime: &Runtime, growth: &Growth<'_>, sources: &[OpenLog]) -> Result<(), String> {
     check_disk_space(runtime, growth, sources).await?;
     let mut complete = Vec::new();
     for log in growth.new_logs.clone() {
@@ -431,11 +427,7 @@ async fn copy_all<R: Runtime>(
 
 /// Checks that the copies and the new logs fit on the disk without using the reserve. Otherwise the disk would stay
 /// full, because every start would make the copies again.
-async fn check_disk_space<R: Runtime>(
-    runtime: &R,
-    growth: &Growth<'_>,
-    sources: &[OpenLog<R>],
-) -> Result<(), String> {
+async fn check_disk_space(runtime: &Runtime, growth: &Growth<'_>, sources: &[OpenLog]) -> Result<(), String> {
     let Growth { config, new_logs, handoffs, .. } = growth;
     let of = |handoff: &Handoff| sources[usize::from(handoff.from)].0.copy_bytes(ShardId(handoff.shard.0));
     let copies: u64 = handoffs.iter().map(of).sum();
@@ -449,12 +441,12 @@ async fn check_disk_space<R: Runtime>(
 }
 
 /// Copies a new log's shards into it. Returns false if one of them was never created.
-async fn fill_log<R: Runtime>(
-    runtime: &R,
+async fn fill_log(
+    runtime: &Runtime,
     growth: &Growth<'_>,
-    sources: &[OpenLog<R>],
+    sources: &[OpenLog],
     to: u16,
-    (target, leftovers): (&Store<R>, Vec<RecoveredShard>),
+    (target, leftovers): (&Store, Vec<RecoveredShard>),
 ) -> Result<bool, String> {
     // An earlier attempt left these shards behind, and its files could not be deleted.
     for leftover in leftovers {
@@ -499,7 +491,7 @@ enum Copies {
 
 /// Deletes what an interrupted handoff has left in the logs numbered `logs_total` and above. After an error, the files
 /// stay until the next start.
-async fn remove_copies<R: Runtime>(runtime: &R, config: &Config, logs_total: u16, which: Copies) {
+async fn remove_copies(runtime: &Runtime, config: &Config, logs_total: u16, which: Copies) {
     let Ok(names) = runtime.list_directory(&config.data_directory).await else { return };
     for path in names {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
@@ -515,7 +507,7 @@ async fn remove_copies<R: Runtime>(runtime: &R, config: &Config, logs_total: u16
     }
 }
 
-async fn remove_copy<R: Runtime>(runtime: &R, config: &Config, log: u16, which: Copies) -> io::Result<()> {
+async fn remove_copy(runtime: &Runtime, config: &Config, log: u16, which: Copies) -> io::Result<()> {
     let (directory, marker) = (log_directory(config, log), marker(config, log));
     let files = runtime.list_directory(&directory).await?;
     if exists(runtime, &marker).await {
@@ -538,9 +530,9 @@ async fn remove_copy<R: Runtime>(runtime: &R, config: &Config, log: u16, which: 
 }
 
 /// Durably copies a shard: its checkpoint, the entries after it, its hard state and its suspect mark.
-async fn copy_shard<R: Runtime>(
-    source: &Store<R>,
-    target: &Store<R>,
+async fn copy_shard(
+    source: &Store,
+    target: &Store,
     recovered: &RecoveredShard,
     generation: u64,
     suspect_mark: Option<String>,
@@ -574,8 +566,8 @@ async fn copy_shard<R: Runtime>(
 #[cfg(test)]
 mod tests {
     use krita_node_config as config;
-    use krita_runtime::Disk;
-    use krita_runtime::sim::{SimRuntime, Simulation, SimulationOptions};
+    use krita_runtime::Runtime;
+    use krita_runtime::sim::{Simulation, SimulationOptions};
 
     use super::*;
 
@@ -640,7 +632,7 @@ mod tests {
     }
 
     /// Creates a log with these shards, each with some entries.
-    async fn fill(runtime: &SimRuntime, config: &Config, log: u16, shards: &[u32]) {
+    async fn fill(runtime: &Runtime, config: &Config, log: u16, shards: &[u32]) {
         let opened = krita_engine::open(runtime.clone(), log_options(config, log, 1)).await;
         let (store, _) = opened.expect("the disk has space");
         for shard in shards.iter().copied().map(ShardId) {

@@ -11,7 +11,7 @@ use krita_runtime::Runtime;
 const INTERVAL: Duration = Duration::from_secs(2);
 
 /// Runs until the core ends.
-pub async fn sample_sizes<R: Runtime>(runtime: R, lifecycle: Rc<Lifecycle>, store: Store<R>) {
+pub async fn sample_sizes(runtime: Runtime, lifecycle: Rc<Lifecycle>, store: Store) {
     while !lifecycle.is_ending() {
         store.sample_runs().await;
         runtime.sleep(INTERVAL).await;

@@ -12,7 +12,7 @@ use krita_node_replica::context::fan_out::RETRY_BACKOFF;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1::{self, HistoryMode};
-use krita_runtime::{Clock as _, Instant, timeout};
+use krita_runtime::{Instant, timeout};
 
 use crate::changes::history::api::{History, HistoryError, RANGES_MAX, RangeAfter};
 use crate::changes::history::large_values;

@@ -8,7 +8,6 @@ use krita_node_machine::spaces::HISTORY;
 use krita_node_replica::replica::reads::index_failure;
 use krita_proto::keys::{prefix_end, successor};
 use krita_proto::placement::{KeyPlacement, PlacedRange};
-use krita_runtime::Runtime;
 
 use crate::changes::history::page::corruption;
 
@@ -24,8 +23,8 @@ pub(crate) struct Exported {
 
 /// Reads about `bytes_max` bytes of history from `start`, and returns the records that belong to the hash range.
 /// `start` is empty in the first call.
-pub(crate) async fn scan<R: Runtime>(
-    view: &PinnedView<R>,
+pub(crate) async fn scan(
+    view: &PinnedView,
     PlacedRange { range, placement }: PlacedRange,
     start: &[u8],
     bytes_max: usize,
@@ -51,8 +50,8 @@ pub(crate) async fn scan<R: Runtime>(
 }
 
 /// The record whose first item has this key; `None` if retention has dropped it.
-pub(crate) async fn get<R: Runtime>(
-    view: &PinnedView<R>,
+pub(crate) async fn get(
+    view: &PinnedView,
     key: &[u8],
     placement: KeyPlacement,
 ) -> Result<Option<HistoryRecord>, Failure> {

@@ -18,8 +18,6 @@ use krita_proto::placement::KeyPlacement;
 use krita_proto::ring::HashRange;
 use krita_proto::routing::ring_position;
 use krita_proto::sharding::{ShardNumber, ShardRing};
-use krita_runtime::Clock as _;
-use krita_runtime::sim::SimRuntime;
 
 use crate::changes::history::export;
 
@@ -108,7 +106,7 @@ impl<'a> ManualTransfer<'a> {
         items.into_iter().filter(|(key, _)| self.range.contains(ring_position(key))).collect()
     }
 
-    fn view(&self, shard: u32) -> PinnedView<SimRuntime> {
+    fn view(&self, shard: u32) -> PinnedView {
         let view = self
             .context
             .replicas

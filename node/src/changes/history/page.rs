@@ -111,10 +111,10 @@ impl ShardPage {
     }
 
     /// Adds the changes up to a resolved version, or until the page is full.
-    pub(super) async fn fill<R: Runtime>(
+    pub(super) async fn fill(
         &mut self,
-        runtime: &R,
-        view: &PinnedView<R>,
+        runtime: &Runtime,
+        view: &PinnedView,
         ranges: &[RangeAfter],
         resolved: u64,
     ) -> Result<(), Failure> {

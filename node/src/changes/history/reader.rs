@@ -22,7 +22,7 @@ use krita_proto::ring::HashRange;
 use krita_proto::routing::PAGE_BYTES_MAX;
 use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1::{self, HistoryMode};
-use krita_runtime::{Clock as _, Instant, timeout};
+use krita_runtime::{Instant, timeout};
 
 use crate::changes::history::api::{
     ChangeReader, HistoryError, Page, PageLimits, RangeAfter, previous_bytes,

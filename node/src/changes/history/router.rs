@@ -19,9 +19,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What the readers of the history need from their core.
 pub(crate) trait Host: Topology + 'static {
-    type Runtime: Runtime;
-
-    fn runtime(&self) -> &Self::Runtime;
+    fn runtime(&self) -> &Runtime;
 
     /// Which shard owns which hash range, as far as the core knows. Only called once the core serves.
     fn ring(&self) -> Arc<ShardRing>;

@@ -55,11 +55,11 @@ const READS_MAX: usize = 16 * 1_024;
 /// above it must also be a valid version.
 const RESOLVE_MAX: u64 = CLOCK_MAX.midpoint(VERSION_MAX);
 
-pub(crate) struct HistoryService<R: Runtime> {
-    runtime: R,
-    replicas: Rc<ReplicaSet<R>>,
-    leader: LeaderHandle<R>,
-    peers: Rc<Peers<R>>,
+pub(crate) struct HistoryService {
+    runtime: Runtime,
+    replicas: Rc<ReplicaSet>,
+    leader: LeaderHandle,
+    peers: Rc<Peers>,
     last_id: Cell<u64>,
     in_progress: Cell<usize>,
 }
@@ -117,8 +117,8 @@ enum Recording {
     Active,
 }
 
-impl<R: Runtime> HistoryService<R> {
-    pub(crate) fn new(handles: &Handles<'_, R>) -> Self {
+impl HistoryService {
+    pub(crate) fn new(handles: &Handles<'_>) -> Self {
         Self {
             runtime: handles.runtime.clone(),
             replicas: handles.replicas.clone(),
@@ -231,7 +231,7 @@ impl<R: Runtime> HistoryService<R> {
     }
 
     /// Does the part of [`Self::advance`] that needs the replica. Returns a view if there may be changes to read.
-    fn inspect(&self, request: &Request, shard: &mut ShardRead) -> Result<Option<PinnedView<R>>, Failure> {
+    fn inspect(&self, request: &Request, shard: &mut ShardRead) -> Result<Option<PinnedView>, Failure> {
         let stamp = self.leader.stamp();
         let mut guard = self.replicas.serving_mut();
         let serving = guard.as_mut().ok_or_else(|| self.replicas.not_serving())?;
@@ -286,12 +286,12 @@ impl ShardRead {
             }
     }
 
-    fn inspect<R: Runtime>(
+    fn inspect(
         &mut self,
         request: &Request,
-        replica: &mut Replica<R>,
+        replica: &mut Replica,
         stamp: Stamp,
-    ) -> Result<Option<PinnedView<R>>, Failure> {
+    ) -> Result<Option<PinnedView>, Failure> {
         let mut history = replica.led_history()?;
         // Check ownership on every inspection, because the version promise made below would not hold for a sealed
         // range.

@@ -14,15 +14,15 @@ use krita_node_replica::peers::Peers;
 use krita_node_replica::replica::Replica;
 use krita_node_replica::replication::disk_space::quorum_free_bytes;
 use krita_raft::{Configuration, ReplicaId};
-use krita_runtime::{Instant, Runtime};
+use krita_runtime::Instant;
 
 /// A silent voter's last report of its free space stays valid for this long, so that a restart drops no history.
 const SILENCE_MAX: Duration = Duration::from_secs(5 * 60);
 
 /// Computes the size limits of one core's shards.
-pub(super) struct SpaceLimit<R: Runtime> {
+pub(super) struct SpaceLimit {
     node: Rc<LocalNode>,
-    peers: Rc<Peers<R>>,
+    peers: Rc<Peers>,
 }
 
 /// The part of a node's free space that the history of one replica may use.
@@ -43,13 +43,13 @@ impl Share {
     }
 }
 
-impl<R: Runtime> SpaceLimit<R> {
-    pub(super) fn new(handles: &Handles<'_, R>) -> Self {
+impl SpaceLimit {
+    pub(super) fn new(handles: &Handles<'_>) -> Self {
         Self { node: handles.node.clone(), peers: handles.peers.clone() }
     }
 
     /// The size limit of a shard's history, in bytes as the history's histogram counts them.
-    pub(super) fn bytes_max(&self, replica: &Replica<R>, share: Share, now: Instant) -> u64 {
+    pub(super) fn bytes_max(&self, replica: &Replica, share: Share, now: Instant) -> u64 {
         let free_bytes =
             of_quorum(replica.raft().configuration(), |voter| self.free_bytes(replica, voter, now));
         let bytes_max = free_bytes / 100 * share.percent / share.replicas_per_node;
@@ -63,7 +63,7 @@ impl<R: Runtime> SpaceLimit<R> {
     }
 
     /// A voter's free space beyond the reserve; `None` if the voter is considered unavailable.
-    fn free_bytes(&self, leader: &Replica<R>, voter: ReplicaId, now: Instant) -> Option<u64> {
+    fn free_bytes(&self, leader: &Replica, voter: ReplicaId, now: Instant) -> Option<u64> {
         let node = node_of(voter).0;
         let silent_since = || self.peers.last_contact_at(node).unwrap_or(self.node.started_at());
         let space = match voter == leader.id() {

@@ -26,8 +26,7 @@ use krita_proto::frame::FrameKind;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;
-use krita_runtime::sim::SimRuntime;
-use krita_runtime::{Clock as _, Instant, Spawn as _, TaskClass};
+use krita_runtime::{Instant, Runtime, TaskClass};
 use prost::Message as _;
 
 use crate::changes::history::api::{ChangeReader, History as _, HistoryError, Page, PageLimits, RangeAfter};
@@ -40,7 +39,7 @@ pub(super) const LIMITS: PageLimits = PageLimits { changes_max: 1_000, bytes_max
 /// Routes each shard to its own "core", so that one shard can be unreachable.
 pub(super) struct Node {
     pub(super) context: TestContext,
-    service: Rc<HistoryService<SimRuntime>>,
+    service: Rc<HistoryService>,
     /// The ring as the readers know it.
     pub(super) ring: RefCell<Arc<ShardRing>>,
     pub(super) unreachable: Cell<Option<u32>>,
@@ -110,7 +109,7 @@ impl Fixture {
         self.node.context.meta.set(Arc::new(state));
     }
 
-    pub(super) fn replica<T>(&self, shard: u32, change: impl FnOnce(&mut Replica<SimRuntime>) -> T) -> T {
+    pub(super) fn replica<T>(&self, shard: u32, change: impl FnOnce(&mut Replica) -> T) -> T {
         self.node.context.replicas.with_replica(ShardNumber(shard), change).expect("the replica exists")
     }
 
@@ -239,9 +238,7 @@ impl Topology for Node {
 }
 
 impl Host for Rc<Node> {
-    type Runtime = SimRuntime;
-
-    fn runtime(&self) -> &SimRuntime {
+    fn runtime(&self) -> &Runtime {
         &self.context.runtime
     }
 

@@ -31,13 +31,13 @@ const STOP_GRACE: Duration = Duration::from_secs(60);
 /// know every feed yet.
 const TRIM_GRACE: Duration = Duration::from_secs(10);
 
-pub(crate) struct HistoryUpkeep<R: Runtime> {
-    runtime: R,
+pub(crate) struct HistoryUpkeep {
+    runtime: Runtime,
     lifecycle: Rc<Lifecycle>,
-    replicas: Rc<ReplicaSet<R>>,
-    leader: LeaderHandle<R>,
+    replicas: Rc<ReplicaSet>,
+    leader: LeaderHandle,
     meta: Rc<MetaView>,
-    space: SpaceLimit<R>,
+    space: SpaceLimit,
     counters: Rc<Counters>,
     metadata_changed: Notify,
     log_throttle: LogThrottle,
@@ -55,8 +55,8 @@ struct Policy {
     feature: u32,
 }
 
-impl<R: Runtime> HistoryUpkeep<R> {
-    pub(crate) fn new(handles: &Handles<'_, R>) -> Self {
+impl HistoryUpkeep {
+    pub(crate) fn new(handles: &Handles<'_>) -> Self {
         Self {
             runtime: handles.runtime.clone(),
             lifecycle: handles.lifecycle.clone(),

@@ -66,9 +66,7 @@ impl<H: Host> Waiters<H> {
 
 /// What the waiters need from the rest of their core.
 pub(crate) trait Host: Clone + 'static {
-    type Runtime: Runtime;
-
-    fn runtime(&self) -> &Self::Runtime;
+    fn runtime(&self) -> &Runtime;
 
     fn metrics(&self) -> &CoreMetrics;
 

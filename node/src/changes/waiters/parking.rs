@@ -19,7 +19,7 @@ use krita_node_machine::command::receipt::Receipt;
 use krita_proto::frame::FrameKind;
 use krita_proto::sharding::{ShardNumber, SliceNumber};
 use krita_proto::v1;
-use krita_runtime::{Clock as _, Instant, Notify, timeout};
+use krita_runtime::{Instant, Notify, timeout};
 
 use crate::changes::waiters::queue::{QueueEntry, Queues, Standing};
 use crate::changes::waiters::releases::Releases;

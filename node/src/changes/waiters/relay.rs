@@ -17,7 +17,7 @@ use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
 use krita_proto::frame::RequestMessage;
 use krita_proto::v1;
-use krita_runtime::{Clock as _, Instant};
+use krita_runtime::Instant;
 
 use crate::changes::waiters::{Exchange, Host, abandoned, respond};
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use krita_node_api::request::ShardRequest;
 use krita_node_api::responder::Responder;
-use krita_runtime::{Clock as _, Spawn as _, TaskClass};
+use krita_runtime::TaskClass;
 
 use crate::changes::waiters::Host;
 

@@ -12,8 +12,8 @@ use krita_node_replica::replica::subscriptions::Subscriptions;
 use krita_proto::feature::Feature;
 use krita_proto::placement::KeyPlacement;
 use krita_proto::sharding::ShardRing;
-use krita_runtime::sim::{SimRuntime, Simulation, SimulationOptions};
-use krita_runtime::{Clock as _, Instant, Spawn as _, TaskClass};
+use krita_runtime::sim::{Simulation, SimulationOptions};
+use krita_runtime::{Instant, Runtime, TaskClass};
 
 use super::parking::TURN_MAX;
 use super::relay::{RETRY_DURATION_MAX, ROUND_MAX};
@@ -27,7 +27,7 @@ const SOON: Duration = Duration::from_millis(10);
 /// One shard with one key.
 struct FakeShard {
     this: Weak<Self>,
-    runtime: SimRuntime,
+    runtime: Runtime,
     waiters: Waiters<FakeHost>,
     subscriptions: Subscriptions,
     /// The key's version; 0 if the key is absent.
@@ -85,15 +85,13 @@ impl ReplySink for Link {
 /// The fake as a [`Host`].
 #[derive(Clone)]
 struct FakeHost {
-    runtime: SimRuntime,
+    runtime: Runtime,
     metrics: Rc<CoreMetrics>,
     shard: Weak<FakeShard>,
 }
 
 impl Host for FakeHost {
-    type Runtime = SimRuntime;
-
-    fn runtime(&self) -> &SimRuntime {
+    fn runtime(&self) -> &Runtime {
         &self.runtime
     }
 
@@ -257,7 +255,7 @@ fn with_id(sequence: u64) -> v1::Acquire {
 /// Runs a test on a shard whose key has version 1.
 fn run(test: impl AsyncFnOnce(&FakeShard) + 'static) {
     let simulation = Simulation::new(1, SimulationOptions::default());
-    simulation.block_on(simulation.add_host("node"), async move |runtime: SimRuntime| {
+    simulation.block_on(simulation.add_host("node"), async move |runtime: Runtime| {
         let metrics = CoreMetrics::new(Instant::default);
         let shard = Rc::new_cyclic(|shard| FakeShard {
             this: shard.clone(),

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_runtime::{Clock, Instant};
+use krita_runtime::{Instant, Runtime};
 
 use super::Interrupt;
 use super::batches::BatchReader;
@@ -56,7 +56,7 @@ impl<H: History> CatchUp<H> {
     /// Returns the next page, whose end position is beyond `wanted.from`. It may have no changes.
     pub(super) async fn page(
         &self,
-        clock: &impl Clock,
+        clock: &Runtime,
         history: &H,
         tail: &Tail,
         wanted: Wanted<'_>,

@@ -59,8 +59,8 @@ const READS_MAX: u64 = 8;
 const PRIVATE_BUFFER_BYTES_MAX: usize = 256 << 10;
 
 /// Serves the watches of one core.
-pub(crate) struct Hub<R: Runtime, H: History> {
-    runtime: R,
+pub(crate) struct Hub<H: History> {
+    runtime: Runtime,
     history: H,
     metrics: Rc<CoreMetrics>,
     tails: RefCell<Tails>,
@@ -88,8 +88,8 @@ enum Interrupt {
     Failed(Box<Failure>),
 }
 
-impl<R: Runtime, H: History + 'static> Hub<R, H> {
-    pub(crate) fn new(runtime: R, history: H, metrics: Rc<CoreMetrics>) -> Rc<Self> {
+impl<H: History + 'static> Hub<H> {
+    pub(crate) fn new(runtime: Runtime, history: H, metrics: Rc<CoreMetrics>) -> Rc<Self> {
         let (tails, catch_up, reads) = (RefCell::default(), CatchUp::new(), Budget::new(READS_MAX));
         Rc::new(Self { runtime, history, metrics, tails, catch_up, extensions: RefCell::default(), reads })
     }

@@ -19,7 +19,7 @@ use krita_proto::keys::successor;
 use krita_proto::routing::WAIT_MS_MAX;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
-use krita_runtime::{Instant, Runtime, timeout};
+use krita_runtime::{Instant, timeout};
 
 use super::buffer::{Item, Page, PageLimit};
 use super::catch_up::Wanted;
@@ -50,8 +50,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 const VERSION_ADVICE: &str = "pass a version that this cluster has returned, or start with the initial state";
 
 /// A request in progress.
-pub(super) struct Poll<'a, R: Runtime, H: History, S> {
-    hub: &'a Rc<Hub<R, H>>,
+pub(super) struct Poll<'a, H: History, S> {
+    hub: &'a Rc<Hub<H>>,
     scanner: &'a S,
     stages: &'a StageRecorder,
     range: Rc<WatchRange>,
@@ -96,8 +96,8 @@ enum Start {
 }
 
 /// Serves a request that has been authorized. Its `timeout_ms` is not 0.
-pub(super) async fn poll<R: Runtime, H: History + 'static>(
-    hub: &Rc<Hub<R, H>>,
+pub(super) async fn poll<H: History + 'static>(
+    hub: &Rc<Hub<H>>,
     scanner: &impl ShardScanner,
     cluster: ClusterInfo,
     request: v1::Watch,
@@ -158,7 +158,7 @@ pub(super) async fn poll<R: Runtime, H: History + 'static>(
     Box::pin(poll.start(start)).await
 }
 
-impl<R: Runtime, H: History + 'static, S: ShardScanner> Poll<'_, R, H, S> {
+impl<H: History + 'static, S: ShardScanner> Poll<'_, H, S> {
     async fn start(&self, start: Start) -> Result<Reply, Failure> {
         self.stages.enter("start");
         if self.selection.needs_previous() {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_channel::oneshot;
 use futures_util::future::{Either, select};
 use krita_proto::sharding::ShardNumber;
-use krita_runtime::{Clock, Instant, Notify, timeout};
+use krita_runtime::{Instant, Notify, Runtime, timeout};
 
 use super::Interrupt;
 use super::batches::{Batch, BatchReader};
@@ -184,7 +184,7 @@ impl Tail {
 
     /// Suspends a watcher that has received all buffered changes, until `range` changes or the tail pauses, resumes or
     /// is retired. The range has no further change up to the returned version.
-    pub(super) async fn park(&self, clock: &impl Clock, range: Rc<WatchRange>, until: Instant) -> u64 {
+    pub(super) async fn park(&self, clock: &Runtime, range: Rc<WatchRange>, until: Instant) -> u64 {
         let (sender, receiver) = oneshot::channel();
         let _parked = Parked { tail: self, handle: self.parked.borrow_mut().insert(range, sender) };
         match timeout(clock, until.since(clock.now()), receiver).await {
@@ -196,7 +196,7 @@ impl Tail {
     /// Starts recording the tail's range, and returns a version between all acknowledged and all future writes.
     pub(super) async fn current_version(
         &self,
-        clock: &impl Clock,
+        clock: &Runtime,
         history: &impl History,
     ) -> Result<u64, HistoryError> {
         // A request that is already in progress may miss a write that has been acknowledged since.
@@ -206,7 +206,7 @@ impl Tail {
     /// Returns the current version, ignoring the results of the first `begun_before` requests for it.
     async fn request_version(
         &self,
-        clock: &impl Clock,
+        clock: &Runtime,
         history: &impl History,
         begun_before: u64,
     ) -> Result<u64, HistoryError> {
@@ -237,7 +237,7 @@ impl Tail {
     /// Waits until the buffer has every acknowledged write, and returns the current version.
     pub(super) async fn synchronize(
         &self,
-        clock: &impl Clock,
+        clock: &Runtime,
         history: &impl History,
     ) -> Result<u64, Interrupt> {
         let version = self.current_version(clock, history).await?;
@@ -257,7 +257,7 @@ impl Tail {
     }
 
     /// Follows the range until the tail is retired, idle, or has lost its history. `on_step` runs after each read.
-    pub(super) async fn run(&self, clock: &impl Clock, history: &impl History, on_step: impl Fn()) {
+    pub(super) async fn run(&self, clock: &Runtime, history: &impl History, on_step: impl Fn()) {
         // Reuse the version that the first watcher requested, so that this watcher does not start behind the buffer.
         let mut begun_before = 0;
         while self.is_needed(clock.now()) {
@@ -278,12 +278,7 @@ impl Tail {
         }
     }
 
-    async fn follow(
-        &self,
-        clock: &impl Clock,
-        mut reader: BatchReader<impl ChangeReader>,
-        on_step: impl Fn(),
-    ) {
+    async fn follow(&self, clock: &Runtime, mut reader: BatchReader<impl ChangeReader>, on_step: impl Fn()) {
         let mut pacing = Pacing::default();
         while self.is_needed(clock.now()) {
             reader.advance_to(self.wanted.get());

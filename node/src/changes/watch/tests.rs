@@ -21,8 +21,7 @@ use krita_proto::ring::{HashRange, slice_of};
 use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;
 use krita_proto::v1::watch::From;
-use krita_runtime::sim::SimRuntime;
-use krita_runtime::{Clock as _, Instant};
+use krita_runtime::{Instant, Runtime};
 use proptest::prelude::*;
 use prost::Message as _;
 
@@ -47,7 +46,7 @@ const PAGE_CHANGES: usize = 3;
 struct Fake(Rc<FakeShards>);
 
 struct FakeShards {
-    runtime: SimRuntime,
+    runtime: Runtime,
     clock: Cell<u64>,
     /// The version clock of another shard, on which no single-key watch depends. It matters only if it is the highest.
     other_clock: Cell<u64>,
@@ -280,9 +279,9 @@ fn replay(changes: &[v1::Change]) -> BTreeMap<Bytes, (u64, Bytes)> {
 /// The hubs of two nodes.
 struct World {
     fake: Fake,
-    hubs: [Rc<Hub<SimRuntime, Fake>>; 2],
+    hubs: [Rc<Hub<Fake>>; 2],
     metrics: Rc<CoreMetrics>,
-    runtime: SimRuntime,
+    runtime: Runtime,
 }
 
 fn run(test: impl AsyncFnOnce(World) + 'static) {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use krita_node_base::failure::Failure;
 use krita_proto::v1;
 use krita_proto::v1::node_order::Order;
-use krita_runtime::{Runtime, TaskClass};
+use krita_runtime::TaskClass;
 
 use super::{Bootstrap, Phase};
 use crate::cluster::host::Startup;
@@ -27,7 +27,7 @@ pub(super) enum Target {
     Join(Vec<String>),
 }
 
-impl<R: Runtime> Bootstrap<R> {
+impl Bootstrap {
     /// Validates a command and starts to execute it.
     pub(crate) fn execute(
         self: &Rc<Self>,

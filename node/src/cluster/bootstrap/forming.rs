@@ -10,7 +10,7 @@ use krita_node_meta::identity;
 use krita_node_meta::identity::forming::{Forming, Request, RequestBody};
 use krita_node_meta::identity::{ClusterId, ClusterRecord, ClusterState};
 use krita_proto::v1;
-use krita_runtime::{Runtime, TaskClass};
+use krita_runtime::TaskClass;
 
 use super::{Bootstrap, LOG_EVERY_ROUNDS, Membership};
 use crate::cluster::links::NodeLinks;
@@ -25,7 +25,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// in forming. Members try to connect at least every 4 s.
 const LISTEN_TIME: Duration = Duration::from_secs(5);
 
-impl<R: Runtime> Bootstrap<R> {
+impl Bootstrap {
     /// Answers a peer that proposes or commits the formation record. An acceptance is durable before it is sent.
     pub(crate) fn answer_form(self: &Rc<Self>, from: v1::NodeIdentity, form: v1::Form, responder: Responder) {
         if !self.phase.borrow().has_begun_forming() {
@@ -118,7 +118,7 @@ impl<R: Runtime> Bootstrap<R> {
     /// commit is sent in the background; a peer that misses it gets the record through `Identify`.
     async fn forming_round(
         self: &Rc<Self>,
-        links: &Rc<NodeLinks<R>>,
+        links: &Rc<NodeLinks>,
     ) -> Result<Option<ClusterRecord>, NodeFailure> {
         let fresh = ClusterId::random(&self.runtime);
         let step = self.with_forming(|forming| forming.step(fresh));
@@ -137,11 +137,11 @@ impl<R: Runtime> Bootstrap<R> {
         Ok(self.with_forming(|forming| forming.formed().cloned()))
     }
 
-    async fn send_all(&self, links: &NodeLinks<R>, requests: Vec<Request>) {
+    async fn send_all(&self, links: &NodeLinks, requests: Vec<Request>) {
         join_all(requests.into_iter().map(|request| self.send(links, request))).await;
     }
 
-    async fn send(&self, links: &NodeLinks<R>, Request { address, body }: Request) {
+    async fn send(&self, links: &NodeLinks, Request { address, body }: Request) {
         let link = links.link(&address);
         let deadline = self.runtime.now() + REQUEST_TIMEOUT;
         match body {

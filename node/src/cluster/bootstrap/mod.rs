@@ -53,17 +53,17 @@ const JOIN_INTERVAL: Duration = Duration::from_millis(500);
 const LOG_EVERY_ROUNDS: u32 = 20;
 
 /// The bootstrap of one node.
-pub(crate) struct Bootstrap<R: Runtime> {
-    runtime: R,
+pub(crate) struct Bootstrap {
+    runtime: Runtime,
     node: Rc<LocalNode>,
     lifecycle: Rc<Lifecycle>,
-    replicas: Rc<ReplicaSet<R>>,
-    mesh: Rc<CoreMesh<R>>,
-    peers: Rc<Peers<R>>,
-    join_client: JoinClient<R>,
-    duplicates: Rc<DuplicateDetector<R>>,
-    gossip: Rc<GossipService<R>>,
-    promises: Rc<Promises<R>>,
+    replicas: Rc<ReplicaSet>,
+    mesh: Rc<CoreMesh>,
+    peers: Rc<Peers>,
+    join_client: JoinClient,
+    duplicates: Rc<DuplicateDetector>,
+    gossip: Rc<GossipService>,
+    promises: Rc<Promises>,
     phase: RefCell<Phase>,
     /// The operator's command that ended [`Phase::AwaitingCommand`], so that a retry of it succeeds.
     command: RefCell<Option<Target>>,
@@ -86,12 +86,12 @@ enum Membership {
     Joined(Admitted),
 }
 
-impl<R: Runtime> Bootstrap<R> {
+impl Bootstrap {
     pub(crate) fn new(
-        handles: &Handles<'_, R>,
-        duplicates: Rc<DuplicateDetector<R>>,
-        gossip: Rc<GossipService<R>>,
-        promises: Rc<Promises<R>>,
+        handles: &Handles<'_>,
+        duplicates: Rc<DuplicateDetector>,
+        gossip: Rc<GossipService>,
+        promises: Rc<Promises>,
     ) -> Self {
         Self {
             runtime: handles.runtime.clone(),

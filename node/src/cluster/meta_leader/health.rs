@@ -27,19 +27,19 @@ const STALL_MAX: Duration = Duration::from_secs(30);
 pub(super) type Health = BTreeMap<NodeNumber, NodeView>;
 
 /// Combines gossip, the peer connections and Raft's progress into a [`Health`].
-pub(super) struct HealthMonitor<R: Runtime> {
-    runtime: R,
-    replicas: Rc<ReplicaSet<R>>,
+pub(super) struct HealthMonitor {
+    runtime: Runtime,
+    replicas: Rc<ReplicaSet>,
     meta: Rc<MetaView>,
-    peers: Rc<Peers<R>>,
+    peers: Rc<Peers>,
 }
 
 /// The nodes whose disks are stalled, and since when.
 #[derive(Default)]
 pub(super) struct StalledDisks(BTreeMap<NodeNumber, Instant>);
 
-impl<R: Runtime> HealthMonitor<R> {
-    pub(super) fn new(handles: &Handles<'_, R>) -> Self {
+impl HealthMonitor {
+    pub(super) fn new(handles: &Handles<'_>) -> Self {
         Self {
             runtime: handles.runtime.clone(),
             replicas: handles.replicas.clone(),
@@ -113,7 +113,7 @@ impl StalledDisks {
 }
 
 /// Whether a node's keep-alives arrive, or are less than [`DOWN_AFTER`] late.
-pub(crate) fn is_in_contact<R: Runtime>(peers: &Peers<R>, node: NodeNumber, now: Instant) -> bool {
+pub(crate) fn is_in_contact(peers: &Peers, node: NodeNumber, now: Instant) -> bool {
     peers.is_in_contact(node.0, now, DOWN_AFTER)
 }
 

@@ -18,7 +18,6 @@ use krita_node_meta::{
 use krita_node_replica::context::Handles;
 use krita_node_replica::peers::Peers;
 use krita_proto::v1::OrderOutcome;
-use krita_runtime::Runtime;
 
 use super::health::Health;
 use crate::cluster::host::{MetaGroup, ShardRequests, Splits};
@@ -33,8 +32,8 @@ const RECONCILED_MAX: usize = 16;
 const JOBS_MAX: usize = 64;
 const STEPS_MAX: usize = 8;
 
-pub(super) struct JobDriver<R: Runtime> {
-    peers: Rc<Peers<R>>,
+pub(super) struct JobDriver {
+    peers: Rc<Peers>,
     meta: Rc<MetaView>,
 }
 
@@ -55,8 +54,8 @@ pub(super) struct Progress {
     pub(super) waiting: Option<(JobNumber, Waiting)>,
 }
 
-impl<R: Runtime> JobDriver<R> {
-    pub(super) fn new(handles: &Handles<'_, R>) -> Self {
+impl JobDriver {
+    pub(super) fn new(handles: &Handles<'_>) -> Self {
         Self { peers: handles.peers.clone(), meta: handles.meta.clone() }
     }
 

@@ -40,15 +40,15 @@ pub(super) mod planning;
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 const BUSY_INTERVAL: Duration = Duration::from_millis(100);
 
-pub(crate) struct MetaLeader<R: Runtime, H> {
-    runtime: R,
+pub(crate) struct MetaLeader<H> {
+    runtime: Runtime,
     lifecycle: Rc<Lifecycle>,
-    clock: Rc<LogClock<R>>,
+    clock: Rc<LogClock>,
     meta: Rc<MetaView>,
-    monitor: HealthMonitor<R>,
-    jobs: JobDriver<R>,
-    observer: Observer<R>,
-    rebalancer: Rebalancer<R>,
+    monitor: HealthMonitor,
+    jobs: JobDriver,
+    observer: Observer,
+    rebalancer: Rebalancer,
     host: H,
 }
 
@@ -64,8 +64,8 @@ struct Memory {
     rebuilds: IndexRebuilds,
 }
 
-impl<R: Runtime, H: MetaGroup + ShardRequests + Splits + AuditTrail> MetaLeader<R, H> {
-    pub(crate) fn new(handles: &Handles<'_, R>, host: H) -> Self {
+impl<H: MetaGroup + ShardRequests + Splits + AuditTrail> MetaLeader<H> {
+    pub(crate) fn new(handles: &Handles<'_>, host: H) -> Self {
         Self {
             runtime: handles.runtime.clone(),
             lifecycle: handles.lifecycle.clone(),

@@ -27,13 +27,13 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 const POLLS_PER_ROUND_MAX: usize = 64;
 
-pub(super) struct Observer<R: Runtime> {
-    runtime: R,
+pub(super) struct Observer {
+    runtime: Runtime,
     node: Rc<LocalNode>,
-    replicas: Rc<ReplicaSet<R>>,
-    clock: Rc<LogClock<R>>,
+    replicas: Rc<ReplicaSet>,
+    clock: Rc<LogClock>,
     meta: Rc<MetaView>,
-    peers: Rc<Peers<R>>,
+    peers: Rc<Peers>,
 }
 
 /// When each shard was last polled. A shard's entry is removed during a transfer, so the shard is polled as soon as the
@@ -41,8 +41,8 @@ pub(super) struct Observer<R: Runtime> {
 #[derive(Default)]
 pub(super) struct PollSchedule(BTreeMap<ShardNumber, Instant>);
 
-impl<R: Runtime> Observer<R> {
-    pub(super) fn new(handles: &Handles<'_, R>) -> Self {
+impl Observer {
+    pub(super) fn new(handles: &Handles<'_>) -> Self {
         Self {
             runtime: handles.runtime.clone(),
             node: handles.node.clone(),

@@ -27,14 +27,14 @@ const FULL_NODE_BACKOFF: Duration = Duration::from_secs(600);
 const PLAN_PAUSE_FACTOR: u32 = 20;
 const PLAN_INTERVAL: Duration = Duration::from_secs(1);
 
-pub(crate) struct Rebalancer<R: Runtime> {
-    runtime: R,
+pub(crate) struct Rebalancer {
+    runtime: Runtime,
     node: Rc<LocalNode>,
-    replicas: Rc<ReplicaSet<R>>,
-    clock: Rc<LogClock<R>>,
+    replicas: Rc<ReplicaSet>,
+    clock: Rc<LogClock>,
     meta: Rc<MetaView>,
-    peers: Rc<Peers<R>>,
-    monitor: HealthMonitor<R>,
+    peers: Rc<Peers>,
+    monitor: HealthMonitor,
 }
 
 /// The state of periodic planning between rounds.
@@ -64,8 +64,8 @@ impl PlanSchedule {
     }
 }
 
-impl<R: Runtime> Rebalancer<R> {
-    pub(crate) fn new(handles: &Handles<'_, R>) -> Self {
+impl Rebalancer {
+    pub(crate) fn new(handles: &Handles<'_>) -> Self {
         Self {
             runtime: handles.runtime.clone(),
             node: handles.node.clone(),

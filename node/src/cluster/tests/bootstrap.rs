@@ -9,8 +9,6 @@ use krita_node_replica::context::testing::Responses;
 use krita_proto::error::ErrorCode;
 use krita_proto::v1;
 use krita_proto::v1::node_order::Order;
-use krita_runtime::Mesh as _;
-use krita_runtime::sim::SimRuntime;
 
 use super::{Fixture, run, run_with_config};
 use crate::cluster::bootstrap::Bootstrap;
@@ -21,20 +19,20 @@ use crate::cluster::promise::Promises;
 const WAIT: &str = "wait_for_order: true";
 const JOIN: &str = "advertised_address: node1:8080\njoin: [\"node2:8080\"]";
 
-fn bootstrap(fixture: &Fixture) -> Rc<Bootstrap<SimRuntime>> {
+fn bootstrap(fixture: &Fixture) -> Rc<Bootstrap> {
     let handles = fixture.handles();
     let (duplicates, gossip) = (DuplicateDetector::new(&handles), GossipService::new(&handles));
     Rc::new(Bootstrap::new(&handles, Rc::new(duplicates), Rc::new(gossip), Rc::new(Promises::new(&handles))))
 }
 
-async fn start(fixture: &Fixture) -> Rc<Bootstrap<SimRuntime>> {
+async fn start(fixture: &Fixture) -> Rc<Bootstrap> {
     let bootstrap = bootstrap(fixture);
     bootstrap.start(fixture.host.clone()).await.unwrap();
     fixture.pass_seconds(5).await;
     bootstrap
 }
 
-fn execute(fixture: &Fixture, bootstrap: &Rc<Bootstrap<SimRuntime>>, order: Order) -> Result<(), ErrorCode> {
+fn execute(fixture: &Fixture, bootstrap: &Rc<Bootstrap>, order: Order) -> Result<(), ErrorCode> {
     let command = v1::NodeOrder { order: Some(order) };
     bootstrap.execute(command, fixture.host.clone()).map_err(|failure| failure.code)
 }

@@ -55,9 +55,9 @@ async fn follow(fixture: &Fixture, state: &MetaState) -> Option<bool> {
         serving.cluster = Arc::new(serving.cluster.with_state(&Arc::new(state.clone())).unwrap());
     }
     fixture.pass_seconds(2).await;
-    fixture.replicas.inspect(ShardNumber(NEW), |replica: &Replica<SimRuntime>| {
-        replica.raft().configuration().is_sole_voter(id(1, 0))
-    })
+    fixture
+        .replicas
+        .inspect(ShardNumber(NEW), |replica: &Replica| replica.raft().configuration().is_sole_voter(id(1, 0)))
 }
 
 #[test]

@@ -13,7 +13,6 @@ use krita_node_meta::{MetaState, NodeDescription};
 use krita_node_replica::context::testing::Responses;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
-use krita_runtime::{Clock as _, Disk as _, Mesh as _};
 
 use super::{Fixture, run};
 use crate::cluster::admission::Admission;

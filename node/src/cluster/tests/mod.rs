@@ -23,8 +23,7 @@ use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_raft::Term;
-use krita_runtime::sim::SimRuntime;
-use krita_runtime::{Clock as _, CoreId, Disk as _, Instant, Spawn as _, TaskClass};
+use krita_runtime::{CoreId, Instant, TaskClass};
 use prost::Message;
 
 use super::host::{
@@ -236,8 +235,8 @@ impl MembershipFollower for Rc<FakeHost> {
     }
 }
 
-impl Checkpoints<SimRuntime> for Rc<FakeHost> {
-    async fn checkpoint_now(&self, _: &Store<SimRuntime>, shard: ShardId) -> Result<(), LogError> {
+impl Checkpoints for Rc<FakeHost> {
+    async fn checkpoint_now(&self, _: &Store, shard: ShardId) -> Result<(), LogError> {
         self.checkpoints.borrow_mut().push(shard);
         Err(LogError::Refused("the replica is busy".to_owned()))
     }

@@ -9,8 +9,7 @@ use krita_node_api::readiness::Readiness;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::FrameKind;
 use krita_proto::{condition, v1};
-use krita_runtime::sim::SimRuntime;
-use krita_runtime::{Clock as _, CoreId};
+use krita_runtime::CoreId;
 
 use super::{Fixture, run};
 use crate::cluster::compaction::Compactor;
@@ -19,7 +18,7 @@ use crate::cluster::recent_metrics::RecentMetrics;
 use crate::cluster::scrape::Scraper;
 use crate::cluster::status::StatusReporter;
 
-fn reporter(fixture: &Fixture) -> StatusReporter<SimRuntime> {
+fn reporter(fixture: &Fixture) -> StatusReporter {
     StatusReporter::new(&fixture.handles(), Rc::new(ReadinessCheck::new(&fixture.handles())))
 }
 

@@ -30,8 +30,7 @@ use krita_proto::error::ErrorCode;
 use krita_proto::frame::{FrameKind, FrameMessage};
 use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;
-use krita_runtime::sim::SimRuntime;
-use krita_runtime::{Clock as _, Spawn as _, TaskClass, timeout};
+use krita_runtime::{TaskClass, timeout};
 use prost::Message as _;
 
 use super::*;
@@ -48,7 +47,7 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) struct Fixture {
     pub(crate) context: TestContext,
-    pub(crate) replication: Replication<SimRuntime>,
+    pub(crate) replication: Replication,
     pub(crate) log: Cell<Log>,
 }
 
@@ -150,7 +149,7 @@ fn keys_of(page: &v1::ScanReply) -> Vec<&str> {
 }
 
 impl Fixture {
-    pub(crate) fn replica<T>(&self, change: impl FnOnce(&mut Replica<SimRuntime>) -> T) -> T {
+    pub(crate) fn replica<T>(&self, change: impl FnOnce(&mut Replica) -> T) -> T {
         self.context.replicas.with_replica(SHARD, change).expect("the replica exists")
     }
 

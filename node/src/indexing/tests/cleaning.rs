@@ -80,7 +80,7 @@ fn a_put_that_races_with_the_removal_of_its_term_keeps_its_entry() {
         fixture.create_and_build("f").await;
         fixture.write([put(1, 1)]).await;
         fixture.write([put(1, 2)]).await;
-        let is_due = |replica: &mut Replica<_>| replica.led_indexes().unwrap().1.is_window_due(fixture.now());
+        let is_due = |replica: &mut Replica| replica.led_indexes().unwrap().1.is_window_due(fixture.now());
         fixture.wait_until(|| fixture.replica(is_due)).await;
         let log_length = fixture.log_length();
         join(fixture.write([put(1, 1)]), async { fixture.indexer.tick() }).await;

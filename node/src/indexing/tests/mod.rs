@@ -24,8 +24,7 @@ use krita_node_replica::replication::Replication;
 use krita_proto::feature::Feature;
 use krita_proto::placement::KeyPlacement::WholeKey;
 use krita_proto::sharding::ShardNumber;
-use krita_runtime::sim::SimRuntime;
-use krita_runtime::{Clock as _, Instant, Spawn as _, TaskClass};
+use krita_runtime::{Instant, TaskClass};
 
 use crate::indexing::Indexer;
 
@@ -41,7 +40,7 @@ const TICK: Duration = Duration::from_millis(50);
 
 struct Fixture {
     context: TestContext,
-    indexer: Rc<Indexer<SimRuntime>>,
+    indexer: Rc<Indexer>,
     transactions: Cell<u64>,
 }
 
@@ -118,12 +117,12 @@ impl Fixture {
         self.change_metadata(|state| assert!(state.indexes.drop_index(id).is_ok()));
     }
 
-    fn replica<T>(&self, change: impl FnOnce(&mut Replica<SimRuntime>) -> T) -> T {
+    fn replica<T>(&self, change: impl FnOnce(&mut Replica) -> T) -> T {
         self.context.replicas.with_replica(SHARD, change).expect("the replica exists")
     }
 
     fn indexes<T>(&self, read: impl FnOnce(&Indexes) -> T) -> T {
-        let read = |replica: &Replica<_>| read(replica.machine().data().expect("a data shard").indexes());
+        let read = |replica: &Replica| read(replica.machine().data().expect("a data shard").indexes());
         self.context.replicas.inspect(SHARD, read).expect("the replica exists")
     }
 
@@ -172,7 +171,7 @@ impl Fixture {
     async fn elect(&self) {
         self.replica(|replica| replica.raft_mut().step_down(raft_time(self.now())));
         let is_led =
-            |replica: &mut Replica<_>| replica.raft().leader().is_some() && replica.led_indexes().is_some();
+            |replica: &mut Replica| replica.raft().leader().is_some() && replica.led_indexes().is_some();
         self.wait_until(|| self.replica(is_led)).await;
     }
 

@@ -35,7 +35,7 @@ impl Fixture {
     }
 
     pub(super) fn snapshot(&self, scan_id: u64) -> v1::MomentReply {
-        let pin = |replica: &mut Replica<_>| {
+        let pin = |replica: &mut Replica| {
             let view = Rc::new(replica.source().pinned(ReadTime::default()).unwrap());
             let scan = Scan { scan_id, of_moment: true, ..Scan::default() };
             self.context.views.hold(replica.source(), &scan, view.clone(), true).unwrap();

@@ -35,8 +35,7 @@ use krita_proto::feature::Feature;
 use krita_proto::frame::FrameKind;
 use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1::{self, Consistency, QueryOutput};
-use krita_runtime::sim::SimRuntime;
-use krita_runtime::{Clock as _, Spawn as _, TaskClass};
+use krita_runtime::{Runtime, TaskClass};
 use prost::Message as _;
 
 use super::*;
@@ -59,15 +58,15 @@ const SHARDS: [u32; 2] = [1, 2];
 struct Fixture {
     context: TestContext,
     network: Rc<Network>,
-    coordinator: Coordinator<SimRuntime, Rc<Network>>,
+    coordinator: Coordinator<Rc<Network>>,
     authorizer: Authorizer,
     transactions: Cell<u64>,
 }
 
 /// Routes each shard to its own "core". The preferred leader is node 2, which is down.
 struct Network {
-    runtime: SimRuntime,
-    service: Rc<QueryService<SimRuntime>>,
+    runtime: Runtime,
+    service: Rc<QueryService>,
     /// The ring as the coordinator knows it.
     ring: RefCell<Arc<ShardRing>>,
     latency: Cell<Duration>,
@@ -168,7 +167,7 @@ impl Fixture {
         self.change_metadata(|state| state.feature = feature.version());
     }
 
-    fn replica<T>(&self, shard: u32, change: impl FnOnce(&mut Replica<SimRuntime>) -> T) -> T {
+    fn replica<T>(&self, shard: u32, change: impl FnOnce(&mut Replica) -> T) -> T {
         self.context.replicas.with_replica(ShardNumber(shard), change).expect("the replica exists")
     }
 
@@ -187,7 +186,7 @@ impl Fixture {
         let feature =
             if matches!(step, Step::Index(_)) { Feature::CompoundIndexes } else { Feature::Queries };
         let stamp = Stamp { now, clock_ms: self.context.clock.now_ms(), feature: feature.version() };
-        let propose = |replica: &mut Replica<_>| {
+        let propose = |replica: &mut Replica| {
             replica.proposer().propose_step(stamp, ClientRequest::default(), operations, step, now + TIMEOUT)
         };
         self.replica(shard, propose).await.expect("the replica answers").expect("the replica leads")

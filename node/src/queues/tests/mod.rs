@@ -35,8 +35,7 @@ use krita_proto::sharding::ShardRing;
 use krita_proto::v1;
 use krita_proto::v1::change_queue::Change;
 use krita_proto::v1::operation::Operation as Kind;
-use krita_runtime::sim::SimRuntime;
-use krita_runtime::{Clock as _, Instant, Rng as _};
+use krita_runtime::Instant;
 use prost::Message as _;
 
 use crate::expiry::tests::{Fixture, SHARD, TIMEOUT, operation};
@@ -45,7 +44,7 @@ use crate::queues::{Queues, Requests};
 
 const QUEUE: &str = "mail";
 
-type Service = QueueService<SimRuntime, Router>;
+type Service = QueueService<Router>;
 
 struct Router {
     shard: Rc<Fixture>,
@@ -116,7 +115,7 @@ impl ReplySink for Connection {
 
 struct Test {
     shard: Rc<Fixture>,
-    queues: Queues<SimRuntime, Router>,
+    queues: Queues<Router>,
     /// A partition that does not respond.
     frozen: Rc<Cell<Option<u32>>>,
 }

@@ -6,7 +6,6 @@ use std::time::Duration;
 use krita_node_machine::command::step::{Decision, KeyRange, TransactionId};
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
-use krita_runtime::Clock as _;
 use krita_runtime::sim::{Simulation, SimulationOptions};
 
 use super::fake_cluster::FakeCluster;

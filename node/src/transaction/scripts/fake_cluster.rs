@@ -35,8 +35,7 @@ use krita_proto::routing::RangeDigest;
 use krita_proto::routing::ring_position;
 use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;
-use krita_runtime::sim::SimRuntime;
-use krita_runtime::{Clock as _, Instant, Spawn as _, TaskClass};
+use krita_runtime::{Instant, Runtime, TaskClass};
 use prost::Message as _;
 
 use crate::transaction::claimant::Claiming;
@@ -61,7 +60,7 @@ type Observer = Box<dyn Fn(u32, &WriteCommand, &Outcome)>;
 type Proposer = oneshot::Sender<Result<Outcome, Failure>>;
 
 pub(super) struct FakeCluster {
-    pub(super) runtime: SimRuntime,
+    pub(super) runtime: Runtime,
     shards: Vec<FakeShard>,
     metrics: Rc<CoreMetrics>,
     observer: Observer,
@@ -113,7 +112,7 @@ impl KeyVersions for Store {
 }
 
 impl FakeCluster {
-    pub(super) fn start(runtime: SimRuntime, observer: Observer) -> Rc<Self> {
+    pub(super) fn start(runtime: Runtime, observer: Observer) -> Rc<Self> {
         let clock = runtime.clone();
         let shards = (0..SHARD_COUNT).map(|_| FakeShard::default()).collect();
         let (metrics, ring) =
@@ -290,7 +289,7 @@ impl FakeCluster {
 #[derive(Clone)]
 pub(super) struct FakeHost {
     cluster: Weak<FakeCluster>,
-    runtime: SimRuntime,
+    runtime: Runtime,
     metrics: Rc<CoreMetrics>,
     number: u32,
 }
@@ -320,10 +319,9 @@ impl ReplySink for Reply {
 }
 
 impl Host for FakeHost {
-    type Runtime = SimRuntime;
     type Registration = ();
 
-    fn runtime(&self) -> &SimRuntime {
+    fn runtime(&self) -> &Runtime {
         &self.runtime
     }
 

@@ -43,8 +43,8 @@ use krita_proto::ring::{HashRange, slice_of};
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Wire;
+use krita_runtime::TaskClass;
 use krita_runtime::sim::{Simulation, SimulationOptions};
-use krita_runtime::{Spawn as _, TaskClass};
 
 use crate::transaction::host::Host as _;
 use crate::transaction::wire::{STEP_TIMEOUT, send, step_message, step_message_for_part};

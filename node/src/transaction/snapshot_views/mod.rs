@@ -10,7 +10,7 @@ use krita_node_base::failure::Failure;
 use krita_node_replica::context::{Handles, ReplicaSet};
 use krita_node_replica::replica::reads::snapshot_ended;
 use krita_node_replica::replica::views::Views;
-use krita_runtime::{CoreId, Runtime};
+use krita_runtime::CoreId;
 
 #[cfg(test)]
 mod tests;
@@ -29,15 +29,15 @@ pub(crate) enum Hop {
     Fail(Failure),
 }
 
-pub(crate) struct ViewFinder<R: Runtime> {
+pub(crate) struct ViewFinder {
     core: CoreId,
     core_count: u16,
-    replicas: Rc<ReplicaSet<R>>,
-    views: Rc<Views<R>>,
+    replicas: Rc<ReplicaSet>,
+    views: Rc<Views>,
 }
 
-impl<R: Runtime> ViewFinder<R> {
-    pub(crate) fn new(handles: &Handles<'_, R>) -> Self {
+impl ViewFinder {
+    pub(crate) fn new(handles: &Handles<'_>) -> Self {
         Self {
             core: handles.runtime.core(),
             core_count: handles.mesh.cores(),

@@ -32,8 +32,7 @@ use krita_proto::ring::HashRange;
 use krita_proto::routing::ring_position;
 use krita_proto::v1;
 use krita_raft::Term;
-use krita_runtime::sim::SimRuntime;
-use krita_runtime::{Clock as _, Instant, Spawn as _, TaskClass};
+use krita_runtime::{Instant, TaskClass};
 use prost::Message as _;
 
 use crate::cluster::host::{MetaGroup, ShardRequests};
@@ -68,7 +67,7 @@ enum Fault {
 
 struct Fixture {
     context: TestContext,
-    transfers: Rc<Transfers<SimRuntime>>,
+    transfers: Rc<Transfers>,
     fault: Cell<Fault>,
     /// Replies report no index as ready.
     hides_indexes: Cell<bool>,
@@ -197,7 +196,7 @@ impl Fixture {
         self.job(job).state
     }
 
-    fn replica<T>(&self, shard: u32, change: impl FnOnce(&mut Replica<SimRuntime>) -> T) -> T {
+    fn replica<T>(&self, shard: u32, change: impl FnOnce(&mut Replica) -> T) -> T {
         self.context.replicas.with_replica(ShardNumber(shard), change).expect("the replica exists")
     }
 

@@ -46,14 +46,14 @@ const PATCHED_BYTES_PER_TURN: usize = 32 << 10;
 const PART_BYTES_MAX: usize = 96;
 
 /// Executes one core's batches that have parts, or only gets.
-pub(crate) struct PartExecutor<R: Runtime, H: Host> {
-    runtime: R,
-    replicas: Rc<ReplicaSet<R>>,
-    leader: LeaderHandle<R>,
+pub(crate) struct PartExecutor<H: Host> {
+    runtime: Runtime,
+    replicas: Rc<ReplicaSet>,
+    leader: LeaderHandle,
     meta: Rc<MetaView>,
     memory: MemoryBudget,
-    stages: Rc<Stages<R>>,
-    pipeline: Rc<Pipeline<R, H>>,
+    stages: Rc<Stages>,
+    pipeline: Rc<Pipeline<H>>,
 }
 
 /// A part with writes that has not been answered.
@@ -69,12 +69,12 @@ struct Shared<H: Host> {
     bytes: usize,
 }
 
-impl<R: Runtime, H: Host> PartExecutor<R, H> {
+impl<H: Host> PartExecutor<H> {
     pub(crate) fn new(
-        handles: &Handles<'_, R>,
+        handles: &Handles<'_>,
         memory: MemoryBudget,
-        stages: Rc<Stages<R>>,
-        pipeline: Rc<Pipeline<R, H>>,
+        stages: Rc<Stages>,
+        pipeline: Rc<Pipeline<H>>,
     ) -> Rc<Self> {
         Rc::new(Self {
             runtime: handles.runtime.clone(),
@@ -212,7 +212,7 @@ impl<R: Runtime, H: Host> PartExecutor<R, H> {
     /// Gives each part a responder, and returns the parts whose keys the shard owns.
     fn split(
         &self,
-        replica: &Replica<R>,
+        replica: &Replica,
         writes: Vec<Write>,
         responder: Responder,
     ) -> (Rc<PartReplies>, Vec<(Write, Responder)>) {
@@ -306,7 +306,7 @@ impl<R: Runtime, H: Host> PartExecutor<R, H> {
 
 /// Whether all gets can be read at once. Otherwise one locked or moving key would delay or fail the other parts, and a
 /// stream of transactions on different keys could starve the batch.
-fn can_read_together<R: Runtime>(replica: &Replica<R>, gets: &Write) -> bool {
+fn can_read_together(replica: &Replica, gets: &Write) -> bool {
     let (owned, machine) = (replica.source().owned.current(), replica.machine());
     let has_locks = machine.has_locks();
     gets.operations.iter().all(|get| owned.owns_key(&get.key) && !(has_locks && machine.is_written(&get.key)))

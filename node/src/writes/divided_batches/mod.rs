@@ -40,14 +40,14 @@ pub(crate) trait Router {
     fn redispatch(&self, request: ShardRequest, responder: Responder);
 }
 
-pub(crate) struct DividedBatches<R: Runtime> {
-    runtime: R,
-    replicas: Rc<ReplicaSet<R>>,
-    stages: Rc<Stages<R>>,
+pub(crate) struct DividedBatches {
+    runtime: Runtime,
+    replicas: Rc<ReplicaSet>,
+    stages: Rc<Stages>,
 }
 
-impl<R: Runtime> DividedBatches<R> {
-    pub(crate) fn new(handles: &Handles<'_, R>, stages: Rc<Stages<R>>) -> Self {
+impl DividedBatches {
+    pub(crate) fn new(handles: &Handles<'_>, stages: Rc<Stages>) -> Self {
         Self { runtime: handles.runtime.clone(), replicas: handles.replicas.clone(), stages }
     }
 

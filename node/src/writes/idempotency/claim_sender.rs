@@ -48,8 +48,8 @@ impl<H: Host> ClaimRouter for H {
     }
 }
 
-pub(super) struct ClaimSender<R: Runtime> {
-    runtime: R,
+pub(super) struct ClaimSender {
+    runtime: Runtime,
     /// The claims that wait for the task of their shard. A shard has a list exactly while it has such a task.
     queued: RefCell<BTreeMap<ShardNumber, Vec<Queued>>>,
 }
@@ -61,8 +61,8 @@ struct Queued {
     result: oneshot::Sender<Result<(), Failure>>,
 }
 
-impl<R: Runtime> ClaimSender<R> {
-    pub(super) fn new(runtime: R) -> Self {
+impl ClaimSender {
+    pub(super) fn new(runtime: Runtime) -> Self {
         Self { runtime, queued: RefCell::default() }
     }
 
@@ -170,15 +170,14 @@ fn without_hint(failure: Failure) -> Failure {
 mod tests {
     use futures_util::future::join_all;
     use krita_node_replica::context::testing::run;
-    use krita_runtime::Clock as _;
-    use krita_runtime::sim::SimRuntime;
+    use krita_runtime::Runtime;
 
     use super::*;
     use crate::writes::idempotency::tests::receipt;
 
     /// Accepts every claim after a delay.
     #[derive(Clone)]
-    struct SlowShard(SimRuntime, Duration, Rc<RefCell<Vec<usize>>>);
+    struct SlowShard(Runtime, Duration, Rc<RefCell<Vec<usize>>>);
 
     impl ClaimRouter for SlowShard {
         fn shard_for_shared_claim(&self, _: u64) -> Option<ShardNumber> {

@@ -45,22 +45,22 @@ use schedule::Schedule;
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The idempotency records of one core's shards.
-pub(crate) struct IdempotencyRecords<R: Runtime> {
-    runtime: R,
+pub(crate) struct IdempotencyRecords {
+    runtime: Runtime,
     lifecycle: Rc<Lifecycle>,
-    replicas: Rc<ReplicaSet<R>>,
-    leader: LeaderHandle<R>,
+    replicas: Rc<ReplicaSet>,
+    leader: LeaderHandle,
     meta: Rc<MetaView>,
     metrics: Rc<CoreMetrics>,
-    admission: Rc<Admission<R>>,
-    sender: Rc<ClaimSender<R>>,
+    admission: Rc<Admission>,
+    sender: Rc<ClaimSender>,
     schedule: RefCell<Schedule>,
     is_sweeping: Cell<bool>,
     check_at: Cell<Instant>,
 }
 
-impl<R: Runtime> IdempotencyRecords<R> {
-    pub(crate) fn new(handles: &Handles<'_, R>, admission: Rc<Admission<R>>) -> Self {
+impl IdempotencyRecords {
+    pub(crate) fn new(handles: &Handles<'_>, admission: Rc<Admission>) -> Self {
         Self {
             runtime: handles.runtime.clone(),
             lifecycle: handles.lifecycle.clone(),
@@ -110,7 +110,7 @@ impl<R: Runtime> IdempotencyRecords<R> {
     }
 
     /// Whether the key of a write without a claim is known to be new without a disk read, and its token may store it.
-    pub(crate) fn accepts_at_once(&self, replica: &Replica<R>, write: &Write) -> bool {
+    pub(crate) fn accepts_at_once(&self, replica: &Replica, write: &Write) -> bool {
         write.receipt.as_deref().is_some_and(|receipt| {
             let key = RecordKey::new(write.anchor(replica.machine().placement()), receipt.id);
             record_in_memory(replica.store(), replica.engine_shard(), key) == Some(None)
@@ -219,7 +219,7 @@ impl<R: Runtime> IdempotencyRecords<R> {
     }
 
     /// Fails if the cluster is read-only, or if the disks have no space for a new claim of this token.
-    fn admit_claim(&self, replica: &Replica<R>, token: TokenTag) -> Result<(), Failure> {
+    fn admit_claim(&self, replica: &Replica, token: TokenTag) -> Result<(), Failure> {
         self.admission.check_writable(replica, 0)?;
         self.admission.check_space_for_key(replica, token)
     }

@@ -17,7 +17,7 @@ use krita_node_meta::Setting;
 use krita_node_replica::replica::reads::read_failure;
 use krita_node_replica::replica::receipts::read_page;
 use krita_proto::sharding::ShardNumber;
-use krita_runtime::{Instant, Runtime, TaskClass};
+use krita_runtime::{Instant, TaskClass};
 
 use super::schedule::Candidate;
 use super::{IdempotencyRecords, closed};
@@ -43,7 +43,7 @@ const FAILURES_PER_WARNING: u32 = 30;
 
 const _: () = assert!(RECORD_PAGE_ITEMS_MAX <= SWEEP_RECORDS_MAX);
 
-impl<R: Runtime> IdempotencyRecords<R> {
+impl IdempotencyRecords {
     /// Begins the passes that are due. `used_fraction` is the highest fraction of a limit that any token has used.
     pub(super) fn schedule_sweeps(self: &Rc<Self>, now: Instant, used_fraction: f64) {
         let mut candidates = BTreeMap::new();

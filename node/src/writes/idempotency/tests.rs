@@ -10,13 +10,12 @@ use krita_node_meta::{Command, MetaState, Version};
 use krita_node_replica::peers::free_space::FreeSpace;
 use krita_node_replica::replica::proposer::KeyClaim;
 use krita_proto::v1;
-use krita_runtime::sim::SimRuntime;
 
 use super::*;
 use crate::expiry::tests::{Fixture, SHARD, TIMEOUT, operation, run};
 use crate::writes::testing;
 
-pub(crate) fn records(fixture: &Fixture) -> Rc<IdempotencyRecords<SimRuntime>> {
+pub(crate) fn records(fixture: &Fixture) -> Rc<IdempotencyRecords> {
     testing::stages(fixture).records.clone()
 }
 
@@ -38,11 +37,7 @@ fn ledger(fixture: &Fixture) -> Ledger {
     fixture.replica(|replica| replica.machine().data().unwrap().ledger().clone())
 }
 
-async fn claim_all(
-    fixture: &Fixture,
-    records: &IdempotencyRecords<SimRuntime>,
-    receipts: impl Iterator<Item = Receipt>,
-) {
+async fn claim_all(fixture: &Fixture, records: &IdempotencyRecords, receipts: impl Iterator<Item = Receipt>) {
     let deadline = fixture.stamp().now + TIMEOUT;
     let claims = receipts.map(|receipt| records.claim(SHARD, receipt, deadline));
     futures_util::future::try_join_all(claims).await.unwrap();

@@ -30,14 +30,14 @@ mod tests;
 const RESULT_BYTES_MAX: u64 = 64 << 20;
 
 /// Resolves the patches of one core.
-pub(crate) struct Patcher<R: Runtime> {
-    runtime: R,
-    replicas: Rc<ReplicaSet<R>>,
+pub(crate) struct Patcher {
+    runtime: Runtime,
+    replicas: Rc<ReplicaSet>,
     results: Rc<Budget>,
 }
 
-impl<R: Runtime> Patcher<R> {
-    pub(crate) fn new(handles: &Handles<'_, R>) -> Self {
+impl Patcher {
+    pub(crate) fn new(handles: &Handles<'_>) -> Self {
         Self {
             runtime: handles.runtime.clone(),
             replicas: handles.replicas.clone(),

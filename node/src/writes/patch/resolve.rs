@@ -12,15 +12,15 @@ use krita_node_replica::replica::patch::Attempt;
 use krita_node_replica::replica::reads::{AsOf, value_of};
 use krita_node_replica::replica::source::ReadSource;
 use krita_proto::routing::ENTRY_BYTES_MAX;
-use krita_runtime::{Instant, Runtime};
+use krita_runtime::Instant;
 
 /// The bytes of keys, values and patches that are processed before other tasks get their turn.
 const SLICE_BYTES: usize = 32 << 10;
 
 /// Reads the patched keys as of `log_time_ms`, the log time that a command would get now. The conditions of `write`
 /// must all be on versions.
-pub(super) async fn resolve<R: Runtime>(
-    source: &Rc<ReadSource<R>>,
+pub(super) async fn resolve(
+    source: &Rc<ReadSource>,
     write: &Write,
     log_time_ms: u64,
     deadline: Instant,

@@ -57,8 +57,8 @@ pub(crate) trait Requests {
 }
 
 /// The range deletes of one core.
-pub(crate) struct RangeDeleter<R: Runtime> {
-    runtime: R,
+pub(crate) struct RangeDeleter {
+    runtime: Runtime,
     metrics: Rc<CoreMetrics>,
     in_progress: Quota,
     events: DeleteEvents,
@@ -73,8 +73,8 @@ struct Batch {
     keys: Vec<(Bytes, u64)>,
 }
 
-impl<R: Runtime> RangeDeleter<R> {
-    pub(crate) fn new(runtime: R, metrics: Rc<CoreMetrics>) -> Self {
+impl RangeDeleter {
+    pub(crate) fn new(runtime: Runtime, metrics: Rc<CoreMetrics>) -> Self {
         Self { runtime, metrics, in_progress: Quota::new(REQUESTS_MAX), events: DeleteEvents::default() }
     }
 

@@ -7,8 +7,7 @@ use krita_node_base::tenant::Tenant;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_replica::context::testing::run_with_config;
 use krita_proto::ring::slice_of;
-use krita_runtime::Clock as _;
-use krita_runtime::sim::SimRuntime;
+use krita_runtime::Runtime;
 
 use super::*;
 
@@ -18,8 +17,8 @@ const LATENCY: Duration = Duration::from_millis(10);
 
 /// The keys of all shards, with their versions.
 struct FakeCluster {
-    runtime: SimRuntime,
-    deleter: RangeDeleter<SimRuntime>,
+    runtime: Runtime,
+    deleter: RangeDeleter,
     keys: RefCell<BTreeMap<Bytes, u64>>,
     /// Changes that happen just after the next query: a new version, or `None` for a delete.
     races: RefCell<Vec<(Bytes, Option<u64>)>>,

@@ -22,7 +22,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use krita_proto::counter::{self, Addition};
 use krita_proto::v1;
-use krita_runtime::Clock as _;
 use kritaclient::core::call::CallKind;
 use kritaclient::core::message::{Request, Response};
 use kritaclient::core::transaction::{HotKeys, Intent};

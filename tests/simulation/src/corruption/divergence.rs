@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_engine::{Change, CheckpointMeta, Index, LogId, Options, ShardId, Store};
-use krita_runtime::sim::SimRuntime;
+use krita_runtime::Runtime;
 
 use super::Outcome;
 use super::world::{TARGET, World, cold_key};
@@ -59,7 +59,7 @@ impl World {
         let host = self.cluster.nodes[victim].host;
         let forged = Rc::new(RefCell::new(Err("the forged checkpoint is not written in time".to_owned())));
         let outcome = forged.clone();
-        self.simulation.boot(host, 1, move |runtime: SimRuntime, _: krita_runtime::sim::SimMesh<()>| {
+        self.simulation.boot(host, 1, move |runtime: Runtime, _: krita_runtime::Mesh<()>| {
             let outcome = outcome.clone();
             async move { *outcome.borrow_mut() = forge(runtime).await }
         });
@@ -70,7 +70,7 @@ impl World {
     }
 }
 
-async fn forge(runtime: SimRuntime) -> Result<(), String> {
+async fn forge(runtime: Runtime) -> Result<(), String> {
     let failed = |what: &dyn std::fmt::Display| what.to_string();
     let mut options = Options::new(Path::new("/data/log-000").to_owned(), LogId(0));
     // These sizes fit this cluster's small segments.
@@ -85,7 +85,7 @@ async fn forge(runtime: SimRuntime) -> Result<(), String> {
 }
 
 /// Returns a checkpoint that covers one more entry than the last, with a different state hash.
-fn next_meta(store: &Store<SimRuntime>, shard: ShardId) -> Option<CheckpointMeta> {
+fn next_meta(store: &Store, shard: ShardId) -> Option<CheckpointMeta> {
     let mut meta = store.checkpoint_meta(shard)?;
     let applied = Index(store.applied(shard)?.0 + 1);
     meta.term = store.term_at(shard, applied)?;

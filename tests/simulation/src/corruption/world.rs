@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_proto::v1;
-use krita_runtime::Clock;
 use krita_runtime::sim::{DiskControl, HostId, Simulation};
 use kritaclient::RetryPolicy;
 

@@ -11,9 +11,9 @@ use krita_proto::admin::is_active;
 use krita_proto::ring::Ring;
 use krita_proto::v1;
 use krita_runtime::sim::{
-    DiskOptions, Endpoint, HostId, Latency, NetworkOptions, SimRuntime, Simulation, SimulationOptions,
+    DiskOptions, Endpoint, HostId, Latency, NetworkOptions, Simulation, SimulationOptions,
 };
-use krita_runtime::{CoreId, Network as _};
+use krita_runtime::{CoreId, Runtime};
 use kritaclient::RetryPolicy;
 use kritaclient::core::connection::Greeting;
 use kritaclient::core::message::{Request, Response};
@@ -269,7 +269,7 @@ impl Cluster {
 }
 
 /// Opens a native connection to one core.
-pub(super) async fn connect(runtime: &SimRuntime, to: Endpoint) -> Option<Link> {
+pub(super) async fn connect(runtime: &Runtime, to: Endpoint) -> Option<Link> {
     let greeting = Greeting {
         cluster_name: CLUSTER_NAME.to_owned(),
         token: String::new(),

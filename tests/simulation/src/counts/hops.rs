@@ -6,8 +6,8 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use futures_util::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use krita_proto::v1;
-use krita_runtime::Network as _;
-use krita_runtime::sim::{HostId, SimStream};
+use krita_runtime::Stream;
+use krita_runtime::sim::HostId;
 use prost::Message as _;
 
 use super::cluster::{Cluster, TIMEOUT, address};
@@ -57,7 +57,7 @@ pub struct HopCounts {
     pub remote_shards: u64,
 }
 
-type Connection = (GrpcClient, SimStream);
+type Connection = (GrpcClient, Stream);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Method {

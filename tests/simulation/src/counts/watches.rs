@@ -7,7 +7,8 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use krita_proto::keys::prefix_end;
 use krita_proto::v1;
-use krita_runtime::sim::{Endpoint, SimRuntime};
+use krita_runtime::Runtime;
+use krita_runtime::sim::Endpoint;
 use kritaclient::core::message::{Request, Response};
 
 use super::cluster::{Cluster, TIMEOUT, connect};
@@ -59,14 +60,14 @@ pub(super) fn measure(cluster: &Cluster, prefix: &'static str, cores: &[Endpoint
 
 /// A watch on its own connection.
 struct Watcher {
-    runtime: SimRuntime,
+    runtime: Runtime,
     link: Link,
     /// The next request.
     request: v1::Watch,
 }
 
 impl Watcher {
-    async fn start(runtime: SimRuntime, prefix: &'static str, core: Endpoint) -> Self {
+    async fn start(runtime: Runtime, prefix: &'static str, core: Endpoint) -> Self {
         let link = connect(&runtime, core).await.expect("every core accepts connections");
         let request =
             v1::Watch { start: prefix.into(), end: prefix_end(prefix.as_bytes()), ..Default::default() };

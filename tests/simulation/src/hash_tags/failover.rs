@@ -8,8 +8,8 @@ use krita_node::meta::Setting;
 use krita_proto::feature::Feature;
 use krita_proto::placement::KeyPlacement;
 use krita_proto::v1;
-use krita_runtime::sim::{HostId, SimRuntime, Simulation};
-use krita_runtime::timeout;
+use krita_runtime::sim::{HostId, Simulation};
+use krita_runtime::{Runtime, timeout};
 use kritaclient::core::message::{Request, Response};
 
 use super::{PAUSE, SLICES, plan, setting, tagged_keys};
@@ -116,7 +116,7 @@ impl Upgraded {
     /// Repeats a request until a node responds without an error.
     fn call(&self, request: Request) -> Response {
         let addresses = self.cluster.addresses();
-        self.cluster.simulation.block_on(self.client, move |runtime: SimRuntime| async move {
+        self.cluster.simulation.block_on(self.client, move |runtime: Runtime| async move {
             let response = timeout(&runtime, WAIT_MAX, call_any_node(&runtime, &addresses, &request)).await;
             response.unwrap_or_else(|_| panic!("{request:?} is never served"))
         })
@@ -144,7 +144,7 @@ impl Upgraded {
     /// Empty if the node does not respond.
     fn replicas_of(&self, node: usize) -> Vec<v1::ShardStatus> {
         let address = self.cluster.addresses().remove(node);
-        self.cluster.simulation.block_on(self.client, move |runtime: SimRuntime| async move {
+        self.cluster.simulation.block_on(self.client, move |runtime: Runtime| async move {
             let status = node_status(&runtime, CLUSTER_NAME, &address, &mut None, STATUS_TIMEOUT).await;
             status.map(|status| status.shards).unwrap_or_default()
         })

@@ -11,8 +11,8 @@ use krita_proto::feature::Feature;
 use krita_proto::placement::KeyPlacement;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
-use krita_runtime::Clock as _;
-use krita_runtime::sim::{Random, SimRuntime, Simulation};
+use krita_runtime::Runtime;
+use krita_runtime::sim::{Random, Simulation};
 use kritaclient::core::call::Attempt;
 use kritaclient::core::message::{Request, Response};
 
@@ -250,7 +250,7 @@ fn plan() -> Plan {
     plan
 }
 
-async fn connect(runtime: &SimRuntime, address: &str) -> NodeClient {
+async fn connect(runtime: &Runtime, address: &str) -> NodeClient {
     for _ in 0..ATTEMPTS_MAX {
         if let Some(node) = NodeClient::reach(runtime, address).await {
             return node;

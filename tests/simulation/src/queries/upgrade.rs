@@ -6,7 +6,6 @@ use bytes::Bytes;
 use krita_proto::feature::Feature;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
-use krita_runtime::Clock as _;
 use kritaclient::core::message::{Request, Response};
 use kritaclient::core::query::Pager;
 use kritaclient::{Path, Query};

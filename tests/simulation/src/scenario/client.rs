@@ -8,7 +8,6 @@ use krita_proto::keys::{prefix_end, successor};
 use krita_proto::routing::coordinator_key;
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Wire;
-use krita_runtime::Clock as _;
 use krita_runtime::sim::Random;
 use kritaclient::core::call::CallKind;
 use kritaclient::core::message::{Request, Response};

@@ -11,7 +11,6 @@ use krita_proto::ring::CLIENT_LEVEL_HASH_RANGES;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 use krita_proto::v1::meta_job::Kind;
-use krita_runtime::Clock as _;
 use krita_runtime::sim::Random;
 use kritaclient::core::call::CallKind;
 use kritaclient::core::message::{Request, Response};

@@ -12,7 +12,6 @@ use krita_proto::ring::{CLIENT_LEVEL_HASH_RANGES, HashRange};
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 use krita_proto::v1::operation::Operation;
-use krita_runtime::Clock as _;
 use krita_runtime::sim::Random;
 use kritaclient::core::call::Attempt;
 use kritaclient::core::message::{Request, Response};

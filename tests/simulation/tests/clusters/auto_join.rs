@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::io::{AsyncReadExt, AsyncWriteExt};
 use krita_node::StopSignal;
 use krita_runtime::sim::{HostId, Simulation, SimulationOptions};
-use krita_runtime::{Network, timeout};
+use krita_runtime::timeout;
 use krita_simulation::process;
 
 const PODS_MAX: usize = 5;

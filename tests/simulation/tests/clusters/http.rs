@@ -5,8 +5,8 @@ use std::time::Duration;
 use futures_util::io::{AsyncReadExt, AsyncWriteExt};
 use krita_proto::frame::FrameMessage;
 use krita_proto::v1;
-use krita_runtime::sim::{HostId, SimRuntime, SimStream, Simulation, SimulationOptions};
-use krita_runtime::{Clock, Network, timeout};
+use krita_runtime::sim::{HostId, Simulation, SimulationOptions};
+use krita_runtime::{Runtime, Stream, timeout};
 use krita_simulation::grpc::GrpcClient;
 use krita_simulation::process;
 use prost::Message;
@@ -34,7 +34,7 @@ fn boot_with(simulation: &Simulation, node: usize, host: HostId, more: &str) {
 }
 
 /// Retries until the node listens.
-async fn connect(runtime: &SimRuntime, node: usize) -> SimStream {
+async fn connect(runtime: &Runtime, node: usize) -> Stream {
     for _ in 0..100 {
         if let Ok(stream) = runtime.connect(&address(node), Duration::from_secs(5)).await {
             return stream;
@@ -46,7 +46,7 @@ async fn connect(runtime: &SimRuntime, node: usize) -> SimStream {
 
 /// Makes a unary gRPC call, and retries it until it succeeds.
 async fn call<M: Message, A: Message + Default>(
-    runtime: &SimRuntime,
+    runtime: &Runtime,
     node: usize,
     method: &str,
     request: &M,
@@ -63,11 +63,11 @@ async fn call<M: Message, A: Message + Default>(
 }
 
 /// Returns the response message, or `None` if the call failed.
-async fn call_once<M: Message>(stream: &mut SimStream, method: &str, request: &M) -> Option<Vec<u8>> {
+async fn call_once<M: Message>(stream: &mut Stream, method: &str, request: &M) -> Option<Vec<u8>> {
     GrpcClient::default().call(stream, method, request).await
 }
 
-async fn http1(runtime: &SimRuntime, node: usize, words: &str) -> String {
+async fn http1(runtime: &Runtime, node: usize, words: &str) -> String {
     let mut stream = connect(runtime, node).await;
     stream.write_all(words.as_bytes()).await.expect("nodes listen");
     let mut answer = Vec::new();
@@ -279,7 +279,7 @@ fn node_may_stop_only_while_the_other_two_run() {
 }
 
 /// Writes all keys of the scans below.
-async fn put_all(runtime: &SimRuntime, value: &'static str) {
+async fn put_all(runtime: &Runtime, value: &'static str) {
     let operations = (0..KEYS).map(|number| v1::Operation {
         operation: Some(v1::operation::Operation::Put(v1::OperationPut {
             key: format!("s/{number:02}").into(),
@@ -303,14 +303,14 @@ async fn put_all(runtime: &SimRuntime, value: &'static str) {
 
 const KEYS: usize = 40;
 
-async fn page(runtime: &SimRuntime, node: usize, cursor: &[u8]) -> v1::KeyScanReply {
+async fn page(runtime: &Runtime, node: usize, cursor: &[u8]) -> v1::KeyScanReply {
     let cursor = cursor.to_vec().into();
     let scan = v1::KeyScan { prefix: "s/".into(), limit: 8, page_items: 8, cursor, ..Default::default() };
     call(runtime, node, "/krita.v1.Krita/Scan", &scan).await
 }
 
 /// Runs a client against a new cluster.
-fn with_cluster<F: Future<Output = ()> + 'static>(seed: u64, main: impl FnOnce(SimRuntime) -> F + 'static) {
+fn with_cluster<F: Future<Output = ()> + 'static>(seed: u64, main: impl FnOnce(Runtime) -> F + 'static) {
     let simulation = Simulation::new(seed, SimulationOptions::default());
     for node in 1..=NODES {
         let host = simulation.add_host(&format!("node{node}"));
@@ -422,13 +422,13 @@ fn stale_reads_succeed_without_a_leader_and_are_marked_as_stale() {
     });
 }
 
-async fn is_served(stream: &mut SimStream) -> bool {
+async fn is_served(stream: &mut Stream) -> bool {
     let asked = stream.write_all(b"GET /livez HTTP/1.1\r\nhost: x\r\n\r\n").await;
     asked.is_ok() && stream.read_exact(&mut [0; 12]).await.is_ok()
 }
 
 /// Opens as many client connections as a node allows. They stay open until dropped, for up to a minute.
-async fn take_all_connections(runtime: &SimRuntime, node: usize, held: &mut Vec<SimStream>) {
+async fn take_all_connections(runtime: &Runtime, node: usize, held: &mut Vec<Stream>) {
     let mut refusals = 0;
     while refusals < 5 {
         let mut stream = connect(runtime, node).await;

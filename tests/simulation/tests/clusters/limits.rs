@@ -11,8 +11,8 @@ use krita_node::auth::TokenDigest;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::{Flags, RequestMessage};
 use krita_proto::v1;
-use krita_runtime::sim::{SimRuntime, Simulation, SimulationOptions};
-use krita_runtime::{Clock, Network};
+use krita_runtime::Runtime;
+use krita_runtime::sim::{Simulation, SimulationOptions};
 use krita_simulation::process;
 
 const ADMIN: &str = "the-admin-token-of-the-simulated-cluster";
@@ -32,7 +32,7 @@ fn address(node: usize) -> String {
 }
 
 /// Runs `test` on a client of a cluster with four shards.
-fn with_cluster<F>(nodes: usize, cores: u16, test: impl FnOnce(SimRuntime) -> F + 'static)
+fn with_cluster<F>(nodes: usize, cores: u16, test: impl FnOnce(Runtime) -> F + 'static)
 where
     F: Future<Output = ()> + 'static,
 {
@@ -69,12 +69,12 @@ fn hello(token: &str) -> v1::Hello {
 
 /// One native connection that pipelines its requests and never retries.
 struct Client {
-    runtime: SimRuntime,
-    link: PeerLink<SimRuntime>,
+    runtime: Runtime,
+    link: PeerLink,
 }
 
 impl Client {
-    fn new(runtime: &SimRuntime, node: usize, token: &'static str) -> Self {
+    fn new(runtime: &Runtime, node: usize, token: &'static str) -> Self {
         let options = PeerOptions::new(connect_options(node), Rc::new(|| hello(token)));
         Self { runtime: runtime.clone(), link: PeerLink::start(runtime, options) }
     }
@@ -129,7 +129,7 @@ impl Client {
 }
 
 /// Creates a token that may read and write all keys, and uses it to connect to each of the three nodes.
-async fn tenant(runtime: &SimRuntime, secret: &'static str) -> [Client; 3] {
+async fn tenant(runtime: &Runtime, secret: &'static str) -> [Client; 3] {
     let grant = v1::MetaGrant { key_prefix: Bytes::new(), rights: 3 };
     let digest = TokenDigest::of(secret).to_bytes().to_vec().into();
     let token =
@@ -140,7 +140,7 @@ async fn tenant(runtime: &SimRuntime, secret: &'static str) -> [Client; 3] {
     [1, 2, 3].map(|node| Client::new(runtime, node, secret))
 }
 
-async fn http(runtime: &SimRuntime, target: &str, body: &[u8]) -> String {
+async fn http(runtime: &Runtime, target: &str, body: &[u8]) -> String {
     let mut stream = runtime.connect(&address(1), TIMEOUT).await.unwrap();
     let length = body.len();
     let head = format!(
@@ -152,13 +152,13 @@ async fn http(runtime: &SimRuntime, target: &str, body: &[u8]) -> String {
     response
 }
 
-async fn metric(runtime: &SimRuntime, name: &str) -> usize {
+async fn metric(runtime: &Runtime, name: &str) -> usize {
     let text = http(runtime, "GET /metrics", b"").await;
     let value = text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok());
     value.unwrap_or_else(|| panic!("no {name} in {text}"))
 }
 
-async fn in_flight(runtime: &SimRuntime, kind: &str) -> usize {
+async fn in_flight(runtime: &Runtime, kind: &str) -> usize {
     metric(runtime, &format!("krita_in_flight_bytes{{kind=\"{kind}\"}}")).await
 }
 
@@ -291,7 +291,7 @@ fn ranges_inside_a_tag_are_not_paced() {
     });
 }
 
-async fn set_rate(runtime: &SimRuntime, token: &str, rate: u32) {
+async fn set_rate(runtime: &Runtime, token: &str, rate: u32) {
     let change =
         v1::cluster_change::Change::SetTokenRate(v1::ClusterTokenRate { name: token.to_owned(), rate });
     let change = v1::ClusterChange { change: Some(change), timeout_ms: 0 };

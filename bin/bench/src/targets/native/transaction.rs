@@ -7,7 +7,6 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use krita_proto::routing::coordinator_key;
 use krita_proto::v1;
-use krita_runtime::{Clock, Rng};
 use kritaclient::core::call::CallKind;
 use kritaclient::core::message::{Request as Wire, Response};
 use kritaclient::core::transaction::{Context, Exchange, FunctionOutcome, Intent, Source, Step, Transaction};

@@ -52,9 +52,9 @@ pub(crate) struct LiveKeys {
 }
 
 /// Reads up to `items_max` live keys of one part of the ring, and no more than fill a page with their inline values.
-pub(crate) async fn live_keys<R: Runtime>(
-    runtime: &R,
-    view: &ShardView<R>,
+pub(crate) async fn live_keys(
+    runtime: &Runtime,
+    view: &ShardView,
     part: HashRange,
     range: &KeyRange,
     items_max: usize,

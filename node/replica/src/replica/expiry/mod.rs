@@ -16,7 +16,7 @@ use krita_node_machine::command::transfer::TransferAction;
 use krita_node_machine::expiry::{Queue, parse_queue_item};
 use krita_node_machine::transactions::Transactions;
 use krita_proto::sharding::ShardNumber;
-use krita_runtime::{Instant, Notify, Runtime};
+use krita_runtime::{Instant, Notify};
 
 use crate::replica::Replica;
 use crate::replica::blocked::Blocked;
@@ -173,7 +173,7 @@ impl Deadlines {
     }
 }
 
-impl<R: Runtime> ShardState<R> {
+impl ShardState {
     /// The remaining time of a lease on the monotonic clock, in milliseconds; 0 for any other key. It is never 0 for a
     /// lease that is being imported, because the source may renew it and hand it over before a sweep is applied.
     pub fn lease_remaining_ms(&self, key: &[u8], deadline: Deadline, now: Instant) -> u32 {
@@ -227,7 +227,7 @@ impl<R: Runtime> ShardState<R> {
     }
 }
 
-impl<R: Runtime> Replica<R> {
+impl Replica {
     /// A lower bound on the log time of the queue's first item, if this replica leads and that time has come; 0 if the
     /// queue has not been read yet.
     pub fn due_since_ms(&self, queue: Queue, now: Instant) -> Option<u64> {

@@ -12,7 +12,6 @@ use krita_engine::{Change, ReadError, ShardId, StateNow, Store};
 use krita_node_machine::command::WriteCommand;
 use krita_node_machine::command::step::Step;
 use krita_node_machine::history::{COPIED_VALUE_BYTES_MAX, History, Previous};
-use krita_runtime::Runtime;
 
 use super::{ByKey, KeyState, READS_AT_ONCE, ReadAhead, WINDOW_ENTRIES_MAX, Wanted};
 
@@ -36,9 +35,9 @@ enum Stored {
 impl ReadAhead {
     /// Adds the previous values that the history records to the result of [`Self::state_for`]. Returns false if one of
     /// them must be read first.
-    pub(crate) fn add_previous<R: Runtime>(
+    pub(crate) fn add_previous(
         &self,
-        store: &Store<R>,
+        store: &Store,
         shard: ShardId,
         command: &WriteCommand,
         history: &History,
@@ -99,11 +98,7 @@ impl Wanted {
 
 impl PreviousValues {
     /// Reads the keys, and the values that are within their limit.
-    pub(super) async fn read<R: Runtime>(
-        store: &Store<R>,
-        shard: ShardId,
-        wanted: ByKey<u64>,
-    ) -> Result<Self, ReadError> {
+    pub(super) async fn read(store: &Store, shard: ShardId, wanted: ByKey<u64>) -> Result<Self, ReadError> {
         let reads = wanted.into_iter().map(async |(key, bytes_max)| {
             match read_one(store, shard, &key, bytes_max).await {
                 Ok(stored) => Ok(Some((key, stored))),
@@ -142,12 +137,7 @@ impl PreviousValues {
     }
 }
 
-async fn read_one<R: Runtime>(
-    store: &Store<R>,
-    shard: ShardId,
-    key: &Bytes,
-    bytes_max: u64,
-) -> Result<Stored, ReadError> {
+async fn read_one(store: &Store, shard: ShardId, key: &Bytes, bytes_max: u64) -> Result<Stored, ReadError> {
     Ok(match store.get(shard, key).await? {
         None => Stored::Absent,
         Some(slot) if slot.value_length() > bytes_max => Stored::Unread(slot.value_length()),
@@ -156,7 +146,7 @@ async fn read_one<R: Runtime>(
 }
 
 /// What is known about a key without I/O.
-fn in_memory<R: Runtime>(store: &Store<R>, shard: ShardId, key: &[u8]) -> Option<Stored> {
+fn in_memory(store: &Store, shard: ShardId, key: &[u8]) -> Option<Stored> {
     let Some(slot) = store.slot_now(shard, key) else {
         return (store.state_now(shard, key) == StateNow::Known(None)).then_some(Stored::Absent);
     };

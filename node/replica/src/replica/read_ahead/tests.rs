@@ -9,8 +9,6 @@ use krita_node_machine::history::COPIED_VALUE_BYTES_MAX;
 use krita_node_machine::{Machine, Outcome};
 use krita_proto::counter::{AddError, Addition};
 use krita_proto::feature::Feature;
-use krita_runtime::Disk as _;
-use krita_runtime::sim::SimRuntime;
 
 use super::*;
 use crate::context::testing::{self, TestContext};
@@ -19,7 +17,7 @@ const SHARD: ShardId = ShardId(1);
 
 /// A replica without Raft. Its log is new, so it stores even short values of puts in the log.
 struct Shard {
-    store: Store<SimRuntime>,
+    store: Store,
     machine: Machine,
     read_ahead: ReadAhead,
     /// The number of times that applying has waited for the disk.

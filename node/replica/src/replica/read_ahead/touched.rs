@@ -9,7 +9,6 @@ use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use krita_engine::{ReadError, ShardId, Store};
 use krita_node_machine::command::{Action, WriteCommand};
 use krita_node_machine::history::History;
-use krita_runtime::Runtime;
 
 use super::{ByKey, KeyState, READS_AT_ONCE, ReadAhead, WINDOW_ENTRIES_MAX, Wanted};
 
@@ -29,9 +28,9 @@ pub(super) struct Touched {
 impl ReadAhead {
     /// Adds the values that the history copies to the result of [`Self::state_for`]. Returns false if one of them must
     /// be read first.
-    pub(crate) fn add_touched<R: Runtime>(
+    pub(crate) fn add_touched(
         &self,
-        store: &Store<R>,
+        store: &Store,
         shard: ShardId,
         command: &WriteCommand,
         history: &History,
@@ -84,8 +83,8 @@ impl Wanted {
 }
 
 /// Reads the values of the keys, except those longer than their limit.
-pub(super) async fn read<R: Runtime>(
-    store: &Store<R>,
+pub(super) async fn read(
+    store: &Store,
     shard: ShardId,
     wanted: ByKey<u64>,
 ) -> Result<ByKey<Touched>, ReadError> {

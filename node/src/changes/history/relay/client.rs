@@ -32,8 +32,8 @@ pub(crate) trait RelayLink: 'static {
 }
 
 /// Sends one core's reads of the history to the relays of other nodes.
-pub(crate) struct RelayClient<R, L> {
-    runtime: R,
+pub(crate) struct RelayClient<L> {
+    runtime: Runtime,
     link: L,
     /// The session with each node.
     sessions: RefCell<BTreeMap<u32, Session>>,
@@ -59,8 +59,8 @@ struct Awaited<'a> {
     read: u64,
 }
 
-impl<R: Runtime, L: RelayLink> RelayClient<R, L> {
-    pub(crate) fn new(runtime: R, link: L) -> Rc<Self> {
+impl<L: RelayLink> RelayClient<L> {
+    pub(crate) fn new(runtime: Runtime, link: L) -> Rc<Self> {
         Rc::new(Self { runtime, link, sessions: RefCell::default(), last_read: Cell::new(0) })
     }
 

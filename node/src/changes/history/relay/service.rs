@@ -39,8 +39,8 @@ pub(crate) trait LocalCores: 'static {
 }
 
 /// Answers `RelayHistory`.
-pub(crate) struct RelayService<R, C> {
-    runtime: R,
+pub(crate) struct RelayService<C> {
+    runtime: Runtime,
     cores: C,
     sessions: RefCell<BTreeMap<SessionKey, Session>>,
 }
@@ -70,8 +70,8 @@ struct Session {
     is_used: bool,
 }
 
-impl<R: Runtime, C: LocalCores> RelayService<R, C> {
-    pub(crate) fn new(runtime: R, cores: C) -> Rc<Self> {
+impl<C: LocalCores> RelayService<C> {
+    pub(crate) fn new(runtime: Runtime, cores: C) -> Rc<Self> {
         Rc::new(Self { runtime, cores, sessions: RefCell::default() })
     }
 

@@ -14,8 +14,7 @@ use krita_node_replica::context::testing::{self, Responses};
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::FrameKind;
 use krita_proto::v1::{self, HistoryMode};
-use krita_runtime::sim::SimRuntime;
-use krita_runtime::{Clock as _, Spawn as _, TaskClass, timeout};
+use krita_runtime::{Runtime, TaskClass, timeout};
 use prost::Message as _;
 
 use super::service::{GATHER_MAX, READS_MAX, RESULT_BYTES_MAX, SESSION_CHECK_INTERVAL};
@@ -29,14 +28,14 @@ const LIMIT: Duration = Duration::from_secs(8);
 
 /// Cores whose reads run until the test ends them. Each shard has at most one read of each mode.
 struct Cores {
-    runtime: SimRuntime,
+    runtime: Runtime,
     running: RefCell<BTreeMap<(HistoryMode, u32), oneshot::Sender<v1::ShardHistory>>>,
     reads: Cell<usize>,
 }
 
 struct Network {
-    runtime: SimRuntime,
-    service: Rc<RelayService<SimRuntime, Rc<Cores>>>,
+    runtime: Runtime,
+    service: Rc<RelayService<Rc<Cores>>>,
     polls: Cell<usize>,
     open_polls: Cell<usize>,
     loses_next_response: Cell<bool>,
@@ -45,7 +44,7 @@ struct Network {
 struct World {
     cores: Rc<Cores>,
     network: Rc<Network>,
-    client: Rc<RelayClient<SimRuntime, Rc<Network>>>,
+    client: Rc<RelayClient<Rc<Network>>>,
     /// The shard of each read that has returned, with its number of changes.
     returned: Rc<RefCell<Vec<Returned>>>,
 }

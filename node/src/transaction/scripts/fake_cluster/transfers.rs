@@ -9,7 +9,7 @@ use krita_node_machine::command::transfer::{Import, Outgoing, TransferAction, Tr
 use krita_node_machine::sessions::SessionCursor;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};
-use krita_runtime::{Clock as _, Instant};
+use krita_runtime::Instant;
 
 use super::{FakeCluster, SHARD_COUNT, START_MS, ShardState};
 

@@ -17,7 +17,7 @@ use krita_proto::feature::Feature;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
-use krita_runtime::{Instant, Runtime};
+use krita_runtime::Instant;
 
 use super::{IdempotencyRecords, closed, not_recorded};
 use crate::transaction::Host;
@@ -25,7 +25,7 @@ use crate::transaction::Host;
 #[cfg(test)]
 mod tests;
 
-impl<R: Runtime> IdempotencyRecords<R> {
+impl IdempotencyRecords {
     /// Whether an entry that is proposed now may claim this key: the shard stores the claim, has none yet, and has
     /// capacity for it.
     pub(crate) async fn may_claim_with_write(&self, shard: ShardNumber, receipt: &Receipt) -> bool {
@@ -93,7 +93,7 @@ impl<R: Runtime> IdempotencyRecords<R> {
 
     /// Whether the token may claim a key even after all pending entries. The state machine checks no limit for a
     /// write's own claim.
-    fn has_capacity(&self, replica: &Replica<R>, receipt: &Receipt) -> bool {
+    fn has_capacity(&self, replica: &Replica, receipt: &Receipt) -> bool {
         let Some(machine) = replica.led_machine() else { return false };
         let pending_entries = replica.raft().last_index().0.saturating_sub(replica.applied().0);
         let records = machine.ledger().records_of(receipt.token) + pending_entries * CLAIMS_MAX as u64;
@@ -104,6 +104,6 @@ impl<R: Runtime> IdempotencyRecords<R> {
 
 /// Whether the shard owns the position of a key's claim. The state machine of a plain shard would accept any position,
 /// so this check is not only an optimization.
-fn stores_claim<R: Runtime>(replica: &Replica<R>, receipt: &Receipt) -> bool {
+fn stores_claim(replica: &Replica, receipt: &Receipt) -> bool {
     replica.source().owned.current().owns(HashRange::at(receipt.claim_position()))
 }

@@ -8,15 +8,15 @@ use std::slice;
 use crate::BLOCK_SIZE;
 
 /// Memory aligned for direct I/O.
-pub struct GlommioBuffer {
+pub struct Buffer {
     start: NonNull<u8>,
     layout: Layout,
 }
 
 // SAFETY: the buffer is the only owner of its memory, which any thread may return to the global allocator.
-unsafe impl Send for GlommioBuffer {}
+unsafe impl Send for Buffer {}
 
-impl GlommioBuffer {
+impl Buffer {
     pub(crate) fn new(length: usize) -> Self {
         assert!(length > 0, "a buffer is not empty");
         let layout = Layout::from_size_align(length, BLOCK_SIZE).expect("a buffer fits in the address space");
@@ -26,7 +26,7 @@ impl GlommioBuffer {
     }
 }
 
-impl Deref for GlommioBuffer {
+impl Deref for Buffer {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
@@ -35,14 +35,20 @@ impl Deref for GlommioBuffer {
     }
 }
 
-impl DerefMut for GlommioBuffer {
+impl DerefMut for Buffer {
     fn deref_mut(&mut self) -> &mut [u8] {
         // SAFETY: as in `deref`, and the buffer is borrowed exclusively.
         unsafe { slice::from_raw_parts_mut(self.start.as_ptr(), self.layout.size()) }
     }
 }
 
-impl Drop for GlommioBuffer {
+impl AsRef<[u8]> for Buffer {
+    fn as_ref(&self) -> &[u8] {
+        self
+    }
+}
+
+impl Drop for Buffer {
     fn drop(&mut self) {
         // SAFETY: the memory was allocated with this layout.
         unsafe { alloc::dealloc(self.start.as_ptr(), self.layout) }
