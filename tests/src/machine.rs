@@ -68,7 +68,7 @@ pub fn command_path(name: &str) -> PathBuf {
     let path = source::profile().join(name);
     assert!(
         path.exists(),
-        "{} is missing: `cargo build --workspace --bins` builds it, and so does `cargo xtask test`",
+        "{} is missing: run the tests with `--workspace`, which builds it",
         path.display()
     );
     path

@@ -12,15 +12,17 @@ use std::time::SystemTime;
 use crate::nextest::{self, Test};
 use crate::simulate::Seeds;
 use crate::steps::{Steps, cargo, now};
-use crate::test::{OPTIMIZED_TESTS, UNOPTIMIZED_TESTS};
-use crate::{minimum_rust, package, planted, table};
+use crate::{api, minimum_rust, package, planted, table};
 
-/// The parts that run tests with `KRITA_LONG=1`: a name, a description, and a filter of cargo-nextest.
-const TESTS: [(&str, &str, &str); 12] = [
+/// The variable that selects the long form of a test.
+const LONG: (&str, &str) = ("KRITA_LONG", "1");
+
+/// The parts that run tests with [`LONG`]: a name, a description, and a filter of cargo-nextest.
+const TESTS: [(&str, &str, &str); 13] = [
     (
         "upgrade",
-        "Upgrades and a rollback with the previous release's server",
-        "test(/^rolling_upgrade::long_/)",
+        "Upgrades, rollbacks and current clients with the servers of earlier releases",
+        "test(/^(rolling_upgrade|frozen)::long_/)",
     ),
     ("released-clients", "The clients of earlier releases", "test(/^released_clients::long_/)"),
     ("kubernetes", "The Helm chart on a real control plane", "test(/^kubernetes::long_/)"),
@@ -41,6 +43,7 @@ const TESTS: [(&str, &str, &str); 12] = [
     ),
     ("drill", "100 restores and 20 promotions of a shop under faults", "test(/^recovery::drill::/)"),
     ("workers", "100,000 jobs through stops and kills of workers", "test(/^queue_workers::/)"),
+    ("queries", "Random queries, compared with a model", "test(/^query::tests::differential/)"),
     ("rest", "Random REST requests", "test(/^rest::rest_data/)"),
     (
         "scale",
@@ -83,8 +86,10 @@ pub(crate) struct Part {
 
 enum Work {
     /// The tests that a filter selects.
-    Tests(String),
-    Queries,
+    Tests(&'static str),
+    /// The ignored tests that no other part selects, so that every test is in some part.
+    Others,
+    Api,
     Seeds,
     Packaging,
     /// A part of the planted bugs, counted from 0.
@@ -98,12 +103,10 @@ pub(crate) fn parts(root: &Path, names: &[String]) -> Result<Vec<Part>, String> 
         parts.push(Part { name: name.into(), description: description.into(), work });
     };
     for (name, description, filter) in TESTS {
-        add(name, description, Work::Tests(filter.into()));
+        add(name, description, Work::Tests(filter));
     }
-    // This part is the remainder, so every test that `.config/nextest.toml` omits is in some part.
-    let others = format!("not (default() | {})", TESTS.map(|(.., filter)| filter).join(" | "));
-    add("others", "Disk faults, and all other tests that the ordinary suite omits", Work::Tests(others));
-    add("queries", "Random queries, compared with a model", Work::Queries);
+    add("others", "Disk faults, and all other tests that the ordinary suite omits", Work::Others);
+    add("api", "The Rust client's API, compared with that of the previous release", Work::Api);
     add("seeds", "The simulations, with new seeds", Work::Seeds);
     add("packaging", "A build with the minimum Rust version, and lintian", Work::Packaging);
     for (position, description) in planted::parts(root)?.iter().enumerate() {
@@ -138,24 +141,19 @@ pub(crate) fn run(root: &Path, steps: &mut Steps, parts: &[Part], minutes: Optio
             continue;
         }
         match work {
-            Work::Tests(filter) => {
-                if steps.run("build", cargo(root, &["build", "--bins", "--tests"]).args(OPTIMIZED_TESTS)) {
-                    tests.extend(run_tests(root, steps, name, filter, ("KRITA_LONG", "1")));
-                }
+            Work::Tests(filter) => tests.extend(run_tests(root, steps, name, ("all", filter), LONG)),
+            Work::Others => {
+                let filter = format!("not ({})", TESTS.map(|(.., filter)| filter).join(" | "));
+                tests.extend(run_tests(root, steps, name, ("only", &filter), LONG));
             }
-            Work::Queries => {
-                let run = nextest::Run { name, profile: "long", environment: &[("KRITA_LONG", "1")] };
-                let selection =
-                    [&UNOPTIMIZED_TESTS[..], &["-E", "test(/^query::tests::differential/)"]].concat();
-                tests.extend(nextest::run_as(root, steps, &run, &selection));
-            }
+            Work::Api => api::step(root, steps),
             Work::Seeds => {
                 let from = fresh_seed();
                 for (program, test, count) in SIMULATIONS {
                     let seeds = Seeds { from, to: from + count }.to_string();
                     let (name, filter) =
                         (format!("{program} {test} {seeds}"), format!("binary({program}) & test(/^{test}/)"));
-                    tests.extend(run_tests(root, steps, &name, &filter, ("KRITA_SEEDS", &seeds)));
+                    tests.extend(run_tests(root, steps, &name, ("all", &filter), ("KRITA_SEEDS", &seeds)));
                 }
             }
             Work::Packaging => {
@@ -172,9 +170,9 @@ pub(crate) fn run(root: &Path, steps: &mut Steps, parts: &[Part], minutes: Optio
     tests
 }
 
-/// Uses the ordinary suite's build. The step fails if the filter matches no test.
-fn run_tests(root: &Path, steps: &mut Steps, name: &str, filter: &str, variable: (&str, &str)) -> Vec<Test> {
-    let selection = [&OPTIMIZED_TESTS[..], &["--ignore-default-filter", "-E", filter]].concat();
+/// Uses the ordinary suite's build. `ignored` is nextest's `--run-ignored`. The step fails if the filter matches no test.
+fn run_tests(root: &Path, steps: &mut Steps, name: &str, (ignored, filter): (&str, &str), variable: (&str, &str)) -> Vec<Test> {
+    let selection = ["--workspace", "--run-ignored", ignored, "-E", filter];
     nextest::run_as(
         root,
         steps,

@@ -17,7 +17,6 @@ mod nextest;
 mod package;
 mod planted;
 mod production;
-mod quick;
 mod release;
 mod servers;
 mod simulate;

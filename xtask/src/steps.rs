@@ -4,14 +4,6 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// Compiler settings for a build that is not repeated. Incremental state, line tables and several codegen units per
-/// crate each cost CPU time, and pay off only in a later build or on many cores.
-const ONE_OFF_BUILD: [(&str, &str); 3] = [
-    ("CARGO_INCREMENTAL", "0"),
-    ("CARGO_PROFILE_DEV_DEBUG", "false"),
-    ("CARGO_PROFILE_DEV_CODEGEN_UNITS", "1"),
-];
-
 /// Makes the release profile build faster, for the simulator: it counts work, so it needs no link-time optimization.
 pub(crate) const QUICK_RELEASE: [(&str, &str); 2] =
     [("CARGO_PROFILE_RELEASE_LTO", "false"), ("CARGO_PROFILE_RELEASE_CODEGEN_UNITS", "16")];
@@ -66,21 +58,11 @@ pub(crate) struct Steps {
     done: Vec<Step>,
     /// The reasons why checks were skipped on this machine.
     skips: Vec<String>,
-    /// Variables that every command receives.
-    environment: Vec<(&'static str, &'static str)>,
 }
 
 impl Steps {
-    /// Creates a step runner whose commands compile with [`ONE_OFF_BUILD`]. Variables that the user has set are not
-    /// overridden.
-    pub(crate) fn for_one_off_build() -> Self {
-        let unset = ONE_OFF_BUILD.into_iter().filter(|(name, _)| std::env::var_os(name).is_none());
-        Self { environment: unset.collect(), ..Self::default() }
-    }
-
     /// Runs a command as a step.
     pub(crate) fn run(&mut self, name: &str, command: &mut Command) -> bool {
-        command.envs(self.environment.iter().copied());
         println!("\n==> {name}: {}", describe(command));
         let started = StepStart::now();
         let result = match command.stdin(Stdio::null()).status() {

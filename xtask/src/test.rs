@@ -7,27 +7,15 @@ use clap::Args;
 
 use crate::nextest::{self, Test};
 use crate::steps::{Steps, cargo};
-use crate::{changed, long, quick};
+use crate::{changed, long};
 
 /// How many of the slowest tests the summary lists.
 const SLOWEST: usize = 10;
 
-/// The cargo arguments that build the unit tests of the node's three largest crates without optimization. These tests
-/// compile their own copy of most of the node, and run only briefly. Optimizing them would take minutes and save
-/// seconds.
-pub(crate) const UNOPTIMIZED_TESTS: [&str; 7] = [
-    "--lib",
-    "--package=krita-node",
-    "--package=krita-node-frontend",
-    "--package=krita-node-replica",
-    "--config=profile.dev.package.krita-node.opt-level=0",
-    "--config=profile.dev.package.krita-node-frontend.opt-level=0",
-    "--config=profile.dev.package.krita-node-replica.opt-level=0",
-];
-
-/// The cargo arguments for the tests that are built with optimization: all that `UNOPTIMIZED_TESTS` does not select.
-pub(crate) const OPTIMIZED_TESTS: [&str; 4] =
-    ["--workspace", "--exclude=krita-node", "--exclude=krita-node-frontend", "--exclude=krita-node-replica"];
+/// The tests of `--quick`, as a nextest filter: the unit tests, some simulator seeds and a real three-node cluster.
+const QUICK: &str = "kind(lib) \
+    | binary(clusters) & test(/^(queries::|sharding::every)/) \
+    | binary(processes) & test(/^cluster::/)";
 
 /// What to test.
 #[derive(Clone, Debug, Args)]
@@ -56,7 +44,7 @@ pub(crate) struct Options {
 /// `SKIP: reason` counts as failed.
 pub(crate) fn run(root: &Path, options: &Options) -> bool {
     let in_ci = std::env::var("CI").is_ok_and(|value| value == "true");
-    let mut steps = if options.changed { Steps::default() } else { Steps::for_one_off_build() };
+    let mut steps = Steps::default();
     let parts = options.long.as_ref().map_or(Ok(Vec::new()), |names| long::parts(root, names));
     let Ok(parts) = parts.inspect_err(|reason| eprintln!("{reason}")) else { return false };
     if options.list {
@@ -69,7 +57,7 @@ pub(crate) fn run(root: &Path, options: &Options) -> bool {
         tests = if options.changed {
             changed::run(root, &mut steps)
         } else if options.quick {
-            quick::run(root, &mut steps)
+            nextest::run(root, &mut steps, &["--workspace", "-E", QUICK])
         } else {
             everything(root, &mut steps)
         };
@@ -85,15 +73,8 @@ fn everything(root: &Path, steps: &mut Steps) -> Vec<Test> {
     steps.run("compiler", Command::new("cc").arg("--version").current_dir(root));
     let clippy = ["clippy", "--workspace", "--all-targets", "--", "-D", "warnings"];
     steps.run("clippy", &mut cargo(root, &clippy));
-    crate::api::step(root, steps);
-    // One command builds the tests and the programs that they start, so that no core is idle between two builds.
-    if !steps.run("build", cargo(root, &["build", "--bins", "--tests"]).args(OPTIMIZED_TESTS)) {
-        steps.not_run("tests", "the programs or the tests do not build");
-        return Vec::new();
-    }
+    let tests = nextest::run(root, steps, &["--workspace"]);
     steps.run("examples", &mut cargo(root, &["test", "--workspace", "--doc", "--quiet"]));
-    let mut tests = nextest::run(root, steps, &UNOPTIMIZED_TESTS);
-    tests.extend(nextest::run(root, steps, &OPTIMIZED_TESTS));
     tests
 }
 

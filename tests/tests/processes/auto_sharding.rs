@@ -21,6 +21,7 @@ fn shard_count_follows_new_nodes() {
 
 /// This test takes minutes, because a merge needs a minute of statistics.
 #[test]
+#[ignore = "long suite"]
 fn long_shard_count_adapts_when_nodes_join_and_leave() {
     resize_under_load(|cluster, client| {
         grow(cluster, client, 3, 3);

@@ -131,6 +131,7 @@ fn reshard(client: &Client, start: impl Fn() -> kritaclient::Result<u64>) {
 }
 
 #[test]
+#[ignore = "long suite"]
 fn long_backups_scans_and_snapshots_stay_correct_across_splits_and_merges() {
     let (cluster, directory) = (Cluster::start_empty(1, 1, 3), TestDirectory::new("backups-resharded"));
     let connect =

@@ -172,6 +172,7 @@ fn benchmark_scenarios_deliver_every_watched_change_and_hand_over_locks() {
 }
 
 #[test]
+#[ignore = "long suite"]
 fn long_noisy_tenant_scenario_measures_each_flood_with_and_without_a_rate() {
     let cluster = Cluster::start_automatic(1);
     let words = "noisy-tenant --clients 2 --documents 500";

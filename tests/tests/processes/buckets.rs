@@ -123,6 +123,7 @@ fn backups_work_in_a_bucket_and_with_encryption() {
 }
 
 #[test]
+#[ignore = "long suite"]
 fn long_backups_work_in_seaweedfs() {
     let Some(world) = S3Server::start_seaweedfs().map(World::start) else { return };
     run_scenarios! {

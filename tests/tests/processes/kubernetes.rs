@@ -24,11 +24,13 @@ const INSTALL_MAX: Duration = Duration::from_secs(600);
 const SCENARIO_MAX: Duration = Duration::from_secs(1200);
 
 #[test]
+#[ignore = "long suite"]
 fn long_chart_passes_lint_and_the_api_server_accepts_it() {
     run_scenario("accepted");
 }
 
 #[test]
+#[ignore = "long suite"]
 fn long_release_survives_upgrades_scaling_and_a_lost_volume() {
     run_scenario("lifecycle");
 }

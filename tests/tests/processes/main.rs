@@ -1,7 +1,7 @@
 //! Tests of real `kritad` processes over TLS, and of the tools and clients: crashes, full disks, partitions and
 //! upgrades.
 //!
-//! Build the programs first, with `cargo xtask test` or `cargo build --workspace --bins`.
+//! `cargo test --workspace` builds the programs too; `cargo test -p krita-tests` does not.
 
 mod audit;
 mod auto_join;

@@ -301,6 +301,7 @@ fn kill_leaders(cluster: &mut Cluster, observer: &Client) {
 }
 
 #[test]
+#[ignore = "long suite"]
 fn increments_of_64_clients_survive_leader_kills() {
     let Some(python) = with_package() else { return };
     let mut cluster = Cluster::start(3);

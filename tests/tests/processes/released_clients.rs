@@ -47,7 +47,8 @@ struct Released<'a> {
 }
 
 #[test]
-fn released_clients_work_while_shards_split_and_merge() {
+#[ignore = "long suite"]
+fn long_released_clients_work_while_shards_split_and_merge() {
     let Some(folder) = release::clients(RELEASE) else { return };
     let (files, cluster) = (TestDirectory::new("released-clients"), start_cluster());
     let released = Released { folder: &folder, cluster: &cluster, files: files.path() };
@@ -59,6 +60,7 @@ fn released_clients_work_while_shards_split_and_merge() {
 }
 
 #[test]
+#[ignore = "long suite"]
 fn long_released_clients_work_on_shards_that_end_inside_slices() {
     let Some(folder) = release::clients(RELEASE) else { return };
     let (files, cluster) = (TestDirectory::new("released-clients"), start_cluster());
@@ -73,6 +75,7 @@ fn long_released_clients_work_on_shards_that_end_inside_slices() {
 }
 
 #[test]
+#[ignore = "long suite"]
 fn long_released_clients_that_route_by_hash_range_work_with_hash_tags() {
     let Some(folder) = release::clients(RELEASE_WITHOUT_TAGS) else { return };
     let (files, cluster) = (TestDirectory::new("released-clients"), start_cluster());
@@ -84,6 +87,7 @@ fn long_released_clients_that_route_by_hash_range_work_with_hash_tags() {
 }
 
 #[test]
+#[ignore = "long suite"]
 fn long_released_clients_work_through_transfers_and_node_failures() {
     let Some(folder) = release::clients(RELEASE) else { return };
     let (files, mut cluster) = (TestDirectory::new("released-clients"), start_cluster());

@@ -34,6 +34,7 @@ fn feature(client: &Client) -> u32 {
 }
 
 #[test]
+#[ignore = "long suite"]
 fn long_previous_release_upgrades_rolls_back_and_upgrades_again_under_faults() {
     let Some(previous) = release::server(RELEASE) else { return };
     let current = command_path("kritad");

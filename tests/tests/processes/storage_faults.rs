@@ -482,6 +482,7 @@ fn deletes_free_space_on_a_full_disk() {
 }
 
 #[test]
+#[ignore = "long suite"]
 fn one_full_disk_of_three_does_not_stop_writes() {
     [IoBackend::Uring, IoBackend::Poll].into_iter().for_each(fill_one_disk);
 }
@@ -574,6 +575,7 @@ fn busy_cluster(odd: IoBackend) -> (Cluster, Workload) {
 }
 
 #[test]
+#[ignore = "long suite"]
 fn flipped_bits_are_never_served_and_are_repaired() {
     [IoBackend::Uring, IoBackend::Poll].into_iter().for_each(flip_bits_of_one_node);
 }
@@ -604,6 +606,7 @@ fn flip_bits_of_one_node(odd: IoBackend) {
 }
 
 #[test]
+#[ignore = "long suite"]
 fn deleted_data_files_lose_no_writes() {
     let (mut cluster, workload) = busy_cluster(IoBackend::Uring);
     for prefix in ["run-", "segment-"] {
@@ -621,6 +624,7 @@ fn deleted_data_files_lose_no_writes() {
 }
 
 #[test]
+#[ignore = "long suite"]
 fn read_only_directory_stops_at_most_one_node() {
     [IoBackend::Uring, IoBackend::Poll].into_iter().for_each(make_one_directory_read_only);
 }

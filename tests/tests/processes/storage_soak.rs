@@ -616,6 +616,7 @@ impl Summary {
 }
 
 #[test]
+#[ignore = "long suite"]
 fn contents_and_disk_use_survive_kills() {
     let scale = Scale::of_this_run();
     let directory = TestDirectory::new("soak");

@@ -8,6 +8,7 @@ use krita_tests::rest::Rest;
 const LIMIT: Duration = Duration::from_secs(120);
 
 #[test]
+#[ignore = "long suite"]
 fn long_sweeper_removes_only_the_claims_of_deleted_keys() {
     let mut cluster = Cluster::start_waiting(1, 1, &[("KRITA_CORES", "1")]);
     cluster.await_health(LIMIT);

@@ -10,6 +10,7 @@ use krita_tests::process::run;
 use krita_tests::source::{assert_none, root};
 
 #[test]
+#[ignore = "long suite"]
 fn planted_patches_apply() {
     let patches = fs::read_dir(root().join("tests/planted")).expect("the folder exists").flatten();
     let mut count = 0;

@@ -107,17 +107,17 @@ fn no_placeholder_macros_or_comments_remain() {
 }
 
 #[test]
-fn no_test_is_ignored_and_only_allowed_files_call_sleep() {
-    let ignored = concat!("#[ign", "ore]");
+fn only_long_tests_are_ignored_and_only_allowed_files_call_sleep() {
+    let ignored = concat!("#[ign", "ore");
     let sleeps = [concat!("thread::sl", "eep"), concat!("thread::pa", "rk_timeout")];
     let mut findings = Vec::new();
     for file in rust() {
         let path = &file.path;
         let may_sleep = MAY_SLEEP.iter().any(|(allowed, _)| allowed == path);
         for (number, line) in file.code() {
-            if line.contains(ignored) {
+            if line.contains(ignored) && !line.contains("long suite") {
                 findings
-                    .push(format!("{path}:{number}: ignored: give a reason with its issue, or delete it"));
+                    .push(format!("{path}:{number}: only the long suite's tests may be ignored"));
             }
             if !may_sleep && sleeps.iter().any(|sleep| line.contains(sleep)) && !path.starts_with("runtime/")
             {

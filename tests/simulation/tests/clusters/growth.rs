@@ -15,6 +15,7 @@ fn run(seed: u64, faults: Faults) -> GrowthReport {
 }
 
 #[test]
+#[ignore = "long suite"]
 fn resizing_moves_few_replicas_and_keeps_latency_low() {
     for seed in seeds::chosen(if seeds::environment("KRITA_LONG").is_some() { 1..4 } else { 1..2 }) {
         let GrowthReport { calm_p99, growth, decline, calls } = run(seed, Faults::Calm);
@@ -35,6 +36,7 @@ fn replica_move_completes_under_heavy_writes() {
 }
 
 #[test]
+#[ignore = "long suite"]
 fn nodes_come_and_go_while_others_crash() {
     for seed in seeds::chosen(10..13) {
         run(seed, Faults::Crashes);

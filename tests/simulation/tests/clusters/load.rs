@@ -42,6 +42,7 @@ fn hot_shard_barely_slows_other_shards() {
 }
 
 #[test]
+#[ignore = "long suite"]
 fn compaction_and_snapshots_barely_slow_reads() {
     let latency = background::run(1).unwrap_or_else(|error| panic!("{error}"));
     println!("{latency:?}");
