@@ -2,53 +2,33 @@
 
 use super::bodies::access::{RateBody, Rates, RoleBody, Roles, RotationBody, Secret, TokenBody, Tokens};
 use super::management_routes::{CHANGED, CLUSTER, DRAIN};
-use super::routes::{Content, Endpoint, Kind, Location, Operation, Parameter, ResponseSpec, Route};
+use super::routes::{Content, Endpoint, Kind, Operation, Parameter, ResponseSpec, Route};
 
 pub(super) const ROUTES: &[Route] = &[
-    Route { path: "/v1/roles", allow: "GET, HEAD", operations: &[GET_ROLES] },
-    Route { path: "/v1/roles/{role}", allow: "POST, DELETE", operations: &[CREATE_ROLE, DELETE_ROLE] },
-    Route { path: "/v1/roles/{role}/grant", allow: "POST", operations: &[GRANT] },
-    Route { path: "/v1/roles/{role}/revoke", allow: "POST", operations: &[REVOKE] },
-    Route { path: "/v1/tokens", allow: "GET, HEAD", operations: &[GET_TOKENS] },
-    Route { path: "/v1/tokens/{token}", allow: "POST, DELETE", operations: &[CREATE_TOKEN, REVOKE_TOKEN] },
-    Route { path: "/v1/tokens/{token}/rotate", allow: "POST", operations: &[ROTATE_TOKEN] },
-    Route { path: "/v1/tokens/{token}/rate", allow: "PUT, DELETE", operations: &[PUT_RATE, DELETE_RATE] },
-    Route { path: "/v1/rates", allow: "GET, HEAD", operations: &[GET_RATES] },
+    Route { path: "/v1/roles", operations: &[GET_ROLES] },
+    Route { path: "/v1/roles/{role}", operations: &[CREATE_ROLE, DELETE_ROLE] },
+    Route { path: "/v1/roles/{role}/grant", operations: &[GRANT] },
+    Route { path: "/v1/roles/{role}/revoke", operations: &[REVOKE] },
+    Route { path: "/v1/tokens", operations: &[GET_TOKENS] },
+    Route { path: "/v1/tokens/{token}", operations: &[CREATE_TOKEN, REVOKE_TOKEN] },
+    Route { path: "/v1/tokens/{token}/rotate", operations: &[ROTATE_TOKEN] },
+    Route { path: "/v1/tokens/{token}/rate", operations: &[PUT_RATE, DELETE_RATE] },
+    Route { path: "/v1/rates", operations: &[GET_RATES] },
 ];
 
-const ROLE: Parameter = Parameter {
-    name: "role",
-    location: Location::Path,
-    is_required: true,
-    kind: Kind::Text { min: 1, max: 128 },
-    description: "Name of the role.",
-};
-const TOKEN: Parameter = Parameter {
-    name: "token",
-    location: Location::Path,
-    is_required: true,
-    kind: Kind::Text { min: 1, max: 128 },
-    description: "Name of the token, not its secret.",
-};
+const ROLE: Parameter = Parameter::path("role", Kind::Text { min: 1, max: 128 }, "Name of the role.");
+const TOKEN: Parameter =
+    Parameter::path("token", Kind::Text { min: 1, max: 128 }, "Name of the token, not its secret.");
 
-const SECRET: &[ResponseSpec] = &[ResponseSpec {
-    status: 200,
-    description: "The token's secret. It is returned only once and is not stored.",
-    content: &[Content::json::<Secret>()],
-    has_etag: false,
-}];
+const SECRET: &[ResponseSpec] =
+    &[ResponseSpec::json::<Secret>(200, "The token's secret. It is returned only once and is not stored.")];
 
 const GET_ROLES: Operation = Operation {
     endpoint: Endpoint::GetRoles,
     id: "getRoles",
     summary: "List roles and their grants",
     description: "Returns the roles that the caller is allowed to manage.",
-    responses: &[ResponseSpec {
-        status: 200,
-        description: "The roles.",
-        content: &[Content::json::<Roles<'_>>()],
-        has_etag: false,
-    }],
+    responses: &[ResponseSpec::json::<Roles<'_>>(200, "The roles.")],
     ..CLUSTER
 };
 
@@ -95,12 +75,7 @@ const GET_TOKENS: Operation = Operation {
     summary: "List tokens",
     description: "Returns the tokens that the caller is allowed to manage, without their secrets. last_used_ms is \
                   accurate to one hour.",
-    responses: &[ResponseSpec {
-        status: 200,
-        description: "The tokens.",
-        content: &[Content::json::<Tokens<'_>>()],
-        has_etag: false,
-    }],
+    responses: &[ResponseSpec::json::<Tokens<'_>>(200, "The tokens.")],
     ..CLUSTER
 };
 
@@ -140,12 +115,7 @@ const GET_RATES: Operation = Operation {
     id: "getRates",
     summary: "List the rates of tokens and their usage",
     description: "Returns the tokens that have a rate. An admin of some prefixes sees only those that it may manage.",
-    responses: &[ResponseSpec {
-        status: 200,
-        description: "The rates.",
-        content: &[Content::json::<Rates<'_>>()],
-        has_etag: false,
-    }],
+    responses: &[ResponseSpec::json::<Rates<'_>>(200, "The rates.")],
     ..CLUSTER
 };
 

@@ -20,7 +20,7 @@ use super::bodies::admin::Compaction;
 use super::changes::not_found;
 use super::error::RestError;
 use super::management_routes::{CHANGE_ERRORS, NODE, SHARD_MAX};
-use super::routes::{Access, Content, Endpoint, Kind, Location, Operation, Parameter, ResponseSpec};
+use super::routes::{Access, Endpoint, Kind, Operation, Parameter, ResponseSpec};
 use super::shard_numbers::{self, CLIENT_LEVEL};
 use super::{Call, response};
 use crate::gateway::Gateway;
@@ -39,22 +39,18 @@ pub(super) const START: Operation = Operation {
     access: Access::Token,
     parameters: &[
         NODE,
-        Parameter {
-            name: "shard",
-            location: Location::Query,
-            is_required: false,
-            kind: Kind::Number { min: 0, max: SHARD_MAX },
-            description: "Compact only the node's replica of this shard.",
-        },
+        Parameter::query(
+            "shard",
+            Kind::Number { min: 0, max: SHARD_MAX },
+            "Compact only the node's replica of this shard.",
+        ),
         CLIENT_LEVEL,
     ],
     body: &[],
-    responses: &[ResponseSpec {
-        status: 200,
-        description: "The progress of the node's current or last compaction.",
-        content: &[Content::json::<Compaction<'_>>()],
-        has_etag: false,
-    }],
+    responses: &[ResponseSpec::json::<Compaction<'_>>(
+        200,
+        "The progress of the node's current or last compaction.",
+    )],
     errors: CHANGE_ERRORS,
 };
 

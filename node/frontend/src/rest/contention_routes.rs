@@ -7,8 +7,7 @@ use super::management_routes::SHARD_MAX;
 use super::nulls::PREFER;
 use super::routes::{
     Access, Content, Endpoint, IDEMPOTENCY_KEY, IDEMPOTENCY_SCOPE, IF_MATCH, IF_NONE_MATCH_PUT, KEY,
-    KEY_ENCODING, Kind, Location, Operation, Parameter, READ_ERRORS, REQUEST_ID, ResponseSpec, Route,
-    TIMEOUT,
+    KEY_ENCODING, Kind, Operation, Parameter, READ_ERRORS, REQUEST_ID, ResponseSpec, Route, TIMEOUT,
 };
 use crate::lock_listing::ROWS_MAX;
 
@@ -16,9 +15,9 @@ const ADD_ERRORS: &[u16] = &[400, 401, 403, 408, 409, 412, 413, 415, 421, 429, 4
 const LOCK_ERRORS: &[u16] = &[400, 401, 403, 408, 413, 415, 421, 429, 431, 500, 503, 504];
 
 pub(super) const ROUTES: &[Route] = &[
-    Route { path: "/v1/add/{key}", allow: "POST", operations: &[ADD] },
-    Route { path: "/v1/locks", allow: "GET, HEAD, POST", operations: &[LIST_LOCKS, LOCK] },
-    Route { path: "/v1/locks/release", allow: "POST", operations: &[RELEASE] },
+    Route { path: "/v1/add/{key}", operations: &[ADD] },
+    Route { path: "/v1/locks", operations: &[LIST_LOCKS, LOCK] },
+    Route { path: "/v1/locks/release", operations: &[RELEASE] },
 ];
 
 const ADD: Operation = Operation {
@@ -50,12 +49,7 @@ const ADD: Operation = Operation {
         PREFER,
     ],
     body: &[Content::json::<AddBody>()],
-    responses: &[ResponseSpec {
-        status: 200,
-        description: "The add was applied.",
-        content: &[Content::json::<Added>()],
-        has_etag: true,
-    }],
+    responses: &[ResponseSpec::json::<Added>(200, "The add was applied.").with_etag()],
     errors: ADD_ERRORS,
 };
 
@@ -71,18 +65,8 @@ const LOCK: Operation = Operation {
     parameters: &[TIMEOUT],
     body: &[Content::json::<LockBody>()],
     responses: &[
-        ResponseSpec {
-            status: 200,
-            description: "Every key was read.",
-            content: &[Content::json::<Locked<'_>>()],
-            has_etag: false,
-        },
-        ResponseSpec {
-            status: 207,
-            description: "Some keys were not read: check each result.",
-            content: &[Content::json::<Locked<'_>>()],
-            has_etag: false,
-        },
+        ResponseSpec::json::<Locked<'_>>(200, "Every key was read."),
+        ResponseSpec::json::<Locked<'_>>(207, "Some keys were not read: check each result."),
     ],
     errors: LOCK_ERRORS,
 };
@@ -95,18 +79,11 @@ const RELEASE: Operation = Operation {
                   a range. Also succeeds if the locks have already ended.",
     body: &[Content::json::<ReleaseBody>()],
     responses: &[
-        ResponseSpec {
-            status: 200,
-            description: "The locks were released.",
-            content: &[Content::json::<Released>()],
-            has_etag: false,
-        },
-        ResponseSpec {
-            status: 207,
-            description: "Some shards did not respond; their locks expire with the lease.",
-            content: &[Content::json::<Released>()],
-            has_etag: false,
-        },
+        ResponseSpec::json::<Released>(200, "The locks were released."),
+        ResponseSpec::json::<Released>(
+            207,
+            "Some shards did not respond; their locks expire with the lease.",
+        ),
     ],
     ..LOCK
 };
@@ -119,28 +96,19 @@ const LIST_LOCKS: Operation = Operation {
     description: "Returns the locks of all shards, oldest first, with one item per transaction and shard.",
     access: Access::Token,
     parameters: &[
-        Parameter {
-            name: "limit",
-            location: Location::Query,
-            is_required: false,
-            kind: Kind::Number { min: 1, max: ROWS_MAX },
-            description: "Maximum number of items. Default: 100.",
-        },
-        Parameter {
-            name: "involving_shard",
-            location: Location::Query,
-            is_required: false,
-            kind: Kind::Number { min: 1, max: SHARD_MAX },
-            description: "List only transactions that have this shard as their coordinator or as a participant.",
-        },
+        Parameter::query(
+            "limit",
+            Kind::Number { min: 1, max: ROWS_MAX },
+            "Maximum number of items. Default: 100.",
+        ),
+        Parameter::query(
+            "involving_shard",
+            Kind::Number { min: 1, max: SHARD_MAX },
+            "List only transactions that have this shard as their coordinator or as a participant.",
+        ),
         TIMEOUT,
     ],
     body: &[],
-    responses: &[ResponseSpec {
-        status: 200,
-        description: "The locks.",
-        content: &[Content::json::<Locks<'_>>()],
-        has_etag: false,
-    }],
+    responses: &[ResponseSpec::json::<Locks<'_>>(200, "The locks.")],
     errors: READ_ERRORS,
 };

@@ -17,8 +17,8 @@ use super::kv::{self, Form, JSON_BODY_BYTES_MAX, PutOptions};
 use super::response::{self, JSON};
 use super::routes::{
     Content, DELETE_KEY, Endpoint, GET_KEY, IDEMPOTENCY_KEY, IDEMPOTENCY_SCOPE, IF_MATCH, IF_NONE_MATCH_PUT,
-    KEY, KEY_ENCODING, Kind, Location, NOT_MODIFIED, Operation, PUT_KEY, Parameter, REQUEST_ID, ResponseSpec,
-    Route, TIMEOUT,
+    KEY, KEY_ENCODING, Kind, NOT_MODIFIED, Operation, PUT_KEY, Parameter, REQUEST_ID, ResponseSpec, Route,
+    TIMEOUT,
 };
 use super::{Call, conditions};
 use crate::gateway::Gateway;
@@ -28,7 +28,6 @@ const MERGE_PATCH: &str = "application/merge-patch+json";
 
 pub(super) const ROUTES: &[Route] = &[Route {
     path: "/v1/json/{key}",
-    allow: "GET, HEAD, PUT, PATCH, DELETE",
     operations: &[
         GET,
         PUT,
@@ -68,22 +67,15 @@ const PATCH_TTL: Parameter = Parameter {
     ..TTL
 };
 
-const IF_EXISTS: Parameter = Parameter {
-    name: "if_exists",
-    location: Location::Query,
-    is_required: false,
-    kind: Kind::Flag,
-    description: "Fail with 412 instead of creating the key, like If-Match: *.",
-};
+const IF_EXISTS: Parameter =
+    Parameter::query("if_exists", Kind::Flag, "Fail with 412 instead of creating the key, like If-Match: *.");
 
-const INCREMENT: Parameter = Parameter {
-    name: "increment",
-    location: Location::Query,
-    is_required: false,
-    kind: Kind::Text { min: 3, max: 8192 },
-    description: "Exact additions to numeric fields, applied after the body. Each is FIELD=DELTA, optionally followed \
+const INCREMENT: Parameter = Parameter::query(
+    "increment",
+    Kind::Text { min: 3, max: 8192 },
+    "Exact additions to numeric fields, applied after the body. Each is FIELD=DELTA, optionally followed \
                   by its bounds, as in stock=-1,at_least=0,sold=1. A missing field counts as 0.",
-};
+);
 
 pub(super) const PATCH: Operation = Operation {
     endpoint: Endpoint::PatchKey,

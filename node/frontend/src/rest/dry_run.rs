@@ -16,17 +16,15 @@ pub(super) use krita_proto::v1::cluster_trial::Change as Action;
 use super::bodies::admin::Changed;
 use super::changes::send_change;
 use super::error::RestError;
-use super::routes::{Kind, Location, Parameter};
+use super::routes::{Kind, Parameter};
 use super::{Call, response};
 use crate::gateway::Gateway;
 
-pub(super) const DRY_RUN: Parameter = Parameter {
-    name: "dry_run",
-    location: Location::Query,
-    is_required: false,
-    kind: Kind::Switch,
-    description: "Change nothing: return the steps that would be taken, or the error that would be returned.",
-};
+pub(super) const DRY_RUN: Parameter = Parameter::query(
+    "dry_run",
+    Kind::Switch,
+    "Change nothing: return the steps that would be taken, or the error that would be returned.",
+);
 
 /// Executes an action, or only validates it if the request is a dry run.
 pub(super) async fn execute(

@@ -25,7 +25,7 @@ pub(crate) struct RestError {
     /// Overrides the status in the error table.
     status: Option<StatusCode>,
     /// The supported alternatives: the methods for a 405 (`Allow`), or the encodings for a 415 (`Accept-Encoding`).
-    supported: Option<&'static str>,
+    supported: Option<Box<str>>,
     /// The advice for the caller, if the default advice in the error table would mislead.
     action: Option<&'static str>,
     is_absent_key: bool,
@@ -81,15 +81,18 @@ impl RestError {
     }
 
     /// 405: the path does not support the method.
-    pub(crate) fn method(allow: &'static str) -> Self {
+    pub(crate) fn method(allow: &str) -> Self {
         let message = format!("method not allowed: this path supports {allow}");
-        Self { supported: Some(allow), ..Self::with_status(StatusCode::METHOD_NOT_ALLOWED, message) }
+        Self { supported: Some(allow.into()), ..Self::with_status(StatusCode::METHOD_NOT_ALLOWED, message) }
     }
 
     /// 415: the body has a `Content-Encoding`.
     pub(crate) fn coding() -> Self {
         let message = "Content-Encoding is not supported: send the body uncompressed";
-        Self { supported: Some("identity"), ..Self::with_status(StatusCode::UNSUPPORTED_MEDIA_TYPE, message) }
+        Self {
+            supported: Some("identity".into()),
+            ..Self::with_status(StatusCode::UNSUPPORTED_MEDIA_TYPE, message)
+        }
     }
 
     /// 403: the web page that sent the request may not call the API, whatever its token.
@@ -162,10 +165,10 @@ impl RestError {
             let seconds = self.failure.retry_after_ms.div_ceil(1000);
             headers.insert(header::RETRY_AFTER, HeaderValue::from(seconds));
         }
-        if let Some(supported) = self.supported {
+        if let Some(supported) = &self.supported {
             let is_method = status == StatusCode::METHOD_NOT_ALLOWED;
             let name = if is_method { header::ALLOW } else { header::ACCEPT_ENCODING };
-            headers.insert(name, HeaderValue::from_static(supported));
+            headers.insert(name, HeaderValue::from_str(supported).expect("methods and encodings are ASCII"));
         }
         if status == StatusCode::UNAUTHORIZED {
             headers.insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer realm=\"krita\""));

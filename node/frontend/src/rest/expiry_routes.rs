@@ -6,23 +6,21 @@ use super::durations::DURATION_PATTERN;
 use super::response::BYTES;
 use super::routes::{
     Access, Content, Endpoint, IDEMPOTENCY_KEY, IDEMPOTENCY_SCOPE, IF_MATCH, IF_NONE_MATCH_PUT, KEY,
-    KEY_ENCODING, Kind, Location, Operation, Parameter, REQUEST_ID, ResponseSpec, Route, TIMEOUT,
+    KEY_ENCODING, Kind, Operation, Parameter, REQUEST_ID, ResponseSpec, Route, TIMEOUT,
 };
 
 pub(super) const ROUTES: &[Route] = &[
-    Route { path: "/v1/touch/{key}", allow: "POST", operations: &[TOUCH] },
-    Route { path: "/v1/leases/{key}", allow: "POST, PUT, DELETE", operations: &[ACQUIRE, RENEW, RELEASE] },
-    Route { path: "/v1/wait/{key}", allow: "GET, HEAD", operations: &[WAIT_FOR_KEY] },
+    Route { path: "/v1/touch/{key}", operations: &[TOUCH] },
+    Route { path: "/v1/leases/{key}", operations: &[ACQUIRE, RENEW, RELEASE] },
+    Route { path: "/v1/wait/{key}", operations: &[WAIT_FOR_KEY] },
 ];
 
-pub(super) const TTL: Parameter = Parameter {
-    name: "ttl",
-    location: Location::Query,
-    is_required: false,
-    kind: Kind::Pattern(DURATION_PATTERN, 1),
-    description: "Expire the key after this time: seconds, or a duration such as 500ms or 1h30m. From 1 ms to 30 \
+pub(super) const TTL: Parameter = Parameter::query(
+    "ttl",
+    Kind::Pattern(DURATION_PATTERN, 1),
+    "Expire the key after this time: seconds, or a duration such as 500ms or 1h30m. From 1 ms to 30 \
                   years.",
-};
+);
 pub(super) const KEEP_TTL: Parameter = Parameter {
     name: "keep_ttl",
     kind: Kind::Switch,
@@ -71,12 +69,11 @@ const TOUCH: Operation = Operation {
         REQUEST_ID,
     ],
     body: &[],
-    responses: &[ResponseSpec {
-        status: 200,
-        description: "The deadline was changed; the response has the key's new version.",
-        content: &[Content::json::<Written>()],
-        has_etag: true,
-    }],
+    responses: &[ResponseSpec::json::<Written>(
+        200,
+        "The deadline was changed; the response has the key's new version.",
+    )
+    .with_etag()],
     errors: &[400, 401, 403, 404, 412, 421, 429, 431, 500, 503, 504, 507, 520],
 };
 
@@ -110,18 +107,8 @@ const ACQUIRE: Operation = Operation {
     ],
     body: &[Content::raw(BYTES)],
     responses: &[
-        ResponseSpec {
-            status: 200,
-            description: "The lease was granted.",
-            content: &[Content::json::<LeaseGranted>()],
-            has_etag: true,
-        },
-        ResponseSpec {
-            status: 409,
-            description: "The key exists, or an earlier request is waiting for it.",
-            content: &[Content::json::<LeaseBusy>()],
-            has_etag: false,
-        },
+        ResponseSpec::json::<LeaseGranted>(200, "The lease was granted.").with_etag(),
+        ResponseSpec::json::<LeaseBusy>(409, "The key exists, or an earlier request is waiting for it."),
     ],
     errors: &[400, 401, 403, 408, 413, 415, 421, 429, 431, 500, 503, 504, 507, 520],
 };
@@ -136,12 +123,11 @@ const RENEW: Operation = Operation {
     access: Access::Token,
     parameters: &[PATH_KEY, LEASE_TTL, KEY_ENCODING, TIMEOUT, FENCE, IDEMPOTENCY_KEY],
     body: &[],
-    responses: &[ResponseSpec {
-        status: 200,
-        description: "The holder may rely on the lease for ttl from when it sent the request.",
-        content: &[Content::json::<Written>()],
-        has_etag: true,
-    }],
+    responses: &[ResponseSpec::json::<Written>(
+        200,
+        "The holder may rely on the lease for ttl from when it sent the request.",
+    )
+    .with_etag()],
     errors: &[400, 401, 403, 412, 421, 429, 431, 500, 503, 504, 507, 520],
 };
 
@@ -152,12 +138,7 @@ const RELEASE: Operation = Operation {
     summary: "Release a lease",
     description: "Deletes the key if it has this version. The response is 412 if the lease has already ended.",
     parameters: &[PATH_KEY, KEY_ENCODING, TIMEOUT, FENCE, IDEMPOTENCY_KEY, REQUEST_ID],
-    responses: &[ResponseSpec {
-        status: 200,
-        description: "The lease was released.",
-        content: &[Content::json::<Deleted>()],
-        has_etag: false,
-    }],
+    responses: &[ResponseSpec::json::<Deleted>(200, "The lease was released.")],
     ..RENEW
 };
 

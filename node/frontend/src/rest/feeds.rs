@@ -17,8 +17,7 @@ use super::routes::{
 use super::{Call, response};
 use crate::gateway::Gateway;
 
-pub(super) const ROUTES: &[Route] =
-    &[Route { path: "/v1/feeds", allow: "GET, HEAD, PUT, DELETE", operations: &[LIST, PUT, DELETE] }];
+pub(super) const ROUTES: &[Route] = &[Route { path: "/v1/feeds", operations: &[LIST, PUT, DELETE] }];
 
 const PREFIX: Parameter = Parameter {
     name: "prefix",
@@ -33,12 +32,7 @@ const LIST: Operation = Operation {
     id: "getFeeds",
     summary: "List feeds",
     description: "Returns the feeds that the caller is allowed to manage.",
-    responses: &[ResponseSpec {
-        status: 200,
-        description: "The feeds, sorted by prefix.",
-        content: &[Content::json::<Feeds<'_>>()],
-        has_etag: false,
-    }],
+    responses: &[ResponseSpec::json::<Feeds<'_>>(200, "The feeds, sorted by prefix.")],
     ..CLUSTER
 };
 

@@ -10,22 +10,16 @@ use super::changes::{not_found, parse};
 use super::dry_run::{self, Action, DRY_RUN};
 use super::error::RestError;
 use super::management_routes::{CLUSTER, DRAIN, FIND_ERRORS};
-use super::routes::{Content, Endpoint, Kind, Location, Operation, Parameter, ResponseSpec, Route, TIMEOUT};
+use super::routes::{Content, Endpoint, Kind, Operation, Parameter, ResponseSpec, Route, TIMEOUT};
 use super::{Call, response};
 use crate::gateway::Gateway;
 
 pub(super) const ROUTES: &[Route] = &[
-    Route { path: "/v1/indexes", allow: "GET, HEAD, POST", operations: &[LIST, CREATE] },
-    Route { path: "/v1/indexes/{index}", allow: "GET, HEAD, DELETE", operations: &[SHOW, DROP] },
+    Route { path: "/v1/indexes", operations: &[LIST, CREATE] },
+    Route { path: "/v1/indexes/{index}", operations: &[SHOW, DROP] },
 ];
 
-const NAME: Parameter = Parameter {
-    name: "index",
-    location: Location::Path,
-    is_required: true,
-    kind: Kind::Text { min: 1, max: 128 },
-    description: "The index's name.",
-};
+const NAME: Parameter = Parameter::path("index", Kind::Text { min: 1, max: 128 }, "The index's name.");
 
 const LIST: Operation = Operation {
     endpoint: Endpoint::GetIndexes,
@@ -33,12 +27,7 @@ const LIST: Operation = Operation {
     summary: "List secondary indexes",
     description: "Returns the indexes whose prefixes the caller may read, with the progress of their builds.",
     parameters: &[TIMEOUT],
-    responses: &[ResponseSpec {
-        status: 200,
-        description: "The indexes, sorted by name.",
-        content: &[Content::json::<Indexes<'_>>()],
-        has_etag: false,
-    }],
+    responses: &[ResponseSpec::json::<Indexes<'_>>(200, "The indexes, sorted by name.")],
     ..CLUSTER
 };
 
@@ -48,12 +37,7 @@ const SHOW: Operation = Operation {
     summary: "Show a secondary index",
     description: "Returns the index with the progress of its build. Requires read permission on its prefix.",
     parameters: &[NAME, TIMEOUT],
-    responses: &[ResponseSpec {
-        status: 200,
-        description: "The index.",
-        content: &[Content::json::<Index<'_>>()],
-        has_etag: false,
-    }],
+    responses: &[ResponseSpec::json::<Index<'_>>(200, "The index.")],
     errors: FIND_ERRORS,
     ..CLUSTER
 };

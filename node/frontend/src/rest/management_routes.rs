@@ -10,7 +10,7 @@ use super::bodies::cluster::{Cluster, Nodes, Shards};
 use super::compaction;
 use super::dry_run::DRY_RUN;
 use super::routes::{
-    Access, Content, Endpoint, Kind, Location, Operation, Parameter, READ_ERRORS, ResponseSpec, Route,
+    Access, Content, Endpoint, Kind, Operation, Parameter, READ_ERRORS, ResponseSpec, Route,
 };
 use super::shard_numbers::CLIENT_LEVEL;
 
@@ -23,59 +23,36 @@ pub(super) const FIND_ERRORS: &[u16] = &[400, 401, 403, 404, 421, 429, 431, 500,
 pub(super) const SHARD_MAX: u32 = MAP_SHARDS_MAX as u32 - 1;
 
 pub(super) const ROUTES: &[Route] = &[
-    Route { path: "/v1/cluster", allow: "GET, HEAD", operations: &[CLUSTER] },
-    Route { path: "/v1/cluster/rebalance", allow: "POST", operations: &[REBALANCE] },
-    Route { path: "/v1/cluster/settings", allow: "GET, HEAD", operations: &[GET_SETTINGS] },
-    Route { path: "/v1/cluster/settings/{setting}", allow: "PUT", operations: &[PUT_SETTING] },
-    Route { path: "/v1/nodes", allow: "GET, HEAD", operations: &[NODES] },
-    Route { path: "/v1/nodes/{node}/drain", allow: "POST", operations: &[DRAIN] },
-    Route { path: "/v1/nodes/{node}/decommission", allow: "POST", operations: &[DECOMMISSION] },
-    Route { path: "/v1/nodes/{node}/call-back", allow: "POST", operations: &[CALL_BACK] },
-    Route { path: "/v1/nodes/{node}/retire", allow: "POST", operations: &[RETIRE] },
-    Route {
-        path: "/v1/nodes/{node}/compact",
-        allow: "GET, HEAD, POST",
-        operations: &[compaction::SHOW, compaction::START],
-    },
-    Route { path: "/v1/shards", allow: "GET, HEAD", operations: &[SHARDS] },
-    Route { path: "/v1/shards/{shard}/move", allow: "POST", operations: &[MOVE] },
-    Route { path: "/v1/shards/{shard}/transfer-leader", allow: "POST", operations: &[TRANSFER_LEADER] },
-    Route { path: "/v1/shards/{shard}/split", allow: "POST", operations: &[SPLIT] },
-    Route { path: "/v1/shards/{shard}/merge", allow: "POST", operations: &[MERGE] },
-    Route { path: "/v1/jobs", allow: "GET, HEAD", operations: &[JOBS] },
-    Route { path: "/v1/jobs/{job}", allow: "GET, HEAD, DELETE", operations: &[GET_JOB, CANCEL_JOB] },
+    Route { path: "/v1/cluster", operations: &[CLUSTER] },
+    Route { path: "/v1/cluster/rebalance", operations: &[REBALANCE] },
+    Route { path: "/v1/cluster/settings", operations: &[GET_SETTINGS] },
+    Route { path: "/v1/cluster/settings/{setting}", operations: &[PUT_SETTING] },
+    Route { path: "/v1/nodes", operations: &[NODES] },
+    Route { path: "/v1/nodes/{node}/drain", operations: &[DRAIN] },
+    Route { path: "/v1/nodes/{node}/decommission", operations: &[DECOMMISSION] },
+    Route { path: "/v1/nodes/{node}/call-back", operations: &[CALL_BACK] },
+    Route { path: "/v1/nodes/{node}/retire", operations: &[RETIRE] },
+    Route { path: "/v1/nodes/{node}/compact", operations: &[compaction::SHOW, compaction::START] },
+    Route { path: "/v1/shards", operations: &[SHARDS] },
+    Route { path: "/v1/shards/{shard}/move", operations: &[MOVE] },
+    Route { path: "/v1/shards/{shard}/transfer-leader", operations: &[TRANSFER_LEADER] },
+    Route { path: "/v1/shards/{shard}/split", operations: &[SPLIT] },
+    Route { path: "/v1/shards/{shard}/merge", operations: &[MERGE] },
+    Route { path: "/v1/jobs", operations: &[JOBS] },
+    Route { path: "/v1/jobs/{job}", operations: &[GET_JOB, CANCEL_JOB] },
 ];
 
-pub(super) const NODE: Parameter = Parameter {
-    name: "node",
-    location: Location::Path,
-    is_required: true,
-    kind: Kind::Text { min: 1, max: 128 },
-    description: "The node's node_id or node number.",
-};
-const SHARD: Parameter = Parameter {
-    name: "shard",
-    location: Location::Path,
-    is_required: true,
-    kind: Kind::Number { min: 0, max: SHARD_MAX },
-    description: "Shard number.",
-};
-const JOB: Parameter = Parameter {
-    name: "job",
-    location: Location::Path,
-    is_required: true,
-    kind: Kind::Number { min: 1, max: u32::MAX },
-    description: "Job number.",
-};
+pub(super) const NODE: Parameter =
+    Parameter::path("node", Kind::Text { min: 1, max: 128 }, "The node's node_id or node number.");
+const SHARD: Parameter = Parameter::path("shard", Kind::Number { min: 0, max: SHARD_MAX }, "Shard number.");
+const JOB: Parameter = Parameter::path("job", Kind::Number { min: 1, max: u32::MAX }, "Job number.");
 
 /// The response to an admin command that has taken effect or has started a job.
-pub(super) const CHANGED: &[ResponseSpec] = &[ResponseSpec {
-    status: 200,
-    description: "The change was made, or a job was started to make it. changed is false if there was nothing to \
+pub(super) const CHANGED: &[ResponseSpec] = &[ResponseSpec::json::<Changed>(
+    200,
+    "The change was made, or a job was started to make it. changed is false if there was nothing to \
                   change.",
-    content: &[Content::json::<Changed>()],
-    has_etag: false,
-}];
+)];
 
 pub(super) const CLUSTER: Operation = Operation {
     endpoint: Endpoint::Cluster,
@@ -86,12 +63,7 @@ pub(super) const CLUSTER: Operation = Operation {
     access: Access::Token,
     parameters: &[],
     body: &[],
-    responses: &[ResponseSpec {
-        status: 200,
-        description: "The cluster.",
-        content: &[Content::json::<Cluster<'_>>()],
-        has_etag: false,
-    }],
+    responses: &[ResponseSpec::json::<Cluster<'_>>(200, "The cluster.")],
     errors: READ_ERRORS,
 };
 
@@ -100,12 +72,7 @@ const NODES: Operation = Operation {
     id: "nodes",
     summary: "Show the status of every node",
     description: "Queries every member. A member that does not respond within 1.5 s is shown as unreachable.",
-    responses: &[ResponseSpec {
-        status: 200,
-        description: "The status of every member.",
-        content: &[Content::json::<Nodes<'_>>()],
-        has_etag: false,
-    }],
+    responses: &[ResponseSpec::json::<Nodes<'_>>(200, "The status of every member.")],
     access: Access::Monitor,
     ..CLUSTER
 };
@@ -116,12 +83,7 @@ const SHARDS: Operation = Operation {
     summary: "List shards and their placement",
     description: "Returns each shard's hash range, the nodes that hold its replicas, and its leader if this node \
                   knows it. Shard numbers can have gaps. /v1/cluster/shards adds size and load.",
-    responses: &[ResponseSpec {
-        status: 200,
-        description: "All shards.",
-        content: &[Content::json::<Shards<'_>>()],
-        has_etag: false,
-    }],
+    responses: &[ResponseSpec::json::<Shards<'_>>(200, "All shards.")],
     ..CLUSTER
 };
 
@@ -165,13 +127,11 @@ const RETIRE: Operation = Operation {
     parameters: &[
         NODE,
         DRY_RUN,
-        Parameter {
-            name: "accept_data_loss",
-            location: Location::Query,
-            is_required: false,
-            kind: Kind::Switch,
-            description: "Retire the node even if a shard loses its quorum.",
-        },
+        Parameter::query(
+            "accept_data_loss",
+            Kind::Switch,
+            "Retire the node even if a shard loses its quorum.",
+        ),
     ],
     ..DRAIN
 };
@@ -221,12 +181,7 @@ const REBALANCE: Operation = Operation {
     summary: "Rebalance replicas and leaders",
     description: "Plans replica moves and leadership transfers and starts them, even if the balance setting is off.",
     parameters: &[DRY_RUN],
-    responses: &[ResponseSpec {
-        status: 200,
-        description: "The plan.",
-        content: &[Content::json::<Plan>()],
-        has_etag: false,
-    }],
+    responses: &[ResponseSpec::json::<Plan>(200, "The plan.")],
     ..DRAIN
 };
 
@@ -235,19 +190,12 @@ const GET_SETTINGS: Operation = Operation {
     id: "getSettings",
     summary: "List cluster settings",
     description: "Returns the value, default, minimum (least), maximum (most) and description of each setting.",
-    parameters: &[Parameter {
-        name: "local",
-        location: Location::Query,
-        is_required: false,
-        kind: Kind::Switch,
-        description: "Read this node's copy, which needs no quorum but may be stale. Requires the monitor permission.",
-    }],
-    responses: &[ResponseSpec {
-        status: 200,
-        description: "All settings.",
-        content: &[Content::json::<Settings>()],
-        has_etag: false,
-    }],
+    parameters: &[Parameter::query(
+        "local",
+        Kind::Switch,
+        "Read this node's copy, which needs no quorum but may be stale. Requires the monitor permission.",
+    )],
+    responses: &[ResponseSpec::json::<Settings>(200, "All settings.")],
     ..CLUSTER
 };
 
@@ -269,31 +217,15 @@ const PUT_SETTING: Operation = Operation {
     description: "Takes effect immediately on every node. The response has warnings if the change deletes data, \
                   lowers fault tolerance or rejects clients; a dry run returns them first. Turning on hash_tags \
                   checks the stored keys first, which can take minutes.",
-    parameters: &[
-        Parameter {
-            name: "setting",
-            location: Location::Path,
-            is_required: true,
-            kind: Kind::OneOf(&SETTING_NAMES),
-            description: "Name of the setting.",
-        },
-        DRY_RUN,
-    ],
+    parameters: &[Parameter::path("setting", Kind::OneOf(&SETTING_NAMES), "Name of the setting."), DRY_RUN],
     body: &[Content::json::<SettingBody>()],
     responses: &[
-        ResponseSpec {
-            status: 200,
-            description: "The setting has the value.",
-            content: &[Content::json::<Changed>()],
-            has_etag: false,
-        },
-        ResponseSpec {
-            status: 202,
-            description: "Only for hash_tags: the change continues in the background. Repeat the request to get its \
+        ResponseSpec::json::<Changed>(200, "The setting has the value."),
+        ResponseSpec::json::<Changed>(
+            202,
+            "Only for hash_tags: the change continues in the background. Repeat the request to get its \
                           result.",
-            content: &[Content::json::<Changed>()],
-            has_etag: false,
-        },
+        ),
     ],
     ..DRAIN
 };
@@ -304,12 +236,7 @@ const JOBS: Operation = Operation {
     summary: "List jobs",
     description: "Returns the running jobs (replica moves, splits, merges, drains and decommissions) and the most \
                   recently finished ones.",
-    responses: &[ResponseSpec {
-        status: 200,
-        description: "The jobs.",
-        content: &[Content::json::<Jobs<'_>>()],
-        has_etag: false,
-    }],
+    responses: &[ResponseSpec::json::<Jobs<'_>>(200, "The jobs.")],
     ..CLUSTER
 };
 
@@ -319,12 +246,7 @@ const GET_JOB: Operation = Operation {
     summary: "Show a job",
     description: "Returns the job's kind, state and progress.",
     parameters: &[JOB],
-    responses: &[ResponseSpec {
-        status: 200,
-        description: "The job.",
-        content: &[Content::json::<Job<'_>>()],
-        has_etag: false,
-    }],
+    responses: &[ResponseSpec::json::<Job<'_>>(200, "The job.")],
     errors: FIND_ERRORS,
     ..CLUSTER
 };

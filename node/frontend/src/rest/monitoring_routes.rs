@@ -7,7 +7,7 @@ use super::bodies::events::ClusterEvents;
 use super::bodies::monitoring::{Activity, MayStop, RecentMetrics, ShardReports};
 use super::bodies::overview::ClusterOverview;
 use super::management_routes::{CLUSTER, FIND_ERRORS, NODE};
-use super::routes::{Access, Content, Endpoint, Kind, Location, Operation, Parameter, ResponseSpec, Route};
+use super::routes::{Access, Endpoint, Kind, Location, Operation, Parameter, ResponseSpec, Route};
 
 /// A report that needs the monitor permission, but no quorum.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -21,13 +21,13 @@ pub(crate) enum Report {
 }
 
 pub(super) const ROUTES: &[Route] = &[
-    Route { path: "/v1/whoami", allow: "GET, HEAD", operations: &[WHO_AM_I] },
-    Route { path: "/v1/cluster/overview", allow: "GET, HEAD", operations: &[OVERVIEW] },
-    Route { path: "/v1/cluster/events", allow: "GET, HEAD", operations: &[EVENTS] },
-    Route { path: "/v1/cluster/metrics", allow: "GET, HEAD", operations: &[METRICS] },
-    Route { path: "/v1/cluster/shards", allow: "GET, HEAD", operations: &[SHARDS] },
-    Route { path: "/v1/cluster/activity", allow: "GET, HEAD", operations: &[ACTIVITY] },
-    Route { path: "/v1/nodes/{node}/may-stop", allow: "GET, HEAD", operations: &[MAY_STOP] },
+    Route { path: "/v1/whoami", operations: &[WHO_AM_I] },
+    Route { path: "/v1/cluster/overview", operations: &[OVERVIEW] },
+    Route { path: "/v1/cluster/events", operations: &[EVENTS] },
+    Route { path: "/v1/cluster/metrics", operations: &[METRICS] },
+    Route { path: "/v1/cluster/shards", operations: &[SHARDS] },
+    Route { path: "/v1/cluster/activity", operations: &[ACTIVITY] },
+    Route { path: "/v1/nodes/{node}/may-stop", operations: &[MAY_STOP] },
 ];
 
 const WHO_AM_I: Operation = Operation {
@@ -36,12 +36,7 @@ const WHO_AM_I: Operation = Operation {
     summary: "Show the caller's identity and permissions",
     description: "Needs no permission and no quorum. Without a token, the kind is anonymous.",
     access: Access::Open,
-    responses: &[ResponseSpec {
-        status: 200,
-        description: "The caller.",
-        content: &[Content::json::<Identity<'_>>()],
-        has_etag: false,
-    }],
+    responses: &[ResponseSpec::json::<Identity<'_>>(200, "The caller.")],
     ..CLUSTER
 };
 
@@ -52,18 +47,12 @@ const OVERVIEW: Operation = Operation {
     description: "Needs no quorum, and waits at most 250 ms for other members. A member that is slower keeps its \
                   previous status until a later request; each status has its age.",
     access: Access::Monitor,
-    responses: &[ResponseSpec {
-        status: 200,
-        description: "The cluster as this node sees it, whether or not it is healthy.",
-        content: &[Content::json::<ClusterOverview<'_>>()],
-        has_etag: false,
-    }],
+    responses: &[ResponseSpec::json::<ClusterOverview<'_>>(
+        200,
+        "The cluster as this node sees it, whether or not it is healthy.",
+    )],
     ..CLUSTER
 };
-
-const fn event_filter(name: &'static str, kind: Kind, description: &'static str) -> Parameter {
-    Parameter { name, location: Location::Query, is_required: false, kind, description }
-}
 
 const EVENTS: Operation = Operation {
     endpoint: Endpoint::Monitoring(Report::Events),
@@ -72,35 +61,34 @@ const EVENTS: Operation = Operation {
     description: "Reads this node's copy of the events, so it needs no quorum. To follow them, repeat the request \
                   with the last_id of the previous response as after.",
     parameters: &[
-        event_filter("after", Kind::LargeNumber, "Return only events with a higher id."),
-        event_filter("before", Kind::LargeNumber, "Return only events with a lower id."),
-        event_filter("since_ms", Kind::LargeNumber, "Return only events at or after this time."),
-        event_filter("until_ms", Kind::LargeNumber, "Return only events at or before this time."),
-        event_filter(
+        Parameter::query("after", Kind::LargeNumber, "Return only events with a higher id."),
+        Parameter::query("before", Kind::LargeNumber, "Return only events with a lower id."),
+        Parameter::query("since_ms", Kind::LargeNumber, "Return only events at or after this time."),
+        Parameter::query("until_ms", Kind::LargeNumber, "Return only events at or before this time."),
+        Parameter::query(
             "kind",
             Kind::Pattern(EventKind::LIST_PATTERN, 0),
             "Return only these kinds or categories, separated by commas. An unknown one is an error.",
         ),
-        event_filter(
+        Parameter::query(
             "node",
             Kind::Text { min: 1, max: 128 },
             "Return only events of the node with this node_id.",
         ),
-        event_filter("shard", Kind::Number { min: 0, max: u32::MAX }, "Return only events of this shard."),
-        event_filter("job", Kind::Number { min: 1, max: u32::MAX }, "Return only events of this job."),
-        event_filter("warnings", Kind::Flag, "Return only warnings."),
-        event_filter(
+        Parameter::query(
+            "shard",
+            Kind::Number { min: 0, max: u32::MAX },
+            "Return only events of this shard.",
+        ),
+        Parameter::query("job", Kind::Number { min: 1, max: u32::MAX }, "Return only events of this job."),
+        Parameter::query("warnings", Kind::Flag, "Return only warnings."),
+        Parameter::query(
             "limit",
             Kind::Number { min: 1, max: EVENTS_MAX as u32 },
             "Return only this many events, the newest ones. The default is all.",
         ),
     ],
-    responses: &[ResponseSpec {
-        status: 200,
-        description: "The events, oldest first.",
-        content: &[Content::json::<ClusterEvents<'_>>()],
-        has_etag: false,
-    }],
+    responses: &[ResponseSpec::json::<ClusterEvents<'_>>(200, "The events, oldest first.")],
     errors: FIND_ERRORS,
     ..OVERVIEW
 };
@@ -112,13 +100,11 @@ const METRICS: Operation = Operation {
     description: "Returns one point per 5 s, summed over the members. The points of a member that is down or has \
                   restarted come from the two members that keep copies in memory.",
     parameters: &[
-        Parameter {
-            name: "since_ms",
-            location: Location::Query,
-            is_required: false,
-            kind: Kind::LargeNumber,
-            description: "Return only the points after this time: the last at_ms of the previous response.",
-        },
+        Parameter::query(
+            "since_ms",
+            Kind::LargeNumber,
+            "Return only the points after this time: the last at_ms of the previous response.",
+        ),
         Parameter {
             location: Location::Query,
             is_required: false,
@@ -126,12 +112,7 @@ const METRICS: Operation = Operation {
             ..NODE
         },
     ],
-    responses: &[ResponseSpec {
-        status: 200,
-        description: "The points, in columns of equal length.",
-        content: &[Content::json::<RecentMetrics>()],
-        has_etag: false,
-    }],
+    responses: &[ResponseSpec::json::<RecentMetrics>(200, "The points, in columns of equal length.")],
     errors: FIND_ERRORS,
     ..OVERVIEW
 };
@@ -141,12 +122,7 @@ const SHARDS: Operation = Operation {
     id: "clusterShards",
     summary: "List shards with their hash range, size and load",
     description: "Combines the reports of the members that respond within 1 s.",
-    responses: &[ResponseSpec {
-        status: 200,
-        description: "All data shards.",
-        content: &[Content::json::<ShardReports>()],
-        has_etag: false,
-    }],
+    responses: &[ResponseSpec::json::<ShardReports>(200, "All data shards.")],
     ..OVERVIEW
 };
 
@@ -156,12 +132,7 @@ const ACTIVITY: Operation = Operation {
     summary: "List slow requests and hot keys",
     description: "Combines the reports of the members that respond within 1 s. Keys that the caller may not read are \
                   omitted.",
-    responses: &[ResponseSpec {
-        status: 200,
-        description: "The slow requests and the hot keys.",
-        content: &[Content::json::<Activity<'_>>()],
-        has_etag: false,
-    }],
+    responses: &[ResponseSpec::json::<Activity<'_>>(200, "The slow requests and the hot keys.")],
     ..OVERVIEW
 };
 
@@ -172,12 +143,7 @@ const MAY_STOP: Operation = Operation {
     description: "A node may stop if every shard has an up-to-date majority without it. The check waits about a second \
                   for replicas that lag. It reserves nothing, so stop one node at a time.",
     parameters: &[NODE],
-    responses: &[ResponseSpec {
-        status: 200,
-        description: "The result, whether or not the node may stop.",
-        content: &[Content::json::<MayStop>()],
-        has_etag: false,
-    }],
+    responses: &[ResponseSpec::json::<MayStop>(200, "The result, whether or not the node may stop.")],
     errors: FIND_ERRORS,
     ..OVERVIEW
 };

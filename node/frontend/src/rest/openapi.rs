@@ -15,13 +15,11 @@ use super::routes::{
 };
 
 /// A parameter of every operation that takes an application's token.
-const VERSION_FLOOR: Parameter = Parameter {
-    name: "Krita-Version-Floor",
-    location: Location::Header,
-    is_required: false,
-    kind: Kind::Pattern("^[0-9]{1,16}$", 1),
-    description: "The highest floor or version that the client has received, or 0. A write commits above it.",
-};
+const VERSION_FLOOR: Parameter = Parameter::header(
+    "Krita-Version-Floor",
+    Kind::Pattern("^[0-9]{1,16}$", 1),
+    "The highest floor or version that the client has received, or 0. A write commits above it.",
+);
 
 #[derive(JsonSchema)]
 #[schemars(rename = "Anything")]

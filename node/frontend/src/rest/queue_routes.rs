@@ -10,10 +10,9 @@ use super::bodies::queues::{
 };
 use super::durations::DURATION_PATTERN;
 use super::routes::{
-    Access, Content, Endpoint, IDEMPOTENCY_KEY, Kind, Location, Operation, Parameter, READ_ERRORS,
-    ResponseSpec, Route, TIMEOUT,
+    Access, Content, Endpoint, IDEMPOTENCY_KEY, Kind, Operation, Parameter, READ_ERRORS, ResponseSpec, Route,
+    TIMEOUT,
 };
-use super::watch_routes::query;
 
 /// Selects the handler of an operation on queues.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -37,47 +36,33 @@ pub(crate) enum QueueEndpoint {
 }
 
 pub(super) const ROUTES: &[Route] = &[
-    Route { path: "/v1/queues", allow: "GET, HEAD", operations: &[LIST] },
-    Route {
-        path: "/v1/queues/{queue}",
-        allow: "GET, HEAD, PATCH, DELETE",
-        operations: &[SHOW, CONFIGURE, DELETE],
-    },
-    Route {
-        path: "/v1/queues/{queue}/jobs",
-        allow: "GET, HEAD, POST, DELETE",
-        operations: &[PEEK, SEND, PURGE],
-    },
-    Route { path: "/v1/queues/{queue}/receive", allow: "POST", operations: &[RECEIVE] },
-    Route { path: "/v1/queues/{queue}/ack", allow: "POST", operations: &[ACK] },
-    Route { path: "/v1/queues/{queue}/nack", allow: "POST", operations: &[NACK] },
-    Route { path: "/v1/queues/{queue}/extend", allow: "POST", operations: &[EXTEND] },
-    Route { path: "/v1/queues/{queue}/redrive", allow: "POST", operations: &[REDRIVE] },
-    Route { path: "/v1/queues/{queue}/withdraw", allow: "POST", operations: &[WITHDRAW] },
-    Route {
-        path: "/v1/queues/{queue}/job",
-        allow: "GET, HEAD, PATCH, DELETE",
-        operations: &[GET, RESCHEDULE, CANCEL],
-    },
+    Route { path: "/v1/queues", operations: &[LIST] },
+    Route { path: "/v1/queues/{queue}", operations: &[SHOW, CONFIGURE, DELETE] },
+    Route { path: "/v1/queues/{queue}/jobs", operations: &[PEEK, SEND, PURGE] },
+    Route { path: "/v1/queues/{queue}/receive", operations: &[RECEIVE] },
+    Route { path: "/v1/queues/{queue}/ack", operations: &[ACK] },
+    Route { path: "/v1/queues/{queue}/nack", operations: &[NACK] },
+    Route { path: "/v1/queues/{queue}/extend", operations: &[EXTEND] },
+    Route { path: "/v1/queues/{queue}/redrive", operations: &[REDRIVE] },
+    Route { path: "/v1/queues/{queue}/withdraw", operations: &[WITHDRAW] },
+    Route { path: "/v1/queues/{queue}/job", operations: &[GET, RESCHEDULE, CANCEL] },
 ];
 
-const NAME: Parameter = Parameter {
-    name: "queue",
-    location: Location::Path,
-    is_required: true,
-    kind: Kind::Text { min: 1, max: QUEUE_NAME_BYTES_MAX },
-    description: "The queue's name, percent-encoded, including any slash. It has no control characters, and a { must \
+const NAME: Parameter = Parameter::path(
+    "queue",
+    Kind::Text { min: 1, max: QUEUE_NAME_BYTES_MAX },
+    "The queue's name, percent-encoded, including any slash. It has no control characters, and a { must \
                   start a hash tag. Permissions are those on the name followed by a slash.",
-};
+);
 const PAGE: Kind = Kind::Number { min: 1, max: JOBS_MAX as u32 };
 const DURATION: Kind = Kind::Pattern(DURATION_PATTERN, 1);
-const LIST_CURSOR: Parameter = query(
+const LIST_CURSOR: Parameter = Parameter::query(
     "cursor",
     Kind::Text { min: 0, max: QUEUE_NAME_BYTES_MAX },
     "The cursor from the previous response.",
 );
 const PEEK_CURSOR: Parameter = Parameter { kind: Kind::Text { min: 0, max: 4 * 1024 }, ..LIST_CURSOR };
-const CHANGE_CURSOR: Parameter = query(
+const CHANGE_CURSOR: Parameter = Parameter::query(
     "cursor",
     Kind::Pattern("^(start|[0-9a-f]{1,16}(-[0-9a-f]{1,16}){7})$", 5),
     "The cursor from the previous response. Begin with start, which only returns a cursor for the jobs that exist \
@@ -85,9 +70,9 @@ const CHANGE_CURSOR: Parameter = query(
 );
 const JOB_ID: Parameter = Parameter {
     is_required: true,
-    ..query("id", Kind::Pattern(ID_PATTERN, ID_DIGITS), "The id that the send returned.")
+    ..Parameter::query("id", Kind::Pattern(ID_PATTERN, ID_DIGITS), "The id that the send returned.")
 };
-const RECEIVE_ID: Parameter = query(
+const RECEIVE_ID: Parameter = Parameter::query(
     "receive_id",
     Kind::Pattern("^[1-9][0-9]{0,18}$", 1),
     "A random number that names one receive, so that it can be withdrawn.",
@@ -97,10 +82,6 @@ const CHANGE_ERRORS: &[u16] = &[400, 401, 403, 408, 413, 415, 421, 429, 431, 500
 const UPDATE_ERRORS: &[u16] = &[400, 401, 403, 408, 409, 413, 415, 421, 429, 431, 500, 503, 504, 507, 520];
 const ERRORS_WITHOUT_BODY: &[u16] = &[400, 401, 403, 421, 429, 431, 500, 503, 504, 507, 520];
 
-const fn ok(description: &'static str, content: &'static [Content]) -> ResponseSpec {
-    ResponseSpec { status: 200, description, content, has_etag: false }
-}
-
 const LIST: Operation = Operation {
     endpoint: Endpoint::Queue(QueueEndpoint::List),
     method: "GET",
@@ -109,9 +90,13 @@ const LIST: Operation = Operation {
     description: "Returns the queues that the caller may read, with their settings and counts. A queue is listed from \
                   shortly after its first use until it is deleted.",
     access: Access::Token,
-    parameters: &[query("limit", PAGE, "Maximum number of queues. Default: 100."), LIST_CURSOR, TIMEOUT],
+    parameters: &[
+        Parameter::query("limit", PAGE, "Maximum number of queues. Default: 100."),
+        LIST_CURSOR,
+        TIMEOUT,
+    ],
     body: &[],
-    responses: &[ok("A page of queues.", &[Content::json::<QueuePage<'_>>()])],
+    responses: &[ResponseSpec::json::<QueuePage<'_>>(200, "A page of queues.")],
     errors: READ_ERRORS,
 };
 
@@ -121,7 +106,7 @@ const SHOW: Operation = Operation {
     summary: "Show a queue",
     description: "Returns the settings and counts. A queue that was never used is empty. Requires read permission.",
     parameters: &[NAME, TIMEOUT],
-    responses: &[ok("The queue.", &[Content::json::<Queue<'_>>()])],
+    responses: &[ResponseSpec::json::<Queue<'_>>(200, "The queue.")],
     ..LIST
 };
 
@@ -132,12 +117,16 @@ const PEEK: Operation = Operation {
     description: "Returns one page of the jobs in one state, roughly the oldest first. Requires read permission.",
     parameters: &[
         NAME,
-        query("state", Kind::OneOf(&["ready", "delayed", "blocked", "in_flight", "dead"]), "Default: ready."),
-        query("limit", PAGE, "Maximum number of jobs. Default: 100."),
+        Parameter::query(
+            "state",
+            Kind::OneOf(&["ready", "delayed", "blocked", "in_flight", "dead"]),
+            "Default: ready.",
+        ),
+        Parameter::query("limit", PAGE, "Maximum number of jobs. Default: 100."),
         PEEK_CURSOR,
         TIMEOUT,
     ],
-    responses: &[ok("A page of jobs.", &[Content::json::<QueueJobPage<'_>>()])],
+    responses: &[ResponseSpec::json::<QueueJobPage<'_>>(200, "A page of jobs.")],
     ..LIST
 };
 
@@ -148,7 +137,7 @@ const CONFIGURE: Operation = Operation {
     summary: "Change the settings of a queue",
     description: "Changes the settings that the body names. Requires read and write permission.",
     body: &[Content::json::<QueueSettingsBody>()],
-    responses: &[ok("The new settings.", &[Content::json::<QueueSettings>()])],
+    responses: &[ResponseSpec::json::<QueueSettings>(200, "The new settings.")],
     errors: CHANGE_ERRORS,
     ..SHOW
 };
@@ -161,7 +150,7 @@ const DELETE: Operation = Operation {
     description: "Deletes the jobs, the dead letters and the settings, not atomically. Repeat the request while more \
                   is true. Requires read and write permission.",
     parameters: &[NAME, CHANGE_CURSOR, TIMEOUT],
-    responses: &[ok("The number of jobs that were changed.", &[Content::json::<QueueChanged>()])],
+    responses: &[ResponseSpec::json::<QueueChanged>(200, "The number of jobs that were changed.")],
     errors: ERRORS_WITHOUT_BODY,
     ..SHOW
 };
@@ -174,7 +163,7 @@ const PURGE: Operation = Operation {
                   Requires read and write permission.",
     parameters: &[
         NAME,
-        query("dead", Kind::Switch, "Delete only the dead letters instead."),
+        Parameter::query("dead", Kind::Switch, "Delete only the dead letters instead."),
         CHANGE_CURSOR,
         TIMEOUT,
     ],
@@ -202,7 +191,7 @@ const SEND: Operation = Operation {
                   writes, use an atomic batch. Requires write permission.",
     parameters: &[NAME, TIMEOUT, IDEMPOTENCY_KEY],
     body: &[Content::json::<QueueSendBody>()],
-    responses: &[ok("The jobs are stored.", &[Content::json::<QueueJobsSent>()])],
+    responses: &[ResponseSpec::json::<QueueJobsSent>(200, "The jobs are stored.")],
     errors: CHANGE_ERRORS,
     ..LIST
 };
@@ -216,14 +205,14 @@ const RECEIVE: Operation = Operation {
                   timeout is delivered again. Requires read and write permission.",
     parameters: &[
         NAME,
-        query("limit", PAGE, "Maximum number of jobs. Default: 1."),
-        query(
+        Parameter::query("limit", PAGE, "Maximum number of jobs. Default: 1."),
+        Parameter::query(
             "visibility",
             DURATION,
             "How long the jobs are hidden from other receivers: 1 ms to 24 hours. Default: 30 seconds.",
         ),
-        query("wait", DURATION, "How long to wait for a job: at most 60 seconds. Default: 0."),
-        query(
+        Parameter::query("wait", DURATION, "How long to wait for a job: at most 60 seconds. Default: 0."),
+        Parameter::query(
             "prefetch",
             Kind::Number { min: 0, max: JOBS_MAX as u32 - 1 },
             "How many of limit jobs, counted from the last, the caller does not start at once. If one of them times \
@@ -232,7 +221,7 @@ const RECEIVE: Operation = Operation {
         RECEIVE_ID,
         TIMEOUT,
     ],
-    responses: &[ok("The claimed jobs.", &[Content::json::<QueueJobsReceived<'_>>()])],
+    responses: &[ResponseSpec::json::<QueueJobsReceived<'_>>(200, "The claimed jobs.")],
     errors: ERRORS_WITHOUT_BODY,
     ..LIST
 };
@@ -245,7 +234,7 @@ const ACK: Operation = Operation {
                   409 JOB_LOST. To acknowledge a job together with its effects, use an atomic batch. Requires write \
                   permission.",
     body: &[Content::json::<QueueAckBody>()],
-    responses: &[ok("All jobs were updated, except those in lost.", &[Content::json::<QueueJobsUpdated>()])],
+    responses: &[ResponseSpec::json::<QueueJobsUpdated>(200, "All jobs were updated, except those in lost.")],
     errors: UPDATE_ERRORS,
     ..SEND
 };
@@ -285,7 +274,7 @@ const GET: Operation = Operation {
     summary: "Read a job by its id",
     description: "Returns the job and its state, without claiming it. Requires read permission.",
     parameters: &[NAME, JOB_ID, TIMEOUT],
-    responses: &[ok("The job, if it exists.", &[Content::json::<QueueJobFound<'_>>()])],
+    responses: &[ResponseSpec::json::<QueueJobFound<'_>>(200, "The job, if it exists.")],
     errors: ERRORS_WITHOUT_BODY,
     ..LIST
 };
@@ -297,7 +286,7 @@ const CANCEL: Operation = Operation {
     summary: "Cancel a job",
     description: "Deletes a job that is not in flight. To do so together with other writes, use an atomic batch. \
                   Requires read and write permission.",
-    responses: &[ok("Whether the job was changed.", &[Content::json::<QueueJobChanged>()])],
+    responses: &[ResponseSpec::json::<QueueJobChanged>(200, "Whether the job was changed.")],
     ..GET
 };
 

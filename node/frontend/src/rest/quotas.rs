@@ -17,8 +17,7 @@ use super::routes::{
 use super::{Call, response};
 use crate::gateway::Gateway;
 
-pub(super) const ROUTES: &[Route] =
-    &[Route { path: "/v1/quotas", allow: "GET, HEAD, PUT, DELETE", operations: &[LIST, PUT, DELETE] }];
+pub(super) const ROUTES: &[Route] = &[Route { path: "/v1/quotas", operations: &[LIST, PUT, DELETE] }];
 
 const PREFIX: Parameter = Parameter {
     name: "prefix",
@@ -33,12 +32,7 @@ const LIST: Operation = Operation {
     id: "getQuotas",
     summary: "List storage quotas and their usage",
     description: "Returns the quotas that overlap the caller's permissions, or all with the monitor permission.",
-    responses: &[ResponseSpec {
-        status: 200,
-        description: "The quotas, sorted by prefix.",
-        content: &[Content::json::<Quotas<'_>>()],
-        has_etag: false,
-    }],
+    responses: &[ResponseSpec::json::<Quotas<'_>>(200, "The quotas, sorted by prefix.")],
     ..CLUSTER
 };
 

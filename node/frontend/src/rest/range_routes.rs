@@ -14,21 +14,20 @@ use super::routes::{
 };
 use super::scan::{CURSOR_PATTERN, CURSOR_TEXT_MIN};
 use super::snapshots::SNAPSHOT;
-use super::watch_routes::query;
 
 pub(super) const ROUTES: &[Route] = &[
-    Route { path: "/v1/scan", allow: "GET, HEAD", operations: &[SCAN] },
-    Route { path: "/v1/query", allow: "POST", operations: &[QUERY] },
-    Route { path: "/v1/count", allow: "GET, HEAD", operations: &[COUNT] },
-    Route { path: "/v1/aggregate", allow: "POST", operations: &[AGGREGATE] },
-    Route { path: "/v1/range", allow: "DELETE", operations: &[DELETE] },
+    Route { path: "/v1/scan", operations: &[SCAN] },
+    Route { path: "/v1/query", operations: &[QUERY] },
+    Route { path: "/v1/count", operations: &[COUNT] },
+    Route { path: "/v1/aggregate", operations: &[AGGREGATE] },
+    Route { path: "/v1/range", operations: &[DELETE] },
 ];
 
 const BOUND: Kind = Kind::Text { min: 0, max: KEY_TEXT_MAX };
-pub(super) const PREFIX: Parameter = query("prefix", BOUND, "Include only keys with this prefix.");
-pub(super) const START: Parameter = query("start", BOUND, "First key of the range, inclusive.");
-pub(super) const END: Parameter = query("end", BOUND, "End of the range, exclusive.");
-const CURSOR: Parameter = query(
+pub(super) const PREFIX: Parameter = Parameter::query("prefix", BOUND, "Include only keys with this prefix.");
+pub(super) const START: Parameter = Parameter::query("start", BOUND, "First key of the range, inclusive.");
+pub(super) const END: Parameter = Parameter::query("end", BOUND, "End of the range, exclusive.");
+const CURSOR: Parameter = Parameter::query(
     "cursor",
     Kind::Pattern("^[A-Za-z0-9_-]*$", 0),
     "The cursor from the previous response. The other query parameters must stay the same.",
@@ -47,8 +46,8 @@ const SCAN: Operation = Operation {
         PREFIX,
         START,
         END,
-        query("keys_only", Kind::Switch, "Return keys without their values."),
-        query(
+        Parameter::query("keys_only", Kind::Switch, "Return keys without their values."),
+        Parameter::query(
             "limit",
             Kind::Number { min: 1, max: SCAN_ITEMS_MAX as u32 },
             "Maximum number of items. Default: 1,000 for a JSON page, unlimited for a stream. A JSON page ends earlier \
@@ -62,7 +61,11 @@ const SCAN: Operation = Operation {
                           request_timeout_ms.",
             ..TIMEOUT
         },
-        query("reverse", Kind::Switch, "Use descending order. Each page then reads the current state."),
+        Parameter::query(
+            "reverse",
+            Kind::Switch,
+            "Use descending order. Each page then reads the current state.",
+        ),
         SNAPSHOT,
     ],
     body: &[],
@@ -86,12 +89,7 @@ const QUERY: Operation = Operation {
     access: Access::Token,
     parameters: &[CONSISTENCY, TIMEOUT, SNAPSHOT, PREFER],
     body: &[Content::json::<QueryBody>()],
-    responses: &[ResponseSpec {
-        status: 200,
-        description: "A page of matches.",
-        content: &[Content::json::<QueryPage<'_>>()],
-        has_etag: false,
-    }],
+    responses: &[ResponseSpec::json::<QueryPage<'_>>(200, "A page of matches.")],
     errors: &[400, 401, 403, 408, 410, 413, 415, 421, 429, 431, 500, 503, 504],
 };
 
@@ -102,12 +100,7 @@ const COUNT: Operation = Operation {
     description: "Counts the keys of a range, except those of queues. If that takes more than half of the timeout, the \
                   response has the count so far and a cursor.",
     parameters: &[PREFIX, START, END, CURSOR, KEY_ENCODING, CONSISTENCY, TIMEOUT, SNAPSHOT],
-    responses: &[ResponseSpec {
-        status: 200,
-        description: "The count.",
-        content: &[Content::json::<Count<'_>>()],
-        has_etag: false,
-    }],
+    responses: &[ResponseSpec::json::<Count<'_>>(200, "The count.")],
     errors: &[400, 401, 403, 410, 421, 429, 431, 500, 503, 504],
     ..SCAN
 };
@@ -129,12 +122,7 @@ const AGGREGATE: Operation = Operation {
         PREFER,
     ],
     body: &[Content::json::<AggregateBody>()],
-    responses: &[ResponseSpec {
-        status: 200,
-        description: "The groups.",
-        content: &[Content::json::<Aggregates<'_>>()],
-        has_etag: false,
-    }],
+    responses: &[ResponseSpec::json::<Aggregates<'_>>(200, "The groups.")],
     ..QUERY
 };
 
@@ -150,18 +138,21 @@ const DELETE: Operation = Operation {
         PREFIX,
         START,
         END,
-        query("all", Kind::Switch, "Delete every key. It is required if no prefix, start or end is given."),
+        Parameter::query(
+            "all",
+            Kind::Switch,
+            "Delete every key. It is required if no prefix, start or end is given.",
+        ),
         CURSOR,
         KEY_ENCODING,
         TIMEOUT,
-        query("keep_queues", Kind::Switch, "Spare the jobs and settings of the queues in the range."),
+        Parameter::query(
+            "keep_queues",
+            Kind::Switch,
+            "Spare the jobs and settings of the queues in the range.",
+        ),
     ],
-    responses: &[ResponseSpec {
-        status: 200,
-        description: "The number of keys that were deleted.",
-        content: &[Content::json::<RangeDeleted<'_>>()],
-        has_etag: false,
-    }],
+    responses: &[ResponseSpec::json::<RangeDeleted<'_>>(200, "The number of keys that were deleted.")],
     errors: &[400, 401, 403, 421, 429, 431, 500, 503, 504, 520],
     ..SCAN
 };

@@ -147,6 +147,23 @@ pub(crate) struct Parameter {
     pub description: &'static str,
 }
 
+impl Parameter {
+    /// A part of the path.
+    pub(super) const fn path(name: &'static str, kind: Kind, description: &'static str) -> Self {
+        Self { name, location: Location::Path, is_required: true, kind, description }
+    }
+
+    /// An optional query parameter.
+    pub(super) const fn query(name: &'static str, kind: Kind, description: &'static str) -> Self {
+        Self { name, location: Location::Query, is_required: false, kind, description }
+    }
+
+    /// An optional header.
+    pub(super) const fn header(name: &'static str, kind: Kind, description: &'static str) -> Self {
+        Self { name, location: Location::Header, is_required: false, kind, description }
+    }
+}
+
 /// One media type of a request or response body.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Content {
@@ -177,6 +194,17 @@ pub(crate) struct ResponseSpec {
     pub(crate) has_etag: bool,
 }
 
+impl ResponseSpec {
+    /// A response with a JSON body of type `T`.
+    pub(super) const fn json<T: JsonSchema>(status: u16, description: &'static str) -> Self {
+        Self { status, description, content: const { &[Content::json::<T>()] }, has_etag: false }
+    }
+
+    pub(super) const fn with_etag(self) -> Self {
+        Self { has_etag: true, ..self }
+    }
+}
+
 /// One operation of the REST API: an HTTP method on a path.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Operation {
@@ -198,55 +226,55 @@ pub(crate) struct Operation {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Route {
     pub path: &'static str,
-    /// The `Allow` header of a 405 response. Every path that supports GET also supports HEAD.
-    pub(crate) allow: &'static str,
     pub operations: &'static [Operation],
+}
+
+impl Route {
+    /// The `Allow` header of a 405 response. Every path that supports GET also supports HEAD.
+    fn allow(&self) -> String {
+        let methods = self.operations.iter().filter_map(|operation| match operation.method {
+            "GET" => Some("GET, HEAD"),
+            "HEAD" => None,
+            other => Some(other),
+        });
+        methods.collect::<Vec<_>>().join(", ")
+    }
 }
 
 /// The maximum length of a key or a bound in a URL. A bound may have one byte more than a key, and base64url needs four
 /// characters for three bytes.
 pub(super) const KEY_TEXT_MAX: usize = (KEY_BYTES_MAX + 1).div_ceil(3) * 4;
 
-pub(super) const KEY: Parameter = Parameter {
-    name: "key",
-    location: Location::Path,
-    is_required: true,
-    kind: Kind::Text { min: 1, max: KEY_TEXT_MAX },
-    description: "The key: 1 to 4,096 bytes, percent-encoded. It is the rest of the path, including slashes.",
-};
-pub(super) const KEY_ENCODING: Parameter = Parameter {
-    name: "key_encoding",
-    location: Location::Query,
-    is_required: false,
-    kind: Kind::OneOf(&["plain", "base64url"]),
-    description: "Encoding of keys in the URL: plain (the key's bytes, percent-encoded) or base64url (RFC 4648, \
+pub(super) const KEY: Parameter = Parameter::path(
+    "key",
+    Kind::Text { min: 1, max: KEY_TEXT_MAX },
+    "The key: 1 to 4,096 bytes, percent-encoded. It is the rest of the path, including slashes.",
+);
+pub(super) const KEY_ENCODING: Parameter = Parameter::query(
+    "key_encoding",
+    Kind::OneOf(&["plain", "base64url"]),
+    "Encoding of keys in the URL: plain (the key's bytes, percent-encoded) or base64url (RFC 4648, \
                   section 5, padding optional), which proxies and libraries do not alter.",
-};
-pub(super) const CONSISTENCY: Parameter = Parameter {
-    name: "consistency",
-    location: Location::Query,
-    is_required: false,
-    kind: Kind::OneOf(&["linearizable", "available", "any"]),
-    description: "Read consistency. linearizable (default): sees every acknowledged write. available: linearizable, \
+);
+pub(super) const CONSISTENCY: Parameter = Parameter::query(
+    "consistency",
+    Kind::OneOf(&["linearizable", "available", "any"]),
+    "Read consistency. linearizable (default): sees every acknowledged write. available: linearizable, \
                   but falls back to any if no leader confirms the read in time. any: reads one replica and may be \
                   stale. An unconfirmed read is marked with the krita-stale and krita-applied-index headers, or with \
                   stale and applied_index in the body.",
-};
-pub(super) const TIMEOUT: Parameter = Parameter {
-    name: "timeout_ms",
-    location: Location::Query,
-    is_required: false,
-    kind: Kind::Number { min: 1, max: TIMEOUT_MS_MAX },
-    description: "Request timeout in milliseconds. Default: the node's request_timeout_ms.",
-};
-pub(super) const IF_MATCH: Parameter = Parameter {
-    name: "If-Match",
-    location: Location::Header,
-    is_required: false,
-    kind: Kind::Pattern(ENTITY_TAGS, 1),
-    description: "Write only if the key has one of these versions, as returned in ETag, or with *, if it exists. \
+);
+pub(super) const TIMEOUT: Parameter = Parameter::query(
+    "timeout_ms",
+    Kind::Number { min: 1, max: TIMEOUT_MS_MAX },
+    "Request timeout in milliseconds. Default: the node's request_timeout_ms.",
+);
+pub(super) const IF_MATCH: Parameter = Parameter::header(
+    "If-Match",
+    Kind::Pattern(ENTITY_TAGS, 1),
+    "Write only if the key has one of these versions, as returned in ETag, or with *, if it exists. \
                   Otherwise the response is 412, with the current version.",
-};
+);
 pub(super) const IF_NONE_MATCH_PUT: Parameter = Parameter {
     name: "If-None-Match",
     description: "Write only if the key has none of these versions, or with *, if it does not exist. Otherwise the \
@@ -267,14 +295,12 @@ const IF_NONE_MATCH_GET: Parameter = Parameter {
 };
 /// `*`, or a list of entity tags. Elements may be empty, and tags may be weak or come from another server.
 const ENTITY_TAGS: &str = r#"^(\*|((W/)?"[^"]*" *)?(, *((W/)?"[^"]*" *)?)*)$"#;
-pub(super) const IDEMPOTENCY_KEY: Parameter = Parameter {
-    name: "Idempotency-Key",
-    location: Location::Header,
-    is_required: false,
-    kind: Kind::Text { min: 1, max: idempotency::KEY_BYTES_MAX },
-    description: "A unique string, such as a UUID. The request is applied once, and every retry with the same key gets \
+pub(super) const IDEMPOTENCY_KEY: Parameter = Parameter::header(
+    "Idempotency-Key",
+    Kind::Text { min: 1, max: idempotency::KEY_BYTES_MAX },
+    "A unique string, such as a UUID. The request is applied once, and every retry with the same key gets \
                   the first response, on any node, for 24 hours by default.",
-};
+);
 pub(super) const IDEMPOTENCY_SCOPE: Parameter = Parameter {
     name: "Krita-Idempotency-Scope",
     kind: Kind::OneOf(&["token", "key"]),
@@ -282,26 +308,19 @@ pub(super) const IDEMPOTENCY_SCOPE: Parameter = Parameter {
                   Idempotency-Key may be applied instead of failing with 422. The default is `token`.",
     ..IDEMPOTENCY_KEY
 };
-pub(super) const REQUEST_ID: Parameter = Parameter {
-    name: "Krita-Request-Id",
-    location: Location::Header,
-    is_required: false,
-    kind: Kind::Pattern(
+pub(super) const REQUEST_ID: Parameter = Parameter::header(
+    "Krita-Request-Id",
+    Kind::Pattern(
         "^session=[0-9A-Fa-f]{1,16}, ?sequence=[1-9][0-9]{0,19}(, ?lowest_unacknowledged=[1-9][0-9]{0,19})?\
          (, ?register_until_ms=[0-9]{1,20})?(, ?coordinate_by_key=(true|false))?$",
         20,
     ),
-    description: "Request id that makes a retried write apply only once: session=<hexadecimal>, sequence=<n>, \
+    "Request id that makes a retried write apply only once: session=<hexadecimal>, sequence=<n>, \
                   lowest_unacknowledged=<n>, register_until_ms=<log time>, coordinate_by_key=true. \
                   See docs/develop/rest.md.",
-};
-const VERBOSE: Parameter = Parameter {
-    name: "verbose",
-    location: Location::Query,
-    is_required: false,
-    kind: Kind::Flag,
-    description: "Include the individual checks in the response.",
-};
+);
+const VERBOSE: Parameter =
+    Parameter::query("verbose", Kind::Flag, "Include the individual checks in the response.");
 
 /// The error statuses of every operation that requires a token.
 pub(super) const READ_ERRORS: &[u16] = &[400, 401, 403, 421, 429, 431, 500, 503, 504];
@@ -331,20 +350,16 @@ pub(crate) fn routes() -> impl Iterator<Item = &'static Route> {
 }
 
 const ROUTES: &[Route] = &[
-    Route {
-        path: "/v1/kv/{key}",
-        allow: "GET, HEAD, PUT, PATCH, DELETE",
-        operations: &[GET_KEY, HEAD_KEY, PUT_KEY, documents::PATCH, DELETE_KEY],
-    },
-    Route { path: "/v1/batch", allow: "POST", operations: &[BATCH] },
-    Route { path: "/v1/settle", allow: "POST", operations: &[SETTLE] },
-    Route { path: "/v1/openapi.json", allow: "GET, HEAD", operations: &[OPEN_API] },
-    Route { path: "/metrics", allow: "GET, HEAD", operations: &[METRICS] },
-    Route { path: "/livez", allow: "GET, HEAD", operations: &[LIVE] },
-    Route { path: "/readyz", allow: "GET, HEAD", operations: &[READY] },
-    Route { path: "/healthz", allow: "GET, HEAD", operations: &[HEALTHZ] },
-    Route { path: "/healthcheck", allow: "GET, HEAD", operations: &[NODE_HEALTH] },
-    Route { path: "/cluster/healthcheck", allow: "GET, HEAD", operations: &[CLUSTER_HEALTH] },
+    Route { path: "/v1/kv/{key}", operations: &[GET_KEY, HEAD_KEY, PUT_KEY, documents::PATCH, DELETE_KEY] },
+    Route { path: "/v1/batch", operations: &[BATCH] },
+    Route { path: "/v1/settle", operations: &[SETTLE] },
+    Route { path: "/v1/openapi.json", operations: &[OPEN_API] },
+    Route { path: "/metrics", operations: &[METRICS] },
+    Route { path: "/livez", operations: &[LIVE] },
+    Route { path: "/readyz", operations: &[READY] },
+    Route { path: "/healthz", operations: &[HEALTHZ] },
+    Route { path: "/healthcheck", operations: &[NODE_HEALTH] },
+    Route { path: "/cluster/healthcheck", operations: &[CLUSTER_HEALTH] },
 ];
 
 pub(super) const NOT_MODIFIED: ResponseSpec = ResponseSpec {
@@ -412,12 +427,11 @@ pub(super) const PUT_KEY: Operation = Operation {
         PREFER,
     ],
     body: &[Content::raw(BYTES), Content::json::<PutBody>()],
-    responses: &[ResponseSpec {
-        status: 200,
-        description: "The key was written; the response has its new version.",
-        content: &[Content::json::<Written>()],
-        has_etag: true,
-    }],
+    responses: &[ResponseSpec::json::<Written>(
+        200,
+        "The key was written; the response has its new version.",
+    )
+    .with_etag()],
     errors: WRITE_ERRORS,
 };
 
@@ -438,12 +452,7 @@ pub(super) const DELETE_KEY: Operation = Operation {
         REQUEST_ID,
     ],
     body: &[],
-    responses: &[ResponseSpec {
-        status: 200,
-        description: "The key no longer exists.",
-        content: &[Content::json::<Deleted>()],
-        has_etag: false,
-    }],
+    responses: &[ResponseSpec::json::<Deleted>(200, "The key no longer exists.")],
     ..PUT_KEY
 };
 
@@ -459,18 +468,11 @@ const BATCH: Operation = Operation {
     parameters: &[CONSISTENCY, SNAPSHOT, TIMEOUT, IDEMPOTENCY_KEY, IDEMPOTENCY_SCOPE, REQUEST_ID, PREFER],
     body: &[Content::json::<BatchBody>()],
     responses: &[
-        ResponseSpec {
-            status: 200,
-            description: "Every operation succeeded.",
-            content: &[Content::json::<BatchResults<'_>>()],
-            has_etag: false,
-        },
-        ResponseSpec {
-            status: 207,
-            description: "Some operations failed or have an unknown outcome: check each result.",
-            content: &[Content::json::<BatchResults<'_>>()],
-            has_etag: false,
-        },
+        ResponseSpec::json::<BatchResults<'_>>(200, "Every operation succeeded."),
+        ResponseSpec::json::<BatchResults<'_>>(
+            207,
+            "Some operations failed or have an unknown outcome: check each result.",
+        ),
     ],
     errors: BATCH_ERRORS,
 };
@@ -490,24 +492,17 @@ const SETTLE: Operation = Operation {
             kind: Kind::Text { min: 1, max: KEY_TEXT_MAX },
             description: "The key that was written. For an atomic batch, any of its keys.",
         },
-        Parameter {
-            name: "atomic",
-            location: Location::Query,
-            is_required: false,
-            kind: Kind::Flag,
-            description: "Whether the write was an atomic batch. If omitted, the outcome may remain unknown.",
-        },
+        Parameter::query(
+            "atomic",
+            Kind::Flag,
+            "Whether the write was an atomic batch. If omitted, the outcome may remain unknown.",
+        ),
         KEY_ENCODING,
         TIMEOUT,
         Parameter { is_required: true, description: "The request id of the write.", ..REQUEST_ID },
     ],
     body: &[],
-    responses: &[ResponseSpec {
-        status: 200,
-        description: "The final outcome of the write.",
-        content: &[Content::json::<Settled>()],
-        has_etag: false,
-    }],
+    responses: &[ResponseSpec::json::<Settled>(200, "The final outcome of the write.")],
     errors: SETTLE_ERRORS,
 };
 
@@ -520,12 +515,7 @@ const OPEN_API: Operation = Operation {
     access: Access::Open,
     parameters: &[],
     body: &[],
-    responses: &[ResponseSpec {
-        status: 200,
-        description: "The document.",
-        content: &[Content::json::<Document>()],
-        has_etag: false,
-    }],
+    responses: &[ResponseSpec::json::<Document>(200, "The document.")],
     errors: OPEN_ERRORS,
 };
 
@@ -537,13 +527,11 @@ const METRICS: Operation = Operation {
                   authorization credentials. The response covers all cores; for a core that does not respond, \
                   it repeats the last sample.",
     access: Access::Monitor,
-    parameters: &[Parameter {
-        name: "detail",
-        location: Location::Query,
-        is_required: false,
-        kind: Kind::OneOf(&["shards"]),
-        description: "Also return metrics for each shard on this node.",
-    }],
+    parameters: &[Parameter::query(
+        "detail",
+        Kind::OneOf(&["shards"]),
+        "Also return metrics for each shard on this node.",
+    )],
     responses: &[ResponseSpec {
         status: 200,
         description: "The metrics.",
@@ -565,30 +553,13 @@ const LIVE: Operation = Operation {
     access: Access::Open,
     parameters: &[VERBOSE],
     body: &[],
-    responses: &[ResponseSpec {
-        status: 200,
-        description: "The process is alive.",
-        content: &[Content::json::<Health<'_>>()],
-        has_etag: false,
-    }],
+    responses: &[ResponseSpec::json::<Health<'_>>(200, "The process is alive.")],
     errors: OPEN_ERRORS,
 };
 
 /// The responses of a health probe.
-const HEALTH_RESPONSES: &[ResponseSpec] = &[
-    ResponseSpec {
-        status: 200,
-        description: "Healthy.",
-        content: &[Content::json::<Health<'_>>()],
-        has_etag: false,
-    },
-    ResponseSpec {
-        status: 503,
-        description: "Unhealthy.",
-        content: &[Content::json::<Health<'_>>()],
-        has_etag: false,
-    },
-];
+const HEALTH_RESPONSES: &[ResponseSpec] =
+    &[ResponseSpec::json::<Health<'_>>(200, "Healthy."), ResponseSpec::json::<Health<'_>>(503, "Unhealthy.")];
 
 const READY: Operation = Operation {
     endpoint: Endpoint::Ready,
@@ -655,7 +626,9 @@ pub(crate) fn find<'a>(path: &'a str, method: &str) -> Result<Matched<'a>, RestE
     let of_method = |wanted: &str| route.operations.iter().find(|operation| operation.method == wanted);
     // HEAD uses the handler of GET, and `serve` drops the body.
     let operation = of_method(method).or_else(|| of_method("GET").filter(|_| method == "HEAD"));
-    operation.map(|operation| Matched { operation, path_text }).ok_or_else(|| RestError::method(route.allow))
+    operation
+        .map(|operation| Matched { operation, path_text })
+        .ok_or_else(|| RestError::method(&route.allow()))
 }
 
 /// Returns the first operation in the route table that has this endpoint.
@@ -695,17 +668,6 @@ mod tests {
             assert_eq!(response.status().as_u16(), status, "{method} {path}");
             let header = response.headers().get("allow").map(|value| value.to_str().unwrap());
             assert_eq!(header, allow, "{method} {path}");
-        }
-    }
-
-    #[test]
-    fn allow_header_lists_the_methods_of_the_route() {
-        for route in routes() {
-            let mut methods: Vec<&str> = route.operations.iter().map(|operation| operation.method).collect();
-            if methods.contains(&"GET") && !methods.contains(&"HEAD") {
-                methods.insert(1, "HEAD");
-            }
-            assert_eq!(route.allow, methods.join(", "), "{}", route.path);
         }
     }
 }

@@ -10,17 +10,15 @@ use krita_proto::sharding::{ShardNumber, ShardRing};
 
 use super::Call;
 use super::error::RestError;
-use super::routes::{Kind, Location, Parameter};
+use super::routes::{Kind, Parameter};
 use crate::gateway::Gateway;
 
-pub(super) const CLIENT_LEVEL: Parameter = Parameter {
-    name: "client_level",
-    location: Location::Query,
-    is_required: false,
-    kind: Kind::Number { min: 1, max: CLIENT_LEVEL_HASH_RANGES },
-    description: "2 confirms that the shard number is from /v1/shards, and not from a batch or a scan. A cluster with \
+pub(super) const CLIENT_LEVEL: Parameter = Parameter::query(
+    "client_level",
+    Kind::Number { min: 1, max: CLIENT_LEVEL_HASH_RANGES },
+    "2 confirms that the shard number is from /v1/shards, and not from a batch or a scan. A cluster with \
                   the setting balance_cores never requires it.",
-};
+);
 
 /// The value of the parameter, if the request has it.
 pub(super) fn client_level(call: &Call<'_>) -> Result<Option<u32>, RestError> {

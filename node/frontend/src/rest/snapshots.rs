@@ -8,26 +8,23 @@ use super::bodies::snapshots::OpenedSnapshot;
 use super::error::RestError;
 use super::range_routes::{END, PREFIX, START};
 use super::routes::{
-    Access, Content, Endpoint, KEY_ENCODING, Kind, Operation, Parameter, READ_ERRORS, ResponseSpec, Route,
-    TIMEOUT,
+    Access, Endpoint, KEY_ENCODING, Kind, Operation, Parameter, READ_ERRORS, ResponseSpec, Route, TIMEOUT,
 };
-use super::watch_routes::query;
 use super::{Call, response};
 use crate::gateway::Gateway;
 use crate::snapshots;
 use crate::snapshots::{Snapshot, TOKEN_CHARS_MAX};
 
-pub(super) const ROUTES: &[Route] =
-    &[Route { path: "/v1/snapshots", allow: "POST, DELETE", operations: &[OPEN, CLOSE] }];
+pub(super) const ROUTES: &[Route] = &[Route { path: "/v1/snapshots", operations: &[OPEN, CLOSE] }];
 
-pub(super) const SNAPSHOT: Parameter = query(
+pub(super) const SNAPSHOT: Parameter = Parameter::query(
     "snapshot",
     Kind::Text { min: 1, max: TOKEN_CHARS_MAX },
     "Read from the snapshot with this token, from POST /v1/snapshots. A range is narrowed to the snapshot's, and a \
      batch may contain only gets.",
 );
 
-const COMPLETE: Parameter = query(
+const COMPLETE: Parameter = Parameter::query(
     "complete",
     Kind::Switch,
     "Fail if a shard is unavailable, instead of opening the snapshot without that shard's keys.",
@@ -43,12 +40,7 @@ const OPEN: Operation = Operation {
     access: Access::Token,
     parameters: &[PREFIX, START, END, COMPLETE, KEY_ENCODING, TIMEOUT],
     body: &[],
-    responses: &[ResponseSpec {
-        status: 200,
-        description: "The snapshot is open.",
-        content: &[Content::json::<OpenedSnapshot>()],
-        has_etag: false,
-    }],
+    responses: &[ResponseSpec::json::<OpenedSnapshot>(200, "The snapshot is open.")],
     errors: READ_ERRORS,
 };
 

@@ -15,7 +15,7 @@ use crate::watching::PROGRESS_MS_MIN;
 
 pub(super) const PATH: &str = "/v1/watch";
 
-pub(super) const ROUTES: &[Route] = &[Route { path: PATH, allow: "GET, HEAD", operations: &[WATCH] }];
+pub(super) const ROUTES: &[Route] = &[Route { path: PATH, operations: &[WATCH] }];
 
 const BOUND: Kind = Kind::Text { min: 0, max: KEY_TEXT_MAX };
 const CURSOR: Kind = Kind::Text { min: 1, max: WATCH_CURSOR_TEXT_MAX };
@@ -32,26 +32,38 @@ const WATCH: Operation = Operation {
                   is sent as an error event, so that an EventSource reconnects.",
     access: Access::Token,
     parameters: &[
-        query("prefix", BOUND, "Watch only keys with this prefix."),
-        query("start", BOUND, "First key of the range, inclusive."),
-        query("end", BOUND, "End of the range, exclusive."),
-        query("key", Kind::Text { min: 1, max: KEY_TEXT_MAX }, "Watch only this key."),
-        query(
+        Parameter::query("prefix", BOUND, "Watch only keys with this prefix."),
+        Parameter::query("start", BOUND, "First key of the range, inclusive."),
+        Parameter::query("end", BOUND, "End of the range, exclusive."),
+        Parameter::query("key", Kind::Text { min: 1, max: KEY_TEXT_MAX }, "Watch only this key."),
+        Parameter::query(
             "where",
             Kind::Text { min: 1, max: krita_json::FILTER_BYTES_MAX },
             "Deliver only the changes of values that match this filter before or after the change. A value that stops \
              matching has the kind leave.",
         ),
-        query("previous", Kind::Switch, "Include each key's previous value."),
-        query("initial", Kind::Switch, "Start with the current state. The ready event marks its end."),
-        query("cursor", CURSOR, "Start after the event with this id. The keys to watch must be the same."),
-        query(
+        Parameter::query("previous", Kind::Switch, "Include each key's previous value."),
+        Parameter::query(
+            "initial",
+            Kind::Switch,
+            "Start with the current state. The ready event marks its end.",
+        ),
+        Parameter::query(
+            "cursor",
+            CURSOR,
+            "Start after the event with this id. The keys to watch must be the same.",
+        ),
+        Parameter::query(
             "after_version",
             Kind::LargeNumber,
             "Start with the first change whose version is greater than this.",
         ),
-        query("since_ms", Kind::LargeNumber, "Start with the changes of the last so many milliseconds."),
-        query(
+        Parameter::query(
+            "since_ms",
+            Kind::LargeNumber,
+            "Start with the changes of the last so many milliseconds.",
+        ),
+        Parameter::query(
             "progress_ms",
             Kind::Number { min: PROGRESS_MS_MIN, max: WAIT_MS_MAX },
             "Interval of progress events while nothing changes, in milliseconds. Default: 10,000.",
@@ -63,7 +75,7 @@ const WATCH: Operation = Operation {
         },
         Parameter {
             location: Location::Header,
-            ..query(
+            ..Parameter::query(
                 LAST_EVENT_ID,
                 CURSOR,
                 "The same as cursor. It overrides the starting point in the query.",
@@ -82,8 +94,3 @@ const WATCH: Operation = Operation {
     }],
     errors: &[400, 401, 403, 406, 410, 421, 429, 431, 500, 503, 504],
 };
-
-/// An optional query parameter.
-pub(super) const fn query(name: &'static str, kind: Kind, description: &'static str) -> Parameter {
-    Parameter { name, location: Location::Query, is_required: false, kind, description }
-}
