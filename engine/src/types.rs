@@ -6,11 +6,12 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use serde::Serialize;
 
 macro_rules! number {
     ($(#[$meta:meta])* $name:ident($inner:ty), $prefix:literal) => {
         $(#[$meta])*
-        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize)]
         pub struct $name(pub $inner);
 
         impl fmt::Display for $name {
@@ -257,7 +258,7 @@ impl Options {
 }
 
 /// What Raft must remember of a shard besides its entries.
-#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug, Serialize)]
 pub struct HardState {
     /// The latest term seen.
     pub term: Term,
@@ -469,7 +470,7 @@ pub enum Change {
 }
 
 /// A range of bytes in the log.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize)]
 pub struct Extent {
     /// Which segment, by its number.
     pub segment: SegmentId,

@@ -171,7 +171,13 @@ pub(crate) fn run(root: &Path, steps: &mut Steps, parts: &[Part], minutes: Optio
 }
 
 /// Uses the ordinary suite's build. `ignored` is nextest's `--run-ignored`. The step fails if the filter matches no test.
-fn run_tests(root: &Path, steps: &mut Steps, name: &str, (ignored, filter): (&str, &str), variable: (&str, &str)) -> Vec<Test> {
+fn run_tests(
+    root: &Path,
+    steps: &mut Steps,
+    name: &str,
+    (ignored, filter): (&str, &str),
+    variable: (&str, &str),
+) -> Vec<Test> {
     let selection = ["--workspace", "--run-ignored", ignored, "-E", filter];
     nextest::run_as(
         root,

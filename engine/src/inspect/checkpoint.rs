@@ -4,7 +4,9 @@ use std::io;
 
 use bytes::Bytes;
 use krita_runtime::ByteReader;
+use serde::Serialize;
 
+use super::hex;
 use crate::checkpoint::{
     BlockKind, CHECKPOINT_BLOCK_MAX, CHECKPOINT_HEADER_BYTES, CHECKPOINT_MAGIC, parse_name,
 };
@@ -18,7 +20,7 @@ use crate::types::{Index, LogId, ShardId, Term};
 const CONTENT_BYTES_MAX: usize = 256 << 20;
 
 /// A checkpoint file's contents and problems.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct CheckpointReport {
     /// The file's name.
     pub file: String,
@@ -31,15 +33,17 @@ pub struct CheckpointReport {
     /// The number in its name.
     pub number: u64,
     /// The checksum over all blocks' checksums, which the manifest records.
+    #[serde(serialize_with = "hex")]
     pub root: u64,
     /// Its content, if it is complete.
     pub meta: Option<MetaSummary>,
     /// The problems found.
+    #[serde(skip)]
     pub findings: Findings,
 }
 
 /// What a checkpoint holds besides the keys.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct MetaSummary {
     /// The last entry that the checkpoint contains.
     pub applied: Index,
@@ -48,6 +52,7 @@ pub struct MetaSummary {
     /// The ownership generation.
     pub generation: u64,
     /// The encoded membership, which only the node can decode.
+    #[serde(rename = "configuration_bytes", serialize_with = "super::length")]
     pub configuration: Bytes,
     /// Length of the state machine's metadata in bytes.
     pub machine_bytes: u64,

@@ -1,16 +1,20 @@
 //! The results of an inspection: corruption, and harmless notices.
 
+use serde::Serialize;
+
 /// The severity of a finding.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
+#[serde(rename_all = "lowercase")]
 pub enum Severity {
     /// A harmless finding that recovery ignores, such as a torn tail or bytes that nothing refers to. No data is lost.
     Notice,
     /// Written bytes are missing or corrupt. Recovery or a read would fail on them.
+    #[serde(rename = "damage")]
     Corruption,
 }
 
 /// One problem and its location.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct Finding {
     /// Its severity.
     pub severity: Severity,

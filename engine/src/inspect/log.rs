@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
+use serde::Serialize;
+
 use crate::format::{BLOCK, CHECKPOINT_PREFIX, MANIFEST_PREFIX, SEGMENT_PREFIX, number_after};
 use crate::inspect::checkpoint::{CheckpointReport, inspect_checkpoint};
 use crate::inspect::finding::{Findings, Severity};
@@ -15,11 +17,13 @@ use crate::segment::SegmentHeader;
 use crate::types::{Extent, SegmentId, ShardId, Slot, Space};
 
 /// The first and last segment and batch of a log's chain of batches.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 pub struct ChainSummary {
     /// The oldest segment that exists.
+    #[serde(rename = "oldest_segment")]
     pub oldest: SegmentId,
     /// The newest segment: the one that was being written.
+    #[serde(rename = "newest_segment")]
     pub newest: SegmentId,
     /// The number of the oldest batch that exists.
     pub first_sequence: u64,

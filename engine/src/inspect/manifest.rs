@@ -5,7 +5,9 @@ use std::io;
 
 use bytes::Bytes;
 use krita_runtime::ByteReader;
+use serde::Serialize;
 
+use super::hex;
 use crate::format::{
     BLOCK, MANIFEST_PREFIX, MANIFEST_SEED, checksum, is_readable, number_after, padded, what_is_read,
 };
@@ -23,7 +25,7 @@ use crate::types::{HardState, Index, LogId, ReplicaId, SegmentId, ShardId, Space
 const FRAME_BYTES_MAX: usize = 256 << 20;
 
 /// What the manifest records of a shard.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct ShardSummary {
     /// Which shard.
     pub shard: ShardId,
@@ -48,30 +50,35 @@ pub struct ShardSummary {
     /// The runs of all its key spaces. Within a space, the newest comes first.
     pub runs: Vec<RunSummary>,
     /// The floors of the secondary key spaces that were trimmed.
+    #[serde(skip)]
     pub floors: BTreeMap<Space, Bytes>,
     /// Why the replica is suspect, if it may have lost acknowledged data.
     pub suspect: Option<String>,
 }
 
 /// A run of a shard's index.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct RunSummary {
     /// The key space to which it belongs.
+    #[serde(skip_serializing_if = "super::is_primary")]
     pub space: Space,
     /// Its file's name.
     pub file: String,
     /// The number in the name.
+    #[serde(skip)]
     pub number: u64,
     /// Its length in bytes.
     pub length: u64,
     /// The checksum over all its blocks.
+    #[serde(serialize_with = "hex")]
     pub root: u64,
     /// The number of keys, including tombstones.
     pub items: u64,
 }
 
 /// Where the metadata of a shard's checkpoint is.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+#[serde(untagged)]
 pub enum CheckpointSummary {
     /// The metadata is stored in the manifest.
     Inline {
@@ -87,6 +94,7 @@ pub enum CheckpointSummary {
         /// Its length in bytes.
         length: u64,
         /// The checksum over all its blocks.
+        #[serde(serialize_with = "hex")]
         root: u64,
     },
 }
@@ -131,9 +139,10 @@ impl From<&ShardRecord> for ShardSummary {
 }
 
 /// A change to one shard, from a manifest frame.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 pub struct ChangeInfo {
     /// "put", "advance", "remove", "runs", "suspect" or "trusted".
+    #[serde(rename = "change")]
     pub name: &'static str,
     /// The shard.
     pub shard: ShardId,
@@ -156,30 +165,35 @@ impl ChangeInfo {
 }
 
 /// One valid frame.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct FrameInfo {
     /// Where it starts in the file.
     pub offset: u64,
     /// Its length in bytes, without padding.
     pub length: u64,
     /// Its sequence number, which continues across manifest files.
+    #[serde(rename = "frame")]
     pub sequence: u64,
     /// Whether it holds the full state.
+    #[serde(rename = "whole")]
     pub is_full_state: bool,
     /// Its changes to shards.
     pub changes: Vec<ChangeInfo>,
     /// The segments that it adds.
+    #[serde(skip)]
     pub used: Vec<SegmentId>,
     /// The segments that it removes.
+    #[serde(skip)]
     pub freed: Vec<SegmentId>,
 }
 
 /// The immutable properties of a log.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 pub struct LogIdentityInfo {
     /// The log's number.
     pub log: LogId,
     /// The seed of all checksums outside the manifest.
+    #[serde(serialize_with = "hex")]
     pub nonce: u64,
     /// Length of its segment files in bytes.
     pub segment_bytes: u32,
@@ -199,7 +213,7 @@ impl LogIdentityInfo {
 }
 
 /// A manifest file's contents and problems.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct ManifestReport {
     /// The file's name.
     pub file: String,
@@ -208,6 +222,7 @@ pub struct ManifestReport {
     /// The log's identity, from the first valid frame.
     pub identity: Option<LogIdentityInfo>,
     /// True if the first frame is valid. Recovery uses the valid file with the highest number.
+    #[serde(rename = "valid")]
     pub is_valid: bool,
     /// How many valid frames are in the chain.
     pub frames: u64,
@@ -216,10 +231,13 @@ pub struct ManifestReport {
     /// The number that the next frame would have.
     pub next_sequence: u64,
     /// The segments in use that the manifest had recorded as of the last valid frame.
+    #[serde(skip)]
     pub generations: Vec<SegmentId>,
     /// The shards as of the last valid frame.
+    #[serde(skip)]
     pub shards: Vec<ShardSummary>,
     /// The problems found.
+    #[serde(skip)]
     pub findings: Findings,
 }
 

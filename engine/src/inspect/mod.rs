@@ -7,6 +7,8 @@
 //! Corruption is a [`Finding`]; only I/O failures are errors. The rules of recovery (`docs/internals/disk_format.md`)
 //! decide whether an invalid batch is a torn tail or corruption.
 //!
+//! The reports serialize to the released JSON of `kritactl debug`, so a renamed field must keep its serialized name.
+//!
 //! ```
 //! use krita_engine::inspect::{LogContext, inspect_segment};
 //!
@@ -24,6 +26,8 @@ mod scan;
 mod segment;
 mod source;
 
+use serde::Serializer;
+
 pub use checkpoint::{CheckpointReport, MetaSummary, inspect_checkpoint};
 pub use finding::{FINDINGS_MAX, Finding, Findings, Severity};
 pub use log::{ChainSummary, LogReport, inspect_log};
@@ -39,3 +43,16 @@ pub(crate) use source::Window;
 pub use source::{Directory, ReadAt};
 
 pub use crate::run::inspect::{RunItem, RunReport, VisitItem, inspect_run};
+
+/// Serializes a checksum, root or nonce as a hexadecimal string, because some JSON parsers round 64-bit integers.
+pub(crate) fn hex<S: Serializer>(number: &u64, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_str(&format_args!("{number:#018x}"))
+}
+
+fn length<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_u64(bytes.len() as u64)
+}
+
+fn is_primary(space: &crate::Space) -> bool {
+    !space.is_secondary()
+}

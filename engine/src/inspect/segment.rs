@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::io;
 
 use krita_runtime::ByteReader;
+use serde::Serialize;
 
+use super::hex;
 use crate::format::{BLOCK, FORMAT_VERSION, SEGMENT_PREFIX, checksum, number_after};
 use crate::inspect::finding::{Findings, Severity};
 use crate::inspect::scan::{Scan, strays};
@@ -32,15 +34,18 @@ impl LogContext {
 }
 
 /// The kinds of records.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
+#[serde(rename_all = "lowercase")]
 pub enum RecordName {
     /// An entry, or a chunk of one.
     Entry,
     /// Entries after `index` were removed.
     Truncation,
     /// Term, vote and commit.
+    #[serde(rename = "hard state")]
     HardState,
     /// A value that was moved, or came with a snapshot.
+    #[serde(rename = "relocated value")]
     Relocated,
 }
 
@@ -68,7 +73,7 @@ impl From<RecordKind> for RecordName {
 }
 
 /// One batch that passed every check.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 pub struct BatchInfo {
     /// The segment that holds it.
     pub segment: SegmentId,
@@ -79,21 +84,26 @@ pub struct BatchInfo {
     /// The bytes of zeros between the batch and the next block boundary.
     pub padding: u32,
     /// Its sequence number.
+    #[serde(rename = "batch")]
     pub sequence: u64,
     /// Its header checksum, which the next batch stores as `previous`.
+    #[serde(serialize_with = "hex")]
     pub checksum: u64,
     /// The checksum of the batch before it.
+    #[serde(serialize_with = "hex")]
     pub previous: u64,
     /// The number of records.
     pub records: u32,
     /// Whether this batch is a seal, whose only purpose is to prove that the previous batch was durable.
+    #[serde(rename = "seal")]
     pub is_seal: bool,
 }
 
 /// One record that passed every check.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 pub struct RecordInfo {
     /// What it is.
+    #[serde(rename = "record")]
     pub name: RecordName,
     /// Raft's kind of entry; 0 in other records.
     pub entry_kind: u8,
@@ -108,6 +118,7 @@ pub struct RecordInfo {
     /// Bytes of payload in this record.
     pub length: u32,
     /// Where in the whole payload this chunk starts.
+    #[serde(rename = "piece_offset")]
     pub chunk_offset: u32,
     /// Length of the whole payload.
     pub total: u32,
@@ -130,7 +141,7 @@ impl RecordInfo {
 }
 
 /// How many records there are, by kind.
-#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug, Serialize)]
 pub struct RecordCounts {
     /// Entries. An entry that was written in chunks is counted at its last chunk.
     pub entries: u64,
@@ -141,6 +152,7 @@ pub struct RecordCounts {
     /// Relocated values. A value that was written in chunks is counted at its last chunk.
     pub relocated: u64,
     /// Records that hold a chunk of a longer payload.
+    #[serde(rename = "pieces")]
     pub chunks: u64,
     /// Bytes of payload.
     pub payload_bytes: u64,
@@ -171,7 +183,8 @@ impl RecordCounts {
 }
 
 /// The state of a segment file, according to its header.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
+#[serde(rename_all = "lowercase")]
 pub enum SegmentState {
     /// The file is in use: it holds batches or is about to receive them.
     Used,
@@ -196,20 +209,23 @@ impl SegmentState {
 }
 
 /// The batches of one segment that were found in a file without a valid header.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 pub struct Stray {
     /// The segment for which they were written.
     pub segment: SegmentId,
     /// The lowest sequence number of these batches.
+    #[serde(rename = "first_sequence")]
     pub first: u64,
     /// The highest sequence number of these batches.
+    #[serde(rename = "last_sequence")]
     pub last: u64,
     /// The offset of batch `last`.
+    #[serde(skip)]
     pub last_offset: u64,
 }
 
 /// What one segment file holds.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct SegmentSummary {
     /// The file's name.
     pub file: String,
@@ -224,6 +240,7 @@ pub struct SegmentSummary {
     /// The number of the first batch.
     pub first_sequence: u64,
     /// The checksum of the batch before the first one, which is in the previous segment.
+    #[serde(serialize_with = "hex")]
     pub previous: u64,
     /// Valid batches, seals included.
     pub batches: u64,
@@ -232,6 +249,7 @@ pub struct SegmentSummary {
     /// The records of the valid batches.
     pub records: RecordCounts,
     /// The records of the valid batches, per shard.
+    #[serde(skip)]
     pub shards: BTreeMap<ShardId, RecordCounts>,
     /// Bytes of padding after the valid batches.
     pub padding_bytes: u64,
@@ -241,10 +259,12 @@ pub struct SegmentSummary {
     pub next_sequence: u64,
     /// The checksum of the segment's last batch. If it has no batch, the checksum of the last batch before this
     /// segment.
+    #[serde(serialize_with = "hex")]
     pub last_checksum: u64,
     /// The last batch is a seal, which proves that the one before it was durable.
     pub sealed: bool,
     /// Describes a torn or corrupt batch at the end of the chain, if there is one.
+    #[serde(skip)]
     pub torn: Option<String>,
     /// Batches that were found although the segment's header is invalid.
     pub strays: Vec<Stray>,

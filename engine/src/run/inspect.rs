@@ -5,6 +5,7 @@ use std::io;
 
 use bytes::Bytes;
 use krita_runtime::{BLOCK_SIZE, ByteReader};
+use serde::Serialize;
 
 use super::block::{BlockCursor, Malformed};
 use super::codec::Decompressor;
@@ -12,6 +13,7 @@ use super::envelope::{BlockKind, Checked, check, claimed_bytes, content_seed, fo
 use super::footer::Footer;
 use super::{Entry, RunIdentity, count_segments, parse_name, table};
 use crate::format::{is_readable, what_is_read};
+use crate::inspect::hex;
 use crate::inspect::{Findings, LogContext, ReadAt, Window};
 use crate::types::{Index, LogId, SegmentId, ShardId, Slot, Space};
 
@@ -37,7 +39,7 @@ pub struct RunItem<'a> {
 pub type VisitItem<'v> = dyn FnMut(RunItem<'_>) -> io::Result<()> + 'v;
 
 /// A run's contents and problems. Lengths include block padding.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct RunReport {
     /// The file's name.
     pub file: String,
@@ -50,6 +52,7 @@ pub struct RunReport {
     /// The number in its name.
     pub number: u64,
     /// True if the footer is valid. Without a valid footer, no other block can be checked.
+    #[serde(rename = "valid")]
     pub is_valid: bool,
     /// The number of keys according to the footer, including tombstones.
     pub items: u64,
@@ -68,14 +71,19 @@ pub struct RunReport {
     /// Bytes of the block index.
     pub index_bytes: u64,
     /// The checksum over all blocks' checksums, which the manifest records.
+    #[serde(serialize_with = "hex")]
     pub root: u64,
     /// The first key and the last.
+    #[serde(skip)]
     pub keys: Option<(Bytes, Bytes)>,
     /// The log bytes (regions and keys) that the run's slots point to, by segment.
+    #[serde(skip)]
     pub segments: BTreeMap<SegmentId, u64>,
     /// The number of predicate tombstones, which hide keys of older runs.
+    #[serde(skip)]
     pub predicates: usize,
     /// The problems found.
+    #[serde(skip)]
     pub findings: Findings,
 }
 

@@ -116,8 +116,7 @@ fn only_long_tests_are_ignored_and_only_allowed_files_call_sleep() {
         let may_sleep = MAY_SLEEP.iter().any(|(allowed, _)| allowed == path);
         for (number, line) in file.code() {
             if line.contains(ignored) && !line.contains("long suite") {
-                findings
-                    .push(format!("{path}:{number}: only the long suite's tests may be ignored"));
+                findings.push(format!("{path}:{number}: only the long suite's tests may be ignored"));
             }
             if !may_sleep && sleeps.iter().any(|sleep| line.contains(sleep)) && !path.starts_with("runtime/")
             {

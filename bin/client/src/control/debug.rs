@@ -7,6 +7,7 @@ use krita_engine::inspect::{
     BatchInfo, Directory, LogContext, RecordInfo, SegmentItem, inspect_checkpoint, inspect_log,
     inspect_manifest, inspect_run, inspect_segment,
 };
+use serde_json::json;
 
 use crate::control::files::{Folder, OpenFile, logs, named};
 use crate::control::{Debug, FileArguments, json, lock, text};
@@ -102,11 +103,11 @@ impl Lister<'_, '_> {
     }
 
     fn batch(&mut self, batch: &BatchInfo) -> io::Result<()> {
-        self.print.item(|out| text::batch(out, batch), || json::batch(batch))
+        self.print.item(|out| text::batch(out, batch), || json!(batch))
     }
 
     fn record(&mut self, record: &RecordInfo) -> io::Result<()> {
-        self.print.item(|out| text::record(out, record), || json::record(record))
+        self.print.item(|out| text::record(out, record), || json!(record))
     }
 }
 
@@ -171,7 +172,7 @@ fn segment(files: &FileArguments, which: Which, print: &mut Printer<'_>) -> Resu
             text::segment(out, &report.summary)?;
             text::findings(out, &report.findings)
         },
-        || json::verdict(json::segment(&report.summary), &report.findings),
+        || json::verdict(json!(report.summary), &report.findings),
     )?;
     Ok(report.findings.has_corruption())
 }
@@ -192,10 +193,7 @@ fn checkpoint(files: &FileArguments, print: &mut Printer<'_>) -> Result<bool> {
     let context = context(files)?;
     let (_, name) = split_path(&files.path);
     let report = inspect_checkpoint(&OpenFile::open(&files.path)?, &name, context)?;
-    print.item(
-        |out| text::checkpoint(out, &report),
-        || json::verdict(json::checkpoint(&report), &report.findings),
-    )?;
+    print.item(|out| text::checkpoint(out, &report), || json::verdict(json!(report), &report.findings))?;
     Ok(report.findings.has_corruption())
 }
 
@@ -204,7 +202,7 @@ fn manifest(files: &FileArguments, frames: bool, print: &mut Printer<'_>) -> Res
     let file = OpenFile::open(&files.path)?;
     let report = inspect_manifest(&file, &name, &mut |frame| match frames {
         false => Ok(()),
-        true => print.item(|out| text::frame(out, frame), || json::frame(frame)),
+        true => print.item(|out| text::frame(out, frame), || json!(frame)),
     })?;
     print.item(
         |out| {
