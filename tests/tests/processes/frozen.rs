@@ -1,41 +1,89 @@
-//! Runs programs that were written for release c25210a, with the current client libraries and a real cluster.
+//! Runs programs that were written for earlier releases, with the current client libraries and a real cluster.
 //!
 //! If one fails, a user's program would fail too: repair the library, not the program. `npm run check` checks the types
-//! of the TypeScript program.
+//! of the TypeScript programs.
 
 #![allow(clippy::disallowed_methods, reason = "this test drives real processes")]
 
 mod c25210a;
+#[path = "frozen/0ab8f97.rs"]
+mod release_0ab8f97;
 
 use std::process::Command;
 
 use krita_tests::npm::typescript_program;
 use krita_tests::process::{Cluster, run};
 use krita_tests::python::with_package;
+use krita_tests::release;
 use krita_tests::source::root;
+use kritaclient::Options;
 
 use crate::python::with_cluster;
 
-fn assert_finishes(program: &mut Command) {
-    let cluster = Cluster::start_automatic(3);
-    let result = run(with_cluster(program, &cluster), &[]);
-    assert_eq!((result.code, result.text().trim()), (Some(0), "finished"), "{}", result.stderr);
+/// A release, and its Rust program.
+type Release = (&'static str, fn(Options) -> kritaclient::Result<()>);
+
+/// The oldest release is first. The programs of all releases use different keys, so they can share a cluster.
+const RELEASES: [Release; 2] = [("c25210a", c25210a::run), ("0ab8f97", release_0ab8f97::run)];
+
+#[test]
+fn rust_programs_still_work() {
+    run_rust(&Cluster::start_automatic(3), &RELEASES);
 }
 
 #[test]
-fn rust_program_still_works() {
-    let cluster = Cluster::start_automatic(3);
-    c25210a::run(cluster.client_options()).unwrap();
+fn python_programs_still_work() {
+    run_python(&Cluster::start_automatic(3), &RELEASES);
 }
 
 #[test]
-fn python_program_still_works() {
+fn typescript_programs_still_work() {
+    run_typescript(&Cluster::start_automatic(3), &RELEASES);
+}
+
+#[test]
+#[ignore = "long suite"]
+fn long_current_clients_work_with_servers_of_c25210a() {
+    run_on_released_servers(&RELEASES[..1]);
+}
+
+#[test]
+#[ignore = "long suite"]
+fn long_current_clients_work_with_servers_of_0ab8f97() {
+    run_on_released_servers(&RELEASES[..2]);
+}
+
+/// Runs the programs of these releases against the servers of the last one.
+fn run_on_released_servers(releases: &[Release]) {
+    let Some(server) = release::server(releases[releases.len() - 1].0) else { return };
+    for run_programs in [run_rust, run_python, run_typescript] {
+        run_programs(&Cluster::start_release(&server, 3, &[]), releases);
+    }
+}
+
+fn run_rust(cluster: &Cluster, releases: &[Release]) {
+    for (commit, program) in releases {
+        program(cluster.client_options()).expect(commit);
+    }
+}
+
+fn run_python(cluster: &Cluster, releases: &[Release]) {
     let Some(python) = with_package() else { return };
-    assert_finishes(Command::new(python).arg(root().join("tests/tests/processes/frozen/c25210a.py")));
+    for (commit, _) in releases {
+        let program = root().join(format!("tests/tests/processes/frozen/{commit}.py"));
+        assert_finishes(Command::new(&python).arg(program), cluster);
+    }
 }
 
-#[test]
-fn typescript_program_still_works() {
-    let Some(mut program) = typescript_program("clients/typescript/tests/frozen-c25210a.ts") else { return };
-    assert_finishes(&mut program);
+fn run_typescript(cluster: &Cluster, releases: &[Release]) {
+    for (commit, _) in releases {
+        let path = format!("clients/typescript/tests/frozen-{commit}.ts");
+        let Some(mut program) = typescript_program(&path) else { return };
+        assert_finishes(&mut program, cluster);
+    }
+}
+
+fn assert_finishes(program: &mut Command, cluster: &Cluster) {
+    let result = run(with_cluster(program, cluster), &[]);
+    assert_eq!((result.code, result.text().trim()), (Some(0), "finished"), "{}", result.stderr);
 }

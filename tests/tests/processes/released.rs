@@ -20,10 +20,13 @@ use serde_json::{Value, json};
 const START_MAX: Duration = Duration::from_secs(60);
 
 /// The releases whose data has a role, a token, a setting, a feed and an index.
-const WITH_METADATA: [&str; 2] = ["e307288", WITH_ORDERS];
+const WITH_METADATA: [&str; 3] = ["e307288", "c25210a", WITH_CARDS];
 
-/// The release whose data also has queued jobs, and orders with a unique index, a compound index and a quota.
-const WITH_ORDERS: &str = "c25210a";
+/// The releases whose data also has queued jobs, and orders with a unique index, a compound index and a quota.
+const WITH_ORDERS: [&str; 2] = ["c25210a", WITH_CARDS];
+
+/// The release whose data also has a scheduled job, and cards that are unique per hash tag.
+const WITH_CARDS: &str = "0ab8f97";
 
 /// A running node. Dropping it kills the process.
 struct Node(Child);
@@ -88,21 +91,22 @@ fn data_directories_of_earlier_releases_open_without_data_loss() {
         fs::read_dir(folder).expect("it exists").map(|entry| entry.expect("it can be listed").path());
     let mut tried = 0;
     for release in releases.filter(|path| path.is_dir()) {
+        let commit = release.file_name().unwrap().to_str().unwrap();
         for state in ["clean", "killed"] {
             let (directory, port) = (TestDirectory::new(&format!("released-{state}")), free_ports(1));
             unpack(&release.join(format!("{state}.tar.gz")), directory.path());
-            let wanted = fs::read_to_string(release.join(format!("{state}.txt"))).expect("it exists");
+            let wanted = expected_keys(commit, state);
             for time in ["first", "second"] {
                 // Each round ends with a kill, to check that the data which the first start wrote also opens.
                 let _node = start(directory.path(), port);
                 let found = exported(directory.path(), port);
-                if WITH_METADATA.iter().any(|commit| release.ends_with(commit)) {
+                if WITH_METADATA.contains(&commit) {
                     check_metadata(directory.path(), port);
                 }
-                if release.ends_with(WITH_ORDERS) && time == "second" {
+                if WITH_ORDERS.contains(&commit) && time == "second" {
                     let jobs = listed(directory.path(), port, "job", &["kind", "state"]);
                     assert_eq!(jobs, json!([["split", "done"], ["merge", "done"]]));
-                    check_orders(directory.path(), port);
+                    check_orders(commit, directory.path(), port);
                 }
                 let differing = wanted.lines().zip(&found).find(|(wanted, found)| wanted != found);
                 assert_eq!(differing, None, "{} {state}, {time} start", release.display());
@@ -116,7 +120,13 @@ fn data_directories_of_earlier_releases_open_without_data_loss() {
             tried += 1;
         }
     }
-    assert!(tried >= 8, "there is data to open");
+    assert!(tried >= 10, "there is data to open");
+}
+
+/// Reads a release's `STATE.txt`. gzip looks for `STATE.txt.gz` if that is missing, and copies plain text unchanged.
+fn expected_keys(commit: &str, state: &str) -> String {
+    let path = root().join(format!("tests/released/{commit}/{state}.txt"));
+    run(Command::new("gzip").args(["--decompress", "--stdout", "--force"]).arg(path), &[]).expect(0).text()
 }
 
 fn unpack(archive: &Path, into: &Path) {
@@ -157,15 +167,21 @@ fn check_metadata(folder: &Path, port: u16) {
 }
 
 /// Uses the indexes, the quota and the queue in the data of [`WITH_ORDERS`]. This changes the data.
-fn check_orders(folder: &Path, port: u16) {
+fn check_orders(commit: &str, folder: &Path, port: u16) {
     let await_list = |noun: &str, fields: &[&str], wanted: Value| {
         let list = || listed(folder, port, noun, fields);
         wait_until("the list is complete", START_MAX, || (list() == wanted).then_some(()))
             .unwrap_or_else(|error| panic!("{error}: {} is not {wanted}", list()));
     };
     await_list("quota", &["prefix", "limit_bytes", "used_bytes"], json!([["order/", 1 << 30, 225_384]]));
-    let indexes = json!([[["note"], "ready"], [["number"], "ready"], [["status", "number"], "ready"]]);
+    let mut indexes = json!([[["note"], "ready"], [["number"], "ready"], [["status", "number"], "ready"]]);
+    if commit == WITH_CARDS {
+        indexes.as_array_mut().unwrap().insert(0, json!([["name"], "ready"]));
+    }
     await_list("index", &["fields", "state"], indexes);
+    if commit == WITH_CARDS {
+        check_cards(folder, port);
+    }
     let duplicate = client(folder, port, &["put", "order/new", r#"{"number":105}"#]).expect(1);
     assert!(duplicate.stderr.contains("UNIQUE_VIOLATION"), "{}", duplicate.stderr);
     client(folder, port, &["delete", "order/{u0}/105"]).expect(0);
@@ -174,6 +190,18 @@ fn check_orders(folder: &Path, port: u16) {
     let receive = ["queue", "receive", "mail", "--ack", "--limit", "2", "--wait", "60s", "-o", "json"];
     let jobs = client(folder, port, &receive).expect(0).json_lines();
     assert_eq!(jobs.iter().map(|job| &job["value"]).collect::<Vec<_>>(), ["first", "second"]);
+}
+
+/// Uses the index and the scheduled job in the data of [`WITH_CARDS`]. This changes the data.
+fn check_cards(folder: &Path, port: u16) {
+    let duplicate = client(folder, port, &["put", "card/{ann}/2", r#"{"name":"work"}"#]).expect(1);
+    assert!(duplicate.stderr.contains("UNIQUE_VIOLATION"), "{}", duplicate.stderr);
+    client(folder, port, &["put", "card/{bob}/1", r#"{"name":"work"}"#]).expect(0);
+    let peek = ["queue", "peek", "reminders", "--state", "delayed", "-o", "json"];
+    let jobs = client(folder, port, &peek).expect(0).json_lines();
+    assert_eq!(jobs.iter().map(|job| &job["value"]).collect::<Vec<_>>(), ["later"]);
+    client(folder, port, &["queue", "cancel", "reminders", jobs[0]["id"].as_str().unwrap()]).expect(0);
+    assert!(client(folder, port, &peek).expect(0).json_lines().is_empty());
 }
 
 #[test]
@@ -188,12 +216,22 @@ fn format_3_backups_can_be_extended_incrementally_and_restored() {
 
 #[test]
 fn backups_with_jobs_a_unique_index_and_a_quota_can_be_extended_and_restored() {
-    continue_and_restore(WITH_ORDERS, "backups/2026-12-28T18-23-00Z");
+    continue_and_restore("c25210a", "backups/2026-12-28T18-23-00Z");
 }
 
 #[test]
-fn archive_restores_the_times_before_and_after_its_changes() {
-    let release = root().join("tests/released").join(WITH_ORDERS);
+fn backups_with_a_scheduled_job_and_a_per_tag_index_can_be_extended_and_restored() {
+    continue_and_restore(WITH_CARDS, "backups/2026-12-31T02-35-49Z");
+}
+
+#[test]
+fn archives_restore_the_times_before_and_after_their_changes() {
+    restore_archive("c25210a", "2026-12-28T18:22:55Z");
+    restore_archive(WITH_CARDS, "2026-12-31T02:35:44Z");
+}
+
+fn restore_archive(commit: &str, before_changes: &str) {
+    let release = root().join("tests/released").join(commit);
     let (directory, port) = (TestDirectory::new("released-archive"), free_ports(1));
     let folder = directory.path();
     unpack(&release.join("clean.tar.gz"), folder);
@@ -201,7 +239,7 @@ fn archive_restores_the_times_before_and_after_its_changes() {
     control(folder, port, &["backup", "verify", "archive"]).expect(0);
 
     let node = start_empty(folder, port);
-    control(folder, port, &["backup", "restore", "archive", "--at", "2026-12-28T18:22:55Z"]).expect(0);
+    control(folder, port, &["backup", "restore", "archive", "--at", before_changes]).expect(0);
     // The archived changes delete the first key, and create the second.
     client(folder, port, &["get", "account:03999"]).expect(0);
     client(folder, port, &["get", "ann"]).expect(3);
@@ -209,7 +247,7 @@ fn archive_restores_the_times_before_and_after_its_changes() {
 
     let _node = start_empty(folder, port);
     control(folder, port, &["backup", "restore", "archive"]).expect(0);
-    check_restored(WITH_ORDERS, folder, port);
+    check_restored(commit, folder, port);
 }
 
 /// Verifies the release's chain of two backups, extends it with an incremental backup, and restores it. Does
@@ -237,11 +275,10 @@ fn continue_and_restore(commit: &str, last_backup: &str) {
     drop(node);
     for (location, created) in locations.iter().zip(created) {
         let created = created.expect(0).json();
-        assert_eq!(
-            (&created["bytes"], created["needs"].as_array().map(Vec::len)),
-            (&0.into(), Some(2)),
-            "{created}"
-        );
+        // No key has changed. Each backup has its own copy of the idempotency records, until they expire.
+        let record_bytes = if commit == WITH_CARDS { 275 } else { 0 };
+        assert!(created["bytes"].as_u64().is_some_and(|bytes| bytes <= record_bytes), "{created}");
+        assert_eq!(created["needs"].as_array().map(Vec::len), Some(2), "{created}");
         control(&["backup", "verify", location]).expect(0);
     }
 
@@ -260,15 +297,14 @@ fn start_empty(folder: &Path, port: u16) -> Node {
 
 /// Asserts that the node has the keys of the release's `clean.txt`, and its metadata.
 fn check_restored(commit: &str, folder: &Path, port: u16) {
-    let wanted = fs::read_to_string(root().join(format!("tests/released/{commit}/clean.txt")));
-    let wanted: Vec<String> = wanted.expect("it exists").lines().map(without_version).collect();
+    let wanted: Vec<String> = expected_keys(commit, "clean").lines().map(without_version).collect();
     let found: Vec<String> = exported(folder, port).iter().map(|line| without_version(line)).collect();
     assert_eq!(wanted.iter().zip(&found).find(|(wanted, found)| wanted != found), None);
     assert_eq!(found.len(), wanted.len());
     if WITH_METADATA.contains(&commit) {
         check_metadata(folder, port);
     }
-    if commit == WITH_ORDERS {
-        check_orders(folder, port);
+    if WITH_ORDERS.contains(&commit) {
+        check_orders(commit, folder, port);
     }
 }

@@ -1,4 +1,4 @@
-//! Rolling upgrades under load: from the previous release's real server and back, and from one feature version to a
+//! Rolling upgrades under load: from the real servers of earlier releases and back, and from one feature version to a
 //! higher one.
 
 #![allow(clippy::disallowed_methods, reason = "these tests use real processes")]
@@ -19,10 +19,6 @@ use crate::kills::Workload;
 use crate::transactions::Bank;
 use crate::waits::await_wait;
 
-/// The previous release, and its highest feature version.
-const RELEASE: &str = "c25210a";
-const RELEASE_FEATURE: u32 = 20;
-
 const SHARDS: u32 = 16;
 const VERSION_MAX: &str = "KRITA_FEATURE_VERSION_MAX";
 const LIMIT: Duration = Duration::from_secs(60);
@@ -35,8 +31,19 @@ fn feature(client: &Client) -> u32 {
 
 #[test]
 #[ignore = "long suite"]
-fn long_previous_release_upgrades_rolls_back_and_upgrades_again_under_faults() {
-    let Some(previous) = release::server(RELEASE) else { return };
+fn long_c25210a_upgrades_rolls_back_and_upgrades_again_under_faults() {
+    upgrade_roll_back_and_upgrade("c25210a", 20);
+}
+
+#[test]
+#[ignore = "long suite"]
+fn long_0ab8f97_upgrades_rolls_back_and_upgrades_again_under_faults() {
+    upgrade_roll_back_and_upgrade("0ab8f97", 21);
+}
+
+/// Starts with the release at `commit`, whose highest feature version is `released_feature`.
+fn upgrade_roll_back_and_upgrade(commit: &str, released_feature: u32) {
+    let Some(previous) = release::server(commit) else { return };
     let current = command_path("kritad");
     assert!(
         std::fs::read(&previous).unwrap() != std::fs::read(&current).unwrap(),
@@ -44,7 +51,7 @@ fn long_previous_release_upgrades_rolls_back_and_upgrades_again_under_faults() {
     );
     let settings = [
         // The manual requires this setting for a rollback.
-        (VERSION_MAX, &*RELEASE_FEATURE.to_string()),
+        (VERSION_MAX, &*released_feature.to_string()),
         // Each release must open the other's checkpoints too, not only its log.
         ("KRITA_CHECKPOINT_AFTER_BYTES", "1MiB"),
     ];
@@ -54,7 +61,7 @@ fn long_previous_release_upgrades_rolls_back_and_upgrades_again_under_faults() {
         wait_until("the feature version rises", LIMIT, || (feature(&client) == version).then_some(()))
             .unwrap();
     };
-    await_feature(RELEASE_FEATURE);
+    await_feature(released_feature);
     let (workload, bank) = (Workload::new(&cluster), Bank::open(&cluster));
     let await_progress = || {
         workload.await_progress();
