@@ -85,8 +85,7 @@ const BOUNDS: [Bound; 10] = [
 ];
 
 /// Forwarded puts share more or fewer Raft messages, depending on the order of tasks: eight runs on one cluster took
-/// 45.3 to 49.4 allocations. So that stage is repeated, and its bound applies to the cheapest run. Added work raises
-/// every run.
+/// 45.3 to 49.4 allocations. So that stage is repeated, and its bound applies to the mean of the runs.
 fn measured_stages() -> Vec<Stage> {
     let stages = BOUNDS.map(|bound| bound.stage).into_iter();
     let forwarded = stages.clone().filter(|stage| stage.work == Work::GrpcPut);
@@ -159,8 +158,15 @@ fn instructions_and_allocations_per_request_stay_within_bounds() {
     for bound in &BOUNDS {
         let name = bound.stage.to_string();
         let runs = stages.iter().zip(measured_stages()).filter(|(_, stage)| stage.to_string() == name);
-        let (counted, _) = runs.min_by_key(|(counted, _)| counted.instructions).expect("every stage ran");
-        let operations = (bound.stage.clients * bound.stage.calls_each) as f64;
+        let mut counted = callgrind::Stage::default();
+        let mut operations = 0.0;
+        for (run, stage) in runs {
+            operations += (stage.clients * stage.calls_each) as f64;
+            counted.instructions += run.instructions;
+            for (function, count) in &run.allocations {
+                *counted.allocations.entry(function.clone()).or_default() += count;
+            }
+        }
         let instructions = counted.instructions as f64 / operations;
         let allocations = counted.allocations.values().sum::<u64>() as f64 / operations;
         println!(
