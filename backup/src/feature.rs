@@ -11,7 +11,7 @@ use crate::BackupError;
 
 /// `MetaMember.state` of a node whose data directory is gone. Such a node does not keep the feature version from
 /// rising.
-const RETIRED: u32 = 5;
+pub(crate) const RETIRED: u32 = 5;
 
 /// How long a cluster that has just been formed or upgraded may take to raise its feature version.
 const RISES_WITHIN: Duration = Duration::from_secs(10);

@@ -122,6 +122,17 @@ impl Archive {
         Ok(archive)
     }
 
+    /// Drops the timelines of other clusters. An unreadable timeline stays, because it may belong to this one.
+    pub(super) fn of_cluster(mut self, cluster_id: &str) -> Self {
+        self.timelines.retain(|it| it.description.cluster_id == cluster_id);
+        self
+    }
+
+    /// The id of the cluster that has the newest window.
+    pub(super) fn newest_cluster_id(&self) -> Option<&str> {
+        self.timelines.iter().rfind(|it| it.window().is_some()).map(|it| &*it.description.cluster_id)
+    }
+
     /// The windows, oldest first.
     pub(super) fn windows(&self) -> Vec<Window> {
         self.timelines.iter().filter_map(Timeline::window).collect()

@@ -13,8 +13,10 @@ use kritaclient::blocking::Client;
 use kritaclient::v1::cluster_change::Change;
 
 use super::batches::{Batch, Batches, Position, entry_bytes};
-use super::load::{is_empty, load};
+use super::lineage::OnDivergence;
+use super::load::load;
 use super::record::StandbyRecord;
+use super::source::{self, Choice};
 use super::{POLL_INTERVAL, demote, refused};
 use crate::BackupError;
 use crate::archive::{Archive, Recovery};
@@ -31,46 +33,17 @@ const RETRY_PAUSE_MAX: Duration = Duration::from_secs(15);
 /// How long a displaced follower waits to see whether it was displaced by a promotion.
 const PROMOTION_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What to do if the cluster has data that the location's primary may lack.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum OnDivergence {
-    /// Fail, and change nothing.
-    Refuse,
-    /// Replace the data.
-    Discard,
-}
-
 /// Makes a new or demoted cluster a standby of the location's primary, and follows until the cluster is promoted.
 /// Returns at once if it has been promoted already.
 pub fn follow(location: &Folder, on_divergence: OnDivergence, client: &Client) -> Result<(), BackupError> {
     await_rise(client)?;
-    let (mut record, observer) = (StandbyRecord::read(client)?, location.observer());
-    if record.mode == ClusterMode::Primary {
-        // A service manager restarts the follower after a promotion, too.
-        if record.progress.promoted_from.is_some() {
-            return Ok(());
-        }
-        if !is_empty(client)? {
-            return refused(
-                "cannot follow: this cluster is a primary, and has keys; use a new cluster, or first run `kritactl \
-                 standby demote`",
-            );
-        }
-    }
-    let first = await_window(location)?;
-    let check = |record: &StandbyRecord<'_>| check_source(record, &first, on_divergence);
-    if record.mode == ClusterMode::Primary {
-        check(&record)?;
-        demote(client)?;
-    }
-    record = StandbyRecord::read(client)?;
-    check(&record)?;
+    let Some((mut record, source)) = await_source(location, on_divergence, client)? else { return Ok(()) };
     let path = location.local_path().and_then(|path| std::path::absolute(path).ok());
     record.progress.location = path.map_or_else(|| location.to_string(), |path| path.display().to_string());
     record.claim();
     record.take_over()?;
-    observer.note(&format!("following {location}"));
-    let (source, mut pause) = (first.cluster_id().to_owned(), RETRY_PAUSE);
+    location.observer().note(&format!("following {location}"));
+    let mut pause = RETRY_PAUSE;
     let mut follower = Follower::new(location, record, source);
     loop {
         match follower.advance() {
@@ -90,60 +63,34 @@ pub fn follow(location: &Folder, on_divergence: OnDivergence, client: &Client) -
     }
 }
 
-/// Returns the latest state of a location, once its archiver has taken a base backup.
-fn await_window(location: &Folder) -> Result<Recovery, BackupError> {
-    if !location.list()?.iter().any(|entry| entry.name == crate::archive::FOLDER) {
-        let advice = "run `kritactl backup continuous` for the primary";
-        return refused(format!("cannot follow {location}: it has no continuous backup; {advice}"));
-    }
-    let mut note = Some("waiting for the primary's first base backup");
-    loop {
-        if let Some(recovery) = Archive::open(location)?.latest()? {
-            return Ok(recovery);
-        }
-        note.take().inspect(|note| location.observer().note(note));
-        sleep(RETRY_PAUSE);
-    }
-}
-
-/// Fails if following this archive could destroy the only copy of some data.
-fn check_source(
-    record: &StandbyRecord<'_>,
-    recovery: &Recovery,
+/// Returns the record of the read-only cluster, and the id of the cluster that it may follow; `None` if it has been
+/// promoted. The choice holds for that revision of the record, so a take-over fails if another command intervenes.
+fn await_source<'a>(
+    location: &Folder,
     on_divergence: OnDivergence,
-) -> Result<(), BackupError> {
-    let (own_id, progress) = (hex::encode(record.client().cluster_id()?), &record.progress);
-    if recovery.cluster_id() == own_id {
-        return refused(
-            "cannot follow: the location has this cluster's own archive; name that of the primary",
-        );
-    }
-    let parent = recovery.metadata()?.and_then(|metadata| metadata.promoted_from);
-    let has_all_of = |cluster_id: &str, version: Option<u64>| {
-        parent
-            .as_ref()
-            .zip(version)
-            .is_some_and(|(it, version)| it.cluster_id == cluster_id && it.version >= version)
-    };
-    let is_safe = match record.mode {
-        ClusterMode::Primary if record.progress.promoted_from.is_none() && is_empty(record.client())? => true,
-        ClusterMode::Primary => return refused("cannot follow: this cluster is now in use as a primary"),
-        ClusterMode::Demoted => has_all_of(&own_id, progress.final_version),
-        ClusterMode::Loading | ClusterMode::Following => {
-            recovery.cluster_id() == progress.source_cluster_id
-                || has_all_of(&progress.source_cluster_id, Some(progress.position.map_or(0, |it| it.version)))
+    client: &'a Client,
+) -> Result<Option<(StandbyRecord<'a>, String)>, BackupError> {
+    let mut last_note = String::new();
+    loop {
+        let record = StandbyRecord::read(client)?;
+        let is_primary = record.mode == ClusterMode::Primary;
+        // A service manager restarts the follower after a promotion, too.
+        if is_primary && record.progress.promoted_from.is_some() {
+            return Ok(None);
         }
-    };
-    // After a planned switch, an archive that lacks writes is an outdated one, whatever flags a service still has.
-    let may_discard = on_divergence == OnDivergence::Discard && progress.successor.is_none();
-    if is_safe || may_discard || is_empty(record.client())? {
-        return Ok(());
+        match source::choose(location, &record, on_divergence)? {
+            // A new cluster can receive writes until it is demoted, so the choice is repeated afterwards.
+            Choice::Follow(_) if is_primary => drop(demote(client)?),
+            Choice::Follow(source) => return Ok(Some((record, source))),
+            Choice::Wait(note) => {
+                if note != last_note {
+                    location.observer().note(&note);
+                    last_note = note;
+                }
+                sleep(RETRY_PAUSE);
+            }
+        }
     }
-    refused(format!(
-        "cannot follow: this cluster may have writes that the archive as of {} lacks; after a planned switch, wait \
-         for the new primary's first base backup; otherwise back up this cluster, and add --discard-data",
-        recovery.point()
-    ))
 }
 
 /// Advances a standby whose record it has taken over.
@@ -154,11 +101,13 @@ pub(super) struct Follower<'a> {
     source_cluster_id: String,
     /// The metadata that the standby is known to have.
     mirrored: Option<Metadata>,
+    /// The last other cluster whose archive in the location was reported.
+    ignored_cluster_id: Option<String>,
 }
 
 impl<'a> Follower<'a> {
     pub(super) fn new(location: &'a Folder, record: StandbyRecord<'a>, source_cluster_id: String) -> Self {
-        Self { location, record, source_cluster_id, mirrored: None }
+        Self { location, record, source_cluster_id, mirrored: None, ignored_cluster_id: None }
     }
 
     pub(super) fn into_record(self) -> StandbyRecord<'a> {
@@ -167,17 +116,13 @@ impl<'a> Follower<'a> {
 
     /// Brings the standby to the latest state of the archive, and returns that.
     pub(super) fn advance(&mut self) -> Result<Recovery, BackupError> {
-        let Some(recovery) = Archive::open(self.location)?.latest()? else {
-            return refused(format!("{} has no recovery window", self.location));
-        };
-        if recovery.cluster_id() != self.source_cluster_id {
-            return refused(format!("{} now has the archive of another cluster", self.location));
-        }
+        self.record.detect_rollback()?;
+        let recovery = self.latest()?;
         let Some(metadata) = recovery.metadata()? else { return refused("the archive has no metadata") };
         let progress = &self.record.progress;
         let is_same_source = progress.source_cluster_id == self.source_cluster_id;
         let is_continued = match progress.position.filter(|_| is_same_source) {
-            Some(position) if progress.timeline == recovery.timeline_name() => {
+            Some(position) if progress.timeline == recovery.timeline_name() && !progress.is_rolled_back => {
                 // Only the changes that follow may satisfy a new unique index, and they may violate a dropped one.
                 self.mirror(&metadata, |change| !matches!(change, Change::CreateIndex(_)))?;
                 self.apply_changes(&recovery, position)?
@@ -186,12 +131,33 @@ impl<'a> Follower<'a> {
             Some(_) | None => false,
         };
         if !is_continued {
+            if self.record.progress.is_rolled_back {
+                let warning =
+                    "a forced recovery may have lost data of the standby; repairing it from the archive";
+                self.location.observer().warn(warning);
+            }
             load(&mut self.record, &recovery)?;
         }
         self.record.progress.has_indexes = self.mirror(&metadata, |_| true)?;
         self.mirrored = Some(metadata);
         self.reach(Position { version: recovery.point().version, skip: 0 }, recovery.point().time_ms)?;
         Ok(recovery)
+    }
+
+    fn latest(&mut self) -> Result<Recovery, BackupError> {
+        let archive = Archive::open(self.location)?;
+        if let Some(newest) = archive.newest_cluster_id()
+            && newest != self.source_cluster_id
+            && self.ignored_cluster_id.as_deref() != Some(newest)
+        {
+            self.location.observer().warn(&source::other_cluster_warning(
+                self.location,
+                &self.record,
+                newest,
+            )?);
+            self.ignored_cluster_id = Some(newest.to_owned());
+        }
+        source::latest_of(self.location, archive, &self.source_cluster_id)
     }
 
     /// Returns false if some changes are lost, but a later base has them.
@@ -241,6 +207,7 @@ impl<'a> Follower<'a> {
 
     fn reach(&mut self, position: Position, as_of_ms: u64) -> Result<(), Error> {
         let record = &mut self.record;
+        assert!(!record.progress.is_rolled_back, "a standby that has lost changes must load first");
         (record.progress.position, record.progress.pending) = (Some(position), None);
         (record.mode, record.as_of_ms) = (ClusterMode::Following, as_of_ms);
         record.save()

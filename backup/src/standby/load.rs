@@ -28,9 +28,11 @@ pub(super) fn load(record: &mut StandbyRecord<'_>, recovery: &Recovery) -> Resul
     // The files are verified first, so that a standby discards its state only for one that can be restored.
     let (client, source) = (record.client(), Source::open(Choice::of(recovery.clone()), RESTORE)?);
     let mut state = source.state(Bytes::new())?;
-    let Progress { owner, location, .. } = std::mem::take(&mut record.progress);
+    // The census is from before the load, so the next one reveals a forced recovery during the load.
+    let Progress { owner, location, census, .. } = std::mem::take(&mut record.progress);
     let (source_cluster_id, timeline) = (recovery.cluster_id().to_owned(), recovery.timeline_name());
-    record.progress = Progress { owner, location, source_cluster_id, timeline, ..Progress::default() };
+    record.progress =
+        Progress { owner, location, source_cluster_id, timeline, census, ..Progress::default() };
     (record.mode, record.as_of_ms) = (ClusterMode::Loading, recovery.point().time_ms);
     record.take_over()?;
     // This also ends every watch, so that none sees the states in between.

@@ -3,6 +3,9 @@
 //! | module | purpose |
 //! |---|---|
 //! | `record` | the standby record of shard 0, and the right to write that it gives to one command |
+//! | `handover` | the commit point of a planned switch |
+//! | `census` | detects that a forced recovery has rolled back a part of the standby |
+//! | `lineage`, `source` | decide which cluster's archive may replace the data |
 //! | `batches` | divides the archived changes into transactions |
 //! | `load` | gives the cluster one state of the archive, whatever it had before |
 //! | `follower` | `standby follow` |
@@ -17,21 +20,26 @@
 //! admitted.
 
 mod batches;
+mod census;
 mod follower;
+mod handover;
+mod lineage;
 mod load;
 mod record;
+mod source;
 mod switch;
 
 use std::time::Duration;
 
-pub use follower::{OnDivergence, follow};
+pub use follower::follow;
 pub use krita_proto::v1::ClusterMode;
 use krita_proto::v1::MetaSnapshotExtension;
 use kritaclient::Error;
 use kritaclient::blocking::Client;
+pub use lineage::{ConsentCode, OnDivergence};
 pub(crate) use record::Lineage;
 use record::StandbyRecord;
-pub use switch::{Promotion, Switch, demote, promote, undo_demotion};
+pub use switch::{Promotion, Switch, demote, force_undo_demotion, promote, undo_demotion};
 
 use crate::steps::{cluster_status, read_state};
 use crate::{BackupError, Mode, Observer, OnTimeout, RestoreOptions};

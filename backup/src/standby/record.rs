@@ -11,6 +11,8 @@ use kritaclient::{Error, Index};
 use serde::{Deserialize, Serialize};
 
 use super::batches::{CHANGES_MAX, Position, entry_bytes};
+use super::census::Census;
+use super::handover::Handover;
 use super::refused;
 use crate::BackupError;
 use crate::part::Record;
@@ -22,6 +24,9 @@ use crate::storage::unique_id;
 pub(crate) struct Lineage {
     pub(super) cluster_id: String,
     pub(super) version: u64,
+    /// Whether some of those changes may be missing, because a rolled-back standby was promoted without a repair.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_incomplete: bool,
 }
 
 /// The part of the record that only `kritactl` reads.
@@ -39,10 +44,16 @@ pub(super) struct Progress {
     pub(super) pending: Option<Position>,
     /// Whether the standby has all indexes of its primary. The follower sometimes drops the unique ones.
     pub(super) has_indexes: bool,
+    /// The forced recoveries that `is_rolled_back` accounts for.
+    pub(super) census: Option<Census>,
+    /// Whether a shard may have lost changes before `position`. Only a load repairs that.
+    pub(super) is_rolled_back: bool,
     /// For a demoted cluster: no write has a higher version.
     pub(super) final_version: Option<u64>,
     /// For a demoted cluster: the id of the standby that a planned switch promotes in its place.
     pub(super) successor: Option<String>,
+    /// Has no meaning without a `successor`; read it with [`Self::handover`].
+    pub(super) handover_stage: Handover,
     pub(super) promoted_from: Option<Lineage>,
 }
 
@@ -103,6 +114,11 @@ impl<'a> StandbyRecord<'a> {
         // With a time, the epoch exceeds the shards' fences even after a forced recovery of shard 0.
         self.epoch = cluster_status(self.client)?.log_time_ms.max(self.epoch + 1);
         self.save()?;
+        self.fence()
+    }
+
+    /// Commits the stored epoch on every shard, and returns their highest version. It can be repeated.
+    pub(super) fn fence(&self) -> Result<u64, BackupError> {
         let versions = in_lanes(|lane| {
             let mut version = 0;
             lane.walk(|start| {
@@ -114,6 +130,22 @@ impl<'a> StandbyRecord<'a> {
             Ok(version)
         })?;
         Ok(versions.into_iter().max().unwrap_or(0))
+    }
+
+    /// Takes a census, and records whether the position is still true.
+    pub(super) fn detect_rollback(&mut self) -> Result<(), BackupError> {
+        let census = Census::take(self)?;
+        if self.progress.census.as_ref() == Some(&census) {
+            return Ok(());
+        }
+        if self.progress.position.is_some() && census.shows_loss_since(self.progress.census.as_ref()) {
+            self.progress.is_rolled_back = true;
+            // Applications must not read transactions of which a part is lost.
+            self.mode = ClusterMode::Loading;
+        }
+        // One write stores both, so no crash can leave the new census without its finding.
+        self.progress.census = Some(census);
+        Ok(self.save()?)
     }
 
     /// Drops the selected indexes. The follower creates them again once it has caught up.

@@ -1,7 +1,8 @@
 //! `standby promote` and `standby demote`: move the right to write from a primary to its standby.
 //!
-//! A planned switch demotes the primary before it promotes the standby, so at most one of them admits writes, whenever
-//! the command is killed. Everything that can take long happens before the demotion.
+//! A planned switch demotes the primary, applies its last writes to the standby, commits the `handover` in the
+//! primary's record, and only then promotes the standby. So at most one of them admits writes, whenever the command is
+//! killed or the demotion is undone. Everything that can take long happens before the demotion.
 //!
 //! The highest version of the primary's fences bounds all its writes, so a switch that waits for that version loses
 //! nothing. A forced promotion advances the versions a minute beyond both the archive and the clock, past the lost
@@ -15,8 +16,10 @@ use krita_proto::v1::ClusterMode;
 use kritaclient::blocking::Client;
 use kritaclient::v1::cluster_change::Change;
 
+use super::census::Census;
 use super::follower::Follower;
 use super::record::{Lineage, Progress, StandbyRecord};
+use super::source::latest_of;
 use super::{POLL_INTERVAL, RESTORE, refused};
 use crate::archive::{Archive, VERSIONS_PER_MS};
 use crate::restore::await_index;
@@ -31,6 +34,8 @@ const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(30);
 const SKIP_MS: u64 = 60_000;
 /// How often a take-over is tried. The running follower may change the record between a read and a write.
 const TAKE_OVER_ATTEMPTS: u32 = 20;
+
+const NOT_LOADED: &str = "cannot promote the standby: it has not loaded all data";
 
 /// How a standby gets the last changes of its primary.
 #[derive(Clone, Copy)]
@@ -48,7 +53,7 @@ pub enum Switch<'a> {
 pub struct Promotion<'a> {
     /// How the standby gets the last changes.
     pub switch: Switch<'a>,
-    /// Promote although a unique index has duplicates, or the last batch of changes may be incomplete.
+    /// Promote although a unique index has duplicates, or some changes may be missing.
     pub allow_incomplete: bool,
     /// Receives notes and progress.
     pub observer: &'a dyn Observer,
@@ -60,15 +65,13 @@ pub fn demote(client: &Client) -> Result<u64, BackupError> {
 }
 
 /// `successor` is the id of the standby that is about to be promoted. Only one standby can be.
-fn demote_for(client: &Client, successor: Option<String>) -> Result<u64, BackupError> {
+fn demote_for(client: &Client, successor: Option<&str>) -> Result<u64, BackupError> {
     let mut record = StandbyRecord::read(client)?;
     if record.is_standby() {
         return refused("cannot demote the cluster: it is a standby");
     }
-    if let Some(wanted) = successor
-        && *record.progress.successor.get_or_insert_with(|| wanted.clone()) != wanted
-    {
-        return refused("cannot promote the standby: the primary was demoted for another one");
+    if let Some(successor) = successor {
+        record.progress.offer_handover(successor)?;
     }
     if let Some(version) = record.progress.final_version {
         record.save()?;
@@ -82,14 +85,25 @@ fn demote_for(client: &Client, successor: Option<String>) -> Result<u64, BackupE
     Ok(version)
 }
 
-/// Makes a demoted cluster admit writes again. The caller must know that no standby was promoted.
+/// Makes a demoted cluster admit writes again, and so cancels a planned switch. Fails if that switch has committed.
+/// The caller must know that no standby was promoted by force.
 pub fn undo_demotion(client: &Client) -> Result<(), BackupError> {
+    resume_writes(StandbyRecord::read(client)?)
+}
+
+/// Like [`undo_demotion`], but also after a planned switch. The caller must know that the new primary is lost.
+pub fn force_undo_demotion(client: &Client) -> Result<(), BackupError> {
     let mut record = StandbyRecord::read(client)?;
+    record.progress.successor = None;
+    resume_writes(record)
+}
+
+fn resume_writes(mut record: StandbyRecord<'_>) -> Result<(), BackupError> {
     if record.is_standby() {
         return refused("cannot undo the demotion: the cluster is a standby; use `kritactl standby promote`");
     }
-    (record.mode, record.progress.final_version, record.progress.successor) =
-        (ClusterMode::Primary, None, None);
+    record.progress.revoke_handover()?;
+    record.mode = ClusterMode::Primary;
     record.claim();
     record.take_over().map(drop)
 }
@@ -97,40 +111,62 @@ pub fn undo_demotion(client: &Client) -> Result<(), BackupError> {
 /// Makes a standby a primary, and returns the time of its data in milliseconds since 1970. After a failure, it can be
 /// repeated.
 pub fn promote(client: &Client, promotion: Promotion<'_>) -> Result<u64, BackupError> {
-    let record = read_standby(client)?;
-    let Switch::Planned(location, primary) = promotion.switch else { return promotion.finish(client, 0) };
-    if hex::encode(primary.cluster_id()?) != record.progress.source_cluster_id {
-        return refused("cannot promote the standby: it follows another cluster than --primary names");
+    let Switch::Planned(location, primary) = promotion.switch else {
+        let (record, reached) = promotion.prepare(client)?;
+        return become_primary(record, reached);
+    };
+    let primary_id = hex::encode(primary.cluster_id()?);
+    let standby_id = hex::encode(client.cluster_id()?);
+    promotion.check_switch(client, location, primary)?;
+    let version = demote_for(primary, Some(&standby_id)).map_err(unfinished)?;
+    promotion.observer.note("the primary is now read-only");
+    let last_write = Lineage { cluster_id: primary_id, version, is_incomplete: false };
+    await_archive(location, primary, &standby_id, &last_write)?;
+    let (record, reached) = promotion.prepare(client).map_err(unfinished)?;
+    if reached.cluster_id != last_write.cluster_id || reached.version < version {
+        return refused(NOT_LOADED).map_err(unfinished);
     }
-    // This proves that the location and the keys that decrypt it are usable.
-    Archive::open(location)?.latest()?.map(|recovery| recovery.metadata()).transpose()?;
-    promotion.await_unique_indexes(client)?;
-    let record = read_standby(client)?;
-    let lag_ms = cluster_status(primary)?.log_time_ms.saturating_sub(record.as_of_ms);
-    let is_behind = lag_ms > LAG_MS_MAX || record.progress.position.is_none();
-    if is_behind && StandbyRecord::read(primary)?.mode == ClusterMode::Primary {
-        return refused(format!(
-            "cannot promote the standby without a long pause: it is loading, or {} s behind; check `kritactl standby \
-             follow` and the primary's archiver; nothing was changed",
-            lag_ms / 1_000
-        ));
-    }
-    let promoted = demote_for(primary, Some(hex::encode(client.cluster_id()?))).and_then(|version| {
-        promotion.observer.note("the primary is now read-only");
-        await_archive(location, version)?;
-        promotion.finish(client, version)
-    });
-    promoted.map_err(|failure| {
+    // The commit comes last, so that the operator can undo the demotion after every failure of the steps above.
+    let mut demoted = StandbyRecord::read(primary).map_err(unfinished)?;
+    demoted.progress.commit_handover(&standby_id, version)?;
+    demoted.save().map_err(|error| unfinished(error.into()))?;
+    // A crash here leaves no primary. The command can be repeated, because each step above accepts its own result.
+    become_primary(record, reached).map_err(|failure| {
         failure.with_outcome(
-            "the primary may be read-only; run the command again, or, if you are sure that no standby was \
-             promoted, run `kritactl standby demote --undo` on the primary",
+            "the old primary stays read-only; if this cluster is still a standby, run the command again",
         )
     })
 }
 
 impl Promotion<'_> {
-    /// Promotes the standby, provided that it reaches the primary's version `needed`.
-    fn finish(&self, client: &Client, needed: u64) -> Result<u64, BackupError> {
+    /// Makes sure that a planned switch can finish soon after the demotion.
+    fn check_switch(&self, client: &Client, location: &Folder, primary: &Client) -> Result<(), BackupError> {
+        let source_id = read_standby(client)?.progress.source_cluster_id;
+        if hex::encode(primary.cluster_id()?) != source_id {
+            return refused("cannot promote the standby: it follows another cluster than --primary names");
+        }
+        // This proves that the location and the keys that decrypt it are usable.
+        latest_of(location, Archive::open(location)?, &source_id)?.metadata()?;
+        self.await_unique_indexes(client)?;
+        let record = read_standby(client)?;
+        let lag_ms = cluster_status(primary)?.log_time_ms.saturating_sub(record.as_of_ms);
+        let is_loading = record.progress.position.is_none() || record.progress.is_rolled_back;
+        if (is_loading || lag_ms > LAG_MS_MAX) && StandbyRecord::read(primary)?.mode == ClusterMode::Primary {
+            return refused(format!(
+                "cannot promote the standby without a long pause: it is loading, or {} s behind; check `kritactl \
+                 standby follow` and the primary's archiver; nothing was changed",
+                lag_ms / 1_000
+            ));
+        }
+        // No follower has noticed this recovery. The repair takes as long as a load, so the primary serves meanwhile.
+        if Census::take(&record)?.shows_loss_since(record.progress.census.as_ref()) {
+            self.prepare(client)?;
+        }
+        Ok(())
+    }
+
+    /// Takes over the standby, and does all that precedes its promotion. Returns the state that it has reached.
+    fn prepare<'c>(&'c self, client: &'c Client) -> Result<(StandbyRecord<'c>, Lineage), BackupError> {
         let mut record = take_over(client)?;
         if let Switch::Planned(location, _) | Switch::Forced(location) = self.switch {
             let source = record.progress.source_cluster_id.clone();
@@ -141,9 +177,7 @@ impl Promotion<'_> {
             })?;
             record = follower.into_record();
         }
-        let Some(position) = record.progress.position.filter(|position| position.version >= needed) else {
-            return refused("cannot promote the standby: it has not loaded all data");
-        };
+        let Some(position) = record.progress.position else { return refused(NOT_LOADED) };
         let is_whole = record.progress.has_indexes && record.progress.pending.is_none() && position.skip == 0;
         if !record.progress.has_indexes && !matches!(self.switch, Switch::Offline) && !self.allow_incomplete {
             return refused(
@@ -168,12 +202,21 @@ impl Promotion<'_> {
             }
         };
         client.change_cluster(Change::AdvanceVersions(floor))?;
-        let Progress { owner, source_cluster_id: cluster_id, .. } = std::mem::take(&mut record.progress);
-        let promoted_from = Some(Lineage { cluster_id, version: position.version });
-        (record.mode, record.progress) =
-            (ClusterMode::Primary, Progress { owner, promoted_from, ..Progress::default() });
-        record.take_over()?;
-        Ok(record.as_of_ms)
+        // Any step above may have waited for a shard until an operator recovered it.
+        record.detect_rollback()?;
+        let accepts_rollback = self.allow_incomplete && !matches!(self.switch, Switch::Planned(..));
+        if record.progress.is_rolled_back && !accepts_rollback {
+            return refused(
+                "cannot promote the standby: a forced recovery may have lost a part of its data; to repair it, run \
+                 the command again with the location; if that is lost, add --allow-incomplete to --offline",
+            );
+        }
+        let reached = Lineage {
+            cluster_id: record.progress.source_cluster_id.clone(),
+            version: position.version,
+            is_incomplete: record.progress.is_rolled_back,
+        };
+        Ok((record, reached))
     }
 
     fn await_unique_indexes(&self, client: &Client) -> Result<(), BackupError> {
@@ -182,6 +225,23 @@ impl Promotion<'_> {
         let mut unfinished = indexes.iter().filter(|index| index.is_unique && !index.is_ready);
         unfinished.try_for_each(|index| await_index(client, &index.name, options, self.observer))
     }
+}
+
+/// Fails if another command has taken over since the standby reached that state.
+fn become_primary(mut record: StandbyRecord<'_>, reached: Lineage) -> Result<u64, BackupError> {
+    let owner = std::mem::take(&mut record.progress.owner);
+    record.progress = Progress { owner, promoted_from: Some(reached), ..Progress::default() };
+    record.mode = ClusterMode::Primary;
+    record.take_over()?;
+    Ok(record.as_of_ms)
+}
+
+/// Adds the advice for a planned switch that has failed after it began to demote the primary.
+fn unfinished(failure: BackupError) -> BackupError {
+    failure.with_outcome(
+        "the primary may be read-only; run the command again, or, to cancel the switch, run `kritactl standby demote \
+         --undo` on the primary",
+    )
 }
 
 fn read_standby(client: &Client) -> Result<StandbyRecord<'_>, BackupError> {
@@ -203,13 +263,28 @@ fn take_over(client: &Client) -> Result<StandbyRecord<'_>, BackupError> {
     }
 }
 
-fn await_archive(location: &Folder, version: u64) -> Result<(), BackupError> {
+fn await_archive(
+    location: &Folder,
+    primary: &Client,
+    standby_id: &str,
+    last_write: &Lineage,
+) -> Result<(), BackupError> {
+    let latest = || latest_of(location, Archive::open(location)?, &last_write.cluster_id);
     let began = Instant::now();
-    while Archive::open(location)?.latest()?.is_none_or(|recovery| recovery.point().version < version) {
+    loop {
+        let archived = latest().map_err(unfinished)?.point().version;
+        // Only the commit decides. This check ends a cancelled switch early, before it displaces the follower.
+        StandbyRecord::read(primary)
+            .map_err(unfinished)?
+            .progress
+            .check_handover(standby_id, last_write.version)?;
+        if archived >= last_write.version {
+            return Ok(());
+        }
         if began.elapsed() > ARCHIVE_TIMEOUT {
-            return refused(format!("{location} lacks the primary's last writes; check its archiver"));
+            let reason = format!("{location} lacks the primary's last writes; check its archiver");
+            return refused(reason).map_err(unfinished);
         }
         sleep(POLL_INTERVAL);
     }
-    Ok(())
 }

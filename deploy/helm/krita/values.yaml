@@ -152,8 +152,10 @@ standby:
   existingClaim: ""
   # A secret whose key `key.txt` has the age private key, if the primary's backups are encrypted.
   identitySecret: ""
-  # Deletes the writes of a demoted cluster that the primary lacks. Set it only until the standby is loading.
+  # Deletes the writes that a forced promotion has left behind. Set it only until the standby is loading.
   discardData: false
+  # The code from the follower's log that replaces all data with that of an unrelated or outdated archive.
+  replaceData: ""
   # A secret whose key `token` is an admin token with a name that starts with `standby-`. Empty: the admin token.
   tokenSecret: ""
   env: []

@@ -3,6 +3,7 @@
 #![allow(clippy::disallowed_methods, reason = "these tests use real processes")]
 
 mod drill;
+mod incidents;
 mod shop;
 mod standby;
 

@@ -10,6 +10,9 @@
 {{- if $standby.discardData }}
 {{- $arguments = append $arguments "--discard-data" }}
 {{- end }}
+{{- if $standby.replaceData }}
+{{- $arguments = concat $arguments (list "--replace-data" $standby.replaceData) }}
+{{- end }}
 apiVersion: apps/v1
 kind: Deployment
 metadata:

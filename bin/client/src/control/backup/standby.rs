@@ -1,7 +1,7 @@
 //! `kritactl standby`: its arguments, its confirmations and its output.
 
 use clap::{Args, Subcommand, ValueHint};
-use krita_backup::standby::{self, ClusterMode, Followed, OnDivergence, Promotion, Switch};
+use krita_backup::standby::{self, ClusterMode, ConsentCode, Followed, OnDivergence, Promotion, Switch};
 use krita_backup::{Folder, Location, format_time};
 use serde_json::json;
 
@@ -27,9 +27,12 @@ Examples:
         /// Where the primary's archiver writes: a directory or s3://BUCKET/PATH.
         #[arg(value_parser = location_parser())]
         location: Location,
-        /// Delete the writes of this cluster that the primary lacks, as after a forced promotion.
+        /// Delete the writes of this cluster that the forced promotion of the primary has left behind.
         #[arg(long)]
         discard_data: bool,
+        /// Replace all data with that of an unrelated or outdated archive. Omit the flag to get the code.
+        #[arg(long, value_name = "CODE")]
+        replace_data: Option<ConsentCode>,
         #[command(flatten)]
         decryption: DecryptionOptions,
     },
@@ -48,9 +51,12 @@ Examples:
     /// Make this primary read-only, so that it can become a standby.
     #[command(after_help = "Examples:\n  kritactl standby demote\n  kritactl standby demote --undo")]
     Demote {
-        /// Admit writes again. Use it only if no standby was promoted.
+        /// Admit writes again, and cancel a planned switch. Use it only if no standby was promoted by force.
         #[arg(long)]
         undo: bool,
+        /// Undo even a planned switch that has committed, because the new primary is lost.
+        #[arg(long, requires = "undo")]
+        accept_data_loss: bool,
         /// Do not ask for confirmation.
         #[arg(short, long)]
         yes: bool,
@@ -72,7 +78,7 @@ pub struct PromoteArguments {
     /// Do not read the location, because it is lost or damaged.
     #[arg(long, requires = "accept_data_loss", conflicts_with_all = ["location", "primary"])]
     offline: bool,
-    /// Promote although a unique index has duplicates, or the last changes may be incomplete.
+    /// Promote although a unique index has duplicates, or some changes may be missing.
     #[arg(long)]
     allow_incomplete: bool,
     #[command(flatten)]
@@ -83,8 +89,12 @@ pub struct PromoteArguments {
 pub(crate) fn run(command: &Standby, target: &Target, print: &mut Printer<'_>) -> Result {
     let client = client(target)?;
     match command {
-        Standby::Follow { location, discard_data, decryption } => {
-            let on_divergence = if *discard_data { OnDivergence::Discard } else { OnDivergence::Refuse };
+        Standby::Follow { location, discard_data, replace_data, decryption } => {
+            let on_divergence = match replace_data {
+                Some(code) => OnDivergence::Replace(*code),
+                None if *discard_data => OnDivergence::Discard,
+                None => OnDivergence::Refuse,
+            };
             standby::follow(&Folder::open(location, decryption.keys()?, Terminal)?, on_divergence, &client)?;
             note::say(
                 "note: this cluster was promoted, so it follows nothing until `kritactl standby demote`",
@@ -92,14 +102,18 @@ pub(crate) fn run(command: &Standby, target: &Target, print: &mut Printer<'_>) -
         }
         Standby::Status => {}
         Standby::Promote(arguments) => return promote(arguments, target, print),
-        &Standby::Demote { undo, yes } => {
+        &Standby::Demote { undo, accept_data_loss, yes } => {
             if !yes {
                 confirm(match undo {
                     true => "admit writes again, which gives two primaries if a standby was promoted",
                     false => "reject EVERY write to this cluster",
                 })?;
             }
-            if undo { standby::undo_demotion(&client) } else { standby::demote(&client).map(drop) }?;
+            match (undo, accept_data_loss) {
+                (true, true) => standby::force_undo_demotion(&client)?,
+                (true, false) => standby::undo_demotion(&client)?,
+                (false, _) => drop(standby::demote(&client)?),
+            }
         }
     }
     print_status(&standby::status(&client)?, print)

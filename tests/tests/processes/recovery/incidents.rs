@@ -1,0 +1,124 @@
+//! A pair of sites keeps its data when commands are undone or repeated, flags are left over, and nodes are lost.
+
+use std::fs;
+
+use krita_tests::process::Cluster;
+use kritaclient::ScanOptions;
+
+use super::{Daemon, FAILED, OK, Site, poll};
+
+const ACCOUNTS: usize = 200;
+const UNDO: &[&str] = &["standby", "demote", "--undo", "--yes"];
+const FORCED_PROMOTION: &[&str] = &["standby", "promote", "--accept-data-loss"];
+
+fn set_balances(site: &Site, balance: &'static str) {
+    let accounts = (0..ACCOUNTS).map(|number| (format!("acct/{number}").into(), balance.into()));
+    assert!(site.client.put_many(accounts.collect()).iter().all(Result::is_ok));
+}
+
+fn count_balances(site: &Site, balance: &str) -> usize {
+    site.client.scan(ScanOptions::prefix("acct/")).filter(|it| it.as_ref().unwrap().value == balance).count()
+}
+
+fn mode(site: &Site) -> String {
+    let status = site.control(&["-o", "json", "standby", "status"]).expect(OK).json_lines().remove(0);
+    status["mode"].as_str().unwrap().to_owned()
+}
+
+/// Waits until a follower has rejected a timeline, and returns the code that it prints for the operator.
+fn await_code(follower: &Daemon) -> String {
+    poll("the follower prints a code", || {
+        let output = fs::read_to_string(&follower.log).unwrap();
+        Some(output.split_once("--replace-data ")?.1.split_once('\n')?.0.to_owned())
+    })
+}
+
+#[test]
+fn undo_and_planned_switch_never_both_succeed() {
+    let east = Site::of(Cluster::start_empty(1, 1, 2));
+    let west = east.beside(1, 2);
+    let archiver = east.archive();
+    let _follower = west.follow(&east, &[]);
+    drop(archiver);
+    set_balances(&east, "1");
+    let mut switch =
+        west.spawn(&["standby", "promote", "--primary", east.cluster.profile().to_str().unwrap()]);
+    poll("the switch demotes the primary", || (mode(&east) == "demoted").then_some(()));
+    // The undo fails if the demotion changes the record at the same time.
+    poll("the undo succeeds", || (east.control(UNDO).code == Some(OK)).then_some(()));
+    let _archiver = east.archive();
+    set_balances(&east, "2");
+    assert!(!poll("the switch ends", || switch.child.try_wait().unwrap()).success());
+    assert_eq!([mode(&east), mode(&west)], ["primary", "following"]);
+
+    west.await_catch_up();
+    west.promote_instead_of(&east).expect(OK);
+    assert_eq!(count_balances(&west, "2"), ACCOUNTS);
+    east.control(&["standby", "demote", "--yes"]).expect(OK);
+    east.control(UNDO).expect(FAILED);
+    assert_eq!([mode(&east), mode(&west)], ["demoted", "primary"]);
+
+    drop(west);
+    east.control(&[UNDO, &["--accept-data-loss"]].concat()).expect(OK);
+    set_balances(&east, "3");
+}
+
+#[test]
+fn promotion_repairs_a_standby_that_was_recovered_without_a_follower() {
+    let east = Site::of(Cluster::start_empty(1, 1, 2));
+    let mut west = east.beside(5, 8);
+    set_balances(&east, "1");
+    let _archiver = east.archive();
+    let follower = west.follow(&east, &[]);
+    // The first node stays up, so shard 0 keeps the position that the recovered shard loses.
+    let status = west.client.cluster_status().unwrap();
+    let node_of = |number: &u32| {
+        let member = status.members.iter().find(|it| it.node_number == *number).unwrap();
+        member.node_id.strip_prefix("node").unwrap().parse::<u16>().unwrap()
+    };
+    let mut groups = status.places().map(|place| Vec::from_iter(place.nodes.iter().map(node_of)));
+    let group = groups.find(|nodes| !nodes.contains(&1)).expect("the replicas are balanced");
+    let [survivor, first, second] = group[..] else { panic!("a shard has three replicas: {group:?}") };
+    west.cluster.kill(survivor);
+    set_balances(&east, "2");
+    west.await_catch_up();
+    drop(follower);
+    west.cluster.kill(first);
+    west.cluster.kill(second);
+    west.cluster.start_node(survivor);
+    let recover = format!("shard recover --lost node{first} --lost node{second} --accept-data-loss");
+    poll("the recovery", || {
+        (west.control(&Vec::from_iter(recover.split(' '))).code == Some(OK)).then_some(())
+    });
+    assert!(count_balances(&west, "1") > 0, "the recovery has lost nothing");
+
+    let offline = west.control(&[FORCED_PROMOTION, &["--offline"]].concat()).expect(FAILED);
+    assert!(offline.stderr.contains("forced recovery"), "{offline:?}");
+    west.control(FORCED_PROMOTION).expect(OK);
+    assert_eq!(count_balances(&west, "2"), ACCOUNTS);
+}
+
+#[test]
+fn only_a_code_lets_an_empty_primary_replace_the_data() {
+    let east = Site::of(Cluster::start_empty(1, 1, 2));
+    let west = east.beside(1, 2);
+    set_balances(&east, "1");
+    let archiver = east.archive();
+    drop(west.follow(&east, &["--discard-data"]));
+    set_balances(&east, "2");
+    east.await_window();
+    drop(archiver);
+    let empty = Site { location: east.location.clone(), ..east.beside(1, 2) };
+    let _archiver = empty.archive();
+    let follow = ["standby", "follow", &east.location, "--discard-data"];
+    let outdated_code = await_code(&west.spawn(&follow));
+    west.control(FORCED_PROMOTION).expect(OK);
+    assert_eq!(count_balances(&west, "2"), ACCOUNTS);
+
+    west.control(&["standby", "demote", "--yes"]).expect(OK);
+    west.control(&[&follow[..], &["--replace-data", &outdated_code]].concat()).expect(FAILED);
+    let refusal = west.control(&follow).expect(FAILED).stderr;
+    assert_eq!(count_balances(&west, "2"), ACCOUNTS);
+    let _follower = west.follow(&empty, &["--replace-data", refusal.split_whitespace().last().unwrap()]);
+    assert_eq!(count_balances(&west, "2"), 0);
+}
