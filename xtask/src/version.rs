@@ -27,7 +27,7 @@ const PLACES: [(&str, &str); 8] = [
 ];
 
 /// The workspaces whose lock files list Krita's crates.
-const WORKSPACES: [&str; 4] = [".", "benches/peers", "benches/storage", "fuzz"];
+const WORKSPACES: [&str; 3] = [".", "benches/peers", "fuzz"];
 
 /// Sets the version. On failure, prints the reason and returns false.
 pub(crate) fn run(root: &Path, version: &str) -> bool {

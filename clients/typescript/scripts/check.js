@@ -12,7 +12,7 @@ const PACKAGE = fileURLToPath(new URL('..', import.meta.url));
 const REPOSITORY = fileURLToPath(new URL('../../..', import.meta.url));
 
 /** The programs outside the package, relative to the repository. */
-const PROGRAMS = ['benches/typescript', 'examples/shop/typescript/shop.ts'];
+const PROGRAMS = ['examples/shop/typescript/shop.ts'];
 
 /** The parsed files by name. The projects share the large declarations of the DOM and of Node.js. */
 const sources = new Map();

@@ -17,7 +17,7 @@ fn console_passes_type_checks_lints_and_unit_tests() {
 
 #[test]
 fn npm_lock_files_contain_no_registry_urls() {
-    for package in ["console", "clients/typescript", "benches/typescript"] {
+    for package in ["console", "clients/typescript"] {
         let lock = std::fs::read_to_string(root().join(package).join("package-lock.json"));
         assert!(
             !lock.expect("it is committed").contains("\"resolved\""),

@@ -16,7 +16,7 @@ const WIDTH_MAX: usize = 120;
 const TABLE_WIDTH_MAX: usize = 150;
 
 /// Files that may call `sleep`, each with its reason.
-const MAY_SLEEP: [(&str, &str); 25] = [
+const MAY_SLEEP: [(&str, &str); 23] = [
     ("bin/server/src/layout.rs", "it tries a busy port once more, because a killed node releases it late"),
     ("backup/src/archive/source.rs", "the archiver paces its reads and its retries"),
     ("backup/src/archive/prune.rs", "a command that waits for a running backup to end"),
@@ -40,8 +40,6 @@ const MAY_SLEEP: [(&str, &str); 25] = [
         "a command that retries until nodes have the new metadata, within a bound",
     ),
     ("bin/client/src/data/queue/worker.rs", "it polls the command that processes a job, and extends the job"),
-    ("benches/peers/src/process.rs", "it polls servers that it has started, within a bound"),
-    ("benches/storage/src/measure.rs", "it waits for the background threads of stores to become idle"),
     ("tests/src/machine.rs", "wait_until polls a process, within a bound: the one place where tests wait"),
     ("tests/tests/processes/point_in_time.rs", "it paces a workload that must span real time"),
     ("tests/tests/processes/recovery.rs", "it slows a bounded poll that starts a process each time"),
