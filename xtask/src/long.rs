@@ -11,7 +11,7 @@ use std::time::SystemTime;
 
 use crate::nextest::{self, Test};
 use crate::simulate::Seeds;
-use crate::steps::{Steps, cargo, now};
+use crate::steps::{Steps, cargo, now, target};
 use crate::{api, minimum_rust, package, planted, table};
 
 /// The variable that selects the long form of a test.
@@ -92,6 +92,7 @@ enum Work {
     Api,
     Seeds,
     Packaging,
+    Benchmarks,
     /// A part of the planted bugs, counted from 0.
     Planted(usize),
 }
@@ -109,6 +110,7 @@ pub(crate) fn parts(root: &Path, names: &[String]) -> Result<Vec<Part>, String> 
     add("api", "The Rust client's API, compared with that of the previous release", Work::Api);
     add("seeds", "The simulations, with new seeds", Work::Seeds);
     add("packaging", "A build with the minimum Rust version, and lintian", Work::Packaging);
+    add("benchmarks", "Lints of the load generator for MongoDB and PostgreSQL", Work::Benchmarks);
     for (position, description) in planted::parts(root)?.iter().enumerate() {
         add(&format!("planted-{}", position + 1), description, Work::Planted(position));
     }
@@ -159,6 +161,13 @@ pub(crate) fn run(root: &Path, steps: &mut Steps, parts: &[Part], minutes: Optio
             Work::Packaging => {
                 minimum_rust::run(root, steps);
                 package::lint(root, steps);
+            }
+            Work::Benchmarks => {
+                let peers = root.join("benches/peers");
+                steps.run("peers: format", &mut cargo(&peers, &["fmt", "--check"]));
+                // Without `--locked`, because the lock file also lists the dependencies of the client.
+                let mut clippy = cargo(&peers, &["clippy", "--all-targets", "--", "-D", "warnings"]);
+                steps.run("peers: clippy", clippy.env("CARGO_TARGET_DIR", target(root).join("peers")));
             }
             Work::Planted(part) => {
                 steps.work(name, || {

@@ -1,14 +1,13 @@
-//! Development tasks: `cargo xtask test`, `simulate`, `counts`, `planted`, `proto`, `compare`, `backup`, `fuzz`,
+//! Development tasks: `cargo xtask test`, `simulate`, `counts`, `planted`, `proto`, `bench`, `fuzz`,
 //! `production`, `package`, `set-version` and `release`.
 //!
-//! The tasks need cargo and a C compiler; `planted` also needs git. This crate uses the database's crates only through
-//! their directories and commands, so it builds without compiling them.
+//! The tasks need cargo and a C compiler; `planted` also needs git, and `bench` and `production` need Python. This
+//! crate uses the database's crates only through their directories and commands, so it builds without compiling them.
 
 mod api;
-mod backup;
+mod bench;
 mod book;
 mod changed;
-mod compare;
 mod counts;
 mod fuzz;
 mod long;
@@ -18,7 +17,6 @@ mod package;
 mod planted;
 mod production;
 mod release;
-mod servers;
 mod simulate;
 mod steps;
 mod table;
@@ -50,12 +48,14 @@ enum Command {
     Book(book::Options),
     /// Regenerate the types of `krita-proto` from its .proto files.
     Proto,
+    /// Start databases on this machine, and run a benchmark on them. `compare` and `backup` are short for two of these.
+    Bench(bench::Options),
     /// Benchmark Krita, etcd, NATS, Redis, MongoDB and PostgreSQL in turn on this machine, and print the results.
-    Compare(Box<compare::Options>),
+    Compare(bench::Options),
     /// Count requests, log entries, sockets and idle messages on simulated clusters, and print a Markdown table.
     Counts(counts::Options),
     /// Measure the continuous backup's lag and cost, the time of a restore, and the memory of kritactl.
-    Backup(backup::Options),
+    Backup(bench::Options),
     /// Fuzz the parsers: `cargo xtask fuzz`, or `cargo xtask fuzz rest --minutes 60`.
     Fuzz(fuzz::Options),
     /// Build production binaries with profile-guided optimization. Takes at least half an hour.
@@ -110,9 +110,10 @@ fn main() -> ExitCode {
         Command::Api => api::run(&root()),
         Command::Book(options) => book::run(&root(), &options),
         Command::Proto => proto(&root()),
-        Command::Compare(options) => compare::run(&root(), &options),
+        Command::Bench(options) => bench::run(&root(), None, &options),
+        Command::Compare(options) => bench::run(&root(), Some("compare"), &options),
         Command::Counts(options) => counts::run(&root(), &options),
-        Command::Backup(options) => backup::run(&root(), &options),
+        Command::Backup(options) => bench::run(&root(), Some("backup"), &options),
         Command::Fuzz(options) => fuzz::run(&root(), &options),
         Command::Production(options) => production::run(&root(), &options),
         Command::Package(options) => package::run(&root(), &options),

@@ -12,7 +12,7 @@ use std::process::{Command, Stdio};
 use clap::Args;
 
 use crate::production;
-use crate::servers::{BASE_PORT, ServerOptions};
+use crate::production::{BASE_PORT, ServerOptions};
 use crate::steps::{self, Steps, succeed, text_of};
 use crate::version::VERSION;
 

@@ -5,27 +5,20 @@
 #![allow(clippy::disallowed_methods, reason = "it builds and runs real programs in real folders")]
 
 use std::fs;
+use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use clap::Args;
 
-use crate::servers::{Bench, Krita, Load, ServerOptions, check_port_free};
+use crate::bench;
 use crate::steps::{self, succeed, text_of};
 
 /// The programs that are copied next to `kritad`, so that its directory suffices for a package or a benchmark.
 const OTHER_PROGRAMS: [&str; 4] = ["init", "krita-bench", "kritaclient", "kritactl"];
 
-/// The training cluster.
-const CLUSTER: Krita = Krita { nodes: 3, shards: None, segment: "64MiB" };
-
-/// The training scenarios. The compiler optimizes code that no training run reaches for size instead of speed.
-const SCENARIOS: [&str; 4] = [
-    "queries --documents 20000",
-    "queue --workers 16 --seconds 2",
-    "watch --seconds 2",
-    "checkout --seconds 3",
-];
+/// The default of `--base-port`.
+pub(crate) const BASE_PORT: u16 = 20_380;
 
 /// The versions to try among Debian's names of llvm-profdata, such as `llvm-profdata-19`.
 const LLVM_VERSIONS: std::ops::RangeInclusive<u32> = 19..=30;
@@ -38,6 +31,49 @@ pub(crate) struct Options {
     llvm_profdata: Option<PathBuf>,
     #[command(flatten)]
     server_options: ServerOptions,
+}
+
+/// The options of the training clusters.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct ServerOptions {
+    /// The number of cores of each node.
+    #[arg(long, default_value_t = 1)]
+    cores: u16,
+    /// Run both clusters with TLS, instead of only the second.
+    #[arg(long)]
+    tls: bool,
+    /// Store the nodes' data in a temporary subdirectory of this directory.
+    #[arg(long, value_name = "FOLDER")]
+    directory: Option<PathBuf>,
+    /// The first port to use.
+    #[arg(long, default_value_t = BASE_PORT)]
+    base_port: u16,
+    /// Take the programs other than kritad from this directory instead of building them.
+    #[arg(long, value_name = "FOLDER")]
+    programs: Option<PathBuf>,
+}
+
+impl ServerOptions {
+    /// Returns the default options, with this first port.
+    pub(crate) fn on_port(base_port: u16) -> Self {
+        Self { cores: 1, tls: false, directory: None, base_port, programs: None }
+    }
+
+    /// Returns these options with TLS and at least two cores per node, as in most deployments.
+    fn like_a_deployment(&self) -> Self {
+        Self { cores: self.cores.max(2), tls: true, ..self.clone() }
+    }
+
+    /// Returns the directory of [`OTHER_PROGRAMS`]. Builds them unless `--programs` is set.
+    fn other_programs(&self, root: &Path) -> Result<PathBuf, String> {
+        if let Some(folder) = &self.programs {
+            return folder.canonicalize().map_err(|error| format!("no {}: {error}", folder.display()));
+        }
+        let mut build = steps::cargo(root, &["build", "--locked", "--profile=production"]);
+        build.args(["-p", "krita", "-p", "krita-bench", "-p", "krita-init"]);
+        succeed(build.args(OTHER_PROGRAMS.iter().flat_map(|name| ["--bin", name])))?;
+        Ok(steps::target(root).join("production"))
+    }
 }
 
 /// Builds the programs. On failure, prints the reason and returns false.
@@ -73,9 +109,14 @@ fn find_llvm_profdata(root: &Path, given: Option<&Path>) -> Result<PathBuf, Stri
 }
 
 /// Checks that the training cluster can start on this machine.
-fn check_training(base_port: u16) -> Result<(), String> {
+fn check_training(root: &Path, base_port: u16) -> Result<(), String> {
     io_uring::IoUring::new(1).map_err(|error| format!("cannot profile kritad without io_uring: {error}"))?;
-    (0..CLUSTER.nodes).try_for_each(|node| check_port_free(base_port.saturating_add(node)))
+    text_of(bench::driver(root).args(["train", "--help"]))?;
+    for port in base_port..base_port.saturating_add(3) {
+        let unused = TcpListener::bind(("127.0.0.1", port));
+        unused.map_err(|_| format!("port {port} is in use; choose other ports with --base-port"))?;
+    }
+    Ok(())
 }
 
 /// Builds all programs, and returns their directory.
@@ -87,7 +128,7 @@ pub(crate) fn build(
     let learning = steps::target(root).join("learning");
     let build_with = |flags: &str| build_kritad(root, &learning, flags);
     let profile = record_profile(root, llvm_profdata, server_options, build_with)?;
-    let others = server_options.build(root, "production", &OTHER_PROGRAMS)?;
+    let others = server_options.other_programs(root)?;
     let kritad = build_with(&format!("-Cprofile-use={}", profile.display()))?;
     // Use a separate directory, because cargo's next build would overwrite the optimized binary in cargo's output
     // directory.
@@ -105,8 +146,8 @@ pub(crate) fn record_profile(
     build_with: impl Fn(&str) -> Result<PathBuf, String>,
 ) -> Result<PathBuf, String> {
     let llvm_profdata = find_llvm_profdata(root, llvm_profdata)?;
-    check_training(server_options.base_port)?;
-    let others = server_options.build(root, "production", &OTHER_PROGRAMS)?;
+    check_training(root, server_options.base_port)?;
+    let others = server_options.other_programs(root)?;
     let learning = steps::target(root).join("learning");
     let (counts, profile) = (learning.join("counts"), learning.join("kritad.profdata"));
     let _erased = fs::remove_dir_all(&counts);
@@ -169,46 +210,14 @@ fn host() -> Result<String, String> {
     host.map(str::to_owned).ok_or_else(|| format!("rustc -vV printed no host: {text}"))
 }
 
-/// Returns the training workloads. The first one loads the keys.
-fn training_loads() -> Vec<Load<'static>> {
-    let native =
-        [("put", 64), ("get", 256), ("put", 1), ("mixed", 16), ("transfer", 64), ("batch", 16), ("scan", 16)];
-    let mut loads = native.map(|(operation, clients)| Load::new(operation, clients)).to_vec();
-    loads[0].loads = true;
-    let payment = |operation, method| Load { method: Some(method), keys: 10_000, ..Load::new(operation, 64) };
-    loads.extend([
-        payment("pay", "read-modify-write"),
-        payment("pay", "add"),
-        payment("pay-merchant-fee", "add"),
-    ]);
-    for target in ["krita-grpc", "krita-rest"] {
-        let each = [Load::new("put", 64), Load::new("get", 64), payment("pay", "add")];
-        loads.extend(each.map(|load| Load { target, ..load }));
-    }
-    loads.extend(["token", "key"].map(|it| Load {
-        target: "krita-rest",
-        idempotency_scope: Some(it),
-        ..Load::new("put", 64)
-    }));
-    loads
-}
-
-/// Runs the training workloads on a new cluster. The nodes write their profiles when they exit.
-fn train(root: &Path, programs: &Path, server_options: &ServerOptions) -> Result<(), String> {
-    let directory = server_options.empty_directory(root, "learning/cluster")?;
-    let servers = CLUSTER.start(&directory, programs, server_options.base_port, server_options)?;
-    let bench = Bench::new(programs, &directory);
-    for load in training_loads() {
-        eprintln!("profiling {} on {} with {} clients", load.operation, load.target, load.clients);
-        bench.run(&servers, Load { warm_up: 0, seconds: 3, ..load })?;
-    }
-    for scenario in SCENARIOS {
-        eprintln!("profiling {scenario}");
-        bench.run_scenario(&servers, "krita", scenario)?;
-    }
-    servers.end()?;
-    let _erased = fs::remove_dir_all(&directory);
-    Ok(())
+/// Runs `benches/workloads/train.py` on a new cluster. The nodes write their profiles when they exit.
+fn train(root: &Path, programs: &Path, options: &ServerOptions) -> Result<(), String> {
+    let mut command = bench::driver(root);
+    command.args(["train", "--programs"]).arg(programs).args(options.tls.then_some("--tls"));
+    command.arg("--directory").arg(options.directory.as_deref().unwrap_or(programs));
+    succeed(
+        command.args([format!("--cores={}", options.cores), format!("--base-port={}", options.base_port)]),
+    )
 }
 
 /// Copies a program into a directory, even if the previous copy is running.

@@ -15,7 +15,7 @@ use clap::Args;
 
 use crate::package::{self, PROGRAMS, Portable, copy, recreate_directory, write};
 use crate::production;
-use crate::servers::{BASE_PORT, ServerOptions};
+use crate::production::{BASE_PORT, ServerOptions};
 use crate::steps::{self, succeed};
 use crate::version::{self, VERSION};
 

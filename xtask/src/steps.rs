@@ -181,12 +181,6 @@ pub(crate) fn now() -> Instant {
     Instant::now()
 }
 
-/// Sleeps, for example between two polls of a server that is starting.
-#[allow(clippy::disallowed_methods, reason = "no Runtime here: it waits for other programs")]
-pub(crate) fn rest(duration: Duration) {
-    std::thread::sleep(duration);
-}
-
 fn describe(command: &Command) -> String {
     let mut words: Vec<String> = command
         .get_envs()

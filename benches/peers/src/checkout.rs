@@ -1,121 +1,80 @@
-//! Runs the [shop](crate::shop) on each system in turns, and prints the comparison.
+//! Runs the [shop](crate::shop) on one system.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use futures_util::FutureExt;
-use futures_util::future::LocalBoxFuture;
+use anyhow::{Error, Result};
+use clap::{Args, Parser};
+use kritaclient::{Client, WatchOptions};
+use serde_json::json;
 
-use crate::krita::{Krita, Setup};
-use crate::measure::median;
-use crate::mongodb::ReplicaSet;
-use crate::mongodb::checkout::MongoShop;
-use crate::postgresql::Cluster;
-use crate::process::{Server, cpu_time, wait_until_idle};
+use crate::measure::serve_rounds;
 use crate::shop::krita::{KritaShop, Variant};
-use crate::shop::{Application, Result, Round, Shop, Traffic};
-use crate::{Options, Peer, temporary_directory};
+use crate::shop::{Application, Shop, Traffic};
 
-/// The prefix of the shop's keys on Krita.
-pub const PREFIX: &str = "shop/";
+/// The prefix of the shop's keys and tokens on Krita.
+const PREFIX: &str = "shop/";
 
-/// One system with its loaded shop.
-struct Contender<'a> {
-    name: &'static str,
-    servers: &'a [Server],
-    application: Box<dyn AnyApplication + 'a>,
+/// Load a shop, and run a round of checkouts for each line of input.
+#[derive(Args, Debug)]
+pub struct Options {
+    #[arg(long)]
+    orders: u64,
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..=256))]
+    clients: u16,
+    /// Reuse a reference in 10% of the checkouts, which must be rejected.
+    #[arg(long)]
+    duplicates: bool,
+    /// Watch the orders and the balances on Krita.
+    #[arg(long)]
+    watch: bool,
+    #[command(flatten)]
+    variant: Variant,
 }
 
-/// An [`Application`] without the type of its shop.
-trait AnyApplication {
-    fn run(&mut self, traffic: Traffic, time: Duration) -> LocalBoxFuture<'_, Result<Round>>;
-    fn verify(&mut self) -> LocalBoxFuture<'_, Result<()>>;
+#[derive(Parser)]
+struct Round {
+    /// Pay only one merchant.
+    #[arg(long)]
+    hot: bool,
+    #[arg(long)]
+    seconds: f64,
 }
 
-/// Prints the table for one number of existing orders.
-pub async fn compare(options: &Options, orders: u64) -> Result<()> {
-    let directory = temporary_directory(options)?;
-    let (folder, port) = (directory.path(), options.base_port);
-    let krita = Krita::start(&options.kritad, folder, port, Setup { has_tls: true, shards: None }).await?;
-    let shop = KritaShop::open(krita.options.clone(), PREFIX.into(), Variant::default()).await?;
-    // All systems use the certificates that Krita has generated.
-    let certificates = folder.join("certs");
-    let (set, mongodb, cluster);
-    let mut contenders = vec![Contender::load("Krita", &krita.servers, &shop, orders, options).await?];
-    if options.includes(Peer::Mongodb) {
-        set = ReplicaSet::start(&options.mongod, folder, port + 3, Some(&certificates)).await?;
-        mongodb = MongoShop::open(&set).await?;
-        contenders.push(Contender::load("MongoDB", &set.servers, &mongodb, orders, options).await?);
-    }
-    if options.includes(Peer::Postgresql) {
-        cluster =
-            Cluster::start(options.postgresql.as_deref(), folder, port + 6, Some(&certificates)).await?;
-        contenders.push(Contender::load("PostgreSQL", &cluster.servers, &cluster, orders, options).await?);
-    }
-
-    let mut rows = String::new();
-    for (merchants, traffic) in [("Uniform", Traffic::UNIFORM), ("Hot", Traffic::HOT)] {
-        let mut results = vec![Vec::new(); contenders.len()];
-        for round in 0..=options.rounds {
-            for (contender, results) in contenders.iter_mut().zip(&mut results) {
-                eprint!("{merchants}, round {round}, {}: ", contender.name);
-                results.push(contender.measure(traffic, options.time()).await?);
-            }
-        }
-        // Round 0 is the warm-up.
-        let medians =
-            |rounds: &[[f64; 3]]| [0, 1, 2].map(|at| median(rounds[1..].iter().map(|it| it[at]).collect()));
-        let [krita_rate, ..] = medians(&results[0]);
-        for (Contender { name, .. }, rounds) in contenders.iter().zip(&results) {
-            let [rate, p99_ms, cpu_us] = medians(rounds);
-            let ratio = krita_rate / rate;
-            rows +=
-                &format!("| {merchants} | {name} | {rate:.0} | {ratio:.2} | {p99_ms:.1} | {cpu_us:.0} |\n");
+impl Options {
+    pub async fn serve_krita(&self, connection: kritaclient::Options) -> Result<()> {
+        let client = Client::connect(connection.clone()).await?;
+        let shop =
+            KritaShop::open(connection, PREFIX.into(), self.variant).await.map_err(Error::from_boxed)?;
+        tokio::select! {
+            served = self.serve(&shop) => served,
+            failed = watch(&client, "order/"), if self.watch => failed,
+            failed = watch(&client, "balance/"), if self.watch => failed,
         }
     }
-    for contender in &mut contenders {
-        eprintln!("{}: verifying", contender.name);
-        contender.application.verify().await?;
-    }
-    println!("\n{orders} existing orders, {} clients\n", options.clients);
-    println!("| Merchants | System | Checkouts/s | Krita's ratio | p99, ms | Server CPU per checkout, µs |");
-    print!("|---|---|--:|--:|--:|--:|\n{rows}");
-    Ok(())
-}
 
-impl<'a> Contender<'a> {
-    async fn load(
-        name: &'static str,
-        servers: &'a [Server],
-        shop: &'a impl Shop,
-        orders: u64,
-        options: &Options,
-    ) -> Result<Self> {
-        let began = Instant::now();
-        let mut application = Box::new(Application::load(shop, orders, options.clients.into()).await?);
-        eprintln!("{name}: loaded and indexed in {:.1?}", began.elapsed());
+    /// Verifies the shop before the first round, and after the last.
+    pub async fn serve(&self, shop: &impl Shop) -> Result<()> {
+        let loaded = Application::load(shop, self.orders, self.clients.into()).await;
+        let mut application = loaded.map_err(Error::from_boxed)?;
         // This reads every order, so it also warms the caches.
-        application.verify().await?;
-        wait_until_idle(servers).await?;
-        Ok(Self { name, servers, application })
-    }
-
-    /// Runs a round. Returns the checkouts per second, their p99 in ms, and the servers' CPU time for each in µs.
-    async fn measure(&mut self, traffic: Traffic, time: Duration) -> Result<[f64; 3]> {
-        let before = cpu_time(self.servers)?;
-        let round = self.application.run(traffic, time).await?;
-        eprintln!("{:.0} per second", round.per_second());
-        // Work that is left, such as that of a lagging replica, must count here, and not slow the next system.
-        let cpu_us = wait_until_idle(self.servers).await?.saturating_sub(before).as_secs_f64() * 1e6;
-        Ok([round.per_second(), round.p99_ms(), cpu_us / round.latencies.len() as f64])
+        application.verify().await.map_err(Error::from_boxed)?;
+        serve_rounds(async |Round { hot, seconds }| {
+            let mut traffic = if hot { Traffic::HOT } else { Traffic::UNIFORM };
+            traffic.duplicate_percent = if self.duplicates { 10 } else { 0 };
+            let time = Duration::try_from_secs_f64(seconds)?;
+            let round = application.run(traffic, time).await.map_err(Error::from_boxed)?;
+            let checkouts = round.latencies.len();
+            Ok(json!({ "checkouts": checkouts, "per_second": round.per_second(), "p99_ms": round.p99_ms() }))
+        })
+        .await?;
+        application.verify().await.map_err(Error::from_boxed)
     }
 }
 
-impl<S: Shop> AnyApplication for Application<'_, S> {
-    fn run(&mut self, traffic: Traffic, time: Duration) -> LocalBoxFuture<'_, Result<Round>> {
-        Application::run(self, traffic, time).boxed_local()
-    }
-
-    fn verify(&mut self) -> LocalBoxFuture<'_, Result<()>> {
-        Application::verify(self).boxed_local()
+/// Receives changes until the watch fails.
+async fn watch(client: &Client, keys: &str) -> Result<()> {
+    let mut watch = client.watch(WatchOptions::prefix(format!("{PREFIX}{keys}"))).await?;
+    loop {
+        watch.next_page().await?;
     }
 }

@@ -1,33 +1,12 @@
-//! The query and write workloads, and the closed loop that times them.
+//! The closed loop that times operations, and the protocol by which the driver lets the systems take turns.
 
-use std::fmt::Debug;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
-use clap::ValueEnum;
+use anyhow::Result;
+use clap::Parser;
 use futures_util::TryStreamExt;
 use futures_util::stream::FuturesUnordered;
-
-use crate::orders::{Orders, scatter};
-use crate::system::{CLIENTS_MAX, System};
-
-#[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
-pub enum Workload {
-    OpenOrders,
-    LastOrders,
-    LastOrdersInTag,
-    Totals,
-    IndexedPut,
-    UniquePut,
-    ClaimKey,
-}
-
-/// The result of one round.
-#[derive(Clone, Copy, Debug)]
-pub struct Round {
-    per_second: f64,
-    median_ms: f64,
-}
+use serde_json::{Value, json};
 
 /// One completed operation.
 #[derive(Clone, Copy, Debug)]
@@ -37,74 +16,15 @@ pub struct Sample {
     pub latency: Duration,
 }
 
-impl Workload {
-    pub const READS: [Self; 4] = [Self::OpenOrders, Self::LastOrders, Self::LastOrdersInTag, Self::Totals];
-    pub const WRITES: [Self; 3] = [Self::IndexedPut, Self::UniquePut, Self::ClaimKey];
-
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::OpenOrders => "50 open orders by date",
-            Self::LastOrders => "A user's last 20 orders",
-            Self::LastOrdersInTag => "A user's last 20 orders, inside a tag",
-            Self::Totals => "Sum of all totals, by status",
-            Self::IndexedPut => "Put with two compound indexes",
-            Self::UniquePut => "Put with a unique index",
-            Self::ClaimKey => "Transaction with a claim key",
-        }
+/// Prints `ready`. Then reads the arguments of a round from each line of input, and prints its result as JSON.
+pub async fn serve_rounds<R: Parser>(mut run: impl AsyncFnMut(R) -> Result<Value>) -> Result<()> {
+    println!("ready");
+    // Read on another thread, so that the drivers keep monitoring their servers between rounds.
+    while let Some(line) = tokio::task::spawn_blocking(|| std::io::stdin().lines().next()).await? {
+        let round = R::try_parse_from(["round"].into_iter().chain(line?.split_whitespace()))?;
+        println!("{}", run(round).await?);
     }
-
-    /// The number of clients in each of the workload's rows.
-    pub fn clients(self) -> &'static [usize] {
-        match self {
-            Self::OpenOrders | Self::LastOrders => &[1, 16],
-            Self::LastOrdersInTag => &[16],
-            Self::Totals => &[1],
-            Self::IndexedPut | Self::UniquePut | Self::ClaimKey => &[CLIENTS_MAX],
-        }
-    }
-
-    pub fn runs_on_peers(self) -> bool {
-        self != Self::ClaimKey
-    }
-
-    /// Runs one round, in which each client starts operations for `time`.
-    pub async fn run<S: System>(
-        self,
-        system: &S,
-        orders: &Orders,
-        clients: usize,
-        time: Duration,
-    ) -> Result<Round> {
-        // Computing the expected sums must not count as the first operation's time.
-        orders.totals();
-        let began = Instant::now();
-        let operate = async |client: &mut usize| self.operate(system, orders, *client).await;
-        let samples = closed_loop(0..clients, time, operate).await;
-        let samples = samples.with_context(|| format!("{}: {}", S::NAME, self.name()))?;
-        let per_second = samples.len() as f64 / began.elapsed().as_secs_f64();
-        let latencies = samples.iter().map(|sample| sample.latency.as_secs_f64() * 1e3).collect();
-        Ok(Round { per_second, median_ms: median(latencies) })
-    }
-
-    async fn operate(self, system: &impl System, orders: &Orders, client: usize) -> Result<()> {
-        let number = orders.fresh_number();
-        let email = || format!("{:x}.{number}@example.com", scatter(number));
-        match self {
-            Self::OpenOrders => check(&system.open_orders(client).await?, &orders.open_keys()),
-            Self::LastOrders => {
-                let (user, keys) = orders.user(number);
-                check(&system.last_orders(client, &user).await?, &keys)
-            }
-            Self::LastOrdersInTag => {
-                let (user, keys) = orders.user(number);
-                check(&system.last_orders_in_tag(client, &user).await?, &keys)
-            }
-            Self::Totals => check(&system.totals().await?, orders.totals()),
-            Self::IndexedPut => system.put_order(client, &orders.order(number)).await,
-            Self::UniquePut => system.put_user(client, number, &email()).await,
-            Self::ClaimKey => system.put_user_and_claim(number, &email()).await,
-        }
-    }
+    Ok(())
 }
 
 /// Lets each client start one operation after another for `time`, and waits for the last ones.
@@ -128,25 +48,10 @@ pub async fn closed_loop<C>(
     running.try_concat().await
 }
 
-fn check<T: PartialEq + Debug>(found: &T, expected: &T) -> Result<()> {
-    ensure!(found == expected, "wrong result: {found:?}, instead of {expected:?}");
-    Ok(())
-}
-
-/// Formats the medians of some rounds as a table cell.
-pub fn summary(rounds: &[Round]) -> String {
-    let per_second = median(rounds.iter().map(|round| round.per_second).collect());
-    let latency = median(rounds.iter().map(|round| round.median_ms).collect());
-    let places = if per_second < 100.0 { 2 } else { 0 };
-    format!("{per_second:.places$}, {latency:.2} ms")
-}
-
-pub fn median(values: Vec<f64>) -> f64 {
-    quantile(values, 0.5)
-}
-
-/// Returns the value that this share of the values is below.
-pub fn quantile(mut values: Vec<f64>, share: f64) -> f64 {
-    values.sort_by(f64::total_cmp);
-    values.get((values.len() as f64 * share) as usize).copied().unwrap_or(f64::NAN)
+/// Returns the rate and the latencies of the operations of a period, in the format of `krita-bench`.
+pub fn summary(mut samples: Vec<Sample>, period: Duration) -> Value {
+    samples.sort_unstable_by_key(|sample| sample.latency);
+    let at = |per_mille: usize| Some(samples.get(samples.len() * per_mille / 1_000)?.latency.as_micros());
+    let rate = samples.len() as f64 / period.as_secs_f64();
+    json!({ "ops_per_second": rate, "p50_us": at(500), "p99_us": at(990), "p999_us": at(999) })
 }

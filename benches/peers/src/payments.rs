@@ -1,16 +1,13 @@
 //! Runs the payment workloads of `krita-bench` on MongoDB or PostgreSQL, for `cargo xtask compare`.
-//!
-//! The command starts the servers and prints `ready`. Each line of its input then holds the arguments of one [`Run`],
-//! and it prints the result as one line of JSON. It stops the servers at the end of its input.
 
 use std::ops::Range;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use clap::{Parser, ValueEnum};
+use clap::{Args, ValueEnum};
 
 use crate::accounts::{Method, Outcomes, Pattern, Posting};
-use crate::measure::{closed_loop, quantile};
+use crate::measure::{closed_loop, summary};
 
 /// The most clients of a run.
 pub const CLIENTS_MAX: u32 = 256;
@@ -59,10 +56,9 @@ enum Workload {
     PayMerchantFee,
 }
 
-/// The parameters of one run. They have the same meaning as those of `krita-bench`.
-#[derive(Parser, Debug)]
-#[command(no_binary_name = true)]
-struct Run {
+/// Run a payment workload once. The options have the same meaning as those of `krita-bench`.
+#[derive(Args, Debug)]
+pub struct Run {
     workload: Workload,
     #[arg(long, default_value = "add")]
     method: Method,
@@ -74,23 +70,6 @@ struct Run {
     warm_up: u32,
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
     seconds: u32,
-}
-
-/// Performs the runs that standard input requests.
-pub async fn serve(bank: &impl Bank) -> Result<()> {
-    println!("ready");
-    let mut created = 0;
-    // Read on another thread, so that the drivers keep monitoring their servers between runs.
-    while let Some(line) = tokio::task::spawn_blocking(|| std::io::stdin().lines().next()).await? {
-        let run = Run::try_parse_from(line?.split_whitespace())?;
-        while created < run.keys {
-            let end = run.keys.min(created + ACCOUNT_BATCH);
-            bank.create_accounts(created..end).await.context("cannot create the accounts")?;
-            created = end;
-        }
-        println!("{}", run.measure(bank).await?);
-    }
-    Ok(())
 }
 
 /// Returns the key of a posting's account.
@@ -112,14 +91,17 @@ pub fn new_balance(posting: &Posting, read: &[(String, i64)]) -> Result<i64> {
 }
 
 impl Run {
-    /// Runs the workload, checks the balances, and returns the result in the format of `krita-bench`.
-    async fn measure<B: Bank>(&self, bank: &B) -> Result<String> {
+    /// Runs the workload, checks the balances, and prints the result.
+    pub async fn measure<B: Bank>(&self, bank: &B) -> Result<()> {
         let (pattern, method) = match self.workload {
             Workload::Transfer => (Pattern::Distinct, Method::ReadModifyWrite),
             Workload::Pay => (Pattern::Distinct, self.method),
             Workload::PayMerchant => (Pattern::Merchant, self.method),
             Workload::PayMerchantFee => (Pattern::MerchantAndFee, self.method),
         };
+        for first in (bank.balances().await?.len() as u64..self.keys).step_by(ACCOUNT_BATCH as usize) {
+            bank.create_accounts(first..self.keys.min(first + ACCOUNT_BATCH)).await?;
+        }
         let mut sessions = Vec::new();
         for _ in 0..self.clients {
             sessions.push(bank.session().await?);
@@ -130,21 +112,15 @@ impl Run {
         let samples = closed_loop(sessions, end, async |session: &mut B::Session| {
             pay_with_retries(bank, session, method, &self.random_postings(pattern)).await
         });
-        let samples = samples.await?;
+        let mut samples = samples.await?;
         // A payment with an unknown outcome has failed the run, so the balances must match exactly.
         let outcomes = Outcomes { acknowledged: samples.len() as u64, unknown: 0 };
         let checked = pattern.check(&before, &bank.balances().await?, outcomes);
         checked.map_err(|reason| anyhow!("wrong balances: {reason}"))?;
 
-        let measured = samples.iter().filter(|sample| (start..end).contains(&sample.ended));
-        let latencies: Vec<f64> = measured.map(|sample| sample.latency.as_secs_f64() * 1e6).collect();
-        let mut fields = format!(r#""ops_per_second":{}"#, latencies.len() as f64 / f64::from(self.seconds));
-        if !latencies.is_empty() {
-            for (name, share) in [("p50_us", 0.5), ("p99_us", 0.99), ("p999_us", 0.999)] {
-                fields += &format!(r#","{name}":{:.0}"#, quantile(latencies.clone(), share));
-            }
-        }
-        Ok(format!(r#"{{{fields},"values_wrong":0}}"#))
+        samples.retain(|sample| (start..end).contains(&sample.ended));
+        println!("{}", summary(samples, end - start));
+        Ok(())
     }
 
     fn random_postings(&self, pattern: Pattern) -> Vec<Posting> {

@@ -22,16 +22,6 @@ pub enum Method {
     ReadModifyWrite,
 }
 
-impl Method {
-    /// The method's name on the command line.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Add => "add",
-            Self::ReadModifyWrite => "read-modify-write",
-        }
-    }
-}
-
 /// Which accounts an operation changes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Pattern {

@@ -21,7 +21,7 @@ const KEY_BYTES_MAX: u32 = 4096;
 const VALUE_BYTES_MAX: u32 = 1 << 20;
 
 /// Measure the throughput and latency of a database, and verify every value that is read.
-#[derive(Parser, Debug)]
+#[derive(Parser, Clone, Debug)]
 #[command(name = "krita-bench", version, after_help = PROFILE_HELP)]
 pub struct Arguments {
     /// Choose the workload to run. The scenarios watch, lock-handover, mass-expiry, queries, queue, scans, split,
@@ -139,18 +139,6 @@ pub enum TargetName {
 }
 
 impl TargetName {
-    /// The target's name on the command line.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Krita => "krita",
-            Self::KritaGrpc => "krita-grpc",
-            Self::KritaRest => "krita-rest",
-            Self::Etcd => "etcd",
-            Self::Nats => "nats",
-            Self::Redis => "redis",
-        }
-    }
-
     /// Whether the target is Krita, over any protocol.
     pub fn is_krita(self) -> bool {
         match self {
@@ -169,6 +157,16 @@ pub enum Output {
     /// One JSON document.
     Json,
 }
+
+/// The value of an option, as results and messages show it.
+pub(crate) trait Named: ValueEnum {
+    /// The value's name on the command line.
+    fn name(&self) -> String {
+        self.to_possible_value().expect("no value is hidden").get_name().to_owned()
+    }
+}
+
+impl<T: ValueEnum> Named for T {}
 
 fn parse_rate(text: &str) -> Result<f64, String> {
     match text.parse::<f64>() {

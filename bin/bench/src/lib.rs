@@ -19,6 +19,7 @@
 
 pub mod accounts;
 pub mod arguments;
+mod chart;
 pub mod keys;
 pub mod ledger;
 pub mod pace;
@@ -58,6 +59,12 @@ impl From<krita_cli::failure::Failure> for Failure {
 impl From<kritaclient::Error> for Failure {
     fn from(error: kritaclient::Error) -> Self {
         Self(format!("{error}\n{}", error.advice()))
+    }
+}
+
+impl From<getrandom::Error> for Failure {
+    fn from(error: getrandom::Error) -> Self {
+        Self(format!("cannot get random numbers: {error}"))
     }
 }
 

@@ -25,20 +25,18 @@ pub struct Schedule {
     mean: Duration,
     arrivals: Arrivals,
     random: Random,
-    given: u64,
 }
 
 impl Schedule {
     /// Creates a schedule that begins at `start`. `per_second` must be positive.
     pub fn new(start: Instant, per_second: f64, arrivals: Arrivals, random: Random) -> Self {
         let mean = Duration::from_secs_f64(1.0 / per_second);
-        Self { next: start, mean, arrivals, random, given: 0 }
+        Self { next: start, mean, arrivals, random }
     }
 
     /// Returns the start time of the next operation. Overdue operations are never skipped.
     pub fn take(&mut self) -> Instant {
         let due = self.next;
-        self.given += 1;
         self.next += match self.arrivals {
             Arrivals::Constant => self.mean,
             // `unit` is below 1, so the logarithm is finite.

@@ -1,8 +1,7 @@
-//! The output formats: a progress line per second, a table, JSON, a chart and a histogram log.
+//! The output formats: a progress line per second, a table, JSON and a histogram log.
 
 use std::fs::File;
 use std::io::{self, BufWriter, ErrorKind, Write};
-use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use hdrhistogram::Histogram;
@@ -12,7 +11,7 @@ use krita_cli::note;
 use serde_json::{Map, Value, json};
 
 use crate::Failure;
-use crate::arguments::Arguments;
+use crate::arguments::{Arguments, Named};
 use crate::servers::Sample;
 use crate::tally::Tally;
 use crate::workload::Operation;
@@ -84,7 +83,7 @@ pub fn table(out: &mut impl Write, row: &Row, is_first: bool, arguments: &Argume
             "{} on {}{}: {} keys, key size {}, value size {}, {:?}, pipelining {}, {}, {} s each",
             match arguments.workload.pattern() {
                 Some(_) => format!("{} by {}", arguments.workload.name(), arguments.method().name()),
-                None => arguments.workload.name().to_owned(),
+                None => arguments.workload.name(),
             },
             arguments.target.name(),
             if arguments.follow_hints { " with routing hints" } else { "" },
@@ -152,33 +151,6 @@ pub fn table(out: &mut impl Write, row: &Row, is_first: bool, arguments: &Argume
         writeln!(out, "         operations scheduled but not started: {}", row.backlog)?;
     }
     Ok(())
-}
-
-/// Writes all results as one JSON document.
-///
-/// # Errors
-/// The output cannot be written.
-pub fn json(out: &mut impl Write, rows: &[Row], arguments: &Arguments) -> io::Result<()> {
-    writeln!(out, "{}", document(rows, arguments))
-}
-
-/// Writes an SVG chart of the latency percentiles and of the throughput over time.
-///
-/// # Errors
-/// The file cannot be written.
-pub fn write_chart(path: &Path, rows: &[Row], arguments: &Arguments) -> Result<(), Failure> {
-    let runs = rows.iter().map(|row| {
-        let times = row.tally.times();
-        krita_plot::Run {
-            name: format!("{} clients: {:.0} per second", row.clients, row.rate()),
-            latency_us: Box::new(move |quantile| times.value_at_quantile(quantile)),
-            per_second: &row.per_second,
-        }
-    });
-    let title = format!("{} on {}", arguments.workload.name(), arguments.target.name());
-    let svg = krita_plot::runs(&title, &runs.collect::<Vec<_>>()).map_err(Failure::new)?;
-    std::fs::write(path, svg)
-        .map_err(|error| Failure::new(format!("cannot write {}: {error}", path.display())))
 }
 
 /// Converts a print error to a failure. A closed pipe, as with `| head`, is not an error.

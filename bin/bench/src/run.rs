@@ -1,7 +1,7 @@
 //! The main thread of a run. For each number of clients, it starts the worker threads, lets them warm up, and collects
 //! their results every second. The first set of threads also loads the keys.
 
-use std::io::stdout;
+use std::io::{Write as _, stdout};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
@@ -15,8 +15,8 @@ use kritaclient::blocking::Client;
 
 use crate::Failure;
 use crate::accounts::Pattern;
-use crate::arguments::{Arguments, Output, TargetName};
-use crate::keys::{Distribution, Keys};
+use crate::arguments::{Arguments, Named, Output, TargetName};
+use crate::keys::Keys;
 use crate::ledger::Ledger;
 use crate::report::{self, Recorder, Row};
 use crate::servers::Servers;
@@ -29,8 +29,8 @@ use crate::targets::nats::Nats;
 use crate::targets::redis::Redis;
 use crate::targets::rest::KritaRest;
 use crate::targets::{ClientSettings, on_tokio};
-use crate::values::{Random, Shape};
-use crate::worker::{Control, Plan, Thread, ThreadParts};
+use crate::values::Shape;
+use crate::worker::{Control, Plan, Thread};
 use crate::workload::Workload;
 
 /// The number of slices that the hot-shard distribution assumes for databases other than Krita.
@@ -67,10 +67,12 @@ pub fn run(arguments: &Arguments) -> Result<(), Failure> {
         rows.push(row);
     }
     if arguments.output == Output::Json {
-        report::printed(report::json(&mut stdout(), &rows, arguments))?;
+        report::printed(writeln!(stdout(), "{}", report::document(&rows, arguments)))?;
     }
     if let Some(path) = &arguments.plot {
-        report::write_chart(path, &rows, arguments)?;
+        let title = format!("{} on {}", arguments.workload.name(), arguments.target.name());
+        crate::chart::write(path, &title, &rows)
+            .map_err(|error| Failure::new(format!("cannot write {}: {error}", path.display())))?;
     }
     let sum = |of: fn(&Tally) -> u64| rows.iter().map(|row| of(&row.tally)).sum::<u64>();
     match sum(Tally::wrong) {
@@ -145,24 +147,14 @@ struct Phase<'a> {
 
 /// The parameters of one worker thread.
 struct ThreadConfig {
-    target: TargetName,
     settings: ClientSettings,
     slices: u32,
     connections: u32,
     plan: Plan,
-    distribution: Distribution,
-    keys: u64,
     thread: u64,
     threads: u64,
     run: u32,
-    seed: u64,
-    rate: Option<f64>,
-    arrivals: crate::pace::Arrivals,
     loads: bool,
-    /// The number of keys that this run loads before its first read.
-    keys_loaded: u64,
-    tally: Arc<SharedTally>,
-    control: Arc<Control>,
     events: Sender<ThreadEvent>,
 }
 
@@ -183,10 +175,8 @@ impl Phase<'_> {
     fn start(&self) -> Result<Threads, Failure> {
         let arguments = self.arguments;
         let threads = arguments.threads.min(self.clients);
-        let run =
-            getrandom::u32().map_err(|error| Failure::new(format!("cannot get random numbers: {error}")))?;
-        let seed =
-            getrandom::u64().map_err(|error| Failure::new(format!("cannot get random numbers: {error}")))?;
+        let run = getrandom::u32()?;
+        let seed = getrandom::u64()?;
         let (sender, events) = channel();
         let control = Arc::new(Control::default());
         let mut started =
@@ -195,33 +185,24 @@ impl Phase<'_> {
             let tally = Arc::new(SharedTally::default());
             let clients = Self::part(self.clients, thread, threads);
             let config = ThreadConfig {
-                target: arguments.target,
                 settings: self.settings.clone(),
                 slices: self.slices,
                 connections: arguments
                     .connections
                     .map_or(clients, |connections| Self::part(connections, thread, threads).max(1)),
                 plan: Plan {
-                    workload: arguments.workload,
-                    method: arguments.method(),
-                    ttl: arguments.ttl.map(Duration::from_secs),
+                    arguments: arguments.clone(),
                     shape: Shape { keys: arguments.key_size.clone(), values: arguments.value_size.clone() },
-                    scan_items: arguments.scan_items,
-                    batch_size: arguments.batch_size,
                     workers: clients * arguments.pipeline,
+                    rate: arguments.rate.map(|rate| rate / f64::from(threads)),
+                    seed: seed ^ u64::from(thread),
+                    tally: tally.clone(),
+                    control: control.clone(),
                 },
-                distribution: arguments.distribution(),
-                keys: arguments.keys,
                 thread: u64::from(thread),
                 threads: u64::from(threads),
                 run,
-                seed: seed ^ u64::from(thread),
-                rate: arguments.rate.map(|rate| rate / f64::from(threads)),
-                arrivals: arguments.arrivals,
                 loads: self.loads,
-                keys_loaded: if arguments.no_load { 0 } else { arguments.keys },
-                tally: tally.clone(),
-                control: control.clone(),
                 events: sender.clone(),
             };
             let started_thread = std::thread::Builder::new().name(format!("bench-{thread}"));
@@ -347,7 +328,7 @@ impl Threads {
 impl ThreadConfig {
     fn run(self) {
         let events = self.events.clone();
-        let result = match self.target {
+        let result = match self.plan.arguments.target {
             TargetName::Krita => self.run_on_glommio(),
             TargetName::KritaGrpc
             | TargetName::KritaRest
@@ -371,7 +352,7 @@ impl ThreadConfig {
     async fn run_on_tokio(self) -> Result<(), Failure> {
         let thread = usize::try_from(self.thread).unwrap_or(0);
         let (settings, connections) = (self.settings.clone(), self.connections);
-        match self.target {
+        match self.plan.arguments.target {
             TargetName::KritaGrpc => {
                 self.work(KritaGrpc::connect(&settings, connections, thread).await?).await
             }
@@ -388,33 +369,25 @@ impl ThreadConfig {
 
     async fn work<T: Target>(self, target: T) -> Result<(), Failure> {
         let shape = &self.plan.shape;
-        let (workload, pattern) = (self.plan.workload, self.plan.workload.pattern());
+        let Arguments { workload, keys: count, no_load, .. } = self.plan.arguments;
+        let distribution = self.plan.arguments.distribution();
+        let pattern = workload.pattern();
         let keys = match pattern {
             // In a payment workload, every thread chooses among all payers.
             Some(pattern) => {
-                Keys::new(self.distribution, self.keys - pattern.hot_accounts(), 0, 1, shape, self.slices)
+                Keys::new(distribution, count - pattern.hot_accounts(), 0, 1, shape, self.slices)
             }
-            None => Keys::new(self.distribution, self.keys, self.thread, self.threads, shape, self.slices),
+            None => Keys::new(distribution, count, self.thread, self.threads, shape, self.slices),
         };
-        let ledger = Ledger::new(self.run, keys.count()).loaded_below(self.keys_loaded);
-        let parts = ThreadParts {
-            plan: self.plan,
-            keys,
-            ledger,
-            random: Random::new(self.seed),
-            rate: self.rate,
-            arrivals: self.arrivals,
-            tally: self.tally,
-            control: self.control,
-        };
-        let thread = Thread::new(target, parts);
+        let ledger = Ledger::new(self.run, keys.count()).loaded_below(if no_load { 0 } else { count });
+        let thread = Thread::new(target, self.plan, keys, ledger);
         let failed = |action: &'static str| {
             move |problem: Problem| {
                 Failure::new(format!("cannot {action}: {}; check that the database is healthy", problem.name))
             }
         };
         // The first thread loads and checks the accounts of all threads.
-        let accounts = if pattern == Some(Pattern::Counter) { 1 } else { self.keys };
+        let accounts = if pattern == Some(Pattern::Counter) { 1 } else { count };
         let audit = match pattern.filter(|_| self.thread == 0) {
             Some(pattern) => {
                 if self.loads {

@@ -49,20 +49,6 @@ impl Sizes {
         }
     }
 
-    /// The mean length.
-    pub fn mean(&self) -> f64 {
-        match self {
-            Self::Fixed(length) => f64::from(*length),
-            Self::Uniform(least, most) => f64::midpoint(f64::from(*least), f64::from(*most)),
-            Self::Weighted(choices) => {
-                let total: f64 = choices.iter().map(|(_, weight)| f64::from(*weight)).sum();
-                let sum: f64 =
-                    choices.iter().map(|(length, weight)| f64::from(*length) * f64::from(*weight)).sum();
-                sum / total
-            }
-        }
-    }
-
     /// Checks that all sizes are from `least` to `most`.
     ///
     /// # Errors
@@ -140,7 +126,6 @@ mod tests {
             let count = 100_000;
             let sum: u64 = (0..count).map(|_| u64::from(sizes.pick(random.draw()))).sum();
             let found = sum as f64 / f64::from(count);
-            assert!((sizes.mean() - mean).abs() < 1e-9);
             assert!((found / mean - 1.0).abs() < 0.03, "{text}: {found} is not near {mean}");
         }
         for bad in ["", "x", "uniform:5", "uniform:9-5", "100*", "100*0", "1*2,3"] {

@@ -13,10 +13,10 @@ use crate::workload::Operation;
 const SLOWEST_US: u64 = 60_000_000;
 
 /// The counts of one interval.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Tally {
     /// The latencies of successful operations, in microseconds, indexed by [`Operation::position`].
-    times: Vec<Option<Histogram<u64>>>,
+    times: [Option<Histogram<u64>>; Operation::ALL.len()],
     /// The number of successful operations.
     pub operations: u64,
     /// The numbers of failed operations, by error name.
@@ -35,23 +35,6 @@ pub struct Tally {
     pub stale: u64,
     /// The number of reads that did not find an existing key.
     pub missing: u64,
-}
-
-impl Default for Tally {
-    fn default() -> Self {
-        Self {
-            times: vec![None; Operation::ALL.len()],
-            operations: 0,
-            errors: BTreeMap::new(),
-            conflicts: 0,
-            bytes_written: 0,
-            bytes_read: 0,
-            checked: 0,
-            never_written: 0,
-            stale: 0,
-            missing: 0,
-        }
-    }
 }
 
 fn new_histogram() -> Histogram<u64> {

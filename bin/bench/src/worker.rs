@@ -12,14 +12,14 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-use crate::accounts::Method;
+use crate::arguments::Arguments;
 use crate::keys::Keys;
-use crate::ledger::{Ledger, PendingWrite, Verdict};
-use crate::pace::{Arrivals, Schedule};
+use crate::ledger::{Expectation, Ledger, PendingWrite, Verdict};
+use crate::pace::Schedule;
 use crate::tally::SharedTally;
 use crate::target::{Change, Found, Problem, Reply, Request, Target};
 use crate::values::{Random, Shape};
-use crate::workload::{Operation, Workload};
+use crate::workload::Operation;
 
 /// The maximum number of keys that one request loads.
 const LOAD_BATCH: u64 = 50;
@@ -55,40 +55,19 @@ pub struct Control {
     pub threads_ended: AtomicU64,
 }
 
-/// The workload of one thread.
-#[derive(Clone, Debug)]
+/// One thread's share of a run.
+#[derive(Debug)]
 pub struct Plan {
-    /// The mix of operations.
-    pub workload: Workload,
-    /// How balances are changed.
-    pub method: Method,
-    /// The TTL of single puts.
-    pub ttl: Option<Duration>,
+    /// The command line.
+    pub arguments: Arguments,
     /// The sizes of keys and values.
     pub shape: Shape,
-    /// The maximum number of items in a scan.
-    pub scan_items: u32,
-    /// The number of operations in a batch.
-    pub batch_size: u32,
     /// The number of workers on this thread.
     pub workers: u32,
-}
-
-/// The arguments of [`Thread::new`].
-#[derive(Debug)]
-pub struct ThreadParts {
-    /// The workload.
-    pub plan: Plan,
-    /// The keys that the thread uses.
-    pub keys: Keys,
-    /// The write histories of the thread's keys.
-    pub ledger: Ledger,
-    /// The source of all random choices.
-    pub random: Random,
-    /// The operations per second of an open loop, or `None` for a closed loop.
+    /// This thread's operations per second in an open loop, or `None` for a closed loop.
     pub rate: Option<f64>,
-    /// How an open loop spaces its operations.
-    pub arrivals: Arrivals,
+    /// The seed of all random choices.
+    pub seed: u64,
     /// The tally in which the thread records its results.
     pub tally: Arc<SharedTally>,
     /// The flags and counters that are shared with the main thread.
@@ -102,30 +81,27 @@ pub struct Thread<T> {
     keys: RefCell<Keys>,
     ledger: RefCell<Ledger>,
     random: RefCell<Random>,
-    rate: Option<f64>,
-    arrivals: Arrivals,
     /// The schedule of an open loop; `None` until the loop has started.
     schedule: RefCell<Option<Schedule>>,
-    tally: Arc<SharedTally>,
-    control: Arc<Control>,
     running: Cell<u32>,
 }
 
+/// A write in flight, and the size of its key and value.
+struct Write {
+    pending: PendingWrite,
+    bytes: usize,
+}
+
 impl<T: Target> Thread<T> {
-    /// Creates an idle thread on a connected `target`.
-    pub fn new(target: T, parts: ThreadParts) -> Rc<Self> {
-        let ThreadParts { plan, keys, ledger, random, rate, arrivals, tally, control } = parts;
+    /// Creates an idle thread on a connected `target`. `ledger` has the write histories of the thread's `keys`.
+    pub fn new(target: T, plan: Plan, keys: Keys, ledger: Ledger) -> Rc<Self> {
         Rc::new(Self {
             target,
-            plan,
             keys: RefCell::new(keys),
             ledger: RefCell::new(ledger),
-            random: RefCell::new(random),
-            rate,
-            arrivals,
+            random: RefCell::new(Random::new(plan.seed)),
+            plan,
             schedule: RefCell::new(None),
-            tally,
-            control,
             running: Cell::new(0),
         })
     }
@@ -177,7 +153,7 @@ impl<T: Target> Thread<T> {
             for position in from..to {
                 self.ledger.borrow_mut().loaded(position);
             }
-            self.control.loaded.fetch_add(to - from, Ordering::Relaxed);
+            self.plan.control.loaded.fetch_add(to - from, Ordering::Relaxed);
         }
     }
 
@@ -199,12 +175,13 @@ impl<T: Target> Thread<T> {
 
     /// Runs the workers from the time `go` is set until `stop` is set, and waits for their last operations.
     pub async fn run(self: &Rc<Self>) {
-        while !self.control.go.load(Ordering::Acquire) {
+        while !self.plan.control.go.load(Ordering::Acquire) {
             self.target.sleep(POLL_INTERVAL).await;
         }
-        if let Some(rate) = self.rate {
+        if let Some(rate) = self.plan.rate {
             let random = Random::new(self.random.borrow_mut().draw());
-            *self.schedule.borrow_mut() = Some(Schedule::new(Instant::now(), rate, self.arrivals, random));
+            *self.schedule.borrow_mut() =
+                Some(Schedule::new(Instant::now(), rate, self.plan.arguments.arrivals, random));
         }
         self.running.set(self.plan.workers);
         for worker in 0..self.plan.workers {
@@ -214,14 +191,14 @@ impl<T: Target> Thread<T> {
                 thread.running.set(thread.running.get() - 1);
             });
         }
-        while !self.control.stop.load(Ordering::Acquire) {
+        while !self.plan.control.stop.load(Ordering::Acquire) {
             self.target.sleep(POLL_INTERVAL).await;
         }
         if let Some(schedule) = &*self.schedule.borrow() {
-            self.control.backlog.fetch_add(schedule.backlog(Instant::now()), Ordering::Relaxed);
+            self.plan.control.backlog.fetch_add(schedule.backlog(Instant::now()), Ordering::Relaxed);
         }
         self.wait_for_workers().await;
-        self.control.threads_ended.fetch_add(1, Ordering::Release);
+        self.plan.control.threads_ended.fetch_add(1, Ordering::Release);
     }
 
     async fn wait_for_workers(&self) {
@@ -231,13 +208,13 @@ impl<T: Target> Thread<T> {
     }
 
     async fn work(&self, worker: u32) {
-        while !self.control.stop.load(Ordering::Acquire) {
+        while !self.plan.control.stop.load(Ordering::Acquire) {
             let Some(begun) = self.begin().await else { return };
-            let operation = self.plan.workload.pick(&mut self.random.borrow_mut());
+            let operation = self.plan.arguments.workload.pick(&mut self.random.borrow_mut());
             match self.perform(worker, operation).await {
-                Ok(()) => self.tally.lock().record(operation, begun.elapsed()),
+                Ok(()) => self.plan.tally.lock().record(operation, begun.elapsed()),
                 Err(problem) => {
-                    self.tally.lock().error(&problem.name);
+                    self.plan.tally.lock().error(&problem.name);
                     self.target.sleep(ERROR_PAUSE).await;
                 }
             }
@@ -257,7 +234,7 @@ impl<T: Target> Thread<T> {
             }
             // Sleep in short steps, so that a run with a low rate stops promptly.
             self.target.sleep(early.min(Duration::from_millis(50))).await;
-            if self.control.stop.load(Ordering::Acquire) {
+            if self.plan.control.stop.load(Ordering::Acquire) {
                 return None;
             }
         }
@@ -287,7 +264,7 @@ impl<T: Target> Thread<T> {
             Operation::Swap => self.swap(worker, self.pick()).await,
             Operation::Transfer => self.transfer(worker).await,
             Operation::Post => {
-                self.pay(worker, self.plan.workload.pattern().expect("it changes balances")).await
+                self.pay(worker, self.plan.arguments.workload.pattern().expect("it changes balances")).await
             }
             Operation::UpdateHotKey => self.put_hot_key(worker).await,
             Operation::Scan => self.scan(worker, self.pick()).await,
@@ -297,86 +274,83 @@ impl<T: Target> Thread<T> {
     }
 
     async fn read(&self, worker: u32, position: u64) -> Result<Option<Found>, Problem> {
-        let number = self.number(position);
         let expectation = self.ledger.borrow_mut().expect(position);
-        let key = self.plan.shape.key(number);
+        let key = self.plan.shape.key(self.number(position));
         let Reply::Value(found) = self.target.perform(worker, Request::Get { key }).await? else {
             return Err(Problem::unexpected_response());
         };
-        let value = found.as_ref().map(|found| &found.value[..]);
-        let shape = &self.plan.shape;
-        let verdict = self.ledger.borrow_mut().verify(shape, position, number, expectation, value);
-        let mut tally = self.tally.lock();
-        tally.record_verdict(verdict);
-        tally.bytes_read += value.map_or(0, |value| value.len() as u64);
-        drop(tally);
+        self.verify(position, expectation, found.as_ref().map(|found| &found.value[..]));
         Ok(found)
     }
 
-    /// Records the outcome of a write in the ledger and the tally.
-    fn end(&self, write: PendingWrite, bytes: usize, result: &Result<Reply, Problem>) {
+    /// Checks a value that was read against the ledger, and records the verdict.
+    fn verify(&self, position: u64, expectation: Expectation, value: Option<&[u8]>) {
+        let number = self.number(position);
+        let verdict = self.ledger.borrow_mut().verify(&self.plan.shape, position, number, expectation, value);
+        let mut tally = self.plan.tally.lock();
+        tally.record_verdict(verdict);
+        tally.bytes_read += value.map_or(0, |value| value.len() as u64);
+    }
+
+    /// Enters a write in the ledger, and returns it with its key and value.
+    fn begin_write(&self, position: u64) -> (Write, (Bytes, Bytes)) {
+        let number = self.number(position);
+        let pending = self.ledger.borrow_mut().begin(position);
+        let key = self.plan.shape.key(number);
+        let value = self.plan.shape.value(number, pending.number);
+        (Write { pending, bytes: key.len() + value.len() }, (key, value))
+    }
+
+    /// Records the outcome of one request's writes in the ledger and the tally.
+    fn end(
+        &self,
+        writes: impl IntoIterator<Item = Write>,
+        result: Result<Reply, Problem>,
+    ) -> Result<(), Problem> {
         let mut ledger = self.ledger.borrow_mut();
-        match result {
-            Ok(Reply::NotSwapped) => ledger.refused(write),
-            Ok(_) => {
-                ledger.acknowledged(write);
-                self.tally.lock().bytes_written += bytes as u64;
+        for Write { pending, bytes } in writes {
+            match &result {
+                Ok(Reply::NotSwapped) => ledger.refused(pending),
+                Ok(_) => {
+                    ledger.acknowledged(pending);
+                    self.plan.tally.lock().bytes_written += bytes as u64;
+                }
+                Err(problem) if problem.is_unknown => ledger.lost(pending),
+                Err(_) => ledger.refused(pending),
             }
-            Err(problem) if problem.is_unknown => ledger.lost(write),
-            Err(_) => ledger.refused(write),
         }
+        if result? == Reply::NotSwapped {
+            self.plan.tally.lock().conflicts += 1;
+        }
+        Ok(())
     }
 
     async fn write(&self, worker: u32, position: u64) -> Result<(), Problem> {
-        let number = self.number(position);
-        let write = self.ledger.borrow_mut().begin(position);
-        let (key, value) = (self.plan.shape.key(number), self.plan.shape.value(number, write.number));
-        let bytes = key.len() + value.len();
-        let request = match self.plan.ttl {
+        let (write, (key, value)) = self.begin_write(position);
+        let request = match self.plan.arguments.ttl.map(Duration::from_secs) {
             None => Request::Put { key, value },
             Some(ttl) => Request::PutExpiring { key, value, ttl },
         };
-        let result = self.target.perform(worker, request).await;
-        self.end(write, bytes, &result);
-        result.map(|_| ())
+        self.end([write], self.target.perform(worker, request).await)
     }
 
     async fn swap(&self, worker: u32, position: u64) -> Result<(), Problem> {
         let found = self.read(worker, position).await?;
-        let number = self.number(position);
-        let write = self.ledger.borrow_mut().begin(position);
-        let (key, value) = (self.plan.shape.key(number), self.plan.shape.value(number, write.number));
-        let bytes = key.len() + value.len();
-        let result = self.target.perform(worker, Request::Swap { key, found, value }).await;
-        self.end(write, bytes, &result);
-        if result? == Reply::NotSwapped {
-            self.tally.lock().conflicts += 1;
-        }
-        Ok(())
+        let (write, (key, value)) = self.begin_write(position);
+        self.end([write], self.target.perform(worker, Request::Swap { key, found, value }).await)
     }
 
     async fn transfer(&self, worker: u32) -> Result<(), Problem> {
-        let (mut writes, mut changes) = (Vec::new(), Vec::new());
-        let mut found = Vec::new();
-        let positions = self.pick_many(2);
-        for position in &positions {
-            found.push(self.read(worker, *position).await?);
+        let mut reads = Vec::new();
+        for position in self.pick_many(2) {
+            reads.push((position, self.read(worker, position).await?));
         }
-        for (position, found) in positions.into_iter().zip(found) {
-            let number = self.number(position);
-            let write = self.ledger.borrow_mut().begin(position);
-            let (key, value) = (self.plan.shape.key(number), self.plan.shape.value(number, write.number));
-            writes.push((write, key.len() + value.len()));
-            changes.push(Change { key, found, value });
-        }
-        let result = self.target.perform(worker, Request::SwapTogether(changes)).await;
-        for (write, bytes) in writes {
-            self.end(write, bytes, &result);
-        }
-        if result? == Reply::NotSwapped {
-            self.tally.lock().conflicts += 1;
-        }
-        Ok(())
+        let change = |(position, found)| {
+            let (write, (key, value)) = self.begin_write(position);
+            (write, Change { key, found, value })
+        };
+        let (writes, changes): (Vec<_>, _) = reads.into_iter().map(change).unzip();
+        self.end(writes, self.target.perform(worker, Request::SwapTogether(changes)).await)
     }
 
     /// Picks `most` distinct keys of this thread, or all of them if it has fewer.
@@ -394,28 +368,15 @@ impl<T: Target> Thread<T> {
     }
 
     async fn write_many(&self, worker: u32) -> Result<(), Problem> {
-        let mut writes = Vec::new();
-        let mut pairs = Vec::new();
-        for position in self.pick_many(self.plan.batch_size) {
-            let number = self.number(position);
-            let write = self.ledger.borrow_mut().begin(position);
-            pairs.push((self.plan.shape.key(number), self.plan.shape.value(number, write.number)));
-            writes.push(write);
-        }
-        let lengths: Vec<usize> = pairs.iter().map(|(key, value)| key.len() + value.len()).collect();
-        let mut result = self.target.perform(worker, Request::PutMany(pairs)).await;
-        if let Err(problem) = &mut result {
-            // Some shards may have applied their part of the batch.
-            problem.is_unknown = true;
-        }
-        for (write, bytes) in writes.into_iter().zip(lengths) {
-            self.end(write, bytes, &result);
-        }
-        result.map(|_| ())
+        let positions = self.pick_many(self.plan.arguments.batch_size);
+        let (writes, pairs): (Vec<_>, _) = positions.into_iter().map(|it| self.begin_write(it)).unzip();
+        let result = self.target.perform(worker, Request::PutMany(pairs)).await;
+        // Some shards may have applied their part of the batch.
+        self.end(writes, result.map_err(|problem| Problem::unknown(problem.name)))
     }
 
     async fn read_many(&self, worker: u32) -> Result<(), Problem> {
-        let positions = self.pick_many(self.plan.batch_size);
+        let positions = self.pick_many(self.plan.arguments.batch_size);
         let expected: Vec<_> =
             positions.iter().map(|position| self.ledger.borrow_mut().expect(*position)).collect();
         let keys = positions.iter().map(|position| self.plan.shape.key(self.number(*position))).collect();
@@ -426,19 +387,13 @@ impl<T: Target> Thread<T> {
             return Err(Problem::unexpected_response());
         }
         for ((position, expectation), value) in positions.into_iter().zip(expected).zip(values) {
-            let number = self.number(position);
-            let shape = &self.plan.shape;
-            let verdict =
-                self.ledger.borrow_mut().verify(shape, position, number, expectation, value.as_deref());
-            let mut tally = self.tally.lock();
-            tally.record_verdict(verdict);
-            tally.bytes_read += value.map_or(0, |value| value.len() as u64);
+            self.verify(position, expectation, value.as_deref());
         }
         Ok(())
     }
 
     async fn scan(&self, worker: u32, position: u64) -> Result<(), Problem> {
-        let most = u64::from(self.plan.scan_items);
+        let most = u64::from(self.plan.arguments.scan_items);
         let items = self.random.borrow_mut().below(most) + 1;
         let start = self.plan.shape.key(self.number(position));
         // Record the oldest allowed write of each of this thread's keys in the range. Values of other threads are
@@ -467,7 +422,7 @@ impl<T: Target> Thread<T> {
                 None if self.ledger.borrow().write_id_of(shape, number, &value).is_some() => Verdict::Correct,
                 None => Verdict::NeverWritten,
             };
-            let mut tally = self.tally.lock();
+            let mut tally = self.plan.tally.lock();
             tally.record_verdict(verdict);
             tally.bytes_read += (key.len() + value.len()) as u64;
         }

@@ -205,31 +205,6 @@ impl Workload {
         }
         mix[0].0
     }
-
-    /// The workload's name on the command line.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Put => "put",
-            Self::Get => "get",
-            Self::Mixed => "mixed",
-            Self::Scan => "scan",
-            Self::Batch => "batch",
-            Self::BatchGet => "batch-get",
-            Self::Cas => "cas",
-            Self::Transfer => "transfer",
-            Self::Pay => "pay",
-            Self::PayMerchant => "pay-merchant",
-            Self::PayMerchantFee => "pay-merchant-fee",
-            Self::Add => "add",
-            Self::PutOneKey => "put-one-key",
-            Self::YcsbA => "ycsb-a",
-            Self::YcsbB => "ycsb-b",
-            Self::YcsbC => "ycsb-c",
-            Self::YcsbD => "ycsb-d",
-            Self::YcsbE => "ycsb-e",
-            Self::YcsbF => "ycsb-f",
-        }
-    }
 }
 
 #[cfg(test)]
@@ -240,8 +215,6 @@ mod tests {
     fn operations_are_picked_in_proportion_to_their_shares() {
         for workload in Workload::value_variants() {
             assert_eq!(workload.mix().iter().map(|(_, share)| share).sum::<u64>(), 100);
-            let typed = workload.to_possible_value().unwrap();
-            assert!(typed.matches(workload.name(), false), "{}", workload.name());
             let mut random = Random::new(3);
             let picks: Vec<Operation> = (0..10_000).map(|_| workload.pick(&mut random)).collect();
             for (operation, share) in workload.mix() {

@@ -106,14 +106,9 @@ def test_package_passes_strict_mypy() -> None:
     targets = ["-p", "kritaclient"]
     checked = subprocess.run([*mypy, *targets], cwd=HERE, capture_output=True, text=True)
     assert checked.returncode == 0, checked.stdout + checked.stderr
-    programs = [str(PROJECT.parent.parent / path) for path in ("examples/shop/python", "benches/failures")]
+    programs = [str(PROJECT.parent.parent / path) for path in ("examples/shop/python", "benches")]
     checked = subprocess.run([*mypy, ".", *programs], cwd=HERE, capture_output=True, text=True)
     assert checked.returncode == 0, checked.stdout + checked.stderr
-    # The benchmarks have modules with the same names, which one run cannot check.
-    for benchmark in ("documents", "standby"):
-        folder = str(PROJECT.parent.parent / "benches" / benchmark)
-        checked = subprocess.run([*mypy, folder], cwd=HERE, capture_output=True, text=True)
-        assert checked.returncode == 0, checked.stdout + checked.stderr
 
 
 def test_mypy_rejects_wrong_types() -> None:

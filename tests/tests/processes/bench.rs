@@ -1,4 +1,5 @@
 //! `krita-bench` on a real cluster: every workload and protocol with all values verified, and its output files.
+//! Also the benchmark driver in `benches`, which starts its own cluster.
 
 #![allow(clippy::disallowed_methods, reason = "these tests run real processes")]
 
@@ -6,8 +7,12 @@ use std::collections::BTreeSet;
 use std::process::Command;
 use std::time::Duration;
 
-use krita_tests::process::{Cluster, CommandResult, TestDirectory, command_path, run, wait_until};
+use krita_tests::process::{
+    Cluster, CommandResult, TestDirectory, command_path, free_ports, run, wait_until,
+};
+use krita_tests::python;
 use krita_tests::scenarios::Scenarios;
+use krita_tests::source::root;
 use serde_json::Value;
 
 fn command(cluster: &Cluster, words: &str, seconds: u32) -> Command {
@@ -147,7 +152,33 @@ fn run_writes_a_histogram_log_and_a_chart() {
     });
     assert!(is_whole, "{found:?}");
     let chart = std::fs::read_to_string(chart).expect("the chart is there");
-    assert!(chart.starts_with("<svg") && chart.contains("4 clients"), "no chart: {}", chart.len());
+    assert!(chart.starts_with("<svg") && chart.trim_end().ends_with("</svg>"), "no chart: {}", chart.len());
+    for text in ["mixed on krita", "99.9", "microseconds", "operations per second", "4 clients"] {
+        assert!(chart.contains(text), "{text}");
+    }
+}
+
+#[test]
+fn driver_passes_its_unit_tests() {
+    let Some(tools) = python::tools() else { return };
+    run(Command::new(tools.join("python")).arg(root().join("benches/test_compare.py")), &[]).expect(0);
+}
+
+#[test]
+fn driver_measures_a_cluster_of_its_own_and_removes_it() {
+    let Some(tools) = python::tools() else { return };
+    let directory = TestDirectory::new("driver");
+    let mut driver = Command::new(tools.join("python"));
+    driver.arg(root().join("benches/bench.py"));
+    driver.args("compare --targets krita,krita-rest --operations get --clients 2 --keys 100".split(' '));
+    driver.args("--tls --rounds 1 --seconds 1 --set segment_bytes=4MiB -o json".split(' '));
+    driver.arg("--programs").arg(command_path("kritad").with_file_name(""));
+    driver.arg("--directory").arg(directory.path()).arg(format!("--base-port={}", free_ports(3)));
+    let rows: Value =
+        serde_json::from_slice(&run(&mut driver, &[]).expect(0).stdout).expect("it prints JSON");
+    assert_eq!(rows[1]["target"], "krita-rest");
+    assert!(rows[1]["server_memory_bytes"].as_f64() > Some(0.0), "{rows}");
+    assert_eq!(directory.path().read_dir().expect("the directory is there").count(), 0);
 }
 
 #[test]

@@ -127,7 +127,7 @@ const MAY_DEPEND_ON: [(&str, &[&str], &str); 32] = [
     ),
     (
         "bin/bench",
-        &["cli", "client", "net", "plot", "proto", "runtime", "version"],
+        &["cli", "client", "net", "proto", "runtime", "version"],
         "the load generator is only a client",
     ),
     ("tests", &["client", "engine", "net", "proto", "runtime"], "these tests start real nodes as processes"),

@@ -27,14 +27,14 @@ pub struct MongoShop {
 
 impl MongoShop {
     /// Creates a user for each role.
-    pub async fn open(set: &ReplicaSet) -> Result<Self> {
+    pub async fn open(set: &ReplicaSet) -> anyhow::Result<Self> {
         let admin = set.shop.client().database("admin");
         let create = async |role: Role, collection: &str| {
             let (name, resource) = (role.name(), doc! { "db": "shop", "collection": collection });
             let privilege = doc! { "resource": resource, "actions": ["find", "insert", "update", "remove"] };
             admin.run_command(doc! { "createRole": name, "privileges": [privilege], "roles": [] }).await?;
             admin.run_command(doc! { "createUser": name, "pwd": name, "roles": [name] }).await?;
-            set.log_in(name).await
+            super::log_in(&set.address, name).await
         };
         let (storefront, worker) = (create(Role::Storefront, "").await?, create(Role::Worker, "jobs").await?);
         let merchants = (0..MERCHANTS).map(|_| Mutex::default()).collect();

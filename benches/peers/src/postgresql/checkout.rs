@@ -12,7 +12,7 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::types::ToSql;
 use tokio_postgres::{Client, Row, Statement};
 
-use super::{Cluster, connect};
+use super::Cluster;
 use crate::shop::order::{OPENING_BALANCE, Order};
 use crate::shop::{Audit, LISTED_ORDERS, Outcome, Result, Role, Shop};
 
@@ -62,7 +62,7 @@ impl Shop for Cluster {
     type Session = Session;
 
     async fn load(&self, accounts: Range<u64>, orders: impl Iterator<Item = Vec<Order>>) -> Result<()> {
-        let (client, Range { start, end }) = (connect(self.port).await?, accounts);
+        let (client, Range { start, end }) = (self.admin().await?, accounts);
         client.batch_execute(SCHEMA).await?;
         let mut copy = pin!(client.copy_in::<_, Bytes>("copy orders from stdin").await?);
         for batch in orders {
@@ -123,7 +123,7 @@ impl Shop for Cluster {
     }
 
     async fn audit(&self) -> Result<Audit> {
-        let client = connect(self.port).await?;
+        let client = self.admin().await?;
         Ok(Audit {
             balances: client
                 .query_one("select array_agg(balance order by id) from accounts", &[])

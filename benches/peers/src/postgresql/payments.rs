@@ -8,7 +8,7 @@ use futures_util::future::join;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, Error, Statement};
 
-use super::{Cluster, connect};
+use super::Cluster;
 use crate::accounts::{Method, Posting};
 use crate::payments::{Attempt, Bank, key, key_of, new_balance};
 
@@ -40,19 +40,21 @@ impl Bank for Cluster {
     type Session = Session;
 
     async fn create_accounts(&self, accounts: Range<u64>) -> Result<()> {
-        let (client, keys) = (connect(self.port).await?, accounts.map(key).collect::<Vec<_>>());
-        client.batch_execute(TABLE).await?;
+        let (client, keys) = (self.admin().await?, accounts.map(key).collect::<Vec<_>>());
         client.execute("insert into accounts select unnest($1::text[]), 0", &[&keys]).await?;
         Ok(client.batch_execute("vacuum analyze accounts").await?)
     }
 
     async fn balances(&self) -> Result<Vec<i64>> {
-        let rows = connect(self.port).await?.query("select balance from accounts order by key", &[]).await?;
+        let client = self.admin().await?;
+        // This is the first call of a run.
+        client.batch_execute(TABLE).await?;
+        let rows = client.query("select balance from accounts order by key", &[]).await?;
         Ok(rows.iter().map(|row| row.get(0)).collect())
     }
 
     async fn session(&self) -> Result<Session> {
-        let client = connect(self.port).await?;
+        let client = self.admin().await?;
         client.batch_execute(SESSION).await?;
         let (add, read) = (client.prepare(ADD).await?, client.prepare(READ).await?);
         Ok(Session { add, read, write: client.prepare(WRITE).await?, client })

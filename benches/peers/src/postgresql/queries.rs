@@ -9,9 +9,9 @@ use bytes::Bytes;
 use futures_util::SinkExt;
 use tokio_postgres::{Client, Row, Statement};
 
-use super::{Cluster, connect};
-use crate::orders::{OPEN_LIMIT, Order, Orders, USER_LIMIT};
-use crate::system::{CLIENTS_MAX, System};
+use super::Cluster;
+use crate::queries::orders::{OPEN_LIMIT, Order, Orders, USER_LIMIT};
+use crate::queries::{CLIENTS_MAX, System};
 
 const TABLES: &str = "create table orders (key text primary key, doc jsonb not null);
     create table users (key text primary key, doc jsonb not null);";
@@ -22,7 +22,6 @@ const INDEXES: &str = "create index on orders ((doc->>'status'), (doc->>'created
 
 pub struct PostgreSql {
     connections: Vec<Connection>,
-    _cluster: Cluster,
 }
 
 struct Connection {
@@ -35,19 +34,18 @@ struct Connection {
 
 impl PostgreSql {
     /// Creates the tables, and connects the clients.
-    pub async fn new(cluster: Cluster) -> Result<Self> {
-        connect(cluster.port).await?.batch_execute(TABLES).await?;
+    pub async fn new(cluster: &Cluster) -> Result<Self> {
+        cluster.admin().await?.batch_execute(TABLES).await?;
         let mut connections = Vec::new();
         for _ in 0..CLIENTS_MAX {
-            connections.push(Connection::open(cluster.port).await?);
+            connections.push(Connection::open(cluster.admin().await?).await?);
         }
-        Ok(Self { connections, _cluster: cluster })
+        Ok(Self { connections })
     }
 }
 
 impl Connection {
-    async fn open(port: u16) -> Result<Self> {
-        let client = connect(port).await?;
+    async fn open(client: Client) -> Result<Self> {
         let select = "select key, doc::text from orders where";
         let open = format!("{select} doc->>'status' = 'open' order by doc->>'created' limit {OPEN_LIMIT}");
         let last = format!("{select} doc->>'user' = $1 order by doc->>'created' desc limit {USER_LIMIT}");
@@ -62,8 +60,6 @@ impl Connection {
 }
 
 impl System for PostgreSql {
-    const NAME: &str = "PostgreSQL";
-
     async fn load(&self, orders: &Orders) -> Result<()> {
         let client = &self.connections[0].client;
         let mut copy = pin!(client.copy_in::<_, Bytes>("copy orders from stdin").await?);

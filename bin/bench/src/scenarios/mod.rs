@@ -189,8 +189,7 @@ async fn measure(
 
 /// A key prefix that no earlier run has used.
 fn fresh_prefix(name: &str) -> Result<String, Failure> {
-    let number =
-        getrandom::u32().map_err(|error| Failure::new(format!("cannot get random numbers: {error}")))?;
+    let number = getrandom::u32()?;
     Ok(format!("bench/{name}/{number:08x}/"))
 }
 
@@ -220,6 +219,7 @@ impl Latencies {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::arguments::Named;
     use crate::workload::Workload;
 
     #[test]
@@ -229,7 +229,7 @@ mod tests {
                 .into_iter()
                 .all(is_scenario)
         );
-        assert!(!Workload::value_variants().iter().any(|workload| is_scenario(workload.name())));
+        assert!(!Workload::value_variants().iter().any(|workload| is_scenario(&workload.name())));
     }
 
     #[test]

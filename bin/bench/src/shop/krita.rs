@@ -17,15 +17,18 @@ const DAY: Duration = Duration::from_secs(24 * 3_600);
 
 const RECEIVE_WAIT: Duration = Duration::from_secs(1);
 
-/// Departures from the plain checkout.
-#[derive(Clone, Copy, Default, Debug)]
+/// Departures from the plain checkout. They are flags of `benches/peers`.
+#[derive(Clone, Copy, Default, Debug, clap::Args)]
 pub(crate) struct Variant {
     /// The unique index spans all hash tags.
-    pub(crate) is_globally_unique: bool,
+    #[arg(long = "global-unique")]
+    is_globally_unique: bool,
     /// New orders expire.
-    pub(crate) has_ttl: bool,
+    #[arg(long = "ttl")]
+    has_ttl: bool,
     /// The transaction first queries the user's last order.
-    pub(crate) has_query: bool,
+    #[arg(long = "query")]
+    has_query: bool,
 }
 
 pub(crate) struct KritaShop {

@@ -32,8 +32,7 @@ pub(super) struct SafeRetries {
 
 impl SafeRetries {
     pub(super) fn new(settings: &ClientSettings) -> Result<Self, Failure> {
-        let random =
-            getrandom::u64().map_err(|error| Failure::new(format!("cannot get random numbers: {error}")))?;
+        let random = getrandom::u64()?;
         Ok(Self { first_session: (random >> 1) + 1, sequence: Cell::new(0), log_time: settings.log_time })
     }
 

@@ -22,7 +22,7 @@ impl<T: Target> Thread<T> {
             let pairs: Vec<_> = accounts.map(|account| (accounts::key(account), Bytes::from("0"))).collect();
             let loaded = pairs.len() as u64;
             self.perform_with_retries(0, Request::PutMany(pairs)).await?;
-            self.control.loaded.fetch_add(loaded, Ordering::Relaxed);
+            self.plan.control.loaded.fetch_add(loaded, Ordering::Relaxed);
         }
         Ok(())
     }
@@ -50,12 +50,12 @@ impl<T: Target> Thread<T> {
 
     /// Waits until all `threads` have ended their operations, and returns the outcomes of their payments.
     pub async fn payment_outcomes(&self, threads: u64) -> Outcomes {
-        while self.control.threads_ended.load(Ordering::Acquire) < threads {
+        while self.plan.control.threads_ended.load(Ordering::Acquire) < threads {
             self.target.sleep(POLL_INTERVAL).await;
         }
         Outcomes {
-            acknowledged: self.control.payments_acknowledged.load(Ordering::Relaxed),
-            unknown: self.control.payments_unknown.load(Ordering::Relaxed),
+            acknowledged: self.plan.control.payments_acknowledged.load(Ordering::Relaxed),
+            unknown: self.plan.control.payments_unknown.load(Ordering::Relaxed),
         }
     }
 
@@ -66,20 +66,20 @@ impl<T: Target> Thread<T> {
             payers.reverse();
         }
         let postings = pattern.postings(&payers);
-        let request = match self.plan.method {
+        let request = match self.plan.arguments.method() {
             Method::Add => Request::Add(postings),
             Method::ReadModifyWrite => Request::ReadModifyWrite(postings),
         };
         let problem = match self.target.perform(worker, request).await {
             Ok(Reply::Posted { conflicts }) => {
-                self.control.payments_acknowledged.fetch_add(1, Ordering::Relaxed);
-                self.tally.lock().conflicts += conflicts;
+                self.plan.control.payments_acknowledged.fetch_add(1, Ordering::Relaxed);
+                self.plan.tally.lock().conflicts += conflicts;
                 return Ok(());
             }
             Ok(_) => Problem::unexpected_response(),
             Err(problem) => problem,
         };
-        self.control.payments_unknown.fetch_add(u64::from(problem.is_unknown), Ordering::Relaxed);
+        self.plan.control.payments_unknown.fetch_add(u64::from(problem.is_unknown), Ordering::Relaxed);
         Err(problem)
     }
 

@@ -1,0 +1,147 @@
+"""Runs commands, limits the memory of servers, and reads their resource usage from Linux."""
+
+import os
+import re
+import subprocess
+import time
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from signal import SIGKILL, Signals
+from typing import Any
+
+
+class BenchmarkError(Exception):
+    """A measurement cannot be completed, or a result is wrong."""
+
+
+def expect(what: str, actual: object, expected: object) -> None:
+    """Verifies a result."""
+    if actual != expected:
+        raise BenchmarkError(f"{what} must be {expected}, but is {actual}")
+
+
+def run(*command: object, cwd: Path | None = None, check: bool = True) -> str:
+    """Runs a command and returns its output. Without `check`, its error messages follow the output."""
+    words = [str(word) for word in command]
+    done = subprocess.run(words, cwd=cwd, stdin=subprocess.DEVNULL, capture_output=True, text=True)
+    if check and done.returncode != 0:
+        raise BenchmarkError(f"cannot run {' '.join(words)}: {(done.stderr or done.stdout).strip()}")
+    return done.stdout if check else done.stdout + done.stderr
+
+
+@contextmanager
+def spawn(*command: object, stop: Signals = SIGKILL, **options: Any) -> Iterator[subprocess.Popen[str]]:  # noqa: ANN401
+    """Runs a process with Popen's options. It gets the signal `stop` when the context exits or this thread dies."""
+    words = ["setpriv", f"--pdeathsig={stop.name}", *map(str, command)]
+    with subprocess.Popen(words, text=True, **{"stdin": subprocess.DEVNULL, **options}) as process:
+        try:
+            yield process
+        finally:
+            process.send_signal(stop)
+
+
+def wait_until(what: str, condition: Callable[[], object], seconds: float = 90) -> None:
+    """Polls until the condition holds. An error counts as "not yet", and the last one is reported."""
+    deadline, reason = time.monotonic() + seconds, ""
+    while time.monotonic() < deadline:
+        try:
+            if condition():
+                return
+            reason = ""
+        except (BenchmarkError, OSError) as error:
+            reason = f": {error}"
+        time.sleep(0.2)
+    raise BenchmarkError(f"timed out waiting for {what}{reason}")
+
+
+@contextmanager
+def memory_cgroup(name: str, limit_bytes: int) -> Iterator[Path]:
+    """Creates a cgroup that limits memory, page cache included. Raises OSError if the machine does not allow it."""
+    own = dict(line.split(":", 2)[1:] for line in Path("/proc/self/cgroup").read_text().splitlines())
+    if "memory" in own:
+        parent, limit = Path(f"/sys/fs/cgroup/memory{own['memory']}"), "memory.limit_in_bytes"
+    else:
+        # In cgroup v2, a group with processes cannot limit its children, so the new group is a sibling.
+        parent, limit = Path(f"/sys/fs/cgroup{Path(own['']).parent}"), "memory.max"
+    group = parent / f"krita-bench-{os.getpid()}-{name}"
+    group.mkdir()
+    try:
+        with (group / limit).open("r+") as file:
+            file.write(str(limit_bytes))
+        yield group
+    finally:
+        # The children of a killed server exit after it.
+        members = group / "cgroup.procs"
+        wait_until(f"an empty {group}", lambda: not members.exists() or not members.read_text(), 60)
+        group.rmdir()
+
+
+def memory_bytes(group: Path) -> int:
+    """Returns the memory that is charged to a cgroup."""
+    current = group / "memory.current"
+    return int((current if current.exists() else group / "memory.usage_in_bytes").read_text())
+
+
+def usage(*pids: int) -> Counter[str]:
+    """Returns `cpu_ms`, `read` and `written` of processes and their children. Linux adds reaped ones to the parent."""
+    total: Counter[str] = Counter()
+    for process in Path("/proc").glob("[0-9]*"):
+        with suppress(FileNotFoundError, ProcessLookupError):
+            _, parent, *stat = (process / "stat").read_text().rpartition(")")[2].split()
+            if int(process.name) in pids or int(parent) in pids:
+                io = dict(line.split(": ") for line in (process / "io").read_text().splitlines())
+                cpu_ms = sum(map(int, stat[9:13])) * 1000 // os.sysconf("SC_CLK_TCK")  # From utime to cstime.
+                total.update(cpu_ms=cpu_ms, read=int(io["read_bytes"]), written=int(io["write_bytes"]))
+    return total
+
+
+def peak_memory_bytes(pid: int) -> int:
+    """Returns the most memory that a child process has had resident, or 0 if it has exited."""
+    found = re.search(r"VmHWM:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())
+    return int(found[1]) * 1024 if found else 0
+
+
+def disk_name(directory: Path) -> str | None:
+    """Returns the disk that holds a directory, if any. Linux counts flushes only for whole disks, not partitions."""
+    device = _block_device(directory)
+    if (device / "partition").exists():
+        device = device.parent
+    return device.name if device.exists() else None
+
+
+def device_written_bytes(directory: Path) -> int:
+    """Returns what all processes have written to a directory's block device, or 0 if it has none.
+
+    A process's own count overstates buffered writes: Linux charges a whole folio, up to 2 MiB, for one dirty block.
+    """
+    stat = _block_device(directory) / "stat"
+    return 512 * int(stat.read_text().split()[6]) if stat.exists() else 0
+
+
+def files(directory: Path) -> list[Path]:
+    """Lists the files under a directory that a server may be changing."""
+    return [Path(parent, name) for parent, _, names in os.walk(directory) for name in names]
+
+
+def disk_bytes(paths: Iterable[Path]) -> int:
+    """Returns the allocated size of files. Hard links count once."""
+    blocks = {}
+    for path in paths:
+        with suppress(FileNotFoundError):
+            stat = path.stat()
+            blocks[stat.st_ino] = stat.st_blocks
+    return 512 * sum(blocks.values())
+
+
+def evict(paths: Iterable[Path]) -> None:
+    """Removes the clean pages of files from the page cache."""
+    for path in paths:
+        with suppress(FileNotFoundError), path.open("rb") as file:
+            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+
+
+def _block_device(directory: Path) -> Path:
+    device = directory.stat().st_dev
+    return Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}").resolve()

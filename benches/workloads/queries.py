@@ -1,0 +1,52 @@
+"""Compare queries and indexed writes on Krita and PostgreSQL, which hold the same orders. Every result is checked."""
+
+from argparse import ArgumentParser, Namespace
+from contextlib import ExitStack
+
+from generators import application
+from options import at_least, log_versions, some_of
+from results import log, median, print_table
+from systems import SYSTEMS, TUNING
+from systems.cluster import Setup, launch
+
+TARGETS = ["krita", "postgresql"]
+# The numbers of clients for each operation. The writes come last, because they change the results of the reads.
+OPERATIONS = {
+    "open-orders": [1, 16],
+    "last-orders": [1, 16],
+    "last-orders-in-tag": [16],
+    "totals": [1],
+    "indexed-put": [64],
+    "unique-put": [64],
+}
+
+
+def add_options(parser: ArgumentParser) -> None:
+    add = parser.add_argument
+    add("--targets", type=some_of(TARGETS), default=TARGETS, help="Compare these systems")
+    add("--operations", type=some_of(OPERATIONS), default=list(OPERATIONS), help="Measure these operations")
+    add("--orders", type=at_least(10_000), default=200_000, help="Load this many orders")
+    add("--rounds", type=at_least(1), default=5, help="Report the median of this many rounds")
+    add("--seconds", type=at_least(1), default=2, help="Run each round for this long")
+
+
+def run(options: Namespace) -> None:
+    log_versions(options)
+    rows = []
+    with ExitStack() as stack:
+        systems = {}
+        for name in options.targets:
+            log(f"loading {name}")
+            cluster = stack.enter_context(launch(SYSTEMS[name], options, Setup(settings=TUNING.get(name, {}))))
+            systems[name] = stack.enter_context(application(cluster, f"queries --orders {options.orders}"))
+        for operation in (it for it in OPERATIONS if it in options.operations):
+            for clients in OPERATIONS[operation]:
+                words = f"{operation} --clients {clients} --seconds {options.seconds}"
+                log(words)
+                turns = [
+                    {name: run_round(words) for name, run_round in systems.items()} for _ in range(options.rounds + 1)
+                ]
+                for name in systems:
+                    rounds = [turn[name] for turn in turns[1:]]  # The first turn warms the caches.
+                    rows.append([operation, clients, name, median(rounds, "ops_per_second"), median(rounds, "p50_us")])
+    print_table(["Operation", "Clients", "System", "Per second", "Median, µs"], rows)
