@@ -17,6 +17,7 @@ pub mod events;
 pub mod expiry;
 pub mod feature;
 pub mod frame;
+pub mod header;
 pub mod io_status;
 pub mod keys;
 pub mod merge;

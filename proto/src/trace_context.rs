@@ -1,21 +1,19 @@
 //! The [W3C trace context](https://www.w3.org/TR/trace-context/) of a request: as the headers `traceparent` and
 //! `tracestate`, and in the native protocol.
 //!
-//! A native request carries its context as protobuf field 1002, before all fields of its message. So a node finds the
-//! context with one comparison, and an earlier release skips it. Only the contexts of sampled traces are sent.
+//! A native request carries its context as `Header.trace_context`, before the fields of its message. So a node finds
+//! the context with one comparison, and an earlier release skips it. Only the contexts of sampled traces are sent.
 
 use std::sync::Arc;
 
 use bytes::BytesMut;
-use prost::encoding::{decode_varint, encode_varint};
+use prost::Message as _;
+use prost::encoding::decode_varint;
 
-use crate::frame;
+use crate::{frame, header, v1};
 
 /// The longest `tracestate` that is passed on, as the W3C recommends.
 pub const STATE_BYTES_MAX: usize = 512;
-
-/// The tag of field 1002. Its value is the trace's id, the span's id and the state.
-const FIELD_TAG: [u8; 2] = [0xd2, 0x3e];
 
 const ID_BYTES: usize = 24;
 
@@ -70,16 +68,16 @@ impl TraceContext {
     /// Divides an encoded message that begins with the field into the field's value and the rest.
     #[inline]
     pub fn split_field(message: &[u8]) -> Option<(&[u8], &[u8])> {
-        let mut rest = message.strip_prefix(&FIELD_TAG)?;
+        let mut rest = message.strip_prefix(&header::TRACE_CONTEXT)?;
         let length = usize::try_from(decode_varint(&mut rest).ok()?).ok()?;
         rest.split_at_checked(length).filter(|_| length <= ID_BYTES + STATE_BYTES_MAX)
     }
 
     /// The encoded field, which must precede the message.
     pub fn field(&self) -> Vec<u8> {
-        let (mut header, state) = (FIELD_TAG.to_vec(), self.state.as_deref().unwrap_or_default());
-        encode_varint((ID_BYTES + state.len()) as u64, &mut header);
-        [&header[..], &self.trace_id, &self.span_id, state.as_bytes()].concat()
+        let state = self.state.as_deref().unwrap_or_default();
+        let trace_context = [&self.trace_id[..], &self.span_id, state.as_bytes()].concat().into();
+        v1::Header { trace_context, ..Default::default() }.encode_to_vec()
     }
 
     /// Adds the field to the last frame in `outgoing`, which begins at `start`. The caller checks that the frame stays
@@ -153,7 +151,7 @@ mod tests {
     fn truncated_field_is_no_context() {
         let field = CONTEXT.with_state("a=1").field();
         assert!((0..field.len()).all(|end| TraceContext::of_message(&field[..end]).is_none()));
-        assert_eq!(TraceContext::of_message(&[&FIELD_TAG[..], &[3, 1, 1, 1]].concat()), None);
+        assert_eq!(TraceContext::of_message(&[&header::TRACE_CONTEXT[..], &[3, 1, 1, 1]].concat()), None);
     }
 
     #[test]

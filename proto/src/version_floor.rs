@@ -1,31 +1,29 @@
 //! The version floor in the native protocol. A reply reports the highest version that its node knows, and a client
 //! returns the highest report with each write, which commits above it. `krita_node_base::versions` has the design.
 //!
-//! Both travel as protobuf field 1004, before the fields of the message, so earlier releases skip them. Only a trace
+//! Both travel as `Header.version_floor`, before the fields of the message, so earlier releases skip them. Only a trace
 //! context may precede the field, because those releases expect it first.
 
 use bytes::{Buf as _, Bytes};
 
+use crate::header::VERSION_FLOOR;
 use crate::trace_context::TraceContext;
 
 /// The size of the encoded field.
 pub const FIELD_BYTES: usize = 10;
 
-/// The tag of field 1004, whose type is `fixed64`.
-const FIELD_TAG: [u8; 2] = [0xe1, 0x3e];
-
 /// Encodes the field.
 #[inline]
 pub fn field(version: u64) -> [u8; FIELD_BYTES] {
     let [a, b, c, d, e, f, g, h] = version.to_le_bytes();
-    [FIELD_TAG[0], FIELD_TAG[1], a, b, c, d, e, f, g, h]
+    [VERSION_FLOOR[0], VERSION_FLOOR[1], a, b, c, d, e, f, g, h]
 }
 
 /// Returns the version in an encoded message. Removes the field if it comes first, which spares the decoder some work.
 #[inline]
 pub fn take(message: &mut Bytes) -> Option<u64> {
     // The tag of a trace context has the same second byte, so one comparison excludes both fields.
-    if !matches!(**message, [_, second, ..] if second == FIELD_TAG[1]) {
+    if !matches!(**message, [_, second, ..] if second == VERSION_FLOOR[1]) {
         return None;
     }
     let Some(version) = at_front(message) else { return at_front(TraceContext::split_field(message)?.1) };
@@ -35,7 +33,7 @@ pub fn take(message: &mut Bytes) -> Option<u64> {
 
 #[inline]
 fn at_front(message: &[u8]) -> Option<u64> {
-    message.strip_prefix(&FIELD_TAG)?.first_chunk().copied().map(u64::from_le_bytes)
+    message.strip_prefix(&VERSION_FLOOR)?.first_chunk().copied().map(u64::from_le_bytes)
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! The token on whose behalf a request runs, for per-token shares of scans, snapshots and range locks.
 //!
 //! The node that authenticates a request attributes it to a tenant. When it forwards the request, it appends the tenant
-//! to the encoded message as field 1000, which older nodes skip as an unknown field. The last occurrence of a protobuf
+//! to the encoded message as `Header.tenant`, which older nodes skip. The last occurrence of a protobuf
 //! field wins, and the field is only read on connections between nodes, so a client cannot choose its tenant.
 
 use bytes::{Bytes, BytesMut};
@@ -14,7 +14,7 @@ use crate::auth::TokenDigest;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
 pub struct Tenant(u64);
 
-/// The field that a forwarding node appends to a request.
+/// `Header.tenant` alone. Decoding the whole header would let a client hide its tenant behind a malformed field.
 #[derive(Clone, PartialEq, prost::Message)]
 struct Attribution {
     #[prost(fixed64, optional, tag = "1000")]

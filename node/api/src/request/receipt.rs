@@ -1,10 +1,10 @@
 //! The receipt of an idempotency key, as requests carry it.
 //!
-//! The node that serves a request with an idempotency key prepends the receipt to the encoded message, as protobuf
-//! field 1001. The receipt thus survives forwarding, and a request without one costs only one comparison. A batch that
-//! has a receipt but no operations claims the idempotency key.
+//! The node that serves a request with an idempotency key prepends the receipt to the encoded message, as
+//! `Header.receipts`. The receipt thus survives forwarding, and a request without one costs only one comparison. A
+//! batch that has a receipt but no operations claims the idempotency key.
 //!
-//! From feature version 20, such a batch can have several receipts. And field 1003 can follow the receipt of a
+//! From feature version 20, such a batch can have several receipts. And `Header.claim` can follow the receipt of a
 //! single-key write: it says that the key is *unclaimed*, so that the shard's leader must claim it. From version 21,
 //! it can instead say that the client has *waived* the claim of a write or a transaction.
 
@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use krita_node_machine::command::receipt::{CLAIMS_MAX, RECEIPT_BYTES, Receipt};
+use krita_proto::header::{CLAIM, RECEIPT};
 use krita_proto::sharding::ShardRing;
 use krita_proto::v1;
 use prost::Message as _;
@@ -19,16 +20,13 @@ use prost::Message as _;
 use crate::request::long_poll::to_milliseconds;
 use crate::request::{Checked, Route, ShardOperation};
 
-/// The tag of field 1001, and its length.
-const FIELD_HEADER: [u8; 3] = [0xca, 0x3e, RECEIPT_BYTES as u8];
+/// The tag of a receipt, and its length.
+const FIELD_HEADER: [u8; 3] = [RECEIPT[0], RECEIPT[1], RECEIPT_BYTES as u8];
 
 const FIELD_BYTES: usize = FIELD_HEADER.len() + RECEIPT_BYTES;
 
-/// Field 1003, with the value 1.
-const UNCLAIMED_FIELD: [u8; 3] = [0xd8, 0x3e, 1];
-
-/// Field 1003, with the value 2.
-const WAIVED_FIELD: [u8; 3] = [0xd8, 0x3e, 2];
+const UNCLAIMED_FIELD: [u8; 3] = [CLAIM[0], CLAIM[1], v1::IdempotencyClaim::Unclaimed as u8];
+const WAIVED_FIELD: [u8; 3] = [CLAIM[0], CLAIM[1], v1::IdempotencyClaim::Waived as u8];
 
 /// Returns the encoded request `body` with `receipt` prepended. The key must have been claimed.
 pub fn prepend(receipt: &Receipt, body: &[u8]) -> Bytes {

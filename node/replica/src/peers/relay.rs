@@ -1,26 +1,24 @@
 //! Names the core that must serve a request, if the request enters its node at another core.
 //!
-//! The sender prepends the core's number to the encoded message, as protobuf field 1010. The receiver passes the frame
+//! The sender prepends the core's number to the encoded message, as `Header.core`. The receiver passes the frame
 //! to that core unchanged, and the decoder there skips the field. So any kind of request can be relayed, and keeps its
 //! kind and its reply. A request for a shard's leader needs no such field, because every core routes it.
 
+use krita_proto::header;
 use krita_runtime::CoreId;
 use prost::Message;
 
-/// The tag of field 1010, whose type is `fixed32`.
-const FIELD_TAG: [u8; 2] = [0x95, 0x3f];
-
 /// The core that an encoded request names, if any.
 pub fn core_of(body: &[u8]) -> Option<CoreId> {
-    let number = body.strip_prefix(&FIELD_TAG)?.first_chunk::<4>()?;
+    let number = body.strip_prefix(&header::CORE)?.first_chunk::<4>()?;
     u16::try_from(u32::from_le_bytes(*number)).ok().map(CoreId)
 }
 
 /// Encodes a request that `core` must serve.
 pub fn encode(core: u16, request: &impl Message) -> Vec<u8> {
     let number = u32::from(core).to_le_bytes();
-    let mut body = Vec::with_capacity(FIELD_TAG.len() + number.len() + request.encoded_len());
-    body.extend_from_slice(&FIELD_TAG);
+    let mut body = Vec::with_capacity(header::CORE.len() + number.len() + request.encoded_len());
+    body.extend_from_slice(&header::CORE);
     body.extend_from_slice(&number);
     request.encode_raw(&mut body);
     body
