@@ -22,7 +22,7 @@ pub(crate) fn cluster_status(client: &Client) -> Result<v1::ClusterStatusReply, 
 }
 
 /// The records of restores and of the standby; `None` if the cluster's feature version is too low for any step.
-pub(crate) fn read_state(client: &Client) -> Result<Option<v1::MetaSnapshotExtension>, Error> {
+pub(crate) fn read_state(client: &Client) -> Result<Option<v1::MetaSnapshot>, Error> {
     if cluster_status(client)?.feature_version < Feature::RestoreRecord.version() {
         return Ok(None);
     }

@@ -3,9 +3,10 @@
 //! Programs that predate compound indexes know only `MetaIndex.field`, and ignore the rest. It is therefore set only if
 //! it describes the index completely. They reject an index without it.
 //!
-//! The released messages cannot gain fields, so an index that is unique per hash tag lists the tag as its last field.
+//! An index that is unique per hash tag is stored with the tag as its last field, which is also the only form that
+//! release 0ab8f97 knows. A node converts the option `per_tag` of a request to that form.
 
-use krita_proto::v1;
+use krita_proto::released::v1;
 
 use crate::{Error, Path};
 

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use crate::released::v1;
 use crate::ring::HashRange;
-use crate::v1;
 
 impl v1::MetaQuota {
     /// Whether writes that store a value under the prefix are rejected.

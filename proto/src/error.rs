@@ -5,6 +5,26 @@
 //!
 //! The Rust client exports the enum, so it gets no new variants: see `docs/internals/client_compatibility.md`.
 
+use crate::released::for_both_shapes;
+use crate::v1;
+
+/// The message with which a standby rejects a write. It never changes: see [`says_read_only`].
+pub const STANDBY_MESSAGE: &str = "cannot write: this cluster is a read-only standby; connect to the primary";
+
+/// The message with which a demoted cluster rejects a write. It never changes either.
+pub const DEMOTED_MESSAGE: &str =
+    "cannot write: this cluster was demoted, and is read-only; connect to the new primary";
+
+/// The advice for both, which replaces that of their code.
+pub const READ_ONLY_ADVICE: &str = "send writes to the primary cluster, or promote this one";
+
+/// Recognizes the error of a read-only cluster where [`v1::Error::read_only`] is missing: nodes of 0ab8f97 neither set
+/// nor forward that field, and the Rust client's released errors cannot hold it.
+pub fn says_read_only(code: ErrorCode, message: &str) -> bool {
+    code == ErrorCode::PermissionDenied
+        && [STANDBY_MESSAGE, DEMOTED_MESSAGE].iter().any(|it| message.contains(it))
+}
+
 /// The stable error codes of Krita.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[repr(u32)]
@@ -157,25 +177,27 @@ impl ErrorCode {
     }
 }
 
-impl crate::v1::Error {
-    /// The error's code. Use this instead of the field `code`, which the native protocol sets to `INVALID_ARGUMENT` for
-    /// a violation of a unique index, to `RESOURCE_EXHAUSTED` for an exceeded quota, and to `OVERLOADED` for an
-    /// exceeded rate.
-    pub fn error_code(&self) -> ErrorCode {
-        if self.rate_limited {
-            ErrorCode::RateLimited
-        } else if self.unique_index.is_some() {
-            ErrorCode::UniqueViolation
-        } else if self.quota_retry_after_ms != 0 {
-            ErrorCode::QuotaExceeded
-        } else {
-            ErrorCode::from_number(self.code)
+for_both_shapes! {
+    impl v1::Error {
+        /// The error's code. Use this instead of the field `code`, which the native protocol sets to `INVALID_ARGUMENT`
+        /// for a violation of a unique index, to `RESOURCE_EXHAUSTED` for an exceeded quota, and to `OVERLOADED` for
+        /// an exceeded rate.
+        pub fn error_code(&self) -> ErrorCode {
+            if self.rate_limited {
+                ErrorCode::RateLimited
+            } else if self.unique_index.is_some() {
+                ErrorCode::UniqueViolation
+            } else if self.quota_retry_after_ms != 0 {
+                ErrorCode::QuotaExceeded
+            } else {
+                ErrorCode::from_number(self.code)
+            }
         }
-    }
 
-    /// The suggested delay before a retry, in milliseconds; 0 = none. Use this instead of the field `retry_after_ms`.
-    pub fn retry_delay_ms(&self) -> u32 {
-        self.retry_after_ms.max(self.quota_retry_after_ms)
+        /// The suggested delay before a retry, in milliseconds; 0 = none. Use this instead of `retry_after_ms`.
+        pub fn retry_delay_ms(&self) -> u32 {
+            self.retry_after_ms.max(self.quota_retry_after_ms)
+        }
     }
 }
 

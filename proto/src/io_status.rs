@@ -1,5 +1,5 @@
-//! A node's I/O backend, as `NodeStatusReply` reports it. That released message cannot gain a field, so the backend is
-//! among the named values of its diagnostics.
+//! A node's I/O backend, as `NodeStatusReply` reports it. The backend is among the named values of its diagnostics,
+//! where released programs read it.
 
 use crate::v1;
 

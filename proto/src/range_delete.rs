@@ -1,8 +1,8 @@
-//! What the cursor of a range delete says about queues.
+//! The cursors in which release 0ab8f97 carries `DeleteRange.keep_queues` and `DeleteRangeReply.queues`.
 //!
-//! The option to spare queues is a cursor, because an earlier release rejects a cursor that it does not know. It would
-//! ignore a new field, and delete the jobs. The report of deleted queues is in the reply's cursor, because
-//! `DeleteRangeReply` cannot gain a field. A client that knows nothing of reports sends that cursor back unchanged.
+//! Nodes still accept the option in this form, and clients send both forms: an earlier release would ignore the field
+//! and delete the jobs, but it rejects a cursor that it does not know. A client that knows nothing of reports sends a
+//! cursor with a report back unchanged.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -12,6 +12,15 @@ pub const KEEP_QUEUES: &str = "keep-queues";
 
 /// The most queues that one reply, or one whole delete, reports.
 pub const REPORTED_QUEUES_MAX: usize = 16;
+
+/// Adds queues to a report, up to [`REPORTED_QUEUES_MAX`].
+pub fn add_to_report(report: &mut BTreeSet<String>, queues: impl IntoIterator<Item = String>) {
+    for queue in queues {
+        if report.len() < REPORTED_QUEUES_MAX {
+            report.insert(queue);
+        }
+    }
+}
 
 /// Prepends `qNAME-` to a cursor for each queue, with the name in hexadecimal.
 pub fn with_report(queues: &BTreeSet<String>, cursor: &str) -> String {
@@ -27,9 +36,7 @@ pub fn with_report(queues: &BTreeSet<String>, cursor: &str) -> String {
 /// Adds the queues that a cursor reports to `queues`, and returns the rest. That is empty at the end of the range.
 pub fn read_report<'a>(mut cursor: &'a str, queues: &mut BTreeSet<String>) -> &'a str {
     while let Some((queue, rest)) = split_name(cursor) {
-        if queues.len() < REPORTED_QUEUES_MAX {
-            queues.insert(queue);
-        }
+        add_to_report(queues, [queue]);
         cursor = rest;
     }
     cursor

@@ -176,6 +176,17 @@ def test_a_unique_index_rejects_a_duplicate():
     await_value(readiness, [])
 
 
+def test_an_index_is_unique_per_tag_in_either_form():
+    email, tag = data_pb2.JsonPath(names=["email"]), data_pb2.JsonPath(text="{tag}")
+    for fields, per_tag in [([email], True), ([email, tag], False), ([email, tag], True)]:
+        name = f"per_tag_{secrets.token_hex(4)}"
+        index = service_pb2.IndexCreate(name=name, prefix=name.encode(), fields=fields, unique=True, per_tag=per_tag)
+        STUB.CreateIndex(index, metadata=AUTHORIZED)
+        (listed,) = STUB.ListIndexes(data_pb2.ListIndexes(name=name), metadata=AUTHORIZED).indexes
+        STUB.DropIndex(service_pb2.IndexDrop(name=name), metadata=AUTHORIZED)
+        assert listed.per_tag and [field.text for field in listed.fields[1:]] == ['"{tag}"']
+
+
 def test_an_exceeded_quota_rejects_puts():
     headers = {**dict(AUTHORIZED), "content-type": "application/json"}
     url, trust = f"https://{ADDRESSES[0]}/v1/quotas?prefix=limited/", ssl.create_default_context(cadata=CA.decode())
@@ -473,7 +484,10 @@ def test_jobs_and_skipped_values_are_told_from_documents() -> None:
     assert "sum(n) skipped 1 value" in reply.type_mismatch
     replies = all_replies(STUB.DeleteRange, data_pb2.DeleteRange(prefix=prefix, cursor="keep-queues"))
     assert sum(reply.deleted for reply in replies) == 1
-    _, call = STUB.DeleteRange.with_call(data_pb2.DeleteRange(prefix=prefix), metadata=AUTHORIZED)
+    replies = all_replies(STUB.DeleteRange, data_pb2.DeleteRange(prefix=prefix, keep_queues=True))
+    assert sum(reply.deleted for reply in replies) == 0
+    reply, call = STUB.DeleteRange.with_call(data_pb2.DeleteRange(prefix=prefix), metadata=AUTHORIZED)
+    assert list(reply.queues) == [prefix[:-1].decode()]
     assert dict(call.initial_metadata())["krita-deleted-queue-bin"] == prefix[:-1]
 
 

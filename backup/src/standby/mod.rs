@@ -33,7 +33,7 @@ use std::time::Duration;
 
 pub use follower::follow;
 pub use krita_proto::v1::ClusterMode;
-use krita_proto::v1::MetaSnapshotExtension;
+use krita_proto::v1::MetaSnapshot;
 use kritaclient::Error;
 use kritaclient::blocking::Client;
 pub use lineage::{ConsentCode, OnDivergence};
@@ -86,7 +86,7 @@ pub fn status(client: &Client) -> Result<Status, BackupError> {
     })
 }
 
-pub(crate) fn is_standby(state: &MetaSnapshotExtension) -> bool {
+pub(crate) fn is_standby(state: &MetaSnapshot) -> bool {
     state
         .standby
         .as_ref()

@@ -75,7 +75,7 @@ impl<'a> StandbyRecord<'a> {
         }
     }
 
-    pub(super) fn decode(client: &'a Client, state: v1::MetaSnapshotExtension) -> Result<Self, BackupError> {
+    pub(super) fn decode(client: &'a Client, state: v1::MetaSnapshot) -> Result<Self, BackupError> {
         let v1::MetaStandby { mode, revision, epoch, as_of_ms, progress } = state.standby.unwrap_or_default();
         match (mode.try_into(), serde_json::from_str(if revision == 0 { "{}" } else { &progress })) {
             (Ok(mode), Ok(progress)) => Ok(Self { client, revision, epoch, mode, as_of_ms, progress }),

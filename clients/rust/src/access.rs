@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_proto::admin::right_named;
-use krita_proto::v1;
-use krita_proto::v1::cluster_change::Change;
+use krita_proto::released::v1;
+use krita_proto::released::v1::cluster_change::Change;
 
 use crate::cluster::unexpected;
-use crate::core::message::{Request, Response};
+use crate::core::wire::{Request, Response};
 use crate::{Client, Result};
 
 /// The permissions of a new token. The server rejects a token with no permissions.

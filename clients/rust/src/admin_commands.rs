@@ -10,13 +10,13 @@ use crate::client::events::Events;
 use crate::cluster::routing::Recipient;
 use crate::cluster::{Cluster, Delivery, NodeFailure, more_actionable, server_timeout_ms, unexpected};
 use crate::core::call::CallKind;
-use crate::core::message::{Request, Response};
 use crate::core::retry::milliseconds;
 use crate::core::topology::Target;
+use crate::core::wire::cluster_change::Change;
+use crate::core::wire::{self, Request, Response};
 use crate::error::{Error, Result};
 use crate::v1;
 use crate::v1::AdminCommand;
-use crate::v1::cluster_change::Change;
 
 /// Fails if a status comes from a node other than `member` of this cluster. Identity fields that are missing on either
 /// side are not compared: older releases report no identity, and a new node has neither a number nor a cluster.
@@ -216,7 +216,7 @@ impl Cluster {
         timeout: Duration,
     ) -> Result<v1::MetaSnapshot> {
         match self.read_from_any_node(Request::ClusterRead(read), timeout).await? {
-            Response::ClusterRead(reply) => Ok(reply.state.unwrap_or_default()),
+            Response::ClusterRead(reply) => Ok(reply.state.unwrap_or_default().into()),
             other => Err(unexpected(&other)),
         }
     }
@@ -299,7 +299,7 @@ impl Cluster {
                 let Some(limit) = round.node_limit(targets.len()) else { break };
                 let timeout_ms = server_timeout_ms(milliseconds(limit));
                 let request =
-                    Request::ClusterChange(v1::ClusterChange { change: Some(change.clone()), timeout_ms });
+                    Request::ClusterChange(wire::ClusterChange { change: Some(change.clone()), timeout_ms });
                 let recipient = self.admin_recipient(target);
                 let node_failure = match self.send_tracked(target, &recipient, request, limit).await {
                     Ok(Response::ClusterChange(reply)) => return Ok(reply),

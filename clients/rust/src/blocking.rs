@@ -36,7 +36,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_proto::error::ErrorCode;
-use krita_proto::v1::{BackupStepReply, backup_step::Step};
+use krita_proto::released::v1::{BackupStepReply, backup_step::Step};
 use tokio::runtime::{Handle, Runtime};
 
 pub use self::expiry::Lock;

@@ -23,8 +23,9 @@ use crate::cluster::map::{discover_if_idle, refresh_in_background};
 use crate::cluster::{Cluster, in_parallel, unexpected};
 use crate::core::batch::{Plannable, added, basic_outcome, batch_outcome, plan_atomic_in};
 use crate::core::call::{Call, CallKind};
-use crate::core::message::{Request, Response, check_key, check_value, condition_to_wire};
+use crate::core::message::{check_key, check_value, condition_to_wire};
 use crate::core::retry::milliseconds;
+use crate::core::wire::{Request, Response};
 use crate::error::{Error, Result};
 use crate::expiry::{Record, RecordRead};
 use crate::options::Options;
@@ -481,7 +482,7 @@ impl Client {
     /// Changes the cluster metadata: sets a setting, starts or cancels a job, or chooses a leader. After an error
     /// nothing has changed, except after [`Error::UnknownOutcome`], when retrying is safe.
     pub async fn change_cluster(&self, change: v1::cluster_change::Change) -> Result<v1::ClusterChangeReply> {
-        self.cluster.change_cluster(change, self.default_timeout()).await
+        self.cluster.change_cluster(change.into(), self.default_timeout()).await
     }
 
     /// Starts a scrub on the node at `address`: it reads and verifies all of its data. The node's status shows the

@@ -22,12 +22,12 @@ pub(crate) use self::parallel::in_parallel;
 use self::routing::{OnMismatch, Recipient, connection_timed_out};
 use crate::core::Timestamp;
 use crate::core::call::{Attempt, Call, CallKind, Next, Retry};
-use crate::core::message::{Request, Response, ServerError};
+use crate::core::message::{self, ServerError};
 use crate::core::retry::{RetryBudget, milliseconds};
-use crate::core::routing::{is_divided, position_of, relocate, session_for, shard_for, tagged_anchor};
 use crate::core::session::{SessionScope, Sessions, Ticket};
 use crate::core::topology::{Target, Topology};
 use crate::core::transaction::{Context, Exchange, HotKeys};
+use crate::core::wire::{Request, Response};
 use crate::error::{Error, Result};
 use crate::lifetime::Lifetime;
 use crate::options::{Options, node_address};
@@ -39,7 +39,7 @@ use crate::staggered::{HEAD_START, first_success};
 use crate::trace::Tracing;
 use crate::transport::{AttemptTimeout, Connector};
 use crate::unresolved::{Clocks, UnresolvedWrite, UnresolvedWrites};
-use crate::v1;
+use crate::{KeyPlacement, v1};
 use krita_proto::error::ErrorCode;
 use krita_proto::ring::Ring;
 use krita_proto::routing::TIMEOUT_MS_MAX;
@@ -184,7 +184,8 @@ impl Cluster {
     }
 
     fn has_second(&self, slice: u32, request: &Request, now: Timestamp) -> bool {
-        let has_second = |map: &Topology| map.has_second_replica(shard_for(map.ring(), slice, request), now);
+        let has_second =
+            |map: &Topology| map.has_second_replica(request.route().shard(map.ring(), slice), now);
         self.state().topology.as_ref().is_some_and(has_second)
     }
 
@@ -257,12 +258,16 @@ impl Cluster {
     }
 
     /// Sends one request of a transaction, with retries.
-    pub(crate) async fn exchange(&self, exchange: Exchange, timeout: Option<Duration>) -> Result<Response> {
+    pub(crate) async fn exchange(
+        &self,
+        exchange: Exchange,
+        timeout: Option<Duration>,
+    ) -> Result<message::Response> {
         let kind = exchange.kind();
         let mut call = exchange.call(self.options.retry, self.now(), self.timeout_ms(timeout));
         let ring = self.with_topology(&mut call, |topology| topology.ring().clone()).await?;
         let (slice, request) = exchange.into_request_in(&ring);
-        self.run(call, kind, slice, request).await
+        self.run(call, kind, slice, request.into()).await.map(Response::into_released)
     }
 
     /// Runs a call on one shard, with retries. A write whose outcome stays unknown is recorded, so that it can be
@@ -308,9 +313,9 @@ impl Cluster {
                 let id = state.sessions.request_id(&open.ticket);
                 state.sessions.leave(&open.ticket);
                 // The map may have been stale about hash tags, so the cluster must place a tagged key itself.
-                let (slice, position, key) = match tagged_anchor(request) {
+                let (slice, position, key) = match request.route().tagged_anchor() {
                     Some(key) => (0, None, Bytes::copy_from_slice(key)),
-                    None => (slice, position_of(request), Bytes::new()),
+                    None => (slice, request.route().position(KeyPlacement::WholeKey), Bytes::new()),
                 };
                 let write = UnresolvedWrite { slice, position, key, id, sent_at };
                 Error::UnknownOutcome(state.unresolved.add(detail, write))
@@ -405,8 +410,8 @@ impl Cluster {
         ticket: &mut Option<OpenTicket<'a>>,
     ) -> Result<Retry> {
         let retry = self.after_shard_failure(call, attempt, *slice, request).await?;
-        *slice = self.ring().and_then(|ring| relocate(&ring, request)).unwrap_or(*slice);
-        call.check_route(|| self.ring().is_some_and(|ring| is_divided(&ring, *slice, request)))?;
+        *slice = self.ring().and_then(|ring| request.relocate(&ring)).unwrap_or(*slice);
+        call.check_route(|| self.ring().is_some_and(|ring| request.route().is_divided(&ring, *slice)))?;
         if let Some(log_time_ms) = retry.new_session_at_ms
             && let Some(refused) = ticket.take()
         {
@@ -443,7 +448,7 @@ impl Cluster {
             request.set_request_id(state.sessions.request_id(&open.ticket));
         }
         let topology = state.topology.as_ref()?;
-        let shard = shard_for(topology.ring(), slice, request);
+        let shard = request.route().shard(topology.ring(), slice);
         match request.takes_any() {
             true => {
                 // A client always picks the same replica of a shard, so that a scan stays on the replica that pins its
@@ -501,7 +506,7 @@ impl Cluster {
             let now = self.now();
             let ticket = {
                 let State { topology, sessions, .. } = &mut *self.state();
-                let scope = topology.as_ref().map(|topology| session_for(topology.ring(), slice, request));
+                let scope = topology.as_ref().map(|topology| request.route().session(topology.ring(), slice));
                 sessions.begin_write(
                     scope.unwrap_or(SessionScope::of_slice(slice)),
                     call.wait_ms(now),
@@ -655,7 +660,7 @@ pub(crate) enum Delivery {
 }
 
 /// The error for a response of the wrong type. The connection checks response types, so this is a bug.
-pub(crate) fn unexpected(response: &Response) -> Error {
+pub(crate) fn unexpected(response: &dyn std::fmt::Debug) -> Error {
     Error::new(ErrorCode::Internal, format!("unexpected response type: {response:?}"))
 }
 

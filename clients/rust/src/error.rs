@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_proto::error::ErrorCode;
+use krita_proto::error::{ErrorCode, READ_ONLY_ADVICE, says_read_only};
 
 /// The result type of this crate.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
@@ -22,7 +22,8 @@ pub enum Error {
     /// The cluster name, address or TLS settings are wrong. Fix the configuration. Nothing was applied.
     #[error("{0}")]
     Configuration(Detail),
-    /// The token is missing or invalid, or lacks the permission. Nothing was applied.
+    /// The token is missing or invalid, or lacks the permission; or the cluster [is read-only](Error::is_read_only).
+    /// Nothing was applied.
     #[error("{0}")]
     Denied(Detail),
     /// A condition did not hold, or conflicts used up a transaction's time. Read the key again before you retry.
@@ -268,9 +269,15 @@ impl Error {
         self.detail().code
     }
 
+    /// Whether a write was [denied](Error::Denied) because the cluster is a standby or was demoted, and not because of
+    /// the token. Send the write to the primary cluster.
+    pub fn is_read_only(&self) -> bool {
+        says_read_only(self.code(), &self.detail().message)
+    }
+
     /// One line of advice on how to handle the error.
     pub fn advice(&self) -> &'static str {
-        self.code().row().advice
+        if self.is_read_only() { READ_ONLY_ADVICE } else { self.code().row().advice }
     }
 
     /// The exit code that the command-line tools use for this error.

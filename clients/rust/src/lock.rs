@@ -16,6 +16,7 @@ use crate::client::Client;
 use crate::core::Timestamp;
 use crate::core::lock::{AcquireStep, Acquisition, Lease, LeaseStep, LockOptions, LockRequest};
 use crate::core::message::Response;
+use crate::core::wire;
 use crate::error::{Error, Result};
 use crate::lifetime::{Lifetime, joined, shutting_down};
 use crate::waiter::Outage;
@@ -353,7 +354,7 @@ async fn send(client: &Client, request: LockRequest) -> Result<Response> {
     let mut call = cluster.call(kind, Some(Duration::from_millis(request.timeout_ms)));
     let ring = cluster.with_topology(&mut call, |topology| topology.ring().clone()).await?;
     let (slice, request) = request.into_request_in(&ring);
-    cluster.run(call, kind, slice, request).await
+    cluster.run(call, kind, slice, request.into()).await.map(wire::Response::into_released)
 }
 
 fn unconfirmed() -> Error {

@@ -28,9 +28,9 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tokio_rustls::TlsConnector;
 
 use crate::core::call::Attempt;
-use crate::core::connection::{Connection, ConnectionError, Event, Greeting, IN_FLIGHT_MAX};
+use crate::core::connection::{Connection, ConnectionError, Greeting, IN_FLIGHT_MAX};
 use crate::core::floor::VersionFloor;
-use crate::core::message::{Request, Response};
+use crate::core::wire::{Event, Request, Response};
 use crate::error::{Error, Result};
 use crate::options::{Options, Security};
 use crate::resolver::Resolver;
@@ -331,7 +331,7 @@ async fn greet(
     stream.write_all_buf(connection.outgoing()).await.map_err(broken)?;
     stream.flush().await.map_err(broken)?;
     loop {
-        match connection.next_event() {
+        match connection.next_wire_event() {
             Ok(Some(Event::Ready(reply))) => return Ok(reply),
             Ok(Some(Event::Answer { .. })) => {
                 return Err(misconfigured(
@@ -554,11 +554,7 @@ impl Driver {
         if outgoing.caller.answer.is_closed() {
             return;
         }
-        let sent = match &outgoing.context {
-            Some(context) => self.connection.send_traced(&outgoing.request, context),
-            None => self.connection.send(&outgoing.request),
-        };
-        match sent {
+        match self.connection.send_wire(&outgoing.request, outgoing.context.as_deref()) {
             Ok(correlation) => {
                 self.waiting.insert(correlation, outgoing.caller);
             }
@@ -625,7 +621,7 @@ impl Driver {
         self.shared.record_activity();
         self.shared.partial_response_bytes.fetch_add(bytes, Ordering::Relaxed);
         loop {
-            match self.connection.next_event() {
+            match self.connection.next_wire_event() {
                 Ok(None) => return Poll::Ready(Ok(())),
                 Ok(Some(Event::Answer { correlation, answer })) => {
                     self.shared.partial_response_bytes.store(0, Ordering::Relaxed);
@@ -675,7 +671,7 @@ mod tests {
         let hello = encoded(1, &v1::HelloReply { protocol_version: 1, ..Default::default() });
         connection.space()[..hello.len()].copy_from_slice(&hello);
         connection.received(hello.len());
-        assert!(matches!(connection.next_event(), Ok(Some(Event::Ready(_)))));
+        assert!(matches!(connection.next_wire_event(), Ok(Some(Event::Ready(_)))));
         let (near, far) = tokio::io::duplex(CHUNK_BYTES);
         (Link::start(Box::new(near), connection, &v1::HelloReply::default()), far)
     }

@@ -6,8 +6,8 @@ use bytes::Bytes;
 use krita_json::{Increment, IncrementError, Increments, PatchError};
 use krita_proto::error::ErrorCode;
 use krita_proto::keys::prefix_end;
+use krita_proto::released::v1;
 use krita_proto::routing::RangeDigest;
-use krita_proto::v1;
 
 use crate::expiry::{ExpiringPut, Record, Touch, ttl_ms};
 

@@ -84,6 +84,21 @@ async fn write_has_an_unknown_outcome_if_its_session_is_rejected_after_a_lost_at
 }
 
 #[tokio::test]
+async fn read_only_cluster_differs_from_a_missing_grant() {
+    let cluster = Fake::start(1, 1).await;
+    let client = cluster.client().await;
+    for (message, is_read_only) in [(krita_proto::error::STANDBY_MESSAGE, true), ("no grant", false)] {
+        let mut denial = refusal(ErrorCode::PermissionDenied);
+        denial.message = message.to_owned();
+        cluster.world().faults.push_back(Fault::Refuse(denial));
+        let error = client.put("k", "v").await.unwrap_err();
+        assert!(matches!(error, Error::Denied(_)), "{error}");
+        assert_eq!(error.is_read_only(), is_read_only);
+        assert_eq!(error.advice() == error.code().row().advice, !is_read_only);
+    }
+}
+
+#[tokio::test]
 async fn failed_resolve_keeps_the_outcome_unknown() {
     let cluster = Fake::start(1, 1).await;
     let client = cluster.client().await;

@@ -2,7 +2,7 @@
 
 use krita_json::{Field, Filter, Path, Projection, order_term};
 use krita_proto::feature::Feature;
-use krita_proto::v1;
+use krita_proto::released::v1;
 
 use crate::{filter, path};
 

@@ -1,6 +1,6 @@
 //! The failure of a request: a code for programs and a message for users. It leaves the node as an `Error` frame.
 
-use krita_proto::error::ErrorCode;
+use krita_proto::error::{ErrorCode, READ_ONLY_ADVICE, says_read_only};
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
@@ -26,6 +26,8 @@ pub struct Failure {
     pub contended: bool,
     /// For `InvalidArgument`, true if the idempotency key was already used for a different request.
     pub idempotency_key_reused: bool,
+    /// For `PermissionDenied`, true if the cluster is a standby or was demoted, so that no token may write.
+    pub read_only: bool,
     /// For `UniqueViolation`, the name of the index.
     pub unique_index: Option<Box<str>>,
 }
@@ -34,6 +36,11 @@ impl Failure {
     /// The message for the node's log. It omits the key that the failure of a wait for a lock names.
     pub fn logged(&self) -> &str {
         if self.contended { "a key is locked by another request" } else { &self.message }
+    }
+
+    /// The suggested next step, in one line.
+    pub fn advice(&self) -> &'static str {
+        if self.read_only { READ_ONLY_ADVICE } else { self.code.row().advice }
     }
 
     /// A failure with only a code and a message.
@@ -48,6 +55,7 @@ impl Failure {
             log_time_ms: 0,
             contended: false,
             idempotency_key_reused: false,
+            read_only: false,
             unique_index: None,
         }
     }
@@ -176,6 +184,7 @@ impl Failure {
         Self {
             code: error.error_code(),
             retry_after_ms: error.retry_delay_ms(),
+            read_only: error.read_only || says_read_only(error.error_code(), &error.message),
             message: error.message,
             current_version: error.current_version,
             operation: error.operation,
@@ -200,6 +209,7 @@ impl Failure {
             log_time_ms: self.log_time_ms,
             contended: self.contended,
             idempotency_key_reused: self.idempotency_key_reused,
+            read_only: self.read_only,
             rate_limited: self.code == ErrorCode::RateLimited,
             unique_index: self.unique_index.as_deref().map(str::to_owned),
             trace: Vec::new(),

@@ -221,6 +221,7 @@ async fn transact(
         lock_owner,
         trace: false,
         position,
+        standby_epoch: 0,
     };
     let results = gateway.execute_part(caller, &request, limit, Scope::MainPart).await?.results;
     // Only a transaction of gets has results.

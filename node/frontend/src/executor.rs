@@ -554,7 +554,7 @@ mod tests {
     #[test]
     fn range_delete_is_executed_and_audited() {
         run("", async |server| {
-            server.backend.respond(&v1::DeleteRangeReply { deleted: 3, cursor: String::new() });
+            server.backend.respond(&v1::DeleteRangeReply { deleted: 3, ..Default::default() });
             let delete = v1::DeleteRange { prefix: "shop/".into(), ..Default::default() };
             assert_eq!(server.gateway().execute(&server.admin(), &delete).await.unwrap().deleted, 3);
             assert_eq!(server.records.take(), ["admin native delete range OK"]);

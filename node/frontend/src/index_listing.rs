@@ -98,6 +98,7 @@ fn summarize(
     shards: &[(ShardNumber, Option<v1::IndexProgressReply>)],
     is_readable: impl Fn(&[u8]) -> bool,
 ) -> v1::IndexInfo {
+    let index = krita_proto::released::v1::MetaIndex::from(index);
     let replies = shards.iter().filter_map(|(_, reply)| reply.as_ref());
     let parts = replies.filter_map(|reply| {
         // A shard reports its indexes in the order of their ids.
@@ -127,6 +128,7 @@ fn summarize(
         keys_built: parts.fold(0, |keys, part| keys.saturating_add(part.keys_built)),
         progress_per_mille: progress / shards_total.max(1),
         fields: Uniqueness::of(&index).list(&fields),
+        per_tag: Uniqueness::of(&index) == Uniqueness::PerTag,
         name: index.name,
         prefix: index.prefix,
         field: Some(v1::JsonPath { names, ..Default::default() }),
@@ -188,6 +190,7 @@ mod tests {
                 unreachable_shards: vec![4],
                 keys_built: 20,
                 progress_per_mille: 400,
+                per_tag: false,
             };
             assert_eq!(lister.list(&reader, &[], None).await.unwrap().indexes, [expected]);
         });

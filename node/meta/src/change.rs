@@ -154,6 +154,7 @@ impl MetaChange {
                 Ok(Self::Quota(QuotaCommand::Set { prefix, limit_bytes }))
             }
             Wire::DeleteQuota(prefix) => Ok(Self::Quota(QuotaCommand::Delete { prefix })),
+            Wire::RangeDeleted(deletion) => Ok(Self::RangeDeleted(deletion)),
             Wire::CreateIndex(index) => IndexChange::create(index).map(Self::Index),
             Wire::DropIndex(index) => Ok(Self::Index(IndexChange::drop(index))),
             Wire::Split(split) => Ok(Self::Reshard(split.into())),

@@ -43,6 +43,7 @@ pub struct NamedIndex {
 impl NamedIndex {
     /// Decodes an index. Fails if its fields are invalid. The other limits are checked when the index is created.
     pub fn from_wire(wire: v1::MetaIndex) -> Result<Self, Failure> {
+        let wire = krita_proto::released::v1::MetaIndex::from(wire);
         let is_text = !wire.instant_terms && !wire.field.is_empty();
         let kind = if is_text { TermKind::Text } else { TermKind::Instant };
         let fields = declared_fields(&wire)
@@ -62,7 +63,7 @@ impl NamedIndex {
             name: self.name.clone(),
             prefix: prefix.clone(),
             instant_terms: !self.definition.has_text_terms(),
-            ..unique.declare(fields.paths())
+            ..unique.declare(fields.paths()).into()
         }
     }
 
@@ -414,7 +415,7 @@ mod tests {
             id: 7,
             name: name.into(),
             prefix: prefix.to_owned().into(),
-            ..Uniqueness::None.declare(&Path::parse_list(field).unwrap_or_default())
+            ..Uniqueness::None.declare(&Path::parse_list(field).unwrap_or_default()).into()
         }
     }
 

@@ -61,13 +61,13 @@ impl From<CommandError> for SnapshotError {
 impl MetaState {
     /// The state's bytes, at most [`META_BYTES_MAX`].
     pub fn encode(&self) -> Bytes {
-        let mut bytes = v1::MetaSnapshot { events: self.events.to_wire(), ..to_wire(self) }.encode_to_vec();
-        bytes.extend(self.to_extension().encode_to_vec());
+        let message = v1::MetaSnapshot { events: self.events.to_wire(), ..to_wire(self) };
+        let bytes = self.with_backup_records(message).encode_to_vec();
         assert!(bytes.len() <= META_BYTES_MAX, "every list is bounded");
         bytes.into()
     }
 
-    /// The state as a message, without the events.
+    /// The state as a message, without the events and the records of restores and of the standby.
     pub fn to_message(&self) -> v1::MetaSnapshot {
         to_wire(self)
     }
@@ -96,9 +96,7 @@ impl MetaState {
         if message.format != FORMAT || message.feature > FEATURE_MAX {
             return Err(SnapshotError("its format or feature version is unknown to this version"));
         }
-        let extension = v1::MetaSnapshotExtension::decode(bytes)
-            .map_err(|_| SnapshotError("cannot decode its extension"))?;
-        let state = from_wire(message, extension)?;
+        let state = from_wire(message)?;
         if let Some(fault) = state.fault() {
             return Err(SnapshotError(fault));
         }
@@ -171,10 +169,13 @@ fn to_wire(state: &MetaState) -> v1::MetaSnapshot {
                 ..terms_to_wire(&token.terms)
             })
             .collect(),
+        restore: None,
+        standby: None,
+        record_slices: 0,
     }
 }
 
-fn from_wire(m: v1::MetaSnapshot, extension: v1::MetaSnapshotExtension) -> Result<MetaState, SnapshotError> {
+fn from_wire(m: v1::MetaSnapshot) -> Result<MetaState, SnapshotError> {
     let slice_count = match m.slice_count {
         0 => m.shards.len().saturating_sub(1) as u32,
         count => count,
@@ -235,11 +236,10 @@ fn from_wire(m: v1::MetaSnapshot, extension: v1::MetaSnapshotExtension) -> Resul
         tokens,
         last_backup_ms: m.last_backup_ms,
         archive: Archive::from_wire(m.archive).ok_or(SnapshotError("its archive exceeds a limit"))?,
-        restore: RestoreRecord::from_wire(extension.restore)
-            .ok_or(SnapshotError("its restore is invalid"))?,
-        standby: StandbyRecord::from_wire(extension.standby.unwrap_or_default())
+        restore: RestoreRecord::from_wire(m.restore).ok_or(SnapshotError("its restore is invalid"))?,
+        standby: StandbyRecord::from_wire(m.standby.unwrap_or_default())
             .ok_or(SnapshotError("its standby record is invalid"))?,
-        record_slices: extension.record_slices,
+        record_slices: m.record_slices,
         feeds,
         quotas: Quotas::from_wire(m.quotas).ok_or(SnapshotError("its quotas are invalid"))?,
         recent_transfers: recent_transfers.ok_or(INVALID_TRANSFER)?,

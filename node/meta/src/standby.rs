@@ -4,7 +4,7 @@
 //! `kritactl standby` replaces the record by compare-and-swap on its revision.
 
 use krita_node_base::failure::Failure;
-use krita_proto::error::ErrorCode;
+use krita_proto::error::{DEMOTED_MESSAGE, ErrorCode, STANDBY_MESSAGE};
 use krita_proto::events::format_time_ms;
 use krita_proto::v1::{self, ClusterMode};
 
@@ -94,14 +94,12 @@ impl StandbyRecord {
             ));
         }
         let message = match (self.is_standby(), epoch) {
-            (true, 0) => "cannot write: this cluster is a read-only standby; connect to the primary",
-            (false, 0) => {
-                "cannot write: this cluster was demoted, and is read-only; connect to the new primary"
-            }
+            (true, 0) => STANDBY_MESSAGE,
+            (false, 0) => DEMOTED_MESSAGE,
             (true, epoch) if epoch == self.0.epoch => return Ok(()),
             (_, _) => "cannot write: another command has taken over the standby",
         };
-        Err(Failure::new(ErrorCode::PermissionDenied, message))
+        Err(Failure { read_only: epoch == 0, ..Failure::new(ErrorCode::PermissionDenied, message) })
     }
 }
 
@@ -116,13 +114,14 @@ impl MetaState {
         self.standby.is_standby() || self.restore != RestoreRecord::default()
     }
 
-    /// The records of restores and of the standby, as they are stored.
-    pub fn to_extension(&self) -> v1::MetaSnapshotExtension {
+    /// Adds the records of restores and of the standby to a message, as they are stored.
+    pub fn with_backup_records(&self, message: v1::MetaSnapshot) -> v1::MetaSnapshot {
         let standby = (self.standby != StandbyRecord::default()).then(|| self.standby.0.clone());
-        v1::MetaSnapshotExtension {
+        v1::MetaSnapshot {
             restore: self.restore.to_wire(),
             standby,
             record_slices: self.record_slices,
+            ..message
         }
     }
 
@@ -188,6 +187,17 @@ mod tests {
                 |epoch, fence| StandbyRecord(record(mode, 1, 7)).admit(epoch, fence).err().map(|it| it.code);
             assert_eq!([0, 6, 7, 8].map(|epoch| error(epoch, 7)), expected, "{mode:?}");
             assert_eq!([0, 7].map(|epoch| error(epoch, 8)), [stale; 2], "the shard knows a later epoch");
+        }
+    }
+
+    #[test]
+    fn rejected_application_learns_that_the_cluster_is_read_only() {
+        for mode in [ClusterMode::Demoted, ClusterMode::Loading, ClusterMode::Following] {
+            let error = |epoch| StandbyRecord(record(mode, 1, 7)).admit(epoch, 7).unwrap_err().to_wire();
+            assert!(error(0).read_only && !error(6).read_only, "{mode:?}");
+            let of_earlier_release =
+                |epoch| Failure::from_wire(v1::Error { read_only: false, ..error(epoch) });
+            assert!(of_earlier_release(0).read_only && !of_earlier_release(6).read_only, "{mode:?}");
         }
     }
 

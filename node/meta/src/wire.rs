@@ -8,7 +8,6 @@ use bytes::Bytes;
 use krita_node_machine::indexes::IndexId;
 use krita_proto::v1;
 use krita_proto::v1::meta_command::Command as Wire;
-use krita_proto::v1::meta_command_extension::Command as Extension;
 use krita_proto::v1::meta_start_change::Enters as WireEnters;
 use krita_raft::ReplicaId;
 use prost::Message;
@@ -54,12 +53,7 @@ use CommandError::Unknown;
 impl Command {
     /// The command's bytes.
     pub fn encode(&self) -> Bytes {
-        let mut bytes = v1::MetaCommand { feature: self.feature(), command: None }.encode_to_vec();
-        match to_wire(self) {
-            Encoded::Plain(command) => command.encode(&mut bytes),
-            Encoded::Extended(command) => command.encode(&mut bytes),
-        }
-        bytes.into()
+        v1::MetaCommand { feature: self.feature(), command: Some(to_wire(self)) }.encode_to_vec().into()
     }
 
     /// Reads a command.
@@ -75,7 +69,7 @@ impl Command {
         if message.feature > FEATURE_MAX {
             return Err(CommandError::Newer(message.feature));
         }
-        let command = message.command.map_or_else(|| from_extension(bytes), from_wire)?;
+        let command = from_wire(message.command.ok_or(Unknown("unknown command kind"))?)?;
         if command.encode() != bytes {
             return Err(Unknown("it has fields that are unknown to this version"));
         }
@@ -83,31 +77,13 @@ impl Command {
     }
 }
 
-/// A command as a field of `MetaCommand`, or of its extension.
-#[allow(clippy::large_enum_variant, reason = "it is encoded at once")]
-enum Encoded {
-    Plain(Wire),
-    Extended(Extension),
-}
-
-fn from_extension(bytes: &[u8]) -> Result<Command, CommandError> {
-    let extension = v1::MetaCommandExtension::decode(bytes).ok().and_then(|it| it.command);
-    Ok(match extension.ok_or(Unknown("unknown command kind"))? {
-        Extension::Restore(restore) => Command::Restore(restore),
-        Extension::Standby(record) => Command::Standby(record),
-        Extension::RecordSlices(count) => Command::SetRecordSlices(count),
-        Extension::RangeDeleted(deletion) => Command::RangeDeleted(deletion),
-        Extension::ResetArchive(progress) => Command::ResetArchive(progress),
-    })
-}
-
-fn to_wire(command: &Command) -> Encoded {
-    Encoded::Plain(match command.clone() {
-        Command::Restore(restore) => return Encoded::Extended(Extension::Restore(restore)),
-        Command::Standby(record) => return Encoded::Extended(Extension::Standby(record)),
-        Command::SetRecordSlices(count) => return Encoded::Extended(Extension::RecordSlices(count)),
-        Command::RangeDeleted(deletion) => return Encoded::Extended(Extension::RangeDeleted(deletion)),
-        Command::ResetArchive(progress) => return Encoded::Extended(Extension::ResetArchive(progress)),
+fn to_wire(command: &Command) -> Wire {
+    match command.clone() {
+        Command::Restore(restore) => Wire::Restore(restore),
+        Command::Standby(record) => Wire::Standby(record),
+        Command::SetRecordSlices(count) => Wire::RecordSlices(count),
+        Command::RangeDeleted(deletion) => Wire::RangeDeleted(deletion),
+        Command::ResetArchive(progress) => Wire::ResetArchive(progress),
         Command::Join(join) => Wire::Join(v1::MetaJoin {
             cluster_name: join.cluster_name,
             cluster_id: join.cluster_id.map(ClusterId::to_bytes).unwrap_or_default(),
@@ -135,7 +111,7 @@ fn to_wire(command: &Command) -> Encoded {
             Wire::SetSetting(v1::MetaSetSetting { setting: setting.number(), value, expected: expected.0 })
         }
         Command::KeepLeader { balance: value, expected, .. } => {
-            return to_wire(&Command::SetSetting { setting: Setting::Balance, value, expected });
+            to_wire(&Command::SetSetting { setting: Setting::Balance, value, expected })
         }
         Command::RaiseFeature { to, expected } => {
             Wire::RaiseFeature(v1::MetaRaiseFeature { to, expected: expected.0 })
@@ -240,12 +216,17 @@ fn to_wire(command: &Command) -> Encoded {
         Command::UseToken { name, expected, at_ms } => {
             Wire::UseToken(v1::MetaUseToken { name, expected: expected.0, at_ms })
         }
-    })
+    }
 }
 
 fn from_wire(wire: Wire) -> Result<Command, CommandError> {
     let (number, version, job) = (NodeNumber, Version, JobNumber);
     Ok(match wire {
+        Wire::Restore(restore) => Command::Restore(restore),
+        Wire::Standby(record) => Command::Standby(record),
+        Wire::RecordSlices(count) => Command::SetRecordSlices(count),
+        Wire::RangeDeleted(deletion) => Command::RangeDeleted(deletion),
+        Wire::ResetArchive(progress) => Command::ResetArchive(progress),
         Wire::Join(m) => Command::Join(Join {
             cluster_name: m.cluster_name,
             cluster_id: cluster_id_from_wire(&m.cluster_id)?,

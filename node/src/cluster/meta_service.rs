@@ -174,8 +174,10 @@ impl MetaService {
         }
         let (_, state) =
             group.leader_state().ok_or_else(|| Failure::unavailable("the leader of shard 0 has changed"))?;
-        let state =
-            v1::MetaSnapshotExtension { record_slices: state.record_slices(), ..state.to_extension() };
+        let state = v1::MetaSnapshot {
+            record_slices: state.record_slices(),
+            ..state.with_backup_records(Default::default())
+        };
         Ok(v1::BackupStepReply { state: Some(state), ..Default::default() })
     }
 

@@ -249,7 +249,7 @@ impl<Q: Requests> Administrator<Q> {
         change: &Change,
         cursor: &str,
         deadline: Instant,
-    ) -> Result<v1::ChangeQueueReplyExtended, Failure> {
+    ) -> Result<v1::ChangeQueueReply, Failure> {
         let action = &match change {
             Change::Configure(changed) => {
                 let settings =
@@ -257,7 +257,7 @@ impl<Q: Requests> Administrator<Q> {
                 if changed.max_depth.is_some() {
                     self.enforce_depth(queue, settings.max_depth()).await;
                 }
-                return Ok(v1::ChangeQueueReplyExtended { settings: Some(settings), ..Default::default() });
+                return Ok(v1::ChangeQueueReply { settings: Some(settings), ..Default::default() });
             }
             Change::Redrive(redrive) => Action::Redrive(redrive.clone()),
             Change::Purge(purge) => Action::Purge(*purge),
@@ -270,7 +270,7 @@ impl<Q: Requests> Administrator<Q> {
         // An earlier release would not understand the cursor.
         let next_cursor = (!cursor.is_empty() && self.has_job_control()).then(|| encode_bounds(&bounds));
         if let Some(cursor) = next_cursor.clone().filter(|_| cursor == START_CURSOR) {
-            return Ok(v1::ChangeQueueReplyExtended { more: true, cursor, ..Default::default() });
+            return Ok(v1::ChangeQueueReply { more: true, cursor, ..Default::default() });
         }
         let partitions = (0..).zip(bounds).map(|(partition, before_version)| async move {
             let request =
@@ -284,7 +284,7 @@ impl<Q: Requests> Administrator<Q> {
                 }
             }
         });
-        let mut reply = v1::ChangeQueueReplyExtended::default();
+        let mut reply = v1::ChangeQueueReply::default();
         for result in join_all(partitions).await {
             let (jobs, more) = result.map_err(|failure| Failure {
                 message: format!(

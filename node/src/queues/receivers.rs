@@ -184,7 +184,7 @@ impl<Q: Requests> Receivers<Q> {
     /// Serves a valid, authorized request whose defaults are filled in.
     pub(crate) async fn receive(
         self: Rc<Self>,
-        request: v1::ReceiveJobsExtended,
+        request: v1::ReceiveJobs,
         tenant: Tenant,
         responder: Responder,
     ) {
@@ -245,7 +245,7 @@ impl<Q: Requests> Receivers<Q> {
     async fn claim_when_ready(
         self: &Rc<Self>,
         queue: &Rc<Queue>,
-        request: &v1::ReceiveJobsExtended,
+        request: &v1::ReceiveJobs,
         is_outdated: bool,
         client: &Responder,
     ) -> Result<Vec<v1::QueueJob>, Failure> {
@@ -308,11 +308,11 @@ impl<Q: Requests> Receivers<Q> {
         self: &Rc<Self>,
         queue: &Rc<Queue>,
         shares: Vec<(u32, u32)>,
-        request: &v1::ReceiveJobsExtended,
+        request: &v1::ReceiveJobs,
         limit: Duration,
     ) -> Claimed {
         let (started, shared) = (request.jobs_max - request.prefetch, shares.len() > 1);
-        let v1::ReceiveJobsExtended { visibility_ms, receive_id, .. } = *request;
+        let v1::ReceiveJobs { visibility_ms, receive_id, .. } = *request;
         let shares = shares.into_iter().scan(started, |started, (partition, jobs_max)| {
             let prefetch = jobs_max.saturating_sub(*started);
             *started -= jobs_max - prefetch;

@@ -14,7 +14,7 @@ use krita_runtime::TaskClass;
 
 use crate::core::Core;
 
-pub(super) fn receive(core: &Core, request: v1::ReceiveJobsExtended, tenant: Tenant, responder: Responder) {
+pub(super) fn receive(core: &Core, request: v1::ReceiveJobs, tenant: Tenant, responder: Responder) {
     let writable = core.meta.state().as_ref().map_or(Ok(()), |state| state.standby.admit(0, 0));
     if let Err(failure) = check_support(core).and(writable) {
         return responder.fail(&failure);

@@ -3,12 +3,14 @@
 //! for reflection.
 
 mod checksum;
+mod released;
 
 use std::error::Error;
 use std::fs;
 use std::path::Path;
 
 use prost::Message;
+use protox::prost_reflect::prost_types::FileDescriptorSet;
 
 /// The files whose messages are sent in native frames, between nodes and between clients and nodes.
 const NATIVE: [&str; 6] = [
@@ -32,14 +34,8 @@ const GRPC: [&str; 5] = [
 /// The details of gRPC errors. Reflection serves them, so that tools can decode an error; no Rust types are generated.
 const REFLECTED: [&str; 2] = ["google/rpc/status.proto", "google/rpc/error_details.proto"];
 
-/// The released messages that have gained fields, each with its last released field.
-const EXTENDED: [(&str, &str); 5] = [
-    ("ReceiveJobs", "timeout_ms"),
-    ("ChangeQueue", "timeout_ms"),
-    ("ChangeQueueReply", "settings"),
-    ("Watch", "previous"),
-    ("Transact", "trace"),
-];
+/// The descriptors of package `krita.v1` at c25210a, whose messages the Rust client exports. They never change.
+const RELEASED: &[u8] = include_bytes!("c25210a.bin");
 
 fn main() -> Result<(), Box<dyn Error>> {
     let base =
@@ -57,33 +53,23 @@ fn main() -> Result<(), Box<dyn Error>> {
         file.source_code_info = None;
     }
     fs::write(out.join("services.bin"), published.encode_to_vec())?;
-    prost_build::Config::new().bytes(["."]).out_dir(&out).compile_fds(descriptors)?;
-    // prost omits `Eq` and `Hash` from a message with a list of messages, so a new field would take them from a
-    // released type. No message has a float or a map, so all can have them.
-    let native = out.join("krita.v1.rs");
-    let mut code = fs::read_to_string(&native)?;
-    for (message, last) in EXTENDED {
-        code = keep_released_shape(&code, message, last).ok_or(format!("cannot find {message}.{last}"))?;
-    }
-    // prost has omitted `Copy` because of a new field.
-    let derived = "PartialEq, Eq, Hash, ::prost::Message)]\npub struct ChangeQueueReply {";
-    code = code.replace(derived, &format!("Copy, {derived}"));
-    fs::write(&native, code.replace("PartialEq, ::prost::", "PartialEq, Eq, Hash, ::prost::"))?;
+    // Both runs write the same file, so the current messages come last.
+    let released = compile(FileDescriptorSet::decode(RELEASED)?, &out)?;
+    let current = compile(descriptors, &out)?;
+    let kinds = fs::read_to_string(base.join("src/frame/kinds.rs"))?;
+    let is_frame = |message: &str| kinds.contains(&format!("\n    {message} = "));
+    fs::write(out.join("released.rs"), released::copies(&released, &current, is_frame))?;
     fs::write(out.join(checksum::FILE), checksum::of(base, &checksum::FOLDERS)?)?;
     Ok(())
 }
 
-/// Renames the struct `message` to `{message}Extended`, and adds one with the old name that lacks the plain fields
-/// after `last`.
-fn keep_released_shape(code: &str, message: &str, last: &str) -> Option<String> {
-    let head = format!("pub struct {message} {{");
-    let at = code.find(&head)?;
-    let (start, end) = (code[..at].rfind("\n}\n")? + 3, at + code[at..].find("\n}\n")? + 3);
-    let whole = &code[start..end];
-    let field = whole.find(&format!("    pub {last}:"))?;
-    let cut = field + whole[field..].find('\n')? + 1;
-    // prost puts a oneof after all plain fields.
-    let rest = whole.find("    #[prost(oneof").map_or("}\n", |oneof| &whole[oneof..]);
-    let extended = whole.replace(&head, &format!("pub struct {message}Extended {{"));
-    Some([&code[..start], &whole[..cut], rest, &extended, &code[end..]].concat())
+/// Writes the Rust types to `out`, and returns the code of package `krita.v1`.
+fn compile(descriptors: FileDescriptorSet, out: &Path) -> Result<String, Box<dyn Error>> {
+    prost_build::Config::new().bytes(["."]).out_dir(out).compile_fds(descriptors)?;
+    // prost omits `Eq` and `Hash` from a message with a list of messages. No message has a float or a map, so all can
+    // have them.
+    let native = out.join("krita.v1.rs");
+    let code = fs::read_to_string(&native)?.replace("PartialEq, ::prost::", "PartialEq, Eq, Hash, ::prost::");
+    fs::write(native, &code)?;
+    Ok(code)
 }

@@ -298,42 +298,6 @@ pub trait RequestMessage: FrameMessage {
     type Reply: FrameMessage;
 }
 
-impl FrameMessage for v1::ReceiveJobsExtended {
-    const KIND: FrameKind = FrameKind::ReceiveJobs;
-}
-
-impl RequestMessage for v1::ReceiveJobsExtended {
-    type Reply = v1::ReceiveJobsReply;
-}
-
-impl FrameMessage for v1::ChangeQueueExtended {
-    const KIND: FrameKind = FrameKind::ChangeQueue;
-}
-
-impl RequestMessage for v1::ChangeQueueExtended {
-    type Reply = v1::ChangeQueueReplyExtended;
-}
-
-impl FrameMessage for v1::ChangeQueueReplyExtended {
-    const KIND: FrameKind = FrameKind::ChangeQueueReply;
-}
-
-impl FrameMessage for v1::WatchExtended {
-    const KIND: FrameKind = FrameKind::Watch;
-}
-
-impl FrameMessage for v1::TransactExtended {
-    const KIND: FrameKind = FrameKind::Transact;
-}
-
-impl FrameMessage for v1::ClusterChangeExtension {
-    const KIND: FrameKind = FrameKind::ClusterChange;
-}
-
-impl RequestMessage for v1::ClusterChangeExtension {
-    type Reply = v1::ClusterChangeReply;
-}
-
 macro_rules! requests {
     ($($request:ident => $reply:ident,)*) => {
         $(impl RequestMessage for v1::$request {

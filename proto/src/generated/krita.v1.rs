@@ -722,38 +722,6 @@ pub struct Watch {
     /// Set `Change.previous`. Requires feature version 18; see `WatchReply.selected`.
     #[prost(bool, tag = "61")]
     pub previous: bool,
-    #[prost(oneof = "watch::From", tags = "3, 4, 5, 6")]
-    pub from: ::core::option::Option<watch::From>,
-}
-/// Reads the next changes to a range of keys, across all shards, in version order. Any node serves it. It is a long
-/// poll: to follow the range, send it again with the reply's `cursor`. The reply to a request without a cursor does
-/// not wait for changes; every write that starts after that reply is delivered.
-///
-/// Fails with HISTORY_GONE if changes after the starting point are no longer stored, or never were.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct WatchExtended {
-    /// First key, inclusive; empty = from the first key.
-    #[prost(bytes = "bytes", tag = "1")]
-    pub start: ::prost::bytes::Bytes,
-    /// End of the range, exclusive; empty = to the last key. To watch one key, pass it followed by a zero byte.
-    #[prost(bytes = "bytes", tag = "2")]
-    pub end: ::prost::bytes::Bytes,
-    /// How long to wait for a change, in milliseconds, capped at 60,000; 0 = do not wait.
-    #[prost(uint32, tag = "7")]
-    pub wait_ms: u32,
-    /// Maximum number of changes in the reply, capped at 10,000; 0 = the server's default.
-    #[prost(uint32, tag = "8")]
-    pub changes_max: u32,
-    /// The timeout in addition to `wait_ms`, in milliseconds; 0 = the server's default.
-    #[prost(uint32, tag = "9")]
-    pub timeout_ms: u32,
-    /// Deliver only the changes of values that match this filter before or after the change. A change is also delivered if
-    /// one of those values is unknown. Requires feature version 18; see `WatchReply.selected`.
-    #[prost(message, optional, tag = "60")]
-    pub filter: ::core::option::Option<Filter>,
-    /// Set `Change.previous`. Requires feature version 18; see `WatchReply.selected`.
-    #[prost(bool, tag = "61")]
-    pub previous: bool,
     /// For the archiver, over the native protocol: also deliver each new idempotency record, as a put of the empty key.
     /// The watch must cover all keys.
     #[prost(bool, tag = "70")]
@@ -882,33 +850,6 @@ pub struct OperationCheckRange {
 /// operations.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Transact {
-    /// The slice that coordinates the transaction: the slice of one of the keys, or any slice if the transaction checks a
-    /// range.
-    #[prost(uint32, tag = "1")]
-    pub shard: u32,
-    /// Each key may appear only once. Checked ranges may contain these keys.
-    #[prost(message, repeated, tag = "2")]
-    pub operations: ::prost::alloc::vec::Vec<Operation>,
-    /// Must belong to a session with the coordinator shard.
-    #[prost(message, optional, tag = "3")]
-    pub request_id: ::core::option::Option<RequestId>,
-    #[prost(uint32, tag = "4")]
-    pub timeout_ms: u32,
-    /// The owner of the for-update locks that this transaction uses and releases.
-    #[prost(message, optional, tag = "5")]
-    pub lock_owner: ::core::option::Option<LockOwner>,
-    /// A ring position in the slice `shard`. The shard that owns this position is the coordinator. The default is the
-    /// slice's first position.
-    #[prost(fixed64, optional, tag = "6")]
-    pub position: ::core::option::Option<u64>,
-    #[prost(bool, tag = "15")]
-    pub trace: bool,
-}
-/// A transaction on keys of any shards: either all conditions hold and all writes are applied atomically, or nothing
-/// is applied. A transaction that contains only gets reads all its keys atomically. Gets cannot be mixed with other
-/// operations.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct TransactExtended {
     /// The slice that coordinates the transaction: the slice of one of the keys, or any slice if the transaction checks a
     /// range.
     #[prost(uint32, tag = "1")]
@@ -1408,12 +1349,19 @@ pub struct DeleteRange {
     #[prost(bool, tag = "4")]
     pub all: bool,
     /// From the previous reply; empty = the first request.
-    /// To spare the queues in the range, start with "keep-queues" instead. That requires feature version 21.
     #[prost(string, tag = "5")]
     pub cursor: ::prost::alloc::string::String,
     /// Timeout in milliseconds; 0 = the server's default.
     #[prost(uint32, tag = "6")]
     pub timeout_ms: u32,
+    /// Spare the jobs and settings of the queues in the range. Requires feature version 21. Releases before 0.3.0 ignore
+    /// this field: if the node may run one, also start with the cursor "keep-queues", which it obeys or rejects.
+    #[prost(bool, tag = "7")]
+    pub keep_queues: bool,
+    /// Only in the native protocol: the caller reads `DeleteRangeReply.queues`. Otherwise the reply's cursor lists those
+    /// queues too, as clients before 0.3.0 expect.
+    #[prost(bool, tag = "8")]
+    pub reads_queues: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DeleteRangeReply {
@@ -1423,6 +1371,9 @@ pub struct DeleteRangeReply {
     /// Empty = the end of the range.
     #[prost(string, tag = "2")]
     pub cursor: ::prost::alloc::string::String,
+    /// Up to 16 queues whose jobs or settings this request deleted. Since release 0.3.0.
+    #[prost(string, repeated, tag = "3")]
+    pub queues: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// Lists the secondary indexes whose prefixes the caller may read, with their progress. Any node serves it.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1468,10 +1419,13 @@ pub struct IndexInfo {
     /// The indexed fields, in order. A node of an earlier release sets only `field`.
     #[prost(message, repeated, tag = "25")]
     pub fields: ::prost::alloc::vec::Vec<JsonPath>,
-    /// No two keys may have the same values in the fields. If that holds only within each hash tag, `fields` ends with one
-    /// whose `text` is `"{tag}"`.
+    /// No two keys may have the same values in the fields.
     #[prost(bool, tag = "26")]
     pub unique: bool,
+    /// `unique` holds only within each hash tag. For earlier clients, `fields` then ends with an extra one whose `text` is
+    /// `"{tag}"`. Releases before 0.3.0 send only that.
+    #[prost(bool, tag = "27")]
+    pub per_tag: bool,
     /// The build of this unique index has found duplicates. The index never becomes ready: drop it, correct the data, and
     /// create it again.
     #[prost(bool, tag = "40")]
@@ -1594,26 +1548,6 @@ pub struct OperationExtend {
 /// write permission on the queue.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReceiveJobs {
-    #[prost(bytes = "bytes", tag = "1")]
-    pub queue: ::prost::bytes::Bytes,
-    /// The most jobs to return, capped at 1,000; 0 = 1.
-    #[prost(uint32, tag = "2")]
-    pub jobs_max: u32,
-    /// How long the jobs are hidden from other receivers, from their claim: 1 ms to 24 hours; 0 = 30,000.
-    #[prost(uint32, tag = "3")]
-    pub visibility_ms: u32,
-    /// How long to wait for a job, in milliseconds, capped at 60,000; 0 = do not wait.
-    #[prost(uint32, tag = "4")]
-    pub wait_ms: u32,
-    /// The timeout in addition to `wait_ms`, in milliseconds; 0 = the server's default.
-    #[prost(uint32, tag = "5")]
-    pub timeout_ms: u32,
-}
-/// Claims jobs, and waits if none is ready. Any node serves it. It is a long poll, and returns as soon as it has a job.
-/// It is safe to repeat: the jobs of a lost reply are delivered again after their visibility timeout. Requires read and
-/// write permission on the queue.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ReceiveJobsExtended {
     #[prost(bytes = "bytes", tag = "1")]
     pub queue: ::prost::bytes::Bytes,
     /// The most jobs to return, capped at 1,000; 0 = 1.
@@ -1781,25 +1715,18 @@ pub struct ChangeQueue {
     /// Timeout in milliseconds; 0 = the server's default.
     #[prost(uint32, tag = "5")]
     pub timeout_ms: u32,
-    #[prost(oneof = "change_queue::Change", tags = "2, 3, 4")]
-    pub change: ::core::option::Option<change_queue::Change>,
-}
-/// Changes a queue. Any node serves it. It is safe to repeat. Requires read and write permission on the queue.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ChangeQueueExtended {
-    #[prost(bytes = "bytes", tag = "1")]
-    pub queue: ::prost::bytes::Bytes,
-    /// Timeout in milliseconds; 0 = the server's default.
-    #[prost(uint32, tag = "5")]
-    pub timeout_ms: u32,
-    /// Continues a redrive or a purge: the cursor of the previous reply. "start" only returns a cursor for the jobs that
-    /// exist now, so that no retry includes later ones. Empty = the jobs that exist when this request arrives.
+    /// Continues a redrive or a purge: the cursor of the previous reply. Empty = the jobs that exist when this request
+    /// arrives.
     #[prost(string, tag = "6")]
     pub cursor: ::prost::alloc::string::String,
     /// Instead of a change: the `receive_id` of a ReceiveJobs whose reply the caller will not use. It claims no more jobs,
     /// and those that it has claimed are released.
     #[prost(uint64, tag = "7")]
     pub withdraw: u64,
+    /// If `cursor` is empty, only return a cursor for the jobs that exist now, so that no retry of the redrive or purge
+    /// includes later ones. Releases before 0.3.0 know this option only as the cursor "start".
+    #[prost(bool, tag = "8")]
+    pub cursor_first: bool,
     #[prost(oneof = "change_queue::Change", tags = "2, 3, 4")]
     pub change: ::core::option::Option<change_queue::Change>,
 }
@@ -1828,7 +1755,7 @@ pub struct QueuePurge {
     #[prost(enumeration = "PurgeScope", tag = "1")]
     pub scope: i32,
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ChangeQueueReply {
     /// The number of jobs that this request redrove or deleted.
     #[prost(uint64, tag = "1")]
@@ -1839,19 +1766,7 @@ pub struct ChangeQueueReply {
     /// After `configure`: the new settings. Every field is set.
     #[prost(message, optional, tag = "3")]
     pub settings: ::core::option::Option<QueueSettings>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ChangeQueueReplyExtended {
-    /// The number of jobs that this request redrove or deleted.
-    #[prost(uint64, tag = "1")]
-    pub jobs: u64,
-    /// The request ran out of time: send it again to continue.
-    #[prost(bool, tag = "2")]
-    pub more: bool,
-    /// After `configure`: the new settings. Every field is set.
-    #[prost(message, optional, tag = "3")]
-    pub settings: ::core::option::Option<QueueSettings>,
-    /// With `more`, if the request had a cursor: the cursor of the next request. Empty below feature version 21.
+    /// With `more`, if the request had or asked for a cursor: that of the next request. Empty below feature version 21.
     #[prost(string, tag = "4")]
     pub cursor: ::prost::alloc::string::String,
 }
@@ -1988,6 +1903,9 @@ pub struct Error {
     /// INVALID_ARGUMENT: the idempotency key was already used for a different request. Nothing was applied.
     #[prost(bool, tag = "9")]
     pub idempotency_key_reused: bool,
+    /// PERMISSION_DENIED: the cluster is a standby or was demoted, so no token may write. Since release 0.3.0.
+    #[prost(bool, tag = "10")]
+    pub read_only: bool,
     /// Set if the error is RATE_LIMITED. In the native protocol, `code` is then OVERLOADED, which released clients retry.
     #[prost(bool, tag = "48")]
     pub rate_limited: bool,
@@ -3585,7 +3503,7 @@ pub struct MetaCommand {
     pub feature: u32,
     #[prost(
         oneof = "meta_command::Command",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 52, 53, 21, 22, 44, 45, 46, 23, 24, 25, 26, 27, 28, 29, 30, 40, 41"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 52, 53, 21, 22, 44, 45, 46, 23, 24, 25, 26, 27, 28, 29, 30, 40, 41, 70, 71, 72, 73, 74"
     )]
     pub command: ::core::option::Option<meta_command::Command>,
 }
@@ -3668,19 +3586,7 @@ pub mod meta_command {
         SetArchive(super::MetaSetArchive),
         #[prost(message, tag = "41")]
         ReportArchive(super::MetaArchiveProgress),
-    }
-}
-/// The commands that MetaCommand cannot gain; see docs/internals/client_compatibility.md. Since feature version 21.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct MetaCommandExtension {
-    #[prost(oneof = "meta_command_extension::Command", tags = "70, 71, 72, 73, 74")]
-    pub command: ::core::option::Option<meta_command_extension::Command>,
-}
-/// Nested message and enum types in `MetaCommandExtension`.
-pub mod meta_command_extension {
-    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
-    pub enum Command {
-        /// Begins, advances or ends a restore.
+        /// Begins, advances or ends a restore. This command and the following ones require feature version 21.
         #[prost(message, tag = "70")]
         Restore(super::MetaRestore),
         /// Replaces both times, even with earlier ones or 0.
@@ -3713,18 +3619,6 @@ pub struct MetaRangeDeletion {
     /// A log time at which the keys still existed.
     #[prost(uint64, tag = "6")]
     pub before_ms: u64,
-}
-/// The fields that MetaSnapshot cannot gain. Since feature version 21.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct MetaSnapshotExtension {
-    #[prost(message, optional, tag = "70")]
-    pub restore: ::core::option::Option<MetaRestore>,
-    #[prost(message, optional, tag = "71")]
-    pub standby: ::core::option::Option<MetaStandby>,
-    /// The number of slices by which writes with an idempotency key are grouped and anchored; 0 = the ring's. A restored
-    /// cluster keeps that of its source, so that a retry finds its record.
-    #[prost(uint32, tag = "72")]
-    pub record_slices: u32,
 }
 /// Whether this cluster is a standby, and how far it has followed its source.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3842,6 +3736,10 @@ pub struct MetaIndex {
     /// Set by the node that authorizes a request: the caller administers only some prefixes, so a tenant's limits apply.
     #[prost(bool, tag = "28")]
     pub by_tenant: bool,
+    /// Only in requests: `unique` holds within each hash tag. The cluster stores this option as a last field `{tag}`.
+    /// Releases before 0.3.0 know only that form, so a client that may reach one must send both.
+    #[prost(bool, tag = "29")]
+    pub per_tag: bool,
 }
 /// A step in rebuilding an index with instant terms.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4384,6 +4282,15 @@ pub struct MetaSnapshot {
     /// Set while continuous backup is enabled.
     #[prost(message, optional, tag = "40")]
     pub archive: ::core::option::Option<MetaArchive>,
+    /// The next three fields require feature version 21. BackupStep returns them, and ClusterRead does not.
+    #[prost(message, optional, tag = "70")]
+    pub restore: ::core::option::Option<MetaRestore>,
+    #[prost(message, optional, tag = "71")]
+    pub standby: ::core::option::Option<MetaStandby>,
+    /// The number of slices by which writes with an idempotency key are grouped and anchored; 0 = the ring's. A restored
+    /// cluster keeps that of its source, so that a retry finds its record.
+    #[prost(uint32, tag = "72")]
+    pub record_slices: u32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MetaMember {
@@ -4663,7 +4570,7 @@ pub struct ClusterChange {
     pub timeout_ms: u32,
     #[prost(
         oneof = "cluster_change::Change",
-        tags = "1, 2, 3, 4, 5, 11, 6, 7, 8, 9, 10, 12, 13, 14, 16, 17, 18, 19, 20, 21, 48, 49, 22, 23, 24, 52, 25, 26, 27, 44, 45, 28, 29, 30, 31, 40, 41"
+        tags = "1, 2, 3, 4, 5, 11, 6, 7, 8, 9, 10, 12, 13, 14, 16, 17, 18, 19, 20, 21, 48, 49, 22, 23, 24, 52, 25, 26, 27, 44, 45, 28, 29, 30, 31, 40, 41, 70"
     )]
     pub change: ::core::option::Option<cluster_change::Change>,
 }
@@ -4776,14 +4683,10 @@ pub mod cluster_change {
         /// Records the progress of continuous backup. Requires admin permission on all keys.
         #[prost(message, tag = "41")]
         ReportArchive(super::MetaArchiveProgress),
+        /// Only between nodes. Since feature version 21.
+        #[prost(message, tag = "70")]
+        RangeDeleted(super::MetaRangeDeletion),
     }
-}
-/// The changes that ClusterChange cannot gain. It is sent in the same kind of frame. Since feature version 21.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ClusterChangeExtension {
-    /// Only between nodes.
-    #[prost(message, optional, tag = "70")]
-    pub range_deleted: ::core::option::Option<MetaRangeDeletion>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ClusterSetting {
@@ -5044,7 +4947,7 @@ pub mod backup_step {
         /// Replaces the standby record, if that has the previous revision.
         #[prost(message, tag = "7")]
         Standby(super::MetaStandby),
-        /// Sets `MetaSnapshotExtension.record_slices`, while the cluster is being restored.
+        /// Sets `MetaSnapshot.record_slices`, while the cluster is being restored.
         #[prost(uint32, tag = "8")]
         RecordSlices(u32),
     }
@@ -5059,9 +4962,9 @@ pub struct BackupStepReply {
     /// For a fence: no write that the shard has admitted under an earlier epoch has a higher version.
     #[prost(uint64, tag = "3")]
     pub version: u64,
-    /// The records of shard 0. `record_slices` is never 0.
+    /// Only `restore`, `standby` and `record_slices`, which is never 0.
     #[prost(message, optional, tag = "4")]
-    pub state: ::core::option::Option<MetaSnapshotExtension>,
+    pub state: ::core::option::Option<MetaSnapshot>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct IdempotencyRecords {
@@ -7200,9 +7103,13 @@ pub struct IndexCreate {
     #[prost(message, repeated, tag = "25")]
     pub fields: ::prost::alloc::vec::Vec<JsonPath>,
     /// No two keys may have the same values in the fields. Requires `fields`, so that a node of an earlier release rejects
-    /// the request. To require that only within each hash tag, append a field whose `text` is `{tag}`.
+    /// the request.
     #[prost(bool, tag = "26")]
     pub unique: bool,
+    /// `unique` holds only within each hash tag. Requires feature version 21. Releases before 0.3.0 ignore this field: if
+    /// the node may run one, also append a field whose `text` is `{tag}`, which it obeys or rejects.
+    #[prost(bool, tag = "27")]
+    pub per_tag: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct IndexDrop {

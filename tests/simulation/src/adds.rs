@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use krita_proto::counter::{self, Addition};
-use krita_proto::v1;
-use krita_proto::v1::operation::Operation as Wire;
+use krita_proto::released::v1;
+use krita_proto::released::v1::operation::Operation as Wire;
 use kritaclient::ErrorCode;
 use kritaclient::core::call::Attempt;
 use kritaclient::core::message::{Request, Response};

@@ -20,10 +20,10 @@ use kritaclient::core::connection::Greeting;
 use kritaclient::core::message::{Request, Response};
 use kritaclient::core::parts::{SnapshotViews, join_pages, page_in};
 use kritaclient::core::retry::{RetryBudget, RetryPolicy};
-use kritaclient::core::routing::{is_divided, position_of, session_for, shard_for};
 use kritaclient::core::session::{Sessions, Ticket};
 use kritaclient::core::topology::{Target, Topology};
-use kritaclient::{Error, ErrorCode};
+use kritaclient::core::wire;
+use kritaclient::{Error, ErrorCode, KeyPlacement};
 
 use super::link::Link;
 
@@ -145,22 +145,42 @@ impl Lane {
     pub(crate) async fn run_call(
         &mut self,
         kind: CallKind,
-        mut call: Call,
+        call: Call,
         slice: u32,
         request: Request,
     ) -> Result<Response, Error> {
+        self.run_wire(kind, call, slice, request.into()).await.map(wire::Response::into_released)
+    }
+
+    /// Like [`Self::run`], for a request without a session that has all fields of the current protocol.
+    pub(crate) async fn read_wire(
+        &mut self,
+        slice: u32,
+        request: wire::Request,
+    ) -> Result<wire::Response, Error> {
+        let call = self.new_call(CallKind::Read).with_wait(request.wait_ms(), self.now());
+        self.run_wire(CallKind::Read, call, slice, request).await
+    }
+
+    async fn run_wire(
+        &mut self,
+        kind: CallKind,
+        mut call: Call,
+        slice: u32,
+        request: wire::Request,
+    ) -> Result<wire::Response, Error> {
         if std::mem::take(&mut self.wants_map) {
             // If the refresh fails, the call uses the old map.
             let _ = self.refresh().await;
         }
         self.learn_topology(&mut call).await?;
-        if let Request::Scan(scan) = &request
+        if let wire::Request::Scan(scan) = &request
             && scan.hash_range.is_none()
         {
-            return self.read_slice(call, scan).await.map(Response::Scan);
+            return self.read_slice(call, scan).await.map(wire::Response::Scan);
         }
         let response = self.send(kind, call, slice, request).await?;
-        if let Response::Moment(reply) = &response {
+        if let wire::Response::Moment(reply) = &response {
             let views = SnapshotViews::new(reply).expect("a snapshot covers the ring");
             self.snapshot = Some((reply.scan_id, views));
         }
@@ -175,8 +195,9 @@ impl Lane {
             for request in &requests {
                 let now = self.now();
                 let call = Call::new(CallKind::Read, self.options.policy, now, call.deadline().since(now));
-                match self.send(CallKind::Read, call, scan.shard, Request::Scan(request.clone())).await {
-                    Ok(Response::Scan(page)) => pages.push(page),
+                match self.send(CallKind::Read, call, scan.shard, wire::Request::Scan(request.clone())).await
+                {
+                    Ok(wire::Response::Scan(page)) => pages.push(page),
                     Ok(other) => panic!("unexpected response to a scan: {other:?}"),
                     Err(error)
                         if error.code() == ErrorCode::RangeMoved && self.pages_of_slice(scan) != requests =>
@@ -210,8 +231,8 @@ impl Lane {
         kind: CallKind,
         mut call: Call,
         slice: u32,
-        mut request: Request,
-    ) -> Result<Response, Error> {
+        mut request: wire::Request,
+    ) -> Result<wire::Response, Error> {
         let mut ticket = None;
         if kind != CallKind::Read {
             ticket = Some(self.begin_write(slice, &request, &call).await?);
@@ -221,8 +242,10 @@ impl Lane {
         if let Some(ticket) = &ticket {
             if let Err(Error::UnknownOutcome(_)) = &outcome {
                 let mut shared = self.shared.borrow_mut();
-                let (position, request_id) =
-                    (position_of(&request), Some(shared.sessions.request_id(ticket)));
+                let (position, request_id) = (
+                    request.route().position(KeyPlacement::WholeKey),
+                    Some(shared.sessions.request_id(ticket)),
+                );
                 let settle = v1::Settle { shard: slice, position, request_id, ..v1::Settle::default() };
                 self.unsettled = Some((settle, sent_at));
                 shared.sessions.leave(ticket);
@@ -238,6 +261,14 @@ impl Lane {
         request: &Request,
         limit: Duration,
     ) -> Result<Response, Attempt> {
+        self.send_wire_to_any_node(&request.clone().into(), limit).await.map(wire::Response::into_released)
+    }
+
+    pub(crate) async fn send_wire_to_any_node(
+        &mut self,
+        request: &wire::Request,
+        limit: Duration,
+    ) -> Result<wire::Response, Attempt> {
         let address = self.options.nodes[self.random.index(self.options.nodes.len())].clone();
         self.attempt(&Target { node_number: 0, address, core: None }, request, limit).await
     }
@@ -255,14 +286,14 @@ impl Lane {
         &mut self,
         call: &mut Call,
         slice: u32,
-        request: &mut Request,
+        request: &mut wire::Request,
         ticket: &mut Option<Ticket>,
-    ) -> Result<Response, Error> {
+    ) -> Result<wire::Response, Error> {
         let mut avoid = None;
         loop {
             let now = self.now();
             let Some(attempt_ms) = call.attempt_ms(now) else { return Err(call.give_up(now)) };
-            if let (Request::Settle(settle), Some((_, sent_at))) = (&mut *request, &self.unsettled) {
+            if let (wire::Request::Settle(settle), Some((_, sent_at))) = (&mut *request, &self.unsettled) {
                 // With the age of an earlier attempt, a newer leader would claim to have led since the write.
                 settle.age_ms = now.since(*sent_at).max(1);
             }
@@ -272,7 +303,7 @@ impl Lane {
                     request.set_request_id(shared.sessions.request_id(ticket));
                 }
                 let topology = shared.topology.as_ref().expect("the map has been fetched");
-                let owner = shard_for(topology.ring(), slice, request);
+                let owner = request.route().shard(topology.ring(), slice);
                 topology.shard_target(owner, avoid, call.attempts(), now).expect("the map has a member")
             };
             request.set_timeout_ms(u32::try_from(attempt_ms - (attempt_ms / 8).min(200)).unwrap_or(1).max(1));
@@ -298,11 +329,11 @@ impl Lane {
         call: &mut Call,
         attempt: Attempt,
         slice: u32,
-        request: &Request,
+        request: &wire::Request,
         ticket: &mut Option<Ticket>,
     ) -> Result<Retry, Error> {
         let retry = self.after_failure(call, attempt).await?;
-        call.check_route(|| is_divided(&self.known_ring(), slice, request))?;
+        call.check_route(|| request.route().is_divided(&self.known_ring(), slice))?;
         if let Some(log_time_ms) = retry.new_session_at_ms
             && let Some(refused) = ticket.take()
         {
@@ -314,10 +345,10 @@ impl Lane {
         Ok(retry)
     }
 
-    async fn begin_write(&self, slice: u32, request: &Request, call: &Call) -> Result<Ticket, Error> {
+    async fn begin_write(&self, slice: u32, request: &wire::Request, call: &Call) -> Result<Ticket, Error> {
         loop {
             let (now, random) = (self.now(), self.random.next());
-            let scope = session_for(&self.known_ring(), slice, request);
+            let scope = request.route().session(&self.known_ring(), slice);
             let ticket = self.shared.borrow_mut().sessions.begin_write(scope, call.wait_ms(now), now, random);
             if let Some(ticket) = ticket {
                 return Ok(ticket);
@@ -332,9 +363,9 @@ impl Lane {
     async fn attempt(
         &mut self,
         target: &Target,
-        request: &Request,
+        request: &wire::Request,
         limit: Duration,
-    ) -> Result<Response, Attempt> {
+    ) -> Result<wire::Response, Attempt> {
         let start = self.runtime.now();
         let key = (target.address.clone(), target.core);
         let mut kept = self.links.remove(&key);
@@ -360,7 +391,7 @@ impl Lane {
             }
         };
         let rest = limit.saturating_sub(self.runtime.now().since(start));
-        let outcome = link.call(&self.runtime, request, rest).await;
+        let outcome = link.call_wire(&self.runtime, request, rest).await;
         if link.is_open().await {
             self.links.insert(key, link);
         }
@@ -374,7 +405,7 @@ impl Lane {
         }
     }
 
-    fn succeeded(&mut self, target: &Target, response: &Response, ticket: Option<&Ticket>) {
+    fn succeeded(&mut self, target: &Target, response: &wire::Response, ticket: Option<&Ticket>) {
         let now = self.now();
         let mut shared = self.shared.borrow_mut();
         shared.budget.succeeded();
@@ -458,9 +489,10 @@ impl Lane {
                 targets.push(Target { node_number: 0, address: address.clone(), core: None });
             }
         }
-        let request = Request::ClusterStatus(v1::ClusterStatus {});
+        let request = wire::Request::ClusterStatus(v1::ClusterStatus {});
         for target in targets {
-            if let Ok(Response::ClusterStatus(status)) = self.attempt(&target, &request, STATUS_TIMEOUT).await
+            if let Ok(wire::Response::ClusterStatus(status)) =
+                self.attempt(&target, &request, STATUS_TIMEOUT).await
             {
                 let now = self.now();
                 let mut shared = self.shared.borrow_mut();

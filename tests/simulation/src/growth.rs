@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_proto::admin::node_of_replica;
-use krita_proto::v1;
-use krita_proto::v1::cluster_change::Change;
+use krita_proto::released::v1;
+use krita_proto::released::v1::cluster_change::Change;
 use krita_runtime::sim::{HostId, Random, Simulation};
 use kritaclient::core::call::CallKind;
 use kritaclient::core::message::{Request, Response};

@@ -9,8 +9,9 @@ use bytes::Buf;
 use futures_util::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use krita_runtime::{Runtime, Stream, timeout};
 use kritaclient::core::call::Attempt;
-use kritaclient::core::connection::{Connection, ConnectionError, Event, Greeting};
+use kritaclient::core::connection::{Connection, ConnectionError, Greeting};
 use kritaclient::core::message::{Request, Response};
+use kritaclient::core::wire::{self, Event};
 use kritaclient::{Error, ErrorCode};
 
 /// A connection that has completed its handshake. It carries one request at a time, and skips late responses to
@@ -53,7 +54,17 @@ impl Link {
         request: &Request,
         limit: Duration,
     ) -> Result<Response, Attempt> {
-        let correlation = match self.connection.send(request) {
+        self.call_wire(runtime, &request.clone().into(), limit).await.map(wire::Response::into_released)
+    }
+
+    /// Like [`Self::call`], with all fields of the current protocol.
+    pub(crate) async fn call_wire(
+        &mut self,
+        runtime: &Runtime,
+        request: &wire::Request,
+        limit: Duration,
+    ) -> Result<wire::Response, Attempt> {
+        let correlation = match self.connection.send_wire(request, None) {
             Ok(correlation) => correlation,
             Err(error) => {
                 self.is_broken = true;
@@ -118,7 +129,7 @@ impl Link {
 
     fn poll_move(&mut self, context: &mut Context<'_>) -> Poll<Result<Event, String>> {
         loop {
-            match self.connection.next_event() {
+            match self.connection.next_wire_event() {
                 Ok(Some(event)) => return Poll::Ready(Ok(event)),
                 Ok(None) => {}
                 Err(error @ ConnectionError::Refused(_)) => return Poll::Ready(Err(error.to_string())),

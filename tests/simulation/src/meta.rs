@@ -5,8 +5,8 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_proto::v1;
-use krita_proto::v1::cluster_change::Change;
+use krita_proto::released::v1;
+use krita_proto::released::v1::cluster_change::Change;
 use krita_runtime::Runtime;
 use krita_runtime::sim::{HostId, Random, Simulation};
 use kritaclient::core::connection::Greeting;

@@ -10,9 +10,9 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_proto::v1;
-use krita_proto::v1::cluster_change::Change;
-use krita_proto::v1::shard_order::Action as Order;
+use krita_proto::released::v1;
+use krita_proto::released::v1::cluster_change::Change;
+use krita_proto::released::v1::shard_order::Action as Order;
 use krita_runtime::sim::Random;
 use kritaclient::core::call::Attempt;
 use kritaclient::core::connection::Greeting;

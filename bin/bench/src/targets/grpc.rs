@@ -277,7 +277,7 @@ fn results(reply: v1::KeyBatchReply) -> Result<Vec<v1::OperationResult>, Problem
     let result = |outcome: v1::KeyOutcome| match outcome.outcome {
         Some(v1::key_outcome::Outcome::Result(result)) => Ok(result),
         Some(v1::key_outcome::Outcome::Error(error)) => {
-            Err(super::native::problem(&kritaclient::core::message::ServerError::new(error)))
+            Err(super::native::problem(&kritaclient::core::message::ServerError::new(error.into())))
         }
         None => Err(Problem::unexpected_response()),
     };

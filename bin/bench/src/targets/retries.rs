@@ -77,7 +77,7 @@ impl Retries {
 
 #[cfg(test)]
 mod tests {
-    use krita_proto::v1;
+    use krita_proto::released::v1;
 
     use super::*;
 

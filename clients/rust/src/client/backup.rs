@@ -5,22 +5,22 @@ use krita_proto::v1::{self, backup_step::Step};
 
 use crate::cluster::unexpected;
 use crate::core::call::CallKind;
-use crate::core::envelope;
-use crate::core::message::{Request, Response};
-use crate::{Client, Result};
+use crate::core::wire::{Request, Response};
+use crate::{Client, KeyPlacement, Result};
 
 impl Client {
     /// Executes a step. `standby_epoch` is 0 unless the caller has taken over the standby record.
     #[doc(hidden)]
     pub async fn backup_step(&self, step: Step, standby_epoch: u64) -> Result<v1::BackupStepReply> {
-        let request: Request =
-            envelope::wrap(&v1::BackupStep { step: Some(step), standby_epoch, timeout_ms: 0 });
-        let (mut call, position) =
-            (self.call(CallKind::Read, None), envelope::position(&request).unwrap_or(0));
+        let request = Request::BackupStep(v1::BackupStep { step: Some(step), standby_epoch, timeout_ms: 0 });
+        let position = request.route().position(KeyPlacement::WholeKey).unwrap_or(0);
+        let mut call = self.call(CallKind::Read, None);
         let slice =
             self.cluster().with_topology(&mut call, |it| slice_at(position, it.slice_count())).await?;
-        let response = self.cluster().run(call, CallKind::Read, slice, request).await?;
-        envelope::reply(&response).ok_or_else(|| unexpected(&response))
+        match self.cluster().run(call, CallKind::Read, slice, request).await? {
+            Response::BackupStep(reply) => Ok(*reply),
+            other => Err(unexpected(&other)),
+        }
     }
 
     /// Commits one or more writes atomically on a standby, as its follower.
@@ -34,9 +34,8 @@ impl Client {
             (slice_at(position, topology.slice_count()), Some(position))
         });
         let (shard, position) = anchor.await?;
-        let request =
-            v1::TransactExtended { shard, position, operations, standby_epoch, ..Default::default() };
-        match self.cluster().run(call, kind, shard, envelope::wrap(&request)).await? {
+        let request = v1::Transact { shard, position, operations, standby_epoch, ..Default::default() };
+        match self.cluster().run(call, kind, shard, Request::Transact(request)).await? {
             Response::Transact(_) => Ok(()),
             other => Err(unexpected(&other)),
         }

@@ -11,7 +11,7 @@ use krita_proto::feature::Feature;
 use super::Client;
 use crate::cluster::{Cluster, in_parallel, unexpected};
 use crate::core::call::CallKind;
-use crate::core::message::{Request, Response};
+use crate::core::wire::{self, Request, Response};
 use crate::error::{Detail, Error, Result};
 use crate::v1;
 use crate::v1::cluster_change::Change;
@@ -111,7 +111,9 @@ pub struct Index {
 }
 
 impl Index {
-    fn from_wire(info: v1::IndexInfo) -> Result<Self> {
+    fn from_wire(info: wire::IndexInfo) -> Result<Self> {
+        // Every release lists the tag as a field, whereas only later ones set `per_tag`.
+        let info = v1::IndexInfo::from(info);
         let (uniqueness, fields) = Uniqueness::of_listed(&info);
         // A node of an earlier release reports only `field`.
         let first = [info.field.clone().unwrap_or_default()];
@@ -191,7 +193,10 @@ impl Client {
         let uniqueness = Uniqueness::from_options(is_unique, is_per_tag).map_err(invalid)?;
         let index = v1::MetaIndex { name: name.to_owned(), prefix, ..uniqueness.declare(fields.paths()) };
         let needs_new_release = index.field.is_empty();
-        match self.change_cluster(Change::CreateIndex(index)).await {
+        // The declaration ends with the tag too, because an earlier release would ignore the field.
+        let index = wire::MetaIndex { per_tag: uniqueness == Uniqueness::PerTag, ..index.into() };
+        let change = wire::cluster_change::Change::CreateIndex(index);
+        match self.cluster.change_cluster(change, self.default_timeout()).await {
             Ok(_) => Ok(()),
             Err(error @ Error::InvalidRequest(_)) if needs_new_release => match self.read_cluster(true).await
             {

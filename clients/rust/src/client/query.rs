@@ -15,9 +15,9 @@ use krita_proto::error::ErrorCode;
 use super::Client;
 use crate::cluster::{Cluster, unexpected};
 use crate::core::call::CallKind;
-use crate::core::message::{Request, Response};
 use crate::core::query::{Pager, RangeDelete};
 use crate::core::topology::Topology;
+use crate::core::wire::{Request, Response};
 use crate::error::{Detail, Error, Result};
 use crate::expiry::Record;
 use crate::query::{Explanation, Query, QueryPage};
@@ -81,9 +81,9 @@ impl Client {
     /// Deletes one batch of keys from a range with a single request, for callers that show progress. Call it until
     /// [`RangeDelete::is_done`]. After an error, the next call continues from the same position.
     pub async fn delete_next(&self, delete: &mut RangeDelete) -> Result<()> {
-        let Some(request) = delete.request()? else { return Ok(()) };
+        let Some(request) = delete.wire_request()? else { return Ok(()) };
         match self.cluster.run_anywhere(Request::DeleteRange(request), self.timeout).await? {
-            Response::DeleteRange(reply) => delete.received(reply),
+            Response::DeleteRange(reply) => delete.wire_received(reply),
             other => Err(unexpected(&other)),
         }
     }

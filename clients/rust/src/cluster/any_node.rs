@@ -9,9 +9,8 @@ use krita_proto::ring::slice_at;
 
 use super::Cluster;
 use crate::core::call::CallKind;
-use crate::core::message::{Request, Response};
-use crate::core::routing::position_of_range;
 use crate::core::topology::Topology;
+use crate::core::wire::{Request, Response};
 use crate::error::{Error, Result};
 use crate::v1;
 
@@ -29,10 +28,11 @@ impl Cluster {
             call = call.with_long_attempts();
         }
         let random = self.state().random.next() as u32;
-        let slice_of = |topology: &Topology| match position_of_range(topology.ring().placement(), &request) {
-            Some(position) => slice_at(position, topology.slice_count()),
-            None => 1 + random % topology.slice_count(),
-        };
+        let slice_of =
+            |topology: &Topology| match request.route().position_of_range(topology.ring().placement()) {
+                Some(position) => slice_at(position, topology.slice_count()),
+                None => 1 + random % topology.slice_count(),
+            };
         let slice = self.with_topology(&mut call, slice_of).await?;
         match self.run(call, CallKind::Read, slice, request).await {
             Err(error) => Err(self.explain_rejection(slice, error).await),

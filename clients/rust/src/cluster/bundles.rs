@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::{Cluster, OpenTicket};
 use crate::core::batch::{Bundle, PartResult};
 use crate::core::call::{Attempt, Call};
-use crate::core::message::{Request, Response};
+use crate::core::wire::{Request, Response};
 use crate::error::Result;
 use crate::unresolved::Clocks;
 use crate::v1;
@@ -50,7 +50,7 @@ impl Cluster {
         let mut request = Request::Batch(bundle.to_request(request_ids, consistency));
         let results = match self.run_attempts(&mut call, bundle.slice(), &mut request, &mut None, None).await
         {
-            Ok(Response::Batch(reply)) => bundle.results(reply),
+            Ok(Response::Batch(reply)) => bundle.results(reply.into()),
             // A response of another kind matches no part.
             Ok(_) => bundle.results(v1::BatchReply::default()),
             // The error may be the fault of one group, so each is tried alone, unless the call is exhausted.
@@ -81,7 +81,7 @@ impl Cluster {
                 if let Some(open) = &ticket {
                     self.state().sessions.succeeded(&open.ticket);
                 }
-                return Ok(Response::Batch(reply));
+                return Ok(Response::Batch(reply.into()));
             }
             Some(Err(error)) => Some(error),
             None => None,

@@ -17,9 +17,10 @@ use tokio::time::Instant;
 use super::{Cluster, in_parallel, server_timeout_ms};
 use crate::core::Timestamp;
 use crate::core::call::{Attempt, Call, CallKind};
-use crate::core::message::{Request, Response, ServerError};
+use crate::core::message::{self, ServerError};
 use crate::core::topology::Target;
 use crate::core::transaction::Exchange;
+use crate::core::wire::{Request, Response};
 use crate::error::Result;
 use crate::transport::AttemptTimeout;
 use crate::v1;
@@ -82,15 +83,15 @@ impl Cluster {
         self: &Arc<Self>,
         exchanges: Vec<Exchange>,
         timeout: Option<Duration>,
-    ) -> Vec<Result<Response>> {
+    ) -> Vec<Result<message::Response>> {
         let slice_count = self.ring().map_or(1, |ring| ring.slice_count());
         let parts = exchanges.into_iter().map(|exchange| {
             let call = exchange.call(self.options.retry, self.now(), self.timeout_ms(timeout));
             let (slice, request) = exchange.into_request(slice_count);
-            Part { call, slice, request }
+            Part { call, slice, request: request.into() }
         });
         let parts: Vec<Part> = parts.collect();
-        self.run_parts(parts).await
+        self.run_parts(parts).await.into_iter().map(|it| it.map(Response::into_released)).collect()
     }
 
     /// Sends the parts that can share a bundle, and returns a future for each part, in order. The other parts are sent

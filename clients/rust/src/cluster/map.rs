@@ -9,10 +9,10 @@ use tokio::time::Instant;
 
 use super::{Cluster, more_actionable, unexpected};
 use crate::core::Timestamp;
-use crate::core::message::{Request, Response};
 use crate::core::retry::milliseconds;
 use crate::core::session::Sessions;
 use crate::core::topology::{Target, Topology, TopologyError};
+use crate::core::wire::{Request, Response};
 use crate::error::{Error, Result};
 use crate::unresolved::UnresolvedWrites;
 use crate::v1;

@@ -8,9 +8,8 @@ use krita_proto::error::ErrorCode;
 
 use super::Cluster;
 use crate::core::call::{Attempt, Call, Retry};
-use crate::core::message::Request;
-use crate::core::routing::{position_of_range, shard_for};
 use crate::core::topology::Topology;
+use crate::core::wire::Request;
 use crate::error::{Error, Result};
 use crate::v1;
 
@@ -81,9 +80,9 @@ fn is_outage(attempt: &Attempt) -> bool {
 
 /// A lost shard that the request cannot do without. Long polls and admin requests are meant to outlast an outage.
 fn lost_shard(map: &Topology, slice: u32, request: &Request) -> Option<u32> {
-    let (ring, addressed) = (map.ring(), shard_for(map.ring(), slice, request));
+    let (ring, addressed) = (map.ring(), request.route().shard(map.ring(), slice));
     let of_range = || -> Vec<u32> {
-        match position_of_range(ring.placement(), request) {
+        match request.route().position_of_range(ring.placement()) {
             Some(position) => vec![ring.shard_at(position)],
             None => ring.shards().map(|(shard, _)| shard).collect(),
         }

@@ -6,7 +6,7 @@
 //! earlier attempt. Any other rejection covers only its own attempt.
 
 use krita_proto::error::ErrorCode;
-use krita_proto::v1;
+use krita_proto::released::v1;
 
 use crate::core::Timestamp;
 use crate::core::message::ServerError;

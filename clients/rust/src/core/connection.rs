@@ -10,11 +10,13 @@ use bytes::BytesMut;
 use krita_proto::frame::{
     self, BODY_BYTES_MAX, Flags, Frame, FrameError, FrameKind, FrameReader, PROTOCOL_VERSION,
 };
+use krita_proto::released::v1;
 use krita_proto::trace_context::TraceContext;
-use krita_proto::{v1, version_floor};
+use krita_proto::version_floor;
 
 use crate::core::floor::VersionFloor;
 use crate::core::message::{Request, Response, ServerError};
+use crate::core::wire;
 
 /// The maximum number of requests in flight on one connection.
 pub const IN_FLIGHT_MAX: usize = 1024;
@@ -130,6 +132,30 @@ impl Connection {
 
     /// Queues a request. Returns the correlation id that its response will carry.
     pub fn send(&mut self, request: &Request) -> Result<u64, SendError> {
+        self.queue(request.kind(), |outgoing, correlation| request.encode(outgoing, correlation))
+    }
+
+    /// Like [`Connection::send`]. Only [`Connection::next_wire_event`] can decode the response.
+    #[doc(hidden)]
+    pub fn send_wire(
+        &mut self,
+        request: &wire::Request,
+        context: Option<&TraceContext>,
+    ) -> Result<u64, SendError> {
+        let start = self.outgoing.len();
+        let correlation =
+            self.queue(request.kind(), |outgoing, correlation| request.encode(outgoing, correlation))?;
+        if let Some(context) = context {
+            self.add_context(start, context);
+        }
+        Ok(correlation)
+    }
+
+    fn queue(
+        &mut self,
+        kind: FrameKind,
+        encode: impl FnOnce(&mut BytesMut, u64) -> Result<(), FrameError>,
+    ) -> Result<u64, SendError> {
         if !self.ready {
             return Err(SendError::NotReady);
         }
@@ -138,7 +164,7 @@ impl Connection {
         }
         let before = self.outgoing.len();
         let correlation = self.next_correlation;
-        let encoded = request.encode(&mut self.outgoing, correlation);
+        let encoded = encode(&mut self.outgoing, correlation);
         let bytes = match encoded {
             Ok(()) => self.outgoing.len() - before - frame::HEADER_BYTES,
             Err(FrameError::TooLong { length, .. }) => length,
@@ -149,9 +175,9 @@ impl Connection {
             return Err(SendError::TooLarge { bytes, limit: self.body_bytes_max });
         }
         self.next_correlation += 1;
-        let expected = request.kind().reply().expect("a client sends requests only");
+        let expected = kind.reply().expect("a client sends requests only");
         let fits = bytes + version_floor::FIELD_BYTES <= self.body_bytes_max;
-        let floor = if fits { self.floor.for_request(request.kind()) } else { 0 };
+        let floor = if fits { self.floor.for_request(kind) } else { 0 };
         if floor != 0 {
             frame::prepend_field(&mut self.outgoing, before, &version_floor::field(floor));
         }
@@ -163,10 +189,15 @@ impl Connection {
     pub fn send_traced(&mut self, request: &Request, context: &TraceContext) -> Result<u64, SendError> {
         let start = self.outgoing.len();
         let correlation = self.send(request)?;
+        self.add_context(start, context);
+        Ok(correlation)
+    }
+
+    /// Adds a trace context to the last frame, which begins at `start`, if it fits.
+    fn add_context(&mut self, start: usize, context: &TraceContext) {
         if self.outgoing.len() - start - frame::HEADER_BYTES + context.field().len() <= self.body_bytes_max {
             context.insert_into_frame(&mut self.outgoing, start);
         }
-        Ok(correlation)
     }
 
     /// The number of requests awaiting a response.
@@ -193,12 +224,30 @@ impl Connection {
     pub fn next_event(&mut self) -> Result<Option<Event>, ConnectionError> {
         match self.reader.next_frame()? {
             None => Ok(None),
-            Some(mut frame) if self.ready => self.answer(&mut frame).map(Some),
-            Some(frame) => self.greeted(&frame).map(Some),
+            Some(mut frame) if self.ready => {
+                self.answer(&mut frame, Response::decode, |correlation, answer| {
+                    Some(Event::Answer { correlation, answer })
+                })
+            }
+            Some(frame) => self.greeted(&frame).map(Event::Ready).map(Some),
         }
     }
 
-    fn greeted(&mut self, frame: &Frame) -> Result<Event, ConnectionError> {
+    /// Like [`Connection::next_event`], with all fields of the response.
+    #[doc(hidden)]
+    pub fn next_wire_event(&mut self) -> Result<Option<wire::Event>, ConnectionError> {
+        match self.reader.next_frame()? {
+            None => Ok(None),
+            Some(mut frame) if self.ready => {
+                self.answer(&mut frame, wire::Response::decode, |correlation, answer| {
+                    Some(wire::Event::Answer { correlation, answer })
+                })
+            }
+            Some(frame) => self.greeted(&frame).map(wire::Event::Ready).map(Some),
+        }
+    }
+
+    fn greeted(&mut self, frame: &Frame) -> Result<v1::HelloReply, ConnectionError> {
         if frame.kind == FrameKind::Error {
             return Err(ConnectionError::Refused(ServerError::new(frame.decode()?)));
         }
@@ -213,10 +262,15 @@ impl Connection {
             self.body_bytes_max = BODY_BYTES_MAX.min(reply.frame_bytes_max as usize);
         }
         self.ready = true;
-        Ok(Event::Ready(reply))
+        Ok(reply)
     }
 
-    fn answer(&mut self, frame: &mut Frame) -> Result<Event, ConnectionError> {
+    fn answer<R, E>(
+        &mut self,
+        frame: &mut Frame,
+        decode: impl FnOnce(FrameKind, &Frame) -> Result<R, FrameError>,
+        event: impl FnOnce(u64, Result<R, ServerError>) -> E,
+    ) -> Result<E, ConnectionError> {
         let correlation = frame.correlation;
         if correlation == 0 && frame.kind == FrameKind::Error {
             return Err(ConnectionError::Refused(ServerError::new(frame.decode()?)));
@@ -234,9 +288,9 @@ impl Connection {
         let answer = if frame.kind == FrameKind::Error {
             Err(ServerError::new(frame.decode()?))
         } else {
-            Ok(Response::decode(expected, frame)?)
+            Ok(decode(expected, frame)?)
         };
-        Ok(Event::Answer { correlation, answer })
+        Ok(event(correlation, answer))
     }
 }
 

@@ -20,11 +20,10 @@
 //! Nothing here uses a clock, a socket or a random source. Time and randomness are arguments, so every decision can be
 //! tested and replayed.
 
+mod accessors;
 pub mod batch;
 pub mod call;
 pub mod connection;
-#[doc(hidden)]
-pub mod envelope;
 pub(crate) mod floor;
 pub mod lock;
 pub mod merge;
@@ -38,6 +37,8 @@ pub mod session;
 pub mod topology;
 pub mod transaction;
 pub(crate) mod wait_limit;
+#[doc(hidden)]
+pub mod wire;
 
 /// A point in time, in milliseconds since an origin chosen by the caller.
 ///

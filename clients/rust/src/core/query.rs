@@ -11,9 +11,10 @@ use krita_json::{Filter, Path, Projection};
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
 use krita_proto::queue_keys::without_queues;
-use krita_proto::range_delete::{KEEP_QUEUES, read_report};
+use krita_proto::range_delete::{KEEP_QUEUES, add_to_report, read_report};
 use krita_proto::routing::SCAN_ITEMS_MAX;
 
+use crate::core::wire;
 use crate::error::{Error, Result};
 use crate::expiry::Record;
 use crate::query::{Direction, Explanation, Query, QueryPage};
@@ -211,7 +212,7 @@ impl LocalEvaluation {
 /// The progress of deleting a range of keys.
 #[derive(Clone, Debug)]
 pub struct RangeDelete {
-    template: v1::DeleteRange,
+    template: wire::DeleteRange,
     position: Position,
     deleted: u64,
     queues: BTreeSet<String>,
@@ -220,21 +221,21 @@ pub struct RangeDelete {
 impl RangeDelete {
     /// Deletes the keys that start with `prefix`, which must not be empty.
     pub fn prefix(prefix: impl Into<Bytes>) -> Self {
-        Self::new(v1::DeleteRange { prefix: prefix.into(), ..v1::DeleteRange::default() })
+        Self::new(wire::DeleteRange { prefix: prefix.into(), ..wire::DeleteRange::default() })
     }
 
     /// Deletes the keys from `start`, inclusive, to `end`, exclusive. One of the bounds may be empty, which leaves that
     /// side unbounded.
     pub fn range(start: impl Into<Bytes>, end: impl Into<Bytes>) -> Self {
-        Self::new(v1::DeleteRange { start: start.into(), end: end.into(), ..v1::DeleteRange::default() })
+        Self::new(wire::DeleteRange { start: start.into(), end: end.into(), ..wire::DeleteRange::default() })
     }
 
     /// Deletes every key in the cluster.
     pub fn all() -> Self {
-        Self::new(v1::DeleteRange { all: true, ..v1::DeleteRange::default() })
+        Self::new(wire::DeleteRange { all: true, ..wire::DeleteRange::default() })
     }
 
-    fn new(template: v1::DeleteRange) -> Self {
+    fn new(template: wire::DeleteRange) -> Self {
         let is_empty = is_empty_range(&template.start, &template.end);
         let position = if is_empty { Position::End } else { Position::after(String::new()) };
         Self { template, position, deleted: 0, queues: BTreeSet::new() }
@@ -245,6 +246,8 @@ impl RangeDelete {
     #[must_use]
     pub fn keep_queues(mut self) -> Self {
         if !self.is_done() {
+            self.template.keep_queues = true;
+            // An earlier release would ignore the field, but it obeys or rejects this cursor.
             self.position = Position::after(KEEP_QUEUES.to_owned());
         }
         self
@@ -255,11 +258,19 @@ impl RangeDelete {
     /// # Errors
     /// The range has no bounds, and was not created by [`RangeDelete::all`].
     pub fn request(&self) -> Result<Option<v1::DeleteRange>> {
-        let v1::DeleteRange { start, end, prefix, all, .. } = &self.template;
+        Ok(self.wire_request()?.map(Into::into))
+    }
+
+    pub(crate) fn wire_request(&self) -> Result<Option<wire::DeleteRange>> {
+        let wire::DeleteRange { start, end, prefix, all, .. } = &self.template;
         if start.is_empty() && end.is_empty() && prefix.is_empty() && !all {
             return Err(Error::invalid("a range delete must have a prefix or a bound; nothing was deleted"));
         }
-        let request = |cursor: &str| v1::DeleteRange { cursor: cursor.to_owned(), ..self.template.clone() };
+        let request = |cursor: &str| wire::DeleteRange {
+            cursor: cursor.to_owned(),
+            reads_queues: true,
+            ..self.template.clone()
+        };
         Ok(self.position.cursor().map(request))
     }
 
@@ -267,7 +278,12 @@ impl RangeDelete {
     ///
     /// # Errors
     /// The replies make no progress.
-    pub fn received(&mut self, mut reply: v1::DeleteRangeReply) -> Result<()> {
+    pub fn received(&mut self, reply: v1::DeleteRangeReply) -> Result<()> {
+        self.wire_received(reply.into())
+    }
+
+    pub(crate) fn wire_received(&mut self, mut reply: wire::DeleteRangeReply) -> Result<()> {
+        add_to_report(&mut self.queues, reply.queues);
         reply.cursor = read_report(&reply.cursor, &mut self.queues).to_owned();
         self.deleted = self.deleted.saturating_add(reply.deleted);
         // A node returns the same cursor if it has deleted only some of a page's keys.
@@ -445,5 +461,17 @@ mod tests {
             delete.received(v1::DeleteRangeReply { deleted: 3, cursor: returned.to_owned() }).unwrap();
         }
         assert_eq!((delete.is_done(), delete.deleted()), (true, 21));
+    }
+
+    #[test]
+    fn range_delete_sends_and_reads_both_forms_of_its_options() {
+        let request = RangeDelete::prefix("a").keep_queues().wire_request().unwrap().unwrap();
+        assert!(request.keep_queues && request.reads_queues && request.cursor == "keep-queues");
+        let mut delete = RangeDelete::all();
+        delete.received(v1::DeleteRangeReply { deleted: 1, cursor: "q61-d".into() }).unwrap();
+        let last = wire::DeleteRangeReply { deleted: 1, cursor: String::new(), queues: vec!["b".into()] };
+        delete.wire_received(last).unwrap();
+        assert!(delete.is_done());
+        assert_eq!(delete.queues().collect::<Vec<_>>(), ["a", "b"]);
     }
 }

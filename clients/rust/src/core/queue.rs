@@ -14,8 +14,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use bytes::Bytes;
 pub use krita_proto::queue::JobIds;
 use krita_proto::queue::{self as rules, ERROR_BYTES_MAX, JOBS_MAX, JobEdit, QueueError};
-use krita_proto::v1;
-use krita_proto::v1::operation::Operation as Wire;
+use krita_proto::released::v1;
+use krita_proto::released::v1::operation::Operation as Wire;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 

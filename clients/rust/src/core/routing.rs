@@ -6,83 +6,28 @@
 use bytes::Bytes;
 use krita_proto::batch::ANY_SLICE;
 use krita_proto::placement::{KeyPlacement, hash_tag};
+use krita_proto::released::v1;
+use krita_proto::released::v1::operation::Operation as Wire;
 use krita_proto::ring::{HashRange, Ring};
-use krita_proto::v1;
-use krita_proto::v1::operation::Operation as Wire;
 
 use crate::core::message::Request;
 use crate::core::session::SessionScope;
-
-/// What selects the shard of a request.
-enum Anchor<'a> {
-    Key(&'a Bytes),
-    Position(u64),
-    /// The first position of the request's slice.
-    Slice,
-    Shard(u32),
-}
+use crate::core::wire;
 
 /// Returns the number of the shard that serves a request for `slice`.
 pub fn shard_for(ring: &Ring, slice: u32, request: &Request) -> u32 {
-    if ring.is_plain() {
-        return slice;
-    }
-    // Any shard's leader can serve a watch, so a watch that has moved to another slice stays there.
-    if let Request::Watch(watch) = request
-        && let Some(position) = position_of_watch(ring, &watch.start, &watch.end)
-        && range_of_slice(ring, slice).contains(position)
-    {
-        return ring.shard_at(position);
-    }
-    if let Some(position) = position_of_range(ring.placement(), request) {
-        return ring.shard_at(position);
-    }
-    match anchor(request) {
-        Anchor::Key(key) => ring.shard_of(key),
-        Anchor::Position(position) => ring.shard_at(position),
-        Anchor::Slice => ring.shard_at(range_of_slice(ring, slice).first()),
-        Anchor::Shard(shard) => shard,
-    }
+    request.route().shard(ring, slice)
 }
 
 /// Returns the session for a write to `slice`. In a divided slice, each shard's part has its own session, because a
 /// shard does not know the sessions that another shard registers.
 pub fn session_for(ring: &Ring, slice: u32, request: &Request) -> SessionScope {
-    let whole = SessionScope::of_slice(slice);
-    if ring.is_plain() {
-        return whole;
-    }
-    let range = range_of_slice(ring, slice);
-    let Some(position) = anchor_position(ring.placement(), request) else { return whole };
-    let part = ring.parts(range).find(|(_, part)| part.contains(position));
-    part.map_or(whole, |(_, part)| SessionScope { slice, offset: part.first() - range.first() })
+    request.route().session(ring, slice)
 }
 
 /// Returns the position of a request's anchor, or `None` if the request is routed by its slice or shard number.
 pub fn anchor_position(placement: KeyPlacement, request: &Request) -> Option<u64> {
-    match anchor(request) {
-        Anchor::Key(key) => Some(placement.position(key)),
-        Anchor::Position(position) => Some(position),
-        Anchor::Slice | Anchor::Shard(_) => None,
-    }
-}
-
-/// Returns the position of a query, a range delete or a snapshot whose range is inside one hash tag. Any node can serve
-/// such a request, but the leader of the tag's shard needs no other.
-pub(crate) fn position_of_range(placement: KeyPlacement, request: &Request) -> Option<u64> {
-    let (start, end, prefix) = if let Request::Query(query) = request {
-        (&query.start, &query.end, &query.prefix[..])
-    } else if let Request::DeleteRange(delete) = request {
-        (&delete.start, &delete.end, &delete.prefix[..])
-    } else if let Request::Moment(snapshot) = request {
-        (&snapshot.start, &snapshot.end, &[][..])
-    } else {
-        return None;
-    };
-    // Every key with a prefix has the prefix's tag.
-    placement
-        .position_of_tag([prefix], [])
-        .or_else(|| placement.position_of_tag([], [(&start[..], &end[..])]))
+    request.route().position(placement)
 }
 
 /// Like [`anchor_position`], for a cluster without hash tags.
@@ -92,95 +37,162 @@ pub fn position_of(request: &Request) -> Option<u64> {
 
 /// Returns the key that is a request's anchor, if it has a hash tag. Its position then depends on the placement.
 pub fn tagged_anchor(request: &Request) -> Option<&Bytes> {
-    match anchor(request) {
-        Anchor::Key(key) => hash_tag(key).map(|_| key),
-        Anchor::Position(_) | Anchor::Slice | Anchor::Shard(_) => None,
-    }
+    request.route().tagged_anchor()
 }
 
 /// Corrects the slice of a batch that was planned before the map had hash tags, if its keys still share one. Returns
 /// the new slice.
 pub fn relocate(ring: &Ring, request: &mut Request) -> Option<u32> {
-    let Request::Batch(batch) = request else { return None };
-    if batch.hash_range.is_some() || !has_misplaced_key(ring, batch) {
-        return None;
-    }
-    let mut slices = batch.operations.iter().filter_map(v1::Operation::key).map(|key| ring.slice_of(key));
-    let slice = slices.next().filter(|first| slices.all(|slice| slice == *first))?;
-    batch.shard = slice;
-    Some(slice)
+    request.relocate(ring)
 }
 
-/// Whether a key's hash tag places it outside the part of the ring that its batch names.
-fn has_misplaced_key(ring: &Ring, batch: &v1::Batch) -> bool {
-    let named = batch.hash_range.as_ref().and_then(HashRange::from_wire);
-    let slice = || (batch.shard != ANY_SLICE).then(|| range_of_slice(ring, batch.shard));
-    let Some(part) = named.or_else(slice) else { return false };
-    let mut keys = batch.operations.iter().filter_map(v1::Operation::key);
-    keys.any(|key| hash_tag(key).is_some() && !part.contains(ring.position(key)))
+/// Whether a request that must run on one shard now spans several, so that the sender must plan it again.
+pub fn is_divided(ring: &Ring, slice: u32, request: &Request) -> bool {
+    request.route().is_divided(ring, slice)
+}
+
+/// The fields that select the shard of a request, in either of its forms. The functions above describe the methods.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug)]
+pub enum Route<'a> {
+    Key(&'a Bytes),
+    /// `None` is the first position of the request's slice.
+    Position(Option<u64>),
+    Shard(u32),
+    Batch {
+        slice: u32,
+        range: Option<&'a v1::HashRange>,
+        operations: &'a [v1::Operation],
+    },
+    Scan {
+        range: Option<&'a v1::HashRange>,
+        of_snapshot: bool,
+    },
+    Watch {
+        start: &'a Bytes,
+        end: &'a Bytes,
+    },
+    /// A query, a range delete or a snapshot.
+    Range {
+        start: &'a Bytes,
+        end: &'a Bytes,
+        prefix: &'a [u8],
+    },
+}
+
+impl<'a> Route<'a> {
+    pub(super) fn of_backup_step(request: &wire::BackupStep) -> Self {
+        use wire::backup_step::Step;
+        let of_record = |key: &[u8]| key.first_chunk().copied().map(u64::from_be_bytes);
+        Self::Position(request.step.as_ref().and_then(|step| match step {
+            Step::ReadRecords(start) | Step::DeleteRecords(start) => of_record(start),
+            Step::WriteRecords(list) => of_record(&list.records.first()?.key),
+            Step::Fence(position) => Some(*position),
+            Step::ReadState(_) | Step::Restore(_) | Step::Standby(_) | Step::RecordSlices(_) => None,
+        }))
+    }
+
+    #[inline]
+    pub fn shard(self, ring: &Ring, slice: u32) -> u32 {
+        if ring.is_plain() {
+            return slice;
+        }
+        let position = match self {
+            Self::Key(key) => return ring.shard_of(key),
+            Self::Shard(shard) => return shard,
+            // Any shard's leader can serve a watch, so a watch that has moved to another slice stays there.
+            Self::Watch { start, end } => {
+                position_of_watch(ring, start, end).filter(|it| range_of_slice(ring, slice).contains(*it))
+            }
+            Self::Range { .. } => self.position_of_range(ring.placement()),
+            Self::Position(_) | Self::Batch { .. } | Self::Scan { .. } => self.position(ring.placement()),
+        };
+        ring.shard_at(position.unwrap_or_else(|| range_of_slice(ring, slice).first()))
+    }
+
+    #[inline]
+    pub fn session(self, ring: &Ring, slice: u32) -> SessionScope {
+        let whole = SessionScope::of_slice(slice);
+        if ring.is_plain() {
+            return whole;
+        }
+        let range = range_of_slice(ring, slice);
+        let Some(position) = self.position(ring.placement()) else { return whole };
+        let part = ring.parts(range).find(|(_, part)| part.contains(position));
+        part.map_or(whole, |(_, part)| SessionScope { slice, offset: part.first() - range.first() })
+    }
+
+    pub fn position(self, placement: KeyPlacement) -> Option<u64> {
+        match self {
+            Self::Key(_) | Self::Batch { range: None, .. } => self.key().map(|key| placement.position(key)),
+            Self::Position(position) => position,
+            Self::Batch { range, .. } | Self::Scan { range, .. } => range.map(|range| range.first),
+            Self::Shard(_) | Self::Watch { .. } | Self::Range { .. } => None,
+        }
+    }
+
+    pub fn is_divided(self, ring: &Ring, slice: u32) -> bool {
+        let span = match self {
+            Self::Batch { .. } if self.has_misplaced_key(ring) => return true,
+            Self::Batch { range, operations, .. } => {
+                range.and_then(HashRange::from_wire).or_else(|| span_of_keys(ring, operations))
+            }
+            // A snapshot's view keeps its original hash range, so a scan of it is never divided.
+            Self::Scan { range, of_snapshot } => (!of_snapshot)
+                .then(|| range.and_then(HashRange::from_wire).unwrap_or(range_of_slice(ring, slice))),
+            Self::Key(_) | Self::Position(_) | Self::Shard(_) | Self::Watch { .. } | Self::Range { .. } => {
+                None
+            }
+        };
+        span.is_some_and(|span| ring.owner_of(span).is_none())
+    }
+
+    /// Returns the position of a key range that is inside one hash tag. Any node can serve its request, but the leader
+    /// of the tag's shard needs no other.
+    pub(crate) fn position_of_range(self, placement: KeyPlacement) -> Option<u64> {
+        let Self::Range { start, end, prefix } = self else { return None };
+        // Every key with a prefix has the prefix's tag.
+        placement
+            .position_of_tag([prefix], [])
+            .or_else(|| placement.position_of_tag([], [(&start[..], &end[..])]))
+    }
+
+    pub(crate) fn tagged_anchor(self) -> Option<&'a Bytes> {
+        self.key().filter(|key| hash_tag(key).is_some())
+    }
+
+    /// The slice to which [`relocate`] moves a batch.
+    pub(super) fn corrected_slice(self, ring: &Ring) -> Option<u32> {
+        let Self::Batch { range: None, operations, .. } = self else { return None };
+        if !self.has_misplaced_key(ring) {
+            return None;
+        }
+        let mut slices = operations.iter().filter_map(v1::Operation::key).map(|key| ring.slice_of(key));
+        slices.next().filter(|first| slices.all(|slice| slice == *first))
+    }
+
+    /// The anchor, if it is a key.
+    fn key(self) -> Option<&'a Bytes> {
+        if let Self::Batch { range: None, operations, .. } = self {
+            return anchor_of_batch(operations);
+        }
+        if let Self::Key(key) = self { Some(key) } else { None }
+    }
+
+    /// Whether a key's hash tag places it outside the part of the ring that its batch names.
+    fn has_misplaced_key(self, ring: &Ring) -> bool {
+        let Self::Batch { slice, range, operations } = self else { return false };
+        let whole_slice = || (slice != ANY_SLICE).then(|| range_of_slice(ring, slice));
+        let Some(part) = range.and_then(HashRange::from_wire).or_else(whole_slice) else { return false };
+        let mut keys = operations.iter().filter_map(v1::Operation::key);
+        keys.any(|key| hash_tag(key).is_some() && !part.contains(ring.position(key)))
+    }
 }
 
 /// Returns the only position that a watch depends on, if it watches one key or a range inside one hash tag.
 pub(crate) fn position_of_watch(ring: &Ring, start: &[u8], end: &[u8]) -> Option<u64> {
     let is_one_key = end.strip_suffix(&[0]) == Some(start);
     (is_one_key || ring.placement().positions(start, end).width() == 1).then(|| ring.position(start))
-}
-
-/// Whether a request that must run on one shard now spans several, so that the sender must plan it again.
-pub fn is_divided(ring: &Ring, slice: u32, request: &Request) -> bool {
-    let named = |range: &Option<v1::HashRange>| range.as_ref().and_then(HashRange::from_wire);
-    let span = if let Request::Batch(batch) = request {
-        if has_misplaced_key(ring, batch) {
-            return true;
-        }
-        named(&batch.hash_range).or_else(|| span_of_keys(ring, &batch.operations))
-    } else if let Request::Scan(scan) = request {
-        // A snapshot's view keeps its original hash range, so a scan of it is never divided.
-        (!scan.of_moment).then(|| named(&scan.hash_range).unwrap_or(range_of_slice(ring, slice)))
-    } else {
-        None
-    };
-    span.is_some_and(|span| ring.owner_of(span).is_none())
-}
-
-fn anchor(request: &Request) -> Anchor<'_> {
-    let or_slice = |position: Option<u64>| position.map_or(Anchor::Slice, Anchor::Position);
-    match request {
-        Request::Put(v1::Put { key, .. })
-        | Request::Delete(v1::Delete { key, .. })
-        | Request::Get(v1::Get { key, .. })
-        | Request::Acquire(v1::Acquire { key, .. })
-        | Request::Wait(v1::Wait { key, .. }) => Anchor::Key(key),
-        Request::Settle(v1::Settle { key, position: None, .. }) if !key.is_empty() => Anchor::Key(key),
-        Request::Batch(batch) => match batch.hash_range {
-            Some(range) => Anchor::Position(range.first),
-            None => anchor_of_batch(&batch.operations).map_or(Anchor::Slice, Anchor::Key),
-        },
-        Request::Bundle(_) => or_slice(super::envelope::position(request)),
-        Request::Scan(scan) => or_slice(scan.hash_range.map(|range| range.first)),
-        Request::Transact(v1::Transact { position, .. }) | Request::Settle(v1::Settle { position, .. }) => {
-            or_slice(*position)
-        }
-        Request::Verify(v1::Verify { shard, .. })
-        | Request::ShardOrder(v1::ShardOrder { shard, .. })
-        | Request::VerifyIndex(v1::VerifyIndex { shard, .. }) => Anchor::Shard(*shard),
-        Request::Moment(_)
-        | Request::ClusterStatus(_)
-        | Request::NodeStatus(_)
-        | Request::Scrub(_)
-        | Request::ClusterRead(_)
-        | Request::ClusterChange(_)
-        | Request::NodeOrder(_)
-        | Request::ListLocks(_)
-        | Request::Watch(_)
-        | Request::Query(_)
-        | Request::DeleteRange(_)
-        | Request::ReceiveJobs(_)
-        | Request::ListQueues(_)
-        | Request::PeekJobs(_)
-        | Request::ChangeQueue(_)
-        | Request::ListIndexes(_) => Anchor::Slice,
-    }
 }
 
 /// The first written key, or else the first key.

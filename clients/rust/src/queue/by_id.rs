@@ -2,13 +2,12 @@
 
 use krita_proto::error::ErrorCode;
 use krita_proto::queue::check_id;
-use krita_proto::v1;
 
 use super::Queue;
 use crate::cluster::unexpected;
-use crate::core::envelope;
 use crate::core::queue::{JobStatus, Schedule, checked_name, invalid};
 use crate::core::transaction::FunctionOutcome;
+use crate::core::wire::{self, Request, Response};
 use crate::error::{Error, Result};
 use crate::transaction::{Transaction, TransactionAttempt};
 
@@ -16,8 +15,8 @@ impl Queue {
     /// Returns a job and its state, or `None` if it was acknowledged, canceled or never sent.
     pub async fn get(&self, id: &str) -> Result<Option<JobStatus>> {
         check_id(id).map_err(invalid)?;
-        let request = v1::GetJob { queue: checked_name(&self.name)?, id: id.to_owned(), timeout_ms: 0 };
-        let response = self.run(envelope::wrap(&request)).await.map_err(|error| match error {
+        let request = wire::GetJob { queue: checked_name(&self.name)?, id: id.to_owned(), timeout_ms: 0 };
+        let response = self.run(Request::GetJob(request)).await.map_err(|error| match error {
             // The request is valid, so an earlier release is the likely cause.
             Error::InvalidRequest(detail) => Error::new(
                 ErrorCode::NotReady,
@@ -25,7 +24,7 @@ impl Queue {
             ),
             other => other,
         })?;
-        let reply: v1::GetJobReply = envelope::reply(&response).ok_or_else(|| unexpected(&response))?;
+        let Response::GetJob(reply) = response else { return Err(unexpected(&response)) };
         let (state, handle) = (reply.state(), Some(reply.handle).filter(|handle| !handle.is_empty()));
         Ok(reply.job.map(|job| JobStatus { job: job.into(), state, handle }))
     }

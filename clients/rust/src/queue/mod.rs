@@ -9,20 +9,19 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use krita_proto::queue::START_CURSOR;
-use krita_proto::v1;
-use krita_proto::v1::change_queue::Change;
+use krita_proto::released::v1;
+use krita_proto::released::v1::change_queue::Change;
 use serde::Serialize;
 
 pub use self::receiver::{Claimed, Receiver};
 pub use self::worker::{Shutdown, WorkOptions};
 use crate::client::Client;
 use crate::cluster::unexpected;
-use crate::core::envelope;
-use crate::core::message::{Request, Response};
 use crate::core::queue::{
     Job, JobIds, JobUpdate, Nack, NewJob, ReceiveOptions, Updates, checked_name, commit,
 };
 use crate::core::retry::milliseconds;
+use crate::core::wire::{self, Request, Response};
 use crate::error::Result;
 use crate::transaction::{Transaction, TransactionAttempt};
 
@@ -197,22 +196,26 @@ impl Queue {
     }
 
     /// Repeats a change until it is complete. Returns the last reply, with the jobs of all replies.
-    async fn change(&self, change: Change) -> Result<v1::ChangeQueueReply> {
+    async fn change(&self, change: Change) -> Result<wire::ChangeQueueReply> {
         let (queue, cursor) = (checked_name(&self.name)?, START_CURSOR.to_owned());
-        let mut request =
-            v1::ChangeQueueExtended { queue, change: Some(change), cursor, ..Default::default() };
+        let mut request = wire::ChangeQueue {
+            queue,
+            change: Some(change),
+            cursor,
+            cursor_first: true,
+            ..Default::default()
+        };
         let mut jobs = 0;
         loop {
-            match self.run(envelope::wrap(&request)).await? {
-                Response::ChangeQueue(reply) if reply.more => jobs += reply.jobs,
-                Response::ChangeQueue(reply) => {
-                    return Ok(v1::ChangeQueueReply { jobs: jobs + reply.jobs, ..reply });
-                }
-                other => {
-                    let reply: v1::ChangeQueueReplyExtended =
-                        envelope::reply(&other).ok_or_else(|| unexpected(&other))?;
-                    (jobs, request.cursor) = (jobs + reply.jobs, reply.cursor);
-                }
+            let response = self.run(Request::ChangeQueue(request.clone())).await?;
+            let Response::ChangeQueue(reply) = response else { return Err(unexpected(&response)) };
+            jobs += reply.jobs;
+            if !reply.more {
+                return Ok(wire::ChangeQueueReply { jobs, ..reply });
+            }
+            // A node of an earlier release returns no cursor, and the next request may reach another node.
+            if !reply.cursor.is_empty() {
+                request.cursor = reply.cursor;
             }
         }
     }

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use krita_proto::placement::hash_tag;
 use krita_proto::queue::queue_prefix;
-use krita_proto::v1;
+use krita_proto::released::v1;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -21,11 +21,10 @@ use super::Queue;
 use crate::client::Client;
 use crate::cluster::unexpected;
 use crate::core::call::CallKind;
-use crate::core::envelope;
-use crate::core::message::Response;
 use crate::core::queue::{Job, JobUpdate, Nack, ReceiveOptions};
 use crate::core::retry::milliseconds;
 use crate::core::topology::Topology;
+use crate::core::wire::{self, Request, Response};
 use crate::error::Result;
 use crate::lifetime::{Resource, shutting_down};
 use crate::waiter::Waiter;
@@ -53,7 +52,7 @@ impl Poll {
         let mut sender = lock(&self.sender);
         if sender.take().is_some() {
             let (queue, withdraw) = (self.queue.name.clone().into(), self.receive_id);
-            let request = envelope::wrap(&v1::ChangeQueueExtended { queue, withdraw, ..Default::default() });
+            let request = Request::ChangeQueue(wire::ChangeQueue { queue, withdraw, ..Default::default() });
             let cluster = self.queue.client.cluster().clone();
             let withdrawal = async move { cluster.run_anywhere(request, Some(WITHDRAW_TIMEOUT)).await };
             self.queue.client.cluster().lifetime.spawn_release(&self.runtime, withdrawal);
@@ -123,8 +122,7 @@ impl Receiver {
         let v1::ReceiveJobs { queue, jobs_max, visibility_ms, .. } =
             self.options.request(&self.queue.name, limit, 0)?;
         let prefetch = jobs_max - limit as u32;
-        let request =
-            v1::ReceiveJobsExtended { queue, jobs_max, visibility_ms, prefetch, ..Default::default() };
+        let request = wire::ReceiveJobs { queue, jobs_max, visibility_ms, prefetch, ..Default::default() };
         if !std::mem::replace(&mut self.is_registered, true) {
             let resource: Arc<dyn Resource> = self.held.clone();
             client.cluster().lifetime.register(Arc::downgrade(&resource))?;
@@ -150,11 +148,7 @@ impl Receiver {
     }
 
     /// Waits for the poll of a cancelled call if it is still in flight, and otherwise for a new one.
-    async fn next_response(
-        &mut self,
-        request: v1::ReceiveJobsExtended,
-        waiter: &Waiter<'_>,
-    ) -> Result<Claimed> {
+    async fn next_response(&mut self, request: wire::ReceiveJobs, waiter: &Waiter<'_>) -> Result<Claimed> {
         // If the wait ends first, only a new poll can confirm that the queue is empty.
         if !waiter.remaining().is_zero()
             && let Some(response) = self.take_over_poll()
@@ -164,7 +158,7 @@ impl Receiver {
         }
         let wait_ms = milliseconds(waiter.remaining().min(POLL_WAIT_MAX)) as u32;
         let receive_id = self.queue.client.cluster().with_context(|context| context.random).max(1);
-        let request = v1::ReceiveJobsExtended { wait_ms, receive_id, ..request };
+        let request = wire::ReceiveJobs { wait_ms, receive_id, ..request };
         let (sender, response) = oneshot::channel();
         let (queue, sender) = (self.queue.clone(), Mutex::new(Some(sender)));
         let polling = Arc::new(Poll { queue, receive_id, runtime: Handle::current(), sender });
@@ -205,19 +199,14 @@ impl Receiver {
     }
 }
 
-async fn poll(
-    queue: Queue,
-    choice: u32,
-    request: v1::ReceiveJobsExtended,
-    timeout: Duration,
-) -> Result<Claimed> {
+async fn poll(queue: Queue, choice: u32, request: wire::ReceiveJobs, timeout: Duration) -> Result<Claimed> {
     let cluster = queue.client.cluster().clone();
     let mut call = cluster.call(CallKind::Read, Some(timeout));
     // A queue with a hash tag has `choice` 0 at first, and so starts at the slice of its tag.
     let prefix = queue_prefix(&queue.name);
     let slice_of = |map: &Topology| (map.slice_of(&prefix) - 1).wrapping_add(choice) % map.slice_count() + 1;
     let slice = cluster.with_topology(&mut call, slice_of).await?;
-    match cluster.run(call, CallKind::Read, slice, envelope::wrap(&request)).await? {
+    match cluster.run(call, CallKind::Read, slice, Request::ReceiveJobs(request)).await? {
         Response::ReceiveJobs(reply) => {
             Ok(Claimed::new(queue, reply.jobs.into_iter().map(Job::from).collect()))
         }

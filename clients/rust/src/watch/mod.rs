@@ -17,7 +17,6 @@ use bytes::Bytes;
 use futures_core::Stream;
 use krita_proto::ring::slice_at;
 use krita_proto::routing::WAIT_MS_MAX;
-use krita_proto::v1::WatchExtended;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -25,10 +24,10 @@ pub use self::types::{Change, ChangeKind, Pause, WatchFrom, WatchOptions, WatchP
 use crate::client::Client;
 use crate::cluster::{Cluster, unexpected};
 use crate::core::call::CallKind;
-use crate::core::envelope;
-use crate::core::message::{Request, Response, check_key};
+use crate::core::message::check_key;
 use crate::core::retry::milliseconds;
 use crate::core::routing::position_of_watch;
+use crate::core::wire::{self, Request, Response};
 use crate::error::{Error, Result};
 use crate::expiry::Record;
 use crate::lifetime::joined;
@@ -350,7 +349,7 @@ impl Poller {
             first.wrapping_add(self.moves) % slice_count + 1
         });
         let slice = slice.await?;
-        let request = v1::Watch {
+        let request = Request::Watch(wire::Watch {
             start: options.start.clone(),
             end: options.end.clone(),
             from: from.into_wire(),
@@ -359,26 +358,8 @@ impl Poller {
             filter: options.filter.as_ref().map(|filter| filter.to_wire()),
             previous: options.previous,
             timeout_ms: 0,
-        };
-        let request = match options.idempotency_records {
-            true => {
-                let v1::Watch { start, end, from, wait_ms, changes_max, filter, previous, timeout_ms } =
-                    request;
-                let idempotency_records = true;
-                envelope::wrap(&WatchExtended {
-                    start,
-                    end,
-                    from,
-                    wait_ms,
-                    changes_max,
-                    filter,
-                    previous,
-                    timeout_ms,
-                    idempotency_records,
-                })
-            }
-            false => Request::Watch(request),
-        };
+            idempotency_records: options.idempotency_records,
+        });
         match self.cluster.run(call, CallKind::Read, slice, request).await? {
             Response::Watch(reply) if !reply.selected && (options.filter.is_some() || options.previous) => {
                 Err(Error::invalid(

@@ -36,7 +36,7 @@ fn decode(kind: OperationKind, body: &Bytes, state: Option<&MetaState>) -> Resul
         OperationKind::Batch => of_operations(name, &v1::Batch::decode(body)?.operations),
         OperationKind::Transact => of_operations(name, &v1::Transact::decode(body)?.operations),
         OperationKind::DeleteRange => of_range_delete(name, &v1::DeleteRange::decode(body)?),
-        OperationKind::ChangeQueue => of_queue_change(kind, &v1::ChangeQueueExtended::decode(body)?),
+        OperationKind::ChangeQueue => of_queue_change(kind, &v1::ChangeQueue::decode(body)?),
         OperationKind::ClusterChange => of_change(v1::ClusterChange::decode(body)?.change, state),
         OperationKind::BackupStep => of_backup_step(&v1::BackupStep::decode(body)?),
         OperationKind::NodeOrder => of_node_command(v1::NodeOrder::decode(body)?.order),
@@ -69,7 +69,7 @@ pub fn of_key(kind: OperationKind, key: &[u8]) -> AuditEvent {
     AuditEvent { keys: vec![(kind.event_name(), key.to_vec())], ..AuditEvent::new(kind.event_name(), "") }
 }
 
-fn of_queue_change(kind: OperationKind, request: &v1::ChangeQueueExtended) -> Described {
+fn of_queue_change(kind: OperationKind, request: &v1::ChangeQueue) -> Described {
     use v1::change_queue::Change;
     let details = match &request.change {
         Some(Change::Configure(_)) => "configure",
@@ -237,7 +237,13 @@ fn of_change(change: Option<Change>, state: Option<&MetaState>) -> Described {
         }
         Some(Change::DropIndex(index)) => changing("index drop", with_prefix(&index)),
         // Only nodes send these changes, never clients.
-        Some(Change::ReportRates(_) | Change::Describe(_) | Change::Join(_) | Change::TokenUsed(_))
+        Some(
+            Change::ReportRates(_)
+            | Change::Describe(_)
+            | Change::Join(_)
+            | Change::TokenUsed(_)
+            | Change::RangeDeleted(_),
+        )
         | None => reading(changing("change between nodes", "")),
     }
 }

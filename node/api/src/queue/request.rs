@@ -9,7 +9,8 @@ use krita_node_meta::Rights;
 use krita_node_meta::permissions::Permissions;
 use krita_proto::frame::FrameKind;
 use krita_proto::queue::{
-    JOBS_MAX, PARTITIONS, check_id, check_name, check_visibility, partition_prefix, queue_prefix,
+    JOBS_MAX, PARTITIONS, START_CURSOR, check_id, check_name, check_visibility, partition_prefix,
+    queue_prefix,
 };
 use krita_proto::routing::TIMEOUT_MS_MAX;
 use krita_proto::sharding::ShardRing;
@@ -120,10 +121,13 @@ impl QueueRequest {
                 (QueueCommand::Get { queue, id: get.id }, get.timeout_ms)
             }
             FrameKind::ChangeQueue => {
-                let request = v1::ChangeQueueExtended::decode(body.clone()).map_err(malformed)?;
+                let request = v1::ChangeQueue::decode(body.clone()).map_err(malformed)?;
                 check_change(&request)?;
                 let queue = authorized(OperationKind::ChangeQueue, &request.queue)?;
                 let command = match request.change {
+                    Some(change) if request.cursor_first && request.cursor.is_empty() => {
+                        QueueCommand::Change { queue, change, cursor: START_CURSOR.to_owned() }
+                    }
                     Some(change) => QueueCommand::Change { queue, change, cursor: request.cursor },
                     None => QueueCommand::Withdraw { queue, receive_id: request.withdraw },
                 };
@@ -145,8 +149,8 @@ impl QueueRequest {
 }
 
 /// Decodes a `ReceiveJobs`, and fills in its defaults. Also returns the prefix on which it needs permission.
-pub(crate) fn decode_receive(body: &[u8]) -> Result<(v1::ReceiveJobsExtended, Bytes), Failure> {
-    let mut receive = v1::ReceiveJobsExtended::decode(body).map_err(malformed)?;
+pub(crate) fn decode_receive(body: &[u8]) -> Result<(v1::ReceiveJobs, Bytes), Failure> {
+    let mut receive = v1::ReceiveJobs::decode(body).map_err(malformed)?;
     receive.visibility_ms = check_visibility(receive.visibility_ms).map_err(invalid)?;
     receive.jobs_max = receive.jobs_max.clamp(1, JOBS_MAX as u32);
     receive.prefetch = receive.prefetch.min(receive.jobs_max - 1);
@@ -175,7 +179,7 @@ pub(crate) fn decode_partition(body: &Bytes, ring: &ShardRing) -> Decoded {
     Ok(Checked::new(route, ShardOperation::Queue(Box::new(request)), timeout_ms))
 }
 
-fn check_change(request: &v1::ChangeQueueExtended) -> Result<(), Failure> {
+fn check_change(request: &v1::ChangeQueue) -> Result<(), Failure> {
     match (&request.change, request.withdraw) {
         (Some(Change::Configure(settings)), 0) => settings.check().map_err(invalid),
         (Some(Change::Redrive(redrive)), 0) => check_redrive(redrive),
@@ -237,6 +241,17 @@ mod tests {
     }
 
     #[test]
+    fn cursor_first_applies_only_to_a_request_without_a_cursor() {
+        for (cursor_first, sent, expected) in [(false, "", ""), (true, "", START_CURSOR), (true, "c", "c")] {
+            let change = Some(Change::Redrive(v1::QueueRedrive::default()));
+            let request = v1::ChangeQueue { queue: "mail".into(), change, ..Default::default() };
+            let command =
+                authorize("admin", &v1::ChangeQueue { cursor_first, cursor: sent.into(), ..request });
+            assert!(matches!(command, Ok(QueueCommand::Change { cursor, .. }) if cursor == expected));
+        }
+    }
+
+    #[test]
     fn readers_see_only_their_queues_and_change_none() {
         let peek = |queue: &'static str| v1::PeekJobs { queue: queue.into(), ..Default::default() };
         assert!(authorize("reader", &peek("mail")).is_ok());
@@ -250,7 +265,7 @@ mod tests {
             [true, true, false]
         );
         let change = Some(Change::Redrive(v1::QueueRedrive::default()));
-        let redrive = v1::ChangeQueue { queue: "mail".into(), change, timeout_ms: 0 };
+        let redrive = v1::ChangeQueue { queue: "mail".into(), change, ..Default::default() };
         for token in ["reader", "writer"] {
             assert_eq!(authorize(token, &redrive).err(), Some(ErrorCode::PermissionDenied));
         }
@@ -262,7 +277,7 @@ mod tests {
         let get = v1::GetJob { queue: "mail".into(), id: "0".repeat(32), timeout_ms: 0 };
         assert!(authorize("reader", &get).is_ok());
         assert_eq!(authorize("writer", &get).err(), Some(ErrorCode::PermissionDenied));
-        let withdraw = v1::ChangeQueueExtended { queue: "mail".into(), withdraw: 7, ..Default::default() };
+        let withdraw = v1::ChangeQueue { queue: "mail".into(), withdraw: 7, ..Default::default() };
         assert_eq!(authorize("reader", &withdraw).err(), Some(ErrorCode::PermissionDenied));
         let (authorizer, ring) = (authorizer(), ShardRing::plain(1).with_placement(KeyPlacement::HashTag));
         let may = |token, edit: JobEdit| {

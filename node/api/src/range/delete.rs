@@ -29,6 +29,8 @@ pub struct RangeDelete {
     pub position: String,
     /// Whether the keys of queues are spared.
     pub keeps_queues: bool,
+    /// Whether the caller expects the deleted queues in the reply's cursor.
+    pub reports_in_cursor: bool,
     /// Whether the previous page was the last, and had a cursor only for its report.
     pub is_finished: bool,
     pub tenant: Tenant,
@@ -45,7 +47,7 @@ impl RangeDelete {
         body: &Bytes,
         timeout_default: Duration,
     ) -> Result<Self, Failure> {
-        let v1::DeleteRange { start, end, prefix, all, cursor, timeout_ms } =
+        let v1::DeleteRange { start, end, prefix, all, cursor, timeout_ms, keep_queues, reads_queues } =
             v1::DeleteRange::decode(body.clone()).map_err(malformed)?;
         if start.is_empty() && end.is_empty() && prefix.is_empty() && !all {
             return Err(Failure::invalid(
@@ -59,6 +61,9 @@ impl RangeDelete {
         }
         let rest = without_report(&cursor);
         let keeping = rest.strip_prefix(KEEP_QUEUES);
+        if keep_queues && keeping.is_none() && !rest.is_empty() {
+            return Err(Failure::invalid("the cursor is from a delete without keep_queues: omit it"));
+        }
         let position = if rest.is_empty() { Some("") } else { keeping.or(rest.strip_prefix(CURSOR_TAG)) };
         let position = position.ok_or_else(|| {
             Failure::invalid("the cursor must be empty, or from the previous reply for the same range")
@@ -70,7 +75,8 @@ impl RangeDelete {
         Ok(Self {
             range,
             position: position.to_owned(),
-            keeps_queues: keeping.is_some(),
+            keeps_queues: keep_queues || keeping.is_some(),
+            reports_in_cursor: !reads_queues,
             is_finished: rest.is_empty() && !cursor.is_empty(),
             tenant: caller.tenant(),
             caller: authorizer.name_of(caller),
@@ -128,8 +134,25 @@ mod tests {
     }
 
     #[test]
+    fn queues_are_spared_by_the_field_or_by_the_released_cursor() {
+        let authorizer = Authorizer::new(None, || 0);
+        for (keep_queues, cursor, expected) in [
+            (false, "", Some(false)),
+            (true, "", Some(true)),
+            (false, "keep-queues", Some(true)),
+            (true, "keep-queues", Some(true)),
+            (true, CURSOR_TAG, None),
+        ] {
+            let body = encode(&v1::DeleteRange { keep_queues, cursor: cursor.into(), ..prefix("a") });
+            let request = RangeDelete::authorize(&authorizer, &Caller::Node, &body, Duration::ZERO);
+            assert_eq!(request.ok().map(|it| it.keeps_queues), expected, "{keep_queues}, {cursor:?}");
+        }
+    }
+
+    #[test]
     fn only_nodes_may_report_a_range_delete() {
-        let report = v1::ClusterChangeExtension { range_deleted: Some(v1::MetaRangeDeletion::default()) };
+        let change = v1::cluster_change::Change::RangeDeleted(v1::MetaRangeDeletion::default());
+        let report = v1::ClusterChange { change: Some(change), timeout_ms: 0 };
         assert!(shard_request(&report).is_between_nodes());
     }
 

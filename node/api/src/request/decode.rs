@@ -58,7 +58,10 @@ impl ShardRequest {
             FrameKind::QueuePartition => crate::queue::request::decode_partition(body, ring),
             FrameKind::ShardOrder => decode_order(body),
             FrameKind::ClusterRead => decode_meta_read(body),
-            FrameKind::ClusterChange => decode_meta_change(body),
+            FrameKind::ClusterChange => match index::with_tag_field(body) {
+                Some(body) => return Self::decode(kind, &body, forwarded, ring, timeout_default),
+                None => decode_meta_change(body),
+            },
             FrameKind::Transact => transaction::decode(body, ring),
             FrameKind::TransactionStep => transaction::decode_step(body),
             FrameKind::Settle => decode_settle(body, ring),
@@ -379,12 +382,7 @@ fn decode_meta_read(body: &Bytes) -> Decoded {
 fn decode_meta_change(body: &Bytes) -> Decoded {
     let change = v1::ClusterChange::decode(body.clone()).map_err(malformed)?;
     let timeout_ms = change.timeout_ms;
-    let extension = v1::ClusterChangeExtension::decode(body.clone()).map_err(malformed)?;
-    let change = match extension.range_deleted {
-        Some(deletion) => MetaChange::RangeDeleted(deletion),
-        None => MetaChange::from_wire(change)?,
-    };
-    let operation = ShardOperation::MetaChange(Box::new(change));
+    let operation = ShardOperation::MetaChange(Box::new(MetaChange::from_wire(change)?));
     Ok(Checked::new(Route::META, operation, timeout_ms))
 }
 

@@ -44,7 +44,7 @@ pub enum LongPoll {
     Acquire(v1::Acquire, Option<Receipt>),
     Watch(v1::Watch, Receipts),
     /// The request with its defaults filled in, and the prefix of its queue.
-    Receive(v1::ReceiveJobsExtended, Bytes),
+    Receive(v1::ReceiveJobs, Bytes),
 }
 
 /// Whether a watch delivers the idempotency records in the history.
@@ -78,9 +78,7 @@ impl LongPoll {
             FrameKind::Watch => {
                 let watch = v1::Watch::decode(body).map_err(malformed)?;
                 // The records are those of every token, so the watcher must be allowed to read all keys.
-                let is_archiver = watch.start.is_empty()
-                    && watch.end.is_empty()
-                    && v1::WatchExtended::decode(body).map_err(malformed)?.idempotency_records;
+                let is_archiver = watch.start.is_empty() && watch.end.is_empty() && watch.idempotency_records;
                 Self::Watch(watch, if is_archiver { Receipts::Deliver } else { Receipts::Omit })
             }
             FrameKind::ReceiveJobs => {
@@ -135,7 +133,7 @@ impl LongPoll {
     pub fn duration_max(&self) -> Duration {
         let (Self::Wait(v1::Wait { wait_ms, timeout_ms, .. })
         | Self::Acquire(v1::Acquire { wait_ms, timeout_ms, .. }, _)
-        | Self::Receive(v1::ReceiveJobsExtended { wait_ms, timeout_ms, .. }, _)
+        | Self::Receive(v1::ReceiveJobs { wait_ms, timeout_ms, .. }, _)
         | Self::Watch(v1::Watch { wait_ms, timeout_ms, .. }, _)) = self;
         Duration::from_millis(u64::from(wait_ms + timeout_ms))
     }
@@ -149,7 +147,7 @@ impl LongPoll {
     fn times_mut(&mut self) -> (&mut u32, &mut u32) {
         let (Self::Wait(v1::Wait { wait_ms, timeout_ms, .. })
         | Self::Acquire(v1::Acquire { wait_ms, timeout_ms, .. }, _)
-        | Self::Receive(v1::ReceiveJobsExtended { wait_ms, timeout_ms, .. }, _)
+        | Self::Receive(v1::ReceiveJobs { wait_ms, timeout_ms, .. }, _)
         | Self::Watch(v1::Watch { wait_ms, timeout_ms, .. }, _)) = self;
         (wait_ms, timeout_ms)
     }

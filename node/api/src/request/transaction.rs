@@ -139,7 +139,7 @@ pub enum IfUndecided {
 }
 
 pub(super) fn decode(body: &Bytes, ring: &ShardRing) -> Decoded {
-    let message = v1::TransactExtended::decode(body.clone()).map_err(malformed)?;
+    let message = v1::Transact::decode(body.clone()).map_err(malformed)?;
     let (route, position) = Route::in_slice(ring, SliceNumber(message.shard), message.position)?;
     let count = message.operations.len();
     if count == 0 || count > BATCH_OPERATIONS_MAX {

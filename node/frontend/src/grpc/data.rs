@@ -1,7 +1,5 @@
 //! The methods of `krita.v1.Krita`.
 
-use std::collections::BTreeSet;
-
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
 use bytes::Bytes;
@@ -9,7 +7,6 @@ use krita_net::http::{BodySender, Done, HeaderMap, HeaderValue, IncomingBody, Ou
 use krita_node_base::failure::Failure;
 use krita_proto::frame::{BODY_BYTES_MAX, FrameKind};
 use krita_proto::queue_keys::without_queues;
-use krita_proto::range_delete::read_report;
 use krita_proto::ring::CLIENT_LEVEL_HASH_RANGES;
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Kind;
@@ -174,15 +171,14 @@ pub(super) async fn query(call: &Call, body: IncomingBody) -> Result<Response<Ou
     Ok(unary(framed(&call.gateway.execute_encoded(&caller, FrameKind::Query, query, call.left()).await?)))
 }
 
-/// Deletes one page of a range. The response's metadata names the queues that have lost keys.
+/// Deletes one page of a range. The response's metadata also names the queues that have lost keys.
 pub(super) async fn delete_range(call: &Call, body: IncomingBody) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
     let request = decode_request::<v1::DeleteRange>(call, body, BODY_BYTES_MAX).await?;
+    let request = v1::DeleteRange { reads_queues: true, ..request };
     let reply = call.gateway.execute_within(&caller, &request, call.left()).await?;
-    let mut queues = BTreeSet::new();
-    let cursor = read_report(&reply.cursor, &mut queues).to_owned();
-    let mut response = unary(frame(&v1::DeleteRangeReply { cursor, ..reply }));
-    for queue in queues {
+    let mut response = unary(frame(&reply));
+    for queue in reply.queues {
         let name = HeaderValue::try_from(STANDARD_NO_PAD.encode(queue)).expect("base64 is ASCII");
         response.headers_mut().append("krita-deleted-queue-bin", name);
     }

@@ -15,19 +15,20 @@ use super::status::Status;
 /// `CreateIndex`.
 pub(super) async fn create(call: &Call, body: IncomingBody) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
-    let v1::IndexCreate { name, prefix, field, timeout_ms, mut fields, unique } =
+    let v1::IndexCreate { name, prefix, field, timeout_ms, mut fields, unique, per_tag } =
         decode_request(call, body, BODY_BYTES_MAX).await?;
     if field.is_some() && (unique || !fields.is_empty()) {
         return Err(
             Failure::invalid("`field` must not be combined with `fields` or `unique`: use `fields`").into()
         );
     }
-    let per_tag = fields.pop_if(|last| last.names.is_empty() && last.text == TAG_FIELD).is_some();
-    let unique =
-        Uniqueness::from_options(unique, per_tag).map_err(|error| Failure::invalid(error.to_string()))?;
+    // Release 0ab8f97 has this field instead of `per_tag`.
+    let has_tag_field = fields.pop_if(|last| last.names.is_empty() && last.text == TAG_FIELD).is_some();
+    let unique = Uniqueness::from_options(unique, per_tag || has_tag_field)
+        .map_err(|error| Failure::invalid(error.to_string()))?;
     let fields: Result<Vec<Path>, _> = field.iter().chain(&fields).map(Path::from_wire).collect();
     let fields = fields.map_err(|error| Failure::invalid(format!("cannot index this field: {error}")))?;
-    let index = v1::MetaIndex { name, prefix, ..unique.declare(&fields) };
+    let index = v1::MetaIndex { name, prefix, ..unique.declare(&fields).into() };
     execute(call, &caller, Change::CreateIndex(index), timeout_ms).await
 }
 

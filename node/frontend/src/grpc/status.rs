@@ -118,10 +118,13 @@ fn details(code: u8, failure: &Failure) -> Vec<u8> {
     let row = failure.code.row();
     let mut metadata = BTreeMap::new();
     metadata.insert("number".to_owned(), (failure.code as u32).to_string());
-    metadata.insert("advice".to_owned(), row.advice.to_owned());
+    metadata.insert("advice".to_owned(), failure.advice().to_owned());
     metadata.insert("retryable".to_owned(), row.retryable.to_string());
     if failure.idempotency_key_reused {
         metadata.insert("idempotency_key_reused".to_owned(), "true".to_owned());
+    }
+    if failure.read_only {
+        metadata.insert("read_only".to_owned(), "true".to_owned());
     }
     if let Some(index) = &failure.unique_index {
         metadata.insert("index".to_owned(), index.to_string());
@@ -223,6 +226,17 @@ mod tests {
             assert_eq!(info.metadata["number"], (row.code as u32).to_string());
             let retry = RetryInfo::decode(&status.details[2].value[..]).unwrap().retry_delay.unwrap();
             assert_eq!((retry.seconds, retry.nanos), (1, 250_000_000));
+        }
+    }
+
+    #[test]
+    fn read_only_cluster_is_marked_in_both_details() {
+        for read_only in [false, true] {
+            let failure = Failure { read_only, ..Failure::new(ErrorCode::PermissionDenied, "") };
+            let status = RpcStatus::decode(&details(7, &failure)[..]).unwrap();
+            assert_eq!(v1::Error::decode(&status.details[0].value[..]).unwrap().read_only, read_only);
+            let info = ErrorInfo::decode(&status.details[1].value[..]).unwrap();
+            assert_eq!(info.metadata.contains_key("read_only"), read_only);
         }
     }
 

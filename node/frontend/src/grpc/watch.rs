@@ -16,6 +16,8 @@ const REQUEST_BYTES_MAX: usize = 160 << 10;
 pub(super) async fn watch(call: Call, body: IncomingBody) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
     let request = decode_request::<v1::Watch>(&call, body, REQUEST_BYTES_MAX).await?;
+    // Only the native protocol delivers idempotency records.
+    let request = v1::Watch { idempotency_records: false, ..request };
     let open = WatchStream::open(call.gateway.clone(), caller, request, |reply, _| framed(&reply));
     let stream = until_deadline(&call, open).await??;
     let (sender, body) = OutgoingBody::channel();

@@ -7,6 +7,7 @@ use std::time::Duration;
 use krita_node_api::topology::cluster::Cluster;
 use krita_node_meta::planner::admission;
 use krita_node_meta::{META_SHARD, MemberState, MetaState};
+use krita_proto::released::v1::MetaSnapshot;
 use krita_proto::{condition, v1, waits};
 
 use super::probes::{Liveness, Observation, Report};
@@ -25,7 +26,7 @@ pub(crate) struct Overview {
 pub(crate) struct Metadata {
     pub feature_version: u32,
     /// The members, the jobs and the time of the last backup.
-    pub(crate) summary: v1::MetaSnapshot,
+    pub(crate) summary: MetaSnapshot,
     /// The job numbers of the transfers that are waiting for their target shard to get its replicas.
     pub(crate) waiting_jobs: Vec<u64>,
     /// The age of this copy of the metadata, as in `NodeStatusReply.metadata_age_ms`; `None` if it is unknown.
@@ -96,7 +97,7 @@ impl Overview {
         let own_status = own.and_then(MemberView::current_status);
         let metadata = Metadata {
             feature_version: state.feature().0,
-            summary: state.to_summary(),
+            summary: state.to_summary().into(),
             waiting_jobs: admission::jobs_without_voters(state),
             age_ms: own_status.map(|status| status.metadata_age_ms).filter(|age_ms| *age_ms != u64::MAX),
             has_quorum: placement.has_meta_quorum,

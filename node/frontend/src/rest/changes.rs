@@ -12,6 +12,7 @@ use krita_node_meta::planner::admission;
 use krita_node_meta::{Member, NodeNumber, Rights};
 use krita_proto::admin::{SettingRow, find_member, is_active};
 use krita_proto::error::ErrorCode;
+use krita_proto::released::v1::MetaSnapshot;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
@@ -142,7 +143,7 @@ pub(crate) async fn settings(
     let allowed = gateway.authorizer().authorize_everywhere(&call.caller, Rights::MONITOR);
     gateway.auditor().record_if_denied(&call.caller, || AuditEvent::new("cluster settings", ""), allowed)?;
     let cluster = cluster()?;
-    let settings = Settings::from_wire(&cluster.state.to_message(), cluster.genesis.settings());
+    let settings = Settings::from_wire(&cluster.state.to_message().into(), cluster.genesis.settings());
     let mut response = response::json(StatusCode::OK, &settings);
     response::mark_stale(response.headers_mut(), cluster.state.applied_index());
     Ok(response)
@@ -232,11 +233,12 @@ pub(crate) async fn parse<T: DeserializeOwned>(
 }
 
 /// Reads the cluster's metadata from shard 0, without the shard map.
-pub(crate) async fn state(gateway: &Rc<Gateway>, call: &Call<'_>) -> Result<v1::MetaSnapshot, RestError> {
+pub(crate) async fn state(gateway: &Rc<Gateway>, call: &Call<'_>) -> Result<MetaSnapshot, RestError> {
     let read = v1::ClusterRead { without_shards: true, ..Default::default() };
     let reply = gateway.execute(&call.caller, &read).await?;
     reply
         .state
+        .map(Into::into)
         .ok_or_else(|| Failure::unavailable("the response from shard 0 has no cluster metadata").into())
 }
 
@@ -266,7 +268,7 @@ fn no_job(number: u64) -> RestError {
     not_found(format!("there is no job {number}, or it finished too long ago to be listed"))
 }
 
-pub(crate) fn number_of(state: &v1::MetaSnapshot, named: &str) -> Result<u32, RestError> {
+pub(crate) fn number_of(state: &MetaSnapshot, named: &str) -> Result<u32, RestError> {
     let member = find_member(state, named).map(|member| member.node_number);
     member.ok_or_else(|| {
         not_found(format!("there is no member named {named:?}; GET /v1/cluster lists all members"))

@@ -127,7 +127,7 @@ impl RestError {
         let row = failure.code.row();
         let (code, name, action) = match self.is_absent_key {
             true => (0, NOT_FOUND, "check the key, or create it with a put"),
-            false => (failure.code as u32, row.name, self.action.unwrap_or(row.advice)),
+            false => (failure.code as u32, row.name, self.action.unwrap_or(failure.advice())),
         };
         let is_condition = failure.code == ErrorCode::ConditionFailed;
         let has_log_time = failure.code == ErrorCode::UnknownOutcome && failure.log_time_ms > 0;
@@ -142,6 +142,7 @@ impl RestError {
                 .then_some(failure.operation),
             contended: failure.contended,
             idempotency_key_reused: failure.idempotency_key_reused,
+            read_only: failure.read_only,
             index: failure.unique_index.as_deref().map(str::to_owned),
             key: self.key.as_deref().map(EncodedKey::new),
             leader_node: failure.hint.map(|hint| hint.node_number),

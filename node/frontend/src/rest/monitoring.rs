@@ -73,8 +73,11 @@ async fn metrics(
     cluster: &Cluster,
 ) -> Result<Response<OutgoingBody>, RestError> {
     let since_ms = call.query.number("since_ms", 0, VERSION_MAX)?.unwrap_or(0);
-    let only =
-        call.query.text("node")?.map(|named| number_of(&cluster.state.to_summary(), named)).transpose()?;
+    let only = call
+        .query
+        .text("node")?
+        .map(|named| number_of(&cluster.state.to_summary().into(), named))
+        .transpose()?;
     let collected = metrics::collect(gateway, cluster, only, since_ms).await;
     Ok(response::json(StatusCode::OK, &RecentMetrics::new(collected)))
 }
@@ -85,7 +88,7 @@ async fn may_stop(
     cluster: &Cluster,
 ) -> Result<Response<OutgoingBody>, RestError> {
     let named = call.named()?;
-    let node_number = number_of(&cluster.state.to_summary(), &named)?;
+    let node_number = number_of(&cluster.state.to_summary().into(), &named)?;
     let node_id =
         cluster.members().find(|member| member.number == node_number).map_or(named, |it| it.node_id);
     let (shards, missing_nodes) = may_stop::interrupted_shards(gateway, cluster, node_number).await?;

@@ -82,12 +82,12 @@ pub(super) async fn serve(
         QueueEndpoint::Purge => purge(v1::PurgeScope::Jobs),
         QueueEndpoint::Delete => purge(v1::PurgeScope::Queue),
     };
-    let request = v1::ChangeQueueExtended {
+    let request = v1::ChangeQueue {
         queue,
         change: Some(change),
         timeout_ms,
         cursor: cursor(call)?,
-        withdraw: 0,
+        ..Default::default()
     };
     let reply = gateway.execute(&call.caller, &request).await?;
     let cursor = unless_empty(&reply.cursor).map(str::to_owned);
@@ -131,7 +131,7 @@ async fn peek(gateway: &Gateway, call: &Call<'_>, queue: Bytes) -> RestResult {
 }
 
 async fn receive(gateway: &Gateway, call: &Call<'_>, queue: Bytes) -> RestResult {
-    let request = v1::ReceiveJobsExtended {
+    let request = v1::ReceiveJobs {
         queue,
         prefetch: call.query.number("prefetch", 0, JOBS_MAX as u32 - 1)?.unwrap_or(0),
         receive_id: call.query.number("receive_id", 1, u64::MAX)?.unwrap_or(0),
@@ -159,12 +159,8 @@ async fn update(gateway: &Gateway, call: &Call<'_>, updates: Vec<Kind>) -> RestR
 async fn withdraw(gateway: &Gateway, call: &Call<'_>, queue: Bytes) -> RestResult {
     let withdraw = call.query.number("receive_id", 1, u64::MAX)?;
     let withdraw = withdraw.ok_or_else(|| RestError::invalid("the parameter receive_id is required"))?;
-    let request = v1::ChangeQueueExtended {
-        queue,
-        withdraw,
-        timeout_ms: call.query.timeout_ms()?,
-        ..Default::default()
-    };
+    let request =
+        v1::ChangeQueue { queue, withdraw, timeout_ms: call.query.timeout_ms()?, ..Default::default() };
     let jobs = gateway.execute(&call.caller, &request).await?.jobs;
     Ok(done(&QueueChanged { jobs, more: false, cursor: None }))
 }

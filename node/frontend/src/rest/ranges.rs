@@ -9,7 +9,7 @@ use krita_net::http::{IncomingBody, OutgoingBody, Response, StatusCode};
 use krita_node_base::failure::Failure;
 use krita_proto::frame::RequestMessage;
 use krita_proto::queue_keys::without_queues;
-use krita_proto::range_delete::{KEEP_QUEUES, read_report, with_report, without_report};
+use krita_proto::range_delete::add_to_report;
 use krita_proto::v1;
 
 use super::bodies::aggregate::AggregateBody;
@@ -93,18 +93,13 @@ pub(super) async fn delete(gateway: &Gateway, call: &Call<'_>) -> Result<Respons
             "{name} must not be empty: omit it to delete without that bound"
         )));
     }
-    let cursor = match (call.query.text("cursor")?.unwrap_or_default(), call.query.switch("keep_queues")?) {
-        ("", true) => KEEP_QUEUES,
-        (cursor, true) if !cursor.starts_with(KEEP_QUEUES) => {
-            return Err(RestError::invalid("the cursor is from a delete without keep_queues: omit it"));
-        }
-        (cursor, _) => cursor,
-    };
     let request = v1::DeleteRange {
         start,
         end,
         all,
-        cursor: cursor.to_owned(),
+        cursor: call.query.text("cursor")?.unwrap_or_default().to_owned(),
+        keep_queues: call.query.switch("keep_queues")?,
+        reads_queues: true,
         timeout_ms: call.query.timeout_ms()?,
         ..Default::default()
     };
@@ -146,15 +141,14 @@ impl Stepwise for v1::DeleteRange {
     }
 
     fn advance(&mut self, total: &v1::DeleteRangeReply) -> bool {
-        without_report(&total.cursor).clone_into(&mut self.cursor);
+        self.cursor.clone_from(&total.cursor);
         !self.cursor.is_empty()
     }
 
     fn add(total: v1::DeleteRangeReply, next: v1::DeleteRangeReply) -> v1::DeleteRangeReply {
-        let mut queues = BTreeSet::new();
-        read_report(&total.cursor, &mut queues);
-        let rest = read_report(&next.cursor, &mut queues);
-        v1::DeleteRangeReply { deleted: total.deleted + next.deleted, cursor: with_report(&queues, rest) }
+        let mut queues = BTreeSet::from_iter(total.queues);
+        add_to_report(&mut queues, next.queues);
+        v1::DeleteRangeReply { deleted: total.deleted + next.deleted, queues: Vec::from_iter(queues), ..next }
     }
 }
 

@@ -105,6 +105,7 @@ fn request(query: &Query, headers: &HeaderMap) -> Result<v1::Watch, RestError> {
         wait_ms: query.number("progress_ms", PROGRESS_MS_MIN, WAIT_MS_MAX)?.unwrap_or(0),
         changes_max: 0,
         timeout_ms: query.timeout_ms()?,
+        idempotency_records: false,
     })
 }
 

@@ -60,9 +60,7 @@ pub(super) fn of_request(kind: FrameKind, body: &Bytes, ring: &ShardRing) -> Opt
             (of_prefix.min(shards_of(ring, &start, &end)), Class::Query)
         }
         // Like a nack, a withdrawal returns jobs.
-        FrameKind::ChangeQueue if decode::<v1::ChangeQueueExtended>(body).withdraw != 0 => {
-            (1, essential_if(true))
-        }
+        FrameKind::ChangeQueue if decode::<v1::ChangeQueue>(body).withdraw != 0 => (1, essential_if(true)),
         FrameKind::DeleteRange | FrameKind::VerifyIndex | FrameKind::ChangeQueue => (1, Class::Query),
         FrameKind::Moment | FrameKind::ListLocks | FrameKind::ListIndexes | FrameKind::ListQueues => {
             (all_shards, Class::Ordinary)

@@ -26,7 +26,8 @@ async fn write_all(fixture: &Fixture, value: Bytes) {
 async fn create_and_build(fixture: &Fixture) -> IndexId {
     let fields = declare_index(&Path::parse_list("g, list[]").unwrap(), false);
     let index =
-        NamedIndex::from_wire(v1::MetaIndex { name: "list".into(), prefix: "a/".into(), ..fields }).unwrap();
+        NamedIndex::from_wire(v1::MetaIndex { name: "list".into(), prefix: "a/".into(), ..fields.into() })
+            .unwrap();
     fixture.change_metadata(|state| assert!(state.indexes.create(&index).is_ok()));
     let id = fixture.catalog().last_id();
     fixture.wait_until(|| fixture.is_ready(id)).await;

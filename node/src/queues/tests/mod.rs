@@ -134,9 +134,9 @@ fn job(body: impl ToString, group: &str) -> v1::OperationSend {
     v1::OperationSend { queue: QUEUE.into(), body, group, ..Default::default() }
 }
 
-fn receive_request(jobs_max: u32, wait_ms: u32) -> v1::ReceiveJobsExtended {
+fn receive_request(jobs_max: u32, wait_ms: u32) -> v1::ReceiveJobs {
     let (queue, visibility_ms, timeout_ms) = (QUEUE.into(), 10_000, 5_000);
-    v1::ReceiveJobsExtended { queue, jobs_max, visibility_ms, wait_ms, timeout_ms, ..Default::default() }
+    v1::ReceiveJobs { queue, jobs_max, visibility_ms, wait_ms, timeout_ms, ..Default::default() }
 }
 
 fn ack(job: &v1::QueueJob) -> Kind {
@@ -199,11 +199,7 @@ impl Test {
         self.request_jobs(closes_after, receive_request(jobs_max, wait_ms)).await
     }
 
-    async fn request_jobs(
-        &self,
-        closes_after: u64,
-        request: v1::ReceiveJobsExtended,
-    ) -> Option<Vec<v1::QueueJob>> {
+    async fn request_jobs(&self, closes_after: u64, request: v1::ReceiveJobs) -> Option<Vec<v1::QueueJob>> {
         let connection =
             Rc::new(Connection { shard: self.shard.clone(), closes_after, reply: RefCell::new(None) });
         let responder = Responder::new(connection.clone(), 0, false);

@@ -15,7 +15,7 @@ fn job_that_crashes_its_client_becomes_a_dead_letter_alone() {
                 test.shard.pass(10).await;
                 test.send([job("good", "")]).await.unwrap();
             }
-            let request = v1::ReceiveJobsExtended { prefetch, ..receive_request(10, 0) };
+            let request = v1::ReceiveJobs { prefetch, ..receive_request(10, 0) };
             while test.counts().await != [0, 0, 0, 0, 1] {
                 let jobs = test.request_jobs(u64::MAX, request.clone()).await.unwrap();
                 assert!(!jobs.is_empty(), "{:?}", test.counts().await);
@@ -34,7 +34,7 @@ fn job_that_crashes_its_client_becomes_a_dead_letter_alone() {
 fn withdrawn_receive_returns_its_jobs_and_claims_no_more() {
     run(async |test| {
         test.send([job("a", ""), job("b", "")]).await.unwrap();
-        let request = |receive_id| v1::ReceiveJobsExtended { receive_id, ..receive_request(1, 2_000) };
+        let request = |receive_id| v1::ReceiveJobs { receive_id, ..receive_request(1, 2_000) };
         for receive_id in [7, 8] {
             test.request_jobs(u64::MAX, request(receive_id)).await.unwrap();
         }

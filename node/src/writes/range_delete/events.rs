@@ -72,6 +72,7 @@ mod tests {
             let (range, timeout) = Default::default();
             let request = RangeDelete {
                 keeps_queues: false,
+                reports_in_cursor: true,
                 is_finished: false,
                 range,
                 position: position.into(),
@@ -80,7 +81,7 @@ mod tests {
                 timeout,
             };
             events
-                .of_page(&request, &Ok(v1::DeleteRangeReply { deleted, cursor: String::new() }), now_ms)
+                .of_page(&request, &Ok(v1::DeleteRangeReply { deleted, ..Default::default() }), now_ms)
                 .is_some()
         };
         assert!(!is_recorded("app", "", 0, 0) && !is_recorded("app", "second page", 5, 0));

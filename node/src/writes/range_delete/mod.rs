@@ -22,7 +22,7 @@ use krita_node_base::quota::{Quota, QuotaExceeded, QuotaLimits};
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
 use krita_proto::queue_keys::{QueueKey, is_queue_key, without_queues};
-use krita_proto::range_delete::{KEEP_QUEUES, with_report};
+use krita_proto::range_delete::{KEEP_QUEUES, REPORTED_QUEUES_MAX, with_report};
 use krita_proto::ring::HashRange;
 use krita_proto::routing::SCAN_ITEMS_MAX;
 use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};
@@ -148,7 +148,12 @@ impl RangeDeleter {
             // The position within a batch means nothing to the client.
             Some(failure) => return Err(Failure { operation: 0, ..failure }),
         };
-        Ok(v1::DeleteRangeReply { deleted, cursor: with_report(&queues, &cursor) })
+        let cursor = if request.reports_in_cursor { with_report(&queues, &cursor) } else { cursor };
+        Ok(v1::DeleteRangeReply {
+            deleted,
+            cursor,
+            queues: queues.into_iter().take(REPORTED_QUEUES_MAX).collect(),
+        })
     }
 
     async fn list(

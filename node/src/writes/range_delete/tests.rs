@@ -77,6 +77,7 @@ impl FakeCluster {
             range,
             position,
             keeps_queues: false,
+            reports_in_cursor: true,
             is_finished: false,
             tenant: Tenant::ADMIN,
             caller: String::new(),

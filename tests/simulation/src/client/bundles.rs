@@ -6,8 +6,8 @@ use krita_proto::v1;
 use kritaclient::Error;
 use kritaclient::core::batch::{Bundle, Group, PartResult, Plan, bundles};
 use kritaclient::core::call::{Attempt, Call, CallKind};
-use kritaclient::core::message::{Request, Response};
 use kritaclient::core::session::Ticket;
+use kritaclient::core::wire::{Request, Response};
 
 use super::Lane;
 
@@ -34,7 +34,11 @@ impl Lane {
     /// Returns the result of each group. A group whose keys now belong to several shards fails.
     pub(crate) async fn run_bundle(&mut self, bundle: &Bundle) -> Vec<GroupResult> {
         if let [group] = bundle.groups() {
-            return vec![self.run(group.kind(), group.shard, alone(group)).await.map(results_of)];
+            return vec![
+                self.run_wire(group.kind(), self.new_call(group.kind()), group.shard, alone(group))
+                    .await
+                    .map(results_of),
+            ];
         }
         let (mut call, mut tickets) = (self.new_call(bundle.kind()), Vec::new());
         for group in bundle.groups() {
@@ -54,7 +58,7 @@ impl Lane {
         let request_ids: Vec<_> = tickets.iter().map(|ticket| ticket.as_ref().map(id_of)).collect();
         let mut request = Request::Batch(bundle.to_request(request_ids, LINEARIZABLE));
         let parts = match self.run_attempts(&mut call, bundle.slice(), &mut request, &mut None).await {
-            Ok(Response::Batch(reply)) => bundle.results(reply),
+            Ok(Response::Batch(reply)) => bundle.results(reply.into()),
             Ok(other) => panic!("unexpected response to a batch: {other:?}"),
             Err(_) => Vec::new(),
         };
@@ -95,7 +99,7 @@ impl Lane {
         self.run_attempts(&mut call, group.shard, &mut request, ticket).await.map(results_of)
     }
 
-    fn new_call(&self, kind: CallKind) -> Call {
+    pub(super) fn new_call(&self, kind: CallKind) -> Call {
         let timeout_ms = u64::try_from(self.options.timeout.as_millis()).unwrap_or(u64::MAX);
         Call::new(kind, self.options.policy, self.now(), timeout_ms)
     }

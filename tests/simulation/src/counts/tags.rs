@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use krita_proto::v1;
+use krita_proto::released::v1;
 use kritaclient::core::message::{Request, Response};
 
 use super::cluster::{Cluster, connect};

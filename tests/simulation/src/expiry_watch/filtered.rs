@@ -10,9 +10,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_proto::v1::operation::Operation as Wire;
-use krita_proto::v1::watch::From;
-use krita_proto::v1::{self, ChangeKind};
+use krita_proto::released::v1::operation::Operation as Wire;
+use krita_proto::released::v1::watch::From;
+use krita_proto::released::v1::{self, ChangeKind};
 use kritaclient::core::call::Attempt;
 use kritaclient::core::message::{Request, Response};
 use kritaclient::json::Increments;

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use krita_node::meta::Setting;
 use krita_proto::feature::Feature;
 use krita_proto::placement::KeyPlacement;
-use krita_proto::v1;
+use krita_proto::released::v1;
 use krita_runtime::sim::{HostId, Simulation};
 use krita_runtime::{Runtime, timeout};
 use kritaclient::core::message::{Request, Response};

@@ -2,7 +2,7 @@
 
 use krita_proto::queue::{JobEdit, JobHandle};
 use krita_proto::v1;
-use kritaclient::core::envelope;
+use kritaclient::core::wire::{Request, Response};
 
 use super::history::{Edit, History, Outcome, Update};
 use super::writes::{self, Form};
@@ -31,11 +31,13 @@ pub(super) async fn work(board: Board, mut client: Client) {
 }
 
 /// Checks that the job is found exactly from its send until its ack or its cancellation.
-async fn look_up(board: &Board, client: &mut Client, job: usize) -> Option<v1::GetJobReply> {
+async fn look_up(board: &Board, client: &mut Client, job: usize) -> Option<Box<v1::GetJobReply>> {
     let (id, started) = (board.borrow().jobs[job].send.id.clone(), client.now());
-    let response =
-        client.read(1, envelope::wrap(&v1::GetJob { queue: QUEUE.into(), id, timeout_ms: 0 })).await.ok()?;
-    let reply: v1::GetJobReply = envelope::reply(&response).expect("it is the reply to a lookup");
+    let response = client
+        .read_wire(1, Request::GetJob(v1::GetJob { queue: QUEUE.into(), id, timeout_ms: 0 }))
+        .await
+        .ok()?;
+    let Response::GetJob(reply) = response else { panic!("unexpected response to a lookup") };
     let mut history = board.borrow_mut();
     let is_done = |write: &usize| {
         history.writes[*write].outcome == Outcome::Applied && history.writes[*write].ended < started

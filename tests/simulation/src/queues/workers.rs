@@ -8,8 +8,7 @@ use krita_proto::v1;
 use krita_proto::v1::NackAction;
 use krita_proto::v1::operation::Operation as Wire;
 use kritaclient::core::call::Attempt;
-use kritaclient::core::envelope;
-use kritaclient::core::message::Response;
+use kritaclient::core::wire::{Request, Response};
 
 use super::history::{Delivery, Outcome, Update};
 use super::writes::{self, Form};
@@ -36,8 +35,7 @@ pub(super) async fn work(board: Board, mut client: Client) {
             continue;
         }
         let request = receive_request(client.pick(&[1, 1, 3]), visibility_ms, client.pick(&[0, 300, 1_000]));
-        let request =
-            v1::ReceiveJobsExtended { prefetch: client.pick(&[0, request.jobs_max - 1]), ..request };
+        let request = v1::ReceiveJobs { prefetch: client.pick(&[0, request.jobs_max - 1]), ..request };
         for held in receive(&board, &mut client, request).await {
             process(&board, &mut client, &held, visibility_ms).await;
         }
@@ -45,19 +43,15 @@ pub(super) async fn work(board: Board, mut client: Client) {
     }
 }
 
-pub(super) fn receive_request(jobs_max: u32, visibility_ms: u32, wait_ms: u32) -> v1::ReceiveJobsExtended {
-    v1::ReceiveJobsExtended { queue: QUEUE.into(), jobs_max, visibility_ms, wait_ms, ..Default::default() }
+pub(super) fn receive_request(jobs_max: u32, visibility_ms: u32, wait_ms: u32) -> v1::ReceiveJobs {
+    v1::ReceiveJobs { queue: QUEUE.into(), jobs_max, visibility_ms, wait_ms, ..Default::default() }
 }
 
 /// Returns no jobs if the request fails.
-pub(super) async fn receive(
-    board: &Board,
-    client: &mut Client,
-    request: v1::ReceiveJobsExtended,
-) -> Vec<Held> {
+pub(super) async fn receive(board: &Board, client: &mut Client, request: v1::ReceiveJobs) -> Vec<Held> {
     let (requested, slice) =
         (client.now(), client.random().between(1, client.world.shard_count.into()) as u32);
-    let response = client.read(slice, envelope::wrap(&request)).await;
+    let response = client.read_wire(slice, Request::ReceiveJobs(request.clone())).await;
     response.map(|response| record(board, client, &request, requested, response)).unwrap_or_default()
 }
 
@@ -93,14 +87,14 @@ pub(super) async fn update(
 /// Starts a long wait, and closes the connection before its end. Abandons any job that arrives first.
 async fn disconnect(board: &Board, client: &mut Client, visibility_ms: u32) {
     let (receive_id, requested) = (client.pick(&[0, client.random().next()]), client.now());
-    let request = v1::ReceiveJobsExtended { receive_id, ..receive_request(1, visibility_ms, 2_000) };
+    let request = v1::ReceiveJobs { receive_id, ..receive_request(1, visibility_ms, 2_000) };
     let limit = Duration::from_millis(client.random().between(20, 300));
-    match client.worker.lane.send_to_any_node(&envelope::wrap(&request), limit).await {
+    match client.worker.lane.send_wire_to_any_node(&Request::ReceiveJobs(request.clone()), limit).await {
         Ok(response) => drop(record(board, client, &request, requested, response)),
         Err(Attempt::TimedOut) if receive_id != 0 => {
             let withdrawal =
-                v1::ChangeQueueExtended { queue: QUEUE.into(), withdraw: receive_id, ..Default::default() };
-            let response = client.read(1, envelope::wrap(&withdrawal)).await;
+                v1::ChangeQueue { queue: QUEUE.into(), withdraw: receive_id, ..Default::default() };
+            let response = client.read_wire(1, Request::ChangeQueue(withdrawal)).await;
             client.add("withdrawn receives", u64::from(response.is_ok()));
         }
         Err(Attempt::TimedOut) => client.count("disconnects while waiting"),
@@ -154,7 +148,7 @@ async fn process(board: &Board, client: &mut Client, held: &Held, mut visibility
 fn record(
     board: &Board,
     client: &Client,
-    request: &v1::ReceiveJobsExtended,
+    request: &v1::ReceiveJobs,
     requested: Duration,
     response: Response,
 ) -> Vec<Held> {

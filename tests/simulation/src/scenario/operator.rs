@@ -2,8 +2,8 @@
 //! finish.
 
 use krita_node::meta::Setting;
-use krita_proto::v1;
-use krita_proto::v1::cluster_change::Change;
+use krita_proto::released::v1;
+use krita_proto::released::v1::cluster_change::Change;
 use kritaclient::Error;
 use kritaclient::core::call::CallKind;
 use kritaclient::core::message::Request;

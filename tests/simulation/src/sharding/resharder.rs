@@ -7,10 +7,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_node::meta::Setting;
+use krita_proto::released::v1;
+use krita_proto::released::v1::cluster_change::Change;
+use krita_proto::released::v1::meta_job::Kind;
 use krita_proto::ring::CLIENT_LEVEL_HASH_RANGES;
-use krita_proto::v1;
-use krita_proto::v1::cluster_change::Change;
-use krita_proto::v1::meta_job::Kind;
 use krita_runtime::sim::Random;
 use kritaclient::core::call::CallKind;
 use kritaclient::core::message::{Request, Response};

@@ -38,7 +38,9 @@ fn assert_read_only(site: &Site) {
         assert!(refused.code != Some(OK) && refused.stderr.contains("read-only"), "{line}: {refused:?}");
     }
     let rest = Rest::of(&site.cluster, 1);
-    rest.put("/v1/kv/a", &[("Idempotency-Key", "new")], b"1").expect(403);
+    let body = rest.put("/v1/kv/a", &[("Idempotency-Key", "new")], b"1").expect(403).json();
+    assert_eq!(body["error"]["read_only"], true);
+    assert!(site.client.put("a", "1").unwrap_err().is_read_only());
     rest.call("POST", "/v1/leases/a?ttl=10", &[], b"").expect(403);
 }
 

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use krita_proto::released::v1;
 use krita_proto::routing::coordinator_key;
-use krita_proto::v1;
 use kritaclient::core::call::CallKind;
 use kritaclient::core::message::{Request as Wire, Response};
 use kritaclient::core::transaction::{Context, Exchange, FunctionOutcome, Intent, Source, Step, Transaction};

@@ -1,8 +1,8 @@
 //! A granted lease: how long the holder may rely on it, when to renew it, and why it ended.
 
 use bytes::Bytes;
-use krita_proto::v1;
-use krita_proto::v1::operation::Operation as Wire;
+use krita_proto::released::v1;
+use krita_proto::released::v1::operation::Operation as Wire;
 
 use super::{LockRequest, WRITE};
 use crate::core::Timestamp;

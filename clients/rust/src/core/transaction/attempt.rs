@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use krita_proto::released::v1;
 use krita_proto::ring::Ring;
-use krita_proto::v1;
 
 use super::jobs::JobBuffer;
 use super::query::{QueryKind, QueryRead};

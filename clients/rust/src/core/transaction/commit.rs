@@ -5,10 +5,10 @@ use std::fmt;
 
 use bytes::Bytes;
 use krita_proto::queue::{JOBS_MAX, JobHandle, for_routing};
+use krita_proto::released::v1;
+use krita_proto::released::v1::operation::Operation as Wire;
 use krita_proto::ring::Ring;
 use krita_proto::routing::coordinator_key;
-use krita_proto::v1;
-use krita_proto::v1::operation::Operation as Wire;
 
 use super::exchange::Exchange;
 use super::hot_keys::HotKeys;

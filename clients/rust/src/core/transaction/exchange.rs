@@ -3,9 +3,9 @@
 use bytes::Bytes;
 use krita_proto::error::ErrorCode;
 use krita_proto::placement::KeyPlacement;
+use krita_proto::released::v1;
+use krita_proto::released::v1::operation::Operation as Wire;
 use krita_proto::ring::{HashRange, Ring, slice_at};
-use krita_proto::v1;
-use krita_proto::v1::operation::Operation as Wire;
 
 use crate::core::Timestamp;
 use crate::core::call::{Call, CallKind};

@@ -7,6 +7,7 @@ use krita_node_api::access::Principal;
 use krita_node_config::Config;
 use krita_node_meta::Rights;
 use krita_node_meta::access::{GRANTS_MAX, RATE_MAX, TOKEN_GRANTS_MAX, TOKEN_ROLES_MAX};
+use krita_proto::released::v1::MetaSnapshot;
 use krita_proto::{admin, v1};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -206,7 +207,7 @@ struct Role<'a> {
 }
 
 impl<'a> Roles<'a> {
-    pub(crate) fn from_wire(state: &'a v1::MetaSnapshot) -> Self {
+    pub(crate) fn from_wire(state: &'a MetaSnapshot) -> Self {
         let roles = state.roles.iter().map(|role| Role {
             role: &role.name,
             grants: role.grants.iter().map(Granted::from_wire).collect(),
@@ -237,7 +238,7 @@ struct Token<'a> {
 }
 
 impl<'a> Tokens<'a> {
-    pub(crate) fn from_wire(state: &'a v1::MetaSnapshot) -> Self {
+    pub(crate) fn from_wire(state: &'a MetaSnapshot) -> Self {
         let tokens = state.tokens.iter().map(|token| Token {
             token: &token.name,
             roles: &token.roles,

@@ -5,6 +5,7 @@ use std::num::{NonZeroU32, NonZeroU64};
 use krita_node_meta as meta;
 use krita_node_meta::planner::admission::WAITING_FOR_REPLICAS;
 use krita_proto::admin::{JobAim, SETTINGS, TransferAim, job_state};
+use krita_proto::released::v1::MetaSnapshot;
 use krita_proto::v1;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -137,7 +138,7 @@ struct Setting {
 }
 
 impl Settings {
-    pub(crate) fn from_wire(state: &v1::MetaSnapshot, initial: &meta::Settings) -> Self {
+    pub(crate) fn from_wire(state: &MetaSnapshot, initial: &meta::Settings) -> Self {
         let settings = SETTINGS.iter().map(|row| Setting {
             name: row.name,
             value: row.value_in(state),
@@ -227,7 +228,7 @@ impl From<TransferAim> for Transfer {
 impl<'a> Job<'a> {
     /// Converts a job to its REST form. `waiting_jobs` lists the transfers whose target shards still lack replicas,
     /// which cannot be derived from `state`.
-    pub(crate) fn from_wire(state: &v1::MetaSnapshot, waiting_jobs: &[u64], job: &'a v1::MetaJob) -> Self {
+    pub(crate) fn from_wire(state: &MetaSnapshot, waiting_jobs: &[u64], job: &'a v1::MetaJob) -> Self {
         let mut transfer = TransferAim::of(job).map(Transfer::from);
         if let Some(transfer) = transfer.as_mut().filter(|_| waiting_jobs.contains(&job.job)) {
             transfer.phase = transfer.phase.and(Some(WAITING_FOR_REPLICAS));

@@ -39,6 +39,9 @@ pub(crate) struct ErrorDetail {
     /// INVALID_ARGUMENT: the idempotency key was already used for a different request. Nothing was applied.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub idempotency_key_reused: bool,
+    /// PERMISSION_DENIED: the cluster is a standby or was demoted, so no token may write.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub read_only: bool,
     /// UNIQUE_VIOLATION: the name of the index.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "String")]

@@ -41,7 +41,7 @@ impl IndexBody {
         let fields: Vec<Path> = fields.into_iter().map(FieldBody::into_path).collect::<Result<_, _>>()?;
         let unique = Uniqueness::from_options(self.unique == Some(true), self.per_tag == Some(true))
             .map_err(|error| RestError::invalid(error.to_string()))?;
-        Ok(v1::MetaIndex { name: self.name, prefix, ..unique.declare(&fields) })
+        Ok(v1::MetaIndex { name: self.name, prefix, ..unique.declare(&fields).into() })
     }
 }
 
@@ -111,7 +111,8 @@ impl<'a> Duplicate<'a> {
 
 impl<'a> Index<'a> {
     pub(crate) fn from_wire(index: &'a v1::IndexInfo) -> Self {
-        let (uniqueness, fields) = Uniqueness::of_listed(index);
+        // For earlier clients, the tag is listed as a last field.
+        let fields = &index.fields[..index.fields.len() - usize::from(index.per_tag)];
         let fields: Vec<String> =
             fields.iter().filter_map(|field| Some(Path::from_wire(field).ok()?.to_string())).collect();
         Self {
@@ -121,7 +122,7 @@ impl<'a> Index<'a> {
             field: fields.first().cloned().unwrap_or_default(),
             fields,
             unique: index.unique,
-            per_tag: (uniqueness == Uniqueness::PerTag).then_some(true),
+            per_tag: (index.per_tag).then_some(true),
             ready: index.ready,
             progress_per_mille: index.progress_per_mille,
             shards_ready: index.shards_ready,

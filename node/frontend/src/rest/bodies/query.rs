@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use krita_proto::range_delete::read_report;
 use krita_proto::routing::SCAN_ITEMS_MAX;
 use krita_proto::v1;
 use schemars::JsonSchema;
@@ -257,9 +256,11 @@ pub(crate) struct RangeDeleted<'a> {
 
 impl<'a> RangeDeleted<'a> {
     pub(crate) fn from_wire(reply: &'a v1::DeleteRangeReply) -> Self {
-        let mut queues = BTreeSet::new();
-        let cursor = non_empty(read_report(&reply.cursor, &mut queues));
-        Self { deleted: reply.deleted, cursor, queues }
+        Self {
+            deleted: reply.deleted,
+            cursor: non_empty(&reply.cursor),
+            queues: reply.queues.iter().cloned().collect(),
+        }
     }
 }
 
