@@ -78,6 +78,8 @@ class KritaError(Exception):
     retryable: ClassVar[bool] = False
     #: The exit code that the command-line tools use for this error.
     exit_code: ClassVar[int] = 1
+    #: Whether a write was denied because the cluster is a standby or was demoted, and not because of the token.
+    read_only: bool = False
 
     def __init__(self, message: str = "", *, retry_after: float | None = None) -> None:
         super().__init__(message)

@@ -246,7 +246,7 @@ fn exception<'py>(py: Python<'py>, error: &Error) -> PyResult<Bound<'py, PyAny>>
         return of_package(py, &LOCK_LOST, "kritaclient.errors", "LockLost")?.call1((&detail.message, key));
     }
     let write_id = error.write_id().map(|id| (id.session, id.sequence));
-    make.call1((
+    let exception = make.call1((
         detail.code as u32,
         detail.message.as_str(),
         retry_after,
@@ -255,7 +255,12 @@ fn exception<'py>(py: Python<'py>, error: &Error) -> PyResult<Bound<'py, PyAny>>
         key,
         write_id,
         index,
-    ))
+    ))?;
+    if error.is_read_only() {
+        exception.setattr("read_only", true)?;
+        exception.setattr("advice", error.advice())?;
+    }
+    Ok(exception)
 }
 
 fn result_or_exception<T>(

@@ -13,6 +13,7 @@ export interface ErrorDetails {
   currentVersion?: number;
   retryAfter?: number;
   contended?: boolean;
+  readOnly?: boolean;
   cause?: unknown;
 }
 
@@ -214,10 +215,12 @@ export class ConfigurationError extends NotApplied {
   override readonly name = 'ConfigurationError';
 }
 
-/** The token is invalid or lacks a permission. */
+/** The token is invalid or lacks a permission, or the cluster is read-only. */
 export class AccessError extends NotApplied {
   protected static override readonly code: string = 'PERMISSION_DENIED';
   override readonly name = 'AccessError';
+  /** The cluster is a standby or was demoted, so no token may write. Send the write to the primary cluster. */
+  declare readonly readOnly?: boolean;
 }
 
 /** The snapshot was closed or has expired. */
@@ -292,6 +295,7 @@ export function errorOf(wire: components['schemas']['ErrorDetail'], key?: string
     currentVersion: wire.current_version,
     retryAfter: wire.retry_after_ms === undefined ? undefined : wire.retry_after_ms / 1000,
     contended: wire.contended,
+    readOnly: wire.read_only,
   });
 }
 

@@ -397,6 +397,7 @@ export interface components {
             message: string;
             name: string;
             operation?: number;
+            read_only?: boolean;
             retry_after_ms?: number;
             stale?: boolean;
         };

@@ -84,6 +84,15 @@ test('an error after a lost attempt is not reported as not applied', async () =>
   await rejection(flaky.add('denied later'), krita.OutcomeUnknown);
 });
 
+test('a read-only cluster differs from a missing grant', async () => {
+  for (const readOnly of [true, undefined]) {
+    const error = { name: 'PERMISSION_DENIED', message: 'denied', read_only: readOnly };
+    const denial = () => Response.json({ error }, { status: 403 });
+    const denied = intercepted(node, (_, init, send) => (isWrite(init) ? denial() : send()));
+    assert.equal((await rejection(denied.add('denied'), krita.AccessError)).readOnly, readOnly);
+  }
+});
+
 test('a write gets a new session if the client has the wrong time', async () => {
   const skewed = intercepted(node, async (url, _, send) => {
     const response = await send();
