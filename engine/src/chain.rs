@@ -221,7 +221,13 @@ impl Walker<'_> {
         sequences: (u64, u64),
     ) -> Corruption {
         let file = segment.map_or(self.directory.to_owned(), |segment| self.path(segment.file.number));
-        Corruption { file, offset: u64::from(offset), what, sequences: Some(sequences) }
+        Corruption {
+            file,
+            offset: u64::from(offset),
+            what,
+            sequences: Some(sequences),
+            unreadable_bytes: None,
+        }
     }
 
     /// Returns the chain's position at the start of a segment; `None` if the segment does not continue the chain.
@@ -272,7 +278,13 @@ impl Walker<'_> {
                         let sequence = chain.sequence;
                         let offset = u64::from(chain.offset) + position as u64;
                         let sequences = Some((sequence, sequence));
-                        let corruption = Corruption { file: window.path.clone(), offset, what, sequences };
+                        let corruption = Corruption {
+                            file: window.path.clone(),
+                            offset,
+                            what,
+                            sequences,
+                            unreadable_bytes: None,
+                        };
                         visit(WalkItem::Gap(&Gap { first: sequence, last: sequence, corruption }));
                     }
                 }
@@ -293,8 +305,13 @@ impl Walker<'_> {
             let what =
                 format!("invalid bytes, followed by batch {} at byte {offset}", checked.header.sequence);
             let at = u64::from(chain.offset);
-            let corruption =
-                Corruption { file: window.path.clone(), offset: at, what, sequences: Some((first, last)) };
+            let corruption = Corruption {
+                file: window.path.clone(),
+                offset: at,
+                what,
+                sequences: Some((first, last)),
+                unreadable_bytes: None,
+            };
             visit(WalkItem::Gap(&Gap { first, last, corruption }));
             let (sequence, previous) = (checked.header.sequence, checked.header.previous);
             *chain = Chain { offset, sequence, previous, ..*chain };

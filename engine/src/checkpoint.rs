@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use krita_runtime::{ByteReader, OpenOptions, Runtime};
 
-use crate::error::{Corruption, ReadError};
+use crate::error::{Corruption, IoFailure, ReadError};
 use crate::format::{
     BLOCK, CHECKPOINT_PREFIX, DiskFields as _, FORMAT_VERSION, checksum, length_u32, padded, put_string,
 };
@@ -128,19 +128,22 @@ pub(crate) async fn read(
             offset: position,
             what: what.to_owned(),
             sequences: None,
+            unreadable_bytes: None,
         })
     };
-    let failed = |error: io::Error| ReadError::Io { file: path.clone(), cause: (&error).into() };
+    let failed = |cause| ReadError::Io { file: path.clone(), cause };
     let file = match runtime.open(&path, OpenOptions::default()).await {
         Ok(file) => file,
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             return Err(damaged(0, "a checkpoint file listed in the manifest is missing"));
         }
-        Err(error) => return Err(failed(error)),
+        Err(error) => return Err(failed((&error).into())),
     };
     let (mut position, mut root, mut content) = (0, identity.nonce, Vec::new());
     loop {
-        let bytes = file.read_at(position, CHECKPOINT_BLOCK_MAX).await.map_err(failed)?;
+        let read = file.read_at(position, CHECKPOINT_BLOCK_MAX).await;
+        let bytes =
+            read.map_err(|error| failed(IoFailure::of_read(&error, position, CHECKPOINT_BLOCK_MAX)))?;
         let block = parse(&bytes, &identity, position);
         let (sum, kind, payload) = block.ok_or_else(|| damaged(position, "an invalid block"))?;
         root = checksum(root, &sum.to_le_bytes());

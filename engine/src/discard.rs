@@ -79,7 +79,7 @@ async fn replace_with_empty(inner: &Rc<Inner>, id: ShardId, reason: String) -> R
         let mut state =
             Shard::new(old.replica, old.hard_state, old.checkpoint.clone(), old.file.take(), indexes);
         let (file, what) = (inner.options.directory.clone(), format!("{id} was discarded"));
-        state.damaged = Some(Corruption { file, offset: 0, what, sequences: None });
+        state.damaged = Some(Corruption { file, offset: 0, what, sequences: None, unreadable_bytes: None });
         (state.suspect, state.discard) = (Some(reason.clone()), Discard::Done);
         inner.shards.borrow_mut().insert(id, state);
         retire_files(inner, id, old);

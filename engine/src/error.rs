@@ -29,7 +29,7 @@ pub(crate) fn lacks_descriptors(error: &io::Error) -> bool {
 /// and file systems return instead.
 const UNREADABLE: [i32; 6] = [5, 61, 74, 84, 117, 121];
 
-/// Whether the device could not read a block. Krita treats a bad sector as corruption.
+/// Whether the device could not read a block. The cause may be a bad sector, or an outage that passes.
 pub fn is_unreadable(error: &io::Error) -> bool {
     is_any_of(error, &UNREADABLE)
 }
@@ -53,9 +53,17 @@ fn os_error(error: &io::Error) -> Option<i32> {
 pub struct IoFailure {
     message: String,
     os_error: Option<i32>,
+    /// The range of a failed read. It is empty for any other operation.
+    offset: u64,
+    length: u32,
 }
 
 impl IoFailure {
+    /// The failure of a read of `length` bytes at `offset`.
+    pub(crate) fn of_read(error: &io::Error, offset: u64, length: usize) -> Self {
+        Self { offset, length: crate::format::length_u32(length), ..error.into() }
+    }
+
     /// Puts `context` in front of the message.
     pub(crate) fn context(self, context: impl fmt::Display) -> Self {
         Self { message: format!("{context}: {}", self.message), ..self }
@@ -64,11 +72,11 @@ impl IoFailure {
 
 impl From<&io::Error> for IoFailure {
     fn from(error: &io::Error) -> Self {
-        Self { message: error.to_string(), os_error: os_error(error) }
+        Self { message: error.to_string(), os_error: os_error(error), offset: 0, length: 0 }
     }
 }
 
-/// Bytes on disk that differ from what was written.
+/// Bytes on disk that differ from what was written, or that cannot be read.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{}: corruption at byte {offset}: {what}", file.display())]
 pub struct Corruption {
@@ -80,6 +88,9 @@ pub struct Corruption {
     pub what: String,
     /// If the log is corrupt, the first and the last known sequence number of the affected batches.
     pub sequences: Option<(u64, u64)>,
+    /// If the device returned an error instead of wrong bytes, the length of the read at `offset`. The data may then be
+    /// intact; see [`crate::Store::repeat_read`].
+    pub unreadable_bytes: Option<u32>,
 }
 
 /// Corruption found by [`crate::Store::scrub`] or by a read, grouped by how it is repaired.
@@ -222,7 +233,13 @@ impl ReadError {
         match self {
             Self::Corruption(corruption) => Ok(corruption),
             Self::Io { file, cause } if cause.os_error.is_some_and(|number| UNREADABLE.contains(&number)) => {
-                Ok(Corruption { file, offset: 0, what: cause.message, sequences: None })
+                Ok(Corruption {
+                    file,
+                    offset: cause.offset,
+                    what: cause.message,
+                    sequences: None,
+                    unreadable_bytes: Some(cause.length),
+                })
             }
             Self::Io { .. } | Self::UnknownShard(_) | Self::Compacted { .. } | Self::Stale | Self::Closed => {
                 Err(self)

@@ -2,12 +2,14 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::io;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use krita_runtime::{FailingTask, Notify, TaskClass};
+use krita_runtime::{FailingTask, Notify, OpenOptions, TaskClass};
 
 use crate::error::{Corruption, CorruptionReport, LogError, ReadError};
+use crate::gate::detached;
 use crate::index::Relocated;
 use crate::inner::Inner;
 use crate::manifest::ManifestChange;
@@ -152,6 +154,33 @@ impl Store {
         while self.inner.corruptions.found.borrow().is_empty() {
             self.inner.corruptions.added.notified().await;
         }
+    }
+
+    /// Repeats the read behind a report with [`Corruption::unreadable_bytes`]. Returns true if the error has passed, or
+    /// the file has been deleted. It verifies no checksum, because every read that uses the bytes does.
+    pub async fn repeat_read(&self, shard: ShardId, failed: &Corruption) -> bool {
+        let Corruption { file, offset, unreadable_bytes: Some(length), .. } = failed.clone() else {
+            return false;
+        };
+        let runtime = self.inner.runtime.clone();
+        let read = async move {
+            runtime.open(&file, OpenOptions::default()).await?.read_at(offset, length.max(1) as usize).await
+        };
+        let has_passed =
+            match detached(&self.inner.runtime, TaskClass::Foreground, "repeated read", read).await {
+                Some(Ok(_)) => true,
+                Some(Err(error)) => error.kind() == io::ErrorKind::NotFound,
+                None => false,
+            };
+        if has_passed && let Some(state) = self.inner.shards.borrow().get(&shard) {
+            // Merges avoid the runs that they could not read. If one is still unreadable, a merge marks it again.
+            for run in state.runs() {
+                if run.mark_intact() {
+                    self.inner.merging_wake.notify();
+                }
+            }
+        }
+        has_passed
     }
 
     /// Records durably that this replica may have lost acknowledged data, until [`Store::clear_suspect`]. After a

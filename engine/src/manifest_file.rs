@@ -95,7 +95,13 @@ fn from_copy(
 
 pub(crate) fn lost(path: &Path, offset: usize, what: &str) -> OpenError {
     let (file, offset) = (path.to_owned(), offset as u64);
-    OpenError::ManifestLost(Corruption { file, offset, what: what.to_owned(), sequences: None })
+    OpenError::ManifestLost(Corruption {
+        file,
+        offset,
+        what: what.to_owned(),
+        sequences: None,
+        unreadable_bytes: None,
+    })
 }
 
 fn parse(image: &Bytes, path: &Path, number: u64) -> Result<Option<ParsedFile>, OpenError> {

@@ -6,7 +6,7 @@ use bytes::{Bytes, BytesMut};
 use krita_runtime::{ByteReader, TaskClass};
 
 use crate::cache::Lookup;
-use crate::error::{Corruption, ReadError};
+use crate::error::{Corruption, IoFailure, ReadError};
 use crate::gate::detached;
 use crate::index::{IndexView, PageLimits, Skipped};
 use crate::inner::Inner;
@@ -36,6 +36,7 @@ impl Inner {
             offset: u64::from(offset),
             what,
             sequences: None,
+            unreadable_bytes: None,
         }
     }
 
@@ -55,7 +56,7 @@ impl Inner {
         let read = file.file.read_at(u64::from(offset), length as usize).await;
         let bytes = read.map_err(|error| ReadError::Io {
             file: Segments::path(&self.options.directory, file.number),
-            cause: (&error).into(),
+            cause: IoFailure::of_read(&error, u64::from(offset), length as usize),
         })?;
         if bytes.len() != length as usize {
             return Err(self.corruption(segment, offset, "the segment is too short".to_owned()).into());
@@ -124,7 +125,7 @@ impl Inner {
         // Blocks are verified when they are read from disk, so this is memory corruption.
         let what = format!("{shard}: the inline value of a key at {} fails its checksum", slot.version);
         let file = self.options.directory.clone();
-        Err(Corruption { file, offset: 0, what, sequences: None }.into())
+        Err(Corruption { file, offset: 0, what, sequences: None, unreadable_bytes: None }.into())
     }
 
     /// Reads a slot's value and checksum, bypassing the value cache.

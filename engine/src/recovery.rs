@@ -102,7 +102,13 @@ async fn refuse_foreign(runtime: &Runtime, directory: &Path) -> Result<(), OpenE
     if let Some(orphan) = names.iter().find(is_of_a_log) {
         let what = format!("{} exists, but the manifest is missing", orphan.display());
         let file = directory.join(format!("{MANIFEST_PREFIX}1"));
-        return Err(OpenError::ManifestLost(Corruption { file, offset: 0, what, sequences: None }));
+        return Err(OpenError::ManifestLost(Corruption {
+            file,
+            offset: 0,
+            what,
+            sequences: None,
+            unreadable_bytes: None,
+        }));
     }
     match names.into_iter().find(|name| !harmless(name)) {
         Some(name) => {
@@ -353,8 +359,13 @@ impl Recovery<'_> {
             }
         };
         let known = (record.applied, record.term, record.generation);
-        let corruption =
-            |what: String| Corruption { file: directory.clone(), offset: 0, what, sequences: None };
+        let corruption = |what: String| Corruption {
+            file: directory.clone(),
+            offset: 0,
+            what,
+            sequences: None,
+            unreadable_bytes: None,
+        };
         let meta = meta.and_then(|meta| {
             let right = (meta.applied, meta.term, meta.generation) == known;
             let what =
@@ -440,9 +451,13 @@ impl Recovery<'_> {
             Err(ReadError::Io { file, cause }) => {
                 let source = io::Error::other(cause);
                 match self.options.unreadable_is_corrupt && is_unreadable(&source) {
-                    true => {
-                        Ok(Err(Corruption { file, offset: 0, what: source.to_string(), sequences: None }))
-                    }
+                    true => Ok(Err(Corruption {
+                        file,
+                        offset: 0,
+                        what: source.to_string(),
+                        sequences: None,
+                        unreadable_bytes: None,
+                    })),
                     false => Err(OpenError::Io { path: file, source }),
                 }
             }

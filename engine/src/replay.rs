@@ -80,7 +80,7 @@ impl Replaying {
             let (file, offset) = (std::path::PathBuf::new(), u64::from(header.offset));
             let what = format!("{}: {what} in {}", self.record.shard, header.segment);
             let sequences = Some((place.sequence, place.sequence));
-            let corruption = Corruption { file, offset, what, sequences };
+            let corruption = Corruption { file, offset, what, sequences, unreadable_bytes: None };
             let image = self.shard.image();
             let loss =
                 self.loss.get_or_insert_with(|| PossibleLoss::new(corruption, place.sequence, false, image));

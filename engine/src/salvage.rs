@@ -308,7 +308,13 @@ mod tests {
 
     #[test]
     fn entry_between_two_corrupt_log_ranges_cannot_validate_later_entries() {
-        let corruption = Corruption { file: "log".into(), offset: 0, what: String::new(), sequences: None };
+        let corruption = Corruption {
+            file: "log".into(),
+            offset: 0,
+            what: String::new(),
+            sequences: None,
+            unreadable_bytes: None,
+        };
         let last = |last| LogBounds { applied: Index(10), last: Index(last) };
         let mut loss = PossibleLoss::new(corruption, 2, true, VecDeque::new());
         // The term of entry 21 differs from that of entry 20, which the gap may have replaced.

@@ -151,7 +151,14 @@ impl ScrubPass {
                 .is_some_and(|state| state.runs().any(|present| Rc::ptr_eq(present, &run)));
             if !is_named && is_current {
                 let what = "the file of a run in use was deleted".to_owned();
-                return Err(Corruption { file: path, offset: 0, what, sequences: None }.into());
+                return Err(Corruption {
+                    file: path,
+                    offset: 0,
+                    what,
+                    sequences: None,
+                    unreadable_bytes: None,
+                }
+                .into());
             }
         }
         if let Some(file) = file {

@@ -10,6 +10,7 @@ use crate::membership::{Membership, Memberships};
 use crate::message::{Body, Message};
 use crate::random::Random;
 use crate::ready::{Change, LogLoad, ReadOutcome, Ready, SnapshotNeeded};
+use crate::survey::Survey;
 use crate::suspect::{Heal, Suspect};
 use crate::types::{
     Entry, EntryKind, HardState, Index, Payload, Position, ReadyNumber, ReplicaId, Term, Time,
@@ -78,6 +79,8 @@ pub(crate) struct Core<P> {
     pub(crate) installing: Option<Position>,
     /// Set while this replica may have lost acknowledged data.
     pub(crate) suspect: Option<Suspect>,
+    /// Set from [`Raft::begin_survey`](crate::Raft::begin_survey) until this replica is healed.
+    pub(crate) survey: Option<Survey>,
     /// How many times this replica has become suspect since it started.
     pub(crate) suspicions: u64,
     /// The greatest [`Marks::suspicion_epoch`] received from the leader of this term.
@@ -122,6 +125,7 @@ impl<P: Payload> Core<P> {
             votes_refused_until: Time(0),
             installing: None,
             suspect: None,
+            survey: None,
             suspicions: 0,
             suspicion_epoch_received: 0,
             suspect_marks: BTreeMap::new(),

@@ -16,6 +16,10 @@ use crate::types::{Payload, Position, ReplicaId, Term};
 impl<P: Payload> Raft<P> {
     /// Handles the expiry of the election timer.
     pub(crate) fn election_due(&mut self) {
+        if self.core.survey.is_some() {
+            self.announce_suspicion();
+            return self.request_pre_votes();
+        }
         if self.core.suspect.is_some() {
             return self.announce_suspicion();
         }
@@ -44,6 +48,11 @@ impl<P: Payload> Raft<P> {
             is_real: false,
         };
         self.role = Role::Candidate(candidate);
+        self.request_pre_votes();
+        self.count_votes();
+    }
+
+    fn request_pre_votes(&mut self) {
         let core = &mut self.core;
         let last = core.last_position();
         let others: Vec<ReplicaId> =
@@ -52,7 +61,6 @@ impl<P: Payload> Raft<P> {
             let body = Body::PreVote { last_index: last.index, last_term: last.term };
             core.send_in_term(to, core.term().next(), body);
         }
-        self.count_votes();
     }
 
     /// Enters a new term and requests votes. The requests are sent, and the candidate's own vote counts, only once the
@@ -86,7 +94,7 @@ impl<P: Payload> Raft<P> {
     fn become_leader(&mut self) {
         self.leave_role(Some(self.core.id()));
         let core = &mut self.core;
-        assert!(core.suspect.is_none(), "a suspect does not lead");
+        assert!(core.is_trusted(), "a suspect does not lead");
         core.failover = None;
         core.suspect_marks.clear();
         core.change(Change::BecameLeader { term: core.term() });
@@ -152,11 +160,12 @@ impl<P: Payload> Raft<P> {
 
     /// Responds to a pre-vote request, without changing the term or the vote.
     pub(crate) fn pre_vote(&mut self, from: ReplicaId, term: Term, last: Position) {
+        self.record_in_survey(from, term, last);
         self.wake_for_candidate(from);
         let core = &mut self.core;
         // Grant the pre-vote even while a snapshot is being received, because the snapshot's sender may be the leader
         // that died.
-        let may_lead = core.log.is_behind_or_equal(last);
+        let may_lead = core.log.is_behind_or_equal(last) && core.reaches_floor(last);
         let may_vote = core.suspect.is_none() && !core.is_promised();
         if term > core.term() && may_lead && may_vote && !matches!(self.role, Role::Leader(_)) {
             core.send_in_term(from, term, Body::PreVoteReply { granted: true });
@@ -180,7 +189,7 @@ impl<P: Payload> Raft<P> {
         let core = &mut self.core;
         let free = core.suspect.is_none() && core.vote().is_none_or(|vote| vote == from);
         let is_following = matches!(&self.role, Role::Follower(follower) if follower.leader.is_none());
-        if free && is_following && core.log.is_behind_or_equal(last) {
+        if free && is_following && core.log.is_behind_or_equal(last) && core.reaches_floor(last) {
             core.set_vote(from);
             core.send_vote_reply(from, true, boot);
             let election_due = core.next_election();

@@ -114,7 +114,7 @@ impl<P: Payload> Raft<P> {
             return;
         }
         let core = &mut self.core;
-        if core.installing.is_none() {
+        if core.installing.is_none() && core.reaches_floor(core.last_position()) {
             // The leader caps `commit` at the index that this replica has acknowledged. A suspect may have lost those
             // entries, so it also caps `commit` at the index that it has matched since it became suspect.
             let known = core.suspect.as_ref().map_or(core.log.last(), |suspect| suspect.matched);
@@ -126,7 +126,7 @@ impl<P: Payload> Raft<P> {
 
     pub(crate) fn timeout_now(&mut self, from: ReplicaId) {
         let core = &self.core;
-        let able = core.may_lead() && core.installing.is_none() && core.suspect.is_none();
+        let able = core.may_lead() && core.installing.is_none() && core.is_trusted();
         if able && self.leader() == Some(from) && !matches!(self.role, Role::Leader(_)) {
             self.become_candidate(true);
         }

@@ -143,6 +143,7 @@ mod reconfigure;
 mod recover;
 mod rounds;
 mod status;
+mod survey;
 mod suspect;
 mod types;
 

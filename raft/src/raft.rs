@@ -376,7 +376,7 @@ impl<P: Payload> Raft<P> {
         if !self.core.may_lead() {
             return Err(CampaignError::NotVoter);
         }
-        if self.core.suspect.is_some() {
+        if !self.core.is_trusted() {
             return Err(CampaignError::Suspect);
         }
         if self.core.is_promised() {

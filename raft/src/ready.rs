@@ -134,6 +134,9 @@ pub enum Change {
         /// The position of the entry that set the new configuration.
         set_by: Position,
     },
+    /// A [survey](crate::Raft::begin_survey) has succeeded, so this replica applies entries to its own state again. The
+    /// driver must keep the persisted suspicion until [`Change::Healed`].
+    Reinstated,
     /// This replica has been healed durably, and is no longer suspect. The driver may clear the persisted suspicion at
     /// any time: if it crashes first, the replica is just healed again.
     Healed {

@@ -40,7 +40,7 @@ impl<P: Payload> Raft<P> {
         if matches!(self.role, Role::Leader(_)) {
             return Err(CampaignError::AlreadyLeader);
         }
-        if self.core.suspect.is_some() {
+        if !self.core.is_trusted() {
             return Err(CampaignError::Suspect);
         }
         if self.core.is_promised() || self.core.installing.is_some() {

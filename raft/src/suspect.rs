@@ -122,7 +122,10 @@
 //! - *R becomes suspect at runtime, while earlier acknowledgements wait for its disk.* They count as messages sent
 //!   before the loss.
 //! - *There is no leader.* The others elect one without R, if they are a majority. In a group of two, or if another
-//!   replica is down, the group stays without a leader.
+//!   replica is down, the group stays without a leader. `survey.rs` describes a way out for some suspects.
+//! - *The suspicion was unfounded* ([`Raft::withdraw_suspicion`]). R has kept its term, vote and log, so it has
+//!   behaved like a follower whose messages were lost. A leader that knows of the suspicion ignores R until it has
+//!   confirmed. If it lacks a quorum meanwhile, it steps down, and the next term starts without the suspicion.
 //! - *A group of one.* No leader can heal it, so it stays suspect ([`SuspectStatus::can_heal`]).
 
 use std::fmt;
@@ -227,6 +230,7 @@ impl<P: Payload> Core<P> {
     /// Starts a new suspicion, even if this replica is already suspect.
     pub(crate) fn suspect(&mut self, suspicion: Suspicion) {
         self.suspicions += 1;
+        self.survey = None;
         self.cancel_snapshots();
         let is_corrupt = self.needs_snapshot() || suspicion == Suspicion::NeedsSnapshot;
         self.suspect = Some(Suspect {
@@ -235,6 +239,11 @@ impl<P: Payload> Core<P> {
             matched: Index(0),
             heal_through: None,
         });
+    }
+
+    /// Whether this replica has everything that it has acknowledged, so that it may campaign.
+    pub(crate) fn is_trusted(&self) -> bool {
+        self.suspect.is_none() && self.survey.is_none()
     }
 
     /// True if this replica's state is corrupt, so that it must not append or apply until a snapshot is installed.
@@ -295,6 +304,15 @@ impl<P: Payload> Core<P> {
 }
 
 impl<P: Payload> Raft<P> {
+    /// Reports that a suspicion was unfounded. The replica must have been healthy before
+    /// [`Raft::become_suspect`], and must have lost nothing and installed no snapshot since.
+    pub fn withdraw_suspicion(&mut self) {
+        let core = &mut self.core;
+        assert!(core.needs_snapshot() && core.installing.is_none(), "no snapshot has replaced the log");
+        assert!(core.survey.is_none(), "a restored suspicion may hide a loss");
+        core.suspect = None;
+    }
+
     /// Wakes the other voters, so that even a quiesced leader contacts this suspect and learns of the suspicion.
     pub(crate) fn announce_suspicion(&mut self) {
         self.become_follower(None);
@@ -309,6 +327,7 @@ impl<P: Payload> Raft<P> {
     /// Clears the suspicion once the log is durable up to the heal index, and the term is durable together with a vote,
     /// so that this replica cannot vote twice in it.
     pub(crate) fn try_to_heal(&mut self) {
+        self.core.try_to_end_survey();
         let Some(leader) = self.leader() else { return };
         let core = &mut self.core;
         let Some(suspect) = core.suspect else { return };
@@ -323,6 +342,7 @@ impl<P: Payload> Raft<P> {
         }
         if core.vote_is_durable() {
             core.suspect = None;
+            core.survey = None;
             core.change(Change::Healed { term: core.term() });
         }
     }

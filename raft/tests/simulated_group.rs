@@ -78,6 +78,7 @@ fn safe_under_data_loss() {
     let Some((seeds, totals)) = run else { return };
     assert!(totals.elections > seeds && totals.reads_done > seeds * 10 && totals.quiescences > seeds / 20);
     assert!(totals.data_losses > seeds / 2 && totals.corruptions > seeds / 10 && totals.healed > seeds / 2);
+    assert!(totals.reinstated > seeds / 50);
 }
 
 #[test]

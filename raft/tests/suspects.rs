@@ -455,3 +455,66 @@ fn suspect_leader_transfers_leadership_and_fails_pending_reads() {
     assert!(sent.iter().any(|message| message.body == Body::TimeoutNow && message.to == ReplicaId(2)));
     assert_eq!(raft.status().role, RoleKind::Follower);
 }
+
+/// A surveying suspect in term 2 whose log ends at entry 3, after pre-vote requests as `(from, term, last index)`.
+fn after_survey(requests: &[(u64, u64, u64)]) -> (Raft<Vec<u8>>, Vec<Change>) {
+    let mut raft = forgetful(1);
+    raft.begin_survey();
+    for &(from, term, last) in requests {
+        raft.step(
+            LATE,
+            message(from, 2, term, Body::PreVote { last_index: Index(last), last_term: Term(1) }),
+        );
+    }
+    let (_, changes) = drain(&mut raft, LATE);
+    (raft, changes)
+}
+
+/// A time at which no promise from before the start holds.
+const LATE: Time = Time(60_000 * MILLISECOND);
+
+#[test]
+fn survey_needs_every_other_voter_in_the_same_term() {
+    for incomplete in [(1, 3, 3), (9, 3, 3), (3, 2, 3), (3, 4, 3)] {
+        assert_eq!(after_survey(&[(1, 3, 3), incomplete]).1, [], "{incomplete:?}");
+    }
+    assert_eq!(
+        after_survey(&[(1, 3, 3), (3, 3, 2)]).1,
+        [Change::Reinstated, Change::Healed { term: Term(2) }]
+    );
+}
+
+#[test]
+fn reinstated_replica_elects_only_a_log_with_the_entries_that_it_may_have_lost() {
+    let (mut raft, changes) = after_survey(&[(1, 3, 4), (3, 3, 3)]);
+    assert_eq!(changes, [Change::Reinstated]);
+    assert_eq!(raft.campaign(LATE), Err(CampaignError::Suspect));
+    raft.tick(LATE);
+    assert_eq!(raft.status().role, RoleKind::Follower);
+    for (from, last, granted) in [(3, 3, false), (1, 4, true)] {
+        let request = Body::Vote { last_index: Index(last), last_term: Term(1), transfer: false };
+        raft.step(LATE, message(from, 2, 3, request));
+        assert_eq!(drain(&mut raft, LATE).0.pop().unwrap().body, Body::VoteReply { granted });
+    }
+}
+
+#[test]
+fn reinstated_replica_is_healed_once_its_durable_log_reaches_the_floor() {
+    let (mut raft, _) = after_survey(&[(1, 3, 4), (3, 3, 3)]);
+    let healed = Change::Healed { term: Term(3) };
+    raft.step(LATE, message(1, 2, 3, Body::Heartbeat { commit: Index(3), round: Round(1) }));
+    assert!(!drain(&mut raft, LATE).1.contains(&healed) && raft.status().commit == Index(0));
+    raft.step(LATE, message(1, 2, 3, append((3, 1), vec![entry(4, 1)])));
+    let ready = raft.ready().expect("the entry must be written");
+    assert!(!ready.changes.contains(&healed));
+    raft.durable(LATE, ready.number);
+    assert!(drain(&mut raft, LATE).1.contains(&healed));
+}
+
+#[test]
+fn new_suspicion_ends_a_survey() {
+    let (mut raft, _) = after_survey(&[(1, 3, 3)]);
+    raft.become_suspect(LATE, Suspicion::NeedsSnapshot);
+    raft.step(LATE, message(3, 2, 3, Body::PreVote { last_index: Index(3), last_term: Term(1) }));
+    assert!(raft.status().suspect.is_some());
+}

@@ -8,7 +8,7 @@ use krita_runtime::{File, OpenOptions, Rate, Runtime, TaskClass};
 
 use super::envelope::{Checked, check, claimed_bytes};
 use super::{RunIdentity, RunRecord};
-use crate::error::{Corruption, ReadError};
+use crate::error::{Corruption, IoFailure, ReadError};
 use crate::gate::detached;
 
 /// The read size of a sequential walk: several of the longest blocks.
@@ -41,7 +41,7 @@ impl RunFile {
             Err(error) => return Err(ReadError::Io { file: path, cause: (&error).into() }),
         };
         let source = Self { runtime: runtime.clone(), file, path, identity };
-        let length = source.file.length().await.map_err(|error| source.failed(&error))?;
+        let length = source.file.length().await.map_err(|error| source.failed((&error).into()))?;
         if length != record.length {
             let what = format!("the run has {length} bytes, but the manifest records {}", record.length);
             return Err(source.damaged(length.min(record.length), &what));
@@ -54,8 +54,8 @@ impl RunFile {
         corruption(&self.path, offset, what)
     }
 
-    fn failed(&self, error: &io::Error) -> ReadError {
-        ReadError::Io { file: self.path.clone(), cause: error.into() }
+    fn failed(&self, cause: IoFailure) -> ReadError {
+        ReadError::Io { file: self.path.clone(), cause }
     }
 
     /// Reads exactly these bytes. The future may be dropped.
@@ -67,7 +67,7 @@ impl RunFile {
     ) -> Result<Bytes, ReadError> {
         let read = self.file.read_at(position, length);
         let read = detached(&self.runtime, class, "run read", read).await.ok_or(ReadError::Closed)?;
-        let bytes = read.map_err(|error| self.failed(&error))?;
+        let bytes = read.map_err(|error| self.failed(IoFailure::of_read(&error, position, length)))?;
         if bytes.len() == length {
             Ok(bytes)
         } else {
@@ -155,5 +155,12 @@ pub(super) struct Walk {
 }
 
 fn corruption(path: &Path, offset: u64, what: &str) -> ReadError {
-    Corruption { file: path.to_owned(), offset, what: what.to_owned(), sequences: None }.into()
+    Corruption {
+        file: path.to_owned(),
+        offset,
+        what: what.to_owned(),
+        sequences: None,
+        unreadable_bytes: None,
+    }
+    .into()
 }

@@ -208,7 +208,7 @@ impl Core {
         };
         let router = RouterHandle::new(runtime.clone(), executor.clone());
         let replication = Replication::new(&handles, opener.clone());
-        let repair = Repair::new(&handles, &replication.suspects);
+        let repair = Repair::new(&handles, &replication);
         let sweeper = Rc::new(Sweeper::new(&handles));
         let leader_links = LeaderLinks::new(&handles, replication.node_removal.clone());
         let stages = Stages::new(&handles, replication.disk_space.clone());

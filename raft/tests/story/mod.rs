@@ -294,6 +294,7 @@ impl ScriptedGroup {
                     Change::LeaderKnown { term, leader: Some(leader) } => {
                         format!("{id} follows {leader} in term {term}")
                     }
+                    Change::Reinstated => format!("{id} is reinstated"),
                     Change::Healed { term } => format!("{id} is healed in term {term}"),
                     Change::Membership { .. } => {
                         let configuration = self.replicas[&id].raft.configuration();

@@ -124,6 +124,7 @@ impl World {
         let Some(replica) = node.replica.as_mut().filter(|_| happens) else { return };
         // Writes in flight may still be acknowledged.
         node.disk_before_loss.get_or_insert(replica.disk_soon());
+        node.reinstated_disks.extend(std::mem::take(&mut node.is_reinstated).then(|| replica.disk_soon()));
         let suspicion = if all { Suspicion::NeedsSnapshot } else { Suspicion::LostWrites };
         let suspicion = if replica.disk.suspect == Some(Suspicion::NeedsSnapshot) {
             Suspicion::NeedsSnapshot
@@ -285,6 +286,8 @@ impl World {
         let delay = amnesia.chance.below(300) * MILLISECOND;
         let node = self.nodes.get_mut(&id).unwrap();
         node.disk_before_loss = None;
+        node.is_reinstated = false;
+        node.reinstated_disks.clear();
         let incarnation = node.incarnation;
         self.checks.durability_again();
         self.at(delay, id, Event::ClearSuspectMark { incarnation });

@@ -92,6 +92,10 @@ struct Node {
     crashes_on_reply: bool,
     /// A suspect's disk as it was before the data loss. Earlier commits may rely on that content.
     disk_before_loss: Option<Disk>,
+    /// True while a replica that is not healed counts for commits, so that they may rely on its actual disk too.
+    is_reinstated: bool,
+    /// Its disk at the end of each such period, until it is healed.
+    reinstated_disks: Vec<Disk>,
     /// Earlier states of its disk.
     past: VecDeque<Disk>,
 }
@@ -249,7 +253,11 @@ impl World {
             // The replica was healed, but crashed before its driver cleared the suspect mark.
             node.disk_before_loss = Some(node.disk.clone());
         }
-        let replica = Replica::start(config, configuration, std::mem::take(&mut node.disk), now);
+        let mut replica = Replica::start(config, configuration, std::mem::take(&mut node.disk), now);
+        // Only a minority loses data, so some voter has each committed entry.
+        if replica.disk.suspect == Some(Suspicion::LostWrites) && node.incarnation % 2 == 1 {
+            replica.raft.begin_survey();
+        }
         node.replica = Some(replica);
         node.write_busy = false;
     }
@@ -258,6 +266,7 @@ impl World {
         let node = self.nodes.get_mut(&id).unwrap();
         let Some(replica) = node.replica.take() else { return };
         node.disk = replica.disk;
+        node.reinstated_disks.extend(std::mem::take(&mut node.is_reinstated).then(|| node.disk.clone()));
         node.incarnation += 1;
         node.proposals.clear();
         node.reads.clear();
@@ -426,6 +435,10 @@ impl World {
                     self.totals.elections += 1;
                     self.checks.elected(*term, id, &replica.raft);
                 }
+            }
+            if ready.changes.contains(&Change::Reinstated) {
+                node.is_reinstated = true;
+                self.totals.reinstated += 1;
             }
             let is_healed = ready.changes.iter().any(|change| matches!(change, Change::Healed { .. }));
             let elected = ready.changes.iter().any(|change| matches!(change, Change::BecameLeader { .. }));
@@ -666,6 +679,8 @@ impl Node {
             reads_ready: Vec::new(),
             crashes_on_reply: false,
             disk_before_loss: None,
+            is_reinstated: false,
+            reinstated_disks: Vec::new(),
             past: VecDeque::new(),
         }
     }
@@ -676,5 +691,7 @@ impl Node {
 
     fn holds(&self, index: Index, term: Term) -> bool {
         self.disk_before_loss.as_ref().unwrap_or(self.disk()).holds(index, term)
+            || (self.is_reinstated && self.disk().holds(index, term))
+            || self.reinstated_disks.iter().any(|disk| disk.holds(index, term))
     }
 }

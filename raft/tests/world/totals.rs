@@ -16,6 +16,7 @@ pub(crate) struct Totals {
     pub(crate) data_losses: u64,
     pub(crate) corruptions: u64,
     pub(crate) healed: u64,
+    pub(crate) reinstated: u64,
     pub(crate) changes: u64,
     pub(crate) changes_over: u64,
     pub(crate) joins: u64,
@@ -36,6 +37,7 @@ impl Totals {
         self.data_losses += other.data_losses;
         self.corruptions += other.corruptions;
         self.healed += other.healed;
+        self.reinstated += other.reinstated;
         self.changes += other.changes;
         self.changes_over += other.changes_over;
         self.joins += other.joins;

@@ -4,7 +4,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
+use krita_proto::v1;
 use krita_runtime::sim::{HostId, Random, ReadFault, Simulation};
+use kritaclient::core::message::Request;
 
 use super::cluster::Cluster;
 use super::plan::Plan;
@@ -25,12 +27,49 @@ pub fn loses_only_its_shard() {
     [true, false].into_iter().for_each(lose);
 }
 
-fn lose(is_unreadable: bool) {
+/// Reads fail for a while as the only replica applies a delete. It must then apply the delete, and accept writes.
+///
+/// # Panics
+/// If the shard stays unavailable.
+pub fn resumes_after_read_errors() {
+    let (simulation, cluster, client) = single_node();
+    cluster.boot(0);
+    assert!(serves(&cluster, client, 2));
+    // A restart empties the caches.
+    cluster.kill(0);
+    cluster.boot(0);
+    simulation.run_for(Duration::from_secs(5));
+    let disk = simulation.disk(cluster.nodes[0].host);
+    disk.fail_reads(u32::MAX);
+    let address = cluster.nodes[0].address.clone();
+    simulation.block_on(client, async move |runtime| {
+        let mut node = NodeClient::reach(&runtime, &address).await.expect("the node runs");
+        let delete =
+            v1::Delete { key: keys_of(2).next().expect("there are keys").into(), ..Default::default() };
+        assert!(node.link.call(&runtime, &Request::Delete(delete), SERVES_WITHIN).await.is_err());
+    });
+    disk.fail_reads(0);
+    assert!(serves(&cluster, client, 2) && cluster.take_failures().is_empty());
+}
+
+fn keys_of(shard: u32) -> impl Iterator<Item = String> {
+    (0..u32::MAX)
+        .map(|number| number.to_string())
+        .filter(move |key| shard_of(key.as_bytes(), SHARDS) == shard)
+}
+
+/// A cluster that has not started, and its client's host.
+fn single_node() -> (Simulation, Cluster, HostId) {
     let mut plan = Plan::draw(&Random::new(7));
     (plan.nodes, plan.shards, plan.cores_max, plan.checkpoint_after_bytes) = (1, SHARDS, 1, 24 << 10);
     let simulation = Simulation::new(1, plan.options());
     let cluster = Cluster::new(&simulation, &plan);
     let client = simulation.add_host("client");
+    (simulation, cluster, client)
+}
+
+fn lose(is_unreadable: bool) {
+    let (simulation, cluster, client) = single_node();
     let serves = |shard| serves(&cluster, client, shard);
     let disk = simulation.disk(cluster.nodes[0].host);
     let run =
@@ -77,8 +116,7 @@ fn serves(cluster: &Cluster, client: HostId, shard: u32) -> bool {
                 None => runtime.sleep(Duration::from_millis(100)).await,
             }
         };
-        let keys = (0..).map(|number: u32| number.to_string());
-        for key in keys.filter(|key| shard_of(key.as_bytes(), SHARDS) == shard).take(300) {
+        for key in keys_of(shard).take(300) {
             while !node_client.try_put(&key, Bytes::from(vec![7; 300])).await {
                 if runtime.now() > until {
                     return false;

@@ -10,7 +10,7 @@
 use std::rc::Rc;
 
 use crate::context::Handles;
-use crate::replication::suspects::SuspectTracker;
+use crate::replication::Replication;
 
 mod divergence;
 mod lost_writes;
@@ -32,7 +32,8 @@ pub struct Repair {
 
 impl Repair {
     /// Builds the components. It starts no task.
-    pub fn new(handles: &Handles<'_>, suspects: &Rc<SuspectTracker>) -> Self {
+    pub fn new(handles: &Handles<'_>, replication: &Replication) -> Self {
+        let Replication { suspects, read_errors, .. } = replication;
         let runtime = || handles.runtime.clone();
         let lifecycle = || handles.lifecycle.clone();
         let replicas = || handles.replicas.clone();
@@ -50,7 +51,7 @@ impl Repair {
             LostWriteDetector::new(runtime(), node, lifecycle(), replicas(), mesh, peers(), suspects.clone());
         Self {
             scrubber: Rc::new(Scrubber::new(runtime(), lifecycle(), handles.running.clone(), counters)),
-            repairer: Rc::new(Repairer::new(runtime(), lifecycle(), replicas(), suspects.clone())),
+            repairer: Rc::new(Repairer::new(runtime(), lifecycle(), replicas(), read_errors.clone())),
             divergence: Rc::new(divergence),
             lost_writes: Rc::new(lost_writes),
         }

@@ -6,6 +6,8 @@
 //! | a shard's state | The replica is quarantined until a snapshot replaces the state. |
 //! | applied log entries | A checkpoint makes them unnecessary. |
 //! | unapplied log entries | The replica is quarantined. |
+//!
+//! Data that the device fails to read may be intact, so [`ReadErrors`] decides on each quarantine.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -16,11 +18,10 @@ use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
-use krita_raft::Suspicion;
 use krita_runtime::{Runtime, TaskClass};
 
 use crate::context::ReplicaSet;
-use crate::replication::suspects::SuspectTracker;
+use crate::replication::read_errors::ReadErrors;
 
 /// The pause between rounds of repairs: corruption that cannot be repaired yet is reported repeatedly.
 const REPAIR_INTERVAL: Duration = Duration::from_millis(100);
@@ -30,7 +31,7 @@ pub struct Repairer {
     runtime: Runtime,
     lifecycle: Rc<Lifecycle>,
     replicas: Rc<ReplicaSet>,
-    suspects: Rc<SuspectTracker>,
+    errors: Rc<ReadErrors>,
 }
 
 impl Repairer {
@@ -38,9 +39,9 @@ impl Repairer {
         runtime: Runtime,
         lifecycle: Rc<Lifecycle>,
         replicas: Rc<ReplicaSet>,
-        suspects: Rc<SuspectTracker>,
+        errors: Rc<ReadErrors>,
     ) -> Self {
-        Self { runtime, lifecycle, replicas, suspects }
+        Self { runtime, lifecycle, replicas, errors }
     }
 
     /// Repairs the corruption in one log until the core ends.
@@ -90,11 +91,8 @@ impl Repairer {
                 }
             }
             CorruptionReport::State { shard, corruption } => {
-                self.suspects.suspect(
-                    ShardNumber(shard.0),
-                    Suspicion::NeedsSnapshot,
-                    &corruption.to_string(),
-                );
+                self.replicas
+                    .with_replica(ShardNumber(shard.0), |replica| self.errors.report(replica, &corruption));
             }
             CorruptionReport::Log { shard, entries, corruption } => {
                 let range = entries.map(|(first, last)| format!("{} to {}", first.0, last.0));
@@ -102,11 +100,7 @@ impl Repairer {
                 let last = entries.map_or(Index(0), |(_, last)| last);
                 let meta = self.replicas.with_replica(ShardNumber(shard.0), |replica| {
                     if last.0 > replica.applied().0 {
-                        self.suspects.suspect_replica(
-                            replica,
-                            Suspicion::NeedsSnapshot,
-                            &corruption.to_string(),
-                        );
+                        self.errors.report(replica, &corruption);
                     }
                     replica.lifecycle().has_valid_state().then(|| replica.checkpoint())
                 });
@@ -134,7 +128,7 @@ mod tests {
             context.runtime.clone(),
             context.lifecycle.clone(),
             context.replicas.clone(),
-            context.suspects(),
+            ReadErrors::new(&context.handles(), context.suspects()),
         )
     }
 
@@ -144,6 +138,7 @@ mod tests {
             offset: 0,
             what: "a checksum mismatch".to_owned(),
             sequences: None,
+            unreadable_bytes: None,
         }
     }
 
@@ -202,7 +197,11 @@ mod tests {
     fn a_quarantined_replica_serves_no_values() {
         testing::run(async |context| {
             let (repairer, responses) = (repairer(&context).await, Rc::new(Responses::default()));
-            repairer.suspects.suspect(ShardNumber(1), Suspicion::NeedsSnapshot, "a run is corrupt");
+            context.suspects().suspect(
+                ShardNumber(1),
+                krita_raft::Suspicion::NeedsSnapshot,
+                "a run is corrupt",
+            );
             repairer.on_fetch_value(fetch(1), responses.responder());
             assert_eq!(responses.take::<v1::Error>().expect("a response").code, ErrorCode::NotReady as u32);
         });

@@ -22,6 +22,10 @@ impl Replica {
         if !self.lifecycle.may_install() {
             return SnapshotOffer::Rejected;
         }
+        // A snapshot discards acknowledged entries. Unless the leader can restore them, wait for the disk instead.
+        if self.lifecycle.has_provisional_mark() && self.lifecycle.is_quarantined() && !self.can_be_healed() {
+            return SnapshotOffer::Rejected;
+        }
         if self.state.applied >= meta.position.index && !self.lifecycle.is_quarantined() {
             return SnapshotOffer::NotNeeded;
         }

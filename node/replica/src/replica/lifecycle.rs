@@ -146,6 +146,11 @@ impl ReplicaLifecycle {
         self.suspect_mark().is_some_and(SuspectMark::is_quarantined)
     }
 
+    /// Whether the replica is suspect only for as long as a read keeps failing.
+    pub(crate) fn has_provisional_mark(&self) -> bool {
+        self.suspect_mark().is_some_and(SuspectMark::is_provisional)
+    }
+
     /// Whether a new snapshot may be received. A suspect mark must be durable first, or a crash could lose it.
     pub(super) fn may_install(&self) -> bool {
         !self.is_removing() && !self.is_installing() && self.suspect.is_mark_durable()

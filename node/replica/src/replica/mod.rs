@@ -292,6 +292,15 @@ impl Replica {
                 tracing::debug!(shard = shard.0, set_by = set_by.index.0, "Raft group membership changed");
                 self.state.source.others.replace(self.group.other_nodes());
             }
+            // The replica has become suspect again since this change.
+            RaftChange::Reinstated | RaftChange::Healed { .. } if self.raft().status().suspect.is_some() => {}
+            RaftChange::Reinstated => {
+                tracing::info!(
+                    shard = shard.0,
+                    "no voter has a leader; resuming after an earlier read error"
+                );
+                self.lifecycle.suspect.end_quarantine();
+            }
             RaftChange::Healed { term } => {
                 tracing::info!(
                     shard = shard.0,

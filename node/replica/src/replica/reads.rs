@@ -482,7 +482,7 @@ pub fn index_failure(error: &ReadError) -> Failure {
         }
         ReadError::Io { .. } => {
             tracing::error!(%error, "cannot read the index");
-            Failure::unavailable("this replica cannot read its index; another replica will take over")
+            Failure::unavailable("this replica cannot read its index at the moment: retry")
         }
         other => read_failure(other),
     }

@@ -4,7 +4,10 @@
 //! is corrupt, it is also *quarantined*: it applies and serves nothing until a snapshot has replaced that state. The
 //! only replica of a group cannot be repaired, so it continues and reports the data as lost.
 //!
-//! The mark is stored with the shard, so that it survives a restart. `replication::suspects` writes it.
+//! The mark is stored with the shard, so that it survives a restart. `replication::suspects` writes it. The mark for a
+//! read error is *provisional*: `replication::read_errors` withdraws it if the error passes.
+
+use std::io;
 
 use krita_node_base::failure::Failure;
 use krita_node_meta::META_SHARD;
@@ -29,12 +32,14 @@ pub struct SuspectMark {
     reason: String,
     /// True if the store holds this mark, or if the mark need not be stored.
     is_durable: bool,
+    /// True if the replica has lost nothing, and only a read keeps failing. This is not stored.
+    is_provisional: bool,
 }
 
 impl SuspectMark {
     pub fn new(suspicion: Suspicion, reason: &str) -> Self {
         let end = reason.floor_char_boundary(REASON_BYTES_MAX);
-        Self { suspicion, reason: reason[..end].to_owned(), is_durable: false }
+        Self { suspicion, reason: reason[..end].to_owned(), is_durable: false, is_provisional: false }
     }
 
     /// Parses a stored mark. `is_state_corrupt` is whether the engine found corruption when it opened the shard.
@@ -63,6 +68,19 @@ impl SuspectMark {
     pub(crate) fn is_quarantined(&self) -> bool {
         self.suspicion == Suspicion::NeedsSnapshot
     }
+
+    pub(super) fn is_provisional(&self) -> bool {
+        self.is_provisional
+    }
+}
+
+/// Whether a stored mark began with a read error of a running replica. The disk format has only the text, which is then
+/// `FILE: ... (os error N)` after the prefix. A log that was set aside has a reason that starts with `cannot read`.
+pub(crate) fn is_for_read_error(text: &str) -> bool {
+    let reason = text.strip_prefix(QUARANTINED).or_else(|| text.strip_prefix(FORGETFUL));
+    let number = |reason: &str| reason.strip_suffix(')')?.rsplit_once("(os error ")?.1.parse().ok();
+    let number = reason.filter(|reason| !reason.starts_with("cannot read ")).and_then(number);
+    number.is_some_and(|number| krita_engine::is_unreadable(&io::Error::from_raw_os_error(number)))
 }
 
 /// The stored mark for a replica that lost log entries but whose state is intact.
@@ -104,26 +122,34 @@ impl SuspectState {
     }
 
     pub(super) fn set(&mut self, mark: SuspectMark) {
+        // A provisional mark can end without a repair.
+        self.has_been_suspect |= !mark.is_provisional;
         self.mark = Some(mark);
-        self.has_been_suspect = true;
     }
 
-    /// Clears the mark after the leader has repaired the replica.
+    /// Clears the mark after the replica is repaired, or its read error has passed.
     pub(super) fn clear(&mut self) {
         self.mark = None;
         self.needs_save = true;
     }
 
-    /// Ends the quarantine after a snapshot has replaced the corrupt state. The replica stays suspect until its leader
-    /// has repaired it.
+    /// Ends the quarantine after a snapshot has replaced the corrupt state, or Raft has reinstated the replica. The
+    /// replica stays suspect until it is healed.
     pub(super) fn end_quarantine(&mut self) {
-        self.mark.as_mut().expect("a quarantined replica is suspect").suspicion = Suspicion::LostWrites;
+        let mark = self.mark.as_mut().expect("a quarantined replica is suspect");
+        mark.suspicion = Suspicion::LostWrites;
+        mark.is_provisional = false;
         self.needs_save = true;
     }
 
     /// Whether a repair has changed the mark since the last call.
     pub fn take_mark_changed(&mut self) -> bool {
         std::mem::take(&mut self.needs_save)
+    }
+
+    /// What the store should hold. That excludes the provisional mark of a sole replica, which no leader would clear.
+    pub(crate) fn text_to_store(&self) -> Option<String> {
+        self.mark.as_ref().filter(|mark| !mark.is_provisional || mark.is_quarantined()).map(SuspectMark::text)
     }
 
     /// Returns false if a task is already saving the mark; that task will save the latest one.
@@ -133,7 +159,7 @@ impl SuspectState {
 
     /// Records that the store holds `saved`. Returns false if the mark has changed meanwhile, and must be saved again.
     pub(crate) fn finish_save(&mut self, saved: Option<&str>) -> bool {
-        let is_current = self.mark.as_ref().map(SuspectMark::text).as_deref() == saved;
+        let is_current = self.text_to_store().as_deref() == saved;
         if is_current {
             self.is_saving = false;
             if let Some(mark) = &mut self.mark {
@@ -158,7 +184,9 @@ impl Replica {
     /// Marks the replica as suspect, in memory.
     pub(crate) fn become_suspect(&mut self, now: Time, suspicion: Suspicion, reason: &str) -> Marked {
         if self.group.is_alone() {
-            if !self.lifecycle.is_suspect() {
+            if !self.lifecycle.is_suspect()
+                || (self.lifecycle.has_provisional_mark() && !self.lifecycle.is_quarantined())
+            {
                 // This mark is only for reports, and is never saved.
                 let mark =
                     SuspectMark { is_durable: true, ..SuspectMark::new(Suspicion::LostWrites, reason) };
@@ -167,19 +195,66 @@ impl Replica {
             }
             return Marked::Unrepairable;
         }
-        if self.lifecycle.is_quarantined() {
+        let is_quarantined = self.lifecycle.is_quarantined();
+        if is_quarantined && !self.lifecycle.has_provisional_mark() {
             return Marked::AlreadyQuarantined;
         }
+        let suspicion = if is_quarantined { Suspicion::NeedsSnapshot } else { suspicion };
         tracing::error!(shard = self.shard().0, reason, "this replica is suspect: {suspicion}");
-        self.raft_mut().become_suspect(now, suspicion);
-        self.lifecycle.suspect.set(SuspectMark::new(suspicion, reason));
+        self.leave_quorums(now, SuspectMark::new(suspicion, reason));
+        Marked::New
+    }
+
+    /// Gives the replica a provisional mark, unless it has an ordinary one.
+    pub(crate) fn mark_provisionally(&mut self, now: Time, reason: &str) {
+        // The mark of a sole replica is only for reports. It becomes a quarantine if the group grows.
+        let is_alone = self.group.is_alone();
+        if self
+            .lifecycle
+            .suspect_mark()
+            .is_some_and(|mark| is_alone || !mark.is_provisional || mark.is_quarantined())
+        {
+            return;
+        }
+        tracing::error!(shard = self.shard().0, reason, "this replica cannot read its data; retrying");
+        let mark = |suspicion| SuspectMark { is_provisional: true, ..SuspectMark::new(suspicion, reason) };
+        match is_alone {
+            true => {
+                self.lifecycle.suspect.set(SuspectMark { is_durable: true, ..mark(Suspicion::LostWrites) })
+            }
+            false => self.leave_quorums(now, mark(Suspicion::NeedsSnapshot)),
+        }
+    }
+
+    /// Removes the replica's mark if it is provisional. No snapshot may be in progress.
+    pub(crate) fn withdraw_provisional_mark(&mut self) {
+        if !self.lifecycle.has_provisional_mark() {
+            return;
+        }
+        tracing::info!(shard = self.shard().0, "this replica can read its data again");
+        if self.lifecycle.is_quarantined() {
+            self.raft_mut().withdraw_suspicion();
+            self.lifecycle.suspect.clear();
+        } else {
+            // The mark was never stored.
+            self.lifecycle.suspect.mark = None;
+        }
+    }
+
+    /// Whether the replica is suspect, and its leader has confirmed that enough other voters are healthy.
+    pub(crate) fn can_be_healed(&self) -> bool {
+        self.raft().status().suspect.is_some_and(|suspect| suspect.heal_through.is_some())
+    }
+
+    fn leave_quorums(&mut self, now: Time, mark: SuspectMark) {
+        self.raft_mut().become_suspect(now, mark.suspicion);
+        self.lifecycle.suspect.set(mark);
         // Fail the waiting requests, so that another replica serves them. A snapshot may replace this state with one
         // that is too old for them.
         let failure =
             Failure::unavailable("this replica may have lost data and is stepping down as leader: retry");
         self.reads.fail_confirmed(&failure);
         self.blocked.fail_all(&failure);
-        Marked::New
     }
 
     /// Logs which data is lost, if the replica is suspect and cannot be repaired.
@@ -201,6 +276,13 @@ impl Replica {
     /// A line for the node's status, if the replica is suspect.
     pub fn suspect_problem(&self) -> Option<String> {
         let mark = self.lifecycle.suspect_mark()?;
+        if mark.is_provisional {
+            return Some(format!(
+                "shard {} is suspect while its disk fails a read, which it retries: {}",
+                self.shard(),
+                mark.reason
+            ));
+        }
         self.data_loss().or_else(|| {
             let remedy = if mark.is_quarantined() { "a snapshot" } else { "its leader" };
             Some(format!(
@@ -269,6 +351,21 @@ mod tests {
     fn mark_written_by_the_engine_quarantines_a_replica_only_if_its_state_is_corrupt() {
         assert!(SuspectMark::restored("run-1-2: corruption at byte 4096", true).is_quarantined());
         assert!(!SuspectMark::restored("segment-1: corruption at byte 4096", false).is_quarantined());
+    }
+
+    #[test]
+    fn only_a_stored_mark_for_a_read_error_allows_a_survey() {
+        for (text, expected) in [
+            ("damaged: /d/run-1-2: cannot read /d/run-1-2: Input/output error (os error 5)", true),
+            ("forgetful: /data/log-000/run-1-2: corruption at byte 0: Bad message (os error 74)", true),
+            ("damaged: /data/log-000/run-1-2: corruption at byte 4096: an invalid block", false),
+            ("damaged: the replica's state differs from the majority's at entry 5", false),
+            ("damaged: No space left on device (os error 28)", false),
+            ("forgetful: cannot read /data/log-000/manifest-1: Input/output error (os error 5)", false),
+            ("/data/log-000/run-1-2: corruption at byte 0: Input/output error (os error 5)", false),
+        ] {
+            assert_eq!(is_for_read_error(text), expected, "{text}");
+        }
     }
 
     #[test]

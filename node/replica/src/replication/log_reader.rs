@@ -4,17 +4,17 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_engine::{ReadError, ShardId, Store};
+use krita_engine::{Corruption, ReadError, ShardId, Store};
 use krita_node_base::wire;
 use krita_node_base::wire::Payload;
 use krita_proto::sharding::ShardNumber;
-use krita_raft::{Entry, Index, LogLoad, Suspicion, Term};
+use krita_raft::{Entry, Index, LogLoad, Term};
 use krita_runtime::{Runtime, TaskClass};
 
 use crate::context::ReplicaSet;
 use crate::replica::read_ahead::Wanted;
 use crate::replica::{Replica, raft_time};
-use crate::replication::suspects::SuspectTracker;
+use crate::replication::read_errors::ReadErrors;
 
 /// The most bytes of entries that are read at a time to be applied.
 const LOAD_BYTES_MAX: usize = 1 << 20;
@@ -22,17 +22,17 @@ const LOAD_BYTES_MAX: usize = 1 << 20;
 /// The pause after a transient read error.
 const READ_RETRY: Duration = Duration::from_millis(200);
 
-/// Performs the reads, and reports corruption to the [`SuspectTracker`].
+/// Performs the reads, and reports those that fail to [`ReadErrors`].
 pub struct LogReader {
     runtime: Runtime,
     replicas: Rc<ReplicaSet>,
-    suspects: Rc<SuspectTracker>,
+    errors: Rc<ReadErrors>,
 }
 
 /// Why entries could not be read.
 enum LoadError {
     /// The disk does not return what was written.
-    Corrupt(String),
+    Corrupt(Corruption),
     /// A newer release wrote the entries.
     Unsupported(String),
     /// The entries were compacted, or the error is transient.
@@ -40,8 +40,8 @@ enum LoadError {
 }
 
 impl LogReader {
-    pub fn new(runtime: Runtime, replicas: Rc<ReplicaSet>, suspects: Rc<SuspectTracker>) -> Self {
-        Self { runtime, replicas, suspects }
+    pub fn new(runtime: Runtime, replicas: Rc<ReplicaSet>, errors: Rc<ReadErrors>) -> Self {
+        Self { runtime, replicas, errors }
     }
 
     /// Reads committed entries, and applies them.
@@ -63,8 +63,8 @@ impl LogReader {
                         }
                     }
                     Err(LoadError::Corrupt(reason)) => {
-                        if !reader.suspects.suspect_replica(replica, Suspicion::NeedsSnapshot, &reason) {
-                            replica.stop(reason);
+                        if !reader.errors.report(replica, &reason) {
+                            replica.stop(reason.to_string());
                         }
                     }
                     Err(LoadError::Unsupported(reason)) => replica.stop(reason),
@@ -102,7 +102,9 @@ impl LogReader {
                     Err(_)
                         if replica.lifecycle().is_replacing_state() || replica.applied().next() != from => {}
                     Err(error) => {
-                        if !reader.suspects.on_index_error(replica, &error) {
+                        if let Ok(failed) = error.clone().into_corruption()
+                            && !reader.errors.report(replica, &failed)
+                        {
                             replica.stop(format!("cannot read the index of shard {shard}: {error}"));
                         }
                     }
@@ -129,7 +131,7 @@ impl LogReader {
                     Err(LoadError::Corrupt(reason)) if load.through <= replica.applied() => {
                         tracing::error!(
                             shard = shard.0,
-                            reason,
+                            %reason,
                             "a follower needs a corrupt part of the log; sending a snapshot instead"
                         );
                         if has_checkpoint_through(replica.store(), shard, load.through) {
@@ -139,7 +141,8 @@ impl LogReader {
                     }
                     // These entries would not survive a restart of this replica either.
                     Err(LoadError::Corrupt(reason)) => {
-                        reader.suspects.suspect_replica(replica, Suspicion::NeedsSnapshot, &reason);
+                        reader.errors.report(replica, &reason);
+                        replica.raft_mut().log_load_failed(now, load.to);
                     }
                     Ok(_) | Err(LoadError::Unsupported(_) | LoadError::Unavailable) => {
                         // The log may have been compacted further. Unless Raft knows that, it requests the same
@@ -191,20 +194,16 @@ impl LogReader {
             Ok(records) => records,
             Err(error) => {
                 self.back_off_if_transient(&error).await;
-                let text = error.to_string();
-                return Err(error
-                    .into_corruption()
-                    .map_or(LoadError::Unavailable, |_| LoadError::Corrupt(text)));
+                return Err(error.into_corruption().map_or(LoadError::Unavailable, LoadError::Corrupt));
             }
         };
         records.into_iter().map(raft_entry).collect::<Result<_, _>>().map_err(LoadError::Unsupported)
     }
 
-    /// Pauses after a transient read error, such as a lack of memory, because the read is retried as soon as this
-    /// returns.
+    /// Pauses after an I/O error, which may be transient, because the read is retried as soon as this returns.
     async fn back_off_if_transient(&self, error: &ReadError) {
-        if matches!(error, ReadError::Io { .. }) && error.clone().into_corruption().is_err() {
-            tracing::warn!(%error, "a disk read failed temporarily; retrying");
+        if matches!(error, ReadError::Io { .. }) {
+            tracing::warn!(%error, "a disk read failed; retrying");
             self.runtime.sleep(READ_RETRY).await;
         }
     }

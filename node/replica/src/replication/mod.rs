@@ -15,6 +15,7 @@ use crate::replication::log_reader::LogReader;
 use crate::replication::membership::ReplicaMembership;
 use crate::replication::metadata::MetadataPublisher;
 use crate::replication::node_removal::NodeRemoval;
+use crate::replication::read_errors::ReadErrors;
 use crate::replication::rebuilder::Rebuilder;
 use crate::replication::snapshot_receiver::SnapshotReceiver;
 use crate::replication::snapshot_sender::SnapshotSender;
@@ -33,6 +34,7 @@ pub mod log_reader;
 pub mod membership;
 pub mod metadata;
 pub mod node_removal;
+pub mod read_errors;
 pub mod rebuilder;
 mod retention;
 pub mod seed_receiver;
@@ -54,6 +56,7 @@ pub struct Replication {
     pub membership: Rc<ReplicaMembership>,
     pub metadata: MetadataPublisher,
     pub node_removal: Rc<NodeRemoval>,
+    pub read_errors: Rc<ReadErrors>,
     pub rebuilder: Rc<Rebuilder>,
     pub snapshot_receiver: Rc<SnapshotReceiver>,
     pub snapshot_sender: Rc<SnapshotSender>,
@@ -71,6 +74,7 @@ impl Replication {
         let replicas = || handles.replicas.clone();
         let peers = || handles.peers.clone();
         let suspects = Rc::new(SuspectTracker::new(runtime(), lifecycle(), replicas(), peers()));
+        let read_errors = ReadErrors::new(handles, suspects.clone());
         let timing =
             Rc::new(RaftTiming::new(runtime(), running(), replicas(), handles.mesh.clone(), peers()));
         let disk_space = Rc::new(DiskSpaceMonitor::new(runtime(), node(), lifecycle(), replicas(), peers()));
@@ -88,7 +92,8 @@ impl Replication {
             checkpointer: Rc::new(checkpointer),
             group_commit: Rc::new(group_commit),
             leader_balancer: Rc::new(leader_balancer),
-            log_reader: Rc::new(LogReader::new(runtime(), replicas(), suspects.clone())),
+            log_reader: Rc::new(LogReader::new(runtime(), replicas(), read_errors.clone())),
+            read_errors,
             membership: Rc::new(ReplicaMembership::new(
                 handles,
                 opener,

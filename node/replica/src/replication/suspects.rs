@@ -4,7 +4,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_engine::{ReadError, ShardId, Store};
+use krita_engine::{ShardId, Store};
 use krita_node_api::context::Lifecycle;
 use krita_proto::sharding::ShardNumber;
 use krita_raft::Suspicion;
@@ -12,7 +12,7 @@ use krita_runtime::{Runtime, TaskClass};
 
 use crate::context::ReplicaSet;
 use crate::peers::Peers;
-use crate::replica::suspect::{Marked, SuspectMark};
+use crate::replica::suspect::Marked;
 use crate::replica::{Replica, raft_time};
 
 /// The pause after a mark could not be saved.
@@ -67,15 +67,6 @@ impl SuspectTracker {
         }
     }
 
-    /// Quarantines a replica if a read of its index failed because of corruption. Returns false if it cannot be
-    /// repaired.
-    pub(crate) fn on_index_error(self: &Rc<Self>, replica: &mut Replica, error: &ReadError) -> bool {
-        match error.clone().into_corruption() {
-            Ok(_) => self.suspect_replica(replica, Suspicion::NeedsSnapshot, &error.to_string()),
-            Err(_) => true,
-        }
-    }
-
     /// Quarantines a replica, and deletes its state and log in the background. The order of the steps makes that safe:
     ///
     /// 1. The replica stops voting, appending and applying. A crash now restarts it with all its data.
@@ -114,8 +105,7 @@ impl SuspectTracker {
     /// Saves the mark once. Returns false if the write failed or the mark changed meanwhile; the caller must then try
     /// again.
     async fn try_save_mark(&self, shard: ShardNumber, store: &Store, data: Data) -> bool {
-        let mark =
-            self.replicas.inspect(shard, |replica| replica.lifecycle().suspect_mark().map(SuspectMark::text));
+        let mark = self.replicas.inspect(shard, |replica| replica.lifecycle().suspect.text_to_store());
         let Some(mark) = mark else { return true };
         let saved = match &mark {
             Some(text) if data == Data::Discard => store.discard(ShardId(shard.0), text).await,

@@ -306,6 +306,43 @@ fn suspect_mark_is_saved() {
 }
 
 #[test]
+fn provisional_mark_hides_no_loss() {
+    for is_loss_first in [false, true] {
+        run(3, async move |node| {
+            let lose = || node.replication.suspects.suspect(SHARD, Suspicion::LostWrites, "lost entries");
+            if is_loss_first {
+                lose();
+            }
+            node.replica(|replica| replica.mark_provisionally(node.now(), "read error"));
+            assert_eq!(node.replica(|replica| replica.lifecycle().has_been_suspect()), is_loss_first);
+            if !is_loss_first {
+                lose();
+            }
+            node.replica(|replica| replica.withdraw_provisional_mark());
+            node.settle().await;
+            assert!(node.replica(|replica| replica.raft().status().suspect.is_some()));
+            assert!(node.context.store().suspect(ShardId(SHARD.0)).unwrap().ends_with("lost entries"));
+        });
+    }
+}
+
+#[test]
+fn provisional_mark_admits_no_snapshot_that_the_leader_cannot_follow_with_a_repair() {
+    run(3, async |node| {
+        node.replica(|replica| {
+            replica.mark_provisionally(node.now(), "read error");
+            node.replication.suspects.save_mark(replica);
+        });
+        node.settle().await;
+        node.replica(|replica| {
+            let position = krita_raft::Position { index: Index(9), term: Term(1) };
+            let meta = krita_raft::SnapshotMeta { position, membership: replica.raft().membership().clone() };
+            assert_eq!(replica.begin_install(node.now(), id(2, 0), &meta), SnapshotOffer::Rejected);
+        });
+    });
+}
+
+#[test]
 fn snapshot_cannot_overtake_a_discard() {
     run(3, async |node| {
         node.replica(|replica| {

@@ -24,7 +24,7 @@ use krita_node_machine::Machine;
 use krita_node_meta::META_SHARD;
 use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_raft::{Configuration, EntryKind, Membership, ReplicaId};
-use krita_runtime::Runtime;
+use krita_runtime::{OpenOptions, Runtime};
 
 use crate::replica::suspect::{forgetful_text, key_range};
 use crate::storage::open::{log_directory, log_options};
@@ -138,6 +138,13 @@ pub async fn open(
             Err(OpenError::Io { path, source }) if is_unreadable(&source) => {
                 attempts += 1;
                 let reason = format!("cannot read {}: {source}", path.display());
+                // Nodes that share storage lose it together. They must not all give up their intact logs.
+                if attempts >= READ_ATTEMPTS && is_outage(runtime, &options.directory).await {
+                    return Err(NodeFailure(format!(
+                        "cannot open log {log}: {reason}. Most of its files are unreadable, so nothing was changed. \
+                         Start the node again when the disk works"
+                    )));
+                }
                 if options.unreadable_is_corrupt {
                     break reason;
                 }
@@ -165,6 +172,23 @@ pub async fn open(
     let (store, shards) =
         krita_engine::open(runtime.clone(), options).await.map_err(|error| failed(&error))?;
     Ok((store, shards, true))
+}
+
+/// Whether reads fail in most files of a log, which a few bad sectors do not explain.
+async fn is_outage(runtime: &Runtime, directory: &Path) -> bool {
+    let Ok(files) = runtime.list_directory(directory).await else { return true };
+    let mut failures = 0;
+    let mut successes = 0;
+    for name in files.iter().filter_map(|file| file.file_name()) {
+        let read =
+            async { runtime.open(&directory.join(name), OpenOptions::default()).await?.read_at(0, 1).await };
+        match read.await {
+            Ok(bytes) if bytes.is_empty() => {}
+            Ok(_) => successes += 1,
+            Err(_) => failures += 1,
+        }
+    }
+    failures > successes.max(1)
 }
 
 fn describe(corruption: &Corruption) -> String {
@@ -289,6 +313,7 @@ mod tests {
                     offset: 0,
                     what: String::new(),
                     sequences: None,
+                    unreadable_bytes: None,
                 },
             })
         };

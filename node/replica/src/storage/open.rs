@@ -32,7 +32,7 @@ use crate::replica::owned::Owned;
 use crate::replica::reads::READING_BYTES_MAX;
 use crate::replica::shard_machine::ShardMachine;
 use crate::replica::source::{Counters, ReadSource};
-use crate::replica::suspect::SuspectMark;
+use crate::replica::suspect::{SuspectMark, is_for_read_error};
 use crate::replica::views::Views;
 use crate::replica::{Replica, ReplicaParts, raft_time};
 use crate::storage::lost_logs;
@@ -251,12 +251,15 @@ impl ReplicaOpener {
         let mark = mark.map(|reason| SuspectMark::restored(reason, recovered.is_state_corrupt));
         // The state of a quarantined replica is allowed to be corrupt, because a snapshot will replace it.
         let is_quarantined = mark.as_ref().is_some_and(SuspectMark::is_quarantined);
-        let membership = match Membership::decode(&recovered.checkpoint.configuration) {
+        let membership = Membership::decode(&recovered.checkpoint.configuration);
+        let machine = ShardMachine::decode(shard, &recovered.checkpoint.machine);
+        let is_intact = !recovered.is_state_corrupt && membership.is_some() && machine.is_ok();
+        let membership = match membership {
             Some(membership) => membership,
             None if is_quarantined => first_membership(cluster, ReplicaId(recovered.replica.0)),
             None => return Err(bad("membership")),
         };
-        let machine = match ShardMachine::decode(shard, &recovered.checkpoint.machine) {
+        let machine = match machine {
             Ok(machine) => machine,
             Err(_) if is_quarantined => ShardMachine::first(cluster, shard),
             Err(_) => return Err(bad("state machine")),
@@ -285,8 +288,11 @@ impl ReplicaOpener {
             promised_before: (!is_new).then(|| self.running.promised()),
             suspect: mark.as_ref().map(SuspectMark::suspicion),
         };
-        let raft = Raft::new(config, restored, raft_time(self.runtime.now()))
+        let mut raft = Raft::new(config, restored, raft_time(self.runtime.now()))
             .map_err(|error| NodeFailure(format!("cannot start shard {shard}: {error}")))?;
+        if is_intact && recovered.suspect.as_deref().is_some_and(is_for_read_error) {
+            raft.begin_survey();
+        }
         let machine_version = machine.version().into();
         let owned = Owned::new(shard, cluster.slice_count(), machine.data().map(|data| data.ownership()));
         let leases = RefCell::new(LeaseTracker::new(machine.data(), self.runtime.now()));

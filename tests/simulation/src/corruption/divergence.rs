@@ -70,16 +70,21 @@ impl World {
     }
 }
 
-async fn forge(runtime: Runtime) -> Result<(), String> {
-    let failed = |what: &dyn std::fmt::Display| what.to_string();
+/// Opens the log of a stopped node.
+pub(super) async fn open_log(runtime: Runtime) -> Result<Store, String> {
     let mut options = Options::new(Path::new("/data/log-000").to_owned(), LogId(0));
     // These sizes fit this cluster's small segments.
     (options.batch_bytes_max, options.chunk_bytes) = (64 << 10, 16 << 10);
-    let (store, _) = krita_engine::open(runtime, options).await.map_err(|error| failed(&error))?;
+    let (store, _) = krita_engine::open(runtime, options).await.map_err(|error| error.to_string())?;
+    Ok(store)
+}
+
+async fn forge(runtime: Runtime) -> Result<(), String> {
+    let store = open_log(runtime).await?;
     let target = ShardId(TARGET);
     let meta = next_meta(&store, target).ok_or("there is no entry after the checkpoint")?;
     store.apply(target, meta.applied, vec![Change::Delete { key: cold_key(TARGET) }]);
-    store.checkpoint(target, meta).await.map_err(|error| failed(&error))?;
+    store.checkpoint(target, meta).await.map_err(|error| error.to_string())?;
     store.close().await;
     Ok(())
 }

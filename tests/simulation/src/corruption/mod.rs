@@ -6,9 +6,11 @@
 //! and names the file. `tests/golden/corruption.txt` lists the outcomes.
 //!
 //! - `divergence`: a replica whose state differs although its files are intact.
+//! - `read_errors`: reads that fail for a while, on several nodes.
 //! - `spot`: finds and corrupts a location. `world`: the cluster and its clients. [`table`]: the golden file.
 
 mod divergence;
+mod read_errors;
 mod spot;
 pub mod table;
 mod world;
@@ -16,6 +18,7 @@ mod world;
 use std::fmt;
 use std::time::Duration;
 
+pub use read_errors::ReadOutage;
 pub use spot::{Damage, Location};
 
 use crate::trace::{self, EventLog};
@@ -161,6 +164,20 @@ pub fn diverge(seed: u64, shown: bool) -> Result<(Duration, Duration), String> {
         let violations = world.finish();
         if violations.is_empty() { found } else { Err(violations.join("\n")) }
     })
+}
+
+/// After read errors have passed, every key must be served, and no replica may keep a mark.
+///
+/// # Panics
+/// If the cluster does not recover, or its history is not linearizable.
+pub fn survive_read_outage(outage: ReadOutage, seed: u64, shown: bool) {
+    let event_log = EventLog::default();
+    trace::listen(&event_log, shown, || {
+        let mut world = World::new(seed, event_log.clone());
+        world.begin(Location::ManifestFirst);
+        world.survive(outage);
+        assert_eq!(world.finish(), [""; 0], "{outage:?}");
+    });
 }
 
 /// Runs one case. `shown`: the nodes' logs go to standard error, filtered by `RUST_LOG`.

@@ -103,7 +103,7 @@ fn hot_key(shard: u32) -> Bytes {
 }
 
 /// Returns the shard's keys with small values. The keys are long, so that a few of them fill a block.
-fn small_keys(shard: u32) -> Vec<Bytes> {
+pub(super) fn small_keys(shard: u32) -> Vec<Bytes> {
     let name = format!("small-{}-", "x".repeat(90));
     (0..SMALL_KEYS).map(|number| key_on(&name, shard, SHARDS, number)).collect()
 }
@@ -160,7 +160,7 @@ impl World {
     }
 
     /// Runs a script to its end. Returns false if it takes longer than `limit`.
-    fn script<F: Future<Output = ()> + 'static>(
+    pub(super) fn script<F: Future<Output = ()> + 'static>(
         &mut self,
         limit: Duration,
         victim: Option<usize>,
@@ -403,7 +403,7 @@ impl World {
     }
 
     /// Checks that every key can be read and every shard can be written.
-    fn everything_serves(&mut self, victim: usize) {
+    pub(super) fn everything_serves(&mut self, victim: usize) {
         let served = self.script(Duration::from_secs(15), Some(victim), read_and_write_all);
         if !served {
             self.scene.violation(NOT_SERVED.to_owned());
@@ -469,7 +469,7 @@ impl World {
     }
 
     /// The number of suspect replicas that a node reports.
-    fn suspects(&mut self, position: usize) -> usize {
+    pub(super) fn suspects(&mut self, position: usize) -> usize {
         self.status_of(position).map_or(0, |status| checks::replicas_awaiting_repair(&status))
     }
 

@@ -10,7 +10,7 @@
 use std::collections::BTreeMap;
 
 use krita_simulation::corrupt_log;
-use krita_simulation::corruption::{self, Case, Outcome, table};
+use krita_simulation::corruption::{self, Case, Outcome, ReadOutage, table};
 use krita_simulation::lost_run;
 use krita_tests::seeds::{self, environment};
 use krita_tests::source::root;
@@ -48,6 +48,26 @@ fn corruption_on_one_node_is_repaired_and_never_served() {
         error.len(),
         error.join("{} outcomes are unacceptable:\n{}")
     );
+}
+
+#[test]
+fn read_errors_that_pass_leave_no_mark() {
+    use ReadOutage::{AcrossRestart, BesideDeadNode, Everywhere, OnFollowers};
+    for outage in [Everywhere, OnFollowers, BesideDeadNode, AcrossRestart] {
+        corruption::survive_read_outage(outage, SEED, environment("KRITA_SHOW").is_some());
+    }
+}
+
+#[test]
+fn majority_with_stored_marks_for_read_errors_recovers() {
+    for outage in [2, 3].map(ReadOutage::StoredMarks) {
+        corruption::survive_read_outage(outage, SEED, environment("KRITA_SHOW").is_some());
+    }
+}
+
+#[test]
+fn only_replica_resumes_after_read_errors() {
+    lost_run::resumes_after_read_errors();
 }
 
 #[test]

@@ -1,0 +1,135 @@
+//! Tells a read error that passes from a bad sector, for the replicas of one core.
+//!
+//! An error such as `EIO` does not show that data is lost, and nodes that share storage get such errors together. If
+//! each gave up its replica, the shard would be lost although all copies are intact. So the failed read is repeated:
+//!
+//! | The read has failed for | The replica |
+//! |---|---|
+//! | less than `QUARANTINE_AFTER` | only retries what it could not read |
+//! | longer | gets a *provisional* mark, in memory. It is quarantined, so that another replica serves the shard. |
+//! | longer than `REPLACE_AFTER` | saves the mark and accepts a snapshot, but only if its leader can heal it |
+//!
+//! As soon as the read succeeds, a provisional mark is withdrawn. A group's only replica just keeps retrying.
+//!
+//! # Why withdrawing the mark is safe
+//!
+//! - A failed read changes nothing. An entry is applied only after all of its reads have succeeded, and a failed merge
+//!   or checkpoint publishes nothing. Later reads verify their checksums, so a wrong verdict returns no wrong data.
+//! - A quarantined replica keeps its term, its vote and its log. To Raft, it was a follower that lost messages.
+//! - The mark hides no other suspicion. Only a healthy replica gets it, and any report of corruption, divergence or
+//!   lost writes replaces it with an ordinary mark.
+//! - A snapshot discards acknowledged entries, so installing one makes the mark ordinary too. That is why the leader
+//!   must first have confirmed that the suspects are a minority: otherwise two followers could both discard their
+//!   logs, and neither could be healed.
+//!
+//! # Stored marks
+//!
+//! A stored mark that names a read error is not provisional, because it can hide a loss. The node may have crashed
+//! right after it installed a snapshot. Earlier releases also stored such a mark at the first error, over any other,
+//! and on any number of replicas. If the engine opens the state without finding corruption, the replica is healed by a
+//! leader or else by a survey of all voters, which tolerates such a loss as long as some voter has each committed
+//! entry. `raft/src/survey.rs` has the argument.
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::time::Duration;
+
+use krita_engine::{Corruption, ShardId, Store};
+use krita_node_api::context::Lifecycle;
+use krita_proto::sharding::ShardNumber;
+use krita_raft::{ReplicaId, Suspicion};
+use krita_runtime::{Backoff, Runtime, TaskClass};
+
+use crate::context::{Handles, ReplicaSet};
+use crate::replica::{Replica, raft_time};
+use crate::replication::suspects::SuspectTracker;
+
+/// The pause before each repetition of a failed read.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_millis(500));
+
+/// About as long as a change of leader interrupts a shard.
+const QUARANTINE_AFTER: Duration = Duration::from_millis(300);
+
+/// A shorter outage is not worth a copy of the shard.
+const REPLACE_AFTER: Duration = Duration::from_secs(3);
+
+/// Takes reports of state or log entries that a replica needs and cannot read.
+pub struct ReadErrors {
+    runtime: Runtime,
+    lifecycle: Rc<Lifecycle>,
+    replicas: Rc<ReplicaSet>,
+    suspects: Rc<SuspectTracker>,
+    /// The replicas for which a task repeats a read. Their other errors are dropped, and recur if they are permanent.
+    repeating: RefCell<BTreeSet<ReplicaId>>,
+}
+
+impl ReadErrors {
+    pub fn new(handles: &Handles<'_>, suspects: Rc<SuspectTracker>) -> Rc<Self> {
+        Rc::new(Self {
+            runtime: handles.runtime.clone(),
+            lifecycle: handles.lifecycle.clone(),
+            replicas: handles.replicas.clone(),
+            suspects,
+            repeating: RefCell::default(),
+        })
+    }
+
+    /// Quarantines the replica if the bytes were wrong, and repeats the read if the device failed. Returns false if the
+    /// data is lost, because it is corrupt in the group's only replica.
+    pub(crate) fn report(self: &Rc<Self>, replica: &mut Replica, failed: &Corruption) -> bool {
+        if failed.unreadable_bytes.is_none() {
+            return self.suspects.suspect_replica(replica, Suspicion::NeedsSnapshot, &failed.to_string());
+        }
+        if !replica.lifecycle().is_quarantined() && self.repeating.borrow_mut().insert(replica.id()) {
+            let repeat =
+                self.clone().repeat(replica.store().clone(), replica.shard(), replica.id(), failed.clone());
+            self.runtime.spawn(TaskClass::Foreground, "repeat-read", repeat);
+        }
+        true
+    }
+
+    /// Repeats the read until it succeeds, or the replica no longer needs it.
+    async fn repeat(self: Rc<Self>, store: Store, shard: ShardNumber, id: ReplicaId, failed: Corruption) {
+        let began = self.runtime.now();
+        // `is_for_read_error` recognizes this form after a restart.
+        let reason = format!("{}: {}", failed.file.display(), failed.what);
+        let mut has_marked = false;
+        for attempt in (1..u32::MAX).take_while(|_| !self.lifecycle.is_ending()) {
+            self.runtime.sleep(BACKOFF.delay(attempt)).await;
+            let has_passed = store.repeat_read(ShardId(shard.0), &failed).await;
+            let continues = self.replicas.with_replica(shard, |replica| {
+                let lifecycle = replica.lifecycle();
+                let is_superseded =
+                    (has_marked || lifecycle.is_quarantined()) && !lifecycle.has_provisional_mark();
+                if is_superseded || replica.id() != id || lifecycle.is_removing() {
+                    return false;
+                }
+                // Whether the log survives is known only when the installation has ended.
+                if lifecycle.snapshot_sender().is_some() {
+                    return true;
+                }
+                match has_passed {
+                    true => replica.withdraw_provisional_mark(),
+                    false => self.escalate(replica, self.runtime.now().since(began), &reason),
+                }
+                has_marked = replica.lifecycle().has_provisional_mark();
+                !has_passed
+            });
+            if continues != Some(true) {
+                break;
+            }
+        }
+        self.repeating.borrow_mut().remove(&id);
+    }
+
+    fn escalate(&self, replica: &mut Replica, failing_for: Duration, reason: &str) {
+        if failing_for >= QUARANTINE_AFTER {
+            replica.mark_provisionally(raft_time(self.runtime.now()), reason);
+        }
+        // A replica accepts no snapshot until its mark is saved.
+        if failing_for >= REPLACE_AFTER && replica.can_be_healed() {
+            self.suspects.save_mark(replica);
+        }
+    }
+}

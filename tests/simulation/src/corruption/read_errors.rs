@@ -1,0 +1,108 @@
+//! Read errors that pass, on several nodes at once. No byte on any disk is wrong, so the shard must serve all its data
+//! afterwards.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use krita_engine::ShardId;
+use krita_runtime::sim::ReadFault;
+use krita_runtime::{Mesh, Runtime};
+
+use super::Outcome;
+use super::divergence::open_log;
+use super::world::{TARGET, World, small_keys};
+use crate::workload::WriteCondition;
+
+/// Long enough for a replica to be quarantined, and to accept a snapshot.
+const OUTAGE: Duration = Duration::from_secs(6);
+
+/// Which nodes cannot read, and what else happens meanwhile.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ReadOutage {
+    /// All nodes fail to read.
+    Everywhere,
+    /// Both followers fail to read, and the leader offers them snapshots.
+    OnFollowers,
+    /// One node is down, and the other two fail to read.
+    BesideDeadNode,
+    /// All nodes fail to read, and are restarted before the outage ends.
+    AcrossRestart,
+    /// So many nodes have stored a mark for a read error, as earlier releases did at once.
+    StoredMarks(usize),
+}
+
+impl World {
+    /// See [`super::survive_read_outage`].
+    pub(super) fn survive(&mut self, outage: ReadOutage) {
+        // A restart empties the caches.
+        self.kill(0..3);
+        if let ReadOutage::StoredMarks(count) = outage {
+            (0..count).for_each(|position| self.store_mark(position));
+        }
+        let running = if outage == ReadOutage::BesideDeadNode { 2 } else { 3 };
+        (0..running).for_each(|position| self.cluster.boot(position));
+        self.settle(Duration::from_secs(6), None);
+        if !matches!(outage, ReadOutage::StoredMarks(_)) {
+            let spared = self.leader_of_target().filter(|_| outage == ReadOutage::OnFollowers);
+            self.fail_reads(outage, (0..running).filter(|position| Some(*position) != spared).collect());
+        }
+        self.everything_serves(0);
+        (running..3).for_each(|position| self.cluster.boot(position));
+        assert_eq!(self.wait_for_outcome(0), Outcome::Heals { restarts: 0 }, "{outage:?}");
+        // Alone, a node cannot be healed, so it shows the marks that it has stored.
+        self.kill(0..3);
+        for position in 0..3 {
+            self.cluster.boot(position);
+            self.settle(Duration::from_secs(3), None);
+            assert_eq!(self.suspects(position), 0, "{outage:?}");
+            self.kill(position..position + 1);
+        }
+    }
+
+    fn fail_reads(&mut self, outage: ReadOutage, victims: Vec<usize>) {
+        let disks: Vec<_> =
+            victims.iter().map(|it| self.simulation.disk(self.cluster.nodes[*it].host)).collect();
+        for disk in &disks {
+            for path in disk.files().into_iter().filter(|path| path.starts_with("/data/log-000")) {
+                let length = disk.read(&path).map_or(0, |bytes| bytes.len() as u64);
+                disk.fail_reads_of(path, 0..length, ReadFault::Permanent);
+            }
+        }
+        // Every replica looks the key up to apply the condition.
+        self.script(OUTAGE, None, |mut worker| async move {
+            drop(worker.put(&small_keys(TARGET)[50], WriteCondition::Version(0)).await);
+        });
+        self.settle(OUTAGE, None);
+        assert!(victims.iter().all(|victim| self.suspects(*victim) > 0), "{outage:?}: a read has not failed");
+        if outage == ReadOutage::AcrossRestart {
+            self.kill(0..3);
+            (0..3).for_each(|position| self.cluster.boot(position));
+            self.simulation.run_for(OUTAGE);
+            assert_eq!(self.cluster.take_failures().len(), 3, "no node starts without its log");
+        }
+        for disk in &disks {
+            disk.files().into_iter().for_each(|path| disk.clear_read_faults(path));
+        }
+        if outage == ReadOutage::AcrossRestart {
+            (0..3).for_each(|position| self.cluster.boot(position));
+        }
+    }
+
+    fn kill(&mut self, positions: Range<usize>) {
+        positions.for_each(|position| self.cluster.kill(position));
+        self.settle(Duration::from_millis(200), None);
+    }
+
+    fn store_mark(&mut self, position: usize) {
+        let host = self.cluster.nodes[position].host;
+        self.simulation.boot(host, 1, |runtime: Runtime, _: Mesh<()>| async move {
+            let store = open_log(runtime).await.expect("the log is intact");
+            let mark = "damaged: /data/log-000/run-1-2: Input/output error (os error 5)";
+            store.mark_suspect(ShardId(TARGET), mark).await.expect("the disk works");
+            store.close().await;
+        });
+        self.settle(Duration::from_secs(1), None);
+        self.simulation.kill(host);
+        self.settle(Duration::from_millis(200), None);
+    }
+}
