@@ -16,6 +16,7 @@ use krita_node_api::topology::cluster::Cluster;
 use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;
 use krita_proto::frame::{Frame, FrameKind, RequestMessage};
+use krita_proto::ring::HashRange;
 use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;
 
@@ -63,6 +64,9 @@ pub trait Backend {
 
     /// Unpins the views of a finished scan of this range, on all shards that can have its keys, in the background.
     fn release_scan(&self, scan_id: u64, start: &[u8], end: &[u8]);
+
+    /// Releases the owner's advisory locks on the shard of a hash range, and cancels its waits, in the background.
+    fn release_locks(&self, owner: v1::LockOwner, part: HashRange);
 
     /// Whether the cluster setting `read_fallback` is on. If so, any replica may serve a read that no leader confirms.
     fn reads_fall_back(&self) -> bool;

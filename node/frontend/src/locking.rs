@@ -1,8 +1,8 @@
 //! Read for update over gRPC and REST: locks a batch's keys shard by shard in the order of the ring, or releases them.
 //! If a range spans many shards, all but the first are locked at once, with one bundle per node. The shards' leaders
-//! hold the locks; this module has no state.
+//! hold the locks; this module releases them if the client cancels its request.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,6 +15,7 @@ use krita_proto::ring::HashRange;
 use krita_proto::sharding::{ShardRing, SliceNumber};
 use krita_proto::v1;
 
+use crate::backend::Backend;
 use crate::batching::{Outcomes, divide, key_of};
 use crate::deadline::Deadline;
 use crate::executor::Scope;
@@ -30,7 +31,7 @@ const PARTS_AT_ONCE: usize = 4_096;
 ///
 /// # Errors
 /// The first shard failed, or a later one failed and there is no remaining get whose outcome could report that. Any
-/// locks that were granted expire with their lease.
+/// locks that were granted expire with their lease, or are released if the client cannot know their owner.
 pub(super) async fn read_for_update(
     gateway: &Gateway,
     caller: &Caller,
@@ -45,10 +46,18 @@ pub(super) async fn read_for_update(
     // The parts are in reverse order, so that `pop` yields the next one.
     let mut parts: Vec<_> = plan.all(&*gateway.ring()?).into_iter().rev().collect();
     let mut lock_owner = None;
+    let owner = lock.owner.get_or_insert_default();
+    let is_new_owner = owner.id == 0;
+    if is_new_owner {
+        // The leader could choose the id, but a request can be canceled only by an id that is known here.
+        owner.id = gateway.runtime().random_u64().max(1);
+    }
+    let mut requested = Requested { backend: gateway.backend(), owner: *owner, parts: BTreeSet::new() };
     // The responses of the parts that were sent ahead of their turn.
     let mut early = BTreeMap::new();
     while let Some((range, Part { positions, operations })) = parts.pop() {
         let batch = v1::Batch { operations, timeout_ms, lock: Some(lock.clone()), ..plan.batch(range) };
+        requested.parts.insert(range);
         let response = match early.remove(&range) {
             Some(response) => response,
             None => execute(gateway, caller, &batch, deadline, Scope::Part).await,
@@ -59,6 +68,7 @@ pub(super) async fn read_for_update(
                 // priority.
                 lock_owner = reply.lock_owner.or(lock_owner);
                 lock.owner = lock_owner.or(lock.owner);
+                requested.owner = lock_owner.unwrap_or(requested.owner);
                 outcomes.insert_reply(SliceNumber(batch.shard), &positions, reply);
                 if !plan.ranges.is_empty()
                     && lock_owner.is_some()
@@ -69,6 +79,7 @@ pub(super) async fn read_for_update(
                         let (operations, lock) = (part.operations.clone(), Some(lock.clone()));
                         (*range, v1::Batch { operations, timeout_ms, lock, ..plan.batch(*range) })
                     });
+                    requested.parts.extend(parts.iter().map(|(range, _)| *range));
                     early = execute_all(gateway, caller, batches.collect(), deadline).await;
                 }
                 continue;
@@ -83,6 +94,9 @@ pub(super) async fn read_for_update(
                 let later = parts.into_iter().flat_map(|(_, part)| part.positions);
                 let remaining: Vec<usize> = positions.into_iter().chain(later).collect();
                 if lock_owner.is_none() || remaining.is_empty() {
+                    if lock_owner.is_none() || !is_new_owner {
+                        requested.parts.clear();
+                    }
                     return Err(failure);
                 }
                 outcomes.insert_error(SliceNumber(batch.shard), &remaining, &failure);
@@ -90,7 +104,22 @@ pub(super) async fn read_for_update(
             }
         }
     }
+    requested.parts.clear();
     Ok(v1::KeyBatchReply { lock_owner, ..plan.reply(outcomes) })
+}
+
+/// The parts in which a request holds or awaits locks that its client does not know of. They are released on drop,
+/// because the HTTP server drops a handler whose client has canceled or disconnected.
+struct Requested<'a> {
+    backend: &'a dyn Backend,
+    owner: v1::LockOwner,
+    parts: BTreeSet<HashRange>,
+}
+
+impl Drop for Requested<'_> {
+    fn drop(&mut self) {
+        self.parts.iter().for_each(|part| self.backend.release_locks(self.owner, *part));
+    }
 }
 
 /// Releases the owner's locks on the shards of the batch's keys and ranges.
@@ -267,7 +296,10 @@ mod tests {
             assert_eq!((outcomes(&reply), reply.lock_owner), (vec![Ok(30), Ok(10)], Some(OWNER)));
             let sent = server.backend.messages::<v1::Batch>().into_iter();
             let sent: Vec<_> = sent.map(|batch| (batch.shard, batch.lock.unwrap().owner)).collect();
-            assert_eq!(sent, [(1, None), (3, Some(OWNER))]);
+            assert!(matches!(
+                sent[..],
+                [(1, Some(v1::LockOwner { began_ms: 0, id: 1.. })), (3, Some(OWNER))]
+            ));
         });
     }
 
@@ -308,7 +340,7 @@ mod tests {
             assert!(futures_util::FutureExt::now_or_never(locking.as_mut()).is_none());
             let owners =
                 server.backend.messages::<v1::Batch>().into_iter().map(|batch| batch.lock.unwrap().owner);
-            assert!(owners.eq((0..count).map(|position| (position > 0).then_some(OWNER))));
+            assert!(owners.map(|owner| owner == Some(OWNER)).eq((0..count).map(|position| position > 0)));
             server.backend.take_parked().into_iter().for_each(|responder| responder.message(&granted));
             assert_eq!(locking.await.unwrap().lock_owner, Some(OWNER));
             assert_eq!(server.backend.executed().len(), count);

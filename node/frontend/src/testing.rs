@@ -363,6 +363,8 @@ impl Backend for Rc<FakeBackend> {
 
     fn release_scan(&self, _: u64, _: &[u8], _: &[u8]) {}
 
+    fn release_locks(&self, _: v1::LockOwner, _: krita_proto::ring::HashRange) {}
+
     fn reads_fall_back(&self) -> bool {
         false
     }

@@ -16,6 +16,7 @@ use krita_node_base::tenant::Tenant;
 use krita_node_frontend::backend::Backend;
 use krita_node_frontend::range_request::RangeRequest;
 use krita_proto::frame::FrameKind;
+use krita_proto::ring::HashRange;
 use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;
 use krita_proto::v1::node_order::Order;
@@ -127,6 +128,10 @@ impl Backend for CoreBackend {
             let positions = ring.placement().positions(start, end);
             crate::transaction::release_scan(&self.transactions.host, scan_id, &ring, positions);
         }
+    }
+
+    fn release_locks(&self, owner: v1::LockOwner, part: HashRange) {
+        super::locks::release(self, owner, part);
     }
 
     fn reads_fall_back(&self) -> bool {

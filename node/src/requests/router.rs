@@ -53,6 +53,9 @@ impl ReplySink for MeshSink {
 impl Core {
     /// The entry point for a client's request. The responder always receives a response.
     pub(crate) fn route(self: &Rc<Self>, request: ShardRequest, responder: Responder) {
+        if matches!(request.operation, ShardOperation::Lock(_)) {
+            return super::locks::route(self, request, responder);
+        }
         match request.is_read() && self.falls_back(&request) {
             true => self.read_or_fall_back(request, responder),
             false => self.dispatch(request, responder),

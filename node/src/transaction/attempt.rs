@@ -7,7 +7,6 @@ use bytes::Bytes;
 use krita_node_api::rejection::{add_failed, was_settled};
 use krita_node_api::request::{Action, ClientRequest, KeyOperation, KeyOperationExt as _};
 use krita_node_base::failure::Failure;
-use krita_node_base::tenant::Tenant;
 use krita_node_machine::command::step::{Decision, SHARDS_MAX, Step, TransactionId};
 use krita_node_machine::command::unique::Clearance;
 use krita_node_machine::{FailedOperation, Outcome, ranks};
@@ -17,7 +16,6 @@ use krita_proto::feature::Feature;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};
 use krita_proto::v1;
-use krita_runtime::TaskClass;
 
 use crate::transaction::finisher::Finisher;
 use crate::transaction::gets::get_all;
@@ -35,7 +33,7 @@ use crate::transaction::prepare::{
 };
 use crate::transaction::resolver::READ_WITHIN;
 use crate::transaction::unique_values::UniqueValues;
-use crate::transaction::wire::{STEP_TIMEOUT, send};
+use crate::transaction::wire::release_locks;
 
 /// The result of an attempt. If it committed, this holds the results of the gets.
 pub(super) type AttemptResult = Result<Vec<v1::OperationResult>, AttemptError>;
@@ -156,21 +154,7 @@ impl<H: Host> Attempt<'_, H> {
         self.locks.release(self.request.shard, Priority { began_ms: owner.began_ms, id: owner.id });
         let others: BTreeSet<ShardNumber> = others.filter(|shard| *shard != self.request.shard).collect();
         for range in others.into_iter().filter_map(|shard| self.ring.range_of(shard)) {
-            let release = v1::Batch {
-                shard: SliceNumber::at(range.first(), self.ring.slice_count()).0,
-                hash_range: Some(HashRange::at(range.first()).to_wire()),
-                lock: Some(v1::LockRequest {
-                    owner: Some(owner),
-                    release: true,
-                    ..v1::LockRequest::default()
-                }),
-                timeout_ms: timeout_ms(STEP_TIMEOUT),
-                ..v1::Batch::default()
-            };
-            let sender = self.host.clone();
-            self.host.runtime().spawn(TaskClass::Foreground, "release-locks", async move {
-                drop(send(&sender, release, Tenant::default()).await);
-            });
+            release_locks(self.host, self.ring, owner, range);
         }
     }
 

@@ -21,6 +21,7 @@ use std::rc::Rc;
 use krita_node_base::shares::LockShares;
 
 mod attempt;
+mod cancellations;
 pub(crate) mod claimant;
 mod coordinator;
 mod finisher;
@@ -58,6 +59,7 @@ pub(crate) use read_for_update::ReadForUpdate;
 pub(crate) use resolver::Resolver;
 pub(crate) use settle::settle_write;
 pub(crate) use snapshot::{SnapshotCoordinator, release_scan};
+pub(crate) use wire::release_locks;
 pub(crate) use wire::{fan_out_step, send, step_message_for_part};
 
 /// The transaction components of one core, connected to each other.

@@ -14,6 +14,7 @@ use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::Instant;
 
+use crate::transaction::cancellations::Cancellations;
 use crate::transaction::gets::get_all;
 use crate::transaction::host::{Host, HostExt as _, timeout_ms};
 use crate::transaction::lock_manager::{Guard, LockManager, Request};
@@ -30,13 +31,14 @@ const CLAIM_OVERHEAD_BYTES: usize = 192;
 pub(crate) struct ReadForUpdate<H: Host> {
     host: H,
     locks: Rc<LockManager<H>>,
+    cancellations: Cancellations,
     /// The memory that advisory locks use now; at most [`LOCK_BYTES_MAX`].
     lock_bytes: Cell<usize>,
 }
 
 impl<H: Host> ReadForUpdate<H> {
     pub(super) fn new(host: H, locks: Rc<LockManager<H>>) -> Self {
-        Self { host, locks, lock_bytes: Cell::new(0) }
+        Self { host, locks, cancellations: Cancellations::default(), lock_bytes: Cell::new(0) }
     }
 
     /// Sends the response, and then holds the locks until they are released or expire.
@@ -48,7 +50,7 @@ impl<H: Host> ReadForUpdate<H> {
         responder: Responder,
     ) {
         if request.is_release {
-            self.locks.release(shard, Priority { began_ms: request.owner.began_ms, id: request.owner.id });
+            self.release(shard, request.owner);
             return responder.message(&v1::BatchReply::default());
         }
         // Check ownership only now. If the range moves later, losing the advisory locks is harmless, because the commit
@@ -65,7 +67,7 @@ impl<H: Host> ReadForUpdate<H> {
             return responder.result(self.read(shard, &request, deadline).await);
         }
         self.lock_bytes.set(self.lock_bytes.get() + bytes);
-        match self.lock_and_read(shard, request, claims, deadline).await {
+        match self.lock_and_read(shard, request, claims, deadline, &responder).await {
             // A client that has disconnected cannot use the locks.
             Ok(_) if !responder.is_wanted() => {}
             Ok((guard, reply)) => {
@@ -77,15 +79,34 @@ impl<H: Host> ReadForUpdate<H> {
         self.lock_bytes.set(self.lock_bytes.get() - bytes);
     }
 
+    /// Releases the owner's locks, and cancels its requests that still wait.
+    fn release(&self, shard: ShardNumber, v1::LockOwner { began_ms, id }: v1::LockOwner) {
+        let was_waiting = self.cancellations.cancel((shard, id));
+        let priority = match began_ms {
+            // The client has not received the response to its first request, which may have been granted.
+            0 => self.locks.with_queue(shard, |queue| queue.priority_of(id)).flatten(),
+            _ => Some(Priority { began_ms, id }),
+        };
+        match priority {
+            Some(priority) => self.locks.release(shard, priority),
+            None if was_waiting => {}
+            None => self.cancellations.record_early_release((shard, id)),
+        }
+    }
+
     async fn lock_and_read(
         &self,
         shard: ShardNumber,
         request: LockRequest,
         claims: Claims,
         deadline: Instant,
+        responder: &Responder,
     ) -> Result<(Guard<H>, v1::BatchReply), Failure> {
         let v1::LockOwner { began_ms, id } = request.owner;
         let retried = (began_ms == 0 && id != 0).then_some(Retried::ReadForUpdate { owner: id });
+        if retried.is_some() && self.cancellations.take_early_release((shard, id)) {
+            return Err(canceled());
+        }
         // If the response to an earlier copy was lost, the request must not wait for its own locks.
         let earlier =
             retried.and_then(|_| self.locks.with_queue(shard, |queue| queue.priority_of(id)).flatten());
@@ -98,7 +119,9 @@ impl<H: Host> ReadForUpdate<H> {
             id: if id == 0 { self.host.runtime().random_u64().max(1) } else { id },
         });
         let wanted = Request { shard, priority, claims, conditions: &[], holding: None, deadline };
-        let guard = self.locks.acquire(wanted).await.map_err(|error| {
+        let acquired =
+            self.cancellations.unless_canceled((shard, priority.id), self.locks.acquire(wanted)).await;
+        let guard = acquired.filter(|_| responder.is_wanted()).ok_or_else(canceled)?.map_err(|error| {
             self.locks.seniority().suspend(retried, priority.began_ms);
             error.into_failure(|index| request.key_at(index))
         })?;
@@ -126,6 +149,11 @@ impl<H: Host> ReadForUpdate<H> {
         let (ring, template) = (self.host.ring()?, v1::Batch { timeout_ms, ..v1::Batch::default() });
         get_all(&ring, &keys, template, |batch| send(&self.host, batch, Tenant::default())).await
     }
+}
+
+/// The error is retryable, because a transaction that continues may also release its locks.
+fn canceled() -> Failure {
+    Failure::overloaded("cannot lock the keys: the lock owner has released its locks meanwhile; retry")
 }
 
 /// Copies the request's keys and ranges into claims, so that a lock does not retain the buffer in which its request

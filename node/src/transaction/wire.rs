@@ -12,10 +12,11 @@ use krita_node_machine::command::step::{KeyRange, TransactionId};
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::RequestMessage;
 use krita_proto::ring::HashRange;
-use krita_proto::sharding::ShardNumber;
+use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};
 use krita_proto::v1;
 use krita_proto::v1::TransactionState;
 use krita_proto::v1::transaction_step::Step;
+use krita_runtime::TaskClass;
 use prost::Message as _;
 
 use crate::transaction::host::{Host, timeout_ms};
@@ -151,4 +152,19 @@ fn expiry_to_wire(expiry: Expiry) -> v1::Expiry {
 pub(super) fn range_to_wire(scanned: &ScannedRange) -> v1::OperationCheckRange {
     let ScannedRange { range: KeyRange { start, end }, seen, query } = scanned.clone();
     v1::OperationCheckRange { start, end, keys: seen.keys, digest: seen.digest, query }
+}
+
+/// Releases the owner's advisory locks on the shard of a hash range, in the background. If that fails, they expire.
+pub(crate) fn release_locks(host: &impl Host, ring: &ShardRing, owner: v1::LockOwner, part: HashRange) {
+    let release = v1::Batch {
+        shard: SliceNumber::at(part.first(), ring.slice_count()).0,
+        hash_range: Some(HashRange::at(part.first()).to_wire()),
+        lock: Some(v1::LockRequest { owner: Some(owner), release: true, ..v1::LockRequest::default() }),
+        timeout_ms: timeout_ms(STEP_TIMEOUT),
+        ..v1::Batch::default()
+    };
+    let sender = host.clone();
+    host.runtime().spawn(TaskClass::Foreground, "release-locks", async move {
+        drop(send(&sender, release, Tenant::default()).await);
+    });
 }

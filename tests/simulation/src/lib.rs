@@ -52,6 +52,7 @@ pub mod background;
 pub mod boot_order;
 pub mod busy_move;
 pub mod busy_scans;
+pub mod canceled_locks;
 pub mod checkouts;
 pub(crate) mod checks;
 pub(crate) mod client;

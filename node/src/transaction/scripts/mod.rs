@@ -12,6 +12,7 @@
 //! | `A batch put:a@1=5 get:b@1` | a write outside a transaction |
 //! | `A get a@1` | a plain read |
 //! | `A lock a@1 shared:b@1`, `A release 1` | a read for update on one shard, and its release |
+//! | `A cancel 1` | the release of a client that has not received its priority |
 //! | `A snapshot 1` | a cluster-wide snapshot that shard 1 coordinates |
 //! | `timeout=500` in a request | its timeout in milliseconds, instead of 20 s |
 //! | `stall 1`, `resume 1` | the shard stops committing its log, or continues |
@@ -194,6 +195,8 @@ impl Script {
         };
         let shard_of_first =
             |operations: &[v1::Operation]| slice_of(operations[0].key().unwrap(), SHARD_COUNT);
+        let first_owner = v1::LockOwner { began_ms: 0, id: u64::from(name.as_bytes()[0]) << 32 };
+        let owner = client.owner.unwrap_or(first_owner);
         match verb {
             "read" => {
                 let items = self.items(&KeyRange::default());
@@ -246,9 +249,6 @@ impl Script {
                 });
                 let operations: Vec<_> = gets.collect();
                 let keys: Vec<Bytes> = operations.iter().map(|get| get.key().unwrap().clone()).collect();
-                let owner = client
-                    .owner
-                    .unwrap_or(v1::LockOwner { began_ms: 0, id: u64::from(name.as_bytes()[0]) << 32 });
                 let lock = Some(v1::LockRequest { owner: Some(owner), ..Default::default() });
                 let request = v1::Batch {
                     shard: shard_of_first(&operations),
@@ -265,8 +265,9 @@ impl Script {
                     format!("locked{}", values(&reply.results))
                 });
             }
-            "release" => {
-                let lock = Some(v1::LockRequest { owner: client.owner, release: true, ..Default::default() });
+            "release" | "cancel" => {
+                let owner = Some(if verb == "cancel" { first_owner } else { owner });
+                let lock = Some(v1::LockRequest { owner, release: true, ..Default::default() });
                 let request = v1::Batch { shard: arguments[0].parse().unwrap(), lock, ..Default::default() };
                 self.request(name, request, |_, _| "released".to_owned());
             }
@@ -437,6 +438,7 @@ scripts! {
     adds_wait_behind_a_read,
     advance_waits_for_range_in_transit,
     batch_gets_see_the_state_of_its_writes,
+    canceled_waiter_gets_no_lock,
     commit,
     coordinator_stalls_before_deciding,
     crossed_advisory_locks,

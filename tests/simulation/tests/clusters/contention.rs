@@ -20,3 +20,8 @@ fn transactions_on_hot_keys_keep_their_invariants_and_make_progress() {
         assert!(runs.iter().any(|counts| counts.out_of_bounds > 0), "no add met its bound");
     }
 }
+
+#[test]
+fn disconnected_waiter_holds_no_lock() {
+    krita_simulation::canceled_locks::disconnected_waiter_holds_no_lock(1);
+}
