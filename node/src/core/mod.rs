@@ -62,7 +62,6 @@ use crate::unique::Unique;
 use crate::writes::Stages;
 use crate::writes::batch_parts::PartExecutor;
 use crate::writes::divided_batches::DividedBatches;
-use crate::writes::pacer::Pacer;
 use crate::writes::pipeline::Pipeline;
 use crate::writes::range_delete::RangeDeleter;
 
@@ -109,7 +108,6 @@ pub(crate) struct Core {
     pub(crate) stages: Rc<Stages>,
     pub(crate) pipeline: Rc<Pipeline<TransactionHost>>,
     pub(crate) divided_batches: DividedBatches,
-    pub(crate) pacer: Pacer,
     pub(crate) part_executor: Rc<PartExecutor<TransactionHost>>,
     pub(crate) view_finder: ViewFinder,
     pub(crate) indexer: Rc<Indexer>,
@@ -267,7 +265,6 @@ impl Core {
             stages,
             pipeline,
             divided_batches,
-            pacer: Pacer::new(),
             part_executor,
             view_finder,
             indexer,

@@ -43,13 +43,22 @@ pub(super) fn should_wait(replica: &Replica, now: Instant, deadline: Instant) ->
 
 /// Submits the request again once it should not wait any longer. The limits on requests in flight bound these tasks.
 #[cold]
-pub(super) fn wait(core: Rc<Core>, request: ShardRequest, deadline: Instant, responder: Responder) {
+pub(super) fn wait(
+    core: Rc<Core>,
+    replica: &Replica,
+    request: ShardRequest,
+    deadline: Instant,
+    responder: Responder,
+) {
+    // This replica may win the election, and serve a retry before this task wakes.
+    let registrations = core.stages.deduplicator.register_request(replica, &request);
     core.runtime.clone().spawn(TaskClass::Foreground, "await-leader", async move {
         let waits = |replica: &Replica| should_wait(replica, core.runtime.now(), deadline);
         while core.replicas.inspect(request.shard, waits) == Some(true) {
             core.runtime.sleep(CHECK_INTERVAL).await;
         }
         let timeout = deadline.since(core.runtime.now());
+        drop(registrations);
         core.submit(ShardRequest { timeout, ..request }, responder);
     });
 }

@@ -16,7 +16,6 @@ use krita_node_api::topology::cluster::Cluster;
 use krita_node_api::topology::view::View;
 use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;
-use krita_node_meta::META_SHARD;
 use krita_node_meta::ShardNumber;
 use krita_node_replica::admission::Origin;
 use krita_node_replica::replica::Replica;
@@ -175,8 +174,7 @@ impl Core {
         }
         if !replica.is_leader() {
             if super::failover::should_wait(replica, now, deadline) {
-                drop(guard);
-                return super::failover::wait(self.clone(), request, deadline, responder);
+                return super::failover::wait(self.clone(), replica, request, deadline, responder);
             }
             // Forwarding only once prevents a loop between two nodes that each take the other for the leader.
             let leader = replica.group().leader_node();
@@ -202,18 +200,11 @@ impl Core {
     ) {
         let (shard, deadline) = (request.shard, now + request.timeout);
         assert!(replica.shard() == shard, "the request has reached its own shard");
-        let is_write = shard != META_SHARD && request.changes_data();
-        if is_write
-            && self.pacer.holds(request.body.len(), now, || replica.store().rests_until())
-            && !request.was_paced
-        {
-            return super::writes::pace(self.clone(), request, deadline, responder);
-        }
         if request.has_span {
             self.tracer.begin_execution(&self.metrics, &mut request, &mut responder);
         }
         if request.spans_shards && request.parts.is_none() {
-            return super::writes::serve_divided(self.clone(), request, deadline, responder);
+            return super::writes::serve_divided(self.clone(), replica, request, deadline, responder);
         }
         match request.operation {
             ShardOperation::Get { key } => {
@@ -223,7 +214,7 @@ impl Core {
                 self.read(replica, now, PendingRead { read: Read::Scan { scan, responder }, deadline });
             }
             ShardOperation::Write(batch) if request.parts.is_some() || !batch.changes_data() => {
-                self.part_executor.spawn(shard, batch, request.parts, deadline, responder);
+                self.part_executor.spawn(replica, batch, request.parts, deadline, responder);
             }
             ShardOperation::Write(mut write) => {
                 let claim = write
@@ -238,6 +229,9 @@ impl Core {
                     }
                 }
                 self.pipeline.submit(replica, write, claim, deadline, responder);
+            }
+            ShardOperation::Round(_) => {
+                super::writes::serve_round(self.clone(), replica, request, deadline, responder)
             }
             ShardOperation::QuotaUsage => responder.result(replica.report_usage()),
             other => self.begin_task(request.tenant, replica.shard(), other, deadline, responder),
@@ -264,7 +258,7 @@ impl Core {
         self.pass_to_holder(request, responder);
     }
 
-    /// Spawns a task for any operation other than a get, a scan or a write.
+    /// Spawns a task for any operation other than a get, a scan, a write or a round.
     #[inline(never)]
     fn begin_task(
         self: &Rc<Self>,
@@ -351,14 +345,6 @@ impl Core {
                 let respond = async move { responder.result(serve.await) };
                 self.runtime.spawn(TaskClass::Foreground, "queue-partition-request", respond);
             }
-            ShardOperation::Round(round) => {
-                self.runtime.spawn(TaskClass::Foreground, "waiter", async move {
-                    match super::writes::recorded_grant(&core, shard, &round, deadline).await.transpose() {
-                        Some(recorded) => responder.result(recorded),
-                        None => core.waiters.parking.clone().serve(shard, tenant, *round, responder).await,
-                    }
-                });
-            }
             ShardOperation::Claim(receipts) => {
                 let claim = async move {
                     responder.result(core.stages.deduplicator.claim(shard, &receipts, deadline).await);
@@ -375,6 +361,7 @@ impl Core {
             ShardOperation::Get { .. }
             | ShardOperation::Scan(_)
             | ShardOperation::Write(_)
+            | ShardOperation::Round(_)
             | ShardOperation::QuotaUsage => {
                 unreachable!("`serve_as_leader` serves these itself")
             }

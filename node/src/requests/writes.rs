@@ -4,12 +4,13 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use krita_node_api::rejection::refusal_of;
-use krita_node_api::request::ShardRequest;
 use krita_node_api::request::long_poll::Round;
+use krita_node_api::request::{ShardOperation, ShardRequest};
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;
 use krita_node_machine::Outcome;
+use krita_node_replica::replica::Replica;
 use krita_node_replica::replica::reads::read_failure;
 use krita_proto::frame::FrameKind;
 use krita_proto::sharding::ShardNumber;
@@ -19,41 +20,47 @@ use krita_runtime::{Instant, TaskClass};
 use crate::core::Core;
 use crate::transaction::Host as _;
 use crate::writes::divided_batches::Router;
-use crate::writes::pacer::Backlog;
 
 #[cold]
-pub(super) fn serve_divided(core: Rc<Core>, request: ShardRequest, deadline: Instant, responder: Responder) {
+pub(super) fn serve_divided(
+    core: Rc<Core>,
+    replica: &Replica,
+    request: ShardRequest,
+    deadline: Instant,
+    responder: Responder,
+) {
+    let registrations = core.stages.deduplicator.register_request(replica, &request);
     core.runtime.clone().spawn(TaskClass::Foreground, "divided-batch", async move {
+        // `execute` registers the batch again before it waits.
+        drop(registrations);
         core.divided_batches.execute(&core, request, deadline, responder).await;
     });
 }
 
-/// Submits a large write again once it is its turn. To the shard, that is like a delay in the network. The limits on
-/// requests in flight bound these tasks.
-#[cold]
-pub(super) fn pace(core: Rc<Core>, request: ShardRequest, deadline: Instant, responder: Responder) {
-    core.runtime.clone().spawn(TaskClass::Foreground, "pace-write", async move {
-        let backlog = || {
-            let of_log = core.replicas.inspect(request.shard, |it| {
-                (it.store().bulk_write_delay(request.body.len()), it.store().rests_until())
-            });
-            let (delay, rests_until) = of_log.unwrap_or_default();
-            let serving = core.replicas.serving();
-            let pending =
-                serving.iter().flat_map(|it| it.replicas.values()).map(|it| it.raft().pending_bytes());
-            Backlog { pending_bytes: pending.sum(), delay, rests_until }
-        };
-        let _turn = core.pacer.wait(&core.runtime, request.body.len(), request.timeout / 2, backlog).await;
-        let timeout = deadline.since(core.runtime.now());
-        core.submit(ShardRequest { timeout, was_paced: true, ..request }, responder);
-        // A batch is proposed by a task of its own, and the next write must see its entry.
-        core.runtime.pause().await;
+/// Serves a round of a long poll. A grant reads its key first, which can wait for a quorum or a transaction.
+#[inline(never)]
+pub(super) fn serve_round(
+    core: Rc<Core>,
+    replica: &Replica,
+    request: ShardRequest,
+    deadline: Instant,
+    responder: Responder,
+) {
+    let registrations = core.stages.deduplicator.register_request(replica, &request);
+    let ShardRequest { shard, tenant, operation: ShardOperation::Round(round), .. } = request else {
+        unreachable!("the router passes only rounds")
+    };
+    core.runtime.clone().spawn(TaskClass::Foreground, "waiter", async move {
+        match recorded_grant(&core, shard, &round, deadline).await.transpose() {
+            Some(recorded) => responder.result(recorded),
+            None => core.waiters.parking.clone().serve(shard, tenant, *round, registrations, responder).await,
+        }
     });
 }
 
 /// The recorded response to a round that requests a grant with an idempotency key. Such a retry must not join the
 /// lease's queue, where it would wait for its own lease.
-pub(super) async fn recorded_grant(
+async fn recorded_grant(
     core: &Core,
     shard: ShardNumber,
     round: &Round,

@@ -88,12 +88,26 @@ impl<H: Host> Coordinator<H> {
         }
     }
 
-    /// Runs a transaction that `shard` coordinates, and sends the response.
-    pub(crate) async fn transact(
+    /// Runs a transaction that `shard` coordinates, and sends the response. This call registers it, even before the
+    /// future is polled.
+    pub(crate) fn transact(
+        self: Rc<Self>,
+        tenant: Tenant,
+        shard: ShardNumber,
+        transaction: Transaction,
+        deadline: Instant,
+        responder: Responder,
+    ) -> impl Future<Output = ()> {
+        let registration = self.host.register(shard, &transaction);
+        self.run(tenant, shard, transaction, registration, deadline, responder)
+    }
+
+    async fn run(
         self: Rc<Self>,
         tenant: Tenant,
         shard: ShardNumber,
         mut transaction: Transaction,
+        registration: H::Registration,
         deadline: Instant,
         responder: Responder,
     ) {
@@ -105,7 +119,9 @@ impl<H: Host> Coordinator<H> {
             // unknown.
             transaction.request = transaction.request.without_session();
         }
-        let registration = self.host.register(shard, &transaction);
+        if transaction.changes_data() {
+            self.host.pace(shard, &transaction, deadline).await;
+        }
         let (contended, lost_races, stages) = (RefCell::default(), Cell::new(0), responder.stage_recorder());
         let request = &Request {
             shard,

@@ -3,13 +3,16 @@
 //!
 //! | State | Known to |
 //! |---|---|
-//! | Waiting in a task, for example for a lock | Its [`Registration`] |
+//! | Waiting in a task, for example for a lock, the pacer or an election | Its [`Registration`] |
 //! | Proposed, even if its sender has timed out | [`Replica::holds_copy`] |
 //! | Proposed by another leader | The log, once this leader is confirmed |
 //! | Applied | The session, or the idempotency record |
 //!
 //! The state machine applies at most one copy. But it never sees a copy that the leader refuses, so that refusal must
 //! pass [`Deduplicator::refuse`]. A copy that has not reached the leader yet cannot be told from a later retry.
+//!
+//! A copy therefore registers in the call that delivers it to its replica, before a task is spawned for it. A component
+//! that passes it on drops its registration just before it does so, and awaits nothing in between.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -17,7 +20,8 @@ use std::collections::btree_map::Entry;
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_node_api::request::{ClientRequest, Identity};
+use krita_node_api::request::long_poll::Round;
+use krita_node_api::request::{ClientRequest, Identity, ShardOperation, ShardRequest, Write};
 use krita_node_base::failure::Failure;
 use krita_node_machine::Outcome;
 use krita_node_machine::command::receipt::Receipt;
@@ -65,6 +69,39 @@ impl Deduplicator {
         let request = (shard, identity?);
         *self.tasks.borrow_mut().entry(request).or_default() += 1;
         Some(Registration { tasks: self.tasks.clone(), request })
+    }
+
+    /// Registers a write, or one part of a batch. A batch of gets needs no registration.
+    pub(crate) fn register_write(&self, replica: &Replica, write: &Write) -> Option<Registration> {
+        self.register(
+            replica.shard(),
+            write.identity(replica.machine().placement()).filter(|_| write.changes_data()),
+        )
+    }
+
+    /// Registers all writes of a request that must wait before it reaches the pipeline or a coordinator.
+    pub(crate) fn register_request(&self, replica: &Replica, request: &ShardRequest) -> Vec<Registration> {
+        let register = |write: &Write| self.register_write(replica, write);
+        let registration = match (&request.operation, &request.parts) {
+            (ShardOperation::Write(batch), Some(parts)) => {
+                return parts.split(batch.clone()).iter().filter_map(register).collect();
+            }
+            (ShardOperation::Write(write), None) => register(write),
+            (ShardOperation::Transact(it), _) => {
+                self.register(request.shard, it.request.identity(it.position))
+            }
+            (ShardOperation::Round(round), _) => match &**round {
+                Round::Grant(acquire, receipt) => register(&Write::of_grant(acquire.clone(), *receipt)),
+                Round::Wait(_) | Round::Queue(_) => None,
+            },
+            (ShardOperation::Claim(receipts), _) => {
+                let identity = |it: &Receipt| Identity::of(Some(it), Default::default(), it.claim_position());
+                return receipts.iter().filter_map(|it| self.register(request.shard, identity(it))).collect();
+            }
+            // No other request is refused through this component.
+            _ => None,
+        };
+        registration.into_iter().collect()
     }
 
     /// The outcome of an applied copy. It is committed and final, so it needs no confirmation by a quorum. `None`

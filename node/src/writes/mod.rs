@@ -2,7 +2,7 @@
 //!
 //! | Module | Job |
 //! |---|---|
-//! | `pipeline` | Takes a write through its stages: deduplicate, lock, resolve, admit, propose |
+//! | `pipeline` | Takes a write through its stages: pace, deduplicate, lock, resolve, admit, propose |
 //! | `pacer` | Holds large writes back, so that small ones overtake them |
 //! | `deduplicator` | Finds the other copies of a request, so that no response contradicts them |
 //! | `idempotency` | Commits the claims of idempotency keys, reads their records, and deletes old ones |
@@ -26,7 +26,7 @@ pub(crate) mod conditions;
 pub(crate) mod deduplicator;
 pub(crate) mod divided_batches;
 mod idempotency;
-pub(crate) mod pacer;
+mod pacer;
 mod patch;
 pub(crate) mod pipeline;
 pub(crate) mod range_delete;
@@ -37,6 +37,7 @@ mod tests;
 
 /// The components of one core that both the pipeline and the coordinator of transactions call.
 pub(crate) struct Stages {
+    pub(crate) pacer: pacer::Pacer,
     pub(crate) deduplicator: deduplicator::Deduplicator,
     pub(crate) records: Rc<idempotency::IdempotencyRecords>,
     pub(crate) patcher: patch::Patcher,
@@ -50,6 +51,7 @@ impl Stages {
         let records = Rc::new(idempotency::IdempotencyRecords::new(handles, admission.clone()));
         let deduplicator = deduplicator::Deduplicator::new(handles, records.clone());
         Rc::new(Self {
+            pacer: pacer::Pacer::new(handles),
             deduplicator,
             records,
             patcher: patch::Patcher::new(handles),

@@ -2,14 +2,17 @@
 //!
 //! | Stage | Job | Returns |
 //! |---|---|---|
+//! | 0. Pace | Holds a large write back, once, so that small ones overtake it | |
 //! | 1. Deduplicate | Answers a retry from its session or record, and claims a new idempotency key | [`New`] |
 //! | 2. Lock | Waits for older requests and transactions that have the keys | [`Locked`] |
 //! | 3. Resolve | Reads what the entry depends on: compared values, patched values, unique values | [`Resolved`] |
 //! | 4. Admit | Checks feature version, ownership, disk space, quotas and other limits | [`Admitted`] |
 //! | 5. Propose | Appends the entry. The replica responds when it applies it. | |
 //!
-//! Each stage takes the value of the one before. The only shortcut is in [`Pipeline::submit`], for when the
-//! first three have nothing to do. The first four never respond: they return a [`Stop`] for [`Pipeline::respond`]. One
+//! A write becomes a [`Request`] before any stage can wait, which registers it with the deduplicator.
+//!
+//! Each stage takes the value of the one before. The only shortcut is in [`Pipeline::submit`], for when
+//! stages 0 to 3 have nothing to do. Stages 1 to 4 never respond: they return a [`Stop`] for [`Pipeline::respond`]. One
 //! loop owns the retries, as in CockroachDB's `executeBatchWithConcurrencyRetries`.
 //!
 //! The state machine checks sessions, locks, versions and unique values again when it applies the entry. An entry that
@@ -45,6 +48,7 @@ use crate::transaction::{Adds, Guard, Host, LockManager, TransactionService};
 use crate::unique::{Setback, needs_check};
 use crate::writes::conditions::{self, Mismatch};
 use crate::writes::deduplicator::Registration;
+use crate::writes::pacer::Paced;
 use crate::writes::{Stages, closed};
 
 /// The pause between two attempts, before jitter. It lets one of several conflicting writes finish.
@@ -75,6 +79,8 @@ pub(crate) struct Request {
     claim: KeyClaim,
     deadline: Instant,
     registration: Option<Registration>,
+    /// Set if the write must wait in stage 0. The parts of a batch wait there together.
+    paced: Option<Paced>,
     /// Whether the write is known to only free space under the exceeded quotas.
     is_shrinking: bool,
     claiming: Claiming,
@@ -134,7 +140,7 @@ impl<H: Host> Pipeline<H> {
     }
 
     /// Executes a write on a replica that leads its shard, and responds. Most writes are proposed within this call,
-    /// because the first three stages have nothing to do for them.
+    /// because stages 0 to 3 have nothing to do for them.
     #[inline]
     pub(crate) fn submit(
         self: &Rc<Self>,
@@ -144,12 +150,14 @@ impl<H: Host> Pipeline<H> {
         deadline: Instant,
         responder: Responder,
     ) {
-        let is_ready = match claim {
-            KeyClaim::Waived => {
-                self.stages.records.accepts_at_once(replica, &write) && !self.needs_lock(replica, &write)
-            }
-            KeyClaim::Done | KeyClaim::Pending => self.is_ready(replica, &write),
-        };
+        let paced = self.stages.pacer.classify(replica, &write.operations, self.runtime.now());
+        let is_ready = paced.is_none()
+            && match claim {
+                KeyClaim::Waived => {
+                    self.stages.records.accepts_at_once(replica, &write) && !self.needs_lock(replica, &write)
+                }
+                KeyClaim::Done | KeyClaim::Pending => self.is_ready(replica, &write),
+            };
         if is_ready
             && let Ok(admitted) =
                 self.stages.admission.admit(replica, Origin::Write(&write), write.operations.iter())
@@ -160,29 +168,9 @@ impl<H: Host> Pipeline<H> {
             replica.proposer().propose(admitted, self.leader.stamp(), write, claim, deadline, responder);
             return self.replicas.mark_dirty(replica);
         }
-        self.spawn(self.enter(replica, write, claim, deadline), responder);
-    }
-
-    pub(super) fn enter(
-        &self,
-        replica: &Replica,
-        write: Write,
-        claim: KeyClaim,
-        deadline: Instant,
-    ) -> Request {
-        assert!(write.changes_data(), "a batch of gets is a read");
-        assert!(claim == KeyClaim::Done || write.receipt.is_some(), "only an idempotency key is claimed");
-        let (shard, identity) = (replica.shard(), write.identity(replica.machine().placement()));
-        let registration = self.stages.deduplicator.register(shard, identity);
-        Request {
-            shard,
-            write,
-            claim,
-            deadline,
-            registration,
-            is_shrinking: false,
-            claiming: Claiming::InEntry,
-        }
+        let registration = self.stages.deduplicator.register_write(replica, &write);
+        let request = Request::new(replica.shard(), write, claim, deadline, registration);
+        self.spawn(Request { paced, ..request }, responder);
     }
 
     #[inline(never)]
@@ -192,6 +180,9 @@ impl<H: Host> Pipeline<H> {
 
     /// Attempts the write until the log decides it, or it is refused.
     async fn execute(self: Rc<Self>, mut request: Request, mut responder: Responder) {
+        if let Some(paced) = request.paced {
+            Box::pin(self.stages.pacer.wait(request.shard, paced, request.deadline)).await;
+        }
         let (mut held, mut attempts) = (None, 0);
         let stop = loop {
             attempts += 1;
@@ -435,7 +426,7 @@ impl<H: Host> Pipeline<H> {
         has_time
     }
 
-    /// The result of the first three stages, if they have nothing to do.
+    /// The result of stages 1 to 3, if they have nothing to do.
     pub(super) fn shortcut(&self, replica: &Replica, Request { write, .. }: &Request) -> Option<Resolved<H>> {
         let locked = self.is_ready(replica, write).then(|| Locked { write: write.clone(), guard: None })?;
         Some(Resolved { locked, attempt: None })
@@ -474,6 +465,29 @@ impl<H: Host> Pipeline<H> {
 }
 
 impl Request {
+    pub(super) fn new(
+        shard: ShardNumber,
+        write: Write,
+        claim: KeyClaim,
+        deadline: Instant,
+        registration: Option<Registration>,
+    ) -> Self {
+        assert!(write.changes_data(), "a batch of gets is a read");
+        assert!(claim == KeyClaim::Done || write.receipt.is_some(), "only an idempotency key is claimed");
+        let has_identity = write.receipt.is_some() || write.request_id.session != 0;
+        assert!(registration.is_some() == has_identity, "a write that can have copies is registered");
+        Self {
+            shard,
+            write,
+            claim,
+            deadline,
+            registration,
+            paced: None,
+            is_shrinking: false,
+            claiming: Claiming::InEntry,
+        }
+    }
+
     pub(super) fn write(&self) -> &Write {
         &self.write
     }

@@ -134,7 +134,8 @@ impl Leader {
         let responder = responder.until(deadline);
         match request.operation {
             ShardOperation::Write(batch) if request.parts.is_some() || !batch.changes_data() => {
-                self.parts.spawn(SHARD, batch, request.parts, deadline, responder);
+                self.shard
+                    .replica(|replica| self.parts.spawn(replica, batch, request.parts, deadline, responder));
             }
             ShardOperation::Write(write) => {
                 let claim = super::pipeline::claim_of(&request.body);

@@ -81,7 +81,6 @@ impl ShardRequest {
             body: body.clone(),
             forwarded,
             fans_out: false,
-            was_paced: false,
             timeout: match timeout_ms {
                 0 => timeout_default,
                 milliseconds => Duration::from_millis(u64::from(milliseconds.min(TIMEOUT_MS_MAX))),

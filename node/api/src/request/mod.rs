@@ -70,8 +70,6 @@ pub struct ShardRequest {
     pub forwarded: bool,
     /// True if this core sends such a request to many shards at once. Those for one node then share a bundle.
     pub fans_out: bool,
-    /// True if this is a large write that has already waited for its turn on this core.
-    pub was_paced: bool,
     pub timeout: Duration,
     /// The consistency that a read requires.
     pub consistency: v1::Consistency,

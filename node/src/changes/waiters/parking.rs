@@ -92,12 +92,14 @@ impl<H: Host> Parking<H> {
         None
     }
 
-    /// Executes a round on a shard that this core leads.
+    /// Executes a round on a shard that this core leads. A grant's `registration` with the deduplicator is held until
+    /// its write enters the pipeline.
     pub(crate) async fn serve(
         self: Rc<Self>,
         shard: ShardNumber,
         tenant: Tenant,
         round: Round,
+        registration: impl Sized,
         responder: Responder,
     ) {
         let (Round::Wait(v1::Wait { key, wait_ms, timeout_ms, .. })
@@ -119,7 +121,7 @@ impl<H: Host> Parking<H> {
             }
             Round::Queue(acquire) => self.queue(waiter, acquire.ticket).await,
             Round::Grant(acquire, receipt) => {
-                let result = self.grant(&waiter, acquire, receipt).await;
+                let result = self.grant(&waiter, acquire, receipt, registration).await;
                 respond(waiter.responder, result);
             }
         }
@@ -184,6 +186,7 @@ impl<H: Host> Parking<H> {
         waiter: &Waiter,
         acquire: v1::Acquire,
         receipt: Option<Receipt>,
+        registration: impl Sized,
     ) -> Result<v1::AcquireReply, Failure> {
         // Keep the queue entry until the outcome is known, so that later tickets do not propose as well.
         let place = self.enter(waiter, acquire.ticket);
@@ -208,6 +211,7 @@ impl<H: Host> Parking<H> {
         }
         let write = ShardOperation::Write(Write::of_grant(acquire, receipt));
         let request = local_request(waiter.shard, write, FrameKind::Put, waiter.timeout);
+        drop(registration);
         let v1::WriteReply { version, served_by, .. } =
             Exchange::begin(&self.host, request, &waiter.responder, None).response().await?;
         Ok(v1::AcquireReply { acquired: true, version, ticket: 0, served_by })
@@ -271,7 +275,6 @@ fn local_request(
         body: Bytes::new(),
         forwarded: true,
         fans_out: false,
-        was_paced: false,
         timeout,
         consistency: v1::Consistency::Linearizable,
         is_traced: false,

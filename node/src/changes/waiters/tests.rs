@@ -143,7 +143,8 @@ impl FakeShard {
             if self.is_remote.get() {
                 responder = Responder::new(Rc::new(Link(Cell::new(Some(responder)))), 0, false);
             }
-            let serve = self.waiters.parking.clone().serve(ShardNumber(1), request.tenant, *round, responder);
+            let serve =
+                self.waiters.parking.clone().serve(ShardNumber(1), request.tenant, *round, (), responder);
             self.runtime.spawn(TaskClass::Foreground, "round", serve);
         } else if let ShardOperation::Write(write) = request.operation {
             let parking = &self.waiters.parking;

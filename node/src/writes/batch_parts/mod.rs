@@ -31,6 +31,8 @@ use krita_runtime::{Instant, Runtime, TaskClass};
 use crate::transaction::Host;
 use crate::unique::needs_check;
 use crate::writes::Stages;
+use crate::writes::deduplicator::Registration;
+use crate::writes::pacer::Paced;
 use crate::writes::pipeline::{Locked, Pipeline, Request, Resolved};
 
 #[cfg(test)]
@@ -91,21 +93,25 @@ impl<H: Host> PartExecutor<H> {
     #[inline(never)]
     pub(crate) fn spawn(
         self: &Rc<Self>,
-        shard: ShardNumber,
+        replica: &Replica,
         batch: Write,
         parts: Option<Box<Parts>>,
         deadline: Instant,
         responder: Responder,
     ) {
+        let shard = replica.shard();
         if !batch.changes_data() {
             let read = self.clone().read(shard, batch, parts, deadline, responder);
             return self.runtime.spawn(TaskClass::Foreground, "batch-gets", read);
         }
+        let paced = self.stages.pacer.classify(replica, &batch.operations, self.runtime.now());
         let writes = parts.expect("the pipeline executes a write without parts").split(batch);
+        let registrations =
+            writes.iter().map(|write| self.stages.deduplicator.register_write(replica, write)).collect();
         self.runtime.spawn(
             TaskClass::Foreground,
             "batch-parts",
-            self.clone().write(shard, writes, deadline, responder),
+            self.clone().write(shard, writes, registrations, paced, deadline, responder),
         );
     }
 
@@ -125,7 +131,8 @@ impl<H: Host> PartExecutor<H> {
             let Some(parts) = parts.filter(|_| !can_read_together(replica, &gets)) else {
                 return replica.replier().reply_to_gets(gets, responder);
             };
-            for (gets, responder) in self.split(replica, parts.split(gets), responder).1 {
+            for (gets, responder) in self.split(replica, parts.split(gets), responder).1.into_iter().flatten()
+            {
                 replica.replier().reply_to_gets(gets, responder);
             }
         });
@@ -135,14 +142,16 @@ impl<H: Host> PartExecutor<H> {
         self: Rc<Self>,
         shard: ShardNumber,
         writes: Vec<Write>,
+        registrations: Vec<Option<Registration>>,
+        paced: Option<Paced>,
         deadline: Instant,
         responder: Responder,
     ) {
+        if let Some(paced) = paced {
+            Box::pin(self.stages.pacer.wait(shard, paced, deadline)).await;
+        }
         if self.replicas.inspect(shard, Replica::is_current) != Some(true) {
             // A new leader knows neither its hash range nor all locks until it has applied its predecessors' entries.
-            let (deduplicator, placement) = (&self.stages.deduplicator, self.replicas.placement(shard));
-            let _waiting: Vec<_> =
-                writes.iter().map(|write| deduplicator.register(shard, write.identity(placement))).collect();
             if let Err(failure) = self.replicas.barrier(shard, self.runtime.now(), deadline).await {
                 return responder.fail(&failure);
             }
@@ -151,14 +160,14 @@ impl<H: Host> PartExecutor<H> {
         let Some((replies, writes)) = split else { return };
         let (mut shared, mut unresolved) =
             (Shared { parts: Vec::with_capacity(writes.len()), bytes: 0 }, Vec::new());
-        for (write, responder) in writes {
-            if !write.changes_data() {
-                self.spawn(shard, write, None, deadline, responder);
-                continue;
-            }
+        for (owned, registration) in writes.into_iter().zip(registrations) {
+            let Some((write, responder)) = owned else { continue };
             self.replicas.inspect(shard, |replica| {
+                if !write.changes_data() {
+                    return self.spawn(replica, write, None, deadline, responder);
+                }
                 let part = Part {
-                    request: self.pipeline.enter(replica, write, KeyClaim::Done, deadline),
+                    request: Request::new(shard, write, KeyClaim::Done, deadline, registration),
                     responder,
                 };
                 match self.pipeline.shortcut(replica, &part.request) {
@@ -209,13 +218,13 @@ impl<H: Host> PartExecutor<H> {
         }
     }
 
-    /// Gives each part a responder, and returns the parts whose keys the shard owns.
+    /// Gives each part a responder. A part with a key that the shard does not own fails, and becomes `None`.
     fn split(
         &self,
         replica: &Replica,
         writes: Vec<Write>,
         responder: Responder,
-    ) -> (Rc<PartReplies>, Vec<(Write, Responder)>) {
+    ) -> (Rc<PartReplies>, Vec<Option<(Write, Responder)>>) {
         let (replies, responders) =
             PartReplies::new(responder, &writes, replica.group().served_by(), self.memory.clone());
         // The state machine of a plain shard would accept any key, so this check is not only an optimization.
@@ -223,14 +232,17 @@ impl<H: Host> PartExecutor<H> {
         let mut parts = Vec::with_capacity(writes.len());
         for (write, responder) in writes.into_iter().zip(responders) {
             match write.operations.iter().all(|operation| owned.owns_key(&operation.key)) {
-                true => parts.push((write, responder)),
-                false => responder.fail(&Failure::not_owner()),
+                true => parts.push(Some((write, responder))),
+                false => {
+                    responder.fail(&Failure::not_owner());
+                    parts.push(None);
+                }
             }
         }
         (replies, parts)
     }
 
-    /// Takes the parts through the first three stages, and adds them to `shared`. Returns the memory of their patches.
+    /// Takes the parts through stages 1 to 3, and adds them to `shared`. Returns the memory of their patches.
     async fn resolve(
         &self,
         shard: ShardNumber,
