@@ -122,6 +122,7 @@ impl<P: Payload> Raft<P> {
         }
         self.try_to_heal();
         self.core.send(from, Body::HeartbeatReply { round });
+        self.core.announce_survey(from);
     }
 
     pub(crate) fn timeout_now(&mut self, from: ReplicaId) {

@@ -18,6 +18,18 @@ pub(crate) struct SuspectProgress {
     pub(crate) learned_index: Index,
     /// The index up to which the suspect must match the log to be healed; `None` until the leader has confirmed it.
     pub(crate) heal: Option<Index>,
+    remedy: Remedy,
+}
+
+/// What ends a suspicion if this leader cannot confirm a heal index.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Remedy {
+    /// Nothing that this leader knows of.
+    Unknown,
+    /// The member has withdrawn its suspicion, so the leader of the next term trusts it.
+    NewTerm,
+    /// The member surveys, which succeeds only without a leader.
+    Survey,
 }
 
 impl Leader {
@@ -59,9 +71,36 @@ impl Leader {
                 core.suspect_marks.insert(from, (progress.suspicion_epoch, None));
                 true
             }
-            // This leader has not sent a heal index, so the member cannot be healed yet.
-            (None, Some(SuspectProgress { heal: None, .. })) => false,
+            // This leader has not sent a heal index, so the member cannot be healed yet. It has withdrawn.
+            (None, Some(suspect @ SuspectProgress { heal: None, .. })) => {
+                progress.suspect = Some(SuspectProgress { remedy: Remedy::NewTerm, ..suspect });
+                false
+            }
         }
+    }
+
+    /// Processes the marks on a pre-vote request. A suspect sends one only if it surveys.
+    pub(crate) fn receive_pre_vote(&mut self, from: ReplicaId, marks: &Marks) {
+        if let Some(suspect) = self.progress.get_mut(&from).and_then(|progress| progress.suspect.as_mut())
+            && marks.suspect.is_some_and(|mark| mark.nonce == suspect.nonce)
+        {
+            suspect.remedy = Remedy::Survey;
+        }
+    }
+
+    /// Whether suspects keep this leader from committing, although the group would recover without it. Check-quorum
+    /// does not detect that, because suspects respond.
+    pub(crate) fn blocks_recovery<P: Payload>(&self, core: &Core<P>) -> bool {
+        let remedy = |id: ReplicaId| {
+            let suspect = self.progress.get(&id).and_then(|progress| progress.suspect);
+            suspect.filter(|suspect| suspect.heal.is_none()).map_or(Remedy::Unknown, |suspect| suspect.remedy)
+        };
+        let counts = |id| !self.is_suspect(id) && self.is_responsive(core, id);
+        let configuration = core.configuration();
+        // An election needs a quorum, and a survey needs every voter.
+        !configuration.is_quorum(counts)
+            && (configuration.is_quorum(|id| counts(id) || remedy(id) == Remedy::NewTerm)
+                || configuration.all_voters().all(|id| counts(id) || remedy(id) != Remedy::Unknown))
     }
 
     /// Marks `id` as suspect, and resets its replication progress.
@@ -71,8 +110,13 @@ impl Leader {
         let next = learned_index.next();
         let Some(progress) = self.progress.get_mut(&id) else { return };
         progress.suspicion_epoch += 1;
-        progress.suspect =
-            Some(SuspectProgress { nonce: mark.nonce, learned_round, learned_index, heal: None });
+        progress.suspect = Some(SuspectProgress {
+            nonce: mark.nonce,
+            learned_round,
+            learned_index,
+            heal: None,
+            remedy: Remedy::Unknown,
+        });
         progress.last_seen_at = core.now;
         progress.matched = Index(0);
         progress.acknowledged = Round(0);

@@ -230,7 +230,7 @@ impl Leader {
         if core.config.check_quorum && !self.has_recent_quorum(core) {
             return Standing::StepsDown;
         }
-        if self.check_transfer(core) == Standing::StepsDown {
+        if self.blocks_recovery(core) || self.check_transfer(core) == Standing::StepsDown {
             return Standing::StepsDown;
         }
         if self.may_quiesce(core) {
@@ -263,12 +263,16 @@ impl Leader {
     }
 
     fn has_recent_quorum<P: Payload>(&self, core: &Core<P>) -> bool {
-        core.configuration().is_quorum(|id| {
-            id == core.id()
-                || self.progress.get(&id).is_some_and(|progress| {
-                    core.now <= progress.last_seen_at.after(core.config.election_timeout)
-                })
-        })
+        core.configuration().is_quorum(|id| self.is_responsive(core, id))
+    }
+
+    /// Whether `id` is this leader, or has responded within an election timeout.
+    pub(crate) fn is_responsive<P: Payload>(&self, core: &Core<P>, id: ReplicaId) -> bool {
+        id == core.id()
+            || self
+                .progress
+                .get(&id)
+                .is_some_and(|progress| core.now <= progress.last_seen_at.after(core.config.election_timeout))
     }
 
     /// Starts a heartbeat round. The heartbeats go to the voters, and also to the learners if `learners_too` is set.

@@ -7,7 +7,9 @@
 //! # The rules
 //!
 //! 1. A suspect R that *surveys* ([`Raft::begin_survey`]) sends pre-vote requests whenever its election timer expires,
-//!    but never becomes a candidate. Healthy voters without a leader send them anyway.
+//!    but never becomes a candidate. Healthy voters without a leader send them anyway. Heartbeats reset the timer, so R
+//!    also answers them with a request until it has a heal index. A leader that cannot commit steps down once all
+//!    voters can take part in the survey.
 //! 2. R waits until every other voter has sent it one from R's own term T. The most up-to-date log position in these
 //!    requests is R's *floor*.
 //! 3. R is then *reinstated*: it appends, acknowledges and applies entries. But it does not campaign, votes only for a
@@ -36,6 +38,7 @@
 use std::collections::BTreeMap;
 
 use crate::core::Core;
+use crate::message::Body;
 use crate::raft::Raft;
 use crate::ready::Change;
 use crate::types::{Payload, Position, ReplicaId, Term};
@@ -55,6 +58,16 @@ impl<P: Payload> Core<P> {
         match self.survey {
             Some(Survey::Reinstated { floor }) => (last.term, last.index) >= (floor.term, floor.index),
             Some(Survey::Collecting(_)) | None => true,
+        }
+    }
+
+    /// Reports the survey to a leader that has not confirmed a heal index, and may never be able to.
+    pub(crate) fn announce_survey(&mut self, leader: ReplicaId) {
+        if self.survey.is_some() && self.suspect_status().is_some_and(|status| status.heal_through.is_none())
+        {
+            let last = self.last_position();
+            let request = Body::PreVote { last_index: last.index, last_term: last.term };
+            self.send_in_term(leader, self.term().next(), request);
         }
     }
 

@@ -125,7 +125,8 @@
 //!   replica is down, the group stays without a leader. `survey.rs` describes a way out for some suspects.
 //! - *The suspicion was unfounded* ([`Raft::withdraw_suspicion`]). R has kept its term, vote and log, so it has
 //!   behaved like a follower whose messages were lost. A leader that knows of the suspicion ignores R until it has
-//!   confirmed. If it lacks a quorum meanwhile, it steps down, and the next term starts without the suspicion.
+//!   confirmed. If it needs R for a quorum meanwhile, it steps down (`Leader::blocks_recovery`), and the next term
+//!   starts without the suspicion. A leader of release 0ab8f97 or earlier stays while other suspects respond to it.
 //! - *A group of one.* No leader can heal it, so it stays suspect ([`SuspectStatus::can_heal`]).
 
 use std::fmt;

@@ -518,3 +518,53 @@ fn new_suspicion_ends_a_survey() {
     raft.step(LATE, message(3, 2, 3, Body::PreVote { last_index: Index(3), last_term: Term(1) }));
     assert!(raft.status().suspect.is_some());
 }
+
+/// Whether a leader keeps its role for ten seconds, if 2 and 3 become suspect and it then keeps receiving `responses`.
+fn keeps_leading(voters: u64, responses: &[Message<Vec<u8>>]) -> bool {
+    let mut raft = leader(plain(voters), &[2, 3]);
+    for from in [2, 3] {
+        raft.step(Time(0), marked(heartbeat_reply(from, 1), suspect(7, 0)));
+    }
+    for at in (0..10_000).step_by(50) {
+        for response in responses {
+            raft.step(Time(at * MILLISECOND), response.clone());
+        }
+        beat(&mut raft, at);
+    }
+    raft.status().role == RoleKind::Leader
+}
+
+fn still_suspect(from: u64) -> Message<Vec<u8>> {
+    marked(heartbeat_reply(from, 1), suspect(7, 1))
+}
+
+#[test]
+fn leader_steps_down_if_it_needs_a_voter_that_has_withdrawn_its_suspicion() {
+    assert!(keeps_leading(3, &[still_suspect(2), still_suspect(3)]));
+    let withdrawn = marked(heartbeat_reply(2, 1), echoed(1));
+    let responses = [withdrawn, still_suspect(3), heartbeat_reply(4, 1), heartbeat_reply(5, 1)];
+    assert!(!keeps_leading(3, &responses[..2]));
+    assert!(!keeps_leading(5, &responses[..3]), "voter 5 is down");
+    assert!(keeps_leading(5, &responses));
+}
+
+#[test]
+fn leader_steps_down_only_for_a_survey_that_can_succeed() {
+    let request = |from, nonce| {
+        let body = Body::PreVote { last_index: Index(1), last_term: Term(1) };
+        marked(message(from, 1, 2, body), suspect(nonce, 1))
+    };
+    let responses = |nonce| [still_suspect(2), still_suspect(3), request(2, 7), request(3, nonce)];
+    assert!(!keeps_leading(3, &responses(7)));
+    assert!(keeps_leading(3, &responses(6)), "the survey of 3 was for an earlier suspicion");
+}
+
+#[test]
+fn heartbeats_do_not_hide_a_survey_from_the_leader() {
+    for (mut raft, surveys) in [(after_survey(&[]).0, true), (forgetful(1), false)] {
+        raft.step(LATE, message(1, 2, 2, Body::Heartbeat { commit: Index(0), round: Round(1) }));
+        let (sent, _) = drain(&mut raft, LATE);
+        let request = sent.iter().find(|message| matches!(message.body, Body::PreVote { .. }));
+        assert_eq!(request.is_some_and(|request| request.marks.suspect.is_some()), surveys);
+    }
+}
