@@ -47,8 +47,8 @@ const CAUGHT_UP_LAG_MAX: u64 = 2_000;
 /// The longest pause before a chunk, so that the receiver does not abort the snapshot as idle.
 const THROTTLE_PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// The pause after a failed snapshot to a follower that is short of disk space.
-const LOW_SPACE_PAUSE: Duration = Duration::from_secs(2);
+/// The pause after a failed snapshot to a follower that is short of disk space, or for which a checkpoint was written.
+const RETRY_PAUSE: Duration = Duration::from_secs(2);
 
 /// The most bytes of the encoded state machine in one message.
 const MACHINE_PART_BYTES: usize = 8 << 20;
@@ -92,9 +92,13 @@ impl SnapshotSender {
         let (sender, shard, store) = (self.clone(), replica.shard(), replica.store().clone());
         let transfer = self.transfers.begin(shard, to);
         self.runtime.spawn(TaskClass::Background, "send-snapshot", async move {
+            // A follower rejects every offer while it waits for a read error to pass. Without a pause, each heartbeat
+            // would cost a checkpoint.
+            let writes_checkpoint = sender.needs_new_checkpoint(&store, transfer);
             let sent = sender.send_checkpoint(&store, transfer).await;
-            if sent.is_err() && !sender.peers.space_of(node_of(to).0, shard).is_ample() {
-                sender.runtime.sleep(LOW_SPACE_PAUSE).await;
+            if sent.is_err() && (writes_checkpoint || !sender.peers.space_of(node_of(to).0, shard).is_ample())
+            {
+                sender.runtime.sleep(RETRY_PAUSE).await;
             }
             // A newer transfer has replaced this one, and will report to Raft instead.
             if !sender.transfers.is_newest(transfer) {
