@@ -146,6 +146,7 @@ pub use pinned::{PinnedView, RetainedMemory};
 pub use predicate::{DecodePredicate, KeyPredicate};
 pub use publish::Checkpoint;
 pub use range::{Direction, ScanPage, ScanRange};
+pub use salvage::note_lost_writes;
 pub use snapshot::{Installer, RunPart, SnapshotSource};
 pub use statistics::Statistics;
 pub use store::{NewShard, Store, open};

@@ -42,6 +42,16 @@ const SEQUENCE_JUMP: u64 = 1 << 20;
 /// The reason for a suspect mark is truncated to this length.
 pub(crate) const REASON_BYTES_MAX: usize = 512;
 
+/// Amends the reason of a suspect mark after a loss. A reason that ends with an OS error would otherwise pass for a mere
+/// read error, from which the node recovers without a leader. Other reasons, including amended ones, stay as they are.
+pub fn note_lost_writes(reason: &mut String) {
+    const SUFFIX: &str = "; lost writes";
+    if reason.ends_with(')') && reason.contains("(os error ") {
+        let end = reason.floor_char_boundary(REASON_BYTES_MAX - SUFFIX.len());
+        reason.replace_range(end.., SUFFIX);
+    }
+}
+
 /// A shard's checkpointed index and last index at some point of replay.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LogBounds {
@@ -173,7 +183,10 @@ pub(crate) fn evaluate(replaying: Replaying) -> EvaluatedShard {
     if let Some(reason) = reason {
         tracing::error!(shard = %record.shard, reason, "this replica may have lost acknowledged writes");
         let end = reason.floor_char_boundary(REASON_BYTES_MAX);
-        shard.suspect.get_or_insert_with(|| reason[..end].to_owned());
+        match &mut shard.suspect {
+            Some(earlier) => note_lost_writes(earlier),
+            None => shard.suspect = Some(reason[..end].to_owned()),
+        }
     }
     let commit = shard.hard_state.commit.max(shard.checkpoint.applied);
     shard.hard_state.commit = commit.min(shard.last());
@@ -305,6 +318,17 @@ pub(crate) async fn write_header(file: &SegmentFile, header: &SegmentHeader, non
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn loss_is_noted_once_and_within_the_length_limit() {
+        for padding in [0, 250] {
+            let mut reason = format!("{}(os error 5)", "é".repeat(padding));
+            note_lost_writes(&mut reason);
+            note_lost_writes(&mut reason);
+            assert_eq!(reason.matches("; lost writes").count(), 1);
+            assert!(reason.len() <= REASON_BYTES_MAX);
+        }
+    }
 
     #[test]
     fn entry_between_two_corrupt_log_ranges_cannot_validate_later_entries() {

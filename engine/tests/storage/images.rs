@@ -114,6 +114,18 @@ fn entries_before_mid_log_corruption_are_kept() {
 }
 
 #[test]
+fn loss_is_added_to_the_mark_for_a_read_error() {
+    const MARK: &str = "damaged: run-1-2: Input/output error (os error 5)";
+    let world = World::new(1);
+    let offsets = five_entries(&world);
+    let (store, _) = world.open();
+    world.run(async move { store.mark_suspect(SHARD, MARK).await }).unwrap();
+    world.simulation.crash(world.host);
+    world.simulation.disk(world.host).flip_bit(SEGMENT, offsets[2] as u64 + 100, 3);
+    assert_eq!(suspect(&world, "a corrupt batch").suspect, Some(format!("{MARK}; lost writes")));
+}
+
+#[test]
 fn recovery_detects_lost_batches_if_only_the_last_batch_is_intact() {
     let world = World::new(1);
     let offsets = five_entries(&world);

@@ -49,7 +49,22 @@ impl SuspectMark {
             None => (is_state_corrupt, text.strip_prefix(FORGETFUL).unwrap_or(text)),
         };
         let suspicion = if is_corrupt { Suspicion::NeedsSnapshot } else { Suspicion::LostWrites };
-        Self { is_durable: true, ..Self::new(suspicion, reason) }
+        let mark = Self { is_durable: true, ..Self::new(suspicion, reason) };
+        // The text may be stored again, with a prefix or truncated. That must not change its meaning.
+        if is_for_read_error(text) { mark } else { mark.for_loss() }
+    }
+
+    /// Ensures that the mark does not pass for that of a read error.
+    fn for_loss(mut self) -> Self {
+        if self.is_for_read_error() {
+            krita_engine::note_lost_writes(&mut self.reason);
+        }
+        self
+    }
+
+    /// Whether the mark can end without a repair by a leader, so that it does not cover a loss.
+    fn is_for_read_error(&self) -> bool {
+        self.is_provisional || is_for_read_error(&self.text())
     }
 
     /// Encodes the mark as the text that is stored.
@@ -101,7 +116,8 @@ pub struct SuspectState {
 
 impl SuspectState {
     pub(super) fn new(mark: Option<SuspectMark>) -> Self {
-        Self { has_been_suspect: mark.is_some(), mark, needs_save: false, is_saving: false }
+        let has_been_suspect = mark.as_ref().is_some_and(|mark| !mark.is_for_read_error());
+        Self { has_been_suspect, mark, needs_save: false, is_saving: false }
     }
 
     pub(super) fn mark(&self) -> Option<&SuspectMark> {
@@ -196,12 +212,13 @@ impl Replica {
             return Marked::Unrepairable;
         }
         let is_quarantined = self.lifecycle.is_quarantined();
-        if is_quarantined && !self.lifecycle.has_provisional_mark() {
+        // The mark for a read error is replaced, which also ends a survey.
+        if is_quarantined && !self.lifecycle.suspect_mark().is_some_and(SuspectMark::is_for_read_error) {
             return Marked::AlreadyQuarantined;
         }
         let suspicion = if is_quarantined { Suspicion::NeedsSnapshot } else { suspicion };
         tracing::error!(shard = self.shard().0, reason, "this replica is suspect: {suspicion}");
-        self.leave_quorums(now, SuspectMark::new(suspicion, reason));
+        self.leave_quorums(now, SuspectMark::new(suspicion, reason).for_loss());
         Marked::New
     }
 
@@ -365,6 +382,22 @@ mod tests {
             ("/data/log-000/run-1-2: corruption at byte 0: Input/output error (os error 5)", false),
         ] {
             assert_eq!(is_for_read_error(text), expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn restored_mark_covers_a_loss_unless_it_is_for_a_read_error() {
+        let error = "run-1-2: Input/output error (os error 5)";
+        let padding = "d".repeat(REASON_BYTES_MAX - error.len());
+        for (text, is_loss) in [
+            (format!("damaged: {error}"), false),
+            (format!("damaged: {error}; lost writes"), true),
+            (format!("damaged: {padding}{error}; lost writes"), true),
+            (error.to_owned(), true),
+        ] {
+            let mark = SuspectMark::restored(&text, false);
+            assert_eq!(is_for_read_error(&mark.text()), !is_loss, "{text}");
+            assert_eq!(SuspectState::new(Some(mark)).has_been_suspect(), is_loss, "{text}");
         }
     }
 

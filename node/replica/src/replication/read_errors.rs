@@ -29,6 +29,9 @@
 //! and on any number of replicas. If the engine opens the state without finding corruption, the replica is healed by a
 //! leader or else by a survey of all voters, which tolerates such a loss as long as some voter has each committed
 //! entry. `raft/src/survey.rs` has the argument.
+//!
+//! A loss that is detected later rules the survey out. At startup, `; lost writes` is appended to the stored mark. At
+//! runtime, a report of corruption or lost writes replaces the mark.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;

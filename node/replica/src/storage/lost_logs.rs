@@ -26,7 +26,7 @@ use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_raft::{Configuration, EntryKind, Membership, ReplicaId};
 use krita_runtime::{OpenOptions, Runtime};
 
-use crate::replica::suspect::{forgetful_text, key_range};
+use crate::replica::suspect::{forgetful_text, is_for_read_error, key_range};
 use crate::storage::open::{log_directory, log_options};
 
 /// The largest suspect file that is read.
@@ -90,9 +90,13 @@ pub(crate) async fn apply_suspect_file<'a>(
     let failed = |error: LogError| NodeFailure(format!("log {log}: {error}"));
     for shard in shards {
         // An existing mark is kept, because it may record corruption, which is more severe.
-        if shard.suspect.is_none() {
-            store.mark_suspect(shard.shard, &text).await.map_err(failed)?;
-            shard.suspect = Some(text.clone());
+        let mut mark = shard.suspect.clone().unwrap_or_else(|| text.clone());
+        if is_for_read_error(&mark) {
+            krita_engine::note_lost_writes(&mut mark);
+        }
+        if shard.suspect.as_ref() != Some(&mark) {
+            store.mark_suspect(shard.shard, &mark).await.map_err(failed)?;
+            shard.suspect = Some(mark);
         }
     }
     let deleted = async {
