@@ -278,3 +278,12 @@ def test_cancelled_asyncio_worker_finishes_its_job(queue: Queue) -> None:
 
     asyncio.run(main())
     assert queue.info().depth == 0
+
+
+def test_ids_of_duplicates_stand_for_one_job(client: KritaClient, queue: Queue) -> None:
+    ids = [queue.send(body, deduplication_id="x") for body in "abc"]
+    found = queue.get(ids[2])
+    assert found is not None
+    assert (found.id, found.text) == (ids[0], "a")
+    assert client.transact(lambda t: [queue.within(t).cancel(it) for it in reversed(ids)]) == [True, False, False]
+    assert queue.info().depth == 0

@@ -18,7 +18,10 @@ export interface SendOptions {
   at?: Date | undefined;
   /** The jobs of one group are delivered one at a time, in the order of their commits. */
   group?: string | undefined;
-  /** Drop the job if one of the same group had this ID within the queue's deduplication window. */
+  /**
+   * Drop the job if one of the same group had this ID within the queue's deduplication window. The ID that the send
+   * returns then stands for that earlier job.
+   */
   deduplicationId?: string | undefined;
 }
 

@@ -22,7 +22,15 @@ interface Read {
   operation?: Encoded;
 }
 
-const readsOf = new WeakMap<Transaction, Map<string, Promise<Read>>>();
+/** The jobs that one attempt has read, by ID and queue. */
+interface Reads {
+  /** By the ID that was asked for, which may be that of a duplicate. */
+  requested: Map<string, Promise<Read>>;
+  /** By the job's own ID. */
+  found: Map<string, Read>;
+}
+
+const readsOf = new WeakMap<Transaction, Reads>();
 
 /** @internal */
 export class JobsById<T> {
@@ -62,21 +70,30 @@ export class JobsById<T> {
   }
 
   #read<R>(transaction: Transaction, id: string, use: (read: Read) => R): Promise<R> {
-    const [reads, name] = [readsOf.get(transaction) ?? new Map<string, Promise<Read>>(), `${id}/${this.queue}`];
+    const reads: Reads = readsOf.get(transaction) ?? { requested: new Map(), found: new Map() };
     readsOf.set(transaction, reads);
     const fetch = async (call: Call): Promise<Read> => {
       const found = await this.#fetch(call, id);
-      if (!found.handle) return { found };
-      const check = encode('check_job', this.queue, { handle: found.handle });
-      const operation = { ...check, isWrite: false, isOnReadJob: true };
-      transaction.onJob(operation);
-      return { found, operation };
+      const name = `${found.job?.id ?? id}/${this.queue}`;
+      const read = reads.found.get(name) ?? this.#protect(transaction, found);
+      reads.found.set(name, read);
+      return read;
     };
     return transaction.readJob((call) => {
-      const read = reads.get(name) ?? fetch(call);
-      reads.set(name, read);
+      const name = `${id}/${this.queue}`;
+      const read = reads.requested.get(name) ?? fetch(call);
+      reads.requested.set(name, read);
       return read;
     }, use);
+  }
+
+  /** Makes the commit depend on a job that was fetched. */
+  #protect(transaction: Transaction, found: Read['found']): Read {
+    if (!found.handle) return { found };
+    const check = encode('check_job', this.queue, { handle: found.handle });
+    const operation = { ...check, isWrite: false, isOnReadJob: true };
+    transaction.onJob(operation);
+    return { found, operation };
   }
 
   async #fetch(call: Call, id: string): Promise<Wire['QueueJobFound']> {

@@ -315,7 +315,7 @@ impl<Q: Requests> Administrator<Q> {
         join_all(reports).await.into_iter().map(|report| Ok(report?.next_version)).collect()
     }
 
-    fn has_job_control(&self) -> bool {
+    pub(super) fn has_job_control(&self) -> bool {
         self.meta.feature() >= Feature::JobControl.version()
     }
 

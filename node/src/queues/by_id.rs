@@ -1,7 +1,7 @@
 //! Finds, cancels and reschedules the jobs of one partition by their ids.
 //!
-//! The first lookup builds an index of the jobs that are not in flight, and every later step maintains it. So a queue
-//! without lookups pays nothing, and the jobs of earlier releases need no migration.
+//! The first lookup builds an index of the jobs that are not in flight, and every later step maintains it. So the jobs
+//! of earlier releases need no migration, and a queue without lookups has no index unless `alias_sweep` needs one.
 //!
 //! A client changes a job by storing an *edit*, on condition that the job's key in the index is unchanged. A claim
 //! deletes that key, on condition that the job has no edit. So exactly one of the two succeeds.
@@ -15,11 +15,12 @@ use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::versions::VERSIONS_PER_MS;
 use krita_proto::keys::successor;
-use krita_proto::queue::{JobHandle, check_id};
+use krita_proto::queue::JobHandle;
 use krita_proto::routing::KEY_BYTES_MAX;
 use krita_proto::v1;
 use prost::Message as _;
 
+use crate::queues::deduplication::job_id;
 use crate::queues::mailbox::Mailbox;
 use crate::queues::partition::{MOVES_MAX, PAGE_ITEMS, Partition, StoredCounts, due_ms};
 use crate::queues::plan::{Allowance, Plan, is_first_of_group};
@@ -78,8 +79,19 @@ struct Located {
 }
 
 impl Partition<'_> {
-    /// Looks up a job for a request that arrived at `version`.
+    /// Looks up a job by its id or an alias, for a request that arrived at `version`.
     pub(super) async fn find(&mut self, id: &str, version: u64) -> Result<Lookup, Failure> {
+        // A client can choose its ids, and send one again that a stale alias still has. So a job's own id comes first.
+        let lookup = self.find_by_own_id(id, version).await?;
+        if matches!(lookup, Lookup::Missing)
+            && let Some(kept) = self.resolve_alias(id).await?
+        {
+            return self.find_by_own_id(&kept, version).await;
+        }
+        Ok(lookup)
+    }
+
+    async fn find_by_own_id(&mut self, id: &str, version: u64) -> Result<Lookup, Failure> {
         let store = self.store;
         let get = async |area, item: &str| store.get(store.layout.key(area, item)).await;
         let found = |job: v1::StoredJob, state: v1::QueueJobState, handle| {
@@ -117,13 +129,24 @@ impl Partition<'_> {
                 return found(job, v1::QueueJobState::InFlight, String::new());
             }
         }
-        if self.index == Index::Complete || self.counts == v1::QueueCounts::default() {
+        if self.are_all_jobs_indexed() {
             return Ok(Lookup::Missing);
         }
+        self.begin_index().await?;
+        Ok(Lookup::Pending)
+    }
+
+    /// Whether a job that is neither new, in flight nor in the index is known to be gone.
+    pub(super) fn are_all_jobs_indexed(&self) -> bool {
+        self.index == Index::Complete || self.counts == v1::QueueCounts::default()
+    }
+
+    /// Begins to build the index, unless the partition has one.
+    pub(super) async fn begin_index(&mut self) -> Result<(), Failure> {
         if self.index == Index::Absent {
             self.extend_index(Bytes::new()).await?;
         }
-        Ok(Lookup::Pending)
+        Ok(())
     }
 
     /// Whether [`Self::do_index_work`] has anything to do.
@@ -161,8 +184,8 @@ impl Partition<'_> {
         id: &[u8],
         version: u64,
     ) -> Result<bool, Failure> {
-        let id = str::from_utf8(id).ok().filter(|id| self.index != Index::Absent && check_id(id).is_ok());
-        let Some(key) = id.map(|id| self.store.layout.key(Area::Edit, id)) else { return Ok(false) };
+        let id = job_id(id).filter(|_| self.index != Index::Absent);
+        let Some(key) = id.map(|id| self.store.layout.key(Area::Edit, &id)) else { return Ok(false) };
         let Some(edit) = self.store.get(key.clone()).await? else {
             // This fails the step if a transaction has committed the edit, and this shard has not learned that yet.
             plan.write(key, Action::Check, Some(0));
@@ -173,24 +196,6 @@ impl Partition<'_> {
             .filter(|_| edit.version <= version)
             .and_then(|value| v1::QueueResult::decode(value).ok())
             .is_some_and(|it| it.nack.is_none()))
-    }
-
-    /// Forgets a canceled job's deduplication id, unless a later job holds it by now.
-    async fn free_deduplication_id(&self, plan: &mut Plan<'_>, job: &v1::StoredJob) -> Result<(), Failure> {
-        if job.deduplication_id.is_empty() {
-            return Ok(());
-        }
-        let key = self.deduplication_key(job);
-        let Some(holder) = self.store.get(key.clone()).await?.and_then(|seen| seen.value) else {
-            return Ok(());
-        };
-        // Earlier releases do not store the holder.
-        let is_recent =
-            plan.now_ms.saturating_sub(job.sent_at_ms) < self.settings().deduplication_window_ms();
-        if holder == job.id || (holder.is_empty() && is_recent) {
-            plan.write(key, Action::Delete, None);
-        }
-        Ok(())
     }
 
     /// Indexes one page of jobs, from the key `from` on.

@@ -63,7 +63,7 @@ impl Claims {
     pub(super) async fn select(
         &mut self,
         store: &Store,
-        is_wanted: impl Fn(&ClaimIds) -> bool,
+        mut is_wanted: impl FnMut(&ClaimIds) -> bool,
     ) -> Result<Vec<String>, Failure> {
         let mut names = Vec::new();
         for (name, claim) in &mut self.by_name {
@@ -71,7 +71,7 @@ impl Claims {
                 claim.ids =
                     store.message(store.layout.key(Area::Claimed, name)).await?.as_ref().map(ClaimIds::of);
             }
-            if claim.ids.as_ref().is_some_and(&is_wanted) {
+            if claim.ids.as_ref().is_some_and(&mut is_wanted) {
                 names.push(name.clone());
             }
         }

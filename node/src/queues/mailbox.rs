@@ -15,6 +15,7 @@ use krita_proto::v1;
 use krita_proto::v1::queue_partition::Action;
 use krita_runtime::{Instant, Notify};
 
+use crate::queues::alias_sweep::AliasSweep;
 use crate::queues::partition::MOVES_MAX;
 use crate::queues::store::{CACHED_BYTES_MAX, Item, decode_job};
 
@@ -68,6 +69,8 @@ pub(super) struct Mailbox {
     /// The ids of the jobs that have an edit, and whether a scan may find more.
     pub(super) edits: RefCell<BTreeSet<String>>,
     pub(super) has_unlisted_edits: Cell<bool>,
+    /// It outlasts a reload of the partition, so that a failed step does not restart a pass.
+    pub(super) alias_sweep: RefCell<AliasSweep>,
     withdrawn: RefCell<VecDeque<u64>>,
     /// A client has changed the settings, the key that marks the queue as full, or the key in the registry.
     pub(super) is_reconfigured: Cell<bool>,
@@ -94,6 +97,7 @@ impl Mailbox {
             claim_changes: RefCell::default(),
             edits: RefCell::default(),
             has_unlisted_edits: Cell::new(false),
+            alias_sweep: RefCell::new(AliasSweep::begin()),
             withdrawn: RefCell::default(),
             is_reconfigured: Cell::new(false),
             is_disturbed: Cell::new(false),
@@ -119,12 +123,14 @@ impl Mailbox {
                 self.new_jobs.borrow_mut().insert_sent(change.version, change.key, change.value)
             }
             (Area::Edit, Some(_)) => self.record_edit(key.item),
+            (Area::Alias, Some(_)) => self.alias_sweep.borrow_mut().record_alias(),
             // The ack of a job with a group leaves it to the leader to delete the job.
             (Area::Claimed, None) if !key.item.ends_with('g') => self.record_claim(key.item, None),
             (Area::Timer, Some(deadline_ms)) => self.record_claim(key.item, Some(deadline_ms)),
             (Area::Result, Some(_)) => self.record_claim(key.item, Some(0)),
             (Area::Settings | Area::Full, _) => self.is_reconfigured.set(true),
-            (Area::Timer | Area::Result | Area::Edit, None) | (Area::Order | Area::Deduplication, _) => {
+            (Area::Timer | Area::Result | Area::Edit | Area::Alias, None)
+            | (Area::Order | Area::Deduplication, _) => {
                 return;
             }
             (Area::New | Area::Claimed | Area::Paused | Area::Index | Area::Id, _)

@@ -10,6 +10,7 @@ use krita_node_api::request::Action;
 use krita_node_base::failure::Failure;
 use krita_proto::v1;
 use krita_runtime::Instant;
+use prost::Message as _;
 
 use crate::queues::by_id::Index;
 use crate::queues::partition::{MOVES_MAX, PAGE_ITEMS, Partition};
@@ -22,7 +23,7 @@ const JOB_AREAS: [Area; 5] = [Area::Blocked, Area::New, Area::Ready, Area::Delay
 
 /// The areas without jobs: those that the deletion of a queue always empties, and those that kept jobs need.
 const OTHER_AREAS: [Area; 4] = [Area::Deduplication, Area::Settings, Area::Full, Area::Paused];
-const DEPENDENT_AREAS: [Area; 4] = [Area::Group, Area::Index, Area::Id, Area::Edit];
+const DEPENDENT_AREAS: [Area; 5] = [Area::Group, Area::Index, Area::Id, Area::Edit, Area::Alias];
 
 /// The most groups that a repair has in memory.
 const REPAIR_GROUPS_MAX: usize = 64 * 1024;
@@ -50,7 +51,10 @@ pub(super) async fn redrive(
     Limits { before_version, until }: Limits,
 ) -> Result<Progress, Failure> {
     let (store, mut progress) = (partition.store, Progress::default());
-    let ids: BTreeSet<&str> = request.ids.iter().map(String::as_str).collect();
+    let mut ids: BTreeSet<String> = request.ids.iter().cloned().collect();
+    for id in &request.ids {
+        ids.extend(partition.resolve_alias(id).await?);
+    }
     let (mut plan, mut allowance) = (partition.plan()?, Allowance::new(MOVES_MAX));
     let mut dead = Cursor::new(store.layout.range(Area::Dead, ""), PAGE_ITEMS);
     while let Some(item) = dead.take(store).await? {
@@ -89,24 +93,22 @@ pub(super) async fn purge(
     Limits { before_version, until }: Limits,
 ) -> Result<Progress, Failure> {
     let (store, mut progress) = (partition.store, Progress::default());
-    let areas = match scope {
-        v1::PurgeScope::Unspecified => Vec::new(),
-        v1::PurgeScope::Jobs => [&JOB_AREAS[..], &[Area::Group]].concat(),
-        v1::PurgeScope::DeadLetters => vec![Area::Dead],
-        v1::PurgeScope::Queue => [&JOB_AREAS[..], &[Area::Dead], &DEPENDENT_AREAS, &OTHER_AREAS].concat(),
-    };
+    let mut deduplication_ids = Cursor::new(store.layout.range(Area::Deduplication, ""), 1);
+    let has_deduplication = deduplication_ids.peek(store).await?.is_some();
     let (mut has_kept, mut has_blocked) = (false, false);
-    for area in areas {
+    for area in areas_of(scope) {
         if has_kept && DEPENDENT_AREAS.contains(&area) {
             continue;
         }
         let has_jobs = area == Area::Dead || JOB_AREAS.contains(&area);
-        // A value can cost a read. Only a group's first job and an indexed one have other keys to delete.
-        let needs_values =
-            matches!(area, Area::Ready | Area::Delayed | Area::Claimed) || partition.index != Index::Absent;
+        // A value can cost a read. It is needed only if the job may have other keys to delete.
+        let needs_values = matches!(area, Area::Ready | Area::Delayed | Area::Claimed)
+            || partition.index != Index::Absent
+            || (has_deduplication && area != Area::New);
         let mut cursor = Cursor::new(store.layout.range(area, ""), PAGE_ITEMS);
         while cursor.peek(store).await?.is_some() {
             let (mut plan, mut allowance) = (partition.plan()?, Allowance::new(PAGE_ITEMS));
+            let mut jobs = 0;
             while allowance.is_left()
                 && let Some(item) = cursor.take(store).await?
             {
@@ -119,19 +121,19 @@ pub(super) async fn purge(
                     (has_kept, has_blocked) = (true, has_blocked || area == Area::Blocked);
                     continue;
                 }
+                // A job that is kept may hold this id.
+                if area == Area::Deduplication && has_kept && item.version >= before_version {
+                    continue;
+                }
                 allowance.spend(None);
-                progress.jobs += u64::from(has_jobs);
+                jobs += u64::from(has_jobs);
                 // A stale front would distort the counts once blocked jobs are released. A current one costs a scan.
                 if has_blocked {
                     partition.forget(&item.key);
                 }
-                delete(&mut plan, store, area, item);
+                delete(&mut plan, store, area, &item);
                 let Some(job) = job else { continue };
-                // A dead letter that is being rescheduled must survive. Edits wait on a full disk, unlike a purge.
-                if area == Area::Dead && partition.index != Index::Absent && partition.obstacle().is_none() {
-                    plan.write(store.layout.key(Area::Edit, &job.id), Action::Check, Some(0));
-                }
-                plan.unindex(area, &job.id);
+                delete_ids(partition, &mut plan, area, &item, &job).await?;
                 match is_first_of_group(area, &job) {
                     true if has_blocked => plan.continue_group(&job.group, &mut allowance).await?,
                     true => {
@@ -140,7 +142,12 @@ pub(super) async fn purge(
                     false => {}
                 }
             }
-            partition.commit(plan).await?;
+            match partition.commit(plan).await {
+                Ok(_) => progress.jobs += jobs,
+                // A concurrent ack must not discard the count. The next request reports a failure that lasts.
+                Err(_) if progress.jobs > 0 => return Ok(Progress { has_more: true, ..progress }),
+                Err(failure) => return Err(failure),
+            }
             // The next request passes the kept jobs again, so this one stops only after it has deleted a key.
             if allowance.jobs < PAGE_ITEMS && store.runtime().now() >= until {
                 return Ok(Progress { has_more: true, ..progress });
@@ -156,13 +163,58 @@ pub(super) async fn purge(
     Ok(progress)
 }
 
+/// The areas that a purge empties, in order.
+fn areas_of(scope: v1::PurgeScope) -> Vec<Area> {
+    match scope {
+        v1::PurgeScope::Unspecified => Vec::new(),
+        v1::PurgeScope::Jobs => [&JOB_AREAS[..], &[Area::Group]].concat(),
+        v1::PurgeScope::DeadLetters => vec![Area::Dead],
+        v1::PurgeScope::Queue => [&JOB_AREAS[..], &[Area::Dead], &DEPENDENT_AREAS, &OTHER_AREAS].concat(),
+    }
+}
+
+/// Removes a purged job from the index, and frees its deduplication id unless the job was completed. It must follow
+/// [`delete`], to whose operations it adds conditions.
+async fn delete_ids(
+    partition: &Partition<'_>,
+    plan: &mut Plan<'_>,
+    area: Area,
+    item: &Item,
+    job: &v1::StoredJob,
+) -> Result<(), Failure> {
+    let store = partition.store;
+    // A dead letter that is being rescheduled must survive. Edits wait on a full disk, unlike a purge.
+    if area == Area::Dead && partition.index != Index::Absent && partition.obstacle().is_none() {
+        plan.write(store.layout.key(Area::Edit, &job.id), Action::Check, Some(0));
+    }
+    plan.unindex(area, &job.id);
+    // A new job does not hold its id yet.
+    if area == Area::New || job.deduplication_id.is_empty() {
+        return Ok(());
+    }
+    if let (Area::Claimed, Some(claim)) = (area, store.layout.item(&item.key)) {
+        let result_key = store.layout.key(Area::Result, claim);
+        let result = store.get(result_key.clone()).await?.and_then(|result| result.value);
+        match result.map(v1::QueueResult::decode) {
+            Some(Ok(v1::QueueResult { nack: None })) => return Ok(()),
+            Some(_) => {}
+            // An ack deletes the job or leaves a result. Either fails the step if it commits first.
+            None => {
+                plan.write(item.key.clone(), Action::Delete, Some(item.version));
+                plan.write(result_key, Action::Delete, Some(0));
+            }
+        }
+    }
+    partition.free_deduplication_id(plan, job).await
+}
+
 /// Deletes a key, and the other keys of its claim.
-fn delete(plan: &mut Plan<'_>, store: &Store, area: Area, item: Item) {
+fn delete(plan: &mut Plan<'_>, store: &Store, area: Area, item: &Item) {
     if let (Area::Claimed, Some(claim)) = (area, store.layout.item(&item.key)) {
         plan.write(store.layout.key(Area::Timer, claim), Action::Delete, None);
         plan.write(store.layout.key(Area::Result, claim), Action::Delete, None);
     }
-    plan.write(item.key, Action::Delete, None);
+    plan.write(item.key.clone(), Action::Delete, None);
     plan.uncount(area);
 }
 

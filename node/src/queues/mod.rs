@@ -16,6 +16,7 @@
 //! | `partition`, `plan`, `maintenance` | The same | The life cycle of jobs: what a step changes |
 //! | `claims` | The same | The claims in flight, and which request gets which job |
 //! | `by_id` | The same | The index of ids: finds, cancels and reschedules jobs |
+//! | `deduplication`, `alias_sweep` | The same | Drops duplicates, and maps their ids to the jobs that were kept |
 //! | `store` | The same | Reads and commits the keys of one partition |
 //!
 //! # Invariants
@@ -49,8 +50,10 @@ use krita_proto::frame::RequestMessage;
 use krita_proto::sharding::ShardRing;
 
 mod admin;
+mod alias_sweep;
 mod by_id;
 mod claims;
+mod deduplication;
 mod mailbox;
 mod maintenance;
 mod partition;

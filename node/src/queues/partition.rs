@@ -5,10 +5,9 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use krita_node_api::metrics::queues::{JobEvent, QueueMetrics};
-use krita_node_api::queue::layout::{Area, TIME_DIGITS, label};
+use krita_node_api::queue::layout::{Area, TIME_DIGITS};
 use krita_node_api::request::Action;
 use krita_node_base::failure::Failure;
-use krita_node_machine::command::Expiry;
 use krita_node_machine::versions::VERSIONS_PER_MS;
 use krita_proto::queue::{ERROR_BYTES_MAX, JOBS_MAX, Receipt, TIMED_OUT, scheduled_time_ms};
 use krita_proto::queue_restore::commit_version;
@@ -84,6 +83,7 @@ impl<'a> Partition<'a> {
         // The scans find everything that was applied before this point, and the mailbox has everything after it.
         mailbox.claim_changes.take();
         mailbox.is_reconfigured.set(true);
+        mailbox.alias_sweep.borrow_mut().record_change();
         let layout = &store.layout;
         let stored_counts = store.message(layout.key(Area::Counts, "")).await?.unwrap_or_default();
         let mut partition = Self {
@@ -129,6 +129,7 @@ impl<'a> Partition<'a> {
             self.scan_new_jobs().await?;
         }
         for (claim, due_ms) in mailbox.claim_changes.take() {
+            mailbox.alias_sweep.borrow_mut().record_change();
             self.claims.set(&claim, due_ms);
         }
         let (now_ms, version) = store.clocks()?;
@@ -280,6 +281,7 @@ impl<'a> Partition<'a> {
         if let Some(committed) = plan.commit(self.stored_counts).await? {
             (version, self.counts, self.stored_counts) =
                 (committed.version, committed.counts, committed.counts);
+            self.mailbox.alias_sweep.borrow_mut().record_change();
             for (area, item) in committed.inserted {
                 let cursor = if area == Area::Ready { &mut self.ready } else { &mut self.delayed };
                 cursor.insert(item);
@@ -321,7 +323,7 @@ impl<'a> Partition<'a> {
             let job = plan.remove(Area::New, &item).await?;
             allowance.spend(job.as_ref());
             let Some(mut job) = job else { continue };
-            if self.is_duplicate(plan, &job, item.version).await? {
+            if self.deduplicate(plan, &job, item.version).await? {
                 self.metrics.count(JobEvent::Deduplicated);
                 continue;
             }
@@ -346,35 +348,6 @@ impl<'a> Partition<'a> {
             self.new_since_ms = None;
         }
         Ok(())
-    }
-
-    /// Checks the deduplication id of a job that was sent at `version`, and records it if it is new.
-    async fn is_duplicate(
-        &self,
-        plan: &mut Plan<'_>,
-        job: &v1::StoredJob,
-        version: u64,
-    ) -> Result<bool, Failure> {
-        let ttl_ms = self.settings().deduplication_window_ms();
-        if job.deduplication_id.is_empty() || ttl_ms == 0 {
-            return Ok(false);
-        }
-        let key = self.deduplication_key(job);
-        if plan.writes(&key) {
-            return Ok(true);
-        }
-        if let Some(seen) = self.store.get(key.clone()).await?.filter(|seen| seen.deadline_ms > plan.now_ms)
-            && !self.is_being_canceled(plan, &seen.value.unwrap_or_default(), version).await?
-        {
-            return Ok(true);
-        }
-        plan.write(key, Action::PutExpiring(job.id.clone().into(), Expiry::After { ttl_ms }), None);
-        Ok(false)
-    }
-
-    pub(super) fn deduplication_key(&self, job: &v1::StoredJob) -> Bytes {
-        let item = format!("{}-{}", label(&job.group), label(&job.deduplication_id));
-        self.store.layout.key(Area::Deduplication, &item)
     }
 
     /// Moves the delayed and `overdue` jobs that were due before the first new job was sent. Returns whether all have

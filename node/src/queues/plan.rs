@@ -100,8 +100,9 @@ impl<'a> Plan<'a> {
         self.operations.insert(key.clone(), KeyOperation { key, action, condition });
     }
 
-    pub(super) fn writes(&self, key: &Bytes) -> bool {
-        self.operations.contains_key(key)
+    /// The value that this step stores under a key.
+    pub(super) fn value_of(&self, key: &Bytes) -> Option<&Bytes> {
+        self.operations.get(key)?.action.value()
     }
 
     /// Deletes an item of an area and returns its job. An item that is not a job is left alone.

@@ -14,6 +14,7 @@ use krita_runtime::{Backoff, Instant, TaskClass, timeout};
 
 use crate::queues::Requests;
 use crate::queues::admin::Administrator;
+use crate::queues::alias_sweep::sweep_page;
 use crate::queues::by_id::Lookup;
 use crate::queues::mailbox::{Mailbox, Request};
 use crate::queues::maintenance::{self, Limits, Progress};
@@ -154,6 +155,9 @@ impl<Q: Requests> Worker<Q> {
                     for request in lookups {
                         Box::pin(self.look_up(&mut partition, request)).await?;
                     }
+                    if self.until_sweep(&partition, now_ms) == Some(Duration::ZERO) {
+                        Box::pin(sweep_page(&mut partition)).await?;
+                    }
                 }
             }
             if self.maintain(&mut partition, load_time).await? {
@@ -169,8 +173,13 @@ impl<Q: Requests> Worker<Q> {
                 None => partition.due_ms().map(|due_ms| Duration::from_millis(due_ms.saturating_sub(now_ms))),
             };
             self.answer_reports(&report, until_due == Some(Duration::ZERO), obstacle.is_some());
-            let pauses =
-                [until_due, self.answer_watches(&report), self.check_depth(&report, &partition.settings())];
+            let until_sweep = self.until_sweep(&partition, now_ms).filter(|_| obstacle.is_none());
+            let pauses = [
+                until_due,
+                until_sweep,
+                self.answer_watches(&report),
+                self.check_depth(&report, &partition.settings()),
+            ];
             let (has_work, has_requests) = {
                 let requests = mailbox.requests.borrow();
                 (
@@ -278,6 +287,13 @@ impl<Q: Requests> Worker<Q> {
         }
         request.respond(Ok(reply));
         Ok(())
+    }
+
+    /// How soon the next page of aliases must be swept.
+    fn until_sweep(&self, partition: &Partition<'_>, now_ms: u64) -> Option<Duration> {
+        let jobs = v1::QueueCounts { in_flight: partition.claims.count() as u64, ..partition.counts };
+        let due_ms = self.mailbox.alias_sweep.borrow().due_ms(jobs)?;
+        self.admin.has_job_control().then(|| Duration::from_millis(due_ms.saturating_sub(now_ms)))
     }
 
     /// Serves one redrive or purge. Returns whether the partition must be loaded again.

@@ -277,6 +277,7 @@ class QueueMethods(BaseQueue[JobT]):
             group only when it is due, whereas a delayed job blocks its group.
         :param group: the jobs of one group are delivered one at a time, in the order of their commits.
         :param deduplication_id: drop the job if one of the same group had this id within the deduplication window.
+            The returned id then stands for that earlier job.
         :raises kritaclient.QueueFull: the queue has reached its maximum depth.
         """
         job = _jobs.arguments_of(NewJob(body, delay, group, deduplication_id, at=at), self._codec)

@@ -104,7 +104,7 @@ impl NewJob {
     }
 
     /// Drops the job if one of the same group had this id within the queue's deduplication window. The send still
-    /// succeeds. Empty means no deduplication.
+    /// succeeds, and the id that it returns stands for that earlier job. Empty means no deduplication.
     #[must_use]
     pub fn deduplication_id(self, id: impl Into<String>) -> Self {
         Self { deduplication_id: id.into(), ..self }

@@ -317,3 +317,12 @@ test('every call on a queue checks its options', async () => {
     assert.match((await rejection(call(), TypeError)).message, /no option timeuot/);
   }
 });
+
+test('the IDs of duplicates stand for one job, also within a transaction', async () => {
+  const queue = db.queue('aliases');
+  const ids = await queue.sendMany(range(3).map((body) => ({ body, deduplicationId: 'x' })));
+  assert.equal((await queue.get(ids[2])).id, ids[0]);
+  const canceled = await db.transact((t) => Promise.all(ids.map((id) => queue.within(t).cancel(id))));
+  assert.deepEqual(canceled.toSorted(), [false, false, true]);
+  assert.equal((await queue.info()).depth, 0);
+});

@@ -61,10 +61,12 @@ pub enum Area {
     Id,
     /// `ID`: the cancellation or the new time that a client has left for the leader.
     Edit,
+    /// `ID`: the id of the job that was kept when the job with this id was dropped as its duplicate.
+    Alias,
 }
 
 /// The name of each area, indexed by [`Area`].
-const AREAS: [(Area, &str); 18] = [
+const AREAS: [(Area, &str); 19] = [
     (Area::New, "new"),
     (Area::Ready, "ready"),
     (Area::Delayed, "delayed"),
@@ -83,6 +85,7 @@ const AREAS: [(Area, &str); 18] = [
     (Area::Index, "index"),
     (Area::Id, "id"),
     (Area::Edit, "edit"),
+    (Area::Alias, "alias"),
 ];
 
 impl Area {
@@ -92,7 +95,7 @@ impl Area {
 
     fn allows(self, item: &str) -> bool {
         match self {
-            Self::New | Self::Id | Self::Edit => is_hex(item.as_bytes(), ID_DIGITS),
+            Self::New | Self::Id | Self::Edit | Self::Alias => is_hex(item.as_bytes(), ID_DIGITS),
             Self::Ready => is_hex(item.as_bytes(), PLACE_DIGITS),
             Self::Delayed => is_hex(item.as_bytes(), TIME_DIGITS + PLACE_DIGITS),
             Self::Blocked => {

@@ -37,7 +37,8 @@ pub fn translate(
         )));
     }
     let (mut translator, mut translated) = (Translator::default(), Vec::new());
-    for (position, job) in jobs {
+    let superseded = superseded_edits(jobs);
+    for (position, job) in jobs.iter().filter(|(position, _)| !superseded.contains(position)) {
         let at_position = |failure| Failure { operation: *position as u32, ..failure };
         let operations = translator.translate(job).map_err(at_position)?;
         translated.extend(operations.into_iter().map(|operation| (*position, operation)));
@@ -77,10 +78,9 @@ impl Transaction {
             return failure;
         };
         let full = "cannot send the job: the queue has reached its maximum depth; nothing was applied";
-        let changed = "the job has changed since it was read: get it again; nothing was applied";
         let described = match parse(&self.operations[first].1.key).map(|key| key.area) {
             Some(Area::Full) => Failure::new(ErrorCode::QueueFull, full),
-            Some(Area::Id) => Failure::new(ErrorCode::JobLost, changed),
+            Some(Area::Id) => job_changed(),
             Some(_) | None => job_lost(),
         };
         Failure { operation: failure.operation, ..described }
@@ -94,6 +94,35 @@ pub fn job_lost() -> Failure {
         "the receipt is no longer valid: the job's visibility timeout has passed, or the job was already acknowledged, \
          nacked or purged; nothing was applied",
     )
+}
+
+fn job_changed() -> Failure {
+    Failure::new(
+        ErrorCode::JobLost,
+        "the job has changed since it was read: get it again; nothing was applied",
+    )
+}
+
+/// Returns the positions of the operations that another one with the same handle makes redundant. A client that reads a
+/// job by the ids of its duplicates gets one handle for all. A cancellation prevails, and otherwise the last new time.
+fn superseded_edits(jobs: &[(usize, v1::Operation)]) -> BTreeSet<usize> {
+    let mut prevailing = BTreeMap::new();
+    let mut superseded = BTreeSet::new();
+    for (position, job) in jobs {
+        let Some(handle) = JobHandle::of(job) else { continue };
+        // The translation rejects an invalid operation.
+        let Some(Ok((queue, _))) = partition_of(job) else { continue };
+        let is_cancel = matches!(job.operation, Some(Kind::Ack(_)));
+        let is_reschedule = matches!(job.operation, Some(Kind::Nack(_)));
+        let rank = (is_cancel, is_reschedule, *position);
+        let best = prevailing.entry((queue, handle.to_string())).or_insert(rank);
+        if *best != rank {
+            let (.., loser) = rank.min(*best);
+            superseded.insert(loser);
+            *best = rank.max(*best);
+        }
+    }
+    superseded
 }
 
 /// Remembers what the earlier operations of a request have used, because no key may occur twice.
@@ -153,7 +182,8 @@ impl Translator {
     ) -> Result<Vec<KeyOperation>, Failure> {
         let (id, edit) = (layout.key(Area::Id, &handle.id), layout.key(Area::Edit, &handle.id));
         if !self.keys.insert(id.clone()) {
-            return Err(Failure::invalid("a request must not use the same job twice"));
+            // The request has two different handles of one job, so at least one is stale.
+            return Err(job_changed());
         }
         let action = match update {
             Update::End(nack) => put_result(*nack),

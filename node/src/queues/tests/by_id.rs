@@ -5,7 +5,7 @@ use v1::QueueJobState as State;
 
 use super::*;
 
-fn id(number: usize) -> String {
+pub(super) fn id(number: usize) -> String {
     format!("{number:032x}")
 }
 
@@ -16,15 +16,15 @@ impl Test {
         self.commit(numbers.map(send).collect()).await.unwrap();
     }
 
-    async fn get(&self, number: usize) -> v1::GetJobReply {
+    pub(super) async fn get(&self, number: usize) -> v1::GetJobReply {
         self.queues.admin.get(QUEUE, &id(number), self.deadline()).await.unwrap()
     }
 
-    async fn state(&self, number: usize) -> Option<State> {
+    pub(super) async fn state(&self, number: usize) -> Option<State> {
         Some(self.get(number).await).filter(|reply| reply.job.is_some()).map(|reply| reply.state())
     }
 
-    async fn edit(&self, number: usize, edit: JobEdit) -> Kind {
+    pub(super) async fn edit(&self, number: usize, edit: JobEdit) -> Kind {
         edit.to_operation(QUEUE.into(), self.get(number).await.handle)
     }
 }
@@ -140,7 +140,7 @@ fn either_the_cancellation_or_the_claim_succeeds() {
     });
 }
 
-fn send_once(number: usize) -> Kind {
+pub(super) fn send_once(number: usize) -> Kind {
     Kind::Send(v1::OperationSend { id: id(number), deduplication_id: "x".to_owned(), ..job(number, "") })
 }
 

@@ -2,6 +2,7 @@
 //! one write.
 
 mod by_id;
+mod deduplication;
 mod truthfulness;
 
 use std::cell::{Cell, RefCell};

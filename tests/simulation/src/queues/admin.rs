@@ -79,8 +79,16 @@ pub(super) async fn check_keys(board: Board, mut client: Client) {
         }
     }
 
-    let stored = keys(&mut client, queue_prefix(QUEUE)).await;
+    let mut stored = keys(&mut client, queue_prefix(QUEUE)).await;
     let is_in = |key: &Bytes, area: &str| key.split(|byte| *byte == b'/').nth(2) == Some(area.as_bytes());
+    // Aliases are deleted in the background, within seconds.
+    for _ in 0..30 {
+        if !stored.iter().any(|key| is_in(key, "alias")) {
+            break;
+        }
+        client.pause(400, 600).await;
+        stored = keys(&mut client, queue_prefix(QUEUE)).await;
+    }
     let (ids, others): (Vec<Bytes>, Vec<Bytes>) = stored
         .into_iter()
         .filter(|key| !is_in(key, "settings") && !is_in(key, "index"))

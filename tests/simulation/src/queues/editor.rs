@@ -21,7 +21,7 @@ pub(super) async fn work(board: Board, mut client: Client) {
         let Some(job) = board.borrow().jobs.len().checked_sub(1 + client.random().index(RECENT_JOBS)) else {
             continue;
         };
-        if let Some(reply) = look_up(&board, &mut client, job).await
+        if let Some((job, reply)) = look_up(&board, &mut client, job).await
             && let Some(handle) = JobHandle::parse(&reply.handle)
             && board.borrow().edit_of(job).is_none()
         {
@@ -30,8 +30,9 @@ pub(super) async fn work(board: Board, mut client: Client) {
     }
 }
 
-/// Checks that the job is found exactly from its send until its ack or its cancellation.
-async fn look_up(board: &Board, client: &mut Client, job: usize) -> Option<Box<v1::GetJobReply>> {
+/// Checks that the job is found exactly from its send until its ack or its cancellation. Returns the job that was
+/// found, which for a duplicate is the one that was kept.
+async fn look_up(board: &Board, client: &mut Client, job: usize) -> Option<(usize, Box<v1::GetJobReply>)> {
     let (id, started) = (board.borrow().jobs[job].send.id.clone(), client.now());
     let response = client
         .read_wire(1, Request::GetJob(v1::GetJob { queue: QUEUE.into(), id, timeout_ms: 0 }))
@@ -42,16 +43,25 @@ async fn look_up(board: &Board, client: &mut Client, job: usize) -> Option<Box<v
     let is_done = |write: &usize| {
         history.writes[*write].outcome == Outcome::Applied && history.writes[*write].ended < started
     };
-    let (sent, ends) = (&history.jobs[job], endings(&history, job));
-    let is_wrong = match &reply.job {
-        Some(found) => history.identify(found) != job || ends.iter().any(is_done),
-        None => is_done(&sent.write) && sent.send.deduplication_id.is_empty() && ends.is_empty(),
+    let sent = &history.jobs[job];
+    let label = (sent.send.group.as_str(), sent.send.deduplication_id.as_str());
+    let candidates = history.duplicates().remove(&label).unwrap_or_else(|| vec![job]);
+    let found = reply.job.as_ref().map(|found| history.identify(found));
+    let is_wrong = match found {
+        Some(found) => {
+            !candidates.contains(&found)
+                || (found != job && history.has_appeared(job))
+                || endings(&history, found).iter().any(is_done)
+        }
+        None => is_done(&sent.write) && candidates.iter().all(|it| endings(&history, *it).is_empty()),
     };
     if is_wrong {
         client.violation(format!("the lookup of job {job} at {started:?} has returned {reply:?}"));
     }
-    history.jobs[job].was_found |= reply.job.is_some();
-    Some(reply)
+    let found = found?;
+    history.jobs[found].was_found = true;
+    client.add("jobs found by an alias", u64::from(found != job));
+    Some((found, reply))
 }
 
 /// The writes that may have deleted the job.

@@ -14,6 +14,8 @@ pub struct JobBuffer {
     pub(super) operations: Vec<v1::Operation>,
     /// The jobs as the attempt sees them, by queue and id.
     read: BTreeMap<(String, String), Option<JobStatus>>,
+    /// For each duplicate that was read, by queue and id: the id of the job that was kept, under which `read` has it.
+    aliases: BTreeMap<(String, String), String>,
 }
 
 impl JobBuffer {
@@ -23,7 +25,7 @@ impl JobBuffer {
     /// Returns a job as the attempt sees it, or `None` if it must be fetched first.
     pub fn get(&self, queue: &str, id: &str, now_ms: u64) -> Option<Option<JobStatus>> {
         let operation = self.position(queue, id).and_then(|at| self.operations[at].operation.as_ref());
-        let read = || self.read.get(&(queue.to_owned(), id.to_owned())).cloned();
+        let read = || self.read.get(&self.key(queue, id)).cloned();
         let (job, delay_ms) = match operation {
             Some(Wire::Send(send)) => {
                 let v1::OperationSend { id, body, group, deduplication_id, delay_ms, .. } = send.clone();
@@ -47,7 +49,13 @@ impl JobBuffer {
 
     /// Records a job that was fetched, and makes the commit depend on it. The first result for a job is kept.
     pub fn fetched(&mut self, queue: &str, id: &str, status: Option<JobStatus>) {
-        self.read.entry((queue.to_owned(), id.to_owned())).or_insert_with(|| {
+        if self.read.contains_key(&self.key(queue, id)) {
+            return;
+        }
+        if let Some(kept) = status.as_ref().filter(|status| status.job.id != id) {
+            self.aliases.insert((queue.to_owned(), id.to_owned()), kept.job.id.clone());
+        }
+        self.read.entry(self.key(queue, id)).or_insert_with(|| {
             if let Some(handle) = status.as_ref().and_then(|status| status.handle.clone()) {
                 let operation = Some(JobEdit::Check.to_operation(queue.to_owned().into(), handle));
                 self.operations.push(v1::Operation { operation });
@@ -72,14 +80,20 @@ impl JobBuffer {
             (None, ..) => drop(self.operations.remove(at)),
         }
         if edit == JobEdit::Cancel {
-            self.read.insert((queue.to_owned(), id.to_owned()), None);
+            self.read.insert(self.key(queue, id), None);
         }
         true
     }
 
+    /// The key in `read` of the job that an id stands for.
+    fn key(&self, queue: &str, id: &str) -> (String, String) {
+        let key = (queue.to_owned(), id.to_owned());
+        self.aliases.get(&key).map_or(key, |kept| (queue.to_owned(), kept.clone()))
+    }
+
     /// The position of the job's send, or of the operation with its handle.
     fn position(&self, queue: &str, id: &str) -> Option<usize> {
-        let status = self.read.get(&(queue.to_owned(), id.to_owned())).and_then(Option::as_ref);
+        let status = self.read.get(&self.key(queue, id)).and_then(Option::as_ref);
         let handle = status.and_then(|status| JobHandle::parse(status.handle.as_ref()?));
         self.operations.iter().position(|operation| match &operation.operation {
             Some(Wire::Send(send)) => send.queue == queue && send.id == id,
@@ -96,6 +110,22 @@ fn due_ms(delay_ms: u64, now_ms: u64) -> u64 {
 mod tests {
     use super::*;
     use crate::core::queue::{JobUpdate, NewJob};
+
+    #[test]
+    fn ids_of_duplicates_share_the_operation_of_the_kept_job() {
+        let [kept, alias, other] = ["1", "2", "3"].map(|digit| digit.repeat(32));
+        let handle = format!("0-{kept}-7");
+        let job = v1::QueueJob { id: kept.clone(), ..Default::default() }.into();
+        let status = JobStatus { job, state: v1::QueueJobState::Ready, handle: Some(handle.clone()) };
+        let mut jobs = JobBuffer::default();
+        let canceled = [&alias, &kept, &other].map(|id| {
+            jobs.fetched("q", id, Some(status.clone()));
+            jobs.edit("q", id, JobEdit::Cancel, 0)
+        });
+        assert_eq!(canceled, [true, false, false]);
+        assert_eq!(jobs.get("q", &other, 0), Some(None));
+        assert_eq!(jobs.operations, [JobUpdate::Cancel.to_operation("q", &handle)]);
+    }
 
     #[test]
     fn attempt_sees_its_own_changes_and_commits_one_operation_per_job() {
