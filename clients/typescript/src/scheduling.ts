@@ -48,7 +48,7 @@ export class JobsById<T> {
   }
 
   cancel(transaction: Transaction, id: string): Promise<boolean> {
-    return this.#read(transaction, id, (read) => this.#edit(read, 'cancel', {}, { job: null }));
+    return this.#read(transaction, id, (read) => this.#edit(transaction, read, 'cancel', {}, { job: null }));
   }
 
   reschedule(transaction: Transaction, id: string, schedule: Schedule): Promise<boolean> {
@@ -58,13 +58,15 @@ export class JobsById<T> {
     const dueMs = fields.at_ms ?? Date.now() + (schedule.delay ?? 0) * 1000;
     return this.#read(transaction, id, (read) => {
       const job = read.found.job && { ...read.found.job, ready_at_ms: dueMs };
-      return this.#edit(read, 'reschedule', fields, { job, state: dueMs > Date.now() ? 'delayed' : 'ready' });
+      const state = dueMs > Date.now() ? 'delayed' : 'ready';
+      return this.#edit(transaction, read, 'reschedule', fields, { job, state });
     });
   }
 
-  #edit({ found, operation }: Read, name: string, fields: object, after: Partial<Read['found']>): boolean {
+  #edit(transaction: Transaction, read: Read, name: string, fields: object, after: Partial<Read['found']>): boolean {
+    const { found, operation } = read;
     if (!operation || !found.job) return false;
-    Object.assign(operation, encode(name, this.queue, { handle: found.handle, ...fields }));
+    transaction.editJob(operation, encode(name, this.queue, { handle: found.handle, ...fields }));
     Object.assign(found, after);
     return true;
   }

@@ -34,8 +34,14 @@ export interface GetForUpdate {
   forUpdate?: boolean | undefined;
 }
 
-/** A result takes up to three microtasks to pass through each async function between the client and a helper. */
-const HELPER_MICROTASKS = 32;
+/** The most calls that may start while an attempt drains. A helper that polls a key would otherwise never end. */
+const LATE_CALLS_MAX = 10_000;
+
+/**
+ * `draining` follows the function's return, and allows only reads; see `pending.ts`. Once the function is `accepted`,
+ * a later use can no longer prevent the commit.
+ */
+type Phase = 'running' | 'draining' | 'ended' | 'accepted';
 
 /**
  * One attempt of `transact`. Reads see its own writes, which are buffered until the commit. Conditions refer to a key
@@ -46,10 +52,10 @@ export class Transaction {
   readonly #options: OptionChecker;
   readonly #calls = new PendingCalls();
   readonly #validations: Promise<unknown>[] = [];
-  #hasEnded = false;
+  #phase: Phase = 'running';
   #wasUsedLate = false;
-  /** The function has passed all checks, so a later use can no longer prevent the commit. */
-  #isAccepted = false;
+  #lateCalls = 0;
+  readonly #lateReadErrors: unknown[] = [];
 
   /** @internal */
   constructor(attempt: Attempt, options: OptionChecker) {
@@ -131,7 +137,7 @@ export class Transaction {
   add(key: Data, delta: number | bigint = 1, options: AddOptions = {}): void {
     this.#options.check('t.add', options);
     const addition = additionOf(delta, options);
-    this.#use().bufferOf(checkedKey(key)).push(addition);
+    this.#use('write').bufferOf(checkedKey(key)).push(addition);
   }
 
   /** Reads a key and writes it back with a patch applied. With an `Increment`, it reads the key for update. */
@@ -175,12 +181,18 @@ export class Transaction {
 
   /** @internal Adds an operation on a job to the commit. */
   onJob(operation: Encoded): void {
-    const { jobs } = this.#use();
+    const { jobs } = this.#use(operation.isWrite ? 'write' : 'read');
     checkJobCount(jobs.length + 1);
     jobs.push(operation);
   }
 
-  /** @internal Runs a read of a job, which the function must await. `use` gets its result while the attempt runs. */
+  /** @internal Replaces an operation that was passed to `onJob`. */
+  editJob(operation: Encoded, edit: Encoded): void {
+    this.#use('write');
+    Object.assign(operation, edit);
+  }
+
+  /** @internal Runs a read of a job. `use` gets its result before the commit. */
   readJob<T, R>(read: (call: Call) => Promise<T>, use: (result: T) => R): Promise<R> {
     return this.#track(async () => use(await this.#read((attempt) => attempt.readJob(read))));
   }
@@ -197,26 +209,29 @@ export class Transaction {
   async run<T>(body: (transaction: Transaction) => T | PromiseLike<T>): Promise<T> {
     try {
       const result = await body(this);
-      this.#hasEnded = true;
-      this.#calls.check();
+      this.#phase = 'draining';
       await Promise.all(this.#validations);
-      // A helper that was not awaited may be between two calls. A timer would wait for it too, but delay each commit.
-      for (let turn = 0; turn < HELPER_MICROTASKS; turn++) await Promise.resolve();
+      await this.#calls.drain();
       if (this.#wasUsedLate) throw missingAwait();
+      // After a successful read, its helper might have written.
+      if (this.#lateReadErrors.length > 0) throw this.#lateReadErrors[0];
+      this.#calls.check();
       if (/Generator]$/.test(Object.prototype.toString.call(result))) {
         throw new TypeError('the function passed to transact() must not be a generator; nothing was written');
       }
-      this.#isAccepted = true;
+      this.#phase = 'accepted';
       return result;
-    } finally {
-      this.#hasEnded = true;
+    } catch (error) {
+      this.#phase = 'ended';
+      throw error;
     }
   }
 
-  /** Runs a call that the transaction's function must await. */
+  /** Runs a call that must finish before the commit. */
   #track<T>(call: () => Promise<T>): Promise<T> {
+    if (this.#phase === 'draining' && ++this.#lateCalls > LATE_CALLS_MAX) this.#phase = 'ended';
     // After the end, only an unhandled rejection can report a failure.
-    return this.#hasEnded ? call() : this.#calls.track(call);
+    return this.#phase === 'running' || this.#phase === 'draining' ? this.#calls.track(call) : call();
   }
 
   #get(keys: Iterable<Data>, { forUpdate = false }: GetForUpdate): Promise<(Entry | undefined)[]> {
@@ -234,11 +249,11 @@ export class Transaction {
   async #update<T>(key: Data, forUpdate: boolean, write: (entry: Entry | undefined, key: Data) => T): Promise<T> {
     const valid = checkedKey(key);
     await this.#get([valid], { forUpdate });
-    return write(this.#attempt.current(valid), valid);
+    return write(this.#use('write').current(valid), valid);
   }
 
   #replace(key: Data, value: Data | undefined, expiry: ExpiryFields, condition: Condition = {}): void {
-    this.#use().bufferOf(checkedKey(key)).push({ value, expiry, condition });
+    this.#use('write').bufferOf(checkedKey(key)).push({ value, expiry, condition });
   }
 
   #query<T, R>(range: KeyRange, options: MatchOptions<T>, read: (query: RangeQuery) => Promise<R>): Promise<R> {
@@ -247,15 +262,20 @@ export class Transaction {
   }
 
   async #read<T>(read: (attempt: Attempt) => Promise<T>): Promise<T> {
-    const result = await read(this.#use());
-    // A read that was still in flight when the function returned is not validated, so its result must not be used.
-    this.#use();
-    return result;
+    try {
+      const result = await read(this.#use('read'));
+      // A read that outlasts the attempt is not validated, so its result must not be used.
+      this.#use('read');
+      return result;
+    } catch (error) {
+      if (this.#phase === 'draining') this.#lateReadErrors.push(error);
+      throw error;
+    }
   }
 
-  #use(): Attempt {
-    if (!this.#hasEnded) return this.#attempt;
-    if (this.#isAccepted && !this.#wasUsedLate) {
+  #use(access: 'read' | 'write'): Attempt {
+    if (this.#phase === 'running' || (this.#phase === 'draining' && access === 'read')) return this.#attempt;
+    if (this.#phase === 'accepted' && !this.#wasUsedLate) {
       // A helper's `catch` could hide the error.
       warn('a transaction was used after its function had returned, and may have committed without this call');
     }

@@ -16,10 +16,12 @@ missing await:
     "db.transact(forgetting(lambda t: asyncio.gather(slow_helper(view.within(t)))))": nothing was written
     "db.transact(forgetting(lambda t: asyncio.create_task(asyncio.to_thread(blocked_helper, t))))": nothing was written
     "db.transact(forgetting(lambda t: pool.submit(blocked_helper, t)))": nothing was written
+    "db.transact(forgetting(lambda t: asyncio.create_task(t.touch('doc/1', 60))))": nothing was written
     "db.transact(failing_helper)": the helper failed
   typescript:
     "db.transact(forgetting(helper))": nothing was written
-    "db.transact(forgetting((t) => t.scan('doc/')))": nothing was written
+    "db.transact(forgetting((t) => t.scan('doc/').then(() => helper(t))))": nothing was written
+    "db.transact(forgetting((t) => t.touch('doc/1', 60)))": nothing was written
     "db.transact(forgetting((t) => view.within(t).patch('1', { n: 2 })))": nothing was written
   cli: {}
   rest: {}

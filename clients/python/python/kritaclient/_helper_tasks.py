@@ -12,17 +12,17 @@ import inspect
 import itertools
 import sys
 import threading
-import time
 import traceback
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures.thread import _WorkItem
 from contextvars import Context, ContextVar
 from functools import partial
 from queue import SimpleQueue
-from types import FunctionType, MethodType
+from types import FrameType, FunctionType, MethodType
 from typing import Any
 
 from ._options import warn_once
+from ._waiting import is_cooperative
 
 #: Identifies the attempt whose function is running. The tasks that the function creates inherit it.
 ORIGIN: ContextVar[object] = ContextVar("kritaclient.origin")
@@ -32,10 +32,6 @@ _MEMBERS_MAX = 64
 
 #: How many partial functions, methods and closures may wrap a transaction.
 _WRAPPERS_MAX = 3
-
-#: The seconds for which a thread that has reported its result may take to end, and between two checks of that.
-_EXIT_TIMEOUT = 0.5
-_EXIT_INTERVAL = 0.002
 
 _SHARED = (
     "a transaction commits while a task or thread can reach it through an attribute or element; "
@@ -71,20 +67,18 @@ def has_waiting_thread(transaction: object) -> bool:
 
     Attributes of arguments do not count: a thread's parent is unknown, and unrelated threads may share an object.
     """
-    threads, end = _threads_with(transaction), time.monotonic() + _EXIT_TIMEOUT
-    for thread in threads:
-        thread.join(max(0, end - time.monotonic()))
-    return any(thread.is_alive() for thread in threads) or _has_pool_call(transaction)
+    return bool(_threads_with(transaction)) or _has_pool_call(transaction)
 
 
-async def has_waiting_thread_async(transaction: object) -> bool:
-    """Like :func:`has_waiting_thread`, without blocking the event loop."""
-    threads, end = _threads_with(transaction), time.monotonic() + _EXIT_TIMEOUT
-    while any(thread.is_alive() for thread in threads):
-        if time.monotonic() >= end:
-            return True
-        await asyncio.sleep(_EXIT_INTERVAL)
-    return _has_pool_call(transaction)
+def current_helper() -> Callable[[], bool]:
+    """Returns a function that tells whether the caller's call in a pool, its greenlet or its thread has ended."""
+    if call := next(_calls_in(sys._getframe()), None):
+        return lambda: call.future.done()
+    if is_cooperative():
+        greenlet = sys.modules["gevent"].getcurrent()
+        return lambda: greenlet.dead
+    thread = threading.current_thread()
+    return lambda: not thread.is_alive()
 
 
 def _other_threads() -> list[threading.Thread]:
@@ -116,9 +110,14 @@ def _pool_calls(threads: list[threading.Thread]) -> Iterator[Any]:
             yield from (it for it in (part[-_MEMBERS_MAX:] if type(part) is list else [part]) if type(it) is _WorkItem)
     idents = {thread.ident for thread in queues}
     for top in [frame for ident, frame in sys._current_frames().items() if ident in idents]:
-        for frame, _ in traceback.walk_stack(top):
-            if frame.f_code is _WorkItem.run.__code__ and (call := frame.f_locals.get("self")):
-                yield call
+        yield from _calls_in(top)
+
+
+def _calls_in(top: FrameType) -> Iterator[Any]:
+    """The call of a pool that a stack is running, if any."""
+    for frame, _ in traceback.walk_stack(top):
+        if frame.f_code is _WorkItem.run.__code__ and (call := frame.f_locals.get("self")):
+            yield call
 
 
 def _call_of(runner: object) -> list[object]:

@@ -174,7 +174,7 @@ class QueueTransactionMethods(QueueTransaction):
 
     async def get(self, job_id: str) -> JobStatus | None:
         """See :meth:`Queue.get`. If the job is not in flight and changes before the commit, the transaction retries."""
-        found = await self._transaction._run(self._transaction._use().get_job(self._name, job_id))
+        found = await self._transaction._read(lambda attempt: attempt.get_job(self._name, job_id))
         return _jobs.status_of(found, self._codec)
 
     async def cancel(self, job_id: str) -> bool:

@@ -1,7 +1,7 @@
 """The object that a transaction's function receives.
 
 The read and write sets, locks, retries and the deadline are implemented in the Rust client. This module runs the
-function, and rejects uses of it that would silently lose writes.
+function, and ``_guard`` rejects the uses that would silently lose writes.
 """
 
 from __future__ import annotations
@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import inspect
-import logging
 import sys
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -17,18 +16,16 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from . import _calls, _json, _native
 from ._aggregates import Fields, Groups, aggregation_of, groups_of
 from ._filters import Field, Where, filter_of, path_of
-from ._helper_tasks import ORIGIN, has_waiting_task, has_waiting_thread, has_waiting_thread_async
+from ._guard import Guard
+from ._helper_tasks import ORIGIN, current_helper, has_waiting_task, has_waiting_thread
 from ._increments import split_patch
 from ._options import guarded
 from ._query import check_limit, selected
 from ._running import Runner, blocking
 from ._values import Bytes, Duration, Item, Timestamp, Value
-from .errors import KritaError
+from ._waiting import sleep
 
 T = TypeVar("T")
-
-_UNFINISHED = "the function passed to transact() returned before its calls had finished, so nothing was written"
-_USED_LATE = "a transaction was used after its function had returned, and may have committed without this call"
 
 
 class BaseTransaction(Runner):
@@ -38,26 +35,20 @@ class BaseTransaction(Runner):
         self._client = client
         self._is_strict = client._is_strict
         self._attempt = attempt
-        self._was_used = False
-        #: The body has returned or raised, so further changes would never be committed.
-        self._has_ended = False
-        self._was_used_late = False
-        #: The body has passed all checks, so a later use can no longer prevent the commit.
-        self._is_accepted = False
-        self._in_flight: set[object] = set()
+        self._guard = Guard()
 
     async def _run(self, call: _native.Call[T]) -> T:
-        self._in_flight.add(call)
-        # A read that was still in flight when the body returned is not validated, so its result must not be used.
-        try:
-            result = await self._client._run(call)
-            self._use()
-        except KritaError:
-            self._use()
-            raise
-        finally:
-            self._in_flight.remove(call)
-        return result
+        with self._guard.in_flight(self._caller, is_read=False):
+            return await self._client._run(call)
+
+    async def _read(self, call_of: Callable[[_native.Attempt], _native.Call[T]]) -> T:
+        """Like ``_run`` for a call that buffers no write, and so may outlast the function."""
+        with self._guard.in_flight(self._caller, is_read=True):
+            return await self._client._run(call_of(self._use(is_read=True)))
+
+    def _caller(self) -> Callable[[], bool]:
+        """Returns a function that tells whether the helper that makes the current call has ended."""
+        return current_helper()
 
     def _check_result(self, result: object, advice_for_awaitable: str) -> None:
         """Rejects a coroutine or generator whose code belongs to this transaction but would run after the commit.
@@ -72,24 +63,15 @@ class BaseTransaction(Runner):
             return
         frames = (getattr(result, name, None) for name in ("cr_frame", "gi_frame", "ag_frame"))
         refers_to_self = any(value is self for frame in frames if frame for value in frame.f_locals.values())
-        if refers_to_self or not self._was_used:
+        if refers_to_self or not self._guard.was_used:
             if inspect.iscoroutine(result):
                 # Otherwise Python would also warn that it was never awaited.
                 result.close()
             raise TypeError(f"the function passed to transact() {problem}")
 
-    def _use(self) -> _native.Attempt:
-        """Returns the attempt for a read or a write. Raises if the transaction has ended."""
-        if self._has_ended:
-            if self._is_accepted and not self._was_used_late:
-                # A future that is never read would hide the exception.
-                logging.getLogger("kritaclient").error(_USED_LATE, stack_info=True)
-            self._was_used_late = True
-            raise RuntimeError(
-                "cannot use a transaction after the function passed to transact() has returned: "
-                "do all reads and writes inside that function, and wait there for any threads or tasks that it starts"
-            )
-        self._was_used = True
+    def _use(self, *, is_read: bool = False) -> _native.Attempt:
+        """Returns the attempt for a call. Raises if it is too late for that."""
+        self._guard.check(is_read=is_read)
         return self._attempt
 
     @guarded()
@@ -159,11 +141,11 @@ class TransactionMethods(BaseTransaction):
         :param for_update: first wait for an exclusive lock on the key, so that other writers queue behind this attempt
             instead of conflicting with it. Requires write permission on the key.
         """
-        return (await self._run(self._use().get_many([key], for_update)))[0]
+        return (await self._read(lambda attempt: attempt.get_many([key], for_update)))[0]
 
     async def get_many(self, keys: Iterable[Bytes], *, for_update: bool = False) -> list[Value | None]:
         """Like :meth:`get` for many keys, in few round trips. If any read fails, it raises that read's error."""
-        return await self._run(self._use().get_many(_calls.collection_of(keys, "keys"), for_update))
+        return await self._read(lambda attempt: attempt.get_many(_calls.collection_of(keys, "keys"), for_update))
 
     async def touch(self, key: Bytes, ttl: Duration) -> bool:
         """Reads a key and writes its value back with a new TTL. Returns ``False`` if the key does not exist."""
@@ -201,7 +183,7 @@ class TransactionMethods(BaseTransaction):
         key in the range before the commit, the transaction runs again. With a ``limit``, only the range up to the last
         returned key is checked. A transaction that scans involves every shard in its commit.
         """
-        items = await self._run(self._use().scan(prefix, start, end, keys_only, reverse, limit))
+        items = await self._read(lambda attempt: attempt.scan(prefix, start, end, keys_only, reverse, limit))
         return [_calls.item_of(item) for item in items]
 
     @guarded("prefix", "start", "end")
@@ -237,7 +219,7 @@ class TransactionMethods(BaseTransaction):
             page_items=0,
             use_index=use_index,
         )
-        return list(map(_calls.item_of, await self._run(self._use().query(query.using(index), limit))))
+        return list(map(_calls.item_of, await self._read(lambda attempt: attempt.query(query.using(index), limit))))
 
     @guarded("prefix", "start", "end")
     async def count(
@@ -251,7 +233,7 @@ class TransactionMethods(BaseTransaction):
     ) -> int:
         """Like :meth:`query`, but only counts the matches. The transaction runs again only if their number changes."""
         query = _native.Query(prefix, start, end, filter_of(where), "linearizable", None)
-        return await self._run(self._use().count(query.using(index)))
+        return await self._read(lambda attempt: attempt.count(query.using(index)))
 
     @guarded("prefix", "start", "end")
     async def aggregate(
@@ -275,7 +257,7 @@ class TransactionMethods(BaseTransaction):
         """
         query = _native.Query(prefix, start, end, filter_of(where), "linearizable", None).using(index)
         fields = aggregation_of(group_by, sum=sum, min=min, max=max, avg=avg, count_of=count_of)
-        return groups_of(await self._run(self._use().aggregate(query, fields)))
+        return groups_of(await self._read(lambda attempt: attempt.aggregate(query, fields)))
 
 
 class Transaction(BaseTransaction):
@@ -298,14 +280,15 @@ class Transaction(BaseTransaction):
         references = sys.getrefcount(self)
         try:
             result = body(self)
+            self._guard.forbid_writes()
+            self._check_result(result, "use a plain def, or AsyncKritaClient")
+            # The search is slow, and can succeed only if something still refers to this transaction.
+            is_shared = sys.getrefcount(self) > references
+            for seconds in self._guard.drain(lambda: is_shared and has_waiting_thread(self)):
+                sleep(seconds)
         finally:
-            self._has_ended = True
-        self._check_result(result, "use a plain def, or AsyncKritaClient")
-        # The search is slow, and can succeed only if something still refers to this transaction.
-        is_shared = sys.getrefcount(self) > references
-        if self._in_flight or (is_shared and has_waiting_thread(self)) or self._was_used_late:
-            raise TypeError(f"{_UNFINISHED}: wait for every thread that uses the transaction")
-        self._is_accepted = True
+            self._guard.end()
+        self._guard.accept("wait for every thread that uses the transaction")
         return result
 
 
@@ -343,25 +326,28 @@ class AsyncTransaction(TransactionMethods, TracksCalls):
         self._coroutines = []
         self._tasks: set[asyncio.Task[Any]] = set()
 
-    def _use(self) -> _native.Attempt:
+    def _use(self, *, is_read: bool = False) -> _native.Attempt:
         # A thread has no event loop.
         with contextlib.suppress(RuntimeError):
             if task := asyncio.current_task():
                 self._tasks.add(task)
-        return super()._use()
+        return super()._use(is_read=is_read)
 
-    async def _check_calls(self) -> None:
-        """Raises if a call is unfinished, or if a task that made one has failed unnoticed."""
-        # This lets a new task make its first call, and a cancelled one end.
-        await asyncio.sleep(0)
-        for task in self._tasks:
-            # asyncio has no public way to tell that an exception was never retrieved.
-            if getattr(task, "_log_traceback", False) and not self._was_used_late:
-                task.result()
-        if self._was_used_late or any(
-            inspect.getcoroutinestate(call) != inspect.CORO_CLOSED for call in self._coroutines
-        ):
-            raise TypeError(f"{_UNFINISHED}: await every read, patch, touch and persist, and every task that makes one")
+    def _caller(self) -> Callable[[], bool]:
+        task = asyncio.current_task()
+        return super()._caller() if task is None else task.done
+
+    def _unnoticed_failures(self) -> list[asyncio.Task[Any]]:
+        # asyncio has no public way to tell that an exception was never retrieved.
+        return [task for task in self._tasks if getattr(task, "_log_traceback", False)]
+
+    def _has_helper(self, origin: object, *, is_shared: bool) -> bool:
+        """Whether a call or a helper is unfinished. So is a failed task until its exception has been retrieved."""
+        return (
+            any(inspect.getcoroutinestate(call) != inspect.CORO_CLOSED for call in self._coroutines)
+            or bool(self._unnoticed_failures())
+            or (is_shared and (has_waiting_task(self, origin) or has_waiting_thread(self)))
+        )
 
     async def _call(self, body: Callable[[AsyncTransaction], Awaitable[T]]) -> T:
         references = sys.getrefcount(self)
@@ -375,15 +361,19 @@ class AsyncTransaction(TransactionMethods, TracksCalls):
                     "written: define it with async def and without yield, or use KritaClient"
                 )
             result = await running
+            self._guard.forbid_writes()
+            self._check_result(result, "add the missing await")
+            # This lets a new task make its first call, and a cancelled one end.
+            await asyncio.sleep(0)
+            # The search is slow, and can succeed only if something still refers to this transaction.
+            is_shared = sys.getrefcount(self) > references
+            for seconds in self._guard.drain(lambda: self._has_helper(origin, is_shared=is_shared)):
+                await asyncio.sleep(seconds)
         finally:
-            self._has_ended = True
+            self._guard.end()
             ORIGIN.set(outer)
-        self._check_result(result, "add the missing await")
-        await self._check_calls()
-        # The search is slow, and can succeed only if something still refers to this transaction.
-        is_shared = sys.getrefcount(self) > references
-        has_helper = is_shared and (has_waiting_task(self, origin) or await has_waiting_thread_async(self))
-        if has_helper or self._was_used_late:
-            raise TypeError(f"{_UNFINISHED}: await every task and thread that was given the transaction")
-        self._is_accepted = True
+        if not self._guard.was_used_late:
+            for task in self._unnoticed_failures():
+                task.result()
+        self._guard.accept("await every call, and every helper, task and thread that was given the transaction")
         return result

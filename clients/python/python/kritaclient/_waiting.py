@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import atexit
 import sys
+import time
 from typing import Any, Generic, TypeVar
 
 from . import _native
@@ -40,6 +41,11 @@ def wait(call: _native.Call[T]) -> T:
         background.abort()
         raise
     return background.result()
+
+
+def sleep(seconds: float) -> None:
+    """Blocks the thread or, under gevent, only the greenlet."""
+    (sys.modules["gevent"].sleep if is_cooperative() else time.sleep)(seconds)
 
 
 def discard(result: object) -> None:

@@ -22,6 +22,40 @@ test('a helper that is not awaited commits all or nothing, whenever the function
   }
 });
 
+test('reads that outlast the function and lead to no write do not prevent the commit', async () => {
+  const queue = db.queue('unused-reads');
+  const id = await queue.send('job');
+  const reads = [(t) => t.get('unused/b'), (t) => t.scan('unused/c'), (t) => queue.within(t).get(id)];
+  const check = async (t, steps) => {
+    for (const read of steps) await read(t);
+    throw new Error('blocked');
+  };
+  for (const first of [[], [(t) => t.get('unused/a')]]) {
+    await db.transact((t) => Promise.all([check(t, first), check(t, reads)]).catch(() => t.add('unused/refusals')));
+  }
+  assert.equal(await db.getJson('unused/refusals'), 2);
+});
+
+test('a forgotten helper that cancels a job, never ends or cannot read prevents the commit', async () => {
+  const queue = db.queue('late-cancel');
+  const id = await queue.send('job');
+  const poll = async (t) => {
+    for (let polls = 0; polls < 20_000; polls++) await t.get('forgotten/flag');
+  };
+  for (const [helper, expected] of [
+    [(t) => queue.within(t).cancel(id), TypeError],
+    [poll, TypeError],
+    [(t) => queue.within(t).get('no ID'), RequestError],
+  ]) {
+    const body = (t) => {
+      t.put('forgotten/a', '1');
+      helper(t).catch(() => {});
+    };
+    await rejection(db.transact(body, { timeout: 60 }), expected);
+  }
+  assert.deepEqual([await db.count('forgotten/'), (await queue.info()).depth], [0, 1]);
+});
+
 test('a failed call aborts its transaction unless the function handles it', async () => {
   const body = (handle) => async (t) => {
     t.put('unnoticed/a', '1');
