@@ -96,3 +96,38 @@ def test_helper_that_is_known_only_by_its_read_prevents_the_commit(
     with pytest.raises(RequestError if then == "cannot read" else TypeError):
         asyncio.run(db.transact(body))
     assert client.get(prefix) is None
+
+
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("through", ["argument", "closure", "attribute", "view", "list", "task"])
+def test_helper_that_is_never_awaited_prevents_the_commit(client: KritaClient, prefix: str, through: str) -> None:
+    db = AsyncKritaClient()
+
+    async def helper(given: object) -> None:
+        pass
+
+    async def body(t: AsyncTransaction) -> None:
+        async def credit() -> None:
+            t.add(prefix)
+
+        async def forget(given: object) -> None:
+            _ = credit() if through == "closure" else helper(given)
+
+        t.add(prefix)
+        given = {"attribute": SimpleNamespace(t=t), "view": db.queue(prefix).within(t), "list": [t]}.get(through, t)
+        await (asyncio.create_task(forget(given)) if through == "task" else forget(given))
+
+    with pytest.raises(TypeError, match="was never awaited"):
+        asyncio.run(db.transact(body))
+    assert client.get(prefix) is None
+
+
+def test_unrelated_coroutine_that_is_never_awaited_only_warns(client: KritaClient, prefix: str) -> None:
+    async def body(t: AsyncTransaction) -> None:
+        t.add(prefix)
+        asyncio.sleep(0)  # type: ignore[unused-coroutine]
+
+    with pytest.warns(RuntimeWarning, match="'sleep' was never awaited") as caught:
+        asyncio.run(AsyncKritaClient().transact(body))
+    assert client.get(prefix) == "1"
+    assert caught[-1].filename == __file__

@@ -17,6 +17,7 @@ missing await:
     "db.transact(forgetting(lambda t: asyncio.create_task(asyncio.to_thread(blocked_helper, t))))": nothing was written
     "db.transact(forgetting(lambda t: pool.submit(blocked_helper, t)))": nothing was written
     "db.transact(forgetting(lambda t: asyncio.create_task(t.touch('doc/1', 60))))": nothing was written
+    "db.transact(forgetting(helper))": helper() was never awaited
     "db.transact(failing_helper)": the helper failed
   typescript:
     "db.transact(forgetting(helper))": nothing was written

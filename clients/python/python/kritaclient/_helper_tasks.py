@@ -13,19 +13,31 @@ import itertools
 import sys
 import threading
 import traceback
+import warnings
+import weakref
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures.thread import _WorkItem
 from contextvars import Context, ContextVar
-from functools import partial
+from functools import cache, partial
 from queue import SimpleQueue
-from types import FrameType, FunctionType, MethodType
+from types import CoroutineType, FrameType, FunctionType, MethodType
 from typing import Any
 
 from ._options import warn_once
 from ._waiting import is_cooperative
 
-#: Identifies the attempt whose function is running. The tasks that the function creates inherit it.
-ORIGIN: ContextVar[object] = ContextVar("kritaclient.origin")
+
+class Origin:
+    """Identifies an attempt whose function is running. It must not keep the transaction alive."""
+
+    def __init__(self, transaction: object) -> None:
+        self.transaction = weakref.ref(transaction)
+        #: The name of a coroutine that had the transaction, and was dropped before it had started.
+        self.unawaited: str | None = None
+
+
+#: The tasks that a transaction's function creates inherit it.
+ORIGIN: ContextVar[Origin | None] = ContextVar("kritaclient.origin")
 
 #: The most members of one object, and the most queued calls of one pool, that are inspected.
 _MEMBERS_MAX = 64
@@ -37,6 +49,32 @@ _SHARED = (
     "a transaction commits while a task or thread can reach it through an attribute or element; "
     "if that helper uses the transaction, wait for it in the transaction's function"
 )
+
+
+@cache
+def watch_unawaited_coroutines() -> None:
+    """Makes every later coroutine that is never awaited report itself to the :class:`Origin` of its transaction.
+
+    Such a coroutine is freed at once, so no search can find it. CPython passes it to this private function, whatever
+    the warning filters are. The public hooks see only the warnings that are shown, by default once per line.
+    """
+    name = "_warn_unawaited_coroutine"
+    if (warn := getattr(warnings, name, None)) is None:
+        return
+
+    def report(coroutine: CoroutineType[Any, Any, Any]) -> None:
+        if (origin := ORIGIN.get(None)) and (transaction := origin.transaction()):
+            values = list(_arguments(coroutine))
+            if _includes(values, transaction) or any(_includes(_members(it), transaction) for it in values):
+                origin.unawaited = coroutine.__qualname__
+        # The original function attributes the warning to this frame, so it is better only if it adds a traceback.
+        if sys.get_coroutine_origin_tracking_depth():
+            warn(coroutine)
+        else:
+            message = f"coroutine '{coroutine.__qualname__}' was never awaited"
+            warnings.warn(message, RuntimeWarning, stacklevel=2, source=coroutine)
+
+    setattr(warnings, name, report)
 
 
 def has_waiting_task(transaction: object, origin: object) -> bool:

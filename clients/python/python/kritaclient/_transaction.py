@@ -17,7 +17,14 @@ from . import _calls, _json, _native
 from ._aggregates import Fields, Groups, aggregation_of, groups_of
 from ._filters import Field, Where, filter_of, path_of
 from ._guard import Guard
-from ._helper_tasks import ORIGIN, current_helper, has_waiting_task, has_waiting_thread
+from ._helper_tasks import (
+    ORIGIN,
+    Origin,
+    current_helper,
+    has_waiting_task,
+    has_waiting_thread,
+    watch_unawaited_coroutines,
+)
 from ._increments import split_patch
 from ._options import guarded
 from ._query import check_limit, selected
@@ -352,7 +359,8 @@ class AsyncTransaction(TransactionMethods, TracksCalls):
     async def _call(self, body: Callable[[AsyncTransaction], Awaitable[T]]) -> T:
         references = sys.getrefcount(self)
         outer = ORIGIN.get(None)
-        ORIGIN.set(origin := object())
+        ORIGIN.set(origin := Origin(self))
+        watch_unawaited_coroutines()
         try:
             running = body(self)
             if not inspect.isawaitable(running):
@@ -372,6 +380,8 @@ class AsyncTransaction(TransactionMethods, TracksCalls):
         finally:
             self._guard.end()
             ORIGIN.set(outer)
+        if origin.unawaited is not None:
+            raise TypeError(f"{origin.unawaited}() was never awaited, so nothing was written: add the missing await")
         if not self._guard.was_used_late:
             for task in self._unnoticed_failures():
                 task.result()
