@@ -108,6 +108,9 @@ export class Job<T = unknown> extends JobInfo<T> {
   readonly #commit: Commit;
   readonly #options: OptionChecker;
   #isSettled = false;
+  /** Unlike `#isSettled`, it is set before a transaction commits. */
+  #maySettle = false;
+  #loss: AbortController | undefined;
 
   /** @internal */
   constructor(wire: Wire['QueueJob'], queue: string, visibility: number, commit: Commit, options: OptionChecker) {
@@ -117,6 +120,16 @@ export class Job<T = unknown> extends JobInfo<T> {
     this.#visibility = visibility;
     this.#commit = commit;
     this.#options = options;
+  }
+
+  /** Aborts with `JobLost` when `work` finds that the claim is lost. Another worker may have the job, so stop early. */
+  get signal(): AbortSignal {
+    return (this.#loss ??= new AbortController()).signal;
+  }
+
+  /** @internal Aborts `signal`, unless the application may have ended the claim itself. */
+  lose(reason: unknown): void {
+    if (!this.#maySettle) (this.#loss ??= new AbortController()).abort(reason);
   }
 
   /** @internal Whether the application has requested an ack or a nack. */
@@ -168,6 +181,7 @@ export class Job<T = unknown> extends JobInfo<T> {
 
   #updates(add: (operation: Encoded, settle: () => void) => void): JobTransaction {
     const update = (name: string, fields?: object) => {
+      this.#maySettle ||= name !== 'extend';
       add(encode(name, this.#queue, { receipt: this.receipt, ...fields }), () => {
         this.#isSettled ||= name !== 'extend';
       });

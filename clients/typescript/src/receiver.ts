@@ -35,6 +35,8 @@ const oldNodeAt = new WeakMap<Cluster, number>();
 interface Demand {
   limit: number;
   prefetch?: number;
+  /** The part of the wait that has already passed. */
+  waitedMs?: number;
 }
 
 /** @internal */
@@ -70,7 +72,8 @@ export class Claims<T> {
 
   /** Waits for jobs. Returns none after the wait. */
   claim(demand: Demand, signal: AbortSignal | undefined, ...endings: AbortSignal[]): Promise<Job<T>[]> {
-    const until = clock.now() + this.#waitMs;
+    const waitMs = Math.max(0, this.#waitMs - (demand.waitedMs ?? 0));
+    const until = clock.now() + waitMs;
     const poll = async (call: Call) => {
       call.isPatient = this.#waitMs > 0;
       for (let failures = 0; ;) {
@@ -90,7 +93,7 @@ export class Claims<T> {
         }
       }
     };
-    const timeout = (this.#waitMs + this.#timeoutMs) / 1000;
+    const timeout = (waitMs + this.#timeoutMs) / 1000;
     return this.cluster.run({ timeout, signal }, poll, this.cluster.closing, ...endings);
   }
 

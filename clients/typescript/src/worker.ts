@@ -3,11 +3,15 @@
 // A suspect is a job that may have crashed its earlier workers. It ends the current round of all queues, and runs
 // before the next one, while the worker holds no other job. So its crash costs no other job an attempt.
 // A job may wait for another one, so neither a suspect nor a round waits for a job beyond its grace period.
+//
+// A lost job can be delivered again while its handler still runs. So a job waits for the worker's earlier deliveries of
+// the same job or group.
 
+import { Activity } from './activity.js';
 import { onAbort } from './call.js';
 import { type Timer, clock } from './clock.js';
 import type { Cluster } from './cluster.js';
-import { JobLost, RequestError } from './errors.js';
+import { ClientClosed, JobLost, OutcomeUnknown, RequestError, UnavailableError } from './errors.js';
 import type { Job } from './job.js';
 import { JOBS_MAX } from './operations.js';
 import type { Queue } from './queue.js';
@@ -18,7 +22,7 @@ export interface WorkOptions {
   concurrency?: number | undefined;
   /** The seconds after which the jobs of a crashed worker are delivered again. Default: 30. */
   visibility?: number | undefined;
-  /** Stop serving a queue once it has had no job for this many seconds. Default: no limit. */
+  /** Resolve once no job has run or arrived in any queue for this many seconds. Default: no limit. */
   wait?: number | undefined;
   /** Stops the worker. It finishes the running jobs, and then resolves. */
   signal?: AbortSignal | undefined;
@@ -33,6 +37,9 @@ export type Handler = { handle(job: Job): unknown }['handle'];
 const TIMED_OUT = 'the visibility timeout passed';
 
 const SETTINGS_TIMEOUT_MS = 1000;
+
+/** The pause before a failed ack or nack is repeated. */
+const RETRY_MS = 250;
 
 /** A job's grace period is its visibility timeout, but at least this long. */
 const GRACE_MS_MIN = 30_000;
@@ -71,11 +78,13 @@ export async function work(
   if (signal?.aborted) return;
   const [stop, failures] = [new AbortController(), [] as unknown[]];
   const fail = (error: unknown) => (failures.push(error), stop.abort());
+  const activity = new Activity(served.length);
   const lanes = served.map(([name, handler]) => {
     const queue = queueOf(name);
     const claims = queue.claims({ visibility, wait });
-    const start = (job: Job) => run(job, handler, claims.visibilityMs, onError).catch(fail);
-    return { queue, claims, start, running: new Running(Math.max(claims.visibilityMs, GRACE_MS_MIN)) };
+    const running = new Running(Math.max(claims.visibilityMs, GRACE_MS_MIN), activity);
+    const start = (job: Job) => run(job, running.conflicts(job), handler, claims.visibilityMs, onError).catch(fail);
+    return { queue, claims, start, running };
   });
   const removals = [signal, cluster.closing].map((it) => it && onAbort(it, () => stop.abort()));
   const drain = () =>
@@ -85,7 +94,7 @@ export async function work(
     const remove = onAbort(stop.signal, () => round.end.abort());
     await Promise.all(
       lanes.map(async (lane) => {
-        await serve(lane, concurrency, round).catch((error) => round.end.signal.aborted || fail(error));
+        await serve(lane, concurrency, round, activity).catch((error) => round.end.signal.aborted || fail(error));
         await lane.claims.withdrawn;
       }),
     );
@@ -96,6 +105,7 @@ export async function work(
     stopExtending();
     if (stop.signal.aborted) await lane.claims.release([job]);
     else if (await extend(job)) lane.running.add(job, lane.start(job));
+    else activity.countJobs(-1);
     await drain();
   }
   await Promise.all(lanes.map(({ running }) => running.until(() => running.jobs.size === 0)));
@@ -105,18 +115,34 @@ export async function work(
 
 /** The running jobs of one queue. One caller at a time waits for them. */
 class Running {
-  readonly jobs = new Set<Job>();
+  /** Each job with the promise of its end. */
+  readonly jobs = new Map<Job, Promise<void>>();
   readonly inGrace = new Set<Job>();
   #onChange: (() => void) | undefined;
 
-  constructor(readonly graceMs: number) {}
+  constructor(
+    readonly graceMs: number,
+    readonly activity: Activity,
+  ) {}
+
+  /** The ends of the running jobs that a new one must not overlap. */
+  conflicts({ id, group }: Job): Promise<void>[] {
+    const ends = [];
+    for (const [other, end] of this.jobs) if (other.id === id || (group && other.group === group)) ends.push(end);
+    return ends;
+  }
 
   add(job: Job, finished: Promise<void>): void {
-    this.jobs.add(job);
+    this.jobs.set(job, finished);
     this.inGrace.add(job);
     const endGrace = () => (this.inGrace.delete(job), this.#onChange?.());
     const timer = clock.setTimeout(endGrace, this.graceMs);
-    void finished.then(() => (clock.clearTimeout(timer), this.jobs.delete(job), endGrace()));
+    void finished.then(() => {
+      clock.clearTimeout(timer);
+      this.jobs.delete(job);
+      this.activity.countJobs(-1);
+      endGrace();
+    });
   }
 
   /** Waits until the condition holds or the signal aborts. */
@@ -127,14 +153,21 @@ class Running {
   }
 }
 
-/** Claims a job for each free slot, until the round ends or the queue has been idle for the wait. */
-async function serve(lane: Lane, concurrency: number, round: Round): Promise<void> {
+/** Claims a job for each free slot, until the round ends or the worker has been idle for the wait. */
+async function serve(lane: Lane, concurrency: number, round: Round, activity: Activity): Promise<void> {
   const { claims, running } = lane;
-  for (;;) {
+  while (!activity.isIdle) {
     await running.until(() => running.jobs.size < concurrency, round.end.signal);
     if (round.end.signal.aborted) return;
-    const busy = running.jobs.size;
-    const jobs = await claims.claim({ limit: concurrency - busy }, round.end.signal);
+    const { epoch } = activity;
+    const demand = { limit: concurrency - running.jobs.size, waitedMs: activity.idleMs };
+    const jobs = await claims.claim(demand, round.end.signal).catch((error: unknown) => {
+      // An outage is an error only at the end of the worker's wait.
+      if (!isOutage(error) || activity.isConclusive(epoch)) throw error;
+      return [];
+    });
+    if (jobs.length > 0) activity.countJobs(jobs.length);
+    else await activity.afterEmptyPoll(epoch, round.end.signal);
     for (const job of jobs) {
       if (!(await isSuspect(lane, job, jobs.length))) running.add(job, lane.start(job));
       else if (round.suspect) running.add(job, claims.release([job]));
@@ -143,10 +176,6 @@ async function serve(lane: Lane, concurrency: number, round: Round): Promise<voi
         round.end.abort();
       }
     }
-    if (jobs.length > 0) continue;
-    if (busy === 0) return;
-    // The end of a running job can make another one ready.
-    await running.until(() => running.jobs.size < busy, round.end.signal);
   }
 }
 
@@ -164,7 +193,9 @@ async function isSuspect({ queue, claims }: Lane, job: Job, delivered: number): 
 
 /** Returns `false` if the job is known to be lost. */
 async function extend(job: Job): Promise<boolean> {
-  return !((await job.extend().catch((error: unknown) => error)) instanceof JobLost);
+  const error = await job.extend().catch((reason: unknown) => reason);
+  if (error instanceof JobLost) job.lose(error);
+  return !(error instanceof JobLost);
 }
 
 /** Extends a job until it is lost, or the returned function is called. */
@@ -181,18 +212,45 @@ function keepClaimed(job: Job, visibilityMs: number): () => void {
   };
 }
 
-async function run(job: Job, handler: Handler, visibilityMs: number, onError: typeof warn): Promise<void> {
+async function run(
+  job: Job,
+  earlier: Promise<void>[],
+  handler: Handler,
+  visibilityMs: number,
+  onError: typeof warn,
+): Promise<void> {
   const stopExtending = keepClaimed(job, visibilityMs);
   try {
+    if (earlier.length > 0) {
+      await Promise.all(earlier);
+      if (job.signal.aborted) return;
+    }
     await handler(job);
   } catch (error) {
     // After a failed nack, the job returns after its visibility timeout.
-    await job.nack(error).catch(() => undefined);
+    await report(() => job.nack(error), visibilityMs).catch(() => undefined);
     return onError(error, job);
   } finally {
     stopExtending();
   }
-  if (!job.isSettled) await job.ack().catch((error: unknown) => onError(error, job));
+  if (!job.isSettled) await report(() => job.ack(), visibilityMs).catch((error: unknown) => onError(error, job));
+}
+
+/** Sends an ack or a nack, and repeats it during an outage for as long as the claim can last. */
+async function report(send: () => Promise<void>, visibilityMs: number): Promise<void> {
+  const end = clock.now() + visibilityMs;
+  for (;;) {
+    try {
+      return await send();
+    } catch (error) {
+      if (!isOutage(error) || clock.now() >= end) throw error;
+    }
+    await new Promise<void>((resolve) => clock.setTimeout(resolve, RETRY_MS));
+  }
+}
+
+function isOutage(error: unknown): boolean {
+  return error instanceof OutcomeUnknown || (error instanceof UnavailableError && !(error instanceof ClientClosed));
 }
 
 function isGenerator(handler: Handler): boolean {

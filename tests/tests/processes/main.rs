@@ -55,6 +55,7 @@ mod pinning;
 mod point_in_time;
 mod prefix_restores;
 mod python;
+mod queue_claims;
 mod queue_clients;
 mod queue_suspects;
 mod queue_workers;

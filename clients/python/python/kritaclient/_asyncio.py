@@ -124,7 +124,7 @@ class AsyncKritaClient(ClientMethods["AsyncScan", AsyncIterator[Data], "AsyncSna
         stop: asyncio.Event | None = None,
     ) -> None:
         """See :meth:`kritaclient.KritaClient.work`. Each job runs in a task. A cancellation also waits for the running
-        jobs, and a second one cancels them.
+        jobs, and a second one cancels them. A handler is also cancelled if its job is lost.
         """
         if not isinstance(handlers, Mapping):
             raise TypeError("handlers must be a dict from queues or their names to functions")

@@ -192,12 +192,12 @@ class KritaClient(BaseClient["Scan", Iterator[Data], "Snapshot", Watch, Query[It
 
         The job is nacked if the handler raises. Otherwise it is acknowledged, unless the handler has acknowledged or
         nacked it, for example in a transaction. The worker waits through outages. When it is stopped, it finishes the
-        running jobs and returns.
+        running jobs and returns. A long handler should check :attr:`kritaclient.Job.lost`.
 
         :param handlers: the function for each :class:`kritaclient.Queue`, or for each name of one.
         :param concurrency: how many jobs of each queue run at a time.
         :param visibility: how soon the jobs of a crashed worker are delivered again.
-        :param wait: stop serving a queue once it has had no job for this long. Default: no limit.
+        :param wait: return once no job has run or arrived in any queue for this long. Default: no limit.
         :param stop: stop when this is set. Without it, a worker in the main thread stops after SIGINT or SIGTERM,
             unless the program handles those itself.
         """

@@ -45,6 +45,16 @@ class BaseJob(JobInfo):
     _visibility: Duration = field(repr=False, compare=False)
     #: The kinds of updates that the application has requested, for a worker.
     _requested: set[str] = field(default_factory=set, repr=False, compare=False, kw_only=True)
+    _is_lost: bool = field(default=False, repr=False, compare=False, kw_only=True)
+
+    @property
+    def lost(self) -> bool:
+        """Whether ``work`` has found that the job's claim is lost. Another worker may have the job, so stop early."""
+        return self._is_lost
+
+    def _mark_lost(self) -> None:
+        # The job is frozen only for the application.
+        object.__setattr__(self, "_is_lost", True)
 
     def within(self, transaction: BaseTransaction) -> JobTransaction:
         """Returns the job inside a transaction. Acknowledging it there makes the transaction's writes happen exactly

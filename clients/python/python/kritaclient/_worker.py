@@ -3,6 +3,9 @@
 A *suspect* is a job that may have crashed its earlier workers. It pauses all other queues, and runs while the worker
 holds no other job. So its crash costs no other job an attempt. A job may wait for another one, so the worker waits for
 no job beyond its *grace period*.
+
+A lost job can be delivered again while its handler still runs. So a job waits for the worker's earlier deliveries of
+the same job or group.
 """
 
 from __future__ import annotations
@@ -10,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import inspect
+import itertools
 import logging
 import os
 import signal
@@ -21,11 +25,12 @@ from datetime import timedelta
 from queue import SimpleQueue
 from typing import Any, Generic, Literal
 
-from ._jobs import queue_info_of
+from ._activity import Activity
+from ._jobs import Update, queue_info_of
 from ._queue import _ACK, AsyncJob, BaseQueue, Job, JobT, _text_of
 from ._running import blocking
 from ._values import Duration
-from .errors import JobLost, KritaError
+from .errors import JobLost, KritaError, OutcomeUnknown, UnavailableError
 
 _logger = logging.getLogger("kritaclient")
 
@@ -42,6 +47,13 @@ _GRACE_MIN = 30.0
 
 #: The seconds between two checks of ``stop``, because a thread cannot wait for two events at once.
 _STOP_INTERVAL = 0.05
+
+#: The seconds before a failed ack or nack is repeated, or an empty poll while jobs are running.
+_RETRY_INTERVAL = 0.25
+
+
+def _seconds(duration: Duration) -> float:
+    return duration.total_seconds() if isinstance(duration, timedelta) else float(duration)
 
 
 class Lane(ABC, Generic[JobT]):
@@ -60,14 +72,21 @@ class Lane(ABC, Generic[JobT]):
         if not isinstance(concurrency, int) or not 1 <= concurrency <= _CONCURRENCY_MAX:
             raise ValueError(f"concurrency must be an integer from 1 to {_CONCURRENCY_MAX}")
         self._receiver = queue._queue.receiver(visibility, 1)
-        self._queue, self._handler, self._concurrency, self._wait = (queue, handler, concurrency, wait)
-        self._visibility = visibility.total_seconds() if isinstance(visibility, timedelta) else float(visibility)
-        #: The running jobs by receipt.
+        self._queue = queue
+        self._handler = handler
+        self._concurrency = concurrency
+        self._wait = None if wait is None else _seconds(wait)
+        self._visibility = _seconds(visibility)
+        #: The running jobs by receipt, in the order of their delivery.
         self._running: dict[str, JobT] = {}
         #: When the grace period of each started job ends, by receipt.
         self._grace_ends: dict[str, float] = {}
         self._is_claiming = True
         self.is_stopped = False
+        #: The worker itself is cancelled, and has cancelled its handlers.
+        self._is_cancelled = False
+        #: The lanes of a worker share it.
+        self.activity = Activity(1)
         #: Why the whole worker must stop.
         self.failure: BaseException | None = None
         #: The worker's other lanes, and the lock that they share. The lane that has a suspect holds it.
@@ -90,14 +109,28 @@ class Lane(ABC, Generic[JobT]):
     def _start(self, job: JobT) -> None: ...
 
     @abstractmethod
-    async def _await(self, result: object) -> None:
-        """Completes what the handler has returned."""
+    async def _handle(self, job: JobT) -> None:
+        """Runs the handler to its end."""
 
     @abstractmethod
     async def _until(self, condition: Callable[[], bool], timeout: float | None = None) -> bool: ...
 
     @abstractmethod
     def _notify(self) -> None: ...
+
+    def _lose(self, job: JobT) -> None:
+        """Informs a job's handler that its claim is lost."""
+        job._mark_lost()
+
+    def _remove(self, job: JobT) -> None:
+        del self._running[job.receipt]
+        self._count_jobs(-1)
+        self._notify()
+
+    def _count_jobs(self, change: int) -> None:
+        self.activity.count_jobs(change)
+        if self._wait is not None:
+            self._notify_others()
 
     def _fail(self, error: BaseException) -> None:
         self.failure = self.failure or error
@@ -125,12 +158,10 @@ class Lane(ABC, Generic[JobT]):
         if self._state == "pausing":
             await self._pause()
             return True
-        busy = len(self._running)
-        jobs = await self._queue._claim(self._receiver, self._concurrency - busy, self._visibility, self._wait)
+        jobs = await self._poll()
         if not jobs:
-            # The end of a running job can make another one ready.
-            await self._until(lambda: busy == 0 or len(self._running) < busy or self._state == "pausing")
-            return busy > 0 or self._state != "serving"
+            return self._state != "serving" or not (self.is_stopped or self.activity.is_idle)
+        self._count_jobs(len(jobs))
         suspect = None
         for job in jobs:
             self._running[job.receipt] = job
@@ -143,6 +174,28 @@ class Lane(ABC, Generic[JobT]):
         if suspect is not None:
             await self._run_alone(suspect)
         return True
+
+    async def _poll(self) -> list[JobT]:
+        """Claims jobs. If there are none, it returns once another poll is useful, or the lane must pause or end."""
+        activity = self.activity
+        poll = activity.begin_poll(self._wait)
+        free = self._concurrency - len(self._running)
+        try:
+            if jobs := await self._queue._claim(self._receiver, free, self._visibility, poll.wait):
+                return jobs
+        except UnavailableError:
+            # An outage is an error only at the end of the worker's wait.
+            if activity.is_conclusive(poll):
+                raise
+        activity.record_empty(poll)
+        self._notify_others()
+
+        def has_news() -> bool:
+            return activity.has_changed(poll) or activity.is_idle or self.is_stopped or self._state == "pausing"
+
+        while not await self._until(has_news, _RETRY_INTERVAL) and not poll.was_busy:
+            pass
+        return []
 
     async def _is_suspect(self, job: JobT, delivered: int) -> bool:
         """Whether a job has timed out in its second or a later attempt, or with one attempt left."""
@@ -209,39 +262,72 @@ class Lane(ABC, Generic[JobT]):
         return True
 
     async def _release(self, job: JobT) -> None:
-        del self._running[job.receipt]
         # After a failure, the job returns after its visibility timeout.
         with contextlib.suppress(KritaError, RuntimeError):
             await job._update(("release", None, None), None)
+        self._remove(job)
 
     async def _extend_jobs(self) -> None:
         """Extends the running jobs, until the last one has finished."""
         while not await self._until(lambda: not self._is_claiming and not self._running, self._visibility / 3):
-            # A job's own ack reports that it is lost, or that the client is closed.
+            jobs = {receipt: job for receipt, job in self._running.copy().items() if not job.lost}
+            # A job's own ack reports that the client is closed.
             with contextlib.suppress(KritaError, RuntimeError):
                 # An unavailable partition must not delay the next extension of the others.
-                await self._queue._update(list(self._running), ("extend", self._visibility, None), self._visibility / 3)
+                errors = await self._queue._update(list(jobs), ("extend", self._visibility, None), self._visibility / 3)
+                for job, error in zip(jobs.values(), errors, strict=True):
+                    # A handler may end the claim itself, and then continue.
+                    if isinstance(error, JobLost) and job._requested <= {"extend"}:
+                        self._lose(job)
 
     async def _run_job(self, job: JobT) -> None:
         try:
-            try:
-                await self._await(self._handler(job))
-            except Exception as error:
-                _logger.warning("job %s has failed in attempt %d", job.id, job.attempts, exc_info=True)
-                with contextlib.suppress(JobLost):
-                    await job._update(("retry", None, _text_of(error)), None)
-            else:
-                if job._requested <= {"extend"}:
-                    await job._update(_ACK, None)
-                elif job._requested <= {"extend", "in a transaction"}:
-                    # The job is lost if that transaction has committed.
-                    with contextlib.suppress(JobLost):
-                        await job._update(_ACK, None)
+            earlier = self._earlier_deliveries(job)
+            await self._until(lambda: not any(receipt in self._running for receipt in earlier))
+            if not job.lost and (result := await self._result_of(job)):
+                await self._report(job, result)
         except (KritaError, RuntimeError) as error:
             _logger.warning("job %s may be delivered again: %s", job.id, error)
         finally:
-            del self._running[job.receipt], self._grace_ends[job.receipt]
-            self._notify()
+            del self._grace_ends[job.receipt]
+            self._remove(job)
+
+    def _earlier_deliveries(self, job: JobT) -> list[str]:
+        """The receipts of the running jobs that this one must not overlap."""
+        earlier = itertools.takewhile(lambda other: other is not job, self._running.copy().values())
+        return [other.receipt for other in earlier if other.id == job.id or (job.group and other.group == job.group)]
+
+    async def _result_of(self, job: JobT) -> Update | None:
+        """Runs the handler. Returns the ack or the nack, unless the handler has sent one itself."""
+        try:
+            await self._handle(job)
+        except BaseException as error:
+            if self._is_cancelled or isinstance(error, (GeneratorExit, KeyboardInterrupt)):
+                raise
+            if not isinstance(error, (Exception, asyncio.CancelledError)):
+                # The handler has called sys.exit(), for example.
+                self._fail(error)
+            outcome = "lost its claim" if job.lost else "failed"
+            _logger.warning("job %s has %s in attempt %d", job.id, outcome, job.attempts, exc_info=True)
+            return "retry", None, _text_of(error)
+        return _ACK if job._requested <= {"extend", "in a transaction"} else None
+
+    async def _report(self, job: JobT, result: Update) -> None:
+        """Sends an ack or a nack, and repeats it during an outage for as long as the claim can last."""
+        end = time.monotonic() + self._visibility
+        # The handler's transaction may have ended the claim, and a failure is already logged.
+        is_loss_expected = result != _ACK or "in a transaction" in job._requested
+        while True:
+            try:
+                return await job._update(result, None)
+            except JobLost:
+                if is_loss_expected:
+                    return None
+                raise
+            except (UnavailableError, OutcomeUnknown):
+                if time.monotonic() >= end:
+                    raise
+            await self._until(lambda: False, _RETRY_INTERVAL)
 
     def _reject_unstarted(self, result: object) -> None:
         """Stops the worker if the handler's code has not run, because it would then run for no job."""
@@ -282,14 +368,13 @@ class ThreadLane(Lane[Job]):
             try:
                 run(self, job)
             except BaseException as error:
-                # A handler has called sys.exit(), for example.
                 self._fail(error)
 
     def _start(self, job: Job) -> None:
         self._started.put(job)
 
-    async def _await(self, result: object) -> None:
-        self._reject_unstarted(result)
+    async def _handle(self, job: Job) -> None:
+        self._reject_unstarted(self._handler(job))
 
     async def _until(self, condition: Callable[[], bool], timeout: float | None = None) -> bool:
         with self._changed:
@@ -306,9 +391,12 @@ class TaskLane(Lane[AsyncJob]):
     async def run(self) -> None:
         """Returns after the last job. Cancelling it cancels the handlers."""
         self._tasks: set[asyncio.Task[None]] = set()
+        #: The tasks that are inside their handlers, by receipt.
+        self._handling: dict[str, asyncio.Task[Any] | None] = {}
         try:
             await asyncio.gather(self._claim_jobs(), self._extend_jobs())
         finally:
+            self._is_cancelled = True
             for task in self._tasks:
                 task.cancel()
 
@@ -319,11 +407,21 @@ class TaskLane(Lane[AsyncJob]):
         self._tasks.add(task := asyncio.create_task(self._run_job(job)))
         task.add_done_callback(self._tasks.discard)
 
-    async def _await(self, result: object) -> None:
-        # A handler may return a coroutine that it has not awaited.
-        while inspect.isawaitable(result):
-            result = await result
+    async def _handle(self, job: AsyncJob) -> None:
+        self._handling[job.receipt] = asyncio.current_task()
+        try:
+            result = self._handler(job)
+            # A handler may return a coroutine that it has not awaited.
+            while inspect.isawaitable(result):
+                result = await result
+        finally:
+            del self._handling[job.receipt]
         self._reject_unstarted(result)
+
+    def _lose(self, job: AsyncJob) -> None:
+        super()._lose(job)
+        if task := self._handling.get(job.receipt):
+            task.cancel()
 
     async def _until(self, condition: Callable[[], bool], timeout: float | None = None) -> bool:
         now = asyncio.get_running_loop().time
@@ -415,7 +513,9 @@ def _supervised(lanes: Sequence[Lane[Any]], *, handles_signals: bool) -> Iterato
         for lane in lanes:
             lane.stop()
 
+    activity = Activity(len(lanes))
     for lane in lanes:
+        lane.activity = activity
         lane.others, lane.turn = [other for other in lanes if other is not lane], lanes[0].turn
     if handles_signals and threading.current_thread() is threading.main_thread():
         _SIGNALS.add(stop_all)

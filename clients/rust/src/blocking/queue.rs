@@ -60,6 +60,12 @@ impl Queue {
         Receiver { receiver: self.queue.receive(options), runtime: self.runtime.clone() }
     }
 
+    /// See [`crate::Queue::report`].
+    #[doc(hidden)]
+    pub fn report(&self, receipt: &str, result: &JobUpdate, visibility: Duration) -> Result<()> {
+        self.runtime.block_on(self.queue.report(receipt, result, visibility))
+    }
+
     /// See [`crate::Queue::within`].
     pub fn within<'a>(&'a self, transaction: &'a mut Transaction) -> QueueTransaction<'a> {
         self.queue.within(&mut transaction.transaction)

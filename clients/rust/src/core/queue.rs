@@ -9,6 +9,8 @@
 //! repeat. A driver that no longer wants the response must still await it, and release its jobs.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
@@ -147,9 +149,28 @@ pub struct Job {
     pub sent_at: SystemTime,
     /// When the job became or becomes ready. For a dead letter, when it became one.
     pub ready_at: SystemTime,
+    pub(crate) lost: LostFlag,
 }
 
+/// The flag that a worker shares with a handler. It is not part of a job's value, so all flags are equal.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct LostFlag(pub(crate) Option<Arc<AtomicBool>>);
+
+impl PartialEq for LostFlag {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for LostFlag {}
+
 impl Job {
+    /// Whether the worker that runs this job has found its receipt to be invalid. Unless the handler has used the
+    /// receipt itself, another worker may have the job, so stop early. Always false outside `Client::work`.
+    pub fn is_lost(&self) -> bool {
+        self.lost.0.as_ref().is_some_and(|lost| lost.load(Ordering::Relaxed))
+    }
+
     /// Decodes the body as JSON.
     ///
     /// # Errors
@@ -173,6 +194,7 @@ impl From<v1::QueueJob> for Job {
             last_error: optional(job.last_error),
             sent_at: time_of(job.sent_at_ms),
             ready_at: time_of(job.ready_at_ms),
+            lost: LostFlag::default(),
         }
     }
 }

@@ -1,5 +1,6 @@
 //! The async API for queues. The requests are built in [`crate::core::queue`], and [`receiver`] waits for jobs.
 
+mod activity;
 mod by_id;
 mod receiver;
 mod worker;

@@ -5,9 +5,11 @@
 //! A job may wait for another one, so neither a suspect nor a round waits for a job beyond its *grace period*.
 
 use std::fmt::Display;
+use std::future::pending;
 use std::panic::AssertUnwindSafe;
 use std::pin::pin;
-use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -15,14 +17,19 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
 use krita_proto::queue::{JOBS_MAX, TIMED_OUT};
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc, watch};
+use tokio::time::Instant;
 
 use super::Queue;
+use super::activity::{Activity, Delivery};
 use crate::client::Client;
-use crate::core::queue::{Job, Nack, ReceiveOptions};
+use crate::core::queue::{Job, JobUpdate, LostFlag, Nack, ReceiveOptions};
 use crate::error::{Error, Result};
 
 /// The timeout for reading a queue's settings.
 const SETTINGS_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The pause before a failed ack or nack is repeated.
+const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
 /// A job's grace period is its visibility timeout, but at least this long.
 const GRACE_MIN: Duration = Duration::from_secs(30);
@@ -77,7 +84,7 @@ impl WorkOptions {
         Self { receive: self.receive.visibility(visibility), ..self }
     }
 
-    /// Stops serving a queue once it has had no job for this long. Default: no limit.
+    /// Stops the worker once no job has run or arrived in any queue for this long. Default: no limit.
     #[must_use]
     pub fn wait(self, wait: Duration) -> Self {
         Self { wait, ..self }
@@ -109,6 +116,7 @@ struct Task<'a> {
     queue: &'a Queue,
     job: Job,
     slot: SemaphorePermit<'a>,
+    delivery: Delivery<'a>,
 }
 
 /// Passes jobs to the loop that runs them.
@@ -117,6 +125,7 @@ struct Starter<'a> {
     tasks: mpsc::UnboundedSender<(Task<'a>, watch::Receiver<()>)>,
     /// Each running job holds a receiver during its grace period.
     grace: watch::Sender<()>,
+    activity: &'a Activity,
 }
 
 impl<'a> Starter<'a> {
@@ -128,7 +137,8 @@ impl<'a> Starter<'a> {
 impl Client {
     /// Calls `handler` for each job of these queues, and extends the job's visibility timeout meanwhile. The job is
     /// acknowledged if the handler succeeds, and nacked if it fails or panics. The handler may do either itself, for
-    /// example in a transaction. All handlers run in the caller's task, so they must not block.
+    /// example in a transaction. All handlers run in the caller's task, so they must not block. A long handler should
+    /// check [`Job::is_lost`].
     ///
     /// It waits through outages. After a [`Shutdown`] or [`Client::close`], it finishes the running jobs and returns.
     ///
@@ -151,8 +161,10 @@ impl Client {
         }
         let lanes: Vec<_> =
             queues.iter().map(|name| (self.queue(*name), Semaphore::new(options.concurrency))).collect();
+        let activity = &Activity::new(lanes.len());
         let (tasks, mut started) = mpsc::unbounded_channel();
-        let claiming = claim_rounds(self, &lanes, &options, Starter { tasks, grace: watch::Sender::new(()) });
+        let claiming =
+            claim_rounds(self, &lanes, &options, Starter { tasks, grace: watch::Sender::new(()), activity });
         let running = async {
             let mut jobs = FuturesUnordered::new();
             loop {
@@ -167,6 +179,21 @@ impl Client {
     }
 }
 
+impl Queue {
+    /// Sends a worker's ack or nack, and repeats it during an outage for as long as a claim can last.
+    #[doc(hidden)]
+    pub async fn report(&self, receipt: &str, result: &JobUpdate, visibility: Duration) -> Result<()> {
+        let began = Instant::now();
+        loop {
+            match self.update(receipt, result).await {
+                Err(Error::Unavailable(_) | Error::UnknownOutcome(_)) if began.elapsed() < visibility => {}
+                reported => return reported,
+            }
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
+    }
+}
+
 /// Alternates between rounds and suspects, until the worker stops or all queues are idle.
 async fn claim_rounds<'a>(
     client: &Client,
@@ -178,9 +205,9 @@ async fn claim_rounds<'a>(
     loop {
         let (round, mut claiming) = (Round::default(), Vec::new());
         for (queue, slots) in lanes {
-            claiming.push(claim(queue, options, &round, slots, &starter).map(|result| match result {
-                Err(_) if client.is_closed() => Ok(()),
-                result => result.inspect_err(|_| round.end.begin()),
+            claiming.push(claim(queue, options, &round, slots, &starter).map(|result| {
+                round.end.begin();
+                if client.is_closed() { Ok(()) } else { result }
             }));
         }
         let result = join_all(claiming).await.into_iter().collect::<Result<()>>();
@@ -199,7 +226,7 @@ async fn claim_rounds<'a>(
                 biased;
                 () = options.shutdown.begun() => false,
                 drained = draining => drained.is_ok(),
-                never = keep_claimed(queue, &job.receipt, visibility) => never,
+                never = keep_claimed(queue, &job.receipt, visibility).then(|()| pending()) => never,
             };
         if !is_drained {
             // The process may be killed before its running jobs finish, which would cost the suspect an attempt.
@@ -214,7 +241,7 @@ async fn claim_rounds<'a>(
     }
 }
 
-/// Claims a job for each free slot, until the round ends or the queue has been idle for the wait.
+/// Claims a job for each free slot, until the round ends or the worker has been idle for the wait.
 async fn claim<'a>(
     queue: &'a Queue,
     options: &WorkOptions,
@@ -222,15 +249,27 @@ async fn claim<'a>(
     slots: &'a Semaphore,
     starter: &Starter<'a>,
 ) -> Result<()> {
-    let (mut receiver, mut free, mut is_idle) = (queue.receive(options.receive), Vec::new(), false);
-    loop {
+    let activity = starter.activity;
+    let mut receiver = queue.receive(options.receive);
+    let mut free = Vec::new();
+    while !activity.is_idle() {
         let next = async {
-            // The end of a running job can make another one ready.
-            if free.is_empty() || is_idle {
+            if free.is_empty() {
                 free.extend(slots.acquire().await);
             }
             free.extend(std::iter::from_fn(|| slots.try_acquire().ok()));
-            receiver.next_batch(free.len(), options.wait).await
+            let poll = activity.begin_poll();
+            let is_endless = options.wait == Duration::MAX;
+            let wait = if is_endless { options.wait } else { options.wait.saturating_sub(poll.idle_time) };
+            match receiver.next_batch(free.len(), wait).await {
+                Ok(jobs) if jobs.is_empty() => {}
+                // An outage is an error only at the end of the worker's wait.
+                Err(Error::Unavailable(_)) if !activity.is_conclusive(&poll) && !queue.client.is_closed() => {
+                }
+                result => return result,
+            }
+            activity.after_empty_poll(&poll).await;
+            Ok(Vec::new())
         };
         let jobs = tokio::select! {
             biased;
@@ -238,13 +277,10 @@ async fn claim<'a>(
             () = round.end.begun() => return Ok(()),
             jobs = next => jobs?,
         };
-        is_idle = jobs.is_empty();
-        if is_idle && free.len() == options.concurrency {
-            return Ok(());
-        }
         let delivered = jobs.len();
         for job in jobs {
-            let task = Task { queue, job, slot: free.pop().expect("each job has a slot") };
+            let delivery = activity.hold(queue.name(), &job);
+            let task = Task { queue, job, delivery, slot: free.pop().expect("each job has a slot") };
             if !is_suspect(queue, &task.job, delivered, options.receive.visibility).await {
                 starter.start(task);
                 continue;
@@ -255,6 +291,7 @@ async fn claim<'a>(
             }
         }
     }
+    Ok(())
 }
 
 /// Whether a job has timed out in its second or a later attempt, or with one attempt left. It came in a batch of
@@ -275,27 +312,41 @@ async fn release(queue: &Queue, job: &Job) {
     drop(queue.nack(&job.receipt, Nack::release()).await);
 }
 
-/// Extends a job until it is lost. It never returns.
-async fn keep_claimed<T>(queue: &Queue, receipt: &str, visibility: Duration) -> T {
+/// Extends a job until it is lost.
+async fn keep_claimed(queue: &Queue, receipt: &str, visibility: Duration) {
     loop {
         tokio::time::sleep(visibility / 3).await;
         if let Err(Error::JobLost { .. }) = queue.extend(receipt, visibility).await {
-            return std::future::pending().await;
+            return;
         }
     }
 }
 
 async fn run<F: Future<Output = Result<(), impl Display>>>(
-    Task { queue, job, slot: _slot }: Task<'_>,
+    Task { queue, job, slot: _slot, delivery }: Task<'_>,
     grace: watch::Receiver<()>,
     options: &WorkOptions,
     handler: &impl Fn(Queue, Job) -> F,
 ) {
-    let mut handling = pin!(handle(queue, job, options, handler));
+    let mut handling = pin!(async {
+        if delivery.has_turn() || wait_for_turn(queue, &job, &delivery, options.receive.visibility).await {
+            handle(queue, job, options, handler).await;
+        }
+    });
     if tokio::time::timeout(options.receive.visibility.max(GRACE_MIN), &mut handling).await.is_err() {
         drop(grace);
         handling.await;
     }
+}
+
+/// Extends a job until its turn. Returns false if it is lost by then.
+async fn wait_for_turn(queue: &Queue, job: &Job, delivery: &Delivery<'_>, visibility: Duration) -> bool {
+    tokio::select! {
+        () = delivery.turn() => {}
+        () = keep_claimed(queue, &job.receipt, visibility) => return false,
+    }
+    // The handler's extensions assume that it starts with a whole visibility timeout.
+    !matches!(queue.extend(&job.receipt, visibility).await, Err(Error::JobLost { .. }))
 }
 
 async fn handle<F: Future<Output = Result<(), impl Display>>>(
@@ -305,20 +356,28 @@ async fn handle<F: Future<Output = Result<(), impl Display>>>(
     handler: &impl Fn(Queue, Job) -> F,
 ) {
     let (id, receipt) = (job.id.clone(), job.receipt.clone());
+    let lost = Arc::new(AtomicBool::new(false));
+    let job = Job { lost: LostFlag(Some(lost.clone())), ..job };
+    // The handler is not dropped, because it may have used the receipt itself.
+    let extending = async {
+        keep_claimed(queue, &receipt, options.receive.visibility).await;
+        lost.store(true, Ordering::Relaxed);
+        pending().await
+    };
     let handling = async { handler(queue.clone(), job).await.map_err(|error| error.to_string()) };
     let outcome = tokio::select! {
         outcome = AssertUnwindSafe(handling).catch_unwind() => outcome,
-        never = keep_claimed(queue, &receipt, options.receive.visibility), if !options.is_manual => never,
+        never = extending, if !options.is_manual => never,
     };
-    let reported = match outcome.unwrap_or_else(|_| Err("the handler panicked".to_owned())) {
+    let result = match outcome.unwrap_or_else(|_| Err("the handler panicked".to_owned())) {
         Ok(()) if options.is_manual => return,
-        Ok(()) => queue.ack(&receipt).await,
+        Ok(()) => JobUpdate::Ack,
         Err(error) => {
             tracing::warn!(job = id, %error, "a job has failed");
-            queue.nack(&receipt, Nack::retry().error(error)).await
+            JobUpdate::Nack(Nack::retry().error(error))
         }
     };
-    match reported {
+    match queue.report(&receipt, &result, options.receive.visibility).await {
         // The handler may have used the receipt itself.
         Ok(()) | Err(Error::JobLost { .. }) => {}
         Err(error) => {

@@ -326,3 +326,48 @@ test('the IDs of duplicates stand for one job, also within a transaction', async
   assert.deepEqual(canceled.toSorted(), [false, false, true]);
   assert.equal((await queue.info()).depth, 0);
 });
+
+test('a worker repeats its ack and its nack during an outage', async () => {
+  let downUntil = 0;
+  const intercept = (_, __, send) => (Date.now() < downUntil ? Promise.reject(new Error('down')) : send());
+  const queue = db.queue('outage');
+  await queue.configure({ maxAttempts: 1 });
+  const ids = await queue.sendMany(bodies(2));
+  const stop = new AbortController();
+  const outage = (job) => {
+    downUntil = Date.now() + 2500;
+    stop.abort();
+    assert.equal(job.json(), 0);
+  };
+  const options = { concurrency: 2, signal: stop.signal, onError: () => {} };
+  await intercepted(node, intercept, { timeout: 1 }).work({ outage }, options);
+  assert.deepEqual(await states(queue, ids), [undefined, 'dead 1']);
+});
+
+test('a lost job aborts its signal, and its group waits for its handler', async () => {
+  const queue = db.queue('lost');
+  const events = [];
+  await queue.send('first', { group: 'g' });
+  const lost = async (job) => {
+    if (job.text() === 'first') {
+      await queue.purge();
+      await queue.send('second', { group: 'g' });
+      await until(async () => job.signal.aborted && (await queue.info()).inFlight === 1);
+    }
+    events.push([job.text(), job.signal.reason instanceof krita.JobLost]);
+  };
+  await db.work({ lost }, { concurrency: 2, visibility: 3, wait: 0, onError: () => {} });
+  assert.deepEqual(events.flat(), ['first', true, 'second', false]);
+});
+
+test('a worker with a wait serves all its queues until it resolves', async () => {
+  const done = [];
+  await db.queue('steps').send('');
+  const steps = async () => {
+    await db.queue('followups').send('during');
+    await until(() => done.length === 1);
+    await db.queue('followups').send('after');
+  };
+  await db.work({ steps, followups: (job) => done.push(job.text()) }, { wait: 0 });
+  assert.deepEqual(done, ['during', 'after']);
+});

@@ -8,7 +8,7 @@ use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use kritaclient::blocking::{Client, Queue};
-use kritaclient::{Error, Job, Nack, ReceiveOptions, WorkOptions};
+use kritaclient::{Error, Job, JobUpdate, Nack, ReceiveOptions, WorkOptions};
 
 use super::arguments::{ReceiveArguments, WorkArguments};
 use super::interruption;
@@ -88,9 +88,10 @@ fn supervise(queue: &Queue, job: &Job, worker: &Worker<'_>) -> Result {
         let _released = queue.nack(&job.receipt, Nack::release());
     })?;
     let (mut extended, mut pause) = (Instant::now(), Duration::from_millis(1));
+    let report = |result| queue.report(&job.receipt, &result, worker.visibility);
     let reported = loop {
         match process.poll()? {
-            Some(0) => break queue.ack(&job.receipt),
+            Some(0) => break report(JobUpdate::Ack),
             _ if worker.on_signal == OnSignal::Kill && interruption::exit_code().is_some() => {
                 // Kill the command first, because another worker may get the job at once.
                 drop(process);
@@ -99,7 +100,7 @@ fn supervise(queue: &Queue, job: &Job, worker: &Worker<'_>) -> Result {
             Some(code) => {
                 let reason = format!("the command exited with {code}");
                 note::say(format_args!("note: job {} failed in attempt {}: {reason}", job.id, job.attempts));
-                break queue.nack(&job.receipt, Nack::retry().error(reason));
+                break report(JobUpdate::Nack(Nack::retry().error(reason)));
             }
             None => {}
         }

@@ -1,0 +1,96 @@
+//! The Rust worker and `queue work` follow each claim to its end. The other clients test this in their own suites.
+
+#![allow(clippy::disallowed_methods, reason = "this test drives real processes")]
+
+use std::sync::Mutex;
+use std::time::Duration;
+
+use krita_tests::process::{Cluster, wait_until};
+use kritaclient::blocking::Client;
+use kritaclient::{Error, NewJob, Shutdown, WorkOptions, v1};
+
+const WAIT: Duration = Duration::from_secs(60);
+
+fn start() -> (Cluster, Client) {
+    let cluster = Cluster::start_automatic(1);
+    let client = Client::connect(cluster.client_options().timeout(WAIT)).unwrap();
+    (cluster, client)
+}
+
+fn until(what: &str, mut condition: impl FnMut() -> bool) {
+    wait_until(what, WAIT, || condition().then_some(())).unwrap();
+}
+
+#[test]
+fn ack_is_repeated_after_an_outage_that_outlasts_the_timeout() {
+    let (mut cluster, client) = start();
+    let queue = client.queue("jobs");
+    queue.send_many(vec![NewJob::new("a"), NewJob::new("b")]).unwrap();
+    let stopped = cluster.profile().join("stopped");
+    let script = r#"for _ in $(seq 600); do [ -e "$0" ] && break; sleep 0.1; done"#;
+    let line = "--timeout 1s queue receive jobs --limit 1 --visibility 2m -- sh -c";
+    let words: Vec<&str> = line.split(' ').chain([script, stopped.to_str().unwrap()]).collect();
+    let mut command = cluster.client_command(1, cluster.cluster_name(), cluster.token(), &words);
+    let impatient = client.with_timeout(Duration::from_secs(1));
+    let shutdown = Shutdown::default();
+    let options = WorkOptions::default().visibility(2 * WAIT).shutdown(&shutdown);
+    let handle = |_: &_, _| {
+        shutdown.begin();
+        wait_until("the node has stopped", WAIT, || stopped.exists().then_some(()))
+    };
+    std::thread::scope(|scope| {
+        scope.spawn(|| assert!(command.status().unwrap().success()));
+        scope.spawn(|| impatient.work(&["jobs"], options, handle).unwrap());
+        until("both jobs run", || queue.info().unwrap().counts.unwrap().in_flight == 2);
+        cluster.stop(1, WAIT);
+        std::fs::write(&stopped, "").unwrap();
+        for _ in 0..3 {
+            impatient.put("probe", "").unwrap_err();
+        }
+        cluster.start_node(1);
+    });
+    assert_eq!(queue.peek(v1::QueueJobState::InFlight, 2).unwrap(), []);
+    assert_eq!(queue.info().unwrap().counts.unwrap().depth(), 0);
+}
+
+#[test]
+fn handler_learns_that_its_job_is_lost_and_its_group_waits_for_it() {
+    let (_cluster, client) = start();
+    client.queue("jobs").send(NewJob::new("first").group("g")).unwrap();
+    let options =
+        WorkOptions::default().concurrency(2).visibility(Duration::from_secs(3)).wait(Duration::ZERO);
+    let ended = Mutex::new(Vec::new());
+    let worked = client.work(&["jobs"], options, |queue, job| {
+        if job.body == "first" {
+            queue.purge(v1::PurgeScope::Jobs)?;
+            queue.send(NewJob::new("second").group("g"))?;
+            until("the job is lost", || job.is_lost());
+            until("the next job waits", || queue.info().unwrap().counts.unwrap().in_flight == 1);
+        }
+        ended.lock().unwrap().push(job.body);
+        Ok::<_, Error>(())
+    });
+    worked.unwrap();
+    assert_eq!(*ended.lock().unwrap(), ["first", "second"]);
+}
+
+#[test]
+fn worker_with_a_wait_serves_all_queues_until_it_returns() {
+    let (_cluster, client) = start();
+    let mails = client.queue("mails");
+    for wait in [Duration::ZERO, Duration::from_millis(200)] {
+        client.queue("invoices").send("invoice").unwrap();
+        let done = Mutex::new(Vec::new());
+        let worked = client.work(&["invoices", "mails"], WorkOptions::default().wait(wait), |_, job| {
+            if job.body != "invoice" {
+                done.lock().unwrap().push(job.body);
+                return Ok(());
+            }
+            mails.send(NewJob::new("during").delay(2 * wait))?;
+            until("the mail is done", || !done.lock().unwrap().is_empty());
+            mails.send("after").map(drop)
+        });
+        worked.unwrap();
+        assert_eq!(*done.lock().unwrap(), ["during", "after"]);
+    }
+}
