@@ -81,7 +81,16 @@ fn await_source<'a>(
         match source::choose(location, &record, on_divergence)? {
             // A new cluster can receive writes until it is demoted, so the choice is repeated afterwards.
             Choice::Follow(_) if is_primary => drop(demote(client)?),
-            Choice::Follow(source) => return Ok(Some((record, source))),
+            Choice::Follow(source) => {
+                // A running follower saves its position while the location is read. That does not affect the choice of
+                // its own source, which may therefore use the newer revision.
+                let newer = StandbyRecord::read(client)?;
+                let has_only_advanced = record.is_standby()
+                    && newer.epoch() == record.epoch()
+                    && newer.progress.source_cluster_id == record.progress.source_cluster_id;
+                let is_same_source = source == record.progress.source_cluster_id;
+                return Ok(Some((if has_only_advanced && is_same_source { newer } else { record }, source)));
+            }
             Choice::Wait(note) => {
                 if note != last_note {
                     location.observer().note(&note);

@@ -81,8 +81,10 @@ impl Site<'_> {
                 // Versions rise across promotions, so they order the periods in which this cluster was the primary.
                 let predecessor = progress.promoted_from.as_ref();
                 let is_recent = |version| predecessor.is_none_or(|it| version > it.version);
-                // The successor of a committed switch has every write, so a fork is from an earlier promotion.
-                let may_fork = progress.handover() != Some(Handover::Committed);
+                // The successor of a committed switch has every write, so a fork is from an earlier promotion. So is
+                // the fork of a third cluster, which must not erase the writes that a switch is handing over.
+                let may_fork = progress.handover() != Some(Handover::Committed)
+                    && progress.successor.as_deref().is_none_or(|it| it == candidate.cluster_id);
                 let has_all = |version| progress.final_version.is_some_and(|it| version >= it);
                 let partners = [predecessor.map(|it| &*it.cluster_id), progress.successor.as_deref()];
                 match forked_at(self.cluster_id) {
@@ -189,6 +191,8 @@ mod tests {
         let fork = current("east", Some(("west", 15)));
         progress.offer_handover("east").unwrap();
         assert_eq!(west(ClusterMode::Demoted, &progress).relation(&fork), Forks { is_current: true });
+        let third = current("north", Some(("west", 15)));
+        assert_eq!(west(ClusterMode::Demoted, &progress).relation(&third), Precedes);
         progress.commit_handover("east", 20).unwrap();
         assert_eq!(west(ClusterMode::Demoted, &progress).relation(&fork), Precedes);
     }

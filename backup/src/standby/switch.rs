@@ -28,6 +28,8 @@ use crate::{BackupError, Folder, Observer, RestoreOptions};
 
 /// A planned switch does not demote the primary while the standby is further behind.
 const LAG_MS_MAX: u64 = 15_000;
+/// How often a planned switch replays the archive after a repair, to get within that lag.
+const CATCH_UP_ROUNDS: u32 = 5;
 /// How long a planned switch waits for the archiver to store the primary's last writes.
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(30);
 /// A forced promotion skips the versions of this much time, which the primary may have issued with a faster clock.
@@ -160,9 +162,24 @@ impl Promotion<'_> {
         }
         // No follower has noticed this recovery. The repair takes as long as a load, so the primary serves meanwhile.
         if Census::take(&record)?.shows_loss_since(record.progress.census.as_ref()) {
-            self.prepare(client)?;
+            self.repair_and_catch_up(client, primary)?;
         }
         Ok(())
+    }
+
+    /// The first round repairs the standby. Each later round replays what the primary wrote during the one before.
+    fn repair_and_catch_up(&self, client: &Client, primary: &Client) -> Result<(), BackupError> {
+        for _ in 0..CATCH_UP_ROUNDS {
+            let (record, _) = self.prepare(client)?;
+            let lag_ms = cluster_status(primary)?.log_time_ms.saturating_sub(record.as_of_ms);
+            if lag_ms <= LAG_MS_MAX || StandbyRecord::read(primary)?.mode != ClusterMode::Primary {
+                return Ok(());
+            }
+        }
+        refused(
+            "cannot promote the standby without a long pause: it is repaired, but still behind; restart `kritactl \
+             standby follow`, and try again; the primary was not changed",
+        )
     }
 
     /// Takes over the standby, and does all that precedes its promotion. Returns the state that it has reached.
