@@ -89,6 +89,8 @@ fn lost_shard(map: &Topology, slice: u32, request: &Request) -> Option<u32> {
     };
     let needed = match request {
         _ if request.takes_any() || request.wait_ms() != 0 => return None,
+        // The follower of a standby would have to begin its load again.
+        Request::Transact(transact) if transact.standby_epoch != 0 => return None,
         Request::Transact(transact) => {
             let keys = transact.operations.iter().filter_map(v1::Operation::key);
             keys.map(|key| ring.shard_of(key)).chain([addressed]).collect()

@@ -8,6 +8,7 @@ use krita_proto::v1;
 use prost::Message as _;
 
 use crate::request::{Checked, Decoded, Route, ShardOperation, check_range, malformed};
+use crate::tracer::{context_of, with_context};
 
 /// A request to a shard's leader about its indexes.
 #[derive(Clone, Debug)]
@@ -53,7 +54,11 @@ pub(super) fn with_tag_field(body: &Bytes) -> Option<Bytes> {
         return None;
     }
     index.fields.push(TAG_FIELD.to_owned());
-    Some(request.encode_to_vec().into())
+    let changed = request.encode_to_vec();
+    Some(match context_of(body) {
+        Some(context) => with_context(&changed, &context),
+        None => changed.into(),
+    })
 }
 
 #[cfg(test)]
