@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use krita_tests::process::{Cluster, wait_until};
 use kritaclient::blocking::Client;
-use kritaclient::{Error, NewJob, Shutdown, WorkOptions, v1};
+use kritaclient::{Error, Nack, NewJob, Shutdown, WorkOptions, v1};
 
 const WAIT: Duration = Duration::from_secs(60);
 
@@ -54,24 +54,63 @@ fn ack_is_repeated_after_an_outage_that_outlasts_the_timeout() {
 }
 
 #[test]
-fn handler_learns_that_its_job_is_lost_and_its_group_waits_for_it() {
+fn handler_learns_that_its_job_is_lost() {
     let (_cluster, client) = start();
-    client.queue("jobs").send(NewJob::new("first").group("g")).unwrap();
-    let options =
-        WorkOptions::default().concurrency(2).visibility(Duration::from_secs(3)).wait(Duration::ZERO);
+    client.queue("jobs").send("job").unwrap();
+    let options = WorkOptions::default().visibility(Duration::from_secs(3)).wait(Duration::ZERO);
+    let ended = Mutex::new(Vec::new());
+    let worked = client.work(&["jobs"], options, |queue, job| {
+        queue.purge(v1::PurgeScope::Jobs)?;
+        until("the job is lost", || job.is_lost());
+        ended.lock().unwrap().push(job.body);
+        Ok::<_, Error>(())
+    });
+    worked.unwrap();
+    assert_eq!(*ended.lock().unwrap(), ["job"]);
+}
+
+#[test]
+fn job_that_has_timed_out_waits_for_its_earlier_handler() {
+    let (_cluster, client) = start();
+    client.queue("jobs").send("job").unwrap();
+    let options = WorkOptions::default().concurrency(2).visibility(3 * WAIT).wait(Duration::ZERO);
+    let ended = Mutex::new(Vec::new());
+    let worked = client.work(&["jobs"], options, |queue, job| {
+        if job.attempts == 1 {
+            queue.extend(&job.receipt, Duration::from_secs(1))?;
+            until("the job is delivered again", || {
+                queue.peek(v1::QueueJobState::InFlight, 1).unwrap().iter().any(|held| held.attempts == 2)
+            });
+        }
+        ended.lock().unwrap().push(job.attempts);
+        Ok::<_, Error>(())
+    });
+    worked.unwrap();
+    assert_eq!(*ended.lock().unwrap(), [1, 2]);
+}
+
+#[test]
+fn handler_that_has_ended_its_claim_can_wait_for_its_group() {
+    let (_cluster, client) = start();
+    for body in ["first", "second"] {
+        client.queue("jobs").send(NewJob::new(body).group("g")).unwrap();
+    }
+    let options = WorkOptions::default().concurrency(3).wait(Duration::ZERO);
     let ended = Mutex::new(Vec::new());
     let worked = client.work(&["jobs"], options, |queue, job| {
         if job.body == "first" {
-            queue.purge(v1::PurgeScope::Jobs)?;
-            queue.send(NewJob::new("second").group("g"))?;
-            until("the job is lost", || job.is_lost());
-            until("the next job waits", || queue.info().unwrap().counts.unwrap().in_flight == 1);
+            if job.attempts == 1 {
+                queue.nack(&job.receipt, Nack::retry())?;
+            } else {
+                queue.ack(&job.receipt)?;
+            }
+            until("the next job has run", || !ended.lock().unwrap().is_empty());
         }
         ended.lock().unwrap().push(job.body);
         Ok::<_, Error>(())
     });
     worked.unwrap();
-    assert_eq!(*ended.lock().unwrap(), ["first", "second"]);
+    assert_eq!(*ended.lock().unwrap(), ["second", "first", "first"]);
 }
 
 #[test]

@@ -4,7 +4,9 @@
 //! of a job begins a new *epoch*. The worker is idle once every queue has had an empty poll that began and ended within
 //! one epoch without jobs. Such a queue polls no more in that epoch, so an idle worker has no open poll.
 //!
-//! A lost job can be delivered again while its handler still runs. So the deliveries of one job or group take turns.
+//! A lost job can be delivered again while its handler still runs. So the deliveries of one job take turns, and
+//! the one that waits blocks its group in the cluster. Different jobs of a group do not take turns here: the worker
+//! cannot see a handler's own ack, after which that handler may wait for the next job.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -40,9 +42,9 @@ pub(super) struct Delivery<'a> {
 
 /// The deliveries that must not overlap.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-enum Line {
-    Group { queue: String, group: String },
-    Job { queue: String, id: String },
+struct Line {
+    queue: String,
+    id: String,
 }
 
 struct State {
@@ -60,10 +62,7 @@ impl Activity {
     }
 
     pub(super) fn hold(&self, queue: &str, job: &Job) -> Delivery<'_> {
-        let line = match job.group.clone() {
-            Some(group) => Line::Group { queue: queue.to_owned(), group },
-            None => Line::Job { queue: queue.to_owned(), id: job.id.clone() },
-        };
+        let line = Line { queue: queue.to_owned(), id: job.id.clone() };
         let mut epoch = 0;
         self.state.send_modify(|state| {
             state.begin_epoch();
@@ -106,7 +105,7 @@ impl Activity {
 }
 
 impl Delivery<'_> {
-    /// Whether the earlier deliveries of the same job or group have ended.
+    /// Whether the earlier deliveries of the same job have ended.
     pub(super) fn has_turn(&self) -> bool {
         self.is_first(&self.activity.state.borrow())
     }

@@ -328,8 +328,10 @@ async fn run<F: Future<Output = Result<(), impl Display>>>(
     options: &WorkOptions,
     handler: &impl Fn(Queue, Job) -> F,
 ) {
+    // A job that has not timed out was nacked, and the handler that did so may be waiting for this delivery.
+    let may_start = job.last_error.as_deref() != Some(TIMED_OUT) || delivery.has_turn();
     let mut handling = pin!(async {
-        if delivery.has_turn() || wait_for_turn(queue, &job, &delivery, options.receive.visibility).await {
+        if may_start || wait_for_turn(queue, &job, &delivery, options.receive.visibility).await {
             handle(queue, job, options, handler).await;
         }
     });
