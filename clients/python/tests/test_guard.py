@@ -131,3 +131,37 @@ def test_unrelated_coroutine_that_is_never_awaited_only_warns(client: KritaClien
         asyncio.run(AsyncKritaClient().transact(body))
     assert client.get(prefix) == "1"
     assert caught[-1].filename == __file__
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_task_that_gathers_late_reads_prevents_the_commit(client: KritaClient, prefix: str, is_nested: bool) -> None:
+    tasks = []
+
+    async def credit(context: SimpleNamespace) -> None:
+        unit = context.unit if is_nested else context
+        await asyncio.gather(unit.t.get(prefix + "a"), unit.t.get(prefix + "b"))
+        await asyncio.sleep(60)
+        unit.t.add(prefix, 5)
+
+    async def body(t: AsyncTransaction) -> None:
+        t.add(prefix, -5)
+        unit = SimpleNamespace(t=t)
+        tasks.append(asyncio.create_task(credit(SimpleNamespace(unit=unit) if is_nested else unit)))
+
+    with pytest.raises(TypeError, match="nothing was written"):
+        asyncio.run(AsyncKritaClient().transact(body))
+    assert client.get(prefix) is None
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_async_helper_of_a_blocking_function_prevents_the_commit(client: KritaClient, prefix: str) -> None:
+    async def credit(t: Transaction) -> None:
+        t.add(prefix, 5)
+
+    def body(t: Transaction) -> None:
+        t.add(prefix, -5)
+        credit(t)  # type: ignore[unused-coroutine]
+
+    with pytest.raises(TypeError, match="was never awaited"):
+        client.transact(body)
+    assert client.get(prefix) is None

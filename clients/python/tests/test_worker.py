@@ -3,12 +3,23 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import sys
 import time
 from collections.abc import Callable
 
 import pytest
-from kritaclient import AsyncJob, AsyncKritaClient, Job, KritaClient, KritaError, Queue, UnavailableError
+from kritaclient import (
+    AddFailed,
+    AsyncJob,
+    AsyncKritaClient,
+    Job,
+    KritaClient,
+    KritaError,
+    Queue,
+    Transaction,
+    UnavailableError,
+)
 from kritaclient._jobs import Update
 
 
@@ -110,3 +121,54 @@ def test_worker_serves_all_queues_until_it_returns(client: KritaClient, queue: Q
         db = AsyncKritaClient()
         asyncio.run(db.work({queue.name: lambda it: asyncio.to_thread(render, it), mails.name: done.append}, wait=wait))
     assert [job.text for job in done] == ["during", "after"]
+
+
+@pytest.mark.parametrize("how", ["ack", "nack", "ack_many", "transaction"])
+def test_handler_that_has_ended_its_claim_can_wait_for_its_group(client: KritaClient, queue: Queue, how: str) -> None:
+    ended: list[str] = []
+
+    def handle(job: Job) -> None:
+        if job.text == "first":
+            if how == "transaction":
+                client.transact(lambda t: job.within(t).ack())
+            elif how == "ack_many":
+                queue.ack_many([job])
+            else:
+                getattr(job, how)()
+            until(lambda: ended)
+        ended.append(job.text)
+
+    for body in ["first", "second"]:
+        queue.send(body, group="g")
+    client.work({queue: handle}, concurrency=2, wait=0)
+    assert ended == ["second", "first"]
+
+
+@pytest.mark.parametrize("how", ["raises", "rejected", "conflicts", "extends"])
+def test_transaction_that_keeps_the_claim_does_not_hide_its_loss(
+    client: KritaClient, queue: Queue, prefix: str, how: str
+) -> None:
+    lost = []
+
+    def body(t: Transaction, job: Job) -> None:
+        if how == "extends":
+            job.within(t).extend()
+        elif t.get(prefix) is None:
+            job.within(t).ack()
+            if how == "raises":
+                raise PermissionError
+            if how == "rejected":
+                t.add(prefix + "balance", -1, at_least=0)
+            else:
+                client.put(prefix, "changed")
+
+    def handle(job: Job) -> None:
+        with contextlib.suppress(PermissionError, AddFailed):
+            client.transact(lambda t: body(t, job))
+        queue.purge()
+        until(lambda: job.lost)
+        lost.append(job.text)
+
+    queue.send("job")
+    client.work({queue: handle}, visibility=3, wait=0)
+    assert lost == ["job"]

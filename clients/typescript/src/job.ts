@@ -2,6 +2,7 @@
 // resolved like any transaction.
 
 import type { CallOptions } from './call.js';
+import { Claim } from './claim.js';
 import { type Data, bytesOf, checked, fromBody, inBody, milliseconds } from './data.js';
 import { Entry } from './entry.js';
 import { NotJson, RequestError } from './errors.js';
@@ -108,9 +109,7 @@ export class Job<T = unknown> extends JobInfo<T> {
   readonly #commit: Commit;
   readonly #options: OptionChecker;
   #isSettled = false;
-  /** Unlike `#isSettled`, it is set before a transaction commits. */
-  #maySettle = false;
-  #loss: AbortController | undefined;
+  readonly #claim = new Claim();
 
   /** @internal */
   constructor(wire: Wire['QueueJob'], queue: string, visibility: number, commit: Commit, options: OptionChecker) {
@@ -124,12 +123,12 @@ export class Job<T = unknown> extends JobInfo<T> {
 
   /** Aborts with `JobLost` when `work` finds that the claim is lost. Another worker may have the job, so stop early. */
   get signal(): AbortSignal {
-    return (this.#loss ??= new AbortController()).signal;
+    return this.#claim.signal;
   }
 
-  /** @internal Aborts `signal`, unless the application may have ended the claim itself. */
-  lose(reason: unknown): void {
-    if (!this.#maySettle) (this.#loss ??= new AbortController()).abort(reason);
+  /** @internal */
+  get claim(): Claim {
+    return this.#claim;
   }
 
   /** @internal Whether the application has requested an ack or a nack. */
@@ -181,8 +180,9 @@ export class Job<T = unknown> extends JobInfo<T> {
 
   #updates(add: (operation: Encoded, settle: () => void) => void): JobTransaction {
     const update = (name: string, fields?: object) => {
-      this.#maySettle ||= name !== 'extend';
-      add(encode(name, this.#queue, { receipt: this.receipt, ...fields }), () => {
+      const operation = encode(name, this.#queue, { receipt: this.receipt, ...fields });
+      if (name !== 'extend') operation.onSend = (response) => this.#claim.follow(response);
+      add(operation, () => {
         this.#isSettled ||= name !== 'extend';
       });
     };

@@ -73,6 +73,8 @@ export interface Encoded {
   json: string;
   /** Receives the operation's result when its transaction has committed. */
   onCommit?: (result: Wire['Result']) => void;
+  /** Called for each atomic batch that contains this write. */
+  onSend?: (response: Promise<unknown>) => void;
 }
 
 /** @internal */

@@ -34,12 +34,9 @@ export interface GetForUpdate {
   forUpdate?: boolean | undefined;
 }
 
-/** The most calls that may start while an attempt drains. A helper that polls a key would otherwise never end. */
-const LATE_CALLS_MAX = 10_000;
-
 /**
- * `draining` follows the function's return, and allows only reads; see `pending.ts`. Once the function is `accepted`,
- * a later use can no longer prevent the commit.
+ * `draining` follows the function's return, and only lets reads finish; see `pending.ts`. Once the function is
+ * `accepted`, a later use can no longer prevent the commit.
  */
 type Phase = 'running' | 'draining' | 'ended' | 'accepted';
 
@@ -54,7 +51,7 @@ export class Transaction {
   readonly #validations: Promise<unknown>[] = [];
   #phase: Phase = 'running';
   #wasUsedLate = false;
-  #lateCalls = 0;
+  #hasLateRead = false;
   readonly #lateReadErrors: unknown[] = [];
 
   /** @internal */
@@ -197,6 +194,11 @@ export class Transaction {
     return this.#track(async () => use(await this.#read((attempt) => attempt.readJob(read))));
   }
 
+  /** @internal Runs a view's wrapper of one read, whose `await` would otherwise look like a forgotten helper. */
+  wrapRead<T>(read: () => Promise<T>): Promise<T> {
+    return this.#track(read);
+  }
+
   /** @internal Makes the commit wait for an asynchronous validation, and fail with it. */
   require(validation: Promise<unknown> | undefined): void {
     if (!validation) return;
@@ -210,11 +212,11 @@ export class Transaction {
     try {
       const result = await body(this);
       this.#phase = 'draining';
-      await Promise.all(this.#validations);
-      await this.#calls.drain();
+      const [hasWaiter] = await Promise.all([this.#calls.drain(), ...this.#validations]);
       if (this.#wasUsedLate) throw missingAwait();
       // After a successful read, its helper might have written.
       if (this.#lateReadErrors.length > 0) throw this.#lateReadErrors[0];
+      if (this.#hasLateRead && hasWaiter) throw missingAwait();
       this.#calls.check();
       if (/Generator]$/.test(Object.prototype.toString.call(result))) {
         throw new TypeError('the function passed to transact() must not be a generator; nothing was written');
@@ -229,9 +231,13 @@ export class Transaction {
 
   /** Runs a call that must finish before the commit. */
   #track<T>(call: () => Promise<T>): Promise<T> {
-    if (this.#phase === 'draining' && ++this.#lateCalls > LATE_CALLS_MAX) this.#phase = 'ended';
+    // Only a helper that is still running can start a call now.
+    if (this.#phase === 'draining') {
+      this.#phase = 'ended';
+      this.#wasUsedLate = true;
+    }
     // After the end, only an unhandled rejection can report a failure.
-    return this.#phase === 'running' || this.#phase === 'draining' ? this.#calls.track(call) : call();
+    return this.#phase === 'running' ? this.#calls.track(call) : call();
   }
 
   #get(keys: Iterable<Data>, { forUpdate = false }: GetForUpdate): Promise<(Entry | undefined)[]> {
@@ -266,6 +272,7 @@ export class Transaction {
       const result = await read(this.#use('read'));
       // A read that outlasts the attempt is not validated, so its result must not be used.
       this.#use('read');
+      this.#hasLateRead ||= this.#phase === 'draining';
       return result;
     } catch (error) {
       if (this.#phase === 'draining') this.#lateReadErrors.push(error);

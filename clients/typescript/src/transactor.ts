@@ -93,8 +93,10 @@ export class Transactor {
     const json = batchBody(operations, { atomic: true, lock_token: lockToken, ...inBody('coordinator_key', hot?.key) });
     const request: Request = { method: 'POST', path: '/v1/batch', json, unqueued: lockToken !== undefined };
     const [first] = writes;
-    if (first) return this.#writer.send(call, request, (hot ?? first).key, true);
-    return (await this.#cluster.send(call, request)).json();
+    if (!first) return (await this.#cluster.send(call, request)).json();
+    const response: Promise<Wire['BatchResults']> = this.#writer.send(call, request, (hot ?? first).key, true);
+    for (const { onSend } of writes) onSend?.(response);
+    return response;
   }
 
   async #runAttempt<T>(

@@ -124,16 +124,20 @@ export class Typed<T> {
   /** Returns the same view inside a transaction. */
   within(transaction: Transaction): TypedTransaction<T> {
     return {
-      get: async (id, options) => {
-        const entry = await transaction.get(this.#key(id), options);
-        return entry && this.#convert(entry).value;
-      },
+      get: (id, options) =>
+        transaction.wrapRead(async () => {
+          const entry = await transaction.get(this.#key(id), options);
+          return entry && this.#convert(entry).value;
+        }),
       put: (id, value, options) => {
         const text = stringifyJson(value);
         transaction.require(this.#validator(id)?.(text));
         transaction.put(this.#key(id), text, options);
       },
-      query: async (options) => (await transaction.query(this.prefix, options)).map((entry) => this.#convert(entry)),
+      query: (options) =>
+        transaction.wrapRead(async () =>
+          (await transaction.query(this.prefix, options)).map((entry) => this.#convert(entry)),
+        ),
       count: (options) => transaction.count(this.prefix, options),
       aggregate: (options) => transaction.aggregate(this.prefix, options),
       patch: (id, patch, options) => transaction.patchValidated(this.#key(id), patch, this.#validator(id), options),

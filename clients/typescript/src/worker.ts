@@ -5,7 +5,7 @@
 // A job may wait for another one, so neither a suspect nor a round waits for a job beyond its grace period.
 //
 // A lost job can be delivered again while its handler still runs. So a job waits for the worker's earlier deliveries of
-// the same job or group.
+// the same job or group, except those that their handlers have acknowledged or nacked.
 
 import { Activity } from './activity.js';
 import { onAbort } from './call.js';
@@ -128,7 +128,9 @@ class Running {
   /** The ends of the running jobs that a new one must not overlap. */
   conflicts({ id, group }: Job): Promise<void>[] {
     const ends = [];
-    for (const [other, end] of this.jobs) if (other.id === id || (group && other.group === group)) ends.push(end);
+    for (const [other, end] of this.jobs) {
+      if (other.id === id || (group && other.group === group)) ends.push(Promise.race([end, other.claim.ended]));
+    }
     return ends;
   }
 
@@ -194,7 +196,7 @@ async function isSuspect({ queue, claims }: Lane, job: Job, delivered: number): 
 /** Returns `false` if the job is known to be lost. */
 async function extend(job: Job): Promise<boolean> {
   const error = await job.extend().catch((reason: unknown) => reason);
-  if (error instanceof JobLost) job.lose(error);
+  if (error instanceof JobLost) job.claim.lose(error);
   return !(error instanceof JobLost);
 }
 

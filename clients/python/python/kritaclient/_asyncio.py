@@ -149,14 +149,15 @@ class AsyncKritaClient(ClientMethods["AsyncScan", AsyncIterator[Data], "AsyncSna
         attempt: _native.Attempt | None = self._handle.begin_transaction(timeout, grant_of(fence))
         while attempt is not None:
             current = attempt
+            transaction = AsyncTransaction(self, current)
             try:
-                result = await AsyncTransaction(self, current)._call(body)
+                result = await transaction._call(body)
             except Exception:
                 attempt = await self._run(current.finish(failed=True))
                 if attempt is None:
                     raise
             else:
-                attempt = await self._run(current.finish(failed=False))
+                attempt = await transaction._commit()
             finally:
                 # After an interrupt or a cancellation, this releases the attempt's locks.
                 current.abort()

@@ -261,14 +261,15 @@ class KritaClient(BaseClient["Scan", Iterator[Data], "Snapshot", Watch, Query[It
         attempt: _native.Attempt | None = self._handle.begin_transaction(timeout, grant_of(fence))
         while attempt is not None:
             current = attempt
+            transaction = Transaction(self, current)
             try:
-                result = Transaction(self, current)._call(body)
+                result = transaction._call(body)
             except Exception:
                 attempt = self._wait(current.finish(failed=True))
                 if attempt is None:
                     raise
             else:
-                attempt = self._wait(current.finish(failed=False))
+                attempt = transaction._commit()
             finally:
                 # After an interrupt or a cancellation, this releases the attempt's locks.
                 current.abort()

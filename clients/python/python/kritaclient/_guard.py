@@ -51,6 +51,11 @@ class Guard:
         self._late_callers: list[Callable[[], bool]] = []
         self._late_error: KritaError | None = None
 
+    @property
+    def has_late_reads(self) -> bool:
+        """Whether a read has finished after the function had returned."""
+        return bool(self._late_callers)
+
     def check(self, *, is_read: bool) -> None:
         """Raises if it is too late for a call."""
         may_read = self._phase is _Phase.DRAINING and len(self._late_callers) < _LATE_READS_MAX

@@ -7,6 +7,7 @@ no code of the application's objects.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import gc
 import inspect
 import itertools
@@ -51,8 +52,25 @@ _SHARED = (
 )
 
 
+@contextlib.contextmanager
+def running_function(transaction: object) -> Iterator[Origin]:
+    """Surrounds a transaction's function. Raises if that drops a coroutine that has the transaction."""
+    _watch_unawaited_coroutines()
+    outer = ORIGIN.get(None)
+    ORIGIN.set(origin := Origin(transaction))
+    try:
+        yield origin
+    finally:
+        ORIGIN.set(outer)
+    if origin.unawaited is not None:
+        raise TypeError(
+            f"{origin.unawaited}() was never awaited, so nothing was written: "
+            "add the missing await, or with KritaClient use a plain def"
+        )
+
+
 @cache
-def watch_unawaited_coroutines() -> None:
+def _watch_unawaited_coroutines() -> None:
     """Makes every later coroutine that is never awaited report itself to the :class:`Origin` of its transaction.
 
     Such a coroutine is freed at once, so no search can find it. CPython passes it to this private function, whatever
@@ -77,11 +95,14 @@ def watch_unawaited_coroutines() -> None:
     setattr(warnings, name, report)
 
 
-def has_waiting_task(transaction: object, origin: object) -> bool:
+def has_waiting_task(transaction: object, origin: object, *, has_late_reads: bool) -> bool:
     """Whether another task is inside a coroutine that has the transaction as an argument or in its closure.
 
     If the transaction's function has created the task, a match in their attributes and elements logs a warning. It
     takes time in proportion to the number of tasks.
+
+    After a late read, every task that the function has created counts. Any of them may have received the result, for
+    example through ``asyncio.gather``, and may reach the transaction in a way that no search finds.
     """
     for task in asyncio.all_tasks() - {asyncio.current_task()}:
         # Python 3.10 cannot tell that a task is being cancelled.
@@ -92,6 +113,8 @@ def has_waiting_task(transaction: object, origin: object) -> bool:
             continue
         # Task.get_context needs Python 3.12.
         is_child = any(type(it) is Context and it.get(ORIGIN) is origin for it in gc.get_referents(task))
+        if is_child and has_late_reads:
+            return True
         for value in _arguments(task.get_coro()):
             if _is_view(value, transaction) or (is_child and _includes([value], transaction)):
                 return True

@@ -8,12 +8,13 @@ from dataclasses import dataclass, field
 from typing import Any, Generic, TypeVar, overload
 
 from . import _calls, _jobs, _native
+from ._claim import Claim, ending
 from ._codecs import Codec
 from ._jobs import JobInfo, JobState, JobStatus, NewJob, QueueInfo, QueueSettings, Update
 from ._running import Runner, blocking
 from ._transaction import AsyncTransaction, BaseTransaction, TracksCalls, Transaction
 from ._values import Duration, Timestamp
-from .errors import JobLost, KritaError, OutcomeUnknown
+from .errors import JobLost, KritaError, NotApplied, OutcomeUnknown
 
 T = TypeVar("T")
 JobT = TypeVar("JobT", bound="BaseJob")
@@ -45,6 +46,7 @@ class BaseJob(JobInfo):
     _visibility: Duration = field(repr=False, compare=False)
     #: The kinds of updates that the application has requested, for a worker.
     _requested: set[str] = field(default_factory=set, repr=False, compare=False, kw_only=True)
+    _claim: Claim = field(default_factory=Claim, repr=False, compare=False, kw_only=True)
     _is_lost: bool = field(default=False, repr=False, compare=False, kw_only=True)
 
     @property
@@ -69,9 +71,10 @@ class BaseJob(JobInfo):
 
     async def _update(self, update: Update, timeout: float | None) -> None:
         self._requested.add(update[0])
-        (error,) = await self._queue._update([self.receipt], update, timeout)
-        if error is not None:
-            raise error
+        with ending([] if update[0] == "extend" else [self._claim]):
+            (error,) = await self._queue._update([self.receipt], update, timeout)
+            if error is not None:
+                raise error
 
 
 class JobMethods(BaseJob):
@@ -131,7 +134,8 @@ class JobTransaction:
 
     def _update(self, update: Update) -> None:
         self._transaction._use().update_job(self._job._queue.name, self._job.receipt, update)
-        self._job._requested.add("in a transaction")
+        if update[0] != "extend":
+            self._transaction._claims.append(self._job._claim)
 
     def ack(self) -> None:
         """See :meth:`Job.ack`."""
@@ -311,7 +315,10 @@ class QueueMethods(BaseQueue[JobT]):
         listed = list(jobs)
         for job in listed:
             job._requested.add("ack")
-        errors = await self._update([job.receipt for job in listed], _ACK, timeout)
+        with ending([job._claim for job in listed]) as ended:
+            errors = await self._update([job.receipt for job in listed], _ACK, timeout)
+            outcomes = zip(listed, errors, strict=True)
+            ended &= {job._claim for job, error in outcomes if not isinstance(error, NotApplied)}
         if any(error is not None and not isinstance(error, JobLost) for error in errors):
             _calls.all_or_raise(errors, self._resolver)
         return [job for job, error in zip(listed, errors, strict=True) if error is not None]

@@ -15,16 +15,10 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from . import _calls, _json, _native
 from ._aggregates import Fields, Groups, aggregation_of, groups_of
+from ._claim import Claim, ending
 from ._filters import Field, Where, filter_of, path_of
 from ._guard import Guard
-from ._helper_tasks import (
-    ORIGIN,
-    Origin,
-    current_helper,
-    has_waiting_task,
-    has_waiting_thread,
-    watch_unawaited_coroutines,
-)
+from ._helper_tasks import current_helper, has_waiting_task, has_waiting_thread, running_function
 from ._increments import split_patch
 from ._options import guarded
 from ._query import check_limit, selected
@@ -43,6 +37,8 @@ class BaseTransaction(Runner):
         self._is_strict = client._is_strict
         self._attempt = attempt
         self._guard = Guard()
+        #: The claims that the commit ends.
+        self._claims: list[Claim] = []
 
     async def _run(self, call: _native.Call[T]) -> T:
         with self._guard.in_flight(self._caller, is_read=False):
@@ -266,6 +262,14 @@ class TransactionMethods(BaseTransaction):
         fields = aggregation_of(group_by, sum=sum, min=min, max=max, avg=avg, count_of=count_of)
         return groups_of(await self._read(lambda attempt: attempt.aggregate(query, fields)))
 
+    async def _commit(self) -> _native.Attempt | None:
+        """Returns the next attempt after a conflict."""
+        with ending(self._claims) as ended:
+            retry = await self._client._run(self._attempt.finish(failed=False))
+            if retry is not None:
+                ended.clear()
+            return retry
+
 
 class Transaction(BaseTransaction):
     """One attempt of :meth:`kritaclient.KritaClient.transact`.
@@ -282,19 +286,21 @@ class Transaction(BaseTransaction):
     query = blocking(TransactionMethods.query)
     count = blocking(TransactionMethods.count)
     aggregate = blocking(TransactionMethods.aggregate)
+    _commit = blocking(TransactionMethods._commit)
 
     def _call(self, body: Callable[[Transaction], T]) -> T:
-        references = sys.getrefcount(self)
-        try:
-            result = body(self)
-            self._guard.forbid_writes()
-            self._check_result(result, "use a plain def, or AsyncKritaClient")
-            # The search is slow, and can succeed only if something still refers to this transaction.
-            is_shared = sys.getrefcount(self) > references
-            for seconds in self._guard.drain(lambda: is_shared and has_waiting_thread(self)):
-                sleep(seconds)
-        finally:
-            self._guard.end()
+        with running_function(self):
+            references = sys.getrefcount(self)
+            try:
+                result = body(self)
+                self._guard.forbid_writes()
+                self._check_result(result, "use a plain def, or AsyncKritaClient")
+                # The search is slow, and can succeed only if something still refers to this transaction.
+                is_shared = sys.getrefcount(self) > references
+                for seconds in self._guard.drain(lambda: is_shared and has_waiting_thread(self)):
+                    sleep(seconds)
+            finally:
+                self._guard.end()
         self._guard.accept("wait for every thread that uses the transaction")
         return result
 
@@ -353,35 +359,31 @@ class AsyncTransaction(TransactionMethods, TracksCalls):
         return (
             any(inspect.getcoroutinestate(call) != inspect.CORO_CLOSED for call in self._coroutines)
             or bool(self._unnoticed_failures())
-            or (is_shared and (has_waiting_task(self, origin) or has_waiting_thread(self)))
+            or (is_shared and has_waiting_task(self, origin, has_late_reads=self._guard.has_late_reads))
+            or (is_shared and has_waiting_thread(self))
         )
 
     async def _call(self, body: Callable[[AsyncTransaction], Awaitable[T]]) -> T:
-        references = sys.getrefcount(self)
-        outer = ORIGIN.get(None)
-        ORIGIN.set(origin := Origin(self))
-        watch_unawaited_coroutines()
-        try:
-            running = body(self)
-            if not inspect.isawaitable(running):
-                raise TypeError(
-                    "the function passed to AsyncKritaClient.transact() is not a coroutine function, so nothing was "
-                    "written: define it with async def and without yield, or use KritaClient"
-                )
-            result = await running
-            self._guard.forbid_writes()
-            self._check_result(result, "add the missing await")
-            # This lets a new task make its first call, and a cancelled one end.
-            await asyncio.sleep(0)
-            # The search is slow, and can succeed only if something still refers to this transaction.
-            is_shared = sys.getrefcount(self) > references
-            for seconds in self._guard.drain(lambda: self._has_helper(origin, is_shared=is_shared)):
-                await asyncio.sleep(seconds)
-        finally:
-            self._guard.end()
-            ORIGIN.set(outer)
-        if origin.unawaited is not None:
-            raise TypeError(f"{origin.unawaited}() was never awaited, so nothing was written: add the missing await")
+        with running_function(self) as origin:
+            references = sys.getrefcount(self)
+            try:
+                running = body(self)
+                if not inspect.isawaitable(running):
+                    raise TypeError(
+                        "the function passed to AsyncKritaClient.transact() is not a coroutine function, so nothing "
+                        "was written: define it with async def and without yield, or use KritaClient"
+                    )
+                result = await running
+                self._guard.forbid_writes()
+                self._check_result(result, "add the missing await")
+                # This lets a new task make its first call, and a cancelled one end.
+                await asyncio.sleep(0)
+                # The search is slow, and can succeed only if something still refers to this transaction.
+                is_shared = sys.getrefcount(self) > references
+                for seconds in self._guard.drain(lambda: self._has_helper(origin, is_shared=is_shared)):
+                    await asyncio.sleep(seconds)
+            finally:
+                self._guard.end()
         if not self._guard.was_used_late:
             for task in self._unnoticed_failures():
                 task.result()

@@ -5,7 +5,7 @@ holds no other job. So its crash costs no other job an attempt. A job may wait f
 no job beyond its *grace period*.
 
 A lost job can be delivered again while its handler still runs. So a job waits for the worker's earlier deliveries of
-the same job or group.
+the same job or group, except those that their handlers have acknowledged or nacked.
 """
 
 from __future__ import annotations
@@ -277,13 +277,14 @@ class Lane(ABC, Generic[JobT]):
                 errors = await self._queue._update(list(jobs), ("extend", self._visibility, None), self._visibility / 3)
                 for job, error in zip(jobs.values(), errors, strict=True):
                     # A handler may end the claim itself, and then continue.
-                    if isinstance(error, JobLost) and job._requested <= {"extend"}:
+                    if isinstance(error, JobLost) and not job._claim.may_be_ended:
                         self._lose(job)
 
     async def _run_job(self, job: JobT) -> None:
         try:
-            earlier = self._earlier_deliveries(job)
-            await self._until(lambda: not any(receipt in self._running for receipt in earlier))
+            # A handler's own ack does not notify the lane.
+            while not await self._until(lambda: self._has_turn(job), _STOP_INTERVAL):
+                pass
             if not job.lost and (result := await self._result_of(job)):
                 await self._report(job, result)
         except (KritaError, RuntimeError) as error:
@@ -292,10 +293,10 @@ class Lane(ABC, Generic[JobT]):
             del self._grace_ends[job.receipt]
             self._remove(job)
 
-    def _earlier_deliveries(self, job: JobT) -> list[str]:
-        """The receipts of the running jobs that this one must not overlap."""
+    def _has_turn(self, job: JobT) -> bool:
+        """Whether no earlier delivery is running that this one must not overlap."""
         earlier = itertools.takewhile(lambda other: other is not job, self._running.copy().values())
-        return [other.receipt for other in earlier if other.id == job.id or (job.group and other.group == job.group)]
+        return all(it._claim.is_ended for it in earlier if it.id == job.id or (job.group and it.group == job.group))
 
     async def _result_of(self, job: JobT) -> Update | None:
         """Runs the handler. Returns the ack or the nack, unless the handler has sent one itself."""
@@ -310,13 +311,13 @@ class Lane(ABC, Generic[JobT]):
             outcome = "lost its claim" if job.lost else "failed"
             _logger.warning("job %s has %s in attempt %d", job.id, outcome, job.attempts, exc_info=True)
             return "retry", None, _text_of(error)
-        return _ACK if job._requested <= {"extend", "in a transaction"} else None
+        return _ACK if job._requested <= {"extend"} else None
 
     async def _report(self, job: JobT, result: Update) -> None:
         """Sends an ack or a nack, and repeats it during an outage for as long as the claim can last."""
         end = time.monotonic() + self._visibility
         # The handler's transaction may have ended the claim, and a failure is already logged.
-        is_loss_expected = result != _ACK or "in a transaction" in job._requested
+        is_loss_expected = result != _ACK or job._claim.may_be_ended
         while True:
             try:
                 return await job._update(result, None)

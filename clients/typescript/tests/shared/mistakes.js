@@ -22,18 +22,64 @@ test('a helper that is not awaited commits all or nothing, whenever the function
   }
 });
 
-test('reads that outlast the function and lead to no write do not prevent the commit', async () => {
+test('reads that outlast the function and that nothing waits for do not prevent the commit', async () => {
   const queue = db.queue('unused-reads');
   const id = await queue.send('job');
-  const reads = [(t) => t.get('unused/b'), (t) => t.scan('unused/c'), (t) => queue.within(t).get(id)];
-  const check = async (t, steps) => {
-    for (const read of steps) await read(t);
-    throw new Error('blocked');
-  };
-  for (const first of [[], [(t) => t.get('unused/a')]]) {
-    await db.transact((t) => Promise.all([check(t, first), check(t, reads)]).catch(() => t.add('unused/refusals')));
+  const view = db.typed('unused/view/');
+  const reads = [
+    (t) => t.get('unused/b'),
+    (t) => t.scan('unused/c').catch(() => []),
+    (t) => queue.within(t).get(id),
+    (t) => view.within(t).get('d'),
+    (t) => view.within(t).query(),
+  ];
+  const uses = [
+    () => {},
+    (t) => t.get('unused/a'),
+    (t, late) => Promise.race([late, t.get('unused/a')]),
+    (t, late) => Promise.any([late, t.get('unused/a').catch(() => {})]),
+    (t, late) => Promise.all([late, t.getJson('unused/a')]).catch(() => {}),
+  ];
+  for (const read of reads) {
+    for (const use of uses) {
+      await db.transact(async (t) => {
+        // A read of this key needs no request, so it finishes first.
+        t.put('unused/a', 'not JSON');
+        await use(t, read(t));
+        t.add('unused/commits');
+      });
+    }
   }
-  assert.equal(await db.getJson('unused/refusals'), 2);
+  assert.equal(await db.getJson('unused/commits'), reads.length * uses.length);
+});
+
+test('a forgotten helper that waits for a read and then for another service prevents the commit', async () => {
+  const service = new Promise(() => {});
+  for (const read of [
+    (t) => t.get('slow/bob'),
+    async (t) => t.get('slow/bob'),
+    (t) => t.get('slow/bob').then(() => {}),
+    (t) => t.get('slow/bob').catch(() => {}),
+    (t) => t.get('slow/bob').finally(() => {}),
+    (t) => db.typed('slow/').within(t).get('bob'),
+    (t) => Promise.all([t.get('slow/ann'), t.get('slow/bob'), service]),
+    (t) => Promise.allSettled([t.get('slow/ann'), t.get('slow/bob')]),
+    (t) => Promise.race([t.get('slow/bob'), t.get('slow/eve')]),
+    (t, loser = t.get('slow/bob')) => (Promise.race([loser, t.get('slow/ann')]), loser),
+  ]) {
+    const credit = async (t) => {
+      await read(t);
+      await service;
+      t.add('slow/bob', 5);
+    };
+    const body = async (t) => {
+      t.put('slow/ann', '-5');
+      credit(t);
+      await t.get('slow/ann');
+    };
+    assert.match((await rejection(db.transact(body), TypeError)).message, /nothing was written/);
+  }
+  assert.equal(await db.count('slow/'), 0);
 });
 
 test('a forgotten helper that cancels a job, never ends or cannot read prevents the commit', async () => {

@@ -371,3 +371,41 @@ test('a worker with a wait serves all its queues until it resolves', async () =>
   await db.work({ steps, followups: (job) => done.push(job.text()) }, { wait: 0 });
   assert.deepEqual(done, ['during', 'after']);
 });
+
+test('a handler that has ended its claim can wait for the next job of its group', async () => {
+  const queue = db.queue('handover');
+  for (const end of [
+    (job) => job.ack(),
+    (job) => job.deadLetter(),
+    (job) => queue.ackMany([job]),
+    (job) => db.transact((t) => job.within(t).ack()),
+  ]) {
+    const ended = [];
+    await queue.sendMany(['first', 'second'].map((body) => ({ body, group: 'g' })));
+    const handover = async (job) => {
+      if (job.text() === 'first') {
+        await end(job);
+        await until(() => ended.length === 1);
+      }
+      ended.push(job.text());
+    };
+    await db.work({ handover }, { concurrency: 2, wait: 0 });
+    assert.deepEqual(ended, ['second', 'first']);
+  }
+});
+
+test('an ack that did not commit does not hide the loss of its job', async () => {
+  const queue = db.queue('uncommitted');
+  let reason;
+  await queue.send('job');
+  const uncommitted = async (job) => {
+    for (const fail of [() => assert.fail(), (t) => t.add('uncommitted-balance', -1, { atLeast: 0 })]) {
+      await assert.rejects(db.transact((t) => (job.within(t).ack(), fail(t))));
+    }
+    await queue.purge();
+    await until(() => job.signal.aborted);
+    reason = job.signal.reason;
+  };
+  await db.work({ uncommitted }, { visibility: 3, wait: 0, onError: () => {} });
+  assert.ok(reason instanceof krita.JobLost);
+});
