@@ -24,7 +24,7 @@ use krita_node_machine::Machine;
 use krita_node_meta::META_SHARD;
 use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_raft::{Configuration, EntryKind, Membership, ReplicaId};
-use krita_runtime::{OpenOptions, Runtime};
+use krita_runtime::{BLOCK_SIZE, OpenOptions, Runtime};
 
 use crate::replica::suspect::{forgetful_text, is_for_read_error, key_range};
 use crate::storage::open::{log_directory, log_options};
@@ -145,7 +145,7 @@ pub async fn open(
                 // Nodes that share storage lose it together. They must not all give up their intact logs.
                 if attempts >= READ_ATTEMPTS && is_outage(runtime, &options.directory).await {
                     return Err(NodeFailure(format!(
-                        "cannot open log {log}: {reason}. Most of its files are unreadable, so nothing was changed. \
+                        "cannot open log {log}: {reason}. Most of the log is unreadable, so nothing was changed. \
                          Start the node again when the disk works"
                     )));
                 }
@@ -178,18 +178,30 @@ pub async fn open(
     Ok((store, shards, true))
 }
 
-/// Whether reads fail in most files of a log, which a few bad sectors do not explain.
+/// Whether reads fail in most parts of a log, which a few bad sectors do not explain.
+///
+/// A log may have only a few files, so their first blocks alone could all be bad sectors. The node would then never
+/// start again.
 async fn is_outage(runtime: &Runtime, directory: &Path) -> bool {
+    const PROBES_PER_FILE: u64 = 16;
     let Ok(files) = runtime.list_directory(directory).await else { return true };
     let mut failures = 0;
     let mut successes = 0;
     for name in files.iter().filter_map(|file| file.file_name()) {
-        let read =
-            async { runtime.open(&directory.join(name), OpenOptions::default()).await?.read_at(0, 1).await };
-        match read.await {
-            Ok(bytes) if bytes.is_empty() => {}
-            Ok(_) => successes += 1,
-            Err(_) => failures += 1,
+        let opening = async {
+            let file = runtime.open(&directory.join(name), OpenOptions::default()).await?;
+            file.length().await.map(|length| (file, length))
+        };
+        let Ok((file, length)) = opening.await else {
+            failures += 1;
+            continue;
+        };
+        let stride = BLOCK_SIZE.max(length.div_ceil(PROBES_PER_FILE) as usize);
+        for position in (0..length).step_by(stride) {
+            match file.read_at(position, 1).await {
+                Ok(_) => successes += 1,
+                Err(_) => failures += 1,
+            }
         }
     }
     failures > successes.max(1)
