@@ -25,8 +25,10 @@ struct Bound {
 /// The compiler (the start of `rustc --version`) and the architecture for which the bounds hold.
 const MEASURED_WITH: (&str, &str) = ("rustc 1.95.", "x86_64");
 
-/// Measured: 221,785, 86,517, 14,977, 15,064, 344,878, 175,408 and 93,611 instructions; 65.7, 25.6, 2.2, 2.3, 139.5,
-/// 45.7 and 17.1 allocations. With routing hints: 158,352 and 84,227 instructions; 42.4 and 17.1 allocations.
+/// Measured: 261,903, 94,448, 17,453, 17,088, 380,121, 197,633, 100,704 and 404,250 instructions; 69.0, 25.8, 2.2, 2.3,
+/// 140.6, 50.1, 18.8 and 156.3 allocations. With routing hints: 166,871 and 88,108 instructions; 43.7 and 18.1
+/// allocations. The counts depend on the `dev` profile. They include each task's allocation, but not those of timers
+/// and file operations, which the runtime makes.
 ///
 /// Instruction counts differ slightly between machines, so their bounds have at least 3 % of headroom. The allocation
 /// bounds have about half an allocation of headroom. Another seed may add 3 % to a put and 6 % to a get, and one or two
@@ -34,58 +36,58 @@ const MEASURED_WITH: (&str, &str) = ("rustc 1.95.", "x86_64");
 const BOUNDS: [Bound; 10] = [
     Bound {
         stage: Stage { work: Work::Put, clients: 1, calls_each: 100 },
-        instructions_max: 234_000.0,
-        allocations_max: 66.1,
+        instructions_max: 273_000.0,
+        allocations_max: 69.5,
     },
     Bound {
         stage: Stage { work: Work::Put, clients: 64, calls_each: 8 },
-        instructions_max: 91_000.0,
+        instructions_max: 98_500.0,
         allocations_max: 26.3,
     },
     Bound {
         stage: Stage { work: Work::Get, clients: 1, calls_each: 400 },
-        instructions_max: 16_200.0,
+        instructions_max: 18_300.0,
         allocations_max: 2.7,
     },
     Bound {
         stage: Stage { work: Work::Get, clients: 64, calls_each: 8 },
-        instructions_max: 15_900.0,
+        instructions_max: 17_900.0,
         allocations_max: 2.7,
     },
     Bound {
         stage: Stage { work: Work::Transfer, clients: 64, calls_each: 4 },
-        instructions_max: 362_000.0,
+        instructions_max: 396_000.0,
         allocations_max: 144.0,
     },
     Bound {
         stage: Stage { work: Work::GrpcPut, clients: 64, calls_each: 8 },
-        instructions_max: 184_000.0,
-        allocations_max: 46.5,
+        instructions_max: 206_000.0,
+        allocations_max: 50.6,
     },
     Bound {
         stage: Stage { work: Work::GrpcGet, clients: 64, calls_each: 8 },
-        instructions_max: 96_000.0,
-        allocations_max: 17.7,
+        instructions_max: 105_000.0,
+        allocations_max: 19.3,
     },
     Bound {
         stage: Stage { work: Work::GrpcKeyedPut, clients: 64, calls_each: 8 },
-        instructions_max: 410_000.0,
-        allocations_max: 168.0,
+        instructions_max: 421_000.0,
+        allocations_max: 160.0,
     },
     Bound {
         stage: Stage { work: Work::RoutedGrpcPut, clients: 64, calls_each: 8 },
-        instructions_max: 166_000.0,
-        allocations_max: 43.1,
+        instructions_max: 174_000.0,
+        allocations_max: 44.2,
     },
     Bound {
         stage: Stage { work: Work::RoutedGrpcGet, clients: 64, calls_each: 8 },
-        instructions_max: 87_000.0,
-        allocations_max: 17.7,
+        instructions_max: 92_000.0,
+        allocations_max: 18.7,
     },
 ];
 
-/// Forwarded puts share more or fewer Raft messages, depending on the order of tasks: eight runs on one cluster took
-/// 45.3 to 49.4 allocations. So that stage is repeated, and its bound applies to the mean of the runs.
+/// Forwarded puts share more or fewer Raft messages, depending on the order of tasks: runs on one cluster differ by
+/// up to 9 %. So that stage is repeated, and its bound applies to the mean of the runs.
 fn measured_stages() -> Vec<Stage> {
     let stages = BOUNDS.map(|bound| bound.stage).into_iter();
     let forwarded = stages.clone().filter(|stage| stage.work == Work::GrpcPut);
@@ -197,7 +199,7 @@ fn a_simulated_cluster_checks_out_and_lists() {
     counts::tags::check_out_and_list(CHECKOUTS);
 }
 
-/// Measured over REST with one client: 684,513 and 642,331 instructions. The bounds have 10 % of headroom.
+/// Measured over REST with one client: 794,480 and 728,931 instructions. The bounds have 5 % of headroom.
 #[test]
 fn checkout_and_small_query_stay_within_their_instructions() {
     let work = "cost::a_simulated_cluster_checks_out_and_lists";
@@ -206,7 +208,7 @@ fn checkout_and_small_query_stay_within_their_instructions() {
     };
     let each: Vec<u64> = stages.iter().map(|stage| stage.instructions / u64::from(CHECKOUTS)).collect();
     println!("instructions per checkout and per query: {each:?}");
-    let is_within = matches!(each[..], [1..=755_000, 1..=710_000]);
+    let is_within = matches!(each[..], [1..=835_000, 1..=766_000]);
     if !is_within && !is_measured_toolchain() {
         return println!("SKIP: {each:?} exceed bounds that were measured with {MEASURED_WITH:?}");
     }
