@@ -11,6 +11,7 @@ use crate::leader::Leader;
 use crate::message::Body;
 use crate::raft::{Candidate, Follower, Raft, Role};
 use crate::ready::Change;
+use crate::suspect::Marks;
 use crate::types::{Payload, Position, ReplicaId, Term};
 
 impl<P: Payload> Raft<P> {
@@ -159,7 +160,10 @@ impl<P: Payload> Raft<P> {
     }
 
     /// Responds to a pre-vote request, without changing the term or the vote.
-    pub(crate) fn pre_vote(&mut self, from: ReplicaId, term: Term, last: Position) {
+    pub(crate) fn pre_vote(&mut self, from: ReplicaId, term: Term, last: Position, marks: &Marks) {
+        if let Role::Leader(leader) = &mut self.role {
+            leader.receive_pre_vote(from, marks);
+        }
         self.record_in_survey(from, term, last);
         self.wake_for_candidate(from);
         let core = &mut self.core;

@@ -235,11 +235,8 @@ impl<P: Payload> Raft<P> {
         let Message { from, term, body, marks, .. } = message;
         let core = &mut self.core;
         match (body, &mut self.role) {
-            (Body::PreVote { last_index: index, last_term }, role) => {
-                if let Role::Leader(leader) = role {
-                    leader.receive_pre_vote(from, &marks);
-                }
-                self.pre_vote(from, term, Position { index, term: last_term });
+            (Body::PreVote { last_index: index, last_term }, _) => {
+                self.pre_vote(from, term, Position { index, term: last_term }, &marks);
             }
             (Body::PreVoteReply { granted }, _) => self.vote_reply(from, granted, false, marks.boot_id),
             (Body::Vote { last_index: index, last_term, .. }, _) => {
