@@ -42,7 +42,7 @@ const SEQUENCE_JUMP: u64 = 1 << 20;
 /// The reason for a suspect mark is truncated to this length.
 pub(crate) const REASON_BYTES_MAX: usize = 512;
 
-/// Amends the reason of a suspect mark after a loss. A reason that ends with an OS error would otherwise pass for a mere
+/// Amends the reason of a suspect mark after a loss. A reason that ends with an OS error would otherwise pass for a
 /// read error, from which the node recovers without a leader. Other reasons, including amended ones, stay as they are.
 pub fn note_lost_writes(reason: &mut String) {
     const SUFFIX: &str = "; lost writes";

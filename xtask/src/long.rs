@@ -179,7 +179,7 @@ pub(crate) fn run(root: &Path, steps: &mut Steps, parts: &[Part], minutes: Optio
     tests
 }
 
-/// Uses the ordinary suite's build. `ignored` is nextest's `--run-ignored`. The step fails if the filter matches no test.
+/// Uses the ordinary suite's build. `ignored` is nextest's `--run-ignored`. It fails if no test matches.
 fn run_tests(
     root: &Path,
     steps: &mut Steps,

@@ -111,8 +111,8 @@ fn only_long_tests_are_ignored_and_only_allowed_files_call_sleep() {
     for file in rust() {
         let path = &file.path;
         let may_sleep = MAY_SLEEP.iter().any(|(allowed, _)| allowed == path);
-        for (number, line) in file.code() {
-            if line.contains(ignored) && !line.contains("long suite") {
+        for ((number, line), with_strings) in file.code().into_iter().zip(file.text.lines()) {
+            if line.contains(ignored) && !with_strings.contains("long suite") {
                 findings.push(format!("{path}:{number}: only the long suite's tests may be ignored"));
             }
             if !may_sleep && sleeps.iter().any(|sleep| line.contains(sleep)) && !path.starts_with("runtime/")
