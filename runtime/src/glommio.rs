@@ -5,7 +5,7 @@
 //!
 //! | Part | Default, only on Linux | Portable fallback |
 //! |---|---|---|
-//! | The [`scheduler`] runs the tasks | glommio | [`run_queues`] |
+//! | The [`scheduler`] runs the tasks | glommio | [`run_queue`] |
 //! | The [`reactor`] does all I/O and waiting | [`ring`] | [`poller`] and [`pool`] |
 //!
 //! The other calls that differ by system are in [`os`]. The module also hides problems of glommio 0.12 from callers:
@@ -36,7 +36,8 @@ mod reactor;
 mod resolver;
 #[cfg(target_os = "linux")]
 mod ring;
-mod run_queues;
+mod rounds;
+mod run_queue;
 mod scheduler;
 mod signals;
 mod start;
@@ -129,7 +130,7 @@ impl Backend for GlommioRuntime {
         CoreStatistics {
             busy: self.inner.event_loop.busy(),
             cpu_time: clock::thread_cpu_time(),
-            task_polls: self.inner.event_loop.task_polls(),
+            task_polls: self.inner.event_loop.tasks.polls(),
             beats: health.beats,
             stalls: health.stalls,
             stall_longest: health.stall_longest,
@@ -172,5 +173,21 @@ impl Spawn for GlommioRuntime {
 
     fn pause(&self) -> OwnedFuture<()> {
         Box::pin(self.inner.event_loop.timers.pause())
+    }
+
+    fn class(&self) -> TaskClass {
+        self.inner.event_loop.tasks.class()
+    }
+
+    fn set_class(&self, class: TaskClass) {
+        self.inner.event_loop.tasks.set_class(class);
+    }
+
+    fn set_maintenance_share(&self, share: u32) {
+        self.inner.event_loop.tasks.rounds().shares.set_maintenance(share);
+    }
+
+    fn take_queueing_delay(&self) -> Duration {
+        self.inner.event_loop.tasks.rounds().take_queueing_delay()
     }
 }

@@ -20,6 +20,7 @@
 mod backoff;
 mod buffer;
 mod byte_reader;
+mod classes;
 mod io_backend;
 mod names;
 mod rate_limit;
@@ -53,6 +54,7 @@ use futures_util::io::{AsyncRead, AsyncWrite};
 pub use backoff::{Backoff, jitter};
 pub use buffer::Buffer;
 pub use byte_reader::ByteReader;
+pub use classes::{FOREGROUND_SHARE, MAINTENANCE_SHARE_MIN, TaskClass};
 pub use io_backend::{IoBackend, IoChoice, IoReason};
 pub use rate_limit::{Rate, RateLimiter};
 pub use task_failures::{FailingTask, TaskFailures};
@@ -165,16 +167,6 @@ pub trait Rng {
     fn random_u64(&self) -> u64;
 }
 
-/// How urgent a task is. Each class is a queue of its own with a share of the core.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum TaskClass {
-    /// Work that client requests or the cluster's protocols are waiting for.
-    Foreground,
-    /// Checkpoints, compaction, snapshots and scrubbing. They get a small share of the core, and work in short steps
-    /// (see [`Spawn::pause`]).
-    Background,
-}
-
 /// Tasks on this core.
 pub trait Spawn {
     /// Implements [`Runtime::spawn`].
@@ -183,6 +175,19 @@ pub trait Spawn {
     /// Lets other ready tasks and the I/O poll run. Call it after about 100 microseconds of work and after
     /// a bounded number of frames, requests or entries.
     fn pause(&self) -> OwnedFuture<()>;
+
+    /// The class of the running task.
+    fn class(&self) -> TaskClass;
+
+    /// Moves the running task to another class, from its next wake-up.
+    fn set_class(&self, class: TaskClass);
+
+    /// Sets the share of [`TaskClass::Background`], relative to [`FOREGROUND_SHARE`]. It must not be 0.
+    fn set_maintenance_share(&self, share: u32);
+
+    /// The longest time since the last call that the foreground has needed to run all its ready tasks. The time of
+    /// other classes does not count. Only one task may call this.
+    fn take_queueing_delay(&self) -> Duration;
 }
 
 /// File access. File data is read and written by direct I/O in aligned blocks. Two separate methods handle small files

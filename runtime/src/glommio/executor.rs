@@ -14,7 +14,6 @@ use std::time::Duration;
 
 use super::clock;
 use super::reactor::Reactor;
-use super::run_queues::Queue;
 use super::scheduler::{Scheduler, Spawner};
 use super::tasks::Tasks;
 use super::timers::Timers;
@@ -26,14 +25,13 @@ pub(crate) struct Executor {
     scheduler: Scheduler,
     tasks: Rc<Tasks>,
     reactor: Reactor,
-    round_max: Duration,
 }
 
 /// The event loop of a running core.
 pub(crate) struct EventLoop {
     pub(crate) reactor: Reactor,
     pub(crate) timers: Rc<Timers>,
-    tasks: Rc<Tasks>,
+    pub(crate) tasks: Rc<Tasks>,
     beat: Arc<CoreBeat>,
     spawner: Spawner,
     /// The time outside waits, up to the end of the last round.
@@ -43,8 +41,8 @@ pub(crate) struct EventLoop {
 impl Executor {
     /// Creates an executor that polls for I/O after about `round_max`, even if tasks are still ready.
     pub(crate) fn new(scheduler: Scheduler, reactor: Reactor, round_max: Duration) -> Self {
-        let tasks = Rc::new(Tasks::new(reactor.waker(), scheduler.preemptor()));
-        Self { scheduler, tasks, reactor, round_max }
+        let tasks = Rc::new(Tasks::new(reactor.waker(), round_max));
+        Self { scheduler, tasks, reactor }
     }
 
     /// Runs the core until the future that `main` returns has completed.
@@ -53,7 +51,7 @@ impl Executor {
         beat: &Arc<CoreBeat>,
         main: impl FnOnce(Rc<EventLoop>) -> F,
     ) -> F::Output {
-        let Self { scheduler, tasks, reactor, round_max } = self;
+        let Self { scheduler, tasks, reactor } = self;
         tasks.enter();
         let _leave = Leave { tasks: &tasks, reactor: &reactor };
         beat.begin();
@@ -66,8 +64,10 @@ impl Executor {
                 spawner: scheduler.spawner(),
                 busy: Cell::default(),
             });
-            event_loop.start(round_max);
-            let (task, name) = (tasks.add(), beat.add_name("main"));
+            let task = tasks.add(TaskClass::Foreground);
+            let name = beat.add_name("main");
+            assert!(tasks.begin_round(clock::now()), "the main future is ready");
+            event_loop.start();
             let mut main = pin!(async { main(event_loop).await });
             let output = poll_fn(|context| beat.within(name, || task.poll(context, main.as_mut()))).await;
             tasks.stop();
@@ -93,47 +93,47 @@ impl EventLoop {
     /// Starts a task. `name` is from [`CoreBeat::add_name`]. The future is boxed, so that the executor's code is
     /// compiled once, not for each of about a hundred future types.
     pub(crate) fn spawn(&self, class: TaskClass, name: u32, mut future: Pin<Box<dyn Future<Output = ()>>>) {
-        let (task, beat) = (self.tasks.add(), Arc::clone(&self.beat));
+        let (task, beat) = (self.tasks.add(class), Arc::clone(&self.beat));
         let tracked = poll_fn(move |context| beat.within(name, || task.poll(context, future.as_mut())));
-        let queue = match class {
-            TaskClass::Foreground => Queue::Foreground,
-            TaskClass::Background => Queue::Background,
-        };
-        self.spawner.spawn(queue, tracked);
+        self.spawner.spawn(tracked);
     }
 
     pub(crate) fn busy(&self) -> Duration {
         self.busy.get()
     }
 
-    pub(crate) fn task_polls(&self) -> u64 {
-        self.tasks.polls()
-    }
-
     /// Starts the tasks that run as long as the core.
-    fn start(self: &Rc<Self>, round_max: Duration) {
+    fn start(self: &Rc<Self>) {
         let answer = watchdog::answer(Arc::clone(&self.beat));
-        self.spawn(TaskClass::Foreground, self.beat.add_name("watchdog"), Box::pin(answer));
-        self.spawner.spawn(Queue::Driver, Rc::clone(self).drive(round_max));
+        self.spawn(TaskClass::Control, self.beat.add_name("watchdog"), Box::pin(answer));
+        self.spawner.spawn(Rc::clone(self).drive());
     }
 
     /// Between two rounds, submits and collects I/O until a task is ready.
-    async fn drive(self: Rc<Self>, round_max: Duration) {
+    async fn drive(self: Rc<Self>) {
         let name = self.beat.add_name("driver");
         let mut busy_since = clock::now();
         poll_fn(|context| {
+            // The scheduler first polls the driver in the round that the main future has begun.
+            if self.tasks.is_in_round(context.waker()) {
+                return Poll::Pending;
+            }
+            let mut now = clock::now();
+            self.tasks.rounds().end(now);
             while !self.tasks.is_stopped() {
                 let until_timer = self.timers.until_next();
                 let may_wait = !until_timer.is_zero() && self.tasks.prepare_to_wait();
-                let before = clock::now();
-                self.busy.set(self.busy.get() + before.since(busy_since));
+                self.busy.set(self.busy.get() + now.since(busy_since));
+                busy_since = now;
                 self.beat
                     .within(name, || self.reactor.turn(if may_wait { until_timer } else { Duration::ZERO }));
-                busy_since = if may_wait { clock::now() } else { before };
+                if may_wait {
+                    now = clock::now();
+                    busy_since = now;
+                }
                 self.tasks.drain_inbox();
                 self.timers.wake_due();
-                if self.tasks.is_any_ready() {
-                    self.tasks.begin_round(context.waker(), busy_since + round_max);
+                if self.tasks.begin_round(now) {
                     return Poll::Pending;
                 }
             }

@@ -1,26 +1,21 @@
-//! Runs the ready tasks of one core: with glommio, or with [`RunQueues`] where glommio cannot start.
+//! Runs the ready tasks of one core: with glommio, or with [`RunQueue`] where glommio cannot start.
 //!
 //! A scheduler never waits and does no I/O. The driver task of [`super::executor`] does both.
+//!
+//! All tasks share one of its queues, and [`super::tasks`] wakes them in the order of their classes. Glommio's own
+//! queues cannot move a task to another class, and with `Latency::Matters` can park although tasks are ready.
 
 use std::future::Future;
 #[cfg(target_os = "linux")]
-use std::{io, pin::pin, task::Context, task::Waker, time::Duration};
+use std::{io, time::Duration};
 
 #[cfg(target_os = "linux")]
-use ::glommio::{
-    Latency, LocalExecutor, LocalExecutorBuilder, Placement, PoolPlacement, Shares, TaskQueueHandle,
-};
+use ::glommio::{LocalExecutor, LocalExecutorBuilder, Placement, PoolPlacement, TaskQueueHandle};
 
-#[cfg(target_os = "linux")]
-use super::run_queues::FOREGROUND_WEIGHT;
-use super::run_queues::{Queue, RunQueues};
+use super::run_queue::RunQueue;
 use crate::host::SchedulerKind;
 #[cfg(target_os = "linux")]
 use crate::host::{GLOMMIO_BUFFER_BYTES, GLOMMIO_RING_DEPTH};
-
-/// The CPU shares of glommio's default queue, which runs a core's main future and the foreground tasks.
-#[cfg(target_os = "linux")]
-const FOREGROUND_SHARES: usize = 1000;
 
 /// Glommio's preempt timer cannot be turned off. It is not needed, because [`super::tasks`] ends a long round.
 #[cfg(target_os = "linux")]
@@ -30,7 +25,7 @@ const GLOMMIO_PREEMPT_AFTER: Duration = Duration::from_secs(3600);
 pub(crate) enum Scheduler {
     #[cfg(target_os = "linux")]
     Glommio(Box<LocalExecutor>),
-    Portable(RunQueues),
+    Portable(RunQueue),
 }
 
 impl Scheduler {
@@ -45,21 +40,7 @@ impl Scheduler {
                 }
             }
         }
-        Self::Portable(RunQueues::default())
-    }
-
-    /// Returns a function that makes the scheduler choose among its queues again after the current poll.
-    pub(crate) fn preemptor(&self) -> fn() {
-        match self {
-            #[cfg(target_os = "linux")]
-            Self::Glommio(_) => || {
-                // The first poll of this future has that effect.
-                let executor = ::glommio::executor();
-                let _ = pin!(executor.yield_task_queue_now()).poll(&mut Context::from_waker(Waker::noop()));
-            },
-            // It chooses after every poll.
-            Self::Portable(_) => || {},
-        }
+        Self::Portable(RunQueue::default())
     }
 
     /// Runs tasks until `main` has completed and none is ready.
@@ -67,7 +48,7 @@ impl Scheduler {
         match self {
             #[cfg(target_os = "linux")]
             Self::Glommio(executor) => executor.run(main),
-            Self::Portable(queues) => queues.run(main),
+            Self::Portable(queue) => queue.run(main),
         }
     }
 
@@ -75,12 +56,8 @@ impl Scheduler {
     pub(crate) fn spawner(&self) -> Spawner {
         match self {
             #[cfg(target_os = "linux")]
-            Self::Glommio(_) => Spawner::Glommio {
-                foreground: ::glommio::executor().current_task_queue(),
-                background: create_queue("background", FOREGROUND_SHARES / FOREGROUND_WEIGHT as usize),
-                driver: create_queue("driver", FOREGROUND_SHARES),
-            },
-            Self::Portable(queues) => Spawner::Portable(queues.clone()),
+            Self::Glommio(_) => Spawner::Glommio(::glommio::executor().current_task_queue()),
+            Self::Portable(queue) => Spawner::Portable(queue.clone()),
         }
     }
 }
@@ -88,29 +65,20 @@ impl Scheduler {
 /// Starts tasks on a running [`Scheduler`].
 pub(crate) enum Spawner {
     #[cfg(target_os = "linux")]
-    Glommio {
-        foreground: TaskQueueHandle,
-        background: TaskQueueHandle,
-        driver: TaskQueueHandle,
-    },
-    Portable(RunQueues),
+    Glommio(TaskQueueHandle),
+    Portable(RunQueue),
 }
 
 impl Spawner {
-    pub(crate) fn spawn(&self, queue: Queue, future: impl Future<Output = ()> + 'static) {
+    pub(crate) fn spawn(&self, future: impl Future<Output = ()> + 'static) {
         match self {
             #[cfg(target_os = "linux")]
-            Self::Glommio { foreground, background, driver } => {
-                let queue = match queue {
-                    Queue::Foreground => foreground,
-                    Queue::Background => background,
-                    Queue::Driver => driver,
-                };
+            Self::Glommio(queue) => {
                 ::glommio::spawn_local_into(future, *queue)
-                    .expect("the core's queues live as long as it")
+                    .expect("the core's queue lives as long as it")
                     .detach();
             }
-            Self::Portable(queues) => queues.spawn(queue, future),
+            Self::Portable(queue) => queue.spawn(future),
         }
     }
 }
@@ -123,10 +91,4 @@ fn new_glommio() -> io::Result<LocalExecutor> {
         .preempt_timer(GLOMMIO_PREEMPT_AFTER)
         .blocking_thread_pool_placement(PoolPlacement::Unbound(1))
         .make()?)
-}
-
-#[cfg(target_os = "linux")]
-fn create_queue(name: &str, shares: usize) -> TaskQueueHandle {
-    // Never use `Latency::Matters`: it can make an executor park permanently although tasks are ready.
-    ::glommio::executor().create_task_queue(Shares::Static(shares), Latency::NotImportant, name)
 }

@@ -1,12 +1,12 @@
-//! Tracks which tasks of a core are ready, so that the core knows when it may wait in its reactor.
+//! Tracks which tasks of a core are ready, and passes them to the scheduler one at a time, in the order of [`Rounds`].
 //!
 //! Glommio does not reveal whether any task is ready, and sees a wake-up from another thread only when it polls its own
-//! rings. So every task is polled with a waker of this module. On the core's thread, that waker counts the task as
-//! ready and calls the scheduler's waker. On another thread, it adds the task to the core's [`Inbox`].
+//! rings. So every task is polled with a waker of this module. On the core's thread, that waker queues the task in
+//! its class. On another thread, it adds the task to the core's [`Inbox`].
 //!
-//! A *round* ends when no task is ready, or when its time is up. The driver (see [`super::executor`]) then runs.
+//! After the last task of a round, the driver (see [`super::executor`]) runs.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, RefCell, RefMut};
 use std::future::Future;
 use std::mem;
 use std::pin::Pin;
@@ -14,12 +14,11 @@ use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Wake, Waker};
+use std::time::Duration;
 
 use super::clock;
-use crate::Instant;
-
-/// The deadline of a round is checked after this many polls, which saves most readings of the clock.
-const POLLS_PER_CLOCK_READING: u64 = 8;
+use super::rounds::Rounds;
+use crate::{Instant, TaskClass};
 
 thread_local! {
     /// The tasks of the core that runs on this thread.
@@ -31,30 +30,22 @@ pub(crate) struct Tasks {
     /// A slot and its waker are reused, so a stale waker may cause a spurious poll of a later task.
     slots: RefCell<Vec<Slot>>,
     free: RefCell<Vec<usize>>,
-    /// The number of slots in [`State::Ready`].
-    ready: Cell<usize>,
+    /// Has each slot in [`State::Ready`] or [`State::Ended`] once, except that of `turn`.
+    rounds: RefCell<Rounds>,
+    /// The slot of the task that runs now or next. `None` between rounds.
+    turn: Cell<Option<usize>>,
     polls: Cell<u64>,
     inbox: Arc<Inbox>,
     /// An empty list to exchange for the inbox's, so that neither allocates again.
     spare: Cell<Vec<usize>>,
-    /// The driver's waker, while a round is in progress.
-    driver: Cell<Option<Waker>>,
-    round_deadline: Cell<Instant>,
-    phase: Cell<Phase>,
-    preempt: fn(),
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Phase {
-    Running,
-    /// The main future has completed. Ready tasks still run, for example to send a last reply.
-    LastRound,
-    /// The last round has exceeded its deadline. No task is polled, so that the scheduler runs out of tasks.
-    Halted,
+    driver: RefCell<Option<Waker>>,
+    /// The main future has completed. The current round still ends, for example to send a last reply.
+    is_stopped: Cell<bool>,
 }
 
 struct Slot {
     state: State,
+    class: TaskClass,
     waker: Arc<TaskWaker>,
     /// The scheduler's waker, from the task's first poll.
     scheduler: Option<Waker>,
@@ -64,8 +55,9 @@ struct Slot {
 enum State {
     Free,
     Waiting,
-    /// The task is in one of the scheduler's run queues.
     Ready,
+    /// The task has completed, but its slot is still queued.
+    Ended,
 }
 
 /// Wake-ups from other threads. One lock covers the list and the flag, so either the core sees a wake-up before it
@@ -96,19 +88,18 @@ pub(crate) struct Task {
 }
 
 impl Tasks {
-    /// `reactor` ends the core's wait. `preempt` makes the scheduler choose among its queues again.
-    pub(crate) fn new(reactor: Waker, preempt: fn()) -> Self {
+    /// `reactor` ends the core's wait.
+    pub(crate) fn new(reactor: Waker, round_max: Duration) -> Self {
         Self {
             slots: RefCell::default(),
             free: RefCell::default(),
-            ready: Cell::new(0),
+            rounds: RefCell::new(Rounds::new(round_max, clock::now())),
+            turn: Cell::new(None),
             polls: Cell::new(0),
             inbox: Arc::new(Inbox { state: Mutex::default(), reactor }),
             spare: Cell::default(),
-            driver: Cell::new(None),
-            round_deadline: Cell::new(clock::now()),
-            phase: Cell::new(Phase::Running),
-            preempt,
+            driver: RefCell::new(None),
+            is_stopped: Cell::new(false),
         }
     }
 
@@ -119,11 +110,11 @@ impl Tasks {
 
     /// Makes the current round the last.
     pub(crate) fn stop(&self) {
-        self.phase.set(Phase::LastRound);
+        self.is_stopped.set(true);
     }
 
     pub(crate) fn is_stopped(&self) -> bool {
-        self.phase.get() != Phase::Running
+        self.is_stopped.get()
     }
 
     /// Releases the thread and the scheduler's wakers, after the executor has returned.
@@ -131,20 +122,22 @@ impl Tasks {
         CURRENT.take();
         let schedulers: Vec<_> =
             self.slots.borrow_mut().iter_mut().map(|slot| slot.scheduler.take()).collect();
-        // Dropping a waker may drop its task, which borrows the slots.
+        // Dropping a waker may drop its task, whose destructors may spawn another.
         drop((schedulers, self.driver.take()));
     }
 
     /// Registers a task that the scheduler is about to poll for the first time.
-    pub(crate) fn add(self: &Rc<Self>) -> Task {
+    pub(crate) fn add(self: &Rc<Self>, class: TaskClass) -> Task {
         let mut slots = self.slots.borrow_mut();
         let slot = self.free.borrow_mut().pop().unwrap_or_else(|| {
             let (slot, inbox) = (slots.len(), Arc::clone(&self.inbox));
             let waker = Arc::new(TaskWaker { slot, inbox, is_in_inbox: AtomicBool::new(false) });
-            slots.push(Slot { state: State::Free, waker, scheduler: None });
+            slots.push(Slot { state: State::Free, class, waker, scheduler: None });
             slot
         });
-        self.set_state(&mut slots[slot], State::Ready);
+        slots[slot].state = State::Ready;
+        slots[slot].class = class;
+        self.rounds().push(slot, class);
         Task { tasks: Rc::clone(self), slot, waker: Arc::clone(&slots[slot].waker).into() }
     }
 
@@ -153,13 +146,21 @@ impl Tasks {
         self.polls.get()
     }
 
-    pub(crate) fn is_any_ready(&self) -> bool {
-        self.ready.get() > 0
+    pub(crate) fn rounds(&self) -> RefMut<'_, Rounds> {
+        self.rounds.borrow_mut()
+    }
+
+    pub(crate) fn class(&self) -> TaskClass {
+        self.slots.borrow()[self.turn.get().expect("a task is running")].class
+    }
+
+    pub(crate) fn set_class(&self, class: TaskClass) {
+        self.slots.borrow_mut()[self.turn.get().expect("a task is running")].class = class;
     }
 
     /// Returns whether the core may wait. If so, the next wake-up from another thread wakes the reactor.
     pub(crate) fn prepare_to_wait(&self) -> bool {
-        if self.is_any_ready() {
+        if !self.rounds().is_empty() {
             return false;
         }
         let mut inbox = self.inbox.lock();
@@ -181,76 +182,80 @@ impl Tasks {
         self.spare.set(woken);
     }
 
-    /// Begins a round. `driver` is woken when it ends.
-    pub(crate) fn begin_round(&self, driver: &Waker, deadline: Instant) {
-        self.driver.set(Some(driver.clone()));
-        self.round_deadline.set(deadline);
+    /// Whether a round is in progress. `driver` is woken whenever one ends.
+    pub(crate) fn is_in_round(&self, driver: &Waker) -> bool {
+        self.driver.borrow_mut().get_or_insert_with(|| driver.clone());
+        self.turn.get().is_some()
     }
 
-    fn end_round(&self) {
-        self.driver.take().into_iter().for_each(Waker::wake);
+    /// Begins a round, and returns whether any task is ready for it.
+    pub(crate) fn begin_round(&self, now: Instant) -> bool {
+        let first = self.rounds().begin(now);
+        first.inspect(|_| self.pass_turn(first)).is_some()
     }
 
-    fn wake(&self, slot: usize) {
-        let slot = &mut self.slots.borrow_mut()[slot];
-        if slot.state == State::Waiting {
-            self.set_state(slot, State::Ready);
-            slot.scheduler.iter().for_each(Waker::wake_by_ref);
+    /// Makes the scheduler poll a task, or the driver if the round has no more.
+    fn pass_turn(&self, mut next: Option<usize>) {
+        let mut slots = self.slots.borrow_mut();
+        while let Some(ended) = next.filter(|slot| slots[*slot].state == State::Ended) {
+            slots[ended].state = State::Free;
+            self.free.borrow_mut().push(ended);
+            next = self.rounds().next(clock::now);
+        }
+        self.turn.set(next);
+        // Without a waker, the task or the driver is new, so the scheduler is about to poll it anyway.
+        match next {
+            Some(slot) => slots[slot].scheduler.iter().for_each(Waker::wake_by_ref),
+            None => self.driver.borrow().iter().for_each(Waker::wake_by_ref),
         }
     }
 
-    fn set_state(&self, slot: &mut Slot, state: State) {
-        let was_ready = mem::replace(&mut slot.state, state) == State::Ready;
-        self.ready.set(self.ready.get() + usize::from(state == State::Ready) - usize::from(was_ready));
+    fn wake(&self, index: usize) {
+        let slot = &mut self.slots.borrow_mut()[index];
+        if slot.state == State::Waiting {
+            slot.state = State::Ready;
+            self.rounds().push(index, slot.class);
+        }
     }
 
-    fn before_poll(&self, slot: usize, scheduler: &Waker) {
-        let slot = &mut self.slots.borrow_mut()[slot];
-        self.set_state(slot, State::Waiting);
+    /// Returns whether it is the task's turn. The scheduler also polls each new task once.
+    fn before_poll(&self, index: usize, scheduler: &Waker) -> bool {
+        let slot = &mut self.slots.borrow_mut()[index];
         slot.scheduler.get_or_insert_with(|| scheduler.clone());
+        if self.turn.get() != Some(index) {
+            return false;
+        }
+        slot.state = State::Waiting;
         self.polls.set(self.polls.get() + 1);
+        true
     }
 
-    fn after_poll(&self) {
-        if !self.is_any_ready() {
-            self.end_round();
-        } else if self.polls.get().is_multiple_of(POLLS_PER_CLOCK_READING)
-            && clock::now() >= self.round_deadline.get()
-        {
-            self.end_round();
-            if self.is_stopped() {
-                self.phase.set(Phase::Halted);
-            }
-            (self.preempt)();
+    /// Frees the slot of a completed task. If the task has woken itself, the slot must first leave its queue.
+    fn complete(&self, index: usize) {
+        let slot = &mut self.slots.borrow_mut()[index];
+        slot.scheduler = None;
+        if slot.state == State::Ready {
+            slot.state = State::Ended;
+        } else {
+            slot.state = State::Free;
+            self.free.borrow_mut().push(index);
         }
     }
 }
 
 impl Task {
-    /// Polls the task's future. `context` is the scheduler's.
+    /// Polls the task's future if it is the task's turn. `context` is the scheduler's.
     pub(crate) fn poll<T>(&self, context: &Context<'_>, future: Pin<&mut dyn Future<Output = T>>) -> Poll<T> {
-        if self.tasks.phase.get() == Phase::Halted {
+        if !self.tasks.before_poll(self.slot, context.waker()) {
             return Poll::Pending;
         }
-        self.tasks.before_poll(self.slot, context.waker());
         let poll = future.poll(&mut Context::from_waker(&self.waker));
-        self.tasks.after_poll();
-        poll
-    }
-}
-
-impl Drop for Task {
-    fn drop(&mut self) {
-        let mut slots = self.tasks.slots.borrow_mut();
-        self.tasks.set_state(&mut slots[self.slot], State::Free);
-        let scheduler = slots[self.slot].scheduler.take();
-        drop(slots);
-        drop(scheduler);
-        self.tasks.free.borrow_mut().push(self.slot);
-        // The task may have woken itself in its last poll, and so have been the only ready one.
-        if !self.tasks.is_any_ready() {
-            self.tasks.end_round();
+        if poll.is_ready() {
+            self.tasks.complete(self.slot);
         }
+        let next = self.tasks.rounds().next(clock::now);
+        self.tasks.pass_turn(next);
+        poll
     }
 }
 

@@ -9,14 +9,16 @@ use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, Wake, Waker};
+use std::time::Duration;
 
 use super::host::Process;
 use super::random::Random;
 use super::world::{Event, World};
+use crate::classes::{PerClass, Shares};
 use crate::{CoreId, TaskClass};
 
-/// If tasks of both classes are ready, a background task is chosen once in this many polls.
-const BACKGROUND_SHARE: u64 = 8;
+/// The foreground has fallen behind once its ready tasks take this long, as after one round in production.
+const BEHIND_AFTER: Duration = Duration::from_millis(10);
 
 /// How many of the most recently polled tasks are kept for failure reports.
 const RECENTLY_POLLED_MAX: usize = 12;
@@ -31,8 +33,14 @@ pub(crate) struct Core {
     pub(crate) paused: Cell<bool>,
     /// How many times this core has listened on a port chosen by the system.
     pub(crate) ephemeral_listens: Cell<usize>,
-    foreground: RefCell<Vec<TaskId>>,
-    background: RefCell<Vec<TaskId>>,
+    /// The class of the running task.
+    pub(crate) class: Cell<TaskClass>,
+    pub(crate) shares: RefCell<Shares>,
+    /// See [`crate::Spawn::take_queueing_delay`].
+    pub(crate) queueing_delay: Cell<Duration>,
+    ready: RefCell<PerClass<Vec<TaskId>>>,
+    /// The polls that remain of the foreground's pass over its ready tasks, and the time that the pass has taken.
+    pass: Cell<(usize, Duration)>,
     /// The event queue has an event for this core.
     scheduled: Cell<bool>,
     /// The core is busy until this time.
@@ -47,8 +55,11 @@ impl Core {
             running: Cell::new(true),
             paused: Cell::new(false),
             ephemeral_listens: Cell::new(0),
-            foreground: RefCell::default(),
-            background: RefCell::default(),
+            class: Cell::new(TaskClass::Foreground),
+            shares: RefCell::default(),
+            queueing_delay: Cell::default(),
+            ready: RefCell::default(),
+            pass: Cell::default(),
             scheduled: Cell::new(false),
             free_at: Cell::new(0),
         }
@@ -65,26 +76,36 @@ impl Core {
     }
 
     fn has_ready(&self) -> bool {
-        !self.foreground.borrow().is_empty() || !self.background.borrow().is_empty()
+        !self.ready.borrow().iter().all(Vec::is_empty)
     }
 
-    fn choose(&self, random: &Random) -> Option<TaskId> {
-        let mut foreground = self.foreground.borrow_mut();
-        let mut background = self.background.borrow_mut();
-        let from_background = match (foreground.is_empty(), background.is_empty()) {
-            (true, true) => return None,
-            (true, false) => true,
-            (false, true) => false,
-            (false, false) => random.below(BACKGROUND_SHARE) == 0,
-        };
-        let queue = if from_background { &mut *background } else { &mut *foreground };
-        let chosen = random.index(queue.len());
-        Some(queue.swap_remove(chosen))
+    fn push(&self, task: TaskId, class: TaskClass) {
+        let joins_foreground = class == TaskClass::Control && self.pass.get().1 < BEHIND_AFTER;
+        let queue = if joins_foreground { TaskClass::Foreground } else { class };
+        self.ready.borrow_mut()[queue as usize].push(task);
+    }
+
+    /// Chooses a class as in production, and any of its tasks.
+    fn choose(&self, random: &Random) -> Option<(TaskClass, TaskId)> {
+        let mut ready = self.ready.borrow_mut();
+        let class = self.shares.borrow().next(|class| !ready[class as usize].is_empty())?;
+        let queue = &mut ready[class as usize];
+        Some((class, queue.swap_remove(random.index(queue.len()))))
+    }
+
+    /// Records a poll of a task from the queue of `class`.
+    fn charge(&self, class: TaskClass, took: Duration) {
+        self.shares.borrow_mut().charge(class, took);
+        if class == TaskClass::Foreground {
+            let (polls, taken) = self.pass.get();
+            self.queueing_delay.update(|delay| delay.max(taken + took));
+            let next_pass = (self.ready.borrow()[class as usize].len(), Duration::ZERO);
+            self.pass.set(if polls > 1 { (polls - 1, taken + took) } else { next_pass });
+        }
     }
 
     fn forget_tasks(&self) {
-        self.foreground.borrow_mut().clear();
-        self.background.borrow_mut().clear();
+        self.ready.take();
     }
 }
 
@@ -246,10 +267,7 @@ impl World {
         let slots = self.executor.slots.borrow();
         let Some(slot) = slots.get(id.index as usize) else { return };
         let Some(task) = slot.task.as_ref().filter(|_| slot.generation == id.generation) else { return };
-        match task.class {
-            TaskClass::Foreground => task.core.foreground.borrow_mut().push(id),
-            TaskClass::Background => task.core.background.borrow_mut().push(id),
-        }
+        task.core.push(id, task.class);
         self.schedule_core(&task.core);
     }
 
@@ -268,7 +286,7 @@ impl World {
             return;
         }
         let executor = &self.executor;
-        let Some(id) = core.choose(&executor.random) else { return };
+        let Some((class, id)) = core.choose(&executor.random) else { return };
         let Some((mut future, waker, name)) = self.take_for_poll(id) else {
             self.schedule_core(core);
             return;
@@ -284,9 +302,11 @@ impl World {
             at = self.now() as f64 / 1e9
         );
         let outcome = span.in_scope(|| future.as_mut().poll(&mut Context::from_waker(&waker)));
-        core.free_at.set(self.now() + executor.random.latency(self.options.poll_time));
+        let took = executor.random.latency(self.options.poll_time);
+        core.free_at.set(self.now() + took);
         self.put_back(id, future, outcome);
         self.collect();
+        core.charge(class, Duration::from_nanos(took.max(1)));
         self.schedule_core(core);
     }
 
@@ -295,6 +315,7 @@ impl World {
         let slot = &mut slots[id.index as usize];
         let task = slot.task.as_mut().filter(|_| slot.generation == id.generation)?;
         task.header.queued.store(false, Ordering::Relaxed);
+        task.core.class.set(task.class);
         Some((task.future.take()?, task.waker.clone(), task.name))
     }
 
@@ -311,6 +332,7 @@ impl World {
             Poll::Pending => {
                 if let Some(task) = slot.task.as_mut() {
                     task.future = Some(future);
+                    task.class = task.core.class.get();
                 }
             }
             Poll::Ready(()) => {

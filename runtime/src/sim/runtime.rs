@@ -97,6 +97,22 @@ impl Spawn for SimRuntime {
     fn pause(&self) -> OwnedFuture<()> {
         Box::pin(Pause { paused: false })
     }
+
+    fn class(&self) -> TaskClass {
+        self.inner.core.class.get()
+    }
+
+    fn set_class(&self, class: TaskClass) {
+        self.inner.core.class.set(class);
+    }
+
+    fn set_maintenance_share(&self, share: u32) {
+        self.inner.core.shares.borrow_mut().set_maintenance(share);
+    }
+
+    fn take_queueing_delay(&self) -> Duration {
+        self.inner.core.queueing_delay.take()
+    }
 }
 
 #[async_trait(?Send)]
