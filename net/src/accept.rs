@@ -19,7 +19,7 @@ use krita_proto::error::ErrorCode;
 use krita_proto::frame::{self, Flags, FrameError, FrameReader, HELLO_BODY_BYTES_MAX, PROTOCOL_VERSION};
 use krita_proto::routing::core_of_server_name;
 use krita_proto::v1;
-use krita_runtime::{CoreId, Instant, Runtime, Stream, timeout};
+use krita_runtime::{CoreId, Instant, Runtime, Stream, TaskClass, timeout};
 
 use crate::connection::{Connection, ConnectionOptions, PeerFacts, ReceiveError, hello_reader};
 use crate::http::{HttpConnection, HttpVersion};
@@ -28,6 +28,9 @@ use crate::transport::{Prefixed, Transport, linger, send_and_close};
 
 /// The most bytes to read before the protocol is known.
 const PEEK_BYTES_MAX: usize = HELLO_BODY_BYTES_MAX + frame::HEADER_BYTES;
+
+/// The longest wait for the CPU before a TLS handshake. A later one would probably find that its client has left.
+const HANDSHAKE_WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// How a core accepts connections.
 #[derive(Clone)]
@@ -137,6 +140,9 @@ pub enum AcceptFailure {
     /// The peer claims to be a node, but has not presented a node certificate.
     #[error("a node must present a node certificate")]
     NotANode,
+    /// New connections arrive faster than the core can do their TLS handshakes.
+    #[error("too many TLS handshakes are waiting; reuse connections")]
+    Overloaded,
 }
 
 impl AcceptFailure {
@@ -167,6 +173,7 @@ impl AcceptFailure {
             Self::Tls(_) => "tls_handshake",
             Self::Garbage | Self::Hello(_) | Self::Version(_) => "protocol",
             Self::NotANode => "node_certificate",
+            Self::Overloaded => "overloaded",
         }
     }
 
@@ -187,7 +194,8 @@ impl AcceptFailure {
             | Self::Garbage
             | Self::Hello(_)
             | Self::Version(_)
-            | Self::NotANode => false,
+            | Self::NotANode
+            | Self::Overloaded => false,
         }
     }
 }
@@ -272,6 +280,7 @@ pub async fn accept(
     }
     let incoming = match (&options.tls, protocol) {
         (Some(tls), _) => {
+            await_handshake_turn(runtime).await.map_err(error)?;
             let session = async {
                 let stream = Prefixed::new(received.freeze(), stream);
                 Ok(tls.acceptor().accept(stream).into_fallible().await)
@@ -313,6 +322,17 @@ pub async fn accept(
     };
     let incoming = take_hello(runtime, incoming, deadline, options.tls.is_some()).await.map_err(error)?;
     Ok(Accepted::Here(Box::new(incoming)))
+}
+
+/// Returns in a turn of [`TaskClass::Handshake`], in which the caller does the key exchange and the signature. The rest
+/// of the handshake is cheap, and does not queue behind other handshakes again.
+async fn await_handshake_turn(runtime: &Runtime) -> Result<(), AcceptFailure> {
+    let deadline = runtime.now() + HANDSHAKE_WAIT_MAX;
+    let class = runtime.class();
+    runtime.set_class(TaskClass::Handshake);
+    runtime.pause().await;
+    runtime.set_class(class);
+    if runtime.now() < deadline { Ok(()) } else { Err(AcceptFailure::Overloaded) }
 }
 
 fn http(transport: Transport, received: Bytes, version: HttpVersion) -> Accepted {

@@ -132,7 +132,9 @@ impl Connection {
         let transport = Rc::new(RefCell::new(transport));
         let sender = FrameSender::new(options.outgoing_bytes_max, now);
         let writer = write_queued(runtime.clone(), transport.clone(), sender.clone(), options.stall_timeout);
-        runtime.spawn(TaskClass::Foreground, "connection-writer", writer);
+        // A link between nodes carries Raft messages. Without TLS, any new connection may turn out to be one.
+        let class = if facts.is_node { TaskClass::Control } else { TaskClass::Foreground };
+        runtime.spawn(class, "connection-writer", writer);
         let receiver = FrameReceiver {
             runtime: runtime.clone(),
             transport,

@@ -195,7 +195,7 @@ impl PeerLink {
             wants_probe: Cell::new(false),
             floors: floors::Floors::default(),
         });
-        runtime.spawn(TaskClass::Foreground, "peer-link", inner.clone().run());
+        runtime.spawn(TaskClass::Control, "peer-link", inner.clone().run());
         Self { inner }
     }
 

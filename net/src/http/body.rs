@@ -70,6 +70,8 @@ pub(super) struct BodyRules {
     pub(super) budget: MemoryBudget,
     /// See [`MemoryOwner`].
     pub(super) owner: Cell<u64>,
+    /// The class to which the service has moved the task of the latest request. The connection follows it.
+    pub(super) class: Cell<krita_runtime::TaskClass>,
     pub(super) peer: HttpPeer,
     /// The number of bodies that are waiting for memory, at most [`WAITING_BODIES_MAX`].
     pub(super) waiting: Cell<u32>,

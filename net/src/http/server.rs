@@ -13,7 +13,7 @@ use ::http::{HeaderValue, Request, Response, header};
 use futures_util::io::{AsyncRead, AsyncWriteExt};
 use http_body::Body as _;
 use hyper::server::conn::{http1, http2};
-use krita_runtime::{Instant, Notify, Runtime, TaskClass, timeout};
+use krita_runtime::{Instant, Notify, Runtime, timeout};
 
 use super::body::{BodyRules, IncomingBody, OutgoingBody, UNMETERED_HTTP2_BYTES};
 use super::cork::Corked;
@@ -135,6 +135,7 @@ impl<S: HttpService> HttpServer<S> {
             monitor: monitor.clone(),
             budget: self.memory.clone(),
             owner: Cell::new(NO_OWNER),
+            class: Cell::new(self.runtime.class()),
             peer: HttpPeer { address, is_encrypted, is_surplus },
             waiting: Cell::new(0),
             multiplex: Rc::new(Multiplex::new(
@@ -334,7 +335,7 @@ struct Tasks(Runtime);
 
 impl<F: Future<Output = ()> + 'static> hyper::rt::Executor<F> for Tasks {
     fn execute(&self, future: F) {
-        self.0.spawn(TaskClass::Foreground, "http-request", future);
+        self.0.spawn(self.0.class(), "http-request", future);
     }
 }
 
@@ -353,6 +354,7 @@ impl<S: HttpService> hyper::service::Service<Request<hyper::body::Incoming>> for
 
     fn call(&self, request: Request<hyper::body::Incoming>) -> ResponseFuture {
         let (server, rules) = (self.server.clone(), self.rules.clone());
+        server.runtime.set_class(rules.class.get());
         let is_http2 = rules.monitor.version == HttpVersion::Two;
         let started = rules
             .monitor
@@ -372,6 +374,7 @@ impl<S: HttpService> hyper::service::Service<Request<hyper::body::Incoming>> for
                 true => server.service.too_many_streams(request.uri(), request.headers()),
                 false => server.service.call(request).await,
             };
+            rules.class.set(server.runtime.class());
             let bytes = response.body().waiting_bytes();
             let mut reservation = None;
             if bytes > if is_http2 { UNMETERED_HTTP2_BYTES } else { UNMETERED_BYTES } {

@@ -8,6 +8,7 @@ use krita_net::memory::{UNMETERED_BYTES, WAIT_MAX};
 use krita_net::{Lane, MemoryBudget, Reservation};
 use krita_node_base::budget::{Budget, Share};
 use krita_node_base::failure::Failure;
+use krita_node_base::governor::{Ending, Permit};
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::{FrameKind, FrameMessage};
 use krita_proto::sharding::SliceNumber;
@@ -86,6 +87,7 @@ pub struct Responder {
     slice: SliceNumber,
     /// The most bytes of values that the caller accepts; 0 = no limit.
     value_bytes_max: u32,
+    permit: Option<Permit>,
 }
 
 impl Responder {
@@ -99,7 +101,14 @@ impl Responder {
             measured: None,
             slice: SliceNumber::NONE,
             value_bytes_max: 0,
+            permit: None,
         }
+    }
+
+    /// Holds the request's permit until the response is sent.
+    #[inline]
+    pub fn hold(&mut self, permit: Permit) {
+        self.permit = Some(permit);
     }
 
     /// Sets the deadline, after which the caller no longer waits for the response.
@@ -280,6 +289,9 @@ impl Responder {
         }
         if let Some(step) = self.measured.take().and_then(|measured| measured.end(kind, &body)) {
             body = with_step(&body, step);
+        }
+        if let Some(permit) = self.permit.take() {
+            permit.finish(if kind == FrameKind::Error { Ending::Failed } else { Ending::Served });
         }
         if let Some(sink) = self.sink.take() {
             sink.reply(self.ticket, kind, body);

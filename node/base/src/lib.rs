@@ -9,6 +9,7 @@ pub mod clock;
 pub mod descriptors;
 pub mod events;
 pub mod failure;
+pub mod governor;
 pub mod log_fields;
 pub mod log_throttle;
 pub mod pulses;

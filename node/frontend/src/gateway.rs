@@ -16,6 +16,7 @@ use krita_node_api::metrics::{CoreMetrics, Limit, RequestMeter};
 use krita_node_api::request::long_poll::LongPoll;
 use krita_node_api::tracer::Tracer;
 use krita_node_base::failure::Failure;
+use krita_node_base::governor::Governor;
 use krita_node_base::shares::{ScanMemory, ScanShares, ScanSlot};
 use krita_node_meta::Setting;
 use krita_proto::error::ErrorCode;
@@ -68,6 +69,7 @@ pub(crate) struct Gateway {
     /// Each token's share of the scans in progress.
     scan_shares: ScanShares,
     throttle: Throttle,
+    governor: Rc<Governor>,
     console: Console,
     cors: Cors,
     tracer: Rc<Tracer>,
@@ -101,6 +103,7 @@ impl Gateway {
             listers,
             scan_shares: ScanShares::default(),
             throttle: Throttle::new(handles),
+            governor: handles.governor.clone(),
             console: Console::new(handles.node.input().build.console, handles.running.clone()),
             cors: Cors::new(handles.running.clone()),
             tracer: Tracer::new(handles.runtime, &handles.node.input().spans),
@@ -129,6 +132,7 @@ impl Gateway {
         }
         let caller = self.admission.authenticate(token(headers).unwrap_or_default(), origin.address).await?;
         headers.get(CLUSTER_ID_HEADER).map_or(Ok(()), |id| self.check_cluster_id(id.as_bytes()))?;
+        self.runtime.set_class(self.governor.class_of(caller.tenant()));
         Ok(caller)
     }
 

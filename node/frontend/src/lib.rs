@@ -63,6 +63,7 @@ use krita_net::{MemoryBudget, TlsConfig};
 use krita_node_api::access::{Auditor, Authorizer};
 use krita_node_api::context::{CoreMesh, Lifecycle, LocalNode, MetaView, RunningConfig};
 use krita_node_api::metrics::CoreMetrics;
+use krita_node_base::governor::Governor;
 use krita_runtime::Runtime;
 
 /// The constructor arguments of a core's front ends. Each of them clones the handles that it needs.
@@ -78,6 +79,7 @@ pub struct Handles<'a> {
     pub executor: &'a Rc<executor::Executor>,
     pub long_polls: &'a Rc<long_polls::LongPolls>,
     pub metrics: &'a Rc<CoreMetrics>,
+    pub governor: &'a Rc<Governor>,
     pub memory: &'a MemoryBudget,
     pub tls: Option<&'a TlsConfig>,
 }

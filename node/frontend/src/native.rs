@@ -25,6 +25,7 @@ use krita_node_api::tracer::{Span, Tracer};
 use krita_node_base::addresses::ConnectionSlot;
 use krita_node_base::budget::{Budget, Share};
 use krita_node_base::failure::Failure;
+use krita_node_base::governor::Governor;
 use krita_node_base::rates::{Charge, Limiter, Rejection};
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::{Frame, FrameKind};
@@ -49,6 +50,10 @@ use crate::{Handles, long_polls, slice_view};
 /// How many frames of one connection are handled before its task yields.
 const FRAMES_PER_TURN: u32 = 64;
 
+/// The same for a link between nodes. Its backlog must not stay in the socket, where Raft messages wait behind it and
+/// the governor cannot see it.
+const PEER_FRAMES_PER_TURN: u32 = 1_024;
+
 /// Serves native connections. It is generic over the backend, so that a request costs no dynamic call.
 pub(super) struct NativeFrontEnd<B> {
     runtime: Runtime,
@@ -67,6 +72,7 @@ pub(super) struct NativeFrontEnd<B> {
     translator: Rc<Translator>,
     floors: Rc<Floors>,
     throttle: Throttle,
+    governor: Rc<Governor>,
     backend: B,
 }
 
@@ -158,6 +164,7 @@ impl<B: Backend + PeerHandler> NativeFrontEnd<B> {
             floors,
             node: handles.node.clone(),
             throttle: Throttle::new(handles),
+            governor: handles.governor.clone(),
             backend,
         }
     }
@@ -251,6 +258,12 @@ impl<B: Backend + PeerHandler> NativeFrontEnd<B> {
         };
         // Pipelined writes often have the same floor, and an invalid one must not cost each of them a poll.
         let mut last_floor = 0;
+        let tenant = caller.tenant();
+        let (mut class, frames_per_turn) = match session.peer {
+            Some(_) => (TaskClass::Control, PEER_FRAMES_PER_TURN),
+            None => (TaskClass::Foreground, FRAMES_PER_TURN),
+        };
+        self.runtime.set_class(class);
         while !self.lifecycle.is_ending() {
             let mut received = receiver.receive_if(&memory, &admit).await;
             // Peers must pass, because they raise the feature version. The node's status explains the wait.
@@ -311,6 +324,10 @@ impl<B: Backend + PeerHandler> NativeFrontEnd<B> {
             }
             // A peer's frames are always read, because they include Raft messages.
             if session.peer.is_none() {
+                if class != self.governor.class_of(tenant) {
+                    class = self.governor.class_of(tenant);
+                    self.runtime.set_class(class);
+                }
                 session.in_flight.ready_for_request().await;
                 if !session.sender.is_open() {
                     // The client cannot receive responses, so its buffered requests are dropped.
@@ -318,7 +335,7 @@ impl<B: Backend + PeerHandler> NativeFrontEnd<B> {
                 }
             }
             frames += 1;
-            if frames == FRAMES_PER_TURN {
+            if frames == frames_per_turn {
                 frames = 0;
                 self.runtime.pause().await;
             }

@@ -25,6 +25,7 @@ use krita_node_api::responder::Responder;
 use krita_node_api::topology::cluster::Cluster;
 use krita_node_base::auth::TokenDigest;
 use krita_node_base::failure::Failure;
+use krita_node_base::governor::Governor;
 use krita_node_base::tenant::Tenant;
 use krita_node_machine::command::receipt::Receipt;
 use krita_node_meta::Rights;
@@ -72,6 +73,7 @@ pub(super) struct TestServer {
     long_polls: Rc<LongPolls>,
     auditor: Rc<Auditor>,
     memory: MemoryBudget,
+    governor: Rc<Governor>,
     address: String,
 }
 
@@ -116,6 +118,7 @@ pub(super) fn run(settings: &str, test: impl AsyncFnOnce(TestServer) + 'static) 
                 ..FakeBackend::default()
             }),
             executor: Rc::new(executor),
+            governor: Governor::new(runtime.clone(), 1_024),
             address: config.bind_address.to_string(),
             records,
             long_polls,
@@ -146,6 +149,7 @@ impl TestServer {
         let TestContext { runtime, node, lifecycle, running, meta, mesh, .. } = &self.context;
         let Self { authorizer, auditor, executor, long_polls, metrics, memory, .. } = self;
         Handles {
+            governor: &self.governor,
             runtime,
             node,
             lifecycle,

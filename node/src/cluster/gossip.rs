@@ -149,7 +149,7 @@ impl GossipService {
             published_at: now,
             load: LoadMeter { sampled_at: now, log_writes_ms: 0 },
         });
-        self.runtime.spawn(TaskClass::Foreground, "gossip", self.clone().run());
+        self.runtime.spawn(TaskClass::Control, "gossip", self.clone().run());
         Ok(())
     }
 

@@ -24,6 +24,7 @@ use krita_node_api::context::{CoreMesh, Lifecycle, LocalNode, MetaView, RunningC
 use krita_node_api::metrics::CoreMetrics;
 use krita_node_api::tracer::Tracer;
 use krita_node_base::failure::NodeFailure;
+use krita_node_base::governor::Governor;
 use krita_node_config::input::NodeInput;
 use krita_node_frontend::executor::Executor;
 use krita_node_frontend::http::HttpFrontEnd;
@@ -78,6 +79,10 @@ mod tick;
 pub(crate) mod transaction_host;
 mod waiter_host;
 
+/// The admission queue holds one request for each this many bytes of the budget for requests in flight. It must fill
+/// first, because a connection without memory is no longer read, and its requests then wait unseen.
+const BYTES_PER_WAITING_REQUEST: usize = 4 << 10;
+
 /// The handles and components of one core.
 pub(crate) struct Core {
     pub(crate) runtime: Runtime,
@@ -86,6 +91,7 @@ pub(crate) struct Core {
     pub(crate) replicas: Rc<ReplicaSet>,
     pub(crate) clock: Rc<LogClock>,
     pub(crate) router: Rc<RouterHandle>,
+    pub(crate) governor: Rc<Governor>,
     pub(crate) mesh: Rc<CoreMesh>,
     pub(crate) meta: Rc<MetaView>,
     pub(crate) running: Rc<RunningConfig>,
@@ -155,6 +161,8 @@ impl Core {
             ),
         };
         let memory = MemoryBudget::new(input.config.in_flight_bytes(mesh.cores()));
+        let governor =
+            Governor::new(runtime.clone(), memory.statistics().limit_bytes / BYTES_PER_WAITING_REQUEST);
         let peers = Rc::new(Peers::new(&runtime, &input, tls.clone(), memory.clone()));
         let node = Rc::new(LocalNode::new(&runtime, input.clone(), identity));
         let lifecycle = Rc::new(Lifecycle::new(input.stop.clone()));
@@ -200,6 +208,7 @@ impl Core {
             meta: &meta,
             peers: &peers,
             metrics: &metrics,
+            governor: &governor,
             views: &views,
             clock: &clock,
             counters: &counters,
@@ -286,6 +295,7 @@ impl Core {
             cluster,
             counters,
             metrics,
+            governor,
             opener,
             memory,
             http: RefCell::default(),
@@ -309,6 +319,7 @@ impl Core {
             counters,
             views,
             metrics,
+            governor,
             ..
         } = self;
         Handles {
@@ -324,6 +335,7 @@ impl Core {
             counters,
             views,
             metrics,
+            governor,
         }
     }
 }

@@ -10,6 +10,7 @@ use krita_runtime::TaskClass;
 use crate::core::Core;
 use crate::node::front_ends::{self, FrontEnds};
 use crate::node::peer_frames;
+use crate::requests::admission::Logs;
 
 /// What the operator can do about a failure to listen.
 fn advice(kind: ErrorKind) -> &'static str {
@@ -27,6 +28,7 @@ impl Core {
     /// Starts the tasks that run until the core ends.
     pub(super) async fn start(self: &Rc<Self>) -> Result<(), NodeFailure> {
         self.router.connect(self);
+        self.governor.start(Rc::new(Logs(self.replicas.clone())));
         let config = self.node.config();
         let address = config.bind_address;
         let listener = self.runtime.listen(address).await.map_err(|error| {
@@ -48,11 +50,11 @@ impl Core {
             }
         }
         let core = self.clone();
-        self.runtime.spawn(TaskClass::Foreground, "emit", core.emit_rounds());
+        self.runtime.spawn(TaskClass::Control, "emit", core.emit_rounds());
         let core = self.clone();
-        self.runtime.spawn(TaskClass::Foreground, "mesh", core.receive_from_cores(front_ends));
+        self.runtime.spawn(TaskClass::Control, "mesh", core.receive_from_cores(front_ends));
         if self.mesh.cores() > 1 {
-            self.runtime.spawn(TaskClass::Foreground, "mesh-rounds", self.mesh.clone().send_rounds());
+            self.runtime.spawn(TaskClass::Control, "mesh-rounds", self.mesh.clone().send_rounds());
         }
         Ok(())
     }

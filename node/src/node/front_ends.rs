@@ -48,6 +48,7 @@ pub(super) fn start(core: &Rc<Core>) -> FrontEnds {
         executor: &core.executor,
         long_polls: &long_polls,
         metrics: &core.metrics,
+        governor: &core.governor,
         memory: &core.memory,
         tls: core.tls.as_ref(),
     };

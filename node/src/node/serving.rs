@@ -80,7 +80,7 @@ impl Core {
 
     fn start_background(self: &Rc<Self>) {
         let core = self.clone();
-        self.runtime.spawn(TaskClass::Foreground, "tick", async move {
+        self.runtime.spawn(TaskClass::Control, "tick", async move {
             core.clone().tick().await;
             if !core.lifecycle.is_ending() {
                 core.shut_down().await;

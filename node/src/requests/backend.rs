@@ -24,6 +24,7 @@ use krita_runtime::{CoreId, TaskClass};
 
 use crate::core::Core;
 use crate::core::router::Router;
+use crate::requests::admission::{self, Arrival};
 
 /// A core as its front ends see it. It implements the traits of [`krita_node_frontend::backend`].
 #[derive(Clone)]
@@ -79,7 +80,7 @@ impl Backend for CoreBackend {
 
     #[inline]
     fn execute(&self, request: ShardRequest, responder: Responder) {
-        self.route(request, responder);
+        admission::admit(self, Arrival::FrontEnd, request, responder);
     }
 
     fn execute_long_poll(&self, poll: LongPoll, tenant: Tenant, responder: Responder) {
@@ -98,11 +99,7 @@ impl Backend for CoreBackend {
     }
 
     fn execute_on_range(&self, request: RangeRequest, timeout: Duration, responder: Responder) {
-        match request {
-            RangeRequest::Query(query) => super::queries::serve(self, query, timeout, responder),
-            RangeRequest::Queue(request) => super::queues::serve(&self.0, request, timeout, responder),
-            RangeRequest::Delete(delete) => super::range_deletes::serve(self, delete, timeout, responder),
-        }
+        admission::admit_range(self, request, timeout, responder);
     }
 
     fn execute_on_node(&self, request: NodeRequest, responder: Responder) {

@@ -32,6 +32,7 @@ use prost::Message as _;
 
 use crate::core::Core;
 use crate::core::leader_links::{RESPONSE_TIME, forward_failure, leader_lost};
+use crate::requests::admission::{self, Arrival};
 use crate::requests::shortcuts::{self, Detour};
 use crate::snapshots::Job;
 use crate::transaction::settle_write;
@@ -50,8 +51,8 @@ impl ReplySink for MeshSink {
 }
 
 impl Core {
-    /// The entry point for a client's request. The responder always receives a response.
-    pub(crate) fn route(self: &Rc<Self>, request: ShardRequest, responder: Responder) {
+    /// Routes a client's request that the governor has admitted. The responder always receives a response.
+    pub(super) fn route(self: &Rc<Self>, request: ShardRequest, responder: Responder) {
         if matches!(request.operation, ShardOperation::Lock(_)) {
             return super::locks::route(self, request, responder);
         }
@@ -113,7 +114,7 @@ impl Core {
             let place = super::backend::trace_place(self);
             responder = responder.measured(self.metrics.follow(request.kind)).traced(place);
         }
-        self.submit(request, responder);
+        admission::admit(self, Arrival::OtherCore, request, responder);
     }
 
     /// Submits the request to this core's replica, or forwards it to the node that leads the shard.
@@ -134,7 +135,6 @@ impl Core {
         let now = self.runtime.now();
         let deadline = now + request.timeout;
         let responder = responder.until(deadline);
-        self.transactions.lock_shares.record(request.tenant, now);
         let mut guard = self.replicas.serving_mut();
         let Some(serving) = guard.as_mut() else {
             return responder.fail(&self.replicas.not_serving());
@@ -318,13 +318,8 @@ impl Core {
                 });
             }
             ShardOperation::Transact(transaction) => {
-                let transact = self.transactions.coordinator.clone().transact(
-                    tenant,
-                    shard,
-                    *transaction,
-                    deadline,
-                    responder,
-                );
+                let transact =
+                    self.transactions.coordinator.clone().transact(shard, *transaction, deadline, responder);
                 self.runtime.spawn(TaskClass::Foreground, "transact", transact);
             }
             ShardOperation::Settle(settle) => {

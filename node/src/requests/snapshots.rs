@@ -18,7 +18,7 @@ use krita_runtime::TaskClass;
 use crate::core::Core;
 use crate::core::shard_cores::ShardCores;
 use crate::snapshots::{Host, Job};
-use crate::transaction::{self, within_share};
+use crate::transaction;
 
 /// Whether snapshots are cuts, which any core can coordinate. A freeze needs the leader of a shard.
 pub(super) fn has_cuts(core: &Core) -> bool {
@@ -33,7 +33,6 @@ pub(super) fn serve_here(core: &Rc<Core>, request: ShardRequest, responder: Resp
         unreachable!("the router passes only requests for snapshots")
     };
     let now = core.runtime.now();
-    core.transactions.lock_shares.record(tenant, now);
     let job = Job { request: *snapshot, tenant, deadline: now + timeout };
     serve(core, shard, job, responder.until(now + timeout));
 }
@@ -47,14 +46,11 @@ pub(super) fn serve(core: &Rc<Core>, shard: ShardNumber, job: Job, responder: Re
     }
     let owned = core.clone();
     core.runtime.spawn(TaskClass::Foreground, "snapshot", async move {
-        let (coordinator, transactions) = (&owned.snapshot_coordinator, &owned.transactions);
+        let coordinator = &owned.snapshot_coordinator;
         if let Some(position) = coordinator.only_position(&job.request) {
             return responder.result(coordinator.pin(&job, position).await);
         }
-        // A cut writes to the log of every shard.
-        let cut = async |responder: Responder| responder.result(coordinator.cut(&job).await);
-        within_share(&transactions.host, &transactions.lock_shares, job.tenant, job.deadline, responder, cut)
-            .await;
+        responder.result(coordinator.cut(&job).await);
     });
 }
 

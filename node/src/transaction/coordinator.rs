@@ -12,7 +12,6 @@ use krita_node_api::request::transaction::Transaction;
 use krita_node_api::request::{Condition, KeyOperationExt as _};
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
-use krita_node_base::shares::LockShares;
 use krita_node_base::tenant::Tenant;
 use krita_node_machine::command::patch::{PatchStep, Rejection};
 use krita_node_machine::command::step::{Step, TransactionId};
@@ -35,7 +34,6 @@ use crate::transaction::lanes::LaneBudget;
 use crate::transaction::lock_manager::{LockManager, conflict};
 use crate::transaction::lock_queue::Priority;
 use crate::transaction::outages::Outages;
-use crate::transaction::pacing::{has_local_ranges, within_share};
 use crate::transaction::participant::Participant;
 use crate::transaction::patches::run_with_patches;
 use crate::transaction::prepare::{AttemptError, AttemptIds, Request, condition_failed, is_rejection};
@@ -62,7 +60,6 @@ pub(crate) struct Coordinator<H: Host> {
     locks: Rc<LockManager<H>>,
     finisher: Rc<Finisher<H>>,
     participant: Rc<Participant<H>>,
-    lock_shares: Rc<LockShares>,
     range_order: RangeOrder,
     outages: Outages,
     lanes: LaneBudget,
@@ -74,14 +71,12 @@ impl<H: Host> Coordinator<H> {
         locks: Rc<LockManager<H>>,
         finisher: Rc<Finisher<H>>,
         participant: Rc<Participant<H>>,
-        lock_shares: Rc<LockShares>,
     ) -> Self {
         Self {
             host,
             locks,
             finisher,
             participant,
-            lock_shares,
             range_order: RangeOrder::default(),
             outages: Outages::default(),
             lanes: LaneBudget::default(),
@@ -92,19 +87,17 @@ impl<H: Host> Coordinator<H> {
     /// future is polled.
     pub(crate) fn transact(
         self: Rc<Self>,
-        tenant: Tenant,
         shard: ShardNumber,
         transaction: Transaction,
         deadline: Instant,
         responder: Responder,
     ) -> impl Future<Output = ()> {
         let registration = self.host.register(shard, &transaction);
-        self.run(tenant, shard, transaction, registration, deadline, responder)
+        self.run(shard, transaction, registration, deadline, responder)
     }
 
     async fn run(
         self: Rc<Self>,
-        tenant: Tenant,
         shard: ShardNumber,
         mut transaction: Transaction,
         registration: H::Registration,
@@ -150,13 +143,7 @@ impl<H: Host> Coordinator<H> {
             Ok(None) if request.transaction.ranges.is_empty() => self.retry(request).await,
             Ok(None) => {
                 request.stages.enter("queue");
-                let run = |responder| async {
-                    self.respond(request, registration, self.run_in_order(request).await, responder).await;
-                };
-                if self.host.ring().is_ok_and(|ring| has_local_ranges(&ring, &request.transaction)) {
-                    return Box::pin(run(responder)).await;
-                }
-                return within_share(&self.host, &self.lock_shares, tenant, deadline, responder, run).await;
+                Box::pin(self.run_in_order(request)).await
             }
         };
         self.respond(request, registration, result, responder).await;

@@ -18,8 +18,6 @@
 
 use std::rc::Rc;
 
-use krita_node_base::shares::LockShares;
-
 mod attempt;
 mod cancellations;
 pub(crate) mod claimant;
@@ -33,7 +31,6 @@ mod listing;
 mod lock_manager;
 mod lock_queue;
 mod outages;
-mod pacing;
 mod participant;
 mod patches;
 mod prepare;
@@ -53,7 +50,6 @@ mod wire;
 pub(crate) use coordinator::Coordinator;
 pub(crate) use host::{Host, Proposal, Shard, part_moved, shard_left, timeout_ms};
 pub(crate) use lock_manager::{Adds, Guard, LockManager};
-pub(crate) use pacing::within_share;
 pub(crate) use participant::Participant;
 pub(crate) use read_for_update::ReadForUpdate;
 pub(crate) use resolver::Resolver;
@@ -71,12 +67,10 @@ pub(crate) struct TransactionService<H: Host> {
     pub(crate) read_for_update: Rc<ReadForUpdate<H>>,
     pub(crate) resolver: Rc<Resolver<H>>,
     pub(crate) snapshots: Rc<SnapshotCoordinator<H>>,
-    pub(crate) lock_shares: Rc<LockShares>,
 }
 
 impl<H: Host> TransactionService<H> {
     pub(crate) fn new(host: H) -> Self {
-        let lock_shares = Rc::<LockShares>::default();
         let freezes = Rc::<freezes::Freezes>::default();
         let finisher = Rc::new(finisher::Finisher::new(host.clone(), freezes.clone()));
         let resolver = Rc::new(Resolver::new(host.clone(), finisher.clone()));
@@ -94,19 +88,12 @@ impl<H: Host> TransactionService<H> {
                 locks.clone(),
                 finisher.clone(),
                 participant.clone(),
-                lock_shares.clone(),
             )),
-            snapshots: Rc::new(SnapshotCoordinator::new(
-                host.clone(),
-                finisher,
-                freezes,
-                lock_shares.clone(),
-            )),
+            snapshots: Rc::new(SnapshotCoordinator::new(host.clone(), finisher, freezes)),
             participant,
             read_for_update: Rc::new(ReadForUpdate::new(host.clone(), locks.clone())),
             locks,
             resolver,
-            lock_shares,
             host,
         }
     }

@@ -17,7 +17,6 @@ use futures_util::future::join_all;
 use krita_node_api::metrics::Limit;
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
-use krita_node_base::shares::LockShares;
 use krita_node_base::tenant::Tenant;
 use krita_node_machine::Outcome;
 use krita_node_machine::command::step::{Decision, Step, TransactionId};
@@ -33,7 +32,6 @@ use krita_runtime::{Instant, TaskClass, jitter};
 use crate::transaction::finisher::Finisher;
 use crate::transaction::freezes::{Freezes, is_frozen_first};
 use crate::transaction::host::{Host, HostExt as _, timeout_ms};
-use crate::transaction::pacing::within_share;
 use crate::transaction::prepare::AttemptIds;
 use crate::transaction::resolver::READ_WITHIN;
 use crate::transaction::wire::{fan_out, send, send_step, step_message_for_part};
@@ -54,7 +52,6 @@ pub(crate) struct SnapshotCoordinator<H: Host> {
     host: H,
     finisher: Rc<Finisher<H>>,
     freezes: Rc<Freezes>,
-    lock_shares: Rc<LockShares>,
 }
 
 /// One attempt to take a snapshot.
@@ -72,13 +69,8 @@ struct Attempt<'a> {
 }
 
 impl<H: Host> SnapshotCoordinator<H> {
-    pub(super) fn new(
-        host: H,
-        finisher: Rc<Finisher<H>>,
-        freezes: Rc<Freezes>,
-        lock_shares: Rc<LockShares>,
-    ) -> Self {
-        Self { host, finisher, freezes, lock_shares }
+    pub(super) fn new(host: H, finisher: Rc<Finisher<H>>, freezes: Rc<Freezes>) -> Self {
+        Self { host, finisher, freezes }
     }
 
     /// Takes a snapshot that `shard` coordinates, and sends the response.
@@ -89,11 +81,7 @@ impl<H: Host> SnapshotCoordinator<H> {
         deadline: Instant,
         responder: Responder,
     ) {
-        let run = async |responder: Responder| match self.retry(tenant, shard, deadline).await {
-            Ok(reply) => responder.message(&reply),
-            Err(failure) => responder.fail(&failure),
-        };
-        within_share(&self.host, &self.lock_shares, tenant, deadline, responder, run).await;
+        responder.result(self.retry(tenant, shard, deadline).await);
     }
 
     async fn retry(

@@ -151,7 +151,7 @@ impl Leader {
                 responder.result(self.unique.service.serve(SHARD, *claims, deadline, hold).await);
             }
             ShardOperation::Transact(transaction) => {
-                coordinator.clone().transact(request.tenant, SHARD, *transaction, deadline, responder).await;
+                coordinator.clone().transact(SHARD, *transaction, deadline, responder).await;
             }
             ShardOperation::Lock(lock) => {
                 read_for_update.clone().serve(SHARD, *lock, deadline, responder).await

@@ -1,7 +1,6 @@
 //! Attributes each request to a tenant: the token against whose quota it counts.
 
 use bytes::Bytes;
-use krita_net::memory::UNMETERED_BYTES;
 use krita_node_base::tenant::Tenant;
 
 use crate::request::{ShardOperation, ShardRequest};
@@ -34,13 +33,13 @@ impl ShardRequest {
     /// Whether the node that serves the request needs its tenant.
     fn carries_tenant(&self) -> bool {
         match &self.operation {
-            ShardOperation::Scan(_) | ShardOperation::Snapshot(_) | ShardOperation::Round(_) => true,
-            ShardOperation::Transact(transaction) if !transaction.ranges.is_empty() => true,
-            // For these requests, the tenant only marks the token as active, which is not worth copying a large body to
-            // append it.
-            ShardOperation::Get { .. } | ShardOperation::Write(_) | ShardOperation::Transact(_) => {
-                self.body.len() <= UNMETERED_BYTES
-            }
+            ShardOperation::Scan(_)
+            | ShardOperation::Snapshot(_)
+            | ShardOperation::Round(_)
+            | ShardOperation::Get { .. }
+            | ShardOperation::Write(_)
+            | ShardOperation::Transact(_)
+            | ShardOperation::Lock(_) => true,
             ShardOperation::Verify
             | ShardOperation::Index(_)
             | ShardOperation::UniqueClaims(_)
@@ -53,7 +52,6 @@ impl ShardRequest {
             | ShardOperation::MetaRead { .. }
             | ShardOperation::MetaChange(_)
             | ShardOperation::Claim(_)
-            | ShardOperation::Lock(_)
             | ShardOperation::Step(_)
             | ShardOperation::Settle(_) => false,
         }

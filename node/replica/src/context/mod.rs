@@ -10,6 +10,7 @@ use std::rc::Rc;
 
 use krita_node_api::context::{CoreMesh, Lifecycle, LocalNode, MetaView, RunningConfig};
 use krita_node_api::metrics::CoreMetrics;
+use krita_node_base::governor::Governor;
 use krita_runtime::Runtime;
 
 use crate::peers::Peers;
@@ -45,5 +46,6 @@ pub struct Handles<'a> {
     pub peers: &'a Rc<Peers>,
     pub counters: &'a Rc<Counters>,
     pub views: &'a Rc<Views>,
+    pub governor: &'a Rc<Governor>,
     pub metrics: &'a Rc<CoreMetrics>,
 }

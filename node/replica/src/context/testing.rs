@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use krita_net::MemoryBudget;
 use krita_node_api::context::testing;
+use krita_node_base::governor::Governor;
 use krita_proto::sharding::ShardNumber;
 use krita_raft::Timing;
 use krita_runtime::{TaskClass, timeout};
@@ -36,6 +37,7 @@ pub struct TestContext {
     pub peers: Rc<Peers>,
     pub counters: Rc<Counters>,
     pub views: Rc<Views>,
+    pub governor: Rc<Governor>,
     pub opener: Rc<ReplicaOpener>,
 }
 
@@ -70,6 +72,7 @@ impl TestContext {
             counters,
             views,
             metrics,
+            governor: &self.governor,
         }
     }
 
@@ -162,6 +165,7 @@ pub fn run_with_config(settings: &str, test: impl AsyncFnOnce(TestContext) + 'st
             clock.clone(),
         ));
         let replicas = Rc::new(ReplicaSet::default());
-        test(TestContext { shared, replicas, clock, peers, counters, views, opener }).await;
+        let governor = Governor::new(runtime.clone(), 1_024);
+        test(TestContext { shared, replicas, clock, peers, counters, views, governor, opener }).await;
     });
 }

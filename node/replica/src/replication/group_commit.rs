@@ -131,7 +131,7 @@ impl GroupCommit {
     fn spawn_write(self: &Rc<Self>, log: &mut LogWriter, position: usize, lane: Lane) {
         let (mut batch, contents, readies) = log.begin_write(lane, self.runtime.now());
         let (commit, store) = (self.clone(), log.store.clone());
-        self.runtime.spawn(TaskClass::Foreground, "log-write", async move {
+        self.runtime.spawn(TaskClass::Control, "log-write", async move {
             let began = commit.runtime.now();
             let written = match batch.is_empty() {
                 true => Ok(()),

@@ -212,11 +212,7 @@ impl FakeCluster {
         let (service, host) = (self.service(shard.0), self.host(shard.0));
         match request.operation {
             ShardOperation::Transact(transaction) => {
-                service
-                    .coordinator
-                    .clone()
-                    .transact(request.tenant, shard, *transaction, deadline, responder)
-                    .await;
+                service.coordinator.clone().transact(shard, *transaction, deadline, responder).await;
             }
             ShardOperation::Step(mut step) => {
                 if let StepAction::Finish(decisions) = &mut step.action

@@ -1,0 +1,182 @@
+//! What each token uses of one core, which tokens flood it, and what the core has recently run out of.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use krita_runtime::Instant;
+
+use super::windows::{Load, Sharing};
+use super::work::Resource;
+use crate::tenant::Tenant;
+
+/// How often the tokens' use of a busy core is compared.
+const REVIEW_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How long a token counts as active after its last request.
+const ACTIVE_FOR: Duration = Duration::from_secs(2);
+
+/// A token that uses less between two reviews is not flooding.
+const FLOOD_COST_MIN: u64 = 64;
+
+/// How long a core reports a resource as limiting after the last rejection for it.
+const PRESSURE_LASTS: Duration = Duration::from_secs(5);
+
+/// The counters and gauges of one governor.
+#[derive(Clone, Copy, Default, Debug)]
+pub struct Statistics {
+    /// The requests in the queue.
+    pub waiting: usize,
+    /// The core's window, in units of cost.
+    pub window: u64,
+    /// The cost of the admitted requests that have not ended.
+    pub in_flight: u64,
+    /// The time that admitted requests have spent in the queue.
+    pub waited: Duration,
+    /// The rejected requests, in the order of [`Resource::ALL`].
+    pub rejected: [u64; Resource::ALL.len()],
+    /// Set while the core rejects requests.
+    pub pressure: Option<Pressure>,
+}
+
+/// The resource and the token with the most recent rejections. Sharing is fair, so that token also uses the most.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Pressure {
+    /// The limiting resource.
+    pub resource: Resource,
+    /// The token that demands it.
+    pub tenant: Tenant,
+    /// The token's rejections since its overload began.
+    pub rejected: u64,
+}
+
+/// One token's use of the core.
+#[derive(Default)]
+pub(super) struct Account {
+    pub(super) load: Load,
+    /// The cost of the work that has started since the last review.
+    used: Cell<u64>,
+    active_at: Cell<Instant>,
+}
+
+impl Account {
+    #[inline]
+    pub(super) fn begin(&self, cost: u64) {
+        self.load.begin(cost);
+        self.used.update(|used| used + cost);
+    }
+
+    /// The token with the lowest rank goes first. A slow request counts for as long as it runs, so an estimate of its
+    /// cost need not be right.
+    pub(super) fn rank(&self) -> (u64, u64) {
+        (self.load.get(), self.used.get())
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Accounts {
+    active: RefCell<BTreeMap<Tenant, Rc<Account>>>,
+    flooding: RefCell<Vec<Tenant>>,
+    reviewed_at: Cell<Instant>,
+    waited: Cell<Duration>,
+    rejected: [Cell<u64>; Resource::ALL.len()],
+    recent_rejections: RefCell<BTreeMap<(Resource, Tenant), Rejections>>,
+}
+
+#[derive(Default)]
+struct Rejections {
+    count: u64,
+    reported_until: Instant,
+}
+
+impl Accounts {
+    #[inline]
+    pub(super) fn of(&self, tenant: Tenant) -> Rc<Account> {
+        self.active.borrow_mut().entry(tenant).or_default().clone()
+    }
+
+    pub(super) fn len(&self) -> u64 {
+        self.active.borrow().len() as u64
+    }
+
+    /// The cluster's own requests do not count as a token.
+    pub(super) fn sharing(&self) -> Sharing {
+        let second =
+            self.active.borrow().keys().copied().filter(|tenant| *tenant != Tenant::default()).nth(1);
+        if second.is_some() { Sharing::Shared } else { Sharing::Alone }
+    }
+
+    #[inline]
+    pub(super) fn is_flooding(&self, tenant: Tenant) -> bool {
+        self.flooding.borrow().contains(&tenant)
+    }
+
+    pub(super) fn is_any_flooding(&self) -> bool {
+        !self.flooding.borrow().is_empty()
+    }
+
+    pub(super) fn begin_turn(&self) {
+        self.active.borrow().values().for_each(|account| account.load.begin_turn());
+    }
+
+    /// Forgets idle tokens, and finds the flooding ones. A token floods the core if its requests queue up, or if it
+    /// takes more than its share of a congested core.
+    pub(super) fn review(
+        &self,
+        now: Instant,
+        was_congested: impl FnOnce() -> bool,
+        is_backlogged: impl Fn(Tenant) -> bool,
+    ) {
+        if now < self.reviewed_at.get() + REVIEW_INTERVAL {
+            return;
+        }
+        self.reviewed_at.set(now);
+        let was_congested = was_congested();
+        let is_shared = self.sharing() == Sharing::Shared;
+        let mut active = self.active.borrow_mut();
+        let share =
+            active.values().map(|account| account.used.get()).sum::<u64>() / active.len().max(1) as u64;
+        let mut flooding = Vec::new();
+        active.retain(|tenant, account| {
+            let used = account.used.take();
+            let dominates = is_shared && used > share.max(FLOOD_COST_MIN);
+            // Moving a flood out of the foreground ends the congestion, which must not move it back.
+            if is_backlogged(*tenant) || (dominates && (was_congested || self.is_flooding(*tenant))) {
+                flooding.push(*tenant);
+            }
+            if used > 0 || account.load.open() > 0 {
+                account.active_at.set(now);
+            }
+            now < account.active_at.get() + ACTIVE_FOR
+        });
+        self.flooding.replace(flooding);
+    }
+
+    pub(super) fn record_wait(&self, wait: Duration) {
+        self.waited.update(|waited| waited + wait);
+    }
+
+    pub(super) fn record_rejection(&self, resource: Resource, tenant: Tenant, now: Instant) {
+        self.rejected[resource as usize].update(|count| count + 1);
+        let mut recent = self.recent_rejections.borrow_mut();
+        if recent.get(&(resource, tenant)).is_none_or(|rejections| rejections.reported_until <= now) {
+            recent.retain(|_, rejections| now < rejections.reported_until);
+        }
+        let rejections = recent.entry((resource, tenant)).or_default();
+        *rejections = Rejections { count: rejections.count + 1, reported_until: now + PRESSURE_LASTS };
+    }
+
+    pub(super) fn statistics(&self, now: Instant) -> Statistics {
+        let recent = self.recent_rejections.borrow();
+        let pressures = recent.iter().filter(|(_, rejections)| now < rejections.reported_until).map(
+            |(&(resource, tenant), rejections)| Pressure { resource, tenant, rejected: rejections.count },
+        );
+        Statistics {
+            waited: self.waited.get(),
+            rejected: self.rejected.each_ref().map(Cell::get),
+            pressure: pressures.max_by_key(|pressure| pressure.rejected),
+            ..Statistics::default()
+        }
+    }
+}

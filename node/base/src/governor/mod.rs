@@ -1,0 +1,292 @@
+//! Admission control. Each core has one [`Governor`], which decides when a client's request may start.
+//!
+//! Work waits once, before it starts, and then runs to completion. A request starts when it fits two windows:
+//!
+//! - The **core's window** follows the queueing delay of the core's tasks. Only CPU work raises that delay, so distance
+//!   and waits for locks cannot shrink the window. A token below its equal share always fits.
+//! - Its **lane's window** is what the lane completes in a fixed time. A lane is one kind of work on one shard, so a
+//!   slow disk, slow followers or a busy node elsewhere delay only the requests that depend on them.
+//!
+//! Any other request waits in the queue, which serves the token with the least work in progress first. The queue
+//! absorbs a burst, but keeps its waits short once it has not emptied for a second, as in CoDel (Nichols and Jacobson,
+//! "Controlling queue delay", 2012). A request that has waited too long is rejected, and has had no effect.
+//!
+//! Reading and rejecting requests takes CPU time too. So the connections of a token that floods the core move to
+//! [`TaskClass::Excess`], where they neither delay admitted work nor shrink its window.
+
+mod accounts;
+mod queue;
+#[cfg(test)]
+mod tests;
+mod windows;
+mod work;
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use krita_proto::sharding::ShardNumber;
+use krita_runtime::{Notify, Runtime, TaskClass, timeout};
+
+use self::accounts::{Account, Accounts};
+pub use self::accounts::{Pressure, Statistics};
+use self::queue::{Queue, WAIT_MAX, Waiter};
+use self::windows::{ADAPT_INTERVAL, CoreWindow, LaneWindow, Lanes};
+pub use self::work::{Kind, Lane, Resource, Work};
+use crate::failure::Failure;
+use crate::tenant::Tenant;
+
+/// How often the queue is searched for requests that have waited too long.
+const SHED_INTERVAL: Duration = Duration::from_millis(20);
+
+/// How many requests are rejected before the task yields.
+const REJECTIONS_PER_TURN: usize = 128;
+
+/// What the governor needs to know about the core's logs. It asks only from its own tasks.
+pub trait Storage {
+    /// How long a large write of `bytes` must still wait. `None`: it may start, and will.
+    fn hold(&self, shard: ShardNumber, bytes: usize) -> Option<Duration>;
+
+    /// Why the writes of a shard complete more slowly than they arrive.
+    fn bottleneck(&self, shard: ShardNumber) -> Resource;
+}
+
+/// Admits the work of one core.
+pub struct Governor {
+    runtime: Runtime,
+    window: CoreWindow,
+    lanes: Lanes,
+    accounts: Accounts,
+    queue: RefCell<Queue>,
+    /// Wakes the task that admits queued requests.
+    changed: Notify,
+    /// Wakes the task that rejects them.
+    queued: Notify,
+}
+
+/// A request's place in the windows. Dropping it frees the place.
+pub struct Permit {
+    governor: Rc<Governor>,
+    account: Rc<Account>,
+    lane: Rc<LaneWindow>,
+    cost: u64,
+    /// The request's position in its lane.
+    position: u64,
+}
+
+/// How a request has ended.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Ending {
+    /// It has passed through its whole lane.
+    Served,
+    /// It may have failed at any point.
+    Failed,
+}
+
+impl Governor {
+    /// Creates a governor whose queue holds about `waiting_max` requests. Call [`Self::start`] before it admits any.
+    pub fn new(runtime: Runtime, waiting_max: usize) -> Rc<Self> {
+        Rc::new(Self {
+            runtime,
+            window: CoreWindow::default(),
+            lanes: Lanes::default(),
+            accounts: Accounts::default(),
+            queue: RefCell::new(Queue::new(waiting_max)),
+            changed: Notify::new(),
+            queued: Notify::new(),
+        })
+    }
+
+    /// Starts the governor's tasks. They set no timer while the core keeps up.
+    pub fn start(self: &Rc<Self>, storage: Rc<dyn Storage>) {
+        self.runtime.spawn(TaskClass::Foreground, "admit", self.clone().admit_queued(storage.clone()));
+        self.runtime.spawn(TaskClass::Excess, "shed", self.clone().shed(storage));
+    }
+
+    /// Admits work that need not wait. After `None`, the caller should [`enqueue`](Self::enqueue) it.
+    #[inline]
+    pub fn try_admit(self: &Rc<Self>, work: &Work) -> Option<Permit> {
+        if work.lane.kind == Kind::LargeWrite || self.queue.borrow().has_flow_of(work) {
+            return None;
+        }
+        let account = self.accounts.of(work.tenant);
+        let lane = self.lanes.of(work.lane);
+        self.fits(work, &account, &lane).then(|| self.issue(work, account, lane))
+    }
+
+    /// Queues work for at most half of its `timeout`. `resume` is called once, with a permit or with the rejection. It
+    /// gets a permit only from the governor's own task, so it may then borrow the core's state.
+    pub fn enqueue(
+        &self,
+        work: Work,
+        timeout: Duration,
+        resume: impl FnOnce(Result<Permit, &Failure>) + 'static,
+    ) {
+        if self.queue.borrow().is_full_for(work.tenant) {
+            let resource = if self.is_lane_full(work.lane) { Resource::Memory } else { Resource::Cpu };
+            return resume(Err(&self.rejection(resource, work.tenant)));
+        }
+        let arrived = self.runtime.now();
+        let waiter = Waiter { work, arrived, expires: arrived + timeout / 2, resume: Box::new(resume) };
+        if self.queue.borrow_mut().push(waiter) {
+            self.changed.notify();
+            self.queued.notify();
+        }
+    }
+
+    /// The class of the tasks that read this token's requests.
+    #[inline]
+    pub fn class_of(&self, tenant: Tenant) -> TaskClass {
+        if self.accounts.is_flooding(tenant) { TaskClass::Excess } else { TaskClass::Foreground }
+    }
+
+    /// Records that a request was rejected for lack of a resource, for the node's status and metrics.
+    pub fn record_rejection(&self, resource: Resource, tenant: Tenant) {
+        self.accounts.record_rejection(resource, tenant, self.runtime.now());
+    }
+
+    /// The governor's counters and gauges.
+    pub fn statistics(&self) -> Statistics {
+        Statistics {
+            waiting: self.queue.borrow().len(),
+            window: self.window.limit(),
+            in_flight: self.window.load.open(),
+            ..self.accounts.statistics(self.runtime.now())
+        }
+    }
+
+    #[inline]
+    fn fits(&self, work: &Work, account: &Account, lane: &LaneWindow) -> bool {
+        // Essential work frees resources, or prevents the loss of work that is already done.
+        let fits_core = self.window.has_space()
+            || work.lane.kind == Kind::Essential
+            || account.load.get() * self.accounts.len() < self.window.limit();
+        fits_core && lane.has_space(self.lanes.floor(), || self.runtime.now())
+    }
+
+    fn is_lane_full(&self, lane: Lane) -> bool {
+        self.lanes.of(lane).was_full(self.runtime.now())
+    }
+
+    #[inline]
+    fn issue(self: &Rc<Self>, work: &Work, account: Rc<Account>, lane: Rc<LaneWindow>) -> Permit {
+        let cost = work.cost();
+        account.begin(cost);
+        self.window.load.begin(cost);
+        if self.window.is_turn_over() {
+            self.changed.notify();
+        }
+        Permit { governor: self.clone(), position: lane.begin(cost), account, lane, cost }
+    }
+
+    async fn admit_queued(self: Rc<Self>, storage: Rc<dyn Storage>) {
+        loop {
+            let wait = self.admit_what_fits(&*storage);
+            let is_turn_over = self.window.is_turn_over();
+            if is_turn_over {
+                self.runtime.pause().await;
+            } else if self.queue.borrow().is_empty() && !self.accounts.is_any_flooding() {
+                self.changed.notified().await;
+            } else {
+                let _elapsed = timeout(&self.runtime, wait, self.changed.notified()).await;
+            }
+            let now = self.runtime.now();
+            self.window.adapt(now, self.accounts.sharing(), || self.runtime.take_queueing_delay());
+            let is_backlogged = |tenant| self.queue.borrow().is_backlogged(tenant, now);
+            self.accounts.review(now, || self.window.take_congestion(), is_backlogged);
+            if is_turn_over {
+                self.window.load.begin_turn();
+                self.accounts.begin_turn();
+            }
+        }
+    }
+
+    /// Starts queued requests until none fits. Returns how soon to try again if no request ends.
+    fn admit_what_fits(self: &Rc<Self>, storage: &dyn Storage) -> Duration {
+        let mut wait = ADAPT_INTERVAL;
+        let now = self.runtime.now();
+        let mut rotations: Vec<_> =
+            self.queue.borrow().rotations().map(|it| (self.accounts.of(it.tenant()), it)).collect();
+        while let Some(index) = (0..rotations.len()).min_by_key(|index| rotations[*index].0.rank()) {
+            let (account, rotation) = &mut rotations[index];
+            let next = self.queue.borrow_mut().pop(rotation, |Waiter { work, expires, .. }| {
+                if now > *expires {
+                    return true;
+                }
+                if !self.fits(work, account, &self.lanes.of(work.lane)) {
+                    return false;
+                }
+                let is_large = work.lane.kind == Kind::LargeWrite;
+                let hold = is_large.then(|| storage.hold(work.lane.shard, work.bytes)).flatten();
+                hold.inspect(|hold| wait = wait.min(*hold)).is_none()
+            });
+            // The queue is no longer borrowed, because a request may end, and another arrive, within `resume`.
+            match next {
+                None => drop(rotations.remove(index)),
+                Some(waiter) if now > waiter.expires => self.reject(waiter, storage),
+                Some(Waiter { work, arrived, resume, .. }) => {
+                    self.accounts.record_wait(now.since(arrived));
+                    resume(Ok(self.issue(&work, account.clone(), self.lanes.of(work.lane))));
+                }
+            }
+        }
+        wait
+    }
+
+    async fn shed(self: Rc<Self>, storage: Rc<dyn Storage>) {
+        loop {
+            if self.queue.borrow().is_empty() {
+                self.queued.notified().await;
+            }
+            self.runtime.sleep(SHED_INTERVAL).await;
+            let overdue = self.queue.borrow_mut().take_overdue(self.runtime.now());
+            for (count, waiter) in (1usize..).zip(overdue) {
+                self.reject(waiter, &*storage);
+                if count.is_multiple_of(REJECTIONS_PER_TURN) {
+                    self.runtime.pause().await;
+                }
+            }
+        }
+    }
+
+    fn reject(&self, Waiter { work, resume, .. }: Waiter, storage: &dyn Storage) {
+        let resource = match work.lane.kind {
+            Kind::LargeWrite => storage.bottleneck(work.lane.shard),
+            Kind::Query => Resource::Cpu,
+            _ if !self.is_lane_full(work.lane) => Resource::Cpu,
+            Kind::Read | Kind::StaleRead => Resource::Disk,
+            Kind::Lock => Resource::Locks,
+            Kind::Essential | Kind::Write | Kind::Transaction | Kind::Wide => {
+                storage.bottleneck(work.lane.shard)
+            }
+        };
+        resume(Err(&self.rejection(resource, work.tenant)));
+    }
+
+    fn rejection(&self, resource: Resource, tenant: Tenant) -> Failure {
+        self.record_rejection(resource, tenant);
+        let message =
+            ["the node is overloaded (", resource.name(), "); this attempt was not applied"].concat();
+        Failure { retry_after_ms: WAIT_MAX.as_millis() as u32, ..Failure::overloaded(message) }
+    }
+}
+
+impl Permit {
+    /// Ends the request, and counts it towards its lane's throughput.
+    #[inline]
+    pub fn finish(self, ending: Ending) {
+        self.lane.complete(self.cost, (ending == Ending::Served).then_some(self.position));
+    }
+}
+
+impl Drop for Permit {
+    #[inline]
+    fn drop(&mut self) {
+        self.lane.end(self.cost);
+        self.account.load.end(self.cost);
+        self.governor.window.load.end(self.cost);
+        if !self.governor.queue.borrow().is_empty() {
+            self.governor.changed.notify();
+        }
+    }
+}

@@ -1,0 +1,186 @@
+//! The requests that wait for admission on one core.
+//!
+//! A token has one *flow* for each lane, and a second for work that has begun. A flow keeps the order of arrival. The
+//! flows of a token take turns, so a full lane delays no other, and a flood of one kind of request starves no other.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use krita_runtime::Instant;
+
+use super::Permit;
+use super::work::{Lane, Work};
+use crate::failure::Failure;
+use crate::tenant::Tenant;
+
+/// A flow that has not emptied for this long holds overload, and not a burst.
+const BURST_MAX: Duration = Duration::from_secs(1);
+
+/// The longest wait in such a flow. Rejecting at once would only make clients without a backoff send more.
+pub(super) const WAIT_MAX: Duration = Duration::from_millis(200);
+
+/// A token whose requests wait this long sends more than the core admits.
+const BACKLOG_WAIT: Duration = Duration::from_millis(100);
+
+/// How many requests a flow of begun work starts in its turn. Any other flow starts one.
+const BEGUN_PER_TURN: u32 = 8;
+
+type Resume = Box<dyn FnOnce(Result<Permit, &Failure>)>;
+
+/// A lane, and whether the work has begun.
+type FlowKey = (Lane, bool);
+
+pub(super) struct Waiter {
+    pub(super) work: Work,
+    pub(super) arrived: Instant,
+    /// After this time, the request has too little of its timeout left to start.
+    pub(super) expires: Instant,
+    pub(super) resume: Resume,
+}
+
+pub(super) struct Queue {
+    /// No token and no flow is empty.
+    tokens: BTreeMap<Tenant, Flows>,
+    /// The sum of the tokens' lengths.
+    len: usize,
+    len_max: usize,
+}
+
+#[derive(Default)]
+struct Flows {
+    flows: BTreeMap<FlowKey, Flow>,
+    len: usize,
+    /// The flow whose turn has ended last.
+    last_turn: Option<FlowKey>,
+}
+
+struct Flow {
+    waiters: VecDeque<Waiter>,
+    created: Instant,
+    started: u32,
+}
+
+/// The flows of one token that may still start a request, in the order of their turns.
+pub(super) struct Rotation {
+    tenant: Tenant,
+    flows: VecDeque<FlowKey>,
+}
+
+impl Rotation {
+    pub(super) fn tenant(&self) -> Tenant {
+        self.tenant
+    }
+}
+
+impl Queue {
+    pub(super) fn new(len_max: usize) -> Self {
+        Self { tokens: BTreeMap::new(), len: 0, len_max }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.len
+    }
+
+    #[inline]
+    pub(super) fn is_empty(&self) -> bool {
+        self.len == 0
+    }
+
+    /// Whether `work` would overtake a request of its own flow.
+    #[inline]
+    pub(super) fn has_flow_of(&self, work: &Work) -> bool {
+        !self.is_empty()
+            && self
+                .tokens
+                .get(&work.tenant)
+                .is_some_and(|it| it.flows.contains_key(&(work.lane, work.has_begun)))
+    }
+
+    /// A token may hold only as much as stays free, which always leaves space for another token.
+    pub(super) fn is_full_for(&self, tenant: Tenant) -> bool {
+        self.len + self.tokens.get(&tenant).map_or(0, |token| token.len) >= self.len_max
+    }
+
+    pub(super) fn is_backlogged(&self, tenant: Tenant, now: Instant) -> bool {
+        let is_slow = |flow: &Flow| flow.waiters[0].arrived + BACKLOG_WAIT <= now;
+        self.tokens
+            .get(&tenant)
+            .is_some_and(|it| 3 * it.len >= self.len_max || it.flows.values().any(is_slow))
+    }
+
+    /// Returns whether the waiter is the first of its flow.
+    pub(super) fn push(&mut self, waiter: Waiter) -> bool {
+        let Work { tenant, lane, has_begun, .. } = waiter.work;
+        let token = self.tokens.entry(tenant).or_default();
+        let empty = Flow { waiters: VecDeque::new(), created: waiter.arrived, started: 0 };
+        let flow = token.flows.entry((lane, has_begun)).or_insert(empty);
+        flow.waiters.push_back(waiter);
+        token.len += 1;
+        self.len += 1;
+        flow.waiters.len() == 1
+    }
+
+    pub(super) fn rotations(&self) -> impl Iterator<Item = Rotation> {
+        self.tokens.iter().map(|(tenant, token)| {
+            let mut flows: VecDeque<_> = token.flows.keys().copied().collect();
+            flows.rotate_left(flows.partition_point(|flow| Some(*flow) <= token.last_turn));
+            Rotation { tenant: *tenant, flows }
+        })
+    }
+
+    /// Removes the token's next waiter that may leave. A flow whose first waiter may not leave drops out of `rotation`.
+    pub(super) fn pop(
+        &mut self,
+        rotation: &mut Rotation,
+        mut may_leave: impl FnMut(&Waiter) -> bool,
+    ) -> Option<Waiter> {
+        let token = self.tokens.get_mut(&rotation.tenant)?;
+        loop {
+            let key = *rotation.flows.front()?;
+            let Some(flow) = token.flows.get_mut(&key).filter(|flow| may_leave(&flow.waiters[0])) else {
+                rotation.flows.pop_front();
+                continue;
+            };
+            let waiter = flow.waiters.pop_front().expect("no flow is empty");
+            flow.started = (flow.started + 1) % BEGUN_PER_TURN;
+            if !waiter.work.has_begun || flow.started == 0 || flow.waiters.is_empty() {
+                token.last_turn = Some(key);
+                rotation.flows.rotate_left(1);
+            }
+            if flow.waiters.is_empty() {
+                token.flows.remove(&key);
+            }
+            token.len -= 1;
+            self.len -= 1;
+            if token.len == 0 {
+                self.tokens.remove(&rotation.tenant);
+            }
+            return Some(waiter);
+        }
+    }
+
+    /// Removes the waiters that have waited too long.
+    pub(super) fn take_overdue(&mut self, now: Instant) -> Vec<Waiter> {
+        let mut overdue = Vec::new();
+        self.tokens.retain(|_, token| {
+            let before = overdue.len();
+            token.flows.retain(|_, flow| {
+                let wait_max = if now < flow.created + BURST_MAX { BURST_MAX } else { WAIT_MAX };
+                let too_old = flow.waiters.partition_point(|waiter| waiter.arrived + wait_max <= now);
+                overdue.extend(flow.waiters.drain(..too_old));
+                // Timeouts differ, so the expired waiters need not be the first.
+                if flow.waiters.iter().any(|waiter| waiter.expires < now) {
+                    let expired: VecDeque<_>;
+                    (expired, flow.waiters) = flow.waiters.drain(..).partition(|waiter| waiter.expires < now);
+                    overdue.extend(expired);
+                }
+                !flow.waiters.is_empty()
+            });
+            token.len -= overdue.len() - before;
+            token.len > 0
+        });
+        self.len -= overdue.len();
+        assert!(self.tokens.is_empty() == self.is_empty(), "the lengths match the flows");
+        overdue
+    }
+}

@@ -1,0 +1,233 @@
+//! Describes each request to the core's governor, and holds it back until the governor admits it.
+//!
+//! A request passes here when it reaches a core: from a front end, from another node or from another core. A core that
+//! only forwards it admits it too, so that overload is rejected where that costs least.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use krita_engine::LARGE_ENTRY_BYTES;
+use krita_node_api::queue::layout::{self, Area};
+use krita_node_api::request::transaction::Transaction;
+use krita_node_api::request::{Action, Condition, KeyOperation, ShardOperation, ShardRequest, Write};
+use krita_node_api::responder::Responder;
+use krita_node_base::governor::{Kind, Lane, Resource, Storage, Work};
+use krita_node_frontend::range_request::RangeRequest;
+use krita_node_machine::command::step::KeyRange;
+use krita_node_meta::META_SHARD;
+use krita_node_replica::context::ReplicaSet;
+use krita_proto::sharding::{ShardNumber, ShardRing};
+use krita_proto::v1;
+
+use crate::core::Core;
+
+/// The cost of a page, and of one shard's part in a transaction or a snapshot, relative to a put.
+const PAGE_UNITS: usize = 16;
+const SHARD_UNITS: usize = 2;
+
+/// The lane of the work that concerns every shard.
+const WIDE: Lane = Lane { shard: META_SHARD, kind: Kind::Wide };
+
+/// Where a request has come from.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Arrival {
+    FrontEnd,
+    OtherCore,
+}
+
+/// Reports the state of the core's logs to its governor.
+pub(crate) struct Logs(pub(crate) Rc<ReplicaSet>);
+
+impl Storage for Logs {
+    fn hold(&self, _: ShardNumber, _: usize) -> Option<Duration> {
+        None
+    }
+
+    fn bottleneck(&self, shard: ShardNumber) -> Resource {
+        let is_throttled =
+            self.0.inspect(shard, |it| !it.store().bulk_write_delay(LARGE_ENTRY_BYTES).is_zero());
+        if is_throttled == Some(true) { Resource::Maintenance } else { Resource::Replication }
+    }
+}
+
+/// Routes a request once the governor has admitted it.
+#[inline]
+pub(super) fn admit(core: &Rc<Core>, arrival: Arrival, request: ShardRequest, mut responder: Responder) {
+    if let Some(mut work) = describe(&core.replicas, &request) {
+        work.has_begun |= request.forwarded || arrival == Arrival::OtherCore;
+        match core.governor.try_admit(&work) {
+            Some(permit) => responder.hold(permit),
+            None => return enqueue_request(core, work, arrival, request, responder),
+        }
+    }
+    start(core, arrival, request, responder);
+}
+
+/// Serves a page for a key range once the governor has admitted it.
+pub(super) fn admit_range(
+    core: &Rc<Core>,
+    request: RangeRequest,
+    timeout: Duration,
+    mut responder: Responder,
+) {
+    let (tenant, lane, has_begun) = match &request {
+        RangeRequest::Query(page) => {
+            (page.tenant, Lane { kind: Kind::Query, ..WIDE }, page.query.transaction != 0)
+        }
+        RangeRequest::Delete(delete) => (delete.tenant, WIDE, !delete.position.is_empty()),
+        // Operators must be able to inspect and purge a queue under overload.
+        RangeRequest::Queue(_) => return start_range(core, request, timeout, responder),
+    };
+    let work = Work { tenant, lane, units: PAGE_UNITS, bytes: 0, has_begun };
+    match core.governor.try_admit(&work) {
+        Some(permit) => {
+            responder.hold(permit);
+            start_range(core, request, timeout, responder);
+        }
+        None => enqueue(core, work, timeout, responder, |core, timeout, responder| {
+            start_range(core, request, timeout, responder);
+        }),
+    }
+}
+
+#[inline]
+fn start(core: &Rc<Core>, arrival: Arrival, request: ShardRequest, responder: Responder) {
+    match arrival {
+        Arrival::FrontEnd => core.route(request, responder),
+        Arrival::OtherCore => core.submit(request, responder),
+    }
+}
+
+fn start_range(core: &Rc<Core>, request: RangeRequest, timeout: Duration, responder: Responder) {
+    match request {
+        RangeRequest::Query(query) => super::queries::serve(core, query, timeout, responder),
+        RangeRequest::Queue(request) => super::queues::serve(core, request, timeout, responder),
+        RangeRequest::Delete(delete) => super::range_deletes::serve(core, delete, timeout, responder),
+    }
+}
+
+#[inline(never)]
+fn enqueue_request(
+    core: &Rc<Core>,
+    work: Work,
+    arrival: Arrival,
+    request: ShardRequest,
+    responder: Responder,
+) {
+    // A retry can overtake a write that waits here, and must then not be told that nothing was applied.
+    let registrations =
+        core.replicas.inspect(request.shard, |it| core.stages.deduplicator.register_request(it, &request));
+    enqueue(core, work, request.timeout, responder, move |core, timeout, responder| {
+        // The leader proposes the write, or registers it again, before this call returns.
+        drop(registrations);
+        start(core, arrival, ShardRequest { timeout, ..request }, responder);
+    });
+}
+
+/// Queues work. `start` gets what remains of the timeout.
+fn enqueue(
+    core: &Rc<Core>,
+    work: Work,
+    timeout: Duration,
+    mut responder: Responder,
+    start: impl FnOnce(&Rc<Core>, Duration, Responder) + 'static,
+) {
+    let deadline = core.runtime.now() + timeout;
+    let weak = Rc::downgrade(core);
+    core.governor.enqueue(work, timeout, move |admitted| match (admitted, weak.upgrade()) {
+        (Ok(permit), Some(core)) if responder.is_wanted() => {
+            responder.hold(permit);
+            start(&core, deadline.since(core.runtime.now()), responder);
+        }
+        (Ok(_), _) => drop(responder),
+        (Err(failure), _) => responder.fail(failure),
+    });
+}
+
+/// `None`: the request never waits. It is a step of admitted work, or it administers the cluster.
+#[inline]
+fn describe(replicas: &ReplicaSet, request: &ShardRequest) -> Option<Work> {
+    let work = |kind, units, has_begun| Work {
+        tenant: request.tenant,
+        lane: Lane { shard: request.shard, kind },
+        units,
+        bytes: request.body.len(),
+        has_begun,
+    };
+    let read = if request.consistency == v1::Consistency::Any { Kind::StaleRead } else { Kind::Read };
+    let write = if request.body.len() >= LARGE_ENTRY_BYTES { Kind::LargeWrite } else { Kind::Write };
+    Some(match &request.operation {
+        ShardOperation::Get { .. } => work(read, 1, false),
+        ShardOperation::Scan(scan) if scan.release => work(Kind::Essential, 1, true),
+        ShardOperation::Scan(scan) => work(read, PAGE_UNITS, scan.applied_index != 0),
+        // The gets of an atomic read are one of its steps.
+        ShardOperation::Write(batch) if !batch.changes_data() => {
+            work(if batch.transaction == 0 { read } else { Kind::Essential }, batch.operations.len(), false)
+        }
+        ShardOperation::Write(Write { operations, .. }) => {
+            let is_renewal = operations.iter().all(|it| matches!(it.action, Action::Renew { .. }));
+            let kind = if is_renewal { Kind::Essential } else { write };
+            work(kind, operations.len(), operations.iter().any(follows_read))
+        }
+        ShardOperation::Lock(lock) if lock.is_release => work(Kind::Essential, 1, true),
+        ShardOperation::Lock(lock) => work(Kind::Lock, lock.keys.len(), lock.owner.began_ms != 0),
+        ShardOperation::Settle(_) => work(Kind::Essential, 1, true),
+        ShardOperation::Transact(transaction) => {
+            let own = work(write, transaction.operations.len(), false);
+            describe_transaction(replicas.serving().as_ref()?.cluster.ring(), transaction, own)
+        }
+        ShardOperation::Snapshot(snapshot) => widen(
+            replicas.serving().as_ref()?.cluster.ring(),
+            &snapshot.range,
+            work(read, SHARD_UNITS, false),
+        ),
+        ShardOperation::Step(_)
+        | ShardOperation::Round(_)
+        | ShardOperation::Claim(_)
+        | ShardOperation::UniqueClaims(_)
+        | ShardOperation::Queue(_)
+        | ShardOperation::QuotaUsage
+        | ShardOperation::Verify
+        | ShardOperation::Index(_)
+        | ShardOperation::Transfer(_)
+        | ShardOperation::Order(_)
+        | ShardOperation::Recover(_)
+        | ShardOperation::Backup(_)
+        | ShardOperation::MetaRead { .. }
+        | ShardOperation::MetaChange(_) => return None,
+    })
+}
+
+/// `work` describes the transaction as a write to its coordinator's shard.
+#[inline(never)]
+fn describe_transaction(ring: &ShardRing, transaction: &Transaction, mut work: Work) -> Work {
+    let operations = || transaction.operations.iter().map(|(_, operation)| operation);
+    let ends_claims =
+        || operations().all(|it| layout::parse(&it.key).is_some_and(|key| key.area != Area::Full));
+    // Other transactions may be waiting for the locks that this commit releases.
+    if transaction.lock_owner.is_some() || (transaction.has_jobs() && ends_claims()) {
+        return Work { lane: Lane { kind: Kind::Essential, ..work.lane }, has_begun: true, ..work };
+    }
+    work.has_begun = !transaction.ranges.is_empty() || operations().any(follows_read);
+    // A participant never rejects a step, so its lane here is what protects it.
+    let participant = operations().map(|it| ring.shard_of(&it.key)).find(|shard| *shard != work.lane.shard);
+    if let (Some(shard), Kind::Write) = (participant, work.lane.kind) {
+        work.lane = Lane { shard, kind: Kind::Transaction };
+        work.units += SHARD_UNITS;
+    }
+    transaction.ranges.iter().fold(work, |work, (_, scanned)| widen(ring, &scanned.range, work))
+}
+
+/// Moves work to the lane of all shards, unless one shard has all of `range`.
+fn widen(ring: &ShardRing, range: &KeyRange, work: Work) -> Work {
+    match ring.owner_of(ring.placement().positions(&range.start, &range.end)) {
+        Some(_) => work,
+        None => Work { lane: WIDE, units: work.units + SHARD_UNITS * ring.shard_count(), ..work },
+    }
+}
+
+/// Whether the client has read the key before, or holds its lease.
+#[inline]
+fn follows_read(operation: &KeyOperation) -> bool {
+    matches!(operation.condition, Some(Condition::Version(1..))) || matches!(operation.action, Action::Check)
+}
