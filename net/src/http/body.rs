@@ -56,6 +56,11 @@ pub enum BodyError {
     /// The body does not fit into the core's memory budget.
     #[error("cannot accept the request: the node's memory for requests in flight is full; retry later")]
     Overloaded,
+    /// The request has waited too long behind others of its HTTP/2 connection.
+    #[error(
+        "the node is overloaded (too many requests wait on this connection); this attempt was not applied"
+    )]
+    Displaced,
     /// The other side stopped sending, or broke the rules of HTTP.
     #[error("the request body is incomplete: {0}")]
     Broken(#[from] hyper::Error),
@@ -245,7 +250,7 @@ impl IncomingBody {
             }
         }
         if let Some(extra) = &self.extra {
-            Box::pin(extra.start(&self.rules.monitor)).await;
+            Box::pin(extra.start(&self.rules.monitor)).await?;
         }
         Ok(match reservation {
             Some(mut reservation) => {

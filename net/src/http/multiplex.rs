@@ -4,17 +4,23 @@
 //! stream limit. The first [`HttpOptions::requests_max`] streams are admitted without a reservation. Each further
 //! stream is an [`ExtraStream`], which reserves memory from a budget that all connections of the core share. Unless it
 //! is a long poll, it also needs a permit before it is executed. A connection has `requests_max` permits.
+//!
+//! A burst may wait for permits for any time. But while further requests keep arriving, they displace those that have
+//! waited too long, or else every request of an overloaded connection would be late.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::rc::Rc;
 use std::task::Poll;
+use std::time::Duration;
 
 use ::http::Request;
 use futures_channel::oneshot;
+use krita_runtime::Instant;
 
 use super::HttpOptions;
+use super::body::BodyError;
 use super::monitor::{Monitor, Started};
 use crate::memory::{Lane, MemoryBudget, Reservation};
 
@@ -27,6 +33,10 @@ const FIELD_BYTES: usize = 128;
 /// How many bytes of small, unsent responses one connection may have before they count toward the core's budget.
 const RESPONSE_ALLOWANCE_BYTES: usize = 16 << 20;
 
+/// A new request displaces up to this many that have waited this long for a permit.
+const DISPLACED_MAX: usize = 8;
+const DISPLACE_AFTER: Duration = Duration::from_secs(1);
+
 /// The shared state of one connection's streams.
 pub(super) struct Multiplex {
     /// The memory of the core's extra streams.
@@ -37,7 +47,7 @@ pub(super) struct Multiplex {
     /// The number of unused permits. It is 0 whenever a stream in `queue` is waiting.
     free_permits: Cell<u32>,
     /// The streams that wait for a permit: at most `queue_max` entries, including those of cancelled streams.
-    queue: RefCell<VecDeque<oneshot::Sender<Permit>>>,
+    queue: RefCell<VecDeque<(Instant, oneshot::Sender<Permit>)>>,
     queue_max: usize,
 }
 
@@ -89,13 +99,13 @@ impl Multiplex {
         reserve(&self.response_allowance).or_else(|| reserve(&self.memory))
     }
 
-    /// Waits for a permit, in the order of arrival.
-    async fn permit(self: &Rc<Self>) -> Permit {
+    /// Waits for a permit, in the order of arrival. `None`: the request was displaced.
+    async fn permit(self: &Rc<Self>, now: Instant) -> Option<Permit> {
         if let Some(free) = self.free_permits.get().checked_sub(1) {
             self.free_permits.set(free);
-            return Permit(self.clone());
+            return Some(Permit(self.clone()));
         }
-        let permit = self.enqueue().await.expect("a waiting stream stays in the queue");
+        let permit = self.enqueue(now).await.ok()?;
         // Yield once, because hyper checks for a reset only while the request is pending. Otherwise, if a client
         // cancelled all queued requests, each would still receive the permit and start.
         let mut has_yielded = false;
@@ -107,16 +117,19 @@ impl Multiplex {
             Poll::Pending
         })
         .await;
-        permit
+        Some(permit)
     }
 
-    fn enqueue(&self) -> oneshot::Receiver<Permit> {
+    fn enqueue(&self, now: Instant) -> oneshot::Receiver<Permit> {
         let (sender, receiver) = oneshot::channel();
         let mut queue = self.queue.borrow_mut();
         if queue.len() >= self.queue_max {
-            queue.retain(|sender| !sender.is_canceled());
+            queue.retain(|(_, sender)| !sender.is_canceled());
         }
-        queue.push_back(sender);
+        for _ in 0..DISPLACED_MAX {
+            queue.pop_front_if(|(arrived, _)| *arrived + DISPLACE_AFTER <= now);
+        }
+        queue.push_back((now, sender));
         receiver
     }
 }
@@ -125,9 +138,9 @@ impl Drop for Permit {
     fn drop(&mut self) {
         let multiplex = &self.0;
         let next = std::iter::from_fn(|| multiplex.queue.borrow_mut().pop_front())
-            .find(|sender| !sender.is_canceled());
+            .find(|(_, sender)| !sender.is_canceled());
         match next {
-            Some(sender) => drop(sender.send(Self(multiplex.clone()))),
+            Some((_, sender)) => drop(sender.send(Self(multiplex.clone()))),
             None => multiplex.free_permits.update(|free| free + 1),
         }
     }
@@ -155,14 +168,16 @@ impl ExtraStream {
 
     /// Waits until the request may be executed. Its body must have been read: an unread one would occupy the
     /// connection's window, which the other requests need.
-    pub(super) async fn start(&self, monitor: &Monitor) {
+    pub(super) async fn start(&self, monitor: &Monitor) -> Result<(), BodyError> {
         if !self.needs_permit.take() {
-            return;
+            return Ok(());
         }
         self.started.update(|started| Started { is_idle: true, ..started });
-        self.permit.set(Some(self.multiplex.permit().await));
+        let permit = self.multiplex.permit(monitor.clock.now()).await.ok_or(BodyError::Displaced)?;
+        self.permit.set(Some(permit));
         monitor.capacity().await;
         self.started.set(Started { at: monitor.clock.now(), is_idle: false });
+        Ok(())
     }
 
     /// Releases the permit, so that the next request can start.

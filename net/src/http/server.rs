@@ -364,13 +364,18 @@ impl<S: HttpService> hyper::service::Service<Request<hyper::body::Incoming>> for
         let mut active = Active::new(rules.monitor.clone(), started, extra.clone());
         let request = request.map(|body| IncomingBody::new(body, rules.clone(), started, extra));
         Box::pin(async move {
-            match active.extra() {
-                Some(extra) if request.body().is_end() => Box::pin(extra.start(&rules.monitor)).await,
+            let is_rejected = match active.extra() {
+                Some(extra) if request.body().is_end() => {
+                    Box::pin(extra.start(&rules.monitor)).await.is_err()
+                }
                 // An extra stream starts executing once its body has been read.
-                Some(_) => {}
-                None => rules.monitor.capacity().await,
-            }
-            let mut response = match is_extra && active.extra().is_none() {
+                Some(_) => false,
+                None => {
+                    rules.monitor.capacity().await;
+                    is_extra
+                }
+            };
+            let mut response = match is_rejected {
                 true => server.service.too_many_streams(request.uri(), request.headers()),
                 false => server.service.call(request).await,
             };

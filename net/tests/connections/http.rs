@@ -63,7 +63,7 @@ impl HttpService for Echo {
                         *response.status_mut() = match error {
                             BodyError::TooLarge(_) => StatusCode::PAYLOAD_TOO_LARGE,
                             BodyError::Timeout => StatusCode::REQUEST_TIMEOUT,
-                            BodyError::Overloaded => StatusCode::TOO_MANY_REQUESTS,
+                            BodyError::Overloaded | BodyError::Displaced => StatusCode::TOO_MANY_REQUESTS,
                             BodyError::Broken(_) | BodyError::Reset => StatusCode::BAD_REQUEST,
                         };
                         return response;

@@ -168,6 +168,18 @@ fn burst_of_requests_is_queued_and_may_be_cancelled() {
 }
 
 #[test]
+fn later_requests_displace_those_that_have_waited_too_long() {
+    let bench = Bench::new(HttpOptions::default());
+    run(&bench, 100, async |mut client| {
+        client.get(256 + 100, "/slow").await;
+        bench.world.sleep(Duration::from_secs(2)).await;
+        client.get(5, "/slow").await;
+        bench.world.sleep(Duration::from_secs(31)).await;
+        assert_eq!(bench.echo.started.get(), 256 + 100 - 5 * 8 + 5);
+    });
+}
+
+#[test]
 fn queued_uploads_succeed_even_if_their_total_exceeds_the_main_memory_budget() {
     let bench = Bench::with_memory(HttpOptions::default(), MemoryBudget::new(4 << 20));
     run(&bench, 100, async |mut client| {
