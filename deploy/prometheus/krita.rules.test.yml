@@ -152,6 +152,22 @@ tests:
               summary: A background task of lasting keeps failing
               action: "Run kritactl status, which names the task and its error. The task resumes by itself once the cause is fixed."
 
+  - name: lasting overload, and a spike
+    interval: 1m
+    input_series:
+      - series: 'krita_overloaded_cores{job="krita", instance="lasting", resource="cpu", token="shop"}'
+        values: "1x7"
+      - series: 'krita_overloaded_cores{job="krita", instance="spike", resource="cpu", token="shop"}'
+        values: "1 1 stale"
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: KritaOverloaded
+        exp_alerts:
+          - exp_labels: { severity: ticket, job: krita, instance: lasting, resource: cpu, token: shop }
+            exp_annotations:
+              summary: "lasting is overloaded: the limiting resource is cpu, and the token shop demands the most"
+              action: "Run kritactl status for advice. Reduce the load, limit the token with kritactl rate set, or add nodes."
+
   - name: a disk that is full, and one that will be
     interval: 2m
     input_series:

@@ -215,6 +215,15 @@ groups:
           summary: "{{ $value | humanizePercentage }} of client requests to {{ $labels.instance }} fail"
           action: "Group krita_requests_total by code to find the error, then run kritactl status."
 
+      - alert: KritaOverloaded
+        expr: max_over_time(krita_overloaded_cores[2m]) > 0
+        for: 5m
+        labels:
+          severity: ticket
+        annotations:
+          summary: "{{ $labels.instance }} is overloaded: the limiting resource is {{ $labels.resource }}, and the token {{ $labels.token }} demands the most"
+          action: "Run kritactl status for advice. Reduce the load, limit the token with kritactl rate set, or add nodes."
+
       # Scans and batches are left out because their duration depends on their size.
       - alert: KritaHighLatency
         expr: |

@@ -44,6 +44,7 @@ mod member_cache;
 pub(crate) mod meta_leader;
 pub(crate) mod meta_service;
 pub(crate) mod metrics_copies;
+mod overload;
 pub(crate) mod promise;
 pub(crate) mod rate_reports;
 pub(crate) mod readiness;

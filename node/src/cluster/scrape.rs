@@ -17,6 +17,7 @@ use krita_node_api::metrics::sample::CoreSample;
 use krita_node_api::metrics::table::Id;
 use krita_node_api::metrics::{CoreMetrics, count, text};
 use krita_node_base::clock::median_ahead_ms;
+use krita_node_base::governor::Governor;
 use krita_node_replica::context::{Handles, LogClock, ReplicaSet, Serving};
 use krita_node_replica::peers::Peers;
 use krita_node_replica::replica::Replica;
@@ -28,6 +29,7 @@ use krita_raft::RoleKind;
 use krita_runtime::{CoreId, Runtime};
 
 use crate::cluster::host::CoreRequests;
+use crate::cluster::overload;
 use crate::cluster::status::StatusReporter;
 
 /// An upper bound on the size of the files that are read from `/proc`.
@@ -47,6 +49,7 @@ pub(crate) struct Scraper {
     peers: Rc<Peers>,
     counters: Rc<Counters>,
     metrics: Rc<CoreMetrics>,
+    governor: Rc<Governor>,
     views: Rc<Views>,
     memory: MemoryBudget,
     status: Rc<StatusReporter>,
@@ -68,6 +71,7 @@ impl Scraper {
             peers: handles.peers.clone(),
             counters: handles.counters.clone(),
             metrics: handles.metrics.clone(),
+            governor: handles.governor.clone(),
             views: handles.views.clone(),
             memory,
             status,
@@ -141,6 +145,7 @@ impl Scraper {
         self.metrics.idempotency.sample(&core, sample);
         self.metrics.expiry.sample(&core, sample);
         self.metrics.queues.sample(&core, sample);
+        overload::sample(&self.governor.statistics(), self.meta.state().as_deref(), &core, sample);
         sample.add(Id::CoreTasks, &[&core], usage.task_polls);
         sample.add(Id::CoreStalls, &[&core], usage.stalls);
         sample.add_fraction(Id::CoreStallLongest, &[&core], usage.stall_longest.as_secs_f64());

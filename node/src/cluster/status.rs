@@ -12,6 +12,7 @@ use krita_node_api::metrics::CoreMetrics;
 use krita_node_api::topology::cluster::Cluster;
 use krita_node_base::clock::milliseconds;
 use krita_node_base::failure::Failure;
+use krita_node_base::governor::Governor;
 use krita_node_meta::identity::Member;
 use krita_node_meta::planner::{admission, explain, factor};
 use krita_node_meta::{META_SHARD, MetaState, NodeNumber, ShardNumber};
@@ -31,6 +32,7 @@ use krita_runtime::{CoreId, Runtime};
 use crate::cluster::diagnostics::diagnostics;
 use crate::cluster::host::CoreRequests;
 use crate::cluster::meta_leader::health::is_in_contact;
+use crate::cluster::overload;
 use crate::cluster::readiness::ReadinessCheck;
 
 /// A disk is stalled if a write has been in flight for this long.
@@ -48,6 +50,7 @@ pub(crate) struct StatusReporter {
     peers: Rc<Peers>,
     counters: Rc<Counters>,
     metrics: Rc<CoreMetrics>,
+    governor: Rc<Governor>,
     readiness: Rc<ReadinessCheck>,
 }
 
@@ -65,6 +68,7 @@ impl StatusReporter {
             peers: handles.peers.clone(),
             counters: handles.counters.clone(),
             metrics: handles.metrics.clone(),
+            governor: handles.governor.clone(),
             readiness,
         }
     }
@@ -152,7 +156,8 @@ impl StatusReporter {
             status.replication_factor = replication_factor(&cluster.state);
             status.replication_factor_target = factor::target(&cluster.state) as u32;
             status.archive = cluster.state.archive.status(self.clock.now_ms());
-            status.waits = self.waits(&cluster);
+            status.waits.splice(..0, self.waits(&cluster));
+            status.waits.truncate(WAITS_MAX);
             status.problems.extend(cluster.state.restore.problem());
             status.problems.extend(self.clock.problem(&self.peers));
             status.problems.extend(self.meta.gossip_view().problems(self.runtime.now()));
@@ -248,6 +253,9 @@ impl StatusReporter {
         if storage.log_write_waits_ms >= DISK_STALL_MS {
             let seconds = storage.log_write_waits_ms / 1_000;
             reply.problems.push(format!("a disk write has been stalled for {seconds} s"));
+        }
+        if let Some(pressure) = self.governor.statistics().pressure {
+            reply.waits.push(overload::wait(&self.node.config().node_id, &serving.cluster.state, pressure));
         }
         reply.storage = Some(storage);
         reply.splits_waiting = self.meta.splits_waiting().iter().map(|shard| shard.0).collect();
@@ -465,6 +473,7 @@ fn merge(status: &mut v1::NodeStatusReply, part: v1::NodeStatusReply) {
     status.slow_requests.extend(part.slow_requests);
     status.hot_keys.extend(part.hot_keys);
     status.problems.extend(part.problems);
+    status.waits.extend(part.waits);
     let (condition, other) = (status.condition.get_or_insert_default(), part.condition.unwrap_or_default());
     condition.reports_all_replicas &= other.reports_all_replicas;
     condition.removed |= other.removed;

@@ -103,7 +103,7 @@ pub enum Limit {
     ScansPerToken,
     /// The number of views that one token may pin.
     SnapshotsPerToken,
-    /// The number of range transactions and snapshots that one token may have in progress.
+    /// Never reached, because the governor shares range transactions and snapshots. Its series was released.
     LocksPerToken,
     /// The number of open long polls on one core.
     LongPolls,

@@ -60,6 +60,18 @@ metrics! {
     RequestsInFlight, Gauge, "krita_requests_in_flight", [], "Data requests in progress.";
     LongPolls, Gauge, "krita_long_polls", ["operation"], "Open long polls of this node's clients. operation is wait, acquire, watch or receive.";
     LongPollsEnded, Counter, "krita_long_polls_total", ["operation", "code"], "Long polls completed. code is OK or the error name.";
+    AdmissionWaiting, Gauge, "krita_admission_waiting_requests", ["core"],
+        "Requests that are waiting for admission.";
+    AdmissionWindow, Gauge, "krita_admission_window_units", ["core"],
+        "How much work the core admits at a time. A small put is one unit.";
+    AdmissionInFlight, Gauge, "krita_admission_in_flight_units", ["core"],
+        "Admitted work that has not ended.";
+    AdmissionWaited, Counter, "krita_admission_wait_seconds_total", [],
+        "Time that admitted requests have waited for admission.";
+    OverloadRejections, Counter, "krita_overload_rejections_total", ["resource"],
+        "Requests rejected under overload, by the limiting resource.";
+    OverloadedCores, Gauge, "krita_overloaded_cores", ["resource", "token"],
+        "Cores that have rejected requests in the last 5 s, by the limiting resource and the token that demands it.";
     TokenRateLimit, Gauge, "krita_token_rate_limit", ["token"], "The token's rate in request units per second, for the whole cluster.";
     TokenRateUnits, Counter, "krita_token_rate_units_total", ["token"], "Request units that this node has charged to a token with a rate.";
     TokenRateRejections, Counter, "krita_token_rate_rejections_total", ["token"],

@@ -49,6 +49,8 @@ pub struct Pressure {
     pub tenant: Tenant,
     /// The token's rejections since its overload began.
     pub rejected: u64,
+    /// How long ago that was.
+    pub lasted: Duration,
 }
 
 /// One token's use of the core.
@@ -84,8 +86,8 @@ pub(super) struct Accounts {
     recent_rejections: RefCell<BTreeMap<(Resource, Tenant), Rejections>>,
 }
 
-#[derive(Default)]
 struct Rejections {
+    began: Instant,
     count: u64,
     reported_until: Instant,
 }
@@ -163,14 +165,24 @@ impl Accounts {
         if recent.get(&(resource, tenant)).is_none_or(|rejections| rejections.reported_until <= now) {
             recent.retain(|_, rejections| now < rejections.reported_until);
         }
-        let rejections = recent.entry((resource, tenant)).or_default();
-        *rejections = Rejections { count: rejections.count + 1, reported_until: now + PRESSURE_LASTS };
+        let rejections = recent.entry((resource, tenant)).or_insert(Rejections {
+            began: now,
+            count: 0,
+            reported_until: now,
+        });
+        rejections.count += 1;
+        rejections.reported_until = now + PRESSURE_LASTS;
     }
 
     pub(super) fn statistics(&self, now: Instant) -> Statistics {
         let recent = self.recent_rejections.borrow();
         let pressures = recent.iter().filter(|(_, rejections)| now < rejections.reported_until).map(
-            |(&(resource, tenant), rejections)| Pressure { resource, tenant, rejected: rejections.count },
+            |(&(resource, tenant), rejections)| Pressure {
+                resource,
+                tenant,
+                rejected: rejections.count,
+                lasted: now.since(rejections.began),
+            },
         );
         Statistics {
             waited: self.waited.get(),
