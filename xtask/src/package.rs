@@ -19,6 +19,9 @@ use crate::version::VERSION;
 /// The installed programs.
 pub(crate) const PROGRAMS: [&str; 3] = ["kritad", "kritaclient", "kritactl"];
 
+/// The Cargo option that links each program separately, so that a user can copy one of them out of a package.
+pub(crate) const STANDALONE: &str = "--features=krita/standalone";
+
 /// The paths at which shells look for completions. `*` stands for the program's name.
 const COMPLETIONS: [(&str, &str); 3] = [
     ("bash", "share/bash-completion/completions/*"),
@@ -167,7 +170,10 @@ pub(crate) fn write_checksums(folder: &Path, files: &[PathBuf]) -> Result<PathBu
 
 /// Builds the programs, and returns their directory.
 fn build(root: &Path, profile: &str) -> Result<PathBuf, String> {
-    succeed(&mut steps::cargo(root, &["build", "--locked", "--package=krita", "--profile", profile]))?;
+    succeed(&mut steps::cargo(
+        root,
+        &["build", "--locked", "--package=krita", STANDALONE, "--profile", profile],
+    ))?;
     let folder = if profile == "dev" { "debug" } else { profile };
     Ok(steps::target(root).join(folder))
 }

@@ -12,6 +12,7 @@ use std::process::{Command, Stdio};
 use clap::Args;
 
 use crate::bench;
+use crate::package::STANDALONE;
 use crate::steps::{self, succeed, text_of};
 
 /// The programs that are copied next to `kritad`, so that its directory suffices for a package or a benchmark.
@@ -69,7 +70,7 @@ impl ServerOptions {
         if let Some(folder) = &self.programs {
             return folder.canonicalize().map_err(|error| format!("no {}: {error}", folder.display()));
         }
-        let mut build = steps::cargo(root, &["build", "--locked", "--profile=production"]);
+        let mut build = steps::cargo(root, &["build", "--locked", "--profile=production", STANDALONE]);
         build.args(["-p", "krita", "-p", "krita-bench", "-p", "krita-init"]);
         succeed(build.args(OTHER_PROGRAMS.iter().flat_map(|name| ["--bin", name])))?;
         Ok(steps::target(root).join("production"))
@@ -196,8 +197,10 @@ fn profile_empty_program(folder: &Path) -> Result<PathBuf, String> {
 /// Builds `kritad` with compiler flags. The explicit `--target` keeps the flags away from build scripts and macros.
 fn build_kritad(root: &Path, directory: &Path, flags: &str) -> Result<PathBuf, String> {
     let host = host()?;
-    let mut command =
-        steps::cargo(root, &["build", "--locked", "--profile=production", "-p", "krita", "--bin", "kritad"]);
+    let mut command = steps::cargo(
+        root,
+        &["build", "--locked", "--profile=production", STANDALONE, "-p", "krita", "--bin", "kritad"],
+    );
     succeed(command.args(["--target", &host, "--target-dir"]).arg(directory).env("RUSTFLAGS", flags))?;
     Ok(directory.join(host).join("production/kritad"))
 }

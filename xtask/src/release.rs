@@ -123,7 +123,13 @@ impl<'a> Release<'a> {
 
     fn zigbuild(&self, architecture: &str, flags: &str) -> Command {
         let mut command = self.tool("cargo-zigbuild");
-        command.args(["zigbuild", "--locked", "--package=krita", "--profile=production"]);
+        command.args([
+            "zigbuild",
+            "--locked",
+            "--package=krita",
+            "--profile=production",
+            package::STANDALONE,
+        ]);
         command.arg(format!("--target={}.{GLIBC}", triple(architecture)));
         // The `strip` program knows only its own architecture. Cargo's setting would change the hashes in the symbols,
         // which must match the profile's.

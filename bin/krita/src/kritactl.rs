@@ -1,10 +1,17 @@
 //! `kritactl`: monitors and administers a cluster, and inspects the files of a stopped node.
 //!
 //! Results go to stdout and messages to stderr; the exit code says what happened (`kritactl --help` has the table).
-//! A thin main over [`krita_cli::control`].
+//! A thin main over `krita_cli::control`.
 
-use krita_cli::control::{Arguments, run};
+#[cfg(any(not(unix), debug_assertions, feature = "standalone"))]
+mod clients;
+#[cfg(unix)]
+#[allow(dead_code, reason = "debug builds compile it too, so that it is linted")]
+mod launcher;
 
 fn main() {
-    krita_cli::start::main("kritactl", krita_version::VERSION, |arguments: &Arguments| arguments.output, run);
+    cfg_select! {
+        any(not(unix), debug_assertions, feature = "standalone") => clients::kritactl(),
+        _ => launcher::launch("kritactl"),
+    }
 }
