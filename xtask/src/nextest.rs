@@ -49,6 +49,10 @@ pub(crate) fn run_as(root: &Path, steps: &mut Steps, run: &Run<'_>, selection: &
         steps.not_run(run.name, "cargo-nextest does not build");
         return Vec::new();
     };
+    if cfg!(unix) {
+        compiling.env("KRITA_NEXT_RUSTC_WRAPPER", std::env::var_os("RUSTC_WRAPPER").unwrap_or_default());
+        compiling.env("RUSTC_WRAPPER", root.join("xtask/rustc-wrapper.sh"));
+    }
     if !steps.run("compiling", compiling.args(["run", "--no-run"]).args(selection)) {
         steps.not_run(run.name, "they do not build");
         return Vec::new();
