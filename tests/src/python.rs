@@ -130,13 +130,16 @@ impl BuildDirectory {
         let venv = ["-m", "venv", "--without-pip"].map(PathBuf::from);
         self.run(python, &[&venv[..], std::slice::from_ref(&fresh)].concat(), "venv")?;
         let mut install: Vec<PathBuf> = vec!["--python".into(), its_python.clone()];
-        install.extend(["install", "-q", "--no-index", "--find-links"].map(Into::into));
+        install.extend(["install", "-q", "--no-compile", "--no-index", "--find-links"].map(Into::into));
         install.extend([self.path("wheelhouse"), "--find-links".into(), wheels]);
         install.extend(
             ["kritaclient[msgpack,protobuf]", "gevent", "mypy", "opentelemetry-api", "pydantic", "pytest"]
                 .map(Into::into),
         );
         self.run(&self.path("tools/bin/pip"), &install, "install")?;
+        // Most modules of the dependencies are never imported, so compile only those that many processes need.
+        let compile = "import compileall, kritaclient; compileall.compile_dir(kritaclient.__path__[0])";
+        self.run(&its_python, &["-c", compile], "compile")?;
         fs::write(installed, run.unwrap_or_default()).map_err(|error| error.to_string())?;
         Ok(its_python)
     }

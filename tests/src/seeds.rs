@@ -5,6 +5,7 @@
 
 use std::fmt::Display;
 use std::num::NonZero;
+use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -38,6 +39,16 @@ pub fn chosen(ordinary: impl IntoIterator<Item = u64>) -> Vec<u64> {
     let Some(range) = environment("KRITA_SEEDS") else { return ordinary.into_iter().collect() };
     let (from, to) = range.split_once("..").unwrap_or_else(|| panic!("write KRITA_SEEDS as A..B"));
     (number(from)..number(to)).collect()
+}
+
+/// Whether `KRITA_LONG` selects the long forms of the tests.
+pub fn is_long() -> bool {
+    environment("KRITA_LONG").is_some()
+}
+
+/// Returns the first `ordinary` seeds, or all of them in the long suite. Never sample regression seeds.
+pub fn sample(seeds: Range<u64>, ordinary: usize) -> impl Iterator<Item = u64> {
+    seeds.take(if is_long() { usize::MAX } else { ordinary })
 }
 
 /// Calls `run`, and converts a panic into an error.

@@ -18,7 +18,7 @@ use crate::{api, minimum_rust, package, planted, table};
 const LONG: (&str, &str) = ("KRITA_LONG", "1");
 
 /// The parts that run tests with [`LONG`]: a name, a description, and a filter of cargo-nextest.
-const TESTS: [(&str, &str, &str); 13] = [
+const TESTS: [(&str, &str, &str); 14] = [
     (
         "upgrade",
         "Upgrades, rollbacks and current clients with the servers of earlier releases",
@@ -44,13 +44,23 @@ const TESTS: [(&str, &str, &str); 13] = [
     ("drill", "100 restores and 20 promotions of a shop under faults", "test(/^recovery::drill::/)"),
     ("workers", "100,000 jobs through stops and kills of workers", "test(/^queue_workers::/)"),
     ("queries", "Random queries, compared with a model", "test(/^query::tests::differential/)"),
-    ("rest", "Random REST requests", "test(/^rest::rest_data/)"),
+    ("rest", "Boundary values and random requests for every REST method", "test(/^rest::rest_data/)"),
     (
         "scale",
         "Growth to 50 simulated nodes and 800 shards",
         "test(/^(scale::shards_follow|growth::resizing)|sharding::cores::/)",
     ),
-    ("counts", "The costs of operations on large simulated clusters", "binary(clusters) & test(/^counts::/)"),
+    (
+        "counts",
+        "The costs of operations, also on large simulated clusters",
+        "binary(clusters) & test(/^(cost|counts)::/)",
+    ),
+    (
+        "exhaustive",
+        "All fixed seeds and cases of the simulations, the storage tests and the alert rules",
+        "binary(clusters) & test(/^(cluster|contention|failover|full_disks|liveness|money|moves|operators)::/) \
+         | binary(storage) & test(/^(compaction|inspect|model)::/) | test(/^metrics::alert_rules/)",
+    ),
     (
         "components",
         "All cases of corruption, held scans, mass expiry, and gossip with 500 nodes",

@@ -79,7 +79,7 @@ fn log_stays_below_twice_the_live_bytes_plus_four_segments() {
         (1, 16, 300, LiveValueSearch::ByIndex),
         (2, 16, 3_000, LiveValueSearch::ByIndex),
     ];
-    for (seed, segments, value_bytes, compaction_search) in cases {
+    for (seed, segments, value_bytes, compaction_search) in cases.into_iter().step_by(case_step(4)) {
         let options = Options { compaction_factor: 1.5, compaction_search, ..options() };
         let steady = overwrite(seed, options, segments, value_bytes, 6);
         assert!(steady.statistics.segments_compacted > 10);
@@ -323,7 +323,7 @@ fn crash_at_any_point_of_compaction_loses_no_data() {
 #[test]
 fn log_can_be_closed_at_any_point_of_garbage_collection() {
     let mut moved = 0;
-    for point in 0..200 {
+    for point in (0..200).step_by(case_step(5)) {
         let world = World::new(90 + u64::from(point % 3));
         let node = mostly_dead(&world, Options { regions_of: None, ..eager() });
         let state = node.state.clone();

@@ -7,7 +7,8 @@ use std::ops::Range;
 use std::time::Duration;
 
 use crate::common::{
-    Operation, REPLICA, SHARD, State, World, checkpoint, entry, put, write_and_apply, write_hard_state,
+    Operation, REPLICA, SHARD, State, World, case_step, checkpoint, entry, put, write_and_apply,
+    write_hard_state,
 };
 use bytes::Bytes;
 use krita_engine::inspect::{
@@ -199,7 +200,7 @@ fn corruption_of_any_used_byte_is_found() {
         // of location.
         let step = if bytes.end - bytes.start <= 512 { 1 } else { 61 };
         let head = bytes.start..(bytes.start + 160).min(bytes.end);
-        for offset in head.chain(bytes.clone().step_by(step)) {
+        for offset in head.chain(bytes.clone().step_by(step)).step_by(case_step(5)) {
             let at = offset as usize;
             let bit = 1 << (offset % 8);
             image.get_mut(&file).unwrap()[at] ^= bit;

@@ -657,7 +657,7 @@ fn run_seed(seed: u64, counts: &Rc<RefCell<Counts>>) {
 #[test]
 fn store_recovers_all_acknowledged_writes_after_random_crashes() {
     let counts = Rc::new(RefCell::new(Counts::default()));
-    for_seeds("model", 80, |seed| run_seed(seed, &counts));
+    for_seeds("model", 80 / case_step(4) as u64, |seed| run_seed(seed, &counts));
     println!("{:?}", counts.borrow());
     if std::env::var("KRITA_SEED").is_err() {
         let counts = counts.borrow();

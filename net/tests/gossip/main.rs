@@ -11,7 +11,7 @@ mod world;
 use krita_net::gossip::{Event, Health, State, Vitals};
 use world::{Slowness, World, ms, secs};
 
-/// Returns the range of random seeds with which a test runs.
+/// Returns the range of random seeds with which a test runs. The ordinary suite runs a third of them.
 fn seeds(usual: u64) -> std::ops::Range<u64> {
     let number = |text: &str| text.trim().parse::<u64>().expect("seeds are numbers");
     if let Ok(seed) = std::env::var("KRITA_SEED") {
@@ -23,7 +23,8 @@ fn seeds(usual: u64) -> std::ops::Range<u64> {
             Some((from, to)) => number(from)..number(to),
             None => 0..number(&range),
         },
-        Err(_) => 0..usual,
+        Err(_) if std::env::var_os("KRITA_LONG").is_some() => 0..usual,
+        Err(_) => 0..usual.div_ceil(3),
     }
 }
 

@@ -9,8 +9,9 @@ use std::collections::BTreeSet;
 use std::process::Command;
 use std::time::Duration;
 
-use krita_tests::process::{Cluster, run, wait_until};
+use krita_tests::process::{Cluster, TestDirectory, run, wait_until};
 use krita_tests::rest::Rest;
+use krita_tests::seeds;
 use krita_tests::source::root;
 
 const PUTS: u32 = 30;
@@ -102,7 +103,17 @@ fn alert_rules_pass_their_promtool_tests() {
         println!("SKIP: promtool is not installed: Debian's package prometheus has it");
         return;
     }
-    let tests = root().join("deploy/prometheus/krita.rules.test.yml");
+    let source = root().join("deploy/prometheus");
+    let text = std::fs::read_to_string(source.join("krita.rules.test.yml")).unwrap();
+    // promtool evaluates every rule at every step, so the cases that span hours are left to the long suite.
+    let spans_hours = |case: &str| case.lines().any(|line| line.contains("eval_time:") && line.contains('h'));
+    let separator = "\n  - name:";
+    let cases: Vec<_> = text.split(separator).filter(|case| seeds::is_long() || !spans_hours(case)).collect();
+    assert!(cases.len() > 20, "the cases were not found");
+    let folder = TestDirectory::new("alert-rules");
+    let tests = folder.path().join("tests.yml");
+    std::fs::write(&tests, cases.join(separator)).unwrap();
+    std::fs::copy(source.join("krita.rules.yml"), folder.path().join("krita.rules.yml")).unwrap();
     let tested = run(Command::new("promtool").args(["test", "rules"]).arg(tests), b"");
     assert_eq!(tested.code, Some(0), "{}{}", String::from_utf8_lossy(&tested.stdout), tested.stderr);
 }

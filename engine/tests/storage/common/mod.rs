@@ -253,6 +253,15 @@ pub async fn content(store: &Store, shard: ShardId) -> State {
     state
 }
 
+/// The step between the cases of an exhaustive test: `ordinary`, or 1 with KRITA_LONG or KRITA_SEEDS.
+pub fn case_step(ordinary: usize) -> usize {
+    if ["KRITA_LONG", "KRITA_SEEDS"].iter().any(|name| std::env::var_os(name).is_some()) {
+        1
+    } else {
+        ordinary
+    }
+}
+
 /// Runs `test` for many seeds. With KRITA_SEED it runs only that one, with KRITA_SEEDS=n the first n, and with
 /// KRITA_SEEDS=a..b that range.
 pub fn for_seeds(name: &str, count: u64, mut test: impl FnMut(u64)) {

@@ -5,7 +5,7 @@
 use krita_simulation::Totals;
 use krita_tests::seeds;
 
-/// Seeds of the ordinary suite.
+/// Seeds of the long suite.
 const SEEDS: std::ops::Range<u64> = 0..8;
 
 /// If at least this many seeds run, most of them must be eventful (see `Report::is_eventful`). A smaller sample may
@@ -37,7 +37,7 @@ fn cluster_is_linearizable_under_faults() {
             Err(violations) => panic!("seed {seed}:\n{violations}"),
         }
     }
-    let ordinary = SEEDS.filter(|seed| !REGRESSIONS.contains(seed));
+    let ordinary = seeds::sample(SEEDS, 1).filter(|seed| !REGRESSIONS.contains(seed));
     let seeds = seeds::chosen(REGRESSIONS.iter().copied().chain(ordinary));
     let mut totals = Totals::default();
     let reports = seeds::all(&seeds, ("cluster::", "KRITA_SEED"), |seed| krita_simulation::run(*seed, false));

@@ -8,7 +8,7 @@ const REGRESSIONS: [u64; 2] = [42, 68];
 
 #[test]
 fn transactions_on_hot_keys_keep_their_invariants_and_make_progress() {
-    let seeds = seeds::chosen((0..4).chain(REGRESSIONS));
+    let seeds = seeds::chosen(seeds::sample(0..4, 0).chain(REGRESSIONS));
     let runs = seeds::all(&seeds, ("contention::", "KRITA_SEED"), |seed| {
         krita_simulation::run_with_contention(*seed, seeds::one().is_some())
     });

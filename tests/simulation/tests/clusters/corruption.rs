@@ -1,7 +1,7 @@
 //! Corrupts every kind of file in every way, on a leader and on a follower, with the node stopped and running. The
 //! outcomes are asserted, and recorded in `tests/golden/corruption.txt`.
 //!
-//! The ordinary suite runs a third of the cases, `KRITA_LONG=1` all of them. `KRITA_BLESS=1` writes the table;
+//! The ordinary suite runs one case per location, `KRITA_LONG=1` all of them. `KRITA_BLESS=1` writes the table;
 //! `KRITA_CASE=LiveValue/Flipped/Leader/Running` runs one case alone, with the nodes' logs on standard error
 //! (`RUST_LOG` filters them); `KRITA_CASE=LiveValue` runs all cases with that prefix.
 
@@ -17,8 +17,13 @@ use krita_tests::source::root;
 
 const SEED: u64 = 1;
 
-/// The ordinary suite runs one in this many cases, which still covers each location and each kind of corruption.
-const ORDINARY_STEP: usize = 3;
+/// Selects one case per location. Each kind of corruption has four cases, so a step of five varies the kind, the role
+/// and the timing.
+fn ordinary_cases() -> Vec<Case> {
+    let all = Case::all();
+    let locations = all.chunk_by(|one, other| one.location == other.location);
+    locations.enumerate().map(|(position, cases)| cases[position * 5 % cases.len()]).collect()
+}
 
 #[test]
 fn corruption_on_one_node_is_repaired_and_never_served() {
@@ -27,8 +32,7 @@ fn corruption_on_one_node_is_repaired_and_never_served() {
         |case: &Case| wanted.as_ref().is_none_or(|wanted| case.to_string().starts_with(wanted.as_str()));
     let is_all =
         wanted.is_some() || ["KRITA_LONG", "KRITA_BLESS"].iter().any(|name| environment(name).is_some());
-    let step = if is_all { 1 } else { ORDINARY_STEP };
-    let cases: Vec<Case> = Case::all().into_iter().filter(is_wanted).step_by(step).collect();
+    let cases = if is_all { Case::all().into_iter().filter(is_wanted).collect() } else { ordinary_cases() };
     let shown = cases.len() == 1;
     let run = |case: &Case| {
         let outcome = corruption::run(*case, SEED, shown)?;

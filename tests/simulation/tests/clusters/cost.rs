@@ -1,8 +1,8 @@
 //! Bounds the instructions and allocations of puts and gets on a simulated cluster. Callgrind counts them, so they do
 //! not depend on timing. `processes/system_calls.rs` counts the system calls of a real cluster.
 //!
-//! `cargo test -p krita-simulation cost:: -- --nocapture` prints the results, and the functions that allocate. Without
-//! valgrind (Debian's package of that name) it prints `SKIP`.
+//! `cargo test -p krita-simulation cost:: -- --include-ignored --nocapture` prints the results, and the functions that
+//! allocate. Without valgrind (Debian's package of that name) it prints `SKIP`.
 
 use std::collections::BTreeMap;
 use std::process::Command;
@@ -111,6 +111,7 @@ fn a_simulated_cluster_takes_batches_and_transactions() {
 }
 
 #[test]
+#[ignore = "long suite"]
 fn a_transaction_on_one_shard_costs_little_more_than_a_batch() {
     let work = "cost::a_simulated_cluster_takes_batches_and_transactions";
     let Some(stages) = callgrind::count(work, "cost::begin_or_end") else {
@@ -201,6 +202,7 @@ fn a_simulated_cluster_checks_out_and_lists() {
 
 /// Measured over REST with one client: 794,480 and 728,931 instructions. The bounds have 5 % of headroom.
 #[test]
+#[ignore = "long suite"]
 fn checkout_and_small_query_stay_within_their_instructions() {
     let work = "cost::a_simulated_cluster_checks_out_and_lists";
     let Some(stages) = callgrind::count(work, "cost::begin_or_end") else {

@@ -9,7 +9,7 @@ const REGRESSIONS: [u64; 3] = [1220, 1654, 2697];
 
 #[test]
 fn bank_transfers_conserve_the_total_under_faults() {
-    let seeds = seeds::chosen((1..9).chain(REGRESSIONS));
+    let seeds = seeds::chosen(seeds::sample(1..9, 0).chain(REGRESSIONS));
     let counts = seeds::all(&seeds, ("money::", "KRITA_SEED"), |seed| {
         krita_simulation::run_with_money(*seed, seeds::one().is_some())
     });

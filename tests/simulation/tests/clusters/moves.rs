@@ -4,7 +4,7 @@
 use krita_simulation::Totals;
 use krita_tests::seeds;
 
-/// Seeds of the ordinary suite. In some of them, a replica must miss its removal.
+/// Seeds of the long suite. In some of them, a replica must miss its removal.
 const SEEDS: std::ops::Range<u64> = 30..34;
 
 /// Seeds that found a bug: planning panicked when a node held no shard on one of its cores.
@@ -18,7 +18,7 @@ fn replicas_move_without_violating_linearizability() {
             Err(violations) => panic!("seed {seed}:\n{violations}"),
         }
     }
-    let (seeds, mut totals) = (seeds::chosen(SEEDS.chain(REGRESSIONS)), Totals::default());
+    let (seeds, mut totals) = (seeds::chosen(seeds::sample(SEEDS, 1).chain(REGRESSIONS)), Totals::default());
     let run = |seed: &u64| krita_simulation::run_with_moves(*seed, false);
     let reports = seeds::all(&seeds, ("moves::", "KRITA_SEED"), run);
     reports.iter().for_each(|report| totals.add(report));

@@ -227,9 +227,12 @@ fn responses_match_the_document(cluster: &Cluster, checker: &Path, directory: &P
     // A watch's response never ends; `watches` tests that operation.
     command.args(["--exclude-operation-id", "watch"]);
     // The coverage phase tries each parameter's boundary values. The fuzzing phase, which sends random requests, takes
-    // several more minutes.
-    let phases = if std::env::var_os("KRITA_LONG").is_some() { "coverage,fuzzing" } else { "coverage" };
-    command.args(["--phases", phases, "--generation-deterministic", "--no-shrink", "--no-color"]);
+    // several more minutes. The ordinary suite covers only reads, because generating bodies takes most of the time.
+    match krita_tests::seeds::is_long() {
+        true => command.args(["--phases", "coverage,fuzzing"]),
+        false => command.args(["--phases", "coverage", "--include-method", "GET"]),
+    };
+    command.args(["--generation-deterministic", "--no-shrink", "--no-color"]);
     let mut answer = run_within(&mut command, b"", SCHEMATHESIS_MAX);
     if answer.code != Some(0) && answer.text().contains("503") {
         // Run again, in case a leader change caused the failure. The second run sends the same requests, so a real
