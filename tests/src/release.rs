@@ -56,6 +56,16 @@ pub fn server(commit: &str) -> Option<PathBuf> {
     Some(folder?.join("kritad"))
 }
 
+/// Returns the source tree of a commit. `None` if git does not have the commit; the reason is printed.
+///
+/// # Panics
+/// If it cannot be written.
+pub fn source(commit: &str) -> Option<PathBuf> {
+    cached(commit, &format!("{commit}-source"), |work, staged| {
+        step(work, Command::new("tar").args(["-xf", "source.tar", "-C"]).arg(staged)).map(drop)
+    })
+}
+
 /// Returns a folder of the cache. If it is missing, `fill` receives the commit's source and an empty folder to fill.
 fn cached(commit: &str, name: &str, fill: impl FnOnce(&Path, &Path) -> io::Result<()>) -> Option<PathBuf> {
     let cache = target().join("released");

@@ -18,13 +18,14 @@ use crate::{api, minimum_rust, package, planted, table};
 const LONG: (&str, &str) = ("KRITA_LONG", "1");
 
 /// The parts that run tests with [`LONG`]: a name, a description, and a filter of cargo-nextest.
-const TESTS: [(&str, &str, &str); 14] = [
+const TESTS: [(&str, &str, &str); 15] = [
     (
         "upgrade",
         "Upgrades, rollbacks and current clients with the servers of earlier releases",
         "test(/^(rolling_upgrade|frozen)::long_/)",
     ),
     ("released-clients", "The clients of earlier releases", "test(/^released_clients::long_/)"),
+    ("released-suites", "The client tests of earlier releases", "test(/^released_suites::long_/)"),
     ("kubernetes", "The Helm chart on a real control plane", "test(/^kubernetes::long_/)"),
     (
         "crashes",

@@ -63,6 +63,7 @@ mod rates;
 mod recovery;
 mod released;
 mod released_clients;
+mod released_suites;
 mod released_output;
 mod released_strings;
 mod reload;

@@ -1,0 +1,75 @@
+//! Runs the clients of earlier releases, with their own tests from git history, against the current server.
+//!
+//! The Python package wraps the Rust client, whose own tests use a fake server.
+
+#![allow(clippy::disallowed_methods, reason = "these tests run real processes")]
+
+use std::process::Command;
+use std::time::Duration;
+
+use krita_tests::npm::with_tools;
+use krita_tests::process::{Cluster, TestDirectory, command_path};
+use krita_tests::python::{run, with_package};
+use krita_tests::release;
+
+use crate::python::with_cluster;
+
+const SUITE_MAX: Duration = Duration::from_secs(900);
+
+#[test]
+#[ignore = "long suite"]
+fn long_python_tests_of_c25210a_pass() {
+    python_tests_pass("c25210a");
+}
+
+#[test]
+#[ignore = "long suite"]
+fn long_python_tests_of_0ab8f97_pass() {
+    python_tests_pass("0ab8f97");
+}
+
+#[test]
+#[ignore = "long suite"]
+fn long_typescript_tests_of_c25210a_pass() {
+    typescript_tests_pass("c25210a");
+}
+
+#[test]
+#[ignore = "long suite"]
+fn long_typescript_tests_of_0ab8f97_pass() {
+    typescript_tests_pass("0ab8f97");
+}
+
+fn python_tests_pass(commit: &str) {
+    let Some(source) = release::source(commit) else { return };
+    let Some(clients) = release::clients(commit) else { return };
+    // This environment has the tests' dependencies and the package's entry points. PYTHONPATH replaces its code.
+    let Some(interpreter) = with_package() else { return };
+    let python = || {
+        let mut command = Command::new(&interpreter);
+        command.env("PYTHONPATH", clients.join("python")).current_dir(source.join("clients/python"));
+        command
+    };
+    let imported = succeed(python().args(["-c", "import kritaclient; print(kritaclient.__file__)"]));
+    assert!(imported.starts_with(&*clients.to_string_lossy()), "the tests would use {imported}");
+
+    let cluster = Cluster::start_automatic(3);
+    // The type checks contact no server.
+    let pytest = ["-m", "pytest", "-k", "not mypy and not stubs_match"];
+    println!("{}", succeed(with_cluster(python().args(pytest), &cluster)));
+}
+
+fn typescript_tests_pass(commit: &str) {
+    let Some(source) = release::source(commit) else { return };
+    let Some(package) = with_tools(&source.join("clients/typescript").to_string_lossy()) else { return };
+    // One test compares the wire types with the server's OpenAPI document, which has grown. They contain no code.
+    for script in ["build", "generate", "test:built"] {
+        println!("{}", succeed(Command::new("npm").args(["run", script]).current_dir(&package)));
+    }
+}
+
+fn succeed(command: &mut Command) -> String {
+    let files = TestDirectory::new("released-suite");
+    command.env("KRITAD", command_path("kritad")).env_remove("KRITA_LONG");
+    run(command, &files.path().join("output"), SUITE_MAX).unwrap_or_else(|error| panic!("{error}"))
+}
