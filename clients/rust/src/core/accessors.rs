@@ -9,7 +9,7 @@ use krita_proto::routing::WAIT_MS_MAX;
 use krita_proto::v1 as current;
 use prost::Message as _;
 
-use super::routing::Route;
+use super::routing::{Operations, Route};
 use super::{message, wire};
 use crate::v1;
 
@@ -17,8 +17,8 @@ macro_rules! requests {
     (timed: [$($timed:ident),*], untimed: [$($untimed:ident),*], later: [$($later:ident => $route:expr),*]) => {
         request_frames!(message::Request, v1, $($timed,)* $($untimed),*);
         request_frames!(wire::Request, current, $($timed,)* $($untimed,)* $($later),*);
-        request_fields!(message::Request, v1, [$($timed),*], [$($untimed),*], []);
-        request_fields!(wire::Request, current, [$($timed),*], [$($untimed),*], [$($later => $route),*]);
+        request_fields!(message::Request, v1, Frozen, [$($timed),*], [$($untimed),*], []);
+        request_fields!(wire::Request, current, Current, [$($timed),*], [$($untimed),*], [$($later => $route),*]);
 
         impl From<message::Request> for wire::Request {
             fn from(request: message::Request) -> Self {
@@ -59,7 +59,10 @@ macro_rules! request_frames {
 }
 
 macro_rules! request_fields {
-    ($request:ty, $v1:ident, [$($timed:ident),*], [$($untimed:ident),*], [$($later:ident => $route:expr),*]) => {
+    (
+        $request:ty, $v1:ident, $shape:ident,
+        [$($timed:ident),*], [$($untimed:ident),*], [$($later:ident => $route:expr),*]
+    ) => {
         impl $request {
             /// Sets the request id that makes a write safe to retry. Has no effect on a read.
             pub fn set_request_id(&mut self, id: $v1::RequestId) {
@@ -144,6 +147,7 @@ macro_rules! request_fields {
                     Self::Transact($v1::Transact { position, .. })
                     | Self::Settle($v1::Settle { position, .. }) => Route::Position(*position),
                     Self::Batch($v1::Batch { shard, hash_range, operations, .. }) => {
+                        let operations = Operations::$shape(operations);
                         Route::Batch { slice: *shard, range: hash_range.as_ref(), operations }
                     }
                     Self::Scan(it) => Route::Scan { range: it.hash_range.as_ref(), of_snapshot: it.of_moment },

@@ -62,7 +62,7 @@ pub enum Route<'a> {
     Batch {
         slice: u32,
         range: Option<&'a v1::HashRange>,
-        operations: &'a [v1::Operation],
+        operations: Operations<'a>,
     },
     Scan {
         range: Option<&'a v1::HashRange>,
@@ -78,6 +78,36 @@ pub enum Route<'a> {
         end: &'a Bytes,
         prefix: &'a [u8],
     },
+}
+
+/// The operations of a batch. The two types differ once `Operation`, or a message in it, has grown.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug)]
+pub enum Operations<'a> {
+    Frozen(&'a [v1::Operation]),
+    Current(&'a [wire::Operation]),
+}
+
+impl<'a> Operations<'a> {
+    /// Each operation's key, and whether the operation is a get.
+    fn iter(self) -> impl Iterator<Item = (Option<&'a Bytes>, bool)> + Clone {
+        let (frozen, current) = match self {
+            Self::Frozen(operations) => (operations, &[][..]),
+            Self::Current(operations) => (&[][..], operations),
+        };
+        let frozen = frozen.iter().map(|it| (it.key(), matches!(it.operation, Some(Wire::Get(_)))));
+        let is_get = |it: &wire::Operation| matches!(it.operation, Some(wire::operation::Operation::Get(_)));
+        frozen.chain(current.iter().map(move |it| (it.key(), is_get(it))))
+    }
+
+    fn keys(self) -> impl Iterator<Item = &'a Bytes> + Clone {
+        self.iter().filter_map(|(key, _)| key)
+    }
+
+    /// The first written key, or else the first key.
+    fn anchor(self) -> Option<&'a Bytes> {
+        self.iter().find(|(_, is_get)| !is_get).or_else(|| self.iter().next())?.0
+    }
 }
 
 impl<'a> Route<'a> {
@@ -167,14 +197,14 @@ impl<'a> Route<'a> {
         if !self.has_misplaced_key(ring) {
             return None;
         }
-        let mut slices = operations.iter().filter_map(v1::Operation::key).map(|key| ring.slice_of(key));
+        let mut slices = operations.keys().map(|key| ring.slice_of(key));
         slices.next().filter(|first| slices.all(|slice| slice == *first))
     }
 
     /// The anchor, if it is a key.
     fn key(self) -> Option<&'a Bytes> {
         if let Self::Batch { range: None, operations, .. } = self {
-            return anchor_of_batch(operations);
+            return operations.anchor();
         }
         if let Self::Key(key) = self { Some(key) } else { None }
     }
@@ -184,7 +214,7 @@ impl<'a> Route<'a> {
         let Self::Batch { slice, range, operations } = self else { return false };
         let whole_slice = || (slice != ANY_SLICE).then(|| range_of_slice(ring, slice));
         let Some(part) = range.and_then(HashRange::from_wire).or_else(whole_slice) else { return false };
-        let mut keys = operations.iter().filter_map(v1::Operation::key);
+        let mut keys = operations.keys();
         keys.any(|key| hash_tag(key).is_some() && !part.contains(ring.position(key)))
     }
 }
@@ -195,14 +225,8 @@ pub(crate) fn position_of_watch(ring: &Ring, start: &[u8], end: &[u8]) -> Option
     (is_one_key || ring.placement().positions(start, end).width() == 1).then(|| ring.position(start))
 }
 
-/// The first written key, or else the first key.
-fn anchor_of_batch(operations: &[v1::Operation]) -> Option<&Bytes> {
-    let first_write = operations.iter().find(|operation| !matches!(operation.operation, Some(Wire::Get(_))));
-    first_write.or(operations.first())?.key()
-}
-
-fn span_of_keys(ring: &Ring, operations: &[v1::Operation]) -> Option<HashRange> {
-    let positions = operations.iter().filter_map(v1::Operation::key).map(|key| ring.position(key));
+fn span_of_keys(ring: &Ring, operations: Operations<'_>) -> Option<HashRange> {
+    let positions = operations.keys().map(|key| ring.position(key));
     HashRange::new(positions.clone().min()?, positions.max()?)
 }
 
