@@ -48,8 +48,8 @@ pub fn is_queue_key(key: &[u8]) -> bool {
 
 /// Makes a query skip the keys of queues. A query with a filter does so anyway.
 ///
-/// The flag is the empty key in `except_keys`. `Query` cannot gain a field, and an extension would not reach the shards
-/// or a transaction's check. No stored key is empty, so earlier releases ignore it.
+/// The flag is the empty key in `except_keys`. Nodes of 0ab8f97 obey and forward only this form. No stored key is
+/// empty, so earlier releases ignore it.
 pub fn without_queues(mut query: v1::Query) -> v1::Query {
     if query.filter.is_none() {
         query.except_keys.push(Bytes::new());

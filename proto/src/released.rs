@@ -61,17 +61,18 @@ macro_rules! frame_message {
     };
 }
 
-/// Repeats an `impl v1::Name` block for the message's frozen copy.
+/// Repeats `impl v1::Name` blocks for the frozen copies. A module calls it once, with all its blocks. Inside a block,
+/// shorten a path with `type`, because `use v1::...` is ambiguous.
 macro_rules! for_both_shapes {
-    ($block:item) => {
-        $block
+    ($($block:item)+) => {
+        $($block)+
 
         mod released_shape {
             #[allow(unused_imports, reason = "the block may need only `v1`")]
             use super::*;
             use crate::released::v1;
 
-            $block
+            $($block)+
         }
     };
 }
