@@ -10,8 +10,8 @@ mod clients;
 mod launcher;
 
 fn main() {
-    cfg_select! {
-        any(not(unix), debug_assertions, feature = "standalone") => clients::kritaclient(),
-        _ => launcher::launch("kritaclient"),
-    }
+    #[cfg(any(not(unix), debug_assertions, feature = "standalone"))]
+    clients::kritaclient();
+    #[cfg(not(any(not(unix), debug_assertions, feature = "standalone")))]
+    launcher::launch("kritaclient");
 }

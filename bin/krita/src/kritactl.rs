@@ -10,8 +10,8 @@ mod clients;
 mod launcher;
 
 fn main() {
-    cfg_select! {
-        any(not(unix), debug_assertions, feature = "standalone") => clients::kritactl(),
-        _ => launcher::launch("kritactl"),
-    }
+    #[cfg(any(not(unix), debug_assertions, feature = "standalone"))]
+    clients::kritactl();
+    #[cfg(not(any(not(unix), debug_assertions, feature = "standalone")))]
+    launcher::launch("kritactl");
 }
