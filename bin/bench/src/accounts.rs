@@ -103,7 +103,13 @@ impl Pattern {
         debit.into_iter().chain(credits.map(|(key, delta)| Posting { key, delta, at_least: None })).collect()
     }
 
-    /// Compares the balances before and after a run. Both slices list all accounts in order.
+    /// Returns the accounts of [`Pattern::postings`], in the same order.
+    pub fn accounts(self, payers: &[u64]) -> impl Iterator<Item = u64> {
+        payers.iter().map(move |payer| self.hot_accounts() + payer).chain(0..self.hot_accounts())
+    }
+
+    /// Compares the balances before and after a run. Both slices list all accounts in order, and no payment may
+    /// commit while one is read.
     ///
     /// # Errors
     /// Money was lost or created, or a hot account was not credited exactly once per operation.
@@ -120,9 +126,7 @@ impl Pattern {
             }
         }
         let total = |balances: &[i64]| balances.iter().copied().map(i128::from).sum::<i128>();
-        // The balances are not read atomically, so a payment with an unknown outcome can commit between two reads.
-        let is_conserved = (total(after) - total(before)).abs() <= i128::from(AMOUNT) * unknown;
-        match is_conserved || self == Self::Counter {
+        match total(after) == total(before) || self == Self::Counter {
             true => Ok(()),
             false => {
                 Err(format!("the total of all accounts changed from {} to {}", total(before), total(after)))
@@ -151,6 +155,7 @@ mod tests {
             (Pattern::MerchantAndFee, &[0], &[2, 0, 1]),
         ] {
             let postings = pattern.postings(payers);
+            assert!(pattern.accounts(payers).eq(accounts.iter().copied()));
             assert_eq!(postings.iter().map(|posting| posting.delta).sum::<i64>(), 0);
             assert!(postings.into_iter().map(|posting| posting.key).eq(accounts.iter().copied().map(key)));
         }
@@ -167,6 +172,7 @@ mod tests {
     fn half_applied_payment_is_detected() {
         assert!(Pattern::Distinct.check(&[0, 0], &[6, -6], THREE).is_ok());
         assert!(Pattern::Distinct.check(&[0, 0], &[6, -4], THREE).is_err());
+        assert!(Pattern::Distinct.check(&[0, 0], &[6, -4], Outcomes { unknown: 9, ..THREE }).is_err());
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! The command line of `krita-bench`.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use clap::{Parser, ValueEnum};
 use krita_cli::connection::{ConnectionArguments, PROFILE_HELP};
@@ -9,7 +10,7 @@ use kritaclient::profile::DEMO_FOLDER;
 use crate::Failure;
 use crate::accounts::Method;
 use crate::keys::Distribution;
-use crate::pace::Arrivals;
+use crate::pace::{Arrivals, Step, parse_rate};
 use crate::sizes::Sizes;
 use crate::values::{KEY_BYTES_MIN, VALUE_BYTES_MIN};
 use crate::workload::Workload;
@@ -19,6 +20,9 @@ const KEY_BYTES_MAX: u32 = 4096;
 
 /// The longest value that a workload may write.
 const VALUE_BYTES_MAX: u32 = 1 << 20;
+
+/// The most steps in a schedule.
+const STEPS_MAX: usize = 1_000;
 
 /// Measure the throughput and latency of a database, and verify every value that is read.
 #[derive(Parser, Clone, Debug)]
@@ -34,6 +38,12 @@ pub struct Arguments {
     /// Choose how the pay and add workloads change balances (default: add on Krita, read-modify-write on etcd).
     #[arg(long, value_enum)]
     pub method: Option<Method>,
+    /// Always lock the balances of read-modify-write when reading them. REST and gRPC do so anyway.
+    #[arg(long)]
+    pub for_update: bool,
+    /// Use HTTP/2, on which the clients can share connections. Requires the target krita-rest.
+    #[arg(long)]
+    pub http2: bool,
     /// Give the puts of the put workload a TTL of this many seconds. On etcd, they share one lease per thread.
     #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=31_536_000))]
     pub ttl: Option<u64>,
@@ -65,8 +75,11 @@ pub struct Arguments {
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=64))]
     pub threads: u32,
     /// Start this many operations per second in total, however slow the responses are (open loop).
-    #[arg(long, value_parser = parse_rate)]
+    #[arg(long, value_parser = parse_rate, group = "rates")]
     pub rate: Option<f64>,
+    /// The other options of an open loop.
+    #[command(flatten)]
+    pub open_loop: OpenLoopArguments,
     /// Choose how operations are spaced with --rate.
     #[arg(long, value_enum, default_value_t = Arrivals::Constant)]
     pub arrivals: Arrivals,
@@ -121,6 +134,44 @@ pub struct Arguments {
     pub connection: ConnectionArguments,
 }
 
+/// The schedule of an open loop, and the limits of its operations.
+#[derive(clap::Args, Clone, Debug)]
+pub struct OpenLoopArguments {
+    /// Run at these rates in turn (comma-separated), instead of --rate and --seconds. The warm-up has the first rate.
+    #[arg(
+        long,
+        value_delimiter = ',',
+        value_name = "RATE:SECONDS",
+        group = "rates",
+        conflicts_with = "seconds"
+    )]
+    pub schedule: Vec<Step>,
+    /// Count an operation as timely if it succeeds within this time from its scheduled start. Operations then do not
+    /// wait for a free client, and are not retried.
+    #[arg(long, value_name = "MS", requires = "rates", value_parser = clap::value_parser!(u64).range(1..=60_000))]
+    pub deadline_ms: Option<u64>,
+    /// Send this timeout to the database (default: the deadline).
+    #[arg(long, value_name = "MS", requires = "deadline_ms", value_parser = clap::value_parser!(u64).range(1..=60_000))]
+    pub timeout_ms: Option<u64>,
+    /// Cancel an operation at its deadline.
+    #[arg(long, requires = "deadline_ms")]
+    pub cancel: bool,
+    /// Retry until the timeout, with backoff and the delay that the database suggests.
+    #[arg(long, requires = "deadline_ms")]
+    pub retry: bool,
+    /// Keep at most this many operations with a deadline in flight, and count the others as not sent.
+    #[arg(long, default_value_t = 20_000, requires = "deadline_ms")]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
+    pub in_flight: u32,
+}
+
+impl OpenLoopArguments {
+    /// The time within which an operation is timely.
+    pub fn deadline(&self) -> Option<Duration> {
+        self.deadline_ms.map(Duration::from_millis)
+    }
+}
+
 /// The database and protocol under test.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub enum TargetName {
@@ -168,13 +219,6 @@ pub(crate) trait Named: ValueEnum {
 
 impl<T: ValueEnum> Named for T {}
 
-fn parse_rate(text: &str) -> Result<f64, String> {
-    match text.parse::<f64>() {
-        Ok(rate) if (0.1..=10_000_000.0).contains(&rate) => Ok(rate),
-        Ok(_) | Err(_) => Err("the rate must be between 0.1 and 10000000 operations per second".to_owned()),
-    }
-}
-
 impl Arguments {
     /// Checks the constraints that clap cannot express.
     ///
@@ -211,6 +255,19 @@ impl Arguments {
         if self.keys < u64::from(self.threads) {
             return Err(Failure::new("--keys must be at least --threads"));
         }
+        if self.http2 && (self.target != TargetName::KritaRest || self.follow_hints) {
+            return Err(Failure::new("--http2 requires the target krita-rest, without --follow-hints"));
+        }
+        if self.for_update && !(self.target.is_krita() && self.method() == Method::ReadModifyWrite) {
+            return Err(Failure::new("--for-update requires Krita, and --method read-modify-write"));
+        }
+        if self.workload.uses_store() && (!self.target.is_krita() || self.method.is_some()) {
+            let name = self.workload.name();
+            return Err(Failure::new(format!("the {name} workload supports only Krita, and no --method")));
+        }
+        if self.open_loop.schedule.len() > STEPS_MAX {
+            return Err(Failure::new(format!("--schedule must have at most {STEPS_MAX} steps")));
+        }
         self.check_payments()
     }
 
@@ -236,6 +293,19 @@ impl Arguments {
             true => Err(Failure::new(format!("--keys must be at least {keys_min} for the {name} workload"))),
             false => Ok(()),
         }
+    }
+
+    /// Returns the measured steps of an open loop. A closed loop has none.
+    pub fn steps(&self) -> Vec<Step> {
+        self.rate.map_or_else(
+            || self.open_loop.schedule.clone(),
+            |rate| vec![Step { rate, seconds: self.seconds }],
+        )
+    }
+
+    /// Returns the length of the measured period.
+    pub fn measured_seconds(&self) -> u32 {
+        self.steps().iter().map(|step| step.seconds).reduce(u32::saturating_add).unwrap_or(self.seconds)
     }
 
     /// Returns the method by which payments change balances.
@@ -297,6 +367,26 @@ mod tests {
     }
 
     #[test]
+    fn open_loop_options_require_one_source_of_rates() {
+        assert_eq!(
+            parse("krita-bench put --schedule 90:2,5:3 --deadline-ms 9 --cancel").measured_seconds(),
+            5
+        );
+        for options in [
+            "--deadline-ms 9",
+            "--rate 1 --retry",
+            "--rate 1 --schedule 1:1",
+            "--schedule 1:1 --seconds 1",
+            "--schedule 1:0",
+        ] {
+            assert!(
+                Arguments::try_parse_from(format!("krita-bench put {options}").split(' ')).is_err(),
+                "{options}"
+            );
+        }
+    }
+
+    #[test]
     fn clap_definition_is_valid() {
         Arguments::command().debug_assert();
         let line = "krita-bench --clients 1,64,256 --seconds 10 --value-size uniform:16-200 ycsb-a -o json";
@@ -313,6 +403,9 @@ mod tests {
             ("krita-bench pay --method add --target etcd --endpoints a:1", "no atomic add"),
             ("krita-bench pay-merchant-fee --keys 2", "at least 3"),
             ("krita-bench put --target etcd", "--endpoints"),
+            ("krita-bench jobs --target etcd --endpoints a:1", "only Krita"),
+            ("krita-bench add --for-update", "read-modify-write"),
+            ("krita-bench put --http2", "krita-rest"),
         ] {
             let failure = parse(line).check().unwrap_err();
             assert!(failure.0.contains(reason), "{line}: {failure}");

@@ -4,10 +4,11 @@
 //! - [`worker`] is the request loop, generic over the drivers in [`targets`]. [`pace`] schedules an open loop.
 //! - [`workload`], [`keys`] and [`sizes`] choose the operations, their keys, and the sizes of keys and values.
 //! - [`values`] generates verifiable values, and [`ledger`] verifies every read.
-//! - [`accounts`]: the payment workloads, whose balances are checked at the end.
+//! - [`accounts`]: the payment workloads, and [`store`]: orders and jobs. [`audit`] checks both at the end.
 //! - [`scenarios`]: watches, lock handovers and mass expiry, which have loops of their own.
 //! - `shop`: a whole application, for the `checkout` scenario and `benches/peers`.
 //! - [`tally`]: the counts and latencies. [`servers`]: the servers' resource use. [`report`]: the output.
+//! - [`timeline`]: how the operations of an open loop with a deadline have ended.
 //!
 //! A client has as many operations in flight as its pipelining depth. Each starts when the previous one ends (closed
 //! loop), or at a scheduled time (open loop). Each thread owns a share of the keys, so it knows their latest values.
@@ -19,6 +20,7 @@
 
 pub mod accounts;
 pub mod arguments;
+pub mod audit;
 mod chart;
 pub mod keys;
 pub mod ledger;
@@ -29,9 +31,11 @@ pub mod scenarios;
 pub mod servers;
 mod shop;
 pub mod sizes;
+pub mod store;
 pub mod tally;
 pub mod target;
 pub mod targets;
+pub mod timeline;
 pub mod values;
 pub mod worker;
 pub mod workload;

@@ -14,6 +14,7 @@ use crate::Failure;
 use crate::arguments::{Arguments, Named};
 use crate::servers::Sample;
 use crate::tally::Tally;
+use crate::timeline::Timeline;
 use crate::workload::Operation;
 
 /// The results of the run with one number of clients.
@@ -27,6 +28,8 @@ pub struct Row {
     pub tally: Tally,
     /// The operations of an open loop that were due at the end, but had not started.
     pub backlog: u64,
+    /// The results of an open loop with a deadline.
+    pub timeline: Option<Timeline>,
     /// The throughput in each second.
     pub per_second: Vec<f64>,
     /// The servers' counters at the start of the period.
@@ -78,6 +81,7 @@ fn format_or_dash(number: Option<f64>, digits: usize) -> String {
 /// The output cannot be written.
 pub fn table(out: &mut impl Write, row: &Row, is_first: bool, arguments: &Arguments) -> io::Result<()> {
     if is_first {
+        let rates: Vec<String> = arguments.steps().iter().map(|step| step.rate.to_string()).collect();
         writeln!(
             out,
             "{} on {}{}: {} keys, key size {}, value size {}, {:?}, pipelining {}, {}, {} s each",
@@ -92,8 +96,12 @@ pub fn table(out: &mut impl Write, row: &Row, is_first: bool, arguments: &Argume
             arguments.value_size,
             arguments.distribution(),
             arguments.pipeline,
-            arguments.rate.map_or_else(|| "closed loop".to_owned(), |rate| format!("{rate} per second")),
-            arguments.seconds
+            if rates.is_empty() {
+                "closed loop".to_owned()
+            } else {
+                format!("{} per second", rates.join(" then "))
+            },
+            arguments.measured_seconds()
         )?;
         writeln!(
             out,
@@ -150,7 +158,7 @@ pub fn table(out: &mut impl Write, row: &Row, is_first: bool, arguments: &Argume
     if row.backlog > 0 {
         writeln!(out, "         operations scheduled but not started: {}", row.backlog)?;
     }
-    Ok(())
+    row.timeline.as_ref().map_or(Ok(()), |timeline| timeline.table(out))
 }
 
 /// Converts a print error to a failure. A closed pipe, as with `| head`, is not an error.
@@ -181,7 +189,8 @@ pub fn document(rows: &[Row], arguments: &Arguments) -> Value {
         "pipeline": arguments.pipeline,
         "threads": arguments.threads,
         "rate": arguments.rate,
-        "seconds": arguments.seconds,
+        "deadline_ms": arguments.open_loop.deadline_ms,
+        "seconds": arguments.measured_seconds(),
         "rows": rows,
     })
 }
@@ -217,6 +226,7 @@ fn row_json(row: &Row, arguments: &Arguments) -> Value {
         "errors": row.tally.errors,
         "conflicts": row.tally.conflicts,
         "behind": row.backlog,
+        "timeline": row.timeline.as_ref().map(Timeline::json),
         "values_checked": row.tally.checked,
         "values_wrong": row.tally.wrong(),
         "bytes_written": row.tally.bytes_written,

@@ -16,10 +16,13 @@ use kritaclient::blocking::Client;
 use crate::Failure;
 use crate::accounts::Pattern;
 use crate::arguments::{Arguments, Named, Output, TargetName};
+use crate::audit::Bounds;
 use crate::keys::Keys;
 use crate::ledger::Ledger;
+use crate::pace::Step;
 use crate::report::{self, Recorder, Row};
 use crate::servers::Servers;
+use crate::store::{self, Store};
 use crate::tally::{SharedTally, Tally};
 use crate::target::{Problem, Target};
 use crate::targets::etcd::Etcd;
@@ -29,6 +32,7 @@ use crate::targets::nats::Nats;
 use crate::targets::redis::Redis;
 use crate::targets::rest::KritaRest;
 use crate::targets::{ClientSettings, on_tokio};
+use crate::timeline::Timeline;
 use crate::values::Shape;
 use crate::worker::{Control, Plan, Thread};
 use crate::workload::Workload;
@@ -39,8 +43,8 @@ const DEFAULT_SLICES: u32 = 64;
 /// How often the main thread updates the progress bar of the load.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How long the threads may take to finish after the measured period.
-const END_MAX: Duration = Duration::from_secs(60);
+/// How long the threads may take to finish after the measured period, including the audit.
+const END_MAX: Duration = Duration::from_secs(180);
 
 /// Runs the workload and prints its results.
 ///
@@ -48,19 +52,26 @@ const END_MAX: Duration = Duration::from_secs(60);
 /// The database is unreachable, a read returned a wrong value, or the balances are wrong after a payment workload.
 pub fn run(arguments: &Arguments) -> Result<(), Failure> {
     arguments.check()?;
+    // Over HTTP/1.1, each operation in flight needs a connection.
+    krita_runtime::host::raise_open_files_limit();
     let (settings, slices) = discover(arguments)?;
     let servers = Servers { pids: arguments.pids()?, device: arguments.flush_device.clone() };
     let mut recorder = Recorder::start(arguments)?;
     let mut rows: Vec<Row> = Vec::new();
     for clients in &arguments.clients {
+        let run = getrandom::u32()?;
         let phase = Phase {
+            run,
+            store: Arc::new(Store::new(arguments.workload, arguments.keys, run)),
             arguments,
             settings: &settings,
             slices,
             clients: *clients,
             loads: rows.is_empty() && !arguments.no_load,
         };
+        phase.on_store(Store::create)?;
         let row = phase.measure(&servers, &mut recorder)?;
+        phase.on_store(Store::audit_and_remove)?;
         if arguments.output == Output::Table {
             report::printed(report::table(&mut stdout(), &row, rows.is_empty(), arguments))?;
         }
@@ -100,6 +111,8 @@ fn discover(arguments: &Arguments) -> Result<(ClientSettings, u32), Failure> {
         has_idempotency_keys: arguments.idempotency_keys,
         idempotency_scope: arguments.idempotency_scope.clone(),
         follows_hints: arguments.follow_hints,
+        reads_for_update: arguments.for_update,
+        uses_http2: arguments.http2,
         ..ClientSettings::of(&options)
     };
     let status = Client::connect(options.clone())?.cluster_status()?;
@@ -133,11 +146,14 @@ enum ThreadEvent {
     /// The thread has connected and loaded its keys.
     Ready,
     /// The thread has finished or failed.
-    Ended(Result<(), Failure>),
+    Ended(Result<Option<Timeline>, Failure>),
 }
 
 /// One stage of a run, during which the number of clients is fixed.
 struct Phase<'a> {
+    /// Distinguishes this phase's writes from earlier ones.
+    run: u32,
+    store: Arc<Store>,
     arguments: &'a Arguments,
     settings: &'a ClientSettings,
     slices: u32,
@@ -172,13 +188,30 @@ impl Phase<'_> {
         total / threads + u32::from(thread < total % threads)
     }
 
+    /// Runs `action` with a client of its own, if the workload uses the store.
+    fn on_store(
+        &self,
+        action: impl AsyncFnOnce(&Store, &kritaclient::Client) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        if !self.arguments.workload.uses_store() {
+            return Ok(());
+        }
+        let options = self.arguments.connection.target()?.options()?.timeout(store::TIMEOUT);
+        on_tokio(async { action(&self.store, &kritaclient::Client::connect(options).await?).await })
+    }
+
     fn start(&self) -> Result<Threads, Failure> {
         let arguments = self.arguments;
         let threads = arguments.threads.min(self.clients);
-        let run = getrandom::u32()?;
         let seed = getrandom::u64()?;
         let (sender, events) = channel();
-        let control = Arc::new(Control::default());
+        let accounts = arguments
+            .workload
+            .pattern()
+            .map_or(0, |it| if it == Pattern::Counter { 1 } else { arguments.keys });
+        let balances = (0..accounts).map(|_| Bounds::default()).collect();
+        let control = Arc::new(Control { balances, ..Control::default() });
+        let share = |step: Step| Step { rate: step.rate / f64::from(threads), ..step };
         let mut started =
             Threads { control: control.clone(), tallies: Vec::new(), events, handles: Vec::new() };
         for thread in 0..threads {
@@ -194,14 +227,16 @@ impl Phase<'_> {
                     arguments: arguments.clone(),
                     shape: Shape { keys: arguments.key_size.clone(), values: arguments.value_size.clone() },
                     workers: clients * arguments.pipeline,
-                    rate: arguments.rate.map(|rate| rate / f64::from(threads)),
+                    steps: arguments.steps().into_iter().map(share).collect(),
+                    in_flight_max: Self::part(arguments.open_loop.in_flight, thread, threads),
+                    store: self.store.clone(),
                     seed: seed ^ u64::from(thread),
                     tally: tally.clone(),
                     control: control.clone(),
                 },
                 thread: u64::from(thread),
                 threads: u64::from(threads),
-                run,
+                run: self.run,
                 loads: self.loads,
                 events: sender.clone(),
             };
@@ -232,7 +267,7 @@ impl Phase<'_> {
         let begun = Instant::now();
         let mut per_second = Vec::new();
         let mut memory_max = before.memory;
-        for second in 0..arguments.seconds {
+        for second in 0..arguments.measured_seconds() {
             let from = begun.elapsed();
             threads.wait(begun + Duration::from_secs(u64::from(second) + 1))?;
             let interval = threads.take();
@@ -245,13 +280,13 @@ impl Phase<'_> {
         }
         let elapsed = begun.elapsed();
         let after = servers.sample();
-        threads.end()?;
+        let timeline = threads.end()?;
         for tally in &threads.tallies {
             total.add_verdicts(&tally.take());
         }
         let backlog = threads.control.backlog.load(Ordering::Relaxed);
         let clients = self.clients;
-        Ok(Row { clients, elapsed, tally: total, backlog, per_second, before, after, memory_max })
+        Ok(Row { clients, elapsed, tally: total, backlog, timeline, per_second, before, after, memory_max })
     }
 }
 
@@ -303,25 +338,25 @@ impl Threads {
             if left.is_zero() {
                 return Ok(());
             }
-            if let Some(ThreadEvent::Ended(Ok(()))) = self.receive(left)? {
+            if let Some(ThreadEvent::Ended(Ok(_))) = self.receive(left)? {
                 return Err(self.abort(Failure::new("a benchmark thread exited early")));
             }
         }
     }
 
-    fn end(&self) -> Result<(), Failure> {
+    fn end(&self) -> Result<Option<Timeline>, Failure> {
         self.control.stop.store(true, Ordering::Release);
         let until = Instant::now() + END_MAX;
-        let mut ended = 0;
-        while ended < self.handles.len() {
+        let mut ended = Vec::new();
+        while ended.len() < self.handles.len() {
             let left = until.saturating_duration_since(Instant::now());
             match self.receive(left)? {
-                Some(ThreadEvent::Ended(_)) => ended += 1,
+                Some(ThreadEvent::Ended(timeline)) => ended.push(timeline?),
                 Some(ThreadEvent::Ready) => {}
                 None => return Err(Failure::new("timed out waiting for requests in flight to finish")),
             }
         }
-        Ok(())
+        Ok(ended.into_iter().flatten().reduce(Timeline::merged))
     }
 }
 
@@ -340,7 +375,7 @@ impl ThreadConfig {
         let _sent = events.send(ThreadEvent::Ended(result));
     }
 
-    fn run_on_glommio(self) -> Result<(), Failure> {
+    fn run_on_glommio(self) -> Result<Option<Timeline>, Failure> {
         let options = NodeOptions { thread_name: "bench".to_owned(), ..NodeOptions::default() };
         let done = block_on(options, async |runtime| {
             let target = Native::connect(runtime, self.settings.clone(), self.connections).await?;
@@ -349,7 +384,7 @@ impl ThreadConfig {
         done.map_err(|error| Failure::new(error.to_string()))?
     }
 
-    async fn run_on_tokio(self) -> Result<(), Failure> {
+    async fn run_on_tokio(self) -> Result<Option<Timeline>, Failure> {
         let thread = usize::try_from(self.thread).unwrap_or(0);
         let (settings, connections) = (self.settings.clone(), self.connections);
         match self.plan.arguments.target {
@@ -357,8 +392,8 @@ impl ThreadConfig {
                 self.work(KritaGrpc::connect(&settings, connections, thread).await?).await
             }
             TargetName::KritaRest => {
-                let workers = self.plan.workers;
-                self.work(KritaRest::connect(settings, workers, thread).await?).await
+                let connections = if settings.uses_http2 { connections } else { self.plan.workers };
+                self.work(KritaRest::connect(settings, connections, thread).await?).await
             }
             TargetName::Etcd => self.work(Etcd::connect(&settings, connections, thread).await?).await,
             TargetName::Nats => self.work(Nats::connect(&settings, connections, thread).await?).await,
@@ -367,7 +402,7 @@ impl ThreadConfig {
         }
     }
 
-    async fn work<T: Target>(self, target: T) -> Result<(), Failure> {
+    async fn work<T: Target>(self, target: T) -> Result<Option<Timeline>, Failure> {
         let shape = &self.plan.shape;
         let Arguments { workload, keys: count, no_load, .. } = self.plan.arguments;
         let distribution = self.plan.arguments.distribution();
@@ -380,6 +415,7 @@ impl ThreadConfig {
             None => Keys::new(distribution, count, self.thread, self.threads, shape, self.slices),
         };
         let ledger = Ledger::new(self.run, keys.count()).loaded_below(if no_load { 0 } else { count });
+        let accounts = self.plan.control.balances.len() as u64;
         let thread = Thread::new(target, self.plan, keys, ledger);
         let failed = |action: &'static str| {
             move |problem: Problem| {
@@ -387,7 +423,6 @@ impl ThreadConfig {
             }
         };
         // The first thread loads and checks the accounts of all threads.
-        let accounts = if pattern == Some(Pattern::Counter) { 1 } else { count };
         let audit = match pattern.filter(|_| self.thread == 0) {
             Some(pattern) => {
                 if self.loads {
@@ -397,17 +432,15 @@ impl ThreadConfig {
             }
             None => None,
         };
-        if self.loads && pattern.is_none() && workload != Workload::PutOneKey {
+        if self.loads && pattern.is_none() && workload != Workload::PutOneKey && !workload.uses_store() {
             thread.load().await.map_err(failed("load the keys"))?;
         }
         // If another thread has failed, the receiver is gone and `stop` is set.
         let _sent = self.events.send(ThreadEvent::Ready);
-        thread.run().await;
-        let Some((pattern, before)) = audit else { return Ok(()) };
-        let outcomes = thread.payment_outcomes(self.threads).await;
-        let after = thread.balances(accounts).await.map_err(failed("read the accounts"))?;
-        pattern
-            .check(&before, &after, outcomes)
-            .map_err(|reason| Failure::new(format!("wrong balances: {reason}")))
+        let timeline = thread.run().await;
+        if let Some((pattern, before)) = audit {
+            thread.audit(pattern, &before, self.threads).await.map_err(Failure::new)?;
+        }
+        Ok(timeline)
     }
 }

@@ -1,7 +1,11 @@
 //! The request loop, which is the same for every database. Each worker has one operation in flight, and a thread has
-//! one worker per client and pipeline slot. A `Thread` shares only its tally and `Control` with other threads.
+//! one worker per client and pipeline slot. A `Thread` shares only its tally, the store and `Control` with other
+//! threads.
 
+mod limits;
+mod open_loop;
 mod payments;
+mod store;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -12,12 +16,16 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
+use self::open_loop::OpenLoop;
 use crate::arguments::Arguments;
+use crate::audit::Bounds;
 use crate::keys::Keys;
 use crate::ledger::{Expectation, Ledger, PendingWrite, Verdict};
-use crate::pace::Schedule;
+use crate::pace::Step;
+use crate::store::Store;
 use crate::tally::SharedTally;
-use crate::target::{Change, Found, Problem, Reply, Request, Target};
+use crate::target::{Caller, Change, Fate, Found, Problem, Reply, Request, Target};
+use crate::timeline::Timeline;
 use crate::values::{Random, Shape};
 use crate::workload::Operation;
 
@@ -51,6 +59,8 @@ pub struct Control {
     pub payments_acknowledged: AtomicU64,
     /// The number of payments that ended with an unknown outcome.
     pub payments_unknown: AtomicU64,
+    /// The change of each account's balance.
+    pub balances: Vec<Bounds>,
     /// The number of threads whose last operation has ended.
     pub threads_ended: AtomicU64,
 }
@@ -64,8 +74,12 @@ pub struct Plan {
     pub shape: Shape,
     /// The number of workers on this thread.
     pub workers: u32,
-    /// This thread's operations per second in an open loop, or `None` for a closed loop.
-    pub rate: Option<f64>,
+    /// This thread's share of the rates of an open loop. A closed loop has none.
+    pub steps: Vec<Step>,
+    /// This thread's share of `--in-flight`.
+    pub in_flight_max: u32,
+    /// The orders and jobs of all threads.
+    pub store: Arc<Store>,
     /// The seed of all random choices.
     pub seed: u64,
     /// The tally in which the thread records its results.
@@ -81,8 +95,6 @@ pub struct Thread<T> {
     keys: RefCell<Keys>,
     ledger: RefCell<Ledger>,
     random: RefCell<Random>,
-    /// The schedule of an open loop; `None` until the loop has started.
-    schedule: RefCell<Option<Schedule>>,
     running: Cell<u32>,
 }
 
@@ -101,7 +113,6 @@ impl<T: Target> Thread<T> {
             ledger: RefCell::new(ledger),
             random: RefCell::new(Random::new(plan.seed)),
             plan,
-            schedule: RefCell::new(None),
             running: Cell::new(0),
         })
     }
@@ -117,7 +128,7 @@ impl<T: Target> Thread<T> {
         for worker in 0..LOADERS {
             let (thread, next, failure) = (self.clone(), next.clone(), failure.clone());
             self.target.spawn(async move {
-                if let Err(problem) = thread.load_part(worker, &next, &failure).await {
+                if let Err(problem) = thread.load_part(Caller::patient(worker), &next, &failure).await {
                     *failure.borrow_mut() = Some(problem);
                 }
                 thread.running.set(thread.running.get() - 1);
@@ -130,7 +141,7 @@ impl<T: Target> Thread<T> {
 
     async fn load_part(
         &self,
-        worker: u32,
+        caller: Caller,
         next: &Cell<u64>,
         failure: &RefCell<Option<Problem>>,
     ) -> Result<(), Problem> {
@@ -149,7 +160,7 @@ impl<T: Target> Thread<T> {
                     (self.plan.shape.key(number), value)
                 })
                 .collect();
-            self.perform_with_retries(worker, Request::PutMany(pairs)).await?;
+            self.perform_with_retries(caller, Request::PutMany(pairs)).await?;
             for position in from..to {
                 self.ledger.borrow_mut().loaded(position);
             }
@@ -158,14 +169,14 @@ impl<T: Target> Thread<T> {
     }
 
     /// Performs an idempotent request until it succeeds, at most [`LOAD_ATTEMPTS`] times.
-    async fn perform_with_retries(&self, worker: u32, request: Request) -> Result<Reply, Problem> {
+    async fn perform_with_retries(&self, caller: Caller, request: Request) -> Result<Reply, Problem> {
         for _ in 1..LOAD_ATTEMPTS {
-            match self.target.perform(worker, request.clone()).await {
+            match self.send(caller, request.clone()).await {
                 Ok(reply) => return Ok(reply),
                 Err(_) => self.target.sleep(ERROR_PAUSE).await,
             }
         }
-        self.target.perform(worker, request).await
+        self.send(caller, request).await
     }
 
     /// Returns the number of keys per load request, which is lower for large values to keep a request near 256 KiB.
@@ -174,31 +185,27 @@ impl<T: Target> Thread<T> {
     }
 
     /// Runs the workers from the time `go` is set until `stop` is set, and waits for their last operations.
-    pub async fn run(self: &Rc<Self>) {
-        while !self.plan.control.go.load(Ordering::Acquire) {
-            self.target.sleep(POLL_INTERVAL).await;
+    pub async fn run(self: &Rc<Self>) -> Option<Timeline> {
+        self.wait_for(&self.plan.control.go).await;
+        let mut timeline = None;
+        if self.plan.steps.is_empty() {
+            self.running.set(self.plan.workers);
+            for worker in 0..self.plan.workers {
+                self.target.spawn(self.clone().run_closed_loop(Caller::patient(worker)));
+            }
+        } else {
+            timeline = OpenLoop::run(self.clone()).await;
         }
-        if let Some(rate) = self.plan.rate {
-            let random = Random::new(self.random.borrow_mut().draw());
-            *self.schedule.borrow_mut() =
-                Some(Schedule::new(Instant::now(), rate, self.plan.arguments.arrivals, random));
-        }
-        self.running.set(self.plan.workers);
-        for worker in 0..self.plan.workers {
-            let thread = self.clone();
-            self.target.spawn(async move {
-                thread.work(worker).await;
-                thread.running.set(thread.running.get() - 1);
-            });
-        }
-        while !self.plan.control.stop.load(Ordering::Acquire) {
-            self.target.sleep(POLL_INTERVAL).await;
-        }
-        if let Some(schedule) = &*self.schedule.borrow() {
-            self.plan.control.backlog.fetch_add(schedule.backlog(Instant::now()), Ordering::Relaxed);
-        }
+        self.wait_for(&self.plan.control.stop).await;
         self.wait_for_workers().await;
         self.plan.control.threads_ended.fetch_add(1, Ordering::Release);
+        timeline
+    }
+
+    async fn wait_for(&self, flag: &AtomicBool) {
+        while !flag.load(Ordering::Acquire) {
+            self.target.sleep(POLL_INTERVAL).await;
+        }
     }
 
     async fn wait_for_workers(&self) {
@@ -207,37 +214,28 @@ impl<T: Target> Thread<T> {
         }
     }
 
-    async fn work(&self, worker: u32) {
+    async fn run_closed_loop(self: Rc<Self>, caller: Caller) {
         while !self.plan.control.stop.load(Ordering::Acquire) {
-            let Some(begun) = self.begin().await else { return };
-            let operation = self.plan.arguments.workload.pick(&mut self.random.borrow_mut());
-            match self.perform(worker, operation).await {
-                Ok(()) => self.plan.tally.lock().record(operation, begun.elapsed()),
-                Err(problem) => {
-                    self.plan.tally.lock().error(&problem.name);
-                    self.target.sleep(ERROR_PAUSE).await;
-                }
+            if self.operate(caller, Instant::now()).await.is_err() {
+                self.target.sleep(ERROR_PAUSE).await;
             }
         }
+        self.running.set(self.running.get() - 1);
     }
 
-    /// Waits until the next operation is due, and returns its scheduled time. Returns `None` if the run ends first.
-    async fn begin(&self) -> Option<Instant> {
-        let due = match &mut *self.schedule.borrow_mut() {
-            None => return Some(Instant::now()),
-            Some(schedule) => schedule.take(),
-        };
-        loop {
-            let early = due.saturating_duration_since(Instant::now());
-            if early.is_zero() {
-                return Some(due);
-            }
-            // Sleep in short steps, so that a run with a low rate stops promptly.
-            self.target.sleep(early.min(Duration::from_millis(50))).await;
-            if self.plan.control.stop.load(Ordering::Acquire) {
-                return None;
-            }
+    /// Performs the workload's next operation, and records it in the tally. Its latency counts from `begun`.
+    async fn operate(&self, caller: Caller, begun: Instant) -> Result<(), Fate> {
+        let operation = self.plan.arguments.workload.pick(&mut self.random.borrow_mut());
+        let result = self.perform(caller, operation).await;
+        match &result {
+            Ok(()) => self.plan.tally.lock().record(operation, begun.elapsed()),
+            Err(problem) => self.plan.tally.lock().error(&problem.name),
         }
+        result.map_err(|problem| problem.fate)
+    }
+
+    fn send(&self, caller: Caller, request: Request) -> impl Future<Output = Result<Reply, Problem>> {
+        limits::send(&self.target, caller, request, || self.random.borrow_mut().draw())
     }
 
     fn pick(&self) -> u64 {
@@ -248,35 +246,36 @@ impl<T: Target> Thread<T> {
         self.keys.borrow().number(position)
     }
 
-    async fn perform(&self, worker: u32, operation: Operation) -> Result<(), Problem> {
+    async fn perform(&self, caller: Caller, operation: Operation) -> Result<(), Problem> {
         match operation {
-            Operation::Read => self.read(worker, self.pick()).await.map(|_| ()),
-            Operation::Update => self.write(worker, self.pick()).await,
+            Operation::Read => self.read(caller, self.pick()).await.map(|_| ()),
+            Operation::Update => self.write(caller, self.pick()).await,
             Operation::Insert => {
                 let position = self.keys.borrow_mut().add();
-                self.write(worker, position).await
+                self.write(caller, position).await
             }
             Operation::ReadModifyWrite => {
                 let position = self.pick();
-                self.read(worker, position).await?;
-                self.write(worker, position).await
+                self.read(caller, position).await?;
+                self.write(caller, position).await
             }
-            Operation::Swap => self.swap(worker, self.pick()).await,
-            Operation::Transfer => self.transfer(worker).await,
-            Operation::Post => {
-                self.pay(worker, self.plan.arguments.workload.pattern().expect("it changes balances")).await
-            }
-            Operation::UpdateHotKey => self.put_hot_key(worker).await,
-            Operation::Scan => self.scan(worker, self.pick()).await,
-            Operation::Batch => self.write_many(worker).await,
-            Operation::BatchGet => self.read_many(worker).await,
+            Operation::Swap => self.swap(caller, self.pick()).await,
+            Operation::Transfer => self.transfer(caller).await,
+            Operation::Post | Operation::Order => self.pay(caller, operation).await,
+            Operation::Query => self.query(caller).await,
+            Operation::SendJob => self.send_job(caller).await,
+            Operation::CompleteJob => self.complete_job(caller).await,
+            Operation::UpdateHotKey => self.put_hot_key(caller).await,
+            Operation::Scan => self.scan(caller, self.pick()).await,
+            Operation::Batch => self.write_many(caller).await,
+            Operation::BatchGet => self.read_many(caller).await,
         }
     }
 
-    async fn read(&self, worker: u32, position: u64) -> Result<Option<Found>, Problem> {
+    async fn read(&self, caller: Caller, position: u64) -> Result<Option<Found>, Problem> {
         let expectation = self.ledger.borrow_mut().expect(position);
         let key = self.plan.shape.key(self.number(position));
-        let Reply::Value(found) = self.target.perform(worker, Request::Get { key }).await? else {
+        let Reply::Value(found) = self.send(caller, Request::Get { key }).await? else {
             return Err(Problem::unexpected_response());
         };
         self.verify(position, expectation, found.as_ref().map(|found| &found.value[..]));
@@ -315,7 +314,7 @@ impl<T: Target> Thread<T> {
                     ledger.acknowledged(pending);
                     self.plan.tally.lock().bytes_written += bytes as u64;
                 }
-                Err(problem) if problem.is_unknown => ledger.lost(pending),
+                Err(problem) if problem.is_unknown() => ledger.lost(pending),
                 Err(_) => ledger.refused(pending),
             }
         }
@@ -325,32 +324,32 @@ impl<T: Target> Thread<T> {
         Ok(())
     }
 
-    async fn write(&self, worker: u32, position: u64) -> Result<(), Problem> {
+    async fn write(&self, caller: Caller, position: u64) -> Result<(), Problem> {
         let (write, (key, value)) = self.begin_write(position);
         let request = match self.plan.arguments.ttl.map(Duration::from_secs) {
             None => Request::Put { key, value },
             Some(ttl) => Request::PutExpiring { key, value, ttl },
         };
-        self.end([write], self.target.perform(worker, request).await)
+        self.end([write], self.send(caller, request).await)
     }
 
-    async fn swap(&self, worker: u32, position: u64) -> Result<(), Problem> {
-        let found = self.read(worker, position).await?;
+    async fn swap(&self, caller: Caller, position: u64) -> Result<(), Problem> {
+        let found = self.read(caller, position).await?;
         let (write, (key, value)) = self.begin_write(position);
-        self.end([write], self.target.perform(worker, Request::Swap { key, found, value }).await)
+        self.end([write], self.send(caller, Request::Swap { key, found, value }).await)
     }
 
-    async fn transfer(&self, worker: u32) -> Result<(), Problem> {
+    async fn transfer(&self, caller: Caller) -> Result<(), Problem> {
         let mut reads = Vec::new();
         for position in self.pick_many(2) {
-            reads.push((position, self.read(worker, position).await?));
+            reads.push((position, self.read(caller, position).await?));
         }
         let change = |(position, found)| {
             let (write, (key, value)) = self.begin_write(position);
             (write, Change { key, found, value })
         };
         let (writes, changes): (Vec<_>, _) = reads.into_iter().map(change).unzip();
-        self.end(writes, self.target.perform(worker, Request::SwapTogether(changes)).await)
+        self.end(writes, self.send(caller, Request::SwapTogether(changes)).await)
     }
 
     /// Picks `most` distinct keys of this thread, or all of them if it has fewer.
@@ -367,20 +366,20 @@ impl<T: Target> Thread<T> {
         positions.into_iter().collect()
     }
 
-    async fn write_many(&self, worker: u32) -> Result<(), Problem> {
+    async fn write_many(&self, caller: Caller) -> Result<(), Problem> {
         let positions = self.pick_many(self.plan.arguments.batch_size);
         let (writes, pairs): (Vec<_>, _) = positions.into_iter().map(|it| self.begin_write(it)).unzip();
-        let result = self.target.perform(worker, Request::PutMany(pairs)).await;
+        let result = self.send(caller, Request::PutMany(pairs)).await;
         // Some shards may have applied their part of the batch.
-        self.end(writes, result.map_err(|problem| Problem::unknown(problem.name)))
+        self.end(writes, result.map_err(|it| if it.is_unknown() { it } else { Problem::unknown(it.name) }))
     }
 
-    async fn read_many(&self, worker: u32) -> Result<(), Problem> {
+    async fn read_many(&self, caller: Caller) -> Result<(), Problem> {
         let positions = self.pick_many(self.plan.arguments.batch_size);
         let expected: Vec<_> =
             positions.iter().map(|position| self.ledger.borrow_mut().expect(*position)).collect();
         let keys = positions.iter().map(|position| self.plan.shape.key(self.number(*position))).collect();
-        let Reply::Values(values) = self.target.perform(worker, Request::GetMany(keys)).await? else {
+        let Reply::Values(values) = self.send(caller, Request::GetMany(keys)).await? else {
             return Err(Problem::unexpected_response());
         };
         if values.len() != positions.len() {
@@ -392,7 +391,7 @@ impl<T: Target> Thread<T> {
         Ok(())
     }
 
-    async fn scan(&self, worker: u32, position: u64) -> Result<(), Problem> {
+    async fn scan(&self, caller: Caller, position: u64) -> Result<(), Problem> {
         let most = u64::from(self.plan.arguments.scan_items);
         let items = self.random.borrow_mut().below(most) + 1;
         let start = self.plan.shape.key(self.number(position));
@@ -402,7 +401,7 @@ impl<T: Target> Thread<T> {
             .map(|position| (position, self.ledger.borrow_mut().expect(position)))
             .collect();
         let request = Request::Scan { start: start.clone(), items: u32::try_from(items).unwrap_or(1) };
-        let Reply::Items(found) = self.target.perform(worker, request).await? else {
+        let Reply::Items(found) = self.send(caller, request).await? else {
             return Err(Problem::unexpected_response());
         };
         let is_sorted = found.windows(2).all(|pair| pair[0].0 < pair[1].0);

@@ -36,6 +36,12 @@ pub enum Workload {
     Add,
     /// Overwrite one key.
     PutOneKey,
+    /// Check out in one transaction: insert an order with two indexes, pay for it, and send a job.
+    Order,
+    /// Count the orders that match a filter, among --keys orders without an index.
+    Query,
+    /// Send jobs, and receive and acknowledge as many, on a queue that starts with --keys jobs.
+    Jobs,
     /// YCSB A: half reads, half updates.
     #[value(alias = "a")]
     YcsbA,
@@ -81,11 +87,19 @@ pub enum Operation {
     Post,
     /// Replaces the value of the one key that all threads share.
     UpdateHotKey,
+    /// Changes balances, inserts an order and sends a job, atomically.
+    Order,
+    /// Counts the documents that match a filter.
+    Query,
+    /// Sends a job.
+    SendJob,
+    /// Receives a job, and acknowledges it.
+    CompleteJob,
 }
 
 impl Operation {
     /// All operations, in the order of their histograms.
-    pub const ALL: [Self; 11] = [
+    pub const ALL: [Self; 15] = [
         Self::Read,
         Self::Update,
         Self::Insert,
@@ -97,6 +111,10 @@ impl Operation {
         Self::Transfer,
         Self::Post,
         Self::UpdateHotKey,
+        Self::Order,
+        Self::Query,
+        Self::SendJob,
+        Self::CompleteJob,
     ];
 
     /// The operation's name in the results.
@@ -113,6 +131,10 @@ impl Operation {
             Self::Transfer => "transfer",
             Self::Post => "change_balances",
             Self::UpdateHotKey => "put_one_key",
+            Self::Order => "order",
+            Self::Query => "query",
+            Self::SendJob => "send_job",
+            Self::CompleteJob => "complete_job",
         }
     }
 
@@ -137,6 +159,9 @@ impl Workload {
             Self::Transfer => &[(Transfer, 100)],
             Self::Pay | Self::PayMerchant | Self::PayMerchantFee | Self::Add => &[(Operation::Post, 100)],
             Self::PutOneKey => &[(Operation::UpdateHotKey, 100)],
+            Self::Order => &[(Operation::Order, 100)],
+            Self::Query => &[(Operation::Query, 100)],
+            Self::Jobs => &[(Operation::SendJob, 50), (Operation::CompleteJob, 50)],
             Self::YcsbB => &[(Read, 95), (Update, 5)],
             Self::YcsbD => &[(Read, 95), (Insert, 5)],
             Self::YcsbE => &[(Scan, 95), (Insert, 5)],
@@ -159,7 +184,10 @@ impl Workload {
             | Self::PayMerchant
             | Self::PayMerchantFee
             | Self::Add
-            | Self::PutOneKey => Distribution::Uniform,
+            | Self::PutOneKey
+            | Self::Order
+            | Self::Query
+            | Self::Jobs => Distribution::Uniform,
             Self::YcsbA | Self::YcsbB | Self::YcsbC | Self::YcsbE | Self::YcsbF => Distribution::Zipfian,
             Self::YcsbD => Distribution::Latest,
         }
@@ -168,7 +196,7 @@ impl Workload {
     /// Returns which accounts a payment workload changes, or `None` for other workloads.
     pub fn pattern(self) -> Option<Pattern> {
         match self {
-            Self::Pay => Some(Pattern::Distinct),
+            Self::Pay | Self::Order => Some(Pattern::Distinct),
             Self::PayMerchant => Some(Pattern::Merchant),
             Self::PayMerchantFee => Some(Pattern::MerchantAndFee),
             Self::Add => Some(Pattern::Counter),
@@ -181,6 +209,8 @@ impl Workload {
             | Self::Cas
             | Self::Transfer
             | Self::PutOneKey
+            | Self::Query
+            | Self::Jobs
             | Self::YcsbA
             | Self::YcsbB
             | Self::YcsbC
@@ -188,6 +218,11 @@ impl Workload {
             | Self::YcsbE
             | Self::YcsbF => None,
         }
+    }
+
+    /// Whether the workload uses the [store](crate::store).
+    pub fn uses_store(self) -> bool {
+        matches!(self, Self::Order | Self::Query | Self::Jobs)
     }
 
     /// Picks the next operation at random, according to the mix.

@@ -28,7 +28,7 @@ pub(crate) struct Order {
 }
 
 impl Order {
-    pub(super) fn new(id: u64, user: u64, merchant: u64) -> Self {
+    pub(crate) fn new(id: u64, user: u64, merchant: u64) -> Self {
         let cents = 500 + (hash(id, 0) % 20_000).cast_signed();
         Self { id, user, merchant, reference: reference(id), created_ms: FIRST_TIME_MS + id, cents }
     }

@@ -3,6 +3,8 @@
 
 mod coordination;
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use http::uri::PathAndQuery;
 use tokio::sync::OnceCell;
@@ -13,7 +15,7 @@ use tonic_prost::ProstCodec;
 use super::{CONNECT_TIMEOUT, ClientSettings, with_timeout};
 use crate::Failure;
 use crate::accounts::Posting;
-use crate::target::{Change, Found, Problem, Reply, Request, Target};
+use crate::target::{Caller, Change, Found, Problem, Reply, Request, Target};
 
 /// etcd's default limit on the operations in one transaction.
 const TRANSACTION_OPERATIONS_MAX: usize = 128;
@@ -145,51 +147,67 @@ impl Etcd {
         Ok(client)
     }
 
-    async fn put_leased(&self, worker: u32, key: Bytes, value: Bytes, lease: i64) -> Result<Reply, Problem> {
+    async fn put_leased(
+        &self,
+        caller: Caller,
+        key: Bytes,
+        value: Bytes,
+        lease: i64,
+    ) -> Result<Reply, Problem> {
         let _: PutResponse =
-            self.call(worker, "/etcdserverpb.KV/Put", PutRequest { key, value, lease }).await?;
+            self.call(caller, "/etcdserverpb.KV/Put", PutRequest { key, value, lease }).await?;
         Ok(Reply::Done)
     }
 
-    async fn call<Q, A>(&self, worker: u32, path: &'static str, message: Q) -> Result<A, Problem>
+    async fn call<Q, A>(&self, caller: Caller, path: &'static str, message: Q) -> Result<A, Problem>
     where
         Q: prost::Message + Send + Sync + 'static,
         A: prost::Message + Default + Send + Sync + 'static,
     {
-        let mut client = self.ready(worker).await?;
+        let mut client = self.ready(caller.worker).await?;
         let path = PathAndQuery::from_static(path);
         let codec: ProstCodec<Q, A> = ProstCodec::default();
-        let response = client.unary(tonic::Request::new(message), path, codec).await;
+        let mut request = tonic::Request::new(message);
+        if let Some(timeout_ms) = caller.timeout_ms() {
+            request.set_timeout(Duration::from_millis(timeout_ms.into()));
+        }
+        let response = client.unary(request, path, codec).await;
         response.map(tonic::Response::into_inner).map_err(|status| {
             let name = format!("{:?}", status.code());
-            Problem { name, is_unknown: true }
+            // etcd returns "too many requests" before it proposes a write.
+            match status.code() {
+                tonic::Code::ResourceExhausted => {
+                    Problem { retry_after: Some(Duration::ZERO), ..Problem::refused(name) }
+                }
+                _ => Problem::unknown(name),
+            }
         })
     }
 
-    async fn range(&self, worker: u32, range: RangeRequest) -> Result<Vec<KeyValue>, Problem> {
-        let response: RangeResponse = self.call(worker, "/etcdserverpb.KV/Range", range).await?;
+    async fn range(&self, caller: Caller, range: RangeRequest) -> Result<Vec<KeyValue>, Problem> {
+        let response: RangeResponse = self.call(caller, "/etcdserverpb.KV/Range", range).await?;
         Ok(response.kvs)
     }
 
-    async fn transaction(&self, worker: u32, transaction: TxnRequest) -> Result<TxnResponse, Problem> {
-        self.call(worker, "/etcdserverpb.KV/Txn", transaction).await
+    async fn transaction(&self, caller: Caller, transaction: TxnRequest) -> Result<TxnResponse, Problem> {
+        self.call(caller, "/etcdserverpb.KV/Txn", transaction).await
     }
 
-    async fn perform_unbounded(&self, worker: u32, request: Request) -> Result<Reply, Problem> {
+    async fn perform_unbounded(&self, caller: Caller, request: Request) -> Result<Reply, Problem> {
         match request {
-            Request::Put { key, value } => self.put_leased(worker, key, value, NO_LEASE).await,
+            Request::Put { key, value } => self.put_leased(caller, key, value, NO_LEASE).await,
             Request::PutExpiring { key, value, ttl } => {
-                self.put_leased(worker, key, value, self.shared_lease(ttl).await?).await
+                self.put_leased(caller, key, value, self.shared_lease(ttl).await?).await
             }
             Request::Get { key } => {
-                let found = self.range(worker, RangeRequest { key, ..Default::default() }).await?;
+                let found = self.range(caller, RangeRequest { key, ..Default::default() }).await?;
                 Ok(Reply::Value(first_found(found)))
             }
             Request::Scan { start, items } => {
                 // A range end of one zero byte means "to the last key".
                 let range_end = Bytes::from_static(&[0]);
                 let range = RangeRequest { key: start, range_end, limit: i64::from(items) };
-                let found = self.range(worker, range).await?;
+                let found = self.range(caller, range).await?;
                 Ok(Reply::Items(found.into_iter().map(|pair| (pair.key, pair.value)).collect()))
             }
             Request::PutMany(pairs) => {
@@ -200,36 +218,41 @@ impl Etcd {
                         lease: NO_LEASE,
                     };
                     let success = part.iter().map(|pair| operation(RequestOpKind::Put(put(pair)))).collect();
-                    self.transaction(worker, TxnRequest { success, ..Default::default() }).await?;
+                    self.transaction(caller, TxnRequest { success, ..Default::default() }).await?;
                 }
                 Ok(Reply::Done)
             }
-            Request::GetMany(keys) => self.get_many(worker, &keys).await,
+            Request::GetMany(keys) => self.get_many(caller, &keys).await,
             Request::Swap { key, found, value } => {
-                self.swap(worker, vec![Change { key, found, value }]).await
+                self.swap(caller, vec![Change { key, found, value }]).await
             }
-            Request::SwapTogether(changes) => self.swap(worker, changes).await,
+            Request::SwapTogether(changes) => self.swap(caller, changes).await,
+            Request::Commit(_) | Request::Count { .. } | Request::Receive { .. } => {
+                Err(Problem::refused("KRITA_ONLY"))
+            }
             Request::Add(_) => Err(Problem::refused("NO_ATOMIC_ADD")),
-            Request::ReadModifyWrite(postings) => self.read_modify_write(worker, &postings).await,
+            Request::ReadModifyWrite(postings) => self.read_modify_write(caller, &postings).await,
         }
     }
 
     /// Replaces the values if none has changed since it was read.
-    async fn swap(&self, worker: u32, changes: Vec<Change>) -> Result<Reply, Problem> {
-        let response = self.transaction(worker, swap_request(changes)).await?;
+    async fn swap(&self, caller: Caller, changes: Vec<Change>) -> Result<Reply, Problem> {
+        let response = self.transaction(caller, swap_request(changes)).await?;
         Ok(if response.succeeded { Reply::Done } else { Reply::NotSwapped })
     }
 
     /// Reads all balances in one request, and swaps them. A failed swap returns the current balances, so each retry
     /// takes a single round trip. The caller's timeout bounds the attempts.
-    async fn read_modify_write(&self, worker: u32, postings: &[Posting]) -> Result<Reply, Problem> {
+    async fn read_modify_write(&self, caller: Caller, postings: &[Posting]) -> Result<Reply, Problem> {
         let reads = reads(postings.iter().map(|posting| &posting.key));
-        let mut response =
-            self.transaction(worker, TxnRequest { success: reads.clone(), ..Default::default() }).await?;
+        let mut response = self
+            .transaction(caller, TxnRequest { success: reads.clone(), ..Default::default() })
+            .await
+            .map_err(Problem::of_read)?;
         let mut conflicts = 0;
         loop {
             let swap = swap_request(Change::of_postings(postings, read_results(response))?);
-            response = self.transaction(worker, TxnRequest { failure: reads.clone(), ..swap }).await?;
+            response = self.transaction(caller, TxnRequest { failure: reads.clone(), ..swap }).await?;
             if response.succeeded {
                 return Ok(Reply::Posted { conflicts });
             }
@@ -237,11 +260,11 @@ impl Etcd {
         }
     }
 
-    async fn get_many(&self, worker: u32, keys: &[Bytes]) -> Result<Reply, Problem> {
+    async fn get_many(&self, caller: Caller, keys: &[Bytes]) -> Result<Reply, Problem> {
         let mut values = Vec::new();
         for part in keys.chunks(TRANSACTION_OPERATIONS_MAX) {
             let success = reads(part.iter());
-            let response = self.transaction(worker, TxnRequest { success, ..Default::default() }).await?;
+            let response = self.transaction(caller, TxnRequest { success, ..Default::default() }).await?;
             values.extend(read_results(response).into_iter().map(|found| found.map(|found| found.value)));
         }
         Ok(Reply::Values(values))
@@ -281,7 +304,7 @@ fn operation(request: RequestOpKind) -> RequestOp {
 }
 
 impl Target for Etcd {
-    async fn perform(&self, worker: u32, request: Request) -> Result<Reply, Problem> {
-        with_timeout(self.perform_unbounded(worker, request)).await
+    async fn perform(&self, caller: Caller, request: Request) -> Result<Reply, Problem> {
+        with_timeout(caller, self.perform_unbounded(caller, request)).await
     }
 }

@@ -2,10 +2,14 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use bytes::Bytes;
 use http::uri::PathAndQuery;
 use krita_proto::v1;
+use kritaclient::core::message::ServerError;
+use kritaclient::{JobUpdate, NewJob};
+use prost::Message as _;
 use tonic::client::Grpc;
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint};
@@ -13,12 +17,12 @@ use tonic::{Code, Status};
 use tonic_prost::ProstCodec;
 
 use super::hints::{Hints, LEADER_HEADER, Leader, ROUTING_HEADER, Route, server_name};
-use super::native::{add_operations, put_if_unchanged, unchanged};
+use super::native::{add_operations, count_query, put_if_unchanged, unchanged};
 use super::safe_retries::{Failed, SafeRetries};
 use super::{CONNECT_TIMEOUT, ClientSettings, with_timeout};
 use crate::Failure;
 use crate::accounts::Posting;
-use crate::target::{Change, Found, Problem, Reply, Request, Target};
+use crate::target::{Caller, Change, Effect, Fate, Found, Problem, Reply, Request, Target};
 
 /// One thread's connections, spread over the nodes. A node forwards requests for the shards that it does not lead.
 pub struct KritaGrpc {
@@ -69,11 +73,12 @@ impl KritaGrpc {
         })
     }
 
-    fn channel(&self, Route { worker, leader }: Route) -> Result<Channel, Problem> {
+    fn channel(&self, Route { caller, leader }: Route) -> Result<Channel, Problem> {
         let Some(leader) = leader else {
-            return Ok(self.channels[worker as usize % self.channels.len()].clone());
+            return Ok(self.channels[caller.worker as usize % self.channels.len()].clone());
         };
-        let slot = (leader, worker as usize % self.channels.len().div_ceil(self.hints.leader_count().max(1)));
+        let slot =
+            (leader, caller.worker as usize % self.channels.len().div_ceil(self.hints.leader_count().max(1)));
         if let Some(channel) = self.to_leaders.borrow().get(&slot) {
             return Ok(channel.clone());
         }
@@ -116,7 +121,13 @@ impl KritaGrpc {
     }
 
     async fn scan(&self, route: Route, start: Bytes, items: u32) -> Result<Reply, Problem> {
-        let scan = v1::KeyScan { start, limit: u64::from(items), page_items: items, ..Default::default() };
+        let scan = v1::KeyScan {
+            start,
+            limit: u64::from(items),
+            page_items: items,
+            timeout_ms: route.timeout_ms(),
+            ..Default::default()
+        };
         let codec: ProstCodec<v1::KeyScan, v1::KeyScanReply> = ProstCodec::default();
         let path = PathAndQuery::from_static("/krita.v1.Krita/Scan");
         let mut client = self.client(route).await?;
@@ -136,7 +147,7 @@ impl KritaGrpc {
     ) -> Result<Vec<v1::OperationResult>, Problem> {
         let operation = |operation| v1::Operation { operation: Some(operation) };
         let operations = operations.into_iter().map(operation).collect();
-        let batch = v1::KeyBatch { operations, ..Default::default() };
+        let batch = v1::KeyBatch { operations, timeout_ms: route.timeout_ms(), ..Default::default() };
         let reply: v1::KeyBatchReply =
             self.call(route, "/krita.v1.Krita/Batch", batch).await.map_err(|status| problem(&status))?;
         results(reply)
@@ -147,19 +158,23 @@ impl KritaGrpc {
             let add =
                 v1::KeyAdd { key: key.clone(), delta: *delta, at_least: *at_least, ..Default::default() };
             let attempt = async |id| {
-                let add = v1::KeyAdd { request_id: Some(id), ..add.clone() };
+                let add = v1::KeyAdd { request_id: Some(id), timeout_ms: route.timeout_ms(), ..add.clone() };
                 self.call::<_, v1::KeyAddReply>(route, "/krita.v1.Krita/Add", add)
                     .await
                     .map_err(|it| failed(&it))
             };
-            self.retries.send(route.worker, attempt).await?;
-        } else if !self
-            .commit(route, v1::KeyBatch { operations: add_operations(postings), ..Default::default() })
-            .await?
-        {
-            return Err(Problem::refused("FailedPrecondition"));
+            self.retries.send(route.caller, attempt).await?;
+            return Ok(Reply::Posted { conflicts: 0 });
         }
-        Ok(Reply::Posted { conflicts: 0 })
+        self.apply(route, add_operations(postings)).await
+    }
+
+    /// Commits operations that have no reason to conflict.
+    async fn apply(&self, route: Route, operations: Vec<v1::Operation>) -> Result<Reply, Problem> {
+        match self.commit(route, v1::KeyBatch { operations, ..Default::default() }).await? {
+            true => Ok(Reply::Posted { conflicts: 0 }),
+            false => Err(Problem::refused("FailedPrecondition")),
+        }
     }
 
     /// Reads the balances for update, and writes them. The caller's timeout bounds the attempts.
@@ -172,9 +187,16 @@ impl KritaGrpc {
             let lock =
                 v1::LockRequest { owner: Some(v1::LockOwner { began_ms, id: 0 }), ..Default::default() };
             let operations = postings.iter().map(get).map(operation).collect();
-            let read = v1::KeyBatch { operations, lock: Some(lock), ..Default::default() };
-            let reply: v1::KeyBatchReply =
-                self.call(route, "/krita.v1.Krita/Batch", read).await.map_err(|status| problem(&status))?;
+            let read = v1::KeyBatch {
+                operations,
+                lock: Some(lock),
+                timeout_ms: route.timeout_ms(),
+                ..Default::default()
+            };
+            let reply: v1::KeyBatchReply = self
+                .call(route, "/krita.v1.Krita/Batch", read)
+                .await
+                .map_err(|status| problem(&status).of_read())?;
             let lock_owner = reply.lock_owner;
             began_ms = lock_owner.map_or(0, |owner| owner.began_ms);
             let found = results(reply)?.into_iter().map(|result| {
@@ -196,27 +218,32 @@ impl KritaGrpc {
     /// Sends a transaction with safe retries. Returns false if a condition failed.
     async fn commit(&self, route: Route, batch: v1::KeyBatch) -> Result<bool, Problem> {
         let attempt = async |id| {
-            let batch = v1::KeyBatch { atomic: true, request_id: Some(id), ..batch.clone() };
+            let batch = v1::KeyBatch {
+                atomic: true,
+                request_id: Some(id),
+                timeout_ms: route.timeout_ms(),
+                ..batch.clone()
+            };
             match self.call::<_, v1::KeyBatchReply>(route, "/krita.v1.Krita/Batch", batch).await {
                 Ok(_) => Ok(true),
                 Err(status) if status.code() == Code::FailedPrecondition => Ok(false),
                 Err(status) => Err(failed(&status)),
             }
         };
-        self.retries.send(route.worker, attempt).await
+        self.retries.send(route.caller, attempt).await
     }
 
     async fn perform_unbounded(&self, route: Route, request: Request) -> Result<Reply, Problem> {
         use v1::operation::Operation as Kind;
         match request {
             Request::Put { key, value } => {
-                let put = v1::Put { key, value, ..Default::default() };
+                let put = v1::Put { key, value, timeout_ms: route.timeout_ms(), ..Default::default() };
                 let reply: Result<v1::WriteReply, Status> =
                     self.call(route, "/krita.v1.Krita/Put", put).await;
                 reply.map(|_| Reply::Done).map_err(|status| problem(&status))
             }
             Request::Get { key } => {
-                let get = v1::Get { key, ..Default::default() };
+                let get = v1::Get { key, timeout_ms: route.timeout_ms(), ..Default::default() };
                 let reply: Result<v1::GetReply, Status> = self.call(route, "/krita.v1.Krita/Get", get).await;
                 let reply = reply.map_err(|status| problem(&status))?;
                 let found = Found { value: reply.value, version: reply.version };
@@ -225,6 +252,26 @@ impl KritaGrpc {
             Request::PutExpiring { .. } => Err(Problem::refused("NO_TTL")),
             Request::Add(postings) => self.add(route, &postings).await,
             Request::ReadModifyWrite(postings) => self.read_modify_write(route, &postings).await,
+            Request::Commit(effects) => {
+                self.apply(route, effects.into_iter().map(operation_of).collect()).await
+            }
+            Request::Count { prefix, filter, cursor } => {
+                let query =
+                    v1::Query { timeout_ms: route.timeout_ms(), ..count_query(prefix, &filter, cursor) };
+                let page = self.call(route, "/krita.v1.Krita/Query", query).await;
+                let v1::QueryReply { count, cursor, .. } = page.map_err(|status| problem(&status))?;
+                Ok(Reply::Counted { count, cursor })
+            }
+            Request::Receive { queue } => {
+                let receive = v1::ReceiveJobs {
+                    queue: queue.into(),
+                    timeout_ms: route.timeout_ms(),
+                    ..Default::default()
+                };
+                let reply = self.call(route, "/krita.v1.Krita/ReceiveJobs", receive).await;
+                let mut reply: v1::ReceiveJobsReply = reply.map_err(|status| problem(&status))?;
+                Ok(Reply::Receipt(reply.jobs.pop().map(|job| job.receipt)))
+            }
             Request::Scan { start, items } => self.scan(route, start, items).await,
             Request::PutMany(pairs) => {
                 let put = |(key, value)| Kind::Put(v1::OperationPut { key, value, condition: None });
@@ -238,16 +285,36 @@ impl KritaGrpc {
             }
             Request::Swap { key, found, value } => {
                 let condition = Some(unchanged(found.as_ref()));
-                let put = v1::Put { key, value, condition, ..Default::default() };
+                let put =
+                    v1::Put { key, value, timeout_ms: route.timeout_ms(), condition, ..Default::default() };
                 swapped::<v1::WriteReply>(self.call(route, "/krita.v1.Krita/Put", put).await)
             }
             Request::SwapTogether(changes) => {
                 let operation = |change| v1::Operation { operation: Some(put_if_unchanged(change)) };
                 let operations = changes.into_iter().map(operation).collect();
-                let batch = v1::KeyBatch { operations, atomic: true, ..Default::default() };
+                let batch = v1::KeyBatch {
+                    operations,
+                    timeout_ms: route.timeout_ms(),
+                    atomic: true,
+                    ..Default::default()
+                };
                 swapped::<v1::KeyBatchReply>(self.call(route, "/krita.v1.Krita/Batch", batch).await)
             }
         }
+    }
+}
+
+fn operation_of(effect: Effect) -> v1::Operation {
+    match effect {
+        Effect::Insert { key, value } => {
+            v1::Operation { operation: Some(put_if_unchanged(Change { key, found: None, value })) }
+        }
+        Effect::Add(Posting { key, delta, at_least }) => {
+            let add = v1::OperationAdd { key, delta, at_least, ..Default::default() };
+            v1::Operation { operation: Some(v1::operation::Operation::Add(add)) }
+        }
+        Effect::Send { queue, body } => NewJob::new(body).into_operation(&queue, String::new()),
+        Effect::Ack { queue, receipt } => JobUpdate::Ack.to_operation(&queue, &receipt),
     }
 }
 
@@ -276,9 +343,7 @@ fn endpoint(
 fn results(reply: v1::KeyBatchReply) -> Result<Vec<v1::OperationResult>, Problem> {
     let result = |outcome: v1::KeyOutcome| match outcome.outcome {
         Some(v1::key_outcome::Outcome::Result(result)) => Ok(result),
-        Some(v1::key_outcome::Outcome::Error(error)) => {
-            Err(super::native::problem(&kritaclient::core::message::ServerError::new(error.into())))
-        }
+        Some(v1::key_outcome::Outcome::Error(error)) => Err(problem_of_node(error)),
         None => Err(Problem::unexpected_response()),
     };
     reply.outcomes.into_iter().map(result).collect()
@@ -290,19 +355,45 @@ fn failed(status: &Status) -> Failed {
     Failed { problem: problem(status), is_retryable }
 }
 
-/// Converts a gRPC status to a problem. Only a few codes prove that a write was not applied; a broken stream, for
-/// example, does not.
+/// google.rpc.Status, without its code and message.
+#[derive(Clone, PartialEq, prost::Message)]
+struct StatusDetails {
+    #[prost(message, repeated, tag = "3")]
+    details: Vec<Any>,
+}
+
+/// google.protobuf.Any.
+#[derive(Clone, PartialEq, prost::Message)]
+struct Any {
+    #[prost(string, tag = "1")]
+    type_url: String,
+    #[prost(bytes = "bytes", tag = "2")]
+    value: Bytes,
+}
+
+/// Converts a gRPC status to a problem. Only a node's own error can prove that a write was not applied. A status
+/// without one comes from the gRPC library, for example after a broken stream.
 fn problem(status: &Status) -> Problem {
-    let is_known = matches!(
-        status.code(),
-        Code::ResourceExhausted | Code::InvalidArgument | Code::PermissionDenied | Code::Unauthenticated
-    );
-    Problem { name: format!("{:?}", status.code()), is_unknown: !is_known }
+    let name = format!("{:?}", status.code());
+    let details = StatusDetails::decode(status.details()).unwrap_or_default().details;
+    let error = details.into_iter().find(|detail| detail.type_url.ends_with("/krita.v1.Error"));
+    match error.and_then(|error| v1::Error::decode(error.value).ok()) {
+        Some(error) => Problem { name, ..problem_of_node(error) },
+        None => Problem::new(name, Fate::Unknown),
+    }
+}
+
+fn problem_of_node(error: v1::Error) -> Problem {
+    let error = ServerError::new(error.into());
+    let advised = Duration::from_millis(error.message.retry_after_ms.into());
+    Problem { retry_after: error.code.row().retryable.then_some(advised), ..super::native::problem(&error) }
 }
 
 impl Target for KritaGrpc {
-    async fn perform(&self, worker: u32, request: Request) -> Result<Reply, Problem> {
-        let route = self.hints.route(worker, &request);
-        with_timeout(self.perform_unbounded(route, request)).await.inspect_err(|_| self.hints.forget(route))
+    async fn perform(&self, caller: Caller, request: Request) -> Result<Reply, Problem> {
+        let route = self.hints.route(caller, &request);
+        with_timeout(caller, self.perform_unbounded(route, request))
+            .await
+            .inspect_err(|_| self.hints.forget(route))
     }
 }

@@ -8,7 +8,7 @@ use krita_proto::placement::KeyPlacement;
 use krita_proto::routing::{CORE_DOMAIN, server_name_for_core};
 
 use super::ClientSettings;
-use crate::target::Request;
+use crate::target::{Caller, Request};
 
 /// The request header that asks for hints, and the response header with a hint.
 pub(super) const ROUTING_HEADER: &str = "krita-routing";
@@ -26,8 +26,15 @@ pub(super) struct Leader {
 /// Selects the connection of a request: one to its leader if that is known, and otherwise its worker's own.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Route {
-    pub(super) worker: u32,
+    pub(super) caller: Caller,
     pub(super) leader: Option<Leader>,
+}
+
+impl Route {
+    /// The timeout to send to the node, or 0 for its default.
+    pub(super) fn timeout_ms(self) -> u32 {
+        self.caller.timeout_ms().unwrap_or(0)
+    }
 }
 
 /// The leaders that one thread has learned.
@@ -69,14 +76,14 @@ impl Hints {
     }
 
     /// Only a request for a single key goes to a leader.
-    pub(super) fn route(&self, worker: u32, request: &Request) -> Route {
+    pub(super) fn route(&self, caller: Caller, request: &Request) -> Route {
         let key = match request {
             Request::Put { key, .. } | Request::Get { key } | Request::Swap { key, .. } => Some(key),
             Request::Add(postings) if postings.len() == 1 => Some(&postings[0].key),
             _ => None,
         };
         let position = key.filter(|_| self.is_enabled).map(|key| self.placement.get().position(key));
-        Route { worker, leader: position.and_then(|position| self.leader_at(position)) }
+        Route { caller, leader: position.and_then(|position| self.leader_at(position)) }
     }
 
     fn leader_at(&self, position: u64) -> Option<Leader> {
@@ -132,7 +139,7 @@ mod tests {
         assert_eq!(learn("b:1", 15, 29), [None, Some(1), None], "a split");
         assert_eq!(learn("unknown:1", 0, 99), [None, Some(1), None]);
         assert_eq!(learn("a:1", 0, 99), [Some(0); 3], "a merge");
-        hints.forget(Route { worker: 0, leader: hints.leader_at(0) });
+        hints.forget(Route { caller: Caller::patient(0), leader: hints.leader_at(0) });
         assert_eq!(hints.leader_at(0), None);
     }
 }

@@ -24,7 +24,7 @@ use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
 
 use super::CONNECT_TIMEOUT;
-use crate::target::Problem;
+use crate::target::{Fate, Problem};
 
 /// How many times a link checks for silence within the client library's attempt timeout.
 const SILENCE_CHECKS: u32 = 4;
@@ -74,7 +74,8 @@ impl Link {
         tls: Option<&Arc<ClientConfig>>,
         greeting: &Greeting,
     ) -> Result<(Rc<Self>, v1::HelloReply), ConnectFailure> {
-        let connecting = Self::connect_unbounded(runtime, address, tls, greeting);
+        // The handshakes have a large state, which would otherwise be part of every request's future.
+        let connecting = Box::pin(Self::connect_unbounded(runtime, address, tls, greeting));
         match timeout(runtime, CONNECT_TIMEOUT, connecting).await {
             Ok(connected) => connected,
             Err(_) => Err(ConnectFailure::Unreachable(format!("{address}: the connection timed out"))),
@@ -133,6 +134,11 @@ impl Link {
 
     /// Sends a request and waits for its response.
     pub(super) async fn call(&self, request: &Request) -> Result<CallResult, Problem> {
+        self.send(request)?.await.map_err(|_| Problem::unknown("CONNECTION_LOST"))
+    }
+
+    /// Queues a request, which is sent even if the receiver of its response is dropped.
+    pub(super) fn send(&self, request: &Request) -> Result<oneshot::Receiver<CallResult>, Problem> {
         if !self.is_open() {
             return Err(Problem::refused("NOT_CONNECTED"));
         }
@@ -140,14 +146,15 @@ impl Link {
         let waker = {
             let mut state = self.state.borrow_mut();
             let sent = state.connection.send(request);
-            let correlation = sent.map_err(|error| Problem::refused(format!("NOT_SENT ({error})")))?;
+            let correlation =
+                sent.map_err(|error| Problem::new(format!("NOT_SENT ({error})"), Fate::NotSent))?;
             state.waiting.insert(correlation, sender);
             state.waker.take()
         };
         if let Some(waker) = waker {
             waker.wake();
         }
-        receiver.await.map_err(|_| Problem::unknown("CONNECTION_LOST"))
+        Ok(receiver)
     }
 
     /// Completes when the server has stopped responding. One timer for the link is cheaper than one for each request.

@@ -17,6 +17,7 @@ use std::time::{Duration, Instant};
 use kritaclient::{Options, Security};
 
 use crate::Failure;
+use crate::target::{Caller, Problem};
 
 /// The settings with which a driver connects to its database.
 #[derive(Clone, Debug)]
@@ -39,6 +40,10 @@ pub struct ClientSettings {
     pub idempotency_scope: Option<String>,
     /// Whether calls follow routing hints; Krita over gRPC or REST only.
     pub follows_hints: bool,
+    /// Whether read-modify-write always locks its keys; Krita's native protocol only.
+    pub reads_for_update: bool,
+    /// Whether requests use HTTP/2; Krita over REST only.
+    pub uses_http2: bool,
 }
 
 impl ClientSettings {
@@ -66,6 +71,8 @@ impl ClientSettings {
             has_idempotency_keys: false,
             idempotency_scope: None,
             follows_hints: false,
+            reads_for_update: false,
+            uses_http2: false,
             log_time: (0, Instant::now()),
         }
     }
@@ -83,13 +90,16 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long connecting may take. With many clients, the handshakes queue up.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Fails a request that takes longer than [`REQUEST_TIMEOUT`].
+/// Fails a request that takes longer than [`REQUEST_TIMEOUT`]. That time starts after the caller's own timeout, if it
+/// has one, so that a late response still reveals the outcome.
 async fn with_timeout<T>(
-    future: impl Future<Output = Result<T, crate::target::Problem>>,
-) -> Result<T, crate::target::Problem> {
-    match tokio::time::timeout(REQUEST_TIMEOUT, future).await {
+    caller: Caller,
+    future: impl Future<Output = Result<T, Problem>>,
+) -> Result<T, Problem> {
+    let own = Duration::from_millis(caller.timeout_ms().unwrap_or(0).into());
+    match tokio::time::timeout(own + REQUEST_TIMEOUT, future).await {
         Ok(result) => result,
-        Err(_) => Err(crate::target::Problem::unknown("TIMEOUT")),
+        Err(_) => Err(Problem::unknown("TIMEOUT")),
     }
 }
 

@@ -6,7 +6,7 @@ mod slice_scan;
 mod transaction;
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::future::Future;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -35,13 +35,28 @@ use super::retries::{Outcome, Retries, Step};
 use super::{ClientSettings, REQUEST_TIMEOUT};
 use crate::Failure;
 use crate::accounts::Posting;
-use crate::target::{Change, Found, Problem, Reply, Request, Target};
+use crate::target::{Caller, Change, Fate, Found, Problem, Reply, Request, Target};
 
-/// The number of workers that share a session. It is below the size of a session's window.
-const WORKERS_PER_SESSION: usize = 128;
+/// Runs a function at the end of a scope, also if the request is canceled.
+struct OnDrop<F: FnMut()>(F);
 
-/// How often a write checks whether its session's window has space again.
-const WINDOW_POLL_INTERVAL: Duration = Duration::from_millis(2);
+impl<F: FnMut()> Drop for OnDrop<F> {
+    fn drop(&mut self) {
+        self.0();
+    }
+}
+
+/// A write's place in the window of a session, which it leaves when it ends or is canceled.
+struct OpenWrite {
+    sessions: Rc<RefCell<Sessions>>,
+    ticket: Ticket,
+}
+
+impl Drop for OpenWrite {
+    fn drop(&mut self) {
+        self.sessions.borrow_mut().end(&self.ticket);
+    }
+}
 
 /// The connections to one core of one node.
 struct Group {
@@ -68,7 +83,8 @@ pub struct Native {
     groups: RefCell<BTreeMap<Destination, Rc<Group>>>,
     /// Caches each shard's connection group. It is cleared when the shard map changes.
     by_shard: RefCell<BTreeMap<u32, Rc<Group>>>,
-    sessions: RefCell<Vec<Sessions>>,
+    /// Writes use the first entry until its window is full. There are at most as many as writes were in flight.
+    sessions: RefCell<VecDeque<Rc<RefCell<Sessions>>>>,
     clock: RefCell<LogClock>,
     is_refreshing: Cell<bool>,
     /// The hot keys that each worker has learned.
@@ -179,19 +195,20 @@ impl Native {
             Slot::Open(_) | Slot::Empty => {}
         }
         *group.slots[slot].borrow_mut() = Slot::Connecting;
+        let connecting = OnDrop(|| *group.slots[slot].borrow_mut() = Slot::Empty);
         let (address, core) = match self.settings.unreachable.contains(&group.destination.address) {
             true => (self.settings.node(group.destination.node_number as usize), None),
             false => (group.destination.address.as_str(), group.destination.core),
         };
         let greeting = greeting(&self.settings, core);
         let connected = Link::connect(&self.runtime, address, self.tls.as_ref(), &greeting).await;
+        drop(connecting);
         match connected {
             Ok((link, _)) => {
                 *group.slots[slot].borrow_mut() = Slot::Open(link.clone());
                 Ok(link)
             }
             Err(_) => {
-                *group.slots[slot].borrow_mut() = Slot::Empty;
                 self.avoid(group);
                 Err(Problem::refused("NOT_CONNECTED"))
             }
@@ -205,13 +222,15 @@ impl Native {
     }
 
     /// Sends a request once, to the leader of its shard, and updates the map from the response.
-    async fn attempt(&self, worker: u32, slice: u32, request: &Wire) -> Outcome {
+    async fn attempt(&self, caller: Caller, slice: u32, request: &Wire) -> Outcome {
         let shard = shard_for(self.topology.borrow().ring(), slice, request);
         let group = self.group_of(shard)?;
-        let outcome = self.link(&group, worker as usize % group.slots.len()).await?.call(request).await;
+        let outcome =
+            self.link(&group, caller.worker as usize % group.slots.len()).await?.call(request).await;
         let served_by = match &outcome {
             Ok(Ok(response)) => response.served_by(),
             Ok(Err(error)) => error.message.hint.as_ref(),
+            Err(problem) if problem.fate == Fate::NotSent => None,
             Err(_) => {
                 self.avoid(&group);
                 None
@@ -231,27 +250,27 @@ impl Native {
     }
 
     /// Sends a read, and retries it as the client library would.
-    async fn read(&self, worker: u32, slice: u32, mut request: Wire) -> Outcome {
-        let mut retries = Retries::new(CallKind::Read, self.now());
+    async fn read(&self, caller: Caller, slice: u32, mut request: Wire) -> Outcome {
+        let mut retries = Retries::new(CallKind::Read, caller, self.now());
         loop {
-            let outcome = self.attempt(worker, slice, &request).await;
+            request.set_timeout_ms(retries.remaining_ms(self.now()));
+            let outcome = self.attempt(caller, slice, &request).await;
             match retries.after(outcome, self.now(), || self.runtime.random_u64()) {
-                Step::Done(outcome) => return outcome,
-                Step::Retry(retry) => self.prepare_retry(&retries, retry, &mut request).await,
+                Step::Done(outcome) => return outcome.map_err(Problem::of_read),
+                Step::Retry(retry) => self.prepare_retry(retry).await,
             }
             retries.check_route(|| is_divided(&self.ring(), slice, &request))?;
         }
     }
 
-    /// Waits and refreshes the shard map as `retry` requires, and sets the request's timeout to the time that remains.
-    async fn prepare_retry(&self, retries: &Retries, retry: Retry, request: &mut Wire) {
+    /// Waits and refreshes the shard map as `retry` requires.
+    async fn prepare_retry(&self, retry: Retry) {
         if retry.pause_ms > 0 {
             self.runtime.sleep(Duration::from_millis(retry.pause_ms)).await;
         }
         if retry.refresh {
             self.refresh().await;
         }
-        request.set_timeout_ms(retries.remaining_ms(self.now()));
     }
 
     /// Fetches the shard map over any open connection, unless another worker is already doing so.
@@ -259,6 +278,7 @@ impl Native {
         if self.is_refreshing.replace(true) {
             return;
         }
+        let _refreshing = OnDrop(|| self.is_refreshing.set(false));
         let mut links = Vec::new();
         for group in self.groups.borrow().values() {
             if let Slot::Open(link) = &*group.slots[0].borrow()
@@ -276,69 +296,65 @@ impl Native {
                 break;
             }
         }
-        self.is_refreshing.set(false);
     }
 
     /// Sends a write, and retries it as the client library would. Its request id ensures that it is applied at most
     /// once.
-    async fn write(&self, worker: u32, slice: u32, mut request: Wire) -> Outcome {
-        let session = worker as usize / WORKERS_PER_SESSION;
-        let mut retries = Retries::new(CallKind::Write { condition_is_remembered: true }, self.now());
-        let mut ticket = self.begin_write(session, slice, &request, &retries).await?;
-        let outcome = loop {
-            request.set_request_id(self.sessions.borrow()[session].request_id(&ticket));
-            let outcome = self.attempt(worker, slice, &request).await;
-            if let Ok(Err(error)) = &outcome
-                && error.session_refused()
-            {
-                self.sessions.borrow_mut()[session].refused(&ticket, error.message.log_time_ms, self.now());
+    async fn write(&self, caller: Caller, slice: u32, mut request: Wire) -> Outcome {
+        let mut retries = Retries::new(CallKind::Write { condition_is_remembered: true }, caller, self.now());
+        let mut write = self.begin_write(slice, &request);
+        loop {
+            let OpenWrite { sessions, ticket } = &write;
+            request.set_request_id(sessions.borrow().request_id(ticket));
+            request.set_timeout_ms(retries.remaining_ms(self.now()));
+            let outcome = self.attempt(caller, slice, &request).await;
+            match &outcome {
+                Ok(Ok(_)) => sessions.borrow_mut().succeeded(ticket),
+                Ok(Err(error)) if error.session_refused() => {
+                    sessions.borrow_mut().refused(ticket, error.message.log_time_ms, self.now());
+                }
+                Ok(Err(_)) | Err(_) => {}
             }
             let retry = match retries.after(outcome, self.now(), || self.runtime.random_u64()) {
-                Step::Done(outcome) => break outcome,
+                Step::Done(outcome) => return outcome,
                 Step::Retry(retry) => retry,
             };
             if retry.new_session_at_ms.is_some() {
-                ticket = self.begin_write(session, slice, &request, &retries).await?;
+                write = self.begin_write(slice, &request);
             }
-            self.prepare_retry(&retries, retry, &mut request).await;
-            if let Err(problem) = retries.check_route(|| is_divided(&self.ring(), slice, &request)) {
-                break Err(problem);
-            }
-        };
-        let sessions = &mut self.sessions.borrow_mut()[session];
-        if let Ok(Ok(_)) = &outcome {
-            sessions.succeeded(&ticket);
+            self.prepare_retry(retry).await;
+            retries.check_route(|| is_divided(&self.ring(), slice, &request))?;
         }
-        sessions.end(&ticket);
-        outcome
     }
 
-    /// Takes the next request id of a session. Waits while a write that is being retried blocks the session's window.
-    async fn begin_write(
-        &self,
-        session: usize,
-        slice: u32,
-        request: &Wire,
-        retries: &Retries,
-    ) -> Result<Ticket, Problem> {
-        loop {
-            let now = self.now();
-            if self.sessions.borrow().len() <= session {
-                let log_time_ms = self.clock.borrow().estimate(now);
-                self.sessions.borrow_mut().resize_with(session + 1, || {
-                    let mut new = Sessions::default();
-                    new.learn_log_time(log_time_ms, now);
-                    new
-                });
+    /// Takes a request id from any session whose window has space. Waiting for a window would throttle the load.
+    fn begin_write(&self, slice: u32, request: &Wire) -> OpenWrite {
+        let now = self.now();
+        let scope = session_for(self.topology.borrow().ring(), slice, request);
+        let begin = |sessions: &Rc<RefCell<Sessions>>| {
+            let ticket = sessions.borrow_mut().begin_write(scope, 0, now, self.runtime.random_u64())?;
+            Some(OpenWrite { sessions: sessions.clone(), ticket })
+        };
+        let mut pool = self.sessions.borrow_mut();
+        for _ in 0..pool.len() {
+            match begin(&pool[0]) {
+                Some(write) => return write,
+                None => pool.rotate_left(1),
             }
-            let scope = session_for(self.topology.borrow().ring(), slice, request);
-            let ticket =
-                self.sessions.borrow_mut()[session].begin_write(scope, 0, now, self.runtime.random_u64());
-            match ticket {
-                Some(ticket) => return Ok(ticket),
-                None if retries.has_expired(now) => return Err(Problem::refused("SESSION_FULL")),
-                None => self.runtime.sleep(WINDOW_POLL_INTERVAL).await,
-            }
+        }
+        pool.push_front(Rc::default());
+        pool[0].borrow_mut().learn_log_time(self.clock.borrow().estimate(now), now);
+        begin(&pool[0]).expect("a new window is empty")
+    }
+
+    /// Sends a query or a receive, which any node can serve, to the leader of a random slice.
+    async fn read_anywhere(&self, caller: Caller, request: Wire) -> Result<Reply, Problem> {
+        let slices = self.ring().slice_count();
+        let slice = (self.runtime.random_u64() % u64::from(slices)) as u32 + 1;
+        match self.read(caller, slice, request).await?.map_err(|error| problem(&error))? {
+            Response::Query(page) => Ok(Reply::Counted { count: page.count, cursor: page.cursor }),
+            Response::ReceiveJobs(mut reply) => Ok(Reply::Receipt(reply.jobs.pop().map(|job| job.receipt))),
+            _ => Err(Problem::unexpected_response()),
         }
     }
 
@@ -346,7 +362,7 @@ impl Native {
         self.topology.borrow().slice_of(key)
     }
 
-    async fn scan(&self, worker: u32, start: Bytes, items: u32) -> Result<Reply, Problem> {
+    async fn scan(&self, caller: Caller, start: Bytes, items: u32) -> Result<Reply, Problem> {
         let ring = self.ring();
         let shards = ring.shard_count() as u32;
         let mut merge = Merge::of_parts(ring.shards().map(|(_, range)| range), &start);
@@ -366,14 +382,9 @@ impl Native {
                 Merged::Waiting => {
                     let fetches = merge.fetches();
                     let pages = join_all(fetches.iter().map(|fetch| {
-                        let scan = v1::Scan {
-                            start: fetch.start.clone(),
-                            items_max,
-                            timeout_ms: timeout_ms(),
-                            ..v1::Scan::default()
-                        };
+                        let scan = v1::Scan { start: fetch.start.clone(), items_max, ..v1::Scan::default() };
                         let scan = page_in(merge.hash_range(fetch.shard), ring.slice_count(), &scan);
-                        async move { self.read(worker, scan.shard, Wire::Scan(scan)).await }
+                        async move { self.read(caller, scan.shard, Wire::Scan(scan)).await }
                     }));
                     for (fetch, page) in fetches.iter().zip(pages.await) {
                         if page.is_err() && merge.replan(fetch.shard, &self.ring()) {
@@ -389,10 +400,10 @@ impl Native {
         }
     }
 
-    async fn get(&self, worker: u32, key: Bytes) -> Result<Option<Found>, Problem> {
+    async fn get(&self, caller: Caller, key: Bytes) -> Result<Option<Found>, Problem> {
         let slice = self.slice_of(&key);
-        let get = v1::Get { key, timeout_ms: timeout_ms(), ..Default::default() };
-        match self.read(worker, slice, Wire::Get(get)).await? {
+        let get = v1::Get { key, ..Default::default() };
+        match self.read(caller, slice, Wire::Get(get)).await? {
             Ok(Response::Get(reply)) => {
                 Ok(reply.found.then_some(Found { value: reply.value, version: reply.version }))
             }
@@ -406,8 +417,20 @@ fn operation(operation: v1::operation::Operation) -> v1::Operation {
     v1::Operation { operation: Some(operation) }
 }
 
-fn timeout_ms() -> u32 {
-    u32::try_from(REQUEST_TIMEOUT.as_millis()).unwrap_or(u32::MAX)
+pub(super) fn timeout_ms(caller: Caller) -> u64 {
+    caller.timeout_ms().map_or(REQUEST_TIMEOUT.as_millis() as u64, u64::from)
+}
+
+/// Returns the query of a [`Request::Count`].
+pub(super) fn count_query(prefix: String, filter: &str, cursor: String) -> v1::Query {
+    let filter = Some(kritaclient::parse_filter(filter).expect("the workload's filter is valid").to_wire());
+    v1::Query {
+        prefix: prefix.into(),
+        filter,
+        cursor,
+        output: v1::QueryOutput::Count.into(),
+        ..Default::default()
+    }
 }
 
 fn greeting(settings: &ClientSettings, core: Option<u16>) -> Greeting {
@@ -459,7 +482,7 @@ pub(super) fn problem(error: &ServerError) -> Problem {
         | ErrorCode::RangeMoved
         | ErrorCode::NotReady => false,
     };
-    Problem { name: error.code.name().to_owned(), is_unknown }
+    Problem::new(error.code.name(), if is_unknown { Fate::Unknown } else { Fate::Rejected })
 }
 
 /// Returns the condition that a key has not changed since it was read.
@@ -488,12 +511,12 @@ pub(super) fn put_if_unchanged(change: Change) -> v1::operation::Operation {
 }
 
 impl Target for Native {
-    async fn perform(&self, worker: u32, request: Request) -> Result<Reply, Problem> {
+    async fn perform(&self, caller: Caller, request: Request) -> Result<Reply, Problem> {
         match request {
             Request::Put { key, value } => {
                 let slice = self.slice_of(&key);
-                let put = v1::Put { key, value, timeout_ms: timeout_ms(), ..v1::Put::default() };
-                match self.write(worker, slice, Wire::Put(put)).await? {
+                let put = v1::Put { key, value, ..v1::Put::default() };
+                match self.write(caller, slice, Wire::Put(put)).await? {
                     Ok(_) => Ok(Reply::Done),
                     Err(error) => Err(problem(&error)),
                 }
@@ -503,22 +526,29 @@ impl Target for Native {
                 let expiry = v1::Expiry { expiry: Some(v1::expiry::Expiry::TtlMs(ttl.as_secs() * 1_000)) };
                 let put = v1::OperationPutExpiring { key, value, condition: None, expiry: Some(expiry) };
                 let operations = vec![operation(v1::operation::Operation::PutExpiring(put))];
-                let batch =
-                    v1::Batch { shard: slice, operations, timeout_ms: timeout_ms(), ..Default::default() };
-                let written = self.write(worker, slice, Wire::Batch(batch)).await?;
+                let batch = v1::Batch { shard: slice, operations, ..Default::default() };
+                let written = self.write(caller, slice, Wire::Batch(batch)).await?;
                 written.map(|_| Reply::Done).map_err(|error| problem(&error))
             }
-            Request::Get { key } => self.get(worker, key).await.map(Reply::Value),
-            Request::Add(postings) => self.add(worker, &postings).await,
-            Request::ReadModifyWrite(postings) => self.read_modify_write(worker, &postings).await,
-            Request::Scan { start, items } => self.scan(worker, start, items).await,
-            Request::PutMany(pairs) => self.put_many(worker, &pairs).await,
-            Request::GetMany(keys) => self.get_many(worker, &keys).await,
+            Request::Get { key } => self.get(caller, key).await.map(Reply::Value),
+            Request::Add(postings) => self.add(caller, &postings).await,
+            Request::ReadModifyWrite(postings) => self.read_modify_write(caller, &postings).await,
+            Request::Commit(effects) => self.commit(caller, &effects).await,
+            Request::Count { prefix, filter, cursor } => {
+                self.read_anywhere(caller, Wire::Query(count_query(prefix, &filter, cursor).into())).await
+            }
+            Request::Receive { queue } => {
+                let receive = v1::ReceiveJobs { queue: queue.into(), ..Default::default() };
+                self.read_anywhere(caller, Wire::ReceiveJobs(receive)).await
+            }
+            Request::Scan { start, items } => self.scan(caller, start, items).await,
+            Request::PutMany(pairs) => self.put_many(caller, &pairs).await,
+            Request::GetMany(keys) => self.get_many(caller, &keys).await,
             Request::Swap { key, found, value } => {
                 let slice = self.slice_of(&key);
                 let condition = Some(unchanged(found.as_ref()));
-                let put = v1::Put { key, value, condition, timeout_ms: timeout_ms(), ..v1::Put::default() };
-                match self.write(worker, slice, Wire::Put(put)).await? {
+                let put = v1::Put { key, value, condition, ..v1::Put::default() };
+                match self.write(caller, slice, Wire::Put(put)).await? {
                     Ok(_) => Ok(Reply::Done),
                     Err(error) if error.code == ErrorCode::ConditionFailed => Ok(Reply::NotSwapped),
                     Err(error) => Err(problem(&error)),
@@ -527,13 +557,8 @@ impl Target for Native {
             Request::SwapTogether(changes) => {
                 let slice = changes.first().map_or(1, |change| self.slice_of(&change.key));
                 let operations = changes.into_iter().map(put_if_unchanged).map(operation).collect();
-                let together = v1::Transact {
-                    shard: slice,
-                    operations,
-                    timeout_ms: timeout_ms(),
-                    ..v1::Transact::default()
-                };
-                match self.write(worker, slice, Wire::Transact(together)).await? {
+                let together = v1::Transact { shard: slice, operations, ..v1::Transact::default() };
+                match self.write(caller, slice, Wire::Transact(together)).await? {
                     Ok(_) => Ok(Reply::Done),
                     Err(error) if error.code == ErrorCode::ConditionFailed => Ok(Reply::NotSwapped),
                     Err(error) => Err(problem(&error)),

@@ -11,7 +11,7 @@ use futures_util::future::try_join_all;
 
 use super::{CONNECT_TIMEOUT, ClientSettings, with_timeout};
 use crate::Failure;
-use crate::target::{Found, Problem, Reply, Request, Target};
+use crate::target::{Caller, Found, Problem, Reply, Request, Target};
 
 /// The name of the stream, and the prefix of its subjects.
 const STREAM: &str = "bench";
@@ -82,6 +82,9 @@ impl Nats {
                 }
             }
             Request::Scan { .. } => Err(Problem::refused("NO_ORDERED_SCAN")),
+            Request::Commit(_) | Request::Count { .. } | Request::Receive { .. } => {
+                Err(Problem::refused("KRITA_ONLY"))
+            }
             Request::PutExpiring { .. } => Err(Problem::refused("NO_TTL")),
             Request::SwapTogether(_) | Request::Add(_) | Request::ReadModifyWrite(_) => {
                 Err(Problem::refused("NO_TRANSACTIONS"))
@@ -128,7 +131,7 @@ fn problem(error: PublishError) -> Problem {
 }
 
 impl Target for Nats {
-    async fn perform(&self, worker: u32, request: Request) -> Result<Reply, Problem> {
-        with_timeout(self.perform_unbounded(worker, request)).await
+    async fn perform(&self, caller: Caller, request: Request) -> Result<Reply, Problem> {
+        with_timeout(caller, self.perform_unbounded(caller.worker, request)).await
     }
 }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::{CONNECT_TIMEOUT, ClientSettings, REQUEST_TIMEOUT};
 use crate::Failure;
-use crate::target::{Found, Problem, Reply, Request, Target};
+use crate::target::{Caller, Found, Problem, Reply, Request, Target};
 
 /// Compare-and-swap as a Lua script, which Redis runs atomically. Redis has no compare-and-swap command.
 const SWAP: &str = "if redis.call('GET', KEYS[1]) == ARGV[1] then redis.call('SET', KEYS[1], ARGV[2]) return 1 end \
@@ -45,7 +45,10 @@ impl Redis {
 
 fn problem(error: RedisError) -> Problem {
     let name = error.code().map_or_else(|| format!("{:?}", error.kind()), str::to_owned);
-    Problem { name, is_unknown: error.is_timeout() || error.is_io_error() || error.is_connection_dropped() }
+    match error.is_timeout() || error.is_io_error() || error.is_connection_dropped() {
+        true => Problem::unknown(name),
+        false => Problem::refused(name),
+    }
 }
 
 /// Converts bytes to an argument of a Redis command.
@@ -62,7 +65,7 @@ fn bulk(value: Value) -> Result<Option<Bytes>, Problem> {
 }
 
 impl Target for Redis {
-    async fn perform(&self, worker: u32, request: Request) -> Result<Reply, Problem> {
+    async fn perform(&self, Caller { worker, .. }: Caller, request: Request) -> Result<Reply, Problem> {
         let mut connection = self.connections[worker as usize % self.connections.len()].clone();
         let connection = &mut connection;
         match request {
@@ -75,6 +78,9 @@ impl Target for Redis {
                 Ok(Reply::Value(bulk(found)?.map(|value| Found { value, version: 0 })))
             }
             Request::Scan { .. } => Err(Problem::refused("NO_ORDERED_SCAN")),
+            Request::Commit(_) | Request::Count { .. } | Request::Receive { .. } => {
+                Err(Problem::refused("KRITA_ONLY"))
+            }
             Request::PutExpiring { .. } => Err(Problem::refused("NO_TTL")),
             Request::SwapTogether(_) | Request::Add(_) | Request::ReadModifyWrite(_) => {
                 Err(Problem::refused("NO_TRANSACTIONS"))

@@ -1,16 +1,17 @@
-//! The driver for Krita's REST API over HTTP/1.1. A connection carries one request at a time, so each worker has its
-//! own, regardless of `--connections`.
+//! The driver for Krita's REST API. An HTTP/1.1 connection carries one request at a time, so each worker has its own,
+//! regardless of `--connections`. With HTTP/2, the workers share the connections.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
-use hyper::client::conn::http1::{SendRequest, handshake};
-use hyper_util::rt::TokioIo;
+use hyper::client::conn::{http1, http2};
+use hyper_util::rt::{TokioExecutor, TokioIo};
 use krita_proto::v1::RequestId;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use rustls::ClientConfig;
@@ -25,9 +26,13 @@ use super::safe_retries::{Failed, SafeRetries};
 use super::{CONNECT_TIMEOUT, ClientSettings, with_timeout};
 use crate::Failure;
 use crate::accounts::Posting;
-use crate::target::{Change, Found, Problem, Reply, Request, Target};
+use crate::target::{Caller, Change, Effect, Fate, Found, Problem, Reply, Request, Target};
 
-type Sender = SendRequest<Full<Bytes>>;
+/// The sending side of a connection.
+enum Sender {
+    Http1(http1::SendRequest<Full<Bytes>>),
+    Http2(http2::SendRequest<Full<Bytes>>),
+}
 
 /// One thread's connections, spread over the nodes. A node forwards requests for the shards that it does not lead.
 pub struct KritaRest {
@@ -36,6 +41,8 @@ pub struct KritaRest {
     tls: Option<Arc<ClientConfig>>,
     /// One connection per worker. An entry is `None` while its request is in flight, and after a connection error.
     senders: RefCell<Vec<Option<Sender>>>,
+    /// The HTTP/2 connections, which replace those of the workers. The lock lets only one worker reconnect.
+    shared: Vec<tokio::sync::Mutex<Sender>>,
     /// The idle connections that follow hints.
     to_leaders: RefCell<BTreeMap<Leader, Vec<Sender>>>,
     hints: Hints,
@@ -43,21 +50,22 @@ pub struct KritaRest {
 }
 
 impl KritaRest {
-    /// Connects each worker.
+    /// Opens the shared connections, or those of the first workers.
     ///
     /// # Errors
     /// A node cannot be reached.
-    pub async fn connect(settings: ClientSettings, workers: u32, thread: usize) -> Result<Self, Failure> {
+    pub async fn connect(settings: ClientSettings, connections: u32, thread: usize) -> Result<Self, Failure> {
         let tls = match &settings.ca_pem {
             None => None,
             Some(ca_pem) => {
                 let tls = krita_net::tls::client_config(ca_pem);
                 let mut tls = (*tls.map_err(|error| Failure::new(error.to_string()))?).clone();
-                tls.alpn_protocols = vec![b"http/1.1".to_vec()];
+                tls.alpn_protocols = vec![if settings.uses_http2 { "h2" } else { "http/1.1" }.into()];
                 Some(Arc::new(tls))
             }
         };
-        let rest = Self {
+        let mut rest = Self {
+            shared: Vec::new(),
             retries: SafeRetries::new(&settings)?,
             hints: Hints::new(&settings),
             to_leaders: RefCell::default(),
@@ -66,36 +74,41 @@ impl KritaRest {
             tls,
             senders: RefCell::default(),
         };
-        for worker in 0..workers {
-            let route = Route { worker, leader: None };
+        for worker in 0..connections {
+            let route = Route { caller: Caller::patient(worker), leader: None };
             let sender = rest.open(route).await.map_err(|reason| {
                 let address = rest.address(route);
                 Failure::new(format!("cannot connect to {address} over HTTP: {reason}"))
             })?;
-            rest.senders.borrow_mut().push(Some(sender));
+            match sender {
+                Sender::Http1(_) => rest.senders.get_mut().push(Some(sender)),
+                Sender::Http2(_) => rest.shared.push(sender.into()),
+            }
         }
         Ok(rest)
     }
 
     fn address(&self, route: Route) -> &str {
-        self.settings.node(route.leader.map_or(self.thread + route.worker as usize, |leader| leader.node))
+        self.settings
+            .node(route.leader.map_or(self.thread + route.caller.worker as usize, |leader| leader.node))
     }
 
     async fn open(&self, route: Route) -> Result<Sender, String> {
         let address = self.address(route).to_owned();
-        let connecting = async {
+        // The handshakes have a large state, which would otherwise be part of every request's future.
+        let connecting = Box::pin(async {
             let tcp = TcpStream::connect(&address).await.map_err(|error| error.to_string())?;
             tcp.set_nodelay(true).map_err(|error| error.to_string())?;
             match &self.tls {
-                None => start(tcp).await,
+                None => start(tcp, &self.settings).await,
                 Some(tls) => {
                     let name = ServerName::try_from(server_name(route.leader));
                     let name = name.expect("the server name is valid");
                     let connected = TlsConnector::from(tls.clone()).connect(name, tcp).await;
-                    start(connected.map_err(|error| error.to_string())?).await
+                    start(connected.map_err(|error| error.to_string())?, &self.settings).await
                 }
             }
-        };
+        });
         tokio::time::timeout(CONNECT_TIMEOUT, connecting)
             .await
             .unwrap_or(Err("the connection timed out".to_owned()))
@@ -108,15 +121,11 @@ impl KritaRest {
         request: http::request::Builder,
         body: Bytes,
     ) -> Result<(u16, u64, Bytes), Problem> {
-        let taken = match route.leader {
-            Some(leader) => self.to_leaders.borrow_mut().get_mut(&leader).and_then(Vec::pop),
-            None => self.senders.borrow_mut().get_mut(route.worker as usize).and_then(Option::take),
-        };
-        let mut sender = match taken.filter(|sender| !sender.is_closed()) {
-            Some(sender) => sender,
-            None => self.open(route).await.map_err(|_| Problem::refused("NOT_CONNECTED"))?,
-        };
+        let mut sender = self.take(route).await.map_err(|_| Problem::refused("NOT_CONNECTED"))?;
         let mut request = request.header("host", self.address(route));
+        if let Some(uri) = request.uri_ref().and_then(|path| self.complete(route, path)) {
+            request = request.uri(uri);
+        }
         if let Some(precision) = self.hints.precision() {
             request = request.header(ROUTING_HEADER, precision);
         }
@@ -124,9 +133,14 @@ impl KritaRest {
             request = request.header("authorization", format!("Bearer {}", self.settings.token));
         }
         let request = request.body(Full::new(body)).map_err(|_| Problem::refused("NO_REQUEST"))?;
-        sender.ready().await.map_err(|_| Problem::refused("NOT_CONNECTED"))?;
         let lost = |_| Problem::unknown("CONNECTION_LOST");
-        let response = sender.send_request(request).await.map_err(lost)?;
+        let response = match &mut sender {
+            Sender::Http1(sender) => {
+                sender.ready().await.map_err(|_| Problem::refused("NOT_CONNECTED"))?;
+                sender.send_request(request).await.map_err(lost)?
+            }
+            Sender::Http2(sender) => sender.send_request(request).await.map_err(lost)?,
+        };
         let status = response.status().as_u16();
         let etag = response.headers().get("etag").and_then(|tag| tag.to_str().ok());
         let version = etag.and_then(|tag| tag.trim_matches('"').parse().ok()).unwrap_or(0);
@@ -134,17 +148,60 @@ impl KritaRest {
             self.hints.learn(hint);
         }
         let body = response.into_body().collect().await.map_err(lost)?.to_bytes();
+        if let Sender::Http1(_) = sender {
+            self.put_back(route, sender);
+        }
+        if matches!(status, 429 | 503 | 504) {
+            let body: Value = serde_json::from_slice(&body).unwrap_or_default();
+            let advised = Duration::from_millis(body["error"]["retry_after_ms"].as_u64().unwrap_or(0));
+            return Err(Problem { retry_after: Some(advised), ..problem(status) });
+        }
+        Ok((status, version, body))
+    }
+
+    /// Adds the caller's timeout to a path, and the origin that HTTP/2 requires. Returns `None` if it needs neither.
+    fn complete(&self, route: Route, path: &http::Uri) -> Option<String> {
+        let separator = if path.query().is_some() { '&' } else { '?' };
+        let timed = route.caller.timeout_ms().map(|timeout| format!("{path}{separator}timeout_ms={timeout}"));
+        if !self.settings.uses_http2 {
+            return timed;
+        }
+        let scheme = if self.tls.is_some() { "https" } else { "http" };
+        Some(format!("{scheme}://{}{}", self.address(route), timed.unwrap_or_else(|| path.to_string())))
+    }
+
+    /// Returns the route's connection, and reconnects if it has closed.
+    async fn take(&self, route: Route) -> Result<Sender, String> {
+        let worker = route.caller.worker as usize;
+        if self.settings.uses_http2 {
+            let mut shared = self.shared[worker % self.shared.len()].lock().await;
+            if matches!(&*shared, Sender::Http2(sender) if sender.is_closed()) {
+                *shared = self.open(route).await?;
+            }
+            let Sender::Http2(sender) = &*shared else { unreachable!("only HTTP/2 connections are shared") };
+            return Ok(Sender::Http2(sender.clone()));
+        }
+        let taken = match route.leader {
+            Some(leader) => self.to_leaders.borrow_mut().get_mut(&leader).and_then(Vec::pop),
+            None => self.senders.borrow_mut().get_mut(worker).and_then(Option::take),
+        };
+        match taken.filter(|taken| matches!(taken, Sender::Http1(sender) if !sender.is_closed())) {
+            Some(sender) => Ok(sender),
+            None => self.open(route).await,
+        }
+    }
+
+    fn put_back(&self, route: Route, sender: Sender) {
         if let Some(leader) = route.leader {
             self.to_leaders.borrow_mut().entry(leader).or_default().push(sender);
-            return Ok((status, version, body));
+            return;
         }
         let mut senders = self.senders.borrow_mut();
-        let slot = route.worker as usize;
+        let slot = route.caller.worker as usize;
         if senders.len() <= slot {
             senders.resize_with(slot + 1, || None);
         }
         senders[slot] = Some(sender);
-        Ok((status, version, body))
     }
 
     async fn json(
@@ -168,21 +225,34 @@ impl KritaRest {
     }
 
     async fn add(&self, route: Route, postings: &[Posting]) -> Result<Reply, Problem> {
-        let fields = |Posting { delta, at_least, .. }: &Posting| match at_least {
-            Some(at_least) => json!({ "delta": delta, "at_least": at_least }),
-            None => json!({ "delta": delta }),
+        let [posting] = postings else {
+            return self.commit(route, postings.iter().cloned().map(Effect::Add)).await;
         };
-        let (path, body) = if let [posting] = postings {
-            (format!("/v1/add/{}", percent_encode(&posting.key, NON_ALPHANUMERIC)), fields(posting))
-        } else {
-            let operations = postings.iter().map(|posting| {
-                let mut add = fields(posting);
-                add["key_base64"] = STANDARD.encode(&posting.key).into();
-                json!({ "add": add })
-            });
-            ("/v1/batch".to_owned(), json!({ "atomic": true, "operations": operations.collect::<Value>() }))
-        };
-        match self.write_once(route, &path, &body).await? {
+        let path = format!("/v1/add/{}", percent_encode(&posting.key, NON_ALPHANUMERIC));
+        self.apply(route, &path, &add_fields(posting)).await
+    }
+
+    async fn commit(
+        &self,
+        route: Route,
+        effects: impl IntoIterator<Item = Effect>,
+    ) -> Result<Reply, Problem> {
+        let operations: Value = effects.into_iter().map(operation_of).collect();
+        self.apply(route, "/v1/batch", &json!({ "atomic": true, "operations": operations })).await
+    }
+
+    async fn count(&self, route: Route, mut query: Value, cursor: String) -> Result<Reply, Problem> {
+        if !cursor.is_empty() {
+            query["cursor"] = cursor.into();
+        }
+        let page = self.json(route, "POST", "/v1/query", Some(query)).await?;
+        let count = page["count"].as_u64().ok_or_else(Problem::unexpected_response)?;
+        Ok(Reply::Counted { count, cursor: page["cursor"].as_str().unwrap_or_default().to_owned() })
+    }
+
+    /// Posts a write that has no reason to conflict.
+    async fn apply(&self, route: Route, path: &str, body: &Value) -> Result<Reply, Problem> {
+        match self.write_once(route, path, body).await? {
             true => Ok(Reply::Posted { conflicts: 0 }),
             false => Err(Problem::unexpected_response()),
         }
@@ -194,7 +264,8 @@ impl KritaRest {
         let mut lock = json!({ "keys": keys.collect::<Value>() });
         let mut conflicts = 0;
         loop {
-            let locked = self.json(route, "POST", "/v1/locks", Some(lock.clone())).await?;
+            let locked =
+                self.json(route, "POST", "/v1/locks", Some(lock.clone())).await.map_err(Problem::of_read)?;
             let found =
                 locked["results"].as_array().ok_or_else(Problem::unexpected_response)?.iter().map(|result| {
                     Some(Found {
@@ -236,14 +307,11 @@ impl KritaRest {
             match self.send(route, post.header("content-type", "application/json"), body.clone()).await {
                 Ok((200, ..)) => Ok(true),
                 Ok((412, ..)) => Ok(false),
-                Ok((status, ..)) => Err(Failed {
-                    problem: problem(status),
-                    is_retryable: matches!(status, 429 | 503 | 504 | 520),
-                }),
+                Ok((status, ..)) => Err(Failed { problem: problem(status), is_retryable: status == 520 }),
                 Err(problem) => Err(Failed { problem, is_retryable: true }),
             }
         };
-        self.retries.send(route.worker, attempt).await
+        self.retries.send(route.caller, attempt).await
     }
 
     async fn perform_unbounded(&self, route: Route, request: Request) -> Result<Reply, Problem> {
@@ -287,6 +355,14 @@ impl KritaRest {
             Request::PutExpiring { .. } => Err(Problem::refused("NO_TTL")),
             Request::Add(postings) => self.add(route, &postings).await,
             Request::ReadModifyWrite(postings) => self.read_modify_write(route, &postings).await,
+            Request::Commit(effects) => self.commit(route, effects).await,
+            Request::Count { prefix, filter, cursor } => {
+                self.count(route, json!({ "prefix": prefix, "where": filter, "count": true }), cursor).await
+            }
+            Request::Receive { queue } => {
+                let received = self.json(route, "POST", &format!("/v1/queues/{queue}/receive"), None).await?;
+                Ok(Reply::Receipt(received["jobs"][0]["receipt"].as_str().map(str::to_owned)))
+            }
             Request::Get { key } => {
                 let get = http::Request::builder().method("GET").uri(path(&key));
                 match self.send(route, get, Bytes::new()).await? {
@@ -329,14 +405,44 @@ impl KritaRest {
     }
 }
 
-/// Starts an HTTP/1.1 connection on a stream, and spawns the task that drives it.
-async fn start<S: AsyncRead + AsyncWrite + Unpin + 'static>(stream: S) -> Result<Sender, String> {
-    let (sender, connection) = handshake(TokioIo::new(stream)).await.map_err(|error| error.to_string())?;
-    tokio::task::spawn_local(async move {
-        // The connection's error can be ignored here, because a pending request receives it too.
-        let _ended = connection.await;
-    });
-    Ok(sender)
+/// Starts a connection on a stream, and spawns the task that drives it. That task's error can be ignored, because a
+/// pending request receives it too.
+async fn start(
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    settings: &ClientSettings,
+) -> Result<Sender, String> {
+    let stream = TokioIo::new(stream);
+    if settings.uses_http2 {
+        let started = http2::handshake(TokioExecutor::new(), stream).await;
+        let (sender, connection) = started.map_err(|error| error.to_string())?;
+        tokio::task::spawn_local(connection);
+        return Ok(Sender::Http2(sender));
+    }
+    let (sender, connection) = http1::handshake(stream).await.map_err(|error| error.to_string())?;
+    tokio::task::spawn_local(connection);
+    Ok(Sender::Http1(sender))
+}
+
+fn add_fields(Posting { delta, at_least, .. }: &Posting) -> Value {
+    match at_least {
+        Some(at_least) => json!({ "delta": delta, "at_least": at_least }),
+        None => json!({ "delta": delta }),
+    }
+}
+
+fn operation_of(effect: Effect) -> Value {
+    match effect {
+        Effect::Insert { key, value } => put_if_unchanged(&Change { key, found: None, value }),
+        Effect::Add(posting) => {
+            let mut add = add_fields(&posting);
+            add["key_base64"] = STANDARD.encode(&posting.key).into();
+            json!({ "add": add })
+        }
+        Effect::Send { queue, body } => {
+            json!({ "send": { "queue": queue, "value_base64": STANDARD.encode(body) } })
+        }
+        Effect::Ack { queue, receipt } => json!({ "ack": { "queue": queue, "receipt": receipt } }),
+    }
 }
 
 /// Returns the URL path of a key, with everything but letters and digits percent-encoded.
@@ -356,12 +462,15 @@ fn bytes(value: Option<&Value>) -> Option<Bytes> {
 
 fn problem(status: u16) -> Problem {
     // 520 is UNKNOWN_OUTCOME, 500 is INTERNAL, and 207 is a partly applied batch.
-    Problem { name: format!("HTTP_{status}"), is_unknown: matches!(status, 520 | 500 | 207) }
+    let fate = if matches!(status, 520 | 500 | 207) { Fate::Unknown } else { Fate::Rejected };
+    Problem::new(format!("HTTP_{status}"), fate)
 }
 
 impl Target for KritaRest {
-    async fn perform(&self, worker: u32, request: Request) -> Result<Reply, Problem> {
-        let route = self.hints.route(worker, &request);
-        with_timeout(self.perform_unbounded(route, request)).await.inspect_err(|_| self.hints.forget(route))
+    async fn perform(&self, caller: Caller, request: Request) -> Result<Reply, Problem> {
+        let route = self.hints.route(caller, &request);
+        with_timeout(caller, self.perform_unbounded(route, request))
+            .await
+            .inspect_err(|_| self.hints.forget(route))
     }
 }

@@ -7,8 +7,8 @@ use kritaclient::core::call::{Attempt, Call, CallKind, Next, Retry};
 use kritaclient::core::message::{Response, ServerError};
 use kritaclient::{Error, ErrorCode, RetryPolicy};
 
-use super::REQUEST_TIMEOUT;
-use crate::target::Problem;
+use super::native::timeout_ms;
+use crate::target::{Caller, Problem};
 
 /// The server's response or error. The outer error says why the server returned neither.
 pub(super) type Outcome = Result<Result<Response, ServerError>, Problem>;
@@ -29,18 +29,14 @@ pub(super) enum Step {
 /// The retry state of one request.
 pub(super) struct Retries {
     call: Call,
+    may_retry: bool,
 }
 
 impl Retries {
-    /// Starts a request that has [`REQUEST_TIMEOUT`] for all of its attempts.
-    pub(super) fn new(kind: CallKind, now: Moment) -> Self {
-        let timeout_ms = u64::try_from(REQUEST_TIMEOUT.as_millis()).unwrap_or(u64::MAX);
-        Self { call: Call::new(kind, RetryPolicy::default(), now, timeout_ms) }
-    }
-
-    /// Whether the deadline has passed.
-    pub(super) fn has_expired(&self, now: Moment) -> bool {
-        now >= self.call.deadline()
+    /// Starts a request that has the caller's timeout for all of its attempts.
+    pub(super) fn new(kind: CallKind, caller: Caller, now: Moment) -> Self {
+        let call = Call::new(kind, RetryPolicy::default(), now, timeout_ms(caller));
+        Self { call, may_retry: caller.may_retry() }
     }
 
     /// The server-side timeout of the next attempt. It is never 0, because 0 selects the server's default.
@@ -60,8 +56,10 @@ impl Retries {
     pub(super) fn after(&mut self, outcome: Outcome, now: Moment, random: impl FnOnce() -> u64) -> Step {
         let attempt = match &outcome {
             Ok(Ok(_)) => return Step::Done(outcome),
+            Ok(Err(error)) if !self.may_retry && !is_redirect(error) => return Step::Done(outcome),
+            Err(_) if !self.may_retry => return Step::Done(outcome),
             Ok(Err(error)) => Attempt::Refused(error.clone()),
-            Err(problem) if problem.is_unknown => Attempt::Lost(problem.name.clone()),
+            Err(problem) if problem.is_unknown() => Attempt::Lost(problem.name.clone()),
             Err(problem) => Attempt::NotSent(Error::new(ErrorCode::Unavailable, problem.name.clone())),
         };
         match self.call.failed(attempt, now, random()) {
@@ -73,6 +71,11 @@ impl Retries {
             Next::Fail(_) => Step::Done(outcome),
         }
     }
+}
+
+/// Whether the request only needs another shard, node or session.
+fn is_redirect(error: &ServerError) -> bool {
+    matches!(error.code, ErrorCode::NotLeader | ErrorCode::RangeMoved) || error.session_refused()
 }
 
 #[cfg(test)]
@@ -89,7 +92,7 @@ mod tests {
 
     #[test]
     fn request_is_retried_during_a_leader_handover_until_its_deadline() {
-        let mut retries = Retries::new(WRITE, Moment(0));
+        let mut retries = Retries::new(WRITE, Caller::patient(0), Moment(0));
         for code in [ErrorCode::NotLeader, ErrorCode::Unavailable] {
             assert!(matches!(retries.after(Ok(Err(refused(code))), Moment(1), || 0), Step::Retry(_)));
         }
@@ -98,14 +101,28 @@ mod tests {
     }
 
     #[test]
+    fn caller_without_retries_follows_only_redirects() {
+        let mut retries = Retries { may_retry: false, ..Retries::new(WRITE, Caller::patient(0), Moment(0)) };
+        assert!(matches!(
+            retries.after(Ok(Err(refused(ErrorCode::NotLeader))), Moment(1), || 0),
+            Step::Retry(_)
+        ));
+        let rejected = Ok(Err(refused(ErrorCode::Overloaded)));
+        assert_eq!(retries.after(rejected.clone(), Moment(1), || 0), Step::Done(rejected));
+    }
+
+    #[test]
     fn failed_condition_is_not_retried() {
         let failed = Ok(Err(refused(ErrorCode::ConditionFailed)));
-        assert_eq!(Retries::new(WRITE, Moment(0)).after(failed.clone(), Moment(1), || 0), Step::Done(failed));
+        assert_eq!(
+            Retries::new(WRITE, Caller::patient(0), Moment(0)).after(failed.clone(), Moment(1), || 0),
+            Step::Done(failed)
+        );
     }
 
     #[test]
     fn write_outcome_stays_unknown_if_its_retry_is_refused() {
-        let mut retries = Retries::new(WRITE, Moment(0));
+        let mut retries = Retries::new(WRITE, Caller::patient(0), Moment(0));
         assert!(matches!(retries.after(Err(Problem::unknown("LOST")), Moment(1), || 0), Step::Retry(_)));
         let last = retries.after(Ok(Err(refused(ErrorCode::Unavailable))), Moment(60_000), || 0);
         assert_eq!(last, Step::Done(Err(Problem::unknown("UNKNOWN_OUTCOME"))));

@@ -7,7 +7,7 @@ use krita_proto::v1;
 
 use super::ClientSettings;
 use crate::Failure;
-use crate::target::Problem;
+use crate::target::{Caller, Fate, Problem};
 
 /// A write may register its session for this long after the write was sent. This exceeds the request timeout, and is
 /// below the node's limit of 30 s.
@@ -45,14 +45,14 @@ impl SafeRetries {
     /// Sends a write until it has a final outcome. The caller's timeout bounds the attempts.
     pub(super) async fn send<T>(
         &self,
-        worker: u32,
+        caller: Caller,
         attempt: impl AsyncFn(v1::RequestId) -> Result<T, Failed>,
     ) -> Result<T, Problem> {
         let sequence = self.sequence.get() + 1;
         self.sequence.set(sequence);
         let (log_time_ms, learned_at) = self.log_time;
         let id = v1::RequestId {
-            session: self.first_session + u64::from(worker),
+            session: self.first_session + u64::from(caller.worker),
             sequence,
             lowest_unacknowledged: sequence,
             // Every write may register the session, because any write can be the session's first on its shard.
@@ -65,11 +65,15 @@ impl SafeRetries {
                 Ok(response) => return Ok(response),
                 Err(failed) => failed,
             };
-            is_unknown |= problem.is_unknown;
-            if !is_retryable {
-                return Err(Problem { is_unknown, ..problem });
+            is_unknown |= problem.is_unknown();
+            let pause = problem.retry_after.unwrap_or_default().max(RETRY_PAUSE);
+            if !(is_retryable && caller.may_retry() && caller.has_time_after(pause)) {
+                return Err(Problem::new(
+                    problem.name,
+                    if is_unknown { Fate::Unknown } else { problem.fate },
+                ));
             }
-            tokio::time::sleep(RETRY_PAUSE).await;
+            tokio::time::sleep(pause).await;
         }
     }
 }

@@ -4,9 +4,11 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 
-use super::{POLL_INTERVAL, Thread};
+use super::{POLL_INTERVAL, Plan, Thread};
 use crate::accounts::{self, Method, Outcomes, Pattern};
-use crate::target::{Problem, Reply, Request, Target};
+use crate::audit::{SETTLE_PAUSE, SETTLE_READS_MAX};
+use crate::target::{Caller, Effect, Problem, Reply, Request, Target};
+use crate::workload::Operation;
 
 /// The number of accounts that are loaded or read in one request.
 const ACCOUNT_BATCH: usize = 1_000;
@@ -21,7 +23,7 @@ impl<T: Target> Thread<T> {
             let accounts = first..count.min(first + ACCOUNT_BATCH as u64);
             let pairs: Vec<_> = accounts.map(|account| (accounts::key(account), Bytes::from("0"))).collect();
             let loaded = pairs.len() as u64;
-            self.perform_with_retries(0, Request::PutMany(pairs)).await?;
+            self.perform_with_retries(Caller::patient(0), Request::PutMany(pairs)).await?;
             self.plan.control.loaded.fetch_add(loaded, Ordering::Relaxed);
         }
         Ok(())
@@ -36,7 +38,7 @@ impl<T: Target> Thread<T> {
         for first in (0..count).step_by(ACCOUNT_BATCH) {
             let keys: Vec<_> = (first..count.min(first + ACCOUNT_BATCH as u64)).map(accounts::key).collect();
             let expected = keys.len();
-            let values = match self.perform_with_retries(0, Request::GetMany(keys)).await? {
+            let values = match self.perform_with_retries(Caller::patient(0), Request::GetMany(keys)).await? {
                 Reply::Values(values) if values.len() == expected => values,
                 _ => return Err(Problem::unexpected_response()),
             };
@@ -48,44 +50,82 @@ impl<T: Target> Thread<T> {
         Ok(balances)
     }
 
-    /// Waits until all `threads` have ended their operations, and returns the outcomes of their payments.
-    pub async fn payment_outcomes(&self, threads: u64) -> Outcomes {
-        while self.plan.control.threads_ended.load(Ordering::Acquire) < threads {
+    /// Waits until all `threads` have ended their operations, and checks each balance and the total.
+    ///
+    /// # Errors
+    /// The balances cannot be read, or do not match the outcomes of the payments.
+    pub async fn audit(&self, pattern: Pattern, before: &[i64], threads: u64) -> Result<(), String> {
+        let control = &self.plan.control;
+        while control.threads_ended.load(Ordering::Acquire) < threads {
             self.target.sleep(POLL_INTERVAL).await;
         }
-        Outcomes {
-            acknowledged: self.plan.control.payments_acknowledged.load(Ordering::Relaxed),
-            unknown: self.plan.control.payments_unknown.load(Ordering::Relaxed),
+        let outcomes = Outcomes {
+            acknowledged: control.payments_acknowledged.load(Ordering::Relaxed),
+            unknown: control.payments_unknown.load(Ordering::Relaxed),
+        };
+        let mut previous = Vec::new();
+        for _ in 0..SETTLE_READS_MAX {
+            let after = self.balances(before.len() as u64).await.map_err(|problem| {
+                format!("cannot read the accounts: {}; check that the database is healthy", problem.name)
+            })?;
+            // The read is not atomic, but two equal reads show a state that the database really had.
+            if outcomes.unknown == 0 || after == previous {
+                let each = control.balances.iter().enumerate().try_for_each(|(account, bounds)| {
+                    bounds.check(
+                        format_args!("account {account}"),
+                        after[account].wrapping_sub(before[account]),
+                    )
+                });
+                let checked = pattern.check(before, &after, outcomes).and(each);
+                return checked.map_err(|reason| format!("wrong balances: {reason}"));
+            }
+            previous = after;
+            self.target.sleep(SETTLE_PAUSE).await;
         }
+        Err("cannot check the balances: they keep changing; stop other writers of the accounts".to_owned())
     }
 
-    pub(super) async fn pay(&self, worker: u32, pattern: Pattern) -> Result<(), Problem> {
+    pub(super) async fn pay(&self, caller: Caller, operation: Operation) -> Result<(), Problem> {
+        let Plan { arguments, control, store, .. } = &self.plan;
+        let pattern = arguments.workload.pattern().expect("it changes balances");
         let mut payers = self.pick_many(pattern.payers_needed());
         // The payers are sorted. Reverse them half of the time, so that money flows in both directions.
         if self.random.borrow_mut().below(2) == 0 {
             payers.reverse();
         }
         let postings = pattern.postings(&payers);
-        let request = match self.plan.arguments.method() {
+        let deltas: Vec<i64> = postings.iter().map(|posting| posting.delta).collect();
+        let request = match arguments.method() {
+            Method::Add if operation == Operation::Order => {
+                let order = [store.new_order(payers[0], payers[1]), store.new_job()];
+                Request::Commit(postings.into_iter().map(Effect::Add).chain(order).collect())
+            }
             Method::Add => Request::Add(postings),
             Method::ReadModifyWrite => Request::ReadModifyWrite(postings),
         };
-        let problem = match self.target.perform(worker, request).await {
+        let result = self.send(caller, request).await;
+        for (account, delta) in pattern.accounts(&payers).zip(deltas) {
+            control.balances[account as usize].record(delta, &result);
+        }
+        if operation == Operation::Order {
+            store.jobs.record(1, &result);
+        }
+        let problem = match result {
             Ok(Reply::Posted { conflicts }) => {
-                self.plan.control.payments_acknowledged.fetch_add(1, Ordering::Relaxed);
+                control.payments_acknowledged.fetch_add(1, Ordering::Relaxed);
                 self.plan.tally.lock().conflicts += conflicts;
                 return Ok(());
             }
             Ok(_) => Problem::unexpected_response(),
             Err(problem) => problem,
         };
-        self.plan.control.payments_unknown.fetch_add(u64::from(problem.is_unknown), Ordering::Relaxed);
+        control.payments_unknown.fetch_add(u64::from(problem.is_unknown()), Ordering::Relaxed);
         Err(problem)
     }
 
     /// Overwrites one key that all threads share. This is the baseline against which adds to one key are compared.
-    pub(super) async fn put_hot_key(&self, worker: u32) -> Result<(), Problem> {
+    pub(super) async fn put_hot_key(&self, caller: Caller) -> Result<(), Problem> {
         let value = self.plan.shape.value(0, self.random.borrow_mut().draw());
-        self.target.perform(worker, Request::Put { key: "hot-key".into(), value }).await.map(drop)
+        self.send(caller, Request::Put { key: "hot-key".into(), value }).await.map(drop)
     }
 }

@@ -11,7 +11,7 @@ use tonic_prost::ProstCodec;
 use super::{Etcd, KeyValue, NO_LEASE};
 use crate::Failure;
 use crate::scenarios::Database;
-use crate::target::Problem;
+use crate::target::{Caller, Problem};
 
 #[derive(Clone, PartialEq, prost::Message)]
 struct LeaseGrantRequest {
@@ -89,7 +89,7 @@ impl Etcd {
     async fn grant(&self, client: u32, ttl: Duration) -> Result<i64, Problem> {
         let request = LeaseGrantRequest { ttl_seconds: ttl.as_secs().cast_signed() };
         let response: LeaseGrantResponse =
-            self.call(client, "/etcdserverpb.Lease/LeaseGrant", request).await?;
+            self.call(Caller::patient(client), "/etcdserverpb.Lease/LeaseGrant", request).await?;
         Ok(response.id)
     }
 }
@@ -99,7 +99,7 @@ impl Database for Etcd {
     type Lock = Bytes;
 
     async fn put(&self, client: u32, key: Bytes, value: Bytes) -> Result<(), Failure> {
-        self.put_leased(client, key, value, NO_LEASE).await.map(drop).map_err(failed)
+        self.put_leased(Caller::patient(client), key, value, NO_LEASE).await.map(drop).map_err(failed)
     }
 
     async fn watch(
@@ -129,13 +129,16 @@ impl Database for Etcd {
 
     async fn lock(&self, session: &Session, key: Bytes) -> Result<Bytes, Failure> {
         let request = LockRequest { name: key, lease: session.lease };
-        let response: LockResponse =
-            self.call(session.client, "/v3lockpb.Lock/Lock", request).await.map_err(failed)?;
+        let response: LockResponse = self
+            .call(Caller::patient(session.client), "/v3lockpb.Lock/Lock", request)
+            .await
+            .map_err(failed)?;
         Ok(response.key)
     }
 
     async fn unlock(&self, session: &Session, key: Bytes) -> Result<(), Failure> {
-        let unlocked = self.call(session.client, "/v3lockpb.Lock/Unlock", UnlockRequest { key }).await;
+        let unlocked =
+            self.call(Caller::patient(session.client), "/v3lockpb.Lock/Unlock", UnlockRequest { key }).await;
         unlocked.map(|UnlockResponse {}| ()).map_err(failed)
     }
 

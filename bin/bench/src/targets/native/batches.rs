@@ -9,17 +9,17 @@ use kritaclient::Operation;
 use kritaclient::core::batch::{Bundle, Group, bundles, plan_chunks_in};
 use kritaclient::core::message::{Request as Wire, Response};
 
-use super::{Native, problem, timeout_ms};
-use crate::target::{Problem, Reply};
+use super::{Native, problem};
+use crate::target::{Caller, Problem, Reply};
 use crate::targets::retries::Outcome;
 
 const LINEARIZABLE: i32 = v1::Consistency::Linearizable as i32;
 
 impl Native {
-    pub(super) async fn get_many(&self, worker: u32, keys: &[Bytes]) -> Result<Reply, Problem> {
+    pub(super) async fn get_many(&self, caller: Caller, keys: &[Bytes]) -> Result<Reply, Problem> {
         let gets: Vec<Operation> = keys.iter().cloned().map(Operation::get).collect();
         let bundles = self.plan(&gets)?;
-        let replies = join_all(bundles.iter().map(|bundle| self.read_bundle(worker, bundle))).await;
+        let replies = join_all(bundles.iter().map(|bundle| self.read_bundle(caller, bundle))).await;
         let mut values = vec![None; keys.len()];
         for (bundle, reply) in bundles.iter().zip(replies) {
             let positions = bundle.groups().iter().flat_map(|group| &group.positions);
@@ -31,13 +31,13 @@ impl Native {
     }
 
     /// Waits for all requests, even if one fails.
-    pub(super) async fn put_many(&self, worker: u32, pairs: &[(Bytes, Bytes)]) -> Result<Reply, Problem> {
+    pub(super) async fn put_many(&self, caller: Caller, pairs: &[(Bytes, Bytes)]) -> Result<Reply, Problem> {
         let puts: Vec<Operation> =
             pairs.iter().cloned().map(|(key, value)| Operation::put(key, value)).collect();
         // A bundle of such writes has one group.
         let groups: Vec<Group> = self.plan(&puts)?.into_iter().flat_map(Bundle::into_groups).collect();
         let write =
-            |group: &Group| self.write(worker, group.shard, with_timeout(group.to_request(LINEARIZABLE)));
+            |group: &Group| self.write(caller, group.shard, Wire::Batch(group.to_request(LINEARIZABLE)));
         let outcomes = join_all(groups.iter().map(write)).await;
         outcomes.into_iter().try_for_each(|outcome| batch_reply(outcome).map(drop))?;
         Ok(Reply::Done)
@@ -53,11 +53,15 @@ impl Native {
     }
 
     /// Returns the results of all groups, in order. A group that the bundle cannot read is sent again alone.
-    async fn read_bundle(&self, worker: u32, bundle: &Bundle) -> Result<Vec<v1::OperationResult>, Problem> {
+    async fn read_bundle(
+        &self,
+        caller: Caller,
+        bundle: &Bundle,
+    ) -> Result<Vec<v1::OperationResult>, Problem> {
         let mut parts = Vec::new();
         if bundle.groups().len() > 1 {
-            let request = with_timeout(bundle.to_request(std::iter::repeat(None), LINEARIZABLE));
-            match batch_reply(self.read(worker, bundle.slice(), request).await) {
+            let request = Wire::Batch(bundle.to_request(std::iter::repeat(None), LINEARIZABLE));
+            match batch_reply(self.read(caller, bundle.slice(), request).await) {
                 Ok(reply) => parts = bundle.results(reply),
                 // The values do not fit in one response.
                 Err(problem) if problem.name == ErrorCode::InvalidArgument.name() => {}
@@ -69,18 +73,14 @@ impl Native {
             let reply = match parts.next() {
                 Some(Ok(reply)) => reply,
                 Some(Err(_)) | None => {
-                    let request = with_timeout(group.to_request(LINEARIZABLE));
-                    batch_reply(self.read(worker, group.shard, request).await)?
+                    let request = Wire::Batch(group.to_request(LINEARIZABLE));
+                    batch_reply(self.read(caller, group.shard, request).await)?
                 }
             };
             results.extend(reply.results);
         }
         Ok(results)
     }
-}
-
-fn with_timeout(batch: v1::Batch) -> Wire {
-    Wire::Batch(v1::Batch { timeout_ms: timeout_ms(), ..batch })
 }
 
 fn batch_reply(outcome: Outcome) -> Result<v1::BatchReply, Problem> {

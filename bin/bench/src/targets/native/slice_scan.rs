@@ -7,8 +7,8 @@ use krita_proto::keys::prefix_end;
 use krita_proto::v1;
 use kritaclient::core::message::{Request as Wire, Response};
 
-use super::{Native, problem, timeout_ms};
-use crate::target::Problem;
+use super::{Native, problem};
+use crate::target::{Caller, Problem};
 
 impl Native {
     /// Returns the first `limit` keys with a prefix.
@@ -19,10 +19,9 @@ impl Native {
                 start: prefix.clone(),
                 end: prefix_end(prefix),
                 items_max: limit,
-                timeout_ms: timeout_ms(),
                 ..v1::Scan::default()
             };
-            self.read(0, slice, Wire::Scan(scan))
+            self.read(Caller::patient(0), slice, Wire::Scan(scan))
         };
         let mut keys = Vec::new();
         for page in join_all((1..=self.ring().slice_count()).map(page)).await {
