@@ -13,7 +13,18 @@ import sys
 from machine import BenchmarkError
 from options import add_server_options
 
-WORKLOADS = ["compare", "checkout", "matrix", "queries", "documents", "failures", "backup", "standby", "train"]
+WORKLOADS = [
+    "compare",
+    "checkout",
+    "matrix",
+    "queries",
+    "documents",
+    "failures",
+    "overload",
+    "backup",
+    "standby",
+    "train",
+]
 
 
 def main() -> None:

@@ -11,11 +11,15 @@ from results import Round
 from systems.cluster import Cluster
 
 
+def command(cluster: Cluster, words: str) -> list[object]:
+    """Returns the command line of krita-bench with these arguments. It prints JSON."""
+    pids = f"--server-pids={','.join(map(str, cluster.pids()))}"
+    return [cluster.programs / "krita-bench", *words.split(), *cluster.connection(), "--output=json", pids]
+
+
 def scenario(cluster: Cluster, words: str) -> Round:
     """Runs krita-bench with these arguments, and returns its output. It fails if it reads a wrong value."""
-    pids = ",".join(map(str, cluster.pids()))
-    arguments = [*words.split(), *cluster.connection(), "--output=json", f"--server-pids={pids}"]
-    return dict(json.loads(run(cluster.programs / "krita-bench", *arguments)))
+    return dict(json.loads(run(*command(cluster, words))))
 
 
 def workload(cluster: Cluster, words: str) -> Round:
@@ -28,9 +32,9 @@ def workload(cluster: Cluster, words: str) -> Round:
 @contextmanager
 def application(cluster: Cluster, words: str) -> Iterator[Callable[[str], Round]]:
     """Lets krita-peers load its data. Yields a function that runs one round, and verifies the data on exit."""
-    command = [peers_program(cluster.options), *cluster.connection(), *words.split()]
+    peers = [peers_program(cluster.options), *cluster.connection(), *words.split()]
     failure = BenchmarkError(f"cannot run {words} on {cluster.name}: see the error above")
-    with spawn(*command, stdin=PIPE, stdout=PIPE) as process:
+    with spawn(*peers, stdin=PIPE, stdout=PIPE) as process:
         assert process.stdin and process.stdout
         replies = process.stdout
 

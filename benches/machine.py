@@ -1,4 +1,4 @@
-"""Runs commands, limits the memory of servers, and reads their resource usage from Linux."""
+"""Runs commands, limits the memory and CPU time of servers, and reads their resource usage from Linux."""
 
 import os
 import re
@@ -6,10 +6,15 @@ import subprocess
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from signal import SIGKILL, Signals
 from typing import Any
+
+# A node that has used its quota stops until the period ends, so the default of 100 ms would dominate its latency.
+CPU_PERIOD_US = 10_000
+# Linux accepts no smaller quota, so a small share has a longer period.
+CPU_QUOTA_US_MIN = 1000
 
 
 class BenchmarkError(Exception):
@@ -56,26 +61,46 @@ def wait_until(what: str, condition: Callable[[], object], seconds: float = 90) 
     raise BenchmarkError(f"timed out waiting for {what}{reason}")
 
 
+def cgroup_limits(membership: str, memory_bytes: int, cpu_percent: int) -> dict[Path, dict[str, object]]:
+    """Returns the control files of the cgroups to create, by their parents. `membership` is /proc/self/cgroup."""
+    lines = (line.split(":", 2) for line in membership.splitlines())
+    own = {controller: path for _, controllers, path in lines for controller in controllers.split(",")}
+    limits: dict[Path, dict[str, object]] = {}
+
+    def add(controller: str, version_1: dict[str, object], version_2: dict[str, object]) -> None:
+        if controller in own:
+            limits[Path(f"/sys/fs/cgroup/{controller}{own[controller]}")] = version_1
+        else:
+            # In cgroup v2, a group with processes cannot limit its children, so the new group is a sibling.
+            limits.setdefault(Path(f"/sys/fs/cgroup{Path(own.get('', '/')).parent}"), {}).update(version_2)
+
+    if memory_bytes:
+        add("memory", {"memory.limit_in_bytes": memory_bytes}, {"memory.max": memory_bytes})
+    if cpu_percent:
+        quota_us = max(CPU_QUOTA_US_MIN, CPU_PERIOD_US * cpu_percent // 100)
+        period_us = quota_us * 100 // cpu_percent
+        version_1: dict[str, object] = {"cpu.cfs_period_us": period_us, "cpu.cfs_quota_us": quota_us}
+        add("cpu", version_1, {"cpu.max": f"{quota_us} {period_us}"})
+    return limits
+
+
 @contextmanager
-def memory_cgroup(name: str, limit_bytes: int) -> Iterator[Path]:
-    """Creates a cgroup that limits memory, page cache included. Raises OSError if the machine does not allow it."""
-    own = dict(line.split(":", 2)[1:] for line in Path("/proc/self/cgroup").read_text().splitlines())
-    if "memory" in own:
-        parent, limit = Path(f"/sys/fs/cgroup/memory{own['memory']}"), "memory.limit_in_bytes"
-    else:
-        # In cgroup v2, a group with processes cannot limit its children, so the new group is a sibling.
-        parent, limit = Path(f"/sys/fs/cgroup{Path(own['']).parent}"), "memory.max"
-    group = parent / f"krita-bench-{os.getpid()}-{name}"
-    group.mkdir()
-    try:
-        with (group / limit).open("r+") as file:
-            file.write(str(limit_bytes))
-        yield group
-    finally:
-        # The children of a killed server exit after it.
-        members = group / "cgroup.procs"
-        wait_until(f"an empty {group}", lambda: not members.exists() or not members.read_text(), 60)
-        group.rmdir()
+def cgroups(name: str, memory_bytes: int, cpu_percent: int = 0) -> Iterator[list[Path]]:
+    """Creates the cgroups that limit memory, page cache included, and CPU time, in that order. 0 means no limit."""
+    groups = []
+    with ExitStack() as stack:
+        for parent, controls in cgroup_limits(Path("/proc/self/cgroup").read_text(), memory_bytes, cpu_percent).items():
+            groups.append(group := parent / f"krita-bench-{os.getpid()}-{name}")
+            try:
+                group.mkdir()
+                stack.callback(_remove_cgroup, group)
+                for control, value in controls.items():
+                    with (group / control).open("r+") as file:
+                        file.write(str(value))
+            except OSError as error:
+                advice = "run as root, or in a cgroup with delegated cpu and memory controllers"
+                raise BenchmarkError(f"cannot create a cgroup: {error}; {advice}") from error
+        yield groups
 
 
 def memory_bytes(group: Path) -> int:
@@ -140,6 +165,13 @@ def evict(paths: Iterable[Path]) -> None:
     for path in paths:
         with suppress(FileNotFoundError), path.open("rb") as file:
             os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+
+
+def _remove_cgroup(group: Path) -> None:
+    # The children of a killed server exit after it.
+    members = group / "cgroup.procs"
+    wait_until(f"an empty {group}", lambda: not members.exists() or not members.read_text(), 60)
+    group.rmdir()
 
 
 def _block_device(directory: Path) -> Path:

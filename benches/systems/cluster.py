@@ -46,6 +46,8 @@ class Setup:
     own_disks: bool = False
     # Each node's memory limit, page cache included; 0 for none.
     memory_bytes: int = 0
+    # Each node's CPU quota, in percent of one CPU; 0 for none.
+    cpu_percent: int = 0
 
 
 class Cluster(ABC):
@@ -66,7 +68,7 @@ class Cluster(ABC):
         temporary = tempfile.TemporaryDirectory(prefix=f"bench-{self.name}-", dir=options.directory.resolve())
         self.directory = Path(stack.enter_context(temporary))
         self.processes: dict[Host, Popen[str]] = {}
-        self.cgroups: list[Path] = []
+        self.memory_cgroups: list[Path] = []
         self._stack = stack
         self._stopped_usage: Counter[str] = Counter()
         self._headers: dict[str, str] = {}
@@ -88,13 +90,13 @@ class Cluster(ABC):
             process = machine.spawn(*command, stop=self._kill_signal, cwd=self.directory, stdout=log, stderr=log)
             return self._stack.enter_context(process)
 
-    def stop(self, host: Host) -> None:
-        """Shuts a node down cleanly. Its counters are read before it is reaped, so they include the shutdown."""
+    def stop(self, host: Host) -> int:
+        """Shuts a node down, and returns its exit status. Its counters are read last, to include the shutdown."""
         process = self.processes.pop(host)
         process.terminate()
         wait_until("a shutdown", lambda: os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOWAIT | os.WNOHANG), 300)
         self._stopped_usage += machine.usage(process.pid)
-        process.wait()
+        return process.wait()
 
     def kill(self, host: Host) -> None:
         """Crashes a node, and waits for it to exit."""
@@ -154,9 +156,11 @@ class Cluster(ABC):
             host = self._stack.enter_context(hosts.namespace(host))
         if self.setup.own_disks:
             self._stack.enter_context(hosts.disk(host.data.parent))
+        groups = self._stack.enter_context(machine.cgroups(str(port), self.setup.memory_bytes, self.setup.cpu_percent))
         if self.setup.memory_bytes:
-            self.cgroups.append(self._stack.enter_context(machine.memory_cgroup(str(port), self.setup.memory_bytes)))
-            host = host.in_cgroup(self.cgroups[-1])
+            self.memory_cgroups.append(groups[0])
+        for group in groups:
+            host = host.in_cgroup(group)
         return host
 
     def _generate_certificates(self) -> Path:

@@ -49,6 +49,13 @@ class Krita(Cluster):
         """Returns whether a node leads a shard."""
         return self.metric(host, "krita_shard_leader").get(f'{{shard="{shard}"}}') == 1
 
+    def wait_for_leaders(self, share: int) -> None:
+        """Waits until each node leads this many shards."""
+        self.wait(
+            "balanced leaders",
+            lambda: all(it.get("shards_led") == share for it in self.control("status")[0]["members"]),
+        )
+
     def terms(self) -> int:
         """Returns the sum of the terms of all Raft groups."""
         nodes = [self.metric(host, "krita_shard_term") for host in self.hosts]

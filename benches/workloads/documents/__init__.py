@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
 
-from machine import BenchmarkError, memory_cgroup
+from machine import BenchmarkError, cgroups
 from options import at_least, log_versions, some_of
 from results import log
 from systems import SYSTEMS
@@ -102,10 +102,10 @@ def _settings(system: str, cache_mib: int) -> dict[str, object]:
 
 def _can_limit_memory() -> bool:
     try:
-        with memory_cgroup("probe", 1 << 30):
+        with cgroups("probe", 1 << 30):
             return True
-    except OSError as error:
-        log(f"cannot create a memory cgroup: {error}")
+    except BenchmarkError as error:
+        log(str(error))
         return False
 
 

@@ -149,7 +149,7 @@ class Phases:
 
         def record_peaks() -> None:
             result.peak_disk_bytes = max(result.peak_disk_bytes, machine.disk_bytes(self._files()))
-            memory = sum(map(machine.memory_bytes, cluster.cgroups))
+            memory = sum(map(machine.memory_bytes, cluster.memory_cgroups))
             result.peak_memory_bytes = max(result.peak_memory_bytes, memory)
 
         self._is_measuring.value = True

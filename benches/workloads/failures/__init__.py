@@ -13,7 +13,7 @@ from workloads.failures import measure
 from workloads.failures.faults import FAULTS
 from workloads.failures.loads import RaftCluster
 
-PARTS = [*FAULTS, "failover", "overload"]
+PARTS = [*FAULTS, "failover"]
 # Preallocating segments of the default size would dominate the setup time.
 SETTINGS = {"krita": {"pin_cpus": "off", "shards": measure.SHARDS, "segment_bytes": "16MiB"}, "etcd": {}}
 
@@ -25,7 +25,6 @@ def add_options(parser: ArgumentParser) -> None:
     add("--parts", type=some_of(PARTS), default=PARTS, help="Run these parts")
     add("--hold", type=at_least(measure.THROUGHPUT_FROM + 3), default=60, help="Hold each fault for this many seconds")
     add("--kills", type=at_least(1), default=20, help="Kill the leader this many times")
-    add("--overload", type=at_least(3), default=600, help="Overload the cluster for this many seconds")
     add("--clients", type=at_least(1), default=18, help="Run this many clients for puts, and as many for transfers")
 
 
@@ -60,8 +59,6 @@ def _run_part(options: Namespace, system: str, part: str, baseline: dict[str, fl
             measure.heal(cluster)
             if part == "failover":
                 yield from measure.failover(cluster, options.kills)
-            elif part == "overload":
-                yield from measure.overload(cluster, options.overload, options.clients)
             else:
                 yield from measure.fault(cluster, part, options.hold, options.clients, baseline)
     except (BenchmarkError, OSError) as error:

@@ -71,10 +71,10 @@ class Load:
 
 
 @contextmanager
-def load(cluster: RaftCluster, workload: str, clients: int, pipeline: int = 1) -> Iterator[Load]:
+def load(cluster: RaftCluster, workload: str, clients: int) -> Iterator[Load]:
     """Runs a workload until the context exits. Yields after a second of warm-up."""
     command = [cluster.programs / "krita-bench", *WORKLOADS[workload], *cluster.connection(), "--no-load"]
-    options = ["--keys", KEYS, "--clients", clients, "--pipeline", pipeline, "--warm-up", 0, "--seconds", 86_400]
+    options = ["--keys", KEYS, "--clients", clients, "--warm-up", 0, "--seconds", 86_400]
     progress = Load()
     with spawn(*command, *options, stdout=PIPE, stderr=PIPE) as process, ThreadPoolExecutor(1) as pool:
 

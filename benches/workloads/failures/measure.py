@@ -21,7 +21,6 @@ SHARDS = 6
 # The seconds after a fault from which each result is measured.
 THROUGHPUT_FROM = 10
 FAILURES_FROM = 5
-OVERLOAD_PIPELINE = 64
 # Enough clients that one blocks on each shard of a killed node.
 FAILOVER_CLIENTS = 12
 
@@ -32,11 +31,7 @@ def heal(cluster: RaftCluster) -> None:
     """Restarts the nodes that have exited, and waits until each of Krita's leads its share of the shards."""
     cluster.start(*cluster.exited())
     if isinstance(cluster, Krita):
-        share = SHARDS // len(cluster.hosts)
-        cluster.wait(
-            "balanced leaders",
-            lambda: all(it.get("shards_led") == share for it in cluster.control("status")[0]["members"]),
-        )
+        cluster.wait_for_leaders(SHARDS // len(cluster.hosts))
 
 
 def fault(cluster: RaftCluster, name: str, seconds: int, clients: int, baseline: dict[str, float]) -> Rows:
@@ -90,30 +85,6 @@ def failover(cluster: RaftCluster, kills: int) -> Rows:
     yield label, f"{_duration(statistics.median(pauses))}, {_duration(max(pauses))}"
 
 
-def overload(cluster: RaftCluster, seconds: int, clients: int) -> Rows:
-    """Saturates a healthy cluster, and counts elections and evictions."""
-    if isinstance(cluster, Krita):
-        # The planner would transfer leaderships by load, which would count as elections.
-        cluster.control("cluster", "set", "balance", 0)
-    before = cluster.terms()
-    with ExitStack() as stack:
-        # Transfers start first, because krita-bench begins by reading all accounts.
-        loads = [stack.enter_context(load(cluster, name, clients, OVERLOAD_PIPELINE)) for name in ("transfers", "puts")]
-        start = time.monotonic()
-        end = start + seconds
-        if isinstance(cluster, Krita):
-            evictions = _evictions(cluster, end)
-        else:
-            evictions = "-"
-            time.sleep(seconds)
-    yield f"evictions in {seconds} s", evictions
-    wait_until("all nodes to respond", cluster.terms)
-    yield f"elections in {seconds} s", str(cluster.terms() - before)
-    yield "puts and transfers per second", f"{sum(progress.rate(start, end) for progress in loads):,.0f}"
-    yield "failed puts and transfers", _failures([it for progress in loads for it in progress.between(start, end)])
-    _verify_balances(cluster)
-
-
 def _native_pause(cluster: RaftCluster, victim: Host) -> float:
     """Returns the longest latency of a put, or infinity if one failed despite its retries."""
     with load(cluster, "puts", FAILOVER_CLIENTS) as progress:
@@ -138,28 +109,8 @@ def _rest_pause(cluster: RaftCluster, victim: Host) -> float:
     return min(probe.end for probe in probes if probe.succeeded) - start
 
 
-def _evictions(cluster: Krita, end: float) -> str:
-    states: dict[Host, bool | None] = {}
-    evictions = missed = 0
-    while time.monotonic() < end:
-        for host in cluster.hosts:
-            try:
-                gauge = cluster.metric(host, "krita_node_impaired")
-            except BenchmarkError:
-                missed += 1
-                continue
-            is_evicted = any(gauge.values()) if gauge else None  # Older releases have no such gauge.
-            if is_evicted and not states.get(host):
-                evictions += 1
-                log(f"{host.name} was evicted:\n{_status(cluster)}")
-            states[host] = is_evicted
-        time.sleep(1)
-    count = "not reported" if all(state is None for state in states.values()) else str(evictions)
-    return f"{count} ({missed} polls failed)" if missed else count
-
-
 def _verify_balances(cluster: RaftCluster) -> None:
-    """Requires an exact total; krita-bench's own check tolerates an error for each unknown outcome."""
+    """Requires an exact total. krita-bench is killed before its own audit."""
 
     def is_conserved() -> bool:
         balances = cluster.integers("balance/")

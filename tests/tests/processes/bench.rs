@@ -103,6 +103,36 @@ fn payment_workload_ends_with_correct_balances_over_every_protocol() {
     scenarios.finish();
 }
 
+/// The benchmark itself audits the balances, the orders and the jobs.
+#[test]
+fn open_loop_completes_orders_queries_and_jobs_over_every_protocol() {
+    let cluster = Cluster::start_automatic(1);
+    let mut scenarios = Scenarios::default();
+    for target in ["krita", "krita-grpc", "krita-rest --http2"] {
+        for workload in ["order", "query", "jobs"] {
+            let load = "--keys 50 --clients 2 --threads 2 --rate 20 --deadline-ms 60000 --retry";
+            let line = format!("{workload} --target {target} {load}");
+            scenarios.run(&line, || assert_eq!(only_step(&cluster, &line)["timely"], 20));
+        }
+    }
+    scenarios.finish();
+}
+
+#[test]
+fn open_loop_skips_the_operations_that_exceed_its_bound() {
+    let cluster = Cluster::start(1);
+    let busy_key = "add --method read-modify-write --for-update --clients 1";
+    let step = only_step(&cluster, &format!("{busy_key} --rate 5000 --in-flight 1 --deadline-ms 60000"));
+    assert_eq!(step["offered"], 5_000, "{step}");
+    // Each tick has at least five operations, and can start only one.
+    assert!(step["not_sent"].as_u64() > Some(3_900) && step["timely"].as_u64() > Some(0), "{step}");
+}
+
+fn only_step(cluster: &Cluster, words: &str) -> Value {
+    let document: Value = serde_json::from_slice(&bench(cluster, words, 1).stdout).expect("it prints JSON");
+    document["rows"][0]["timeline"]["steps"][0].clone()
+}
+
 #[test]
 fn verification_accepts_values_that_an_earlier_run_wrote_with_another_size() {
     let cluster = Cluster::start(1);
@@ -161,7 +191,9 @@ fn run_writes_a_histogram_log_and_a_chart() {
 #[test]
 fn driver_passes_its_unit_tests() {
     let Some(tools) = python::tools() else { return };
-    run(Command::new(tools.join("python")).arg(root().join("benches/test_compare.py")), &[]).expect(0);
+    for file in ["benches/test_compare.py", "benches/test_overload.py"] {
+        run(Command::new(tools.join("python")).arg(root().join(file)), &[]).expect(0);
+    }
 }
 
 #[test]
