@@ -3,6 +3,7 @@
 from argparse import ArgumentParser, Namespace
 
 import generators
+from machine import expect
 from results import log
 from systems.cluster import Setup, launch
 from systems.krita import SMALL_CACHES, Krita
@@ -39,5 +40,6 @@ def run(options: Namespace) -> None:
             log(f"profiling {words}")
             generators.scenario(cluster, words)
         # A node writes its profile only if it exits cleanly.
+        cluster.check_running()
         for host in cluster.hosts:
-            cluster.stop(host)
+            expect(f"the exit status of {host.name}", cluster.stop(host), 0)

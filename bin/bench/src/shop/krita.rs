@@ -15,7 +15,8 @@ use super::{Audit, LISTED_ORDERS, Outcome, Result, Role, Shop};
 /// Outlasts any run: the TTL of orders and tokens, and the limit for building an index.
 const DAY: Duration = Duration::from_secs(24 * 3_600);
 
-const RECEIVE_WAIT: Duration = Duration::from_secs(1);
+/// A worker receives only if a job is ready, so this is in effect the timeout of the call.
+const RECEIVE_WAIT: Duration = Duration::from_secs(30);
 
 /// Departures from the plain checkout. They are flags of `benches/peers`.
 #[derive(Clone, Copy, Default, Debug, clap::Args)]

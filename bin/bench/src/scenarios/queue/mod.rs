@@ -80,7 +80,7 @@ trait Worker {
     /// Sends jobs, and waits until they are durable.
     async fn send(&self, bodies: Vec<Bytes>) -> Result<(), Failure>;
 
-    /// Waits up to [`WAIT`] for at most `limit` jobs, and returns their bodies once their acks are confirmed.
+    /// Waits a limited time for at most `limit` jobs, and returns their bodies once their acks are confirmed.
     async fn complete(&mut self, limit: usize) -> Result<Vec<Bytes>, Failure>;
 }
 
@@ -118,7 +118,8 @@ impl Worker for KritaWorker {
     }
 
     async fn complete(&mut self, limit: usize) -> Result<Vec<Bytes>, Failure> {
-        let jobs = self.receiver.next_batch(limit, WAIT).await?;
+        // A job is ready, so the wait is in effect the timeout of the call.
+        let jobs = self.receiver.next_batch(limit, LOST_AFTER).await?;
         self.acknowledge(jobs).await
     }
 }
