@@ -1,6 +1,7 @@
 //! The state that all calls of a client share (shard map, sessions, retry budget and connections), and the retry loop
 //! that runs each call.
 
+mod admission;
 mod any_node;
 pub(crate) mod bundles;
 pub(crate) mod fan_out;
@@ -8,6 +9,7 @@ pub(crate) mod map;
 pub(crate) mod outage;
 mod parallel;
 pub(crate) mod routing;
+mod tickets;
 mod timeout;
 
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,11 +22,12 @@ use tokio::time::Instant;
 
 pub(crate) use self::parallel::in_parallel;
 use self::routing::{OnMismatch, Recipient, connection_timed_out};
+use self::tickets::{OpenTicket, Tickets};
 use crate::core::Timestamp;
 use crate::core::call::{Attempt, Call, CallKind, Next, Retry};
 use crate::core::message::{self, ServerError};
 use crate::core::retry::{RetryBudget, milliseconds};
-use crate::core::session::{SessionScope, Sessions, Ticket};
+use crate::core::session::Sessions;
 use crate::core::topology::{Target, Topology};
 use crate::core::transaction::{Context, Exchange, HotKeys};
 use crate::core::wire::{Request, Response};
@@ -36,7 +39,9 @@ use crate::profile::DEFAULT_PORT;
 use crate::random::{SplitMix, unpredictable};
 use crate::reachability::Reachability;
 use crate::staggered::{HEAD_START, first_success};
+use crate::throttle::{Load, Throttle};
 use crate::trace::Tracing;
+pub(crate) use crate::transport::server_timeout_ms;
 use crate::transport::{AttemptTimeout, Connector};
 use crate::unresolved::{Clocks, UnresolvedWrite, UnresolvedWrites};
 use crate::{KeyPlacement, v1};
@@ -61,6 +66,7 @@ pub(crate) struct Cluster {
     /// A random offset, so that different clients choose different replicas for stale reads.
     preference: u32,
     state: Mutex<State>,
+    throttle: Throttle,
     /// Serializes refreshes of the shard map. Callers that waited for a refresh share its result.
     refreshing: tokio::sync::Mutex<Refreshed>,
     /// Notified when a write ends, which may free a slot in its session's window.
@@ -78,9 +84,6 @@ impl Drop for Cluster {
 /// If the wall clock advances this much more than the monotonic clock, the machine was suspended or its clock was set.
 const SUSPEND_MS_MIN: u64 = 10_000;
 
-/// The interval at which a waiting write checks for a free slot in its session's window.
-const WINDOW_POLL_INTERVAL: Duration = Duration::from_millis(250);
-
 #[derive(Default)]
 struct Refreshed {
     last: Option<(Instant, Result<()>)>,
@@ -91,24 +94,14 @@ struct State {
     reachability: Reachability,
     sessions: Sessions,
     unresolved: UnresolvedWrites,
+    /// Spaces the retries after faults and conflicts. The throttle limits those after overload.
     budget: RetryBudget,
+    /// The same for urgent calls, which must not wait behind the others.
+    urgent_budget: RetryBudget,
     random: SplitMix,
     hot_keys: HotKeys,
     /// When the most recent call began.
     called_at: Option<Clocks>,
-}
-
-/// Ends a write's ticket on drop, including when the caller cancels the call.
-struct OpenTicket<'a> {
-    cluster: &'a Cluster,
-    ticket: Ticket,
-}
-
-impl Drop for OpenTicket<'_> {
-    fn drop(&mut self) {
-        self.cluster.state().sessions.end(&self.ticket);
-        self.cluster.write_ended.notify_waiters();
-    }
 }
 
 impl Cluster {
@@ -126,6 +119,7 @@ impl Cluster {
             sessions: Sessions::default(),
             unresolved: UnresolvedWrites::default(),
             budget: RetryBudget::new(Timestamp(0)),
+            urgent_budget: RetryBudget::new(Timestamp(0)),
             random: SplitMix(unpredictable()?),
             hot_keys: HotKeys::default(),
             called_at: None,
@@ -138,6 +132,7 @@ impl Cluster {
             origin: Instant::now(),
             preference: unpredictable()? as u32,
             state: Mutex::new(state),
+            throttle: Throttle::new(),
             refreshing: tokio::sync::Mutex::default(),
             write_ended: Notify::new(),
             refresh_requested: Arc::default(),
@@ -242,7 +237,7 @@ impl Cluster {
                 // The refresh has tried every seed node, so a retry would not help.
                 Err(error @ (Error::Configuration(_) | Error::Denied(_))) => return Err(error),
                 Err(error) => {
-                    self.after_failure(call, Attempt::NotSent(error)).await?;
+                    self.after_failure(call, Attempt::NotSent(error), Load::Unknown).await?;
                 }
             }
         }
@@ -286,13 +281,13 @@ impl Cluster {
             0 => call,
             wait_ms => call.with_wait(wait_ms, sent_at.monotonic),
         };
-        let mut ticket = match kind {
-            CallKind::Read => None,
-            CallKind::Write { .. } => Some(self.begin_write(slice, &request, &call).await?),
-        };
-        let ended = self.run_attempts(&mut call, slice, &mut request, &mut ticket, None).await;
+        if admission::is_urgent(&request) {
+            call.make_urgent();
+        }
+        let mut tickets = Tickets::new(kind, None);
+        let ended = self.run_attempts(&mut call, slice, &mut request, &mut tickets, None).await;
         ended.map_err(|error| {
-            self.record_unresolved(error, slice, &request, ticket.as_ref(), sent_at, &cluster_id)
+            self.record_unresolved(error, slice, &request, tickets.single(), sent_at, &cluster_id)
         })
     }
 
@@ -341,7 +336,7 @@ impl Cluster {
         call: &mut Call,
         mut slice: u32,
         request: &mut Request,
-        ticket: &mut Option<OpenTicket<'a>>,
+        tickets: &mut Tickets<'a, '_>,
         mut avoid: Option<u32>,
     ) -> Result<Response> {
         let tracer = self.options.tracer.as_ref().filter(|_| request.set_trace());
@@ -351,6 +346,7 @@ impl Cluster {
         let cluster_id = self.id();
         let recipient = cluster_id.clone().map_or(Recipient::Address, Recipient::AnyNode);
         loop {
+            let (mut target, permit) = self.admit(call, slice, avoid, request, tickets).await?;
             let now = self.now();
             if self.id() != cluster_id {
                 // The cluster was re-created, so the request's shard no longer exists.
@@ -358,8 +354,6 @@ impl Cluster {
             }
             let attempt_ms = self.attempt_ms(call, slice, request, bytes, now);
             let Some(attempt_ms) = attempt_ms else { return Err(call.abort(now)) };
-            let target = self.prepare(call, slice, avoid, ticket.as_ref(), request, now);
-            let Some(mut target) = target else { return Err(call.abort(now)) };
             request.set_timeout_ms(server_timeout_ms(attempt_ms));
             request.set_wait_ms(call.wait_ms(now));
             if let Request::Settle(settle) = &mut *request {
@@ -386,39 +380,48 @@ impl Cluster {
                 };
                 tracing.attempted(target.node_number, began, steps, failure);
             }
+            let load = permit.map_or(Load::Unknown, |permit| {
+                let load = admission::load_of(ended.as_ref(), &permit);
+                permit.finish(load);
+                load
+            });
             match ended {
                 Ok(response) => {
-                    self.succeeded(&target, &response, ticket.as_ref());
+                    self.succeeded(&target, &response, tickets.single());
                     return Ok(response);
                 }
                 Err(attempt) => {
-                    self.record_failure(&target, &attempt);
-                    let retry = self.prepare_retry(call, attempt, &mut slice, request, ticket).await?;
+                    self.record_failure(&target, &attempt, load);
+                    let retry = self.prepare_retry(call, attempt, load, &mut slice, request, tickets).await?;
                     avoid = retry.avoid.then_some(preferred);
                 }
             }
         }
     }
 
-    /// Fails if a failed attempt ends the call. Otherwise waits for the backoff, and opens a new session if necessary.
+    /// Fails if a failed attempt ends the call. Otherwise waits for the backoff, and releases obsolete tickets.
     async fn prepare_retry<'a>(
         &'a self,
         call: &mut Call,
         attempt: Attempt,
+        load: Load,
         slice: &mut u32,
         request: &mut Request,
-        ticket: &mut Option<OpenTicket<'a>>,
+        tickets: &mut Tickets<'a, '_>,
     ) -> Result<Retry> {
-        let retry = self.after_shard_failure(call, attempt, *slice, request).await?;
+        // A write that may have been applied is urgent, so it keeps its id.
+        if !call.is_urgent() && matches!(&attempt, Attempt::Refused(error) if error.is_shed()) {
+            tickets.release();
+        }
+        let retry = self.after_shard_failure(call, attempt, load, *slice, request).await?;
         *slice = self.ring().and_then(|ring| request.relocate(&ring)).unwrap_or(*slice);
         call.check_route(|| self.ring().is_some_and(|ring| request.route().is_divided(&ring, *slice)))?;
         if let Some(log_time_ms) = retry.new_session_at_ms
-            && let Some(refused) = ticket.take()
+            && let Some(refused) = tickets.single()
         {
             let now = self.now();
             self.state().sessions.refused(&refused.ticket, log_time_ms, now);
-            drop(refused);
-            *ticket = Some(self.begin_write(*slice, request, call).await?);
+            tickets.release();
         }
         Ok(retry)
     }
@@ -433,23 +436,19 @@ impl Cluster {
         }
     }
 
-    /// Chooses the target of an attempt, and sets its request id.
-    fn prepare(
+    /// Returns the shard of a request, and chooses the target of its next attempt.
+    fn target(
         &self,
         call: &Call,
         slice: u32,
         avoid: Option<u32>,
-        ticket: Option<&OpenTicket<'_>>,
-        request: &mut Request,
+        request: &Request,
         now: Timestamp,
-    ) -> Option<Target> {
+    ) -> Option<(u32, Target)> {
         let state = self.state();
-        if let Some(open) = ticket {
-            request.set_request_id(state.sessions.request_id(&open.ticket));
-        }
         let topology = state.topology.as_ref()?;
         let shard = request.route().shard(topology.ring(), slice);
-        match request.takes_any() {
+        let target = match request.takes_any() {
             true => {
                 // A client always picks the same replica of a shard, so that a scan stays on the replica that pins its
                 // view.
@@ -457,7 +456,8 @@ impl Cluster {
                 topology.replica_target(shard, avoid, rotation, now)
             }
             false => topology.shard_target(shard, avoid, call.attempts(), now),
-        }
+        };
+        Some((shard, target?))
     }
 
     /// Sends a request once. If a seed node receives it in place of `target`, `target` is set to that node.
@@ -496,40 +496,11 @@ impl Cluster {
         }
     }
 
-    /// Allocates a sequence number in the write's session. Waits while the session's window is full.
-    async fn begin_write(&self, slice: u32, request: &Request, call: &Call) -> Result<OpenTicket<'_>> {
-        let random = unpredictable()?;
-        loop {
-            let mut ended = std::pin::pin!(self.write_ended.notified());
-            // Register before checking the window, so that no notification is missed in between.
-            ended.as_mut().enable();
-            let now = self.now();
-            let ticket = {
-                let State { topology, sessions, .. } = &mut *self.state();
-                let scope = topology.as_ref().map(|topology| request.route().session(topology.ring(), slice));
-                sessions.begin_write(
-                    scope.unwrap_or(SessionScope::of_slice(slice)),
-                    call.wait_ms(now),
-                    now,
-                    random,
-                )
-            };
-            if let Some(ticket) = ticket {
-                return Ok(OpenTicket { cluster: self, ticket });
-            }
-            let deadline = self.instant(call.deadline());
-            // Check periodically, because a session that is blocked by slow writes is replaced after a while.
-            let until = deadline.min(Instant::now() + WINDOW_POLL_INTERVAL);
-            if tokio::time::timeout_at(until, ended).await.is_err() && until == deadline {
-                return Err(call.abort(self.now()));
-            }
-        }
-    }
-
     fn succeeded(&self, target: &Target, response: &Response, ticket: Option<&OpenTicket<'_>>) {
         let now = self.now();
         let mut state = self.state();
         state.budget.succeeded();
+        state.urgent_budget.succeeded();
         if let Some(open) = ticket.filter(|_| response.registers_session()) {
             state.sessions.succeeded(&open.ticket);
         }
@@ -556,11 +527,12 @@ impl Cluster {
         }
     }
 
-    fn record_failure(&self, target: &Target, attempt: &Attempt) {
+    fn record_failure(&self, target: &Target, attempt: &Attempt, load: Load) {
         match attempt {
             Attempt::Refused(error) => self.record_refusal(error),
             // The node may be reachable again immediately, so only the next attempt avoids it.
             Attempt::Lost(_) => {}
+            Attempt::NotSent(_) | Attempt::TimedOut if load == Load::Overloaded => {}
             Attempt::NotSent(_) | Attempt::TimedOut => {
                 let now = self.now();
                 if let Some(topology) = &mut self.state().topology {
@@ -571,10 +543,13 @@ impl Cluster {
     }
 
     /// Decides whether to retry after a failed attempt. If so, waits for the backoff.
-    async fn after_failure(&self, call: &mut Call, attempt: Attempt) -> Result<Retry> {
+    async fn after_failure(&self, call: &mut Call, attempt: Attempt, load: Load) -> Result<Retry> {
         let now = self.now();
         let random = self.state().random.next();
-        let next = call.failed(attempt, now, random);
+        let next = match load {
+            Load::Overloaded => call.failed_under_load(attempt, now, random),
+            Load::Served | Load::Unknown => call.failed(attempt, now, random),
+        };
         let attempts = call.attempts();
         let reason = call.last_failure().map(tracing::field::display);
         let retry = match next {
@@ -585,7 +560,12 @@ impl Cluster {
             Next::Retry(retry) => retry,
         };
         tracing::debug!(attempts, reason, pause_ms = retry.pause_ms, "attempt failed; retrying");
-        let charged_ms = if retry.is_charged { self.state().budget.take(now) } else { 0 };
+        let spare_ms = call.deadline().since(now.after(retry.pause_ms));
+        let charged_ms = match retry.is_charged && !call.is_deferred() {
+            true if call.is_urgent() => self.state().urgent_budget.take_within(now, spare_ms),
+            true => self.state().budget.take_within(now, spare_ms),
+            false => 0,
+        };
         let until = now.after(retry.pause_ms + charged_ms).min(call.deadline());
         if until > now {
             tokio::time::sleep_until(self.instant(until)).await;
@@ -625,7 +605,7 @@ impl Cluster {
         let outcome = self.attempt(&mut target, recipient, request, attempt_timeout).await;
         let address = &target.address;
         outcome.map_err(|attempt| {
-            self.record_failure(&target, &attempt);
+            self.record_failure(&target, &attempt, Load::Unknown);
             let (delivery, error) = match attempt {
                 Attempt::Refused(error) => (Delivery::Refused, error.to_error()),
                 Attempt::NotSent(error) => (Delivery::NotSent, error),
@@ -662,13 +642,6 @@ pub(crate) enum Delivery {
 /// The error for a response of the wrong type. The connection checks response types, so this is a bug.
 pub(crate) fn unexpected(response: &dyn std::fmt::Debug) -> Error {
     Error::new(ErrorCode::Internal, format!("unexpected response type: {response:?}"))
-}
-
-/// Returns a server-side timeout that is slightly shorter than the client's, so that the server's error arrives in
-/// time.
-pub(crate) fn server_timeout_ms(attempt_ms: u64) -> u32 {
-    let early = (attempt_ms / 8).min(200);
-    u32::try_from(attempt_ms - early).unwrap_or(TIMEOUT_MS_MAX).clamp(1, TIMEOUT_MS_MAX)
 }
 
 /// Returns the error that better shows the caller what to fix. A tie goes to `first`.

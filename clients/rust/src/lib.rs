@@ -53,6 +53,8 @@ mod snapshot;
 #[cfg(feature = "tokio")]
 mod staggered;
 #[cfg(feature = "tokio")]
+mod throttle;
+#[cfg(feature = "tokio")]
 mod tls_error;
 #[cfg(feature = "tokio")]
 mod trace;

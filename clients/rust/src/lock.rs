@@ -354,7 +354,12 @@ async fn send(client: &Client, request: LockRequest) -> Result<Response> {
     let mut call = cluster.call(kind, Some(Duration::from_millis(request.timeout_ms)));
     let ring = cluster.with_topology(&mut call, |topology| topology.ring().clone()).await?;
     let (slice, request) = request.into_request_in(&ring);
-    cluster.run(call, kind, slice, request.into()).await.map(wire::Response::into_released)
+    let request = wire::Request::from(request);
+    // A release looks like any other delete.
+    if matches!(request, wire::Request::Delete(_)) {
+        call.make_urgent();
+    }
+    cluster.run(call, kind, slice, request).await.map(wire::Response::into_released)
 }
 
 fn unconfirmed() -> Error {

@@ -5,12 +5,15 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use krita_proto::error::ErrorCode;
 use tokio::time::Instant;
 
+use crate::core::retry::RetryPolicy;
 use crate::error::{Error, Result};
 use crate::lifetime::joined;
+use crate::random::unpredictable;
 use crate::transport::{Connector, Link, PollSlot};
 
 /// An address, a core and a lane: 0 for ordinary calls, and from 1 for long polls.
@@ -24,6 +27,19 @@ struct Slot {
     link: Option<Arc<Link>>,
     /// The time and error of the last failed connection attempt. Callers that waited for that attempt share the error.
     failure: Option<(Instant, Error)>,
+    /// The consecutive handshakes that the node has dropped, shed or not completed in time.
+    failed_handshakes: u32,
+}
+
+impl Slot {
+    /// When the next handshake may begin, if it must back off. Otherwise every new call would start one, and a
+    /// handshake costs the node far more than a request. A refused TCP connection costs it nothing.
+    fn reconnect_at(&self) -> Option<Instant> {
+        let (failed_at, error) = self.failure.as_ref()?;
+        let backoffs = self.failed_handshakes.checked_sub(1)?;
+        let pause_ms = RetryPolicy::default().pause_ms(backoffs, unpredictable().unwrap_or_default());
+        Some(*failed_at + error.detail().retry_after.unwrap_or_default() + Duration::from_millis(pause_ms))
+    }
 }
 
 /// All connections of a client.
@@ -73,10 +89,20 @@ impl Pool {
         let (connector, address) = (self.connector.clone(), address.to_owned());
         // Connect in a separate task, so that the attempt survives this caller's timeout and serves the next caller.
         let connecting = tokio::spawn(async move {
-            let connected = connector.connect(&address, core).await.map(Arc::new);
+            if let Some(reconnect_at) = slot.reconnect_at() {
+                tokio::time::sleep_until(reconnect_at).await;
+            }
+            let mut is_accepted = false;
+            let connected = connector.connect(&address, core, &mut is_accepted).await.map(Arc::new);
             *slot = match &connected {
-                Ok(link) => Slot { link: Some(link.clone()), failure: None },
-                Err(error) => Slot { link: None, failure: Some((Instant::now(), error.clone())) },
+                Ok(link) => Slot { link: Some(link.clone()), ..Slot::default() },
+                Err(error) => {
+                    let is_busy =
+                        is_accepted && matches!(error.code(), ErrorCode::Unavailable | ErrorCode::Overloaded);
+                    let failed_handshakes =
+                        if is_busy { slot.failed_handshakes.saturating_add(1) } else { 0 };
+                    Slot { link: None, failure: Some((Instant::now(), error.clone())), failed_handshakes }
+                }
             };
             connected
         });

@@ -16,7 +16,7 @@ use std::time::Duration;
 use bytes::{Buf, Bytes};
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::ALPN;
-use krita_proto::routing::{CORE_DOMAIN, server_name_for_core};
+use krita_proto::routing::{CORE_DOMAIN, TIMEOUT_MS_MAX, server_name_for_core};
 use krita_proto::trace_context::TraceContext;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, ServerName};
@@ -27,9 +27,10 @@ use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_rustls::TlsConnector;
 
-use crate::core::call::Attempt;
+use crate::core::call::{Attempt, LAST_ATTEMPT_MS};
 use crate::core::connection::{Connection, ConnectionError, Greeting, IN_FLIGHT_MAX};
 use crate::core::floor::VersionFloor;
+use crate::core::retry::milliseconds;
 use crate::core::wire::{Event, Request, Response};
 use crate::error::{Error, Result};
 use crate::options::{Options, Security};
@@ -52,6 +53,9 @@ const SILENCE_MS_MAX: u64 = 1_000;
 /// A request or response of at least this size does not time out while its transfer makes progress.
 const LARGE_BYTES: usize = 64 * 1024;
 
+/// A request that has been queued for this long is sent only if enough of its time is left.
+const DELAYED_MIN: Duration = Duration::from_millis(100);
+
 /// How long a caller waits for a response.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct AttemptTimeout {
@@ -69,6 +73,13 @@ impl AttemptTimeout {
     }
 }
 
+/// Returns a server-side timeout that is slightly shorter than the client's, so that the server's error arrives in
+/// time.
+pub(crate) fn server_timeout_ms(attempt_ms: u64) -> u32 {
+    let early = (attempt_ms / 8).min(200);
+    u32::try_from(attempt_ms - early).unwrap_or(TIMEOUT_MS_MAX).clamp(1, TIMEOUT_MS_MAX)
+}
+
 /// A byte stream, plain or TLS.
 trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Stream for S {}
@@ -78,6 +89,11 @@ struct Outgoing {
     /// Boxed, so that requests without one stay small.
     context: Option<Box<TraceContext>>,
     caller: Caller,
+    queued_at: Instant,
+    timeout: AttemptTimeout,
+    /// Set by the driver when it takes the request, or by the caller when it times out. Whoever is first decides
+    /// whether the request is sent.
+    is_taken: Arc<AtomicBool>,
 }
 
 struct Caller {
@@ -134,7 +150,7 @@ impl Shared {
     }
 
     fn elapsed_ms(&self) -> u64 {
-        crate::core::retry::milliseconds(self.opened.elapsed())
+        milliseconds(self.opened.elapsed())
     }
 
     fn record_activity(&self) {
@@ -199,9 +215,15 @@ impl Connector {
         })
     }
 
-    /// Connects and completes the handshake. After an error, no request has been sent.
-    pub(crate) async fn connect(&self, address: &str, core: Option<u16>) -> Result<Link> {
-        match timeout(self.connect_timeout, self.connect_unbounded(address, core)).await {
+    /// Connects and completes the handshake. After an error, no request has been sent. Sets `is_accepted` once the
+    /// TCP connection is open.
+    pub(crate) async fn connect(
+        &self,
+        address: &str,
+        core: Option<u16>,
+        is_accepted: &mut bool,
+    ) -> Result<Link> {
+        match timeout(self.connect_timeout, self.connect_unbounded(address, core, is_accepted)).await {
             Ok(connected) => connected,
             Err(_) => {
                 let waited = self.connect_timeout.as_millis();
@@ -210,13 +232,19 @@ impl Connector {
         }
     }
 
-    async fn connect_unbounded(&self, address: &str, core: Option<u16>) -> Result<Link> {
+    async fn connect_unbounded(
+        &self,
+        address: &str,
+        core: Option<u16>,
+        is_accepted: &mut bool,
+    ) -> Result<Link> {
         let tcp = self.connect_to_any(address).await.map_err(|error| match error.kind() {
             ErrorKind::ConnectionRefused => {
                 unreachable_node(address, format!("{error}; check that a node is running at this address"))
             }
             _other => unreachable_node(address, error),
         })?;
+        *is_accepted = true;
         tcp.set_nodelay(true).map_err(|error| unreachable_node(address, error))?;
         let mut stream: Box<dyn Stream> = match &self.tls {
             None => Box::new(tcp),
@@ -286,6 +314,14 @@ fn with_zone(address: &str) -> Option<(&str, u16)> {
 
 fn unreachable_node(address: &str, reason: impl std::fmt::Display) -> Error {
     Error::new(ErrorCode::Unavailable, format!("cannot reach {address}: {reason}"))
+}
+
+fn not_sent(reason: &str) -> Attempt {
+    Attempt::NotSent(Error::new(ErrorCode::Unavailable, reason))
+}
+
+fn queued_too_long() -> Attempt {
+    Attempt::NotSent(Error::new(ErrorCode::DeadlineExceeded, "the request timed out before it was sent"))
 }
 
 fn misconfigured(address: &str, reason: impl std::fmt::Display) -> Error {
@@ -444,9 +480,18 @@ impl Link {
         let is_large = request.bytes() >= LARGE_BYTES;
         let mut until = attempt_timeout.until();
         let (answer, mut wait) = oneshot::channel();
-        let not_sent = |reason: &str| Attempt::NotSent(Error::new(ErrorCode::Unavailable, reason));
         let (context, caller) = (self.trace_source.current().map(Box::new), Caller { answer, slot });
-        match timeout_at(until, self.sender.send(Outgoing { request, context, caller })).await {
+        let is_taken = Arc::new(AtomicBool::new(false));
+        let queued_at = Instant::now();
+        let outgoing = Outgoing {
+            request,
+            context,
+            caller,
+            queued_at,
+            timeout: attempt_timeout,
+            is_taken: is_taken.clone(),
+        };
+        match timeout_at(until, self.sender.send(outgoing)).await {
             Ok(Ok(())) => {}
             Ok(Err(_)) => return Err(not_sent("the connection closed before the request was sent")),
             Err(_) => return Err(not_sent("the connection's request queue is full")),
@@ -462,12 +507,14 @@ impl Link {
                 Some(_) | None => break,
             }
         }
+        let is_sent = is_taken.swap(true, Ordering::Relaxed);
         // If a large request times out before it is fully sent, its remaining bytes would delay all later requests.
-        let blocks_others = is_large && self.shared.unsent_bytes.load(Ordering::Relaxed) >= LARGE_BYTES;
+        let blocks_others =
+            is_sent && is_large && self.shared.unsent_bytes.load(Ordering::Relaxed) >= LARGE_BYTES;
         if blocks_others || self.shared.is_peer_dead(began_ms) {
             self.close();
         }
-        Err(Attempt::TimedOut)
+        Err(if is_sent { Attempt::TimedOut } else { queued_too_long() })
     }
 
     /// Closes a connection that was opened before the node joined a cluster, because it may have joined one since.
@@ -550,9 +597,21 @@ impl Driver {
         }
     }
 
-    fn encode(&mut self, outgoing: Outgoing) {
-        if outgoing.caller.answer.is_closed() {
+    fn encode(&mut self, mut outgoing: Outgoing) {
+        if outgoing.caller.answer.is_closed() || outgoing.is_taken.swap(true, Ordering::Relaxed) {
             return;
+        }
+        let waited = outgoing.queued_at.elapsed();
+        if waited >= DELAYED_MIN && outgoing.caller.slot.is_none() {
+            let is_large = outgoing.request.bytes() >= LARGE_BYTES;
+            let until = if is_large { outgoing.timeout.deadline } else { outgoing.timeout.until() };
+            let left_ms = milliseconds((until - Instant::now()).min(outgoing.timeout.idle));
+            let needed = waited.min(outgoing.timeout.idle / 2);
+            if left_ms < LAST_ATTEMPT_MS.min(milliseconds(needed)) {
+                let _gone = outgoing.caller.answer.send(Err(queued_too_long()));
+                return;
+            }
+            outgoing.request.set_timeout_ms(server_timeout_ms(left_ms));
         }
         match self.connection.send_wire(&outgoing.request, outgoing.context.as_deref()) {
             Ok(correlation) => {
@@ -745,6 +804,22 @@ mod tests {
         assert_eq!(link.poll_slots.available_permits(), IN_FLIGHT_MAX - 1, "the node still holds the poll");
         assert_eq!(poll(SILENCE_MS_MAX).await, Err(Attempt::TimedOut));
         assert!(!link.is_open(), "the response is overdue");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn queued_request_is_not_sent_with_little_time_left() {
+        let (link, far) = connected();
+        let put =
+            Request::Put(v1::Put { value: vec![7; 2 * OUTGOING_BYTES_MAX].into(), ..Default::default() });
+        let _node = tokio::spawn(answer(far, v1::WriteReply::default()));
+        // The put blocks the queue for 6.4 s.
+        let (written, expired, late) = tokio::join!(
+            link.call(put, attempt_timeout(2_000, 60_000)),
+            link.call(get(), attempt_timeout(2_000, 2_000)),
+            link.call(get(), attempt_timeout(7_000, 7_000)),
+        );
+        assert!(written.is_ok());
+        assert_eq!([expired, late], [Err(queued_too_long()), Err(queued_too_long())]);
     }
 
     #[test]

@@ -70,7 +70,7 @@ impl<'a> Outage<'a> {
         Self { client, key, is_logged: false, serves_reads: false }
     }
 
-    /// Waits for `pause`, or as long as the token's rate requires, before a failed request is repeated.
+    /// Waits for `pause`, or as long as the token's rate or the node's load requires, before a retry.
     ///
     /// # Errors
     /// Returns `error` if the cluster is up but does not support the request.
@@ -79,6 +79,7 @@ impl<'a> Outage<'a> {
             tokio::time::sleep(advised_pause(&error, pause)).await;
             return Ok(());
         }
+        let pause = if error.code() == ErrorCode::Overloaded { advised_pause(&error, pause) } else { pause };
         let is_not_ready = error.code() == ErrorCode::NotReady;
         if is_not_ready && self.serves_reads {
             return Err(error);

@@ -5,6 +5,7 @@ mod bundles;
 mod bundling;
 mod fake;
 mod locks;
+mod overload;
 mod querying;
 mod sharding;
 mod tunnel;

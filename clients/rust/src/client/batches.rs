@@ -98,13 +98,7 @@ impl Client {
             return self.send_group(bundle.into_groups().remove(0), consistency, None).await;
         }
         let call = self.call(bundle.kind(), None);
-        let parts = match self.cluster.run_bundle(call, &bundle, consistency.to_wire()).await {
-            Ok(parts) => parts,
-            Err(error) => {
-                let positions = bundle.into_groups().into_iter().flat_map(|group| group.positions);
-                return positions.map(|position| (position, Err(error.clone()))).collect();
-            }
-        };
+        let parts = self.cluster.run_bundle(call, &bundle, consistency.to_wire()).await;
         let mut sends = Vec::with_capacity(parts.len());
         for (group, part) in bundle.into_groups().into_iter().zip(parts) {
             sends.push(self.send_group(group, consistency, Some(part)));

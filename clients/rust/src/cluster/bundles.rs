@@ -5,11 +5,13 @@
 
 use bytes::Bytes;
 
-use super::{Cluster, OpenTicket};
+use super::Cluster;
+use super::tickets::{OpenTicket, Tickets};
 use crate::core::batch::{Bundle, PartResult};
 use crate::core::call::{Attempt, Call};
 use crate::core::wire::{Request, Response};
 use crate::error::Result;
+use crate::throttle::Load;
 use crate::unresolved::Clocks;
 use crate::v1;
 
@@ -25,31 +27,27 @@ pub(crate) struct PartCall<'a> {
 
 impl Cluster {
     /// Sends a bundle of several groups, with retries, and returns the call of each group for [`Cluster::finish_part`].
-    ///
-    /// # Errors
-    /// Nothing was sent.
     pub(crate) async fn run_bundle(
         &self,
         mut call: Call,
         bundle: &Bundle,
         consistency: i32,
-    ) -> Result<Vec<PartCall<'_>>> {
+    ) -> Vec<PartCall<'_>> {
         let sent_at = self.clocks();
         self.reconnect_after_suspend(sent_at);
         let cluster_id = self.id();
-        let (mut tickets, mut request_ids) = (Vec::new(), Vec::new());
-        for group in bundle.groups() {
-            let mut ticket = None;
-            if group.has_writes {
-                let request = Request::Batch(group.to_request(consistency));
-                ticket = Some(self.begin_write(group.shard, &request, &call).await?);
-            }
-            request_ids.push(ticket.as_ref().map(|open| self.state().sessions.request_id(&open.ticket)));
-            tickets.push(ticket);
-        }
-        let mut request = Request::Batch(bundle.to_request(request_ids, consistency));
-        let results = match self.run_attempts(&mut call, bundle.slice(), &mut request, &mut None, None).await
-        {
+        let mut tickets: Vec<_> = bundle.groups().iter().map(|_| None).collect();
+        let mut request = Request::Batch(bundle.to_request(std::iter::repeat(None), consistency));
+        let ended = self
+            .run_attempts(
+                &mut call,
+                bundle.slice(),
+                &mut request,
+                &mut Tickets::Bundle(bundle, &mut tickets),
+                None,
+            )
+            .await;
+        let results = match ended {
             Ok(Response::Batch(reply)) => bundle.results(reply.into()),
             // A response of another kind matches no part.
             Ok(_) => bundle.results(v1::BatchReply::default()),
@@ -64,7 +62,7 @@ impl Cluster {
             cluster_id: cluster_id.clone(),
             result: results.next(),
         });
-        Ok(parts.collect())
+        parts.collect()
     }
 
     /// Returns the response for one group of a bundle, like [`Cluster::run`]. Unless the bundle has produced a final
@@ -75,7 +73,7 @@ impl Cluster {
         mut slice: u32,
         alone: impl FnOnce() -> Request,
     ) -> Result<Response> {
-        let PartCall { mut call, mut ticket, sent_at, cluster_id, result } = part;
+        let PartCall { mut call, ticket, sent_at, cluster_id, result } = part;
         let refusal = match result {
             Some(Ok(reply)) => {
                 if let Some(open) = &ticket {
@@ -87,20 +85,22 @@ impl Cluster {
             None => None,
         };
         let mut request = alone();
+        let mut tickets = Tickets::new(call.kind(), ticket);
         let ended = async {
             if let Some(error) = refusal {
                 self.record_refusal(&error);
                 let attempt = Attempt::Refused(error);
-                self.prepare_retry(&mut call, attempt, &mut slice, &mut request, &mut ticket).await?;
+                self.prepare_retry(&mut call, attempt, Load::Unknown, &mut slice, &mut request, &mut tickets)
+                    .await?;
             }
             if call.is_exhausted() || self.id() != cluster_id {
                 return Err(call.abort(self.now()));
             }
-            self.run_attempts(&mut call, slice, &mut request, &mut ticket, None).await
+            self.run_attempts(&mut call, slice, &mut request, &mut tickets, None).await
         }
         .await;
         ended.map_err(|error| {
-            self.record_unresolved(error, slice, &request, ticket.as_ref(), sent_at, &cluster_id)
+            self.record_unresolved(error, slice, &request, tickets.single(), sent_at, &cluster_id)
         })
     }
 }

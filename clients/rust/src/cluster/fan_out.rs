@@ -11,9 +11,11 @@ use bytes::{Bytes, BytesMut};
 use krita_proto::bundle::{self, Outstanding};
 use krita_proto::feature::Feature;
 use krita_proto::frame::{Frame, FrameKind, HEADER_BYTES};
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
+use super::admission::{is_urgent, load_of};
+use super::tickets::Tickets;
 use super::{Cluster, in_parallel, server_timeout_ms};
 use crate::core::Timestamp;
 use crate::core::call::{Attempt, Call, CallKind};
@@ -22,6 +24,7 @@ use crate::core::topology::Target;
 use crate::core::transaction::Exchange;
 use crate::core::wire::{Request, Response};
 use crate::error::Result;
+use crate::throttle::{Candidate, Class, LaneKey, Load};
 use crate::transport::AttemptTimeout;
 use crate::v1;
 
@@ -45,11 +48,21 @@ struct Encoded {
 /// A part's attempt in a bundle.
 struct FirstAttempt {
     node_number: u32,
-    outcome: oneshot::Receiver<Result<Response, Attempt>>,
+    outcome: oneshot::Receiver<Outcome>,
+    /// Keeps the bundle in the throttle's queue.
+    interest: watch::Receiver<()>,
+}
+
+/// How a part's attempt in a bundle has ended.
+enum Outcome {
+    Served(Response),
+    Failed(Attempt, Load),
+    /// The bundle has waited too long in the throttle.
+    Expired,
 }
 
 /// Receives the outcome of a request of this kind.
-type Waiter = (FrameKind, oneshot::Sender<Result<Response, Attempt>>);
+type Waiter = (FrameKind, oneshot::Sender<Outcome>);
 
 /// A bundle on its way.
 struct Sending {
@@ -59,6 +72,10 @@ struct Sending {
     /// The timeout of each reply.
     attempt_ms: u64,
     deadline: Timestamp,
+    send_by: Timestamp,
+    class: Class,
+    /// Closed once the callers of all parts have left.
+    interest: watch::Sender<()>,
 }
 
 impl Cluster {
@@ -117,13 +134,30 @@ impl Cluster {
             for together in bundles.into_iter().filter(|together| together.len() > 1) {
                 let attempt_ms = together.iter().map(|part| part.attempt_ms).max().unwrap_or_default();
                 let deadline = together.iter().map(|part| part.deadline).max().unwrap_or_default();
+                let calls = || together.iter().map(|part| &parts[part.position].call);
+                let send_by = calls().map(Call::send_by).max().unwrap_or_default();
+                let class = if calls().any(Call::is_urgent) { Class::Urgent } else { Class::Ordinary };
+                let interest = watch::Sender::new(());
                 let (bundle, outstanding) = Outstanding::bundle(together.into_iter().map(|part| {
                     let (waiter, outcome) = oneshot::channel();
-                    firsts[part.position] = Some(FirstAttempt { node_number: target.node_number, outcome });
+                    firsts[part.position] = Some(FirstAttempt {
+                        node_number: target.node_number,
+                        outcome,
+                        interest: interest.subscribe(),
+                    });
                     (part.kind, part.body, (part.kind, waiter))
                 }));
                 let bundle = v1::Bundle { keys_max, ..bundle };
-                let sending = Sending { target: target.clone(), bundle, outstanding, attempt_ms, deadline };
+                let sending = Sending {
+                    target: target.clone(),
+                    bundle,
+                    outstanding,
+                    attempt_ms,
+                    deadline,
+                    send_by,
+                    class,
+                    interest,
+                };
                 // A task of its own fetches all replies, so that the node need not wait for a canceled caller.
                 tokio::spawn(self.clone().send_bundle(sending));
             }
@@ -134,13 +168,16 @@ impl Cluster {
     /// Chooses the node for a part's first attempt, and encodes the request. Any core of that node can relay it.
     fn encode(&self, position: usize, Part { call, slice, request }: &mut Part) -> Option<(Target, Encoded)> {
         let now = self.now();
+        if is_urgent(request) {
+            call.make_urgent();
+        }
         let attempt_ms = self.attempt_ms(call, *slice, request, request.bytes(), now)?;
         request.set_timeout_ms(server_timeout_ms(attempt_ms));
         let holder = match &*request {
             Request::Scan(scan) => self.state().topology.as_ref()?.node_target(scan.held_by, now),
             _other => None,
         };
-        let target = holder.or_else(|| self.prepare(call, *slice, None, None, request, now))?;
+        let target = holder.or_else(|| Some(self.target(call, *slice, None, request, now)?.1))?;
         let mut frame = BytesMut::new();
         request.encode(&mut frame, 0).ok()?;
         if let Some(context) = self.options.trace_source.current() {
@@ -154,7 +191,31 @@ impl Cluster {
     }
 
     async fn send_bundle(self: Arc<Self>, sending: Sending) {
-        let Sending { mut target, mut bundle, mut outstanding, attempt_ms, deadline } = sending;
+        let Sending {
+            mut target,
+            mut bundle,
+            mut outstanding,
+            attempt_ms,
+            deadline,
+            send_by,
+            class,
+            interest,
+        } = sending;
+        let lane = LaneKey { destination: target.node_number, kind: FrameKind::Bundle, class };
+        let candidate = Candidate { lane, target: &target, began: Instant::now(), is_deferred: false };
+        let mut permit = self.throttle.enter(&candidate);
+        let is_granted = tokio::select! {
+            biased;
+            is_granted = permit.wait(self.instant(send_by)) => is_granted,
+            () = interest.closed() => return,
+        };
+        if !is_granted {
+            for (_, waiter) in outstanding.into_waiters() {
+                let _gone = waiter.send(Outcome::Expired);
+            }
+            return;
+        }
+        let mut load = Load::Served;
         let recipient = self.any_node();
         let failed = loop {
             let idle = Duration::from_millis(attempt_ms);
@@ -165,41 +226,54 @@ impl Cluster {
                 Err(attempt) => break attempt,
             };
             let next = outstanding.receive(reply, |(kind, waiter), frame| {
-                let outcome = outcome_of(kind, &frame);
-                match &outcome {
-                    Ok(response) => self.succeeded(&target, response, None),
-                    Err(attempt) => self.record_failure(&target, attempt),
-                }
+                let outcome = match outcome_of(kind, &frame) {
+                    Ok(response) => {
+                        self.succeeded(&target, &response, None);
+                        Outcome::Served(response)
+                    }
+                    Err(attempt) => {
+                        if matches!(&attempt, Attempt::Refused(error) if error.is_shed()) {
+                            load = Load::Overloaded;
+                        }
+                        // That the node serves other bundles shows nothing about this part's shard.
+                        self.record_failure(&target, &attempt, Load::Unknown);
+                        Outcome::Failed(attempt, Load::Unknown)
+                    }
+                };
                 let _gone = waiter.send(outcome);
             });
             match next {
                 Some(next) => bundle = next,
-                None => return,
+                None => return permit.finish(load),
             }
         };
-        self.record_failure(&target, &failed);
+        let load = load_of(Err(&failed), &permit);
+        permit.finish(load);
+        self.record_failure(&target, &failed, load);
         for (_, waiter) in outstanding.into_waiters() {
-            let _gone = waiter.send(Err(failed.clone()));
+            let _gone = waiter.send(Outcome::Failed(failed.clone(), load));
         }
     }
 
     /// Waits for a part's attempt in a bundle, if it has one, and then continues its call as usual.
     async fn await_part(self: Arc<Self>, part: Part, first: Option<FirstAttempt>) -> Result<Response> {
         let Part { mut call, mut slice, mut request } = part;
-        let Some(FirstAttempt { node_number, outcome }) = first else {
+        let Some(FirstAttempt { node_number, outcome, interest: _interest }) = first else {
             return Box::pin(self.run(call, CallKind::Read, slice, request)).await;
         };
-        let failed = match outcome.await {
-            Ok(Ok(response)) => return Ok(response),
-            Ok(Err(attempt)) => attempt,
-            Err(_) => Attempt::Lost("the reply to a bundle lacks a response".to_owned()),
+        let (failed, load) = match outcome.await {
+            Ok(Outcome::Served(response)) => return Ok(response),
+            Ok(Outcome::Failed(attempt, load)) => (attempt, load),
+            Ok(Outcome::Expired) => return Err(call.expire(self.now())),
+            Err(_) => (Attempt::Lost("the reply to a bundle lacks a response".to_owned()), Load::Unknown),
         };
         // Boxed, so that the futures of successful parts stay small.
-        let mut ticket = None;
+        let mut tickets = Tickets::Read;
         let retry =
-            Box::pin(self.prepare_retry(&mut call, failed, &mut slice, &mut request, &mut ticket)).await?;
+            Box::pin(self.prepare_retry(&mut call, failed, load, &mut slice, &mut request, &mut tickets))
+                .await?;
         let avoid = retry.avoid.then_some(node_number);
-        Box::pin(self.run_attempts(&mut call, slice, &mut request, &mut ticket, avoid)).await
+        Box::pin(self.run_attempts(&mut call, slice, &mut request, &mut tickets, avoid)).await
     }
 }
 

@@ -11,6 +11,7 @@ use crate::core::call::{Attempt, Call, Retry};
 use crate::core::topology::Topology;
 use crate::core::wire::Request;
 use crate::error::{Error, Result};
+use crate::throttle::Load;
 use crate::v1;
 
 /// A transaction, as its requests see it.
@@ -46,11 +47,12 @@ impl Cluster {
         &self,
         call: &mut Call,
         attempt: Attempt,
+        load: Load,
         slice: u32,
         request: &Request,
     ) -> Result<Retry> {
-        if !is_outage(&attempt) {
-            return self.after_failure(call, attempt).await;
+        if load == Load::Overloaded || !is_outage(&attempt) {
+            return self.after_failure(call, attempt, load).await;
         }
         if let Some(holder) = holder().and_then(|holder| holder.upgrade()) {
             holder.on_outage();
@@ -58,7 +60,7 @@ impl Cluster {
         // A node must have had its say: it needs no quorum for a stale read, or for the outcome of an earlier commit.
         let is_refused = matches!(attempt, Attempt::Refused(_));
         // This refreshes the map, so that the call does not fail for an outage that has ended.
-        let retry = self.after_failure(call, attempt).await?;
+        let retry = self.after_failure(call, attempt, load).await?;
         let lost = self.state().topology.as_ref().and_then(|map| lost_shard(map, slice, request));
         let Some(shard) = lost.filter(|_| is_refused) else { return Ok(retry) };
         let message =

@@ -38,6 +38,13 @@ const STORED_BYTES_PER_MS: u64 = 4 * 1024;
 /// out on the client, and turn a write that is known to be unapplied into an unknown outcome.
 const LOCK_WAIT_MS_MIN: u64 = 500;
 
+/// The time that a delayed call reserves for its last attempt, unless that is more than half of its timeout. An
+/// overloaded node would not finish a shorter attempt, which turns an unapplied write into an unknown outcome.
+pub(crate) const LAST_ATTEMPT_MS: u64 = 1_000;
+
+/// The most jitter that is added to the delay that an overloaded node suggests.
+const JITTER_MS_MAX: u64 = 2_000;
+
 /// The advice in the error of a transaction that timed out on a contended key. It follows the key's name.
 pub(crate) const ADD_ADVICE: &str = "if the key is a counter or a balance, use add instead of reading it";
 
@@ -126,6 +133,11 @@ pub struct Call {
     is_misrouted: bool,
     /// The last attempt could not be retried, for lack of time or retries.
     is_exhausted: bool,
+    /// The last attempt failed because its node is overloaded.
+    #[cfg_attr(not(feature = "tokio"), allow(dead_code, reason = "only the throttle reads it"))]
+    met_overload: bool,
+    /// The call continues work that holds a lease, a job or locks, or it resolves a write.
+    is_continuation: bool,
     last: Option<Error>,
     /// Appended to the error of a request that waited for a lock.
     contention_advice: Option<&'static str>,
@@ -149,6 +161,8 @@ impl Call {
             is_ambiguous: false,
             is_misrouted: false,
             is_exhausted: false,
+            met_overload: false,
+            is_continuation: false,
             last: None,
             contention_advice: None,
         }
@@ -217,6 +231,17 @@ impl Call {
         self.deadline
     }
 
+    /// Whether failing this call costs more than failing a new one.
+    pub(crate) fn is_urgent(&self) -> bool {
+        self.is_continuation || self.is_ambiguous
+    }
+
+    /// The latest time at which an attempt that overload has delayed is still worth sending.
+    pub(crate) fn send_by(&self) -> Timestamp {
+        let reserved_ms = LAST_ATTEMPT_MS.min(self.deadline.since(self.wait_until) / 2);
+        if self.is_urgent() { self.deadline } else { Timestamp(self.deadline.0 - reserved_ms) }
+    }
+
     /// The number of failed attempts.
     pub fn attempts(&self) -> u32 {
         self.attempts
@@ -231,6 +256,7 @@ impl Call {
     pub fn failed(&mut self, attempt: Attempt, now: Timestamp, random: u64) -> Next {
         self.attempts += 1;
         self.is_misrouted = false;
+        self.met_overload = false;
         match attempt {
             Attempt::Refused(error) => self.refused(&error, now, random),
             Attempt::NotSent(error) => {
@@ -395,6 +421,9 @@ impl Call {
             ErrorCode::ResourceExhausted if error.message.retry_after_ms == 0 && !self.is_ambiguous => {
                 Next::Fail(error.to_error())
             }
+            ErrorCode::Overloaded if error.is_shed() => {
+                self.overloaded(error.message.retry_after_ms.into(), now, random)
+            }
             ErrorCode::Overloaded | ErrorCode::ResourceExhausted => self.pause(error, false, now, random),
             // The node spaces these retries. Charging them would delay the retries of other calls, such as renewals.
             ErrorCode::RateLimited => match self.pause(error, false, now, random) {
@@ -495,6 +524,25 @@ impl Call {
         self.retry(retry, now)
     }
 
+    /// Waits for `advised_ms` plus jitter that doubles with each backoff, and stays with the node: another would only
+    /// forward the request to it.
+    fn overloaded(&mut self, advised_ms: u64, now: Timestamp, random: u64) -> Next {
+        self.met_overload = true;
+        let spare_ms = self.send_by().since(now.after(advised_ms));
+        if spare_ms == 0 {
+            self.is_exhausted = true;
+            return Next::Fail(self.abort(now));
+        }
+        let doublings = if self.is_urgent() { 0 } else { self.pauses.min(8) };
+        let jitter_ms = ((advised_ms << doublings) / 2).min(JITTER_MS_MAX).min(spare_ms / 2);
+        self.pauses += 1;
+        let pause_ms = advised_ms + random % (jitter_ms + 1);
+        self.retry(
+            Retry { pause_ms, new_session_at_ms: None, refresh: false, avoid: false, is_charged: true },
+            now,
+        )
+    }
+
     /// Retries on another node, because this one did not respond.
     fn elsewhere(&mut self, now: Timestamp, random: u64) -> Next {
         let pause_ms = self.next_pause_ms(random);
@@ -512,6 +560,50 @@ impl Call {
         self.is_exhausted = now.after(retry.pause_ms) >= self.deadline
             || self.pauses + self.brief_pauses > self.policy.retries_max;
         if self.is_exhausted { Next::Fail(self.abort(now)) } else { Next::Retry(retry) }
+    }
+}
+
+#[cfg(feature = "tokio")]
+impl Call {
+    pub(crate) fn kind(&self) -> CallKind {
+        self.kind
+    }
+
+    pub(crate) fn began(&self) -> Timestamp {
+        self.began
+    }
+
+    /// Puts the call ahead of new ones.
+    pub(crate) fn make_urgent(&mut self) {
+        self.is_continuation = true;
+    }
+
+    /// Whether the next attempt must wait for the throttle's budget. If so, no attempt can have been applied. A long
+    /// poll never waits, because it would not earn its retry back until it ends.
+    pub(crate) fn is_deferred(&self) -> bool {
+        self.met_overload && !self.is_urgent() && self.wait_until == self.began
+    }
+
+    /// Fails a call that has waited in the client until [`Call::send_by`].
+    pub(crate) fn expire(&mut self, now: Timestamp) -> Error {
+        let message = "cannot send the request in time: it waited behind this client's other requests; \
+                       send fewer at once, or raise the timeout";
+        self.last.get_or_insert_with(|| Error::new(ErrorCode::Overloaded, message));
+        self.is_exhausted = true;
+        self.abort(now)
+    }
+
+    /// Like [`Call::failed`], if the node is known to be overloaded. A timeout then causes no failover.
+    pub(crate) fn failed_under_load(&mut self, attempt: Attempt, now: Timestamp, random: u64) -> Next {
+        match self.failed(attempt, now, random) {
+            Next::Retry(retry) if !self.met_overload => {
+                // An attempt of the same length would probably waste the node's work again.
+                self.policy.attempt_timeout = self.policy.attempt_timeout.saturating_mul(2);
+                self.met_overload = true;
+                Next::Retry(Retry { refresh: false, avoid: false, ..retry })
+            }
+            next => next,
+        }
     }
 }
 
@@ -718,10 +810,19 @@ mod tests {
     fn backoff_honors_retry_after() {
         let error =
             v1::Error { code: ErrorCode::Overloaded as u32, retry_after_ms: 700, ..Default::default() };
-        let Next::Retry(retry) = play(WRITE, &[Attempt::Refused(ServerError::new(error))]) else {
-            panic!("time is left")
+        let pause_ms = |now, random| {
+            let mut call = Call::new(WRITE, RetryPolicy::default(), Timestamp(0), 10_000);
+            match call.failed(Attempt::Refused(ServerError::new(error.clone())), Timestamp(now), random) {
+                Next::Retry(retry) => Ok((retry.pause_ms, retry.avoid)),
+                Next::Fail(error) => Err(error.code()),
+            }
         };
-        assert_eq!((retry.pause_ms, retry.avoid), (700, false));
+        assert_eq!(
+            [0, 350, 351].map(|random| pause_ms(0, random)),
+            [700, 1_050, 700].map(|ms| Ok((ms, false)))
+        );
+        assert_eq!(pause_ms(8_299, 350), Ok((700, false)));
+        assert_eq!(pause_ms(8_300, 0), Err(ErrorCode::Overloaded), "too little time would be left");
     }
 
     fn any_attempt() -> impl Strategy<Value = Attempt> {

@@ -129,6 +129,9 @@ pub enum Response {
     Bundle(v1::BundleReply),
 }
 
+/// The longest delay that a node suggests after a conflict between transactions, which is `OVERLOADED` too.
+const CONFLICT_RETRY_MS_MAX: u32 = 10;
+
 /// An error response from the server.
 #[derive(Clone, PartialEq, Debug)]
 pub struct ServerError {
@@ -150,6 +153,13 @@ impl ServerError {
     /// This is the only unknown-outcome error in which the server includes its log time.
     pub fn session_refused(&self) -> bool {
         self.code == ErrorCode::UnknownOutcome && self.message.log_time_ms != 0
+    }
+
+    /// Whether the node has rejected the request for lack of capacity, before starting it.
+    pub(crate) fn is_shed(&self) -> bool {
+        self.code == ErrorCode::Overloaded
+            && !self.message.contended
+            && self.message.retry_after_ms > CONFLICT_RETRY_MS_MAX
     }
 
     /// Converts the server's error into a client error.

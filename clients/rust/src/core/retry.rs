@@ -70,6 +70,18 @@ impl RetryBudget {
         self.tokens = (self.tokens + Self::PER_SUCCESS).min(Self::CAPACITY);
     }
 
+    /// Like [`RetryBudget::take`], but takes nothing if the wait would reach `wait_ms_max`. Calls that will never retry
+    /// must not leave a debt for later ones.
+    #[cfg(feature = "tokio")]
+    pub(crate) fn take_within(&mut self, now: Timestamp, wait_ms_max: u64) -> u64 {
+        let mut rest = *self;
+        let wait_ms = rest.take(now);
+        if wait_ms < wait_ms_max {
+            *self = rest;
+        }
+        wait_ms
+    }
+
     /// Takes one retry from the budget. Returns how many milliseconds to wait before sending it: 0 unless the budget is
     /// exhausted.
     pub fn take(&mut self, now: Timestamp) -> u64 {
@@ -121,6 +133,16 @@ mod tests {
                 prop_assert!(count as u64 <= allowed, "{count} retries by {at:?}");
             }
         }
+    }
+
+    #[test]
+    #[cfg(feature = "tokio")]
+    fn retries_that_are_never_sent_leave_no_debt() {
+        let mut budget = RetryBudget::new(Timestamp(0));
+        for _ in 0..10_000 {
+            budget.take_within(Timestamp(0), 1_000);
+        }
+        assert_eq!(budget.take(Timestamp(1_000)), 0);
     }
 
     #[test]

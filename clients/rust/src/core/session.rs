@@ -82,7 +82,7 @@ pub struct Ticket {
     /// The slice.
     pub shard: u32,
     scope: SessionScope,
-    /// Selects one of the scope's sessions: 0 for ordinary writes, 1 or higher for long polls.
+    /// Selects one of the scope's sessions: 1 to `POLL_SESSIONS_MAX` for long polls, the others for ordinary writes.
     lane: u8,
     session: u64,
     sequence: u64,
@@ -151,6 +151,19 @@ impl Sessions {
         random: u64,
     ) -> Option<Ticket> {
         let mut lanes = if wait_ms == 0 { 0..=0 } else { 1..=POLL_SESSIONS_MAX };
+        lanes.find_map(|lane| self.begin_in(scope, lane, now, random))
+    }
+
+    /// Allocates a sequence number for an ordinary write, in the first of `sessions` sessions whose window has space.
+    #[cfg(feature = "tokio")]
+    pub(crate) fn begin_in_any(
+        &mut self,
+        scope: SessionScope,
+        sessions: u8,
+        now: Timestamp,
+        random: u64,
+    ) -> Option<Ticket> {
+        let mut lanes = std::iter::once(0).chain(POLL_SESSIONS_MAX + 1..POLL_SESSIONS_MAX + sessions);
         lanes.find_map(|lane| self.begin_in(scope, lane, now, random))
     }
 

@@ -2,6 +2,8 @@
 //!
 //! It deduplicates writes like a real node: a request id is applied once, and a retry gets the first response.
 
+pub(crate) mod capacity;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -90,6 +92,8 @@ pub(crate) struct World {
     unsent: Vec<VecDeque<v1::BundlePart>>,
     /// The queries that were served.
     pub(crate) queries: Vec<v1::Query>,
+    /// If set, it limits each connection that is opened later.
+    pub(crate) capacity: Option<capacity::Capacity>,
 }
 
 pub(crate) struct Fake {
@@ -165,7 +169,11 @@ async fn accept(
         connections.spawn(async move {
             // An error means that the test has ended.
             if greeting.wait_for(|greets| *greets).await.is_ok() {
-                serve(number, stream, world).await;
+                let capacity = world.lock().unwrap().capacity;
+                match capacity {
+                    Some(capacity) => capacity.serve(number, stream, world).await,
+                    None => serve(number, stream, world).await,
+                }
             }
         });
     }
