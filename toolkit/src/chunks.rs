@@ -15,7 +15,8 @@ pub const CHUNK_KEYS: usize = 4_096;
 /// A chunk exceeds this size by at most one pair.
 pub const CHUNK_BYTES: usize = 8 * 1024 * 1024;
 
-/// How many times a chunk is tried. Each attempt gets the full timeout.
+/// How many times a chunk is tried. Each attempt gets the full timeout. An attempt of which an overloaded cluster has
+/// applied a part does not count.
 const ATTEMPTS: usize = 5;
 
 const NOT_APPLIED: &str = "the write timed out; it was not applied and never will be";
@@ -147,6 +148,7 @@ fn write<P: Clone>(
     let mut unknown: Vec<(P, Error)> = Vec::new();
     loop {
         attempt += 1;
+        let pending = parts.len() + unknown.len();
         let results = if parts.is_empty() { Vec::new() } else { send(parts.clone()) };
         for (part, result) in parts.drain(..).zip(results) {
             match result {
@@ -180,11 +182,17 @@ fn write<P: Clone>(
             }
         }
         let may_help = refused.as_ref().is_none_or(|error| matches!(error, Error::Unavailable(_)));
+        let overload = refused.as_ref().filter(|error| error.code() == ErrorCode::Overloaded);
+        let pause = overload.and_then(|error| error.detail().retry_after);
+        if overload.is_some() && on_timeout == OnTimeout::Retry && parts.len() + unknown.len() < pending {
+            attempt -= 1;
+        }
         // Only one error is returned. Prefer an unknown outcome, because that write may still be applied.
         let left = unknown.first().map(|(_, error)| error.clone()).or(never_known).or(refused);
         if left.is_none() || attempt == ATTEMPTS || !may_help {
             return ChunkResult { keys, left };
         }
+        std::thread::sleep(pause.unwrap_or_default());
     }
 }
 
@@ -221,6 +229,17 @@ mod tests {
         };
         let done = write(vec!["a", "b"], OnTimeout::Retry, send, settle, || true);
         (done, calls.into_inner())
+    }
+
+    #[test]
+    fn overload_fails_a_chunk_only_without_progress() {
+        for (admitted, keys) in [(1, 20), (0, 0)] {
+            let result =
+                |position| if position < admitted { Ok(true) } else { Err(error(ErrorCode::Overloaded)) };
+            let send = |parts: Vec<()>| (0..parts.len()).map(result).collect();
+            let settle = |errors: Vec<Error>| errors.into_iter().map(Err).collect();
+            assert_eq!(write(vec![(); 20], OnTimeout::Retry, send, settle, || true).keys, keys);
+        }
     }
 
     #[test]

@@ -16,7 +16,7 @@ const WIDTH_MAX: usize = 120;
 const TABLE_WIDTH_MAX: usize = 150;
 
 /// Files that may call `sleep`, each with its reason.
-const MAY_SLEEP: [(&str, &str); 22] = [
+const MAY_SLEEP: [(&str, &str); 23] = [
     ("bin/server/src/layout.rs", "it tries a busy port once more, because a killed node releases it late"),
     ("backup/src/archive/source.rs", "the archiver paces its reads and its retries"),
     ("backup/src/archive/prune.rs", "a command that waits for a running backup to end"),
@@ -44,6 +44,7 @@ const MAY_SLEEP: [(&str, &str); 22] = [
     ("tests/tests/processes/point_in_time.rs", "it paces a workload that must span real time"),
     ("tests/tests/processes/recovery.rs", "it slows a bounded poll that starts a process each time"),
     ("tests/tests/processes/recovery/shop.rs", "it paces a workload that must span real time"),
+    ("toolkit/src/chunks.rs", "it waits for the delay that an overloaded node suggests"),
     ("xtask/src/planted.rs", "it polls a test with a planted bug, which may hang, within a bound"),
 ];
 
