@@ -15,6 +15,15 @@ export interface CallOptions {
 const BACKOFF_MS_MIN = 20;
 const BACKOFF_MS_MAX = 500;
 
+/** The most jitter that is added to the delay that an overloaded node suggests. */
+const JITTER_MS_MAX = 2000;
+
+/** The time that a delayed call reserves for its last attempt. A shorter one would often have an unknown outcome. */
+const LAST_ATTEMPT_MS = 1000;
+
+/** The longest delay in seconds that a node suggests after a conflict of transactions, which is `OVERLOADED` too. */
+const CONFLICT_RETRY_MAX = 0.01;
+
 /** `setTimeout` fires at once if its delay is greater. */
 const TIMER_MS_MAX = 2 ** 31 - 1;
 
@@ -43,12 +52,24 @@ export function isTransient(error: unknown): error is KritaError {
   return error.code !== 'RESOURCE_EXHAUSTED' || Boolean(error.retryAfter);
 }
 
+/** @internal Whether a node has rejected an attempt for lack of capacity, before starting it. */
+export function isShed(error: unknown): boolean {
+  if (!(error instanceof KritaError) || error.code !== 'OVERLOADED') return false;
+  return !error.contended && (error.retryAfter ?? 0) > CONFLICT_RETRY_MAX;
+}
+
 /** @internal */
 export class Call {
   readonly #deadline: number;
   #failures = 0;
   /** Set for a call that waits for an event, which also waits for a lost shard. */
   isPatient = false;
+  /** Set for a call that resolves a write, or continues work that holds a lease or a job. It is never deferred. */
+  isUrgent = false;
+  /** The error of the last attempt, if overload has caused it. The next attempt is then deferred. */
+  overload: KritaError | undefined;
+  /** The call has waited in the client until too little time was left. */
+  isExhausted = false;
 
   /** `timeoutMs` may be infinite. Any of `signals` cancels the call. `trace` is set if it is traced. */
   constructor(
@@ -61,6 +82,11 @@ export class Call {
 
   get remainingMs(): number {
     return Math.max(0, this.#deadline - clock.now());
+  }
+
+  /** How much longer overload may delay the next attempt. */
+  get spareMs(): number {
+    return Math.max(0, this.remainingMs - (this.isUrgent ? 0 : Math.min(LAST_ATTEMPT_MS, this.timeoutMs / 2)));
   }
 
   /** Returns a call with the same limits and a deadline of its own, for one of many requests. */
@@ -116,7 +142,7 @@ export class Call {
 
   /** Whether this call should try again after an error. */
   mayRetry(error: unknown): boolean {
-    if (!isTransient(error)) return false;
+    if (!isTransient(error) || this.isExhausted) return false;
     // A node suggests so long a delay only if a shard has lost its quorum.
     const isLostShard = error.code === 'UNAVAILABLE' && (error.retryAfter ?? 0) >= 1;
     return !isLostShard || this.isPatient || this.timeoutMs === Infinity;
@@ -125,6 +151,16 @@ export class Call {
   /** Waits before the next attempt. Throws `error` if it is permanent, or likely to outlast the call. */
   async backOff(error: unknown): Promise<void> {
     if (!(error instanceof KritaError) || !this.mayRetry(error)) throw error;
+    if (isShed(error)) {
+      const advisedMs = (error.retryAfter ?? 0) * 1000;
+      if (advisedMs >= this.spareMs) throw error;
+      const grownMs = advisedMs * 2 ** (this.isUrgent ? 0 : this.#failures);
+      this.#failures++;
+      this.overload = error;
+      return this.sleep(
+        advisedMs + Math.random() * Math.min(JITTER_MS_MAX, grownMs / 2, (this.spareMs - advisedMs) / 2),
+      );
+    }
     const ceilingMs = Math.min(BACKOFF_MS_MAX, BACKOFF_MS_MIN * 2 ** this.#failures++);
     const delayMs = Math.max((error.retryAfter ?? 0) * 1000, ceilingMs * (0.5 + Math.random() / 2));
     if (delayMs + BACKOFF_MS_MIN > this.remainingMs) throw error;

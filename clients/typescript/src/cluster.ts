@@ -1,7 +1,7 @@
 // Sends requests to the cluster: discovery, failover, time limits, the retries of reads, and closing. Every feature
 // of the client is built on this class and on the Writer.
 
-import { Call, type CallOptions } from './call.js';
+import { Call, type CallOptions, isShed } from './call.js';
 import { type Timer, clock } from './clock.js';
 import { type Data, milliseconds } from './data.js';
 import {
@@ -9,6 +9,7 @@ import {
   ConfigurationError,
   DeadlineExceeded,
   Inconclusive,
+  KritaError,
   RateLimited,
   UnavailableError,
   errorOf,
@@ -17,6 +18,7 @@ import { VersionFloor } from './floor.js';
 import { Nodes } from './nodes.js';
 import { OptionChecker } from './options.js';
 import { type Hash, Routes } from './routes.js';
+import { type LaneName, type Load, Throttle } from './throttle.js';
 import { type TraceSource, traceHeaders } from './tracing.js';
 import type { Exchange, HttpResponse, Transport, Wire } from './transport.js';
 
@@ -57,10 +59,14 @@ export interface Request {
   waitUntil?: number;
   /** Do not queue behind other requests: this one waits for long, or others wait for it. */
   unqueued?: boolean;
+  /** The lane in which the request queues, unless its call is urgent. */
+  lane?: LaneName;
 }
 
 /** @internal A complete response. */
 export class Reply {
+  #parsed: unknown;
+
   constructor(
     readonly node: string,
     readonly head: HttpResponse,
@@ -70,7 +76,7 @@ export class Reply {
   /** Parses the body. The client asks for values as text, so no number in it is rounded except a `sum`. */
   json<T>(): T {
     try {
-      return JSON.parse(decoder.decode(this.body)) as T;
+      return (this.#parsed ??= JSON.parse(decoder.decode(this.body))) as T;
     } catch (cause) {
       throw new Inconclusive(`the response of ${this.node} is not JSON`, { cause });
     }
@@ -96,7 +102,9 @@ const PROBE_MS_MAX = 1500;
 /** The longest wait of one long poll. It bounds the time to notice a node that hangs. */
 const POLL_MS_MAX = 5000;
 const CLOSE_MS = 2000;
-const REQUESTS_AT_ONCE = 128;
+
+/** An attempt that fails sooner than this has met a fault, not a queue. */
+const QUEUED_MS_MIN = 100;
 
 /** @internal */
 export class Cluster {
@@ -105,6 +113,7 @@ export class Cluster {
   readonly options: OptionChecker;
   readonly resources = new Set<Resource>();
   readonly floor = new VersionFloor();
+  readonly throttle = new Throttle();
   readonly #nodes: Nodes;
   readonly #routes: Routes | undefined;
   readonly #discovers: boolean;
@@ -121,8 +130,8 @@ export class Cluster {
   #id: string | undefined;
   /** The cluster's log time minus `clock.now()`. */
   #clockOffsetMs = 0;
-  #freeSlots = REQUESTS_AT_ONCE;
-  readonly #waitingForSlot = new Set<() => void>();
+  /** When each node last served a request. */
+  readonly #servedAt = new Map<string, number>();
 
   constructor(settings: Settings) {
     const { nodes, transport, token, clusterName, timeout = DEFAULT_TIMEOUT, discover } = settings;
@@ -196,6 +205,7 @@ export class Cluster {
     const signals = signal ? [signal] : [];
     if (this.#closed.signal.aborted) return body(new Call(Math.min(timeoutMs, CLOSE_MS), signals));
     const call = new Call(timeoutMs, [...signals, this.#closed.signal], traceHeaders(this.#traceSource));
+    call.isUrgent = true;
     return this.#track(body(call));
   }
 
@@ -223,15 +233,21 @@ export class Cluster {
   /** Makes one attempt. `stamp` is called just before the request leaves, and returns further headers. */
   async attempt(call: Call, request: Request, stamp?: () => Record<string, string>): Promise<Reply> {
     if (!this.#isGreeted()) await this.#greet(call);
-    if (!request.unqueued) {
-      if (this.#freeSlots > 0) this.#freeSlots--;
-      else await this.#awaitSlot(call);
-    }
+    const lane = call.isUrgent ? 'urgent' : (request.lane ?? 'ordinary');
+    const entered = request.unqueued ? undefined : this.throttle.enter(call, lane, kindOf(request));
+    const permit = entered instanceof Promise ? await entered : entered;
+    let load: Load = 'unknown';
+    call.overload = undefined;
     try {
       call.throwIfCanceled();
-      return await this.#exchange(call, request, stamp?.());
+      const reply = await this.#exchange(call, request, stamp?.());
+      load = permit && request.path === '/v1/batch' && hasShedResult(reply) ? 'overloaded' : 'served';
+      return reply;
+    } catch (error) {
+      load = error === call.overload ? 'overloaded' : loadOf(error);
+      throw error;
     } finally {
-      if (!request.unqueued) this.#freeSlot();
+      permit?.(load);
     }
   }
 
@@ -252,6 +268,8 @@ export class Cluster {
   /** Prefers another node if `error` may be the fault of `node`, for example because it is cut off. */
   blame(node: string, error: unknown): void {
     if (error instanceof RateLimited || !(error instanceof UnavailableError) || error.contended) return;
+    // Another node would need new connections, and would forward the request to the same leader.
+    if (isShed(error)) return;
     this.#nodes.leave(node);
     this.#routes?.drop(node);
   }
@@ -339,23 +357,9 @@ export class Cluster {
     }
   }
 
-  async #awaitSlot(call: Call): Promise<void> {
-    let grant!: () => void;
-    const granted = new Promise<void>((resolve) => this.#waitingForSlot.add((grant = resolve)));
-    const expired = () => new DeadlineExceeded('the request waited behind other requests until its timeout');
-    try {
-      await call.race(granted, { ms: call.remainingMs, expired });
-    } catch (error) {
-      if (!this.#waitingForSlot.delete(grant)) this.#freeSlot();
-      throw error;
-    }
-  }
-
-  #freeSlot(): void {
-    const [next] = this.#waitingForSlot;
-    if (!next) return void this.#freeSlots++;
-    this.#waitingForSlot.delete(next);
-    next();
+  /** Whether a node has served other requests in the second half of an attempt. It is then slow, and has not failed. */
+  #wasOvertaken(node: string, tookMs: number): boolean {
+    return tookMs >= QUEUED_MS_MIN && clock.now() - (this.#servedAt.get(node) ?? -Infinity) < tookMs / 2;
   }
 
   async #exchange(call: Call, request: Request, headers?: Record<string, string>): Promise<Reply> {
@@ -367,11 +371,17 @@ export class Cluster {
     if (request.waitUntil === undefined) this.#nodes.observe(node, clock.now() - sentAt);
     const hint = request.routingKey && reply.head.header('krita-leader');
     if (hint) this.#routes?.learn(hint, node);
-    if (reply.head.status < 300) return reply;
+    if (reply.head.status < 300) {
+      this.#servedAt.set(node, clock.now());
+      return reply;
+    }
     // A proxy's 404 must not pass for a missing key.
     const isFromNode = reply.head.status === 304 || reply.head.header('content-type') === 'application/json';
     if (isFromNode && request.accept?.includes(reply.head.status)) return reply;
-    throw this.#rejection(reply);
+    const error = this.#rejection(reply);
+    const isTimeout = error instanceof DeadlineExceeded && !error.contended;
+    if (isTimeout && this.#wasOvertaken(node, clock.now() - sentAt)) call.overload = error;
+    throw error;
   }
 
   #start(call: Call, request: Request, extraHeaders?: Record<string, string>) {
@@ -416,6 +426,9 @@ export class Cluster {
       // A caller's signal may be a shorter time limit, and a hung leader sends no hint that would replace its route.
       this.#routes?.drop(node);
       call.throwIfCanceled();
+      if (cause instanceof DeadlineExceeded && this.#wasOvertaken(node, Math.min(ms, ATTEMPT_MS_MIN))) {
+        throw (call.overload = new (mayBeSent ? Inconclusive : UnavailableError)(`${node} did not respond in time`));
+      }
       this.transport.closeIdle?.(node);
       this.#nodes.markDown(node);
       if (cause instanceof ConfigurationError && this.#greetedAt === undefined) throw cause;
@@ -444,4 +457,20 @@ export class Cluster {
     this.blame(node, error);
     return error;
   }
+}
+
+/** @internal Returns what a failed attempt shows about its node's load. */
+export function loadOf(error: unknown): Load {
+  if (isShed(error)) return 'overloaded';
+  return error instanceof KritaError && !(error instanceof UnavailableError) ? 'served' : 'unknown';
+}
+
+/** Returns the method and the resource, such as `GET kv`. */
+function kindOf({ method, path }: Request): string {
+  return `${method} ${path.split('/', 3)[2]}`;
+}
+
+function hasShedResult(reply: Reply): boolean {
+  const { results = [] } = reply.json<Partial<Wire['BatchResults']>>();
+  return results.some((it) => 'error' in it && it.error.name === 'OVERLOADED' && isShed(errorOf(it.error)));
 }

@@ -3,13 +3,14 @@
 //
 // A failure in the batch is never a caller's outcome. A violation of a unique index, a missing permission or an
 // unavailable shard can fail other operations too, so each caller repeats its own alone, and gets its own result.
-// Each caller also keeps its own signal and deadline.
+// Each caller also keeps its own signal and deadline. Only after overload does it join another batch, which costs the
+// node less.
 
-import { Call } from './call.js';
+import { Call, isShed } from './call.js';
 import { clock } from './clock.js';
-import type { Cluster } from './cluster.js';
+import { type Cluster, loadOf } from './cluster.js';
 import { identity } from './data.js';
-import { DeadlineExceeded, KritaError, OutcomeUnknown } from './errors.js';
+import { DeadlineExceeded, KritaError, OutcomeUnknown, errorOf } from './errors.js';
 import { type Encoded, batchBody } from './operations.js';
 import type { Wire } from './transport.js';
 import { Write, type Writer } from './writer.js';
@@ -39,6 +40,8 @@ class Member extends Write<Wire['Result']> {
 
   constructor(
     operation: Encoded,
+    /** It has waited for its permit. Alone, it would have to wait again. */
+    readonly hasWaited: boolean,
     override readonly finish: (outcome: Outcome) => void,
   ) {
     super(operation, finish);
@@ -64,8 +67,25 @@ export class Coalescer {
     if (call.trace) return undefined;
     await this.#cluster.ready(call);
     if (call.remainingMs < REMAINING_MS_MIN) return undefined;
+    for (;;) {
+      const entered = this.#cluster.throttle.enter(call, operation.isWrite ? 'puts' : 'gets');
+      const hasWaited = entered instanceof Promise;
+      const permit = hasWaited ? await entered : entered;
+      let outcome: Outcome;
+      try {
+        outcome = await this.#join(call, operation, hasWaited);
+      } finally {
+        permit(outcome === undefined || outcome instanceof KritaError ? loadOf(outcome) : 'served');
+      }
+      if (outcome instanceof OutcomeUnknown) throw outcome;
+      if (!isShed(outcome)) return outcome instanceof KritaError ? undefined : outcome;
+      await call.backOff(outcome);
+    }
+  }
+
+  async #join(call: Call, operation: Encoded, hasWaited: boolean): Promise<Outcome> {
     let member!: Member;
-    const finished = new Promise<Outcome>((resolve) => (member = new Member(operation, resolve)));
+    const finished = new Promise<Outcome>((resolve) => (member = new Member(operation, hasWaited, resolve)));
     this.#queue.add(member);
     this.#schedule();
     let outcome: Outcome;
@@ -78,8 +98,7 @@ export class Coalescer {
       throw error;
     }
     member.onLeave?.();
-    if (outcome instanceof OutcomeUnknown) throw outcome;
-    return outcome instanceof KritaError ? undefined : outcome;
+    return outcome;
   }
 
   #schedule(): void {
@@ -89,7 +108,7 @@ export class Coalescer {
       this.#isScheduled = false;
       while (this.#queue.size > 0 && this.#inFlight < BATCHES_AT_ONCE) {
         const members = this.#take();
-        if (members.length === 1) members[0]?.finish(undefined);
+        if (members.length === 1 && !members[0]?.hasWaited) members[0]?.finish(undefined);
         else void this.#send(members);
       }
     });
@@ -137,10 +156,12 @@ export class Coalescer {
     const results = await this.#cluster
       .attempt(call, { method: 'POST', path: '/v1/batch', json, attemptMs: ATTEMPT_MS, unqueued: true })
       .then((reply) => reply.json<Wire['BatchResults']>().results)
-      .catch(() => undefined);
+      .catch((error: unknown) => (error instanceof KritaError ? error : undefined));
     members.forEach((member, index) => {
+      if (results instanceof KritaError) return member.finish(results);
       const result = results?.[index];
-      member.finish(result && 'found' in result ? result : undefined);
+      if (result && 'error' in result) member.finish(errorOf(result.error));
+      else member.finish(result && 'found' in result ? result : undefined);
     });
   }
 }

@@ -181,6 +181,7 @@ export class Job<T = unknown> extends JobInfo<T> {
   #updates(add: (operation: Encoded, settle: () => void) => void): JobTransaction {
     const update = (name: string, fields?: object) => {
       const operation = encode(name, this.#queue, { receipt: this.receipt, ...fields });
+      operation.isOnClaim = true;
       if (name !== 'extend') operation.onSend = (response) => this.#claim.follow(response);
       add(operation, () => {
         this.#isSettled ||= name !== 'extend';

@@ -70,6 +70,8 @@ export interface Encoded {
   isRange?: boolean;
   /** The operation depends on a job that was read by its ID, so its failure is a conflict. */
   isOnReadJob?: boolean;
+  /** The operation ends or extends the claim on a job, so its commit is urgent. */
+  isOnClaim?: boolean;
   json: string;
   /** Receives the operation's result when its transaction has committed. */
   onCommit?: (result: Wire['Result']) => void;

@@ -74,7 +74,7 @@ export class ReadLocks {
       const owner = this.#token ? { lock_token: this.#token } : { previous_lock_token: this.#previous };
       const body: Wire['LockBody'] = { ...subjects(keys, spans), ...owner, lease_ms: this.#leaseMs };
       // An attempt outlasts the longest lease, because a new request would lose its place in the queue.
-      const limits = { attemptMs: LEASE_MS_MAX + 500, unqueued: true };
+      const limits = { attemptMs: LEASE_MS_MAX + 500, lane: 'locking', unqueued: this.#token !== undefined } as const;
       try {
         const reply = await this.#cluster.attempt(call, {
           method: 'POST',

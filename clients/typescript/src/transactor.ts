@@ -92,6 +92,7 @@ export class Transactor {
     const hot = writes.find(({ key }) => this.#isHot(key));
     const json = batchBody(operations, { atomic: true, lock_token: lockToken, ...inBody('coordinator_key', hot?.key) });
     const request: Request = { method: 'POST', path: '/v1/batch', json, unqueued: lockToken !== undefined };
+    call.isUrgent ||= writes.some(({ isOnClaim }) => isOnClaim);
     const [first] = writes;
     if (!first) return (await this.#cluster.send(call, request)).json();
     const response: Promise<Wire['BatchResults']> = this.#writer.send(call, request, (hot ?? first).key, true);

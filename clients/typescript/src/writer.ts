@@ -4,7 +4,7 @@
 // record of the ID can decide it: a success, a recorded failure, or the answer to a settle request. Any other error
 // covers only its own attempt, and the caller gets OutcomeUnknown.
 
-import { type Call, isTransient } from './call.js';
+import { type Call, isShed, isTransient } from './call.js';
 import type { Cluster, Reply, Request } from './cluster.js';
 import { type Data, inUrl, textOf } from './data.js';
 import {
@@ -175,7 +175,7 @@ export class Writer {
       const [first] = [...again, ...renewed];
       if (!first) break;
       try {
-        await call.backOff(failed.get(first));
+        await call.backOff([...failed.values()].find(isShed) ?? failed.get(first));
       } catch (cause) {
         for (const write of [...again, ...renewed]) {
           const error = call.isCanceled ? canceled(cause) : (failed.get(write) as KritaError);
@@ -209,6 +209,7 @@ export class Writer {
       if (!(outcome instanceof KritaError) || isRecorded(outcome)) return write.finish(outcome);
       const isAmbiguous = outcome instanceof Inconclusive || outcome.code === 'INTERNAL';
       write.isUncertain ||= isSent && isAmbiguous && write.operation.isWrite;
+      call.isUrgent ||= write.isUncertain;
       failed.set(write, outcome);
     });
     return failed;
@@ -221,6 +222,7 @@ export class Writer {
 
   async #settle(call: Call, write: Pick<Write<unknown>, 'operation' | 'slice' | 'sent'>): Promise<Wire['Settled']> {
     if (!write.sent) return { applied: false, version: null };
+    call.isUrgent = true;
     const { id, atomic } = write.sent;
     const query = { key: inUrl(await this.#anchor(call, write, write.sent)), key_encoding: 'base64url', atomic };
     const request: Request = { method: 'POST', path: '/v1/settle', query, headers: id.headers(atomic) };
