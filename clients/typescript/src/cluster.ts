@@ -59,7 +59,7 @@ export interface Request {
   waitUntil?: number;
   /** Do not queue behind other requests: this one waits for long, or others wait for it. */
   unqueued?: boolean;
-  /** The lane in which the request queues, unless its call is urgent. */
+  /** The lane in which the request queues, even if its call is urgent. */
   lane?: LaneName;
 }
 
@@ -233,7 +233,7 @@ export class Cluster {
   /** Makes one attempt. `stamp` is called just before the request leaves, and returns further headers. */
   async attempt(call: Call, request: Request, stamp?: () => Record<string, string>): Promise<Reply> {
     if (!this.#isGreeted()) await this.#greet(call);
-    const lane = call.isUrgent ? 'urgent' : (request.lane ?? 'ordinary');
+    const lane = request.lane ?? (call.isUrgent ? 'urgent' : 'ordinary');
     const entered = request.unqueued ? undefined : this.throttle.enter(call, lane, kindOf(request));
     const permit = entered instanceof Promise ? await entered : entered;
     let load: Load = 'unknown';
