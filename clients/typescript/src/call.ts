@@ -142,7 +142,7 @@ export class Call {
 
   /** Whether this call should try again after an error. */
   mayRetry(error: unknown): boolean {
-    if (!isTransient(error) || this.isExhausted) return false;
+    if (!isTransient(error) || (this.isExhausted && !this.isUrgent)) return false;
     // A node suggests so long a delay only if a shard has lost its quorum.
     const isLostShard = error.code === 'UNAVAILABLE' && (error.retryAfter ?? 0) >= 1;
     return !isLostShard || this.isPatient || this.timeoutMs === Infinity;
