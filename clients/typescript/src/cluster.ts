@@ -106,6 +106,9 @@ const CLOSE_MS = 2000;
 /** An attempt that fails sooner than this has met a fault, not a queue. */
 const QUEUED_MS_MIN = 100;
 
+/** The delay in seconds that a node suggests at a limit, such as that of long polls. Another node may be below it. */
+const LIMIT_RETRY_MIN = 1;
+
 /** @internal */
 export class Cluster {
   readonly timeoutMs: number;
@@ -269,7 +272,7 @@ export class Cluster {
   blame(node: string, error: unknown): void {
     if (error instanceof RateLimited || !(error instanceof UnavailableError) || error.contended) return;
     // Another node would need new connections, and would forward the request to the same leader.
-    if (isShed(error)) return;
+    if (isShed(error) && (error.retryAfter ?? 0) < LIMIT_RETRY_MIN) return;
     this.#nodes.leave(node);
     this.#routes?.drop(node);
   }
