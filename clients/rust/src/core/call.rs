@@ -588,7 +588,7 @@ impl Call {
     pub(crate) fn expire(&mut self, now: Timestamp) -> Error {
         let message = "cannot send the request in time: it waited behind this client's other requests; \
                        send fewer at once, or raise the timeout";
-        self.last.get_or_insert_with(|| Error::new(ErrorCode::Overloaded, message));
+        self.last.get_or_insert_with(|| Error::new(ErrorCode::DeadlineExceeded, message));
         self.is_exhausted = true;
         self.abort(now)
     }

@@ -67,7 +67,11 @@ async fn spike_is_not_amplified_and_its_backlog_yields_to_new_calls() {
         let timely = spike.iter().flatten().filter(|latency| **latency < SECOND).count();
         assert!(timely >= 320 * capacity.per_tick, "{timely}");
         let calls = [spike, after.join_all().await, recovered].concat();
-        assert!(calls.iter().all(|call| matches!(call, Ok(_) | Err(ErrorCode::Overloaded))));
+        assert!(
+            calls
+                .iter()
+                .all(|call| matches!(call, Ok(_) | Err(ErrorCode::Overloaded | ErrorCode::DeadlineExceeded)))
+        );
         let world = cluster.world();
         assert_eq!(world.applied as usize, calls.iter().flatten().count());
         let sessions: BTreeSet<_> = world.request_ids.iter().map(|id| id.session).collect();
