@@ -16,7 +16,7 @@ pub(crate) fn launch(name: &str) -> ! {
     let Err(error) = execute(name);
     eprintln!(
         "{name}: cannot run kritad, which contains this command: {error}. Install or build kritad in the same \
-         directory, or replace this file with a copy of kritad"
+         directory, or build this program with --features standalone"
     );
     // A shell's code for a missing program. The low codes report results, such as a key that does not exist.
     exit(127)
