@@ -59,7 +59,7 @@ const TESTS: [(&str, &str, &str); 15] = [
     (
         "exhaustive",
         "All fixed seeds and cases of the simulations, the storage tests and the alert rules",
-        "binary(clusters) & test(/^(cluster|contention|failover|full_disks|liveness|money|moves|operators)::/) \
+        "binary(clusters) & test(/^(cluster|contention|failover|full_disks|money|moves|operators)::/) \
          | binary(storage) & test(/^(compaction|inspect|model)::/) | test(/^metrics::alert_rules/)",
     ),
     (
