@@ -18,7 +18,7 @@ use krita_proto::v1;
 use krita_runtime::{Instant, Runtime, Stream, TaskClass, timeout};
 
 use crate::memory::{Lane, MemoryBudget, Reservation, UNMETERED_BYTES, WAIT_MAX, transfer_time_max};
-use crate::outgoing::{Ending, FrameSender, SendError, write_queued};
+use crate::outgoing::{Buffers, Ending, FrameSender, SendError, write_queued};
 use crate::transport::{Transport, linger};
 use crate::waiting::Alarm;
 
@@ -42,6 +42,9 @@ pub struct ConnectionOptions {
 /// How many bytes one task reads from or writes to a connection before it yields to the core's other tasks. Otherwise a
 /// peer that sends as fast as this side reads could keep the whole core busy.
 pub(crate) const BYTES_PER_TURN: usize = 256 * 1024;
+
+/// The size of the first read of a connection that has no read buffer.
+const TRANSIENT_READ_BYTES: usize = 16 * 1024;
 
 /// The minimum rate at which a large frame must arrive, in bytes per second.
 pub const FRAME_BYTES_PER_SECOND_MIN: usize = 256 * 1024;
@@ -149,6 +152,7 @@ impl Connection {
             bytes_read: Rc::new(Cell::new(0)),
             bytes_this_turn: 0,
             is_paced: false,
+            _buffers: None,
         };
         Self { receiver, sender }
     }
@@ -242,9 +246,23 @@ pub struct FrameReceiver {
     /// True if the unfinished frame comes from a client and holds a reservation, so the minimum rate applies; see
     /// [`ConnectionOptions::frame_timeout`].
     is_paced: bool,
+    _buffers: Option<Reservation>,
 }
 
 impl FrameReceiver {
+    /// Charges the connection's buffers to `budget`. If they do not fit, the connection keeps none while it is idle.
+    /// The hello must have been accepted.
+    pub fn reserve_buffers(&mut self, budget: &MemoryBudget) {
+        let reservation = budget.try_reserve(Lane::Buffers, Buffers::RESERVED_BYTES);
+        self.sender.set_buffers(if reservation.is_some() { Buffers::Reserved } else { Buffers::Transient });
+        self._buffers = reservation;
+    }
+
+    /// The size of the read buffer, in bytes.
+    pub fn buffer_bytes(&self) -> usize {
+        self.reader.buffer_bytes()
+    }
+
     /// The next frame. After an error the connection cannot be used any more; drop it.
     ///
     /// If the other side connected to us, frames of unknown kind are answered with an error here and skipped. The
@@ -325,7 +343,12 @@ impl FrameReceiver {
             self.fill().await?;
         }
         self.is_paced = false;
-        Ok(self.try_next()?.map(|frame| Received::Frame(frame, Some(reservation))))
+        let frame = self.try_next()?;
+        if self.reader.pending_bytes() == 0 {
+            // The rest of the buffer would keep the frame's memory allocated after its reservation has ended.
+            self.reader = FrameReader::new(self.options.body_bytes_max);
+        }
+        Ok(frame.map(|frame| Received::Frame(frame, Some(reservation))))
     }
 
     /// Reads and discards the current frame, whose size is `bytes`.
@@ -412,6 +435,16 @@ impl FrameReceiver {
         self.sender.send(Flags::NONE, correlation, &error).is_ok()
     }
 
+    /// Replaces the empty read buffer with one that holds only what has arrived.
+    #[inline(never)]
+    fn poll_read_transient(&mut self, context: &mut Context<'_>) -> Poll<io::Result<usize>> {
+        let mut bytes = [0; TRANSIENT_READ_BYTES];
+        let read = Pin::new(&mut *self.transport.borrow_mut()).poll_read(context, &mut bytes);
+        let length = if let Poll::Ready(Ok(length)) = read { length } else { 0 };
+        self.reader = FrameReader::of_bytes(self.options.body_bytes_max, &bytes[..length]);
+        read
+    }
+
     /// Reads once. Returns 0 at the end of the stream.
     fn poll_read(&mut self, context: &mut Context<'_>) -> Poll<Result<usize, ReceiveError>> {
         let ended = self.sender.poll_ended(context);
@@ -419,10 +452,17 @@ impl FrameReceiver {
             return Poll::Ready(Err(ReceiveError::Ended(reason)));
         }
         let was_empty = self.reader.pending_bytes() == 0;
-        let read = Pin::new(&mut *self.transport.borrow_mut()).poll_read(context, self.reader.space());
+        let read = match was_empty && self.sender.buffers() == Buffers::Transient {
+            true => self.poll_read_transient(context),
+            false => Pin::new(&mut *self.transport.borrow_mut())
+                .poll_read(context, self.reader.space())
+                .map_ok(|read| {
+                    self.reader.advance(read);
+                    read
+                }),
+        };
         if let Poll::Ready(read) = read {
             let read = read?;
-            self.reader.advance(read);
             self.last_read = self.runtime.now();
             if was_empty {
                 self.frame_started = self.last_read;

@@ -33,7 +33,7 @@ pub use accept::{AcceptError, AcceptFailure, AcceptOptions, Accepted, Incoming, 
 pub use connect::{ConnectError, ConnectOptions, connect};
 pub use connection::{Connection, ConnectionOptions, FrameReceiver, ReceiveError, Received};
 pub use krita_proto::routing::{CORE_DOMAIN, core_of_server_name, server_name_for_core};
-pub use memory::{Lane, MemoryBudget, Reservation};
+pub use memory::{Lane, MemoryBudget, Pool, Reservation};
 pub use outgoing::{FrameSender, SendError};
 pub use peer::{LinkEvent, LinkState, PeerLink, PeerOptions, RequestError, Supervisor};
 pub use tls::{TlsConfig, TlsError};

@@ -1,4 +1,4 @@
-//! The memory budget of one core for requests and responses in flight, shared by all protocols and by peers.
+//! The memory ledger of one core: the budget for messages in flight, and the pools of working memory.
 //!
 //! A request reserves its full size before its body is read, so an admitted request never waits for memory again and
 //! half-read requests cannot deadlock. What does not fit waits in a FIFO queue for at most [`WAIT_MAX`] and is then
@@ -19,6 +19,10 @@
 //!   (Choudhury and Hahne, "Dynamic queue length thresholds for shared-memory packet switches", 1998). Its first
 //!   message is exempt.
 //!
+//! Working memory is in further lanes, the [`Pool`]s, which borrow from each other in the same way. They have their own
+//! limit, so that the requests in flight cannot take the memory that they need to finish. A task may wait for one
+//! pool while it holds another: an empty lane admits any reservation, so a waiter depends only on its own lane.
+//!
 //! A reservation can be attached to bytes that another core drops, so the state is behind a mutex. Small requests
 //! never take it: each connection has an allowance of [`UNMETERED_BYTES`].
 
@@ -34,6 +38,10 @@ use krita_runtime::{Instant, Runtime};
 
 use crate::connection::FRAME_BYTES_PER_SECOND_MIN;
 
+mod lanes;
+
+pub use lanes::Lane;
+
 /// How long a message waits for memory before it is rejected. Well below the default request timeout, so that the
 /// client can still retry.
 pub const WAIT_MAX: Duration = Duration::from_secs(2);
@@ -41,73 +49,11 @@ pub const WAIT_MAX: Duration = Duration::from_secs(2);
 /// Bytes that a connection may have in flight in each direction without a reservation.
 pub const UNMETERED_BYTES: usize = 64 << 10;
 
-/// The largest message of the small lanes. A full scan page fits.
-const SMALL_BYTES_MAX: usize = 2 << 20;
-
 /// The owner of the memory that is not charged to a token. It is not limited to a share.
 pub const NO_OWNER: u64 = 0;
 
 /// With this factor, one owner gets three quarters of a lane, and two get three sevenths each.
 pub const SHARE_FACTOR: usize = 3;
-
-/// The class of traffic to which a reservation is charged.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Lane {
-    /// Requests of up to 2 MiB.
-    SmallRequests,
-    /// Requests larger than 2 MiB.
-    LargeRequests,
-    /// Responses of up to 2 MiB.
-    SmallResponses,
-    /// Responses larger than 2 MiB.
-    LargeResponses,
-    /// Pages that REST and gRPC scans have buffered.
-    Scans,
-    /// Raft messages, snapshot chunks and other traffic between nodes.
-    Peers,
-}
-
-impl Lane {
-    /// All lanes.
-    pub const ALL: [Self; 6] = [
-        Self::SmallRequests,
-        Self::LargeRequests,
-        Self::SmallResponses,
-        Self::LargeResponses,
-        Self::Scans,
-        Self::Peers,
-    ];
-
-    /// The lane of a request of this size.
-    pub fn of_request(bytes: usize) -> Self {
-        if bytes <= SMALL_BYTES_MAX { Self::SmallRequests } else { Self::LargeRequests }
-    }
-
-    /// The lane of a response of this size.
-    pub fn of_response(bytes: usize) -> Self {
-        if bytes <= SMALL_BYTES_MAX { Self::SmallResponses } else { Self::LargeResponses }
-    }
-
-    /// The lane's label in metrics.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::SmallRequests => "small_requests",
-            Self::LargeRequests => "large_requests",
-            Self::SmallResponses => "small_responses",
-            Self::LargeResponses => "large_responses",
-            Self::Scans => "scans",
-            Self::Peers => "peers",
-        }
-    }
-
-    /// Returns how much of `limit` is set aside for this lane. Other lanes cannot borrow those bytes.
-    fn guaranteed_bytes(self, limit: usize) -> usize {
-        match self {
-            Self::SmallRequests | Self::SmallResponses => limit / 8,
-            Self::LargeRequests | Self::LargeResponses | Self::Scans | Self::Peers => 0,
-        }
-    }
-}
 
 /// One owner's handle to the budget of one core. Clones share the budget.
 #[derive(Clone, Debug)]
@@ -116,11 +62,34 @@ pub struct MemoryBudget {
     owner: u64,
 }
 
+/// One lane of working memory.
+#[derive(Clone, Debug)]
+pub struct Pool {
+    budget: MemoryBudget,
+    lane: Lane,
+}
+
+impl Pool {
+    /// Waits until `bytes` fit, in the order of arrival. The caller must hold nothing of this pool.
+    pub async fn take(&self, bytes: u64) -> Reservation {
+        let reserved = self.budget.reserve_until(self.lane, bytes as usize, std::future::pending).await;
+        reserved.expect("the wait has no time limit")
+    }
+
+    /// Like [`Self::take`], but returns `None` instead of waiting.
+    pub fn try_take(&self, bytes: u64) -> Option<Reservation> {
+        let mut reservation = self.budget.empty(self.lane);
+        reservation.try_resize(bytes as usize).then_some(reservation)
+    }
+}
+
 /// The state of a budget, for metrics.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct MemoryStatistics {
     /// The limit, in bytes.
     pub limit_bytes: usize,
+    /// The limit of all pools together, in bytes.
+    pub pool_limit_bytes: usize,
     /// Messages that are waiting for memory now.
     pub waiting: usize,
     /// Messages that were rejected since the start.
@@ -130,9 +99,14 @@ pub struct MemoryStatistics {
 #[derive(Default, Debug)]
 struct State {
     limit: usize,
-    lanes: [LaneState; Lane::ALL.len()],
+    pool_limit: usize,
+    lanes: [LaneState; Lane::COUNT],
     next_ticket: u64,
     rejected: u64,
+    /// The rejections of each owner since [`MemoryBudget::take_rejections`].
+    unreported: BTreeMap<u64, u32>,
+    /// The waiters of all lanes.
+    waiting: usize,
 }
 
 #[derive(Default, Debug)]
@@ -161,10 +135,14 @@ struct Waiter {
 }
 
 impl MemoryBudget {
-    /// A budget of `limit_bytes`.
+    /// A budget of `limit_bytes` for messages. Only their caps limit the pools, until [`Self::set_pool_limit`].
     pub fn new(limit_bytes: usize) -> Self {
         Self {
-            state: Arc::new(Mutex::new(State { limit: limit_bytes, ..State::default() })),
+            state: Arc::new(Mutex::new(State {
+                limit: limit_bytes,
+                pool_limit: usize::MAX,
+                ..State::default()
+            })),
             owner: NO_OWNER,
         }
     }
@@ -178,6 +156,17 @@ impl MemoryBudget {
     /// Changes the limit. Existing reservations stay valid.
     pub fn set_limit(&self, limit_bytes: usize) {
         self.change(|state| state.limit = limit_bytes);
+    }
+
+    /// Changes the limit of all pools together. Existing reservations stay valid.
+    pub fn set_pool_limit(&self, limit_bytes: usize) {
+        self.change(|state| state.pool_limit = limit_bytes);
+    }
+
+    /// Returns a handle to one of [`Lane::POOLS`].
+    pub fn pool(&self, lane: Lane) -> Pool {
+        assert!(lane.is_pool(), "a message must not wait without a time limit");
+        Pool { budget: self.clone(), lane }
     }
 
     /// Reserves `bytes`, waiting for its turn in the lane for at most `wait_max`. Returns `None` if the
@@ -212,7 +201,7 @@ impl MemoryBudget {
         })
         .await;
         if admitted.is_none() {
-            self.state().rejected += 1;
+            self.state().reject(lane, self.owner);
         }
         admitted
     }
@@ -222,7 +211,7 @@ impl MemoryBudget {
     pub fn try_reserve(&self, lane: Lane, bytes: usize) -> Option<Reservation> {
         self.change(|state| {
             if !state.fits(lane, self.owner, bytes) {
-                state.rejected += 1;
+                state.reject(lane, self.owner);
                 state.lanes[lane as usize].shortages += 1;
                 return None;
             }
@@ -257,11 +246,26 @@ impl MemoryBudget {
         self.state().lanes[lane as usize].used
     }
 
+    /// Bytes that this owner has reserved in a lane.
+    pub(crate) fn owned_bytes(&self, lane: Lane) -> usize {
+        self.state().lanes[lane as usize].used_by(self.owner)
+    }
+
+    /// Returns how many messages of each owner were rejected since the last call.
+    pub fn take_rejections(&self) -> BTreeMap<u64, u32> {
+        std::mem::take(&mut self.state().unreported)
+    }
+
     /// The state of the whole budget.
     pub fn statistics(&self) -> MemoryStatistics {
         let state = self.state();
-        let waiting = state.lanes.iter().map(|lane| lane.waiting).sum();
-        MemoryStatistics { limit_bytes: state.limit, waiting, rejected: state.rejected }
+        let waiting = Lane::IN_FLIGHT.iter().map(|lane| state.lanes[*lane as usize].waiting).sum();
+        MemoryStatistics {
+            limit_bytes: state.limit,
+            pool_limit_bytes: state.pool_limit,
+            waiting,
+            rejected: state.rejected,
+        }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -272,27 +276,43 @@ impl MemoryBudget {
     fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
         let mut state = self.state();
         let result = change(&mut state);
-        let wakers = Lane::ALL.map(|lane| {
+        if state.waiting == 0 {
+            return result;
+        }
+        let wakers = Lane::IN_FLIGHT.into_iter().chain(Lane::POOLS).filter_map(|lane| {
             let (owner, &Waiter { bytes, .. }) = state.lanes[lane as usize].next()?;
             if !state.fits(lane, owner, bytes) {
                 return None;
             }
             state.lanes[lane as usize].owners.get_mut(&owner)?.waiters.front_mut()?.waker.take()
         });
+        let wakers: Vec<Waker> = wakers.collect();
         drop(state);
-        wakers.into_iter().flatten().for_each(Waker::wake);
+        wakers.into_iter().for_each(Waker::wake);
         result
     }
 }
 
 impl State {
     fn fits(&self, lane: Lane, owner: u64, bytes: usize) -> bool {
-        let others = Lane::ALL.into_iter().filter(|other| *other != lane);
-        let others =
-            others.map(|other| self.lanes[other as usize].used.max(other.guaranteed_bytes(self.limit)));
-        let capacity = self.limit.saturating_sub(others.sum()).max(lane.guaranteed_bytes(self.limit));
         let state = &self.lanes[lane as usize];
-        state.used == 0 || state.fits_below(capacity, owner, bytes)
+        state.used == 0 || state.fits_below(self.capacity(lane), owner, bytes)
+    }
+
+    /// The bytes that the other lanes leave for this one.
+    fn capacity(&self, lane: Lane) -> usize {
+        let limit = if lane.is_pool() { self.pool_limit } else { self.limit };
+        let others = lane.group().iter().filter(|other| **other != lane);
+        let others = others.map(|other| self.lanes[*other as usize].used.max(other.guaranteed_bytes(limit)));
+        limit.saturating_sub(others.sum()).clamp(lane.guaranteed_bytes(limit), lane.bytes_max(limit))
+    }
+
+    /// Counts a rejected message. The users of the other pools continue without the memory.
+    fn reject(&mut self, lane: Lane, owner: u64) {
+        if !lane.is_pool() || lane == Lane::Streams {
+            self.rejected += 1;
+            *self.unreported.entry(owner).or_default() += 1;
+        }
     }
 }
 
@@ -352,6 +372,7 @@ impl<'a> Queued<'a> {
     fn join(budget: &'a MemoryBudget, lane: Lane, bytes: usize) -> Self {
         let mut state = budget.state();
         state.next_ticket += 1;
+        state.waiting += 1;
         let ticket = state.next_ticket;
         state.lanes[lane as usize].shortages += 1;
         state.lanes[lane as usize].waiting += 1;
@@ -388,6 +409,7 @@ impl<'a> Queued<'a> {
 impl Drop for Queued<'_> {
     fn drop(&mut self) {
         self.budget.change(|state| {
+            state.waiting -= 1;
             let lane = &mut state.lanes[self.lane as usize];
             lane.waiting -= 1;
             lane.update(self.budget.owner, |owner| drop(owner.waiters.remove(self.position(owner))));
@@ -425,6 +447,21 @@ impl Reservation {
             self.bytes = bytes;
         }
         fits
+    }
+
+    /// The size to which the reservation can grow now. It is below the current size if other lanes need the memory.
+    pub fn capacity(&self) -> usize {
+        let state = self.budget.state();
+        state.capacity(self.lane).saturating_sub(state.lanes[self.lane as usize].used - self.bytes)
+    }
+
+    /// Changes the size even if that exceeds the limit, for memory that is already in use.
+    pub fn set(&mut self, bytes: usize) {
+        if bytes <= self.bytes {
+            return self.shrink_to(bytes);
+        }
+        self.budget.state().lanes[self.lane as usize].add(self.budget.owner, bytes - self.bytes);
+        self.bytes = bytes;
     }
 
     /// Shrinks the reservation to `bytes`, and returns the excess to the budget.

@@ -19,12 +19,34 @@ use krita_proto::version_floor;
 use krita_runtime::{Instant, Notify, Runtime};
 
 use crate::connection::BYTES_PER_TURN;
-use crate::memory::{ReadPace, Reservation};
+use crate::memory::{ReadPace, Reservation, UNMETERED_BYTES};
 use crate::transport::Transport;
 use crate::waiting::{Alarm, Waiters};
 
-/// A write buffer that has grown beyond this is freed once it is written.
-const BUFFER_BYTES_KEPT: usize = 256 * 1024;
+/// How much memory a connection may use without further reservations.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Buffers {
+    /// For the few connections between nodes.
+    Unmetered,
+    /// The connection has reserved [`Self::RESERVED_BYTES`].
+    Reserved,
+    /// The core has no memory to spare, so the connection allocates its buffers for each use.
+    Transient,
+}
+
+impl Buffers {
+    /// The read buffer, two write buffers, and the allowance for open requests.
+    pub(crate) const RESERVED_BYTES: usize = 4 * UNMETERED_BYTES;
+
+    /// A write buffer that has grown beyond this is freed once it is written.
+    fn kept_bytes(self) -> usize {
+        match self {
+            Self::Unmetered => 256 << 10,
+            Self::Reserved => UNMETERED_BYTES,
+            Self::Transient => 1 << 10,
+        }
+    }
+}
 
 /// Why a frame was not queued.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -55,6 +77,7 @@ pub(crate) struct Queue {
     writing: Cell<usize>,
     /// New frames are refused once `waiting + writing` reaches this limit, so the last accepted frame may exceed it.
     bytes_max: usize,
+    buffers: Cell<Buffers>,
     phase: RefCell<Phase>,
     /// Wakes the writer.
     work: Notify,
@@ -100,6 +123,7 @@ impl FrameSender {
                 reserved: RefCell::default(),
                 writing: Cell::new(0),
                 bytes_max,
+                buffers: Cell::new(Buffers::Unmetered),
                 phase: RefCell::new(Phase::Open),
                 work: Notify::new(),
                 changed: Waiters::default(),
@@ -228,6 +252,22 @@ impl FrameSender {
         self.queue.bytes_written.get()
     }
 
+    /// Bytes that the connection may have in flight in each direction without a reservation.
+    pub fn allowance_bytes(&self) -> usize {
+        match self.buffers() {
+            Buffers::Unmetered | Buffers::Reserved => UNMETERED_BYTES,
+            Buffers::Transient => 8 << 10,
+        }
+    }
+
+    pub(crate) fn buffers(&self) -> Buffers {
+        self.queue.buffers.get()
+    }
+
+    pub(crate) fn set_buffers(&self, buffers: Buffers) {
+        self.queue.buffers.set(buffers);
+    }
+
     /// Whether frames can still be queued.
     pub fn is_open(&self) -> bool {
         *self.queue.phase.borrow() == Phase::Open
@@ -336,7 +376,7 @@ async fn write_until_closed(writer: &mut Writer, queue: &Queue) -> io::Result<()
         queue.last_write.set(writer.runtime.now());
         queue.writing.set(0);
         buffer.clear();
-        if buffer.capacity() > BUFFER_BYTES_KEPT {
+        if buffer.capacity() > queue.buffers.get().kept_bytes() {
             buffer = BytesMut::new();
         }
         drop(reserved);

@@ -325,10 +325,13 @@ impl Leader {
         due.map(|(id, _)| *id).find(|id| may_receive(*id))
     }
 
-    /// Sends as many appends to `to` as its replication mode and window allow.
+    /// Sends as many appends to `to` as its replication mode, window and credit allow.
     fn replicate<P: Payload>(&mut self, core: &mut Core<P>, to: ReplicaId) {
-        while let Some(progress) = self.progress.get(&to) {
-            if !progress.is_due(core.log.last(), &core.config) || !self.append_next(core, to) {
+        while let Some(progress) = self.progress.get_mut(&to) {
+            if !progress.is_due(core.log.last(), &core.config)
+                || !progress.check_credit(&core.log)
+                || !self.append_next(core, to)
+            {
                 return;
             }
         }
@@ -396,6 +399,7 @@ impl Leader {
             progress.waiting = true;
             return;
         };
+        entries.iter().for_each(|entry| core.log.record_size(entry));
         let mut expected = (progress.next.0..).zip(&entries);
         let fits = expected.all(|(index, entry)| {
             entry.index.0 == index && core.log.term_of(entry.index) == Some(entry.term)

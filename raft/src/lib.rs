@@ -129,6 +129,7 @@ mod configuration;
 mod core;
 mod election;
 mod failover;
+mod flow;
 mod follower;
 mod healer;
 mod leader;
@@ -149,6 +150,7 @@ mod types;
 
 pub use config::{Config, ConfigError, Restored, Timing};
 pub use configuration::{Configuration, LEARNERS_MAX, VOTERS_MAX};
+pub use flow::{EntryBytes, Flow};
 pub use membership::Membership;
 pub use message::{AppendResult, Body, Message};
 pub use raft::Raft;

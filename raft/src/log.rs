@@ -21,6 +21,7 @@
 
 use std::collections::VecDeque;
 
+use crate::flow::EntryBytes;
 use crate::types::{Entry, Index, Payload, Position, Term, TermRun};
 
 pub(crate) struct Log<P> {
@@ -28,6 +29,10 @@ pub(crate) struct Log<P> {
     runs: VecDeque<TermRun>,
     window: VecDeque<Entry<P>>,
     window_bytes: usize,
+    /// The part of `window_bytes` after `durable`.
+    unwritten_bytes: usize,
+    /// The largest entry that has been appended or loaded.
+    largest_entry_bytes: usize,
     /// The window drops applied entries once it exceeds this size, and durable entries once it exceeds
     /// `window_bytes_max`.
     applied_bytes_max: usize,
@@ -58,6 +63,8 @@ impl<P: Payload> Log<P> {
             runs: from.runs.into(),
             window: VecDeque::new(),
             window_bytes: 0,
+            unwritten_bytes: 0,
+            largest_entry_bytes: 0,
             applied_bytes_max: from.applied_bytes_max,
             window_bytes_max: from.window_bytes_max,
             last: from.last,
@@ -148,6 +155,8 @@ impl<P: Payload> Log<P> {
         }
         self.last = entry.index;
         self.window_bytes += entry.cost();
+        self.unwritten_bytes += entry.cost();
+        self.record_size(&entry);
         self.window.push_back(entry);
     }
 
@@ -161,6 +170,7 @@ impl<P: Payload> Log<P> {
         if after >= self.last {
             return;
         }
+        self.unwritten_bytes -= self.bytes_between(self.durable.max(after), self.last);
         while self.runs.back().is_some_and(|run| run.first > after) {
             self.runs.pop_back();
         }
@@ -195,8 +205,32 @@ impl<P: Payload> Log<P> {
     /// driver.
     pub(crate) fn set_durable(&mut self, through: Index) {
         assert!(through <= self.handed, "only what was handed out can be durable");
+        self.unwritten_bytes -= self.bytes_between(self.durable, through);
         self.durable = self.durable.max(through);
         self.evict();
+    }
+
+    /// The size of the entries in `after + 1 ..= through`, which must be in memory.
+    fn bytes_between(&self, after: Index, through: Index) -> usize {
+        self.from(after.next()).take_while(|entry| entry.index <= through).map(Entry::cost).sum()
+    }
+
+    pub(crate) fn entry_bytes(&self) -> EntryBytes {
+        EntryBytes { unwritten: self.unwritten_bytes, cached: self.window_bytes - self.unwritten_bytes }
+    }
+
+    pub(crate) fn record_size(&mut self, entry: &Entry<P>) {
+        self.largest_entry_bytes = self.largest_entry_bytes.max(entry.cost());
+    }
+
+    pub(crate) fn largest_entry_bytes(&self) -> usize {
+        self.largest_entry_bytes
+    }
+
+    pub(crate) fn evict_through(&mut self, index: Index) {
+        while self.window_start() <= index.min(self.durable) {
+            self.window_bytes -= self.window.pop_front().expect("the window ends at `last`").cost();
+        }
     }
 
     fn evict(&mut self) {
@@ -302,6 +336,7 @@ impl<P: Payload> Log<P> {
             self.window_start() <= self.durable.next(),
             "entries must stay in memory until they are durable"
         );
+        assert_eq!(self.unwritten_bytes == 0, self.durable == self.last, "only unwritten entries count");
         let first_run = self.runs.front().map_or(self.last.next(), |run| run.first);
         assert_eq!(first_run, self.start.index.next(), "the terms of the whole log are known");
     }

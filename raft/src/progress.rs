@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 
 use crate::catch_up::CatchUp;
 use crate::config::Config;
+use crate::flow::Credit;
 use crate::healer::SuspectProgress;
 use crate::status::ReplicationMode;
 use crate::types::{Index, Round, Time};
@@ -46,7 +47,8 @@ pub(crate) struct Progress {
     pub(crate) departing: Option<Departing>,
     /// The last index and the size in bytes of each append in flight. Used only in `Pipeline` mode.
     inflight: VecDeque<(Index, usize)>,
-    inflight_bytes: usize,
+    pub(crate) inflight_bytes: usize,
+    pub(crate) credit: Credit,
 }
 
 impl Progress {
@@ -66,6 +68,7 @@ impl Progress {
             departing: None,
             inflight: VecDeque::new(),
             inflight_bytes: 0,
+            credit: Credit::UNLIMITED,
         }
     }
 

@@ -105,7 +105,7 @@ fn load_and_validate(arguments: &NodeArguments) -> Result<Loaded, ConfigError> {
             file,
             environment: &environment,
             flags: &flags,
-            memory_bytes: crate::memory::machine_bytes(),
+            memory_bytes: krita_toolkit::memory::machine_bytes(),
             cores: crate::node::available_cores(),
             is_here: Some(is_here),
         })

@@ -31,7 +31,6 @@ mod layout;
 pub mod log;
 mod log_limit;
 mod machines;
-mod memory;
 pub mod node;
 mod readable;
 mod recent_log;

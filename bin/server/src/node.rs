@@ -176,7 +176,7 @@ fn announce(build: Build, config: &Config, options: &NodeOptions, machine: &Pref
         node = config.node_id,
         address = %config.bind_address,
         cores = options.cores,
-        memory_bytes = config.machine_memory_bytes,
+        memory_bytes = config.memory_bytes,
         kernel = machine.kernel,
         data = %config.data_directory.display(),
         "starting"

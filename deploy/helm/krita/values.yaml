@@ -29,7 +29,7 @@ config: {}
 # More environment variables for the nodes.
 env: []
 
-# A node runs one core for each whole CPU of its limit, and sizes its caches from the memory limit.
+# A node runs one core for each whole CPU of its limit, and takes memory_bytes from the memory limit.
 resources:
   requests: {cpu: 2, memory: 4Gi}
   limits: {cpu: 2, memory: 4Gi}

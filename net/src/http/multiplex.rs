@@ -2,7 +2,7 @@
 //!
 //! A connection may have thousands of streams, because long polls are idle and a client queues every call beyond the
 //! stream limit. The first [`HttpOptions::requests_max`] streams are admitted without a reservation. Each further
-//! stream is an [`ExtraStream`], which reserves memory from a budget that all connections of the core share. Unless it
+//! stream is an [`ExtraStream`], which reserves memory from a pool that all connections of the core share. Unless it
 //! is a long poll, it also needs a permit before it is executed. A connection has `requests_max` permits.
 //!
 //! A burst may wait for permits for any time. But while further requests keep arriving, they displace those that have
@@ -22,7 +22,7 @@ use krita_runtime::Instant;
 use super::HttpOptions;
 use super::body::BodyError;
 use super::monitor::{Monitor, Started};
-use crate::memory::{Lane, MemoryBudget, Reservation};
+use crate::memory::{Lane, MemoryBudget, NO_OWNER, Reservation};
 
 /// The bytes charged for a stream's task and state, in addition to its headers and body.
 const STREAM_BYTES: usize = 8 << 10;
@@ -39,11 +39,9 @@ const DISPLACE_AFTER: Duration = Duration::from_secs(1);
 
 /// The shared state of one connection's streams.
 pub(super) struct Multiplex {
-    /// The memory of the core's extra streams.
-    stream_memory: MemoryBudget,
-    /// The core's budget for requests and responses.
     memory: MemoryBudget,
-    response_allowance: MemoryBudget,
+    /// The same ledger, with this connection as the owner.
+    own_memory: MemoryBudget,
     /// The number of unused permits. It is 0 whenever a stream in `queue` is waiting.
     free_permits: Cell<u32>,
     /// The streams that wait for a permit: at most `queue_max` entries, including those of cancelled streams.
@@ -65,11 +63,10 @@ pub(super) struct ExtraStream {
 struct Permit(Rc<Multiplex>);
 
 impl Multiplex {
-    pub(super) fn new(options: &HttpOptions, stream_memory: MemoryBudget, memory: MemoryBudget) -> Self {
+    pub(super) fn new(options: &HttpOptions, memory: MemoryBudget, connection: u64) -> Self {
         Self {
-            stream_memory,
+            own_memory: memory.for_owner(NO_OWNER + 1 + connection),
             memory,
-            response_allowance: MemoryBudget::new(RESPONSE_ALLOWANCE_BYTES),
             free_permits: Cell::new(options.requests_max),
             queue: RefCell::default(),
             queue_max: 2 * options.streams_max as usize,
@@ -84,7 +81,7 @@ impl Multiplex {
         let authority = request.uri().authority().map_or(0, |authority| authority.as_str().len());
         let head_bytes = STREAM_BYTES + target + authority + fields.sum::<usize>();
         Some(ExtraStream {
-            memory: RefCell::new(self.stream_memory.try_reserve(Lane::SmallRequests, head_bytes)?),
+            memory: RefCell::new(self.memory.try_reserve(Lane::Streams, head_bytes)?),
             multiplex: self.clone(),
             head_bytes,
             needs_permit: Cell::new(!started.is_idle),
@@ -95,8 +92,10 @@ impl Multiplex {
 
     /// Reserves memory for a small response, or for one chunk of a streamed one.
     pub(super) fn reserve_response(&self, bytes: usize) -> Option<Reservation> {
-        let reserve = |budget: &MemoryBudget| budget.try_reserve(Lane::SmallResponses, bytes);
-        reserve(&self.response_allowance).or_else(|| reserve(&self.memory))
+        let is_allowed =
+            self.own_memory.owned_bytes(Lane::StreamResponses) + bytes <= RESPONSE_ALLOWANCE_BYTES;
+        let pooled = is_allowed.then(|| self.own_memory.try_reserve(Lane::StreamResponses, bytes)).flatten();
+        pooled.or_else(|| self.memory.try_reserve(Lane::SmallResponses, bytes))
     }
 
     /// Waits for a permit, in the order of arrival. `None`: the request was displaced.
@@ -152,7 +151,7 @@ impl ExtraStream {
         self.memory.borrow_mut().try_resize(self.head_bytes + bytes)
     }
 
-    /// Reserves memory for a large body from the stream budget, so that a burst of queued uploads does not exhaust the
+    /// Reserves memory for a large body from the streams' pool, so that a burst of queued uploads does not exhaust the
     /// core's main budget. The body must be small enough that the main budget could hold one such body per permit. That
     /// way the main budget still bounds the requests being executed.
     pub(super) fn reserve_upload(
@@ -161,9 +160,9 @@ impl ExtraStream {
         owner: u64,
         options: &HttpOptions,
     ) -> Option<Reservation> {
-        let Multiplex { stream_memory, memory, .. } = &*self.multiplex;
+        let memory = &self.multiplex.memory;
         let is_moderate = bytes <= memory.statistics().limit_bytes / options.requests_max as usize;
-        is_moderate.then(|| stream_memory.for_owner(owner).try_reserve(Lane::LargeRequests, bytes)).flatten()
+        is_moderate.then(|| memory.for_owner(owner).try_reserve(Lane::StreamUploads, bytes)).flatten()
     }
 
     /// Waits until the request may be executed. Its body must have been read: an unread one would occupy the

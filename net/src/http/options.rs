@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use krita_proto::frame::BODY_BYTES_MAX;
 
-/// How a core serves HTTP. Nodes run with the defaults, but may lower `stream_bytes_max`.
+/// How a core serves HTTP. Nodes run with the defaults.
 #[derive(Clone, Debug)]
 pub struct HttpOptions {
     /// The maximum size of one request's headers, including its target, in bytes. A larger request gets status 431
@@ -36,9 +36,6 @@ pub struct HttpOptions {
     /// How many streams of one connection are admitted without a reservation. It is also how many of the connection's
     /// extra streams may execute at the same time, not counting long polls.
     pub requests_max: u32,
-    /// The memory budget for the extra streams (those beyond `requests_max`) of all connections, including their
-    /// uploads of moderate size.
-    pub stream_bytes_max: usize,
     /// Closes a connection whose rapid resets outnumber its completed requests by this many. A rapid reset cancels a
     /// request just after it has started. Long polls, and a few resets per second, do not count.
     pub resets_max: u32,
@@ -61,7 +58,6 @@ impl Default for HttpOptions {
             stall_timeout: Duration::from_secs(60),
             streams_max: 20_000,
             requests_max: 128,
-            stream_bytes_max: 384 << 20,
             resets_max: 500,
             outgoing_bytes_max: 32 << 20,
             shutdown_timeout: Duration::from_secs(2),

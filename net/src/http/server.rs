@@ -40,8 +40,8 @@ const CONNECTION_WINDOW_BYTES: u32 = 2 * 1024 * 1024;
 /// HTTP/2: how many bytes of one response may wait for the socket.
 const SEND_BUFFER_BYTES: usize = 128 * 1024;
 
-/// HTTP/1.1: how many bytes of a body are read at once.
-const READ_BUFFER_BYTES: usize = 128 * 1024;
+/// HTTP/1.1: how many bytes may be buffered in each direction.
+const HTTP1_BUFFER_BYTES: usize = 128 * 1024;
 
 /// The HTTP server of one core.
 pub struct HttpServer<S: HttpService> {
@@ -49,8 +49,6 @@ pub struct HttpServer<S: HttpService> {
     service: Rc<S>,
     options: Rc<HttpOptions>,
     memory: MemoryBudget,
-    /// See [`HttpOptions::stream_bytes_max`].
-    stream_memory: MemoryBudget,
     scratch: Scratch,
     date: RefCell<(u64, HeaderValue)>,
     connections: RefCell<BTreeMap<u64, Rc<Monitor>>>,
@@ -79,7 +77,6 @@ impl<S: HttpService> HttpServer<S> {
             runtime,
             service: Rc::new(service),
             memory,
-            stream_memory: MemoryBudget::new(options.stream_bytes_max),
             options: Rc::new(options),
             scratch: Rc::new(RefCell::new(vec![0; SCRATCH_BYTES].into_boxed_slice())),
             date: RefCell::new((u64::MAX, HeaderValue::from_static(""))),
@@ -138,11 +135,7 @@ impl<S: HttpService> HttpServer<S> {
             class: Cell::new(self.runtime.class()),
             peer: HttpPeer { address, is_encrypted, is_surplus },
             waiting: Cell::new(0),
-            multiplex: Rc::new(Multiplex::new(
-                &self.options,
-                self.stream_memory.clone(),
-                self.memory.clone(),
-            )),
+            multiplex: Rc::new(Multiplex::new(&self.options, self.memory.clone(), number)),
         });
         let calls = Calls { server: self.clone(), rules };
         match version {
@@ -168,7 +161,9 @@ impl<S: HttpService> HttpServer<S> {
         // The monitor enforces the time limits.
         builder.header_read_timeout(None).auto_date_header(false).half_close(false).keep_alive(true);
         builder.max_headers(self.options.headers_max).max_header_size(self.options.header_bytes_max);
-        builder.max_buf_size(READ_BUFFER_BYTES.max(self.options.header_bytes_max));
+        // Otherwise hyper copies each response into a buffer that it never shrinks.
+        builder.writev(true);
+        builder.max_buf_size(HTTP1_BUFFER_BYTES.max(self.options.header_bytes_max));
         let mut connection = builder.serve_connection(stream, calls);
         let mut shutdown = Shutdown::default();
         let outcome = poll_fn(|context| {

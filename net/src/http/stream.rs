@@ -10,12 +10,17 @@ use bytes::Bytes;
 use futures_util::io::{AsyncRead, AsyncWrite};
 use hyper::rt::ReadBufCursor;
 
+use super::HttpVersion;
 use super::monitor::Monitor;
 
 /// Size of the buffer that all connections of a core read through.
 pub(super) const SCRATCH_BYTES: usize = 64 * 1024;
 
-/// The read buffer of a core. It holds bytes only while a stream is being polled.
+/// The most bytes of one HTTP/1.1 read. Whenever a read fills hyper's buffer, hyper doubles it, and an idle connection
+/// then keeps it.
+const HTTP1_READ_BYTES_MAX: usize = 16 * 1024 - 1;
+
+/// The I/O buffer of a core. It holds bytes only while a stream is being polled.
 pub(super) type Scratch = Rc<RefCell<Box<[u8]>>>;
 
 /// A stream for hyper; see the module.
@@ -89,7 +94,10 @@ impl<T: AsyncRead + Unpin> hyper::rt::Read for HttpStream<T> {
         }
         // hyper's buffer is not initialised, and declaring a part of it as filled would be unsafe, so copy instead.
         let mut scratch = this.scratch.borrow_mut();
-        let length_max = buffer.remaining().min(scratch.len());
+        let length_max = buffer.remaining().min(match this.monitor.version {
+            HttpVersion::One => HTTP1_READ_BYTES_MAX,
+            HttpVersion::Two => scratch.len(),
+        });
         let polled = Pin::new(&mut this.transport).poll_read(context, &mut scratch[..length_max]);
         polled.map_ok(|length| {
             this.line.refuse_fragments(&this.monitor, &mut scratch[..length]);
@@ -106,6 +114,21 @@ impl<T: AsyncWrite + Unpin> hyper::rt::Write for HttpStream<T> {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.transport).poll_write(context, bytes)
+    }
+
+    /// Gathers the parts, so that a response's head and body share one system call and one TLS record.
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        parts: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let this = self.get_mut();
+        if let Some(first) = parts.first().filter(|first| parts.len() == 1 || first.len() >= SCRATCH_BYTES) {
+            return Pin::new(&mut this.transport).poll_write(context, first);
+        }
+        let mut scratch = this.scratch.borrow_mut();
+        let length = io::Write::write_vectored(&mut &mut scratch[..], parts)?;
+        Pin::new(&mut this.transport).poll_write(context, &scratch[..length])
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {

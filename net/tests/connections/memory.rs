@@ -202,3 +202,47 @@ fn owner_that_holds_the_least_is_served_first() {
     assert!(earlier.as_mut().now_or_never().is_none());
     assert!(later.now_or_never().flatten().is_some() && earlier.now_or_never().flatten().is_some());
 }
+
+#[test]
+fn pools_share_one_limit_but_never_wait_for_each_other() {
+    let budget = budget();
+    budget.set_pool_limit(16 * MIB);
+    let _requests = budget.charge(LARGE, 100 * MIB);
+    let [patches, reads] = [Lane::Patches, Lane::Reads].map(|lane| budget.pool(lane));
+    let held: Vec<_> = (0..64).map_while(|_| patches.try_take(1 << 20)).collect();
+    assert_eq!(held.len(), 12, "the rest is guaranteed to the other pools");
+    let largest = reads.try_take(16 << 20).expect("an empty pool admits any size");
+    let mut next = Box::pin(reads.take(16 << 20));
+    assert!(next.as_mut().now_or_never().is_none());
+    drop(largest);
+    assert!(next.now_or_never().is_some());
+}
+
+#[test]
+fn idle_connection_keeps_a_buffer_only_if_it_has_reserved_one() {
+    for (pool_limit, keeps_buffer) in [(64 * MIB, true), (MIB, false)] {
+        let world = World::default();
+        let budget = budget();
+        budget.set_pool_limit(pool_limit);
+        let _other = budget.charge(Lane::Buffers, 1);
+        world.block_on(async {
+            let (mut receiver, _, stream) = client(&world).await;
+            receiver.reserve_buffers(&budget);
+            let sizes = [10, 3 * MIB, 40_000, 10];
+            send(
+                &world,
+                stream,
+                sizes.map(|bytes| encoded(FrameKind::Put, 2, bytes)).concat(),
+                10_000,
+                Duration::ZERO,
+            );
+            for bytes in sizes {
+                let received = receiver.receive_within(&budget).await.unwrap();
+                assert!(matches!(received, Received::Frame(frame, _) if frame.body == vec![7; bytes]));
+            }
+            drop(receiver.receive_within(&budget).now_or_never());
+            assert_eq!(receiver.buffer_bytes() > 0, keeps_buffer);
+            assert_eq!(budget.used_bytes(Lane::Buffers) > 1, keeps_buffer);
+        });
+    }
+}

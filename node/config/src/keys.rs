@@ -111,7 +111,7 @@ const fn integer(min: u64, max: u64, unit: &'static str) -> Kind {
 
 /// Every key, in the order of the documentation.
 #[rustfmt::skip]
-pub const KEYS: [Key; 55] = [
+pub const KEYS: [Key; 56] = [
     key("cluster_name", Kind::Name, None,
         "Name of the cluster. Nodes and clients that use a different name are rejected."),
     key("node_id", Kind::Name, None,
@@ -204,18 +204,21 @@ pub const KEYS: [Key; 55] = [
         "Free space to reserve on the file system of data_directory. Below it, puts are rejected until you delete keys \
          (deletes may use the reserve) or enlarge the disk. auto: 256 MiB, or one segment per core if that is more. \
          With a smaller reserve, deletes may be unable to free space on a full disk."),
+    key("memory_bytes", Kind::BytesOrAuto { min: 256 * MIB, max: 65536 * GIB }, Some("auto"),
+        "The node's memory limit, which it divides among storage, requests, connections and replication. The next four \
+         sizes are reduced if they do not fit. auto: the cgroup's limit, or the machine's memory."),
     key("memtable_bytes", Kind::BytesOrAuto { min: MIB, max: 1024 * GIB }, Some("auto"),
         "Memory for memtables, which hold recent writes until they are flushed to sorted runs. Total for all cores. \
-         auto: 1/16 of the machine's memory, at least 16 MiB and at most 2 GiB."),
+         auto: 1/16 of memory_bytes, at least 16 MiB and at most 2 GiB."),
     key("block_cache_bytes", Kind::BytesOrAuto { min: MIB, max: 1024 * GIB }, Some("auto"),
-        "Memory for caching blocks of sorted runs. Total for all cores. auto: 1/8 of the machine's memory, at least 16 \
+        "Memory for caching blocks of sorted runs. Total for all cores. auto: 1/8 of memory_bytes, at least 16 \
          MiB."),
     key("filter_bytes", Kind::BytesOrAuto { min: MIB, max: 1024 * GIB }, Some("auto"),
         "Memory for the filters that avoid disk reads for missing keys, about 10 bits per key. Total for all cores. \
-         auto: 1/16 of the machine's memory, at least 16 MiB."),
+         auto: 1/16 of memory_bytes, at least 16 MiB."),
     key("value_cache_bytes", Kind::BytesOrAuto { min: 0, max: 1024 * GIB }, Some("auto"),
-        "Memory for caching values longer than inline_value_bytes. Total for all cores. auto: 1/8 of the machine's \
-         memory, at least 16 MiB."),
+        "Memory for caching values longer than inline_value_bytes. Total for all cores. auto: 1/8 of \
+         memory_bytes, at least 16 MiB."),
     key("inline_value_bytes", Kind::Bytes { min: 512, max: 32 * 1024 }, Some("32KiB"),
         "Longest value that is stored in key order and compressed. A longer one stays in the log, so it is rewritten \
          less often. Lower this only for values that do not compress and are not scanned."),

@@ -29,6 +29,7 @@ use krita_runtime::IoBackend;
 pub use document::text_of;
 pub use keys::{KEYS, Key, Kind};
 pub use log_level::filter as log_filter;
+pub use memory::CoreMemory;
 pub use reference::reference;
 pub use running::{Differences, RUNNING};
 pub use traces::{Headers, Traces};
@@ -53,6 +54,8 @@ pub struct Config {
     pub data_directory: PathBuf,
     /// The machine's memory, or the cgroup limit if that is lower. Detected, not configured.
     pub machine_memory_bytes: Option<u64>,
+    /// The node's memory limit. `None` if it is `auto` and the machine's memory is unknown.
+    pub memory_bytes: Option<u64>,
     /// The port for both client and node-to-node traffic.
     pub port: u16,
     /// The address to listen on.
@@ -219,7 +222,8 @@ pub fn load(sources: Sources<'_>) -> Result<Loaded, ConfigErrors> {
     let Merged { values, mut warnings, errors, invalid_keys } = merge(sources).map_err(ConfigErrors)?;
     let mut errors = Errors { texts: errors, given: &values, invalid_keys };
     let values = Values { given: &values, memory_bytes, cores, is_here };
-    let config = assemble(&values, &mut errors, &mut warnings);
+    let mut config = assemble(&values, &mut errors, &mut warnings);
+    config.fit_memory(config.cores.unwrap_or(cores), &mut warnings);
     let errors = errors.texts;
     if errors.is_empty() { Ok(Loaded { config, warnings }) } else { Err(ConfigErrors(errors)) }
 }
@@ -320,11 +324,15 @@ impl Values<'_> {
         parse_bytes(self.text(name)).expect("the table has checked it")
     }
 
+    fn memory_limit(&self) -> Option<u64> {
+        self.optional("memory_bytes").map(|_| self.bytes("memory_bytes")).or(self.memory_bytes)
+    }
+
     /// A memory budget in bytes, with `auto` resolved.
     fn budget(&self, name: &str) -> u64 {
         match self.optional(name) {
             Some(text) => parse_bytes(text).expect("the table has checked it"),
-            None => memory::automatic(name, self.memory_bytes),
+            None => memory::automatic(name, self.memory_limit()),
         }
     }
 
@@ -388,6 +396,7 @@ fn assemble(values: &Values<'_>, errors: &mut Errors<'_>, warnings: &mut Vec<Str
         join,
         data_directory: values.path("data_directory"),
         machine_memory_bytes: values.memory_bytes,
+        memory_bytes: values.memory_limit(),
         port,
         bind_address,
         bind_address_ipv6,

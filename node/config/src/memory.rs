@@ -1,4 +1,9 @@
-//! Computes the memory budgets that are set to `auto`, as bounded fractions of the machine's memory.
+//! Divides a node's memory limit.
+//!
+//! Storage comes first: memtables, filters and caches. The rest has five equal parts: messages in flight, pools of
+//! working memory, replication, connections, and headroom for the allocator and for what no budget counts.
+
+use super::Config;
 
 const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
@@ -6,7 +11,7 @@ const GIB: u64 = 1 << 30;
 /// The assumed memory size if the actual one is unknown.
 const MACHINE_BYTES_DEFAULT: u64 = GIB;
 
-/// One budget: the machine's memory divided by `divisor`, clamped to `min..=max`.
+/// One budget: the memory limit divided by `divisor`, clamped to `min..=max`.
 struct Share {
     name: &'static str,
     divisor: u64,
@@ -23,23 +28,109 @@ const SHARES: [Share; 4] = [
     Share { name: "value_cache_bytes", divisor: 8, min: 16 * MIB, max: 256 * GIB },
 ];
 
-/// The value of `auto` for a key, on a machine with the given memory.
-pub(super) fn automatic(name: &str, machine_bytes: Option<u64>) -> u64 {
+/// The value of `auto` for a key, under the given memory limit.
+pub(super) fn automatic(name: &str, limit_bytes: Option<u64>) -> u64 {
     let share =
         SHARES.iter().find(|share| share.name == name).expect("every key with auto bytes has a share");
-    let bytes = machine_bytes.unwrap_or(MACHINE_BYTES_DEFAULT) / share.divisor;
+    let bytes = limit_bytes.unwrap_or(MACHINE_BYTES_DEFAULT) / share.divisor;
     bytes.clamp(share.min, share.max) / MIB * MIB
 }
 
-/// The minimum budget of a core for requests and responses in flight.
-const IN_FLIGHT_BYTES_MIN: u64 = 32 * MIB;
+/// What a core needs whatever the limit is.
+const CORE_MIN: CoreMemory = CoreMemory { in_flight: 32 << 20, pools: 16 << 20, replication: 16 << 20 };
 
-impl super::Config {
-    /// One core's budget for requests and responses in flight. The cores share a third of the sum of the memtable,
-    /// filter and cache sizes. With `auto` sizes, that is an eighth of the machine's memory.
-    pub fn in_flight_bytes(&self, cores: u16) -> usize {
-        let sized = self.memtable_bytes + self.block_cache_bytes + self.filter_bytes + self.value_cache_bytes;
-        usize::try_from((sized / 3 / u64::from(cores.max(1))).max(IN_FLIGHT_BYTES_MIN)).unwrap_or(usize::MAX)
+/// What the process needs besides its budgets and its cores: code, stacks, metadata and a few connections.
+const PROCESS_BYTES: u64 = 64 * MIB;
+
+/// Small caches do not reduce a core's replication window below this.
+const REPLICATION_BYTES_WANTED: u64 = 64 * MIB;
+
+/// The memory of a native connection without buffers: its tasks and its TLS session.
+const CONNECTION_BYTES: u64 = 16 << 10;
+
+/// One core's parts of the memory limit, in bytes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct CoreMemory {
+    /// For requests and responses in flight.
+    pub in_flight: usize,
+    /// For the pools of working memory.
+    pub pools: usize,
+    /// For the Raft entries of all shards.
+    pub replication: usize,
+}
+
+impl CoreMemory {
+    fn total(self) -> u64 {
+        (self.in_flight + self.pools + self.replication) as u64
+    }
+}
+
+impl Config {
+    /// Divides the memory that storage leaves.
+    pub fn core_memory(&self, cores: u16) -> CoreMemory {
+        let cores = u64::from(cores.max(1));
+        let part = self.part_bytes() / cores;
+        // Whoever has configured small caches wants a small node, even on a large machine.
+        let scaled = self.storage_bytes() / 3 / cores;
+        let bounded =
+            |bytes: u64, min: usize| usize::try_from(bytes.min(part)).unwrap_or(usize::MAX).max(min);
+        CoreMemory {
+            in_flight: bounded(scaled, CORE_MIN.in_flight),
+            pools: bounded(part, CORE_MIN.pools),
+            replication: bounded(scaled.max(REPLICATION_BYTES_WANTED), CORE_MIN.replication),
+        }
+    }
+
+    /// `connections_max`, or fewer if the memory does not suffice.
+    pub fn connections_within_memory(&self) -> u32 {
+        self.connections_max.min(u32::try_from(self.part_bytes() / CONNECTION_BYTES).unwrap_or(u32::MAX))
+    }
+
+    /// Checks the sum of all budgets against the limit, and shrinks those of storage if they leave too little. Nothing
+    /// here is an error, because a node that has run with these settings must still start.
+    pub(super) fn fit_memory(&mut self, cores: u16, warnings: &mut Vec<String>) {
+        let Some(limit) = self.memory_bytes else { return };
+        if let Some(machine) = self.machine_memory_bytes.filter(|machine| *machine < limit) {
+            warnings.push(format!(
+                "memory_bytes exceeds the {} MiB of this machine or cgroup, so the kernel may kill the node; lower it",
+                machine / MIB
+            ));
+        }
+        let of_cores = u64::from(cores) * CORE_MIN.total();
+        // Connections get a fifth of what storage leaves.
+        let needed = of_cores + PROCESS_BYTES.max(of_cores / 4);
+        let automatic = SHARES.iter().map(|share| automatic(share.name, Some(limit))).sum();
+        let allowed = limit.saturating_sub(needed).max(automatic);
+        let wanted = self.storage_bytes();
+        if wanted > allowed {
+            let Self { memtable_bytes, block_cache_bytes, filter_bytes, value_cache_bytes, .. } = self;
+            for bytes in [memtable_bytes, block_cache_bytes, filter_bytes, value_cache_bytes] {
+                *bytes = (*bytes / MIB * (allowed / MIB) / wanted.div_ceil(MIB) * MIB).max(MIB.min(*bytes));
+            }
+            warnings.push(format!(
+                "reduced the memtables, filters and caches from {} to {} MiB to fit the memory limit; lower their \
+                 sizes, or raise memory_bytes",
+                wanted / MIB,
+                self.storage_bytes() / MIB
+            ));
+        }
+        if self.storage_bytes() + needed > limit {
+            warnings.push(format!(
+                "the memory limit of {} MiB is too low for cores: {cores}, so the node can exceed it under load; lower \
+                 cores, or add memory",
+                limit / MIB
+            ));
+        }
+    }
+
+    fn storage_bytes(&self) -> u64 {
+        self.memtable_bytes + self.block_cache_bytes + self.filter_bytes + self.value_cache_bytes
+    }
+
+    /// A fifth of what storage leaves. An unknown limit restricts nothing.
+    fn part_bytes(&self) -> u64 {
+        let rest = self.memory_bytes.map_or(1024 * GIB, |limit| limit.saturating_sub(self.storage_bytes()));
+        rest.max(PROCESS_BYTES) / 5
     }
 }
 

@@ -3,12 +3,13 @@
 use super::Config;
 
 /// The keys that take effect without a restart. `docs/reference/configuration.md` marks them.
-pub const RUNNING: [&str; 30] = [
+pub const RUNNING: [&str; 31] = [
     "tls_cert_path",
     "token",
     "token_sha256",
     "console",
     "cors_origins",
+    "memory_bytes",
     "memtable_bytes",
     "block_cache_bytes",
     "value_cache_bytes",
@@ -58,6 +59,7 @@ impl Config {
             join,
             data_directory,
             machine_memory_bytes: _,
+            memory_bytes,
             port,
             bind_address,
             bind_address_ipv6,
@@ -111,6 +113,7 @@ impl Config {
             ("token_sha256", same_security && self.token_digest != *token_digest),
             ("console", self.console != *console),
             ("cors_origins", self.cors_origins != *cors_origins),
+            ("memory_bytes", self.memory_bytes != *memory_bytes),
             ("memtable_bytes", self.memtable_bytes != *memtable_bytes),
             ("block_cache_bytes", self.block_cache_bytes != *block_cache_bytes),
             ("value_cache_bytes", self.value_cache_bytes != *value_cache_bytes),
@@ -184,6 +187,7 @@ impl Config {
             token_digest,
             console: *console,
             cors_origins: cors_origins.clone(),
+            memory_bytes: *memory_bytes,
             memtable_bytes: *memtable_bytes,
             block_cache_bytes: *block_cache_bytes,
             value_cache_bytes: *value_cache_bytes,

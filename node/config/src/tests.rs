@@ -351,6 +351,47 @@ fn budgets_default_to_shares_of_the_machine_memory() {
 }
 
 #[test]
+fn budgets_add_up_to_less_than_the_memory_limit() {
+    for (limit_mib, cores) in [(256, 1), (512, 1), (512, 3), (4096, 2), (8192, 64)] {
+        for caches in ["auto", "1MiB", "64GiB"] {
+            let config = accepted(&format!(
+                "memory_bytes: {limit_mib}MiB\ncores: {cores}\nblock_cache_bytes: {caches}"
+            ));
+            let core = config.core_memory(cores);
+            let storage = config.memtable_bytes
+                + config.block_cache_bytes
+                + config.filter_bytes
+                + config.value_cache_bytes;
+            let of_cores = u64::from(cores) * (core.in_flight + core.pools + core.replication) as u64;
+            let connections = u64::from(config.connections_within_memory()) << 14;
+            assert!(
+                storage + of_cores + connections < limit_mib << 20,
+                "{limit_mib} MiB, {cores} cores, {caches}"
+            );
+        }
+    }
+    refused("memory_bytes: 100MiB", &["memory_bytes", "256 MiB"]);
+}
+
+#[test]
+fn memory_limit_that_cannot_hold_causes_a_warning() {
+    let warns = |key, value, text| {
+        let others =
+            [("memory_bytes", "512MiB"), ("cores", "1")].into_iter().filter(|(other, _)| *other != key);
+        let settings: Vec<_> = others.chain([(key, value)]).collect();
+        load_with(EXAMPLE, &[("KRITA_TOKEN", "x")], &settings)
+            .unwrap()
+            .warnings
+            .iter()
+            .any(|it| it.contains::<&str>(text))
+    };
+    assert!(!warns("cores", "2", "memory"));
+    assert!(warns("cores", "8", "too low"));
+    assert!(warns("value_cache_bytes", "1GiB", "reduced"));
+    assert!(warns("memory_bytes", "9GiB", "exceeds"));
+}
+
+#[test]
 fn list_of_cpus_determines_the_number_of_cores() {
     let pinning = |lines: &str| {
         let config = accepted(lines);

@@ -179,7 +179,7 @@ impl Admission {
             usage.report(needed());
             let (admitted, connections_max) = (self.client_limit(), self.running.config().connections_max);
             if self.node.is_first_core()
-                && admitted < connections_max
+                && admitted < self.running.config().connections_within_memory()
                 && !std::mem::replace(&mut has_warned, true)
             {
                 tracing::info!(
@@ -213,9 +213,9 @@ impl Admission {
         }
     }
 
-    /// How many client connections the node admits: `connections_max`, or fewer if file descriptors are short.
+    /// How many client connections the node admits: `connections_max`, or fewer if descriptors or memory are short.
     fn client_limit(&self) -> u32 {
-        self.node.input().descriptors.clients_max(self.running.config().connections_max)
+        self.node.input().descriptors.clients_max(self.running.config().connections_within_memory())
     }
 
     fn report_if_full(

@@ -18,9 +18,6 @@ use crate::{grpc, rest};
 /// How long a core that shuts down waits for its last HTTP connections.
 const CLOSE_WAIT_MAX: Duration = Duration::from_secs(2);
 
-/// The memory of a core's HTTP/2 streams is at most this multiple of its memory budget.
-const STREAM_BUDGETS: usize = 4;
-
 /// The HTTP connections of one core.
 pub struct HttpFrontEnd {
     runtime: Runtime,
@@ -30,8 +27,7 @@ pub struct HttpFrontEnd {
 impl HttpFrontEnd {
     pub(super) fn new(gateway: Rc<Gateway>) -> Self {
         let (runtime, memory) = (gateway.runtime().clone(), gateway.memory().clone());
-        let options = options(memory.statistics().limit_bytes);
-        let server = HttpServer::new(runtime.clone(), Service(gateway), options, memory);
+        let server = HttpServer::new(runtime.clone(), Service(gateway), HttpOptions::default(), memory);
         Self { runtime, server }
     }
 
@@ -56,14 +52,6 @@ impl HttpFrontEnd {
         // Connections close by themselves in time. The timeout only covers connection tasks that are never scheduled.
         let _ = timeout(&self.runtime, CLOSE_WAIT_MAX, self.server.closed()).await;
     }
-}
-
-/// Returns the HTTP limits for a core with this memory budget. Clients without a token can open streams too, so the
-/// memory for streams must shrink with the budget.
-fn options(budget_bytes: usize) -> HttpOptions {
-    let defaults = HttpOptions::default();
-    let stream_bytes_max = defaults.stream_bytes_max.min(budget_bytes.saturating_mul(STREAM_BUDGETS));
-    HttpOptions { stream_bytes_max, ..defaults }
 }
 
 /// The origin of an HTTP request.
@@ -134,11 +122,6 @@ mod tests {
     fn long_polls_of_one_token_cannot_occupy_every_stream() {
         let options = HttpOptions::default();
         assert!(LONG_POLL_LIMITS.per_token + options.requests_max as usize <= options.streams_max as usize);
-    }
-
-    #[test]
-    fn stream_memory_limit_shrinks_with_a_small_budget() {
-        assert_eq!([32 << 20, 1 << 30].map(|bytes| options(bytes).stream_bytes_max), [128 << 20, 384 << 20]);
     }
 
     #[test]

@@ -127,10 +127,10 @@ impl InFlight {
         while (self.is_full() || !self.grow_window()) && self.sender.is_open() {
             self.responded.notified().await;
         }
-        if self.sender.queued_bytes() > UNMETERED_BYTES {
+        if self.sender.queued_bytes() > self.sender.allowance_bytes() {
             match self.memory.has_capacity(Lane::SmallResponses, UNMETERED_BYTES) {
                 true => self.sender.writable().await,
-                false => self.sender.drained_below(UNMETERED_BYTES).await,
+                false => self.sender.drained_below(self.sender.allowance_bytes()).await,
             }
         }
     }
@@ -138,20 +138,20 @@ impl InFlight {
     /// The memory that the open requests need beyond the connection's allowance.
     fn window_bytes(&self) -> usize {
         (self.open.get() as usize * REQUEST_BYTES + self.unreserved_bytes.get())
-            .saturating_sub(UNMETERED_BYTES)
+            .saturating_sub(self.sender.allowance_bytes())
     }
 
     /// Reserves memory for the open requests, and returns whether that succeeded. It can fail only while requests are
     /// open, so a later response will free memory.
     fn grow_window(&self) -> bool {
         let (needed, mut window) = (self.window_bytes(), self.window.borrow_mut());
-        needed <= window.bytes() || window.try_resize(needed.next_multiple_of(UNMETERED_BYTES))
+        needed <= window.bytes() || window.try_resize(needed.next_multiple_of(self.sender.allowance_bytes()))
     }
 
     fn shrink_window(&self) {
         let mut window = self.window.borrow_mut();
         if window.bytes() > 0 {
-            window.shrink_to(self.window_bytes().next_multiple_of(UNMETERED_BYTES));
+            window.shrink_to(self.window_bytes().next_multiple_of(self.sender.allowance_bytes()));
         }
     }
 
@@ -169,7 +169,7 @@ impl InFlight {
                     reservation.shrink_to(response.body.len());
                     self.sender.hold(reservation);
                 }
-                None if self.sender.queued_bytes() > UNMETERED_BYTES => {
+                None if self.sender.queued_bytes() > self.sender.allowance_bytes() => {
                     let bytes = response.body.len();
                     self.sender.hold(self.memory.charge(Lane::of_response(bytes), bytes));
                 }
@@ -253,7 +253,7 @@ impl ReplySink for ConnectionSink {
 
     fn admit(&self, ticket: u64, bytes: usize) -> bool {
         let in_flight = &self.in_flight;
-        let is_unmetered = in_flight.unsent_bytes() + bytes <= UNMETERED_BYTES;
+        let is_unmetered = in_flight.unsent_bytes() + bytes <= in_flight.sender.allowance_bytes();
         let mut prepared = in_flight.prepared.borrow_mut();
         if is_unmetered && !prepared.contains_key(&ticket) {
             return true;

@@ -264,6 +264,9 @@ impl<B: Backend + PeerHandler> NativeFrontEnd<B> {
             None => (TaskClass::Foreground, FRAMES_PER_TURN),
         };
         self.runtime.set_class(class);
+        if session.peer.is_none() {
+            receiver.reserve_buffers(&memory);
+        }
         while !self.lifecycle.is_ending() {
             let mut received = receiver.receive_if(&memory, &admit).await;
             // Peers must pass, because they raise the feature version. The node's status explains the wait.

@@ -94,7 +94,7 @@ pub(super) fn run(settings: &str, test: impl AsyncFnOnce(TestServer) + 'static) 
             }));
         let clock = runtime.clone();
         let (metrics, memory) =
-            (CoreMetrics::new(move || clock.now()), MemoryBudget::new(config.in_flight_bytes(1)));
+            (CoreMetrics::new(move || clock.now()), MemoryBudget::new(config.core_memory(1).in_flight));
         let executor = Executor::new(
             runtime.clone(),
             context.running.clone(),

@@ -34,13 +34,14 @@ fn metadata(state: &MetaState) -> Vec<u8> {
 }
 
 fn options(config: &Config) -> Vec<v1::NamedValue> {
-    let options: [(&str, &dyn ToString); 22] = [
+    let options: [(&str, &dyn ToString); 23] = [
         ("advertised_address", &config.advertised_address),
         ("bind_address", &config.bind_address),
         ("peers", &config.peers.join(" ")),
         ("join", &config.join.join(" ")),
         ("data_directory", &config.data_directory.display()),
         ("insecure", &config.insecure),
+        ("memory_bytes", &config.memory_bytes.unwrap_or(0)),
         ("machine_memory_bytes", &config.machine_memory_bytes.unwrap_or(0)),
         ("election_timeout_ms", &config.election_timeout.as_millis()),
         ("heartbeat_interval_ms", &config.heartbeat_interval.as_millis()),

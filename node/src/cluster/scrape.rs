@@ -153,13 +153,22 @@ impl Scraper {
         sample.add(Id::OldConnections, &[], u64::from(self.meta.old_clients().count()));
         sample.add(Id::ScanViews, &[], self.views.count() as u64);
         sample.add(Id::ScanViewsEvicted, &[], self.views.evicted());
-        for lane in krita_net::Lane::ALL {
+        for lane in krita_net::Lane::IN_FLIGHT {
             sample.add(Id::InFlightBytes, &[lane.name()], self.memory.used_bytes(lane) as u64);
         }
         let memory = self.memory.statistics();
         sample.add(Id::InFlightLimit, &[], memory.limit_bytes as u64);
         sample.add(Id::InFlightWaiting, &[], memory.waiting as u64);
         sample.add(Id::InFlightRejected, &[], memory.rejected);
+        for lane in krita_net::Lane::POOLS {
+            sample.add(Id::PoolBytes, &[lane.name()], self.memory.used_bytes(lane) as u64);
+        }
+        sample.add(Id::PoolLimit, &[], memory.pool_limit_bytes as u64);
+        let flow = self.replicas.flow();
+        for (kind, bytes) in flow.usage() {
+            sample.add(Id::ReplicationBytes, &[kind], bytes as u64);
+        }
+        sample.add(Id::ReplicationPauses, &[], flow.pauses());
         sample.add(Id::TasksFailing, &[], self.replicas.failing_tasks(self.runtime.now()).len() as u64);
         sample.add(Id::Repaired, &[], self.counters.values_repaired.get());
         sample.add(Id::Divergences, &[], self.counters.divergences.get());
@@ -270,12 +279,13 @@ impl Scraper {
         if let Some(expiry) = self.running.certificate_expiry() {
             sample.add(Id::CertificateExpiry, &[], expiry);
         }
-        let clients_max = self.node.input().descriptors.clients_max(self.running.config().connections_max);
+        let clients_max =
+            self.node.input().descriptors.clients_max(self.running.config().connections_within_memory());
         sample.add(Id::ConnectionsMax, &[], u64::from(clients_max));
         if let Some(limit) = self.node.input().descriptors.limit() {
             sample.add(Id::ProcessFilesMax, &[], limit);
         }
-        if let Some(bytes) = config.machine_memory_bytes {
+        if let Some(bytes) = self.running.config().memory_bytes {
             sample.add(Id::MemoryLimit, &[], bytes);
         }
         sample.add(Id::AuditDropped, &[], self.node.input().audit.dropped());

@@ -48,10 +48,13 @@ impl Core {
         for shard in dirty.drain(..) {
             if let Some((replica, log)) = emitting(serving, shard) {
                 self.apply_committed(now, replica, log);
+                let applied = replica.applied();
+                self.replicas.flow().record_entries(shard, replica.raft_mut(), applied);
                 self.replication.membership.remove_if_excluded(replica);
             }
         }
         self.replicas.recycle_dirty(dirty);
+        self.replicas.advance_flow(serving, now);
         for (position, log) in serving.logs.iter_mut().enumerate() {
             self.replication.group_commit.start_write(log, position);
         }
@@ -64,6 +67,7 @@ impl Core {
 
     /// Hands all of Raft's output to the components that perform it.
     fn take_readies(&self, now: Instant, replica: &mut Replica, log: &mut LogWriter) {
+        self.replicas.flow().grant(replica.shard(), replica.raft_mut());
         while let Some(mut ready) = replica.ready(now) {
             let durability = self.replication.group_commit.append(replica, log, &mut ready);
             for load in ready.log_loads {
@@ -77,6 +81,7 @@ impl Core {
                 break;
             }
         }
+        self.replicas.flow().record_sent(replica.shard(), replica.raft());
         if replica.lifecycle_mut().suspect.take_mark_changed() {
             self.replication.suspects.save_mark(replica);
         }

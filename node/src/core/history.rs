@@ -40,11 +40,17 @@ impl HistoryComponents {
         let (service, upkeep) = (Rc::new(HistoryService::new(handles)), Rc::new(HistoryUpkeep::new(handles)));
         let (runtime, metrics) = (handles.runtime.clone(), handles.metrics.clone());
         let cores = ShardCores::prepare(handles);
+        let memory = handles.memory.clone();
         move |core| {
             let cores = Rc::new(cores(core));
-            let relay = RelayService::new(runtime.clone(), cores.clone());
+            let relay = RelayService::new(runtime.clone(), cores.clone(), memory.clone());
             let host = HistoryHost { relay: RelayClient::new(runtime.clone(), cores.clone()), cores };
-            Self { hub: Hub::new(runtime, HistoryClient::new(host), metrics), service, relay, upkeep }
+            Self {
+                hub: Hub::new(runtime, HistoryClient::new(host), metrics, &memory),
+                service,
+                relay,
+                upkeep,
+            }
         }
     }
 }

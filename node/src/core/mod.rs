@@ -132,7 +132,7 @@ pub(crate) struct Core {
     counters: Rc<Counters>,
     pub(crate) metrics: Rc<CoreMetrics>,
     pub(crate) opener: Rc<ReplicaOpener>,
-    /// Bounds the bytes of requests and responses in flight.
+    /// Bounds the messages in flight and the working memory.
     pub(crate) memory: MemoryBudget,
     /// The HTTP front end, which the shutdown needs. The reference is weak because the front ends own this core as
     /// their backend.
@@ -160,13 +160,15 @@ impl Core {
                     .map_err(|error| NodeFailure(format!("cannot use the certificates: {error}")))?,
             ),
         };
-        let memory = MemoryBudget::new(input.config.in_flight_bytes(mesh.cores()));
+        let limits = input.config.core_memory(mesh.cores());
+        let memory = MemoryBudget::new(limits.in_flight);
+        memory.set_pool_limit(limits.pools);
         let governor =
             Governor::new(runtime.clone(), memory.statistics().limit_bytes / BYTES_PER_WAITING_REQUEST);
         let peers = Rc::new(Peers::new(&runtime, &input, tls.clone(), memory.clone()));
         let node = Rc::new(LocalNode::new(&runtime, input.clone(), identity));
         let lifecycle = Rc::new(Lifecycle::new(input.stop.clone()));
-        let (counters, views) = (Rc::new(Counters::default()), Rc::new(Views::default()));
+        let (counters, views) = (Rc::new(Counters::default()), Rc::new(Views::new(&memory)));
         let clock = Rc::new(LogClock::new(runtime.clone(), &node));
         let opener = Rc::new(ReplicaOpener::new(
             runtime.clone(),
@@ -212,6 +214,7 @@ impl Core {
             views: &views,
             clock: &clock,
             counters: &counters,
+            memory: &memory,
         };
         let router = RouterHandle::new(runtime.clone(), executor.clone());
         let replication = Replication::new(&handles, opener.clone());
@@ -320,6 +323,7 @@ impl Core {
             views,
             metrics,
             governor,
+            memory,
             ..
         } = self;
         Handles {
@@ -336,6 +340,7 @@ impl Core {
             views,
             metrics,
             governor,
+            memory,
         }
     }
 }

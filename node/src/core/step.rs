@@ -73,6 +73,9 @@ impl Core {
             return;
         }
         metrics::count(&self.metrics.raft_messages_received);
+        if !self.replicas.flow().admit(replica.shard(), replica.raft(), &message.body) {
+            return;
+        }
         replica.raft_mut().step(now, message);
         self.replicas.mark_dirty(replica);
     }

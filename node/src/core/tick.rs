@@ -5,6 +5,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_node_api::context::messages::CoreMessage;
+use krita_node_base::governor::Resource;
+use krita_node_base::tenant::Tenant;
 use krita_node_replica::context::Serving;
 use krita_node_replica::peers::PeerCore;
 use krita_node_replica::replica::{Replica, raft_time};
@@ -38,6 +40,11 @@ impl Core {
             }
             if is_expire_due {
                 self.share_leaders();
+                for (owner, count) in self.memory.take_rejections() {
+                    (0..count).for_each(|_| {
+                        self.governor.record_rejection(Resource::Memory, Tenant::from_wire(owner))
+                    });
+                }
                 self.stages.records.tick(now);
                 self.transfers.tick(&self);
                 self.transfer_driver.tick(&self);

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_engine::StateNow;
+use krita_net::{Lane, Pool, Reservation};
 use krita_node_api::context::{Lifecycle, MetaView, RunningConfig};
 use krita_node_api::metrics::CoreMetrics;
 use krita_node_api::request::transaction::{ScannedRange, Transaction};
 use krita_node_api::request::{ClientRequest, KeyOperation, KeyOperationExt as _, ShardRequest};
-use krita_node_base::budget::Share;
 use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;
 use krita_node_frontend::executor::decode_failure;
@@ -57,6 +57,7 @@ pub(crate) struct TransactionHost {
     meta: Rc<MetaView>,
     metrics: Rc<CoreMetrics>,
     running: Rc<RunningConfig>,
+    lock_memory: Rc<Pool>,
     stages: Rc<Stages>,
     router: Rc<RouterHandle>,
     links: Rc<LeaderLinks>,
@@ -78,6 +79,7 @@ impl TransactionHost {
             meta: handles.meta.clone(),
             metrics: handles.metrics.clone(),
             running: handles.running.clone(),
+            lock_memory: Rc::new(handles.memory.pool(Lane::Locks)),
             stages,
             router,
             links,
@@ -116,8 +118,12 @@ impl Host for TransactionHost {
         &self.runtime
     }
 
-    fn try_reserve_patched(&self, bytes: usize) -> Option<Share> {
+    fn try_reserve_patched(&self, bytes: usize) -> Option<Reservation> {
         self.stages.patcher.try_reserve(bytes)
+    }
+
+    fn try_reserve_locks(&self, bytes: usize) -> Option<Reservation> {
+        self.lock_memory.try_take(bytes as u64)
     }
 
     fn snapshot_ttl(&self) -> Duration {

@@ -15,9 +15,9 @@
 
 use std::rc::Rc;
 
+use krita_net::{Lane, Pool};
 use krita_node_api::context::{Lifecycle, MetaView};
 use krita_node_api::metrics::CoreMetrics;
-use krita_node_base::budget::Budget;
 use krita_node_machine::indexes::IndexId;
 use krita_node_replica::context::{Handles, LeaderHandle, ReplicaSet, ShardTasks};
 use krita_node_replica::replica::Replica;
@@ -37,9 +37,6 @@ mod tests;
 mod view;
 mod worker;
 
-/// The most bytes of values that all tasks of a core read at a time.
-const READING_BYTES_MAX: u64 = 16 << 20;
-
 /// Starts the tasks that maintain indexes, and holds their shared state.
 pub(crate) struct Indexer {
     runtime: Runtime,
@@ -49,7 +46,7 @@ pub(crate) struct Indexer {
     meta: Rc<MetaView>,
     metrics: Rc<CoreMetrics>,
     disk_space: Rc<DiskSpaceMonitor>,
-    reading: Rc<Budget>,
+    reading: Pool,
     tasks: ShardTasks,
     /// Limits the rate of builds and of the removal of dropped indexes. Sweeps have their own limiter.
     bulk_limiter: RateLimiter,
@@ -66,7 +63,7 @@ impl Indexer {
             meta: handles.meta.clone(),
             metrics: handles.metrics.clone(),
             disk_space,
-            reading: Budget::new(READING_BYTES_MAX),
+            reading: handles.memory.pool(Lane::IndexReads),
             tasks: ShardTasks::default(),
             bulk_limiter: RateLimiter::default(),
             sweep_limiter: RateLimiter::default(),

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt as _};
 use krita_engine::{Direction, PinnedView, ReadError, ScanPage, Slot};
-use krita_node_base::budget::Budget;
+use krita_net::Pool;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::index::STEP_ENTRIES_MAX;
 use krita_node_machine::command::step::KeyRange;
@@ -55,14 +55,14 @@ pub(super) struct IndexedView {
     keys: PinnedView,
     indexes: Arc<LiveIndexes>,
     placement: KeyPlacement,
-    reading: Rc<Budget>,
+    reading: Pool,
     bytes_read: Cell<u64>,
     has_other_spelling: Cell<bool>,
 }
 
 impl IndexedView {
     /// Pins a view of the shard's current state. Fails unless the replica is the leader.
-    pub(super) fn pin(replica: &Replica, reading: &Rc<Budget>) -> Result<Self, Failure> {
+    pub(super) fn pin(replica: &Replica, reading: &Pool) -> Result<Self, Failure> {
         let not_ready =
             || Failure::unavailable(format!("the leader of shard {} is not ready yet", replica.shard()));
         let (indexes, _) = replica.led_indexes().ok_or_else(not_ready)?;

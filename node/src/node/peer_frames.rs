@@ -2,7 +2,9 @@
 
 use std::rc::Rc;
 
+use bytes::Bytes;
 use krita_net::ConnectOptions;
+use krita_net::memory::UNMETERED_BYTES;
 use krita_node_api::context::messages::{CoreMessage, NodeRequest, RequestFromPeer};
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
@@ -14,6 +16,7 @@ use krita_proto::error::ErrorCode;
 use krita_proto::frame::{BODY_BYTES_MAX, Frame, FrameKind, FrameMessage, PROTOCOL_VERSION};
 use krita_proto::v1;
 use krita_proto::v1::node_order::Order;
+use krita_raft::Body;
 use krita_runtime::CoreId;
 
 use crate::core::Core;
@@ -82,7 +85,7 @@ impl PeerHandler for CoreBackend {
     }
 
     fn on_raft_burst(&self, node_number: u32, frame: Frame) {
-        let (facts, messages) = match wire::read_burst(&frame.body) {
+        let (facts, mut messages) = match wire::read_burst(&frame.body) {
             Ok(burst) => burst,
             Err(error) => {
                 return tracing::warn!(node_number, %error, "dropped a malformed batch of Raft messages");
@@ -101,6 +104,7 @@ impl PeerHandler for CoreBackend {
         if news.has_restarted {
             self.on_peer_restart(peer);
         }
+        detach_last_entries(&mut messages, frame.body.len());
         self.step_messages(node_number, messages);
     }
 
@@ -204,6 +208,24 @@ impl PeerHandler for CoreBackend {
                 })
             }
             (kind, _) => responder.fail(&unexpected_frame(kind)),
+        }
+    }
+}
+
+/// Copies the last small entries of each append in a large burst. An idle shard caches them, and they would
+/// otherwise keep the whole frame allocated.
+fn detach_last_entries(messages: &mut [wire::GroupMessage], burst_bytes: usize) {
+    if burst_bytes <= 4 * UNMETERED_BYTES {
+        return;
+    }
+    for message in messages {
+        if let Body::Append { entries, .. } = &mut message.message.body {
+            let mut bytes = 0;
+            let last = entries.iter_mut().rev().take_while(|entry| {
+                bytes += entry.cost();
+                bytes <= UNMETERED_BYTES
+            });
+            last.for_each(|entry| entry.payload.0 = Bytes::copy_from_slice(&entry.payload.0));
         }
     }
 }

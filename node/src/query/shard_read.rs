@@ -10,6 +10,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use krita_engine::{Direction, Slot, Space};
+use krita_net::{Lane, Reservation};
 use krita_node_api::range::planning::IndexRead;
 use krita_node_api::range::query::Query;
 use krita_node_base::failure::Failure;
@@ -88,7 +89,7 @@ impl<'a> ShardRead<'a> {
     ) -> Result<v1::ShardPage, Stopped> {
         let mut race = Race::new(self.query, self.rules.terms, indexes, self.keys, budget);
         let (flow, index, sorted) = loop {
-            if let Some((index, nominees)) = self.try_sort(&mut race).await? {
+            if let Some((index, nominees, _memory)) = self.try_sort(&mut race).await? {
                 // The entries are paid for, so only the items, the bytes and the time limit the part.
                 self.bounds.limits.examined_max = usize::MAX;
                 break (self.examine_all(&nominees, None, &mut Tally::default()).await?, index, true);
@@ -120,7 +121,7 @@ impl<'a> ShardRead<'a> {
     async fn try_sort<'r>(
         &mut self,
         race: &mut Race<'r>,
-    ) -> Result<Option<(Option<&'r IndexRead>, Vec<Nominee>)>, Stopped> {
+    ) -> Result<Option<(Option<&'r IndexRead>, Vec<Nominee>, Reservation)>, Stopped> {
         let attempt = race.sort_attempt(self.reader, &self.progress, self.matches.missing());
         let Some(SortAttempt { candidates, budget }) = attempt else { return Ok(None) };
         let estimate = candidates.iter().map(|(_, estimate)| *estimate).min().unwrap_or_default();
@@ -133,17 +134,18 @@ impl<'a> ShardRead<'a> {
             progress: &self.progress,
             budget,
             bytes_max: self.bounds.sort_bytes_max,
+            memory: self.reader.source.peers.budget().empty(Lane::Sorts),
             // If sorting fails, half of the time remains for progress.
             stop_at: now + self.bounds.stop_at.max(now).since(now) / 2,
             examined: 0,
         };
         let sorted = Box::pin(sorter.run(&candidates)).await?;
-        let examined = sorter.examined;
+        let Sorter { examined, memory, .. } = sorter;
         drop(candidates);
         self.examined += examined;
         race.record_sort(&sorted, budget, estimate, examined);
         Ok(match sorted {
-            Sorted::Done(index, nominees) => Some((index, nominees)),
+            Sorted::Done(index, nominees) => Some((index, nominees, memory)),
             Sorted::OverBudget | Sorted::TooLarge => None,
         })
     }

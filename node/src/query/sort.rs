@@ -6,6 +6,7 @@
 use bytes::Bytes;
 use krita_engine::{Direction, Space};
 use krita_json::{OrderedFilter, Path, TermKind};
+use krita_net::Reservation;
 use krita_node_api::range::planning::IndexRead;
 use krita_node_api::range::query::Query;
 use krita_node_machine::command::step::KeyRange;
@@ -37,6 +38,8 @@ pub(super) struct Sorter<'a> {
     /// The most items to read from each range.
     pub(super) budget: usize,
     pub(super) bytes_max: usize,
+    /// Grows with the keys. The caller holds it for as long as the result.
+    pub(super) memory: Reservation,
     pub(super) stop_at: Instant,
     /// The items that have been read.
     pub(super) examined: usize,
@@ -138,7 +141,7 @@ impl Sorter<'_> {
                 };
                 return Ok(sorted.map_or(Sorted::TooLarge, |nominees| Sorted::Done(index, nominees)));
             }
-            if bytes > self.bytes_max || self.reader.now() >= self.stop_at {
+            if bytes > self.bytes_max || !self.memory.try_resize(bytes) || self.reader.now() >= self.stop_at {
                 return Ok(Sorted::TooLarge);
             }
         }
@@ -171,12 +174,20 @@ impl Sorter<'_> {
     }
 
     /// Reads the values of the keys, and sorts those that match. Returns `None` if memory or time does not suffice.
-    async fn sort_by_field(&self, field: &Path, found: &[Nominee]) -> Result<Option<Vec<Nominee>>, Stopped> {
+    async fn sort_by_field(
+        &mut self,
+        field: &Path,
+        found: &[Nominee],
+    ) -> Result<Option<Vec<Nominee>>, Stopped> {
         let ordered = OrderedFilter::new(self.query.filter.as_ref(), field, self.terms);
         let term_of_match = |value: &[u8]| ordered.term_of_match(value);
         let (mut matches, mut bytes) = (Vec::new(), 0);
+        let found_bytes = self.memory.bytes();
         for group in found.chunks(LOOKUPS_MAX) {
-            if bytes > self.bytes_max || self.reader.now() >= self.stop_at {
+            if bytes > self.bytes_max
+                || !self.memory.try_resize(found_bytes + bytes)
+                || self.reader.now() >= self.stop_at
+            {
                 return Ok(None);
             }
             let keys: Vec<&[u8]> = group.iter().map(Nominee::key).collect();

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
+use krita_net::Reservation;
 use krita_node_api::metrics::CoreMetrics;
 use krita_node_api::rejection::refusal_on;
 use krita_node_api::request::transaction::{ScannedRange, Transaction};
 use krita_node_api::request::{ClientRequest, KeyOperation};
-use krita_node_base::budget::Share;
 use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;
 use krita_node_machine::command::step::{KeyRange, Step, TransactionId};
@@ -93,7 +93,10 @@ pub(crate) trait Host: Clone + 'static {
     fn is_removed(&self, shard: ShardNumber) -> bool;
 
     /// Takes bytes from the core's budget for patched values, if they are free now.
-    fn try_reserve_patched(&self, bytes: usize) -> Option<Share>;
+    fn try_reserve_patched(&self, bytes: usize) -> Option<Reservation>;
+
+    /// Takes bytes from the core's pool for the locks of reads for update, if they are free now.
+    fn try_reserve_locks(&self, bytes: usize) -> Option<Reservation>;
 
     /// The longest that a snapshot lasts.
     fn snapshot_ttl(&self) -> Duration;

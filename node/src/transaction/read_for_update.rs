@@ -1,6 +1,5 @@
 //! Serves reads for update: waits for advisory locks on the keys, reads them, and holds the locks for their lease.
 
-use std::cell::Cell;
 use std::rc::Rc;
 
 use bytes::Bytes;
@@ -22,9 +21,6 @@ use crate::transaction::lock_queue::{Claims, Mode, Priority};
 use crate::transaction::seniority::Retried;
 use crate::transaction::wire::send;
 
-/// The most memory that advisory locks take on one core. They outlive their requests, so no other budget covers them.
-const LOCK_BYTES_MAX: usize = 32 << 20;
-
 /// The estimated memory of one locked key or range, in addition to its bytes.
 const CLAIM_OVERHEAD_BYTES: usize = 192;
 
@@ -32,13 +28,11 @@ pub(crate) struct ReadForUpdate<H: Host> {
     host: H,
     locks: Rc<LockManager<H>>,
     cancellations: Cancellations,
-    /// The memory that advisory locks use now; at most [`LOCK_BYTES_MAX`].
-    lock_bytes: Cell<usize>,
 }
 
 impl<H: Host> ReadForUpdate<H> {
     pub(super) fn new(host: H, locks: Rc<LockManager<H>>) -> Self {
-        Self { host, locks, cancellations: Cancellations::default(), lock_bytes: Cell::new(0) }
+        Self { host, locks, cancellations: Cancellations::default() }
     }
 
     /// Sends the response, and then holds the locks until they are released or expire.
@@ -58,15 +52,15 @@ impl<H: Host> ReadForUpdate<H> {
         if let Err(failure) = self.host.check_owns(shard, request.part) {
             return responder.fail(&failure);
         }
-        let (bytes, claims) = (memory_of(&request), claims_of(&request));
-        let fits = self.lock_bytes.get() + bytes <= LOCK_BYTES_MAX
+        let claims = claims_of(&request);
+        let memory = self.host.try_reserve_locks(memory_of(&request));
+        let fits = memory.is_some()
             && self.locks.with_queue(shard, |queue| queue.has_capacity_for(&claims)) != Some(false);
         // A coordinator of an older release would not pass on the owner, so the commit would wait for its own lock.
         // Without the locks, the transaction is optimistic but still correct.
         if !fits || self.host.feature() < Feature::Contention.version() {
             return responder.result(self.read(shard, &request, deadline).await);
         }
-        self.lock_bytes.set(self.lock_bytes.get() + bytes);
         match self.lock_and_read(shard, request, claims, deadline, &responder).await {
             // A client that has disconnected cannot use the locks.
             Ok(_) if !responder.is_wanted() => {}
@@ -76,7 +70,6 @@ impl<H: Host> ReadForUpdate<H> {
             }
             Err(failure) => responder.fail(&failure),
         }
-        self.lock_bytes.set(self.lock_bytes.get() - bytes);
     }
 
     /// Releases the owner's locks, and cancels its requests that still wait.

@@ -11,9 +11,9 @@ use std::rc::Rc;
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use krita_json::Uniqueness;
+use krita_net::{Lane, Pool, Reservation};
 use krita_node_api::rejection::too_many_values;
 use krita_node_api::request::{Action, KeyOperation, Write};
-use krita_node_base::budget::{Budget, Share};
 use krita_node_base::failure::Failure;
 use krita_node_machine::FailedOperation;
 use krita_node_machine::command::patch::PatchStep;
@@ -32,10 +32,6 @@ use crate::transaction::claimant::{Claiming, Verdict, claim};
 use crate::transaction::{Host, shard_left};
 use crate::unique::view::{KeyView, led_machine};
 
-/// One core's memory limit for patched values that wait for claims. It is separate from the patcher's, so that an
-/// unavailable shard delays no patch that needs no claim.
-const CLAIMING_BYTES_MAX: u64 = 32 << 20;
-
 /// Whether the write puts or patches a key that a unique index covers.
 #[inline]
 pub(crate) fn needs_check(replica: &Replica, write: &Write) -> bool {
@@ -49,8 +45,8 @@ pub(crate) fn needs_check(replica: &Replica, write: &Write) -> bool {
 
 pub(crate) struct UniqueChecker {
     replicas: Rc<ReplicaSet>,
-    pub(super) reading: Rc<Budget>,
-    claiming: Rc<Budget>,
+    pub(super) reading: Pool,
+    claiming: Pool,
 }
 
 /// Why an attempt was not proposed.
@@ -78,8 +74,8 @@ struct Start {
 
 impl UniqueChecker {
     pub(crate) fn new(handles: &Handles<'_>) -> Self {
-        let reading = Budget::new(super::READING_BYTES_MAX);
-        Self { replicas: handles.replicas.clone(), reading, claiming: Budget::new(CLAIMING_BYTES_MAX) }
+        let reading = handles.memory.pool(Lane::UniqueReads);
+        Self { replicas: handles.replicas.clone(), reading, claiming: handles.memory.pool(Lane::Claims) }
     }
 
     /// Claims the values of an attempt. Returns the attempt with its clearance, or the one that records the violation.
@@ -90,7 +86,7 @@ impl UniqueChecker {
         (shard, write): (ShardNumber, &Write),
         attempt: Attempt,
         claiming: Claiming,
-        memory: &mut Option<Share>,
+        memory: &mut Option<Reservation>,
         deadline: Instant,
     ) -> Result<Attempt, Setback> {
         let start = self.replicas.inspect(shard, |replica| {

@@ -31,9 +31,6 @@ use sweeper::ClaimSweeper;
 use verifier::Verifier;
 pub(crate) use view::read_claims;
 
-/// The most bytes of values that these components of a core read at a time.
-const READING_BYTES_MAX: u64 = 32 << 20;
-
 /// The components of one core that enforce unique indexes.
 pub(crate) struct Unique {
     pub(crate) service: ClaimService,

@@ -6,11 +6,11 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use krita_net::Pool;
 use krita_node_api::context::MetaView;
 use krita_node_api::metrics::CoreMetrics;
 use krita_node_api::request::claims::ClaimRequest;
 use krita_node_api::request::{Action, KeyOperation, Write};
-use krita_node_base::budget::Budget;
 use krita_node_base::failure::Failure;
 use krita_node_machine::Outcome;
 use krita_node_machine::command::Operation;
@@ -51,11 +51,11 @@ pub(crate) struct ClaimService {
     meta: Rc<MetaView>,
     metrics: Rc<CoreMetrics>,
     disk_space: Rc<DiskSpaceMonitor>,
-    reading: Rc<Budget>,
+    reading: Pool,
 }
 
 impl ClaimService {
-    pub(super) fn new(handles: &Handles<'_>, disk_space: Rc<DiskSpaceMonitor>, reading: Rc<Budget>) -> Self {
+    pub(super) fn new(handles: &Handles<'_>, disk_space: Rc<DiskSpaceMonitor>, reading: Pool) -> Self {
         Self {
             runtime: handles.runtime.clone(),
             replicas: handles.replicas.clone(),

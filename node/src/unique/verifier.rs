@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use krita_net::Pool;
 use krita_node_api::context::{Lifecycle, MetaView};
-use krita_node_base::budget::Budget;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::{KeyRange, Step};
 use krita_node_machine::command::unique::{DUPLICATES_MAX, Duplicate, UniqueStep};
@@ -48,7 +48,7 @@ pub(super) struct Verifier {
     replicas: Rc<ReplicaSet>,
     leader: LeaderHandle,
     meta: Rc<MetaView>,
-    reading: Rc<Budget>,
+    reading: Pool,
     tasks: ShardTasks,
     limiter: RateLimiter,
 }
@@ -73,7 +73,7 @@ struct Batch {
 }
 
 impl Verifier {
-    pub(super) fn new(handles: &Handles<'_>, reading: Rc<Budget>) -> Self {
+    pub(super) fn new(handles: &Handles<'_>, reading: Pool) -> Self {
         Self {
             runtime: handles.runtime.clone(),
             lifecycle: handles.lifecycle.clone(),

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt as _};
 use krita_engine::{Direction, PinnedView, ReadError, ScanPage, Slot};
-use krita_node_base::budget::Budget;
+use krita_net::Pool;
 use krita_node_base::failure::Failure;
 use krita_node_machine::Machine;
 use krita_node_machine::command::step::KeyRange;
@@ -40,7 +40,7 @@ pub(super) struct KeyView {
     keys: PinnedView,
     /// The log time at which expiry is evaluated.
     log_time_ms: u64,
-    reading: Rc<Budget>,
+    reading: Pool,
 }
 
 /// The state machine of a replica that leads its shard, and has applied the entries of earlier leaders.
@@ -69,7 +69,7 @@ pub(crate) async fn read_claims(
 }
 
 impl KeyView {
-    pub(super) fn pin(replica: &Replica, log_time_ms: u64, reading: &Rc<Budget>) -> Result<Self, Failure> {
+    pub(super) fn pin(replica: &Replica, log_time_ms: u64, reading: &Pool) -> Result<Self, Failure> {
         Ok(Self {
             source: replica.source().clone(),
             keys: pin(replica)?,

@@ -25,12 +25,12 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_channel::oneshot;
+use krita_net::Reservation;
 use krita_node_api::metrics::count;
 use krita_node_api::metrics::idempotency::Claim;
 use krita_node_api::request::receipt::{is_unclaimed, is_waived};
 use krita_node_api::request::{KeyOperation, KeyOperationExt as _, Write};
 use krita_node_api::responder::Responder;
-use krita_node_base::budget::Share;
 use krita_node_base::events;
 use krita_node_base::failure::Failure;
 use krita_node_machine::Outcome;
@@ -336,7 +336,7 @@ impl<H: Host> Pipeline<H> {
         &self,
         request: &Request,
         locked: Locked<H>,
-        memory: &mut Option<Share>,
+        memory: &mut Option<Reservation>,
     ) -> Result<Resolved<H>, Stop> {
         let (Request { shard, deadline, .. }, write) = (request, &locked.write);
         assert!(!write.operations.iter().any(KeyOperation::has_unresolved_condition), "they come first");

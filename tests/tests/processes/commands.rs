@@ -474,6 +474,7 @@ fn doctor_runs_every_check(world: &World) {
         "io_uring",
         "memlock",
         "open files",
+        "memory",
         "disk",
         "encryption",
         "clock",

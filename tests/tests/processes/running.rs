@@ -19,11 +19,12 @@ const NEW_TOKEN: &str = "krita_another_token_of_the_administrator";
 const CONNECTIONS_MAX: usize = 8;
 
 /// Each key, with a value that differs from both the file and the default.
-const CHANGED: [(&str, &str); 29] = [
+const CHANGED: [(&str, &str); 30] = [
     ("console", "false"),
     ("cors_origins", "https://shop.example"),
     ("tls_cert_path", "other-certs"),
     ("token", NEW_TOKEN),
+    ("memory_bytes", "2GiB"),
     ("memtable_bytes", "1MiB"),
     ("block_cache_bytes", "1MiB"),
     ("value_cache_bytes", "1MiB"),

@@ -212,7 +212,8 @@ fn paused_watches_neither_block_nor_close_their_connection() {
 
 #[test]
 fn extra_streams_of_all_connections_share_one_memory_budget() {
-    let bench = Bench::new(HttpOptions { stream_bytes_max: 1 << 20, ..HttpOptions::default() });
+    let bench = Bench::new(HttpOptions::default());
+    bench.memory.set_pool_limit(1 << 20);
     run(&bench, 100, async |mut client| {
         let requests = client.get(400, "/wait").await;
         let rejected = client.bodies().into_values().filter(|body| body == b"too many streams").count();

@@ -160,7 +160,7 @@ metrics! {
         "Connections accepted. A connection that moves to another core is counted twice.";
     ConnectionsRefused, Counter, "krita_connections_refused_total", [], "Connections closed immediately because of a connection limit.";
     ClientLimits, Counter, "krita_client_limits_total", ["limit"], "Times a client was rejected or throttled, by the limit that it reached.";
-    ConnectionsMax, Gauge, "krita_client_connections_max", [], "Client connection limit, from connections_max and the open file limit.";
+    ConnectionsMax, Gauge, "krita_client_connections_max", [], "Client connection limit, from connections_max, memory_bytes and the open file limit.";
     OversizedTags, Gauge, "krita_oversized_tags", ["limit"], "Hash tags above shard_bytes_max or shard_load_max on shards that this node leads.";
     OldConnections, Gauge, "krita_old_client_connections", [], "Open connections of clients from releases without automatic sharding.";
     HandshakesFailed, Counter, "krita_handshakes_failed_total", ["cause"], "Connections rejected during the handshake, by cause.";
@@ -168,6 +168,12 @@ metrics! {
     InFlightLimit, Gauge, "krita_in_flight_limit_bytes", [], "Memory budget for requests and responses in flight, summed over all cores.";
     InFlightWaiting, Gauge, "krita_in_flight_waiting_requests", [], "Requests and responses that are waiting for memory.";
     InFlightRejected, Counter, "krita_in_flight_rejections_total", [], "Requests and responses rejected because the memory budget was full.";
+    PoolBytes, Gauge, "krita_memory_pool_bytes", ["pool"], "Working memory in use, by pool.";
+    PoolLimit, Gauge, "krita_memory_pool_limit_bytes", [], "Memory that the pools share, summed over all cores.";
+    ReplicationBytes, Gauge, "krita_replication_memory_bytes", ["kind"],
+        "Raft entries in memory: proposed or received and not yet written, cached, or sent and not yet acknowledged.";
+    ReplicationPauses, Counter, "krita_replication_pauses_total", [],
+        "Times that a follower stopped accepting entries because too many were waiting for its disk.";
     ScanViewsEvicted, Counter, "krita_scan_views_evicted_total", [], "Views of scans and snapshots evicted by the count or memory limit.";
     AuditDropped, Counter, "krita_audit_records_dropped_total", [], "Audit log records dropped.";
     SpansExported, Counter, "krita_trace_spans_exported_total", [], "Spans that the OpenTelemetry collector has accepted.";
@@ -255,7 +261,7 @@ metrics! {
     BuildInfo, Gauge, "krita_build_info", ["version"], "Always 1. The label holds the node's release and commit.";
     NodeInfo, Gauge, "krita_node_info", ["cluster", "node"], "Always 1. The labels hold the cluster name and the node name.";
     MemoryLimit, Gauge, "krita_memory_limit_bytes", [],
-        "Memory available to this node at startup: the machine's total, or the cgroup limit if that is lower.";
+        "The setting memory_bytes. By default, the machine's total, or the cgroup limit if that is lower.";
     ProcessCpu, Counter, "process_cpu_seconds_total", [], "User and system CPU time of the process.";
     ProcessMemory, Gauge, "process_resident_memory_bytes", [], "Resident memory of the process.";
     ProcessVirtual, Gauge, "process_virtual_memory_bytes", [], "Virtual memory of the process.";

@@ -16,12 +16,14 @@ use krita_node_api::request::transaction::Transaction;
 use krita_node_api::request::{Action, Condition, KeyOperation, KeyOperationExt as _, Write};
 use krita_node_api::storage_quotas;
 use krita_node_base::failure::Failure;
+use krita_node_base::governor::{Governor, Resource};
+use krita_node_base::tenant::Tenant;
 use krita_node_machine::command::Expiry;
 use krita_node_machine::command::receipt::TokenTag;
 use krita_node_meta::Setting;
 use krita_proto::feature::Feature;
 
-use crate::context::Handles;
+use crate::context::{Handles, ReplicaSet};
 use crate::replica::Replica;
 use crate::replica::proposer::Admitted;
 use crate::replication::disk_space::DiskSpaceMonitor;
@@ -56,12 +58,21 @@ pub struct Admission {
     metrics: Rc<CoreMetrics>,
     disk_space: Rc<DiskSpaceMonitor>,
     capacity: Capacity,
+    replicas: Rc<ReplicaSet>,
+    governor: Rc<Governor>,
 }
 
 impl Admission {
     pub fn new(handles: &Handles<'_>, disk_space: Rc<DiskSpaceMonitor>) -> Self {
         let (meta, metrics) = (handles.meta.clone(), handles.metrics.clone());
-        Self { meta, metrics, disk_space, capacity: Capacity::default() }
+        Self {
+            meta,
+            metrics,
+            disk_space,
+            capacity: Capacity::default(),
+            replicas: handles.replicas.clone(),
+            governor: handles.governor.clone(),
+        }
     }
 
     /// Checks every rule. The result holds only until the caller awaits anything.
@@ -73,6 +84,7 @@ impl Admission {
         operations: impl Operations<'a>,
     ) -> Result<Admitted, Failure> {
         self.check(replica, origin, operations.clone())?;
+        self.check_memory(replica, origin, operations.clone())?;
         check_index_entries(replica, operations)?;
         Ok(Admitted(()))
     }
@@ -161,6 +173,24 @@ impl Admission {
             }
             Origin::QueueWorker => Ok(()),
         }
+    }
+
+    #[inline]
+    fn check_memory<'a>(
+        &self,
+        replica: &Replica,
+        origin: Origin<'_>,
+        operations: impl Operations<'a>,
+    ) -> Result<(), Failure> {
+        let bytes =
+            || operations.map(|it| it.key.len() + it.action.value().map_or(0, |value| value.len())).sum();
+        if matches!(origin, Origin::QueueWorker) || self.replicas.flow().may_propose(replica.raft(), bytes) {
+            return Ok(());
+        }
+        self.governor.record_rejection(Resource::Disk, Tenant::default());
+        Err(Failure::overloaded(
+            "cannot accept the write: too many writes wait for the leader's disk; retry later",
+        ))
     }
 
     #[inline]

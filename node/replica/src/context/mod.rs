@@ -8,6 +8,7 @@
 
 use std::rc::Rc;
 
+use krita_net::MemoryBudget;
 use krita_node_api::context::{CoreMesh, Lifecycle, LocalNode, MetaView, RunningConfig};
 use krita_node_api::metrics::CoreMetrics;
 use krita_node_base::governor::Governor;
@@ -20,6 +21,7 @@ use crate::replica::views::Views;
 pub mod bundler;
 pub mod compaction;
 pub mod fan_out;
+pub mod flow_control;
 pub mod leader_handle;
 pub mod leader_table;
 mod log_clock;
@@ -48,4 +50,5 @@ pub struct Handles<'a> {
     pub views: &'a Rc<Views>,
     pub governor: &'a Rc<Governor>,
     pub metrics: &'a Rc<CoreMetrics>,
+    pub memory: &'a MemoryBudget,
 }

@@ -22,6 +22,7 @@ use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;
 use krita_runtime::{FailingTask, Instant, Notify, TaskFailures};
 
+use crate::context::flow_control::FlowControl;
 use crate::context::log_writer::LogWriter;
 use crate::replica::Replica;
 use crate::replica::reads::{AsOf, PendingRead, Read};
@@ -33,6 +34,7 @@ pub struct ReplicaSet {
     /// The shards whose replicas may have output, each at most once.
     dirty: RefCell<Vec<ShardNumber>>,
     round: Notify,
+    flow: RefCell<FlowControl>,
     task_failures: TaskFailures,
     status: RefCell<ServingStatus>,
 }
@@ -76,6 +78,7 @@ impl Default for ReplicaSet {
             serving: RefCell::new(None),
             dirty: RefCell::default(),
             round: Notify::new(),
+            flow: RefCell::default(),
             task_failures: TaskFailures::default(),
             status: RefCell::new(ServingStatus {
                 state: "starting".to_owned(),
@@ -104,6 +107,23 @@ impl ReplicaSet {
     /// Borrows the logs and replicas mutably. The caller must [`Self::mark_dirty`] each replica that it changes.
     pub fn serving_mut(&self) -> RefMut<'_, Option<Serving>> {
         self.serving.borrow_mut()
+    }
+
+    /// Borrows the accounts of the replicas' entries.
+    #[inline]
+    pub fn flow(&self) -> RefMut<'_, FlowControl> {
+        self.flow.borrow_mut()
+    }
+
+    /// Lets the replicas continue that have waited for memory.
+    pub fn advance_flow(&self, serving: &mut Serving, now: Instant) {
+        let mut flow = self.flow();
+        flow.sweep(now, |shard| serving.replicas.get(shard).is_some_and(|it| it.lifecycle().may_emit()));
+        for shard in flow.advance(now) {
+            if let Some(replica) = serving.replicas.get_mut(shard).filter(|it| it.lifecycle().may_emit()) {
+                self.mark_dirty(replica);
+            }
+        }
     }
 
     /// Where the core's background tasks record the results of their attempts.

@@ -73,6 +73,7 @@ impl TestContext {
             views,
             metrics,
             governor: &self.governor,
+            memory: peers.budget(),
         }
     }
 
@@ -153,7 +154,7 @@ pub fn run_with_config(settings: &str, test: impl AsyncFnOnce(TestContext) + 'st
     testing::run_with_config(settings, async move |shared| {
         let testing::TestContext { runtime, node, running, .. } = &shared;
         let peers = Rc::new(Peers::new(runtime, node.input(), None, MemoryBudget::new(64 << 20)));
-        let (counters, views) = (Rc::new(Counters::default()), Rc::new(Views::default()));
+        let (counters, views) = (Rc::new(Counters::default()), Rc::new(Views::new(peers.budget())));
         let clock = Rc::new(LogClock::new(runtime.clone(), node));
         let opener = Rc::new(ReplicaOpener::new(
             runtime.clone(),

@@ -187,6 +187,11 @@ impl Peers {
         }
     }
 
+    /// The core's memory ledger.
+    pub fn budget(&self) -> &MemoryBudget {
+        &self.budget
+    }
+
     /// Records a member's promise. Returns false if it is unchanged.
     pub fn set_promise(&self, node_number: u32, promise: Duration) -> bool {
         self.state.borrow_mut().promises.insert(node_number, promise) != Some(promise)

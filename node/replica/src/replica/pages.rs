@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_engine::ReadError;
+use krita_net::Reservation;
 use krita_node_api::request::Scan;
 use krita_node_api::responder::Responder;
-use krita_node_base::budget::Share;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::KeyRange;
 use krita_proto::placement::PlacedRange;
@@ -35,7 +35,7 @@ pub(super) async fn reserve_page_memory(
     source: &Rc<ReadSource>,
     scan: &Scan,
     responder: &Responder,
-) -> Result<Option<Share>, Failure> {
+) -> Result<Option<Reservation>, Failure> {
     match scan.keys_only {
         true => Ok(None),
         false => {

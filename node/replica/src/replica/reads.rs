@@ -13,9 +13,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_channel::oneshot;
 use krita_engine::{Deadline, Index, ReadError};
+use krita_net::Reservation;
 use krita_node_api::request::{Scan, Write};
 use krita_node_api::responder::Responder;
-use krita_node_base::budget::Share;
 use krita_node_base::events;
 use krita_node_base::failure::Failure;
 use krita_proto::error::ErrorCode;
@@ -39,9 +39,7 @@ const STALE_RETRIES_MAX: usize = 16;
 /// An upper bound on the bytes that a value adds to a reply, besides its own length.
 const FOUND_BYTES: u64 = 32;
 
-/// The most bytes of values that one core reads for replies at a time. Reads of up to `READING_COUNTED` bytes are not
-/// counted.
-pub const READING_BYTES_MAX: u64 = 32 << 20;
+/// A read of up to this many bytes reserves no memory.
 pub(super) const READING_COUNTED: u64 = 16 << 10;
 
 /// How long a read waits for memory. The client would time out soon afterwards.
@@ -461,7 +459,7 @@ pub(super) async fn reread_value(
 }
 
 /// Reserves memory for `bytes` of values from the core's budget for reads.
-pub(super) async fn reserve_read_memory(source: &Rc<ReadSource>, bytes: u64) -> Result<Share, Failure> {
+pub(super) async fn reserve_read_memory(source: &Rc<ReadSource>, bytes: u64) -> Result<Reservation, Failure> {
     let share = timeout(&source.runtime, READING_WAIT_MAX, source.reading.take(bytes)).await;
     share.map_err(|_| Failure::overloaded("this node is reading too many large values at once"))
 }

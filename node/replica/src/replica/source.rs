@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_engine::{Corruption, Deadline, Index, ReadError, ShardId, Slot, Store, value_checksum};
+use krita_net::Pool;
 use krita_node_api::rejection::shown;
 use krita_node_api::request::Scan;
-use krita_node_base::budget::Budget;
 use krita_node_base::clock::Clock;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::KeyRange;
@@ -75,7 +75,7 @@ pub struct ReadSource {
     /// Views that scans read from.
     pub views: Rc<Views>,
     /// Limits the memory of values that are read for replies, over all replicas of this core.
-    pub reading: Rc<Budget>,
+    pub reading: Pool,
     /// The version of the last command that the shard's state machine has applied to `store`.
     pub(crate) machine_version: Cell<u64>,
     /// Which of the keys in `store` may be read.

@@ -49,6 +49,13 @@ pub(super) fn to_replace<K: Copy + Ord>(views: &[Usage<K>], tenant: Tenant, now:
     victim.map(|view| view.key)
 }
 
+/// The memory that these views keep in use together.
+pub(super) fn pinned_bytes<K, M: Copy + Ord>(pins: &[Pin<K, M>]) -> usize {
+    let mut total = Pinned::default();
+    pins.iter().for_each(|pin| total.add(pin.memory, pin.bytes));
+    total.bytes
+}
+
 /// Chooses the views to drop so that the rest pin at most `bytes_max`. It repeatedly picks the oldest view of the
 /// tenant that pins the most memory.
 pub(super) fn to_evict<K: Copy + Ord, M: Copy + Ord>(mut pins: Vec<Pin<K, M>>, bytes_max: usize) -> Vec<K> {

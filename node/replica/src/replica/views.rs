@@ -17,6 +17,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_engine::{RetainedMemory, Store};
+use krita_net::{Lane, MemoryBudget, Reservation};
 use krita_node_api::request::{RESUMED, Scan};
 use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;
@@ -40,10 +41,6 @@ const AGE_MAX_SHORT: Duration = Duration::from_secs(2);
 /// The space pressure at which the log is close to its size limit, and at which it has reached that limit.
 const PRESSURE_TIGHT: f64 = 1.0;
 const PRESSURE_SHORT: f64 = 2.0;
-
-/// The lowest value of the limit on the memory that a core's views may pin. Otherwise the limit is twice that of the
-/// core's memtables, since a view pins the memtables that existed when it was taken.
-const PINNED_BYTES_MIN: usize = 64 << 20;
 
 /// How long a token that has used up its share of views should wait before it retries a snapshot. Each attempt briefly
 /// delays all writes.
@@ -95,25 +92,26 @@ struct PinnedPart {
 /// The views of one core.
 pub struct Views {
     pinned: RefCell<PinnedParts>,
-    pinned_bytes_max: Cell<usize>,
+    memory: RefCell<Reservation>,
+    /// What views may pin even if the other pools need the memory.
+    guaranteed_bytes: Cell<usize>,
     evicted: Cell<u64>,
 }
 
-impl Default for Views {
-    fn default() -> Self {
+impl Views {
+    pub fn new(memory: &MemoryBudget) -> Self {
         Self {
             pinned: RefCell::default(),
-            pinned_bytes_max: Cell::new(PINNED_BYTES_MIN),
+            memory: RefCell::new(memory.empty(Lane::Views)),
+            guaranteed_bytes: Cell::new(0),
             evicted: Cell::new(0),
         }
     }
-}
 
-impl Views {
     /// Adjusts the limit on pinned memory to the size limit of the core's memtables.
     pub fn set_memtable_bytes(&self, memtable_bytes: usize) {
         // A checkpoint starts only once the memtables exceed their budget, and one view may pin all of them.
-        self.pinned_bytes_max.set(memtable_bytes.saturating_mul(2).max(PINNED_BYTES_MIN));
+        self.guaranteed_bytes.set(memtable_bytes.saturating_mul(2));
     }
 
     /// Whether [`Self::find`] would find a view.
@@ -240,8 +238,9 @@ impl Views {
     /// Drops views that are old or idle, and then further views until the pinned memory is within its limit.
     pub fn expire(&self, now: Instant, ttl: Duration) {
         let mut pinned = self.pinned.borrow_mut();
+        let mut memory = self.memory.borrow_mut();
         if pinned.is_empty() {
-            return;
+            return memory.set(0);
         }
         pinned.retain(|_, entry| {
             (entry.of_snapshot || now.since(entry.used_at) <= IDLE_MAX)
@@ -256,7 +255,10 @@ impl Views {
             let retained = retained.into_iter().filter(|(_, bytes)| *bytes > 0);
             retained.map(move |(memory, bytes)| Pin { key: *part, tenant, memory, bytes, taken_at })
         });
-        for part in view_shares::to_evict(pins.collect(), self.pinned_bytes_max.get()) {
+        let pins: Vec<_> = pins.collect();
+        let bytes_max = memory.capacity().max(self.guaranteed_bytes.get());
+        memory.set(view_shares::pinned_bytes(&pins).min(bytes_max));
+        for part in view_shares::to_evict(pins, bytes_max) {
             self.evicted.set(self.evicted.get() + u64::from(pinned.remove(&part).is_some()));
         }
     }

@@ -5,6 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_engine::{Corruption, ReadError, ShardId, Store};
+use krita_net::Lane;
 use krita_node_base::wire;
 use krita_node_base::wire::Payload;
 use krita_proto::sharding::ShardNumber;
@@ -48,7 +49,10 @@ impl LogReader {
     pub fn load_to_apply(self: &Rc<Self>, replica: &mut Replica, from: Index, through: Index) {
         replica.applier_mut().pause();
         let (reader, store, shard) = (self.clone(), replica.store().clone(), replica.shard());
+        let pool = replica.source().peers.budget().pool(Lane::LogReads);
+        let bytes = replica.raft().load_bytes() as u64;
         self.runtime.spawn(TaskClass::Foreground, "load-to-apply", async move {
+            let _memory = pool.take(bytes).await;
             let entries = reader.read_entries(&store, shard, from, through, LOAD_BYTES_MAX).await;
             reader.replicas.with_replica(shard, |replica| {
                 replica.applier_mut().resume();

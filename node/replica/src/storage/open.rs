@@ -7,9 +7,9 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use krita_engine::{Budgets, CheckpointMeta, LogId, NewShard, RecoveredShard, ShardId, Store};
+use krita_net::{Lane, Pool};
 use krita_node_api::context::{LocalNode, RunningConfig};
 use krita_node_api::topology::cluster::{Cluster, META_LOG};
-use krita_node_base::budget::Budget;
 use krita_node_base::by_shard::ByShard;
 use krita_node_base::failure::NodeFailure;
 use krita_node_base::wire;
@@ -29,7 +29,6 @@ use crate::context::{LogClock, Serving};
 use crate::peers::Peers;
 use crate::replica::expiry::{LeaseTracker, PostponedReads};
 use crate::replica::owned::Owned;
-use crate::replica::reads::READING_BYTES_MAX;
 use crate::replica::shard_machine::ShardMachine;
 use crate::replica::source::{Counters, ReadSource};
 use crate::replica::suspect::{SuspectMark, is_for_read_error};
@@ -104,7 +103,7 @@ pub struct ReplicaOpener {
     counters: Rc<Counters>,
     views: Rc<Views>,
     /// Limits the memory of values that all replicas of the core read for responses.
-    reading: Rc<Budget>,
+    reading: Pool,
     clock: Rc<LogClock>,
     postponed: Rc<PostponedReads>,
 }
@@ -119,7 +118,7 @@ impl ReplicaOpener {
         views: Rc<Views>,
         clock: Rc<LogClock>,
     ) -> Self {
-        let (reading, postponed) = (Budget::new(READING_BYTES_MAX), Rc::default());
+        let (reading, postponed) = (peers.budget().pool(Lane::Reads), Rc::default());
         Self { runtime, node, running, peers, counters, views, reading, clock, postponed }
     }
 

@@ -31,6 +31,7 @@ use std::cell::RefCell;
 use std::rc::Rc;
 
 use bytes::Bytes;
+use krita_net::{Lane, MemoryBudget, Reservation};
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::{Runtime, TaskClass};
@@ -64,6 +65,8 @@ pub(crate) struct Hub<H: History> {
     history: H,
     metrics: Rc<CoreMetrics>,
     tails: RefCell<Tails>,
+    /// The memory of the tails' buffers.
+    memory: RefCell<Reservation>,
     catch_up: CatchUp<H>,
     extensions: RefCell<Extensions>,
     /// Limits concurrent scans and catch-up reads to [`READS_MAX`].
@@ -89,9 +92,24 @@ enum Interrupt {
 }
 
 impl<H: History + 'static> Hub<H> {
-    pub(crate) fn new(runtime: Runtime, history: H, metrics: Rc<CoreMetrics>) -> Rc<Self> {
+    pub(crate) fn new(
+        runtime: Runtime,
+        history: H,
+        metrics: Rc<CoreMetrics>,
+        memory: &MemoryBudget,
+    ) -> Rc<Self> {
+        let memory = RefCell::new(memory.empty(Lane::Changes));
         let (tails, catch_up, reads) = (RefCell::default(), CatchUp::new(), Budget::new(READS_MAX));
-        Rc::new(Self { runtime, history, metrics, tails, catch_up, extensions: RefCell::default(), reads })
+        Rc::new(Self {
+            runtime,
+            history,
+            metrics,
+            tails,
+            memory,
+            catch_up,
+            extensions: RefCell::default(),
+            reads,
+        })
     }
 
     /// Serves an authorized request, and returns the encoded `WatchReply`. The caller enforces the request's timeout by
@@ -166,7 +184,10 @@ impl<H: History + 'static> Hub<H> {
     /// Enforces the bounds on buffers and kept readers, and updates the gauges.
     fn limit_memory(&self) {
         let (tails, gauges) = (self.tails.borrow(), &self.metrics.watches);
-        gauges.buffered_bytes.set(tails.limit_memory() as u64);
+        let mut memory = self.memory.borrow_mut();
+        let bytes = tails.limit_memory(memory.capacity());
+        memory.set(bytes);
+        gauges.buffered_bytes.set(bytes as u64);
         gauges.tails.set(tails.iter().count() as u64);
         gauges.paused_tails.set(tails.iter().filter(|tail| tail.is_paused()).count() as u64);
         self.catch_up.drop_unused(self.runtime.now());

@@ -14,9 +14,6 @@ use super::tail::Tail;
 const TAILS_MAX: usize = 16;
 const TAILS_PER_SLICE_MAX: usize = 4;
 
-/// The memory limit for all buffers of a core.
-pub(super) const BUFFERED_BYTES_MAX: usize = 16 << 20;
-
 /// The tails of one core, by scope.
 #[derive(Default)]
 pub(super) struct Tails {
@@ -81,10 +78,10 @@ impl Tails {
 
     /// Drops the oldest changes of the largest buffers until all buffers fit the memory limit, and returns their total
     /// size.
-    pub(super) fn limit_memory(&self) -> usize {
+    pub(super) fn limit_memory(&self, bytes_max: usize) -> usize {
         loop {
             let total: usize = self.iter().map(|tail| tail.buffered_bytes()).sum();
-            let Some(excess @ 1..) = total.checked_sub(BUFFERED_BYTES_MAX) else { return total };
+            let Some(excess @ 1..) = total.checked_sub(bytes_max) else { return total };
             let largest = self.iter().max_by_key(|tail| tail.buffered_bytes()).expect("a buffer is in use");
             largest.shrink_to(largest.buffered_bytes().saturating_sub(excess));
         }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::{join, join_all};
+use krita_net::MemoryBudget;
 use krita_node_api::metrics::CoreMetrics;
 use krita_node_api::request::long_poll::Receipts;
 use krita_node_base::failure::Failure;
@@ -27,7 +28,6 @@ use prost::Message as _;
 
 use super::cursor::{CursorCodec, Phase, Position};
 use super::range::tests::prefix;
-use super::tails::BUFFERED_BYTES_MAX;
 use super::{ClusterInfo, Hub, ShardScanner};
 use crate::changes::history::api::{ChangeReader, History, HistoryError, Page, PageLimits, RangeAfter};
 
@@ -302,7 +302,8 @@ fn run(test: impl AsyncFnOnce(World) + 'static) {
             readers: Cell::new(0),
             records_previous: Cell::new(false),
         }));
-        let hubs = [(); 2].map(|()| Hub::new(runtime.clone(), fake.clone(), metrics.clone()));
+        let hubs =
+            [(); 2].map(|()| Hub::new(runtime.clone(), fake.clone(), metrics.clone(), &MemoryBudget::new(0)));
         test(World { fake, hubs, metrics, runtime }).await;
     });
 }
@@ -423,7 +424,7 @@ fn idle_watcher_keeps_up_while_other_keys_overflow_the_buffer() {
         let reply = world.poll_during(next, flood).await;
         assert_eq!((keys(&reply), reply.resolved_version), (vec![], world.fake.0.clock.get()));
         let watches = &world.metrics.watches;
-        assert!((1..=BUFFERED_BYTES_MAX as u64).contains(&watches.buffered_bytes.get()));
+        assert!((1..=16 << 20).contains(&watches.buffered_bytes.get()));
         assert_eq!(watches.catch_up_reads.get(), 0);
     });
 }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_channel::oneshot;
 use krita_engine::Change;
+use krita_net::{Lane, MemoryBudget, Reservation};
 use krita_node_api::metrics::CoreMetrics;
 use krita_node_api::request::transaction::Transaction;
 use krita_node_api::request::transaction::{ScannedRange, StepAction};
@@ -16,7 +17,6 @@ use krita_node_api::request::{
     ClientRequest, KeyOperation, KeyOperationExt as _, ShardOperation, ShardRequest,
 };
 use krita_node_api::responder::{ReplySink, Responder};
-use krita_node_base::budget::{Budget, Share};
 use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;
 use krita_node_machine::command::WriteCommand;
@@ -325,8 +325,12 @@ impl Host for FakeHost {
         &self.metrics
     }
 
-    fn try_reserve_patched(&self, bytes: usize) -> Option<Share> {
-        futures_util::FutureExt::now_or_never(Budget::new(u64::MAX).take(bytes as u64))
+    fn try_reserve_patched(&self, bytes: usize) -> Option<Reservation> {
+        MemoryBudget::new(0).try_reserve(Lane::Patches, bytes)
+    }
+
+    fn try_reserve_locks(&self, bytes: usize) -> Option<Reservation> {
+        MemoryBudget::new(0).try_reserve(Lane::Locks, bytes)
     }
 
     fn snapshot_ttl(&self) -> Duration {

@@ -11,13 +11,12 @@
 use std::rc::Rc;
 
 use futures_util::stream::{self, StreamExt as _};
-use krita_net::MemoryBudget;
+use krita_net::{MemoryBudget, Reservation};
 use krita_node_api::context::MetaView;
 use krita_node_api::part_replies::PartReplies;
 use krita_node_api::request::parts::Parts;
 use krita_node_api::request::{KeyOperation, KeyOperationExt as _, Write};
 use krita_node_api::responder::Responder;
-use krita_node_base::budget::Share;
 use krita_node_base::failure::Failure;
 use krita_node_replica::admission::check_index_entries;
 use krita_node_replica::context::{Handles, LeaderHandle, ReplicaSet};
@@ -249,7 +248,7 @@ impl<H: Host> PartExecutor<H> {
         parts: Vec<Part>,
         shared: &mut Shared<H>,
         deadline: Instant,
-    ) -> Option<Share> {
+    ) -> Option<Reservation> {
         if parts.is_empty() {
             return None;
         }

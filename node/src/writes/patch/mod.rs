@@ -10,8 +10,8 @@
 
 use std::rc::Rc;
 
+use krita_net::{Lane, Pool, Reservation};
 use krita_node_api::request::Write;
-use krita_node_base::budget::{Budget, Share};
 use krita_node_base::failure::Failure;
 use krita_node_replica::context::{Handles, ReplicaSet};
 use krita_node_replica::replica::patch::Attempt;
@@ -25,15 +25,11 @@ mod resolve;
 #[cfg(test)]
 mod tests;
 
-/// One core's memory limit for patched values that are computed but not yet proposed. Admission control counts only the
-/// size of a request, and a small patch can produce a large value.
-const RESULT_BYTES_MAX: u64 = 64 << 20;
-
 /// Resolves the patches of one core.
 pub(crate) struct Patcher {
     runtime: Runtime,
     replicas: Rc<ReplicaSet>,
-    results: Rc<Budget>,
+    results: Pool,
 }
 
 impl Patcher {
@@ -41,12 +37,16 @@ impl Patcher {
         Self {
             runtime: handles.runtime.clone(),
             replicas: handles.replicas.clone(),
-            results: Budget::new(RESULT_BYTES_MAX),
+            results: handles.memory.pool(Lane::Patches),
         }
     }
 
     /// Reserves memory for the results of this many patches in one log entry; `None` if there are none.
-    pub(super) async fn reserve(&self, patches: usize, deadline: Instant) -> Result<Option<Share>, Failure> {
+    pub(super) async fn reserve(
+        &self,
+        patches: usize,
+        deadline: Instant,
+    ) -> Result<Option<Reservation>, Failure> {
         if patches == 0 {
             return Ok(None);
         }
@@ -56,7 +56,7 @@ impl Patcher {
     }
 
     /// Reserves memory for the patched values of a transaction, if it is free now.
-    pub(crate) fn try_reserve(&self, bytes: usize) -> Option<Share> {
+    pub(crate) fn try_reserve(&self, bytes: usize) -> Option<Reservation> {
         self.results.try_take(bytes as u64)
     }
 

@@ -12,7 +12,7 @@ use krita_proto::error::ErrorCode;
 use krita_proto::frame::{Flags, RequestMessage};
 use krita_proto::v1;
 use krita_runtime::Runtime;
-use krita_runtime::sim::{Simulation, SimulationOptions};
+use krita_runtime::sim::{HostId, Simulation, SimulationOptions};
 use krita_simulation::process;
 
 const ADMIN: &str = "the-admin-token-of-the-simulated-cluster";
@@ -36,26 +36,33 @@ fn with_cluster<F>(nodes: usize, cores: u16, test: impl FnOnce(Runtime) -> F + '
 where
     F: Future<Output = ()> + 'static,
 {
-    let mut options = SimulationOptions::default();
-    // Retransmissions would blur the timeouts that these tests rely on.
-    options.network.loss_chance = 0.0;
-    let simulation = Simulation::new(1, options);
-    let peers: String = (1..=nodes).map(|node| format!("  - address: \"{}\"\n", address(node))).collect();
-    for node in 1..=nodes {
-        let text = format!(
-            "cluster_name: simulated\nnode_id: node{node}\npeers:\n{peers}data_directory: /data\nport: 8080\n\
-             advertised_address: \"{}\"\ninsecure: true\ntoken: {ADMIN}\nshards: 4\nsegment_bytes: 16MiB\n\
-             memtable_bytes: 8MiB\nblock_cache_bytes: 8MiB\nfilter_bytes: 8MiB\nvalue_cache_bytes: 8MiB\n",
-            address(node),
-        );
-        let host = simulation.add_host(&format!("node{node}"));
-        process::start_infallible(&simulation, host, cores, process::config(&text), node as u64);
-    }
+    let (simulation, _) = start_cluster(nodes, cores, 4, "");
     simulation.block_on(simulation.add_host("client"), async move |runtime| {
         // Wait for the cluster to form, raise its feature version and balance its leaders.
         runtime.sleep(Duration::from_secs(30)).await;
         test(runtime).await;
     });
+}
+
+fn start_cluster(nodes: usize, cores: u16, shards: u32, settings: &str) -> (Simulation, Vec<HostId>) {
+    let mut options = SimulationOptions::default();
+    // Retransmissions would blur the timeouts that these tests rely on.
+    options.network.loss_chance = 0.0;
+    let simulation = Simulation::new(1, options);
+    let peers: String = (1..=nodes).map(|node| format!("  - address: \"{}\"\n", address(node))).collect();
+    let mut hosts = Vec::new();
+    for node in 1..=nodes {
+        let text = format!(
+            "cluster_name: simulated\nnode_id: node{node}\npeers:\n{peers}data_directory: /data\nport: 8080\n\
+             advertised_address: \"{}\"\ninsecure: true\ntoken: {ADMIN}\nshards: {shards}\nsegment_bytes: 16MiB\n\
+             memtable_bytes: 8MiB\nblock_cache_bytes: 8MiB\nfilter_bytes: 8MiB\nvalue_cache_bytes: 8MiB\n{settings}",
+            address(node),
+        );
+        let host = simulation.add_host(&format!("node{node}"));
+        process::start_infallible(&simulation, host, cores, process::config(&text), node as u64);
+        hosts.push(host);
+    }
+    (simulation, hosts)
 }
 
 fn connect_options(node: usize) -> ConnectOptions {
@@ -227,6 +234,44 @@ fn unread_responses_stay_within_the_memory_budget() {
         assert!(client.call(get("medium")).await.is_ok());
         runtime.sleep(Duration::from_secs(20)).await;
         assert_eq!(in_flight(&runtime, "large_responses").await, 0);
+    });
+}
+
+#[test]
+fn slow_follower_stays_within_its_window_and_catches_up() {
+    // A follower accepts 22 MiB. Four leaders together have a little more credit than that.
+    let (simulation, hosts) = start_cluster(5, 1, 24, "replication_factor: 5\nmemory_bytes: 256MiB\n");
+    let client = simulation.add_host("client");
+    simulation.block_on(client, async |runtime| runtime.sleep(Duration::from_secs(30)).await);
+    let disk = simulation.disk(hosts[0]);
+    disk.slow(Duration::from_secs(20));
+    simulation.block_on(client, async move |runtime| {
+        let client = Client::new(&runtime, 2, ADMIN);
+        // A leader whose write stalls hands its shard over.
+        let keys: Vec<_> = (0..200).map(|number| format!("key{number}")).collect();
+        join_all(keys.iter().map(|key| client.put(key, 1))).await;
+        runtime.sleep(Duration::from_secs(10)).await;
+        for key in &keys[..64] {
+            client.put(key, MIB).await.unwrap();
+        }
+        // The write in flight stays slow.
+        disk.slow(Duration::ZERO);
+        let received = metric(&runtime, "krita_replication_memory_bytes{kind=\"received\"}").await;
+        assert!((8 * MIB..26 * MIB).contains(&received), "{received}");
+        let began = runtime.now();
+        client.put("small", 1).await.unwrap();
+        assert!(runtime.now().since(began) < Duration::from_millis(100));
+        client.put("largest", 16 * MIB).await.unwrap();
+        runtime.sleep(Duration::from_secs(15)).await;
+        let client = Client::new(&runtime, 1, ADMIN);
+        for (key, bytes) in
+            (0..64).map(|number| (format!("key{number}"), MIB)).chain([("largest".into(), 16 * MIB)])
+        {
+            let get =
+                v1::Get { key: key.into(), consistency: v1::Consistency::Any.into(), ..Default::default() };
+            assert_eq!(client.call(get).await.unwrap().value.len(), bytes);
+        }
+        assert!(metric(&runtime, "krita_replication_pauses_total ").await > 0);
     });
 }
 

@@ -53,11 +53,14 @@ mod linux {
 
     /// The recommended limit on open files. Each client connection takes one file descriptor.
     const FILES_WANTED: u64 = 65_536;
+    /// With the default sizes, a node needs this much for each core, and for at least four.
+    const CORE_MEMORY_MIB: u64 = 128;
     /// `BTRFS_SUPER_MAGIC` of Linux' `magic.h`.
     const BTRFS: u64 = 0x9123_683e;
 
     pub(super) fn checks(subject: &Subject) -> Vec<Check> {
         let mut checks = vec![kernel(), io_backend(subject), memlock(), open_files(), disk(subject)];
+        checks.push(memory(subject.memory_bytes, krita_toolkit::memory::machine_bytes(), subject.cores));
         checks.extend(copies_on_write(&subject.data_directory));
         checks.push(super::super::encryption::check(&subject.data_directory));
         checks
@@ -124,6 +127,27 @@ mod linux {
         match host::raise_memlock_limit() {
             None => Check::good("memlock", "no limit"),
             Some(limit) => Check::good("memlock", format!("the limit is {} KiB", limit >> 10)),
+        }
+    }
+
+    fn memory(configured: Option<u64>, available: Option<u64>, cores: u64) -> Check {
+        let Some(limit) = configured.or(available) else {
+            return Check::unknown("memory", "cannot read /proc/meminfo");
+        };
+        let found = format!("the limit is {} MiB", limit >> 20);
+        let needed_mib = CORE_MEMORY_MIB.saturating_mul(cores.max(4));
+        match available {
+            Some(available) if available < limit => Check::warning(
+                "memory",
+                format!("{found}, but this machine or cgroup has {} MiB", available >> 20),
+                "lower memory_bytes",
+            ),
+            _ if limit >> 20 < needed_mib => Check::warning(
+                "memory",
+                format!("{found}, but the node should have {needed_mib} MiB"),
+                "lower cores, or add memory",
+            ),
+            _ => Check::good("memory", found),
         }
     }
 

@@ -7,6 +7,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use krita_net::{Lane, MemoryBudget, Reservation};
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_proto::v1::{self, HistoryMode};
@@ -24,12 +25,11 @@ pub(super) const GATHER_MAX: Duration = Duration::from_millis(5);
 /// A session without running reads is dropped, with its results, once it has had no poll for one or two such intervals.
 pub(super) const SESSION_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The limits of one core: its sessions, its reads whose results have not been sent, and the size of those results.
+/// The limits of one core: its sessions, and its reads whose results have not been sent.
 const SESSIONS_MAX: usize = 4 * 1_024;
 pub(super) const READS_MAX: usize = 16 * 1_024;
-pub(super) const RESULT_BYTES_MAX: usize = 64 << 20;
 
-/// A result up to this size is kept even beyond [`RESULT_BYTES_MAX`], so that large pages do not fail quiet watches.
+/// A result up to this size is kept even if the pool is full, so that large pages do not fail quiet watches.
 const SMALL_RESULT_BYTES: usize = 1 << 10;
 
 /// The cores of this node.
@@ -42,6 +42,7 @@ pub(crate) trait LocalCores: 'static {
 pub(crate) struct RelayService<C> {
     runtime: Runtime,
     cores: C,
+    memory: MemoryBudget,
     sessions: RefCell<BTreeMap<SessionKey, Session>>,
 }
 
@@ -57,12 +58,12 @@ enum Kind {
     Prompt,
 }
 
-#[derive(Default)]
 struct Session {
     /// The open polls, oldest first. There are none while `results` has any.
     polls: VecDeque<Responder>,
     results: VecDeque<v1::RelayedResult>,
-    result_bytes: usize,
+    /// The size of `results`.
+    memory: Reservation,
     /// The numbers of running reads of each [`Kind`].
     waiting: usize,
     prompt: usize,
@@ -71,8 +72,8 @@ struct Session {
 }
 
 impl<C: LocalCores> RelayService<C> {
-    pub(crate) fn new(runtime: Runtime, cores: C) -> Rc<Self> {
-        Rc::new(Self { runtime, cores, sessions: RefCell::default() })
+    pub(crate) fn new(runtime: Runtime, cores: C, memory: MemoryBudget) -> Rc<Self> {
+        Rc::new(Self { runtime, cores, memory, sessions: RefCell::default() })
     }
 
     /// Starts the poll's reads, and responds as soon as its session has a result.
@@ -98,7 +99,7 @@ impl<C: LocalCores> RelayService<C> {
         if known.is_none() {
             self.runtime.spawn(TaskClass::Foreground, "history-session", self.clone().expire(key));
         }
-        let session = sessions.entry(key).or_default();
+        let session = sessions.entry(key).or_insert_with(|| Session::new(self.memory.empty(Lane::History)));
         let is_waiting =
             |read: &v1::RelayedRead| read.request.as_ref().is_some_and(|it| it.mode() == HistoryMode::Wait);
         let (waiting, prompt): (Vec<_>, Vec<_>) = reads.into_iter().partition(is_waiting);
@@ -139,17 +140,16 @@ impl<C: LocalCores> RelayService<C> {
 
     fn finish(&self, key: SessionKey, kind: Kind, results: Vec<v1::RelayedResult>) {
         let mut sessions = self.sessions.borrow_mut();
-        let total: usize = sessions.values().map(|session| session.result_bytes).sum();
         let session = sessions.get_mut(&key).expect("a session with running reads is kept");
-        let of_others = total - session.result_bytes;
         *session.running(kind) -= results.len();
         for mut result in results {
             let bytes = result.encoded_len();
-            if bytes > SMALL_RESULT_BYTES && of_others + session.result_bytes + bytes > RESULT_BYTES_MAX {
+            let held = session.memory.bytes();
+            if bytes > SMALL_RESULT_BYTES && !session.memory.try_resize(held + bytes) {
                 let failure = Failure::overloaded("too much of the history is waiting to be sent");
                 result = result_of(result.number, Err(failure));
             }
-            session.result_bytes += result.encoded_len();
+            session.memory.set(held + result.encoded_len());
             session.results.push_back(result);
         }
         session.respond();
@@ -170,6 +170,17 @@ impl<C: LocalCores> RelayService<C> {
 }
 
 impl Session {
+    fn new(memory: Reservation) -> Self {
+        Self {
+            polls: VecDeque::new(),
+            results: VecDeque::new(),
+            memory,
+            waiting: 0,
+            prompt: 0,
+            is_used: false,
+        }
+    }
+
     /// The number of reads whose results have not been sent.
     fn reads(&self) -> usize {
         self.waiting + self.prompt + self.results.len()
@@ -190,7 +201,8 @@ impl Session {
             && let Some(poll) = self.polls.pop_front()
         {
             let results = take_front(&mut self.results, POLL_READS_MAX, REPLY_BYTES_MAX);
-            self.result_bytes -= results.iter().map(v1::RelayedResult::encoded_len).sum::<usize>();
+            let sent: usize = results.iter().map(v1::RelayedResult::encoded_len).sum();
+            self.memory.shrink_to(self.memory.bytes() - sent);
             poll.message(&v1::RelayHistoryReply { results });
         }
     }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_channel::oneshot;
 use futures_util::future::join_all;
+use krita_net::{Lane, MemoryBudget};
 use krita_node_api::responder::{ReplySink, Responder};
 use krita_node_base::failure::Failure;
 use krita_node_replica::context::testing::{self, Responses};
@@ -17,7 +18,7 @@ use krita_proto::v1::{self, HistoryMode};
 use krita_runtime::{Runtime, TaskClass, timeout};
 use prost::Message as _;
 
-use super::service::{GATHER_MAX, READS_MAX, RESULT_BYTES_MAX, SESSION_CHECK_INTERVAL};
+use super::service::{GATHER_MAX, READS_MAX, SESSION_CHECK_INTERVAL};
 use super::{LocalCores, POLL_READS_MAX, RelayClient, RelayLink, RelayService};
 use crate::changes::history::service::REPLY_BYTES_MAX;
 
@@ -101,7 +102,7 @@ fn run(test: impl AsyncFnOnce(World) + 'static) {
         let cores = Rc::new(Cores { runtime: runtime.clone(), running: RefCell::default(), reads: 0.into() });
         let network = Rc::new(Network {
             runtime: runtime.clone(),
-            service: RelayService::new(runtime.clone(), cores.clone()),
+            service: RelayService::new(runtime.clone(), cores.clone(), MemoryBudget::new(0)),
             polls: Cell::new(0),
             open_polls: Cell::new(0),
             loses_next_response: Cell::new(false),
@@ -216,7 +217,7 @@ fn lost_response_fails_all_reads_and_the_next_read_starts_a_new_session() {
 fn large_results_take_several_responses_and_are_rejected_beyond_the_memory_limit() {
     run(async |world| {
         let value = [Bytes::from(vec![0; REPLY_BYTES_MAX - 1_024])];
-        let fitting = RESULT_BYTES_MAX / REPLY_BYTES_MAX;
+        let fitting = MemoryBudget::new(0).empty(Lane::History).capacity() / REPLY_BYTES_MAX;
         let shards = 1..=fitting as u32 + 1;
         world.start(FETCH, shards.clone()).await;
         shards.for_each(|shard| world.end(FETCH, shard, &value));

@@ -6,8 +6,8 @@ use std::path::{Component, Path, PathBuf};
 /// Where control groups are mounted.
 const CONTROL_GROUPS: &str = "/sys/fs/cgroup";
 
-/// Returns the memory size from which the default budgets are derived, in bytes; `None` if it is unknown.
-pub(crate) fn machine_bytes() -> Option<u64> {
+/// Returns the default of the setting `memory_bytes`, in bytes; `None` if it is unknown.
+pub fn machine_bytes() -> Option<u64> {
     let machine = fs::read_to_string("/proc/meminfo").ok().as_deref().and_then(total_of);
     let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     machine.into_iter().chain(bound_of(&groups, Path::new(CONTROL_GROUPS))).min()
