@@ -36,7 +36,6 @@ mod reactor;
 mod resolver;
 #[cfg(target_os = "linux")]
 mod ring;
-mod rounds;
 mod run_queue;
 mod scheduler;
 mod signals;

@@ -24,6 +24,7 @@ mod classes;
 mod io_backend;
 mod names;
 mod rate_limit;
+mod rounds;
 pub mod sim;
 mod task_failures;
 mod time;

@@ -7,7 +7,8 @@
 //! crash. The same seed replays the same run; compare [`Simulation::trace_hash`] to verify that.
 //!
 //! Time is virtual: it jumps from event to event. Each poll of a task takes a little of it
-//! ([`SimulationOptions::poll_time`]), so that a core can be busy.
+//! ([`SimulationOptions::poll_time`]), so that a core can be busy. With [`Simulation::set_cpu_costs`], it takes time
+//! in proportion to its work.
 //!
 //! ```
 //! use std::time::Duration;
@@ -75,12 +76,14 @@
 //!
 //! - `world`: the shared state and the event loop.
 //! - `executor`: tasks and cores. `host`: processes, clocks and crashes. `mesh`: messages between cores.
+//! - `cpu`: the time that work takes.
 //! - `network`: links and connections. `stream`: the socket API on top of them. `tap`: observing the traffic.
 //! - `storage`: a disk's content, and what survives a crash. `disk`: the file API on top of it.
 //! - `faults`: failed operations. `write_fault`: silently wrong writes. `rot`: corruption of stored data.
 //! - `runtime`: the implementation of the trait. [`control`]: the faults that a test requests.
 
 pub mod control;
+mod cpu;
 mod disk;
 mod executor;
 mod faults;
@@ -115,6 +118,7 @@ use runtime::SimRuntime;
 use world::World;
 
 pub use control::{DiskControl, NameServer, NetworkControl};
+pub use cpu::CpuCosts;
 pub use options::{
     CrashOptions, DiskFaultOptions, DiskOptions, Latency, NetworkOptions, SimulationOptions, Survival,
 };
@@ -299,6 +303,17 @@ impl Simulation {
     /// Resumes a paused host and all its cores, like SIGCONT.
     pub fn resume(&self, host: HostId) {
         self.world.resume_host(&self.world.host(host));
+    }
+
+    /// Makes the work of a host's cores take time, and runs their tasks in the order of the production runtime. `None`,
+    /// the default, ends that.
+    pub fn set_cpu_costs(&self, host: HostId, costs: Option<CpuCosts>) {
+        self.world.host(host).cpu_costs.set(costs);
+    }
+
+    /// The name of each task on a host, and the time at which it was started.
+    pub fn tasks(&self, host: HostId) -> Vec<(&'static str, Duration)> {
+        self.world.executor.tasks(host)
     }
 
     /// Steps a host's wall clock, in milliseconds.

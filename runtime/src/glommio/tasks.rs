@@ -17,7 +17,7 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
 use super::clock;
-use super::rounds::Rounds;
+use crate::rounds::Rounds;
 use crate::{Instant, TaskClass};
 
 thread_local! {

@@ -155,6 +155,11 @@ impl DiskControl {
         self.disk().faults.borrow_mut().delay = nanoseconds(delay);
     }
 
+    /// Limits the throughput of a log: adds a delay for each byte of a durable write, except for its padding.
+    pub fn slow_per_byte(&self, delay: Duration) {
+        self.disk().faults.borrow_mut().delay_per_byte = nanoseconds(delay);
+    }
+
     /// From now on no operation completes, until [`Self::unhang`].
     pub fn hang(&self) {
         self.disk().hang(&self.world);

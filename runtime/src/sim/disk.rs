@@ -8,9 +8,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::task::{Poll, Waker};
+use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::cpu::unpadded_length;
 use super::faults::{DiskFaults, Refusal};
 use super::host::Process;
 use super::options::{CrashOptions, DiskOptions};
@@ -437,6 +439,16 @@ impl DiskAccess {
     }
 
     async fn write(&self, inode: Rc<Inode>, position: u64, bytes: Bytes, durable: bool) -> io::Result<()> {
+        let delay_per_byte = self.disk().faults.borrow().delay_per_byte;
+        if durable && (delay_per_byte > 0 || self.process.host.cpu_costs.get().is_some()) {
+            let length = unpadded_length(&bytes);
+            self.world.executor.usage.borrow_mut().disk_bytes += length;
+            if delay_per_byte > 0 {
+                self.world
+                    .sleep(&self.process.host, Duration::from_nanos(delay_per_byte * length as u64))
+                    .await;
+            }
+        }
         let id = self.world.next_identifier();
         let write = Write { inode, position, bytes };
         self.disk().writing.borrow_mut().insert(id, write.clone());

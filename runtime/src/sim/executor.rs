@@ -11,8 +11,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
+use super::HostId;
+use super::cpu::{Cpu, Usage};
 use super::host::Process;
-use super::random::Random;
+use super::random::{Random, nanoseconds};
 use super::world::{Event, World};
 use crate::classes::{PerClass, Shares};
 use crate::{CoreId, TaskClass};
@@ -38,6 +40,8 @@ pub(crate) struct Core {
     pub(crate) shares: RefCell<Shares>,
     /// See [`crate::Spawn::take_queueing_delay`].
     pub(crate) queueing_delay: Cell<Duration>,
+    /// Replaces `ready` while the host has CPU costs.
+    pub(crate) cpu: RefCell<Cpu>,
     ready: RefCell<PerClass<Vec<TaskId>>>,
     /// The polls that remain of the foreground's pass over its ready tasks, and the time that the pass has taken.
     pass: Cell<(usize, Duration)>,
@@ -58,6 +62,7 @@ impl Core {
             class: Cell::new(TaskClass::Foreground),
             shares: RefCell::default(),
             queueing_delay: Cell::default(),
+            cpu: RefCell::default(),
             ready: RefCell::default(),
             pass: Cell::default(),
             scheduled: Cell::new(false),
@@ -76,10 +81,13 @@ impl Core {
     }
 
     fn has_ready(&self) -> bool {
-        !self.ready.borrow().iter().all(Vec::is_empty)
+        !self.ready.borrow().iter().all(Vec::is_empty) || self.cpu.borrow().has_ready()
     }
 
     fn push(&self, task: TaskId, class: TaskClass) {
+        if self.process.host.cpu_costs.get().is_some() {
+            return self.cpu.borrow_mut().push(task.pack(), class);
+        }
         let joins_foreground = class == TaskClass::Control && self.pass.get().1 < BEHIND_AFTER;
         let queue = if joins_foreground { TaskClass::Foreground } else { class };
         self.ready.borrow_mut()[queue as usize].push(task);
@@ -106,6 +114,7 @@ impl Core {
 
     fn forget_tasks(&self) {
         self.ready.take();
+        self.cpu.take();
     }
 }
 
@@ -116,6 +125,16 @@ pub(crate) struct TaskId {
     generation: u32,
 }
 
+impl TaskId {
+    fn pack(self) -> usize {
+        (self.generation as usize) << 32 | self.index as usize
+    }
+
+    fn unpack(packed: usize) -> Self {
+        Self { index: packed as u32, generation: (packed >> 32) as u32 }
+    }
+}
+
 type LocalFuture = Pin<Box<dyn Future<Output = ()>>>;
 
 struct Task {
@@ -124,6 +143,7 @@ struct Task {
     core: Rc<Core>,
     class: TaskClass,
     name: &'static str,
+    started: u64,
     header: Arc<TaskHeader>,
     waker: Waker,
 }
@@ -182,6 +202,7 @@ pub(crate) struct Executor {
     free: RefCell<Vec<u32>>,
     random: Random,
     pub(crate) woken: Arc<WokenList>,
+    pub(crate) usage: RefCell<Usage>,
     recent: RefCell<VecDeque<(Rc<Core>, &'static str)>>,
 }
 
@@ -192,6 +213,7 @@ impl Executor {
             free: RefCell::default(),
             random,
             woken: Arc::default(),
+            usage: RefCell::default(),
             recent: RefCell::default(),
         }
     }
@@ -201,6 +223,12 @@ impl Executor {
             format!("{}/{}/{name}", core.process.host.name, core.id)
         };
         self.recent.borrow().iter().map(describe).collect::<Vec<_>>().join(", ")
+    }
+
+    pub(crate) fn tasks(&self, host: HostId) -> Vec<(&'static str, Duration)> {
+        let slots = self.slots.borrow();
+        let tasks = slots.iter().flat_map(|slot| &slot.task).filter(|task| task.core.process.host.id == host);
+        tasks.map(|task| (task.name, Duration::from_nanos(task.started))).collect()
     }
 
     /// Drops all tasks for which `condition` is true. Their destructors may call back into the executor.
@@ -259,7 +287,15 @@ impl World {
         let header = Arc::new(TaskHeader { id, queued: AtomicBool::new(false), woken });
         let waker = Waker::from(Arc::clone(&header));
         waker.wake_by_ref();
-        slot.task = Some(Task { future: Some(future), core: Rc::clone(core), class, name, header, waker });
+        slot.task = Some(Task {
+            future: Some(future),
+            core: Rc::clone(core),
+            class,
+            name,
+            started: self.now(),
+            header,
+            waker,
+        });
     }
 
     /// Puts a woken task on its core's list.
@@ -285,12 +321,23 @@ impl World {
         if !core.may_run() {
             return;
         }
+        if let Some((class, id)) = core.choose(&self.executor.random) {
+            if let Some(took) = self.poll(core, id) {
+                core.charge(class, Duration::from_nanos(took.max(1)));
+            }
+        } else {
+            let Some(task) = core.cpu.borrow_mut().begin_poll() else { return };
+            let took = self.poll(core, TaskId::unpack(task));
+            core.cpu.borrow_mut().end_poll(Duration::from_nanos(took.unwrap_or(0)));
+        }
+        self.schedule_core(core);
+    }
+
+    /// Returns how long the poll takes, or `None` if the task no longer exists.
+    fn poll(self: &Rc<Self>, core: &Rc<Core>, id: TaskId) -> Option<u64> {
         let executor = &self.executor;
-        let Some((class, id)) = core.choose(&executor.random) else { return };
-        let Some((mut future, waker, name)) = self.take_for_poll(id) else {
-            self.schedule_core(core);
-            return;
-        };
+        let (mut future, waker, name) = self.take_for_poll(id)?;
+        executor.usage.take();
         self.trace(u64::from(id.index) << 16 | u64::from(core.id.0));
         self.count(|statistics| statistics.polls += 1);
         self.remember(core, name);
@@ -302,12 +349,13 @@ impl World {
             at = self.now() as f64 / 1e9
         );
         let outcome = span.in_scope(|| future.as_mut().poll(&mut Context::from_waker(&waker)));
-        let took = executor.random.latency(self.options.poll_time);
+        let work =
+            core.process.host.cpu_costs.get().map_or(0, |costs| nanoseconds(costs.of(executor.usage.take())));
+        let took = executor.random.latency(self.options.poll_time) + work;
         core.free_at.set(self.now() + took);
         self.put_back(id, future, outcome);
         self.collect();
-        core.charge(class, Duration::from_nanos(took.max(1)));
-        self.schedule_core(core);
+        Some(took)
     }
 
     fn take_for_poll(&self, id: TaskId) -> Option<(LocalFuture, Waker, &'static str)> {

@@ -16,6 +16,7 @@ use crate::BLOCK_SIZE;
 #[derive(Default)]
 pub(crate) struct DiskFaults {
     pub(crate) delay: u64,
+    pub(crate) delay_per_byte: u64,
     pub(crate) hanging: bool,
     /// Counts hangs, so that the timer of an earlier hang does not end a later one.
     pub(crate) hangs: u64,

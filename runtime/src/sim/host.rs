@@ -6,6 +6,7 @@ use std::rc::Rc;
 
 use super::HostId;
 use super::control::NameServer;
+use super::cpu::CpuCosts;
 use super::disk::DiskState;
 use super::executor::Core;
 use super::network::ListenerEntry;
@@ -34,6 +35,7 @@ pub(crate) struct Host {
     pub(crate) name_server: Cell<NameServer>,
     pub(crate) disk: Rc<DiskState>,
     pub(crate) crash_options: Cell<CrashOptions>,
+    pub(crate) cpu_costs: Cell<Option<CpuCosts>>,
     clock: Cell<HostClock>,
     wall_clock_error_ms: Cell<i64>,
     random: Random,
@@ -109,6 +111,7 @@ impl Host {
             name_server: Cell::default(),
             disk: Rc::new(DiskState::new(random.fork(1), world.options.disk.clone())),
             crash_options: Cell::new(world.options.crash),
+            cpu_costs: Cell::new(None),
             clock: Cell::new(HostClock {
                 at: 0,
                 local: 0,

@@ -56,8 +56,9 @@ impl Backend for SimRuntime {
     }
 
     fn core_statistics(&self) -> CoreStatistics {
-        // Virtual time does not advance while a task runs, so there is nothing to measure.
-        CoreStatistics::default()
+        // Without CPU costs, there is nothing to measure.
+        let busy = self.inner.core.cpu.borrow().busy();
+        CoreStatistics { busy, cpu_time: busy, ..CoreStatistics::default() }
     }
 
     fn io_choice(&self) -> Option<crate::IoChoice> {
@@ -95,6 +96,7 @@ impl Spawn for SimRuntime {
     }
 
     fn pause(&self) -> OwnedFuture<()> {
+        self.inner.world.executor.usage.borrow_mut().has_paused = true;
         Box::pin(Pause { paused: false })
     }
 
@@ -108,10 +110,12 @@ impl Spawn for SimRuntime {
 
     fn set_maintenance_share(&self, share: u32) {
         self.inner.core.shares.borrow_mut().set_maintenance(share);
+        self.inner.core.cpu.borrow_mut().rounds.shares.set_maintenance(share);
     }
 
     fn take_queueing_delay(&self) -> Duration {
-        self.inner.core.queueing_delay.take()
+        let core = &self.inner.core;
+        core.queueing_delay.take().max(core.cpu.borrow_mut().rounds.take_queueing_delay())
     }
 }
 

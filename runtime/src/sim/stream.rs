@@ -83,6 +83,7 @@ impl AsyncRead for SimStream {
                 }
             }
             here.received_bytes -= filled;
+            self.world.executor.usage.borrow_mut().network_bytes += filled;
             if let Some(waker) = there.write_waker.take() {
                 waker.wake();
             }
@@ -119,6 +120,7 @@ impl AsyncWrite for SimStream {
         if length < bytes.len() {
             self.world.count(|statistics| statistics.short_writes += 1);
         }
+        self.world.executor.usage.borrow_mut().network_bytes += length;
         self.world.send_bytes(connection, self.side, Bytes::copy_from_slice(&bytes[..length]));
         Poll::Ready(Ok(length))
     }
