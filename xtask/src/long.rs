@@ -71,7 +71,7 @@ const TESTS: [(&str, &str, &str); 15] = [
 
 /// The seeded simulations: a test program, a part of the tests' names, and the number of seeds that take one or two
 /// minutes.
-const SIMULATIONS: [(&str, &str, u64); 14] = [
+const SIMULATIONS: [(&str, &str, u64); 15] = [
     ("clusters", "cluster::", 40),
     ("clusters", "moves::replicas_move", 20),
     ("clusters", "contention::", 60),
@@ -80,6 +80,7 @@ const SIMULATIONS: [(&str, &str, u64); 14] = [
     ("clusters", "sharding::every", 60),
     ("clusters", "unique::", 100),
     ("clusters", "liveness::", 100),
+    ("clusters", "overload::", 28),
     ("clusters", "escrow::bounded", 100),
     ("clusters", "checkouts::", 30),
     ("clusters", "queues::", 100),

@@ -28,6 +28,9 @@ use kritaclient::{Error, ErrorCode, KeyPlacement};
 use super::link::Link;
 
 mod bundles;
+mod pool;
+
+pub(crate) use pool::Pool;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(600);
 const STATUS_TIMEOUT: Duration = Duration::from_millis(600);
@@ -58,6 +61,8 @@ pub(crate) struct Lane {
     options: Rc<ClientOptions>,
     shared: Rc<RefCell<Shared>>,
     links: BTreeMap<(String, Option<u16>), Link>,
+    /// If set, these connections replace `links`.
+    pool: Option<Rc<Pool>>,
     /// True if the shard map may be stale although calls succeed. The real client refreshes the map in the background.
     wants_map: bool,
     /// The request that settles the last write with an unknown outcome, and the time at which that write was first
@@ -65,6 +70,20 @@ pub(crate) struct Lane {
     unsettled: Option<(v1::Settle, Moment)>,
     /// The ID and the views of the last snapshot that the lane took.
     snapshot: Option<(u64, SnapshotViews)>,
+}
+
+/// Releases a write's sequence number when its call ends or is canceled.
+struct TicketGuard {
+    shared: Rc<RefCell<Shared>>,
+    ticket: Option<Ticket>,
+}
+
+impl Drop for TicketGuard {
+    fn drop(&mut self) {
+        if let Some(ticket) = &self.ticket {
+            self.shared.borrow_mut().sessions.end(ticket);
+        }
+    }
 }
 
 impl Shared {
@@ -86,7 +105,22 @@ impl Lane {
         shared: Rc<RefCell<Shared>>,
     ) -> Self {
         let links = BTreeMap::new();
-        Self { runtime, random, options, shared, links, wants_map: false, unsettled: None, snapshot: None }
+        Self {
+            runtime,
+            random,
+            options,
+            shared,
+            links,
+            pool: None,
+            wants_map: false,
+            unsettled: None,
+            snapshot: None,
+        }
+    }
+
+    /// Makes the lane use shared connections.
+    pub(crate) fn pooled(self, pool: Rc<Pool>) -> Self {
+        Self { pool: Some(pool), ..self }
     }
 
     pub(crate) fn policy(&self) -> RetryPolicy {
@@ -233,24 +267,21 @@ impl Lane {
         slice: u32,
         mut request: wire::Request,
     ) -> Result<wire::Response, Error> {
-        let mut ticket = None;
+        let mut guard = TicketGuard { shared: self.shared.clone(), ticket: None };
         if kind != CallKind::Read {
-            ticket = Some(self.begin_write(slice, &request, &call).await?);
+            guard.ticket = Some(self.begin_write(slice, &request, &call).await?);
         }
         let sent_at = self.now();
-        let outcome = self.run_attempts(&mut call, slice, &mut request, &mut ticket).await;
-        if let Some(ticket) = &ticket {
-            if let Err(Error::UnknownOutcome(_)) = &outcome {
-                let mut shared = self.shared.borrow_mut();
-                let (position, request_id) = (
-                    request.route().position(KeyPlacement::WholeKey),
-                    Some(shared.sessions.request_id(ticket)),
-                );
-                let settle = v1::Settle { shard: slice, position, request_id, ..v1::Settle::default() };
-                self.unsettled = Some((settle, sent_at));
-                shared.sessions.leave(ticket);
-            }
-            self.shared.borrow_mut().sessions.end(ticket);
+        let outcome = self.run_attempts(&mut call, slice, &mut request, &mut guard.ticket).await;
+        if let Some(ticket) = &guard.ticket
+            && let Err(Error::UnknownOutcome(_)) = &outcome
+        {
+            let mut shared = self.shared.borrow_mut();
+            let (position, request_id) =
+                (request.route().position(KeyPlacement::WholeKey), Some(shared.sessions.request_id(ticket)));
+            let settle = v1::Settle { shard: slice, position, request_id, ..v1::Settle::default() };
+            self.unsettled = Some((settle, sent_at));
+            shared.sessions.leave(ticket);
         }
         outcome
     }
@@ -366,6 +397,9 @@ impl Lane {
         request: &wire::Request,
         limit: Duration,
     ) -> Result<wire::Response, Attempt> {
+        if let Some(pool) = &self.pool {
+            return pool.call(target, request, limit).await;
+        }
         let start = self.runtime.now();
         let key = (target.address.clone(), target.core);
         let mut kept = self.links.remove(&key);

@@ -25,6 +25,7 @@
 //! - [`checkouts`]: escrow, unique indexes and queues in one transaction, on many shards.
 //! - [`queues`]: producers and workers of a queue, while shards split and merge.
 //! - [`liveness`]: those scenarios under a partial fault that does not end.
+//! - [`overload`]: a spike of several times the capacity, on CPUs whose work takes time.
 //! - [`quotas`]: storage quotas through failures, transfers and retries.
 //! - [`hash_tags`]: turning on hash tags, and tags that outgrow a shard. `placement`: the slice of a key.
 //! - [`idempotency`]: REST callers that retry with idempotency keys.
@@ -90,6 +91,7 @@ mod moves;
 mod nemesis;
 pub(crate) mod observer;
 pub mod operators;
+pub mod overload;
 pub mod patches;
 pub mod pinned_scans;
 mod placement;

@@ -1,11 +1,14 @@
 //! One connection of a simulated client: the client library's own protocol core over a simulated stream.
 
+use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Buf;
+use futures_channel::{mpsc, oneshot};
+use futures_util::StreamExt as _;
 use futures_util::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use krita_runtime::{Runtime, Stream, timeout};
 use kritaclient::core::call::Attempt;
@@ -13,6 +16,9 @@ use kritaclient::core::connection::{Connection, ConnectionError, Greeting};
 use kritaclient::core::message::{Request, Response};
 use kritaclient::core::wire::{self, Event};
 use kritaclient::{Error, ErrorCode};
+
+/// A request for [`Link::pipeline`], and the channel for its outcome.
+pub(crate) type Pipelined = (wire::Request, oneshot::Sender<Result<wire::Response, Attempt>>);
 
 /// A connection that has completed its handshake. It carries one request at a time, and skips late responses to
 /// requests that have timed out.
@@ -89,6 +95,32 @@ impl Link {
             self.is_broken |= !self.has_received;
             Err(Attempt::TimedOut)
         })
+    }
+
+    /// Sends each request without waiting for earlier responses, until the channel or the connection closes.
+    pub(crate) async fn pipeline(mut self, mut calls: mpsc::UnboundedReceiver<Pipelined>) {
+        let mut callers = BTreeMap::new();
+        poll_fn(|context| {
+            while let Poll::Ready(call) = calls.poll_next_unpin(context) {
+                let Some((request, caller)) = call else { return Poll::Ready(()) };
+                match self.connection.send_wire(&request, None) {
+                    Ok(correlation) => drop(callers.insert(correlation, caller)),
+                    Err(error) => {
+                        let error = Error::new(ErrorCode::Overloaded, error.to_string());
+                        drop(caller.send(Err(Attempt::NotSent(error))));
+                    }
+                }
+            }
+            while let Ok(event) = std::task::ready!(self.poll_event(context)) {
+                if let Event::Answer { correlation, answer } = event {
+                    let caller = callers.remove(&correlation).expect("each request has one response");
+                    // The caller may have timed out.
+                    drop(caller.send(answer.map_err(Attempt::Refused)));
+                }
+            }
+            Poll::Ready(())
+        })
+        .await;
     }
 
     /// Sends requests, and reads nothing.

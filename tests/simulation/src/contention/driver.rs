@@ -18,14 +18,14 @@ use crate::placement::shard_of;
 const RELEASE_TIMEOUT_MS: u64 = 300;
 
 /// One client's connection and what it has learned about hot keys.
-pub(super) struct Session {
-    pub(super) lane: Lane,
-    pub(super) shard_count: u32,
-    pub(super) hot_keys: HotKeys,
+pub(crate) struct Session {
+    pub(crate) lane: Lane,
+    pub(crate) shard_count: u32,
+    pub(crate) hot_keys: HotKeys,
 }
 
 /// One transaction in progress.
-pub(super) struct Driver<'a> {
+pub(crate) struct Driver<'a> {
     session: &'a mut Session,
     transaction: Transaction,
     /// The number of the current attempt.
@@ -35,32 +35,43 @@ pub(super) struct Driver<'a> {
 }
 
 /// How a transaction ended. The inner error comes from the closure that ran as the transaction.
-pub(super) struct Ended<T, E> {
-    pub(super) result: Result<Result<T, E>, Error>,
-    pub(super) attempts: u32,
+pub(crate) struct Ended<T, E> {
+    pub(crate) result: Result<Result<T, E>, Error>,
+    pub(crate) attempts: u32,
 }
 
 impl Session {
     /// Runs a closure as a transaction. The closure returns a failed read as the outer error of its nested result.
-    pub(super) async fn transact<T, E>(
+    pub(crate) async fn transact<T, E>(
         &mut self,
         timeout_ms: u64,
         function: impl AsyncFn(&mut Driver<'_>) -> Result<Result<T, E>, Error>,
     ) -> Ended<T, E> {
         let transaction = Transaction::new(self.lane.now(), timeout_ms);
         let mut driver = Driver { session: self, transaction, number: 0, snapshot: None };
-        loop {
-            let result = function(&mut driver).await;
-            let outcome =
-                if matches!(result, Ok(Ok(_))) { FunctionOutcome::Returned } else { FunctionOutcome::Failed };
-            if let Some(ended) = driver.finish(outcome).await {
-                return Ended { result: ended.and(result), attempts: driver.number + 1 };
-            }
+        driver.run(function).await
+    }
+
+    /// Like [`Self::transact`], but cancels the transaction after `patience`, and then returns `None`.
+    pub(crate) async fn transact_or_cancel<T, E>(
+        &mut self,
+        timeout_ms: u64,
+        patience: Duration,
+        function: impl AsyncFn(&mut Driver<'_>) -> Result<Result<T, E>, Error>,
+    ) -> Option<Ended<T, E>> {
+        let runtime = self.lane.runtime.clone();
+        let transaction = Transaction::new(self.lane.now(), timeout_ms);
+        let mut driver = Driver { session: self, transaction, number: 0, snapshot: None };
+        let ended = krita_runtime::timeout(&runtime, patience, driver.run(function)).await.ok();
+        if ended.is_none() {
+            driver.transaction.abandon();
+            driver.release().await;
         }
+        ended
     }
 
     /// Locks a key for update, and never commits or releases it.
-    pub(super) async fn abandon_lock(&mut self, key: &Bytes, timeout_ms: u64) -> Result<(), Error> {
+    pub(crate) async fn abandon_lock(&mut self, key: &Bytes, timeout_ms: u64) -> Result<(), Error> {
         let transaction = Transaction::new(self.lane.now(), timeout_ms);
         Driver { session: self, transaction, number: 0, snapshot: None }
             .read(key, Intent::Update)
@@ -71,14 +82,14 @@ impl Session {
 
 impl Driver<'_> {
     /// Reads a counter. An absent key is 0.
-    pub(super) async fn read(&mut self, key: &Bytes, intent: Intent) -> Result<i64, Error> {
+    pub(crate) async fn read(&mut self, key: &Bytes, intent: Intent) -> Result<i64, Error> {
         let fetched = self.fetch(key, intent).await;
         fetched.map_err(|error| self.read_failed(error))?;
         Ok(self.attempt().get(key)?.map_or(0, |entry| number_of(&entry.value)))
     }
 
     /// Reads all counters whose keys start with `prefix`.
-    pub(super) async fn scan(&mut self, prefix: &'static str) -> Result<Vec<(Bytes, i64)>, Error> {
+    pub(crate) async fn scan(&mut self, prefix: &'static str) -> Result<Vec<(Bytes, i64)>, Error> {
         let options = ScanOptions::prefix(prefix);
         let (number, range) = (self.number, KeyRange::of_scan(&options));
         let mut read = self.attempt().begin_scan(options);
@@ -95,12 +106,33 @@ impl Driver<'_> {
     }
 
     /// Returns the current attempt, to which the caller adds writes.
-    pub(super) fn attempt(&mut self) -> &mut Attempt {
+    pub(crate) fn attempt(&mut self) -> &mut Attempt {
         self.transaction.attempt(self.number).expect("the function is running")
     }
 
-    pub(super) async fn sleep(&self, duration: Duration) {
+    pub(crate) async fn sleep(&self, duration: Duration) {
         self.session.lane.runtime.sleep(duration).await;
+    }
+
+    async fn run<T, E>(
+        &mut self,
+        function: impl AsyncFn(&mut Driver<'_>) -> Result<Result<T, E>, Error>,
+    ) -> Ended<T, E> {
+        loop {
+            let result = function(self).await;
+            let outcome =
+                if matches!(result, Ok(Ok(_))) { FunctionOutcome::Returned } else { FunctionOutcome::Failed };
+            if let Some(ended) = self.finish(outcome).await {
+                return Ended { result: ended.and(result), attempts: self.number + 1 };
+            }
+        }
+    }
+
+    async fn release(&mut self) {
+        for release in self.transaction.take_releases() {
+            // If the release fails, the lock's lease expires by itself.
+            let _ = self.exchange(release, RELEASE_TIMEOUT_MS).await;
+        }
     }
 
     /// Ends the attempt. Returns `None` if the transaction's function must run again.
@@ -108,10 +140,7 @@ impl Driver<'_> {
         self.snapshot = None;
         let mut step = self.decide(|transaction, context| transaction.function_ended(outcome, context));
         loop {
-            for release in self.transaction.take_releases() {
-                // If the release fails, the lock's lease expires by itself.
-                let _ = self.exchange(release, RELEASE_TIMEOUT_MS).await;
-            }
+            self.release().await;
             step = match step {
                 Step::Done(result) => return Some(result),
                 Step::Run(number) => {
@@ -241,6 +270,6 @@ impl Driver<'_> {
     }
 }
 
-pub(super) fn number_of(value: &[u8]) -> i64 {
+pub(crate) fn number_of(value: &[u8]) -> i64 {
     krita_proto::counter::parse(value).expect("only counters are written")
 }

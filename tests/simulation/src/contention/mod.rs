@@ -10,7 +10,7 @@
 //! Progress, once the faults have stopped: every request succeeds within [`HEALTHY_TIMEOUT_MS`], while all other
 //! clients continue.
 
-mod driver;
+pub(crate) mod driver;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};

@@ -29,6 +29,7 @@ mod meta;
 mod money;
 mod moves;
 mod operators;
+mod overload;
 mod patches;
 mod queries;
 mod queues;

@@ -1,0 +1,131 @@
+//! What a seed chooses: the workload, the cluster, its bottleneck and the size of the spike.
+
+use std::fmt;
+use std::time::Duration;
+
+use krita_runtime::sim::{CpuCosts, Random};
+
+use super::operations::Kind;
+
+/// Each workload is a list of operations, from which every request draws one.
+const WORKLOADS: [(&str, &[Kind]); 7] = [
+    ("puts", &[Kind::Put]),
+    ("transfers", &[Kind::Transfer]),
+    ("busy key", &[Kind::Payment]),
+    ("queries", &[Kind::Query]),
+    ("queues", &[Kind::Send, Kind::Send, Kind::Receive]),
+    ("large writes", &[Kind::LargePut]),
+    ("mix", &[Kind::Put, Kind::Get, Kind::Transfer, Kind::Send]),
+];
+
+/// Their number is coprime to that of the workloads, so consecutive seeds go through all pairs.
+const BOTTLENECKS: [Bottleneck; 4] =
+    [Bottleneck::Cpus, Bottleneck::SlowNode, Bottleneck::Disks, Bottleneck::Distance];
+
+/// A smaller spike lasts longer, so that an unbounded queue would outgrow the requests' timeout. Rejections take CPU
+/// time too, so a larger spike leaves less of the capacity.
+const SPIKES: [Spike; 3] = [
+    Spike { factor: 2.0, duration: Duration::from_secs(5), goodput_min: 0.8 },
+    Spike { factor: 4.0, duration: Duration::from_secs(4), goodput_min: 0.7 },
+    Spike { factor: 10.0, duration: Duration::from_secs(3), goodput_min: 0.4 },
+];
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Bottleneck {
+    Cpus,
+    /// The CPU of one node is three times slower than the others.
+    SlowNode,
+    /// The logs are written slowly, while the CPUs are mostly idle.
+    Disks,
+    /// Besides the slow CPUs, a round trip between nodes takes 40 ms.
+    Distance,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Spike {
+    /// The offered load, divided by the capacity.
+    pub(super) factor: f64,
+    pub(super) duration: Duration,
+    /// The lowest acceptable rate of timely results, divided by the capacity.
+    pub(super) goodput_min: f64,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Plan {
+    name: &'static str,
+    pub(super) kinds: &'static [Kind],
+    pub(super) bottleneck: Bottleneck,
+    pub(super) spike: Spike,
+    pub(super) cores: u16,
+    pub(super) shards: u32,
+    /// Whether the flood goes to nodes that do not lead its shards.
+    pub(super) is_forwarded: bool,
+    /// Whether the flood's callers cancel their requests before the timeout that the nodes know.
+    pub(super) cancels: bool,
+}
+
+impl Plan {
+    pub(super) fn draw(seed: u64) -> Self {
+        let random = Random::new(seed ^ 0x6f76_6572);
+        let (name, kinds) = WORKLOADS[seed as usize % WORKLOADS.len()];
+        let bottleneck = match BOTTLENECKS[seed as usize % BOTTLENECKS.len()] {
+            // Queries write nothing.
+            Bottleneck::Disks if kinds == [Kind::Query] => Bottleneck::Cpus,
+            other => other,
+        };
+        Self {
+            name,
+            kinds,
+            bottleneck,
+            spike: SPIKES[random.index(SPIKES.len())],
+            cores: [1, 2][random.index(2)],
+            shards: [3, 4, 6][random.index(3)],
+            is_forwarded: random.chance(0.3),
+            cancels: random.chance(0.3),
+        }
+    }
+
+    /// How many callers saturate the cluster in a closed loop.
+    pub(super) fn callers(&self) -> usize {
+        match self.kinds {
+            [Kind::Payment] => 4,
+            [Kind::Query | Kind::LargePut] => 16,
+            _ => 64,
+        }
+    }
+
+    /// The CPU of the node at this position. It commits only hundreds of writes per second, so that a run needs few
+    /// requests. A put costs each replica about ten times as much as its rejection costs one node.
+    pub(super) fn cpu_costs(&self, node: usize) -> CpuCosts {
+        let speed = match self.bottleneck {
+            Bottleneck::SlowNode if node != 0 => 3,
+            Bottleneck::Disks => 10,
+            Bottleneck::Cpus | Bottleneck::SlowNode | Bottleneck::Distance => 1,
+        };
+        CpuCosts {
+            poll: Duration::from_micros(30) / speed,
+            slice: Duration::from_micros(if self.kinds == [Kind::Query] { 4_000 } else { 100 }) / speed,
+            network_byte: self.log_byte_time() / 32 / speed,
+            disk_byte: self.log_byte_time() / speed,
+        }
+    }
+
+    /// The time that the bottleneck needs for one byte of a log.
+    pub(super) fn log_byte_time(&self) -> Duration {
+        // The bytes of a small entry also stand for the fixed cost of replicating and applying it.
+        Duration::from_nanos(if self.kinds == [Kind::LargePut] { 400 } else { 8_000 })
+    }
+}
+
+impl fmt::Display for Plan {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { name, bottleneck, spike, cores, shards, .. } = self;
+        let route = if self.is_forwarded { "forwarded" } else { "direct" };
+        let cancels = if self.cancels { ", canceling" } else { "" };
+        write!(
+            f,
+            "{name} x{}, {bottleneck:?}, {cores} cores, {shards} shards, {route}{cancels}",
+            spike.factor
+        )
+    }
+}

@@ -1,0 +1,148 @@
+//! The figures of a run, and the bounds that they must meet.
+
+use std::fmt;
+use std::ops::Range;
+use std::time::Duration;
+
+use kritaclient::Error;
+
+use super::load::{Outcome, Sample, Source};
+use super::operations::Kind;
+use super::plan::{Bottleneck, Plan};
+
+const UNKNOWN_SHARE_MAX: f64 = 0.001;
+
+/// The bound of the median time to a rejection, under standing overload.
+const REJECTED_WITHIN: Duration = Duration::from_millis(500);
+
+/// The bounds of the quiet token's median latencies. A write shares the log with all writes that were admitted before.
+const QUIET_GET_MAX: Duration = Duration::from_millis(100);
+const QUIET_PUT_MAX: Duration = Duration::from_millis(300);
+const QUIET_PUT_ON_SLOW_DISK_MAX: Duration = Duration::from_millis(700);
+
+/// After the spike, the median latency may be twice that before it, plus this.
+const LATENCY_MARGIN: Duration = Duration::from_millis(20);
+
+/// What was measured in one run.
+pub(super) struct Measured {
+    pub(super) plan: Plan,
+    pub(super) samples: Vec<Sample>,
+    /// Timely results per second in the closed loop, and during `standing`.
+    pub(super) capacity: f64,
+    pub(super) goodput: f64,
+    pub(super) elections: u64,
+    /// The light load before the spike.
+    pub(super) before: Range<Duration>,
+    pub(super) spike: Range<Duration>,
+    /// The spike without its onset.
+    pub(super) standing: Range<Duration>,
+    /// The light load once the time for recovery has passed.
+    pub(super) after: Range<Duration>,
+}
+
+impl Measured {
+    pub(super) fn violations(&self) -> Vec<String> {
+        let quiet_put_max = if self.plan.bottleneck == Bottleneck::Disks {
+            QUIET_PUT_ON_SLOW_DISK_MAX
+        } else {
+            QUIET_PUT_MAX
+        };
+        let normal = 2 * median(self.flood(&self.before)) + LATENCY_MARGIN;
+        let bounds = [
+            (self.goodput >= self.plan.spike.goodput_min * self.capacity, "too few results are timely"),
+            (self.elections == 0, "the load causes elections"),
+            (self.rejection_latency() <= REJECTED_WITHIN, "rejections are slow"),
+            (self.quiet_latency(Kind::Get) <= QUIET_GET_MAX, "the quiet token's gets are slow"),
+            (self.quiet_latency(Kind::Put) <= quiet_put_max, "the quiet token's puts are slow"),
+            (median(self.flood(&self.after)) <= normal, "the latency stays high after the spike"),
+        ];
+        let mut violations: Vec<_> =
+            bounds.into_iter().filter(|(holds, _)| !holds).map(|(_, text)| text.to_owned()).collect();
+        let mut forbid = |text: &str, is_wrong: &dyn Fn(&Sample) -> bool| {
+            let mut wrong = self.samples.iter().filter(|it| is_wrong(it));
+            if let Some(first) = wrong.next() {
+                let start = self.spike.start;
+                violations
+                    .push(format!("{} {text}; the spike began at {start:.2?}; {first:?}", 1 + wrong.count()));
+            }
+        };
+        forbid("requests of the quiet token fail", &|it| it.source == Source::Quiet && !it.is_timely());
+        forbid("renewals fail", &|it| it.source == Source::Lease && !it.is_timely());
+        forbid("requests fail under light load", &|it| {
+            (self.before.contains(&it.began) || self.after.contains(&it.began)) && !it.is_timely()
+        });
+        forbid(
+            "errors are not retryable",
+            &|it| matches!(&it.outcome, Outcome::NotApplied(error) if !matches!(error, Error::Unavailable(_))),
+        );
+        if self.unknown() as f64 >= UNKNOWN_SHARE_MAX * self.flood(&self.spike).count() as f64 {
+            forbid("outcomes are unknown", &|it| matches!(it.outcome, Outcome::Unknown(_)));
+        }
+        violations
+    }
+
+    /// Logs the flood's outcomes by the time at which its operations began.
+    pub(super) fn log_timeline(&self) {
+        let step = Duration::from_millis(250);
+        let starts = (0..).map(|steps| self.before.start + step * steps);
+        for start in starts.take_while(|start| *start < self.after.end) {
+            let period = start..start + step;
+            let timely = || self.flood(&period).filter(|it| it.is_timely());
+            let failed = || self.flood(&period).filter(|it| !it.is_timely());
+            tracing::debug!(
+                "{start:.2?}: {} timely in {:.0?}, {} failed in {:.0?}, first {:?}",
+                timely().count(),
+                median(timely()),
+                failed().count(),
+                median(failed()),
+                failed().next().map(|it| &it.outcome),
+            );
+        }
+    }
+
+    fn flood(&self, period: &Range<Duration>) -> impl Iterator<Item = &Sample> {
+        self.samples.iter().filter(|it| it.source == Source::Flood && period.contains(&it.began))
+    }
+
+    fn unknown(&self) -> usize {
+        self.samples.iter().filter(|it| matches!(it.outcome, Outcome::Unknown(_))).count()
+    }
+
+    fn rejection_latency(&self) -> Duration {
+        median(self.flood(&self.standing).filter(|it| !it.is_timely()))
+    }
+
+    fn quiet_latency(&self, kind: Kind) -> Duration {
+        let quiet = self.samples.iter().filter(|it| it.source == Source::Quiet && it.kind == kind);
+        median(quiet.filter(|it| self.standing.contains(&it.began)))
+    }
+}
+
+impl fmt::Display for Measured {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "{}: capacity {:.0}/s, timely {:.2}, {} elections, {} of {} unknown; median ms: before {}, during {}, \
+             after {}, rejection {}, quiet get {}, quiet put {}",
+            self.plan,
+            self.capacity,
+            self.goodput / self.capacity,
+            self.elections,
+            self.unknown(),
+            self.samples.len(),
+            median(self.flood(&self.before)).as_millis(),
+            median(self.flood(&self.standing).filter(|it| it.is_timely())).as_millis(),
+            median(self.flood(&self.after)).as_millis(),
+            self.rejection_latency().as_millis(),
+            self.quiet_latency(Kind::Get).as_millis(),
+            self.quiet_latency(Kind::Put).as_millis(),
+        )
+    }
+}
+
+/// The median latency; zero without samples.
+fn median<'a>(samples: impl Iterator<Item = &'a Sample>) -> Duration {
+    let mut latencies: Vec<_> = samples.map(|it| it.latency).collect();
+    latencies.sort_unstable();
+    latencies.get(latencies.len() / 2).copied().unwrap_or_default()
+}
