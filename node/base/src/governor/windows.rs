@@ -20,9 +20,10 @@ const WINDOW_IDLE: u64 = 1_024;
 /// A lane may hold what it completes in this time. By Little's law, that is also its latency when it is full.
 const LANE_TIME: Duration = Duration::from_millis(400);
 
-/// What the lanes of one kind may hold together before any request has completed, and the least for each.
-const LANES_FLOOR: u64 = 2_048;
-const LANE_FLOOR_MIN: u64 = 64;
+/// What the lanes of one kind may hold together before any request has completed, and the least for each. A lane
+/// has not earned its floor, so even a very slow disk or CPU must complete that much well within a timeout.
+const LANES_FLOOR: u64 = 64;
+const LANE_FLOOR_MIN: u64 = 16;
 
 /// A full lane admits one request this often, in case its requests wait for something that others do not need.
 const PROBE_INTERVAL: Duration = Duration::from_millis(100);
@@ -124,7 +125,7 @@ impl CoreWindow {
         2 * self.load.this_turn.get() >= self.limit()
     }
 
-    /// Takes one step towards the target. Steps are equal, so one long stall of the process has little effect.
+    /// Takes one step towards the target. Steps are bounded, so one long stall of the process has little effect.
     pub(super) fn adapt(&self, now: Instant, sharing: Sharing, queueing_delay: impl FnOnce() -> Duration) {
         if now < self.adapted_at.get() + ADAPT_INTERVAL {
             return;
@@ -132,6 +133,10 @@ impl CoreWindow {
         self.adapted_at.set(now);
         let is_congested = queueing_delay() > sharing.target_delay();
         self.was_congested.update(|was| was || is_congested);
+        if is_congested {
+            // Congestion makes steps rare, so they must not be spent on the unused part of the window.
+            self.limit.set(self.limit().min(self.load.get()).max(self.limit() / 2));
+        }
         let step = self.limit() / STEP_DIVISOR;
         let limit = if is_congested { self.limit() - step } else { self.limit() + step };
         // A window that is not used has not proven to be safe.
