@@ -259,6 +259,20 @@ impl Store {
         read::entries(&self.inner, shard, from, through, bytes_max).await
     }
 
+    /// The size of the payloads that [`Store::read_entries`] would return. It needs no disk read.
+    pub fn entries_bytes(&self, shard: ShardId, from: Index, through: Index, bytes_max: usize) -> u64 {
+        let shards = self.inner.shards.borrow();
+        let Some(shard) = shards.get(&shard).filter(|shard| from >= shard.first()) else { return 0 };
+        let mut bytes = 0;
+        for entry in (from.0..=through.0).map_while(|index| shard.entry(Index(index))) {
+            if bytes > 0 && bytes + entry.payload.length() > bytes_max as u64 {
+                break;
+            }
+            bytes += entry.payload.length();
+        }
+        bytes
+    }
+
     pub(crate) fn with<T>(&self, shard: ShardId, read: impl FnOnce(&Shard) -> T) -> Option<T> {
         self.inner.shards.borrow().get(&shard).map(read)
     }

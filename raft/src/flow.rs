@@ -85,15 +85,19 @@ impl<P: Payload> Raft<P> {
                 leader.progress.iter().filter(move |(id, _)| leader.is_responsive(&self.core, **id));
             responsive.map(move |(id, progress)| Flow {
                 to: *id,
-                bytes: progress.inflight_bytes + if progress.loading { self.load_bytes() } else { 0 },
+                bytes: progress.inflight_bytes + if progress.loading { progress.load_bytes } else { 0 },
                 needs_credit: progress.credit.is_exhausted,
             })
         })
     }
 
-    /// Estimates the memory for one read of the log, which returns at least one entry.
-    pub fn load_bytes(&self) -> usize {
-        self.core.config.append_bytes_max.max(self.core.log.largest_entry_bytes())
+    /// Reports the size of a [`LogLoad`](crate::LogLoad) that the driver has started.
+    pub fn set_load_bytes(&mut self, to: ReplicaId, bytes: usize) {
+        if let Role::Leader(leader) = &mut self.role
+            && let Some(progress) = leader.progress.get_mut(&to)
+        {
+            progress.load_bytes = bytes;
+        }
     }
 
     /// Whether this replica leads.
@@ -104,6 +108,12 @@ impl<P: Payload> Raft<P> {
     /// The size of the entries in memory.
     pub fn entry_bytes(&self) -> EntryBytes {
         self.core.log.entry_bytes()
+    }
+
+    /// Drops `bytes` of the oldest durable entries from memory. The entry after `applied` is needed next, so it stays
+    /// unless later entries must go too: the entries in memory are contiguous.
+    pub fn evict_excess(&mut self, bytes: usize, applied: Index) {
+        self.core.log.evict_excess(bytes, applied);
     }
 
     /// Drops the durable entries up to `index` from memory.

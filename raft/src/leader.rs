@@ -399,7 +399,6 @@ impl Leader {
             progress.waiting = true;
             return;
         };
-        entries.iter().for_each(|entry| core.log.record_size(entry));
         let mut expected = (progress.next.0..).zip(&entries);
         let fits = expected.all(|(index, entry)| {
             entry.index.0 == index && core.log.term_of(entry.index) == Some(entry.term)

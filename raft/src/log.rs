@@ -31,8 +31,6 @@ pub(crate) struct Log<P> {
     window_bytes: usize,
     /// The part of `window_bytes` after `durable`.
     unwritten_bytes: usize,
-    /// The largest entry that has been appended or loaded.
-    largest_entry_bytes: usize,
     /// The window drops applied entries once it exceeds this size, and durable entries once it exceeds
     /// `window_bytes_max`.
     applied_bytes_max: usize,
@@ -64,7 +62,6 @@ impl<P: Payload> Log<P> {
             window: VecDeque::new(),
             window_bytes: 0,
             unwritten_bytes: 0,
-            largest_entry_bytes: 0,
             applied_bytes_max: from.applied_bytes_max,
             window_bytes_max: from.window_bytes_max,
             last: from.last,
@@ -156,7 +153,6 @@ impl<P: Payload> Log<P> {
         self.last = entry.index;
         self.window_bytes += entry.cost();
         self.unwritten_bytes += entry.cost();
-        self.record_size(&entry);
         self.window.push_back(entry);
     }
 
@@ -219,12 +215,14 @@ impl<P: Payload> Log<P> {
         EntryBytes { unwritten: self.unwritten_bytes, cached: self.window_bytes - self.unwritten_bytes }
     }
 
-    pub(crate) fn record_size(&mut self, entry: &Entry<P>) {
-        self.largest_entry_bytes = self.largest_entry_bytes.max(entry.cost());
-    }
-
-    pub(crate) fn largest_entry_bytes(&self) -> usize {
-        self.largest_entry_bytes
+    pub(crate) fn evict_excess(&mut self, mut bytes: usize, applied: Index) {
+        while let Some((index, cost)) = self.window.front().map(|entry| (entry.index, entry.cost())) {
+            if bytes == 0 || index > self.durable || (index == applied.next() && bytes <= cost) {
+                break;
+            }
+            bytes = bytes.saturating_sub(cost);
+            self.evict_through(index);
+        }
     }
 
     pub(crate) fn evict_through(&mut self, index: Index) {

@@ -48,6 +48,8 @@ pub(crate) struct Progress {
     /// The last index and the size in bytes of each append in flight. Used only in `Pipeline` mode.
     inflight: VecDeque<(Index, usize)>,
     pub(crate) inflight_bytes: usize,
+    /// The size of the entries that the driver reads. Used only while `loading`.
+    pub(crate) load_bytes: usize,
     pub(crate) credit: Credit,
 }
 
@@ -68,6 +70,7 @@ impl Progress {
             departing: None,
             inflight: VecDeque::new(),
             inflight_bytes: 0,
+            load_bytes: 0,
             credit: Credit::UNLIMITED,
         }
     }

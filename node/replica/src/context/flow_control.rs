@@ -47,7 +47,7 @@ pub struct FlowControl {
     total: Held,
     /// The paused shards, oldest first, with the size of the first dropped append.
     paused: VecDeque<(ShardNumber, usize)>,
-    /// The bytes that are reserved for each resumed shard, and until when.
+    /// The shards that may receive one append beyond the window, with their reserved bytes and when those expire.
     resumed: BTreeMap<ShardNumber, (usize, Instant)>,
     /// By node number. It is empty while all shards stay within their allowances.
     peers: BTreeMap<u32, Peer>,
@@ -117,10 +117,11 @@ impl FlowControl {
         let bytes: usize = entries.iter().map(Entry::cost).sum();
         let mut held = self.shards.get(shard).map_or_else(Held::default, |(_, held)| *held);
         held.received += bytes;
+        // Reservations do not count here: a dropped append would keep the credit that a resumed shard needs.
         let fits = held.received <= self.allowance_bytes()
             || shard == META_SHARD
             || self.resumed.remove(&shard).is_some()
-            || (self.paused.is_empty() && self.can_receive());
+            || self.total.received < self.window_bytes / 2;
         if fits {
             self.set_held(shard, held);
         } else {
@@ -165,27 +166,39 @@ impl FlowControl {
         }
     }
 
-    /// Records a replica's entries once it has applied what it can, and evicts those for which the cache has no space.
+    /// Records a replica's entries once it has applied what it can, and evicts applied ones if the cache is full.
     pub fn record_entries(&mut self, shard: ShardNumber, raft: &mut Raft<Payload>, applied: Index) {
         let others = self.total.cached - self.shards.get(shard).map_or(0, |(_, held)| held.cached);
         // Idle shards keep their applied entries, so those get only half of the cache.
-        for (bytes_max, through) in
-            [(self.window_bytes / 8, applied), (self.window_bytes / 4, raft.last_index())]
-        {
-            let cached = raft.entry_bytes().cached;
-            if others + cached > bytes_max && cached > self.allowance_bytes() {
-                raft.evict_through(through);
-            }
+        let cached = raft.entry_bytes().cached;
+        if others + cached > self.window_bytes / 8 && cached > self.allowance_bytes() {
+            raft.evict_through(applied);
         }
         let bytes = raft.entry_bytes();
         let proposed = if raft.is_leader() { bytes.unwritten } else { 0 };
         self.set_held(shard, Held { proposed, received: bytes.unwritten - proposed, cached: bytes.cached });
     }
 
+    /// The shard that caches the most, if the cache exceeds its limit.
+    pub fn shard_to_evict(&self) -> Option<ShardNumber> {
+        if self.total.cached <= self.window_bytes / 4 {
+            return None;
+        }
+        self.shards.values().max_by_key(|(_, held)| held.cached).map(|(shard, _)| *shard)
+    }
+
+    /// Evicts the cache's excess from a replica. Returns whether the cache has shrunk.
+    pub fn evict(&mut self, shard: ShardNumber, raft: &mut Raft<Payload>, applied: Index) -> bool {
+        let before = self.total.cached;
+        raft.evict_excess(before.saturating_sub(self.window_bytes / 4), applied);
+        self.record_entries(shard, raft, applied);
+        self.total.cached < before
+    }
+
     /// Hands out the memory that has become free. Returns the leaders whose turn it is, which must be marked dirty.
     pub fn advance(&mut self, now: Instant) -> impl Iterator<Item = ShardNumber> {
-        self.resumed.retain(|_, (_, until)| now < *until);
-        while self.can_receive()
+        self.resumed.values_mut().filter(|(_, until)| now >= *until).for_each(|(bytes, _)| *bytes = 0);
+        while self.can_resume()
             && let Some((shard, bytes)) = self.paused.pop_front()
         {
             self.resumed.insert(shard, (bytes, now + RESEND_WITHIN));
@@ -200,6 +213,7 @@ impl FlowControl {
             return;
         }
         self.sweep_at = now + SWEEP_INTERVAL;
+        self.resumed.retain(|shard, _| emits(*shard));
         let gone: Vec<_> =
             self.shards.values().map(|(shard, _)| *shard).filter(|shard| !emits(*shard)).collect();
         for shard in gone {
@@ -231,7 +245,7 @@ impl FlowControl {
         self.window_bytes / 4 / self.peers.len().max(2)
     }
 
-    fn can_receive(&self) -> bool {
+    fn can_resume(&self) -> bool {
         let reserved: usize = self.resumed.values().map(|(bytes, _)| bytes).sum();
         self.total.received + reserved < self.window_bytes / 2
     }
@@ -387,7 +401,40 @@ mod tests {
         members[0].emit(flow);
         members[0].record(flow);
         turns(flow);
-        assert_eq!([0, 9, 8].map(|at| members[at].receive(flow, MIB)), [false, false, true]);
+        assert_eq!([0, 9, 8].map(|at| members[at].receive(flow, MIB)), [true, false, true]);
+    }
+
+    #[test]
+    fn resumed_shard_blocks_no_other_and_keeps_its_turn() {
+        let flow = &mut flow();
+        let [mut first, mut second] = [1, 2].map(Member::new);
+        assert!(first.receive(flow, 8 * MIB));
+        assert!(!second.receive(flow, 8 * MIB));
+        first.emit(flow);
+        first.record(flow);
+        turns(flow);
+        assert!(first.receive(flow, 8 * MIB));
+        assert_eq!(flow.advance(Instant::default() + RESEND_WITHIN).count(), 0);
+        assert!(second.receive(flow, 8 * MIB));
+        assert!(!second.receive(flow, 8 * MIB));
+    }
+
+    #[test]
+    fn largest_holder_evicts_only_the_excess_and_spares_its_next_entry() {
+        let flow = &mut flow();
+        let [mut large, mut small] = [1, 2].map(Member::new);
+        for (member, entries) in [(&mut large, 4), (&mut small, 1)] {
+            (0..entries).for_each(|_| assert!(member.receive(flow, 1_000_000)));
+            member.emit(flow);
+            member.record(flow);
+        }
+        assert_eq!(flow.shard_to_evict(), Some(large.shard));
+        assert!(!flow.evict(large.shard, &mut large.raft, Index(0)));
+        assert!(small.receive(flow, 1_000_000));
+        small.emit(flow);
+        small.record(flow);
+        assert!(flow.evict(large.shard, &mut large.raft, Index(0)));
+        assert_eq!(large.raft.entry_bytes().cached / 1_000_000, 2);
     }
 
     #[test]
@@ -444,6 +491,9 @@ mod tests {
             member.record(flow);
         }
         assert!(flow.may_propose(&members[0].raft, || MIB));
+        while let Some(shard) = flow.shard_to_evict() {
+            assert!(flow.evict(shard, &mut members[shard.0 as usize - 1].raft, Index(0)));
+        }
         assert_eq!(members.iter().map(|it| it.raft.entry_bytes().cached).sum::<usize>() / MIB, 3);
     }
 }

@@ -115,10 +115,18 @@ impl ReplicaSet {
         self.flow.borrow_mut()
     }
 
-    /// Lets the replicas continue that have waited for memory.
+    /// Trims the cache of entries, and lets the replicas continue that have waited for memory.
     pub fn advance_flow(&self, serving: &mut Serving, now: Instant) {
         let mut flow = self.flow();
         flow.sweep(now, |shard| serving.replicas.get(shard).is_some_and(|it| it.lifecycle().may_emit()));
+        while let Some(shard) = flow.shard_to_evict()
+            && let Some(replica) = serving.replicas.get_mut(shard)
+        {
+            let applied = replica.applied();
+            if !flow.evict(shard, replica.raft_mut(), applied) {
+                break;
+            }
+        }
         for shard in flow.advance(now) {
             if let Some(replica) = serving.replicas.get_mut(shard).filter(|it| it.lifecycle().may_emit()) {
                 self.mark_dirty(replica);

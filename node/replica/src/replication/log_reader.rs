@@ -5,9 +5,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_engine::{Corruption, ReadError, ShardId, Store};
-use krita_net::Lane;
+use krita_net::{Lane, Reservation};
 use krita_node_base::wire;
 use krita_node_base::wire::Payload;
+use krita_node_meta::META_SHARD;
 use krita_proto::sharding::ShardNumber;
 use krita_raft::{Entry, Index, LogLoad, Term};
 use krita_runtime::{Runtime, TaskClass};
@@ -50,10 +51,12 @@ impl LogReader {
         replica.applier_mut().pause();
         let (reader, store, shard) = (self.clone(), replica.store().clone(), replica.shard());
         let pool = replica.source().peers.budget().pool(Lane::LogReads);
-        let bytes = replica.raft().load_bytes() as u64;
+        let bytes = entries_bytes(replica, from, through, LOAD_BYTES_MAX);
         self.runtime.spawn(TaskClass::Foreground, "load-to-apply", async move {
-            let _memory = pool.take(bytes).await;
-            let entries = reader.read_entries(&store, shard, from, through, LOAD_BYTES_MAX).await;
+            // The cluster's metadata must not wait for the data shards.
+            let mut memory = if shard == META_SHARD { None } else { Some(pool.take(bytes).await) };
+            let entries =
+                reader.read_entries(&store, shard, from, through, LOAD_BYTES_MAX, memory.as_mut()).await;
             reader.replicas.with_replica(shard, |replica| {
                 replica.applier_mut().resume();
                 // A snapshot is replacing the log, or has done so. The replica asks again if it needs to.
@@ -118,10 +121,13 @@ impl LogReader {
     }
 
     /// Reads entries for a lagging follower, and passes them to Raft.
-    pub fn load_to_send(self: &Rc<Self>, replica: &Replica, load: LogLoad) {
+    pub fn load_to_send(self: &Rc<Self>, replica: &mut Replica, load: LogLoad) {
+        let bytes = entries_bytes(replica, load.from, load.through, load.bytes_max);
+        replica.raft_mut().set_load_bytes(load.to, bytes as usize);
         let (reader, store, shard) = (self.clone(), replica.store().clone(), replica.shard());
         self.runtime.spawn(TaskClass::Foreground, "load-to-send", async move {
-            let entries = reader.read_entries(&store, shard, load.from, load.through, load.bytes_max).await;
+            let entries =
+                reader.read_entries(&store, shard, load.from, load.through, load.bytes_max, None).await;
             if matches!(entries, Err(LoadError::Corrupt(_))) {
                 reader.checkpoint_through(&store, shard, load.through).await;
             }
@@ -185,6 +191,7 @@ impl LogReader {
         from: Index,
         through: Index,
         bytes_max: usize,
+        memory: Option<&mut Reservation>,
     ) -> Result<Vec<Entry<Payload>>, LoadError> {
         let (from, through) = (krita_engine::Index(from.0), krita_engine::Index(through.0));
         let read = store.read_entries(ShardId(shard.0), from, through, bytes_max).await;
@@ -197,6 +204,10 @@ impl LogReader {
         let records = match read {
             Ok(records) => records,
             Err(error) => {
+                // Other shards can use the memory during the backoff.
+                if let Some(memory) = memory {
+                    memory.shrink_to(0);
+                }
                 self.back_off_if_transient(&error).await;
                 return Err(error.into_corruption().map_or(LoadError::Unavailable, LoadError::Corrupt));
             }
@@ -211,6 +222,11 @@ impl LogReader {
             self.runtime.sleep(READ_RETRY).await;
         }
     }
+}
+
+fn entries_bytes(replica: &Replica, from: Index, through: Index, bytes_max: usize) -> u64 {
+    let [from, through] = [from, through].map(|index| krita_engine::Index(index.0));
+    replica.store().entries_bytes(ShardId(replica.shard().0), from, through, bytes_max)
 }
 
 fn has_checkpoint_through(store: &Store, shard: ShardNumber, through: Index) -> bool {
