@@ -302,9 +302,15 @@ impl State {
     /// The bytes that the other lanes leave for this one.
     fn capacity(&self, lane: Lane) -> usize {
         let limit = if lane.is_pool() { self.pool_limit } else { self.limit };
-        let others = lane.group().iter().filter(|other| **other != lane);
-        let others = others.map(|other| self.lanes[*other as usize].used.max(other.guaranteed_bytes(limit)));
-        limit.saturating_sub(others.sum()).clamp(lane.guaranteed_bytes(limit), lane.bytes_max(limit))
+        let others = |group: &[Lane]| -> usize {
+            let others = group.iter().filter(|other| **other != lane);
+            others.map(|other| self.lanes[*other as usize].used.max(other.guaranteed_bytes(limit))).sum()
+        };
+        let mut left = limit.saturating_sub(others(lane.group()));
+        if Lane::LONG_LIVED.contains(&lane) {
+            left = left.min((limit / 8 * 5).saturating_sub(others(&Lane::LONG_LIVED)));
+        }
+        left.clamp(lane.guaranteed_bytes(limit), lane.bytes_max(limit))
     }
 
     /// Counts a rejected message. The users of the other pools continue without the memory.

@@ -24,6 +24,8 @@ pub enum Lane {
     LogReads,
     /// Patched values that are not proposed yet. A small request can produce a large one.
     Patches,
+    /// Patched values of transactions. A stalled transaction must not delay other patches.
+    TransactionPatches,
     /// Patched values that wait for unique claims. An unavailable shard must not delay other patches.
     Claims,
     /// Values that are being read for unique indexes.
@@ -62,10 +64,11 @@ impl Lane {
     ];
 
     /// The pools, which share another limit.
-    pub const POOLS: [Self; 15] = [
+    pub const POOLS: [Self; 16] = [
         Self::Reads,
         Self::LogReads,
         Self::Patches,
+        Self::TransactionPatches,
         Self::Claims,
         Self::UniqueReads,
         Self::IndexReads,
@@ -79,6 +82,10 @@ impl Lane {
         Self::StreamUploads,
         Self::StreamResponses,
     ];
+
+    /// The pools that a client can hold for minutes. Together they may borrow only five eighths of the pools' limit.
+    pub(super) const LONG_LIVED: [Self; 4] =
+        [Self::Views, Self::Streams, Self::StreamUploads, Self::StreamResponses];
 
     pub(super) const COUNT: usize = Self::IN_FLIGHT.len() + Self::POOLS.len();
 
@@ -104,6 +111,7 @@ impl Lane {
             Self::Reads => "reads",
             Self::LogReads => "log_reads",
             Self::Patches => "patches",
+            Self::TransactionPatches => "transaction_patches",
             Self::Claims => "claims",
             Self::UniqueReads => "unique_reads",
             Self::IndexReads => "index_reads",
@@ -141,7 +149,7 @@ impl Lane {
             | Self::Peers => limit,
             Self::IndexReads | Self::Changes => 16 << 20,
             Self::Reads | Self::Claims | Self::UniqueReads | Self::Locks => 32 << 20,
-            Self::Patches | Self::Views | Self::History => 64 << 20,
+            Self::Patches | Self::TransactionPatches | Self::Views | Self::History => 64 << 20,
             Self::Streams | Self::StreamUploads | Self::StreamResponses => 384 << 20,
             Self::LogReads | Self::Sorts => limit / 2,
             // An idle connection never returns its buffers.

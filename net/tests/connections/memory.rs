@@ -219,6 +219,16 @@ fn pools_share_one_limit_but_never_wait_for_each_other() {
 }
 
 #[test]
+fn long_lived_pools_leave_memory_for_the_others() {
+    let budget = budget();
+    budget.set_pool_limit(64 * MIB);
+    let _views = budget.charge(Lane::Views, 20 * MIB);
+    let streams: Vec<_> = (0..64).map_while(|_| budget.try_reserve(Lane::Streams, MIB)).collect();
+    assert_eq!(streams.len(), 18);
+    assert_eq!(budget.empty(Lane::Reads).capacity(), 13 * MIB);
+}
+
+#[test]
 fn idle_connection_keeps_a_buffer_only_if_it_has_reserved_one() {
     for (pool_limit, keeps_buffer) in [(64 * MIB, true), (MIB, false)] {
         let world = World::default();

@@ -219,7 +219,7 @@ fn extra_streams_of_all_connections_share_one_memory_budget() {
         let rejected = client.bodies().into_values().filter(|body| body == b"too many streams").count();
         assert!((144..272).contains(&rejected), "{rejected}");
         Client::connect(&bench, 100).await.assert_served().await;
-        client.cancel(requests.start + 200..requests.end).await;
+        client.cancel(requests.start + 170..requests.end).await;
         client.assert_served().await;
     });
 }

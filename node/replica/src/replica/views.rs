@@ -256,8 +256,10 @@ impl Views {
             retained.map(move |(memory, bytes)| Pin { key: *part, tenant, memory, bytes, taken_at })
         });
         let pins: Vec<_> = pins.collect();
-        let bytes_max = memory.capacity().max(self.guaranteed_bytes.get());
-        memory.set(view_shares::pinned_bytes(&pins).min(bytes_max));
+        let capacity = memory.capacity();
+        let bytes_max = capacity.max(self.guaranteed_bytes.get());
+        // The guarantee can be as large as all pools together, so the excess comes from the node's headroom.
+        memory.set(view_shares::pinned_bytes(&pins).min(capacity));
         for part in view_shares::to_evict(pins, bytes_max) {
             self.evicted.set(self.evicted.get() + u64::from(pinned.remove(&part).is_some()));
         }

@@ -326,7 +326,7 @@ impl Host for FakeHost {
     }
 
     fn try_reserve_patched(&self, bytes: usize) -> Option<Reservation> {
-        MemoryBudget::new(0).try_reserve(Lane::Patches, bytes)
+        MemoryBudget::new(0).try_reserve(Lane::TransactionPatches, bytes)
     }
 
     fn try_reserve_locks(&self, bytes: usize) -> Option<Reservation> {

@@ -30,6 +30,7 @@ pub(crate) struct Patcher {
     runtime: Runtime,
     replicas: Rc<ReplicaSet>,
     results: Pool,
+    transaction_results: Pool,
 }
 
 impl Patcher {
@@ -38,6 +39,7 @@ impl Patcher {
             runtime: handles.runtime.clone(),
             replicas: handles.replicas.clone(),
             results: handles.memory.pool(Lane::Patches),
+            transaction_results: handles.memory.pool(Lane::TransactionPatches),
         }
     }
 
@@ -57,7 +59,7 @@ impl Patcher {
 
     /// Reserves memory for the patched values of a transaction, if it is free now.
     pub(crate) fn try_reserve(&self, bytes: usize) -> Option<Reservation> {
-        self.results.try_take(bytes as u64)
+        self.transaction_results.try_take(bytes as u64)
     }
 
     /// Merges the patches into the current values. The caller holds the keys, and has reserved memory.
