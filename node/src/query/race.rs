@@ -243,6 +243,7 @@ impl<'a> Race<'a> {
         let threshold = match sorted {
             Sorted::Done(..) => 0,
             Sorted::TooLarge => NEVER,
+            Sorted::MemoryBusy => (2 * examined as u64).max(credit + CREDIT_STEP_MIN),
             Sorted::OverBudget if budget.max(estimate) >= SORTED_MAX => NEVER,
             // Doubling keeps the failed attempts within the cost of the last one.
             Sorted::OverBudget if examined > 0 => (2 * budget as u64).max(credit + CREDIT_STEP_MIN),

@@ -146,7 +146,7 @@ impl<'a> ShardRead<'a> {
         race.record_sort(&sorted, budget, estimate, examined);
         Ok(match sorted {
             Sorted::Done(index, nominees) => Some((index, nominees, memory)),
-            Sorted::OverBudget | Sorted::TooLarge => None,
+            Sorted::OverBudget | Sorted::MemoryBusy | Sorted::TooLarge => None,
         })
     }
 

@@ -49,6 +49,8 @@ pub(super) enum Sorted<'a> {
     /// All remaining matches are among the nominees, which come from this index.
     Done(Option<&'a IndexRead>, Vec<Nominee>),
     OverBudget,
+    /// Other work holds the memory, so a later attempt may succeed.
+    MemoryBusy,
     /// Memory or time did not suffice, so a larger budget will not help.
     TooLarge,
 }
@@ -135,14 +137,16 @@ impl Sorter<'_> {
                 drop(collections);
                 self.progress.sort(&mut found);
                 self.reader.slice.charge_keys(found.len() / 4);
-                let sorted = match &self.query.order_by {
-                    Some(field) => self.sort_by_field(field, &found).await?,
-                    None => Some(found),
+                return match &self.query.order_by {
+                    Some(field) => self.sort_by_field(index, field, &found).await,
+                    None => Ok(Sorted::Done(index, found)),
                 };
-                return Ok(sorted.map_or(Sorted::TooLarge, |nominees| Sorted::Done(index, nominees)));
             }
-            if bytes > self.bytes_max || !self.memory.try_resize(bytes) || self.reader.now() >= self.stop_at {
+            if bytes > self.bytes_max || self.reader.now() >= self.stop_at {
                 return Ok(Sorted::TooLarge);
+            }
+            if !self.memory.try_resize(bytes) {
+                return Ok(Sorted::MemoryBusy);
             }
         }
     }
@@ -173,22 +177,23 @@ impl Sorter<'_> {
         Ok(bytes)
     }
 
-    /// Reads the values of the keys, and sorts those that match. Returns `None` if memory or time does not suffice.
-    async fn sort_by_field(
+    /// Reads the values of the keys, and sorts those that match.
+    async fn sort_by_field<'a>(
         &mut self,
+        index: Option<&'a IndexRead>,
         field: &Path,
         found: &[Nominee],
-    ) -> Result<Option<Vec<Nominee>>, Stopped> {
+    ) -> Result<Sorted<'a>, Stopped> {
         let ordered = OrderedFilter::new(self.query.filter.as_ref(), field, self.terms);
         let term_of_match = |value: &[u8]| ordered.term_of_match(value);
         let (mut matches, mut bytes) = (Vec::new(), 0);
         let found_bytes = self.memory.bytes();
         for group in found.chunks(LOOKUPS_MAX) {
-            if bytes > self.bytes_max
-                || !self.memory.try_resize(found_bytes + bytes)
-                || self.reader.now() >= self.stop_at
-            {
-                return Ok(None);
+            if bytes > self.bytes_max || self.reader.now() >= self.stop_at {
+                return Ok(Sorted::TooLarge);
+            }
+            if !self.memory.try_resize(found_bytes + bytes) {
+                return Ok(Sorted::MemoryBusy);
             }
             let keys: Vec<&[u8]> = group.iter().map(Nominee::key).collect();
             for (nominee, slot) in group.iter().zip(self.reader.slots(&keys).await?) {
@@ -212,6 +217,6 @@ impl Sorter<'_> {
             }
         }
         self.progress.sort(&mut matches);
-        Ok(Some(matches))
+        Ok(Sorted::Done(index, matches))
     }
 }
