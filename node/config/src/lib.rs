@@ -224,6 +224,8 @@ pub fn load(sources: Sources<'_>) -> Result<Loaded, ConfigErrors> {
     let values = Values { given: &values, memory_bytes, cores, is_here };
     let mut config = assemble(&values, &mut errors, &mut warnings);
     config.fit_memory(config.cores.unwrap_or(cores), &mut warnings);
+    let is_explicit = values.given.get("connections_max").is_some_and(|given| !given.at.is_empty());
+    config.fit_connections(is_explicit, &mut warnings);
     let errors = errors.texts;
     if errors.is_empty() { Ok(Loaded { config, warnings }) } else { Err(ConfigErrors(errors)) }
 }

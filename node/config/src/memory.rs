@@ -81,9 +81,16 @@ impl Config {
         }
     }
 
-    /// `connections_max`, or fewer if the memory does not suffice.
-    pub fn connections_within_memory(&self) -> u32 {
-        self.connections_max.min(u32::try_from(self.part_bytes() / CONNECTION_BYTES).unwrap_or(u32::MAX))
+    /// Lowers the default of `connections_max` to what the memory allows. An explicit value causes only a warning.
+    pub(super) fn fit_connections(&mut self, is_explicit: bool, warnings: &mut Vec<String>) {
+        let fitting = u32::try_from(self.part_bytes() / CONNECTION_BYTES).unwrap_or(u32::MAX);
+        if !is_explicit {
+            self.connections_max = self.connections_max.min(fitting);
+        } else if self.connections_max > fitting {
+            warnings.push(format!(
+                "connections_max exceeds the {fitting} connections that fit the memory limit; lower it, or add memory"
+            ));
+        }
     }
 
     /// Checks the sum of all budgets against the limit, and shrinks those of storage if they leave too little. Nothing

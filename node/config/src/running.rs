@@ -108,12 +108,14 @@ impl Config {
         // Turning TLS or authentication on or off requires a restart, because open connections cannot switch.
         let same_security =
             self.insecure == *insecure && self.token_digest.is_some() == token_digest.is_some();
+        // Filters shrink only at a restart. Until then, they could take all of a lower limit.
+        let keeps_limit = *memory_bytes < self.memory_bytes && *filter_bytes < self.filter_bytes;
         let running = [
             ("tls_cert_path", same_security && self.tls_cert_path != *tls_cert_path),
             ("token_sha256", same_security && self.token_digest != *token_digest),
             ("console", self.console != *console),
             ("cors_origins", self.cors_origins != *cors_origins),
-            ("memory_bytes", self.memory_bytes != *memory_bytes),
+            ("memory_bytes", !keeps_limit && self.memory_bytes != *memory_bytes),
             ("memtable_bytes", self.memtable_bytes != *memtable_bytes),
             ("block_cache_bytes", self.block_cache_bytes != *block_cache_bytes),
             ("value_cache_bytes", self.value_cache_bytes != *value_cache_bytes),
@@ -170,6 +172,7 @@ impl Config {
             ("log_format", self.log_format != *log_format),
             ("segment_bytes", self.segment_bytes != *segment_bytes),
             ("disk_reserve_bytes", self.disk_reserve_bytes != *disk_reserve_bytes),
+            ("memory_bytes", keeps_limit),
             ("filter_bytes", self.filter_bytes != *filter_bytes),
             ("auto_join", self.auto_join != *auto_join),
             ("wait_for_order", self.wait_for_order != *wait_for_order),
@@ -187,7 +190,7 @@ impl Config {
             token_digest,
             console: *console,
             cors_origins: cors_origins.clone(),
-            memory_bytes: *memory_bytes,
+            memory_bytes: if keeps_limit { self.memory_bytes } else { *memory_bytes },
             memtable_bytes: *memtable_bytes,
             block_cache_bytes: *block_cache_bytes,
             value_cache_bytes: *value_cache_bytes,

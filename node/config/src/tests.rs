@@ -363,7 +363,7 @@ fn budgets_add_up_to_less_than_the_memory_limit() {
                 + config.filter_bytes
                 + config.value_cache_bytes;
             let of_cores = u64::from(cores) * (core.in_flight + core.pools + core.replication) as u64;
-            let connections = u64::from(config.connections_within_memory()) << 14;
+            let connections = u64::from(config.connections_max) << 14;
             assert!(
                 storage + of_cores + connections < limit_mib << 20,
                 "{limit_mib} MiB, {cores} cores, {caches}"
@@ -389,6 +389,22 @@ fn memory_limit_that_cannot_hold_causes_a_warning() {
     assert!(warns("cores", "8", "too low"));
     assert!(warns("value_cache_bytes", "1GiB", "reduced"));
     assert!(warns("memory_bytes", "9GiB", "exceeds"));
+    assert!(warns("connections_max", "10000", "4096 connections"));
+}
+
+#[test]
+fn memory_limit_lowers_only_the_default_connection_limit() {
+    assert_eq!(accepted("memory_bytes: 512MiB").connections_max, 4096);
+    assert_eq!(accepted("memory_bytes: 512MiB\nconnections_max: 10000").connections_max, 10_000);
+}
+
+#[test]
+fn memory_limit_that_needs_smaller_filters_waits_for_a_restart() {
+    let [small, large] = ["memory_bytes: 512MiB", "memory_bytes: 8GiB"].map(accepted);
+    let (lowered, differences) = large.with_running(&small);
+    assert_eq!(lowered.memory_bytes, large.memory_bytes);
+    assert_eq!(differences.waiting, ["memory_bytes", "filter_bytes"]);
+    assert_eq!(small.with_running(&large).0.memory_bytes, large.memory_bytes);
 }
 
 #[test]

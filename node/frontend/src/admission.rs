@@ -179,7 +179,7 @@ impl Admission {
             usage.report(needed());
             let (admitted, connections_max) = (self.client_limit(), self.running.config().connections_max);
             if self.node.is_first_core()
-                && admitted < self.running.config().connections_within_memory()
+                && admitted < connections_max
                 && !std::mem::replace(&mut has_warned, true)
             {
                 tracing::info!(
@@ -213,9 +213,9 @@ impl Admission {
         }
     }
 
-    /// How many client connections the node admits: `connections_max`, or fewer if descriptors or memory are short.
+    /// How many client connections the node admits: `connections_max`, or fewer if descriptors are short.
     fn client_limit(&self) -> u32 {
-        self.node.input().descriptors.clients_max(self.running.config().connections_within_memory())
+        self.node.input().descriptors.clients_max(self.running.config().connections_max)
     }
 
     fn report_if_full(

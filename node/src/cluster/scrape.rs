@@ -279,8 +279,7 @@ impl Scraper {
         if let Some(expiry) = self.running.certificate_expiry() {
             sample.add(Id::CertificateExpiry, &[], expiry);
         }
-        let clients_max =
-            self.node.input().descriptors.clients_max(self.running.config().connections_within_memory());
+        let clients_max = self.node.input().descriptors.clients_max(self.running.config().connections_max);
         sample.add(Id::ConnectionsMax, &[], u64::from(clients_max));
         if let Some(limit) = self.node.input().descriptors.limit() {
             sample.add(Id::ProcessFilesMax, &[], limit);

@@ -24,7 +24,8 @@ const CHANGED: [(&str, &str); 30] = [
     ("cors_origins", "https://shop.example"),
     ("tls_cert_path", "other-certs"),
     ("token", NEW_TOKEN),
-    ("memory_bytes", "2GiB"),
+    // More than any machine has, because a lower limit can require a restart.
+    ("memory_bytes", "65536GiB"),
     ("memtable_bytes", "1MiB"),
     ("block_cache_bytes", "1MiB"),
     ("value_cache_bytes", "1MiB"),
