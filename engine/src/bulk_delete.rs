@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use krita_runtime::Instant;
 
+use crate::backlog::RUNS_MAX;
 use crate::derived::{CLEANED, Derivation};
 use crate::index::ShardIndex;
 use crate::inner::Inner;
@@ -27,9 +28,6 @@ const DELETES_PER_PUT: u64 = 4;
 /// A bulk delete has ended after a pause of this length. Merges then wait for its last checkpoint, within a limit.
 pub(crate) const END_PAUSE: Duration = Duration::from_secs(2);
 const CHECKPOINT_WAIT_MAX: Duration = Duration::from_secs(15);
-
-/// A key space with more runs is merged even while its shard shrinks, because a seek reads a block of each.
-const RUNS_MAX: usize = 20;
 
 /// The most work for the derived entries of one log entry, in bytes of values. A derived entry adds [`ENTRY_WORK`].
 /// Applying does not yield, so the rest is left to the checkpoint.

@@ -22,12 +22,17 @@ const LARGE_SHARE: f64 = 0.25;
 /// The rest that one small entry claims. It lets a client that was delayed once finish several more writes.
 const REST_PER_ENTRY: Duration = Duration::from_millis(10);
 const REST_MAX: Duration = Duration::from_millis(500);
+/// The log counts as shared for this long after an entry that is not large, and looks for another one this often.
+const SHARED_FOR: Duration = Duration::from_secs(10);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 pub(crate) struct FairShare {
     earned_until: Instant,
     /// `claimed_until <= earned_until`.
-    claimed_until: Option<Instant>,
+    claimed_until: Instant,
+    /// When an entry that is not large was last recorded.
+    shared_at: Option<Instant>,
 }
 
 impl FairShare {
@@ -40,26 +45,32 @@ impl FairShare {
     ) {
         let (mut large_bytes, mut small_entries) = (0, 0);
         for (size, written) in entries {
-            large_bytes += if size >= LARGE_ENTRY_BYTES { written } else { 0 };
+            if size >= LARGE_ENTRY_BYTES {
+                large_bytes += written;
+            } else {
+                self.shared_at = Some(now);
+            }
             small_entries += u32::from(size < SMALL_ENTRY_BYTES);
         }
         let period =
             now.since(began).mul_f64(large_bytes as f64 / (bytes + FLUSH_BYTES) as f64 / LARGE_SHARE);
         self.earned_until = (self.earned_until.max(began) + period).min(now + REST_MAX);
         if small_entries > 0 && now < self.earned_until {
-            let from = self.claimed_until.map_or(now, |until| until.max(now));
-            self.claimed_until = Some((from + REST_PER_ENTRY * small_entries).min(self.earned_until));
+            let from = self.claimed_until.max(now);
+            self.claimed_until = (from + REST_PER_ENTRY * small_entries).min(self.earned_until);
         }
     }
 
-    /// Whether a batch of this size can earn or claim a rest. Other batches need not be recorded.
+    /// Whether a batch of this size can earn or claim a rest, or is a sample. Other batches need not be recorded.
     pub(crate) fn is_affected_by(&self, bytes: usize, began: Instant) -> bool {
-        bytes >= LARGE_ENTRY_BYTES || began < self.earned_until
+        bytes >= LARGE_ENTRY_BYTES
+            || began < self.earned_until
+            || self.shared_at.is_none_or(|at| began >= at + SAMPLE_INTERVAL)
     }
 
-    /// When the latest rest ends or has ended.
-    pub(crate) fn rests_until(&self) -> Option<Instant> {
-        self.claimed_until
+    /// When the latest rest ends or has ended; `None` if large entries have the log to themselves.
+    pub(crate) fn rests_until(&self, now: Instant) -> Option<Instant> {
+        self.shared_at.is_some_and(|at| now < at + SHARED_FOR).then_some(self.claimed_until)
     }
 }
 
@@ -73,7 +84,7 @@ mod tests {
         let now = began + Duration::from_millis(took_ms);
         let entries = std::iter::repeat_n((100, 100), small_entries).chain([(large, large)]);
         share.record((began, now), large, entries);
-        share.rests_until().map_or(0, |until| until.since(now).as_millis())
+        share.rests_until(now).map_or(0, |until| until.since(now).as_millis())
     }
 
     #[test]

@@ -19,6 +19,7 @@ use crate::compact::{Layers, Newer};
 use crate::error::LogError;
 use crate::inner::Inner;
 use crate::log::SpaceLimit;
+use crate::merging::mergeable_runs;
 use crate::shard::Shard;
 use crate::types::{Headroom, ShardId, Space};
 
@@ -32,26 +33,16 @@ const SEGMENTS_AT_START: u64 = 3;
 /// would be full from the start.
 const SEGMENTS_FOR_VALUES: u64 = 2;
 
-/// How long the memtables' total size is cached. Near a full disk every write needs it, and there may be thousands of
-/// memtables.
-const UNWRITTEN_CACHE_TTL: Duration = Duration::from_millis(10);
+/// How long [`ShardTotals`] are cached. Every write needs them, and there may be thousands of shards.
+const TOTALS_CACHE_TTL: Duration = Duration::from_millis(10);
 
-/// A smaller budget of the memtables makes checkpoints frequent, but delays no work.
-const MEMTABLE_BUDGET_MIN: usize = 16 << 20;
-
-/// How long a large write waits for checkpoints at this [`Inner::memtable_excess`]. The rate falls from 250 MB/s
-/// at 1.25 budgets to 250 kB/s at two, where the log would start to delay every write.
-pub(crate) fn checkpoint_delay(excess: f64, bytes: usize) -> Duration {
-    let pressure = (excess / 0.75 + 1.0).min(1.0);
-    Duration::from_nanos(if pressure > 0.0 { (4 * bytes as u64) << (10.0 * pressure) as u32 } else { 0 })
-}
-
-/// How long the log delays a batch at this [`Inner::memtable_excess`]. No leader paces its writes for a follower whose
-/// checkpoints lag, so only this bounds that follower's memory.
-pub(crate) fn batch_delay(excess: f64, bytes: usize) -> Duration {
-    let by_size = checkpoint_delay(excess - 0.75, bytes);
-    // A batch's size does not bound its effect: a short touch copies its key's inline value into a memtable.
-    by_size.max(Duration::from_millis(500).mul_f64((excess / 2.0).clamp(0.0, 1.0).powi(2)))
+/// The measurements that visit every shard.
+#[derive(Clone, Copy)]
+pub(crate) struct ShardTotals {
+    /// See [`Inner::unwritten_bytes`].
+    pub(crate) unwritten_bytes: u64,
+    /// See [`mergeable_runs`].
+    pub(crate) mergeable_runs: usize,
 }
 
 /// The reserve for a disk with `logs` logs. Each needs one segment, into which compaction can copy live values.
@@ -75,7 +66,7 @@ impl Inner {
             // If the disk is far from full, skip the sum over all shards, because every write calls this function.
             free
         } else {
-            free.saturating_sub(self.unwritten_bytes_cached() + self.merge_bytes_to_come())
+            free.saturating_sub(self.shard_totals().unwritten_bytes + self.merge_bytes_to_come())
         };
         match usable / segment {
             0 => Headroom::Full,
@@ -99,19 +90,21 @@ impl Inner {
         self.shards.borrow().values().map(unwritten).sum::<usize>() as u64
     }
 
-    /// By how many budgets the memtables exceed two: one that a checkpoint writes, and one that fills meanwhile.
-    pub(crate) fn memtable_excess(&self) -> f64 {
-        let budget = self.budgets.get().memtable.max(MEMTABLE_BUDGET_MIN);
-        self.unwritten_bytes_cached() as f64 / budget as f64 - 2.0
-    }
-
-    /// Like [`Inner::unwritten_bytes`], but cached.
-    fn unwritten_bytes_cached(&self) -> u64 {
+    /// The totals, as of at most [`TOTALS_CACHE_TTL`] ago.
+    pub(crate) fn shard_totals(&self) -> ShardTotals {
         let now = self.runtime.now();
-        let cached = self.unwritten_cached.get().filter(|(at, _)| now.since(*at) < UNWRITTEN_CACHE_TTL);
-        let (at, bytes) = cached.unwrap_or_else(|| (now, self.unwritten_bytes()));
-        self.unwritten_cached.set(Some((at, bytes)));
-        bytes
+        let cached = self.totals_cached.get().filter(|(at, _)| now.since(*at) < TOTALS_CACHE_TTL);
+        let (at, totals) = cached.unwrap_or_else(|| {
+            (
+                now,
+                ShardTotals {
+                    unwritten_bytes: self.unwritten_bytes(),
+                    mergeable_runs: mergeable_runs(self, now),
+                },
+            )
+        });
+        self.totals_cached.set(Some((at, totals)));
+        totals
     }
 
     /// The maximum output of the largest merge in bytes, minus what a running merge has already written.
@@ -128,7 +121,7 @@ impl Inner {
         };
         let largest = self.shards.borrow().values().map(largest_of).max();
         self.merge_bytes.set(largest.filter(|_| self.manifest.allows_values()).unwrap_or(0));
-        self.unwritten_cached.set(None);
+        self.totals_cached.set(None);
         if let Ok(available) = self.runtime.available_bytes(&self.options.directory).await {
             self.available.set(available);
         }
@@ -211,17 +204,5 @@ impl Inner {
         }
         let is_worthwhile = freed_total >= u64::from(self.segment_bytes()).min(total / 4);
         best.filter(|_| is_worthwhile).map(|(_, id, space)| (id, space))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn log_nearly_stops_before_memtables_take_three_budgets() {
-        let delays_ms = [0.0, 0.25, 0.5, 0.75].map(|excess| batch_delay(excess, 4 << 20).as_millis());
-        assert_eq!(delays_ms, [0, 134, 1_073, 17_179]);
-        assert_eq!(batch_delay(0.5, 1_000).as_millis(), 31, "a small batch waits little");
     }
 }

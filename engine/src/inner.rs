@@ -16,6 +16,7 @@ use crate::compact::Compaction;
 use crate::epochs::Epochs;
 use crate::error::{IoFailure, LogError, is_full};
 use crate::format::{COMPRESSED_VERSION, FORMAT_VERSION, VALUES_VERSION};
+use crate::free_space::ShardTotals;
 use crate::gate::Gate;
 use crate::health::CorruptionReports;
 use crate::log::{Log, SpaceLimit};
@@ -90,8 +91,8 @@ pub(crate) struct Inner {
     pub(crate) corruptions: CorruptionReports,
     /// The file system's free bytes at the last check.
     pub(crate) available: Cell<u64>,
-    /// The last measurement of all memtables' size, with its time.
-    pub(crate) unwritten_cached: Cell<Option<(Instant, u64)>>,
+    /// The last measurement of all shards, with its time.
+    pub(crate) totals_cached: Cell<Option<(Instant, ShardTotals)>>,
     /// The most bytes that one merge may write, if runs hold values.
     pub(crate) merge_bytes: Cell<u64>,
     /// The free bytes when the current merge began.
@@ -170,7 +171,7 @@ impl Inner {
             task_failures: TaskFailures::default(),
             corruptions: CorruptionReports::default(),
             available: Cell::new(u64::MAX),
-            unwritten_cached: Cell::new(None),
+            totals_cached: Cell::new(None),
             merge_bytes: Cell::new(0),
             merge_began_with: Cell::new(None),
             installing: RefCell::default(),

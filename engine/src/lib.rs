@@ -117,6 +117,7 @@ mod reclaim;
 mod record;
 mod recovery;
 mod replay;
+mod replay_work;
 mod replayed;
 mod retention;
 mod run;
@@ -133,6 +134,7 @@ mod submission;
 mod tests_format;
 mod types;
 
+pub use backlog::{Backlog, BacklogCause};
 pub use bulk_delete::BULK_DELETES_MIN;
 pub use derived::{Derivation, ENTRIES_UNCHECKED};
 pub use error::{

@@ -185,7 +185,7 @@ pub(crate) struct Log {
     pub(crate) fair_share: FairShare,
 }
 
-/// Which work is throttled so that compaction can catch up.
+/// Which work is throttled so that maintenance can catch up.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Throttled {
     /// Entries are throttled, and so is work that must stay ordered after them.
@@ -431,8 +431,7 @@ fn capacity(inner: &Inner) -> usize {
 
 async fn write_next(inner: &Rc<Inner>) {
     let bytes = inner.log.borrow().queue_bytes().min(inner.options.batch_bytes_max as usize);
-    let write_delay = inner.compaction.borrow().write_delay(bytes, inner.used_bytes());
-    let write_delay = write_delay.max(crate::free_space::batch_delay(inner.memtable_excess(), bytes));
+    let (write_delay, cause) = inner.backlog().log_delay(bytes);
     // A discard waits for its shard's queued entries, so the throttle would delay the very step that frees space.
     let is_discarding = || inner.shards.borrow().values().any(|shard| shard.discard == Discard::Pending);
     let write_delay = if write_delay.is_zero() || is_discarding() { Duration::ZERO } else { write_delay };
@@ -441,11 +440,19 @@ async fn write_next(inner: &Rc<Inner>) {
     if let Some(Throttled::All(left)) = throttled {
         // Meanwhile, new work may join the batch, and compaction may finish or queue a write.
         let _ = timeout(&inner.runtime, left.min(THROTTLE_POLL_INTERVAL), inner.log_wake.notified()).await;
-        return;
+    } else {
+        write_batch(inner, throttled.is_some(), began).await;
     }
+    // The time is counted afterwards, so a write that bypasses the throttle and hangs still shows as a stalled disk.
+    if throttled.is_some() {
+        inner.statistics.borrow_mut().throttled[cause as usize] += inner.runtime.now().since(began);
+    }
+}
+
+async fn write_batch(inner: &Rc<Inner>, is_throttled: bool, began: Instant) {
     let chunk_bytes = inner.options.chunk_bytes as usize;
     let capacity = capacity(inner);
-    let (placed, used) = inner.log.borrow_mut().collect(capacity, chunk_bytes, throttled.is_some());
+    let (placed, used) = inner.log.borrow_mut().collect(capacity, chunk_bytes, is_throttled);
     if placed.is_empty() {
         if let Err(error) = next_segment(inner, SpaceLimit::Ordinary).await {
             handle_no_segment(inner, error).await;

@@ -13,7 +13,7 @@ use krita_runtime::{Instant, timeout};
 
 use crate::bulk_delete::{END_PAUSE, can_wait};
 use crate::error::LogError;
-use crate::index::{RunInput, WriteError};
+use crate::index::{RunInput, WriteError, YOUNG_MAX};
 use crate::inner::{Inner, SPACE_POLL_INTERVAL};
 use crate::manifest::ManifestChange;
 use crate::publish::{NewRun, RunDestination, new_run, write_error};
@@ -63,11 +63,37 @@ pub(crate) async fn run(inner: Rc<Inner>) {
         };
         let error = merge(&inner, shard, space, range).await.err();
         inner.task_failures.record(inner.runtime.now(), "merge sorted runs", Some(shard.0), error.as_ref());
+        if let Some(state) = inner.shards.borrow_mut().get_mut(&shard) {
+            state.has_merge_failed = error.is_some();
+        }
         if let Some(error) = error {
             tracing::warn!(log = %inner.options.log, %shard, %error, "cannot merge sorted runs");
             failed.push((shard, error));
         }
     }
+}
+
+/// The most runs of any key space that merges are going to reduce. Other runs are no backlog, because throttling
+/// writers would not remove them: their merge does not fit on the disk, fails, or would read a corrupt run.
+pub(crate) fn mergeable_runs(inner: &Inner, now: Instant) -> usize {
+    // On a nearly full disk, the deletes that free space must not wait.
+    if !inner.merging.is_held() || inner.is_disk_low.get() {
+        return 0;
+    }
+    let shards = inner.shards.borrow();
+    let able =
+        shards.values().filter(|shard| !shard.closing && shard.damaged.is_none() && !shard.has_merge_failed);
+    let due = able.flat_map(|shard| {
+        // A queue keeps many runs by design, since trims drop them without a merge.
+        shard.indexes().filter(move |(space, index)| {
+            let is_deferred = || shard.is_shrinking(now) && can_wait(index);
+            index.runs().len() > YOUNG_MAX + 1
+                && !space.is_queue()
+                && !is_deferred()
+                && index.merge_due(inner.available.get(), false).is_some()
+        })
+    });
+    due.map(|(_, index)| index.runs().iter().take_while(|run| !run.is_corrupt()).count()).max().unwrap_or(0)
 }
 
 /// See `Store::merge_all_runs`.

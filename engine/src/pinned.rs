@@ -52,17 +52,10 @@ impl Store {
         inner.compaction.borrow().pressure_with_views(inner.used_bytes()).unwrap_or_default()
     }
 
-    /// How long a large write should wait before it is proposed. This starts before the log's own throttle, which
-    /// delays every write.
-    pub fn bulk_write_delay(&self, bytes: usize) -> std::time::Duration {
-        let for_garbage = self.inner.compaction.borrow().bulk_write_delay(bytes, self.inner.used_bytes());
-        for_garbage.max(crate::free_space::checkpoint_delay(self.inner.memtable_excess(), bytes))
-    }
-
     /// Until when large writes should leave the log to small ones. It may be in the past, and is `None` if large
-    /// entries have never delayed small ones.
+    /// entries have the log to themselves.
     pub fn rests_until(&self) -> Option<krita_runtime::Instant> {
-        self.inner.log.borrow().fair_share.rests_until()
+        self.inner.log.borrow().fair_share.rests_until(self.inner.runtime.now())
     }
 
     /// How far the log's garbage collection lags behind writes. At 0 or below, it keeps up. At 1 or above, it runs at

@@ -91,6 +91,8 @@ pub(crate) struct Shard {
     pub(crate) gap: bool,
     /// True while the shard is being replaced or removed. Writes are then refused.
     pub(crate) closing: bool,
+    /// Whether the last background merge has failed.
+    pub(crate) has_merge_failed: bool,
     pub(crate) discard: Discard,
     /// Why this replica may have lost acknowledged data, as recorded in the manifest.
     pub(crate) suspect: Option<String>,
@@ -144,6 +146,7 @@ impl Shard {
             retention: Retention::default(),
             gap: false,
             closing: false,
+            has_merge_failed: false,
             discard: Discard::No,
             suspect: None,
             settled: Settled::default(),

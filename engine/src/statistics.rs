@@ -1,5 +1,9 @@
 //! The counters and sizes that a store reports.
 
+use std::time::Duration;
+
+use crate::backlog::BacklogCause;
+
 /// Counters of one store since it was opened, and current sizes.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Statistics {
@@ -29,6 +33,8 @@ pub struct Statistics {
     pub cache_misses: u64,
     /// Bytes waiting in the write queue.
     pub queue_bytes: u64,
+    /// The time for which entries were throttled, by [`BacklogCause`].
+    pub throttled: [Duration; BacklogCause::ALL.len()],
     /// Merges of runs published.
     pub merges: u64,
     /// The merges that did not include the oldest run.

@@ -36,11 +36,6 @@ const PRESSURE_WITH_SPARES: f64 = 4.0;
 const LIVE_SHARE_MAX: f64 = 0.9;
 /// The minimum duty cycle of compaction while it has work.
 const URGENCY_MIN: f64 = 0.1;
-/// Write throttling: the allowed rate when throttling starts, in bytes per second; the factor by which it falls per
-/// unit of pressure; and the longest delay of one write.
-const THROTTLE_RATE: f64 = (256 << 20) as f64;
-const THROTTLE_FACTOR: f64 = 4.0;
-const WRITE_DELAY_MAX: Duration = Duration::from_secs(4);
 /// Limits the bytes copied out of segments that are not free yet. The limit is one segment plus this share of the live
 /// bytes.
 const COPIES_SHARE: f64 = 1.0 / 32.0;
@@ -387,15 +382,6 @@ pub(crate) fn pause(took: Duration, bytes: u64, urgency: f64, bytes_per_second: 
     by_duty_cycle.max(least.saturating_sub(took)).min(PAUSE_MAX)
 }
 
-/// How long to delay a write of `bytes`, so that garbage does not accumulate faster than it is collected.
-pub(crate) fn write_delay(pressure: f64, bytes: usize) -> Duration {
-    if pressure <= 1.0 {
-        return Duration::ZERO;
-    }
-    let rate = THROTTLE_RATE / THROTTLE_FACTOR.powf((pressure - 1.0).min(10.0));
-    Duration::from_secs_f64(bytes as f64 / rate).min(WRITE_DELAY_MAX)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -506,9 +492,6 @@ mod tests {
             prop_assert!((bound.urgency() - 2.0).abs() < 1e-3);
             prop_assert!(now.allowed() <= (2 * live + 3 * SEGMENT) as f64, "the bound leaves space for a spare");
             prop_assert!(live > SEGMENT || now.allowed() <= (live + 3 * SEGMENT) as f64, "also in whole segments");
-            prop_assert!(write_delay(now.urgency(), 4096).is_zero() == (now.urgency() <= 1.0));
-            prop_assert!(write_delay(now.urgency(), 4096) <= write_delay(now.urgency() + 0.1, 4096));
-            prop_assert!(write_delay(now.urgency(), 1 << 30) <= WRITE_DELAY_MAX);
         }
     }
 

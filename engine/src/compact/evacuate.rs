@@ -25,6 +25,7 @@ use krita_runtime::{ByteReader, Instant};
 
 use super::choose::{self, Candidate, WALK_ITEMS_PER_KEY};
 use super::scan::{Assembled, Assembly, SegmentScan, Step};
+use crate::backlog::BacklogCause;
 use crate::error::{Corruption, CorruptionReport, LogError, ReadError};
 use crate::index::{Generation, IndexView, Relocated, WALKED_ITEM_BYTES};
 use crate::inner::{Inner, PLAIN_INLINE_BYTES_MAX};
@@ -471,7 +472,8 @@ impl Pass {
     /// Moves a value into the index if it is short enough to be inline, and otherwise to the head of the log.
     async fn move_value(&mut self, live: LiveValue, value: &[u8]) -> Result<(), Failure> {
         // A document that stays in the log takes no memory, and no space for merges. The migration inlines it later.
-        let is_pressed = self.inner.is_disk_low.get() || self.inner.memtable_excess() > 0.0;
+        let is_pressed =
+            self.inner.is_disk_low.get() || self.inner.backlog().level_of(BacklogCause::Memtables) > 1.0;
         if !self.inner.is_inline_length(value.len()) || (is_pressed && value.len() > PLAIN_INLINE_BYTES_MAX) {
             return self.pack(live, value).await;
         }

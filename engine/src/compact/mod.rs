@@ -142,19 +142,10 @@ impl Compaction {
         wanted.min(spares_max).min(if is_pressed { 1 } else { wanted })
     }
 
-    /// Like [`Self::write_delay`], but it starts at half that pressure, and rises four times as fast.
-    pub(crate) fn bulk_write_delay(&self, bytes: usize, used: u64) -> Duration {
+    /// The garbage's level in the [`crate::Backlog`] while the segments in use take `used` bytes.
+    pub(crate) fn backlog_level(&self, used: u64) -> f64 {
         let seen = self.seen_with(used).filter(|_| self.is_freeing);
-        seen.map_or(Duration::ZERO, |seen| {
-            choose::write_delay(4.0 * self.ceiling.pressure(&seen) - 1.0, bytes)
-        })
-    }
-
-    /// Returns how long to delay a write of `bytes` while the segments in use take `used` bytes. Compaction's own
-    /// writes are exempt.
-    pub(crate) fn write_delay(&self, bytes: usize, used: u64) -> Duration {
-        let seen = self.seen_with(used).filter(|_| self.is_freeing);
-        seen.map_or(Duration::ZERO, |seen| choose::write_delay(self.ceiling.pressure(&seen), bytes))
+        seen.map_or(0.0, |seen| self.ceiling.pressure(&seen).max(0.0))
     }
 }
 

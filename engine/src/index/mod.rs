@@ -41,7 +41,7 @@ use crate::types::{Deadline, Index, KeyState, SegmentId, Slot, SlotContent};
 
 use known::PrefetchCache;
 pub(crate) use memtable::Memtable;
-pub(crate) use merge::{MergeCursor, RunInput, RunTarget, WriteError, merge_plan, write_run};
+pub(crate) use merge::{MergeCursor, RunInput, RunTarget, WriteError, YOUNG_MAX, merge_plan, write_run};
 pub(crate) use tombstones::Skipped;
 use tombstones::{CHECKPOINT_DELAY, Counts, DERIVED_DELAY, DERIVED_INSERTS, SkipTotals};
 pub(crate) use view::{IndexView, PageLimits, Prefetched, in_runs};

@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use futures_util::future::join_all;
-use krita_engine::Statistics;
+use krita_engine::{BacklogCause, Statistics};
 use krita_net::MemoryBudget;
 use krita_node_api::context::messages::{CoreMessage, NodeRequest};
 use krita_node_api::context::{CoreMesh, LocalNode, MetaView, RunningConfig};
@@ -144,6 +144,7 @@ impl Scraper {
         self.metrics.transactions.sample(&core, sample);
         self.metrics.idempotency.sample(&core, sample);
         self.metrics.expiry.sample(&core, sample);
+        self.metrics.maintenance.sample(&core, sample);
         self.metrics.queues.sample(&core, sample);
         overload::sample(&self.governor.statistics(), self.meta.state().as_deref(), &core, sample);
         sample.add(Id::CoreTasks, &[&core], usage.task_polls);
@@ -410,6 +411,7 @@ fn sample_storage(statistics: &Statistics, sample: &mut CoreSample) {
         cache_hits,
         cache_misses,
         queue_bytes,
+        throttled,
         merges,
         merges_partial: _,
         run_bytes_written,
@@ -437,6 +439,9 @@ fn sample_storage(statistics: &Statistics, sample: &mut CoreSample) {
         tombstones_skipped,
         entries_to_replay,
     } = *statistics;
+    for (cause, time) in BacklogCause::ALL.into_iter().zip(throttled) {
+        sample.add_fraction(Id::LogThrottled, &[cause.name()], time.as_secs_f64());
+    }
     let in_use = segments.saturating_sub(segments_spare).saturating_sub(segments_awaiting_reuse);
     let block_indexes = run_memory_bytes.saturating_sub(filter_bytes);
     for (id, labels, value) in [

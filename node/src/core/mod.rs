@@ -45,6 +45,7 @@ use crate::changes::waiters::Waiters;
 use crate::core::cluster::ClusterServices;
 use crate::core::history::HistoryComponents;
 use crate::core::leader_links::LeaderLinks;
+use crate::core::maintenance::MaintenanceController;
 use crate::core::queue_host::QueueHost;
 use crate::core::router::RouterHandle;
 use crate::core::shard_cores::ShardCores;
@@ -70,6 +71,7 @@ mod cluster;
 mod emit;
 pub(crate) mod history;
 pub(crate) mod leader_links;
+mod maintenance;
 mod metadata;
 mod queue_host;
 pub(crate) mod router;
@@ -121,6 +123,7 @@ pub(crate) struct Core {
     pub(crate) unique: Unique,
     pub(crate) transfers: Rc<Transfers>,
     transfer_driver: Rc<TransferDriver>,
+    maintenance: MaintenanceController,
     hash_tags: Rc<HashTags>,
     pub(crate) tls: Option<TlsConfig>,
     pub(crate) authorizer: Rc<Authorizer>,
@@ -233,6 +236,7 @@ impl Core {
         let indexer = Rc::new(Indexer::new(&handles, replication.disk_space.clone()));
         let transfers = Rc::new(Transfers::new(&handles, &replication));
         let transfer_driver = Rc::new(TransferDriver::new(&handles));
+        let maintenance = MaintenanceController::new(&handles);
         let hash_tags = Rc::new(HashTags::new(&handles));
         let cluster = ClusterServices::new(&handles, memory.clone());
         let history = HistoryComponents::prepare(&handles);
@@ -284,6 +288,7 @@ impl Core {
             unique,
             transfers,
             transfer_driver,
+            maintenance,
             hash_tags,
             runtime,
             node,

@@ -48,6 +48,11 @@ impl Core {
                 self.stages.records.tick(now);
                 self.transfers.tick(&self);
                 self.transfer_driver.tick(&self);
+                self.maintenance.adjust(&[
+                    ("expiry", self.sweeper.backlog()),
+                    ("idempotency", self.stages.records.backlog()),
+                    ("transfers", self.transfers.backlog()),
+                ]);
                 self.hash_tags.tick();
                 self.queues.service.tick(now);
                 self.cluster.metadata.tag_driver().tick(&self);

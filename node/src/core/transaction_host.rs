@@ -190,16 +190,6 @@ impl Host for TransactionHost {
         self.stages.deduplicator.register(shard, transaction.request.identity(transaction.position))
     }
 
-    async fn pace(&self, shard: ShardNumber, transaction: &Transaction, deadline: Instant) {
-        let pacer = &self.stages.pacer;
-        let operations = transaction.operations.iter().map(|(_, operation)| operation);
-        if let Some(paced) =
-            self.replicas.inspect(shard, |it| pacer.classify(it, operations, self.runtime.now())).flatten()
-        {
-            Box::pin(pacer.wait(shard, paced, deadline)).await;
-        }
-    }
-
     async fn outcome(
         &self,
         shard: ShardNumber,

@@ -9,7 +9,6 @@ use krita_node_base::failure::Failure;
 use krita_node_replica::context::{Handles, LeaderHandle};
 use krita_node_replica::replica::expiry::PostponedReads;
 
-mod pace;
 mod sweeper;
 
 pub(crate) use sweeper::Sweeper;

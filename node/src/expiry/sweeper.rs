@@ -2,10 +2,10 @@
 //!
 //! Each [`Queue`] has its own task, which the core's tick wakes once a replica has an item that may be due. A round on
 //! one shard reads the front of the queue, looks the keys up, and proposes one small [`Sweep`]. A shard has at most one
-//! sweep of each queue in flight, and the task pauses after each, so other requests are delayed by one sweep at most.
+//! sweep of each queue in flight, so its other requests are delayed by one sweep at most.
 //! A round on the queue of leases also proposes the shard's lease checkpoint, unless it finds the queue empty.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
@@ -26,8 +26,6 @@ use krita_proto::feature::Feature;
 use krita_proto::sharding::ShardNumber;
 use krita_runtime::{Instant, Notify, Runtime, TaskClass};
 
-use crate::expiry::pace::Pace;
-
 /// The size of one sweep: queue items, and their approximate bytes.
 const ITEMS_MAX: usize = 64;
 const ITEM_BYTES_MAX: usize = 64 << 10;
@@ -41,6 +39,9 @@ const REST: Duration = Duration::from_millis(50);
 /// How long a shard's sweeps pause after a read error. The store has already reported any corruption.
 const REST_AFTER_ERROR: Duration = Duration::from_secs(1);
 
+/// At this lag, the backlog has level 1. An expired key is already invisible, so it only takes space.
+const LAG_MAX: Duration = Duration::from_secs(60);
+
 pub(crate) struct Sweeper {
     runtime: Runtime,
     lifecycle: Rc<Lifecycle>,
@@ -48,7 +49,8 @@ pub(crate) struct Sweeper {
     leader: LeaderHandle,
     meta: Rc<MetaView>,
     metrics: Rc<CoreMetrics>,
-    pace: RefCell<Pace>,
+    /// For how long the oldest item has been due, as of the last tick.
+    lag: Cell<Duration>,
     /// Wakes the task of each queue; indexed by [`Queue`].
     wake: [Notify; Queue::ALL.len()],
     /// The queues that must not be swept now, by shard.
@@ -84,7 +86,7 @@ impl Sweeper {
             leader: LeaderHandle::new(handles),
             meta: handles.meta.clone(),
             metrics: handles.metrics.clone(),
-            pace: RefCell::default(),
+            lag: Cell::default(),
             wake: Default::default(),
             unavailable: RefCell::default(),
         }
@@ -93,18 +95,19 @@ impl Sweeper {
     /// Spawns the tasks, which run until the core ends.
     pub(crate) fn start(self: &Rc<Self>) {
         for queue in Queue::ALL {
-            self.runtime.spawn(TaskClass::Foreground, "sweep", self.clone().run(queue));
+            let class = match queue {
+                Queue::Ttls => TaskClass::Background,
+                // Clients wait for leases to end.
+                Queue::Leases => TaskClass::Foreground,
+            };
+            self.runtime.spawn(class, "sweep", self.clone().run(queue));
         }
     }
 
     /// Wakes the tasks that have work. Reads nothing from disk, and proposes nothing.
     pub(crate) fn tick(&self, now: Instant) {
-        let (mut lag_ms, mut inserted) = (0, 0);
+        let mut lag_ms = 0;
         for replica in self.replicas.serving().iter().flat_map(|serving| serving.replicas.values()) {
-            let inserts = replica.state().deadlines().take_queue_inserts();
-            if replica.is_leader() {
-                inserted += inserts;
-            }
             for queue in Queue::ALL {
                 if self.needs_checkpoint(replica, queue, now) {
                     self.wake[queue as usize].notify();
@@ -114,18 +117,21 @@ impl Sweeper {
                 lag_ms = lag_ms.max(lag_of(replica, since_ms, now));
             }
         }
-        self.pace.borrow_mut().record_inserts(now, inserted);
-        self.metrics.expiry.set_lag(Duration::from_millis(lag_ms));
+        self.lag.set(Duration::from_millis(lag_ms));
+        self.metrics.expiry.set_lag(self.lag.get());
+    }
+
+    /// The level of the sweeps' backlog.
+    pub(crate) fn backlog(&self) -> f64 {
+        self.lag.get().div_duration_f64(LAG_MAX)
     }
 
     async fn run(self: Rc<Self>, queue: Queue) {
         while !self.lifecycle.is_ending() {
             self.wake[queue as usize].notified().await;
             for shard in self.due_shards(queue) {
-                let pause = self.sweep(shard, queue).await;
-                if !pause.is_zero() {
-                    self.runtime.sleep(pause).await;
-                }
+                self.sweep(shard, queue).await;
+                self.runtime.pause().await;
             }
         }
     }
@@ -150,19 +156,19 @@ impl Sweeper {
             && self.meta.feature() >= Feature::LeaseClock.version()
     }
 
-    /// Runs one round on a shard. Returns how long to pause.
-    async fn sweep(self: &Rc<Self>, shard: ShardNumber, queue: Queue) -> Duration {
+    /// Runs one round on a shard.
+    async fn sweep(self: &Rc<Self>, shard: ShardNumber, queue: Queue) {
         let begin = |replica: &mut Replica| {
             let from_ms = replica.deadlines_mut().begin_reading_queue(queue);
             (replica.source().clone(), from_ms, replica.machine().log_time_ms())
         };
         let Some((source, from_ms, checked_ms)) = self.replicas.with_replica(shard, begin) else {
-            return Duration::ZERO;
+            return;
         };
         let Some(front) = read_front(&source, queue, from_ms, checked_ms).await else {
             self.record_attempt(shard, Some("the deadlines are unreadable"));
             self.rest(shard, queue, REST_AFTER_ERROR);
-            return Duration::ZERO;
+            return;
         };
         // Without due items, the sweep only advances log time, and the next round finds them.
         let rest = if front.is_truncated || front.items == 0 { Duration::ZERO } else { REST };
@@ -171,16 +177,16 @@ impl Sweeper {
             if self.needs_checkpoint(replica, queue, stamp.now) {
                 replica.propose_lease_checkpoint(stamp);
             }
-            let lag_ms = lag_of(replica, replica.due_since_ms(queue, stamp.now)?, stamp.now);
+            replica.due_since_ms(queue, stamp.now)?;
             let keys = front.keys.into_iter().map(|(key, deadline)| DueKey {
                 remaining_ms: replica.state().lease_remaining_ms(&key, deadline, stamp.now),
                 key,
             });
             let sweep = Sweep { queue, checked_ms, below: front.below, keys: keys.collect() };
-            Some((replica.propose_sweep(stamp, sweep), lag_ms))
+            Some(replica.propose_sweep(stamp, sweep))
         };
-        let Some((outcome, lag_ms)) = self.leader.with_stamp(shard, propose).flatten() else {
-            return Duration::ZERO;
+        let Some(outcome) = self.leader.with_stamp(shard, propose).flatten() else {
+            return;
         };
         self.unavailable.borrow_mut().insert((shard, queue), Unavailable::InFlight);
         let sweeper = self.clone();
@@ -197,7 +203,6 @@ impl Sweeper {
             sweeper.rest(shard, queue, rest);
             sweeper.wake[queue as usize].notify();
         });
-        self.pace.borrow().pause_after(queue, front.items, lag_ms)
     }
 
     fn record_attempt(&self, shard: ShardNumber, error: Option<&str>) {

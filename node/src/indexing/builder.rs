@@ -1,20 +1,16 @@
-//! Indexes the keys that a shard had before an index was added, in paced batches.
+//! Indexes the keys that a shard had before an index was added, one batch at a time.
 //!
 //! The position is replicated, so a new leader continues from it. A batch is read from a view that already has the
 //! index. A write is therefore either visible to the builder, or has inserted its own entry, or both.
 
+use bytes::Bytes;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::index::{BuildBatch, IndexStep};
 use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::indexes::{IndexId, Phase};
-use krita_runtime::Rate;
 
 use crate::indexing::cleaner;
 use crate::indexing::worker::Worker;
-
-/// A core builds at most 100,000 keys, or 100 MB of values, per second. A key counts once for every two entries.
-pub(super) const KEY_RATE: Rate = Rate::per_second(100_000);
-const BYTE_RATE: Rate = Rate::per_second(100_000_000);
 
 /// Reads and commits the next batch.
 pub(super) async fn build(worker: &Worker, id: IndexId) -> Result<(), Failure> {
@@ -27,13 +23,16 @@ pub(super) async fn build(worker: &Worker, id: IndexId) -> Result<(), Failure> {
     let Phase::Building { next: from } = index.phase else { return Ok(()) };
     let page = view.page_of_keys(&KeyRange { start: from.clone(), end: index.definition.keys().end }).await?;
     let keys = page.items.len() as u32;
-    let work = page.items.iter().map(|entries| entries.len().div_ceil(2).max(1) as u64).sum();
-    let cost = KEY_RATE.cost(work).max(BYTE_RATE.cost(view.bytes_read()));
+    let bytes = page.items.iter().flatten().map(Bytes::len).sum();
+    let delay = view.source().store.backlog().large_write_delay(bytes);
     let spelling = if view.has_other_spelling() { krita_json::Spelling::Any } else { index.spelling };
     drop(view);
     let (next, entries) = (page.next.unwrap_or_default(), page.items.into_iter().flatten().collect());
     worker.commit(IndexStep::Build(BuildBatch { id, from, next, keys, entries, spelling })).await?;
     worker.indexer.metrics.indexes.count_built(keys.into());
-    worker.pace_bulk(cost).await;
+    // A build must not outrun checkpoints and merges, or the log would throttle the clients too.
+    if !delay.is_zero() {
+        worker.indexer.runtime.sleep(delay).await;
+    }
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! Removes stale index entries, and the entries of dropped indexes.
 //!
 //! There are two ways to find stale entries. [`clean`] examines the keys that were just written, so its work is in
-//! proportion to the writes. [`sweep`] walks all entries slowly; it runs only if `clean` has missed writes, as after an
+//! proportion to the writes. [`sweep`] walks all entries; it runs only if `clean` has missed writes, as after an
 //! election. Both only find suspects: [`remove_if_stale`] checks each against its key's value, and the state machine
 //! keeps any entry that a put has inserted again since that check.
 
@@ -16,35 +16,18 @@ use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::indexes::{IndexId, LiveIndexes};
 use krita_node_replica::replica::indexing::{Event, Window};
 use krita_proto::error::ErrorCode;
-use krita_runtime::Rate;
 
-use crate::indexing::Indexer;
-use crate::indexing::builder::KEY_RATE;
 use crate::indexing::view::{Entries, IndexedView, PAGE_ITEMS_MAX};
 use crate::indexing::worker::Worker;
 
 /// The most entries in one page of a sweep.
 const SWEEP_ENTRIES: usize = 256;
 
-/// A core sweeps at most 5,000 entries, or 10 MB of values, per second.
-const SWEEP_ENTRY_RATE: Rate = Rate::per_second(5_000);
-const SWEEP_BYTE_RATE: Rate = Rate::per_second(10_000_000);
-
-/// A page in which at least one entry in this many was stale does not count against the sweep's rate limit.
-const WORTHWHILE_SHARE: usize = 8;
-
 /// The approximate limit on the suspect entries that are collected before they are checked.
 const SUSPECTS_MAX: usize = 4 * PAGE_ITEMS_MAX;
 
 /// The task yields after sorting this many events.
 const EVENTS_PER_SLICE: usize = 512;
-
-/// What a call of [`remove_if_stale`] did.
-#[derive(Default)]
-struct Removal {
-    entries: usize,
-    bytes_read: u64,
-}
 
 /// Removes the entries that the writes of the current window have made stale.
 pub(super) async fn clean(worker: &Worker) -> Result<(), Failure> {
@@ -59,10 +42,9 @@ pub(super) async fn clean(worker: &Worker) -> Result<(), Failure> {
 
 /// Checks one page of entries of the live indexes, and removes the stale ones.
 pub(super) async fn sweep(worker: &Worker) -> Result<(), Failure> {
-    let Indexer { runtime, sweep_limiter, metrics, .. } = &*worker.indexer;
     let from = worker.with_cleaning(|_, cleaning| {
         cleaning.sweep_from.clone().unwrap_or_else(|| {
-            metrics.indexes.count_sweep();
+            worker.indexer.metrics.indexes.count_sweep();
             cleaning.start_sweep();
             Bytes::new()
         })
@@ -89,12 +71,7 @@ pub(super) async fn sweep(worker: &Worker) -> Result<(), Failure> {
     if removal.is_ok() || is_corrupt {
         worker.with_cleaning(|_, cleaning| cleaning.sweep_from = Some(page.next.unwrap_or(range.end)))?;
     }
-    let removal = removal?;
-    if removal.entries * WORTHWHILE_SHARE < count {
-        let cost = SWEEP_ENTRY_RATE.cost(count as u64).max(SWEEP_BYTE_RATE.cost(removal.bytes_read));
-        sweep_limiter.charge(runtime.now(), cost);
-    }
-    Ok(())
+    removal
 }
 
 /// Removes one batch of a dropped index's entries, and forgets the index after the last batch.
@@ -103,12 +80,11 @@ pub(super) async fn purge(worker: &Worker, id: IndexId) -> Result<(), Failure> {
     let range = if all.contains(&from) { KeyRange { start: from, ..all } } else { all };
     let view = worker.view()?;
     let page = view.page_of_entries(&range, PAGE_ITEMS_MAX).await?;
-    let count = remove(worker, view, page.items).await?;
+    remove(worker, view, page.items).await?;
     match page.next {
         Some(next) => worker.with_cleaning(|_, cleaning| cleaning.purge_from = next)?,
         None => drop(worker.commit(IndexStep::Forget(id)).await?),
     }
-    worker.pace_bulk(KEY_RATE.cost(count as u64)).await;
     Ok(())
 }
 
@@ -151,14 +127,14 @@ async fn clean_window(worker: &Worker, window: Window) -> Result<(), Failure> {
         }
     }
     drop(before);
-    remove_if_stale(worker, suspects).await.map(drop)
+    remove_if_stale(worker, suspects).await
 }
 
 /// Removes those of the given entries that no longer match the current value of their key.
-async fn remove_if_stale(worker: &Worker, mut suspects: Vec<Bytes>) -> Result<Removal, Failure> {
+async fn remove_if_stale(worker: &Worker, mut suspects: Vec<Bytes>) -> Result<(), Failure> {
     let indexes = worker.view()?.indexes().clone();
     suspects.sort_by_cached_key(|entry| entry.slice_ref(key_of(&indexes, entry)));
-    let (mut unchecked, mut removal) = (&suspects[..], Removal::default());
+    let mut unchecked = &suspects[..];
     while !unchecked.is_empty() {
         let view = worker.view()?;
         let by_key: Vec<&[Bytes]> = unchecked[..unchecked.len().min(PAGE_ITEMS_MAX)]
@@ -170,16 +146,15 @@ async fn remove_if_stale(worker: &Worker, mut suspects: Vec<Bytes>) -> Result<Re
             stale.extend(entries.iter().filter(|entry| needed.binary_search(entry).is_err()).cloned());
             unchecked = &unchecked[entries.len()..];
         }
-        removal.bytes_read += view.bytes_read();
-        removal.entries += remove(worker, view, stale).await?;
+        remove(worker, view, stale).await?;
     }
-    Ok(removal)
+    Ok(())
 }
 
-/// Proposes the removal of entries that are stale in the view. Returns how many were removed.
-async fn remove(worker: &Worker, view: IndexedView, entries: Vec<Bytes>) -> Result<usize, Failure> {
+/// Proposes the removal of entries that are stale in the view.
+async fn remove(worker: &Worker, view: IndexedView, entries: Vec<Bytes>) -> Result<(), Failure> {
     if entries.is_empty() {
-        return Ok(0);
+        return Ok(());
     }
     let (checked, source) = (view.log_index(), view.into_source());
     let Outcome::Applied(results) =
@@ -194,7 +169,7 @@ async fn remove(worker: &Worker, view: IndexedView, entries: Vec<Bytes>) -> Resu
     if !rejected.is_empty() {
         worker.with_cleaning(|indexes, cleaning| cleaning.retry(&source, indexes, rejected))?;
     }
-    Ok(removed)
+    Ok(())
 }
 
 /// The data key of an entry. A malformed entry, or one of a dropped index, belongs to the empty key, which never

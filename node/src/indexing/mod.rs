@@ -23,7 +23,7 @@ use krita_node_replica::context::{Handles, LeaderHandle, ReplicaSet, ShardTasks}
 use krita_node_replica::replica::Replica;
 use krita_node_replica::replication::disk_space::DiskSpaceMonitor;
 use krita_proto::feature::Feature;
-use krita_runtime::{RateLimiter, Runtime, TaskClass};
+use krita_runtime::{Runtime, TaskClass};
 
 use crate::indexing::plan::{Conditions, Job};
 use crate::indexing::worker::Worker;
@@ -48,9 +48,6 @@ pub(crate) struct Indexer {
     disk_space: Rc<DiskSpaceMonitor>,
     reading: Pool,
     tasks: ShardTasks,
-    /// Limits the rate of builds and of the removal of dropped indexes. Sweeps have their own limiter.
-    bulk_limiter: RateLimiter,
-    sweep_limiter: RateLimiter,
 }
 
 impl Indexer {
@@ -65,8 +62,6 @@ impl Indexer {
             disk_space,
             reading: handles.memory.pool(Lane::IndexReads),
             tasks: ShardTasks::default(),
-            bulk_limiter: RateLimiter::default(),
-            sweep_limiter: RateLimiter::default(),
         }
     }
 
@@ -96,7 +91,6 @@ impl Indexer {
         let conditions = Conditions {
             now,
             is_disk_full: self.disk_space.rejection_of_values(replica).is_some(),
-            may_sweep: self.sweep_limiter.delay(now).is_zero(),
             may_hand_over: self.meta.feature() >= Feature::CheckpointCleaning.version(),
             tracks_spelling: self.meta.feature() >= Feature::UtcIndexes.version(),
         };

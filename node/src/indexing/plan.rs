@@ -31,8 +31,6 @@ pub(super) struct Conditions {
     pub(super) now: Instant,
     /// Puts to the shard are being rejected.
     pub(super) is_disk_full: bool,
-    /// True if the core's sweeps are within their rate limit.
-    pub(super) may_sweep: bool,
     /// True if every replica can remove stale entries in its checkpoints.
     pub(super) may_hand_over: bool,
     /// True if every replica can apply [`IndexStep::AddUtc`].
@@ -44,7 +42,7 @@ pub(super) fn jobs(
     catalog: &IndexCatalog,
     indexes: &Indexes,
     cleaning: &Cleaning,
-    Conditions { now, is_disk_full, may_sweep, may_hand_over, tracks_spelling }: Conditions,
+    Conditions { now, is_disk_full, may_hand_over, tracks_spelling }: Conditions,
 ) -> Vec<Job> {
     // A checkpoint finds only the stale entries of its own writes, so the leader must finish its window and its sweep.
     // Under load it would never be finished, so it first leaves the new writes to checkpoints.
@@ -72,7 +70,7 @@ pub(super) fn jobs(
         cleaning.is_window_due(now).then_some(Job::Clean),
         building.filter(|_| !is_disk_full).map(|index| Job::Build(index.definition.id)),
         indexes.dropped().first().map(|id| Job::Purge(*id)),
-        (may_sweep && cleaning.needs_sweep(indexes)).then_some(Job::Sweep),
+        cleaning.needs_sweep(indexes).then_some(Job::Sweep),
     ];
     jobs.into_iter().flatten().collect()
 }

@@ -121,7 +121,7 @@ impl IndexedView {
     }
 
     /// The total length of the values that have been read.
-    pub(super) fn bytes_read(&self) -> u64 {
+    fn bytes_read(&self) -> u64 {
         self.bytes_read.get()
     }
 

@@ -83,12 +83,6 @@ impl Worker {
         self.leader.commit(Step::Index(step), Vec::new(), self.indexer.runtime.now() + PROPOSAL_TIMEOUT).await
     }
 
-    /// Charges `cost` to the rate limit for bulk work, and waits until the core may do more.
-    pub(super) async fn pace_bulk(&self, cost: Duration) {
-        let Indexer { runtime, bulk_limiter, .. } = &*self.indexer;
-        runtime.sleep(bulk_limiter.charge(runtime.now(), cost)).await;
-    }
-
     async fn execute(&self, job: Job) -> Result<(), Failure> {
         match job {
             Job::Propose(step) => self.commit(step).await.map(drop),

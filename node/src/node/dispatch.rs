@@ -10,7 +10,7 @@ use krita_runtime::TaskClass;
 use crate::core::Core;
 use crate::node::front_ends::{self, FrontEnds};
 use crate::node::peer_frames;
-use crate::requests::admission::Logs;
+use crate::writes::log_pressure::LogPressure;
 
 /// What the operator can do about a failure to listen.
 fn advice(kind: ErrorKind) -> &'static str {
@@ -28,7 +28,7 @@ impl Core {
     /// Starts the tasks that run until the core ends.
     pub(super) async fn start(self: &Rc<Self>) -> Result<(), NodeFailure> {
         self.router.connect(self);
-        self.governor.start(Rc::new(Logs(self.replicas.clone())));
+        self.governor.start(Rc::new(LogPressure::new(&self.handles())));
         let config = self.node.config();
         let address = config.bind_address;
         let listener = self.runtime.listen(address).await.map_err(|error| {

@@ -1,6 +1,7 @@
 //! Keeps the tallies of the shards that one core leads up to date: resolves their recent writes, and continues their
 //! scans. `krita_node_replica::replica::usage` has the state.
 
+use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -14,13 +15,16 @@ use krita_node_replica::context::{Handles, LeaderHandle, ReplicaSet};
 use krita_node_replica::replica::reads::read_failure;
 use krita_node_replica::replica::usage::{Usage, Window};
 use krita_proto::keys::{prefix_end, successor};
-use krita_runtime::Runtime;
+use krita_runtime::{Instant, Runtime, TaskClass};
 
 /// The pause between two passes, and that while the cluster has no quota.
 const PASS_INTERVAL: Duration = Duration::from_millis(100);
 const IDLE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The most pages that one pass scans, on all shards together.
+/// A failure restarts its scan, possibly forever. So for this long after one, scans pause between passes too.
+const CAUTION_PERIOD: Duration = Duration::from_secs(600);
+
+/// The most pages that one pass scans, on all shards together. Recent writes wait for the next pass meanwhile.
 const PAGES_PER_PASS: usize = 64;
 
 /// The most keys that are scanned or looked up before other tasks get their turn.
@@ -36,6 +40,7 @@ pub(crate) struct Meter {
     replicas: Rc<ReplicaSet>,
     leader: LeaderHandle,
     meta: Rc<MetaView>,
+    cautious_until: Cell<Instant>,
 }
 
 impl Meter {
@@ -46,6 +51,7 @@ impl Meter {
             replicas: handles.replicas.clone(),
             leader: LeaderHandle::new(handles),
             meta: handles.meta.clone(),
+            cautious_until: Cell::default(),
         }
     }
 
@@ -53,7 +59,10 @@ impl Meter {
     pub(crate) async fn run(self) {
         while !self.lifecycle.is_ending() && !self.lifecycle.is_stopping() {
             let quotas = self.meta.state().as_ref().map(|state| state.quotas.clone()).unwrap_or_default();
-            self.pass(&quotas).await;
+            let is_scanning = self.pass(&quotas).await == PAGES_PER_PASS;
+            if is_scanning && self.runtime.now() >= self.cautious_until.get() {
+                continue;
+            }
             self.runtime.sleep(if quotas.all().is_empty() { IDLE_INTERVAL } else { PASS_INTERVAL }).await;
         }
     }
@@ -68,10 +77,13 @@ impl Meter {
         let mut pages_left = PAGES_PER_PASS;
         for term in terms {
             let measured = self.measure(&term, quotas, &mut pages_left).await;
+            self.runtime.set_class(TaskClass::Foreground);
             term.record_attempt("measure quotas", measured.as_ref().err());
             if let Err(failure) = measured {
                 tracing::debug!(shard = term.shard().0, reason = failure.message, "cannot measure quotas");
-                with_usage(&term, Usage::invalidate).ok();
+                if with_usage(&term, Usage::invalidate).is_ok() {
+                    self.cautious_until.set(self.runtime.now() + CAUTION_PERIOD);
+                }
             }
         }
         PAGES_PER_PASS - pages_left
@@ -94,6 +106,8 @@ impl Meter {
         while *pages_left > 0
             && let Some((at, start)) = with_usage(term, |usage| usage.next_scan())?
         {
+            // Only scans can wait: a tenant exceeds its quota by the writes that are not resolved yet.
+            self.runtime.set_class(TaskClass::Background);
             *pages_left -= 1;
             let (items, next) = page(&view, &start, &quotas.all()[at].prefix).await?;
             let sizes =

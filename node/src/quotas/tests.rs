@@ -96,7 +96,7 @@ fn writes_are_counted_exactly_without_another_scan() {
 }
 
 #[test]
-fn scan_is_paced_and_counts_writes_on_both_sides_of_its_position_once() {
+fn scan_spans_passes_and_counts_writes_on_both_sides_of_its_position_once() {
     run(async |test| {
         let keys = test.keys("a/", 10, KEYS_PER_PASS + 100);
         test.write(&keys, Some(0)).await;

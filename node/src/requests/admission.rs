@@ -11,12 +11,12 @@ use krita_node_api::queue::layout::{self, Area};
 use krita_node_api::request::transaction::Transaction;
 use krita_node_api::request::{Action, Condition, KeyOperation, ShardOperation, ShardRequest, Write};
 use krita_node_api::responder::Responder;
-use krita_node_base::governor::{Kind, Lane, Resource, Storage, Work};
+use krita_node_base::governor::{Kind, Lane, Work};
 use krita_node_frontend::range_request::RangeRequest;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_meta::META_SHARD;
 use krita_node_replica::context::ReplicaSet;
-use krita_proto::sharding::{ShardNumber, ShardRing};
+use krita_proto::sharding::ShardRing;
 use krita_proto::v1;
 
 use crate::core::Core;
@@ -33,21 +33,6 @@ const WIDE: Lane = Lane { shard: META_SHARD, kind: Kind::Wide };
 pub(super) enum Arrival {
     FrontEnd,
     OtherCore,
-}
-
-/// Reports the state of the core's logs to its governor.
-pub(crate) struct Logs(pub(crate) Rc<ReplicaSet>);
-
-impl Storage for Logs {
-    fn hold(&self, _: ShardNumber, _: usize) -> Option<Duration> {
-        None
-    }
-
-    fn bottleneck(&self, shard: ShardNumber) -> Resource {
-        let is_throttled =
-            self.0.inspect(shard, |it| !it.store().bulk_write_delay(LARGE_ENTRY_BYTES).is_zero());
-        if is_throttled == Some(true) { Resource::Maintenance } else { Resource::Replication }
-    }
 }
 
 /// Routes a request once the governor has admitted it.

@@ -1,6 +1,6 @@
 //! Routes a request to its shard, which may be on this core, on another core, or on another node.
 
-pub(crate) mod admission;
+mod admission;
 pub(crate) mod backend;
 mod failover;
 mod fallback;

@@ -112,9 +112,6 @@ impl<H: Host> Coordinator<H> {
             // unknown.
             transaction.request = transaction.request.without_session();
         }
-        if transaction.changes_data() {
-            self.host.pace(shard, &transaction, deadline).await;
-        }
         let (contended, lost_races, stages) = (RefCell::default(), Cell::new(0), responder.stage_recorder());
         let request = &Request {
             shard,

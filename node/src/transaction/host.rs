@@ -129,9 +129,6 @@ pub(crate) trait Host: Clone + 'static {
     /// Marks a copy of the transaction as able to commit, until the result is dropped.
     fn register(&self, shard: ShardNumber, transaction: &Transaction) -> Self::Registration;
 
-    /// Holds a large transaction back, so that small writes overtake it.
-    async fn pace(&self, shard: ShardNumber, transaction: &Transaction, deadline: Instant);
-
     /// The outcome of an applied copy of the transaction. `None` proves nothing.
     async fn outcome(
         &self,

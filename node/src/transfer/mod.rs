@@ -131,8 +131,7 @@ impl Transfers {
         let tasks = self.tasks.begin(&self.replicas, |replica| {
             self.work_of(replica).map(|work| (Leader::new(self.clone(), replica), work))
         });
-        // The tasks limit their own rate instead of running at a low priority, because a low-priority task on a busy
-        // core would never catch up with the journal.
+        // A task moves to the background for its bulk work: copying and purging.
         for (leader, work) in tasks {
             self.runtime.spawn(
                 TaskClass::Foreground,
@@ -140,6 +139,18 @@ impl Transfers {
                 self.clone().run(host.clone(), leader, work),
             );
         }
+    }
+
+    /// The level of the copies' backlog. It is 1 long before a full journal would cancel a transfer.
+    pub(crate) fn backlog(&self) -> f64 {
+        let serving = self.replicas.serving();
+        let replicas = serving.iter().flat_map(|serving| serving.replicas.values());
+        let sources = replicas.filter(|replica| {
+            replica
+                .led_machine()
+                .is_some_and(|machine| matches!(machine.ownership().stage(), Stage::Offered(_)))
+        });
+        sources.map(sender::backlog).fold(0.0, f64::max)
     }
 
     async fn run(self: Rc<Self>, host: impl ShardRequests, leader: Leader, work: Work) {

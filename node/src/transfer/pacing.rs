@@ -6,11 +6,8 @@ use krita_runtime::{Backoff, Instant, Rate};
 
 use crate::transfer::export::JOURNAL_PAGES_MAX;
 
-/// Bulk work moves at most 32 MB per second.
+/// Bulk work moves at most 32 MB per second, because no scheduler shares the network and the target's disks.
 const BYTE_RATE: Rate = Rate::one_per(Duration::from_nanos(31));
-
-/// The longest pause after a slow round, so that a transfer also finishes in an overloaded cluster.
-const REST_MAX: Duration = Duration::from_millis(50);
 
 /// The pause per purged byte when garbage collection lags the most. A purge then deletes 1 MB of the log per second.
 const GARBAGE_COST_PER_BYTE: Duration = Duration::from_micros(1);
@@ -27,10 +24,9 @@ const DRAIN_MAX: Duration = Duration::from_secs(1);
 /// The pause after a failed attempt to seal.
 const SEAL_BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(30));
 
-/// How long to rest after a round of bulk work. The time of a round includes its commit, so bulk work slows down when
-/// the cluster is busy, and never uses more than half of a core.
+/// How long to rest after a round that has sent `bytes`.
 pub(super) fn rest_after(round: Duration, bytes: u64) -> Duration {
-    round.min(REST_MAX).max(BYTE_RATE.cost(bytes).saturating_sub(round))
+    BYTE_RATE.cost(bytes).saturating_sub(round)
 }
 
 /// How long to pause after a purge has deleted `bytes` of the log, at the store's garbage `pressure`. If a purge
@@ -125,9 +121,8 @@ mod tests {
     }
 
     #[test]
-    fn pause_after_a_round_grows_with_its_duration_and_its_bytes() {
-        assert_eq!(rest_after(ms(3), 1_000), ms(3));
-        assert_eq!(rest_after(ms(900), 1_000), REST_MAX);
+    fn pause_after_a_round_limits_only_the_bytes_per_second() {
+        assert_eq!(rest_after(ms(3), 1_000), ms(0));
         assert_eq!(rest_after(ms(96), 16_000_000), ms(400));
     }
 

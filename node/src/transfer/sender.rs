@@ -15,12 +15,13 @@ use krita_node_machine::spaces::JOURNAL;
 use krita_node_meta::TransferPhase;
 use krita_node_meta::planner::admission::{WAITING_FOR_REPLICAS, has_voters, job_without_voters};
 use krita_node_replica::context::leader_handle::deposed;
+use krita_node_replica::replica::Replica;
 use krita_node_replica::replica::transfer::Drain;
 use krita_proto::feature::Feature;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::SliceNumber;
 use krita_proto::v1;
-use krita_runtime::Instant;
+use krita_runtime::{Instant, TaskClass};
 
 use crate::cluster::host::ShardRequests;
 use crate::transfer::RETRY_INTERVAL;
@@ -99,6 +100,11 @@ impl Phase {
     }
 }
 
+/// The level of a source's backlog: 1 once its journal has a sixteenth of the size that cancels the transfer.
+pub(super) fn backlog(source: &Replica) -> f64 {
+    source.store().space_bytes(source.engine_shard(), JOURNAL) as f64 / (JOURNAL_BYTES_MAX / 16) as f64
+}
+
 impl<'a, H: ShardRequests> Sender<'a, H> {
     pub(super) fn new(leader: &'a Leader, host: &'a H, id: TransferId, outgoing: Outgoing) -> Self {
         Self {
@@ -120,6 +126,8 @@ impl<'a, H: ShardRequests> Sender<'a, H> {
     pub(super) async fn run(mut self) {
         let mut failures = 0;
         while let Some(stage) = self.stage() {
+            // Catching up must outrun the clients' writes, and clients wait for a sealed range.
+            self.leader.transfers.runtime.set_class(TaskClass::Foreground);
             let round = self.round(stage).await;
             self.leader.term.record_attempt("copy a range for a split or merge", round.as_ref().err());
             let rest = match round {
@@ -251,6 +259,7 @@ impl<'a, H: ShardRequests> Sender<'a, H> {
 
     /// Sends the next chunk of a seed, or the first of a new one.
     async fn send_seed(&mut self, seed: Option<Seed>) -> Result<Duration, Failure> {
+        self.leader.transfers.runtime.set_class(TaskClass::Background);
         let mut seed = match seed {
             Some(seed) => seed,
             None => {
@@ -267,6 +276,9 @@ impl<'a, H: ShardRequests> Sender<'a, H> {
 
     /// Sends the next keys, history records, idempotency records or claims.
     async fn copy(&mut self, sequence: u64, cursor: Cursor, stage: SourceStage) -> Result<Duration, Failure> {
+        if stage == SourceStage::Offered {
+            self.leader.transfers.runtime.set_class(TaskClass::Background);
+        }
         let (began, mut exporter) = (self.leader.now(), self.exporter()?);
         let part = match &cursor.part {
             Part::Keys(from) => exporter.keys(from).await?,

@@ -10,11 +10,12 @@ use krita_node_machine::ownership::{Ownership, Stage};
 use krita_proto::feature::Feature;
 use krita_proto::keys::successor;
 use krita_proto::v1;
+use krita_runtime::TaskClass;
 
 use crate::transfer::RETRY_INTERVAL;
 use crate::transfer::export::page_from;
 use crate::transfer::leader::{Leader, pin};
-use crate::transfer::pacing::{rest_after, rest_for_garbage};
+use crate::transfer::pacing::rest_for_garbage;
 use crate::transfer::sender::Phase;
 
 /// Above this average size, keys are purged in batches. They are few, and the log's garbage collection must keep up.
@@ -37,6 +38,7 @@ pub(super) async fn abandon(leader: &Leader, id: TransferId) {
 
 /// Deletes the keys that the shard does not own, until none is left or a round fails.
 pub(super) async fn purge(leader: &Leader) {
+    leader.transfers.runtime.set_class(TaskClass::Background);
     loop {
         let purged = purge_page(leader).await;
         leader.term.record_attempt("delete the keys of a moved range", purged.as_ref().err());
@@ -53,7 +55,6 @@ pub(super) async fn purge(leader: &Leader) {
 
 /// Returns how long to rest; `None` if there are no leftovers.
 async fn purge_page(leader: &Leader) -> Result<Option<Duration>, Failure> {
-    let began = leader.now();
     let (ownership, view) = leader.inspect(|replica, machine| (machine.ownership().clone(), pin(replica)))?;
     let Some(leftovers) = ownership.leftovers() else { return Ok(None) };
     let (id, phase) = (ownership.last_transfer(), Phase::Purging.name().to_owned());
@@ -77,7 +78,7 @@ async fn purge_page(leader: &Leader) -> Result<Option<Duration>, Failure> {
         leader.transfers.metrics.transfers.count_purged(count);
     }
     let pressure = leader.inspect(|replica, _| replica.store().garbage_pressure())?;
-    Ok(Some(rest_after(leader.now().since(began), 0) + rest_for_garbage(log_bytes, pressure)))
+    Ok(Some(rest_for_garbage(log_bytes, pressure)))
 }
 
 /// Deletes all leftovers with one entry. Then waits for this replica's merge, because the planner trusts the shard's

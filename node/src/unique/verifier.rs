@@ -21,7 +21,7 @@ use krita_node_replica::context::leader_handle::LeaderTerm;
 use krita_node_replica::context::{Handles, LeaderHandle, ReplicaSet, ShardTasks};
 use krita_node_replica::replica::Replica;
 use krita_proto::keys::successor;
-use krita_runtime::{Rate, RateLimiter, Runtime, TaskClass};
+use krita_runtime::{Runtime, TaskClass};
 
 use crate::transaction::Host;
 use crate::transaction::claimant::{Verdict, claim};
@@ -31,10 +31,6 @@ use crate::unique::view::{KeyView, READS_AT_ONCE, led_machine};
 const BATCH_KEYS_MAX: usize = 512;
 const BATCH_BYTES_MAX: u64 = 1 << 20;
 const BATCH_VALUES_MAX: usize = 2048;
-
-/// A core verifies at most 50,000 keys or values, or 100 MB, per second.
-const ITEM_RATE: Rate = Rate::per_second(50_000);
-const BYTE_RATE: Rate = Rate::per_second(100_000_000);
 
 /// The time limit of each part of a batch: waiting for transactions, claiming, and committing.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -50,7 +46,6 @@ pub(super) struct Verifier {
     meta: Rc<MetaView>,
     reading: Pool,
     tasks: ShardTasks,
-    limiter: RateLimiter,
 }
 
 /// A bounded amount of work.
@@ -69,7 +64,6 @@ struct Batch {
     overflowing: Option<Bytes>,
     /// Where the next batch starts; empty at the end of the prefix.
     next: Bytes,
-    cost: Duration,
 }
 
 impl Verifier {
@@ -82,7 +76,6 @@ impl Verifier {
             meta: handles.meta.clone(),
             reading,
             tasks: ShardTasks::default(),
-            limiter: RateLimiter::default(),
         }
     }
 
@@ -142,7 +135,6 @@ impl Verifier {
             Job::Enforce(step) => step,
             Job::Verify { index, round, from } => {
                 let batch = self.read(leader, &index, from).await?;
-                self.runtime.sleep(self.limiter.charge(self.runtime.now(), batch.cost)).await;
                 match self.find_duplicates(host, leader, &batch).await? {
                     none if none.is_empty() => UniqueStep::Verified { id: index.id, round, next: batch.next },
                     duplicates => UniqueStep::Fail { id: index.id, round, duplicates },
@@ -161,7 +153,8 @@ impl Verifier {
         let KeyRange { start, end } = index.keys();
         let mut page = view.page(&KeyRange { start: start.max(from), end }, BATCH_KEYS_MAX).await?;
         let next = page.examined_to.as_deref().map(successor).unwrap_or_default();
-        let (mut batch, mut bytes, examined) = (Batch { next, ..Batch::default() }, 0, page.items.len());
+        let mut batch = Batch { next, ..Batch::default() };
+        let mut bytes = 0;
         page.items.retain(|(key, _)| ownership.owns_key(key));
         for items in page.items.chunks(READS_AT_ONCE) {
             if bytes >= BATCH_BYTES_MAX || batch.demands.wanted().len() >= BATCH_VALUES_MAX {
@@ -181,8 +174,6 @@ impl Verifier {
             }
             self.runtime.pause().await;
         }
-        batch.cost =
-            ITEM_RATE.cost(examined.max(batch.demands.wanted().len()) as u64).max(BYTE_RATE.cost(bytes));
         Ok(batch)
     }
 

@@ -3,7 +3,7 @@
 //!
 //! | State | Known to |
 //! |---|---|
-//! | Waiting in a task, for example for a lock, the pacer or an election | Its [`Registration`] |
+//! | Waiting in a task, for example for a lock, the governor or an election | Its [`Registration`] |
 //! | Proposed, even if its sender has timed out | [`Replica::holds_copy`] |
 //! | Proposed by another leader | The log, once this leader is confirmed |
 //! | Applied | The session, or the idempotency record |

@@ -2,8 +2,8 @@
 //!
 //! | Module | Job |
 //! |---|---|
-//! | `pipeline` | Takes a write through its stages: pace, deduplicate, lock, resolve, admit, propose |
-//! | `pacer` | Holds large writes back, so that small ones overtake them |
+//! | `pipeline` | Takes a write through its stages: deduplicate, lock, resolve, admit, propose |
+//! | `log_pressure` | Tells the governor when a large write may start, and why writes are slow |
 //! | `deduplicator` | Finds the other copies of a request, so that no response contradicts them |
 //! | `idempotency` | Commits the claims of idempotency keys, reads their records, and deletes old ones |
 //! | `conditions` | Resolves conditions on values to conditions on versions |
@@ -26,7 +26,7 @@ pub(crate) mod conditions;
 pub(crate) mod deduplicator;
 pub(crate) mod divided_batches;
 mod idempotency;
-mod pacer;
+pub(crate) mod log_pressure;
 mod patch;
 pub(crate) mod pipeline;
 pub(crate) mod range_delete;
@@ -37,7 +37,6 @@ mod tests;
 
 /// The components of one core that both the pipeline and the coordinator of transactions call.
 pub(crate) struct Stages {
-    pub(crate) pacer: pacer::Pacer,
     pub(crate) deduplicator: deduplicator::Deduplicator,
     pub(crate) records: Rc<idempotency::IdempotencyRecords>,
     pub(crate) patcher: patch::Patcher,
@@ -51,7 +50,6 @@ impl Stages {
         let records = Rc::new(idempotency::IdempotencyRecords::new(handles, admission.clone()));
         let deduplicator = deduplicator::Deduplicator::new(handles, records.clone());
         Rc::new(Self {
-            pacer: pacer::Pacer::new(handles),
             deduplicator,
             records,
             patcher: patch::Patcher::new(handles),

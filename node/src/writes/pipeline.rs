@@ -2,7 +2,6 @@
 //!
 //! | Stage | Job | Returns |
 //! |---|---|---|
-//! | 0. Pace | Holds a large write back, once, so that small ones overtake it | |
 //! | 1. Deduplicate | Answers a retry from its session or record, and claims a new idempotency key | [`New`] |
 //! | 2. Lock | Waits for older requests and transactions that have the keys | [`Locked`] |
 //! | 3. Resolve | Reads what the entry depends on: compared values, patched values, unique values | [`Resolved`] |
@@ -12,7 +11,7 @@
 //! A write becomes a [`Request`] before any stage can wait, which registers it with the deduplicator.
 //!
 //! Each stage takes the value of the one before. The only shortcut is in [`Pipeline::submit`], for when
-//! stages 0 to 3 have nothing to do. Stages 1 to 4 never respond: they return a [`Stop`] for [`Pipeline::respond`]. One
+//! stages 1 to 3 have nothing to do. Stages 1 to 4 never respond: they return a [`Stop`] for [`Pipeline::respond`]. One
 //! loop owns the retries, as in CockroachDB's `executeBatchWithConcurrencyRetries`.
 //!
 //! The state machine checks sessions, locks, versions and unique values again when it applies the entry. An entry that
@@ -48,7 +47,6 @@ use crate::transaction::{Adds, Guard, Host, LockManager, TransactionService};
 use crate::unique::{Setback, needs_check};
 use crate::writes::conditions::{self, Mismatch};
 use crate::writes::deduplicator::Registration;
-use crate::writes::pacer::Paced;
 use crate::writes::{Stages, closed};
 
 /// The pause between two attempts, before jitter. It lets one of several conflicting writes finish.
@@ -79,8 +77,6 @@ pub(crate) struct Request {
     claim: KeyClaim,
     deadline: Instant,
     registration: Option<Registration>,
-    /// Set if the write must wait in stage 0. The parts of a batch wait there together.
-    paced: Option<Paced>,
     /// Whether the write is known to only free space under the exceeded quotas.
     is_shrinking: bool,
     claiming: Claiming,
@@ -140,7 +136,7 @@ impl<H: Host> Pipeline<H> {
     }
 
     /// Executes a write on a replica that leads its shard, and responds. Most writes are proposed within this call,
-    /// because stages 0 to 3 have nothing to do for them.
+    /// because stages 1 to 3 have nothing to do for them.
     #[inline]
     pub(crate) fn submit(
         self: &Rc<Self>,
@@ -150,14 +146,12 @@ impl<H: Host> Pipeline<H> {
         deadline: Instant,
         responder: Responder,
     ) {
-        let paced = self.stages.pacer.classify(replica, &write.operations, self.runtime.now());
-        let is_ready = paced.is_none()
-            && match claim {
-                KeyClaim::Waived => {
-                    self.stages.records.accepts_at_once(replica, &write) && !self.needs_lock(replica, &write)
-                }
-                KeyClaim::Done | KeyClaim::Pending => self.is_ready(replica, &write),
-            };
+        let is_ready = match claim {
+            KeyClaim::Waived => {
+                self.stages.records.accepts_at_once(replica, &write) && !self.needs_lock(replica, &write)
+            }
+            KeyClaim::Done | KeyClaim::Pending => self.is_ready(replica, &write),
+        };
         if is_ready
             && let Ok(admitted) =
                 self.stages.admission.admit(replica, Origin::Write(&write), write.operations.iter())
@@ -170,7 +164,7 @@ impl<H: Host> Pipeline<H> {
         }
         let registration = self.stages.deduplicator.register_write(replica, &write);
         let request = Request::new(replica.shard(), write, claim, deadline, registration);
-        self.spawn(Request { paced, ..request }, responder);
+        self.spawn(request, responder);
     }
 
     #[inline(never)]
@@ -180,9 +174,6 @@ impl<H: Host> Pipeline<H> {
 
     /// Attempts the write until the log decides it, or it is refused.
     async fn execute(self: Rc<Self>, mut request: Request, mut responder: Responder) {
-        if let Some(paced) = request.paced {
-            Box::pin(self.stages.pacer.wait(request.shard, paced, request.deadline)).await;
-        }
         let (mut held, mut attempts) = (None, 0);
         let stop = loop {
             attempts += 1;
@@ -476,16 +467,7 @@ impl Request {
         assert!(claim == KeyClaim::Done || write.receipt.is_some(), "only an idempotency key is claimed");
         let has_identity = write.receipt.is_some() || write.request_id.session != 0;
         assert!(registration.is_some() == has_identity, "a write that can have copies is registered");
-        Self {
-            shard,
-            write,
-            claim,
-            deadline,
-            registration,
-            paced: None,
-            is_shrinking: false,
-            claiming: Claiming::InEntry,
-        }
+        Self { shard, write, claim, deadline, registration, is_shrinking: false, claiming: Claiming::InEntry }
     }
 
     pub(super) fn write(&self) -> &Write {

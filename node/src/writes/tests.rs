@@ -67,10 +67,8 @@ enum Refusal {
 #[derive(Clone, Copy, PartialEq, Debug)]
 enum Earlier {
     Absent,
-    /// The router holds it, as during an election.
+    /// The router holds it, during an election or in the governor's queue.
     Held,
-    /// It is large, and waits in the pacer.
-    Paced,
     /// It waits in the lock queue.
     Waiting,
     /// Its entry has met a transaction's lock, and will be proposed again.
@@ -126,7 +124,7 @@ fn retry_waits_for_its_earlier_copy_and_returns_that_outcome() {
 fn write_is_admitted_again_after_its_wait() {
     for envelope in [Envelope::Single, Envelope::Part, Envelope::Transaction] {
         run(async move |leader| {
-            let case = Case::new(&leader, 1, envelope, Kind::Put, Id::Session, 0);
+            let case = Case::new(&leader, 1, envelope, Kind::Put, Id::Session);
             let held = leader.hold(operation(case.key.clone(), Action::Delete)).await;
             let copies = [case.send(&leader, TIMEOUT), case.send(&leader, TIMEOUT)];
             leader.shard.pass(100).await;
@@ -196,14 +194,11 @@ async fn check_all(leader: &Rc<Leader>, envelope: Envelope, kind: Kind, id: Id) 
     let refusals = [FeatureVersion, DiskFull, Quota, KeyCapacity, UnconfirmedClock, LockTimeout];
     let refusals = refusals.into_iter().filter(|refusal| *refusal != KeyCapacity || id != Id::Session);
     let table = refusals.flat_map(|it| {
-        [Absent, Held, Paced, Waiting, Blocked, Proposed, Overdue, Applied].map(|earlier| (it, earlier))
+        [Absent, Held, Waiting, Blocked, Proposed, Overdue, Applied].map(|earlier| (it, earlier))
     });
-    // An add is never large.
-    let table = table.filter(|(_, earlier)| (kind, *earlier) != (Kind::Add, Paced));
     for (number, (refusal, earlier)) in (1..).zip(table) {
         let name = format!("{envelope:?}, {kind:?}, {id:?}, {refusal:?}, {earlier:?}");
-        let padding = if earlier == Paced { krita_engine::LARGE_ENTRY_BYTES } else { 0 };
-        let (case, shard) = (Case::new(leader, number, envelope, kind, id, padding), &leader.shard);
+        let (case, shard) = (Case::new(leader, number, envelope, kind, id), &leader.shard);
         if kind == Kind::IfValue {
             shard.write(operation(case.key.clone(), Action::Put("old".into()))).await;
         }
@@ -213,7 +208,6 @@ async fn check_all(leader: &Rc<Leader>, envelope: Envelope, kind: Kind, id: Id) 
         if matches!(earlier, Proposed | Overdue) {
             shard.log.set(Log::StallsAt(case.identity));
         }
-        let turn = if earlier == Paced { Some(leader.stages.pacer.block().await) } else { None };
         let registrations = (earlier == Held).then(|| case.register(leader));
         let first = (!matches!(earlier, Absent | Held))
             .then(|| case.send(leader, if earlier == Overdue { SHORT / 2 } else { TIMEOUT }));
@@ -230,7 +224,7 @@ async fn check_all(leader: &Rc<Leader>, envelope: Envelope, kind: Kind, id: Id) 
                 Some(ErrorCode::Overloaded)
             }
             Absent => Some(code),
-            Held | Paced | Waiting | Blocked | Proposed | Overdue => Some(ErrorCode::UnknownOutcome),
+            Held | Waiting | Blocked | Proposed | Overdue => Some(ErrorCode::UnknownOutcome),
             Applied => None,
         };
         assert_eq!(case.error(case.send(leader, SHORT)).await, expected, "{name}");
@@ -239,7 +233,7 @@ async fn check_all(leader: &Rc<Leader>, envelope: Envelope, kind: Kind, id: Id) 
         shard.context.peers.set_own_space(space);
         shard.context.clock.shared().set(Clock::new(shard.stamp().now, shard.now_ms()));
         shard.log.set(Log::Running);
-        drop((held, turn, registrations));
+        drop((held, registrations));
         let first = first.or_else(|| (earlier == Held).then(|| case.send(leader, TIMEOUT)));
         if let Some(transaction) = transaction {
             shard.commit(transaction).await;
@@ -290,9 +284,8 @@ fn impose(leader: &Leader, refusal: Refusal) -> ErrorCode {
 
 impl Case {
     /// Every write has a TTL, so that each refusal applies to it.
-    fn new(leader: &Leader, number: usize, envelope: Envelope, kind: Kind, id: Id, padding: usize) -> Self {
-        let (key, value, ttl_ms) =
-            (key_in(1, number), format!(r#"{{"n":{number}{:padding$}}}"#, "").into(), Some(HOUR_MS));
+    fn new(leader: &Leader, number: usize, envelope: Envelope, kind: Kind, id: Id) -> Self {
+        let (key, value, ttl_ms) = (key_in(1, number), format!(r#"{{"n":{number}}}"#).into(), Some(HOUR_MS));
         let operation = Some(match kind {
             Kind::Add => Operation::Add(v1::OperationAdd { key, delta: 1, ttl_ms, ..Default::default() }),
             Kind::Patch => Operation::PatchExtended(v1::OperationPatchExtended {

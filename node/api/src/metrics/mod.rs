@@ -40,6 +40,7 @@ pub(crate) mod indexes;
 pub mod interval;
 pub mod last_samples;
 mod long_polls;
+pub(crate) mod maintenance;
 mod noteworthy;
 mod queries;
 pub mod queues;
@@ -230,6 +231,7 @@ pub struct CoreMetrics {
     pub patch_retries: Cell<u64>,
     pub transactions: transactions::TransactionMetrics,
     pub expiry: expiry::ExpiryMetrics,
+    pub maintenance: maintenance::MaintenanceMetrics,
     pub queues: queues::QueueMetrics,
     pub indexes: indexes::IndexMetrics,
     pub idempotency: idempotency::IdempotencyMetrics,
@@ -271,6 +273,7 @@ impl CoreMetrics {
             patch_retries: Cell::new(0),
             transactions: Default::default(),
             expiry: Default::default(),
+            maintenance: Default::default(),
             queues: Default::default(),
             indexes: Default::default(),
             idempotency: Default::default(),

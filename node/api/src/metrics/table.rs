@@ -196,7 +196,15 @@ metrics! {
     LogWrites, Counter, "krita_log_writes_total", [], "Batches written and flushed to the log.";
     LogBytes, Counter, "krita_log_written_bytes_total", [], "Bytes written to the log, including padding.";
     LogZeroed, Counter, "krita_log_zeroed_bytes_total", [], "Bytes of zeros written to preallocate new log segments.";
-    LogWriteTimes, Histogram, "krita_log_write_duration_seconds", [], "Time to write and flush a log batch, including any wait for disk space.";
+    LogWriteTimes, Histogram, "krita_log_write_duration_seconds", [], "Time to write and flush a log batch, including any wait for disk space, but not throttling.";
+    LogThrottled, Counter, "krita_log_throttled_seconds_total", ["cause"],
+        "Time for which the logs delayed writes so that maintenance could catch up. \
+         cause is memtables, runs or garbage.";
+    MaintenanceBacklog, Gauge, "krita_maintenance_backlog", ["core", "cause"],
+        "How far maintenance lags; 0 if it keeps up. Above 1, memtables, runs and garbage throttle writes. \
+         expiry, idempotency and transfers only raise the share.";
+    MaintenanceShare, Gauge, "krita_maintenance_share", ["core"],
+        "CPU weight of maintenance on a busy core, from 100 to 1900. Requests have 1000.";
     LogQueue, Gauge, "krita_log_queue_bytes", [], "Bytes waiting in the log's write queue.";
     LogSegments, Gauge, "krita_log_segments", ["state"], "Log segment files, by state: used, spare (preallocated) or evacuated (garbage-collected).";
     LogSegmentsRecycled, Counter, "krita_log_segments_recycled_total", [], "Log segments reused.";

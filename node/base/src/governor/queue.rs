@@ -9,7 +9,7 @@ use std::time::Duration;
 use krita_runtime::Instant;
 
 use super::Permit;
-use super::work::{Lane, Work};
+use super::work::{Kind, Lane, Work};
 use crate::failure::Failure;
 use crate::tenant::Tenant;
 
@@ -18,6 +18,10 @@ const BURST_MAX: Duration = Duration::from_secs(1);
 
 /// The longest wait in such a flow. Rejecting at once would only make clients without a backoff send more.
 pub(super) const WAIT_MAX: Duration = Duration::from_millis(200);
+
+/// The longest wait of a large write. It is expensive to send again, and a few dozen of them, as from one import,
+/// already take this long.
+const LARGE_WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// A token whose requests wait this long sends more than the core admits.
 const BACKLOG_WAIT: Duration = Duration::from_millis(100);
@@ -164,8 +168,14 @@ impl Queue {
         let mut overdue = Vec::new();
         self.tokens.retain(|_, token| {
             let before = overdue.len();
-            token.flows.retain(|_, flow| {
-                let wait_max = if now < flow.created + BURST_MAX { BURST_MAX } else { WAIT_MAX };
+            token.flows.retain(|(lane, _), flow| {
+                let wait_max = if lane.kind == Kind::LargeWrite {
+                    LARGE_WAIT_MAX
+                } else if now < flow.created + BURST_MAX {
+                    BURST_MAX
+                } else {
+                    WAIT_MAX
+                };
                 let too_old = flow.waiters.partition_point(|waiter| waiter.arrived + wait_max <= now);
                 overdue.extend(flow.waiters.drain(..too_old));
                 // Timeouts differ, so the expired waiters need not be the first.

@@ -47,11 +47,34 @@ pub struct LogWriter {
     /// Whether the bulk lane's write in flight has been rejected, and is being retried.
     is_bulk_stalled: bool,
     /// Since when any write has been in flight, and the total length of the earlier such periods.
-    busy_since: Option<Instant>,
+    busy_since: Option<DiskTimer>,
     written_for: Duration,
     recent: RecentWrites,
     /// The shards that hold back their appends until a write in flight completes.
     holding: Vec<ShardNumber>,
+}
+
+/// Measures how long the disk takes. It stands still while the log throttles writes, so that a backlog of maintenance
+/// is not mistaken for a slow disk.
+#[derive(Clone, Copy)]
+pub(crate) struct DiskTimer {
+    started_at: Instant,
+    throttled_before: Duration,
+}
+
+impl DiskTimer {
+    pub(crate) fn start(store: &Store, now: Instant) -> Self {
+        Self { started_at: now, throttled_before: store.throttled_time() }
+    }
+
+    /// The start, postponed by the time that was throttled since.
+    pub(crate) fn began(self, store: &Store, now: Instant) -> Instant {
+        now.min(self.started_at + store.throttled_time().saturating_sub(self.throttled_before))
+    }
+
+    fn elapsed(self, store: &Store, now: Instant) -> Duration {
+        now.since(self.began(store, now))
+    }
 }
 
 /// A sequence of writes, of which one is in flight at a time.
@@ -68,7 +91,7 @@ struct LaneState {
     /// The Raft outputs (readies) that become durable with the next write.
     readies: Vec<PendingReady>,
     /// Set while a write is in flight.
-    writing_since: Option<Instant>,
+    writing_since: Option<DiskTimer>,
     /// The numbers of entries in the next write and in the last one that began.
     next_entries: usize,
     writing_entries: usize,
@@ -255,24 +278,29 @@ impl LogWriter {
         now: Instant,
     ) -> (Batch, BatchContents, Vec<PendingReady>) {
         let lane = &mut self.lanes[lane as usize];
-        lane.writing_since = Some(now);
-        self.busy_since.get_or_insert(now);
+        let timer = DiskTimer::start(&self.store, now);
+        lane.writing_since = Some(timer);
+        self.busy_since.get_or_insert(timer);
         self.recent.count += u32::from(!lane.batch.is_empty());
         lane.writing_entries = std::mem::take(&mut lane.next_entries);
         let batch = std::mem::replace(&mut lane.batch, self.store.batch());
         (batch, std::mem::take(&mut lane.contents), std::mem::take(&mut lane.readies))
     }
 
-    /// Records that the lane's write has succeeded, and returns when it began.
+    /// Records that the lane's write has succeeded, and returns when it began, not counting throttled time.
     pub(crate) fn end_write(&mut self, lane: Lane, now: Instant) -> Instant {
-        let began = self.lanes[lane as usize].writing_since.take().expect("a write is in flight");
+        let timer = self.lanes[lane as usize].writing_since.take().expect("a write is in flight");
         match lane {
             Lane::Ordinary => self.bulk_waits_for = self.bulk_waits_for.saturating_sub(1),
             Lane::Bulk => self.end_bulk_write(),
         }
         self.written_for = self.write_time(now);
-        self.busy_since = self.lanes.iter().any(|lane| lane.writing_since.is_some()).then_some(now);
-        began
+        self.busy_since = self
+            .lanes
+            .iter()
+            .any(|lane| lane.writing_since.is_some())
+            .then(|| DiskTimer::start(&self.store, now));
+        timer.began(&self.store, now)
     }
 
     fn end_bulk_write(&mut self) {
@@ -290,18 +318,19 @@ impl LogWriter {
         self.is_bulk_stalled = false;
     }
 
-    /// How long the oldest write has been in flight; zero if there is none.
+    /// How long the oldest write has been in flight without being throttled; zero if there is none.
     pub fn current_write_time(&self, now: Instant) -> Duration {
         self.lanes
             .iter()
             .filter_map(|lane| lane.writing_since)
-            .min()
-            .map_or(Duration::ZERO, |since| now.since(since))
+            .map(|timer| timer.elapsed(&self.store, now))
+            .max()
+            .unwrap_or_default()
     }
 
-    /// The total time for which any write has been in flight.
+    /// The total time for which any write has been in flight without being throttled.
     pub fn write_time(&self, now: Instant) -> Duration {
-        self.written_for + self.busy_since.map_or(Duration::ZERO, |since| now.since(since))
+        self.written_for + self.busy_since.map_or(Duration::ZERO, |timer| timer.elapsed(&self.store, now))
     }
 
     /// The mean latency of the writes since the last call, including one that is still in flight; zero if there was

@@ -19,7 +19,7 @@ use krita_raft::{EntryKind, Message, Ready};
 use krita_runtime::{Runtime, TaskClass};
 
 use crate::context::ReplicaSet;
-use crate::context::log_writer::{BatchContents, Lane, LogWriter, PendingReady};
+use crate::context::log_writer::{BatchContents, DiskTimer, Lane, LogWriter, PendingReady};
 use crate::peers::Peers;
 use crate::replica::{Replica, raft_time};
 use crate::replication::disk_space::DiskSpaceMonitor;
@@ -132,13 +132,13 @@ impl GroupCommit {
         let (mut batch, contents, readies) = log.begin_write(lane, self.runtime.now());
         let (commit, store) = (self.clone(), log.store.clone());
         self.runtime.spawn(TaskClass::Control, "log-write", async move {
-            let began = commit.runtime.now();
+            let timer = DiskTimer::start(&store, commit.runtime.now());
             let written = match batch.is_empty() {
                 true => Ok(()),
                 false => {
                     let written =
                         commit.write_with_retries(position, lane, &store, &mut batch, contents).await;
-                    commit.metrics.log_written(began);
+                    commit.metrics.log_written(timer.began(&store, commit.runtime.now()));
                     written
                 }
             };

@@ -125,7 +125,7 @@ fn fenced_transaction_delays_the_end_of_a_lease_but_no_renewal() {
 #[test]
 fn backlog_of_expired_keys_does_not_delay_a_lease() {
     run(async |shard| {
-        shard.fill(5_000, Expiry::At { at_ms: 1 }).await;
+        shard.fill(20_000, Expiry::At { at_ms: 1 }).await;
         shard.write(grant(100)).await;
         shard.start_sweeper();
         shard.pass(350).await;

@@ -36,19 +36,19 @@ fn key_with_a_deadline_before_the_trimmed_queue_start_is_still_swept() {
 }
 
 #[test]
-fn mass_expiry_is_paced_and_skips_a_locked_key() {
+fn mass_expiry_delays_no_read_and_skips_a_locked_key() {
     run(async |shard| {
         shard.fill(10_000, Expiry::At { at_ms: shard.now_ms() + 2_000 }).await;
         shard.checkpoint().await;
         let holder = shard.prepare(1, operation("k00001", Action::Check)).await;
         shard.pass(2_000).await;
         shard.start_sweeper();
-        shard.pass(1_000).await;
-        assert!((7_000..9_000).contains(&shard.stored().await));
+        shard.pass(100).await;
+        assert!((2_000..10_000).contains(&shard.stored().await));
         let began_ms = shard.now_ms();
         assert!(!shard.get("k09999").await.found && shard.now_ms() - began_ms < 20);
-        shard.pass(5_000).await;
-        assert_eq!(shard.stored().await, 1);
+        shard.pass(2_000).await;
+        assert_eq!(shard.stored().await, 1, "an idle core sweeps at full speed");
         shard.commit(holder).await;
         shard.pass(1_500).await;
         assert_eq!((shard.stored().await, shard.queued(Queue::Ttls).await), (0, 0));

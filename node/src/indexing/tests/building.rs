@@ -53,8 +53,10 @@ fn a_build_continues_after_elections_and_under_writes() {
 
 #[test]
 fn reported_progress_grows_as_the_index_is_built() {
+    // Several batches can commit between two reports.
+    const KEYS: usize = 9_000;
     run(async |fixture| {
-        load(&fixture).await;
+        fixture.write((0..KEYS).map(|number| put(number, number % 7))).await;
         let other_keys =
             (0..KEYS).map(|number| Operation::put(format!("b/{number}").into(), "1".into(), Condition::None));
         fixture.write(other_keys).await;

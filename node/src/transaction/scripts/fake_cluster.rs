@@ -386,8 +386,6 @@ impl Host for FakeHost {
 
     fn register(&self, _: ShardNumber, _: &Transaction) {}
 
-    async fn pace(&self, _: ShardNumber, _: &Transaction, _: Instant) {}
-
     async fn outcome(&self, _: ShardNumber, _: &Transaction, _: Instant) -> Result<Option<Outcome>, Failure> {
         Ok(None)
     }

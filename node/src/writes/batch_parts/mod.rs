@@ -31,7 +31,6 @@ use crate::transaction::Host;
 use crate::unique::needs_check;
 use crate::writes::Stages;
 use crate::writes::deduplicator::Registration;
-use crate::writes::pacer::Paced;
 use crate::writes::pipeline::{Locked, Pipeline, Request, Resolved};
 
 #[cfg(test)]
@@ -103,14 +102,13 @@ impl<H: Host> PartExecutor<H> {
             let read = self.clone().read(shard, batch, parts, deadline, responder);
             return self.runtime.spawn(TaskClass::Foreground, "batch-gets", read);
         }
-        let paced = self.stages.pacer.classify(replica, &batch.operations, self.runtime.now());
         let writes = parts.expect("the pipeline executes a write without parts").split(batch);
         let registrations =
             writes.iter().map(|write| self.stages.deduplicator.register_write(replica, write)).collect();
         self.runtime.spawn(
             TaskClass::Foreground,
             "batch-parts",
-            self.clone().write(shard, writes, registrations, paced, deadline, responder),
+            self.clone().write(shard, writes, registrations, deadline, responder),
         );
     }
 
@@ -142,13 +140,9 @@ impl<H: Host> PartExecutor<H> {
         shard: ShardNumber,
         writes: Vec<Write>,
         registrations: Vec<Option<Registration>>,
-        paced: Option<Paced>,
         deadline: Instant,
         responder: Responder,
     ) {
-        if let Some(paced) = paced {
-            Box::pin(self.stages.pacer.wait(shard, paced, deadline)).await;
-        }
         if self.replicas.inspect(shard, Replica::is_current) != Some(true) {
             // A new leader knows neither its hash range nor all locks until it has applied its predecessors' entries.
             if let Err(failure) = self.replicas.barrier(shard, self.runtime.now(), deadline).await {

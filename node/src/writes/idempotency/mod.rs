@@ -56,6 +56,7 @@ pub(crate) struct IdempotencyRecords {
     sender: Rc<ClaimSender>,
     schedule: RefCell<Schedule>,
     is_sweeping: Cell<bool>,
+    backlog: Cell<f64>,
     check_at: Cell<Instant>,
 }
 
@@ -72,6 +73,7 @@ impl IdempotencyRecords {
             sender: Rc::new(ClaimSender::new(handles.runtime.clone())),
             schedule: RefCell::default(),
             is_sweeping: Cell::new(false),
+            backlog: Cell::default(),
             check_at: Cell::default(),
         }
     }

@@ -34,8 +34,10 @@ pub(super) struct Candidate {
 struct Pass {
     /// Where the pass continues; `None` once it has ended.
     next: Option<RecordKey>,
-    /// When the pass began; `None` if an earlier leader began it.
-    began: Option<Instant>,
+    /// When this leader began or continued the pass.
+    began: Instant,
+    /// Whether an earlier leader began it.
+    is_inherited: bool,
     /// The value of [`Candidate::transfer`] when the pass began.
     transfer: Option<TransferId>,
     /// The number of consecutive failed rounds.
@@ -55,16 +57,23 @@ impl Schedule {
         for (shard, candidate) in candidates {
             let transfer = candidate.transfer;
             let pass_from = |start: RecordKey| {
-                let began = (start == RecordKey::default()).then_some(now);
-                Pass { next: Some(start), began, transfer, failures: 0, retry_at: now }
+                let is_inherited = start != RecordKey::default();
+                Pass { next: Some(start), began: now, is_inherited, transfer, failures: 0, retry_at: now }
             };
             let pass = self.passes.entry(*shard).or_insert_with(|| pass_from(candidate.swept_to));
-            let is_due = pass.began.is_none_or(|began| now >= began + interval)
+            let is_due = pass.is_inherited
+                || now >= pass.began + interval
                 || (transfer.is_some() && transfer != pass.transfer);
             if is_due && pass.next.is_none() {
                 *pass = pass_from(RecordKey::default());
             }
         }
+    }
+
+    /// For how long the oldest pass has been running. A failing one does not count, since it lacks no CPU time.
+    pub(super) fn oldest_pass_age(&self, now: Instant) -> Option<Duration> {
+        let running = self.passes.values().filter(|pass| pass.next.is_some() && pass.failures == 0);
+        running.map(|pass| now.since(pass.began)).max()
     }
 
     /// The shard whose turn it is, and where its round starts.
@@ -113,6 +122,16 @@ mod tests {
         let (shard, start) = schedule.next_round(at(seconds))?;
         schedule.advance(shard, None);
         Some(start.position())
+    }
+
+    #[test]
+    fn only_a_pass_that_makes_progress_is_a_backlog() {
+        let mut schedule = Schedule::default();
+        schedule.update(at(0), &candidates(&[1, 2], 0, None), INTERVAL);
+        schedule.advance(ShardNumber(1), None);
+        assert_eq!(schedule.oldest_pass_age(at(60)), Some(INTERVAL));
+        schedule.fail(at(60), ShardNumber(2));
+        assert_eq!(schedule.oldest_pass_age(at(60)), None);
     }
 
     #[test]

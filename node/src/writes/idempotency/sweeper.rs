@@ -1,8 +1,8 @@
 //! Deletes the idempotency records that have expired, or whose hash range has left the shard.
 //!
 //! Records are sorted by ring position, so a pass must read all records of a shard. A pass consists of rounds, each of
-//! which reads several pages and commits at most one log entry. A core runs one round at a time, and pauses after each
-//! page. A sweep stores no value, so it also runs while the disk is full.
+//! which reads several pages and commits at most one log entry. A core runs one round at a time, in the
+//! background. A sweep stores no value, so it also runs while the disk is full.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -33,9 +33,6 @@ const URGENT_FRACTION: f64 = 0.5;
 /// The most pages of a round.
 const ROUND_PAGES_MAX: usize = 64;
 
-/// The shortest pause after a page. The sweeper also pauses for as long as the page took.
-const REST_MIN: Duration = Duration::from_millis(1);
-
 const SWEEP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Only one in this many consecutive failures is logged.
@@ -60,12 +57,21 @@ impl IdempotencyRecords {
             if used_fraction < URGENT_FRACTION { PASSES_PER_RETENTION } else { URGENT_PASSES_PER_RETENTION };
         let interval = Duration::from_millis(self.meta.setting(Setting::IdempotencyRetainMs) / passes);
         self.schedule.borrow_mut().update(now, &candidates, interval);
+        // A pass must end before the next one is due, and before a token reaches its limit.
+        let fullness = (used_fraction - URGENT_FRACTION) / (1.0 - URGENT_FRACTION);
+        let age = self.schedule.borrow().oldest_pass_age(now);
+        self.backlog.set(age.map_or(0.0, |age| age.div_duration_f64(interval).max(fullness)));
         if !self.is_sweeping.get()
             && let Some(round) = self.next_round()
         {
             self.is_sweeping.set(true);
-            self.runtime.spawn(TaskClass::Foreground, "sweep-idempotency", self.clone().run_rounds(round));
+            self.runtime.spawn(TaskClass::Background, "sweep-idempotency", self.clone().run_rounds(round));
         }
+    }
+
+    /// The level of the sweeps' backlog.
+    pub(crate) fn backlog(&self) -> f64 {
+        self.backlog.get()
     }
 
     fn next_round(&self) -> Option<(ShardNumber, RecordKey)> {
@@ -106,9 +112,8 @@ impl IdempotencyRecords {
         for _ in 0..ROUND_PAGES_MAX {
             let page_fits = keys.len() + RECORD_PAGE_ITEMS_MAX <= SWEEP_RECORDS_MAX;
             let Some(start) = next.filter(|_| page_fits) else { break };
-            let began = self.runtime.now();
             next = self.collect_obsolete(shard, start, &mut keys).await?;
-            self.runtime.sleep(self.runtime.now().since(began).max(REST_MIN)).await;
+            self.runtime.pause().await;
         }
         if !keys.is_empty() {
             let (count, deadline) = (keys.len(), self.runtime.now() + SWEEP_TIMEOUT);

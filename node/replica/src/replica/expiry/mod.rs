@@ -2,7 +2,7 @@
 //! and the timers of leases. `krita_node::expiry` has the tasks that use it, and `krita_node_machine::expiry` the
 //! replicated part.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -44,8 +44,6 @@ pub struct Deadlines {
     /// The earliest item of each queue; indexed by [`Queue`].
     earliest: [Earliest; Queue::ALL.len()],
     ending: EndingLeases,
-    /// The number of queue items inserted since the sweeper last took it.
-    inserts: Cell<u64>,
 }
 
 /// A lower bound on the log times of a queue's items. The bound is the lesser of the two fields.
@@ -82,12 +80,7 @@ impl Deadlines {
     /// Creates the deadlines for a state that was restored from a checkpoint or a Raft snapshot, in which any key may
     /// be due.
     pub(super) fn new() -> Self {
-        Self { earliest: Default::default(), ending: EndingLeases::default(), inserts: Cell::new(0) }
-    }
-
-    /// The number of queue items inserted since the last call.
-    pub fn take_queue_inserts(&self) -> u64 {
-        self.inserts.take()
+        Self { earliest: Default::default(), ending: EndingLeases::default() }
     }
 
     /// Called when the sweeper starts to read the queue. Returns a log time below which the queue has no item.
@@ -163,7 +156,6 @@ impl Deadlines {
         if let Some((queue, (at_ms, _))) = queue.and_then(|queue| Some((queue, parse_queue_item(key)?))) {
             let earliest = &mut self.earliest[queue as usize];
             earliest.inserted_ms = earliest.inserted_ms.min(at_ms);
-            *self.inserts.get_mut() += 1;
         }
     }
 

@@ -1,0 +1,155 @@
+//! Reports the state of one core's logs to its governor.
+//!
+//! A log and a Raft group keep their order, so a small write waits for every large entry before it, and for the log's
+//! throttle. While a log also has small writes, large ones therefore stay in the governor's queue, where small ones
+//! overtake them. Alone, they are faster in a deep pipeline, and never wait here.
+//!
+//! Each wait counts from the start of the previous large write, so an occasional one starts at once.
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use krita_node_base::governor::{Resource, Storage};
+use krita_node_replica::context::{Handles, ReplicaSet};
+use krita_node_replica::replica::Replica;
+use krita_proto::sharding::ShardNumber;
+use krita_runtime::{Instant, Rate, Runtime};
+
+/// A large write waits while the core's leaders have this many uncommitted bytes.
+const PENDING_BYTES_MAX: usize = 1 << 20;
+/// The bytes per second that large writes keep if one shard commits nothing, and if leaders on other nodes keep
+/// prolonging the log's rest.
+const PENDING_RATE_MIN: Rate = Rate::per_second(10_000_000);
+const RESTING_RATE_MIN: Rate = Rate::per_second(4_000_000);
+/// The longest time between two large writes.
+const HOLD_MAX: Duration = Duration::from_secs(1);
+/// How often the uncommitted bytes are measured. A shorter delay is not worth a timer.
+const POLL_INTERVAL: Duration = Duration::from_micros(500);
+
+pub(crate) struct LogPressure {
+    runtime: Runtime,
+    replicas: Rc<ReplicaSet>,
+    /// When the previous large write started, and its bytes.
+    previous: Cell<(Instant, usize)>,
+    /// When the uncommitted bytes were measured, and their sum with the large writes that have started since. Those
+    /// may not have been proposed yet.
+    pending: Cell<(Instant, usize)>,
+    /// The end and the cause of the latest wait for the log itself.
+    held: Cell<Option<(Instant, Resource)>>,
+}
+
+impl LogPressure {
+    pub(crate) fn new(handles: &Handles<'_>) -> Self {
+        Self {
+            runtime: handles.runtime.clone(),
+            replicas: handles.replicas.clone(),
+            previous: Cell::default(),
+            pending: Cell::default(),
+            held: Cell::default(),
+        }
+    }
+
+    fn pending_bytes(&self, now: Instant) -> usize {
+        if now >= self.pending.get().0 + POLL_INTERVAL {
+            let serving = self.replicas.serving();
+            let replicas = serving.iter().flat_map(|serving| serving.replicas.values());
+            self.pending.set((now, replicas.map(|replica| replica.raft().pending_bytes()).sum()));
+        }
+        self.pending.get().1
+    }
+}
+
+impl Storage for LogPressure {
+    fn hold(&self, shard: ShardNumber, bytes: usize) -> Option<Duration> {
+        // A write that this core only forwards waits at its leader.
+        let of_leader =
+            |it: &Replica| it.is_leader().then(|| (it.store().rests_until(), it.store().backlog()));
+        let (Some(rests_until), backlog) = self.replicas.inspect(shard, of_leader)?? else { return None };
+        let now = self.runtime.now();
+        let (started, previous_bytes) = self.previous.get();
+        let after = |delay: Duration| started + delay.min(HOLD_MAX);
+        let for_backlog = (after(backlog.large_write_delay(previous_bytes)), Resource::Maintenance);
+        let for_rest = (after(RESTING_RATE_MIN.cost(previous_bytes as u64)).min(rests_until), Resource::Disk);
+        let (until, resource) = for_backlog.max(for_rest);
+        if until > now.max(started + POLL_INTERVAL) {
+            self.held.set(Some((until, resource)));
+            return Some(until.since(now));
+        }
+        if self.pending_bytes(now) >= PENDING_BYTES_MAX
+            && now < after(PENDING_RATE_MIN.cost(previous_bytes as u64))
+        {
+            return Some(POLL_INTERVAL);
+        }
+        self.previous.set((now, bytes));
+        self.pending.update(|(measured_at, pending)| (measured_at, pending + bytes));
+        None
+    }
+
+    fn bottleneck(&self, shard: ShardNumber) -> Resource {
+        let held = self.held.get().filter(|(until, _)| self.runtime.now() < *until + HOLD_MAX);
+        let of_replica = |replica: &Replica| {
+            let status = replica.raft().status();
+            let durable = replica.raft().durable_through();
+            if !replica.is_leader() {
+                Resource::Replication
+            } else if replica.store().backlog().level() > 1.0 {
+                Resource::Maintenance
+            } else if let Some((_, resource)) = held {
+                resource
+            } else if durable < status.last && durable <= status.commit {
+                // The followers are not behind this node's own disk.
+                Resource::Disk
+            } else {
+                Resource::Replication
+            }
+        };
+        self.replicas.inspect(shard, of_replica).unwrap_or(Resource::Replication)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use krita_node_machine::command::Action;
+
+    use super::*;
+    use crate::expiry::tests::{Log, SHARD, operation, run};
+
+    const MIB: usize = 1 << 20;
+
+    #[test]
+    fn large_writes_wait_only_beside_small_ones_and_only_at_their_leader() {
+        run(async |shard| {
+            let logs = LogPressure::new(&shard.context.handles());
+            let are_held = |shard| [(); 3].map(|()| logs.hold(shard, MIB / 2).is_some());
+            shard.write(operation("large", Action::Put(vec![0; MIB].into()))).await;
+            assert_eq!(are_held(SHARD), [false; 3]);
+            shard.write(operation("small", Action::Put("1".into()))).await;
+            shard.pass(1_000).await;
+            assert_eq!(are_held(SHARD), [false, false, true]);
+            assert_eq!(are_held(ShardNumber(999)), [false; 3]);
+            shard.pass(10_000).await;
+            assert_eq!(are_held(SHARD), [false; 3]);
+        });
+    }
+
+    #[test]
+    fn stalled_log_is_named_and_holds_a_large_write_for_a_limited_time() {
+        run(async |shard| {
+            let logs = LogPressure::new(&shard.context.handles());
+            shard.write(operation("small", Action::Put("1".into()))).await;
+            shard.log.set(Log::Stalled);
+            assert_eq!(logs.hold(SHARD, MIB), None);
+            let large = operation("large", Action::Put(vec![0; MIB].into()));
+            let _pending = shard.send_write(Default::default(), vec![large]);
+            shard.pass(90).await;
+            assert!(logs.hold(SHARD, MIB).is_some());
+            assert_eq!(
+                [SHARD, ShardNumber(999)].map(|it| logs.bottleneck(it)),
+                [Resource::Disk, Resource::Replication]
+            );
+            shard.pass(20).await;
+            assert_eq!(logs.hold(SHARD, MIB), None);
+        });
+    }
+}
