@@ -49,6 +49,8 @@ pub struct LogWriter {
     /// Since when any write has been in flight, and the total length of the earlier such periods.
     busy_since: Option<DiskTimer>,
     written_for: Duration,
+    /// Like `written_for`, but including throttled time.
+    busy_for: Duration,
     recent: RecentWrites,
     /// The shards that hold back their appends until a write in flight completes.
     holding: Vec<ShardNumber>,
@@ -121,8 +123,18 @@ impl LaneState {
 struct RecentWrites {
     count: u32,
     bytes: u64,
-    /// The log's total write time before them.
-    after: Duration,
+    /// The log's total busy time and write time before them.
+    busy_before: Duration,
+    written_before: Duration,
+}
+
+/// The latency of a log's recent writes.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct WriteLatency {
+    /// Includes throttled time, because a leader is slow for its clients whatever delays its log.
+    pub(crate) mean: Duration,
+    /// Whether the throttle took more of that time than the disk.
+    pub(crate) is_throttled: bool,
 }
 
 /// What a batch contains, which decides whether it may use the disk reserve.
@@ -163,6 +175,7 @@ impl LogWriter {
             lanes,
             bulk_shards: BTreeSet::new(),
             bulk_waits_for: 0,
+            busy_for: Duration::ZERO,
             is_bulk_stalled: false,
             busy_since: None,
             written_for: Duration::ZERO,
@@ -295,6 +308,7 @@ impl LogWriter {
             Lane::Bulk => self.end_bulk_write(),
         }
         self.written_for = self.write_time(now);
+        self.busy_for = self.busy_time(now);
         self.busy_since = self
             .lanes
             .iter()
@@ -333,16 +347,26 @@ impl LogWriter {
         self.written_for + self.busy_since.map_or(Duration::ZERO, |timer| timer.elapsed(&self.store, now))
     }
 
+    /// The total time for which any write has been in flight.
+    fn busy_time(&self, now: Instant) -> Duration {
+        self.busy_for + self.busy_since.map_or(Duration::ZERO, |timer| now.since(timer.started_at))
+    }
+
     /// The mean latency of the writes since the last call, including one that is still in flight; zero if there was
     /// none.
-    pub(crate) fn take_write_latency(&mut self, now: Instant) -> Duration {
-        let total = self.write_time(now);
-        let next = RecentWrites { after: total, ..RecentWrites::default() };
-        let RecentWrites { count, bytes, after } = std::mem::replace(&mut self.recent, next);
-        let spent = total.saturating_sub(after);
+    pub(crate) fn take_write_latency(&mut self, now: Instant) -> WriteLatency {
+        let busy = self.busy_time(now);
+        let written = self.write_time(now);
+        let next = RecentWrites { busy_before: busy, written_before: written, ..RecentWrites::default() };
+        let RecentWrites { count, bytes, busy_before, written_before } =
+            std::mem::replace(&mut self.recent, next);
+        let spent = busy.saturating_sub(busy_before);
         // Keep a remainder, because zero would mean that there was no write.
         let waited = spent.saturating_sub(Duration::from_nanos(bytes * TRANSFER_NS_PER_BYTE)).max(spent / 16);
-        waited / count.max(1)
+        WriteLatency {
+            mean: waited / count.max(1),
+            is_throttled: written.saturating_sub(written_before) < spent / 2,
+        }
     }
 }
 

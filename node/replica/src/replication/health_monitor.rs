@@ -32,6 +32,8 @@ pub struct HealthMonitor {
     siblings: Siblings,
     /// When the vitals were last measured, and the core's CPU time until then.
     measured: (Instant, Duration),
+    /// Whether the slowest log then waited mostly for maintenance.
+    is_throttled: bool,
 }
 
 /// The last beat of each core of the node, and how often it has been seen again since.
@@ -48,6 +50,7 @@ impl HealthMonitor {
             peers: handles.peers.clone(),
             siblings: Siblings(vec![(0, 0); handles.mesh.cores().into()]),
             measured: (handles.runtime.now(), handles.runtime.core_statistics().cpu_time),
+            is_throttled: false,
         }
     }
 
@@ -66,6 +69,7 @@ impl HealthMonitor {
             if !pulse.is_slow {
                 // A verdict keeps the cause with which it began.
                 pulse.has_slow_writes = health.has_slow_writes(lag);
+                pulse.is_throttled = self.is_throttled;
             }
             pulse.is_slow = health.is_slow(now) && self.running.config().evict_when_slow;
             let pulses =
@@ -93,10 +97,11 @@ impl HealthMonitor {
             (1e3 * cpu_time.saturating_sub(cpu_before).div_duration_f64(now.since(then))) as u32;
         let mut guard = self.replicas.serving_mut();
         let logs = guard.iter_mut().flat_map(|serving| &mut serving.logs);
-        let slowest = logs.map(|log| log.take_write_latency(now)).max();
+        let slowest = logs.map(|log| log.take_write_latency(now)).max_by_key(|latency| latency.mean);
         // Writes also wait for free space, which the disk space monitor handles.
-        let write_latency = slowest.filter(|_| self.peers.own_space().is_ample()).unwrap_or_default();
-        self.peers.health().set_vitals(Vitals { write_latency, cpu_per_mille });
+        let latency = slowest.filter(|_| self.peers.own_space().is_ample()).unwrap_or_default();
+        self.is_throttled = latency.is_throttled;
+        self.peers.health().set_vitals(Vitals { write_latency: latency.mean, cpu_per_mille });
     }
 }
 
@@ -112,7 +117,7 @@ impl Siblings {
                 hung.get_or_insert(Impairment::Hung(core));
             } else if pulse.is_slow {
                 slow.get_or_insert(if pulse.has_slow_writes {
-                    Impairment::SlowDisk
+                    if pulse.is_throttled { Impairment::Throttled } else { Impairment::SlowDisk }
                 } else {
                     Impairment::Slow(core)
                 });
@@ -124,7 +129,18 @@ impl Siblings {
 
 #[cfg(test)]
 mod tests {
+    use krita_node_base::pulses::Pulses;
+
     use super::*;
+
+    #[test]
+    fn throttled_writes_impair_the_node_without_blaming_the_disk() {
+        let pulses = Pulses::default();
+        for (is_throttled, cause) in [(false, Impairment::SlowDisk), (true, Impairment::Throttled)] {
+            let pulse = Pulse { beat: 1, is_slow: true, has_slow_writes: true, is_throttled };
+            assert_eq!(Siblings(vec![(0, 0)]).check(pulses.exchange(0, 1, pulse)), Some(cause));
+        }
+    }
 
     #[test]
     fn core_is_hung_only_after_it_has_served_and_until_it_resumes() {

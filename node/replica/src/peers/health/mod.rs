@@ -35,6 +35,7 @@ const WRITE_LAGS_MAX: u32 = 10;
 pub enum Impairment {
     Slow(CoreId),
     SlowDisk,
+    Throttled,
     Hung(CoreId),
 }
 
@@ -43,6 +44,7 @@ impl fmt::Display for Impairment {
         match self {
             Self::Slow(core) => write!(f, "{core} is slow to respond (check the CPU and the network)"),
             Self::SlowDisk => write!(f, "the disk is slow"),
+            Self::Throttled => write!(f, "writes are throttled because maintenance lags"),
             Self::Hung(core) => write!(f, "{core} is hung"),
         }
     }
