@@ -4,9 +4,10 @@
 //! throttle. While a log also has small writes, large ones therefore stay in the governor's queue, where small ones
 //! overtake them. Alone, they are faster in a deep pipeline, and never wait here.
 //!
-//! Each wait counts from the start of the previous large write, so an occasional one starts at once.
+//! Each wait counts from the start of the log's previous large write, so an occasional one starts at once.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -30,8 +31,8 @@ const POLL_INTERVAL: Duration = Duration::from_micros(500);
 pub(crate) struct LogPressure {
     runtime: Runtime,
     replicas: Rc<ReplicaSet>,
-    /// When the previous large write started, and its bytes.
-    previous: Cell<(Instant, usize)>,
+    /// When the previous large write started, and its bytes, by the position of its log.
+    previous: RefCell<BTreeMap<usize, (Instant, usize)>>,
     /// When the uncommitted bytes were measured, and their sum with the large writes that have started since. Those
     /// may not have been proposed yet.
     pending: Cell<(Instant, usize)>,
@@ -44,7 +45,7 @@ impl LogPressure {
         Self {
             runtime: handles.runtime.clone(),
             replicas: handles.replicas.clone(),
-            previous: Cell::default(),
+            previous: RefCell::default(),
             pending: Cell::default(),
             held: Cell::default(),
         }
@@ -66,8 +67,9 @@ impl Storage for LogPressure {
         let of_leader =
             |it: &Replica| it.is_leader().then(|| (it.store().rests_until(), it.store().backlog()));
         let (Some(rests_until), backlog) = self.replicas.inspect(shard, of_leader)?? else { return None };
+        let log = self.replicas.inspect(shard, |it| it.log().position())?;
         let now = self.runtime.now();
-        let (started, previous_bytes) = self.previous.get();
+        let (started, previous_bytes) = self.previous.borrow().get(&log).copied().unwrap_or_default();
         let after = |delay: Duration| started + delay.min(HOLD_MAX);
         let for_backlog = (after(backlog.large_write_delay(previous_bytes)), Resource::Maintenance);
         let for_rest = (after(RESTING_RATE_MIN.cost(previous_bytes as u64)).min(rests_until), Resource::Disk);
@@ -81,7 +83,7 @@ impl Storage for LogPressure {
         {
             return Some(POLL_INTERVAL);
         }
-        self.previous.set((now, bytes));
+        self.previous.borrow_mut().insert(log, (now, bytes));
         self.pending.update(|(measured_at, pending)| (measured_at, pending + bytes));
         None
     }
