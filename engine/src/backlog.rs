@@ -150,7 +150,7 @@ mod tests {
 
     use super::*;
     use crate::types::{
-        Change, CheckpointMeta, Deadline, EntryRecord, LogId, Options, ReplicaId, ShardId, Term,
+        Change, CheckpointMeta, Deadline, EntryRecord, LogId, Options, ReplicaId, ShardId, Space, Term,
     };
 
     const SHARD: ShardId = ShardId(1);
@@ -196,6 +196,11 @@ mod tests {
             }
             assert_eq!(level().await, RUNS.level_max);
             assert!(store.statistics().throttled[BacklogCause::Runs as usize] > Duration::from_millis(20));
+
+            for (merged, expected) in [(ShardId(2), 1.0), (SHARD, RUNS.level_max)] {
+                store.inner.latest_merge.set(Some((merged, Space::DATA)));
+                assert_eq!(level().await, expected, "during a merge of {merged}");
+            }
 
             store.inner.available.set(0);
             assert_eq!(level().await, 0.0, "the merge does not fit");

@@ -70,6 +70,8 @@ pub(crate) struct Inner {
     pub(crate) migration_wake: Notify,
     /// Held during a merge, because disk space is set aside for only one merge at a time.
     pub(crate) merging: Rc<Gate>,
+    /// The key space of the merge that began last.
+    pub(crate) latest_merge: Cell<Option<(ShardId, Space)>>,
     /// The shared buffer into which reads copy inline values.
     pub(crate) inline_copies: RefCell<BytesMut>,
     pub(crate) reclaiming: RefCell<Reclaiming>,
@@ -158,6 +160,7 @@ impl Inner {
             merging_wake: Notify::new(),
             migration_wake: Notify::new(),
             merging: Rc::new(Gate::default()),
+            latest_merge: Cell::new(None),
             inline_copies: RefCell::default(),
             reclaiming: RefCell::default(),
             compaction: RefCell::default(),

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use krita_runtime::{Instant, timeout};
 
+use crate::backlog::RUNS_MAX;
 use crate::bulk_delete::{END_PAUSE, can_wait};
 use crate::error::LogError;
 use crate::index::{RunInput, WriteError, YOUNG_MAX};
@@ -81,19 +82,24 @@ pub(crate) fn mergeable_runs(inner: &Inner, now: Instant) -> usize {
         return 0;
     }
     let shards = inner.shards.borrow();
-    let able =
-        shards.values().filter(|shard| !shard.closing && shard.damaged.is_none() && !shard.has_merge_failed);
-    let due = able.flat_map(|shard| {
+    let is_able = |shard: &Shard| !shard.closing && shard.damaged.is_none() && !shard.has_merge_failed;
+    let counts = shards.iter().filter(|(_, shard)| is_able(shard)).flat_map(|(id, shard)| {
         // A queue keeps many runs by design, since trims drop them without a merge.
-        shard.indexes().filter(move |(space, index)| {
+        let due = shard.indexes().filter(move |(space, index)| {
             let is_deferred = || shard.is_shrinking(now) && can_wait(index);
             index.runs().len() > YOUNG_MAX + 1
                 && !space.is_queue()
                 && !is_deferred()
                 && index.merge_due(inner.available.get(), false).is_some()
+        });
+        due.map(move |(space, index)| {
+            let runs = index.runs().iter().take_while(|run| !run.is_corrupt()).count();
+            // Throttling the log would not end the merge of another key space, for which this one waits.
+            let is_waiting = inner.latest_merge.get().is_some_and(|merged| merged != (*id, space));
+            if is_waiting { runs.min(RUNS_MAX) } else { runs }
         })
     });
-    due.map(|(_, index)| index.runs().iter().take_while(|run| !run.is_corrupt()).count()).max().unwrap_or(0)
+    counts.max().unwrap_or(0)
 }
 
 /// See `Store::merge_all_runs`.
@@ -197,6 +203,7 @@ fn due(
 
 /// Merges the runs at these positions, as of the future's first poll. The caller holds `Inner::merging`.
 async fn merge(inner: &Rc<Inner>, shard: ShardId, space: Space, range: Range<usize>) -> Result<(), LogError> {
+    inner.latest_merge.set(Some((shard, space)));
     let (present, floor) = {
         let shards = inner.shards.borrow();
         let state = shards.get(&shard).ok_or(LogError::UnknownShard(shard))?;
