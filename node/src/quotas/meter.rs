@@ -67,7 +67,7 @@ impl Meter {
         }
     }
 
-    /// Visits each shard that has work. Returns how many pages it has scanned.
+    /// Visits each shard that has work. Returns how many pages it has scanned, or the limit if its time ran out.
     pub(super) async fn pass(&self, quotas: &Quotas) -> usize {
         let terms: Vec<LeaderTerm> = {
             let serving = self.replicas.serving();
@@ -75,8 +75,9 @@ impl Meter {
             replicas.filter(|it| it.needs_metering(quotas)).map(|it| self.leader.term_of(it)).collect()
         };
         let mut pages_left = PAGES_PER_PASS;
+        let scan_until = self.runtime.now() + PASS_INTERVAL;
         for term in terms {
-            let measured = self.measure(&term, quotas, &mut pages_left).await;
+            let measured = self.measure(&term, quotas, &mut pages_left, scan_until).await;
             self.runtime.set_class(TaskClass::Foreground);
             term.record_attempt("measure quotas", measured.as_ref().err());
             if let Err(failure) = measured {
@@ -94,6 +95,7 @@ impl Meter {
         term: &LeaderTerm,
         quotas: &Quotas,
         pages_left: &mut usize,
+        scan_until: Instant,
     ) -> Result<(), Failure> {
         // Nothing is awaited between taking the window and pinning the view, so the view ends with the window.
         let source = term.inspect(|replica| replica.source().clone())?;
@@ -114,6 +116,10 @@ impl Meter {
                 items.iter().filter(|(key, _)| owned.owns_key(key)).map(|(key, slot)| size_of_key(key, slot));
             with_usage(term, |usage| usage.add_page(at, sizes.sum(), next))?;
             self.runtime.pause().await;
+            // On a busy core, the remaining pages would delay the enforcement of every quota.
+            if self.runtime.now() >= scan_until {
+                *pages_left = 0;
+            }
         }
         Ok(())
     }
