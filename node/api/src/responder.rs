@@ -20,6 +20,10 @@ use prost::encoding::message as field;
 use crate::metrics::{Measured, Milestones, TracedCore};
 use crate::tracer::StageRecorder;
 
+mod interest;
+
+pub use interest::{Interest, abandoned, check_time_to_commit};
+
 /// How long a response waits for buffer space if the request has no deadline.
 const SPACE_WAIT_MAX: Duration = Duration::from_secs(60);
 
@@ -197,6 +201,11 @@ impl Responder {
     /// Whether the response can still be delivered. If not, the work can be abandoned.
     pub fn is_wanted(&self) -> bool {
         self.sink.as_ref().is_some_and(|sink| sink.is_open())
+    }
+
+    /// Returns a handle that answers [`Self::is_wanted`] for the tasks and waits of this request.
+    pub fn interest(&self) -> Interest {
+        Interest(self.sink.as_ref().map(Rc::downgrade))
     }
 
     /// Completes once the response to a long poll is no longer wanted. Only one task may wait.

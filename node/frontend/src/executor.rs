@@ -1,7 +1,7 @@
 //! Runs a request for a task of this core: authorizes it, passes it to the backend, and awaits the response.
 //! The HTTP front end and the node's own requests use it, with the messages that native clients send.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -83,7 +83,7 @@ impl Executor {
 
     /// Authorizes a request and executes it once, without auditing it. Its `timeout_ms` bounds the wait.
     ///
-    /// Dropping the future does not cancel a write; only the response is discarded.
+    /// If the future is dropped, a write may still be applied.
     pub async fn execute<M: RequestMessage>(
         &self,
         backend: &dyn Backend,
@@ -408,11 +408,11 @@ fn execute_on_node(
 
 /// Delivers a response to a waiting task.
 struct TaskSink {
-    sender: Cell<Option<oneshot::Sender<Response>>>,
+    sender: RefCell<Option<oneshot::Sender<Response>>>,
     stages: Cell<v1::Stages>,
     /// The budget to which scan pages are charged while a scan buffers them.
     scan_memory: Option<MemoryBudget>,
-    /// The memory reservation of a large write. It is held here because the write continues even if its HTTP client
+    /// The memory reservation of a large write. It is held here because the write can continue after its HTTP client
     /// disconnects.
     _request_memory: Option<Reservation>,
 }
@@ -423,7 +423,7 @@ impl TaskSink {
         request_memory: Option<Reservation>,
     ) -> (Rc<Self>, oneshot::Receiver<Response>) {
         let (sender, receiver) = oneshot::channel();
-        let (sender, stages) = (Cell::new(Some(sender)), Cell::default());
+        let (sender, stages) = (RefCell::new(Some(sender)), Cell::default());
         (Rc::new(Self { sender, stages, scan_memory, _request_memory: request_memory }), receiver)
     }
 }
@@ -442,6 +442,10 @@ impl ReplySink for TaskSink {
 
     fn record_stages(&self, stages: v1::Stages) {
         self.stages.set(stages);
+    }
+
+    fn is_open(&self) -> bool {
+        self.sender.borrow().as_ref().is_some_and(|sender| !sender.is_canceled())
     }
 }
 
@@ -548,6 +552,7 @@ mod tests {
         run("", async |server| {
             assert!(put(&server).now_or_never().is_none());
             assert_eq!(server.records.take(), ["admin native put UNKNOWN_OUTCOME"]);
+            assert!(!server.backend.take_parked()[0].is_wanted());
         });
     }
 

@@ -1,7 +1,7 @@
 //! Lets the components of a core send requests of their own. The router calls those components, so it is built after
 //! them, in `requests`, and they reach it only through a [`RouterHandle`].
 
-use std::cell::{Cell, OnceCell};
+use std::cell::{OnceCell, RefCell};
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
@@ -38,7 +38,7 @@ pub(crate) struct RouterHandle {
 }
 
 /// Passes a response to a task of this core.
-struct LocalSink(Cell<Option<oneshot::Sender<(FrameKind, Bytes)>>>);
+struct LocalSink(RefCell<Option<oneshot::Sender<(FrameKind, Bytes)>>>);
 
 impl RouterHandle {
     pub(crate) fn new(runtime: Runtime, executor: Rc<Executor>) -> Rc<Self> {
@@ -51,7 +51,7 @@ impl RouterHandle {
 
     /// Executes a request once, as a native client with all permissions would. Its `timeout_ms` bounds the wait.
     ///
-    /// Dropping the future does not cancel a write; only the response is discarded.
+    /// If the future is dropped, a write may still be applied.
     pub(crate) async fn ask<M: RequestMessage>(&self, request: &M) -> Result<M::Reply, Failure> {
         self.executor.execute(&*self.router()?.backend(), &Caller::Node, request).await
     }
@@ -65,7 +65,7 @@ impl RouterHandle {
     pub(crate) fn begin(&self, request: ShardRequest) -> impl Future<Output = (FrameKind, Bytes)> + use<> {
         let (sender, receiver) = oneshot::channel();
         let responder =
-            Responder::new(Rc::new(LocalSink(Cell::new(Some(sender)))), 0, request.changes_data());
+            Responder::new(Rc::new(LocalSink(RefCell::new(Some(sender)))), 0, request.changes_data());
         self.send(request, responder);
         async { receiver.await.expect("a responder responds even when it is dropped") }
     }
@@ -85,7 +85,7 @@ impl RouterHandle {
         limit: Duration,
     ) -> Result<M, Failure> {
         let (sender, receiver) = oneshot::channel();
-        let sink = Rc::new(LocalSink(Cell::new(Some(sender))));
+        let sink = Rc::new(LocalSink(RefCell::new(Some(sender))));
         self.router()?.send_to_core(core, request, Responder::new(sink, 0, false));
         match timeout(&self.runtime, limit, receiver).await {
             Ok(Ok((FrameKind::Error, body))) => Err(decode_failure(&body)),
@@ -108,5 +108,9 @@ impl ReplySink for LocalSink {
             // The task may have timed out.
             let _ = sender.send((kind, body));
         }
+    }
+
+    fn is_open(&self) -> bool {
+        self.0.borrow().as_ref().is_some_and(|sender| !sender.is_canceled())
     }
 }

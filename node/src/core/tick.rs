@@ -45,6 +45,7 @@ impl Core {
                         self.governor.record_rejection(Resource::Memory, Tenant::from_wire(owner))
                     });
                 }
+                self.mesh.report_abandoned();
                 self.stages.records.tick(now);
                 self.transfers.tick(&self);
                 self.transfer_driver.tick(&self);

@@ -86,6 +86,7 @@ impl Core {
             CoreMessage::Batch(batch) => {
                 batch.into_iter().for_each(|message| self.on_core_message(front_ends, message));
             }
+            CoreMessage::Abandoned { from, tickets } => self.mesh.set_abandoned(from, tickets),
             CoreMessage::Leaders(row) => self.leader_links.table.learn(row),
             CoreMessage::Raft { node_number, messages } => self.step_messages(node_number, messages),
             CoreMessage::Promise { node_number, promise } => {

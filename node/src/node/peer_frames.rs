@@ -233,7 +233,7 @@ fn detach_last_entries(messages: &mut [wire::GroupMessage], burst_bytes: usize) 
 /// Serves another node's request that has entered this node at another core.
 pub(super) fn serve_relayed(core: &Rc<Core>, request: RequestFromPeer) {
     let RequestFromPeer { from, ticket, peer, node_number, frame } = request;
-    let responder = Responder::new(Rc::new(MeshSink { core: core.clone(), to: from }), ticket, false);
+    let responder = Responder::new(Rc::new(MeshSink { core: core.clone(), to: from, ticket }), ticket, false);
     CoreBackend(core.clone()).on_peer_request(&peer, Some(node_number), frame, responder);
 }
 

@@ -32,7 +32,7 @@ impl Core {
         ticket: u64,
         request: NodeRequest,
     ) {
-        let sink = Rc::new(MeshSink { core: self.clone(), to: from });
+        let sink = Rc::new(MeshSink { core: self.clone(), to: from, ticket });
         serve(self, request, Responder::new(sink, ticket, false));
     }
 

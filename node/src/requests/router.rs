@@ -42,11 +42,16 @@ use crate::transaction::snapshot_views::Hop;
 pub(crate) struct MeshSink {
     pub(crate) core: Rc<Core>,
     pub(crate) to: CoreId,
+    pub(crate) ticket: u64,
 }
 
 impl ReplySink for MeshSink {
     fn reply(&self, ticket: u64, kind: FrameKind, body: Bytes) {
         self.core.mesh.send_in_round(self.to, CoreMessage::Reply { ticket, kind, body });
+    }
+
+    fn is_open(&self) -> bool {
+        !self.core.mesh.is_abandoned(self.to, self.ticket)
     }
 }
 
@@ -108,7 +113,7 @@ impl Core {
     /// Handles a request from another core of this node.
     pub(crate) fn on_request_from_core(self: &Rc<Self>, message: RequestFromCore) {
         let RequestFromCore { from, ticket, request } = message;
-        let sink = Rc::new(MeshSink { core: self.clone(), to: from });
+        let sink = Rc::new(MeshSink { core: self.clone(), to: from, ticket });
         let mut responder = Responder::new(sink, ticket, request.changes_data());
         if request.is_traced {
             let place = super::backend::trace_place(self);
@@ -433,7 +438,7 @@ impl Core {
 
     /// Tries the nodes in order, and follows their leader hints. A node that responds with `NotLeader` has applied
     /// nothing, so trying another is safe.
-    async fn forward_to_candidates(&self, nodes: Vec<u32>, request: ShardRequest, responder: Responder) {
+    async fn forward_to_candidates(&self, nodes: Vec<u32>, mut request: ShardRequest, responder: Responder) {
         let mut next = nodes.first().copied();
         let mut others = nodes.into_iter().skip(1);
         let mut failure = Failure::unavailable("cannot reach any node with a replica of the shard");
@@ -441,9 +446,15 @@ impl Core {
         // The nodes that have rejected the request without a leader hint: they have no replica, or their shard does not
         // own the key.
         let mut refused = Vec::new();
-        for _ in 0..HOPS_MAX {
+        for hop in 0..HOPS_MAX {
             let Some(node) = next.take().or_else(|| others.next()) else { break };
             let left = deadline.since(self.runtime.now());
+            if hop > 0 {
+                request.timeout = left.saturating_sub(RESPONSE_TIME);
+                if request.timeout.is_zero() || !responder.is_wanted() {
+                    break;
+                }
+            }
             match self.peers.forward(node, request.shard, request.kind, &request.forwarded_body(), left).await
             {
                 Ok(frame) => match not_leader_hint(&frame) {

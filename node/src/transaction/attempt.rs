@@ -6,6 +6,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 use krita_node_api::rejection::{add_failed, was_settled};
 use krita_node_api::request::{Action, ClientRequest, KeyOperation, KeyOperationExt as _};
+use krita_node_api::responder::check_time_to_commit;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::{Decision, SHARDS_MAX, Step, TransactionId};
 use krita_node_machine::command::unique::Clearance;
@@ -254,7 +255,8 @@ impl<H: Host> Attempt<'_, H> {
             (Priority { began_ms: self.id.began_ms, id }, claims_of(operations, [], Adds::of(&self.id)));
         let request =
             lock_manager::Request { shard, priority, claims, conditions: operations, holding, deadline };
-        let guard = self.locks.acquire(request).await.map_err(|error| match error {
+        let acquire = self.request.interest.bound(self.host.runtime(), self.locks.acquire(request));
+        let guard = acquire.await.map_err(|error| match error {
             WaitError::Blocked { index, holder } => {
                 self.request.blocked(own, index, holder.map(|holder| holder.coordinator))
             }
@@ -346,15 +348,17 @@ impl<H: Host> Attempt<'_, H> {
         self.request.stages.enter("decide");
         let Commit { operations, writers, above, clearance, guard, results } = commit;
         let (Request { shard, deadline, .. }, id) = (self.request, self.id);
-        let operations =
-            match self.host.admit(*shard, Origin::Coordinator(&self.request.transaction), &operations) {
-                Ok(admitted) => admitted.convert(operations),
-                Err(failure) => {
-                    // Only the deciding entry could commit this attempt, so an abort needs no entry here.
-                    self.finisher.broadcast(id, participants, Decision::Abort);
-                    return Err(failure.into());
-                }
-            };
+        let admitted = check_time_to_commit(self.request.began, self.host.now(), *deadline).and_then(|()| {
+            self.host.admit(*shard, Origin::Coordinator(&self.request.transaction), &operations)
+        });
+        let operations = match admitted {
+            Ok(admitted) => admitted.convert(operations),
+            Err(failure) => {
+                // Only the deciding entry could commit this attempt, so an abort needs no entry here.
+                self.finisher.broadcast(id, participants, Decision::Abort);
+                return Err(failure.into());
+            }
+        };
         let step = Step::Decide { transaction: id, others: writers, above };
         let request = ClientRequest { clearance, ..self.session() };
         let proposal = self.host.propose(*shard, request, operations, step, *deadline);

@@ -116,7 +116,9 @@ impl<H: Host> Coordinator<H> {
         let request = &Request {
             shard,
             transaction,
+            began: self.host.now(),
             deadline,
+            interest: responder.interest(),
             contended,
             lost_races,
             has_met_violation: Cell::new(false),
@@ -296,6 +298,7 @@ impl<H: Host> Coordinator<H> {
             host.metrics().transactions.count_retry();
             request.stages.enter("backoff");
             host.runtime().sleep(pause).await;
+            request.interest.check()?;
         }
     }
 

@@ -69,6 +69,7 @@ pub(super) async fn run_with_patches<H: Host>(attempt: Attempt<'_, H>) -> Attemp
             lost_races,
             has_met_violation: request.has_met_violation.clone(),
             stages: request.stages.clone(),
+            interest: request.interest.clone(),
             ..*request
         };
         let result = Attempt { request: &resolved, ..attempt }.run().await;

@@ -8,6 +8,7 @@ use futures_util::stream::{self, FuturesUnordered, StreamExt as _};
 use krita_node_api::rejection::lock_timeout;
 use krita_node_api::request::KeyOperation;
 use krita_node_api::request::transaction::{Transaction, step_from_wire};
+use krita_node_api::responder::Interest;
 use krita_node_api::tracer::StageRecorder;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::patch::PatchError;
@@ -44,7 +45,9 @@ pub(super) struct Request {
     /// The coordinator's shard.
     pub(super) shard: ShardNumber,
     pub(super) transaction: Transaction,
+    pub(super) began: Instant,
     pub(super) deadline: Instant,
+    pub(super) interest: Interest,
     /// The positions of the operations that have waited for a lock, in any attempt.
     pub(super) contended: RefCell<BTreeSet<u32>>,
     /// How many attempts had an entry that found a key locked or fenced, after the leader had let it pass.

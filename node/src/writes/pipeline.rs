@@ -29,7 +29,7 @@ use krita_node_api::metrics::count;
 use krita_node_api::metrics::idempotency::Claim;
 use krita_node_api::request::receipt::{is_unclaimed, is_waived};
 use krita_node_api::request::{KeyOperation, KeyOperationExt as _, Write};
-use krita_node_api::responder::Responder;
+use krita_node_api::responder::{Interest, Responder, check_time_to_commit};
 use krita_node_base::events;
 use krita_node_base::failure::Failure;
 use krita_node_machine::Outcome;
@@ -80,6 +80,7 @@ pub(crate) struct Request {
     /// Whether the write is known to only free space under the exceeded quotas.
     is_shrinking: bool,
     claiming: Claiming,
+    interest: Interest,
 }
 
 /// The write has no known outcome.
@@ -174,11 +175,18 @@ impl<H: Host> Pipeline<H> {
 
     /// Attempts the write until the log decides it, or it is refused.
     async fn execute(self: Rc<Self>, mut request: Request, mut responder: Responder) {
+        let began = self.runtime.now();
+        request.interest = responder.interest();
         let (mut held, mut attempts) = (None, 0);
         let stop = loop {
             attempts += 1;
             let proposal = match self.prepare(&mut request, held.take()).await {
-                Ok((resolved, admitted)) => Ok(self.propose(&request, resolved, admitted, responder)),
+                Ok((resolved, admitted)) => {
+                    match check_time_to_commit(began, self.runtime.now(), request.deadline) {
+                        Ok(()) => Ok(self.propose(&request, resolved, admitted, responder)),
+                        Err(failure) => break Stop::Refuse(failure),
+                    }
+                }
                 Err(Stop::Retry(failure)) => Err((failure, responder)),
                 Err(stop) => break stop,
             };
@@ -205,7 +213,7 @@ impl<H: Host> Pipeline<H> {
                 self.inspect(&request, |replica| needs_check(replica, &request.write)).unwrap_or(false);
             if is_unique || attempts >= IMMEDIATE_RETRIES_MAX {
                 held = None;
-                if !self.back_off(attempts, request.deadline).await {
+                if !responder.is_wanted() || !self.back_off(attempts, request.deadline).await {
                     break Stop::Refuse(conflict);
                 }
             }
@@ -295,7 +303,8 @@ impl<H: Host> Pipeline<H> {
             // A write that stage 4 would refuse now must not wait, abort a transaction, or store a claim.
             let (admission, operations) = (&self.stages.admission, write.operations.iter());
             self.inspect(request, |replica| admission.check(replica, request.origin(), operations))??;
-            guard = Some(Box::pin(self.locks.acquire_for_write(shard, write, deadline)).await?);
+            let acquire = self.locks.acquire_for_write(shard, write, deadline);
+            guard = Some(Box::pin(request.interest.bound(&self.runtime, acquire)).await?);
         }
         Ok(Locked { write: write.clone(), guard })
     }
@@ -467,7 +476,16 @@ impl Request {
         assert!(claim == KeyClaim::Done || write.receipt.is_some(), "only an idempotency key is claimed");
         let has_identity = write.receipt.is_some() || write.request_id.session != 0;
         assert!(registration.is_some() == has_identity, "a write that can have copies is registered");
-        Self { shard, write, claim, deadline, registration, is_shrinking: false, claiming: Claiming::InEntry }
+        Self {
+            shard,
+            write,
+            claim,
+            deadline,
+            registration,
+            is_shrinking: false,
+            claiming: Claiming::InEntry,
+            interest: Interest::default(),
+        }
     }
 
     pub(super) fn write(&self) -> &Write {

@@ -4,6 +4,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use krita_node_base::failure::Failure;
@@ -34,6 +35,9 @@ pub struct CoreMesh {
     /// The messages that leave at the end of this round, by destination. No list is empty.
     outgoing: RefCell<BTreeMap<CoreId, Vec<CoreMessage>>>,
     round: Notify,
+    /// The last list of abandoned tickets from each core, including this one. Tickets are never reused, so an outdated
+    /// list is harmless.
+    abandoned: RefCell<BTreeMap<CoreId, Arc<[u64]>>>,
 }
 
 impl CoreMesh {
@@ -46,6 +50,7 @@ impl CoreMesh {
             tickets: RefCell::default(),
             outgoing: RefCell::default(),
             round: Notify::new(),
+            abandoned: RefCell::default(),
         }
     }
 
@@ -151,6 +156,33 @@ impl CoreMesh {
         Some(ticket)
     }
 
+    /// Tells the other cores which of this core's requests have lost their callers, if there are new ones.
+    pub fn report_abandoned(self: &Rc<Self>) {
+        let from = self.runtime.core();
+        let tickets: Vec<u64> = self
+            .tickets
+            .borrow()
+            .iter()
+            .filter(|(_, it)| !it.is_wanted())
+            .map(|(ticket, _)| *ticket)
+            .collect();
+        if tickets.iter().any(|ticket| !self.is_abandoned(from, *ticket)) {
+            let tickets = Arc::<[u64]>::from(tickets);
+            self.broadcast(|| CoreMessage::Abandoned { from, tickets: tickets.clone() });
+            self.set_abandoned(from, tickets);
+        }
+    }
+
+    /// Stores the list of a [`CoreMessage::Abandoned`].
+    pub fn set_abandoned(&self, from: CoreId, tickets: Arc<[u64]>) {
+        self.abandoned.borrow_mut().insert(from, tickets);
+    }
+
+    /// Whether a core has reported that the caller of its request has gone.
+    pub fn is_abandoned(&self, from: CoreId, ticket: u64) -> bool {
+        self.abandoned.borrow().get(&from).is_some_and(|tickets| tickets.binary_search(&ticket).is_ok())
+    }
+
     /// Removes and returns the responder of a ticket.
     pub fn redeem_ticket(&self, ticket: u64) -> Option<Responder> {
         self.tickets.borrow_mut().remove(&ticket)
@@ -211,6 +243,21 @@ mod tests {
                 received = context.other_core.receive().await;
             }
             assert!(matches!(received, CoreMessage::Reply { ticket: 7, .. }));
+        });
+    }
+
+    #[test]
+    fn abandoned_requests_are_reported_once() {
+        testing::run(async |context| {
+            let (mesh, callers) = (&context.mesh, [(); 2].map(|()| Rc::<testing::LeavingCaller>::default()));
+            let issued = callers.clone().map(|it| mesh.issue_ticket(Responder::new(it, 0, false)).unwrap());
+            mesh.report_abandoned();
+            callers[1].has_left.set(true);
+            (0..2).for_each(|_| mesh.report_abandoned());
+            mesh.send(CoreId(1), CoreMessage::Finish);
+            let report = context.other_core.receive().await;
+            assert!(matches!(report, CoreMessage::Abandoned { tickets, .. } if *tickets == [issued[1]]));
+            assert!(matches!(context.other_core.receive().await, CoreMessage::Finish));
         });
     }
 

@@ -54,6 +54,13 @@ pub enum CoreMessage {
         /// The response's body.
         body: Bytes,
     },
+    /// The sender's open requests whose callers have gone. It replaces the sender's previous list.
+    Abandoned {
+        /// The requesting core.
+        from: CoreId,
+        /// The tickets, in ascending order.
+        tickets: Arc<[u64]>,
+    },
     /// Several [`CoreMessage::Request`]s and [`CoreMessage::Reply`]s of one round, in order.
     Batch(Vec<CoreMessage>),
     /// The leaders of the sender's replicas have changed.

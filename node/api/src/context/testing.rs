@@ -106,6 +106,20 @@ impl ReplySink for Responses {
     }
 }
 
+/// A caller that ignores its responses, and can disconnect.
+#[derive(Default)]
+pub struct LeavingCaller {
+    pub has_left: std::cell::Cell<bool>,
+}
+
+impl ReplySink for LeavingCaller {
+    fn reply(&self, _ticket: u64, _kind: FrameKind, _body: Bytes) {}
+
+    fn is_open(&self) -> bool {
+        !self.has_left.get()
+    }
+}
+
 /// Runs a test on core 0 with the default configuration.
 pub fn run(test: impl AsyncFnOnce(TestContext) + 'static) {
     run_with_config("", test);

@@ -71,6 +71,10 @@ impl ShardRequest {
             }
             _ => return None,
         };
+        let timeout = |timeout_ms: u32| match timeout_ms {
+            0 => timeout_default,
+            milliseconds => Duration::from_millis(u64::from(milliseconds.min(TIMEOUT_MS_MAX))),
+        };
         Some(decoded.map(|Checked { route, operation, parts, timeout_ms, consistency, is_traced }| Self {
             shard: route.shard,
             slice: route.slice,
@@ -81,10 +85,8 @@ impl ShardRequest {
             body: body.clone(),
             forwarded,
             fans_out: false,
-            timeout: match timeout_ms {
-                0 => timeout_default,
-                milliseconds => Duration::from_millis(u64::from(milliseconds.min(TIMEOUT_MS_MAX))),
-            },
+            timeout: timeout(timeout_ms),
+            stated_timeout: timeout(timeout_ms),
             consistency,
             is_traced,
             has_span: false,

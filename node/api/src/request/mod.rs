@@ -70,7 +70,10 @@ pub struct ShardRequest {
     pub forwarded: bool,
     /// True if this core sends such a request to many shards at once. Those for one node then share a bundle.
     pub fans_out: bool,
+    /// The time that is left. Whatever holds the request back reduces it.
     pub timeout: Duration,
+    /// The timeout with which `body` was decoded.
+    pub stated_timeout: Duration,
     /// The consistency that a read requires.
     pub consistency: v1::Consistency,
     /// Whether the response must include a trace of the request's latency.

@@ -94,9 +94,11 @@ impl BlockedRequests {
         self.is_retry_due = true;
     }
 
-    /// Fails the requests whose deadline has passed.
+    /// Fails the requests whose deadline has passed, and the reads whose caller has gone.
     pub(super) fn expire(&mut self, now: Instant, machine: &ShardMachine) {
-        for blocked in self.requests.extract_if(.., |blocked| blocked.deadline() <= now) {
+        for blocked in
+            self.requests.extract_if(.., |blocked| blocked.deadline() <= now || blocked.is_abandoned())
+        {
             let failure = blocked.timeout(machine);
             blocked.fail(failure);
         }
@@ -156,6 +158,18 @@ impl Blocked {
             Self::Write { deadline, .. } | Self::Gets { deadline, .. } => *deadline,
             Self::Read { read, .. } => read.deadline,
             Self::Postponed { read, .. } => read.deadline(),
+        }
+    }
+
+    fn is_abandoned(&self) -> bool {
+        match self {
+            Self::Read { read, .. } => match &read.read {
+                Read::Get { responder, .. } | Read::Scan { responder, .. } => !responder.is_wanted(),
+                Read::Range(_) | Read::Barrier(_) => false,
+            },
+            Self::Gets { gets, .. } => !gets.responder.is_wanted(),
+            Self::Postponed { read, .. } => read.is_abandoned(),
+            Self::Write { .. } => false,
         }
     }
 

@@ -276,6 +276,7 @@ fn local_request(
         forwarded: true,
         fans_out: false,
         timeout,
+        stated_timeout: timeout,
         consistency: v1::Consistency::Linearizable,
         is_traced: false,
         has_span: false,
