@@ -57,6 +57,7 @@ mod tests {
     use krita_engine::Budgets;
     use krita_node_base::governor::{Resource, Storage as _};
     use krita_node_machine::command::Action;
+    use krita_node_replica::context::LeaderHandle;
 
     use super::*;
     use crate::expiry::tests::{SHARD, operation, run};
@@ -99,6 +100,12 @@ mod tests {
             shard.write(operation("small", Action::Put("1".into()))).await;
             assert!(logs.hold(SHARD, 20_000).is_none() && logs.hold(SHARD, 20_000).is_some());
             assert_eq!(logs.bottleneck(SHARD), Resource::Maintenance);
+            let leader = LeaderHandle::new(&shard.context.handles());
+            let term = shard.context.replicas.inspect(SHARD, |it| leader.term_of(it)).unwrap();
+            let delay = store.backlog().large_write_delay(1_000);
+            let began = shard.context.runtime.now();
+            futures_util::future::try_join(term.pace(1_000), term.pace(1_000)).await.unwrap();
+            assert!(shard.context.runtime.now() >= began + 2 * delay, "background tasks share one rate");
             shard.checkpoint().await;
             shard.pass(20).await;
             assert_eq!(store.backlog().level_of(BacklogCause::Memtables), 0.0);

@@ -24,15 +24,10 @@ pub(super) async fn build(worker: &Worker, id: IndexId) -> Result<(), Failure> {
     let page = view.page_of_keys(&KeyRange { start: from.clone(), end: index.definition.keys().end }).await?;
     let keys = page.items.len() as u32;
     let bytes = page.items.iter().flatten().map(Bytes::len).sum();
-    let delay = view.source().store.backlog().large_write_delay(bytes);
     let spelling = if view.has_other_spelling() { krita_json::Spelling::Any } else { index.spelling };
     drop(view);
     let (next, entries) = (page.next.unwrap_or_default(), page.items.into_iter().flatten().collect());
     worker.commit(IndexStep::Build(BuildBatch { id, from, next, keys, entries, spelling })).await?;
     worker.indexer.metrics.indexes.count_built(keys.into());
-    // A build must not outrun checkpoints and merges, or the log would throttle the clients too.
-    if !delay.is_zero() {
-        worker.indexer.runtime.sleep(delay).await;
-    }
-    Ok(())
+    worker.leader.pace(bytes).await
 }

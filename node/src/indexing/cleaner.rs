@@ -80,10 +80,15 @@ pub(super) async fn purge(worker: &Worker, id: IndexId) -> Result<(), Failure> {
     let range = if all.contains(&from) { KeyRange { start: from, ..all } } else { all };
     let view = worker.view()?;
     let page = view.page_of_entries(&range, PAGE_ITEMS_MAX).await?;
+    let bytes = page.items.iter().map(Bytes::len).sum();
     remove(worker, view, page.items).await?;
     match page.next {
         Some(next) => worker.with_cleaning(|_, cleaning| cleaning.purge_from = next)?,
         None => drop(worker.commit(IndexStep::Forget(id)).await?),
+    }
+    // On a full disk, a purge frees space, and must not wait.
+    if worker.leader.inspect(|replica| worker.indexer.disk_space.rejection_of_values(replica).is_none())? {
+        worker.leader.pace(bytes).await?;
     }
     Ok(())
 }

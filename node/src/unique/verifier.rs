@@ -131,17 +131,21 @@ impl Verifier {
     }
 
     async fn execute(&self, host: &impl Host, leader: &LeaderTerm, job: Job) -> Result<(), Failure> {
+        let mut claimed_bytes = 0;
         let step = match job {
             Job::Enforce(step) => step,
             Job::Verify { index, round, from } => {
                 let batch = self.read(leader, &index, from).await?;
+                claimed_bytes = batch.demands.wanted().iter().map(|it| it.key.len() + it.value.len()).sum();
                 match self.find_duplicates(host, leader, &batch).await? {
                     none if none.is_empty() => UniqueStep::Verified { id: index.id, round, next: batch.next },
                     duplicates => UniqueStep::Fail { id: index.id, round, duplicates },
                 }
             }
         };
-        leader.commit(Step::Unique(step), Vec::new(), self.runtime.now() + TIMEOUT).await.map(drop)
+        leader.commit(Step::Unique(step), Vec::new(), self.runtime.now() + TIMEOUT).await?;
+        // The claims go to all shards, so this log stands in for theirs.
+        leader.pace(claimed_bytes).await
     }
 
     async fn read(&self, leader: &LeaderTerm, index: &Definition, from: Bytes) -> Result<Batch, Failure> {

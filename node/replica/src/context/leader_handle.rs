@@ -4,6 +4,7 @@
 //! whose steps must all happen in one Raft term uses a [`LeaderTerm`], which fails once that term has ended.
 
 use std::rc::Rc;
+use std::time::Duration;
 
 use krita_node_api::context::MetaView;
 use krita_node_api::request::ClientRequest;
@@ -20,6 +21,9 @@ use crate::context::{Handles, LogClock, ReplicaSet};
 use crate::replica::Replica;
 use crate::replica::proposals::Stamp;
 use crate::replica::proposer::PendingOutcome;
+
+/// How often a paced task checks whether the backlog, or its term, has ended.
+const PACE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Proposes to any replica of the core; Raft rejects the proposal unless that replica leads. Cheap to clone.
 #[derive(Clone)]
@@ -146,6 +150,29 @@ impl LeaderTerm {
         );
     }
 
+    /// Waits after a background task has written `bytes`, if the log has a backlog. All tasks of a log share one rate.
+    /// They must not outrun checkpoints and merges, or the log would throttle the clients too.
+    pub async fn pace(&self, bytes: usize) -> Result<(), Failure> {
+        if bytes == 0 {
+            return Ok(());
+        }
+        let LeaderHandle { runtime, replicas, .. } = &self.handle;
+        let current_delay = || self.inspect(|replica| replica.store().backlog().large_write_delay(bytes));
+        let delay = current_delay()?;
+        let position = self.inspect(|replica| replica.log().position())?;
+        let until = {
+            let mut serving = replicas.serving_mut();
+            let log = &mut serving.as_mut().ok_or_else(deposed)?.logs[position];
+            let now = runtime.now();
+            log.paced_until = if delay.is_zero() { now } else { log.paced_until.max(now) + delay };
+            log.paced_until
+        };
+        while runtime.now() < until && !current_delay()?.is_zero() {
+            runtime.sleep(until.since(runtime.now()).min(PACE_CHECK_INTERVAL)).await;
+        }
+        Ok(())
+    }
+
     /// Proposes a step, and waits until it is applied.
     pub async fn commit(
         &self,
@@ -166,8 +193,6 @@ pub fn deposed() -> Failure {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use krita_node_machine::command::Sweep;
     use krita_proto::error::ErrorCode;
     use krita_raft::{Body, Index, Message, ReplicaId, Round};

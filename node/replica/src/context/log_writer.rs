@@ -37,6 +37,8 @@ pub struct LogWriter {
     /// True if the log's files were corrupt or missing, and were recreated at this start.
     pub(crate) was_replaced: bool,
     pub compaction: Rc<RefCell<ManualCompaction>>,
+    /// When the latest wait of `LeaderTerm::pace` ends.
+    pub(super) paced_until: Instant,
     /// Indexed by [`Lane`].
     lanes: [LaneState; 2],
     /// The shards that have a ready in the bulk lane.
@@ -172,6 +174,7 @@ impl LogWriter {
             found,
             was_replaced,
             compaction: Rc::default(),
+            paced_until: Instant::default(),
             lanes,
             bulk_shards: BTreeSet::new(),
             bulk_waits_for: 0,
