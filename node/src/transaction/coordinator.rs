@@ -258,11 +258,13 @@ impl<H: Host> Coordinator<H> {
                 id.lane_doublings = self.lanes.doublings(&ring, request.shard, || host.now());
             }
             let attempt = Attempt { host, locks, finisher, participant, outages, request, id, ring: &ring };
+            participant.begin_attempt(&id);
             let result = match request.transaction.has_patches() {
                 // Boxed, so that other transactions do not pay for the size of its future.
                 true => Box::pin(run_with_patches(attempt)).await,
                 false => attempt.run().await,
             };
+            participant.end_attempt(&id);
             self.count(&id, &result);
             let failure = match result {
                 Ok(results) => return Ok(results),

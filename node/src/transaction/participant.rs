@@ -1,5 +1,7 @@
 //! Executes the steps of two-phase commit on the shards that this core leads.
 
+use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use krita_node_api::request::transaction::{IfUndecided, ScannedRange, StepAction, StepRequest};
@@ -49,6 +51,8 @@ pub(crate) struct Participant<H: Host> {
     finisher: Rc<Finisher<H>>,
     resolver: Rc<Resolver<H>>,
     freezes: Rc<Freezes>,
+    /// The numbers of the attempts that this core's coordinator is working on.
+    attempts: RefCell<BTreeSet<u64>>,
 }
 
 impl<H: Host> Participant<H> {
@@ -59,7 +63,16 @@ impl<H: Host> Participant<H> {
         resolver: Rc<Resolver<H>>,
         freezes: Rc<Freezes>,
     ) -> Self {
-        Self { host, locks, finisher, resolver, freezes }
+        Self { host, locks, finisher, resolver, freezes, attempts: RefCell::default() }
+    }
+
+    /// Until [`Self::end_attempt`], a shard that asks about the attempt is told to wait for its decision.
+    pub(super) fn begin_attempt(&self, attempt: &TransactionId) {
+        self.attempts.borrow_mut().insert(attempt.number);
+    }
+
+    pub(super) fn end_attempt(&self, attempt: &TransactionId) {
+        self.attempts.borrow_mut().remove(&attempt.number);
     }
 
     /// Executes one step and sends the response.
@@ -285,9 +298,13 @@ impl<H: Host> Participant<H> {
         if let Some(commit) = self.host.transactions(shard, |known| known.commit_of(&transaction)).flatten() {
             return Ok(step_reply(TransactionState::Committed, commit.version()));
         }
+        // No task will decide an attempt of an earlier leader, or one whose abort was lost. An abort is always safe,
+        // because the log orders it after any decision in flight.
+        let is_orphan = !self.attempts.borrow().contains(&transaction.number);
         // Do not abort a snapshot that is still running. On a slow network it takes longer than participants wait, but
         // it has its own time limit.
-        let may_abort = if_undecided == IfUndecided::Abort && !self.freezes.is_coordinating(&transaction);
+        let may_abort =
+            (is_orphan || if_undecided == IfUndecided::Abort) && !self.freezes.is_coordinating(&transaction);
         if !may_abort && self.host.log_time_ms(shard) <= transaction.deadline_ms {
             return Ok(step_reply(TransactionState::Undecided, 0));
         }

@@ -1,11 +1,12 @@
 //! Completes transactions that make no progress. A participant with old locks asks the coordinator's shard for the
-//! decision, and a coordinator with an old decision delivers it again.
+//! decision, and a coordinator with an old decision delivers it again. The coordinator aborts an undecided
+//! transaction only if it is not working on it, because aborting slow transactions would add to an overload.
 //!
 //! While the coordinator's shard is unavailable, a transaction that writes is *in doubt* and keeps its locks. The locks
 //! of a snapshot or a read-only transaction expire instead. That is safe because its coordinator accepts the result
 //! only within [`READ_WITHIN`] of the first prepare, on the monotonic clock.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
@@ -15,7 +16,7 @@ use krita_node_machine::command::step::{Decision, TransactionId};
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_proto::v1::TransactionState;
-use krita_runtime::{Instant, Notify, TaskClass};
+use krita_runtime::{Instant, Notify, Rate, TaskClass};
 
 use crate::transaction::finisher::Finisher;
 use crate::transaction::host::{Host, HostExt as _, Shard};
@@ -24,8 +25,18 @@ use crate::transaction::wire::{STEP_TIMEOUT, send_step, step_message};
 /// The age at which a participant asks for the decision, if a request waits for a lock.
 pub(super) const ASK_AFTER: Duration = Duration::from_millis(100);
 
-/// The age at which a participant asks the coordinator to abort an undecided transaction.
-const ABORT_AFTER: Duration = Duration::from_secs(1);
+/// The age at which a participant asks for the decision in any case.
+const OVERDUE_AFTER: Duration = Duration::from_secs(1);
+
+/// The age at which a participant demands an abort, if a request waits for a lock. The prepares have timed out by then.
+/// A coordinator of an earlier release aborts only on demand, or when the attempt expires.
+const ABORT_AFTER: Duration = Duration::from_secs(3);
+
+/// The time until the next pass grows with the transactions that a pass has visited and resolved, so the resolver's
+/// share of the CPU stays small under any load.
+const VISIT_RATE: Rate = Rate::one_per(Duration::from_micros(10));
+const RESOLVE_RATE: Rate = Rate::one_per(Duration::from_millis(1));
+const PASS_INTERVAL_MAX: Duration = Duration::from_millis(500);
 
 /// The age at which a coordinator delivers its decision again.
 const REDELIVER_AFTER: Duration = Duration::from_secs(2);
@@ -52,7 +63,15 @@ pub(crate) struct Resolver<H: Host> {
     resolving: RefCell<BTreeSet<(ShardNumber, TransactionId)>>,
     /// When this core first saw each transaction on each shard, as leader or follower. A transaction's own timestamps
     /// do not give its age, because they come from other nodes' clocks.
-    first_seen: RefCell<BTreeMap<(ShardNumber, TransactionId), Instant>>,
+    first_seen: RefCell<BTreeMap<ShardNumber, FirstSeen>>,
+    next_pass: Cell<Instant>,
+}
+
+/// The transactions of one shard, in the order of their ids. At least one list is not empty.
+#[derive(Default)]
+struct FirstSeen {
+    prepared: Vec<(TransactionId, Instant)>,
+    decided: Vec<(TransactionId, Instant)>,
 }
 
 /// A transaction that should have made progress.
@@ -70,6 +89,7 @@ impl<H: Host> Resolver<H> {
             awaited: RefCell::default(),
             resolving: RefCell::default(),
             first_seen: RefCell::default(),
+            next_pass: Cell::default(),
         }
     }
 
@@ -90,11 +110,10 @@ impl<H: Host> Resolver<H> {
         while !self.host.is_ending() {
             self.wake.notified().await;
             self.finisher.forget_finished();
-            self.update_ages();
-            let mut overdue = Vec::new();
-            self.host.for_each_shard(|shard| self.collect_overdue(shard, &mut overdue));
-            self.awaited.take();
-            for overdue in overdue {
+            if self.host.now() < self.next_pass.get() {
+                continue;
+            }
+            for overdue in self.pass() {
                 match overdue {
                     Overdue::Prepared { shard, transaction, if_undecided } => {
                         self.resolve(shard, transaction, if_undecided)
@@ -150,10 +169,13 @@ impl<H: Host> Resolver<H> {
         }
     }
 
-    /// How long this core has known the transaction on this shard, to within a tick.
+    /// How long this shard has had the locks or the decision of a transaction, since the first pass that saw them.
     pub(super) fn age(&self, shard: ShardNumber, transaction: &TransactionId) -> Duration {
-        let first_seen = self.first_seen.borrow().get(&(shard, *transaction)).copied();
-        first_seen.map_or(Duration::ZERO, |first_seen| self.host.now().since(first_seen))
+        let first_seen = self.first_seen.borrow();
+        let mut lists = first_seen.get(&shard).into_iter().flat_map(|seen| [&seen.prepared, &seen.decided]);
+        let since =
+            lists.find_map(|it| Some(it[it.binary_search_by_key(transaction, |(id, _)| *id).ok()?].1));
+        since.map_or(Duration::ZERO, |since| self.host.now().since(since))
     }
 
     /// Whether the transaction writes nothing, and is so old that it has either succeeded or failed.
@@ -163,40 +185,62 @@ impl<H: Host> Resolver<H> {
         self.age(shard, transaction) > EXPIRE_AFTER && (transaction.read_only || is_freeze())
     }
 
-    fn update_ages(&self) {
-        let (now, before) = (self.host.now(), self.first_seen.take());
-        let (mut present, mut oldest_lock) = (Vec::new(), now);
+    /// Updates the ages, schedules the next pass, and returns the overdue transactions.
+    fn pass(&self) -> Vec<Overdue> {
+        let now = self.host.now();
+        let mut before = self.first_seen.take();
+        let (mut overdue, mut visited, mut oldest_lock) = (Vec::new(), 0, now);
         self.host.for_each_shard(|shard| {
             let (number, known) = (ShardNumber(shard.served_by().shard), shard.machine().transactions());
-            let ids = known.prepared().chain(known.decided().map(|(transaction, _)| transaction));
-            present.extend(ids.map(|id| ((number, id), before.get(&(number, id)).copied().unwrap_or(now))));
-            if shard.is_leader() {
-                let locked_since = known.prepared().filter_map(|id| before.get(&(number, id)).copied());
-                oldest_lock = locked_since.fold(oldest_lock, Instant::min);
+            let mut seen = before.remove(&number).unwrap_or_default();
+            update(&mut seen.prepared, known.prepared(), now);
+            update(&mut seen.decided, known.decided().map(|(id, _)| id), now);
+            if seen.prepared.is_empty() && seen.decided.is_empty() {
+                return;
             }
+            visited += seen.prepared.len() + seen.decided.len();
+            if shard.is_leader() {
+                oldest_lock = seen.prepared.iter().map(|(_, since)| *since).fold(oldest_lock, Instant::min);
+                self.collect_overdue(shard, &seen, now, &mut overdue);
+            }
+            self.first_seen.borrow_mut().insert(number, seen);
         });
+        self.awaited.take();
         self.host.metrics().transactions.set_oldest_lock_age(now.since(oldest_lock));
-        self.first_seen.replace(present.into_iter().collect());
+        let interval = VISIT_RATE.cost(visited as u64) + RESOLVE_RATE.cost(overdue.len() as u64);
+        self.next_pass.set(now + interval.min(PASS_INTERVAL_MAX));
+        overdue
     }
 
-    fn collect_overdue(&self, shard: &dyn Shard, overdue: &mut Vec<Overdue>) {
-        if !shard.is_leader() {
-            return;
-        }
+    fn collect_overdue(&self, shard: &dyn Shard, seen: &FirstSeen, now: Instant, overdue: &mut Vec<Overdue>) {
         let (number, known) = (ShardNumber(shard.served_by().shard), shard.machine().transactions());
         let is_awaited = shard.has_waiters() || self.awaited.borrow().contains(&number);
-        overdue.extend(known.prepared().filter_map(|transaction| {
-            let if_undecided = match self.age(number, &transaction) {
-                age if age > ABORT_AFTER => IfUndecided::Abort,
-                age if age > ASK_AFTER && is_awaited => IfUndecided::Report,
+        overdue.extend(seen.prepared.iter().filter_map(|&(transaction, since)| {
+            let if_undecided = match now.since(since) {
+                age if age > ABORT_AFTER && is_awaited => IfUndecided::Abort,
+                age if age > OVERDUE_AFTER || (age > ASK_AFTER && is_awaited) => IfUndecided::Report,
                 _ => return None,
             };
             Some(Overdue::Prepared { shard: number, transaction, if_undecided })
         }));
-        overdue.extend(known.decided().filter_map(|(transaction, participants)| {
-            let decision =
-                known.commit_of(&transaction).filter(|_| self.age(number, &transaction) > REDELIVER_AFTER)?;
+        let old =
+            known.decided().zip(&seen.decided).filter(|(_, (_, since))| now.since(*since) > REDELIVER_AFTER);
+        overdue.extend(old.filter_map(|((transaction, participants), _)| {
+            let decision = known.commit_of(&transaction)?;
             Some(Overdue::Committed { transaction, participants: participants.to_vec(), decision })
         }));
     }
+}
+
+/// Makes `seen` list exactly the `present` transactions. Both are sorted, so this needs no search.
+fn update(
+    seen: &mut Vec<(TransactionId, Instant)>,
+    present: impl Iterator<Item = TransactionId>,
+    now: Instant,
+) {
+    let mut before = std::mem::take(seen).into_iter().peekable();
+    seen.extend(present.map(|id| {
+        while before.next_if(|(ended, _)| *ended < id).is_some() {}
+        before.next_if(|(known, _)| *known == id).unwrap_or((id, now))
+    }));
 }

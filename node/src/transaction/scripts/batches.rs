@@ -77,3 +77,15 @@ fn leader_that_is_behind_finishes_only_what_it_has_prepared() {
         assert!(finisher.finish(PARTICIPANT, &[(known, COMMIT)], deadline).await.is_ok());
     });
 }
+
+#[test]
+fn transaction_that_no_coordinator_works_on_is_aborted_after_a_second() {
+    run(async |cluster| {
+        let orphan = prepare(&cluster, 1).await;
+        cluster.runtime.sleep(Duration::from_millis(1_100)).await;
+        assert_eq!(
+            cluster.host(2).transactions(PARTICIPANT, |known| known.is_prepared(&orphan)),
+            Some(false)
+        );
+    });
+}
