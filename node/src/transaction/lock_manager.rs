@@ -31,6 +31,9 @@ use crate::transaction::seniority::{Retried, Seniority};
 /// How often a waiter checks for changes that do not wake it: a lost leadership, a freeze, or a new key version.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
+/// Reads for update poll less often in a long queue, so that all of them together poll once in this time.
+const POLL_SPACING: Duration = Duration::from_micros(250);
+
 /// A wait ends this long before the request's deadline, so that the client receives the reason.
 const RESPONSE_MARGIN: Duration = Duration::from_millis(100);
 
@@ -212,8 +215,9 @@ impl<H: Host> LockManager<H> {
             guard.waited_for.get_or_insert(index);
             guard.set_state(state);
             waiting.get_or_insert_with(|| WaitTimer::start(&self.host));
-            let _elapsed =
-                timeout(self.host.runtime(), time_left.min(POLL_INTERVAL), guard.wake.notified()).await;
+            let waiters = self.with_queue(shard, |queue| queue.waiting()).filter(|_| claims.is_advisory());
+            let interval = POLL_INTERVAL.max(POLL_SPACING * waiters.unwrap_or(0) as u32);
+            let _elapsed = timeout(self.host.runtime(), time_left.min(interval), guard.wake.notified()).await;
         }
     }
 
@@ -322,6 +326,10 @@ impl<H: Host> Guard<H> {
         self.waited_for
     }
 
+    pub(super) fn priority(&self) -> Priority {
+        self.ticket.priority
+    }
+
     /// Turns the entry into an advisory lock. The owner's other advisory locks on the shard get the same expiry time.
     pub(super) fn lease(&self, duration: Duration) {
         let now = self.manager.host.now();
@@ -330,8 +338,8 @@ impl<H: Host> Guard<H> {
             .with_queue(self.shard, |queue| queue.set_lease_end(self.ticket.priority, now + duration));
     }
 
-    /// Holds an advisory lock until it is released or expires.
-    pub(super) async fn hold(self) {
+    /// Waits until an advisory lock is released or expires.
+    pub(super) async fn hold(&self) {
         let host = &self.manager.host;
         while let Some(State::Leased { until, .. }) =
             self.manager.with_queue(self.shard, |queue| queue.state(self.ticket)).flatten()

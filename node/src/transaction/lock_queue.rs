@@ -93,7 +93,7 @@ pub(super) struct Claims {
 }
 
 impl Claims {
-    fn is_advisory(&self) -> bool {
+    pub(super) fn is_advisory(&self) -> bool {
         let first = self.keys.first().map(|(_, mode)| mode).or(self.ranges.first().map(|(_, mode)| mode));
         matches!(first, Some(Mode::Shared | Mode::Exclusive))
     }
@@ -175,6 +175,8 @@ pub(super) struct LockQueue {
     /// them.
     by_key: KeyIndex,
     parked_by_key: KeyIndex,
+    /// The entries that do not wait. They are few, so a scan of a long queue consults this instead of `entries`.
+    granted: BTreeSet<Ticket>,
     /// The entries that claim ranges.
     with_ranges: BTreeSet<Ticket>,
     /// The number of waiting entries, and the number of advisory locks, granted or not.
@@ -227,6 +229,7 @@ impl LockQueue {
         self.waiting -= usize::from(state.is_waiting());
         self.advisory -= usize::from(claims.is_advisory());
         self.with_ranges.remove(&ticket);
+        self.granted.remove(&ticket);
         if state == State::Parked {
             return self.parked_by_key.remove(ticket, &claims);
         }
@@ -248,6 +251,10 @@ impl LockQueue {
         let before = std::mem::replace(&mut entry.state, state);
         self.waiting = self.waiting + usize::from(state.is_waiting()) - usize::from(before.is_waiting());
         let claims = entry.claims.clone();
+        assert!(before.is_waiting() || !state.is_waiting(), "a granted entry never waits again");
+        if !state.is_waiting() {
+            self.granted.insert(ticket);
+        }
         if state == State::Parked && before != State::Parked {
             self.by_key.remove(ticket, &claims);
             self.parked_by_key.insert(ticket, &claims);
@@ -270,7 +277,26 @@ impl LockQueue {
             State::Running => true,
             State::Queued | State::AwaitingUnlock | State::Leased { .. } => other < ticket,
         };
-        self.conflicts(claims).find(|(_, other)| blocks(*other)).map(|(index, _)| index)
+        let may_block = |other: &Ticket| *other < ticket || self.granted.contains(other);
+        self.conflicts(claims).find(|(_, other)| may_block(other) && blocks(*other)).map(|(index, _)| index)
+    }
+
+    /// The start time of the youngest granted entry that conflicts with these claims.
+    pub(super) fn youngest_holder_ms(&self, claims: &Claims) -> Option<u64> {
+        let holders = self.conflicts(claims).filter(|(_, other)| self.granted.contains(other));
+        holders.map(|(_, holder)| holder.priority.began_ms).max()
+    }
+
+    /// The keys that an owner has been granted.
+    pub(super) fn keys_of(&self, owner: Priority) -> impl Iterator<Item = &Bytes> {
+        let owned = Ticket { priority: owner, arrival: 0 }..=Ticket { priority: owner, arrival: u64::MAX };
+        self.granted
+            .range(owned)
+            .flat_map(|ticket| self.entries[ticket].claims.keys.iter().map(|(key, _)| key))
+    }
+
+    pub(super) fn waiting(&self) -> usize {
+        self.waiting
     }
 
     /// Whether the entry must wait for a granted advisory lock.
@@ -327,7 +353,13 @@ impl LockQueue {
     fn wake_unblocked(&self, released: &Claims) {
         let mut candidates = BTreeSet::new();
         for (key, mode) in &released.keys {
+            let mut exclusive = None;
             for (ticket, claimed) in self.by_key.claims_on(key).filter(|(_, claimed)| *claimed != Mode::Add) {
+                // An exclusive advisory lock blocks every later entry of another owner, except a read.
+                if claimed != Mode::Read && exclusive.is_some_and(|first| !ticket.shares_owner_with(first)) {
+                    continue;
+                }
+                exclusive = exclusive.or((claimed == Mode::Exclusive).then_some(ticket));
                 let state = self.entries[&ticket].state;
                 if state == State::Queued && claimed.conflicts_with(*mode) {
                     candidates.insert(ticket);

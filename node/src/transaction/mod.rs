@@ -19,6 +19,7 @@
 use std::rc::Rc;
 
 mod attempt;
+mod busy_keys;
 mod cancellations;
 pub(crate) mod claimant;
 mod coordinator;

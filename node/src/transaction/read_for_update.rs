@@ -1,8 +1,11 @@
 //! Serves reads for update: waits for advisory locks on the keys, reads them, and holds the locks for their lease.
 
+use std::pin::pin;
 use std::rc::Rc;
 
 use bytes::Bytes;
+use futures_channel::oneshot;
+use futures_util::future::{Either, select};
 use krita_node_api::request::lock::{KeyLockMode, LockRequest};
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
@@ -11,13 +14,15 @@ use krita_node_machine::command::step::KeyRange;
 use krita_proto::feature::Feature;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
-use krita_runtime::Instant;
+use krita_runtime::{Instant, timeout};
 
+use crate::transaction::busy_keys::{BusyKeys, Promotion};
 use crate::transaction::cancellations::Cancellations;
 use crate::transaction::gets::get_all;
 use crate::transaction::host::{Host, HostExt as _, timeout_ms};
-use crate::transaction::lock_manager::{Guard, LockManager, Request};
+use crate::transaction::lock_manager::{Guard, LockManager, Request, WaitError};
 use crate::transaction::lock_queue::{Claims, Mode, Priority};
+use crate::transaction::resolver::ASK_AFTER;
 use crate::transaction::seniority::Retried;
 use crate::transaction::wire::send;
 
@@ -28,11 +33,17 @@ pub(crate) struct ReadForUpdate<H: Host> {
     host: H,
     locks: Rc<LockManager<H>>,
     cancellations: Cancellations,
+    busy_keys: BusyKeys<Guard<H>>,
 }
 
 impl<H: Host> ReadForUpdate<H> {
     pub(super) fn new(host: H, locks: Rc<LockManager<H>>) -> Self {
-        Self { host, locks, cancellations: Cancellations::default() }
+        Self {
+            host,
+            locks,
+            cancellations: Cancellations::default(),
+            busy_keys: BusyKeys::new(),
+        }
     }
 
     /// Sends the response, and then holds the locks until they are released or expire.
@@ -61,12 +72,18 @@ impl<H: Host> ReadForUpdate<H> {
         if !fits || self.host.feature() < Feature::Contention.version() {
             return responder.result(self.read(shard, &request, deadline).await);
         }
-        match self.lock_and_read(shard, request, claims, deadline, &responder).await {
+        let lease = request.lease;
+        match self.lock_and_read(shard, request, &claims, deadline, &responder).await {
             // A client that has disconnected cannot use the locks.
             Ok(_) if !responder.is_wanted() => {}
             Ok((guard, reply)) => {
                 responder.message(&reply);
+                let granted_at = self.host.now();
                 guard.hold().await;
+                let now = self.host.now();
+                let held_for = Some(now.since(granted_at)).filter(|time| *time < lease * 9 / 10);
+                let exclusive = claims.keys.iter().filter(|(_, mode)| *mode == Mode::Exclusive);
+                self.busy_keys.hand_over(exclusive.map(|(key, _)| key), guard, held_for, now);
             }
             Err(failure) => responder.fail(&failure),
         }
@@ -81,7 +98,12 @@ impl<H: Host> ReadForUpdate<H> {
             _ => Some(Priority { began_ms, id }),
         };
         match priority {
-            Some(priority) => self.locks.release(shard, priority),
+            Some(priority) => {
+                self.locks.with_queue(shard, |queue| {
+                    queue.keys_of(priority).for_each(|key| self.busy_keys.record_release(key))
+                });
+                self.locks.release(shard, priority);
+            }
             None if was_waiting => {}
             None => self.cancellations.record_early_release((shard, id)),
         }
@@ -91,10 +113,28 @@ impl<H: Host> ReadForUpdate<H> {
         &self,
         shard: ShardNumber,
         request: LockRequest,
-        claims: Claims,
+        claims: &Claims,
         deadline: Instant,
         responder: &Responder,
     ) -> Result<(Guard<H>, v1::BatchReply), Failure> {
+        let (guard, waited) = self.lock(shard, &request, claims, deadline, responder).await?;
+        guard.lease(request.lease);
+        // A write that was proposed before the grant would invalidate the read.
+        self.host.await_proposals(shard, deadline).await?;
+        let reply = self.read(shard, &request, deadline).await?;
+        let Priority { began_ms, id } = guard.priority();
+        Ok((guard, v1::BatchReply { lock_owner: Some(v1::LockOwner { began_ms, id }), waited, ..reply }))
+    }
+
+    /// Waits for the request's turn. Also returns whether it had to wait.
+    async fn lock(
+        &self,
+        shard: ShardNumber,
+        request: &LockRequest,
+        claims: &Claims,
+        deadline: Instant,
+        responder: &Responder,
+    ) -> Result<(Guard<H>, bool), Failure> {
         let v1::LockOwner { began_ms, id } = request.owner;
         let retried = (began_ms == 0 && id != 0).then_some(Retried::ReadForUpdate { owner: id });
         if retried.is_some() && self.cancellations.take_early_release((shard, id)) {
@@ -103,28 +143,89 @@ impl<H: Host> ReadForUpdate<H> {
         // If the response to an earlier copy was lost, the request must not wait for its own locks.
         let earlier =
             retried.and_then(|_| self.locks.with_queue(shard, |queue| queue.priority_of(id)).flatten());
+        let is_first = began_ms == 0 && earlier.is_none();
+        let now_ms = self.host.clock_ms();
+        let arrived_ms = self.locks.seniority().resume(retried, now_ms);
         let priority = earlier.unwrap_or_else(|| Priority {
-            began_ms: if began_ms == 0 {
-                self.locks.seniority().resume(retried, self.host.clock_ms())
+            began_ms: if is_first {
+                arrived_ms.max(self.after_holders_ms(shard, claims, now_ms))
             } else {
                 began_ms
             },
             id: if id == 0 { self.host.runtime().random_u64().max(1) } else { id },
         });
-        let wanted = Request { shard, priority, claims, conditions: &[], holding: None, deadline };
-        let acquired =
-            self.cancellations.unless_canceled((shard, priority.id), self.locks.acquire(wanted)).await;
-        let guard = acquired.filter(|_| responder.is_wanted()).ok_or_else(canceled)?.map_err(|error| {
-            self.locks.seniority().suspend(retried, priority.began_ms);
-            error.into_failure(|index| request.key_at(index))
-        })?;
-        guard.lease(request.lease);
-        // A write that was proposed before the grant would invalidate the read.
-        self.host.await_proposals(shard, deadline).await?;
-        let reply = self.read(shard, &request, deadline).await?;
-        let lock_owner = Some(v1::LockOwner { began_ms: priority.began_ms, id: priority.id });
-        let waited = guard.waited_for().is_some();
-        Ok((guard, v1::BatchReply { lock_owner, waited, ..reply }))
+
+        let (promote, promotion) = oneshot::channel();
+        let busy = self.busy_claim(shard, claims);
+        let promote = is_first.then_some(promote);
+        let waiting = busy
+            .map(|at| self.busy_keys.join(claims.keys[at].0.clone(), priority.began_ms, deadline, promote));
+        // Only the retry of a first request is recognized, so only such a request shows whether its client has left.
+        let observed = waiting.as_ref().filter(|_| is_first);
+        if let Some(waiting) = observed.filter(|_| arrived_ms != now_ms) {
+            waiting.record_return();
+        }
+        let wanted = |began_ms| {
+            let priority = Priority { began_ms, ..priority };
+            Request { shard, priority, claims: claims.clone(), conditions: &[], holding: None, deadline }
+        };
+        let acquire = async {
+            let Promotion { began_ms, previous } =
+                match select(pin!(self.locks.acquire(wanted(priority.began_ms))), promotion).await {
+                    Either::Left((result, _)) => return result,
+                    Either::Right((Err(_), in_order)) => return in_order.await,
+                    Either::Right((Ok(promotion), _)) => promotion,
+                };
+            self.await_commit(shard, request, deadline).await;
+            drop(previous);
+            self.locks.acquire(wanted(began_ms)).await
+        };
+        let acquired = self.cancellations.unless_canceled((shard, priority.id), acquire).await;
+        let late = busy.filter(|_| waiting.as_ref().is_some_and(|it| it.would_waste_turn(self.host.now())));
+        let error = match (acquired.filter(|_| responder.is_wanted()), late) {
+            (Some(Ok(guard)), None) => {
+                let waited = guard.waited_for().is_some() || guard.priority() != priority;
+                return Ok((guard, waited));
+            }
+            (Some(Ok(_)), Some(index)) => Some(WaitError::Blocked { index, holder: None }),
+            (Some(Err(error)), _) => Some(error),
+            (None, _) => None,
+        };
+        if let Some(waiting) = observed {
+            waiting.record_leave();
+        }
+        let error = error.ok_or_else(canceled)?;
+        self.locks.seniority().suspend(retried, arrived_ms.min(priority.began_ms));
+        Err(error.into_failure(|index| request.key_at(index)))
+    }
+
+    /// The earliest start time with which a request takes no lock from its holder. A transaction without locks cannot
+    /// be part of a deadlock, so that would only waste the holder's work.
+    fn after_holders_ms(&self, shard: ShardNumber, claims: &Claims, now_ms: u64) -> u64 {
+        let youngest = self.locks.with_queue(shard, |queue| queue.youngest_holder_ms(claims)).flatten();
+        youngest.map_or(0, |began_ms| began_ms.min(now_ms) + 1)
+    }
+
+    /// The index of the first key that the request needs exclusively, and that another request has claimed.
+    fn busy_claim(&self, shard: ShardNumber, claims: &Claims) -> Option<usize> {
+        self.locks.with_queue(shard, |queue| {
+            claims
+                .keys
+                .iter()
+                .position(|(key, mode)| *mode == Mode::Exclusive && queue.is_claimed(key, *mode))
+        })?
+    }
+
+    /// Briefly waits for the replicated locks of the previous holder, which a promoted request could otherwise abort.
+    async fn await_commit(&self, shard: ShardNumber, request: &LockRequest, deadline: Instant) {
+        let is_locked = self.host.transactions(shard, |known| {
+            request.keys.iter().any(|(key, _)| known.locks().writer(key).is_some())
+        });
+        if is_locked == Some(true) {
+            drop(
+                timeout(self.host.runtime(), ASK_AFTER, Box::pin(self.read(shard, request, deadline))).await,
+            );
+        }
     }
 
     async fn read(

@@ -17,7 +17,7 @@ use crate::transaction::wire::{STEP_TIMEOUT, send_step, step_message};
 const PARTICIPANT: ShardNumber = ShardNumber(2);
 const COMMIT: Decision = Decision::Commit { version: 0 };
 
-fn run(test: impl AsyncFnOnce(Rc<FakeCluster>) + 'static) {
+pub(super) fn run(test: impl AsyncFnOnce(Rc<FakeCluster>) + 'static) {
     let simulation = Simulation::new(1, SimulationOptions::default());
     let host = simulation.add_host("cluster");
     simulation.block_on(host, |runtime| async move {

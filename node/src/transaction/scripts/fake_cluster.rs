@@ -306,11 +306,15 @@ impl FakeHost {
     }
 }
 
-struct Reply(Cell<Option<oneshot::Sender<(FrameKind, Bytes)>>>);
+struct Reply(RefCell<Option<oneshot::Sender<(FrameKind, Bytes)>>>);
 
 impl ReplySink for Reply {
     fn reply(&self, _ticket: u64, kind: FrameKind, body: Bytes) {
         drop(self.0.take().map(|sender| sender.send((kind, body))));
+    }
+
+    fn is_open(&self) -> bool {
+        self.0.borrow().as_ref().is_some_and(|sender| !sender.is_canceled())
     }
 }
 
@@ -466,7 +470,7 @@ impl Host for FakeHost {
         };
         check_link()?;
         let (sender, response) = oneshot::channel();
-        let responder = Responder::new(Rc::new(Reply(Cell::new(Some(sender)))), 0, false);
+        let responder = Responder::new(Rc::new(Reply(RefCell::new(Some(sender)))), 0, false);
         self.runtime.spawn(TaskClass::Foreground, "serve", cluster.clone().serve(request, responder));
         let response = response.await.expect("a responder always responds");
         check_link()?;

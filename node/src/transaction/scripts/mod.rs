@@ -52,6 +52,7 @@ use crate::transaction::wire::{STEP_TIMEOUT, send, step_message, step_message_fo
 
 mod batches;
 mod fake_cluster;
+mod overload;
 
 use fake_cluster::{FakeCluster, SHARD_COUNT, digest};
 

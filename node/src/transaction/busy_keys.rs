@@ -1,0 +1,179 @@
+//! Keeps a key productive while it gets more reads for update than it can serve. In memory on the leader's core.
+//!
+//! The lock queue serves the oldest request first. Under overload, that request's client is the closest to its timeout,
+//! so nearly every turn is wasted. The leader knows only the deadline of an attempt, and not when the client will stop
+//! retrying or cancel. So it observes: each waiter that leaves for good lets two of the newest waiters go first. This
+//! is adaptive LIFO, but triggered by losses instead of delay, so clients that all keep waiting are served in order.
+//!
+//! Only a transaction's first request is promoted. It has no locks and no priority yet, so wound-wait still holds.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_channel::oneshot;
+use krita_runtime::Instant;
+
+/// What a key's credit gains when a waiter leaves, and loses if that waiter returns.
+const LEAVE_CREDIT: i32 = 8;
+
+/// What it gains when a holder releases without a commit. That is weak evidence: it may have had nothing to write.
+const RELEASE_CREDIT: i32 = 1;
+
+const PROMOTION_COST: i32 = 4;
+const CREDIT_MAX: i32 = 64 * PROMOTION_COST;
+
+/// After this many promotions the oldest waiter gets a turn, so a patient client succeeds under any overload.
+const PROMOTIONS_IN_A_ROW_MAX: u32 = 15;
+
+/// A queue that spans less than this many milliseconds of arrivals is served in order.
+const BACKLOG_MS_MIN: u64 = 100;
+
+/// The keys for whose exclusive advisory locks requests wait. `G` holds such a lock.
+pub(super) struct BusyKeys<G> {
+    /// Each key has at least one waiter.
+    keys: RefCell<BTreeMap<Bytes, BusyKey<G>>>,
+    arrivals: Cell<u64>,
+}
+
+struct BusyKey<G> {
+    /// By the start time of their transactions, and then by arrival.
+    waiters: BTreeMap<(u64, u64), Waiter<G>>,
+    /// A moving average of how long the lock is held.
+    hold_time: Duration,
+    /// From `-CREDIT_MAX` to `CREDIT_MAX`.
+    credit: i32,
+    promotions_in_a_row: u32,
+}
+
+struct Waiter<G> {
+    deadline: Instant,
+    promote: Option<oneshot::Sender<Promotion<G>>>,
+}
+
+/// Gives a waiter the next turn.
+pub(super) struct Promotion<G> {
+    /// A start time that precedes those of the other waiters.
+    pub(super) began_ms: u64,
+    /// The previous lock, which holds the other waiters back until this one has queued again.
+    pub(super) previous: G,
+}
+
+/// A request's record as a waiter, until it is dropped.
+pub(super) struct Waiting<'a, G> {
+    keys: &'a BusyKeys<G>,
+    key: Bytes,
+    position: (u64, u64),
+}
+
+impl<G> BusyKeys<G> {
+    pub(super) fn new() -> Self {
+        Self { keys: RefCell::default(), arrivals: Cell::new(0) }
+    }
+
+    /// Records a waiter. Only one with `promote` can be promoted.
+    pub(super) fn join(
+        &self,
+        key: Bytes,
+        began_ms: u64,
+        deadline: Instant,
+        promote: Option<oneshot::Sender<Promotion<G>>>,
+    ) -> Waiting<'_, G> {
+        let position = (began_ms, self.arrivals.replace(self.arrivals.get() + 1));
+        let new = || BusyKey {
+            waiters: BTreeMap::new(),
+            hold_time: Duration::ZERO,
+            credit: 0,
+            promotions_in_a_row: 0,
+        };
+        let mut keys = self.keys.borrow_mut();
+        keys.entry(key.clone()).or_insert_with(new).waiters.insert(position, Waiter { deadline, promote });
+        Waiting { keys: self, key, position }
+    }
+
+    /// Records that the key's holder has released it without a commit.
+    pub(super) fn record_release(&self, key: &Bytes) {
+        self.add_credit(key, RELEASE_CREDIT);
+    }
+
+    /// Ends a lock on these keys, or passes it to a promoted waiter. `held_for` is `None` if the lock has expired.
+    pub(super) fn hand_over<'k>(
+        &self,
+        locked: impl Iterator<Item = &'k Bytes>,
+        lock: G,
+        held_for: Option<Duration>,
+        now: Instant,
+    ) {
+        let mut keys = self.keys.borrow_mut();
+        let mut next = None;
+        for key in locked {
+            let Some(key) = keys.get_mut(key) else { continue };
+            key.hold_time = held_for.map_or(key.hold_time, |time| (3 * key.hold_time + time) / 4);
+            next = next.or_else(|| key.promote(now));
+        }
+        if let Some((began_ms, promote)) = next {
+            drop(promote.send(Promotion { began_ms, previous: lock }));
+        }
+    }
+
+    fn add_credit(&self, key: &Bytes, credit: i32) {
+        if let Some(key) = self.keys.borrow_mut().get_mut(key) {
+            key.credit = (key.credit + credit).clamp(-CREDIT_MAX, CREDIT_MAX);
+        }
+    }
+}
+
+impl<G> BusyKey<G> {
+    /// When a transaction that gets the lock now can be expected to have committed.
+    fn commit_by(&self, now: Instant) -> Instant {
+        now + self.hold_time * 3 / 2
+    }
+
+    /// Chooses the waiter that goes first, and its start time. `None` leaves the turn to the oldest.
+    fn promote(&mut self, now: Instant) -> Option<(u64, oneshot::Sender<Promotion<G>>)> {
+        let in_a_row = std::mem::take(&mut self.promotions_in_a_row);
+        if self.credit < PROMOTION_COST || in_a_row == PROMOTIONS_IN_A_ROW_MAX {
+            return None;
+        }
+        let (&(oldest_ms, _), _) = self.waiters.first_key_value()?;
+        let commit_by = self.commit_by(now);
+        let newest = self.waiters.range_mut((oldest_ms.saturating_add(BACKLOG_MS_MIN), 0)..).rev();
+        let promote =
+            newest.filter(|(_, it)| it.deadline >= commit_by).find_map(|(_, it)| it.promote.take())?;
+        self.credit -= PROMOTION_COST;
+        self.promotions_in_a_row = in_a_row + 1;
+        // 0 would mean that the transaction has no priority.
+        Some((oldest_ms.saturating_sub(1).max(1), promote))
+    }
+}
+
+impl<G> Waiting<'_, G> {
+    /// Records that the request leaves without the lock.
+    pub(super) fn record_leave(&self) {
+        self.keys.add_credit(&self.key, LEAVE_CREDIT);
+    }
+
+    /// Records that the request is the retry of one that has left.
+    pub(super) fn record_return(&self) {
+        self.keys.add_credit(&self.key, -LEAVE_CREDIT);
+    }
+
+    /// Whether the request has too little time left to use the lock, while another waiter has enough.
+    pub(super) fn would_waste_turn(&self, now: Instant) -> bool {
+        let key = &self.keys.keys.borrow()[&self.key];
+        let has_time = |waiter: &Waiter<G>| waiter.deadline >= key.commit_by(now);
+        !has_time(&key.waiters[&self.position]) && key.waiters.values().rev().any(has_time)
+    }
+}
+
+impl<G> Drop for Waiting<'_, G> {
+    fn drop(&mut self) {
+        let mut keys = self.keys.keys.borrow_mut();
+        let waiters = &mut keys.get_mut(&self.key).expect("the key has this waiter").waiters;
+        waiters.remove(&self.position);
+        if waiters.is_empty() {
+            keys.remove(&self.key);
+        }
+    }
+}
