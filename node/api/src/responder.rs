@@ -22,7 +22,7 @@ use crate::tracer::StageRecorder;
 
 mod interest;
 
-pub use interest::{Interest, abandoned, check_time_to_commit};
+pub use interest::{Interest, check_time_to_commit};
 
 /// How long a response waits for buffer space if the request has no deadline.
 const SPACE_WAIT_MAX: Duration = Duration::from_secs(60);

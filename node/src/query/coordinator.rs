@@ -40,6 +40,7 @@ use crate::query::merge::{Level, Merge, Round};
 use crate::query::node_reader::PARTS_MAX;
 use crate::query::plan::{self, Part};
 use crate::query::rounds::{Host, Reads, ShardPart, failure_of_request, timeout_ms};
+use crate::query::shapes::{Length, SHORT_EXAMINED_MAX, Shapes};
 
 /// Once a page has made progress, it starts no further round after this time or after a third of its timeout.
 const PAGE_TIME_MAX: Duration = Duration::from_secs(1);
@@ -53,8 +54,9 @@ pub(crate) struct Coordinator<H> {
     metrics: Rc<CoreMetrics>,
     memory: MemoryBudget,
     leaders: LeaderCache,
-    /// Each token's share of the pages in progress.
+    /// The pages that have started while the memory budget was full.
     shares: ScanShares,
+    shapes: Shapes,
 }
 
 /// One page in progress.
@@ -127,8 +129,13 @@ impl<H: Host> Coordinator<H> {
     pub(crate) fn prepare(handles: &Handles<'_>, memory: MemoryBudget) -> impl FnOnce(H) -> Self + use<H> {
         let (runtime, replicas) = (handles.runtime.clone(), handles.replicas.clone());
         let (meta, metrics) = (handles.meta.clone(), handles.metrics.clone());
-        let (leaders, shares) = Default::default();
-        move |host| Self { runtime, host, replicas, meta, metrics, memory, leaders, shares }
+        let (leaders, shares, shapes) = Default::default();
+        move |host| Self { runtime, host, replicas, meta, metrics, memory, leaders, shares, shapes }
+    }
+
+    /// Predicts the length of a page that is about to be admitted.
+    pub(crate) fn predict(&self, request: &ClientQuery) -> Length {
+        self.shapes.predict(request)
     }
 
     /// Reads the next page, within `timeout`.
@@ -149,7 +156,7 @@ impl<H: Host> Coordinator<H> {
                 snapshot_parts(snapshot, &request.query.range, &self.host.ring(), &cluster, &state)?
             }
         };
-        let (_slot, times) = (self.admit(request)?, self.times(request, timeout));
+        let (_slot, times) = (self.check_memory(request)?, self.times(request, timeout));
         let (feature, placement) = (state.feature().0, self.host.ring().placement());
         // A hidden index with text terms has just been replaced. It still serves older cursors and snapshots.
         let replaced = state.indexes().hidden().iter().filter(|index| index.definition.has_text_terms());
@@ -190,13 +197,12 @@ impl<H: Host> Coordinator<H> {
         result
     }
 
-    fn admit(&self, request: &ClientQuery) -> Result<ScanSlot, Failure> {
-        let memory =
-            match self.memory.for_owner(request.tenant.owner()).has_capacity(Lane::Scans, PAGE_BYTES_MAX) {
-                true => ScanMemory::Available,
-                false => ScanMemory::Exhausted,
-            };
-        self.shares.admit(request.tenant, memory).ok_or_else(|| {
+    /// While its memory is full, a token may start only a few pages.
+    fn check_memory(&self, request: &ClientQuery) -> Result<Option<ScanSlot>, Failure> {
+        if self.memory.for_owner(request.tenant.owner()).has_capacity(Lane::Scans, PAGE_BYTES_MAX) {
+            return Ok(None);
+        }
+        self.shares.admit(request.tenant, ScanMemory::Exhausted).map(Some).ok_or_else(|| {
             self.metrics.count_limit(Limit::QueriesPerToken);
             Failure::overloaded(
                 "cannot start the query: this token has too many queries in progress; retry later",
@@ -272,7 +278,13 @@ impl<H: Host> Page<'_, H> {
             _held = (bytes > UNMETERED_BYTES).then(|| memory.charge(Lane::Scans, bytes));
         }
         let last_item = self.request.for_check.as_ref().and_then(|_| merge.last_item());
+        let is_long = merge.examined() > SHORT_EXAMINED_MAX || runtime.now() >= self.times.close_at;
         let (mut page, position) = merge.finish();
+        self.coordinator.shapes.record(
+            self.request,
+            if is_long { Length::Long } else { Length::Short },
+            &position,
+        );
         page.aggregates = groups.to_partial();
         let position = check::attach(self.request, &mut page, position, last_item)?;
         Ok((page, position))

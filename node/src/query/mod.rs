@@ -7,7 +7,8 @@
 //!
 //! | Module | Runs on | Job |
 //! |---|---|---|
-//! | `coordinator` | The client's core | Admits a page, and runs its rounds within the deadline |
+//! | `coordinator` | The client's core | Runs the rounds of a page within its deadline |
+//! | `shapes` | The client's core | Predicts which pages are long, of which the governor admits only a few |
 //! | `plan` | The client's core | Divides the ring among the shards, or among a snapshot's views |
 //! | `node_reader` | One core of each node | Answers `QueryNode`: runs the rounds of the node's own shards |
 //! | `merge`, `rounds` | Both of those cores | Order the parts and plan each round; send `QueryShards` |
@@ -19,7 +20,7 @@
 //! | `race` | The shards' core | Chooses among a scan and the indexes, by their cost so far |
 //! | `stream`, `sort` | The shards' core | Nominate keys: by reading in order, or by sorting a narrow range |
 //! | `progress`, `view_reader` | The shards' core | The position that those share, and their reads of the view |
-//! | `pacer` | The shards' core | Keeps long reads from delaying other requests |
+//! | `slice` | The shards' core | Keeps long reads from delaying other requests |
 //!
 //! Each round pins new views, so a page is not a snapshot. In key order, each key is still examined once. With
 //! `order_by`, a key whose term changes can appear twice or not at all. A node's work per round is limited, because it
@@ -39,13 +40,14 @@ mod explain;
 mod matches;
 mod merge;
 mod node_reader;
-mod pacer;
 mod plan;
 mod progress;
 mod race;
 mod rounds;
 mod service;
+mod shapes;
 mod shard_read;
+mod slice;
 mod sort;
 mod stream;
 #[cfg(test)]
@@ -56,3 +58,4 @@ pub(crate) use coordinator::Coordinator;
 pub(crate) use node_reader::NodeReader;
 pub(crate) use rounds::Host;
 pub(crate) use service::QueryService;
+pub(crate) use shapes::Length;

@@ -3,7 +3,6 @@
 //! It runs as many rounds as the page needs, so that those do not cross the network. It retries nothing. If a shard
 //! fails, the page starts again without it, and the coordinator decides where to read that shard.
 
-use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -21,7 +20,6 @@ use krita_runtime::{Instant, Runtime};
 use crate::query::aggregates::PageGroups;
 use crate::query::explain::Reports;
 use crate::query::merge::{Level, Merge, NODE_EXAMINED_MAX, Round};
-use crate::query::pacer::InProgress;
 use crate::query::rounds::{Host, Reads, ShardPart, timeout_ms};
 
 /// The most hash ranges in one request.
@@ -34,7 +32,6 @@ pub(crate) struct NodeReader<H> {
     runtime: Runtime,
     host: H,
     memory: MemoryBudget,
-    in_progress: Cell<usize>,
 }
 
 /// A validated request.
@@ -63,12 +60,11 @@ enum Stopped {
 
 impl<H: Host> NodeReader<H> {
     pub(crate) fn new(runtime: Runtime, host: H, memory: MemoryBudget) -> Self {
-        Self { runtime, host, memory, in_progress: Cell::new(0) }
+        Self { runtime, host, memory }
     }
 
     /// Reads the request's shards. `node` is the number of this node.
     pub(crate) async fn read(&self, node: u32, wire: v1::QueryNode) -> Result<v1::QueryNodeReply, Failure> {
-        let _in_progress = InProgress::admit(&self.in_progress)?;
         let request = self.decode(node, wire)?;
         let mut cores = request.parts.iter().map(|part| self.host.core_of(node, ShardNumber(part.shard)));
         if cores.next().is_some_and(|first| cores.any(|core| core != first)) {

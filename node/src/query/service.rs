@@ -1,7 +1,7 @@
 //! Answers `QueryShards` for the replicas of this core. One task pins a view of each shard of a request, decides
 //! which indexes that view has, and has [`ShardRead`] read it.
 
-use std::cell::{Cell, OnceCell};
+use std::cell::OnceCell;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use krita_node_api::metrics::CoreMetrics;
 use krita_node_api::range::planning::IndexRead;
 use krita_node_api::range::position::Position;
 use krita_node_api::range::query::Query;
-use krita_node_api::responder::Responder;
+use krita_node_api::responder::{Interest, Responder};
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::indexes::{INDEXES_MAX, IndexId, entry_prefix_for};
@@ -28,10 +28,10 @@ use krita_proto::v1;
 use krita_runtime::{Instant, Runtime, TaskClass, timeout};
 
 use crate::query::merge::{EXAMINED_MAX, Limits};
-use crate::query::pacer::{InProgress, Pacer, Slice};
 use crate::query::progress::Progress;
 use crate::query::race::{ReadyIndex, Rules};
 use crate::query::shard_read::{Bounds, ShardRead};
+use crate::query::slice::Slice;
 use crate::query::view_reader::ViewReader;
 
 /// The shards' byte limits in one request add up to at most this.
@@ -49,8 +49,6 @@ pub(crate) struct QueryService {
     runtime: Runtime,
     replicas: Rc<ReplicaSet>,
     metrics: Rc<CoreMetrics>,
-    pacer: Pacer,
-    in_progress: Cell<usize>,
 }
 
 /// A validated request, without its shards.
@@ -81,8 +79,6 @@ impl QueryService {
             runtime: handles.runtime.clone(),
             replicas: handles.replicas.clone(),
             metrics: handles.metrics.clone(),
-            pacer: Pacer::new(handles.runtime.clone(), handles.metrics.clone()),
-            in_progress: Cell::new(0),
         }
     }
 
@@ -90,21 +86,25 @@ impl QueryService {
     pub(crate) fn on_request(self: &Rc<Self>, wire: v1::QueryShards, responder: Responder) {
         let service = self.clone();
         self.runtime.spawn(TaskClass::Foreground, "query-shards", async move {
-            responder.result(service.serve(&wire).await);
+            let reply = service.serve(&wire, responder.interest()).await;
+            responder.result(reply);
         });
     }
 
-    /// Answers the request in the caller's task.
-    pub(crate) async fn serve(&self, wire: &v1::QueryShards) -> Result<v1::QueryShardsReply, Failure> {
+    /// Answers the request in the caller's task, whose class it may change.
+    pub(crate) async fn serve(
+        &self,
+        wire: &v1::QueryShards,
+        interest: Interest,
+    ) -> Result<v1::QueryShardsReply, Failure> {
         if !self.replicas.is_serving() {
             return Err(self.replicas.not_serving());
         }
-        let _in_progress = InProgress::admit(&self.in_progress)?;
         let request = self.decode(wire)?;
-        let slice = match request.query.transaction {
-            0 => self.pacer.slice(),
-            _ => self.pacer.slice_under_locks(),
-        };
+        // Writers wait for the locks of a transaction that checks its query.
+        let class_if_long =
+            if request.query.transaction == 0 { TaskClass::Bulk } else { TaskClass::Foreground };
+        let slice = Slice::new(&self.runtime, interest, request.deadline, class_if_long);
         let parts = wire.positions.iter().map(|position| self.part(&request, position, &slice));
         Ok(v1::QueryShardsReply { shards: join_all(parts).await })
     }

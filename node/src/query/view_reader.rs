@@ -10,7 +10,7 @@ use krita_node_replica::replica::source::{ReadSource, ShardView};
 use krita_proto::placement::PlacedRange;
 use krita_runtime::Instant;
 
-use crate::query::pacer::Slice;
+use crate::query::slice::Slice;
 
 /// The most keys or entries in one read of the view.
 pub(super) const CHUNK_MAX: usize = 256;
@@ -58,7 +58,7 @@ impl ViewReader<'_> {
         wanted: usize,
     ) -> Result<Chunk, Stopped> {
         let (range, wanted) = (range.to_scan(direction), wanted.clamp(1, CHUNK_MAX));
-        self.slice.proceed().await;
+        self.slice.proceed().await?;
         // Charge before the read. Otherwise all shards of the request would start their reads in one slice, and finish
         // together. A range of entries is often much shorter than `wanted`.
         self.slice.charge_seeks(1);
@@ -102,7 +102,7 @@ impl ViewReader<'_> {
         if keys.is_empty() {
             return Ok(Vec::new());
         }
-        self.slice.proceed().await;
+        self.slice.proceed().await?;
         let slots = self.view.keys.get_many(keys).await.map_err(|error| index_failure(&error))?;
         self.slice.charge_seeks(keys.len());
         Ok(slots)
@@ -122,7 +122,7 @@ impl ViewReader<'_> {
         filter_bytes: usize,
         inspect: impl FnOnce(&[u8]) -> T,
     ) -> Result<T, Stopped> {
-        self.slice.proceed().await;
+        self.slice.proceed().await?;
         self.slice.charge_bytes(slot.value_length() as usize + filter_bytes);
         Ok(match slot.inline_value(key) {
             Some(value) => inspect(value),

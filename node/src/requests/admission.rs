@@ -8,10 +8,12 @@ use std::time::Duration;
 
 use krita_engine::LARGE_ENTRY_BYTES;
 use krita_node_api::queue::layout::{self, Area};
+use krita_node_api::range::position::Position;
 use krita_node_api::request::transaction::Transaction;
 use krita_node_api::request::{Action, Condition, KeyOperation, ShardOperation, ShardRequest, Write};
 use krita_node_api::responder::Responder;
 use krita_node_base::governor::{Kind, Lane, Work};
+use krita_node_base::tenant::Tenant;
 use krita_node_frontend::range_request::RangeRequest;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_meta::META_SHARD;
@@ -20,6 +22,7 @@ use krita_proto::sharding::ShardRing;
 use krita_proto::v1;
 
 use crate::core::Core;
+use crate::query::Length;
 
 /// The cost of a page, and of one shard's part in a transaction or a snapshot, relative to a put.
 const PAGE_UNITS: usize = 16;
@@ -56,14 +59,23 @@ pub(super) fn admit_range(
     mut responder: Responder,
 ) {
     let (tenant, lane, has_begun) = match &request {
+        // The node's own query is a step of admitted work, such as a commit or a range delete.
+        RangeRequest::Query(page) if page.tenant == Tenant::default() => {
+            return start_range(core, request, timeout, responder);
+        }
         RangeRequest::Query(page) => {
-            (page.tenant, Lane { kind: Kind::Query, ..WIDE }, page.query.transaction != 0)
+            let kind = match core.query_coordinator.predict(page) {
+                Length::Short => Kind::Query,
+                Length::Long => Kind::Report,
+            };
+            (page.tenant, Lane { kind, ..WIDE }, page.start != Position::Start)
         }
         RangeRequest::Delete(delete) => (delete.tenant, WIDE, !delete.position.is_empty()),
         // Operators must be able to inspect and purge a queue under overload.
         RangeRequest::Queue(_) => return start_range(core, request, timeout, responder),
     };
-    let work = Work { tenant, lane, units: PAGE_UNITS, bytes: 0, has_begun };
+    let units = if lane.kind == Kind::Report { 1 } else { PAGE_UNITS };
+    let work = Work { tenant, lane, units, bytes: 0, has_begun };
     match core.governor.try_admit(&work) {
         Some(permit) => {
             responder.hold(permit);

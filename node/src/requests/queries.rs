@@ -1,12 +1,13 @@
 //! Connects this core's query coordinator to the front ends, to the other cores, and to the fallback of reads.
 
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use krita_node_api::context::messages::NodeRequest;
 use krita_node_api::range::query::ClientQuery;
-use krita_node_api::responder::Responder;
+use krita_node_api::responder::{Interest, Responder};
 use krita_node_base::failure::Failure;
 use krita_node_meta::indexes::NamedIndex;
 use krita_node_replica::context::fan_out::Destination;
@@ -33,7 +34,8 @@ pub(super) fn serve(core: &Rc<Core>, query: Rc<ClientQuery>, timeout: Duration, 
             responder.reserve_space(&owned.runtime, page.encoded_len() as u64).await?;
             Ok(page)
         };
-        let page = page.await;
+        // Other tasks read the shards. They stop when the page is dropped.
+        let page = responder.interest().bound(&owned.runtime, pin!(page)).await;
         responder.result(page);
     });
 }
@@ -43,7 +45,9 @@ pub(crate) fn serve_node(core: &Rc<Core>, request: v1::QueryNode, responder: Res
     let Some(cluster) = core.replicas.cluster() else { return responder.fail(&core.replicas.not_serving()) };
     let owned = core.clone();
     core.runtime.spawn(TaskClass::Foreground, "query-node", async move {
-        responder.result(owned.node_reader.read(cluster.node_number, request).await);
+        let read = pin!(owned.node_reader.read(cluster.node_number, request));
+        let reply = responder.interest().bound(&owned.runtime, read).await;
+        responder.result(reply);
     });
 }
 
@@ -65,8 +69,9 @@ impl Host for ShardCores {
         // even if the disk is slower than the limit.
         let (service, (sender, reply)) =
             (self.core()?.query_service.clone(), futures_channel::oneshot::channel());
+        let (interest, _waiting) = Interest::scoped();
         self.runtime.spawn(TaskClass::Foreground, "query-shards", async move {
-            drop(sender.send(service.serve(&request).await));
+            drop(sender.send(service.serve(&request, interest).await));
         });
         let reply = krita_runtime::timeout(&self.runtime, limit, reply).await.ok().and_then(Result::ok);
         reply.unwrap_or_else(|| Err(Failure::unavailable(format!("{} did not respond", self.runtime.core()))))

@@ -214,8 +214,6 @@ pub struct CoreMetrics {
     read_stages: [Times; stages::OF_READS.len()],
     noteworthy: RefCell<Noteworthy>,
     sampler: RequestSampler,
-    /// The number of responses to requests other than queries.
-    activity: Cell<u64>,
     in_flight: Cell<u64>,
     log_writes: Times,
     pub connections_open: Cell<u32>,
@@ -258,7 +256,6 @@ impl CoreMetrics {
             read_stages: std::array::from_fn(|_| Times::new()),
             noteworthy: RefCell::default(),
             sampler: RequestSampler::default(),
-            activity: Cell::new(0),
             in_flight: Cell::new(0),
             log_writes: Times::new(),
             connections_open: Cell::new(0),
@@ -321,11 +318,6 @@ impl CoreMetrics {
     /// Starts to time a request that another core of this node has forwarded. That core counts the request.
     pub fn follow(self: &Rc<Self>, kind: FrameKind) -> Option<Measured> {
         Some(Measured::new(self.clone(), Role::Trace, measured_operation(kind)?, RequestKeys::Key(None)))
-    }
-
-    /// A number that changes whenever this core answers a request other than a query.
-    pub fn activity_besides_queries(&self) -> u64 {
-        self.activity.get()
     }
 
     /// Counts that a client has reached a limit.
@@ -583,9 +575,6 @@ impl Measured {
             stages: Some(self.stages),
         });
         if self.role != Role::Trace {
-            if self.operation != OperationKind::Query {
-                count(&self.metrics.activity);
-            }
             match self.responding {
                 Some(Responding::Write(since)) => {
                     self.metrics.write_stages[stages::OF_WRITES.len() - 1].record(now.since(since));

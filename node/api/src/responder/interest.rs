@@ -6,11 +6,13 @@
 
 use std::future::poll_fn;
 use std::pin::pin;
-use std::rc::Weak;
+use std::rc::{Rc, Weak};
 use std::task::Poll;
 use std::time::Duration;
 
+use bytes::Bytes;
 use krita_node_base::failure::Failure;
+use krita_proto::frame::FrameKind;
 use krita_runtime::{Instant, Runtime, timeout};
 
 use crate::responder::ReplySink;
@@ -25,6 +27,16 @@ const COMMIT_TIME_MAX: Duration = Duration::from_millis(50);
 pub struct Interest(pub(super) Option<Weak<dyn ReplySink>>);
 
 impl Interest {
+    /// An interest that lasts until the returned value is dropped, for work in another task without a responder.
+    pub fn scoped() -> (Self, impl Sized) {
+        struct Scope;
+        impl ReplySink for Scope {
+            fn reply(&self, _: u64, _: FrameKind, _: Bytes) {}
+        }
+        let scope: Rc<dyn ReplySink> = Rc::new(Scope);
+        (Self(Some(Rc::downgrade(&scope))), scope)
+    }
+
     /// Fails if the caller has gone.
     pub fn check(&self) -> Result<(), Failure> {
         match self.0.as_ref().is_none_or(|sink| sink.upgrade().is_some_and(|sink| sink.is_open())) {
@@ -54,7 +66,7 @@ impl Interest {
 }
 
 /// The failure of a request whose caller has gone.
-pub fn abandoned() -> Failure {
+fn abandoned() -> Failure {
     Failure {
         message: "the client has stopped waiting; this attempt was not applied".to_owned(),
         ..Failure::deadline()

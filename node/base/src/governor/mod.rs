@@ -161,6 +161,10 @@ impl Governor {
         let fits_core = self.window.has_space()
             || work.lane.kind == Kind::Essential
             || account.load.get() * self.accounts.len() < self.window.limit();
+        if work.lane.kind == Kind::Report {
+            // A report can take long, so an idle token does not wait for those of others.
+            return fits_core && (account.load.open() == 0 || lane.has_space_for_report(self.runtime.now()));
+        }
         fits_core && lane.has_space(self.lanes.floor(), || self.runtime.now())
     }
 
@@ -252,7 +256,7 @@ impl Governor {
     fn reject(&self, Waiter { work, resume, .. }: Waiter, storage: &dyn Storage) {
         let resource = match work.lane.kind {
             Kind::LargeWrite => storage.bottleneck(work.lane.shard),
-            Kind::Query => Resource::Cpu,
+            Kind::Query | Kind::Report => Resource::Cpu,
             _ if !self.is_lane_full(work.lane) => Resource::Cpu,
             Kind::Read | Kind::StaleRead => Resource::Disk,
             Kind::Lock => Resource::Locks,

@@ -28,6 +28,11 @@ const LANE_FLOOR_MIN: u64 = 16;
 /// A full lane admits one request this often, in case its requests wait for something that others do not need.
 const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 
+/// Reports share the CPU, so each further one slows all of them. Their lane holds this many, plus a part of what it
+/// completes in [`LANE_TIME`], which covers round trips to other nodes.
+const REPORTS_FLOOR: u64 = 4;
+const REPORTS_EARNED_PART: f64 = 0.125;
+
 /// Whether several tokens use the core.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 pub(super) enum Sharing {
@@ -203,6 +208,12 @@ impl LaneWindow {
         backlog < floor || self.has_earned(backlog - floor, now())
     }
 
+    /// Like [`Self::has_space`], but every open report counts, because it uses the CPU even if it was overtaken.
+    pub(super) fn has_space_for_report(&self, now: Instant) -> bool {
+        self.decay(now);
+        self.open.get() < REPORTS_FLOOR + (self.completed.get() * REPORTS_EARNED_PART) as u64
+    }
+
     /// Whether the lane has recently delayed a request.
     pub(super) fn was_full(&self, now: Instant) -> bool {
         self.full.get().is_some_and(|(_, since)| now < since + 2 * PROBE_INTERVAL)
@@ -227,10 +238,14 @@ impl LaneWindow {
         self.open.update(|open| open - cost);
     }
 
-    fn has_earned(&self, excess: u64, now: Instant) -> bool {
+    fn decay(&self, now: Instant) {
         // After a long interval, this yields the interval's average.
         let elapsed = now.since(self.decayed_at.replace(now));
         self.completed.update(|completed| completed / (1.0 + elapsed.div_duration_f64(LANE_TIME)));
+    }
+
+    fn has_earned(&self, excess: u64, now: Instant) -> bool {
+        self.decay(now);
         if excess < self.completed.get() as u64 {
             return true;
         }
@@ -238,5 +253,21 @@ impl LaneWindow {
         let since = unchanged.map_or(now, |(_, since)| since);
         self.full.set(Some((self.started.get(), since)));
         now >= since + PROBE_INTERVAL
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn slow_reports_start_only_as_others_end() {
+        let (lane, at) = (LaneWindow::default(), |seconds| Instant::default() + Duration::from_secs(seconds));
+        let start =
+            |now| (0..100).take_while(|_| lane.has_space_for_report(now)).map(|_| lane.begin(1)).max();
+        assert_eq!([at(0), at(1)].map(start), [Some(REPORTS_FLOOR), None]);
+        lane.complete(1, Some(REPORTS_FLOOR));
+        lane.end(1);
+        assert_eq!(start(at(2)), Some(REPORTS_FLOOR + 1));
     }
 }

@@ -58,8 +58,10 @@ pub enum Kind {
     LargeWrite,
     /// A transaction in which the lane's shard is a participant.
     Transaction,
-    /// A page of a query.
+    /// A page of a query that is likely to be short.
     Query,
+    /// A page of a query that is likely to be long. It costs one unit, because it soon leaves the foreground.
+    Report,
     /// A snapshot, a range delete or a transaction that writes to the log of every shard.
     Wide,
 }

@@ -1,9 +1,9 @@
 //! Validation, cursors, and the bounds on the work and the size of a page.
 
-use futures_util::future::join_all;
 use krita_proto::routing::PAGE_BYTES_MAX;
 
 use super::*;
+use crate::query::Length::{Long, Short};
 
 #[test]
 fn invalid_queries_are_rejected() {
@@ -157,12 +157,17 @@ fn shard_omits_a_value_larger_than_its_share_of_the_page() {
 }
 
 #[test]
-fn query_is_rejected_if_its_token_has_too_many_pages_in_progress() {
+fn length_of_a_page_is_predicted_from_earlier_queries_of_its_shape() {
     run(async |fixture| {
-        fixture.network.latency.set(Duration::from_millis(1));
-        let query = all();
-        let codes: Vec<_> =
-            join_all((0..65).map(|_| fixture.page(&query))).await.into_iter().filter_map(code).collect();
-        assert_eq!(codes, [ErrorCode::Overloaded]);
+        fixture.fill(2_100, |number| format!(r#"{{"a":{number}}}"#)).await;
+        let predict = |query| {
+            let page = ClientQuery::authorize(&fixture.authorizer, &Caller::Node, &encode(&query), TIMEOUT);
+            fixture.coordinator.predict(&page.unwrap())
+        };
+        let narrow = |prefix: &'static str| v1::Query { prefix: prefix.into(), ..filtered("a = 1") };
+        assert_eq!(["d/001"; 5].map(narrow).map(predict), [Short, Short, Short, Short, Long]);
+        fixture.results(narrow("d/001")).await;
+        fixture.results(filtered("a = 1")).await;
+        assert_eq!([narrow("d/002"), filtered("a = 77")].map(predict), [Short, Long]);
     });
 }

@@ -1,0 +1,74 @@
+//! Predicts whether a page will be long, so that the governor can queue reports apart from short queries.
+//!
+//! The request does not tell: a filter may use an index or scan everything. But applications repeat their queries with
+//! other values, so a core remembers the last result of each *shape*, which is a query without its values. A wrong
+//! prediction only puts a page into the other queue.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+
+use krita_json::Filter;
+use krita_node_api::range::position::Position;
+use krita_node_api::range::query::{ClientQuery, IndexUse};
+
+/// A page is long if it examines more keys and index entries than this.
+pub(super) const SHORT_EXAMINED_MAX: u64 = 2_048;
+
+/// Shapes whose hashes are equal modulo this number replace each other.
+const SHAPES_MAX: u64 = 4_096;
+
+/// So many pages of a new shape count as short before the first has ended.
+const TRIALS_MAX: u8 = 4;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Length {
+    Short,
+    Long,
+}
+
+#[derive(Clone, Copy)]
+enum Record {
+    Trials(u8),
+    Known(Length),
+}
+
+#[derive(Default)]
+pub(super) struct Shapes(RefCell<BTreeMap<u64, (u64, Record)>>);
+
+impl Shapes {
+    /// Predicts the length of a page that is about to be admitted.
+    pub(super) fn predict(&self, page: &ClientQuery) -> Length {
+        let shape = shape_of(page);
+        let mut shapes = self.0.borrow_mut();
+        let known = shapes.get(&(shape % SHAPES_MAX)).filter(|(known, _)| *known == shape);
+        match known.map_or(Record::Trials(0), |(_, record)| *record) {
+            Record::Known(length) => length,
+            Record::Trials(TRIALS_MAX) => Length::Long,
+            Record::Trials(trials) => {
+                shapes.insert(shape % SHAPES_MAX, (shape, Record::Trials(trials + 1)));
+                Length::Short
+            }
+        }
+    }
+
+    pub(super) fn record(&self, page: &ClientQuery, length: Length, end: &Position) {
+        // The remainder of a long query can be short.
+        if length == Length::Long || page.start == Position::Start || *end != Position::End {
+            let shape = shape_of(page);
+            self.0.borrow_mut().insert(shape % SHAPES_MAX, (shape, Record::Known(length)));
+        }
+    }
+}
+
+fn shape_of(ClientQuery { query, tenant, items_max, index_use, .. }: &ClientQuery) -> u64 {
+    // A digit or a hash tag usually starts an id.
+    let start = &query.range.start[..];
+    let id_at = start.iter().position(|byte| byte.is_ascii_digit() || *byte == b'{');
+    let mut hasher = DefaultHasher::new();
+    (tenant.to_wire(), &start[..id_at.unwrap_or(start.len())], id_at).hash(&mut hasher);
+    (query.filter.as_ref().map(Filter::paths), &query.order_by, *index_use == IndexUse::Forbidden)
+        .hash(&mut hasher);
+    (query.output, query.aggregation.is_some(), items_max.ilog2()).hash(&mut hasher);
+    hasher.finish()
+}
