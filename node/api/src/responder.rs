@@ -115,6 +115,11 @@ impl Responder {
         self.permit = Some(permit);
     }
 
+    /// Frees the permit of a request that waits in a queue with its own limits, so that it holds no other one back.
+    pub fn release_permit(&mut self) {
+        self.permit = None;
+    }
+
     /// Sets the deadline, after which the caller no longer waits for the response.
     #[inline]
     #[must_use]

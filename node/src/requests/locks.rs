@@ -22,7 +22,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Routes a read for update, or a release.
 #[inline(never)]
-pub(super) fn route(core: &Rc<Core>, request: ShardRequest, responder: Responder) {
+pub(super) fn route(core: &Rc<Core>, request: ShardRequest, mut responder: Responder) {
     let ShardOperation::Lock(lock) = &request.operation else { unreachable!("the router passes only locks") };
     // A leader on this core checks the connection itself.
     if lock.is_release || core.replicas.inspect(request.shard, Replica::is_leader) == Some(true) {
@@ -39,6 +39,8 @@ pub(super) fn route(core: &Rc<Core>, request: ShardRequest, responder: Responder
             if let Ok(response) = timeout(&core.runtime, CHECK_INTERVAL, response.as_mut()).await {
                 break response;
             }
+            // The request most likely waits for a busy key. Otherwise the leader's governor limits it.
+            responder.release_permit();
             if let Some(owner) = waiter.take_if(|_| !responder.is_wanted()) {
                 release(&core, owner, part);
             }

@@ -15,6 +15,7 @@ use krita_node_api::responder::{ReplySink, Responder};
 use krita_node_api::topology::cluster::Cluster;
 use krita_node_api::topology::view::View;
 use krita_node_base::failure::Failure;
+use krita_node_base::governor::Resource;
 use krita_node_base::tenant::Tenant;
 use krita_node_meta::ShardNumber;
 use krita_node_replica::admission::Origin;
@@ -336,8 +337,12 @@ impl Core {
                 super::snapshots::serve(self, shard, Job { request: *request, tenant, deadline }, responder);
             }
             ShardOperation::Lock(request) => {
-                let serve =
-                    self.transactions.read_for_update.clone().serve(shard, *request, deadline, responder);
+                let report = move || core.governor.record_rejection(Resource::Locks, tenant);
+                let serve = self
+                    .transactions
+                    .read_for_update
+                    .clone()
+                    .serve(shard, *request, deadline, responder, report);
                 self.runtime.spawn(TaskClass::Foreground, "read-for-update", serve);
             }
             ShardOperation::Queue(request) => {

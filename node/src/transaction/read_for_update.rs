@@ -11,6 +11,7 @@ use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;
 use krita_node_machine::command::step::KeyRange;
+use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
@@ -46,13 +47,15 @@ impl<H: Host> ReadForUpdate<H> {
         }
     }
 
-    /// Sends the response, and then holds the locks until they are released or expire.
+    /// Sends the response, and then holds the locks until they are released or expire. `on_rejection` is called if
+    /// the request fails because a key is busy.
     pub(crate) async fn serve(
         self: Rc<Self>,
         shard: ShardNumber,
         request: LockRequest,
         deadline: Instant,
-        responder: Responder,
+        mut responder: Responder,
+        on_rejection: impl FnOnce(),
     ) {
         if request.is_release {
             self.release(shard, request.owner);
@@ -72,6 +75,10 @@ impl<H: Host> ReadForUpdate<H> {
         if !fits || self.host.feature() < Feature::Contention.version() {
             return responder.result(self.read(shard, &request, deadline).await);
         }
+        let is_busy = self.busy_claim(shard, &claims).is_some();
+        if is_busy {
+            responder.release_permit();
+        }
         let lease = request.lease;
         match self.lock_and_read(shard, request, &claims, deadline, &responder).await {
             // A client that has disconnected cannot use the locks.
@@ -85,7 +92,12 @@ impl<H: Host> ReadForUpdate<H> {
                 let exclusive = claims.keys.iter().filter(|(_, mode)| *mode == Mode::Exclusive);
                 self.busy_keys.hand_over(exclusive.map(|(key, _)| key), guard, held_for, now);
             }
-            Err(failure) => responder.fail(&failure),
+            Err(failure) => {
+                if failure.contended || (is_busy && failure.code == ErrorCode::Overloaded) {
+                    on_rejection();
+                }
+                responder.fail(&failure);
+            }
         }
     }
 

@@ -154,7 +154,7 @@ impl Leader {
                 coordinator.clone().transact(SHARD, *transaction, deadline, responder).await;
             }
             ShardOperation::Lock(lock) => {
-                read_for_update.clone().serve(SHARD, *lock, deadline, responder).await
+                read_for_update.clone().serve(SHARD, *lock, deadline, responder, || ()).await
             }
             ShardOperation::Step(step) if request.shard == SHARD => {
                 participant.clone().execute(SHARD, *step, deadline, responder).await;

@@ -223,7 +223,7 @@ impl FakeCluster {
                 service.participant.clone().execute(shard, *step, deadline, responder).await
             }
             ShardOperation::Lock(lock) => {
-                service.read_for_update.clone().serve(shard, *lock, deadline, responder).await
+                service.read_for_update.clone().serve(shard, *lock, deadline, responder, || ()).await
             }
             ShardOperation::Snapshot(_) => {
                 service.snapshots.clone().open(request.tenant, shard, deadline, responder).await
