@@ -200,8 +200,10 @@ impl<'a> ShardRead<'a> {
                     self.reader.record_miss(nominee.key());
                 }
                 self.charged += usize::from(self.end.is_some());
-                // A short, scanned value takes too little time to read the clock for. The turn's end does that.
-                let is_quick = self.query.filter_bytes <= QUICK_BYTES_MAX
+                // A short, scanned value takes too little time to read the clock for each. But whole turns of all
+                // shards can exceed the deadline on a busy core.
+                let is_quick = !self.charged.is_multiple_of(16)
+                    && self.query.filter_bytes <= QUICK_BYTES_MAX
                     && nominee.slot.as_ref().is_some_and(|slot| {
                         slot.extents().is_empty() && slot.value_length() as usize <= QUICK_BYTES_MAX
                     });
