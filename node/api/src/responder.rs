@@ -120,6 +120,11 @@ impl Responder {
         self.permit = None;
     }
 
+    /// Takes the permit of a request whose work may end before its response is sent.
+    pub fn take_permit(&mut self) -> Option<Permit> {
+        self.permit.take()
+    }
+
     /// Sets the deadline, after which the caller no longer waits for the response.
     #[inline]
     #[must_use]

@@ -64,6 +64,7 @@ struct Page<'a, H> {
     coordinator: &'a Coordinator<H>,
     request: &'a ClientQuery,
     stages: &'a StageRecorder,
+    on_failed_round: &'a dyn Fn(),
     node_number: u32,
     level: Level,
     /// The parts of the page's plan.
@@ -138,12 +139,13 @@ impl<H: Host> Coordinator<H> {
         self.shapes.predict(request)
     }
 
-    /// Reads the next page, within `timeout`.
+    /// Reads the next page, within `timeout`. Calls `on_failed_round` whenever a shard must be retried.
     pub(crate) async fn page(
         &self,
         request: &ClientQuery,
         timeout: Duration,
         stages: &StageRecorder,
+        on_failed_round: &dyn Fn(),
     ) -> Result<v1::QueryReply, Failure> {
         stages.enter("plan");
         let cluster = self.replicas.cluster().ok_or_else(|| self.replicas.not_serving())?;
@@ -175,6 +177,7 @@ impl<H: Host> Coordinator<H> {
                 coordinator: self,
                 request,
                 stages,
+                on_failed_round,
                 node_number: cluster.node_number,
                 level: if feature >= Feature::NodeFanOut.version() { Level::Nodes } else { Level::Shards },
                 parts: parts.clone(),
@@ -265,6 +268,9 @@ impl<H: Host> Page<'_, H> {
             let mut last_failure = None;
             for response in responses {
                 last_failure = self.receive(&mut merge, &round, response)?.or(last_failure);
+            }
+            if last_failure.is_some() {
+                (self.on_failed_round)();
             }
             if last_failure.is_some() && self.replan() {
                 (merge, groups) = (self.new_merge(), PageGroups::new(&self.request.query));

@@ -20,7 +20,7 @@ use krita_runtime::{Instant, Runtime};
 use crate::query::aggregates::PageGroups;
 use crate::query::explain::Reports;
 use crate::query::merge::{Level, Merge, NODE_EXAMINED_MAX, Round};
-use crate::query::rounds::{Host, Reads, ShardPart, timeout_ms};
+use crate::query::rounds::{Host, PeerRequests, Reads, ShardPart, timeout_ms};
 
 /// The most hash ranges in one request.
 pub(super) const PARTS_MAX: usize = 1_024;
@@ -32,6 +32,7 @@ pub(crate) struct NodeReader<H> {
     runtime: Runtime,
     host: H,
     memory: MemoryBudget,
+    peer_requests: PeerRequests,
 }
 
 /// A validated request.
@@ -60,7 +61,17 @@ enum Stopped {
 
 impl<H: Host> NodeReader<H> {
     pub(crate) fn new(runtime: Runtime, host: H, memory: MemoryBudget) -> Self {
-        Self { runtime, host, memory }
+        Self { runtime, host, memory, peer_requests: PeerRequests::new() }
+    }
+
+    /// Like [`Self::read`], but fails if other nodes have too many requests in progress.
+    pub(crate) async fn read_for_peer(
+        &self,
+        node: u32,
+        wire: v1::QueryNode,
+    ) -> Result<v1::QueryNodeReply, Failure> {
+        let _share = self.peer_requests.admit()?;
+        self.read(node, wire).await
     }
 
     /// Reads the request's shards. `node` is the number of this node.

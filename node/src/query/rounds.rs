@@ -1,10 +1,12 @@
 //! Sends one round of `QueryShards` to the cores that own some shards. [`super::node_reader`] does that within its
 //! node. The coordinator does it across the cluster while some nodes cannot merge their own shards.
 
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use krita_node_base::budget::{Budget, Share};
 use krita_node_base::failure::Failure;
 use krita_node_meta::indexes::NamedIndex;
 use krita_node_replica::context::fan_out::{self, Batch, Destination, Topology};
@@ -42,6 +44,23 @@ pub(crate) trait Host: Topology {
 
     /// Reports that a shard is read without a quorum after this failure.
     fn record_fallback(&self, shard: ShardNumber, failure: &Failure);
+}
+
+/// Bounds the requests of one kind from other cores and nodes, which this core's governor has not admitted.
+pub(super) struct PeerRequests(Rc<Budget>);
+
+impl PeerRequests {
+    const MAX: u64 = 256;
+
+    pub(super) fn new() -> Self {
+        Self(Budget::new(Self::MAX))
+    }
+
+    /// Counts a request until the result is dropped.
+    pub(super) fn admit(&self) -> Result<Share, Failure> {
+        let share = self.0.try_take(1);
+        share.ok_or_else(|| Failure::overloaded("too many queries are in progress on a node; retry later"))
+    }
 }
 
 /// What one source of a merge reads in a round, and from which node.

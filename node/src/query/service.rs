@@ -30,6 +30,7 @@ use krita_runtime::{Instant, Runtime, TaskClass, timeout};
 use crate::query::merge::{EXAMINED_MAX, Limits};
 use crate::query::progress::Progress;
 use crate::query::race::{ReadyIndex, Rules};
+use crate::query::rounds::PeerRequests;
 use crate::query::shard_read::{Bounds, ShardRead};
 use crate::query::slice::Slice;
 use crate::query::view_reader::ViewReader;
@@ -49,6 +50,7 @@ pub(crate) struct QueryService {
     runtime: Runtime,
     replicas: Rc<ReplicaSet>,
     metrics: Rc<CoreMetrics>,
+    peer_requests: PeerRequests,
 }
 
 /// A validated request, without its shards.
@@ -79,14 +81,20 @@ impl QueryService {
             runtime: handles.runtime.clone(),
             replicas: handles.replicas.clone(),
             metrics: handles.metrics.clone(),
+            peer_requests: PeerRequests::new(),
         }
     }
 
     /// Starts a task that answers the request.
     pub(crate) fn on_request(self: &Rc<Self>, wire: v1::QueryShards, responder: Responder) {
+        let share = match self.peer_requests.admit() {
+            Ok(share) => share,
+            Err(failure) => return responder.fail(&failure),
+        };
         let service = self.clone();
         self.runtime.spawn(TaskClass::Foreground, "query-shards", async move {
             let reply = service.serve(&wire, responder.interest()).await;
+            drop(share);
             responder.result(reply);
         });
     }

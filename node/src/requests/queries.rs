@@ -1,5 +1,6 @@
 //! Connects this core's query coordinator to the front ends, to the other cores, and to the fallback of reads.
 
+use std::cell::Cell;
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -9,6 +10,7 @@ use krita_node_api::context::messages::NodeRequest;
 use krita_node_api::range::query::ClientQuery;
 use krita_node_api::responder::{Interest, Responder};
 use krita_node_base::failure::Failure;
+use krita_node_base::governor::Ending;
 use krita_node_meta::indexes::NamedIndex;
 use krita_node_replica::context::fan_out::Destination;
 use krita_proto::sharding::{ShardNumber, ShardRing};
@@ -25,11 +27,17 @@ pub(super) fn serve(core: &Rc<Core>, query: Rc<ClientQuery>, timeout: Duration, 
     if let Some(removed) = core.replication.node_removal.failure() {
         return responder.fail(&removed);
     }
-    let (owned, responder) = (core.clone(), responder.until(core.runtime.now() + timeout));
+    let (owned, mut responder) = (core.clone(), responder.until(core.runtime.now() + timeout));
     core.runtime.spawn(TaskClass::Foreground, "query", async move {
+        // A page that waits for a shard or for its client uses no CPU, so it must not hold other pages back.
+        let permit = Cell::new(responder.take_permit());
         let page = async {
             let stages = responder.stage_recorder();
-            let page = owned.query_coordinator.page(&query, timeout, &stages).await?;
+            let page = owned.query_coordinator.page(&query, timeout, &stages, &|| permit.set(None)).await;
+            if let Some(permit) = permit.take() {
+                permit.finish(if page.is_ok() { Ending::Served } else { Ending::Failed });
+            }
+            let page = page?;
             stages.enter("reply");
             responder.reserve_space(&owned.runtime, page.encoded_len() as u64).await?;
             Ok(page)
@@ -45,7 +53,7 @@ pub(crate) fn serve_node(core: &Rc<Core>, request: v1::QueryNode, responder: Res
     let Some(cluster) = core.replicas.cluster() else { return responder.fail(&core.replicas.not_serving()) };
     let owned = core.clone();
     core.runtime.spawn(TaskClass::Foreground, "query-node", async move {
-        let read = pin!(owned.node_reader.read(cluster.node_number, request));
+        let read = pin!(owned.node_reader.read_for_peer(cluster.node_number, request));
         let reply = responder.interest().bound(&owned.runtime, read).await;
         responder.result(reply);
     });

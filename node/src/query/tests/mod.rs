@@ -242,7 +242,7 @@ impl Fixture {
 
     async fn page_as(&self, caller: &Caller, query: &v1::Query) -> Result<v1::QueryReply, Failure> {
         let query = ClientQuery::authorize(&self.authorizer, caller, &encode(query), TIMEOUT)?;
-        self.coordinator.page(&query, query.timeout(), &Default::default()).await
+        self.coordinator.page(&query, query.timeout(), &Default::default(), &|| ()).await
     }
 
     async fn page(&self, query: &v1::Query) -> Result<v1::QueryReply, Failure> {
