@@ -215,7 +215,9 @@ impl<H: Host> LockManager<H> {
             guard.waited_for.get_or_insert(index);
             guard.set_state(state);
             waiting.get_or_insert_with(|| WaitTimer::start(&self.host));
-            let waiters = self.with_queue(shard, |queue| queue.waiting()).filter(|_| claims.is_advisory());
+            // The wait for a replicated lock drives the resolver, so it keeps its interval.
+            let is_spaced = claims.is_advisory() && state == State::Queued;
+            let waiters = self.with_queue(shard, |queue| queue.waiting()).filter(|_| is_spaced);
             let interval = POLL_INTERVAL.max(POLL_SPACING * waiters.unwrap_or(0) as u32);
             let _elapsed = timeout(self.host.runtime(), time_left.min(interval), guard.wake.notified()).await;
         }

@@ -28,9 +28,12 @@ pub(super) const ASK_AFTER: Duration = Duration::from_millis(100);
 /// The age at which a participant asks for the decision in any case.
 const OVERDUE_AFTER: Duration = Duration::from_secs(1);
 
-/// The age at which a participant demands an abort, if a request waits for a lock. The prepares have timed out by then.
+/// The age at which a participant demands an abort, if a request waits for a lock. A client's attempt lasts longer.
 /// A coordinator of an earlier release aborts only on demand, or when the attempt expires.
-const ABORT_AFTER: Duration = Duration::from_secs(3);
+const ABORT_AFTER: Duration = Duration::from_millis(1_500);
+
+// A waiter must not treat a transaction as in doubt before its abort was demanded.
+const _: () = assert!(ABORT_AFTER.as_millis() < IN_DOUBT_AFTER.as_millis());
 
 /// The time until the next pass grows with the transactions that a pass has visited and resolved, so the resolver's
 /// share of the CPU stays small under any load.
