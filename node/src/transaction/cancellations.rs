@@ -4,15 +4,15 @@
 //! cancel meanwhile, so a busy key would never recover.
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::pin::pin;
 
 use futures_util::future::{Either, select};
 use krita_proto::sharding::ShardNumber;
 use krita_runtime::Notify;
 
-/// The most releases that are remembered for requests that have not arrived.
-const EARLY_RELEASES_MAX: usize = 1_024;
+/// The most releases that are remembered for requests that have not arrived. Thousands can wait for admission.
+const EARLY_RELEASES_MAX: usize = 32_768;
 
 /// A shard, and the id of a lock owner. A client knows that id before it knows its priority.
 type Owner = (ShardNumber, u64);
@@ -22,8 +22,10 @@ pub(super) struct Cancellations {
     /// The waiting requests, by owner and arrival. The limits on requests in flight bound the map.
     waiting: RefCell<BTreeMap<(Owner, u64), Notify>>,
     arrivals: Cell<u64>,
-    /// The releases that may have overtaken their requests, oldest first.
-    early: RefCell<VecDeque<Owner>>,
+    /// The releases that may have overtaken their requests, by owner and arrival.
+    early: RefCell<BTreeSet<(Owner, u64)>>,
+    /// The latest insertions into `early`, oldest first. It includes all of its entries.
+    early_order: RefCell<VecDeque<(Owner, u64)>>,
 }
 
 impl Cancellations {
@@ -52,15 +54,34 @@ impl Cancellations {
     /// Remembers a release that found nothing to release.
     pub(super) fn record_early_release(&self, owner: Owner) {
         let mut early = self.early.borrow_mut();
-        if early.len() == EARLY_RELEASES_MAX {
-            early.pop_front();
+        let mut order = self.early_order.borrow_mut();
+        if order.len() == EARLY_RELEASES_MAX
+            && let Some(oldest) = order.pop_front()
+        {
+            early.remove(&oldest);
         }
-        early.push_back(owner);
+        let entry = (owner, self.arrivals.replace(self.arrivals.get() + 1));
+        early.insert(entry);
+        order.push_back(entry);
     }
 
     /// Whether the owner's release has already arrived. It cancels one request, so a client that retries succeeds.
     pub(super) fn take_early_release(&self, owner: Owner) -> bool {
         let mut early = self.early.borrow_mut();
-        early.iter().position(|released| *released == owner).and_then(|at| early.remove(at)).is_some()
+        let entry = early.range((owner, 0)..=(owner, u64::MAX)).next().copied();
+        entry.is_some_and(|entry| early.remove(&entry))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn early_release_cancels_one_request_unless_it_was_evicted() {
+        let cancellations = Cancellations::default();
+        let owner = |id| (ShardNumber(1), id);
+        (0..=EARLY_RELEASES_MAX as u64).for_each(|id| cancellations.record_early_release(owner(id)));
+        assert_eq!([0, 1, 1].map(|id| cancellations.take_early_release(owner(id))), [false, true, false]);
     }
 }
