@@ -159,11 +159,14 @@ impl<G> Waiting<'_, G> {
         self.keys.add_credit(&self.key, -LEAVE_CREDIT);
     }
 
-    /// Whether the request has too little time left to use the lock, while another waiter has enough.
+    /// Whether the request has too little time left to use the lock, while another waiter has enough. The commit
+    /// may have a later deadline than the read, so this applies only while the key is losing waiters.
     pub(super) fn would_waste_turn(&self, now: Instant) -> bool {
         let key = &self.keys.keys.borrow()[&self.key];
         let has_time = |waiter: &Waiter<G>| waiter.deadline >= key.commit_by(now);
-        !has_time(&key.waiters[&self.position]) && key.waiters.values().rev().any(has_time)
+        key.credit >= PROMOTION_COST
+            && !has_time(&key.waiters[&self.position])
+            && key.waiters.values().rev().any(has_time)
     }
 }
 
@@ -175,5 +178,24 @@ impl<G> Drop for Waiting<'_, G> {
         if waiters.is_empty() {
             keys.remove(&self.key);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn short_timeout_loses_its_turn_only_while_waiters_leave_for_good() {
+        let keys = BusyKeys::<()>::new();
+        let key = Bytes::from("a");
+        let at = |ms| Instant::default() + Duration::from_millis(ms);
+        let [hasty, patient] = [10, 10_000].map(|ms| keys.join(key.clone(), 1, at(ms), None));
+        keys.hand_over(std::iter::once(&key), (), Some(Duration::from_secs(1)), at(0));
+        assert!(!hasty.would_waste_turn(at(0)));
+        hasty.record_leave();
+        assert!(hasty.would_waste_turn(at(0)) && !patient.would_waste_turn(at(0)));
+        hasty.record_return();
+        assert!(!hasty.would_waste_turn(at(0)));
     }
 }

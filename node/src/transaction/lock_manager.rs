@@ -16,6 +16,7 @@ use std::time::Duration;
 use krita_node_api::rejection::lock_timeout;
 use krita_node_api::request::transaction::IfUndecided;
 use krita_node_api::request::{Condition, KeyOperation, Write, request_id};
+use krita_node_api::responder::Interest;
 use krita_node_base::failure::Failure;
 use krita_node_machine::Machine;
 use krita_node_machine::command::step::{KeyRange, TransactionId};
@@ -173,6 +174,15 @@ impl<H: Host> LockManager<H> {
 
     /// Waits until no older request and no replicated lock conflicts with the request.
     pub(super) async fn acquire(self: &Rc<Self>, request: Request<'_>) -> Result<Guard<H>, WaitError> {
+        self.acquire_while(request, &Interest::default()).await
+    }
+
+    /// Like [`Self::acquire`], but fails when the caller has gone. Unlike [`Interest::bound`], it adds no timer.
+    pub(super) async fn acquire_while(
+        self: &Rc<Self>,
+        request: Request<'_>,
+        interest: &Interest,
+    ) -> Result<Guard<H>, WaitError> {
         let Request { shard, priority, claims, conditions, holding, deadline } = request;
         if !self.host.with_shard(shard, |shard| shard.is_current())? {
             // Wait for the previous leader's last entries, because they may take locks.
@@ -220,6 +230,7 @@ impl<H: Host> LockManager<H> {
             let waiters = self.with_queue(shard, |queue| queue.waiting()).filter(|_| is_spaced);
             let interval = POLL_INTERVAL.max(POLL_SPACING * waiters.unwrap_or(0) as u32);
             let _elapsed = timeout(self.host.runtime(), time_left.min(interval), guard.wake.notified()).await;
+            interest.check()?;
         }
     }
 

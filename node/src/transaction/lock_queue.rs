@@ -22,6 +22,11 @@ use krita_runtime::{Instant, Notify};
 const WAITERS_MAX: usize = 4_096;
 const LEASES_MAX: usize = 4_096;
 
+/// A read for update does not join this many waiters for one key, so that the shard has capacity for other keys.
+const KEY_WAITERS_MAX: usize = 1_024;
+
+const _: () = assert!(KEY_WAITERS_MAX < WAITERS_MAX && KEY_WAITERS_MAX < LEASES_MAX);
+
 /// The most ranges that all advisory locks may claim. The same limit applies separately to prepares. Every write checks
 /// all of these ranges.
 const RANGES_MAX: usize = 1_024;
@@ -209,6 +214,18 @@ impl LockQueue {
         self.waiting > WAITERS_MAX
     }
 
+    /// The index of a key that has too many waiters for a further one, and that `owner` has not claimed yet.
+    pub(super) fn full_claim(&self, owner: u64, claims: &Claims) -> Option<usize> {
+        if self.waiting < KEY_WAITERS_MAX {
+            return None;
+        }
+        claims.keys.iter().position(|(key, _)| {
+            let entries = || self.by_key.claims_on(key).chain(self.parked_by_key.claims_on(key));
+            entries().filter(|(ticket, _)| !self.granted.contains(ticket)).count() >= KEY_WAITERS_MAX
+                && entries().all(|(ticket, _)| ticket.priority.id != owner)
+        })
+    }
+
     /// Adds a queued entry. `wake` is notified when it may be able to proceed.
     pub(super) fn insert(&mut self, priority: Priority, claims: Rc<Claims>, wake: Notify) -> Ticket {
         self.arrivals += 1;
@@ -285,6 +302,12 @@ impl LockQueue {
     pub(super) fn youngest_holder_ms(&self, claims: &Claims) -> Option<u64> {
         let holders = self.conflicts(claims).filter(|(_, other)| self.granted.contains(other));
         holders.map(|(_, holder)| holder.priority.began_ms).max()
+    }
+
+    /// Whether a request with this priority would take a key from a holder other than `except`.
+    pub(super) fn would_wound(&self, priority: Priority, claims: &Claims, except: Priority) -> bool {
+        let mut holders = self.conflicts(claims).filter(|(_, other)| self.granted.contains(other));
+        holders.any(|(_, holder)| holder.priority > priority && holder.priority != except)
     }
 
     /// The keys that an owner has been granted.
@@ -556,6 +579,27 @@ mod tests {
         assert!(queue.has_too_many_waiters() && queue.has_capacity_for(&keys(&["b"], Mode::Write)));
         queue.set_state(waiters[0].ticket, State::Running);
         assert!(!queue.has_too_many_waiters());
+    }
+
+    #[test]
+    fn full_key_rejects_only_its_own_new_waiters() {
+        let mut queue = LockQueue::default();
+        let claims = |key| keys(&["free", key], Mode::Exclusive);
+        for _ in 0..KEY_WAITERS_MAX {
+            enqueue(&mut queue, began(1), keys(&["a"], Mode::Exclusive));
+        }
+        let full = [(2, "a"), (1, "a"), (2, "b")].map(|(owner, key)| queue.full_claim(owner, &claims(key)));
+        assert_eq!(full, [Some(1), None, None]);
+    }
+
+    #[test]
+    fn older_request_would_wound_the_holder_of_any_of_its_keys() {
+        let mut queue = LockQueue::default();
+        let holder = enqueue(&mut queue, began(5), keys(&["b"], Mode::Exclusive));
+        queue.set_state(holder.ticket, leased());
+        let claims = keys(&["a", "b"], Mode::Exclusive);
+        let wounds = |(ms, except)| queue.would_wound(began(ms), &claims, began(except));
+        assert_eq!([(4, 1), (6, 1), (4, 5)].map(wounds), [true, false, false]);
     }
 
     #[test]

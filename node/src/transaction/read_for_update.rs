@@ -152,6 +152,9 @@ impl<H: Host> ReadForUpdate<H> {
         if retried.is_some() && self.cancellations.take_early_release((shard, id)) {
             return Err(canceled());
         }
+        if let Some(index) = self.locks.with_queue(shard, |queue| queue.full_claim(id, claims)).flatten() {
+            return Err(too_many_waiters(index));
+        }
         // If the response to an earlier copy was lost, the request must not wait for its own locks.
         let earlier =
             retried.and_then(|_| self.locks.with_queue(shard, |queue| queue.priority_of(id)).flatten());
@@ -181,19 +184,32 @@ impl<H: Host> ReadForUpdate<H> {
             let priority = Priority { began_ms, ..priority };
             Request { shard, priority, claims: claims.clone(), conditions: &[], holding: None, deadline }
         };
+        let interest = responder.interest();
         let acquire = async {
             let Promotion { began_ms, previous } =
-                match select(pin!(self.locks.acquire(wanted(priority.began_ms))), promotion).await {
+                match select(pin!(self.locks.acquire_while(wanted(priority.began_ms), &interest)), promotion)
+                    .await
+                {
                     Either::Left((result, _)) => return result,
                     Either::Right((Err(_), in_order)) => return in_order.await,
                     Either::Right((Ok(promotion), _)) => promotion,
                 };
-            self.await_commit(shard, request, deadline).await;
+            let has_committed = self.await_commit(shard, request, deadline).await;
+            let promoted = Priority { began_ms, ..priority };
+            let next = self.locks.with_queue(shard, |queue| match queue.priority_of(priority.id) {
+                // With different priorities, two copies of the request would wait for each other's lock.
+                Some(of_copy) => of_copy,
+                None if has_committed && !queue.would_wound(promoted, claims, previous.priority()) => {
+                    promoted
+                }
+                // The promotion would waste a holder's work.
+                None => priority,
+            });
             drop(previous);
-            self.locks.acquire(wanted(began_ms)).await
+            self.locks.acquire_while(wanted(next.unwrap_or(priority).began_ms), &interest).await
         };
         let acquired = self.cancellations.unless_canceled((shard, priority.id), acquire).await;
-        let late = busy.filter(|_| waiting.as_ref().is_some_and(|it| it.would_waste_turn(self.host.now())));
+        let late = busy.filter(|_| observed.is_some_and(|it| it.would_waste_turn(self.host.now())));
         let error = match (acquired.filter(|_| responder.is_wanted()), late) {
             (Some(Ok(guard)), None) => {
                 let waited = guard.waited_for().is_some() || guard.priority() != priority;
@@ -229,15 +245,16 @@ impl<H: Host> ReadForUpdate<H> {
     }
 
     /// Briefly waits for the replicated locks of the previous holder, which a promoted request could otherwise abort.
-    async fn await_commit(&self, shard: ShardNumber, request: &LockRequest, deadline: Instant) {
+    /// Returns whether they have been released.
+    async fn await_commit(&self, shard: ShardNumber, request: &LockRequest, deadline: Instant) -> bool {
         let is_locked = self.host.transactions(shard, |known| {
             request.keys.iter().any(|(key, _)| known.locks().writer(key).is_some())
         });
-        if is_locked == Some(true) {
-            drop(
-                timeout(self.host.runtime(), ASK_AFTER, Box::pin(self.read(shard, request, deadline))).await,
-            );
+        if is_locked != Some(true) {
+            return true;
         }
+        let read = Box::pin(self.read(shard, request, deadline));
+        matches!(timeout(self.host.runtime(), ASK_AFTER, read).await, Ok(Ok(_)))
     }
 
     async fn read(
@@ -260,6 +277,11 @@ impl<H: Host> ReadForUpdate<H> {
 /// The error is retryable, because a transaction that continues may also release its locks.
 fn canceled() -> Failure {
     Failure::overloaded("cannot lock the keys: the lock owner has released its locks meanwhile; retry")
+}
+
+fn too_many_waiters(index: usize) -> Failure {
+    let failure = Failure::overloaded("cannot lock a key: too many requests are waiting for it; retry later");
+    Failure { contended: true, operation: index as u32, ..failure }
 }
 
 /// Copies the request's keys and ranges into claims, so that a lock does not retain the buffer in which its request

@@ -26,11 +26,9 @@ struct Payer {
     patience: Duration,
     /// The account is on shard 1.
     coordinator: u32,
-    /// Whether the transaction already has a priority from another lock.
-    has_priority: bool,
 }
 
-const PAYER: Payer = Payer { attempt: SECOND, patience: SECOND, coordinator: 1, has_priority: false };
+const PAYER: Payer = Payer { attempt: SECOND, patience: SECOND, coordinator: 1 };
 
 async fn lock(
     cluster: &Rc<FakeCluster>,
@@ -53,12 +51,8 @@ async fn lock(
 async fn pay(cluster: &Rc<FakeCluster>, payer: Payer) -> Option<Duration> {
     let (runtime, began) = (&cluster.runtime, cluster.runtime.now());
     let id = runtime.random_u64();
-    let mut request =
-        v1::LockRequest { owner: Some(v1::LockOwner { began_ms: 0, id }), ..Default::default() };
+    let request = v1::LockRequest { owner: Some(v1::LockOwner { began_ms: 0, id }), ..Default::default() };
     let payment = async {
-        if payer.has_priority {
-            request.owner = lock(cluster, &id.to_string(), request.clone(), SECOND).await.unwrap().lock_owner;
-        }
         let reply = loop {
             match lock(cluster, "account", request.clone(), payer.attempt).await {
                 Ok(reply) => break reply,
@@ -125,8 +119,8 @@ fn busy_key_commits_across_shards_while_clients_retry() {
 }
 
 #[test]
-fn waiter_without_time_to_commit_gets_no_lock() {
-    check_overload(Payer { attempt: SECOND / 2, patience: SECOND / 2, has_priority: true, ..PAYER });
+fn busy_key_commits_while_clients_have_short_timeouts() {
+    check_overload(Payer { attempt: SECOND / 2, patience: SECOND / 2, ..PAYER });
 }
 
 #[test]
