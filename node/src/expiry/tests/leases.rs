@@ -127,9 +127,11 @@ fn backlog_of_expired_keys_does_not_delay_a_lease() {
     run(async |shard| {
         shard.fill(20_000, Expiry::At { at_ms: 1 }).await;
         shard.write(grant(100)).await;
+        shard.pass(200).await;
         shard.start_sweeper();
-        shard.pass(350).await;
-        assert!(!shard.get("lock").await.found && shard.stored().await > 0);
+        shard.pass(150).await;
+        assert!(!shard.get("lock").await.found);
+        assert!(shard.stored().await > 0, "the backlog remains");
     });
 }
 
