@@ -39,12 +39,7 @@ pub(crate) struct ReadForUpdate<H: Host> {
 
 impl<H: Host> ReadForUpdate<H> {
     pub(super) fn new(host: H, locks: Rc<LockManager<H>>) -> Self {
-        Self {
-            host,
-            locks,
-            cancellations: Cancellations::default(),
-            busy_keys: BusyKeys::new(),
-        }
+        Self { host, locks, cancellations: Cancellations::default(), busy_keys: BusyKeys::new() }
     }
 
     /// Sends the response, and then holds the locks until they are released or expire. `on_rejection` is called if

@@ -136,7 +136,8 @@ impl Verifier {
             Job::Enforce(step) => step,
             Job::Verify { index, round, from } => {
                 let batch = self.read(leader, &index, from).await?;
-                claimed_bytes = batch.demands.wanted().iter().map(|it| it.key.len() + it.value.len()).sum();
+                claimed_bytes =
+                    batch.demands.wanted().iter().map(|it| it.key.len() + size_of_val(&it.value)).sum();
                 match self.find_duplicates(host, leader, &batch).await? {
                     none if none.is_empty() => UniqueStep::Verified { id: index.id, round, next: batch.next },
                     duplicates => UniqueStep::Fail { id: index.id, round, duplicates },
