@@ -16,7 +16,7 @@ use bytes::BytesMut;
 use futures_util::io::AsyncWrite;
 use krita_proto::frame::{self, Flags, FrameError, FrameKind, FrameMessage};
 use krita_proto::version_floor;
-use krita_runtime::{Instant, Notify, Runtime};
+use krita_runtime::{Instant, Notify, Runtime, TaskClass};
 
 use crate::connection::BYTES_PER_TURN;
 use crate::memory::{ReadPace, Reservation, UNMETERED_BYTES};
@@ -370,6 +370,10 @@ async fn write_until_closed(writer: &mut Writer, queue: &Queue) -> io::Result<()
             continue;
         }
         queue.writing.set(buffer.len());
+        if queue.buffers.get() != Buffers::Unmetered {
+            // The other end has turned out to be a client.
+            writer.runtime.set_class(TaskClass::Foreground);
+        }
         let reserved = queue.reserved.take();
         writer.write_all(&buffer, queue, reserved.iter().max_by_key(|held| held.bytes())).await?;
         writer.step(|transport, context| transport.poll_flush(context)).await?;

@@ -9,7 +9,7 @@ use krita_net::http::{
 };
 use krita_node_api::access::Origin;
 use krita_node_base::failure::Failure;
-use krita_runtime::{Runtime, timeout};
+use krita_runtime::{Runtime, TaskClass, timeout};
 
 use crate::gateway::Gateway;
 use crate::rest::cors::Page;
@@ -66,6 +66,8 @@ impl HttpService for Service {
     fn call(&self, request: Request<IncomingBody>) -> impl Future<Output = Response<OutgoingBody>> + 'static {
         let gateway = self.0.clone();
         async move {
+            // Until its token is known, the request may be a health check on a connection that a flood also uses.
+            gateway.runtime().set_class(TaskClass::Foreground);
             gateway.await_founding(request.uri().path()).await;
             match grpc::is_grpc(request.headers().get(header::CONTENT_TYPE)) {
                 true => grpc::serve(gateway, request).await,

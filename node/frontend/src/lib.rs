@@ -14,6 +14,7 @@
 
 mod admission;
 mod aggregating;
+mod audited_sink;
 pub mod backend;
 mod batch_audit;
 mod batch_plan;

@@ -12,7 +12,6 @@ use bytes::Bytes;
 use krita_net::{
     FrameReceiver, FrameSender, Incoming, MemoryBudget, ReceiveError, Received, Reservation, tunnel,
 };
-use krita_node_api::access::events::Described;
 use krita_node_api::access::{Auditor, Authorizer, Caller, Origin};
 use krita_node_api::context::messages::NodeRequest;
 use krita_node_api::context::old_clients::Registration;
@@ -23,7 +22,6 @@ use krita_node_api::request::long_poll::LongPoll;
 use krita_node_api::responder::{ReplySink, Responder};
 use krita_node_api::tracer::{Span, Tracer};
 use krita_node_base::addresses::ConnectionSlot;
-use krita_node_base::budget::{Budget, Share};
 use krita_node_base::failure::Failure;
 use krita_node_base::governor::Governor;
 use krita_node_base::rates::{Charge, Limiter, Rejection};
@@ -34,9 +32,9 @@ use krita_proto::{v1, version_floor};
 use krita_runtime::{Runtime, TaskClass};
 
 use crate::admission::Admission;
+use crate::audited_sink::AuditedSink;
 use crate::backend::{Backend, PeerHandler, unexpected_frame};
 use crate::bundles::{Bundles, Sender};
-use crate::executor::decode_failure;
 use crate::in_flight::{ConnectionSink, InFlight, LargeSink, LongPollSink, REQUEST_BYTES};
 use crate::long_polls::LongPolls;
 use crate::range_request::RangeRequest;
@@ -674,40 +672,6 @@ fn not_forwarded_by_member(request: &ShardRequest) -> Failure {
     }
 }
 
-/// Audits the response to one request, and passes it on.
-struct AuditedSink {
-    inner: Rc<dyn ReplySink>,
-    auditor: Rc<Auditor>,
-    caller: Caller,
-    described: Cell<Option<Described>>,
-}
-
-impl ReplySink for AuditedSink {
-    fn reply(&self, ticket: u64, kind: FrameKind, body: Bytes) {
-        if let Some(described) = self.described.take() {
-            let failure = (kind == FrameKind::Error).then(|| decode_failure(&body));
-            self.auditor.record(&self.caller, described, failure.as_ref());
-        }
-        self.inner.reply(ticket, kind, body);
-    }
-
-    fn is_open(&self) -> bool {
-        self.inner.is_open()
-    }
-
-    fn budgets(&self) -> Option<(&Rc<Budget>, &MemoryBudget)> {
-        self.inner.budgets()
-    }
-
-    fn hold(&self, ticket: u64, share: Share, reservation: Option<Reservation>) {
-        self.inner.hold(ticket, share, reservation);
-    }
-
-    fn admit(&self, ticket: u64, bytes: usize) -> bool {
-        self.inner.admit(ticket, bytes)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use krita_net::{ConnectError, Connection};
@@ -715,6 +679,7 @@ mod tests {
     use krita_proto::frame::{Flags, FrameMessage};
 
     use super::*;
+    use crate::executor::decode_failure;
     use crate::testing::{ADMIN_TOKEN, MEMBER, READER_TOKEN, run};
 
     fn client(token: &str) -> v1::Hello {

@@ -6,6 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::select;
+use krita_node_base::failure::Failure;
 use krita_node_meta::node_of;
 use krita_node_replica::replica::raft_time;
 use krita_proto::sharding::ShardNumber;
@@ -50,6 +51,7 @@ impl Core {
             self.tick_replicas(self.runtime.now(), false);
         }
         self.cluster.gossip.wait_until_left().await;
+        self.governor.reject_all(&Failure::not_ready("the node is shutting down"));
         // Let the last responses be sent.
         self.runtime.pause().await;
         self.runtime.sleep(Duration::from_millis(50)).await;

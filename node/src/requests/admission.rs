@@ -7,11 +7,13 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_engine::LARGE_ENTRY_BYTES;
+use krita_net::memory::UNMETERED_BYTES;
 use krita_node_api::queue::layout::{self, Area};
 use krita_node_api::range::position::Position;
 use krita_node_api::request::transaction::Transaction;
 use krita_node_api::request::{Action, Condition, KeyOperation, ShardOperation, ShardRequest, Write};
 use krita_node_api::responder::Responder;
+use krita_node_base::failure::Failure;
 use krita_node_base::governor::{Kind, Lane, Work};
 use krita_node_base::tenant::Tenant;
 use krita_node_frontend::range_request::RangeRequest;
@@ -136,7 +138,7 @@ fn enqueue(
             responder.hold(permit);
             start(&core, deadline.since(core.runtime.now()), responder);
         }
-        (Ok(_), _) => drop(responder),
+        (Ok(_), _) => responder.fail(&Failure::deadline()),
         (Err(failure), _) => responder.fail(failure),
     });
 }
@@ -153,21 +155,23 @@ fn describe(replicas: &ReplicaSet, request: &ShardRequest) -> Option<Work> {
     };
     let read = if request.consistency == v1::Consistency::Any { Kind::StaleRead } else { Kind::Read };
     let write = if request.body.len() >= LARGE_ENTRY_BYTES { Kind::LargeWrite } else { Kind::Write };
+    // The node's own request is a step of admitted work. A large one may also have been forwarded without its token.
+    if request.tenant == Tenant::default() && !(request.forwarded && request.body.len() > UNMETERED_BYTES) {
+        return None;
+    }
     Some(match &request.operation {
         ShardOperation::Get { .. } => work(read, 1, false),
-        ShardOperation::Scan(scan) if scan.release => work(Kind::Essential, 1, true),
+        ShardOperation::Scan(scan) if scan.release => return None,
         ShardOperation::Scan(scan) => work(read, PAGE_UNITS, scan.applied_index != 0),
-        // The gets of an atomic read are one of its steps.
-        ShardOperation::Write(batch) if !batch.changes_data() => {
-            work(if batch.transaction == 0 { read } else { Kind::Essential }, batch.operations.len(), false)
-        }
+        ShardOperation::Write(batch) if !batch.changes_data() => work(read, batch.operations.len(), false),
         ShardOperation::Write(Write { operations, .. }) => {
             let is_renewal = operations.iter().all(|it| matches!(it.action, Action::Renew { .. }));
             let kind = if is_renewal { Kind::Essential } else { write };
             work(kind, operations.len(), operations.iter().any(follows_read))
         }
-        ShardOperation::Lock(lock) if lock.is_release => work(Kind::Essential, 1, true),
-        ShardOperation::Lock(lock) => work(Kind::Lock, lock.keys.len(), lock.owner.began_ms != 0),
+        // A transaction that has a priority has begun. It must not wait here, where its release could overtake it.
+        ShardOperation::Lock(lock) if lock.is_release || lock.owner.began_ms != 0 => return None,
+        ShardOperation::Lock(lock) => work(Kind::Lock, lock.keys.len(), false),
         ShardOperation::Settle(_) => work(Kind::Essential, 1, true),
         ShardOperation::Transact(transaction) => {
             let own = work(write, transaction.operations.len(), false);
@@ -201,8 +205,7 @@ fn describe_transaction(ring: &ShardRing, transaction: &Transaction, mut work: W
     let operations = || transaction.operations.iter().map(|(_, operation)| operation);
     let ends_claims =
         || operations().all(|it| layout::parse(&it.key).is_some_and(|key| key.area != Area::Full));
-    // Other transactions may be waiting for the locks that this commit releases.
-    if transaction.lock_owner.is_some() || (transaction.has_jobs() && ends_claims()) {
+    if transaction.has_jobs() && ends_claims() {
         return Work { lane: Lane { kind: Kind::Essential, ..work.lane }, has_begun: true, ..work };
     }
     work.has_begun = !transaction.ranges.is_empty() || operations().any(follows_read);
@@ -211,6 +214,9 @@ fn describe_transaction(ring: &ShardRing, transaction: &Transaction, mut work: W
     if let (Some(shard), Kind::Write) = (participant, work.lane.kind) {
         work.lane = Lane { shard, kind: Kind::Transaction };
         work.units += SHARD_UNITS;
+    }
+    if transaction.lock_owner.is_some() && work.lane.kind != Kind::LargeWrite {
+        work.lane.kind = Kind::Commit;
     }
     transaction.ranges.iter().fold(work, |work, (_, scanned)| widen(ring, &scanned.range, work))
 }

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use super::Cluster;
 use crate::core::batch::Bundle;
 use crate::core::call::{Call, CallKind};
-use crate::core::routing::Route;
+use crate::core::routing::{Operations, Route};
 use crate::core::session::{SessionScope, Ticket};
 use crate::core::wire::Request;
 use crate::error::Result;
@@ -93,8 +93,11 @@ impl Cluster {
                 let Request::Batch(batch) = request else { unreachable!("a bundle is sent as a batch") };
                 let groups = bundle.groups().iter().zip(tickets.iter_mut().zip(&mut batch.parts));
                 for (group, (ticket, part)) in groups.filter(|(group, _)| group.has_writes) {
-                    let route =
-                        Route::Batch { slice: group.shard, range: None, operations: &group.operations };
+                    let route = Route::Batch {
+                        slice: group.shard,
+                        range: None,
+                        operations: Operations::Current(&group.operations),
+                    };
                     part.request_id = id_of(ticket, group.shard, route)?;
                     if part.request_id.is_none() {
                         return Ok(false);

@@ -2,6 +2,7 @@
 //! the tenant and the time left to another node.
 
 use bytes::Bytes;
+use krita_net::memory::UNMETERED_BYTES;
 use krita_node_base::tenant::Tenant;
 use krita_proto::frame::FrameKind;
 use krita_proto::v1;
@@ -62,9 +63,9 @@ impl ShardRequest {
             | ShardOperation::Snapshot(_)
             | ShardOperation::Round(_)
             | ShardOperation::Get { .. }
-            | ShardOperation::Write(_)
-            | ShardOperation::Transact(_)
             | ShardOperation::Lock(_) => true,
+            // Appending the tenant would copy a large body outside the memory budget.
+            ShardOperation::Write(_) | ShardOperation::Transact(_) => self.body.len() <= UNMETERED_BYTES,
             ShardOperation::Verify
             | ShardOperation::Index(_)
             | ShardOperation::UniqueClaims(_)

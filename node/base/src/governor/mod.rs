@@ -31,7 +31,7 @@ use krita_runtime::{Notify, Runtime, TaskClass, timeout};
 use self::accounts::{Account, Accounts};
 pub use self::accounts::{Pressure, Statistics};
 use self::queue::{Queue, WAIT_MAX, Waiter};
-use self::windows::{ADAPT_INTERVAL, CoreWindow, LaneWindow, Lanes};
+use self::windows::{ADAPT_INTERVAL, CoreWindow, LaneWindow, Lanes, Place};
 pub use self::work::{Kind, Lane, Resource, Work};
 use crate::failure::Failure;
 use crate::tenant::Tenant;
@@ -69,9 +69,7 @@ pub struct Permit {
     governor: Rc<Governor>,
     account: Rc<Account>,
     lane: Rc<LaneWindow>,
-    cost: u64,
-    /// The request's position in its lane.
-    position: u64,
+    place: Place,
 }
 
 /// How a request has ended.
@@ -122,8 +120,8 @@ impl Governor {
         timeout: Duration,
         resume: impl FnOnce(Result<Permit, &Failure>) + 'static,
     ) {
-        if self.queue.borrow().is_full_for(work.tenant) {
-            let resource = if self.is_lane_full(work.lane) { Resource::Memory } else { Resource::Cpu };
+        if self.queue.borrow().is_full_for(&work) {
+            let resource = if self.is_lane_full(work.lane) { Resource::Replication } else { Resource::Cpu };
             return resume(Err(&self.rejection(resource, work.tenant)));
         }
         let arrived = self.runtime.now();
@@ -132,6 +130,12 @@ impl Governor {
             self.changed.notify();
             self.queued.notify();
         }
+    }
+
+    /// Rejects all queued requests, so that their clients learn before a shutdown that they were not applied.
+    pub fn reject_all(&self, failure: &Failure) {
+        let waiters = self.queue.borrow_mut().take_overdue(self.runtime.now() + Duration::MAX);
+        waiters.into_iter().for_each(|waiter| (waiter.resume)(Err(failure)));
     }
 
     /// The class of the tasks that read this token's requests.
@@ -159,13 +163,13 @@ impl Governor {
     fn fits(&self, work: &Work, account: &Account, lane: &LaneWindow) -> bool {
         // Essential work frees resources, or prevents the loss of work that is already done.
         let fits_core = self.window.has_space()
-            || work.lane.kind == Kind::Essential
+            || matches!(work.lane.kind, Kind::Essential | Kind::Commit)
             || account.load.get() * self.accounts.len() < self.window.limit();
         if work.lane.kind == Kind::Report {
             // A report can take long, so an idle token does not wait for those of others.
-            return fits_core && (account.load.open() == 0 || lane.has_space_for_report(self.runtime.now()));
+            return fits_core && (account.load.open() == 0 || lane.has_space_for_report());
         }
-        fits_core && lane.has_space(self.lanes.floor(), || self.runtime.now())
+        fits_core && lane.has_space(|| self.runtime.now())
     }
 
     fn is_lane_full(&self, lane: Lane) -> bool {
@@ -180,7 +184,8 @@ impl Governor {
         if self.window.is_turn_over() {
             self.changed.notify();
         }
-        Permit { governor: self.clone(), position: lane.begin(cost), account, lane, cost }
+        let place = lane.begin(cost as u32, || self.runtime.now());
+        Permit { governor: self.clone(), account, lane, place }
     }
 
     async fn admit_queued(self: Rc<Self>, storage: Rc<dyn Storage>) {
@@ -260,7 +265,7 @@ impl Governor {
             _ if !self.is_lane_full(work.lane) => Resource::Cpu,
             Kind::Read | Kind::StaleRead => Resource::Disk,
             Kind::Lock => Resource::Locks,
-            Kind::Essential | Kind::Write | Kind::Transaction | Kind::Wide => {
+            Kind::Essential | Kind::Commit | Kind::Write | Kind::Transaction | Kind::Wide => {
                 storage.bottleneck(work.lane.shard)
             }
         };
@@ -276,19 +281,20 @@ impl Governor {
 }
 
 impl Permit {
-    /// Ends the request, and counts it towards its lane's throughput.
+    /// Ends the request, and adapts its lane's window.
     #[inline]
     pub fn finish(self, ending: Ending) {
-        self.lane.complete(self.cost, (ending == Ending::Served).then_some(self.position));
+        self.lane.complete(self.place, ending, || self.governor.runtime.now());
     }
 }
 
 impl Drop for Permit {
     #[inline]
     fn drop(&mut self) {
-        self.lane.end(self.cost);
-        self.account.load.end(self.cost);
-        self.governor.window.load.end(self.cost);
+        let cost = u64::from(self.place.cost);
+        self.lane.end(cost);
+        self.account.load.end(cost);
+        self.governor.window.load.end(cost);
         if !self.governor.queue.borrow().is_empty() {
             self.governor.changed.notify();
         }

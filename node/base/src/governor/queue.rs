@@ -100,9 +100,10 @@ impl Queue {
                 .is_some_and(|it| it.flows.contains_key(&(work.lane, work.has_begun)))
     }
 
-    /// A token may hold only as much as stays free, which always leaves space for another token.
-    pub(super) fn is_full_for(&self, tenant: Tenant) -> bool {
-        self.len + self.tokens.get(&tenant).map_or(0, |token| token.len) >= self.len_max
+    /// A token may hold only as much as stays free, which always leaves space for another token, and for renewals.
+    pub(super) fn is_full_for(&self, work: &Work) -> bool {
+        let own = self.tokens.get(&work.tenant).filter(|_| work.lane.kind != Kind::Essential);
+        self.len + own.map_or(0, |token| token.len) >= self.len_max
     }
 
     pub(super) fn is_backlogged(&self, tenant: Tenant, now: Instant) -> bool {

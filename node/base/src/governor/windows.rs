@@ -1,5 +1,4 @@
-//! The two limits on the work that one core has in progress. Both count units of cost, and read the clock only when
-//! they are nearly full.
+//! The two limits on the work that one core has in progress. Both count units of cost.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -7,6 +6,7 @@ use std::time::Duration;
 
 use krita_runtime::Instant;
 
+use super::Ending;
 use super::work::{Kind, Lane};
 use crate::by_shard::ByShard;
 
@@ -20,10 +20,11 @@ const WINDOW_IDLE: u64 = 1_024;
 /// A lane may hold what it completes in this time. By Little's law, that is also its latency when it is full.
 const LANE_TIME: Duration = Duration::from_millis(400);
 
-/// What the lanes of one kind may hold together before any request has completed, and the least for each. A lane
-/// has not earned its floor, so even a very slow disk or CPU must complete that much well within a timeout.
-const LANES_FLOOR: u64 = 64;
-const LANE_FLOOR_MIN: u64 = 16;
+/// A quicker response may have come from a cache, and says little about what the lane sustains.
+const LATENCY_MIN: Duration = Duration::from_millis(2);
+
+/// The smallest window of a lane. Even a very slow disk or CPU must complete that much well within a timeout.
+const LANE_WINDOW_MIN: u64 = 32;
 
 /// A full lane admits one request this often, in case its requests wait for something that others do not need.
 const PROBE_INTERVAL: Duration = Duration::from_millis(100);
@@ -31,7 +32,7 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 /// Reports share the CPU, so each further one slows all of them. Their lane holds this many, plus a part of what it
 /// completes in [`LANE_TIME`], which covers round trips to other nodes.
 const REPORTS_FLOOR: u64 = 4;
-const REPORTS_EARNED_PART: f64 = 0.125;
+const REPORTS_EARNED_DIVISOR: u64 = 8;
 
 /// Whether several tokens use the core.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
@@ -158,7 +159,6 @@ impl CoreWindow {
 #[derive(Default)]
 pub(super) struct Lanes {
     by_shard: RefCell<ByShard<[Option<Rc<LaneWindow>>; Kind::COUNT]>>,
-    floor: Cell<u64>,
 }
 
 impl Lanes {
@@ -169,23 +169,17 @@ impl Lanes {
         known.unwrap_or_else(|| self.create(lane))
     }
 
-    #[inline]
-    pub(super) fn floor(&self) -> u64 {
-        self.floor.get()
-    }
-
     #[cold]
     fn create(&self, Lane { shard, kind }: Lane) -> Rc<LaneWindow> {
         let mut by_shard = self.by_shard.borrow_mut();
         let mut kinds = by_shard.remove(shard).unwrap_or_default();
         let window = kinds[kind as usize].get_or_insert_default().clone();
         by_shard.insert(shard, kinds);
-        self.floor.set(LANE_FLOOR_MIN.max(LANES_FLOOR / by_shard.len() as u64));
         window
     }
 }
 
-/// Limits one lane to a floor, plus what it completes in [`LANE_TIME`]. From idle, that doubles with each round trip.
+/// Limits one lane to what it has shown that it completes in [`LANE_TIME`].
 #[derive(Default)]
 pub(super) struct LaneWindow {
     open: Cell<u64>,
@@ -194,24 +188,30 @@ pub(super) struct LaneWindow {
     /// The highest position that was served. An open request before it was overtaken, so it is not in a queue that
     /// the lane shares: it waits for a lock, for example. It no longer counts.
     served_through: Cell<u64>,
-    /// The cost of the completed requests, which decays with a time constant of [`LANE_TIME`].
-    completed: Cell<f64>,
-    decayed_at: Cell<Instant>,
+    earned: Cell<u64>,
     /// The value of `started` when the lane was last found full, and since when it has had that value.
     full: Cell<Option<(u64, Instant)>>,
 }
 
+/// A request's place in its lane.
+#[derive(Clone, Copy)]
+pub(super) struct Place {
+    pub(super) cost: u32,
+    /// The lane's backlog up to and including this request; 0 if the request is not timed.
+    backlog: u32,
+    position: u64,
+    began: Instant,
+}
+
 impl LaneWindow {
     #[inline]
-    pub(super) fn has_space(&self, floor: u64, now: impl FnOnce() -> Instant) -> bool {
-        let backlog = self.open.get().min(self.started.get() - self.served_through.get());
-        backlog < floor || self.has_earned(backlog - floor, now())
+    pub(super) fn has_space(&self, now: impl FnOnce() -> Instant) -> bool {
+        self.backlog() < LANE_WINDOW_MIN.max(self.earned.get()) || self.is_probe_due(now())
     }
 
     /// Like [`Self::has_space`], but every open report counts, because it uses the CPU even if it was overtaken.
-    pub(super) fn has_space_for_report(&self, now: Instant) -> bool {
-        self.decay(now);
-        self.open.get() < REPORTS_FLOOR + (self.completed.get() * REPORTS_EARNED_PART) as u64
+    pub(super) fn has_space_for_report(&self) -> bool {
+        self.open.get() < REPORTS_FLOOR + self.earned.get() / REPORTS_EARNED_DIVISOR
     }
 
     /// Whether the lane has recently delayed a request.
@@ -219,18 +219,37 @@ impl LaneWindow {
         self.full.get().is_some_and(|(_, since)| now < since + 2 * PROBE_INTERVAL)
     }
 
-    /// Returns the request's position.
     #[inline]
-    pub(super) fn begin(&self, cost: u64) -> u64 {
-        self.open.update(|open| open + cost);
-        self.started.update(|started| started + cost);
-        self.started.get()
+    pub(super) fn begin(&self, cost: u32, now: impl FnOnce() -> Instant) -> Place {
+        // Cached reads never overlap, so this spares them the clock.
+        let is_timed = self.open.get() > 0 || self.earned.get() < LANE_WINDOW_MIN;
+        self.open.update(|open| open + u64::from(cost));
+        self.started.update(|started| started + u64::from(cost));
+        let (backlog, began) = if is_timed { (self.backlog() as u32, now()) } else { Default::default() };
+        Place { cost, backlog, position: self.started.get(), began }
     }
 
+    /// Adapts the window to a request's latency. Over one round trip, the steps multiply it by about
+    /// `LANE_TIME / latency`, whether requests complete one by one or in group commits.
     #[inline]
-    pub(super) fn complete(&self, cost: u64, served_position: Option<u64>) {
-        self.completed.update(|completed| completed + f64::from(cost as u32));
-        self.served_through.update(|through| through.max(served_position.unwrap_or(0)));
+    pub(super) fn complete(&self, place: Place, ending: Ending, now: impl FnOnce() -> Instant) {
+        // A few quick requests must not hide that most are slow, so an overtaken request still shrinks the window.
+        let is_overtaken = place.position < self.served_through.get();
+        if ending == Ending::Served && !is_overtaken {
+            self.served_through.set(place.position);
+        }
+        if place.backlog == 0 {
+            return;
+        }
+        let latency = now().since(place.began).max(LATENCY_MIN);
+        let scaled = |units: u32| u64::from(units) * LANE_TIME.as_nanos() as u64 / latency.as_nanos() as u64;
+        let earned = self.earned.get();
+        if latency > LANE_TIME {
+            let used = if is_overtaken { earned } else { earned.min(self.open.get()) };
+            self.earned.set(used.saturating_sub(u64::from(place.cost) - scaled(place.cost)));
+        } else if ending == Ending::Served {
+            self.earned.set(scaled(place.backlog).clamp(earned, earned + scaled(place.cost)));
+        }
     }
 
     #[inline]
@@ -238,17 +257,12 @@ impl LaneWindow {
         self.open.update(|open| open - cost);
     }
 
-    fn decay(&self, now: Instant) {
-        // After a long interval, this yields the interval's average.
-        let elapsed = now.since(self.decayed_at.replace(now));
-        self.completed.update(|completed| completed / (1.0 + elapsed.div_duration_f64(LANE_TIME)));
+    #[inline]
+    fn backlog(&self) -> u64 {
+        self.open.get().min(self.started.get() - self.served_through.get())
     }
 
-    fn has_earned(&self, excess: u64, now: Instant) -> bool {
-        self.decay(now);
-        if excess < self.completed.get() as u64 {
-            return true;
-        }
+    fn is_probe_due(&self, now: Instant) -> bool {
         let unchanged = self.full.get().filter(|(started, _)| *started == self.started.get());
         let since = unchanged.map_or(now, |(_, since)| since);
         self.full.set(Some((self.started.get(), since)));
@@ -260,14 +274,36 @@ impl LaneWindow {
 mod tests {
     use super::*;
 
+    /// Fills the lane, completes all its requests together, and returns how many there were.
+    fn group_commit(lane: &LaneWindow, latency_of: impl Fn(u64) -> Duration) -> u64 {
+        let admit = || lane.has_space(Instant::default).then(|| lane.begin(1, Instant::default));
+        let places: Vec<_> = std::iter::from_fn(admit).collect();
+        let count = places.len() as u64;
+        for place in places {
+            lane.complete(place, Ending::Served, || Instant::default() + latency_of(count));
+            lane.end(1);
+        }
+        count
+    }
+
+    #[test]
+    fn window_follows_the_throughput_of_group_commits() {
+        let lane = LaneWindow::default();
+        let disk = |ms_each: u64| move |count| Duration::from_millis(count * ms_each);
+        let fast = [(); 4].map(|()| group_commit(&lane, disk(1)));
+        assert_eq!(fast, [LANE_WINDOW_MIN, 384, 400, 400]);
+        let slow = [(); 5].map(|()| group_commit(&lane, disk(4)));
+        assert_eq!(slow[3..], [100, 100]);
+    }
+
     #[test]
     fn slow_reports_start_only_as_others_end() {
-        let (lane, at) = (LaneWindow::default(), |seconds| Instant::default() + Duration::from_secs(seconds));
-        let start =
-            |now| (0..100).take_while(|_| lane.has_space_for_report(now)).map(|_| lane.begin(1)).max();
-        assert_eq!([at(0), at(1)].map(start), [Some(REPORTS_FLOOR), None]);
-        lane.complete(1, Some(REPORTS_FLOOR));
+        let lane = LaneWindow::default();
+        let admit = || lane.has_space_for_report().then(|| lane.begin(1, Instant::default));
+        let last = std::iter::from_fn(admit).last().unwrap();
+        assert_eq!(last.position, REPORTS_FLOOR);
+        lane.complete(last, Ending::Served, || Instant::default() + Duration::from_secs(2));
         lane.end(1);
-        assert_eq!(start(at(2)), Some(REPORTS_FLOOR + 1));
+        assert_eq!(std::iter::from_fn(admit).count(), 1);
     }
 }

@@ -44,8 +44,10 @@ pub struct Lane {
 /// A kind of request.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Kind {
-    /// Renews a lease, releases a lock or a view, ends a job's claim, or settles a write.
+    /// Renews a lease, ends a job's claim, or settles a write.
     Essential,
+    /// A commit that holds locks, for which other transactions may be waiting.
+    Commit,
     /// A read that needs the leader.
     Read,
     /// A read that any replica may serve.

@@ -31,7 +31,9 @@ pub(super) const QUIET: &str = "quiet";
 const FORMS_WITHIN: Duration = Duration::from_secs(15);
 
 /// The gauges that are zero on an idle node.
-const IDLE_GAUGES: [&str; 7] = [
+const IDLE_GAUGES: [&str; 9] = [
+    "krita_admission_in_flight_units",
+    "krita_admission_waiting_requests",
     "krita_requests_in_flight",
     "krita_long_polls",
     "krita_lock_waiters",

@@ -315,24 +315,18 @@ fn range_transactions_run_concurrently_if_only_one_token_is_active() {
 }
 
 #[test]
-fn token_cannot_exceed_its_share_of_range_transactions_while_another_is_active() {
+fn flood_of_range_transactions_does_not_delay_those_of_another_token() {
     with_cluster(3, 2, async |runtime| {
-        let (app, other) = (tenant(&runtime, "app").await, tenant(&runtime, "other").await);
-        other[0].lock_range(0).await.unwrap();
-        let others = join_all(other.iter().map(|other| other.lock_range(400)));
-        let (rejected, others) = join(range_transactions_rejected(&app), others).await;
-        assert!((41..60).contains(&rejected), "{rejected}");
+        let app = tenant(&runtime, "app").await;
+        let other = tenant(&runtime, "other").await;
+        let flood = join_all((0..3_000).map(|number| app[number % app.len()].lock_range(100)));
+        let others = async {
+            runtime.sleep(Duration::from_millis(10)).await;
+            join_all(other.iter().map(|other| other.lock_range(400))).await
+        };
+        let (flood, others) = join(flood, others).await;
+        assert!(flood.iter().any(|outcome| matches!(outcome, Err(ErrorCode::Overloaded))));
         assert!(others.iter().all(Result::is_ok), "{others:?}");
-    });
-}
-
-#[test]
-fn ranges_inside_a_tag_are_not_paced() {
-    with_cluster(3, 2, async |runtime| {
-        let (app, other) = (tenant(&runtime, "app").await, tenant(&runtime, "other").await);
-        other[0].lock_range(0).await.unwrap();
-        let outcomes = join_all((0..60).map(|number| app[number % 3].lock_prefix("{a}", 200))).await;
-        assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
     });
 }
 
