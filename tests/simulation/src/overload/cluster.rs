@@ -186,6 +186,15 @@ impl Cluster {
         busy
     }
 
+    /// Whether a node names the flood's token as the cause of its overload.
+    pub(super) fn blames_flood(&self) -> bool {
+        let label = format!("token=\"{FLOOD}\"");
+        self.nodes.into_iter().any(|node| {
+            let metrics = self.simulation.drive(self.scrape(node)).expect("the node serves its metrics");
+            metrics.lines().any(|line| line.starts_with("krita_overloaded_cores{") && line.contains(&label))
+        })
+    }
+
     async fn scrape(&self, node: HostId) -> std::io::Result<String> {
         let mut stream = self.runtime.connect(&address(node), TIMEOUT).await?;
         let request =

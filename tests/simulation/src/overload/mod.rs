@@ -62,10 +62,14 @@ pub fn run(seed: u64, shown: bool) -> Result<String, String> {
         let load = Load::new(&cluster, plan);
         let measured = measure(plan, &load, &event_log);
         measured.log_timeline();
+        let blames_flood = cluster.blames_flood();
         cluster.simulation.run_for(IDLE_WITHIN);
         cluster.speed_up();
 
         let mut violations = measured.violations();
+        if !blames_flood && !measured.rejection_latency().is_zero() {
+            violations.push("no node reports the token that overloads it".to_owned());
+        }
         let mut tasks = cluster.tasks_started(&measured.spike);
         tasks.retain(|name, _| !LASTING_TASKS.contains(name));
         if !tasks.is_empty() {

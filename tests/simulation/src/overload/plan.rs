@@ -90,7 +90,7 @@ impl Plan {
         match self.kinds {
             [Kind::Payment] => 4,
             [Kind::Query | Kind::LargePut] => 16,
-            _ => 64,
+            _ => 96,
         }
     }
 

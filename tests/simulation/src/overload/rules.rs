@@ -108,7 +108,7 @@ impl Measured {
         self.samples.iter().filter(|it| matches!(it.outcome, Outcome::Unknown(_))).count()
     }
 
-    fn rejection_latency(&self) -> Duration {
+    pub(super) fn rejection_latency(&self) -> Duration {
         median(self.flood(&self.standing).filter(|it| !it.is_timely()))
     }
 
