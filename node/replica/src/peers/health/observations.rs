@@ -28,6 +28,9 @@ const SCORE_TO_ACCUSE: u32 = 8;
 /// load would follow its leaderships.
 const BUSY_PER_MILLE_MIN: u32 = 250;
 
+/// So is a saturated core, which cannot exceed the others by half if they are loaded too.
+const SATURATED_PER_MILLE: u32 = 850;
+
 /// A peer's score is discarded after this long without a response, and the rest after the longer time.
 const SCORE_TTL: Duration = Duration::from_secs(15);
 const PEER_TTL: Duration = Duration::from_secs(3_600);
@@ -143,7 +146,8 @@ impl Observations {
         let exceeds = |value: Duration, usual: Duration| value > DELAY_MIN.max(usual * FACTOR);
         let vitals = self.0[&peer].vitals;
         let usual_cpu = median(others().map(|it| it.vitals.cpu_per_mille))?.max(own.cpu_per_mille);
-        let is_busy = vitals.cpu_per_mille >= BUSY_PER_MILLE_MIN.max(usual_cpu + usual_cpu / 2);
+        let is_busy = vitals.cpu_per_mille
+            >= (usual_cpu + usual_cpu / 2).clamp(BUSY_PER_MILLE_MIN, SATURATED_PER_MILLE);
         let usual_write = median(others().map(|it| it.usual_write_latency))?.max(own.write_latency);
         // An idle observer has nothing to compare with, so it neither starts an accusation nor ends one.
         let may_accuse = !own.write_latency.is_zero() || self.accuses(peer);
@@ -257,6 +261,19 @@ mod tests {
     fn slow_disk_is_accused_although_its_core_responds() {
         let reply = v1::ProbeReply { write_latency_us: 50_000, ..Default::default() };
         assert!(Observer { reply, ..Observer::warm() }.run(4, [1, 1]));
+    }
+
+    #[test]
+    fn saturated_core_is_not_accused_by_loaded_peers() {
+        let reply = v1::ProbeReply { cpu_per_mille: 950, ..Default::default() };
+        let mut observer = Observer { reply, ..Observer::warm() };
+        observer.run(1, [100, 1]);
+        let own = Vitals { cpu_per_mille: 800, ..Vitals::default() };
+        let delay = Duration::from_millis(100);
+        assert_eq!(
+            observer.observations.is_outlier(PeerCore::first_of(2), delay, own, observer.now),
+            Some(false)
+        );
     }
 
     #[test]
