@@ -30,6 +30,9 @@ const PROMOTIONS_IN_A_ROW_MAX: u32 = 15;
 /// A queue that spans less than this many milliseconds of arrivals is served in order.
 const BACKLOG_MS_MIN: u64 = 100;
 
+/// A promotion rejects the waiters that it overtakes once they have waited this long, because few would get a turn.
+const OVERTAKEN_WAIT_MAX: Duration = Duration::from_millis(300);
+
 /// The keys for whose exclusive advisory locks requests wait. `G` holds such a lock.
 pub(super) struct BusyKeys<G> {
     /// Each key has at least one waiter.
@@ -49,6 +52,9 @@ struct BusyKey<G> {
 
 struct Waiter<G> {
     deadline: Instant,
+    /// Set if a promotion may reject the request. A retry stays, because its client has shown that it can wait.
+    first_arrival: Option<Instant>,
+    /// Dropping it rejects the request.
     promote: Option<oneshot::Sender<Promotion<G>>>,
 }
 
@@ -88,7 +94,10 @@ impl<G> BusyKeys<G> {
             promotions_in_a_row: 0,
         };
         let mut keys = self.keys.borrow_mut();
-        keys.entry(key.clone()).or_insert_with(new).waiters.insert(position, Waiter { deadline, promote });
+        keys.entry(key.clone())
+            .or_insert_with(new)
+            .waiters
+            .insert(position, Waiter { deadline, first_arrival: None, promote });
         Waiting { keys: self, key, position }
     }
 
@@ -143,6 +152,11 @@ impl<G> BusyKey<G> {
             newest.filter(|(_, it)| it.deadline >= commit_by).find_map(|(_, it)| it.promote.take())?;
         self.credit -= PROMOTION_COST;
         self.promotions_in_a_row = in_a_row + 1;
+        for waiter in self.waiters.values_mut() {
+            if waiter.first_arrival.is_some_and(|arrival| arrival + OVERTAKEN_WAIT_MAX <= now) {
+                waiter.promote = None;
+            }
+        }
         // 0 would mean that the transaction has no priority.
         Some((oldest_ms.saturating_sub(1).max(1), promote))
     }
@@ -152,6 +166,13 @@ impl<G> Waiting<'_, G> {
     /// Records that the request leaves without the lock.
     pub(super) fn record_leave(&self) {
         self.keys.add_credit(&self.key, LEAVE_CREDIT);
+    }
+
+    /// Records that the request is not a retry.
+    pub(super) fn record_first_arrival(&self, now: Instant) {
+        let mut keys = self.keys.keys.borrow_mut();
+        let waiter = keys.get_mut(&self.key).and_then(|key| key.waiters.get_mut(&self.position));
+        waiter.expect("the key has this waiter").first_arrival = Some(now);
     }
 
     /// Records that the request is the retry of one that has left.

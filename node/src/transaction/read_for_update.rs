@@ -172,8 +172,10 @@ impl<H: Host> ReadForUpdate<H> {
             .map(|at| self.busy_keys.join(claims.keys[at].0.clone(), priority.began_ms, deadline, promote));
         // Only the retry of a first request is recognized, so only such a request shows whether its client has left.
         let observed = waiting.as_ref().filter(|_| is_first);
-        if let Some(waiting) = observed.filter(|_| arrived_ms != now_ms) {
-            waiting.record_return();
+        match observed {
+            Some(waiting) if arrived_ms != now_ms => waiting.record_return(),
+            Some(waiting) => waiting.record_first_arrival(self.host.now()),
+            None => {}
         }
         let wanted = |began_ms| {
             let priority = Priority { began_ms, ..priority };
@@ -186,7 +188,10 @@ impl<H: Host> ReadForUpdate<H> {
                     .await
                 {
                     Either::Left((result, _)) => return result,
-                    Either::Right((Err(_), in_order)) => return in_order.await,
+                    Either::Right((Err(_), in_order)) => match busy.filter(|_| is_first) {
+                        Some(index) => return Err(WaitError::Blocked { index, holder: None }),
+                        None => return in_order.await,
+                    },
                     Either::Right((Ok(promotion), _)) => promotion,
                 };
             let has_committed = self.await_commit(shard, request, deadline).await;
