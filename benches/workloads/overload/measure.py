@@ -121,8 +121,9 @@ def spike(options: Namespace, case: Case, capacity: float, factor: float) -> Spi
         result = _result(cluster, flood, first_line)
         log(f"{case}, {factor:g} times: errors {result['errors']}")
         cluster.wait("all nodes to respond", cluster.terms)
+        baseline, onset, peak, after = result["timeline"]["steps"]
         return Spike(
-            *(case, capacity, factor, *result["timeline"]["steps"]),
+            *(case, capacity, factor, baseline, onset, peak, after),
             intervals=result["timeline"]["intervals"],
             quiet=_result(cluster, quiet)["timeline"]["steps"][0] if quiet else None,
             new_terms=cluster.terms() - terms,
