@@ -91,6 +91,15 @@ impl<P: Payload> Raft<P> {
         })
     }
 
+    /// Whether any of [`Self::flows`] could need credit or exceed `bytes`. This is cheap enough for every round.
+    pub fn has_flow_above(&self, bytes: usize) -> bool {
+        let Role::Leader(leader) = &self.role else { return false };
+        leader
+            .progress
+            .iter()
+            .any(|(_, it)| it.inflight_bytes > bytes || it.loading || it.credit.is_exhausted)
+    }
+
     /// Reports the size of a [`LogLoad`](crate::LogLoad) that the driver has started.
     pub fn set_load_bytes(&mut self, to: ReplicaId, bytes: usize) {
         if let Role::Leader(leader) = &mut self.role

@@ -66,11 +66,7 @@ impl Stopwatch {
 /// If it has not been built.
 pub fn command_path(name: &str) -> PathBuf {
     let path = source::profile().join(name);
-    assert!(
-        path.exists(),
-        "{} is missing: run the tests with `--workspace`, which builds it",
-        path.display()
-    );
+    assert!(path.exists(), "{} is missing: run `cargo build --workspace` first", path.display());
     path
 }
 

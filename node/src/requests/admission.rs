@@ -41,7 +41,7 @@ pub(super) enum Arrival {
 }
 
 /// Routes a request once the governor has admitted it.
-#[inline]
+#[inline(always)]
 pub(super) fn admit(core: &Rc<Core>, arrival: Arrival, request: ShardRequest, mut responder: Responder) {
     if let Some(mut work) = describe(&core.replicas, &request) {
         work.has_begun |= request.forwarded || arrival == Arrival::OtherCore;
@@ -89,7 +89,7 @@ pub(super) fn admit_range(
     }
 }
 
-#[inline]
+#[inline(always)]
 fn start(core: &Rc<Core>, arrival: Arrival, request: ShardRequest, responder: Responder) {
     match arrival {
         Arrival::FrontEnd => core.route(request, responder),

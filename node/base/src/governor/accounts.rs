@@ -79,6 +79,8 @@ impl Account {
 #[derive(Default)]
 pub(super) struct Accounts {
     active: RefCell<BTreeMap<Tenant, Rc<Account>>>,
+    /// The account of the latest request, which saves most lookups. It is also in `active`.
+    latest: RefCell<Option<(Tenant, Rc<Account>)>>,
     flooding: RefCell<Vec<Tenant>>,
     reviewed_at: Cell<Instant>,
     waited: Cell<Duration>,
@@ -95,7 +97,15 @@ struct Rejections {
 impl Accounts {
     #[inline]
     pub(super) fn of(&self, tenant: Tenant) -> Rc<Account> {
-        self.active.borrow_mut().entry(tenant).or_default().clone()
+        let mut latest = self.latest.borrow_mut();
+        if let Some((known, account)) = &*latest
+            && *known == tenant
+        {
+            return account.clone();
+        }
+        let account = self.active.borrow_mut().entry(tenant).or_default().clone();
+        *latest = Some((tenant, account.clone()));
+        account
     }
 
     pub(super) fn len(&self) -> u64 {
@@ -111,7 +121,8 @@ impl Accounts {
 
     #[inline]
     pub(super) fn is_flooding(&self, tenant: Tenant) -> bool {
-        self.flooding.borrow().contains(&tenant)
+        let flooding = self.flooding.borrow();
+        !flooding.is_empty() && flooding.contains(&tenant)
     }
 
     pub(super) fn is_any_flooding(&self) -> bool {
@@ -134,6 +145,7 @@ impl Accounts {
             return;
         }
         self.reviewed_at.set(now);
+        self.latest.take();
         let was_congested = was_congested();
         let is_shared = self.sharing() == Sharing::Shared;
         let mut active = self.active.borrow_mut();

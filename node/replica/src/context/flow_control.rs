@@ -107,7 +107,7 @@ impl FlowControl {
     /// Returns whether the replica may step this message. If not, the message must be dropped.
     pub fn admit(&mut self, shard: ShardNumber, raft: &Raft<Payload>, body: &Body<Payload>) -> bool {
         let Body::Append { previous_index, entries, .. } = body else { return true };
-        if self.paused.iter().any(|(paused, _)| *paused == shard) {
+        if !self.paused.is_empty() && self.paused.iter().any(|(paused, _)| *paused == shard) {
             return false;
         }
         // Raft rejects an append after a gap, so it must not use up a resumed shard's reservation.
@@ -133,7 +133,7 @@ impl FlowControl {
 
     /// Gives a leader its credit. Call it before taking Raft's output, and [`Self::record_sent`] afterwards.
     pub fn grant(&mut self, shard: ShardNumber, raft: &mut Raft<Payload>) {
-        if shard == META_SHARD {
+        if shard == META_SHARD || (!raft.is_leader() && self.peers.is_empty()) {
             return;
         }
         let credit = self.credit_bytes();
@@ -146,6 +146,9 @@ impl FlowControl {
                 Some(_) => 0,
             }
         });
+        if self.peers.is_empty() {
+            return;
+        }
         // The turn ends even if the replica no longer leads.
         for peer in self.peers.values_mut().filter(|peer| peer.next(credit) == Some(shard)) {
             peer.waiting.pop_front();
@@ -154,8 +157,11 @@ impl FlowControl {
 
     /// Records what a replica has in flight, and queues it if it needs more credit.
     pub fn record_sent(&mut self, shard: ShardNumber, raft: &Raft<Payload>) {
-        self.clear_sent(shard);
         let allowance = self.allowance_bytes();
+        if self.peers.is_empty() && !raft.has_flow_above(allowance) {
+            return;
+        }
+        self.clear_sent(shard);
         for flow in raft.flows().filter(|flow| flow.bytes > allowance || flow.needs_credit) {
             let peer = self.peers.entry(node_of(flow.to).0).or_default();
             *peer.sent.entry(shard).or_default() += flow.bytes;
@@ -170,13 +176,20 @@ impl FlowControl {
     pub fn record_entries(&mut self, shard: ShardNumber, raft: &mut Raft<Payload>, applied: Index) {
         let others = self.total.cached - self.shards.get(shard).map_or(0, |(_, held)| held.cached);
         // Idle shards keep their applied entries, so those get only half of the cache.
-        let cached = raft.entry_bytes().cached;
-        if others + cached > self.window_bytes / 8 && cached > self.allowance_bytes() {
+        let mut bytes = raft.entry_bytes();
+        if others + bytes.cached > self.window_bytes / 8 && bytes.cached > self.allowance_bytes() {
             raft.evict_through(applied);
+            bytes = raft.entry_bytes();
         }
-        let bytes = raft.entry_bytes();
         let proposed = if raft.is_leader() { bytes.unwritten } else { 0 };
         self.set_held(shard, Held { proposed, received: bytes.unwritten - proposed, cached: bytes.cached });
+    }
+
+    /// Whether there is nothing to sweep, to evict or to hand out, as in nearly every round.
+    #[inline]
+    pub fn is_settled(&self, now: Instant) -> bool {
+        let is_any_waiting = !self.peers.is_empty() || !self.paused.is_empty() || !self.resumed.is_empty();
+        !is_any_waiting && self.total.cached <= self.window_bytes / 4 && now < self.sweep_at
     }
 
     /// The shard that caches the most, if the cache exceeds its limit.

@@ -118,6 +118,9 @@ impl ReplicaSet {
     /// Trims the cache of entries, and lets the replicas continue that have waited for memory.
     pub fn advance_flow(&self, serving: &mut Serving, now: Instant) {
         let mut flow = self.flow();
+        if flow.is_settled(now) {
+            return;
+        }
         flow.sweep(now, |shard| serving.replicas.get(shard).is_some_and(|it| it.lifecycle().may_emit()));
         while let Some(shard) = flow.shard_to_evict()
             && let Some(replica) = serving.replicas.get_mut(shard)
