@@ -88,6 +88,10 @@ impl Backlog {
 
     /// How long the log delays a batch of entries, and why.
     pub(crate) fn log_delay(&self, bytes: usize) -> (Duration, BacklogCause) {
+        let [memtables, runs, garbage] = self.0;
+        if memtables.max(runs).max(garbage) <= 1.0 {
+            return (Duration::ZERO, BacklogCause::Garbage);
+        }
         let delays = BacklogCause::ALL.map(|cause| {
             let bytes_min = if cause == BacklogCause::Memtables { MEMTABLE_BATCH_BYTES_MIN } else { 0 };
             (backpressure(self.level_of(cause), bytes.max(bytes_min)), cause)
@@ -104,7 +108,8 @@ impl Store {
 
     /// The total time for which the log has throttled entries. It is not the disk's time.
     pub fn throttled_time(&self) -> Duration {
-        self.inner.statistics.borrow().throttled.iter().sum()
+        let [memtables, runs, garbage] = self.inner.statistics.borrow().throttled;
+        memtables + runs + garbage
     }
 }
 
@@ -112,11 +117,11 @@ impl Inner {
     pub(crate) fn backlog(&self) -> Backlog {
         let totals = self.shard_totals();
         let budget = self.budgets.get().memtable.max(MEMTABLE_BUDGET_MIN);
-        Backlog(BacklogCause::ALL.map(|cause| match cause {
-            BacklogCause::Memtables => MEMTABLES.level(totals.unwritten_bytes as f64 / budget as f64),
-            BacklogCause::Runs => RUNS.level(totals.mergeable_runs as f64),
-            BacklogCause::Garbage => self.compaction.borrow().backlog_level(self.used_bytes()),
-        }))
+        Backlog([
+            MEMTABLES.level(totals.unwritten_bytes as f64 / budget as f64),
+            RUNS.level(totals.mergeable_runs as f64),
+            self.compaction.borrow().backlog_level(self.used_bytes()),
+        ])
     }
 }
 
@@ -139,6 +144,9 @@ struct Scale {
 
 impl Scale {
     fn level(&self, value: f64) -> f64 {
+        if value <= self.calm {
+            return 0.0;
+        }
         let between = |from: f64, to: f64| ((value - from) / (to - from)).clamp(0.0, 1.0);
         between(self.calm, self.throttled) + (self.level_max - 1.0) * between(self.throttled, self.worst)
     }

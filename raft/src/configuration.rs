@@ -64,7 +64,7 @@ impl Configuration {
 
     /// Whether `id` is the one and only voter.
     pub fn is_sole_voter(&self, id: ReplicaId) -> bool {
-        self.all_voters().eq([id])
+        self.voters.len() <= 1 && self.all_voters().eq([id])
     }
 
     /// Returns the voters of both halves, sorted and without duplicates.
@@ -185,8 +185,11 @@ fn majority_value<T: Ord + Copy>(
     let mut values = [first; VOTERS_MAX];
     for (count, id) in (1..).zip(rest) {
         let value = value_of(*id);
-        let slot = values[..count].partition_point(|greater| *greater >= value);
-        values.copy_within(slot..count, slot + 1);
+        let mut slot = count;
+        while slot > 0 && values[slot - 1] < value {
+            values[slot] = values[slot - 1];
+            slot -= 1;
+        }
         values[slot] = value;
     }
     // If a majority is k voters, then the k-th highest value is the highest that a majority has reached.

@@ -196,7 +196,8 @@ metrics! {
     LogWrites, Counter, "krita_log_writes_total", [], "Batches written and flushed to the log.";
     LogBytes, Counter, "krita_log_written_bytes_total", [], "Bytes written to the log, including padding.";
     LogZeroed, Counter, "krita_log_zeroed_bytes_total", [], "Bytes of zeros written to preallocate new log segments.";
-    LogWriteTimes, Histogram, "krita_log_write_duration_seconds", [], "Time to write and flush a log batch, including any wait for disk space, but not throttling.";
+    LogWriteTimes, Histogram, "krita_log_write_duration_seconds", [],
+        "Time to write and flush a log batch, including any wait for disk space, but not throttling.";
     LogThrottled, Counter, "krita_log_throttled_seconds_total", ["cause"],
         "Time for which the logs delayed writes so that maintenance could catch up. \
          cause is memtables, runs or garbage.";
