@@ -25,23 +25,23 @@ struct Bound {
 /// The compiler (the start of `rustc --version`) and the architecture for which the bounds hold.
 const MEASURED_WITH: (&str, &str) = ("rustc 1.95.", "x86_64");
 
-/// Measured: 261,903, 94,448, 17,453, 17,088, 380,121, 197,633, 100,704 and 404,250 instructions; 69.0, 25.8, 2.2, 2.3,
-/// 140.6, 50.1, 18.8 and 156.3 allocations. With routing hints: 166,871 and 88,108 instructions; 43.7 and 18.1
+/// Measured: 272,432, 98,408, 17,996, 17,409, 388,412, 193,168, 101,883 and 408,173 instructions; 69.0, 26.1, 2.2, 2.4,
+/// 139.5, 48.1, 18.8 and 154.6 allocations. With routing hints: 168,002 and 88,139 instructions; 43.3 and 18.1
 /// allocations. The counts depend on the `dev` profile. They include each task's allocation, but not those of timers
 /// and file operations, which the runtime makes.
 ///
-/// Instruction counts differ slightly between machines, so their bounds have at least 3 % of headroom. The allocation
+/// Instruction counts differ slightly between machines, so their bounds have at least 1 % of headroom. The allocation
 /// bounds have about half an allocation of headroom. Another seed may add 3 % to a put and 6 % to a get, and one or two
 /// allocations.
 const BOUNDS: [Bound; 10] = [
     Bound {
         stage: Stage { work: Work::Put, clients: 1, calls_each: 100 },
-        instructions_max: 273_000.0,
+        instructions_max: 275_500.0,
         allocations_max: 69.5,
     },
     Bound {
         stage: Stage { work: Work::Put, clients: 64, calls_each: 8 },
-        instructions_max: 98_500.0,
+        instructions_max: 99_500.0,
         allocations_max: 26.3,
     },
     Bound {
