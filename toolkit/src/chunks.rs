@@ -192,6 +192,7 @@ fn write<P: Clone>(
         if left.is_none() || attempt == ATTEMPTS || !may_help {
             return ChunkResult { keys, left };
         }
+        // An overloaded node would reject an earlier retry.
         std::thread::sleep(pause.unwrap_or_default());
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! The lock queue serves the oldest request first. Under overload, that request's client is the closest to its timeout,
 //! so nearly every turn is wasted. The leader knows only the deadline of an attempt, and not when the client will stop
-//! retrying or cancel. So it observes: each waiter that leaves for good lets two of the newest waiters go first. This
+//! retrying or cancel. So it observes: each waiter that never returns lets two of the newest waiters go first. This
 //! is adaptive LIFO, but triggered by losses instead of delay, so clients that all keep waiting are served in order.
 //!
 //! Only a transaction's first request is promoted. It has no locks and no priority yet, so wound-wait still holds.
