@@ -174,6 +174,10 @@ features! {
     WaivedClaims = 21,
     /// A shard records whether all times in an index are spelled in UTC.
     UtcIndexes = 21,
+    /// A standby can reserve its mirrored metadata, and its incomplete data, for the follower.
+    StandbyGuard = 22,
+    /// Leases can be listed for the archive, and copied to a standby, which holds them until its promotion.
+    StandbyLeases = 22,
 }
 
 /// The lowest feature version that this release supports.

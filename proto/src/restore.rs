@@ -17,6 +17,16 @@ pub const STEP_RECORDS_MAX: usize = 1024;
 /// The most bytes of their values.
 pub const STEP_RECORD_BYTES_MAX: usize = 1 << 20;
 
+/// The settings that a standby takes from its primary, because applications depend on them. The others, such as the
+/// replication factor, belong to each site.
+pub const MIRRORED_SETTINGS: &[&str] =
+    &["history_retain_ms", "idempotency_records_max", "idempotency_retain_ms", "read_fallback"];
+
+/// Whether a role, or a token with these roles, belongs to one site. A follower neither copies nor deletes it.
+pub fn is_site_local(name: &str, roles: &[String]) -> bool {
+    roles.iter().map(String::as_str).chain([name]).any(|name| name.starts_with("standby-"))
+}
+
 /// The phase of a restore of all keys. The numbers are stored.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Phase {

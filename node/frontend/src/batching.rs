@@ -222,6 +222,7 @@ async fn transact(
         trace: false,
         position,
         standby_epoch: 0,
+        copies_leases: false,
     };
     let results = gateway.execute_part(caller, &request, limit, Scope::MainPart).await?.results;
     // Only a transaction of gets has results.

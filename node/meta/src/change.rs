@@ -72,6 +72,13 @@ pub enum MetaChange {
     Restore(v1::MetaRestore),
     /// Replaces the standby record.
     Standby(v1::MetaStandby),
+    /// Changes a standby's metadata for its follower.
+    Mirror {
+        /// The epoch under which the follower may write.
+        epoch: u64,
+        /// A change of mirrored metadata.
+        change: Box<Self>,
+    },
     /// Adopts the number of slices of a restore's source for idempotency records.
     RecordSlices(u32),
     /// Enables continuous backup with this retention in milliseconds, or disables it with 0.
@@ -179,6 +186,7 @@ impl MetaChange {
             | Self::RecordRestore(_)
             | Self::Restore(_)
             | Self::Standby(_)
+            | Self::Mirror { .. }
             | Self::RecordSlices(_)
             | Self::SetArchive(_)
             | Self::ReportArchive(_)
@@ -192,6 +200,15 @@ impl MetaChange {
 
     /// The command that makes the change, or `None` if there is nothing to change. `now_ms` is log time.
     pub fn command(&self, state: &MetaState, now_ms: u64) -> Result<Option<Command>, Failure> {
+        crate::mirror::admit(state, self)?;
+        self.admitted_command(state, now_ms)
+    }
+
+    pub(crate) fn admitted_command(
+        &self,
+        state: &MetaState,
+        now_ms: u64,
+    ) -> Result<Option<Command>, Failure> {
         let no_member =
             |number: &NodeNumber| Failure::invalid(format!("there is no member with node number {number}"));
         match self {
@@ -225,7 +242,13 @@ impl MetaChange {
                 Ok(state.records_events().then_some(Command::RecordRestore(*restore)))
             }
             Self::Restore(next) => Ok(Some(Command::Restore(v1::MetaRestore { since_ms: now_ms, ..*next }))),
-            Self::Standby(next) => Ok(Some(Command::Standby(next.clone()))),
+            Self::Standby(next) => {
+                // An older replica would drop these fields, and diverge.
+                let guarded = next.guarded && state.feature >= Feature::StandbyGuard.version();
+                let admits_scans = guarded && next.admits_scans;
+                Ok(Some(Command::Standby(v1::MetaStandby { guarded, admits_scans, ..next.clone() })))
+            }
+            Self::Mirror { epoch, change } => crate::mirror::command(state, *epoch, change, now_ms),
             Self::RecordSlices(count) => Ok(Some(Command::SetRecordSlices(*count))),
             Self::RangeDeleted(deletion) => Ok(Some(Command::RangeDeleted(deletion.clone()))),
             Self::SetArchive(retain_ms) => {

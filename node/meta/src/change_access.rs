@@ -221,7 +221,7 @@ fn grants_from_wire(grants: Vec<v1::MetaGrant>) -> Result<Vec<Grant>, Failure> {
     Ok(Permissions::of(&grants.map_err(unknown)?).grants())
 }
 
-fn put_role(state: &MetaState, name: &str, grants: Vec<Grant>) -> Command {
+pub(crate) fn put_role(state: &MetaState, name: &str, grants: Vec<Grant>) -> Command {
     let expected = state.role(name).map_or(Version(0), |role| role.version);
     Command::PutRole { name: name.to_owned(), expected, grants }
 }

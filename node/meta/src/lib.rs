@@ -57,6 +57,7 @@ mod job;
 mod loss;
 mod map;
 mod member;
+mod mirror;
 mod numbering;
 pub mod order;
 pub mod permissions;

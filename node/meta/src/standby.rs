@@ -14,6 +14,9 @@ use crate::state::MetaState;
 
 const PROGRESS_BYTES_MAX: usize = 8 << 10;
 
+/// A standby postpones the end of a lease by at least this much, because that takes a log entry.
+const LEASE_HOLD_MS_MIN: u32 = 1_000;
+
 /// The standby record. Its mode is a known one. The default is that of a cluster that has always been a primary.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct StandbyRecord(v1::MetaStandby);
@@ -34,6 +37,36 @@ impl StandbyRecord {
     /// Whether the cluster follows a source.
     pub fn is_standby(&self) -> bool {
         matches!(self.mode(), ClusterMode::Loading | ClusterMode::Following)
+    }
+
+    /// Whether the command that holds the record needs no exemption for admins.
+    pub(crate) fn is_guarded(&self) -> bool {
+        self.0.guarded
+    }
+
+    /// Whether not even admins may read keys, because they would see parts of transactions.
+    pub fn hides_keys(&self) -> bool {
+        self.0.guarded && self.mode() == ClusterMode::Loading
+    }
+
+    /// Whether scans are exempt from [`Self::hides_keys`].
+    pub fn admits_scans(&self) -> bool {
+        self.0.admits_scans
+    }
+
+    /// For how long after this log time a lease must not end. `ttl_ms` is 0 for any other key.
+    ///
+    /// A standby does not see the renewals on its primary. So only the follower ends a lease, and a promotion restarts
+    /// its TTL, as in Chubby (Burrows, 2006).
+    pub fn lease_hold_ms(&self, ttl_ms: u32, now_ms: u64) -> u32 {
+        if ttl_ms == 0 || self.0.epoch == 0 {
+            return 0;
+        }
+        if self.is_standby() {
+            return ttl_ms.max(LEASE_HOLD_MS_MIN);
+        }
+        // An epoch is the log time of its take-over. One from a clock that was far ahead must not hold every lease.
+        ttl_ms.saturating_sub(u32::try_from(now_ms.abs_diff(self.0.epoch)).unwrap_or(u32::MAX))
     }
 
     /// Checks a write that names `epoch`, or 0 if it is not a follower's, on a shard that was fenced at `fence`.
@@ -199,6 +232,15 @@ mod tests {
                 |epoch| Failure::from_wire(v1::Error { read_only: false, ..error(epoch) });
             assert!(of_earlier_release(0).read_only && !of_earlier_release(6).read_only, "{mode:?}");
         }
+    }
+
+    #[test]
+    fn lease_is_held_on_a_standby_and_for_one_ttl_after_the_promotion() {
+        let hold =
+            |mode, ttl_ms, now_ms| StandbyRecord(record(mode, 1, 50_000)).lease_hold_ms(ttl_ms, now_ms);
+        assert_eq!([0, 5_000].map(|ttl_ms| hold(ClusterMode::Following, ttl_ms, 99_000)), [0, 5_000]);
+        let promoted = [0, 50_000, 54_000, 55_000].map(|now_ms| hold(ClusterMode::Primary, 5_000, now_ms));
+        assert_eq!(promoted, [0, 5_000, 1_000, 0]);
     }
 
     #[test]

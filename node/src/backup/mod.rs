@@ -1,5 +1,5 @@
 //! A data shard's part in backups, restores and standby clusters, on the core that leads it: exports and imports
-//! idempotency records, and commits fences.
+//! idempotency records, lists leases, and commits fences.
 //!
 //! Each request covers the ring from a record key to at most the end of the shard's range, and returns where the next
 //! one starts. So a client walks the ring correctly without a map, also during splits and merges.
@@ -16,6 +16,7 @@ use krita_node_base::failure::Failure;
 use krita_node_machine::Outcome;
 use krita_node_machine::command::receipt::ReceiptStep;
 use krita_node_machine::command::step::Step;
+use krita_node_machine::expiry::{Queue, parse_queue_item};
 use krita_node_machine::receipts::{Record, RecordKey, RecordPage};
 use krita_node_replica::admission::Admission;
 use krita_node_replica::context::{Handles, LeaderHandle, ReplicaSet};
@@ -23,6 +24,7 @@ use krita_node_replica::replica::Replica;
 use krita_node_replica::replica::reads::read_failure;
 use krita_node_replica::replica::receipts::read_page;
 use krita_proto::feature::Feature;
+use krita_proto::keys::successor;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
@@ -33,6 +35,9 @@ mod tests;
 
 /// How often a step checks whether the shard has learned of a change in shard 0.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The queue items that one page of leases covers.
+const LEASE_PAGE_ITEMS: usize = 256;
 
 /// Executes the steps for the shards that one core leads.
 pub(crate) struct BackupService {
@@ -75,6 +80,7 @@ impl BackupService {
         let span = Span { shard, start, range, deadline };
         match step {
             ShardStep::ReadRecords => self.export(span).await,
+            ShardStep::ReadLeases(read) => self.leases(span, read).await,
             ShardStep::DeleteRecords { epoch } => self.delete(span, epoch).await,
             ShardStep::WriteRecords { epoch, records } => self.import(span, epoch, records).await,
             ShardStep::Fence { epoch } => self.fence(span, epoch).await,
@@ -92,6 +98,40 @@ impl BackupService {
             v1::IdempotencyRecord { key, value: record.value().clone(), version: record.version() }
         });
         Ok(v1::BackupStepReply { records: records.collect(), ..span.reply(page.next) })
+    }
+
+    /// Pages through the queue of leases. A renewal moves a lease towards the end of the queue, so none is missed.
+    async fn leases(&self, span: Span, read: v1::ReadLeases) -> Result<v1::BackupStepReply, Failure> {
+        let source = self.inspect(span.shard, |replica| replica.source().clone())?;
+        let unreadable = |error| read_failure(&error);
+        let space = Queue::Leases.space();
+        let items =
+            source.store.scan_space(source.shard, space, &read.cursor, None, LEASE_PAGE_ITEMS, usize::MAX);
+        let items = items.await.map_err(unreadable)?;
+        let positions = read.first..=read.last.min(span.range.last());
+        let placement = self.replicas.placement(span.shard);
+        let mut leases = Vec::new();
+        for (_, key) in items.iter().filter_map(|(item, _)| parse_queue_item(item)) {
+            // An item can outlast its lease.
+            if positions.contains(&placement.position(&key))
+                && let Some(slot) = source.store.get(source.shard, &key).await.map_err(unreadable)?
+                && slot.deadline.is_lease()
+            {
+                let value = source.value(&key, &slot).await.map_err(unreadable)?;
+                leases.push(v1::HeldLease {
+                    key,
+                    value,
+                    version: slot.version.0,
+                    ttl_ms: slot.deadline.lease_ms,
+                });
+            }
+        }
+        if !source.owned.current().owns(span.range) {
+            return Err(Failure::not_owner());
+        }
+        let lease_cursor =
+            items.get(LEASE_PAGE_ITEMS - 1).map(|(last, _)| successor(last)).unwrap_or_default();
+        Ok(v1::BackupStepReply { leases, lease_cursor, ..span.reply(None) })
     }
 
     async fn delete(&self, span: Span, epoch: u64) -> Result<v1::BackupStepReply, Failure> {

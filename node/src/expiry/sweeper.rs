@@ -178,8 +178,14 @@ impl Sweeper {
                 replica.propose_lease_checkpoint(stamp);
             }
             replica.due_since_ms(queue, stamp.now)?;
+            let now_ms = replica.state().log_time_now(stamp.now);
+            let hold_ms =
+                |ttl_ms| self.meta.state().as_ref().map_or(0, |it| it.standby.lease_hold_ms(ttl_ms, now_ms));
             let keys = front.keys.into_iter().map(|(key, deadline)| DueKey {
-                remaining_ms: replica.state().lease_remaining_ms(&key, deadline, stamp.now),
+                remaining_ms: replica
+                    .state()
+                    .lease_remaining_ms(&key, deadline, stamp.now)
+                    .max(hold_ms(deadline.lease_ms)),
                 key,
             });
             let sweep = Sweep { queue, checked_ms, below: front.below, keys: keys.collect() };

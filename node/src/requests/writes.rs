@@ -81,7 +81,7 @@ async fn recorded_grant(
     }
 }
 
-/// A restore or a standby copies the record of a grant, but not the lease, which another client may then acquire.
+/// A restore copies the record of a grant, but not the lease. A standby's copy of the lease has another version.
 async fn check_restored_grant(
     core: &Core,
     shard: ShardNumber,

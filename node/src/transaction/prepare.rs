@@ -30,7 +30,7 @@ use crate::transaction::lock_manager::conflict;
 use crate::transaction::participant::Participant;
 use crate::transaction::query_checks::check_queries;
 use crate::transaction::wire::{
-    STEP_TIMEOUT, fan_out_step, operation_to_wire, range_to_wire, send_step, step_message,
+    STEP_TIMEOUT, fan_out_step, is_lease, operation_to_wire, range_to_wire, send_step, step_message,
 };
 
 /// A transaction's operations on one shard, each with its position in the client's request.
@@ -192,8 +192,9 @@ pub(super) async fn prepare_all<'a, H: Host>(
     let vote_of = |(shard, part): (&'a ShardNumber, &'a Part)| {
         let operations = part.iter().map(|(_, operation)| operation_to_wire(operation)).collect();
         let ranges = ranges.iter().map(|(_, range)| range_to_wire(range)).collect();
-        let step =
-            v1::transaction_step::Step::Prepare(v1::TransactionPart { operations, ranges, checked_index });
+        let copies_leases = part.iter().any(|(_, operation)| is_lease(operation));
+        let prepare = v1::TransactionPart { operations, ranges, checked_index, copies_leases };
+        let step = v1::transaction_step::Step::Prepare(prepare);
         let hash_range = hash_ranges.get(shard).map(|range| range.to_wire());
         let message =
             v1::TransactionStep { lock_owner, hash_range, ..step_message(*shard, &id, step, timeout) };

@@ -138,13 +138,18 @@ pub(super) fn operation_to_wire(operation: &KeyOperation) -> v1::Operation {
     v1::Operation { operation: Some(operation) }
 }
 
+pub(super) fn is_lease(operation: &KeyOperation) -> bool {
+    matches!(operation.action, Action::PutExpiring(_, Expiry::Lease { .. }))
+}
+
 fn expiry_to_wire(expiry: Expiry) -> v1::Expiry {
     use v1::expiry::Expiry as Wire;
     let expiry = match expiry {
         Expiry::After { ttl_ms } => Wire::TtlMs(ttl_ms),
         Expiry::At { at_ms } => Wire::AtMs(at_ms),
         Expiry::Keep => Wire::KeepTtl(true),
-        Expiry::Lease { .. } => unreachable!("no operation of a transaction decodes to a lease"),
+        // The step's `copies_leases` makes this a lease again.
+        Expiry::Lease { ttl_ms } => Wire::TtlMs(ttl_ms.into()),
     };
     v1::Expiry { expiry: Some(expiry) }
 }

@@ -874,6 +874,9 @@ pub struct Transact {
     /// Only for the follower of a standby cluster: the epoch under which it may write. Requires admin permission.
     #[prost(uint64, tag = "70")]
     pub standby_epoch: u64,
+    /// With `standby_epoch`: each put with `ttl_ms` creates a lease. From feature version 22.
+    #[prost(bool, tag = "71")]
+    pub copies_leases: bool,
 }
 /// The transaction committed.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3637,6 +3640,13 @@ pub struct MetaStandby {
     /// The follower's own state, as JSON. The nodes do not read it.
     #[prost(string, tag = "5")]
     pub progress: ::prost::alloc::string::String,
+    /// Unless the cluster is a primary, only the follower may change the mirrored metadata. A loading standby rejects
+    /// the reads of admins too. An earlier follower needs both, and so leaves this unset. From feature version 22.
+    #[prost(bool, tag = "6")]
+    pub guarded: bool,
+    /// With `guarded`: admins may still scan, because the follower compares the keys with the archive.
+    #[prost(bool, tag = "7")]
+    pub admits_scans: bool,
 }
 /// The last restore of all keys into this cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4913,13 +4923,13 @@ pub struct ClusterChangeReply {
 /// Every step can be repeated. The key of an idempotency record starts with its ring position, big-endian.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct BackupStep {
-    /// As in `Transact`, for the steps that change idempotency records.
+    /// As in `Transact`, for the steps that change idempotency records or metadata.
     #[prost(uint64, tag = "14")]
     pub standby_epoch: u64,
     /// Timeout in milliseconds; 0 = the server's default.
     #[prost(uint32, tag = "15")]
     pub timeout_ms: u32,
-    #[prost(oneof = "backup_step::Step", tags = "1, 2, 3, 4, 5, 6, 7, 8")]
+    #[prost(oneof = "backup_step::Step", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10")]
     pub step: ::core::option::Option<backup_step::Step>,
 }
 /// Nested message and enum types in `BackupStep`.
@@ -4950,6 +4960,13 @@ pub mod backup_step {
         /// Sets `MetaSnapshot.record_slices`, while the cluster is being restored.
         #[prost(uint32, tag = "8")]
         RecordSlices(u32),
+        /// Changes the metadata of a standby as its follower. A role or a token replaces the one with its name. This step
+        /// and the next require feature version 22.
+        #[prost(message, tag = "9")]
+        Mirror(super::ClusterChange),
+        /// Reads one page of leases, and not the records of shard 0.
+        #[prost(message, tag = "10")]
+        ReadLeases(super::ReadLeases),
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4965,6 +4982,34 @@ pub struct BackupStepReply {
     /// Only `restore`, `standby` and `record_slices`, which is never 0.
     #[prost(message, optional, tag = "4")]
     pub state: ::core::option::Option<MetaSnapshot>,
+    /// A lease can appear on several pages.
+    #[prost(message, repeated, tag = "5")]
+    pub leases: ::prost::alloc::vec::Vec<HeldLease>,
+    /// If this is set, the shard has more leases: repeat the step with this cursor.
+    #[prost(bytes = "bytes", tag = "6")]
+    pub lease_cursor: ::prost::bytes::Bytes,
+}
+/// Selects the leases between two ring positions, both inclusive, on the shard that owns the first.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadLeases {
+    #[prost(fixed64, tag = "1")]
+    pub first: u64,
+    #[prost(fixed64, tag = "2")]
+    pub last: u64,
+    #[prost(bytes = "bytes", tag = "3")]
+    pub cursor: ::prost::bytes::Bytes,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HeldLease {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub value: ::prost::bytes::Bytes,
+    #[prost(uint64, tag = "3")]
+    pub version: u64,
+    /// The longest TTL of its grant and its renewals.
+    #[prost(uint32, tag = "4")]
+    pub ttl_ms: u32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct IdempotencyRecords {
@@ -5900,6 +5945,9 @@ pub struct TransactionPart {
     /// The coordinator checks the puts against the unique indexes up to this id; 0 = against none.
     #[prost(uint64, tag = "40")]
     pub checked_index: u64,
+    /// As in `Transact`.
+    #[prost(bool, tag = "71")]
+    pub copies_leases: bool,
 }
 /// The result of a TransactionStep. A failed condition or add is returned as an Error instead.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -374,6 +374,28 @@ pub struct Transact {
 }
 convert_message!(Transact { shard, operations, request_id, timeout_ms, lock_owner, position, trace });
 frame_message!(Transact);
+/// The released shape of [`crate::v1::TransactionPart`].
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TransactionPart {
+    #[prost(message, repeated, tag = "1")] pub operations: Vec<Operation>,
+    #[prost(message, repeated, tag = "2")] pub ranges: Vec<OperationCheckRange>,
+    #[prost(uint64, tag = "40")] pub checked_index: u64,
+}
+convert_message!(TransactionPart { operations, ranges, checked_index });
+/// The released shape of [`crate::v1::TransactionStep`].
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TransactionStep {
+    #[prost(uint32, tag = "1")] pub shard: u32,
+    #[prost(message, optional, tag = "2")] pub transaction: Option<TransactionId>,
+    #[prost(uint32, tag = "6")] pub timeout_ms: u32,
+    #[prost(uint64, tag = "9")] pub commit_version: u64,
+    #[prost(fixed64, tag = "11")] pub lock_owner: u64,
+    #[prost(message, optional, tag = "12")] pub hash_range: Option<HashRange>,
+    #[prost(message, repeated, tag = "74")] pub more_decisions: Vec<TransactionDecision>,
+    #[prost(oneof = "transaction_step::Step", tags = "3, 4, 5, 7, 8, 10")] pub step: Option<transaction_step::Step>,
+}
+convert_message!(TransactionStep { shard, transaction, timeout_ms, commit_version, lock_owner, hash_range, more_decisions, step: optional });
+frame_message!(TransactionStep);
 /// The released shape of [`crate::v1::Transfer`].
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Transfer {
@@ -524,6 +546,19 @@ pub mod queue_partition {
     }
 }
 convert_oneof!(queue_partition::Action { WatchMs, Claim, Report, Redrive, Purge });
+/// The released shape of [`crate::v1::transaction_step`].
+pub mod transaction_step {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Step {
+        #[prost(message, tag = "3")] Prepare(super::TransactionPart),
+        #[prost(bool, tag = "4")] Commit(bool),
+        #[prost(bool, tag = "5")] Settle(bool),
+        #[prost(bool, tag = "7")] Freeze(bool),
+        #[prost(uint64, tag = "8")] AdvanceClock(u64),
+        #[prost(uint32, tag = "10")] ListLocks(u32),
+    }
+}
+convert_oneof!(transaction_step::Step { Prepare, Commit, Settle, Freeze, AdvanceClock, ListLocks });
 /// The released shape of [`crate::v1::transfer`].
 pub mod transfer {
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]

@@ -23,7 +23,7 @@ impl Client {
         }
     }
 
-    /// Commits one or more writes atomically on a standby, as its follower.
+    /// Commits one or more writes atomically on a standby, as its follower. A put with a TTL creates a lease.
     #[doc(hidden)]
     pub async fn write_to_standby(&self, operations: Vec<v1::Operation>, standby_epoch: u64) -> Result<()> {
         let kind = CallKind::Write { condition_is_remembered: true };
@@ -34,7 +34,14 @@ impl Client {
             (slice_at(position, topology.slice_count()), Some(position))
         });
         let (shard, position) = anchor.await?;
-        let request = v1::Transact { shard, position, operations, standby_epoch, ..Default::default() };
+        let request = v1::Transact {
+            shard,
+            position,
+            operations,
+            standby_epoch,
+            copies_leases: true,
+            ..Default::default()
+        };
         match self.cluster().run(call, kind, shard, Request::Transact(request)).await? {
             Response::Transact(_) => Ok(()),
             other => Err(unexpected(&other)),

@@ -118,7 +118,12 @@ impl<'a> Route<'a> {
             Step::ReadRecords(start) | Step::DeleteRecords(start) => of_record(start),
             Step::WriteRecords(list) => of_record(&list.records.first()?.key),
             Step::Fence(position) => Some(*position),
-            Step::ReadState(_) | Step::Restore(_) | Step::Standby(_) | Step::RecordSlices(_) => None,
+            Step::ReadLeases(read) => Some(read.first),
+            Step::Mirror(_)
+            | Step::ReadState(_)
+            | Step::Restore(_)
+            | Step::Standby(_)
+            | Step::RecordSlices(_) => None,
         }))
     }
 

@@ -60,6 +60,8 @@ pub struct Authorizer {
     used: RefCell<BTreeSet<Rc<str>>>,
     /// Whether any of `tokens` has a rate.
     has_rates: Cell<bool>,
+    /// Whether the cluster is a standby that hides its incomplete data even from admins.
+    hides_keys: Cell<bool>,
 }
 
 impl Authorizer {
@@ -73,6 +75,7 @@ impl Authorizer {
             state: RefCell::new(None),
             used: RefCell::default(),
             has_rates: Cell::new(false),
+            hides_keys: Cell::new(false),
         }
     }
 
@@ -94,6 +97,7 @@ impl Authorizer {
             self.previous_tokens.replace(self.tokens.replace(Access::of(state)));
             self.has_rates.set(state.rates().next().is_some());
         }
+        self.hides_keys.set(state.standby.hides_keys());
         // Replace the state even if the tokens are unchanged, so that the old state can be freed.
         *self.state.borrow_mut() = Some(state.clone());
     }
@@ -128,6 +132,9 @@ impl Authorizer {
     /// methods return the same errors.
     #[inline]
     pub fn authorize(&self, caller: &Caller, request: &mut ShardRequest) -> Result<(), Failure> {
+        if self.hides_keys.get() {
+            restore::admit_while_hidden(self.state.borrow().as_deref(), caller, &request.operation)?;
+        }
         match caller {
             // Handle the common callers inline, without a function call or a clock read.
             Caller::Node => Ok(()),
@@ -182,6 +189,9 @@ impl Authorizer {
 
     /// Authorizes one operation that spans all shards, such as a scan, before any shard is contacted.
     pub fn authorize_access(&self, caller: &Caller, access: KeyAccess<'_>) -> Result<(), Failure> {
+        if self.hides_keys.get() && access.kind.permission() == Some(Rights::READ) {
+            return Err(restore::incomplete());
+        }
         self.check(caller, |permissions| {
             check_access(permissions, access)?;
             restore::admit(self.state.borrow().as_deref(), permissions)

@@ -38,7 +38,7 @@ fn decode(kind: OperationKind, body: &Bytes, state: Option<&MetaState>) -> Resul
         OperationKind::DeleteRange => of_range_delete(name, &v1::DeleteRange::decode(body)?),
         OperationKind::ChangeQueue => of_queue_change(kind, &v1::ChangeQueue::decode(body)?),
         OperationKind::ClusterChange => of_change(v1::ClusterChange::decode(body)?.change, state),
-        OperationKind::BackupStep => of_backup_step(&v1::BackupStep::decode(body)?),
+        OperationKind::BackupStep => of_backup_step(&v1::BackupStep::decode(body)?, state),
         OperationKind::NodeOrder => of_node_command(v1::NodeOrder::decode(body)?.order),
         OperationKind::ShardOrder => of_shard_command(&v1::ShardOrder::decode(body)?),
         OperationKind::ClusterRead => match v1::ClusterRead::decode(body)?.with_digests {
@@ -84,7 +84,7 @@ fn of_queue_change(kind: OperationKind, request: &v1::ChangeQueue) -> Described 
     Described { event: AuditEvent { keys, ..AuditEvent::new(kind.event_name(), details) }, changes: true }
 }
 
-fn of_backup_step(request: &v1::BackupStep) -> Described {
+fn of_backup_step(request: &v1::BackupStep, state: Option<&MetaState>) -> Described {
     use v1::backup_step::Step;
     match &request.step {
         Some(Step::Restore(next)) => match Phase::from_number(next.phase) {
@@ -103,9 +103,11 @@ fn of_backup_step(request: &v1::BackupStep) -> Described {
         Some(Step::WriteRecords(_) | Step::DeleteRecords(_)) if request.standby_epoch == 0 => {
             changing("backup restore", "idempotency records")
         }
+        Some(Step::Mirror(mirrored)) => of_change(mirrored.change.clone(), state),
         Some(Step::RecordSlices(_)) => changing("backup restore", "idempotency records"),
         Some(
             Step::ReadRecords(_)
+            | Step::ReadLeases(_)
             | Step::DeleteRecords(_)
             | Step::WriteRecords(_)
             | Step::Fence(_)

@@ -6,13 +6,15 @@ use krita_node_meta::permissions::Permissions;
 use krita_node_meta::{MetaState, Rights};
 use krita_proto::v1::ClusterMode;
 
+use crate::access::Caller;
+use crate::request::ShardOperation;
 use crate::request::backup::{BackupRequest, ShardStep};
 
 /// The permission on all keys that a step requires.
 pub(super) fn required_for(request: &BackupRequest) -> Rights {
     match request {
         BackupRequest::State(None) => Rights::MONITOR,
-        BackupRequest::Shard(_, ShardStep::ReadRecords) => Rights::READ,
+        BackupRequest::Shard(_, ShardStep::ReadRecords | ShardStep::ReadLeases(_)) => Rights::READ,
         BackupRequest::State(Some(MetaChange::Restore(next))) if next.keys_only => Rights::WRITE,
         BackupRequest::State(Some(MetaChange::RecordSlices(_)))
         | BackupRequest::Shard(
@@ -36,11 +38,35 @@ pub(super) fn admit(state: Option<&MetaState>, permissions: &Permissions) -> Res
         false => state.restore.required_rights(),
     };
     match state.and_then(required) {
-        Some(required) if !permissions.may_everywhere(required) => Err(Failure::not_ready(
-            "the cluster is being restored from a backup; retry once that has finished",
-        )),
+        Some(required) if !permissions.may_everywhere(required) => Err(incomplete()),
         Some(_) | None => Ok(()),
     }
+}
+
+/// Rejects the reads of keys on a standby that hides them from every caller. The follower's requests pass.
+#[cold]
+pub(super) fn admit_while_hidden(
+    state: Option<&MetaState>,
+    caller: &Caller,
+    operation: &ShardOperation,
+) -> Result<(), Failure> {
+    let reads_keys = match operation {
+        // These are checked again if they were forwarded, because the first node may not know the mode yet.
+        ShardOperation::Snapshot(_) => true,
+        ShardOperation::Transact(transaction) => !transaction.changes_data(),
+        // The coordinator of the follower's transaction reads unique values, and probes shards.
+        _ if matches!(caller, Caller::Node) => false,
+        ShardOperation::Get { .. } | ShardOperation::Lock(_) => true,
+        // A write is rejected later, with the error of a read-only cluster.
+        ShardOperation::Write(write) => !write.changes_data(),
+        ShardOperation::Scan(scan) => !scan.release && state.is_some_and(|it| !it.standby.admits_scans()),
+        _ => false,
+    };
+    if reads_keys { Err(incomplete()) } else { Ok(()) }
+}
+
+pub(super) fn incomplete() -> Failure {
+    Failure::not_ready("the cluster is being restored from a backup; retry once that has finished")
 }
 
 #[cfg(test)]
@@ -87,6 +113,27 @@ mod tests {
         for result in [authorizer.authorize_access(&tenant, access), authorizer.authorize_batch(&tenant, &[])]
         {
             assert_eq!(result.unwrap_err().code, ErrorCode::NotReady);
+        }
+    }
+
+    #[test]
+    fn guarded_standby_hides_incomplete_data_from_admins() {
+        for (guarded, admits_scans) in [(false, false), (true, false), (true, true)] {
+            let mut state = state_with_tokens(&[]);
+            let mode = v1::ClusterMode::Loading.into();
+            let record = v1::MetaStandby { mode, revision: 1, guarded, admits_scans, ..Default::default() };
+            apply(Arc::make_mut(&mut state), &Command::Standby(record)).unwrap();
+            let authorizer = Authorizer::new(Some(TokenDigest::of("admin")), || 0);
+            authorizer.follow(&state);
+            let admin = authorizer.authenticate("admin").unwrap();
+            let mut get = shard_request(&v1::Get { key: "a".into(), ..Default::default() });
+            assert_eq!(authorizer.authorize(&admin, &mut get).is_ok(), !guarded);
+            assert!(authorizer.authorize(&super::Caller::Node, &mut get).is_ok());
+            let unbounded = bytes::Bytes::new();
+            let query = KeyAccess::range(OperationKind::Query, &unbounded, &unbounded);
+            assert_eq!(authorizer.authorize_access(&admin, query).is_ok(), !guarded);
+            let mut scan = shard_request(&v1::Scan { shard: 1, ..Default::default() });
+            assert_eq!(authorizer.authorize(&admin, &mut scan).is_ok(), !guarded || admits_scans);
         }
     }
 

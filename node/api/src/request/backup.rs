@@ -24,6 +24,7 @@ pub enum BackupRequest {
 #[derive(Clone, Debug)]
 pub enum ShardStep {
     ReadRecords,
+    ReadLeases(v1::ReadLeases),
     DeleteRecords {
         epoch: u64,
     },
@@ -52,6 +53,13 @@ pub(super) fn decode(body: &Bytes, ring: &ShardRing) -> Decoded {
             }
             Step::Fence(position) => {
                 BackupRequest::Shard(RecordKey::first_at(position), ShardStep::Fence { epoch })
+            }
+            Step::ReadLeases(read) => {
+                BackupRequest::Shard(RecordKey::first_at(read.first), ShardStep::ReadLeases(read))
+            }
+            Step::Mirror(change) => {
+                let change = Box::new(MetaChange::from_wire(change)?);
+                BackupRequest::State(Some(MetaChange::Mirror { epoch, change }))
             }
             Step::ReadState(_) => BackupRequest::State(None),
             Step::Restore(next) => BackupRequest::State(Some(MetaChange::Restore(next))),

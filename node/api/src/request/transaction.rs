@@ -2,9 +2,11 @@
 
 use bytes::Bytes;
 use krita_node_base::failure::Failure;
+use krita_node_machine::command::Expiry;
 use krita_node_machine::command::step::{Decision, KeyRange, TransactionId};
 use krita_node_machine::command::unique::Clearance;
 use krita_node_machine::indexes::IndexId;
+use krita_proto::expiry::check_lease_ttl;
 use krita_proto::ring::HashRange;
 use krita_proto::routing::{
     BATCH_OPERATIONS_MAX, RangeDigest, TRANSACTION_BYTES_MAX, TRANSACTION_RANGE_KEYS_MAX,
@@ -161,6 +163,9 @@ pub(super) fn decode(body: &Bytes, ring: &ShardRing) -> Decoded {
     }
     check_ranges(&ranges)?;
     let mut operations = operations_of(of_keys, KeyOperation::has_extended_condition)?;
+    if message.copies_leases && message.standby_epoch != 0 {
+        operations = with_leases(operations)?;
+    }
     if !jobs.is_empty() {
         for (index, operation) in translate(&jobs, ring.placement())? {
             indexes.push(index);
@@ -231,7 +236,11 @@ pub fn step_from_wire(message: v1::TransactionStep) -> Result<StepRequest, Failu
         Step::Prepare(prepare) => StepAction::Prepare {
             clearance: (prepare.checked_index != 0)
                 .then_some(Clearance::of_transaction(IndexId(prepare.checked_index))),
-            operations: without_patches(operations_of(prepare.operations, is_unsupported_in_prepare)?)?,
+            operations: {
+                let operations =
+                    without_patches(operations_of(prepare.operations, is_unsupported_in_prepare)?)?;
+                if prepare.copies_leases { with_leases(operations)? } else { operations }
+            },
             ranges: prepare.ranges.into_iter().map(scanned).collect::<Result<_, _>>()?,
         },
         Step::Commit(commit) => {
@@ -246,6 +255,20 @@ pub fn step_from_wire(message: v1::TransactionStep) -> Result<StepRequest, Failu
     };
     let hash_range = message.hash_range.as_ref().map(Route::hash_range).transpose()?;
     Ok(StepRequest { transaction, action, hash_range, lock_owner: message.lock_owner })
+}
+
+/// Turns the puts with a TTL into the leases that a standby's follower copies.
+#[cold]
+fn with_leases(mut operations: Vec<KeyOperation>) -> Result<Vec<KeyOperation>, Failure> {
+    for operation in &mut operations {
+        if let Action::PutExpiring(_, expiry) = &mut operation.action
+            && let Expiry::After { ttl_ms } = *expiry
+        {
+            let ttl_ms = check_lease_ttl(ttl_ms).map_err(|error| Failure::invalid(error.to_string()))?;
+            *expiry = Expiry::Lease { ttl_ms };
+        }
+    }
+    Ok(operations)
 }
 
 fn decision_of(commit: bool, version: u64) -> Decision {
