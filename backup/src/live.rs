@@ -4,8 +4,9 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use krita_proto::expiry::LEASE_MS_MAX;
 use kritaclient::blocking::{Client, Snapshot, Watch};
-use kritaclient::{Deadline, Error, ErrorCode, HashRange, SnapshotPage, WatchOptions};
+use kritaclient::{Deadline, Error, ErrorCode, HashRange, SnapshotPage, WatchFrom, WatchOptions};
 
 use crate::change_log::{Change, ChangeStream, End};
 use crate::copying::PageSource;
@@ -68,9 +69,19 @@ pub(super) struct AllChanges(Watch);
 
 impl AllChanges {
     pub(super) fn start(client: &Client) -> Result<Self, Error> {
+        Self::start_from(client, WatchFrom::Now)
+    }
+
+    pub(super) fn start_from(client: &Client, from: WatchFrom) -> Result<Self, Error> {
         let mut options = WatchOptions::prefix(Bytes::new());
+        options.from = from;
         (options.progress_interval, options.page_changes) = (PROGRESS_INTERVAL, PAGE_CHANGES);
         client.watch(options).map(Self)
+    }
+
+    /// A version that includes every acknowledged write.
+    pub(super) fn current_version(&mut self) -> Result<u64, Error> {
+        self.0.current_version(PAUSE_MAX)
     }
 }
 
@@ -115,11 +126,13 @@ impl End for Snapshot {
 }
 
 /// Builds the backup record of a key. Leases are not backed up, because a restored lease would have no holder that
-/// knows about it.
-fn record(key: Bytes, version: u64, value: Bytes, deadline: Option<Deadline>) -> Record {
+/// knows about it; [`crate::archive::leases`] adds them for a standby.
+pub(super) fn record(key: Bytes, version: u64, value: Bytes, deadline: Option<Deadline>) -> Record {
     match deadline {
         None => Record::new(key, version, value),
         Some(deadline) if deadline.is_lease => Record::removed(key, version),
+        // This key has expired, and would be mistaken for an archived lease.
+        Some(deadline) if deadline.at_ms() <= LEASE_MS_MAX => Record::removed(key, version),
         Some(deadline) => Record { deadline_ms: deadline.at_ms(), ..Record::new(key, version, value) },
     }
 }

@@ -20,6 +20,8 @@ use crate::standby::Lineage;
 
 mod mirror;
 
+pub(crate) use mirror::{Build, BuildState};
+
 pub(crate) const NO_HASH_TAGS: &str =
     "it is unique per hash tag, which requires hash_tags and feature version 21";
 const NO_BACKUP_PERMISSION: &str = "it has the backup permission, which requires feature version 21";
@@ -43,6 +45,9 @@ pub(super) struct Metadata {
     /// The state with which the cluster was last promoted, if it has been a standby.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) promoted_from: Option<Lineage>,
+    /// The identity of each unique index, and in the archive also its state.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    builds: BTreeMap<String, Build>,
     /// The source cluster's feature version; 0 if the metadata was read from a backup.
     #[serde(skip)]
     feature: u32,
@@ -191,6 +196,12 @@ impl Metadata {
                 .feeds
                 .into_iter()
                 .map(|feed| Feed { prefix: Base64(feed.prefix), retain_ms: feed.retain_ms })
+                .collect(),
+            builds: state
+                .indexes
+                .iter()
+                .filter(|index| index.unique)
+                .map(|index| (index.name.clone(), Build { id: index.id, state: BuildState::Unfinished }))
                 .collect(),
             indexes: state
                 .indexes

@@ -29,10 +29,16 @@ pub(crate) fn read_state(client: &Client) -> Result<Option<v1::MetaSnapshot>, Er
     Ok(client.backup_step(Step::ReadState(true), 0)?.state)
 }
 
+/// Asks shard 0 unless the client already knows of the feature, so the answer is never outdated.
+pub(crate) fn has_feature(client: &Client, feature: Feature) -> Result<bool, Error> {
+    Ok(client.feature_version()? >= feature.version()
+        || client.read_cluster(true)?.feature >= feature.version())
+}
+
 /// A part of the ring, which is walked by one thread.
 pub(crate) struct Lane {
     pub(crate) number: u32,
-    range: HashRange,
+    pub(crate) range: HashRange,
 }
 
 /// Runs `walk` for lanes that cover the ring, in parallel. Returns the results in the order of the ring.

@@ -17,7 +17,7 @@ use super::recorder::Recorder;
 use super::recovery::is_far_ahead;
 use super::source::{Cluster, Source};
 use super::timeline::{Base, DESCRIPTION, Description, Timeline};
-use super::{Archive, FOLDER, Point, VERSIONS_PER_MS};
+use super::{Archive, FOLDER, Point, VERSIONS_PER_MS, leases};
 use crate::BackupError;
 use crate::change_log::Change;
 use crate::clock::{SKEW_MS_MAX, skew};
@@ -48,6 +48,9 @@ const FIND_INTERVAL_MS: u64 = 10_000;
 
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const BASE_RETRY_MS: u64 = 30_000;
+
+/// After this many failures to list the leases, the changes are stored without them. A later chunk adds the leases.
+const LEASE_ATTEMPTS: u32 = 3;
 
 /// A problem that persists is reported this often.
 const WARNING_INTERVAL_MS: u64 = 60_000;
@@ -139,6 +142,11 @@ struct Run {
     /// The stored metadata, and the state from which a change to it can be detected.
     metadata: Option<(Metadata, v1::MetaSnapshot)>,
     metadata_index: u64,
+    leases: leases::Archived,
+    /// How many listings of the leases have failed in a row.
+    lease_failures: u32,
+    /// The last base that this run has started has every change up to this version.
+    base_version: u64,
 }
 
 /// What is known about the files of the recovery point.
@@ -261,6 +269,9 @@ impl<S: Source> Archiver<S> {
             chosen_ms: 0,
             found_ms: 0,
             metadata: None,
+            leases: leases::Archived::default(),
+            lease_failures: 0,
+            base_version: 0,
         })
     }
 
@@ -276,6 +287,7 @@ impl<S: Source> Archiver<S> {
             // A cluster that was rolled back would accept the version, and skip the changes that it has lost.
             run.observe(&self.source.state()?)?;
             run.recorder.rewind();
+            run.leases = leases::Archived::default();
             self.source.follow(Some(run.recorder.end().version))?;
             run.is_following = true;
         }
@@ -365,7 +377,11 @@ impl<S: Source> Archiver<S> {
         quotas.iter_mut().for_each(|quota| quota.used_bytes = 0);
         let state =
             v1::MetaSnapshot { roles, tokens, settings, feeds, indexes, quotas, ..Default::default() };
-        if run.metadata.as_ref().is_none_or(|(_, known)| *known != state) {
+        if run
+            .metadata
+            .as_ref()
+            .is_none_or(|(stored, known)| *known != state || stored.has_unfinished_build())
+        {
             let metadata = self.source.metadata()?;
             if run.metadata.as_ref().is_none_or(|(stored, _)| *stored != metadata) {
                 run.recorder.timeline_mut().add_metadata(time_ms, &metadata)?;
@@ -377,7 +393,7 @@ impl<S: Source> Archiver<S> {
 
     /// Extends the timeline to the goal if the stream has reached it, or else as far as possible if that is urgent.
     fn store(&mut self, run: &mut Run) -> Result<(), Problem> {
-        let (recorder, now_ms) = (&mut run.recorder, self.source.now_ms());
+        let (recorder, now_ms) = (&run.recorder, self.source.now_ms());
         let (resolved, is_urgent) =
             (recorder.resolved(), run.is_paused || recorder.pending_bytes() >= CHUNK_BYTES);
         let reached = run.goal.filter(|goal| goal.version <= resolved);
@@ -391,6 +407,8 @@ impl<S: Source> Archiver<S> {
             }
             None => return Ok(()),
         };
+        self.add_leases(run, point.version)?;
+        let recorder = &mut run.recorder;
         recorder.store_through(point, run.metadata_index)?;
         if reached.is_none() {
             return Ok(());
@@ -409,6 +427,27 @@ impl<S: Source> Archiver<S> {
         }
         run.goal = None;
         self.report(recorder.timeline(), run.integrity)
+    }
+
+    fn add_leases(&mut self, run: &mut Run, version: u64) -> Result<(), Problem> {
+        if run.is_paused || version <= run.recorder.end().version {
+            return Ok(());
+        }
+        match self.source.leases() {
+            Ok(held) => {
+                run.lease_failures = 0;
+                run.recorder.insert(version, run.leases.update(held, version, run.base_version));
+            }
+            Err(failure) => {
+                run.lease_failures = run.lease_failures.saturating_add(1);
+                let reason = format!("cannot list the leases: {failure}");
+                if run.lease_failures < LEASE_ATTEMPTS {
+                    return Err(Problem::Transient(reason));
+                }
+                self.warn(&reason);
+            }
+        }
+        Ok(())
     }
 
     fn report(&mut self, timeline: &Timeline, integrity: Integrity) -> Result<(), Problem> {
@@ -485,6 +524,7 @@ impl<S: Source> Archiver<S> {
         }
         if matches!(run.base, NextBase::Due { at_ms } if now_ms >= at_ms) && !self.is_backing_up {
             self.source.start_backup(&self.location);
+            run.base_version = run.recorder.resolved();
             (self.is_backing_up, run.base) = (true, NextBase::Running { after: run.recorder.resolved() });
         }
     }

@@ -77,12 +77,24 @@ impl Chunks {
     pub(super) fn after(timeline: &Folder, after: u64) -> Result<Self, Error> {
         let mut folders = folders_in(timeline)?;
         folders.retain(|number| *number >= after / VERSIONS_PER_FOLDER);
-        Ok(Self {
-            timeline: timeline.clone(),
+        Ok(Self::in_folders(timeline, after, folders.into()))
+    }
+
+    /// Like [`Self::after`], but may omit the chunks that end after `last`. For a short range, the cost does not depend
+    /// on the age of the timeline.
+    pub(super) fn between(timeline: &Folder, after: u64, last: u64) -> Result<Self, Error> {
+        if last.saturating_sub(after) > VERSIONS_PER_FOLDER {
+            return Self::after(timeline, after);
+        }
+        Ok(Self::in_folders(
+            timeline,
             after,
-            folders: folders.into(),
-            listed: Vec::new().into_iter(),
-        })
+            (after / VERSIONS_PER_FOLDER..=last / VERSIONS_PER_FOLDER).collect(),
+        ))
+    }
+
+    fn in_folders(timeline: &Folder, after: u64, folders: VecDeque<u64>) -> Self {
+        Self { timeline: timeline.clone(), after, folders, listed: Vec::new().into_iter() }
     }
 
     pub(super) fn next(&mut self) -> Result<Option<Chunk>, Error> {
@@ -91,7 +103,9 @@ impl Chunks {
                 return Ok(Some(chunk));
             }
             let Some(number) = self.folders.pop_front() else { return Ok(None) };
-            self.listed = list(&folder_of(&self.timeline, number))?.into_iter();
+            let first_end = format!("{:016}", self.after.saturating_add(1));
+            let entries = folder_of(&self.timeline, number).files_after(&first_end)?;
+            self.listed = Vec::from_iter(entries.into_iter().filter_map(Chunk::parse)).into_iter();
         }
     }
 }

@@ -10,6 +10,8 @@
 //! | [`timeline`] | the other files of a timeline |
 //! | [`doubt`] | the periods in which a clock was wrong |
 //! | [`recovery`] | reads the state at one point |
+//! | [`tail`] | follows the end of a timeline |
+//! | [`leases`] | the held leases, for a standby |
 //! | [`recorder`] | appends to a timeline |
 //! | [`source`] | the cluster, as the archiver sees it |
 //! | [`audit`] | checks that the recovery point can still be restored |
@@ -36,10 +38,12 @@ mod audit;
 mod chunk;
 pub(super) mod doubt;
 pub(super) mod inspect;
+pub(super) mod leases;
 pub(super) mod prune;
 mod recorder;
 mod recovery;
 mod source;
+mod tail;
 #[cfg(test)]
 pub(super) mod tests;
 mod timeline;
@@ -53,6 +57,7 @@ use serde::{Deserialize, Serialize};
 use crate::storage::{Error, ErrorKind, Folder};
 use doubt::OnDoubt;
 pub(super) use recovery::Recovery;
+pub(super) use tail::Tail;
 use timeline::Timeline;
 
 /// The subfolder of a location that has the timelines.

@@ -60,6 +60,14 @@ impl Recorder {
         self.resolved = self.resolved.max(resolved);
     }
 
+    /// Adds records after the changes of their version, which must be resolved and not stored yet.
+    pub(super) fn insert(&mut self, version: u64, records: Vec<Record>) {
+        assert!(self.end().version < version && version <= self.resolved, "the version is pending");
+        self.pending_bytes += records.iter().map(memory_bytes).sum::<usize>();
+        let later = self.pending.split_off(self.pending.partition_point(|it| it.version <= version));
+        self.pending.extend(records.into_iter().chain(later));
+    }
+
     /// Drops the pending changes, so that they can be read again from the timeline's end.
     pub(super) fn rewind(&mut self) {
         (self.pending, self.pending_bytes, self.resolved) = (VecDeque::new(), 0, self.end().version);

@@ -52,6 +52,19 @@ impl Recovery {
         Ok(Self::new(timeline, Point { version, time_ms }))
     }
 
+    /// Moves to the present end of the timeline, and returns whether that is a later point. It finds no new base.
+    pub(super) fn extend(&mut self) -> Result<bool, Error> {
+        self.timeline.refresh()?;
+        let end = self.timeline.window().expect("a refresh only extends the window").to;
+        Ok(std::mem::replace(&mut self.point, end) != end)
+    }
+
+    /// The keys at an earlier version, or else at the start of the window. The point keeps its time.
+    pub(crate) fn rewound_to(&self, version: u64) -> Self {
+        let version = version.clamp(self.timeline.bases[0].usable_from.version, self.point.version);
+        Self::new(&self.timeline, Point { version, ..self.point })
+    }
+
     pub(crate) fn point(&self) -> Point {
         self.point
     }
@@ -74,11 +87,6 @@ impl Recovery {
     /// The base has every change up to this version.
     pub(crate) fn base_version(&self) -> u64 {
         self.base.after
-    }
-
-    /// Whether the timeline may have grown beyond this point. That costs much less than opening the archive again.
-    pub(crate) fn is_outdated(&self) -> Result<bool, Error> {
-        self.timeline.has_grown()
     }
 
     /// Why the point's time may be wrong.
@@ -129,7 +137,7 @@ impl Recovery {
         self.verify_chunks(|chunk| chunk::read_stored(&chunk.folder(folder), &chunk.stored).map(drop))
     }
 
-    fn metadata_file(&self) -> Result<Option<&StoredFile>, Error> {
+    pub(super) fn metadata_file(&self) -> Result<Option<&StoredFile>, Error> {
         self.timeline.check_metadata(self.point.time_ms)?;
         let metadata = &self.timeline.metadata;
         let applicable = metadata.iter().rfind(|(from_ms, _)| *from_ms <= self.point.time_ms);
@@ -164,7 +172,7 @@ impl Changes {
         self.chain.per_mille()
     }
 
-    /// Returns the next change. A record without a value is a delete, an expiry or a lease.
+    /// Returns the next change. A record without a value is a delete, an expiry or the grant of a lease.
     pub(crate) fn next(&mut self) -> Result<Option<Record>, Error> {
         loop {
             if let Some(record) = self.fetched.next() {
@@ -196,7 +204,8 @@ pub(super) struct Chain {
 
 impl Chain {
     pub(super) fn new(timeline: &Timeline, after: u64, through: u64) -> Result<Self, Error> {
-        let (folder, chunks) = (timeline.folder.clone(), Chunks::after(&timeline.folder, after)?);
+        let folder = timeline.folder.clone();
+        let chunks = Chunks::between(&folder, after, timeline.head.end.version)?;
         Ok(Self { folder, head: timeline.head, chunks, after, covered: after, through })
     }
 

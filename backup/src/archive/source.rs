@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use krita_proto::feature::Feature;
+use krita_proto::v1::HeldLease;
 use kritaclient::blocking::{Client, Watch};
 use kritaclient::v1::cluster_change::Change as ClusterChange;
 use kritaclient::{Error, ErrorCode, WatchFrom, WatchOptions, v1};
@@ -62,6 +63,9 @@ pub(super) trait Source {
 
     fn metadata(&mut self) -> Result<Metadata, BackupError>;
 
+    /// The leases that are held now.
+    fn leases(&mut self) -> Result<Vec<HeldLease>, BackupError>;
+
     fn report(&mut self, progress: v1::MetaArchiveProgress) -> Result<(), Error>;
 
     /// Starts a backup in the background. At most one runs at a time.
@@ -82,6 +86,8 @@ pub(super) struct Cluster {
     patient: Client,
     client: Client,
     watch: Option<Watch>,
+    /// The feature version of the last state that was read.
+    feature: u32,
     /// The cluster's time at an instant.
     clock: (u64, Instant),
     backup: Option<JoinHandle<Result<String, BackupError>>>,
@@ -112,6 +118,7 @@ impl Cluster {
             client: client.with_timeout(TIMEOUT),
             patient: client,
             watch: None,
+            feature: before.feature,
             clock,
             backup: None,
             audit: None,
@@ -168,16 +175,22 @@ impl Source for Cluster {
     }
 
     fn state(&mut self) -> Result<v1::MetaSnapshot, Error> {
-        self.client.read_cluster(true)
+        self.client.read_cluster(true).inspect(|state| self.feature = state.feature)
     }
 
     fn metadata(&mut self) -> Result<Metadata, BackupError> {
-        Metadata::read(&self.client)?.map_err(|inaccessible| {
-            BackupError::Denied(format!(
-                "cannot archive roles, tokens and settings: {}",
-                inaccessible.backup_reason()
-            ))
-        })
+        Metadata::read(&self.client)?.map(|metadata| metadata.with_builds(&self.client)).map_err(
+            |inaccessible| {
+                BackupError::Denied(format!(
+                    "cannot archive roles, tokens and settings: {}",
+                    inaccessible.backup_reason()
+                ))
+            },
+        )
+    }
+
+    fn leases(&mut self) -> Result<Vec<HeldLease>, BackupError> {
+        super::leases::list(&self.client, self.feature)
     }
 
     fn report(&mut self, progress: v1::MetaArchiveProgress) -> Result<(), Error> {

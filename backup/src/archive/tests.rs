@@ -2,11 +2,13 @@
 
 mod clocks;
 mod damage;
+mod following;
 
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
+use krita_proto::v1::HeldLease;
 use kritaclient::{Error as ClusterError, ErrorCode, v1};
 
 use super::archiver::{Archiver, lock};
@@ -40,6 +42,7 @@ struct World {
     floor: u64,
     applied_index: u64,
     setting: u64,
+    leases: Vec<HeldLease>,
     reported: v1::MetaArchiveProgress,
     withdrawals: u32,
     /// Replaces `BASE_INTERVAL`.
@@ -114,6 +117,10 @@ impl Source for Fake {
 
     fn metadata(&mut self) -> Result<Metadata, BackupError> {
         Ok(metadata(self.world.borrow().setting))
+    }
+
+    fn leases(&mut self) -> Result<Vec<HeldLease>, BackupError> {
+        Ok(self.world.borrow().leases.clone())
     }
 
     fn report(&mut self, progress: v1::MetaArchiveProgress) -> Result<(), ClusterError> {

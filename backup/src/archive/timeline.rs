@@ -9,10 +9,10 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::doubt::Doubt;
-use super::{FOLDER, Point, Window, chunk, names_in};
+use super::{FOLDER, Point, VERSIONS_PER_MS, Window, chunk, names_in};
 use crate::manifest::corrupt;
 use crate::metadata::Metadata;
-use crate::storage::{Error, ErrorKind, Folder, StoredFile, sha256_of, unique_id};
+use crate::storage::{Entry, Error, ErrorKind, Folder, StoredFile, sha256_of, unique_id};
 
 /// The format version that this release writes.
 const FORMAT: u32 = 1;
@@ -23,6 +23,9 @@ const BASE: &str = "base-";
 const DOUBT: &str = "doubt-";
 const METADATA: &str = "metadata-";
 const MARK: &str = "mark-";
+
+/// How far beyond its end a refresh looks for chunks. The head, which is rewritten more often, reveals later ones.
+const LOOKAHEAD_VERSIONS: u64 = 15_000 * VERSIONS_PER_MS;
 
 /// The contents of `timeline.json`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -116,7 +119,6 @@ impl Timeline {
         let folder = location.child(FOLDER).child(name);
         // The bases are listed before the end is read, so that every base is inside the window.
         let entries = Error::unless_missing(folder.list())?.unwrap_or_default();
-        let is_base = |name: &str| name.starts_with(BASE) && name.ends_with(".json");
         if !entries.iter().any(|entry| entry.name == DESCRIPTION || is_base(&entry.name)) {
             return Ok(None);
         }
@@ -135,10 +137,8 @@ impl Timeline {
             } else if let Some(from_ms) = Self::start_of_doubt(&entry.name) {
                 let doubt = timeline.read_optional(&entry.name)?;
                 timeline.doubts.push(doubt.unwrap_or(Doubt { from_ms, until_ms: None }));
-            } else if let Some((label, stored)) = chunk::parse_named(entry)
-                && let Some(time_ms) = label.strip_prefix(METADATA).and_then(|time| time.parse().ok())
-            {
-                timeline.metadata.push((time_ms, stored));
+            } else {
+                timeline.metadata.extend(parse_metadata(entry));
             }
         }
         let problems_before = timeline.problems.len();
@@ -153,11 +153,30 @@ impl Timeline {
         Ok(Some(timeline))
     }
 
-    /// Whether the stored timeline has a later end than it had when it was read.
-    pub(super) fn has_grown(&self) -> Result<bool, Error> {
-        let (end, head) = (self.head.end, Error::unless_missing(read_checked::<Head>(&self.folder, HEAD))?);
-        Ok(head.is_some_and(|head| head.end.time_ms > end.time_ms || head.end.version > end.version)
-            || chunk::Chunks::after(&self.folder, end.version)?.next()?.is_some())
+    /// Reads the end and the metadata that were stored since. Changes nothing if it fails.
+    pub(super) fn refresh(&mut self) -> Result<(), Error> {
+        let mut head = self.head;
+        let last = head.end.version.saturating_add(LOOKAHEAD_VERSIONS);
+        let mut chunks = chunk::Chunks::between(&self.folder, head.end.version, last)?;
+        while let Some(chunk) = chunks.next()? {
+            head.after = chunk.end.version;
+            head.end = chunk.end;
+        }
+        // The archiver stores the metadata, the head and then the chunk, so the reverse order misses no metadata.
+        if let Some(stored) = Error::unless_missing(read_checked::<Head>(&self.folder, HEAD))? {
+            if (stored.end.version, stored.end.time_ms) > (head.end.version, head.end.time_ms) {
+                head.after = stored.after;
+                head.end = stored.end;
+            }
+            head.metadata_ms = head.metadata_ms.max(stored.metadata_ms);
+        }
+        let known_ms = self.metadata.last().map_or(0, |(from_ms, _)| *from_ms);
+        if head.metadata_ms > known_ms {
+            let entries = self.folder.files_after(&format!("{METADATA}{:015}", known_ms + 1))?;
+            self.metadata.extend(entries.into_iter().filter_map(parse_metadata));
+        }
+        self.head = head;
+        Ok(())
     }
 
     /// `None` until the timeline has a base.
@@ -273,6 +292,15 @@ impl Timeline {
             read => read,
         }
     }
+}
+
+pub(super) fn is_base(file: &str) -> bool {
+    file.starts_with(BASE) && file.ends_with(".json")
+}
+
+fn parse_metadata(entry: Entry) -> Option<(u64, StoredFile)> {
+    let (label, stored) = chunk::parse_named(entry)?;
+    Some((label.strip_prefix(METADATA)?.parse().ok()?, stored))
 }
 
 /// The numbers and names of a location's timelines, oldest first.

@@ -1,37 +1,74 @@
 //! Plans the changes that give a standby the metadata of its primary. Unlike a restore, this also replaces and deletes.
 
+use krita_proto::feature::Feature;
+use krita_proto::restore::{MIRRORED_SETTINGS, is_site_local};
 use kritaclient::admin::SettingRow;
+use kritaclient::blocking::Client;
 use kritaclient::v1::{self, cluster_change::Change};
+use serde::{Deserialize, Serialize};
 
-use super::{Feed, Grant, Index, Metadata, Quota, Token, grants_to_wire};
+use super::{Feed, Index, Metadata, Quota, Token, grants_to_wire};
 
-/// Roles and tokens with this prefix belong to one site, and are neither copied nor deleted.
-const LOCAL_PREFIX: &str = "standby-";
+/// The build of a unique index.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct Build {
+    /// The id of the index, which is at least the log time of its creation.
+    pub(crate) id: u64,
+    pub(crate) state: BuildState,
+}
 
-/// The settings that applications depend on. The others, such as the replication factor, belong to each site.
-const SHARED_SETTINGS: [&str; 4] =
-    ["history_retain_ms", "idempotency_records_max", "idempotency_retain_ms", "read_fallback"];
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum BuildState {
+    /// The build is not known to have ended.
+    Unfinished,
+    Ready,
+    Failed,
+}
 
 impl Metadata {
+    /// Adds the outcomes of the builds that the cluster can report now.
+    pub(crate) fn with_builds(mut self, client: &Client) -> Self {
+        let indexes = self.has_unfinished_build().then(|| client.list_indexes().unwrap_or_default());
+        for index in indexes.iter().flatten().filter(|index| index.is_ready || index.has_failed) {
+            if let Some(build) = self.builds.get_mut(&index.name) {
+                build.state = if index.has_failed { BuildState::Failed } else { BuildState::Ready };
+            }
+        }
+        self
+    }
+
+    pub(crate) fn has_unfinished_build(&self) -> bool {
+        self.builds.values().any(|build| build.state == BuildState::Unfinished)
+    }
+
+    /// `None` if the index is not unique, or an earlier release has stored the metadata.
+    pub(crate) fn build_of(&self, index: &str) -> Option<Build> {
+        self.builds.get(index).copied()
+    }
+
     /// The changes, in order, that turn `present` into this metadata.
     pub(crate) fn mirror(&self, present: &Self) -> Vec<Change> {
         let mut changes = self.mirror_access(present);
-        for (name, value) in SHARED_SETTINGS.into_iter().filter_map(|name| self.settings.get_key_value(name))
+        for (name, value) in
+            MIRRORED_SETTINGS.iter().copied().filter_map(|name| self.settings.get_key_value(name))
         {
             let row = SettingRow::named(name).filter(|_| present.settings.get(name) != Some(value));
             changes.extend(
                 row.map(|row| Change::Setting(v1::ClusterSetting { setting: row.number, value: *value })),
             );
         }
-        changes.extend(
-            lacking(&present.feeds, &self.feeds).map(|feed| Change::DeleteFeed(feed.prefix.0.clone())),
-        );
-        changes.extend(lacking(&self.feeds, &present.feeds).map(|Feed { prefix, retain_ms }| {
-            Change::CreateFeed(v1::MetaFeed { prefix: prefix.0.clone(), retain_ms: *retain_ms })
+        // A feed that is deleted for a moment would lose its history.
+        let has_feed = |all: &Self, feed: &Feed| all.feeds.iter().any(|it| it.prefix == feed.prefix);
+        let deleted = present.feeds.iter().filter(|feed| !has_feed(self, feed));
+        changes.extend(deleted.map(|feed| Change::DeleteFeed(feed.prefix.0.clone())));
+        changes.extend(lacking(&self.feeds, &present.feeds).map(|feed| {
+            let wire = v1::MetaFeed { prefix: feed.prefix.0.clone(), retain_ms: feed.retain_ms };
+            if has_feed(present, feed) { Change::UpdateFeed(wire) } else { Change::CreateFeed(wire) }
         }));
-        changes.extend(
-            lacking(&present.quotas, &self.quotas).map(|it| Change::DeleteQuota(it.prefix.0.clone())),
-        );
+        let deleted =
+            present.quotas.iter().filter(|quota| self.quotas.iter().all(|it| it.prefix != quota.prefix));
+        changes.extend(deleted.map(|quota| Change::DeleteQuota(quota.prefix.0.clone())));
         changes.extend(lacking(&self.quotas, &present.quotas).map(|Quota { prefix, limit_bytes }| {
             Change::SetQuota(v1::MetaSetQuota { prefix: prefix.0.clone(), limit_bytes: *limit_bytes })
         }));
@@ -40,34 +77,46 @@ impl Metadata {
         changes
     }
 
-    /// A role that differs is replaced together with its tokens, because no order of grants and revocations reaches
-    /// every role. So no token ever has a permission that it never had on the primary.
-    fn mirror_access(&self, present: &Self) -> Vec<Change> {
-        let role = |(name, grants): (&String, &Vec<_>)| v1::ClusterRole {
-            name: name.clone(),
-            grants: grants_to_wire(grants),
+    /// Replaces roles and tokens in place, so that their clients keep working. An older standby cannot, and deletes
+    /// them first. In this order, a revoked secret never gains the new permissions of its role.
+    pub(crate) fn mirror_access(&self, present: &Self) -> Vec<Change> {
+        let can_replace = present.feature >= Feature::StandbyGuard.version();
+        let keeps_role = |name: &String| {
+            let wanted = self.roles.get(name);
+            is_site_local(name, &[]) || wanted.is_some() && (can_replace || wanted == present.roles.get(name))
         };
-        let revoked = present.tokens_not_in(self).map(|(name, _)| Change::RevokeToken(name.clone()));
-        let deleted = present.roles_not_in(self).map(|(name, _)| Change::DeleteRole(name.clone()));
-        let created = self.roles_not_in(present).map(role).map(Change::CreateRole);
-        let restored =
-            self.tokens_not_in(present).map(|(name, token)| Change::RestoreToken(token.to_wire(name)));
-        revoked.chain(deleted).chain(created).chain(restored).collect()
-    }
-
-    fn roles_not_in(&self, other: &Self) -> impl Iterator<Item = (&String, &Vec<Grant>)> {
-        self.roles
-            .iter()
-            .filter(|(name, it)| !name.starts_with(LOCAL_PREFIX) && other.roles.get(*name) != Some(it))
-    }
-
-    fn tokens_not_in(&self, other: &Self) -> impl Iterator<Item = (&String, &Token)> {
-        let is_local = |name: &String| name.starts_with(LOCAL_PREFIX);
-        self.tokens.iter().filter(move |(name, token)| {
-            let has_other_role = token.roles.iter().any(|role| self.roles.get(role) != other.roles.get(role));
-            let is_shared = !is_local(name) && !token.roles.iter().any(is_local);
-            is_shared && (has_other_role || other.tokens.get(*name) != Some(token))
-        })
+        let keeps_token = |name: &String, token: &Token| match self.tokens.get(name) {
+            // A local token would block the deletion of its role, and with it the follower.
+            _ if is_site_local(name, &token.roles) => {
+                token.roles.iter().all(|role| is_site_local(role, &[]) || self.roles.contains_key(role))
+            }
+            Some(wanted) if can_replace => {
+                wanted.created_ms == token.created_ms && wanted.roles == token.roles
+            }
+            wanted => wanted == Some(token) && token.roles.iter().all(keeps_role),
+        };
+        let revoked = present.tokens.iter().filter(|(name, token)| !keeps_token(name, token));
+        let mut changes: Vec<_> = revoked.map(|(name, _)| Change::RevokeToken(name.clone())).collect();
+        changes
+            .extend(present.roles.keys().filter(|name| !keeps_role(name)).cloned().map(Change::DeleteRole));
+        let mut new_tokens = Vec::new();
+        for (name, token) in self.tokens.iter().filter(|(name, token)| !is_site_local(name, &token.roles)) {
+            match present.tokens.get(name).filter(|found| keeps_token(name, found)) {
+                Some(found) if found == token || is_site_local(name, &found.roles) => {}
+                Some(_) => changes.push(Change::RestoreToken(token.to_wire(name))),
+                None => new_tokens.push(Change::RestoreToken(token.to_wire(name))),
+            }
+        }
+        for (name, grants) in &self.roles {
+            if !is_site_local(name, &[]) && present.roles.get(name) != Some(grants) {
+                changes.push(Change::CreateRole(v1::ClusterRole {
+                    name: name.clone(),
+                    grants: grants_to_wire(grants),
+                }));
+            }
+        }
+        changes.extend(new_tokens);
+        changes
     }
 
     fn indexes_not_in(&self, other: &Self) -> impl Iterator<Item = v1::MetaIndex> {
@@ -90,4 +139,39 @@ impl Metadata {
 /// The items that `others` lacks.
 fn lacking<'a, T: PartialEq>(items: &'a [T], others: &'a [T]) -> impl Iterator<Item = &'a T> {
     items.iter().filter(|item| !others.contains(item))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    /// One role, and one token that has it.
+    fn metadata(role: &str, rights: u32, token: &str) -> Metadata {
+        let terms = json!({
+            "digest": "", "roles": [role], "grants": [], "created_ms": 1, "expires_ms": 0, "previous": []
+        });
+        let roles = json!({ role: [{ "key_prefix": "", "rights": rights }] });
+        let parsed =
+            serde_json::from_value(json!({ "roles": roles, "tokens": { token: terms }, "settings": {} }));
+        Metadata { feature: Feature::StandbyGuard.version(), ..parsed.unwrap() }
+    }
+
+    #[test]
+    fn role_is_replaced_in_one_step_if_the_standby_can() {
+        use Change::{CreateRole, DeleteRole, RestoreToken, RevokeToken};
+        let [present, wanted] = [1, 3].map(|rights| metadata("clerk", rights, "ann"));
+        assert!(matches!(wanted.mirror(&present)[..], [CreateRole(_)]));
+        let older = wanted.mirror(&Metadata { feature: Feature::Standby.version(), ..present });
+        assert!(matches!(older[..], [RevokeToken(_), DeleteRole(_), CreateRole(_), RestoreToken(_)]));
+    }
+
+    #[test]
+    fn local_token_is_revoked_only_with_its_role() {
+        let present = metadata("clerk", 1, "standby-west");
+        assert!(matches!(metadata("clerk", 3, "standby-east").mirror(&present)[..], [Change::CreateRole(_)]));
+        let changes = metadata("standby-role", 1, "ann").mirror(&present);
+        assert!(matches!(changes[..], [Change::RevokeToken(_), Change::DeleteRole(_)]));
+    }
 }

@@ -16,6 +16,7 @@ use super::queues::keep_order;
 use super::sorter::{Records, Sorted, Sorter, merge};
 use crate::BackupError;
 use crate::SHARDS_AT_ONCE;
+use crate::archive::leases::is_lease;
 use crate::manifest::ShardCopy;
 use crate::merged::Merged;
 use crate::part::Record;
@@ -31,6 +32,7 @@ pub(crate) struct State<'a> {
     prefix: Bytes,
     /// The changes of each lane.
     lanes: Vec<Sorted>,
+    keeps_leases: bool,
 }
 
 /// The times that decide which deadlines have passed, in milliseconds since 1970.
@@ -86,7 +88,12 @@ impl<'a> State<'a> {
             sorters[plain as usize / per_lane].push(Record { key: key_in(plain), value, ..change })?;
         }
         let lanes = sorters.into_iter().map(Sorter::finish).collect::<Result<_, _>>()?;
-        Ok(Self { backup, slices, prefix, lanes })
+        Ok(Self { backup, slices, prefix, lanes, keeps_leases: false })
+    }
+
+    /// Includes the archived leases, which otherwise count as expired.
+    pub(crate) fn with_leases(self) -> Self {
+        Self { keeps_leases: true, ..self }
     }
 
     /// Passes the existing keys to `consume`, in chunks, from several threads.
@@ -95,11 +102,18 @@ impl<'a> State<'a> {
         times: Times,
         consume: impl Fn(Vec<Record>) -> Result<(), BackupError> + Sync,
     ) -> Result<Totals, BackupError> {
-        let Self { backup, slices, prefix, lanes } = self;
+        let Self { backup, slices, prefix, lanes, keeps_leases } = self;
         // A lane has adjacent slices, so that different lanes write to different shards.
         let per_lane = slices.len().div_ceil(SHARDS_AT_ONCE);
         let has_failed = AtomicBool::new(false);
-        let reader = LaneReader { backup, prefix, times, has_failed: &has_failed, consume };
+        let reader = LaneReader {
+            backup,
+            prefix,
+            times,
+            keeps_leases: *keeps_leases,
+            has_failed: &has_failed,
+            consume,
+        };
         let lanes: Vec<_> = lanes.iter_mut().zip(slices.chunks(per_lane)).enumerate().collect();
         let totals = in_parallel(lanes, |(lane, (changes, slices))| {
             reader
@@ -119,6 +133,7 @@ struct LaneReader<'a, F> {
     backup: &'a Folder,
     prefix: &'a Bytes,
     times: Times,
+    keeps_leases: bool,
     /// Set when a lane fails. The other lanes then stop early, and their totals are not used.
     has_failed: &'a AtomicBool,
     consume: F,
@@ -141,7 +156,8 @@ impl<F: Fn(Vec<Record>) -> Result<(), BackupError>> LaneReader<'_, F> {
             let changed = std::iter::from_fn(|| next_change(&mut changes, index));
             for record in merge(vec![Box::new(stored), Box::new(changed)]) {
                 let record = record?;
-                let has_expired_by = |time_ms: u64| (1..=time_ms).contains(&record.deadline_ms);
+                let is_held = self.keeps_leases && is_lease(&record);
+                let has_expired_by = |time_ms: u64| !is_held && (1..=time_ms).contains(&record.deadline_ms);
                 let Some(value) = record.value.as_ref().filter(|_| !has_expired_by(self.times.state_ms))
                 else {
                     continue;

@@ -6,28 +6,26 @@
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use krita_proto::routing::ENTRY_BYTES_MAX;
 use krita_proto::v1::ClusterMode;
 use kritaclient::Error;
 use kritaclient::blocking::Client;
-use kritaclient::v1::cluster_change::Change;
 
-use super::batches::{Batch, Batches, Position, entry_bytes};
+use super::batches::{Batch, Batches, Position};
 use super::lineage::OnDivergence;
 use super::load::load;
+use super::mirror::Mirror;
 use super::record::StandbyRecord;
 use super::source::{self, Choice};
+use super::writes::{end_watches, write_whole};
 use super::{POLL_INTERVAL, demote, refused};
 use crate::BackupError;
-use crate::archive::{Archive, Recovery};
+use crate::archive::{Archive, Recovery, Tail};
 use crate::feature::await_rise;
 use crate::idempotency::Importer;
-use crate::metadata::Metadata;
-use crate::part::Record;
 use crate::storage::{self, Folder};
 
-/// The longest time for which the follower checks only its own timeline, and not for a new one.
-const REOPEN_INTERVAL: Duration = Duration::from_secs(5);
+/// A round also checks the standby, so one starts after this many polls even if the archive has not grown.
+const POLLS_PER_ROUND_MAX: u32 = 10;
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(15);
 /// How long a displaced follower waits to see whether it was displaced by a promotion.
@@ -47,12 +45,9 @@ pub fn follow(location: &Folder, on_divergence: OnDivergence, client: &Client) -
     let mut follower = Follower::new(location, record, source);
     loop {
         match follower.advance() {
-            Ok(recovery) => {
+            Ok(()) => {
                 pause = RETRY_PAUSE;
-                let began = Instant::now();
-                while began.elapsed() < REOPEN_INTERVAL && recovery.is_outdated() != Ok(true) {
-                    sleep(POLL_INTERVAL);
-                }
+                follower.await_changes();
             }
             Err(failure) => {
                 if !follower.recover(failure, &mut pause)? {
@@ -108,52 +103,88 @@ pub(super) struct Follower<'a> {
     record: StandbyRecord<'a>,
     /// The cluster whose archive may be applied.
     source_cluster_id: String,
-    /// The metadata that the standby is known to have.
-    mirrored: Option<Metadata>,
+    mirror: Mirror<'a>,
+    /// The timeline of the last round.
+    tail: Option<Tail>,
+    /// Whether that was polled since, so that the next round need not open the archive.
+    has_polled: bool,
     /// The last other cluster whose archive in the location was reported.
     ignored_cluster_id: Option<String>,
 }
 
 impl<'a> Follower<'a> {
     pub(super) fn new(location: &'a Folder, record: StandbyRecord<'a>, source_cluster_id: String) -> Self {
-        Self { location, record, source_cluster_id, mirrored: None, ignored_cluster_id: None }
+        Self {
+            location,
+            record,
+            source_cluster_id,
+            mirror: Mirror::new(location.observer()),
+            tail: None,
+            has_polled: false,
+            ignored_cluster_id: None,
+        }
     }
 
     pub(super) fn into_record(self) -> StandbyRecord<'a> {
         self.record
     }
 
-    /// Brings the standby to the latest state of the archive, and returns that.
-    pub(super) fn advance(&mut self) -> Result<Recovery, BackupError> {
+    /// Brings the standby to the latest state of the archive.
+    pub(super) fn advance(&mut self) -> Result<(), BackupError> {
         self.record.detect_rollback()?;
-        let recovery = self.latest()?;
-        let Some(metadata) = recovery.metadata()? else { return refused("the archive has no metadata") };
-        let progress = &self.record.progress;
-        let is_same_source = progress.source_cluster_id == self.source_cluster_id;
-        let is_continued = match progress.position.filter(|_| is_same_source) {
-            Some(position) if progress.timeline == recovery.timeline_name() && !progress.is_rolled_back => {
-                // Only the changes that follow may satisfy a new unique index, and they may violate a dropped one.
-                self.mirror(&metadata, |change| !matches!(change, Change::CreateIndex(_)))?;
-                self.apply_changes(&recovery, position)?
-            }
-            Some(position) if recovery.point().version < position.version => return Err(self.went_back()),
-            Some(_) | None => false,
+        // Only a successful round keeps its tail, so the round after a failure reads the whole archive again.
+        let polled = self.tail.take().filter(|tail| self.has_polled && !tail.is_superseded());
+        self.has_polled = false;
+        let mut tail = match polled.filter(|_| !self.record.progress.is_rolled_back) {
+            Some(tail) => tail,
+            None => self.open()?,
         };
+        let Some(metadata) = tail.metadata()? else { return refused("the archive has no metadata") };
+        let recovery = tail.recovery();
+        let end = recovery.point();
+        let progress = &self.record.progress;
+        let is_same_timeline = progress.timeline == recovery.timeline_name();
+        let is_continued =
+            match progress.position.filter(|_| progress.source_cluster_id == self.source_cluster_id) {
+                Some(position) if end.version < position.version => return Err(self.went_back()),
+                Some(position) => {
+                    let period_ms = self.record.as_of_ms..end.time_ms;
+                    self.mirror.before_changes(&mut self.record, &metadata, period_ms)?;
+                    is_same_timeline
+                        && !self.record.progress.is_rolled_back
+                        && self.apply_changes(recovery, position)?
+                }
+                None => false,
+            };
         if !is_continued {
             if self.record.progress.is_rolled_back {
-                let warning =
-                    "a forced recovery may have lost data of the standby; repairing it from the archive";
+                let warning = "a forced recovery may have lost data of the standby, or a repair was requested; \
+                               repairing it from the archive";
                 self.location.observer().warn(warning);
             }
-            load(&mut self.record, &recovery)?;
+            load(&mut self.record, recovery)?;
         }
-        self.record.progress.has_indexes = self.mirror(&metadata, |_| true)?;
-        self.mirrored = Some(metadata);
-        self.reach(Position { version: recovery.point().version, skip: 0 }, recovery.point().time_ms)?;
-        Ok(recovery)
+        self.mirror.after_changes(&mut self.record, metadata)?;
+        self.reach(Position { version: end.version, skip: 0 }, end.time_ms)?;
+        self.tail = Some(tail);
+        Ok(())
     }
 
-    fn latest(&mut self) -> Result<Recovery, BackupError> {
+    /// Waits until the archive has grown since the last round, or for a few seconds.
+    pub(super) fn await_changes(&mut self) {
+        let Some(tail) = &mut self.tail else { return };
+        for _ in 0..POLLS_PER_ROUND_MAX {
+            sleep(Tail::POLL_INTERVAL);
+            let has_news = tail.poll();
+            // The next round opens the archive, and reports the error if it persists.
+            self.has_polled = has_news.is_ok();
+            if has_news != Ok(false) {
+                return;
+            }
+        }
+    }
+
+    fn open(&mut self) -> Result<Tail, BackupError> {
         let archive = Archive::open(self.location)?;
         if let Some(newest) = archive.newest_cluster_id()
             && newest != self.source_cluster_id
@@ -166,7 +197,10 @@ impl<'a> Follower<'a> {
             )?);
             self.ignored_cluster_id = Some(newest.to_owned());
         }
-        source::latest_of(self.location, archive, &self.source_cluster_id)
+        match Tail::new(self.location, archive, &self.source_cluster_id)? {
+            Some(tail) => Ok(tail),
+            None => refused(format!("{} has no recovery window of the standby's primary", self.location)),
+        }
     }
 
     /// Returns false if some changes are lost, but a later base has them.
@@ -201,60 +235,20 @@ impl<'a> Follower<'a> {
         let (record, Batch { writes, idempotency_records, end }) = (&mut self.record, batch);
         record.progress.pending = Some(end);
         record.save()?;
-        match write(record, &writes) {
-            // The primary lacked the index at that time, or a value has moved between the parts of a large batch.
-            Err(BackupError::Cluster(Error::UniqueViolation { .. })) => {
-                record.drop_indexes(|index| index.is_unique)?;
-                // The fence makes every leader learn of that.
-                record.take_over()?;
-                write(record, &writes)?;
-            }
-            written => written?,
-        }
+        write_whole(record, &writes)?;
         Importer::new(record.client(), record.epoch()).import(idempotency_records.into_iter().map(Ok))
     }
 
     fn reach(&mut self, position: Position, as_of_ms: u64) -> Result<(), Error> {
         let record = &mut self.record;
         assert!(!record.progress.is_rolled_back, "a standby that has lost changes must load first");
+        if record.mode == ClusterMode::Loading {
+            // A watch may have started on a node that did not know the mode, or may name a version in between.
+            end_watches(record, position.version)?;
+        }
         (record.progress.position, record.progress.pending) = (Some(position), None);
         (record.mode, record.as_of_ms) = (ClusterMode::Following, as_of_ms);
         record.save()
-    }
-
-    /// Makes those of the changes towards `wanted` that are selected.
-    /// Returns false if this cluster cannot have one of the indexes.
-    fn mirror(&mut self, wanted: &Metadata, is_selected: fn(&Change) -> bool) -> Result<bool, BackupError> {
-        let is_known = self.mirrored.as_ref() == Some(wanted);
-        if is_known && self.record.progress.has_indexes {
-            return Ok(true);
-        }
-        // The primary may have removed the duplicates, and created the same index again.
-        self.record.drop_indexes(|index| index.has_failed)?;
-        let client = self.record.client();
-        let present =
-            Metadata::read(client)?.map_err(|cause| BackupError::Denied(cause.reason().to_owned()))?;
-        let changes = wanted.mirror(&present);
-        self.record.progress.has_indexes &= !changes.iter().any(|it| matches!(it, Change::CreateIndex(_)));
-        let mut is_complete = true;
-        for change in changes.into_iter().filter(is_selected) {
-            if let Change::CreateIndex(index) = &change
-                && present.lacks_tags_for(&index.fields)
-            {
-                if !is_known {
-                    let reason = crate::metadata::NO_HASH_TAGS;
-                    self.location
-                        .observer()
-                        .warn(&format!("the standby lacks the index {:?}: {reason}", index.name));
-                }
-                is_complete = false;
-                continue;
-            }
-            // The epoch does not protect the metadata, so check that the cluster has not been promoted.
-            self.record.save()?;
-            client.change_cluster(change)?;
-        }
-        Ok(is_complete)
     }
 
     fn went_back(&self) -> BackupError {
@@ -264,7 +258,7 @@ impl<'a> Follower<'a> {
     /// Takes over again after a failure, whose write may still be in flight. Returns false after a promotion.
     fn recover(&mut self, mut failure: BackupError, pause: &mut Duration) -> Result<bool, BackupError> {
         let (client, mut displaced_at) = (self.record.client(), None);
-        self.mirrored = None;
+        self.mirror = Mirror::new(self.location.observer());
         loop {
             match StandbyRecord::read(client) {
                 Ok(found) if found.mode == ClusterMode::Primary => return Ok(false),
@@ -287,18 +281,5 @@ impl<'a> Follower<'a> {
                 }
             }
         }
-    }
-}
-
-fn write(record: &mut StandbyRecord<'_>, writes: &[Record]) -> Result<(), BackupError> {
-    let fits_a_request = writes.iter().map(entry_bytes).sum::<usize>() <= ENTRY_BYTES_MAX;
-    match fits_a_request.then(|| record.write(writes)) {
-        // One shard of the primary can commit more at once than a transaction across shards can. Readers must wait.
-        None | Some(Err(Error::InvalidRequest(_))) => {
-            record.mode = ClusterMode::Loading;
-            record.take_over()?;
-            Ok(record.write_in_parts(writes)?)
-        }
-        Some(written) => Ok(written?),
     }
 }

@@ -1,33 +1,119 @@
 //! Gives a standby the keys and idempotency records of one state of the archive, whatever it had before. It writes only
 //! the differences, so a repeated load, and that of a former primary, writes little.
+//!
+//! A standby that stays with its primary finds the differences first. Meanwhile, it serves reads and can be promoted.
 
 use std::sync::{Mutex, PoisonError};
 
 use bytes::Bytes;
+use krita_proto::routing::TRANSACTION_BYTES_MAX;
 use krita_proto::v1::{ClusterMode, backup_step::Step};
 use krita_toolkit::scan::ResumingScan;
 use kritaclient::blocking::Client;
-use kritaclient::v1::cluster_change::Change;
 use kritaclient::{Error, ScanOptions};
 
 use super::RESTORE;
-use super::batches::Position;
+use super::batches::{CHANGES_MAX, Position, entry_bytes};
+use super::mirror::{Mirror, drop_indexes};
 use super::record::{Progress, StandbyRecord};
+use super::writes::{end_watches, write_in_parts, write_whole};
 use crate::archive::Recovery;
+use crate::archive::leases::is_lease;
 use crate::idempotency::{self, Importer};
+use crate::part::Record;
 use crate::restore::reconcile::{self, Counts, Policy};
-use crate::restore::sorter::Sorter;
+use crate::restore::sorter::{Records, Sorted, Sorter};
 use crate::restore::source::{Choice, Source};
+use crate::restore::state::{State, Times};
+use crate::steps::read_state;
 use crate::{BackupError, Total};
 
 /// The keys per page and shard when the cluster is scanned.
 const PAGE_KEYS: u32 = 256;
 
-/// Leaves the cluster in the mode `Loading`, without unique indexes, and records its position.
+/// Records the new position. Unless the cluster already had the data, it is left in the mode `Loading`, and without
+/// unique indexes.
 pub(super) fn load(record: &mut StandbyRecord<'_>, recovery: &Recovery) -> Result<(), BackupError> {
+    let client = record.client();
     // The files are verified first, so that a standby discards its state only for one that can be restored.
-    let (client, source) = (record.client(), Source::open(Choice::of(recovery.clone()), RESTORE)?);
-    let mut state = source.state(Bytes::new())?;
+    let source = Source::open(Choice::of(recovery.clone()), RESTORE)?;
+    let mut state = source.state(Bytes::new())?.with_leases();
+    let is_serving =
+        record.mode == ClusterMode::Following && record.progress.source_cluster_id == recovery.cluster_id();
+    if !is_serving {
+        forget_position(record, recovery, &source)?;
+    }
+    if !is_serving && is_empty(client)? {
+        state.read(source.times(client)?, |chunk| Ok(write_in_parts(record, &chunk)?))?;
+    } else {
+        let mut differences = differences(client, sorted(state, source.times(client)?)?, &source)?;
+        let has_slices = read_state(client)?.is_some_and(|it| it.record_slices == source.record_slices());
+        // A scan does not show a lease's TTL, so every lease is written again. It is part of no transaction.
+        let is_unchanged = has_slices && differences.read()?.all(|it| it.is_ok_and(|it| is_lease(&it)));
+        if is_serving && !is_unchanged {
+            forget_position(record, recovery, &source)?;
+        }
+        in_chunks(differences.read()?, |chunk| write_whole(record, chunk))?;
+    }
+    if record.mode == ClusterMode::Loading {
+        idempotency::delete_all(client, record.epoch())?;
+        client.backup_step(Step::RecordSlices(source.record_slices()), 0)?;
+    }
+    Importer::new(client, record.epoch()).import(source.idempotency_records()?)?;
+    record.progress.timeline = recovery.timeline_name();
+    record.progress.position = Some(Position { version: recovery.point().version, skip: 0 });
+    record.progress.pending = None;
+    record.progress.is_rolled_back = false;
+    Ok(record.save()?)
+}
+
+pub(super) fn is_empty(client: &Client) -> Result<bool, Error> {
+    let record = read_state(client)?.and_then(|state| state.standby);
+    // Such a standby has a part of a large transaction, and would reject the scan.
+    if record.is_some_and(|it| it.mode() == ClusterMode::Loading && it.guarded && !it.admits_scans) {
+        return Ok(false);
+    }
+    Ok(client.scan(ScanOptions::default().keys_only().limit(1)).next().transpose()?.is_none())
+}
+
+pub(super) fn scan(client: &Client) -> ResumingScan<'_> {
+    ResumingScan::new(client, ScanOptions { page_items: PAGE_KEYS, ..Default::default() })
+}
+
+pub(super) fn sorted(mut state: State<'_>, times: Times) -> Result<Sorted, BackupError> {
+    let sorter = Mutex::new(Sorter::new());
+    state.read(times, |chunk| {
+        let mut sorter = sorter.lock().unwrap_or_else(PoisonError::into_inner);
+        chunk.into_iter().try_for_each(|record| sorter.push(record))
+    })?;
+    sorter.into_inner().unwrap_or_else(PoisonError::into_inner).finish()
+}
+
+/// Passes the records to `consume` in chunks that each fit a transaction, unless one record is too large.
+pub(super) fn in_chunks(
+    records: Records<'_>,
+    mut consume: impl FnMut(&[Record]) -> Result<(), BackupError>,
+) -> Result<(), BackupError> {
+    let mut chunk = Vec::new();
+    let mut bytes = 0;
+    for record in records {
+        let record = record?;
+        if chunk.len() == CHANGES_MAX || bytes + entry_bytes(&record) > TRANSACTION_BYTES_MAX {
+            consume(&std::mem::take(&mut chunk))?;
+            bytes = 0;
+        }
+        bytes += entry_bytes(&record);
+        chunk.push(record);
+    }
+    consume(&chunk)
+}
+
+/// Enters the mode `Loading`. From here until the end of the load, the keys are no state of any primary.
+fn forget_position(
+    record: &mut StandbyRecord<'_>,
+    recovery: &Recovery,
+    source: &Source,
+) -> Result<(), BackupError> {
     // The census is from before the load, so the next one reveals a forced recovery during the load.
     let Progress { owner, location, census, .. } = std::mem::take(&mut record.progress);
     let (source_cluster_id, timeline) = (recovery.cluster_id().to_owned(), recovery.timeline_name());
@@ -35,43 +121,26 @@ pub(super) fn load(record: &mut StandbyRecord<'_>, recovery: &Recovery) -> Resul
         Progress { owner, location, source_cluster_id, timeline, census, ..Progress::default() };
     (record.mode, record.as_of_ms) = (ClusterMode::Loading, recovery.point().time_ms);
     record.take_over()?;
-    // This also ends every watch, so that none sees the states in between.
-    client.change_cluster(Change::AdvanceVersions(source.version_max()))?;
-    record.drop_indexes(|index| index.is_unique)?;
-    if is_empty(client)? {
-        state.read(source.times(client)?, |chunk| Ok(record.write_in_parts(&chunk)?))?;
-    } else {
-        let sorter = Mutex::new(Sorter::new());
-        state.read(source.times(client)?, |chunk| {
-            let mut sorter = sorter.lock().unwrap_or_else(PoisonError::into_inner);
-            chunk.into_iter().try_for_each(|record| sorter.push(record))
-        })?;
-        write_differences(record, sorter.into_inner().unwrap_or_else(PoisonError::into_inner), &source)?;
-    }
-    idempotency::delete_all(client, record.epoch())?;
-    client.backup_step(Step::RecordSlices(source.record_slices()), 0)?;
-    Importer::new(client, record.epoch()).import(source.idempotency_records()?)?;
-    record.progress.position = Some(Position { version: recovery.point().version, skip: 0 });
-    Ok(record.save()?)
+    end_watches(record, source.version_max())?;
+    // An operator may promote an unfinished load, which must not revive the tokens of a former primary.
+    source.metadata.iter().try_for_each(|wanted| Mirror::new(source.observer()).access(record, wanted))?;
+    drop_indexes(record, |index| index.is_unique).map(drop)
 }
 
-pub(super) fn is_empty(client: &Client) -> Result<bool, Error> {
-    Ok(client.scan(ScanOptions::default().keys_only().limit(1)).next().transpose()?.is_none())
-}
-
-fn write_differences(record: &StandbyRecord<'_>, wanted: Sorter, source: &Source) -> Result<(), BackupError> {
-    let live =
-        ResumingScan::new(record.client(), ScanOptions { page_items: PAGE_KEYS, ..Default::default() });
+/// The writes that give the cluster the wanted keys.
+fn differences(client: &Client, mut wanted: Sorted, source: &Source) -> Result<Sorted, BackupError> {
     let progress = source.observer().begin("comparing", Total::UnknownKeys);
+    let mut writes = Sorter::new();
     reconcile::compare(
-        wanted.finish()?.read()?,
-        live,
+        wanted.read()?,
+        scan(client),
         Policy::Mirror,
         &mut Counts::default(),
         |steps, counts| {
             steps.iter().for_each(|step| counts.add(step));
             progress(counts.total());
-            Ok(record.write_in_parts(&Vec::from_iter(steps.into_iter().map(reconcile::Step::into_record)))?)
+            steps.into_iter().try_for_each(|step| writes.push(step.into_record()))
         },
-    )
+    )?;
+    writes.finish()
 }

@@ -7,6 +7,8 @@
 //! | `census` | detects that a forced recovery has rolled back a part of the standby |
 //! | `lineage`, `source` | decide which cluster's archive may replace the data |
 //! | `batches` | divides the archived changes into transactions |
+//! | `writes`, `mirror` | write the keys and the metadata under the record's epoch |
+//! | `verify` | `standby verify` and `standby repair` |
 //! | `load` | gives the cluster one state of the archive, whatever it had before |
 //! | `follower` | `standby follow` |
 //! | `switch` | `standby promote` and `standby demote` |
@@ -25,9 +27,12 @@ mod follower;
 mod handover;
 mod lineage;
 mod load;
+mod mirror;
 mod record;
 mod source;
 mod switch;
+mod verify;
+mod writes;
 
 use std::time::Duration;
 
@@ -40,6 +45,7 @@ pub use lineage::{ConsentCode, OnDivergence};
 pub(crate) use record::Lineage;
 use record::StandbyRecord;
 pub use switch::{Promotion, Switch, demote, force_undo_demotion, promote, undo_demotion};
+pub use verify::{DifferingRange, Reference, Verification, repair, verify};
 
 use crate::steps::{cluster_status, read_state};
 use crate::{BackupError, Mode, Observer, OnTimeout, RestoreOptions};

@@ -4,18 +4,16 @@
 //! commit after that, not even one whose outcome was unknown. So a command also takes over after each of its own
 //! failures.
 
-use krita_proto::routing::TRANSACTION_BYTES_MAX;
-use krita_proto::v1::{self, ClusterMode, backup_step::Step, operation::Operation};
+use krita_proto::v1::{self, ClusterMode, backup_step::Step};
+use kritaclient::Error;
 use kritaclient::blocking::Client;
-use kritaclient::{Error, Index};
 use serde::{Deserialize, Serialize};
 
-use super::batches::{CHANGES_MAX, Position, entry_bytes};
+use super::batches::Position;
 use super::census::Census;
 use super::handover::Handover;
 use super::refused;
 use crate::BackupError;
-use crate::part::Record;
 use crate::steps::{cluster_status, in_lanes, position_of, read_state};
 use crate::storage::unique_id;
 
@@ -76,7 +74,8 @@ impl<'a> StandbyRecord<'a> {
     }
 
     pub(super) fn decode(client: &'a Client, state: v1::MetaSnapshot) -> Result<Self, BackupError> {
-        let v1::MetaStandby { mode, revision, epoch, as_of_ms, progress } = state.standby.unwrap_or_default();
+        let v1::MetaStandby { mode, revision, epoch, as_of_ms, progress, .. } =
+            state.standby.unwrap_or_default();
         match (mode.try_into(), serde_json::from_str(if revision == 0 { "{}" } else { &progress })) {
             (Ok(mode), Ok(progress)) => Ok(Self { client, revision, epoch, mode, as_of_ms, progress }),
             _ => refused("cannot read the standby record: upgrade kritactl"),
@@ -99,7 +98,15 @@ impl<'a> StandbyRecord<'a> {
     pub(super) fn save(&mut self) -> Result<(), Error> {
         let Self { revision, epoch, mode, as_of_ms, .. } = *self;
         let progress = serde_json::to_string(&self.progress).expect("its keys are text");
-        let next = v1::MetaStandby { mode: mode.into(), revision: revision + 1, epoch, as_of_ms, progress };
+        let next = v1::MetaStandby {
+            mode: mode.into(),
+            revision: revision + 1,
+            epoch,
+            as_of_ms,
+            progress,
+            guarded: true,
+            admits_scans: self.progress.pending.is_none(),
+        };
         self.client.backup_step(Step::Standby(next), 0).map(|_| self.revision += 1)
     }
 
@@ -147,49 +154,4 @@ impl<'a> StandbyRecord<'a> {
         self.progress.census = Some(census);
         Ok(self.save()?)
     }
-
-    /// Drops the selected indexes. The follower creates them again once it has caught up.
-    pub(super) fn drop_indexes(&mut self, is_selected: fn(&Index) -> bool) -> Result<(), Error> {
-        for index in self.client.list_indexes()?.into_iter().filter(is_selected) {
-            self.progress.has_indexes = false;
-            self.save()?;
-            self.client.drop_index(&index.name)?;
-        }
-        Ok(())
-    }
-
-    /// Writes records with distinct keys in one transaction.
-    pub(super) fn write(&self, records: &[Record]) -> Result<(), Error> {
-        match records {
-            [] => Ok(()),
-            _ => self.client.write_to_standby(records.iter().map(operation).collect(), self.epoch),
-        }
-    }
-
-    /// Writes any number of records with distinct keys, but not atomically.
-    pub(super) fn write_in_parts(&self, records: &[Record]) -> Result<(), Error> {
-        assert!(self.mode == ClusterMode::Loading, "applications must not see a part of a transaction");
-        let bytes: usize = records.iter().map(entry_bytes).sum();
-        if records.len() == 1 || records.len() <= CHANGES_MAX && bytes <= TRANSACTION_BYTES_MAX {
-            match self.write(records) {
-                // Only the cluster knows the other limits, such as that on index entries.
-                Err(Error::InvalidRequest(_)) if records.len() > 1 => {}
-                written => return written,
-            }
-        }
-        records.chunks(records.len().div_ceil(2)).try_for_each(|half| self.write_in_parts(half))
-    }
-}
-
-fn operation(record: &Record) -> v1::Operation {
-    let (key, condition) = (record.key.clone(), None);
-    let operation = match (record.value.clone(), record.deadline_ms) {
-        (None, _) => Operation::Delete(v1::OperationDelete { key, condition }),
-        (Some(value), 0) => Operation::Put(v1::OperationPut { key, value, condition }),
-        (Some(value), at_ms) => {
-            let expiry = Some(v1::Expiry { expiry: Some(v1::expiry::Expiry::AtMs(at_ms)) });
-            Operation::PutExpiring(v1::OperationPutExpiring { key, value, condition, expiry })
-        }
-    };
-    v1::Operation { operation: Some(operation) }
 }

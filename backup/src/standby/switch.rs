@@ -18,13 +18,13 @@ use kritaclient::v1::cluster_change::Change;
 
 use super::census::Census;
 use super::follower::Follower;
+use super::mirror::await_unique_indexes;
 use super::record::{Lineage, Progress, StandbyRecord};
 use super::source::latest_of;
-use super::{POLL_INTERVAL, RESTORE, refused};
+use super::{POLL_INTERVAL, refused};
 use crate::archive::{Archive, VERSIONS_PER_MS};
-use crate::restore::await_index;
 use crate::steps::cluster_status;
-use crate::{BackupError, Folder, Observer, RestoreOptions};
+use crate::{BackupError, Folder, Observer};
 
 /// A planned switch does not demote the primary while the standby is further behind.
 const LAG_MS_MAX: u64 = 15_000;
@@ -149,7 +149,7 @@ impl Promotion<'_> {
         }
         // This proves that the location and the keys that decrypt it are usable.
         latest_of(location, Archive::open(location)?, &source_id)?.metadata()?;
-        self.await_unique_indexes(client)?;
+        await_unique_indexes(client, self.observer)?;
         let record = read_standby(client)?;
         let lag_ms = cluster_status(primary)?.log_time_ms.saturating_sub(record.as_of_ms);
         let is_loading = record.progress.position.is_none() || record.progress.is_rolled_back;
@@ -209,7 +209,7 @@ impl Promotion<'_> {
                  --allow-incomplete",
             );
         }
-        self.await_unique_indexes(client)?;
+        await_unique_indexes(client, self.observer)?;
         // Versions are fencing numbers, so they must exceed those of the writes that are lost.
         let floor = match self.switch {
             Switch::Planned(..) => position.version,
@@ -234,13 +234,6 @@ impl Promotion<'_> {
             is_incomplete: record.progress.is_rolled_back,
         };
         Ok((record, reached))
-    }
-
-    fn await_unique_indexes(&self, client: &Client) -> Result<(), BackupError> {
-        let options = RestoreOptions { allow_incomplete: self.allow_incomplete, ..RESTORE };
-        let indexes = client.list_indexes()?;
-        let mut unfinished = indexes.iter().filter(|index| index.is_unique && !index.is_ready);
-        unfinished.try_for_each(|index| await_index(client, &index.name, options, self.observer))
     }
 }
 

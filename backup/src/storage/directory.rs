@@ -79,8 +79,8 @@ pub(super) fn create(path: &Path) -> Result<(), Error> {
     sync_parent(path)
 }
 
-/// Lists a directory, following symbolic links.
-pub(super) fn list(path: &Path) -> Result<Vec<Entry>, Error> {
+/// Lists the entries of a directory whose names follow `after`. It follows symbolic links.
+pub(super) fn list(path: &Path, after: &str) -> Result<Vec<Entry>, Error> {
     let entry = |entry: io::Result<fs::DirEntry>| {
         let entry = entry?;
         let file = fs::metadata(entry.path()).ok().filter(fs::Metadata::is_file);
@@ -89,7 +89,9 @@ pub(super) fn list(path: &Path) -> Result<Vec<Entry>, Error> {
             bytes: file.map(|file| file.len()),
         })
     };
-    let entries = fs::read_dir(path).and_then(|entries| entries.map(entry).collect());
+    let is_wanted =
+        |entry: &io::Result<fs::DirEntry>| !entry.as_ref().is_ok_and(|it| *it.file_name() <= *after);
+    let entries = fs::read_dir(path).and_then(|entries| entries.filter(is_wanted).map(entry).collect());
     entries.map_err(|error| Error::of_disk("read", path, &error))
 }
 

@@ -71,6 +71,8 @@ struct Shared {
     observer: Box<dyn Observer>,
     /// The memory that the open readers have reserved for large buffers.
     read_buffer_bytes: AtomicU64,
+    #[cfg(test)]
+    traffic: tests::Traffic,
 }
 
 /// A file or a subfolder.
@@ -102,7 +104,13 @@ impl Folder {
     }
 
     fn new(place: Place, keys: Keys, observer: impl Observer + 'static) -> Self {
-        let shared = Shared { keys, observer: Box::new(observer), read_buffer_bytes: AtomicU64::new(0) };
+        let shared = Shared {
+            keys,
+            observer: Box::new(observer),
+            read_buffer_bytes: AtomicU64::new(0),
+            #[cfg(test)]
+            traffic: tests::Traffic::default(),
+        };
         Self { place, shared: Arc::new(shared) }
     }
 
@@ -171,19 +179,38 @@ impl Folder {
     /// prefix is empty.
     pub(super) fn list(&self) -> Result<Vec<Entry>, Error> {
         let mut entries = match &self.place {
-            Place::Directory(path) => directory::list(path)?,
+            Place::Directory(path) => directory::list(path, "")?,
             Place::Prefix(bucket, prefix) => bucket.list(prefix)?,
         };
+        #[cfg(test)]
+        self.shared.traffic.count(entries.len(), 0);
+        entries.sort_by(|a, b| a.name.cmp(&b.name));
+        Ok(entries)
+    }
+
+    /// Lists the files whose names follow `name`, in order, without downloading the other names. The folder need not
+    /// exist, and should have no subfolder after `name`.
+    pub(super) fn files_after(&self, name: &str) -> Result<Vec<Entry>, Error> {
+        let mut entries = match &self.place {
+            Place::Directory(path) => Error::unless_missing(directory::list(path, name))?.unwrap_or_default(),
+            Place::Prefix(bucket, prefix) => bucket.files_after(prefix, name)?,
+        };
+        #[cfg(test)]
+        self.shared.traffic.count(entries.len(), 0);
+        entries.retain(|entry| entry.bytes.is_some() && *entry.name > *name);
         entries.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(entries)
     }
 
     /// Reads a small file as it is stored.
     pub(super) fn read(&self, name: &str) -> Result<Bytes, Error> {
-        match &self.place {
-            Place::Directory(path) => directory::read(&path.join(name)),
-            Place::Prefix(bucket, prefix) => Ok(bucket.read(&join(prefix, name))?.0),
-        }
+        let bytes = match &self.place {
+            Place::Directory(path) => directory::read(&path.join(name))?,
+            Place::Prefix(bucket, prefix) => bucket.read(&join(prefix, name))?.0,
+        };
+        #[cfg(test)]
+        self.shared.traffic.count(0, bytes.len());
+        Ok(bytes)
     }
 
     /// Whether a small file exists.

@@ -38,6 +38,22 @@ impl Drop for Scratch {
     }
 }
 
+/// The bytes that an S3 server would have sent for listings and small files.
+#[derive(Default)]
+pub(super) struct Traffic(AtomicU64);
+
+impl Traffic {
+    /// Counts a response, with upper bounds on the size of its headers and of a listed entry.
+    pub(super) fn count(&self, entries: usize, file_bytes: usize) {
+        self.0.fetch_add((1_200 + 500 * entries + file_bytes) as u64, Ordering::Relaxed);
+    }
+}
+
+/// The [`Traffic`] of a folder and its relatives since the last call.
+pub(crate) fn take_downloaded_bytes(folder: &Folder) -> u64 {
+    folder.shared.traffic.0.swap(0, Ordering::Relaxed)
+}
+
 /// A prefix in a new bucket that is held in memory.
 pub(crate) fn in_memory(keys: Keys) -> Folder {
     Folder::new(Place::Prefix(Arc::new(Bucket::in_memory()), "all".to_owned()), keys, ())

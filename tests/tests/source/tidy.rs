@@ -33,6 +33,7 @@ const MAY_SLEEP: [(&str, &str); 23] = [
     ("backup/src/standby/follower.rs", "it polls the location for new changes"),
     ("backup/src/standby/mod.rs", "a standby's archiver polls until the promotion"),
     ("backup/src/standby/switch.rs", "it polls until the standby has caught up, within a bound"),
+    ("backup/src/standby/verify.rs", "it polls until the standby has caught up, within a bound"),
     ("backup/src/storage/lock.rs", "it polls another process's lease, within a bound"),
     ("bin/client/src/control/by_hand.rs", "a command that polls nodes until they serve, within a bound"),
     (

@@ -277,6 +277,13 @@ impl Rejection {
         self.status == 400 && !is_known && self.code != "IncompleteBody"
     }
 
+    /// Whether the server lacks a feature of the request. Some report that as a bad request.
+    pub(super) fn is_unsupported(&self) -> bool {
+        let text = format!("{}:{}", self.code, self.message).to_ascii_lowercase().replace(' ', "");
+        let says_so = ["notimplemented", "notsupport", "unsupported"].iter().any(|it| text.contains(it));
+        self.status == 501 || matches!(self.status, 400 | 405) && says_so
+    }
+
     pub(super) fn is_from_kms(&self) -> bool {
         self.code.to_ascii_uppercase().starts_with("KMS")
     }
@@ -301,6 +308,20 @@ impl fmt::Display for Rejection {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn missing_feature_is_recognized_by_its_status_or_its_code() {
+        for (status, code, message, is_unsupported) in [
+            (501, "", "", true),
+            (400, "NotImplemented", "", true),
+            (400, "InvalidArgument", "If-Match is not supported", true),
+            (400, "IncompleteBody", "", false),
+            (412, "PreconditionFailed", "", false),
+        ] {
+            let rejection = Rejection { status, code: code.into(), message: message.into(), region: None };
+            assert_eq!(rejection.is_unsupported(), is_unsupported, "{rejection}");
+        }
+    }
 
     #[test]
     fn only_a_bad_request_without_a_known_cause_may_concern_the_checksum() {

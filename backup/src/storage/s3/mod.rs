@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
+use futures_util::TryStreamExt as _;
 use object_store::aws::{AmazonS3Builder, Checksum};
 use object_store::list::{PaginatedListOptions, PaginatedListStore};
 use object_store::path::Path;
@@ -46,7 +47,7 @@ pub(super) struct Bucket {
     /// True once a conditional write has succeeded only without the quotes of its ETag (Ceph tracker 64439).
     needs_bare_etags: AtomicBool,
     session: Session,
-    /// True once the server has rejected a conditional write as not implemented.
+    /// True once the server has accepted a write only without its condition.
     lacks_conditions: AtomicBool,
 }
 
@@ -120,6 +121,18 @@ impl Bucket {
         Ok(inside.filter_map(|(at, bytes)| Some(Entry { name: at.filename()?.to_owned(), bytes })).collect())
     }
 
+    /// Lists the files whose names follow `name`. A server that ignores `start-after` also returns the others.
+    pub(super) fn files_after(&self, prefix: &str, name: &str) -> Result<Vec<Entry>, Error> {
+        let path = self.path_of(prefix)?;
+        let offset = self.path_of(&super::join(prefix, name))?;
+        let list = || self.store.list_with_offset(Some(&path), &offset).try_collect::<Vec<_>>();
+        let objects = self.session.run("list", prefix, list)?;
+        let inside = objects.iter().filter(|it| it.location.parts().count() == path.parts().count() + 1);
+        Ok(inside
+            .filter_map(|it| Some(Entry { name: it.location.filename()?.to_owned(), bytes: Some(it.size) }))
+            .collect())
+    }
+
     /// Returns the object, and its revision for [`Precondition::Unchanged`].
     pub(super) fn read(&self, key: &str) -> Result<(Bytes, UpdateVersion), Error> {
         let path = self.path_of(key)?;
@@ -163,9 +176,7 @@ impl Bucket {
                 return Ok(true);
             };
             match (Rejection::in_error(&error), &error) {
-                (Some(Rejection { status: 501, .. }), _) => {
-                    self.lacks_conditions.store(true, Ordering::Relaxed)
-                }
+                (Some(rejection), _) if rejection.is_unsupported() => break,
                 // If the response to an earlier attempt was lost, the write conflicts with itself.
                 (Some(Rejection { status: 304 | 404 | 412, .. }), _)
                 | (_, object_store::Error::AlreadyExists { .. } | object_store::Error::Precondition { .. }) =>
@@ -193,7 +204,10 @@ impl Bucket {
             (Some((_, revision)), Precondition::Unchanged(expected)) if revision == expected => {}
             (found, _) => return Ok(found.is_some_and(|(found, _)| found == bytes)),
         }
-        self.put(key, bytes.into()).map(|()| true)
+        self.put(key, bytes.into())?;
+        // Only this success shows that the server has rejected the condition, and not another header.
+        self.lacks_conditions.store(true, Ordering::Relaxed);
+        Ok(true)
     }
 
     pub(super) fn remove(&self, key: &str) -> Result<(), Error> {
