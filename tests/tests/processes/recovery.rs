@@ -2,6 +2,7 @@
 
 #![allow(clippy::disallowed_methods, reason = "these tests use real processes")]
 
+mod contents;
 mod drill;
 mod incidents;
 mod shop;

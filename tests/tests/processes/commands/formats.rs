@@ -166,7 +166,7 @@ pub(super) fn every_control_command_has_every_format(world: &World) {
     let backups = world.file("backups");
     let backup = json_of(&world.ctl(&["backup", "create", &backups, "-o", "json"]).expect(OK));
     let backup = backup["backup"].as_str().expect("its folder").to_owned();
-    let rows: [Row<'_>; 70] = [
+    let rows: [Row<'_>; 72] = [
         ("locks", vec!["locks"], b"", OK),
         ("status", vec!["status"], b"", OK),
         ("doctor", vec!["doctor"], b"", OK),
@@ -219,6 +219,8 @@ pub(super) fn every_control_command_has_every_format(world: &World) {
         ("standby-follow", vec!["standby", "follow", &backups], b"", FAILED),
         ("standby-promote", vec!["standby", "promote", "--accept-data-loss"], b"", FAILED),
         ("standby-demote", vec!["standby", "demote", "--undo", "--yes"], b"", OK),
+        ("standby-verify", vec!["standby", "verify"], b"", FAILED),
+        ("standby-repair", vec!["standby", "repair"], b"", FAILED),
         ("quota-set", vec!["quota", "set", "limited/", "1MiB"], b"", OK),
         ("quota-list", vec!["quota", "list"], b"", OK),
         ("quota-delete", vec!["quota", "delete", "nothing", "--yes"], b"", FAILED),

@@ -121,7 +121,7 @@ fn standby_serves_whole_transactions_and_mirrors_the_metadata() {
     drop(third.follow(&primary, &[]));
     standby.promote_instead_of(&primary).expect(OK);
     assert!(third.promote_instead_of(&primary).expect(FAILED).stderr.contains("demoted for another"));
-    // The lease is not copied, so the record of its grant must not confirm it.
+    // The copy of the lease has another version, so the record of its grant must not confirm it.
     acquire(&standby).expect(400);
     assert_read_only(&primary);
     assert!(run(&standby, "events --kind standby_changed").contains("promoted"));

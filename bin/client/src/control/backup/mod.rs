@@ -3,6 +3,7 @@
 mod report;
 mod restore;
 pub(super) mod standby;
+mod standby_verify;
 
 use std::path::PathBuf;
 use std::time::Duration;

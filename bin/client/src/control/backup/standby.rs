@@ -5,7 +5,7 @@ use krita_backup::standby::{self, ClusterMode, ConsentCode, Followed, OnDivergen
 use krita_backup::{Folder, Location, format_time};
 use serde_json::json;
 
-use super::{DecryptionOptions, Terminal, client, location_parser};
+use super::{DecryptionOptions, Terminal, client, location_parser, standby_verify};
 use crate::confirm::confirm;
 use crate::connection::Target;
 use crate::failure::{Failure, Result};
@@ -61,6 +61,22 @@ Examples:
         #[arg(short, long)]
         yes: bool,
     },
+    /// Check that this standby equals its primary at one version, while both serve.
+    #[command(after_help = "\
+Compares all keys and the mirrored metadata with the archive, or with the primary itself. Exits with 11 if they differ.
+Requires backup permission.
+
+Examples:
+  kritactl standby verify --primary east
+  kritactl standby verify --identity key.txt")]
+    Verify(standby_verify::Arguments),
+    /// Make the follower compare this standby with the archive, and rewrite what differs.
+    #[command(after_help = "\
+The standby rejects reads while the follower writes the differences. Requires admin permission.
+
+Examples:
+  kritactl standby repair")]
+    Repair,
 }
 
 /// The arguments of `standby promote`.
@@ -78,7 +94,7 @@ pub struct PromoteArguments {
     /// Do not read the location, because it is lost or damaged.
     #[arg(long, requires = "accept_data_loss", conflicts_with_all = ["location", "primary"])]
     offline: bool,
-    /// Promote although a unique index has duplicates, or some changes may be missing.
+    /// Promote although some changes or indexes may be missing.
     #[arg(long)]
     allow_incomplete: bool,
     #[command(flatten)]
@@ -101,6 +117,8 @@ pub(crate) fn run(command: &Standby, target: &Target, print: &mut Printer<'_>) -
             );
         }
         Standby::Status => {}
+        Standby::Verify(arguments) => return standby_verify::verify(arguments, &client, print),
+        Standby::Repair => return standby_verify::repair(&client, print),
         Standby::Promote(arguments) => return promote(arguments, target, print),
         &Standby::Demote { undo, accept_data_loss, yes } => {
             if !yes {
