@@ -24,7 +24,12 @@ pub(crate) fn cluster_status(client: &Client) -> Result<v1::ClusterStatusReply, 
 /// The records of restores and of the standby; `None` if the cluster's feature version is too low for any step.
 pub(crate) fn read_state(client: &Client) -> Result<Option<v1::MetaSnapshot>, Error> {
     if cluster_status(client)?.feature_version < Feature::RestoreRecord.version() {
-        return Ok(None);
+        // A node that has just started reports an earlier version until it has replayed the log of shard 0.
+        match client.read_cluster(true) {
+            Ok(state) if state.feature >= Feature::RestoreRecord.version() => {}
+            Ok(_) | Err(Error::Denied(_) | Error::InvalidRequest(_)) => return Ok(None),
+            Err(error) => return Err(error),
+        }
     }
     Ok(client.backup_step(Step::ReadState(true), 0)?.state)
 }
