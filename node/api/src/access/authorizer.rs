@@ -366,6 +366,9 @@ impl Authorizer {
             ShardOperation::Backup(request) => match restore::required_for(request) {
                 Rights::MONITOR if permissions.may_everywhere(Rights::READ) => Ok(()),
                 required @ (Rights::READ | Rights::WRITE) => check_range(permissions, required, &[], &[]),
+                _ if super::demotion::is_self_demotion(self.state.borrow().as_deref(), request) => {
+                    check_everywhere(permissions, Rights::BACKUP)
+                }
                 required => check_everywhere(permissions, required),
             },
             ShardOperation::Transact(transaction) => {

@@ -6,6 +6,7 @@
 mod auditor;
 mod authorizer;
 mod caller;
+mod demotion;
 pub mod events;
 mod restore;
 pub mod testing;
