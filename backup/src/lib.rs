@@ -45,7 +45,7 @@ mod versions;
 
 use std::io;
 
-pub use archive::archiver::{Schedule, archive_continuously, disable_archiving};
+pub use archive::archiver::{Schedule, archive_continuously, disable_archiving, keep_archiving};
 pub use archive::doubt::OnDoubt;
 pub use archive::prune::{PruneOptions, Pruned, prune, retention_start_ms};
 pub use archive::{Point, Window, format_time};

@@ -18,11 +18,11 @@ use crate::{api, minimum_rust, package, planted, table};
 const LONG: (&str, &str) = ("KRITA_LONG", "1");
 
 /// The parts that run tests with [`LONG`]: a name, a description, and a filter of cargo-nextest.
-const TESTS: [(&str, &str, &str); 15] = [
+const TESTS: [(&str, &str, &str); 16] = [
     (
         "upgrade",
         "Upgrades, rollbacks and current clients with the servers of earlier releases",
-        "test(/^(rolling_upgrade|frozen)::long_/)",
+        "test(/^(rolling_upgrade|frozen|recovery::upgrade)::long_/)",
     ),
     ("released-clients", "The clients of earlier releases", "test(/^released_clients::long_/)"),
     ("released-suites", "The client tests of earlier releases", "test(/^released_suites::long_/)"),
@@ -43,6 +43,11 @@ const TESTS: [(&str, &str, &str); 15] = [
         "binary(processes) & test(/^(grpc::|python::python_package|typescript::)/)",
     ),
     ("drill", "100 restores and 20 promotions of a shop under faults", "test(/^recovery::drill::/)"),
+    (
+        "sites",
+        "The model check of the roles, and 200 random commands at two sites",
+        "test(/^(recovery::operators::|standby::machine::model::long_)/)",
+    ),
     ("workers", "100,000 jobs through stops and kills of workers", "test(/^queue_workers::/)"),
     ("queries", "Random queries, compared with a model", "test(/^query::tests::differential/)"),
     ("rest", "Boundary values and random requests for every REST method", "test(/^rest::rest_data/)"),

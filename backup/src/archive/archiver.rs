@@ -24,6 +24,7 @@ use crate::clock::{SKEW_MS_MAX, skew};
 use crate::listing::{backups_in, mark_damaged, require_location};
 use crate::manifest::Manifest;
 use crate::metadata::Metadata;
+use crate::standby::{Lifetime, while_not_standby};
 use crate::storage::{self, ErrorKind, Folder, Lock};
 
 /// How often the timeline is extended while keys change, and while none does.
@@ -70,14 +71,30 @@ pub fn archive_continuously(
     schedule: Schedule,
     client: Client,
 ) -> Result<(), BackupError> {
-    let lock = lock(location)?;
-    crate::standby::await_promotion(&client, location.observer())?;
-    let cluster = Cluster::enable(client, schedule.outage_max)?;
-    let mut archiver = Archiver::new(location.clone(), lock, cluster, schedule.base_interval);
-    location.observer().note(&format!("archiving to {location}"));
-    loop {
-        archiver.step()?;
-    }
+    archive(location, schedule, &client, Lifetime::OneRole)
+}
+
+/// Like [`archive_continuously`], but waits instead of failing when the cluster becomes a standby.
+pub fn keep_archiving(location: &Folder, schedule: Schedule, client: Client) -> Result<(), BackupError> {
+    archive(location, schedule, &client, Lifetime::Service)
+}
+
+fn archive(
+    location: &Folder,
+    schedule: Schedule,
+    client: &Client,
+    lifetime: Lifetime,
+) -> Result<(), BackupError> {
+    let mut first_lock = Some(lock(location)?);
+    while_not_standby(client, location, lifetime, || {
+        let lock = first_lock.take().map_or_else(|| lock(location), Ok)?;
+        let cluster = Cluster::enable(client.clone(), schedule.outage_max)?;
+        let mut archiver = Archiver::new(location.clone(), lock, cluster, schedule.base_interval);
+        location.observer().note(&format!("archiving to {location}"));
+        loop {
+            archiver.step()?;
+        }
+    })
 }
 
 /// Makes the cluster stop retaining changes for an archiver, and stop reporting a recovery point.

@@ -23,7 +23,7 @@ pub(super) const CHANGES_MAX: usize = 2_048;
 const OVERHEAD_BYTES: usize = 64;
 
 /// A place in a timeline: after all changes up to `version`, and `skip` changes of the next version.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub(super) struct Position {
     pub(super) version: u64,
     pub(super) skip: usize,

@@ -19,7 +19,7 @@ use crate::storage::{in_parallel, sha256_of};
 /// The terms that `krita_raft::Raft::recover_alone` skips. Replicas recognize a recovery by the same number.
 const TERMS_PER_RECOVERY: u64 = 1 << 24;
 
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub(super) struct Census {
     /// The number of nodes that have ever been retired or removed.
     departed_nodes: usize,
@@ -27,6 +27,9 @@ pub(super) struct Census {
     shards_digest: String,
     /// The number of forced recoveries of shard 0 and of the shards that own keys.
     recoveries: u64,
+    /// Those of shard 0 alone.
+    #[serde(default)]
+    role_recoveries: u64,
 }
 
 impl Census {
@@ -37,14 +40,19 @@ impl Census {
         let departed_nodes = retired_nodes + state.tombstones.len();
         let stages = state.shards.iter().flat_map(|shard| [shard.replica_ids.is_empty(), shard.owns_nothing]);
         let shards_digest = sha256_of(&Vec::from_iter(stages.map(u8::from)));
-        let recoveries = match &record.progress.census {
+        let (recoveries, role_recoveries) = match &record.progress.census {
             Some(last) if last.departed_nodes == departed_nodes && last.shards_digest == shards_digest => {
-                last.recoveries
+                (last.recoveries, last.role_recoveries)
             }
-            Some(_) | None if departed_nodes == 0 => 0,
+            Some(_) | None if departed_nodes == 0 => (0, 0),
             Some(_) | None => count_recoveries(record, &state.shards)?,
         };
-        Ok(Self { departed_nodes, shards_digest, recoveries })
+        Ok(Self { departed_nodes, shards_digest, recoveries, role_recoveries })
+    }
+
+    /// Whether the record itself may have lost changes since the `last` census.
+    pub(super) fn shows_lost_role_since(&self, last: Option<&Self>) -> bool {
+        self.role_recoveries > last.map_or(0, |last| last.role_recoveries)
     }
 
     /// Whether writes may have been lost since the `last` census. The records of earlier releases have none.
@@ -57,7 +65,8 @@ impl Census {
     }
 }
 
-fn count_recoveries(record: &StandbyRecord<'_>, shards: &[v1::MetaShard]) -> Result<u64, BackupError> {
+/// Returns the recoveries of all shards, and those of shard 0.
+fn count_recoveries(record: &StandbyRecord<'_>, shards: &[v1::MetaShard]) -> Result<(u64, u64), BackupError> {
     // A shard that commits the fence has a quorum without the departed nodes. So no recovery from their loss can follow
     // the count.
     record.fence()?;
@@ -70,7 +79,7 @@ fn count_recoveries(record: &StandbyRecord<'_>, shards: &[v1::MetaShard]) -> Res
             record.client().send_shard_command(v1::ShardCommand { shard, action, ..Default::default() })?;
         Ok(view.term / TERMS_PER_RECOVERY)
     })?;
-    Ok(counts.into_iter().sum())
+    Ok((counts.iter().sum(), counts.first().copied().unwrap_or(0)))
 }
 
 #[cfg(test)]
@@ -78,7 +87,7 @@ mod tests {
     use super::*;
 
     fn census(departed_nodes: usize, shards_digest: &str, recoveries: u64) -> Census {
-        Census { departed_nodes, shards_digest: shards_digest.to_owned(), recoveries }
+        Census { departed_nodes, shards_digest: shards_digest.to_owned(), recoveries, role_recoveries: 0 }
     }
 
     #[test]

@@ -4,98 +4,23 @@
 //! where that ends. Its successor repeats the batch, which changes nothing if it was applied.
 
 use std::thread::sleep;
-use std::time::{Duration, Instant};
 
 use krita_proto::v1::ClusterMode;
 use kritaclient::Error;
-use kritaclient::blocking::Client;
 
 use super::batches::{Batch, Batches, Position};
-use super::lineage::OnDivergence;
 use super::load::load;
 use super::mirror::Mirror;
 use super::record::StandbyRecord;
-use super::source::{self, Choice};
 use super::writes::{end_watches, write_whole};
-use super::{POLL_INTERVAL, demote, refused};
+use super::{refused, source};
 use crate::BackupError;
 use crate::archive::{Archive, Recovery, Tail};
-use crate::feature::await_rise;
 use crate::idempotency::Importer;
 use crate::storage::{self, Folder};
 
 /// A round also checks the standby, so one starts after this many polls even if the archive has not grown.
 const POLLS_PER_ROUND_MAX: u32 = 10;
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
-const RETRY_PAUSE_MAX: Duration = Duration::from_secs(15);
-/// How long a displaced follower waits to see whether it was displaced by a promotion.
-const PROMOTION_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// Makes a new or demoted cluster a standby of the location's primary, and follows until the cluster is promoted.
-/// Returns at once if it has been promoted already.
-pub fn follow(location: &Folder, on_divergence: OnDivergence, client: &Client) -> Result<(), BackupError> {
-    await_rise(client)?;
-    let Some((mut record, source)) = await_source(location, on_divergence, client)? else { return Ok(()) };
-    let path = location.local_path().and_then(|path| std::path::absolute(path).ok());
-    record.progress.location = path.map_or_else(|| location.to_string(), |path| path.display().to_string());
-    record.claim();
-    record.take_over()?;
-    location.observer().note(&format!("following {location}"));
-    let mut pause = RETRY_PAUSE;
-    let mut follower = Follower::new(location, record, source);
-    loop {
-        match follower.advance() {
-            Ok(()) => {
-                pause = RETRY_PAUSE;
-                follower.await_changes();
-            }
-            Err(failure) => {
-                if !follower.recover(failure, &mut pause)? {
-                    return Ok(());
-                }
-            }
-        }
-    }
-}
-
-/// Returns the record of the read-only cluster, and the id of the cluster that it may follow; `None` if it has been
-/// promoted. The choice holds for that revision of the record, so a take-over fails if another command intervenes.
-fn await_source<'a>(
-    location: &Folder,
-    on_divergence: OnDivergence,
-    client: &'a Client,
-) -> Result<Option<(StandbyRecord<'a>, String)>, BackupError> {
-    let mut last_note = String::new();
-    loop {
-        let record = StandbyRecord::read(client)?;
-        let is_primary = record.mode == ClusterMode::Primary;
-        // A service manager restarts the follower after a promotion, too.
-        if is_primary && record.progress.promoted_from.is_some() {
-            return Ok(None);
-        }
-        match source::choose(location, &record, on_divergence)? {
-            // A new cluster can receive writes until it is demoted, so the choice is repeated afterwards.
-            Choice::Follow(_) if is_primary => drop(demote(client)?),
-            Choice::Follow(source) => {
-                // A running follower saves its position while the location is read. That does not affect the choice of
-                // its own source, which may therefore use the newer revision.
-                let newer = StandbyRecord::read(client)?;
-                let has_only_advanced = record.is_standby()
-                    && newer.epoch() == record.epoch()
-                    && newer.progress.source_cluster_id == record.progress.source_cluster_id;
-                let is_same_source = source == record.progress.source_cluster_id;
-                return Ok(Some((if has_only_advanced && is_same_source { newer } else { record }, source)));
-            }
-            Choice::Wait(note) => {
-                if note != last_note {
-                    location.observer().note(&note);
-                    last_note = note;
-                }
-                sleep(RETRY_PAUSE);
-            }
-        }
-    }
-}
 
 /// Advances a standby whose record it has taken over.
 pub(super) struct Follower<'a> {
@@ -123,10 +48,6 @@ impl<'a> Follower<'a> {
             has_polled: false,
             ignored_cluster_id: None,
         }
-    }
-
-    pub(super) fn into_record(self) -> StandbyRecord<'a> {
-        self.record
     }
 
     /// Brings the standby to the latest state of the archive.
@@ -253,33 +174,5 @@ impl<'a> Follower<'a> {
 
     fn went_back(&self) -> BackupError {
         BackupError::Refused(format!("the archive in {} ends before the standby's data", self.location))
-    }
-
-    /// Takes over again after a failure, whose write may still be in flight. Returns false after a promotion.
-    fn recover(&mut self, mut failure: BackupError, pause: &mut Duration) -> Result<bool, BackupError> {
-        let (client, mut displaced_at) = (self.record.client(), None);
-        self.mirror = Mirror::new(self.location.observer());
-        loop {
-            match StandbyRecord::read(client) {
-                Ok(found) if found.mode == ClusterMode::Primary => return Ok(false),
-                Ok(found) if found.progress.owner != self.record.progress.owner => {
-                    if displaced_at.get_or_insert_with(Instant::now).elapsed() > PROMOTION_TIMEOUT {
-                        return refused("another command has taken over the standby");
-                    }
-                    sleep(POLL_INTERVAL);
-                }
-                Err(denied @ BackupError::Cluster(Error::Denied(_))) => return Err(denied),
-                found => {
-                    self.location
-                        .observer()
-                        .warn(&format!("the standby is delayed, and will retry: {failure}"));
-                    sleep(std::mem::replace(pause, RETRY_PAUSE_MAX.min(2 * *pause)));
-                    match found.and_then(|mut found| found.take_over().map(|_| self.record = found)) {
-                        Ok(()) => return Ok(true),
-                        Err(next) => failure = next,
-                    }
-                }
-            }
-        }
     }
 }

@@ -2,16 +2,16 @@
 //!
 //! | module | purpose |
 //! |---|---|
+//! | `machine` | every decision about the roles of the sites, as a pure state machine |
+//! | `driver`, `source` | execute it on real clusters and locations |
+//! | `switch`, `archiving` | the commands, and the archiver's part |
 //! | `record` | the standby record of shard 0, and the right to write that it gives to one command |
-//! | `handover` | the commit point of a planned switch |
 //! | `census` | detects that a forced recovery has rolled back a part of the standby |
-//! | `lineage`, `source` | decide which cluster's archive may replace the data |
 //! | `batches` | divides the archived changes into transactions |
 //! | `writes`, `mirror` | write the keys and the metadata under the record's epoch |
 //! | `verify` | `standby verify` and `standby repair` |
 //! | `load` | gives the cluster one state of the archive, whatever it had before |
-//! | `follower` | `standby follow` |
-//! | `switch` | `standby promote` and `standby demote` |
+//! | `follower` | applies the archive |
 //!
 //! A leader admits a write only if its copy of the standby record says *primary*, or if the write is a transaction that
 //! names the current epoch. To **fence** its shard, it waits for the new record and commits that epoch, after every
@@ -21,12 +21,13 @@
 //! drops indexes before a round's changes and creates them afterwards, so a unique index never rejects what the primary
 //! admitted.
 
+mod archiving;
 mod batches;
 mod census;
+mod driver;
 mod follower;
-mod handover;
-mod lineage;
 mod load;
+mod machine;
 mod mirror;
 mod record;
 mod source;
@@ -36,19 +37,22 @@ mod writes;
 
 use std::time::Duration;
 
-pub use follower::follow;
+pub(crate) use archiving::while_not_standby;
+pub use driver::while_waiting;
 pub use krita_proto::v1::ClusterMode;
 use krita_proto::v1::MetaSnapshot;
-use kritaclient::Error;
 use kritaclient::blocking::Client;
-pub use lineage::{ConsentCode, OnDivergence};
+pub(crate) use machine::Lifetime;
+pub use machine::lineage::{ConsentCode, OnDivergence};
 pub(crate) use record::Lineage;
 use record::StandbyRecord;
-pub use switch::{Promotion, Switch, demote, force_undo_demotion, promote, undo_demotion};
+pub use switch::{
+    Promotion, Switch, advice, demote, follow, force_undo_demotion, keep_following, promote, undo_demotion,
+};
 pub use verify::{DifferingRange, Reference, Verification, repair, verify};
 
 use crate::steps::{cluster_status, read_state};
-use crate::{BackupError, Mode, Observer, OnTimeout, RestoreOptions};
+use crate::{BackupError, Mode, OnTimeout, RestoreOptions};
 
 /// How often a location, or a record that another command changes, is checked.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -97,18 +101,6 @@ pub(crate) fn is_standby(state: &MetaSnapshot) -> bool {
         .standby
         .as_ref()
         .is_some_and(|it| matches!(it.mode(), ClusterMode::Loading | ClusterMode::Following))
-}
-
-/// Returns once the cluster is not a standby. So both sites can run an archiver all the time.
-pub(crate) fn await_promotion(client: &Client, observer: &dyn Observer) -> Result<(), Error> {
-    let check = || Ok(read_state(client)?.as_ref().is_some_and(is_standby));
-    if check()? {
-        observer.note("this cluster is a standby, so archiving starts once it is promoted");
-        while matches!(check(), Ok(true) | Err(Error::Unavailable(_))) {
-            std::thread::sleep(4 * POLL_INTERVAL);
-        }
-    }
-    Ok(())
 }
 
 /// The state with which the cluster was last promoted.

@@ -4,6 +4,8 @@
 //! commit after that, not even one whose outcome was unknown. So a command also takes over after each of its own
 //! failures.
 
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
 use krita_proto::v1::{self, ClusterMode, backup_step::Step};
 use kritaclient::Error;
 use kritaclient::blocking::Client;
@@ -11,24 +13,26 @@ use serde::{Deserialize, Serialize};
 
 use super::batches::Position;
 use super::census::Census;
-use super::handover::Handover;
+use super::machine::role::{Handover, Lease, Role};
 use super::refused;
 use crate::BackupError;
 use crate::steps::{cluster_status, in_lanes, position_of, read_state};
-use crate::storage::unique_id;
+
+/// How often a change is tried. A running follower may change the record between a read and a write.
+const UPDATE_ATTEMPTS: u32 = 20;
 
 /// A state of a cluster: all its changes up to a version.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub(crate) struct Lineage {
     pub(super) cluster_id: String,
     pub(super) version: u64,
-    /// Whether some of those changes may be missing, because a rolled-back standby was promoted without a repair.
+    /// Whether some of those changes may be missing, because the standby was promoted with `--allow-incomplete`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) is_incomplete: bool,
 }
 
 /// The part of the record that only `kritactl` reads.
-#[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Hash, Default, Debug, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Progress {
     /// Identifies the command that has last taken over.
@@ -50,36 +54,158 @@ pub(super) struct Progress {
     pub(super) final_version: Option<u64>,
     /// For a demoted cluster: the id of the standby that a planned switch promotes in its place.
     pub(super) successor: Option<String>,
-    /// Has no meaning without a `successor`; read it with [`Self::handover`].
+    /// Has no meaning without a `successor`; read it with [`Role::handover`].
     pub(super) handover_stage: Handover,
     pub(super) promoted_from: Option<Lineage>,
+    /// No version from before that promotion is higher, whichever cluster has issued it.
+    pub(super) inherited_version: u64,
+    /// For a demoted cluster: the time of the promotion that has replaced it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) superseded_ms: Option<u64>,
+    /// An operator has kept this cluster as the primary in spite of the promotions up to this time.
+    pub(super) overruled_ms: u64,
+    /// `None` unless the owner applies the archive, and is of a release that has leases.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) lease: Option<Lease>,
+}
+
+/// The record as a process has last read or written it. Its threads share it, so that their writes do not conflict.
+#[derive(Clone, Default)]
+pub(super) struct Stored(Arc<Mutex<Revision>>);
+
+#[derive(Default)]
+struct Revision {
+    number: u64,
+    role: Role,
+    /// The text of `role.progress`.
+    json: String,
 }
 
 /// A copy of the record. Changes to its fields take effect with [`Self::save`].
 pub(super) struct StandbyRecord<'a> {
     client: &'a Client,
-    revision: u64,
+    stored: Stored,
     epoch: u64,
     pub(super) mode: ClusterMode,
     pub(super) as_of_ms: u64,
     pub(super) progress: Progress,
 }
 
-impl<'a> StandbyRecord<'a> {
-    pub(super) fn read(client: &'a Client) -> Result<Self, BackupError> {
+impl Revision {
+    fn read(client: &Client) -> Result<Self, BackupError> {
         match read_state(client)? {
-            Some(state) => Self::decode(client, state),
+            Some(state) => Self::decode(state),
             None => refused("standby clusters require feature version 21; upgrade every node"),
         }
     }
 
-    pub(super) fn decode(client: &'a Client, state: v1::MetaSnapshot) -> Result<Self, BackupError> {
+    fn decode(state: v1::MetaSnapshot) -> Result<Self, BackupError> {
         let v1::MetaStandby { mode, revision, epoch, as_of_ms, progress, .. } =
             state.standby.unwrap_or_default();
         match (mode.try_into(), serde_json::from_str(if revision == 0 { "{}" } else { &progress })) {
-            (Ok(mode), Ok(progress)) => Ok(Self { client, revision, epoch, mode, as_of_ms, progress }),
+            (Ok(mode), Ok(parsed)) => Ok(Self {
+                number: revision,
+                role: Role { epoch, mode, as_of_ms, progress: parsed },
+                json: progress,
+            }),
             _ => refused("cannot read the standby record: upgrade kritactl"),
         }
+    }
+
+    /// Fails if another process has replaced this revision.
+    fn replace(&mut self, client: &Client, role: Role) -> Result<(), Error> {
+        let json = match role.progress.superseded_ms {
+            // The nodes accept this change from a backup token only if it leaves the other text as it is.
+            Some(at_ms)
+                if self.role.progress == (Progress { superseded_ms: None, ..role.progress.clone() }) =>
+            {
+                match self.json.strip_prefix('{') {
+                    Some(fields) => format!(r#"{{"superseded_ms":{at_ms},{fields}"#),
+                    None => format!(r#"{{"superseded_ms":{at_ms}}}"#),
+                }
+            }
+            Some(_) | None => serde_json::to_string(&role.progress).expect("its keys are text"),
+        };
+        let Role { epoch, mode, as_of_ms, .. } = role;
+        let revision = self.number + 1;
+        let next = v1::MetaStandby {
+            mode: mode.into(),
+            revision,
+            epoch,
+            as_of_ms,
+            progress: json.clone(),
+            guarded: true,
+            admits_scans: role.progress.pending.is_none(),
+        };
+        client.backup_step(Step::Standby(next), 0)?;
+        *self = Self { number: revision, role, json };
+        Ok(())
+    }
+
+    fn into_record(self, client: &Client) -> StandbyRecord<'_> {
+        Stored(Arc::new(Mutex::new(self))).record(client)
+    }
+}
+
+impl Stored {
+    /// Reads the record, and changes it atomically. No earlier result of [`Self::record`] may be saved afterwards.
+    pub(super) fn update<T>(
+        &self,
+        client: &Client,
+        change: impl Fn(&mut Role, &v1::ClusterStatusReply) -> Result<T, BackupError>,
+    ) -> Result<T, BackupError> {
+        let mut stored = self.lock();
+        let mut attempts = 0;
+        loop {
+            *stored = Revision::read(client)?;
+            // The read may have waited for a leader, so the time is taken after it.
+            let status = cluster_status(client)?;
+            let mut role = stored.role.clone();
+            let output = change(&mut role, &status)?;
+            if role == stored.role {
+                return Ok(output);
+            }
+            attempts += 1;
+            match stored.replace(client, role) {
+                Err(Error::InvalidRequest(_)) if attempts < UPDATE_ATTEMPTS => {}
+                replaced => return Ok(replaced.map(|()| output)?),
+            }
+        }
+    }
+
+    /// Changes the record without reading it. Fails if another process has changed it.
+    pub(super) fn amend(&self, client: &Client, change: impl FnOnce(&mut Role)) -> Result<(), Error> {
+        let mut stored = self.lock();
+        let mut role = stored.role.clone();
+        change(&mut role);
+        if role == stored.role { Ok(()) } else { stored.replace(client, role) }
+    }
+
+    pub(super) fn is_owned_by(&self, actor: &str) -> bool {
+        self.lock().role.progress.owner == actor
+    }
+
+    pub(super) fn record<'a>(&self, client: &'a Client) -> StandbyRecord<'a> {
+        let Role { epoch, mode, as_of_ms, progress } = self.lock().role.clone();
+        StandbyRecord { client, stored: self.clone(), epoch, mode, as_of_ms, progress }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Revision> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl<'a> StandbyRecord<'a> {
+    pub(super) fn read(client: &'a Client) -> Result<Self, BackupError> {
+        Ok(Revision::read(client)?.into_record(client))
+    }
+
+    pub(super) fn decode(client: &'a Client, state: v1::MetaSnapshot) -> Result<Self, BackupError> {
+        Ok(Revision::decode(state)?.into_record(client))
+    }
+
+    pub(super) fn role(&self) -> Role {
+        Role { epoch: self.epoch, mode: self.mode, as_of_ms: self.as_of_ms, progress: self.progress.clone() }
     }
 
     pub(super) fn client(&self) -> &'a Client {
@@ -96,23 +222,10 @@ impl<'a> StandbyRecord<'a> {
 
     /// Stores the record. Fails if another command has changed it since it was read.
     pub(super) fn save(&mut self) -> Result<(), Error> {
-        let Self { revision, epoch, mode, as_of_ms, .. } = *self;
-        let progress = serde_json::to_string(&self.progress).expect("its keys are text");
-        let next = v1::MetaStandby {
-            mode: mode.into(),
-            revision: revision + 1,
-            epoch,
-            as_of_ms,
-            progress,
-            guarded: true,
-            admits_scans: self.progress.pending.is_none(),
-        };
-        self.client.backup_step(Step::Standby(next), 0).map(|_| self.revision += 1)
-    }
-
-    /// Makes the next [`Self::take_over`] that of a new command.
-    pub(super) fn claim(&mut self) {
-        self.progress.owner = unique_id();
+        let mut stored = self.stored.lock();
+        // Another thread renews the lease.
+        self.progress.lease = stored.role.progress.lease;
+        stored.replace(self.client, self.role())
     }
 
     /// Stores the record under a new epoch, and returns once every shard obeys it. No write of an earlier epoch has a
@@ -126,17 +239,7 @@ impl<'a> StandbyRecord<'a> {
 
     /// Commits the stored epoch on every shard, and returns their highest version. It can be repeated.
     pub(super) fn fence(&self) -> Result<u64, BackupError> {
-        let versions = in_lanes(|lane| {
-            let mut version = 0;
-            lane.walk(|start| {
-                let fenced =
-                    self.client.backup_step(Step::Fence(position_of(&start).unwrap_or(0)), self.epoch)?;
-                version = fenced.version.max(version);
-                Ok(fenced.next)
-            })?;
-            Ok(version)
-        })?;
-        Ok(versions.into_iter().max().unwrap_or(0))
+        fence(self.client, self.epoch)
     }
 
     /// Takes a census, and records whether the position is still true.
@@ -154,4 +257,18 @@ impl<'a> StandbyRecord<'a> {
         self.progress.census = Some(census);
         Ok(self.save()?)
     }
+}
+
+/// Commits an epoch on every shard, and returns their highest version.
+pub(super) fn fence(client: &Client, epoch: u64) -> Result<u64, BackupError> {
+    let versions = in_lanes(|lane| {
+        let mut version = 0;
+        lane.walk(|start| {
+            let fenced = client.backup_step(Step::Fence(position_of(&start).unwrap_or(0)), epoch)?;
+            version = fenced.version.max(version);
+            Ok(fenced.next)
+        })?;
+        Ok(version)
+    })?;
+    Ok(versions.into_iter().max().unwrap_or(0))
 }

@@ -5,11 +5,13 @@
 mod contents;
 mod drill;
 mod incidents;
+mod operators;
 mod shop;
 mod standby;
+mod upgrade;
 
 use std::fs::{self, File};
-use std::process::{Child, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::thread;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -58,9 +60,15 @@ impl Site {
     }
 
     fn spawn(&self, arguments: &[&str]) -> Daemon {
-        let log = self.cluster.profile().join(format!("{}.log", arguments[1]));
+        self.spawn_command(
+            &mut self.cluster.control_command(1, self.cluster.token(), arguments),
+            arguments[1],
+        )
+    }
+
+    fn spawn_command(&self, command: &mut Command, name: &str) -> Daemon {
+        let log = self.cluster.profile().join(format!("{name}.log"));
         let file = File::options().create(true).append(true).open(&log).unwrap();
-        let mut command = self.cluster.control_command(1, self.cluster.token(), arguments);
         Daemon {
             child: command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(file).spawn().unwrap(),
             log,

@@ -16,7 +16,7 @@ const WIDTH_MAX: usize = 120;
 const TABLE_WIDTH_MAX: usize = 150;
 
 /// Files that may call `sleep`, each with its reason.
-const MAY_SLEEP: [(&str, &str); 23] = [
+const MAY_SLEEP: [(&str, &str); 25] = [
     ("bin/server/src/layout.rs", "it tries a busy port once more, because a killed node releases it late"),
     ("backup/src/archive/source.rs", "the archiver paces its reads and its retries"),
     ("backup/src/archive/prune.rs", "a command that waits for a running backup to end"),
@@ -31,9 +31,10 @@ const MAY_SLEEP: [(&str, &str); 23] = [
     ("backup/src/restore/quotas.rs", "waits for the cluster to measure freed space"),
     ("backup/src/feature.rs", "it polls a new cluster's feature version, within a bound"),
     ("backup/src/standby/follower.rs", "it polls the location for new changes"),
-    ("backup/src/standby/mod.rs", "a standby's archiver polls until the promotion"),
-    ("backup/src/standby/switch.rs", "it polls until the standby has caught up, within a bound"),
     ("backup/src/standby/verify.rs", "it polls until the standby has caught up, within a bound"),
+    ("backup/src/standby/driver.rs", "it polls the location and the roles of the sites"),
+    ("backup/src/standby/archiving.rs", "a standby's archiver polls until the promotion"),
+    ("tests/tests/processes/recovery/operators.rs", "it interrupts commands after random times"),
     ("backup/src/storage/lock.rs", "it polls another process's lease, within a bound"),
     ("bin/client/src/control/by_hand.rs", "a command that polls nodes until they serve, within a bound"),
     (
@@ -160,7 +161,7 @@ fn files_have_no_stray_whitespace_long_lines_or_machine_specific_paths() {
 #[test]
 fn code_avoids_nondeterministic_select_and_hash_iteration() {
     let select = concat!("sele", "ct!");
-    let excepted = ["clients/", "bin/client/", "tests/", "xtask/"];
+    let excepted = ["clients/", "bin/client/", "tests/", "xtask/", "backup/src/standby/machine/model/"];
     let fixed = |path: &str, line: &str| path == "runtime/src/lib.rs" && line.contains("FixedState");
     let mut findings = Vec::new();
     for file in rust() {

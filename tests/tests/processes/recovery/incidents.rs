@@ -122,3 +122,33 @@ fn only_a_code_lets_an_empty_primary_replace_the_data() {
     let _follower = west.follow(&empty, &["--replace-data", refusal.split_whitespace().last().unwrap()]);
     assert_eq!(count_balances(&west, "2"), 0);
 }
+
+#[test]
+fn archiver_with_a_backup_token_demotes_a_primary_that_returns() {
+    let mut east = Site::of(Cluster::start_empty(1, 1, 1));
+    let west = east.beside(1, 1);
+    east.client.put("a", "1").unwrap();
+    let token =
+        east.control(&["token", "create", "standby-archiver", "--backup"]).expect(OK).text().to_owned();
+    let archive = ["backup", "continuous", &east.location];
+    let _archiver = east.spawn_command(&mut east.cluster.control_command(1, &token, &archive), "continuous");
+    east.await_window();
+    drop(west.follow(&east, &[]));
+    east.cluster.kill(1);
+    west.control(FORCED_PROMOTION).expect(OK);
+    east.cluster.start_node(1);
+    poll("the old primary is read-only", || east.client.put("a", "2").err().filter(|it| it.is_read_only()));
+    east.control(UNDO).expect(FAILED);
+
+    // A flag that has stayed in a service must not delete the writes before an operator has seen them.
+    let _archiver = west.archive();
+    let refused = east.control(&["standby", "follow", &west.location, "--discard-data"]).expect(FAILED);
+    assert!(refused.stderr.contains("standby demote"), "{refused:?}");
+    east.control(&["standby", "demote", "--yes"]).expect(OK);
+    drop(east.follow(&west, &["--discard-data"]));
+
+    let without_location = [FORCED_PROMOTION, &["no-such-location"]].concat();
+    assert!(east.control(&without_location).expect(FAILED).stderr.contains("--offline"));
+    east.control(&[&without_location[..], &["--allow-incomplete"]].concat()).expect(OK);
+    east.client.put("a", "3").unwrap();
+}

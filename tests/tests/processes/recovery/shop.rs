@@ -89,6 +89,11 @@ impl Shop {
             && self.write("/v1/batch", &format!("share-{order}"), &json!({ "operations": operations }))
     }
 
+    /// Takes one order. Returns false if the cluster is or becomes read-only.
+    pub(super) fn order(&mut self, order: u64) -> bool {
+        self.pay(order) && self.settle(order)
+    }
+
     /// Ships up to `limit` orders, each together with the ack of its job.
     fn ship(&mut self, limit: usize) {
         let received = self.post(
@@ -140,7 +145,7 @@ impl Shop {
     /// Sends all orders again, and checks that each has then had its effects exactly once.
     pub(super) fn retry_all(&mut self, client: &Client, orders: u64) {
         for order in 0..orders {
-            assert!(self.pay(order) && self.settle(order), "the cluster is read-only");
+            assert!(self.order(order), "the cluster is read-only");
         }
         let all_shipped = || {
             self.ship(20);

@@ -70,6 +70,9 @@ Examples:
         /// Stop retaining changes and reporting a recovery point, after you have stopped archiving permanently.
         #[arg(long, conflicts_with = "location")]
         disable: bool,
+        /// Wait instead of exiting when this cluster becomes a standby. Use it in a service.
+        #[arg(long, conflicts_with = "disable")]
+        keep_running: bool,
         #[command(flatten)]
         encryption: EncryptionOptions,
     },
@@ -202,10 +205,19 @@ pub(super) fn run(command: &Backup, target: impl Fn() -> Result<Target>, print: 
                 || serde_json::json!({ "continuous_backup": false, "changed": changed }),
             )?)
         }
-        Backup::Continuous { location: Some(location), base_every, max_outage, encryption, disable: _ } => {
+        Backup::Continuous {
+            location: Some(location),
+            base_every,
+            max_outage,
+            encryption,
+            keep_running,
+            disable: _,
+        } => {
             let (target, folder) = (target()?, open(location, encryption.keys()?)?);
             let schedule = Schedule { base_interval: *base_every, outage_max: *max_outage };
-            Ok(krita_backup::archive_continuously(&folder, schedule, client(&target)?)?)
+            let archive =
+                if *keep_running { krita_backup::keep_archiving } else { krita_backup::archive_continuously };
+            Ok(archive(&folder, schedule, client(&target)?)?)
         }
         Backup::Prune { location, keep, dry_run } => {
             let folder = open(location, Keys::default())?;

@@ -1,8 +1,10 @@
 //! `kritactl standby`: its arguments, its confirmations and its output.
 
 use clap::{Args, Subcommand, ValueHint};
-use krita_backup::standby::{self, ClusterMode, ConsentCode, Followed, OnDivergence, Promotion, Switch};
-use krita_backup::{Folder, Location, format_time};
+use krita_backup::standby::{
+    self, ClusterMode, ConsentCode, Followed, OnDivergence, Promotion, Switch, while_waiting,
+};
+use krita_backup::{Folder, Location, Observer, format_time};
 use serde_json::json;
 
 use super::{DecryptionOptions, Terminal, client, location_parser, standby_verify};
@@ -33,6 +35,9 @@ Examples:
         /// Replace all data with that of an unrelated or outdated archive. Omit the flag to get the code.
         #[arg(long, value_name = "CODE")]
         replace_data: Option<ConsentCode>,
+        /// Wait instead of exiting while this cluster is a primary or cannot follow. Use it in a service.
+        #[arg(long)]
+        keep_running: bool,
         #[command(flatten)]
         decryption: DecryptionOptions,
     },
@@ -42,7 +47,8 @@ Examples:
     /// Make this standby the primary.
     #[command(after_help = "\
 With --primary, the old primary becomes read-only first, and nothing is lost. With --accept-data-loss, it is not
-contacted: keep applications away from it, and demote it once it is back. After a failure, run the command again.
+contacted: keep applications away from it. Its archiver demotes it once both are back, except after --offline. After a
+failure, run the command again.
 
 Examples:
   kritactl standby promote --primary east
@@ -54,7 +60,7 @@ Examples:
         /// Admit writes again, and cancel a planned switch. Use it only if no standby was promoted by force.
         #[arg(long)]
         undo: bool,
-        /// Undo even a planned switch that has committed, because the new primary is lost.
+        /// Undo the demotion even after a promotion, because the new primary is lost.
         #[arg(long, requires = "undo")]
         accept_data_loss: bool,
         /// Do not ask for confirmation.
@@ -91,7 +97,7 @@ pub struct PromoteArguments {
     /// Promote without the primary, and lose the writes that it has not archived.
     #[arg(long)]
     accept_data_loss: bool,
-    /// Do not read the location, because it is lost or damaged.
+    /// Do not use the location, because it is lost or damaged, or because this is a rehearsal.
     #[arg(long, requires = "accept_data_loss", conflicts_with_all = ["location", "primary"])]
     offline: bool,
     /// Promote although some changes or indexes may be missing.
@@ -105,13 +111,16 @@ pub struct PromoteArguments {
 pub(crate) fn run(command: &Standby, target: &Target, print: &mut Printer<'_>) -> Result {
     let client = client(target)?;
     match command {
-        Standby::Follow { location, discard_data, replace_data, decryption } => {
+        Standby::Follow { location, discard_data, replace_data, keep_running, decryption } => {
             let on_divergence = match replace_data {
                 Some(code) => OnDivergence::Replace(*code),
                 None if *discard_data => OnDivergence::Discard,
                 None => OnDivergence::Refuse,
             };
-            standby::follow(&Folder::open(location, decryption.keys()?, Terminal)?, on_divergence, &client)?;
+            let keys = decryption.keys()?;
+            let folder = while_waiting(&Terminal, "the location", || Folder::open(location, keys, Terminal))?;
+            let follow = if *keep_running { standby::keep_following } else { standby::follow };
+            follow(&folder, on_divergence, &client)?;
             note::say(
                 "note: this cluster was promoted, so it follows nothing until `kritactl standby demote`",
             );
@@ -127,14 +136,16 @@ pub(crate) fn run(command: &Standby, target: &Target, print: &mut Printer<'_>) -
                     false => "reject EVERY write to this cluster",
                 })?;
             }
-            match (undo, accept_data_loss) {
-                (true, true) => standby::force_undo_demotion(&client)?,
-                (true, false) => standby::undo_demotion(&client)?,
-                (false, _) => drop(standby::demote(&client)?),
-            }
+            while_waiting(&Terminal, "every shard of this cluster; see `kritactl status`", || {
+                match (undo, accept_data_loss) {
+                    (true, true) => standby::force_undo_demotion(&client),
+                    (true, false) => standby::undo_demotion(&client),
+                    (false, _) => standby::demote(&client).map(drop),
+                }
+            })?;
         }
     }
-    print_status(&standby::status(&client)?, print)
+    print_status(&standby::status(&client)?, &standby::advice(&client)?, print)
 }
 
 fn promote(given: &PromoteArguments, target: &Target, print: &mut Printer<'_>) -> Result {
@@ -152,8 +163,7 @@ fn promote(given: &PromoteArguments, target: &Target, print: &mut Printer<'_>) -
     }
     let location = given.location.clone().map_or_else(|| Location::parse(source.location.into()), Ok);
     let location = location.map_err(Failure::Usage)?;
-    let keys = given.decryption.keys()?;
-    let folder = (!given.offline).then(|| Folder::open(&location, keys, Terminal)).transpose()?;
+    let folder = if given.offline { None } else { open_for_promotion(&location, given)? };
     let primary_target = given.primary.as_deref().map(Target::of_profile).transpose()?;
     let primary = primary_target.as_ref().map(client).transpose()?;
     let switch = match (&folder, &primary) {
@@ -173,7 +183,28 @@ fn promote(given: &PromoteArguments, target: &Target, print: &mut Printer<'_>) -
     )?)
 }
 
-fn print_status(status: &standby::Status, print: &mut Printer<'_>) -> Result {
+/// Returns `None` if the promotion continues without the location.
+fn open_for_promotion(location: &Location, given: &PromoteArguments) -> Result<Option<Folder>> {
+    const ADVICE: &str = "if the location is lost, promote with --accept-data-loss --offline";
+    let keys = given.decryption.keys()?;
+    match while_waiting(&Terminal, &format!("the location; {ADVICE}"), || {
+        Folder::open(location, keys, Terminal)
+    }) {
+        Ok(folder) => Ok(Some(folder)),
+        Err(error) if given.accept_data_loss && given.allow_incomplete => {
+            Terminal.warn(&format!(
+                "continuing without the location, so the old primary will not demote itself: {error}"
+            ));
+            Ok(None)
+        }
+        Err(error) => {
+            Terminal.note(ADVICE);
+            Err(error.into())
+        }
+    }
+}
+
+fn print_status(status: &standby::Status, advice: &[String], print: &mut Printer<'_>) -> Result {
     let (mode, mut text) = match status.mode {
         ClusterMode::Primary => ("primary", "this cluster is a primary".to_owned()),
         ClusterMode::Demoted => ("demoted", "this cluster is demoted, and read-only".to_owned()),
@@ -186,5 +217,15 @@ fn print_status(status: &standby::Status, print: &mut Printer<'_>) -> Result {
         text += &format!(" the data up to {time} from {}; its lag is {lag:.1} s", shown(location.as_bytes()));
         object = json!({ "mode": mode, "location": location, "as_of": time, "as_of_ms": as_of_ms, "lag_ms": lag_ms });
     }
-    Ok(print.result(|out| writeln!(out, "{text}"), || object)?)
+    if !advice.is_empty() {
+        object["advice"] = json!(advice);
+    }
+    let write = |out: &mut dyn std::io::Write| {
+        writeln!(out, "{text}")?;
+        out.flush()?;
+        // Scripts read the one line of the standard output.
+        advice.iter().for_each(|line| Terminal.note(line));
+        Ok(())
+    };
+    Ok(print.result(write, || object)?)
 }
