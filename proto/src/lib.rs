@@ -5,7 +5,8 @@
 //! three. `cargo xtask proto` regenerates `generated/`. [`released`] has the shapes that the Rust client exports.
 //!
 //! Logic that both clients and nodes need is also defined here: [`batch`], [`bundle`], [`keys`], [`merge`],
-//! [`paths`], [`pinning`], [`settings`], [`survey`], [`text`], [`trace_context`], [`waits`] and [`yaml`].
+//! [`paths`], [`pinning`], [`protection`], [`settings`], [`survey`], [`text`], [`trace_context`], [`waits`] and
+//! [`yaml`].
 
 pub mod admin;
 pub mod batch;
@@ -25,6 +26,7 @@ mod patch;
 pub mod paths;
 pub mod pinning;
 pub mod placement;
+pub mod protection;
 pub mod queue;
 pub mod queue_keys;
 pub mod queue_restore;

@@ -8,6 +8,9 @@ pub const NO_QUORUM: &str = "no_quorum";
 /// The kind of the wait that `NodeStatusReply.splits_waiting` also reports.
 pub const BALANCE_CORES: &str = "balance_cores";
 
+/// The kind of the wait of a node that rejects requests because it is overloaded.
+pub const OVERLOAD: &str = "overload";
+
 /// The most waits in a report.
 pub const WAITS_MAX: usize = 64;
 

@@ -295,6 +295,11 @@ export interface components {
                 current: boolean;
             };
             node_id: string;
+            protection: {
+                lag_ms: number | null;
+                reason: string | null;
+                state: "off" | "starting" | "current" | "lost";
+            } | null;
             recovery_point_ms: number | null;
             shards: {
                 total: number;
@@ -364,7 +369,7 @@ export interface components {
             findings: {
                 advice: string;
                 command: string | null;
-                kind: "not_formed" | "no_quorum" | "shards_without_leader" | "node_unreachable" | "node_not_serving" | "disk_full" | "node_problem" | "under_replicated" | "node_unknown" | "certificate_expiring" | "restart_needed" | "mixed_versions" | "single_replica";
+                kind: "not_formed" | "no_quorum" | "shards_without_leader" | "node_unreachable" | "node_not_serving" | "disk_full" | "node_problem" | "under_replicated" | "node_unknown" | "certificate_expiring" | "restart_needed" | "mixed_versions" | "single_replica" | "protection_lost" | "overloaded";
                 message: string;
                 nodes: string[];
                 severity: "healthy" | "warning" | "degraded" | "unavailable";
@@ -503,6 +508,7 @@ export interface components {
             name: string | null;
             node_id: string | null;
             rate: number | null;
+            site_role: string | null;
         };
         Increment: {
             at_least?: number | string | null;

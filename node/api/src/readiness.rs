@@ -27,6 +27,8 @@ pub enum Readiness {
     CatchingUp,
     /// The node is much slower than the others.
     Impaired,
+    /// The cluster is a standby whose data is incomplete, so it rejects applications.
+    StandbyLoading,
 }
 
 impl fmt::Display for Readiness {
@@ -42,6 +44,7 @@ impl fmt::Display for Readiness {
             Self::Electing { shards } => write!(f, "electing the leaders of {shards} shards"),
             Self::CatchingUp => write!(f, "catching up with the other replicas"),
             Self::Impaired => write!(f, "the node is much slower than the others"),
+            Self::StandbyLoading => write!(f, "the standby is loading its data"),
             Self::Initializing => {
                 write!(f, "the new cluster does not accept transactions until every member has registered")
             }

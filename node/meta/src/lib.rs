@@ -63,6 +63,7 @@ pub mod order;
 pub mod permissions;
 pub mod placement;
 pub mod planner;
+mod protection;
 mod quotas;
 pub mod recovery;
 mod refusal;

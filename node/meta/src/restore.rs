@@ -3,6 +3,7 @@
 //! While the restore is unfinished, every node reports it and rejects applications. The record outlasts the restore,
 //! so that `--resume` cannot repeat a finished one, and so that the cluster can report a missing archiver.
 
+use krita_proto::protection::Loss;
 use krita_proto::restore::{Phase, Progress, state_of};
 use krita_proto::v1;
 
@@ -37,11 +38,10 @@ impl RestoreRecord {
         let (kind, message, advice) = match Phase::from_number(record.phase)? {
             Phase::Keys => restoring("write all keys"),
             Phase::Indexes => restoring("build the indexes and add the tokens"),
-            Phase::Finished if record.needs_archiver => (
-                "archiver",
-                "Continuous backup is off, although the source of this cluster's data had it.".to_owned(),
-                "Run kritactl backup continuous with a location, or with --disable to do without it.",
-            ),
+            Phase::Finished if record.needs_archiver => {
+                let loss = Loss::NoArchiver.describe();
+                ("archiver", loss.message.to_owned(), loss.advice)
+            }
             Phase::Finished | Phase::Abandoned => return None,
         };
         let waited_ms = now_ms.saturating_sub(record.since_ms);

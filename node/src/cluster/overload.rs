@@ -9,7 +9,7 @@ use krita_node_base::auth::TokenDigest;
 use krita_node_base::governor::{Pressure, Resource, Statistics};
 use krita_node_base::tenant::Tenant;
 use krita_node_meta::MetaState;
-use krita_proto::v1;
+use krita_proto::{v1, waits};
 
 /// Describes what a core of this node has run out of.
 pub(super) fn wait(node_id: &str, state: &MetaState, pressure: Pressure) -> v1::ClusterWait {
@@ -23,7 +23,7 @@ pub(super) fn wait(node_id: &str, state: &MetaState, pressure: Pressure) -> v1::
         Resource::Locks => "Find the busy key. Use an add, shorten its transactions, or divide it.",
     };
     v1::ClusterWait {
-        kind: "overload".to_owned(),
+        kind: waits::OVERLOAD.to_owned(),
         message: format!(
             "{node_id} is overloaded and rejects requests. The limiting resource is {}, and the token {token} \
              demands the most.",

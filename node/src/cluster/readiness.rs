@@ -18,6 +18,7 @@ use krita_node_replica::context::{Handles, ReplicaSet, Serving};
 use krita_node_replica::peers::Peers;
 use krita_proto::condition;
 use krita_proto::feature::Feature;
+use krita_proto::v1::ClusterMode;
 use krita_runtime::{CoreId, Runtime};
 
 use crate::cluster::catch_up::CatchUp;
@@ -50,6 +51,8 @@ pub(crate) struct CoreReport {
     has_caught_up: bool,
     #[prost(bool, tag = "8")]
     is_impaired: bool,
+    #[prost(bool, tag = "9")]
+    is_standby_loading: bool,
 }
 
 /// Derives the node's readiness from the reports of all its cores.
@@ -70,6 +73,8 @@ fn decide(cores: &[CoreReport]) -> Readiness {
         Readiness::Initializing
     } else if cores.iter().any(|core| core.is_impaired) {
         Readiness::Impaired
+    } else if cores.iter().any(|core| core.is_standby_loading) {
+        Readiness::StandbyLoading
     } else {
         Readiness::Ready
     }
@@ -118,8 +123,12 @@ impl ReadinessCheck {
     }
 
     /// Like [`Self::check`], but the node must also have caught up since it started.
+    ///
+    /// This check paces rolling restarts, so it ignores the load of a standby. A load affects all nodes at once, and
+    /// never ends while the follower is down, so it would block the very rollout that repairs the follower.
     pub(crate) async fn check_caught_up(&self, cores: &impl CoreRequests) -> Readiness {
-        let Some(reports) = self.reports(cores).await else { return Readiness::NotRunning };
+        let Some(mut reports) = self.reports(cores).await else { return Readiness::NotRunning };
+        reports.iter_mut().for_each(|core| core.is_standby_loading = false);
         let readiness = decide(&reports);
         let is_decided = readiness != Readiness::Ready || reports.iter().any(|core| core.has_caught_up);
         if is_decided || self.catch_up.check(cores).await { readiness } else { Readiness::CatchingUp }
@@ -149,6 +158,7 @@ impl ReadinessCheck {
             replaying: replaying(serving),
             has_caught_up: self.catch_up.has_succeeded(),
             is_impaired: self.peers.health().impairment().is_some(),
+            is_standby_loading: serving.cluster.state.standby.mode() == ClusterMode::Loading,
             ..Default::default()
         };
         let (cluster, now, reachable) = (&serving.cluster, self.runtime.now(), self.reachable_nodes(serving));

@@ -25,6 +25,7 @@ use krita_node_replica::replica::receipts::record_bytes;
 use krita_node_replica::replica::source::Counters;
 use krita_node_replica::replica::views::Views;
 use krita_node_replica::replication::copies::under_replicated;
+use krita_proto::protection::Loss;
 use krita_raft::RoleKind;
 use krita_runtime::{CoreId, Runtime};
 
@@ -268,6 +269,10 @@ impl Scraper {
             let standby = &serving.cluster.state.standby;
             sample.add(Id::ClusterMode, &[], standby.mode() as u64);
             sample.add_fraction(Id::StandbyLag, &[], standby.lag_ms(self.clock.now_ms()) as f64 / 1e3);
+            let lost = serving.cluster.state.protection(self.clock.now_ms()).loss();
+            for &loss in Loss::ALL {
+                sample.add(Id::ProtectionLost, &[loss.describe().reason], u64::from(lost == Some(loss)));
+            }
             for (token, rate) in serving.cluster.state.rates() {
                 let totals = self.node.input().rates.totals(token);
                 sample.add(Id::TokenRateLimit, &[token], rate.into());

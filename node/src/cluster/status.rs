@@ -297,8 +297,7 @@ impl StatusReporter {
             None => {
                 let now_ms = self.clock.now_ms();
                 let planned = self.meta.waits().report(&cluster.state, now_ms);
-                let recorded = [cluster.state.standby.wait(now_ms), cluster.state.restore.wait(now_ms)];
-                recorded.into_iter().flatten().chain(planned).take(WAITS_MAX).collect()
+                cluster.state.recorded_waits(now_ms).into_iter().chain(planned).take(WAITS_MAX).collect()
             }
         }
     }

@@ -6,6 +6,7 @@ mod contents;
 mod drill;
 mod incidents;
 mod operators;
+mod protection;
 mod shop;
 mod standby;
 mod upgrade;

@@ -7,6 +7,7 @@ use std::io::{self, Write};
 use std::num::NonZeroU64;
 use std::time::Duration;
 
+use krita_proto::protection::Protection;
 use krita_proto::waits::BALANCE_CORES;
 use kritaclient::{MemberHealth, v1};
 use serde_json::{Value, json};
@@ -69,8 +70,8 @@ impl<'a> Advisories<'a> {
         if let Some((factor, target)) = self.low_factor {
             writeln!(out, "the replication factor is {factor}, below its target of {target}")?;
         }
-        // That kind has its own line below.
-        self.waits.except(BALANCE_CORES).write_text(out)?;
+        // These kinds have their own lines.
+        self.waits.except(|wait| wait.kind == BALANCE_CORES || Protection::covers(wait)).write_text(out)?;
         // The remaining advice needs a quorum.
         if self.waits.lacks_quorum() {
             return Ok(());

@@ -4,21 +4,24 @@ use std::collections::BTreeMap;
 use std::io::{self, Write};
 
 use krita_proto::io_status::IoStatus;
+use krita_proto::protection::Protection;
 use kritaclient::{Error, MemberHealth, v1};
 use serde_json::{Value, json};
 
 use super::advisories::Advisories;
 use super::index_checks::IndexChecks;
+use super::protection;
 use crate::connection::Target;
 use crate::failure::{Failure, Result};
 use crate::health::{fetch_health, require_healthy};
 use crate::output::{Printer, Style};
 use crate::print::{self, free_bytes};
 
-/// Prints each member's health and storage status.
+/// Prints each member's health and storage status. Fails if a member is unhealthy, or if protection is lost.
 pub(super) fn status(target: &Target, print: &mut Printer<'_>) -> Result {
     let members = fetch_health(target, true)?;
     let advisories = Advisories::of(&members);
+    let site = protection::of(&members);
     // A node learns the setting a moment after the cluster has changed it, and it never changes back.
     let has_tags =
         members.iter().filter_map(|member| member.status.as_ref().ok()).map(|it| it.hash_tags).max();
@@ -31,16 +34,23 @@ pub(super) fn status(target: &Target, print: &mut Printer<'_>) -> Result {
             if let Some(has_tags) = has_tags {
                 writeln!(out, "hash tags: {}", if has_tags { "on" } else { "off" })?;
             }
+            if let Some(site) = site {
+                protection::write_text(out, site, style)?;
+            }
             advisories.write_text(out)
         },
         || {
             let mut result = print::health_value(&members);
             result["hash_tags"] = has_tags.into();
+            if let Some(site) = site {
+                protection::add_to(&mut result, site);
+            }
             advisories.add_to(&mut result);
             result
         },
     )?;
-    require_healthy(&members)
+    require_healthy(&members)?;
+    site.and_then(Protection::loss).map_or(Ok(()), |_| Err(Failure::Unhealthy))
 }
 
 /// Writes one line for each I/O backend and reason, with the nodes that report it.

@@ -24,6 +24,7 @@ mod kubernetes;
 mod lock;
 mod may_stop;
 mod noteworthy;
+mod protection;
 mod quotas;
 mod rates;
 mod recover;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::io::{self, Write};
 use std::time::Duration;
 
-use krita_proto::waits::{NO_QUORUM, of_cluster};
+use krita_proto::waits::{NO_QUORUM, OVERLOAD, of_cluster};
 use kritaclient::admin::is_active;
 use kritaclient::{MemberHealth, v1};
 use serde_json::{Value, json};
@@ -37,9 +37,8 @@ impl Waits {
         self.0.iter().any(|wait| wait.kind == NO_QUORUM)
     }
 
-    /// Those of all other kinds.
-    pub(super) fn except(&self, kind: &str) -> Self {
-        Self(self.0.iter().filter(|wait| wait.kind != kind).cloned().collect())
+    pub(super) fn except(&self, is_omitted: impl Fn(&v1::ClusterWait) -> bool) -> Self {
+        Self(self.0.iter().filter(|wait| !is_omitted(wait)).cloned().collect())
     }
 
     pub(super) fn write_text(&self, out: &mut dyn Write) -> io::Result<()> {
@@ -83,8 +82,9 @@ impl Waits {
 fn text(wait: &v1::ClusterWait, indent: &str) -> String {
     let duration = |seconds| humantime::format_duration(Duration::from_secs(seconds));
     let left = wait.remaining_ms.map(|ms| format!(", {} left", duration(ms.div_ceil(1_000))));
+    let state = if wait.kind == OVERLOAD { "overload" } else { "waiting" };
     let mut text = format!(
-        "{indent}waiting for {}{}: {}\n{indent}    {}",
+        "{indent}{state} for {}{}: {}\n{indent}    {}",
         duration(wait.waited_ms / 1_000),
         left.unwrap_or_default(),
         wait.message,

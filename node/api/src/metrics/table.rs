@@ -287,6 +287,8 @@ metrics! {
         "How long the oldest wait of this kind has lasted; absent if there is none. Take the maximum of all nodes.";
     LastBackup, Gauge, "krita_last_backup_timestamp_seconds", [], "Unix time at which the last backup of the cluster completed; 0 if none has.";
     ClusterMode, Gauge, "krita_cluster_mode", [], "0 for a primary, 1 if demoted, 2 for a standby that is loading, 3 for one that is following.";
+    ProtectionLost, Gauge, "krita_protection_lost", ["reason"],
+        "1 while the site does not protect the data for this reason, which kritactl status explains.";
     StandbyLag, Gauge, "krita_standby_lag_seconds", [], "Age of a standby's data; 0 for any other cluster.";
     RecoveryPointAge, Gauge, "krita_recovery_point_age_seconds", [], "Age of the last restorable time, or of the archiver; 0 if disabled.";
     LastArchiveGap, Gauge, "krita_last_archive_gap_timestamp_seconds", [], "Unix time at which continuous backup last lost changes; 0 if it has not.";

@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 
 use krita_node_meta::MemberState;
-use krita_proto::{condition, v1};
+use krita_proto::protection::{Description, Loss};
+use krita_proto::{condition, v1, waits};
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -49,6 +50,8 @@ pub(crate) enum FindingKind {
     RestartNeeded,
     MixedVersions,
     SingleReplica,
+    ProtectionLost,
+    Overloaded,
 }
 
 #[derive(Debug, Serialize, JsonSchema)]
@@ -61,7 +64,7 @@ pub(crate) struct Finding {
     /// What is wrong, in one sentence.
     pub message: String,
     /// What to do.
-    pub(super) advice: &'static str,
+    pub(super) advice: String,
     /// A command that helps.
     command: Option<&'static str>,
 }
@@ -83,12 +86,14 @@ pub(crate) fn diagnose(overview: &Overview) -> Diagnosis {
             findings.extend(availability(overview, metadata));
             findings.extend(member_faults(overview));
             findings.extend(under_replication(overview.shards));
+            findings.extend(lost_protection(overview));
+            findings.extend(overloads(overview));
             findings.extend(warnings(overview));
         }
     }
     if overview.metadata.is_some() && !overview.has_quorum() {
         for finding in findings.iter_mut().filter(|finding| finding.kind.remedy_needs_quorum()) {
-            (finding.advice, finding.command) = (QUORUM_FIRST, None);
+            (finding.advice, finding.command) = (QUORUM_FIRST.to_owned(), None);
         }
     }
     findings.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
@@ -155,6 +160,9 @@ impl FindingKind {
                 "Raise replication_factor, unless the data can be recreated.",
                 "kritactl cluster set replication_factor 3",
             ),
+            // The advice for these two depends on the cause.
+            Self::ProtectionLost => (Degraded, "", "kritactl status"),
+            Self::Overloaded => return (Warning, "", None),
             Self::MixedVersions => {
                 return (Warning, "Finish the upgrade: new features are enabled only after that.", None);
             }
@@ -170,6 +178,7 @@ impl FindingKind {
             | Self::UnderReplicated
             | Self::RestartNeeded
             | Self::MixedVersions
+            | Self::ProtectionLost
             | Self::SingleReplica => true,
             Self::NotFormed
             | Self::NoQuorum
@@ -177,13 +186,14 @@ impl FindingKind {
             | Self::NodeNotServing
             | Self::NodeProblem
             | Self::NodeUnknown
+            | Self::Overloaded
             | Self::CertificateExpiring => false,
         }
     }
 
     fn finding(self, nodes: Vec<String>, message: String) -> Finding {
         let (severity, advice, command) = self.guidance();
-        Finding { kind: self, severity, nodes, message, advice, command }
+        Finding { kind: self, severity, nodes, message, advice: advice.to_owned(), command }
     }
 
     /// Returns one finding that covers all of `nodes`, or `None` if the list is empty. `message` receives their names
@@ -297,6 +307,21 @@ fn under_replication(ShardCounts { total, under_replicated, .. }: ShardCounts) -
     let is = if under_replicated == 1 { "is" } else { "are" };
     let message = || format!("{under_replicated} of {total} shards {is} under-replicated.");
     (under_replicated > 0).then(|| FindingKind::UnderReplicated.finding(Vec::new(), message()))
+}
+
+fn lost_protection(overview: &Overview) -> Option<Finding> {
+    let loss = overview.protection()?.loss()?;
+    let Description { message, advice, .. } = loss.describe();
+    let finding = FindingKind::ProtectionLost.finding(Vec::new(), message.to_owned());
+    let severity = if loss == Loss::StandbyLoading { Severity::Unavailable } else { finding.severity };
+    Some(Finding { severity, advice: advice.to_owned(), ..finding })
+}
+
+fn overloads(overview: &Overview) -> impl Iterator<Item = Finding> {
+    overview.waits().into_iter().filter(|wait| wait.kind == waits::OVERLOAD).map(|wait| Finding {
+        advice: wait.advice.clone(),
+        ..FindingKind::Overloaded.finding(wait.nodes.clone(), wait.message.clone())
+    })
 }
 
 fn warnings(overview: &Overview) -> impl Iterator<Item = Finding> {

@@ -7,6 +7,7 @@ use std::time::Duration;
 use krita_node_api::topology::cluster::Cluster;
 use krita_node_meta::planner::admission;
 use krita_node_meta::{META_SHARD, MemberState, MetaState};
+use krita_proto::protection::Protection;
 use krita_proto::released::v1::MetaSnapshot;
 use krita_proto::{condition, v1, waits};
 
@@ -117,6 +118,11 @@ impl Overview {
         // The probes may notice the loss of the quorum before the members do.
         all.retain(|wait| self.has_quorum() || wait.kind == waits::NO_QUORUM);
         all
+    }
+
+    /// Whether the site protects the data, according to the members that are up.
+    pub(crate) fn protection(&self) -> Option<Protection> {
+        Protection::of_cluster(self.members.iter().filter_map(MemberView::current_status))
     }
 
     /// Returns the overview of a node that has not joined a cluster. It contains only that node.

@@ -232,6 +232,24 @@ fn replication_factor_of_one_causes_a_warning() {
 }
 
 #[test]
+fn stalled_standby_is_reported_once_and_ahead_of_an_overload() {
+    let wait = |kind: &str| v1::ClusterWait {
+        kind: kind.to_owned(),
+        message: kind.to_owned(),
+        waited_ms: 180_000,
+        ..Default::default()
+    };
+    let status =
+        |led| Some(v1::NodeStatusReply { waits: vec![wait("overload"), wait("standby")], ..serving(led) });
+    check(
+        [1, 1, 0].map(status),
+        Severity::Degraded,
+        "The cluster is available, but this standby is more than a minute behind.",
+        &[FindingKind::ProtectionLost, FindingKind::Overloaded],
+    );
+}
+
+#[test]
 fn expiring_certificate_causes_a_warning() {
     let expiring = v1::NodeStatusReply { certificate_expires_ms: NOW_MS + 1, ..serving(0) };
     check(

@@ -20,7 +20,9 @@ use crate::gateway::Gateway;
 /// `GET /v1/whoami`.
 pub(crate) fn who_am_i(gateway: &Gateway, call: &Call<'_>) -> Response<OutgoingBody> {
     let principal = gateway.authorizer().principal(&call.caller);
-    response::json(StatusCode::OK, &Identity::new(principal.as_ref(), gateway.node().config()))
+    // The role does not depend on the time.
+    let role = gateway.management().cluster().map(|cluster| cluster.state.protection(0).role);
+    response::json(StatusCode::OK, &Identity::new(principal.as_ref(), gateway.node().config(), role))
 }
 
 /// `GET /v1/roles`.

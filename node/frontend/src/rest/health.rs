@@ -6,6 +6,7 @@ use std::rc::Rc;
 use futures_util::future::join;
 use krita_net::http::{OutgoingBody, Response, StatusCode};
 use krita_node_api::readiness::Readiness;
+use krita_proto::protection::Protection;
 
 use super::bodies::cluster::{Gossip, Member};
 use super::bodies::health::{Check, Health, Process, ShardCounts};
@@ -68,7 +69,7 @@ fn readiness_body(readiness: Readiness, own: &MemberReport) -> Health<'_> {
     Health { healthy, state: Some(public_state(own)), reason, ..Health::default() }
 }
 
-/// `GET /healthz`, `GET /cluster/healthcheck`: every member's state.
+/// `GET /healthz`, `GET /cluster/healthcheck`: every member's state, and whether the site protects the data.
 pub(crate) async fn cluster(
     gateway: &Rc<Gateway>,
     call: &Call<'_>,
@@ -76,17 +77,19 @@ pub(crate) async fn cluster(
     let verbose = call.query.switch("verbose")?;
     let states = member_reports(gateway).await;
     let is_formed = gateway.management().cluster().is_some();
-    let healthy = is_formed && states.iter().all(is_healthy);
+    let reachable = || states.iter().filter_map(|member| member.status.as_ref().ok());
+    let loss = Protection::of_cluster(reachable()).and_then(Protection::loss);
+    let reason = loss.map(|loss| loss.describe().message.to_owned());
+    let healthy = is_formed && loss.is_none() && states.iter().all(is_healthy);
     let members = states.iter().map(|member| {
         let body = if call.may_monitor { member.detailed() } else { public_member(member) };
         Member { healthy: Some(is_healthy(member)), ..body }
     });
-    let reachable = || states.iter().filter_map(|member| member.status.as_ref().ok());
     let shards = verbose.then(|| ShardCounts {
         led: reachable().map(|status| status.shards_led).sum(),
         under_replicated: reachable().map(|status| status.shards_under_replicated).sum(),
     });
-    Ok(respond(&Health { healthy, members: members.collect(), shards, ..Health::default() }))
+    Ok(respond(&Health { healthy, reason, members: members.collect(), shards, ..Health::default() }))
 }
 
 /// Whether a member serves and reports no problem, such as a full disk or an expired certificate. `kritactl status`

@@ -566,12 +566,13 @@ const READY: Operation = Operation {
     id: "ready",
     summary: "Check readiness",
     description: "For load balancers. A node is ready once it has replayed its logs, accepts transactions and can \
-                  serve most keys.",
+                  serve most keys. A standby is not ready while it loads.",
     parameters: &[
         VERBOSE,
         Parameter {
             name: "caught_up",
-            description: "Also require that the node has caught up with its cluster since it started.",
+            description: "Also require that the node has caught up with its cluster since it started, but ignore \
+                          the load of a standby.",
             ..VERBOSE
         },
     ],
@@ -593,7 +594,8 @@ const HEALTHZ: Operation = Operation {
     id: "healthz",
     summary: "Check the health of every member",
     description: "Queries every member and responds within 2 s. A member that does not respond is shown as \
-                  unreachable. With verbose, also returns the number of under-replicated shards.",
+                  unreachable. Also fails if continuous backup or a standby has stalled. With verbose, also returns \
+                  the number of under-replicated shards.",
     parameters: &[VERBOSE],
     ..READY
 };

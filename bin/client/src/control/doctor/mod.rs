@@ -1,8 +1,8 @@
 //! `kritactl doctor`: finds problems that would stop a node on this machine from starting or from reaching its peers.
 //!
 //! It checks the machine ([`machine`]), the certificates and the token ([`certificates`]), the connection to each peer
-//! ([`peers`]), and the connectivity that the nodes report among themselves ([`pairs`]). It needs no running node, and
-//! changes nothing.
+//! ([`peers`]), and the connectivity that the nodes report among themselves ([`pairs`]). It also reports lost
+//! protection. It needs no running node, and changes nothing.
 
 mod certificates;
 #[cfg(target_os = "linux")]
@@ -17,6 +17,7 @@ use std::path::{Path, PathBuf};
 use krita_engine::reserve_bytes_for;
 use krita_proto::paths::check_local;
 use krita_proto::pinning::Pinning;
+use krita_proto::protection::{Description, Protection, State};
 use krita_proto::settings::parse_bytes;
 use kritaclient::node_file::NodeFile;
 use serde_json::json;
@@ -231,7 +232,10 @@ pub(super) fn run(
     for check in peers::checks(&known, own.as_deref()) {
         show(check, print)?;
     }
-    for check in pairs::checks(&known) {
+    let members = pairs::members(&known);
+    for check in
+        pairs::evaluate(&members).into_iter().chain(super::protection::of(&members).and_then(protection))
+    {
         show(check, print)?;
     }
     print.end_list()?;
@@ -246,6 +250,21 @@ fn configuration(found: Option<&Path>) -> Check {
             "no krita.yaml in the current directory or the profile: checking the default settings",
             "specify the file with --config, or a profile with --profile",
         ),
+    }
+}
+
+/// `None` if the site is not meant to have any protection.
+fn protection(site: Protection) -> Option<Check> {
+    let name = "protection";
+    match site.state {
+        State::Off => None,
+        State::Starting => Some(Check::warning(name, "no recovery point yet", "wait for the base backup")),
+        State::Current => Some(Check::good(name, format!("current on this {}", site.role.name()))),
+        State::Lost(loss) => {
+            let Description { message, advice, .. } = loss.describe();
+            let clause = |text: &str| text[..1].to_lowercase() + text[1..].trim_end_matches('.');
+            Some(Check::bad(name, clause(message), clause(advice)))
+        }
     }
 }
 

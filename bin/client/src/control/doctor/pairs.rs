@@ -15,18 +15,15 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// This keeps one lost packet from counting as a partition.
 const UNREACHED_MIN_MS: u64 = 5_000;
 
-/// Returns a failed check for each partitioned pair and each node that is down, or one passed check. Returns nothing if
-/// no node responds: the peer checks report that.
-pub(super) fn checks(known: &Profile) -> Vec<Check> {
+/// The members' own reports. Empty if no node responds: the peer checks report that.
+pub(super) fn members(known: &Profile) -> Vec<MemberHealth> {
     let timed = Profile { timeout: Some(REQUEST_TIMEOUT), ..known.clone() };
     let connected = timed.options().ok().and_then(|options| Client::connect(options).ok());
-    match connected.and_then(|client| client.health().ok()) {
-        Some(members) => evaluate(&members),
-        None => Vec::new(),
-    }
+    connected.and_then(|client| client.health().ok()).unwrap_or_default()
 }
 
-fn evaluate(members: &[MemberHealth]) -> Vec<Check> {
+/// Returns a failed check for each partitioned pair and each node that is down, or one passed check.
+pub(super) fn evaluate(members: &[MemberHealth]) -> Vec<Check> {
     let reports: Vec<(&MemberHealth, &v1::NodeStatusReply)> =
         members.iter().filter_map(|member| Some((member, member.status.as_ref().ok()?))).collect();
     if reports.is_empty() {

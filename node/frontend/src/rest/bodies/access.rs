@@ -7,6 +7,7 @@ use krita_node_api::access::Principal;
 use krita_node_config::Config;
 use krita_node_meta::Rights;
 use krita_node_meta::access::{GRANTS_MAX, RATE_MAX, TOKEN_GRANTS_MAX, TOKEN_ROLES_MAX};
+use krita_proto::protection;
 use krita_proto::released::v1::MetaSnapshot;
 use krita_proto::{admin, v1};
 use schemars::JsonSchema;
@@ -271,10 +272,16 @@ pub(crate) struct Identity<'a> {
     /// Null for an anonymous caller.
     cluster_name: Option<&'a str>,
     node_id: Option<&'a str>,
+    /// primary, demoted or standby. Only a primary accepts writes. Null for an anonymous caller, and during startup.
+    site_role: Option<&'static str>,
 }
 
 impl<'a> Identity<'a> {
-    pub(crate) fn new(principal: Option<&'a Principal>, node: &'a Config) -> Self {
+    pub(crate) fn new(
+        principal: Option<&'a Principal>,
+        node: &'a Config,
+        role: Option<protection::Role>,
+    ) -> Self {
         let everything = || vec![(&[][..], Rights::ADMINISTER)];
         let (kind, token, grants) = match principal {
             None => ("anonymous", None, Vec::new()),
@@ -297,6 +304,7 @@ impl<'a> Identity<'a> {
                 .collect(),
             cluster_name: principal.map(|_| &*node.cluster_name),
             node_id: principal.map(|_| &*node.node_id),
+            site_role: principal.and(role).map(protection::Role::name),
         }
     }
 }

@@ -14,7 +14,7 @@ pub(crate) struct Health<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "String")]
     pub state: Option<&'a str>,
-    /// Why the node is not ready.
+    /// Why the node is not ready, or why the site does not protect the data.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "String")]
     pub reason: Option<String>,

@@ -28,6 +28,8 @@ pub(crate) struct ClusterOverview<'a> {
     continuous_backup: bool,
     /// The latest time that continuous backup can restore, in milliseconds since 1970.
     recovery_point_ms: Option<NonZeroU64>,
+    /// Null if no member can tell, as without a quorum.
+    protection: Option<Protection>,
     health: Diagnosis,
     /// What the cluster waits for, most urgent first.
     waits: Vec<ClusterWait<'a>>,
@@ -43,6 +45,18 @@ struct Shards {
     total: u32,
     without_leader: u32,
     under_replicated: u32,
+}
+
+/// Whether a primary is archived, or another site follows its primary.
+#[derive(Serialize, JsonSchema)]
+#[schemars(inline)]
+struct Protection {
+    #[schemars(extend("enum" = ["off", "starting", "current", "lost"]))]
+    state: &'static str,
+    /// Why it is lost, as a stable name such as no_archiver.
+    reason: Option<&'static str>,
+    /// The age of a standby's data, or of a primary's recovery point.
+    lag_ms: Option<u64>,
 }
 
 /// The state of this node's copy of shard 0, from which the members and the jobs come.
@@ -122,6 +136,11 @@ impl<'a> ClusterOverview<'a> {
             last_backup_ms: summary.and_then(|state| NonZeroU64::new(state.last_backup_ms)),
             continuous_backup: summary.is_some_and(|state| state.archive.is_some()),
             recovery_point_ms: summary.and_then(|state| NonZeroU64::new(state.archive?.recovery_point_ms)),
+            protection: overview.protection().map(|it| Protection {
+                state: it.state.name(),
+                reason: it.loss().map(|loss| loss.describe().reason),
+                lag_ms: it.lag_ms,
+            }),
             health: diagnose(overview),
             waits: waits.iter().map(|wait| ClusterWait::from_wire(wait)).collect(),
             shards: Shards { total, without_leader, under_replicated },
