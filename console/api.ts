@@ -23,6 +23,8 @@ export interface Identity {
   may_administer: boolean;
   cluster_name: string | null;
   node_id: string | null;
+  /** Absent in release 0ab8f97. */
+  site_role?: 'primary' | 'demoted' | 'standby' | null;
 }
 
 export type Health = 'healthy' | 'warning' | 'degraded' | 'unavailable';
@@ -112,6 +114,8 @@ export interface Overview {
   last_backup_ms: number | null;
   continuous_backup: boolean;
   recovery_point_ms: number | null;
+  /** Absent in release 0ab8f97. */
+  protection?: { state: 'off' | 'starting' | 'current' | 'lost'; reason: string | null; lag_ms: number | null } | null;
   health: { status: Health; summary: string; findings: Finding[] };
   shards: { total: number; without_leader: number; under_replicated: number };
   metadata: { current: boolean; age_ms: number | null };

@@ -11,6 +11,7 @@ import { Session } from './lib/session.js';
 import { toggleTheme } from './lib/theme.js';
 import { healthStatus } from './pages/health.js';
 import { PAGES } from './pages/index.js';
+import { mirroredNotice, roleBadge } from './pages/site.js';
 import { empty, iconButton, pageHeader, status, toasts } from './widgets/basics.js';
 import { icon } from './widgets/icons.js';
 import { confirmDiscard, dismissQuestion, hasUnsaved } from './widgets/unsaved.js';
@@ -28,6 +29,7 @@ export async function runShell(identity) {
       const { data, error } = session.heartbeat;
       if (hasCode(error, 'UNAUTHENTICATED')) end('rejected');
       else if (data && permissions(data) !== permissions(identity)) end('permissions changed');
+      else if (data?.site_role && data.site_role !== session.siteRole) end('permissions changed');
     });
     mount(session, lifetime.signal, async () => {
       if (!hasUnsaved(document) || (await confirmDiscard())) end('logged out');
@@ -114,8 +116,11 @@ function showPage(session, signal, main, navigation) {
   });
   patch(navigation, entries);
 
-  if (isShown) replace(main, page.render({ session, parameters, signal }));
+  const isMirrored = isShown && session.isReadOnly && page.isMirrored === true;
+  main.classList.toggle('mirrored', isMirrored);
+  if (isShown) replace(main, page.render({ session, parameters, signal }), isMirrored && mirroredNotice());
   else if (!page && path !== '/') replace(main, pageHeader('Not found'), empty('There is no such page'));
+  else if (path === '/new' && session.isReadOnly) replace(main, pageHeader('New key'), empty('This site is read-only'));
   else {
     const advice = 'Log in with another token, or ask an administrator for the permission.';
     replace(main, pageHeader(page?.title ?? 'Krita'), empty('This token may not open this page', advice));
@@ -154,6 +159,7 @@ function connectionState(session, signal, main) {
     patch(
       indicators,
       h('strong', {}, identity.cluster_name),
+      roleBadge(session),
       overview && h('a', { href: link('/overview') }, health ? healthStatus(health) : status('neutral', 'Unknown')),
       h('span', { class: 'connection muted' }, isLost ? 'Disconnected' : `Connected to ${node}`),
     );

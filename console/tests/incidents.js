@@ -37,6 +37,23 @@ async function reshard(verb, shard) {
   return main.getByRole('row', { name: `${verb} shard ${shard} into` });
 }
 
+await scenario('a demoted site says so, and offers no writes until it is a primary again', async () => {
+  const header = page.locator('.topbar');
+  await open(page, '/overview');
+  await see('Primary', header);
+  shell('kritactl standby demote --yes');
+  await see('Demoted · read-only', header);
+  await see('this site is demoted');
+  await checkAccessibility();
+  await open(page, '/data');
+  assert.equal(await main.getByRole('link', { name: 'New key' }).count(), 0);
+  await open(page, '/tokens');
+  await see('make changes on the primary');
+  assert.equal(await buttonIn('New token').count(), 0);
+  shell('kritactl standby demote --undo --yes');
+  await buttonIn('New token').waitFor();
+});
+
 await scenario('a shard is merged after a dry run', async () => {
   const job = await reshard('Merge', 1);
   await see('Done', job);

@@ -59,8 +59,18 @@ export class Session {
     return this.#overview?.data?.metadata.current ?? true;
   }
 
+  /** The shell starts a new session when the site's role changes. */
+  get siteRole() {
+    return this.identity.site_role ?? 'primary';
+  }
+
+  get isReadOnly() {
+    return this.siteRole !== 'primary';
+  }
+
   /** The prefixes on which the caller has a permission. @param {Permission} permission */
   prefixes(permission) {
+    if (permission === 'write' && this.isReadOnly) return [];
     const grants = this.identity.grants.filter((grant) => grant.rights.includes(permission));
     return [...new Set(grants.map((grant) => grant.prefix_base64))].map(fromBase64);
   }

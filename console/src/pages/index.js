@@ -26,6 +26,7 @@ import { tokensPage } from './tokens.js';
  * @property {string} path @property {string} title @property {string} group
  * @property {import('../widgets/icons.js').IconName} [icon] Only pages with an icon are in the navigation.
  * @property {string} [parent] The entry of the navigation under which another page belongs.
+ * @property {boolean} [isMirrored] A standby copies these objects from its primary, so only a primary offers changes.
  * @property {(session: Session) => boolean} isAllowed
  * @property {(context: PageContext) => import('../lib/dom.js').Child} render
  */
@@ -58,9 +59,9 @@ export const PAGES = [
   { ...data, path: '/queues', title: 'Queues', icon: 'queues', render: queuesPage },
   { ...data, path: '/queue', title: 'Queue', parent: '/queues', render: queuePage },
   { ...configuration, path: '/settings', title: 'Settings', icon: 'settings', render: settingsPage, isAllowed: cluster.isAllowed },
-  { ...configuration, path: '/roles', title: 'Roles', icon: 'roles', render: rolesPage },
-  { ...configuration, path: '/tokens', title: 'Tokens', icon: 'tokens', render: tokensPage },
-  { ...configuration, path: '/quotas', title: 'Quotas', icon: 'quotas', render: quotasPage, isAllowed: (session) => session.identity.grants.length > 0 },
-  { ...configuration, path: '/indexes', title: 'Indexes', icon: 'indexes', render: indexesPage, isAllowed: data.isAllowed },
-  { ...configuration, path: '/feeds', title: 'Feeds', icon: 'feeds', render: feedsPage },
+  { ...configuration, path: '/roles', title: 'Roles', icon: 'roles', render: rolesPage, isMirrored: true },
+  { ...configuration, path: '/tokens', title: 'Tokens', icon: 'tokens', render: tokensPage, isMirrored: true },
+  { ...configuration, path: '/quotas', title: 'Quotas', icon: 'quotas', render: quotasPage, isMirrored: true, isAllowed: (session) => session.identity.grants.length > 0 },
+  { ...configuration, path: '/indexes', title: 'Indexes', icon: 'indexes', render: indexesPage, isMirrored: true, isAllowed: data.isAllowed },
+  { ...configuration, path: '/feeds', title: 'Feeds', icon: 'feeds', render: feedsPage, isMirrored: true },
 ];

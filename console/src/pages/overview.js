@@ -12,8 +12,12 @@ import { healthPanel, metadataAge } from './health.js';
 import { isActive } from './jobs.js';
 import { waitsSection } from './waits.js';
 
+/** The health panel or a tile already shows these waits. */
+const SHOWN_ELSEWHERE = ['standby', 'standby_loading', 'demoted', 'archiver', 'overload'];
+
 /** @param {import('../lib/session.js').PageContext} context */
 export function overviewPage(context) {
+  const protectionTile = context.session.siteRole === 'standby' ? standbyTile : backupTile;
   return [
     pageHeader('Overview'),
     live(context.signal, context.session.overview, (overview) => [
@@ -22,9 +26,9 @@ export function overviewPage(context) {
       h(
         'div',
         { class: 'tiles' },
-        [nodesTile, shardsTile, diskTile, jobsTile, backupTile].map((it) => it(overview)),
+        [nodesTile, shardsTile, diskTile, jobsTile, protectionTile].map((it) => it(overview)),
       ),
-      waitsSection(overview.waits),
+      waitsSection(overview.waits.filter((wait) => !overview.protection || !SHOWN_ELSEWHERE.includes(wait.kind))),
     ]),
     chartsSection(context),
   ];
@@ -78,9 +82,19 @@ function jobsTile({ jobs, time_ms: nowMs }) {
 }
 
 /** @param {Overview} overview */
-function backupTile({ continuous_backup: isOn, recovery_point_ms: pointMs, last_backup_ms: backupMs, time_ms: nowMs }) {
+function standbyTile({ protection }) {
+  const href = link('/events', { kind: 'backup' });
+  if (typeof protection?.lag_ms !== 'number') return tile(href, 'Standby lag', UNKNOWN, null);
+  const loss = protection.reason && status('bad', protection.reason === 'standby_loading' ? 'Loading' : 'Behind');
+  return tile(href, 'Standby lag', duration(protection.lag_ms), loss || 'Following the primary');
+}
+
+/** @param {Overview} overview */
+function backupTile(overview) {
+  const { continuous_backup: isOn, recovery_point_ms: pointMs, last_backup_ms: backupMs, time_ms: nowMs } = overview;
   const href = link('/events', { kind: 'backup' });
   const age = (/** @type {number | null} */ ms) => (ms ? `${duration(nowMs - ms)} ago` : 'None');
-  if (pointMs || isOn) return tile(href, 'Recovery point', age(pointMs), 'Continuous backup');
+  const loss = overview.protection?.state === 'lost' && status('bad', 'Protection lost');
+  if (pointMs || isOn || loss) return tile(href, 'Recovery point', age(pointMs), loss || 'Continuous backup');
   return tile(href, 'Last backup', age(backupMs), backupMs ? dateTime(backupMs) : 'No backup recorded');
 }

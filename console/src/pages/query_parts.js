@@ -72,9 +72,9 @@ function suggestion(session, line) {
   const draft = parseSuggestion(line);
   const showBuild = () => navigate(link('/indexes'));
   const action =
-    draft && session.may('admin', draft.prefix)
+    draft && !session.isReadOnly && session.may('admin', draft.prefix)
       ? button('Create this index', () => createIndex(session, showBuild, draft))
-      : muted('An administrator of the prefix can create it.');
+      : muted(`An administrator of the prefix can create it${session.isReadOnly ? ' on the primary' : ''}.`);
   const title = h('div', { class: 'table-footer' }, 'With this index, the query would examine fewer keys.', action);
   return notice('info', h('div', { class: 'stack notices' }, title, copyable(line, 'suggested command')));
 }

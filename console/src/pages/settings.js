@@ -17,11 +17,16 @@ import { withDryRun } from './cluster_actions.js';
 
 const INTERVAL_MS = 5000;
 
+/** A standby copies these settings from its primary. */
+const MIRRORED = ['history_retain_ms', 'idempotency_retain_ms', 'idempotency_records_max', 'read_fallback'];
+
 /** @param {import('../lib/session.js').PageContext} context */
 export function settingsPage({ session, signal }) {
   const poll = new Poll(signal, INTERVAL_MS, readSettings);
   const edit = (/** @type {Setting} */ setting) =>
-    changeButton('Edit', () => editSetting(setting, () => poll.refresh()), { kind: 'quiet', about: setting.name });
+    session.isReadOnly && MIRRORED.includes(setting.name)
+      ? muted('Set on the primary')
+      : changeButton('Edit', () => editSetting(setting, () => poll.refresh()), { kind: 'quiet', about: setting.name });
   return [
     pageHeader('Settings', 'A change takes effect on all nodes immediately.'),
     live(signal, poll, ({ settings, isLocal }) => [

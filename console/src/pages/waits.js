@@ -10,7 +10,8 @@ import { icon } from '../widgets/icons.js';
 const WAITS_SHOWN_MAX = 5;
 
 /** @param {Wait} wait */
-function times({ waited_ms: waitedMs, remaining_ms: remainingMs }) {
+function times({ kind, waited_ms: waitedMs, remaining_ms: remainingMs }) {
+  if (kind === 'overload') return `Overloaded for ${duration(waitedMs)}`;
   return `Waiting for ${duration(waitedMs)}${remainingMs === null ? '' : ` · ${duration(remainingMs)} left`}`;
 }
 

@@ -49,7 +49,8 @@ export function button(text, click, { kind, about } = {}) {
 }
 
 /**
- * A button that changes the cluster's metadata. The shell hides it while there is no quorum.
+ * A button that changes the cluster's metadata. The shell hides it while there is no quorum, and on a page that a
+ * standby mirrors.
  * @param {Parameters<typeof button>} parameters
  */
 export function changeButton(...parameters) {
