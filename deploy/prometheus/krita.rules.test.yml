@@ -574,6 +574,71 @@ tests:
               summary: "A hash tag exceeds shard_bytes_max, and its shard cannot split it"
               action: "Run kritactl status, which names the tag. Spread its keys over several tags."
 
+  - name: each step of a switch raises an alert only if it lasts, and a demoted site needs no archiver
+    interval: 1m
+    input_series:
+      - series: 'krita_protection_lost{job="no_archiver", instance="a", reason="no_archiver"}'
+        values: "1x10"
+      - series: 'krita_protection_lost{job="no_archiver", instance="lagging", reason="no_archiver"}'
+        values: "0x10"
+      - series: 'krita_protection_lost{job="switching", instance="b", reason="no_archiver"}'
+        values: "0x7 1x2"
+      - series: 'krita_protection_lost{job="no_follower", instance="a", reason="no_follower"}'
+        values: "1x10"
+      - series: 'krita_protection_lost{job="no_follower", instance="lagging", reason="no_follower"}'
+        values: "0x10"
+      - series: 'krita_protection_lost{job="switching", instance="b", reason="no_follower"}'
+        values: "0x7 1x2"
+      - series: 'krita_protection_lost{job="standby_loading", instance="a", reason="standby_loading"}'
+        values: "1x10"
+      - series: 'krita_protection_lost{job="standby_loading", instance="lagging", reason="standby_loading"}'
+        values: "0x10"
+      - series: 'krita_protection_lost{job="switching", instance="b", reason="standby_loading"}'
+        values: "0x7 1x2"
+      - series: 'krita_recovery_point_age_seconds{job="no_follower", instance="a"}'
+        values: "0+60x10"
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: KritaRecoveryPointTooOld
+        exp_alerts: []
+      - eval_time: 10m
+        alertname: KritaNoArchiver
+        exp_alerts:
+          - exp_labels: { severity: page, job: no_archiver }
+            exp_annotations:
+              summary: "No archiver has started since the promotion or the restore"
+              action: "Run kritactl backup continuous with a location, or with --disable to do without it."
+      - eval_time: 10m
+        alertname: KritaNoFollower
+        exp_alerts:
+          - exp_labels: { severity: page, job: no_follower }
+            exp_annotations:
+              summary: "The site is demoted, and follows no primary"
+              action: "If the other site is the primary, start kritactl standby follow, or read its log. Otherwise, run kritactl standby status for the next step."
+      - eval_time: 10m
+        alertname: KritaStandbyLoading
+        exp_alerts:
+          - exp_labels: { severity: page, job: standby_loading }
+            exp_annotations:
+              summary: "The standby is loading, and rejects applications"
+              action: "Check that kritactl standby follow is running. Until the load ends, the standby may have incomplete data."
+
+  - name: lasting throttling raises an alert, and a burst does not
+    interval: 1m
+    input_series:
+      - series: 'krita_log_throttled_seconds_total{job="krita", instance="a", cause="runs"}'
+        values: "0+30x15"
+      - series: 'krita_log_throttled_seconds_total{job="krita", instance="b", cause="runs"}'
+        values: "0x11 60+60x3"
+    alert_rule_test:
+      - eval_time: 15m
+        alertname: KritaWritesThrottled
+        exp_alerts:
+          - exp_labels: { severity: ticket, job: krita, instance: a, cause: runs }
+            exp_annotations:
+              summary: "a throttles writes because of its backlog of runs"
+              action: "Maintenance cannot keep up with the writes. Write less, use a faster disk, or add nodes."
+
   - name: a standby that falls behind raises an alert, and needs no backup
     interval: 1m
     input_series:

@@ -224,6 +224,16 @@ groups:
           summary: "{{ $labels.instance }} is overloaded: the limiting resource is {{ $labels.resource }}, and the token {{ $labels.token }} demands the most"
           action: "Run kritactl status for advice. Reduce the load, limit the token with kritactl rate set, or add nodes."
 
+      # Throttling slows clients down without rejecting them, so KritaOverloaded may stay silent.
+      - alert: KritaWritesThrottled
+        expr: sum by (job, instance, cause) (rate(krita_log_throttled_seconds_total[5m])) > 0.1
+        for: 10m
+        labels:
+          severity: ticket
+        annotations:
+          summary: "{{ $labels.instance }} throttles writes because of its backlog of {{ $labels.cause }}"
+          action: "Maintenance cannot keep up with the writes. Write less, use a faster disk, or add nodes."
+
       # Scans and batches are left out because their duration depends on their size.
       - alert: KritaHighLatency
         expr: |
@@ -310,7 +320,7 @@ groups:
 
       # Both metrics are 0 unless continuous backup is enabled.
       - alert: KritaRecoveryPointTooOld
-        expr: min by (job) (krita_recovery_point_age_seconds) > 60
+        expr: min by (job) (krita_recovery_point_age_seconds) > 60 unless on (job) krita_protection_lost{reason="no_follower"} == 1
         for: 5m
         labels:
           severity: page
@@ -326,6 +336,34 @@ groups:
         annotations:
           summary: "The standby is {{ $value | humanizeDuration }} behind"
           action: "Check the log of kritactl standby follow, and the archiver of the primary."
+
+      # A switch passes through the next three states. The maximum keeps a node with outdated metadata from hiding one.
+      - alert: KritaNoArchiver
+        expr: max by (job) (krita_protection_lost{reason="no_archiver"}) == 1
+        for: 5m
+        labels:
+          severity: page
+        annotations:
+          summary: "No archiver has started since the promotion or the restore"
+          action: "Run kritactl backup continuous with a location, or with --disable to do without it."
+
+      - alert: KritaNoFollower
+        expr: max by (job) (krita_protection_lost{reason="no_follower"}) == 1
+        for: 5m
+        labels:
+          severity: page
+        annotations:
+          summary: "The site is demoted, and follows no primary"
+          action: "If the other site is the primary, start kritactl standby follow, or read its log. Otherwise, run kritactl standby status for the next step."
+
+      - alert: KritaStandbyLoading
+        expr: max by (job) (krita_protection_lost{reason="standby_loading"}) == 1
+        for: 5m
+        labels:
+          severity: page
+        annotations:
+          summary: "The standby is loading, and rejects applications"
+          action: "Check that kritactl standby follow is running. Until the load ends, the standby may have incomplete data."
 
       - alert: KritaArchiveGap
         expr: time() - (max by (job) (krita_last_archive_gap_timestamp_seconds) > 0) < 6 * 3600
