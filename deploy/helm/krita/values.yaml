@@ -135,6 +135,7 @@ backup:
   keep: ""
   pruneSchedule: "17 3 * * *"
   # A secret whose key `token` is a token created with `--backup`. Empty: the admin token.
+  # In a pair of sites, the token's name must start with `standby-`.
   tokenSecret: ""
   # The AWS_* variables, or a service account that your cloud maps to a role.
   env: []
@@ -144,10 +145,11 @@ backup:
     requests: {cpu: 250m, memory: 512Mi}
     limits: {memory: 1Gi}
 
-# Makes this cluster a read-only standby of another one. Turn it off after a promotion.
+# Makes a new or demoted cluster a read-only standby of another one. On a primary that has keys, the follower waits for
+# a switch, so leave it on at both sites.
 standby:
   enabled: false
-  # The primary's backup.location.
+  # The other site's backup.location.
   location: ""
   existingClaim: ""
   # A secret whose key `key.txt` has the age private key, if the primary's backups are encrypted.

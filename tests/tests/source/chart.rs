@@ -20,3 +20,15 @@ fn chart_has_the_version_of_the_programs() {
     let expected = format!("\nversion: {version}\nappVersion: \"{version}\"\n");
     assert!(chart.contains(&expected), "set version and appVersion in Chart.yaml to {version}");
 }
+
+/// Without the flag, each command exits when its site changes its role, and is then restarted in a loop.
+#[test]
+fn chart_and_units_keep_their_services_running_through_a_switch() {
+    for service in ["backup", "standby"] {
+        for path in
+            [format!("deploy/krita-{service}.service"), format!("deploy/helm/krita/templates/{service}.yaml")]
+        {
+            assert!(read(&path).contains("--keep-running"), "{path} must pass --keep-running");
+        }
+    }
+}

@@ -52,7 +52,7 @@ spec:
 {{- if not (or (hasPrefix "s3://" $backup.location) (and $backup.existingClaim (hasPrefix "/backups/" (printf "%s/" (clean $backup.location))))) }}
 {{- fail "backup.location must be s3://BUCKET/PATH, or a directory under /backups together with backup.existingClaim" }}
 {{- end }}
-{{- $arguments := list "continuous" $backup.location "--base-every" $backup.baseEvery "--max-outage" $backup.maxOutage }}
+{{- $arguments := list "continuous" $backup.location "--base-every" $backup.baseEvery "--max-outage" $backup.maxOutage "--keep-running" }}
 {{- range $backup.recipients }}
 {{- $arguments = concat $arguments (list "--recipient" .) }}
 {{- end }}

@@ -3,7 +3,8 @@
 {{- if not (or (hasPrefix "s3://" $standby.location) (and $standby.existingClaim (hasPrefix "/backups/" (printf "%s/" (clean $standby.location))))) }}
 {{- fail "standby.location must be s3://BUCKET/PATH, or a directory under /backups together with standby.existingClaim" }}
 {{- end }}
-{{- $arguments := list "follow" $standby.location }}
+{{- /* A Deployment restarts a container even after exit code 0, so the follower must outlast a promotion. */}}
+{{- $arguments := list "follow" $standby.location "--keep-running" }}
 {{- if $standby.identitySecret }}
 {{- $arguments = concat $arguments (list "--identity" "/etc/krita-identity/key.txt") }}
 {{- end }}
@@ -21,7 +22,7 @@ metadata:
   labels:
     {{- include "krita.labels" (list . "standby") | nindent 4 }}
 spec:
-  # A second follower would displace the first.
+  # Only one follower can write at a time.
   replicas: 1
   strategy: {type: Recreate}
   selector:
