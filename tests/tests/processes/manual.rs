@@ -235,14 +235,16 @@ fn runbook_for_a_standby_runs_as_written() {
          kritactl --profile west standby follow s3://bucket/east &\n",
     );
     replicate("east", "west", "first");
-    assert!(site.type_in(&blocks("sh switch").concat()).contains("no write is lost"));
+    let switch = blocks("sh switch").concat() + "\njobs -p >services.pid";
+    assert!(site.type_in(&switch).contains("no write is lost"));
     replicate("west", "east", "second");
     // The demoted site's archiver holds its location until it exits. A service manager would restart a successor that
     // starts before that, but this shell does not.
     site.type_in("while grep -qs kritactl /proc/$(cat archiver.pid)/cmdline; do sleep 0.2; done");
-    let [promote, rejoin] = &blocks("sh site-lost")[..] else { panic!("the runbook has two blocks") };
-    assert!(site.type_in(promote).contains("later writes are lost"));
-    site.type_in(&format!("kritaclient --profile west put lost 1\n{rejoin}"));
+    // A lost site has no archiver, which would store the next write, or demote the site before it.
+    site.type_in("kill -9 $(head -n 1 services.pid); kritaclient --profile west put lost 1");
+    assert!(site.type_in(&blocks("sh site-lost").concat()).contains("later writes are lost"));
+    site.type_in(&blocks("sh site-returns").concat());
     replicate("east", "west", "third");
     assert_eq!(site.type_in("kritaclient --profile west list-keys"), "first\nsecond\nthird");
 }
