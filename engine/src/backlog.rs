@@ -10,6 +10,9 @@
 //!
 //! Each further level divides the rate by four, so writes settle at the rate that maintenance sustains. They never
 //! stop. The log itself must throttle, because no leader knows the backlog of its followers.
+//!
+//! In format 7, each run after the twelfth counts threefold, so the log throttles from 15 runs on.
+//! Overwritten values count like 8 runs at 28% of the live size, and like 20 at 36%.
 
 use std::time::Duration;
 

@@ -21,6 +21,7 @@ use crate::error::ReadError;
 use crate::format::checksum;
 use crate::index::{IndexView, Memtable, MergeCursor};
 use crate::inner::Inner;
+use crate::range::ScanRange;
 use crate::run::{Entry, Use};
 use crate::shard::Shard;
 use crate::store::Store;
@@ -216,7 +217,8 @@ impl Cleaner {
         if unknown.is_empty() {
             return Ok(());
         }
-        let mut cursor = MergeCursor::over_runs(&self.inner.runtime, self.entries.runs(), &[], Use::Merge);
+        let all = ScanRange::forward(&[], None);
+        let mut cursor = MergeCursor::over_runs(&self.inner.runtime, self.entries.runs(), all, Use::Merge);
         while let Some((entry, item)) = cursor.next().await? {
             let key = self.derivation.key_of(&entry).filter(|key| unknown.contains(*key));
             if let (Some(key), Entry::Put(_)) = (key, item) {

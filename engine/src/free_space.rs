@@ -10,13 +10,14 @@
 //!    reserve.
 //!
 //! With inline values, spare segments do not count as free space, because the values end up in runs. The memtables'
-//! size is subtracted from the free space. So is the output of the largest merge, because deletes free nothing unless
-//! that merge can run.
+//! size is subtracted from the free space. So is what the largest merge takes temporarily, because deletes free nothing
+//! unless that merge can run.
 
 use std::time::Duration;
 
 use crate::compact::{Layers, Newer};
 use crate::error::LogError;
+use crate::index::{MergeLimits, ShardIndex};
 use crate::inner::Inner;
 use crate::log::SpaceLimit;
 use crate::merging::mergeable_runs;
@@ -32,6 +33,9 @@ const SEGMENTS_AT_START: u64 = 3;
 /// How many segments must fit on the disk in addition to those of a new log. Without this space for values, the disk
 /// would be full from the start.
 const SEGMENTS_FOR_VALUES: u64 = 2;
+
+/// Short reads and the scrub keep at most about this many merged files from being deleted.
+const RETAINED_FILES_MAX: u64 = 4;
 
 /// How long [`ShardTotals`] are cached. Every write needs them, and there may be thousands of shards.
 const TOTALS_CACHE_TTL: Duration = Duration::from_millis(10);
@@ -107,7 +111,31 @@ impl Inner {
         totals
     }
 
-    /// The maximum output of the largest merge in bytes, minus what a running merge has already written.
+    /// The limits of a merge. It may use the reserve, because it frees space. But it frees none while a snapshot or a
+    /// view retains its input, and then it also leaves some space to writers.
+    pub(crate) fn merge_limits(&self) -> MergeLimits {
+        let file_size = self.file_size();
+        let free_bytes = match self.run_caches.retired_bytes.get() / RETAINED_FILES_MAX > file_size.0 {
+            true => self.bytes_above_reserve().saturating_sub(
+                self.merge_bytes.get() + SEGMENTS_FOR_VALUES * u64::from(self.segment_bytes()),
+            ),
+            false => self.available.get(),
+        };
+        MergeLimits { free_bytes, file_size }
+    }
+
+    /// Fails unless a merge that needs this many bytes fits.
+    pub(crate) fn check_merge_fits(&self, needed: u64) -> Result<(), LogError> {
+        let available = self.merge_limits().free_bytes;
+        if needed > available {
+            return Err(LogError::DiskFull(format!(
+                "the merge needs up to {needed} bytes, and {available} are free"
+            )));
+        }
+        Ok(())
+    }
+
+    /// The temporary space of the largest merge in bytes, minus what a running merge has already taken.
     pub(crate) fn merge_bytes_to_come(&self) -> u64 {
         let taken = self.merge_began_with.get().map_or(0, |free| free.saturating_sub(self.available.get()));
         self.merge_bytes.get().saturating_sub(taken)
@@ -117,7 +145,8 @@ impl Inner {
     /// of the free space is kept.
     pub(crate) async fn refresh_free_space(&self) {
         let largest_of = |shard: &Shard| {
-            shard.spaces.tables().map(|(_, table)| table.run_bytes()).fold(shard.index.run_bytes(), u64::max)
+            let needed = |index: &ShardIndex| index.merge_bytes(index.runs(), self.file_size());
+            shard.spaces.tables().map(|(_, table)| needed(table)).fold(needed(&shard.index), u64::max)
         };
         let largest = self.shards.borrow().values().map(largest_of).max();
         self.merge_bytes.set(largest.filter(|_| self.manifest.allows_values()).unwrap_or(0));
@@ -197,7 +226,8 @@ impl Inner {
                 let (bytes, merged) = (table.run_bytes(), table.merged_bytes_estimate());
                 total += bytes;
                 freed_total += bytes - merged;
-                if merged < bytes && merged <= self.available.get() {
+                let needed = merged.min(table.merge_bytes(table.runs(), self.file_size()));
+                if merged < bytes && needed <= self.merge_limits().free_bytes {
                     best = best.max(Some((bytes - merged, *id, space)));
                 }
             }

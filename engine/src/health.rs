@@ -174,7 +174,7 @@ impl Store {
             };
         if has_passed && let Some(state) = self.inner.shards.borrow().get(&shard) {
             // Merges avoid the runs that they could not read. If one is still unreadable, a merge marks it again.
-            for run in state.runs() {
+            for run in state.run_files() {
                 if run.mark_intact() {
                     self.inner.merging_wake.notify();
                 }
@@ -245,7 +245,7 @@ impl Store {
         let Some(state) = shards.get(&shard) else { return 0 };
         let mut values = BTreeMap::new();
         state.index.add_segments(&mut values);
-        let run_bytes: u64 = state.runs().map(|run| run.record().length).sum();
+        let run_bytes: u64 = state.run_files().map(|run| run.record().length).sum();
         values.values().sum::<u64>() + run_bytes + state.bytes_since_checkpoint
     }
 

@@ -95,7 +95,7 @@ pub(crate) struct Inner {
     pub(crate) available: Cell<u64>,
     /// The last measurement of all shards, with its time.
     pub(crate) totals_cached: Cell<Option<(Instant, ShardTotals)>>,
-    /// The most bytes that one merge may write, if runs hold values.
+    /// The most bytes that one merge takes temporarily, if runs hold values.
     pub(crate) merge_bytes: Cell<u64>,
     /// The free bytes when the current merge began.
     pub(crate) merge_began_with: Cell<Option<u64>>,

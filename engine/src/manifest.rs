@@ -24,8 +24,8 @@ use krita_runtime::{ByteReader, File, OpenOptions, Runtime};
 
 use crate::error::{OpenError, lacks_descriptors};
 use crate::format::{
-    DiskFields as _, FORMAT_VERSION, MANIFEST_PREFIX, MANIFEST_SEED, VALUES_VERSION, checksum, is_readable,
-    length_u32, number_after, padded,
+    DiskFields as _, FORMAT_VERSION, MANIFEST_PREFIX, MANIFEST_SEED, SLICES_VERSION, VALUES_VERSION,
+    checksum, is_readable, length_u32, number_after, padded,
 };
 use crate::gate::{Gate, GateGuard};
 use crate::manifest_file::{self, FrameRepair, ParsedFile, lost};
@@ -394,6 +394,11 @@ impl Appender<'_> {
             let state = manifest.state.borrow();
             (state.file.clone(), state.offset, state.next(manifest.identity))
         };
+        let is_plain = || changes.iter().all(|change| change.placed_files().is_none());
+        assert!(
+            header.version >= SLICES_VERSION || is_plain(),
+            "older releases can read a log of their format"
+        );
         let (frame, sum) = encode_frame(&header, &changes);
         if offset + 2 * frame.len() > manifest.state.borrow().file_bytes {
             return self.roll(runtime, header, changes).await;
@@ -602,7 +607,8 @@ mod tests {
     use krita_runtime::sim::{Simulation, SimulationOptions};
 
     use super::*;
-    use crate::run::RunRecord;
+    use crate::range::KeyRange;
+    use crate::run::{PlacedFile, Placement, RunRecord};
     use crate::types::{HardState, Index, LogPosition, ReplicaId, Space, Term};
 
     #[test]
@@ -635,8 +641,15 @@ mod tests {
             replay: LogPosition { segment: SegmentId(4), sequence: 11 },
             settled: Settled { from: 3, to: 5, before: 9 },
         };
-        let run = |number| RunRecord { space: Space::DATA, number, length: 8192, root: 5, items: 6 };
-        let with_space = vec![run(9), RunRecord { space: Space(2), ..run(10) }];
+        let file = |space, number| RunRecord { space, number, length: 8192, root: 5, items: 6 };
+        let run = |number| PlacedFile { file: file(Space::DATA, number), placement: Placement::default() };
+        let with_space = vec![run(9), PlacedFile { file: file(Space(2), 10), ..run(10) }];
+        let ranges = vec![
+            KeyRange { start: "".into(), end: Some("b".into()) },
+            KeyRange { start: "c".into(), end: None },
+        ];
+        let sliced =
+            vec![run(9), PlacedFile { placement: Placement { continues_run: true, ranges }, ..run(10) }];
         let floors = BTreeMap::from([(Space(1), Bytes::from_static(b"floor"))]);
         let record = |meta| ShardRecord {
             shard: ShardId(5),
@@ -660,6 +673,8 @@ mod tests {
             ManifestChange::Put(Box::new(ShardRecord { floors, ..record(file.clone()) })),
             ManifestChange::Put(Box::new(ShardRecord { runs: with_space.clone(), ..record(file.clone()) })),
             ManifestChange::Runs(ShardId(5), with_space),
+            ManifestChange::Put(Box::new(ShardRecord { runs: sliced.clone(), ..record(file.clone()) })),
+            ManifestChange::Runs(ShardId(5), sliced),
             ManifestChange::Put(Box::new(record(inline))),
             ManifestChange::Put(Box::new(record(file))),
             ManifestChange::Advance(ShardId(5), tail),
@@ -669,7 +684,7 @@ mod tests {
             ManifestChange::Generations { used: vec![SegmentId(7), SegmentId(9)], gone: vec![SegmentId(3)] },
         ];
         let identity = LogIdentity { log: LogId(1), nonce: 99, segment_bytes: 1 << 20 };
-        let version = crate::format::SPACES_VERSION;
+        let version = SLICES_VERSION;
         let (number, sequence, previous, offset) = (1, 8, 9, 4096);
         let header = FrameHeader { version, identity, number, sequence, previous, offset, flags: 0 };
         let (bytes, sum) = encode_frame(&header, &changes);

@@ -6,10 +6,13 @@ use bytes::Bytes;
 use krita_runtime::ByteReader;
 
 use crate::format::{DiskFields as _, length_u32, put_string};
-use crate::run::RunRecord;
+use crate::run::{PlacedFile, Placement, RunRecord};
 use crate::types::{
     CheckpointMeta, HardState, Index, LogPosition, ReplicaId, SegmentId, ShardId, Space, Term,
 };
+
+/// The tag that wraps a change with files, and appends their placements.
+const WITH_PLACEMENTS: u8 = 9;
 
 /// Where a checkpoint's metadata is stored. The metadata consists of the membership and the state machine's own state.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -45,8 +48,8 @@ pub(crate) struct ShardRecord {
     pub(crate) applied: Index,
     pub(crate) term: Term,
     pub(crate) meta: MetaLocation,
-    /// The runs of all key spaces as of `applied`. Within a space, the newest comes first.
-    pub(crate) runs: Vec<RunRecord>,
+    /// The files of all runs as of `applied`. Within a key space, those of the newest run come first.
+    pub(crate) runs: Vec<PlacedFile>,
     /// The floors of the secondary spaces that were trimmed, as of `applied`.
     pub(crate) floors: BTreeMap<Space, Bytes>,
     pub(crate) tail: ReplayRecord,
@@ -95,7 +98,7 @@ pub(crate) enum ManifestChange {
     /// The shard was removed.
     Remove(ShardId),
     /// Replaces the shard's runs with these, newest first. They hold the same state as the old ones.
-    Runs(ShardId, Vec<RunRecord>),
+    Runs(ShardId, Vec<PlacedFile>),
     /// Marks the shard's replica as suspect for this reason; `None` clears the mark.
     Suspect(ShardId, Option<String>),
     /// Adds the segments that are newly in use, and removes those that are about to be reused.
@@ -109,7 +112,26 @@ pub(crate) enum ManifestChange {
 }
 
 impl ManifestChange {
+    /// The change's files, if their placements need format 7.
+    pub(crate) fn placed_files(&self) -> Option<&[PlacedFile]> {
+        let files = match self {
+            Self::Put(record) => &record.runs,
+            Self::Runs(_, runs) => runs,
+            Self::Advance(..) | Self::Remove(_) | Self::Suspect(..) | Self::Generations { .. } => {
+                return None;
+            }
+        };
+        files.iter().any(|file| !file.placement.is_default()).then_some(files)
+    }
+
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
+        let placed = self.placed_files();
+        out.extend(placed.map(|_| WITH_PLACEMENTS));
+        self.encode_plain(out);
+        placed.into_iter().flatten().for_each(|file| file.placement.encode(out));
+    }
+
+    fn encode_plain(&self, out: &mut Vec<u8>) {
         match self {
             Self::Put(record) => {
                 let has_spaces = has_spaces(&record.runs) || !record.floors.is_empty();
@@ -151,7 +173,26 @@ impl ManifestChange {
     }
 
     pub(crate) fn decode(reader: &mut ByteReader<'_>) -> Option<Self> {
-        match reader.u8()? {
+        let tag = reader.u8()?;
+        if tag != WITH_PLACEMENTS {
+            return Self::decode_plain(tag, reader);
+        }
+        let mut change = Self::decode_plain(reader.u8()?, reader)?;
+        let files = match &mut change {
+            Self::Put(record) => &mut record.runs,
+            Self::Runs(_, runs) => runs,
+            Self::Advance(..) | Self::Remove(_) | Self::Suspect(..) | Self::Generations { .. } => {
+                return None;
+            }
+        };
+        for file in files {
+            file.placement = Placement::decode(reader)?;
+        }
+        Some(change)
+    }
+
+    fn decode_plain(tag: u8, reader: &mut ByteReader<'_>) -> Option<Self> {
+        match tag {
             1 => Some(Self::Put(Box::new(ShardRecord::decode(reader)?))),
             2 => Some(Self::Advance(ShardId(reader.u32()?), ReplayRecord::decode(reader)?)),
             3 => Some(Self::Remove(ShardId(reader.u32()?))),
@@ -177,37 +218,40 @@ impl ManifestChange {
 }
 
 /// Encodes a list of runs: their count (u32), then each run.
-fn put_runs(out: &mut Vec<u8>, runs: &[RunRecord]) {
+fn put_runs(out: &mut Vec<u8>, runs: &[PlacedFile]) {
     out.extend_from_slice(&length_u32(runs.len()).to_le_bytes());
-    for run in runs {
+    for PlacedFile { file: run, .. } in runs {
         for field in [run.number, run.length, run.root, run.items] {
             out.extend_from_slice(&field.to_le_bytes());
         }
     }
 }
 
-fn decode_runs(reader: &mut ByteReader<'_>) -> Option<Vec<RunRecord>> {
+fn decode_runs(reader: &mut ByteReader<'_>) -> Option<Vec<PlacedFile>> {
     let count = reader.u32()?;
     let run = |reader: &mut ByteReader<'_>| {
         let (number, length) = (reader.u64()?, reader.u64()?);
-        Some(RunRecord { space: Space::DATA, number, length, root: reader.u64()?, items: reader.u64()? })
+        let file =
+            RunRecord { space: Space::DATA, number, length, root: reader.u64()?, items: reader.u64()? };
+        Some(PlacedFile { file, placement: Placement::default() })
     };
     (0..count).map(|_| run(reader)).collect()
 }
 
 /// Whether a list of runs needs format 5.
-fn has_spaces(runs: &[RunRecord]) -> bool {
-    runs.iter().any(|run| run.space != Space::DATA)
+fn has_spaces(runs: &[PlacedFile]) -> bool {
+    runs.iter().any(|run| run.file.space != Space::DATA)
 }
 
 /// Encodes the key space (u8) of each run in a list.
-fn put_spaces(out: &mut Vec<u8>, runs: &[RunRecord]) {
-    out.extend(runs.iter().map(|run| run.space.0));
+fn put_spaces(out: &mut Vec<u8>, runs: &[PlacedFile]) {
+    out.extend(runs.iter().map(|run| run.file.space.0));
 }
 
-fn decode_spaces(reader: &mut ByteReader<'_>, runs: &mut [RunRecord]) -> Option<()> {
+fn decode_spaces(reader: &mut ByteReader<'_>, runs: &mut [PlacedFile]) -> Option<()> {
     for run in runs {
-        run.space = reader.u8().map(Space).filter(|space| *space == Space::DATA || space.is_secondary())?;
+        run.file.space =
+            reader.u8().map(Space).filter(|space| *space == Space::DATA || space.is_secondary())?;
     }
     Some(())
 }

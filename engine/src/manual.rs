@@ -42,7 +42,7 @@ impl Store {
     /// is in progress. In a queue space, it only drops the trimmed keys. Durable on return. Writes nothing if there is
     /// nothing to merge or drop.
     ///
-    /// Fails with [`LogError::DiskFull`], before it writes anything, if the new run might not fit on the disk.
+    /// Fails with [`LogError::DiskFull`], before it writes anything, if the merge might not fit on the disk.
     pub async fn merge_all_runs(&self, shard: ShardId) -> Result<(), LogError> {
         let inner = self.inner.clone();
         let merge = async move { merging::merge_all(&inner, shard).await };

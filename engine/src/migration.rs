@@ -19,9 +19,10 @@ use krita_runtime::{TaskClass, timeout};
 
 use crate::compact::LiveValue;
 use crate::error::{LogError, ReadError};
-use crate::format::{COMPRESSED_VERSION, VALUES_VERSION};
+use crate::format::{COMPRESSED_VERSION, SLICES_VERSION, VALUES_VERSION};
+use crate::index::FileSize;
 use crate::inner::Inner;
-use crate::run::{Run, RunFormat, Use};
+use crate::run::{RunFile, RunFormat, Use};
 use crate::shard::Shard;
 use crate::store::Store;
 use crate::types::{Headroom, ShardId, SlotContent};
@@ -55,6 +56,17 @@ impl Store {
         self.upgrade_format(COMPRESSED_VERSION).await
     }
 
+    /// Like [`Store::enable_compression`], for format 7: runs are cut into files, and merged by key range. The runs of
+    /// format 6 stay as they are until their next merge.
+    pub async fn enable_slices(&self) -> Result<(), LogError> {
+        self.upgrade_format(SLICES_VERSION).await
+    }
+
+    /// Whether runs are cut into files.
+    pub fn has_slices(&self) -> bool {
+        self.inner.manifest.version() >= SLICES_VERSION
+    }
+
     /// Whether small values are stored inline.
     pub fn inlines_values(&self) -> bool {
         self.inner.manifest.allows_values()
@@ -78,8 +90,17 @@ impl Inner {
         if self.manifest.version() >= COMPRESSED_VERSION { RunFormat::Compressed } else { RunFormat::Plain }
     }
 
+    /// The size of new files in a small key space.
+    pub(crate) fn file_size(&self) -> FileSize {
+        if self.manifest.version() >= SLICES_VERSION {
+            FileSize(self.options.run_file_bytes)
+        } else {
+            FileSize::UNCUT
+        }
+    }
+
     /// Whether the run has yet to be converted. Those of a queue never are, because a trim deletes them.
-    pub(crate) fn is_outdated(&self, run: &Run) -> bool {
+    pub(crate) fn is_outdated(&self, run: &RunFile) -> bool {
         self.run_format() == RunFormat::Compressed
             && !run.record().space.is_queue()
             && !run.inlines_up_to(self.options.inline_value_bytes)
@@ -87,7 +108,7 @@ impl Inner {
 
     /// The size of a shard's outdated runs, with the values that they point to.
     pub(crate) fn outdated_bytes(&self, shard: &Shard) -> u64 {
-        let outdated = shard.runs().filter(|run| self.is_outdated(run));
+        let outdated = shard.run_files().filter(|run| self.is_outdated(run));
         outdated.map(|run| run.record().length + run.segments().values().sum::<u64>()).sum()
     }
 }

@@ -22,10 +22,11 @@ use crate::checkpoint;
 use crate::derived::{Cleaner, Derivation};
 use crate::error::{LogError, ReadError, is_full};
 use crate::gate::GateGuard;
-use crate::index::{Memtable, RunInput, RunTarget, WriteError, write_run};
+use crate::index::{FileSize, Memtable, RunInput, RunTarget, WriteError, write_file};
 use crate::inner::Inner;
 use crate::manifest::{ManifestChange, MetaLocation, ShardRecord};
-use crate::run::{self, Run};
+use crate::range::KeyRange;
+use crate::run::{self, Run, RunFile, Slice};
 use crate::shard::{CheckpointFile, Shard};
 use crate::store::{INLINE_BYTES_MAX, Store};
 use crate::types::{CheckpointMeta, SegmentId, ShardId, Space};
@@ -170,7 +171,7 @@ pub(crate) fn start(
     Ok(StartedCheckpoint { cleaner, shard, meta, memtables, floors, evacuated, _pass: pass })
 }
 
-/// A run that is durable but not yet published. Its file is deleted on drop unless [`NewRun::keep`] was called.
+/// A run that is durable but not yet published. Its files are deleted on drop unless [`NewRun::keep`] was called.
 pub(crate) struct NewRun {
     run: Option<Rc<Run>>,
 }
@@ -184,7 +185,17 @@ impl NewRun {
         self.run.as_ref()
     }
 
-    /// Keeps the file, since the run is published.
+    /// Takes over the files of `other`. Returns `None`, and deletes them, if they do not fit into one run with these.
+    pub(crate) fn append(&mut self, other: Self) -> Option<()> {
+        if other.run.is_some() {
+            let slices = self.run.iter().chain(&other.run).flat_map(|run| run.slices());
+            self.run = Some(Run::new(slices.cloned().collect())?);
+        }
+        drop(other.keep());
+        Some(())
+    }
+
+    /// Keeps the files, since the run is published.
     pub(crate) fn keep(mut self) -> Option<Rc<Run>> {
         self.run.take()
     }
@@ -193,12 +204,13 @@ impl NewRun {
 impl Drop for NewRun {
     fn drop(&mut self) {
         if let Some(run) = &self.run {
-            run.retire();
+            run.files().iter().for_each(|file| file.retire());
         }
     }
 }
 
 /// The position of a new run in its key space.
+#[derive(Clone, Copy)]
 pub(crate) struct RunDestination<'a> {
     pub(crate) shard: ShardId,
     pub(crate) space: Space,
@@ -206,35 +218,53 @@ pub(crate) struct RunDestination<'a> {
     pub(crate) below: &'a [Rc<Run>],
     /// The space's floor in the checkpoint to which the run will belong.
     pub(crate) floor: &'a [u8],
+    pub(crate) file_size: FileSize,
 }
 
-/// Writes a run and opens it.
-pub(crate) async fn new_run(
+/// Writes all of the input as a run, and opens it.
+async fn new_run(
     inner: &Rc<Inner>,
     place: RunDestination<'_>,
     input: RunInput<'_>,
 ) -> Result<NewRun, WriteError> {
-    let RunDestination { shard, space, below, floor } = place;
+    let mut run = NewRun::new(None);
+    let mut rest = Some(KeyRange::default());
+    while let Some(keys) = rest {
+        let (file, end) = new_file(inner, place, input, &keys).await?;
+        run.append(file).expect("each file starts where the previous one ends");
+        rest = keys.after(end);
+    }
+    Ok(run)
+}
+
+/// Writes the input's first keys in a range to one file, and opens it. Also returns the end of the file's range.
+pub(crate) async fn new_file(
+    inner: &Rc<Inner>,
+    place: RunDestination<'_>,
+    input: RunInput<'_>,
+    keys: &KeyRange,
+) -> Result<(NewRun, Option<Bytes>), WriteError> {
+    let RunDestination { shard, space, below, floor, file_size } = place;
     let identity = inner.run_identity(shard, space, inner.take_number());
     let directory = &inner.options.directory;
-    let target =
-        RunTarget { runtime: &inner.runtime, directory, identity, format: inner.run_format(), below, floor };
-    let made = match write_run(target, input).await {
-        Ok(None) => return Ok(NewRun::new(None)),
-        Ok(Some((record, sample))) => {
-            let opened = open_written(inner, identity, record).await.inspect(|run| {
-                if space == Space::DATA {
-                    run.set_sample(sample);
-                }
-            });
-            opened.map_err(WriteError::Io)
+    let format = inner.run_format();
+    let target = RunTarget { runtime: &inner.runtime, directory, identity, format, file_size, below, floor };
+    let made = async {
+        let written = write_file(target, input, keys).await?;
+        let Some((record, sample)) = written.file else { return Ok((NewRun::new(None), written.end)) };
+        let file = open_written(inner, identity, record).await?;
+        if space == Space::DATA {
+            file.set_sample(sample);
         }
-        Err(error) => Err(error),
+        let range = KeyRange { start: keys.start.clone(), end: written.end };
+        let slice = Slice::whole(file).within(&range).expect("a file's keys are in its range");
+        Ok((NewRun::new(Run::new(vec![slice])), range.end))
     };
+    let made = made.await;
     if made.is_err() {
         run::remove_failed(&inner.runtime, directory, &identity).await;
     }
-    made.map(|run| NewRun::new(Some(run)))
+    made
 }
 
 /// Opens a run that has just been written. Its input may be intact, so a failure is an I/O error and not corruption: a
@@ -243,11 +273,11 @@ pub(crate) async fn open_written(
     inner: &Inner,
     identity: run::RunIdentity,
     record: run::RunRecord,
-) -> io::Result<Rc<Run>> {
+) -> io::Result<Rc<RunFile>> {
     inner.statistics.borrow_mut().run_bytes_written += record.length;
     let Inner { runtime, options, run_caches, .. } = inner;
     let opened =
-        Run::open(runtime, &options.directory, identity, record, run_caches, options.decode_predicate);
+        RunFile::open(runtime, &options.directory, identity, record, run_caches, options.decode_predicate);
     opened.await.map_err(io::Error::other)
 }
 
@@ -314,7 +344,9 @@ async fn write_memtables(
         for (position, (_, memtable)) in memtables.iter().enumerate() {
             let mut runs = Vec::new();
             let mut write = async |layers: &[Rc<Memtable>]| {
-                let place = RunDestination { shard, space, below: &below, floor };
+                let bytes = below.iter().map(|run| run.bytes()).sum::<u64>() + memtable.bytes() as u64;
+                let file_size = inner.file_size().in_space_of(bytes);
+                let place = RunDestination { shard, space, below: &below, floor, file_size };
                 let made = new_run(inner, place, RunInput::Memtables(layers)).await;
                 let made = made.map_err(|error| write_error("cannot write a checkpoint", error))?;
                 below.extend(made.run().cloned());
@@ -350,7 +382,7 @@ pub(crate) async fn run(inner: &Rc<Inner>, mut started: StartedCheckpoint) -> Re
         let (Some(state), Some((new_runs, meta))) = (shards.get(&shard), made.as_ref()) else {
             return Vec::new();
         };
-        let new = new_runs.iter().rev().filter_map(NewRun::run).map(|run| *run.record());
+        let new = new_runs.iter().rev().filter_map(NewRun::run);
         vec![ManifestChange::Put(Box::new(ShardRecord {
             shard,
             replica: state.replica,
@@ -359,7 +391,7 @@ pub(crate) async fn run(inner: &Rc<Inner>, mut started: StartedCheckpoint) -> Re
             term: started.meta.term,
             meta: meta.place.clone(),
             // Use the shard's current runs, because they may have been merged since the checkpoint started.
-            runs: new.chain(state.run_records()).collect(),
+            runs: run::records(new.chain(state.runs())),
             floors: started.floors.clone(),
             tail: inner.tail_after(shard, state, started.meta.applied),
             suspect: state.suspect.clone(),

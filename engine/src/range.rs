@@ -24,6 +24,15 @@ pub struct ScanRange<'a> {
     pub direction: Direction,
 }
 
+/// The keys from `start` up to but not including `end`. The default is all keys.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct KeyRange {
+    /// The lowest key.
+    pub start: Bytes,
+    /// `None` if there is no upper bound.
+    pub end: Option<Bytes>,
+}
+
 /// One page of a scan. The work per page is bounded, so a page can be short or empty although the range has more keys.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ScanPage<T> {
@@ -46,6 +55,10 @@ impl Direction {
 }
 
 impl<'a> ScanRange<'a> {
+    pub(crate) fn forward(start: &'a [u8], end: Option<&'a [u8]>) -> Self {
+        Self { start, end, direction: Direction::Forward }
+    }
+
     /// Whether the range has any key from `first` through `last`.
     pub(crate) fn overlaps(&self, first: &[u8], last: &[u8]) -> bool {
         last >= self.start && self.end.is_none_or(|end| first < end)
@@ -71,6 +84,56 @@ impl<'a> ScanRange<'a> {
             Direction::Backward => key < self.start,
         }
     }
+}
+
+impl KeyRange {
+    /// Whether the key is in the range.
+    pub fn contains(&self, key: &[u8]) -> bool {
+        *self.start <= *key && !self.ends_by(key)
+    }
+
+    /// Whether all keys of the range are below `key`.
+    #[inline]
+    pub(crate) fn ends_by(&self, key: &[u8]) -> bool {
+        self.end.as_deref().is_some_and(|end| end <= key)
+    }
+
+    pub(crate) fn covers(&self, other: &Self) -> bool {
+        self.start <= other.start && self.end.as_ref().is_none_or(|end| other.ends_by(end))
+    }
+
+    /// The keys that are in both ranges; `None` if there are none.
+    pub(crate) fn intersection(&self, other: &Self) -> Option<Self> {
+        let start = (&self.start).max(&other.start).clone();
+        let end = self.end.iter().chain(&other.end).min().cloned();
+        Some(Self { start, end }).filter(|range| !range.forward().is_empty())
+    }
+
+    /// What is left of the range after its part up to `end`; `None` if nothing is.
+    pub(crate) fn after(&self, end: Option<Bytes>) -> Option<Self> {
+        self.intersection(&Self { start: end?, end: None })
+    }
+
+    /// Restricts a scan to this range.
+    pub(crate) fn clamp<'a>(&'a self, scan: ScanRange<'a>) -> ScanRange<'a> {
+        let end = scan.end.into_iter().chain(self.end.as_deref()).min();
+        ScanRange { start: scan.start.max(&self.start), end, ..scan }
+    }
+
+    pub(crate) fn forward(&self) -> ScanRange<'_> {
+        ScanRange::forward(&self.start, self.end.as_deref())
+    }
+}
+
+impl From<ScanRange<'_>> for KeyRange {
+    fn from(range: ScanRange<'_>) -> Self {
+        Self { start: Bytes::copy_from_slice(range.start), end: range.end.map(Bytes::copy_from_slice) }
+    }
+}
+
+/// The lowest key above `key`.
+pub(crate) fn successor(key: &[u8]) -> Bytes {
+    [key, &[0]].concat().into()
 }
 
 impl<T> Default for ScanPage<T> {

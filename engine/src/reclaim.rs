@@ -105,10 +105,7 @@ impl Inner {
     /// segment is reused once the new slots are durable.
     pub(crate) fn evacuated(&self, segment: SegmentId, copied_bytes: u64) {
         let shards = self.shards.borrow();
-        let holders = shards.iter().filter(|(_, shard)| {
-            let in_runs = shard.index.runs().iter().any(|run| run.segments().contains_key(&segment));
-            in_runs || shard.index.memtables().any(|memtable| memtable.segments().contains_key(&segment))
-        });
+        let holders = shards.iter().filter(|(_, shard)| shard.index.holds(segment));
         let waiting: BTreeSet<ShardId> = holders.map(|(id, _)| *id).collect();
         let since = waiting.is_empty().then(|| self.epochs.close());
         self.reclaiming.borrow_mut().evacuated.insert(segment, Evacuation { waiting, since, copied_bytes });

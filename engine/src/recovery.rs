@@ -22,7 +22,7 @@ use crate::format::{BLOCK, CHECKPOINT_PREFIX, MANIFEST_PREFIX, SEGMENT_PREFIX, n
 use crate::log::Head;
 use crate::manifest::{LogIdentity, Manifest, MetaLocation, ShardRecord};
 use crate::replay::Replaying;
-use crate::run::{self, RUN_PREFIX, Run, RunCaches, RunIdentity, RunRecord};
+use crate::run::{self, RUN_PREFIX, RunCaches, RunFile, RunIdentity, RunRecord};
 use crate::salvage::{EvaluatedShard, evaluate, write_header};
 use crate::segment::{SEGMENT_OPEN, SegmentFile, SegmentHeader, Segments};
 use crate::shard::{EntryLocation, Shard};
@@ -30,7 +30,7 @@ use crate::spaces;
 use crate::types::{CheckpointMeta, LogPosition, Options, SegmentId, ShardId};
 
 /// A shard's runs, newest first, or the corruption found in one of them.
-type Opened = Result<Vec<Rc<Run>>, Corruption>;
+type Opened = Result<Vec<Rc<RunFile>>, Corruption>;
 
 /// How many runs are opened at the same time.
 const RUNS_AT_ONCE: usize = 16;
@@ -313,12 +313,12 @@ impl Recovery<'_> {
         records: BTreeMap<ShardId, ShardRecord>,
     ) -> Result<BTreeMap<ShardId, Replaying>, OpenError> {
         let sound = records.values().filter(|record| !record.damaged);
-        let all = sound.flat_map(|record| record.runs.iter().map(|run| (record.shard, *run)));
+        let all = sound.flat_map(|record| record.runs.iter().map(|run| (record.shard, run.file)));
         let all: Vec<(ShardId, RunRecord)> = all.collect();
         let opening = all.iter().map(|(shard, run)| async move {
             let (log, number, nonce) = (self.options.log, run.number, self.nonce);
             let identity = RunIdentity { log, shard: *shard, space: run.space, number, nonce };
-            Run::open(
+            RunFile::open(
                 self.runtime,
                 &self.options.directory,
                 identity,
@@ -376,6 +376,8 @@ impl Recovery<'_> {
             let since = record.suspect.as_deref().unwrap_or_default();
             corruption(format!("{} was marked as corrupt earlier: {since}", record.shard))
         });
+        let misplaced = || corruption(format!("the run files of {} do not match the manifest", record.shard));
+        let runs = runs.and_then(|files| run::assemble(&record.runs, files).ok_or_else(misplaced));
         let (runs, meta) = match (runs, meta) {
             (Ok(runs), Ok(meta)) => (runs, meta),
             (Err(found), meta) => {
@@ -392,7 +394,7 @@ impl Recovery<'_> {
         shard.suspect.clone_from(&record.suspect);
         shard.settled = record.tail.settled;
         if damaged.is_some() {
-            shard.runs_unread.clone_from(&record.runs);
+            shard.runs_unread = record.runs.iter().map(|run| run.file).collect();
         }
         shard.damaged = damaged;
         Ok(Replaying::new(shard, record))
@@ -472,7 +474,7 @@ impl Recovery<'_> {
 
     fn newest_referred(&self, shards: &BTreeMap<ShardId, Replaying>) -> SegmentId {
         let replays = shards.values().map(|shard| shard.record.tail.replay.segment);
-        let runs = shards.values().flat_map(|shard| shard.shard.index.runs());
+        let runs = shards.values().flat_map(|shard| shard.shard.index.files());
         let slots = runs.filter_map(|run| run.segments().last_key_value().map(|(segment, _)| *segment));
         replays.chain(slots).chain(self.manifest.generations()).max().unwrap_or_default()
     }
@@ -527,7 +529,7 @@ impl Recovery<'_> {
                     MetaLocation::Inline { .. } => false,
                 })
             } else if let Some((shard, number)) = run::parse_name(&name) {
-                record(shard).is_some_and(|record| record.runs.iter().any(|run| run.number == number))
+                record(shard).is_some_and(|record| record.runs.iter().any(|run| run.file.number == number))
             } else {
                 continue;
             };
@@ -597,7 +599,7 @@ impl Recovery<'_> {
                 MetaLocation::File(file) => file.number,
                 MetaLocation::Inline { .. } => 0,
             };
-            record.runs.iter().map(|run| run.number).chain([meta])
+            record.runs.iter().map(|run| run.file.number).chain([meta])
         });
         let name = |path: &PathBuf| checkpoint::parse_name(path).or_else(|| run::parse_name(path));
         let orphan_numbers = orphans.iter().filter_map(name).map(|(_, number)| number);

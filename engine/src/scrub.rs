@@ -11,7 +11,7 @@
 //!
 //! All reads run in the background, in slices, with pauses that enforce a rate limit.
 
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 
 use bytes::{Bytes, BytesMut};
 use krita_runtime::{Rate, TaskClass};
@@ -129,11 +129,12 @@ impl ScrubPass {
                 return Ok(());
             };
             state.check_intact()?;
-            (state.runs().cloned().collect::<Vec<_>>(), state.file.clone())
+            // A scrub is slow, and must not keep merges from deleting the files that it has yet to read.
+            (state.run_files().map(Rc::downgrade).collect::<Vec<_>>(), state.file.clone())
         };
         let directory = &inner.options.directory;
         let names = inner.runtime.list_directory(directory).await;
-        for run in runs {
+        for run in runs.iter().filter_map(Weak::upgrade) {
             run.verify(Some(self.bytes_per_second)).await?;
             if run.mark_intact() {
                 inner.merging_wake.notify();
@@ -148,7 +149,7 @@ impl ScrubPass {
                 .shards
                 .borrow()
                 .get(&shard)
-                .is_some_and(|state| state.runs().any(|present| Rc::ptr_eq(present, &run)));
+                .is_some_and(|state| state.run_files().any(|present| Rc::ptr_eq(present, &run)));
             if !is_named && is_current {
                 let what = "the file of a run in use was deleted".to_owned();
                 return Err(Corruption {

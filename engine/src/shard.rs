@@ -20,7 +20,7 @@ use crate::index::ShardIndex;
 use crate::manifest::{MetaFileRecord, Settled};
 use crate::replayed::Replayed;
 use crate::retention::Retention;
-use crate::run::{Now, Run, RunRecord};
+use crate::run::{Now, Run, RunFile, RunRecord};
 use crate::segment::{Pin, Pins};
 use crate::spaces::Spaces;
 use crate::store::Store;
@@ -178,6 +178,11 @@ impl Shard {
     /// The runs of the durable checkpoint: by key space, and newest first.
     pub(crate) fn runs(&self) -> impl Iterator<Item = &Rc<Run>> {
         self.indexes().flat_map(|(_, index)| index.runs())
+    }
+
+    /// The files of all runs.
+    pub(crate) fn run_files(&self) -> impl Iterator<Item = &Rc<RunFile>> {
+        self.runs().flat_map(|run| run.files())
     }
 
     /// The runs of one key space, newest first.
@@ -350,18 +355,13 @@ impl Shard {
         }
     }
 
-    /// The runs of the durable checkpoint, as recorded in the manifest.
-    pub(crate) fn run_records(&self) -> Vec<RunRecord> {
-        self.runs().map(|run| *run.record()).collect()
-    }
-
     /// Updates which segments the runs of the index point to, after the runs have changed.
     pub(crate) fn update_segment_pins(&mut self, run_pins: &Pins) {
-        let runs = self.index.runs();
-        self.run_pins.retain(|number, _| runs.iter().any(|run| run.record().number == *number));
-        for run in runs {
-            let pin = || run_pins.pin(run.segments().keys().copied());
-            self.run_pins.entry(run.record().number).or_insert_with(pin);
+        let mut old = std::mem::take(&mut self.run_pins);
+        for file in self.index.files() {
+            let number = file.record().number;
+            let pin = old.remove(&number).unwrap_or_else(|| run_pins.pin(file.segments().keys().copied()));
+            self.run_pins.insert(number, pin);
         }
     }
 

@@ -43,6 +43,8 @@ pub struct Statistics {
     pub run_bytes_written: u64,
     /// Runs that make up the indexes.
     pub runs: u64,
+    /// The files of those runs, each of which is open.
+    pub run_files: u64,
     /// Bytes on disk of all runs.
     pub run_bytes: u64,
     /// What `run_bytes` would be without compression.

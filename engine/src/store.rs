@@ -76,7 +76,7 @@ pub async fn open(runtime: Runtime, options: Options) -> Result<(Store, Vec<Reco
     }
     for shard in inner.shards.borrow_mut().values_mut() {
         shard.update_segment_pins(&inner.run_pins);
-        let segments = shard.index.runs().iter().flat_map(|run| run.segments().keys());
+        let segments = shard.index.files().flat_map(|run| run.segments().keys());
         segments.for_each(|segment| inner.reclaiming.borrow_mut().point_to(*segment));
     }
     let failed = |error| OpenError::io(&directory, error);
@@ -467,20 +467,21 @@ impl Store {
     pub fn statistics(&self) -> Statistics {
         let inner = &self.inner;
         let (segments, shards) = (inner.segments.borrow(), inner.shards.borrow());
-        let runs = || shards.values().flat_map(Shard::runs);
+        let files = || shards.values().flat_map(Shard::run_files);
         Statistics {
             segments: (segments.used.len() + segments.spare.len()) as u64,
             segments_spare: segments.spare.len() as u64,
             segments_awaiting_reuse: inner.reclaiming.borrow().evacuated_count(),
             cache_bytes: inner.cache.borrow().bytes() as u64,
             queue_bytes: inner.log.borrow().queue_bytes() as u64,
-            runs: runs().count() as u64,
-            run_bytes: runs().map(|run| run.record().length).sum(),
-            run_plain_bytes: runs().map(|run| run.plain_length()).sum(),
+            runs: shards.values().flat_map(Shard::runs).count() as u64,
+            run_files: files().count() as u64,
+            run_bytes: files().map(|file| file.record().length).sum(),
+            run_plain_bytes: files().map(|file| file.plain_length()).sum(),
             outdated_bytes: shards.values().map(|shard| inner.outdated_bytes(shard)).sum(),
             retained_bytes: (inner.oldest_required().0 - inner.oldest_needed().0)
                 * u64::from(inner.segment_bytes()),
-            run_memory_bytes: runs().map(|run| run.resident_bytes() as u64).sum(),
+            run_memory_bytes: files().map(|file| file.resident_bytes() as u64).sum(),
             filter_bytes: inner.run_caches.filter_bytes() as u64,
             memtable_bytes: shards.values().map(|shard| shard.memtable_bytes() as u64).sum(),
             tombstones: shards.values().map(|shard| shard.index.counts().tombstones).sum(),
@@ -655,8 +656,8 @@ pub(crate) fn retire_files(inner: &Rc<Inner>, id: ShardId, shard: Shard) {
     if let Some(file) = &shard.file {
         file.retired.set(true);
     }
-    for run in shard.runs() {
-        run.retire();
+    for file in shard.run_files() {
+        file.retire();
     }
     for unread in shard.runs_unread {
         let (task, identity) = (inner.clone(), inner.run_identity(id, unread.space, unread.number));

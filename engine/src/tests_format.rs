@@ -2,7 +2,9 @@
 
 use crate::batch::{BATCH_HEADER_BYTES, BATCH_MAGIC, BatchHeader, seal_header};
 use crate::checkpoint::{CHECKPOINT_BLOCK_MAX, CHECKPOINT_HEADER_BYTES, CHECKPOINT_MAGIC};
-use crate::format::{BLOCK, COMPRESSED_VERSION, FORMAT_VERSION, SPACES_VERSION, VALUES_VERSION};
+use crate::format::{
+    BLOCK, COMPRESSED_VERSION, FORMAT_VERSION, SLICES_VERSION, SPACES_VERSION, VALUES_VERSION,
+};
 use crate::log::CHUNK_BYTES_MIN;
 use crate::manifest::{FRAME_HEADER_BYTES, FRAME_MAGIC};
 use crate::packed::{PACKED_HEADER_BYTES, PACKED_ITEM_BYTES};
@@ -56,6 +58,7 @@ fn documented_constants_match_the_code() {
         ("VALUES_VERSION", VALUES_VERSION as usize),
         ("SPACES_VERSION", SPACES_VERSION as usize),
         ("COMPRESSED_VERSION", COMPRESSED_VERSION as usize),
+        ("SLICES_VERSION", SLICES_VERSION as usize),
         ("SPACE_KEY_BYTES_MAX", SPACE_KEY_BYTES_MAX),
         ("HAS_DEADLINE", HAS_DEADLINE),
         ("BLOCK", BLOCK as usize),

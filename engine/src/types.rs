@@ -162,6 +162,9 @@ pub struct Options {
     /// The longest inline value, once [`crate::Store::enable_compression`] was called. At most
     /// [`INLINE_DATA_BYTES_MAX`]. Earlier formats inline at most 512 bytes.
     pub inline_value_bytes: usize,
+    /// The size at which a run's files are cut, once [`crate::Store::enable_slices`] was called. A very large key space
+    /// has larger files.
+    pub run_file_bytes: u64,
     /// Whether recovery treats an unreadable run, checkpoint or log block as corrupt. If false, recovery fails on such
     /// a block, because the error may be transient.
     pub unreadable_is_corrupt: bool,
@@ -251,6 +254,7 @@ impl Options {
             compaction_search: LiveValueSearch::Cheaper,
             compaction_bytes_per_second: 64 << 20,
             inline_value_bytes: INLINE_DATA_BYTES_MAX,
+            run_file_bytes: 32 << 20,
             unreadable_is_corrupt: false,
             refuses_corrupt_state: false,
         }

@@ -178,6 +178,8 @@ features! {
     StandbyGuard = 22,
     /// Leases can be listed for the archive, and copied to a standby, which holds them until its promotion.
     StandbyLeases = 22,
+    /// Logs have disk format 7: runs are cut into files, and Raft snapshots carry the placements of those.
+    SlicedRuns = 22,
 }
 
 /// The lowest feature version that this release supports.

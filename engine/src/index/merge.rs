@@ -8,6 +8,7 @@
 //! of n equal flushes is rewritten at most d times, where C(K + d, d) >= n. Once the young runs exceed
 //! [`young_bytes_max`], all runs are merged into a new base. A tombstone counts with the size of the value that it may
 //! hide. [`super::tombstones`] triggers further merges where tombstones are dense or slow down scans.
+//! [`super::files`] does so where overwritten values take 28% of the live size.
 //!
 //! In the steady state, an index of pointers has a write amplification of about 1 + d + 4, flush included, because the
 //! base is rewritten whenever a quarter of its size has been added. A test measures 4.2 for an index of 16 flushes, 5.6
@@ -22,14 +23,12 @@ use bytes::Bytes;
 use futures_util::future::try_join_all;
 use krita_runtime::Runtime;
 
+use super::FileSize;
 use super::memtable::{Memtable, MemtableView, Slice, Walk};
 use crate::error::ReadError;
 use crate::predicate::Predicates;
-use crate::range::Direction;
-use crate::run::{
-    Entry, ReverseRunCursor, Run, RunCursor, RunFormat, RunIdentity, RunRecord, RunWriter, Sample, Sampler,
-    Use,
-};
+use crate::range::{Direction, KeyRange, ScanRange};
+use crate::run::{Entry, Run, RunCursor, RunFormat, RunIdentity, RunRecord, RunWriter, Sample, Sampler, Use};
 
 /// The maximum number of young runs when no merge is due.
 pub(crate) const YOUNG_MAX: usize = 7;
@@ -46,36 +45,35 @@ const FINDS: usize = 16;
 
 /// Whether a run consists mostly of inline values.
 pub(crate) fn holds_values(run: &Run) -> bool {
-    run.plain_length() > run.record().items * POINTER_ITEM_BYTES_MAX
+    run.plain_length() > run.items() * POINTER_ITEM_BYTES_MAX
 }
 
 /// The size limit of the young runs above this base. It is low for an index of pointers, because only a merge reveals
 /// how much of the log is dead. Runs with inline values are most of the data and expensive to merge, so they may grow
 /// as large as the base.
 pub(crate) fn young_bytes_max(base: &Run) -> u64 {
-    if holds_values(base) { base.record().length } else { young_bytes_least(base.record()) }
+    if holds_values(base) { base.bytes() } else { young_bytes_least(base) }
 }
 
 /// Like [`young_bytes_max`], but always returns the low limit. Used when disk space matters more than write
 /// amplification.
-pub(crate) fn young_bytes_least(base: &RunRecord) -> u64 {
-    base.length / BASE_SHARE
+pub(crate) fn young_bytes_least(base: &Run) -> u64 {
+    base.bytes() / BASE_SHARE
 }
 
 /// Estimates the bytes of inline values in `base` that this many tombstones hide. Tombstones are short, so without
 /// this, deletes alone would never trigger the merge that frees the values and speeds up scans.
 pub(crate) fn hidden_inline_bytes(tombstones: u64, base: &Run) -> u64 {
-    let RunRecord { length, items, .. } = *base.record();
-    if holds_values(base) { tombstones.saturating_mul(length / items.max(1)) } else { 0 }
+    if holds_values(base) { tombstones.saturating_mul(base.bytes() / base.items().max(1)) } else { 0 }
 }
 
 /// The size of the young runs of inline values whose keys follow those of all older runs, as a sorted load writes them.
 /// They hide nothing, so they extend the base.
 pub(crate) fn appended_bytes(runs: &[Rc<Run>]) -> u64 {
     let pairs = runs.windows(2).rev();
-    let is_inline = |run: &Run| holds_values(run) && run.segments().is_empty();
-    let appended = pairs.take_while(|pair| is_inline(&pair[0]) && pair[0].first_key() > pair[1].last_key());
-    appended.map(|pair| pair[0].record().length).sum()
+    let is_inline = |run: &Run| holds_values(run) && run.log_bytes() == 0;
+    let appended = pairs.take_while(|pair| is_inline(&pair[0]) && pair[1].ends_by(pair[0].start()));
+    appended.map(|pair| pair[0].bytes()).sum()
 }
 
 /// Which neighbouring runs to merge now. Sizes are in bytes, newest first. `None` if no merge is needed.
@@ -84,16 +82,18 @@ pub(crate) fn merge_plan(sizes: &[u64], young_bytes_max: u64) -> Option<Range<us
     if young.iter().sum::<u64>() > young_bytes_max {
         return Some(0..sizes.len());
     }
-    if young.len() <= YOUNG_MAX {
-        return None;
-    }
+    (young.len() > YOUNG_MAX).then(|| newest_to_merge(young))
+}
+
+/// The newest runs up to the first that is larger than their sum, but at least two.
+pub(crate) fn newest_to_merge(young: &[u64]) -> Range<usize> {
     let mut merged = young[0];
     let mut count = 1;
     while let Some(next) = young.get(count).filter(|next| count < 2 || **next <= merged) {
         merged += next;
         count += 1;
     }
-    Some(0..count)
+    0..count
 }
 
 /// One layer of a merge.
@@ -109,7 +109,6 @@ enum Layer {
     View(MemtableView, MemtableWalk),
     Memtable(Rc<Memtable>, MemtableWalk),
     Run(Box<RunCursor>),
-    ReverseRun(Box<ReverseRunCursor>),
 }
 
 /// A cursor's position in a memtable.
@@ -163,20 +162,23 @@ impl LayerCursor {
         Self::new(Layer::Run(Box::new(cursor)))
     }
 
-    pub(super) fn reverse_run(cursor: ReverseRunCursor) -> Self {
-        Self::new(Layer::ReverseRun(Box::new(cursor)))
-    }
-
     fn new(layer: Layer) -> Self {
         Self { layer, head: None, ended: false }
     }
 
-    fn predicates(&self) -> &Predicates {
+    fn has_predicates(&self) -> bool {
         match &self.layer {
-            Layer::View(view, _) => &view.memtable().predicates,
-            Layer::Memtable(memtable, _) => &memtable.predicates,
-            Layer::Run(cursor) => cursor.run().predicates(),
-            Layer::ReverseRun(cursor) => cursor.run().predicates(),
+            Layer::View(view, _) => !view.memtable().predicates.is_empty(),
+            Layer::Memtable(memtable, _) => !memtable.predicates.is_empty(),
+            Layer::Run(cursor) => cursor.run().has_predicates(),
+        }
+    }
+
+    fn predicate_tombstone(&self, key: &[u8]) -> Option<Entry> {
+        match &self.layer {
+            Layer::View(view, _) => view.memtable().predicates.tombstone(key),
+            Layer::Memtable(memtable, _) => memtable.predicates.tombstone(key),
+            Layer::Run(cursor) => cursor.run().predicate_tombstone(key),
         }
     }
 
@@ -188,7 +190,6 @@ impl LayerCursor {
             Layer::View(view, walk) => walk.next(|walk| view.slice(walk)),
             Layer::Memtable(memtable, walk) => walk.next(|walk| memtable.slice(walk, None)),
             Layer::Run(cursor) => cursor.next().await?,
-            Layer::ReverseRun(cursor) => cursor.next().await?,
         };
         self.ended = self.head.is_none();
         Ok(())
@@ -200,7 +201,6 @@ impl LayerCursor {
             Layer::View(view, _) => return Ok(view.get(key)),
             Layer::Memtable(memtable, _) => return Ok(memtable.get(key)),
             Layer::Run(cursor) => cursor,
-            Layer::ReverseRun(_) => unreachable!("only a forward cursor finds keys"),
         };
         if self.head.as_ref().is_none_or(|(head, _)| &head[..] < key) && !self.ended {
             cursor.skip_to(key).await?;
@@ -208,7 +208,7 @@ impl LayerCursor {
             self.ended = self.head.is_none();
         }
         let found = self.head.as_ref().filter(|(head, _)| head == key).map(|(_, entry)| entry.clone());
-        Ok(found.or_else(|| self.predicates().tombstone(key)))
+        Ok(found.or_else(|| self.predicate_tombstone(key)))
     }
 }
 
@@ -228,15 +228,14 @@ pub(crate) struct MergeCursor {
 
 impl MergeCursor {
     pub(super) fn new(runtime: &Runtime, sources: Vec<LayerCursor>, direction: Direction) -> Self {
-        let has_predicates = sources.iter().any(|source| !source.predicates().is_empty());
+        let has_predicates = sources.iter().any(LayerCursor::has_predicates);
         Self { runtime: runtime.clone(), sources, direction, steps: 0, at: 0, has_predicates }
     }
 
-    /// A background cursor over `runs`, ordered newest first, from `start` on. Runs that end before `start` are not
-    /// read.
-    pub(crate) fn over_runs(runtime: &Runtime, runs: &[Rc<Run>], start: &[u8], purpose: Use) -> Self {
-        let runs = runs.iter().filter(|run| run.has_predicates() || run.last_key() >= start);
-        let sources = runs.map(|run| LayerCursor::run(run.cursor(Bound::Included(start), purpose)));
+    /// A background cursor over `runs`, ordered newest first. It is valid only within the range, which is ascending.
+    pub(crate) fn over_runs(runtime: &Runtime, runs: &[Rc<Run>], range: ScanRange<'_>, purpose: Use) -> Self {
+        let runs = runs.iter().filter(|run| run.overlaps(range));
+        let sources = runs.map(|run| LayerCursor::run(RunCursor::new(run, range, purpose, None)));
         Self::new(runtime, sources.collect(), Direction::Forward)
     }
 
@@ -251,7 +250,7 @@ impl MergeCursor {
 
     /// Whether the last key of [`MergeCursor::next`] came from a run and not from a memtable.
     pub(super) fn is_at_run(&self) -> bool {
-        matches!(self.sources[self.at].layer, Layer::Run(_) | Layer::ReverseRun(_))
+        matches!(self.sources[self.at].layer, Layer::Run(_))
     }
 
     /// Looks up a key's entry, which may be a tombstone. Keys must be passed in ascending order; those in between are
@@ -296,7 +295,7 @@ impl MergeCursor {
             // A hidden key is returned as a tombstone, so that the caller can bound its work.
             if self.has_predicates
                 && let Some(tombstone) =
-                    self.sources[..first].iter().find_map(|it| it.predicates().tombstone(key))
+                    self.sources[..first].iter().find_map(|it| it.predicate_tombstone(key))
             {
                 *entry = tombstone;
             }
@@ -314,6 +313,7 @@ pub(crate) struct RunTarget<'a> {
     pub(crate) directory: &'a Path,
     pub(crate) identity: RunIdentity,
     pub(crate) format: RunFormat,
+    pub(crate) file_size: FileSize,
     /// All runs that are older than the new one. A tombstone is dropped unless one of them may hold its key.
     pub(crate) below: &'a [Rc<Run>],
     /// Keys below this one are left out of the new run. Empty, except in a secondary space that was trimmed.
@@ -321,6 +321,7 @@ pub(crate) struct RunTarget<'a> {
 }
 
 /// The source of a new run.
+#[derive(Clone, Copy)]
 pub(crate) enum RunInput<'a> {
     /// Frozen memtables, newest first.
     Memtables(&'a [Rc<Memtable>]),
@@ -339,48 +340,100 @@ pub(crate) enum WriteError {
     Read(#[from] ReadError),
 }
 
-/// Writes a run durably, in slices, and samples it. If nothing is left to write, it creates no run and no file. The
-/// future must not be dropped before it completes.
-pub(crate) async fn write_run(
+/// The result of [`write_file`].
+pub(crate) struct Written {
+    /// `None` if nothing was left to write, so that no file was created.
+    pub(crate) file: Option<(RunRecord, Sample)>,
+    /// The end of the key range for which the file stands.
+    pub(crate) end: Option<Bytes>,
+}
+
+/// Writes the input's first keys in a range to a durable file, until that is full, and samples them. The future must
+/// not be dropped before it completes.
+pub(crate) async fn write_file(
     target: RunTarget<'_>,
     input: RunInput<'_>,
-) -> Result<Option<(RunRecord, Sample)>, WriteError> {
-    let (mut cursor, items) = match input {
-        RunInput::Memtables(memtables) => {
-            let source =
-                |memtable| LayerCursor::memtable(memtable, Bound::Included(target.floor), Direction::Forward);
-            let items = memtables.iter().map(|memtable| memtable.len() as u64).sum();
-            (
-                MergeCursor::new(target.runtime, memtables.iter().map(source).collect(), Direction::Forward),
-                items,
-            )
-        }
-        RunInput::Runs(runs) => {
-            let items = runs.iter().map(|run| run.record().items).sum();
-            (MergeCursor::over_runs(target.runtime, runs, target.floor, Use::Rewrite), items)
-        }
+    keys: &KeyRange,
+) -> Result<Written, WriteError> {
+    let RunTarget { runtime, directory, identity, format, file_size, below, floor } = target;
+    let start = floor.max(&keys.start);
+    if keys.ends_by(start) {
+        return Ok(Written { file: None, end: keys.end.clone() });
+    }
+    let (predicates, predicates_end) = input.predicates_at(start);
+    let mut end = keys.end.clone().into_iter().chain(predicates_end).min();
+    let mut cursor = input.cursor(runtime, ScanRange::forward(start, end.as_deref()));
+    let (items, bytes) = input.size();
+    let mut sampler = Sampler::new(1 + (bytes / file_size.0) as usize);
+    let mut writer = None;
+    let create = async || match file_size {
+        FileSize::UNCUT => RunWriter::create(runtime, directory, identity, format, items).await,
+        FileSize(bytes) => RunWriter::create_cut(runtime, directory, identity, bytes).await,
     };
-    let (mut writer, mut sampler) = (None, Sampler::default());
-    let create =
-        || RunWriter::create(target.runtime, target.directory, target.identity, target.format, items);
     // The cursor applies the predicates to the input. They still apply to older runs, even if no item is left.
-    if cursor.has_predicates && !target.below.is_empty() {
-        let predicates = Predicates::union(cursor.sources.iter().map(LayerCursor::predicates));
+    if !predicates.is_empty() && !below.is_empty() {
         writer = Some(create().await?.with_predicates(predicates));
     }
-    while let Some((key, entry)) = cursor.next().await? {
-        if matches!(entry, Entry::Tombstone(_)) && !target.below.iter().any(|run| run.may_hold(&key)) {
+    while let Some((key, entry)) = cursor.next().await?
+        && end.as_ref().is_none_or(|end| key < end)
+    {
+        if matches!(entry, Entry::Tombstone(_)) && !below.iter().any(|run| run.may_hold(&key)) {
             continue;
         }
         let writer = match &mut writer {
             Some(writer) => writer,
             None => writer.insert(create().await?),
         };
+        if writer.is_full() {
+            end = Some(key);
+            break;
+        }
         writer.add(&key, &entry).await?;
         sampler.add(&key, &entry);
     }
-    match writer {
-        Some(writer) => Ok(Some((writer.finish().await?, sampler.finish()))),
-        None => Ok(None),
+    let file = match writer {
+        Some(writer) => Some((writer.finish().await?, sampler.finish())),
+        None => None,
+    };
+    Ok(Written { file, end })
+}
+
+impl RunInput<'_> {
+    fn cursor(self, runtime: &Runtime, range: ScanRange<'_>) -> MergeCursor {
+        match self {
+            Self::Memtables(memtables) => {
+                let source = |memtable| LayerCursor::memtable(memtable, range.origin(), range.direction);
+                MergeCursor::new(runtime, memtables.iter().map(source).collect(), range.direction)
+            }
+            Self::Runs(runs) => MergeCursor::over_runs(runtime, runs, range, Use::Rewrite),
+        }
+    }
+
+    /// The number of items, and their bytes.
+    fn size(self) -> (u64, u64) {
+        match self {
+            Self::Memtables(all) => {
+                (all.iter().map(|it| it.len() as u64).sum(), all.iter().map(|it| it.bytes() as u64).sum())
+            }
+            Self::Runs(all) => (all.iter().map(|it| it.items()).sum(), all.iter().map(|it| it.bytes()).sum()),
+        }
+    }
+
+    /// The predicates that apply at `key`, and the next key at which they may change. A file must end there, because
+    /// its predicates apply to all of its range.
+    fn predicates_at(self, key: &[u8]) -> (Predicates, Option<Bytes>) {
+        match self {
+            Self::Memtables(memtables) => {
+                (Predicates::union(memtables.iter().map(|it| &it.predicates)), None)
+            }
+            Self::Runs(runs) => {
+                let slices =
+                    runs.iter().flat_map(|run| run.slices()).filter(|slice| slice.file().has_predicates());
+                let bounds = slices.flat_map(|slice| slice.range().end.iter().chain([&slice.range().start]));
+                let files = runs.iter().filter_map(|run| run.file_for(key));
+                let end = bounds.filter(|bound| bound[..] > *key).min().cloned();
+                (Predicates::union(files.map(|file| file.predicates())), end)
+            }
+        }
     }
 }

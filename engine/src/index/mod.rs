@@ -15,6 +15,7 @@
 //! This module publishes nothing: before calling [`ShardIndex::flushed`] or [`ShardIndex::merged`], the caller must
 //! have made the new run durable and recorded it in the manifest.
 
+mod files;
 mod key;
 mod known;
 mod memtable;
@@ -26,7 +27,7 @@ mod tests;
 mod tombstones;
 mod view;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::rc::Rc;
 
@@ -36,12 +37,15 @@ use crate::compact::{Layers, Newer};
 use crate::epochs::Epochs;
 use crate::predicate::Predicates;
 use crate::range::{Direction, ScanRange};
-use crate::run::{Entry, Now, Run};
+use crate::run::{Entry, Now, Run, RunFile};
 use crate::types::{Deadline, Index, KeyState, SegmentId, Slot, SlotContent};
 
+pub(crate) use files::{FileSize, MergeLimits};
 use known::PrefetchCache;
 pub(crate) use memtable::Memtable;
-pub(crate) use merge::{MergeCursor, RunInput, RunTarget, WriteError, YOUNG_MAX, merge_plan, write_run};
+pub(crate) use merge::{
+    MergeCursor, RunInput, RunTarget, WriteError, YOUNG_MAX, merge_plan, newest_to_merge, write_file,
+};
 pub(crate) use tombstones::Skipped;
 use tombstones::{CHECKPOINT_DELAY, Counts, DERIVED_DELAY, DERIVED_INSERTS, SkipTotals};
 pub(crate) use view::{IndexView, PageLimits, Prefetched, in_runs};
@@ -127,7 +131,8 @@ impl ShardIndex {
         let mut newest = Now::Absent;
         if !self.memtables().any(|memtable| memtable.contains(key)) {
             // Older runs are visited too, because their items for the key count as deleted.
-            for found in self.runs.iter().map(|run| run.get_to_delete(key, &self.active.deleted)) {
+            for file in self.runs.iter().filter_map(|run| run.file_for(key)) {
+                let found = file.get_to_delete(key, &self.active.deleted);
                 newest = if newest == Now::Absent { found } else { newest };
             }
         }
@@ -306,55 +311,66 @@ impl ShardIndex {
         let (last, rest) = self.frozen.split_last().expect("a flushed memtable was frozen");
         assert!(Rc::ptr_eq(last, memtable), "memtables are flushed in the order in which they were frozen");
         self.known.flushed(memtable);
-        for older in self.runs.iter() {
+        for older in self.files() {
             older.hide_sampled(|key| memtable.contains(key));
             older.clear_blocks(&memtable.deleted);
         }
         self.frozen = rest.into();
-        let runs = runs.into_iter().inspect(|run| run.set_sample_checked());
+        let runs =
+            runs.into_iter().inspect(|run| run.files().iter().for_each(|file| file.set_sample_checked()));
         self.runs = runs.chain(self.runs.iter().cloned()).collect();
         self.generation.flushes += 1;
         (self.skips.since_checkpoint, self.skips.stale_lookups) = (0, 0);
         self.deleting_since = (self.memtable_counts().tombstones > 0).then(|| self.runtime.now());
     }
 
-    /// Replaces the adjacent runs `old` with their durable merge result, which is `None` if it was empty.
-    pub(crate) fn merged(&mut self, old: &[Rc<Run>], new: Option<Rc<Run>>) {
+    /// Replaces the adjacent runs `old` with the durable result of a merge step.
+    pub(crate) fn merged(&mut self, old: &[Rc<Run>], new: &[Rc<Run>]) {
         let first = old.first().expect("a merge has inputs");
         let start = self.runs.iter().position(|run| Rc::ptr_eq(run, first));
         let start = start.expect("merged runs belong to the index");
         let (newer, rest) = self.runs.split_at(start);
         let (merged, older) = rest.split_at(old.len());
         assert!(merged.iter().zip(old).all(|(one, other)| Rc::ptr_eq(one, other)), "neighbours are merged");
-        if newer.is_empty() {
-            new.iter().for_each(|run| run.set_sample_checked());
-        }
-        if older.len() <= 1 {
-            self.skips.since_young_merge = 0;
-        }
-        if older.is_empty() {
-            self.skips.since_full_merge = 0;
-        }
-        self.runs = newer.iter().chain(new.iter()).chain(older).cloned().collect();
+        self.replace_runs(newer.iter().chain(new).chain(older).cloned().collect());
     }
 
-    /// Returns the positions in [`ShardIndex::runs`] of the runs to merge now, if any. The output must fit into
-    /// `free_bytes`; if a full merge does not fit, a merge of young runs may be chosen instead. `is_short` means that
-    /// disk space is low, so overwritten values are dropped sooner.
-    pub(crate) fn merge_due(&self, free_bytes: u64, is_short: bool) -> Option<Range<usize>> {
-        let sizes: Vec<u64> = self.runs.iter().map(|run| run.record().length).collect();
-        let fits = |range: &Range<usize>| sizes[range.clone()].iter().sum::<u64>() <= free_bytes;
+    /// Sets the runs to those that the manifest has now, and retires the files that they no longer use.
+    fn replace_runs(&mut self, runs: Rc<[Rc<Run>]>) {
+        let used: BTreeSet<u64> =
+            runs.iter().flat_map(|run| run.files()).map(|file| file.record().number).collect();
+        self.files().filter(|file| !used.contains(&file.record().number)).for_each(|file| file.retire());
+        self.runs = runs;
+    }
+
+    /// Records that a merge of runs has finished, above this many older ones.
+    pub(crate) fn finish_merge(&mut self, older: usize) {
+        if older <= 1 {
+            self.skips.since_young_merge = 0;
+        }
+        if older == 0 {
+            self.skips.since_full_merge = 0;
+        }
+    }
+
+    /// Returns the positions in [`ShardIndex::runs`] of the runs to merge now, if any. If a full merge does not fit on
+    /// the disk, a merge of young runs may be chosen instead. `is_short` means that disk space is low, so overwritten
+    /// values are dropped sooner.
+    pub(crate) fn merge_due(&self, limits: MergeLimits, is_short: bool) -> Option<Range<usize>> {
+        let sizes: Vec<u64> = self.runs.iter().map(|run| run.bytes()).collect();
+        let fits = |range: &Range<usize>| self.can_merge(&self.runs[range.clone()], limits);
         if let Some(damaged) = self.runs.iter().position(|run| run.is_corrupt()) {
             // Leave the corrupt run, and merge only newer ones.
             return merge::merge_plan(&sizes[..=damaged], u64::MAX).filter(fits);
         }
         let hidden = self.runs.iter().position(|run| run.has_predicates()).map(|first| first..sizes.len());
-        if let Some(range) = hidden.filter(fits) {
+        let overwritten = || self.overwritten_excess(limits.file_size, 0).map(|_| 0..sizes.len());
+        if let Some(range) = hidden.or_else(overwritten).filter(fits) {
             return Some(range);
         }
         let base = self.runs.last()?;
         let young_bytes_max = if is_short {
-            merge::young_bytes_least(base.record())
+            merge::young_bytes_least(base)
         } else {
             // Appended runs are among the young ones, and they also raise the limit as the base would.
             merge::young_bytes_max(base) + 2 * merge::appended_bytes(&self.runs)
@@ -369,9 +385,10 @@ impl ShardIndex {
 
     /// Records the tombstones that a scan has skipped. Returns true if that has just made a merge due.
     pub(crate) fn record_skips(&mut self, skipped: Skipped) -> bool {
-        let before = self.tombstone_merge_due(u64::MAX);
+        let limits = MergeLimits { free_bytes: u64::MAX, file_size: FileSize::UNCUT };
+        let before = self.tombstone_merge_due(limits);
         self.skips.record(skipped);
-        self.tombstone_merge_due(u64::MAX) != before
+        self.tombstone_merge_due(limits) != before
     }
 
     /// Records the insert of a derived entry, which may replace a stale one. Many of those do not wait for a reader.
@@ -424,21 +441,17 @@ impl ShardIndex {
         self.memtable_counts().is_paid_for_by(self.skips.since_checkpoint)
     }
 
-    /// Which runs to merge because of their tombstones, if they fit into `free_bytes`; see [`tombstones`].
-    pub(crate) fn tombstone_merge_due(&self, free_bytes: u64) -> Option<Range<usize>> {
+    /// Which runs to merge because of their tombstones, if that fits on the disk; see [`tombstones`].
+    pub(crate) fn tombstone_merge_due(&self, limits: MergeLimits) -> Option<Range<usize>> {
         let (_, young) = self.runs.split_last()?;
-        let can_merge = |runs: &[Rc<Run>]| {
-            runs.iter().map(|run| run.record().length).sum::<u64>() <= free_bytes
-                && !runs.iter().any(|run| run.is_corrupt())
-        };
         let all = counts_of(&self.runs);
         let is_due = all.is_dense(|| self.stored_bytes_of_runs()) || self.is_merge_paid_for();
-        if is_due && can_merge(&self.runs) {
+        if is_due && self.can_merge(&self.runs, limits) {
             return Some(0..self.runs.len());
         }
         // Short-lived keys never reach the base, so merging the young runs is enough to drop their tombstones.
         let is_due = young.len() > 1 && counts_of(young).is_paid_for_by(self.skips.since_young_merge);
-        (is_due && can_merge(young)).then_some(0..young.len())
+        (is_due && self.can_merge(young, limits)).then_some(0..young.len())
     }
 
     /// Counts the items and tombstones in the memtables.
@@ -455,12 +468,12 @@ impl ShardIndex {
 
     /// The bytes of the runs, and of the log to which they point.
     fn stored_bytes_of_runs(&self) -> u64 {
-        self.run_bytes() + self.runs.iter().flat_map(|run| run.segments().values()).sum::<u64>()
+        self.run_bytes() + self.runs.iter().map(|run| run.log_bytes()).sum::<u64>()
     }
 
     /// The most bytes that a merge of all runs may write.
     pub(crate) fn run_bytes(&self) -> u64 {
-        self.runs.iter().map(|run| run.record().length).sum()
+        self.runs.iter().map(|run| run.bytes()).sum()
     }
 
     /// About how much a merge of all runs writes, if each tombstone hides one value and values have similar sizes.
@@ -478,6 +491,11 @@ impl ShardIndex {
     /// Returns the index's runs, newest first.
     pub(crate) fn runs(&self) -> &[Rc<Run>] {
         &self.runs
+    }
+
+    /// The files of all runs.
+    pub(crate) fn files(&self) -> impl Iterator<Item = &Rc<RunFile>> {
+        self.runs.iter().flat_map(|run| run.files())
     }
 
     /// The memtables: the active one, then the frozen ones, newest first.
@@ -515,8 +533,8 @@ impl ShardIndex {
         }
         let in_memtables = self.memtables().map(|memtable| memtable.counts_within(start, end, usize::MAX));
         let in_runs = self.runs.iter().map(|run| Counts {
-            items: run.share_within(run.record().items, range),
-            tombstones: run.share_within(run.tombstones(), range),
+            items: run.sum_within(range, |file, part| file.share_within(file.record().items, part)),
+            tombstones: run.sum_within(range, |file, part| file.share_within(file.tombstones(), part)),
         });
         in_runs.sum::<Counts>().keys_estimate_below(in_memtables.sum())
     }
@@ -529,8 +547,9 @@ impl ShardIndex {
         let in_memtables =
             self.memtables().map(|memtable| memtable.counts_within(range.start, range.end, items_max));
         let in_runs = self.runs.iter().map(|run| {
-            let items = run.share_inside(run.record().items, range);
-            Counts { items, tombstones: run.share_inside(run.tombstones(), range).min(items) }
+            let items = run.sum_within(range, |file, part| file.share_inside(file.record().items, part));
+            let tombstones = run.sum_within(range, |file, part| file.share_inside(file.tombstones(), part));
+            Counts { items, tombstones: tombstones.min(items) }
         });
         in_runs.sum::<Counts>().keys_estimate_below(in_memtables.sum()).min(items_max as u64) as usize
     }
@@ -560,26 +579,26 @@ impl ShardIndex {
                 points_to: self.memtables().map(|memtable| memtable.segments().values().sum::<u64>()).sum(),
             },
             young: Newer {
-                items: young.iter().map(|run| run.record().items).sum(),
+                items: young.iter().map(|run| run.items()).sum(),
                 tombstones: young.iter().map(|run| run.tombstones()).sum(),
-                bytes: young.iter().map(|run| run.record().length).sum(),
-                points_to: young.iter().map(|run| run.segments().values().sum::<u64>()).sum(),
+                bytes: young.iter().map(|run| run.bytes()).sum(),
+                points_to: young.iter().map(|run| run.log_bytes()).sum(),
             },
-            oldest_items: oldest.record().items,
-            oldest_bytes: oldest.segments().values().sum(),
-            oldest_inline_bytes: if merge::holds_values(oldest) { oldest.record().length } else { 0 },
+            oldest_items: oldest.items(),
+            oldest_bytes: oldest.log_bytes(),
+            oldest_inline_bytes: if merge::holds_values(oldest) { oldest.bytes() } else { 0 },
         }
     }
 
     /// Whether any layer has a slot in this segment.
     pub(crate) fn holds(&self, segment: SegmentId) -> bool {
         self.memtables().any(|memtable| memtable.segments().contains_key(&segment))
-            || self.runs.iter().any(|run| run.segments().contains_key(&segment))
+            || self.files().any(|file| file.segments().contains_key(&segment))
     }
 }
 
 /// Counts the items and tombstones in these runs.
 fn counts_of(runs: &[Rc<Run>]) -> Counts {
-    let of = |run: &Rc<Run>| Counts { items: run.record().items, tombstones: run.tombstones() };
+    let of = |run: &Rc<Run>| Counts { items: run.items(), tombstones: run.tombstones() };
     runs.iter().fold(Counts::default(), |sum, run| sum + of(run))
 }

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use super::ShardIndex;
-use crate::run::Run;
+use crate::run::{Run, RunFile};
 use crate::store::Store;
 use crate::types::ShardId;
 
@@ -20,9 +20,9 @@ impl ShardIndex {
     pub(crate) fn bytes_estimate(&self) -> u64 {
         let in_memtables = self.memtables().map(|memtable| memtable.data_bytes()).max().unwrap_or(0);
         let is_hidden = |key: &[u8]| self.memtables().any(|memtable| memtable.contains(key));
-        self.runs.iter().fold(in_memtables, |newer, run| match run.live_bytes(is_hidden) {
+        self.runs.iter().fold(in_memtables, |newer, run| match live_bytes(run, is_hidden) {
             Some(live) => newer + live,
-            None => newer.max(run.data_bytes()),
+            None => newer.max(run.sum(RunFile::data_bytes)),
         })
     }
 
@@ -31,16 +31,28 @@ impl ShardIndex {
     fn bytes_estimate_high(&self) -> u64 {
         let in_memtables: u64 = self.memtables().map(|memtable| memtable.data_bytes()).sum();
         let is_hidden = |key: &[u8]| self.memtables().any(|memtable| memtable.contains(key));
-        let live = self.runs.iter().map(|run| run.live_bytes(is_hidden).unwrap_or_else(|| run.data_bytes()));
+        let live = self
+            .runs
+            .iter()
+            .map(|run| live_bytes(run, is_hidden).unwrap_or_else(|| run.sum(RunFile::data_bytes)));
         in_memtables + live.sum::<u64>()
     }
 
-    /// Returns the runs from the newest up to and including the first one whose sample is missing or not yet checked
-    /// against newer runs.
-    fn unchecked_run(&self) -> Option<&[Rc<Run>]> {
-        let position = self.runs.iter().position(|run| !run.has_checked_sample())?;
-        Some(&self.runs[..=position])
+    /// The newest file whose sample is missing or not yet checked, and the runs from the newest through its own.
+    fn unchecked_file(&self) -> Option<(Rc<RunFile>, Vec<Rc<Run>>)> {
+        self.runs.iter().enumerate().find_map(|(position, run)| {
+            let file = run.files().iter().find(|file| !file.has_checked_sample())?;
+            Some((file.clone(), self.runs[..=position].to_vec()))
+        })
     }
+}
+
+/// [`RunFile::live_bytes`] of a run's slices.
+fn live_bytes(run: &Run, is_hidden: impl Fn(&[u8]) -> bool) -> Option<u64> {
+    run.slices()
+        .iter()
+        .map(|slice| slice.file().live_bytes(|key| !slice.range().contains(key) || is_hidden(key)))
+        .sum()
 }
 
 impl Store {
@@ -56,32 +68,36 @@ impl Store {
     pub async fn sample_runs(&self) {
         let shards: Vec<_> = self.inner.shards.borrow().keys().copied().collect();
         for shard in shards {
-            let unchecked = || self.with(shard, |state| state.index.unchecked_run().map(<[_]>::to_vec));
-            while let Some(mut runs) = unchecked().flatten().filter(|_| !self.inner.closed.get()) {
-                let run = runs.pop().expect("the unchecked run is the last");
-                let keys = run.sampled_keys().await;
+            let unchecked = || self.with(shard, |state| state.index.unchecked_file());
+            while let Some((file, runs)) = unchecked().flatten().filter(|_| !self.inner.closed.get()) {
+                let files = runs.last().map_or(1, |run| run.files().len());
+                drop(runs);
+                let keys = file.sampled_keys(files).await;
                 // From here on, flushes update the sample. Flushes during the read may have added runs, so list the
                 // runs again.
-                let Some(mut newer) = unchecked().flatten() else { break };
-                if newer.pop().is_some_and(|last| Rc::ptr_eq(&last, &run)) {
-                    check_sample(&run, keys, &newer).await;
+                let Some((unchecked, mut newer)) = unchecked().flatten() else { break };
+                newer.pop();
+                if Rc::ptr_eq(&unchecked, &file) {
+                    check_sample(&file, keys, &newer).await;
                 }
             }
         }
     }
 }
 
-/// Removes from the sample of `run` every key that a `newer` run hides. A key that cannot be read counts as live.
-async fn check_sample(run: &Run, keys: Vec<Box<[u8]>>, newer: &[Rc<Run>]) {
+/// Removes from the sample of `file` every key that a `newer` run hides. A key that cannot be read counts as live.
+async fn check_sample(file: &RunFile, keys: Vec<Box<[u8]>>, newer: &[Rc<Run>]) {
     let mut hidden = BTreeSet::new();
     for key in keys {
         for other in newer {
-            if matches!(other.get(&key).await, Ok(Some(_))) {
+            if let Some(other) = other.file_for(&key)
+                && matches!(other.get(&key).await, Ok(Some(_)))
+            {
                 hidden.insert(key);
                 break;
             }
         }
     }
-    run.hide_sampled(|key| hidden.contains(key));
-    run.set_sample_checked();
+    file.hide_sampled(|key| hidden.contains(key));
+    file.set_sample_checked();
 }

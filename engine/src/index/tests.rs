@@ -15,7 +15,8 @@ use proptest::prelude::*;
 use super::memtable::{MemtableView, Walk, contributions};
 use super::merge::merge_plan;
 use super::*;
-use crate::run::{RunCaches, RunIdentity};
+use crate::range::KeyRange;
+use crate::run::{RunCaches, RunIdentity, Slice, splice};
 use crate::types::{Extent, Extents, LogId, ShardId, Space};
 
 type Model = BTreeMap<Bytes, Slot>;
@@ -57,6 +58,8 @@ enum Step {
     Flush,
     /// Merges adjacent runs. The fields are the first run's position and the number of runs.
     Merge(usize, usize),
+    /// Like `Merge`, for the keys from the third field up to the fourth.
+    MergeRange(usize, usize, u8, u8),
     MergeByPlan,
     View,
     /// Scans a view in a separate task, concurrently with the following steps.
@@ -79,6 +82,8 @@ fn step() -> impl Strategy<Value = Step> {
         3 => Just(Step::Freeze),
         3 => Just(Step::Flush),
         2 => (0usize..6, 1usize..5).prop_map(|(start, count)| Step::Merge(start, count)),
+        4 => (0usize..3, 1usize..5, number(), 1u8..9)
+            .prop_map(|(start, count, key, keys)| Step::MergeRange(start, count, key, key + keys)),
         1 => Just(Step::MergeByPlan),
         3 => Just(Step::View),
         2 => (1usize..9).prop_map(Step::WalkInBackground),
@@ -143,7 +148,7 @@ impl Bench {
     }
 
     /// Writes and opens a run; `None` if there was nothing to write.
-    async fn write(&mut self, input: RunInput<'_>, below: &[Rc<Run>]) -> Option<Rc<Run>> {
+    async fn write(&mut self, input: RunInput<'_>, below: &[Rc<Run>], keys: &KeyRange) -> Option<Slice> {
         let number = self.take_number();
         let identity = RunIdentity { log: LogId(0), shard: SHARD, space: Space::DATA, number, nonce: 77 };
         let (runtime, directory) = (&self.runtime, &self.directory);
@@ -152,33 +157,37 @@ impl Bench {
             directory,
             identity,
             format: crate::run::RunFormat::Plain,
+            file_size: FileSize::UNCUT,
             below,
             floor: &[],
         };
-        let (record, _) = write_run(target, input).await.expect("the simulated disk does not fail")?;
-        let run = Run::open(runtime, directory, identity, record, &self.caches, |_| None).await;
-        Some(run.expect("the run was just written"))
+        let (record, _) =
+            write_file(target, input, keys).await.expect("the simulated disk does not fail").file?;
+        let run = RunFile::open(runtime, directory, identity, record, &self.caches, |_| None).await;
+        Some(Slice::whole(run.expect("the file was just written")))
     }
 
     async fn flush(&mut self) {
         let Some(memtable) = self.index.memtables().skip(1).last().cloned() else { return };
         let below = self.index.runs().to_vec();
-        let run = self.write(RunInput::Memtables(std::slice::from_ref(&memtable)), &below).await;
-        self.index.flushed(&memtable, run);
+        let run = self
+            .write(RunInput::Memtables(std::slice::from_ref(&memtable)), &below, &KeyRange::default())
+            .await;
+        self.index.flushed(&memtable, Run::new(run.into_iter().collect()));
     }
 
-    async fn merge(&mut self, range: std::ops::Range<usize>) {
+    async fn merge(&mut self, range: std::ops::Range<usize>, keys: KeyRange) {
         let runs = self.index.runs();
         let old: Vec<_> = runs.iter().take(range.end).skip(range.start).cloned().collect();
         if old.is_empty() {
             return;
         }
         let below = runs[range.start + old.len()..].to_vec();
-        let new = self.write(RunInput::Runs(&old), &below).await;
+        let new = self.write(RunInput::Runs(&old), &below, &keys).await;
         if below.is_empty() {
-            assert_eq!(new.as_ref().map_or(0, |run| run.tombstones()), 0, "a base has no tombstones");
+            assert_eq!(new.as_ref().map_or(0, |new| new.file().tombstones()), 0, "a base has no tombstones");
         }
-        self.index.merged(&old, new);
+        self.index.merged(&old, &splice(&old, &keys, new.as_slice()));
     }
 
     async fn touch(&mut self) {
@@ -245,10 +254,14 @@ impl Bench {
                 self.index.freeze();
             }
             Step::Flush => self.flush().await,
-            Step::Merge(start, count) => self.merge(start..start + count).await,
+            Step::Merge(start, count) => self.merge(start..start + count, KeyRange::default()).await,
+            Step::MergeRange(start, count, from, to) => {
+                self.merge(start..start + count, KeyRange { start: key(from), end: Some(key(to)) }).await;
+            }
             Step::MergeByPlan => {
-                if let Some(range) = self.index.merge_due(u64::MAX, false) {
-                    self.merge(range).await;
+                let limits = MergeLimits { free_bytes: u64::MAX, file_size: FileSize::UNCUT };
+                if let Some(range) = self.index.merge_due(limits, false) {
+                    self.merge(range, KeyRange::default()).await;
                 }
             }
             Step::View => self.views.push((self.index.view(), self.model.clone())),
@@ -258,6 +271,13 @@ impl Bench {
                 let got =
                     self.index.view().get(&key(number)).await.expect("the simulated disk does not fail");
                 assert_eq!(got.as_ref(), self.model.get(&key(number)));
+                let mut cursor = self.index.view().cursor(Bound::Unbounded, crate::run::Use::Merge);
+                for key in (number..24).step_by(3).map(key) {
+                    assert_eq!(
+                        cursor.find(&key).await.unwrap().and_then(Entry::into_slot).as_ref(),
+                        self.model.get(&key)
+                    );
+                }
             }
             Step::GetMany(numbers) => {
                 let keys: Vec<Bytes> = numbers.into_iter().map(key).collect();

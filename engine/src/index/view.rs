@@ -14,8 +14,8 @@ use super::tombstones::Skipped;
 use super::{Generation, Now};
 use crate::epochs::Epoch;
 use crate::error::ReadError;
-use crate::range::{Direction, ScanPage, ScanRange};
-use crate::run::{Entry, ReverseRunCursor, Run, Use};
+use crate::range::{Direction, ScanPage, ScanRange, successor};
+use crate::run::{Entry, Run, RunCursor, Use};
 use crate::types::{INLINE_DATA_BYTES_MAX, SegmentId, Slot};
 
 /// How many lookups of one call may read at the same time.
@@ -105,7 +105,7 @@ impl IndexView {
 
     /// How many items the runs have, hidden ones included.
     pub(crate) fn run_items(&self) -> u64 {
-        self.runs.iter().map(|run| run.record().items).sum()
+        self.runs.iter().map(|run| run.items()).sum()
     }
 
     /// The length of the runs without compression.
@@ -119,7 +119,11 @@ impl IndexView {
             .into_iter()
             .chain(self.frozen.iter())
             .all(|memtable| memtable.lists_log_values())
-            && self.runs.iter().all(|run| run.inlines_up_to(INLINE_DATA_BYTES_MAX))
+            && self
+                .runs
+                .iter()
+                .flat_map(|run| run.files())
+                .all(|file| file.inlines_up_to(INLINE_DATA_BYTES_MAX))
     }
 
     /// The view's runs, newest first.
@@ -144,8 +148,8 @@ impl IndexView {
         for memtable in [self.active.memtable()].into_iter().chain(self.frozen.iter()) {
             keys.extend(memtable.large_keys(segment));
         }
-        for run in self.runs.iter() {
-            keys.extend(run.large_keys(segment..=segment).await?.into_iter().map(|(key, _)| key));
+        for file in self.runs.iter().flat_map(|run| run.files()) {
+            keys.extend(file.large_keys(segment..=segment).await?.into_iter().map(|(key, _)| key));
         }
         Ok(keys)
     }
@@ -244,21 +248,11 @@ impl IndexView {
     /// A cursor over the layers that overlap a range, which reads ahead for about `items` keys.
     fn page_cursor(&self, range: ScanRange<'_>, items: usize) -> MergeCursor {
         let all = self.run_items().max(1);
-        let runs = self
-            .runs
-            .iter()
-            .filter(|run| run.has_predicates() || range.overlaps(run.first_key(), run.last_key()));
+        let runs = self.runs.iter().filter(|run| run.overlaps(range));
         let runs = runs.map(|run| {
             // The run's expected share of the page, assuming that keys are spread evenly over the runs.
-            let bytes = run.record().length.saturating_mul(items as u64) / all;
-            match range.direction {
-                Direction::Forward => {
-                    LayerCursor::run(run.cursor(range.origin(), Use::Scan).expecting(bytes, range.end))
-                }
-                Direction::Backward => LayerCursor::reverse_run(
-                    ReverseRunCursor::new(run, range.end).expecting(bytes, range.start),
-                ),
-            }
+            let bytes = run.bytes().saturating_mul(items as u64) / all;
+            LayerCursor::run(RunCursor::new(run, range, Use::Scan, Some(bytes)))
         });
         let in_memory = self.active.memtable().len() as u64;
         let expected = (items as u64).saturating_mul(in_memory).div_ceil(in_memory + all) as usize;
@@ -267,7 +261,13 @@ impl IndexView {
 
     /// Walks all keys from a given bound on, including tombstones.
     pub(crate) fn cursor(&self, from: Bound<&[u8]>, purpose: Use) -> MergeCursor {
-        let runs = self.runs.iter().map(|run| LayerCursor::run(run.cursor(from, purpose)));
+        let start = match from {
+            Bound::Unbounded => Bytes::new(),
+            Bound::Included(key) => Bytes::copy_from_slice(key),
+            Bound::Excluded(key) => successor(key),
+        };
+        let range = ScanRange::forward(&start, None);
+        let runs = self.runs.iter().map(|run| LayerCursor::run(RunCursor::new(run, range, purpose, None)));
         self.merged(from, Direction::Forward, runs)
     }
 
@@ -275,15 +275,12 @@ impl IndexView {
     /// `start`, and the key at which the next run begins, if that is before `end`. The cursor is valid only below that
     /// key. Scanning in stages means that a scan over many runs with disjoint keys reads only the runs that it reaches.
     pub(crate) fn scan_stage(&self, start: &[u8], end: Option<&[u8]>) -> (MergeCursor, Option<&[u8]>) {
-        let later = self.runs.iter().map(|run| run.first_key()).filter(|first| *first > start);
+        let later = self.runs.iter().map(|run| run.start()).filter(|first| *first > start);
         let next = later.min().filter(|first| end.is_none_or(|end| *first < end));
-        let from = Bound::Included(start);
-        let runs = self
-            .runs
-            .iter()
-            .filter(|run| run.has_predicates() || (run.first_key()..=run.last_key()).contains(&start));
-        let runs = runs.map(|run| LayerCursor::run(run.cursor(from, Use::Scan).expecting(0, next.or(end))));
-        (self.merged(from, Direction::Forward, runs), next)
+        let range = ScanRange::forward(start, next.or(end));
+        let runs = self.runs.iter().filter(|run| run.overlaps(range));
+        let runs = runs.map(|run| LayerCursor::run(RunCursor::new(run, range, Use::Scan, Some(0))));
+        (self.merged(range.origin(), Direction::Forward, runs), next)
     }
 
     /// Merges the memtables with these run cursors.
@@ -317,11 +314,12 @@ impl IndexView {
 /// Looks up a key in `runs`, which are ordered newest first.
 pub(crate) async fn in_runs(runs: &[Rc<Run>], key: &[u8]) -> Result<Option<Entry>, ReadError> {
     for run in runs {
-        match run.get_now(key) {
+        let Some(file) = run.file_for(key) else { continue };
+        match file.get_now(key) {
             Now::Found(entry) => return Ok(Some(entry)),
             Now::Absent => {}
             Now::Unknown => {
-                if let Some(entry) = run.get(key).await? {
+                if let Some(entry) = file.get(key).await? {
                     return Ok(Some(entry));
                 }
             }

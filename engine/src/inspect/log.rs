@@ -283,8 +283,10 @@ impl LogReport {
                 let Some(file) = open_named(directory, &run.file, shard.shard, findings)? else { continue };
                 let (older_keys, older_omitted) = (lost.keys.clone(), lost.omitted);
                 let mut found = inspect_run(file.as_ref(), &run.file, context, &mut |item| {
+                    let is_in_use =
+                        run.ranges.is_empty() || run.ranges.iter().any(|range| range.contains(item.key));
                     // Only data keys point into the log, and a key of another space cannot hide a data key.
-                    if run.space == Space::DATA {
+                    if run.space == Space::DATA && is_in_use {
                         lost.check(&item);
                     }
                     Ok(())

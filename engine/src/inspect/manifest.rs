@@ -19,6 +19,8 @@ use crate::manifest::{
     ShardRecord,
 };
 use crate::manifest_record::Contents;
+use crate::range::KeyRange;
+use crate::run::PlacedFile;
 use crate::types::{HardState, Index, LogId, ReplicaId, SegmentId, ShardId, Space, Term};
 
 /// The size limit for reading a frame. Valid frames are far shorter.
@@ -56,7 +58,7 @@ pub struct ShardSummary {
     pub suspect: Option<String>,
 }
 
-/// A run of a shard's index.
+/// A file of a run.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct RunSummary {
     /// The key space to which it belongs.
@@ -74,6 +76,12 @@ pub struct RunSummary {
     pub root: u64,
     /// The number of keys, including tombstones.
     pub items: u64,
+    /// Whether the file belongs to the same run as the previous one.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub continues_run: bool,
+    /// The key ranges of the file that are in use; empty if all of it is.
+    #[serde(skip)]
+    pub ranges: Vec<KeyRange>,
 }
 
 /// Where the metadata of a shard's checkpoint is.
@@ -112,13 +120,15 @@ impl From<&ShardRecord> for ShardSummary {
                 root: file.root,
             },
         };
-        let runs = record.runs.iter().map(|run| RunSummary {
+        let runs = record.runs.iter().map(|PlacedFile { file: run, placement }| RunSummary {
             space: run.space,
             file: format!("{}{}-{}", crate::run::RUN_PREFIX, record.shard.0, run.number),
             number: run.number,
             length: run.length,
             root: run.root,
             items: run.items,
+            continues_run: placement.continues_run,
+            ranges: placement.ranges.clone(),
         });
         Self {
             shard: record.shard,

@@ -224,6 +224,15 @@ impl Blocks {
         u32::try_from(low - 1).ok()
     }
 
+    /// The number of blocks that may hold a key below `end`.
+    pub(super) fn count_below(&self, end: &[u8]) -> u32 {
+        let Some(block) = self.find_before(end) else { return 0 };
+        let group = block as usize / GROUP;
+        let starts_at_end =
+            end.strip_prefix(self.prefix(&self.groups[group])) == Some(self.own(group, block as usize));
+        block + u32::from(!starts_at_end)
+    }
+
     fn prefix(&self, group: &Group) -> &[u8] {
         &self.bytes[group.start..group.start + group.prefix as usize]
     }

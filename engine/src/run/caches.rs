@@ -22,6 +22,8 @@ pub(crate) struct RunCaches {
     filter_bytes: Cell<usize>,
     /// The number of runs opened so far, which gives each a unique ID in the cache.
     pub(super) opened: Cell<u32>,
+    /// The size of the retired files that readers keep from being deleted.
+    pub(crate) retired_bytes: Cell<u64>,
 }
 
 impl RunCaches {
@@ -36,6 +38,7 @@ impl RunCaches {
             filter_bytes_max: filter_bytes,
             filter_bytes: Cell::new(0),
             opened: Cell::new(0),
+            retired_bytes: Cell::new(0),
         })
     }
 

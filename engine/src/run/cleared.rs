@@ -6,7 +6,7 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
-use super::{Now, Run, block, envelope};
+use super::{Now, RunFile, block, envelope};
 
 /// Skipping fewer blocks saves less than the additional read costs.
 const SKIPPED_MIN: u32 = 4;
@@ -27,8 +27,8 @@ impl ClearedBlocks {
     }
 }
 
-impl Run {
-    /// Like [`Run::get_now`], but also counts the key's item as deleted. The caller writes a tombstone into the
+impl RunFile {
+    /// Like [`RunFile::get_now`], but also counts the key's item as deleted. The caller writes a tombstone into the
     /// memtable that owns `deleted`. That memtable must not have the key yet, so that no item counts twice.
     pub(crate) fn get_to_delete(&self, key: &[u8], deleted: &DeletedItems) -> Now {
         let Some(number) = self.locate(key) else { return Now::Absent };

@@ -2,28 +2,34 @@
 //!
 //! A block's header and checksum name its file. So the sender verifies each block and seals it for [`IN_TRANSIT`],
 //! and the receiver verifies that and seals it for its own file. The positions of the blocks stay the same.
+//!
+//! A placement other than the default precedes the first block: a checksum (u64), [`PLACEMENT_MAGIC`] where a block has
+//! its own magic number, and the placement as a string.
 
 use std::io;
 use std::path::Path;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use krita_runtime::{BLOCK_SIZE, Runtime, TaskClass};
+use krita_runtime::{BLOCK_SIZE, ByteReader, Runtime, TaskClass};
 
 use super::envelope::{BlockKind, Envelope, check, fold, seal};
 use super::footer::Footer;
 use super::source::Walk;
-use super::{Run, RunFormat, RunIdentity, RunRecord, RunWriter, read_footer};
+use super::{Placement, RunFile, RunFormat, RunIdentity, RunRecord, RunWriter, read_footer};
 use crate::error::ReadError;
-use crate::format::COMPRESSED_VERSION;
+use crate::format::{COMPRESSED_VERSION, DiskFields as _, checksum, put_string};
 use crate::types::{INLINE_DATA_BYTES_MAX, LogId, ShardId, Space};
+
+const PLACEMENT_MAGIC: &[u8] = b"KPLC";
 
 const IN_TRANSIT: RunIdentity =
     RunIdentity { log: LogId(0), shard: ShardId(0), space: Space::DATA, number: 0, nonce: 0 };
 
 /// A run that is being read for a copy.
 pub(crate) struct RunExport {
-    run: Rc<Run>,
+    run: Rc<RunFile>,
+    placement: Placement,
     position: u64,
     /// The combined checksum of the blocks before `position`.
     root: u64,
@@ -32,16 +38,22 @@ pub(crate) struct RunExport {
 /// A copy that is being written.
 pub(crate) struct RunImport {
     writer: RunWriter,
+    placement: Placement,
     position: u64,
     footer: Option<Footer>,
 }
 
 impl RunExport {
-    /// `None` if the run has an older format, or [`Run::large_keys`] does not list all of its values in the log.
-    pub(crate) fn new(run: &Rc<Run>) -> Option<Self> {
+    /// `None` if the run has an older format, or [`RunFile::large_keys`] does not list all of its values in the log.
+    pub(crate) fn new(run: &Rc<RunFile>, placement: Placement) -> Option<Self> {
         let is_portable =
             run.footer.format == RunFormat::Compressed && run.inlines_up_to(INLINE_DATA_BYTES_MAX);
-        is_portable.then(|| Self { run: run.clone(), position: 0, root: run.source.identity.nonce })
+        is_portable.then(|| Self {
+            run: run.clone(),
+            placement,
+            position: 0,
+            root: run.source.identity.nonce,
+        })
     }
 
     pub(crate) fn record(&self) -> &RunRecord {
@@ -76,6 +88,13 @@ impl RunExport {
             seal(&mut out, start, &IN_TRANSIT, 0, &content);
         }
         self.position += out.len() as u64;
+        if start == 0 && !self.placement.is_default() {
+            let mut placement = Vec::new();
+            self.placement.encode(&mut placement);
+            let mut prefix = [&checksum(0, &placement).to_le_bytes(), PLACEMENT_MAGIC].concat();
+            put_string(&mut prefix, &placement);
+            out.splice(..0, prefix);
+        }
         Ok(out.into())
     }
 }
@@ -87,11 +106,14 @@ impl RunImport {
         identity: RunIdentity,
     ) -> io::Result<Self> {
         let writer = RunWriter::create(runtime, directory, identity, RunFormat::Compressed, 0).await?;
-        Ok(Self { writer, position: 0, footer: None })
+        Ok(Self { writer, placement: Placement::default(), position: 0, footer: None })
     }
 
     /// Verifies and writes what [`RunExport::next`] has returned. The future must not be dropped.
     pub(crate) async fn add(&mut self, mut blocks: &[u8]) -> io::Result<()> {
+        if self.position == 0 && blocks.get(8..12) == Some(PLACEMENT_MAGIC) {
+            (self.placement, blocks) = split_placement(blocks).ok_or_else(invalid)?;
+        }
         while !blocks.is_empty() {
             let block = check(blocks, self.position, &IN_TRANSIT, 0)
                 .filter(|_| !self.is_complete())
@@ -109,6 +131,10 @@ impl RunImport {
         Ok(())
     }
 
+    pub(crate) fn placement(&self) -> &Placement {
+        &self.placement
+    }
+
     pub(crate) fn is_complete(&self) -> bool {
         self.footer.is_some()
     }
@@ -117,6 +143,14 @@ impl RunImport {
     pub(crate) async fn finish(self) -> io::Result<RunRecord> {
         self.writer.finish_copy(self.footer.ok_or_else(invalid)?).await
     }
+}
+
+fn split_placement(bytes: &[u8]) -> Option<(Placement, &[u8])> {
+    let mut reader = ByteReader::new(bytes);
+    let sum = reader.u64()?;
+    reader.take(PLACEMENT_MAGIC.len())?;
+    let encoded = reader.string().filter(|encoded| checksum(0, encoded) == sum)?;
+    Some((Placement::decode(&mut ByteReader::new(encoded))?, reader.rest()))
 }
 
 fn invalid() -> io::Error {

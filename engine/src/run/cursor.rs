@@ -1,4 +1,4 @@
-//! Walks a run in ascending key order.
+//! Walks a run's file in ascending key order.
 
 use std::ops::Bound;
 use std::rc::Rc;
@@ -7,15 +7,17 @@ use bytes::Bytes;
 
 use super::block::{BlockCursor, Malformed};
 use super::read_ahead::{ReadAhead, Use};
-use super::{Entry, Run};
+use super::{Entry, RunFile};
 use crate::error::ReadError;
 use crate::range::Direction;
 
-/// A position in a run. The cursor keeps the run's file from being deleted.
-pub(crate) struct RunCursor {
+/// A position in a file. The cursor keeps the file from being deleted.
+pub(crate) struct FileCursor {
     reader: ReadAhead,
     /// The block to read next.
     next: u32,
+    /// The first block that is not read.
+    end: u32,
     /// The bound at which to start reading block `next`.
     from: Bound<Bytes>,
     block: Option<BlockCursor>,
@@ -23,19 +25,27 @@ pub(crate) struct RunCursor {
     done: Option<Vec<u8>>,
 }
 
-impl RunCursor {
-    pub(super) fn new(run: &Rc<Run>, from: Bound<&[u8]>, purpose: Use) -> Self {
+impl FileCursor {
+    pub(super) fn new(run: &Rc<RunFile>, from: Bound<&[u8]>, purpose: Use) -> Self {
         let next = match from {
             Bound::Unbounded => 0,
             Bound::Included(key) | Bound::Excluded(key) => run.blocks.find_before(key).unwrap_or(0),
         };
         let reader = ReadAhead::new(run, purpose, Direction::Forward);
-        Self { reader, next, from: from.map(Bytes::copy_from_slice), block: None, done: None }
+        Self {
+            reader,
+            next,
+            end: run.blocks.count(),
+            from: from.map(Bytes::copy_from_slice),
+            block: None,
+            done: None,
+        }
     }
 
-    /// Sizes the first read for a scan of about `bytes`, and stops read-ahead at the key `end`.
-    pub(crate) fn expecting(mut self, bytes: u64, end: Option<&[u8]>) -> Self {
-        self.reader.expect(bytes, end);
+    /// Sizes the first read for a scan of about `bytes`, and ends the cursor with the last block below `end`.
+    pub(crate) fn expecting(mut self, bytes: Option<u64>, end: Option<&[u8]>) -> Self {
+        self.end = end.map_or(self.end, |end| self.run().blocks.count_below(end));
+        self.reader.expect(bytes, self.end.saturating_sub(1));
         self
     }
 
@@ -50,7 +60,7 @@ impl RunCursor {
         Ok(item.map(|(key, entry)| (key, self.run().footer.resolve(entry))))
     }
 
-    pub(crate) fn run(&self) -> &Run {
+    pub(crate) fn run(&self) -> &RunFile {
         self.reader.run()
     }
 
@@ -78,7 +88,7 @@ impl RunCursor {
                 }
             }
             self.next = self.reader.first_needed(self.next);
-            if self.next >= self.reader.run().blocks.count() {
+            if self.next >= self.end {
                 return Ok(None);
             }
             let bytes = self.reader.load(self.next).await?;

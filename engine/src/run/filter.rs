@@ -59,7 +59,14 @@ impl Filter {
     }
 
     pub(super) fn add(&mut self, key: &[u8]) {
-        let hash = checksum(self.nonce, key);
+        self.add_hash(self.hash(key));
+    }
+
+    pub(super) fn hash(&self, key: &[u8]) -> u64 {
+        checksum(self.nonce, key)
+    }
+
+    pub(super) fn add_hash(&mut self, hash: u64) {
         let line = line_of(hash, self.lines.len());
         for (word, mask) in probes(hash) {
             self.lines[line].0[word] |= mask;

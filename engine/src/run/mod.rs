@@ -1,7 +1,7 @@
-//! Runs (SSTables): immutable sorted files of slots, which form the lower layers of a shard's index. A slot holds an
-//! inline value or a pointer into the log.
+//! Runs, the lower layers of a shard's index, and their immutable sorted files of slots (SSTables). A slot holds an
+//! inline value or a pointer into the log. [`slices`] composes a run of files; this module reads one file.
 //!
-//! A run is written sequentially and flushed with its directory entry before it is published in the manifest, whose
+//! A file is written sequentially and flushed with its directory entry before it is published in the manifest, whose
 //! record has a checksum of the entire file. A Bloom filter and a compact block index stay in memory, so a point lookup
 //! reads at most one block.
 //!
@@ -45,9 +45,12 @@ mod envelope;
 mod filter;
 mod footer;
 pub(crate) mod inspect;
+mod placement;
 mod read_ahead;
 mod reverse;
 mod sample;
+mod slice_cursor;
+mod slices;
 mod source;
 mod table;
 #[cfg(test)]
@@ -61,25 +64,28 @@ pub(crate) use block::HAS_DEADLINE;
 pub(crate) use caches::RunCaches;
 pub(crate) use cleared::DeletedItems;
 pub(crate) use copy::{RunExport, RunImport};
-pub(crate) use cursor::RunCursor;
 #[cfg(test)]
 pub(crate) use envelope::RUN_HEADER_BYTES;
 pub(crate) use envelope::{BlockKind, RUN_MAGIC};
 #[cfg(test)]
 pub(crate) use footer::FOOTER_BYTES;
+pub(crate) use placement::{PlacedFile, Placement, assemble, records};
 pub(crate) use read_ahead::Use;
-pub(crate) use reverse::ReverseRunCursor;
 pub(crate) use sample::{Sample, Sampler};
-pub(crate) use writer::RunWriter;
+pub(crate) use slice_cursor::RunCursor;
+pub(crate) use slices::{Run, Slice, splice};
+pub(crate) use writer::{FILE_ITEMS_MAX, RunWriter};
 
 use block::BlockCursor;
 use blocks::{Blocks, BlocksDecoder};
 use caches::FilterLease;
 use cleared::ClearedBlocks;
+use cursor::FileCursor;
 use envelope::{content_seed, fold};
 use filter::Filter;
 use footer::Footer;
-use source::{RunFile, Walk};
+use reverse::ReverseFileCursor;
+use source::{Source, Walk};
 
 /// How many blocks of an index are decoded without a pause.
 const STEP_BLOCKS: usize = 1024;
@@ -182,7 +188,7 @@ pub(crate) fn parse_name(path: &Path) -> Option<(ShardId, u64)> {
     Some((ShardId(shard.parse().ok()?), number.parse().ok()?))
 }
 
-/// What the manifest records of a run.
+/// Identifies the contents of a run's file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct RunRecord {
     /// The key space to which it belongs.
@@ -209,9 +215,9 @@ pub(crate) enum Now {
 /// A read of a data block that is in progress. Any of its readers can drive it, and it ends with the last.
 type BlockRead = WeakShared<LocalBoxFuture<'static, Result<Bytes, ReadError>>>;
 
-/// An open run. A retired run's file is deleted with its last reference.
-pub(crate) struct Run {
-    source: RunFile,
+/// An open file of a run. Once retired, it is deleted with its last reference.
+pub(crate) struct RunFile {
+    source: Source,
     record: RunRecord,
     footer: Footer,
     seed: u64,
@@ -230,7 +236,7 @@ pub(crate) struct Run {
     sample: RefCell<Option<Sample>>,
 }
 
-impl Run {
+impl RunFile {
     /// Reads and verifies everything except the data blocks. If the filter exceeds the budget of `caches`, it is not
     /// loaded, and looking up an absent key then reads a block.
     pub(crate) async fn open(
@@ -241,7 +247,7 @@ impl Run {
         caches: &Rc<RunCaches>,
         decode_predicate: DecodePredicate,
     ) -> Result<Rc<Self>, ReadError> {
-        let source = RunFile::open(runtime, directory, identity, &record).await?;
+        let source = Source::open(runtime, directory, identity, &record).await?;
         let (footer, footer_sum) = read_footer(&source, &record).await?;
         let seed = content_seed(identity.nonce, footer.salt);
         let filter_bytes = usize::try_from(footer.filter_bytes).ok().filter(|_| identity.uses_filter());
@@ -373,7 +379,7 @@ impl Run {
         count.saturating_mul(u64::from(last - first + 1)) / u64::from(self.blocks.count())
     }
 
-    /// Like [`Run::share_within`], without the first and the last block, which may be mostly outside the range.
+    /// Like [`RunFile::share_within`], without the first and the last block, which may be mostly outside the range.
     pub(crate) fn share_inside(&self, count: u64, range: ScanRange<'_>) -> u64 {
         let two_blocks = count.saturating_mul(2).div_ceil(u64::from(self.blocks.count()).max(1));
         self.share_within(count, range).saturating_sub(two_blocks)
@@ -443,8 +449,8 @@ impl Run {
     }
 
     /// Walks the run in key order from a bound.
-    pub(crate) fn cursor(self: &Rc<Self>, from: Bound<&[u8]>, purpose: Use) -> RunCursor {
-        RunCursor::new(self, from, purpose)
+    fn cursor(self: &Rc<Self>, from: Bound<&[u8]>, purpose: Use) -> FileCursor {
+        FileCursor::new(self, from, purpose)
     }
 
     /// The log bytes (regions and keys) that this run's slots point to, by segment, including slots that newer layers
@@ -528,13 +534,15 @@ impl Run {
 
     /// Marks the run as replaced in the manifest. Its file is deleted with its last reference.
     pub(crate) fn retire(&self) {
-        self.retired.set(true);
+        if !self.retired.replace(true) {
+            self.caches.retired_bytes.update(|bytes| bytes + self.record.length);
+        }
     }
 }
 
-/// Removes a block from [`Run::reading`] when its read ends or is dropped.
+/// Removes a block from [`RunFile::reading`] when its read ends or is dropped.
 struct ReadingEntry {
-    run: Rc<Run>,
+    run: Rc<RunFile>,
     block: u32,
 }
 
@@ -544,11 +552,12 @@ impl Drop for ReadingEntry {
     }
 }
 
-impl Drop for Run {
+impl Drop for RunFile {
     fn drop(&mut self) {
         if !self.retired.get() {
             return;
         }
+        self.caches.retired_bytes.update(|bytes| bytes - self.record.length);
         let (runtime, path) = (self.source.runtime.clone(), self.source.path.clone());
         self.source.runtime.spawn(TaskClass::Background, "run removal", async move {
             // If this fails, recovery deletes the file.
@@ -578,7 +587,7 @@ struct Parts {
     index: Vec<u8>,
 }
 
-async fn read_footer(source: &RunFile, record: &RunRecord) -> Result<(Footer, u64), ReadError> {
+async fn read_footer(source: &Source, record: &RunRecord) -> Result<(Footer, u64), ReadError> {
     let unit = BLOCK_SIZE as u64;
     let position = record.length.checked_sub(unit).filter(|position| position.is_multiple_of(unit));
     let position =

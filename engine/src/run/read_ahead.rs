@@ -5,7 +5,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 use krita_runtime::{BLOCK_SIZE, TaskClass};
 
-use super::Run;
+use super::RunFile;
 use crate::error::ReadError;
 use crate::range::Direction;
 
@@ -28,7 +28,7 @@ pub(crate) enum Use {
 
 /// The block reader of one cursor. It keeps the run's file from being deleted.
 pub(super) struct ReadAhead {
-    run: Rc<Run>,
+    run: Rc<RunFile>,
     purpose: Use,
     direction: Direction,
     /// Bytes read for the blocks from `buffer_from` on.
@@ -41,7 +41,7 @@ pub(super) struct ReadAhead {
 }
 
 impl ReadAhead {
-    pub(super) fn new(run: &Rc<Run>, purpose: Use, direction: Direction) -> Self {
+    pub(super) fn new(run: &Rc<RunFile>, purpose: Use, direction: Direction) -> Self {
         let read_bytes_max = match purpose {
             Use::Scan => 0,
             Use::Merge | Use::Rewrite => MERGE_BYTES,
@@ -54,7 +54,7 @@ impl ReadAhead {
         Self { run, purpose, direction, buffer, buffer_from: 0, read_bytes_max, limit }
     }
 
-    pub(super) fn run(&self) -> &Run {
+    pub(super) fn run(&self) -> &RunFile {
         &self.run
     }
 
@@ -63,14 +63,14 @@ impl ReadAhead {
         if self.purpose == Use::Rewrite { self.run.cleared.skip(block) } else { block }
     }
 
-    /// Sizes the first read for a scan of about `bytes`, and stops read-ahead at the key `limit`.
-    pub(super) fn expect(&mut self, bytes: u64, limit: Option<&[u8]>) {
-        // Add one block, because the scan may begin in the middle of a block.
-        let bytes = usize::try_from(bytes).unwrap_or(SCAN_BYTES).saturating_add(BLOCK_SIZE);
-        self.read_bytes_max = bytes.min(SCAN_BYTES);
-        if let Some(limit) = limit {
-            self.limit = self.run.blocks.find_before(limit).unwrap_or(0);
+    /// Sizes the first read for a scan of about `bytes`, and stops read-ahead at the block `limit`.
+    pub(super) fn expect(&mut self, bytes: Option<u64>, limit: u32) {
+        if let Some(bytes) = bytes {
+            // Add one block, because the scan may begin in the middle of a block.
+            let bytes = usize::try_from(bytes).unwrap_or(SCAN_BYTES).saturating_add(BLOCK_SIZE);
+            self.read_bytes_max = bytes.min(SCAN_BYTES);
         }
+        self.limit = limit;
     }
 
     /// The bytes of a block, checked. The future may be dropped at any time.

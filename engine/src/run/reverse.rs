@@ -1,4 +1,4 @@
-//! Walks a run in descending key order.
+//! Walks a run's file in descending key order.
 //!
 //! Keys are prefix-compressed, so a block can be decoded only forwards, from a restart. As in Pebble's block iterator,
 //! the cursor decodes the keys of one restart group at a time and returns them last first. It decodes an entry only
@@ -11,18 +11,20 @@ use bytes::Bytes;
 
 use super::block::{Items, Malformed, RESTART_ITEMS, Varints};
 use super::read_ahead::{ReadAhead, Use};
-use super::{Entry, Run};
+use super::{Entry, RunFile};
 use crate::error::ReadError;
 use crate::range::Direction;
 
 /// Space for the keys of a typical restart group.
 const GROUP_KEY_BYTES: usize = 1 << 10;
 
-/// A position in a run that moves towards its first key. The cursor keeps the run's file from being deleted.
-pub(crate) struct ReverseRunCursor {
+/// A position in a file that moves towards its first key. The cursor keeps the run's file from being deleted.
+pub(crate) struct ReverseFileCursor {
     reader: ReadAhead,
     /// The number of blocks that are not yet completely read. The cursor is in the highest of them.
     blocks_left: u32,
+    /// The lowest block that is read.
+    lowest: u32,
     block: Option<ReverseBlockCursor>,
     /// Only keys below this one are returned.
     end: Option<Box<[u8]>>,
@@ -30,27 +32,28 @@ pub(crate) struct ReverseRunCursor {
     done: Option<Vec<u8>>,
 }
 
-impl ReverseRunCursor {
+impl ReverseFileCursor {
     /// A cursor for a scan that begins with the last key below `end`.
-    pub(crate) fn new(run: &Rc<Run>, end: Option<&[u8]>) -> Self {
+    pub(crate) fn new(run: &Rc<RunFile>, end: Option<&[u8]>) -> Self {
         let blocks_left = match end {
-            Some(end) => run.blocks.find_before(end).map_or(0, |block| block + 1),
+            Some(end) => run.blocks.count_below(end),
             None => run.blocks.count(),
         };
         let reader = ReadAhead::new(run, Use::Scan, Direction::Backward);
-        Self { reader, blocks_left, block: None, end: end.map(Box::from), done: None }
+        Self { reader, blocks_left, lowest: 0, block: None, end: end.map(Box::from), done: None }
     }
 
-    /// Sizes the first read for a scan of about `bytes`, and stops read-ahead at the key `start`.
-    pub(crate) fn expecting(mut self, bytes: u64, start: &[u8]) -> Self {
-        self.reader.expect(bytes, Some(start));
+    /// Sizes the first read for a scan of about `bytes`, and ends the cursor with the block of `start`.
+    pub(crate) fn expecting(mut self, bytes: Option<u64>, start: &[u8]) -> Self {
+        self.lowest = self.run().blocks.find_before(start).unwrap_or(0);
+        self.reader.expect(bytes, self.lowest);
         self
     }
 
     /// Returns the next lower key and its entry, or `None` once the run is exhausted. After an error, every call fails.
     /// The future may be dropped at any time.
     pub(crate) async fn next(&mut self) -> Result<Option<(Bytes, Entry)>, ReadError> {
-        while let Some(number) = self.blocks_left.checked_sub(1) {
+        while let Some(number) = self.blocks_left.checked_sub(1).filter(|number| *number >= self.lowest) {
             let found = match &mut self.block {
                 Some(block) => block.next(),
                 None => {
@@ -69,7 +72,7 @@ impl ReverseRunCursor {
         Ok(None)
     }
 
-    pub(crate) fn run(&self) -> &Run {
+    pub(crate) fn run(&self) -> &RunFile {
         self.reader.run()
     }
 

@@ -4,13 +4,13 @@
 //! is stratified: the run's keys and values are laid end to end and divided into equal strata, and each stratum
 //! contributes the key at a random byte. A value that fills a tenth of the run thus has a tenth of the points.
 //!
-//! Samples are not stored. A run gets its sample while it is written, or from [`Run::read_sample`] after a restart.
+//! Samples are not stored. A run gets its sample while it is written, or from [`RunFile::read_sample`] after a restart.
 
 use bytes::Bytes;
 use krita_runtime::TaskClass;
 
 use super::block::{BlockCursor, Malformed};
-use super::{Entry, Run};
+use super::{Entry, RunFile};
 use crate::error::ReadError;
 use crate::types::Slot;
 
@@ -23,7 +23,11 @@ const STRATUM_BYTES_MIN: u64 = 1 << 10;
 /// How many blocks of a run are read at most to sample it.
 const BLOCKS_READ_MAX: u32 = 2_048;
 
-/// The sample of one run.
+/// The files of a run share its points and its blocks to read, but each gets at least these.
+const FILE_POINTS_MIN: usize = 32;
+const FILE_BLOCKS_MIN: u32 = 32;
+
+/// The sample of one file.
 #[derive(Clone, Debug)]
 pub(crate) struct Sample {
     /// The total bytes of the run's keys and values.
@@ -39,6 +43,8 @@ pub(crate) struct Sample {
 pub(crate) struct Sampler {
     bytes: u64,
     stratum_bytes: u64,
+    /// An even number.
+    points_max: usize,
     /// The sampled key of each stratum so far.
     points: Vec<Bytes>,
     /// The offset of the next stratum's point.
@@ -46,14 +52,21 @@ pub(crate) struct Sampler {
     random: u64,
 }
 
-impl Default for Sampler {
-    fn default() -> Self {
-        let next_point = STRATUM_BYTES_MIN / 2;
-        Self { bytes: 0, stratum_bytes: STRATUM_BYTES_MIN, points: Vec::new(), next_point, random: 0 }
-    }
-}
-
 impl Sampler {
+    /// A sampler for one file of a run that has about this many.
+    pub(crate) fn new(files: usize) -> Self {
+        let points_max = (POINTS_MAX / files).max(FILE_POINTS_MIN).next_multiple_of(2);
+        let next_point = STRATUM_BYTES_MIN / 2;
+        Self {
+            bytes: 0,
+            stratum_bytes: STRATUM_BYTES_MIN,
+            points_max,
+            points: Vec::new(),
+            next_point,
+            random: 0,
+        }
+    }
+
     /// Adds the next entry of the run.
     #[inline]
     pub(crate) fn add(&mut self, key: &[u8], entry: &Entry) {
@@ -75,7 +88,7 @@ impl Sampler {
     fn add_points(&mut self, key: Bytes) {
         while self.next_point < self.bytes {
             self.points.push(key.clone());
-            if self.points.len() == POINTS_MAX {
+            if self.points.len() == self.points_max {
                 let points = std::mem::take(&mut self.points);
                 self.points = points.chunks(2).map(|pair| pair[self.below(2) as usize].clone()).collect();
                 self.stratum_bytes *= 2;
@@ -102,7 +115,7 @@ impl Sample {
     }
 }
 
-impl Run {
+impl RunFile {
     /// Gives the run the sample that was taken while it was written.
     pub(crate) fn set_sample(&self, sample: Sample) {
         self.sample.replace(Some(sample));
@@ -133,6 +146,14 @@ impl Run {
         sample.as_ref().filter(|sample| sample.is_checked).map(|sample| sample.live_bytes(is_hidden))
     }
 
+    /// The part of the file's length that newer runs are known to hide.
+    pub(crate) fn hidden_bytes(&self) -> u64 {
+        self.sample.borrow().as_ref().map_or(0, |sample| {
+            let live: u64 = sample.live.iter().map(|(_, points)| points).sum();
+            self.record.length * (sample.points - live) / sample.points.max(1)
+        })
+    }
+
     /// The bytes of all keys and values, hidden or not. Without a sample, this includes the file's overhead.
     pub(crate) fn data_bytes(&self) -> u64 {
         let stored = || self.footer.plain_bytes + self.segments.values().sum::<u64>();
@@ -140,19 +161,19 @@ impl Run {
     }
 
     /// Returns the sampled keys that may be live. If the run has no sample, takes one from disk, bypassing the block
-    /// cache. An unreadable run counts as entirely live, and only scrubbing reports it.
-    pub(crate) async fn sampled_keys(&self) -> Vec<Box<[u8]>> {
+    /// cache. An unreadable run counts as entirely live, and only scrubbing reports it. The run has `files` files.
+    pub(crate) async fn sampled_keys(&self, files: usize) -> Vec<Box<[u8]>> {
         if self.sample.borrow().is_none() {
-            let unreadable = |_| Sample { bytes: self.data_bytes(), ..Sampler::default().finish() };
-            self.set_sample(self.read_sample().await.unwrap_or_else(unreadable));
+            let unreadable = |_| Sample { bytes: self.data_bytes(), ..Sampler::new(1).finish() };
+            self.set_sample(self.read_sample(files).await.unwrap_or_else(unreadable));
         }
         self.sample.borrow().iter().flat_map(|sample| &sample.live).map(|(key, _)| key.clone()).collect()
     }
 
     /// Samples evenly spaced blocks.
-    async fn read_sample(&self) -> Result<Sample, ReadError> {
-        let (mut sampler, mut read_bytes, mut log_bytes) = (Sampler::default(), 0, 0);
-        let step = self.blocks.count().div_ceil(BLOCKS_READ_MAX).max(1);
+    async fn read_sample(&self, files: usize) -> Result<Sample, ReadError> {
+        let (mut sampler, mut read_bytes, mut log_bytes) = (Sampler::new(files), 0, 0);
+        let step = self.blocks.count().div_ceil((BLOCKS_READ_MAX / files as u32).max(FILE_BLOCKS_MIN)).max(1);
         for block in (0..self.blocks.count()).step_by(step as usize) {
             let (position, length) = self.place(block)?;
             let bytes = self.source.read(TaskClass::Background, position, length).await?;
@@ -181,7 +202,7 @@ mod tests {
 
     /// The sample of keys of 8 bytes with values of these sizes.
     fn sample_of(value_bytes: impl Iterator<Item = usize>) -> Sample {
-        let mut sampler = Sampler::default();
+        let mut sampler = Sampler::new(1);
         for (key, bytes) in (0_u64..).zip(value_bytes) {
             let content = SlotContent::Inline(vec![0; bytes].into());
             let slot = Slot { version: Index(1), checksum: 0, content, deadline: Deadline::NONE };

@@ -16,15 +16,15 @@ const WALK_BYTES: usize = 256 << 10;
 /// How many bytes a walk processes between two pauses.
 const SLICE_BYTES: usize = 16 << 10;
 
-/// A run's file.
-pub(super) struct RunFile {
+/// The descriptor and the identity of a run's file.
+pub(super) struct Source {
     pub(super) runtime: Runtime,
     file: File,
     pub(super) path: PathBuf,
     pub(super) identity: RunIdentity,
 }
 
-impl RunFile {
+impl Source {
     /// Opens the run's file. Fails unless it exists and has the length given in the manifest's record.
     pub(super) async fn open(
         runtime: &Runtime,

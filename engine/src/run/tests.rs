@@ -23,7 +23,7 @@ const IDENTITY: RunIdentity =
 const FORMATS: [RunFormat; 2] = [RunFormat::Plain, RunFormat::Compressed];
 
 type Model = BTreeMap<Bytes, Entry>;
-type SimRun = Rc<Run>;
+type SimRun = Rc<RunFile>;
 
 struct World {
     simulation: Simulation,
@@ -66,7 +66,7 @@ impl World {
         let caches = caches.clone();
         self.run(move |runtime| async move {
             let directory = PathBuf::from(DIRECTORY);
-            Run::open(&runtime, &directory, IDENTITY, record, &caches, |_| None).await
+            RunFile::open(&runtime, &directory, IDENTITY, record, &caches, |_| None).await
         })
     }
 
@@ -91,7 +91,7 @@ impl World {
         self.take(run.cursor(from, purpose), items_max)
     }
 
-    fn take(&self, mut cursor: RunCursor, items_max: usize) -> Result<Vec<(Bytes, Entry)>, ReadError> {
+    fn take(&self, mut cursor: FileCursor, items_max: usize) -> Result<Vec<(Bytes, Entry)>, ReadError> {
         self.run(move |_| async move {
             let mut items = Vec::new();
             while items.len() < items_max
@@ -106,7 +106,7 @@ impl World {
     /// Returns up to `items_max` items in descending key order.
     fn take_backward(
         &self,
-        mut cursor: ReverseRunCursor,
+        mut cursor: ReverseFileCursor,
         items_max: usize,
     ) -> Result<Vec<(Bytes, Entry)>, ReadError> {
         self.run(move |_| async move {
@@ -278,7 +278,7 @@ proptest! {
         for end in ends.map(|key| Some(&key[..])).chain([None]) {
             let right = model.iter().rev().filter(|(key, _)| end.is_none_or(|end| key[..] < *end));
             let right: Vec<_> = right.map(|(key, entry)| (key.clone(), entry.clone())).collect();
-            prop_assert_eq!(world.take_backward(ReverseRunCursor::new(&run, end), usize::MAX).unwrap(), right);
+            prop_assert_eq!(world.take_backward(ReverseFileCursor::new(&run, end), usize::MAX).unwrap(), right);
         }
         let mut segments = BTreeMap::new();
         let mut many: BTreeMap<SegmentId, Vec<(Bytes, Slot)>> = BTreeMap::new();
@@ -466,7 +466,7 @@ fn scan_reads_ahead_by_its_expected_size_but_not_past_its_end_key() {
         let end = end.map(|end| model.keys().nth(end).unwrap().clone());
         let before = world.simulation.statistics();
         let bytes = record.length * items as u64 / record.items;
-        let cursor = run.cursor(Bound::Unbounded, Use::Scan).expecting(bytes, end.as_deref());
+        let cursor = run.cursor(Bound::Unbounded, Use::Scan).expecting(Some(bytes), end.as_deref());
         assert_eq!(world.take(cursor, items.min(100)).unwrap().len(), items.min(100));
         let after = world.simulation.statistics();
         (after.disk_reads - before.disk_reads, (after.disk_read_bytes - before.disk_read_bytes) >> 10)
@@ -485,7 +485,7 @@ fn backward_seek_finds_the_predecessor_of_every_key() {
     let (_, run) = world.written(&model);
     let mut before = None;
     for (key, entry) in model {
-        let found = world.take_backward(ReverseRunCursor::new(&run, Some(&key)), 1).unwrap().pop();
+        let found = world.take_backward(ReverseFileCursor::new(&run, Some(&key)), 1).unwrap().pop();
         assert_eq!(found, before.replace((key, entry)));
     }
 }
@@ -497,7 +497,8 @@ fn backward_scan_reads_ahead_but_not_below_its_start() {
     let record = world.write(IDENTITY, &model, 15_000);
     let read = |bytes: u64, start: usize, items: usize| {
         let run = world.open(record, &RunCaches::new(4 << 20, 1 << 20)).unwrap();
-        let cursor = ReverseRunCursor::new(&run, None).expecting(bytes, model.keys().nth(start).unwrap());
+        let cursor =
+            ReverseFileCursor::new(&run, None).expecting(Some(bytes), model.keys().nth(start).unwrap());
         let before = world.simulation.statistics();
         assert_eq!(world.take_backward(cursor, items).unwrap().len(), items);
         let after = world.simulation.statistics();
@@ -549,7 +550,7 @@ fn empty_run_is_valid() {
     let (record, run) = world.written(&Model::new());
     assert_eq!((record.items, run.get_now(b""), run.get_now(b"k")), (0, Now::Absent, Now::Absent));
     assert_eq!(world.walk(&run, Bound::Unbounded, Use::Scan, 1).unwrap(), []);
-    assert_eq!(world.take_backward(ReverseRunCursor::new(&run, None), 1).unwrap(), []);
+    assert_eq!(world.take_backward(ReverseFileCursor::new(&run, None), 1).unwrap(), []);
     world.verify(&run).unwrap();
 }
 

@@ -8,7 +8,7 @@ use krita_runtime::TaskClass;
 use super::block::{BlockCursor, Malformed};
 use super::envelope::{BlockKind, Checked, fold};
 use super::source::Walk;
-use super::{Entry, Run, count_segments, read_footer};
+use super::{Entry, RunFile, count_segments, read_footer};
 use crate::error::ReadError;
 use crate::types::{SegmentId, SlotContent, value_checksum};
 
@@ -22,7 +22,7 @@ struct Sums {
     last_key: Option<Vec<u8>>,
 }
 
-impl Run {
+impl RunFile {
     /// Verifies the entire file in the background, at no more than `bytes_per_second`. The future may be dropped.
     pub(crate) async fn verify(self: &Rc<Self>, bytes_per_second: Option<u64>) -> Result<(), ReadError> {
         let (footer, footer_sum) = read_footer(&self.source, &self.record).await?;

@@ -11,7 +11,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use futures_util::future::{FutureExt as _, LocalBoxFuture, Shared};
 
-use super::Run;
+use super::RunFile;
 
 const WINDOW_BLOCKS: u32 = 32;
 
@@ -73,7 +73,7 @@ impl Windows {
     }
 }
 
-impl Run {
+impl RunFile {
     /// Records that a reader needs a block which is not in the cache.
     pub(super) fn count_miss(&self, block: u32) {
         let mut windows = self.caches.windows.0.borrow_mut();

@@ -19,6 +19,10 @@ use crate::format::{COMPRESSED_VERSION, FORMAT_VERSION};
 use crate::predicate::Predicates;
 use crate::types::{SPACE_KEY_BYTES_MAX, SegmentId};
 
+/// A file with a filter is also cut at this many items, which bounds the memory for their hashes.
+pub(crate) const FILE_ITEMS_MAX: u64 = 1 << 20;
+/// How many hashes are added to a filter between two pauses.
+const SLICE_HASHES: usize = 4096;
 /// Finished blocks are buffered up to this many bytes before they are written.
 const WRITE_BYTES: usize = 256 << 10;
 /// How many bytes are compressed between two pauses.
@@ -47,6 +51,10 @@ pub(crate) struct RunWriter {
     before: Option<Vec<u8>>,
     blocks: BlocksBuilder,
     filter: Filter,
+    /// The hashes of the keys, if the filter is built at the end.
+    hashes: Option<Vec<u64>>,
+    /// The size of the data blocks at which the file is full.
+    bytes_max: u64,
     segments: BTreeMap<SegmentId, u64>,
     large: BlockBuilder,
     large_closed: Vec<Built>,
@@ -82,18 +90,44 @@ impl RunWriter {
             written: 0,
             collected: Vec::new(),
             root: identity.nonce,
-            footer: Footer { salt, format, shortest_in_log: u64::MAX, ..Footer::default() },
+            footer: Footer {
+                salt,
+                data_root: identity.nonce,
+                format,
+                shortest_in_log: u64::MAX,
+                ..Footer::default()
+            },
             compressor: (format == RunFormat::Compressed).then(Compressor::new).transpose()?,
             paused_at: 0,
             block: BlockBuilder::default(),
             before: None,
             blocks: BlocksBuilder::default(),
             filter: Filter::new(identity.nonce, items_expected),
+            hashes: None,
+            bytes_max: u64::MAX,
             segments: BTreeMap::new(),
             large: BlockBuilder::default(),
             large_closed: Vec::new(),
             predicates: Predicates::default(),
         })
+    }
+
+    /// Creates a compressed file that the caller finishes once it [is full](Self::is_full). The number of its items is
+    /// unknown until then.
+    pub(crate) async fn create_cut(
+        runtime: &Runtime,
+        directory: &Path,
+        identity: RunIdentity,
+        bytes_max: u64,
+    ) -> io::Result<Self> {
+        let writer = Self::create(runtime, directory, identity, RunFormat::Compressed, 0).await?;
+        Ok(Self { hashes: identity.uses_filter().then(Vec::new), bytes_max, ..writer })
+    }
+
+    /// Whether the next item belongs into a new file.
+    pub(crate) fn is_full(&self) -> bool {
+        self.written + self.collected.len() as u64 >= self.bytes_max
+            || (self.hashes.is_some() && self.footer.items >= FILE_ITEMS_MAX)
     }
 
     /// Gives the run these predicate tombstones.
@@ -110,7 +144,10 @@ impl RunWriter {
             self.close_data();
             assert!(self.block.add(key, entry), "an empty block takes any item");
         }
-        self.filter.add(key);
+        match &mut self.hashes {
+            Some(hashes) => hashes.push(self.filter.hash(key)),
+            None => self.filter.add(key),
+        }
         self.footer.items += 1;
         match entry {
             Entry::Tombstone(_) => self.footer.tombstones += 1,
@@ -230,7 +267,6 @@ impl RunWriter {
         self.finish_large().await?;
         let segments = table::encode(&self.segments, &self.predicates);
         self.footer.segments_bytes = self.part(BlockKind::Segments, &segments).await?;
-        self.filter.shrink(self.footer.items);
         self.finish_filter().await?;
         let index = self.blocks.encode(self.last_key());
         self.footer.index_bytes = self.part(BlockKind::Index, &index).await?;
@@ -277,6 +313,13 @@ impl RunWriter {
     }
 
     async fn finish_filter(&mut self) -> io::Result<()> {
+        if let Some(hashes) = self.hashes.take() {
+            self.filter = Filter::new(self.identity.nonce, self.footer.items);
+            for hashes in hashes.chunks(SLICE_HASHES) {
+                hashes.iter().for_each(|hash| self.filter.add_hash(*hash));
+                self.runtime.pause().await;
+            }
+        }
         self.filter.shrink(self.footer.items);
         let lines = if self.footer.items == 0 { 0 } else { self.filter.lines() };
         for start in (0..lines).step_by(FILTER_PART_LINES) {

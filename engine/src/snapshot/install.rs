@@ -10,14 +10,15 @@ use krita_runtime::TaskClass;
 
 use super::RunPart;
 use crate::error::LogError;
-use crate::format::{COMPRESSED_VERSION, FORMAT_VERSION, SPACES_VERSION};
+use crate::format::{COMPRESSED_VERSION, FORMAT_VERSION, SLICES_VERSION, SPACES_VERSION};
 use crate::gate::detached;
+use crate::index::FileSize;
 use crate::inner::{Floor, Inner};
 use crate::log::{SpaceLimit, Work};
 use crate::manifest::{ManifestChange, ReplayRecord, Settled, ShardRecord};
 use crate::packed::Packer;
 use crate::publish::{NewRun, io_error, keep_on_error, write_meta};
-use crate::run::{self, Entry, Run, RunFormat, RunIdentity, RunImport, RunRecord, RunWriter};
+use crate::run::{self, Entry, Placement, Run, RunFormat, RunIdentity, RunImport, RunRecord, RunWriter};
 use crate::segment::Pin;
 use crate::shard::{EntryLocation, Shard};
 use crate::spaces;
@@ -78,6 +79,8 @@ struct Writing {
     items: u64,
     /// For a queue space, how many more bytes of keys and values this run may take.
     bytes_left: u64,
+    /// Whether the file is cut by size, and forms one run with the other files of its space.
+    is_cut: bool,
 }
 
 impl Drop for Staged {
@@ -184,7 +187,7 @@ impl Staged {
             return Err(LogError::Refused(format!("the snapshot has an unexpected file for {}", part.space)));
         }
         self.check_free_space(part.blocks.len() as u64).await?;
-        self.format_needed = COMPRESSED_VERSION;
+        self.format_needed = self.format_needed.max(COMPRESSED_VERSION);
 
         self.copy(part).await.map_err(|error| io_error("cannot copy a run", &error))
     }
@@ -203,8 +206,9 @@ impl Staged {
         };
         import.add(&blocks).await?;
         if let Some((identity, import)) = self.copying.take_if(|(_, import)| import.is_complete()) {
-            self.open_run(identity, import.finish().await).await?;
-            self.copies += 1;
+            let placement = import.placement().clone();
+            self.add_file(identity, import.finish().await, &placement).await?;
+            self.copies = self.runs.len();
         }
         Ok(())
     }
@@ -214,6 +218,7 @@ impl Staged {
             self.pin.add(extent.segment);
         }
         let is_full = |writing: &Writing| match space == Space::DATA {
+            _ if writing.is_cut => writing.writer.is_full(),
             true => writing.items >= self.items_expected,
             false => space.is_queue() && writing.bytes_left == 0,
         };
@@ -226,12 +231,19 @@ impl Staged {
             let directory = &inner.options.directory;
             // If files have arrived, the log gets their format before any run is published.
             let format = if self.copies > 0 { RunFormat::Compressed } else { inner.run_format() };
-            let writer =
-                RunWriter::create(&inner.runtime, directory, identity, format, self.items_expected).await?;
-            let records = self.runs.iter().filter_map(NewRun::run).map(|run| run.record());
-            let written = records.filter(|run| run.space == space).map(|run| run.length).sum();
+            let runs = self.runs.iter().filter_map(NewRun::run);
+            let written = runs.filter(|run| run.space() == space).map(|run| run.bytes()).sum();
+            let size = inner.file_size().in_space_of(written);
+            let is_cut = size != FileSize::UNCUT && !space.is_queue();
+            let writer = match is_cut {
+                true => RunWriter::create_cut(&inner.runtime, directory, identity, size.0).await?,
+                false => {
+                    RunWriter::create(&inner.runtime, directory, identity, format, self.items_expected)
+                        .await?
+                }
+            };
             let bytes_left = spaces::installed_run_bytes(written);
-            self.writing = Some(Writing { writer, identity, items: 0, bytes_left });
+            self.writing = Some(Writing { writer, identity, items: 0, bytes_left, is_cut });
         }
         if let Some(writing) = &mut self.writing {
             writing.bytes_left = writing.bytes_left.saturating_sub(key.len() as u64 + slot.value_length());
@@ -243,25 +255,38 @@ impl Staged {
 
     /// Finishes the run that is being written.
     async fn close_run(&mut self) -> std::io::Result<()> {
-        let Some(Writing { writer, identity, .. }) = self.writing.take() else { return Ok(()) };
-        self.open_run(identity, writer.finish().await).await.map(drop)
+        let Some(Writing { writer, identity, is_cut, .. }) = self.writing.take() else { return Ok(()) };
+        let previous = self.runs[self.copies..].last().and_then(NewRun::run);
+        let continues_run = is_cut && previous.is_some_and(|run| run.space() == identity.space);
+        self.add_file(identity, writer.finish().await, &Placement { continues_run, ranges: Vec::new() }).await
     }
 
-    /// Adds a run that has just been written, or deletes its file.
-    async fn open_run(
+    /// Adds a file that has just been written, or deletes it.
+    async fn add_file(
         &mut self,
         identity: RunIdentity,
         written: std::io::Result<RunRecord>,
-    ) -> std::io::Result<Rc<Run>> {
+        placement: &Placement,
+    ) -> std::io::Result<()> {
         let inner = self.inner.clone();
         let made = match written {
             Ok(record) => crate::publish::open_written(&inner, identity, record).await,
             Err(error) => Err(error),
         };
+        let misplaced = || std::io::Error::other("a file does not fit into its run");
+        let made = made.and_then(|file| placement.slices(file).and_then(Run::new).ok_or_else(misplaced));
         if made.is_err() {
             run::remove_failed(&inner.runtime, &inner.options.directory, &identity).await;
         }
-        made.inspect(|run| self.runs.push(NewRun::new(Some(run.clone()))))
+        let made = NewRun::new(Some(made?));
+        if !placement.is_default() {
+            self.format_needed = SLICES_VERSION;
+        }
+        if placement.continues_run {
+            return self.runs.last_mut().and_then(|run| run.append(made)).ok_or_else(misplaced);
+        }
+        self.runs.push(made);
+        Ok(())
     }
 }
 
@@ -395,8 +420,7 @@ async fn finish(
     staged.close_run().await.map_err(|error| io_error("cannot write a run", &error))?;
     // With the lowest keys as the base, the data's runs look like a sorted load, which needs no merge.
     let of_items = &mut staged.runs[staged.copies..];
-    let of_data =
-        of_items.partition_point(|new| new.run().is_some_and(|run| run.record().space == Space::DATA));
+    let of_data = of_items.partition_point(|new| new.run().is_some_and(|run| run.space() == Space::DATA));
     of_items[..of_data].reverse();
     // The items replace what the copies have for the same keys, so their runs are the newer ones.
     staged.runs.rotate_left(staged.copies);
@@ -470,7 +494,7 @@ async fn replace(
             applied: meta.applied,
             term: meta.term,
             meta: new_meta.place.clone(),
-            runs: runs.iter().filter_map(NewRun::run).map(|run| *run.record()).collect(),
+            runs: run::records(runs.iter().filter_map(NewRun::run)),
             floors: staged.floors.clone(),
             tail,
             // Preserve the suspect mark. The node decides when to clear it.

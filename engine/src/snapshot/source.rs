@@ -12,6 +12,7 @@ use crate::gate::detached;
 use crate::index::{MergeCursor, in_runs};
 use crate::inner::{Floor, Inner};
 use crate::predicate::KeyPredicate;
+use crate::range::ScanRange;
 use crate::run::{Entry, Run, RunExport, Use};
 use crate::segment::Pin;
 use crate::types::{CheckpointMeta, ShardId, Slot, SnapshotItem, Space};
@@ -89,8 +90,8 @@ impl Section {
                 }
                 Items::InLog(unlisted) => {
                     let keys = unlisted.insert(BTreeSet::new());
-                    for run in &self.runs {
-                        keys.extend(run.large_keys(..).await?.into_iter().map(|(key, _)| key));
+                    for file in self.runs.iter().flat_map(|run| run.files()) {
+                        keys.extend(file.large_keys(..).await?.into_iter().map(|(key, _)| key));
                     }
                     continue;
                 }
@@ -104,10 +105,11 @@ impl Section {
     /// The section as files, if all can be copied. Those of a trimmed space may be mostly garbage.
     fn files(&self) -> Option<Vec<RunExport>> {
         let is_complete = self.floor.is_empty() && self.selection.is_none();
-        let log_bytes: u64 = self.runs.iter().flat_map(|run| run.segments().values()).sum();
+        let log_bytes: u64 = self.runs.iter().flat_map(|run| run.segments()).map(|(_, bytes)| bytes).sum();
         self.runs
             .iter()
-            .map(RunExport::new)
+            .flat_map(|run| run.placements())
+            .map(|(file, placement)| RunExport::new(file, placement))
             .collect::<Option<_>>()
             .filter(|_| is_complete && log_bytes <= LISTED_BYTES_MAX)
     }
@@ -119,10 +121,11 @@ impl SnapshotSource {
         let state = shards.get_mut(&shard).ok_or(ReadError::UnknownShard(shard))?;
         state.check_intact()?;
         // Use pins, not an epoch. Sending may take hours, and an epoch would retain every segment that dies meanwhile.
-        let pin = inner.pins.pin(state.runs().flat_map(|run| run.segments().keys().copied()));
+        let pin = inner.pins.pin(state.run_files().flat_map(|file| file.segments().keys().copied()));
         let sections = state.indexes().map(|(space, index)| {
             let floor = state.spaces.durable_floor(space);
-            let cursor = MergeCursor::over_runs(&inner.runtime, index.runs(), &floor, Use::Merge);
+            let keys = ScanRange::forward(&floor, None);
+            let cursor = MergeCursor::over_runs(&inner.runtime, index.runs(), keys, Use::Merge);
             let (runs, items) = (index.runs().to_vec(), Items::All(cursor));
             Section { space, floor, runs, items, selection: None, waiting: None }
         });
@@ -245,6 +248,8 @@ impl SnapshotSource {
 impl Drop for SnapshotSource {
     fn drop(&mut self) {
         self.release_log();
+        // A merge that did not fit beside the snapshot may fit now.
+        self.inner.merging_wake.notify();
     }
 }
 

@@ -61,7 +61,7 @@ pub(crate) fn restore(
 ) -> (ShardIndex, Spaces) {
     let mut by_space: BTreeMap<Space, Vec<_>> = floors.keys().map(|space| (*space, Vec::new())).collect();
     for run in runs {
-        by_space.entry(run.record().space).or_default().push(run);
+        by_space.entry(run.space()).or_default().push(run);
     }
     let data = ShardIndex::new(runtime, epochs, by_space.remove(&Space::DATA).unwrap_or_default());
     let spaces = by_space.into_iter().map(|(space, runs)| {
@@ -183,7 +183,7 @@ impl KeySpace {
 
     /// About how many bytes the keys from the floor on take, on disk and in memory.
     fn live_bytes(&self) -> u64 {
-        let runs = self.index.runs().iter().map(|run| run.record().length - run.bytes_below(&self.floor));
+        let runs = self.index.runs().iter().map(|run| run.bytes() - run.bytes_below(&self.floor));
         runs.sum::<u64>() + self.index.memtable_bytes().saturating_sub(self.trimmed_memtable_bytes) as u64
     }
 
@@ -194,7 +194,7 @@ impl KeySpace {
 
 fn run_sizes(index: &ShardIndex, floor: &[u8]) -> Vec<RunSize> {
     let size = |run: &Rc<Run>| RunSize {
-        bytes: run.record().length,
+        bytes: run.bytes(),
         trimmed_bytes: run.bytes_below(floor),
         is_corrupt: run.is_corrupt(),
     };

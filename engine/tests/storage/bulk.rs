@@ -119,13 +119,13 @@ fn bulk_delete_changes_neither_the_last_checkpoint_nor_an_open_snapshot() {
 }
 
 #[derive(Clone)]
-struct Snapshot {
+pub(crate) struct Snapshot {
     meta: CheckpointMeta,
     parts: Vec<RunPart>,
     items: Vec<SnapshotItem>,
 }
 
-async fn export(store: Store, bytes_max: u64) -> Snapshot {
+pub(crate) async fn export(store: Store, bytes_max: u64) -> Snapshot {
     let mut source = store.snapshot_source(SHARD).await.unwrap();
     source.prefer_files(bytes_max);
     let (mut parts, mut items) = (Vec::new(), Vec::new());
@@ -138,7 +138,7 @@ async fn export(store: Store, bytes_max: u64) -> Snapshot {
     Snapshot { meta: source.meta().clone(), parts, items }
 }
 
-async fn install(store: Store, Snapshot { meta, parts, items }: Snapshot) -> Result<(), LogError> {
+pub(crate) async fn install(store: Store, Snapshot { meta, parts, items }: Snapshot) -> Result<(), LogError> {
     let mut installer = store.snapshot_installer(SHARD, REPLICA).await?;
     for part in parts {
         installer.add_run_part(part).await?;

@@ -22,5 +22,6 @@ mod points;
 mod repair;
 mod retention;
 mod sizes;
+mod slices;
 mod spaces;
 mod tables;

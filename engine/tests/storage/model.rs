@@ -83,6 +83,7 @@ struct Counts {
     torn: u64,
     merges: u64,
     runs_max: u64,
+    cut_files: u64,
     trimmed: u64,
     unknown_versions: u64,
 }
@@ -240,6 +241,7 @@ impl Driver {
                 // moves them.
                 21 if self.random.chance(0.1) => self.store.enable_inline_values().await.unwrap(),
                 22 if self.random.chance(0.05) => self.store.enable_compression().await.unwrap(),
+                24 if self.random.chance(0.1) => self.store.enable_slices().await.unwrap(),
                 23 => {
                     self.store.retain_entries(id, self.store.applied(id).filter(|_| self.random.chance(0.5)))
                 }
@@ -638,6 +640,7 @@ fn run_seed(seed: u64, counts: &Rc<RefCell<Counts>>) {
         counts.borrow_mut().merges += statistics.merges;
         let runs_max = counts.borrow().runs_max.max(statistics.runs);
         counts.borrow_mut().runs_max = runs_max;
+        counts.borrow_mut().cut_files += statistics.run_files - statistics.runs;
         counts.borrow_mut().crashes += 1;
         drop(store);
         // Sometimes crash while the log is being opened.
@@ -664,7 +667,7 @@ fn store_recovers_all_acknowledged_writes_after_random_crashes() {
         let all = [counts.truncations, counts.checkpoints, counts.installs, counts.removals, counts.replayed];
         let more =
             [counts.lost_tails, counts.recycled, counts.compacted, counts.moved, counts.large, counts.torn];
-        let runs = [counts.merges, counts.trimmed, counts.unknown_versions];
+        let runs = [counts.merges, counts.cut_files, counts.trimmed, counts.unknown_versions];
         assert!(
             all.iter().chain(&more).chain(&runs).all(|count| *count > 0),
             "something never happened: {counts:?}"

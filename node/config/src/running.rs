@@ -90,6 +90,7 @@ impl Config {
             value_cache_bytes,
             checkpoint_after_bytes,
             inline_value_bytes,
+            run_file_bytes: _,
             scrub_bytes_per_second,
             auto_join,
             wait_for_order,

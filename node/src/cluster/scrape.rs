@@ -421,6 +421,7 @@ fn sample_storage(statistics: &Statistics, sample: &mut CoreSample) {
         merges_partial: _,
         run_bytes_written,
         runs,
+        run_files: _,
         run_bytes,
         run_plain_bytes,
         outdated_bytes,

@@ -65,7 +65,7 @@ fn descriptors_needed(core: &Core) -> u64 {
     let guard = core.replicas.serving();
     let Some(serving) = guard.as_ref() else { return DESCRIPTORS_PER_CORE };
     let statistics = serving.logs.iter().map(|log| log.store.statistics());
-    let files: u64 = statistics.map(|statistics| statistics.segments + statistics.runs).sum();
+    let files: u64 = statistics.map(|statistics| statistics.segments + statistics.run_files).sum();
     DESCRIPTORS_PER_CORE + files + core.peers.descriptors_needed()
 }
 

@@ -36,6 +36,7 @@ fn options() -> Options {
         memtable_bytes: 1 << 20,
         block_cache_bytes: 1 << 20,
         filter_bytes: 1 << 20,
+        run_file_bytes: 1,
         ..Options::new(PathBuf::from(DIRECTORY), LogId(0))
     }
 }
@@ -49,7 +50,7 @@ async fn fill(store: &Store) {
     store.create_shard(SHARD, ReplicaId(1), meta.clone()).await.expect("the disk has no faults");
     for number in 1..=KEYS {
         let (key, index, term) = (key(number), Index(number), Term(1));
-        let value = vec![number as u8; if number == 7 { 40_000 } else { 50 }];
+        let value = vec![number as u8; if number == 7 { 40_000 } else { 200 }];
         let checksum = value_checksum(&key, &value);
         let payload = Bytes::from([&checksum.to_le_bytes()[..], &value].concat());
         let value = payload.slice(4..);
@@ -76,11 +77,11 @@ async fn fill(store: &Store) {
             },
         };
         store.apply(SHARD, index, vec![change]);
-        // The first run points to its values in the log, and the second stores them inline and compressed.
+        // The first run points to its values in the log, and the second stores them inline, in several files.
         if [KEYS / 2, KEYS * 3 / 4].contains(&number) {
             let meta = CheckpointMeta { applied: index, term, ..meta.clone() };
             store.checkpoint(SHARD, meta).await.expect("the disk has no faults");
-            store.enable_compression().await.expect("the disk has no faults");
+            store.enable_slices().await.expect("the disk has no faults");
         }
     }
 }

@@ -119,6 +119,7 @@ impl Cluster {
         config.segment_bytes = self.plan.segment_bytes;
         config.checkpoint_after_bytes = self.plan.checkpoint_after_bytes;
         config.inline_value_bytes = self.plan.inline_value_bytes;
+        config.run_file_bytes = self.plan.run_file_bytes;
         config.block_cache_bytes = self.plan.block_cache_bytes;
         config.value_cache_bytes = self.plan.value_cache_bytes;
         config.disk_reserve_bytes = self.disk_reserve_bytes.get().unwrap_or(config.disk_reserve_bytes);

@@ -79,9 +79,7 @@ fn assert_recovers(scene: &WatchCluster, kept_every: u32) {
     scene.simulation.run_for(60 * SECOND);
     assert_eq!(scene.cluster.take_failures(), []);
     let status = status(scene);
-    // One complete shard fits, but not with the second copy that its merges need. So the disk still counts as full.
-    let stays_full = kept_every == SHARDS && status.storage.is_some_and(|storage| storage.full);
-    assert!((stays_full || status.problems.is_empty()) && suspects(scene) == 0, "{status:#?}");
+    assert!(status.problems.is_empty() && suspects(scene) == 0, "{status:#?}");
     scene.on_node(SMALL, async move |node| {
         for number in 0..KEYS {
             let get =
@@ -93,10 +91,8 @@ fn assert_recovers(scene: &WatchCluster, kept_every: u32) {
             assert!(reply.value == expected, "key {number} has the wrong value");
         }
     });
-    if !stays_full {
-        scene.cluster.kill(0);
-        put(scene, 1, 0..SHARDS);
-    }
+    scene.cluster.kill(0);
+    put(scene, 1, 0..SHARDS);
 }
 
 fn put(scene: &WatchCluster, position: usize, numbers: impl Iterator<Item = u32>) {

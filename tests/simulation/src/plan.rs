@@ -21,6 +21,7 @@ pub(crate) struct Plan {
     pub(crate) checkpoint_after_bytes: u64,
     /// The longest inline value. It is mostly far below the default, so that small values exercise the log too.
     pub(crate) inline_value_bytes: u64,
+    pub(crate) run_file_bytes: Option<u64>,
     pub(crate) block_cache_bytes: u64,
     pub(crate) value_cache_bytes: u64,
     pub(crate) clients: usize,
@@ -51,6 +52,7 @@ impl Plan {
             segment_bytes: 256 << 10,
             checkpoint_after_bytes: (24 << 10) << random.below(3),
             inline_value_bytes: 512,
+            run_file_bytes: None,
             block_cache_bytes: 128 << 20,
             value_cache_bytes: [0, 64 << 10, 16 << 20][random.index(3)],
             clients: usize::try_from(random.between(3, 5)).expect("the number is small"),
@@ -65,6 +67,7 @@ impl Plan {
         };
         // Derive these from other fields, because an extra random draw would change the run of every existing seed.
         plan.has_uneven_timeouts = plan.call_timeout.as_millis().is_multiple_of(4);
+        plan.run_file_bytes = plan.think_max.as_millis().is_multiple_of(2).then_some(1 << 10);
         if plan.attempt_timeout.as_millis().is_multiple_of(3) {
             plan.inline_value_bytes = krita_engine::INLINE_DATA_BYTES_MAX as u64;
         }

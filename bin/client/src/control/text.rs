@@ -188,6 +188,13 @@ fn shard_lines(out: &mut dyn Write, shard: &ShardSummary) -> io::Result<()> {
     }
     for run in &shard.runs {
         write!(out, "    {}: {} keys, {} bytes, root {:#018x}", run.file, run.items, run.length, run.root)?;
+        if run.continues_run {
+            write!(out, ", in the same run")?;
+        }
+        for range in &run.ranges {
+            write!(out, ", from {}", escaped(&range.start))?;
+            range.end.iter().try_for_each(|end| write!(out, " below {}", escaped(end)))?;
+        }
         match run.space.is_secondary() {
             true => writeln!(out, ", key space {}", run.space.0)?,
             false => writeln!(out)?,

@@ -44,6 +44,7 @@ pub fn options() -> Options {
         snapshot_floor_bytes: 256 << 10,
         regions_of: Some(regions_of),
         decode_predicate: contents::decode_predicate,
+        run_file_bytes: 1,
         compaction_factor: 0.5,
         compaction_search: LiveValueSearch::BySegment,
         ..Options::new(PathBuf::from(DIRECTORY), LogId(0))

@@ -161,7 +161,9 @@ impl Checkpointer {
     /// Converts the log to the newest format that all members can read; `None` if it has that format.
     async fn upgrade_format(&self, store: &Store) -> Option<Result<(), LogError>> {
         let has = |feature: Feature| self.meta.feature() >= feature.version();
-        if has(Feature::CompressedRuns) && !store.compresses() {
+        if has(Feature::SlicedRuns) && !store.has_slices() {
+            Some(store.enable_slices().await)
+        } else if has(Feature::CompressedRuns) && !store.compresses() {
             Some(store.enable_compression().await)
         } else if has(Feature::InlineValues) && !store.inlines_values() {
             Some(store.enable_inline_values().await)

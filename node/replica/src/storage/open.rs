@@ -55,6 +55,9 @@ pub(crate) fn log_options(config: &Config, log: u16, logs_total: u16) -> krita_e
     options.checkpoint_after_bytes = config.checkpoint_after_bytes;
     options.inline_value_bytes =
         usize::try_from(config.inline_value_bytes).expect("bounded by the configuration");
+    // A small disk has small segments, and little space for merges.
+    options.run_file_bytes =
+        config.run_file_bytes.unwrap_or(options.run_file_bytes.min(config.segment_bytes / 2));
     // Small segments need small batches, and a batch must hold two chunks and a block.
     options.batch_bytes_max = options.batch_bytes_max.min(options.segment_bytes / 4);
     options.chunk_bytes = options.chunk_bytes.min(options.batch_bytes_max / 4);

@@ -460,6 +460,9 @@ async fn fill_log(
     if sources.iter().any(|(source, _)| source.compresses()) {
         target.enable_compression().await.map_err(|error| format!("log {to}: {error}"))?;
     }
+    if sources.iter().any(|(source, _)| source.has_slices()) {
+        target.enable_slices().await.map_err(|error| format!("log {to}: {error}"))?;
+    }
     let mut is_complete = true;
     for Handoff { shard, from, .. } in growth.handoffs.iter().filter(|handoff| handoff.to == to) {
         let (source, shards) = &sources[usize::from(*from)];

@@ -79,6 +79,7 @@ fn plan() -> Plan {
         segment_bytes: 256 << 10,
         checkpoint_after_bytes: 32 << 10,
         inline_value_bytes: 512,
+        run_file_bytes: None,
         // Disable the value cache, so that values are read from the disk.
         block_cache_bytes: 128 << 20,
         value_cache_bytes: 0,

@@ -1,0 +1,285 @@
+//! Runs that are cut into files and merged by key range. The files are far smaller than in production.
+
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use krita_engine::{Change, Deadline, Direction, Headroom, Options, ScanRange, Space, Store, value_checksum};
+use krita_runtime::sim::Random;
+
+use crate::bulk::{export, install};
+use crate::common::contents::decode_predicate;
+use crate::common::*;
+use crate::deletes::Shard;
+use crate::points::at_every_point;
+
+const FILE_BYTES: u64 = 32 << 10;
+
+type Model = BTreeMap<Bytes, Bytes>;
+
+fn with_files_of(run_file_bytes: u64) -> Options {
+    Options { run_file_bytes, memtable_bytes: 256 << 10, block_cache_bytes: 1 << 20, ..options() }
+}
+
+fn key(number: u64) -> Bytes {
+    format!("{number:06}").into()
+}
+
+/// Puts values that do not compress.
+fn puts(numbers: impl Iterator<Item = u64>, bytes: usize, seed: u64) -> Vec<Change> {
+    let random = Random::new(seed);
+    let put = |key: Bytes| {
+        let mut value = Vec::new();
+        (0..bytes / 8).for_each(|_| value.extend_from_slice(&random.next().to_le_bytes()));
+        Change::Computed {
+            checksum: value_checksum(&key, &value),
+            key,
+            value: value.into(),
+            deadline: Deadline::NONE,
+        }
+    };
+    numbers.map(key).map(put).collect()
+}
+
+fn deletes(numbers: impl Iterator<Item = u64>) -> Vec<Change> {
+    numbers.map(|number| Change::Delete { key: key(number) }).collect()
+}
+
+fn follow(model: &mut Model, changes: &[Change]) {
+    for change in changes.iter().cloned() {
+        match change {
+            Change::Computed { key, value, .. } => drop(model.insert(key, value)),
+            Change::Delete { key } => drop(model.remove(&key)),
+            Change::DeleteWhere { predicate, .. } => {
+                let matches = decode_predicate(&predicate).unwrap();
+                model.retain(|key, _| !matches(key));
+            }
+            other => unreachable!("{other:?}"),
+        }
+    }
+}
+
+async fn flush(store: &Store, changes: Vec<Change>) {
+    apply_changes(store, changes).await;
+    checkpoint(store).await;
+}
+
+async fn read(store: Store) -> Model {
+    content(&store, SHARD).await.into_iter().map(|(key, (_, value))| (key, value)).collect()
+}
+
+/// A shard of format 7 with values of 1,000 bytes.
+fn loaded(options: Options, keys: u64) -> Shard {
+    let shard = Shard::new(options);
+    shard.run(async move |store| {
+        store.enable_slices().await.unwrap();
+        flush(&store, puts(0..keys, 1_000, 0)).await;
+    });
+    shard.settle();
+    shard
+}
+
+/// Limits the disk to its present contents and `bytes` more.
+fn leave_free(shard: &Shard, bytes: u64) {
+    let disk = shard.world.simulation.disk(shard.world.host);
+    let used: usize = disk.files().iter().map(|path| shard.world.read(path).len()).sum();
+    disk.set_capacity(Some(used as u64 + bytes));
+    shard.store.set_available_bytes(disk.available_bytes());
+}
+
+fn assert_no_orphans(world: &World, store: &Store) {
+    world.simulation.run_for(Duration::from_secs(5));
+    assert_eq!(world.files("run-").len() as u64, store.statistics().run_files);
+}
+
+#[test]
+fn merge_needs_space_for_a_few_files() {
+    let shard = loaded(with_files_of(FILE_BYTES), 2_000);
+    shard.run(async |store| flush(&store, puts((0..2_000).step_by(9), 1_000, 1)).await);
+    let expected = shard.run(read);
+    leave_free(&shard, 8 * FILE_BYTES);
+    shard.run(async |store| store.merge_all_runs(SHARD).await).unwrap();
+    assert_eq!((shard.settle().runs, shard.world.simulation.statistics().full_disk_refusals), (1, 0));
+    assert!(shard.run(read) == expected);
+}
+
+#[test]
+fn full_disk_recovers_after_deletes_without_space_for_a_copy() {
+    let shard = loaded(Options { reserve_bytes: 8 * FILE_BYTES, ..with_files_of(FILE_BYTES) }, 2_000);
+    leave_free(&shard, 8 * FILE_BYTES);
+    assert_eq!(shard.store.headroom(), Headroom::Full);
+    shard.run(async |store| apply_changes(&store, deletes((0..2_000).step_by(5))).await);
+    shard.store.set_disk_low(true);
+    shard.settle();
+    assert_ne!(shard.store.headroom(), Headroom::Full);
+    assert_eq!(shard.keys().len(), 1_600);
+}
+
+#[test]
+fn merge_that_a_snapshot_would_keep_from_freeing_files_waits() {
+    let shard = loaded(with_files_of(FILE_BYTES), 1_000);
+    let source = shard.run(async |store| store.snapshot_source(SHARD).await.unwrap());
+    leave_free(&shard, 16 * FILE_BYTES);
+    shard.run(async |store| flush(&store, deletes((0..1_000).step_by(2))).await);
+    assert_eq!((shard.settle().runs, shard.world.simulation.statistics().full_disk_refusals), (2, 0));
+    shard.run(async move |_| drop(source));
+    assert_eq!(shard.settle().runs, 1);
+}
+
+#[test]
+fn merge_rewrites_only_the_files_whose_keys_have_changed() {
+    let shard = loaded(with_files_of(FILE_BYTES), 2_000);
+    shard.run(async |store| flush(&store, puts([1, 1_000, 1_998].into_iter(), 8, 1)).await);
+    let expected = shard.run(read);
+    let before = shard.store.statistics().run_bytes_written;
+    shard.compact().unwrap();
+    let after = shard.store.statistics();
+    assert!(after.runs == 1 && after.run_bytes_written - before < 6 * FILE_BYTES, "{before} {after:?}");
+    assert!(shard.run(read) == expected);
+}
+
+#[test]
+fn sustained_overwrites_keep_runs_few_and_small() {
+    let shard = loaded(with_files_of(4 * FILE_BYTES), 8_000);
+    let before = shard.store.statistics();
+    let is_done = Rc::new(Cell::new(false));
+    let (store, done) = (shard.store.clone(), is_done.clone());
+    shard.world.simulation.spawn_on(shard.world.host, async move |runtime| {
+        let random = Random::new(1);
+        for round in 0..200 {
+            flush(&store, puts((0..80).map(|_| random.below(8_000)), 1_000, round)).await;
+            store.sample_runs().await;
+            runtime.sleep(store.backlog().large_write_delay(80_000)).await;
+        }
+        done.set(true);
+    });
+    let (mut runs, mut bytes) = (0, 0);
+    for _ in (0..1_000_000).take_while(|_| !is_done.get()) {
+        shard.world.simulation.run_for(Duration::from_millis(2));
+        let now = shard.store.statistics();
+        runs = runs.max(now.runs);
+        bytes = bytes.max(now.run_bytes);
+    }
+    let space = bytes as f64 / before.run_bytes as f64;
+    let written = (shard.store.statistics().run_bytes_written - before.run_bytes) as f64
+        / (2 * before.run_bytes) as f64;
+    println!("{runs} runs, space amplification {space:.2}, write amplification {written:.2}");
+    assert!(is_done.get() && runs <= 16 && space <= 1.6 && written <= 6.0);
+}
+
+#[test]
+fn runs_of_format_6_are_adopted_and_cut_by_their_next_merge() {
+    let shard = Shard::new(with_files_of(FILE_BYTES));
+    shard.run(async |store| store.enable_compression().await.unwrap());
+    shard.run(async |store| flush(&store, puts(0..200, 2_000, 0)).await);
+    let before = shard.settle();
+    assert_eq!((shard.world.format_version(), before.run_files), (6, 1));
+    shard.run(async |store| store.enable_slices().await.unwrap());
+    assert_eq!(
+        (shard.world.format_version(), shard.settle().run_bytes_written),
+        (7, before.run_bytes_written)
+    );
+    shard.run(async |store| flush(&store, deletes(7..8)).await);
+    shard.compact().unwrap();
+    assert!(shard.settle().run_files >= 10);
+    assert_eq!(shard.keys().len(), 199);
+}
+
+#[test]
+fn power_cut_at_any_point_of_a_merge_changes_no_key() {
+    let layers = || [puts(0..40, 1_000, 0), [deletes((0..25).step_by(4)), puts(9..11, 8, 1)].concat()];
+    let prepare = |world: &World| {
+        let store = create(world, with_files_of(8 << 10));
+        world.run(async move {
+            store.enable_slices().await.unwrap();
+            for changes in layers() {
+                flush(&store, changes).await;
+            }
+            store
+        })
+    };
+    let mut expected = Model::new();
+    follow(&mut expected, &layers().concat());
+    let merge = async |store: Store| store.merge_all_runs(SHARD).await.unwrap();
+    at_every_point(1, prepare, merge, |world, store, _, _| {
+        assert!(world.run(read(store.clone())) == expected);
+        let resumed = store.clone();
+        world.run(async move { merge(resumed).await });
+        assert_no_orphans(world, &store);
+        assert!(world.run(read(store)) == expected);
+    });
+}
+
+const RANDOM_KEYS: u64 = 600;
+
+fn random_changes(random: &Random) -> Vec<Change> {
+    let start = random.below(RANDOM_KEYS);
+    let end = RANDOM_KEYS.min(start + (1 << random.below(10)));
+    let numbers = (start..end).step_by(1 << random.below(4));
+    match random.below(12) {
+        0 => {
+            vec![Change::DeleteWhere { space: Space::DATA, predicate: vec![5, random.below(5) as u8].into() }]
+        }
+        1..4 => deletes(numbers),
+        _ => puts(numbers, 400, random.next()),
+    }
+}
+
+async fn check_random_reads(store: &Store, model: &Model, random: &Random) {
+    let start = random.below(RANDOM_KEYS);
+    let keys: Vec<_> = (start..start + 80).map(key).collect();
+    let view = store.pinned(SHARD).unwrap();
+    for (key, slot) in keys.iter().zip(view.get_many(&keys).await.unwrap()) {
+        assert_eq!(
+            slot.map(|slot| slot.checksum),
+            model.get(key).map(|value| value_checksum(key, value)),
+            "{key:?}"
+        );
+    }
+    let mut expected: Vec<_> = model.range(keys[0].clone()..keys[79].clone()).map(|(key, _)| key).collect();
+    for direction in [Direction::Forward, Direction::Backward] {
+        let page =
+            view.page(ScanRange { start: &keys[0], end: Some(&keys[79]), direction }, 99).await.unwrap();
+        assert_eq!(page.items.iter().map(|(key, _)| key).collect::<Vec<_>>(), expected);
+        expected.reverse();
+    }
+}
+
+/// Merges run all the time, so reads, copies and power cuts meet partly merged runs.
+#[test]
+fn partly_merged_runs_survive_power_cuts_and_copies() {
+    for_seeds("slices", 6, |seed| {
+        let options = || with_files_of([1, 10_000, 40_000][seed as usize % 3]);
+        let world = World::new(seed);
+        let mut store = create(&world, options());
+        let mut model = Model::new();
+        for round in 0..5 {
+            let random = Random::new(seed * 100 + round);
+            let snapshot;
+            (model, snapshot) = world.run(async move {
+                store.enable_slices().await.unwrap();
+                for _ in 0..random.between(1, 30) {
+                    let changes: Vec<_> =
+                        (0..random.between(1, 3)).flat_map(|_| random_changes(&random)).collect();
+                    follow(&mut model, &changes);
+                    apply_changes(&store, changes).await;
+                    check_random_reads(&store, &model, &random).await;
+                    checkpoint(&store).await;
+                }
+                (model, export(store, u64::MAX).await)
+            });
+            world.simulation.crash(world.host);
+            store = open_with(&world, options()).unwrap().0;
+            assert!(world.run(read(store.clone())) == model);
+
+            let peer = World::new(seed + 1);
+            peer.run(install(create(&peer, options()), snapshot)).unwrap();
+            peer.simulation.crash(peer.host);
+            assert!(peer.run(read(peer.open().0)) == model);
+        }
+        assert_no_orphans(&world, &store);
+        assert!(world.run(read(store)) == model);
+    });
+}
