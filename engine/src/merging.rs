@@ -238,6 +238,14 @@ fn due(inner: &Inner, failed: &[(ShardId, LogError)], now: Instant) -> Option<Me
         // to merge.
         let optional =
             MergeLimits { free_bytes: limits.free_bytes.min(inner.bytes_above_reserve()), ..limits };
+        if by_size.is_none()
+            && let Some(keys) = index.range_merge_due(optional)
+        {
+            return Some((
+                index.runs().len(),
+                MergePlan { shard: id, space, runs: 0..index.runs().len(), keys },
+            ));
+        }
         let runs = by_size
             .or_else(|| index.tombstone_merge_due(optional))
             .or_else(|| index.defragmentation_due(limits, is_short))?;
@@ -288,6 +296,7 @@ async fn merge(
     let log_bytes = |merge: &Merge<'_>| merge.inputs().iter().map(|run| run.log_bytes()).sum::<u64>();
     let log_bytes_before = log_bytes(&merge);
     let young_items = merge.inputs().iter().rev().skip(1).map(|run| run.items()).sum();
+    let has_all_keys = plan.keys == KeyRange::default();
     // What a predicate hides says nothing about how much an item hides.
     let is_typical = plan.space == Space::DATA && !merge.inputs().iter().any(|run| run.has_predicates());
 
@@ -296,17 +305,20 @@ async fn merge(
     let progress = take_steps(inner, plan, &mut merge, interrupted).await;
     inner.merge_began_with.set(outer);
     if matches!(progress, Ok(Progress::Finished)) {
-        if is_typical && merge.runs_below() == 0 {
+        if is_typical && has_all_keys && merge.runs_below() == 0 {
             inner.compaction.borrow_mut().hidden.learn(young_items, log_bytes_before, log_bytes(&merge));
         }
         if let Some(index) =
             inner.shards.borrow_mut().get_mut(&plan.shard).and_then(|it| it.index_mut(plan.space))
         {
-            index.finish_merge(merge.runs_below());
+            match has_all_keys {
+                true => index.finish_merge(merge.runs_below()),
+                false => index.finish_range_merge(&plan.keys),
+            }
         }
         let mut statistics = inner.statistics.borrow_mut();
         statistics.merges += 1;
-        statistics.merges_partial += u64::from(merge.runs_below() > 0);
+        statistics.merges_partial += u64::from(merge.runs_below() > 0 || !has_all_keys);
     }
     progress
 }

@@ -89,18 +89,18 @@ impl Inner {
     ) -> Result<ScanPage<(Bytes, Slot)>, ReadError> {
         let found = view.page(range, limits).await;
         let (page, skipped) = found.inspect_err(|error| self.report_index(shard, error))?;
-        self.record_skips(shard, space, skipped);
+        self.record_skips(shard, space, range, &skipped);
         Ok(page)
     }
 
     /// Records the tombstones that a scan has skipped. Enough of them trigger a checkpoint or a merge.
-    pub(crate) fn record_skips(&self, shard: ShardId, space: Space, skipped: Skipped) {
+    pub(crate) fn record_skips(&self, shard: ShardId, space: Space, scan: ScanRange<'_>, skipped: &Skipped) {
         let tombstones = skipped.total();
         if tombstones > 0 {
             self.statistics.borrow_mut().tombstones_skipped += tombstones;
             let mut shards = self.shards.borrow_mut();
             let index = shards.get_mut(&shard).and_then(|state| state.index_mut(space));
-            if index.is_some_and(|index| index.record_skips(skipped)) {
+            if index.is_some_and(|index| index.record_skips(scan, skipped)) {
                 self.merging_wake.notify();
             }
         }

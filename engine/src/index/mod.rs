@@ -16,6 +16,7 @@
 //! have made the new run durable and recorded it in the manifest.
 
 mod files;
+mod hot_ranges;
 mod key;
 mod known;
 mod memtable;
@@ -41,6 +42,7 @@ use crate::run::{Entry, Now, Run, RunFile};
 use crate::types::{Deadline, Index, KeyState, SegmentId, Slot, SlotContent};
 
 pub(crate) use files::{FileSize, MergeLimits};
+use hot_ranges::HotRange;
 use known::PrefetchCache;
 pub(crate) use memtable::Memtable;
 pub(crate) use merge::{
@@ -94,6 +96,7 @@ pub(crate) struct ShardIndex {
     generation: Generation,
     known: PrefetchCache,
     skips: SkipTotals,
+    hot_ranges: Vec<HotRange>,
     /// When the oldest tombstone in the memtables was written; `None` if no key was deleted since the last flush.
     deleting_since: Option<Instant>,
 }
@@ -110,6 +113,7 @@ impl ShardIndex {
             generation: Generation { index: runtime.random_u64(), flushes: 0 },
             known: PrefetchCache::default(),
             skips: SkipTotals::default(),
+            hot_ranges: Vec::new(),
             deleting_since: None,
         }
     }
@@ -350,6 +354,7 @@ impl ShardIndex {
         }
         if older == 0 {
             self.skips.since_full_merge = 0;
+            self.hot_ranges.clear();
         }
     }
 
@@ -384,11 +389,12 @@ impl ShardIndex {
     }
 
     /// Records the tombstones that a scan has skipped. Returns true if that has just made a merge due.
-    pub(crate) fn record_skips(&mut self, skipped: Skipped) -> bool {
+    pub(crate) fn record_skips(&mut self, scan: ScanRange<'_>, skipped: &Skipped) -> bool {
         let limits = MergeLimits { free_bytes: u64::MAX, file_size: FileSize::UNCUT };
         let before = self.tombstone_merge_due(limits);
         self.skips.record(skipped);
-        self.tombstone_merge_due(limits) != before
+        skipped.range_in_runs(scan).is_some_and(|keys| self.record_hot_range(keys, skipped.in_runs))
+            || self.tombstone_merge_due(limits) != before
     }
 
     /// Records the insert of a derived entry, which may replace a stale one. Many of those do not wait for a reader.
@@ -433,7 +439,7 @@ impl ShardIndex {
 
     /// Whether scans have spent as much work on skipping tombstones in the runs as a full merge would cost.
     pub(crate) fn is_merge_paid_for(&self) -> bool {
-        counts_of(&self.runs).is_paid_for_by(self.skips.since_full_merge)
+        is_rewrite_paid_for(&self.runs, self.skips.since_full_merge)
     }
 
     /// Whether scans have spent as much work on skipping tombstones in the memtables as a checkpoint would cost.
@@ -450,7 +456,7 @@ impl ShardIndex {
             return Some(0..self.runs.len());
         }
         // Short-lived keys never reach the base, so merging the young runs is enough to drop their tombstones.
-        let is_due = young.len() > 1 && counts_of(young).is_paid_for_by(self.skips.since_young_merge);
+        let is_due = young.len() > 1 && is_rewrite_paid_for(young, self.skips.since_young_merge);
         (is_due && self.can_merge(young, limits)).then_some(0..young.len())
     }
 
@@ -601,4 +607,10 @@ impl ShardIndex {
 fn counts_of(runs: &[Rc<Run>]) -> Counts {
     let of = |run: &Rc<Run>| Counts { items: run.items(), tombstones: run.tombstones() };
     runs.iter().fold(Counts::default(), |sum, run| sum + of(run))
+}
+
+/// Whether this many skipped tombstones have cost as much as merging the runs would. A long item counts as several.
+fn is_rewrite_paid_for(runs: &[Rc<Run>], skips: u64) -> bool {
+    let items = runs.iter().map(|run| run.items().max(run.plain_length() / WALKED_ITEM_BYTES)).sum();
+    Counts { items, ..counts_of(runs) }.is_paid_for_by(skips)
 }

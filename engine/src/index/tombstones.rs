@@ -8,7 +8,7 @@
 //!   tombstone for every [`PUTS_PER_TOMBSTONE`] values. So a delete pays for rewriting a bounded number of items.
 //! - **Skips**, as in LevelDB's seek compaction and RocksDB's `memtable_op_scan_flush_trigger`: scans have spent as
 //!   much on skipping tombstones as it costs to rewrite the layers that hold them. This catches a few tombstones in a
-//!   hot range of a large index, such as the head of a queue.
+//!   hot range of a large index, such as the head of a queue. [`super::hot_ranges`] merges only that range.
 //!
 //! Both triggers require tombstones, so a workload without deletes never fires them. The triggered work removes the
 //! tombstones, so an idle index stops merging.
@@ -17,7 +17,10 @@ use std::iter::Sum;
 use std::ops::Add;
 use std::time::Duration;
 
+use bytes::Bytes;
+
 use super::MergeCursor;
+use crate::range::{Direction, KeyRange, ScanRange, successor};
 
 /// How long the oldest tombstone stays in the memtables before tombstone density triggers a checkpoint. A bulk delete
 /// of any speed then causes one checkpoint per shard in this period.
@@ -36,7 +39,7 @@ const TOMBSTONES_MIN: u64 = 256;
 const HIDDEN_BYTES_MIN: u64 = 1 << 20;
 
 /// Rewriting one item costs about as much as skipping this many tombstones.
-const SKIPS_PER_ITEM: u64 = 4;
+pub(super) const SKIPS_PER_ITEM: u64 = 4;
 /// The fixed cost of a new run and its manifest frame, in skipped tombstones.
 const SKIPS_PER_RUN: u64 = 128 << 10;
 
@@ -105,20 +108,39 @@ impl Sum for Counts {
 }
 
 /// The tombstones that one scan has skipped.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Skipped {
     pub(crate) in_memtables: u64,
     pub(crate) in_runs: u64,
+    /// The key of the last one in a run.
+    last_in_runs: Option<Bytes>,
 }
 
 impl Skipped {
-    pub(crate) fn total(self) -> u64 {
+    pub(crate) fn total(&self) -> u64 {
         self.in_memtables + self.in_runs
     }
 
     /// Counts the tombstone that a cursor has just returned.
-    pub(crate) fn count(&mut self, cursor: &MergeCursor) {
-        *(if cursor.is_at_run() { &mut self.in_runs } else { &mut self.in_memtables }) += 1;
+    pub(crate) fn count(&mut self, cursor: &MergeCursor, key: Bytes) {
+        if cursor.is_at_run() {
+            self.in_runs += 1;
+            self.last_in_runs = Some(key);
+        } else {
+            self.in_memtables += 1;
+        }
+    }
+
+    /// The part of the scan's range from its origin through the last tombstone in a run. Starting at the first one
+    /// instead would leave an empty slice between each two merges of a backlog's head.
+    pub(super) fn range_in_runs(&self, scan: ScanRange<'_>) -> Option<KeyRange> {
+        let last = self.last_in_runs.as_ref()?;
+        Some(match scan.direction {
+            Direction::Forward => {
+                KeyRange { start: Bytes::copy_from_slice(scan.start), end: Some(successor(last)) }
+            }
+            Direction::Backward => ScanRange { start: last, ..scan }.into(),
+        })
     }
 }
 
@@ -139,7 +161,7 @@ pub(super) struct SkipTotals {
 }
 
 impl SkipTotals {
-    pub(super) fn record(&mut self, skipped: Skipped) {
+    pub(super) fn record(&mut self, skipped: &Skipped) {
         self.since_checkpoint += skipped.in_memtables;
         self.since_young_merge += skipped.in_runs;
         self.since_full_merge += skipped.in_runs;

@@ -230,9 +230,9 @@ impl IndexView {
                     page.items.push((key, slot));
                 }
                 Entry::Tombstone(_) => {
-                    skipped.count(&cursor);
-                    if skipped.total() >= limits.tombstones_max {
-                        page.examined_to = Some(key);
+                    page.examined_to = (skipped.total() + 1 >= limits.tombstones_max).then(|| key.clone());
+                    skipped.count(&cursor, key);
+                    if page.examined_to.is_some() {
                         break;
                     }
                 }

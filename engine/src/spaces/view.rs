@@ -170,12 +170,12 @@ impl SpaceView {
                         bytes += key.len() + value.len();
                         items.push((key, value));
                     }
-                    Some((_, Entry::Tombstone(_))) => skipped.count(&cursor),
+                    Some((key, Entry::Tombstone(_))) => skipped.count(&cursor, key),
                     None => break,
                 }
             }
         }
-        inner.record_skips(shard, self.space, skipped);
+        inner.record_skips(shard, self.space, ScanRange::forward(start.max(&self.floor), end), &skipped);
         Ok(items)
     }
 }

@@ -212,6 +212,60 @@ fn power_cut_at_any_point_of_a_merge_changes_no_key() {
     });
 }
 
+/// Reads the first key of a range as the node does in each kind of key space.
+async fn first_key(store: &Store, space: Space, range: ScanRange<'_>) -> Bytes {
+    let view = store.pinned(SHARD).unwrap();
+    match space {
+        Space::DATA => view.page(range, 1).await.unwrap().items.remove(0).0,
+        Space(7) => view.space_keys(space, range, 1).await.unwrap().items.remove(0),
+        _ => view.scan_space(space, range.start, range.end, 1, usize::MAX).await.unwrap().remove(0).0,
+    }
+}
+
+#[test]
+fn draining_a_backlog_writes_little_in_every_key_space() {
+    for (space, direction) in [
+        (Space::DATA, Direction::Forward),
+        (Space(1), Direction::Forward),
+        (Space(6), Direction::Forward),
+        (Space(7), Direction::Backward),
+    ] {
+        let in_space = move |change| match change {
+            Change::Computed { key, value, .. } if space != Space::DATA => {
+                Change::Insert { space, key, value }
+            }
+            Change::Delete { key } if space != Space::DATA => Change::Remove { space, key },
+            change => change,
+        };
+        let shard = loaded(with_files_of(32 << 20), 0);
+        shard.run(async move |store| {
+            flush(&store, puts(0..10_000, 64, 0).into_iter().map(in_space).collect()).await
+        });
+        let before = shard.settle();
+        let mut backlog: Vec<u64> = (4_000..5_600).collect();
+        if direction == Direction::Backward {
+            backlog.reverse();
+        }
+        for taken in [400, 800, 1_200] {
+            let changes =
+                deletes(backlog[taken - 400..taken].iter().copied()).into_iter().map(in_space).collect();
+            let head = key(backlog[taken]);
+            shard.run(async move |store| flush(&store, changes).await);
+            for _ in 0..150 {
+                let range = ScanRange { start: b"004000", end: Some(b"005600"), direction };
+                assert_eq!(shard.run(async move |store| first_key(&store, space, range).await), head);
+                shard.world.simulation.run_for(Duration::from_millis(5));
+            }
+        }
+        let after = shard.settle();
+        assert!(after.tombstones_skipped < 3 * 110 * 400, "{space}: {after:?}");
+        assert!(
+            after.run_bytes_written - before.run_bytes_written < before.run_bytes / 8,
+            "{space}: {after:?}"
+        );
+    }
+}
+
 const RANDOM_KEYS: u64 = 600;
 
 fn random_changes(random: &Random) -> Vec<Change> {
