@@ -6,10 +6,11 @@
 use bytes::Bytes;
 
 use crate::error::ReadError;
-use crate::format::{COMPRESSED_VERSION, SPACES_VERSION, VALUES_VERSION};
+use crate::format::{COMPRESSED_VERSION, SLICES_VERSION, SPACES_VERSION, VALUES_VERSION};
 use crate::index::{Prefetched, ShardIndex};
 use crate::inner::Inner;
 use crate::predicate::Predicates;
+use crate::range::KeyRange;
 use crate::shard::Shard;
 use crate::spaces::KeySpace;
 use crate::store::Store;
@@ -166,6 +167,7 @@ impl Inner {
             Change::Remove { space, key } => self.use_space(shard, space).remove(&key),
             Change::Trim { space, below } => self.use_space(shard, space).trim(&below, self.runtime.now()),
             Change::DeleteWhere { space, predicate } => self.delete_where(shard, space, predicate),
+            Change::DeleteRange { space, keys } => self.delete_range(shard, space, &keys),
         }
     }
 
@@ -176,6 +178,15 @@ impl Inner {
         if let Some(index) = shard.index_mut(space) {
             self.need_format(COMPRESSED_VERSION);
             index.delete_where(predicates.expect("the state machine's predicates are valid"));
+        }
+    }
+
+    #[cold]
+    fn delete_range(&self, shard: &mut Shard, space: Space, keys: &KeyRange) {
+        if let Some(index) = shard.index_mut(space).filter(|_| !keys.forward().is_empty()) {
+            self.need_format(SLICES_VERSION);
+            // Copy the bounds, because they may be slices of a large entry.
+            index.delete_where(Predicates::range(keys.forward().into()));
         }
     }
 

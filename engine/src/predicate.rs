@@ -4,11 +4,15 @@
 //! hash range. It belongs to one layer of an index and hides the matching keys of all older layers, so later puts and
 //! earlier views are not affected. It starts a new memtable, and a checkpoint and a merge with the base follow at once,
 //! because readers test every key against it until then.
+//!
+//! A *range tombstone* is a predicate only while it is in a memtable. The checkpoint does not store it, but excises its
+//! range from all older runs, in the frame that publishes the memtable. So it needs no merge.
 
 use std::rc::Rc;
 
 use bytes::Bytes;
 
+use crate::range::KeyRange;
 use crate::run::Entry;
 use crate::store::Store;
 use crate::types::{Index, ShardId};
@@ -26,13 +30,21 @@ impl Store {
     }
 }
 
-/// The predicate tombstones of one layer, each with its encoding.
+/// The predicate tombstones of one layer, each with its definition.
 #[derive(Clone, Default)]
-pub(crate) struct Predicates(Vec<(Bytes, KeyPredicate)>);
+pub(crate) struct Predicates(Vec<(Definition, KeyPredicate)>);
+
+#[derive(Clone)]
+enum Definition {
+    Encoded(Bytes),
+    Range(KeyRange),
+}
 
 impl Predicates {
     pub(crate) fn decode(encoded: impl IntoIterator<Item = Bytes>, decode: DecodePredicate) -> Option<Self> {
-        let decoded = encoded.into_iter().map(|encoded| decode(&encoded).map(|test| (encoded, test)));
+        let decoded = encoded
+            .into_iter()
+            .map(|encoded| decode(&encoded).map(|test| (Definition::Encoded(encoded), test)));
         decoded.collect::<Option<_>>().map(Self)
     }
 
@@ -42,7 +54,28 @@ impl Predicates {
     }
 
     pub(crate) fn encoded(&self) -> impl Iterator<Item = &Bytes> {
-        self.0.iter().map(|(encoded, _)| encoded)
+        self.0.iter().map(|(definition, _)| match definition {
+            Definition::Encoded(encoded) => encoded,
+            Definition::Range(_) => unreachable!("a file has no range tombstone"),
+        })
+    }
+
+    /// A range tombstone.
+    pub(crate) fn range(keys: KeyRange) -> Self {
+        Self(vec![(Definition::Range(keys.clone()), Rc::new(move |key| keys.contains(key)))])
+    }
+
+    pub(crate) fn ranges(&self) -> impl Iterator<Item = &KeyRange> {
+        self.0.iter().filter_map(|(definition, _)| match definition {
+            Definition::Encoded(_) => None,
+            Definition::Range(keys) => Some(keys),
+        })
+    }
+
+    /// The predicates that a file must store.
+    pub(crate) fn without_ranges(mut self) -> Self {
+        self.0.retain(|(definition, _)| matches!(definition, Definition::Encoded(_)));
+        self
     }
 
     #[inline]

@@ -22,7 +22,7 @@ use crate::checkpoint;
 use crate::derived::{Cleaner, Derivation};
 use crate::error::{LogError, ReadError, is_full};
 use crate::gate::GateGuard;
-use crate::index::{FileSize, Memtable, RunInput, RunTarget, WriteError, write_file};
+use crate::index::{FileSize, Memtable, RunInput, RunTarget, WriteError, runs_after_flush, write_file};
 use crate::inner::Inner;
 use crate::manifest::{ManifestChange, MetaLocation, ShardRecord};
 use crate::range::KeyRange;
@@ -382,7 +382,15 @@ pub(crate) async fn run(inner: &Rc<Inner>, mut started: StartedCheckpoint) -> Re
         let (Some(state), Some((new_runs, meta))) = (shards.get(&shard), made.as_ref()) else {
             return Vec::new();
         };
-        let new = new_runs.iter().rev().filter_map(NewRun::run);
+        // Use the shard's current runs, because they may have been merged since the checkpoint started.
+        let mut spaces: BTreeMap<_, _> =
+            state.indexes().map(|(space, index)| (space, index.runs().to_vec())).collect();
+        let mut new_runs = &new_runs[..];
+        for ((space, memtable), count) in started.memtables.iter().zip(&counts) {
+            let new = new_runs.split_off(..*count).expect("the runs were counted");
+            let runs = spaces.entry(*space).or_default();
+            *runs = runs_after_flush(runs, memtable, new.iter().rev().filter_map(NewRun::run).cloned());
+        }
         vec![ManifestChange::Put(Box::new(ShardRecord {
             shard,
             replica: state.replica,
@@ -390,8 +398,7 @@ pub(crate) async fn run(inner: &Rc<Inner>, mut started: StartedCheckpoint) -> Re
             applied: started.meta.applied,
             term: started.meta.term,
             meta: meta.place.clone(),
-            // Use the shard's current runs, because they may have been merged since the checkpoint started.
-            runs: run::records(new.chain(state.runs())),
+            runs: run::records(spaces.values().flatten()),
             floors: started.floors.clone(),
             tail: inner.tail_after(shard, state, started.meta.applied),
             suspect: state.suspect.clone(),
@@ -401,8 +408,8 @@ pub(crate) async fn run(inner: &Rc<Inner>, mut started: StartedCheckpoint) -> Re
     let then = || {
         let mut shards = inner.shards.borrow_mut();
         let (Some(state), Some((mut new_runs, meta))) = (shards.get_mut(&shard), made.take()) else { return };
-        for ((space, memtable), count) in started.memtables.iter().zip(counts) {
-            let runs = new_runs.drain(..count).rev().filter_map(NewRun::keep);
+        for ((space, memtable), count) in started.memtables.iter().zip(&counts) {
+            let runs = new_runs.drain(..*count).rev().filter_map(NewRun::keep);
             state.index_mut(*space).expect("a space stays in use").flushed(memtable, runs);
         }
         state.spaces.checkpointed(&started.floors, inner.runtime.now());

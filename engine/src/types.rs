@@ -471,6 +471,14 @@ pub enum Change {
         /// Bytes that [`Options::decode_predicate`] accepts.
         predicate: Bytes,
     },
+    /// Deletes the present keys of a range, without reading or writing any. It needs format 7. The caller deletes
+    /// derived entries in the same log entry.
+    DeleteRange {
+        /// The data, or a secondary space.
+        space: Space,
+        /// The keys to delete.
+        keys: crate::KeyRange,
+    },
 }
 
 /// A range of bytes in the log.

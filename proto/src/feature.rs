@@ -180,6 +180,8 @@ features! {
     StandbyLeases = 22,
     /// Logs have disk format 7: runs are cut into files, and Raft snapshots carry the placements of those.
     SlicedRuns = 22,
+    /// One log entry deletes all entries of a dropped index.
+    RangeTombstones = 22,
 }
 
 /// The lowest feature version that this release supports.

@@ -424,7 +424,7 @@ impl RunInput<'_> {
     fn predicates_at(self, key: &[u8]) -> (Predicates, Option<Bytes>) {
         match self {
             Self::Memtables(memtables) => {
-                (Predicates::union(memtables.iter().map(|it| &it.predicates)), None)
+                (Predicates::union(memtables.iter().map(|it| &it.predicates)).without_ranges(), None)
             }
             Self::Runs(runs) => {
                 let slices =

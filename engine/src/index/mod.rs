@@ -38,7 +38,7 @@ use crate::compact::{Layers, Newer};
 use crate::epochs::Epochs;
 use crate::predicate::Predicates;
 use crate::range::{Direction, ScanRange};
-use crate::run::{Entry, Now, Run, RunFile};
+use crate::run::{Entry, Now, Run, RunFile, splice};
 use crate::types::{Deadline, Index, KeyState, SegmentId, Slot, SlotContent};
 
 pub(crate) use files::{FileSize, MergeLimits};
@@ -322,7 +322,7 @@ impl ShardIndex {
         self.frozen = rest.into();
         let runs =
             runs.into_iter().inspect(|run| run.files().iter().for_each(|file| file.set_sample_checked()));
-        self.runs = runs.chain(self.runs.iter().cloned()).collect();
+        self.replace_runs(runs_after_flush(&self.runs, memtable, runs).into());
         self.generation.flushes += 1;
         (self.skips.since_checkpoint, self.skips.stale_lookups) = (0, 0);
         self.deleting_since = (self.memtable_counts().tombstones > 0).then(|| self.runtime.now());
@@ -601,6 +601,16 @@ impl ShardIndex {
         self.memtables().any(|memtable| memtable.segments().contains_key(&segment))
             || self.files().any(|file| file.segments().contains_key(&segment))
     }
+}
+
+/// The runs of an index after a memtable has become the `new` runs above the `older` ones. All are newest first.
+pub(crate) fn runs_after_flush(
+    older: &[Rc<Run>],
+    memtable: &Memtable,
+    new: impl Iterator<Item = Rc<Run>>,
+) -> Vec<Rc<Run>> {
+    let older = memtable.predicates.ranges().fold(older.to_vec(), |runs, keys| splice(&runs, keys, &[]));
+    new.chain(older).collect()
 }
 
 /// Counts the items and tombstones in these runs.

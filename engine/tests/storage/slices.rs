@@ -6,7 +6,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_engine::{Change, Deadline, Direction, Headroom, Options, ScanRange, Space, Store, value_checksum};
+use krita_engine::{
+    Change, Deadline, Direction, Headroom, KeyRange, Options, ScanRange, Space, Store, value_checksum,
+};
 use krita_runtime::sim::Random;
 
 use crate::bulk::{export, install};
@@ -47,6 +49,13 @@ fn deletes(numbers: impl Iterator<Item = u64>) -> Vec<Change> {
     numbers.map(|number| Change::Delete { key: key(number) }).collect()
 }
 
+fn delete_range(start: u64, end: u64) -> Vec<Change> {
+    vec![Change::DeleteRange {
+        space: Space::DATA,
+        keys: KeyRange { start: key(start), end: Some(key(end)) },
+    }]
+}
+
 fn follow(model: &mut Model, changes: &[Change]) {
     for change in changes.iter().cloned() {
         match change {
@@ -56,6 +65,7 @@ fn follow(model: &mut Model, changes: &[Change]) {
                 let matches = decode_predicate(&predicate).unwrap();
                 model.retain(|key, _| !matches(key));
             }
+            Change::DeleteRange { keys, .. } => model.retain(|key, _| !keys.contains(key)),
             other => unreachable!("{other:?}"),
         }
     }
@@ -266,6 +276,59 @@ fn draining_a_backlog_writes_little_in_every_key_space() {
     }
 }
 
+#[test]
+fn range_tombstone_frees_files_without_writing_and_spares_earlier_views() {
+    let shard = loaded(with_files_of(FILE_BYTES), 1_000);
+    let before = shard.store.statistics();
+    let view = shard.store.pinned(SHARD).unwrap();
+    shard.run(async |store| apply_changes(&store, delete_range(250, 750)).await);
+    let after = shard.settle();
+    assert_eq!(after.run_bytes_written, before.run_bytes_written);
+    assert!(after.run_bytes < before.run_bytes * 6 / 10, "{after:?}");
+    assert!(shard.keys().into_iter().eq((0..250).chain(750..1_000).map(key)));
+    assert_eq!(shard.run(async move |_| view.scan(b"", None, usize::MAX).await.unwrap().len()), 1_000);
+    assert_no_orphans(&shard.world, &shard.store);
+}
+
+#[test]
+fn excised_keys_leave_the_disk_once_they_are_many_or_on_request() {
+    let shard = loaded(with_files_of(32 << 20), 1_000);
+    shard.run(async |store| flush(&store, delete_range(100, 600)).await);
+    assert!(shard.settle().run_bytes < 550_000);
+    shard.run(async |store| flush(&store, delete_range(700, 800)).await);
+    assert!(shard.settle().run_bytes > 500_000);
+    shard.compact().unwrap();
+    assert!(shard.settle().run_bytes < 450_000);
+}
+
+#[test]
+fn checkpoint_of_a_range_tombstone_is_atomic() {
+    let changes = || [puts(9..12, 8, 1), delete_range(5, 25), puts(10..11, 8, 2)].concat();
+    let prepare = |world: &World| {
+        let store = create(world, with_files_of(8 << 10));
+        world.run(async move {
+            store.enable_slices().await.unwrap();
+            flush(&store, puts(0..30, 1_000, 0)).await;
+            apply_changes(&store, changes()).await;
+            store
+        })
+    };
+    at_every_point(
+        1,
+        prepare,
+        async |store| checkpoint(&store).await,
+        |world, store, shards, is_done| {
+            let mut expected = Model::new();
+            follow(&mut expected, &puts(0..30, 1_000, 0));
+            if is_done || shards[0].checkpoint.applied.0 == 2 {
+                follow(&mut expected, &changes());
+            }
+            assert_no_orphans(world, &store);
+            assert!(world.run(read(store)) == expected);
+        },
+    );
+}
+
 const RANDOM_KEYS: u64 = 600;
 
 fn random_changes(random: &Random) -> Vec<Change> {
@@ -277,6 +340,7 @@ fn random_changes(random: &Random) -> Vec<Change> {
             vec![Change::DeleteWhere { space: Space::DATA, predicate: vec![5, random.below(5) as u8].into() }]
         }
         1..4 => deletes(numbers),
+        4 | 5 => delete_range(start, end),
         _ => puts(numbers, 400, random.next()),
     }
 }

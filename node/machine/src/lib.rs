@@ -554,6 +554,7 @@ impl Machine {
             Change::Insert { .. }
             | Change::Remove { .. }
             | Change::Trim { .. }
+            | Change::DeleteRange { .. }
             | Change::DeleteWhere { .. } => return,
         };
         self.mix(version, what, key);

@@ -53,6 +53,7 @@ impl Shard {
                 | Change::Insert { .. }
                 | Change::Remove { .. }
                 | Change::Trim { .. }
+                | Change::DeleteRange { .. }
                 | Change::DeleteWhere { .. } => None,
             };
         }

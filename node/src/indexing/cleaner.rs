@@ -16,6 +16,7 @@ use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::indexes::{IndexId, LiveIndexes};
 use krita_node_replica::replica::indexing::{Event, Window};
 use krita_proto::error::ErrorCode;
+use krita_proto::feature::Feature;
 
 use crate::indexing::view::{Entries, IndexedView, PAGE_ITEMS_MAX};
 use crate::indexing::worker::Worker;
@@ -74,8 +75,11 @@ pub(super) async fn sweep(worker: &Worker) -> Result<(), Failure> {
     removal
 }
 
-/// Removes one batch of a dropped index's entries, and forgets the index after the last batch.
+/// Removes a dropped index's entries, and then forgets the index. Without range tombstones, a call removes one batch.
 pub(super) async fn purge(worker: &Worker, id: IndexId) -> Result<(), Failure> {
+    if worker.indexer.meta.feature() >= Feature::RangeTombstones.version() {
+        return worker.commit(IndexStep::Purge(id)).await.map(drop);
+    }
     let (from, all) = (worker.with_cleaning(|_, cleaning| cleaning.purge_from.clone())?, id.entries());
     let range = if all.contains(&from) { KeyRange { start: from, ..all } } else { all };
     let view = worker.view()?;

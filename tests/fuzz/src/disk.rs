@@ -10,8 +10,8 @@ use std::sync::OnceLock;
 use bytes::Bytes;
 use krita_engine::inspect::inspect_log;
 use krita_engine::{
-    Change, CheckpointMeta, Deadline, EntryRecord, HardState, Index, LogId, Options, ReplicaId, ShardId,
-    Space, Store, Term, open as open_store, value_checksum,
+    Change, CheckpointMeta, Deadline, EntryRecord, HardState, Index, KeyRange, LogId, Options, ReplicaId,
+    ShardId, Space, Store, Term, open as open_store, value_checksum,
 };
 use krita_runtime::sim::{Simulation, SimulationOptions};
 use krita_runtime::{OpenOptions, Runtime};
@@ -66,6 +66,10 @@ async fn fill(store: &Store) {
             0 => Change::Delete { key },
             1 | 2 if is_late => Change::Insert { space: Space(1), key, value },
             3 if is_late => Change::Trim { space: Space(1), below: self::key(number - 10) },
+            4 if number == 144 => Change::DeleteRange {
+                space: Space::DATA,
+                keys: KeyRange { start: self::key(20), end: Some(self::key(30)) },
+            },
             _ => Change::Put {
                 key,
                 payload_offset: 0,

@@ -240,6 +240,7 @@ fn index_steps() -> [IndexStep; 8] {
         IndexStep::Add(index(3)),
         IndexStep::Build(batch),
         IndexStep::Remove { checked: 5, entries },
+        IndexStep::Purge(IndexId(2)),
         IndexStep::Forget(IndexId(2)),
         IndexStep::Drop(IndexId(2)),
         IndexStep::Cleaned(5),

@@ -5,8 +5,8 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use krita_engine::{
-    Change, Deadline, EntryRecord, Index, KeyPredicate, KeyState, ShardId, SnapshotItem, Space, Store,
-    value_checksum,
+    Change, Deadline, EntryRecord, Index, KeyPredicate, KeyRange, KeyState, ShardId, SnapshotItem, Space,
+    Store, value_checksum,
 };
 
 use super::{State, changes, content};
@@ -26,7 +26,7 @@ pub struct Contents {
 /// Those changes are derived from the entry's index, so replay repeats them.
 pub const EXTENDED: u8 = 3;
 
-/// Some entries of this kind also delete keys by a predicate.
+/// Some entries of this kind also delete keys by a predicate or by a range.
 pub const PURGING: u8 = 4;
 
 /// The predicate `[n, r]` selects the keys whose last byte is `r` modulo `n`.
@@ -99,6 +99,15 @@ impl Contents {
                     .map(|space| Change::DeleteWhere { space, predicate: predicate.clone() }),
             );
         }
+        if entry.kind == PURGING && draw(index, 2).is_multiple_of(3) {
+            let first = draw(index, 3) % 500;
+            let [start, end] = [first, first + 40].map(|number| Bytes::from(format!("key{number:03}")));
+            changes
+                .push(Change::DeleteRange { space: Space::DATA, keys: KeyRange { start, end: Some(end) } });
+            let keys =
+                KeyRange { start: queue_key(index.0 * 4), end: Some(queue_key(index.0 * 4 + first % 30)) };
+            changes.extend(SPACES.map(|space| Change::DeleteRange { space, keys: keys.clone() }));
+        }
         changes.iter().for_each(|change| self.follow(index, change.clone()));
         changes
     }
@@ -117,11 +126,9 @@ impl Contents {
             Change::Insert { space, key, value } => drop(self.items.insert((space, key), value)),
             Change::Remove { space, key } => drop(self.items.remove(&(space, key))),
             Change::DeleteWhere { space, predicate } => {
-                let matches = decode_predicate(&predicate).unwrap();
-                self.keys.retain(|key, _| space != Space::DATA || !matches(key));
-                self.deadlines.retain(|key, _| space != Space::DATA || !matches(key));
-                self.items.retain(|(other, key), _| space != *other || !matches(key));
+                self.delete(space, &*decode_predicate(&predicate).unwrap())
             }
+            Change::DeleteRange { space, keys } => self.delete(space, &|key| keys.contains(key)),
             Change::Trim { space, below } => {
                 let floor = self.floors.entry(space).or_default();
                 *floor = below.max(floor.clone());
@@ -133,6 +140,12 @@ impl Contents {
                 self.items.remove(&key);
             }
         }
+    }
+
+    fn delete(&mut self, space: Space, matches: &dyn Fn(&[u8]) -> bool) {
+        self.keys.retain(|key, _| space != Space::DATA || !matches(key));
+        self.deadlines.retain(|key, _| space != Space::DATA || !matches(key));
+        self.items.retain(|(other, key), _| space != *other || !matches(key));
     }
 
     fn set_deadline(&mut self, key: Bytes, deadline: Deadline) {

@@ -5,6 +5,7 @@
 //! size  field, little-endian; a string follows its length (2 bytes)
 //!    1  step: 40 = add, 41 = build, 42 = drop, 43 = forget, 44 = remove, 45 = cleaned;
 //!       since feature version 21, 46 = add and 47 = build, for times that are spelled in UTC
+//!       since feature version 22, 48 = purge
 //!    8  for remove and cleaned: a log index; for the others: the index's id
 //!  then, for add:
 //!    -  the rest of the definition; see `Definition::encode`
@@ -35,7 +36,7 @@ pub const CLEANED_BY_CHECKPOINTS: u64 = u64::MAX;
 pub const CLEANING_ENDS: u64 = u64::MAX - 1;
 
 /// The step numbers of [`IndexStep`].
-pub(super) const STEPS: RangeInclusive<u8> = ADD..=BUILD_UTC;
+pub(super) const STEPS: RangeInclusive<u8> = ADD..=PURGE;
 
 const ADD: u8 = 40;
 const BUILD: u8 = 41;
@@ -45,6 +46,7 @@ const REMOVE: u8 = 44;
 const CLEANED: u8 = 45;
 const ADD_UTC: u8 = 46;
 const BUILD_UTC: u8 = 47;
+const PURGE: u8 = 48;
 
 /// A command that maintains the indexes, and changes no key. Each step is safe to apply late or twice.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -59,6 +61,8 @@ pub enum IndexStep {
     Drop(IndexId),
     /// Records that a dropped index has no entries left.
     Forget(IndexId),
+    /// Deletes all entries of a dropped index with one range tombstone, and forgets it. From feature version 22.
+    Purge(IndexId),
     /// Removes stale index entries, except those that a put may have inserted again.
     Remove {
         /// The log index of the view in which the entries were stale.
@@ -102,7 +106,7 @@ impl IndexStep {
                     && entries.iter().all(|entry| entry.starts_with(&entry_prefix(*id)))
             }
             Self::Remove { entries, .. } => fit(entries),
-            Self::Drop(_) | Self::Forget(_) | Self::Cleaned(_) => true,
+            Self::Drop(_) | Self::Forget(_) | Self::Purge(_) | Self::Cleaned(_) => true,
         };
         if is_valid { Ok(()) } else { Err(CommandError::InvalidIndexStep) }
     }
@@ -116,7 +120,7 @@ impl IndexStep {
                 8 + 2 + from.len() + 2 + next.len() + 4 + list_bytes(entries)
             }
             Self::Remove { entries, .. } => 8 + list_bytes(entries),
-            Self::Drop(_) | Self::Forget(_) | Self::Cleaned(_) => 8,
+            Self::Drop(_) | Self::Forget(_) | Self::Purge(_) | Self::Cleaned(_) => 8,
         }
     }
 
@@ -136,6 +140,7 @@ impl IndexStep {
             }
             Self::Drop(id) => put_head(out, DROP, id.0),
             Self::Forget(id) => put_head(out, FORGET, id.0),
+            Self::Purge(id) => put_head(out, PURGE, id.0),
             Self::Remove { checked, entries } => {
                 put_head(out, REMOVE, *checked);
                 put_entries(out, entries);
@@ -159,6 +164,7 @@ impl IndexStep {
             }),
             DROP => Self::Drop(IndexId(reader.u64("index id")?)),
             FORGET => Self::Forget(IndexId(reader.u64("index id")?)),
+            PURGE => Self::Purge(IndexId(reader.u64("index id")?)),
             REMOVE => Self::Remove { checked: reader.u64("log index")?, entries: take_entries(reader)? },
             CLEANED => Self::Cleaned(reader.u64("log index")?),
             step => return Err(CommandError::UnknownStep(step)),

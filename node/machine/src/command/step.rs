@@ -7,7 +7,7 @@
 //!               8 = freeze, 9 = prepare with ranges; since feature version 10: 10 = commit at a version,
 //!               11 = decide above a version, 12 = advance the clock; since feature version 11:
 //!               13 = refuse an add; since feature version 12: 20 = expire (see `sweep`); 30 to 35: see `history`;
-//!               40 to 47: see `index`; 60 and 61: see `patch`; since feature version 15: 70 to 80: see `transfer`;
+//!               40 to 48: see `index`; 60 and 61: see `patch`; since feature version 15: 70 to 80: see `transfer`;
 //!               90 and 91: see `receipt`; since feature version 16: 21 = checkpoint leases; 82: see `transfer`;
 //!               since feature version 17: 50 to 53: see `tags`; 62: see `parts`;
 //!               since feature version 18: 140 to 148: see `unique`; 150 and 151: see `transfer`; 110 = move jobs

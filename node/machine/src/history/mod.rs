@@ -373,6 +373,7 @@ impl Machine {
             | Change::Insert { .. }
             | Change::Remove { .. }
             | Change::Trim { .. }
+            | Change::DeleteRange { .. }
             | Change::DeleteWhere { .. } => None,
         }
     }

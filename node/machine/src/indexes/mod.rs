@@ -23,7 +23,7 @@
 use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use krita_engine::Change;
+use krita_engine::{Change, KeyRange};
 use krita_json::Spelling;
 use krita_proto::routing::KEY_BYTES_MAX;
 
@@ -284,7 +284,7 @@ impl Indexes {
     }
 
     /// Drops an index. If its id is below that of the oldest live index, its entries are trimmed at once. Otherwise the
-    /// leader removes them in batches.
+    /// leader purges them.
     fn drop_index(&mut self, id: IndexId, changes: &mut Changes) {
         if self.get(id).is_none() {
             return;
@@ -296,6 +296,18 @@ impl Indexes {
         changes.push(Change::Trim { space: INDEXES, below: oldest.entries().start });
         if self.live().is_empty() {
             self.last_inserts = LastInserts::default();
+        }
+    }
+
+    /// Deletes the entries of an index, if it was dropped.
+    fn purge(&mut self, id: IndexId, changes: &mut Changes) {
+        if self.dropped.contains(&id) {
+            self.dropped.retain(|dropped| *dropped != id);
+            let entries = id.entries();
+            changes.push(Change::DeleteRange {
+                space: INDEXES,
+                keys: KeyRange { start: entries.start, end: Some(entries.end) },
+            });
         }
     }
 
@@ -327,6 +339,7 @@ impl Machine {
             IndexStep::Build(batch) => indexes.build(batch, log_index, &mut applied.changes),
             IndexStep::Drop(id) => indexes.drop_index(*id, &mut applied.changes),
             IndexStep::Forget(id) => indexes.dropped.retain(|dropped| dropped != id),
+            IndexStep::Purge(id) => indexes.purge(*id, &mut applied.changes),
             IndexStep::Remove { checked, entries } => {
                 applied.outcome = Outcome::Applied(indexes.remove(*checked, entries, &mut applied.changes));
             }
@@ -383,6 +396,7 @@ pub fn written(change: &Change) -> Option<(&Bytes, Option<&Bytes>)> {
         | Change::Insert { .. }
         | Change::Remove { .. }
         | Change::Trim { .. }
+        | Change::DeleteRange { .. }
         | Change::DeleteWhere { .. } => None,
     }
 }

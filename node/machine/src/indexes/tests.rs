@@ -61,6 +61,9 @@ impl Shard {
                 Change::Put { key, .. } => drop(self.versions.0.insert(key, applied.version)),
                 Change::Insert { space: INDEXES, key, .. } => drop(self.entries.insert(key)),
                 Change::Remove { space: INDEXES, key } => drop(self.entries.remove(&key)),
+                Change::DeleteRange { space: INDEXES, keys } => {
+                    self.entries.retain(|entry| !keys.contains(entry))
+                }
                 Change::Trim { space: INDEXES, below } => self.entries.retain(|entry| *entry >= below),
                 _ => {}
             }
@@ -231,6 +234,18 @@ fn dropping_an_index_trims_only_entries_below_the_oldest_live_index() {
     assert_eq!((shard.entries.len(), shard.machine.indexes().dropped()), (3, &[IndexId(2)][..]));
     shard.index_step(IndexStep::Drop(IndexId(1)));
     assert_eq!((shard.entries(), shard.machine.indexes().dropped()), (vec![entry(3, "a/1", 5)], &[][..]));
+}
+
+#[test]
+fn purge_deletes_the_entries_of_a_dropped_index_only() {
+    let mut shard = Shard::with_indexes(&[1, 2, 3]);
+    shard.write(vec![put("a/1", 5)]);
+    shard.index_step(IndexStep::Drop(IndexId(2)));
+    for id in [2, 3, 2] {
+        shard.index_step(IndexStep::Purge(IndexId(id)));
+    }
+    assert_eq!(shard.entries(), [entry(1, "a/1", 5), entry(3, "a/1", 5)]);
+    assert!(shard.machine.indexes().dropped().is_empty());
 }
 
 #[test]

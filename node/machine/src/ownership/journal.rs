@@ -121,8 +121,10 @@ fn changed_key(change: &Change) -> Option<&Bytes> {
         | Change::Delete { key }
         | Change::Touch { key, .. }
         | Change::Renew { key, .. } => Some(key),
-        Change::Insert { .. } | Change::Remove { .. } | Change::Trim { .. } | Change::DeleteWhere { .. } => {
-            None
-        }
+        Change::Insert { .. }
+        | Change::Remove { .. }
+        | Change::Trim { .. }
+        | Change::DeleteRange { .. }
+        | Change::DeleteWhere { .. } => None,
     }
 }

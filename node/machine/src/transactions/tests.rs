@@ -48,6 +48,7 @@ impl Shard {
                 | Change::Insert { .. }
                 | Change::Remove { .. }
                 | Change::Trim { .. }
+                | Change::DeleteRange { .. }
                 | Change::DeleteWhere { .. } => {}
             }
         }

@@ -51,6 +51,7 @@ impl QueueChanges {
                 | Change::Insert { .. }
                 | Change::Remove { .. }
                 | Change::Trim { .. }
+                | Change::DeleteRange { .. }
                 | Change::DeleteWhere { .. } => continue,
             };
             if key.last_chunk() == Some(SUFFIX) {

@@ -79,6 +79,7 @@ fn key_with_new_version(change: &Change) -> Option<&Bytes> {
         | Change::Insert { .. }
         | Change::Remove { .. }
         | Change::Trim { .. }
+        | Change::DeleteRange { .. }
         | Change::DeleteWhere { .. } => None,
     }
 }

@@ -197,6 +197,7 @@ impl FakeCluster {
                     | Change::Insert { .. }
                     | Change::Remove { .. }
                     | Change::Trim { .. }
+                    | Change::DeleteRange { .. }
                     | Change::DeleteWhere { .. } => None,
                 };
             }

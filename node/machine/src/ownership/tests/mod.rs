@@ -92,6 +92,9 @@ impl Engine {
                 self.keys.retain(|key, _| space != Space::DATA || !matches(key));
                 self.items.retain(|(of, key)| space != *of || !matches(key));
             }
+            Change::DeleteRange { space, keys } => {
+                self.items.retain(|(of, key)| space != *of || !keys.contains(key))
+            }
             Change::Trim { space, below } => {
                 self.items.retain(|(of, key)| *of != space || *key >= below);
                 let floor = self.floors.entry(space).or_default();

@@ -129,6 +129,7 @@ impl Deadlines {
                 | Change::Touch { .. }
                 | Change::Remove { .. }
                 | Change::Trim { .. }
+                | Change::DeleteRange { .. }
                 | Change::DeleteWhere { .. } => {}
             }
         }

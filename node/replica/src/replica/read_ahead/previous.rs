@@ -123,7 +123,7 @@ impl PreviousValues {
                     }
                 }
                 Change::Delete { key } => (key, Stored::Absent),
-                Change::DeleteWhere { .. } => return self.0.clear(),
+                Change::DeleteWhere { .. } | Change::DeleteRange { .. } => return self.0.clear(),
                 Change::Touch { .. }
                 | Change::Renew { .. }
                 | Change::Insert { .. }
