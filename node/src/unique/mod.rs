@@ -7,6 +7,7 @@
 //! | `earlier` | Chooses the claims that the reply to a registration lists |
 //! | `verifier` | Starts to enforce a new index, and claims the values of the existing keys |
 //! | `sweeper` | Removes the claims that no key needs any longer |
+//! | `sweep_budget` | Ends a pass of the sweeper that finds little to remove |
 //! | `view` | Reads the unique values of keys from a pinned view |
 //!
 //! The claimant itself is in `crate::transaction`, whose coordinator needs it too.
@@ -21,6 +22,7 @@ use crate::transaction::Host;
 mod checker;
 mod earlier;
 mod service;
+mod sweep_budget;
 mod sweeper;
 mod verifier;
 mod view;

@@ -1,8 +1,8 @@
 //! Removes the claims that no key needs any longer, from the shards that one core leads.
 //!
 //! A delete, an expiry or a change of the value leaves its claim behind. Such a claim blocks nothing, because the next
-//! writer of the value challenges and removes it, so the sweeper only frees disk space. It challenges every claim in
-//! turn, which costs a log entry only for those that turn out to be obsolete.
+//! writer of the value challenges and removes it, so the sweeper only frees disk space. It challenges the claims in
+//! turn, which costs a log entry only for those that turn out to be obsolete. A [`SweepBudget`] ends each pass.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -16,16 +16,19 @@ use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::Step;
 use krita_node_machine::command::unique::{STEP_CLAIMS_MAX, UniqueStep};
 use krita_node_machine::indexes::IndexId;
+use krita_node_machine::spaces::CLAIMS;
 use krita_node_machine::unique::Claim;
 use krita_node_replica::context::leader_handle::LeaderTerm;
 use krita_node_replica::context::{Handles, LeaderHandle, ReplicaSet};
 use krita_proto::feature::Feature;
 use krita_proto::keys::successor;
+use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
 use krita_runtime::{Instant, Rate, Runtime, TaskClass};
 
 use crate::transaction::Host;
 use crate::transaction::claimant::{challenge, fenced};
+use crate::unique::sweep_budget::SweepBudget;
 use crate::unique::view::{led_machine, pin, read_claims};
 
 /// The pause before a core's first pass over its shards, and between two passes.
@@ -48,7 +51,7 @@ pub(super) struct ClaimSweeper {
     metrics: Rc<CoreMetrics>,
     /// When the next pass starts; `None` during a pass.
     due: Cell<Option<Instant>>,
-    /// Where the next pass continues on each shard whose sweep was interrupted.
+    /// Where the next pass continues on each shard.
     positions: RefCell<BTreeMap<ShardNumber, Bytes>>,
 }
 
@@ -84,26 +87,68 @@ impl ClaimSweeper {
         self.runtime.spawn(TaskClass::Background, "sweep-claims", async move {
             let mut positions = sweeper.positions.take();
             for leader in leaders {
-                sweeper.sweep(&host, &leader, positions.remove(&leader.shard()).unwrap_or_default()).await;
+                let mut position = positions.remove(&leader.shard()).unwrap_or_default();
+let failure = sweeper.sweep(&host, &leader, &mut position).await.err();
+leader.record_attempt("delete unique claims", failure.as_ref());
+if let Some(failure) = failure {
+tracing::debug!(shard = leader.shard().0, reason = %failure.message, "cannot sweep claims now");
+}
+sweeper.positions.borrow_mut().insert(leader.shard(), position);
             }
             sweeper.due.set(Some(sweeper.runtime.now() + PAUSE));
         });
     }
 
-    async fn sweep(&self, host: &impl Host, leader: &LeaderTerm, mut start: Bytes) {
-        while !self.lifecycle.is_ending() {
-            let swept = self.sweep_page(host, leader, &start).await;
-            leader.record_attempt("delete unique claims", swept.as_ref().err());
-            match swept {
-                Ok(Some(next)) => start = next,
-                Ok(None) => return,
-                Err(failure) => {
-                    tracing::debug!(shard = leader.shard().0, reason = %failure.message, "cannot sweep claims now");
-                    self.positions.borrow_mut().insert(leader.shard(), start);
-                    return;
-                }
+    /// Sweeps the shard's own claims in a circle from `position`, which it advances.
+    async fn sweep(
+        &self,
+        host: &impl Host,
+        leader: &LeaderTerm,
+        position: &mut Bytes,
+    ) -> Result<(), Failure> {
+        let (owned, claims) = leader.inspect(|replica| {
+            let claims = replica.store().space_keys_estimate(replica.engine_shard(), CLAIMS, &[], None);
+            led_machine(replica)
+                .map(|machine| (machine.ownership().range().unwrap_or(HashRange::ALL), claims))
+        })??;
+        let key_at = |position: u64| Bytes::copy_from_slice(&position.to_be_bytes());
+        let first = key_at(owned.first());
+        let end = owned.last().checked_add(1).map(key_at);
+        // The leftovers of a split are on either side, where no sample of the shard's own claims would find them.
+        self.sweep_range(host, leader, &mut Bytes::new(), Some(&first), &mut SweepBudget::new(0)).await?;
+        if let Some(mut start) = end.clone() {
+            self.sweep_range(host, leader, &mut start, None, &mut SweepBudget::new(0)).await?;
+        }
+        // A new leader starts anywhere, so that frequent elections do not keep the last claims from being checked.
+        if *position < first || end.as_ref().is_some_and(|end| *position >= *end) {
+            *position =
+                key_at(owned.first() + self.runtime.random_u64() % (owned.last() - owned.first()).max(1));
+        }
+        let origin = position.clone();
+        let mut budget = SweepBudget::new(claims);
+        if self.sweep_range(host, leader, position, end.as_deref(), &mut budget).await? {
+            *position = first;
+            self.sweep_range(host, leader, position, Some(&origin), &mut budget).await?;
+        }
+        Ok(())
+    }
+
+    /// Sweeps at least one page, and advances `start`. Returns true if it has reached `end` within the budget.
+    async fn sweep_range(
+        &self,
+        host: &impl Host,
+        leader: &LeaderTerm,
+        start: &mut Bytes,
+        end: Option<&[u8]>,
+        budget: &mut SweepBudget,
+    ) -> Result<bool, Failure> {
+        while let Some(next) = self.sweep_page(host, leader, start, end, budget).await? {
+            *start = next;
+            if budget.is_spent() || self.lifecycle.is_ending() {
+                return Ok(false);
             }
         }
+        Ok(true)
     }
 
     /// Sweeps one page of claims. Returns where the next page starts, or `None` at the end.
@@ -112,9 +157,11 @@ impl ClaimSweeper {
         host: &impl Host,
         leader: &LeaderTerm,
         start: &[u8],
+        end: Option<&[u8]>,
+        budget: &mut SweepBudget,
     ) -> Result<Option<Bytes>, Failure> {
         let view = leader.inspect(pin)??;
-        let claims = read_claims(&view, start, None, STEP_CLAIMS_MAX).await?;
+        let claims = read_claims(&view, start, end, STEP_CLAIMS_MAX).await?;
         drop(view);
         let Some(next) = claims.last().map(|last| successor(&last.encode())) else { return Ok(None) };
         let (count, deadline) = (claims.len(), self.runtime.now() + TIMEOUT);
@@ -136,9 +183,10 @@ impl ClaimSweeper {
             leader.commit(Step::Unique(UniqueStep::Release(obsolete)), Vec::new(), deadline).await?;
         }
         self.metrics.indexes.count_claims_removed(removed);
+        budget.record_page(count as u64, removed as u64);
         self.runtime
             .sleep(KEPT_RATE.cost((count - removed) as u64) + REMOVED_RATE.cost(removed as u64))
             .await;
-        Ok(Some(next))
+        Ok((count == STEP_CLAIMS_MAX).then_some(next))
     }
 }
