@@ -12,6 +12,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::{join_all, select};
+use futures_util::lock::Mutex;
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_node_base::quota::{Quota, QuotaLimits, QuotaSlot};
@@ -46,7 +47,7 @@ const HINT_TTL: Duration = Duration::from_secs(10);
 /// How long a receiver waits for all partitions to renew outdated hints, before it uses those that it has.
 const FIRST_PROBE_WAIT: Duration = Duration::from_millis(50);
 
-/// How often a receiver checks whether the claims of others have left it a job.
+/// The shortest interval at which a receiver checks whether the claims of others have left it a job.
 const RESERVED_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 const BUSY: &str = "cannot tell in time whether a job is ready: the queue is busy; retry";
@@ -68,6 +69,8 @@ struct Queue {
     receivers: Cell<usize>,
     /// When a receiver last left.
     used_at: Cell<Option<Instant>>,
+    /// When the last complete probe began, and its failure. It is locked during a probe.
+    last_probe: Mutex<(Instant, Option<Failure>)>,
     _slot: QuotaSlot,
 }
 
@@ -186,7 +189,7 @@ impl<Q: Requests> Receivers<Q> {
         self: Rc<Self>,
         request: v1::ReceiveJobs,
         tenant: Tenant,
-        responder: Responder,
+        mut responder: Responder,
     ) {
         let queue = match self.queue(&String::from_utf8_lossy(&request.queue), tenant) {
             Ok(queue) => queue,
@@ -195,7 +198,7 @@ impl<Q: Requests> Receivers<Q> {
         let is_outdated = queue.receivers.get() == 0
             && queue.used_at.get().is_none_or(|used_at| self.runtime.now().since(used_at) > HINT_TTL);
         queue.receivers.update(|receivers| receivers + 1);
-        let result = self.claim_when_ready(&queue, &request, is_outdated, &responder).await;
+        let result = self.claim_when_ready(&queue, &request, is_outdated, &mut responder).await;
         queue.receivers.update(|receivers| receivers - 1);
         queue.used_at.set(Some(self.runtime.now()));
         queue.wake_next();
@@ -236,6 +239,7 @@ impl<Q: Requests> Receivers<Q> {
             arrivals: Cell::new(0),
             receivers: Cell::new(0),
             used_at: Cell::new(None),
+            last_probe: Mutex::default(),
             _slot: slot,
         });
         queues.insert(name.to_owned(), queue.clone());
@@ -247,7 +251,7 @@ impl<Q: Requests> Receivers<Q> {
         queue: &Rc<Queue>,
         request: &v1::ReceiveJobs,
         is_outdated: bool,
-        client: &Responder,
+        client: &mut Responder,
     ) -> Result<Vec<v1::QueueJob>, Failure> {
         let began = self.runtime.now();
         let until = began + Duration::from_millis(request.wait_ms.into());
@@ -279,6 +283,8 @@ impl<Q: Requests> Receivers<Q> {
                 probed = probed.map(|earlier| failure.or(earlier));
             } else if now < until {
                 stages.enter("wait");
+                // Only a job wakes the receiver, and the send of that job has been admitted.
+                client.release_permit();
                 queue.parked.borrow_mut().insert(arrival, wake.clone());
                 let (woken, abandoned) = (pin!(wake.notified()), pin!(client.abandoned()));
                 // The next round finds out which of the three has happened.
@@ -289,13 +295,13 @@ impl<Q: Requests> Receivers<Q> {
                 // After a long wait, the watches have confirmed the partitions that are available.
                 let since =
                     if until.since(began) > Duration::from_millis(WATCH_MS.into()) { began } else { until };
-                probed = Some(Box::pin(self.probe(queue, since, limit)).await);
+                probed = Some(Box::pin(self.share_probe(queue, since, limit)).await);
             } else if queue.hints.borrow().iter().any(|hint| hint.claimable > 0 && hint.reserved > 0) {
                 // Other receivers have reserved the jobs, but may get only some of them.
                 if now >= until + grace / 2 {
                     return Err(Failure::unavailable(BUSY));
                 }
-                self.runtime.sleep(RESERVED_POLL_INTERVAL).await;
+                self.runtime.sleep(RESERVED_POLL_INTERVAL.max(now.since(until) / 4)).await;
             } else {
                 return probed.flatten().or_else(|| queue.outage()).map_or(Ok(Vec::new()), Err);
             }
@@ -343,6 +349,28 @@ impl<Q: Requests> Receivers<Q> {
         first.sort_by_key(|job| job.ready_at_ms);
         prefetched.sort_by_key(|job| job.ready_at_ms);
         claimed
+    }
+
+    /// Like [`Self::probe`], but the receivers that arrive during one probe share the next.
+    async fn share_probe(&self, queue: &Queue, since: Instant, limit: Duration) -> Option<Failure> {
+        let end = self.runtime.now() + limit;
+        // An unavailable partition prolongs a probe, which must not use up the time of those that wait for it.
+        let turn = timeout(&self.runtime, limit / 4, queue.last_probe.lock()).await.ok();
+        if let Some((began, failure)) = turn.as_deref()
+            && *began > since
+        {
+            return failure.clone();
+        }
+        if queue.unconfirmed(since).is_empty() {
+            return None;
+        }
+        // The probe skips no partition, because those that share it have arrived after `since`.
+        let began = self.runtime.now();
+        let failure = self.probe(queue, began, end.since(began)).await;
+        if let Some(mut last) = turn {
+            *last = (began, failure.clone());
+        }
+        failure
     }
 
     /// Reads the partitions linearizably, unless they were found empty after `since`. Returns one of the failures.

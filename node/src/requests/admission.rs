@@ -10,6 +10,7 @@ use krita_engine::LARGE_ENTRY_BYTES;
 use krita_net::memory::UNMETERED_BYTES;
 use krita_node_api::queue::layout::{self, Area};
 use krita_node_api::range::position::Position;
+use krita_node_api::request::long_poll::{Round, to_milliseconds};
 use krita_node_api::request::transaction::Transaction;
 use krita_node_api::request::{Action, Condition, KeyOperation, ShardOperation, ShardRequest, Write};
 use krita_node_api::responder::Responder;
@@ -29,6 +30,9 @@ use crate::query::Length;
 /// The cost of a page, and of one shard's part in a transaction or a snapshot, relative to a put.
 const PAGE_UNITS: usize = 16;
 const SHARD_UNITS: usize = 2;
+
+/// A receive also causes a claim and an ack, which the core's window does not hold back.
+const RECEIVE_UNITS: usize = 4;
 
 /// The lane of the work that concerns every shard.
 const WIDE: Lane = Lane { shard: META_SHARD, kind: Kind::Wide };
@@ -54,12 +58,7 @@ pub(super) fn admit(core: &Rc<Core>, arrival: Arrival, request: ShardRequest, mu
 }
 
 /// Serves a page for a key range once the governor has admitted it.
-pub(super) fn admit_range(
-    core: &Rc<Core>,
-    request: RangeRequest,
-    timeout: Duration,
-    mut responder: Responder,
-) {
+pub(super) fn admit_range(core: &Rc<Core>, request: RangeRequest, timeout: Duration, responder: Responder) {
     let (tenant, lane, has_begun) = match &request {
         // The node's own query is a step of admitted work, such as a commit or a range delete.
         RangeRequest::Query(page) if page.tenant == Tenant::default() => {
@@ -78,14 +77,36 @@ pub(super) fn admit_range(
     };
     let units = if lane.kind == Kind::Report { 1 } else { PAGE_UNITS };
     let work = Work { tenant, lane, units, bytes: 0, has_begun };
+    start_when_admitted(core, work, timeout, responder, |core, timeout, responder| {
+        start_range(core, request, timeout, responder);
+    });
+}
+
+/// Serves a receive once the governor has admitted it.
+pub(super) fn admit_receive(core: &Rc<Core>, request: v1::ReceiveJobs, tenant: Tenant, responder: Responder) {
+    // A receive continues the work of a send. Otherwise a flood of sends would only fill the queue.
+    let lane = Lane { kind: Kind::Receive, ..WIDE };
+    let work = Work { tenant, lane, units: RECEIVE_UNITS, bytes: 0, has_begun: true };
+    let timeout = Duration::from_millis(request.timeout_ms.into());
+    start_when_admitted(core, work, timeout, responder, move |core, timeout, responder| {
+        let request = v1::ReceiveJobs { timeout_ms: to_milliseconds(timeout), ..request };
+        super::queues::receive(core, request, tenant, responder);
+    });
+}
+
+fn start_when_admitted(
+    core: &Rc<Core>,
+    work: Work,
+    timeout: Duration,
+    mut responder: Responder,
+    start: impl FnOnce(&Rc<Core>, Duration, Responder) + 'static,
+) {
     match core.governor.try_admit(&work) {
         Some(permit) => {
             responder.hold(permit);
-            start_range(core, request, timeout, responder);
+            start(core, timeout, responder);
         }
-        None => enqueue(core, work, timeout, responder, |core, timeout, responder| {
-            start_range(core, request, timeout, responder);
-        }),
+        None => enqueue(core, work, timeout, responder, start),
     }
 }
 
@@ -172,6 +193,11 @@ fn describe(replicas: &ReplicaSet, request: &ShardRequest) -> Option<Work> {
         // A transaction that has a priority has begun. It must not wait here, where its release could overtake it.
         ShardOperation::Lock(lock) if lock.is_release || lock.owner.began_ms != 0 => return None,
         ShardOperation::Lock(lock) => work(Kind::Lock, lock.keys.len(), false),
+        ShardOperation::Round(round) => match &**round {
+            Round::Grant(acquire, _) => work(Kind::Write, 1, acquire.ticket != 0),
+            // These are idle, and quotas limit their number.
+            Round::Wait(_) | Round::Queue(_) => return None,
+        },
         ShardOperation::Settle(_) => work(Kind::Essential, 1, true),
         ShardOperation::Transact(transaction) => {
             let own = work(write, transaction.operations.len(), false);
@@ -183,7 +209,6 @@ fn describe(replicas: &ReplicaSet, request: &ShardRequest) -> Option<Work> {
             work(read, SHARD_UNITS, false),
         ),
         ShardOperation::Step(_)
-        | ShardOperation::Round(_)
         | ShardOperation::Claim(_)
         | ShardOperation::UniqueClaims(_)
         | ShardOperation::Queue(_)
@@ -206,7 +231,7 @@ fn describe_transaction(ring: &ShardRing, transaction: &Transaction, mut work: W
     let ends_claims =
         || operations().all(|it| layout::parse(&it.key).is_some_and(|key| key.area != Area::Full));
     if transaction.has_jobs() && ends_claims() {
-        return Work { lane: Lane { kind: Kind::Essential, ..work.lane }, has_begun: true, ..work };
+        return Work { lane: Lane { kind: Kind::Commit, ..work.lane }, has_begun: true, ..work };
     }
     work.has_begun = !transaction.ranges.is_empty() || operations().any(follows_read);
     // A participant never rejects a step, so its lane here is what protects it.

@@ -8,8 +8,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use krita_node_api::context::messages::NodeRequest;
 use krita_node_api::metrics::TracedCore;
-use krita_node_api::request::ShardRequest;
 use krita_node_api::request::long_poll::LongPoll;
+use krita_node_api::request::{ShardOperation, ShardRequest};
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;
@@ -41,7 +41,11 @@ impl Deref for CoreBackend {
 
 impl Router for Core {
     fn send_to_shard(self: Rc<Self>, request: ShardRequest, responder: Responder) {
-        self.dispatch(request, responder);
+        match request.operation {
+            // A long poll is not admitted as a whole, so each of its rounds is.
+            ShardOperation::Round(_) => admission::admit(&self, Arrival::FrontEnd, request, responder),
+            _ => self.dispatch(request, responder),
+        }
     }
 
     fn send_to_core(self: Rc<Self>, core: CoreId, request: NodeRequest, responder: Responder) {
@@ -86,7 +90,7 @@ impl Backend for CoreBackend {
     fn execute_long_poll(&self, poll: LongPoll, tenant: Tenant, responder: Responder) {
         match poll {
             LongPoll::Watch(watch, receipts) => super::watches::serve(self, watch, receipts, responder),
-            LongPoll::Receive(request, _) => super::queues::receive(&self.0, request, tenant, responder),
+            LongPoll::Receive(request, _) => admission::admit_receive(self, request, tenant, responder),
             LongPoll::Wait(wait) => {
                 let serve = self.waiters.relay.clone().wait(wait, tenant, responder);
                 self.runtime.spawn(TaskClass::Foreground, "wait", serve);

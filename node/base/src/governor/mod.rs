@@ -218,10 +218,7 @@ impl Governor {
             self.queue.borrow().rotations().map(|it| (self.accounts.of(it.tenant()), it)).collect();
         while let Some(index) = (0..rotations.len()).min_by_key(|index| rotations[*index].0.rank()) {
             let (account, rotation) = &mut rotations[index];
-            let next = self.queue.borrow_mut().pop(rotation, |Waiter { work, expires, .. }| {
-                if now > *expires {
-                    return true;
-                }
+            let next = self.queue.borrow_mut().pop(rotation, now, |work| {
                 if !self.fits(work, account, &self.lanes.of(work.lane)) {
                     return false;
                 }
@@ -265,6 +262,7 @@ impl Governor {
             _ if !self.is_lane_full(work.lane) => Resource::Cpu,
             Kind::Read | Kind::StaleRead => Resource::Disk,
             Kind::Lock => Resource::Locks,
+            Kind::Receive => Resource::Replication,
             Kind::Essential | Kind::Commit | Kind::Write | Kind::Transaction | Kind::Wide => {
                 storage.bottleneck(work.lane.shard)
             }

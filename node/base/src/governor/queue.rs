@@ -20,14 +20,17 @@ const BURST_MAX: Duration = Duration::from_secs(1);
 pub(super) const WAIT_MAX: Duration = Duration::from_millis(200);
 
 /// The longest wait of a large write. It is expensive to send again, and a few dozen of them, as from one import,
-/// already take this long.
+/// already take this long. So such a flow holds overload only once it has had to reject one.
 const LARGE_WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// A token whose requests wait this long sends more than the core admits.
 const BACKLOG_WAIT: Duration = Duration::from_millis(100);
 
-/// How many requests a flow of begun work starts in its turn. Any other flow starts one.
-const BEGUN_PER_TURN: u32 = 8;
+/// A flow's turn ends once it has started this much work, so that expensive requests do not crowd out cheap ones.
+const TURN_COST: u64 = 4;
+
+/// Work that has begun gets this many turns in a row.
+const BEGUN_TURNS: u64 = 8;
 
 type Resume = Box<dyn FnOnce(Result<Permit, &Failure>)>;
 
@@ -61,7 +64,9 @@ struct Flows {
 struct Flow {
     waiters: VecDeque<Waiter>,
     created: Instant,
-    started: u32,
+    /// The cost that has started in the current turn.
+    started: u64,
+    has_rejected: bool,
 }
 
 /// The flows of one token that may still start a request, in the order of their turns.
@@ -117,7 +122,8 @@ impl Queue {
     pub(super) fn push(&mut self, waiter: Waiter) -> bool {
         let Work { tenant, lane, has_begun, .. } = waiter.work;
         let token = self.tokens.entry(tenant).or_default();
-        let empty = Flow { waiters: VecDeque::new(), created: waiter.arrived, started: 0 };
+        let empty =
+            Flow { waiters: VecDeque::new(), created: waiter.arrived, started: 0, has_rejected: false };
         let flow = token.flows.entry((lane, has_begun)).or_insert(empty);
         flow.waiters.push_back(waiter);
         token.len += 1;
@@ -133,22 +139,30 @@ impl Queue {
         })
     }
 
-    /// Removes the token's next waiter that may leave. A flow whose first waiter may not leave drops out of `rotation`.
+    /// Removes the token's next waiter that may start or has expired. A flow without one drops out of `rotation`.
     pub(super) fn pop(
         &mut self,
         rotation: &mut Rotation,
-        mut may_leave: impl FnMut(&Waiter) -> bool,
+        now: Instant,
+        mut may_start: impl FnMut(&Work) -> bool,
     ) -> Option<Waiter> {
         let token = self.tokens.get_mut(&rotation.tenant)?;
         loop {
             let key = *rotation.flows.front()?;
-            let Some(flow) = token.flows.get_mut(&key).filter(|flow| may_leave(&flow.waiters[0])) else {
+            let Some(flow) = token
+                .flows
+                .get_mut(&key)
+                .filter(|flow| flow.waiters[0].expires < now || may_start(&flow.waiters[0].work))
+            else {
                 rotation.flows.pop_front();
                 continue;
             };
             let waiter = flow.waiters.pop_front().expect("no flow is empty");
-            flow.started = (flow.started + 1) % BEGUN_PER_TURN;
-            if !waiter.work.has_begun || flow.started == 0 || flow.waiters.is_empty() {
+            flow.has_rejected |= waiter.expires < now;
+            flow.started += waiter.work.cost().min(TURN_COST);
+            let turns = if waiter.work.has_begun { BEGUN_TURNS } else { 1 };
+            if flow.started >= turns * TURN_COST || flow.waiters.is_empty() {
+                flow.started = 0;
                 token.last_turn = Some(key);
                 rotation.flows.rotate_left(1);
             }
@@ -170,13 +184,14 @@ impl Queue {
         self.tokens.retain(|_, token| {
             let before = overdue.len();
             token.flows.retain(|(lane, _), flow| {
-                let wait_max = if lane.kind == Kind::LargeWrite {
+                let wait_max = if lane.kind == Kind::LargeWrite && !flow.has_rejected {
                     LARGE_WAIT_MAX
                 } else if now < flow.created + BURST_MAX {
                     BURST_MAX
                 } else {
                     WAIT_MAX
                 };
+                let waiting = flow.waiters.len();
                 let too_old = flow.waiters.partition_point(|waiter| waiter.arrived + wait_max <= now);
                 overdue.extend(flow.waiters.drain(..too_old));
                 // Timeouts differ, so the expired waiters need not be the first.
@@ -185,6 +200,7 @@ impl Queue {
                     (expired, flow.waiters) = flow.waiters.drain(..).partition(|waiter| waiter.expires < now);
                     overdue.extend(expired);
                 }
+                flow.has_rejected |= flow.waiters.len() < waiting;
                 !flow.waiters.is_empty()
             });
             token.len -= overdue.len() - before;

@@ -171,3 +171,16 @@ fn flood_leaves_space_in_the_queue_for_another_token() {
         assert_eq!(other.rejected.get(), 0);
     });
 }
+
+#[test]
+fn large_writes_wait_long_only_until_one_is_rejected() {
+    run(async |governor| {
+        let import = Sender::new(&governor, 2, 1, Kind::LargeWrite);
+        import.send(100, TIMEOUT);
+        sleep_ms(&governor, 1_900).await;
+        assert_eq!(import.rejected.get(), 0);
+        import.send(100, TIMEOUT);
+        sleep_ms(&governor, 300).await;
+        assert_eq!(import.open() + import.rejected.get(), 200);
+    });
+}

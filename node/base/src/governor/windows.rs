@@ -17,21 +17,30 @@ const STEP_DIVISOR: u64 = 7;
 /// The core's window while it is little used.
 const WINDOW_IDLE: u64 = 1_024;
 
-/// A lane may hold what it completes in this time. By Little's law, that is also its latency when it is full.
-const LANE_TIME: Duration = Duration::from_millis(400);
+/// A lane may hold what it completes in this time plus its lowest latency, which distance can make long. By Little's
+/// law, a full lane therefore adds this time to each request.
+const LANE_TIME: Duration = Duration::from_millis(200);
 
-/// A quicker response may have come from a cache, and says little about what the lane sustains.
-const LATENCY_MIN: Duration = Duration::from_millis(2);
+/// A lane's first requests may already meet a queue, so its lowest latency counts only up to this.
+const BASE_LATENCY_MAX: Duration = Duration::from_millis(500);
+
+/// A quicker response says little about what the lane sustains: it may have come from a cache, or have had a disk to
+/// itself that many lanes share in a spike.
+const LATENCY_MIN: Duration = Duration::from_millis(16);
 
 /// The smallest window of a lane. Even a very slow disk or CPU must complete that much well within a timeout.
 const LANE_WINDOW_MIN: u64 = 32;
+
+/// Transactions complete somewhat out of order, so a lane's backlog counts up to this multiple of the work that
+/// has not been overtaken.
+const REORDERING_MAX: u64 = 3;
 
 /// A full lane admits one request this often, in case its requests wait for something that others do not need.
 const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Reports share the CPU, so each further one slows all of them. Their lane holds this many, plus a part of what it
 /// completes in [`LANE_TIME`], which covers round trips to other nodes.
-const REPORTS_FLOOR: u64 = 4;
+const REPORTS_FLOOR: u64 = 3;
 const REPORTS_EARNED_DIVISOR: u64 = 8;
 
 /// Whether several tokens use the core.
@@ -185,10 +194,12 @@ pub(super) struct LaneWindow {
     open: Cell<u64>,
     /// The cost of all requests so far, which is the position of the latest. `served_through <= started`.
     started: Cell<u64>,
-    /// The highest position that was served. An open request before it was overtaken, so it is not in a queue that
-    /// the lane shares: it waits for a lock, for example. It no longer counts.
+    /// The highest position that was served. An open request before it was overtaken, so it may not be in a queue
+    /// that the lane shares: it waits for a lock, for example.
     served_through: Cell<u64>,
     earned: Cell<u64>,
+    /// The lowest latency of a served request.
+    base_latency: Cell<Option<Duration>>,
     /// The value of `started` when the lane was last found full, and since when it has had that value.
     full: Cell<Option<(u64, Instant)>>,
 }
@@ -230,7 +241,7 @@ impl LaneWindow {
     }
 
     /// Adapts the window to a request's latency. Over one round trip, the steps multiply it by about
-    /// `LANE_TIME / latency`, whether requests complete one by one or in group commits.
+    /// `target / latency`, whether requests complete one by one or in group commits.
     #[inline]
     pub(super) fn complete(&self, place: Place, ending: Ending, now: impl FnOnce() -> Instant) {
         // A few quick requests must not hide that most are slow, so an overtaken request still shrinks the window.
@@ -242,9 +253,13 @@ impl LaneWindow {
             return;
         }
         let latency = now().since(place.began).max(LATENCY_MIN);
-        let scaled = |units: u32| u64::from(units) * LANE_TIME.as_nanos() as u64 / latency.as_nanos() as u64;
+        if ending == Ending::Served {
+            self.base_latency.update(|base| Some(latency.min(base.unwrap_or(BASE_LATENCY_MAX))));
+        }
+        let target = LANE_TIME + self.base_latency.get().unwrap_or_default();
+        let scaled = |units: u32| u64::from(units) * target.as_nanos() as u64 / latency.as_nanos() as u64;
         let earned = self.earned.get();
-        if latency > LANE_TIME {
+        if latency > target {
             let used = if is_overtaken { earned } else { earned.min(self.open.get()) };
             self.earned.set(used.saturating_sub(u64::from(place.cost) - scaled(place.cost)));
         } else if ending == Ending::Served {
@@ -259,7 +274,7 @@ impl LaneWindow {
 
     #[inline]
     fn backlog(&self) -> u64 {
-        self.open.get().min(self.started.get() - self.served_through.get())
+        self.open.get().min(REORDERING_MAX * (self.started.get() - self.served_through.get()))
     }
 
     fn is_probe_due(&self, now: Instant) -> bool {
@@ -291,9 +306,16 @@ mod tests {
         let lane = LaneWindow::default();
         let disk = |ms_each: u64| move |count| Duration::from_millis(count * ms_each);
         let fast = [(); 4].map(|()| group_commit(&lane, disk(1)));
-        assert_eq!(fast, [LANE_WINDOW_MIN, 384, 399, 400]);
+        assert!(fast[0] == LANE_WINDOW_MIN && (230..=232).contains(&fast[3]), "{fast:?}");
         let slow = [(); 5].map(|()| group_commit(&lane, disk(4)));
-        assert!(slow[3..].iter().all(|count| (95..=100).contains(count)), "{slow:?}");
+        assert!(slow[3..].iter().all(|count| (52..=58).contains(count)), "{slow:?}");
+    }
+
+    #[test]
+    fn window_grows_over_a_long_distance() {
+        let lane = LaneWindow::default();
+        let counts = [(); 12].map(|()| group_commit(&lane, |_| Duration::from_millis(450)));
+        assert!(counts[11] > 1_000, "{counts:?}");
     }
 
     #[test]

@@ -44,9 +44,9 @@ pub struct Lane {
 /// A kind of request.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Kind {
-    /// Renews a lease, ends a job's claim, or settles a write.
+    /// Renews a lease, or settles a write.
     Essential,
-    /// A commit that holds locks, for which other transactions may be waiting.
+    /// A commit that frees locks or a job's claim, for which others may be waiting.
     Commit,
     /// A read that needs the leader.
     Read,
@@ -64,6 +64,8 @@ pub enum Kind {
     Query,
     /// A page of a query that is likely to be long. It costs one unit, because it soon leaves the foreground.
     Report,
+    /// A receive of jobs, until it has some or begins to wait for some.
+    Receive,
     /// A snapshot, a range delete or a transaction that writes to the log of every shard.
     Wide,
 }

@@ -51,6 +51,7 @@ struct Router {
     shard: Rc<Fixture>,
     service: Rc<RefCell<Weak<Service>>>,
     frozen: Rc<Cell<Option<u32>>>,
+    requests: Rc<Cell<u32>>,
 }
 
 impl Requests for Router {
@@ -59,6 +60,7 @@ impl Requests for Router {
     }
 
     async fn execute<M: RequestMessage>(&self, request: M) -> Result<M::Reply, Failure> {
+        self.requests.update(|count| count + 1);
         let (ring, body) = (self.ring()?, Bytes::from(request.encode_to_vec()));
         let request =
             ShardRequest::decode(M::KIND, &body, false, &ring, TIMEOUT).expect("it is for a shard")?;
@@ -119,6 +121,7 @@ struct Test {
     queues: Queues<Router>,
     /// A partition that does not respond.
     frozen: Rc<Cell<Option<u32>>>,
+    requests: Rc<Cell<u32>>,
 }
 
 fn run(test: impl AsyncFnOnce(Test) + 'static) {
@@ -158,12 +161,18 @@ impl Test {
     fn new(shard: Rc<Fixture>) -> Self {
         let service = Rc::new(RefCell::new(Weak::new()));
         let frozen = Rc::new(Cell::new(None));
-        let router = Router { shard: shard.clone(), service: service.clone(), frozen: frozen.clone() };
+        let requests = Rc::new(Cell::new(0));
+        let router = Router {
+            shard: shard.clone(),
+            service: service.clone(),
+            frozen: frozen.clone(),
+            requests: requests.clone(),
+        };
         let admission = Admission::new(&shard.context.handles(), shard.replication.disk_space.clone());
         let queues = Queues::new(&shard.context.handles(), admission.into(), router);
         service.replace(Rc::downgrade(&queues.service));
         queues.service.tick(shard.context.runtime.now());
-        Self { shard, queues, frozen }
+        Self { shard, queues, frozen, requests }
     }
 
     fn deadline(&self) -> Instant {

@@ -111,3 +111,14 @@ fn purge_does_not_read_the_bodies_of_blocked_jobs() {
         assert!((1..20).contains(&(reads() - before)), "{}", reads() - before);
     });
 }
+
+#[test]
+fn concurrent_receives_share_the_proof_that_the_queue_is_empty() {
+    run(async |test| {
+        assert!(test.receive(1, 0).await.is_empty());
+        test.requests.set(0);
+        assert!(join_all((0..100).map(|_| test.receive(1, 0))).await.iter().all(Vec::is_empty));
+        let probes = test.requests.get() / krita_proto::queue::PARTITIONS;
+        assert!((1..=3).contains(&probes), "{probes}");
+    });
+}
