@@ -33,6 +33,9 @@ const BACKLOG_MS_MIN: u64 = 100;
 /// A promotion rejects the waiters that it overtakes once they have waited this long, because few would get a turn.
 const OVERTAKEN_WAIT_MAX: Duration = Duration::from_millis(300);
 
+/// While a key loses many waiters, this many candidates for a promotion suffice. Each further one only costs CPU time.
+const CANDIDATES_MAX: usize = 4;
+
 /// The keys for whose exclusive advisory locks requests wait. `G` holds such a lock.
 pub(super) struct BusyKeys<G> {
     /// Each key has at least one waiter.
@@ -180,6 +183,14 @@ impl<G> Waiting<'_, G> {
         self.keys.add_credit(&self.key, -LEAVE_CREDIT);
     }
 
+    /// Whether the request should be rejected without a wait, because the key has enough recent waiters.
+    pub(super) fn is_surplus(&self, now: Instant) -> bool {
+        let key = &self.keys.keys.borrow()[&self.key];
+        let is_recent = |it: &&Waiter<G>| it.first_arrival.is_some_and(|at| now < at + OVERTAKEN_WAIT_MAX);
+        let newest = key.waiters.range(..=self.position).rev().map(|(_, waiter)| waiter);
+        key.credit >= CREDIT_MAX / 2 && newest.take_while(is_recent).nth(CANDIDATES_MAX).is_some()
+    }
+
     /// Whether the request has too little time left to use the lock, while another waiter has enough. The commit
     /// may have a later deadline than the read, so this applies only while the key is losing waiters.
     pub(super) fn would_waste_turn(&self, now: Instant) -> bool {
@@ -205,6 +216,19 @@ impl<G> Drop for Waiting<'_, G> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn new_request_is_surplus_only_behind_recent_waiters_of_a_key_that_loses_many() {
+        let keys = BusyKeys::<()>::new();
+        let now = Instant::default();
+        let waiters = [(); CANDIDATES_MAX + 1].map(|()| keys.join("a".into(), 1, now, None));
+        waiters.iter().for_each(|waiter| waiter.record_first_arrival(now));
+        let [.., candidate, last] = &waiters;
+        assert!(!last.is_surplus(now));
+        (0..CREDIT_MAX / LEAVE_CREDIT).for_each(|_| last.record_leave());
+        assert!(last.is_surplus(now) && !candidate.is_surplus(now));
+        assert!(!last.is_surplus(now + OVERTAKEN_WAIT_MAX));
+    }
 
     #[test]
     fn short_timeout_loses_its_turn_only_while_waiters_leave_for_good() {

@@ -183,6 +183,9 @@ impl<H: Host> ReadForUpdate<H> {
         };
         let interest = responder.interest();
         let acquire = async {
+            if let Some(index) = busy.filter(|_| observed.is_some_and(|it| it.is_surplus(self.host.now()))) {
+                return Err(WaitError::Blocked { index, holder: None });
+            }
             let Promotion { began_ms, previous } =
                 match select(pin!(self.locks.acquire_while(wanted(priority.began_ms), &interest)), promotion)
                     .await

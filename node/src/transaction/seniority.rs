@@ -8,6 +8,7 @@ use krita_node_machine::command::RequestId;
 
 /// The most requests that are remembered on one core.
 const REQUESTS_MAX: usize = 1_024;
+const EVICTED_TOGETHER: usize = 64;
 
 /// Identifies a request across its retries.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -34,14 +35,17 @@ impl Seniority {
         request.and_then(|request| self.began_ms.borrow_mut().remove(&request)).unwrap_or(now_ms)
     }
 
-    /// Records a request that timed out. At the limit, evicts the oldest record, whose client has most likely left.
+    /// Records a request that timed out. At the limit, evicts the oldest records, whose clients have most likely left.
     pub(super) fn suspend(&self, request: Option<Retried>, began_ms: u64) {
         let mut requests = self.began_ms.borrow_mut();
         requests.extend(request.map(|request| (request, began_ms)));
-        if requests.len() > REQUESTS_MAX
-            && let Some((&oldest, _)) = requests.iter().min_by_key(|(_, began_ms)| **began_ms)
-        {
-            requests.remove(&oldest);
+        if requests.len() > REQUESTS_MAX {
+            // Many go at once, so that a flood does not pay for a search with each request.
+            let mut by_age: Vec<_> =
+                requests.iter().map(|(request, began_ms)| (*began_ms, *request)).collect();
+            for (_, request) in by_age.select_nth_unstable(EVICTED_TOGETHER).0 {
+                requests.remove(request);
+            }
         }
     }
 }
