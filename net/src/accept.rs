@@ -29,8 +29,9 @@ use crate::transport::{Prefixed, Transport, linger, send_and_close};
 /// The most bytes to read before the protocol is known.
 const PEEK_BYTES_MAX: usize = HELLO_BODY_BYTES_MAX + frame::HEADER_BYTES;
 
-/// The longest wait for the CPU before a TLS handshake. A later one would probably find that its client has left.
-const HANDSHAKE_WAIT_MAX: Duration = Duration::from_secs(2);
+/// The longest wait for the CPU before a TLS handshake. In a storm, every handshake waits this long, so it must be
+/// well below the clients' connect timeout of 2 s.
+const HANDSHAKE_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// How a core accepts connections.
 #[derive(Clone)]

@@ -74,7 +74,9 @@ impl Shares {
     pub(crate) fn charge(&mut self, class: TaskClass, took: Duration) {
         let share = match class {
             TaskClass::Control => 4 * FOREGROUND_SHARE,
-            TaskClass::Foreground | TaskClass::Excess => FOREGROUND_SHARE,
+            TaskClass::Foreground => FOREGROUND_SHARE,
+            // If rejecting falls behind, every request of a connection waits in its socket, and all results are late.
+            TaskClass::Excess => 2 * FOREGROUND_SHARE,
             TaskClass::Handshake | TaskClass::Bulk => FOREGROUND_SHARE / 4,
             TaskClass::Background => self.maintenance,
         };

@@ -10,7 +10,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use krita_runtime::{Instant, OwnedFuture, Runtime};
+use krita_runtime::{Instant, OwnedFuture, Runtime, TaskClass};
 
 use super::multiplex::ExtraStream;
 use super::{HttpEnd, HttpOptions, HttpVersion};
@@ -24,6 +24,9 @@ const CHATTER_BYTES_PER_SECOND: u64 = 64 << 10;
 
 /// How many bytes a connection reads before it yields to other tasks. That is enough for thousands of small frames.
 const TURN_BYTES: usize = 64 << 10;
+
+/// The same for a connection that floods the core. Its admitted requests wait for a turn of every such connection.
+const EXCESS_TURN_BYTES: usize = 16 << 10;
 
 /// Cancelling a stream counts as a rapid reset only if the stream is younger than this.
 const RAPID_RESET_AGE: Duration = Duration::from_millis(100);
@@ -100,7 +103,7 @@ pub(super) struct Monitor {
     idle_resets: TokenBucket,
     /// HTTP/2: when bytes last arrived.
     received_at: Cell<Instant>,
-    /// Bytes read since the connection's task was last polled.
+    /// The bytes that the connection may still read in this poll of its task.
     turn_bytes: Cell<usize>,
     has_requested_turn: Cell<bool>,
     task: RefCell<Option<Waker>>,
@@ -127,7 +130,7 @@ impl Monitor {
             resets: TokenBucket::new(resets_max, RESETS_PER_SECOND, now),
             idle_resets: TokenBucket::new(streams_max + resets_max, IDLE_RESETS_PER_SECOND, now),
             received_at: Cell::new(now),
-            turn_bytes: Cell::new(0),
+            turn_bytes: Cell::new(TURN_BYTES),
             has_requested_turn: Cell::new(false),
             task: RefCell::default(),
             timer: RefCell::default(),
@@ -136,7 +139,8 @@ impl Monitor {
 
     /// Resets the read allowance, at the start of each poll of the connection.
     pub(super) fn begin_turn(&self) {
-        self.turn_bytes.set(0);
+        let is_excess = self.version == HttpVersion::Two && self.clock.class() == TaskClass::Excess;
+        self.turn_bytes.set(if is_excess { EXCESS_TURN_BYTES } else { TURN_BYTES });
         self.has_requested_turn.set(false);
     }
 
@@ -148,9 +152,9 @@ impl Monitor {
         }
     }
 
-    /// Whether the connection has used up its read allowance, and must yield to the core's other tasks.
-    pub(super) fn is_turn_over(&self) -> bool {
-        self.turn_bytes.get() >= TURN_BYTES
+    /// How many bytes the connection may read before it must yield to the core's other tasks.
+    pub(super) fn turn_bytes(&self) -> usize {
+        self.turn_bytes.get()
     }
 
     /// HTTP/1.1: whether the next bytes belong to the head of a request.
@@ -176,7 +180,7 @@ impl Monitor {
 
     /// Records that bytes have arrived.
     pub(super) fn received(&self, bytes: usize) {
-        self.turn_bytes.set(self.turn_bytes.get() + bytes);
+        self.turn_bytes.set(self.turn_bytes.get().saturating_sub(bytes));
         match self.version {
             HttpVersion::One if self.active.get() == 0 && self.head_began.get().is_none() => {
                 self.head_began.set(Some(self.clock.now()));

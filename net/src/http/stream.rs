@@ -80,7 +80,7 @@ impl<T: AsyncRead + Unpin> hyper::rt::Read for HttpStream<T> {
         mut buffer: ReadBufCursor<'_>,
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        if this.monitor.is_turn_over() {
+        if this.monitor.turn_bytes() == 0 {
             this.monitor.request_turn(context);
             return Poll::Pending;
         }
@@ -96,7 +96,7 @@ impl<T: AsyncRead + Unpin> hyper::rt::Read for HttpStream<T> {
         let mut scratch = this.scratch.borrow_mut();
         let length_max = buffer.remaining().min(match this.monitor.version {
             HttpVersion::One => HTTP1_READ_BYTES_MAX,
-            HttpVersion::Two => scratch.len(),
+            HttpVersion::Two => scratch.len().min(this.monitor.turn_bytes()),
         });
         let polled = Pin::new(&mut this.transport).poll_read(context, &mut scratch[..length_max]);
         polled.map_ok(|length| {
