@@ -4,6 +4,9 @@
 //! outside world. Throughput depends on how tasks batch their work, so such a core also runs its tasks in the rounds of
 //! the production runtime instead of in a random order.
 
+use std::cell::RefCell;
+use std::future::poll_fn;
+use std::task::Poll;
 use std::time::Duration;
 
 use crate::rounds::Rounds;
@@ -23,6 +26,9 @@ pub struct CpuCosts {
     pub network_byte: Duration,
     /// For each byte of a durable write, such as one to a log. Padding is free.
     pub disk_byte: Duration,
+    /// The most bytes of a durable write that one poll pays for; 0 for no limit. They also stand for the work on the
+    /// entries, which a node does in slices.
+    pub disk_slice_bytes: usize,
 }
 
 /// What the running task has done in its current poll.
@@ -34,6 +40,21 @@ pub(crate) struct Usage {
 }
 
 impl CpuCosts {
+    /// Charges the running task for a durable write, and yields between its slices.
+    pub(crate) async fn charge_write(self, usage: &RefCell<Usage>, mut bytes: usize) {
+        let slice = if self.disk_slice_bytes == 0 { bytes } else { self.disk_slice_bytes };
+        poll_fn(|context| {
+            usage.borrow_mut().disk_bytes += bytes.min(slice);
+            bytes = bytes.saturating_sub(slice);
+            if bytes == 0 {
+                return Poll::Ready(());
+            }
+            context.waker().wake_by_ref();
+            Poll::Pending
+        })
+        .await;
+    }
+
     pub(crate) fn of(&self, usage: Usage) -> Duration {
         self.poll
             + self.slice * u32::from(usage.has_paused)

@@ -442,7 +442,8 @@ impl DiskAccess {
         let delay_per_byte = self.disk().faults.borrow().delay_per_byte;
         if durable && (delay_per_byte > 0 || self.process.host.cpu_costs.get().is_some()) {
             let length = unpadded_length(&bytes);
-            self.world.executor.usage.borrow_mut().disk_bytes += length;
+            let costs = self.process.host.cpu_costs.get().unwrap_or_default();
+            costs.charge_write(&self.world.executor.usage, length).await;
             if delay_per_byte > 0 {
                 self.world
                     .sleep(&self.process.host, Duration::from_nanos(delay_per_byte * length as u64))

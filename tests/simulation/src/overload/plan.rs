@@ -30,6 +30,9 @@ const SPIKES: [Spike; 3] = [
     Spike { factor: 10.0, duration: Duration::from_secs(3), goodput_min: 0.4 },
 ];
 
+/// About as long as a real node applies entries before it yields.
+const LOG_SLICE: Duration = Duration::from_millis(5);
+
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Bottleneck {
     Cpus,
@@ -107,6 +110,7 @@ impl Plan {
             slice: Duration::from_micros(if self.kinds == [Kind::Query] { 4_000 } else { 100 }) / speed,
             network_byte: self.log_byte_time() / 32 / speed,
             disk_byte: self.log_byte_time() / speed,
+            disk_slice_bytes: (LOG_SLICE * speed).div_duration_f64(self.log_byte_time()) as usize,
         }
     }
 
