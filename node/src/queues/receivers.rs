@@ -50,6 +50,9 @@ const FIRST_PROBE_WAIT: Duration = Duration::from_millis(50);
 /// The shortest interval at which a receiver checks whether the claims of others have left it a job.
 const RESERVED_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
+/// A probe that takes this long waits for an unavailable partition, which must not delay other receives.
+const PROBE_STALLED_AFTER: Duration = Duration::from_millis(250);
+
 const BUSY: &str = "cannot tell in time whether a job is ready: the queue is busy; retry";
 
 pub(crate) struct Receivers<Q> {
@@ -69,8 +72,8 @@ struct Queue {
     receivers: Cell<usize>,
     /// When a receiver last left.
     used_at: Cell<Option<Instant>>,
-    /// When the last complete probe began, and its failure. It is locked during a probe.
-    last_probe: Mutex<(Instant, Option<Failure>)>,
+    /// When the last complete probe began, its time limit, and its failure. It is locked during a probe.
+    last_probe: Mutex<(Instant, Duration, Option<Failure>)>,
     _slot: QuotaSlot,
 }
 
@@ -295,7 +298,12 @@ impl<Q: Requests> Receivers<Q> {
                 // After a long wait, the watches have confirmed the partitions that are available.
                 let since =
                     if until.since(began) > Duration::from_millis(WATCH_MS.into()) { began } else { until };
-                probed = Some(Box::pin(self.share_probe(queue, since, limit)).await);
+                let mut probe = Box::pin(self.share_probe(queue, since, limit));
+                probed = timeout(&self.runtime, PROBE_STALLED_AFTER, probe.as_mut()).await.ok();
+                if probed.is_none() {
+                    client.release_permit();
+                    probed = Some(probe.await);
+                }
             } else if queue.hints.borrow().iter().any(|hint| hint.claimable > 0 && hint.reserved > 0) {
                 // Other receivers have reserved the jobs, but may get only some of them.
                 if now >= until + grace / 2 {
@@ -356,8 +364,9 @@ impl<Q: Requests> Receivers<Q> {
         let end = self.runtime.now() + limit;
         // An unavailable partition prolongs a probe, which must not use up the time of those that wait for it.
         let turn = timeout(&self.runtime, limit / 4, queue.last_probe.lock()).await.ok();
-        if let Some((began, failure)) = turn.as_deref()
+        if let Some((began, its_limit, failure)) = turn.as_deref()
             && *began > since
+            && (failure.is_none() || *its_limit >= limit)
         {
             return failure.clone();
         }
@@ -368,7 +377,7 @@ impl<Q: Requests> Receivers<Q> {
         let began = self.runtime.now();
         let failure = self.probe(queue, began, end.since(began)).await;
         if let Some(mut last) = turn {
-            *last = (began, failure.clone());
+            *last = (began, limit, failure.clone());
         }
         failure
     }

@@ -194,7 +194,9 @@ fn describe(replicas: &ReplicaSet, request: &ShardRequest) -> Option<Work> {
         ShardOperation::Lock(lock) if lock.is_release || lock.owner.began_ms != 0 => return None,
         ShardOperation::Lock(lock) => work(Kind::Lock, lock.keys.len(), false),
         ShardOperation::Round(round) => match &**round {
-            Round::Grant(acquire, _) => work(Kind::Write, 1, acquire.ticket != 0),
+            // The lock stays reserved for the waiter whose turn has come.
+            Round::Grant(acquire, _) if acquire.ticket != 0 => work(Kind::Commit, 1, true),
+            Round::Grant(..) => work(Kind::Write, 1, false),
             // These are idle, and quotas limit their number.
             Round::Wait(_) | Round::Queue(_) => return None,
         },

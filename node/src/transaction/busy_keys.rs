@@ -36,6 +36,9 @@ const OVERTAKEN_WAIT_MAX: Duration = Duration::from_millis(300);
 /// While a key loses many waiters, this many candidates for a promotion suffice. Each further one only costs CPU time.
 const CANDIDATES_MAX: usize = 4;
 
+/// A request that can expect its turn sooner than this always waits for it.
+const SURPLUS_WAIT_MIN: Duration = Duration::from_millis(50);
+
 /// The keys for whose exclusive advisory locks requests wait. `G` holds such a lock.
 pub(super) struct BusyKeys<G> {
     /// Each key has at least one waiter.
@@ -188,7 +191,10 @@ impl<G> Waiting<'_, G> {
         let key = &self.keys.keys.borrow()[&self.key];
         let is_recent = |it: &&Waiter<G>| it.first_arrival.is_some_and(|at| now < at + OVERTAKEN_WAIT_MAX);
         let newest = key.waiters.range(..=self.position).rev().map(|(_, waiter)| waiter);
-        key.credit >= CREDIT_MAX / 2 && newest.take_while(is_recent).nth(CANDIDATES_MAX).is_some()
+        // Each such rejection adds credit, so a queue that drains quickly must be exempt.
+        key.credit >= CREDIT_MAX / 2
+            && key.hold_time * key.waiters.len() as u32 >= SURPLUS_WAIT_MIN
+            && newest.take_while(is_recent).nth(CANDIDATES_MAX).is_some()
     }
 
     /// Whether the request has too little time left to use the lock, while another waiter has enough. The commit
@@ -226,6 +232,8 @@ mod tests {
         let [.., candidate, last] = &waiters;
         assert!(!last.is_surplus(now));
         (0..CREDIT_MAX / LEAVE_CREDIT).for_each(|_| last.record_leave());
+        assert!(!last.is_surplus(now), "the key changes hands quickly");
+        keys.hand_over(["a".into()].iter(), (), Some(SURPLUS_WAIT_MIN), now);
         assert!(last.is_surplus(now) && !candidate.is_surplus(now));
         assert!(!last.is_surplus(now + OVERTAKEN_WAIT_MAX));
     }

@@ -161,9 +161,8 @@ impl Governor {
 
     #[inline]
     fn fits(&self, work: &Work, account: &Account, lane: &LaneWindow) -> bool {
-        // Essential work frees resources, or prevents the loss of work that is already done.
         let fits_core = self.window.has_space()
-            || matches!(work.lane.kind, Kind::Essential | Kind::Commit)
+            || work.lane.kind.is_urgent()
             || account.load.get() * self.accounts.len() < self.window.limit();
         if work.lane.kind == Kind::Report {
             // A report can take long, so an idle token does not wait for those of others.

@@ -105,9 +105,9 @@ impl Queue {
                 .is_some_and(|it| it.flows.contains_key(&(work.lane, work.has_begun)))
     }
 
-    /// A token may hold only as much as stays free, which always leaves space for another token, and for renewals.
+    /// A token may hold only as much as stays free, which always leaves space for another token, and urgent work.
     pub(super) fn is_full_for(&self, work: &Work) -> bool {
-        let own = self.tokens.get(&work.tenant).filter(|_| work.lane.kind != Kind::Essential);
+        let own = self.tokens.get(&work.tenant).filter(|_| !work.lane.kind.is_urgent());
         self.len + own.map_or(0, |token| token.len) >= self.len_max
     }
 

@@ -72,6 +72,12 @@ pub enum Kind {
 
 impl Kind {
     pub(super) const COUNT: usize = Self::Wide as usize + 1;
+
+    /// Whether the work frees resources, or prevents the loss of work that is already done.
+    #[inline]
+    pub(super) fn is_urgent(self) -> bool {
+        matches!(self, Self::Essential | Self::Commit)
+    }
 }
 
 /// What a core can run out of.
