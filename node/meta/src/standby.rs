@@ -6,6 +6,7 @@
 use krita_node_base::failure::Failure;
 use krita_proto::error::{DEMOTED_MESSAGE, ErrorCode, STANDBY_MESSAGE};
 use krita_proto::events::format_time_ms;
+use krita_proto::expiry::LEASE_MS_MAX;
 use krita_proto::v1::{self, ClusterMode};
 
 use crate::refusal::{Effect, Outcome, Refusal};
@@ -67,6 +68,11 @@ impl StandbyRecord {
         }
         // An epoch is the log time of its take-over. One from a clock that was far ahead must not hold every lease.
         ttl_ms.saturating_sub(u32::try_from(now_ms.abs_diff(self.0.epoch)).unwrap_or(u32::MAX))
+    }
+
+    /// Whether some lease may have to outlast its remaining TTL, so that a transfer must keep the full TTLs.
+    pub fn may_hold_leases(&self, now_ms: u64) -> bool {
+        self.lease_hold_ms(LEASE_MS_MAX as u32, now_ms) > 0
     }
 
     /// Checks a write that names `epoch`, or 0 if it is not a follower's, on a shard that was fenced at `fence`.

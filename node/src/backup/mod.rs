@@ -38,6 +38,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The queue items that one page of leases covers.
 const LEASE_PAGE_ITEMS: usize = 256;
+/// A page of leases also ends once their values have this size.
+const LEASE_PAGE_BYTES: usize = 1 << 20;
 
 /// Executes the steps for the shards that one core leads.
 pub(crate) struct BackupService {
@@ -111,13 +113,22 @@ impl BackupService {
         let positions = read.first..=read.last.min(span.range.last());
         let placement = self.replicas.placement(span.shard);
         let mut leases = Vec::new();
-        for (_, key) in items.iter().filter_map(|(item, _)| parse_queue_item(item)) {
+        let mut bytes = 0;
+        let mut lease_cursor =
+            items.get(LEASE_PAGE_ITEMS - 1).map(|(last, _)| successor(last)).unwrap_or_default();
+        for (item, _) in &items {
+            if bytes >= LEASE_PAGE_BYTES {
+                lease_cursor = item.clone();
+                break;
+            }
+            let Some((_, key)) = parse_queue_item(item) else { continue };
             // An item can outlast its lease.
             if positions.contains(&placement.position(&key))
                 && let Some(slot) = source.store.get(source.shard, &key).await.map_err(unreadable)?
                 && slot.deadline.is_lease()
             {
                 let value = source.value(&key, &slot).await.map_err(unreadable)?;
+                bytes += value.len();
                 leases.push(v1::HeldLease {
                     key,
                     value,
@@ -129,8 +140,6 @@ impl BackupService {
         if !source.owned.current().owns(span.range) {
             return Err(Failure::not_owner());
         }
-        let lease_cursor =
-            items.get(LEASE_PAGE_ITEMS - 1).map(|(last, _)| successor(last)).unwrap_or_default();
         Ok(v1::BackupStepReply { leases, lease_cursor, ..span.reply(None) })
     }
 

@@ -51,6 +51,8 @@ pub(crate) struct Sweeper {
     metrics: Rc<CoreMetrics>,
     /// For how long the oldest item has been due, as of the last tick.
     lag: Cell<Duration>,
+    /// The last tick at which the cluster was a standby.
+    standby_at: Cell<Option<Instant>>,
     /// Wakes the task of each queue; indexed by [`Queue`].
     wake: [Notify; Queue::ALL.len()],
     /// The queues that must not be swept now, by shard.
@@ -87,6 +89,7 @@ impl Sweeper {
             meta: handles.meta.clone(),
             metrics: handles.metrics.clone(),
             lag: Cell::default(),
+            standby_at: Cell::default(),
             wake: Default::default(),
             unavailable: RefCell::default(),
         }
@@ -106,6 +109,9 @@ impl Sweeper {
 
     /// Wakes the tasks that have work. Reads nothing from disk, and proposes nothing.
     pub(crate) fn tick(&self, now: Instant) {
+        if self.meta.state().as_ref().is_some_and(|it| it.standby.is_standby()) {
+            self.standby_at.set(Some(now));
+        }
         let mut lag_ms = 0;
         for replica in self.replicas.serving().iter().flat_map(|serving| serving.replicas.values()) {
             for queue in Queue::ALL {
@@ -179,13 +185,11 @@ impl Sweeper {
             }
             replica.due_since_ms(queue, stamp.now)?;
             let now_ms = replica.state().log_time_now(stamp.now);
-            let hold_ms =
-                |ttl_ms| self.meta.state().as_ref().map_or(0, |it| it.standby.lease_hold_ms(ttl_ms, now_ms));
             let keys = front.keys.into_iter().map(|(key, deadline)| DueKey {
                 remaining_ms: replica
                     .state()
                     .lease_remaining_ms(&key, deadline, stamp.now)
-                    .max(hold_ms(deadline.lease_ms)),
+                    .max(self.hold_ms(deadline.lease_ms, now_ms, stamp.now)),
                 key,
             });
             let sweep = Sweep { queue, checked_ms, below: front.below, keys: keys.collect() };
@@ -209,6 +213,17 @@ impl Sweeper {
             sweeper.rest(shard, queue, rest);
             sweeper.wake[queue as usize].notify();
         });
+    }
+
+    /// For how long a lease must stay because the cluster is or was a standby. Log time can jump, so the monotonic
+    /// clock must also have measured the TTL since the promotion.
+    fn hold_ms(&self, ttl_ms: u32, log_time_ms: u64, now: Instant) -> u32 {
+        let elapsed_ms = |at: Instant| now.as_nanoseconds().saturating_sub(at.as_nanoseconds()) / 1_000_000;
+        let measured_ms =
+            self.standby_at.get().map_or(0, |at| u64::from(ttl_ms).saturating_sub(elapsed_ms(at)));
+        let logged_ms =
+            self.meta.state().as_ref().map_or(0, |it| it.standby.lease_hold_ms(ttl_ms, log_time_ms));
+        logged_ms.max(measured_ms as u32)
     }
 
     fn record_attempt(&self, shard: ShardNumber, error: Option<&str>) {

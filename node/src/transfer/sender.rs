@@ -479,9 +479,13 @@ impl<'a, H: ShardRequests> Sender<'a, H> {
     }
 
     fn exporter(&self) -> Result<Exporter, Failure> {
-        let has_lease_clock = self.leader.transfers.meta.feature() >= Feature::LeaseClock.version();
-        let lease_ttls = if has_lease_clock { LeaseTtls::Remaining } else { LeaseTtls::Full };
+        let meta = &self.leader.transfers.meta;
+        let has_lease_clock = meta.feature() >= Feature::LeaseClock.version();
         self.leader.inspect(|replica, _| {
+            let now_ms = replica.state().log_time_now(self.leader.now());
+            let are_held = meta.state().as_ref().is_some_and(|it| it.standby.may_hold_leases(now_ms));
+            let lease_ttls =
+                if has_lease_clock && !are_held { LeaseTtls::Remaining } else { LeaseTtls::Full };
             Ok(Exporter::new(replica.source().clone(), pin(replica)?, self.range, lease_ttls))
         })?
     }

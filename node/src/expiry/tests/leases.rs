@@ -156,3 +156,31 @@ fn overdue_lease_cannot_be_locked_until_it_is_swept() {
         assert!(!shard.get("lock").await.found && !refuses(&fence, &[KeyRange::default()]));
     });
 }
+
+#[test]
+fn jump_of_log_time_does_not_shorten_the_hold_after_a_promotion() {
+    use krita_node_meta::testing::{apply, raise_feature};
+    use krita_node_meta::{Command, MetaState};
+    run(async |shard| {
+        let enter = |mode: v1::ClusterMode, revision| {
+            let record =
+                v1::MetaStandby { mode: mode.into(), revision, epoch: shard.now_ms(), ..Default::default() };
+            let mut state = MetaState::clone(shard.context.meta.state().as_ref().unwrap());
+            if state.feature().0 < FEATURE_MAX {
+                raise_feature(&mut state);
+            }
+            assert!(apply(&mut state, &Command::Standby(record)).is_ok());
+            shard.context.meta.set(state.into());
+        };
+        shard.write(put_with("lock", Expiry::Lease { ttl_ms: 2_000 })).await;
+        enter(v1::ClusterMode::Following, 1);
+        shard.start_sweeper();
+        shard.pass(5_000).await;
+        enter(v1::ClusterMode::Primary, 2);
+        shard.set_clock(shard.now_ms() + HOUR_MS);
+        shard.pass(1_800).await;
+        assert!(shard.get("lock").await.found);
+        shard.pass(700).await;
+        assert!(!shard.get("lock").await.found);
+    });
+}
