@@ -1,7 +1,8 @@
 //! Decides whether a site does its part in protecting the data: a primary is archived, and any other site follows.
 //!
 //! `kritactl status` and `doctor`, the health probes, the metrics and the console all use this one rule. Its input is
-//! what release 0ab8f97 also reports, so it holds for that release's nodes too.
+//! what release 0ab8f97 also reports, so it holds for that release's nodes too, except that they do not tell a
+//! promotion from a restore.
 //!
 //! Lost protection is a property of the cluster, and never a problem of a node: no restart repairs it, and it must not
 //! hold up a rolling restart.
@@ -148,13 +149,18 @@ pub struct Protection {
     pub state: State,
     /// The age of a standby's data, or of a primary's recovery point, if there is one.
     pub lag_ms: Option<u64>,
+    /// Whether the cluster awaits an archiver only because it was restored.
+    is_restored: bool,
 }
 
 impl Protection {
     /// Applies the rule to what one node knows.
     pub fn new(waits: &[v1::ClusterWait], archive: Option<v1::ArchiveStatus>) -> Self {
         // A demoted cluster can also await an archiver, or still have one. Its role decides.
-        let awaited = waits.iter().filter_map(Self::of_wait).min_by_key(|it| it.role == Role::Primary);
+        let awaited = waits
+            .iter()
+            .filter_map(Self::of_wait)
+            .min_by_key(|it| (it.role == Role::Primary, it.is_restored));
         awaited.unwrap_or_else(|| Self::of_archive(archive))
     }
 
@@ -176,6 +182,11 @@ impl Protection {
         }
     }
 
+    /// Whether `kritactl status` and `doctor` fail. A restored cluster may be a copy that needs no archiver.
+    pub fn fails_checks(self) -> bool {
+        self.loss().is_some() && !self.is_restored
+    }
+
     /// Whether the verdict already says what this wait says.
     pub fn covers(wait: &v1::ClusterWait) -> bool {
         Self::of_wait(wait).is_some()
@@ -183,14 +194,15 @@ impl Protection {
 
     fn of_wait(wait: &v1::ClusterWait) -> Option<Self> {
         let (role, state) = match wait.kind.as_str() {
-            "archiver" => (Role::Primary, State::Lost(Loss::NoArchiver)),
+            "archiver" | "promoted" => (Role::Primary, State::Lost(Loss::NoArchiver)),
             "demoted" => (Role::Demoted, State::Lost(Loss::NoFollower)),
             "standby_loading" => (Role::Standby, State::Lost(Loss::StandbyLoading)),
             "standby" if wait.waited_ms > LAG_MS_MAX => (Role::Standby, State::Lost(Loss::StandbyBehind)),
             "standby" => (Role::Standby, State::Current),
             _ => return None,
         };
-        Some(Self { role, state, lag_ms: (role == Role::Standby).then_some(wait.waited_ms) })
+        let lag_ms = (role == Role::Standby).then_some(wait.waited_ms);
+        Some(Self { role, state, lag_ms, is_restored: wait.kind == "archiver" })
     }
 
     fn of_archive(archive: Option<v1::ArchiveStatus>) -> Self {
@@ -200,6 +212,6 @@ impl Protection {
             Some(it) if it.age_ms <= LAG_MS_MAX => lag_ms.map_or(State::Starting, |_| State::Current),
             Some(_) => State::Lost(lag_ms.map_or(Loss::NoRecoveryPoint, |_| Loss::ArchiverBehind)),
         };
-        Self { role: Role::Primary, state, lag_ms }
+        Self { role: Role::Primary, state, lag_ms, is_restored: false }
     }
 }

@@ -8,7 +8,16 @@ use crate::state::MetaState;
 impl MetaState {
     /// What the standby record and the restore record wait for at this log time.
     pub fn recorded_waits(&self, now_ms: u64) -> Vec<v1::ClusterWait> {
-        [self.standby.wait(now_ms), self.restore.wait(now_ms)].into_iter().flatten().collect()
+        let restore = self.restore.wait(now_ms);
+        // Earlier releases report `archiver` after both a restore and a promotion, so that kind cannot change.
+        let promoted =
+            restore.clone().filter(|_| self.restore.is_of_promotion()).map(|wait| v1::ClusterWait {
+                kind: "promoted".into(),
+                message: "This cluster was promoted, and no standby can follow it without an archiver."
+                    .into(),
+                ..wait
+            });
+        [self.standby.wait(now_ms), restore, promoted].into_iter().flatten().collect()
     }
 
     /// The site's role, and whether it protects the data at this log time.
@@ -65,6 +74,7 @@ mod tests {
             apply(&mut state, &command).unwrap();
             let found = [LATE_MS - 1, LATE_MS].map(|now_ms| state.protection(now_ms));
             assert_eq!(found.map(|it| (it.role, it.state)), states.map(|it| (role, it)), "{command:?}");
+            assert!(found.iter().all(|it| it.fails_checks() == it.loss().is_some()), "{command:?}");
         }
     }
 

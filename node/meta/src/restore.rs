@@ -98,6 +98,11 @@ impl RestoreRecord {
         }))
     }
 
+    /// Whether a promotion has left this record, and no archiver has started since.
+    pub(crate) fn is_of_promotion(&self) -> bool {
+        self.0.is_some_and(|it| *self == Self::of_promotion(it.as_of_ms))
+    }
+
     /// Records that continuous backup has been enabled or declined. Returns whether it was awaited.
     pub(crate) fn stop_awaiting_archiver(&mut self) -> bool {
         self.0.as_mut().is_some_and(|it| std::mem::take(&mut it.needs_archiver))
@@ -159,6 +164,7 @@ mod tests {
             raise_feature(&mut state);
             state.restore = RestoreRecord(Some(step(Phase::Finished, 1)));
             assert_eq!(state.restore.wait(0).unwrap().kind, "archiver");
+            assert!(!state.protection(0).fails_checks());
             assert_eq!(apply(&mut state, &Command::SetArchive { retain_ms, at_ms: 1 }), Ok(Effect::Changed));
             assert_eq!(state.restore.wait(0), None);
         }

@@ -50,7 +50,7 @@ pub(super) fn status(target: &Target, print: &mut Printer<'_>) -> Result {
         },
     )?;
     require_healthy(&members)?;
-    site.and_then(Protection::loss).map_or(Ok(()), |_| Err(Failure::Unhealthy))
+    if site.is_some_and(Protection::fails_checks) { Err(Failure::Unhealthy) } else { Ok(()) }
 }
 
 /// Writes one line for each I/O backend and reason, with the nodes that report it.

@@ -41,7 +41,7 @@ pub(super) fn add_to(result: &mut Value, protection: Protection) {
         "message": loss.map(|it| it.message),
         "advice": loss.map(|it| it.advice),
     });
-    if loss.is_some() {
+    if protection.fails_checks() {
         result["healthy"] = false.into();
     }
 }

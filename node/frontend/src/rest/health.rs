@@ -6,7 +6,7 @@ use std::rc::Rc;
 use futures_util::future::join;
 use krita_net::http::{OutgoingBody, Response, StatusCode};
 use krita_node_api::readiness::Readiness;
-use krita_proto::protection::Protection;
+use krita_proto::protection::{Protection, Role};
 
 use super::bodies::cluster::{Gossip, Member};
 use super::bodies::health::{Check, Health, Process, ShardCounts};
@@ -78,9 +78,12 @@ pub(crate) async fn cluster(
     let states = member_reports(gateway).await;
     let is_formed = gateway.management().cluster().is_some();
     let reachable = || states.iter().filter_map(|member| member.status.as_ref().ok());
-    let loss = Protection::of_cluster(reachable()).and_then(Protection::loss);
+    let site = Protection::of_cluster(reachable());
+    let loss = site.and_then(Protection::loss);
+    // An outage of the backup location must not take a primary that serves out of a load balancer.
+    let has_stalled = loss.is_some() && site.is_some_and(|site| site.role != Role::Primary);
     let reason = loss.map(|loss| loss.describe().message.to_owned());
-    let healthy = is_formed && loss.is_none() && states.iter().all(is_healthy);
+    let healthy = is_formed && !has_stalled && states.iter().all(is_healthy);
     let members = states.iter().map(|member| {
         let body = if call.may_monitor { member.detailed() } else { public_member(member) };
         Member { healthy: Some(is_healthy(member)), ..body }

@@ -594,7 +594,7 @@ const HEALTHZ: Operation = Operation {
     id: "healthz",
     summary: "Check the health of every member",
     description: "Queries every member and responds within 2 s. A member that does not respond is shown as \
-                  unreachable. Also fails if continuous backup or a standby has stalled. With verbose, also returns \
+                  unreachable. Also fails on a read-only site that is not following. With verbose, also returns \
                   the number of under-replicated shards.",
     parameters: &[VERBOSE],
     ..READY

@@ -22,7 +22,9 @@ fn assert_signals(site: &Site, role: &str, reason: Option<&str>) {
     assert_eq!((status["role"].as_str(), status["protection"]["reason"].as_str()), (Some(role), reason));
     assert!(status["healthy"] == reason.is_none() && status["members"][0]["healthy"] == true, "{status}");
     assert_eq!(rest.get("/v1/whoami").json()["site_role"], role);
-    rest.get("/healthz").expect(reason.map_or(200, |_| 503));
+    let health =
+        rest.get("/healthz").expect(if reason.is_none() || role == "primary" { 200 } else { 503 }).json();
+    assert_eq!(health["reason"].is_string(), reason.is_some());
     rest.get("/readyz").expect(if reason == Some("standby_loading") { 503 } else { 200 });
     poll("a rolling restart can proceed", || {
         (rest.get("/readyz?caught_up=true").status == 200).then_some(())

@@ -263,7 +263,8 @@ fn protection(site: Protection) -> Option<Check> {
         State::Lost(loss) => {
             let Description { message, advice, .. } = loss.describe();
             let clause = |text: &str| text[..1].to_lowercase() + text[1..].trim_end_matches('.');
-            Some(Check::bad(name, clause(message), clause(advice)))
+            let check = if site.fails_checks() { Check::bad } else { Check::warning };
+            Some(check(name, clause(message), clause(advice)))
         }
     }
 }
