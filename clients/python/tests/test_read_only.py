@@ -7,7 +7,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from kritaclient import AccessError, KritaClient
+from kritaclient import AccessError, KritaClient, PermissionDenied
 from kritaclient.testing import temporary_node
 
 
@@ -25,6 +25,6 @@ def test_only_a_read_only_cluster_sets_read_only(monkeypatch: pytest.MonkeyPatch
 
             kritactl = Path(os.environ["KRITAD"]).with_name("kritactl")
             subprocess.run([kritactl, "standby", "demote", "--yes"], check=True, timeout=60)
-            with pytest.raises(AccessError) as denied:
+            with pytest.raises(PermissionDenied) as denied:
                 admin.put("a", "1")
             assert denied.value.read_only
