@@ -56,6 +56,8 @@ const LEASE_ATTEMPTS: u32 = 3;
 /// A problem that persists is reported this often.
 const WARNING_INTERVAL_MS: u64 = 60_000;
 
+const DISABLED: &str = "continuous backup has been disabled; run the command again to enable it";
+
 /// The options of [`archive_continuously`].
 #[derive(Clone, Copy, Debug)]
 pub struct Schedule {
@@ -230,6 +232,10 @@ impl<S: Source> Archiver<S> {
                 self.warn(&reason);
                 self.source.sleep(RETRY_PAUSE);
             }
+            // A cluster that becomes a standby disables continuous backup, and then discards its history.
+            Err(Problem::Gap(_)) if self.is_disabled() => {
+                return Err(BackupError::Refused(DISABLED.to_owned()));
+            }
             Err(Problem::Gap(reason)) => {
                 let end = self.run.take().map(|run| format!(" after {}", run.recorder.end()));
                 self.location.observer().warn(&format!(
@@ -243,6 +249,11 @@ impl<S: Source> Archiver<S> {
         Ok(())
     }
 
+    fn is_disabled(&mut self) -> bool {
+        let Some(run) = &mut self.run else { return false };
+        self.source.state().is_ok_and(|state| matches!(run.observe(&state), Err(Problem::Fatal(_))))
+    }
+
     /// Continues the newest timeline if possible, and otherwise starts one.
     fn start(&mut self) -> Result<Run, Problem> {
         let (state, mut archive) = (self.source.state()?, Archive::open(&self.location)?);
@@ -254,8 +265,12 @@ impl<S: Source> Archiver<S> {
         {
             return Err(Problem::Gap(format!("the last timeline is unreadable ({error})")));
         }
+        // The time as a standby is no gap, because the other site has archived it.
+        let promotion_version = self.source.promotion_version()?;
         let is_continued = |last: &Timeline| {
-            last.description.cluster_id == cluster_id && last.description.recipients == recipients
+            last.description.cluster_id == cluster_id
+                && last.description.recipients == recipients
+                && Some(last.head.end.version) > promotion_version
         };
         let (timeline, is_following) = match last.filter(|last| self.gap.is_none() && is_continued(last)) {
             Some(last) => (last, false),
@@ -424,7 +439,10 @@ impl<S: Source> Archiver<S> {
             }
             None => return Ok(()),
         };
-        self.add_leases(run, point.version)?;
+        // Within a backlog, the listing at the goal is enough.
+        if reached == run.goal {
+            self.add_leases(run, point.version)?;
+        }
         let recorder = &mut run.recorder;
         recorder.store_through(point, run.metadata_index)?;
         if reached.is_none() {
@@ -565,8 +583,7 @@ impl Run {
             return Err(Problem::Gap("the cluster has been rolled back".to_owned()));
         }
         if state.archive.is_none() {
-            let reason = "continuous backup has been disabled; run the command again to enable it";
-            return Err(Problem::Fatal(BackupError::Refused(reason.to_owned())));
+            return Err(Problem::Fatal(BackupError::Refused(DISABLED.to_owned())));
         }
         // The history has only the records from the upgrade on.
         let is_upgraded = !self.base_has_records && state.feature >= Feature::RecordBackups.version();

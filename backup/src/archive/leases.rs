@@ -17,7 +17,7 @@ use kritaclient::blocking::Client;
 
 use crate::BackupError;
 use crate::part::Record;
-use crate::steps::{in_lanes, position_of};
+use crate::steps::{has_feature, in_lanes, position_of};
 
 /// The leases that a timeline has, by key.
 #[derive(Default)]
@@ -57,6 +57,20 @@ impl Archived {
 /// Whether a record of the archive is a lease. Its `deadline_ms` is then its TTL.
 pub(crate) fn is_lease(record: &Record) -> bool {
     check_lease_ttl(record.deadline_ms).is_ok()
+}
+
+/// The records of the primary's leases that a standby at `version` lacks, or has with a shorter TTL.
+pub(crate) fn missing(primary: &Client, standby: &Client, version: u64) -> Result<Vec<Record>, BackupError> {
+    let held = |client| match has_feature(client, Feature::StandbyLeases)? {
+        true => list(client, Feature::StandbyLeases.version()),
+        false => Ok(Vec::new()),
+    };
+    let copies = BTreeMap::from_iter(held(standby)?.into_iter().map(|it| (it.key.clone(), it)));
+    let mut wanted = held(primary)?;
+    wanted.retain(|it| {
+        copies.get(&it.key).is_none_or(|copy| copy.value != it.value || copy.ttl_ms < it.ttl_ms)
+    });
+    Ok(Archived::default().update(wanted, version, 0))
 }
 
 /// Lists a cluster's leases, some of them twice. A cluster with an earlier feature version cannot list any.

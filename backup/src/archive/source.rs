@@ -63,6 +63,9 @@ pub(super) trait Source {
 
     fn metadata(&mut self) -> Result<Metadata, BackupError>;
 
+    /// No version from before the cluster's last promotion is higher.
+    fn promotion_version(&mut self) -> Result<Option<u64>, BackupError>;
+
     /// The leases that are held now.
     fn leases(&mut self) -> Result<Vec<HeldLease>, BackupError>;
 
@@ -187,6 +190,10 @@ impl Source for Cluster {
                 ))
             },
         )
+    }
+
+    fn promotion_version(&mut self) -> Result<Option<u64>, BackupError> {
+        crate::standby::promotion_version(&self.client)
     }
 
     fn leases(&mut self) -> Result<Vec<HeldLease>, BackupError> {

@@ -43,6 +43,7 @@ struct World {
     applied_index: u64,
     setting: u64,
     leases: Vec<HeldLease>,
+    promotion_version: Option<u64>,
     reported: v1::MetaArchiveProgress,
     withdrawals: u32,
     /// Replaces `BASE_INTERVAL`.
@@ -117,6 +118,10 @@ impl Source for Fake {
 
     fn metadata(&mut self) -> Result<Metadata, BackupError> {
         Ok(metadata(self.world.borrow().setting))
+    }
+
+    fn promotion_version(&mut self) -> Result<Option<u64>, BackupError> {
+        Ok(self.world.borrow().promotion_version)
     }
 
     fn leases(&mut self) -> Result<Vec<HeldLease>, BackupError> {

@@ -50,13 +50,12 @@ impl Metadata {
     /// The changes, in order, that turn `present` into this metadata.
     pub(crate) fn mirror(&self, present: &Self) -> Vec<Change> {
         let mut changes = self.mirror_access(present);
-        for (name, value) in
-            MIRRORED_SETTINGS.iter().copied().filter_map(|name| self.settings.get_key_value(name))
-        {
-            let row = SettingRow::named(name).filter(|_| present.settings.get(name) != Some(value));
-            changes.extend(
-                row.map(|row| Change::Setting(v1::ClusterSetting { setting: row.number, value: *value })),
-            );
+        for row in MIRRORED_SETTINGS.iter().copied().filter_map(SettingRow::named) {
+            let found = present.settings.get(row.name).copied().unwrap_or(row.default);
+            let value = self.settings.get(row.name).copied().unwrap_or(row.default);
+            if found != value {
+                changes.push(Change::Setting(v1::ClusterSetting { setting: row.number, value }));
+            }
         }
         // A feed that is deleted for a moment would lose its history.
         let has_feed = |all: &Self, feed: &Feed| all.feeds.iter().any(|it| it.prefix == feed.prefix);
@@ -173,5 +172,14 @@ mod tests {
         assert!(matches!(metadata("clerk", 3, "standby-east").mirror(&present)[..], [Change::CreateRole(_)]));
         let changes = metadata("standby-role", 1, "ann").mirror(&present);
         assert!(matches!(changes[..], [Change::RevokeToken(_), Change::DeleteRole(_)]));
+    }
+
+    #[test]
+    fn setting_that_only_the_standby_has_returns_to_its_default() {
+        let wanted = metadata("clerk", 1, "ann");
+        let row = SettingRow::named("idempotency_retain_ms").unwrap();
+        let with = |value| Metadata { settings: [(row.name.to_owned(), value)].into(), ..wanted.clone() };
+        assert!(matches!(&wanted.mirror(&with(1_000))[..], [Change::Setting(it)] if it.value == row.default));
+        assert!(wanted.mirror(&with(row.default)).is_empty());
     }
 }

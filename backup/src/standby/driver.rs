@@ -13,8 +13,9 @@ use super::machine::lineage::Survey;
 use super::machine::role::{Context, DISPLACED, Marker, Role};
 use super::machine::{Flow, Process, Rollback, Side, Sites};
 use super::record::{self, StandbyRecord, Stored};
-use super::{POLL_INTERVAL, load, mirror, refused, source};
-use crate::archive::Archive;
+use super::source::MarkerFile;
+use super::{ClusterMode, POLL_INTERVAL, load, mirror, refused, source};
+use crate::archive::{Archive, Tail};
 use crate::steps::cluster_status;
 use crate::storage::unique_id;
 use crate::{BackupError, Folder, Observer};
@@ -22,6 +23,8 @@ use crate::{BackupError, Folder, Observer};
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(8);
+/// How long a planned switch waits for its marker. No site accepts writes meanwhile, and the undo is refused.
+const MARKER_TIMEOUT: Duration = Duration::from_secs(2);
 /// A call that takes longer than this is reported.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 /// A problem that persists is reported this often.
@@ -46,6 +49,8 @@ struct Driver<'a> {
     /// The own cluster's record, which the follower and the renewal of the lease both change.
     stored: Stored,
     follower: Option<Follower<'a>>,
+    /// Lets a planned switch poll the archive without opening all of it.
+    tail: Option<Tail>,
 }
 
 /// Runs `work`, and reports what it waits for if it takes long.
@@ -81,7 +86,8 @@ impl<'a> Setup<'a> {
     pub(super) fn run<P: Process>(self, process: P) -> Result<P::Output, BackupError> {
         let actor = unique_id();
         let stored = Stored::default();
-        let mut driver = Driver { setup: self, actor: &actor, stored: stored.clone(), follower: None };
+        let mut driver =
+            Driver { setup: self, actor: &actor, stored: stored.clone(), follower: None, tail: None };
         // A lease that cannot be renewed or released expires, which is safe.
         let renew = || {
             if stored.is_owned_by(&actor)
@@ -145,6 +151,13 @@ impl<'a> Driver<'a> {
         while_waiting(self.setup.observer, &awaited, || work(self.location()))
     }
 
+    fn own_markers(&self, cluster_id: &str) -> Result<Vec<MarkerFile>, BackupError> {
+        let own_id = hex::encode(self.setup.own.cluster_id()?);
+        let mut files = self.in_location(|location| MarkerFile::list(location, cluster_id))?;
+        files.retain(|file| file.promoted_id == own_id);
+        Ok(files)
+    }
+
     fn in_cluster<T>(&self, side: Side, work: impl FnOnce(&Client) -> T) -> T {
         let (client, awaited) = match side {
             Side::Own => (self.setup.own, "this cluster; see `kritactl status`"),
@@ -199,24 +212,38 @@ impl Sites for Driver<'_> {
             if census.shows_lost_role_since(last) {
                 return Ok(Some(Rollback::Role));
             }
-            Ok((record.progress.is_rolled_back || census.shows_loss_since(last)).then_some(Rollback::Data))
+            if record.progress.is_rolled_back || census.shows_loss_since(last) {
+                return Ok(Some(Rollback::Data));
+            }
+            Ok(record.progress.wants_repair.then_some(Rollback::Suspected))
         })
     }
 
     fn survey(&mut self, source_id: &str) -> Result<Option<Survey>, BackupError> {
-        self.in_location(|location| source::survey(location, source_id))
+        let own = self.setup.own;
+        let is_archived_primary =
+            self.stored.record(own).mode == ClusterMode::Primary && own.read_cluster(true)?.archive.is_some();
+        self.in_location(|location| source::survey(location, source_id, is_archived_primary))
     }
 
     fn archived_version(&mut self, source_id: &str) -> Result<u64, BackupError> {
-        self.in_location(|location| {
-            let latest = source::latest_of(location, Archive::open(location)?, source_id)?;
+        let known = self.tail.take();
+        let tail = self.in_location(|location| {
+            if let Some(mut tail) = known
+                && tail.poll().is_ok()
+                && !tail.is_superseded()
+            {
+                return Ok(tail);
+            }
+            let mut tail = source::tail_of(location, Archive::open(location)?, source_id)?;
             // This proves that the keys decrypt the archive.
-            latest.metadata()?;
-            Ok(latest.point().version)
-        })
+            tail.metadata()?;
+            Ok::<_, BackupError>(tail)
+        })?;
+        Ok(self.tail.insert(tail).recovery().point().version)
     }
 
-    fn catch_up(&mut self, source_id: &str) -> Result<(), BackupError> {
+    fn catch_up(&mut self, source_id: &str, checked: Option<Rollback>) -> Result<(), BackupError> {
         let Setup { own, observer, location_advice, .. } = self.setup;
         let location = self.location();
         if !self.stored.is_owned_by(self.actor) {
@@ -226,7 +253,12 @@ impl Sites for Driver<'_> {
             .follower
             .get_or_insert_with(|| Follower::new(location, self.stored.record(own), source_id.to_owned()));
         let awaited = format!("the changes in {location} to be read and applied{location_advice}");
-        while_waiting(observer, &awaited, || follower.advance())
+        while_waiting(observer, &awaited, || follower.advance(checked))
+    }
+
+    fn copy_unversioned(&mut self) -> Result<(), BackupError> {
+        let mut follower = self.follower.take().expect("the step before has caught up");
+        self.in_cluster(Side::Peer, |primary| follower.copy_unversioned(primary))
     }
 
     fn await_indexes(&mut self) -> Result<(), BackupError> {
@@ -243,11 +275,32 @@ impl Sites for Driver<'_> {
     }
 
     fn read_marker(&mut self, cluster_id: &str) -> Result<Option<Marker>, BackupError> {
-        self.in_location(|location| source::read_marker(location, cluster_id))
+        let files = self.in_location(|location| MarkerFile::list(location, cluster_id))?;
+        Ok(files.iter().map(|file| file.marker).max())
     }
 
     fn write_marker(&mut self, cluster_id: &str, marker: Marker) -> Result<(), BackupError> {
-        self.in_location(|location| source::write_marker(location, cluster_id, marker))
+        let promoted_id = hex::encode(self.setup.own.cluster_id()?);
+        let file = MarkerFile { replaced_id: cluster_id.to_owned(), promoted_id, marker };
+        if self.setup.peer.is_none() {
+            return self.in_location(|location| file.write(location));
+        }
+        let location = self.location().clone();
+        let (sender, written) = mpsc::channel();
+        thread::spawn(move || drop(sender.send(file.write(&location))));
+        written
+            .recv_timeout(MARKER_TIMEOUT)
+            .map_err(|_| BackupError::Unavailable("it does not respond".to_owned()))?
+    }
+
+    fn read_own_marker(&mut self, cluster_id: &str) -> Result<Option<Marker>, BackupError> {
+        Ok(self.own_markers(cluster_id)?.iter().map(|file| file.marker).max_by_key(|marker| marker.at_ms))
+    }
+
+    fn retract_markers(&mut self, cluster_id: &str, last: Marker) -> Result<(), BackupError> {
+        let mut files =
+            self.own_markers(cluster_id)?.into_iter().filter(|file| file.marker.at_ms <= last.at_ms);
+        self.in_location(|location| files.try_for_each(|file| file.remove(location)))
     }
 
     fn observer(&self) -> &dyn Observer {

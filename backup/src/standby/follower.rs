@@ -5,18 +5,23 @@
 
 use std::thread::sleep;
 
+use krita_proto::feature::Feature;
 use krita_proto::v1::ClusterMode;
 use kritaclient::Error;
+use kritaclient::blocking::Client;
 
 use super::batches::{Batch, Batches, Position};
-use super::load::load;
-use super::mirror::Mirror;
+use super::load::{in_chunks, load};
+use super::machine::Rollback;
+use super::machine::role::Holder;
+use super::mirror::{self, Mirror};
 use super::record::StandbyRecord;
 use super::writes::{end_watches, write_whole};
 use super::{refused, source};
 use crate::BackupError;
-use crate::archive::{Archive, Recovery, Tail};
+use crate::archive::{Archive, Recovery, Tail, leases};
 use crate::idempotency::Importer;
+use crate::steps::has_feature;
 use crate::storage::{self, Folder};
 
 /// A round also checks the standby, so one starts after this many polls even if the archive has not grown.
@@ -51,12 +56,13 @@ impl<'a> Follower<'a> {
     }
 
     /// Brings the standby to the latest state of the archive.
-    pub(super) fn advance(&mut self) -> Result<(), BackupError> {
-        self.record.detect_rollback()?;
+    pub(super) fn advance(&mut self, checked: Option<Rollback>) -> Result<(), BackupError> {
+        self.record.detect_rollback(checked)?;
         // Only a successful round keeps its tail, so the round after a failure reads the whole archive again.
         let polled = self.tail.take().filter(|tail| self.has_polled && !tail.is_superseded());
         self.has_polled = false;
-        let mut tail = match polled.filter(|_| !self.record.progress.is_rolled_back) {
+        let wants_load = self.wants_load()?;
+        let mut tail = match polled.filter(|_| !wants_load) {
             Some(tail) => tail,
             None => self.open()?,
         };
@@ -77,9 +83,9 @@ impl<'a> Follower<'a> {
                 }
                 None => false,
             };
-        if !is_continued {
+        if !is_continued || wants_load {
             if self.record.progress.is_rolled_back {
-                let warning = "a forced recovery may have lost data of the standby, or a repair was requested; \
+                let warning = "a forced recovery may have lost data of the standby, or a load was interrupted; \
                                repairing it from the archive";
                 self.location.observer().warn(warning);
             }
@@ -89,6 +95,19 @@ impl<'a> Follower<'a> {
         self.reach(Position { version: end.version, skip: 0 }, end.time_ms)?;
         self.tail = Some(tail);
         Ok(())
+    }
+
+    /// Copies the metadata and the missing leases from the primary itself. Must follow a round.
+    pub(super) fn copy_unversioned(&mut self, primary: &Client) -> Result<(), BackupError> {
+        let record = &mut self.record;
+        let position = record.progress.position.expect("a round ends at a position");
+        let as_of_ms = record.as_of_ms;
+        let metadata = mirror::read(primary)?.with_builds(primary);
+        self.mirror.before_changes(record, &metadata, as_of_ms..as_of_ms)?;
+        let missing = leases::missing(primary, record.client(), position.version)?;
+        in_chunks(Box::new(missing.into_iter().map(Ok)), |chunk| write_whole(record, chunk))?;
+        self.mirror.after_changes(record, metadata)?;
+        Ok(self.reach(position, as_of_ms)?)
     }
 
     /// Waits until the archive has grown since the last round, or for a few seconds.
@@ -105,6 +124,15 @@ impl<'a> Follower<'a> {
         }
     }
 
+    fn wants_load(&self) -> Result<bool, Error> {
+        let progress = &self.record.progress;
+        // Before its upgrade, the standby has skipped the archived leases. That does not justify delaying a promotion.
+        let lacks_leases = !progress.has_leases
+            && progress.lease.is_some_and(|it| it.holder == Holder::Follower)
+            && has_feature(self.record.client(), Feature::StandbyLeases)?;
+        Ok(progress.is_rolled_back || progress.wants_repair || lacks_leases)
+    }
+
     fn open(&mut self) -> Result<Tail, BackupError> {
         let archive = Archive::open(self.location)?;
         if let Some(newest) = archive.newest_cluster_id()
@@ -118,10 +146,7 @@ impl<'a> Follower<'a> {
             )?);
             self.ignored_cluster_id = Some(newest.to_owned());
         }
-        match Tail::new(self.location, archive, &self.source_cluster_id)? {
-            Some(tail) => Ok(tail),
-            None => refused(format!("{} has no recovery window of the standby's primary", self.location)),
-        }
+        source::tail_of(self.location, archive, &self.source_cluster_id)
     }
 
     /// Returns false if some changes are lost, but a later base has them.

@@ -2,10 +2,12 @@
 //! the differences, so a repeated load, and that of a former primary, writes little.
 //!
 //! A standby that stays with its primary finds the differences first. Meanwhile, it serves reads and can be promoted.
+//! If they fit one transaction, it keeps serving, and keeps its indexes.
 
 use std::sync::{Mutex, PoisonError};
 
 use bytes::Bytes;
+use krita_proto::feature::Feature;
 use krita_proto::routing::TRANSACTION_BYTES_MAX;
 use krita_proto::v1::{ClusterMode, backup_step::Step};
 use krita_toolkit::scan::ResumingScan;
@@ -15,7 +17,7 @@ use kritaclient::{Error, ScanOptions};
 use super::RESTORE;
 use super::batches::{CHANGES_MAX, Position, entry_bytes};
 use super::mirror::{Mirror, drop_indexes};
-use super::record::{Progress, StandbyRecord};
+use super::record::StandbyRecord;
 use super::writes::{end_watches, write_in_parts, write_whole};
 use crate::archive::Recovery;
 use crate::archive::leases::is_lease;
@@ -25,16 +27,17 @@ use crate::restore::reconcile::{self, Counts, Policy};
 use crate::restore::sorter::{Records, Sorted, Sorter};
 use crate::restore::source::{Choice, Source};
 use crate::restore::state::{State, Times};
-use crate::steps::read_state;
+use crate::steps::{has_feature, read_state};
 use crate::{BackupError, Total};
 
 /// The keys per page and shard when the cluster is scanned.
 const PAGE_KEYS: u32 = 256;
 
-/// Records the new position. Unless the cluster already had the data, it is left in the mode `Loading`, and without
-/// unique indexes.
+/// Records the new position. Unless the cluster had almost all the data, it is left in the mode `Loading`, and
+/// without unique indexes.
 pub(super) fn load(record: &mut StandbyRecord<'_>, recovery: &Recovery) -> Result<(), BackupError> {
     let client = record.client();
+    let has_leases = has_feature(client, Feature::StandbyLeases)?;
     // The files are verified first, so that a standby discards its state only for one that can be restored.
     let source = Source::open(Choice::of(recovery.clone()), RESTORE)?;
     let mut state = source.state(Bytes::new())?.with_leases();
@@ -48,14 +51,27 @@ pub(super) fn load(record: &mut StandbyRecord<'_>, recovery: &Recovery) -> Resul
     } else {
         let mut differences = differences(client, sorted(state, source.times(client)?)?, &source)?;
         let has_slices = read_state(client)?.is_some_and(|it| it.record_slices == source.record_slices());
-        // A scan does not show a lease's TTL, so every lease is written again. It is part of no transaction.
-        let is_unchanged = has_slices && differences.read()?.all(|it| it.is_ok_and(|it| is_lease(&it)));
-        if is_serving && !is_unchanged {
-            forget_position(record, recovery, &source)?;
+        let transaction = as_transaction(differences.read()?)?;
+        match transaction.filter(|_| is_serving && has_slices) {
+            Some(writes) => {
+                if !writes.is_empty() || record.progress.wants_repair {
+                    // After a crash, the keys and the idempotency records may not be those of the position.
+                    record.progress.is_rolled_back = true;
+                    record.save()?;
+                    write_whole(record, &writes)?;
+                }
+                let leases = differences.read()?.filter(|it| it.as_ref().map_or(true, is_lease));
+                in_chunks(Box::new(leases), |chunk| write_whole(record, chunk))?;
+            }
+            None => {
+                if is_serving {
+                    forget_position(record, recovery, &source)?;
+                }
+                in_chunks(differences.read()?, |chunk| write_whole(record, chunk))?;
+            }
         }
-        in_chunks(differences.read()?, |chunk| write_whole(record, chunk))?;
     }
-    if record.mode == ClusterMode::Loading {
+    if record.mode == ClusterMode::Loading || record.progress.is_rolled_back {
         idempotency::delete_all(client, record.epoch())?;
         client.backup_step(Step::RecordSlices(source.record_slices()), 0)?;
     }
@@ -64,6 +80,8 @@ pub(super) fn load(record: &mut StandbyRecord<'_>, recovery: &Recovery) -> Resul
     record.progress.position = Some(Position { version: recovery.point().version, skip: 0 });
     record.progress.pending = None;
     record.progress.is_rolled_back = false;
+    record.progress.wants_repair = false;
+    record.progress.has_leases = has_leases;
     Ok(record.save()?)
 }
 
@@ -108,18 +126,31 @@ pub(super) fn in_chunks(
     consume(&chunk)
 }
 
+/// The differences, if they fit one transaction. That leaves out the leases, which all differ because a scan does not
+/// show their TTLs.
+fn as_transaction(differences: Records<'_>) -> Result<Option<Vec<Record>>, BackupError> {
+    let mut writes = Vec::new();
+    let mut bytes = 0;
+    for record in differences.filter(|it| !it.as_ref().is_ok_and(is_lease)) {
+        let record = record?;
+        bytes += entry_bytes(&record);
+        if writes.len() == CHANGES_MAX || bytes > TRANSACTION_BYTES_MAX {
+            return Ok(None);
+        }
+        writes.push(record);
+    }
+    Ok(Some(writes))
+}
+
 /// Enters the mode `Loading`. From here until the end of the load, the keys are no state of any primary.
 fn forget_position(
     record: &mut StandbyRecord<'_>,
     recovery: &Recovery,
     source: &Source,
 ) -> Result<(), BackupError> {
-    // The census is from before the load, so the next one reveals a forced recovery during the load.
-    let Progress { owner, location, census, .. } = std::mem::take(&mut record.progress);
-    let (source_cluster_id, timeline) = (recovery.cluster_id().to_owned(), recovery.timeline_name());
-    record.progress =
-        Progress { owner, location, source_cluster_id, timeline, census, ..Progress::default() };
-    (record.mode, record.as_of_ms) = (ClusterMode::Loading, recovery.point().time_ms);
+    let mut role = record.role();
+    role.begin_load(recovery.cluster_id().to_owned(), recovery.timeline_name(), recovery.point().time_ms);
+    record.set_role(role);
     record.take_over()?;
     end_watches(record, source.version_max())?;
     // An operator may promote an unfinished load, which must not revive the tokens of a former primary.

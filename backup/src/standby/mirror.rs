@@ -15,6 +15,9 @@ use crate::restore::await_index;
 use crate::steps::has_feature;
 use crate::{BackupError, Observer, RestoreOptions};
 
+/// Bounds the standby record. Further indexes count as enforced.
+const UNENFORCED_INDEXES_MAX: usize = 32;
+
 pub(super) struct Mirror<'a> {
     observer: &'a dyn Observer,
     /// The metadata of the last complete round.
@@ -87,6 +90,10 @@ impl<'a> Mirror<'a> {
         let indexes = record.client().list_indexes()?;
         self.is_built =
             indexes.iter().all(|index| index.is_ready || state_of(index) != Some(BuildState::Ready));
+        let unenforced =
+            indexes.iter().filter(|index| state_of(index).is_some_and(|it| it != BuildState::Ready));
+        record.progress.unenforced_indexes =
+            unenforced.take(UNENFORCED_INDEXES_MAX).map(|index| index.name.clone()).collect();
         self.known = Some(wanted);
         Ok(())
     }
@@ -127,14 +134,16 @@ pub(super) fn drop_indexes(
     record.take_over().map(|_| true)
 }
 
-/// Waits until the builds of the unique indexes have ended. A failure is only a warning: the duplicates are the
-/// primary's, so the index guaranteed nothing there either.
+/// Waits until the builds of the unique indexes have ended. A failure is only a warning if the index guaranteed
+/// nothing on the primary either.
 pub(super) fn await_unique_indexes(client: &Client, observer: &dyn Observer) -> Result<(), BackupError> {
+    let unenforced = StandbyRecord::read(client)?.progress.unenforced_indexes;
     for index in client.list_indexes()?.iter().filter(|index| index.is_unique && !index.is_ready) {
         if !index.has_failed {
             observer.note(&format!("waiting for the build of the unique index {:?}", index.name));
         }
-        await_index(client, &index.name, RestoreOptions { allow_incomplete: true, ..RESTORE }, observer)?;
+        let allow_incomplete = unenforced.contains(&index.name);
+        await_index(client, &index.name, RestoreOptions { allow_incomplete, ..RESTORE }, observer)?;
     }
     Ok(())
 }

@@ -109,6 +109,12 @@ pub(crate) fn promoted_from(client: &Client) -> Result<Option<Lineage>, BackupEr
     Ok(StandbyRecord::decode(client, state)?.progress.promoted_from)
 }
 
+/// No version from before the cluster's last promotion is higher.
+pub(crate) fn promotion_version(client: &Client) -> Result<Option<u64>, BackupError> {
+    let Some(state) = read_state(client)? else { return Ok(None) };
+    Ok(StandbyRecord::decode(client, state)?.role().promotion_version())
+}
+
 fn refused<T>(reason: impl Into<String>) -> Result<T, BackupError> {
     Err(BackupError::Refused(reason.into()))
 }

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::batches::Position;
 use super::census::Census;
+use super::machine::Rollback;
 use super::machine::role::{Handover, Lease, Role};
 use super::refused;
 use crate::BackupError;
@@ -46,9 +47,17 @@ pub(super) struct Progress {
     pub(super) pending: Option<Position>,
     /// Whether the standby has all indexes of its primary. The follower sometimes drops the unique ones.
     pub(super) has_indexes: bool,
+    /// The unique indexes that the primary does not enforce, so that a promotion need not either.
+    pub(super) unenforced_indexes: Vec<String>,
+    /// Whether the leases were copied since the last load. The follower of an earlier release drops this field.
+    pub(super) has_leases: bool,
+    /// Whether `standby repair` has requested a load.
+    pub(super) wants_repair: bool,
+    /// Whether the follower's service already had `--discard-data` while the cluster was a primary or was following.
+    pub(super) has_leftover_flag: bool,
     /// The forced recoveries that `is_rolled_back` accounts for.
     pub(super) census: Option<Census>,
-    /// Whether a shard may have lost changes before `position`. Only a load repairs that.
+    /// Whether a recovery or an unfinished load may have left other data than at `position`. Only a load repairs that.
     pub(super) is_rolled_back: bool,
     /// For a demoted cluster: no write has a higher version.
     pub(super) final_version: Option<u64>,
@@ -208,6 +217,10 @@ impl<'a> StandbyRecord<'a> {
         Role { epoch: self.epoch, mode: self.mode, as_of_ms: self.as_of_ms, progress: self.progress.clone() }
     }
 
+    pub(super) fn set_role(&mut self, role: Role) {
+        Role { epoch: self.epoch, mode: self.mode, as_of_ms: self.as_of_ms, progress: self.progress } = role;
+    }
+
     pub(super) fn client(&self) -> &'a Client {
         self.client
     }
@@ -243,10 +256,17 @@ impl<'a> StandbyRecord<'a> {
     }
 
     /// Takes a census, and records whether the position is still true.
-    pub(super) fn detect_rollback(&mut self) -> Result<(), BackupError> {
+    pub(super) fn detect_rollback(&mut self, checked: Option<Rollback>) -> Result<(), BackupError> {
         let census = Census::take(self)?;
         if self.progress.census.as_ref() == Some(&census) {
             return Ok(());
+        }
+        // The new census would hide that the cluster may have been promoted.
+        if self.is_standby()
+            && checked != Some(Rollback::Role)
+            && census.shows_lost_role_since(self.progress.census.as_ref())
+        {
+            return refused("cannot apply the archive: shard 0 was recovered meanwhile; try again");
         }
         if self.progress.position.is_some() && census.shows_loss_since(self.progress.census.as_ref()) {
             self.progress.is_rolled_back = true;

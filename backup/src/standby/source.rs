@@ -7,7 +7,8 @@ use super::machine::lineage::{Site, Survey};
 use super::machine::role::Marker;
 use super::record::StandbyRecord;
 use super::refused;
-use crate::archive::{self, Archive, Recovery};
+use crate::archive::{self, Archive, Recovery, Tail};
+use crate::manifest::Manifest;
 use crate::{BackupError, Folder};
 
 /// The path or URL by which a command in another working directory finds the location.
@@ -16,7 +17,12 @@ pub(super) fn address(location: &Folder) -> String {
     path.map_or_else(|| location.to_string(), |path| path.display().to_string())
 }
 
-pub(super) fn survey(location: &Folder, source_id: &str) -> Result<Option<Survey>, BackupError> {
+/// `is_archived_primary` describes the cluster that is to follow.
+pub(super) fn survey(
+    location: &Folder,
+    source_id: &str,
+    is_archived_primary: bool,
+) -> Result<Option<Survey>, BackupError> {
     if !location.list()?.iter().any(|entry| entry.name == archive::FOLDER) {
         let advice = "run `kritactl backup continuous` for the primary";
         return refused(format!("cannot follow {location}: it has no continuous backup; {advice}"));
@@ -28,21 +34,52 @@ pub(super) fn survey(location: &Folder, source_id: &str) -> Result<Option<Survey
         promoted_from: newest.metadata()?.and_then(|metadata| metadata.promoted_from),
         end_ms: newest.point().time_ms,
         has_source: !archive.of_cluster(source_id).windows().is_empty(),
+        is_symmetric: is_archived_primary
+            && Manifest::read(&newest.base())?.keys == 0
+            && newest.changes()?.next()?.is_none(),
     }))
 }
 
-pub(super) fn write_marker(location: &Folder, cluster_id: &str, marker: Marker) -> Result<(), BackupError> {
-    let name = format!("replaced-{cluster_id}-{}-{}", marker.version, marker.at_ms);
-    Ok(location.child(archive::FOLDER).replace(&name, Vec::new().into())?)
+/// A marker as a location stores it.
+pub(super) struct MarkerFile {
+    pub(super) replaced_id: String,
+    pub(super) promoted_id: String,
+    pub(super) marker: Marker,
 }
 
-pub(super) fn read_marker(location: &Folder, cluster_id: &str) -> Result<Option<Marker>, BackupError> {
-    let prefix = format!("replaced-{cluster_id}-");
-    let parse = |name: &str| {
-        let (version, at_ms) = name.strip_prefix(&prefix)?.split_once('-')?;
-        Some(Marker { version: version.parse().ok()?, at_ms: at_ms.parse().ok()? })
-    };
-    Ok(location.child(archive::FOLDER).list()?.iter().filter_map(|entry| parse(&entry.name)).max())
+impl MarkerFile {
+    /// The markers that declare one cluster replaced.
+    pub(super) fn list(location: &Folder, replaced_id: &str) -> Result<Vec<Self>, BackupError> {
+        let prefix = format!("replaced-{replaced_id}-");
+        let parse = |name: &str| {
+            let mut parts = name.strip_prefix(&prefix)?.split('-');
+            let marker = Marker { version: parts.next()?.parse().ok()?, at_ms: parts.next()?.parse().ok()? };
+            // A temporary file has a suffix.
+            let promoted_id = parts.next().filter(|id| hex::decode(id).is_ok())?.to_owned();
+            Some(Self { replaced_id: replaced_id.to_owned(), promoted_id, marker })
+        };
+        Ok(location.child(archive::FOLDER).list()?.iter().filter_map(|entry| parse(&entry.name)).collect())
+    }
+
+    pub(super) fn write(&self, location: &Folder) -> Result<(), BackupError> {
+        Ok(location.child(archive::FOLDER).replace(&self.name(), Vec::new().into())?)
+    }
+
+    pub(super) fn remove(&self, location: &Folder) -> Result<(), BackupError> {
+        Ok(location.child(archive::FOLDER).remove(vec![self.name()])?)
+    }
+
+    fn name(&self) -> String {
+        let Self { replaced_id, promoted_id, marker: Marker { version, at_ms } } = self;
+        format!("replaced-{replaced_id}-{version}-{at_ms}-{promoted_id}")
+    }
+}
+
+pub(super) fn tail_of(location: &Folder, archive: Archive, cluster_id: &str) -> Result<Tail, BackupError> {
+    match Tail::new(location, archive, cluster_id)? {
+        Some(tail) => Ok(tail),
+        None => refused(format!("{location} has no recovery window of the standby's primary")),
+    }
 }
 
 /// The latest state of one cluster in a location, whichever clusters have archived there since.

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use krita_proto::feature::Feature;
 use kritaclient::blocking::Client;
 
 use super::driver::Setup;
@@ -12,6 +13,7 @@ use super::machine::lineage::OnDivergence;
 use super::machine::promotion::{Kind, Promoting, UNFINISHED};
 use super::record::StandbyRecord;
 use crate::feature::await_rise;
+use crate::steps::{cluster_status, has_feature};
 use crate::{BackupError, Folder, Observer};
 
 /// How long a planned switch waits for the archiver to store the primary's last writes.
@@ -33,7 +35,7 @@ pub enum Switch<'a> {
 pub struct Promotion<'a> {
     /// How the standby gets the last changes.
     pub switch: Switch<'a>,
-    /// Promote although a unique index has duplicates, or some changes may be missing.
+    /// Promote although some changes may be missing, or a unique index that the primary enforces has failed.
     pub allow_incomplete: bool,
     /// Receives notes and progress.
     pub observer: &'a dyn Observer,
@@ -86,11 +88,22 @@ pub fn promote(client: &Client, promotion: Promotion<'_>) -> Result<u64, BackupE
     let late =
         location.map(|it| format!("{it} lacks the primary's last writes; check its archiver; {UNFINISHED}"));
     let timeout = late.as_deref().map(|late| (ARCHIVE_TIMEOUT, late));
-    Setup { own: client, peer, location, observer, location_advice, timeout }
-        .run(Promoting::new(kind, allow_incomplete))
+    let as_of_ms = Setup { own: client, peer, location, observer, location_advice, timeout }
+        .run(Promoting::new(kind, allow_incomplete))?;
+    if peer.into_iter().chain([client]).any(|it| matches!(has_feature(it, Feature::StandbyLeases), Ok(false)))
+    {
+        observer.warn("the old primary's locks are free here, because a site is below feature version 22");
+    }
+    Ok(as_of_ms)
 }
 
 /// The commands that lead to one primary and one standby, one sentence for each state of the other site.
+/// Before them, a standby reports a follower that has stopped.
 pub fn advice(client: &Client) -> Result<Vec<String>, BackupError> {
-    Ok(StandbyRecord::read(client)?.role().advice().iter().map(ToString::to_string).collect())
+    let role = StandbyRecord::read(client)?.role();
+    let mut lines = Vec::from_iter(role.advice().iter().map(ToString::to_string));
+    if role.is_unattended(cluster_status(client)?.log_time_ms) {
+        lines.insert(0, "no follower is running, so this standby is falling behind".to_owned());
+    }
+    Ok(lines)
 }

@@ -10,6 +10,7 @@
 //! A key without such a change was constant on both sides, so step 2 holds for V. Step 4 checks every other key.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -24,10 +25,11 @@ use super::load::{in_chunks, scan, sorted};
 use super::record::StandbyRecord;
 use super::source::latest_of;
 use super::{POLL_INTERVAL, RESTORE, mirror, refused};
-use crate::archive::{Archive, Recovery};
+use crate::archive::{Archive, Recovery, leases};
 use crate::change_log::{Change, ChangeStream as _};
+use crate::clock::{SKEW_MS_MAX, local_ms};
 use crate::live::{self, AllChanges};
-use crate::metadata::Metadata;
+use crate::metadata::{BuildState, Metadata};
 use crate::part::Record;
 use crate::restore::queues::keep_order;
 use crate::restore::reconcile::{self, Counts, Policy};
@@ -72,7 +74,7 @@ pub struct Verification {
     pub ranges: Vec<DifferingRange>,
     /// Whether there are too many differences to check the keys after the last range.
     pub is_truncated: bool,
-    /// The roles, tokens, settings, feeds, quotas and indexes that differ, such as `token shop`.
+    /// The roles, tokens, settings, feeds, quotas, indexes and leases that differ, such as `token shop`.
     pub metadata: Vec<String>,
 }
 
@@ -92,8 +94,8 @@ pub struct DifferingRange {
     pub changed: u64,
 }
 
-/// Compares the keys, values, deadlines and mirrored metadata, but not leases or idempotency records. Changes nothing.
-/// Requires the backup permission on each cluster.
+/// Compares the keys, values, deadlines and mirrored metadata, but not idempotency records. Only a comparison with
+/// the primary finds missing leases. Changes nothing. Requires the backup permission on each cluster.
 pub fn verify(
     standby: &Client,
     reference: Reference<'_>,
@@ -115,13 +117,25 @@ pub fn verify(
                 return refused("cannot verify the standby: it follows another cluster than --primary names");
             }
             let snapshot = comparison.scan_primary(primary)?;
-            comparison.finish(&snapshot, cluster_status(primary)?.log_time_ms, || mirror::read(primary))
+            let version = comparison.result.version;
+            let primary_ms = cluster_status(primary)?.log_time_ms;
+            comparison.finish(&snapshot, primary_ms..primary_ms + SKEW_MS_MAX, || {
+                let mut subjects = differing_metadata(&mirror::read(primary)?.with_builds(primary), standby)?;
+                let missing = leases::missing(primary, standby, version)?;
+                subjects
+                    .extend(missing.iter().take(RANGES_MAX).map(|it| format!("lease {}", shown(&it.key))));
+                Ok(subjects)
+            })
         }
         Reference::Archive(location) => {
             let latest = || latest_of(location, Archive::open(location)?, &source_id);
             let snapshot = comparison.scan_archive(latest)?;
-            comparison.finish(&snapshot, latest()?.point().time_ms, || {
-                latest()?.metadata()?.map_or_else(|| refused("the archive has no metadata"), Ok)
+            let end_ms = latest()?.point().time_ms;
+            comparison.finish(&snapshot, end_ms..end_ms.max(local_ms()) + SKEW_MS_MAX, || {
+                let Some(wanted) = latest()?.metadata()? else {
+                    return refused("the archive has no metadata");
+                };
+                differing_metadata(&wanted, standby)
             })
         }
     }
@@ -134,10 +148,13 @@ pub fn repair(client: &Client) -> Result<(), BackupError> {
     loop {
         let mut record = read_standby(client)?;
         // A load that is under way has the same effect.
-        if record.progress.position.is_none() || record.progress.is_rolled_back {
+        if record.progress.position.is_none()
+            || record.progress.is_rolled_back
+            || record.progress.wants_repair
+        {
             return Ok(());
         }
-        record.progress.is_rolled_back = true;
+        record.progress.wants_repair = true;
         match record.save() {
             Err(Error::InvalidRequest(_)) if attempts < REPAIR_ATTEMPTS => attempts += 1,
             saved => return Ok(saved?),
@@ -312,20 +329,24 @@ impl Comparison<'_> {
         if record.mode != ClusterMode::Following || progress.is_rolled_back || progress.pending.is_some() {
             return Ok(None);
         }
+        if progress.wants_repair && !record.role().is_unattended(cluster_status(self.standby)?.log_time_ms) {
+            return Ok(None);
+        }
         if *self.timeline.get_or_insert_with(|| progress.timeline.clone()) != progress.timeline {
             return refused("cannot verify the standby: it has loaded another timeline meanwhile; try again");
         }
         Ok(progress.position.filter(|it| it.skip == 0).map(|it| it.version))
     }
 
+    /// The true time is within `present_ms`. A standby whose clock is beyond that has deleted keys too early.
     fn finish(
         self,
         snapshot: &Snapshot,
-        primary_ms: u64,
-        metadata: impl Fn() -> Result<Metadata, BackupError>,
+        present_ms: Range<u64>,
+        differing: impl Fn() -> Result<BTreeSet<String>, BackupError>,
     ) -> Result<Verification, BackupError> {
         let Self { standby, suspects, changes, mut result, .. } = self;
-        let now_ms = cluster_status(standby)?.log_time_ms.max(primary_ms);
+        let now_ms = cluster_status(standby)?.log_time_ms.clamp(present_ms.start, present_ms.end);
         let mut suspects = suspects.finish()?;
         let mut changes = changes.finish()?;
         in_chunks(merge(vec![suspects.read()?, changes.read()?]), |chunk| {
@@ -345,9 +366,6 @@ impl Comparison<'_> {
             }
             Ok(())
         })?;
-        let differing = || -> Result<BTreeSet<String>, BackupError> {
-            Ok(metadata()?.mirror(&mirror::read(standby)?).iter().map(subject_of).collect())
-        };
         let mut lasting = differing()?;
         for _ in 1..METADATA_CHECKS {
             if !lasting.is_empty() {
@@ -422,6 +440,16 @@ fn detached(record: Record) -> Record {
         value: record.value.as_deref().map(Bytes::copy_from_slice),
         ..record
     }
+}
+
+fn differing_metadata(wanted: &Metadata, standby: &Client) -> Result<BTreeSet<String>, BackupError> {
+    let mut subjects = BTreeSet::from_iter(wanted.mirror(&mirror::read(standby)?).iter().map(subject_of));
+    for index in standby.list_indexes()?.iter().filter(|index| index.has_failed) {
+        if wanted.build_of(&index.name).is_some_and(|it| it.state == BuildState::Ready) {
+            subjects.insert(format!("index {}", index.name));
+        }
+    }
+    Ok(subjects)
 }
 
 fn subject_of(change: &MetadataChange) -> String {

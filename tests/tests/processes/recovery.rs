@@ -71,7 +71,12 @@ impl Site {
         let log = self.cluster.profile().join(format!("{name}.log"));
         let file = File::options().create(true).append(true).open(&log).unwrap();
         Daemon {
-            child: command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(file).spawn().unwrap(),
+            child: command
+                .stdin(Stdio::null())
+                .stdout(file.try_clone().unwrap())
+                .stderr(file)
+                .spawn()
+                .unwrap(),
             log,
         }
     }

@@ -82,3 +82,12 @@ fn held_lease_is_archived_once_per_base_and_again_with_a_longer_ttl() {
     assert!(records.iter().all(|it| leases::is_lease(it) && it.key == "lock"));
     assert_eq!(Vec::from_iter(records.iter().map(|it| it.deadline_ms)), [5_000, 9_000]);
 }
+
+#[test]
+fn promotion_starts_a_timeline_without_a_gap() {
+    let scene = Scene::new(in_memory(Keys::default()));
+    scene.archive(5, World::write);
+    scene.world.borrow_mut().promotion_version = Some(scene.open().timelines[0].head.end.version);
+    (0..2).for_each(|_| scene.archive(8, World::write));
+    assert_eq!((scene.open().timelines.len(), scene.world.borrow().reported.last_gap_ms), (2, 0));
+}

@@ -24,22 +24,43 @@ const IS_PRIMARY: &str = "this cluster is a primary, so following starts once it
 pub(in crate::standby) struct Following {
     pub(super) step: Step,
     pub(super) consent: Consent,
-    lifetime: Lifetime,
+    pub(super) lifetime: Lifetime,
     /// A new follower displaces another one, but only once.
     has_claimed: bool,
+    /// The rollback for which the marker was read, until the next round.
+    checked: Option<Rollback>,
 }
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub(super) enum Step {
-    Inspect { displaced_ms: Option<u64> },
+    Inspect {
+        displaced_ms: Option<u64>,
+    },
     CheckRecovery(Seen),
     ReadMarker(Seen),
     CheckEmpty(Seen),
     Survey(Seen),
     Claim(Seen, Survey),
     Demote(Seen, Demotion),
-    Fence { source_id: String, epoch: u64 },
-    Apply { source_id: String },
+    /// Markers up to `outdated_version` precede the source's own promotion.
+    Fence {
+        source_id: String,
+        epoch: u64,
+        outdated_version: Option<u64>,
+    },
+    FindMarker {
+        source_id: String,
+        outdated_version: Option<u64>,
+    },
+    /// A round proves that the cluster is a standby, so a marker that it has written before is `abandoned`.
+    Apply {
+        source_id: String,
+        abandoned: Option<Marker>,
+    },
+    Retract {
+        source_id: String,
+        marker: Marker,
+    },
 }
 
 /// What the follower has learned about its cluster. It is valid while the role has this epoch.
@@ -59,23 +80,28 @@ const INSPECT: Step = Step::Inspect { displaced_ms: None };
 
 impl Following {
     pub(crate) fn new(on_divergence: OnDivergence, lifetime: Lifetime) -> Self {
-        Self { step: INSPECT, consent: on_divergence.into(), lifetime, has_claimed: false }
+        Self { step: INSPECT, consent: on_divergence.into(), lifetime, has_claimed: false, checked: None }
     }
 
     fn advance(&mut self, step: Step, sites: &mut impl Sites) -> Result<(Step, Flow<()>), BackupError> {
         let next = match step {
             Step::Inspect { displaced_ms } => {
-                let (consent, next) = sites.read(Side::Own, |role, context| {
+                let (consent, next) = sites.update(Side::Own, |role, context| {
                     let consent = self.consent.bind(role, self.lifetime);
+                    if role.mode == ClusterMode::Primary {
+                        self.record_flag(role);
+                    }
                     Ok((consent, self.inspect(role, context, displaced_ms)?))
                 })?;
                 self.consent = consent;
+                self.checked = None;
                 return Ok(next);
             }
             Step::CheckRecovery(seen) if sites.rollback()? == Some(Rollback::Role) => Step::ReadMarker(seen),
             Step::CheckRecovery(seen) if seen.mode == ClusterMode::Loading => Step::Survey(seen),
             Step::CheckRecovery(seen) => Step::CheckEmpty(seen),
             Step::ReadMarker(seen) => {
+                self.checked = Some(Rollback::Role);
                 Step::Survey(Seen { marker: sites.read_marker(&seen.source_id)?, ..seen })
             }
             Step::CheckEmpty(seen) => match (sites.is_empty()?, seen.mode, self.lifetime) {
@@ -113,11 +139,29 @@ impl Following {
                     None => Step::Demote(seen, demotion),
                 }
             }
-            Step::Fence { source_id, epoch } => {
-                sites.fence(Side::Own, epoch).map(|_| Step::Apply { source_id })?
+            Step::Fence { source_id, epoch, outdated_version } => {
+                sites.fence(Side::Own, epoch).map(|_| Step::FindMarker { source_id, outdated_version })?
             }
-            Step::Apply { source_id } => {
-                return sites.catch_up(&source_id).map(|()| (Step::Apply { source_id }, Flow::Idle));
+            Step::FindMarker { source_id, outdated_version } => {
+                let abandoned =
+                    sites.read_own_marker(&source_id)?.filter(|it| Some(it.version) > outdated_version);
+                Step::Apply { source_id, abandoned }
+            }
+            Step::Apply { source_id, abandoned } => {
+                sites.catch_up(&source_id, self.checked.take())?;
+                match abandoned {
+                    Some(marker) => Step::Retract { source_id, marker },
+                    None => return Ok((Step::Apply { source_id, abandoned }, Flow::Idle)),
+                }
+            }
+            Step::Retract { source_id, marker } => {
+                if let Err(failure) = sites.retract_markers(&source_id, marker) {
+                    sites.observer().warn(&format!(
+                        "cannot retract this cluster's earlier promotion, which may demote the primary: {failure}; to \
+                         prevent that, run `kritactl standby demote --undo --accept-data-loss` on the primary"
+                    ));
+                }
+                Step::Apply { source_id, abandoned: None }
             }
         };
         Ok((next, Flow::Continue))
@@ -183,12 +227,11 @@ impl Following {
                  the new primary lacks; back it up, run `kritactl standby demote`, and follow with --discard-data",
             );
         }
-        // A primary whose last key is deleted must not follow what its standby archived when that was new.
-        let is_abandoned = context.now_ms.saturating_sub(survey.end_ms) > ARCHIVE_AGE_MS_MAX;
-        if role.mode == ClusterMode::Primary && self.lifetime == Lifetime::Service && is_abandoned {
-            return Ok(wait(
-                "waiting for the archive to grow; to follow it as it is, run `kritactl standby demote`",
-            ));
+        if role.mode == ClusterMode::Primary
+            && self.lifetime == Lifetime::Service
+            && let Some(reason) = reason_to_stay_primary(survey, context)
+        {
+            return Ok(wait(format!("{reason}; to follow it as it is, run `kritactl standby demote`")));
         }
         let site = Site { cluster_id: context.cluster_id, role };
         site.check_repair(seen.marker, &self.consent)?;
@@ -198,10 +241,23 @@ impl Following {
             Choice::Follow(source_id) => {
                 role.claim(Holder::Follower, context);
                 context.location.clone_into(&mut role.progress.location);
-                Step::Fence { source_id, epoch: role.epoch }
+                self.record_flag(role);
+                let promoted_from = survey.promoted_from.as_ref().filter(|_| survey.cluster_id == source_id);
+                Step::Fence {
+                    source_id,
+                    epoch: role.epoch,
+                    outdated_version: promoted_from.map(|it| it.version),
+                }
             }
         };
         Ok((next, Flow::Continue))
+    }
+
+    /// Lets a restarted service tell a flag that an operator has just added from one that it already had.
+    fn record_flag(&self, role: &mut Role) {
+        if self.lifetime == Lifetime::Service {
+            role.progress.has_leftover_flag = matches!(self.consent, Consent::Unbound | Consent::Discard(_));
+        }
     }
 
     fn yields_to(&self, role: &Role, context: Context<'_>) -> Option<Holder> {
@@ -234,6 +290,19 @@ impl Process for Following {
     }
 }
 
+/// A primary without keys is normally a new standby. But both sites run the service, and the real primary can be empty.
+fn reason_to_stay_primary(survey: &Survey, context: Context<'_>) -> Option<&'static str> {
+    if survey.promoted_from.as_ref().is_some_and(|it| it.cluster_id == context.cluster_id) {
+        Some("this cluster is a primary, and the archive is that of its promoted standby")
+    } else if survey.is_symmetric {
+        Some("waiting for the archive to get a key, because either site could be the primary")
+    } else if context.now_ms.saturating_sub(survey.end_ms) > ARCHIVE_AGE_MS_MAX {
+        Some("waiting for the archive to grow")
+    } else {
+        None
+    }
+}
+
 fn wait(note: impl Into<String>) -> (Step, Flow<()>) {
     (INSPECT, Flow::Wait(note.into()))
 }
@@ -241,22 +310,32 @@ fn wait(note: impl Into<String>) -> (Step, Flow<()>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::standby::Lineage;
 
     fn context(now_ms: u64) -> Context<'static> {
         Context { actor: "follower", location: "", cluster_id: "west", now_ms }
     }
 
     #[test]
-    fn service_demotes_an_empty_primary_only_for_an_archive_that_grows() {
+    fn service_demotes_an_empty_primary_only_for_the_growing_archive_of_a_real_primary() {
         let service = Following::new(OnDivergence::Refuse, Lifetime::Service);
         let mut role = Role::default();
         let Ok((Step::CheckEmpty(mut seen), _)) = service.inspect(&role, context(0), None) else { panic!() };
         seen.is_empty = true;
-        let survey =
-            Survey { cluster_id: "east".to_owned(), promoted_from: None, end_ms: 0, has_source: false };
+        let survey = Survey {
+            cluster_id: "east".to_owned(),
+            promoted_from: None,
+            end_ms: 0,
+            has_source: false,
+            is_symmetric: false,
+        };
         let mut next_at = |now_ms| service.claim(&mut role, context(now_ms), &seen, &survey).unwrap().0;
         assert!(matches!(next_at(ARCHIVE_AGE_MS_MAX), Step::Demote(..)));
         assert_eq!(next_at(ARCHIVE_AGE_MS_MAX + 1), INSPECT);
+        let promoted_from = Some(Lineage { cluster_id: "west".to_owned(), version: 1, is_incomplete: false });
+        for survey in [Survey { is_symmetric: true, ..survey.clone() }, Survey { promoted_from, ..survey }] {
+            assert_eq!(service.claim(&mut role, context(0), &seen, &survey).unwrap().0, INSPECT);
+        }
     }
 
     #[test]

@@ -65,6 +65,8 @@ pub(in crate::standby) struct Survey {
     pub end_ms: u64,
     /// Whether the location has any timeline of the standby's source.
     pub has_source: bool,
+    /// Whether the timeline has no keys, and the own cluster is an archived primary too.
+    pub is_symmetric: bool,
 }
 
 pub(super) enum Choice {
@@ -105,8 +107,9 @@ impl Consent {
             return self.clone();
         }
         // A site that failed during a switch returns demoted, and its services start before any operator has looked.
-        let is_unattended = lifetime == Lifetime::Service && role.handover().is_some();
-        let qualifies = role.is_standby() || role.progress.final_version.is_some() && !is_unattended;
+        let is_leftover =
+            lifetime == Lifetime::Service && (role.progress.has_leftover_flag || role.handover().is_some());
+        let qualifies = (role.is_standby() || role.progress.final_version.is_some()) && !is_leftover;
         Self::Discard(qualifies.then(|| data_id(role)))
     }
 }
@@ -133,6 +136,14 @@ impl Site<'_> {
         // Another cluster has begun to archive here. The source may still have changes that the standby lacks.
         if self.role.is_standby() && newest.has_source {
             return Ok(Choice::Follow(self.role.progress.source_cluster_id.clone()));
+        }
+        // This is a normal part of a planned switch, so no code must tempt the operator.
+        if self.role.progress.successor.as_ref() == Some(&newest.cluster_id)
+            && newest.end_ms <= self.role.as_of_ms
+        {
+            return Ok(Choice::Wait(
+                "waiting for the new primary's archiver to take a base backup".to_owned(),
+            ));
         }
         let may_discard = *consent == Consent::Discard(Some(data_id(self.role)));
         let replace = format!("back up this cluster's data, and pass --replace-data {}", code());
@@ -275,7 +286,13 @@ mod tests {
 
     fn current(cluster_id: &str, parent: Option<(&str, u64)>) -> Survey {
         let promoted_from = parent.map(lineage);
-        Survey { cluster_id: cluster_id.to_owned(), promoted_from, end_ms: NOW_MS + 1, has_source: false }
+        Survey {
+            cluster_id: cluster_id.to_owned(),
+            promoted_from,
+            end_ms: NOW_MS + 1,
+            has_source: false,
+            is_symmetric: false,
+        }
     }
 
     fn west(role: &Role) -> Site<'_> {
@@ -361,5 +378,22 @@ mod tests {
         );
         let of_standby = |source| west(&following(source)).consent_code("east");
         assert_ne!(of_standby("north"), of_standby("south"));
+    }
+
+    #[test]
+    fn planned_switch_offers_no_code_for_the_earlier_timeline_of_the_successor() {
+        let mut role = demoted();
+        role.offer("east").unwrap();
+        let earlier = Survey { end_ms: 1, ..current("east", None) };
+        let choice = west(&role).choose(&earlier, false, &Consent::Nothing);
+        assert!(matches!(choice, Ok(Choice::Wait(note)) if !note.contains("--")));
+    }
+
+    #[test]
+    fn flag_of_a_service_counts_only_if_it_is_newer_than_the_demotion() {
+        let mut role = demoted();
+        assert!(matches!(Consent::Unbound.bind(&role, Lifetime::Service), Consent::Discard(Some(_))));
+        role.progress.has_leftover_flag = true;
+        assert_eq!(Consent::Unbound.bind(&role, Lifetime::Service), Consent::Discard(None));
     }
 }

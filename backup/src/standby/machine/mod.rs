@@ -13,6 +13,7 @@
 //! A promotion has one **commit point**: the write that declares the old primary replaced. The standby is promoted only
 //! after it, and the demotion can be undone only before it. A planned switch commits in the old primary's record. A
 //! forced promotion cannot reach that, so it leaves only the marker, which the old primary's archiver copies there.
+//! The follower retracts the marker of a promotion that was abandoned.
 //!
 //! In any order of steps and crashes:
 //!
@@ -77,6 +78,8 @@ pub(super) enum Side {
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(super) enum Rollback {
+    /// No loss is known, but an operator has requested a repair.
+    Suspected,
     Data,
     /// Shard 0 was recovered, so the role may be outdated too.
     Role,
@@ -115,7 +118,12 @@ pub(super) trait Sites {
     fn archived_version(&mut self, source_id: &str) -> Result<u64, BackupError>;
 
     /// Gives the own cluster the latest archived state of the source. Fails unless this process holds the role.
-    fn catch_up(&mut self, source_id: &str) -> Result<(), BackupError>;
+    /// Also fails if a standby's role was rolled back, unless the process has `checked` that this lost no promotion.
+    fn catch_up(&mut self, source_id: &str, checked: Option<Rollback>) -> Result<(), BackupError>;
+
+    /// Copies the leases and the metadata from the demoted primary. They have no versions, so the archive can reach
+    /// the final version without them.
+    fn copy_unversioned(&mut self) -> Result<(), BackupError>;
 
     /// Returns once the standby's unique indexes are built.
     fn await_indexes(&mut self) -> Result<(), BackupError>;
@@ -127,6 +135,12 @@ pub(super) trait Sites {
     fn read_marker(&mut self, cluster_id: &str) -> Result<Option<Marker>, BackupError>;
 
     fn write_marker(&mut self, cluster_id: &str, marker: Marker) -> Result<(), BackupError>;
+
+    /// The last of those markers that a promotion of the own cluster has written.
+    fn read_own_marker(&mut self, cluster_id: &str) -> Result<Option<Marker>, BackupError>;
+
+    /// Deletes that marker, and the own cluster's earlier ones.
+    fn retract_markers(&mut self, cluster_id: &str, last: Marker) -> Result<(), BackupError>;
 
     /// Receives the messages for the operator. Using it does not count as a call.
     fn observer(&self) -> &dyn crate::Observer;

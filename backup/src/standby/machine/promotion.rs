@@ -47,9 +47,12 @@ pub(in crate::standby) struct Promoting {
     /// Bounds the writes of the primary, once a planned switch has demoted it.
     final_version: Option<u64>,
     claims: u8,
+    /// The rollback for which the marker was read.
+    checked: Option<Rollback>,
 }
 
-/// The steps in their order. Only a planned switch takes those from `CheckLocation` to `CheckOffer`, and `Commit`.
+/// The steps in their order. Only a planned switch takes those from `CheckLocation` to `CheckOffer`, and the others
+/// that use the primary.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(super) enum Step {
     Inspect,
@@ -81,6 +84,9 @@ pub(super) enum Step {
     CatchUp {
         own_version: u64,
     },
+    CopyUnversioned {
+        own_version: u64,
+    },
     Review {
         own_version: u64,
     },
@@ -89,9 +95,13 @@ pub(super) enum Step {
     Recheck(Plan),
     Commit(Plan),
     Mark(Plan),
+    CheckCommit(Plan),
     Promote(Plan),
     Open {
         epoch: u64,
+        as_of_ms: u64,
+    },
+    Confirm {
         as_of_ms: u64,
     },
 }
@@ -125,6 +135,7 @@ impl Promoting {
             source_id: String::new(),
             final_version: None,
             claims: 0,
+            checked: None,
         }
     }
 
@@ -138,9 +149,12 @@ impl Promoting {
             Step::CheckRecovery { position } => match sites.rollback()? {
                 Some(Rollback::Role) => Step::ReadMarker,
                 None if is_planned => Step::CheckLocation { position },
-                Some(Rollback::Data) | None => CLAIM,
+                Some(Rollback::Data | Rollback::Suspected) | None => CLAIM,
             },
-            Step::ReadMarker => Step::Claim { marker: sites.read_marker(&self.source_id)? },
+            Step::ReadMarker => {
+                self.checked = Some(Rollback::Role);
+                Step::Claim { marker: sites.read_marker(&self.source_id)? }
+            }
             Step::CheckLocation { position } if sites.archived_version(&self.source_id)? < position => {
                 return refused(
                     "cannot promote the standby: the location's archive ends before the standby's data",
@@ -177,12 +191,15 @@ impl Promoting {
             }
             Step::Fence { epoch } => Step::CatchUp { own_version: sites.fence(Side::Own, epoch)? },
             Step::CatchUp { own_version } => {
-                sites.catch_up(&self.source_id)?;
-                if is_planned && self.final_version.is_none() {
-                    Step::BuildIndexes
-                } else {
-                    Step::Review { own_version }
+                sites.catch_up(&self.source_id, self.checked.take())?;
+                match self.final_version {
+                    Some(_) => Step::CopyUnversioned { own_version },
+                    None if is_planned => Step::BuildIndexes,
+                    None => Step::Review { own_version },
                 }
+            }
+            Step::CopyUnversioned { own_version } => {
+                sites.copy_unversioned().map(|()| Step::Review { own_version })?
             }
             Step::Review { own_version } => Step::AwaitIndexes(
                 sites.read(Side::Own, |role, context| self.review(role, context, own_version))?,
@@ -192,12 +209,19 @@ impl Promoting {
                 sites.advance_versions(self.floor(plan)).map(|()| Step::Recheck(plan))?
             }
             // Any step above may have waited for a shard until an operator recovered it.
-            Step::Recheck(plan) => self.decide(plan, sites.rollback()?.is_some())?,
+            Step::Recheck(plan) => {
+                self.decide(plan, sites.rollback()?.is_some_and(|it| it != Rollback::Suspected))?
+            }
             Step::Commit(plan) => {
                 sites.update(Side::Peer, |role, _| role.commit(&self.standby_id, plan.marker))?;
                 Step::Mark(plan)
             }
             Step::Mark(plan) => self.mark(plan, sites),
+            // A forced undo overrules even the commit. It is likeliest while the location has delayed the marker.
+            Step::CheckCommit(plan) => {
+                sites.read(Side::Peer, |role, _| role.check_offer(&self.standby_id, plan.marker.version))?;
+                Step::Promote(plan)
+            }
             Step::Promote(Plan { marker, is_incomplete, inherited_version }) => {
                 sites.update(Side::Own, |role, context| {
                     let reached = Lineage {
@@ -210,20 +234,45 @@ impl Promoting {
                 })?
             }
             Step::Open { epoch, as_of_ms } => {
-                return sites.fence(Side::Own, epoch).map(|_| Flow::Done(as_of_ms));
+                sites.fence(Side::Own, epoch)?;
+                if !is_planned {
+                    return Ok(Flow::Done(as_of_ms));
+                }
+                Step::Confirm { as_of_ms }
+            }
+            Step::Confirm { as_of_ms } => {
+                return sites
+                    .read(Side::Peer, |role, _| self.confirm(role, final_version))
+                    .map(|()| Flow::Done(as_of_ms));
             }
         };
         Ok(Flow::Continue)
     }
 
     fn inspect(&mut self, sites: &mut impl Sites) -> Result<Step, BackupError> {
-        let (role, standby_id) =
-            sites.read(Side::Own, |role, context| Ok((role.clone(), context.cluster_id.to_owned())))?;
+        let (role, standby_id, now_ms) = sites.read(Side::Own, |role, context| {
+            Ok((role.clone(), context.cluster_id.to_owned(), context.now_ms))
+        })?;
         self.standby_id = standby_id;
         self.source_id.clone_from(&role.progress.source_cluster_id);
         self.check_standby(&role)?;
+        if self.kind == Kind::Forced && role.as_of_ms + LAG_MS_MAX > now_ms {
+            sites.observer().warn(
+                "the primary was running seconds ago, and this promotion makes it read-only; if it must keep serving, \
+                 run `kritactl standby demote --undo --accept-data-loss` on it afterwards",
+            );
+        }
         let position = role.progress.position.map_or(0, |position| position.version);
         Ok(if self.kind == Kind::Offline { CLAIM } else { Step::CheckRecovery { position } })
+    }
+
+    /// Only a read after the promotion shows that no forced undo has come before it.
+    fn confirm(&self, primary: &Role, final_version: u64) -> Result<(), BackupError> {
+        let is_following = primary.is_standby() && primary.progress.source_cluster_id == self.standby_id;
+        if is_following || primary.check_offer(&self.standby_id, final_version).is_ok() {
+            return Ok(());
+        }
+        refused("cannot confirm the switch: another command has let the old primary accept writes again")
     }
 
     fn check_standby(&self, role: &Role) -> Result<(), BackupError> {
@@ -345,8 +394,9 @@ impl Promoting {
     fn decide(&self, mut plan: Plan, is_rolled_back: bool) -> Result<Step, BackupError> {
         if is_rolled_back && !self.accepts_gaps() {
             return refused(
-                "cannot promote the standby: a forced recovery may have lost a part of its data; to repair it, run \
-                 the command again with the location; if that is lost, add --allow-incomplete to --offline",
+                "cannot promote the standby: a forced recovery or an interrupted load may have lost a part of its \
+                 data; to repair it, run the command again with the location; if that is lost, add \
+                 --allow-incomplete to --offline",
             );
         }
         plan.is_incomplete |= is_rolled_back;
@@ -364,11 +414,15 @@ impl Promoting {
                 if self.kind == Kind::Planned { "" } else { ", so the old primary will not demote itself" };
             sites.observer().warn(&format!("cannot record the promotion in the location{risk}: {failure}"));
         }
-        Step::Promote(plan)
+        if self.kind == Kind::Planned { Step::CheckCommit(plan) } else { Step::Promote(plan) }
     }
 
     /// Continues after the failure of a step if that is possible. Otherwise says what the operator can do.
     fn recover(&mut self, mut failure: BackupError, sites: &mut impl Sites) -> Result<(), BackupError> {
+        if let Step::Confirm { .. } = self.step {
+            let outcome = "this cluster was promoted; see `kritactl standby status` on both clusters";
+            return Err(failure.with_outcome(outcome));
+        }
         let mut is_about_location = matches!(
             self.step,
             Step::ReadMarker
@@ -389,16 +443,10 @@ impl Promoting {
             failure = displaced;
             is_about_location = false;
         }
-        if is_about_location && self.accepts_gaps() {
-            sites.observer().warn(&format!(
-                "continuing without the location, so the old primary will not demote itself: {failure}"
-            ));
-            self.kind = Kind::Offline;
-            self.step = CLAIM;
-            return Ok(());
-        }
         let outcome = if self.kind != Kind::Planned {
             is_about_location.then_some("if the location is lost, add --offline")
+        } else if let Step::CheckCommit(_) = self.step {
+            Some("this cluster is still a standby")
         } else if matches!(self.step, Step::Promote(_) | Step::Open { .. }) {
             Some("the old primary stays read-only; if this cluster is still a standby, run the command again")
         } else if self.final_version.is_some() || matches!(self.step, Step::Demote(_)) {
@@ -415,7 +463,11 @@ impl Promoting {
     fn needs_role(&self) -> bool {
         matches!(
             self.step,
-            Step::CatchUp { .. } | Step::Review { .. } | Step::AdvanceVersions(_) | Step::Promote(_)
+            Step::CatchUp { .. }
+                | Step::CopyUnversioned { .. }
+                | Step::Review { .. }
+                | Step::AdvanceVersions(_)
+                | Step::Promote(_)
         )
     }
 }

@@ -89,8 +89,12 @@ impl Role {
     /// Whether one of the cluster's versions is from after its last promotion. Versions rise across promotions, so
     /// they order the periods in which the cluster was the primary.
     pub(crate) fn is_of_last_period(&self, version: u64) -> bool {
-        let Progress { promoted_from, inherited_version, .. } = &self.progress;
-        promoted_from.as_ref().is_none_or(|it| version > it.version.max(*inherited_version))
+        self.promotion_version().is_none_or(|it| version > it)
+    }
+
+    /// No version from before the cluster's last promotion is higher.
+    pub(crate) fn promotion_version(&self) -> Option<u64> {
+        self.progress.promoted_from.as_ref().map(|it| it.version.max(self.progress.inherited_version))
     }
 
     /// The other process that holds the role, if its lease has not expired.
@@ -201,7 +205,7 @@ impl Role {
             return refused(
                 "cannot undo the demotion: the standby may have been promoted; if that cluster is still a standby, \
                  run `kritactl standby promote` on it again; if it is a primary, run `kritactl standby follow` here; \
-                 only if it is lost, add --accept-data-loss",
+                 if it is lost, see `kritactl standby status` for a way to keep its writes, or add --accept-data-loss",
             );
         }
         self.mode = ClusterMode::Primary;
@@ -216,6 +220,31 @@ impl Role {
         assert!(self.mode != ClusterMode::Primary, "only a read-only cluster applies an archive");
         self.take_over(context);
         self.progress.lease = Some(Lease { holder, until_ms: context.now_ms + LEASE_MS });
+    }
+
+    /// Gives up the cluster's data for those of a timeline. The follower's claim has established the consent.
+    pub(crate) fn begin_load(&mut self, source_cluster_id: String, timeline: String, as_of_ms: u64) {
+        assert!(self.mode != ClusterMode::Primary, "only a read-only cluster applies an archive");
+        // The census is from before the load, so the next one reveals a forced recovery during the load.
+        let Progress { owner, lease, location, census, has_leftover_flag, .. } =
+            std::mem::take(&mut self.progress);
+        self.progress = Progress {
+            owner,
+            lease,
+            location,
+            census,
+            has_leftover_flag,
+            source_cluster_id,
+            timeline,
+            ..Progress::default()
+        };
+        self.mode = ClusterMode::Loading;
+        self.as_of_ms = as_of_ms;
+    }
+
+    /// Whether no process applies the archive. The follower of an earlier release has no lease, and counts as running.
+    pub(crate) fn is_unattended(&self, now_ms: u64) -> bool {
+        self.is_standby() && self.progress.lease.is_some_and(|lease| lease.until_ms <= now_ms)
     }
 
     /// Extends the lease of `actor`, if it has one.
@@ -237,7 +266,12 @@ impl Role {
     ) -> Result<(), BackupError> {
         self.check_owner(context)?;
         self.mode = ClusterMode::Primary;
-        self.progress = Progress { promoted_from: Some(reached), inherited_version, ..Progress::default() };
+        self.progress = Progress {
+            promoted_from: Some(reached),
+            inherited_version,
+            has_leftover_flag: self.progress.has_leftover_flag,
+            ..Progress::default()
+        };
         self.take_over(context);
         Ok(())
     }

@@ -1,7 +1,7 @@
 {{- $labels := merge (include "krita.labels" (list . "monitoring") | fromYaml) (default dict .Values.monitoring.labels) }}
 {{- if .Values.monitoring.podMonitor.enabled }}
 {{- if not .Values.monitoring.podMonitor.tokenSecret }}
-{{- fail "monitoring.podMonitor.tokenSecret must name a secret with a token: create one with `kritactl token create prometheus --monitor`" }}
+{{- fail "monitoring.podMonitor.tokenSecret must name a secret with a token: create one with `kritactl token create standby-prometheus --monitor`" }}
 {{- end }}
 ---
 apiVersion: monitoring.coreos.com/v1

@@ -8,13 +8,17 @@ use krita_tests::process::Cluster;
 use kritaclient::{Error, WatchOptions};
 use serde_json::json;
 
-use super::{OK, Site, WAIT_MAX};
+use super::{OK, Site, WAIT_MAX, poll};
 
 const DENIED: i32 = 4;
 const DIFFERS: i32 = 11;
 
 fn run(site: &Site, line: &str, code: i32) {
     site.control(&Vec::from_iter(line.split(' '))).expect(code);
+}
+
+fn record_of(site: &Site) -> v1::MetaStandby {
+    site.client.backup_step(Step::ReadState(true), 0).unwrap().state.unwrap().standby.unwrap()
 }
 
 #[test]
@@ -39,7 +43,8 @@ fn forced_promotion_keeps_locks_and_accepts_the_indexes_of_the_primary() {
     assert!(released.release().unwrap());
     let _late = primary.client.lock("late", LONG).unwrap();
     run(&primary, "index drop codes --yes", OK);
-    primary.client.put("lot/large", json!({ "codes": Vec::from_iter(0..1_500) }).to_string()).unwrap();
+    let large = json!({ "codes": Vec::from_iter(0..1_500) }).to_string();
+    poll("the shard has dropped the index", || primary.client.put("lot/large", large.clone()).ok());
     let next_batch = (0..2_100).map(|it| (Bytes::from(format!("other/{it}")), Bytes::new()));
     assert!(primary.client.put_many(next_batch.collect()).iter().all(Result::is_ok));
     primary.client.delete("lot/large").unwrap();
@@ -87,8 +92,7 @@ fn verify_names_a_difference_and_only_writes_in_parts_end_watches() {
     let mut unbroken = watch("busy");
     run(&standby, "standby repair", OK);
     run(&standby, "standby verify", OK);
-    let epoch =
-        standby.client.backup_step(Step::ReadState(true), 0).unwrap().state.unwrap().standby.unwrap().epoch;
+    let epoch = record_of(&standby).epoch;
     let put = |key: &'static str| Operation::Put(v1::OperationPut { key: key.into(), ..Default::default() });
     let delete = Operation::Delete(v1::OperationDelete { key: "a/3".into(), condition: None });
     let damage = [put("a/2"), delete, put("b/1")].map(|it| v1::Operation { operation: Some(it) });
@@ -101,6 +105,7 @@ fn verify_names_a_difference_and_only_writes_in_parts_end_watches() {
     assert_eq!(unbroken.next().unwrap().unwrap().key, "busy");
     run(&standby, "standby repair", OK);
     assert_eq!(verify(OK), [json!([]), json!([])]);
+    assert!(unbroken.take(2).all(|change| change.is_ok()), "a small repair is one transaction");
 
     standby.client.wait_for_index("ids", WAIT_MAX).unwrap();
     let mut torn = watch("large/");
@@ -109,4 +114,58 @@ fn verify_names_a_difference_and_only_writes_in_parts_end_watches() {
     assert!(matches!(torn.next(), Some(Err(Error::HistoryGone(_)))));
     standby.await_catch_up();
     assert_eq!(standby.client.get("large/19").unwrap().unwrap().value, document(19));
+}
+
+#[test]
+fn lock_survives_an_upgrade_a_split_and_an_archive_that_lacks_it() {
+    const TTL: Duration = Duration::from_secs(600);
+    let primary = Site::of(Cluster::start_empty(1, 1, 1));
+    let standby = primary.beside(1, 1);
+    let _locks = ["a", "b", "c", "d", "lock"].map(|key| primary.client.lock(key, TTL).unwrap());
+    let _archiver = primary.archive();
+    drop(standby.follow(&primary, &[]));
+    let lose_lock = || {
+        let delete = Operation::Delete(v1::OperationDelete { key: "lock".into(), condition: None });
+        let operations = vec![v1::Operation { operation: Some(delete) }];
+        standby.client.write_to_standby(operations, record_of(&standby).epoch).unwrap();
+    };
+
+    // This is what the follower of an earlier release leaves behind.
+    lose_lock();
+    let mut record = record_of(&standby);
+    record.revision += 1;
+    record.progress = record.progress.replace(r#""has_leases":true,"#, "");
+    standby.client.backup_step(Step::Standby(record), 0).unwrap();
+    let _follower = standby.follow(&primary, &[]);
+    poll("the follower copies the lock", || standby.client.get("lock").unwrap());
+
+    // A lease with a shorter TTL would count as a difference.
+    run(&standby, "cluster set balance_cores on", OK);
+    run(&standby, "shard split 1", OK);
+    lose_lock();
+    let profile = primary.cluster.profile().to_str().unwrap();
+    let result = standby.control(&["-o", "json", "standby", "verify", "--primary", profile]).expect(DIFFERS);
+    assert_eq!(result.json_lines()[0]["metadata"], json!(["lease lock"]));
+    standby.promote_instead_of(&primary).expect(OK);
+    assert!(standby.client.try_lock("lock", TTL).unwrap().is_none());
+}
+
+#[test]
+fn promotion_does_not_waive_an_index_that_has_failed_only_on_the_standby() {
+    let primary = Site::of(Cluster::start_empty(1, 1, 1));
+    let standby = primary.beside(1, 1);
+    let _archiver = primary.archive();
+    drop(standby.follow(&primary, &[]));
+    let duplicates = ["a/1", "a/2"].map(|key| {
+        let put = v1::OperationPut { key: key.into(), value: r#"{"n":1}"#.into(), condition: None };
+        v1::Operation { operation: Some(Operation::Put(put)) }
+    });
+    standby.client.write_to_standby(duplicates.into(), record_of(&standby).epoch).unwrap();
+    run(&primary, "index create numbers --prefix a/ --field n --unique", OK);
+    primary.client.wait_for_index("numbers", WAIT_MAX).unwrap();
+    primary.await_window();
+    run(&standby, "standby promote --accept-data-loss", super::FAILED);
+    run(&standby, "standby repair", OK);
+    run(&standby, "standby promote --accept-data-loss", OK);
+    assert!(standby.client.index("numbers").unwrap().unwrap().is_ready);
 }

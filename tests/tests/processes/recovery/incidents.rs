@@ -149,6 +149,53 @@ fn archiver_with_a_backup_token_demotes_a_primary_that_returns() {
 
     let without_location = [FORCED_PROMOTION, &["no-such-location"]].concat();
     assert!(east.control(&without_location).expect(FAILED).stderr.contains("--offline"));
-    east.control(&[&without_location[..], &["--allow-incomplete"]].concat()).expect(OK);
+    east.control(&[&without_location[..], &["--allow-incomplete"]].concat()).expect(FAILED);
+    east.control(&[FORCED_PROMOTION, &["--offline", "--allow-incomplete"]].concat()).expect(OK);
     east.client.put("a", "3").unwrap();
+}
+
+#[test]
+fn standby_that_follows_again_retracts_its_promotion() {
+    let east = Site::of(Cluster::start_empty(1, 1, 1));
+    let west = east.beside(1, 1);
+    east.client.put("a", "1").unwrap();
+    drop((east.archive(), west.follow(&east, &[])));
+    let has_marker = || {
+        let mut files = fs::read_dir(format!("{}/continuous", east.location)).unwrap();
+        files.any(|file| file.unwrap().file_name().to_string_lossy().starts_with("replaced-"))
+    };
+    poll("status reports the dead follower", || {
+        west.control(&["standby", "status"]).stderr.contains("no follower is running").then_some(())
+    });
+    west.control(FORCED_PROMOTION).expect(OK);
+    assert!(has_marker());
+    west.control(&["standby", "demote", "--yes"]).expect(OK);
+    let follow = ["standby", "follow", &east.location];
+    let code = await_code(&west.spawn(&follow));
+    let _follower = west.spawn(&[&follow[..], &["--replace-data", &code]].concat());
+    poll("the marker is gone", || (!has_marker()).then_some(()));
+}
+
+#[test]
+fn services_of_two_new_sites_follow_the_first_key_and_switch_without_alarm() {
+    let east = Site::of(Cluster::start_empty(1, 1, 1));
+    let west = east.beside(1, 1);
+    let pairs = [(&east, &west), (&west, &east)];
+    let archivers =
+        pairs.map(|(site, _)| site.spawn(&["backup", "continuous", &site.location, "--keep-running"]));
+    east.await_window();
+    west.await_window();
+    let followers =
+        pairs.map(|(site, other)| site.spawn(&["standby", "follow", &other.location, "--keep-running"]));
+    let log = |service: &Daemon| fs::read_to_string(&service.log).unwrap();
+    poll("both wait", || followers.iter().all(|it| log(it).contains("to get a key")).then_some(()));
+    east.client.put("a", "1").unwrap();
+    west.await_catch_up();
+    for (primary, standby) in pairs {
+        standby.promote_instead_of(primary).expect(OK);
+        primary.await_catch_up();
+    }
+    for output in archivers.iter().chain(&followers).map(log) {
+        assert!(!output.contains("--replace-data") && !output.contains("has a gap"), "{output}");
+    }
 }

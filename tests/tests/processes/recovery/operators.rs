@@ -1,7 +1,8 @@
 //! The operators' drill: two operators issue random commands to two sites that run a shop, and interrupt them. Services
-//! are restarted, and sites and locations are lost. After each round, the drill does what `standby status` says.
+//! are restarted, processes are suspended, and sites and locations are lost. After each round, the drill does what
+//! `standby status` says.
 //!
-//! `KRITA_SEED` selects the commands. `KRITA_LONG=1` makes it 200 commands instead of 10.
+//! `KRITA_SEED` selects the commands. `KRITA_LONG=1` makes it 200 commands instead of 10, and the default seed random.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::os::unix::fs::symlink;
@@ -9,15 +10,15 @@ use std::time::Duration;
 use std::{fs, thread};
 
 use krita_proto::routing::ring_position;
-use krita_tests::process::Cluster;
+use krita_tests::process::{Cluster, signal};
 use krita_tests::seeds;
 use kritaclient::ScanOptions;
 use serde_json::Value;
 
 use super::shop::{self, Shop};
-use super::{Daemon, OK, Site, poll};
+use super::{Daemon, OK, Site, now_ms, poll};
 
-/// Each with the mode in which it makes sense. Only every second round uses those that accept the loss of data.
+/// Each with the mode in which it makes sense. Only every fourth round uses those that accept the loss of data.
 const COMMANDS: [(&str, &str); 10] = [
     ("promote --primary PROFILE", "following"),
     ("promote --primary PROFILE", "following"),
@@ -36,10 +37,20 @@ const TICK: Duration = Duration::from_millis(150);
 /// A command that gets this many ticks meets no fault, and so normally completes.
 const UNDISTURBED: usize = 400;
 
+/// An operator's command that has not been seen to end.
+struct Issued {
+    process: Daemon,
+    at: usize,
+    must_succeed: bool,
+    /// For a planned switch: the entries that the other site had acknowledged at its start.
+    promised: Option<BTreeSet<u64>>,
+}
+
 struct Drill {
     /// The archivers, and then the followers. Service n runs at site n % 2.
     services: Vec<Daemon>,
-    commands: VecDeque<Daemon>,
+    commands: VecDeque<Issued>,
+    suspended: Vec<u32>,
     sites: [Site; 2],
     random: u64,
     orders: u64,
@@ -57,7 +68,7 @@ struct Drill {
 }
 
 impl Drill {
-    fn start() -> Self {
+    fn start(seed: u64) -> Self {
         let east = Site::of(Cluster::start_empty(1, 1, 2));
         let west = east.beside(1, 3);
         Shop::open(&east);
@@ -65,8 +76,9 @@ impl Drill {
         let mut drill = Self {
             services: Vec::new(),
             commands: VecDeque::new(),
+            suspended: Vec::new(),
             sites: [east, west],
-            random: seeds::one().unwrap_or(1),
+            random: seed,
             orders: 1,
             ledger: BTreeSet::new(),
             next_entry: 0,
@@ -120,8 +132,10 @@ impl Drill {
             "LOCATION" => &location,
             word => word,
         });
-        // The second word names the log, which must not be that of a service.
-        self.sites[at].spawn(&Vec::from_iter(["-o", "text", "standby"].into_iter().chain(words)))
+        let site = &self.sites[at];
+        let words = Vec::from_iter(["standby"].into_iter().chain(words));
+        let mut command = site.cluster.control_command(1, site.cluster.token(), &words);
+        site.spawn_command(&mut command, &format!("command-{}", now_ms()))
     }
 
     fn status(&self, at: usize) -> Value {
@@ -136,11 +150,13 @@ impl Drill {
             usize::from(self.status(1)["mode"] == mode)
         };
         self.is_forced |= line.contains("--accept-data-loss");
-        self.has_consent[at] |= line == "demote --yes" || line.contains("--discard-data");
+        self.has_consent[at] |= line.contains("--discard-data");
         if self.commands.len() == OPERATORS {
             self.commands.pop_front();
         }
-        self.commands.push_back(self.spawn(at, line));
+        let process = self.spawn(at, line);
+        let promised = line.contains("--primary").then(|| self.kept[1 - at].clone());
+        self.commands.push_back(Issued { process, at, must_succeed: ticks == UNDISTURBED, promised });
         thread::sleep(TICK * self.below(8) as u32 / 8);
         let fault = if ticks < UNDISTURBED { self.below(16) } else { usize::MAX };
         let victim = self.below(2);
@@ -153,11 +169,14 @@ impl Drill {
         if is_unmounted {
             fs::remove_file(self.share(victim)).unwrap();
         }
+        if let 10..12 = fault {
+            let service = self.below(self.services.len());
+            self.suspend(self.services[service].child.id());
+        }
         for _ in 0..ticks {
             (0..2).filter(|at| !(is_down && *at == victim)).for_each(|at| self.write(at));
             thread::sleep(TICK);
-            self.commands.retain_mut(|command| command.child.try_wait().unwrap().is_none());
-            if self.commands.is_empty() {
+            if self.commands.iter_mut().all(|it| it.process.child.try_wait().unwrap().is_some()) {
                 break;
             }
         }
@@ -171,10 +190,51 @@ impl Drill {
             }
             _ if is_unmounted => self.mount(victim),
             2..6 => self.restart_service(fault - 2),
-            6..10 => drop(self.commands.pop_back()),
+            _ => {}
+        }
+        self.check_commands();
+        match (fault, self.commands.back()) {
+            (6..10, _) => drop(self.commands.pop_back()),
+            (12, Some(command)) => self.suspend(command.process.child.id()),
+            (13..16, _) => self.resume(),
             _ => {}
         }
         self.check_sites();
+    }
+
+    fn suspend(&mut self, process_id: u32) {
+        signal("STOP", &process_id.to_string());
+        self.suspended.push(process_id);
+    }
+
+    fn resume(&mut self) {
+        let running = self.services.iter().chain(self.commands.iter().map(|it| &it.process));
+        for process_id in running.map(|it| it.child.id()).filter(|it| self.suspended.contains(it)) {
+            signal("CONT", &process_id.to_string());
+        }
+        self.suspended.clear();
+    }
+
+    /// Each command that has ended has reported the truth, even if something was forced.
+    fn check_commands(&mut self) {
+        for mut command in std::mem::take(&mut self.commands) {
+            let Some(status) = command.process.child.try_wait().unwrap() else {
+                assert!(!command.must_succeed, "an undisturbed command hangs");
+                self.commands.push_back(command);
+                continue;
+            };
+            let output = fs::read_to_string(&command.process.log).unwrap();
+            assert!(status.success() || !command.must_succeed && output.contains("kritactl: "), "{status}");
+            let promised = command.promised.take().filter(|_| status.success());
+            assert_eq!(output.contains("no write is lost"), promised.is_some());
+            if let Some(promised) = promised.filter(|_| !(self.is_forced && self.has_consent.contains(&true)))
+            {
+                assert!(
+                    self.entries(command.at).unwrap().is_superset(&promised),
+                    "the switch has lost writes"
+                );
+            }
+        }
     }
 
     fn restart_service(&mut self, service: usize) {
@@ -276,6 +336,7 @@ impl Drill {
 
     fn end_round(&mut self) {
         self.commands.clear();
+        self.resume();
         self.check_sites();
         let primary = poll("the advice leads to a primary with a standby", || {
             let primary = self.take_advice()?;
@@ -307,16 +368,25 @@ impl Drill {
 
 #[test]
 fn random_commands_keep_one_primary_and_every_write() {
-    let (rounds, commands) = if seeds::environment("KRITA_LONG").is_some() { (20, 10) } else { (2, 5) };
-    let mut drill = Drill::start();
+    let (rounds, commands, seed) = if seeds::is_long() { (20, 10, now_ms()) } else { (2, 5, 1) };
+    let seed = seeds::one().unwrap_or(seed);
+    println!("KRITA_SEED={seed}");
+    let mut drill = Drill::start(seed);
     for round in 0..rounds {
         // Each round starts with a promotion, so that the short form has both kinds.
         let (mut command, menu) =
-            if round % 2 == 0 { (0, SAFE_COMMANDS) } else { (SAFE_COMMANDS, COMMANDS.len()) };
+            if round % 4 == 1 { (SAFE_COMMANDS, COMMANDS.len()) } else { (0, SAFE_COMMANDS) };
+        if round % 4 == 2 {
+            // Not every primary has a follower that waits for its demotion.
+            drill.suspend(drill.services[2 + drill.writer].child.id());
+        }
         for number in 0..commands {
-            let ticks =
-                if number == 0 && round % 4 < 2 { UNDISTURBED } else { [0, 2, 6, 20][drill.below(4)] };
+            let is_undisturbed = number == 0 && round % 8 < 3;
+            let ticks = if is_undisturbed { UNDISTURBED } else { [0, 2, 6, 20][drill.below(4)] };
             drill.issue(COMMANDS[command], ticks);
+            if is_undisturbed {
+                (0..2).for_each(|at| drill.write(at));
+            }
             command = drill.below(menu);
         }
         drill.end_round();
@@ -328,4 +398,6 @@ fn random_commands_keep_one_primary_and_every_write() {
         drill.ledger.len(),
         drill.writer_changes
     );
+
+    assert!(drill.writer_changes > rounds / 4, "too few switches have succeeded");
 }

@@ -50,8 +50,8 @@ impl Shop {
             let response = self.connection.call("POST", path, &headers, body.as_bytes()).unwrap();
             self.version_floor = response.header("krita-version-floor").unwrap_or(&floor).to_owned();
             last = String::from_utf8_lossy(&response.body).into_owned();
-            let is_retryable =
-                response.status >= 500 || response.status == 207 && !last.contains("read-only");
+            let is_retryable = matches!(response.status, 429 | 500..)
+                || response.status == 207 && !last.contains("read-only");
             (!is_retryable).then_some(response)
         };
         wait_until(path, WAIT_MAX, send).unwrap_or_else(|error| panic!("{error}: {last}"))

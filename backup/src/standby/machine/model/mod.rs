@@ -29,6 +29,8 @@ enum Rule {
     PromotionIsNotDisplaced,
     WrongLocationChangesNothing,
     OldPrimaryDemotesItself,
+    HealthyPrimaryStays,
+    AdviceKeepsArchivedWrites,
 }
 
 /// A protection that the world disables, to show that the search then finds the race.
@@ -41,6 +43,10 @@ enum Bug {
     NoLocationCheck,
     OfferCountsAsCommit,
     NoMarker,
+    NoConfirmation,
+    NoRetraction,
+    NoSalvage,
+    FlagIsNotRecorded,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -112,11 +118,16 @@ const EVERYTHING: Bounds = Bounds {
         Event::LoseDisks,
         Event::RollBackData,
         Event::RollBackRole,
+        Event::RollBackDemotion,
         Event::ExpireLease,
     ],
     interrupts_calls: true,
     ..ONE_SWITCH
 };
+
+/// West is the primary, and both services have a leftover flag.
+const AFTER_A_SWITCH: Bounds =
+    Bounds { history: &[(SWITCH, WEST)], service_flag: OnDivergence::Discard, ..EVERYTHING };
 
 fn assert_safe(bounds: Bounds) {
     match Search::run(&bounds, None) {
@@ -206,6 +217,60 @@ fn primary_that_forgets_its_promotion_keeps_its_writes() {
 }
 
 #[test]
+fn old_primary_that_forgets_its_demotion_is_demoted_again() {
+    let bounds = Bounds { events: &[Event::RollBackDemotion], writes: 0, ..ONE_SWITCH };
+    assert_fixed(Bug::NoMarker, Rule::OldPrimaryDemotesItself, bounds);
+}
+
+#[test]
+fn switch_notices_a_forced_undo_after_its_commit() {
+    let menu = &[(SWITCH, WEST), (Command::ForceUndo, EAST)];
+    assert_fixed(
+        Bug::NoConfirmation,
+        Rule::NoWriteLost,
+        Bounds { menu, commands: 2, writes: 0, ..ONE_SWITCH },
+    );
+}
+
+#[test]
+fn abandoned_promotion_leaves_no_marker() {
+    assert_fixed(
+        Bug::NoRetraction,
+        Rule::HealthyPrimaryStays,
+        Bounds { menu: &[(FORCE, WEST)], ..ONE_SWITCH },
+    );
+}
+
+#[test]
+fn advice_keeps_the_archive_of_a_lost_successor() {
+    let bounds = Bounds { events: &[Event::LoseSite], ..ONE_SWITCH };
+    assert_fixed(Bug::NoSalvage, Rule::AdviceKeepsArchivedWrites, bounds);
+}
+
+#[test]
+fn restart_does_not_arm_a_leftover_flag() {
+    let bounds = Bounds {
+        menu: &[(Command::Promote(Kind::Offline), WEST), (Command::Demote, EAST)],
+        commands: 2,
+        followers: &[EAST],
+        service_flag: OnDivergence::Discard,
+        ..ONE_SWITCH
+    };
+    assert_fixed(Bug::FlagIsNotRecorded, Rule::NoDiscardWithoutConsent, bounds);
+}
+
+#[test]
+fn any_command_with_a_lost_site_and_a_lost_location() {
+    let events = &[Event::LoseSite, Event::LoseLocation];
+    assert_safe(Bounds { events, interrupts_calls: false, faults: 2, ..EVERYTHING });
+}
+
+#[test]
+fn planned_fail_back_beside_the_follower() {
+    assert_safe(Bounds { menu: &[(SWITCH, EAST)], faults: 0, followers: &[WEST], ..AFTER_A_SWITCH });
+}
+
+#[test]
 fn any_command_with_any_fault() {
     assert_safe(EVERYTHING);
 }
@@ -231,8 +296,8 @@ fn long_any_two_commands_beside_the_follower() {
 #[test]
 #[ignore = "long suite"]
 fn long_any_command_with_any_fault_beside_either_follower() {
-    assert_safe(Bounds { writes: 0, followers: &[EAST], ..EVERYTHING });
-    assert_safe(Bounds { writes: 0, followers: &[WEST], ..EVERYTHING });
+    assert_safe(Bounds { followers: &[EAST], ..AFTER_A_SWITCH });
+    assert_safe(Bounds { followers: &[WEST], ..AFTER_A_SWITCH });
 }
 
 #[test]
@@ -240,4 +305,16 @@ fn long_any_command_with_any_fault_beside_either_follower() {
 fn long_three_commands_that_switch_and_undo() {
     let menu = &[(SWITCH, WEST), (Command::Demote, EAST), (Command::Undo, EAST)];
     assert_safe(Bounds { menu, commands: 3, ..ONE_SWITCH });
+}
+
+#[test]
+#[ignore = "long suite"]
+fn long_any_command_beside_both_followers() {
+    assert_safe(Bounds { faults: 0, followers: &[EAST, WEST], ..AFTER_A_SWITCH });
+}
+
+#[test]
+#[ignore = "long suite"]
+fn long_any_command_with_any_two_faults() {
+    assert_safe(Bounds { faults: 2, ..EVERYTHING });
 }

@@ -11,7 +11,7 @@ use std::rc::Rc;
 
 use krita_proto::v1::ClusterMode;
 
-use super::world::{Actor, Event, Job, NAMES, World};
+use super::world::{Actor, Event, Job, NAMES, Site, World};
 use super::{Bounds, Bug, Command, Rule};
 use crate::standby::OnDivergence;
 use crate::standby::machine::advice::{Other, Remedy};
@@ -68,6 +68,8 @@ pub(super) struct Search<'a> {
     /// What each slot has after its process has ended.
     restarted: [u32; SLOTS.len()],
     recoveries: Table<State, Result<(), Rule>>,
+    /// Those that have had the checks that depend on no running service.
+    checked_worlds: Table<u32, ()>,
 }
 
 impl<'a> Search<'a> {
@@ -81,6 +83,7 @@ impl<'a> Search<'a> {
             outcomes: Table::default(),
             restarted: [NOBODY; SLOTS.len()],
             recoveries: Table::default(),
+            checked_worlds: Table::default(),
         };
         let first = search.set_up();
         let mut seen = Table::default();
@@ -175,9 +178,11 @@ impl<'a> Search<'a> {
     fn may_occur(&self, event: Event, state: State) -> bool {
         let mut jobs =
             state.actors[..OPERATORS].iter().filter(|it| **it != NOBODY).map(|it| &self.actors.get(*it).job);
-        let is_late = |step| matches!(step, Step::Commit(_) | Step::Mark(_) | Step::Promote(_));
+        let is_late =
+            |step| matches!(step, Step::Commit(_) | Step::Mark(_) | Step::CheckCommit(_) | Step::Promote(_));
         let is_decided = |job: &Job| matches!(job, Job::Promote(it) if is_late(it.step));
-        !matches!(event, Event::RollBackData | Event::RollBackRole) || !jobs.any(is_decided)
+        !matches!(event, Event::RollBackData | Event::RollBackRole | Event::RollBackDemotion)
+            || !jobs.any(is_decided)
     }
 
     fn start(&mut self, command: Command, site: usize, slot: usize) -> u32 {
@@ -250,12 +255,43 @@ impl<'a> Search<'a> {
             return Ok(());
         }
         let mut state = State { commands: 0, writes: 0, faults: 0, ..state };
+        if self.checked_worlds.insert(state.world, ()).is_none() {
+            for site in 0..NAMES.len() {
+                self.check_retraction(state, site)?;
+                self.check_salvage(state, site)?;
+            }
+        }
         self.run_services(&mut state);
         self.recoveries.get(&state).copied().unwrap_or_else(|| {
             let result = self.recover(state);
             self.recoveries.insert(state, result);
             result
         })
+    }
+
+    /// Once a site follows again, no marker is left for an archiver that starts later.
+    fn check_retraction(&mut self, mut state: State, site: usize) -> Result<(), Rule> {
+        if self.worlds.get(state.world).sites.iter().any(Site::is_lost) {
+            return Ok(());
+        }
+        self.act(&mut state, Action::Kill(OPERATORS + site));
+        let is_following = self.run_to_pause(&mut state, OPERATORS + site).is_empty();
+        let is_threatened = self.worlds.get(state.world).sites[1 - site].is_threatened();
+        if is_following && is_threatened { Err(Rule::HealthyPrimaryStays) } else { Ok(()) }
+    }
+
+    /// The advice keeps what a lost site has archived, even if no follower runs as a service.
+    fn check_salvage(&mut self, mut state: State, site: usize) -> Result<(), Rule> {
+        let world = self.worlds.get(state.world);
+        if !world.sites[1 - site].is_lost() || world.forced > 0 {
+            return Ok(());
+        }
+        let archived = world.sites[1 - site].archived();
+        if let Some((remedy, _)) = remedy_at(world, site) {
+            self.apply(&mut state, remedy, site);
+        }
+        let has_all = archived & !self.worlds.get(state.world).sites[site].data == 0;
+        if has_all { Ok(()) } else { Err(Rule::AdviceKeepsArchivedWrites) }
     }
 
     /// An operator starts at either site, and does what its status says. Whatever is lost stays lost.
@@ -292,6 +328,8 @@ impl<'a> Search<'a> {
                     .into_iter()
                     .find_map(|site| remedy_at(&world, site))
                     .ok_or(Rule::StatusLeadsBack)?;
+                // The applications may use either of two primaries.
+                let site = if let Remedy::DemoteUnused { .. } = remedy { order[0] } else { site };
                 self.apply(&mut state, remedy, site);
             }
             return Err(Rule::StatusLeadsBack);
@@ -302,7 +340,13 @@ impl<'a> Search<'a> {
     /// Runs the advised command, and then again with the flags that its refusal names.
     fn apply(&mut self, state: &mut State, remedy: Remedy, site: usize) {
         let (mut command, site) = match remedy {
-            Remedy::Demote => (Command::Demote, site),
+            Remedy::Demote | Remedy::DemoteUnused { .. } => (Command::Demote, site),
+            Remedy::Salvage if self.bug == Some(Bug::NoSalvage) => (Command::ForceUndo, site),
+            Remedy::Salvage => {
+                self.execute(state, Command::Follow(OnDivergence::Refuse), site);
+                let is_loaded = self.worlds.get(state.world).sites[site].role.is_standby();
+                (if is_loaded { Command::Promote(Kind::Forced) } else { Command::ForceUndo }, site)
+            }
             Remedy::Undo => (Command::Undo, site),
             Remedy::ForceUndo => (Command::ForceUndo, site),
             Remedy::Follow => (Command::Follow(OnDivergence::Refuse), site),
@@ -390,8 +434,7 @@ fn remedy_at(world: &World, site: usize) -> Option<(Remedy, usize)> {
     let remedy = world.sites[site].role.advice().into_iter().find(|it| it.if_other == other)?.remedy;
     let other_can_undo = other == Other::Demoted && !world.sites[1 - site].role.is_replaced();
     let applies = !(world.sites[site].is_lost() || remedy == Remedy::ForceUndo && other_can_undo);
-    // A promoted cluster advises demoting the old primary.
-    applies.then_some((remedy, if role_of(world, site) == Other::Primary { 1 - site } else { site }))
+    applies.then_some((remedy, site))
 }
 
 /// Gives equal values the same number.

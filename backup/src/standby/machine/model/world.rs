@@ -12,8 +12,8 @@ use crate::standby::machine::following::{self, Following};
 use crate::standby::machine::lineage::{self, Consent, Survey};
 use crate::standby::machine::promotion::{Kind, Promoting, Step};
 use crate::standby::machine::role::{Context, DISPLACED, Handover, Holder, Marker, Role};
-use crate::standby::machine::{Flow, Process, Rollback, Side, Sites};
-use crate::standby::record::{Lineage, Progress};
+use crate::standby::machine::{Flow, Lifetime, Process, Rollback, Side, Sites};
+use crate::standby::record::Lineage;
 use crate::standby::refused;
 use crate::{BackupError, Observer};
 
@@ -31,6 +31,8 @@ pub(super) struct World {
     waived: u8,
     /// How often an operator has forced a promotion, an undo or a recovery, or a site has lost its disks.
     pub forced: u8,
+    /// Whether an operator has accepted two primaries, and the loss of writes.
+    is_split_accepted: bool,
     /// Whether one of those events has left no marker.
     pub is_unmarked: bool,
     pub broken: Option<Rule>,
@@ -40,7 +42,9 @@ pub(super) struct World {
 pub(super) struct Site {
     id: &'static str,
     pub role: Role,
-    data: u8,
+    pub data: u8,
+    /// The writes that the site had at its last promotion, or has accepted since.
+    received: u8,
     pub version: u64,
     /// Whether some shard admits writes. After a demotion, that lasts until the fence.
     is_open: bool,
@@ -53,6 +57,8 @@ pub(super) struct Site {
     census: Option<Rollback>,
     /// The role before the last commit or planned promotion, to which a forced recovery of shard 0 can return.
     earlier_role: Option<Box<Role>>,
+    /// The role before the last demotion, to which that recovery can also return.
+    primary_role: Option<Box<Role>>,
     /// The site's location: the last timeline of each cluster, oldest first, and the highest marker.
     timelines: Vec<Timeline>,
     marker: Option<Marker>,
@@ -81,6 +87,8 @@ pub(super) enum Event {
     LoseDisks,
     RollBackData,
     RollBackRole,
+    /// Like `RollBackRole`, but the old primary also forgets its demotion. Its data shards keep their fences.
+    RollBackDemotion,
     /// The holder of the role is suspended for longer than its lease.
     ExpireLease,
 }
@@ -115,8 +123,20 @@ struct Call<'a> {
 }
 
 impl Site {
+    /// As status puts it: lost, or started empty.
     pub(super) fn is_lost(&self) -> bool {
         self.is_down || self.id == EMPTY
+    }
+
+    /// The writes in the newest timeline of the site's location.
+    pub(super) fn archived(&self) -> u8 {
+        self.timelines.last().filter(|_| !self.is_location_lost).map_or(0, |it| it.data)
+    }
+
+    /// Whether the archiver would demote the site.
+    pub(super) fn is_threatened(&self) -> bool {
+        let context = Context { actor: "", location: "", cluster_id: self.id, now_ms: 0 };
+        self.marker.is_some_and(|marker| self.role.clone().supersede(marker, context))
     }
 }
 
@@ -133,18 +153,29 @@ impl World {
 
     /// Changes nothing if the event is impossible.
     pub(super) fn undergo(&mut self, event: Event, at: usize, bug: Option<Bug>) {
-        let has_marker = self.sites.iter().any(|site| site.marker.is_some());
+        // The manual requires the marker of the switch that is rolled back.
+        let has_marker = |site: &Site| {
+            site.marker.is_some() && site.marker.map(|it| it.at_ms) == site.role.progress.superseded_ms
+        };
+        let is_marked = match &self.sites[at].role.progress.promoted_from {
+            Some(from) if self.sites[at].role.mode == ClusterMode::Primary => {
+                self.sites[1 - at].marker.is_some_and(|it| it.version >= from.version)
+            }
+            Some(_) | None => has_marker(&self.sites[at]),
+        };
+        let can_roll_back = is_marked && self.sites[at].earlier_role.is_some() && self.forced == 0;
         let is_other_lost = self.sites[1 - at].is_lost();
         let site = &mut self.sites[at];
         let is_possible = match event {
-            Event::Write => site.is_open && !site.is_down,
+            Event::Write => site.is_open && !site.is_lost(),
             // An empty cluster has only one state to archive.
             Event::Archive if site.timelines.last().is_some_and(|it| it.cluster_id == EMPTY) => false,
             Event::Archive => !site.is_down && !site.is_location_lost && !site.role.is_standby(),
             Event::LoseSite => !is_other_lost,
             Event::LoseDisks => !is_other_lost && site.role.mode == ClusterMode::Primary,
             Event::RollBackData => site.role.is_standby() && site.data != 0,
-            Event::RollBackRole => site.earlier_role.is_some() && has_marker && self.forced == 0,
+            Event::RollBackRole => can_roll_back,
+            Event::RollBackDemotion => can_roll_back && site.primary_role.is_some(),
             Event::LoseLocation | Event::Return | Event::ExpireLease => true,
         };
         match event {
@@ -152,6 +183,7 @@ impl World {
             Event::Write => {
                 site.data |= self.written + 1;
                 site.version += 1;
+                site.received = site.data;
                 self.written |= site.data;
             }
             Event::Archive => {
@@ -172,6 +204,8 @@ impl World {
             Event::LoseDisks => {
                 *site = Site {
                     id: EMPTY,
+                    received: site.received,
+                    is_location_lost: site.is_location_lost,
                     timelines: site.timelines.clone(),
                     marker: site.marker,
                     ..Site::default()
@@ -181,10 +215,15 @@ impl World {
             Event::RollBackData => {
                 site.rolled_back |= 1 << site.data.ilog2();
                 site.data &= !site.rolled_back;
+                // This site was the primary, and a standby follows its primary through a forced recovery.
+                if site.census == Some(Rollback::Role) {
+                    self.waived |= site.rolled_back;
+                }
                 site.census = site.census.or(Some(Rollback::Data)).filter(|_| bug != Some(Bug::NoCensus));
             }
-            Event::RollBackRole => {
-                site.role = *site.earlier_role.take().unwrap();
+            Event::RollBackRole | Event::RollBackDemotion => {
+                let primary_role = site.primary_role.take().filter(|_| event == Event::RollBackDemotion);
+                site.role = *primary_role.or(site.earlier_role.take()).unwrap();
                 site.is_open = false;
                 site.census = Some(Rollback::Role);
                 self.forced += 1;
@@ -213,7 +252,10 @@ impl World {
     ) -> Result<Flow<()>, BackupError> {
         let before = actor.clone();
         if let Job::Follow(follower) = &mut actor.job {
-            self.record_consent(follower, actor.site);
+            // The flag of a service is left over, so it expresses no consent.
+            if follower.lifetime == Lifetime::OneRole {
+                self.record_consent(follower, actor.site);
+            }
             if let (Some(Bug::FlagCoversAll), following::Step::Claim(_, survey), Consent::Discard(_)) =
                 (bug, &follower.step, &follower.consent)
             {
@@ -226,10 +268,22 @@ impl World {
         let flow = match &mut actor.job {
             Job::Demote(process) => process.step(call).map(without_output),
             Job::Undo(process) => process.step(call),
+            Job::Promote(Promoting { step: Step::Confirm { .. }, .. })
+                if bug == Some(Bug::NoConfirmation) =>
+            {
+                Ok(Flow::Done(()))
+            }
             Job::Promote(process) => process.step(call).map(without_output),
             Job::Follow(process) => process.step(call),
             Job::Guard(process) => process.step(call),
         };
+        // The command now prints "no write is lost, and the old primary is read-only", whatever was forced.
+        if let (Job::Promote(Promoting { kind: Kind::Planned, .. }), Ok(Flow::Done(()))) = (&actor.job, &flow)
+        {
+            let other = &self.sites[1 - actor.site];
+            let has_all = other.data & !self.sites[actor.site].received == 0;
+            self.require(!other.is_open && has_all, Rule::NoWriteLost);
+        }
         self.check();
         flow
     }
@@ -248,11 +302,12 @@ impl World {
     }
 
     fn check(&mut self) {
-        let [east, west] = &self.sites;
-        let has_two = east.is_open && west.is_open;
-        let has_lost = self.sites.iter().any(|site| site.is_open && site.data != self.written);
-        self.require(self.forced > 0 || !has_two, Rule::OneWriter);
-        self.require(self.forced > 0 || !has_lost, Rule::NoWriteLost);
+        // A site that has started empty is a new cluster, which knows nothing of the pair.
+        let mut writers = self.sites.iter().filter(|site| site.is_open && site.id != EMPTY);
+        let has_two = writers.clone().count() == 2;
+        let has_lost = writers.any(|site| site.data != self.written);
+        self.require(self.is_split_accepted || !has_two, Rule::OneWriter);
+        self.require(self.is_split_accepted || !has_lost, Rule::NoWriteLost);
     }
 
     fn require(&mut self, holds: bool, rule: Rule) {
@@ -311,14 +366,15 @@ impl Call<'_> {
         let is_planned = matches!(promotion, Some((Kind::Planned, _)));
         let is_overruled = role.progress.overruled_ms > before.progress.overruled_ms;
         let (site, other) = (&world.sites[at], &world.sites[1 - at]);
-        let is_lossless = other.data & !site.data == 0 || other.role.progress.overruled_ms > 0;
+        // The recovery has accepted the loss of the commit, so an undo can come before the archiver's check.
+        let is_blind_undo = matches!(self.actor.job, Job::Undo(_)) && site.census == Some(Rollback::Role);
         let is_displacing = site.is_promoting && matches!(self.actor.job, Job::Follow(_));
         let is_marked =
             other.marker.map(|it| it.version) >= role.progress.promoted_from.as_ref().map(|it| it.version);
-        world.require(!is_promoted || !is_planned || is_lossless, Rule::NoWriteLost);
         world.require(!is_displacing, Rule::PromotionIsNotDisplaced);
         world.require(!self.actor.has_wrong_location, Rule::WrongLocationChangesNothing);
         world.forced += u8::from(is_promoted && !is_planned || is_overruled);
+        world.is_split_accepted |= is_promoted && !is_planned || is_overruled || is_blind_undo;
         world.is_unmarked |= is_promoted && !is_marked || is_overruled;
 
         if role.mode == before.mode {
@@ -330,11 +386,18 @@ impl Call<'_> {
         }
         let site = &mut world.sites[at];
         site.is_promoting = matches!(promotion, Some((_, Step::Claim { .. })));
-        site.is_open |= role.mode == ClusterMode::Primary;
+        site.is_open |= role.mode == ClusterMode::Primary && !matches!(self.actor.job, Job::Follow(_));
+        if is_promoted {
+            site.received = site.data;
+        }
         let is_by_operator = matches!(self.actor.job, Job::Demote(_) | Job::Promote(_));
         site.is_demoted_by_operator =
             role.mode == ClusterMode::Demoted && (site.is_demoted_by_operator || is_by_operator);
         forget_owner(&mut before);
+        if role.mode != before.mode {
+            site.primary_role =
+                (is_planned && role.mode == ClusterMode::Demoted).then(|| Box::new(before.clone()));
+        }
         let is_decisive = matches!(promotion, Some((Kind::Planned, Step::Commit(_) | Step::Promote(_))));
         site.earlier_role = is_decisive.then(|| Box::new(before));
         site.role = role;
@@ -354,12 +417,9 @@ impl Call<'_> {
         let discarded = site.data & !timeline.data;
         let is_load = position.is_none() || role.progress.timeline != name || site.census.is_some();
         if is_load {
-            let Progress { owner, lease, .. } = std::mem::take(&mut role.progress);
-            let source_cluster_id = timeline.cluster_id.to_owned();
-            role.progress =
-                Progress { owner, lease, source_cluster_id, timeline: name, ..Progress::default() };
             role.epoch += u64::from(!role.is_standby());
-            role.mode = ClusterMode::Loading;
+            role.begin_load(timeline.cluster_id.to_owned(), name, timeline.end_ms);
+            site.primary_role = None;
             site.data &= timeline.data;
             site.version = site.version.max(timeline.version);
             site.rolled_back = 0;
@@ -373,6 +433,7 @@ impl Call<'_> {
             role.mode = ClusterMode::Following;
             role.progress.position = Some(Position { version: timeline.version, skip: 0 });
             role.progress.has_indexes = true;
+            role.progress.pending = role.progress.position.filter(|_| is_interrupted);
         }
         self.world.require(discarded & !self.world.waived == 0, Rule::NoDiscardWithoutConsent);
         Ok(())
@@ -396,6 +457,7 @@ impl Sites for Call<'_> {
                 role.progress.handover_stage = Handover::Committed;
             }
             let output = change(&mut role, context)?;
+            role.progress.has_leftover_flag &= call.bug != Some(Bug::FlagIsNotRecorded);
             let is_dropped =
                 call.bug == Some(Bug::NoCommit) && matches!(call.promotion(), Some((_, Step::Commit(_))));
             if role != call.site(side)?.role && !is_dropped {
@@ -434,6 +496,7 @@ impl Sites for Call<'_> {
                 promoted_from: newest.promoted_from.clone(),
                 end_ms: newest.end_ms,
                 has_source: timelines.iter().any(|it| it.cluster_id == source_id),
+                is_symmetric: false,
             }))
         })
     }
@@ -445,8 +508,18 @@ impl Sites for Call<'_> {
         })
     }
 
-    fn catch_up(&mut self, source_id: &str) -> Result<(), BackupError> {
-        self.once(|call| call.timeline(source_id).and_then(|timeline| call.apply(&timeline)))
+    fn catch_up(&mut self, source_id: &str, checked: Option<Rollback>) -> Result<(), BackupError> {
+        self.once(|call| {
+            let site = call.site(Side::Own)?;
+            if site.role.is_standby() && site.census == Some(Rollback::Role) && checked != site.census {
+                return refused("shard 0 was recovered");
+            }
+            call.timeline(source_id).and_then(|timeline| call.apply(&timeline))
+        })
+    }
+
+    fn copy_unversioned(&mut self) -> Result<(), BackupError> {
+        self.once(|call| call.site(Side::Peer).map(drop).and(call.held_site().map(drop)))
     }
 
     fn await_indexes(&mut self) -> Result<(), BackupError> {
@@ -463,7 +536,22 @@ impl Sites for Call<'_> {
     }
 
     fn write_marker(&mut self, _: &str, marker: Marker) -> Result<(), BackupError> {
-        self.once(|call| call.location().map(|site| site.marker = site.marker.max(Some(marker))))
+        self.once(|call| {
+            // A later promotion writes another marker.
+            call.world.now_ms = call.world.now_ms.max(marker.at_ms);
+            call.location().map(|site| site.marker = site.marker.max(Some(marker)))
+        })
+    }
+
+    fn read_own_marker(&mut self, cluster_id: &str) -> Result<Option<Marker>, BackupError> {
+        let is_found = self.world.sites[self.actor.site].id != EMPTY && self.bug != Some(Bug::NoRetraction);
+        self.once(|call| Ok(call.location()?.marker.filter(|_| is_found && cluster_id != EMPTY)))
+    }
+
+    fn retract_markers(&mut self, _: &str, last: Marker) -> Result<(), BackupError> {
+        self.once(|call| {
+            call.location().map(|site| site.marker = site.marker.filter(|it| it.at_ms > last.at_ms))
+        })
     }
 
     fn observer(&self) -> &dyn Observer {

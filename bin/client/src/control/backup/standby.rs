@@ -163,7 +163,7 @@ fn promote(given: &PromoteArguments, target: &Target, print: &mut Printer<'_>) -
     }
     let location = given.location.clone().map_or_else(|| Location::parse(source.location.into()), Ok);
     let location = location.map_err(Failure::Usage)?;
-    let folder = if given.offline { None } else { open_for_promotion(&location, given)? };
+    let folder = if given.offline { None } else { Some(open_for_promotion(&location, given)?) };
     let primary_target = given.primary.as_deref().map(Target::of_profile).transpose()?;
     let primary = primary_target.as_ref().map(client).transpose()?;
     let switch = match (&folder, &primary) {
@@ -183,25 +183,13 @@ fn promote(given: &PromoteArguments, target: &Target, print: &mut Printer<'_>) -
     )?)
 }
 
-/// Returns `None` if the promotion continues without the location.
-fn open_for_promotion(location: &Location, given: &PromoteArguments) -> Result<Option<Folder>> {
+fn open_for_promotion(location: &Location, given: &PromoteArguments) -> Result<Folder> {
     const ADVICE: &str = "if the location is lost, promote with --accept-data-loss --offline";
     let keys = given.decryption.keys()?;
-    match while_waiting(&Terminal, &format!("the location; {ADVICE}"), || {
+    let opened = while_waiting(&Terminal, &format!("the location; {ADVICE}"), || {
         Folder::open(location, keys, Terminal)
-    }) {
-        Ok(folder) => Ok(Some(folder)),
-        Err(error) if given.accept_data_loss && given.allow_incomplete => {
-            Terminal.warn(&format!(
-                "continuing without the location, so the old primary will not demote itself: {error}"
-            ));
-            Ok(None)
-        }
-        Err(error) => {
-            Terminal.note(ADVICE);
-            Err(error.into())
-        }
-    }
+    });
+    Ok(opened.inspect_err(|_| Terminal.note(ADVICE))?)
 }
 
 fn print_status(status: &standby::Status, advice: &[String], print: &mut Printer<'_>) -> Result {

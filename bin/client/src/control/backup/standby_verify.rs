@@ -45,11 +45,20 @@ pub(super) fn verify(given: &Arguments, standby: &Client, print: &mut Printer<'_
         }
     };
     print.result(|out| write_text(out, reference, &result), || to_json(reference, &result))?;
+    print.flush()?;
     if result.is_equal() {
+        note::say(match given.primary {
+            Some(_) => "note: idempotency keys are not compared",
+            None => "note: idempotency keys are not compared, and leases only with --primary",
+        });
         return Ok(());
     }
-    print.flush()?;
     note::say("note: check that the follower is running, run `kritactl standby repair`, and verify again");
+    if given.primary.is_some() {
+        note::say(
+            "note: if the standby differs only with --primary, the archive is wrong; archive to a new location",
+        );
+    }
     Err(Failure::Damaged)
 }
 
