@@ -115,13 +115,18 @@ impl Inner {
     /// view retains its input, and then it also leaves some space to writers.
     pub(crate) fn merge_limits(&self) -> MergeLimits {
         let file_size = self.file_size();
-        let free_bytes = match self.run_caches.retired_bytes.get() / RETAINED_FILES_MAX > file_size.0 {
+        let free_bytes = match self.retains_merged_files() {
             true => self.bytes_above_reserve().saturating_sub(
                 self.merge_bytes.get() + SEGMENTS_FOR_VALUES * u64::from(self.segment_bytes()),
             ),
             false => self.available.get(),
         };
         MergeLimits { free_bytes, file_size }
+    }
+
+    /// Whether a snapshot or a view keeps merges from freeing their input.
+    pub(crate) fn retains_merged_files(&self) -> bool {
+        self.run_caches.retired_bytes.get() / RETAINED_FILES_MAX > self.file_size().0
     }
 
     /// Fails unless a merge that needs this many bytes fits.
@@ -135,9 +140,9 @@ impl Inner {
         Ok(())
     }
 
-    /// The temporary space of the largest merge in bytes, minus what a running merge has already taken.
+    /// The temporary space of the largest merge in bytes, minus what the running step has already taken.
     pub(crate) fn merge_bytes_to_come(&self) -> u64 {
-        let taken = self.merge_began_with.get().map_or(0, |free| free.saturating_sub(self.available.get()));
+        let taken = self.step_began_with.get().map_or(0, |free| free.saturating_sub(self.available.get()));
         self.merge_bytes.get().saturating_sub(taken)
     }
 

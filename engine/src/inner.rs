@@ -97,8 +97,8 @@ pub(crate) struct Inner {
     pub(crate) totals_cached: Cell<Option<(Instant, ShardTotals)>>,
     /// The most bytes that one merge takes temporarily, if runs hold values.
     pub(crate) merge_bytes: Cell<u64>,
-    /// The free bytes when the current merge began.
-    pub(crate) merge_began_with: Cell<Option<u64>>,
+    /// The free bytes when the current step of a merge began.
+    pub(crate) step_began_with: Cell<Option<u64>>,
     /// The shards that are installing a snapshot. The log that such a shard retains does not cause write throttling,
     /// because the installation will free it.
     pub(crate) installing: RefCell<Vec<ShardId>>,
@@ -176,7 +176,7 @@ impl Inner {
             available: Cell::new(u64::MAX),
             totals_cached: Cell::new(None),
             merge_bytes: Cell::new(0),
-            merge_began_with: Cell::new(None),
+            step_began_with: Cell::new(None),
             installing: RefCell::default(),
             is_disk_low: Cell::new(false),
             inline_value_bytes: Cell::new(inline_value_bytes),

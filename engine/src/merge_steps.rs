@@ -21,13 +21,16 @@ use std::rc::Rc;
 use bytes::Bytes;
 
 use crate::error::{LogError, ReadError};
-use crate::index::{FileSize, RunInput, WriteError};
+use crate::index::{FileSize, MergeCursor, RunInput, WriteError};
 use crate::inner::Inner;
 use crate::manifest::ManifestChange;
 use crate::publish::{NewRun, RunDestination, new_file, write_error};
 use crate::range::KeyRange;
 use crate::run::{self, Run, RunCursor, Slice, Use};
 use crate::types::{ShardId, Space};
+
+/// A slice counts as uncut if it is as large as this many files.
+const UNCUT_FILES_MIN: u64 = 4;
 
 /// What to merge.
 #[derive(Clone, Debug)]
@@ -100,8 +103,12 @@ impl<'a> Merge<'a> {
         self.below.len()
     }
 
-    /// Fails if the disk has become too full to continue.
+    /// Fails if the merge frees nothing and the disk has become too full for that. Otherwise it must continue while
+    /// its writes succeed: the output may be far smaller than the input, which only the last step may free.
     pub(crate) fn check_free_space(&self) -> Result<(), LogError> {
+        if !self.inner.retains_merged_files() {
+            return Ok(());
+        }
         let share = |run: &Rc<Run>| run.bytes() - run.bytes_below(&self.rest.start);
         let rest: u64 = self.inputs.iter().map(share).sum();
         self.inner.check_merge_fits(rest.min(self.file_size.0))
@@ -129,7 +136,11 @@ impl<'a> Merge<'a> {
     async fn write(&mut self) -> Result<(NewRun, Vec<Slice>, Option<Bytes>), WriteError> {
         let mut kept = match self.kept.take() {
             Some(kept) => kept,
-            None => self.files_to_keep().await?,
+            None => {
+                let kept = self.files_to_keep().await?;
+                self.check_uncut_files(&kept).await?;
+                kept
+            }
         };
         let Self { shard, space, file_size, .. } = *self;
         let place = RunDestination { shard, space, below: &self.below, floor: &self.floor, file_size };
@@ -177,6 +188,21 @@ impl<'a> Merge<'a> {
         }
         kept.sort_by(|one, other| one.range().start.cmp(&other.range().start));
         Ok(kept.into())
+    }
+
+    /// Reads what the merge will read of the uncut files of format 6. Such a file stays until the merge has passed all
+    /// of it, so a bad block near its end would leave two copies of the keys before that block.
+    async fn check_uncut_files(&self, kept: &VecDeque<Slice>) -> Result<(), ReadError> {
+        let Some(keys) = self.rest.after(Some(self.floor.clone())) else { return Ok(()) };
+        let is_read = |slice: &&Slice| !kept.iter().any(|it| Rc::ptr_eq(it.file(), slice.file()));
+        let slices = self.inputs.iter().flat_map(|run| run.slices()).filter(is_read);
+        let parts = slices.filter_map(|slice| Run::new(vec![slice.within(&keys)?]));
+        for part in parts.filter(|part| part.bytes() / UNCUT_FILES_MIN >= self.file_size.0) {
+            let mut cursor =
+                MergeCursor::over_runs(&self.inner.runtime, &[part], keys.forward(), Use::Rewrite);
+            while !self.inner.closed.get() && cursor.next().await?.is_some() {}
+        }
+        Ok(())
     }
 
     /// Whether an input other than `own` has a key in the range. Comparing bounds is not enough, since one young file

@@ -59,8 +59,10 @@ pub(crate) async fn run(inner: Rc<Inner>) {
                 if failed.iter().any(|(_, error)| matches!(error, LogError::Io(_) | LogError::DiskFull(_))) {
                     // The merge is retried after both a notification and a timeout.
                     let _ = timeout(&inner.runtime, RETRY_AFTER_FAILURE, inner.merging_wake.notified()).await;
-                } else if inner.shards.borrow().values().any(|shard| shard.is_shrinking(now)) {
-                    // No event signals that a bulk delete has ended.
+                } else if inner.shards.borrow().values().any(|shard| shard.is_shrinking(now))
+                    || inner.run_caches.retired_bytes.get() > 0
+                {
+                    // No event signals that a bulk delete has ended, or that a view has released merged files.
                     let _ = timeout(&inner.runtime, END_PAUSE, inner.merging_wake.notified()).await;
                 } else {
                     inner.merging_wake.notified().await;
@@ -161,13 +163,13 @@ pub(crate) async fn merge_all(inner: &Rc<Inner>, shard: ShardId) -> Result<(), L
     loop {
         inner.refresh_free_space().await;
         inner.check_poison()?;
-        let free_bytes = inner.available.get();
+        let free_bytes = inner.merge_limits().free_bytes;
         let due = inner
             .shards
             .borrow()
             .get(&shard)
             .and_then(|state| state.spaces.reclaim_due(Urgency::Manual, free_bytes));
-        let Some((space, range)) = due else { break };
+        let Some((space, range)) = due.filter(|_| !inner.closed.get()) else { break };
         merge(inner, &MergePlan::of_runs(shard, space, range), &[]).await?;
     }
     let spaces: Vec<Space> = {
@@ -200,8 +202,11 @@ async fn merge_space(inner: &Rc<Inner>, shard: ShardId, space: Space) -> Result<
             inner.check_merge_fits(index.merge_bytes(runs, inner.file_size()))?;
             MergePlan::of_runs(shard, space, 0..runs.len())
         };
-        if merge(inner, &plan, &[]).await? == Progress::Finished {
-            return Ok(());
+        match merge(inner, &plan, &[]).await? {
+            Progress::Finished => return Ok(()),
+            // The store is closing.
+            Progress::Unfinished => break,
+            Progress::Superseded => {}
         }
     }
     Err(LogError::Refused(format!("the merge of {shard} was interrupted; try again")))
@@ -215,8 +220,8 @@ fn due(inner: &Inner, failed: &[(ShardId, LogError)], now: Instant) -> Option<Me
         let has_failed = |id: &ShardId| failed.iter().any(|(failed, _)| failed == id);
         shards.iter().filter(move |(id, shard)| !shard.closing && shard.damaged.is_none() && !has_failed(id))
     };
-    let (free_bytes, is_short) = (inner.available.get(), inner.compaction.borrow().wants_merges());
-    let limits = inner.merge_limits();
+    let is_short = inner.compaction.borrow().wants_merges();
+    let limits @ MergeLimits { free_bytes, .. } = inner.merge_limits();
     let trimmed = able().find_map(|(id, shard)| {
         let (space, range) = shard.spaces.reclaim_due(inner.trim_urgency(), free_bytes)?;
         Some(MergePlan::of_runs(*id, space, range))
@@ -300,10 +305,7 @@ async fn merge(
     // What a predicate hides says nothing about how much an item hides.
     let is_typical = plan.space == Space::DATA && !merge.inputs().iter().any(|run| run.has_predicates());
 
-    let outer = inner.merge_began_with.get();
-    inner.merge_began_with.set(outer.or(Some(inner.available.get())));
     let progress = take_steps(inner, plan, &mut merge, interrupted).await;
-    inner.merge_began_with.set(outer);
     if matches!(progress, Ok(Progress::Finished)) {
         if is_typical && has_all_keys && merge.runs_below() == 0 {
             inner.compaction.borrow_mut().hidden.learn(young_items, log_bytes_before, log_bytes(&merge));
@@ -331,7 +333,11 @@ async fn take_steps(
 ) -> Result<Progress, LogError> {
     loop {
         inner.latest_merge.set(Some((plan.shard, plan.space)));
-        let progress = merge.step().await?;
+        // `merge_bytes` already excludes what the earlier steps have taken.
+        inner.step_began_with.set(Some(inner.available.get()));
+        let progress = merge.step().await;
+        inner.step_began_with.set(None);
+        let progress = progress?;
         if progress != Progress::Unfinished || inner.closed.get() {
             return Ok(progress);
         }

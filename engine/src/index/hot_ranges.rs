@@ -17,6 +17,8 @@ const SKIPS_PER_RANGE: u64 = 32 << 10;
 pub(super) struct HotRange {
     keys: KeyRange,
     skips: u64,
+    /// The cost of the merge, in skipped tombstones.
+    cost: u64,
     /// Whether the skips have cost as much as the merge would.
     is_due: bool,
 }
@@ -24,21 +26,23 @@ pub(super) struct HotRange {
 impl ShardIndex {
     /// Records the skips of one scan. Returns true if that has just made a merge due.
     pub(super) fn record_hot_range(&mut self, keys: KeyRange, skips: u64) -> bool {
-        // The latest scan defines the range. With a union, one long scan would make it too expensive for good.
-        let known = self.take_hot_range(&keys);
-        let skips = skips + known.as_ref().map_or(0, |known| known.skips);
-        let cost = || {
-            self.total_within(&keys, |file| file.record().items.max(file.plain_length() / WALKED_ITEM_BYTES))
+        let items = |file: &RunFile| file.record().items.max(file.plain_length() / WALKED_ITEM_BYTES);
+        let cost = SKIPS_PER_RANGE + self.total_within(&keys, items) * SKIPS_PER_ITEM;
+        // The latest scan redefines a range of a similar size. A much longer one would make it too expensive, and a
+        // much shorter one would spend its skips on a merge that leaves its tombstones.
+        let is_similar = |range: &mut HotRange| {
+            range.cost.max(cost) < 2 * range.cost.min(cost) && range.keys.intersection(&keys).is_some()
         };
-        let is_due = skips >= SKIPS_PER_RANGE
-&& skips >= SKIPS_PER_RANGE + cost() * SKIPS_PER_ITEM
-// An old view skips tombstones that may be gone.
+        let known = self.hot_ranges.extract_if(.., is_similar).next();
+        let skips = skips + known.as_ref().map_or(0, |known| known.skips);
+        let is_due = skips >= cost
+            // An old view skips tombstones that may be gone.
 && self.runs.iter().any(|run| run.sum_within(keys.forward(), |file, _| file.tombstones()) > 0);
         if self.hot_ranges.len() == RANGES_MAX {
             self.hot_ranges.sort_by_key(|range| std::cmp::Reverse(range.skips));
             self.hot_ranges.pop();
         }
-        self.hot_ranges.push(HotRange { keys, skips, is_due });
+        self.hot_ranges.push(HotRange { keys, skips, cost, is_due });
         is_due && known.is_none_or(|known| !known.is_due)
     }
 
@@ -52,18 +56,10 @@ impl ShardIndex {
 
     /// Records that these keys were merged in all runs. Their skips no longer count towards a larger merge.
     pub(crate) fn finish_range_merge(&mut self, keys: &KeyRange) {
-        while let Some(HotRange { skips, .. }) = self.take_hot_range(keys) {
+        for HotRange { skips, .. } in self.hot_ranges.extract_if(.., |range| keys.covers(&range.keys)) {
             self.skips.since_young_merge = self.skips.since_young_merge.saturating_sub(skips);
             self.skips.since_full_merge = self.skips.since_full_merge.saturating_sub(skips);
         }
-    }
-
-    /// Removes a range that overlaps `keys`.
-    fn take_hot_range(&mut self, keys: &KeyRange) -> Option<HotRange> {
-        let overlaps =
-            |range: &HotRange| !range.keys.ends_by(&keys.start) && !keys.ends_by(&range.keys.start);
-        let position = self.hot_ranges.iter().position(overlaps)?;
-        Some(self.hot_ranges.remove(position))
     }
 
     /// The share of a range in a total of the files.

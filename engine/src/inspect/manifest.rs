@@ -79,8 +79,9 @@ pub struct RunSummary {
     /// Whether the file belongs to the same run as the previous one.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub continues_run: bool,
-    /// The key ranges of the file that are in use; empty if all of it is.
-    #[serde(skip)]
+    /// The key ranges of the file that are in use; empty if all of it is. Only their number is serialized, since
+    /// reports contain no keys.
+    #[serde(rename = "slices", serialize_with = "super::length", skip_serializing_if = "Vec::is_empty")]
     pub ranges: Vec<KeyRange>,
 }
 

@@ -49,8 +49,8 @@ pub(crate) fn hex<S: Serializer>(number: &u64, serializer: S) -> Result<S::Ok, S
     serializer.collect_str(&format_args!("{number:#018x}"))
 }
 
-fn length<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
-    serializer.serialize_u64(bytes.len() as u64)
+fn length<T, S: Serializer>(items: &[T], serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_u64(items.len() as u64)
 }
 
 fn is_primary(space: &crate::Space) -> bool {

@@ -253,7 +253,8 @@ impl Driver {
     async fn create(&self, id: ShardId) {
         let fresh = Known {
             replica: self.random.below(1 << 30),
-            kinds: [EXTENDED, EXTENDED, EXTENDED, PURGING, PURGING + 1][self.random.below(5) as usize],
+            kinds: [EXTENDED, EXTENDED, EXTENDED, PURGING, EXCISING, EXCISING + 1]
+                [self.random.below(6) as usize],
             checkpoint: CheckpointMeta {
                 configuration: Bytes::from(vec![7; self.random.below(40) as usize * 1000]),
                 ..CheckpointMeta::default()

@@ -22,7 +22,8 @@ const POLL_FAILURES_MAX: u32 = 10;
 
 const HELP: &str = "\
 Nodes compact automatically after deletes; this command forces a full compaction now. It processes one node at a
-time, and the nodes continue to serve requests. A node needs free space for a few files of its sorted runs.
+time, and the nodes continue to serve requests. A node needs free space for a few files of its sorted runs,
+or for a copy of its largest shard if that was written below feature version 22.
 If you interrupt the command, the current node continues in the background. Requires the admin permission on all keys.
 
 Examples:

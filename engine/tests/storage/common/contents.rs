@@ -26,8 +26,11 @@ pub struct Contents {
 /// Those changes are derived from the entry's index, so replay repeats them.
 pub const EXTENDED: u8 = 3;
 
-/// Some entries of this kind also delete keys by a predicate or by a range.
+/// Some entries of this kind also delete keys by a predicate, which needs format 6.
 pub const PURGING: u8 = 4;
+
+/// Some entries of this kind also delete a range of keys, which needs format 7.
+pub const EXCISING: u8 = 5;
 
 /// The predicate `[n, r]` selects the keys whose last byte is `r` modulo `n`.
 pub fn decode_predicate(encoded: &Bytes) -> Option<KeyPredicate> {
@@ -99,7 +102,7 @@ impl Contents {
                     .map(|space| Change::DeleteWhere { space, predicate: predicate.clone() }),
             );
         }
-        if entry.kind == PURGING && draw(index, 2).is_multiple_of(3) {
+        if entry.kind == EXCISING && draw(index, 2).is_multiple_of(3) {
             let first = draw(index, 3) % 500;
             let [start, end] = [first, first + 40].map(|number| Bytes::from(format!("key{number:03}")));
             changes
