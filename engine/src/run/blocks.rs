@@ -164,6 +164,11 @@ impl Blocks {
         self.groups.first().map_or(Vec::new(), |group| [self.prefix(group), self.own(0, 0)].concat())
     }
 
+    /// The separator at which a block starts.
+    pub(super) fn start_of(&self, block: usize) -> Vec<u8> {
+        [self.prefix(&self.groups[block / GROUP]), self.own(block / GROUP, block)].concat()
+    }
+
     pub(super) fn last_key(&self) -> &[u8] {
         &self.last_key
     }

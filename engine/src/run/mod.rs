@@ -73,7 +73,7 @@ pub(crate) use placement::{PlacedFile, Placement, assemble, records};
 pub(crate) use read_ahead::Use;
 pub(crate) use sample::{Sample, Sampler};
 pub(crate) use slice_cursor::RunCursor;
-pub(crate) use slices::{Run, Slice, splice};
+pub(crate) use slices::{Run, Slice, random_key, splice};
 pub(crate) use writer::{FILE_ITEMS_MAX, RunWriter};
 
 use block::BlockCursor;

@@ -112,6 +112,22 @@ pub(crate) fn splice(runs: &[Rc<Run>], range: &KeyRange, new: &[Slice]) -> Vec<R
     spliced.collect()
 }
 
+/// The start of a random block of these runs. Slices are weighted by their values.
+pub(crate) fn random_key(runs: &[Rc<Run>], random: impl Fn() -> u64) -> Option<Bytes> {
+    let mut slices = runs.iter().flat_map(|run| &run.slices);
+    let values = |slice: &Slice| slice.share(slice.file.record.items.saturating_sub(slice.file.tombstones()));
+    let total: u64 = Some(slices.clone().map(values).sum()).filter(|total| *total > 0)?;
+    let chosen = random() % total;
+    let mut passed = 0;
+    let Slice { file, range, .. } = slices.find(|slice| {
+        passed += values(slice);
+        passed > chosen
+    })?;
+    let block = random().checked_rem(file.blocks.count().into())? as usize;
+    let key = Bytes::from(file.blocks.start_of(block));
+    Some(if range.contains(&key) { key } else { range.start.clone() })
+}
+
 impl Run {
     /// `None` if there are no slices, or if they overlap or belong to different key spaces.
     pub(crate) fn new(mut slices: Vec<Slice>) -> Option<Rc<Self>> {

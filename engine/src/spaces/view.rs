@@ -7,7 +7,7 @@ use crate::error::ReadError;
 use crate::index::{IndexView, PageLimits, Skipped};
 use crate::inner::Inner;
 use crate::range::{ScanPage, ScanRange};
-use crate::run::{Entry, Now};
+use crate::run::{Entry, Now, random_key};
 use crate::store::Store;
 use crate::types::{ShardId, Space};
 
@@ -60,6 +60,13 @@ impl Store {
     /// Like [`Store::keys_estimate_within`], for a secondary space that is never trimmed.
     pub fn space_keys_estimate(&self, shard: ShardId, space: Space, start: &[u8], end: Option<&[u8]>) -> u64 {
         self.with_space(shard, space, |keys| keys.index.items_estimate_within(start, end)).unwrap_or(0)
+    }
+
+    /// A bound near a random key in the runs of a secondary space; `None` if it has no run. No I/O.
+    pub fn random_space_key(&self, shard: ShardId, space: Space) -> Option<Bytes> {
+        self.with_space(shard, space, |keys| {
+            random_key(keys.index.runs(), || self.inner.runtime.random_u64())
+        })?
     }
 
     /// A low estimate of the keys in a range of any space, capped at `keys_max`, for a query planner. It leaves out the

@@ -3,6 +3,9 @@
 //! Claims are ordered by hash, so any page is a sample of them all. Like Redis's expiry cycle, a pass continues only
 //! while its samples have garbage. That needs no record of the changes, which happen on other shards and would have to
 //! survive elections. The few claims that remain are found as by a scrub: the passes of a week cover every claim.
+//!
+//! The exception is an index that is unique per hash tag, where the claims of one tag are adjacent. So a pass also
+//! samples one large tag, chosen in proportion to its claims.
 
 /// This many passes check every claim, even if none is obsolete.
 const PASSES_PER_CYCLE: u64 = 1_000;

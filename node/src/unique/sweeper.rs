@@ -10,6 +10,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use krita_engine::{Direction, ScanRange};
 use krita_node_api::context::{Lifecycle, MetaView};
 use krita_node_api::metrics::CoreMetrics;
 use krita_node_base::failure::Failure;
@@ -119,6 +120,7 @@ sweeper.positions.borrow_mut().insert(leader.shard(), position);
         if let Some(mut start) = end.clone() {
             self.sweep_range(host, leader, &mut start, None, &mut SweepBudget::new(0)).await?;
         }
+        self.sweep_large_tag(host, leader).await?;
         // A new leader starts anywhere, so that frequent elections do not keep the last claims from being checked.
         if *position < first || end.as_ref().is_some_and(|end| *position >= *end) {
             *position =
@@ -129,6 +131,25 @@ sweeper.positions.borrow_mut().insert(leader.shard(), position);
         if self.sweep_range(host, leader, position, end.as_deref(), &mut budget).await? {
             *position = first;
             self.sweep_range(host, leader, position, Some(&origin), &mut budget).await?;
+        }
+        Ok(())
+    }
+
+    /// Picks a random claim. If many others share its position, sweeps those while that finds garbage.
+    async fn sweep_large_tag(&self, host: &impl Host, leader: &LeaderTerm) -> Result<(), Failure> {
+        let (store, shard) = leader.inspect(|replica| (replica.store().clone(), replica.engine_shard()))?;
+        let sample = store.random_space_key(shard, CLAIMS).unwrap_or_default();
+        let Some(position) = sample.first_chunk::<8>() else { return Ok(()) };
+        let end = u64::from_be_bytes(*position).checked_add(1).map(u64::to_be_bytes);
+        let end = end.as_ref().map(|end| &end[..]);
+        let tag = ScanRange { start: position, end, direction: Direction::Forward };
+        if store.keys_estimate_low(shard, CLAIMS, tag, STEP_CLAIMS_MAX) == STEP_CLAIMS_MAX {
+            let mut budget = SweepBudget::new(0);
+            self.sweep_range(host, leader, &mut sample.clone(), end, &mut budget).await?;
+            if !budget.is_spent() {
+                self.sweep_range(host, leader, &mut sample.slice_ref(position), Some(&sample), &mut budget)
+                    .await?;
+            }
         }
         Ok(())
     }
