@@ -342,6 +342,8 @@ async fn write_memtables(
         let mut below =
             inner.shards.borrow().get(&shard).map_or(Vec::new(), |state| state.runs_of(space).to_vec());
         for (position, (_, memtable)) in memtables.iter().enumerate() {
+            // What the flush excises needs no tombstones.
+            below = runs_after_flush(&below, memtable, std::iter::empty());
             let mut runs = Vec::new();
             let mut write = async |layers: &[Rc<Memtable>]| {
                 let bytes = below.iter().map(|run| run.bytes()).sum::<u64>() + memtable.bytes() as u64;

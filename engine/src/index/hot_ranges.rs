@@ -63,7 +63,7 @@ impl ShardIndex {
     }
 
     /// The share of a range in a total of the files.
-    fn total_within(&self, keys: &KeyRange, of: fn(&RunFile) -> u64) -> u64 {
+    pub(super) fn total_within(&self, keys: &KeyRange, of: fn(&RunFile) -> u64) -> u64 {
         self.runs
             .iter()
             .map(|run| run.sum_within(keys.forward(), |file, part| file.share_within(of(file), part)))

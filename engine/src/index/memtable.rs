@@ -23,6 +23,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 use krita_runtime::Instant;
 
+use super::emptied::Emptied;
 use super::key::Key;
 use super::stored::Stored;
 use super::tombstones::Counts;
@@ -82,6 +83,7 @@ pub(crate) struct Memtable {
     pub(super) deleted: DeletedItems,
     /// These precede all of the memtable's writes.
     pub(super) predicates: Predicates,
+    pub(super) emptied: RefCell<Vec<Emptied>>,
 }
 
 struct State {
@@ -132,6 +134,7 @@ impl Memtable {
             flush_at: Cell::new(None),
             deleted: DeletedItems::default(),
             predicates,
+            emptied: RefCell::default(),
         }
     }
 

@@ -15,6 +15,7 @@
 //! This module publishes nothing: before calling [`ShardIndex::flushed`] or [`ShardIndex::merged`], the caller must
 //! have made the new run durable and recorded it in the manifest.
 
+mod emptied;
 mod files;
 mod hot_ranges;
 mod key;
@@ -315,8 +316,11 @@ impl ShardIndex {
         let (last, rest) = self.frozen.split_last().expect("a flushed memtable was frozen");
         assert!(Rc::ptr_eq(last, memtable), "memtables are flushed in the order in which they were frozen");
         self.known.flushed(memtable);
+        // Excised keys say nothing about how much of the remaining slices is overwritten.
+        let excised = memtable.excised_ranges();
         for older in self.files() {
-            older.hide_sampled(|key| memtable.contains(key));
+            older
+                .hide_sampled(|key| memtable.contains(key) && !excised.iter().any(|keys| keys.contains(key)));
             older.clear_blocks(&memtable.deleted);
         }
         self.frozen = rest.into();
@@ -609,7 +613,7 @@ pub(crate) fn runs_after_flush(
     memtable: &Memtable,
     new: impl Iterator<Item = Rc<Run>>,
 ) -> Vec<Rc<Run>> {
-    let older = memtable.predicates.ranges().fold(older.to_vec(), |runs, keys| splice(&runs, keys, &[]));
+    let older = memtable.excised_ranges().iter().fold(older.to_vec(), |runs, keys| splice(&runs, keys, &[]));
     new.chain(older).collect()
 }
 

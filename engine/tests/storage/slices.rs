@@ -56,6 +56,21 @@ fn delete_range(start: u64, end: u64) -> Vec<Change> {
     }]
 }
 
+fn in_space(space: Space, changes: Vec<Change>) -> Vec<Change> {
+    let moved = changes.into_iter().map(|change| match change {
+        Change::Computed { key, value, .. } if space != Space::DATA => Change::Insert { space, key, value },
+        Change::Delete { key } if space != Space::DATA => Change::Remove { space, key },
+        change => change,
+    });
+    moved.collect()
+}
+
+/// Deletes each key of a range, as a replica does for a range delete.
+async fn empty(store: &Store, start: u64, end: u64) {
+    apply_changes(store, deletes(start..end)).await;
+    store.record_emptied(SHARD, &KeyRange { start: key(start), end: Some(key(end)) });
+}
+
 fn follow(model: &mut Model, changes: &[Change]) {
     for change in changes.iter().cloned() {
         match change {
@@ -136,6 +151,71 @@ fn merge_that_a_snapshot_would_keep_from_freeing_files_waits() {
     assert_eq!((shard.settle().runs, shard.world.simulation.statistics().full_disk_refusals), (2, 0));
     shard.run(async move |_| drop(source));
     assert_eq!(shard.settle().runs, 1);
+}
+
+#[test]
+fn merges_wait_for_a_view_without_failing_and_resume_when_it_ends() {
+    let shard = loaded(with_files_of(FILE_BYTES), 1_000);
+    shard.run(async |store| flush(&store, in_space(Space(1), puts(0..400, 1_000, 0))).await);
+    let view = shard.store.pinned(SHARD).unwrap();
+    shard.run(async |store| flush(&store, delete_range(0, 500)).await);
+    let trim = Change::Trim { space: Space(1), below: key(300) };
+    shard.run(async |store| apply_changes(&store, vec![trim]).await);
+    leave_free(&shard, 10 * FILE_BYTES);
+    shard.checkpoint();
+    let before = shard.store.statistics();
+    assert_eq!(shard.settle().run_bytes_written, before.run_bytes_written);
+    shard.run(async move |_| drop(view));
+    assert!(shard.settle().run_bytes < before.run_bytes - 250_000);
+}
+
+/// A shard of format 7 with one file of format 6, which has 2,000 values of 1,000 bytes.
+fn adopted(file_bytes: u64, space: Space) -> Shard {
+    let shard = Shard::new(with_files_of(file_bytes));
+    shard.run(async move |store| {
+        store.enable_compression().await.unwrap();
+        flush(&store, in_space(space, puts(0..2_000, 1_000, 0))).await;
+        store.enable_slices().await.unwrap();
+    });
+    assert_eq!(shard.settle().run_files, 1);
+    shard
+}
+
+#[test]
+fn merge_of_an_uncut_file_keeps_its_space_from_writers() {
+    let shard = adopted(4 * FILE_BYTES, Space::DATA);
+    shard.run(async |store| flush(&store, deletes(7..8)).await);
+    leave_free(&shard, 2_500_000);
+    let store = shard.store.clone();
+    shard
+        .world
+        .simulation
+        .spawn_on(shard.world.host, async move |_| store.merge_all_runs(SHARD).await.unwrap());
+    for _ in (0..100_000).take_while(|_| shard.store.statistics().merges == 0) {
+        assert_ne!(shard.store.headroom(), Headroom::Ample);
+        shard.world.simulation.run_for(Duration::from_millis(1));
+    }
+    assert!(shard.settle().run_files > 10);
+}
+
+#[test]
+fn uncut_table_shrinks_if_only_its_live_keys_fit() {
+    let shard = adopted(4 * FILE_BYTES, Space(6));
+    let dead = (0..2_000).filter(|number| number % 13 != 0);
+    shard.run(async |store| apply_changes(&store, in_space(Space(6), deletes(dead))).await);
+    leave_free(&shard, 7 * FILE_BYTES);
+    shard.checkpoint();
+    shard.store.set_disk_low(true);
+    assert!(shard.settle().run_bytes < 250_000);
+}
+
+#[test]
+fn bad_block_late_in_an_uncut_file_strands_no_copy() {
+    let shard = adopted(FILE_BYTES, Space::DATA);
+    shard.world.simulation.disk(shard.world.host).flip_bit(&shard.world.files("run-")[0], 1_900_000, 1);
+    shard.run(async |store| flush(&store, deletes(7..8)).await);
+    assert!(shard.run(async |store| store.merge_all_runs(SHARD).await).is_err());
+    assert_eq!(shard.settle().run_files, 2);
 }
 
 #[test]
@@ -240,25 +320,15 @@ fn draining_a_backlog_writes_little_in_every_key_space() {
         (Space(6), Direction::Forward),
         (Space(7), Direction::Backward),
     ] {
-        let in_space = move |change| match change {
-            Change::Computed { key, value, .. } if space != Space::DATA => {
-                Change::Insert { space, key, value }
-            }
-            Change::Delete { key } if space != Space::DATA => Change::Remove { space, key },
-            change => change,
-        };
         let shard = loaded(with_files_of(32 << 20), 0);
-        shard.run(async move |store| {
-            flush(&store, puts(0..10_000, 64, 0).into_iter().map(in_space).collect()).await
-        });
+        shard.run(async move |store| flush(&store, in_space(space, puts(0..10_000, 64, 0))).await);
         let before = shard.settle();
         let mut backlog: Vec<u64> = (4_000..5_600).collect();
         if direction == Direction::Backward {
             backlog.reverse();
         }
         for taken in [400, 800, 1_200] {
-            let changes =
-                deletes(backlog[taken - 400..taken].iter().copied()).into_iter().map(in_space).collect();
+            let changes = in_space(space, deletes(backlog[taken - 400..taken].iter().copied()));
             let head = key(backlog[taken]);
             shard.run(async move |store| flush(&store, changes).await);
             for _ in 0..150 {
@@ -274,6 +344,48 @@ fn draining_a_backlog_writes_little_in_every_key_space() {
             "{space}: {after:?}"
         );
     }
+}
+
+#[test]
+fn short_scan_does_not_spend_the_skips_of_a_long_one() {
+    let shard = loaded(with_files_of(32 << 20), 0);
+    shard.run(async |store| flush(&store, puts(0..40_000, 8, 0)).await);
+    shard.run(async |store| flush(&store, deletes(4_000..10_000)).await);
+    for head in 0..30 {
+        shard.run(async move |store| {
+            flush(&store, deletes(head..head + 1)).await;
+            for items in [4_001, 1] {
+                store.pinned(SHARD).unwrap().scan(b"", None, items).await.unwrap();
+            }
+        });
+        shard.world.simulation.run_for(Duration::from_millis(500));
+    }
+    assert!(shard.store.statistics().tombstones_skipped < 25 * 6_000);
+}
+
+#[test]
+fn random_keys_follow_the_density_of_a_space() {
+    let shard = loaded(with_files_of(FILE_BYTES), 0);
+    assert_eq!(shard.store.random_space_key(SHARD, Space(7)), None);
+    let numbers = (0..700).map(|number| number * 1_000).chain(900_000..900_300);
+    shard.run(async |store| flush(&store, in_space(Space(7), puts(numbers, 400, 0))).await);
+    let is_dense = |_: &u32| shard.store.random_space_key(SHARD, Space(7)).unwrap() >= key(900_000);
+    assert!((230..370).contains(&(0..1_000).filter(is_dense).count()));
+}
+
+#[test]
+fn adjacent_emptied_ranges_need_no_tombstones_unless_they_stay_small() {
+    let shard = loaded(with_files_of(32 << 20), 2_000);
+    let before = shard.store.statistics().run_bytes_written;
+    for start in [100, 300, 200, 400] {
+        shard.run(async move |store| empty(&store, start, start + 100).await);
+    }
+    assert_eq!(shard.settle().run_bytes_written, before);
+    assert!(!shard.store.has_changed_since_checkpoint(SHARD));
+    shard.run(async |store| empty(&store, 900, 1_000).await);
+    shard.checkpoint();
+    assert_eq!(shard.settle().runs, 2);
+    assert!(shard.keys().into_iter().eq((0..100).chain(500..900).chain(1_000..2_000).map(key)));
 }
 
 #[test]
@@ -303,13 +415,14 @@ fn excised_keys_leave_the_disk_once_they_are_many_or_on_request() {
 
 #[test]
 fn checkpoint_of_a_range_tombstone_is_atomic() {
-    let changes = || [puts(9..12, 8, 1), delete_range(5, 25), puts(10..11, 8, 2)].concat();
+    let changes = || [puts(9..12, 8, 1), delete_range(5, 25), puts(10..11, 8, 2), deletes(26..29)].concat();
     let prepare = |world: &World| {
         let store = create(world, with_files_of(8 << 10));
         world.run(async move {
             store.enable_slices().await.unwrap();
             flush(&store, puts(0..30, 1_000, 0)).await;
             apply_changes(&store, changes()).await;
+            store.record_emptied(SHARD, &KeyRange { start: key(26), end: Some(key(29)) });
             store
         })
     };
@@ -379,6 +492,12 @@ fn partly_merged_runs_survive_power_cuts_and_copies() {
             (model, snapshot) = world.run(async move {
                 store.enable_slices().await.unwrap();
                 for _ in 0..random.between(1, 30) {
+                    for _ in 0..random.below(3) {
+                        let start = random.below(RANDOM_KEYS);
+                        let end = start + random.between(1, 40);
+                        follow(&mut model, &deletes(start..end));
+                        empty(&store, start, end).await;
+                    }
                     let changes: Vec<_> =
                         (0..random.between(1, 3)).flat_map(|_| random_changes(&random)).collect();
                     follow(&mut model, &changes);
