@@ -180,7 +180,7 @@ features! {
     StandbyLeases = 22,
     /// Logs have disk format 7: runs are cut into files, and Raft snapshots carry the placements of those.
     SlicedRuns = 22,
-    /// One log entry deletes all entries of a dropped index.
+    /// One log entry deletes all entries of a dropped index, or a span of adjacent keys without listing them.
     RangeTombstones = 22,
 }
 

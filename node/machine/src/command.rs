@@ -76,6 +76,7 @@ mod reader;
 pub mod receipt;
 mod regions;
 mod released;
+pub mod span;
 pub mod step;
 mod sweep;
 pub mod tags;

@@ -56,6 +56,8 @@ impl Machine {
             }
             Step::Receipt(step) => self.apply_receipt_step(step, command, versions),
             Step::Queue => self.write(command, versions),
+            // If the keys were unchanged, the replica would have applied the original write instead.
+            Step::DeleteSpan(_) => Outcome::LostRace.alone(),
             Step::Fence(epoch) => {
                 self.fence = self.fence.max(*epoch);
                 Outcome::Finished.alone()

@@ -11,6 +11,7 @@
 //! | `batch_parts` | Takes the independent parts of a batch through the stages, and proposes them as one entry |
 //! | `divided_batches` | Executes a batch whose keys belong to several shards |
 //! | `range_delete` | Lists a page of a range's keys, and deletes them in batches |
+//! | `spans` | Finds the deletes of adjacent keys, whose entries need not list them |
 
 use std::rc::Rc;
 
@@ -30,6 +31,7 @@ pub(crate) mod log_pressure;
 mod patch;
 pub(crate) mod pipeline;
 pub(crate) mod range_delete;
+mod spans;
 #[cfg(test)]
 pub(crate) mod testing;
 #[cfg(test)]

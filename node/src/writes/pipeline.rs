@@ -33,12 +33,14 @@ use krita_node_api::responder::{Interest, Responder, check_time_to_commit};
 use krita_node_base::events;
 use krita_node_base::failure::Failure;
 use krita_node_machine::Outcome;
+use krita_node_machine::command::step::Step;
 use krita_node_replica::admission::Origin;
 use krita_node_replica::context::{Handles, LeaderHandle, ReplicaSet};
 use krita_node_replica::replica::Replica;
 use krita_node_replica::replica::parts::ResolvedPart;
 use krita_node_replica::replica::patch::{Attempt, Retry};
 use krita_node_replica::replica::proposer::{Admitted, KeyClaim};
+use krita_proto::feature::Feature;
 use krita_proto::sharding::ShardNumber;
 use krita_runtime::{Backoff, Instant, Runtime, TaskClass, jitter};
 
@@ -47,7 +49,7 @@ use crate::transaction::{Adds, Guard, Host, LockManager, TransactionService};
 use crate::unique::{Setback, needs_check};
 use crate::writes::conditions::{self, Mismatch};
 use crate::writes::deduplicator::Registration;
-use crate::writes::{Stages, closed};
+use crate::writes::{Stages, closed, spans};
 
 /// The pause between two attempts, before jitter. It lets one of several conflicting writes finish.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(200));
@@ -79,6 +81,8 @@ pub(crate) struct Request {
     registration: Option<Registration>,
     /// Whether the write is known to only free space under the exceeded quotas.
     is_shrinking: bool,
+    /// Whether the next attempt may be a span delete. Only the first is, so that other writers cannot starve it.
+    may_be_span: bool,
     claiming: Claiming,
     interest: Interest,
 }
@@ -153,7 +157,10 @@ impl<H: Host> Pipeline<H> {
             }
             KeyClaim::Done | KeyClaim::Pending => self.is_ready(replica, &write),
         };
+        let may_be_span =
+            spans::is_candidate(&write) && self.leader.stamp().feature >= Feature::RangeTombstones.version();
         if is_ready
+            && !may_be_span
             && let Ok(admitted) =
                 self.stages.admission.admit(replica, Origin::Write(&write), write.operations.iter())
         {
@@ -165,7 +172,7 @@ impl<H: Host> Pipeline<H> {
         }
         let registration = self.stages.deduplicator.register_write(replica, &write);
         let request = Request::new(replica.shard(), write, claim, deadline, registration);
-        self.spawn(request, responder);
+        self.spawn(Request { may_be_span, ..request }, responder);
     }
 
     #[inline(never)]
@@ -201,7 +208,8 @@ impl<H: Host> Pipeline<H> {
                         count(&self.host.metrics().patch_retries);
                     }
                     // Only the lock manager may wait for a transaction, because it prevents deadlocks.
-                    held = matches!(retry, Retry::LostRace(_)).then_some(locked);
+                    held =
+                        matches!(retry, Retry::LostRace(_)).then_some(locked).filter(|it| it.guard.is_some());
                     let (Retry::LostRace(returned) | Retry::Locked(returned)) = retry;
                     (Failure::overloaded(CONFLICT), returned)
                 }
@@ -229,6 +237,11 @@ impl<H: Host> Pipeline<H> {
         request: &mut Request,
         held: Option<Locked<H>>,
     ) -> Result<(Resolved<H>, Admitted), Stop> {
+        // This precedes the lock, because a write without a guard must not wait after it.
+        let span = match std::mem::take(&mut request.may_be_span) {
+            true => Box::pin(spans::find(&self.replicas, request.shard, &request.write)).await,
+            false => None,
+        };
         let mut locked = match held {
             Some(locked) => locked,
             None => {
@@ -247,7 +260,13 @@ impl<H: Host> Pipeline<H> {
         // released on return, because Raft limits the proposed bytes itself.
         self.resolve_conditions(request, &mut locked).await?;
         let mut memory = self.stages.patcher.reserve(request.write.patch_count(), request.deadline).await?;
-        let resolved = self.resolve(request, locked, &mut memory).await?;
+        let resolved = match span.map(Step::DeleteSpan) {
+            Some(step) => {
+                let attempt = Attempt { operations: locked.write.operations.clone(), step, clearance: None };
+                Resolved { locked, attempt: Some(attempt) }
+            }
+            None => self.resolve(request, locked, &mut memory).await?,
+        };
         let admitted = self.admit(request, &resolved)?;
         Ok((resolved, admitted))
     }
@@ -483,6 +502,7 @@ impl Request {
             deadline,
             registration,
             is_shrinking: false,
+            may_be_span: false,
             claiming: Claiming::InEntry,
             interest: Interest::default(),
         }

@@ -10,7 +10,8 @@
 //!               40 to 48: see `index`; 60 and 61: see `patch`; since feature version 15: 70 to 80: see `transfer`;
 //!               90 and 91: see `receipt`; since feature version 16: 21 = checkpoint leases; 82: see `transfer`;
 //!               since feature version 17: 50 to 53: see `tags`; 62: see `parts`;
-//!               since feature version 18: 140 to 148: see `unique`; 150 and 151: see `transfer`; 110 = move jobs
+//!               since feature version 18: 140 to 148: see `unique`; 150 and 151: see `transfer`; 110 = move jobs;
+//!               since feature version 22: 29: see `span`
 //!  10, 11 and 12:
 //!      1     8  the version, not 0; then 10 continues like commit and 11 like decide, eight bytes further on
 //!  prepare, commit, abort, decide, settle, freeze, prepare with ranges:
@@ -53,6 +54,7 @@ use super::index::{self, IndexStep};
 use super::parts::{self, Parts};
 use super::patch::{self, PatchStep};
 use super::receipt::{self, ReceiptStep};
+use super::span::{self, Span};
 use super::tags::{self, TagStep};
 use super::transfer::{self, TransferStep};
 use super::unique::{self, UniqueStep};
@@ -313,6 +315,8 @@ pub enum Step {
     Queue,
     /// Raises [`Machine::standby_fence`](crate::Machine::standby_fence) to this epoch. Since feature version 21.
     Fence(u64),
+    /// Stands for a write that deletes adjacent keys; see [`span`]. Belongs to no transaction.
+    DeleteSpan(Span),
 }
 
 impl Step {
@@ -338,6 +342,7 @@ impl Step {
             | Self::Receipt(_)
             | Self::Tags(_)
             | Self::Fence(_)
+            | Self::DeleteSpan(_)
             | Self::Queue
             | Self::PrepareRanges { .. } => 0,
         }
@@ -378,6 +383,7 @@ impl Step {
             Self::Parts(parts) => parts.fields_bytes(),
             Self::Receipt(step) => step.fields_bytes(),
             Self::Tags(_) => tags::FIELDS_BYTES,
+            Self::DeleteSpan(span) => span.fields_bytes(),
             Self::Fence(_) => size_of::<u64>(),
             Self::Transfer(step) => step.fields_bytes(),
             Self::Expire(sweep) => sweep.encoded_bytes(),
@@ -416,6 +422,7 @@ impl Step {
             Self::Parts(parts) => parts.encode(out),
             Self::Receipt(step) => step.encode(out),
             Self::Tags(step) => step.encode(out),
+            Self::DeleteSpan(span) => span.encode(out),
             Self::Queue => out.put_u8(QUEUE),
             Self::Fence(epoch) => {
                 out.put_u8(FENCE);
@@ -486,6 +493,7 @@ impl Step {
         };
         Ok(match step {
             ADVANCE_CLOCK => Self::AdvanceClock(version),
+            span::STEP => Self::DeleteSpan(Span::decode(reader)?),
             QUEUE => Self::Queue,
             FENCE => Self::Fence(reader.u64("epoch")?),
             EXPIRE => Self::Expire(Sweep::decode(reader)?),

@@ -91,6 +91,7 @@ impl Machine {
                 | Step::CheckpointLeases { .. }
                 | Step::Receipt(_)
                 | Step::Fence(_)
+                | Step::DeleteSpan(_)
                 | Step::Tags(_),
             ) => owns_scope,
             // The positions of claims are checked when the step is applied.

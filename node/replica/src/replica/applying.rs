@@ -6,9 +6,9 @@
 use krita_engine::{BULK_DELETES_MIN, Change};
 use krita_node_base::events;
 use krita_node_base::wire::Payload;
-use krita_node_machine::Machine;
 use krita_node_machine::command::step::Step;
 use krita_node_machine::command::{WriteCommand, is_compressed};
+use krita_node_machine::{Machine, Outcome};
 use krita_node_meta::replicated::decode_entry;
 use krita_raft::{Entry, EntryKind, Index, Position, Term};
 
@@ -187,6 +187,11 @@ impl Replica {
         let outcome = match (entry.kind, machine) {
             (EntryKind::Command, ShardMachine::Keys(machine)) => {
                 let command = WriteCommand::decode(payload).map_err(|error| unknown(&error))?;
+                let (command, emptied) = match command.span().map(|_| read_ahead.expansion().cloned()) {
+                    None => (command, None),
+                    Some(Some(expansion)) => (expansion.command, expansion.emptied),
+                    Some(None) => return Ok(false),
+                };
                 let Some(mut versions) = read_ahead.state_for(store, shard, &command) else {
                     return Ok(false);
                 };
@@ -271,6 +276,10 @@ impl Replica {
                     true => store.apply_deletes(shard, index, changes, machine.index_derivation().as_deref()),
                     false => store.apply_versioned(shard, index, changes),
                 }
+                if let (Some(keys), Outcome::Applied(results)) = (emptied, &applied.outcome) {
+                    assert!(results.iter().all(|result| result.existed), "each key of the span is deleted");
+                    store.record_emptied(shard, &keys);
+                }
                 let version_before = source.machine_version.replace(machine.version());
                 if command.step().is_some() {
                     source.set_ownership(Some(machine.ownership()));
@@ -334,8 +343,14 @@ fn is_bulk_delete(changes: &[Change]) -> bool {
 
 /// Plans the read of the key state that `entries` need. The first of them cannot be applied without it.
 fn plan_read(read_ahead: &mut ReadAhead, state: &ShardState, entries: &[Entry<Payload>]) -> Wanted {
-    let commands = entries.iter().filter(|entry| entry.kind == EntryKind::Command);
-    let payloads = commands.map(|entry| &entry.payload.0);
+    if let Some(machine) = state.machine.data()
+        && let Some(wanted) = read_ahead.plan_span(&entries[0].payload.0, machine.ownership())
+    {
+        return wanted;
+    }
+    let first = read_ahead.expansion().map_or_else(|| entries[0].payload.0.clone(), |it| it.command.encode());
+    let commands = entries[1..].iter().filter(|entry| entry.kind == EntryKind::Command);
+    let payloads = std::iter::once(&first).chain(commands.map(|entry| &entry.payload.0));
     let wanted = read_ahead.plan(state.store(), state.engine_shard(), payloads.clone());
     let wanted = match state.history() {
         Some(history) => wanted.with_previous(payloads.clone(), history),

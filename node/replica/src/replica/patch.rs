@@ -1,4 +1,4 @@
-//! The replica's part in a write that depends on what the leader has read, because it has patches or unique values. It
+//! The replica's part in a write that depends on what the leader has read, such as patches, unique values or a span. It
 //! proposes one attempt, and either responds to the client or returns the request for another attempt.
 
 use futures_channel::oneshot;
@@ -57,7 +57,12 @@ impl Proposer<'_> {
         let placement = self.machine.placement();
         let request = write.request(placement).within(HashRange::at(write.anchor(placement)));
         let request = ClientRequest { clearance, ..request };
-        self.propose_step_for(waiter, stamp, request, admitted.convert(operations), step, deadline);
+        let mut operations = admitted.convert(operations);
+        if matches!(step, Step::DeleteSpan(_)) {
+            // The span replaces the keys in the entry.
+            self.load.count_writes(&std::mem::take(&mut operations));
+        }
+        self.propose_step_for(waiter, stamp, request, operations, step, deadline);
         receiver
     }
 }

@@ -155,7 +155,9 @@ impl Proposer<'_> {
         let is_load = !matches!(step, Step::Finish { .. } | Step::Transfer(_));
         // A transaction gets its version from its decision.
         let is_prepare = matches!(step, Step::Prepare(_) | Step::PrepareRanges { .. });
-        if matches!(step, Step::Decide { .. }) || (is_load && !is_prepare && !operations.is_empty()) {
+        if matches!(step, Step::Decide { .. } | Step::DeleteSpan(_))
+            || (is_load && !is_prepare && !operations.is_empty())
+        {
             self.commit_above_floor(stamp, log_time_ms);
         }
         let has_digest = stamp.feature >= Feature::TransactionDigests.version() && request.digest != 0;

@@ -28,9 +28,12 @@ use krita_proto::counter::{self, COUNTER_BYTES_MAX};
 use crate::replica::receipts::{read_record, record_in_memory};
 
 mod previous;
+mod spans;
 mod touched;
 
 use previous::PreviousValues;
+pub use spans::Listing;
+use spans::{Expansion, WantedSpan};
 use touched::Touched;
 
 /// The size of a window: entries, and approximate bytes of keys.
@@ -70,6 +73,8 @@ pub struct ReadAhead {
     touched: ByKey<Touched>,
     previous: PreviousValues,
     records: Records,
+    /// What to apply for the next entry, if that is a span delete.
+    expansion: Option<Box<Expansion>>,
 }
 
 /// A key's value at one version; `None` if it is not a counter.
@@ -80,7 +85,7 @@ struct Counter {
 }
 
 /// What must be read before applying can continue. The keys are sorted.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Wanted {
     scope: Scope,
     versions: Vec<Bytes>,
@@ -91,11 +96,13 @@ pub struct Wanted {
     /// Likewise, the keys whose previous values the history records.
     previous: ByKey<u64>,
     records: BTreeSet<RecordKey>,
+    span: Option<Box<WantedSpan>>,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 enum Scope {
     /// Read the state that is not in memory, for a window of entries.
+    #[default]
     Window,
     /// Read all the state that the next entry needs.
     NextEntry,
@@ -108,6 +115,7 @@ pub struct Fetched {
     touched: ByKey<Touched>,
     previous: PreviousValues,
     records: Records,
+    expansion: Option<Box<Expansion>>,
 }
 
 /// The state of one command's keys, in the order in which the machine asks for it.
@@ -218,7 +226,7 @@ impl ReadAhead {
             keys.sort_unstable();
             keys.dedup();
         }
-        Wanted { scope, versions, counters, slots, touched: Vec::new(), previous: Vec::new(), records }
+        Wanted { scope, versions, counters, slots, records, ..Wanted::default() }
     }
 
     /// Stores the result of the last planned read, unless a snapshot has reset the read-ahead since.
@@ -227,6 +235,7 @@ impl ReadAhead {
             (self.versions, self.counters) = (fetched.versions, Some(fetched.counters));
             (self.touched, self.records) = (fetched.touched, fetched.records);
             self.previous = fetched.previous;
+            self.expansion = fetched.expansion.or(self.expansion.take());
         }
     }
 
@@ -243,6 +252,7 @@ impl ReadAhead {
     /// Resets the per-entry state. Called after each entry is applied.
     pub(crate) fn entry_applied(&mut self) {
         (self.attempts, self.versions) = (0, None);
+        self.expansion = None;
     }
 
     /// Drops the counters once the window has been applied, because their keys pin log entries in memory.
@@ -292,7 +302,11 @@ impl Wanted {
         let records = stream::iter(reads).buffered(READS_AT_ONCE).try_collect().await?;
         let touched = touched::read(store, shard, self.touched).await?;
         let previous = PreviousValues::read(store, shard, self.previous).await?;
-        Ok(Fetched { versions, counters, touched, previous, records })
+        let expansion = match self.span {
+            Some(span) => Some(Box::new(span.read(store, shard).await?)),
+            None => None,
+        };
+        Ok(Fetched { versions, counters, touched, previous, records, expansion })
     }
 }
 

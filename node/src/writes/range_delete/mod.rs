@@ -3,6 +3,8 @@
 //! The batches are ordinary writes, so locks, watches, leases and a full disk treat them like any delete. Each delete
 //! is conditional on the listed version. A batch can be applied after its request has failed, and without the condition
 //! it could then delete a key that the client wrote after the range delete had finished.
+//!
+//! The keys of a batch are adjacent on their shard, so its leader usually logs only their [span](super::spans).
 
 mod events;
 #[cfg(test)]
@@ -19,6 +21,7 @@ use krita_node_api::metrics::CoreMetrics;
 use krita_node_api::range::delete::{CURSOR_TAG, RangeDelete};
 use krita_node_base::failure::Failure;
 use krita_node_base::quota::{Quota, QuotaExceeded, QuotaLimits};
+use krita_node_machine::command::span::SPAN_KEYS_MAX;
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
 use krita_proto::queue_keys::{QueueKey, is_queue_key, without_queues};
@@ -31,8 +34,10 @@ use krita_runtime::{Instant, Runtime};
 
 use events::DeleteEvents;
 
-/// The maximum number of keys in one log entry. A shard applies an entry without yielding.
-const BATCH_KEYS_MAX: usize = 256;
+/// The maximum number of keys in one log entry. A shard applies an entry without yielding, but each entry can take a
+/// block of the log however short it is.
+const BATCH_KEYS_MAX: usize = 1_000;
+const _: () = assert!(BATCH_KEYS_MAX <= SPAN_KEYS_MAX);
 
 /// One request has about this many keys in flight, in at most this many batches. Other writes queue behind them.
 const KEYS_AT_ONCE: usize = 2_048;
