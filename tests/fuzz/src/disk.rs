@@ -11,7 +11,7 @@ use bytes::Bytes;
 use krita_engine::inspect::inspect_log;
 use krita_engine::{
     Change, CheckpointMeta, Deadline, EntryRecord, HardState, Index, KeyRange, LogId, Options, ReplicaId,
-    ShardId, Space, Store, Term, open as open_store, value_checksum,
+    RunPart, ShardId, Space, Store, Term, open as open_store, value_checksum,
 };
 use krita_runtime::sim::{Simulation, SimulationOptions};
 use krita_runtime::{OpenOptions, Runtime};
@@ -269,4 +269,69 @@ async fn use_all(store: &Store, shard: ShardId) {
 /// Example inputs for [`open`]. They are the same as for [`files`].
 pub fn open_examples() -> Vec<Vec<u8>> {
     file_examples()
+}
+
+/// Installs a Raft snapshot of two files, and uses the shard. The input's first byte selects a file, and the rest is
+/// that file's placement.
+pub fn placement(input: &[u8]) {
+    let Some((file, placement)) = input.split_first() else { return };
+    let sum = XxHash3_64::oneshot(placement).to_le_bytes();
+    let prefix = [&sum[..], b"KPLC", &(placement.len() as u32).to_le_bytes(), placement].concat();
+    let file = usize::from(*file % 2);
+    let is_sound = input == placement_examples()[0];
+    let simulation = Simulation::new(1, SimulationOptions::default());
+    let host = simulation.add_host("one");
+    simulation.block_on(host, move |runtime| async move {
+        let options = Options { run_file_bytes: 1 << 20, ..options() };
+        let (store, _) = open_store(runtime, options).await.expect("an empty disk");
+        let (meta, parts) = export_one_file(&store).await.expect("the disk has no faults");
+        let installed = async {
+            let mut installer = store.snapshot_installer(SHARD, ReplicaId(1)).await?;
+            for (at, mut part) in parts.iter().chain(&parts).cloned().enumerate() {
+                if at == file * parts.len() {
+                    part.blocks = [&prefix[..], &part.blocks].concat().into();
+                }
+                installer.add_run_part(part).await?;
+            }
+            let hard_state = HardState { term: meta.term, vote: None, commit: meta.applied };
+            installer.finish(meta, hard_state).await
+        };
+        let installed = installed.await;
+        assert!(!is_sound || installed.is_ok(), "{installed:?}");
+        use_all(&store, SHARD).await;
+        store.merge_all_runs(SHARD).await.expect("the files are intact");
+        store.close().await;
+    });
+}
+
+/// Creates a shard with one file, and returns a Raft snapshot that can replace it.
+async fn export_one_file(store: &Store) -> Option<(CheckpointMeta, Vec<RunPart>)> {
+    let meta = CheckpointMeta { applied: Index(1), term: Term(1), ..CheckpointMeta::default() };
+    store.enable_slices().await.ok()?;
+    store.create_shard(SHARD, ReplicaId(1), CheckpointMeta::default()).await.ok()?;
+    let mut batch = store.batch();
+    batch.entry(SHARD, EntryRecord { index: meta.applied, term: meta.term, kind: 0, payload: Bytes::new() });
+    store.write(batch).await.ok()?;
+    let value = Bytes::from(vec![7; 200]);
+    let puts = (1..=KEYS).map(key).map(|key| Change::Computed {
+        checksum: value_checksum(&key, &value),
+        key,
+        value: value.clone(),
+        deadline: Deadline::NONE,
+    });
+    store.apply(SHARD, meta.applied, puts);
+    store.checkpoint(SHARD, meta.clone()).await.ok()?;
+    let mut source = store.snapshot_source(SHARD).await.ok()?;
+    source.prefer_files(u64::MAX);
+    let mut parts = Vec::new();
+    while let Some(part) = source.next_run_part(1 << 20).await.ok()? {
+        parts.push(part);
+    }
+    (!parts.is_empty()).then_some((CheckpointMeta { applied: Index(2), ..meta }, parts))
+}
+
+/// Example inputs for [`placement`], with two slices. Only the first is valid.
+pub fn placement_examples() -> Vec<Vec<u8>> {
+    let bounds = [10, 50, 90, 150].map(key).map(|key| [&(key.len() as u32).to_le_bytes()[..], &key].concat());
+    [[0, 0], [0, 1], [1, 1]].map(|start| [&start[..], &2_u32.to_le_bytes(), &bounds.concat()].concat()).into()
 }

@@ -34,7 +34,7 @@ pub struct Target {
 }
 
 /// All targets.
-pub const TARGETS: [Target; 21] = [
+pub const TARGETS: [Target; 22] = [
     Target { name: "frames", run: wire::frames, examples: wire::frame_examples, tries: 20_000 },
     Target { name: "gossip", run: wire::gossip, examples: wire::gossip_examples, tries: 10_000 },
     Target { name: "raft", run: wire::raft, examples: wire::raft_examples, tries: 10_000 },
@@ -55,6 +55,7 @@ pub const TARGETS: [Target; 21] = [
     Target { name: "json", run: json::json, examples: json::json_examples, tries: 10_000 },
     Target { name: "log_files", run: disk::files, examples: disk::file_examples, tries: 1_000 },
     Target { name: "log_open", run: disk::open, examples: disk::open_examples, tries: 100 },
+    Target { name: "placement", run: disk::placement, examples: disk::placement_examples, tries: 100 },
     Target {
         name: "stranger",
         run: front_ends::stranger,

@@ -6,6 +6,7 @@ use krita_node::machine::command::history::HistoryStep;
 use krita_node::machine::command::index::{BuildBatch, IndexStep};
 use krita_node::machine::command::parts::{Part, Parts};
 use krita_node::machine::command::patch::{PatchError, PatchStep, Rejection};
+use krita_node::machine::command::span::Span;
 use krita_node::machine::command::step::{Decision, Step, TransactionId};
 use krita_node::machine::command::transfer::{
     ImportBatch, KeyState, Outgoing, Purge, TakeOver, TransferAction, TransferId, TransferStep,
@@ -158,6 +159,7 @@ fn commands() -> Vec<WriteCommand> {
     .chain(index_steps().map(|index| step(19, vec![], Step::Index(index)).at_feature(14)))
     .chain(transfer_commands())
     .chain([parts])
+    .chain(Span::of(&[("a".into(), 1), ("b".into(), 2)]).map(|span| step(21, vec![], Step::DeleteSpan(span))))
     .collect()
 }
 
@@ -224,7 +226,7 @@ fn index(id: u64) -> Definition {
 }
 
 /// Steps that leave one index ready, one being built, and one dropped.
-fn index_steps() -> [IndexStep; 8] {
+fn index_steps() -> [IndexStep; 9] {
     let entries = Vec::from_iter(index(1).entry_of(b"a", br#"{"f":{"g":1}}"#));
     let batch = BuildBatch {
         id: IndexId(1),

@@ -83,5 +83,5 @@ macro_rules! tests {
 
 tests! {
     frames gossip raft membership command machine meta small_file config import batch backup json log_files
-    log_open stranger client node grpc rest server
+    log_open placement stranger client node grpc rest server
 }
