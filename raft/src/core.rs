@@ -77,6 +77,8 @@ pub(crate) struct Core<P> {
     pub(crate) votes_refused_until: Time,
     /// Set while a snapshot is being installed: nothing may be appended to the log.
     pub(crate) installing: Option<Position>,
+    /// Set while this replica ignores appends; see `catch_up_by_snapshot.rs`.
+    pub(crate) awaits_snapshot: bool,
     /// Set while this replica may have lost acknowledged data.
     pub(crate) suspect: Option<Suspect>,
     /// Set from [`Raft::begin_survey`](crate::Raft::begin_survey) until this replica is healed.
@@ -124,6 +126,7 @@ impl<P: Payload> Core<P> {
             failover: None,
             votes_refused_until: Time(0),
             installing: None,
+            awaits_snapshot: false,
             suspect: None,
             survey: None,
             suspicions: 0,
@@ -284,6 +287,7 @@ impl<P: Payload> Core<P> {
         if let Some(suspect) = &mut self.suspect {
             suspect.replaced(position.index);
         }
+        self.awaits_snapshot = false;
         self.clip_outstanding(Index(0));
     }
 

@@ -59,7 +59,7 @@ impl<P: Payload> Raft<P> {
             return;
         }
         let core = &mut self.core;
-        if core.installing.is_some() {
+        if core.installing.is_some() || core.awaits_snapshot {
             return;
         }
         let round = append.round;

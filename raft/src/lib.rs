@@ -124,6 +124,7 @@
 //! ```
 
 mod catch_up;
+mod catch_up_by_snapshot;
 mod config;
 mod configuration;
 mod core;

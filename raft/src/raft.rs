@@ -506,7 +506,7 @@ impl<P: Payload> Raft<P> {
     pub fn snapshot_begin(&mut self, now: Time, meta: &SnapshotMeta) -> bool {
         self.core.set_now(now);
         let position = meta.position;
-        let is_corrupt = self.core.needs_snapshot();
+        let is_corrupt = self.core.needs_snapshot() || self.core.awaits(position);
         if self.core.installing.is_some() || (position.index <= self.core.log.commit() && !is_corrupt) {
             return false;
         }

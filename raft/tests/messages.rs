@@ -320,6 +320,27 @@ fn snapshot_does_not_replace_matching_log() {
     assert_eq!((follower.status().last, follower.status().commit), (Index(3), Index(2)));
 }
 
+#[test]
+fn requested_snapshot_must_cover_every_acknowledged_entry() {
+    let at = |index| SnapshotMeta {
+        position: Position { index: Index(index), term: Term(1) },
+        membership: Membership::first(plain()),
+    };
+    let fourth = || message(1, 2, 1, append((3, 1), vec![entry(4, 1)]));
+    let mut follower = three(2);
+    follower.step(Time(0), message(1, 2, 1, append((0, 0), vec![entry(1, 1), entry(2, 1), entry(3, 1)])));
+    drain(&mut follower, Time(0));
+    assert!(!follower.snapshot_begin(Time(1), &at(3)), "it was not requested");
+    assert_eq!(follower.await_snapshot(), Index(3));
+    follower.step(Time(1), fourth());
+    assert!(drain(&mut follower, Time(1)).is_empty());
+    assert!(!follower.snapshot_begin(Time(1), &at(2)), "entry 3 is acknowledged and must stay");
+    assert!(follower.snapshot_begin(Time(1), &at(3)));
+    follower.snapshot_installed(Time(2), at(3));
+    follower.step(Time(2), fourth());
+    assert_eq!((follower.status().last, follower.status().suspect), (Index(4), None));
+}
+
 /// A leader whose followers have its whole log, and which then holds back the appends of two entries.
 fn leader_with_held_entries(now: Time) -> Raft<Vec<u8>> {
     let mut leader = three(1);
