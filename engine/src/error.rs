@@ -107,8 +107,8 @@ pub enum CorruptionReport {
         /// Where the corruption is.
         corruption: Corruption,
     },
-    /// A shard's last checkpoint is corrupt: either a run of its index, or its metadata. The replica needs a new
-    /// snapshot.
+    /// A shard's last checkpoint is corrupt: either a run of its index, or its metadata. Unless
+    /// [`crate::Store::locate_damage`] confines it, the replica needs a new checkpoint or snapshot.
     State {
         /// The shard.
         shard: ShardId,
@@ -228,7 +228,7 @@ pub enum LogError {
 
 impl ReadError {
     /// Returns the corruption, if this error is corruption or a bad sector. Other errors, such as too many open files,
-    /// may be transient and are returned unchanged.
+    /// may be transient and are returned unchanged. So is a known loss, which needs no further report.
     pub fn into_corruption(self) -> Result<Corruption, Self> {
         match self {
             Self::Corruption(corruption) => Ok(corruption),
@@ -241,9 +241,12 @@ impl ReadError {
                     unreadable_bytes: Some(cause.length),
                 })
             }
-            Self::Io { .. } | Self::UnknownShard(_) | Self::Compacted { .. } | Self::Stale | Self::Closed => {
-                Err(self)
-            }
+            Self::Io { .. }
+            | Self::Lost(_)
+            | Self::UnknownShard(_)
+            | Self::Compacted { .. }
+            | Self::Stale
+            | Self::Closed => Err(self),
         }
     }
 }
@@ -254,6 +257,9 @@ pub enum ReadError {
     /// The data is corrupt. Corrupt data is never returned.
     #[error(transparent)]
     Corruption(#[from] Corruption),
+    /// The block is bad, and no replica has a copy; see [`crate::Store::set_lost`].
+    #[error("{0}; no replica has a copy")]
+    Lost(Corruption),
     /// An I/O error.
     #[error("{}: {cause}", file.display())]
     Io {

@@ -15,7 +15,7 @@ use crate::checkpoint::CheckpointIdentity;
 use crate::compact::Compaction;
 use crate::epochs::Epochs;
 use crate::error::{IoFailure, LogError, is_full};
-use crate::format::{COMPRESSED_VERSION, FORMAT_VERSION, VALUES_VERSION};
+use crate::format::{COMPRESSED_VERSION, FORMAT_VERSION, SLICES_VERSION, VALUES_VERSION};
 use crate::free_space::ShardTotals;
 use crate::gate::Gate;
 use crate::health::CorruptionReports;
@@ -367,7 +367,10 @@ impl Inner {
     ) -> Result<bool, LogError> {
         let appender = self.manifest.appender().await;
         self.check_poison()?;
-        let changes = changes();
+        let mut changes = changes();
+        if self.manifest.version() < SLICES_VERSION {
+            changes.iter_mut().for_each(ManifestChange::omit_since);
+        }
         if changes.is_empty() {
             return Ok(false);
         }

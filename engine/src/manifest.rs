@@ -648,8 +648,13 @@ mod tests {
             KeyRange { start: "".into(), end: Some("b".into()) },
             KeyRange { start: "c".into(), end: None },
         ];
-        let sliced =
-            vec![run(9), PlacedFile { placement: Placement { continues_run: true, ranges }, ..run(10) }];
+        let sliced = vec![
+            run(9),
+            PlacedFile {
+                placement: Placement { continues_run: true, ranges, since: Some(Index(3)) },
+                ..run(10)
+            },
+        ];
         let floors = BTreeMap::from([(Space(1), Bytes::from_static(b"floor"))]);
         let record = |meta| ShardRecord {
             shard: ShardId(5),
@@ -668,7 +673,7 @@ mod tests {
             configuration: Bytes::from_static(b"abc"),
             machine: Bytes::from_static(b""),
         };
-        let file = MetaLocation::File(MetaFileRecord { number: 1, length: 8192, root: 77 });
+        let file = MetaLocation::File(MetaFileRecord { number: 1, length: 8192, root: 77 }, Bytes::new());
         let changes = vec![
             ManifestChange::Put(Box::new(ShardRecord { floors, ..record(file.clone()) })),
             ManifestChange::Put(Box::new(ShardRecord { runs: with_space.clone(), ..record(file.clone()) })),

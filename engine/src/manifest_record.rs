@@ -24,8 +24,9 @@ pub(crate) enum MetaLocation {
         /// The state machine's metadata.
         machine: Bytes,
     },
-    /// In a file, because it is too long for the manifest.
-    File(MetaFileRecord),
+    /// In a file, because it is too long for the manifest. From format 7 on, a short membership is repeated here, so
+    /// that the replica can vote without the file. It is empty otherwise.
+    File(MetaFileRecord, Bytes),
 }
 
 /// What the manifest records of a checkpoint file.
@@ -112,6 +113,19 @@ pub(crate) enum ManifestChange {
 }
 
 impl ManifestChange {
+    /// Removes the optional part of the placements, for a manifest below format 7.
+    pub(crate) fn omit_since(&mut self) {
+        self.files_mut().into_iter().flatten().for_each(|file| file.placement.since = None);
+    }
+
+    fn files_mut(&mut self) -> Option<&mut Vec<PlacedFile>> {
+        match self {
+            Self::Put(record) => Some(&mut record.runs),
+            Self::Runs(_, runs) => Some(runs),
+            Self::Advance(..) | Self::Remove(_) | Self::Suspect(..) | Self::Generations { .. } => None,
+        }
+    }
+
     /// The change's files, if their placements need format 7.
     pub(crate) fn placed_files(&self) -> Option<&[PlacedFile]> {
         let files = match self {
@@ -178,14 +192,7 @@ impl ManifestChange {
             return Self::decode_plain(tag, reader);
         }
         let mut change = Self::decode_plain(reader.u8()?, reader)?;
-        let files = match &mut change {
-            Self::Put(record) => &mut record.runs,
-            Self::Runs(_, runs) => runs,
-            Self::Advance(..) | Self::Remove(_) | Self::Suspect(..) | Self::Generations { .. } => {
-                return None;
-            }
-        };
-        for file in files {
+        for file in change.files_mut()? {
             file.placement = Placement::decode(reader)?;
         }
         Some(change)
@@ -343,11 +350,14 @@ impl ShardRecord {
                 put_string(out, configuration);
                 put_string(out, machine);
             }
-            MetaLocation::File(file) => {
-                out.push(1);
+            MetaLocation::File(file, configuration) => {
+                out.push(if configuration.is_empty() { 1 } else { 2 });
                 out.extend_from_slice(&file.number.to_le_bytes());
                 out.extend_from_slice(&file.length.to_le_bytes());
                 out.extend_from_slice(&file.root.to_le_bytes());
+                if !configuration.is_empty() {
+                    put_string(out, configuration);
+                }
             }
         }
         put_runs(out, &self.runs);
@@ -367,14 +377,23 @@ impl ShardRecord {
                 configuration: Bytes::copy_from_slice(reader.string()?),
                 machine: Bytes::copy_from_slice(reader.string()?),
             },
-            1 => {
-                let (number, length) = (reader.u64()?, reader.u64()?);
-                MetaLocation::File(MetaFileRecord { number, length, root: reader.u64()? })
+            form @ (1 | 2) => {
+                let file =
+                    MetaFileRecord { number: reader.u64()?, length: reader.u64()?, root: reader.u64()? };
+                let configuration =
+                    if form == 2 { reader.string().filter(|it| !it.is_empty())? } else { &[] };
+                MetaLocation::File(file, Bytes::copy_from_slice(configuration))
             }
             _ => return None,
         };
         let (runs, floors) = (decode_runs(reader)?, BTreeMap::new());
         Some(Self { shard, replica, generation, applied, term, meta, runs, floors, tail, suspect, damaged })
+    }
+
+    /// Whether recovery ignores the checkpoint. It tries a corrupt one again unless the replica is suspect, because a
+    /// read error may have passed.
+    pub(crate) fn is_abandoned(&self) -> bool {
+        self.damaged && self.suspect.is_some()
     }
 
     /// The checkpoint's metadata, if it is in the manifest itself.

@@ -21,6 +21,7 @@ use krita_runtime::Instant;
 use crate::checkpoint;
 use crate::derived::{Cleaner, Derivation};
 use crate::error::{LogError, ReadError, is_full};
+use crate::format::{BLOCK, SLICES_VERSION};
 use crate::gate::GateGuard;
 use crate::index::{FileSize, Memtable, RunInput, RunTarget, WriteError, runs_after_flush, write_file};
 use crate::inner::Inner;
@@ -318,7 +319,10 @@ pub(crate) async fn write_meta(
     match checkpoint::write(&inner.runtime, directory, identity, meta).await {
         Ok(record) => {
             let file = Some(inner.checkpoint_file(shard, record));
-            Ok(NewMeta { place: MetaLocation::File(record), file })
+            let is_repeated =
+                inner.manifest.version() >= SLICES_VERSION && meta.configuration.len() <= BLOCK as usize;
+            let configuration = if is_repeated { meta.configuration.clone() } else { Bytes::new() };
+            Ok(NewMeta { place: MetaLocation::File(record, configuration), file })
         }
         Err(error) => {
             // If this fails, recovery deletes the file.

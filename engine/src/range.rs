@@ -103,14 +103,14 @@ impl KeyRange {
     }
 
     /// The keys that are in both ranges; `None` if there are none.
-    pub(crate) fn intersection(&self, other: &Self) -> Option<Self> {
+    pub fn intersection(&self, other: &Self) -> Option<Self> {
         let start = (&self.start).max(&other.start).clone();
         let end = self.end.iter().chain(&other.end).min().cloned();
         Some(Self { start, end }).filter(|range| !range.forward().is_empty())
     }
 
     /// What is left of the range after its part up to `end`; `None` if nothing is.
-    pub(crate) fn after(&self, end: Option<Bytes>) -> Option<Self> {
+    pub fn after(&self, end: Option<Bytes>) -> Option<Self> {
         self.intersection(&Self { start: end?, end: None })
     }
 

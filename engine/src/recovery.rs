@@ -157,7 +157,8 @@ impl Recovery<'_> {
         if self.options.refuses_corrupt_state {
             self.refuse_corrupt(&found, &replaying).await?;
         }
-        let evaluated: Vec<EvaluatedShard> = replaying.into_values().map(evaluate).collect();
+        let evaluated: Vec<EvaluatedShard> =
+            replaying.into_values().map(|shard| evaluate(shard, self.manifest.version())).collect();
         let orphans = self.orphans(&evaluated, &mut found).await?;
         self.finish(found, end, evaluated, orphans).await
     }
@@ -312,7 +313,7 @@ impl Recovery<'_> {
         &self,
         records: BTreeMap<ShardId, ShardRecord>,
     ) -> Result<BTreeMap<ShardId, Replaying>, OpenError> {
-        let sound = records.values().filter(|record| !record.damaged);
+        let sound = records.values().filter(|record| !record.is_abandoned());
         let all = sound.flat_map(|record| record.runs.iter().map(|run| (record.shard, run.file)));
         let all: Vec<(ShardId, RunRecord)> = all.collect();
         let opening = all.iter().map(|(shard, run)| async move {
@@ -352,7 +353,7 @@ impl Recovery<'_> {
         let directory = &self.options.directory;
         let meta = match &record.meta {
             MetaLocation::Inline { .. } => Ok(record.inline_meta().unwrap_or_default()),
-            MetaLocation::File(file) => {
+            MetaLocation::File(file, _) => {
                 let (log, shard, number, nonce) = (self.options.log, record.shard, file.number, self.nonce);
                 let identity = CheckpointIdentity { log, shard, number, nonce };
                 self.damage(checkpoint::read(self.runtime, directory, identity, *file).await)?
@@ -372,7 +373,7 @@ impl Recovery<'_> {
                 || corruption(format!("the checkpoint of {} does not match the manifest", record.shard));
             if right { Ok(meta) } else { Err(what()) }
         });
-        let mut damaged = record.damaged.then(|| {
+        let mut damaged = record.is_abandoned().then(|| {
             let since = record.suspect.as_deref().unwrap_or_default();
             corruption(format!("{} was marked as corrupt earlier: {since}", record.shard))
         });
@@ -449,7 +450,7 @@ impl Recovery<'_> {
     fn damage<T>(&self, read: Result<T, ReadError>) -> Result<Result<T, Corruption>, OpenError> {
         match read {
             Ok(read) => Ok(Ok(read)),
-            Err(ReadError::Corruption(corruption)) => Ok(Err(corruption)),
+            Err(ReadError::Corruption(corruption) | ReadError::Lost(corruption)) => Ok(Err(corruption)),
             Err(ReadError::Io { file, cause }) => {
                 let source = io::Error::other(cause);
                 match self.options.unreadable_is_corrupt && is_unreadable(&source) {
@@ -525,7 +526,7 @@ impl Recovery<'_> {
             let record = |shard| evaluated(shard).map(|evaluated| &evaluated.record);
             let current = if let Some((shard, number)) = checkpoint::parse_name(&name) {
                 record(shard).is_some_and(|record| match record.meta {
-                    MetaLocation::File(file) => file.number == number,
+                    MetaLocation::File(file, _) => file.number == number,
                     MetaLocation::Inline { .. } => false,
                 })
             } else if let Some((shard, number)) = run::parse_name(&name) {
@@ -596,7 +597,7 @@ impl Recovery<'_> {
             .collect();
         let used_numbers = shards.values().flat_map(|(_, record)| {
             let meta = match record.meta {
-                MetaLocation::File(file) => file.number,
+                MetaLocation::File(file, _) => file.number,
                 MetaLocation::Inline { .. } => 0,
             };
             record.runs.iter().map(|run| run.file.number).chain([meta])
@@ -612,5 +613,13 @@ impl Recovery<'_> {
 /// The part of a checkpoint's metadata that the manifest holds.
 fn meta_from_manifest(record: &ShardRecord) -> CheckpointMeta {
     let (applied, term, generation) = (record.applied, record.term, record.generation);
-    record.inline_meta().unwrap_or(CheckpointMeta { applied, term, generation, ..CheckpointMeta::default() })
+    let (MetaLocation::Inline { configuration, .. } | MetaLocation::File(_, configuration)) =
+        record.meta.clone();
+    record.inline_meta().unwrap_or(CheckpointMeta {
+        applied,
+        term,
+        generation,
+        configuration,
+        machine: Bytes::new(),
+    })
 }

@@ -28,7 +28,7 @@ use std::io;
 
 use crate::chain::End;
 use crate::error::Corruption;
-use crate::format::BLOCK;
+use crate::format::{BLOCK, SLICES_VERSION};
 use crate::log::Head;
 use crate::manifest::{ManifestChange, Settled, ShardRecord};
 use crate::recovery::Recovery;
@@ -146,7 +146,7 @@ pub(crate) struct EvaluatedShard {
 }
 
 /// Decides which of a shard's records are ignored, and whether it is suspect.
-pub(crate) fn evaluate(replaying: Replaying) -> EvaluatedShard {
+pub(crate) fn evaluate(replaying: Replaying, format_version: u16) -> EvaluatedShard {
     let Replaying { mut shard, record, loss, ahead_since, .. } = replaying;
     let (mut cut, mut reason) = (Cut::None, None);
     if let Some(loss) = loss {
@@ -175,9 +175,14 @@ pub(crate) fn evaluate(replaying: Replaying) -> EvaluatedShard {
         }
     }
     shard.gap = false;
-    let mut is_changed = cut != Cut::None;
-    if shard.damaged.is_some() && !record.damaged {
-        reason = reason.or_else(|| shard.damaged.as_ref().map(Corruption::to_string));
+    let mut is_changed = cut != Cut::None || (record.damaged && shard.damaged.is_none());
+    if let Some(corruption) = shard.damaged.as_ref().filter(|_| !record.damaged) {
+        // A replica that has its log and its membership has broken no promise. Earlier releases need the mark.
+        if format_version >= SLICES_VERSION && !shard.checkpoint.configuration.is_empty() {
+            tracing::error!(shard = %record.shard, %corruption, "cannot open this replica's state");
+        } else {
+            reason = reason.or_else(|| Some(corruption.to_string()));
+        }
         is_changed = true;
     }
     if let Some(reason) = reason {

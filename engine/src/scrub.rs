@@ -121,8 +121,8 @@ impl ScrubPass {
         }
     }
 
-    async fn state(&self, shard: ShardId) -> Result<(), ReadError> {
-        let inner = &self.inner;
+    async fn state(&mut self, shard: ShardId) -> Result<(), ReadError> {
+        let inner = self.inner.clone();
         let (runs, file) = {
             let shards = inner.shards.borrow();
             let Some(state) = shards.get(&shard).filter(|state| state.discard != Discard::Done) else {
@@ -135,7 +135,11 @@ impl ScrubPass {
         let directory = &inner.options.directory;
         let names = inner.runtime.list_directory(directory).await;
         for run in runs.iter().filter_map(Weak::upgrade) {
-            run.verify(Some(self.bytes_per_second)).await?;
+            if let Err(error) = run.verify(Some(self.bytes_per_second)).await {
+                // Each file is repaired on its own, and one that cannot be must not hide the others.
+                self.found(CorruptionReport::State { shard, corruption: error.into_corruption()? }).await;
+                continue;
+            }
             if run.mark_intact() {
                 inner.merging_wake.notify();
             }

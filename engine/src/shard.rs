@@ -357,6 +357,10 @@ impl Shard {
 
     /// Updates which segments the runs of the index point to, after the runs have changed.
     pub(crate) fn update_segment_pins(&mut self, run_pins: &Pins) {
+        // From now on, checkpoints and merges keep the tombstones for the keys of a new file.
+        for file in self.run_files() {
+            file.set_since(file.since().map_or(self.applied, |since| since.min(self.applied)));
+        }
         let mut old = std::mem::take(&mut self.run_pins);
         for file in self.index.files() {
             let number = file.record().number;

@@ -51,7 +51,7 @@ pub async fn open(runtime: Runtime, options: Options) -> Result<(Store, Vec<Reco
     let mut shards = BTreeMap::new();
     let mut files = Vec::new();
     for (id, (shard, record)) in recovered.shards {
-        if let MetaLocation::File(file) = record.meta {
+        if let MetaLocation::File(file, _) = record.meta {
             files.push((id, file));
         }
         shards.insert(id, shard);

@@ -328,9 +328,9 @@ pub struct RecoveredShard {
     pub last_index: Index,
     /// Why this replica is suspect, if it may have lost acknowledged data. See [`crate::Store::mark_suspect`].
     pub suspect: Option<String>,
-    /// Whether the checkpoint is corrupt or missing; `suspect` has the reason. The shard refuses reads, checkpoints and
-    /// outgoing snapshots until a snapshot at any index is installed. `checkpoint` has the index and term, but its
-    /// configuration and machine state may be empty. The entries after it are recovered as usual.
+    /// Whether the checkpoint is corrupt or missing. The shard refuses reads, checkpoints and outgoing snapshots until
+    /// a snapshot at any index is installed. `checkpoint` has the index and term, but may lack the machine state. If it
+    /// lacks the configuration, or the format is below 7, the shard is `suspect`. The entries are recovered as usual.
     pub is_state_corrupt: bool,
 }
 

@@ -21,6 +21,7 @@ pub mod frame;
 pub mod header;
 pub mod io_status;
 pub mod keys;
+pub mod lost_range;
 pub mod merge;
 mod patch;
 pub mod paths;

@@ -354,14 +354,14 @@ impl Cluster {
         limit: Duration,
     ) -> Result<v1::ShardView> {
         let (target, recipient) = self.resolve_address(address);
-        match self.send_once(&target, &recipient, Request::ShardOrder(command), limit).await? {
-            Response::ShardView(view) => Ok(view),
+        match self.send_once(&target, &recipient, Request::ShardOrder(command.into()), limit).await? {
+            Response::ShardView(view) => Ok(view.into()),
             other => Err(unexpected(&other)),
         }
     }
 
     /// Sends an admin command to a shard's leader.
-    pub(crate) async fn send_shard_command(&self, command: v1::ShardCommand) -> Result<v1::ShardView> {
+    pub(crate) async fn send_shard_command(&self, command: wire::ShardOrder) -> Result<wire::ShardView> {
         let mut call = self.call(CallKind::Read, None);
         self.with_topology(&mut call, |_| ()).await?;
         match self.run(call, CallKind::Read, command.shard, Request::ShardOrder(command)).await? {

@@ -333,6 +333,8 @@ forward! { async Client.client:
     pub fn send_node_command(&self, address: &str, command: v1::AdminCommand) -> Result<()>;
     pub fn health(&self) -> Result<Vec<MemberHealth>>;
     #[doc(hidden)]
+    pub fn drop_lost(&self, shard: u32, digest: u64) -> Result<krita_proto::v1::ShardView>;
+    #[doc(hidden)]
     pub fn backup_step(&self, step: Step, standby_epoch: u64) -> Result<BackupStepReply>;
     #[doc(hidden)]
     pub fn write_to_standby(&self, operations: Vec<v1::Operation>, standby_epoch: u64) -> Result<()>;

@@ -413,7 +413,7 @@ impl Client {
     /// Sends an admin command to a shard's leader: change the replica set, transfer leadership, or list the replicas.
     /// See `docs/internals/wire_protocol.md`. Retrying a command is safe. Requires an admin token.
     pub async fn send_shard_command(&self, command: v1::ShardCommand) -> Result<v1::ShardView> {
-        self.cluster.send_shard_command(command).await
+        self.cluster.send_shard_command(command.into()).await.map(Into::into)
     }
 
     /// An alias of [`Client::send_shard_command`].

@@ -42,7 +42,7 @@ impl FileSize {
     pub(crate) fn is_fragment(self, slice: &Slice) -> bool {
         let record = slice.file().record();
         let is_large = record.length >= self.0 / LARGE_SHARE || record.items >= FILE_ITEMS_MAX / LARGE_SHARE;
-        self == Self::UNCUT || !slice.is_whole() || !is_large
+        self == Self::UNCUT || !slice.is_whole() || !is_large || slice.file().is_flawed()
     }
 }
 
@@ -79,8 +79,8 @@ impl ShardIndex {
         (overwritten > limit).then(|| overwritten as f64 / limit as f64)
     }
 
-    /// The run whose fragments should be rewritten, because they are many or their files are largely excised.
-    /// `is_short` means that disk space is low.
+    /// The run whose fragments should be rewritten, because they are many, or their files are flawed or largely
+    /// excised. `is_short` means that disk space is low.
     pub(crate) fn defragmentation_due(&self, limits: MergeLimits, is_short: bool) -> Option<Range<usize>> {
         let size = limits.file_size.in_space_of(self.run_bytes());
         let is_due = |run: &Rc<Run>| {
@@ -89,6 +89,7 @@ impl ShardIndex {
             let hides_log = |slice: &Slice| !slice.is_whole() && !slice.file().segments().is_empty();
             2 * fragments > FRAGMENTS_MAX + run.slices().len()
                 || run.excised_bytes() > run.bytes() / if is_short { 16 } else { 2 }
+                || run.files().iter().any(|file| file.is_flawed())
                 || (is_short && run.slices().iter().any(hides_log))
         };
         // The slices of a run with predicates stay partial until it is merged with the base.

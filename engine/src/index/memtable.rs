@@ -114,7 +114,7 @@ impl Memtable {
         Self::with_predicates(Predicates::default())
     }
 
-    pub(super) fn with_predicates(predicates: Predicates) -> Self {
+    pub(crate) fn with_predicates(predicates: Predicates) -> Self {
         Self {
             state: RefCell::new(State {
                 newest: BTreeMap::new(),

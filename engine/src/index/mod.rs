@@ -343,6 +343,13 @@ impl ShardIndex {
         self.replace_runs(newer.iter().chain(new).chain(older).cloned().collect());
     }
 
+    /// Replaces a run with the durable result of a repair. Earlier lookups are void, since values may have moved.
+    pub(crate) fn repaired(&mut self, old: &Rc<Run>, new: &[Rc<Run>]) {
+        self.merged(std::slice::from_ref(old), new);
+        self.known = PrefetchCache::default();
+        self.generation.flushes += 1;
+    }
+
     /// Sets the runs to those that the manifest has now, and retires the files that they no longer use.
     fn replace_runs(&mut self, runs: Rc<[Rc<Run>]>) {
         let used: BTreeSet<u64> =

@@ -115,7 +115,7 @@ impl From<&ShardRecord> for ShardSummary {
                 configuration_bytes: configuration.len() as u64,
                 machine_bytes: machine.len() as u64,
             },
-            MetaLocation::File(file) => CheckpointSummary::File {
+            MetaLocation::File(file, _) => CheckpointSummary::File {
                 file: format!("{}{}-{}", crate::format::CHECKPOINT_PREFIX, record.shard.0, file.number),
                 length: file.length,
                 root: file.root,

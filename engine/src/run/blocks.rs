@@ -161,7 +161,14 @@ impl Blocks {
 
     /// The run's first key; empty if it has none.
     pub(super) fn first_key(&self) -> Vec<u8> {
-        self.groups.first().map_or(Vec::new(), |group| [self.prefix(group), self.own(0, 0)].concat())
+        self.separator(0).unwrap_or_default()
+    }
+
+    /// The lowest key that a block may hold; `None` after the last block.
+    pub(super) fn separator(&self, block: u32) -> Option<Vec<u8>> {
+        let group = block as usize / GROUP;
+        (block < self.count())
+            .then(|| [self.prefix(&self.groups[group]), self.own(group, block as usize)].concat())
     }
 
     /// The separator at which a block starts.

@@ -48,7 +48,8 @@ impl RunExport {
     pub(crate) fn new(run: &Rc<RunFile>, placement: Placement) -> Option<Self> {
         let is_portable =
             run.footer.format == RunFormat::Compressed && run.inlines_up_to(INLINE_DATA_BYTES_MAX);
-        is_portable.then(|| Self {
+        // A copy includes the bytes outside the slices, and bad ones would fail it.
+        (is_portable && !run.is_flawed()).then(|| Self {
             run: run.clone(),
             placement,
             position: 0,

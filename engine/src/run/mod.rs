@@ -41,6 +41,7 @@ mod cleared;
 mod codec;
 mod copy;
 mod cursor;
+mod damage;
 mod envelope;
 mod filter;
 mod footer;
@@ -64,6 +65,7 @@ pub(crate) use block::HAS_DEADLINE;
 pub(crate) use caches::RunCaches;
 pub(crate) use cleared::DeletedItems;
 pub(crate) use copy::{RunExport, RunImport};
+pub(crate) use damage::decode_key_filter;
 #[cfg(test)]
 pub(crate) use envelope::RUN_HEADER_BYTES;
 pub(crate) use envelope::{BlockKind, RUN_MAGIC};
@@ -81,6 +83,7 @@ use blocks::{Blocks, BlocksDecoder};
 use caches::FilterLease;
 use cleared::ClearedBlocks;
 use cursor::FileCursor;
+use damage::FileHealth;
 use envelope::{content_seed, fold};
 use filter::Filter;
 use footer::Footer;
@@ -233,6 +236,7 @@ pub(crate) struct RunFile {
     retired: Cell<bool>,
     /// True if a merge has found corruption in this run.
     damaged: Cell<bool>,
+    health: FileHealth,
     sample: RefCell<Option<Sample>>,
 }
 
@@ -311,6 +315,7 @@ impl RunFile {
             opened,
             retired,
             damaged,
+            health: FileHealth::default(),
             sample: RefCell::new(None),
             reading: RefCell::default(),
             cleared: ClearedBlocks::default(),
@@ -413,6 +418,7 @@ impl RunFile {
     }
 
     async fn read_block(&self, block: u32) -> Result<Bytes, ReadError> {
+        self.check_not_lost(block)?;
         self.count_miss(block);
         if let Some(bytes) = self.read_through_window(block).await {
             return Ok(bytes);
@@ -527,9 +533,9 @@ impl RunFile {
         self.damaged.replace(false)
     }
 
-    /// Whether a merge could not read this run.
+    /// Whether a merge cannot read this run.
     pub(crate) fn is_corrupt(&self) -> bool {
-        self.damaged.get()
+        self.damaged.get() || self.has_bad_blocks()
     }
 
     /// Marks the run as replaced in the manifest. Its file is deleted with its last reference.

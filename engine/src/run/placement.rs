@@ -8,6 +8,11 @@ use krita_runtime::ByteReader;
 use super::{Run, RunFile, RunRecord, Slice};
 use crate::format::{DiskFields as _, length_u32, put_string};
 use crate::range::KeyRange;
+use crate::types::Index;
+
+/// The flags of an encoded placement.
+const CONTINUES_RUN: u8 = 1;
+const HAS_SINCE: u8 = 2;
 
 /// What the manifest records of a run's file.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -23,6 +28,8 @@ pub(crate) struct Placement {
     pub(crate) continues_run: bool,
     /// The ranges of the file's slices; empty if the file is whole.
     pub(crate) ranges: Vec<KeyRange>,
+    /// See [`RunFile::since`]. Only the manifest has it, from the frame after the one that publishes the file.
+    pub(crate) since: Option<Index>,
 }
 
 impl Placement {
@@ -31,7 +38,8 @@ impl Placement {
     }
 
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
-        out.push(self.continues_run.into());
+        out.push(u8::from(self.continues_run) | self.since.map_or(0, |_| HAS_SINCE));
+        out.extend(self.since.iter().flat_map(|since| since.0.to_le_bytes()));
         out.extend_from_slice(&length_u32(self.ranges.len()).to_le_bytes());
         for range in &self.ranges {
             put_string(out, &range.start);
@@ -40,13 +48,15 @@ impl Placement {
     }
 
     pub(crate) fn decode(reader: &mut ByteReader<'_>) -> Option<Self> {
-        let continues_run = reader.u8().filter(|flags| *flags <= 1)? == 1;
+        let flags = reader.u8().filter(|flags| *flags <= CONTINUES_RUN | HAS_SINCE)?;
+        let continues_run = flags & CONTINUES_RUN != 0;
+        let since = if flags & HAS_SINCE == 0 { None } else { Some(Index(reader.u64()?)) };
         let ranges = (0..reader.u32()?).map(|_| {
             let start = Bytes::copy_from_slice(reader.string()?);
             let end = Some(Bytes::copy_from_slice(reader.string()?)).filter(|end| !end.is_empty());
             Some(KeyRange { start, end }).filter(|range| !range.forward().is_empty())
         });
-        Some(Self { continues_run, ranges: ranges.collect::<Option<_>>()? })
+        Some(Self { continues_run, since, ranges: ranges.collect::<Option<_>>()? })
     }
 
     /// The slices of a file with this placement; `None` if a range is outside the file.
@@ -66,7 +76,7 @@ impl Run {
         self.files().iter().enumerate().map(move |(position, file)| {
             let own = partial.iter().filter(|slice| Rc::ptr_eq(slice.file(), file));
             let ranges = own.map(|slice| slice.range().clone()).collect();
-            (file, Placement { continues_run: position > 0, ranges })
+            (file, Placement { continues_run: position > 0, ranges, since: None })
         })
     }
 }
@@ -74,7 +84,12 @@ impl Run {
 /// Describes runs for the manifest.
 pub(crate) fn records<'a>(runs: impl IntoIterator<Item = &'a Rc<Run>>) -> Vec<PlacedFile> {
     let files = runs.into_iter().flat_map(|run| run.placements());
-    files.map(|(file, placement)| PlacedFile { file: file.record, placement }).collect()
+    files
+        .map(|(file, placement)| PlacedFile {
+            file: file.record,
+            placement: Placement { since: file.since(), ..placement },
+        })
+        .collect()
 }
 
 /// The inverse of [`records`], given the opened files in the same order. `None` if the placements do not fit them.
@@ -84,6 +99,7 @@ pub(crate) fn assemble(records: &[PlacedFile], files: Vec<Rc<RunFile>>) -> Optio
         if !placement.continues_run {
             runs.push(Vec::new());
         }
+        file.restore_since(placement.since);
         runs.last_mut()?.extend(placement.slices(file)?);
     }
     runs.into_iter().map(Run::new).collect()

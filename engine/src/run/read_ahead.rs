@@ -80,6 +80,7 @@ impl ReadAhead {
         {
             return Ok(bytes);
         }
+        self.run.check_not_lost(block)?;
         // A page's own buffer is lost when the page ends, whereas the next page finds the window again.
         let is_page = self.purpose == Use::Scan && self.direction == Direction::Forward;
         if is_page {
@@ -115,6 +116,8 @@ impl ReadAhead {
                 }
                 Direction::Backward => (first > self.limit).then(|| first - 1),
             };
+            // A bad sector would fail the whole read.
+            let neighbour = neighbour.filter(|neighbour| !self.run.is_bad(*neighbour));
             let place = neighbour.and_then(|neighbour| Some((neighbour, self.run.blocks.place(neighbour)?)));
             match place {
                 Some((neighbour, (position, more))) if length + more <= self.read_bytes_max => {

@@ -258,7 +258,8 @@ impl Staged {
         let Some(Writing { writer, identity, is_cut, .. }) = self.writing.take() else { return Ok(()) };
         let previous = self.runs[self.copies..].last().and_then(NewRun::run);
         let continues_run = is_cut && previous.is_some_and(|run| run.space() == identity.space);
-        self.add_file(identity, writer.finish().await, &Placement { continues_run, ranges: Vec::new() }).await
+        self.add_file(identity, writer.finish().await, &Placement { continues_run, ..Placement::default() })
+            .await
     }
 
     /// Adds a file that has just been written, or deletes it.
@@ -440,7 +441,7 @@ fn check(installer: &Installer, meta: &CheckpointMeta, hard_state: &HardState) -
     let shards = installer.inner.shards.borrow();
     if let Some(state) = shards.get(&installer.shard)
         // A suspect replica's state may be corrupt, so even an older snapshot may replace it.
-        && ((meta.applied <= state.applied && state.suspect.is_none())
+        && ((meta.applied <= state.applied && state.suspect.is_none() && state.damaged.is_none())
             || hard_state.term < state.hard_state.term)
     {
         return Err(LogError::Refused(format!(

@@ -19,6 +19,7 @@ mod model;
 mod pages;
 mod pinned;
 mod points;
+mod range_repair;
 mod repair;
 mod retention;
 mod sizes;

@@ -62,6 +62,11 @@ impl Machine {
                 self.fence = self.fence.max(*epoch);
                 Outcome::Finished.alone()
             }
+            Step::Skip(_) | Step::Adopt(_) => {
+                // A skipped entry is applied as this step. The hash reveals a replica that has applied it as it was.
+                self.mix(index, 23 << 32, &[]);
+                Outcome::Finished.alone()
+            }
             Step::Tags(step) => self.apply_tag_step(step).alone(),
             Step::Expire(sweep) => self.sweep(sweep, versions),
             &Step::CheckpointLeases { after, elapsed_ms } => self.checkpoint_leases(after, elapsed_ms),

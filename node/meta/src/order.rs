@@ -15,6 +15,8 @@ use crate::{Replica as Member, Role, ShardNumber, node_of, shard_of};
 pub enum Order {
     /// Report the group's members, and change nothing.
     Look,
+    /// List the ranges with keys that no replica can read, and drop those keys if the list has this digest.
+    DropLost(u64),
     /// Change the group's membership or leader.
     Act {
         /// The index of the configuration that the action applies to. The leader rejects the action if its
@@ -36,6 +38,9 @@ impl Order {
             false => Err(Failure::invalid(format!("{number} is not a replica id of shard {}", wire.shard))),
         };
         let optional = |number: u64| if number == 0 { Ok(None) } else { id(number).map(Some) };
+        if let (Some(digest), None) = (wire.drop_lost, &wire.action) {
+            return Ok(Self::DropLost(digest));
+        }
         let action = match &wire.action {
             Some(Action::Look(_)) => return Ok(Self::Look),
             Some(Action::AddLearner(number)) => ShardAction::AddLearner(id(*number)?),
@@ -65,7 +70,10 @@ impl Order {
 pub fn to_wire(shard: ShardNumber, order: Order, timeout: Duration) -> v1::ShardOrder {
     use v1::shard_order::Action;
     let number = |id: Option<ReplicaId>| id.map_or(0, |id| id.0);
+    let timeout_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX).clamp(1, TIMEOUT_MS_MAX);
+    let empty = v1::ShardOrder { shard: shard.0, timeout_ms, ..Default::default() };
     let (configuration_index, action) = match order {
+        Order::DropLost(digest) => return v1::ShardOrder { drop_lost: Some(digest), ..empty },
         Order::Look => (0, Action::Look(v1::ShardLook {})),
         Order::Act { configuration_index, action } => {
             let action = match action {
@@ -79,8 +87,7 @@ pub fn to_wire(shard: ShardNumber, order: Order, timeout: Duration) -> v1::Shard
             (configuration_index, action)
         }
     };
-    let timeout_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX).clamp(1, TIMEOUT_MS_MAX);
-    v1::ShardOrder { shard: shard.0, configuration_index, action: Some(action), timeout_ms }
+    v1::ShardOrder { configuration_index, action: Some(action), ..empty }
 }
 
 /// Decodes a shard leader's report; `None` if a role is unknown to this version.

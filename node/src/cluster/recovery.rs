@@ -66,6 +66,11 @@ impl ShardRecovery {
         if let Some(up) = recovery.lost_nodes.iter().find(|node| is_in_contact(&self.peers, **node, now)) {
             return Err(Failure::invalid(format!("cannot declare node {up} lost: it is still up")));
         }
+        if self.replicas.inspect(shard, |it| it.lifecycle().lacks_state() && !it.lifecycle().is_suspect())
+            == Some(true)
+        {
+            return Err(Failure::invalid("cannot recover from this replica: it has its log, but no state"));
+        }
         let forced = self.replicas.with_replica(shard, |replica| force_group(replica, now, recovery, &state));
         let index = forced.ok_or_else(closed)??;
         tracing::warn!(

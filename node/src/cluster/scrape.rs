@@ -173,6 +173,11 @@ impl Scraper {
         sample.add(Id::ReplicationPauses, &[], flow.pauses());
         sample.add(Id::TasksFailing, &[], self.replicas.failing_tasks(self.runtime.now()).len() as u64);
         sample.add(Id::Repaired, &[], self.counters.values_repaired.get());
+        sample.add(Id::RangesRepaired, &[], self.counters.ranges_repaired.get());
+        sample.add(Id::RangeRepairBytes, &[], self.counters.range_repair_bytes.get());
+        let serving = self.replicas.serving();
+        let lost = serving.iter().flat_map(|it| it.replicas.values()).flat_map(|it| it.lost_ranges());
+        sample.add(Id::LostRanges, &[], lost.count() as u64);
         sample.add(Id::Divergences, &[], self.counters.divergences.get());
         for member in self.replicas.cluster().iter().flat_map(|cluster| cluster.others()) {
             let totals = self.peers.link_totals(member.number);

@@ -272,6 +272,10 @@ impl StatusReporter {
             }
             reply.problems.extend(replica.lifecycle().stop_reason().map(str::to_owned));
             reply.problems.extend(replica.suspect_problem());
+            reply.problems.extend(replica.damage_problem());
+            reply
+                .problems
+                .extend(replica.lost_ranges().map(|range| krita_proto::lost_range::problem(&range)));
             reply.problems.extend(replica.transfer().ownership_problem());
             reply.oversized_tags.extend(replica.oversized_tags(serving.cluster.state.settings()));
             if shards {
@@ -431,7 +435,8 @@ fn shard_status(core: CoreId, state: &MetaState, replica: &Replica, copies: Copi
         keys: replica.state().owned_keys_estimate(),
         last_term: status.last_term.0,
         replica_id: replica.id().0,
-        suspect: status.suspect.is_some(),
+        // Callers count every other replica as a copy.
+        suspect: status.suspect.is_some() || replica.lifecycle().lacks_state(),
         repair_source: replica.repair_source() as i32,
         copies: copies.current,
         copies_wanted: copies.wanted,

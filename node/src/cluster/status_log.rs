@@ -50,7 +50,8 @@ impl<H: CoreRequests> StatusLogger<H> {
         let mut hint = Some(&self.node.input().hint).filter(|hint| !hint.is_empty());
         while !self.lifecycle.is_ending() {
             self.runtime.sleep(SAMPLE_INTERVAL).await;
-            let status = self.status.node_status(&self.host, false).await;
+            let mut status = self.status.node_status(&self.host, false).await;
+            krita_proto::lost_range::withhold(&mut status.problems);
             self.gossip.update_vitals(&status);
             repeats = if status.state == last_state { repeats + 1 } else { 0 };
             if status.state == condition::SERVING {

@@ -96,6 +96,7 @@ impl Core {
             match applied {
                 Applied::All if replica.retry_blocked(now) => self.take_readies(now, replica, log),
                 Applied::All => return,
+                Applied::Held => return self.repair.ranges.start(replica),
                 Applied::More => self.take_readies(now, replica, log),
                 Applied::Load { from, through } => {
                     return self.replication.log_reader.load_to_apply(replica, from, through);

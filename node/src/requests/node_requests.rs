@@ -110,6 +110,7 @@ fn serve(core: &Rc<Core>, request: NodeRequest, responder: Responder) {
                         .flat_map(|list| &mut list.events)
                         .for_each(|event| event.prefix = None);
                     status.hot_keys.clear();
+                    krita_proto::lost_range::withhold(&mut status.problems);
                     status.oversized_tags.iter_mut().for_each(|tag| tag.key_prefix.clear());
                     status.slow_requests.iter_mut().for_each(|slow| slow.key.clear());
                 }

@@ -296,6 +296,10 @@ impl Core {
                 let serve = self.transfers.clone().serve(shard, *request, deadline, responder);
                 self.runtime.spawn(TaskClass::Foreground, "transfer-step", serve);
             }
+            ShardOperation::Order(krita_node_meta::order::Order::DropLost(digest)) => {
+                let execute = self.repair.ranges.clone().drop_lost(shard, digest, responder);
+                self.runtime.spawn(TaskClass::Foreground, "drop-lost", execute);
+            }
             ShardOperation::Order(order) => {
                 let execute =
                     self.replication.admin_commands.clone().execute(shard, order, deadline, responder);

@@ -2105,6 +2105,10 @@ pub struct ShardOrder {
     /// server's default.
     #[prost(uint32, tag = "8")]
     pub timeout_ms: u32,
+    /// Replaces `action`: drops the shard's unreadable keys if this equals `ShardView.lost_digest`. 0 only lists their
+    /// ranges. Since feature version 22.
+    #[prost(fixed64, optional, tag = "10")]
+    pub drop_lost: ::core::option::Option<u64>,
     #[prost(oneof = "shard_order::Action", tags = "3, 4, 5, 6, 7, 9")]
     pub action: ::core::option::Option<shard_order::Action>,
 }
@@ -2190,6 +2194,12 @@ pub struct ShardView {
     /// Not set by nodes of earlier releases.
     #[prost(message, optional, tag = "11")]
     pub statistics: ::core::option::Option<ShardStatistics>,
+    /// Only in the reply to `drop_lost`: the ranges that had unreadable keys when the command arrived.
+    #[prost(message, repeated, tag = "12")]
+    pub lost_ranges: ::prost::alloc::vec::Vec<SpaceRange>,
+    /// Identifies what the command would drop; 0 = nothing.
+    #[prost(fixed64, tag = "13")]
+    pub lost_digest: u64,
 }
 /// The size and load of a shard, measured by its leader. The leader of shard 0 uses them to split, merge and balance
 /// shards.
@@ -2678,6 +2688,20 @@ pub struct NodeStatusReply {
     /// `io_backend_reason` of `config`. Nodes of earlier releases do not set it.
     #[prost(message, optional, tag = "57")]
     pub diagnostics: ::core::option::Option<NodeDiagnostics>,
+}
+/// A range of keys in one key space of a shard.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SpaceRange {
+    #[prost(uint32, tag = "1")]
+    pub shard: u32,
+    /// 0 = the shard's data.
+    #[prost(uint32, tag = "2")]
+    pub space: u32,
+    #[prost(bytes = "bytes", tag = "3")]
+    pub start: ::prost::bytes::Bytes,
+    /// Exclusive; empty = no upper bound.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub end: ::prost::bytes::Bytes,
 }
 /// The state of continuous backup, as far as a node knows.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -5676,6 +5700,9 @@ pub struct FetchValue {
     pub key: ::prost::bytes::Bytes,
     #[prost(uint64, tag = "3")]
     pub version: u64,
+    /// Replaces `key` and `version`. Since feature version 22.
+    #[prost(message, optional, tag = "4")]
+    pub repair: ::core::option::Option<RepairRequest>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FetchValueReply {
@@ -5690,6 +5717,53 @@ pub struct FetchValueReply {
     /// This replica has that version, but its copy is also corrupt: a retry will not help.
     #[prost(bool, tag = "4")]
     pub damaged: bool,
+    #[prost(message, optional, tag = "5")]
+    pub repair: ::core::option::Option<RepairReply>,
+}
+/// From a replica with a corrupt block. An empty request only asks for the receiver's progress.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RepairRequest {
+    /// Requests the first keys of this range, from a checkpoint.
+    #[prost(message, optional, tag = "1")]
+    pub range: ::core::option::Option<SpaceRange>,
+    /// The checkpoint's log index must be within these bounds, which are inclusive.
+    #[prost(uint64, tag = "2")]
+    pub index_min: u64,
+    #[prost(uint64, tag = "3")]
+    pub index_max: u64,
+    /// A Bloom filter of the wanted keys; empty = all keys.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub filter: ::prost::bytes::Bytes,
+    /// Asks the leader to send this replica a Raft snapshot at `index_min` or later; 0 = no snapshot.
+    #[prost(uint64, tag = "5")]
+    pub snapshot_for: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RepairReply {
+    #[prost(uint64, tag = "1")]
+    pub applied_index: u64,
+    #[prost(uint64, tag = "2")]
+    pub last_index: u64,
+    /// The replica has corrupt blocks itself.
+    #[prost(bool, tag = "3")]
+    pub has_damage: bool,
+    /// The replica has been unable to apply its next entry for seconds.
+    #[prost(bool, tag = "4")]
+    pub is_stalled: bool,
+    /// Its next entry needs a block that fails its checksum and has no copy, and a checkpoint covers all earlier entries.
+    #[prost(bool, tag = "5")]
+    pub needs_lost_block: bool,
+    /// The first part of the requested range. Not set if the replica has no suitable checkpoint.
+    #[prost(message, optional, tag = "6")]
+    pub range: ::core::option::Option<SpaceRange>,
+    /// The replica cannot read `range` either.
+    #[prost(bool, tag = "7")]
+    pub is_unreadable: bool,
+    /// The log index at which `range` had exactly `items`, apart from the keys that the filter rejects.
+    #[prost(uint64, tag = "8")]
+    pub index: u64,
+    #[prost(message, repeated, tag = "9")]
+    pub items: ::prost::alloc::vec::Vec<SnapshotItem>,
 }
 /// The hash of a replica's state at an applied index.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

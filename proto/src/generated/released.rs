@@ -125,6 +125,25 @@ pub struct FailedPart {
     #[prost(message, optional, tag = "2")] pub error: Option<Error>,
 }
 convert_message!(FailedPart { part, error: optional });
+/// The released shape of [`crate::v1::FetchValue`].
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FetchValue {
+    #[prost(uint32, tag = "1")] pub shard: u32,
+    #[prost(bytes = "bytes", tag = "2")] pub key: ::prost::bytes::Bytes,
+    #[prost(uint64, tag = "3")] pub version: u64,
+}
+convert_message!(FetchValue { shard, key, version });
+frame_message!(FetchValue);
+/// The released shape of [`crate::v1::FetchValueReply`].
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FetchValueReply {
+    #[prost(bool, tag = "1")] pub found: bool,
+    #[prost(bytes = "bytes", tag = "2")] pub value: ::prost::bytes::Bytes,
+    #[prost(fixed32, tag = "3")] pub checksum: u32,
+    #[prost(bool, tag = "4")] pub damaged: bool,
+}
+convert_message!(FetchValueReply { found, value, checksum, damaged });
+frame_message!(FetchValueReply);
 /// The released shape of [`crate::v1::IndexCreate`].
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct IndexCreate {
@@ -333,6 +352,16 @@ pub struct ShardHistory {
     #[prost(message, optional, tag = "7")] pub error: Option<Error>,
 }
 convert_message!(ShardHistory { next, changes, more, clock, latest, blocking_shard, error: optional });
+/// The released shape of [`crate::v1::ShardOrder`].
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ShardOrder {
+    #[prost(uint32, tag = "1")] pub shard: u32,
+    #[prost(uint64, tag = "2")] pub configuration_index: u64,
+    #[prost(uint32, tag = "8")] pub timeout_ms: u32,
+    #[prost(oneof = "shard_order::Action", tags = "3, 4, 5, 6, 7, 9")] pub action: Option<shard_order::Action>,
+}
+convert_message!(ShardOrder { shard, configuration_index, timeout_ms, action });
+frame_message!(ShardOrder);
 /// The released shape of [`crate::v1::ShardPage`].
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ShardPage {
@@ -349,6 +378,23 @@ pub struct ShardPage {
     #[prost(message, optional, tag = "50")] pub aggregates: Option<Aggregates>,
 }
 convert_message!(ShardPage { shard, items, terms, examined_to, count, examined, used_index, stale, error: optional, report, aggregates });
+/// The released shape of [`crate::v1::ShardView`].
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ShardView {
+    #[prost(uint32, tag = "1")] pub shard: u32,
+    #[prost(uint64, tag = "2")] pub configuration_index: u64,
+    #[prost(uint64, tag = "3")] pub configuration_term: u64,
+    #[prost(message, repeated, tag = "4")] pub members: Vec<ShardMember>,
+    #[prost(uint64, tag = "5")] pub leader: u64,
+    #[prost(uint64, tag = "6")] pub term: u64,
+    #[prost(bool, tag = "7")] pub changing: bool,
+    #[prost(enumeration = "OrderOutcome", tag = "8")] pub outcome: i32,
+    #[prost(string, tag = "9")] pub reason: String,
+    #[prost(message, optional, tag = "10")] pub served_by: Option<ServedBy>,
+    #[prost(message, optional, tag = "11")] pub statistics: Option<ShardStatistics>,
+}
+convert_message!(ShardView { shard, configuration_index, configuration_term, members, leader, term, changing, outcome, reason, served_by, statistics });
+frame_message!(ShardView);
 /// The released shape of [`crate::v1::SnapshotChunk`].
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SnapshotChunk {

@@ -225,7 +225,7 @@ pub fn node(input: &[u8]) {
 pub fn node_examples() -> Vec<Vec<u8>> {
     let join = v1::MetaJoin { cluster_name: CLUSTER_NAME.to_owned(), ..Default::default() };
     let join = v1::Join { join: Some(join), ..Default::default() };
-    let fetch = v1::FetchValue { shard: 1, key: "here".into(), version: 2 };
+    let fetch = v1::FetchValue { shard: 1, key: "here".into(), version: 2, repair: None };
     let begin = v1::SnapshotBegin { shard: 1, from: 2, to: 1, term: 2, ..Default::default() };
     let read = v1::ReadHistory {
         mode: v1::HistoryMode::Fetch.into(),

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use krita_proto::v1;
+use krita_proto::released::v1;
 use krita_proto::v1::MemberRole;
 use krita_proto::v1::shard_order::Action;
 use krita_tests::data;

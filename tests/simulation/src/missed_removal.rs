@@ -6,7 +6,7 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_proto::v1;
+use krita_proto::released::v1;
 use krita_proto::v1::shard_order::Action;
 use krita_proto::v1::{MemberRole, OrderOutcome};
 use kritaclient::core::message::Request;

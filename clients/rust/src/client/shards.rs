@@ -18,6 +18,13 @@ impl Client {
         Shard::all_in(&status).map_err(|error| Error::new(ErrorCode::NotReady, error.to_string()))
     }
 
+    /// For `kritactl shard drop-lost`; see `ShardOrder.drop_lost` in the protocol.
+    #[doc(hidden)]
+    pub async fn drop_lost(&self, shard: u32, digest: u64) -> Result<krita_proto::v1::ShardView> {
+        let command = krita_proto::v1::ShardOrder { shard, drop_lost: Some(digest), ..Default::default() };
+        self.cluster.send_shard_command(command).await
+    }
+
     /// Starts a job that splits a shard, and returns the job's number. The part of the hash range that starts at
     /// `position` moves to a new shard. By default the range is split near its middle. Requires admin permission
     /// on all keys.

@@ -292,6 +292,7 @@ fn of_shard_command(order: &v1::ShardOrder) -> Described {
         Some(Action::Recover(_)) => "shard recover",
         Some(Action::AddLearner(_) | Action::Swap(_) | Action::RemoveLearner(_)) => "shard move",
         Some(Action::TransferLeader(_)) => "shard transfer-leader",
+        None if order.drop_lost.is_some_and(|digest| digest != 0) => "shard drop-lost",
         Some(Action::Look(_)) | None => return reading(changing("shard show", order.shard.to_string())),
     };
     changing(what, order.shard.to_string())

@@ -234,6 +234,12 @@ metrics! {
     ScrubPasses, Counter, "krita_scrub_passes_total", [], "Completed scrub passes, counted per log.";
     Damages, Counter, "krita_storage_damages_total", [], "Corruptions detected by scrubbing or by reads.";
     Repaired, Counter, "krita_storage_values_repaired_total", [], "Corrupt values repaired from another replica.";
+    RangesRepaired, Counter, "krita_storage_ranges_repaired_total", [],
+        "Key ranges of corrupt blocks repaired from another replica.";
+    RangeRepairBytes, Counter, "krita_storage_range_repair_bytes_total", [],
+        "Bytes sent and received for the copies of those ranges.";
+    LostRanges, Gauge, "krita_storage_lost_ranges", [],
+        "Key ranges with keys that no replica can read.";
     Divergences, Counter, "krita_storage_divergences_total", [], "Times the replicas of a shard were found to differ.";
     HistoryBytes, Gauge, "krita_history_bytes", [], "Size of the changes that this node's replicas retain for watches.";
     HistoryAge, Gauge, "krita_history_age_seconds", ["core"], "Age of the oldest changes that the core's replicas retain for watches.";

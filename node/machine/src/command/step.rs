@@ -11,7 +11,8 @@
 //!               90 and 91: see `receipt`; since feature version 16: 21 = checkpoint leases; 82: see `transfer`;
 //!               since feature version 17: 50 to 53: see `tags`; 62: see `parts`;
 //!               since feature version 18: 140 to 148: see `unique`; 150 and 151: see `transfer`; 110 = move jobs;
-//!               since feature version 22: 29: see `span`
+//!               since feature version 22: 29: see `span`;
+//!               23 = skip an entry, 24 = adopt a replica's state, each with a u64
 //!  10, 11 and 12:
 //!      1     8  the version, not 0; then 10 continues like commit and 11 like decide, eight bytes further on
 //!  prepare, commit, abort, decide, settle, freeze, prepare with ranges:
@@ -82,6 +83,8 @@ const EXPIRE: u8 = 20;
 const CHECKPOINT_LEASES: u8 = 21;
 const QUEUE: u8 = 110;
 const FENCE: u8 = 22;
+const SKIP: u8 = 23;
+const ADOPT: u8 = 24;
 
 const VERSION_BYTES: usize = 8;
 
@@ -317,6 +320,12 @@ pub enum Step {
     Fence(u64),
     /// Stands for a write that deletes adjacent keys; see [`span`]. Belongs to no transaction.
     DeleteSpan(Span),
+    /// Makes the earlier entry with this index a no-op, because no replica can read its keys. The replicas act on this
+    /// step and on the next, not the machine. Since feature version 22.
+    Skip(u64),
+    /// Makes the state of the replica with this ID that of the shard, after it has dropped its unreadable keys. Since
+    /// feature version 22.
+    Adopt(u64),
 }
 
 impl Step {
@@ -343,6 +352,8 @@ impl Step {
             | Self::Tags(_)
             | Self::Fence(_)
             | Self::DeleteSpan(_)
+            | Self::Skip(_)
+            | Self::Adopt(_)
             | Self::Queue
             | Self::PrepareRanges { .. } => 0,
         }
@@ -384,7 +395,7 @@ impl Step {
             Self::Receipt(step) => step.fields_bytes(),
             Self::Tags(_) => tags::FIELDS_BYTES,
             Self::DeleteSpan(span) => span.fields_bytes(),
-            Self::Fence(_) => size_of::<u64>(),
+            Self::Fence(_) | Self::Skip(_) | Self::Adopt(_) => size_of::<u64>(),
             Self::Transfer(step) => step.fields_bytes(),
             Self::Expire(sweep) => sweep.encoded_bytes(),
             Self::CheckpointLeases { .. } => 8 + 4,
@@ -424,6 +435,8 @@ impl Step {
             Self::Tags(step) => step.encode(out),
             Self::DeleteSpan(span) => span.encode(out),
             Self::Queue => out.put_u8(QUEUE),
+            Self::Skip(index) => put_versioned(out, SKIP, *index),
+            Self::Adopt(replica) => put_versioned(out, ADOPT, *replica),
             Self::Fence(epoch) => {
                 out.put_u8(FENCE);
                 out.put_u64_le(*epoch);
@@ -495,6 +508,8 @@ impl Step {
             ADVANCE_CLOCK => Self::AdvanceClock(version),
             span::STEP => Self::DeleteSpan(Span::decode(reader)?),
             QUEUE => Self::Queue,
+            SKIP => Self::Skip(reader.u64("skipped index")?),
+            ADOPT => Self::Adopt(reader.u64("adopted replica")?),
             FENCE => Self::Fence(reader.u64("epoch")?),
             EXPIRE => Self::Expire(Sweep::decode(reader)?),
             CHECKPOINT_LEASES => Self::CheckpointLeases {

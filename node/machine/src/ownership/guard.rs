@@ -92,6 +92,8 @@ impl Machine {
                 | Step::Receipt(_)
                 | Step::Fence(_)
                 | Step::DeleteSpan(_)
+                | Step::Skip(_)
+                | Step::Adopt(_)
                 | Step::Tags(_),
             ) => owns_scope,
             // The positions of claims are checked when the step is applied.

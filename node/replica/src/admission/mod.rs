@@ -25,6 +25,7 @@ use krita_proto::feature::Feature;
 
 use crate::context::{Handles, ReplicaSet};
 use crate::replica::Replica;
+use crate::replica::damage::lost_failure;
 use crate::replica::proposer::Admitted;
 use crate::replication::disk_space::DiskSpaceMonitor;
 
@@ -100,6 +101,7 @@ impl Admission {
         origin.check_features(self.meta.feature())?;
         self.check_mode(replica, origin)?;
         check_ownership(replica, origin)?;
+        check_readable(replica, operations.clone())?;
         self.check_disk_space(replica, origin, operations.clone())?;
         self.check_quotas(origin)?;
         self.check_capacity(replica, origin)?;
@@ -312,6 +314,23 @@ fn check_ownership(replica: &Replica, origin: Origin<'_>) -> Result<(), Failure>
     }
     let mut gets = write.operations.iter().filter(|operation| matches!(operation.action, Action::Get));
     gets.try_for_each(|get| replica.source().owned.check_key(&get.key))
+}
+
+/// Refuses an operation that depends on a lost key, because its entry would stall the log. A blind put replaces one.
+#[inline]
+fn check_readable<'a>(replica: &Replica, mut operations: impl Operations<'a>) -> Result<(), Failure> {
+    if replica.damage.lost.is_empty() {
+        return Ok(());
+    }
+    let is_blind = |it: &KeyOperation| {
+        it.condition.is_none()
+            && (matches!(it.action, Action::Put(_))
+                || matches!(it.action, Action::PutExpiring(_, expiry) if expiry != Expiry::Keep))
+    };
+    if operations.any(|it| !is_blind(it) && replica.store().is_lost(replica.engine_shard(), &it.key)) {
+        return Err(lost_failure());
+    }
+    replica.stall_failure().map_or(Ok(()), Err)
 }
 
 /// Refuses a TTL that a later correction of log time could cut short. A lease is safe, because it also needs its whole

@@ -110,7 +110,7 @@ impl TestContext {
                             replication.group_commit.append(replica, &mut serving.logs[0], &mut ready);
                         }
                         match replica.apply() {
-                            Applied::All => {}
+                            Applied::All | Applied::Held => {}
                             Applied::More => replicas.mark_dirty(replica),
                             Applied::Load { from, through } => {
                                 replication.log_reader.load_to_apply(replica, from, through)

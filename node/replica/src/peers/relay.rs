@@ -32,7 +32,7 @@ mod tests {
 
     #[test]
     fn relayed_request_names_its_core_and_still_decodes() {
-        let request = v1::FetchValue { shard: 7, key: "key".into(), version: 3 };
+        let request = v1::FetchValue { shard: 7, key: "key".into(), version: 3, repair: None };
         let body = encode(300, &request);
         assert_eq!(core_of(&body), Some(CoreId(300)));
         assert_eq!(core_of(&request.encode_to_vec()), None);

@@ -245,7 +245,7 @@ impl DivergenceChecker {
         let own = |point: &v1::AppliedHash| {
             let replica = guard.as_ref()?.replicas.get(ShardNumber(point.shard))?;
             let known =
-                replica.state().hashes().at(point.index).filter(|_| !replica.lifecycle().is_quarantined())?;
+                replica.state().hashes().at(point.index).filter(|_| !replica.lifecycle().lacks_state())?;
             Some(v1::AppliedHash { state_hash: known, ..*point })
         };
         let hashes = request.hashes.iter().filter_map(own).collect();

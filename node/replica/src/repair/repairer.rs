@@ -3,7 +3,9 @@
 //! | Corrupt | Repair |
 //! |---|---|
 //! | a value | It is fetched from another replica and rewritten. |
-//! | a shard's state | The replica is quarantined until a snapshot replaces the state. |
+//! | a block of a run | The [`RangeRepairer`] fetches its key range from another replica. |
+//! | any other part of a run, or a checkpoint's file | It is rewritten from what the replica has. |
+//! | a run below disk format 7 | The replica is quarantined until a snapshot replaces its state. |
 //! | applied log entries | A checkpoint makes them unnecessary. |
 //! | unapplied log entries | The replica is quarantined. |
 //!
@@ -12,15 +14,16 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_engine::{CorruptionReport, Index, ReadError, ShardId, Store, value_checksum};
+use krita_engine::{Corruption, CorruptionReport, Index, ReadError, ShardId, Store, value_checksum};
 use krita_node_api::context::Lifecycle;
 use krita_node_api::responder::Responder;
-use krita_node_base::failure::Failure;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::{Runtime, TaskClass};
 
 use crate::context::ReplicaSet;
+use crate::repair::ranges::{RangeRepairer, unusable};
+use crate::replica::Replica;
 use crate::replication::read_errors::ReadErrors;
 
 /// The pause between rounds of repairs: corruption that cannot be repaired yet is reported repeatedly.
@@ -32,6 +35,7 @@ pub struct Repairer {
     lifecycle: Rc<Lifecycle>,
     replicas: Rc<ReplicaSet>,
     errors: Rc<ReadErrors>,
+    ranges: Rc<RangeRepairer>,
 }
 
 impl Repairer {
@@ -40,8 +44,9 @@ impl Repairer {
         lifecycle: Rc<Lifecycle>,
         replicas: Rc<ReplicaSet>,
         errors: Rc<ReadErrors>,
+        ranges: Rc<RangeRepairer>,
     ) -> Self {
-        Self { runtime, lifecycle, replicas, errors }
+        Self { runtime, lifecycle, replicas, errors, ranges }
     }
 
     /// Repairs the corruption in one log until the core ends.
@@ -55,15 +60,18 @@ impl Repairer {
         }
     }
 
-    /// Responds to another replica that cannot read its copy of a value.
+    /// Responds to another replica that cannot read its copy of a value or of a range.
     pub fn on_fetch_value(&self, request: v1::FetchValue, responder: Responder) {
+        if let Some(repair) = request.repair {
+            return self.ranges.serve(ShardNumber(request.shard), repair, responder);
+        }
         let shard = ShardId(request.shard);
         let store = self.replicas.inspect(ShardNumber(request.shard), |replica| {
             // Applied entries are committed, so a version identifies one value. A corrupt state must not spread.
-            (!replica.lifecycle().is_quarantined()).then(|| replica.store().clone())
+            (!replica.lifecycle().lacks_state()).then(|| replica.store().clone())
         });
         let Some(store) = store.flatten() else {
-            return responder.fail(&Failure::not_ready("this node has no usable replica of the shard"));
+            return responder.fail(&unusable());
         };
         self.runtime.spawn(TaskClass::Foreground, "fetch-value", async move {
             let mut reply = v1::FetchValueReply::default();
@@ -73,13 +81,35 @@ impl Repairer {
                 match store.value(shard, &request.key, &slot).await {
                     Ok(value) => {
                         let checksum = value_checksum(&request.key, &value);
-                        reply = v1::FetchValueReply { found: true, value, checksum, damaged: false };
+                        reply = v1::FetchValueReply { found: true, value, checksum, ..Default::default() };
                     }
                     Err(error) => reply.damaged = matches!(error, ReadError::Corruption(_)),
                 }
             }
             responder.message(&reply);
         });
+    }
+
+    async fn repair_state(&self, store: &Store, id: ShardId, corruption: &Corruption) {
+        let shard = ShardNumber(id.0);
+        if self.replicas.inspect(shard, |replica| replica.lifecycle().has_only_log) == Some(true) {
+            return;
+        }
+        if store.is_in_checkpoint_file(corruption) && self.ranges.rewrite_checkpoint(shard).await {
+            return tracing::warn!(shard = shard.0, %corruption, "replaced a corrupt checkpoint file");
+        }
+        // The mark cancels the split, whose source still has all keys.
+        let is_only_seed = |replica: &Replica| {
+            replica.group().is_alone()
+                && replica.machine().data().is_some_and(|it| it.ownership().awaits_first_range())
+        };
+        if self.replicas.inspect(shard, is_only_seed) == Some(true)
+            || !store.locate_damage(id, corruption).await
+        {
+            self.replicas.with_replica(shard, |replica| self.errors.report(replica, corruption));
+        } else if !store.damaged_ranges(id).is_empty() {
+            self.replicas.inspect(shard, |replica| self.ranges.start(replica));
+        }
     }
 
     async fn repair(&self, store: &Store, damage: CorruptionReport) {
@@ -91,8 +121,7 @@ impl Repairer {
                 }
             }
             CorruptionReport::State { shard, corruption } => {
-                self.replicas
-                    .with_replica(ShardNumber(shard.0), |replica| self.errors.report(replica, &corruption));
+                self.repair_state(store, shard, &corruption).await
             }
             CorruptionReport::Log { shard, entries, corruption } => {
                 let range = entries.map(|(first, last)| format!("{} to {}", first.0, last.0));
@@ -116,19 +145,35 @@ impl Repairer {
 
 #[cfg(test)]
 mod tests {
-    use krita_engine::Corruption;
     use krita_proto::error::ErrorCode;
 
     use super::*;
     use crate::context::testing::{self, Responses, TestContext};
+    use crate::replication::checkpointer::Checkpointer;
+    use crate::replication::snapshot_sender::SnapshotSender;
 
     async fn repairer(context: &TestContext) -> Repairer {
         context.serve(3).await;
+        let handles = context.handles();
+        let runtime = || context.runtime.clone();
+        let lifecycle = || context.lifecycle.clone();
+        let replicas = || context.replicas.clone();
+        let peers = || handles.peers.clone();
+        let checkpointer = Checkpointer::new(
+            runtime(),
+            lifecycle(),
+            replicas(),
+            handles.meta.clone(),
+            peers(),
+            context.suspects(),
+        );
+        let snapshots = SnapshotSender::new(runtime(), lifecycle(), replicas(), peers());
         Repairer::new(
             context.runtime.clone(),
             context.lifecycle.clone(),
             context.replicas.clone(),
             ReadErrors::new(&context.handles(), context.suspects()),
+            RangeRepairer::new(&handles, Rc::new(checkpointer), Rc::new(snapshots)),
         )
     }
 
@@ -150,7 +195,7 @@ mod tests {
     }
 
     fn fetch(shard: u32) -> v1::FetchValue {
-        v1::FetchValue { shard, key: "key".into(), version: 1 }
+        v1::FetchValue { shard, key: "key".into(), version: 1, repair: None }
     }
 
     #[test]

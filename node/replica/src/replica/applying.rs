@@ -5,6 +5,7 @@
 
 use krita_engine::{BULK_DELETES_MIN, Change};
 use krita_node_base::events;
+use krita_node_base::failure::Failure;
 use krita_node_base::wire::Payload;
 use krita_node_machine::command::step::Step;
 use krita_node_machine::command::{WriteCommand, is_compressed};
@@ -13,6 +14,7 @@ use krita_node_meta::replicated::decode_entry;
 use krita_raft::{Entry, EntryKind, Index, Position, Term};
 
 use crate::replica::Replica;
+use crate::replica::damage::{Stall, lost_failure, no_op};
 use crate::replica::expiry::LeaseTracker;
 use crate::replica::proposals::EntryOutcome;
 use crate::replica::read_ahead::{Fetched, ReadAhead, Wanted};
@@ -38,6 +40,8 @@ pub enum Applied {
     Load { from: Index, through: Index },
     /// The next entry needs this key state. The caller must read it from disk.
     Wait(Wanted),
+    /// The next entry waits for the repair task, which the caller must start.
+    Held,
 }
 
 /// How far a replica may apply its log, and what it has read for the next entries.
@@ -100,7 +104,10 @@ impl Replica {
         let committed = self.applier.apply_through;
         let through = self.role.as_ref().map_or(committed, |role| committed.min(role.cuts.held_after()));
         if self.applier.is_paused || !self.lifecycle.may_apply() || self.state.applied >= through {
-            return Applied::All;
+            return if self.lifecycle.has_only_log { Applied::Held } else { Applied::All };
+        }
+        if self.damage.holds(self.state.applied.next()) {
+            return Applied::Held;
         }
         let slice_end = Index((self.state.applied.0 + APPLY_SLICE as u64).min(through.0));
         let mut entries = std::mem::take(&mut self.applier.buffer);
@@ -113,7 +120,7 @@ impl Replica {
             Applied::Wait(wanted)
         } else if self.state.applied == through || self.lifecycle.is_stopped() {
             Applied::All
-        } else if self.state.applied == slice_end {
+        } else if self.state.applied == slice_end || self.damage.holds(self.state.applied.next()) {
             Applied::More
         } else {
             Applied::Load { from: self.state.applied.next(), through }
@@ -131,8 +138,12 @@ impl Replica {
                 entry.index <= self.applier.apply_through,
                 "only committed and durable entries are applied"
             );
+            if self.damage.holds(entry.index) {
+                break;
+            }
             match self.apply_entry(entry) {
                 Ok(true) => {}
+                Ok(false) if self.damage.holds(entry.index) => break,
                 Ok(false) => {
                     waits_for =
                         Some(plan_read(&mut self.applier.read_ahead, &self.state, &entries[position..]));
@@ -176,7 +187,7 @@ impl Replica {
         waits_for
     }
 
-    /// Returns false, and applies nothing, if key state must be read first.
+    /// Returns false, and applies nothing, if key state must be read first or the entry is held.
     fn apply_entry(&mut self, entry: &Entry<Payload>) -> Result<bool, String> {
         let ShardState { machine, source, deadlines, key_count, applied_term, .. } = &mut self.state;
         let (store, shard, read_ahead) = (&source.store, source.shard, &mut self.applier.read_ahead);
@@ -186,7 +197,20 @@ impl Replica {
         };
         let outcome = match (entry.kind, machine) {
             (EntryKind::Command, ShardMachine::Keys(machine)) => {
-                let command = WriteCommand::decode(payload).map_err(|error| unknown(&error))?;
+                let mut command = WriteCommand::decode(payload).map_err(|error| unknown(&error))?;
+                if self.damage.skipped == Some(entry.index) {
+                    command = no_op(entry.index, &command);
+                    // The skip is not durable yet, and another copy of the request may have been applied.
+                    if let Some(proposal) = self.proposals.take(entry.term, entry.index) {
+                        proposal.waiter.fail(Failure::unknown_outcome(lost_failure().message));
+                    }
+                }
+                if matches!(command.step(), Some(Step::Adopt(chosen)) if *chosen != self.group.id().0)
+                    && entry.index > self.damage.adopted_at
+                {
+                    self.damage.record_stall(entry.index, Stall::Superseded, source.runtime.now());
+                    return Ok(false);
+                }
                 let (command, emptied) = match command.span().map(|_| read_ahead.expansion().cloned()) {
                     None => (command, None),
                     Some(Some(expansion)) => (expansion.command, expansion.emptied),
@@ -282,6 +306,9 @@ impl Replica {
                 }
                 let version_before = source.machine_version.replace(machine.version());
                 if command.step().is_some() {
+                    if matches!(command.step(), Some(Step::Adopt(_))) {
+                        store.reject_earlier_copies(shard);
+                    }
                     source.set_ownership(Some(machine.ownership()));
                     if let Some(role) = &mut self.role {
                         role.usage.check_range(source);
@@ -352,6 +379,8 @@ fn plan_read(read_ahead: &mut ReadAhead, state: &ShardState, entries: &[Entry<Pa
     let commands = entries[1..].iter().filter(|entry| entry.kind == EntryKind::Command);
     let payloads = std::iter::once(&first).chain(commands.map(|entry| &entry.payload.0));
     let wanted = read_ahead.plan(state.store(), state.engine_shard(), payloads.clone());
+    // A bad block that only a later entry needs must not stop this one.
+    let payloads = payloads.take(if wanted.is_for_next_entry() { 1 } else { usize::MAX });
     let wanted = match state.history() {
         Some(history) => wanted.with_previous(payloads.clone(), history),
         None => wanted,

@@ -26,7 +26,7 @@ impl Replica {
         if self.lifecycle.has_provisional_mark() && self.lifecycle.is_quarantined() && !self.can_be_healed() {
             return SnapshotOffer::Rejected;
         }
-        if self.state.applied >= meta.position.index && !self.lifecycle.is_quarantined() {
+        if self.state.applied >= meta.position.index && !self.lifecycle.lacks_state() {
             return SnapshotOffer::NotNeeded;
         }
         if !self.raft_mut().snapshot_begin(now, meta) {
@@ -57,13 +57,17 @@ impl Replica {
             // Rewind the applier, because the corrupt state that was replaced may have been newer than the snapshot.
             self.applier.rewind_to(meta.position.index);
         } else {
-            assert!(meta.position.index > self.state.applied, "a snapshot never takes a replica back");
+            let lowest =
+                if self.lifecycle.has_only_log { self.state.applied } else { self.state.applied.next() };
+            assert!(meta.position.index >= lowest, "a snapshot never takes a replica back");
         }
+        self.lifecycle.has_only_log = false;
         self.proposals.abandon(
             "the replica installed a snapshot in place of the log entries, so the write's outcome is unknown",
         );
         self.state.replace(machine, meta.position);
         self.applier.skip_to(meta.position.index);
+        self.damage = Default::default();
         self.blocked.request_retry();
         self.raft_mut().snapshot_installed(now, meta);
     }

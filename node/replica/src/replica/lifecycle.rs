@@ -12,6 +12,7 @@
 //! |---|---|---|---|---|
 //! | active, also while suspect or receiving a snapshot | yes | yes | yes | yes |
 //! | quarantined | yes | yes | no | yes |
+//! | only its log could be opened | yes | yes | no | no |
 //! | replacing its state | yes | no | no | no |
 //! | stopped | no | yes | no | yes |
 //! | removing | no | no | no | yes |
@@ -28,6 +29,8 @@ use crate::replica::suspect::{SuspectMark, SuspectState};
 pub struct ReplicaLifecycle {
     phase: Phase,
     install: Install,
+    /// The state could not be opened, but the log is intact. The replica takes part in Raft, and needs a snapshot.
+    pub(crate) has_only_log: bool,
     pub suspect: SuspectState,
 }
 
@@ -65,7 +68,12 @@ struct Sender {
 impl ReplicaLifecycle {
     /// The state of a replica that was just opened, with the mark that its store holds.
     pub(super) fn new(mark: Option<SuspectMark>) -> Self {
-        Self { phase: Phase::Active, install: Install::Idle, suspect: SuspectState::new(mark) }
+        Self {
+            phase: Phase::Active,
+            install: Install::Idle,
+            has_only_log: false,
+            suspect: SuspectState::new(mark),
+        }
     }
 
     /// Whether Raft messages may be passed to the replica.
@@ -95,12 +103,22 @@ impl ReplicaLifecycle {
 
     /// Whether a checkpoint may be written. What a stopped replica has applied is still correct.
     pub(crate) fn may_checkpoint(&self) -> bool {
-        !self.is_replacing_state()
+        !self.is_replacing_state() && !self.has_only_log
     }
 
     /// Whether the store holds the state at the replica's applied index: it is neither corrupt nor being replaced.
     pub(crate) fn has_valid_state(&self) -> bool {
-        !self.is_replacing_state() && !self.is_quarantined()
+        !self.is_replacing_state() && !self.lacks_state()
+    }
+
+    /// Whether the state is corrupt or missing as a whole.
+    pub fn lacks_state(&self) -> bool {
+        self.has_only_log || self.is_quarantined()
+    }
+
+    /// Whether a repair task may work on the replica.
+    pub(crate) fn may_repair(&self) -> bool {
+        self.may_step() && !self.is_replacing_state() && !self.is_quarantined()
     }
 
     /// Why the replica has stopped permanently, if it has.
@@ -112,10 +130,12 @@ impl ReplicaLifecycle {
         }
     }
 
-    /// The error for every request, if the replica has stopped.
+    /// The error for every request, if the replica has stopped or has only its log.
     #[inline]
     pub(super) fn stopped_failure(&self) -> Option<Failure> {
-        self.stop_reason().map(Failure::unavailable)
+        self.stop_reason()
+            .or(self.has_only_log.then_some("this replica is being repaired"))
+            .map(Failure::unavailable)
     }
 
     pub fn is_stopped(&self) -> bool {

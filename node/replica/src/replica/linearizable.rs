@@ -141,7 +141,7 @@ impl Replica {
 
     /// Asks Raft to confirm a read, and serves the read once its index is applied.
     pub fn read(&mut self, now: Instant, read: PendingRead) {
-        match self.lifecycle.stopped_failure() {
+        match self.lifecycle.stopped_failure().or_else(|| self.stall_failure()) {
             Some(failure) => read.fail(failure),
             None => self.reads.confirm(&mut self.group, now, read),
         }

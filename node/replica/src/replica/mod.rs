@@ -9,6 +9,7 @@
 //! | [`ShardState`] | The state machine and the store, at the last applied entry |
 //! | [`ReplicaLifecycle`] | What the replica may do: whether it is stopped, suspect or installing a snapshot |
 //! | [`Applier`] | How far entries may be applied, and the key state that was read for them |
+//! | `Damage` | The entry that waits for a bad block, and the ranges that are lost |
 //! | [`LogWrites`] | The writes to the log that are in flight |
 //! | [`Proposals`], [`PendingReads`], [`BlockedRequests`] | Requests that wait for a commit, a quorum or a lock |
 //! | [`LeaderRole`] | What exists only while the replica leads |
@@ -26,6 +27,7 @@ use krita_runtime::Instant;
 
 use crate::replica::applying::Applier;
 use crate::replica::blocked::BlockedRequests;
+use crate::replica::damage::Damage;
 use crate::replica::group::Group;
 use crate::replica::leader::LeaderRole;
 use crate::replica::lifecycle::ReplicaLifecycle;
@@ -48,6 +50,7 @@ pub mod applying;
 mod batch_slots;
 pub mod blocked;
 pub mod cuts;
+pub(crate) mod damage;
 pub mod expiry;
 pub mod group;
 pub mod hashes;
@@ -93,6 +96,7 @@ pub struct Replica {
     state: ShardState,
     lifecycle: ReplicaLifecycle,
     applier: Applier,
+    pub(crate) damage: Damage,
     proposals: Proposals,
     /// `Some` exactly while `group` names this replica as the leader.
     role: Option<LeaderRole>,
@@ -138,6 +142,7 @@ impl Replica {
             state: ShardState::new(parts.machine, parts.source, applied, parts.shard_count),
             lifecycle: ReplicaLifecycle::new(parts.suspect_mark),
             applier: Applier::new(parts.applied),
+            damage: Damage::default(),
             proposals: Proposals::default(),
             role: None,
             transfer: TransferState::default(),

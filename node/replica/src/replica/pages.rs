@@ -48,7 +48,7 @@ pub(super) async fn reserve_page_memory(
 /// Reads a page from the scan's pinned view. Returns `None`, and releases the view, if the read fails.
 ///
 /// # Errors
-/// The view belongs to a snapshot that cannot read some of the page's key range.
+/// The view belongs to a snapshot that cannot read some of the page's key range, or the page has lost keys.
 pub(super) async fn pinned_page(
     source: &Rc<ReadSource>,
     view: &ShardView,
@@ -57,7 +57,11 @@ pub(super) async fn pinned_page(
     view.check_readable(&scan.range())?;
     let page = match view.is_misdirected(scan) {
         true => None,
-        false => page_of(source, view, scan, Effort::Bounded).await.ok(),
+        false => match page_of(source, view, scan, Effort::Bounded).await {
+            // A new view would fail too.
+            Err(PageError::Index(error @ ReadError::Lost(_))) => return Err(index_failure(&error)),
+            page => page.ok(),
+        },
     };
     let is_continuation = source.views.is_continuation(ShardNumber(source.shard.0), scan);
     if page.as_ref().is_none_or(|page| !page.more && !scan.keep) {

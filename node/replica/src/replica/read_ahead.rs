@@ -11,7 +11,7 @@
 //! A touch or a renewal copies the key's slot, so the store holds the slots of those keys for the window.
 //!
 //! Every replica must see the same state, so a read error is returned and never replaced by a default. The replica then
-//! needs a snapshot. It cannot fetch the value from a peer, which has applied the add and so overwritten it.
+//! waits for a repair. It cannot fetch the current value from a peer, which has applied the add and so overwritten it.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -273,6 +273,11 @@ impl ReadAhead {
 }
 
 impl Wanted {
+    /// Whether the next entry needs all of this, and not only a later one.
+    pub(crate) fn is_for_next_entry(&self) -> bool {
+        self.scope == Scope::NextEntry
+    }
+
     /// Reads from the disk. The replica must not apply anything meanwhile.
     pub async fn read(self, store: &Store, shard: ShardId) -> Result<Fetched, ReadError> {
         let versions = match self.scope {

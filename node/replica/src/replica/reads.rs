@@ -471,12 +471,12 @@ pub fn snapshot_ended() -> Failure {
     Failure::new(ErrorCode::SnapshotEnded, message)
 }
 
-/// The client's error for a failed read of the index. A corrupt index makes the replica step down as leader.
+/// The client's error for a failed read of the index. The read has started a repair, so a retry may succeed.
 pub fn index_failure(error: &ReadError) -> Failure {
     match error {
         ReadError::Corruption(corruption) => {
             tracing::error!(%corruption, "a read found corruption in the index");
-            Failure::unavailable("this replica's index is corrupt; another replica will take over")
+            Failure::unavailable("this replica has found a corrupt block, and is looking for a copy: retry")
         }
         ReadError::Io { .. } => {
             tracing::error!(%error, "cannot read the index");
@@ -500,6 +500,7 @@ pub fn read_failure(error: &ReadError) -> Failure {
             "a value was overwritten while it was being read, or is corrupt and cannot be fetched from another replica \
              right now",
         ),
+        ReadError::Lost(_) => super::damage::lost_failure(),
         ReadError::Closed => Failure::not_ready("the node is stopping"),
         ReadError::Io { .. } | ReadError::UnknownShard(_) | ReadError::Compacted { .. } => {
             Failure::new(ErrorCode::Internal, error.to_string())

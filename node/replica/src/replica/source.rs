@@ -45,6 +45,9 @@ const LOSSES_MAX: usize = 16;
 #[derive(Default)]
 pub struct Counters {
     pub values_repaired: Cell<u64>,
+    pub ranges_repaired: Cell<u64>,
+    /// The size of the requests for copies of ranges, and of their replies.
+    pub range_repair_bytes: Cell<u64>,
     pub divergences: Cell<u64>,
     /// How many times history was dropped because it exceeded its share of the disk.
     pub history_trims_for_space: Cell<u64>,
@@ -223,8 +226,12 @@ impl ReadSource {
     /// Requests the key's value at the slot's version from each peer in turn.
     async fn fetch(&self, key: &[u8], slot: &Slot) -> Fetched {
         let mut corrupt = 0;
-        let request =
-            v1::FetchValue { shard: self.shard.0, key: Bytes::copy_from_slice(key), version: slot.version.0 };
+        let request = v1::FetchValue {
+            shard: self.shard.0,
+            key: Bytes::copy_from_slice(key),
+            version: slot.version.0,
+            repair: None,
+        };
         let others = self.others.borrow().clone();
         for node in &others {
             let reply = self.peers.request(*node, ShardNumber(self.shard.0), &request, FETCH_TIMEOUT).await;

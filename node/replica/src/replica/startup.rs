@@ -44,7 +44,7 @@ impl Replica {
     pub fn is_replaying(&self) -> bool {
         if self.state.applied >= self.startup.log_end.index
             || self.lifecycle.is_stopped()
-            || self.lifecycle.is_quarantined()
+            || self.lifecycle.lacks_state()
         {
             return false;
         }

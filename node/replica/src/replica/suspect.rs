@@ -216,7 +216,7 @@ impl Replica {
         if is_quarantined && !self.lifecycle.suspect_mark().is_some_and(SuspectMark::is_for_read_error) {
             return Marked::AlreadyQuarantined;
         }
-        let suspicion = if is_quarantined { Suspicion::NeedsSnapshot } else { suspicion };
+        let suspicion = if self.lifecycle.lacks_state() { Suspicion::NeedsSnapshot } else { suspicion };
         tracing::error!(shard = self.shard().0, reason, "this replica is suspect: {suspicion}");
         self.leave_quorums(now, SuspectMark::new(suspicion, reason).for_loss());
         Marked::New
@@ -283,6 +283,7 @@ impl Replica {
     /// Where the replica's repair must come from, for the node's status.
     pub fn repair_source(&self) -> RepairSource {
         match self.lifecycle.suspect_mark() {
+            None if self.lifecycle.has_only_log => RepairSource::Snapshot,
             None => RepairSource::Unspecified,
             Some(_) if self.group.is_alone() => RepairSource::Backup,
             Some(mark) if mark.is_quarantined() => RepairSource::Snapshot,
@@ -326,8 +327,8 @@ impl Replica {
             false => machine.ownership().range(),
         });
         Some(format!(
-            "shard {} has no other replica to repair from, so data is lost: {}, log entries {} to {} ({}); restore the \
-             data directory from a backup, or delete it to start empty",
+            "shard {} has no other replica to repair from, so data is lost: {}, log entries {} to {} ({}); keep the \
+             data directory, which has the only copy of the other keys, and see `kritactl backup restore`",
             self.shard(),
             key_range(self.shard(), range),
             status.first,

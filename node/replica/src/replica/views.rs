@@ -225,7 +225,7 @@ impl Views {
         subtract(&mut self.pinned.borrow_mut(), Part { scan_id: scan.scan_id, shard, range: scan.part });
     }
 
-    /// Drops all views of a shard whose replica is removed.
+    /// Drops all views of a shard whose replica is removed, or whose views read a bad block.
     pub(crate) fn release_shard(&self, shard: ShardNumber) {
         self.pinned.borrow_mut().retain(|part, _| part.shard != shard);
     }

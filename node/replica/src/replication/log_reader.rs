@@ -14,6 +14,7 @@ use krita_raft::{Entry, Index, LogLoad, Term};
 use krita_runtime::{Runtime, TaskClass};
 
 use crate::context::ReplicaSet;
+use crate::replica::damage::Stall;
 use crate::replica::read_ahead::Wanted;
 use crate::replica::{Replica, raft_time};
 use crate::replication::read_errors::ReadErrors;
@@ -23,6 +24,9 @@ const LOAD_BYTES_MAX: usize = 1 << 20;
 
 /// The pause after a transient read error.
 const READ_RETRY: Duration = Duration::from_millis(200);
+
+/// The pause before an entry that waits for a bad block is tried again.
+const STALL_RETRY: Duration = Duration::from_millis(50);
 
 /// Performs the reads, and reports those that fail to [`ReadErrors`].
 pub struct LogReader {
@@ -88,6 +92,7 @@ impl LogReader {
         let (reader, store, shard) = (self.clone(), replica.store().clone(), replica.shard());
         let from = replica.applied().next();
         self.runtime.spawn(TaskClass::Foreground, "fetch-to-apply", async move {
+            let is_for_next_entry = wanted.is_for_next_entry();
             let fetched = wanted.read(&store, ShardId(shard.0)).await;
             reader.replicas.task_failures().record(
                 reader.runtime.now(),
@@ -95,8 +100,11 @@ impl LogReader {
                 Some(shard.0),
                 fetched.as_ref().err(),
             );
-            if let Err(error) = &fetched {
-                reader.back_off_if_transient(error).await;
+            let stall = fetched.as_ref().err().and_then(|error| stall_of(&store, error));
+            match (&fetched, stall) {
+                (_, Some(_)) if is_for_next_entry => reader.runtime.sleep(STALL_RETRY).await,
+                (Err(error), None) => reader.back_off_if_transient(error).await,
+                (Ok(_) | Err(_), _) => {}
             }
             reader.replicas.with_replica(shard, |replica| {
                 replica.applier_mut().resume();
@@ -108,6 +116,12 @@ impl LogReader {
                     // A snapshot is replacing the state, or has done so, and the versions are no longer needed.
                     Err(_)
                         if replica.lifecycle().is_replacing_state() || replica.applied().next() != from => {}
+                    // The store has reported the block to the repairer. The next attempts read less.
+                    Err(_) if stall.is_some() => {
+                        if let Some(stall) = stall.filter(|_| is_for_next_entry) {
+                            replica.record_stall(stall, reader.runtime.now());
+                        }
+                    }
                     Err(error) => {
                         if let Ok(failed) = error.clone().into_corruption()
                             && !reader.errors.report(replica, &failed)
@@ -221,6 +235,15 @@ impl LogReader {
             tracing::warn!(%error, "a disk read failed; retrying");
             self.runtime.sleep(READ_RETRY).await;
         }
+    }
+}
+
+/// The stall that an error causes, if it is in a block that can be repaired by its range.
+fn stall_of(store: &Store, error: &ReadError) -> Option<Stall> {
+    match error.clone().into_corruption() {
+        Ok(failed) => store.is_in_run(&failed).then_some(Stall::Damaged),
+        Err(ReadError::Lost(cause)) if cause.unreadable_bytes.is_some() => Some(Stall::Unreadable),
+        Err(error) => matches!(error, ReadError::Lost(_)).then_some(Stall::Corrupt),
     }
 }
 

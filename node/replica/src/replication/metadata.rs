@@ -70,7 +70,11 @@ impl MetadataPublisher {
     /// The term and the applied state of shard 0, if this core leads it.
     pub fn leader_state(&self) -> Option<(Term, Arc<MetaState>)> {
         let guard = self.replicas.serving();
-        let replica = guard.as_ref()?.replicas.get(META_SHARD).filter(|replica| replica.is_leader())?;
+        let replica = guard
+            .as_ref()?
+            .replicas
+            .get(META_SHARD)
+            .filter(|replica| replica.is_leader() && !replica.lifecycle().lacks_state())?;
         Some((replica.raft().term(), replica.machine().meta_state()?.clone()))
     }
 

@@ -1,5 +1,7 @@
 //! Tells a read error that passes from a bad sector, for the replicas of one core.
 //!
+//! A bad sector in a run is repaired by `repair::ranges` instead. This module gets the other errors, and outages.
+//!
 //! An error such as `EIO` does not show that data is lost, and nodes that share storage get such errors together. If
 //! each gave up its replica, the shard would be lost although all copies are intact. So the failed read is repeated:
 //!
@@ -11,13 +13,15 @@
 //!
 //! As soon as the read succeeds, a provisional mark is withdrawn. A group's only replica just keeps retrying.
 //!
+//! Below disk format 7, a corrupt run also gets a provisional mark, which the upgrade to that format withdraws.
+//!
 //! # Why withdrawing the mark is safe
 //!
 //! - A failed read changes nothing. An entry is applied only after all of its reads have succeeded, and a failed merge
 //!   or checkpoint publishes nothing. Later reads verify their checksums, so a wrong verdict returns no wrong data.
 //! - A quarantined replica keeps its term, its vote and its log. To Raft, it was a follower that lost messages.
-//! - The mark hides no other suspicion. Only a healthy replica gets it, and any report of corruption, divergence or
-//!   lost writes replaces it with an ordinary mark.
+//! - The mark hides no other suspicion. Only a healthy replica gets it, and any report of other corruption,
+//!   divergence or lost writes replaces it with an ordinary mark.
 //! - A snapshot discards acknowledged entries, so installing one makes the mark ordinary too. That is why the leader
 //!   must first have confirmed that the suspects are a minority: otherwise two followers could both discard their
 //!   logs, and neither could be healed.
@@ -81,13 +85,17 @@ impl ReadErrors {
     /// Quarantines the replica if the bytes were wrong, and repeats the read if the device failed. Returns false if the
     /// data is lost, because it is corrupt in the group's only replica.
     pub(crate) fn report(self: &Rc<Self>, replica: &mut Replica, failed: &Corruption) -> bool {
-        if failed.unreadable_bytes.is_none() {
+        let may_upgrade = may_be_repairable_after_upgrade(replica, failed);
+        if failed.unreadable_bytes.is_none() && !may_upgrade {
             return self.suspects.suspect_replica(replica, Suspicion::NeedsSnapshot, &failed.to_string());
         }
         if !replica.lifecycle().is_quarantined() && self.repeating.borrow_mut().insert(replica.id()) {
             let repeat =
                 self.clone().repeat(replica.store().clone(), replica.shard(), replica.id(), failed.clone());
             self.runtime.spawn(TaskClass::Foreground, "repeat-read", repeat);
+        }
+        if failed.unreadable_bytes.is_none() {
+            replica.mark_provisionally(raft_time(self.runtime.now()), &failed.to_string());
         }
         true
     }
@@ -97,10 +105,13 @@ impl ReadErrors {
         let began = self.runtime.now();
         // `is_for_read_error` recognizes this form after a restart.
         let reason = format!("{}: {}", failed.file.display(), failed.what);
-        let mut has_marked = false;
+        let mut has_marked = failed.unreadable_bytes.is_none();
+        let had_slices = store.has_slices();
         for attempt in (1..u32::MAX).take_while(|_| !self.lifecycle.is_ending()) {
             self.runtime.sleep(BACKOFF.delay(attempt)).await;
-            let has_passed = store.repeat_read(ShardId(shard.0), &failed).await;
+            // After the upgrade, the next read of the block starts the repair of its range.
+            let has_passed = (!had_slices && store.is_in_run(&failed))
+                || store.repeat_read(ShardId(shard.0), &failed).await;
             let continues = self.replicas.with_replica(shard, |replica| {
                 let lifecycle = replica.lifecycle();
                 let is_superseded =
@@ -135,4 +146,13 @@ impl ReadErrors {
             self.suspects.save_mark(replica);
         }
     }
+}
+
+/// Whether a healthy replica has found a bad block that only disk format 7 can repair by its range.
+fn may_be_repairable_after_upgrade(replica: &Replica, failed: &Corruption) -> bool {
+    let lifecycle = replica.lifecycle();
+    failed.file.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"run-"))
+        && !replica.store().has_slices()
+        && !replica.group().is_alone()
+        && (!lifecycle.is_suspect() || lifecycle.has_provisional_mark())
 }

@@ -427,11 +427,11 @@ fn undecodable_machine(error: ShardMachineError) -> Failure {
 }
 
 /// The installer rejects an unknown key space.
-fn space_from_wire(space: u32) -> Space {
+pub(crate) fn space_from_wire(space: u32) -> Space {
     Space(u8::try_from(space).unwrap_or(u8::MAX))
 }
 
-pub(super) fn item_from_wire(item: v1::SnapshotItem) -> SnapshotItem {
+pub(crate) fn item_from_wire(item: v1::SnapshotItem) -> SnapshotItem {
     SnapshotItem {
         space: space_from_wire(item.space),
         deadline: Deadline { at_ms: item.deadline_ms, lease_ms: item.lease_ms },

@@ -87,6 +87,11 @@ impl SnapshotSender {
         self.throttle.set(node_bytes_per_second, cores);
     }
 
+    /// Whether a snapshot is on its way to a follower.
+    pub(crate) fn is_sending(&self, shard: ShardNumber, to: ReplicaId) -> bool {
+        self.transfers.newest.borrow().get(&(shard, to)).is_some_and(|newest| !newest.is_next_urgent)
+    }
+
     /// Sends the shard's last checkpoint to a follower in the background, and reports the result to Raft.
     pub fn send(self: &Rc<Self>, replica: &Replica, to: ReplicaId) {
         let (sender, shard, store) = (self.clone(), replica.shard(), replica.store().clone());
@@ -228,7 +233,15 @@ impl SnapshotSender {
             if !self.transfers.is_newest(transfer) {
                 return Err("a newer snapshot transfer replaced it".to_owned());
             }
-            let chunk = next_chunk(&mut machine, &mut source).await.map_err(unreadable)?;
+            let chunk = next_chunk(&mut machine, &mut source).await.map_err(unreadable);
+            if chunk.is_err() {
+                // The follower ignores appends until it aborts, which a chunk out of order makes it do at once.
+                let abort = v1::SnapshotChunk { snapshot, sequence: sequence + 1, ..Default::default() };
+                drop(self.peers.request(node, shard, &abort, RETRY_PAUSE).await);
+                // The block may be lost, and each attempt sends everything before it.
+                self.runtime.sleep(RETRY_PAUSE).await;
+            }
+            let chunk = chunk?;
             let last = chunk.last;
             items_total += item_count(&chunk);
             let chunk = v1::SnapshotChunk {

@@ -84,7 +84,7 @@ impl Fixture {
             self.replication.group_commit.append(replica, log, &mut ready);
         }
         match replica.apply() {
-            Applied::All | Applied::More => {}
+            Applied::All | Applied::More | Applied::Held => {}
             Applied::Load { from, through } => {
                 self.replication.log_reader.load_to_apply(replica, from, through)
             }

@@ -246,8 +246,8 @@ pub(crate) fn fail_if_only_copy(cluster: &Cluster, log: u16, reason: &str) -> Re
         true => Ok(()),
         false => Err(NodeFailure(format!(
             "log {log} is corrupt: {reason}. As far as this node knows, no other node has a replica of {}, so that \
-             data is lost unless you restore the files from a backup. To continue without it, delete the data \
-             directory and start again",
+             data is lost unless you restore the files from a backup. Keep the data directory, which may have \
+             the only copy of other keys. To start empty, use a new one",
             alone.join(", ")
         ))),
     }

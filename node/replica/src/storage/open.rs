@@ -251,9 +251,20 @@ impl ReplicaOpener {
         let bad = |what: &str| NodeFailure(format!("the checkpoint of shard {shard} has no valid {what}"));
         let mark = recovered.suspect.as_deref();
         let mark = mark.map(|reason| SuspectMark::restored(reason, recovered.is_state_corrupt));
+        let membership = Membership::decode(&recovered.checkpoint.configuration);
+        let newest = memberships_after_applied.last().or(membership.as_ref());
+        let is_alone = newest.is_none_or(|it| it.configuration.is_sole_voter(ReplicaId(recovered.replica.0)));
+        // A sole voter must not lead without its state, because no other replica can take over.
+        let unopened = || {
+            SuspectMark::new(
+                krita_raft::Suspicion::NeedsSnapshot,
+                "a file of its checkpoint is corrupt or missing",
+            )
+        };
+        let mark = mark.or_else(|| (recovered.is_state_corrupt && is_alone).then(unopened));
+        let has_only_log = recovered.is_state_corrupt && mark.is_none();
         // The state of a quarantined replica is allowed to be corrupt, because a snapshot will replace it.
         let is_quarantined = mark.as_ref().is_some_and(SuspectMark::is_quarantined);
-        let membership = Membership::decode(&recovered.checkpoint.configuration);
         let machine = ShardMachine::decode(shard, &recovered.checkpoint.machine);
         let is_intact = !recovered.is_state_corrupt && membership.is_some() && machine.is_ok();
         let membership = match membership {
@@ -263,7 +274,7 @@ impl ReplicaOpener {
         };
         let machine = match machine {
             Ok(machine) => machine,
-            Err(_) if is_quarantined => ShardMachine::first(cluster, shard),
+            Err(_) if is_quarantined || has_only_log => ShardMachine::first(cluster, shard),
             Err(_) => return Err(bad("state machine")),
         };
         let config = raft_config(ReplicaId(recovered.replica.0), timing, self.runtime.random_u64());
@@ -298,7 +309,7 @@ impl ReplicaOpener {
         let machine_version = machine.version().into();
         let owned = Owned::new(shard, cluster.slice_count(), machine.data().map(|data| data.ownership()));
         let leases = RefCell::new(LeaseTracker::new(machine.data(), self.runtime.now()));
-        Ok(Replica::new(ReplicaParts {
+        let mut replica = Replica::new(ReplicaParts {
             shard,
             log,
             raft,
@@ -332,7 +343,9 @@ impl ReplicaOpener {
             generation: recovered.checkpoint.generation,
             suspect_mark: mark,
             shard_count: cluster.slice_count(),
-        }))
+        });
+        replica.lifecycle_mut().has_only_log = has_only_log;
+        Ok(replica)
     }
 }
 
@@ -342,7 +355,7 @@ async fn read_membership_changes(
     recovered: &RecoveredShard,
 ) -> Result<Vec<Membership>, NodeFailure> {
     let mut memberships = Vec::new();
-    if recovered.is_state_corrupt {
+    if recovered.is_state_corrupt && recovered.suspect.is_some() {
         // A snapshot replaces the log, including its membership changes.
         return Ok(memberships);
     }

@@ -169,7 +169,7 @@ impl Fixture {
             match replica.apply() {
                 Applied::All if replica.retry_blocked(now) => continue,
                 Applied::More => continue,
-                Applied::All => {}
+                Applied::All | Applied::Held => {}
                 Applied::Load { from, through } => {
                     self.replication.log_reader.load_to_apply(replica, from, through)
                 }

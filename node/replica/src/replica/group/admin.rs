@@ -283,6 +283,8 @@ impl Group {
             }
         };
         v1::ShardView {
+            lost_ranges: Vec::new(),
+            lost_digest: 0,
             shard: self.shard.0,
             configuration_index: applied.set_by.index.0,
             configuration_term: applied.set_by.term.0,

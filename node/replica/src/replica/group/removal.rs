@@ -102,7 +102,7 @@ impl Group {
     ) -> Option<v1::RemovedReplica> {
         let applied = self.raft.applied_membership();
         let id = ReplicaId(query.replica_id);
-        if lifecycle.is_removing() || lifecycle.is_quarantined() || applied.configuration.voters.is_empty() {
+        if lifecycle.is_removing() || lifecycle.lacks_state() || applied.configuration.voters.is_empty() {
             return None;
         }
         let is_removed = !applied.configuration.is_member(id)

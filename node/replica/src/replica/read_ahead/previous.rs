@@ -102,7 +102,9 @@ impl PreviousValues {
         let reads = wanted.into_iter().map(async |(key, bytes_max)| {
             match read_one(store, shard, &key, bytes_max).await {
                 Ok(stored) => Ok(Some((key, stored))),
-                Err(ReadError::Corruption(_)) => Ok(Some((key, Stored::Corrupt))),
+                // A bad block is worth waiting for until it is known to be lost.
+                Err(ReadError::Corruption(failed)) if store.is_in_run(&failed) => Err(failed.into()),
+                Err(ReadError::Corruption(_) | ReadError::Lost(_)) => Ok(Some((key, Stored::Corrupt))),
                 // The value has moved on disk. The replica will request it again.
                 Err(ReadError::Stale) => Ok(None),
                 Err(error) => Err(error),

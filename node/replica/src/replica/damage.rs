@@ -1,0 +1,152 @@
+//! What bad blocks mean for applying the log and for requests. Owned by the replica; `repair::ranges` drives it, and
+//! has the safety argument.
+
+use std::time::Duration;
+
+use krita_engine::{DamagedRange, KeyRange, Space};
+use krita_node_base::failure::Failure;
+use krita_node_machine::command::WriteCommand;
+use krita_node_machine::command::step::Step;
+use krita_proto::error::ErrorCode;
+use krita_proto::lost_range::space_name;
+use krita_proto::sharding::ShardNumber;
+use krita_proto::v1;
+use krita_raft::Index;
+use krita_runtime::Instant;
+
+use crate::replica::Replica;
+
+/// A repair or a skip ends a stall sooner than this.
+const LONG_STALL: Duration = Duration::from_secs(3);
+
+/// The most lost ranges of a shard that a status or a reply lists.
+const LISTED_MAX: usize = 16;
+
+/// Why a replica cannot apply its next entry.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Stall {
+    /// The entry needs a bad block.
+    Damaged,
+    /// It needs a block that has no copy, and that the device does not read.
+    Unreadable,
+    /// It needs a block that has no copy, and that fails its checksum.
+    Corrupt,
+    /// It adopts the state of another replica.
+    Superseded,
+}
+
+/// A replica's part in the repair of its bad blocks. None of it is stored: reads find the blocks again.
+#[derive(Default)]
+pub(crate) struct Damage {
+    /// The last entry that could not be applied, why, and since when.
+    stall: Option<(Index, Stall, Instant)>,
+    /// The ranges for which the last round of repairs found that no replica has a copy.
+    pub(crate) lost: Vec<DamagedRange>,
+    /// The entry to apply as a no-op. No later one is applied while this is set.
+    pub(crate) skipped: Option<Index>,
+    /// Nothing is applied while the replica drops keys.
+    pub(crate) is_dropping: bool,
+    /// The operator has chosen this replica at this index, which overrides earlier choices.
+    pub(crate) adopted_at: Index,
+}
+
+impl Damage {
+    /// Whether the entry must wait for a repair task.
+    #[inline]
+    pub(super) fn holds(&self, index: Index) -> bool {
+        self.is_dropping
+            || self.skipped.is_some_and(|skipped| index > skipped)
+            || matches!(self.stall, Some((at, Stall::Superseded, _)) if at == index && at > self.adopted_at)
+    }
+
+    pub(super) fn record_stall(&mut self, index: Index, stall: Stall, now: Instant) {
+        let since = self.stall.filter(|(at, ..)| *at == index).map_or(now, |(.., since)| since);
+        self.stall = Some((index, stall, since));
+    }
+}
+
+/// What is applied in place of a skipped command. It has the same log time, on which promises to watches rely.
+#[cold]
+pub(super) fn no_op(index: Index, skipped: &WriteCommand) -> WriteCommand {
+    WriteCommand::of_step(skipped.log_time_ms(), Default::default(), Vec::new(), Step::Skip(index.0))
+        .expect("the step has no limits")
+}
+
+/// The error of a request that needs a lost block.
+pub(crate) fn lost_failure() -> Failure {
+    let message = "cannot read a key: its block is corrupt, and no replica has a copy; `kritactl status` shows the \
+                   lost range";
+    Failure::new(ErrorCode::Corruption, message)
+}
+
+pub(crate) fn range_to_wire(shard: ShardNumber, space: Space, keys: &KeyRange) -> v1::SpaceRange {
+    let KeyRange { start, end } = keys.clone();
+    v1::SpaceRange { shard: shard.0, space: space.0.into(), start, end: end.unwrap_or_default() }
+}
+
+impl Replica {
+    /// Why the next entry cannot be applied, if the last attempt has failed.
+    pub(crate) fn stall(&self) -> Option<Stall> {
+        self.damage.stall.filter(|(at, ..)| *at == self.applied().next()).map(|(_, stall, _)| stall)
+    }
+
+    /// Like [`Self::stall`], once it has lasted for seconds.
+    #[inline]
+    pub(crate) fn long_stall(&self) -> Option<Stall> {
+        let (.., since) = self.damage.stall?;
+        self.stall().filter(|_| self.source().runtime.now().since(since) >= LONG_STALL)
+    }
+
+    pub(crate) fn record_stall(&mut self, stall: Stall, now: Instant) {
+        self.damage.record_stall(self.applied().next(), stall, now);
+    }
+
+    /// The error for every request, if they would all wait behind an entry that needs a lost block.
+    #[inline]
+    pub(crate) fn stall_failure(&self) -> Option<Failure> {
+        matches!(self.long_stall()?, Stall::Unreadable | Stall::Corrupt).then(|| {
+            let message = "the shard cannot apply its log: an entry needs a corrupt block of which no replica has a \
+                           copy; see `kritactl status`";
+            Failure::new(ErrorCode::Corruption, message)
+        })
+    }
+
+    /// The first ranges with keys that no replica can read.
+    pub fn lost_ranges(&self) -> impl Iterator<Item = v1::SpaceRange> {
+        self.damage.lost.iter().take(LISTED_MAX).map(|it| range_to_wire(self.shard(), it.space, &it.keys))
+    }
+
+    /// A line for the node's status, if the replica has bad blocks. It names no key.
+    pub fn damage_problem(&self) -> Option<String> {
+        let shard = self.shard();
+        if self.lifecycle.has_only_log {
+            return Some(format!(
+                "shard {shard} cannot open its state, and is waiting for a snapshot; if a read error was the cause \
+                 and has passed, restart the node"
+            ));
+        }
+        let command = format!("`kritactl shard drop-lost {shard} --accept-data-loss`");
+        if self.stall() == Some(Stall::Superseded) {
+            return Some(format!(
+                "shard {shard} is waiting for a snapshot from the replica that has dropped its lost keys; if that \
+                 replica is gone for good, repeat {command}"
+            ));
+        }
+        let Some(lost) = self.damage.lost.first() else {
+            let cause = self.store().damaged_ranges(self.engine_shard()).into_iter().next()?.cause;
+            return Some(format!(
+                "shard {shard} has a bad block, and is waiting for a copy from another replica: {cause}"
+            ));
+        };
+        let effect = match self.long_stall() {
+            Some(_) => "its log needs them, so it serves no requests",
+            None => "its other keys are served",
+        };
+        Some(format!(
+            "shard {shard} has lost {} that no replica can read ({}); {effect}; drop them with {command}, and get \
+             lost keys back with `kritactl backup restore --prefix`",
+            space_name(lost.space.0.into()),
+            lost.cause
+        ))
+    }
+}
