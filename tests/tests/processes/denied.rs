@@ -7,7 +7,7 @@ use krita_tests::process::{Cluster, CommandResult, TestDirectory, run};
 use krita_tests::rest::await_token;
 
 /// The `kritactl` commands that are denied to a token whose only permissions are on some keys.
-const CONTROL: [&str; 35] = [
+const CONTROL: [&str; 36] = [
     "status",
     "slow",
     "top",
@@ -28,6 +28,7 @@ const CONTROL: [&str; 35] = [
     "shard split 1",
     "shard merge 1 --dry-run",
     "shard recover --lost 2 --dry-run",
+    "shard drop-lost 1 --accept-data-loss",
     "job list",
     "job show 1",
     "job cancel 1",

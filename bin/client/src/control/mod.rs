@@ -12,6 +12,7 @@ mod config_check;
 mod config_status;
 pub mod debug;
 mod doctor;
+mod drop_lost;
 mod events;
 mod feeds;
 mod files;
@@ -320,6 +321,8 @@ Examples:
   kritactl shard recover --lost node2 --lost node3 --dry-run
   kritactl shard recover --lost node2 --lost node3 --accept-data-loss")]
     Recover(RecoverArguments),
+    /// Delete the keys of a shard that are corrupt on all its replicas.
+    DropLost(drop_lost::Arguments),
 }
 
 /// The arguments of `shard recover`.
@@ -545,6 +548,7 @@ pub fn run(arguments: &Arguments, print: &mut Printer<'_>) -> Result {
             changes::empty(&target()?, node, changes::Emptying::Decommission, print)
         }
         Command::Node(Node::Retire(node)) => changes::retire(&target()?, node, print),
+        Command::Shard(Shard::DropLost(arguments)) => drop_lost::run(&target()?, arguments, print),
         Command::Shard(Shard::Recover(arguments)) => recover::recover(&target()?, arguments, print),
         Command::Node(Node::Recommission { node }) => changes::recommission(&target()?, node, print),
         Command::Shard(Shard::Move { shard, from, to }) => {
