@@ -18,7 +18,7 @@ use crate::{api, minimum_rust, package, planted, table};
 const LONG: (&str, &str) = ("KRITA_LONG", "1");
 
 /// The parts that run tests with [`LONG`]: a name, a description, and a filter of cargo-nextest.
-const TESTS: [(&str, &str, &str); 16] = [
+const TESTS: [(&str, &str, &str); 17] = [
     (
         "upgrade",
         "Upgrades, rollbacks and current clients with the servers of earlier releases",
@@ -67,6 +67,7 @@ const TESTS: [(&str, &str, &str); 16] = [
         "binary(clusters) & test(/^(cluster|contention|failover|full_disks|money|moves|operators)::/) \
          | binary(storage) & test(/^(compaction|inspect|model)::/) | test(/^metrics::alert_rules/)",
     ),
+    ("repair", "1,000 seeds with corruption on several replicas", "binary(clusters) & test(/^repair::/)"),
     (
         "components",
         "All cases of corruption, held scans, mass expiry, and gossip with 500 nodes",
@@ -76,7 +77,7 @@ const TESTS: [(&str, &str, &str); 16] = [
 
 /// The seeded simulations: a test program, a part of the tests' names, and the number of seeds that take one or two
 /// minutes.
-const SIMULATIONS: [(&str, &str, u64); 15] = [
+const SIMULATIONS: [(&str, &str, u64); 16] = [
     ("clusters", "cluster::", 40),
     ("clusters", "moves::replicas_move", 20),
     ("clusters", "contention::", 60),
@@ -85,6 +86,7 @@ const SIMULATIONS: [(&str, &str, u64); 15] = [
     ("clusters", "sharding::every", 60),
     ("clusters", "unique::", 100),
     ("clusters", "liveness::", 100),
+    ("clusters", "repair::", 150),
     ("clusters", "overload::", 28),
     ("clusters", "escrow::bounded", 100),
     ("clusters", "checkouts::", 30),

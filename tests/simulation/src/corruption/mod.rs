@@ -7,10 +7,12 @@
 //!
 //! - `divergence`: a replica whose state differs although its files are intact.
 //! - `read_errors`: reads that fail for a while, on several nodes.
+//! - [`repair`]: seeded runs with corruption on several replicas.
 //! - `spot`: finds and corrupts a location. `world`: the cluster and its clients. [`table`]: the golden file.
 
 mod divergence;
 mod read_errors;
+pub mod repair;
 mod spot;
 pub mod table;
 mod world;

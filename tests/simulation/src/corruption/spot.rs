@@ -12,7 +12,7 @@ use krita_runtime::BLOCK_SIZE;
 use krita_runtime::sim::{DiskControl, ReadFault};
 
 /// The directory of the only log of a node.
-const LOG: &str = "/data/log-000";
+pub(super) const LOG: &str = "/data/log-000";
 
 /// The part of a node's files that is corrupted.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]

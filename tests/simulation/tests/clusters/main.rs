@@ -34,6 +34,7 @@ mod patches;
 mod queries;
 mod queues;
 mod quotas;
+mod repair;
 mod scale;
 mod sharding;
 mod shutdown;
