@@ -135,7 +135,12 @@ impl Archive {
 
     /// The id of the cluster that has the newest window.
     pub(super) fn newest_cluster_id(&self) -> Option<&str> {
-        self.timelines.iter().rfind(|it| it.window().is_some()).map(|it| &*it.description.cluster_id)
+        self.cluster_ids().next()
+    }
+
+    /// The id of each window's cluster, newest first.
+    pub(super) fn cluster_ids(&self) -> impl Iterator<Item = &str> {
+        self.timelines.iter().rev().filter(|it| it.window().is_some()).map(|it| &*it.description.cluster_id)
     }
 
     /// The windows, oldest first.

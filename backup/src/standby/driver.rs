@@ -221,9 +221,11 @@ impl Sites for Driver<'_> {
 
     fn survey(&mut self, source_id: &str) -> Result<Option<Survey>, BackupError> {
         let own = self.setup.own;
-        let is_archived_primary =
-            self.stored.record(own).mode == ClusterMode::Primary && own.read_cluster(true)?.archive.is_some();
-        self.in_location(|location| source::survey(location, source_id, is_archived_primary))
+        let mode = self.stored.record(own).mode;
+        let own_id = hex::encode(own.cluster_id()?);
+        let demoted_id = (mode == ClusterMode::Demoted).then_some(&*own_id);
+        let is_archived_primary = mode == ClusterMode::Primary && own.read_cluster(true)?.archive.is_some();
+        self.in_location(|location| source::survey(location, source_id, demoted_id, is_archived_primary))
     }
 
     fn archived_version(&mut self, source_id: &str) -> Result<u64, BackupError> {
@@ -295,6 +297,12 @@ impl Sites for Driver<'_> {
 
     fn read_own_marker(&mut self, cluster_id: &str) -> Result<Option<Marker>, BackupError> {
         Ok(self.own_markers(cluster_id)?.iter().map(|file| file.marker).max_by_key(|marker| marker.at_ms))
+    }
+
+    fn read_foreign_markers(&mut self, cluster_id: &str) -> Result<Vec<Marker>, BackupError> {
+        let own_id = hex::encode(self.setup.own.cluster_id()?);
+        let files = self.in_location(|location| MarkerFile::list(location, cluster_id))?;
+        Ok(files.iter().filter(|file| file.promoted_id != own_id).map(|file| file.marker).collect())
     }
 
     fn retract_markers(&mut self, cluster_id: &str, last: Marker) -> Result<(), BackupError> {

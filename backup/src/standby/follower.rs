@@ -5,7 +5,6 @@
 
 use std::thread::sleep;
 
-use krita_proto::feature::Feature;
 use krita_proto::v1::ClusterMode;
 use kritaclient::Error;
 use kritaclient::blocking::Client;
@@ -13,7 +12,6 @@ use kritaclient::blocking::Client;
 use super::batches::{Batch, Batches, Position};
 use super::load::{in_chunks, load};
 use super::machine::Rollback;
-use super::machine::role::Holder;
 use super::mirror::{self, Mirror};
 use super::record::StandbyRecord;
 use super::writes::{end_watches, write_whole};
@@ -21,7 +19,6 @@ use super::{refused, source};
 use crate::BackupError;
 use crate::archive::{Archive, Recovery, Tail, leases};
 use crate::idempotency::Importer;
-use crate::steps::has_feature;
 use crate::storage::{self, Folder};
 
 /// A round also checks the standby, so one starts after this many polls even if the archive has not grown.
@@ -61,7 +58,7 @@ impl<'a> Follower<'a> {
         // Only a successful round keeps its tail, so the round after a failure reads the whole archive again.
         let polled = self.tail.take().filter(|tail| self.has_polled && !tail.is_superseded());
         self.has_polled = false;
-        let wants_load = self.wants_load()?;
+        let wants_load = self.record.progress.is_rolled_back || self.record.progress.wants_repair;
         let mut tail = match polled.filter(|_| !wants_load) {
             Some(tail) => tail,
             None => self.open()?,
@@ -122,15 +119,6 @@ impl<'a> Follower<'a> {
                 return;
             }
         }
-    }
-
-    fn wants_load(&self) -> Result<bool, Error> {
-        let progress = &self.record.progress;
-        // Before its upgrade, the standby has skipped the archived leases. That does not justify delaying a promotion.
-        let lacks_leases = !progress.has_leases
-            && progress.lease.is_some_and(|it| it.holder == Holder::Follower)
-            && has_feature(self.record.client(), Feature::StandbyLeases)?;
-        Ok(progress.is_rolled_back || progress.wants_repair || lacks_leases)
     }
 
     fn open(&mut self) -> Result<Tail, BackupError> {

@@ -7,7 +7,6 @@
 use std::sync::{Mutex, PoisonError};
 
 use bytes::Bytes;
-use krita_proto::feature::Feature;
 use krita_proto::routing::TRANSACTION_BYTES_MAX;
 use krita_proto::v1::{ClusterMode, backup_step::Step};
 use krita_toolkit::scan::ResumingScan;
@@ -27,7 +26,7 @@ use crate::restore::reconcile::{self, Counts, Policy};
 use crate::restore::sorter::{Records, Sorted, Sorter};
 use crate::restore::source::{Choice, Source};
 use crate::restore::state::{State, Times};
-use crate::steps::{has_feature, read_state};
+use crate::steps::{in_lanes, read_state};
 use crate::{BackupError, Total};
 
 /// The keys per page and shard when the cluster is scanned.
@@ -37,7 +36,6 @@ const PAGE_KEYS: u32 = 256;
 /// without unique indexes.
 pub(super) fn load(record: &mut StandbyRecord<'_>, recovery: &Recovery) -> Result<(), BackupError> {
     let client = record.client();
-    let has_leases = has_feature(client, Feature::StandbyLeases)?;
     // The files are verified first, so that a standby discards its state only for one that can be restored.
     let source = Source::open(Choice::of(recovery.clone()), RESTORE)?;
     let mut state = source.state(Bytes::new())?.with_leases();
@@ -54,12 +52,7 @@ pub(super) fn load(record: &mut StandbyRecord<'_>, recovery: &Recovery) -> Resul
         let transaction = as_transaction(differences.read()?)?;
         match transaction.filter(|_| is_serving && has_slices) {
             Some(writes) => {
-                if !writes.is_empty() || record.progress.wants_repair {
-                    // After a crash, the keys and the idempotency records may not be those of the position.
-                    record.progress.is_rolled_back = true;
-                    record.save()?;
-                    write_whole(record, &writes)?;
-                }
+                patch(record, &writes, &source)?;
                 let leases = differences.read()?.filter(|it| it.as_ref().map_or(true, is_lease));
                 in_chunks(Box::new(leases), |chunk| write_whole(record, chunk))?;
             }
@@ -71,17 +64,16 @@ pub(super) fn load(record: &mut StandbyRecord<'_>, recovery: &Recovery) -> Resul
             }
         }
     }
-    if record.mode == ClusterMode::Loading || record.progress.is_rolled_back {
+    if record.mode == ClusterMode::Loading {
         idempotency::delete_all(client, record.epoch())?;
         client.backup_step(Step::RecordSlices(source.record_slices()), 0)?;
+        Importer::new(client, record.epoch()).import(source.idempotency_records()?)?;
     }
-    Importer::new(client, record.epoch()).import(source.idempotency_records()?)?;
     record.progress.timeline = recovery.timeline_name();
     record.progress.position = Some(Position { version: recovery.point().version, skip: 0 });
     record.progress.pending = None;
     record.progress.is_rolled_back = false;
     record.progress.wants_repair = false;
-    record.progress.has_leases = has_leases;
     Ok(record.save()?)
 }
 
@@ -142,6 +134,62 @@ fn as_transaction(differences: Records<'_>) -> Result<Option<Vec<Record>>, Backu
     Ok(Some(writes))
 }
 
+/// Updates a standby that keeps serving. It reads the location first, so losing that cannot interrupt the writes.
+fn patch(record: &mut StandbyRecord<'_>, writes: &[Record], source: &Source) -> Result<(), BackupError> {
+    let client = record.client();
+    let mut wanted = Sorter::new();
+    source.idempotency_records()?.try_for_each(|it| wanted.push(it?))?;
+    let mut wanted = wanted.finish()?;
+    let (mut missing, has_surplus) = compare_records(wanted.read()?, idempotency_records(client)?.read()?)?;
+    if !writes.is_empty() || has_surplus && record.progress.wants_repair {
+        // After a crash, the keys and the idempotency records may not be those of the position.
+        record.progress.is_rolled_back = true;
+        record.save()?;
+        write_whole(record, writes)?;
+    }
+    // A surplus record would confirm a write that the primary has lost, and the nodes cannot delete single records.
+    if has_surplus && record.progress.is_rolled_back {
+        idempotency::delete_all(client, record.epoch())?;
+        missing = wanted;
+    }
+    Importer::new(client, record.epoch()).import(missing.read()?)
+}
+
+fn idempotency_records(client: &Client) -> Result<Sorted, BackupError> {
+    let sorter = Mutex::new(Sorter::new());
+    in_lanes(|lane| {
+        lane.walk(|start| {
+            let page = client.backup_step(Step::ReadRecords(start), 0)?;
+            let mut sorter = sorter.lock().unwrap_or_else(PoisonError::into_inner);
+            page.records
+                .into_iter()
+                .try_for_each(|it| sorter.push(Record::new(it.key, it.version, it.value)))?;
+            Ok(page.next)
+        })
+    })?;
+    sorter.into_inner().unwrap_or_else(PoisonError::into_inner).finish()
+}
+
+/// Returns the wanted records that are absent or different, and whether any other key is present.
+fn compare_records(wanted: Records<'_>, mut present: Records<'_>) -> Result<(Sorted, bool), BackupError> {
+    let mut missing = Sorter::new();
+    let mut has_surplus = false;
+    let mut next = present.next().transpose()?;
+    for record in wanted {
+        let record = record?;
+        let mut is_present = false;
+        while let Some(found) = next.take_if(|it| it.key <= record.key) {
+            has_surplus |= found.key != record.key;
+            is_present = found.key == record.key && found.value == record.value;
+            next = present.next().transpose()?;
+        }
+        if !is_present {
+            missing.push(record)?;
+        }
+    }
+    Ok((missing.finish()?, has_surplus || next.is_some()))
+}
+
 /// Enters the mode `Loading`. From here until the end of the load, the keys are no state of any primary.
 fn forget_position(
     record: &mut StandbyRecord<'_>,
@@ -174,4 +222,34 @@ fn differences(client: &Client, mut wanted: Sorted, source: &Source) -> Result<S
         },
     )?;
     writes.finish()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Each word is a key of one letter, and its value.
+    fn records(words: &'static str) -> Records<'static> {
+        Box::new(
+            words
+                .split_whitespace()
+                .map(|it| Ok(Record::new(Bytes::from(&it[..1]), 0, Bytes::from(&it[1..])))),
+        )
+    }
+
+    #[test]
+    fn only_a_surplus_key_requires_deleting_the_idempotency_records() {
+        for (present, expected_keys, expected_surplus) in [
+            ("b1 d1", "", false),
+            ("", "bd", false),
+            ("b2 d1", "b", false),
+            ("a1 d1", "b", true),
+            ("b1 c1 d1", "", true),
+            ("b1 e1", "d", true),
+        ] {
+            let (mut missing, has_surplus) = compare_records(records("b1 d1"), records(present)).unwrap();
+            let keys = String::from_iter(missing.read().unwrap().map(|it| char::from(it.unwrap().key[0])));
+            assert_eq!((&*keys, has_surplus), (expected_keys, expected_surplus), "{present}");
+        }
+    }
 }

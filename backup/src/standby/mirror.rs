@@ -90,10 +90,9 @@ impl<'a> Mirror<'a> {
         let indexes = record.client().list_indexes()?;
         self.is_built =
             indexes.iter().all(|index| index.is_ready || state_of(index) != Some(BuildState::Ready));
-        let unenforced =
-            indexes.iter().filter(|index| state_of(index).is_some_and(|it| it != BuildState::Ready));
-        record.progress.unenforced_indexes =
-            unenforced.take(UNENFORCED_INDEXES_MAX).map(|index| index.name.clone()).collect();
+        let unique =
+            indexes.into_iter().filter(|index| index.is_unique).map(|index| (state_of(&index), index.name));
+        record.progress.unenforced_indexes = unenforced(unique);
         self.known = Some(wanted);
         Ok(())
     }
@@ -152,6 +151,12 @@ pub(super) fn read(client: &Client) -> Result<Metadata, BackupError> {
     Metadata::read(client)?.map_err(|cause| BackupError::Denied(cause.reason().to_owned()))
 }
 
+/// The indexes that are not known to be ready on the primary. The archiver of an earlier release stores no states.
+fn unenforced(indexes: impl Iterator<Item = (Option<BuildState>, String)>) -> Vec<String> {
+    let unready = indexes.filter(|(state, _)| *state != Some(BuildState::Ready));
+    unready.map(|(_, name)| name).take(UNENFORCED_INDEXES_MAX).collect()
+}
+
 fn send(record: &mut StandbyRecord<'_>, change: Change) -> Result<(), Error> {
     let client = record.client();
     if has_feature(client, Feature::StandbyGuard)? {
@@ -161,4 +166,17 @@ fn send(record: &mut StandbyRecord<'_>, change: Change) -> Result<(), Error> {
     // The epoch does not protect this request, so check that the cluster has not been promoted.
     record.save()?;
     client.change_cluster(change).map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn index_without_an_archived_state_does_not_block_a_promotion() {
+        let indexes =
+            [(Some(BuildState::Ready), "ready"), (Some(BuildState::Failed), "failed"), (None, "unknown")];
+        let indexes = indexes.into_iter().map(|(state, name)| (state, name.to_owned()));
+        assert_eq!(unenforced(indexes), ["failed", "unknown"]);
+    }
 }

@@ -49,12 +49,14 @@ pub(super) struct Progress {
     pub(super) has_indexes: bool,
     /// The unique indexes that the primary does not enforce, so that a promotion need not either.
     pub(super) unenforced_indexes: Vec<String>,
-    /// Whether the leases were copied since the last load. The follower of an earlier release drops this field.
-    pub(super) has_leases: bool,
     /// Whether `standby repair` has requested a load.
     pub(super) wants_repair: bool,
     /// Whether the follower's service already had `--discard-data` while the cluster was a primary or was following.
     pub(super) has_leftover_flag: bool,
+    /// Set while the last follower without `--keep-running` had `--discard-data`: the time of the only demotion that
+    /// the flag covers, or 0 for none. A service manager may restart such a follower too.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) flag_used_for_ms: Option<u64>,
     /// The forced recoveries that `is_rolled_back` accounts for.
     pub(super) census: Option<Census>,
     /// Whether a recovery or an unfinished load may have left other data than at `position`. Only a load repairs that.

@@ -3,6 +3,8 @@
 //! A marker is an empty file whose name says everything. So a late write replaces no other marker, and the archiver
 //! needs neither a key nor the permission to read a file that an operator has created.
 
+use std::collections::BTreeSet;
+
 use super::machine::lineage::{Site, Survey};
 use super::machine::role::Marker;
 use super::record::StandbyRecord;
@@ -17,10 +19,11 @@ pub(super) fn address(location: &Folder) -> String {
     path.map_or_else(|| location.to_string(), |path| path.display().to_string())
 }
 
-/// `is_archived_primary` describes the cluster that is to follow.
+/// The last three arguments describe the cluster that is to follow. `demoted_id` is its id, if it is demoted.
 pub(super) fn survey(
     location: &Folder,
     source_id: &str,
+    demoted_id: Option<&str>,
     is_archived_primary: bool,
 ) -> Result<Option<Survey>, BackupError> {
     if !location.list()?.iter().any(|entry| entry.name == archive::FOLDER) {
@@ -29,15 +32,36 @@ pub(super) fn survey(
     }
     let archive = Archive::open(location)?;
     let Some(newest) = archive.latest()? else { return Ok(None) };
-    Ok(Some(Survey {
-        cluster_id: newest.cluster_id().to_owned(),
-        promoted_from: newest.metadata()?.and_then(|metadata| metadata.promoted_from),
-        end_ms: newest.point().time_ms,
-        has_source: !archive.of_cluster(source_id).windows().is_empty(),
-        is_symmetric: is_archived_primary
-            && Manifest::read(&newest.base())?.keys == 0
-            && newest.changes()?.next()?.is_none(),
-    }))
+    let mut survey = describe(&newest)?;
+    survey.has_source = archive.cluster_ids().any(|id| id == source_id);
+    survey.is_symmetric = is_archived_primary
+        && Manifest::read(&newest.base())?.keys == 0
+        && newest.changes()?.next()?.is_none();
+    if let Some(demoted_id) = demoted_id.filter(|id| !survey.is_promoted_from(id)) {
+        survey.successor = earlier_successor(location, &archive, demoted_id).map(Box::new);
+    }
+    Ok(Some(survey))
+}
+
+fn describe(recovery: &Recovery) -> Result<Survey, BackupError> {
+    Ok(Survey {
+        cluster_id: recovery.cluster_id().to_owned(),
+        promoted_from: recovery.metadata()?.and_then(|metadata| metadata.promoted_from),
+        end_ms: recovery.point().time_ms,
+        ..Survey::default()
+    })
+}
+
+/// Searches the clusters that have archived here before the newest one.
+fn earlier_successor(location: &Folder, archive: &Archive, demoted_id: &str) -> Option<Survey> {
+    let read = |id| describe(&latest_of(location, Archive::open(location)?, id)?);
+    // An old timeline whose key is gone must not prevent following the newest one.
+    let warn = |failure: &BackupError| {
+        location.observer().warn(&format!("ignoring an earlier cluster's archive in {location}: {failure}"));
+    };
+    let mut seen = BTreeSet::new();
+    let earlier = archive.cluster_ids().filter(|id| seen.insert(*id)).skip(1);
+    earlier.filter_map(|id| read(id).inspect_err(warn).ok()).find(|it| it.is_promoted_from(demoted_id))
 }
 
 /// A marker as a location stores it.

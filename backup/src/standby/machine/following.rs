@@ -242,7 +242,9 @@ impl Following {
                 role.claim(Holder::Follower, context);
                 context.location.clone_into(&mut role.progress.location);
                 self.record_flag(role);
-                let promoted_from = survey.promoted_from.as_ref().filter(|_| survey.cluster_id == source_id);
+                let mut timelines = std::iter::once(survey).chain(survey.successor.as_deref());
+                let promoted_from =
+                    timelines.find(|it| it.cluster_id == source_id).and_then(|it| it.promoted_from.as_ref());
                 Step::Fence {
                     source_id,
                     epoch: role.epoch,
@@ -253,10 +255,20 @@ impl Following {
         Ok((next, Flow::Continue))
     }
 
-    /// Lets a restarted service tell a flag that an operator has just added from one that it already had.
+    /// Lets a restarted follower tell a flag that an operator has just added from one that it already had.
     fn record_flag(&self, role: &mut Role) {
-        if self.lifetime == Lifetime::Service {
-            role.progress.has_leftover_flag = matches!(self.consent, Consent::Unbound | Consent::Discard(_));
+        let has_flag = matches!(self.consent, Consent::Unbound | Consent::Discard(_));
+        if !has_flag {
+            role.progress.flag_used_for_ms = None;
+        }
+        match self.lifetime {
+            Lifetime::Service => role.progress.has_leftover_flag = has_flag,
+            Lifetime::OneRole if has_flag => {
+                // A demoted cluster gets no further writes, so the operator can repeat an interrupted command.
+                let is_covered = role.mode == ClusterMode::Demoted && self.consent.covers(role);
+                role.progress.flag_used_for_ms = Some(if is_covered { role.as_of_ms } else { 0 });
+            }
+            Lifetime::OneRole => {}
         }
     }
 
@@ -292,7 +304,7 @@ impl Process for Following {
 
 /// A primary without keys is normally a new standby. But both sites run the service, and the real primary can be empty.
 fn reason_to_stay_primary(survey: &Survey, context: Context<'_>) -> Option<&'static str> {
-    if survey.promoted_from.as_ref().is_some_and(|it| it.cluster_id == context.cluster_id) {
+    if survey.is_promoted_from(context.cluster_id) {
         Some("this cluster is a primary, and the archive is that of its promoted standby")
     } else if survey.is_symmetric {
         Some("waiting for the archive to get a key, because either site could be the primary")
@@ -322,13 +334,7 @@ mod tests {
         let mut role = Role::default();
         let Ok((Step::CheckEmpty(mut seen), _)) = service.inspect(&role, context(0), None) else { panic!() };
         seen.is_empty = true;
-        let survey = Survey {
-            cluster_id: "east".to_owned(),
-            promoted_from: None,
-            end_ms: 0,
-            has_source: false,
-            is_symmetric: false,
-        };
+        let survey = Survey { cluster_id: "east".to_owned(), ..Survey::default() };
         let mut next_at = |now_ms| service.claim(&mut role, context(now_ms), &seen, &survey).unwrap().0;
         assert!(matches!(next_at(ARCHIVE_AGE_MS_MAX), Step::Demote(..)));
         assert_eq!(next_at(ARCHIVE_AGE_MS_MAX + 1), INSPECT);
@@ -336,6 +342,34 @@ mod tests {
         for survey in [Survey { is_symmetric: true, ..survey.clone() }, Survey { promoted_from, ..survey }] {
             assert_eq!(service.claim(&mut role, context(0), &seen, &survey).unwrap().0, INSPECT);
         }
+    }
+
+    #[test]
+    fn flag_covers_one_demotion_until_a_follower_has_run_without_it() {
+        let demote = |role: &mut Role, now_ms| {
+            role.demote(context(now_ms)).unwrap();
+            role.seal(role.epoch, now_ms).unwrap();
+        };
+        let is_armed = |role: &Role| {
+            [Lifetime::OneRole, Lifetime::Service].map(|it| Consent::Unbound.bind(role, it).covers(role))
+        };
+        let mut role = Role::default();
+        demote(&mut role, 1);
+        let plain = Following::new(OnDivergence::Refuse, Lifetime::OneRole);
+        Following { consent: Consent::Unbound.bind(&role, plain.lifetime), ..plain.clone() }
+            .record_flag(&mut role);
+        assert_eq!(is_armed(&role), [true; 2], "the command can be repeated");
+
+        role.begin_load("east".to_owned(), String::new(), 2);
+        let reached = Lineage { cluster_id: "east".to_owned(), version: 2, is_incomplete: false };
+        role.promote(reached, 2, context(3)).unwrap();
+        let mut cleared = role.clone();
+        demote(&mut role, 4);
+        assert_eq!(is_armed(&role), [false; 2]);
+
+        plain.record_flag(&mut cleared);
+        demote(&mut cleared, 4);
+        assert_eq!(is_armed(&cleared), [true; 2]);
     }
 
     #[test]

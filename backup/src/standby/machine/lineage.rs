@@ -58,7 +58,7 @@ pub(in crate::standby) struct Site<'a> {
 }
 
 /// The newest timeline of a location.
-#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+#[derive(Clone, PartialEq, Eq, Hash, Default, Debug)]
 pub(in crate::standby) struct Survey {
     pub cluster_id: String,
     pub promoted_from: Option<Lineage>,
@@ -67,6 +67,8 @@ pub(in crate::standby) struct Survey {
     pub has_source: bool,
     /// Whether the timeline has no keys, and the own cluster is an archived primary too.
     pub is_symmetric: bool,
+    /// For a demoted cluster: the last timeline of a cluster that was promoted from it, unless that is the newest.
+    pub successor: Option<Box<Survey>>,
 }
 
 pub(super) enum Choice {
@@ -100,15 +102,27 @@ impl From<OnDivergence> for Consent {
     }
 }
 
+impl Survey {
+    pub(crate) fn is_promoted_from(&self, cluster_id: &str) -> bool {
+        self.promoted_from.as_ref().is_some_and(|it| it.cluster_id == cluster_id)
+    }
+}
+
 impl Consent {
+    /// Whether `--discard-data` was given for the present data.
+    pub(super) fn covers(&self, role: &Role) -> bool {
+        *self == Self::Discard(Some(data_id(role)))
+    }
+
     /// Ties `--discard-data` to the present data, so that it does not cover a later incident.
     pub(super) fn bind(&self, role: &Role, lifetime: Lifetime) -> Self {
         if *self != Self::Unbound {
             return self.clone();
         }
         // A site that failed during a switch returns demoted, and its services start before any operator has looked.
-        let is_leftover =
-            lifetime == Lifetime::Service && (role.progress.has_leftover_flag || role.handover().is_some());
+        let is_leftover = role.is_flag_spent()
+            || lifetime == Lifetime::Service
+                && (role.progress.has_leftover_flag || role.handover().is_some());
         let qualifies = (role.is_standby() || role.progress.final_version.is_some()) && !is_leftover;
         Self::Discard(qualifies.then(|| data_id(role)))
     }
@@ -137,6 +151,12 @@ impl Site<'_> {
         if self.role.is_standby() && newest.has_source {
             return Ok(Choice::Follow(self.role.progress.source_cluster_id.clone()));
         }
+        // The new primary may have lost its disks and started empty. Then only its earlier timeline has its writes.
+        if let Some(successor) = &newest.successor
+            && matches!(self.relation(successor), Relation::Continues | Relation::Forks { .. })
+        {
+            return self.choose(successor, is_empty, consent);
+        }
         // This is a normal part of a planned switch, so no code must tempt the operator.
         if self.role.progress.successor.as_ref() == Some(&newest.cluster_id)
             && newest.end_ms <= self.role.as_of_ms
@@ -145,7 +165,7 @@ impl Site<'_> {
                 "waiting for the new primary's archiver to take a base backup".to_owned(),
             ));
         }
-        let may_discard = *consent == Consent::Discard(Some(data_id(self.role)));
+        let may_discard = consent.covers(self.role);
         let replace = format!("back up this cluster's data, and pass --replace-data {}", code());
         let advice = match relation {
             Relation::Continues => unreachable!("it is followed above"),
@@ -158,6 +178,9 @@ impl Site<'_> {
                 )));
             }
             Relation::Forks { .. } => match consent {
+                Consent::Nothing if self.role.is_flag_spent() => {
+                    format!("--discard-data was already used on this cluster; {replace}")
+                }
                 Consent::Nothing => {
                     "after a planned switch, wait for the new primary's first base backup; otherwise \
                                      back up this cluster, and add --discard-data"
@@ -172,7 +195,8 @@ impl Site<'_> {
                 format!("after a switch, wait for the new primary's first base backup; otherwise {replace}")
             }
             Relation::Unrelated => format!(
-                "it belongs to an unrelated cluster, which --discard-data does not cover; to load it, {replace}"
+                "it belongs to an unrelated cluster, which --discard-data does not cover; if the other site has \
+                 started empty, loading it would delete every key; to load it, {replace}"
             ),
         };
         refused(format!(
@@ -286,13 +310,7 @@ mod tests {
 
     fn current(cluster_id: &str, parent: Option<(&str, u64)>) -> Survey {
         let promoted_from = parent.map(lineage);
-        Survey {
-            cluster_id: cluster_id.to_owned(),
-            promoted_from,
-            end_ms: NOW_MS + 1,
-            has_source: false,
-            is_symmetric: false,
-        }
+        Survey { cluster_id: cluster_id.to_owned(), promoted_from, end_ms: NOW_MS + 1, ..Survey::default() }
     }
 
     fn west(role: &Role) -> Site<'_> {
@@ -387,6 +405,16 @@ mod tests {
         let earlier = Survey { end_ms: 1, ..current("east", None) };
         let choice = west(&role).choose(&earlier, false, &Consent::Nothing);
         assert!(matches!(choice, Ok(Choice::Wait(note)) if !note.contains("--")));
+    }
+
+    #[test]
+    fn empty_cluster_does_not_hide_the_archive_of_a_forced_successor() {
+        let role = demoted();
+        let successor = Some(Box::new(current("east", Some(("west", 15)))));
+        let newest = Survey { successor, ..current("empty", None) };
+        assert!(west(&role).choose(&newest, false, &Consent::Nothing).is_err());
+        let choice = west(&role).choose(&newest, false, &Consent::Unbound.bind(&role, Lifetime::OneRole));
+        assert!(matches!(choice, Ok(Choice::Follow(id)) if id == "east"));
     }
 
     #[test]

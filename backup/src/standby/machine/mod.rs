@@ -142,6 +142,9 @@ pub(super) trait Sites {
     /// Deletes that marker, and the own cluster's earlier ones.
     fn retract_markers(&mut self, cluster_id: &str, last: Marker) -> Result<(), BackupError>;
 
+    /// The markers that the promotions of this cluster's other standbys have written.
+    fn read_foreign_markers(&mut self, cluster_id: &str) -> Result<Vec<Marker>, BackupError>;
+
     /// Receives the messages for the operator. Using it does not count as a call.
     fn observer(&self) -> &dyn crate::Observer;
 }

@@ -12,10 +12,10 @@ use super::demotion::Demotion;
 use super::lineage::{Consent, Site};
 use super::role::{Context, DISPLACED, Holder, Marker, Role};
 use super::{Flow, Process, Rollback, Side, Sites};
-use crate::BackupError;
 use crate::archive::VERSIONS_PER_MS;
 use crate::standby::record::Lineage;
 use crate::standby::refused;
+use crate::{BackupError, format_time};
 
 /// A planned switch does not demote the primary while the standby is further behind.
 const LAG_MS_MAX: u64 = 15_000;
@@ -49,6 +49,8 @@ pub(in crate::standby) struct Promoting {
     claims: u8,
     /// The rollback for which the marker was read.
     checked: Option<Rollback>,
+    /// The promotions of the primary's other standbys.
+    foreign_markers: Vec<Marker>,
 }
 
 /// The steps in their order. Only a planned switch takes those from `CheckLocation` to `CheckOffer`, and the others
@@ -64,6 +66,7 @@ pub(super) enum Step {
         position: u64,
     },
     BuildIndexes,
+    FindOthers,
     Measure,
     /// `as_of_ms` is `None` while the standby loads.
     CheckLag {
@@ -85,6 +88,9 @@ pub(super) enum Step {
         own_version: u64,
     },
     CopyUnversioned {
+        own_version: u64,
+    },
+    FindOthersAgain {
         own_version: u64,
     },
     Review {
@@ -136,6 +142,7 @@ impl Promoting {
             final_version: None,
             claims: 0,
             checked: None,
+            foreign_markers: Vec::new(),
         }
     }
 
@@ -161,7 +168,8 @@ impl Promoting {
                 );
             }
             Step::CheckLocation { .. } => Step::BuildIndexes,
-            Step::BuildIndexes => self.await_indexes(sites).map(|()| Step::Measure)?,
+            Step::BuildIndexes => self.await_indexes(sites).map(|()| Step::FindOthers)?,
+            Step::FindOthers => self.find_others(sites).map(|()| Step::Measure)?,
             Step::Measure => sites.read(Side::Own, |role, _| {
                 self.check_standby(role)?;
                 let is_loaded = role.progress.position.is_some() && !role.progress.is_rolled_back;
@@ -199,7 +207,11 @@ impl Promoting {
                 }
             }
             Step::CopyUnversioned { own_version } => {
-                sites.copy_unversioned().map(|()| Step::Review { own_version })?
+                sites.copy_unversioned().map(|()| Step::FindOthersAgain { own_version })?
+            }
+            // An operator may have forced another standby while this switch waited for the archiver.
+            Step::FindOthersAgain { own_version } => {
+                self.find_others(sites).map(|()| Step::Review { own_version })?
             }
             Step::Review { own_version } => Step::AwaitIndexes(
                 sites.read(Side::Own, |role, context| self.review(role, context, own_version))?,
@@ -213,7 +225,10 @@ impl Promoting {
                 self.decide(plan, sites.rollback()?.is_some_and(|it| it != Rollback::Suspected))?
             }
             Step::Commit(plan) => {
-                sites.update(Side::Peer, |role, _| role.commit(&self.standby_id, plan.marker))?;
+                sites.update(Side::Peer, |role, _| {
+                    self.check_others(role)?;
+                    role.commit(&self.standby_id, plan.marker)
+                })?;
                 Step::Mark(plan)
             }
             Step::Mark(plan) => self.mark(plan, sites),
@@ -289,6 +304,24 @@ impl Promoting {
         }
     }
 
+    fn find_others(&mut self, sites: &mut impl Sites) -> Result<(), BackupError> {
+        self.foreign_markers = sites.read_foreign_markers(&self.source_id)?;
+        Ok(())
+    }
+
+    /// A forced promotion names no successor in the primary's record, so only its marker reveals a third site.
+    fn check_others(&self, primary: &Role) -> Result<(), BackupError> {
+        let Some(marker) = self.foreign_markers.iter().find(|it| primary.is_subject_to(**it)) else {
+            return Ok(());
+        };
+        refused(format!(
+            "cannot promote the standby: another one was promoted at {}; follow that cluster's location, or, if it \
+             must not be the primary, demote it and run `kritactl standby demote --undo --accept-data-loss` on the \
+             old primary",
+            format_time(marker.at_ms)
+        ))
+    }
+
     fn check_lag(
         &self,
         primary: &Role,
@@ -296,6 +329,10 @@ impl Promoting {
         as_of_ms: Option<u64>,
     ) -> Result<Step, BackupError> {
         self.check_source(context)?;
+        // The offer refuses a primary that has another successor.
+        if primary.handover().is_none() {
+            self.check_others(primary)?;
+        }
         let lag_ms = as_of_ms.map(|as_of_ms| context.now_ms.saturating_sub(as_of_ms));
         if primary.mode != ClusterMode::Primary || lag_ms.is_some_and(|lag_ms| lag_ms <= LAG_MS_MAX) {
             return Ok(Step::Demote(Demotion::Begin));
@@ -428,6 +465,7 @@ impl Promoting {
             Step::ReadMarker
                 | Step::Claim { marker: Some(_) }
                 | Step::CheckLocation { .. }
+                | Step::FindOthers
                 | Step::CatchUp { .. }
         );
         let read_rival =
@@ -446,7 +484,10 @@ impl Promoting {
         let outcome = if self.kind != Kind::Planned {
             is_about_location.then_some("if the location is lost, add --offline")
         } else if let Step::CheckCommit(_) = self.step {
-            Some("this cluster is still a standby")
+            Some(
+                "this cluster is still a standby; run the command again, or, if the old primary is lost, replace \
+                 --primary with --accept-data-loss",
+            )
         } else if matches!(self.step, Step::Promote(_) | Step::Open { .. }) {
             Some("the old primary stays read-only; if this cluster is still a standby, run the command again")
         } else if self.final_version.is_some() || matches!(self.step, Step::Demote(_)) {

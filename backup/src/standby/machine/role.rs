@@ -92,6 +92,16 @@ impl Role {
         self.promotion_version().is_none_or(|it| version > it)
     }
 
+    /// Whether a marker is neither outdated nor overruled.
+    pub(crate) fn is_subject_to(&self, marker: Marker) -> bool {
+        self.is_of_last_period(marker.version) && marker.at_ms > self.progress.overruled_ms
+    }
+
+    /// Whether a follower without `--keep-running` already had `--discard-data` before the present data existed.
+    pub(crate) fn is_flag_spent(&self) -> bool {
+        self.progress.flag_used_for_ms.is_some_and(|it| it != self.as_of_ms)
+    }
+
     /// No version from before the cluster's last promotion is higher.
     pub(crate) fn promotion_version(&self) -> Option<u64> {
         self.progress.promoted_from.as_ref().map(|it| it.version.max(self.progress.inherited_version))
@@ -173,8 +183,7 @@ impl Role {
     ///
     /// The nodes allow a backup token exactly this change, so it neither takes over nor seals the demotion.
     pub(crate) fn supersede(&mut self, marker: Marker, context: Context<'_>) -> bool {
-        let applies = self.is_of_last_period(marker.version) && marker.at_ms > self.progress.overruled_ms;
-        if !applies || self.is_standby() || self.is_replaced() {
+        if !self.is_subject_to(marker) || self.is_standby() || self.is_replaced() {
             return false;
         }
         self.progress.superseded_ms = Some(marker.at_ms);
@@ -226,7 +235,7 @@ impl Role {
     pub(crate) fn begin_load(&mut self, source_cluster_id: String, timeline: String, as_of_ms: u64) {
         assert!(self.mode != ClusterMode::Primary, "only a read-only cluster applies an archive");
         // The census is from before the load, so the next one reveals a forced recovery during the load.
-        let Progress { owner, lease, location, census, has_leftover_flag, .. } =
+        let Progress { owner, lease, location, census, has_leftover_flag, flag_used_for_ms, .. } =
             std::mem::take(&mut self.progress);
         self.progress = Progress {
             owner,
@@ -234,6 +243,7 @@ impl Role {
             location,
             census,
             has_leftover_flag,
+            flag_used_for_ms: flag_used_for_ms.and(Some(0)),
             source_cluster_id,
             timeline,
             ..Progress::default()
@@ -270,6 +280,7 @@ impl Role {
             promoted_from: Some(reached),
             inherited_version,
             has_leftover_flag: self.progress.has_leftover_flag,
+            flag_used_for_ms: self.progress.flag_used_for_ms,
             ..Progress::default()
         };
         self.take_over(context);

@@ -122,7 +122,7 @@ fn lock_survives_an_upgrade_a_split_and_an_archive_that_lacks_it() {
     let primary = Site::of(Cluster::start_empty(1, 1, 1));
     let standby = primary.beside(1, 1);
     let _locks = ["a", "b", "c", "d", "lock"].map(|key| primary.client.lock(key, TTL).unwrap());
-    let _archiver = primary.archive();
+    let archiver = primary.archive();
     drop(standby.follow(&primary, &[]));
     let lose_lock = || {
         let delete = Operation::Delete(v1::OperationDelete { key: "lock".into(), condition: None });
@@ -130,12 +130,10 @@ fn lock_survives_an_upgrade_a_split_and_an_archive_that_lacks_it() {
         standby.client.write_to_standby(operations, record_of(&standby).epoch).unwrap();
     };
 
-    // This is what the follower of an earlier release leaves behind.
+    // This is what the follower of an earlier release leaves behind. A restarted archiver stores all leases again.
     lose_lock();
-    let mut record = record_of(&standby);
-    record.revision += 1;
-    record.progress = record.progress.replace(r#""has_leases":true,"#, "");
-    standby.client.backup_step(Step::Standby(record), 0).unwrap();
+    drop(archiver);
+    let _archiver = primary.archive();
     let _follower = standby.follow(&primary, &[]);
     poll("the follower copies the lock", || standby.client.get("lock").unwrap());
 

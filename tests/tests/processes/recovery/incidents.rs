@@ -124,6 +124,40 @@ fn only_a_code_lets_an_empty_primary_replace_the_data() {
 }
 
 #[test]
+fn old_primary_loads_the_archive_of_a_successor_that_has_started_empty() {
+    let east = Site::of(Cluster::start_empty(1, 1, 1));
+    let west = east.beside(1, 1);
+    set_balances(&east, "1");
+    let services = (east.archive(), west.follow(&east, &[]));
+    west.promote_instead_of(&east).expect(OK);
+    drop(services);
+    set_balances(&west, "2");
+    drop(west.archive());
+    let empty = Site { location: west.location.clone(), ..east.beside(1, 1) };
+    let _archiver = empty.archive();
+    let _follower = east.spawn(&["standby", "follow", &west.location]);
+    poll("the old primary follows", || (mode(&east) == "following").then_some(()));
+    east.control(FORCED_PROMOTION).expect(OK);
+    assert_eq!(count_balances(&east, "2"), ACCOUNTS);
+}
+
+#[test]
+fn planned_switch_is_refused_after_a_third_site_was_forced() {
+    let east = Site::of(Cluster::start_empty(1, 1, 1));
+    let [west, north] = [(); 2].map(|()| east.beside(1, 1));
+    let _services = (east.archive(), west.follow(&east, &[]), north.follow(&east, &[]));
+    north.control(FORCED_PROMOTION).expect(OK);
+    poll("the archiver demotes the primary", || (mode(&east) == "demoted").then_some(()));
+    let refused = west.promote_instead_of(&east).expect(FAILED);
+    assert!(refused.stderr.contains("another one was promoted"), "{refused:?}");
+
+    north.control(&["standby", "demote", "--yes"]).expect(OK);
+    east.control(&[UNDO, &["--accept-data-loss"]].concat()).expect(OK);
+    west.await_catch_up();
+    west.promote_instead_of(&east).expect(OK);
+}
+
+#[test]
 fn archiver_with_a_backup_token_demotes_a_primary_that_returns() {
     let mut east = Site::of(Cluster::start_empty(1, 1, 1));
     let west = east.beside(1, 1);

@@ -46,6 +46,7 @@ enum Bug {
     NoConfirmation,
     NoRetraction,
     NoSalvage,
+    OnlyNewestTimeline,
     FlagIsNotRecorded,
 }
 
@@ -245,6 +246,12 @@ fn abandoned_promotion_leaves_no_marker() {
 fn advice_keeps_the_archive_of_a_lost_successor() {
     let bounds = Bounds { events: &[Event::LoseSite], ..ONE_SWITCH };
     assert_fixed(Bug::NoSalvage, Rule::AdviceKeepsArchivedWrites, bounds);
+}
+
+#[test]
+fn advice_keeps_the_archive_of_a_successor_that_has_started_empty() {
+    let bounds = Bounds { events: &[Event::LoseDisks], ..ONE_SWITCH };
+    assert_fixed(Bug::OnlyNewestTimeline, Rule::AdviceKeepsArchivedWrites, bounds);
 }
 
 #[test]

@@ -283,10 +283,11 @@ impl<'a> Search<'a> {
     /// The advice keeps what a lost site has archived, even if no follower runs as a service.
     fn check_salvage(&mut self, mut state: State, site: usize) -> Result<(), Rule> {
         let world = self.worlds.get(state.world);
-        if !world.sites[1 - site].is_lost() || world.forced > 0 {
+        let other = &world.sites[1 - site];
+        if !other.is_lost() || world.forced > u8::from(other.has_started_empty()) {
             return Ok(());
         }
-        let archived = world.sites[1 - site].archived();
+        let archived = other.archived();
         if let Some((remedy, _)) = remedy_at(world, site) {
             self.apply(&mut state, remedy, site);
         }
@@ -357,8 +358,9 @@ impl<'a> Search<'a> {
         for _ in 0..3 {
             let message = self.execute(state, command, site);
             let mut world = self.worlds.get(state.world).clone();
-            // After one ordinary forced promotion, the runbook's flag must suffice.
-            let is_ordinary = world.forced <= 1 && !world.is_unmarked;
+            // After one ordinary forced promotion, the runbook's flag must suffice, unless it was used before.
+            let is_ordinary =
+                world.forced <= 1 && !world.is_unmarked && !world.sites[site].role.is_flag_spent();
             let code = message.split_once("--replace-data ").filter(|_| !is_ordinary);
             command = match (command, code) {
                 (Command::Follow(_), Some((_, code))) => {

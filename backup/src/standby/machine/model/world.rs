@@ -128,9 +128,13 @@ impl Site {
         self.is_down || self.id == EMPTY
     }
 
-    /// The writes in the newest timeline of the site's location.
+    /// The writes that the site has archived before it was lost.
     pub(super) fn archived(&self) -> u8 {
-        self.timelines.last().filter(|_| !self.is_location_lost).map_or(0, |it| it.data)
+        self.timelines.first().filter(|_| !self.is_location_lost).map_or(0, |it| it.data)
+    }
+
+    pub(super) fn has_started_empty(&self) -> bool {
+        self.id == EMPTY
     }
 
     /// Whether the archiver would demote the site.
@@ -284,6 +288,12 @@ impl World {
             let has_all = other.data & !self.sites[actor.site].received == 0;
             self.require(!other.is_open && has_all, Rule::NoWriteLost);
         }
+        // No site accepts writes here and the undo is refused, so the message must name the way out.
+        if let (Job::Promote(Promoting { step: Step::CheckCommit(_), .. }), Err(failure)) =
+            (&actor.job, &flow)
+        {
+            self.require(failure.to_string().contains("--accept-data-loss"), Rule::StatusLeadsBack);
+        }
         self.check();
         flow
     }
@@ -369,8 +379,9 @@ impl Call<'_> {
         // The recovery has accepted the loss of the commit, so an undo can come before the archiver's check.
         let is_blind_undo = matches!(self.actor.job, Job::Undo(_)) && site.census == Some(Rollback::Role);
         let is_displacing = site.is_promoting && matches!(self.actor.job, Job::Follow(_));
-        let is_marked =
-            other.marker.map(|it| it.version) >= role.progress.promoted_from.as_ref().map(|it| it.version);
+        // An offline promotion cannot rely on the marker of an abandoned one, which the follower may be retracting.
+        let is_marked = !matches!(promotion, Some((Kind::Offline, _)))
+            && other.marker.map(|it| it.version) >= role.progress.promoted_from.as_ref().map(|it| it.version);
         world.require(!is_displacing, Rule::PromotionIsNotDisplaced);
         world.require(!self.actor.has_wrong_location, Rule::WrongLocationChangesNothing);
         world.forced += u8::from(is_promoted && !is_planned || is_overruled);
@@ -490,13 +501,21 @@ impl Sites for Call<'_> {
 
     fn survey(&mut self, source_id: &str) -> Result<Option<Survey>, BackupError> {
         self.once(|call| {
+            let own = &call.world.sites[call.actor.site];
+            let is_searching =
+                own.role.mode == ClusterMode::Demoted && call.bug != Some(Bug::OnlyNewestTimeline);
+            let own_id = own.id;
             let timelines = &call.location()?.timelines;
-            Ok(timelines.last().map(|newest| Survey {
-                cluster_id: newest.cluster_id.to_owned(),
-                promoted_from: newest.promoted_from.clone(),
-                end_ms: newest.end_ms,
+            let mut surveys = timelines.iter().rev().map(|timeline| Survey {
+                cluster_id: timeline.cluster_id.to_owned(),
+                promoted_from: timeline.promoted_from.clone(),
+                end_ms: timeline.end_ms,
+                ..Survey::default()
+            });
+            Ok(surveys.next().map(|newest| Survey {
                 has_source: timelines.iter().any(|it| it.cluster_id == source_id),
-                is_symmetric: false,
+                successor: surveys.find(|it| is_searching && it.is_promoted_from(own_id)).map(Box::new),
+                ..newest
             }))
         })
     }
@@ -552,6 +571,14 @@ impl Sites for Call<'_> {
         self.once(|call| {
             call.location().map(|site| site.marker = site.marker.filter(|it| it.at_ms > last.at_ms))
         })
+    }
+
+    /// The world has no third site.
+    fn read_foreign_markers(&mut self, _: &str) -> Result<Vec<Marker>, BackupError> {
+        if self.bug != Some(Bug::NoLocationCheck) {
+            self.once(|call| call.location().map(drop))?;
+        }
+        Ok(Vec::new())
     }
 
     fn observer(&self) -> &dyn Observer {
