@@ -198,9 +198,14 @@ impl<'a> Merge<'a> {
         let slices = self.inputs.iter().flat_map(|run| run.slices()).filter(is_read);
         let parts = slices.filter_map(|slice| Run::new(vec![slice.within(&keys)?]));
         for part in parts.filter(|part| part.bytes() / UNCUT_FILES_MIN >= self.file_size.0) {
+            let file = part.slices()[0].file().clone();
+            if file.is_prechecked.get() {
+                continue;
+            }
             let mut cursor =
                 MergeCursor::over_runs(&self.inner.runtime, &[part], keys.forward(), Use::Rewrite);
             while !self.inner.closed.get() && cursor.next().await?.is_some() {}
+            file.is_prechecked.set(true);
         }
         Ok(())
     }

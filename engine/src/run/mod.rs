@@ -234,6 +234,8 @@ pub(crate) struct RunFile {
     cleared: ClearedBlocks,
     opened: u32,
     retired: Cell<bool>,
+    /// Whether a merge has checked this uncut file in advance. One that takes its place need not do so again.
+    pub(crate) is_prechecked: Cell<bool>,
     /// True if a merge has found corruption in this run.
     damaged: Cell<bool>,
     health: FileHealth,
@@ -314,6 +316,7 @@ impl RunFile {
             caches,
             opened,
             retired,
+            is_prechecked: Cell::new(false),
             damaged,
             health: FileHealth::default(),
             sample: RefCell::new(None),

@@ -11,7 +11,7 @@ use krita_proto::sharding::ShardNumber;
 const KEYS_MIN: usize = 4;
 
 /// A replica applies nothing while it lists a span, so a span with many tombstones or foreign keys is logged in full.
-const PAGES_MAX: usize = 24;
+const PAGES_MAX: usize = 40;
 
 /// Whether the write consists of conditional deletes, and has no outcome to record.
 #[inline]
