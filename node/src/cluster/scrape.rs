@@ -381,7 +381,11 @@ fn sample_shards(serving: &Serving, detail: bool, sample: &mut CoreSample) {
     }
     let count = |is: fn(&Replica) -> bool| serving.replicas.values().filter(|it| is(it)).count() as u64;
     sample.add(Id::ShardsWithoutLeader, &[], count(|replica| replica.group().leader().is_none()));
-    sample.add(Id::ShardsSuspect, &[], count(|replica| replica.lifecycle().is_suspect()));
+    sample.add(
+        Id::ShardsSuspect,
+        &[],
+        count(|it| it.lifecycle().is_suspect() || it.lifecycle().lacks_state()),
+    );
     sample.add(Id::ShardsStopped, &[], count(|replica| replica.lifecycle().is_stopped()));
     sample.add(Id::RaftTerms, &[], terms);
     sample.add(Id::RaftUncommitted, &[], uncommitted);

@@ -339,7 +339,7 @@ impl StatusReporter {
             shards_suspect: serving
                 .replicas
                 .values()
-                .map(|replica| u32::from(replica.lifecycle().is_suspect()))
+                .map(|it| u32::from(it.lifecycle().is_suspect() || it.lifecycle().lacks_state()))
                 .sum(),
             ..Default::default()
         };

@@ -57,6 +57,16 @@ pub(crate) struct Sweeper {
     wake: [Notify; Queue::ALL.len()],
     /// The queues that must not be swept now, by shard.
     unavailable: RefCell<BTreeMap<(ShardNumber, Queue), Unavailable>>,
+    bypasses: RefCell<BTreeMap<(ShardNumber, Queue), Bypass>>,
+}
+
+/// Lets sweeps continue behind a due key that is lost. They do not trim the queue meanwhile, because the key may become
+/// readable again, and must then expire.
+#[derive(Clone)]
+struct Bypass {
+    lost_key: Bytes,
+    /// The items below this bound have been swept, except those of lost keys.
+    below: Bytes,
 }
 
 #[derive(Clone, Copy)]
@@ -67,6 +77,8 @@ enum Unavailable {
 
 /// The front of a queue.
 struct Front {
+    /// A due key that no replica can read.
+    lost_key: Option<Bytes>,
     /// The log time of its first item.
     first_ms: Option<u64>,
     /// The number of items that are due at the applied log time.
@@ -91,6 +103,7 @@ impl Sweeper {
             lag: Cell::default(),
             standby_at: Cell::default(),
             wake: Default::default(),
+            bypasses: RefCell::default(),
             unavailable: RefCell::default(),
         }
     }
@@ -115,7 +128,7 @@ impl Sweeper {
         let mut lag_ms = 0;
         for replica in self.replicas.serving().iter().flat_map(|serving| serving.replicas.values()) {
             for queue in Queue::ALL {
-                if self.needs_checkpoint(replica, queue, now) {
+                if self.needs_checkpoint(replica, queue, now) || self.has_bypass_ended(replica, queue) {
                     self.wake[queue as usize].notify();
                 }
                 let Some(since_ms) = replica.due_since_ms(queue, now) else { continue };
@@ -151,7 +164,9 @@ impl Sweeper {
         let serving = self.replicas.serving();
         let replicas = serving.iter().flat_map(|serving| serving.replicas.values());
         let due = replicas.filter(|replica| {
-            replica.due_since_ms(queue, now).is_some() || self.needs_checkpoint(replica, queue, now)
+            replica.due_since_ms(queue, now).is_some()
+                || self.needs_checkpoint(replica, queue, now)
+                || self.has_bypass_ended(replica, queue)
         });
         due.map(Replica::shard).filter(|shard| !unavailable.contains_key(&(*shard, queue))).collect()
     }
@@ -162,20 +177,38 @@ impl Sweeper {
             && self.meta.feature() >= Feature::LeaseClock.version()
     }
 
+    /// Whether the lost key has been dropped or repaired, so that the queue must be read from its start.
+    fn has_bypass_ended(&self, replica: &Replica, queue: Queue) -> bool {
+        let source = replica.source();
+        let bypasses = self.bypasses.borrow();
+        bypasses
+            .get(&(replica.shard(), queue))
+            .is_some_and(|it| !source.store.is_lost(source.shard, &it.lost_key))
+    }
+
     /// Runs one round on a shard.
     async fn sweep(self: &Rc<Self>, shard: ShardNumber, queue: Queue) {
         let begin = |replica: &mut Replica| {
+            if self.has_bypass_ended(replica, queue) {
+                self.bypasses.borrow_mut().remove(&(shard, queue));
+                replica.deadlines_mut().end_reading_queue(queue, Some(0));
+            }
             let from_ms = replica.deadlines_mut().begin_reading_queue(queue);
             (replica.source().clone(), from_ms, replica.machine().log_time_ms())
         };
         let Some((source, from_ms, checked_ms)) = self.replicas.with_replica(shard, begin) else {
             return;
         };
-        let Some(front) = read_front(&source, queue, from_ms, checked_ms).await else {
+        let bypass = self.bypasses.borrow().get(&(shard, queue)).cloned();
+        let start = bypass.as_ref().map_or_else(|| queue_item(from_ms, &[]), |it| it.below.clone());
+        let Some(mut front) = read_front(&source, queue, &start, checked_ms).await else {
             self.record_attempt(shard, Some("the deadlines are unreadable"));
             self.rest(shard, queue, REST_AFTER_ERROR);
             return;
         };
+        let lost_key = bypass.map(|it| it.lost_key).or(front.lost_key.take());
+        let bypass =
+            lost_key.map(|lost_key| Bypass { lost_key, below: std::mem::take(&mut front.below).max(start) });
         // Without due items, the sweep only advances log time, and the next round finds them.
         let rest = if front.is_truncated || front.items == 0 { Duration::ZERO } else { REST };
         let propose = |replica: &mut Replica, stamp: Stamp| {
@@ -205,6 +238,7 @@ impl Sweeper {
                 sweeper.record_attempt(shard, Some("the deletion did not commit"));
                 return sweeper.rest(shard, queue, REST);
             };
+            sweeper.bypasses.borrow_mut().extend(bypass.map(|it| ((shard, queue), it)));
             sweeper.record_attempt(shard, None);
             sweeper
                 .metrics
@@ -237,11 +271,10 @@ impl Sweeper {
     }
 }
 
-/// Reads the items from `from_ms` up to `checked_ms`, which must be the applied log time. `None`: a read failed.
-async fn read_front(source: &ReadSource, queue: Queue, from_ms: u64, checked_ms: u64) -> Option<Front> {
+/// Reads the items from `start` up to `checked_ms`, which must be the applied log time. `None`: a read failed.
+async fn read_front(source: &ReadSource, queue: Queue, start: &[u8], checked_ms: u64) -> Option<Front> {
     let (store, shard, as_of) = (&source.store, source.shard, AsOf::now(source));
-    let start = queue_item(from_ms, &[]);
-    let items = store.scan_space(shard, queue.space(), &start, None, ITEMS_MAX, ITEM_BYTES_MAX).await.ok()?;
+    let items = store.scan_space(shard, queue.space(), start, None, ITEMS_MAX, ITEM_BYTES_MAX).await.ok()?;
     let parsed: Vec<(u64, Bytes)> =
         items.iter().map(|(item, _)| parse_queue_item(item)).collect::<Option<_>>()?;
     let due = parsed.partition_point(|(at_ms, _)| *at_ms <= checked_ms);
@@ -250,12 +283,14 @@ async fn read_front(source: &ReadSource, queue: Queue, from_ms: u64, checked_ms:
     let mut keys: Vec<&[u8]> = parsed[..due].iter().map(|(_, key)| &key[..]).collect();
     keys.sort_unstable();
     keys.dedup();
+    let (lost, keys): (Vec<&[u8]>, Vec<&[u8]>) = keys.into_iter().partition(|key| store.is_lost(shard, key));
     // Fail if the store now has an older state, which could lack a deadline whose queue item is about to be removed.
     as_of.check(source).ok()?;
     let slots = store.get_many(shard, &keys).await.ok()?;
     let deadlines = keys.iter().zip(slots).filter_map(|(key, slot)| Some((key, slot?.deadline)));
     let still_due = deadlines.filter(|(_, deadline)| queue.is_due(*deadline, checked_ms));
     Some(Front {
+        lost_key: lost.first().copied().map(Bytes::copy_from_slice),
         first_ms: parsed.first().map(|(at_ms, _)| *at_ms),
         items: due,
         below: items[..due].last().map_or_else(Bytes::new, |(last, _)| [&last[..], b"\0"].concat().into()),

@@ -72,7 +72,9 @@ pub(crate) async fn fetch_statuses(
 
 /// The number of a node's replicas that wait for a repair from their leaders.
 pub(crate) fn replicas_awaiting_repair(status: &v1::NodeStatusReply) -> usize {
-    let sources = status.shards.iter().map(v1::ShardStatus::repair_source);
+    // A replica that only has a bad block is not suspect, and any peer can repair it.
+    let marked = status.shards.iter().filter(|it| it.suspect || it.repair_source() == v1::RepairSource::Log);
+    let sources = marked.map(v1::ShardStatus::repair_source);
     sources.filter(|source| matches!(source, v1::RepairSource::Log | v1::RepairSource::Snapshot)).count()
 }
 

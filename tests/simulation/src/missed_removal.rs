@@ -6,6 +6,7 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
+use krita_proto::feature::Feature;
 use krita_proto::released::v1;
 use krita_proto::v1::shard_order::Action;
 use krita_proto::v1::{MemberRole, OrderOutcome};
@@ -149,6 +150,8 @@ pub fn run_with_old_snapshot() {
     let event_log = EventLog::default();
     trace::listen(&event_log, false, || {
         let mut run = Run::new(3, event_log.clone(), crate::Variant::Moves);
+        // Range repair would need no snapshot.
+        run.cluster.feature_version_max.set(Some(Feature::RangeRepair.version() - 1));
         (0..run.cluster.nodes.len()).for_each(|position| run.cluster.boot_on(position, 1));
         let shards = run.cluster.plan.shards;
         script(&mut run, move |mut mover| async move { installing::fill(&mut mover, shards).await });

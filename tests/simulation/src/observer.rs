@@ -56,7 +56,7 @@ impl Observed {
                 }
             }
             // A quarantined replica reports its corruption, and serves nothing until a snapshot replaces its state.
-            if shard.repair_source() == v1::RepairSource::Snapshot {
+            if shard.suspect && shard.repair_source() == v1::RepairSource::Snapshot {
                 continue;
             }
             let here = (shard.state_hash, node);

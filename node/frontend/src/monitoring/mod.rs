@@ -95,7 +95,7 @@ pub(super) async fn member_status(
     }
     let reply =
         timeout(gateway.runtime(), limit, gateway.management().member_status(number, request, limit)).await;
-    reply.map_err(|_| no_response(limit))?.map_err(|error| error.to_string())
+    reply.map_err(|_| no_response(limit))?.map(without_keys).map_err(|error| error.to_string())
 }
 
 /// The status of this node, or why there is none.
@@ -105,7 +105,13 @@ pub(super) async fn own_status(
     limit: Duration,
 ) -> Result<v1::NodeStatusReply, String> {
     let reply = timeout(gateway.runtime(), limit, gateway.execute_as_node(&request)).await;
-    reply.map_err(|_| no_response(limit))?.map_err(|failure| failure.message)
+    reply.map_err(|_| no_response(limit))?.map(without_keys).map_err(|failure| failure.message)
+}
+
+/// A status is requested with the node's own permissions, but is shown to callers that may not read keys.
+fn without_keys(mut status: v1::NodeStatusReply) -> v1::NodeStatusReply {
+    krita_proto::lost_range::withhold(&mut status.problems);
+    status
 }
 
 fn no_response(limit: Duration) -> String {

@@ -26,7 +26,7 @@ impl Replica {
         if self.lifecycle.has_provisional_mark() && self.lifecycle.is_quarantined() && !self.can_be_healed() {
             return SnapshotOffer::Rejected;
         }
-        if self.state.applied >= meta.position.index && !self.lifecycle.lacks_state() {
+        if self.has_state_through(meta.position.index) {
             return SnapshotOffer::NotNeeded;
         }
         if !self.raft_mut().snapshot_begin(now, meta) {
@@ -34,6 +34,11 @@ impl Replica {
         }
         self.lifecycle.begin_install(from);
         SnapshotOffer::Accepted
+    }
+
+    /// Whether a snapshot at `index` has nothing to add.
+    pub(crate) fn has_state_through(&self, index: Index) -> bool {
+        self.state.applied >= index && !self.lifecycle.lacks_state()
     }
 
     /// Stops new writes to the shard. The store may switch to the snapshot once the pending ones have completed.

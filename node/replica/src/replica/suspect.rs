@@ -280,11 +280,20 @@ impl Replica {
         tracing::error!(shard = self.shard().0, "{problem}");
     }
 
-    /// Where the replica's repair must come from, for the node's status.
+    /// Whether the replica votes although its state is no complete copy of the shard.
+    pub(crate) fn has_incomplete_state(&self) -> bool {
+        self.lifecycle.has_only_log
+            || self.stall().is_some()
+            || !self.store().damaged_ranges(self.engine_shard()).is_empty()
+    }
+
+    /// Where the replica's repair must come from, for the node's status. A copy of a range counts as a snapshot.
     pub fn repair_source(&self) -> RepairSource {
         match self.lifecycle.suspect_mark() {
             None if self.lifecycle.has_only_log => RepairSource::Snapshot,
-            None => RepairSource::Unspecified,
+            None if !self.has_incomplete_state() => RepairSource::Unspecified,
+            None if self.group.is_alone() => RepairSource::Backup,
+            None => RepairSource::Snapshot,
             Some(_) if self.group.is_alone() => RepairSource::Backup,
             Some(mark) if mark.is_quarantined() => RepairSource::Snapshot,
             Some(_) => RepairSource::Log,

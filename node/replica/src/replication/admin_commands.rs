@@ -9,8 +9,9 @@ use std::time::Duration;
 
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
+use krita_node_meta::driver::ShardAction;
 use krita_node_meta::order::Order;
-use krita_node_meta::{META_SHARD, NodeNumber};
+use krita_node_meta::{META_SHARD, MemberState, NodeNumber, node_of};
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_proto::v1::OrderOutcome;
@@ -18,7 +19,7 @@ use krita_runtime::{Instant, Runtime};
 
 use crate::context::ReplicaSet;
 use crate::replica::group::admin::{Attempt, Progress};
-use crate::replica::raft_time;
+use crate::replica::{Replica, raft_time};
 
 /// The pause between attempts.
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
@@ -75,6 +76,14 @@ impl AdminCommands {
             let is_last_attempt = now + RETRY_INTERVAL >= deadline;
             let cluster = self.replicas.serving().as_ref().ok_or_else(gone)?.cluster.clone();
             let result = self.replicas.with_replica(shard, |replica| {
+                let may_return = |node: NodeNumber| {
+                    cluster.state.member(node).is_some_and(|it| it.state != MemberState::Retired)
+                };
+                if progress == Progress::Waiting && endangered_copy(replica, action).is_some_and(may_return) {
+                    let reason =
+                        "cannot remove a replica until the leader's state is repaired; see `kritactl status`";
+                    return Some(Ok(replica.view(OrderOutcome::Suspect, reason.to_owned())));
+                }
                 let is_node = |node: NodeNumber| cluster.has_member(node.0);
                 match replica.group_mut().attempt_command(
                     now,
@@ -109,4 +118,23 @@ impl AdminCommands {
             replica.view(OrderOutcome::Done, String::new())
         })
     }
+}
+
+/// The node whose replica the action demotes or removes, if that replica may have the only good copy of some keys.
+/// An intact leader is a complete copy itself. Any other leader is soon repaired, or hands over to an intact voter.
+fn endangered_copy(replica: &Replica, action: ShardAction) -> Option<NodeNumber> {
+    let configuration = replica.raft().configuration();
+    let leaving = match action {
+        ShardAction::Swap { demote, .. } => demote.filter(|id| configuration.is_voter(*id)),
+        // The mark cancels a split whose only seed is corrupt, and the source still has all keys.
+        ShardAction::RemoveLearner(_) if replica.lifecycle().is_suspect() && replica.group().is_alone() => {
+            None
+        }
+        // A move whose snapshot needs a lost block can still be cancelled.
+        ShardAction::RemoveLearner(id) => {
+            (configuration.learners.contains(&id) && replica.damage.lost.is_empty()).then_some(id)
+        }
+        ShardAction::AddLearner(_) | ShardAction::TransferLeader(_) => None,
+    };
+    leaving.filter(|_| replica.is_leader() && replica.has_incomplete_state()).map(node_of)
 }

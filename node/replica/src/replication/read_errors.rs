@@ -13,7 +13,8 @@
 //!
 //! As soon as the read succeeds, a provisional mark is withdrawn. A group's only replica just keeps retrying.
 //!
-//! Below disk format 7, a corrupt run also gets a provisional mark, which the upgrade to that format withdraws.
+//! Below disk format 7, a corrupt run also gets a provisional mark, which the upgrade to that format withdraws. If the
+//! node restarts after it has saved that mark, the mark becomes ordinary, and only a snapshot repairs the replica.
 //!
 //! # Why withdrawing the mark is safe
 //!

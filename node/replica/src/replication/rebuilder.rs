@@ -216,10 +216,12 @@ fn with_margin(bytes: u64) -> u64 {
     bytes.saturating_add(bytes / ERROR_DIVISOR)
 }
 
-/// Rule 2.
+/// Rule 2. A voter with a bad block is not suspect, but the local replica may have the only copy of that block.
 fn usable_reports(nodes: impl Iterator<Item = v1::NodeStatusReply>) -> Reports {
     let with_space = nodes.filter(|node| node.storage.is_some_and(|storage| !storage.full));
-    let intact = with_space.flat_map(|node| node.shards).filter(|replica| !replica.suspect);
+    let intact = with_space
+        .flat_map(|node| node.shards)
+        .filter(|replica| !replica.suspect && replica.repair_source() == v1::RepairSource::Unspecified);
     intact.map(|replica| (ReplicaId(replica.replica_id), replica)).collect()
 }
 
@@ -326,5 +328,8 @@ mod tests {
         assert!(!is_safe(node(3, 9, true, false)), "suspect");
         assert!(!is_safe(node(3, 9, false, true)), "full");
         assert!(!is_safe(node(4, 9, false, false)), "a learner");
+        let mut corrupt = node(3, 9, false, false);
+        corrupt.shards[0].repair_source = v1::RepairSource::Snapshot as i32;
+        assert!(!is_safe(corrupt), "it has a bad block");
     }
 }

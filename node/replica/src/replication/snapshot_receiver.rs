@@ -317,6 +317,11 @@ impl SnapshotReceiver {
             }
         }
         let index = meta.position.index;
+        // A range repair may have let the replica apply its log while the chunks arrived.
+        if self.replicas.inspect(shard, |replica| replica.has_state_through(index)) == Some(true) {
+            self.abort_install(shard);
+            return Err(Failure::unavailable("the replica has already applied everything in the snapshot"));
+        }
         let hard_state = self.replicas.inspect(shard, |replica| replica.hard_state_for_snapshot(index));
         let hard_state = engine_hard_state(hard_state.ok_or_else(closed)?);
         let finished = installer.finish(checkpoint, hard_state).await;

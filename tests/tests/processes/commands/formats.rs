@@ -188,6 +188,7 @@ pub(super) fn every_control_command_has_every_format(world: &World) {
         ("cluster-shrink", vec!["cluster", "shrink", "--keep", "node1,node2,node3", "--dry-run"], b"", OK),
         ("cluster-settings", vec!["cluster", "settings"], b"", OK),
         ("cluster-set", vec!["cluster", "set", "moves_max", "8", "--dry-run"], b"", OK),
+        ("shard-drop-lost", vec!["shard", "drop-lost", "1"], b"", OK),
         ("shard-list", vec!["shard", "list"], b"", OK),
         ("shard-show", vec!["shard", "show", "1"], b"", OK),
         ("shard-split", vec!["shard", "split", "9999", "--dry-run"], b"", FAILED),
