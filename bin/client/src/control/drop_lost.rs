@@ -1,12 +1,14 @@
-//! `kritactl shard drop-lost`: lists the ranges with keys that no replica of a shard can read, and drops those keys.
+//! `kritactl shard drop-lost`: lists the ranges with keys that no replica of a shard can repair, and drops those keys.
+
+use std::io::Write as _;
 
 use clap::Args;
 use krita_proto::lost_range::{describe, space_name};
 use serde_json::{Map, Value, json};
 
 use crate::connection::Target;
-use crate::failure::Result;
-use crate::output::{Printer, insert_bytes};
+use crate::failure::{Failure, Result};
+use crate::output::{Output, Printer, insert_bytes};
 
 /// The arguments of `shard drop-lost`.
 #[derive(Args, Debug)]
@@ -23,39 +25,65 @@ pub struct Arguments {
     /// Delete the unreadable keys.
     #[arg(long)]
     accept_data_loss: bool,
+    /// Also accept the side effects in the listing that printed this code.
+    #[arg(long, value_name = "CODE", requires = "accept_data_loss")]
+    accept_side_effects: Option<u64>,
 }
 
 pub(super) fn run(target: &Target, arguments: &Arguments, print: &mut Printer<'_>) -> Result {
-    let Arguments { shard, accept_data_loss } = *arguments;
+    let Arguments { shard, accept_data_loss, accept_side_effects } = *arguments;
     let client = target.client()?;
     let listed = client.drop_lost(shard, 0)?;
-    let has_lost = listed.lost_digest != 0;
-    if has_lost && accept_data_loss {
-        client.drop_lost(shard, listed.lost_digest)?;
+    let code = listed.lost_digest;
+    let side_effects: Vec<&str> = listed.reason.lines().collect();
+    let wants_drop = code != 0 && accept_data_loss;
+    let may_drop = wants_drop && accept_side_effects.map_or(side_effects.is_empty(), |it| it == code);
+    // The shard forgets the ranges with the keys, so they are printed first, in case the reply is lost.
+    let lines = listed.lost_ranges.iter().map(describe).chain(listed.reason.lines().map(str::to_owned));
+    let listing: String = lines.map(|line| line + "\n").collect();
+    if matches!(print.output(), Output::Text) {
+        print.bytes(listing.as_bytes())?;
+        print.flush()?;
+    } else if may_drop {
+        std::io::stderr().write_all(listing.as_bytes())?;
     }
+    let is_dropped = may_drop && client.drop_lost(shard, code)?.lost_digest != 0;
+    let summary = if code == 0 {
+        format!("shard {shard} has found no lost keys; `kritactl scrub --all` looks for them")
+    } else if is_dropped {
+        format!("dropped the unreadable keys of shard {shard}")
+    } else if may_drop {
+        "nothing is left to drop: the keys were repaired, or an earlier attempt dropped them; check them"
+            .to_owned()
+    } else if side_effects.is_empty() && accept_side_effects.is_none() {
+        "nothing was changed; --accept-data-loss drops the unreadable keys".to_owned()
+    } else {
+        format!(
+            "nothing was changed; to accept all this, use --accept-data-loss --accept-side-effects {code}"
+        )
+    };
     let to_json = |range: &krita_proto::v1::SpaceRange| {
         let mut object = Map::from_iter([("space".to_owned(), space_name(range.space).into())]);
         insert_bytes(&mut object, "start", &range.start);
         insert_bytes(&mut object, "end", &range.end);
         Value::Object(object)
     };
-    Ok(print.result(
-        |out| {
-            listed.lost_ranges.iter().try_for_each(|range| writeln!(out, "{}", describe(range)))?;
-            match (has_lost, accept_data_loss) {
-                (false, _) => writeln!(
-                    out,
-                    "shard {shard} has found no lost keys; `kritactl scrub --all` looks for them"
-                ),
-                (true, false) => {
-                    writeln!(out, "nothing was changed; --accept-data-loss drops the unreadable keys")
-                }
-                (true, true) => writeln!(out, "dropped the unreadable keys of shard {shard}"),
-            }
-        },
+    print.result(
+        |out| writeln!(out, "{summary}"),
         || {
             let ranges: Vec<_> = listed.lost_ranges.iter().map(to_json).collect();
-            json!({ "shard": shard, "ranges": ranges, "dropped": has_lost && accept_data_loss })
+            json!({
+                "shard": shard,
+                "ranges": ranges,
+                "side_effects": side_effects,
+                "code": code,
+                "dropped": is_dropped,
+            })
         },
-    )?)
+    )?;
+    if wants_drop && !may_drop {
+        print.flush()?;
+        return Err(Failure::Damaged);
+    }
+    Ok(())
 }

@@ -19,7 +19,7 @@ use crate::replica::Replica;
 /// A repair or a skip ends a stall sooner than this.
 const LONG_STALL: Duration = Duration::from_secs(3);
 
-/// The most lost ranges of a shard that a status or a reply lists.
+/// The most lost ranges of a shard that a status lists.
 const LISTED_MAX: usize = 16;
 
 /// Why a replica cannot apply its next entry.
@@ -40,7 +40,7 @@ pub(crate) enum Stall {
 pub(crate) struct Damage {
     /// The last entry that could not be applied, why, and since when.
     stall: Option<(Index, Stall, Instant)>,
-    /// The ranges for which the last round of repairs found that no replica has a copy.
+    /// The ranges for which a round of repairs found that no replica has a copy.
     pub(crate) lost: Vec<DamagedRange>,
     /// The entry to apply as a no-op. No later one is applied while this is set.
     pub(crate) skipped: Option<Index>,
@@ -74,8 +74,8 @@ pub(super) fn no_op(index: Index, skipped: &WriteCommand) -> WriteCommand {
 
 /// The error of a request that needs a lost block.
 pub(crate) fn lost_failure() -> Failure {
-    let message = "cannot read a key: its block is corrupt, and no replica has a copy; `kritactl status` shows the \
-                   lost range";
+    let message = "cannot read a key: its block is corrupt, and no replica can repair it; `kritactl status` shows \
+                   the lost range";
     Failure::new(ErrorCode::Corruption, message)
 }
 
@@ -105,13 +105,13 @@ impl Replica {
     #[inline]
     pub(crate) fn stall_failure(&self) -> Option<Failure> {
         matches!(self.long_stall()?, Stall::Unreadable | Stall::Corrupt).then(|| {
-            let message = "the shard cannot apply its log: an entry needs a corrupt block of which no replica has a \
-                           copy; see `kritactl status`";
+            let message = "the shard cannot apply its log: an entry needs a corrupt block that no replica can \
+                           repair; see `kritactl status`";
             Failure::new(ErrorCode::Corruption, message)
         })
     }
 
-    /// The first ranges with keys that no replica can read.
+    /// The first ranges that no replica can repair.
     pub fn lost_ranges(&self) -> impl Iterator<Item = v1::SpaceRange> {
         self.damage.lost.iter().take(LISTED_MAX).map(|it| range_to_wire(self.shard(), it.space, &it.keys))
     }
@@ -143,7 +143,7 @@ impl Replica {
             None => "its other keys are served",
         };
         Some(format!(
-            "shard {shard} has lost {} that no replica can read ({}); {effect}; drop them with {command}, and get \
+            "shard {shard} has lost {} that no replica can repair ({}); {effect}; drop them with {command}, and get \
              lost keys back with `kritactl backup restore --prefix`",
             space_name(lost.space.0.into()),
             lost.cause

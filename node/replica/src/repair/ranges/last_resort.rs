@@ -1,4 +1,4 @@
-//! Keeps a shard working although no replica can read some of its keys, and drops those keys on an operator's command.
+//! Keeps a shard working although no replica can provide some of its keys, and drops those keys on command.
 //!
 //! # Skipping an entry
 //!
@@ -52,6 +52,9 @@ use crate::replica::damage::{Stall, range_to_wire};
 
 /// The most bytes of the log that are read at a time.
 const READ_BYTES_MAX: usize = 1 << 20;
+
+const MAY_HAVE_COPY: &str = "another replica may have a copy; wait for the repair, and start stopped nodes, or run \
+                             `kritactl node retire` for those that are gone for good";
 
 impl RangeRepairer {
     /// Lists a shard's lost ranges, and drops their unreadable keys if the list has this digest.
@@ -129,7 +132,7 @@ impl Target {
                 && it.applied().next() == index
                 && it.raft().term_of(index) == Some(it.raft().term())
                 && matches!(it.stall(), Some(Stall::Corrupt | Stall::Unreadable))
-                && it.source().others.borrow().iter().all(|node| {
+                && self.others(it).iter().all(|node| {
                     members
                         .responding
                         .iter()
@@ -147,25 +150,31 @@ impl Target {
     }
 
     async fn drop_lost(&self, digest: u64) -> Result<v1::ShardView, Failure> {
-        // A snapshot needs every block, and afterwards no other replica can provide one.
-        if digest != 0 && self.inspect(|it| digest == digest_of(it) && !it.group().is_alone())? {
+        // A snapshot needs every block, and afterwards no other replica can provide one. This also finds the blocks
+        // that are readable again, which must not be dropped.
+        if digest != 0 && self.inspect(|it| it.is_leader() && has_work(it))? {
             self.store.locate_all_damage(self.engine_shard()).await;
             self.inspect(|replica| self.repairer.start(replica))?;
         }
         let members = self.probe().await?;
-        self.repair_all(&members).await?;
-        let view = self.inspect(|it| v1::ShardView {
-            lost_ranges: it.lost_ranges().collect(),
-            lost_digest: digest_of(it),
-            ..it.view(v1::OrderOutcome::Done, String::new())
-        })?;
+        let is_confirmed = self.repair_all(&members).await?;
         let lost = self.inspect(|replica| self.droppable(replica, &members))??;
-        if digest == 0 || view.lost_digest == 0 {
+        if !is_confirmed {
+            return Err(Failure::invalid(format!("cannot drop the lost keys: {MAY_HAVE_COPY}")));
+        }
+        let mut view = self.inspect(|it| it.view(v1::OrderOutcome::Done, String::new()))?;
+        if !self.inspect(has_work)? {
+            return Ok(view);
+        }
+        view.lost_ranges = lost.iter().map(|it| range_to_wire(self.shard, it.space, &it.keys)).collect();
+        view.reason = self.side_effects(&lost, &members).await?;
+        view.lost_digest = digest_of(&view);
+        if digest == 0 {
             return Ok(view);
         }
         if digest != view.lost_digest {
             return Err(Failure::invalid(
-                "cannot drop the lost keys: their ranges have changed; repeat the command",
+                "cannot drop the lost keys: their ranges or the side effects have changed; repeat the command",
             ));
         }
         self.change(|it| it.damage.is_dropping = true)?;
@@ -204,6 +213,11 @@ impl Target {
                 "another replica has applied more, and is about to lead the shard",
             ));
         }
+        // An entry of an earlier term may yet stall, and would be missing from the side effects.
+        let next_term = replica.raft().term_of(replica.applied().next());
+        if replica.stall().is_none() && next_term.is_some_and(|term| term != replica.raft().term()) {
+            return Err(Failure::unavailable("the shard's leader is still replaying its log"));
+        }
         let lost = &replica.damage.lost;
         let is_all_lost = |damaged: &DamagedRange| {
             let mut parts = lost.iter().filter(|part| part.file == damaged.file);
@@ -215,9 +229,7 @@ impl Target {
             rest.is_none()
         };
         if !self.damaged().iter().all(is_all_lost) {
-            return refusal(
-                "another replica may have a copy; wait for the repair, and start or remove stopped nodes",
-            );
+            return refusal(MAY_HAVE_COPY);
         }
         let obstacle = lost.iter().find_map(|it| obstacle(replica.machine().data()?, it.space));
         obstacle.map_or_else(|| Ok(lost.clone()), refusal)
@@ -249,13 +261,13 @@ impl Target {
         is_committed.then_some(index).ok_or_else(deposed)
     }
 
-    async fn read_log(&self, from: Index, through: Index) -> Result<Vec<EntryRecord>, Failure> {
+    pub(super) async fn read_log(&self, from: Index, through: Index) -> Result<Vec<EntryRecord>, Failure> {
         let [from, through] = [from, through].map(|index| krita_engine::Index(index.0));
         self.store.read_entries(self.engine_shard(), from, through, READ_BYTES_MAX).await.map_err(failed)
     }
 }
 
-fn command_of(record: &EntryRecord) -> Option<WriteCommand> {
+pub(super) fn command_of(record: &EntryRecord) -> Option<WriteCommand> {
     kind_of(record.kind.into()).filter(|kind| *kind == EntryKind::Command)?;
     WriteCommand::decode(&record.payload).ok()
 }
@@ -298,14 +310,17 @@ fn obstacle(machine: &Machine, space: Space) -> Option<&'static str> {
     }
 }
 
-/// Identifies what a drop would do on this replica; 0 if nothing.
-fn digest_of(replica: &Replica) -> u64 {
-    if replica.damage.lost.is_empty() && replica.stall() != Some(Stall::Superseded) {
-        return 0;
-    }
+/// Whether a drop would do anything on this replica.
+fn has_work(replica: &Replica) -> bool {
+    !replica.damage.lost.is_empty() || replica.stall() == Some(Stall::Superseded)
+}
+
+/// Identifies what the operator is shown; never 0.
+fn digest_of(listing: &v1::ShardView) -> u64 {
     let mut hasher = crc32fast::Hasher::new();
-    for lost in &replica.damage.lost {
-        hasher.update(&range_to_wire(replica.shard(), lost.space, &lost.keys).encode_to_vec());
+    for range in &listing.lost_ranges {
+        hasher.update(&range.encode_to_vec());
     }
+    hasher.update(listing.reason.as_bytes());
     1 << 32 | u64::from(hasher.finalize())
 }

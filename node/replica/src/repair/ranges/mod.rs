@@ -33,6 +33,7 @@
 
 mod last_resort;
 mod serving;
+mod side_effects;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -43,8 +44,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::{Either, join_all, select};
 use krita_engine::{DamagedRange, KeyRange, RangeCopy, ShardId, Store};
-use krita_node_api::context::Lifecycle;
+use krita_node_api::context::{Lifecycle, MetaView};
 use krita_node_base::failure::Failure;
+use krita_node_meta::{MemberState, NodeNumber};
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_raft::{Index, ReplicaId};
@@ -85,6 +87,7 @@ pub struct RangeRepairer {
     runtime: Runtime,
     lifecycle: Rc<Lifecycle>,
     replicas: Rc<ReplicaSet>,
+    meta: Rc<MetaView>,
     peers: Rc<Peers>,
     leader: LeaderHandle,
     counters: Rc<Counters>,
@@ -128,6 +131,7 @@ impl RangeRepairer {
             runtime: handles.runtime.clone(),
             lifecycle: handles.lifecycle.clone(),
             replicas: handles.replicas.clone(),
+            meta: handles.meta.clone(),
             peers: handles.peers.clone(),
             leader: LeaderHandle::new(handles),
             counters: handles.counters.clone(),
@@ -224,11 +228,20 @@ impl Target {
         if self.repairer.runtime.now() >= *escalate_at && self.escalate(&members).await? {
             *escalate_at = self.repairer.runtime.now() + ESCALATE_AGAIN_AFTER;
         }
-        repaired
+        repaired.map(|_| ())
     }
 
-    /// Repairs what it can, and records what is lost.
-    async fn repair_all(&self, members: &Members) -> Result<(), Failure> {
+    /// Repairs what it can, and records what is lost. Returns whether the members have confirmed all of that.
+    async fn repair_all(&self, members: &Members) -> Result<bool, Failure> {
+        // A range stays lost while a member is silent. Otherwise a write to it would be admitted, and stall the log.
+        let known = self.inspect(|it| it.damage.lost.clone())?;
+        let still_lost = |file: u64, keys: &KeyRange| -> Vec<DamagedRange> {
+            let parts = known.iter().filter(|it| it.file == file);
+            parts
+                .filter_map(|it| Some(DamagedRange { keys: it.keys.intersection(keys)?, ..it.clone() }))
+                .collect()
+        };
+        let mut is_confirmed = true;
         let began = self.repairer.runtime.now();
         let mut lost = Vec::new();
         let mut result = Ok(());
@@ -237,6 +250,7 @@ impl Target {
                 let (part, end) = match self.repair_part(&damaged, members).await {
                     Ok(outcome) => outcome,
                     Err(failure) => {
+                        lost.extend(still_lost(damaged.file, &damaged.keys));
                         result = Err(failure);
                         break;
                     }
@@ -246,9 +260,13 @@ impl Target {
                     Part::Lost => lost.push(DamagedRange { keys, ..damaged.clone() }),
                     // A leader must not keep its shard waiting for a long repair.
                     Part::Repaired if self.repairer.runtime.now().since(began) > COPY_TIMEOUT => {
-                        return result;
+                        return result.map(|()| false);
                     }
-                    Part::Repaired | Part::Waiting => {}
+                    Part::Repaired => {}
+                    Part::Waiting => {
+                        is_confirmed = false;
+                        lost.extend(still_lost(damaged.file, &keys));
+                    }
                 }
                 let Some(rest) = damaged.keys.after(end) else { break };
                 damaged.keys = rest;
@@ -261,7 +279,7 @@ impl Target {
             self.store.set_lost(self.engine_shard(), &lost);
             replica.damage.lost = lost;
         })?;
-        result
+        result.map(|()| is_confirmed)
     }
 
     /// Asks each member for the start of a range. Also returns the end of the part that their replies are about.
@@ -373,9 +391,19 @@ impl Target {
         Ok(true)
     }
 
+    /// The nodes of the other members. A retired node never returns, and replacing it may need the bad block.
+    fn others(&self, replica: &Replica) -> Vec<u32> {
+        let state = self.repairer.meta.state();
+        let is_retired = |node: u32| {
+            let member = state.as_ref().and_then(|state| state.member(NodeNumber(node)));
+            member.is_some_and(|member| member.state == MemberState::Retired)
+        };
+        replica.source().others.borrow().iter().copied().filter(|node| !is_retired(*node)).collect()
+    }
+
     /// Asks all other members for their progress. The most advanced comes first.
     async fn probe(&self) -> Result<Members, Failure> {
-        let others = self.inspect(|it| it.source().others.borrow().clone())?;
+        let others = self.inspect(|it| self.others(it))?;
         let probe =
             async |node: &u32| Some((*node, self.ask(*node, Default::default(), PROBE_TIMEOUT).await?));
         let mut responding: Vec<_> = join_all(others.iter().map(probe)).await.into_iter().flatten().collect();

@@ -30,13 +30,28 @@ pub(super) async fn drop_lost(client: &Client) {
         client.back_off("no status names the lost range".to_owned()).await;
     }
     let runtime = &client.lane.runtime;
-    let mut digest = 0;
+    let request = |digest: u64| {
+        wire::Request::ShardOrder(krita_proto::v1::ShardOrder {
+            shard: 1,
+            drop_lost: Some(digest),
+            ..Default::default()
+        })
+    };
+    let mut has_tried = false;
     for address in client.live.iter().cycle() {
         let mut node = NodeClient::reach(runtime, address).await.expect("the node runs");
-        let command = krita_proto::v1::ShardOrder { shard: 1, drop_lost: Some(digest), ..Default::default() };
-        match node.link.call_wire(runtime, &wire::Request::ShardOrder(command), LIMIT).await {
-            Ok(wire::Response::ShardView(_)) if digest != 0 => return,
-            Ok(wire::Response::ShardView(view)) => digest = view.lost_digest,
+        // The drop may find more bad blocks, so each attempt needs a new listing.
+        let digest = match node.link.call_wire(runtime, &request(0), LIMIT).await {
+            Ok(wire::Response::ShardView(view)) if view.lost_digest != 0 => view.lost_digest,
+            Ok(wire::Response::ShardView(_)) if has_tried => return,
+            other => {
+                client.back_off(format!("{other:?}")).await;
+                continue;
+            }
+        };
+        has_tried = true;
+        match node.link.call_wire(runtime, &request(digest), LIMIT).await {
+            Ok(wire::Response::ShardView(_)) => return,
             other => client.back_off(format!("{other:?}")).await,
         }
     }
