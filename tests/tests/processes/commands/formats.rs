@@ -166,7 +166,7 @@ pub(super) fn every_control_command_has_every_format(world: &World) {
     let backups = world.file("backups");
     let backup = json_of(&world.ctl(&["backup", "create", &backups, "-o", "json"]).expect(OK));
     let backup = backup["backup"].as_str().expect("its folder").to_owned();
-    let rows: [Row<'_>; 72] = [
+    let rows: [Row<'_>; 73] = [
         ("locks", vec!["locks"], b"", OK),
         ("status", vec!["status"], b"", OK),
         ("doctor", vec!["doctor"], b"", OK),
