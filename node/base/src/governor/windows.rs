@@ -28,6 +28,9 @@ const BASE_LATENCY_MAX: Duration = Duration::from_millis(500);
 /// itself that many lanes share in a spike.
 const LATENCY_MIN: Duration = Duration::from_millis(16);
 
+/// About the largest window that a request can earn alone, as a multiple of its cost.
+const LONE_EARNINGS: u64 = (LANE_TIME.as_millis() / LATENCY_MIN.as_millis()) as u64;
+
 /// The smallest window of a lane. Even a very slow disk or CPU must complete that much well within a timeout.
 const LANE_WINDOW_MIN: u64 = 32;
 
@@ -233,7 +236,8 @@ impl LaneWindow {
     #[inline]
     pub(super) fn begin(&self, cost: u32, now: impl FnOnce() -> Instant) -> Place {
         // Cached reads never overlap, so this spares them the clock.
-        let is_timed = self.open.get() > 0 || self.earned.get() < LANE_WINDOW_MIN;
+        let is_timed =
+            self.open.get() > 0 || self.earned.get() < LANE_WINDOW_MIN.min(LONE_EARNINGS * u64::from(cost));
         self.open.update(|open| open + u64::from(cost));
         self.started.update(|started| started + u64::from(cost));
         let (backlog, began) = if is_timed { (self.backlog() as u32, now()) } else { Default::default() };
@@ -307,15 +311,15 @@ mod tests {
         let disk = |ms_each: u64| move |count| Duration::from_millis(count * ms_each);
         let fast = [(); 4].map(|()| group_commit(&lane, disk(1)));
         assert!(fast[0] == LANE_WINDOW_MIN && (230..=232).contains(&fast[3]), "{fast:?}");
-        let slow = [(); 5].map(|()| group_commit(&lane, disk(4)));
-        assert!(slow[3..].iter().all(|count| (52..=58).contains(count)), "{slow:?}");
+        let slow = [(); 6].map(|()| group_commit(&lane, disk(4)));
+        assert!(slow[4..].iter().all(|count| (52..=58).contains(count)), "{slow:?}");
     }
 
     #[test]
     fn window_grows_over_a_long_distance() {
         let lane = LaneWindow::default();
-        let counts = [(); 12].map(|()| group_commit(&lane, |_| Duration::from_millis(450)));
-        assert!(counts[11] > 1_000, "{counts:?}");
+        let counts = [(); 16].map(|()| group_commit(&lane, |_| Duration::from_millis(450)));
+        assert!(counts[15] > 1_000, "{counts:?}");
     }
 
     #[test]
