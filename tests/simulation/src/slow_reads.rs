@@ -131,6 +131,9 @@ pub fn slow_batch_ignores_later_writes(seed: u64) {
 /// If the page comes from a later state.
 pub fn waiting_page_reads_from_its_pinned_view(seed: u64) {
     with_a_node(seed, |mut node, disk| async move {
+        // A large, quick read widens the admission window, so that enough scans start to exhaust the memory.
+        let get = |number| Wire::Get(v1::OperationGet { key: key(number), shared: false });
+        assert!(node.link.call(&node.runtime, &batch((KEYS..2 * KEYS).map(get)), LIMIT).await.is_ok());
         let scan = |scan_id| v1::Scan { shard: 1, items_max: 1, scan_id, ..v1::Scan::default() };
         let first = node.link.call(&node.runtime, &Request::Scan(scan(1)), LIMIT).await;
         let Ok(Response::Scan(first)) = first else { panic!("no page: {first:?}") };
