@@ -57,7 +57,7 @@ impl Metadata {
                 changes.push(Change::Setting(v1::ClusterSetting { setting: row.number, value }));
             }
         }
-        // A feed that is deleted for a moment would lose its history.
+        // A feed that is briefly deleted would lose its history.
         let has_feed = |all: &Self, feed: &Feed| all.feeds.iter().any(|it| it.prefix == feed.prefix);
         let deleted = present.feeds.iter().filter(|feed| !has_feed(self, feed));
         changes.extend(deleted.map(|feed| Change::DeleteFeed(feed.prefix.0.clone())));

@@ -1,6 +1,6 @@
 //! `standby follow` as a process: waits for its turn, chooses a source, claims the role, and applies the archive.
 //!
-//! After any failure it starts again from the top, so it claims the role anew. That fences its own write in flight.
+//! After any failure it starts again from the top, so it reclaims the role. That fences its own write in flight.
 
 use krita_proto::v1::ClusterMode;
 use kritaclient::Error;

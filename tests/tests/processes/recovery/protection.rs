@@ -11,7 +11,7 @@ const UNHEALTHY: i32 = 10;
 
 fn assert_signals(site: &Site, role: &str, reason: Option<&str>) {
     let rest = Rest::of(&site.cluster, 1);
-    // The overview reuses a member's report for a moment.
+    // The overview briefly caches a member's report.
     poll("the overview has the verdict", || {
         let overview = rest.get("/v1/cluster/overview").json();
         let is_green = overview["health"]["status"] == "healthy";

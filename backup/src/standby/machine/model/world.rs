@@ -303,7 +303,7 @@ impl World {
         self.waived |= self.sites[at].data;
     }
 
-    /// What `--discard-data` means: an operator has demoted the site, and gives up the writes that only it has.
+    /// What `--discard-data` means: an operator has demoted the site, and discards the writes that only it has.
     fn record_consent(&mut self, follower: &Following, at: usize) {
         if follower.consent == Consent::Unbound && self.sites[at].is_demoted_by_operator {
             let other = &self.sites[1 - at];
