@@ -321,17 +321,14 @@ impl Leader {
         // needs its vote if that log ends with an uncommitted promotion of the learner.
         let may_receive = |id| self.has_committed_in_term(core) || core.configuration().is_voter(id);
         let others = self.progress.range((after, Bound::Unbounded));
-        let due = others.filter(|(_, progress)| progress.is_due(core.log.last(), &core.config));
+        let due = others.filter(|(_, progress)| progress.is_due(core));
         due.map(|(id, _)| *id).find(|id| may_receive(*id))
     }
 
     /// Sends as many appends to `to` as its replication mode, window and credit allow.
     fn replicate<P: Payload>(&mut self, core: &mut Core<P>, to: ReplicaId) {
         while let Some(progress) = self.progress.get_mut(&to) {
-            if !progress.is_due(core.log.last(), &core.config)
-                || !progress.check_credit(&core.log)
-                || !self.append_next(core, to)
-            {
+            if !progress.is_due(core) || !progress.check_credit(&core.log) || !self.append_next(core, to) {
                 return;
             }
         }
@@ -346,7 +343,8 @@ impl Leader {
             core.need_snapshot(to);
             return false;
         }
-        let entries = match core.log.slice(next, core.config.append_bytes_max) {
+        let bytes_max = progress.append_bytes_max(core);
+        let entries = match core.log.slice(next, bytes_max) {
             // A probe is resent after every heartbeat response, so it omits large entries. They are sent once the logs
             // match.
             Some(entries)
@@ -362,7 +360,6 @@ impl Leader {
             None => {
                 progress.loading = true;
                 let through = core.log.window_start().previous();
-                let bytes_max = core.config.append_bytes_max;
                 core.load_log(LogLoad { to, from: next, through, bytes_max });
                 return false;
             }
@@ -376,7 +373,7 @@ impl Leader {
         let Some(previous_term) = core.log.term_of(previous_index) else { return false };
         let through = Index(previous_index.0 + entries.len() as u64);
         let bytes = entries.iter().map(Entry::cost).sum();
-        progress.sent(through, bytes);
+        progress.sent(through, bytes, core.now);
         let (commit, round) = (core.log.commit(), self.rounds.newest());
         core.send(to, Body::Append { previous_index, previous_term, commit, entries, round });
         true
@@ -426,7 +423,7 @@ impl Leader {
                 if matched > progress.matched {
                     self.idle_since = core.now;
                 }
-                progress.accepted(matched);
+                progress.accepted(matched, core.now);
                 progress.catch_up.observe(progress.matched, core.log.last(), core.now);
                 self.try_commit(core);
                 self.check_transfer(core)

@@ -148,6 +148,7 @@ mod status;
 mod survey;
 mod suspect;
 mod types;
+mod window;
 
 pub use config::{Config, ConfigError, Restored, Timing};
 pub use configuration::{Configuration, LEARNERS_MAX, VOTERS_MAX};

@@ -3,11 +3,12 @@
 use std::collections::VecDeque;
 
 use crate::catch_up::CatchUp;
-use crate::config::Config;
+use crate::core::Core;
 use crate::flow::Credit;
 use crate::healer::SuspectProgress;
 use crate::status::ReplicationMode;
-use crate::types::{Index, Round, Time};
+use crate::types::{Index, Payload, Round, Time};
+use crate::window::{Sample, Window};
 
 /// A removed member briefly continues to receive entries, so that it learns of its removal.
 #[derive(Clone, Copy, Debug)]
@@ -46,11 +47,12 @@ pub(crate) struct Progress {
     /// Set if the member has been removed but still receives entries.
     pub(crate) departing: Option<Departing>,
     /// The last index and the size in bytes of each append in flight. Used only in `Pipeline` mode.
-    inflight: VecDeque<(Index, usize)>,
+    inflight: VecDeque<(Index, usize, Sample)>,
     pub(crate) inflight_bytes: usize,
     /// The size of the entries that the driver reads. Used only while `loading`.
     pub(crate) load_bytes: usize,
     pub(crate) credit: Credit,
+    window: Window,
 }
 
 impl Progress {
@@ -72,6 +74,7 @@ impl Progress {
             inflight_bytes: 0,
             load_bytes: 0,
             credit: Credit::UNLIMITED,
+            window: Window::UNLIMITED,
         }
     }
 
@@ -89,29 +92,43 @@ impl Progress {
         if self.suspect.is_some() { Round(0) } else { self.acknowledged }
     }
 
-    /// Whether the member still needs entries up to `last`, and its mode and window allow an append now.
-    pub(crate) fn is_due(&self, last: Index, config: &Config) -> bool {
+    /// Whether the member still needs entries, and its mode and window allow an append now.
+    pub(crate) fn is_due<P: Payload>(&self, core: &Core<P>) -> bool {
+        let last = core.log.last();
         let is_ready = match self.mode {
             ReplicationMode::Probe => !self.waiting && self.matched < last,
-            ReplicationMode::Pipeline => self.next <= last && self.has_capacity(config),
+            ReplicationMode::Pipeline => self.next <= last && self.has_capacity(core),
             ReplicationMode::Snapshot => false,
         };
         is_ready && !self.loading
     }
 
     /// Whether the window of a pipelined member allows another append.
-    fn has_capacity(&self, config: &Config) -> bool {
-        self.inflight.len() < config.inflight_messages_max && self.inflight_bytes < config.inflight_bytes_max
+    fn has_capacity<P: Payload>(&self, core: &Core<P>) -> bool {
+        self.inflight.len() < core.config.inflight_messages_max
+            && self.inflight_bytes < core.config.inflight_bytes_max
+            && self.window(core).has_space(self.inflight_bytes)
+    }
+
+    /// The largest size of the next append.
+    pub(crate) fn append_bytes_max<P: Payload>(&self, core: &Core<P>) -> usize {
+        core.config.append_bytes_max.min(self.window(core).append_bytes_max())
+    }
+
+    /// A member that keeps up with the quorum has no window, because commits would wait for it.
+    fn window<P: Payload>(&self, core: &Core<P>) -> &Window {
+        if self.matched < core.log.commit() { &self.window } else { &Window::UNLIMITED }
     }
 
     /// Records that an append up to `through` was sent.
-    pub(crate) fn sent(&mut self, through: Index, bytes: usize) {
+    pub(crate) fn sent(&mut self, through: Index, bytes: usize, now: Time) {
         match self.mode {
             ReplicationMode::Probe => self.waiting = true,
             ReplicationMode::Pipeline => {
                 if through >= self.next {
+                    let sample = Sample::new(now, self.inflight_bytes, bytes, through.next().0 - self.next.0);
                     self.next = through.next();
-                    self.inflight.push_back((through, bytes));
+                    self.inflight.push_back((through, bytes, sample));
                     self.inflight_bytes += bytes;
                 }
             }
@@ -120,10 +137,14 @@ impl Progress {
     }
 
     /// Records that the member acknowledged everything up to `matched`.
-    pub(crate) fn accepted(&mut self, matched: Index) {
+    pub(crate) fn accepted(&mut self, matched: Index, now: Time) {
         self.matched = self.matched.max(matched);
-        while self.inflight.front().is_some_and(|(through, _)| *through <= matched) {
-            self.inflight_bytes -= self.inflight.pop_front().map_or(0, |(_, bytes)| bytes);
+        while let Some(&(through, bytes, sample)) = self.inflight.front()
+            && through <= matched
+        {
+            self.inflight.pop_front();
+            self.inflight_bytes -= bytes;
+            self.window.adapt(sample, now);
         }
         if self.mode == ReplicationMode::Probe && matched.next() >= self.next {
             self.mode = ReplicationMode::Pipeline;

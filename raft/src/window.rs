@@ -1,0 +1,121 @@
+//! Bounds in time what a leader has in flight to a follower that is slower than the quorum.
+//!
+//! Admission control follows the quorum, so nothing else limits such a follower's backlog. Its node also leads other
+//! groups, whose writes and heartbeats would wait behind that backlog. The window keeps the follower busy, and leaves
+//! the rest in the leader's log. It is the measured rate times a target latency, as in FAST TCP (Wei et al., 2006).
+
+use std::time::Duration;
+
+use crate::types::Time;
+
+/// An append may always have this size, or one entry.
+const APPEND_BYTES_MIN: usize = 2 << 10;
+
+/// How long appends may queue at the follower.
+const QUEUEING_MAX: Duration = Duration::from_millis(50);
+
+/// A lower latency may only reflect the resolution of the driver's clock.
+const LATENCY_MIN: Duration = Duration::from_millis(1);
+
+/// The window of one follower. It is unlimited until an append is late.
+pub(crate) struct Window {
+    bytes: usize,
+    /// The latency of the latest minimal append. No smaller window could reduce it, so distance and slow flushes do
+    /// not keep the window small.
+    base_latency: Duration,
+}
+
+/// What the window needs to know about an append in flight.
+#[derive(Clone, Copy)]
+pub(crate) struct Sample {
+    sent_at: Time,
+    /// The bytes in flight, including this append.
+    backlog_bytes: usize,
+    /// Whether even the smallest window would have allowed the append.
+    is_minimal: bool,
+}
+
+impl Sample {
+    #[inline]
+    pub(crate) fn new(sent_at: Time, earlier_bytes: usize, bytes: usize, entries: u64) -> Self {
+        let is_minimal = earlier_bytes == 0 && (entries == 1 || bytes <= APPEND_BYTES_MIN);
+        Self { sent_at, backlog_bytes: earlier_bytes + bytes, is_minimal }
+    }
+}
+
+impl Window {
+    pub(crate) const UNLIMITED: Self = Self { bytes: usize::MAX, base_latency: Duration::ZERO };
+
+    /// Whether another append may start. One may always be in flight.
+    #[inline]
+    pub(crate) fn has_space(&self, inflight_bytes: usize) -> bool {
+        inflight_bytes <= self.bytes
+    }
+
+    /// Half of the window, so that the next append travels while the follower writes this one.
+    #[inline]
+    pub(crate) fn append_bytes_max(&self) -> usize {
+        (self.bytes / 2).max(APPEND_BYTES_MIN)
+    }
+
+    /// Adapts the window to an append that the follower has just acknowledged.
+    #[inline]
+    pub(crate) fn adapt(&mut self, sample: Sample, now: Time) {
+        let latency = now.since(sample.sent_at);
+        if sample.is_minimal {
+            self.base_latency = latency;
+        }
+        if self.bytes == usize::MAX && latency <= QUEUEING_MAX {
+            return;
+        }
+        // An append can wait for one flush before its own.
+        let target = 2 * self.base_latency + QUEUEING_MAX;
+        let scale = target.div_duration_f64(latency.max(LATENCY_MIN));
+        let bytes = (sample.backlog_bytes as f64 * scale) as usize;
+        // A timely append with a small backlog says nothing against a larger window.
+        self.bytes = if latency > target { self.bytes.min(bytes) } else { self.bytes.max(bytes) };
+        if latency > target && sample.backlog_bytes <= 4 * APPEND_BYTES_MIN {
+            // Even a small backlog is late, so the base latency may have risen. The next append measures it.
+            self.bytes = 0;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Sends a full window per round trip to a follower that needs `fixed`, plus a microsecond per byte. Returns the
+    /// latency of the last round trip.
+    fn settle(window: &mut Window, fixed: Duration) -> Duration {
+        let start = Time::default();
+        let mut latency = Duration::ZERO;
+        for _ in 0..40 {
+            let bytes = window.bytes.clamp(APPEND_BYTES_MIN, 32 << 20);
+            latency = fixed + Duration::from_micros(bytes as u64);
+            window.adapt(Sample::new(start, 0, bytes, 10), start.after(latency));
+        }
+        latency
+    }
+
+    #[test]
+    fn backlog_of_a_slow_follower_settles_at_the_target() {
+        let mut window = Window::UNLIMITED;
+        assert!((45..=55).contains(&settle(&mut window, Duration::from_millis(1)).as_millis()));
+    }
+
+    #[test]
+    fn slow_flushes_do_not_keep_the_window_small() {
+        let mut window = Window::UNLIMITED;
+        settle(&mut window, Duration::from_millis(1));
+        settle(&mut window, Duration::from_millis(300));
+        assert!(window.bytes > 300_000, "{}", window.bytes);
+    }
+
+    #[test]
+    fn stall_of_an_idle_follower_leaves_the_window_unlimited() {
+        let mut window = Window::UNLIMITED;
+        window.adapt(Sample::new(Time::default(), 0, 100, 1), Time::default().after(Duration::from_secs(1)));
+        assert!(window.has_space(32 << 20));
+    }
+}
