@@ -26,6 +26,7 @@ def add_options(parser: ArgumentParser) -> None:
     add("--timeout-ms", type=at_least(1), help="Send this timeout to the servers instead of the deadline")
     add("--cancel", action="store_true", help="Cancel each operation at its deadline")
     add("--retry", action="store_true", help="Retry each operation until its timeout")
+    add("--backlog-ms", type=at_least(1), help="Keep in flight at most what the system completes in this time")
     add("--threads", type=at_least(1), default=1, help="Generate the load on this many threads")
     add("--quiet-rate", type=at_least(0), default=50, help="Send this many puts and gets a second with another token")
     add("--chart", type=Path, metavar="FILE.svg", help="Draw timely results against offered load")

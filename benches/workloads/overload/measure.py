@@ -42,6 +42,7 @@ PROTOCOLS = {
     "rest-http1": "--target krita-rest",
 }
 CONNECTIONS = 48
+IN_FLIGHT_MAX = 20_000
 HTTP1_CONNECTIONS_MAX = 4000
 
 WARM_UP_SECONDS = 1
@@ -104,7 +105,7 @@ def spike(options: Namespace, case: Case, capacity: float, factor: float) -> Spi
         f"--clients {CONNECTIONS} --threads {options.threads} --deadline-ms {options.deadline_ms}",
         *(f"--{flag}" for flag in ("cancel", "retry") if getattr(options, flag)),
         f"--timeout-ms {options.timeout_ms or options.deadline_ms}",
-        f"--in-flight {HTTP1_CONNECTIONS_MAX}" if case.protocol == "rest-http1" else "",
+        f"--in-flight {_in_flight_max(options, case, capacity)}",
     ]
     with _cluster(options, case) as cluster, ExitStack() as stack:
 
@@ -129,6 +130,13 @@ def spike(options: Namespace, case: Case, capacity: float, factor: float) -> Spi
             new_terms=cluster.terms() - terms,
             memory_bytes=max(map(peak_memory_bytes, cluster.pids())),
         )
+
+
+def _in_flight_max(options: Namespace, case: Case, capacity: float) -> int:
+    limit = HTTP1_CONNECTIONS_MAX if case.protocol == "rest-http1" else IN_FLIGHT_MAX
+    if options.backlog_ms:
+        return min(limit, max(CONNECTIONS, int(capacity * options.backlog_ms / 1000)))
+    return limit
 
 
 @contextmanager
