@@ -257,8 +257,8 @@ pub enum ReadError {
     /// The data is corrupt. Corrupt data is never returned.
     #[error(transparent)]
     Corruption(#[from] Corruption),
-    /// The block is bad, and no replica has a copy; see [`crate::Store::set_lost`].
-    #[error("{0}; no replica has a copy")]
+    /// The block is bad, and no replica can repair it; see [`crate::Store::set_lost`].
+    #[error("{0}; no replica can repair the block")]
     Lost(Corruption),
     /// An I/O error.
     #[error("{}: {cause}", file.display())]

@@ -158,7 +158,7 @@ impl Store {
         ranges
     }
 
-    /// Declares that no replica has a copy of exactly these ranges. Their reads then fail with [`ReadError::Lost`].
+    /// Declares that no replica can repair exactly these ranges. Their reads then fail with [`ReadError::Lost`].
     pub fn set_lost(&self, shard: ShardId, lost: &[DamagedRange]) {
         self.with(shard, |state| {
             for file in state.run_files() {
@@ -187,8 +187,31 @@ impl Store {
         &self,
         shard: ShardId,
         space: Space,
+        keys: KeyRange,
+        filter: &[u8],
+    ) -> Result<RangeCopy, ReadError> {
+        self.copy_around(shard, space, keys, filter, &[]).await
+    }
+
+    /// Like [`Store::copy_range`], but omits the keys whose lookup needs a known bad block. An omitted key may exist,
+    /// so the items are only for [`Store::drop_range`].
+    pub async fn salvage_range(
+        &self,
+        shard: ShardId,
+        space: Space,
+        keys: KeyRange,
+        filter: &[u8],
+    ) -> Result<RangeCopy, ReadError> {
+        self.copy_around(shard, space, keys, filter, &self.damaged_ranges(shard)).await
+    }
+
+    async fn copy_around(
+        &self,
+        shard: ShardId,
+        space: Space,
         mut keys: KeyRange,
         filter: &[u8],
+        avoided: &[DamagedRange],
     ) -> Result<RangeCopy, ReadError> {
         // The view keeps the values that are in the log.
         let _view = self.view(shard)?;
@@ -200,7 +223,8 @@ impl Store {
             return Ok(RangeCopy { index, keys, items: Vec::new() });
         };
         let filter = run::decode_key_filter(filter);
-        let mut cursor = MergeCursor::over_runs(&self.inner.runtime, &runs, live.forward(), Use::Merge);
+        let readable: Vec<_> = runs.iter().flat_map(|run| without(run, avoided)).collect();
+        let mut cursor = MergeCursor::over_runs(&self.inner.runtime, &readable, live.forward(), Use::Merge);
         let mut items = Vec::new();
         let (mut copied, mut examined) = (0, 0);
         while let Some((key, entry)) = self.report_corruption(shard, cursor.next().await)?
@@ -209,7 +233,11 @@ impl Store {
             let slot = entry.into_slot();
             examined +=
                 ITEM_BYTES + (key.len() + slot.as_ref().map_or(0, |it| it.content.inline_bytes())) as u64;
-            let slot = slot.filter(|_| filter.as_ref().is_none_or(|passes| passes(&key)));
+            let mut slot = slot.filter(|_| filter.as_ref().is_none_or(|passes| passes(&key)));
+            if slot.is_some() && !avoided.is_empty() {
+                // The cursor has seen neither the items nor the predicate tombstones of the avoided ranges.
+                slot = self.report_corruption(shard, readable_slot(&runs, &key).await)?;
+            }
             copied += slot.as_ref().map_or(0, |slot| ITEM_BYTES + key.len() as u64 + slot.value_length());
             if examined > EXAMINED_BYTES_MAX || (copied > COPY_BYTES_MAX && !items.is_empty()) {
                 keys.end = Some(key);
@@ -262,12 +290,20 @@ impl Store {
 
     /// Deletes the keys that a damaged range makes unreadable, and no others. Durable on return. The shard must have a
     /// checkpoint at its applied index. Afterwards its state differs from that of other replicas.
-    pub async fn drop_range(&self, shard: ShardId, damaged: &DamagedRange) -> Result<(), LogError> {
+    ///
+    /// The `salvaged` items are kept. They must be from indexes that [`Store::repair_range`] would accept.
+    pub async fn drop_range(
+        &self,
+        shard: ShardId,
+        damaged: &DamagedRange,
+        salvaged: &[SnapshotItem],
+    ) -> Result<(), LogError> {
         let index = self.with(shard, |state| state.applied).ok_or(LogError::UnknownShard(shard))?;
         let mut rest = Some(damaged.keys.clone());
         while let Some(keys) = rest {
-            let nothing = RangeCopy { index, keys: keys.clone(), items: Vec::new() };
-            rest = keys.after(self.repair_range(shard, damaged, nothing).await?);
+            let items = salvaged.iter().filter(|item| keys.contains(&item.key)).cloned().collect();
+            let copy = RangeCopy { index, keys: keys.clone(), items };
+            rest = keys.after(self.repair_range(shard, damaged, copy).await?);
         }
         Ok(())
     }
@@ -297,6 +333,25 @@ fn live_ranges(state: &Shard, file: &Rc<RunFile>) -> Vec<KeyRange> {
     let slices = state.runs_of(space).iter().flat_map(|run| run.slices());
     let own = slices.filter(|slice| Rc::ptr_eq(slice.file(), file));
     own.filter_map(|slice| slice.range().after(Some(state.spaces.durable_floor(space)))).collect()
+}
+
+/// What is left of a run without the damaged ranges of its files: one run, or none.
+fn without(whole: &Rc<Run>, damaged: &[DamagedRange]) -> Vec<Rc<Run>> {
+    let own = damaged.iter().filter(|it| whole.files().iter().any(|file| file.record().number == it.file));
+    own.fold(vec![whole.clone()], |rest, it| run::splice(&rest, &it.keys, &[]))
+}
+
+/// Looks up a key. `None` if it is absent, or if a bad block may have its newest item.
+async fn readable_slot(runs: &[Rc<Run>], key: &[u8]) -> Result<Option<Slot>, ReadError> {
+    for file in runs.iter().filter_map(|run| run.file_for(key)) {
+        if file.needs_bad_block(key) {
+            break;
+        }
+        if let Some(entry) = file.get(key).await? {
+            return Ok(entry.into_slot());
+        }
+    }
+    Ok(None)
 }
 
 fn superseded() -> LogError {

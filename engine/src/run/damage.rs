@@ -147,6 +147,11 @@ impl RunFile {
         self.health.lost.replace(ranges.flat_map(|keys| self.blocks_of(keys)).collect());
     }
 
+    /// Whether a lookup of the key needs a known bad block.
+    pub(crate) fn needs_bad_block(&self, key: &[u8]) -> bool {
+        self.locate(key).is_some_and(|block| self.is_bad(block))
+    }
+
     /// Whether a lookup of the key needs a lost block.
     pub(crate) fn has_lost(&self, key: &[u8]) -> bool {
         self.locate(key).is_some_and(|block| self.check_not_lost(block).is_err())

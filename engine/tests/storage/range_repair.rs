@@ -111,9 +111,52 @@ fn drop_deletes_only_the_unreadable_keys() {
     assert!(store.is_lost(SHARD, b"001") && !store.is_lost(SHARD, b"002"));
     world.run(async move {
         assert!(matches!(store.get(SHARD, b"001").await, Err(ReadError::Lost(_))));
-        store.drop_range(SHARD, &lost[0]).await.unwrap();
+        store.drop_range(SHARD, &lost[0], &[]).await.unwrap();
         assert!(content(&store, SHARD).await == expected);
     });
+}
+
+#[test]
+fn drop_keeps_the_keys_that_a_peer_with_overlapping_damage_can_read() {
+    const BASE: (usize, u64) = (0, 20_000);
+    const YOUNG: (usize, u64) = (1, 60);
+    for (own, other) in [(BASE, YOUNG), (YOUNG, BASE), (YOUNG, YOUNG)] {
+        let world = World::new(1);
+        let store = replica(&world);
+        let lost = damage(&world, &store, own.0, own.1).remove(0);
+        let (_, mut expected) = from_peer(&lost, Bytes::new());
+        if own == other {
+            // The peer can read older values of "001" and of the deleted "050", which must not return.
+            expected.retain(|key, _| key != "001" && key != "098+");
+        }
+        let peer_world = World::new(2);
+        let peer = replica(&peer_world);
+        assert!(damage(&peer_world, &peer, other.0, other.1)[0].keys.intersection(&lost.keys).is_some());
+        let DamagedRange { space, keys, .. } = lost.clone();
+        let filter = store.key_filter(SHARD, &lost);
+        let copy =
+            peer_world.run(async move { peer.salvage_range(SHARD, space, keys, &filter).await.unwrap() });
+        world.run(async move {
+            store.drop_range(SHARD, &lost, &copy.items).await.unwrap();
+            assert!(content(&store, SHARD).await == expected, "{own:?} beside {other:?}");
+        });
+    }
+}
+
+#[test]
+fn rescan_forgets_a_block_that_is_readable_again_behind_a_bad_one() {
+    let world = World::new(1);
+    let store = replica(&world);
+    let first = damage(&world, &store, 0, 60);
+    let flip_and_rescan = || {
+        world.simulation.disk(world.host).flip_bit(&world.files("run-")[0], 20_000, 1);
+        on(&world, &store, async |store| store.locate_all_damage(SHARD).await);
+        store.damaged_ranges(SHARD)
+    };
+    let both = flip_and_rescan();
+    assert_ne!(both, first);
+    store.set_lost(SHARD, &both);
+    assert_eq!(flip_and_rescan(), first);
 }
 
 #[test]

@@ -5737,6 +5737,9 @@ pub struct RepairRequest {
     /// Asks the leader to send this replica a Raft snapshot at `index_min` or later; 0 = no snapshot.
     #[prost(uint64, tag = "5")]
     pub snapshot_for: u64,
+    /// The reply may omit the keys that need one of the receiver's bad blocks.
+    #[prost(bool, tag = "6")]
+    pub is_salvage: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RepairReply {

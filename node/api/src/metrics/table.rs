@@ -239,7 +239,7 @@ metrics! {
     RangeRepairBytes, Counter, "krita_storage_range_repair_bytes_total", [],
         "Bytes sent and received for the copies of those ranges.";
     LostRanges, Gauge, "krita_storage_lost_ranges", [],
-        "Key ranges with keys that no replica can read.";
+        "Key ranges of bad blocks that no replica can repair.";
     Divergences, Counter, "krita_storage_divergences_total", [], "Times the replicas of a shard were found to differ.";
     HistoryBytes, Gauge, "krita_history_bytes", [], "Size of the changes that this node's replicas retain for watches.";
     HistoryAge, Gauge, "krita_history_age_seconds", ["core"], "Age of the oldest changes that the core's replicas retain for watches.";

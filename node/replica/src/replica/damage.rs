@@ -129,7 +129,7 @@ impl Replica {
         if self.stall() == Some(Stall::Superseded) {
             return Some(format!(
                 "shard {shard} is waiting for a snapshot from the replica that has dropped its lost keys; if that \
-                 replica is gone for good, repeat {command}"
+                 replica is permanently lost, repeat {command}"
             ));
         }
         let Some(lost) = self.damage.lost.first() else {

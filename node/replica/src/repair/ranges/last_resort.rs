@@ -23,7 +23,7 @@
 //! readable ones. So the leader's state becomes the shard's:
 //!
 //! 1. The leader stops applying, writes a checkpoint, and commits [`Step::Adopt`] with its own ID.
-//! 2. It deletes the keys that it cannot read, including their older values, and continues.
+//! 2. It deletes the keys that neither it nor a peer can read, including their older values, and continues.
 //! 3. No other replica applies that step. Each stalls there, keeps voting, and asks for a snapshot.
 //!
 //! Every state after the step thus descends from the leader's, wherever it crashes. If its node is lost before it has
@@ -54,7 +54,7 @@ use crate::replica::damage::{Stall, range_to_wire};
 const READ_BYTES_MAX: usize = 1 << 20;
 
 const MAY_HAVE_COPY: &str = "another replica may have a copy; wait for the repair, and start stopped nodes, or run \
-                             `kritactl node retire` for those that are gone for good";
+                             `kritactl node retire` for those that are permanently lost";
 
 impl RangeRepairer {
     /// Lists a shard's lost ranges, and drops their unreadable keys if the list has this digest.
@@ -167,7 +167,8 @@ impl Target {
             return Ok(view);
         }
         view.lost_ranges = lost.iter().map(|it| range_to_wire(self.shard, it.space, &it.keys)).collect();
-        view.reason = self.side_effects(&lost, &members).await?;
+        let salvage = self.salvage(&lost, &members).await?;
+        view.reason = self.side_effects(&lost, &salvage.unfinished_nodes).await?;
         view.lost_digest = digest_of(&view);
         if digest == 0 {
             return Ok(view);
@@ -180,8 +181,8 @@ impl Target {
         self.change(|it| it.damage.is_dropping = true)?;
         self.checkpoint().await?;
         let index = self.commit(Step::Adopt(self.id.0)).await?;
-        for damaged in &lost {
-            self.store.drop_range(self.engine_shard(), damaged).await.map_err(failed)?;
+        for (damaged, salvaged) in lost.iter().zip(&salvage.items) {
+            self.store.drop_range(self.engine_shard(), damaged, salvaged).await.map_err(failed)?;
         }
         tracing::warn!(
             shard = self.shard.0,

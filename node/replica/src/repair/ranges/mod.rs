@@ -29,9 +29,12 @@
 //! the replica that has applied the most, so that one is repaired first, becomes the leader, and sends snapshots.
 //!
 //! Two kinds of copy cannot be used although they may be right: one from a peer that cannot reach the index of the
-//! damaged file, and one from a range in which the peer has a bad block of any run.
+//! damaged file, and one from a range in which the peer has a bad block of any run. The latter peer may read most keys
+//! of the range, but cannot rule out that both bad blocks had a further key. So the range still needs the operator's
+//! drop, which keeps those keys; see [`salvage`].
 
 mod last_resort;
+mod salvage;
 mod serving;
 mod side_effects;
 
@@ -292,13 +295,7 @@ impl Target {
         let mut unreadable = damaged.keys.clone();
         let mut is_lost = members.is_complete;
         for (node, _) in &members.responding {
-            let request = v1::RepairRequest {
-                range: Some(range_to_wire(self.shard, damaged.space, &damaged.keys)),
-                index_min: damaged.index_min.0,
-                index_max: self.inspect(|it| it.stall().map_or(u64::MAX, |_| it.applied().0))?,
-                filter: self.store.key_filter(self.engine_shard(), damaged),
-                snapshot_for: 0,
-            };
+            let request = self.copy_request(damaged, &damaged.keys)?;
             let sent = request.encoded_len();
             let Some(reply) = self.ask(*node, request, COPY_TIMEOUT).await else {
                 is_lost = false;
@@ -328,6 +325,16 @@ impl Target {
             }
         }
         Ok((if is_lost { Part::Lost } else { Part::Waiting }, unreadable.end))
+    }
+
+    fn copy_request(&self, damaged: &DamagedRange, keys: &KeyRange) -> Result<v1::RepairRequest, Failure> {
+        Ok(v1::RepairRequest {
+            range: Some(range_to_wire(self.shard, damaged.space, keys)),
+            index_min: damaged.index_min.0,
+            index_max: self.inspect(|it| it.stall().map_or(u64::MAX, |_| it.applied().0))?,
+            filter: self.store.key_filter(self.engine_shard(), damaged),
+            ..Default::default()
+        })
     }
 
     async fn install(&self, damaged: &DamagedRange, copy: RangeCopy) -> Result<Option<Bytes>, Failure> {

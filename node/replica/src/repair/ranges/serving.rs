@@ -56,7 +56,7 @@ impl Target {
         let space = space_from_wire(range.space);
         let to_wire = |keys: &KeyRange| Some(range_to_wire(self.shard, space, keys));
         let mut keys = keys_from_wire(range);
-        for own in self.damaged().iter().filter(|own| own.space == space) {
+        for own in self.damaged().iter().filter(|own| own.space == space && !request.is_salvage) {
             match own.keys.intersection(&keys) {
                 Some(both) if both.start == keys.start => {
                     return Ok(v1::RepairReply { range: to_wire(&both), is_unreadable: true, ..progress });
@@ -72,8 +72,11 @@ impl Target {
         if !suitable.contains(&self.inspect(|_| self.checkpoint_index())?) {
             return Ok(progress);
         }
-        let copy =
-            self.store.copy_range(self.engine_shard(), space, keys, &request.filter).await.map_err(failed)?;
+        let copy = match request.is_salvage {
+            true => self.store.salvage_range(self.engine_shard(), space, keys, &request.filter).await,
+            false => self.store.copy_range(self.engine_shard(), space, keys, &request.filter).await,
+        };
+        let copy = copy.map_err(failed)?;
         let items = copy.items.into_iter().map(item_to_wire).collect();
         Ok(v1::RepairReply { range: to_wire(&copy.keys), index: copy.index.0, items, ..progress })
     }

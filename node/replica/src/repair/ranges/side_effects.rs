@@ -10,7 +10,7 @@ use krita_node_machine::command::WriteCommand;
 use krita_raft::Index;
 
 use super::last_resort::command_of;
-use super::{Members, Target, unusable};
+use super::{Target, unusable};
 use crate::replica::damage::Stall;
 
 /// Beyond this size, one line stands for all further entries, so that the reply fits in a frame.
@@ -21,13 +21,10 @@ impl Target {
     pub(super) async fn side_effects(
         &self,
         lost: &[DamagedRange],
-        members: &Members,
+        unfinished_nodes: &BTreeSet<u32>,
     ) -> Result<String, Failure> {
         let mut lines = self.affected_entries(lost).await?;
-        // A peer that has a state provides no copy if it lags, or if any of its runs is bad in the range.
-        let peers = members.responding.iter().filter(|(_, peer)| peer.applied_index > 0 && !lost.is_empty());
-        let nodes: BTreeSet<u32> = peers.map(|(node, _)| *node).collect();
-        lines.extend(nodes.iter().map(|node| {
+        lines.extend(unfinished_nodes.iter().map(|node| {
             format!(
                 "node number {node} may still read some of these keys, and the drop overwrites its replica; copy its \
                  data directory first"
