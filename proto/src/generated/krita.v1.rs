@@ -5740,6 +5740,12 @@ pub struct RepairRequest {
     /// The reply may omit the keys that need one of the receiver's bad blocks.
     #[prost(bool, tag = "6")]
     pub is_salvage: bool,
+    /// The sender's replica ID, if it reports `is_sender_damaged`; otherwise 0.
+    #[prost(uint64, tag = "7")]
+    pub sender: u64,
+    /// The sender votes, but its state is not a complete copy of the shard.
+    #[prost(bool, tag = "8")]
+    pub is_sender_damaged: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RepairReply {

@@ -154,6 +154,8 @@ impl RangeRepairer {
         self.runtime.spawn(TaskClass::Foreground, "repair-ranges", async move {
             target.run().await;
             target.repairer.repairing.borrow_mut().remove(&target.id);
+            // The leader counts this replica as a copy again.
+            drop(target.probe().await);
         });
     }
 
@@ -196,6 +198,8 @@ impl Target {
                     error = failure.logged(),
                     "cannot repair a key range yet"
                 );
+                // No round runs while a snapshot is installed, but the report of the damage must not expire.
+                drop(self.probe().await);
             }
             let has_work = |it: &Replica| {
                 it.id() == self.id
@@ -408,11 +412,13 @@ impl Target {
         replica.source().others.borrow().iter().copied().filter(|node| !is_retired(*node)).collect()
     }
 
-    /// Asks all other members for their progress. The most advanced comes first.
+    /// Asks all other members for their progress, and reports any damage to them. The most advanced comes first.
     async fn probe(&self) -> Result<Members, Failure> {
-        let others = self.inspect(|it| self.others(it))?;
-        let probe =
-            async |node: &u32| Some((*node, self.ask(*node, Default::default(), PROBE_TIMEOUT).await?));
+        let read = |it: &Replica| (it.id() == self.id).then(|| (self.others(it), it.has_incomplete_state()));
+        let (others, is_sender_damaged) =
+            self.repairer.replicas.inspect(self.shard, read).flatten().ok_or_else(unusable)?;
+        let request = v1::RepairRequest { sender: self.id.0, is_sender_damaged, ..Default::default() };
+        let probe = async |node: &u32| Some((*node, self.ask(*node, request.clone(), PROBE_TIMEOUT).await?));
         let mut responding: Vec<_> = join_all(others.iter().map(probe)).await.into_iter().flatten().collect();
         responding.sort_by_key(|(_, peer)| std::cmp::Reverse(peer.applied_index));
         Ok(Members { is_complete: responding.len() == others.len(), responding })

@@ -23,6 +23,9 @@ impl RangeRepairer {
         request: v1::RepairRequest,
         responder: Responder,
     ) {
+        if request.sender != 0 {
+            self.replicas.with_replica(shard, |it| it.damage.record_report(&request, self.runtime.now()));
+        }
         let found = self.replicas.inspect(shard, |replica| {
             let lifecycle = replica.lifecycle();
             (self.target(replica), lifecycle.lacks_state() && !lifecycle.has_provisional_mark())
@@ -86,6 +89,7 @@ impl Target {
         if snapshots.is_sending(self.shard, to) {
             return Ok(());
         }
+        self.check_turn(to)?;
         let leads = |it: &Replica| it.is_leader() && it.raft().configuration().members().contains(&to);
         if !self.inspect(leads)? || !self.has_applied(index_min).await {
             return Err(Failure::unavailable(
@@ -95,6 +99,22 @@ impl Target {
         if self.checkpoint_index() < index_min.0 {
             self.checkpoint().await?;
         }
+        // Another follower may have waited for the same checkpoint.
+        self.check_turn(to)?;
         self.inspect(|replica| snapshots.send(replica, to))
+    }
+
+    /// A follower appends nothing while it receives a snapshot, so damaged voters take turns to preserve the quorum.
+    fn check_turn(&self, to: ReplicaId) -> Result<(), Failure> {
+        let RangeRepairer { runtime, snapshots, .. } = &*self.repairer;
+        let is_busy = self.inspect(|it| {
+            let mut others = it.raft().configuration().all_voters().filter(|id| *id != to);
+            others
+                .any(|id| it.damage.is_reported_by(id, runtime.now()) && snapshots.is_sending(self.shard, id))
+        })?;
+        match is_busy {
+            true => Err(Failure::unavailable("another damaged voter is receiving a snapshot")),
+            false => Ok(()),
+        }
     }
 }
