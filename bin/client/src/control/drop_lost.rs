@@ -10,6 +10,10 @@ use crate::connection::Target;
 use crate::failure::{Failure, Result};
 use crate::output::{Output, Printer, insert_bytes};
 
+/// A drop is deliberately not a gap in the history: a reload would delete the keys from a standby too.
+const NOT_PROPAGATED: &str = "watches, the archive and a standby do not see a drop: make watchers read these ranges \
+                              again, and restore the keys before you prune older backups or the standby reloads";
+
 /// The arguments of `shard drop-lost`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
@@ -40,7 +44,8 @@ pub(super) fn run(target: &Target, arguments: &Arguments, print: &mut Printer<'_
     let may_drop = wants_drop && accept_side_effects.map_or(side_effects.is_empty(), |it| it == code);
     // The shard forgets the ranges with the keys, so they are printed first, in case the reply is lost.
     let lines = listed.lost_ranges.iter().map(describe).chain(listed.reason.lines().map(str::to_owned));
-    let listing: String = lines.map(|line| line + "\n").collect();
+    let note = (code != 0).then(|| NOT_PROPAGATED.to_owned());
+    let listing: String = lines.chain(note).map(|line| line + "\n").collect();
     if matches!(print.output(), Output::Text) {
         print.bytes(listing.as_bytes())?;
         print.flush()?;
