@@ -30,8 +30,9 @@ pub(crate) const END_PAUSE: Duration = Duration::from_secs(2);
 const CHECKPOINT_WAIT_MAX: Duration = Duration::from_secs(15);
 
 /// The most work for the derived entries of one log entry, in bytes of values. A derived entry adds [`ENTRY_WORK`].
-/// Applying does not yield, so the rest is left to the checkpoint.
-const CLEANING_WORK_MAX: usize = 2 << 20;
+/// Applying does not yield, so the rest is left to the checkpoint. This covers a range delete's batch of 1,000 indexed
+/// documents of 4 KiB.
+const CLEANING_WORK_MAX: usize = 8 << 20;
 const ENTRY_WORK: usize = 512;
 
 /// The writes of a shard since its latest bulk delete began.
