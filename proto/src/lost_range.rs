@@ -55,6 +55,13 @@ mod tests {
     use super::*;
 
     #[test]
+    fn only_the_problems_that_name_keys_are_withheld() {
+        let mut problems = vec![problem(&v1::SpaceRange::default()), "shard 1 has lost keys".to_owned()];
+        withhold(&mut problems);
+        assert_eq!(problems, ["shard 1 has lost keys"]);
+    }
+
+    #[test]
     fn restore_command_has_only_the_plain_part_of_the_common_prefix() {
         let range = v1::SpaceRange { shard: 1, space: 0, start: "a/'x1".into(), end: "a/'x5".into() };
         assert!(describe(&range).contains("--prefix='a/' --into='restored/a/'"));

@@ -272,12 +272,13 @@ pub fn open_examples() -> Vec<Vec<u8>> {
 }
 
 /// Installs a Raft snapshot of two files, and uses the shard. The input's first byte selects a file, and the rest is
-/// that file's placement.
+/// that file's placement. The rest also serves as the key filter of a range repair.
 pub fn placement(input: &[u8]) {
     let Some((file, placement)) = input.split_first() else { return };
     let sum = XxHash3_64::oneshot(placement).to_le_bytes();
     let prefix = [&sum[..], b"KPLC", &(placement.len() as u32).to_le_bytes(), placement].concat();
     let file = usize::from(*file % 2);
+    let filter = placement.to_vec();
     let is_sound = input == placement_examples()[0];
     let simulation = Simulation::new(1, SimulationOptions::default());
     let host = simulation.add_host("one");
@@ -285,6 +286,7 @@ pub fn placement(input: &[u8]) {
         let options = Options { run_file_bytes: 1 << 20, ..options() };
         let (store, _) = open_store(runtime, options).await.expect("an empty disk");
         let (meta, parts) = export_one_file(&store).await.expect("the disk has no faults");
+        store.copy_range(SHARD, Space::DATA, KeyRange::default(), &filter).await.expect("the file is intact");
         let installed = async {
             let mut installer = store.snapshot_installer(SHARD, ReplicaId(1)).await?;
             for (at, mut part) in parts.iter().chain(&parts).cloned().enumerate() {
@@ -330,8 +332,10 @@ async fn export_one_file(store: &Store) -> Option<(CheckpointMeta, Vec<RunPart>)
     (!parts.is_empty()).then_some((CheckpointMeta { applied: Index(2), ..meta }, parts))
 }
 
-/// Example inputs for [`placement`], with two slices. Only the first is valid.
+/// Example inputs for [`placement`], with two slices. Only the first is valid. The last is a key filter.
 pub fn placement_examples() -> Vec<Vec<u8>> {
     let bounds = [10, 50, 90, 150].map(key).map(|key| [&(key.len() as u32).to_le_bytes()[..], &key].concat());
-    [[0, 0], [0, 1], [1, 1]].map(|start| [&start[..], &2_u32.to_le_bytes(), &bounds.concat()].concat()).into()
+    let placements =
+        [[0, 0], [0, 1], [1, 1]].map(|start| [&start[..], &2_u32.to_le_bytes(), &bounds.concat()].concat());
+    placements.into_iter().chain([vec![0x77; 1 + 8 + 64]]).collect()
 }

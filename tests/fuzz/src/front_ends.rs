@@ -226,6 +226,15 @@ pub fn node_examples() -> Vec<Vec<u8>> {
     let join = v1::MetaJoin { cluster_name: CLUSTER_NAME.to_owned(), ..Default::default() };
     let join = v1::Join { join: Some(join), ..Default::default() };
     let fetch = v1::FetchValue { shard: 1, key: "here".into(), version: 2, repair: None };
+    let repair = v1::RepairRequest {
+        range: Some(v1::SpaceRange { shard: 1, space: 0, start: "a".into(), end: "z".into() }),
+        index_min: 1,
+        index_max: u64::MAX,
+        filter: vec![0xff; 8 + 64].into(),
+        is_salvage: true,
+        ..Default::default()
+    };
+    let repair = v1::FetchValue { shard: 1, repair: Some(repair), ..Default::default() };
     let begin = v1::SnapshotBegin { shard: 1, from: 2, to: 1, term: 2, ..Default::default() };
     let read = v1::ReadHistory {
         mode: v1::HistoryMode::Fetch.into(),
@@ -244,6 +253,7 @@ pub fn node_examples() -> Vec<Vec<u8>> {
         request(FrameKind::RelayHistory, &v1::RelayHistory { session: 1, reads: vec![relayed] }),
         request(FrameKind::SnapshotBegin, &begin),
         request(FrameKind::RaftBurst, &v1::RaftBurst { boot_id: 2, ..Default::default() }),
+        request(FrameKind::FetchValue, &repair),
     ]
 }
 

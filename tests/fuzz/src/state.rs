@@ -160,6 +160,7 @@ fn commands() -> Vec<WriteCommand> {
     .chain(transfer_commands())
     .chain([parts])
     .chain(Span::of(&[("a".into(), 1), ("b".into(), 2)]).map(|span| step(21, vec![], Step::DeleteSpan(span))))
+    .chain([step(22, vec![], Step::Skip(3)), step(23, vec![], Step::Adopt(1))])
     .collect()
 }
 

@@ -632,6 +632,19 @@ mod tests {
     }
 
     #[test]
+    fn only_a_token_that_sees_all_keys_lists_lost_ranges() {
+        let list = v1::ShardOrder { shard: 1, drop_lost: Some(0), ..Default::default() };
+        for token in ["reader", "writer", "owner", "monitor"] {
+            assert_eq!(authorize(token, &list), DENIED);
+        }
+        let authorizer = Authorizer::new(Some(TokenDigest::of("admin")), || USE_RECORD_INTERVAL_MS * 2);
+        authorizer.follow(&state_with_tokens(&[("operator", "", Rights::ADMINISTER)]));
+        let operator = authorizer.authenticate("operator").unwrap();
+        assert_eq!(code(authorizer.authorize(&operator, &mut shard_request(&list))), Ok(()));
+        assert!(authorizer.sees_all_keys(&operator));
+    }
+
+    #[test]
     fn value_condition_requires_read_permission() {
         let condition =
             Some(v1::Condition { condition: Some(v1::condition::Condition::IfValue("1".into())) });

@@ -325,3 +325,29 @@ fn digest_of(listing: &v1::ShardView) -> u64 {
     hasher.update(listing.reason.as_bytes());
     1 << 32 | u64::from(hasher.finalize())
 }
+
+#[cfg(test)]
+mod tests {
+    use krita_node_machine::command::span::Span;
+
+    use super::*;
+
+    #[test]
+    fn range_delete_may_be_skipped_but_an_adoption_may_not() {
+        let command = |step| WriteCommand::of_step(1, Default::default(), Vec::new(), step).unwrap();
+        let span = Span::of(&[("a".into(), 1), ("b".into(), 2)]).unwrap();
+        assert!(may_fail(&command(Step::DeleteSpan(span))));
+        assert!(!may_fail(&command(Step::Adopt(1))));
+    }
+
+    #[test]
+    fn consent_covers_every_range_and_the_side_effects() {
+        let digest = |ranges: usize, reason: &str| {
+            let lost_ranges = vec![v1::SpaceRange { shard: 1, ..Default::default() }; ranges];
+            digest_of(&v1::ShardView { lost_ranges, reason: reason.to_owned(), ..Default::default() })
+        };
+        assert_ne!(digest(0, ""), 0);
+        assert_ne!(digest(17, ""), digest(18, ""));
+        assert_ne!(digest(1, ""), digest(1, "log entry 7 may change its outcome"));
+    }
+}
