@@ -118,6 +118,7 @@ mod read;
 mod reclaim;
 mod record;
 mod recovery;
+mod reopen;
 mod replay;
 mod replay_work;
 mod replayed;

@@ -448,21 +448,15 @@ impl Recovery<'_> {
 
     /// Separates corruption, which affects one shard, from I/O errors, which fail the recovery.
     fn damage<T>(&self, read: Result<T, ReadError>) -> Result<Result<T, Corruption>, OpenError> {
+        let read = read.map_err(|error| match self.options.unreadable_is_corrupt {
+            true => error.into_corruption().map_or_else(|other| other, ReadError::Corruption),
+            false => error,
+        });
         match read {
             Ok(read) => Ok(Ok(read)),
             Err(ReadError::Corruption(corruption) | ReadError::Lost(corruption)) => Ok(Err(corruption)),
             Err(ReadError::Io { file, cause }) => {
-                let source = io::Error::other(cause);
-                match self.options.unreadable_is_corrupt && is_unreadable(&source) {
-                    true => Ok(Err(Corruption {
-                        file,
-                        offset: 0,
-                        what: source.to_string(),
-                        sequences: None,
-                        unreadable_bytes: None,
-                    })),
-                    false => Err(OpenError::Io { path: file, source }),
-                }
+                Err(OpenError::Io { path: file, source: io::Error::other(cause) })
             }
             Err(
                 error @ (ReadError::UnknownShard(_)

@@ -147,7 +147,7 @@ pub(crate) struct EvaluatedShard {
 
 /// Decides which of a shard's records are ignored, and whether it is suspect.
 pub(crate) fn evaluate(replaying: Replaying, format_version: u16) -> EvaluatedShard {
-    let Replaying { mut shard, record, loss, ahead_since, .. } = replaying;
+    let Replaying { mut shard, mut record, loss, ahead_since, .. } = replaying;
     let (mut cut, mut reason) = (Cut::None, None);
     if let Some(loss) = loss {
         let what = loss.corruption.to_string();
@@ -175,16 +175,22 @@ pub(crate) fn evaluate(replaying: Replaying, format_version: u16) -> EvaluatedSh
         }
     }
     shard.gap = false;
-    let mut is_changed = cut != Cut::None || (record.damaged && shard.damaged.is_none());
+    let is_corrupt = shard.damaged.is_some() && !shard.is_unreadable();
+    let mut is_changed = cut != Cut::None || record.damaged != is_corrupt;
     if let Some(corruption) = shard.damaged.as_ref().filter(|_| !record.damaged) {
-        // A replica that has its log and its membership has broken no promise. Earlier releases need the mark.
-        if format_version >= SLICES_VERSION && !shard.checkpoint.configuration.is_empty() {
+        // A replica that has its log and its membership has broken no promise. Earlier releases need the mark if the
+        // manifest records the corruption.
+        if (format_version >= SLICES_VERSION || !is_corrupt) && !shard.checkpoint.configuration.is_empty() {
             tracing::error!(shard = %record.shard, %corruption, "cannot open this replica's state");
-        } else {
+        } else if is_corrupt {
             reason = reason.or_else(|| Some(corruption.to_string()));
+        } else if shard.suspect.is_none() {
+            // This is the node's mark for a read error, which needs no leader once a restart has opened the state.
+            reason = reason.or_else(|| Some(format!("damaged: {corruption}")));
+            is_changed = true;
         }
-        is_changed = true;
     }
+    record.damaged = is_corrupt;
     if let Some(reason) = reason {
         tracing::error!(shard = %record.shard, reason, "this replica may have lost acknowledged writes");
         let end = reason.floor_char_boundary(REASON_BYTES_MAX);
@@ -204,7 +210,6 @@ impl EvaluatedShard {
     fn settle(&mut self, next: LogPosition) {
         let (shard, record) = (&mut self.shard, &mut self.record);
         record.suspect.clone_from(&shard.suspect);
-        record.damaged = shard.damaged.is_some();
         let tail = &mut record.tail;
         let settled = match self.cut {
             Cut::None => return,
@@ -242,7 +247,6 @@ impl Recovery<'_> {
         }
         for evaluated in evaluated.iter_mut().filter(|evaluated| evaluated.is_changed) {
             evaluated.record.suspect.clone_from(&evaluated.shard.suspect);
-            evaluated.record.damaged = evaluated.shard.damaged.is_some();
             changes.push(ManifestChange::Put(Box::new(evaluated.record.clone())));
         }
         if !changes.is_empty() {

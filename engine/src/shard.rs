@@ -102,6 +102,8 @@ pub(crate) struct Shard {
     pub(crate) damaged: Option<Corruption>,
     /// The runs of a corrupt checkpoint. Their files are deleted with the shard.
     pub(crate) runs_unread: Vec<RunRecord>,
+    /// The number of the floor that retains the log while the checkpoint may yet be opened; see `reopen`.
+    pub(crate) unread_floor: Option<u64>,
 }
 
 impl Store {
@@ -152,12 +154,18 @@ impl Shard {
             settled: Settled::default(),
             damaged: None,
             runs_unread: Vec::new(),
+            unread_floor: None,
         }
     }
 
     /// Fails if the shard's checkpoint is corrupt, because its keys are then unknown.
     pub(crate) fn check_intact(&self) -> Result<(), Corruption> {
         self.damaged.clone().map_or(Ok(()), Err)
+    }
+
+    /// Whether a read error, and not wrong bytes, keeps the checkpoint from being opened.
+    pub(crate) fn is_unreadable(&self) -> bool {
+        self.damaged.as_ref().is_some_and(|cause| cause.unreadable_bytes.is_some())
     }
 
     /// Looks up a key without I/O.

@@ -75,9 +75,7 @@ pub async fn open(runtime: Runtime, options: Options) -> Result<(Store, Vec<Reco
         }
     }
     for shard in inner.shards.borrow_mut().values_mut() {
-        shard.update_segment_pins(&inner.run_pins);
-        let segments = shard.index.files().flat_map(|run| run.segments().keys());
-        segments.for_each(|segment| inner.reclaiming.borrow_mut().point_to(*segment));
+        inner.retain_values(shard);
     }
     let failed = |error| OpenError::io(&directory, error);
     // Seal the log, so that if its last batch becomes corrupt later, recovery does not mistake it for a torn write.
@@ -658,6 +656,9 @@ pub(crate) fn retire_files(inner: &Rc<Inner>, id: ShardId, shard: Shard) {
     }
     for file in shard.run_files() {
         file.retire();
+    }
+    if let Some(floor) = shard.unread_floor {
+        inner.floors.borrow_mut().remove(&floor);
     }
     for unread in shard.runs_unread {
         let (task, identity) = (inner.clone(), inner.run_identity(id, unread.space, unread.number));

@@ -166,7 +166,7 @@ pub struct Options {
     /// has larger files.
     pub run_file_bytes: u64,
     /// Whether recovery treats an unreadable run, checkpoint or log block as corrupt. If false, recovery fails on such
-    /// a block, because the error may be transient.
+    /// a block, because the error may be transient. See also [`crate::Store::reopen_state`].
     pub unreadable_is_corrupt: bool,
     /// Whether a corrupt checkpoint makes recovery fail with [`crate::OpenError::StateCorrupt`], without changing the
     /// disk. Otherwise the shard waits for a Raft snapshot, and its values in the log may be discarded.

@@ -184,6 +184,41 @@ fn unreadable_run_affects_only_its_shard() {
 }
 
 #[test]
+fn state_opens_with_all_its_values_once_a_read_error_has_passed() {
+    let world = World::new(1);
+    let node = Node::create(options(), &world);
+    let state = node.state.clone();
+    let shard = Node::shard(b"a");
+    world.run(async move {
+        node.write(put("a", vec![1; 40_000])).await;
+        let configuration = "members".into();
+        let meta = CheckpointMeta { applied: Index(1), configuration, ..CheckpointMeta::default() };
+        node.store.checkpoint(shard, meta).await.unwrap();
+        node.store.close().await;
+    });
+    let run = lose_run(&world, shard.0);
+    let (store, shards) = with(Options { unreadable_is_corrupt: true, ..options() }, &world);
+    assert!(shards.iter().all(|it| it.suspect.is_none() && it.is_state_corrupt == (it.shard == shard)));
+    let node = Node { store, state };
+    let disk = world.simulation.disk(world.host);
+    world.run(async move {
+        let overwrite = async || {
+            for _ in 0..30 {
+                node.write(put("b", vec![2; 40_000])).await;
+                node.checkpoint(Node::shard(b"b")).await;
+            }
+        };
+        overwrite().await;
+        assert!(node.store.reopen_state(shard).await.is_none());
+        disk.clear_read_faults(run);
+        assert_eq!(node.store.reopen_state(shard).await.map(|meta| meta.applied), Some(Index(1)));
+        overwrite().await;
+        assert!(node.store.statistics().segments_recycled > 0, "the log is no longer retained");
+        node.check().await;
+    });
+}
+
+#[test]
 fn unreadable_log_tail_is_not_treated_as_a_torn_write() {
     for is_permanent in [false, true] {
         let world = World::new(1);

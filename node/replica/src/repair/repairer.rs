@@ -93,6 +93,10 @@ impl Repairer {
     async fn repair_state(&self, store: &Store, id: ShardId, corruption: &Corruption) {
         let shard = ShardNumber(id.0);
         if self.replicas.inspect(shard, |replica| replica.lifecycle().has_only_log) == Some(true) {
+            // The leader may be of an earlier release, which sends a snapshot only to a suspect.
+            if !store.has_slices() {
+                self.replicas.with_replica(shard, |replica| self.errors.report(replica, corruption));
+            }
             return;
         }
         if store.is_in_checkpoint_file(corruption) && self.ranges.rewrite_checkpoint(shard).await {

@@ -141,8 +141,8 @@ impl Replica {
         let shard = self.shard();
         if self.lifecycle.has_only_log {
             return Some(format!(
-                "shard {shard} cannot open its state, and is waiting for a snapshot; if a read error was the cause \
-                 and has passed, restart the node"
+                "shard {shard} cannot open its state, and is waiting for a snapshot; if a read error is the cause, \
+                 it also resumes when that passes"
             ));
         }
         let command = format!("`kritactl shard drop-lost {shard} --accept-data-loss`");

@@ -1,9 +1,11 @@
 //! The replica's side of installing a snapshot from its leader, on the replica's core. There is no I/O here:
 //! `replication::snapshot_receiver` writes the chunks, and calls these steps in order.
 
-use krita_raft::{Index, ReplicaId, SnapshotMeta, Time};
+use krita_engine::CheckpointMeta;
+use krita_raft::{Index, Position, ReplicaId, SnapshotMeta, Time};
 
 use crate::replica::Replica;
+use crate::replica::leader::LeaderRole;
 use crate::replica::shard_machine::ShardMachine;
 
 /// A replica's response to the offer of a snapshot.
@@ -75,6 +77,26 @@ impl Replica {
         self.damage = Default::default();
         self.blocked.request_retry();
         self.raft_mut().snapshot_installed(now, meta);
+    }
+
+    /// Resumes from the replica's own checkpoint, which the store has opened late. A snapshot takes precedence.
+    pub(crate) fn resume_from(&mut self, checkpoint: &CheckpointMeta) {
+        if !self.lifecycle.has_only_log || self.lifecycle.is_installing() {
+            return;
+        }
+        let position = Position { index: self.state.applied, term: self.state.applied_term };
+        assert_eq!(position.index.0, checkpoint.applied.0, "nothing is applied without a state");
+        match ShardMachine::decode(self.shard(), &checkpoint.machine) {
+            Ok(machine) => self.state.replace(machine, position),
+            Err(error) => return self.stop(format!("cannot decode the checkpoint: {error}")),
+        }
+        tracing::info!(shard = self.shard().0, "this replica can read its data again");
+        self.lifecycle.has_only_log = false;
+        // A leader has served nothing in this term, and its role may derive from a placeholder of the machine.
+        if let Some(role) = &mut self.role {
+            *role = LeaderRole::new(self.state.machine.data(), self.state.source.runtime.now());
+        }
+        self.blocked.request_retry();
     }
 
     /// Continues with the current state. Does nothing unless a snapshot is being installed.

@@ -18,7 +18,7 @@ use krita_raft::{Suspicion, Time};
 
 use crate::replica::Replica;
 
-/// Prefixes of a stored mark, part of the disk format. Marks that the engine writes itself have neither.
+/// Prefixes of a stored mark, part of the disk format. The engine's marks for a loss have neither.
 const QUARANTINED: &str = "damaged: ";
 const FORGETFUL: &str = "forgetful: ";
 

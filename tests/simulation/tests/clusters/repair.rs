@@ -1,12 +1,23 @@
 //! Corruption on several replicas: see `krita_simulation::corruption::repair` for what is checked.
 
+use std::collections::BTreeSet;
+
 use krita_simulation::Counts;
 use krita_simulation::corruption::repair;
 use krita_tests::seeds;
 
+/// Seeds that have failed, one for each cause.
+const REGRESSIONS: &[u64] = &[
+    19,  // Read errors keep every replica from opening its state.
+    41,  // The same on two replicas, below disk format 7.
+    213, // The same on a leader whose follower needs a snapshot.
+];
+
 #[test]
 fn only_keys_without_a_readable_copy_are_lost() {
-    let seeds = seeds::chosen(seeds::sample(0..1_000, repair::ROUND));
+    let ordinary: BTreeSet<u64> =
+        seeds::sample(0..1_000, repair::ROUND).chain(REGRESSIONS.iter().copied()).collect();
+    let seeds = seeds::chosen(ordinary);
     let runs =
         seeds::all(&seeds, ("repair::", "KRITA_SEED"), |seed| repair::run(*seed, seeds::one().is_some()));
     println!("{} seeds: {}", seeds.len(), runs.into_iter().sum::<Counts>());

@@ -9,6 +9,7 @@
 //! | learns from all members that none has a copy | The range is *lost*; see [`last_resort`]. |
 //!
 //! A replica that could not open its state at all, but has its log, is stalled from the start. That covers shard 0.
+//! If the cause was a read error, each round first tries to open the state again.
 //!
 //! # Why the replica keeps its vote
 //!
@@ -227,6 +228,11 @@ impl Target {
     async fn round(&self, escalate_at: &mut Instant) -> Result<(), Failure> {
         if self.inspect(|it| it.damage.is_dropping)? {
             return Ok(());
+        }
+        if self.inspect(|it| it.lifecycle().has_only_log)?
+            && let Some(checkpoint) = self.store.reopen_state(self.engine_shard()).await
+        {
+            self.change(|it| it.resume_from(&checkpoint))?;
         }
         self.store.recheck_damage(self.engine_shard()).await;
         let members = self.probe().await?;
