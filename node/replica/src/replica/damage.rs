@@ -46,6 +46,8 @@ pub(crate) struct Damage {
     stall: Option<(Index, Stall, Instant)>,
     /// The ranges for which a round of repairs found that no replica has a copy.
     pub(crate) lost: Vec<DamagedRange>,
+    /// The applied index when a range was last found to be lost. Entries up to it may have read that range.
+    pub(crate) lost_at: Index,
     /// The entry to apply as a no-op. No later one is applied while this is set.
     pub(crate) skipped: Option<Index>,
     /// Nothing is applied while the replica drops keys.

@@ -11,6 +11,8 @@ const REGRESSIONS: &[u64] = &[
     19,  // Read errors keep every replica from opening its state.
     41,  // The same on two replicas, below disk format 7.
     213, // The same on a leader whose follower needs a snapshot.
+    83,  // The power fails after a write has read a lost block from the cache.
+    142, // The same with three replicas.
 ];
 
 #[test]

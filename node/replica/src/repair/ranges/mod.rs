@@ -236,12 +236,26 @@ impl Target {
         }
         self.store.recheck_damage(self.engine_shard()).await;
         let members = self.probe().await?;
+        let checkpointed = self.checkpoint_past_loss(&members).await;
         let repaired = self.repair_all(&members).await;
         self.skip_lost_entry(&members).await?;
         if self.repairer.runtime.now() >= *escalate_at && self.escalate(&members).await? {
             *escalate_at = self.repairer.runtime.now() + ESCALATE_AGAIN_AFTER;
         }
-        repaired.map(|_| ())
+        repaired.and(checkpointed)
+    }
+
+    /// Ensures that a restart replays no entry that has read a lost block, from the cache or before it went bad.
+    async fn checkpoint_past_loss(&self, members: &Members) -> Result<(), Failure> {
+        let lost_at = self.inspect(|it| it.damage.lost_at.0)?;
+        // A stalled peer could not use a copy from the new checkpoint, so it first repairs what it can.
+        let is_repairing = |(_, peer): &(u32, v1::RepairReply)| {
+            peer.has_damage && peer.applied_index < lost_at && !peer.is_stalled && !peer.needs_lost_block
+        };
+        if self.checkpoint_index() >= lost_at || members.responding.iter().any(is_repairing) {
+            return Ok(());
+        }
+        self.checkpoint().await
     }
 
     /// Repairs what it can, and records what is lost. Returns whether the members have confirmed all of that.
@@ -288,6 +302,9 @@ impl Target {
         self.change(|replica| {
             for DamagedRange { cause, .. } in lost.iter().filter(|it| !replica.damage.lost.contains(it)) {
                 tracing::error!(name: "data_loss", shard = self.shard.0, %cause, "a bad block has no copy");
+            }
+            if lost.iter().any(|it| !replica.damage.lost.contains(it)) {
+                replica.damage.lost_at = replica.applied();
             }
             self.store.set_lost(self.engine_shard(), &lost);
             replica.damage.lost = lost;
