@@ -13,6 +13,7 @@ const REGRESSIONS: &[u64] = &[
     213, // The same on a leader whose follower needs a snapshot.
     83,  // The power fails after a write has read a lost block from the cache.
     142, // The same with three replicas.
+    237, // A checkpoint covers entries that the lagging replica lacks.
 ];
 
 #[test]

@@ -182,12 +182,21 @@ impl Trial {
                 self.boot(&nodes);
             }
             Circumstance::IntactReplicaLags | Circumstance::IntactReplicaLagsBesideDeadNode => {
+                let checkpoints = |trial: &Self| {
+                    [0, 1].map(|at| places::checkpoint_index(&trial.disk(nodes[at]), trial.scenario.subject))
+                };
+                let before = checkpoints(self);
                 self.serve(&nodes[..2]);
-                // These writes are too small for a checkpoint, so the logs keep them.
                 self.step("write the newest entries", async |client| client.write(0.05).await);
                 self.stop(&nodes[..2]);
-                let dead = usize::from(self.scenario.circumstance != Circumstance::IntactReplicaLags);
-                self.corrupt(&nodes[dead..2], &nodes[dead..]);
+                // The writes are small, but a checkpoint may still take them out of the logs. The lagging replica
+                // then cannot catch up, so after a permanent fault only the other two have current copies.
+                let is_outdated =
+                    checkpoints(self) != before && !matches!(self.scenario.fault, Fault::ReadErrors(_));
+                let dead = usize::from(
+                    self.scenario.circumstance != Circumstance::IntactReplicaLags && !is_outdated,
+                );
+                self.corrupt(&nodes[dead..2], if is_outdated { &nodes[..2] } else { &nodes[dead..] });
                 self.boot(&nodes[dead..]);
             }
             Circumstance::KeyLostEverywhere | Circumstance::KeyLostOnSingleNode => {

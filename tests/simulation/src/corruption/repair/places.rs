@@ -84,6 +84,12 @@ pub(super) fn find(disk: &DiskControl, subject: Subject, fault: Fault) -> Vec<Pl
     .collect()
 }
 
+/// The last entry in the checkpoint of the subject's shard.
+pub(super) fn checkpoint_index(disk: &DiskControl, subject: Subject) -> u64 {
+    let shard = manifest(disk).shards.into_iter().find(|shard| shard.shard.0 == subject.shard());
+    shard.expect("every node has a replica").applied.0
+}
+
 fn manifest(disk: &DiskControl) -> ManifestReport {
     let reports = disk.files().into_iter().filter_map(|path| {
         let name = path.strip_prefix(LOG).ok()?.to_str().filter(|name| name.starts_with("manifest"))?;
