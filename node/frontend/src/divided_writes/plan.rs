@@ -52,7 +52,6 @@ pub(super) fn parts(placement: KeyPlacement, operations: &[v1::Operation]) -> Ve
             _ if !writes().all(fits_transaction) => parts.push(part),
             Some((index, open_bytes)) if *open_bytes + bytes <= PART_BYTES_MAX => {
                 parts[*index].indexes.extend(part.indexes);
-                parts[*index].indexes.sort_unstable();
                 *open_bytes += bytes;
             }
             Some(_) | None => {
@@ -60,6 +59,9 @@ pub(super) fn parts(placement: KeyPlacement, operations: &[v1::Operation]) -> Ve
                 parts.push(part);
             }
         }
+    }
+    for part in &mut parts {
+        part.indexes.sort_unstable();
     }
     parts
 }
