@@ -19,8 +19,9 @@ use crate::source;
 /// How long any one command may take before it counts as hanging.
 const COMMAND_MAX: Duration = Duration::from_secs(300);
 
-/// The polling interval of [`wait_until`].
-const POLL_EVERY: Duration = Duration::from_millis(10);
+/// The shortest and the longest pause between the probes of [`wait_until`].
+const PAUSE_MIN: Duration = Duration::from_millis(10);
+const PAUSE_MAX: Duration = Duration::from_millis(200);
 
 /// Calls `probe` until it returns a value, for at most `limit`. This is the only way in which tests may wait.
 ///
@@ -29,13 +30,16 @@ const POLL_EVERY: Duration = Duration::from_millis(10);
 pub fn wait_until<T>(what: &str, limit: Duration, mut probe: impl FnMut() -> Option<T>) -> Result<T, String> {
     let started = Instant::now();
     loop {
+        let probed = Instant::now();
         if let Some(found) = probe() {
             return Ok(found);
         }
         if started.elapsed() >= limit {
             return Err(format!("timed out after {limit:?} waiting until {what}"));
         }
-        thread::sleep(POLL_EVERY);
+        // A probe that runs a command would otherwise keep a CPU busy. Cheap probes and short waits stay precise.
+        let pause = (probed.elapsed() * 4).min(started.elapsed() / 8);
+        thread::sleep(pause.clamp(PAUSE_MIN, PAUSE_MAX));
     }
 }
 
