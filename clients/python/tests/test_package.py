@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import copy
 import inspect
-import os
 import pickle
 import re
 import subprocess
@@ -99,10 +98,15 @@ def test_generated_errors_are_up_to_date() -> None:
     assert made.stdout == installed, "run generate_errors.py"
 
 
-def test_package_passes_strict_mypy() -> None:
+@pytest.fixture(scope="module")
+def mypy(tmp_path_factory: pytest.TempPathFactory) -> list[str]:
+    """The command of mypy. Its runs share a new cache, so that each dependency is analyzed once."""
+    return [sys.executable, "-m", "mypy", "--strict", "--cache-dir", str(tmp_path_factory.mktemp("mypy"))]
+
+
+def test_package_passes_strict_mypy(mypy: list[str]) -> None:
     package = Path(kritaclient.__file__).parent
     assert (package / "py.typed").is_file()
-    mypy = [sys.executable, "-m", "mypy", "--strict", "--no-incremental", "--cache-dir", os.devnull]
     targets = ["-p", "kritaclient"]
     checked = subprocess.run([*mypy, *targets], cwd=HERE, capture_output=True, text=True)
     assert checked.returncode == 0, checked.stdout + checked.stderr
@@ -111,10 +115,9 @@ def test_package_passes_strict_mypy() -> None:
     assert checked.returncode == 0, checked.stdout + checked.stderr
 
 
-def test_mypy_rejects_wrong_types() -> None:
+def test_mypy_rejects_wrong_types(mypy: list[str]) -> None:
     program = "from kritaclient import KritaClient\nc = KritaClient()\nx: str = c.get(1)\n"
-    mypy = [sys.executable, "-m", "mypy", "--strict", "--cache-dir", os.devnull, "-c", program]
-    found = subprocess.run(mypy, cwd=HERE, capture_output=True, text=True).stdout
+    found = subprocess.run([*mypy, "-c", program], cwd=HERE, capture_output=True, text=True).stdout
     assert "incompatible type" in found and "Incompatible types in assignment" in found, found
 
 
