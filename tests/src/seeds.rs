@@ -5,7 +5,6 @@
 
 use std::fmt::Display;
 use std::num::NonZero;
-use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -46,9 +45,10 @@ pub fn is_long() -> bool {
     environment("KRITA_LONG").is_some()
 }
 
-/// Returns the first `ordinary` seeds, or all of them in the long suite. Never sample regression seeds.
-pub fn sample(seeds: Range<u64>, ordinary: usize) -> impl Iterator<Item = u64> {
-    seeds.take(if is_long() { usize::MAX } else { ordinary })
+/// Returns the first `ordinary` cases, or all of them in the long suite, where a part in `xtask/src/long.rs` must
+/// select the test. Never sample a seed that has found a safety bug.
+pub fn sample<T>(cases: impl IntoIterator<Item = T>, ordinary: usize) -> impl Iterator<Item = T> {
+    cases.into_iter().take(if is_long() { usize::MAX } else { ordinary })
 }
 
 /// Calls `run`, and converts a panic into an error.

@@ -18,7 +18,7 @@ use crate::{api, minimum_rust, package, planted, table};
 const LONG: (&str, &str) = ("KRITA_LONG", "1");
 
 /// The parts that run tests with [`LONG`]: a name, a description, and a filter of cargo-nextest.
-const TESTS: [(&str, &str, &str); 17] = [
+const TESTS: [(&str, &str, &str); 19] = [
     (
         "upgrade",
         "Upgrades, rollbacks and current clients with the servers of earlier releases",
@@ -48,7 +48,21 @@ const TESTS: [(&str, &str, &str); 17] = [
         "The model check of the roles, and 200 random commands at two sites",
         "test(/^(recovery::operators::|standby::machine::model::long_)/)",
     ),
-    ("workers", "100,000 jobs through stops and kills of workers", "test(/^queue_workers::/)"),
+    (
+        "workers",
+        "100,000 jobs through stops and kills of workers, and their grace periods",
+        "test(/^queue_(workers|suspects)::/)",
+    ),
+    (
+        "guides",
+        "The examples of the developer guide, and every workload of krita-bench",
+        "binary(processes) & test(/^(documents::developer_guide|bench::every_workload)/)",
+    ),
+    (
+        "scenarios",
+        "All fixed seeds for lasting faults, splits and merges, expiry, joins and packet loss",
+        "binary(clusters) & test(/^(liveness|sharding|expiry_watch|joining|gossip)::/)",
+    ),
     ("queries", "Random queries, compared with a model", "test(/^query::tests::differential/)"),
     ("rest", "Boundary values and random requests for every REST method", "test(/^rest::rest_data/)"),
     (
@@ -65,7 +79,7 @@ const TESTS: [(&str, &str, &str); 17] = [
         "exhaustive",
         "All fixed seeds and cases of the simulations, the storage tests and the alert rules",
         "binary(clusters) & test(/^(cluster|contention|failover|full_disks|money|moves|operators)::/) \
-         | binary(storage) & test(/^(compaction|inspect|model)::/) | test(/^metrics::alert_rules/)",
+         | binary(storage) & test(/^(compaction|full|inspect|model)::/) | test(/^metrics::alert_rules/)",
     ),
     ("repair", "1,000 seeds with corruption on several replicas", "binary(clusters) & test(/^repair::/)"),
     (

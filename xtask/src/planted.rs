@@ -216,9 +216,10 @@ impl TestCommand {
         }
     }
 
-    /// Returns the command as the ordinary suite runs it, without environment variables.
+    /// Returns the command as the ordinary suite runs it, without environment variables and ignored tests.
     fn ordinary(&self) -> Self {
-        Self { environment: Vec::new(), arguments: self.arguments.clone() }
+        let arguments = self.arguments.iter().filter(|argument| *argument != "--include-ignored");
+        Self { environment: Vec::new(), arguments: arguments.cloned().collect() }
     }
 
     /// Returns the cargo arguments that build the test without running it.

@@ -197,7 +197,7 @@ async fn flush_directory(runtime: &Runtime) {
 #[test]
 fn overwritten_small_values_do_not_keep_a_disk_full() {
     // In the second case, live data nearly fills the disk, and too little is overwritten to trigger a merge by size.
-    [1_500, 4_200].into_iter().for_each(overwrite_all);
+    [1_500, 4_200].into_iter().step_by(case_step(2)).for_each(overwrite_all);
 }
 
 fn overwrite_all(keys: u64) {

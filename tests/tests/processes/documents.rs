@@ -332,6 +332,7 @@ fn quick_start_examples_print_the_documented_output() {
     reader.finish();
 }
 
+/// The ordinary suite runs only the tutorial.
 #[test]
 fn developer_guide_examples_print_the_documented_output() {
     let Ok(grpc) = python_packages().inspect_err(|reason| println!("SKIP: {reason}")) else { return };
@@ -341,10 +342,12 @@ fn developer_guide_examples_print_the_documented_output() {
         files(&[".md"]).into_iter().filter(|file| file.path.starts_with("docs/develop/")).collect();
     assert!(pages.len() >= 11, "the Develop pages were not found");
     reader.follow("docs/start/tutorial.md");
-    for page in pages {
-        reader.follow(&page.path);
+    if krita_tests::seeds::is_long() {
+        for page in pages {
+            reader.follow(&page.path);
+        }
+        reader.follow("tests/examples.md");
     }
-    reader.follow("tests/examples.md");
     reader.finish();
 }
 

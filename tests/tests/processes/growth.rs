@@ -67,6 +67,7 @@ fn write_on(client: &Client, key: &str, is_over: &AtomicBool) -> (u64, u64) {
 }
 
 #[test]
+#[ignore = "long suite"]
 fn cluster_grows_and_shrinks_under_load_and_kills() {
     let mut cluster = Cluster::start_empty(3, 5, SHARDS);
     let client = Client::connect(cluster.client_options()).expect("the cluster is available");

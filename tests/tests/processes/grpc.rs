@@ -151,7 +151,9 @@ fn stock_grpc_clients_work_and_malformed_http_is_rejected() {
 
     let packages = node_packages();
     examples::examples_transfer_and_watch(&cluster, packages.as_deref().ok());
-    examples::generated_python_client_works(&mut cluster);
+    if krita_tests::seeds::is_long() {
+        examples::generated_python_client_works(&mut cluster);
+    }
 
     match packages {
         Err(reason) => println!("SKIP: the client for Node.js is unavailable: {reason}"),

@@ -109,6 +109,7 @@ fn idle_connections_use_bounded_memory_and_stay_usable() {
 /// A node must limit the total size of pending responses. If it limits only their number, it reads and encodes all
 /// values at once, uses 500 MiB to 1.8 GiB more, and loses its peer connections.
 #[test]
+#[ignore = "long suite"]
 fn unread_responses_use_bounded_memory_and_block_no_other_client() {
     // Disable the cache, so that every value is read from disk.
     let settings = [("KRITA_VALUE_CACHE_BYTES", "0")];

@@ -11,6 +11,7 @@ use std::time::Duration;
 use krita_tests::npm::typescript_program;
 use krita_tests::process::{Cluster, TestDirectory, command_path, wait_until};
 use krita_tests::python::with_package;
+use krita_tests::seeds;
 use krita_tests::source::root;
 use kritaclient::blocking::Client;
 use kritaclient::{Nack, NewJob, ReceiveOptions, ScanOptions, v1};
@@ -42,13 +43,13 @@ fn send_suspect(client: &Client, name: &str, attempts_max: u32) -> String {
 /// A test with its own cluster. It is given a function that starts the worker.
 type Scenario = fn(&Client, &dyn Fn() -> Worker);
 
-/// Runs all scenarios at once, because two of them wait for a grace period.
+/// Runs the scenarios concurrently. The last two wait for a grace period, so only the long suite runs them.
 fn check(command: &mut Command) {
     let scenarios: [Scenario; 4] =
-        [suspect_runs_alone, drain_is_bounded, solo_run_is_bounded, stop_releases_a_waiting_suspect];
+        [suspect_runs_alone, stop_releases_a_waiting_suspect, drain_is_bounded, solo_run_is_bounded];
     let command = &Mutex::new(command);
     std::thread::scope(|scope| {
-        for scenario in scenarios {
+        for scenario in seeds::sample(scenarios, 2) {
             scope.spawn(move || {
                 let (cluster, directory) =
                     (Cluster::start_automatic(1), TestDirectory::new("queue-suspects"));

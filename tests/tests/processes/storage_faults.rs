@@ -411,6 +411,7 @@ fn full_disk_rejects_puts_until_space_is_freed() {
 }
 
 #[test]
+#[ignore = "long suite"]
 fn deletes_free_space_on_a_full_disk() {
     /// The test fills the disk in batches of this many values.
     const BATCH: u64 = 64;

@@ -37,7 +37,7 @@ fn cluster_is_linearizable_under_faults() {
             Err(violations) => panic!("seed {seed}:\n{violations}"),
         }
     }
-    let ordinary = seeds::sample(SEEDS, 1).filter(|seed| !REGRESSIONS.contains(seed));
+    let ordinary = seeds::sample(SEEDS, 0).filter(|seed| !REGRESSIONS.contains(seed));
     let seeds = seeds::chosen(REGRESSIONS.iter().copied().chain(ordinary));
     let mut totals = Totals::default();
     let reports = seeds::all(&seeds, ("cluster::", "KRITA_SEED"), |seed| krita_simulation::run(*seed, false));

@@ -2,7 +2,7 @@
 //! not depend on timing. `processes/system_calls.rs` counts the system calls of a real cluster.
 //!
 //! `cargo test -p krita-simulation cost:: -- --include-ignored --nocapture` prints the results, and the functions that
-//! allocate. Without valgrind (Debian's package of that name) it prints `SKIP`.
+//! allocate. Without valgrind (Debian's package of that name) it prints `SKIP`. `KRITA_LONG=1` adds gRPC.
 
 use std::collections::BTreeMap;
 use std::process::Command;
@@ -10,12 +10,14 @@ use std::process::Command;
 use krita_simulation::{cost, cost_counts, counts};
 use krita_tests::callgrind;
 use krita_tests::process::run;
+use krita_tests::seeds;
 use krita_tests::stage::{Stage, Work};
 
 /// The number of allocating functions to print.
 const SHOWN: usize = 12;
 
 /// The maximum cost of one operation, summed over all nodes of a simulated cluster. Each node has one core.
+#[derive(Clone)]
 struct Bound {
     stage: Stage,
     instructions_max: f64,
@@ -86,10 +88,16 @@ const BOUNDS: [Bound; 10] = [
     },
 ];
 
+/// The bounds to check. The gRPC stages take most of the time, so only the long suite runs them. They come last, so
+/// omitting them does not affect the others.
+fn bounds() -> impl Iterator<Item = Bound> + Clone {
+    BOUNDS.into_iter().take_while(|bound| seeds::is_long() || bound.stage.work.grpc_method().is_none())
+}
+
 /// Forwarded puts share more or fewer Raft messages, depending on the order of tasks: runs on one cluster differ by
 /// up to 9 %. So that stage is repeated, and its bound applies to the mean of the runs.
 fn measured_stages() -> Vec<Stage> {
-    let stages = BOUNDS.map(|bound| bound.stage).into_iter();
+    let stages = bounds().map(|bound| bound.stage);
     let forwarded = stages.clone().filter(|stage| stage.work == Work::GrpcPut);
     stages.chain(forwarded.cycle().take(3)).collect()
 }
@@ -158,7 +166,7 @@ fn instructions_and_allocations_per_request_stay_within_bounds() {
     };
     assert_eq!(stages.len(), measured_stages().len(), "callgrind reports each stage");
     let mut exceeded = Vec::new();
-    for bound in &BOUNDS {
+    for bound in bounds() {
         let name = bound.stage.to_string();
         let runs = stages.iter().zip(measured_stages()).filter(|(_, stage)| stage.to_string() == name);
         let mut counted = callgrind::Stage::default();

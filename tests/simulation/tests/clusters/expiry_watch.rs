@@ -14,7 +14,7 @@ fn ttls_locks_and_watches_stay_correct_under_faults() {
         Some("watch") => Workloads::Watch,
         Some(other) => panic!("KRITA_WORKLOAD must be expiry or watch, not {other}"),
     };
-    let seeds = seeds::chosen(0..6);
+    let seeds = seeds::chosen(seeds::sample(0..6, 2));
     let runs = seeds::all(&seeds, ("expiry_watch::", "KRITA_SEED"), |seed| {
         expiry_watch::run(*seed, workloads, seeds::one().is_some())
     });

@@ -15,8 +15,9 @@ fn batch_of_gets_fails_on_a_node_without_a_quorum() {
 }
 
 #[test]
+#[ignore = "long suite"]
 fn failover_takes_at_most_half_a_second() {
-    for seed in seeds::chosen(seeds::sample(1..3, 1)) {
+    for seed in seeds::chosen(1..3) {
         let waits = failover::longest_waits(seed).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
         println!("seed {seed}: {waits:?}");
         assert!(waits.iter().all(|wait| *wait <= RESUME_MAX), "seed {seed}: calls waited {waits:?}");

@@ -5,7 +5,7 @@ use krita_tests::seeds;
 
 #[test]
 fn follower_recovers_after_deletes() {
-    seeds::chosen(seeds::sample(0..5, 2).chain([12]))
+    seeds::chosen(seeds::sample(0..5, 0).chain([12]))
         .into_iter()
         .for_each(scripts::follower_recovers_after_deletes);
 }

@@ -29,6 +29,7 @@ fn resizing_moves_few_replicas_and_keeps_latency_low() {
 
 /// A log retains 4,096 entries before its checkpoint, and more for a replica that must catch up after a snapshot.
 #[test]
+#[ignore = "long suite"]
 fn replica_move_completes_under_heavy_writes() {
     let MoveReport { took, writes } = busy_move::run(1).unwrap_or_else(|error| panic!("{error}"));
     println!("moved after {took:?} and {writes} writes");

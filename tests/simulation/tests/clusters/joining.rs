@@ -66,7 +66,7 @@ fn single_node_cluster_grows_to_three_nodes() {
 /// Whichever nodes crash, each of the two new nodes is admitted exactly once, and they get the next two member numbers.
 #[test]
 fn concurrent_joins_survive_crashes() {
-    for seed in seeds::chosen(10..16) {
+    for seed in seeds::chosen(seeds::sample(10..16, 1)) {
         let world = JoiningCluster::formed(seed, 3);
         let newcomers = ["node4", "node5"].map(|name| world.start(name, "simulated", name));
         world.crash_at_random(&newcomers.each_ref(), 6);

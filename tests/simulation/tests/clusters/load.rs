@@ -37,6 +37,7 @@ fn hot_key_barely_slows_other_shards() {
 }
 
 #[test]
+#[ignore = "long suite"]
 fn hot_shard_barely_slows_other_shards() {
     assert_isolated(HotSpot::Shard);
 }

@@ -2,14 +2,17 @@
 
 use krita_tests::seeds;
 
-/// Seeds that failed once. 1220: a disk lost a newly created manifest. 1654: a deadlock, in which writes waited for
-/// checkpoints to free the log, checkpoints waited for snapshots, and snapshots waited for the writes. 2697: a
-/// manifest's flush failed, and the next power cut lost the unflushed data.
-const REGRESSIONS: [u64; 3] = [1220, 1654, 2697];
+/// Seeds that failed once. 1220: a disk lost a newly created manifest. 2697: a manifest's flush failed, and the next
+/// power cut lost the unflushed data.
+const REGRESSIONS: [u64; 2] = [1220, 2697];
+
+/// The seed of a deadlock, in which writes waited for checkpoints to free the log, checkpoints waited for snapshots,
+/// and snapshots waited for the writes.
+const DEADLOCK: u64 = 1654;
 
 #[test]
 fn bank_transfers_conserve_the_total_under_faults() {
-    let seeds = seeds::chosen(seeds::sample(1..9, 0).chain(REGRESSIONS));
+    let seeds = seeds::chosen(seeds::sample((1..9).chain([DEADLOCK]), 0).chain(REGRESSIONS));
     let counts = seeds::all(&seeds, ("money::", "KRITA_SEED"), |seed| {
         krita_simulation::run_with_money(*seed, seeds::one().is_some())
     });

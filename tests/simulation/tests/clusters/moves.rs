@@ -18,7 +18,7 @@ fn replicas_move_without_violating_linearizability() {
             Err(violations) => panic!("seed {seed}:\n{violations}"),
         }
     }
-    let (seeds, mut totals) = (seeds::chosen(seeds::sample(SEEDS, 1).chain(REGRESSIONS)), Totals::default());
+    let (seeds, mut totals) = (seeds::chosen(seeds::sample(SEEDS, 0).chain(REGRESSIONS)), Totals::default());
     let run = |seed: &u64| krita_simulation::run_with_moves(*seed, false);
     let reports = seeds::all(&seeds, ("moves::", "KRITA_SEED"), run);
     reports.iter().for_each(|report| totals.add(report));

@@ -14,7 +14,7 @@ fn spare_seeds() -> impl Iterator<Item = u64> {
 
 #[test]
 fn every_workload_stays_correct_while_shards_split_and_merge() {
-    let seeds = seeds::chosen((14..21).chain(REGRESSIONS));
+    let seeds = seeds::chosen(seeds::sample(14..21, 1).chain(REGRESSIONS));
     let run = |seeds: &[u64]| {
         seeds::all(seeds, ("sharding::every", "KRITA_SEED"), |seed| {
             sharding::run(*seed, seeds::one().is_some())

@@ -130,6 +130,7 @@ fn files_in(path: &Path) -> Vec<PathBuf> {
 }
 
 #[test]
+#[ignore = "long suite"]
 fn restore_to_any_time_applies_each_retried_order_once() {
     let (mut drill, mut site) = (Drill::new(), Site::of(Cluster::start_empty(3, 3, 3)));
     let (rounds, restores) = if drill.is_long { (2, 100) } else { (1, 2) };

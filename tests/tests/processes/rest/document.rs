@@ -28,7 +28,9 @@ pub(crate) fn server_matches_its_openapi_document(cluster: &Cluster, node: &Rest
     let directory = target().join("rest");
     let Some(checker) = schemathesis(&directory) else { return };
     schemas_agree_with_the_node_on_edge_cases(&checker, node);
-    responses_match_the_document(cluster, &checker, &directory);
+    if krita_tests::seeds::is_long() {
+        responses_match_the_document(cluster, &checker, &directory);
+    }
 }
 
 /// The node and the document's schemas must both accept the valid examples and reject the invalid ones.
@@ -226,12 +228,8 @@ fn responses_match_the_document(cluster: &Cluster, checker: &Path, directory: &P
     command.args(["--exclude-operation-id", "openSnapshot"]);
     // A watch's response never ends; `watches` tests that operation.
     command.args(["--exclude-operation-id", "watch"]);
-    // The coverage phase tries each parameter's boundary values. The fuzzing phase, which sends random requests, takes
-    // several more minutes. The ordinary suite covers only reads, because generating bodies takes most of the time.
-    match krita_tests::seeds::is_long() {
-        true => command.args(["--phases", "coverage,fuzzing"]),
-        false => command.args(["--phases", "coverage", "--include-method", "GET"]),
-    };
+    // The coverage phase tries each parameter's boundary values, and the fuzzing phase sends random requests.
+    command.args(["--phases", "coverage,fuzzing"]);
     command.args(["--generation-deterministic", "--no-shrink", "--no-color"]);
     let mut answer = run_within(&mut command, b"", SCHEMATHESIS_MAX);
     if answer.code != Some(0) && answer.text().contains("503") {
