@@ -8,6 +8,7 @@
 //! so it waits for no other shard. A transaction's coordinator checks all operations, so no participant rejects its
 //! part. Growth that a failed leader has not reported is missing until its successor has scanned the shard. A put whose
 //! condition names the version of a longer value is admitted, so that a restore can repair a full tenant.
+//! So is a transaction that acknowledges a job, and frees at least as many bytes as it stores.
 
 mod collector;
 mod meter;

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use krita_node_api::rejection::{add_failed, was_settled};
 use krita_node_api::request::{Action, ClientRequest, KeyOperation, KeyOperationExt as _};
 use krita_node_api::responder::check_time_to_commit;
+use krita_node_api::storage_quotas::Credit;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::{Decision, SHARDS_MAX, Step, TransactionId};
 use krita_node_machine::command::unique::Clearance;
@@ -18,6 +19,7 @@ use krita_proto::ring::HashRange;
 use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};
 use krita_proto::v1;
 
+use crate::transaction::credits::read_credits;
 use crate::transaction::finisher::Finisher;
 use crate::transaction::gets::get_all;
 use crate::transaction::host::{Host, HostExt as _, outcome_of, timeout_ms};
@@ -91,11 +93,15 @@ impl<H: Host> Attempt<'_, H> {
             });
         let mut parts = split_by_shard(operations, self.ring);
         let own = parts.remove(&shard).unwrap_or_default();
-        self.host.check(
-            shard,
-            Origin::Coordinator(transaction),
-            own.iter().map(|(_, operation)| operation),
-        )?;
+        let credits = match self.check(&own, &[]) {
+            Ok(()) => Vec::new(),
+            Err(failure) if failure.code == ErrorCode::QuotaExceeded => {
+                let credits = Box::pin(read_credits(self.host, self.request, self.ring)).await?;
+                self.check(&own, &credits)?;
+                credits
+            }
+            Err(failure) => return Err(failure.into()),
+        };
         for (_, scanned) in &transaction.ranges {
             let positions = self.ring.placement().positions(&scanned.range.start, &scanned.range.end);
             for (shard, _) in self.ring.parts(positions) {
@@ -132,7 +138,7 @@ impl<H: Host> Attempt<'_, H> {
         }
         let participants = parts.into_keys().collect();
         match commit {
-            Ok(commit) => self.decide(commit, participants).await,
+            Ok(commit) => self.decide(commit, participants, &credits).await,
             Err(error) => {
                 self.finisher.broadcast(self.id, participants, Decision::Abort);
                 if matches!(error, AttemptError::Violation { .. }) && !locks_own_keys && can_fail(&own) {
@@ -157,6 +163,11 @@ impl<H: Host> Attempt<'_, H> {
         for range in others.into_iter().filter_map(|shard| self.ring.range_of(shard)) {
             release_locks(self.host, self.ring, owner, range);
         }
+    }
+
+    fn check(&self, own: &Part, credits: &[Credit]) -> Result<(), Failure> {
+        let origin = Origin::Coordinator(&self.request.transaction, credits);
+        self.host.check(self.request.shard, origin, own.iter().map(|(_, operation)| operation))
     }
 
     fn is_inside_one_tag(&self) -> bool {
@@ -344,12 +355,17 @@ impl<H: Host> Attempt<'_, H> {
     }
 
     /// Proposes the deciding entry, and delivers its outcome to the participants.
-    async fn decide(&self, commit: Commit<H>, mut participants: Vec<ShardNumber>) -> AttemptResult {
+    async fn decide(
+        &self,
+        commit: Commit<H>,
+        mut participants: Vec<ShardNumber>,
+        credits: &[Credit],
+    ) -> AttemptResult {
         self.request.stages.enter("decide");
         let Commit { operations, writers, above, clearance, guard, results } = commit;
         let (Request { shard, deadline, .. }, id) = (self.request, self.id);
         let admitted = check_time_to_commit(self.request.began, self.host.now(), *deadline).and_then(|()| {
-            self.host.admit(*shard, Origin::Coordinator(&self.request.transaction), &operations)
+            self.host.admit(*shard, Origin::Coordinator(&self.request.transaction, credits), &operations)
         });
         let operations = match admitted {
             Ok(admitted) => admitted.convert(operations),

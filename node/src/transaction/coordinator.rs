@@ -238,7 +238,7 @@ impl<H: Host> Coordinator<H> {
     async fn retry(&self, request: &Request) -> TransactResult {
         let Self { host, locks, finisher, participant, outages, .. } = self;
         // An attempt checks this too, but only after it has replaced the patches by puts.
-        Origin::Coordinator(&request.transaction).check_features(host.feature())?;
+        Origin::Coordinator(&request.transaction, &[]).check_features(host.feature())?;
         let owner = request.transaction.lock_owner;
         let retried = Retried::write(request.transaction.request.id);
         let began_ms =

@@ -23,6 +23,7 @@ mod busy_keys;
 mod cancellations;
 pub(crate) mod claimant;
 mod coordinator;
+mod credits;
 mod finisher;
 mod freezes;
 mod gets;

@@ -69,6 +69,45 @@ impl Transaction {
         matches!(self.operations.get(index..index + 2), Some([(one, _), (other, _)]) if one == other)
     }
 
+    /// The keys of the claimed jobs that the transaction acknowledges.
+    pub fn acknowledged_keys(&self) -> impl Iterator<Item = &Bytes> {
+        self.operations.chunk_by(|one, next| one.0 == next.0).filter_map(|job| {
+            let (claimed, is_ack) = match job {
+                [(_, claimed), _] => (claimed, claimed.action == Action::Delete),
+                [(_, claimed), _, (_, result)] => (claimed, result.action == put_result(None)),
+                _ => return None,
+            };
+            (is_ack && parse(&claimed.key)?.area == Area::Claimed).then_some(&claimed.key)
+        })
+    }
+
+    /// Exempts the sends to a queue from its maximum depth if the transaction acknowledges as many of its jobs. A
+    /// cancellation does not count, because its job may be a dead letter, which adds nothing to the depth.
+    ///
+    /// All releases must agree on a request's digest and on the ranks of its keys. So call this after computing the
+    /// digest. It removes only the condition of a check.
+    pub(crate) fn exempt_replacements(&mut self) {
+        let mut sent = self.operations.iter().filter_map(|(_, it)| queue_of(&it.key, Area::New)).peekable();
+        if self.acknowledged_keys().next().is_none() || sent.peek().is_none() {
+            return;
+        }
+        let mut growth = BTreeMap::<String, i64>::new();
+        for queue in sent {
+            *growth.entry(queue).or_default() += 1;
+        }
+        for queue in self.acknowledged_keys().filter_map(|key| queue_of(key, Area::Claimed)) {
+            *growth.entry(queue).or_default() -= 1;
+        }
+        for job in self.operations.chunk_by_mut(|one, next| one.0 == next.0) {
+            if let [(_, check), _, ..] = job
+                && let Some(queue) = queue_of(&check.key, Area::Full)
+                && growth.get(&queue).is_some_and(|jobs| *jobs <= 0)
+            {
+                check.condition = None;
+            }
+        }
+    }
+
     /// Turns the failed condition of an operation on a job into that operation's own error.
     pub fn describe_job_failure(&self, failure: Failure) -> Failure {
         let first = self.operations.iter().position(|(position, _)| *position == failure.operation as usize);
@@ -85,6 +124,12 @@ impl Transaction {
         };
         Failure { operation: failure.operation, ..described }
     }
+}
+
+/// The queue that has `key` in this area.
+pub(crate) fn queue_of(key: &[u8], area: Area) -> Option<String> {
+    let parsed = parse(key).filter(|parsed| parsed.area == area)?;
+    Some(Layout::of_prefix(parsed.prefix)?.queue().to_owned())
 }
 
 /// The failure of an ack, a nack or an extension whose claim has ended.
@@ -331,5 +376,26 @@ mod tests {
     fn cluster_without_hash_tags_names_the_command_that_turns_them_on() {
         let failure = transaction(vec![ack()], KeyPlacement::WholeKey).unwrap_err();
         assert!(failure.message.contains("kritactl cluster set hash_tags on"));
+    }
+
+    #[test]
+    fn only_sends_that_replace_acknowledged_jobs_pass_the_maximum_depth() {
+        let ack_of =
+            |queue: &'static str, receipt| Kind::Ack(v1::OperationAck { queue: queue.into(), receipt });
+        let receipt = format!("3-{:018x}g-7", 1);
+        let nack = v1::OperationNack { queue: "q".into(), receipt: receipt.clone(), ..Default::default() };
+        for (mut jobs, is_exempt) in [
+            (vec![ack()], true),
+            (vec![ack_of("q", receipt.clone())], true),
+            (vec![ack(), send(2, "")], false),
+            (vec![ack_of("other", receipt)], false),
+            (vec![ack_of("q", format!("3-{:032x}-7", 9))], false),
+            (vec![Kind::Nack(nack)], false),
+        ] {
+            jobs.insert(0, send(1, "g"));
+            let mut transaction = transaction(jobs, KeyPlacement::HashTag).unwrap();
+            transaction.exempt_replacements();
+            assert_eq!(transaction.operations[0].1.condition.is_none(), is_exempt, "{transaction:?}");
+        }
     }
 }

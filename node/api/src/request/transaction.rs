@@ -206,7 +206,7 @@ pub(super) fn decode(body: &Bytes, ring: &ShardRing) -> Decoded {
     let request = ClientRequest { receipt, ..request };
     let operations = indexes.into_iter().zip(operations).collect();
     let lock_owner = message.lock_owner.filter(|owner| owner.began_ms != 0 && owner.id != 0);
-    let transaction = Transaction {
+    let mut transaction = Transaction {
         operations,
         ranges,
         request,
@@ -215,6 +215,9 @@ pub(super) fn decode(body: &Bytes, ring: &ShardRing) -> Decoded {
         standby_epoch: message.standby_epoch,
         waives_claim: is_waived(body),
     };
+    if !jobs.is_empty() {
+        transaction.exempt_replacements();
+    }
     let operation = ShardOperation::Transact(Box::new(transaction));
     Ok(Checked::new(route, operation, message.timeout_ms).traced(message.trace))
 }

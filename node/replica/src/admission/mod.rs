@@ -14,7 +14,7 @@ use krita_node_api::metrics::CoreMetrics;
 use krita_node_api::metrics::idempotency::Claim;
 use krita_node_api::request::transaction::Transaction;
 use krita_node_api::request::{Action, Condition, KeyOperation, KeyOperationExt as _, Write};
-use krita_node_api::storage_quotas;
+use krita_node_api::storage_quotas::{self, Credit};
 use krita_node_base::failure::Failure;
 use krita_node_base::governor::{Governor, Resource};
 use krita_node_base::tenant::Tenant;
@@ -41,7 +41,7 @@ pub enum Origin<'a> {
     /// A write that an exceeded quota admits: see [`Admission::only_shrinks`].
     Shrinking(&'a Write),
     /// A transaction's operations on its coordinator, which also checks the rules for the transaction as a whole.
-    Coordinator(&'a Transaction),
+    Coordinator(&'a Transaction, &'a [Credit]),
     /// A transaction's operations on a participant.
     Participant,
     /// A step of a queue's worker, which moves jobs that were admitted when they were sent. On a full disk, the worker
@@ -154,11 +154,11 @@ impl Admission {
             Origin::Write(write) | Origin::Shrinking(write) if write.changes_data() => {
                 self.check_writable(replica, 0)
             }
-            Origin::Coordinator(whole) if whole.changes_data() => {
+            Origin::Coordinator(whole, _) if whole.changes_data() => {
                 self.check_writable(replica, whole.standby_epoch)
             }
             Origin::QueueWorker => self.check_writable(replica, 0),
-            Origin::Write(_) | Origin::Shrinking(_) | Origin::Coordinator(_) | Origin::Participant => Ok(()),
+            Origin::Write(_) | Origin::Shrinking(_) | Origin::Coordinator(..) | Origin::Participant => Ok(()),
         }
     }
 
@@ -170,7 +170,7 @@ impl Admission {
         operations: impl Operations<'a>,
     ) -> Result<(), Failure> {
         match origin {
-            Origin::Write(_) | Origin::Shrinking(_) | Origin::Coordinator(_) | Origin::Participant => {
+            Origin::Write(_) | Origin::Shrinking(_) | Origin::Coordinator(..) | Origin::Participant => {
                 self.disk_space.rejection(replica, operations).map_or(Ok(()), Err)
             }
             Origin::QueueWorker => Ok(()),
@@ -200,8 +200,8 @@ impl Admission {
         let exceeded = match origin {
             Origin::Write(write) => storage_quotas::exceeded(&self.meta, write.operations.iter()),
             // The primary has admitted what a standby's follower writes.
-            Origin::Coordinator(whole) if whole.standby_epoch != 0 => None,
-            Origin::Coordinator(whole) => storage_quotas::exceeded(&self.meta, whole.quota_operations()),
+            Origin::Coordinator(whole, _) if whole.standby_epoch != 0 => None,
+            Origin::Coordinator(whole, credits) => whole.exceeded_quota(&self.meta, credits),
             Origin::Shrinking(_) | Origin::Participant | Origin::QueueWorker => None,
         };
         exceeded.map_or(Ok(()), |quota| Err(storage_quotas::failure(&quota)))
@@ -227,11 +227,12 @@ impl Admission {
     pub fn check_capacity(&self, replica: &Replica, origin: Origin<'_>) -> Result<(), Failure> {
         let receipt = match origin {
             Origin::Write(write) | Origin::Shrinking(write) => write.receipt.as_deref(),
-            Origin::Coordinator(transaction) => transaction.request.receipt.as_ref(),
+            Origin::Coordinator(transaction, _) => transaction.request.receipt.as_ref(),
             Origin::Participant | Origin::QueueWorker => None,
         };
         let Some(receipt) = receipt else { return Ok(()) };
-        let checked = match matches!(origin, Origin::Coordinator(transaction) if transaction.waives_claim) {
+        let checked = match matches!(origin, Origin::Coordinator(transaction, _) if transaction.waives_claim)
+        {
             true => self.check_waived_key(replica, receipt.token),
             false => self.capacity.check_outcome(receipt.token, self.disk_space.spare_bytes(replica)),
         };
@@ -269,7 +270,7 @@ impl Origin<'_> {
                     (Feature::ExtendedPatches, has_options, "patches with a TTL or increments"),
                 ]
             }
-            Self::Coordinator(transaction) => &[
+            Self::Coordinator(transaction, _) => &[
                 (Feature::Sharding, transaction.request.receipt.is_some(), "idempotency keys"),
                 (Feature::Transactions, true, "transactions"),
                 (Feature::RangeChecks, !transaction.ranges.is_empty(), "range checks"),
