@@ -354,3 +354,20 @@ def test_asyncio_resolves_unknown_outcomes(prefix: str) -> None:
                 assert was_applied == await client.settle(error)
 
     asyncio.run(main())
+
+
+def test_unawaited_helper_inside_the_result_commits_nothing(client: KritaClient, prefix: str) -> None:
+    async def credit(t: AsyncTransaction) -> None:
+        t.add(prefix + "to", 1)
+
+    async def transfer(t: AsyncTransaction) -> object:
+        t.add(prefix + "from", -1)
+        return "paid", {"credits": [credit(t)]}
+
+    async def run() -> None:
+        async with AsyncKritaClient() as asynchronous:
+            await asynchronous.transact(transfer)
+
+    with pytest.raises(TypeError, match="await every helper"):
+        asyncio.run(run())
+    assert client.get(prefix + "from") is None

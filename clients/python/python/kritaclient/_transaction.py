@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import inspect
 import sys
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
@@ -71,6 +72,24 @@ class BaseTransaction(Runner):
                 # Otherwise Python would also warn that it was never awaited.
                 result.close()
             raise TypeError(f"the function passed to transact() {problem}")
+
+    def _check_contents(self, result: object) -> None:
+        """Rejects a helper's coroutine that the result holds in a collection or a dataclass, and has not started."""
+        pending = [result]
+        seen: set[int] = set()
+        while pending:
+            value = pending.pop()
+            if id(value) in seen:
+                continue
+            seen.add(id(value))
+            if isinstance(value, dict):
+                pending.extend(value.values())
+            elif isinstance(value, (tuple, list, set, frozenset)):
+                pending.extend(value)
+            elif dataclasses.is_dataclass(value):
+                pending.extend(getattr(value, field.name, None) for field in dataclasses.fields(value))
+            elif inspect.iscoroutine(value) and inspect.getcoroutinestate(value) == inspect.CORO_CREATED:
+                self._check_result(value, "await every helper that was given the transaction")
 
     def _use(self, *, is_read: bool = False) -> _native.Attempt:
         """Returns the attempt for a call. Raises if it is too late for that."""
@@ -299,6 +318,8 @@ class Transaction(BaseTransaction):
                 is_shared = sys.getrefcount(self) > references
                 for seconds in self._guard.drain(lambda: is_shared and has_waiting_thread(self)):
                     sleep(seconds)
+                if is_shared:
+                    self._check_contents(result)
             finally:
                 self._guard.end()
         self._guard.accept("wait for every thread that uses the transaction")
@@ -382,6 +403,8 @@ class AsyncTransaction(TransactionMethods, TracksCalls):
                 is_shared = sys.getrefcount(self) > references
                 for seconds in self._guard.drain(lambda: self._has_helper(origin, is_shared=is_shared)):
                     await asyncio.sleep(seconds)
+                if is_shared:
+                    self._check_contents(result)
             finally:
                 self._guard.end()
         if not self._guard.was_used_late:
