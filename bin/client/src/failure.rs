@@ -24,6 +24,9 @@ Results go to stdout, messages to stderr. Exit codes:
       compared, doctor found a problem, or a certificate has expired or soon will
   11  data is corrupt or replicas differ; the output says what and where";
 
+/// The exit code with which a worker's command releases its job: `EX_TEMPFAIL` of `sysexits.h`.
+pub(crate) const EXIT_TRY_LATER: u8 = 75;
+
 /// The result of a command, or of one of its steps.
 pub type Result<T = (), E = Failure> = std::result::Result<T, E>;
 
@@ -91,6 +94,12 @@ impl Failure {
     /// The exit code.
     pub fn exit_code(&self) -> u8 {
         match self {
+            // A worker sees only the exit code of its command.
+            Self::Krita(error) | Self::Interrupted { error, .. }
+                if error.is_limit() && std::env::var_os("KRITA_JOB_ID").is_some_and(|id| !id.is_empty()) =>
+            {
+                EXIT_TRY_LATER
+            }
             Self::Krita(error) | Self::Interrupted { error, .. } => error.exit_code(),
             Self::OfLine { failure, .. } => failure.exit_code(),
             Self::Absent => 3,

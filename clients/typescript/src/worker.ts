@@ -11,7 +11,15 @@ import { Activity } from './activity.js';
 import { onAbort } from './call.js';
 import { type Timer, clock } from './clock.js';
 import type { Cluster } from './cluster.js';
-import { ClientClosed, JobLost, OutcomeUnknown, RequestError, UnavailableError } from './errors.js';
+import {
+  ClientClosed,
+  JobLost,
+  KritaError,
+  ManyFailed,
+  OutcomeUnknown,
+  RequestError,
+  UnavailableError,
+} from './errors.js';
 import type { Job } from './job.js';
 import { JOBS_MAX } from './operations.js';
 import type { Queue } from './queue.js';
@@ -40,6 +48,15 @@ const SETTINGS_TIMEOUT_MS = 1000;
 
 /** The pause before a failed ack or nack is repeated. */
 const RETRY_MS = 250;
+
+/** The codes of the cluster's limits, whose HTTP status is 429 or 507. */
+const LIMITS = ['QUEUE_FULL', 'QUOTA_EXCEEDED', 'RESOURCE_EXHAUSTED', 'RATE_LIMITED', 'OVERLOADED'];
+
+/** The seconds until a job returns whose handler was rejected by a limit. */
+const LIMIT_DELAY = 1;
+
+/** A chain of causes can be a cycle. */
+const CAUSES_MAX = 16;
 
 /** A job's grace period is its visibility timeout, but at least this long. */
 const GRACE_MS_MIN = 30_000;
@@ -229,8 +246,9 @@ async function run(
     }
     await handler(job);
   } catch (error) {
+    const nack = () => (isLimit(error) ? job.release({ delay: LIMIT_DELAY }) : job.nack(error));
     // After a failed nack, the job returns after its visibility timeout.
-    await report(() => job.nack(error), visibilityMs).catch(() => undefined);
+    await report(nack, visibilityMs).catch(() => undefined);
     return onError(error, job);
   } finally {
     stopExtending();
@@ -249,6 +267,15 @@ async function report(send: () => Promise<void>, visibilityMs: number): Promise<
     }
     await new Promise<void>((resolve) => clock.setTimeout(resolve, RETRY_MS));
   }
+}
+
+/** Whether an error, or its cause, is a rejection by one of the cluster's limits. */
+function isLimit(error: unknown, depth = 0): boolean {
+  if (!(error instanceof Error) || error instanceof OutcomeUnknown || depth === CAUSES_MAX) return false;
+  if (error instanceof ManyFailed) {
+    return error.results.every((result: unknown) => !(result instanceof KritaError) || isLimit(result, depth + 1));
+  }
+  return (error instanceof KritaError && LIMITS.includes(error.code)) || isLimit(error.cause, depth + 1);
 }
 
 function isOutage(error: unknown): boolean {

@@ -7,6 +7,7 @@
 use std::fs::{self, File};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use krita_tests::npm::typescript_program;
@@ -15,7 +16,7 @@ use krita_tests::python::with_package;
 use krita_tests::seeds;
 use krita_tests::source::root;
 use kritaclient::blocking::Client;
-use kritaclient::{NewJob, ScanOptions};
+use kritaclient::{NewJob, ScanOptions, Shutdown, WorkOptions, v1};
 
 use crate::python::with_cluster;
 
@@ -124,4 +125,52 @@ fn work_command_reports_a_failed_ack_or_nack() {
         let notes = String::from_utf8(output.stderr).unwrap();
         assert!(output.status.success() && notes.contains("may be delivered again"), "{notes}");
     }
+}
+
+#[test]
+fn limits_admit_a_draining_transaction_and_cost_no_attempt() {
+    let cluster = Cluster::start_automatic(1);
+    let client = Client::connect(cluster.client_options().timeout(WAIT)).unwrap();
+    let queue = client.queue("shop/jobs");
+    let settings = v1::QueueSettings { max_attempts: Some(1), max_depth: Some(1), ..Default::default() };
+    queue.send_many(vec![NewJob::new("x".repeat(1_000)); 8]).unwrap();
+    queue.configure(settings).unwrap();
+    let mut set_quota = Command::new(command_path("kritactl"));
+    assert!(
+        with_cluster(set_quota.args(["quota", "set", "shop/", "1KiB"]), &cluster).status().unwrap().success()
+    );
+    wait_until("the quota is exceeded", WAIT, || client.put("shop/ballast", "x".repeat(2_000)).err())
+        .unwrap();
+
+    // The command's put is rejected.
+    let program = command_path("kritaclient");
+    let mut receive = Command::new(&program);
+    receive
+        .args(["queue", "receive", "shop/jobs", "--limit", "1", "--"])
+        .arg(&program)
+        .args(["put", "shop/x", "1"]);
+    assert!(with_cluster(&mut receive, &cluster).status().unwrap().success());
+
+    let calls = AtomicUsize::new(0);
+    let shutdown = Shutdown::default();
+    let options = WorkOptions::default().shutdown(&shutdown).wait(Duration::from_secs(30));
+    let worked = client.work(&["shop/jobs"], options, |queue, job| {
+        match calls.fetch_add(1, Ordering::Relaxed) {
+            0 => return client.put("shop/x", "1").map(drop),
+            16 => shutdown.begin(),
+            _ => {}
+        }
+        client.transact(|t| {
+            t.add("shop/steps", 1);
+            queue.within(t).ack(&job.receipt);
+            if job.body != "last" {
+                queue.within(t).send(NewJob::new("last"));
+            }
+            Ok(())
+        })
+    });
+    worked.unwrap();
+    let steps: Vec<_> = client.scan(ScanOptions::prefix("shop/steps")).map(Result::unwrap).collect();
+    assert_eq!(steps[0].value, "16");
+    assert_eq!(queue.info().unwrap().counts.unwrap().dead, 0);
 }

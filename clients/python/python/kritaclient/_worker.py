@@ -30,7 +30,18 @@ from ._jobs import Update, queue_info_of
 from ._queue import _ACK, AsyncJob, BaseQueue, Job, JobT, _text_of
 from ._running import blocking
 from ._values import Duration
-from .errors import JobLost, KritaError, OutcomeUnknown, UnavailableError
+from .errors import (
+    JobLost,
+    KritaError,
+    ManyFailed,
+    OutcomeUnknown,
+    Overloaded,
+    QueueFull,
+    QuotaExceeded,
+    RateLimited,
+    ResourceExhausted,
+    UnavailableError,
+)
 
 _logger = logging.getLogger("kritaclient")
 
@@ -50,6 +61,25 @@ _STOP_INTERVAL = 0.05
 
 #: The seconds before a failed ack or nack is repeated, or an empty poll while jobs are running.
 _RETRY_INTERVAL = 0.25
+
+#: The seconds until a job returns whose handler was rejected by one of the cluster's limits.
+_LIMIT_DELAY = 1.0
+
+#: A chain of causes can be a cycle.
+_CAUSES_MAX = 16
+
+
+def _is_limit(error: BaseException | None, depth: int = 0) -> bool:
+    """Whether an error, or its explicit cause, is a rejection by one of the cluster's limits."""
+    if error is None or isinstance(error, OutcomeUnknown) or depth == _CAUSES_MAX:
+        return False
+    if isinstance(error, (QueueFull, QuotaExceeded, ResourceExhausted, RateLimited, Overloaded)):
+        return True
+    # A task group raises an ExceptionGroup, which Python 3.10 lacks.
+    parts = tuple(error.errors) if isinstance(error, ManyFailed) else getattr(error, "exceptions", None)
+    if isinstance(parts, tuple) and parts:
+        return all(isinstance(part, BaseException) and _is_limit(part, depth + 1) for part in parts)
+    return _is_limit(error.__cause__, depth + 1)
 
 
 def _seconds(duration: Duration) -> float:
@@ -310,6 +340,8 @@ class Lane(ABC, Generic[JobT]):
                 self._fail(error)
             outcome = "lost its claim" if job.lost else "failed"
             _logger.warning("job %s has %s in attempt %d", job.id, outcome, job.attempts, exc_info=True)
+            if _is_limit(error):
+                return "release", _LIMIT_DELAY, None
             return "retry", None, _text_of(error)
         return _ACK if job._requested <= {"extend"} else None
 

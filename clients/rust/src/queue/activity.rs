@@ -6,15 +6,14 @@
 //!
 //! A lost job can be delivered again while its handler still runs. So the deliveries of one job take turns, and
 //! the one that waits blocks its group in the cluster. Different jobs of a group do not take turns here: the worker
-//! cannot see a handler's own ack, after which that handler may wait for the next job.
+//! cannot see a handler's own ack, after which that handler may wait for the next job. The exception is a
+//! manual handler, which returns after its ack.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::Instant;
-
-use crate::core::queue::Job;
 
 /// While jobs are running, an empty poll is repeated after at most this long.
 const POLL_PAUSE: Duration = Duration::from_millis(250);
@@ -44,7 +43,14 @@ pub(super) struct Delivery<'a> {
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Line {
     queue: String,
-    id: String,
+    subject: Subject,
+}
+
+/// What the deliveries of a line have in common.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Subject {
+    Job(String),
+    Group(String),
 }
 
 struct State {
@@ -61,8 +67,8 @@ impl Activity {
         Self { state: watch::Sender::new(state), queues }
     }
 
-    pub(super) fn hold(&self, queue: &str, job: &Job) -> Delivery<'_> {
-        let line = Line { queue: queue.to_owned(), id: job.id.clone() };
+    pub(super) fn hold(&self, queue: &str, subject: Subject) -> Delivery<'_> {
+        let line = Line { queue: queue.to_owned(), subject };
         let mut epoch = 0;
         self.state.send_modify(|state| {
             state.begin_epoch();
@@ -105,7 +111,7 @@ impl Activity {
 }
 
 impl Delivery<'_> {
-    /// Whether the earlier deliveries of the same job have ended.
+    /// Whether the earlier deliveries of the same subject have ended.
     pub(super) fn has_turn(&self) -> bool {
         self.is_first(&self.activity.state.borrow())
     }

@@ -15,6 +15,7 @@ use krita_proto::released::v1::change_queue::Change;
 use serde::Serialize;
 
 pub use self::receiver::{Claimed, Receiver};
+pub(crate) use self::worker::describe;
 pub use self::worker::{Shutdown, WorkOptions};
 use crate::client::Client;
 use crate::cluster::unexpected;

@@ -15,12 +15,13 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
+use krita_proto::error::{ERRORS, ErrorRow};
 use krita_proto::queue::{JOBS_MAX, TIMED_OUT};
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc, watch};
 use tokio::time::Instant;
 
 use super::Queue;
-use super::activity::{Activity, Delivery};
+use super::activity::{Activity, Delivery, Subject};
 use crate::client::Client;
 use crate::core::queue::{Job, JobUpdate, LostFlag, Nack, ReceiveOptions};
 use crate::error::{Error, Result};
@@ -30,6 +31,9 @@ const SETTINGS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The pause before a failed ack or nack is repeated.
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
+
+/// The delay of a job whose handler was rejected by one of the cluster's limits.
+const LIMIT_DELAY: Duration = Duration::from_secs(1);
 
 /// A job's grace period is its visibility timeout, but at least this long.
 const GRACE_MIN: Duration = Duration::from_secs(30);
@@ -96,7 +100,7 @@ impl WorkOptions {
         Self { shutdown: shutdown.clone(), ..self }
     }
 
-    /// Leaves extensions and acks to the handler, so that it sees their errors.
+    /// Leaves extensions and acks to the handler, so that it sees their errors. It must return after its ack or nack.
     #[doc(hidden)]
     #[must_use]
     pub fn manual(self) -> Self {
@@ -139,6 +143,9 @@ impl Client {
     /// acknowledged if the handler succeeds, and nacked if it fails or panics. The handler may do either itself, for
     /// example in a transaction. All handlers run in the caller's task, so they must not block. A long handler should
     /// check [`Job::is_lost`].
+    ///
+    /// If a quota, a full queue or disk, a rate limit or overload has rejected the handler, the job returns after a
+    /// second, and the attempt does not count. The handler's error must display that [`Error`] with `{:#}`.
     ///
     /// It waits through outages. After a [`Shutdown`] or [`Client::close`], it finishes the running jobs and returns.
     ///
@@ -192,6 +199,38 @@ impl Queue {
             tokio::time::sleep(RETRY_PAUSE).await;
         }
     }
+}
+
+impl Nack {
+    /// A worker's nack after one of the cluster's limits has rejected its handler.
+    #[doc(hidden)]
+    pub fn at_limit() -> Self {
+        Self::release().delay(LIMIT_DELAY)
+    }
+}
+
+impl Error {
+    /// Whether a quota, a full queue or disk, a rate limit or overload has rejected the request.
+    pub fn is_limit(&self) -> bool {
+        limits().any(|row| row.code == self.code())
+    }
+}
+
+fn limits() -> impl Iterator<Item = ErrorRow> {
+    ERRORS.into_iter().filter(|row| matches!(row.http, 429 | 507))
+}
+
+/// Whether a handler's error shows the stable name of a limit's code. The error's type need only be `Display`, so it
+/// cannot be downcast.
+fn names_limit(error: &str) -> bool {
+    let mut names = error.split_whitespace().filter_map(|word| word.strip_suffix(':'));
+    names.any(|name| limits().any(|row| row.name == name))
+}
+
+/// The text of a handler's error. It includes the causes if a limit is among them.
+pub(crate) fn describe(error: impl Display) -> String {
+    let with_causes = format!("{error:#}");
+    if names_limit(&with_causes) { with_causes } else { error.to_string() }
 }
 
 /// Alternates between rounds and suspects, until the worker stops or all queues are idle.
@@ -279,7 +318,11 @@ async fn claim<'a>(
         };
         let delivered = jobs.len();
         for job in jobs {
-            let delivery = activity.hold(queue.name(), &job);
+            let subject = match &job.group {
+                Some(group) if options.is_manual => Subject::Group(group.clone()),
+                Some(_) | None => Subject::Job(job.id.clone()),
+            };
+            let delivery = activity.hold(queue.name(), subject);
             let task = Task { queue, job, delivery, slot: free.pop().expect("each job has a slot") };
             if !is_suspect(queue, &task.job, delivered, options.receive.visibility).await {
                 starter.start(task);
@@ -329,7 +372,8 @@ async fn run<F: Future<Output = Result<(), impl Display>>>(
     handler: &impl Fn(Queue, Job) -> F,
 ) {
     // A job that has not timed out was nacked, and the handler that did so may be waiting for this delivery.
-    let may_start = job.last_error.as_deref() != Some(TIMED_OUT) || delivery.has_turn();
+    let may_be_awaited = !options.is_manual && job.last_error.as_deref() != Some(TIMED_OUT);
+    let may_start = may_be_awaited || delivery.has_turn();
     let mut handling = pin!(async {
         if may_start || wait_for_turn(queue, &job, &delivery, options.receive.visibility).await {
             handle(queue, job, options, handler).await;
@@ -366,7 +410,7 @@ async fn handle<F: Future<Output = Result<(), impl Display>>>(
         lost.store(true, Ordering::Relaxed);
         pending().await
     };
-    let handling = async { handler(queue.clone(), job).await.map_err(|error| error.to_string()) };
+    let handling = async { handler(queue.clone(), job).await.map_err(describe) };
     let outcome = tokio::select! {
         outcome = AssertUnwindSafe(handling).catch_unwind() => outcome,
         never = extending, if !options.is_manual => never,
@@ -376,7 +420,7 @@ async fn handle<F: Future<Output = Result<(), impl Display>>>(
         Ok(()) => JobUpdate::Ack,
         Err(error) => {
             tracing::warn!(job = id, %error, "a job has failed");
-            JobUpdate::Nack(Nack::retry().error(error))
+            JobUpdate::Nack(if names_limit(&error) { Nack::at_limit() } else { Nack::retry().error(error) })
         }
     };
     match queue.report(&receipt, &result, options.receive.visibility).await {

@@ -13,7 +13,7 @@ use kritaclient::{Error, Job, JobUpdate, Nack, ReceiveOptions, WorkOptions};
 use super::arguments::{ReceiveArguments, WorkArguments};
 use super::interruption;
 use crate::data::lock::job::Job as Process;
-use crate::failure::{Failure, Result};
+use crate::failure::{EXIT_TRY_LATER, Failure, Result};
 use crate::hangup::until_hangup;
 use crate::note;
 
@@ -96,6 +96,10 @@ fn supervise(queue: &Queue, job: &Job, worker: &Worker<'_>) -> Result {
                 // Kill the command first, because another worker may get the job at once.
                 drop(process);
                 break queue.nack(&job.receipt, Nack::release());
+            }
+            Some(EXIT_TRY_LATER) => {
+                note::say(format_args!("note: job {} has met a limit; the attempt does not count", job.id));
+                break report(JobUpdate::Nack(Nack::at_limit()));
             }
             Some(code) => {
                 let reason = format!("the command exited with {code}");
