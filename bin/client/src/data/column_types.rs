@@ -9,6 +9,7 @@ use kritaclient::Scalar;
 use serde_json::Value;
 
 use super::amount::Amount;
+use super::postgres;
 use super::warnings::listed;
 use crate::output::shown;
 
@@ -23,10 +24,11 @@ pub(super) const AMOUNT_TYPES: [(ColumnType, char); 2] =
 #[derive(clap::Args, Clone, Default, PartialEq, Eq, Debug)]
 pub struct ColumnTypes {
     /// Store a table's column as string, number, number-comma (such as 9,5), amount (such as $1,234.50), amount-comma,
-    /// boolean, time or json. Can be repeated.
+    /// boolean, time, time-utc (without an offset), json, or PostgreSQL's array, number-array or boolean-array. Can be
+    /// repeated.
     #[arg(long = "type", value_name = "NAME=TYPE")]
     pub declared: Vec<Declaration>,
-    /// Store a table's column as numbers or booleans if all of its cells are. --type takes precedence.
+    /// Store a table's column as numbers, booleans or times if all of its cells are. --type takes precedence.
     #[arg(long)]
     pub infer_types: bool,
     /// Store cells with this text, such as NA, as null. Can be repeated.
@@ -51,9 +53,15 @@ pub(super) enum ColumnType {
     Amount,
     AmountComma,
     Boolean,
-    /// A string that must be in RFC 3339 form.
+    /// A time with an offset, which is stored in RFC 3339 form.
     Time,
+    /// A time in UTC that has no offset.
+    TimeUtc,
     Json,
+    /// An array of strings in PostgreSQL's syntax.
+    Array,
+    NumberArray,
+    BooleanArray,
 }
 
 impl ColumnTypes {
@@ -124,11 +132,22 @@ impl ColumnTypes {
                 "an amount such as $1,234.50; for decimal commas, use the type amount-comma",
             ),
             ColumnType::AmountComma => (amount(text, ','), "an amount such as 1.234,50 €"),
-            ColumnType::Boolean => (boolean(text), "true, false, yes, no, 1 or 0"),
+            ColumnType::Boolean => (boolean(text), "true, false, t, f, yes, no, 1 or 0"),
             ColumnType::Time => (
-                Scalar::time(text).ok().map(|_| Value::from(text).to_string()),
-                "a time with seconds and an offset, such as 2026-01-31T12:00:00Z",
+                time(text),
+                "a time with seconds and an offset, such as 2026-01-31T12:00:00Z; for UTC without an offset, use \
+                 the type time-utc",
             ),
+            ColumnType::TimeUtc => {
+                (time(&format!("{text}+00")), "a time without an offset, such as 2026-01-31 12:00:00")
+            }
+            ColumnType::Array => {
+                (postgres::array(text, |it| Some(Value::from(it).to_string())), "an array such as {a,b}")
+            }
+            ColumnType::NumberArray => {
+                (postgres::array(text, |it| number(it, '.')), "an array such as {1,2.5}")
+            }
+            ColumnType::BooleanArray => (postgres::array(text, boolean), "an array such as {t,f}"),
             ColumnType::Json => {
                 (kritaclient::json::is_json(text.as_bytes()).then(|| text.to_owned()), "JSON")
             }
@@ -153,7 +172,7 @@ impl FromStr for Declaration {
         });
         parsed.filter(|parsed| !parsed.column.is_empty()).ok_or_else(|| {
             "write NAME=TYPE, such as price=number; the types are string, number, number-comma, amount, \
-             amount-comma, boolean, time and json"
+             amount-comma, boolean, time, time-utc, json, array, number-array and boolean-array"
                 .to_owned()
         })
     }
@@ -202,10 +221,15 @@ pub(super) fn amount(text: &str, point: char) -> Option<String> {
     number(text, point).or_else(|| number(&Amount::parse(text, point)?.plain, '.'))
 }
 
+fn time(text: &str) -> Option<String> {
+    let time = postgres::time(text).or_else(|| Scalar::time(text).ok().map(|_| text.to_owned()))?;
+    Some(Value::from(time).to_string())
+}
+
 fn boolean(text: &str) -> Option<String> {
     match text.to_ascii_lowercase().as_str() {
-        "true" | "yes" | "1" => Some("true".to_owned()),
-        "false" | "no" | "0" => Some("false".to_owned()),
+        "true" | "t" | "yes" | "1" => Some("true".to_owned()),
+        "false" | "f" | "no" | "0" => Some("false".to_owned()),
         _ => None,
     }
 }

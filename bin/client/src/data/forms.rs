@@ -10,16 +10,17 @@ use std::rc::Rc;
 
 use serde_json::Value;
 
-use super::column_types::ColumnTypes;
+use super::column_types::{ColumnTypes, header_name};
 use super::converted::{ConvertedLine, as_text};
 use super::decode::{NOT_UTF8, Text};
+use super::dialect::Dialect;
 use super::elements::{Elements, fields};
 use super::extended_json::ExtendedJson;
 use super::lines::{
     DEADLINE, Element, Lines, batch_only_error, checked_deadline, is_batch_only, line_with_deadline,
     pair_line,
 };
-use super::rows::{Row, Table, rows};
+use super::rows::{Row, Table};
 use super::spaces::Spaces;
 use super::warnings::{Warnings, listed};
 use crate::output::base64_decoded;
@@ -42,6 +43,9 @@ pub struct Columns {
     /// Keep the last row when rows of a table have the same key, instead of rejecting the table.
     #[arg(long)]
     pub last_wins: bool,
+    /// Choose how to read the quotes, escapes and nulls of a table.
+    #[arg(long, value_enum, default_value_t = Dialect::Auto)]
+    pub dialect: Dialect,
     /// Choose what to do with unquoted spaces around the fields of a table.
     #[arg(long, value_enum, default_value_t = Spaces::Auto)]
     pub spaces: Spaces,
@@ -120,7 +124,33 @@ impl Columns {
         }
     }
 
-    fn line_of_row(&self, row: &Row, line: u64, warnings: &Warnings) -> Result<String, String> {
+    /// Fails if the key or the value is NULL, which no bytes can stand for.
+    fn check_nulls(&self, header: &[String], row: &Row) -> Result<(), String> {
+        let value_name = (!self.whole_row).then(|| self.value_column.as_deref().unwrap_or("value"));
+        for wanted in iter::once(self.key_name()).chain(value_name) {
+            if let Some(name) =
+                header_name(header, wanted).or_else(|| header_name(header, &format!("{wanted}_base64")))
+                && row.iter().all(|(known, _)| known != name)
+            {
+                return Err(format!(
+                    "the column \"{name}\" is NULL, which cannot be a key or a value: omit the row from the export, or \
+                     select other columns with --key-column or --whole-row"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    fn line_of_row(
+        &self,
+        header: &[String],
+        row: &Row,
+        line: u64,
+        warnings: &Warnings,
+    ) -> Result<String, String> {
+        if self.dialect.is_postgres() {
+            self.check_nulls(header, row)?;
+        }
         let mut present =
             row.iter().filter(|(_, text)| !text.is_empty() && !text.eq_ignore_ascii_case("false"));
         if let Some((name, _)) =
@@ -138,7 +168,7 @@ impl Columns {
                     warnings.drop_currency(column, currency)?;
                 }
             }
-            as_object(row, &self.types)
+            as_object(header, row, &self.types)
         })
     }
 
@@ -235,16 +265,19 @@ fn bytes_of(row: &Row, name: &str) -> Result<Option<Vec<u8>>, String> {
 }
 
 /// Converts a row to a JSON object. Fails if more than one unnamed column has data.
-fn as_object(row: &Row, types: &ColumnTypes) -> Result<String, String> {
+fn as_object(header: &[String], row: &Row, types: &ColumnTypes) -> Result<String, String> {
     if row.iter().filter(|(name, text)| name.is_empty() && !text.is_empty()).count() > 1 {
         let reason = "several unnamed columns contain data: name them in the header row, or select the value \
                       with --value-column";
         return Err(reason.to_owned());
     }
-    let cells: BTreeMap<&str, &str> = row.iter().map(|(name, text)| (name.as_str(), text.as_str())).collect();
+    let mut cells: BTreeMap<&str, Option<&str>> =
+        header.iter().filter(|name| !name.is_empty()).map(|name| (name.as_str(), None)).collect();
+    cells.extend(row.iter().map(|(name, text)| (name.as_str(), Some(text.as_str()))));
     let mut members = Vec::with_capacity(cells.len());
     for (name, text) in cells {
-        members.push(format!("{}:{}", Value::from(name), types.json_of(name, text)?));
+        let json = text.map(|text| types.json_of(name, text)).transpose()?;
+        members.push(format!("{}:{}", Value::from(name), json.as_deref().unwrap_or("null")));
     }
     Ok(format!("{{{}}}", members.join(",")))
 }
@@ -263,6 +296,13 @@ impl InputKind {
         match self {
             Self::Pairs(columns) => !columns.are_named(),
             Self::Operations => true,
+        }
+    }
+
+    fn dialect(&self) -> Dialect {
+        match self {
+            Self::Pairs(columns) => columns.dialect,
+            Self::Operations => Dialect::Spreadsheet,
         }
     }
 
@@ -289,7 +329,7 @@ impl InputKind {
         let is_there = |wanted: &str| row.iter().any(|(name, _)| name == wanted);
         match self {
             Self::Pairs(columns) => {
-                columns.line_of_row(&row, 0, &Warnings::default()).map_err(io::Error::other)?;
+                columns.line_of_row(names, &row, 0, &Warnings::default()).map_err(io::Error::other)?;
                 columns.types.resolve(names).map_err(io::Error::other)
             }
             Self::Operations if is_there("op") => Ok(()),
@@ -300,9 +340,17 @@ impl InputKind {
         }
     }
 
-    fn line_of_row(&self, row: &Row, line: u64, warnings: &Warnings) -> io::Result<String> {
+    fn line_of_row(
+        &self,
+        header: &[String],
+        row: &Row,
+        line: u64,
+        warnings: &Warnings,
+    ) -> io::Result<String> {
         match self {
-            Self::Pairs(columns) => columns.line_of_row(row, line, warnings).map_err(io::Error::other),
+            Self::Pairs(columns) => {
+                columns.line_of_row(header, row, line, warnings).map_err(io::Error::other)
+            }
             Self::Operations => Ok(operation(row)),
         }
     }
@@ -349,11 +397,17 @@ pub(super) fn as_lines<'r>(from: impl BufRead + 'r, wanted: InputKind) -> io::Re
     let (warnings, is_table) = (Warnings::default(), text.is_table());
     let lines = match text.first_byte() {
         None => Lines::new(text.all, 0),
+        Some(_) if wanted.dialect().is_postgres() && wanted.spaces() == Spaces::Trim => {
+            return Err(io::Error::other("--spaces trim does not apply to PostgreSQL's dialects"));
+        }
         Some(_) if is_table => Lines::new(of_rows(text, wanted, warnings.clone()), 0),
         Some(_) if matches!(&wanted, InputKind::Pairs(columns) if columns.types.are_given()) => {
             return Err(io::Error::other(
                 "--type, --infer-types and --null apply only to CSV and TSV tables",
             ));
+        }
+        Some(_) if wanted.dialect().is_postgres() => {
+            return Err(io::Error::other("--dialect applies only to tables with a header row"));
         }
         Some(b'[') => of_elements(text, wanted, warnings.clone()),
         Some(_) => Lines::new(of_objects(text, wanted, warnings.clone()), 0),
@@ -387,19 +441,27 @@ fn of_objects<'r>(text: Text<'r>, wanted: InputKind, warnings: Warnings) -> Box<
 
 fn of_rows<'r>(text: Text<'r>, mut wanted: InputKind, warnings: Warnings) -> Box<dyn BufRead + 'r> {
     let failed = |line, error| as_text(iter::once(ConvertedLine { line, text: Err(error) }));
-    let Table { names, line, is_trimmed, rows, .. } = match rows(text, wanted.spaces()) {
-        Ok(table) => table,
-        Err((line, error)) => return failed(line, error),
-    };
+    let Table { names, line, separator, is_trimmed, rows } =
+        match wanted.dialect().open(text, wanted.spaces(), &warnings) {
+            Ok(table) => table,
+            Err((line, error)) => return failed(line, error),
+        };
     if let Err(error) = wanted.take_header(&names) {
         return failed(line, error);
     }
     if is_trimmed && wanted.spaces() == Spaces::Auto {
         warnings.trim_spaces();
     }
+    let may_be_postgres = separator == b'\t' && wanted.dialect() == Dialect::Auto;
+    let advise = move |error: io::Error| match may_be_postgres {
+        true => {
+            io::Error::other(format!("{error}; if PostgreSQL wrote the file, use --dialect postgres-text"))
+        }
+        false => error,
+    };
     as_text(rows.map(move |(line, row)| ConvertedLine {
         line,
-        text: row.and_then(|row| wanted.line_of_row(&row, line, &warnings)),
+        text: row.map_err(advise).and_then(|row| wanted.line_of_row(&names, &row, line, &warnings)),
     }))
 }
 

@@ -24,6 +24,7 @@ use serde_json::{Value, json};
 
 use super::arguments::AgainArguments;
 use super::column_types::ColumnTypes;
+use super::dialect::Dialect;
 use super::export::beside;
 use super::extended_json::ExtendedJson;
 use super::forms::Columns;
@@ -469,6 +470,9 @@ impl State {
                 spaces: text("spaces")
                     .and_then(|name| Spaces::from_str(&name, false).ok())
                     .unwrap_or_default(),
+                dialect: text("dialect")
+                    .and_then(|name| Dialect::from_str(&name, false).ok())
+                    .unwrap_or_default(),
                 extended_json: text("extended_json")
                     .and_then(|name| ExtendedJson::from_str(&name, false).ok())
                     .unwrap_or(ExtendedJson::Keep),
@@ -494,6 +498,7 @@ impl State {
             "key_prefix": self.columns.key_prefix,
             "spaces": self.columns.spaces.to_possible_value().map(|value| value.get_name().to_owned()),
             "extended_json": self.columns.extended_json.to_possible_value().map(|it| it.get_name().to_owned()),
+            "dialect": self.columns.dialect.to_possible_value().map(|it| it.get_name().to_owned()),
             "last_wins": self.columns.last_wins,
             "types": self.columns.types.declared.iter().map(ToString::to_string).collect::<Vec<_>>(),
             "infer_types": self.columns.types.infer_types,
@@ -585,6 +590,7 @@ mod tests {
             key_prefix: "p/".to_owned(),
             last_wins: true,
             spaces: Spaces::Keep,
+            dialect: Dialect::PostgresCsv,
             types: ColumnTypes {
                 declared: vec!["a=b=number-comma".parse().unwrap()],
                 infer_types: true,

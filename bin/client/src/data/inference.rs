@@ -6,12 +6,16 @@
 use std::collections::BTreeMap;
 use std::io::BufRead;
 
+use kritaclient::Scalar;
+
 use super::amount::Amount;
 use super::column_types::{AMOUNT_TYPES, ColumnType, Declaration, amount, excerpt, header_name};
 use super::decode::Text;
+use super::dialect::Dialect;
 use super::forms::Columns;
-use super::rows::{Row, Table, rows};
-use super::warnings::listed;
+use super::postgres;
+use super::rows::{Row, Table};
+use super::warnings::{Warnings, listed};
 use crate::output::shown;
 
 /// A longer integer is taken for an ID. Programs that read JSON numbers as 64-bit floats would round it.
@@ -53,6 +57,11 @@ struct Evidence {
     /// How many of the other cells are formatted numbers, and how many numbers do not fit each of [`AMOUNT_TYPES`].
     amounts: u64,
     misfits: [u64; 2],
+    /// How many of the other cells are `t` and `f`, which may also be codes.
+    letters: [u64; 2],
+    /// How many of the other cells are times that filters cannot read unless converted, and times that they can.
+    postgres_times: u64,
+    standard_times: u64,
     /// The line and the text of the first other cell.
     first_other: Option<(u64, String)>,
     /// Whether a number has a point that may separate thousands, and whether one has a point that cannot.
@@ -64,8 +73,10 @@ struct Evidence {
 /// Invalid input ends the survey without an error, because the import reports it.
 pub(super) fn infer(from: impl BufRead, columns: &Columns) -> (Columns, Vec<String>) {
     let mut columns = columns.clone();
-    let table =
-        Text::of_file(from).ok().filter(Text::is_table).and_then(|text| rows(text, columns.spaces).ok());
+    let table = Text::of_file(from)
+        .ok()
+        .filter(Text::is_table)
+        .and_then(|text| columns.dialect.open(text, columns.spaces, &Warnings::default()).ok());
     let Some(Table { names, separator, rows, .. }) = table else { return (columns, Vec::new()) };
     let mut survey = Survey::default();
     for (line, mut row) in rows.map_while(|(line, row)| Some((line, row.ok()?))) {
@@ -77,7 +88,7 @@ pub(super) fn infer(from: impl BufRead, columns: &Columns) -> (Columns, Vec<Stri
     }
     let (mut inferred, mut notes) = (Vec::new(), Vec::new());
     for (column, evidence) in survey.0 {
-        match evidence.column_type(&column, separator) {
+        match evidence.column_type(&column, separator, columns.dialect) {
             Ok(ColumnType::String) => {}
             Ok(column_type) => inferred.push(Declaration { column, column_type }),
             Err(reason) => notes.push(format!(
@@ -111,7 +122,10 @@ impl Survey {
     /// The columns that mostly hold numbers or booleans, and are not known to hold codes.
     pub(super) fn columns_with_types(&self) -> impl Iterator<Item = &str> {
         let typed = self.0.iter().filter(|(name, evidence)| {
-            (evidence.is_mostly_numbers() || evidence.booleans > evidence.others) && !names_codes(name)
+            (evidence.is_mostly_numbers()
+                || evidence.booleans > evidence.others
+                || evidence.has_only_letters())
+                && !names_codes(name)
         });
         typed.map(|(name, _)| name.as_str())
     }
@@ -131,6 +145,12 @@ impl Evidence {
             self.booleans += 1;
         } else {
             self.others += 1;
+            self.letters[0] += u64::from(cell == "t");
+            self.letters[1] += u64::from(cell == "f");
+            if cell.starts_with(|c: char| c.is_ascii_digit()) && cell.contains(':') {
+                self.postgres_times += u64::from(postgres::time(cell).is_some());
+                self.standard_times += u64::from(Scalar::time(cell).is_ok());
+            }
             let mut readings = AMOUNT_TYPES.iter().filter_map(|(_, point)| Amount::parse(cell, *point));
             let is_amount = readings.any(|amount| !amount.may_be_code(cell));
             if is_amount {
@@ -169,13 +189,31 @@ impl Evidence {
         }
     }
 
+    fn cells(&self) -> u64 {
+        self.numbers + self.booleans + self.others
+    }
+
+    fn has_only_letters(&self) -> bool {
+        self.letters[0] + self.letters[1] == self.cells()
+    }
+
     fn is_mostly_numbers(&self) -> bool {
-        2 * (self.numbers + self.near_numbers) >= self.numbers + self.booleans + self.others
+        2 * (self.numbers + self.near_numbers) >= self.cells()
     }
 
     /// Returns the column's type, or the reason why it stays text although the user may expect another type.
-    fn column_type(&self, name: &str, separator: u8) -> Result<ColumnType, String> {
+    fn column_type(&self, name: &str, separator: u8, dialect: Dialect) -> Result<ColumnType, String> {
         match &self.first_other {
+            Some(_) if self.has_only_letters() => match self.letters[0] > 0 || dialect.is_postgres() {
+                true => Ok(ColumnType::Boolean),
+                false => Err("its only value, f, may be a code".to_owned()),
+            },
+            Some(_) if self.postgres_times > 0 => {
+                match self.postgres_times + self.standard_times == self.cells() {
+                    true => Ok(ColumnType::Time),
+                    false => Err("only some of its cells are times".to_owned()),
+                }
+            }
             Some((line, cell)) if self.is_mostly_numbers() || self.booleans > self.others => {
                 Err(format!("line {line} has \"{cell}\""))
             }

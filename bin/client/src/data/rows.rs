@@ -14,7 +14,7 @@ use super::spaces::{Spaces, Trimmed};
 /// The header that `export --csv` writes. Formula guards are removed only from tables with this header.
 pub(super) const EXPORT_COLUMNS: [&str; 3] = ["key", "value", "version"];
 
-/// A row's fields, each with its column name.
+/// A row's fields, each with its column name. A cell that is NULL has no field.
 pub(super) type Row = Vec<(String, String)>;
 
 /// The line on which a row begins, and the row or its error.
@@ -106,7 +106,7 @@ fn named(names: &[String], row: &csv::StringRecord, text_of: fn(&str) -> String)
     Ok(fields.filter(|field| !is_nothing(field)).collect())
 }
 
-fn check_names(names: &[String]) -> io::Result<()> {
+pub(super) fn check_names(names: &[String]) -> io::Result<()> {
     let twice = names.iter().enumerate().find(|(at, name)| !name.is_empty() && names[..*at].contains(name));
     match twice {
         Some((_, name)) => Err(io::Error::other(format!("two columns are named \"{name}\": rename one"))),

@@ -100,10 +100,11 @@ impl<'r> ImportReader<'r> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use clap::Parser;
 
     use super::*;
+    use crate::data::inference::infer;
     use crate::data::{Arguments, Command};
 
     const PAYMENTS: [&str; 3] = [
@@ -113,10 +114,12 @@ mod tests {
     ];
 
     /// Parses a file with these flags. Returns its pairs as `key=value`, and the warnings.
-    fn import(file: &str, flags: &str) -> Result<(Vec<String>, String), String> {
+    pub(in crate::data) fn import(file: &str, flags: &str) -> Result<(Vec<String>, String), String> {
         let words = ["kritaclient", "import", "f"].into_iter().chain(flags.split_whitespace());
         let Command::Import { columns, .. } = Arguments::parse_from(words).command else { panic!("{flags}") };
-        let mut source = ImportReader::open(file.as_bytes(), &columns, "f").unwrap();
+        let inferred = columns.types.infer_types.then(|| infer(file.as_bytes(), &columns).0);
+        let mut source =
+            ImportReader::open(file.as_bytes(), inferred.as_ref().unwrap_or(&columns), "f").unwrap();
         let mut pairs = Vec::new();
         while let Some(line) = source.next(0).map_err(|failure| failure.message().unwrap())? {
             if let Line::Pair(key, value, _) = line {

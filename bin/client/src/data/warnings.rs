@@ -5,6 +5,7 @@ use std::cell::{RefCell, RefMut};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use super::dialect::Signs;
 use super::extended_json::Findings;
 use super::inference::Survey;
 use super::patch::REPLACES_VALUE;
@@ -32,6 +33,7 @@ struct Collected {
     untyped: Survey,
     key_column: Option<String>,
     extended_json: Findings,
+    dialect_signs: Signs,
     /// The currency of each column of amounts.
     currencies: BTreeMap<String, String>,
     /// The line of the first row that seems to hold totals.
@@ -72,6 +74,10 @@ impl Warnings {
 
     pub(super) fn extended_json(&self) -> RefMut<'_, Findings> {
         RefMut::map(self.0.borrow_mut(), |collected| &mut collected.extended_json)
+    }
+
+    pub(super) fn dialect_signs(&self) -> RefMut<'_, Signs> {
+        RefMut::map(self.0.borrow_mut(), |collected| &mut collected.dialect_signs)
     }
 
     /// Records the currency of an amount. It is not stored, so a column must not have two.
@@ -117,6 +123,7 @@ impl Warnings {
     pub(super) fn messages(&self, file: &str, advice: &Advice) -> Vec<String> {
         let collected = self.0.borrow();
         let mut messages: Vec<String> = collected.extended_json.messages(file).collect();
+        messages.extend(collected.dialect_signs.warning().map(|text| format!("warning: {file}: {text}")));
         if !collected.ignored.is_empty() {
             let more = if collected.has_more_ignored { " and more" } else { "" };
             messages.push(format!(

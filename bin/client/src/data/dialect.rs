@@ -1,0 +1,121 @@
+//! The conventions by which a table is read. The same bytes can be valid in two dialects and mean different rows, so
+//! `import` never guesses: it reads a spreadsheet's table, and warns if the file may be PostgreSQL's.
+
+use std::io::{self, BufReader, Read};
+
+use super::decode::Text;
+use super::postgres::{self, Format, unescaped};
+use super::rows::{Table, rows};
+use super::spaces::Spaces;
+use super::warnings::Warnings;
+
+/// The program that wrote a table.
+#[derive(clap::ValueEnum, Clone, Copy, Default, PartialEq, Eq, Debug)]
+pub enum Dialect {
+    /// Like spreadsheet, with a warning if the table looks like PostgreSQL's.
+    #[default]
+    Auto,
+    /// CSV or TSV with quoted fields.
+    Spreadsheet,
+    /// The text format of COPY: tabs, backslash escapes, and no quoting.
+    PostgresText,
+    /// The CSV format of COPY: an empty field without quotes is null.
+    PostgresCsv,
+}
+
+impl Dialect {
+    pub(super) fn is_postgres(self) -> bool {
+        matches!(self, Self::PostgresText | Self::PostgresCsv)
+    }
+
+    /// Opens a table, or returns the line and the error of its header row.
+    pub(super) fn open<'r>(
+        self,
+        text: Text<'r>,
+        spaces: Spaces,
+        warnings: &Warnings,
+    ) -> Result<Table<'r>, (u64, io::Error)> {
+        match self {
+            Self::Auto => {
+                let all = Box::new(BufReader::new(Watched { from: text.all, warnings: warnings.clone() }));
+                rows(Text { head: text.head, all }, spaces)
+            }
+            Self::Spreadsheet => rows(text, spaces),
+            Self::PostgresText => postgres::open(text, Format::Text).map_err(|error| (1, error)),
+            Self::PostgresCsv => postgres::open(text, Format::Csv).map_err(|error| (1, error)),
+        }
+    }
+}
+
+/// The evidence that PostgreSQL has written a table, and means other cells than a spreadsheet would.
+#[derive(Default, Debug)]
+pub(super) struct Signs {
+    /// The number of tabs in the header row once it has ended, and in the current line.
+    header_tabs: Option<usize>,
+    tabs: usize,
+    /// The last three bytes, oldest first.
+    recent: [u8; 3],
+    is_in_escape: bool,
+    is_ruled_out: bool,
+    has_quote_or_escape: bool,
+    has_bare_empty: bool,
+    has_quoted_empty: bool,
+}
+
+impl Signs {
+    pub(super) fn warning(&self) -> Option<&'static str> {
+        if self.is_ruled_out {
+            None
+        } else if self.has_quote_or_escape {
+            Some(
+                "quotes and backslashes are read as a spreadsheet writes them, which alters or merges the rows of \
+                 PostgreSQL's text format; choose --dialect postgres-text or --dialect spreadsheet",
+            )
+        } else {
+            (self.has_bare_empty && self.has_quoted_empty).then_some(
+                "empty fields with and without quotes are read alike, but PostgreSQL writes the latter for NULL; \
+                 choose --dialect postgres-csv or --dialect spreadsheet",
+            )
+        }
+    }
+
+    fn take(&mut self, byte: u8) {
+        let [third, second, last] = self.recent;
+        self.recent = [second, last, byte];
+        match self.header_tabs {
+            None => self.is_ruled_out |= byte == b'"',
+            Some(0) => {
+                let ends_field = matches!(byte, b',' | b'\r' | b'\n');
+                self.has_bare_empty |= (ends_field && last == b',') || (last == b'\n' && byte == b',');
+                self.has_quoted_empty |=
+                    ends_field && matches!([third, second, last], [b',' | b'\n', b'"', b'"']);
+            }
+            Some(tabs) => {
+                self.is_ruled_out |= byte == b'\n' && self.tabs != 0 && self.tabs != tabs;
+                self.has_quote_or_escape |= (byte == b'"' && matches!(last, b'\t' | b'\n'))
+                    || (self.is_in_escape && (byte == b'N' || unescaped(char::from(byte)).is_some()));
+                self.is_in_escape = byte == b'\\' && !self.is_in_escape;
+            }
+        }
+        self.tabs += usize::from(byte == b'\t');
+        if byte == b'\n' {
+            self.header_tabs.get_or_insert(self.tabs);
+            self.tabs = 0;
+        }
+    }
+}
+
+/// Collects the signs in the bytes that are read.
+struct Watched<R> {
+    from: R,
+    warnings: Warnings,
+}
+
+impl<R: Read> Read for Watched<R> {
+    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        let length = self.from.read(out)?;
+        let mut signs = self.warnings.dialect_signs();
+        out[..length].iter().for_each(|byte| signs.take(*byte));
+        Ok(length)
+    }
+}
