@@ -6,7 +6,7 @@
 //! The Rust client exports the enum, so it gets no new variants: see `docs/internals/client_compatibility.md`.
 
 use crate::released::for_both_shapes;
-use crate::v1;
+use crate::v1::{self, ErrorOutcome};
 
 /// The message with which a standby rejects a write. It never changes: see [`says_read_only`].
 pub const STANDBY_MESSAGE: &str = "cannot write: this cluster is a read-only standby; connect to the primary";
@@ -17,6 +17,10 @@ pub const DEMOTED_MESSAGE: &str =
 
 /// The advice for both, which replaces that of their code.
 pub const READ_ONLY_ADVICE: &str = "send writes to the primary cluster, or promote this one";
+
+/// The advice for a reused idempotency key. It must not suggest a new key, which would apply a repeated payment twice.
+pub const KEY_REUSED_ADVICE: &str =
+    "check whether the earlier request was applied; see \"Idempotent payment\" in docs/develop/recipes.md";
 
 /// Recognizes the error of a read-only cluster where [`v1::Error::read_only`] is missing: nodes of 0ab8f97 neither set
 /// nor forward that field, and the Rust client's released errors cannot hold it.
@@ -177,8 +181,55 @@ impl ErrorCode {
     }
 }
 
+/// What a client does after an error. Every interface reports it, and the clients' tables are generated from it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct RetryRule {
+    /// Whether to resend the identical request, with the same idempotency key or request id.
+    pub retry: bool,
+    /// What happened to the write.
+    pub outcome: ErrorOutcome,
+}
+
+impl RetryRule {
+    /// The rule for an error with this code and no details.
+    pub fn of_code(code: ErrorCode) -> Self {
+        v1::Error { code: code as u32, ..Default::default() }.retry_rule()
+    }
+
+    /// The outcome as REST and gRPC's `ErrorInfo` spell it.
+    pub fn outcome_name(self) -> &'static str {
+        match self.outcome {
+            ErrorOutcome::NeverApplied => "never_applied",
+            ErrorOutcome::AttemptNotApplied => "attempt_not_applied",
+            ErrorOutcome::Unknown | ErrorOutcome::Unspecified => "unknown",
+        }
+    }
+}
+
 for_both_shapes! {
     impl v1::Error {
+        /// Derives the fields `retry` and `outcome` from the others, so it also works for an earlier release's error.
+        #[doc(hidden)]
+        pub fn retry_rule(&self) -> RetryRule {
+            let (retry, outcome) = match self.error_code() {
+                // The shard records these, so a retry would get the same error even after its cause is gone.
+                E::ConditionFailed | E::OutOfBounds | E::IntegerOverflow | E::NotAnInteger | E::NotJson
+                | E::NotANumber | E::UniqueViolation | E::JobLost | E::QueueFull => (false, ErrorOutcome::NeverApplied),
+                E::NotLeader | E::Unavailable | E::Overloaded | E::DeadlineExceeded | E::Corruption | E::NotReady
+                | E::RangeMoved | E::RateLimited => (true, ErrorOutcome::AttemptNotApplied),
+                // Without a delay, the shortage is likely to outlast the call.
+                E::ResourceExhausted => (self.retry_after_ms != 0, ErrorOutcome::AttemptNotApplied),
+                // The earlier request is probably the same operation, which a restarted program has computed again.
+                E::InvalidArgument if self.idempotency_key_reused => (false, ErrorOutcome::Unknown),
+                E::InvalidArgument | E::WrongCluster | E::Unauthenticated | E::PermissionDenied | E::SnapshotEnded
+                | E::HistoryGone | E::QuotaExceeded => (false, ErrorOutcome::AttemptNotApplied),
+                // A log time means that the shard does not know the session, which no retry changes.
+                E::UnknownOutcome => (self.log_time_ms == 0, ErrorOutcome::Unknown),
+                E::Internal => (false, ErrorOutcome::Unknown),
+            };
+            RetryRule { retry, outcome }
+        }
+
         /// The error's code. Use this instead of the field `code`, which the native protocol sets to `INVALID_ARGUMENT`
         /// for a violation of a unique index, to `RESOURCE_EXHAUSTED` for an exceeded quota, and to `OVERLOADED` for
         /// an exceeded rate.

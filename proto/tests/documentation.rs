@@ -1,10 +1,13 @@
 //! Compares the manual's tables of frame kinds, errors, limits and cluster settings, and its example frames, with the
-//! code. `KRITA_BLESS=1` rewrites the table of errors.
+//! code. `KRITA_BLESS=1` rewrites the tables of errors, and the clients' copies of the retry rules.
 
 #![allow(clippy::disallowed_methods, reason = "this test reads and writes a page in the source tree")]
 
+use std::collections::BTreeMap;
+use std::path::Path;
+
 use krita_proto::admin::SETTINGS;
-use krita_proto::error::ERRORS;
+use krita_proto::error::{ERRORS, ErrorCode, RetryRule};
 use krita_proto::frame::{self, FrameKind, FrameReader, KindRole};
 use krita_proto::routing;
 use krita_proto::v1;
@@ -12,7 +15,7 @@ use krita_proto::v1;
 const PROTOCOL: &str = include_str!("../../docs/internals/wire_protocol.md");
 const LIMITS: &str = include_str!("../../docs/reference/limits.md");
 const CLUSTER_SETTINGS: &str = include_str!("../../docs/reference/cluster_settings.md");
-const ERRORS_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/error_codes.md");
+const ERRORS_PATH: &str = "docs/reference/error_codes.md";
 
 /// The lines of the table below a heading, without its header.
 fn rows<'a>(page: &'a str, heading: &str) -> Vec<&'a str> {
@@ -61,12 +64,68 @@ fn documented_errors_match_the_code() {
             format!("| {code} | {} | {statuses} | {retryable} | {} |", row.name, row.advice)
         })
         .collect();
-    let mut page = std::fs::read_to_string(ERRORS_PATH).expect("the page is there");
-    if std::env::var_os("KRITA_BLESS").is_some() {
-        page = page.replace(&rows(&page, "Errors").join("\n"), &expected.join("\n"));
-        std::fs::write(ERRORS_PATH, &page).expect("the page is writable");
+    check_generated(ERRORS_PATH, |page| rows(page, "Errors"), &expected.join("\n"));
+
+    // The same test checks both tables, because two tests would race to rewrite the page.
+    let mut groups: BTreeMap<(bool, &str), Vec<String>> = BTreeMap::new();
+    for (code, field, _, rule) in retry_rules() {
+        let name = if field.is_empty() { code.to_string() } else { format!("{code} with `{field}`") };
+        groups.entry((rule.retry, rule.outcome_name())).or_default().push(name);
     }
-    assert_eq!(rows(&page, "Errors"), expected, "KRITA_BLESS=1 rewrites the table");
+    let expected: Vec<String> = groups
+        .iter()
+        .map(|((retry, outcome), names)| format!("| {retry} | `{outcome}` | {} |", names.join(", ")))
+        .collect();
+    check_generated(ERRORS_PATH, |page| rows(page, "Retry rules"), &expected.join("\n"));
+}
+
+#[test]
+fn retry_rules_of_the_clients_match_the_code() {
+    fn indented(text: &str) -> Vec<&str> {
+        text.lines().filter(|line| line.starts_with("  ")).collect()
+    }
+    let mut source = Vec::new();
+    let mut cases = Vec::new();
+    for (code, field, value, rule) in retry_rules() {
+        let (retry, outcome) = (rule.retry, rule.outcome_name());
+        source.push(format!("  ['{code}', '{field}', {retry}, '{outcome}'],"));
+        let detail = if field.is_empty() { String::new() } else { format!(r#","{field}":{value}"#) };
+        let error = format!(r#"{{"code":{},"name":"{code}"{detail}}}"#, code as u32);
+        cases.push(format!(r#"  {{"error":{error},"retry":{retry},"outcome":"{outcome}"}}"#));
+    }
+    check_generated("clients/typescript/src/rules.ts", indented, &source.join("\n"));
+    check_generated("clients/typescript/tests/shared/error_rules.json", indented, &cases.join(",\n"));
+}
+
+/// The rule of each code, after its exceptions. An exception names a field of the error, and a JSON value for it.
+fn retry_rules() -> Vec<(ErrorCode, &'static str, &'static str, RetryRule)> {
+    let mut rules = Vec::new();
+    for row in &ERRORS {
+        let plain = || v1::Error { code: row.code as u32, ..Default::default() };
+        let rule = RetryRule::of_code(row.code);
+        for (field, value, error) in [
+            ("idempotency_key_reused", "true", v1::Error { idempotency_key_reused: true, ..plain() }),
+            ("retry_after_ms", "1", v1::Error { retry_after_ms: 1, ..plain() }),
+            ("log_time_ms", "1", v1::Error { log_time_ms: 1, ..plain() }),
+        ] {
+            if error.retry_rule() != rule {
+                rules.push((row.code, field, value, error.retry_rule()));
+            }
+        }
+        rules.push((row.code, "", "", rule));
+    }
+    rules
+}
+
+/// Compares the generated lines of a file, which `select` finds, with `expected`.
+fn check_generated(path: &str, select: fn(&str) -> Vec<&str>, expected: &str) {
+    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(path);
+    let mut text = std::fs::read_to_string(&file).expect("the file is there");
+    if std::env::var_os("KRITA_BLESS").is_some() {
+        text = text.replace(&select(&text).join("\n"), expected);
+        std::fs::write(&file, &text).expect("the file is writable");
+    }
+    assert_eq!(select(&text).join("\n"), expected, "KRITA_BLESS=1 rewrites {path}");
 }
 
 #[test]

@@ -1,7 +1,7 @@
 // One call of the API: its deadline, its cancellation, and the backoff between its attempts.
 
 import { type Timer, clock } from './clock.js';
-import { KritaError } from './errors.js';
+import { KritaError, ruleOf } from './errors.js';
 import type { TraceHeaders } from './tracing.js';
 
 /** The options of every call. */
@@ -48,8 +48,7 @@ export function onAbort(signal: AbortSignal, listener: Listener): () => void {
 
 /** @internal Whether another attempt may succeed soon. A full disk is reported at once. */
 export function isTransient(error: unknown): error is KritaError {
-  if (!(error instanceof KritaError) || !error.retryable) return false;
-  return error.code !== 'RESOURCE_EXHAUSTED' || Boolean(error.retryAfter);
+  return error instanceof KritaError && ruleOf(error).retry;
 }
 
 /** @internal Whether a node has rejected an attempt for lack of capacity, before starting it. */

@@ -1,6 +1,7 @@
 // The errors of the client, typed by what the caller does next. A write is applied if the call returns, not applied
 // if it throws NotApplied, and undecided if it throws OutcomeUnknown.
 
+import { RULES } from './rules.js';
 import type { components } from './wire.js';
 
 /** The fields that all errors can have. */
@@ -57,6 +58,12 @@ export class NotApplied extends KritaError {
 export class OutcomeUnknown extends KritaError {
   protected static override readonly code = 'UNKNOWN_OUTCOME';
   override readonly name = 'OutcomeUnknown';
+}
+
+/** Another call with the same `idempotencyKey` has committed, so this one wrote nothing. */
+export class AlreadyApplied extends KritaError {
+  protected static override readonly code = 'ALREADY_APPLIED';
+  override readonly name = 'AlreadyApplied';
 }
 
 /** Some operations of `getMany`, `putMany` or `ackMany` failed. Others may have succeeded. */
@@ -280,13 +287,28 @@ export class SessionRejected extends UnavailableError {
   }
 }
 
+/** Whether to send a request again, and what happened to its write. */
+interface Rule {
+  retry: boolean;
+  outcome: string;
+}
+
+/** A rule describes one attempt, so it is no field of the error, which describes a whole call once it is thrown. */
+const rules = new WeakMap<KritaError, Rule>();
+
+/** @internal Returns the rule that a node has sent with an error, or that of an error of the client itself. */
+export function ruleOf(error: KritaError): Rule {
+  const outcome = error instanceof Inconclusive ? 'unknown' : 'attempt_not_applied';
+  return rules.get(error) ?? { retry: error.retryable, outcome };
+}
+
 /** @internal Returns the error of one attempt. `key` is used if the server names none. */
 export function errorOf(wire: components['schemas']['ErrorDetail'], key?: string): NotApplied {
   if (wire.name === 'UNKNOWN_OUTCOME') {
     const { message, log_time_ms: logTimeMs } = wire;
     return logTimeMs === undefined ? new Inconclusive(message) : new SessionRejected(message, logTimeMs);
   }
-  return new (CLASSES[wire.name] ?? FailedError)(wire.message, {
+  const error = new (CLASSES[wire.name] ?? FailedError)(wire.message, {
     code: wire.name,
     action: wire.action,
     key: wire.key ?? key,
@@ -297,6 +319,10 @@ export function errorOf(wire: components['schemas']['ErrorDetail'], key?: string
     contended: wire.contended,
     readOnly: wire.read_only,
   });
+  const [, , retry = false, outcome = 'unknown'] =
+    RULES.find(([name, field]) => name === wire.name && (!field || field in wire)) ?? [];
+  rules.set(error, { retry: wire.retry ?? retry, outcome: wire.outcome ?? outcome });
+  return error;
 }
 
 /** @internal Returns the results, or throws ManyFailed if one of them is an error. */

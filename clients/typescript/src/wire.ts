@@ -402,7 +402,9 @@ export interface components {
             message: string;
             name: string;
             operation?: number;
+            outcome?: string;
             read_only?: boolean;
+            retry?: boolean;
             retry_after_ms?: number;
             stale?: boolean;
         };

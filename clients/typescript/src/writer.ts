@@ -8,20 +8,14 @@ import { type Call, isShed, isTransient } from './call.js';
 import type { Cluster, Reply, Request } from './cluster.js';
 import { type Data, inUrl, textOf } from './data.js';
 import {
-  AddFailed,
-  ConditionFailed,
   Inconclusive,
-  JobLost,
   KritaError,
-  NotANumber,
   NotApplied,
-  NotJson,
   OutcomeUnknown,
-  QueueFull,
   RequestError,
   SessionRejected,
-  UniqueViolation,
   errorOf,
+  ruleOf,
 } from './errors.js';
 import { type Encoded, batchBody, encodeGet } from './operations.js';
 import { type RequestId, Sessions } from './sessions.js';
@@ -206,8 +200,8 @@ export class Writer {
     const failed = new Map<Write<R>, KritaError>();
     writes.forEach((write, index) => {
       const outcome = outcomes[index] as R | KritaError;
-      if (!(outcome instanceof KritaError) || isRecorded(outcome)) return write.finish(outcome);
-      const isAmbiguous = outcome instanceof Inconclusive || outcome.code === 'INTERNAL';
+      if (!(outcome instanceof KritaError) || ruleOf(outcome).outcome === 'never_applied') return write.finish(outcome);
+      const isAmbiguous = ruleOf(outcome).outcome !== 'attempt_not_applied';
       write.isUncertain ||= isSent && isAmbiguous && write.operation.isWrite;
       call.isUrgent ||= write.isUncertain;
       failed.set(write, outcome);
@@ -256,12 +250,6 @@ export class Writer {
     }
     return (writes.find((other) => other.slice === write.slice) ?? write).operation.key;
   }
-}
-
-/** Whether a session records this failure, so that it is the outcome of all attempts. */
-function isRecorded(error: KritaError): boolean {
-  const recorded = [ConditionFailed, AddFailed, NotJson, NotANumber, UniqueViolation, JobLost, QueueFull];
-  return recorded.some((type) => error instanceof type);
 }
 
 /** @internal The error of an operation that a canceled call has not applied. */

@@ -3,20 +3,24 @@ package connect
 import (
 	"log"
 	"time"
-
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 )
 
-// Retry repeats a call until it succeeds, and exits after a permanent error. A write needs an idempotency key.
+// Retry repeats a call while its error allows that, and exits after ten failures. A write needs an idempotency key.
 func Retry(call func() error) {
-	for err := call(); err != nil; err = call() {
-		switch status.Code(err) {
-		case codes.Unavailable, codes.Unknown, codes.DeadlineExceeded, codes.ResourceExhausted:
-			log.Print(err)
-			time.Sleep(time.Second)
-		default:
-			log.Fatal(err)
+	for failures := 1; ; failures++ {
+		began := time.Now()
+		err := call()
+		if err == nil {
+			return
 		}
+		if time.Since(began) > time.Minute {
+			failures = 1 // A stream that has lasted this long was healthy.
+		}
+		failure := details(err)
+		if !failure.Retry || failures == 10 {
+			log.Fatalf("%v (%v)", err, failure.Outcome)
+		}
+		log.Print(err)
+		time.Sleep(time.Second + time.Duration(failure.RetryAfterMs)*time.Millisecond)
 	}
 }

@@ -151,8 +151,8 @@ pub fn refusal_of(outcome: &Outcome, log_time_ms: u64) -> Failure {
         Outcome::KeyReused => Failure {
             idempotency_key_reused: true,
             ..Failure::invalid(
-                "the idempotency key was already used for a different request: use a new key for each request; this \
-                 request was not applied",
+                "the idempotency key was already used for a different request, which may have been applied: check \
+                 its effect before you repeat the operation",
             )
         },
         Outcome::Locked(_) | Outcome::LostRace | Outcome::Over | Outcome::NoRoom => Failure::overloaded(
@@ -178,6 +178,23 @@ pub fn shown(key: &[u8]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn no_recorded_outcome_asks_for_a_retry() {
+        let operation = FailedOperation::Settled;
+        let patches =
+            [PatchError::NotJson, PatchError::NotANumber, PatchError::OutOfBounds, PatchError::TooLarge];
+        let others = [
+            Outcome::ConditionFailed { operation, current_version: 0 },
+            Outcome::KeyReused,
+            Outcome::SessionUnknown,
+        ];
+        for outcome in patches.map(|error| Outcome::PatchFailed { operation: 0, error }).iter().chain(&others)
+        {
+            assert!(!refusal_of(outcome, 1).to_wire().retry, "{outcome:?}");
+        }
+        assert!(refusal_of(&Outcome::LostRace, 1).to_wire().retry);
+    }
 
     #[test]
     fn keys_in_error_messages_are_escaped_and_truncated() {

@@ -1,6 +1,6 @@
 //! The failure of a request: a code for programs and a message for users. It leaves the node as an `Error` frame.
 
-use krita_proto::error::{ErrorCode, READ_ONLY_ADVICE, says_read_only};
+use krita_proto::error::{ErrorCode, KEY_REUSED_ADVICE, READ_ONLY_ADVICE, RetryRule, says_read_only};
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
@@ -40,7 +40,18 @@ impl Failure {
 
     /// The suggested next step, in one line.
     pub fn advice(&self) -> &'static str {
-        if self.read_only { READ_ONLY_ADVICE } else { self.code.row().advice }
+        if self.read_only {
+            READ_ONLY_ADVICE
+        } else if self.idempotency_key_reused {
+            KEY_REUSED_ADVICE
+        } else {
+            self.code.row().advice
+        }
+    }
+
+    /// Whether the client should retry, and what happened to its write.
+    pub fn retry_rule(&self) -> RetryRule {
+        self.to_wire().retry_rule()
     }
 
     /// A failure with only a code and a message.
@@ -198,11 +209,10 @@ impl Failure {
 
     /// The body of an Error frame.
     pub fn to_wire(&self) -> v1::Error {
-        v1::Error {
+        let error = v1::Error {
             code: self.code as u32,
             message: self.message.clone(),
             retry_after_ms: self.retry_after_ms,
-            quota_retry_after_ms: 0,
             current_version: self.current_version,
             operation: self.operation,
             hint: self.hint,
@@ -212,8 +222,10 @@ impl Failure {
             read_only: self.read_only,
             rate_limited: self.code == ErrorCode::RateLimited,
             unique_index: self.unique_index.as_deref().map(str::to_owned),
-            trace: Vec::new(),
-        }
+            ..Default::default()
+        };
+        let rule = error.retry_rule();
+        v1::Error { retry: rule.retry, outcome: rule.outcome.into(), ..error }
     }
 }
 

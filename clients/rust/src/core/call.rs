@@ -7,6 +7,7 @@
 
 use krita_proto::error::ErrorCode;
 use krita_proto::released::v1;
+use krita_proto::v1::ErrorOutcome;
 
 use crate::core::Timestamp;
 use crate::core::message::ServerError;
@@ -375,7 +376,22 @@ impl Call {
             // queue.
             self.policy.attempt_timeout = self.policy.attempt_timeout.saturating_mul(2);
         }
+        let rule = v1::Error { code: error.code as u32, ..error.message.clone() }.retry_rule();
+        let is_forgotten = error.code == ErrorCode::ConditionFailed
+            && self.kind == CallKind::Write { condition_is_remembered: false };
+        if rule.outcome == ErrorOutcome::NeverApplied && !is_forgotten {
+            return Next::Fail(error.to_error());
+        }
+        self.is_ambiguous |= rule.outcome == ErrorOutcome::Unknown && self.kind != CallKind::Read;
+        // The rule decides whether to retry, except in the first three arms. The others only choose where and when.
         match error.code {
+            // A retry would go to the same leader.
+            ErrorCode::Corruption => self.end(error.to_error()),
+            // Once the shard has space, a retry resolves the earlier attempt.
+            ErrorCode::ResourceExhausted if self.is_ambiguous => self.pause(error, false, now, random),
+            // A read has no session that could have been rejected.
+            ErrorCode::UnknownOutcome if self.kind == CallKind::Read => self.pause(error, false, now, random),
+            _ if !rule.retry => self.end(error.to_error()),
             ErrorCode::DeadlineExceeded if error.message.contended => {
                 if self.deadline.since(now) < LOCK_WAIT_MS_MIN {
                     return Next::Fail(self.abort(now));
@@ -384,47 +400,11 @@ impl Call {
                 self.pauses = 0;
                 self.pause(error, false, now, random)
             }
-            ErrorCode::InvalidArgument
-            | ErrorCode::WrongCluster
-            | ErrorCode::Unauthenticated
-            | ErrorCode::PermissionDenied
-            | ErrorCode::SnapshotEnded
-            | ErrorCode::HistoryGone
-            | ErrorCode::QuotaExceeded
-            | ErrorCode::Corruption => self.end(error.to_error()),
-            // The session records these errors, so they are the outcome of every attempt.
-            ErrorCode::OutOfBounds
-            | ErrorCode::NotANumber
-            | ErrorCode::IntegerOverflow
-            | ErrorCode::NotAnInteger
-            | ErrorCode::UniqueViolation
-            | ErrorCode::JobLost
-            | ErrorCode::QueueFull
-            | ErrorCode::NotJson => Next::Fail(error.to_error()),
-            ErrorCode::ConditionFailed => match self.kind {
-                // The shard records the failure under the request id, so it is the outcome of every attempt.
-                CallKind::Write { condition_is_remembered: true } => Next::Fail(error.to_error()),
-                CallKind::Write { condition_is_remembered: false } | CallKind::Read => {
-                    self.end(error.to_error())
-                }
-            },
-            ErrorCode::Internal => {
-                self.is_ambiguous |= self.kind != CallKind::Read;
-                self.end(error.to_error())
-            }
-            ErrorCode::UnknownOutcome => {
-                self.is_ambiguous |= self.kind != CallKind::Read;
-                self.pause(error, false, now, random)
-            }
             ErrorCode::NotLeader => self.redirected(error, now, random),
             ErrorCode::RangeMoved => self.misrouted(error, now, random),
-            ErrorCode::ResourceExhausted if error.message.retry_after_ms == 0 && !self.is_ambiguous => {
-                Next::Fail(error.to_error())
-            }
             ErrorCode::Overloaded if error.is_shed() => {
                 self.overloaded(error.message.retry_after_ms.into(), now, random)
             }
-            ErrorCode::Overloaded | ErrorCode::ResourceExhausted => self.pause(error, false, now, random),
             // The node spaces these retries. Charging them would delay the retries of other calls, such as renewals.
             ErrorCode::RateLimited => match self.pause(error, false, now, random) {
                 Next::Retry(retry) => Next::Retry(Retry { is_charged: false, ..retry }),
@@ -433,6 +413,7 @@ impl Call {
             ErrorCode::Unavailable | ErrorCode::DeadlineExceeded | ErrorCode::NotReady => {
                 self.pause(error, true, now, random)
             }
+            _ => self.pause(error, false, now, random),
         }
     }
 
@@ -617,6 +598,29 @@ mod tests {
 
     fn refused(code: ErrorCode) -> Attempt {
         Attempt::Refused(ServerError::new(v1::Error { code: code as u32, ..Default::default() }))
+    }
+
+    #[test]
+    fn every_error_ends_an_uncertain_write_and_only_a_recorded_one_decides_it() {
+        for row in &krita_proto::error::ERRORS {
+            let kind = CallKind::Write { condition_is_remembered: true };
+            let mut call = Call::new(kind, RetryPolicy::default(), Timestamp(0), 10_000);
+            call.failed(Attempt::TimedOut, Timestamp(0), 0);
+            let error = ServerError::new(v1::Error { code: row.code as u32, ..Default::default() });
+            let ended = (0..=10).find_map(|second| {
+                match call.failed(Attempt::Refused(error.clone()), Timestamp(1_000 * second), 0) {
+                    Next::Retry(_) => None,
+                    Next::Fail(error) => Some(error.code()),
+                }
+            });
+            let is_recorded = error.message.retry_rule().outcome == ErrorOutcome::NeverApplied;
+            assert_eq!(
+                ended,
+                Some(if is_recorded { row.code } else { ErrorCode::UnknownOutcome }),
+                "{}",
+                row.name
+            );
+        }
     }
 
     #[test]

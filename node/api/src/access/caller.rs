@@ -44,8 +44,9 @@ pub struct RemoteCaller {
 /// The idempotency key of a REST or gRPC request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Idempotency {
-    /// The key that the client sent, which has not been claimed yet.
-    Key(ReceiptId, TokenTag, IdempotencyScope),
+    /// The key that the client sent, which has not been claimed yet, and its retention in milliseconds if the client
+    /// has chosen one.
+    Key(ReceiptId, TokenTag, IdempotencyScope, Option<u32>),
     /// The request's writes carry this receipt. The key has been claimed, unless a write leaves that to its leader.
     Claimed(Receipt),
 }

@@ -120,6 +120,9 @@ fn details(code: u8, failure: &Failure) -> Vec<u8> {
     metadata.insert("number".to_owned(), (failure.code as u32).to_string());
     metadata.insert("advice".to_owned(), failure.advice().to_owned());
     metadata.insert("retryable".to_owned(), row.retryable.to_string());
+    let rule = failure.retry_rule();
+    metadata.insert("retry".to_owned(), rule.retry.to_string());
+    metadata.insert("outcome".to_owned(), rule.outcome_name().to_owned());
     if failure.idempotency_key_reused {
         metadata.insert("idempotency_key_reused".to_owned(), "true".to_owned());
     }
@@ -222,6 +225,10 @@ mod tests {
             assert_eq!(error.code, row.code as u32);
             let info = ErrorInfo::decode(&status.details[1].value[..]).unwrap();
             assert_eq!((info.reason.as_str(), info.domain.as_str()), (row.name, "krita"));
+            let rule = error.retry_rule();
+            assert_eq!((error.retry, error.outcome()), (rule.retry, rule.outcome));
+            assert_eq!(info.metadata["retry"], rule.retry.to_string());
+            assert_eq!(info.metadata["outcome"], rule.outcome_name());
             assert_eq!(info.metadata["advice"], row.advice);
             assert_eq!(info.metadata["number"], (row.code as u32).to_string());
             let retry = RetryInfo::decode(&status.details[2].value[..]).unwrap().retry_delay.unwrap();

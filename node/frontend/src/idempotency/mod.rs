@@ -37,6 +37,13 @@ pub(super) const KEY_HEADER: HeaderName = HeaderName::from_static("idempotency-k
 /// The header or metadata that selects the key's [`IdempotencyScope`].
 const SCOPE_HEADER: HeaderName = HeaderName::from_static("krita-idempotency-scope");
 
+/// The header or metadata that sets the key's retention, in seconds.
+const TTL_HEADER: HeaderName = HeaderName::from_static("krita-idempotency-ttl");
+
+/// The bounds of that retention. It is meant for random keys, which are useless once their call has ended.
+pub(super) const TTL_SECONDS_MIN: u32 = 60;
+pub(super) const TTL_SECONDS_MAX: u32 = 3_600;
+
 /// The longest idempotency key, in bytes.
 pub(super) const KEY_BYTES_MAX: usize = 255;
 
@@ -66,11 +73,13 @@ struct Summary {
 #[inline]
 pub(super) fn attach_key(gateway: &Gateway, caller: Caller, headers: &HeaderMap) -> Result<Caller, Failure> {
     let scope = scope_of(headers)?;
+    let retain_ms = retain_ms_of(headers)?;
     if !headers.contains_key(KEY_HEADER) {
         return Ok(caller);
     }
     let name = gateway.authorizer().name_of(&caller);
-    Ok(caller.with_idempotency(Idempotency::Key(id_of(&name, key_of(headers)?), TokenTag::of(&name), scope)))
+    let id = id_of(&name, key_of(headers)?);
+    Ok(caller.with_idempotency(Idempotency::Key(id, TokenTag::of(&name), scope, retain_ms)))
 }
 
 /// The slices of the cluster from which this one was restored, if they differ from the ring's. A write with an
@@ -105,15 +114,15 @@ pub(super) async fn prepare(
     limit: Option<Duration>,
 ) -> Result<Prepared, Failure> {
     let unchanged = |body| Ok(Prepared { caller: caller.clone(), body, limit });
-    let (id, token, scope) = match caller.idempotency() {
+    let (id, token, scope, retain_ms) = match caller.idempotency() {
         None => return unchanged(body),
         Some(Idempotency::Claimed(receipt)) => return unchanged(prepend(receipt, &body)),
-        Some(Idempotency::Key(id, token, scope)) => (*id, *token, *scope),
+        Some(Idempotency::Key(id, token, scope, retain_ms)) => (*id, *token, *scope, *retain_ms),
     };
     let Some(summary) = summarize(kind, &body, restored_slices(gateway, caller))? else {
         return unchanged(body);
     };
-    let receipt = receipt_for(gateway, id, token, &summary)?;
+    let receipt = receipt_for(gateway, id, token, retain_ms, &summary)?;
     let caller = caller.with_idempotency(Idempotency::Claimed(receipt));
     if scope == IdempotencyScope::Key && waives_claim(gateway, &summary)? {
         return Ok(Prepared { caller, body: prepend_waived(&receipt, &body), limit });
@@ -147,7 +156,9 @@ pub(super) async fn claim_batch(
     request_id: Option<v1::RequestId>,
     deadline: Deadline,
 ) -> Result<Caller, Failure> {
-    let Some(Idempotency::Key(id, token, _)) = caller.idempotency().filter(|_| has_writes(operations)) else {
+    let Some(Idempotency::Key(id, token, _, retain_ms)) =
+        caller.idempotency().filter(|_| has_writes(operations))
+    else {
         return Ok(caller.clone());
     };
     // This batch leaves `shard` at 0, so its digest differs from the digests of its parts, which each name a slice.
@@ -161,7 +172,7 @@ pub(super) async fn claim_batch(
         request_id,
         timeout_ms: 0,
     };
-    let receipt = receipt_for(gateway, *id, *token, &summary)?;
+    let receipt = receipt_for(gateway, *id, *token, *retain_ms, &summary)?;
     claim(gateway, &receipt, deadline).await?;
     Ok(caller.with_idempotency(Idempotency::Claimed(receipt)))
 }
@@ -183,9 +194,9 @@ pub(super) fn receipt_of_write(caller: &Caller, key: &[u8]) -> Receipt {
 /// Returns the caller for one of the transactions of a request that has several. Each has its own key, derived from the
 /// client's. Receipts are stored, so the derivation must never change.
 pub(super) fn for_round(caller: &Caller, round: u32) -> Caller {
-    let Some(Idempotency::Key(id, token, _)) = caller.idempotency() else { return caller.clone() };
+    let Some(Idempotency::Key(id, token, _, retain_ms)) = caller.idempotency() else { return caller.clone() };
     let id = hash_to_id(&[&id.0[..], &round.to_le_bytes()].concat());
-    caller.with_idempotency(Idempotency::Key(id, *token, IdempotencyScope::Token))
+    caller.with_idempotency(Idempotency::Key(id, *token, IdempotencyScope::Token, *retain_ms))
 }
 
 /// The error for a range delete with an idempotency key.
@@ -217,6 +228,17 @@ fn scope_of(headers: &HeaderMap) -> Result<IdempotencyScope, Failure> {
         _ => Err(Failure::invalid(
             "Krita-Idempotency-Scope must be given at most once, and be `token` or `key`",
         )),
+    }
+}
+
+fn retain_ms_of(headers: &HeaderMap) -> Result<Option<u32>, Failure> {
+    let mut values = headers.get_all(TTL_HEADER).iter();
+    let Some(value) = values.next() else { return Ok(None) };
+    match (value.to_str().ok().and_then(|text| text.trim().parse::<u32>().ok()), values.next()) {
+        (Some(seconds @ TTL_SECONDS_MIN..=TTL_SECONDS_MAX), None) => Ok(Some(seconds * 1_000)),
+        _ => Err(Failure::invalid(format!(
+            "Krita-Idempotency-TTL must be given at most once, and be {TTL_SECONDS_MIN} to {TTL_SECONDS_MAX} seconds"
+        ))),
     }
 }
 
@@ -346,6 +368,7 @@ fn receipt_for(
     gateway: &Gateway,
     id: ReceiptId,
     token: TokenTag,
+    retain_ms: Option<u32>,
     summary: &Summary,
 ) -> Result<Receipt, Failure> {
     if summary.request_id.is_some_and(|id| id.session != 0) {
@@ -357,7 +380,8 @@ fn receipt_for(
         return Err(Failure::needs_upgrade("idempotency keys"));
     }
     let token = if gateway.feature() < Feature::TokenTags.version() { TokenTag::NONE } else { token };
-    let retain_ms = gateway.setting(Setting::IdempotencyRetainMs).try_into().unwrap_or(u32::MAX);
+    let retain_ms = retain_ms
+        .unwrap_or_else(|| gateway.setting(Setting::IdempotencyRetainMs).try_into().unwrap_or(u32::MAX));
     Ok(Receipt { id, digest: placed_digest(summary, tag_phase(gateway))?, retain_ms, token })
 }
 

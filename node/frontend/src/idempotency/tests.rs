@@ -38,6 +38,7 @@ fn only_a_single_operation_leaves_its_claim_to_the_leader() {
             id_of("admin", "k"),
             TokenTag(1),
             IdempotencyScope::Token,
+            None,
         ));
         let batch = |operations, parts| encode(&v1::Batch { operations, parts, ..Default::default() });
         let part = v1::BatchPart { operations: 1, ..Default::default() };
@@ -78,6 +79,19 @@ fn write_is_sent_after_its_key_is_claimed_and_carries_the_same_receipt() {
 }
 
 #[test]
+fn request_can_choose_the_retention_of_its_key() {
+    run("", async |server| {
+        server.load_newest_metadata();
+        server.backend.respond(&v1::WriteReply::default());
+        for (ttl, expected) in [("59", 400), ("3601", 400), ("10m", 400), ("600", 200)] {
+            let header = format!("krita-idempotency-ttl: {ttl}\r\n");
+            assert_eq!(status(&server, "PUT /v1/kv/a", ADMIN_TOKEN, &header).await, expected, "{ttl}");
+        }
+        assert_eq!(server.backend.receipts()[0].unwrap().retain_ms, 600_000);
+    });
+}
+
+#[test]
 fn write_is_not_sent_if_claiming_its_idempotency_key_fails() {
     run("", async |server| {
         load_metadata_before_leader_claims(&server);
@@ -104,6 +118,7 @@ fn rejected_request_does_not_claim_its_idempotency_key() {
             id_of("admin", "k"),
             TokenTag(1),
             IdempotencyScope::Token,
+            None,
         ));
         let delete = v1::DeleteRange { prefix: "a".into(), ..Default::default() };
         let failure = server.gateway().execute(&caller, &delete).await.unwrap_err();
@@ -121,6 +136,7 @@ fn batch_claims_its_idempotency_key_once_for_all_parts() {
             id_of("admin", "k"),
             TokenTag(1),
             IdempotencyScope::Token,
+            None,
         ));
         let request = v1::KeyBatch { operations: vec![put_on(1), put_on(2)], ..Default::default() };
         batch(&server.gateway(), &caller, request, None).await.unwrap();
@@ -216,6 +232,7 @@ fn stored_ids_and_digests_never_change() {
             id,
             TokenTag::of("token:shop"),
             IdempotencyScope::Token,
+            None,
         ));
         server.backend.respond(&v1::BatchReply::default());
         let batch =

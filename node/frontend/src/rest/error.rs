@@ -44,7 +44,7 @@ impl From<Failure> for RestError {
             failure: Box::new(failure),
             status: is_reused.then_some(StatusCode::UNPROCESSABLE_ENTITY),
             supported: None,
-            action: is_reused.then_some("use a new idempotency key for each request"),
+            action: None,
             is_absent_key: false,
             stale_at: 0,
             key: None,
@@ -131,11 +131,14 @@ impl RestError {
         };
         let is_condition = failure.code == ErrorCode::ConditionFailed;
         let has_log_time = failure.code == ErrorCode::UnknownOutcome && failure.log_time_ms > 0;
+        let rule = failure.retry_rule();
         ErrorDetail {
             code,
             name,
             message: failure.message.clone(),
             action,
+            retry: Some(rule.retry),
+            outcome: Some(rule.outcome_name()),
             retry_after_ms: (failure.retry_after_ms > 0).then_some(failure.retry_after_ms),
             current_version: is_condition.then_some(failure.current_version),
             operation: (is_condition || concerns_key(failure) || concerns_job(failure))
@@ -210,6 +213,20 @@ mod tests {
     }
 
     #[test]
+    fn retry_and_outcome_do_not_follow_from_the_status() {
+        let reused = Failure { idempotency_key_reused: true, ..Failure::invalid("") };
+        for (failure, retry, outcome) in [
+            (Failure::overloaded(""), true, "attempt_not_applied"),
+            (Failure::new(ErrorCode::QueueFull, ""), false, "never_applied"),
+            (Failure::unknown_outcome(""), true, "unknown"),
+            (reused, false, "unknown"),
+        ] {
+            let error = RestError::from(failure).detail();
+            assert_eq!((error.retry, error.outcome), (Some(retry), Some(outcome)), "{}", error.name);
+        }
+    }
+
+    #[test]
     fn error_details_are_also_sent_as_headers() {
         let overloaded = RestError::from(Failure::overloaded("busy")).response();
         assert_eq!(overloaded.headers()[header::RETRY_AFTER], "1");
@@ -254,7 +271,7 @@ mod tests {
     fn error_that_is_not_about_a_key_has_no_key_field() {
         let error = detail_with_key(Failure::deadline());
         let fields: Vec<&String> = error.as_object().unwrap().keys().collect();
-        assert_eq!(fields, ["action", "code", "message", "name"]);
+        assert_eq!(fields, ["action", "code", "message", "name", "outcome", "retry"]);
     }
 
     #[test]

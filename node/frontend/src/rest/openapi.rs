@@ -11,7 +11,8 @@ use serde_json::{Map, Value, json};
 use super::bodies::error::ErrorBody;
 use super::response::{self, BYTES};
 use super::routes::{
-    Access, Content, IDEMPOTENCY_KEY, Kind, Location, Operation, Parameter, ResponseSpec, routes,
+    Access, Content, IDEMPOTENCY_KEY, IDEMPOTENCY_TTL, Kind, Location, Operation, Parameter, ResponseSpec,
+    routes,
 };
 
 /// A parameter of every operation that takes an application's token.
@@ -174,7 +175,9 @@ fn operation_object(operation: &Operation, schemas: &mut Schemas) -> Value {
     };
     object.insert("security".to_owned(), security);
     let floor = (operation.access == Access::Token).then_some(&VERSION_FLOOR);
-    let parameters: Vec<Value> = operation.parameters.iter().chain(floor).map(parameter_object).collect();
+    let ttl = operation.has_header(IDEMPOTENCY_KEY.name).then_some(&IDEMPOTENCY_TTL);
+    let parameters: Vec<Value> =
+        operation.parameters.iter().chain(floor).chain(ttl).map(parameter_object).collect();
     if !parameters.is_empty() {
         object.insert("parameters".to_owned(), json!(parameters));
     }
@@ -279,8 +282,8 @@ fn error_object(status: u16, is_head: bool, generator: &mut SchemaGenerator) -> 
         413 => "The request body is too large.",
         415 => "The request body has an unsupported Content-Type or Content-Encoding.",
         421 => "The request names a different cluster.",
-        422 => "The idempotency key was already used for a different request. Nothing was applied.",
-        429 => "The node is overloaded: retry after the time in Retry-After. This attempt was not applied.",
+        422 => "The idempotency key was already used for a different request, which may have been applied.",
+        429 => "The node is overloaded, or a queue is full: see `retry`. This attempt was not applied.",
         431 => "The URL and headers are too large. The response has no body.",
         503 => {
             "The shard has no quorum or no leader, or the node is not ready. This attempt was not applied."

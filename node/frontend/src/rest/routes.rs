@@ -308,6 +308,12 @@ pub(super) const IDEMPOTENCY_SCOPE: Parameter = Parameter {
                   Idempotency-Key may be applied instead of failing with 422. The default is `token`.",
     ..IDEMPOTENCY_KEY
 };
+/// A parameter of every operation that takes [`IDEMPOTENCY_KEY`].
+pub(super) const IDEMPOTENCY_TTL: Parameter = Parameter::header(
+    "Krita-Idempotency-TTL",
+    Kind::Number { min: idempotency::TTL_SECONDS_MIN, max: idempotency::TTL_SECONDS_MAX },
+    "For how many seconds the Idempotency-Key is remembered, instead of the setting idempotency_retain_ms.",
+);
 pub(super) const REQUEST_ID: Parameter = Parameter::header(
     "Krita-Request-Id",
     Kind::Pattern(

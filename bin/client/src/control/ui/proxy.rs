@@ -13,6 +13,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
+use krita_proto::error::RetryRule;
 use kritaclient::ErrorCode;
 use serde_json::json;
 use tokio::net::{TcpListener, TcpStream};
@@ -95,7 +96,11 @@ fn forbidden(reason: &str) -> Response<Body> {
 /// An error in the format of the REST API.
 fn error(status: StatusCode, code: ErrorCode, message: &str) -> Response<Body> {
     let row = code.row();
-    let body = json!({ "error": { "code": code as u32, "name": row.name, "message": message, "action": row.advice } });
+    let rule = RetryRule::of_code(code);
+    let body = json!({ "error": {
+        "code": code as u32, "name": row.name, "message": message, "action": row.advice,
+        "retry": rule.retry, "outcome": rule.outcome_name(),
+    } });
     let response = Response::builder()
         .status(status)
         .header(header::CONTENT_TYPE, "application/json")

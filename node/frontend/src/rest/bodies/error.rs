@@ -22,6 +22,15 @@ pub(crate) struct ErrorDetail {
     pub message: String,
     /// Suggested next step.
     pub action: &'static str,
+    /// Whether to resend the identical request, with the same idempotency key. Absent only before release 0.3.0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "bool")]
+    pub retry: Option<bool>,
+    /// What happened to a write: never_applied (no attempt with this idempotency key was or will be applied),
+    /// attempt_not_applied (another attempt may have been), or unknown. Absent only before release 0.3.0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String")]
+    pub outcome: Option<&'static str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "u32", range(min = 1))]
     pub retry_after_ms: Option<u32>,
@@ -36,7 +45,7 @@ pub(crate) struct ErrorDetail {
     /// The request failed while it waited for a lock. This attempt was not applied.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub contended: bool,
-    /// INVALID_ARGUMENT: the idempotency key was already used for a different request. Nothing was applied.
+    /// INVALID_ARGUMENT: the idempotency key was already used for a different request, which may have been applied.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub idempotency_key_reused: bool,
     /// PERMISSION_DENIED: the cluster is a standby or was demoted, so no token may write.

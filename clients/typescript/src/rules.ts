@@ -1,0 +1,36 @@
+// The fields `retry` and `outcome` for nodes that do not send them. The rows come from proto/src/error.rs:
+// KRITA_BLESS=1 cargo test -p krita-proto --test documentation
+
+/** @internal The first row applies that has the error's name, and no field that the error lacks. */
+export const RULES: [name: string, field: string, retry: boolean, outcome: string][] = [
+  ['INVALID_ARGUMENT', 'idempotency_key_reused', false, 'unknown'],
+  ['INVALID_ARGUMENT', '', false, 'attempt_not_applied'],
+  ['WRONG_CLUSTER', '', false, 'attempt_not_applied'],
+  ['UNAUTHENTICATED', '', false, 'attempt_not_applied'],
+  ['PERMISSION_DENIED', '', false, 'attempt_not_applied'],
+  ['CONDITION_FAILED', '', false, 'never_applied'],
+  ['NOT_LEADER', '', true, 'attempt_not_applied'],
+  ['UNAVAILABLE', '', true, 'attempt_not_applied'],
+  ['OVERLOADED', '', true, 'attempt_not_applied'],
+  ['RESOURCE_EXHAUSTED', 'retry_after_ms', true, 'attempt_not_applied'],
+  ['RESOURCE_EXHAUSTED', '', false, 'attempt_not_applied'],
+  ['DEADLINE_EXCEEDED', '', true, 'attempt_not_applied'],
+  ['UNKNOWN_OUTCOME', 'log_time_ms', false, 'unknown'],
+  ['UNKNOWN_OUTCOME', '', true, 'unknown'],
+  ['CORRUPTION', '', true, 'attempt_not_applied'],
+  ['NOT_READY', '', true, 'attempt_not_applied'],
+  ['INTERNAL', '', false, 'unknown'],
+  ['SNAPSHOT_ENDED', '', false, 'attempt_not_applied'],
+  ['OUT_OF_BOUNDS', '', false, 'never_applied'],
+  ['INTEGER_OVERFLOW', '', false, 'never_applied'],
+  ['NOT_AN_INTEGER', '', false, 'never_applied'],
+  ['HISTORY_GONE', '', false, 'attempt_not_applied'],
+  ['NOT_JSON', '', false, 'never_applied'],
+  ['RANGE_MOVED', '', true, 'attempt_not_applied'],
+  ['UNIQUE_VIOLATION', '', false, 'never_applied'],
+  ['JOB_LOST', '', false, 'never_applied'],
+  ['QUEUE_FULL', '', false, 'never_applied'],
+  ['NOT_A_NUMBER', '', false, 'never_applied'],
+  ['QUOTA_EXCEEDED', '', false, 'attempt_not_applied'],
+  ['RATE_LIMITED', '', true, 'attempt_not_applied'],
+];
