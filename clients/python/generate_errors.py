@@ -51,6 +51,7 @@ the deadline whether the write was applied. The client retries internally, and r
      |    +-- LockLost
      |    +-- LockTimeout
      +-- OutcomeUnknown
+     +-- AlreadyApplied
      +-- ManyFailed
      +-- ValueOmitted
      +-- DecodeError
@@ -255,6 +256,13 @@ class ManyFailed(KritaError):
     def errors(self) -> list[KritaError]:
         """The errors of the operations that failed."""
         return [result for result in self.results if isinstance(result, KritaError)]
+
+
+class AlreadyApplied(KritaError):
+    """Another call with the same idempotency key has committed, so this one wrote nothing."""
+
+    name = "ALREADY_APPLIED"
+    advice = "treat the operation as done"
 
 
 class ValueOmitted(KritaError):

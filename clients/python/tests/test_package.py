@@ -50,6 +50,7 @@ def test_public_objects_can_be_copied_and_pickled() -> None:
     failed = errors.ConditionFailed("why", retry_after=1.5, current_version=7, operation=3)
     parts = errors.ManyFailed("1 of 2 failed", [value, failed])
     made: list[object] = [
+        kritaclient.IdempotencyKey("k", ttl=60),
         *(value, put, failed, parts, kritaclient.Data(b"k"), kritaclient.Secret("s", "a name")),
         *(kritaclient.Read(value, 9), kritaclient.Item(kritaclient.Data(b"k"), value)),
         *(kritaclient.Delete("k", if_version=7), kritaclient.Get("k"), kritaclient.Result(put, error=failed)),

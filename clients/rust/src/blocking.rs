@@ -48,6 +48,7 @@ use crate::error::{Error, Result};
 use crate::lifetime::Lifetime;
 use crate::options::Options;
 use crate::snapshot::SnapshotPage;
+use crate::transaction::{IdempotencyKey, Once};
 use crate::types::{
     Add, Added, BatchOperation, BatchOutcome, Condition, Deleted, Entry, MemberHealth, Operation,
     OperationOutcome, Read, ReadOptions, ScanItem, ScanOptions, ScannedRange, ShardVersion, WriteOptions,
@@ -216,6 +217,20 @@ impl Client {
         self.run_transaction(crate::Transaction::begin(&self.client), body)
     }
 
+    /// See [`crate::Client::transact_once`].
+    pub fn transact_once<T>(
+        &self,
+        key: impl Into<IdempotencyKey>,
+        mut body: impl FnMut(&mut Transaction) -> Result<T>,
+    ) -> Result<Once<T>> {
+        let key = key.into();
+        let result = self.transact(|attempt| {
+            let is_new = self.runtime.block_on(attempt.transaction.mark(&key))?;
+            if is_new { body(attempt).map(Once::Applied) } else { Ok(Once::AlreadyApplied) }
+        });
+        self.runtime.block_on(self.client.unless_applied(key, result))
+    }
+
     fn run_transaction<T>(
         &self,
         mut transaction: crate::Transaction,
@@ -299,6 +314,8 @@ forward! { async Client.client:
     pub fn commit_batch(&self, checks: Vec<(Bytes, u64)>, ranges: Vec<ScannedRange>, operations: Vec<BatchOperation>)
         -> Result<()>;
     pub fn commit_atomic(&self, batch: crate::AtomicBatch) -> Result<()>;
+    pub fn commit_once(&self, key: impl Into<IdempotencyKey>, batch: crate::AtomicBatch) -> Result<Once<()>>;
+    pub fn was_applied(&self, key: impl Into<IdempotencyKey>) -> Result<bool>;
     pub fn resolve(&self, error: &Error) -> Result<Option<u64>>;
     pub fn put_many(&self, pairs: Vec<(Bytes, Bytes)>) -> Vec<Result<Written>>;
     pub fn read_many_with(&self, keys: Vec<Bytes>, options: ReadOptions) -> Vec<Result<Read>>;

@@ -128,7 +128,7 @@ pub use trace::{Trace, TraceAttempt};
 #[cfg(feature = "tokio")]
 pub use traceparent::{with_trace_context, with_traceparent};
 #[cfg(feature = "tokio")]
-pub use transaction::{AtomicBatch, Transaction, TransactionAttempt};
+pub use transaction::{AtomicBatch, IdempotencyKey, Once, Transaction, TransactionAttempt};
 #[cfg(feature = "tokio")]
 pub use typed::{Decoded, Typed, TypedChange, TypedItem};
 pub use types::{

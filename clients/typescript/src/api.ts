@@ -12,6 +12,7 @@ export type { Entry } from './entry.js';
 export {
   AccessError,
   AddFailed,
+  AlreadyApplied,
   ClientClosed,
   ConditionFailed,
   ConfigurationError,
@@ -42,6 +43,7 @@ export {
   WriteConditionFailed,
 } from './errors.js';
 export { type Field, type Fields, type Filter, type Scalar, type Where, field } from './filter.js';
+export type { IdempotencyKey, Idempotent } from './idempotency.js';
 export type { Index, IndexDefinition, Indexes } from './indexes.js';
 export type { Job, JobInfo, JobTransaction, NewJob, RetryOptions, SendOptions } from './job.js';
 export { Decimal, type JsonOptions, parseJson, stringifyJson } from './json.js';

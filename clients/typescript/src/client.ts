@@ -28,6 +28,7 @@ import {
   UniqueViolation,
   allOrThrow,
 } from './errors.js';
+import { type IdempotencyKey, type Idempotent, Marker } from './idempotency.js';
 import { Indexes } from './indexes.js';
 import { stringifyJson } from './json.js';
 import { type Lock, type LockOptions, acquire } from './lock.js';
@@ -97,7 +98,7 @@ export interface ClientOptions {
   profile?: string | undefined;
 }
 
-export type PutOptions = Condition & Expiry & CallOptions;
+export type PutOptions = Condition & Expiry & Idempotent & CallOptions;
 
 const CHUNK_OPERATIONS_MAX = 1000;
 const CHUNK_CHARACTERS_MAX = 256 * 1024;
@@ -162,11 +163,18 @@ export abstract class Client extends Reader implements AsyncDisposable {
 
   /**
    * Sets a key's value and returns its new version. On return, the write is durable on a majority of replicas.
+   * With an `idempotencyKey`, the version takes another read, and is 0 if that fails.
    * @throws ConditionFailed if the condition did not hold.
    * @throws OutcomeUnknown if the write may have been applied, or may still be; see `resolve`.
    */
   async put(key: Data, value: Data, options: PutOptions = {}): Promise<number> {
     this.#cluster.options.check('put', options);
+    if (options.idempotencyKey !== undefined) {
+      const { idempotencyKey, timeout, signal, ...write } = options;
+      await this.transact((t) => t.put(key, value, write), { idempotencyKey, timeout, signal });
+      // A commit returns no version, but all its writes have the same one.
+      return (await this.#readMarker(idempotencyKey, options).catch(() => undefined))?.version ?? 0;
+    }
     const [validKey, validValue] = [checkedKey(key), checked(value, 'a value')];
     const [condition, expiry] = [conditionOf(options), expiryOf(options)];
     return this.#cluster.run(options, async (call) => {
@@ -245,18 +253,39 @@ export abstract class Client extends Reader implements AsyncDisposable {
   }
 
   /** Deletes a key and returns whether it existed. */
-  async delete(key: Data, options: Condition & CallOptions = {}): Promise<boolean> {
+  async delete(key: Data, options: Condition & Idempotent & CallOptions = {}): Promise<boolean> {
     this.#cluster.options.check('delete', options);
+    if (options.idempotencyKey !== undefined) {
+      const { idempotencyKey, timeout, signal, ...write } = options;
+      const body = async (t: Transaction) => {
+        const entry = await t.get(key);
+        t.delete(key, write);
+        return entry !== undefined;
+      };
+      return this.transact(body, { idempotencyKey, timeout, signal });
+    }
     return (await this.#one({ ...options, op: 'delete', key }, options)).existed as boolean;
   }
 
   /**
    * Adds to a signed 64-bit integer, exactly once, and returns the sum. A missing key counts as 0. Concurrent adds do
-   * not conflict.
+   * not conflict, unless they have an `idempotencyKey`.
    * @throws AddFailed if a bound is violated, the sum overflows, or the value is not an integer.
    */
-  async add(key: Data, delta: number | bigint = 1, options: AddOptions & CallOptions = {}): Promise<bigint> {
+  async add(
+    key: Data,
+    delta: number | bigint = 1,
+    options: AddOptions & Idempotent & CallOptions = {},
+  ): Promise<bigint> {
     this.#cluster.options.check('add', options);
+    if (options.idempotencyKey !== undefined) {
+      const { idempotencyKey, timeout, signal, ...write } = options;
+      const body = async (t: Transaction) => {
+        t.add(key, delta, write);
+        return BigInt(((await t.get(key)) as Entry).text());
+      };
+      return this.transact(body, { idempotencyKey, timeout, signal });
+    }
     return (await this.#one({ ...options, op: 'add', key, delta }, options)).sum as bigint;
   }
 
@@ -336,7 +365,18 @@ export abstract class Client extends Reader implements AsyncDisposable {
    */
   async transact<T>(body: (transaction: Transaction) => T | PromiseLike<T>, options: TransactOptions = {}): Promise<T> {
     this.#cluster.options.check('transact', options);
-    return this.#cluster.run(options, (call) => this.#transactor.run(call, body, options.fence));
+    const { fence, idempotencyKey } = options;
+    const marker = idempotencyKey === undefined ? undefined : new Marker(this.#cluster, idempotencyKey);
+    return this.#cluster.run(options, (call) => {
+      const result = this.#transactor.run(call, body, fence, marker);
+      return marker ? result.catch((error: unknown) => marker.rethrow(call, error)) : result;
+    });
+  }
+
+  /** Whether a call with this key has committed within its TTL. After `false`, one in flight still can. */
+  async wasApplied(idempotencyKey: string | IdempotencyKey, options: CallOptions = {}): Promise<boolean> {
+    this.#cluster.options.check('wasApplied', options);
+    return (await this.#readMarker(idempotencyKey, options)) !== undefined;
   }
 
   /**
@@ -448,6 +488,10 @@ export abstract class Client extends Reader implements AsyncDisposable {
 
   [Symbol.asyncDispose](): Promise<void> {
     return this.close();
+  }
+
+  async #readMarker(key: string | IdempotencyKey, options: CallOptions): Promise<Entry | undefined> {
+    return this.#cluster.run(options, (call) => new Marker(this.#cluster, key).read(call));
   }
 
   async #one(operation: Operation, options: CallOptions): Promise<Success> {

@@ -25,6 +25,7 @@ import {
   UnavailableError,
   UniqueViolation,
 } from './errors.js';
+import type { Idempotent, Marker } from './idempotency.js';
 import type { Lock } from './lock.js';
 import { type Encoded, batchBody, encodeConditional } from './operations.js';
 import { ReadLocks } from './readlocks.js';
@@ -33,7 +34,7 @@ import type { Wire } from './transport.js';
 import type { Writer } from './writer.js';
 
 /** `timeout` covers all attempts. */
-export interface TransactOptions extends CallOptions {
+export interface TransactOptions extends CallOptions, Idempotent {
   /** Commit only if this lock is still held, and otherwise throw `LockLost`. */
   fence?: Lock;
 }
@@ -59,7 +60,12 @@ export class Transactor {
     this.#writer = writer;
   }
 
-  async run<T>(call: Call, body: (transaction: Transaction) => T | PromiseLike<T>, fence?: Lock): Promise<T> {
+  async run<T>(
+    call: Call,
+    body: (transaction: Transaction) => T | PromiseLike<T>,
+    fence?: Lock,
+    marker?: Marker,
+  ): Promise<T> {
     let strategy: Strategy = { kind: 'optimistic' };
     let [denials, token, conflict]: [number, string?, Conflict?] = [0];
     for (let number = 0; ; number++) {
@@ -68,7 +74,7 @@ export class Transactor {
       const attempt = new Attempt(this.#cluster, call, locks, (key) => this.#isHot(key));
       let outcome;
       try {
-        outcome = await this.#runAttempt(call, attempt, strategy, locks, body, fence);
+        outcome = await this.#runAttempt(call, attempt, strategy, locks, body, fence, marker);
       } catch (error) {
         const ranOut = error instanceof UnavailableError && (error.contended || error instanceof DeadlineExceeded);
         throw conflict && ranOut ? contended(conflict, number, error) : error;
@@ -107,6 +113,7 @@ export class Transactor {
     locks: ReadLocks,
     body: (transaction: Transaction) => T | PromiseLike<T>,
     fence: Lock | undefined,
+    marker: Marker | undefined,
   ): Promise<{ result: T } | Conflict> {
     let committed: Data[] | undefined;
     try {
@@ -114,6 +121,8 @@ export class Transactor {
       let result: T;
       let writes: Encoded[];
       try {
+        // The marker has its own handle, so that the checks for misuse see only the calls of `body`.
+        if (marker) await marker.mark(new Transaction(attempt, this.#cluster.options));
         result = await call.race(new Transaction(attempt, this.#cluster.options).run(body));
         if (fence && attempt.writes.has(identity(fence.key))) await attempt.fetch([fence.key]);
         writes = await attempt.writeOperations();

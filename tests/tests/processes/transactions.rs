@@ -12,7 +12,7 @@ use krita_tests::python;
 use krita_tests::rest::Rest;
 use krita_tests::source::root;
 use kritaclient::blocking::{Client, Transaction};
-use kritaclient::{Error, ErrorCode, Result, ScanOptions};
+use kritaclient::{Error, ErrorCode, Once, Result, ScanOptions};
 
 const ACCOUNTS: u64 = 12;
 const OPENED_WITH: u64 = 100;
@@ -175,6 +175,30 @@ fn atomic_batches_work_through_rest_and_the_cli() {
     error_from_inconsistent_reads_is_retried(
         &Client::connect(cluster.client_options()).expect("the cluster is available"),
     );
+    idempotency_key_commits_once(&cluster);
+}
+
+/// The CLI commits a key while a transaction with the same key is running.
+fn idempotency_key_commits_once(cluster: &Cluster) {
+    let client = Client::connect(cluster.client_options()).expect("the cluster is available");
+    let debit = || cluster.client(1, &["add", "once", "-5", "--at-least", "0", "--idempotency-key", "debit"]);
+    debit().expect(1);
+    assert_eq!(client.was_applied("debit"), Ok(false));
+    for expected in [Once::Applied(()), Once::AlreadyApplied] {
+        let deposited = client.transact_once("deposit", |t| {
+            t.add("once", 5);
+            Ok(())
+        });
+        assert_eq!(deposited, Ok(expected));
+    }
+    let raced = client.transact_once("debit", |t| {
+        assert_eq!(debit().expect(0).text(), "OK applied");
+        t.add("once", -5);
+        Ok(())
+    });
+    assert_eq!(raced, Ok(Once::AlreadyApplied));
+    assert_eq!(debit().expect(0).text(), "OK already applied");
+    assert_eq!(cluster.client(1, &["get", "once"]).text(), "0");
 }
 
 /// A transfer commits between a transaction's two reads. The inconsistent reads cause an error, which must lead to a

@@ -11,6 +11,7 @@ use kritaclient::{Condition, Consistency};
 
 use super::expiry::{ExpiryArguments, TOUCH_HELP, TouchArguments, parse_ttl};
 use super::forms::Columns;
+use super::idempotency::IdempotencyArguments;
 use super::lock::{LOCK_HELP, LockArguments};
 use super::patch::{PATCH_HELP, PatchArguments};
 use super::query::{QUERY_HELP, QueryArguments};
@@ -170,6 +171,9 @@ Examples:
         /// Apply all operations atomically across all shards, as one transaction.
         #[arg(long)]
         atomic: bool,
+        /// The idempotency key.
+        #[command(flatten)]
+        idempotency: IdempotencyArguments,
         /// Validate and count the operations; change nothing.
         #[arg(long)]
         dry_run: bool,
@@ -352,6 +356,9 @@ pub struct PutArguments {
     /// The condition of the put.
     #[command(flatten)]
     pub condition: ConditionArguments,
+    /// The idempotency key.
+    #[command(flatten)]
+    pub idempotency: IdempotencyArguments,
     /// Show what would be done; change nothing.
     #[arg(long)]
     pub dry_run: bool,
@@ -387,6 +394,9 @@ pub struct AddArguments {
     /// Decode the key from base64 (RFC 4648).
     #[arg(long)]
     pub base64: bool,
+    /// The idempotency key.
+    #[command(flatten)]
+    pub idempotency: IdempotencyArguments,
     /// Show what would be done; change nothing.
     #[arg(long)]
     pub dry_run: bool,
@@ -440,14 +450,14 @@ pub struct DeleteArguments {
     #[arg(required_unless_present_any = ["prefix", "start", "end"])]
     pub key: Option<String>,
     /// Delete all keys with this prefix, after confirmation; "" matches every key.
-    #[arg(long, conflicts_with_all = ["key", "if_version", "if_value"])]
+    #[arg(long, conflicts_with_all = ["key", "if_version", "if_value", "idempotency_key"])]
     pub prefix: Option<String>,
     /// Delete the keys from this one on (inclusive), after confirmation.
-    #[arg(long, value_name = "KEY", conflicts_with_all = ["key", "if_version", "if_value"])]
+    #[arg(long, value_name = "KEY", conflicts_with_all = ["key", "if_version", "if_value", "idempotency_key"])]
     #[arg(value_parser = NonEmptyStringValueParser::new())]
     pub start: Option<String>,
     /// Delete the keys before this one (exclusive), after confirmation.
-    #[arg(long, value_name = "KEY", conflicts_with_all = ["key", "if_version", "if_value"])]
+    #[arg(long, value_name = "KEY", conflicts_with_all = ["key", "if_version", "if_value", "idempotency_key"])]
     #[arg(value_parser = NonEmptyStringValueParser::new())]
     pub end: Option<String>,
     /// Spare the jobs and settings of the queues in the range.
@@ -462,6 +472,9 @@ pub struct DeleteArguments {
     /// Skip the confirmation prompt.
     #[arg(long, short)]
     pub yes: bool,
+    /// The idempotency key.
+    #[command(flatten)]
+    pub idempotency: IdempotencyArguments,
     /// Show what would be done; change nothing.
     #[arg(long)]
     pub dry_run: bool,

@@ -9,8 +9,9 @@ use bytes::Bytes;
 use krita_toolkit::chunks::{OutcomeResolver, with_duplicate_key};
 use kritaclient::json::{Increments, validate_patch};
 use kritaclient::{
-    Add, Added, AtomicBatch, BatchOperation, BatchOutcome, Condition, Error, ExpiringPut, Expiry, JobUpdate,
-    NewJob, Operation, OperationOutcome, Patch, Record, ScannedRange, Touch, Written, v1,
+    Add, Added, AtomicBatch, BatchOperation, BatchOutcome, Condition, Error, ExpiringPut, Expiry,
+    IdempotencyKey, JobUpdate, NewJob, Operation, OperationOutcome, Patch, Record, ScannedRange, Touch,
+    Written, v1,
 };
 use serde_json::{Map, Value, json};
 
@@ -18,6 +19,7 @@ use super::batch_jobs;
 use super::elements::fields;
 use super::expiry::parse_ttl;
 use super::forms::{InputKind, JsonLines, as_lines};
+use super::idempotency;
 use super::lines::{bytes_of, object};
 use super::warnings::Advice;
 use super::write::{open, settled};
@@ -54,10 +56,14 @@ pub(crate) struct ParsedBatch {
 pub(super) fn run(
     file: &Path,
     atomicity: Atomicity,
+    once: Option<IdempotencyKey>,
     dry_run: bool,
     target: &Target,
     print: &mut Printer<'_>,
 ) -> Result {
+    if once.is_some() && atomicity == Atomicity::PerSlice {
+        return Err(Failure::Usage("--idempotency-key requires --atomic".to_owned()));
+    }
     let ParsedBatch { contents, warnings } = if file == Path::new("-") {
         read(io::stdin().lock(), "stdin")?
     } else {
@@ -112,6 +118,15 @@ pub(super) fn run(
         Atomicity::Transaction if operations.iter().all(BatchOperation::is_write) => {
             let changed = operations.len() + jobs;
             let client = target.client()?;
+            if let Some(key) = once {
+                let mut result = client.commit_once(key, contents.clone());
+                if let Err(Error::ConditionFailed { operation, .. }) = &mut result {
+                    // The key's marker precedes the checks.
+                    *operation -= usize::from(*operation > operations.len());
+                }
+                let once = result.map_err(|error| with_failed_key(error, operations, checks))?;
+                return idempotency::show(once, print);
+            }
             match client.commit_atomic(contents.clone()) {
                 Err(error @ Error::UnknownOutcome(_)) => drop(settled(client, error)?),
                 ended => ended.map_err(|error| with_failed_key(error, operations, checks))?,

@@ -17,6 +17,7 @@ mod export;
 mod extended_json;
 pub(crate) mod forms;
 mod formula;
+mod idempotency;
 mod import;
 mod inference;
 pub(crate) mod keys;
@@ -83,9 +84,9 @@ fn execute(command: &Command, target: &Target, print: &mut Printer<'_>) -> Resul
         Command::Watch(arguments) => watch::watch(arguments, target, print),
         Command::Queue(command) => queue::run(command, target, print),
         Command::Wait(arguments) => watch::wait(arguments, target, print),
-        Command::Batch { file, atomic, dry_run } => {
+        Command::Batch { file, atomic, idempotency, dry_run } => {
             let atomicity = if *atomic { batch::Atomicity::Transaction } else { batch::Atomicity::PerSlice };
-            batch::run(file, atomicity, *dry_run, target, print)
+            batch::run(file, atomicity, idempotency.key(), *dry_run, target, print)
         }
         Command::Export { file, prefix, csv, by_shard, again } => {
             let mode = if *by_shard { keys::SnapshotMode::PerShard } else { keys::SnapshotMode::Preferred };

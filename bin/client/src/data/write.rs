@@ -9,10 +9,13 @@ use krita_proto::counter::Addition;
 use krita_proto::routing::VALUE_BYTES_MAX;
 use krita_toolkit::chunks::OutcomeResolver;
 use kritaclient::blocking::Client;
-use kritaclient::{Add, Added, Condition, Deleted, Entry, Error, WriteOptions, Written};
+use kritaclient::{
+    Add, Added, BatchOperation, Condition, Deleted, Entry, Error, ExpiringPut, Operation, WriteOptions,
+    Written,
+};
 
 use super::arguments::{AddArguments, DeleteArguments, PutArguments, key_bytes};
-use super::condition_failed;
+use super::{condition_failed, idempotency};
 use crate::connection::Target;
 use crate::failure::{Failure, Result};
 use crate::note;
@@ -30,6 +33,10 @@ pub(super) fn put(put: &PutArguments, target: &Target, print: &mut Printer<'_>) 
     }
     if let Some(value) = put.value.as_deref().filter(|value| looks_like_a_flag(value)) {
         note::say(format_args!("note: {value} is treated as the value, not as a flag"));
+    }
+    if let Some(once) = put.idempotency.key() {
+        let put = ExpiringPut::new(key, value, put.expiry.expiry()).condition(options.condition);
+        return idempotency::write(once, BatchOperation::Put(put), target, print);
     }
     let client = target.client()?;
     let written = match client.put_expiring_with(key, value, put.expiry.expiry(), options) {
@@ -65,6 +72,10 @@ pub(super) fn add(arguments: &AddArguments, target: &Target, print: &mut Printer
     let mut add = Add::new(key, delta);
     (add.at_least, add.at_most, add.return_value) = (at_least, at_most, !arguments.no_value);
     add.ttl = arguments.ttl;
+    if let Some(once) = arguments.idempotency.key() {
+        add.return_value = false;
+        return idempotency::write(once, BatchOperation::Add(add), target, print);
+    }
     let added = match client.add_with(add) {
         Err(error @ Error::UnknownOutcome(_)) => {
             let version = settled(client, error)?;
@@ -83,6 +94,10 @@ pub(super) fn delete(delete: &DeleteArguments, target: &Target, print: &mut Prin
     let options = WriteOptions { condition: delete.condition.condition(false), timeout: None };
     if delete.dry_run {
         return would(&format!("delete {name}"), key, &options.condition, target, print);
+    }
+    if let Some(once) = delete.idempotency.key() {
+        let delete = Operation::Delete { key, condition: options.condition };
+        return idempotency::write(once, BatchOperation::Basic(delete), target, print);
     }
     let client = target.client()?;
     let deleted = match client.delete_with(key, options) {

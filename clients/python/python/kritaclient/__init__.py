@@ -25,6 +25,7 @@ from ._client import KritaClient, Scan, Snapshot
 from ._codecs import Codec, Json, MessagePack, Protobuf
 from ._documents import Index
 from ._filters import F, Filter
+from ._idempotency import IdempotencyKey
 from ._increments import Increment
 from ._jobs import JobInfo, JobStatus, NewJob, QueueInfo, QueueSettings
 from ._lock import AsyncDistributedLock, DistributedLock
@@ -60,6 +61,7 @@ from ._watch import AsyncWatch, Watch
 from .errors import (
     AccessError,
     AddFailed,
+    AlreadyApplied,
     ConditionFailed,
     ConfigurationError,
     DecodeError,
@@ -94,6 +96,7 @@ __all__ = [
     "AccessError",
     "Add",
     "AddFailed",
+    "AlreadyApplied",
     "AsyncDistributedLock",
     "AsyncJob",
     "AsyncKritaClient",
@@ -124,6 +127,7 @@ __all__ = [
     "Group",
     "Groups",
     "HistoryGone",
+    "IdempotencyKey",
     "Increment",
     "Index",
     "IndexBuildFailed",

@@ -15,6 +15,7 @@ from typing import Any, Generic, TypeVar
 from . import _calls, _json, _native
 from ._documents import BaseQueries, QueriesMethods, RangeAndIndexMethods
 from ._filters import Where, filter_of
+from ._idempotency import IdempotencyKey, Marker
 from ._increments import split_patch
 from ._jobs import QueueInfo, queue_info_of
 from ._options import check_argument, guarded
@@ -273,6 +274,7 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
         ttl: Duration | None = None,
         keep_ttl: bool = False,
         expires_at: Timestamp | None = None,
+        idempotency_key: str | IdempotencyKey | None = None,
         timeout: float | None = None,
     ) -> int:
         """Sets a key's value and returns its new version. On return, the write is durable on a majority of replicas.
@@ -285,10 +287,15 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
         :param keep_ttl: the key keeps its deadline.
         :param expires_at: the key expires at this time by the cluster's clocks: seconds since 1970, or a ``datetime``
             with a time zone. If that time has passed, the key is absent after the put.
+        :param idempotency_key: see :meth:`transact`. The version then takes another read, and is 0 if that fails.
         :raises kritaclient.ConditionFailed: the condition did not hold, and nothing was written.
         :raises kritaclient.OutcomeUnknown: the write may have been applied, or may still be. See :meth:`resolve`.
         """
-        return await self._run(self._handle.put(key, value, if_version, if_value, (ttl, keep_ttl, expires_at), timeout))
+        expiry = (ttl, keep_ttl, expires_at)
+        if idempotency_key is not None:
+            marker = Marker(self, self._handle, idempotency_key, timeout)
+            return await marker.put(lambda attempt: attempt.put(key, value, if_version, if_value, expiry))
+        return await self._run(self._handle.put(key, value, if_version, if_value, expiry, timeout))
 
     @guarded()
     async def put_json(
@@ -300,6 +307,7 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
         ttl: Duration | None = None,
         keep_ttl: bool = False,
         expires_at: Timestamp | None = None,
+        idempotency_key: str | IdempotencyKey | None = None,
         timeout: float | None = None,
     ) -> int:
         """Like :meth:`put`, but stores the value as JSON. Read it with :meth:`Value.json`.
@@ -310,6 +318,9 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
         :raises kritaclient.RequestError: the value contains NaN or an infinity.
         """
         expiry = (ttl, keep_ttl, expires_at)
+        if idempotency_key is not None:
+            marker = Marker(self, self._handle, idempotency_key, timeout)
+            return await marker.put(lambda attempt: attempt.put(key, _json.dumps(value), if_version, None, expiry))
         return await self._run(self._handle.put(key, _json.dumps(value), if_version, None, expiry, timeout))
 
     @guarded()
@@ -376,9 +387,13 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
         *,
         if_version: int | None = None,
         if_value: Bytes | None = None,
+        idempotency_key: str | IdempotencyKey | None = None,
         timeout: float | None = None,
     ) -> bool:
         """Deletes a key and returns whether it existed. Conditions and errors are the same as for :meth:`put`."""
+        if idempotency_key is not None:
+            marker = Marker(self, self._handle, idempotency_key, timeout)
+            return await marker.delete(key, if_version, if_value)
         return await self._run(self._handle.delete(key, if_version, if_value, timeout))
 
     @guarded()
@@ -390,6 +405,7 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
         at_least: int | None = None,
         at_most: int | None = None,
         ttl: Duration | None = None,
+        idempotency_key: str | IdempotencyKey | None = None,
         timeout: float | None = None,
     ) -> int:
         """Atomically adds to a key's value and returns the sum. The add is applied exactly once.
@@ -401,11 +417,15 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
         :param at_least: fail if the sum is less than this.
         :param at_most: fail if the sum is greater than this.
         :param ttl: the key's TTL if this add creates it. An existing key keeps its deadline.
+        :param idempotency_key: see :meth:`transact`. The add then reads the key, so it can conflict with others.
         :raises kritaclient.OutOfBounds: the sum would violate a bound, and nothing was written.
         :raises kritaclient.IntegerOverflow: the sum does not fit in 64 bits, and nothing was written.
         :raises kritaclient.NotAnInteger: the key holds something else, and nothing was written.
         :raises kritaclient.OutcomeUnknown: the add may have been applied, or may still be. See :meth:`resolve`.
         """
+        if idempotency_key is not None:
+            marker = Marker(self, self._handle, idempotency_key, timeout)
+            return await marker.add(key, delta, at_least, at_most, ttl)
         return await self._run(self._handle.add(key, delta, at_least, at_most, ttl, timeout))
 
     async def touch(self, key: Bytes, ttl: Duration, *, timeout: float | None = None) -> bool:
@@ -427,6 +447,10 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
         :raises kritaclient.OutcomeUnknown: the outcome still cannot be determined. Resolve the new error to try again.
         """
         return await self._run(self._handle.resolve(error.write_id, error.message, timeout))
+
+    async def was_applied(self, idempotency_key: str | IdempotencyKey, *, timeout: float | None = None) -> bool:
+        """Whether a call with this key has committed within its TTL. After ``False``, one in flight still can."""
+        return await Marker(self, self._handle, idempotency_key, timeout).read() is not None
 
     async def settle(self, error: OutcomeUnknown, *, timeout: float | None = None) -> bool:
         """An alias of :meth:`resolve`."""

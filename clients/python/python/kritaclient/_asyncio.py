@@ -13,6 +13,7 @@ from typing import Any, TypeVar
 from . import _calls, _native
 from ._api import ClientMethods, SnapshotMethods
 from ._codecs import Codec
+from ._idempotency import IdempotencyKey, Marker
 from ._lock import AsyncDistributedLock, BaseLock, grant_of
 from ._options import guarded
 from ._query import AsyncQuery, Pager
@@ -143,14 +144,33 @@ class AsyncKritaClient(ClientMethods["AsyncScan", AsyncIterator[Data], "AsyncSna
         body: Callable[[AsyncTransaction], Awaitable[T]],
         *,
         fence: BaseLock | None = None,
+        idempotency_key: str | IdempotencyKey | None = None,
         timeout: float | None = None,
     ) -> T:
         """See :meth:`kritaclient.KritaClient.transact`. Here ``body`` must be an ``async def`` function."""
+        if idempotency_key is None:
+            return await self._transact(body, fence, None, timeout)
+        marker = Marker(self, self._handle, idempotency_key, timeout)
+        try:
+            return await self._transact(body, fence, marker, timeout)
+        except Exception as error:
+            await marker.raise_if_applied(error)
+            raise
+
+    async def _transact(
+        self,
+        body: Callable[[AsyncTransaction], Awaitable[T]],
+        fence: BaseLock | None,
+        marker: Marker | None,
+        timeout: float | None,
+    ) -> T:
         attempt: _native.Attempt | None = self._handle.begin_transaction(timeout, grant_of(fence))
         while attempt is not None:
             current = attempt
             transaction = AsyncTransaction(self, current)
             try:
+                if marker is not None:
+                    await marker.mark(current)
                 result = await transaction._call(body)
             except Exception:
                 attempt = await self._run(current.finish(failed=True))

@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 from . import _calls, _native
 from ._api import BaseClient, BaseSnapshot, ClientMethods, SnapshotMethods
 from ._codecs import Codec
+from ._idempotency import IdempotencyKey, Marker
 from ._lock import BaseLock, DistributedLock, grant_of
 from ._options import guarded
 from ._query import Pager, Query
@@ -126,6 +127,7 @@ class KritaClient(BaseClient["Scan", Iterator[Data], "Snapshot", Watch, Query[It
     touch = blocking(ClientMethods.touch)
     persist = blocking(ClientMethods.persist)
     resolve = blocking(ClientMethods.resolve)
+    was_applied = blocking(ClientMethods.was_applied)
     settle = blocking(ClientMethods.settle)
     get_many = blocking(ClientMethods.get_many)
     get_together = blocking(ClientMethods.get_together)
@@ -229,7 +231,12 @@ class KritaClient(BaseClient["Scan", Iterator[Data], "Snapshot", Watch, Query[It
 
     @guarded()
     def transact(
-        self, body: Callable[[Transaction], T], *, fence: BaseLock | None = None, timeout: float | None = None
+        self,
+        body: Callable[[Transaction], T],
+        *,
+        fence: BaseLock | None = None,
+        idempotency_key: str | IdempotencyKey | None = None,
+        timeout: float | None = None,
     ) -> T:
         """Runs ``body`` as a serializable transaction, commits its writes atomically, and returns its result::
 
@@ -248,6 +255,9 @@ class KritaClient(BaseClient["Scan", Iterator[Data], "Snapshot", Watch, Query[It
         ``body`` must be a regular function, and must not use the transaction after it returns.
 
         :param fence: a lock from :meth:`lock`. The transaction commits only while that lock is held.
+        :param idempotency_key: commit at most once for this key, in whichever process. Later calls raise
+            :class:`kritaclient.AlreadyApplied` without running ``body``, by default for 24 hours. After a crash or an
+            unknown outcome, repeat the call with the same key. A call that is not applied leaves the key unused.
         :param timeout: the timeout in seconds for all attempts together, including their reads. Default: the client's
             timeout.
         :raises kritaclient.LockLost: the ``fence`` was lost or released, and nothing was written.
@@ -258,11 +268,25 @@ class KritaClient(BaseClient["Scan", Iterator[Data], "Snapshot", Watch, Query[It
         :raises kritaclient.OutcomeUnknown: the transaction wrote something, and may have committed or may still commit.
         :raises TypeError: ``body`` is an ``async def`` or a generator function.
         """
+        if idempotency_key is None:
+            return self._transact(body, fence, None, timeout)
+        marker = Marker(self, self._handle, idempotency_key, timeout)
+        try:
+            return self._transact(body, fence, marker, timeout)
+        except Exception as error:
+            marker.raise_if_applied_blocking(error)
+            raise
+
+    def _transact(
+        self, body: Callable[[Transaction], T], fence: BaseLock | None, marker: Marker | None, timeout: float | None
+    ) -> T:
         attempt: _native.Attempt | None = self._handle.begin_transaction(timeout, grant_of(fence))
         while attempt is not None:
             current = attempt
             transaction = Transaction(self, current)
             try:
+                if marker is not None:
+                    marker.mark_blocking(current)
                 result = transaction._call(body)
             except Exception:
                 attempt = self._wait(current.finish(failed=True))

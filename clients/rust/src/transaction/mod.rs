@@ -2,6 +2,7 @@
 
 mod atomic_batch;
 mod driver;
+mod idempotency;
 
 use std::time::Duration;
 
@@ -11,6 +12,7 @@ use serde::Serialize;
 
 pub use self::atomic_batch::AtomicBatch;
 pub use self::driver::TransactionAttempt;
+pub use self::idempotency::{IdempotencyKey, Once};
 use crate::aggregate::Aggregates;
 use crate::client::Client;
 use crate::codec::encode_json;

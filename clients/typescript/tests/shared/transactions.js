@@ -1,11 +1,12 @@
 // Transactions: isolation, retries and misuse.
 
 import assert from 'node:assert/strict';
+import { readFileSync } from 'node:fs';
 import { test } from 'node:test';
 
 import * as krita from 'kritaclient';
 
-import { range, rejection } from '../support.js';
+import { intercepted, isWrite, loseResponse, range, rejection } from '../support.js';
 import { db, node } from './node.js';
 
 const texts = async (...keys) => (await db.getTogether(keys)).map((entry) => entry?.text());
@@ -162,4 +163,52 @@ test('misuse writes nothing', async () => {
   );
   await rejection(hanging, RangeError);
   assert.deepEqual(await texts('late'), [undefined]);
+});
+
+test('a write with an idempotency key applies once, and a failure leaves the key unused', async () => {
+  const debit = () => db.add('keyed/n', -7, { atLeast: 0, idempotencyKey: 'debit' });
+  await assert.rejects(debit(), krita.OutOfBounds);
+  assert.equal(await db.wasApplied('debit'), false);
+  assert.equal(await db.put('keyed/n', '7', { idempotencyKey: 'put' }), (await db.get('keyed/n')).version);
+  assert.equal(await debit(), 0n);
+  await assert.rejects(debit(), krita.AlreadyApplied);
+  assert.equal(await db.delete('keyed/n', { idempotencyKey: { key: 'k', prefix: 'keyed/', ttl: 600 } }), true);
+  assert.deepEqual(await texts('keyed/n', 'keyed/k', '~idempotency/debit'), [undefined, '1', '1']);
+  await assert.rejects(node.client({ strict: false }).patch('keyed/n', {}, { idempotencyKey: 'patch' }), TypeError);
+});
+
+test('the loser of a race for an idempotency key learns of the commit', async () => {
+  for (const idempotencyKey of ['raced/commits', 'raced/refuses']) {
+    const pay = async (t) => {
+      await db.add(idempotencyKey, 5, { idempotencyKey });
+      if (idempotencyKey === 'raced/refuses') throw new Error('insufficient funds');
+      t.add(idempotencyKey, 5);
+    };
+    await assert.rejects(db.transact(pay, { idempotencyKey }), krita.AlreadyApplied);
+    assert.deepEqual(await texts(idempotencyKey), ['5']);
+  }
+});
+
+test("a write follows each error's rule, from the node or else from the generated table", async () => {
+  const rules = JSON.parse(readFileSync(new URL('error_rules.json', import.meta.url), 'utf8'));
+  let script = [];
+  const client = intercepted(node, (url, init, send) => {
+    if (String(url).includes('/v1/settle')) return Response.json({ applied: true });
+    return isWrite(init) && script.length > 0 ? script.shift()(send) : send();
+  });
+  for (const { error, retry, outcome } of rules.filter(({ error }) => error.name !== 'WRONG_CLUSTER')) {
+    // The client opens its next session at this time.
+    if (error.log_time_ms) error.log_time_ms = Date.now();
+    for (const sent of [error, { code: 999, name: 'FUTURE', retry, outcome }]) {
+      const key = `rules/${crypto.randomUUID()}`;
+      script = [loseResponse, () => Response.json({ error: { message: '', ...sent } }, { status: 429 })];
+      if (retry) assert.equal(await client.add(key), 1n, error.name);
+      else
+        await assert.rejects(
+          client.add(key),
+          outcome === 'never_applied' ? krita.NotApplied : krita.OutcomeUnknown,
+          error.name,
+        );
+    }
+  }
 });
