@@ -1903,12 +1903,18 @@ pub struct Error {
     /// `operation`. Nothing was applied.
     #[prost(bool, tag = "8")]
     pub contended: bool,
-    /// INVALID_ARGUMENT: the idempotency key was already used for a different request. Nothing was applied.
+    /// INVALID_ARGUMENT: the idempotency key was already used for a different request, which may have been applied.
     #[prost(bool, tag = "9")]
     pub idempotency_key_reused: bool,
     /// PERMISSION_DENIED: the cluster is a standby or was demoted, so no token may write. Since release 0.3.0.
     #[prost(bool, tag = "10")]
     pub read_only: bool,
+    /// Whether to resend the identical request, with the same idempotency key or request id. Valid if `outcome` is set.
+    #[prost(bool, tag = "11")]
+    pub retry: bool,
+    /// What happened to a write. Since release 0.3.0.
+    #[prost(enumeration = "ErrorOutcome", tag = "12")]
+    pub outcome: i32,
     /// Set if the error is RATE_LIMITED. In the native protocol, `code` is then OVERLOADED, which released clients retry.
     #[prost(bool, tag = "48")]
     pub rate_limited: bool,
@@ -3330,6 +3336,43 @@ impl SnapshotCoverage {
             "SNAPSHOT_COVERAGE_RING" => Some(Self::Ring),
             "SNAPSHOT_COVERAGE_RANGE" => Some(Self::Range),
             "SNAPSHOT_COVERAGE_AVAILABLE" => Some(Self::Available),
+            _ => None,
+        }
+    }
+}
+/// What an error reports about a write. Treat an unrecognized value as UNKNOWN.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum ErrorOutcome {
+    /// The node is of an earlier release.
+    Unspecified = 0,
+    /// The shard has recorded the error, so no attempt with this idempotency key or request id was or will be applied.
+    NeverApplied = 1,
+    /// This attempt was not applied. Another one may have been.
+    AttemptNotApplied = 2,
+    /// The write may have been applied, or may still be.
+    Unknown = 3,
+}
+impl ErrorOutcome {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "ERROR_OUTCOME_UNSPECIFIED",
+            Self::NeverApplied => "ERROR_OUTCOME_NEVER_APPLIED",
+            Self::AttemptNotApplied => "ERROR_OUTCOME_ATTEMPT_NOT_APPLIED",
+            Self::Unknown => "ERROR_OUTCOME_UNKNOWN",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "ERROR_OUTCOME_UNSPECIFIED" => Some(Self::Unspecified),
+            "ERROR_OUTCOME_NEVER_APPLIED" => Some(Self::NeverApplied),
+            "ERROR_OUTCOME_ATTEMPT_NOT_APPLIED" => Some(Self::AttemptNotApplied),
+            "ERROR_OUTCOME_UNKNOWN" => Some(Self::Unknown),
             _ => None,
         }
     }
