@@ -25,3 +25,8 @@ fn only_keys_without_a_readable_copy_are_lost() {
         seeds::all(&seeds, ("repair::", "KRITA_SEED"), |seed| repair::run(*seed, seeds::one().is_some()));
     println!("{} seeds: {}", seeds.len(), runs.into_iter().sum::<Counts>());
 }
+
+#[test]
+fn drop_keeps_the_keys_that_only_followers_can_read() {
+    repair::salvage(0, seeds::one().is_some()).unwrap_or_else(|error| panic!("{error}"));
+}

@@ -70,6 +70,18 @@ pub(super) async fn statuses(client: &Client) -> Vec<v1::NodeStatusReply> {
     statuses
 }
 
+/// The position of shard 1's leader among the live nodes.
+pub(super) async fn leader(client: &Client) -> usize {
+    let leads =
+        |status: &v1::NodeStatusReply| status.shards.iter().any(|it| it.shard == 1 && it.role == "leader");
+    loop {
+        if let Some(position) = statuses(client).await.iter().position(leads) {
+            return position;
+        }
+        client.back_off("shard 1 has no leader".to_owned()).await;
+    }
+}
+
 /// The number of corruptions that the nodes have found since they started.
 pub(super) fn reports(statuses: &[v1::NodeStatusReply]) -> u64 {
     statuses.iter().filter_map(|status| status.storage.as_ref()).map(|storage| storage.damages).sum()

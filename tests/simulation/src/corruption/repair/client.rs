@@ -104,11 +104,16 @@ impl Client {
     /// Writes three runs. The newer ones overwrite and delete keys of the older ones.
     pub(super) async fn fill(&mut self) {
         for share in [1.0, 0.3, 0.3] {
-            self.write(share).await;
-            self.put_filler(CHECKPOINT_AFTER_BYTES + 1).await;
-            // An idle node looks for due checkpoints every 500 ms.
-            self.lane.runtime.sleep(Duration::from_millis(700)).await;
+            self.write_run(share).await;
         }
+    }
+
+    /// Like [`Self::write`], and waits for a checkpoint of shard 1.
+    pub(super) async fn write_run(&mut self, share: f64) {
+        self.write(share).await;
+        self.put_filler(CHECKPOINT_AFTER_BYTES + 1).await;
+        // An idle node looks for due checkpoints every 500 ms.
+        self.lane.runtime.sleep(Duration::from_millis(700)).await;
     }
 
     /// Writes to shard 1, outside the documents.

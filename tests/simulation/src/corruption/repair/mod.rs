@@ -32,7 +32,7 @@ use crate::placement::slice_of;
 use crate::sharding::send;
 use crate::trace::{self, EventLog};
 use crate::{Counts, Run, checks};
-use admin::{await_feature, drop_lost, reports, reshard, scrub, start_scrub, statuses};
+use admin::{await_feature, drop_lost, leader, reports, reshard, scrub, start_scrub, statuses};
 use client::Client;
 use places::Place;
 use scenario::{Circumstance, Fault, SLICES, Scenario};
@@ -45,10 +45,23 @@ pub const ROUND: usize = Circumstance::ALL.len();
 /// # Errors
 /// The first violation, followed by the scenario, its steps and the corrupted places.
 pub fn run(seed: u64, shown: bool) -> Result<Counts, String> {
+    run_script(seed, shown, Trial::play)
+}
+
+/// All replicas have a bad block around one key, but in different runs. A drop must keep what any of them can read.
+///
+/// # Errors
+/// As for [`run`].
+pub fn salvage(round: u64, shown: bool) -> Result<(), String> {
+    let offset = Circumstance::KeyLostEverywhere as u64;
+    run_script(round * ROUND as u64 + offset, shown, Trial::play_salvage)
+}
+
+fn run_script<T>(seed: u64, shown: bool, script: fn(&mut Trial) -> T) -> Result<T, String> {
     let event_log = EventLog::default();
     trace::listen(&event_log, shown, || {
         let mut trial = Trial::new(seed, event_log.clone());
-        let outcome = seeds::caught(|| Ok(trial.play()));
+        let outcome = seeds::caught(|| Ok(script(&mut trial)));
         outcome.map_err(|error| format!("{error}\n{:?}\n{}", trial.scenario, trial.steps.join("\n")))
     })
 }
@@ -133,6 +146,52 @@ impl Trial {
         counts.add("Raft snapshots", snapshots);
         counts.add("simulated seconds", self.run.simulation.now().as_secs());
         counts
+    }
+
+    fn play_salvage(&mut self) {
+        self.prepare();
+        self.deadline = self.run.simulation.now() + HEALS_WITHIN;
+        let (leader, places, documents, kept) = loop {
+            self.serve(&self.nodes());
+            let leader = self.step("find the leader", async |client| leader(client).await);
+            let places: Vec<_> = self.nodes().into_iter().map(|node| self.find_places(node)).collect();
+            let documents = self.client.as_ref().expect("no step is running").documents.clone();
+            let has_two_versions = |key: &&Bytes| {
+                places.iter().all(|own| own.iter().filter(|place| place.keys.contains(*key)).count() > 1)
+            };
+            // The status names no start for a range that begins with the shard's first block.
+            let kept = documents.keys().skip(documents.len() / 2).find(has_two_versions).cloned();
+            if let Some(kept) = kept {
+                break (leader, places, documents, kept);
+            }
+            self.step("add a run, because a replica has merged its own", async |client| {
+                client.write_run(0.1).await;
+            });
+            self.stop(&self.nodes());
+        };
+        // The leader loses the newest version, and its followers lose the oldest.
+        for (node, own) in places.iter().enumerate() {
+            let mut blocks = own.iter().filter(|place| place.keys.contains(&kept));
+            let block = if node == leader { blocks.next() } else { blocks.next_back() };
+            self.inject(node, block.expect("the key is in two runs").clone());
+        }
+        let is_readable = |key: &Bytes| {
+            self.placed.iter().any(|(node, bad)| {
+                let mut newer = places[*node].iter().take_while(|place| place.keys != bad.keys);
+                !bad.covers(key) || newer.any(|place| place.keys.contains(key))
+            })
+        };
+        let excused: Vec<Bytes> =
+            documents.keys().filter(|key| slice_of(key, SLICES) == 1 && !is_readable(key)).cloned().collect();
+        assert!(!excused.contains(&kept), "the followers can read the key");
+        self.step("drop the lost keys", async move |client| {
+            scrub(client).await;
+            drop_lost(client).await;
+            client.keys.retain(|key| !excused.contains(key));
+            client.take_back(excused).await;
+            client.read().await;
+        });
+        self.check_replicas();
     }
 
     /// Writes the data, and stops all nodes to empty their caches.
