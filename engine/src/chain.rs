@@ -10,7 +10,7 @@
 //!                            └ gap 19..20  └ gap 22..29                        end: 32 ┘
 //! ```
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
 
@@ -112,6 +112,10 @@ struct Window {
     bytes: Bytes,
     start: usize,
     unreadable_is_corrupt: bool,
+    /// The positions of the blocks that were replaced by zeros.
+    holes: BTreeSet<usize>,
+    /// Whether the latest result of [`Self::get`] includes such a block.
+    has_returned_hole: bool,
 }
 
 impl Window {
@@ -126,11 +130,12 @@ impl Window {
             };
             self.start = offset;
         }
+        self.has_returned_hole = self.holes.range(offset..offset + length).next().is_some();
         let from = offset - self.start;
         Ok(self.bytes.slice(from..(from + length).min(self.bytes.len())))
     }
 
-    async fn get_blocks(&self, offset: usize, length: usize) -> Result<Bytes, OpenError> {
+    async fn get_blocks(&mut self, offset: usize, length: usize) -> Result<Bytes, OpenError> {
         let file = &self.file.file;
         let end = file.length().await.map_err(|error| OpenError::io(&self.path, error))?;
         let end = usize::try_from(end).unwrap_or(usize::MAX).min(offset + length);
@@ -142,6 +147,7 @@ impl Window {
                 Err(error) if self.unreadable_is_corrupt && is_unreadable(&error) => {
                     tracing::error!(path = %self.path.display(), position, %error, "cannot read a block");
                     all.resize(all.len() + want, 0);
+                    self.holes.insert(position);
                 }
                 Err(error) => return Err(OpenError::io(&self.path, error)),
             }
@@ -162,6 +168,8 @@ impl Walker<'_> {
             bytes: Bytes::new(),
             start: 0,
             unreadable_is_corrupt: self.unreadable_is_corrupt,
+            holes: BTreeSet::new(),
+            has_returned_hole: false,
         }
     }
 
@@ -298,7 +306,12 @@ impl Walker<'_> {
             }) {
                 return Ok(0);
             }
+            let is_tail_unreadable = after.is_none() && window.has_returned_hole;
             let later = self.later(&mut window, chain).await?;
+            if is_tail_unreadable && later.intact.is_none() {
+                // The blocks may hide acknowledged batches and their seal, so this must not pass for a torn write.
+                return Ok(later.sequence_max.max(chain.sequence + 1));
+            }
             let Some((offset, checked)) = later.intact else { return Ok(later.sequence_max) };
             let (first, last) =
                 (chain.sequence, checked.header.sequence.saturating_sub(1).max(chain.sequence));

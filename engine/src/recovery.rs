@@ -175,7 +175,7 @@ impl Recovery<'_> {
             log: self.options.log,
             nonce: self.nonce,
             segment_bytes: self.manifest.identity.segment_bytes,
-            unreadable_is_corrupt: self.options.unreadable_is_corrupt,
+            unreadable_is_corrupt: self.options.unreadable_is_corrupt && !self.options.refuses_unreadable_log,
         }
     }
 
@@ -207,7 +207,7 @@ impl Recovery<'_> {
         let file = self.runtime.open(&path, SEGMENT_OPEN).await.map_err(failed)?;
         let length = file.length().await.map_err(failed)?;
         let block = match file.read_at(0, BLOCK as usize).await {
-            Err(error) if self.options.unreadable_is_corrupt && is_unreadable(&error) => Bytes::new(),
+            Err(error) if self.walker().unreadable_is_corrupt && is_unreadable(&error) => Bytes::new(),
             read => read.map_err(failed)?,
         };
         let file = SegmentFile { number, file };
@@ -409,8 +409,10 @@ impl Recovery<'_> {
         shards: &BTreeMap<ShardId, Replaying>,
     ) -> Result<(), OpenError> {
         let mut damaged = Vec::new();
-        for Replaying { shard, record, .. } in shards.values().filter(|shard| !shard.record.damaged) {
-            let Some(corruption) = shard.damaged.clone() else { continue };
+        for Replaying { shard, record, loss, .. } in shards.values().filter(|shard| !shard.record.damaged) {
+            // Unreadable batches may become readable again, but the verdict on their gap would be final.
+            let gap = loss.as_ref().filter(|_| self.walker().unreadable_is_corrupt).map(|it| &it.corruption);
+            let Some(corruption) = gap.or(shard.damaged.as_ref()).cloned() else { continue };
             let opened = self.runtime.open(&corruption.file, OpenOptions::default()).await;
             if opened.is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
                 continue;

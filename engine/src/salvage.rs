@@ -61,7 +61,7 @@ pub(crate) struct LogBounds {
 
 /// Tracks whether a shard has recovered from a gap that may have held its records.
 pub(crate) struct PossibleLoss {
-    corruption: Corruption,
+    pub(crate) corruption: Corruption,
     /// If the entries after the gap stay unproven, the shard's records are ignored from this batch on.
     from: u64,
     /// The shard's entries before batch `from`.

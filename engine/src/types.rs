@@ -168,8 +168,11 @@ pub struct Options {
     /// Whether recovery treats an unreadable run, checkpoint or log block as corrupt. If false, recovery fails on such
     /// a block, because the error may be transient. See also [`crate::Store::reopen_state`].
     pub unreadable_is_corrupt: bool,
+    /// Exempts log blocks from [`Self::unreadable_is_corrupt`]. Unlike a state, entries are given up permanently.
+    pub refuses_unreadable_log: bool,
     /// Whether a corrupt checkpoint makes recovery fail with [`crate::OpenError::StateCorrupt`], without changing the
     /// disk. Otherwise the shard waits for a Raft snapshot, and its values in the log may be discarded.
+    /// While unreadable log blocks count as corrupt, a gap in a shard's log fails in the same way.
     pub refuses_corrupt_state: bool,
 }
 
@@ -256,6 +259,7 @@ impl Options {
             inline_value_bytes: INLINE_DATA_BYTES_MAX,
             run_file_bytes: 32 << 20,
             unreadable_is_corrupt: false,
+            refuses_unreadable_log: false,
             refuses_corrupt_state: false,
         }
     }

@@ -229,6 +229,7 @@ fn unreadable_log_tail_is_not_treated_as_a_torn_write() {
         if is_permanent {
             let (_, shards) = with(Options { unreadable_is_corrupt: true, ..options() }, &world);
             assert_eq!(shards[0].last_index, Index(3));
+            assert!(shards[0].suspect.is_some(), "two acknowledged entries are missing");
         } else {
             disk.clear_read_faults(SEGMENT);
             let (_, shards) = world.open();

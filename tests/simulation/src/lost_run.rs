@@ -1,4 +1,4 @@
-//! Tests a single node on which one run (an index file) is unreadable or corrupt.
+//! Tests a single node on which one run (an index file) or a part of the log is unreadable or corrupt.
 
 use std::path::Path;
 use std::time::Duration;
@@ -49,6 +49,34 @@ pub fn resumes_after_read_errors() {
         assert!(node.link.call(&runtime, &Request::Delete(delete), SERVES_WITHIN).await.is_err());
     });
     disk.fail_reads(0);
+    assert!(serves(&cluster, client, 2) && cluster.take_failures().is_empty());
+}
+
+/// Parts of the log are unreadable during a whole start. The node must exit, and serve once they are readable.
+///
+/// # Panics
+/// If the node behaves differently.
+pub fn keeps_an_unreadable_log() {
+    let (simulation, cluster, client) = single_node();
+    cluster.boot(0);
+    assert!(serves(&cluster, client, 2));
+    cluster.kill(0);
+    let disk = simulation.disk(cluster.nodes[0].host);
+    let mut segments = disk.files();
+    segments.retain(|path| path.to_string_lossy().starts_with("/data/log-000/segment-"));
+    for path in &segments {
+        let length = disk.read(path).expect("the segment exists").len() as u64;
+        // The probes for an outage read every fourth block, so they miss these.
+        for start in (0..length).step_by(16 << 10) {
+            disk.fail_reads_of(path, start + (4 << 10)..start + (16 << 10), ReadFault::Permanent);
+        }
+    }
+    cluster.boot(0);
+    simulation.run_for(Duration::from_secs(30));
+    let failures = cluster.take_failures();
+    assert!(matches!(&failures[..], [(0, text)] if text.contains("No other node is known")), "{failures:?}");
+    segments.iter().for_each(|path| disk.clear_read_faults(path));
+    cluster.boot(0);
     assert!(serves(&cluster, client, 2) && cluster.take_failures().is_empty());
 }
 

@@ -32,9 +32,13 @@ use crate::storage::open::{log_directory, log_options};
 /// The largest suspect file that is read.
 const SUSPECT_FILE_BYTES_MAX: usize = 64 << 10;
 
-/// How many times opening a log is attempted after read errors, and the pause between attempts.
+/// After how many read errors a log is opened without its unreadable states, and the pause between attempts.
 const READ_ATTEMPTS: u32 = 5;
 const READ_RETRY: Duration = Duration::from_millis(200);
+
+/// How long a segment or the manifest may be unreadable before it counts as corrupt. That verdict is final, and other
+/// nodes may be reaching it too.
+const LOG_READ_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The limit on the number of `log-NNN.damaged-N` directories of one log.
 const ASIDE_MAX: u32 = 10_000;
@@ -118,8 +122,10 @@ pub async fn open(
 ) -> Result<(Store, Vec<RecoveredShard>, bool), NodeFailure> {
     let mut options = log_options(config, log, cluster.logs_total);
     options.refuses_corrupt_state = true;
+    options.refuses_unreadable_log = true;
     let failed = |error: &OpenError| NodeFailure(format!("cannot open log {log}: {error}"));
     let mut attempts = 0;
+    let mut unreadable_since = None;
     let reason = loop {
         match krita_engine::open(runtime.clone(), options.clone()).await {
             Ok((store, shards)) => return Ok((store, shards, false)),
@@ -134,6 +140,9 @@ pub async fn open(
                 };
                 if let Some(state) = found.iter().find(|state| is_only_copy(state)) {
                     let reason = describe(&state.corruption);
+                    if state.corruption.sequences.is_some() {
+                        return Err(unreadable_log_failure(log, &reason));
+                    }
                     return Err(only_copy_failure(log, &reason, ShardNumber(state.shard.0), cluster.ring()));
                 }
                 // Other nodes have these shards, so their leaders will rebuild the replicas.
@@ -149,16 +158,17 @@ pub async fn open(
                          Start the node again when the disk works"
                     )));
                 }
-                if options.unreadable_is_corrupt {
-                    break reason;
-                }
+                let since = *unreadable_since.get_or_insert_with(|| runtime.now());
                 if attempts == READ_ATTEMPTS {
-                    // If the corrupt file affects only individual shards, the arm above checks each of them.
-                    if !affects_single_shards(&path) {
-                        fail_if_only_copy(cluster, log, &reason)?;
-                    }
+                    tracing::warn!(log, reason, "a read error delays the start");
                     options.unreadable_is_corrupt = true;
                     // The next attempt may find more corrupt shards, which must be checked for other replicas too.
+                    options.refuses_corrupt_state = true;
+                } else if attempts > READ_ATTEMPTS && runtime.now().since(since) >= LOG_READ_TIMEOUT {
+                    if !options.refuses_unreadable_log || !affects_single_shards(&path) {
+                        break reason;
+                    }
+                    options.refuses_unreadable_log = false;
                     options.refuses_corrupt_state = true;
                 }
                 runtime.sleep(READ_RETRY).await;
@@ -205,6 +215,15 @@ async fn is_outage(runtime: &Runtime, directory: &Path) -> bool {
         }
     }
     failures > successes.max(1)
+}
+
+/// The error for unreadable batches that a shard's only replica may need.
+fn unreadable_log_failure(log: u16, reason: &str) -> NodeFailure {
+    NodeFailure(format!(
+        "cannot open log {log}, because a part of it is unreadable: {reason}. No other node is known to have its data, \
+         so nothing was changed. Start the node again when the disk works. If a sector is permanently bad, replace the \
+         file with a copy made by `ddrescue`; shards that need the sector lose data"
+    ))
 }
 
 fn describe(corruption: &Corruption) -> String {

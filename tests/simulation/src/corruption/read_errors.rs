@@ -10,6 +10,7 @@ use krita_runtime::{Mesh, Runtime};
 
 use super::Outcome;
 use super::divergence::open_log;
+use super::spot::{self, Location};
 use super::world::{TARGET, World, small_keys};
 use crate::workload::WriteCondition;
 
@@ -27,6 +28,8 @@ pub enum ReadOutage {
     BesideDeadNode,
     /// All nodes fail to read, and are restarted before the outage ends.
     AcrossRestart,
+    /// All nodes start while one batch that they must replay is unreadable.
+    InLogAtStart,
     /// So many nodes have stored a mark for a read error, as earlier releases did at once.
     StoredMarks(usize),
 }
@@ -34,15 +37,21 @@ pub enum ReadOutage {
 impl World {
     /// See [`super::survive_read_outage`].
     pub(super) fn survive(&mut self, outage: ReadOutage) {
+        if outage == ReadOutage::InLogAtStart {
+            (0..3).for_each(|position| self.write_after_checkpoint(position));
+        }
         // A restart empties the caches.
         self.kill(0..3);
+        if outage == ReadOutage::InLogAtStart {
+            (0..3).for_each(|position| self.fail_replay(position));
+        }
         if let ReadOutage::StoredMarks(count) = outage {
             (0..count).for_each(|position| self.store_mark(position));
         }
         let running = if outage == ReadOutage::BesideDeadNode { 2 } else { 3 };
         (0..running).for_each(|position| self.cluster.boot(position));
         self.settle(Duration::from_secs(6), None);
-        if !matches!(outage, ReadOutage::StoredMarks(_)) {
+        if !matches!(outage, ReadOutage::StoredMarks(_) | ReadOutage::InLogAtStart) {
             let spared = self.leader_of_target().filter(|_| outage == ReadOutage::OnFollowers);
             self.fail_reads(outage, (0..running).filter(|position| Some(*position) != spared).collect());
         }
@@ -86,6 +95,17 @@ impl World {
         if outage == ReadOutage::AcrossRestart {
             (0..3).for_each(|position| self.cluster.boot(position));
         }
+    }
+
+    fn fail_replay(&self, position: usize) {
+        let disk = self.simulation.disk(self.cluster.nodes[position].host);
+        let spot =
+            spot::find(&disk, Location::ReplayBatch, &self.target()).expect("a batch awaits its replay");
+        disk.fail_reads_of(&spot.path, spot.offset..spot.offset + 1, ReadFault::Permanent);
+        self.simulation.spawn_on(self.client, move |runtime| async move {
+            runtime.sleep(OUTAGE).await;
+            disk.clear_read_faults(&spot.path);
+        });
     }
 
     fn kill(&mut self, positions: Range<usize>) {

@@ -56,7 +56,7 @@ pub(crate) struct World {
     pub(super) cluster: Rc<Cluster>,
     pub(super) scene: Rc<Scene>,
     observed: Rc<RefCell<Observed>>,
-    client: HostId,
+    pub(super) client: HostId,
     options: Rc<ClientOptions>,
     shared: Rc<RefCell<Shared>>,
     event_log: EventLog,
@@ -317,7 +317,7 @@ impl World {
         self.write_until(victim, move |disk| spot::find(disk, Location::ReplayBatch, &target).is_some());
     }
 
-    fn target(&self) -> Target {
+    pub(super) fn target(&self) -> Target {
         Target { shard: TARGET, cold_value: self.cold.borrow().clone() }
     }
 

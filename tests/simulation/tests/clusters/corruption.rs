@@ -70,6 +70,16 @@ fn majority_with_stored_marks_for_read_errors_recovers() {
 }
 
 #[test]
+fn log_that_is_briefly_unreadable_at_every_start_loses_nothing() {
+    corruption::survive_read_outage(ReadOutage::InLogAtStart, SEED, environment("KRITA_SHOW").is_some());
+}
+
+#[test]
+fn only_replica_keeps_an_unreadable_log() {
+    lost_run::keeps_an_unreadable_log();
+}
+
+#[test]
 fn only_replica_resumes_after_read_errors() {
     lost_run::resumes_after_read_errors();
 }
