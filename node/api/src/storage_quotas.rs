@@ -5,7 +5,7 @@
 //! A transaction that acknowledges a job is judged by its net effect on each exceeded quota, so that workers can drain
 //! a backlog. It gets a [`Credit`] for each value that it removes on the condition of a version. That needs no lock: a
 //! version has only one value, and only one transaction can remove it. A job of a group is removed only by the leader's
-//! next step, so a client that deletes the ack's result key before that step keeps both the job and its credit.
+//! next step, so the leader remembers the ack in case a client deletes its result key before that step.
 
 use std::collections::{BTreeMap, BTreeSet};
 

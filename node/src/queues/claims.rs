@@ -50,6 +50,10 @@ impl Claims {
         }
     }
 
+    pub(super) fn contains(&self, name: &str) -> bool {
+        self.by_name.contains_key(name)
+    }
+
     pub(super) fn count(&self) -> usize {
         self.by_name.len()
     }

@@ -66,6 +66,11 @@ pub(super) struct Mailbox {
     pub(super) new_jobs: RefCell<NewJobs>,
     /// Claims, each with the log time at which it now needs the leader; `None` if it is gone.
     pub(super) claim_changes: RefCell<Vec<(String, Option<u64>)>>,
+    /// The claims whose ack waits for a step. An ack can earn credit under a quota, so it must hold even if a client
+    /// deletes its result key.
+    pub(super) acknowledged: RefCell<BTreeSet<String>>,
+    /// The claims up to this version were in flight while a disk was full.
+    pub(super) full_disk_version: Cell<u64>,
     /// The ids of the jobs that have an edit, and whether a scan may find more.
     pub(super) edits: RefCell<BTreeSet<String>>,
     pub(super) has_unlisted_edits: Cell<bool>,
@@ -95,6 +100,8 @@ impl Mailbox {
             requests: RefCell::default(),
             new_jobs: RefCell::default(),
             claim_changes: RefCell::default(),
+            acknowledged: RefCell::default(),
+            full_disk_version: Cell::new(0),
             edits: RefCell::default(),
             has_unlisted_edits: Cell::new(false),
             alias_sweep: RefCell::new(AliasSweep::begin()),
@@ -117,6 +124,16 @@ impl Mailbox {
             counts.ready = counts.ready.saturating_add(u64::from(key.area == Area::New && is_put));
             counts.in_flight =
                 counts.in_flight.saturating_sub(u64::from(key.area == Area::Claimed && !is_put));
+        }
+        if let Some(value) = change.value {
+            let mut acknowledged = self.acknowledged.borrow_mut();
+            if key.area == Area::Paused {
+                // A restore may bring these jobs back.
+                acknowledged.clear();
+            } else if key.area == Area::Result && value.is_empty() && acknowledged.len() < CLAIM_CHANGES_MAX {
+                // Only a result without a nack is empty.
+                acknowledged.insert(key.item.to_owned());
+            }
         }
         match (key.area, change.deadline_ms) {
             (Area::New, Some(0)) => {

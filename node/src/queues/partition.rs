@@ -134,6 +134,10 @@ impl<'a> Partition<'a> {
         }
         let (now_ms, version) = store.clocks()?;
         self.version = version;
+        mailbox.acknowledged.borrow_mut().retain(|claim| self.claims.contains(claim));
+        if self.claims.count() > 0 && store.lack_of_space().is_some() {
+            mailbox.full_disk_version.set(version);
+        }
         let has_new_jobs = mailbox.new_jobs.borrow().count() > 0;
         self.new_since_ms = has_new_jobs.then_some(self.new_since_ms.unwrap_or(now_ms));
         Ok(now_ms)
@@ -412,12 +416,13 @@ impl<'a> Partition<'a> {
         if store.is_locked(&key(Area::Timer)) {
             return Ok(Some(plan.now_ms + LOCKED_PAUSE_MS));
         }
-        let job = match store.get(key(Area::Claimed)).await? {
-            Some(claimed) => plan.remove(Area::Claimed, &claimed).await?,
+        let claimed = store.get(key(Area::Claimed)).await?;
+        let job = match &claimed {
+            Some(claimed) => plan.remove(Area::Claimed, claimed).await?,
             None => None,
         };
         allowance.spend(job.as_ref());
-        let Some(job) = job else { return Ok(None) };
+        let (Some(claimed), Some(job)) = (claimed, job) else { return Ok(None) };
         // These conditions fail the step if an extension, an ack or a nack commits first. An expired key is absent.
         let live_version = timer.filter(|timer| timer.deadline_ms == 0).map_or(0, |timer| timer.version);
         plan.write(key(Area::Timer), Action::Delete, Some(live_version));
@@ -425,9 +430,13 @@ impl<'a> Partition<'a> {
         let result_version =
             result.as_ref().map_or(Some(0), |item| (item.deadline_ms == 0).then_some(item.version));
         plan.write(key(Area::Result), Action::Delete, result_version);
-        let result = result.and_then(|item| v1::QueueResult::decode(item.value?).ok());
+        let is_acknowledged = self.mailbox.acknowledged.borrow().contains(claim);
+        let result = match is_acknowledged {
+            true => Some(v1::QueueResult { nack: None }),
+            false => result.and_then(|item| v1::QueueResult::decode(item.value?).ok()),
+        };
         let group = job.group.clone();
-        if self.apply_result(plan, job, result) == Fate::Left && !group.is_empty() {
+        if self.apply_result(plan, job, claimed.version, result) == Fate::Left && !group.is_empty() {
             plan.continue_group(&group, allowance).await?;
         }
         Ok(None)
@@ -438,6 +447,7 @@ impl<'a> Partition<'a> {
         &self,
         plan: &mut Plan<'_>,
         mut job: v1::StoredJob,
+        claim_version: u64,
         result: Option<v1::QueueResult>,
     ) -> Fate {
         let settings = self.settings();
@@ -449,6 +459,13 @@ impl<'a> Partition<'a> {
             // The job may never have started. If it has crashed its client, the next attempt shows that.
             None if was_prefetched => {
                 job.isolated = true;
+                let action = v1::NackAction::Release as i32;
+                (JobEvent::TimedOut, v1::OperationNack { action, ..Default::default() })
+            }
+            // A full disk rejects every result, so the client may have been unable to end the claim.
+            None if claim_version <= self.mailbox.full_disk_version.get() => {
+                // This tells a worker that its earlier handler may still run.
+                job.last_error = TIMED_OUT.to_owned();
                 let action = v1::NackAction::Release as i32;
                 (JobEvent::TimedOut, v1::OperationNack { action, ..Default::default() })
             }

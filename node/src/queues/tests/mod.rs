@@ -3,6 +3,7 @@
 
 mod by_id;
 mod deduplication;
+mod limits;
 mod truthfulness;
 
 use std::cell::{Cell, RefCell};
