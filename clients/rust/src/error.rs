@@ -150,6 +150,8 @@ pub struct Detail {
 
 impl std::fmt::Display for Detail {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        #[cfg(feature = "tokio")]
+        crate::queue::HandlerError::observe(self.code);
         write!(f, "{}: {}", self.code, self.message)
     }
 }

@@ -10,7 +10,7 @@ use serde::Serialize;
 use super::{Client, Threads, Transaction};
 use crate::core::queue::{Job, JobStatus, JobUpdate, Nack, NewJob, ReceiveOptions, Schedule};
 use crate::error::Result;
-use crate::queue::{QueueTransaction, WorkOptions, describe};
+use crate::queue::{HandlerError, QueueTransaction, WorkOptions};
 use crate::v1;
 
 impl Client {
@@ -31,11 +31,12 @@ impl Client {
             self.runtime.block_on(self.client.work(queues, options, |queue, job| async move {
                 let queue = Queue { queue, runtime: self.runtime.clone() };
                 let (sender, outcome) = tokio::sync::oneshot::channel();
-                let run = AssertUnwindSafe(move || sender.send(handler(&queue, job).map_err(describe)));
+                let run =
+                    AssertUnwindSafe(move || sender.send(handler(&queue, job).map_err(HandlerError::new)));
                 std::thread::Builder::new()
                     .spawn_scoped(scope, || drop(catch_unwind(run)))
-                    .map_err(|error| format!("cannot start a thread: {error}"))?;
-                outcome.await.map_err(|_| "the handler panicked".to_owned())?
+                    .map_err(|error| HandlerError::new(format!("cannot start a thread: {error}")))?;
+                outcome.await.map_err(|_| HandlerError::new("the handler panicked"))?
             }))
         })
     }

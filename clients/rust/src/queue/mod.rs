@@ -2,6 +2,7 @@
 
 mod activity;
 mod by_id;
+mod handler_error;
 mod receiver;
 mod worker;
 
@@ -14,8 +15,8 @@ use krita_proto::released::v1;
 use krita_proto::released::v1::change_queue::Change;
 use serde::Serialize;
 
+pub(crate) use self::handler_error::HandlerError;
 pub use self::receiver::{Claimed, Receiver};
-pub(crate) use self::worker::describe;
 pub use self::worker::{Shutdown, WorkOptions};
 use crate::client::Client;
 use crate::cluster::unexpected;

@@ -15,13 +15,12 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
-use krita_proto::error::{ERRORS, ErrorRow};
 use krita_proto::queue::{JOBS_MAX, TIMED_OUT};
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc, watch};
 use tokio::time::Instant;
 
-use super::Queue;
 use super::activity::{Activity, Delivery, Subject};
+use super::{HandlerError, Queue};
 use crate::client::Client;
 use crate::core::queue::{Job, JobUpdate, LostFlag, Nack, ReceiveOptions};
 use crate::error::{Error, Result};
@@ -145,7 +144,8 @@ impl Client {
     /// check [`Job::is_lost`].
     ///
     /// If a quota, a full queue or disk, a rate limit or overload has rejected the handler, the job returns after a
-    /// second, and the attempt does not count. The handler's error must display that [`Error`] with `{:#}`.
+    /// second, and the attempt does not count. The handler's error must be that [`Error`], or hold it and display it
+    /// with `{:#}`, as `anyhow` does. A copy of its text does not count.
     ///
     /// It waits through outages. After a [`Shutdown`] or [`Client::close`], it finishes the running jobs and returns.
     ///
@@ -207,30 +207,6 @@ impl Nack {
     pub fn at_limit() -> Self {
         Self::release().delay(LIMIT_DELAY)
     }
-}
-
-impl Error {
-    /// Whether a quota, a full queue or disk, a rate limit or overload has rejected the request.
-    pub fn is_limit(&self) -> bool {
-        limits().any(|row| row.code == self.code())
-    }
-}
-
-fn limits() -> impl Iterator<Item = ErrorRow> {
-    ERRORS.into_iter().filter(|row| matches!(row.http, 429 | 507))
-}
-
-/// Whether a handler's error shows the stable name of a limit's code. The error's type need only be `Display`, so it
-/// cannot be downcast.
-fn names_limit(error: &str) -> bool {
-    let mut names = error.split_whitespace().filter_map(|word| word.strip_suffix(':'));
-    names.any(|name| limits().any(|row| row.name == name))
-}
-
-/// The text of a handler's error. It includes the causes if a limit is among them.
-pub(crate) fn describe(error: impl Display) -> String {
-    let with_causes = format!("{error:#}");
-    if names_limit(&with_causes) { with_causes } else { error.to_string() }
 }
 
 /// Alternates between rounds and suspects, until the worker stops or all queues are idle.
@@ -410,17 +386,21 @@ async fn handle<F: Future<Output = Result<(), impl Display>>>(
         lost.store(true, Ordering::Relaxed);
         pending().await
     };
-    let handling = async { handler(queue.clone(), job).await.map_err(describe) };
+    let handling = async { handler(queue.clone(), job).await.map_err(HandlerError::new) };
     let outcome = tokio::select! {
         outcome = AssertUnwindSafe(handling).catch_unwind() => outcome,
         never = extending, if !options.is_manual => never,
     };
-    let result = match outcome.unwrap_or_else(|_| Err("the handler panicked".to_owned())) {
+    let result = match outcome.unwrap_or_else(|_| Err(HandlerError::new("the handler panicked"))) {
         Ok(()) if options.is_manual => return,
         Ok(()) => JobUpdate::Ack,
         Err(error) => {
             tracing::warn!(job = id, %error, "a job has failed");
-            JobUpdate::Nack(if names_limit(&error) { Nack::at_limit() } else { Nack::retry().error(error) })
+            JobUpdate::Nack(if error.is_limit() {
+                Nack::at_limit()
+            } else {
+                Nack::retry().error(error.to_string())
+            })
         }
     };
     match queue.report(&receipt, &result, options.receive.visibility).await {
