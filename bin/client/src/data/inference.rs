@@ -58,7 +58,7 @@ struct Evidence {
     amounts: u64,
     misfits: [u64; 2],
     /// How many of the other cells are `t` and `f`, which may also be codes.
-    letters: [u64; 2],
+    letters: u64,
     /// How many of the other cells are times that filters cannot read unless converted, and times that they can.
     postgres_times: u64,
     standard_times: u64,
@@ -122,10 +122,7 @@ impl Survey {
     /// The columns that mostly hold numbers or booleans, and are not known to hold codes.
     pub(super) fn columns_with_types(&self) -> impl Iterator<Item = &str> {
         let typed = self.0.iter().filter(|(name, evidence)| {
-            (evidence.is_mostly_numbers()
-                || evidence.booleans > evidence.others
-                || evidence.has_only_letters())
-                && !names_codes(name)
+            (evidence.is_mostly_numbers() || evidence.booleans > evidence.others) && !names_codes(name)
         });
         typed.map(|(name, _)| name.as_str())
     }
@@ -145,8 +142,7 @@ impl Evidence {
             self.booleans += 1;
         } else {
             self.others += 1;
-            self.letters[0] += u64::from(cell == "t");
-            self.letters[1] += u64::from(cell == "f");
+            self.letters += u64::from(cell == "t" || cell == "f");
             if cell.starts_with(|c: char| c.is_ascii_digit()) && cell.contains(':') {
                 self.postgres_times += u64::from(postgres::time(cell).is_some());
                 self.standard_times += u64::from(Scalar::time(cell).is_ok());
@@ -185,6 +181,8 @@ impl Evidence {
                 "{}, which reads decimal commas, a currency and thousands separators",
                 flag("amount-comma")
             ),
+            _ if self.has_only_letters() => flag("boolean"),
+            _ if self.postgres_times + self.standard_times == self.cells() => flag("time"),
             _ => "--type or --null".to_owned(),
         }
     }
@@ -194,7 +192,7 @@ impl Evidence {
     }
 
     fn has_only_letters(&self) -> bool {
-        self.letters[0] + self.letters[1] == self.cells()
+        self.letters == self.cells()
     }
 
     fn is_mostly_numbers(&self) -> bool {
@@ -204,13 +202,14 @@ impl Evidence {
     /// Returns the column's type, or the reason why it stays text although the user may expect another type.
     fn column_type(&self, name: &str, separator: u8, dialect: Dialect) -> Result<ColumnType, String> {
         match &self.first_other {
-            Some(_) if self.has_only_letters() => match self.letters[0] > 0 || dialect.is_postgres() {
+            Some(_) if self.has_only_letters() => match dialect.is_postgres() {
                 true => Ok(ColumnType::Boolean),
-                false => Err("its only value, f, may be a code".to_owned()),
+                false => Err("t and f may be codes".to_owned()),
             },
-            Some(_) if self.postgres_times > 0 => {
+            Some(_) if self.postgres_times > 0 && !self.is_mostly_numbers() => {
                 match self.postgres_times + self.standard_times == self.cells() {
-                    true => Ok(ColumnType::Time),
+                    true if dialect.is_postgres() => Ok(ColumnType::Time),
+                    true => Err("its times are not in RFC 3339 form".to_owned()),
                     false => Err("only some of its cells are times".to_owned()),
                 }
             }

@@ -66,3 +66,10 @@ fn cells_without_an_exact_reading_are_rejected() {
         assert!(error.contains(reason), "{error}");
     }
 }
+
+#[test]
+fn spreadsheet_keeps_its_letters_and_times() {
+    let file = "id,at,sex,unit\na,2026-01-31 12:00:00+00,f,t\n";
+    let (pairs, _) = import(file, "--key-column id --infer-types").unwrap();
+    assert_eq!(pairs, [r#"a={"at":"2026-01-31 12:00:00+00","id":"a","sex":"f","unit":"t"}"#]);
+}
