@@ -6,8 +6,8 @@ use std::io;
 
 use kritaclient::Error;
 
-use crate::note;
 use crate::output::Style;
+use crate::{limit_marker, note};
 
 /// The exit codes of `kritaclient` and `kritactl`, for the end of their help.
 pub const EXIT_CODES: &str = "\
@@ -23,9 +23,6 @@ Results go to stdout, messages to stderr. Exit codes:
   10  unhealthy; also: a node is not safe to stop, some replicas could not be
       compared, doctor found a problem, or a certificate has expired or soon will
   11  data is corrupt or replicas differ; the output says what and where";
-
-/// The exit code with which a worker's command releases its job: `EX_TEMPFAIL` of `sysexits.h`.
-pub(crate) const EXIT_TRY_LATER: u8 = 75;
 
 /// The result of a command, or of one of its steps.
 pub type Result<T = (), E = Failure> = std::result::Result<T, E>;
@@ -91,15 +88,16 @@ impl Failure {
         }
     }
 
+    fn is_limit(&self) -> bool {
+        if let Self::OfLine { failure, .. } = self {
+            return failure.is_limit();
+        }
+        matches!(self, Self::Krita(error) | Self::Interrupted { error, .. } if error.is_limit())
+    }
+
     /// The exit code.
     pub fn exit_code(&self) -> u8 {
         match self {
-            // A worker sees only the exit code of its command.
-            Self::Krita(error) | Self::Interrupted { error, .. }
-                if error.is_limit() && std::env::var_os("KRITA_JOB_ID").is_some_and(|id| !id.is_empty()) =>
-            {
-                EXIT_TRY_LATER
-            }
             Self::Krita(error) | Self::Interrupted { error, .. } => error.exit_code(),
             Self::OfLine { failure, .. } => failure.exit_code(),
             Self::Absent => 3,
@@ -147,6 +145,12 @@ impl From<io::Error> for Failure {
 
 /// Prints the failure, if any, and exits with its exit code.
 pub fn finish(command: &str, result: Result) -> ! {
+    match &result {
+        Err(failure) if failure.is_limit() => limit_marker::set(),
+        // `lock` passes on the outcome of its own command.
+        Err(Failure::Exit { .. }) => {}
+        Ok(()) | Err(_) => limit_marker::clear(),
+    }
     let code = match result {
         Ok(()) => 0,
         Err(failure) => {

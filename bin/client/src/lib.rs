@@ -22,6 +22,7 @@ pub mod documents;
 pub mod failure;
 mod hangup;
 pub mod health;
+mod limit_marker;
 pub mod note;
 pub mod output;
 pub mod parsers;

@@ -24,8 +24,8 @@ Without a command, it prints each job's receipt and body. Pass the receipt to `q
 timeout ends, or use --ack. The exit code is 3 if no job arrived within --wait.
 
 With a command, it runs the command once per job, with the body on stdin, and with KRITA_QUEUE, KRITA_JOB_ID, \
-KRITA_JOB_ATTEMPTS and KRITA_JOB_GROUP set. Exit code 0 acknowledges the job. 75 releases it for a second: inside \
-the command, kritaclient exits with 75 if a quota or another limit rejects it. Any other code is a failed attempt. \
+KRITA_JOB_ATTEMPTS and KRITA_JOB_GROUP set. Exit code 0 acknowledges the job, and any other reports a failed attempt. \
+The attempt does not count if a quota or another limit has rejected the command's last kritaclient call. \
 The visibility timeout is extended while the command runs. The command's process group is killed if the job is lost \
 or kritaclient ends, and the job is then delivered again: at once after Ctrl-C or SIGTERM.
 

@@ -13,8 +13,9 @@ use kritaclient::{Error, Job, JobUpdate, Nack, ReceiveOptions, WorkOptions};
 use super::arguments::{ReceiveArguments, WorkArguments};
 use super::interruption;
 use crate::data::lock::job::Job as Process;
-use crate::failure::{EXIT_TRY_LATER, Failure, Result};
+use crate::failure::{Failure, Result};
 use crate::hangup::until_hangup;
+use crate::limit_marker::{self, LimitMarker};
 use crate::note;
 
 /// The longest pause between two checks of the command.
@@ -83,7 +84,8 @@ fn serve(client: &Client, name: &str, worker: &Worker<'_>, limit: u64) -> Result
 
 /// Processes a job. A failed command, a lost job and an outage only print a note, so that the worker continues.
 fn supervise(queue: &Queue, job: &Job, worker: &Worker<'_>) -> Result {
-    let mut process = start(queue, job, worker).inspect_err(|_| {
+    let marker = LimitMarker::new(&job.receipt);
+    let mut process = start(queue, job, worker, &marker).inspect_err(|_| {
         // The job is not at fault. If the release fails, the job returns after its visibility timeout.
         let _released = queue.nack(&job.receipt, Nack::release());
     })?;
@@ -97,7 +99,7 @@ fn supervise(queue: &Queue, job: &Job, worker: &Worker<'_>) -> Result {
                 drop(process);
                 break queue.nack(&job.receipt, Nack::release());
             }
-            Some(EXIT_TRY_LATER) => {
+            Some(_) if marker.is_set() => {
                 note::say(format_args!("note: job {} has met a limit; the attempt does not count", job.id));
                 break report(JobUpdate::Nack(Nack::at_limit()));
             }
@@ -129,12 +131,13 @@ fn supervise(queue: &Queue, job: &Job, worker: &Worker<'_>) -> Result {
     }
 }
 
-fn start(queue: &Queue, job: &Job, worker: &Worker<'_>) -> Result<Process> {
+fn start(queue: &Queue, job: &Job, worker: &Worker<'_>, marker: &LimitMarker) -> Result<Process> {
     let (program, words) = worker.command.split_first().expect("a worker has a command");
     let (input, mut writer) = io::pipe()?;
     let mut command = Command::new(program);
     command.args(words).stdin(input).env("KRITA_QUEUE", queue.name()).env("KRITA_JOB_ID", &job.id);
     command.env("KRITA_JOB_ATTEMPTS", job.attempts.to_string());
+    command.env(limit_marker::VARIABLE, &marker.path);
     // An environment variable cannot contain a NUL.
     command.env("KRITA_JOB_GROUP", job.group.as_deref().unwrap_or_default().replace('\0', ""));
     // A body can be larger than the pipe, and the command need not read it.
