@@ -106,7 +106,9 @@ impl Handle {
     /// Creates a client. Missing settings come from `KRITA_*` variables, then from the profile or the current
     /// directory.
     #[new]
-    #[pyo3(signature = (*, profile, nodes, host, port, cluster_name, token, ca_path, ca_pem, insecure, timeout))]
+    #[pyo3(signature = (
+        *, profile, nodes, host, port, cluster_name, token, token_file, ca_path, ca_pem, insecure, timeout
+    ))]
     #[expect(clippy::too_many_arguments, reason = "mirrors the Python signature")]
     fn new(
         py: Python<'_>,
@@ -116,6 +118,7 @@ impl Handle {
         port: Option<u16>,
         cluster_name: Option<String>,
         token: Option<String>,
+        token_file: Option<PathBuf>,
         ca_path: Option<PathBuf>,
         ca_pem: Option<Vec<u8>>,
         insecure: bool,
@@ -126,9 +129,7 @@ impl Handle {
         let insecure = insecure || ca_pem.is_some();
         let explicit =
             Profile { nodes, host, port, cluster_name, token, certificates: ca_path, insecure, timeout };
-        let known = if profile.is_some() { explicit.completed_by(profile) } else { explicit.completed() };
-        let options = known.and_then(Profile::options);
-        let mut options = options.map_err(|error| failure(py, &error))?;
+        let mut options = explicit.resolve(profile, token_file).map_err(|error| failure(py, &error))?;
         options.client_name = concat!("kritaclient-python ", env!("CARGO_PKG_VERSION")).to_owned();
         if let Some(ca_pem) = ca_pem {
             options.security = Security::Tls { ca_pem };

@@ -55,7 +55,11 @@ mod staggered;
 #[cfg(feature = "tokio")]
 mod throttle;
 #[cfg(feature = "tokio")]
+mod tls;
+#[cfg(feature = "tokio")]
 mod tls_error;
+#[cfg(feature = "tokio")]
+mod token;
 #[cfg(feature = "tokio")]
 mod trace;
 #[cfg(feature = "tokio")]

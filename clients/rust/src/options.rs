@@ -1,12 +1,12 @@
 //! Connection, timeout and retry options.
 
 use std::net::Ipv6Addr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use crate::core::retry::RetryPolicy;
 use crate::error::{Error, Result};
-use crate::node_file::read_pem;
+use crate::node_file::{read_pem, read_token};
 use crate::profile::Profile;
 use krita_proto::error::ErrorCode;
 
@@ -42,6 +42,9 @@ pub struct Options {
     pub retry: RetryPolicy,
     /// The client's name and version, for the server's log.
     pub client_name: String,
+    /// The token's file, and the token that it had at first.
+    #[cfg_attr(not(feature = "tokio"), allow(dead_code, reason = "only connections read it"))]
+    pub(crate) token_file: Option<(PathBuf, String)>,
     #[cfg(feature = "tokio")]
     pub(crate) tracer: Option<crate::trace::Tracer>,
     #[cfg(feature = "tokio")]
@@ -55,7 +58,7 @@ impl Options {
     /// # Errors
     /// No connection settings were found, or they cannot be read.
     pub fn find() -> Result<Self> {
-        Profile::default().completed()?.options()
+        Profile::default().resolve(None, None)
     }
 
     /// Creates options from a cluster name and seed nodes (`host:port`). There is no default CA: call
@@ -65,6 +68,7 @@ impl Options {
             cluster_name: cluster_name.into(),
             nodes: nodes.into_iter().map(Into::into).collect(),
             token: String::new(),
+            token_file: None,
             security: Security::Tls { ca_pem: Vec::new() },
             timeout: Duration::from_secs(10),
             connect_timeout: Duration::from_secs(2),
@@ -80,7 +84,22 @@ impl Options {
     /// Sets the access token. Surrounding whitespace, such as a file's trailing newline, is removed.
     pub fn token(mut self, token: impl Into<String>) -> Self {
         self.token = token.into().trim().to_owned();
+        self.token_file = None;
         self
+    }
+
+    /// Reads the access token from a file, and again whenever a node rejects it. Calls, watches and locks thus continue
+    /// through a rotation, if the file has the new secret before the old one ends.
+    ///
+    /// # Errors
+    /// The file cannot be read.
+    pub fn token_file(mut self, path: impl AsRef<Path>) -> Result<Self> {
+        let path = path.as_ref();
+        self.token = read_token(path).map_err(|message| Error::new(ErrorCode::WrongCluster, message))?;
+        // The program may change its directory later.
+        let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
+        self.token_file = Some((path, self.token.clone()));
+        Ok(self)
     }
 
     /// Trusts the CA in `place/ca.crt`, or in `place` itself if it is a file.

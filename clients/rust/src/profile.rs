@@ -8,7 +8,7 @@
 //! ```no_run
 //! # #[cfg(feature = "tokio")]
 //! # fn example() -> kritaclient::Result<()> {
-//! let options = kritaclient::Profile { port: Some(8081), ..Default::default() }.completed()?.options()?;
+//! let options = kritaclient::Profile { port: Some(8081), ..Default::default() }.resolve(None, None)?;
 //! let client = kritaclient::blocking::Client::connect(options)?;
 //! # Ok(())
 //! # }
@@ -106,8 +106,7 @@ impl Profile {
     pub fn of_folder(folder: &Path) -> Result<Self> {
         check_profile(folder).map_err(configuration)?;
         let places = [folder.to_owned(), folder.join(DEMO_FOLDER)];
-        let token_file = places.iter().map(|place| place.join(TOKEN_FILE)).find(|file| file.is_file());
-        let token = match token_file {
+        let token = match token_file_in(folder) {
             None => None,
             Some(file) => Some(read_token(&file).map_err(configuration)?),
         };
@@ -163,8 +162,31 @@ impl Profile {
     /// # Errors
     /// A variable has an invalid value, the profile does not exist, or one of its files cannot be read.
     pub fn completed(self) -> Result<Self> {
-        let variable = std::env::var("KRITA_PROFILE").ok();
-        self.completed_by(variable.as_deref().and_then(|text| meant("KRITA_PROFILE", text)))
+        self.completed_by(environment_variable("KRITA_PROFILE").as_deref())
+    }
+
+    /// Like [`Profile::completed`] and then [`Profile::options`], but the client follows its token's file: see
+    /// [`Options::token_file`]. `profile` overrides `KRITA_PROFILE`. The token is the first of: `token_file`, this
+    /// profile's token, `KRITA_TOKEN`, `KRITA_TOKEN_FILE`, and the directory's `admin.token`.
+    ///
+    /// # Errors
+    /// Those of the three methods.
+    pub fn resolve(mut self, profile: Option<&str>, token_file: Option<PathBuf>) -> Result<Options> {
+        let profile = profile.map(str::to_owned).or_else(|| environment_variable("KRITA_PROFILE"));
+        let has_token = self.token.is_some() || environment_variable("KRITA_TOKEN").is_some();
+        let named = environment_variable("KRITA_TOKEN_FILE").filter(|_| !has_token);
+        let mut file = token_file.or(named.map(PathBuf::from));
+        if let Some(file) = &file {
+            self.token = Some(read_token(file).map_err(configuration)?);
+        } else if !has_token {
+            let folder = profile.as_deref().map(|name| folder_of(name, Path::new("")));
+            file = token_file_in(&folder.transpose().map_err(configuration)?.unwrap_or_default());
+        }
+        let options = self.completed_by(profile.as_deref())?.options()?;
+        match file {
+            Some(file) => options.token_file(file),
+            None => Ok(options),
+        }
     }
 
     /// Like [`Profile::completed`], with an explicit profile name (see [`Profile::named`]). `None` means the current
@@ -248,6 +270,16 @@ pub fn folder_of(name: &str, here: &Path) -> std::result::Result<PathBuf, String
             searched.join(" and ")
         )
     })
+}
+
+fn token_file_in(folder: &Path) -> Option<PathBuf> {
+    [folder.join(TOKEN_FILE), folder.join(DEMO_FOLDER).join(TOKEN_FILE)]
+        .into_iter()
+        .find(|file| file.is_file())
+}
+
+fn environment_variable(name: &str) -> Option<String> {
+    std::env::var(name).ok().and_then(|text| meant(name, &text).map(str::to_owned))
 }
 
 fn check_profile(path: &Path) -> std::result::Result<(), String> {

@@ -15,11 +15,9 @@ use std::time::Duration;
 
 use bytes::{Buf, Bytes};
 use krita_proto::error::ErrorCode;
-use krita_proto::frame::ALPN;
 use krita_proto::routing::{CORE_DOMAIN, TIMEOUT_MS_MAX, server_name_for_core};
 use krita_proto::trace_context::TraceContext;
-use rustls_pki_types::pem::PemObject;
-use rustls_pki_types::{CertificateDer, ServerName};
+use rustls_pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
@@ -36,7 +34,9 @@ use crate::error::{Error, Result};
 use crate::options::{Options, Security};
 use crate::resolver::Resolver;
 use crate::staggered::{HEAD_START, first_success};
+use crate::tls::tls_configuration;
 use crate::tls_error::handshake_error;
+use crate::token::TokenSource;
 use crate::traceparent::TraceSource;
 use crate::v1;
 
@@ -119,6 +119,8 @@ pub(crate) struct Link {
     cluster_id: Option<Bytes>,
     /// The node's number in that cluster, if it has one and reported it.
     node_number: Option<u32>,
+    /// The token of the handshake, and its source.
+    token: Option<(String, Arc<TokenSource>)>,
     trace_source: TraceSource,
 }
 
@@ -188,7 +190,7 @@ const UNJOINED_TRUST_MS: u64 = 100;
 /// Opens connections to one cluster.
 pub(crate) struct Connector {
     cluster_name: String,
-    token: String,
+    token: Arc<TokenSource>,
     client_name: String,
     connect_timeout: Duration,
     resolver: Resolver,
@@ -205,7 +207,7 @@ impl Connector {
         };
         Ok(Self {
             cluster_name: options.cluster_name.clone(),
-            token: options.token.clone(),
+            token: Arc::new(TokenSource::new(options)),
             client_name: options.client_name.clone(),
             connect_timeout: options.connect_timeout,
             resolver: Resolver::new(options.connect_timeout),
@@ -223,12 +225,18 @@ impl Connector {
         core: Option<u16>,
         is_accepted: &mut bool,
     ) -> Result<Link> {
-        match timeout(self.connect_timeout, self.connect_unbounded(address, core, is_accepted)).await {
-            Ok(connected) => connected,
-            Err(_) => {
+        let mut is_retry = false;
+        loop {
+            let token = self.token.current();
+            let connecting = self.connect_unbounded(address, core, &token, is_accepted);
+            let Ok(connected) = timeout(self.connect_timeout, connecting).await else {
                 let waited = self.connect_timeout.as_millis();
-                Err(unreachable_node(address, format!("the connection timed out after {waited} ms")))
+                return Err(unreachable_node(address, format!("the connection timed out after {waited} ms")));
+            };
+            if is_retry || !matches!(connected, Err(Error::Denied(_))) || !self.token.replace(&token) {
+                return connected;
             }
+            is_retry = true;
         }
     }
 
@@ -236,6 +244,7 @@ impl Connector {
         &self,
         address: &str,
         core: Option<u16>,
+        token: &str,
         is_accepted: &mut bool,
     ) -> Result<Link> {
         let tcp = self.connect_to_any(address).await.map_err(|error| match error.kind() {
@@ -257,14 +266,15 @@ impl Connector {
         };
         let greeting = Greeting {
             cluster_name: self.cluster_name.clone(),
-            token: self.token.clone(),
+            token: token.to_owned(),
             core,
             client_name: self.client_name.clone(),
         };
         let mut connection = Connection::new(&greeting).with_floor(self.floor.clone());
         let greeted = greet(&mut stream, &mut connection, address, self.tls.is_some()).await;
         let hello = greeted.map_err(|error| self.explained(error))?;
-        Ok(Link { trace_source: self.trace_source.clone(), ..Link::start(stream, connection, &hello) })
+        let token = Some((greeting.token, self.token.clone()));
+        Ok(Link { token, trace_source: self.trace_source.clone(), ..Link::start(stream, connection, &hello) })
     }
 
     /// Tries all addresses of a host name. Some may be unresponsive, for example if a firewall drops IPv6.
@@ -296,7 +306,7 @@ impl Connector {
                     .push_str(" (this client has TLS disabled; to enable it, pass the cluster's ca.crt)");
                 Error::InvalidRequest(detail)
             }
-            Error::Denied(mut detail) if self.token.is_empty() => {
+            Error::Denied(mut detail) if self.token.current().is_empty() => {
                 detail.message.push_str(" (`init` and the demo write the admin token to admin.token)");
                 Error::Denied(detail)
             }
@@ -326,33 +336,6 @@ fn queued_too_long() -> Attempt {
 
 fn misconfigured(address: &str, reason: impl std::fmt::Display) -> Error {
     Error::new(ErrorCode::WrongCluster, format!("cannot connect to {address}: {reason}"))
-}
-
-fn tls_configuration(ca_pem: &[u8]) -> Result<Arc<rustls::ClientConfig>> {
-    let invalid = |reason: String| Error::new(ErrorCode::WrongCluster, reason);
-    let mut roots = rustls::RootCertStore::empty();
-    for certificate in CertificateDer::pem_slice_iter(ca_pem) {
-        let certificate =
-            certificate.map_err(|error| invalid(format!("the CA certificate is not valid PEM: {error}")))?;
-        roots
-            .add(certificate)
-            .map_err(|error| invalid(format!("cannot parse the CA certificate: {error}")))?;
-    }
-    if roots.is_empty() {
-        return Err(invalid(
-            "no CA certificate is configured: set KRITA_TLS_CERT_PATH to the directory that contains ca.crt, or \
-                 disable TLS with the insecure option"
-                .to_owned(),
-        ));
-    }
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let mut configuration = rustls::ClientConfig::builder_with_provider(provider)
-        .with_protocol_versions(&[&rustls::version::TLS13])
-        .map_err(|error| invalid(error.to_string()))?
-        .with_root_certificates(roots)
-        .with_no_client_auth();
-    configuration.alpn_protocols = vec![ALPN.to_vec()];
-    Ok(Arc::new(configuration))
 }
 
 /// Sends the handshake and returns the reply.
@@ -416,8 +399,8 @@ impl Link {
         let cluster_id = hello.node.as_ref().map(|node| node.cluster_id.clone());
         let node_number = hello.node.as_ref().map(|node| node.node_number).filter(|number| *number != 0);
         let (poll_slots, log_time_ms) = (Arc::new(Semaphore::new(IN_FLIGHT_MAX)), hello.log_time_ms.into());
-        let trace_source = TraceSource::default();
-        Self { sender, shared, task, poll_slots, log_time_ms, cluster_id, node_number, trace_source }
+        let (token, trace_source) = (None, TraceSource::default());
+        Self { sender, shared, task, poll_slots, log_time_ms, cluster_id, node_number, token, trace_source }
     }
 
     /// Whether requests may be sent on this connection.
@@ -498,6 +481,9 @@ impl Link {
         }
         loop {
             match timeout_at(until, &mut wait).await {
+                Ok(Ok(Err(Attempt::Refused(error)))) if self.retire_if_rotated(error.code) => {
+                    return Err(not_sent("the token was rotated"));
+                }
                 Ok(Ok(outcome)) => return outcome,
                 Ok(Err(_)) => return Err(Attempt::Lost("closed by the server or the network".to_owned())),
                 Err(_) => {}
@@ -515,6 +501,14 @@ impl Link {
             self.close();
         }
         Err(if is_sent { Attempt::TimedOut } else { queued_too_long() })
+    }
+
+    /// Takes no more requests if the node has rejected a token that has a successor. Those in flight continue.
+    fn retire_if_rotated(&self, code: ErrorCode) -> bool {
+        let is_rotated = code == ErrorCode::Unauthenticated
+            && self.token.as_ref().is_some_and(|(used, source)| source.replace(used));
+        self.shared.is_open.fetch_and(!is_rotated, Ordering::Release);
+        is_rotated
     }
 
     /// Closes a connection that was opened before the node joined a cluster, because it may have joined one since.

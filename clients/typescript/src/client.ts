@@ -74,6 +74,8 @@ export interface ClientOptions {
   /** The port of a node that has none. Default: 8080. */
   port?: number | undefined;
   token?: string | undefined;
+  /** Node.js only: a file with the token, which is read again after a rotation. */
+  tokenFile?: string | undefined;
   /** Reject any cluster with another name. */
   clusterName?: string | undefined;
   /** Connect without TLS. */

@@ -28,6 +28,8 @@ export interface Settings extends TraceSource {
   nodes: string[];
   transport: Transport;
   token?: string;
+  /** Reads the token's file again. */
+  readToken?: () => string;
   clusterName?: string;
   timeout?: number;
   discover: boolean;
@@ -120,6 +122,7 @@ export class Cluster {
   readonly #nodes: Nodes;
   readonly #routes: Routes | undefined;
   readonly #discovers: boolean;
+  readonly #readToken: (() => string) | undefined;
   readonly #traceSource: TraceSource;
   readonly #headers: Record<string, string> = {};
   readonly #closing = new AbortController();
@@ -143,6 +146,7 @@ export class Cluster {
     this.options = new OptionChecker(settings);
     this.#nodes = new Nodes(nodes, (node) => this.#isReady(node));
     this.#discovers = discover;
+    this.#readToken = settings.readToken;
     if (discover && settings.loadHash) this.#routes = new Routes(settings.loadHash, (node) => this.#isMember(node));
     this.#traceSource = { traceparent: settings.traceparent, tracestate: settings.tracestate };
     if (token && /[^!-~]/.test(token)) throw new ConfigurationError('a token must be ASCII text without spaces');
@@ -257,15 +261,17 @@ export class Cluster {
   /** Makes one attempt to open a stream. The result reads a part of the body, and fails after `silenceMs`. */
   async stream(call: Call, request: Request, silenceMs: number) {
     if (!this.#isGreeted()) await this.#greet(call);
-    const { node, exchange, limitMs } = this.#start(call, request);
+    const { node, exchange, limitMs, authorization } = this.#start(call, request);
+    const retryIfRotated = (error: Error) => this.#retryIfRotated(error, authorization);
     const head = await this.#await(call, node, exchange, exchange.response, limitMs);
     if (head.status !== 200) {
-      throw this.#rejection(new Reply(node, head, await this.#await(call, node, exchange, head.bytes(), limitMs)));
+      const body = await this.#await(call, node, exchange, head.bytes(), limitMs);
+      throw retryIfRotated(this.#rejection(new Reply(node, head, body)));
     }
     this.floor.learn(head, 0);
     const chunk = (reading: Call) =>
       this.#await(reading, node, exchange, head.chunk(), Math.min(silenceMs, reading.remainingMs + GRACE_MS));
-    return { node, chunk, cancel: () => exchange.cancel() };
+    return { node, chunk, retryIfRotated, cancel: () => exchange.cancel() };
   }
 
   /** Prefers another node if `error` may be the fault of `node`, for example because it is cut off. */
@@ -366,7 +372,7 @@ export class Cluster {
   }
 
   async #exchange(call: Call, request: Request, headers?: Record<string, string>): Promise<Reply> {
-    const { node, exchange, limitMs, floor } = this.#start(call, request, headers);
+    const { node, exchange, limitMs, floor, authorization } = this.#start(call, request, headers);
     const sentAt = clock.now();
     const complete = exchange.response.then(async (head) => new Reply(node, head, await head.bytes()));
     const reply = await this.#await(call, node, exchange, complete, limitMs);
@@ -381,7 +387,7 @@ export class Cluster {
     // A proxy's 404 must not pass for a missing key.
     const isFromNode = reply.head.status === 304 || reply.head.header('content-type') === 'application/json';
     if (isFromNode && request.accept?.includes(reply.head.status)) return reply;
-    const error = this.#rejection(reply);
+    const error = this.#retryIfRotated(this.#rejection(reply), authorization);
     const isTimeout = error instanceof DeadlineExceeded && !error.contended;
     if (isTimeout && this.#wasOvertaken(node, clock.now() - sentAt)) call.overload = error;
     throw error;
@@ -416,7 +422,7 @@ export class Cluster {
     }
     const url = node + request.path + (query.length > 0 ? `?${query.join('&')}` : '');
     const exchange = this.transport.send(url, { method: request.method, headers, body });
-    return { node, exchange, limitMs: waitMs + timeoutMs + GRACE_MS, floor };
+    return { node, exchange, limitMs: waitMs + timeoutMs + GRACE_MS, floor, authorization: headers.authorization };
   }
 
   /** Waits for a step of an exchange. If that fails, ends the exchange and classifies the error. */
@@ -439,6 +445,19 @@ export class Cluster {
       const message = `cannot reach ${node}: ${String(reason)}`;
       throw new (mayBeSent ? Inconclusive : UnavailableError)(message, { cause });
     }
+  }
+
+  /** Makes the rejection of the credentials `used` a transient error, if the token's file has others. */
+  #retryIfRotated(error: Error, used: string | undefined): Error {
+    if (!this.#readToken || !(error instanceof KritaError) || error.code !== 'UNAUTHENTICATED') return error;
+    try {
+      const token = this.#readToken();
+      if (/^[!-~]+$/.test(token)) this.#headers.authorization = `Bearer ${token}`;
+    } catch {
+      // The file may be missing while it is being rewritten.
+    }
+    if (this.#headers.authorization === used) return error;
+    return new UnavailableError('the token was rotated', { cause: error });
   }
 
   #rejection(reply: Reply): Error {

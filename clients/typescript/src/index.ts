@@ -15,6 +15,7 @@ export class Krita extends Client {
     if (options.ca !== undefined || options.profile !== undefined) {
       throw new ConfigurationError('ca and profile require Node.js: here, the platform must trust the certificates');
     }
+    if (options.tokenFile !== undefined) throw new ConfigurationError('tokenFile requires Node.js: pass token');
     const addresses = [options.nodes ?? options.host ?? 'localhost'].flat();
     super({
       ...options,

@@ -355,7 +355,7 @@ class Feed<T> {
     let unavailableShards: number[] = [];
     const count = events[0]?.name === 'change' ? events.findIndex(({ name }) => name !== 'change') : 1;
     for (const { name, data } of connection.consume(count < 0 ? events.length : count)) {
-      if (name === 'error') throw errorOf((JSON.parse(data) as Wire['Error']).error);
+      if (name === 'error') throw connection.errorOf(data);
       if (name === 'paused') unavailableShards = (JSON.parse(data) as Wire['WatchProgress']).unavailable_shards;
       else if (name === 'change' || name === 'ready' || name === 'progress') {
         const event = JSON.parse(data) as Wire['Change'] | Wire['WatchProgress'];
@@ -390,6 +390,11 @@ class Connection {
     this.#stream = stream;
     // The stream must also end while no read is waiting for it.
     this.#removals = signals.map((signal) => onAbort(signal, () => this.close()));
+  }
+
+  /** Converts the data of an `error` event. */
+  errorOf(data: string): Error {
+    return this.#stream.retryIfRotated(errorOf((JSON.parse(data) as Wire['Error']).error));
   }
 
   /** Waits for at least one event, and returns those that have not been consumed. */

@@ -57,13 +57,14 @@ class BaseClient(BaseQueries[QueryT], Generic[ScanT, KeysT, SnapshotT, WatchT, Q
         profile: str | os.PathLike[str] | None = None,
         nodes: str | Iterable[str] = (),
         token: str | None = None,
+        token_file: str | os.PathLike[str] | None = None,
         ca: _calls.CaCertificate | None = None,
         insecure: bool = False,
         timeout: float | None = None,
         strict: bool = False,
     ) -> None:
         self._is_strict = strict
-        self._handle = _calls.handle(host, port, cluster_name, profile, nodes, token, ca, insecure, timeout)
+        self._handle = _calls.handle(host, port, cluster_name, profile, nodes, token, token_file, ca, insecure, timeout)
         self._resources = Resources(self._handle)
         self._start()
 

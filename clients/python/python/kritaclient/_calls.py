@@ -51,11 +51,14 @@ def handle(
     profile: str | os.PathLike[str] | None,
     nodes: str | Iterable[str],
     token: str | None,
+    token_file: str | os.PathLike[str] | None,
     ca: CaCertificate | None,
     insecure: bool,
     timeout: float | None,
 ) -> _native.Handle:
     """Creates the native client without connecting."""
+    if token is not None and token_file is not None:
+        raise RequestError("pass either token or token_file, not both")
     if insecure and ca is not None:
         raise RequestError("pass either ca or insecure=True, not both")
     if port is not None:
@@ -75,6 +78,7 @@ def handle(
         port=port,
         cluster_name=cluster_name,
         token=token,
+        token_file=None if token_file is None else os.fspath(token_file),
         ca_path=path,
         ca_pem=pem,
         insecure=insecure,

@@ -215,6 +215,7 @@ class Handle:
         port: int | None,
         cluster_name: str | None,
         token: str | None,
+        token_file: str | None,
         ca_path: str | PathLike[str] | None,
         ca_pem: bytes | None,
         insecure: bool,

@@ -81,6 +81,8 @@ impl Cluster {
                 }
                 return Ok(Response::Batch(reply.into()));
             }
+            // A connection follows a rotated token only when a whole request is rejected.
+            Some(Err(error)) if error.code == crate::ErrorCode::Unauthenticated => None,
             Some(Err(error)) => Some(error),
             None => None,
         };

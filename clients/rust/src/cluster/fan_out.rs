@@ -263,6 +263,12 @@ impl Cluster {
         };
         let (failed, load) = match outcome.await {
             Ok(Outcome::Served(response)) => return Ok(response),
+            // A connection follows a rotated token only when a whole request is rejected.
+            Ok(Outcome::Failed(Attempt::Refused(error), _))
+                if error.code == crate::ErrorCode::Unauthenticated =>
+            {
+                return Box::pin(self.run(call, CallKind::Read, slice, request)).await;
+            }
             Ok(Outcome::Failed(attempt, load)) => (attempt, load),
             Ok(Outcome::Expired) => return Err(call.expire(self.now())),
             Err(_) => (Attempt::Lost("the reply to a bundle lacks a response".to_owned()), Load::Unknown),

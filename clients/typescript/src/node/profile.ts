@@ -10,7 +10,7 @@ import { ConfigurationError } from '../errors.js';
 import { baseUrl } from '../nodes.js';
 import { parse } from './yaml.js';
 
-type Profile = Pick<ClientOptions, 'host' | 'port' | 'clusterName' | 'token' | 'ca' | 'insecure'> & {
+type Profile = Pick<ClientOptions, 'host' | 'port' | 'clusterName' | 'token' | 'tokenFile' | 'ca' | 'insecure'> & {
   nodes?: string[];
 };
 
@@ -20,16 +20,23 @@ const NODE_FILES = ['krita.yaml', 'node1/krita.yaml', `${DEMO_FOLDER}/node1/krit
 /** @internal Returns the nodes as base URLs, and the CA as PEM text. */
 export function findSettings(options: ClientOptions) {
   const nodes = options.nodes === undefined ? undefined : [options.nodes].flat();
+  if (options.token !== undefined && options.tokenFile !== undefined) {
+    throw new ConfigurationError('pass either token or tokenFile, not both');
+  }
   let settings = merge({ ...options, nodes }, environment());
   const name = options.profile ?? variable('KRITA_PROFILE');
-  const hasCredentials = settings.token !== undefined && (settings.insecure || settings.ca !== undefined);
+  const hasCredentials = hasToken(settings) && (settings.insecure || settings.ca !== undefined);
   // A caller with its own credentials, or with a URL, may mean another cluster than the one in this directory.
   const hasUrls = nodes?.every((node) => node.includes('://')) ?? false;
-  if (name !== undefined || !(hasCredentials || (hasUrls && settings.token !== undefined))) {
+  if (name !== undefined || !(hasCredentials || (hasUrls && hasToken(settings)))) {
     const found = ofFolder(name === undefined ? '.' : folderOf(name));
     settings = merge(settings, { ...found, insecure: found.insecure && !namesNodes(settings) });
   }
-  const { host = 'localhost', port, insecure, ca, token, clusterName } = settings;
+  const { host = 'localhost', port, insecure, ca, tokenFile, clusterName } = settings;
+  // The program may change its directory later.
+  const file = settings.token === undefined && tokenFile !== undefined ? resolve(tokenFile) : undefined;
+  const readToken = file === undefined ? undefined : () => read(file).trim();
+  const token = settings.token ?? readToken?.();
   const urls = (settings.nodes ?? [host]).map((node) => baseUrl(node, insecure, port));
   if (ca === undefined && !insecure && !hasUrls && !options.fetch) {
     throw new ConfigurationError(
@@ -37,7 +44,11 @@ export function findSettings(options: ClientOptions) {
         'KRITA_PROFILE to that directory, pass ca, or disable TLS with insecure',
     );
   }
-  return { nodes: urls, token, clusterName, ca: ca === undefined ? undefined : pemOf(ca) };
+  return { nodes: urls, token, readToken, clusterName, ca: ca === undefined ? undefined : pemOf(ca) };
+}
+
+function hasToken({ token, tokenFile }: Profile): boolean {
+  return (token ?? tokenFile) !== undefined;
 }
 
 function namesNodes({ nodes, host, port }: Profile): boolean {
@@ -46,12 +57,14 @@ function namesNodes({ nodes, host, port }: Profile): boolean {
 
 /** Fills the gaps in `above`. A profile without TLS inherits no CA, and one with an address inherits no nodes. */
 function merge(above: Profile, below: Profile): Profile {
+  const { token, tokenFile } = hasToken(above) ? above : below;
   return {
     nodes: namesNodes(above) ? above.nodes : below.nodes,
     host: above.host ?? below.host,
     port: above.port ?? below.port,
     clusterName: above.clusterName ?? below.clusterName,
-    token: above.token ?? below.token,
+    token,
+    tokenFile,
     ca: above.insecure ? undefined : (above.ca ?? below.ca),
     insecure: above.insecure ?? (below.insecure && above.ca === undefined ? true : undefined),
   };
@@ -73,6 +86,7 @@ function environment(): Profile {
     port: port === undefined ? undefined : Number(port),
     clusterName: variable('KRITA_CLUSTER_NAME'),
     token: variable('KRITA_TOKEN'),
+    tokenFile: variable('KRITA_TOKEN_FILE'),
     ca: variable('KRITA_TLS_CERT_PATH'),
   };
 }
@@ -92,10 +106,9 @@ function folderOf(name: string): string {
 function ofFolder(folder: string): Profile {
   const find = (names: string[]) => names.map((name) => join(folder, name)).find((path) => existsSync(path));
   const tokenFile = find(['admin.token', `${DEMO_FOLDER}/admin.token`]);
-  const token = tokenFile && read(tokenFile).trim();
   const ca = find(['certs/ca.crt', `${DEMO_FOLDER}/certs/ca.crt`]);
   const nodeFile = find(NODE_FILES);
-  if (nodeFile === undefined) return { token, ca };
+  if (nodeFile === undefined) return { tokenFile, ca };
 
   const keys = readYaml(nodeFile);
   const text = (key: string) => (typeof keys[key] === 'string' && keys[key]) || undefined;
@@ -109,7 +122,7 @@ function ofFolder(folder: string): Profile {
     nodes: nodes.length > 0 ? nodes : [advertised && advertised !== 'auto' ? advertised : '127.0.0.1'],
     port: Number(text('port')) || undefined,
     clusterName: text('cluster_name'),
-    token,
+    tokenFile,
     ca: ca ?? (configured && existsSync(configured) ? configured : undefined),
     insecure: text('insecure') === 'true',
   };

@@ -75,7 +75,7 @@ export async function temporaryNode({ kritad, nodes = 1 }: TemporaryNodeOptions 
       const client = new Krita({
         nodes: address,
         clusterName,
-        token,
+        token: options?.tokenFile === undefined ? token : undefined,
         ca,
         profile: environment.KRITA_PROFILE,
         ...options,

@@ -1,0 +1,37 @@
+//! The TLS configuration of a client's connections.
+
+use std::sync::Arc;
+
+use krita_proto::error::ErrorCode;
+use krita_proto::frame::ALPN;
+use rustls_pki_types::CertificateDer;
+use rustls_pki_types::pem::PemObject;
+
+use crate::error::{Error, Result};
+
+pub(crate) fn tls_configuration(ca_pem: &[u8]) -> Result<Arc<rustls::ClientConfig>> {
+    let invalid = |reason: String| Error::new(ErrorCode::WrongCluster, reason);
+    let mut roots = rustls::RootCertStore::empty();
+    for certificate in CertificateDer::pem_slice_iter(ca_pem) {
+        let certificate =
+            certificate.map_err(|error| invalid(format!("the CA certificate is not valid PEM: {error}")))?;
+        roots
+            .add(certificate)
+            .map_err(|error| invalid(format!("cannot parse the CA certificate: {error}")))?;
+    }
+    if roots.is_empty() {
+        return Err(invalid(
+            "no CA certificate is configured: set KRITA_TLS_CERT_PATH to the directory that contains ca.crt, or \
+                 disable TLS with the insecure option"
+                .to_owned(),
+        ));
+    }
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let mut configuration = rustls::ClientConfig::builder_with_provider(provider)
+        .with_protocol_versions(&[&rustls::version::TLS13])
+        .map_err(|error| invalid(error.to_string()))?
+        .with_root_certificates(roots)
+        .with_no_client_auth();
+    configuration.alpn_protocols = vec![ALPN.to_vec()];
+    Ok(Arc::new(configuration))
+}
