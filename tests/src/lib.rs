@@ -4,6 +4,7 @@
 //! This crate does not depend on the node. The cluster simulation, which is slow to compile, is in `krita_simulation`.
 
 pub mod callgrind;
+pub mod clients;
 pub mod data;
 pub mod expiry;
 pub mod history;
@@ -13,6 +14,7 @@ pub mod native;
 pub mod network;
 pub mod npm;
 pub mod process;
+pub mod proxy;
 pub mod python;
 pub mod release;
 pub mod rest;

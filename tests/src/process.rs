@@ -27,6 +27,7 @@ pub use crate::machine::{
     end, free_ports, run, run_within, wait_until,
 };
 use crate::network::Network;
+use crate::proxy::Proxy;
 
 /// How long a cluster may take to start and form.
 const START_MAX: Duration = Duration::from_secs(60);
@@ -202,6 +203,27 @@ impl Cluster {
         }
         cluster.await_health(START_MAX);
         cluster
+    }
+
+    /// Starts an empty cluster whose nodes have one core each, and advertise the ports of a proxy.
+    ///
+    /// # Panics
+    /// If it does not become healthy in time.
+    pub fn start_proxied(nodes: u16) -> (Self, Proxy) {
+        let settings = [("KRITA_SHARDS", "4"), ("KRITA_CORES", "1"), ("KRITA_PIN_CPUS", "off")];
+        let mut cluster = Self::set_up(TestDirectory::new("proxied"), nodes, nodes, &settings, &[]);
+        let proxy = Proxy::start(cluster.base_port, nodes);
+        for node in 1..=nodes {
+            let file = cluster.directory.path().join(format!("node{node}/krita.yaml"));
+            let mut text = format!("{}advertised_address: \"{}\"\n", read_text(&file), cluster.address(node));
+            for other in 1..=nodes {
+                text = text.replace(&cluster.address(other), &format!("127.0.0.1:{}", proxy.port(other)));
+            }
+            fs::write(file, text).expect("the test's directory is writable");
+        }
+        cluster.start_without_data();
+        cluster.await_health(START_MAX);
+        (cluster, proxy)
     }
 
     /// Generates the directories and reserves ports for `nodes_max` nodes, without starting any.
@@ -540,7 +562,8 @@ impl Cluster {
         command
     }
 
-    fn print_logs(&self) {
+    /// Prints the end of each node's log.
+    pub fn print_logs(&self) {
         for node in self.numbers() {
             let folder = self.directory.path().join(format!("node{node}"));
             for name in ["test.log", "kritad.log"] {

@@ -18,7 +18,7 @@ use crate::{api, minimum_rust, package, planted, table};
 const LONG: (&str, &str) = ("KRITA_LONG", "1");
 
 /// The parts that run tests with [`LONG`]: a name, a description, and a filter of cargo-nextest.
-const TESTS: [(&str, &str, &str); 19] = [
+const TESTS: [(&str, &str, &str); 20] = [
     (
         "upgrade",
         "Upgrades, rollbacks and current clients with the servers of earlier releases",
@@ -41,6 +41,11 @@ const TESTS: [(&str, &str, &str); 19] = [
         "clients",
         "The slow gRPC, Python and TypeScript tests",
         "binary(processes) & test(/^(grpc::|python::python_package|typescript::)/)",
+    ),
+    (
+        "conformance",
+        "More random transactions, and 20,000 payments through faults in Go and in Java",
+        "test(/^conformance::/)",
     ),
     ("drill", "100 restores and 20 promotions of a shop under faults", "test(/^recovery::drill::/)"),
     (

@@ -18,7 +18,7 @@ from collections import defaultdict
 from collections.abc import Callable, Coroutine
 from typing import Any
 
-from kritaclient import AsyncKritaClient, KritaClient, KritaError, NotApplied, OutcomeUnknown
+from kritaclient import AlreadyApplied, AsyncKritaClient, KritaClient, KritaError, NotApplied, OutcomeUnknown
 
 Command = dict[str, Any]
 
@@ -27,7 +27,7 @@ IS_ASYNC = sys.argv[1:] == ["asyncio"]
 #: The error classes that all clients have. An error is reported as the most specific of them.
 CLASSES = {
     *("AccessError", "ConditionFailed", "IntegerOverflow", "JobLost", "LockLost", "NotAnInteger", "OutOfBounds"),
-    *("OutcomeUnknown", "RequestError", "UnavailableError", "UniqueViolation", "WriteConditionFailed"),
+    *("OutcomeUnknown", "QueueFull", "RequestError", "UnavailableError", "UniqueViolation", "WriteConditionFailed"),
 }
 
 printing = threading.Lock()
@@ -38,12 +38,20 @@ async def done(result: object) -> Any:  # noqa: ANN401
     return await result if inspect.isawaitable(result) else result
 
 
-def run_blocking(coroutine: Coroutine[Any, Any, None]) -> None:
+def run_blocking(coroutine: Coroutine[Any, Any, object]) -> object:
     try:
         coroutine.send(None)
-    except StopIteration:
-        return
+    except StopIteration as stop:
+        return stop.value
     raise AssertionError("the blocking client has suspended")
+
+
+def callback(function: Callable[[Any], Coroutine[Any, Any, object]]) -> Callable[[Any], object]:
+    return function if IS_ASYNC else lambda argument: run_blocking(function(argument))
+
+
+async def all_of(items: Any) -> list[Any]:  # noqa: ANN401
+    return [item async for item in items] if IS_ASYNC else list(items)
 
 
 async def next_of(items: Any) -> Any:  # noqa: ANN401
@@ -58,7 +66,24 @@ def text(data: object) -> str | None:
     return data.decode() if isinstance(data, bytes) else None if data is None else str(data)
 
 
+def decoded(command: Command) -> Command:
+    """Converts the strings that stand for integers and bytes."""
+    integers = {name: int(value) for name, value in pick(command, "delta", "at_least").items()}
+    encoded = pick(command, "key", "value", "prefix") if command.get("hex") else {}
+    return {**command, **integers, **{name: bytes.fromhex(value) for name, value in encoded.items()}}
+
+
+def shown(command: Command, data: bytes | None) -> str | None:
+    return data.hex() if data is not None and command.get("hex") else text(data)
+
+
+def pairs(command: Command, items: list[Any]) -> object:
+    return [[shown(command, key), shown(command, value)] for key, value in items]
+
+
 def describe(error: Exception) -> Command:
+    if isinstance(error, AlreadyApplied):
+        return {"class": "AlreadyApplied"}
     names = [kind.__name__ for kind in type(error).__mro__ if kind.__name__ in CLASSES]
     return {
         "class": names[0] if isinstance(error, NotApplied | OutcomeUnknown) and names else "unexpected",
@@ -81,13 +106,15 @@ class Session:
 
     def __init__(self) -> None:
         event = asyncio.Event if IS_ASYNC else threading.Event
-        self.paused, self.resumed, self.cancelable = event(), event(), event()
+        self.paused, self.resumed, self.cancelable, self.stop = event(), event(), event(), event()
+        mailbox: Any = asyncio.Queue if IS_ASYNC else queue.Queue
+        self.started_jobs, self.job_endings = mailbox(), mailbox()
 
     async def reply(self, command: Command) -> None:
         try:
             if command.get("cancelable"):
                 self.allow_cancel()
-            reply: Command = {"result": await self.execute(command)}
+            reply: Command = {"result": await self.execute(decoded(command))}
         except (asyncio.CancelledError, KeyboardInterrupt):
             reply = {"error": {"class": "Canceled"}}
         except Exception as error:
@@ -104,24 +131,34 @@ class Session:
 
     async def execute(self, command: Command) -> object:
         key, timeout = command.get("key"), pick(command, "timeout")
+        writing = pick(command, "if_version", "at_least", "timeout", "idempotency_key")
         match command["op"]:
             case "connect":
-                options = pick(command, "timeout", "token")
+                options = pick(command, "timeout", "token", "token_file")
                 self.client = await AsyncKritaClient(**options).__aenter__() if IS_ASYNC else KritaClient(**options)
             case "close":
                 await done(self.client.close())
             case "get":
-                return text(await done(self.client.get(key, **timeout)))
+                return shown(command, await done(self.client.get(key, **timeout)))
             case "wait":
                 return text(await done(self.client.wait(key, **timeout)))
             case "put":
-                await done(self.client.put(key, command["value"], **pick(command, "if_version", "timeout")))
+                await done(self.client.put(key, command["value"], **writing))
             case "add":
-                await done(self.client.add(key, command["delta"], **pick(command, "at_least")))
+                return str(await done(self.client.add(key, command["delta"], **writing)))
+            case "delete":
+                await done(self.client.delete(key))
+            case "scan":
+                return pairs(command, await all_of(self.client.scan(command["prefix"])))
+            case "query":
+                items = await all_of(self.client.query(command["prefix"], where=command["where"]))
+                return [text(item.key) for item in items]
+            case "was_applied":
+                return await done(self.client.was_applied(command["idempotency_key"]))
             case "resolve":
                 return await done(self.client.resolve(self.unknown))
             case "transact":
-                await self.transact(command)
+                return await self.transact(command)
             case "await_pause":
                 await done(self.paused.wait())
             case "resume":
@@ -154,6 +191,17 @@ class Session:
                     return {"body": job.text, "attempts": job.attempts}
             case "ack":
                 await done(self.job.ack())
+            case "send":
+                await done(self.client.queue(command["queue"]).send(command["body"]))
+            case "work":
+                handlers = {command["queue"]: callback(self.settle if command.get("settle") else self.handle)}
+                await done(self.client.work(handlers, stop=self.stop, **pick(command, "visibility", "concurrency")))
+            case "next_job":
+                return await done(self.started_jobs.get())
+            case "finish_job":
+                self.job_endings.put_nowait(command)
+            case "stop_work":
+                self.stop.set()
             case "cancel":
                 await done(self.cancelable.wait())
                 self.cancelable.clear()
@@ -162,10 +210,32 @@ class Session:
                 raise ValueError(f"unknown command: {command}")
         return None
 
-    async def transact(self, command: Command) -> None:
+    async def settle(self, job: Any) -> None:  # noqa: ANN401
         async def body(t: Any) -> None:  # noqa: ANN401
-            for step in command["steps"]:
+            t.add(job.text, 1)
+            job.within(t).ack()
+
+        await done(self.client.transact(callback(body)))
+
+    async def handle(self, job: Any) -> None:  # noqa: ANN401
+        self.started_jobs.put_nowait({"body": job.text, "attempts": job.attempts})
+        ending = await done(self.job_endings.get())
+        if ending.get("fail"):
+            raise RuntimeError("the handler has failed")
+        if "steps" in ending:
+            await self.transact(ending)
+
+    async def transact(self, command: Command) -> object:
+        async def body(t: Any) -> object:  # noqa: ANN401
+            reads: list[object] = []
+            for step in map(decoded, command["steps"]):
                 match step["op"]:
+                    case "get":
+                        reads.append(shown(step, await done(t.get(step["key"]))))
+                    case "scan":
+                        reads.append(pairs(step, await done(t.scan(step["prefix"]))))
+                    case "delete":
+                        t.delete(step["key"])
                     case "put":
                         t.put(step["key"], step["value"], **pick(step, "if_version"))
                     case "add":
@@ -181,10 +251,11 @@ class Session:
                         await done(self.resumed.wait())
                     case _:
                         raise ValueError(f"unknown step: {step}")
+            return reads
 
-        work = body if IS_ASYNC else lambda t: run_blocking(body(t))
+        options = pick(command, "timeout", "idempotency_key")
         fence = self.lock if command.get("fenced") else None
-        await done(self.client.transact(work, fence=fence, **pick(command, "timeout")))
+        return await done(self.client.transact(callback(body), fence=fence, **options))
 
 
 sessions: defaultdict[str, Session] = defaultdict(Session)

@@ -49,10 +49,6 @@ def test_bytes_round_trip(client: KritaClient, prefix: str) -> None:
         assert str(value) == repr(every), "invalid UTF-8 is shown as bytes"
         with pytest.raises(UnicodeDecodeError):
             _ = value.text
-    key = b"\xff\x00" + prefix.encode()
-    client.put(key, b"binary key")
-    assert client.get(key) == "binary key"
-    assert client.delete(key)
 
 
 def test_values_behave_like_bytes() -> None:

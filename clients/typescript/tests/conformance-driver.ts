@@ -1,6 +1,7 @@
 // The conformance suite's driver. tests/tests/processes/conformance/driver.rs describes the commands.
 
 import { createInterface } from 'node:readline';
+import { PassThrough } from 'node:stream';
 
 import * as krita from 'kritaclient';
 
@@ -11,17 +12,24 @@ interface Command {
   op: string;
   key: string;
   value: string;
-  delta: number;
+  delta: number | string;
   ttl: number;
   prefix: string;
   queue: string;
   body: string;
   visibility: number;
-  steps: Command[];
+  concurrency: number;
+  where: string;
+  steps?: Command[];
   timeout?: number;
   token?: string;
+  token_file?: string;
+  idempotency_key?: string;
+  hex?: boolean;
+  settle?: boolean;
+  fail?: boolean;
   if_version?: number;
-  at_least?: number;
+  at_least?: number | string;
   after?: string;
   fenced?: boolean;
   cancelable?: boolean;
@@ -38,6 +46,7 @@ const CLASSES = [
   'NotAnInteger',
   'OutOfBounds',
   'OutcomeUnknown',
+  'QueueFull',
   'RequestError',
   'UnavailableError',
   'UniqueViolation',
@@ -47,6 +56,7 @@ const CANCELED = new Error('canceled');
 
 function describe(error: unknown): object {
   if (error === CANCELED) return { class: 'Canceled' };
+  if (error instanceof krita.AlreadyApplied) return { class: 'AlreadyApplied' };
   if (!(error instanceof krita.NotApplied || error instanceof krita.OutcomeUnknown)) {
     return { class: 'unexpected', message: String(error) };
   }
@@ -63,6 +73,29 @@ async function aborted(signal: AbortSignal): Promise<void> {
   if (!signal.aborted) await new Promise((resolve) => signal.addEventListener('abort', resolve));
 }
 
+function data(command: Command, name: 'key' | 'value' | 'prefix'): string | Uint8Array {
+  return command.hex ? Buffer.from(command[name], 'hex') : command[name];
+}
+
+function shown({ hex }: Command, bytes: Uint8Array | undefined): string | undefined {
+  return bytes && Buffer.from(bytes).toString(hex ? 'hex' : 'utf8');
+}
+
+function pairs(command: Command, entries: krita.Entry[]): unknown {
+  return entries.map((entry) => [shown(command, entry.keyBytes), shown(command, entry.bytes())]);
+}
+
+function bound({ at_least }: Command): krita.AddOptions {
+  return at_least === undefined ? {} : { atLeast: BigInt(at_least) };
+}
+
+/** Passes values between commands and handlers, in order. */
+function mailbox<T>() {
+  const stream = new PassThrough({ objectMode: true });
+  const values = stream[Symbol.asyncIterator]();
+  return { push: (value: T) => void stream.write(value), pop: async () => (await values.next()).value as T };
+}
+
 /** A client and its latest resources. */
 class Session {
   #db!: krita.Krita;
@@ -73,6 +106,9 @@ class Session {
   #cancel!: AbortController;
   readonly #paused = new AbortController();
   readonly #resumed = new AbortController();
+  readonly #stop = new AbortController();
+  readonly #startedJobs = mailbox<object>();
+  readonly #jobEndings = mailbox<Command>();
 
   async reply(command: Command): Promise<object> {
     const signal = command.cancelable ? (this.#cancel = new AbortController()).signal : undefined;
@@ -85,28 +121,37 @@ class Session {
   }
 
   async #execute(command: Command, signal?: AbortSignal): Promise<unknown> {
-    const { key, timeout } = command;
+    const { key, timeout, idempotency_key: idempotencyKey } = command;
+    const writing = { timeout, signal, ...(idempotencyKey !== undefined && { idempotencyKey }) };
     switch (command.op) {
       case 'connect':
-        this.#db = await new krita.Krita({ timeout, token: command.token }).connect();
+        this.#db = await new krita.Krita({ timeout, token: command.token, tokenFile: command.token_file }).connect();
         return null;
       case 'close':
         return this.#db.close();
       case 'get':
-        return (await this.#db.get(key, { timeout, signal }))?.text();
+        return shown(command, (await this.#db.get(data(command, 'key'), { timeout, signal }))?.bytes());
       case 'wait':
         return (await this.#db.wait(key, { timeout, signal }))?.text();
       case 'put':
-        await this.#db.put(key, command.value, { ifVersion: command.if_version, timeout, signal });
+        await this.#db.put(data(command, 'key'), data(command, 'value'), { ifVersion: command.if_version, ...writing });
         return null;
       case 'add':
-        await this.#db.add(key, command.delta, { atLeast: command.at_least, signal });
+        return String(await this.#db.add(key, BigInt(command.delta), { ...bound(command), ...writing }));
+      case 'delete':
+        await this.#db.delete(data(command, 'key'));
         return null;
+      case 'scan':
+        return pairs(command, await this.#db.scan(data(command, 'prefix')).toArray());
+      case 'query':
+        return (await this.#db.query(command.prefix, { where: command.where }).toArray()).map((entry) => entry.key);
+      case 'was_applied':
+        return this.#db.wasApplied(idempotencyKey ?? '');
       case 'resolve':
         return this.#db.resolve(this.#unknown);
       case 'transact': {
         const fence = command.fenced ? this.#lock : undefined;
-        return this.#db.transact((t) => this.#runSteps(t, command.steps), { fence, timeout, signal });
+        return this.#db.transact((t) => this.#runSteps(t, command.steps), { fence, ...writing });
       }
       case 'await_pause':
         return aborted(this.#paused.signal);
@@ -143,6 +188,20 @@ class Session {
         return null;
       case 'ack':
         return this.#job.ack();
+      case 'send':
+        await this.#db.queue(command.queue).send(command.body);
+        return null;
+      case 'work': {
+        const { queue, visibility, concurrency, settle } = command;
+        const handler = (job: krita.Job) => (settle ? this.#settle(job) : this.#handle(job));
+        return this.#db.work({ [queue]: handler }, { visibility, concurrency, signal: this.#stop.signal });
+      }
+      case 'next_job':
+        return this.#startedJobs.pop();
+      case 'finish_job':
+        return this.#jobEndings.push(command);
+      case 'stop_work':
+        return this.#stop.abort();
       case 'cancel':
         return this.#cancel.abort(CANCELED);
       default:
@@ -150,17 +209,41 @@ class Session {
     }
   }
 
-  async #runSteps(t: krita.Transaction, steps: Command[]): Promise<void> {
+  async #settle(job: krita.Job): Promise<void> {
+    await this.#db.transact((t) => {
+      t.add(job.text(), 1);
+      job.within(t).ack();
+    });
+  }
+
+  async #handle(job: krita.Job): Promise<void> {
+    this.#startedJobs.push({ body: job.text(), attempts: job.attempts });
+    const { fail, steps } = await this.#jobEndings.pop();
+    if (fail) throw new Error('the handler has failed');
+    if (steps) await this.#db.transact((t) => this.#runSteps(t, steps));
+  }
+
+  async #runSteps(t: krita.Transaction, steps: Command[] = []): Promise<unknown[]> {
+    const reads = [];
     for (const step of steps) {
       switch (step.op) {
+        case 'get':
+          reads.push(shown(step, (await t.get(data(step, 'key')))?.bytes()));
+          break;
+        case 'scan':
+          reads.push(pairs(step, await t.scan(data(step, 'prefix'))));
+          break;
+        case 'delete':
+          t.delete(data(step, 'key'));
+          break;
         case 'put':
-          t.put(step.key, step.value, { ifVersion: step.if_version });
+          t.put(data(step, 'key'), data(step, 'value'), { ifVersion: step.if_version });
           break;
         case 'add':
-          t.add(step.key, step.delta, { atLeast: step.at_least });
+          t.add(step.key, BigInt(step.delta), bound(step));
           break;
         case 'increment':
-          t.put(step.key, String(((await t.get(step.key))?.number() ?? 0) + step.delta));
+          t.put(step.key, String(((await t.get(step.key))?.number() ?? 0) + Number(step.delta)));
           break;
         case 'send':
           this.#db.queue(step.queue).within(t).send(step.body);
@@ -176,6 +259,7 @@ class Session {
           throw new TypeError(`unknown step: ${step.op}`);
       }
     }
+    return reads;
   }
 }
 

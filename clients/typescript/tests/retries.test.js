@@ -24,19 +24,16 @@ import {
 const node = await startNode();
 const db = node.client();
 
-test('a write whose responses are lost is applied once', async () => {
+test('a batch or a delete whose responses are lost is applied once', async () => {
   let writes = 0;
   const flaky = intercepted(node, (_, init, send) => (isWrite(init) && ++writes % 3 ? loseResponse(send) : send()));
-  assert.equal(await flaky.add('once', 1), 1n);
-  await flaky.transact((t) => (t.add('once'), t.add('other')));
   const results = await flaky.batch(['once', 'other'].map((key) => ({ op: 'add', key, delta: 1 })));
   assert.deepEqual(
     results.map(({ sum }) => sum),
-    [3n, 2n],
+    [1n, 1n],
   );
-  assert.equal(await flaky.put('fresh', '', { ifVersion: 0 }), (await db.get('fresh')).version);
-  assert.equal(await flaky.delete('fresh'), true);
-  assert.equal(writes, 15);
+  assert.equal(await flaky.delete('once'), true);
+  assert.equal(writes, 6);
 });
 
 test('a shared batch that is repeated does not overwrite later writes', async () => {

@@ -1,34 +1,48 @@
-//! The conformance suite: the same [`scenarios`] run against the Rust, Python, asyncio and TypeScript clients.
+//! The conformance suite: the same scenarios run against all clients, or those in `KRITA_CLIENTS`.
 //!
 //! Each client has a [`driver`] that executes commands. Every pair of a scenario and a client runs in its own thread,
-//! with its own keys and its own client object. All pairs share one cluster and pass through its [`Phase`]s together,
+//! with its own keys and its own client object. The pairs of a cluster pass through its [`Phase`]s together,
 //! so the suite waits for each fault only once. A failure names its thread, as in `typescript/resumed_watch`.
 
 #![allow(clippy::disallowed_methods, reason = "this test drives real processes")]
 
+mod data;
 mod driver;
+mod losses;
+mod payments;
 mod rust_driver;
 mod scenarios;
+mod workers;
 
-use std::process::Command;
+use std::path::PathBuf;
 use std::sync::mpsc::{self, Receiver, Sender};
-use std::thread;
 use std::time::Duration;
+use std::{fs, thread};
 
-use krita_tests::npm::typescript_program;
-use krita_tests::process::Cluster;
-use krita_tests::python::with_package;
-use krita_tests::source::root;
+use krita_tests::clients;
+use krita_tests::process::{Cluster, TestDirectory};
+use krita_tests::proxy::{Messages, Proxy};
+use krita_tests::rest::Rest;
 use kritaclient::blocking::Client;
+use kritaclient::{TokenPermissions, v1};
 use serde_json::{Value, json};
 
-use self::driver::{Driver, Pending, REPLY_MAX};
-use crate::python::with_cluster;
+use self::driver::{Driver, Pending, Program, REPLY_MAX};
+
+/// A scenario starts with a connected client and a healthy cluster.
+type Scenario = fn(&Session<'_>);
+type Scenarios = &'static [(&'static str, Scenario)];
+
+/// A TTL or visibility timeout that outlasts the test. A lock or job with it is free only if it was released.
+const HOUR: u64 = 3_600;
+
+/// Enough time for a waiting call to reach the server.
+const MOMENT: Duration = Duration::from_millis(300);
 
 /// The clients' default timeout. It exceeds [`REPLY_MAX`], so a call that ignores its own time limit fails the test.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The states of the cluster, in their order. A phase begins when every scenario waits for a later one or has ended.
+/// The states of a cluster. A phase begins when every scenario waits for a later one or has ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Phase {
     /// All nodes still run, and the scenarios without faults have ended.
@@ -39,6 +53,12 @@ enum Phase {
     Outage,
     /// Both nodes were started again, but may not be ready yet.
     Recovery,
+    /// A loss comes next, and the scenarios without faults have ended.
+    Calm,
+    /// The proxy discards these messages.
+    Losing(Messages),
+    /// The proxy has closed the affected connections, and forwards again.
+    Healed,
 }
 
 /// One scenario's use of one client.
@@ -48,6 +68,9 @@ struct Session<'a> {
     driver: &'a Driver,
     /// Another client, which interferes with the tested one and checks the stored data.
     other: &'a Client,
+    /// Reaches node 1 without passing the proxy.
+    rest: Rest,
+    token_file: PathBuf,
     ready: Sender<()>,
     phases: Receiver<Phase>,
 }
@@ -61,6 +84,39 @@ impl Session<'_> {
     fn stored(&self, key: &str) -> Option<String> {
         let entry = self.other.get(key.to_owned()).unwrap();
         entry.map(|entry| String::from_utf8_lossy(&entry.value).into_owned())
+    }
+
+    fn counts(&self, queue: &str) -> v1::QueueCounts {
+        self.other.queue(queue).info().unwrap().counts.unwrap()
+    }
+
+    /// Replaces the session's client.
+    fn connect(&self) {
+        self.call(json!({"op": "connect", "timeout": CLIENT_TIMEOUT.as_secs()}));
+    }
+
+    fn token_name(&self) -> String {
+        self.name.replace(['/', '_'], "-")
+    }
+
+    /// Replaces the session's client by one that may use only the session's keys. Returns its secret.
+    fn connect_with_token_file(&self) -> String {
+        let (read, write) = (vec![self.key("").into()], vec![self.key("").into()]);
+        let permissions = TokenPermissions { read, write, ..TokenPermissions::default() };
+        let secret = self.other.create_token(&self.token_name(), permissions).unwrap();
+        fs::write(&self.token_file, format!("{secret}\n")).unwrap();
+        self.call(
+            json!({"op": "connect", "timeout": CLIENT_TIMEOUT.as_secs(), "token_file": self.token_file}),
+        );
+        secret
+    }
+
+    /// Writes a new secret to the token's file. The old one stays valid for `keep`.
+    fn rotate_token(&self, keep: Duration) {
+        let path = format!("/v1/tokens/{}/rotate", self.token_name());
+        let body = json!({"keep_ms": keep.as_millis() as u64}).to_string();
+        let rotated = self.rest.call("POST", &path, &[("Content-Type", "application/json")], body.as_bytes());
+        fs::write(&self.token_file, rotated.expect(200).json()["secret"].as_str().unwrap()).unwrap();
     }
 
     fn start(&self, mut command: Value) -> Pending {
@@ -94,46 +150,56 @@ impl Session<'_> {
     }
 }
 
+/// It is one test, so that each driver is built once.
 #[test]
 fn all_clients_behave_alike() {
-    let (python, typescript) =
-        (with_package(), typescript_program("clients/typescript/tests/conformance-driver.ts"));
-    let mut cluster = Cluster::start_automatic(3);
+    let output = TestDirectory::new("drivers");
+    let mut programs: Vec<_> =
+        clients::NAMES.into_iter().filter_map(|name| Program::build(name, output.path())).collect();
+    let mut failed = run(&mut programs, Cluster::start_automatic(3), None, scenarios::ALL, scenarios::PHASES);
+    let (cluster, proxy) = Cluster::start_proxied(1);
+    let on_one_node = [data::ALL, workers::ALL, losses::ALL].concat();
+    failed.extend(run(&mut programs, cluster, Some(&proxy), &on_one_node, losses::PHASES));
+    assert!(failed.is_empty(), "failed scenarios: {failed:?}");
+}
+
+/// Runs each scenario with each client, and returns the names of the pairs that have failed.
+fn run(
+    programs: &mut [Program],
+    mut cluster: Cluster,
+    proxy: Option<&Proxy>,
+    scenarios: &[(&str, Scenario)],
+    phases: &[Phase],
+) -> Vec<String> {
     let other = Client::connect(cluster.client_options().timeout(REPLY_MAX)).unwrap();
-
-    let mut drivers = vec![Driver::in_process(&cluster)];
-    if let Some(python) = python {
-        for name in ["python", "asyncio"] {
-            let mut command = Command::new(&python);
-            command.arg(root().join("clients/python/tests/conformance_driver.py")).arg(name);
-            drivers.push(Driver::spawn(name, with_cluster(&mut command, &cluster)));
-        }
-    }
-    if let Some(mut command) = typescript {
-        drivers.push(Driver::spawn("typescript", with_cluster(&mut command, &cluster)));
-    }
-
+    let port = proxy.map_or(cluster.port(1), |proxy| proxy.port(1));
+    let drivers: Vec<Driver> = programs.iter_mut().map(|program| program.start(&cluster, port)).collect();
     let failed: Vec<String> = thread::scope(|scope| {
         let mut runs = Vec::new();
         for driver in &drivers {
-            for &(scenario, run) in scenarios::ALL {
+            for &(scenario, run) in scenarios {
                 let name = format!("{}/{scenario}", driver.name);
                 let ((ready, is_ready), (begin, phases)) = (mpsc::channel(), mpsc::channel());
-                let session = Session { name: name.clone(), driver, other: &other, ready, phases };
+                let (rest, token_file) =
+                    (Rest::of(&cluster, 1), cluster.profile().join(name.replace('/', "-")));
+                let session =
+                    Session { name: name.clone(), driver, other: &other, rest, token_file, ready, phases };
                 let thread = thread::Builder::new().name(name.clone()).spawn_scoped(scope, move || {
-                    session.call(json!({"op": "connect", "timeout": CLIENT_TIMEOUT.as_secs()}));
+                    session.connect();
                     run(&session);
                 });
                 runs.push((name, thread.unwrap(), is_ready, begin));
             }
         }
-        for phase in [Phase::BeforeFailover, Phase::Failover, Phase::Outage, Phase::Recovery] {
+        for &phase in phases {
             // The channels of a scenario that has ended or failed are closed.
             for (_, _, is_ready, _) in &runs {
                 let _ = is_ready.recv();
             }
             match phase {
-                Phase::BeforeFailover => {}
+                Phase::BeforeFailover | Phase::Calm => {}
+                Phase::Losing(messages) => proxy.expect("a loss needs a proxy").lose(messages),
+                Phase::Healed => proxy.expect("a loss needs a proxy").heal(),
                 Phase::Failover => cluster.kill(1),
                 Phase::Outage => cluster.kill(2),
                 Phase::Recovery => (1..=2).for_each(|node| cluster.start_node(node)),
@@ -144,5 +210,8 @@ fn all_clients_behave_alike() {
         }
         runs.into_iter().filter_map(|(name, thread, ..)| thread.join().is_err().then_some(name)).collect()
     });
-    assert!(failed.is_empty(), "failed scenarios: {failed:?}");
+    if !failed.is_empty() {
+        cluster.print_logs();
+    }
+    failed
 }

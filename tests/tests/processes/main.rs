@@ -29,6 +29,7 @@ mod foreign_directories;
 mod formats;
 mod front_page;
 mod frozen;
+mod go_and_java;
 mod gossip;
 mod growth;
 mod grpc;

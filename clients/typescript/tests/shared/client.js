@@ -81,16 +81,12 @@ test('conditions', async () => {
   assert.deepEqual([await db.delete('seat'), await db.delete('seat'), await db.get('seat')], [true, false, undefined]);
 });
 
-test('counters use all 64 bits', async () => {
-  assert.equal(await db.add('count', 2n ** 63n - 2n), 2n ** 63n - 2n);
-  assert.equal(await db.add('count'), 2n ** 63n - 1n);
-  await rejection(db.add('count'), krita.IntegerOverflow);
-  assert.equal((await rejection(db.add('count', -1, { atLeast: 2n ** 63n - 1n }), krita.OutOfBounds)).key, 'count');
+test('a value of 64 bits is a bigint, and text cannot be patched', async () => {
+  await db.add('count', 2n ** 63n - 1n);
   const entry = await db.get('count');
   assert.equal(entry.bigint(), 2n ** 63n - 1n);
   assert.throws(() => entry.number(), RangeError);
   await db.put('word', 'x');
-  await rejection(db.add('word'), krita.NotAnInteger);
   await rejection(db.patch('word', { a: 1 }), krita.NotJson);
 });
 

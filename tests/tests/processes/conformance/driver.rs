@@ -6,30 +6,44 @@
 //!
 //! | `op` | Arguments | Result |
 //! |---|---|---|
-//! | `connect` | `timeout`, `token?` | |
+//! | `connect` | `timeout`, `token?`, `token_file?` | |
 //! | `close` | | |
 //! | `get`, `wait` | `key`, `timeout?` | The value or null. `wait` waits for the key to exist. |
-//! | `put` | `key`, `value`, `if_version?`, `timeout?` | |
-//! | `add` | `key`, `delta`, `at_least?` | |
+//! | `put` | `key`, `value`, `if_version?`, `timeout?`, `idempotency_key?` | |
+//! | `delete` | `key` | |
+//! | `add` | `key`, `delta`, `at_least?`, `timeout?`, `idempotency_key?` | The sum, as a string |
+//! | `scan` | `prefix` | Pairs of a key and a value |
+//! | `query` | `prefix`, `where` | The matching keys |
+//! | `was_applied` | `idempotency_key` | Whether work with this key has committed |
 //! | `resolve` | | Whether the write with the unknown outcome was applied |
-//! | `transact` | `steps`, `fenced?`, `timeout?` | |
+//! | `transact` | `steps`, `fenced?`, `timeout?`, `idempotency_key?` | The results of its gets and scans |
 //! | `await_pause`, `resume` | | |
 //! | `lock` | `key`, `ttl`, `timeout?` | The fencing number, or null if the lock is taken |
 //! | `held`, `release` | | Whether the lock is, or was still, held |
 //! | `await_loss` | | |
 //! | `watch` | `prefix`, `after?` | |
 //! | `next_change` | | `kind`, `key`, `value` and `cursor`, or null at the end |
+//! | `send` | `queue`, `body` | |
 //! | `receive` | `queue`, `visibility` | `body` and `attempts`, or null at the end |
 //! | `ack` | `queue` | |
+//! | `work` | `queue`, `visibility`, `concurrency`, `settle?` | Replies when the worker has ended |
+//! | `next_job` | | `body` and `attempts` of the next job that a handler has started |
+//! | `finish_job` | `fail?`, `steps?` | Lets one handler return, fail, or end with a transaction |
+//! | `stop_work` | | Begins a graceful stop |
 //! | `cancel` | | Cancels the running command that has `cancelable`, which then fails with the class `Canceled` |
 //!
-//! The steps of a transaction are `put`, `add`, `ack`, `send` (`queue`, `body`), `increment` (`key`, `delta`: a read
-//! and a put) and `pause`, which completes `await_pause` and waits for `resume`.
+//! The steps of a transaction are `get`, `scan`, `put`, `delete`, `add`, `ack`, `send`, `increment` (`key`, `delta`: a
+//! read and a put) and `pause`, which completes `await_pause` and waits for `resume`.
+//!
+//! With `settle`, a handler does not wait: in one transaction, it acknowledges its job and adds 1 to the key in the
+//! body. With `hex`, the keys and values of a command or step, and of its result, are hexadecimal. `delta` and
+//! `at_least` may be strings.
 //!
 //! An error has a `class`, named as in Python, and `key`, `index` and `current_version` if its class has them.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader, Write as _};
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{self, Receiver, Sender};
@@ -37,14 +51,55 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
 
+use krita_tests::clients::{go_program, is_selected, java_program};
+use krita_tests::npm::typescript_program;
 use krita_tests::process::{Cluster, end};
+use krita_tests::python::with_package;
+use krita_tests::source::root;
 use serde_json::{Value, json};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
 use super::rust_driver;
+use crate::python::with_cluster;
 
 /// How long a command may take on a busy machine.
 pub(super) const REPLY_MAX: Duration = Duration::from_secs(45);
+
+pub(super) fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// A driver that is built.
+pub(super) struct Program {
+    name: &'static str,
+    /// The Rust driver has none.
+    command: Option<Command>,
+}
+
+impl Program {
+    /// Builds a client's driver in `output`. Returns `None` if the client is not selected, or its tools are missing.
+    pub(super) fn build(name: &'static str, output: &Path) -> Option<Self> {
+        let command = match name {
+            _ if !is_selected(name) => return None,
+            "rust" => return Some(Self { name, command: None }),
+            "typescript" => typescript_program("clients/typescript/tests/conformance-driver.ts")?,
+            "go" => go_program("./internal/conformance", output)?,
+            "java" => java_program("tools", "ConformanceDriver", output)?,
+            _ => {
+                let mut command = Command::new(with_package()?);
+                command.arg(root().join("clients/python/tests/conformance_driver.py")).arg(name);
+                command
+            }
+        };
+        Some(Self { name, command: Some(command) })
+    }
+
+    /// Starts a driver whose clients are configured with only this port.
+    pub(super) fn start(&mut self, cluster: &Cluster, port: u16) -> Driver {
+        let Some(command) = &mut self.command else { return Driver::in_process(cluster, port) };
+        Driver::spawn(self.name, with_cluster(command, cluster).env("KRITA_PORT", port.to_string()))
+    }
+}
 
 /// The driver of one client. Dropping it ends the driver.
 pub(super) struct Driver {
@@ -67,10 +122,10 @@ pub(super) struct Pending {
 
 impl Driver {
     /// Starts the driver of the Rust client in a thread.
-    pub(super) fn in_process(cluster: &Cluster) -> Self {
+    fn in_process(cluster: &Cluster, port: u16) -> Self {
         let (commands, received) = unbounded_channel();
         let driver = Self::new("rust", commands, None);
-        let options = kritaclient::Options::new(cluster.cluster_name(), [cluster.address(1)]);
+        let options = kritaclient::Options::new(cluster.cluster_name(), [format!("127.0.0.1:{port}")]);
         let options = options.token(cluster.token()).certificates(cluster.certificates()).unwrap();
         let replies = driver.replies.clone();
         thread::spawn(move || rust_driver::serve(&options, received, &replies));
@@ -78,7 +133,7 @@ impl Driver {
     }
 
     /// Starts a driver that uses its stdin and stdout.
-    pub(super) fn spawn(name: &'static str, command: &mut Command) -> Self {
+    fn spawn(name: &'static str, command: &mut Command) -> Self {
         let mut process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let (mut stdin, stdout) = (process.stdin.take().unwrap(), process.stdout.take().unwrap());
         let (commands, mut received) = unbounded_channel();

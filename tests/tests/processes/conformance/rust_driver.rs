@@ -1,20 +1,24 @@
 //! The driver of the async Rust client. [`super::driver`] describes its commands.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use std::time::Duration;
 
 use kritaclient::{
-    Add, Client, Condition, Error, ErrorCode, Fence, Lock, LockOptions, Options, ReceiveOptions, Result,
-    Transaction, Watch, WatchOptions,
+    Add, Client, Condition, Error, ErrorCode, Fence, Job, Lock, LockOptions, Once, Options, Query, Queue,
+    ReceiveOptions, Result, ScanOptions, Shutdown, Transaction, Watch, WatchOptions, WorkOptions,
+    parse_filter,
 };
 use serde_json::{Value, json};
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::sync::{Notify, watch};
 use tokio::task::{LocalSet, spawn_local};
 
-use super::driver::Replies;
+use super::driver::{Replies, hex};
+
+/// In Rust, a repeated idempotency key is a result. In the other clients, it is an error of this class.
+const ALREADY_APPLIED: &str = "AlreadyApplied";
 
 /// Runs commands until their channel is closed.
 pub(super) fn serve(options: &Options, mut commands: UnboundedReceiver<Value>, replies: &Replies) {
@@ -39,6 +43,33 @@ struct Session {
     paused: Notify,
     is_resumed: watch::Sender<bool>,
     canceled: Notify,
+    started_jobs: Mailbox,
+    job_endings: Mailbox,
+    shutdown: Shutdown,
+}
+
+/// Passes values between commands and handlers, in order.
+#[derive(Default)]
+struct Mailbox {
+    values: RefCell<VecDeque<Value>>,
+    pushed: Notify,
+}
+
+impl Mailbox {
+    fn push(&self, value: Value) {
+        self.values.borrow_mut().push_back(value);
+        self.pushed.notify_one();
+    }
+
+    async fn pop(&self) -> Value {
+        loop {
+            let first = self.values.borrow_mut().pop_front();
+            match first {
+                Some(value) => return value,
+                None => self.pushed.notified().await,
+            }
+        }
+    }
 }
 
 impl Session {
@@ -54,6 +85,7 @@ impl Session {
             self.unknown.replace(Some(error.clone()));
         }
         match outcome {
+            Ok(result) if result == ALREADY_APPLIED => json!({"id": id, "error": {"class": result}}),
             Ok(result) => json!({"id": id, "result": result}),
             Err(error) => json!({"id": id, "error": describe(&error)}),
         }
@@ -66,35 +98,53 @@ impl Session {
             if let Some(token) = command["token"].as_str() {
                 options = options.token(token);
             }
+            if let Some(file) = command["token_file"].as_str() {
+                options = options.token_file(file)?;
+            }
             let client = Client::connect(options).await?;
             self.client.replace(Some(client));
             return Ok(Value::Null);
         }
         let client = self.client.borrow().clone().expect("the session is connected");
         let limited = timeout.map_or_else(|| client.clone(), |timeout| client.with_timeout(timeout));
-        let key = text(command, "key");
+        let (key, once) = (data(command, "key"), text(command, "idempotency_key"));
         match op.as_str() {
+            "was_applied" => return Ok(json!(client.was_applied(once.as_str()).await?)),
+            _ if !once.is_empty() => {
+                let work = if op == "transact" { command.clone() } else { json!({"steps": [command]}) };
+                let done = limited
+                    .transact_once(once.as_str(), async |t| self.run_steps(&client, t, &work).await)
+                    .await?;
+                return Ok(if let Once::Applied(reads) = done { reads } else { json!(ALREADY_APPLIED) });
+            }
             "close" => client.close(),
-            "get" => return Ok(json!(limited.get(key).await?.map(|entry| lossy(&entry.value)))),
+            "get" => return Ok(json!(limited.get(key).await?.map(|entry| shown(command, &entry.value)))),
             "wait" => {
                 let record = client.wait(key, 0, timeout.unwrap_or(Duration::MAX)).await?;
                 return Ok(json!(record.map(|record| lossy(&record.value))));
             }
             "put" => {
-                limited.put_with(key, text(command, "value"), condition(command).into()).await?;
+                limited.put_with(key, data(command, "value"), condition(command).into()).await?;
+            }
+            "delete" => {
+                client.delete(key).await?;
             }
             "add" => {
-                client.add_with(add(command)).await?;
+                return Ok(json!(limited.add_with(add(command)).await?.value.map(|sum| sum.to_string())));
             }
+            "scan" => return scan(&client, command).await,
+            "query" => return query(&client, command).await,
             "resolve" => {
                 let error = self.unknown.take().expect("an outcome is unknown");
                 return Ok(json!(client.resolve(&error).await?.is_some()));
             }
             "transact" if command["fenced"] == true => {
                 let fence = self.fence();
-                limited.transact_fenced(&fence, async |t| self.run_steps(&client, t, command).await).await?;
+                return limited
+                    .transact_fenced(&fence, async |t| self.run_steps(&client, t, command).await)
+                    .await;
             }
-            "transact" => limited.transact(async |t| self.run_steps(&client, t, command).await).await?,
+            "transact" => return limited.transact(async |t| self.run_steps(&client, t, command).await).await,
             "await_pause" => self.paused.notified().await,
             "resume" => {
                 self.is_resumed.send_replace(true);
@@ -134,22 +184,70 @@ impl Session {
                 let receipt = self.receipt.borrow().clone();
                 client.queue(text(command, "queue")).ack(&receipt).await?;
             }
+            "send" => drop(client.queue(text(command, "queue")).send(text(command, "body")).await?),
+            "work" => Box::pin(self.work(&client, command)).await?,
+            "next_job" => return Ok(self.started_jobs.pop().await),
+            "finish_job" => self.job_endings.push(command.clone()),
+            "stop_work" => self.shutdown.begin(),
             "cancel" => self.canceled.notify_one(),
             _ => panic!("unknown command: {command}"),
         }
         Ok(Value::Null)
     }
 
-    async fn run_steps(&self, client: &Client, t: &mut Transaction, command: &Value) -> Result<()> {
+    async fn work(&self, client: &Client, command: &Value) -> Result<()> {
+        let options = WorkOptions::default()
+            .visibility(seconds(command, "visibility").unwrap())
+            .concurrency(command["concurrency"].as_u64().unwrap() as usize)
+            .shutdown(&self.shutdown);
+        let (name, settles) = (text(command, "queue"), command["settle"] == true);
+        client
+            .work(&[name.as_str()], options, |queue, job| Box::pin(self.handle(client, settles, queue, job)))
+            .await
+    }
+
+    async fn handle(&self, client: &Client, settles: bool, queue: Queue, job: Job) -> Result<()> {
+        if settles {
+            let settle = async |t: &mut Transaction| {
+                t.add_with(Add::new(job.body.clone(), 1));
+                queue.within(t).ack(&job.receipt);
+                Ok(())
+            };
+            return client.transact(settle).await;
+        }
+        self.started_jobs.push(json!({"body": lossy(&job.body), "attempts": job.attempts}));
+        let ending = self.job_endings.pop().await;
+        if ending["fail"] == true {
+            return Err(Error::new(ErrorCode::Internal, "the handler has failed"));
+        }
+        if ending["steps"].is_array() {
+            client.transact(async |t| self.run_steps(client, t, &ending).await).await?;
+        }
+        Ok(())
+    }
+
+    async fn run_steps(&self, client: &Client, t: &mut Transaction, command: &Value) -> Result<Value> {
+        let mut reads: Vec<Value> = Vec::new();
         for step in command["steps"].as_array().unwrap() {
-            let key = text(step, "key");
+            let key = data(step, "key");
             match text(step, "op").as_str() {
-                "put" => t.put_if(key, text(step, "value"), condition(step)),
+                "put" => t.put_if(key, data(step, "value"), condition(step)),
+                "delete" => t.delete(key),
+                "get" => reads.push(json!(t.get(key).await?.map(|value| shown(step, &value)))),
+                "scan" => {
+                    let items = t.scan(ScanOptions::prefix(data(step, "prefix"))).await?;
+                    reads.push(
+                        items
+                            .iter()
+                            .map(|(key, value)| json!([shown(step, key), shown(step, value)]))
+                            .collect(),
+                    );
+                }
                 "add" => t.add_with(add(step)),
                 "increment" => {
                     let before: i64 =
                         t.get(key.clone()).await?.map_or(0, |value| lossy(&value).parse().unwrap());
-                    t.put(key, (before + step["delta"].as_i64().unwrap()).to_string());
+                    t.put(key, (before + integer(step, "delta").unwrap()).to_string());
                 }
                 "send" => drop(client.queue(text(step, "queue")).within(t).send(text(step, "body"))),
                 "ack" => client.queue(text(step, "queue")).within(t).ack(&self.receipt.borrow()),
@@ -161,7 +259,7 @@ impl Session {
                 _ => panic!("unknown step: {step}"),
             }
         }
-        Ok(())
+        Ok(Value::Array(reads))
     }
 
     async fn next_change(&self, client: &Client) -> Result<Value> {
@@ -185,6 +283,23 @@ impl Session {
     }
 }
 
+async fn scan(client: &Client, command: &Value) -> Result<Value> {
+    let (mut scan, mut items) = (client.scan(ScanOptions::prefix(data(command, "prefix"))), Vec::new());
+    while let Some(item) = scan.next().await.transpose()? {
+        items.push([shown(command, &item.key), shown(command, &item.value)]);
+    }
+    Ok(json!(items))
+}
+
+async fn query(client: &Client, command: &Value) -> Result<Value> {
+    let query = Query::prefix(text(command, "prefix")).filter(parse_filter(&text(command, "where"))?);
+    let (mut results, mut keys) = (client.query(query), Vec::new());
+    while let Some(item) = results.next().await.transpose()? {
+        keys.push(lossy(&item.key));
+    }
+    Ok(json!(keys))
+}
+
 fn describe(error: &Error) -> Value {
     let mut described = match error {
         Error::InvalidRequest(_) => json!({"class": "RequestError"}),
@@ -192,6 +307,7 @@ fn describe(error: &Error) -> Value {
         Error::Unavailable(_) => json!({"class": "UnavailableError"}),
         Error::UnknownOutcome(_) => json!({"class": "OutcomeUnknown"}),
         Error::LockLost { .. } => json!({"class": "LockLost"}),
+        Error::QueueFull(_) => json!({"class": "QueueFull"}),
         Error::JobLost { .. } => json!({"class": "JobLost"}),
         Error::UniqueViolation { index, .. } => json!({"class": "UniqueViolation", "index": index}),
         Error::ConditionFailed { current_version, .. } => {
@@ -215,8 +331,8 @@ fn describe(error: &Error) -> Value {
 }
 
 fn add(command: &Value) -> Add {
-    let add = Add::new(text(command, "key"), command["delta"].as_i64().unwrap());
-    match command["at_least"].as_i64() {
+    let add = Add::new(text(command, "key"), integer(command, "delta").unwrap());
+    match integer(command, "at_least") {
         Some(bound) => add.at_least(bound),
         None => add,
     }
@@ -228,6 +344,22 @@ fn condition(command: &Value) -> Condition {
 
 fn text(command: &Value, name: &str) -> String {
     command[name].as_str().unwrap_or_default().to_owned()
+}
+
+fn integer(command: &Value, name: &str) -> Option<i64> {
+    command[name].as_i64().or_else(|| text(command, name).parse().ok())
+}
+
+fn data(command: &Value, name: &str) -> Vec<u8> {
+    let text = text(command, name);
+    if command["hex"] != true {
+        return text.into_bytes();
+    }
+    (0..text.len()).step_by(2).map(|at| u8::from_str_radix(&text[at..at + 2], 16).unwrap()).collect()
+}
+
+fn shown(command: &Value, bytes: &[u8]) -> String {
+    if command["hex"] == true { hex(bytes) } else { lossy(bytes) }
 }
 
 fn seconds(command: &Value, name: &str) -> Option<Duration> {

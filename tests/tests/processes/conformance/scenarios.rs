@@ -1,4 +1,4 @@
-//! What every client must do. Each scenario starts with a connected client and a healthy cluster.
+//! Scenarios for failover, outages, closing, cancellation and error classes. They run on three nodes.
 
 use std::time::Duration;
 
@@ -8,11 +8,11 @@ use kritaclient::{IndexDefinition, Job, LockOptions, ReceiveOptions, parse_path}
 use serde_json::{Value, json};
 
 use super::driver::REPLY_MAX;
-use super::{Phase, Session};
+use super::{HOUR, MOMENT, Phase, Scenarios, Session, workers};
 
-type Scenario = fn(&Session<'_>);
+pub(super) const PHASES: &[Phase] = &[Phase::BeforeFailover, Phase::Failover, Phase::Outage, Phase::Recovery];
 
-pub(super) const ALL: &[(&str, Scenario)] = &[
+pub(super) const ALL: Scenarios = &[
     ("failover_inside_a_transaction", failover_inside_a_transaction),
     ("failover_during_commits", failover_during_commits),
     ("close", close),
@@ -25,13 +25,8 @@ pub(super) const ALL: &[(&str, Scenario)] = &[
     ("error_classes", error_classes),
     ("unique_violation", unique_violation),
     ("lost_job", lost_job),
+    ("ack_after_an_outage", workers::ack_after_an_outage),
 ];
-
-/// A TTL or visibility timeout that outlasts the test. A lock or job with it is free only if it was released.
-const HOUR: u64 = 3_600;
-
-/// Enough time for a waiting call to reach the server.
-const MOMENT: Duration = Duration::from_millis(300);
 
 /// The node dies between a transaction's read and its commit, and another client changes the key that was read.
 fn failover_inside_a_transaction(s: &Session<'_>) {
@@ -48,7 +43,7 @@ fn failover_inside_a_transaction(s: &Session<'_>) {
     s.call(json!({"op": "resume"}));
     transaction.result();
     assert_eq!(s.stored(&balance).as_deref(), Some("101"));
-    assert_eq!(s.other.queue(queue).info().unwrap().counts.unwrap().depth(), 1);
+    assert_eq!(s.counts(&queue).depth(), 1);
 }
 
 /// Every transaction succeeds and is applied once. Adds without reads would reveal a commit that is applied twice.

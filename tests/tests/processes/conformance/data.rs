@@ -1,0 +1,210 @@
+//! Scenarios for values, transactions, idempotency keys and tokens. They need no fault.
+
+use std::collections::BTreeMap;
+use std::num::NonZeroU32;
+use std::time::Duration;
+
+use krita_runtime::sim::Random;
+use krita_tests::process::wait_until;
+use krita_tests::seeds;
+use serde_json::{Value, json};
+
+use super::driver::{REPLY_MAX, hex};
+use super::{HOUR, Scenarios, Session};
+
+pub(super) const ALL: Scenarios = &[
+    ("integer_limits", integer_limits),
+    ("binary_keys", binary_keys),
+    ("pages", pages),
+    ("random_transactions", random_transactions),
+    ("idempotency_keys", idempotency_keys),
+    ("racing_idempotency_keys", racing_idempotency_keys),
+    ("overload", overload),
+    ("token_rotation", token_rotation),
+];
+
+/// No delta, bound or sum passes through a floating-point number.
+fn integer_limits(s: &Session<'_>) {
+    let add = |key: &str, delta: i64| json!({"op": "add", "key": key, "delta": delta.to_string()});
+    for (limit, step) in [(i64::MAX, 1), (i64::MIN, -1)] {
+        let key = s.key(&limit.to_string());
+        assert_eq!(s.call(add(&key, limit - step)), (limit - step).to_string());
+        let read = s.call(json!({"op": "transact", "steps": [add(&key, step), {"op": "get", "key": key}]}));
+        assert_eq!(read, json!([limit.to_string()]));
+        for command in [add(&key, step), json!({"op": "transact", "steps": [add(&key, step)]})] {
+            assert_eq!(s.start(command).fails(&["IntegerOverflow"])["key"], key);
+        }
+        assert_eq!(s.stored(&key), Some(limit.to_string()));
+    }
+    let mut bounded = add(&s.key(&i64::MAX.to_string()), -1);
+    bounded["at_least"] = json!((i64::MAX - 1).to_string());
+    assert_eq!(s.call(bounded.clone()), bounded["at_least"]);
+    s.start(bounded).fails(&["OutOfBounds"]);
+}
+
+/// Keys survive URLs and JSON, and sort as unsigned bytes, unlike UTF-16.
+fn binary_keys(s: &Session<'_>) {
+    let key = |name: &[u8]| [s.key("").as_bytes(), name].concat();
+    let scan = |name: &[u8]| json!({"op": "scan", "hex": true, "prefix": hex(&key(name))});
+    let names: [&[u8]; 10] = [
+        b"",
+        b"\0",
+        b"%2F +?#&\"\\",
+        b"..",
+        b"/./",
+        b"\x80",
+        b"\xef\xbf\xbd",
+        b"\xf0\x9f\x92\xb0",
+        b"\xff",
+        b"\xff\xff",
+    ];
+    let (mut items, mut steps) = (Vec::new(), Vec::new());
+    for name in names {
+        let command = |op: &str| json!({"op": op, "hex": true, "key": hex(&key(name)), "value": hex(name)});
+        s.call(command("put"));
+        assert_eq!(s.other.get(key(name)).unwrap().expect("the key is stored").value, name);
+        assert_eq!(s.call(command("get")), hex(name));
+        s.call(command("delete"));
+        assert_eq!(s.call(command("get")), Value::Null);
+        items.push([hex(&key(name)), hex(name)]);
+        steps.push(command("put"));
+    }
+    steps.push(scan(b""));
+    assert_eq!(s.call(json!({"op": "transact", "steps": steps})), json!([items]));
+    assert_eq!(s.call(scan(b"")), json!(items));
+    assert_eq!(s.call(scan(b"\xff")), json!(items[8..]));
+}
+
+/// Scans and queries continue after their first page.
+fn pages(s: &Session<'_>) {
+    let item = |n: u32| (s.key(&format!("{n:04}")), json!({"n": n}).to_string());
+    let items: Vec<_> = (0..1_100).map(item).collect();
+    for chunk in items.chunks(275) {
+        let puts: Vec<_> =
+            chunk.iter().map(|(key, value)| json!({"op": "put", "key": key, "value": value})).collect();
+        s.call(json!({"op": "transact", "steps": puts}));
+    }
+    assert_eq!(s.call(json!({"op": "scan", "prefix": s.key("")})), json!(items));
+    let keys: Vec<_> = items[2..].iter().map(|(key, _)| key).collect();
+    assert_eq!(s.call(json!({"op": "query", "prefix": s.key(""), "where": "n >= 2"})), json!(keys));
+}
+
+/// All clients run the same seeds, and must agree with one model, and thus with the Rust client.
+fn random_transactions(s: &Session<'_>) {
+    let items = |model: &BTreeMap<String, i64>| -> Value {
+        model.iter().map(|(key, value)| json!([key, value.to_string()])).collect()
+    };
+    for seed in seeds::chosen(seeds::sample(0..100, 2)) {
+        let (random, prefix) = (Random::new(seed), s.key(&format!("{seed}/")));
+        let mut model: BTreeMap<String, i64> = BTreeMap::new();
+        for _ in 0..8 {
+            let (mut steps, mut reads) = (Vec::new(), Vec::new());
+            for _ in 0..random.between(1, 10) {
+                let op = ["put", "delete", "add", "increment", "get", "scan"][random.index(6)];
+                let (key, number) = (format!("{prefix}{}", random.below(4)), random.below(19) as i64 - 9);
+                let value = number.to_string();
+                steps.push(json!({"op": op, "key": key, "prefix": prefix, "value": value, "delta": number}));
+                match op {
+                    "put" => *model.entry(key).or_default() = number,
+                    "delete" => model.retain(|other, _| *other != key),
+                    "get" => reads.push(json!(model.get(&key).map(i64::to_string))),
+                    "scan" => reads.push(items(&model)),
+                    _ => *model.entry(key).or_default() += number,
+                }
+            }
+            let command = json!({"op": "transact", "steps": steps});
+            assert_eq!(s.call(command.clone()), json!(reads), "seed {seed}: {command}");
+            assert_eq!(
+                s.call(json!({"op": "scan", "prefix": prefix})),
+                items(&model),
+                "seed {seed}: {command}"
+            );
+        }
+    }
+}
+
+/// A failure does not use up a key. A success is visible to every client, even if a repetition would fail.
+fn idempotency_keys(s: &Session<'_>) {
+    let balance = s.key("balance");
+    let debit = json!({"op": "add", "key": balance, "delta": -1, "at_least": 0});
+    for mut command in [json!({"op": "transact", "steps": [debit]}), debit] {
+        let key = s.key(command["op"].as_str().unwrap());
+        command["idempotency_key"] = json!(key);
+        let was_applied = || s.call(json!({"op": "was_applied", "idempotency_key": key}));
+        s.start(command.clone()).fails(&["OutOfBounds"]);
+        assert_eq!(was_applied(), false);
+        s.other.put(balance.clone(), "1").unwrap();
+        s.call(command.clone());
+
+        s.connect();
+        assert_eq!(was_applied(), true);
+        assert!(s.other.was_applied(key.as_str()).unwrap());
+        s.start(command).fails(&["AlreadyApplied"]);
+        s.start(json!({"op": "put", "key": balance, "value": "9", "idempotency_key": key}))
+            .fails(&["AlreadyApplied"]);
+        assert_eq!(s.stored(&balance).as_deref(), Some("0"));
+    }
+}
+
+/// The loser of a race learns that the work is done, and not that the money is gone.
+fn racing_idempotency_keys(s: &Session<'_>) {
+    let (balance, key) = (s.key("balance"), s.key("order"));
+    s.other.put(balance.clone(), "1").unwrap();
+    let debit = json!({"op": "add", "key": balance, "delta": -1, "at_least": 0});
+    let loser = s.start(json!({"op": "transact", "idempotency_key": key, "steps": [debit, {"op": "pause"}]}));
+    s.call(json!({"op": "await_pause"}));
+    s.call(json!({"op": "transact", "idempotency_key": key, "steps": [debit]}));
+    s.call(json!({"op": "resume"}));
+    loser.fails(&["AlreadyApplied"]);
+    assert_eq!(s.stored(&balance).as_deref(), Some("0"));
+}
+
+/// While a node rejects requests, a short call fails as not applied, and those that can wait are applied once. A
+/// token's rate causes the rejections, because it affects no other scenario.
+fn overload(s: &Session<'_>) {
+    let counter = s.key("counter");
+    s.connect_with_token_file();
+    s.other.set_token_rate(&s.token_name(), NonZeroU32::new(10)).unwrap();
+    let rejected = wait_until("the rate applies", REPLY_MAX, || {
+        // This costs three seconds of the rate.
+        s.call(json!({"op": "put", "key": s.key("large"), "value": "x".repeat(120_000)}));
+        s.start(json!({"op": "get", "key": counter, "timeout": 1})).outcome().err()
+    });
+    assert_eq!(rejected.unwrap()["class"], "UnavailableError");
+    let add = json!({"op": "add", "key": counter, "delta": 1});
+    let transact = json!({"op": "transact", "steps": [add]});
+    for call in [&add, &transact, &add, &transact].map(|command| s.start(command.clone())) {
+        call.result();
+    }
+    assert_eq!(s.stored(&counter).as_deref(), Some("4"));
+}
+
+/// Calls, a watch, a lock and a worker outlast their secret. A revoked token ends the retries.
+fn token_rotation(s: &Session<'_>) {
+    const KEEP: Duration = Duration::from_secs(4);
+    const TTL: Duration = Duration::from_secs(8);
+    let (counter, queue) = (s.key("counter"), s.key("queue"));
+    let old = s.connect_with_token_file();
+    s.call(json!({"op": "watch", "prefix": counter}));
+    s.call(json!({"op": "lock", "key": s.key("lock"), "ttl": TTL.as_secs()}));
+    let worker =
+        s.start(json!({"op": "work", "queue": queue, "visibility": HOUR, "concurrency": 1, "settle": true}));
+    let (change, wait) =
+        (s.start(json!({"op": "next_change"})), s.start(json!({"op": "wait", "key": counter})));
+
+    s.rotate_token(KEEP);
+    s.start(json!({"op": "await_loss"})).still_runs_after(KEEP + TTL);
+    s.rest.with_token(&old).get("/v1/cluster").expect(401);
+    s.call(
+        json!({"op": "transact", "fenced": true, "steps": [{"op": "send", "queue": queue, "body": counter}]}),
+    );
+    assert_eq!(change.result()["value"], "1");
+    assert_eq!(wait.result(), "1");
+    assert_eq!(s.call(json!({"op": "release"})), true);
+    s.call(json!({"op": "stop_work"}));
+    worker.result();
+
+    s.other.revoke_token(&s.token_name()).unwrap();
+    let get = || s.start(json!({"op": "get", "key": counter})).outcome().err();
+    assert_eq!(wait_until("the token is revoked", REPLY_MAX, get).unwrap()["class"], "AccessError");
+}

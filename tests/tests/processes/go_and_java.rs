@@ -1,0 +1,49 @@
+//! The lints, unit tests and examples of the Go and Java clients. The conformance suite tests their behavior.
+
+use std::path::Path;
+
+use krita_tests::clients::{go_program, java_program, succeed, tool};
+use krita_tests::process::{Cluster, TestDirectory, command_path};
+
+use crate::python::with_cluster;
+
+#[test]
+fn go_client_passes_its_lints() {
+    let (Some(mut go), Some(mut gofmt)) = (tool("go", "go"), tool("go", "gofmt")) else { return };
+    assert_eq!(succeed(gofmt.args(["-l", "."])), "", "run gofmt on these files");
+    succeed(go.args(["vet", "./..."]));
+    let Some(mut linter) = tool("go", "golangci-lint") else { return };
+    succeed(linter.args(["run", "--allow-parallel-runners"]));
+}
+
+#[test]
+fn go_client_passes_its_tests_without_races() {
+    let Some(mut go) = tool("go", "go") else { return };
+    let (cluster, output) = (Cluster::start_automatic(1), TestDirectory::new("go"));
+    go.args(["test", "-race", "-count=1", "./..."])
+        .env("CGO_ENABLED", "1")
+        .env("KRITAD", command_path("kritad"));
+    succeed(with_cluster(&mut go, &cluster));
+    let mut transfer = go_program("./examples/transfer", output.path()).expect("Go is installed");
+    succeed(with_cluster(&mut transfer, &cluster));
+}
+
+#[test]
+fn java_client_passes_its_lints() {
+    let Some(mut checkstyle) = tool("java", "checkstyle") else { return };
+    succeed(checkstyle.args(["-c", "checkstyle.xml", "src", "tools", "examples"]));
+}
+
+#[test]
+fn java_client_passes_its_tests() {
+    let Some(mut maven) = tool("java", "mvn") else { return };
+    if !Path::new("/usr/share/maven-repo/org/apache/maven/plugins/maven-surefire-plugin/2.22.3").exists() {
+        println!("SKIP: the tests of clients/java need Debian's Maven plugins, which .ci/run lists");
+        return;
+    }
+    let (cluster, output) = (Cluster::start_automatic(1), TestDirectory::new("java"));
+    maven.args(["-B", "-q", "-s", "debian-settings.xml", "-Ddebian", "verify"]);
+    succeed(with_cluster(&mut maven, &cluster).env("KRITAD", command_path("kritad")));
+    let Some(mut transfer) = java_program("examples", "Transfer", output.path()) else { return };
+    succeed(with_cluster(&mut transfer, &cluster));
+}
