@@ -18,6 +18,7 @@ WORKLOADS = [
     "checkout",
     "matrix",
     "queries",
+    "clients",
     "documents",
     "failures",
     "overload",

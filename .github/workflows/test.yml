@@ -1,4 +1,4 @@
-# Runs `cargo xtask test` for the other workflows. `.ci/run` installs most tools of the tests.
+# Runs `cargo xtask test` for the other workflows. `.ci/run` installs most tools of the tests, including Go and Java.
 name: Test
 on:
   workflow_call:

@@ -70,7 +70,7 @@ enum Command {
         version: String,
     },
     /// Build a portable release for x86-64 and arm64 in target/dist: archives, Debian packages, wheels, the npm
-    /// package, the client's crates and checksums.
+    /// package, the jar, the client's crates and checksums.
     Release(release::Options),
     /// Run the cluster simulation over a range of seeds.
     Simulate {

@@ -30,13 +30,15 @@ const COMPLETIONS: [(&str, &str); 3] = [
 ];
 
 /// The documentation, the Helm chart, and the files for Prometheus and Grafana.
-const MANUAL: [&str; 15] = [
+const MANUAL: [&str; 17] = [
     "README.md",
     "LICENSE",
     "CHANGELOG.md",
     "CONTRIBUTING.md",
     "SECURITY.md",
     "docs",
+    "clients/go/README.md",
+    "clients/java/README.md",
     "clients/python/README.md",
     "clients/rust/README.md",
     "clients/typescript/README.md",

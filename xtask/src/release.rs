@@ -28,6 +28,10 @@ const GLIBC: &str = "2.28";
 /// The Rust client and its dependencies.
 const CRATES: [&str; 3] = ["krita-proto", "krita-json", "krita-client"];
 
+/// If this exists, Maven uses Debian's packages instead of Maven Central.
+const DEBIAN_MAVEN_PLUGIN: &str =
+    "/usr/share/maven-repo/org/apache/maven/plugins/maven-surefire-plugin/2.22.3";
+
 /// The options of `cargo xtask release`.
 #[derive(Args, Debug)]
 pub(crate) struct Options {
@@ -40,6 +44,9 @@ pub(crate) struct Options {
     /// Skip profile-guided optimization, which needs io_uring and llvm-profdata.
     #[arg(long)]
     no_profiling: bool,
+    /// Build only the Java client's jar and POM.
+    #[arg(long, conflicts_with_all = ["native", "no_profiling"])]
+    only_jar: bool,
 }
 
 /// Builds the release. On failure, prints the reason and returns false.
@@ -52,6 +59,11 @@ fn build(root: &Path, options: &Options) -> Result<(), String> {
         version::check_tag(root, tag)?;
     }
     let release = Release::prepare(root)?;
+    release.jar()?;
+    if options.only_jar {
+        return release.checksums();
+    }
+    release.install_tools()?;
     release.npm_package()?;
     release.crates()?;
     let native = release.programs(ARCH)?;
@@ -94,18 +106,21 @@ struct Release<'a> {
 }
 
 impl<'a> Release<'a> {
-    /// Installs the tools, and deletes the files of the previous release.
+    /// Deletes the files of the previous release.
     fn prepare(root: &'a Path) -> Result<Self, String> {
         let target = root.join(steps::target(root));
-        let environment = target.join("tools/release");
-        let tools = environment.join("bin");
-        succeed(Command::new("python3").args(["-m", "venv"]).arg(&environment))?;
-        let install = ["install", "--quiet", "--requirement", "xtask/release_tools.txt"];
-        succeed(Command::new(tools.join("pip")).args(install).current_dir(root))?;
+        let tools = target.join("tools/release/bin");
         let (work, output) = (target.join("dist-work"), target.join("dist"));
         recreate_directory(&work)?;
         recreate_directory(&output)?;
         Ok(Self { root, target, tools, work, output })
+    }
+
+    fn install_tools(&self) -> Result<(), String> {
+        let environment = self.tools.parent().expect("the programs are in an environment");
+        succeed(Command::new("python3").args(["-m", "venv"]).arg(environment))?;
+        let install = ["install", "--quiet", "--requirement", "xtask/release_tools.txt"];
+        succeed(Command::new(self.tools.join("pip")).args(install).current_dir(self.root))
     }
 
     fn tool(&self, name: &str) -> Command {
@@ -163,6 +178,18 @@ impl<'a> Release<'a> {
         succeed(Command::new("npm").args(["ci", "--no-audit"]).current_dir(&client))?;
         let pack = ["pack", "--loglevel=warn", "--pack-destination"];
         succeed(Command::new("npm").args(pack).arg(&self.output).current_dir(&client))
+    }
+
+    fn jar(&self) -> Result<(), String> {
+        let client = self.root.join("clients/java");
+        recreate_directory(&client.join("target"))?;
+        let mut maven = Command::new("mvn");
+        if Path::new(DEBIAN_MAVEN_PLUGIN).exists() {
+            maven.args(["-s", "debian-settings.xml", "-Ddebian"]);
+        }
+        succeed(maven.args(["-B", "-q", "-Dmaven.test.skip", "package"]).current_dir(&client))?;
+        self.add(&client.join(format!("target/kritaclient-{VERSION}.jar")))?;
+        copy(&client.join("pom.xml"), &self.output.join(format!("kritaclient-{VERSION}.pom")))
     }
 
     /// Cargo also checks that each crate builds from its package.

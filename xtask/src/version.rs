@@ -15,11 +15,12 @@ use crate::steps::{cargo, succeed};
 pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// The files that state the version, each with the text around it. `*` stands for the version.
-const PLACES: [(&str, &str); 8] = [
+const PLACES: [(&str, &str); 9] = [
     ("Cargo.toml", "\nversion = \"*\""),
     ("Cargo.toml", "\", version = \"=*\""),
     ("CITATION.cff", "\nversion: *\n"),
     ("deploy/helm/krita/Chart.yaml", "\nversion: *\nappVersion: \"*\""),
+    ("clients/java/pom.xml", "\n  <version>*</version>"),
     ("package.json", "\n  \"version\": \"*\""),
     ("clients/typescript/package.json", "\n  \"version\": \"*\""),
     ("clients/typescript/package-lock.json", "\n  \"version\": \"*\""),

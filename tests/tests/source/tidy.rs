@@ -9,7 +9,7 @@ use krita_tests::source::{SourceFile, assert_none, files, names, root};
 /// The maximum number of lines in a file, excluding its unit tests.
 const LINES_MAX: usize = 700;
 
-/// The maximum width of a line of Rust.
+/// The maximum width of a line of code.
 const WIDTH_MAX: usize = 120;
 
 /// The maximum width in a file with a hand-aligned table.
@@ -68,7 +68,7 @@ fn every_file_opens_with_a_doc_comment() {
 #[test]
 fn files_are_within_the_line_limit() {
     let mut findings = Vec::new();
-    for file in rust() {
+    for file in files(&[".rs", ".go", ".java"]) {
         let unit_tests = file.path.ends_with("/tests.rs") || file.path.contains("/src/tests/");
         let lines = file.lines_before_tests().len();
         if lines > LINES_MAX && !unit_tests {
@@ -96,7 +96,7 @@ fn no_placeholder_macros_or_comments_remain() {
             }
         }
     }
-    for file in files(&[".rs", ".md", ".proto", ".toml", ".yaml", ".ci/run"]) {
+    for file in files(&[".rs", ".go", ".java", ".md", ".proto", ".toml", ".yaml", ".ci/run"]) {
         for (number, line) in (1..).zip(file.text.lines()) {
             for mark in marks.iter().filter(|mark| names(line, mark)) {
                 findings.push(format!("{}:{number}: {mark}: open an issue instead, or do it now", file.path));
@@ -133,21 +133,26 @@ fn files_have_no_stray_whitespace_long_lines_or_machine_specific_paths() {
     let machine =
         [concat!("/ho", "me/"), concat!("/ro", "ot/"), concat!("/Us", "ers/"), concat!("/wo", "rk/")];
     let mut findings = Vec::new();
-    for file in files(&[".rs", ".md", ".toml", ".proto", ".yaml", ".yml", ".cff", ".sh", ".ci/run"]) {
+    for file in
+        files(&[".rs", ".go", ".java", ".md", ".toml", ".proto", ".yaml", ".yml", ".cff", ".sh", ".ci/run"])
+    {
         let path = &file.path;
+        // gofmt indents with tabs.
+        let has_go = path.ends_with(".go") || (path.ends_with(".md") && file.text.contains("```go"));
+        let is_code = [".rs", ".go", ".java"].iter().any(|ending| path.ends_with(ending));
         let lays_out_a_table = file.text.contains("#[rustfmt::skip]");
         let width_max = if lays_out_a_table { TABLE_WIDTH_MAX } else { WIDTH_MAX };
         if !file.text.ends_with('\n') || file.text.ends_with("\n\n") {
             findings.push(format!("{path}: end the file with one line feed"));
         }
         for (number, line) in (1..).zip(file.text.lines()) {
-            if line.contains('\t') {
+            if line.contains('\t') && !has_go {
                 findings.push(format!("{path}:{number}: a tab: use spaces"));
             }
             if line.ends_with([' ', '\r']) {
                 findings.push(format!("{path}:{number}: trailing space: delete it"));
             }
-            if path.ends_with(".rs") && line.chars().count() > width_max {
+            if is_code && line.chars().count() > width_max {
                 findings.push(format!("{path}:{number}: longer than {width_max}: break the line"));
             }
             if let Some(place) = machine.iter().find(|place| line.contains(*place)) {
