@@ -63,7 +63,7 @@ fn retried_condition(s: &Session<'_>) {
     s.enter(Phase::Losing(Replies));
     let put = s.start(json!({"op": "put", "key": s.key("counter"), "value": "2", "if_version": version}));
     await_count(s, 2);
-    s.rest.put(&counter_path(s), &[], b"3");
+    s.rest.put(&counter_path(s), &[], b"3").expect(200);
     s.enter(Phase::Healed);
     put.result();
     assert_eq!(count(s), 3);

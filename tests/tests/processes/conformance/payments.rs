@@ -126,6 +126,10 @@ fn pay(driver: &Driver, payer: u64, number: u64) {
     if has_key {
         payment["idempotency_key"] = json!(number.to_string());
     }
+    if payer % 2 == 1 {
+        // A fault can outlast this limit, so some outcomes are unknown.
+        payment["timeout"] = json!(3);
+    }
     let resolve = || start(driver, payer, json!({"op": "resolve"})).outcome().ok()?.as_bool();
     let attempt = || {
         let Err(error) = start(driver, payer, payment.clone()).outcome() else { return Some(()) };

@@ -56,9 +56,7 @@ fn full_queue(s: &Session<'_>) {
     s.other.queue(full.clone()).configure(settings).unwrap();
     let send = json!({"op": "send", "queue": full, "body": "job"});
     s.call(send.clone());
-    // The limit is enforced from a recent count.
-    let rejected = wait_until("the queue is full", REPLY_MAX, || s.start(send.clone()).outcome().err());
-    assert_eq!(rejected.unwrap()["class"], "QueueFull");
+    s.start(send.clone()).fails(&["QueueFull"]);
     let steps = json!([{"op": "add", "key": counter, "delta": 1}, send]);
     s.start(json!({"op": "transact", "steps": steps})).fails(&["QueueFull"]);
 
