@@ -1,0 +1,165 @@
+package krita
+
+import (
+	"context"
+	"net"
+	"net/http"
+	"strings"
+	"time"
+)
+
+const (
+	discoveryInterval = time.Minute
+	probeInterval     = 2 * time.Second
+	cleanupTimeout    = 3 * time.Second
+)
+
+// A Client is a connection to a cluster. It is safe for concurrent use. Share one per process, because each has its
+// own connections and its own retry budget.
+type Client struct {
+	config    Config // resolved, and constant once Connect has returned
+	pool      *http.Transport
+	transport http.RoundTripper // pool, with the application's middleware
+	tokens    *tokenSource
+	nodes     *nodeList
+	throttle  *throttle
+	floor     versionFloor
+	hot       hotKeys
+	slow      chan struct{} // signals a slow response
+	tasks     *taskGroup
+}
+
+// Connect contacts a node, and discovers the others. The context applies only to that.
+func Connect(ctx context.Context, config Config) (*Client, error) {
+	if err := config.resolve(); err != nil {
+		return nil, errorf(ErrConfiguration, "cannot configure the client: %w", err)
+	}
+	c := &Client{
+		config:   config,
+		nodes:    newNodeList(config.Nodes),
+		throttle: newThrottle(),
+		slow:     make(chan struct{}, 1),
+		tasks:    newTaskGroup(),
+		// This is HTTP/1.1, where canceling a request also discards its connection, which may be dead.
+		pool: &http.Transport{
+			DialContext:         (&net.Dialer{Timeout: 5 * time.Second}).DialContext,
+			TLSClientConfig:     config.TLS.Clone(),
+			TLSHandshakeTimeout: 10 * time.Second,
+			MaxIdleConnsPerHost: ordinarySlots + lockingSlots,
+			IdleConnTimeout:     time.Minute, // less than a node's
+			DisableCompression:  true,
+		},
+	}
+	if config.TLS != nil {
+		c.pool.TLSClientConfig.NextProtos = nil // Another transport may have added HTTP/2.
+	}
+	c.transport = c.pool
+	if config.WrapTransport != nil {
+		c.transport = config.WrapTransport(c.pool)
+	}
+	ctx, cancel := c.bounded(ctx)
+	defer cancel()
+	var err error
+	if c.tokens, err = newTokenSource(ctx, config); err == nil {
+		// Every later request names the cluster, because an address may pass to another one.
+		c.config.ClusterName, err = c.discover(ctx)
+	}
+	if err != nil {
+		c.Close()
+		return nil, err
+	}
+	c.tasks.start(c.maintain)
+	return c, nil
+}
+
+// Close releases the client's locks and connections, within a few seconds. Calls that wait for an event fail with
+// [ErrClosed], as do new calls. Other calls in progress run to their end.
+func (c *Client) Close() {
+	c.tasks.close()
+	c.pool.CloseIdleConnections()
+}
+
+// bounded returns the context for a call of the API, which always has a deadline.
+func (c *Client) bounded(ctx context.Context) (context.Context, context.CancelFunc) {
+	if c.tasks.closing.Err() != nil {
+		return c.tasks.closing, func() {}
+	}
+	if _, ok := ctx.Deadline(); ok {
+		return ctx, func() {}
+	}
+	return context.WithTimeout(ctx, c.config.Timeout)
+}
+
+// untilClosed returns the context for a call that waits for an event.
+func (c *Client) untilClosed(ctx context.Context) (context.Context, context.CancelFunc) {
+	ctx, cancel := context.WithCancelCause(ctx)
+	if c.tasks.closing.Err() != nil {
+		cancel(ErrClosed)
+	}
+	stop := context.AfterFunc(c.tasks.closing, func() { cancel(ErrClosed) })
+	return ctx, func() {
+		stop()
+		cancel(ErrClosed)
+	}
+}
+
+// cleanUp releases something in the background. A failure is harmless, because what it releases also expires.
+func (c *Client) cleanUp(req request) {
+	req.lane = urgent
+	c.tasks.start(func() {
+		ctx, cancel := context.WithTimeout(context.Background(), cleanupTimeout)
+		defer cancel()
+		_, _ = c.send(ctx, req)
+	})
+}
+
+// discover learns the cluster's members, and returns its name.
+func (c *Client) discover(ctx context.Context) (string, error) {
+	var cluster struct {
+		Name    string `json:"cluster_name"`
+		Members []struct{ Address string }
+	}
+	resp, err := c.send(ctx, request{method: http.MethodGet, path: "/v1/cluster", into: &cluster, probe: true})
+	if err != nil {
+		return "", err
+	}
+	if cluster.Name == "" {
+		return "", errorf(ErrConfiguration, "%s is not a Krita node", resp.node)
+	}
+	if !c.config.DisableDiscovery {
+		var members []string
+		for _, member := range cluster.Members {
+			if node, err := baseURL(member.Address, "8080", strings.HasPrefix(resp.node, "http:")); err == nil {
+				members = append(members, node)
+			}
+		}
+		c.nodes.learn(members)
+	}
+	return cluster.Name, nil
+}
+
+// maintain follows changes of membership, and leaves an impaired node. Such a node still serves requests, slowly, and
+// only its readiness tells it from a distant or busy one.
+func (c *Client) maintain() {
+	discovery := time.Tick(discoveryInterval)
+	for ctx := c.tasks.closing; sleep(ctx, probeInterval); {
+		select {
+		case <-ctx.Done():
+		case <-discovery:
+			c.refresh()
+		case <-c.slow:
+			probe := c.newCall(request{method: http.MethodGet, path: "/readyz", probe: true, lane: urgent})
+			if _, e := probe.attempt(ctx); e != nil && e.status >= http.StatusInternalServerError {
+				c.nodes.markDown(probe.node)
+			}
+		}
+	}
+}
+
+// refresh updates the token and the members. A failure keeps the known ones.
+func (c *Client) refresh() {
+	ctx, cancel := c.bounded(c.tasks.closing)
+	defer cancel()
+	_ = c.tokens.replace(ctx, c.tokens.current())
+	_, _ = c.discover(ctx)
+}

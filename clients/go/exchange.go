@@ -1,0 +1,210 @@
+package krita
+
+// This file performs one HTTP exchange, and classifies its failures.
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"crypto/tls"
+	"encoding/json"
+	"errors"
+	"io"
+	"net/http"
+	"net/http/httptrace"
+	"strconv"
+	"sync/atomic"
+	"time"
+)
+
+const (
+	// attemptLimit leaves time for the other nodes if one hangs. It doubles after each timeout.
+	attemptLimit = 2 * time.Second
+	// responseGrace lets a node report its own timeout, which is better than an unknown outcome.
+	responseGrace = 200 * time.Millisecond
+	// maxPoll bounds the time to notice that a node hangs during a long poll.
+	maxPoll = 5 * time.Second
+	// slowResponse is the latency from which the client suspects its node.
+	slowResponse = 50 * time.Millisecond
+
+	maxResponseBytes = 512 << 20
+	floorHeader      = "Krita-Version-Floor"
+)
+
+type response struct {
+	node   string
+	header http.Header
+	body   []byte
+	stream *stream // replaces body if the request asks for it
+}
+
+func (c *call) exchange(ctx context.Context) (*response, *Error) {
+	wait, timeout := c.timeLimits(ctx)
+	exchangeCtx, abort := context.WithCancel(ctx)
+	watchdog := time.AfterFunc(wait+timeout+2*responseGrace, abort)
+	defer watchdog.Stop()
+	resp := &response{node: c.node}
+	defer func() {
+		if resp.stream == nil {
+			abort()
+		}
+	}()
+
+	var sought, obtained atomic.Int32 // connections
+	trace := &httptrace.ClientTrace{
+		GetConn: func(string) { sought.Add(1) },
+		GotConn: func(httptrace.GotConnInfo) { obtained.Add(1) },
+	}
+	req, err := http.NewRequestWithContext(
+		httptrace.WithClientTrace(exchangeCtx, trace), c.method, c.url(wait, timeout), bytes.NewReader(c.body))
+	if err != nil {
+		return nil, errorf(ErrInvalidArgument, "cannot create the request: %w", err)
+	}
+	floor := c.setHeaders(req.Header)
+
+	head, err := c.client.transport.RoundTrip(req)
+	if obtained.Load() > 1 {
+		c.markUncertain() // net/http has resent the request, and hides what became of the first one.
+	}
+	if err == nil {
+		resp.header = head.Header
+		c.client.floor.learn(head.Header, floor)
+		if c.stream && head.StatusCode == http.StatusOK {
+			resp.stream = &stream{body: head.Body, abort: abort}
+			return resp, nil
+		}
+		resp.body, err = io.ReadAll(http.MaxBytesReader(nil, head.Body, maxResponseBytes))
+		_ = head.Body.Close()
+	}
+	if err != nil {
+		e := c.transportError(ctx, cmp.Or(exchangeCtx.Err(), err))
+		// Middleware may bypass the trace, so only a failed search for a connection proves that nothing was sent.
+		if sought.Load() == 0 || obtained.Load() > 0 {
+			e.Outcome = OutcomeUnknown
+		}
+		return nil, e
+	}
+	if !c.probe && time.Since(c.sentAt) > wait+slowResponse {
+		select {
+		case c.client.slow <- struct{}{}:
+		default:
+		}
+	}
+	return resp, c.decode(head.StatusCode, resp.body)
+}
+
+// timeLimits returns how long the node may wait for an event, and how long it may work in addition.
+func (c *call) timeLimits(ctx context.Context) (wait, timeout time.Duration) {
+	if !c.waitUntil.IsZero() {
+		wait = min(maxPoll, max(0, time.Until(c.waitUntil)))
+	}
+	upload := time.Duration(len(c.body)>>20) * time.Second / 4
+	limit := cmp.Or(c.limit, (attemptLimit+upload)<<min(c.timeouts, 4))
+	left := remaining(ctx) - wait
+	return wait, max(time.Millisecond, min(limit, left-min(responseGrace, left/5)))
+}
+
+func (c *call) url(wait, timeout time.Duration) string {
+	if c.probe {
+		return c.node + c.path
+	}
+	var rest string
+	if len(c.query) > 0 {
+		rest = "&" + c.query.Encode()
+	}
+	if !c.waitUntil.IsZero() {
+		rest += "&wait=" + millis(wait)
+	}
+	return c.node + c.path + "?timeout_ms=" + strconv.FormatInt(timeout.Milliseconds(), 10) + rest
+}
+
+// setHeaders returns the version floor that it has set.
+func (c *call) setHeaders(h http.Header) (floor uint64) {
+	if c.token != "" {
+		h.Set("Authorization", "Bearer "+c.token)
+	}
+	if name := c.client.config.ClusterName; name != "" {
+		h.Set("Krita-Cluster", name)
+	}
+	if c.json != nil {
+		h.Set("Content-Type", "application/json")
+	}
+	if c.id != "" {
+		h.Set("Idempotency-Key", c.id)
+		h.Set("Krita-Idempotency-Ttl", recordTTL)
+		if c.scoped {
+			h.Set("Krita-Idempotency-Scope", "key")
+		}
+	}
+	if v := c.ifVersion; v != nil && *v == 0 {
+		h.Set("If-None-Match", "*")
+	} else if v != nil {
+		h.Set("If-Match", `"`+strconv.FormatUint(uint64(*v), 10)+`"`)
+	}
+	// A read sends 0, which only asks for the node's floor.
+	if c.method != http.MethodGet {
+		floor = c.client.floor.version.Load()
+	}
+	h.Set(floorHeader, strconv.FormatUint(floor, 10))
+	return floor
+}
+
+func (c *call) transportError(ctx context.Context, err error) *Error {
+	// A caller whose deadlines are shorter than attemptLimit must also get away from a node that hangs.
+	if ctx.Err() == nil || remaining(ctx) <= 0 && time.Since(c.sentAt) > slowResponse {
+		c.client.nodes.markDown(c.node)
+	}
+	var untrusted *tls.CertificateVerificationError
+	var plaintext tls.RecordHeaderError
+	switch {
+	case ctx.Err() != nil:
+		return interrupted(ctx)
+	case errors.Is(err, context.Canceled): // by the watchdog
+		return errorf(errDeadline, "%s did not respond in time", c.node)
+	case c.probe && (errors.As(err, &untrusted) || errors.As(err, &plaintext)):
+		return errorf(ErrConfiguration, "cannot use TLS with %s: %w", c.node, err)
+	default:
+		return errorf(ErrUnavailable, "cannot reach %s: %w", c.node, err)
+	}
+}
+
+func (c *call) decode(status int, body []byte) *Error {
+	succeeded := status < http.StatusMultipleChoices
+	if !succeeded {
+		var r result
+		if json.Unmarshal(body, &r) == nil && r.Error != nil && r.Error.Name != "" {
+			e := r.Error.decode(status)
+			// Once the cluster has been found, another one at some address is only an outage of that node.
+			e.Retry = e.Retry || e.Code == errWrongCluster && !c.probe
+			return e
+		}
+	}
+	if (succeeded || status == c.accept) && (c.into == nil || json.Unmarshal(body, c.into) == nil) {
+		return nil
+	}
+	// A proxy may have forwarded the request before it failed.
+	e := errorf(ErrUnavailable, "the response of %s is not from a Krita node: status %d, %.80q", c.node, status, body)
+	e.Outcome = OutcomeUnknown
+	e.status = status
+	return e
+}
+
+// A versionFloor is the highest version that any node has reported. The client's writes commit above it, so that
+// watches and restores order them after everything that the client has seen.
+type versionFloor struct{ version atomic.Uint64 }
+
+func (f *versionFloor) observe(version uint64) {
+	for {
+		if old := f.version.Load(); version <= old || f.version.CompareAndSwap(old, version) {
+			return
+		}
+	}
+}
+
+func (f *versionFloor) learn(h http.Header, sent uint64) {
+	reported, err := strconv.ParseUint(h.Get(floorHeader), 10, 64)
+	// A report below what was sent refutes the floor: it stems from another cluster, and would hide all real versions.
+	if err == nil && reported > 0 && !f.version.CompareAndSwap(sent, reported) {
+		f.observe(reported)
+	}
+}

@@ -1,0 +1,3 @@
+module krita.internal/krita
+
+go 1.23

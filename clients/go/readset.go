@@ -1,0 +1,255 @@
+package krita
+
+import (
+	"context"
+	"errors"
+	"maps"
+	"net/http"
+	"net/url"
+	"slices"
+	"time"
+)
+
+const (
+	maxScanned   = 100_000
+	txPageItems  = 10_000 // A commit has a limited number of range checks, one per page.
+	maxReadLease = 6 * time.Second
+)
+
+// A readSet performs the reads of one attempt, and remembers what its commit must validate. Its locks only avoid
+// conflicts: the commit checks versions regardless, so a lost lock costs no more than another attempt.
+type readSet struct {
+	client *Client
+	plan   plan
+
+	entries     map[string]Entry // the first read of each key
+	prefetched  map[string]Entry // not validated until the function reads them
+	ranges      []Range
+	rangeChecks []operation
+	scanned     int
+	instants    int // at least the number of points in time that the reads have seen
+
+	snapshot     string
+	lockToken    string
+	lockedKeys   []string
+	lockedRanges []Range
+	denied       bool // the token lacks a permission that the plan needs
+}
+
+func newReadSet(c *Client, p plan) *readSet {
+	return &readSet{client: c, plan: p, entries: map[string]Entry{}, prefetched: map[string]Entry{}}
+}
+
+// begin takes the precautions of the plan.
+func (s *readSet) begin(ctx context.Context) (err error) {
+	switch p := s.plan; p.strategy {
+	case optimistic:
+	case pessimistic:
+		err = s.lock(ctx, p.written, p.read, p.ranges)
+	case together:
+		s.prefetched, err = s.client.readTogether(ctx, p.read)
+		s.instants++
+		if errors.Is(err, ErrInvalidArgument) {
+			return nil // too large for one request; a later attempt uses a snapshot
+		}
+	case fromSnapshot:
+		var opened struct{ Snapshot string }
+		err = s.do(ctx, request{method: http.MethodPost, path: "/v1/snapshots", into: &opened})
+		s.snapshot = opened.Snapshot
+	}
+	return s.optional(err)
+}
+
+// optional drops the error of a precaution that the token does not permit.
+func (s *readSet) optional(err error) error {
+	if errors.Is(err, ErrPermissionDenied) {
+		s.denied = true
+		return nil
+	}
+	return err
+}
+
+// end releases the snapshot and the locks.
+func (s *readSet) end() {
+	if s.snapshot != "" {
+		s.client.cleanUp(s.within(request{method: http.MethodDelete, path: "/v1/snapshots"}))
+	}
+	if s.lockToken != "" && len(s.lockedKeys)+len(s.lockedRanges) > 0 {
+		body := lockBody(distinct(s.lockedKeys), nil, s.lockedRanges)
+		body["lock_token"] = s.lockToken
+		s.client.cleanUp(request{method: http.MethodPost, path: "/v1/locks/release", json: body})
+	}
+}
+
+// committed records that a commit has released the locks of the keys that it has validated.
+func (s *readSet) committed() { s.lockedKeys = slices.DeleteFunc(s.lockedKeys, s.has) }
+
+func (s *readSet) has(key string) bool {
+	_, ok := s.entries[key]
+	return ok
+}
+
+// consistent reports whether all reads have seen one state.
+func (s *readSet) consistent() bool { return s.instants <= 1 || s.snapshot != "" }
+
+func (s *readSet) locksAll() bool {
+	return s.plan.strategy == pessimistic && !s.plan.denied && !s.denied
+}
+
+// checks returns the operations that validate the reads, except those of written keys.
+func (s *readSet) checks(written map[string]buffer) []operation {
+	var ops []operation
+	for _, key := range slices.Sorted(maps.Keys(s.entries)) {
+		if written[key] == nil {
+			op := keyOperation("check", key, object{"if_version": s.entries[key].Version})
+			op.validates = true
+			ops = append(ops, op)
+		}
+	}
+	return append(ops, s.rangeChecks...)
+}
+
+// fetch adds distinct keys to entries.
+func (s *readSet) fetch(ctx context.Context, keys []string) error {
+	contended := slices.DeleteFunc(s.unfetched(keys), func(key string) bool {
+		return s.denied || !s.locksAll() && !s.client.hot.contains(key)
+	})
+	if err := s.optional(s.lock(ctx, contended, nil, nil)); err != nil {
+		return err
+	}
+	for chunk := range slices.Chunk(s.unfetched(keys), pageItems) {
+		if len(chunk) == 1 {
+			break
+		}
+		var reply struct{ Results []result }
+		body := batch{Operations: getOperations(chunk)}
+		err := s.do(ctx, request{method: http.MethodPost, path: "/v1/batch", json: body, into: &reply})
+		if err != nil && !errors.Is(err, ErrInvalidArgument) {
+			return err
+		}
+		s.record(chunk, reply.Results)
+	}
+	// What has failed in a batch, or was too large for one, is read alone, which retries it.
+	for _, key := range s.unfetched(keys) {
+		entry, err := s.client.read(ctx, key, s.within(keyRequest(http.MethodGet, "kv", key)))
+		if err != nil {
+			return err
+		}
+		s.prefetched[key] = entry
+		s.instants++
+	}
+	for _, key := range keys {
+		if !s.has(key) {
+			s.entries[key] = s.prefetched[key]
+		}
+	}
+	return nil
+}
+
+func (s *readSet) unfetched(keys []string) []string {
+	return slices.DeleteFunc(slices.Clone(keys), func(key string) bool {
+		_, ok := s.prefetched[key]
+		return ok
+	})
+}
+
+func (s *readSet) record(keys []string, results []result) {
+	for i, r := range results[:min(len(results), len(keys))] {
+		if r.Error == nil {
+			s.prefetched[keys[i]] = r.entry(keys[i])
+			s.instants++
+		}
+	}
+}
+
+func (s *readSet) scan(ctx context.Context, sel selection) ([]Entry, error) {
+	if !sel.contains(sel.Start) {
+		return nil, nil
+	}
+	if s.locksAll() && !slices.Contains(s.lockedRanges, sel.Range) {
+		if err := s.optional(s.lock(ctx, nil, nil, []Range{sel.Range})); err != nil {
+			return nil, err
+		}
+	}
+	s.ranges = append(s.ranges, sel.Range)
+	s.instants += 2 // Even one page reads several shards.
+	sel.pageSize = txPageItems
+	sel.checked = s.snapshot == ""
+	var entries []Entry
+	for p, err := range sel.pages(ctx, s.do) {
+		if err != nil {
+			return nil, err
+		}
+		if s.scanned += len(p.Items); s.scanned > maxScanned {
+			return nil, errorf(ErrInvalidArgument, "a transaction must scan at most %d keys", maxScanned)
+		}
+		if sel.checked {
+			s.rangeChecks = append(s.rangeChecks, operation{name: "check_range", fields: p.Check, validates: true})
+		}
+		for _, item := range p.Items {
+			entries = append(entries, item.entry(string(item.Key)))
+		}
+	}
+	return entries, nil
+}
+
+// lock waits for locks, and prefetches their keys.
+func (s *readSet) lock(ctx context.Context, exclusive, shared []string, ranges []Range) error {
+	keys := slices.Concat(exclusive, shared)
+	// A locked read would see the current state instead of the snapshot.
+	if len(keys)+len(ranges) == 0 || s.snapshot != "" {
+		return nil
+	}
+	body := lockBody(exclusive, shared, ranges)
+	body["lease_ms"] = min(maxReadLease, time.Second<<min(s.plan.attempt, 3)).Milliseconds()
+	if s.lockToken != "" {
+		body["lock_token"] = s.lockToken
+	} else if s.plan.priority != "" {
+		body["previous_lock_token"] = s.plan.priority
+	}
+	var reply struct {
+		Token   string `json:"lock_token"`
+		Results []result
+	}
+	req := request{method: http.MethodPost, path: "/v1/locks", json: body, into: &reply, lane: locking}
+	req.limit = maxReadLease + time.Second/2 // A new request would lose its place in the queue.
+	if err := s.do(ctx, req); err != nil {
+		return err
+	}
+	if reply.Token != "" {
+		s.lockToken = reply.Token
+	}
+	s.lockedKeys = append(s.lockedKeys, keys...)
+	s.lockedRanges = append(s.lockedRanges, ranges...)
+	s.record(keys, reply.Results)
+	return nil
+}
+
+// within makes a request part of the attempt.
+func (s *readSet) within(req request) request {
+	if s.snapshot != "" {
+		query := url.Values{"snapshot": {s.snapshot}}
+		maps.Copy(query, req.query)
+		req.query = query
+	}
+	if s.lockToken != "" {
+		req.lane = urgent // Others wait for this attempt.
+	}
+	return req
+}
+
+func (s *readSet) do(ctx context.Context, req request) error {
+	_, err := s.client.send(ctx, s.within(req))
+	return err
+}
+
+func lockBody(exclusive, shared []string, ranges []Range) object {
+	keys, spans := []object{}, []object{}
+	for i, key := range slices.Concat(exclusive, shared) {
+		keys = append(keys, object{"key_base64": []byte(key), "shared": i >= len(exclusive)})
+	}
+	for _, r := range ranges {
+		spans = append(spans, r.inBody())
+	}
+	return object{"keys": keys, "ranges": spans}
+}

@@ -1,0 +1,257 @@
+//go:build go1.25
+
+package krita
+
+// These tests run against scripted nodes, in simulated time. They also fail if a goroutine outlives its client.
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"net/http/httptrace"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+)
+
+// A script returns the status and the body of a response. Status 0 loses the response.
+type script func(*http.Request) (int, string)
+
+func (s script) RoundTrip(r *http.Request) (*http.Response, error) {
+	status, body := 200, `{"cluster_name":"c","members":[{"address":"b.invalid:1"}]}`
+	if r.URL.Path != "/v1/cluster" && r.URL.Path != "/readyz" {
+		if status, body = s(r); status == 0 {
+			return nil, io.ErrUnexpectedEOF
+		}
+	}
+	header := http.Header{floorHeader: {"77"}}
+	return &http.Response{StatusCode: status, Header: header, Body: io.NopCloser(strings.NewReader(body))}, nil
+}
+
+func simulate(t *testing.T, s script, test func(*testing.T, *Client)) {
+	synctest.Test(t, func(t *testing.T) {
+		var tokens atomic.Int32
+		c, err := Connect(t.Context(), Config{
+			Nodes:         []string{"a.invalid:1"},
+			Insecure:      true,
+			TokenFunc:     func(context.Context) (string, error) { return fmt.Sprint(tokens.Add(1)), nil },
+			WrapTransport: func(http.RoundTripper) http.RoundTripper { return s },
+		})
+		is(t, err, nil)
+		defer c.Close()
+		test(t, c)
+	})
+}
+
+func refusal(code Code, retry bool, outcome Outcome) string {
+	const format = `{"error":{"name":%q,"retry":%t,"outcome":%q,"retry_after_ms":100}}`
+	return fmt.Sprintf(format, string(code), retry, outcome)
+}
+
+func TestOutcomes(t *testing.T) {
+	replies := map[int]string{
+		200: `{"sum":1}`,
+		202: `<html>`,
+		401: refusal(ErrUnauthenticated, false, OutcomeAttemptNotApplied),
+		409: refusal(ErrOutOfBounds, false, OutcomeNeverApplied),
+		418: refusal("FUTURE", true, OutcomeAttemptNotApplied),
+		500: refusal("FUTURE", false, "future"),
+		507: refusal(ErrQuotaExceeded, false, OutcomeAttemptNotApplied),
+	}
+	for _, test := range []struct {
+		statuses []int
+		want     error
+	}{
+		{[]int{0, 418, 502, 202, 200}, nil},
+		{[]int{401, 200}, nil},
+		{[]int{401, 401}, ErrUnauthenticated},
+		{[]int{418, 507}, ErrQuotaExceeded},
+		{[]int{0, 409}, ErrOutOfBounds},
+		{[]int{0, 507}, ErrOutcomeUnknown},
+		{[]int{0, 401}, ErrOutcomeUnknown},
+		{[]int{500}, ErrOutcomeUnknown},
+	} {
+		var ids []string
+		simulate(t, func(r *http.Request) (int, string) {
+			status := test.statuses[len(ids)]
+			ids = append(ids, r.Header.Get("Idempotency-Key"))
+			equal(t, r.Header.Get(floorHeader), "77")
+			return status, replies[status]
+		}, func(t *testing.T, c *Client) {
+			_, err := c.Add(t.Context(), "k", 1)
+			is(t, err, test.want)
+			equal(t, errors.Is(err, ErrUnavailable), false)
+			equal(t, []int{len(ids), len(distinct(ids)), len(ids[0])}, []int{len(test.statuses), 1, 32})
+		})
+	}
+}
+
+func TestHiddenResendIsUncertain(t *testing.T) {
+	simulate(t, func(r *http.Request) (int, string) {
+		for range 2 {
+			httptrace.ContextClientTrace(r.Context()).GotConn(httptrace.GotConnInfo{})
+		}
+		return 507, refusal(ErrQuotaExceeded, false, OutcomeAttemptNotApplied)
+	}, func(t *testing.T, c *Client) {
+		is(t, c.Delete(t.Context(), "k"), ErrOutcomeUnknown)
+	})
+}
+
+func TestResolveKeepsItsTokenAndEndsBeforeTheRecord(t *testing.T) {
+	status := 0
+	simulate(t, func(r *http.Request) (int, string) {
+		equal(t, r.Header.Get("Authorization"), "Bearer 1")
+		return status, "{}"
+	}, func(t *testing.T, c *Client) {
+		unknown := c.Delete(t.Context(), "k")
+		is(t, unknown, context.DeadlineExceeded)
+		status = 200
+		for _, want := range []error{nil, ErrOutcomeUnknown} {
+			time.Sleep(3 * time.Minute)
+			applied, err := c.Resolve(t.Context(), fmt.Errorf("wrapped: %w", unknown))
+			is(t, err, want)
+			equal(t, applied, want == nil)
+		}
+	})
+}
+
+func TestRetryBudget(t *testing.T) {
+	const calls = 300
+	for _, overload := range []time.Duration{time.Millisecond, time.Hour} {
+		var requests, failures atomic.Int32
+		var recovery time.Time
+		simulate(t, func(*http.Request) (int, string) {
+			if requests.Add(1); time.Now().Before(recovery) {
+				return 429, refusal(errOverloaded, true, OutcomeAttemptNotApplied)
+			}
+			return 200, "{}"
+		}, func(t *testing.T, c *Client) {
+			recovery = time.Now().Add(overload)
+			var wg sync.WaitGroup
+			for range calls {
+				wg.Go(func() {
+					if details(c.Delete(t.Context(), "k")).atLimit() {
+						failures.Add(1)
+					}
+				})
+			}
+			wg.Wait()
+			if overload == time.Hour {
+				equal(t, []any{int(failures.Load()), requests.Load() <= calls+retryBurst+18}, []any{calls, true})
+			} else {
+				equal(t, []int32{failures.Load(), requests.Load()}, []int32{0, 2 * calls})
+			}
+		})
+	}
+}
+
+func TestHungNodeIsLeft(t *testing.T) {
+	for _, timeout := range []time.Duration{time.Second, time.Minute} {
+		simulate(t, func(r *http.Request) (int, string) {
+			if r.Host == "a.invalid:1" {
+				<-r.Context().Done()
+				return 0, ""
+			}
+			return 200, "{}"
+		}, func(t *testing.T, c *Client) {
+			ctx, cancel := context.WithTimeout(t.Context(), timeout)
+			defer cancel()
+			equal(t, c.Delete(ctx, "k") == nil, timeout > attemptLimit)
+			equal(t, c.nodes.current(), "http://b.invalid:1")
+		})
+	}
+}
+
+func TestIgnoredReadErrorCommitsNothing(t *testing.T) {
+	simulate(t, func(r *http.Request) (int, string) {
+		equal(t, r.Method, http.MethodGet)
+		return 403, refusal(ErrPermissionDenied, false, OutcomeAttemptNotApplied)
+	}, func(t *testing.T, c *Client) {
+		is(t, c.Transact(t.Context(), func(tx *Tx) error {
+			_, _ = tx.Get("k")
+			tx.Put("k", nil)
+			return nil
+		}), ErrPermissionDenied)
+	})
+}
+
+func TestLockEndsBeforeItsLease(t *testing.T) {
+	simulate(t, func(r *http.Request) (int, string) {
+		if r.Method == http.MethodPut {
+			<-r.Context().Done()
+			return 0, ""
+		}
+		time.Sleep(time.Second)
+		return 200, `{"version":5}`
+	}, func(t *testing.T, c *Client) {
+		start := time.Now()
+		lock, err := c.Lock(t.Context(), "k", 10*time.Second)
+		is(t, err, nil)
+		<-lock.Context().Done()
+		is(t, context.Cause(lock.Context()), ErrLockLost)
+		equal(t, time.Since(start), 9*time.Second)
+	})
+}
+
+// work serves two queues whose jobs arrive a second apart, and returns the events. Each handler takes a minute, and the
+// job "lost" cannot be extended.
+func work(t *testing.T, visibility time.Duration, jobs ...string) string {
+	var mu sync.Mutex
+	var events []string
+	record := func(event string) {
+		mu.Lock()
+		defer mu.Unlock()
+		events = append(events, event)
+	}
+	simulate(t, func(r *http.Request) (int, string) {
+		body, _ := io.ReadAll(r.Body)
+		switch {
+		case strings.Contains(string(body), "panicked"):
+			record("nack")
+		case strings.Contains(string(body), `["lost"]`):
+			return 200, `{"lost":[0]}`
+		case strings.HasSuffix(r.URL.Path, "/receive"):
+			if sleep(r.Context(), time.Second) && strings.Contains(r.URL.Path, "/busy/") && len(jobs) > 0 {
+				defer func() { jobs = jobs[1:] }()
+				return 200, `{"jobs":[` + jobs[0] + `]}`
+			}
+		}
+		return 200, `{"results":[{}]}`
+	}, func(t *testing.T, c *Client) {
+		handler := func(ctx context.Context, job *Job) error {
+			if record("+" + job.ID); job.ID == "panic" {
+				panic("bug")
+			}
+			time.Sleep(time.Minute)
+			if errors.Is(context.Cause(ctx), ErrJobLost) {
+				record("lost")
+			}
+			record("-" + job.ID)
+			return nil
+		}
+		opts := WorkOptions{Concurrency: 4, Visibility: visibility, IdleTimeout: 5 * time.Second}
+		opts.OnError = func(*Job, error) { record("error") }
+		is(t, c.Work(t.Context(), map[string]Handler{"busy": handler, "idle": handler}, opts), nil)
+	})
+	return strings.Join(events, " ")
+}
+
+func TestWorkerRunsSuspectAlone(t *testing.T) {
+	jobs := []string{`{"id":"a"}`, `{"id":"s","attempts":3,"last_error":"` + timedOut + `"}`, `{"id":"b"}`}
+	equal(t, work(t, time.Hour, jobs...), "+a -a +s -s +b -b")
+	equal(t, work(t, 40*time.Second, jobs...), "+a +s -a +b -s -b") // The grace periods end first.
+}
+
+func TestWorkerKeepsLostGroupInOrder(t *testing.T) {
+	events := work(t, time.Second, `{"id":"a","group":"g","receipt":"lost"}`, `{"id":"b","group":"g"}`)
+	equal(t, events, "+a lost -a +b -b")
+}
+
+func TestWorkerSurvivesPanic(t *testing.T) {
+	equal(t, work(t, time.Hour, `{"id":"panic"}`, `{"id":"b"}`), "+panic nack error +b -b")
+}

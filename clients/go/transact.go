@@ -1,0 +1,260 @@
+package krita
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"maps"
+	"net/http"
+	"slices"
+	"sync"
+	"time"
+)
+
+// Transact runs fn in a strictly serializable transaction, and commits if fn returns nil. It accepts
+// [IdempotencyKey] and [Fence]. The context covers all attempts, including their reads.
+//
+// After a conflict, fn runs again, so it must have no side effects. Such an attempt may have read a state that never
+// existed, so Transact returns an error of fn only after validating its reads. A panic passes through at once, and
+// commits nothing.
+func (c *Client) Transact(ctx context.Context, fn func(*Tx) error, opts ...Option) error {
+	o, err := collect(opts, optIdempotency, optFence)
+	if err != nil {
+		return err
+	}
+	ctx, cancel := c.bounded(ctx)
+	defer cancel()
+	if o.idempotencyKey != "" {
+		return c.transactOnce(ctx, fn, o)
+	}
+	return c.transact(ctx, o.fence, fn)
+}
+
+// A strategy is how an attempt avoids the conflict of the previous one.
+type strategy int
+
+const (
+	optimistic   strategy = iota // the first attempt
+	pessimistic                  // after one that wrote: lock everything before reading it
+	together                     // after one that only read keys: read them atomically
+	fromSnapshot                 // after one that only read, and scanned or keeps reading new keys
+)
+
+// A plan is what an attempt inherits from the earlier ones.
+type plan struct {
+	strategy      strategy
+	attempt       int      // counted from 0
+	written, read []string // the keys that were read: those that were also written, and the others
+	ranges        []Range
+	priority      string // the last lock token; older transactions go first
+	denied        bool   // the token may not lock all reads, or may not open a snapshot
+}
+
+// A conflictError means that the attempt must run again. It never reaches the application.
+type conflictError struct{ key string }
+
+func (conflictError) Error() string { return "krita: conflict" }
+
+func (c *Client) transact(ctx context.Context, fence *Lock, fn func(*Tx) error) error {
+	var conflict conflictError
+	for p := (plan{}); ; {
+		tx := &Tx{ctx: ctx, reads: newReadSet(c, p), writes: map[string]buffer{}}
+		err := c.attempt(tx, fence, fn)
+		if !errors.As(err, &conflict) {
+			if e := details(err); p.attempt > 0 && (e.contended || e.Code == errDeadline) {
+				e = errorf(ErrConflict, "the transaction conflicted until its deadline: %w", context.DeadlineExceeded)
+				e.Key = conflict.key
+				return e
+			}
+			return err
+		}
+		if tx.writes[conflict.key] != nil {
+			c.hot.add(conflict.key)
+		}
+		// Locks order the attempts. Without them, only a random delay separates the transactions.
+		if p = p.next(tx); p.denied || tx.reads.lockToken == "" && p.attempt > 2 {
+			sleep(ctx, jitter(time.Millisecond<<min(p.attempt, 8)))
+		}
+	}
+}
+
+func (p plan) next(tx *Tx) plan {
+	next := plan{
+		attempt:  p.attempt + 1,
+		ranges:   tx.reads.ranges,
+		priority: cmp.Or(tx.reads.lockToken, p.priority),
+		denied:   p.denied || tx.reads.denied,
+	}
+	for _, key := range slices.Sorted(maps.Keys(tx.reads.entries)) {
+		if tx.writes[key] != nil {
+			next.written = append(next.written, key)
+		} else {
+			next.read = append(next.read, key)
+		}
+	}
+	switch {
+	case len(tx.writes)+len(tx.jobs) > 0:
+		next.strategy = pessimistic
+		if next.denied {
+			next.read, next.ranges = nil, nil
+		}
+	case !next.denied && (len(next.ranges) > 0 || p.attempt >= 2):
+		next.strategy = fromSnapshot
+	default:
+		next.strategy = together
+	}
+	return next
+}
+
+// attempt runs the function once, and commits.
+func (c *Client) attempt(tx *Tx, fence *Lock, fn func(*Tx) error) error {
+	if fence != nil && !fence.Held() {
+		return fence.lost()
+	}
+	if tx.ctx.Err() != nil {
+		return interrupted(tx.ctx)
+	}
+	defer tx.reads.end()
+	if err := tx.reads.begin(tx.ctx); err != nil {
+		return err
+	}
+	var ops []operation
+	err := tx.run(fn)
+	if err == nil && tx.err == nil {
+		ops, err = tx.operations()
+	}
+	switch {
+	case errors.Is(tx.err, errSnapshotEnded):
+		return conflictError{}
+	case tx.err != nil && errors.Is(err, tx.err):
+		return err // with the context that the function has added
+	case tx.err != nil:
+		return tx.err
+	case err != nil && tx.reads.consistent():
+		return err
+	case err != nil:
+		return c.validate(tx, err)
+	case len(ops) > 0 && tx.reads.snapshot != "" && len(tx.reads.ranges) > 0:
+		return conflictError{} // The scans of a snapshot cannot be validated.
+	case len(ops) > 0 || !tx.reads.consistent():
+		ops = append(ops, tx.reads.checks(tx.writes)...)
+	}
+	if fence != nil {
+		if ops, err = fence.guard(tx, ops); err != nil {
+			return err
+		}
+	}
+	return c.commitAttempt(tx, fence, ops)
+}
+
+func (c *Client) commitAttempt(tx *Tx, fence *Lock, ops []operation) error {
+	if len(ops) == 0 {
+		return nil
+	}
+	b := batch{Operations: ops, LockToken: tx.reads.lockToken}
+	// The coordinator's keys are not locked during the commit, so it should have the busiest one.
+	if i := slices.IndexFunc(ops, func(op operation) bool { return op.writes() && c.hot.contains(op.key) }); i >= 0 {
+		b.Coordinator = []byte(ops[i].key)
+	}
+	_, err := c.commit(tx.ctx, b)
+	if err == nil && slices.ContainsFunc(ops, operation.writes) {
+		tx.reads.committed()
+	}
+	e := details(err)
+	if e.Outcome != OutcomeNeverApplied {
+		return err
+	}
+	switch failed := failedOperation(ops, e); {
+	case fence != nil && failed.key == fence.key:
+		return fence.lost()
+	case failed.validates && e.Code == ErrConditionFailed:
+		return conflictError{failed.key}
+	default:
+		// The commit has seen a later state than the reads, so its error counts only if they still hold.
+		return c.validate(tx, err)
+	}
+}
+
+// validate returns failure if the reads on which it rests are still current.
+func (c *Client) validate(tx *Tx, failure error) error {
+	_, err := c.commit(tx.ctx, batch{Operations: tx.reads.checks(nil)})
+	switch {
+	case err == nil:
+		return failure
+	case errors.Is(err, ErrConditionFailed):
+		return conflictError{details(err).Key}
+	default:
+		return err
+	}
+}
+
+// commit sends an atomic batch, exactly once if it writes. It returns a result for each operation.
+func (c *Client) commit(ctx context.Context, b batch) ([]result, error) {
+	if len(b.Operations) == 0 {
+		return nil, nil
+	}
+	b.Atomic = true
+	reply := batchReply{expected: len(b.Operations)}
+	req := request{method: http.MethodPost, path: "/v1/batch", json: b, into: &reply, scoped: true}
+	for _, op := range b.Operations {
+		req.write = req.write || op.writes()
+		req.scoped = req.scoped && mayScope(op.key)
+		if op.settles != nil || b.LockToken != "" {
+			req.lane = urgent
+		}
+		if op.settles != nil {
+			op.settles.claim.settling()
+			req.patient = len(b.Operations) == 1 // The work is done, so its report waits out an outage.
+		}
+	}
+	_, err := c.send(ctx, req)
+	for i, op := range b.Operations {
+		if op.settles != nil {
+			op.settles.claim.settled(err)
+		}
+		if err == nil && op.onCommit != nil {
+			op.onCommit(reply.results[i])
+		}
+	}
+	if err != nil {
+		e := details(err)
+		e.Key = cmp.Or(e.Key, failedOperation(b.Operations, e).key)
+		return nil, err
+	}
+	return reply.results, nil
+}
+
+func failedOperation(ops []operation, e *Error) operation {
+	if i := e.operation; i != nil && *i >= 0 && *i < len(ops) {
+		return ops[*i]
+	}
+	return operation{}
+}
+
+const (
+	hotFor     = 2 * time.Second
+	maxHotKeys = 1024
+)
+
+// hotKeys are the keys of recent conflicts, which transactions lock from their first attempt.
+type hotKeys struct {
+	mu    sync.Mutex
+	since map[string]time.Time
+}
+
+func (h *hotKeys) add(key string) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	// Forgetting a key costs only one more conflict.
+	if h.since == nil || len(h.since) >= maxHotKeys {
+		h.since = map[string]time.Time{}
+	}
+	h.since[key] = time.Now()
+}
+
+func (h *hotKeys) contains(key string) bool {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	since, ok := h.since[key]
+	return ok && time.Since(since) < hotFor
+}

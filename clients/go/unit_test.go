@@ -1,0 +1,119 @@
+package krita
+
+import (
+	"encoding/json"
+	"errors"
+	"math"
+	"math/rand/v2"
+	"os"
+	"path/filepath"
+	"reflect"
+	"strconv"
+	"strings"
+	"testing"
+	"time"
+)
+
+func equal[T any](t *testing.T, got, want T) {
+	t.Helper()
+	if !reflect.DeepEqual(got, want) {
+		t.Fatalf("got %+v, want %+v", got, want)
+	}
+}
+
+func is(t *testing.T, err, want error) {
+	t.Helper()
+	if !errors.Is(err, want) {
+		t.Fatalf("got error %v, want %v", err, want)
+	}
+}
+
+func TestLegacyRuleMatchesTheServer(t *testing.T) {
+	data, err := os.ReadFile("../typescript/tests/shared/error_rules.json")
+	is(t, err, nil)
+	var rules []struct {
+		Error   wireError
+		Retry   bool
+		Outcome Outcome
+	}
+	is(t, json.Unmarshal(data, &rules), nil)
+	equal(t, len(rules) > 0, true)
+	for _, rule := range rules {
+		// Later codes come only from nodes that send the fields.
+		if retry, outcome := rule.Error.legacyRule(); rule.Error.Number <= 27 {
+			equal(t, []any{rule.Error.Name, retry, outcome}, []any{rule.Error.Name, rule.Retry, rule.Outcome})
+		}
+	}
+}
+
+func TestPrefix(t *testing.T) {
+	for prefix, end := range map[string]string{"": "", "a/": "a0", "a\x7f": "a\x80", "a\xff": "b", "\xff\xff": ""} {
+		equal(t, Prefix(prefix), Range{prefix, end})
+	}
+}
+
+func TestInvalidOptions(t *testing.T) {
+	for _, opts := range [][]Option{
+		{{}}, {AtLeast(0)}, {TTL(0)}, {KeepTTL(), TTL(1)}, {IfAbsent(), IfVersion(1)},
+		{IdempotencyKey("")}, {Fence(nil)},
+	} {
+		_, err := collect(opts, optTTL, optKeepTTL, optCondition, optIdempotency, optFence)
+		is(t, err, ErrInvalidArgument)
+	}
+}
+
+func TestBlindWriteEqualsItsSteps(t *testing.T) {
+	random := rand.New(rand.NewPCG(1, 2))
+	number := func() int64 { return random.Int64N(9) - 4 }
+	combined := 0
+	for range 5000 {
+		b := make(buffer, 1+random.IntN(3))
+		for i := range b {
+			low, high := number()-2, number()+2
+			ttl := time.Duration(random.IntN(3))
+			b[i] = []mutation{
+				{kind: deleteKind},
+				{kind: putKind, value: []byte("2"), options: options{ttl: ttl, keepTTL: ttl == 0}},
+				{kind: addKind, delta: number(), options: options{atLeast: &low, ttl: ttl}},
+				{kind: addKind, delta: number(), options: options{atMost: &high}},
+			}[random.IntN(4)]
+		}
+		if m, ok := b.blind("k"); ok {
+			combined++
+			stored := Entry{Exists: random.IntN(3) > 0, Value: strconv.AppendInt(nil, number(), 10)}
+			got, gotErr := buffer{m}.apply("k", stored)
+			want, wantErr := b.apply("k", stored)
+			equal(t, []any{got, gotErr}, []any{want, wantErr})
+		}
+	}
+	equal(t, combined > 2500, true)
+	_, ok := buffer{{kind: addKind, delta: math.MaxInt64}, {kind: addKind, delta: 1}}.blind("k")
+	equal(t, ok, false)
+}
+
+func TestProfile(t *testing.T) {
+	for _, variable := range os.Environ() {
+		if name, _, _ := strings.Cut(variable, "="); strings.HasPrefix(name, "KRITA_") {
+			t.Setenv(name, "")
+		}
+	}
+	dir := t.TempDir()
+	t.Setenv("KRITA_PROFILE", dir)
+	t.Setenv("KRITA_PORT", "tcp://service:80")
+	for _, peers := range []string{
+		"\n  - address: \"a:1\" # first\n    node_id: x\n# next\n  - address: '[::1]:2'\n  - address: b",
+		"\r\n- a:1\r\n- \"[::1]:2\"\r\n- b",
+		` [a:1, {address: "[::1]:2"}, b]`,
+		` "a:1,[::1]:2, b"`,
+	} {
+		text := "cluster_name: \"shop\"\npeers:" + peers + "\nport: 9\ninsecure: true\n"
+		is(t, os.WriteFile(filepath.Join(dir, "krita.yaml"), []byte(text), 0o600), nil)
+		var c Config
+		is(t, c.resolve(), nil)
+		equal(t, c.ClusterName, "shop")
+		equal(t, c.Nodes, []string{"http://a:1", "http://[::1]:2", "http://b:9"})
+	}
+	other := Config{Nodes: []string{"other"}}
+	is(t, other.resolve(), nil)
+	equal(t, other.Nodes, []string{"https://other:9"})
+}

@@ -1,0 +1,239 @@
+package krita
+
+import (
+	"bufio"
+	"bytes"
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"io"
+	"iter"
+	"net/http"
+	"net/url"
+	"strconv"
+	"time"
+)
+
+// progressInterval is how often an idle stream has an event. After three intervals without one, its node is dead.
+const progressInterval = 2 * time.Second
+
+// WatchOptions configure a watch. Set at most one of Initial, After and AfterVersion. With none, it starts now.
+type WatchOptions struct {
+	Initial      bool    // start with the current state of the range, followed by a ChangeReady
+	After        string  // resume after this cursor, which a watch of the same range and filter has returned
+	AfterVersion Version // start with the first change that has a greater version
+	Where        string  // a filter in text form, which a value must match before or after its change
+}
+
+// A ChangeKind is what has happened to a key.
+type ChangeKind string
+
+// The kinds of changes.
+const (
+	ChangePut    ChangeKind = "put" // also an add, a touch, or the grant of a lock
+	ChangeDelete ChangeKind = "delete"
+	ChangeExpire ChangeKind = "expire"
+	ChangeLeave  ChangeKind = "leave" // a put whose value no longer matches Where
+	ChangeReady  ChangeKind = "ready" // the end of the initial state; it has no key
+)
+
+// A Change is one write to a key.
+type Change struct {
+	Kind            ChangeKind
+	Key             string
+	Value           Value
+	ValueOmitted    bool // the value is large and has been replaced; a later change has the key's state
+	Version         Version
+	Initial         bool   // part of the initial state
+	EndsTransaction bool   // the last change of its transaction in the range
+	Cursor          string // the position after this change
+}
+
+// A Watch delivers the changes to a range, each once and in order, through any failover or outage. A slow consumer
+// holds the node back. Only Close may be called concurrently with its other methods.
+type Watch struct {
+	client *Client
+	ctx    context.Context
+	cancel context.CancelFunc
+	keys   Range
+	opts   WatchOptions
+
+	call      *call
+	stream    *stream
+	lines     *bufio.Scanner
+	received  string // the cursor of the last event, where a new stream starts
+	delivered string // behind received only while a change is pending
+	pending   *Change
+	err       error
+}
+
+// Watch returns once the watch is established, so it delivers every write that starts later. The watch lasts until
+// ctx ends or it is closed.
+func (c *Client) Watch(ctx context.Context, r Range, opts WatchOptions) (*Watch, error) {
+	if countTrue(opts.Initial, opts.After != "", opts.AfterVersion != 0) > 1 {
+		return nil, errorf(ErrInvalidArgument, "set at most one of Initial, After and AfterVersion")
+	}
+	w := &Watch{client: c, keys: r, opts: opts, received: opts.After, delivered: opts.After}
+	w.ctx, w.cancel = c.untilClosed(ctx)
+	w.call = c.newCall(request{method: http.MethodGet, path: "/v1/watch", lane: urgent, patient: true, stream: true})
+	if err := w.advance(); err != nil {
+		return nil, err
+	}
+	return w, nil
+}
+
+// Next waits for the next change. An error, such as [ErrClosed] or [ErrHistoryGone], is final.
+func (w *Watch) Next() (Change, error) {
+	if w.err == nil && w.ctx.Err() != nil {
+		w.err = interrupted(w.ctx)
+	}
+	for w.err == nil && w.pending == nil {
+		w.err = w.advance()
+	}
+	if w.err != nil {
+		return Change{}, w.err
+	}
+	change := *w.pending
+	w.pending = nil
+	w.delivered = change.Cursor
+	return change, nil
+}
+
+// Changes iterates over the results of [Watch.Next]. It ends after an error, or without one if the watch or the client
+// is closed. Leaving the loop does not close the watch.
+func (w *Watch) Changes() iter.Seq2[Change, error] {
+	return func(yield func(Change, error) bool) {
+		for {
+			if change, err := w.Next(); errors.Is(err, ErrClosed) || !yield(change, err) || err != nil {
+				return
+			}
+		}
+	}
+}
+
+// Cursor returns the position after the last change that was delivered. It also advances while Next waits.
+func (w *Watch) Cursor() string { return w.delivered }
+
+// Close ends the watch.
+func (w *Watch) Close() { w.cancel() }
+
+// advance receives one event that has a cursor, and reconnects as often as that takes.
+func (w *Watch) advance() error {
+	for {
+		e := w.receive()
+		if e == nil {
+			w.call.failures, w.call.timeouts, w.call.previous = 0, 0, nil
+			return nil
+		}
+		if w.stream != nil {
+			w.stream.close()
+			w.stream = nil
+		}
+		if err := w.call.backOff(w.ctx, e); err != nil {
+			w.cancel()
+			return err
+		}
+	}
+}
+
+// receive parses server-sent events. A node writes the data of each on one line, after its name.
+func (w *Watch) receive() *Error {
+	if w.stream == nil {
+		w.call.query = w.query()
+		resp, e := w.call.attempt(w.ctx)
+		if e != nil {
+			return e
+		}
+		if w.stream = resp.stream; w.stream == nil {
+			return errorf(ErrUnavailable, "%s has not opened a stream", resp.node)
+		}
+		w.lines = bufio.NewScanner(w.stream)
+		w.lines.Buffer(nil, maxResponseBytes)
+	}
+	var name string
+	for w.lines.Scan() {
+		field, value, _ := bytes.Cut(w.lines.Bytes(), []byte(":"))
+		switch string(field) {
+		case "event":
+			name = string(bytes.TrimSpace(value))
+		case "data":
+			if name == "change" || name == "ready" || name == "progress" || name == "error" {
+				return w.handle(name, value)
+			}
+		}
+	}
+	return w.call.transportError(w.ctx, cmp.Or(w.lines.Err(), io.ErrUnexpectedEOF))
+}
+
+func (w *Watch) handle(name string, data []byte) *Error {
+	var event struct {
+		result
+		Kind            ChangeKind `json:"kind"`
+		Cursor          string     `json:"cursor"`
+		Initial         bool       `json:"initial"`
+		ValueOmitted    bool       `json:"value_omitted"`
+		EndsTransaction bool       `json:"ends_transaction"`
+	}
+	if err := json.Unmarshal(data, &event); err != nil || event.Error == nil && event.Cursor == "" {
+		return errorf(ErrUnavailable, "%s has sent an incomplete event", w.call.node)
+	}
+	if event.Error != nil {
+		return event.Error.decode(0)
+	}
+	w.received = event.Cursor
+	switch {
+	case name == "change":
+		w.client.floor.observe(uint64(event.Version))
+		w.pending = &Change{
+			Kind:            event.Kind,
+			Key:             string(event.Key),
+			Value:           event.Value,
+			ValueOmitted:    event.ValueOmitted,
+			Version:         event.Version,
+			Initial:         event.Initial,
+			EndsTransaction: event.EndsTransaction,
+			Cursor:          event.Cursor,
+		}
+	case name == "ready" && w.opts.Initial:
+		w.opts.Initial = false // Every later stream has this event too.
+		w.pending = &Change{Kind: ChangeReady, Cursor: event.Cursor}
+	default:
+		w.delivered = event.Cursor
+	}
+	return nil
+}
+
+func (w *Watch) query() url.Values {
+	query := w.keys.inURL()
+	query.Set("progress_ms", strconv.FormatInt(progressInterval.Milliseconds(), 10))
+	if w.opts.Where != "" {
+		query.Set("where", w.opts.Where)
+	}
+	switch {
+	case w.received != "":
+		query.Set("cursor", w.received)
+	case w.opts.Initial:
+		query.Set("initial", "true")
+	case w.opts.AfterVersion != 0:
+		query.Set("after_version", strconv.FormatUint(uint64(w.opts.AfterVersion), 10))
+	}
+	return query
+}
+
+// A stream is the body of a response. A read fails if the node stays silent.
+type stream struct {
+	body  io.ReadCloser
+	abort context.CancelFunc
+}
+
+func (s *stream) Read(p []byte) (int, error) {
+	watchdog := time.AfterFunc(3*progressInterval, s.abort)
+	defer watchdog.Stop()
+	return s.body.Read(p)
+}
+
+func (s *stream) close() {
+	s.abort()
+	_ = s.body.Close()
+}
