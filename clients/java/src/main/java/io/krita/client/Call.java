@@ -1,0 +1,115 @@
+package io.krita.client;
+
+import java.util.concurrent.ThreadLocalRandom;
+import java.util.function.Supplier;
+
+/** One call of the API: its deadline, and the only loop that retries requests. One thread uses it at a time. */
+final class Call {
+    enum Kind {
+        /** Retries after overload wait for the retry budget. */
+        ORDINARY,
+        /** Finishes work that holds a lock or a job, or whose outcome is unknown. It is exempt from the budget. */
+        URGENT,
+        /** Waits for an event. It is exempt too, outlasts a lost shard, and ends when the client is closed. */
+        WAIT
+    }
+
+    private static final long BACKOFF_MS_MIN = 20;
+    private static final long BACKOFF_MS_MAX = 500;
+    private static final long BUDGET_POLL_MS = 50;
+    /** The time reserved for an attempt after overload. A shorter one would often have an unknown outcome. */
+    private static final long LAST_ATTEMPT_MS = 1000;
+    private static final int DOUBLINGS_MAX = 3;
+
+    private final long timeoutMs;
+    private final Deadline deadline;
+    private final RetryBudget budget;
+    private final Lifetime lifetime;
+    private Kind kind;
+    private long backoffMs = BACKOFF_MS_MIN;
+    /** How often the time limit of an attempt has doubled, as a slow link or a busy key needs. */
+    private int doublings;
+
+    Call(Kind kind, long timeoutMs, RetryBudget budget, Lifetime lifetime) {
+        this.kind = kind;
+        this.timeoutMs = timeoutMs;
+        this.budget = budget;
+        this.lifetime = lifetime;
+        deadline = Deadline.afterMs(timeoutMs);
+    }
+
+    long remainingMs() {
+        return deadline.remainingMs();
+    }
+
+    long attemptMs(long firstMs) {
+        return firstMs << doublings;
+    }
+
+    boolean isWait() {
+        return kind == Kind.WAIT;
+    }
+
+    void makeUrgent() {
+        if (kind == Kind.ORDINARY) {
+            kind = Kind.URGENT;
+        }
+    }
+
+    void requireNotCanceled() {
+        if (Thread.currentThread().isInterrupted()) {
+            throw Failure.interrupted().toException();
+        }
+        if (isWait()) {
+            lifetime.requireOpen();
+        }
+    }
+
+    /** Repeats an attempt until it succeeds, fails permanently, or has no time left. */
+    <T> T retry(Supplier<T> attempt) {
+        backoffMs = BACKOFF_MS_MIN;
+        doublings = 0;
+        while (true) {
+            try {
+                return attempt.get();
+            } catch (NotAppliedException e) {
+                backOff(e);
+            }
+        }
+    }
+
+    /** Waits before the next attempt, or throws the error if there must be none. */
+    void backOff(NotAppliedException error) {
+        Failure failure = error.failure();
+        boolean needsBudget = failure.isShed() && kind == Kind.ORDINARY;
+        long reservedMs = needsBudget ? Math.min(LAST_ATTEMPT_MS, timeoutMs / 2) : BACKOFF_MS_MIN;
+        double jitter = ThreadLocalRandom.current().nextDouble(0.5);
+        long delayMs = (long) Math.max(failure.retryAfterMs() * (1 + jitter), backoffMs * (0.5 + jitter));
+        if (!failure.retry() || (failure.isLostShard() && !isWait())) {
+            throw error;
+        }
+        do {
+            if (delayMs >= remainingMs() - reservedMs) {
+                throw error;
+            }
+            sleep(delayMs);
+            delayMs = BUDGET_POLL_MS;
+        } while (needsBudget && !budget.tryTake());
+        backoffMs = Math.min(BACKOFF_MS_MAX, 2 * backoffMs);
+        if (failure.isContended() || failure.code() == ErrorCode.DEADLINE_EXCEEDED) {
+            doublings = Math.min(DOUBLINGS_MAX, doublings + 1);
+        }
+    }
+
+    void sleep(long ms) {
+        try {
+            if (isWait()) {
+                lifetime.sleep(ms);
+            } else {
+                Thread.sleep(ms);
+            }
+        } catch (InterruptedException e) {
+            throw Failure.interrupted().toException(e);
+        }
+    }
+}

@@ -1,0 +1,90 @@
+package io.krita.client;
+
+import com.fasterxml.jackson.core.JsonFactory;
+import com.fasterxml.jackson.core.JsonProcessingException;
+import com.fasterxml.jackson.databind.DeserializationFeature;
+import com.fasterxml.jackson.databind.JsonNode;
+import com.fasterxml.jackson.databind.ObjectMapper;
+import com.fasterxml.jackson.databind.node.JsonNodeFactory;
+import com.fasterxml.jackson.databind.node.ObjectNode;
+import java.io.IOException;
+import java.time.Duration;
+import java.util.Base64;
+import java.util.Optional;
+import java.util.stream.Stream;
+import java.util.stream.StreamSupport;
+
+/** Reads and writes JSON without rounding any number. */
+final class Json {
+    /** The mapper of the protocol, and the default for the application's values. */
+    static final ObjectMapper MAPPER = new ObjectMapper(newFactory())
+            .setNodeFactory(new JsonNodeFactory(true))
+            .enable(DeserializationFeature.USE_BIG_DECIMAL_FOR_FLOATS)
+            .enable(DeserializationFeature.FAIL_ON_TRAILING_TOKENS)
+            .disable(DeserializationFeature.ACCEPT_FLOAT_AS_INT);
+
+    private static final int STRING_CHARACTERS_MAX = 32 << 20;
+
+    private Json() {}
+
+    static ObjectNode object() {
+        return MAPPER.createObjectNode();
+    }
+
+    static ObjectNode object(String name, JsonNode value) {
+        return object().set(name, value);
+    }
+
+    static ObjectNode keyed(Bytes key) {
+        return object().put("key_base64", key.array());
+    }
+
+    static Bytes encode(ObjectMapper mapper, Object value) {
+        try {
+            return new Bytes(mapper.writeValueAsBytes(value));
+        } catch (JsonProcessingException e) {
+            throw new IllegalArgumentException("cannot write the value as JSON: " + e.getOriginalMessage(), e);
+        }
+    }
+
+    /** Returns the missing node if the text is not JSON. */
+    static JsonNode parse(byte[] text) {
+        try {
+            return MAPPER.readTree(text);
+        } catch (IOException e) {
+            return MAPPER.missingNode();
+        }
+    }
+
+    static Optional<String> text(JsonNode object, String name) {
+        return Optional.ofNullable(object.path(name).textValue());
+    }
+
+    static Optional<Bytes> bytes(JsonNode object, String name) {
+        return text(object, name + "_base64").map(encoded -> new Bytes(Base64.getDecoder().decode(encoded)));
+    }
+
+    static Stream<JsonNode> elements(JsonNode object, String name) {
+        return StreamSupport.stream(object.path(name).spliterator(), false);
+    }
+
+    /** Returns a duration in the form that the protocol takes. */
+    static String duration(Duration duration) {
+        return Deadline.millis(duration) + "ms";
+    }
+
+    /** Lifts Jackson's limit on strings, which the largest values exceed in base64. Its API exists only from 2.15. */
+    private static JsonFactory newFactory() {
+        JsonFactory factory = new JsonFactory();
+        try {
+            Class<?> type = Class.forName("com.fasterxml.jackson.core.StreamReadConstraints");
+            Object builder = type.getMethod("builder").invoke(null);
+            builder.getClass().getMethod("maxStringLength", int.class).invoke(builder, STRING_CHARACTERS_MAX);
+            Object constraints = builder.getClass().getMethod("build").invoke(builder);
+            JsonFactory.class.getMethod("setStreamReadConstraints", type).invoke(factory, constraints);
+        } catch (ReflectiveOperationException expected) {
+            // Jackson 2.14 has no such limit.
+        }
+        return factory;
+    }
+}

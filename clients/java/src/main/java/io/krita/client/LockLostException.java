@@ -1,0 +1,10 @@
+package io.krita.client;
+
+/** The lock that fences a write has expired or was released, or its key was deleted or overwritten. */
+public final class LockLostException extends NotAppliedException {
+    private static final long serialVersionUID = 1L;
+
+    LockLostException(Failure failure, Throwable cause) {
+        super(failure, cause);
+    }
+}

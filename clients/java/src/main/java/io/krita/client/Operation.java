@@ -1,0 +1,53 @@
+package io.krita.client;
+
+import com.fasterxml.jackson.databind.node.ArrayNode;
+import com.fasterxml.jackson.databind.node.ObjectNode;
+import java.util.List;
+import java.util.Locale;
+import java.util.Optional;
+
+/**
+ * One operation of a batch.
+ *
+ * @param key the key, the start of a range, or the name of a queue
+ */
+record Operation(Kind kind, Bytes key, ObjectNode fields) {
+    enum Kind { GET, CHECK, CHECK_RANGE, PUT, DELETE, ADD, SEND, ACK, NACK, EXTEND, CANCEL }
+
+    static Operation on(Kind kind, Bytes key) {
+        return new Operation(kind, key, Json.keyed(key));
+    }
+
+    static Operation onQueue(Kind kind, String queue, ObjectNode fields) {
+        return new Operation(kind, Bytes.of(queue), fields.put("queue", queue));
+    }
+
+    static Operation put(Bytes key, Bytes value) {
+        return new Operation(Kind.PUT, key, Json.keyed(key).put("value_base64", value.array()));
+    }
+
+    static Operation check(Bytes key, long version) {
+        return new Operation(Kind.CHECK, key, Json.keyed(key).put("if_version", version));
+    }
+
+    static ObjectNode batch(List<Operation> operations) {
+        ObjectNode body = Json.object();
+        ArrayNode array = body.putArray("operations");
+        operations.forEach(it -> array.addObject().set(it.kind.name().toLowerCase(Locale.ROOT), it.fields));
+        return body;
+    }
+
+    /** Returns the operation that an error names. */
+    static Optional<Operation> failed(List<Operation> operations, KritaException error) {
+        int index = error.failure().details().path("operation").asInt(-1);
+        return index >= 0 && index < operations.size() ? Optional.of(operations.get(index)) : Optional.empty();
+    }
+
+    boolean isCheck() {
+        return kind == Kind.CHECK || kind == Kind.CHECK_RANGE;
+    }
+
+    boolean writesKey() {
+        return kind == Kind.PUT || kind == Kind.DELETE || kind == Kind.ADD;
+    }
+}

@@ -1,0 +1,230 @@
+package io.krita.client;
+
+import static java.util.concurrent.TimeUnit.MILLISECONDS;
+
+import com.fasterxml.jackson.databind.JsonNode;
+import com.fasterxml.jackson.databind.node.ObjectNode;
+import java.time.Duration;
+import java.util.ArrayList;
+import java.util.LinkedHashMap;
+import java.util.List;
+import java.util.Map;
+import java.util.OptionalLong;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.ExecutionException;
+import java.util.concurrent.TimeoutException;
+import java.util.function.LongSupplier;
+import java.util.function.Predicate;
+import java.util.stream.IntStream;
+
+/**
+ * Sends concurrent unconditional puts as plain batches, because an HTTP request costs far more than a put. A put waits
+ * only while others are in flight, as in a group commit.
+ *
+ * <p>One operation can fail others in its batch, so a put that was not applied continues alone and gets its own error.
+ * Resending the batch would then apply that put twice. So a batch is resent only if its first attempt is uncertain, and
+ * a put leaves such a batch only when the shard has recorded its result.
+ */
+final class PutBatcher {
+    private static final int REQUESTS_AT_ONCE = 2;
+    private static final int PUTS_MAX = 128;
+    private static final int PUT_BYTES_MAX = 4096;
+    /** A put that has waited this long starts a further batch, so that slow requests cannot stall all puts. */
+    private static final long QUEUEING_MS_MAX = 20;
+    /** The longest that a slow shard delays the other puts of its batch. */
+    private static final long ATTEMPT_MS = 1000;
+    /** With less time, these delays could make a call fail. */
+    private static final long REMAINING_MS_MIN = 3000;
+
+    /** {@code version} fails with a {@link KritaException}. */
+    record Put(Bytes key, Bytes value, Deadline deadline, CompletableFuture<Long> version) {}
+
+    private final Cluster cluster;
+    /** Guarded by {@code this}, like {@link #inFlight}. It is empty while fewer requests than the limit run. */
+    private final Map<Bytes, Put> queue = new LinkedHashMap<>();
+    private int inFlight;
+
+    PutBatcher(Cluster cluster) {
+        this.cluster = cluster;
+    }
+
+    /** Returns the key's new version. {@code alone} sends the put in a request of its own. */
+    long put(Call call, Bytes key, Bytes value, LongSupplier alone) {
+        call.requireNotCanceled();
+        if (key.requireKey().size() + value.size() > PUT_BYTES_MAX || call.remainingMs() < REMAINING_MS_MIN) {
+            return alone.getAsLong();
+        }
+        Put put = new Put(key, value, Deadline.afterMs(call.remainingMs()), new CompletableFuture<>());
+        return switch (admit(put)) {
+            case QUEUED -> await(call, put).orElseGet(alone);
+            case DUPLICATE -> alone.getAsLong();
+            case FIRST -> lead(alone);
+        };
+    }
+
+    private enum Admission { FIRST, QUEUED, DUPLICATE }
+
+    private synchronized Admission admit(Put put) {
+        if (inFlight < REQUESTS_AT_ONCE) {
+            inFlight++;
+            return Admission.FIRST;
+        }
+        // A batch cannot contain a key twice.
+        return queue.putIfAbsent(put.key(), put) == null ? Admission.QUEUED : Admission.DUPLICATE;
+    }
+
+    private synchronized boolean withdraw(Put put) {
+        return queue.remove(put.key(), put);
+    }
+
+    private long lead(LongSupplier alone) {
+        try {
+            return alone.getAsLong();
+        } finally {
+            requestEnded();
+        }
+    }
+
+    private synchronized void requestEnded() {
+        inFlight--;
+        if (inFlight < REQUESTS_AT_ONCE && !queue.isEmpty()) {
+            startBatch();
+        }
+    }
+
+    private synchronized void flush(Put put) {
+        while (queue.get(put.key()) == put) {
+            startBatch();
+        }
+    }
+
+    private synchronized void startBatch() {
+        List<Put> batch = queue.values().stream().limit(PUTS_MAX).toList();
+        inFlight++;
+        batch.forEach(this::withdraw);
+        Background.POOL.execute(() -> {
+            try {
+                send(batch);
+            } finally {
+                requestEnded();
+            }
+        });
+    }
+
+    /** Returns nothing if the put was not applied, and must continue alone. */
+    private OptionalLong await(Call call, Put put) {
+        if (!isDoneWithin(put, QUEUEING_MS_MAX)) {
+            if (Thread.currentThread().isInterrupted() && withdraw(put)) {
+                return OptionalLong.empty();
+            }
+            flush(put);
+        }
+        try {
+            return OptionalLong.of(resultOf(call, put));
+        } catch (NotAppliedException e) {
+            if (e.failure().isShed()) {
+                call.backOff(e);
+            }
+            return OptionalLong.empty();
+        }
+    }
+
+    private static long resultOf(Call call, Put put) {
+        if (!isDoneWithin(put, call.remainingMs())) {
+            Failure cause = Thread.currentThread().isInterrupted() ? Failure.interrupted()
+                    : Failure.local(ErrorCode.DEADLINE_EXCEEDED, "no response within the timeout");
+            throw new OutcomeUnknownException(cause.toException(), later -> resolve(later, put));
+        }
+        if (put.version().isCompletedExceptionally()) {
+            throw (KritaException) put.version().handle((version, error) -> error).join();
+        }
+        return put.version().join();
+    }
+
+    /** Waits for the batch first, because only its end shows whether it may be resent. */
+    private static boolean resolve(Call call, Put put) {
+        boolean hasEnded = isDoneWithin(put, call.remainingMs());
+        try {
+            resultOf(call, put);
+            return true;
+        } catch (NotAppliedException e) {
+            return false;
+        } catch (OutcomeUnknownException e) {
+            if (!hasEnded) {
+                throw e;
+            }
+            return e.resolve(call);
+        }
+    }
+
+    private static boolean isDoneWithin(Put put, long ms) {
+        try {
+            put.version().get(ms, MILLISECONDS);
+        } catch (InterruptedException e) {
+            Thread.currentThread().interrupt();
+        } catch (ExecutionException | TimeoutException expected) {
+            // The future's state tells these apart.
+        }
+        return put.version().isDone();
+    }
+
+    /** Completes every put of a batch. */
+    void send(List<Put> batch) {
+        ObjectNode body = Operation.batch(batch.stream().map(put -> Operation.put(put.key(), put.value())).toList());
+        Request request = Request.post("batch", body).attemptMs(ATTEMPT_MS);
+        Write write = new Write(cluster, request, batch.stream().map(Put::key).toList());
+        long timeoutMs = batch.stream().mapToLong(put -> put.deadline().remainingMs()).max().orElseThrow();
+        Call call = cluster.urgentCall(Duration.ofMillis(timeoutMs));
+        try {
+            try {
+                write.attempt(call, reply -> distribute(reply, batch));
+            } catch (NotAppliedException e) {
+                if (!write.isUncertain()) {
+                    throw e;
+                }
+                call.backOff(e);
+                call.retry(() -> write.attempt(call, reply -> distribute(reply, batch)));
+            }
+        } catch (NotAppliedException e) {
+            boolean isUnknown = write.isUncertain() && !e.isRecorded();
+            IntStream.range(0, batch.size()).forEach(index -> {
+                Predicate<Call> resolver = later -> write.resolve(later, reply -> versionAt(reply.json(), index));
+                batch.get(index).version().completeExceptionally(
+                        isUnknown ? new OutcomeUnknownException(e, resolver) : e.failure().toException(e));
+            });
+        }
+    }
+
+    /** Completes the puts that a response decides. Throws the error that matters most among the others. */
+    private Reply distribute(Reply reply, List<Put> batch) {
+        JsonNode response = reply.json();
+        List<Failure> undecided = new ArrayList<>();
+        for (int index = 0; index < batch.size(); index++) {
+            CompletableFuture<Long> version = batch.get(index).version();
+            try {
+                version.complete(versionAt(response, index));
+            } catch (NotAppliedException e) {
+                if (e.isRecorded()) {
+                    version.completeExceptionally(e);
+                } else if (!version.isDone()) {
+                    undecided.add(e.failure());
+                }
+            }
+        }
+        if (undecided.isEmpty()) {
+            return reply;
+        }
+        Failure worst = undecided.stream().filter(failure -> failure.outcome() == Outcome.UNKNOWN).findFirst()
+                .or(() -> undecided.stream().filter(Failure::retry).findFirst())
+                .orElse(undecided.get(0));
+        throw cluster.blame(reply.node(), worst).toException();
+    }
+
+    private static long versionAt(JsonNode response, int index) {
+        JsonNode result = response.path("results").path(index);
+        if (!result.has("version")) {
+            throw Failure.parse(result.path("error"), 0).toException();
+        }
+        return result.get("version").asLong();
+    }
+}

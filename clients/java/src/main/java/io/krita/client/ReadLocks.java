@@ -1,0 +1,87 @@
+package io.krita.client;
+
+import com.fasterxml.jackson.databind.JsonNode;
+import com.fasterxml.jackson.databind.node.ArrayNode;
+import com.fasterxml.jackson.databind.node.ObjectNode;
+import java.util.Collection;
+import java.util.HashSet;
+import java.util.List;
+import java.util.Map;
+import java.util.Optional;
+import java.util.Set;
+import java.util.function.Predicate;
+
+/**
+ * A transaction's reads for update. The locks are advisory, because the commit validates versions regardless, so a lost
+ * or refused lock costs only another attempt.
+ */
+final class ReadLocks {
+    private static final long LEASE_MS_FIRST = 1000;
+    private static final long LEASE_MS_MAX = 6000;
+    /** A request outlasts the longest lease, because a new one would lose its place in the queue. */
+    private static final long ATTEMPT_MS = LEASE_MS_MAX + 500;
+
+    private final Source source;
+    private final Set<Bytes> heldKeys = new HashSet<>();
+    private final Set<Range> heldRanges = new HashSet<>();
+    private long leaseMs = LEASE_MS_FIRST;
+    private String token;
+    /** The token of an earlier attempt, whose priority this one inherits. */
+    private String previousToken;
+
+    ReadLocks(Source source) {
+        this.source = source;
+    }
+
+    Optional<String> token() {
+        return Optional.ofNullable(token);
+    }
+
+    boolean holds(Bytes key) {
+        return heldKeys.contains(key);
+    }
+
+    /** The end is ignored, because a scan with a limit locks only the part that it has read before. */
+    boolean holdsStartOf(Range range) {
+        return heldRanges.stream().anyMatch(held -> held.start().equals(range.start()));
+    }
+
+    /** Waits for locks, and returns the entries that the node has read under them. */
+    Map<Bytes, Optional<Entry>> acquire(Call call, List<Bytes> keys, Predicate<Bytes> isShared, List<Range> ranges) {
+        if (keys.isEmpty() && ranges.isEmpty()) {
+            return Map.of();
+        }
+        ObjectNode body = body(keys, isShared, ranges).put("lease_ms", leaseMs);
+        body.put("previous_lock_token", token == null ? previousToken : null);
+        JsonNode response = source.cluster().fetch(call, Request.post("locks", body).attemptMs(ATTEMPT_MS));
+        token = Json.text(response, "lock_token").orElse(token);
+        heldKeys.addAll(keys);
+        heldRanges.addAll(ranges);
+        return source.resultsOf(keys, response);
+    }
+
+    /** Records a commit, which has an operation on each key that was read, and so has released those locks. */
+    void committed(Set<Bytes> keys) {
+        heldKeys.removeAll(keys);
+    }
+
+    /** Releases the remaining locks in the background, and prepares for another attempt. */
+    void endAttempt() {
+        if (token != null && heldKeys.size() + heldRanges.size() > 0) {
+            source.cluster().release(Request.post("locks/release", body(heldKeys, key -> false, heldRanges)));
+        }
+        heldKeys.clear();
+        heldRanges.clear();
+        previousToken = token().orElse(previousToken);
+        token = null;
+        leaseMs = Math.min(LEASE_MS_MAX, 2 * leaseMs);
+    }
+
+    private ObjectNode body(Collection<Bytes> keys, Predicate<Bytes> isShared, Collection<Range> ranges) {
+        ObjectNode body = Json.object().put("lock_token", token);
+        ArrayNode array = body.putArray("keys");
+        keys.forEach(key -> array.add(Json.keyed(key).put("shared", isShared.test(key))));
+        body.putArray("ranges").addAll(ranges.stream().map(Range::toJson).toList());
+        return body;
+    }
+}

@@ -1,0 +1,220 @@
+package io.krita.client;
+
+import com.fasterxml.jackson.databind.JsonNode;
+import com.fasterxml.jackson.databind.node.ObjectNode;
+import java.util.ArrayList;
+import java.util.HashMap;
+import java.util.LinkedHashMap;
+import java.util.List;
+import java.util.Map;
+import java.util.Objects;
+import java.util.Optional;
+import java.util.Set;
+import java.util.function.Predicate;
+import java.util.stream.Stream;
+
+/** Makes the reads of one attempt of a transaction, and remembers them so that the commit can validate them. */
+final class ReadSet {
+    private static final int SCANNED_KEYS_MAX = 100_000;
+    private static final long SNAPSHOT_ATTEMPT_MS = 5000;
+
+    private final Call call;
+    private final ReadLocks locks;
+    private final Map<Bytes, Optional<Entry>> entries = new LinkedHashMap<>();
+    /** Entries that were fetched in advance. They count as read only once the function asks for them. */
+    private final Map<Bytes, Optional<Entry>> prefetched = new HashMap<>();
+    private final List<Range> ranges = new ArrayList<>();
+    private final List<Operation> rangeChecks = new ArrayList<>();
+    private Source source;
+    private Predicate<Bytes> locksKey;
+    private boolean locksRanges;
+    private boolean wasDenied;
+    /** An upper bound of the points in time at which the attempt has read. */
+    private int readTimes;
+    private int scannedKeys;
+
+    ReadSet(Source source, Call call, ReadLocks locks, Predicate<Bytes> isHot) {
+        this.source = source;
+        this.call = call;
+        this.locks = locks;
+        locksKey = isHot;
+    }
+
+    /** Starts by locking what an earlier attempt has read, and locks every further read. */
+    void lockAll(ReadSet earlier, Predicate<Bytes> isWritten) {
+        locksKey = key -> true;
+        locksRanges = true;
+        lock(List.copyOf(earlier.keys()), isWritten.negate(), earlier.ranges);
+    }
+
+    /** Starts with one atomic read of the keys that an earlier attempt has read. */
+    void readTogether(ReadSet earlier) {
+        locksKey = key -> false;
+        if (!earlier.keys().isEmpty()) {
+            ifPermitted(() -> prefetched.putAll(source.getTogether(call, List.copyOf(earlier.keys()))));
+            readTimes++;
+        }
+    }
+
+    /** Starts by opening a snapshot, from which all reads are made. */
+    void readSnapshot() {
+        ifPermitted(() -> {
+            Request request = new Request("POST", "snapshots").attemptMs(SNAPSHOT_ATTEMPT_MS);
+            String snapshot = source.cluster().fetch(call, request).path("snapshot").asText();
+            source = new Source(source.cluster(), source.mapper(), snapshot);
+        });
+    }
+
+    void end() {
+        locks.endAttempt();
+        if (isSnapshot()) {
+            source.cluster().release(new Request("DELETE", "snapshots").parameter("snapshot", source.snapshot()));
+        }
+    }
+
+    Set<Bytes> keys() {
+        return entries.keySet();
+    }
+
+    boolean hasRanges() {
+        return !ranges.isEmpty();
+    }
+
+    /** Whether the token lacks a permission for a lock or a snapshot. */
+    boolean wasDenied() {
+        return wasDenied;
+    }
+
+    /** Whether all reads have seen one state. */
+    boolean isConsistent() {
+        return readTimes <= 1 || isSnapshot();
+    }
+
+    /** Whether {@link #checks} covers all reads. The ranges of a snapshot cannot be validated. */
+    boolean isCheckable() {
+        return !isSnapshot() || ranges.isEmpty();
+    }
+
+    /** Returns the operations that validate the ranges, and the keys that are not skipped. */
+    List<Operation> checks(Predicate<Bytes> isSkipped) {
+        Stream<Operation> keyChecks = keys().stream().filter(isSkipped.negate())
+                .map(key -> Operation.check(key, Entry.versionOf(stored(key))));
+        return Stream.concat(keyChecks, rangeChecks.stream()).toList();
+    }
+
+    /** Returns a key that has been fetched. */
+    Optional<Entry> stored(Bytes key) {
+        return Objects.requireNonNull(entries.get(key));
+    }
+
+    /** Reads keys. The first read of a key stays, so reads are repeatable. */
+    void fetch(List<Bytes> keys) {
+        lockExclusively(unknown(keys).filter(locksKey).toList());
+        List<Bytes> missing = unknown(keys).toList();
+        readTimes += missing.size();
+        prefetched.putAll(source.getMany(call, missing));
+        keys.forEach(key -> entries.putIfAbsent(key, prefetched.get(key)));
+    }
+
+    void lockExclusively(List<Bytes> keys) {
+        lock(keys.stream().filter(key -> !locks.holds(key)).toList(), key -> false, List.of());
+    }
+
+    /** Reads a job. That is another point in time, even if there is no such job. */
+    JsonNode fetchJob(Request request) {
+        readTimes++;
+        return source.cluster().fetch(call, request);
+    }
+
+    /** Reads the first entries of a range. */
+    List<Entry> scanFirst(Range range, long limit, boolean keysOnly) {
+        Options options = keysOnly ? new Options(Options.keysOnly()) : new Options();
+        List<Entry> found = collect(checked(range, source.scanner(() -> call, range, options)), limit);
+        if (found.size() == limit) {
+            // The next attempt need not lock the rest.
+            ranges.set(ranges.size() - 1, new Range(range.start(), found.get(found.size() - 1).key().successor()));
+        }
+        return found;
+    }
+
+    /** Reads the last entries of a range, or more. A reverse page has no check, so it only finds where they start. */
+    List<Entry> scanLast(Range range, long limit, boolean keysOnly) {
+        if (limit < SCANNED_KEYS_MAX) {
+            Options backward = new Options(Options.reverse(), Options.keysOnly());
+            List<Entry> last = collect(source.scanner(() -> call, range, backward), limit);
+            if (last.size() == limit) {
+                Bytes start = last.get(last.size() - 1).key();
+                List<Entry> found = new ArrayList<>(scanFirst(new Range(start, range.end()), Long.MAX_VALUE, keysOnly));
+                // Keys may have been deleted between the two scans.
+                if (found.size() < limit && !start.equals(range.start())) {
+                    found.addAll(scanLast(new Range(range.start(), start), limit - found.size(), keysOnly));
+                }
+                return found;
+            }
+        }
+        return scanFirst(range, Long.MAX_VALUE, keysOnly);
+    }
+
+    List<Entry> query(Range range, Filter filter, Options options) {
+        Source.Pager pager = source.querier(() -> call, filter.toJson(range).put("for_check", !isSnapshot()), options);
+        return collect(checked(range, pager), options.entriesMax());
+    }
+
+    long count(Range range, Filter filter) {
+        Source.Pager pager = source.counter(() -> call, filter.toJson(range).put("for_check", !isSnapshot()));
+        return Source.sum(checked(range, pager), "count");
+    }
+
+    private List<Entry> collect(Source.Pager pager, long limit) {
+        return source.entries(pager, limit, Source.PAGE_ITEMS_MAX).toList();
+    }
+
+    /** Records that a range is read, and returns a pager that collects the check of each page. */
+    private Source.Pager checked(Range range, Source.Pager pager) {
+        if (locksRanges && !locks.holdsStartOf(range)) {
+            lock(List.of(), key -> false, List.of(range));
+        }
+        ranges.add(range);
+        // Even one page reads its shards at different times.
+        readTimes += 2;
+        return (cursor, items) -> {
+            JsonNode page = pager.fetch(cursor, items);
+            scannedKeys += page.path("items").size();
+            if (scannedKeys > SCANNED_KEYS_MAX) {
+                String message = "a transaction must read at most " + SCANNED_KEYS_MAX + " keys in ranges";
+                throw Failure.local(ErrorCode.INVALID_ARGUMENT, message).toException();
+            }
+            if (page.get("check_range") instanceof ObjectNode check) {
+                rangeChecks.add(new Operation(Operation.Kind.CHECK_RANGE, range.start(), check));
+            }
+            return page;
+        };
+    }
+
+    private Stream<Bytes> unknown(List<Bytes> keys) {
+        return keys.stream().distinct().filter(key -> !prefetched.containsKey(key));
+    }
+
+    private boolean isSnapshot() {
+        return source.snapshot() != null;
+    }
+
+    private void lock(List<Bytes> keys, Predicate<Bytes> isShared, List<Range> lockedRanges) {
+        // A locked read sees the current state, which a snapshot does not cover.
+        if (!isSnapshot() && !wasDenied) {
+            readTimes += keys.size();
+            ifPermitted(() -> prefetched.putAll(locks.acquire(call, keys, isShared, lockedRanges)));
+        }
+    }
+
+    private void ifPermitted(Runnable optimization) {
+        try {
+            optimization.run();
+        } catch (NotAppliedException e) {
+            if (e.code() != ErrorCode.PERMISSION_DENIED) {
+                throw e;
+            }
+            wasDenied = true;
+        }
+    }
+}

@@ -1,0 +1,132 @@
+package io.krita.client;
+
+import static java.nio.charset.StandardCharsets.UTF_8;
+
+import com.fasterxml.jackson.databind.JsonNode;
+import com.fasterxml.jackson.databind.node.ObjectNode;
+import java.net.URLEncoder;
+import java.util.HashMap;
+import java.util.LinkedHashMap;
+import java.util.Map;
+import java.util.StringJoiner;
+
+/** Builds a REST request, without the parts that differ between its attempts. */
+final class Request {
+    /** A node that hangs must leave time to try the others. */
+    static final long ATTEMPT_MS = 2000;
+
+    /** How long after its own time limit a node may respond. A late error is better than an unknown outcome. */
+    private static final long GRACE_MS = 400;
+    /** The longest wait of one long poll. It bounds the time to notice a node that hangs. */
+    private static final long POLL_MS_MAX = 5000;
+
+    private final String method;
+    private final String path;
+    private final Map<String, String> parameters = new LinkedHashMap<>();
+    private final Map<String, String> headers = new HashMap<>();
+    private Bytes body = Bytes.EMPTY;
+    private long attemptMs = ATTEMPT_MS;
+    private Deadline pollEnd;
+    private long silenceMs;
+    private boolean isTimed = true;
+
+    Request(String method, String route) {
+        this.method = method;
+        path = "/v1/" + route;
+    }
+
+    static Request ofKey(String method, String route, Bytes key) {
+        return new Request(method, route + "/" + key.requireKey().base64Url()).parameter("key_encoding", "base64url");
+    }
+
+    static Request ofRange(String method, String route, Range range) {
+        return new Request(method, route)
+                .parameter("key_encoding", "base64url")
+                .parameter("start", range.start().isEmpty() ? null : range.start().base64Url())
+                .parameter("end", range.end().isEmpty() ? null : range.end().base64Url());
+    }
+
+    static Request post(String route, JsonNode body) {
+        return new Request("POST", route).json(Json.encode(Json.MAPPER, body));
+    }
+
+    static String escape(String text) {
+        return URLEncoder.encode(text, UTF_8).replace("+", "%20");
+    }
+
+    /** Sets a query parameter, or removes it if the value is null. */
+    Request parameter(String name, Object value) {
+        parameters.compute(name, (unused, old) -> value == null ? null : escape(value.toString()));
+        return this;
+    }
+
+    Request header(String name, String value) {
+        headers.put(name, value);
+        return this;
+    }
+
+    Request ifVersion(long version) {
+        return version == 0 ? header("If-None-Match", "*") : header("If-Match", "\"" + version + "\"");
+    }
+
+    Request options(Options options) {
+        options.expectedVersion().ifPresent(this::ifVersion);
+        ObjectNode others = options.toJson().without("if_version");
+        others.fieldNames().forEachRemaining(name -> parameter(name, others.get(name).asText()));
+        return this;
+    }
+
+    Request value(Bytes value) {
+        body = value;
+        return header("Content-Type", "application/octet-stream");
+    }
+
+    Request json(Bytes json) {
+        body = json;
+        return header("Content-Type", "application/json");
+    }
+
+    /** Sets the time limit of the first attempt. */
+    Request attemptMs(long ms) {
+        attemptMs = ms;
+        return this;
+    }
+
+    /** Makes the request a long poll, which may also return sooner without a result. */
+    Request pollUntil(Deadline end) {
+        pollEnd = end;
+        return this;
+    }
+
+    /** Streams the response, which fails if the node sends nothing for this long. */
+    Request streamed(long silenceMsMax) {
+        silenceMs = silenceMsMax;
+        return this;
+    }
+
+    /** Omits {@code timeout_ms}, for a route that rejects it. */
+    Request untimed() {
+        isTimed = false;
+        return this;
+    }
+
+    boolean isGet() {
+        return method.equals("GET");
+    }
+
+    Transport.Message toMessage(Call call, String node, Map<String, String> clientHeaders) {
+        long waitMs = pollEnd == null ? 0 : Math.min(POLL_MS_MAX, pollEnd.remainingMs());
+        long timeoutMs = Math.max(1, Math.min(call.attemptMs(attemptMs), call.remainingMs() - waitMs));
+        StringJoiner query = new StringJoiner("&", "?", "").setEmptyValue("");
+        parameters.forEach((name, value) -> query.add(name + "=" + value));
+        if (pollEnd != null) {
+            query.add("wait=" + waitMs + "ms");
+        }
+        if (isTimed) {
+            query.add("timeout_ms=" + timeoutMs);
+        }
+        Map<String, String> all = new HashMap<>(clientHeaders);
+        all.putAll(headers);
+        return new Transport.Message(node, method, path + query, all, body, waitMs + timeoutMs + GRACE_MS, silenceMs);
+    }
+}

@@ -1,0 +1,216 @@
+package io.krita.client;
+
+import static java.nio.charset.StandardCharsets.UTF_8;
+import static java.util.concurrent.TimeUnit.MILLISECONDS;
+
+import com.fasterxml.jackson.databind.JsonNode;
+import com.fasterxml.jackson.databind.ObjectMapper;
+import java.io.BufferedReader;
+import java.io.IOException;
+import java.io.InputStream;
+import java.io.InputStreamReader;
+import java.time.Duration;
+import java.util.ArrayDeque;
+import java.util.Deque;
+import java.util.Objects;
+import java.util.Optional;
+import java.util.concurrent.FutureTask;
+import java.util.function.BooleanSupplier;
+
+/**
+ * The changes to a range, each once and in order. A watch continues after any outage without a gap, or fails with
+ * {@link ErrorCode#HISTORY_GONE}. It reads only a few changes ahead, so a slow consumer holds the node back.
+ */
+public final class Watch implements AutoCloseable {
+    private static final long PROGRESS_MS = 2000;
+    private static final long SILENCE_MS_MAX = 3 * PROGRESS_MS;
+    private static final long RECONNECT_MS = 50;
+    private static final int BUFFERED_MAX = 64;
+
+    private final Cluster cluster;
+    private final ObjectMapper mapper;
+    private final Request request;
+    private final FutureTask<Void> reader = new FutureTask<>(this::follow, null);
+    private final Runnable onClientClose = this::close;
+    // The remaining fields are guarded by this.
+    private final Deque<Change> buffer = new ArrayDeque<>();
+    private InputStream stream = InputStream.nullInputStream();
+    /** The position after the last event that was received. Null until the watch is established. */
+    private String received;
+    /** The position before the first buffered change, if it is known. */
+    private String delivered;
+    private Throwable failure;
+    private boolean isClosed;
+
+    Watch(Source source, Range range, Options options) {
+        cluster = source.cluster();
+        mapper = source.mapper();
+        delivered = options.text("cursor").orElse(null);
+        request = Request.ofRange("GET", "watch", range).options(options).parameter("progress_ms", PROGRESS_MS)
+                .streamed(SILENCE_MS_MAX);
+    }
+
+    /** Waits for the next change. Returns nothing once the watch or its client is closed. */
+    public Optional<Change> next() throws InterruptedException {
+        return next(Deadline.FOREVER);
+    }
+
+    /** Like {@link #next()}, but also returns nothing after the wait. No change is lost by that. */
+    public synchronized Optional<Change> next(Duration wait) throws InterruptedException {
+        if (!await(() -> !buffer.isEmpty(), Deadline.after(wait))) {
+            return Optional.empty();
+        }
+        Change change = buffer.remove();
+        delivered = buffer.isEmpty() ? received : change.cursor();
+        notifyAll();
+        return Optional.of(change);
+    }
+
+    /**
+     * Returns the position after the last change that {@code next} has returned. It also advances while the watch is
+     * idle, and can be empty only before the first change.
+     */
+    public synchronized Optional<String> cursor() {
+        return Optional.ofNullable(delivered);
+    }
+
+    /** Ends the watch, and wakes the threads that wait for it. */
+    @Override
+    public synchronized void close() {
+        isClosed = true;
+        cluster.lifetime().forget(onClientClose);
+        reader.cancel(true);
+        HttpTransport.abort(stream);
+        notifyAll();
+    }
+
+    /** Waits for the first event, which fixes the watch's position. */
+    synchronized Watch establish(Deadline deadline) {
+        cluster.lifetime().onClose(onClientClose);
+        Background.POOL.execute(reader);
+        try {
+            if (await(() -> received != null, deadline)) {
+                return this;
+            }
+            cluster.lifetime().requireOpen();
+            throw Failure.local(ErrorCode.DEADLINE_EXCEEDED, "cannot establish the watch in time").toException();
+        } catch (InterruptedException e) {
+            close();
+            throw Failure.interrupted().toException(e);
+        } catch (RuntimeException e) {
+            close();
+            throw e;
+        }
+    }
+
+    /** Returns false at the deadline, or if the watch is closed. */
+    private synchronized boolean await(BooleanSupplier condition, Deadline deadline) throws InterruptedException {
+        while (!isClosed && !cluster.lifetime().isClosed()) {
+            if (condition.getAsBoolean()) {
+                return true;
+            }
+            if (failure != null) {
+                throw failure instanceof KritaException error ? error.failure().toException(error)
+                        : new IllegalStateException("cannot continue the watch", failure);
+            }
+            if (deadline.hasPassed()) {
+                break;
+            }
+            MILLISECONDS.timedWait(this, deadline.remainingMs());
+        }
+        return false;
+    }
+
+    /** Runs in the background until the watch is closed or fails. */
+    private void follow() {
+        Call call = cluster.waitCall(Deadline.after(Deadline.FOREVER));
+        try {
+            while (!reader.isCancelled()) {
+                String position = call.retry(() -> cluster.authenticated(token -> read(call, token)));
+                request.parameter("initial", null).parameter("cursor", position);
+                call.sleep(RECONNECT_MS);
+            }
+        } catch (RuntimeException | Error e) {
+            synchronized (this) {
+                failure = e;
+                notifyAll();
+            }
+        }
+    }
+
+    /**
+     * Reads one connection's server-sent events. If it has made progress, this returns the position at which to resume.
+     * An error that persists then fails the next connection.
+     */
+    private String read(Call call, String token) {
+        Reply reply = cluster.attempt(call, request, token);
+        Failure end = Failure.inconclusive(reply.node() + " has ended the stream");
+        String position = null;
+        try (BufferedReader lines = new BufferedReader(new InputStreamReader(attach(reply.stream()), UTF_8))) {
+            for (Event event = Event.read(lines); event != null; event = Event.read(lines)) {
+                if (event.name().equals("error")) {
+                    end = Failure.parse(event.data().path("error"), 0);
+                    break;
+                }
+                if (event.hasPosition()) {
+                    position = accept(event);
+                }
+            }
+        } catch (IOException e) {
+            end = Failure.inconclusive("cannot read the stream of " + reply.node() + ": " + e);
+        } catch (InterruptedException e) {
+            end = Failure.interrupted();
+        }
+        end = reader.isCancelled() ? Failure.closed() : cluster.blame(reply.node(), end);
+        if (position == null || !(end.retry() || end.code() == ErrorCode.UNAUTHENTICATED)) {
+            throw end.toException();
+        }
+        return position;
+    }
+
+    private synchronized InputStream attach(InputStream opened) throws IOException {
+        stream = Objects.requireNonNullElseGet(opened, InputStream::nullInputStream);
+        if (isClosed) {
+            stream.close();
+        }
+        return stream;
+    }
+
+    private synchronized String accept(Event event) throws InterruptedException {
+        if (!await(() -> buffer.size() < BUFFERED_MAX, Deadline.after(Deadline.FOREVER))) {
+            throw Failure.closed().toException();
+        }
+        if (event.name().equals("change")) {
+            buffer.add(Change.parse(event.data(), mapper));
+            cluster.observe(buffer.getLast().version());
+        }
+        received = Json.text(event.data(), "cursor").orElseThrow();
+        if (buffer.isEmpty()) {
+            delivered = received;
+        }
+        notifyAll();
+        return received;
+    }
+
+    private record Event(String name, JsonNode data) {
+        /** Returns null at the end of the stream, which drops an event that was cut off. */
+        static Event read(BufferedReader lines) throws IOException {
+            String name = "";
+            String data = "";
+            for (String line = lines.readLine(); line != null; line = lines.readLine()) {
+                if (line.isEmpty()) {
+                    return new Event(name, Json.parse(data.getBytes(UTF_8)));
+                } else if (line.startsWith("event:")) {
+                    name = line.substring("event:".length()).strip();
+                } else if (line.startsWith("data:")) {
+                    data = line.substring("data:".length());
+                }
+            }
+            return null;
+        }
+
+        boolean hasPosition() {
+            return name.equals("change") || name.equals("ready") || name.equals("progress");
+        }
+    }
+}

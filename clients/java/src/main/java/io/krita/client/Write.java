@@ -1,0 +1,105 @@
+package io.krita.client;
+
+import com.fasterxml.jackson.databind.JsonNode;
+import java.time.Duration;
+import java.time.Instant;
+import java.util.List;
+import java.util.UUID;
+import java.util.function.Function;
+
+/**
+ * A write that is applied at most once, because all its attempts have the same random {@code Idempotency-Key}.
+ *
+ * <p>An attempt without a definite response makes the write <i>uncertain</i>. From then on, only the shard's record of
+ * the key can decide it: a success, or an error with {@link Outcome#NEVER_APPLIED}.
+ */
+final class Write {
+    /** Set if the HTTP library resends writes by itself, which can hide an attempt. */
+    private static final boolean HAS_HIDDEN_RETRIES =
+            System.getProperty("jdk.httpclient.enableAllMethodRetry", "false").matches("(?i)(true)?");
+    private static final Duration RETENTION = Duration.ofMinutes(10);
+    /** An attempt after the record's expiry would be applied again. Half of its time is a margin for delays. */
+    private static final Duration RESEND_WINDOW = RETENTION.dividedBy(2);
+
+    /**
+     * The first uncertain attempt.
+     *
+     * @param token later attempts must keep it, because an idempotency key belongs to the name of a token
+     */
+    private record Doubt(String token, Deadline resendUntil, Instant sentAt) {
+        /** The monotonic clock stops while the machine is suspended, and the wall clock can be set back. */
+        boolean hasExpired() {
+            return resendUntil.hasPassed() || Instant.now().isAfter(sentAt.plus(RESEND_WINDOW));
+        }
+    }
+
+    private final Cluster cluster;
+    private final Request request;
+    private volatile Doubt doubt;
+
+    Write(Cluster cluster, Request request, List<Bytes> keys) {
+        this.cluster = cluster;
+        this.request = request
+                .header("Idempotency-Key", UUID.randomUUID().toString().replace("-", ""))
+                .header("Krita-Idempotency-TTL", Long.toString(RETENTION.toSeconds()));
+        // This scope saves a commit. A cluster whose hash tags are off rejects it for keys that look tagged.
+        if (keys.stream().noneMatch(Bytes::mayHaveHashTag)) {
+            request.header("Krita-Idempotency-Scope", "key");
+        }
+    }
+
+    boolean isUncertain() {
+        return doubt != null;
+    }
+
+    JsonNode send(Call call) {
+        return send(call, Reply::json);
+    }
+
+    /** Retries until the write is decided or the call ends. {@code decoder} throws an error inside a response. */
+    <T> T send(Call call, Function<Reply, T> decoder) {
+        try {
+            return call.retry(() -> attempt(call, decoder));
+        } catch (NotAppliedException e) {
+            if (isUncertain() && !e.isRecorded()) {
+                throw new OutcomeUnknownException(e, later -> resolve(later, decoder));
+            }
+            throw e;
+        }
+    }
+
+    /** Completes an uncertain write, and returns whether it is applied. */
+    boolean resolve(Call call, Function<Reply, ?> decoder) {
+        assert isUncertain();
+        try {
+            send(call, decoder);
+            return true;
+        } catch (NotAppliedException e) {
+            return false;
+        }
+    }
+
+    <T> T attempt(Call call, Function<Reply, T> decoder) {
+        if (!isUncertain()) {
+            return cluster.authenticated(token -> attempt(call, decoder, token));
+        }
+        if (doubt.hasExpired()) {
+            String message = "cannot resend a write after " + RESEND_WINDOW.toMinutes() + " minutes";
+            throw Failure.local(ErrorCode.INVALID_ARGUMENT, message).toException();
+        }
+        return attempt(call, decoder, doubt.token());
+    }
+
+    private <T> T attempt(Call call, Function<Reply, T> decoder, String token) {
+        Doubt first = isUncertain() ? doubt : new Doubt(token, Deadline.after(RESEND_WINDOW), Instant.now());
+        try {
+            return decoder.apply(cluster.attempt(call, request, first.token()));
+        } catch (NotAppliedException e) {
+            if (e.failure().outcome() == Outcome.UNKNOWN || HAS_HIDDEN_RETRIES) {
+                doubt = first;
+                call.makeUrgent();
+            }
+            throw e;
+        }
+    }
+}

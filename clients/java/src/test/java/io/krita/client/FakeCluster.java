@@ -1,0 +1,74 @@
+package io.krita.client;
+
+import static java.nio.charset.StandardCharsets.UTF_8;
+
+import java.io.ByteArrayInputStream;
+import java.io.IOException;
+import java.net.ConnectException;
+import java.net.http.HttpHeaders;
+import java.util.Arrays;
+import java.util.List;
+import java.util.Map;
+import java.util.concurrent.BlockingQueue;
+import java.util.concurrent.CopyOnWriteArrayList;
+import java.util.concurrent.LinkedBlockingQueue;
+import java.util.stream.Collectors;
+
+/** A transport that plays back responses, and records the requests. JSON may be written with single quotes. */
+final class FakeCluster implements Transport {
+    static final Transport LOST = message -> {
+        throw new IOException("connection reset");
+    };
+    static final Transport REFUSED = message -> {
+        throw new ConnectException();
+    };
+    static final Transport WRITTEN = reply(200, "{'version':7}");
+
+    private final List<Message> sent = new CopyOnWriteArrayList<>();
+    private final BlockingQueue<Transport> script;
+
+    FakeCluster(Transport... responses) {
+        script = new LinkedBlockingQueue<>(List.of(responses));
+    }
+
+    static Transport reply(int status, String body, String... header) {
+        byte[] bytes = body.replace('\'', '"').getBytes(UTF_8);
+        Map<String, List<String>> fields = header.length == 0 ? Map.of() : Map.of(header[0], List.of(header[1]));
+        HttpHeaders headers = HttpHeaders.of(fields, (name, value) -> true);
+        return message -> new Reply(message.node(), status, headers, bytes, new ByteArrayInputStream(bytes));
+    }
+
+    static Transport error(int status, String name, String... fields) {
+        String others = Arrays.stream(fields).map(field -> "," + field).collect(Collectors.joining());
+        return reply(status, "{'error':{'name':'" + name + "'" + others + "}}");
+    }
+
+    Krita connect() {
+        return connect(Krita.builder());
+    }
+
+    Krita connect(Krita.Builder builder) {
+        return builder.connect(builder.nodes("a:1").settings(), this);
+    }
+
+    List<Message> sent() {
+        return sent;
+    }
+
+    List<String> headers(String name) {
+        return sent.stream().map(message -> message.headers().get(name)).toList();
+    }
+
+    String body(int index) {
+        return sent.get(index).body().text().replace('"', '\'');
+    }
+
+    @Override
+    public Reply send(Message message) throws IOException, InterruptedException {
+        if (message.target().equals("/v1/cluster")) {
+            return reply(200, "{'cluster_name':'test','members':[{'address':'a:1'},{'address':'b:1'}]}").send(message);
+        }
+        sent.add(message);
+        return script.remove().send(message);
+    }
+}

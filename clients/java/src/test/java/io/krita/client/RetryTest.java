@@ -1,0 +1,170 @@
+package io.krita.client;
+
+import static io.krita.client.FakeCluster.LOST;
+import static io.krita.client.FakeCluster.REFUSED;
+import static io.krita.client.FakeCluster.WRITTEN;
+import static io.krita.client.FakeCluster.error;
+import static io.krita.client.FakeCluster.reply;
+import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertFalse;
+import static org.junit.jupiter.api.Assertions.assertInstanceOf;
+import static org.junit.jupiter.api.Assertions.assertThrows;
+import static org.junit.jupiter.api.Assertions.assertTrue;
+
+import com.fasterxml.jackson.databind.JsonNode;
+import java.io.IOException;
+import java.nio.file.Files;
+import java.nio.file.Path;
+import java.time.Duration;
+import java.util.List;
+import java.util.Objects;
+import java.util.Set;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.atomic.AtomicInteger;
+import java.util.concurrent.atomic.AtomicLong;
+import java.util.function.LongSupplier;
+import java.util.stream.IntStream;
+import java.util.stream.Stream;
+import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.Timeout;
+
+@Timeout(60)
+class RetryTest {
+    @Test
+    void earlierServersGetTheRulesOfCurrentOnes() throws IOException {
+        JsonNode rules = Json.parse(Files.readAllBytes(Path.of("../typescript/tests/shared/error_rules.json")));
+        assertFalse(rules.isEmpty());
+        for (JsonNode rule : rules) {
+            Failure failure = Failure.parse(rule.get("error"), 0);
+            assertEquals(rule.get("retry").asBoolean(), failure.retry(), rule::toString);
+            assertEquals(Outcome.named(rule.get("outcome").asText()), failure.outcome(), rule::toString);
+        }
+    }
+
+    @Test
+    void theServersRuleDecidesEvenForUnknownCodes() {
+        Krita db = new FakeCluster(error(400, "NEW", "'retry':true"), error(503, "NEW", "'outcome':'never_applied'"))
+                .connect();
+        assertThrows(NotAppliedException.class, () -> db.put("k", "v"));
+    }
+
+    @Test
+    void lostReplyIsResentToAnotherNodeWithTheSameKey() {
+        FakeCluster cluster = new FakeCluster(LOST, WRITTEN);
+        assertEquals(7, cluster.connect().put("k", "v"));
+        assertEquals(1, Set.copyOf(cluster.headers("Idempotency-Key")).size());
+        assertEquals("https://b:1", cluster.sent().get(1).node());
+    }
+
+    @Test
+    void onlyAnAttemptThatMayHaveArrivedMakesTheOutcomeUnknown() {
+        Transport full = error(507, "QUOTA_EXCEEDED");
+        Krita db = new FakeCluster(REFUSED, full, LOST, full, WRITTEN).connect();
+        assertThrows(NotAppliedException.class, () -> db.put("k", "v"));
+        OutcomeUnknownException unknown = assertThrows(OutcomeUnknownException.class, () -> db.put("k", "v"));
+        assertFalse(unknown.isRetryable());
+        assertTrue(db.resolve(unknown));
+    }
+
+    @Test
+    void tokenRotatesUnlessTheWriteIsUncertain() {
+        Transport rejected = error(401, "UNAUTHENTICATED");
+        FakeCluster cluster = new FakeCluster(rejected, LOST, rejected);
+        AtomicInteger loads = new AtomicInteger();
+        Krita db = cluster.connect(Krita.builder().tokenSource(() -> "t" + loads.incrementAndGet()));
+        assertThrows(OutcomeUnknownException.class, () -> db.put("k", "v"));
+        assertEquals(List.of("Bearer t1", "Bearer t2", "Bearer t2"), cluster.headers("Authorization"));
+    }
+
+    @Test
+    void proxyErrorIsNotTakenForMissingKey() {
+        Krita db = new FakeCluster(reply(404, "<html>"), reply(200, "v", "ETag", "W/\"3\"")).connect();
+        assertEquals(3, db.get("k").orElseThrow().version());
+    }
+
+    @Test
+    void overloadKeepsTheNodeAndLongHintFailsAtOnce() {
+        FakeCluster cluster = new FakeCluster(
+                error(429, "OVERLOADED", "'retry_after_ms':11"), error(429, "OVERLOADED", "'retry_after_ms':60000"));
+        KritaException error = assertThrows(UnavailableException.class, () -> cluster.connect().put("k", "v"));
+        assertEquals(Duration.ofMinutes(1), error.retryAfter());
+        assertEquals("https://a:1", cluster.sent().get(1).node());
+    }
+
+    @Test
+    void budgetIsEarnedBySuccessesAndByTime() {
+        AtomicLong nanos = new AtomicLong();
+        RetryBudget budget = new RetryBudget(nanos::get);
+        LongSupplier takeAll = () -> IntStream.range(0, 100).filter(attempt -> budget.tryTake()).count();
+        assertEquals(64, takeAll.getAsLong());
+        IntStream.range(0, 15).forEach(success -> budget.recordSuccess());
+        assertEquals(3, takeAll.getAsLong());
+        nanos.addAndGet(1_000_000_000);
+        assertEquals(2, takeAll.getAsLong());
+
+        NotAppliedException shed =
+                Failure.local(ErrorCode.OVERLOADED, "", Json.object().put("retry_after_ms", 11)).toException();
+        new Call(Call.Kind.URGENT, 60_000, budget, new Lifetime()).backOff(shed);
+        Call ordinary = new Call(Call.Kind.ORDINARY, 200, budget, new Lifetime());
+        assertThrows(UnavailableException.class, () -> ordinary.backOff(shed));
+    }
+
+    @Test
+    void writesCarryTheFloorUntilNodeRefutesIt() {
+        String floor = "Krita-Version-Floor";
+        FakeCluster cluster = new FakeCluster(reply(200, "{}", floor, "90"), reply(200, "{}", floor, "40"), WRITTEN);
+        Krita db = cluster.connect();
+        IntStream.range(0, 3).forEach(number -> db.put("k", "v"));
+        assertEquals(List.of("0", "90", "40"), cluster.headers(floor));
+    }
+
+    @Test
+    void interruptIsUnknownOnlyOnceTheWriteIsSent() {
+        Krita db = new FakeCluster(message -> {
+            throw new InterruptedException();
+        }).connect();
+        assertThrows(OutcomeUnknownException.class, () -> db.put("k", "v"));
+        assertEquals(ErrorCode.CANCELED, assertThrows(NotAppliedException.class, () -> db.put("k", "v")).code());
+        assertTrue(Thread.interrupted());
+    }
+
+    @Test
+    void batchIsNotResentOncePutMayContinueAlone() {
+        List<Object> results = sendBatch(reply(207, "{'results':[{'version':5},{'error':{'name':'UNAVAILABLE'}}]}"));
+        assertEquals(5L, results.get(0));
+        assertInstanceOf(NotAppliedException.class, results.get(1));
+    }
+
+    @Test
+    void noPutLeavesAnUncertainBatchWithoutRecordedResult() {
+        List<Object> results = sendBatch(
+                reply(207, "{'results':[{'error':{'name':'UNAVAILABLE'}},{'error':{'name':'UNKNOWN_OUTCOME'}}]}"),
+                reply(207, "{'results':[{'error':{'name':'QUOTA_EXCEEDED'}},{'error':{'name':'UNIQUE_VIOLATION'}}]}"),
+                reply(207, "{'results':[{'version':5},{'error':{'name':'UNIQUE_VIOLATION'}}]}"));
+        assertInstanceOf(NotAppliedException.class, results.get(1));
+        OutcomeUnknownException unknown = assertInstanceOf(OutcomeUnknownException.class, results.get(0));
+        assertTrue(new FakeCluster().connect().resolve(unknown));
+    }
+
+    @Test
+    void watchResumesBeforeEventThatWasCutOff() throws InterruptedException {
+        String event = "event: change\ndata: {'kind':'delete','key_base64':'aw==','cursor':'%s'}\n";
+        FakeCluster cluster = new FakeCluster(
+                reply(200, event.formatted("c1") + "\n" + event.formatted("c2")), error(410, "HISTORY_GONE"));
+        try (Watch watch = cluster.connect().watch(Range.ALL, Options.initialState())) {
+            assertEquals("c1", watch.next().orElseThrow().cursor());
+            assertEquals(ErrorCode.HISTORY_GONE, assertThrows(NotAppliedException.class, watch::next).code());
+        }
+        String resumed = cluster.sent().get(1).target();
+        assertTrue(resumed.contains("cursor=c1") && !resumed.contains("initial"), resumed);
+    }
+
+    private static List<Object> sendBatch(Transport... responses) {
+        Deadline deadline = Deadline.afterMs(60_000);
+        List<PutBatcher.Put> puts = Stream.of("a", "b")
+                .map(key -> new PutBatcher.Put(Bytes.of(key), Bytes.EMPTY, deadline, new CompletableFuture<>()))
+                .toList();
+        new PutBatcher(new FakeCluster(responses).connect().source().cluster()).send(puts);
+        return puts.stream().map(put -> put.version().<Object>handle(Objects::requireNonNullElse).join()).toList();
+    }
+}
