@@ -13,6 +13,11 @@ use krita_runtime::Instant;
 /// The pause before a failed round is repeated.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
+/// A pass begins early once a shard's records have doubled, because requests can choose a retention far below the
+/// interval. Such passes read two records for each new one. They need this many records, and this much time apart.
+const EARLY_RECORDS_MIN: u64 = 1_024;
+const EARLY_INTERVAL_MIN: Duration = Duration::from_secs(60);
+
 /// The passes over the shards that a core leads.
 #[derive(Default)]
 pub(super) struct Schedule {
@@ -28,6 +33,8 @@ pub(super) struct Candidate {
     pub(super) swept_to: RecordKey,
     /// The shard's last transfer, unless that is still running.
     pub(super) transfer: Option<TransferId>,
+    /// The number of records, including expired ones.
+    pub(super) records: u64,
 }
 
 /// A shard's running or last pass.
@@ -40,6 +47,8 @@ struct Pass {
     is_inherited: bool,
     /// The value of [`Candidate::transfer`] when the pass began.
     transfer: Option<TransferId>,
+    /// The number of records that the pass has left.
+    records: u64,
     /// The number of consecutive failed rounds.
     failures: u32,
     retry_at: Instant,
@@ -55,13 +64,26 @@ impl Schedule {
     ) {
         self.passes.retain(|shard, _| candidates.contains_key(shard));
         for (shard, candidate) in candidates {
-            let transfer = candidate.transfer;
+            let Candidate { transfer, records, .. } = *candidate;
             let pass_from = |start: RecordKey| {
                 let is_inherited = start != RecordKey::default();
-                Pass { next: Some(start), began: now, is_inherited, transfer, failures: 0, retry_at: now }
+                Pass {
+                    next: Some(start),
+                    began: now,
+                    is_inherited,
+                    transfer,
+                    records,
+                    failures: 0,
+                    retry_at: now,
+                }
             };
             let pass = self.passes.entry(*shard).or_insert_with(|| pass_from(candidate.swept_to));
+            if pass.next.is_some() || records < pass.records {
+                pass.records = records;
+            }
+            let has_doubled = records >= EARLY_RECORDS_MIN && records / 2 >= pass.records;
             let is_due = pass.is_inherited
+                || (has_doubled && now >= pass.began + EARLY_INTERVAL_MIN)
                 || now >= pass.began + interval
                 || (transfer.is_some() && transfer != pass.transfer);
             if is_due && pass.next.is_none() {
@@ -111,8 +133,11 @@ mod tests {
     }
 
     fn candidates(shards: &[u32], swept_to: u64, transfer: Option<u64>) -> BTreeMap<ShardNumber, Candidate> {
-        let candidate =
-            Candidate { swept_to: RecordKey::first_at(swept_to), transfer: transfer.map(TransferId) };
+        let candidate = Candidate {
+            swept_to: RecordKey::first_at(swept_to),
+            transfer: transfer.map(TransferId),
+            records: 1,
+        };
         shards.iter().map(|shard| (ShardNumber(*shard), candidate)).collect()
     }
 
@@ -140,6 +165,29 @@ mod tests {
         let passes = [(0, Some(0)), (1, Some(0)), (2, None), (3, Some(7)), (62, Some(7)), (63, Some(7))]
             .map(|(seconds, transfer)| run_pass(&mut schedule, seconds, 0, transfer).is_some());
         assert_eq!(passes, [true, false, false, true, false, true]);
+    }
+
+    #[test]
+    fn records_with_a_short_retention_do_not_wait_for_the_interval() {
+        const PER_SECOND: u64 = 100;
+        const RETAIN_SECONDS: u64 = 600;
+        const SECONDS: u64 = 3 * 3_600;
+        const LIVE: u64 = PER_SECOND * RETAIN_SECONDS;
+        let mut schedule = Schedule::default();
+        let (mut records, mut reads) = (0_u64, 0_u64);
+        for second in 0..SECONDS {
+            records += PER_SECOND;
+            assert!(records <= 2 * (LIVE + PER_SECOND), "{records} records after {second} s");
+            let candidate = Candidate { swept_to: RecordKey::default(), transfer: None, records };
+            let shards = BTreeMap::from([(ShardNumber(1), candidate)]);
+            schedule.update(at(second), &shards, Duration::from_secs(SECONDS));
+            if let Some((shard, _)) = schedule.next_round(at(second)) {
+                reads += records;
+                records = records.min(LIVE);
+                schedule.advance(shard, None);
+            }
+        }
+        assert!(reads <= 2 * PER_SECOND * SECONDS, "{reads} reads");
     }
 
     #[test]

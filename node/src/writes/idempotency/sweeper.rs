@@ -50,7 +50,9 @@ impl IdempotencyRecords {
             // A shard that owns nothing is about to be filled or removed.
             if ledger.records() > 0 && (ownership.is_plain() || ownership.range().is_some()) {
                 let transfer = ownership.stage().moving_range().is_none().then(|| ownership.last_transfer());
-                candidates.insert(replica.shard(), Candidate { swept_to: ledger.swept_to(), transfer });
+                let candidate =
+                    Candidate { swept_to: ledger.swept_to(), transfer, records: ledger.records() };
+                candidates.insert(replica.shard(), candidate);
             }
         }
         let passes =
