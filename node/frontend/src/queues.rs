@@ -114,8 +114,13 @@ pub(super) async fn update(
     let deadline = gateway.deadline(request.timeout_ms, limit);
     let updates =
         parts.into_iter().map(|(partition, part)| update_part(gateway, caller, partition, part, deadline));
+    let mut results = join_all(updates).await;
+    // One partition's "not applied" must not hide that another's outcome is unknown.
+    results.sort_by_key(
+        |result| !matches!(result, Err(failure) if failure.retry_rule().outcome == v1::ErrorOutcome::Unknown),
+    );
     let mut lost = Vec::new();
-    for result in join_all(updates).await {
+    for result in results {
         lost.extend(result?);
     }
     lost.sort_unstable();
@@ -249,6 +254,24 @@ mod tests {
                 (id.value.len(), &replies[0].outcomes[1].outcome),
                 (32, &Some(Outcome::Result(id.clone())))
             );
+        });
+    }
+
+    #[test]
+    fn bulk_ack_reports_the_unknown_outcome_of_any_partition() {
+        run("", async |server| {
+            use_hash_tags(&server);
+            let ack = |partition: u8| {
+                let ack =
+                    v1::OperationAck { queue: "q".into(), receipt: format!("{partition}-{:018x}-7", 1) };
+                v1::Operation { operation: Some(Kind::Ack(ack)) }
+            };
+            for code in [ErrorCode::QuotaExceeded, ErrorCode::Internal] {
+                server.backend.respond(&Failure::new(code, "").to_wire());
+            }
+            let request = v1::UpdateJobs { operations: vec![ack(1), ack(2)], timeout_ms: 0 };
+            let failure = update(&server.gateway(), &server.admin(), request, None).await.unwrap_err();
+            assert_eq!(failure.retry_rule().outcome, v1::ErrorOutcome::Unknown);
         });
     }
 
