@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
+from dataclasses import dataclass
 
 import pytest
 from kritaclient import (
+    Add,
     AlreadyApplied,
     AsyncKritaClient,
     AsyncTransaction,
     IdempotencyKey,
+    Increment,
+    Json,
     KritaClient,
     OutOfBounds,
     RequestError,
@@ -42,13 +47,10 @@ def test_failure_leaves_the_key_unused(client: KritaClient, prefix: str) -> None
     assert client.get(prefix + "k") == "1"
 
 
-@pytest.mark.parametrize("refuses", [False, True])
-def test_loser_of_a_race_learns_of_the_commit(client: KritaClient, prefix: str, refuses: bool) -> None:
-    def pay(t: Transaction) -> None:
+def test_loser_of_a_race_learns_of_the_commit_despite_its_own_error(client: KritaClient, prefix: str) -> None:
+    def pay(_: Transaction) -> None:
         client.add(prefix + "n", 5, idempotency_key=prefix)
-        if refuses:
-            raise ValueError("insufficient funds")
-        t.add(prefix + "n", 5)
+        raise ValueError("insufficient funds")
 
     with pytest.raises(AlreadyApplied):
         client.transact(pay, idempotency_key=prefix)
@@ -67,3 +69,30 @@ def test_one_of_many_tasks_commits(client: KritaClient, prefix: str) -> None:
 
     asyncio.run(race())
     assert client.get(prefix + "n") == "5"
+
+
+@dataclass
+class Account:
+    owner: str
+    n: int
+
+
+def test_patches_batches_and_sends_apply_once(client: KritaClient, prefix: str) -> None:
+    queue = client.queue(prefix + "q")
+    accounts = client.typed(prefix, Json(Account))
+    accounts.put("a", Account("ann", 0))
+    calls: list[Callable[[str], object]] = [
+        lambda key: client.patch(prefix + "a", {"n": Increment(1)}, idempotency_key=key),
+        lambda key: accounts.patch("a", {"n": Increment(1)}, idempotency_key=key),
+        lambda key: accounts.patch("a", {"n": Increment(1, at_most=3)}, idempotency_key=key),
+        lambda key: client.batch([Add(prefix + "n", at_most=1)], atomic=True, idempotency_key=key),
+        lambda key: queue.send("job", idempotency_key=key),
+        lambda key: queue.send_many(["job"] * 1000, idempotency_key=key),
+    ]
+    for number, call in enumerate(calls):
+        assert call(f"{prefix}{number}")
+        with pytest.raises(AlreadyApplied):
+            call(f"{prefix}{number}")
+    with pytest.raises(TypeError, match="atomic"):
+        client.batch([Add(prefix + "n")], idempotency_key=prefix)
+    assert (accounts.get("a"), client.get(prefix + "n"), queue.purge()) == (Account("ann", 3), "1", 1001)

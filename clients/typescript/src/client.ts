@@ -171,15 +171,11 @@ export abstract class Client extends Reader implements AsyncDisposable {
    */
   async put(key: Data, value: Data, options: PutOptions = {}): Promise<number> {
     this.#cluster.options.check('put', options);
-    if (options.idempotencyKey !== undefined) {
-      const { idempotencyKey, timeout, signal, ...write } = options;
-      await this.transact((t) => t.put(key, value, write), { idempotencyKey, timeout, signal });
-      // A commit returns no version, but all its writes have the same one.
-      return (await this.#readMarker(idempotencyKey, options).catch(() => undefined))?.version ?? 0;
-    }
+    const marker = Marker.of(this.#cluster, options);
     const [validKey, validValue] = [checkedKey(key), checked(value, 'a value')];
     const [condition, expiry] = [conditionOf(options), expiryOf(options)];
     return this.#cluster.run(options, async (call) => {
+      if (marker) return this.#writeOnce(call, encodePut(validKey, validValue, condition, expiry), marker);
       if (!isConditional(condition) && validValue.length <= SHARED_VALUE_BYTES_MAX) {
         const shared = await this.#shared?.puts.submit(call, encodePut(validKey, validValue, condition, expiry));
         if (shared) return versionOf(shared);
@@ -237,9 +233,17 @@ export abstract class Client extends Reader implements AsyncDisposable {
    * nested objects are merged, `null` removes a field, and any other value replaces it. A missing key is created.
    * An `Increment` adds to a number.
    */
-  async patch(key: Data, patch: object, options: Condition & PatchOptions & CallOptions = {}): Promise<number> {
+  async patch(
+    key: Data,
+    patch: object,
+    options: Condition & PatchOptions & Idempotent & CallOptions = {},
+  ): Promise<number> {
     this.#cluster.options.check('patch', options);
-    return (await this.#one({ ...options, op: 'patch', key, patch }, options)).version as number;
+    const operation: Operation = { ...options, op: 'patch', key, patch };
+    const marker = Marker.of(this.#cluster, options);
+    if (!marker) return (await this.#one(operation, options)).version as number;
+    const encoded = encode(operation, this.#cluster.options);
+    return this.#cluster.run(options, (call) => this.#writeOnce(call, encoded, marker));
   }
 
   /** @internal Like `patch`, but validates the result before it is stored. */
@@ -247,11 +251,16 @@ export abstract class Client extends Reader implements AsyncDisposable {
     key: Data,
     patch: object,
     validate: Validate,
-    options: Condition & PatchOptions & CallOptions = {},
+    options: Condition & PatchOptions & Idempotent & CallOptions = {},
   ): Promise<number> {
     this.#cluster.options.check('patch', options);
     const request = { ...options, key: checkedKey(key), changes: new Changes(patch, this.#cluster.options), validate };
-    return this.#cluster.run(options, (call) => this.#patcher.run(call, request));
+    const marker = Marker.of(this.#cluster, options);
+    return this.#cluster.run(options, (call) => {
+      const write = marker && ((operation: Encoded) => this.#writeOnce(call, operation, marker));
+      const result = this.#patcher.run(call, { ...request, write });
+      return marker ? result.catch((error: unknown) => marker.rethrow(call, error)) : result;
+    });
   }
 
   /** Deletes a key and returns whether it existed. */
@@ -343,20 +352,29 @@ export abstract class Client extends Reader implements AsyncDisposable {
    * by their keys' hashes, and each group succeeds or fails alone: check `ok`. With `atomic`, all are applied or the
    * call throws; the batch then has either only gets, or only writes and checks.
    */
-  batch(operations: Iterable<Operation>, options: CallOptions & { atomic: true }): Promise<Success[]>;
+  batch(operations: Iterable<Operation>, options: Idempotent & CallOptions & { atomic: true }): Promise<Success[]>;
   batch(operations: Iterable<Operation>, options?: CallOptions & { atomic?: boolean }): Promise<Result[]>;
-  async batch(operations: Iterable<Operation>, options: CallOptions & { atomic?: boolean } = {}): Promise<Result[]> {
+  async batch(
+    operations: Iterable<Operation>,
+    options: Idempotent & CallOptions & { atomic?: boolean } = {},
+  ): Promise<Result[]> {
     this.#cluster.options.check('batch', options);
     const encoded = Array.from(operations, (operation) => {
       const valid = encode(operation, this.#cluster.options, options.atomic);
       this.#cluster.options.check(`batch ${operation.op}`, operation);
       return valid;
     });
+    const canMark = options.atomic && (encoded.length === 0 || encoded.some(({ isWrite }) => isWrite));
+    const marker = canMark ? Marker.of(this.#cluster, options) : undefined;
+    if (!marker && options.idempotencyKey !== undefined) {
+      this.#cluster.options.warn('idempotencyKey of batch has no effect: it requires atomic, and a write');
+    }
     return this.#cluster.run(options, async (call) => {
-      if (encoded.length === 0) return [];
-      const outcomes = options.atomic
-        ? (await this.#transactor.commit(call, encoded)).results
-        : await this.#writer.batch(call, encoded);
+      let outcomes;
+      if (marker) outcomes = await this.#transactor.commitOnce(call, encoded, marker);
+      else if (encoded.length === 0) return [];
+      else if (options.atomic) outcomes = (await this.#transactor.commit(call, encoded)).results;
+      else outcomes = await this.#writer.batch(call, encoded);
       return outcomes.map((outcome, index) => resultOf((encoded[index] as Encoded).key, outcome));
     });
   }
@@ -367,10 +385,9 @@ export abstract class Client extends Reader implements AsyncDisposable {
    */
   async transact<T>(body: (transaction: Transaction) => T | PromiseLike<T>, options: TransactOptions = {}): Promise<T> {
     this.#cluster.options.check('transact', options);
-    const { fence, idempotencyKey } = options;
-    const marker = idempotencyKey === undefined ? undefined : new Marker(this.#cluster, idempotencyKey);
+    const marker = Marker.of(this.#cluster, options);
     return this.#cluster.run(options, (call) => {
-      const result = this.#transactor.run(call, body, fence, marker);
+      const result = this.#transactor.run(call, body, options.fence, marker);
       return marker ? result.catch((error: unknown) => marker.rethrow(call, error)) : result;
     });
   }
@@ -378,7 +395,8 @@ export abstract class Client extends Reader implements AsyncDisposable {
   /** Whether a call with this key has committed within its TTL. After `false`, one in flight still can. */
   async wasApplied(idempotencyKey: string | IdempotencyKey, options: CallOptions = {}): Promise<boolean> {
     this.#cluster.options.check('wasApplied', options);
-    return (await this.#readMarker(idempotencyKey, options)) !== undefined;
+    const marker = new Marker(this.#cluster, idempotencyKey);
+    return (await this.#cluster.run(options, (call) => marker.read(call))) !== undefined;
   }
 
   /**
@@ -492,8 +510,9 @@ export abstract class Client extends Reader implements AsyncDisposable {
     return this.close();
   }
 
-  async #readMarker(key: string | IdempotencyKey, options: CallOptions): Promise<Entry | undefined> {
-    return this.#cluster.run(options, (call) => new Marker(this.#cluster, key).read(call));
+  async #writeOnce(call: Call, operation: Encoded, marker: Marker): Promise<number> {
+    await this.#transactor.commitOnce(call, [operation], marker);
+    return marker.version(call);
   }
 
   async #one(operation: Operation, options: CallOptions): Promise<Success> {

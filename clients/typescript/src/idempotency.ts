@@ -6,6 +6,7 @@ import type { Call } from './call.js';
 import type { Cluster } from './cluster.js';
 import type { Entry } from './entry.js';
 import { AlreadyApplied, OutcomeUnknown, RequestError, UnavailableError } from './errors.js';
+import { type Encoded, encode } from './operations.js';
 import { Source } from './source.js';
 import type { Transaction } from './transaction.js';
 
@@ -48,6 +49,10 @@ export class Marker {
     this.#ttl = ttl;
   }
 
+  static of(cluster: Cluster, { idempotencyKey }: Idempotent): Marker | undefined {
+    return idempotencyKey === undefined ? undefined : new Marker(cluster, idempotencyKey);
+  }
+
   /** Unlike a plain read, an atomic one never falls back to a stale replica. */
   async read(call: Call): Promise<Entry | undefined> {
     return (await new Source(this.#cluster).getTogether(call, [this.#key]))[0];
@@ -57,6 +62,16 @@ export class Marker {
   async mark(transaction: Transaction): Promise<void> {
     if (await transaction.get(this.#key)) throw this.#alreadyApplied();
     transaction.put(this.#key, '1', { ttl: this.#ttl });
+  }
+
+  /** The write that creates the marker in an atomic batch, and fails if it exists. */
+  operation(): Encoded {
+    return encode({ op: 'put', key: this.#key, value: '1', ifVersion: 0, ttl: this.#ttl }, this.#cluster.options);
+  }
+
+  /** The version of the commit, which all its writes share, or 0 if it cannot be read. */
+  async version(call: Call): Promise<number> {
+    return (await this.read(call).catch(() => undefined))?.version ?? 0;
   }
 
   /** Throws `error`, unless another call with the key has committed, because that call may be its cause. */

@@ -5,7 +5,7 @@ import type { Call } from './call.js';
 import type { Cluster } from './cluster.js';
 import { type Data, compare, describe, identity, textOf } from './data.js';
 import { ConditionFailed, DeadlineExceeded, RequestError } from './errors.js';
-import { type Condition, conditionOf, encodePatch, isConditional, successOf } from './operations.js';
+import { type Condition, type Encoded, conditionOf, encodePatch, isConditional, successOf } from './operations.js';
 import type { Changes, PatchOptions, Validate } from './patch.js';
 import { Source } from './source.js';
 import type { Writer } from './writer.js';
@@ -16,6 +16,8 @@ interface ValidatedPatch extends Condition, PatchOptions {
   key: Data;
   changes: Changes;
   validate: Validate;
+  /** Replaces the plain write, and returns the new version. */
+  write: ((operation: Encoded) => Promise<number>) | undefined;
 }
 
 /** @internal */
@@ -60,6 +62,7 @@ export class Patcher {
       await validate(changes.apply(key, entry?.json({ decimals: true })));
       const operation = encodePatch(key, changes, { ttl, ifVersion: version });
       try {
+        if (request.write) return await request.write(operation);
         return successOf(key, await this.#writer.one(call, operation)).version as number;
       } catch (error) {
         if (!(error instanceof ConditionFailed)) throw error;

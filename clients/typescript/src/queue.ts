@@ -4,6 +4,7 @@ import type { CallOptions } from './call.js';
 import type { Cluster, Request } from './cluster.js';
 import { milliseconds, natural, segment } from './data.js';
 import { JobLost, KritaError, RequestError, allOrThrow } from './errors.js';
+import { type Idempotent, Marker } from './idempotency.js';
 import { type Commit, type Job, JobInfo, type NewJob, type SendOptions, checkTransaction, encodeSend } from './job.js';
 import { type Encoded, JOBS_MAX, checkJobCount } from './operations.js';
 import { Claims, type ReceiveOptions, Receiver, checkLimit } from './receiver.js';
@@ -88,15 +89,15 @@ export class Queue<T = unknown> {
    * JSON.
    * @throws QueueFull if the queue has reached its maximum depth.
    */
-  async send(body: T, options: SendOptions & CallOptions = {}): Promise<string> {
+  async send(body: T, options: SendOptions & Idempotent & CallOptions = {}): Promise<string> {
     this.#cluster.options.check('send', options);
-    return (await this.#commit([encodeSend(this.name, { ...options, body })], options)).map(idOf)[0] as string;
+    return (await this.#send([encodeSend(this.name, { ...options, body })], options)).map(idOf)[0] as string;
   }
 
   /** Sends up to 1,000 jobs atomically, and returns their IDs. */
-  async sendMany(jobs: Iterable<NewJob<T>>, options: CallOptions = {}): Promise<string[]> {
+  async sendMany(jobs: Iterable<NewJob<T>>, options: Idempotent & CallOptions = {}): Promise<string[]> {
     this.#cluster.options.check('sendMany', options);
-    return (await this.#commit(this.#sends(jobs), options)).map(idOf);
+    return (await this.#send(this.#sends(jobs), options)).map(idOf);
   }
 
   /** Returns the queue inside a transaction. */
@@ -235,6 +236,12 @@ export class Queue<T = unknown> {
   async delete(options: CallOptions = {}): Promise<number> {
     this.#cluster.options.check('queue.delete', options);
     return this.#change({ method: 'DELETE', path: this.#path }, options);
+  }
+
+  async #send(sends: Encoded[], options: Idempotent & CallOptions): Promise<Wire['Result'][]> {
+    const marker = Marker.of(this.#cluster, options);
+    if (!marker) return this.#commit(sends, options);
+    return this.#cluster.run(options, (call) => this.#transactor.commitOnce(call, sends, marker));
   }
 
   #sends(jobs: Iterable<NewJob<T>>): Encoded[] {

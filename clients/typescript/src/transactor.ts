@@ -106,6 +106,15 @@ export class Transactor {
     return response;
   }
 
+  /** Like `commit`, but at most once for the marker. That comes last, so that the operations keep their positions. */
+  async commitOnce(call: Call, operations: Encoded[], marker: Marker): Promise<Wire['Result'][]> {
+    try {
+      return (await this.commit(call, [...operations, marker.operation()])).results.slice(0, -1);
+    } catch (error) {
+      return marker.rethrow(call, error);
+    }
+  }
+
   async #runAttempt<T>(
     call: Call,
     attempt: Attempt,

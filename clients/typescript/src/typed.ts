@@ -6,6 +6,7 @@ import type { Client } from './client.js';
 import { describe } from './data.js';
 import type { Entry } from './entry.js';
 import { RequestError } from './errors.js';
+import type { Idempotent } from './idempotency.js';
 import { type Decimal, type JsonOptions, parseJson, stringifyJson } from './json.js';
 import type { Condition, Expiry } from './operations.js';
 import type { Increment, PatchOptions, Validate } from './patch.js';
@@ -73,20 +74,24 @@ export class Typed<T> {
     return entries.map((entry) => entry && this.#convert(entry).value);
   }
 
-  async put(id: string, value: T, options?: Condition & Expiry & CallOptions): Promise<number> {
+  async put(id: string, value: T, options?: Condition & Expiry & Idempotent & CallOptions): Promise<number> {
     const text = stringifyJson(value);
     const validation = this.#validator(id)?.(text);
     if (validation) await validation;
     return this.#client.put(this.#key(id), text, options);
   }
 
-  async patch(id: string, patch: Patch<T> & object, options?: Condition & PatchOptions & CallOptions): Promise<number> {
+  async patch(
+    id: string,
+    patch: Patch<T> & object,
+    options?: Condition & PatchOptions & Idempotent & CallOptions,
+  ): Promise<number> {
     const validate = this.#validator(id);
     if (validate) return this.#client.patchValidated(this.#key(id), patch, validate, options);
     return this.#client.patch(this.#key(id), patch, options);
   }
 
-  async delete(id: string, options?: Condition & CallOptions): Promise<boolean> {
+  async delete(id: string, options?: Condition & Idempotent & CallOptions): Promise<boolean> {
     return this.#client.delete(this.#key(id), options);
   }
 

@@ -28,6 +28,7 @@ from ._values import (
     LockList,
     MemberHealth,
     Operation,
+    Patch,
     Read,
     Result,
     Secret,
@@ -334,6 +335,7 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
         ttl: Duration | None = None,
         if_version: int | None = None,
         if_value: Bytes | None = None,
+        idempotency_key: str | IdempotencyKey | None = None,
         timeout: float | None = None,
     ) -> int:
         """Changes some fields of a JSON value, atomically and exactly once, and returns the key's new version.
@@ -344,10 +346,15 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
 
         :param if_exists: raise :class:`kritaclient.ConditionFailed` instead of creating a missing or expired key.
         :param ttl: the key's new TTL. By default, the key keeps its deadline.
+        :param idempotency_key: see :meth:`put`.
         :raises kritaclient.NotJson: the key holds something else, and nothing was written.
         :raises kritaclient.NotANumber: an incremented field holds something else, and nothing was written.
         :raises kritaclient.OutOfBounds: an increment would violate a bound, and nothing was written.
         """
+        if idempotency_key is not None:
+            marker = Marker(self, self._handle, idempotency_key, timeout)
+            await marker.commit([Patch(key, patch, if_version, if_value, if_exists=if_exists, ttl=ttl)])
+            return await marker.version()
         arguments = (split_patch(patch), if_exists, ttl)
         return await self._run(self._handle.patch(key, arguments, if_version, if_value, timeout))
 
@@ -510,7 +517,12 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
         )
 
     async def batch(
-        self, operations: Iterable[Operation], *, atomic: bool = False, timeout: float | None = None
+        self,
+        operations: Iterable[Operation],
+        *,
+        atomic: bool = False,
+        idempotency_key: str | IdempotencyKey | None = None,
+        timeout: float | None = None,
     ) -> list[Result]:
         """Runs several operations in one round trip. Returns one result per operation, in order.
 
@@ -521,6 +533,7 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
         :param atomic: apply all operations atomically across shards, and raise an error on failure. The batch must
             contain only writes, whose results then have no versions or sums, or only gets. For writes that depend
             on reads, use :meth:`transact`.
+        :param idempotency_key: see :meth:`transact`. It requires ``atomic``, and gets ignore it.
         :param timeout: the timeout for each shard. Shards are contacted in parallel, so it roughly bounds the whole
             call.
         """
@@ -529,6 +542,11 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
             check_argument(self, operation)
         if keys := _calls.keys_read(operations, atomic):
             return _calls.results_read(operations, await self._run(self._handle.get_together(keys, timeout)))
+        if idempotency_key is not None:
+            if not atomic:
+                raise TypeError("idempotency_key of batch() requires atomic=True")
+            await Marker(self, self._handle, idempotency_key, timeout).commit(operations)
+            return [Result(operation) for operation in operations]
         if atomic:
             await self._run(self._handle.commit([operation._native() for operation in operations], timeout))
             return [Result(operation) for operation in operations]

@@ -6,13 +6,13 @@ the Rust client's ``transaction/idempotency.rs`` explains the design.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import KW_ONLY, dataclass
 from typing import TypeVar
 
 from . import _native
 from ._running import Runner, blocking
-from ._values import Bytes, Duration, Value
+from ._values import Bytes, Duration, Operation, Put, Value
 from .errors import AlreadyApplied, KritaError, OutcomeUnknown, RequestError, UnavailableError
 
 T = TypeVar("T")
@@ -69,12 +69,28 @@ class Marker:
 
     async def put(self, write: Callable[[_native.Attempt], None]) -> int:
         """Commits a put, and returns its version."""
+        await self.write(write)
+        return await self.version()
 
-        async def body(attempt: _native.Attempt) -> None:
-            write(attempt)
+    async def commit(self, operations: Sequence[Operation]) -> None:
+        """Commits an atomic batch. The marker comes last, so that errors keep the positions of the operations."""
+        writes: list[Operation] = [*operations, Put(self._key, "1", if_version=0, ttl=self._options.ttl)]
+        try:
+            await self._run(self._handle.commit([write._native() for write in writes], self._timeout))
+        except KritaError as error:
+            await self.raise_if_applied(error)
+            raise
 
-        await self._transact(body)
-        # A commit returns no version, but all its writes have the same one.
+    async def write(self, write: Callable[[_native.Attempt], T]) -> T:
+        """Commits what ``write`` buffers, and returns its result."""
+
+        async def body(attempt: _native.Attempt) -> T:
+            return write(attempt)
+
+        return await self._transact(body)
+
+    async def version(self) -> int:
+        """Returns the version of the commit, which all its writes share, or 0 if it cannot be read."""
         try:
             marker = await self.read()
         except KritaError:

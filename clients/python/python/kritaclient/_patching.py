@@ -96,7 +96,7 @@ class Attempts:
     def __init__(
         self, namespace: Namespace[Any], key: bytes, patch: Mapping[str, object], options: PatchOptions
     ) -> None:
-        if unknown := options.keys() - {"if_version", "if_value", "if_exists", "ttl", "timeout"}:
+        if unknown := options.keys() - {"if_version", "if_value", "if_exists", "ttl", "idempotency_key", "timeout"}:
             raise TypeError(f"patch() got an unexpected keyword argument {min(unknown)!r}")
         self._key = Data(key)
         self._options: Mapping[str, Any] = options

@@ -10,7 +10,8 @@ from typing import Any, Generic, TypeVar, overload
 from . import _calls, _jobs, _native
 from ._claim import Claim, ending
 from ._codecs import Codec
-from ._jobs import JobInfo, JobState, JobStatus, NewJob, QueueInfo, QueueSettings, Update
+from ._idempotency import IdempotencyKey, Marker
+from ._jobs import JobArguments, JobInfo, JobState, JobStatus, NewJob, QueueInfo, QueueSettings, Update
 from ._running import Runner, blocking
 from ._transaction import AsyncTransaction, BaseTransaction, TracksCalls, Transaction
 from ._values import Duration, Timestamp
@@ -225,6 +226,7 @@ class BaseQueue(Runner, Generic[JobT]):
     ) -> None:
         self._codec = codec
         self._client = client
+        self._handle = handle
         self._queue = _native.Queue(handle, name)
         self._resolver = resolver
         #: The queue's name.
@@ -239,6 +241,13 @@ class BaseQueue(Runner, Generic[JobT]):
 
     async def _run(self, call: _native.Call[T]) -> T:
         return await self._client._run(call)
+
+    async def _send(
+        self, jobs: list[JobArguments], key: str | IdempotencyKey | None, timeout: float | None
+    ) -> list[str]:
+        if key is None:
+            return await self._run(self._queue.send(jobs, timeout))
+        return await Marker(self, self._handle, key, timeout).write(lambda attempt: attempt.send_jobs(self.name, jobs))
 
     @overload
     def within(self, transaction: AsyncTransaction) -> AsyncQueueTransaction: ...
@@ -281,6 +290,7 @@ class QueueMethods(BaseQueue[JobT]):
         at: Timestamp | None = None,
         group: str | None = None,
         deduplication_id: str | None = None,
+        idempotency_key: str | IdempotencyKey | None = None,
         timeout: float | None = None,
     ) -> str:
         """Sends a job, and returns its id. The job is then durable.
@@ -292,14 +302,21 @@ class QueueMethods(BaseQueue[JobT]):
         :param group: the jobs of one group are delivered one at a time, in the order of their commits.
         :param deduplication_id: drop the job if one of the same group had this id within the deduplication window.
             The returned id then stands for that earlier job.
+        :param idempotency_key: see :meth:`kritaclient.KritaClient.transact`.
         :raises kritaclient.QueueFull: the queue has reached its maximum depth.
         """
         job = _jobs.arguments_of(NewJob(body, delay, group, deduplication_id, at=at), self._codec)
-        return (await self._run(self._queue.send([job], timeout)))[0]
+        return (await self._send([job], idempotency_key, timeout))[0]
 
-    async def send_many(self, jobs: Iterable[object], *, timeout: float | None = None) -> list[str]:
+    async def send_many(
+        self,
+        jobs: Iterable[object],
+        *,
+        idempotency_key: str | IdempotencyKey | None = None,
+        timeout: float | None = None,
+    ) -> list[str]:
         """Sends up to 1,000 jobs atomically, and returns their ids. Each is a body or a :class:`kritaclient.NewJob`."""
-        return await self._run(self._queue.send(_jobs.arguments_of_many(jobs, self._codec), timeout))
+        return await self._send(_jobs.arguments_of_many(jobs, self._codec), idempotency_key, timeout)
 
     async def receive_batch(self, limit: int, *, visibility: Duration = 30, wait: Duration | None = None) -> list[JobT]:
         """Returns up to ``limit`` jobs, at most 1,000, as soon as there is one. Returns an empty list after ``wait``,

@@ -11,6 +11,7 @@ from ._aggregates import Fields
 from ._changes import Change
 from ._codecs import Codec
 from ._filters import Field, Where
+from ._idempotency import IdempotencyKey
 from ._values import Bytes, Data, Duration, Item, Timestamp, Value
 from .errors import DecodeError, RequestError
 
@@ -162,7 +163,7 @@ class Bounds(TypedDict, total=False):
 
 
 class ChangeOptions(Condition, Timeout, total=False):
-    pass
+    idempotency_key: str | IdempotencyKey | None
 
 
 class BufferedPatchOptions(TypedDict, total=False):
@@ -178,7 +179,7 @@ class BufferedPutOptions(Condition, Expiry, total=False):
     pass
 
 
-class PutOptions(BufferedPutOptions, Timeout, total=False):
+class PutOptions(BufferedPutOptions, ChangeOptions, total=False):
     pass
 
 

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 
 from . import _patching
 from ._aggregates import Groups
+from ._idempotency import Marker
 from ._native import is_queue_key
 from ._options import check_patch
 from ._query import Query
@@ -118,13 +119,20 @@ class Typed(TypedReader[T]):
         stored = self._namespace.key(key)
         check_patch(self._client, patch, options)
         attempts = _patching.Attempts(self._namespace, stored, patch, options)
-        expiry = _patching.expiry(options)
+        once = options.get("idempotency_key")
+        write: dict[str, Any] = {**_patching.expiry(options), "idempotency_key": once}
         while attempts.must_read:
             current = self._client.get(stored, timeout=attempts.timeout())
-            version = attempts.version_of(current)
-            value = _patching.patched(self._namespace, stored, current, patch)
             try:
-                return self._client.put(stored, value, if_version=version, timeout=attempts.timeout(), **expiry)
+                version = attempts.version_of(current)
+                value = _patching.patched(self._namespace, stored, current, patch)
+            except Exception as error:
+                if once is not None:
+                    marker = Marker(self._client, self._client._handle, once, attempts.timeout())
+                    marker.raise_if_applied_blocking(error)
+                raise
+            try:
+                return self._client.put(stored, value, if_version=version, timeout=attempts.timeout(), **write)
             except ConditionFailed as conflict:
                 time.sleep(attempts.record_conflict(conflict))
         return self._client.patch(stored, patch, **attempts.options())

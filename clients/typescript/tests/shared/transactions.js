@@ -174,19 +174,38 @@ test('a write with an idempotency key applies once, and a failure leaves the key
   await assert.rejects(debit(), krita.AlreadyApplied);
   assert.equal(await db.delete('keyed/n', { idempotencyKey: { key: 'k', prefix: 'keyed/', ttl: 600 } }), true);
   assert.deepEqual(await texts('keyed/n', 'keyed/k', '~idempotency/debit'), [undefined, '1', '1']);
-  await assert.rejects(node.client({ strict: false }).patch('keyed/n', {}, { idempotencyKey: 'patch' }), TypeError);
 });
 
-test('the loser of a race for an idempotency key learns of the commit', async () => {
-  for (const idempotencyKey of ['raced/commits', 'raced/refuses']) {
-    const pay = async (t) => {
-      await db.add(idempotencyKey, 5, { idempotencyKey });
-      if (idempotencyKey === 'raced/refuses') throw new Error('insufficient funds');
-      t.add(idempotencyKey, 5);
-    };
-    await assert.rejects(db.transact(pay, { idempotencyKey }), krita.AlreadyApplied);
-    assert.deepEqual(await texts(idempotencyKey), ['5']);
+test('patches, atomic batches and sends with an idempotency key apply once', async () => {
+  const queue = db.queue('marked/q');
+  const typed = db.typed('marked/', { parse: (value) => value });
+  const calls = [
+    (options) => db.patch('marked/a', { n: new krita.Increment(1) }, options),
+    (options) => typed.patch('a', { n: new krita.Increment(1) }, options),
+    (options) => typed.patch('a', { n: new krita.Increment(1, { atMost: 3 }) }, options),
+    (options) => db.batch([{ op: 'add', key: 'marked/n', delta: 1, atMost: 1 }], { atomic: true, ...options }),
+    async (options) => queue.get(await queue.send('job', options)),
+    (options) => queue.sendMany(Array(1000).fill({ body: 'job' }), options),
+  ];
+  for (const [number, call] of calls.entries()) {
+    const options = { idempotencyKey: `marked/${number}` };
+    assert.ok(await call(options));
+    await assert.rejects(call(options), krita.AlreadyApplied);
   }
+  const ignored = { idempotencyKey: 'ignored' };
+  await assert.rejects(node.client({ strict: true }).batch([{ op: 'delete', key: 'marked/n' }], ignored), TypeError);
+  assert.equal(await node.client({ strict: false }).persist('marked/n', ignored), true);
+  assert.deepEqual([...(await texts('marked/a', 'marked/n')), await queue.purge()], ['{"n":3}', '1', 1001]);
+});
+
+test('the loser of a race for an idempotency key learns of the commit despite its own error', async () => {
+  const idempotencyKey = 'raced/refuses';
+  const pay = async () => {
+    await db.add(idempotencyKey, 5, { idempotencyKey });
+    throw new Error('insufficient funds');
+  };
+  await assert.rejects(db.transact(pay, { idempotencyKey }), krita.AlreadyApplied);
+  assert.deepEqual(await texts(idempotencyKey), ['5']);
 });
 
 test("a write follows each error's rule, from the node or else from the generated table", async () => {
