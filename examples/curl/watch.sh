@@ -9,7 +9,7 @@ while true; do
       '') cursor=${id:-} ;; # The event is complete.
       '{"error"'*) # The watch did not start.
         echo "$line" >&2
-        [[ $line =~ UNAVAILABLE|NOT_READY|OVERLOADED|RATE_LIMITED|DEADLINE_EXCEEDED ]] || exit 1 ;;
+        [[ $line == *'"retry":true'* ]] || exit 1 ;;
     esac
   done < <(curl -sSN "https://$KRITA_ADDRESS/v1/watch?prefix=account/&initial=true" \
     -H "Authorization: Bearer $KRITA_TOKEN" -H "Last-Event-ID: $cursor")

@@ -2,6 +2,7 @@
 const fs = require('node:fs');
 const grpc = require('@grpc/grpc-js');
 const loader = require('@grpc/proto-loader');
+const { mayRetry } = require('./retry.cjs');
 
 const { KRITA_ADDRESS, KRITA_TOKEN, KRITA_PROTOS } = process.env;
 const definition = loader.loadSync('krita/v1/service.proto', { includeDirs: [KRITA_PROTOS] });
@@ -14,13 +15,11 @@ const operations = [
   { add: { key: Buffer.from('account/ann'), delta: -5, atLeast: 0 } },
   { add: { key: Buffer.from('account/bob'), delta: 5 } },
 ];
-// Also retry if the outcome is unknown: the key makes that safe.
-const RETRY = ['UNAVAILABLE', 'UNKNOWN', 'DEADLINE_EXCEEDED', 'RESOURCE_EXHAUSTED'];
 
 function transfer(attempt) {
   krita.Batch({ atomic: true, operations }, metadata, { deadline: Date.now() + 10_000 }, (error) => {
     if (!error) return krita.close();
-    if (attempt === 10 || !RETRY.includes(grpc.status[error.code])) throw error;
+    if (attempt === 10 || !mayRetry(error)) throw error;
     console.error(error.message);
     setTimeout(transfer, 1000, attempt + 1);
   });

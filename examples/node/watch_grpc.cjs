@@ -2,6 +2,7 @@
 const fs = require('node:fs');
 const grpc = require('@grpc/grpc-js');
 const loader = require('@grpc/proto-loader');
+const { mayRetry } = require('./retry.cjs');
 
 const { KRITA_ADDRESS, KRITA_TOKEN, KRITA_PROTOS } = process.env;
 const definition = loader.loadSync('krita/v1/service.proto', { includeDirs: [KRITA_PROTOS], defaults: true });
@@ -9,7 +10,6 @@ const tls = grpc.credentials.createSsl(fs.readFileSync(process.env.NODE_EXTRA_CA
 const krita = new (grpc.loadPackageDefinition(definition).krita.v1.Krita)(KRITA_ADDRESS, tls);
 const metadata = new grpc.Metadata();
 metadata.set('token', KRITA_TOKEN);
-const RETRY = ['UNAVAILABLE', 'DEADLINE_EXCEEDED', 'RESOURCE_EXHAUSTED'];
 
 function watch(from) {
   const stream = krita.Watch({ start: Buffer.from('account/'), end: Buffer.from('account0'), ...from }, metadata);
@@ -18,7 +18,7 @@ function watch(from) {
     from = { cursor };
   });
   stream.on('error', (error) => {
-    if (!RETRY.includes(grpc.status[error.code])) throw error;
+    if (!mayRetry(error)) throw error;
     console.error(error.message);
     setTimeout(watch, 1000, from);
   });
