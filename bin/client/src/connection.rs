@@ -12,6 +12,7 @@ use clap::{Arg, Args, Command, ValueHint};
 use krita_proto::trace_context::{InvalidTraceparent, TraceContext};
 use krita_toolkit::chunks::OnTimeout;
 use kritaclient::blocking::Client;
+use kritaclient::node_file::read_token;
 use kritaclient::{Error, Options, Profile};
 
 use crate::failure::{Failure, Result};
@@ -145,6 +146,11 @@ fn parse_timeout(text: &str) -> Result<Duration, String> {
     }
 }
 
+fn token_file_variable() -> Option<PathBuf> {
+    let text = std::env::var("KRITA_TOKEN_FILE").ok()?;
+    Some(text.trim()).filter(|path| !path.is_empty()).map(PathBuf::from)
+}
+
 impl ConnectionArguments {
     /// Resolves the connection options. Flags and environment variables take precedence over the profile, which is the
     /// named one or else the one in the directory `here`.
@@ -153,12 +159,16 @@ impl ConnectionArguments {
     /// The named profile does not exist, or one of its files is unreadable.
     pub fn known(&self, here: &Path) -> Result<Profile> {
         let (host, port) = self.host_and_port(|name| std::env::var(name).ok())?;
+        let token = match token_file_variable().filter(|_| self.token.is_none()) {
+            Some(file) => Some(read_token(&file).map_err(Failure::Refused)?),
+            None => self.token.clone(),
+        };
         let typed = Profile {
             nodes: Vec::new(),
             host,
             port,
             cluster_name: self.cluster_name.clone(),
-            token: self.token.clone(),
+            token,
             certificates: self.tls_cert_path.clone(),
             insecure: self.insecure,
             timeout: self.timeout,
@@ -173,6 +183,12 @@ impl ConnectionArguments {
         // The profile's `insecure` setting applies only to the profile's own nodes, not to a node that the user names.
         found.insecure &= !names_a_node;
         Ok(typed.or(found))
+    }
+
+    /// The file from which [`Self::known`] takes the token, unless it is a pipe, which can be read only once.
+    fn token_file(&self, here: &Path) -> Option<PathBuf> {
+        let file = token_file_variable().or_else(|| profile::token_file(self.profile.as_deref(), here));
+        file.filter(|file| self.token.is_none() && file.is_file())
     }
 
     /// Returns the host and the port. A port from a flag overrides a port from an environment variable, even if a port
@@ -224,6 +240,7 @@ impl ConnectionArguments {
         let traceparent = self.traceparent.clone().or_else(|| std::env::var("TRACEPARENT").ok());
         Ok(Target {
             known: self.known(Path::new(""))?,
+            token_file: self.token_file(Path::new("")),
             is_traced: self.trace,
             traceparent,
             // The variable belongs to the trace in TRACEPARENT.
@@ -236,6 +253,7 @@ impl ConnectionArguments {
 /// A cluster, with a connection that is opened on first use.
 pub struct Target {
     known: Profile,
+    token_file: Option<PathBuf>,
     is_traced: bool,
     traceparent: Option<String>,
     tracestate: Option<String>,
@@ -249,7 +267,15 @@ impl Target {
     /// The profile does not exist, or one of its files is unreadable.
     pub fn of_profile(name: &str) -> Result<Self> {
         let known = profile::find(Some(name), Path::new(""))?;
-        Ok(Self { known, is_traced: false, traceparent: None, tracestate: None, client: OnceCell::new() })
+        let token_file = profile::token_file(Some(name), Path::new(""));
+        Ok(Self {
+            known,
+            token_file,
+            is_traced: false,
+            traceparent: None,
+            tracestate: None,
+            client: OnceCell::new(),
+        })
     }
 
     /// The address of the node that the user named, or else of the profile's first node.
@@ -276,6 +302,13 @@ impl Target {
             ));
         }
         let mut options = self.known.clone().options().map_err(Failure::of_setup)?;
+        // The file may be missing or empty while it is being rewritten.
+        if let Some(file) = &self.token_file
+            && let Ok(following) = options.clone().token_file(file)
+            && !following.token.is_empty()
+        {
+            options = following;
+        }
         options.client_name = concat!("kritaclient-commands ", env!("CARGO_PKG_VERSION")).to_owned();
         if self.is_traced {
             options = options.trace(note::say);
@@ -315,6 +348,11 @@ impl Target {
             }
         });
         Ok(self.client.get_or_init(|| client))
+    }
+
+    /// The file that has the token, and its successor after a rotation.
+    pub(crate) fn token_file(&self) -> Option<PathBuf> {
+        self.token_file.clone()
     }
 
     /// The value of `--timeout`, if it was given.
@@ -411,6 +449,22 @@ mod tests {
         assert_eq!(parse("many", ValueSource::EnvVariable).unwrap(), INVALID_PORT);
         assert_eq!(parse(" 9\n", ValueSource::EnvVariable).unwrap(), 9);
         assert!(parse("many", ValueSource::CommandLine).is_err());
+    }
+
+    #[test]
+    fn only_the_token_of_a_profile_follows_its_file() {
+        let here = std::env::temp_dir().join(format!("krita-cli-rotation-{}", std::process::id()));
+        std::fs::create_dir_all(&here).unwrap();
+        std::fs::write(here.join("admin.token"), "old").unwrap();
+        std::fs::write(here.join("krita.yaml"), "cluster_name: c\ninsecure: true\n").unwrap();
+        let name = here.to_str().unwrap();
+        let target = |line: &str| {
+            ConnectionArguments { profile: Some(name.to_owned()), ..parse(line) }.target().unwrap()
+        };
+        let targets = [target(""), Target::of_profile(name).unwrap(), target("--token old")];
+        std::fs::write(here.join("admin.token"), "new").unwrap();
+        assert_eq!(targets.map(|target| target.options().unwrap().token), ["new", "new", "old"]);
+        std::fs::remove_dir_all(&here).unwrap();
     }
 
     #[test]

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use kritaclient::Profile;
 use kritaclient::node_file::NodeFile;
-use kritaclient::profile::folder_of;
+use kritaclient::profile::{folder_of, token_file_in};
 
 use crate::failure::{Failure, Result};
 
@@ -26,6 +26,14 @@ pub fn find(name: Option<&str>, here: &Path) -> Result<Profile> {
         NodeFile::read(&path).map_err(Failure::Refused)?;
     }
     Profile::of_folder(&folder).map_err(Failure::of_setup)
+}
+
+/// Returns the path of the token's file in the named profile, or else in `here`.
+pub(crate) fn token_file(name: Option<&str>, here: &Path) -> Option<PathBuf> {
+    match name {
+        None => token_file_in(here),
+        Some(name) => token_file_in(&folder_of(name, here).ok()?),
+    }
 }
 
 /// Returns the path of the krita.yaml in the named profile, or else in `here`. Returns `None` if there is no such file.

@@ -183,7 +183,8 @@ impl Profile {
             file = token_file_in(&folder.transpose().map_err(configuration)?.unwrap_or_default());
         }
         let options = self.completed_by(profile.as_deref())?.options()?;
-        match file {
+        // A pipe can be read only once.
+        match file.filter(|file| file.is_file()) {
             Some(file) => options.token_file(file),
             None => Ok(options),
         }
@@ -272,7 +273,8 @@ pub fn folder_of(name: &str, here: &Path) -> std::result::Result<PathBuf, String
     })
 }
 
-fn token_file_in(folder: &Path) -> Option<PathBuf> {
+/// The token's file in a profile's directory, if it has one.
+pub fn token_file_in(folder: &Path) -> Option<PathBuf> {
     [folder.join(TOKEN_FILE), folder.join(DEMO_FOLDER).join(TOKEN_FILE)]
         .into_iter()
         .find(|file| file.is_file())

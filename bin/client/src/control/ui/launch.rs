@@ -25,7 +25,7 @@ pub(in crate::control) fn run(target: &Target, arguments: &UiArguments, print: &
             options.nodes.push(member.address);
         }
     }
-    let upstream = Upstream::new(&options)?;
+    let upstream = Upstream::new(&options)?.with_token_file(target.token_file());
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let port = arguments.local_port.unwrap_or(0);
     let listener = runtime.block_on(TcpListener::bind((Ipv4Addr::LOCALHOST, port))).map_err(|error| {

@@ -136,6 +136,22 @@ async fn proxy_adds_the_token_to_a_console_request_and_streams_the_response() {
 }
 
 #[tokio::test]
+async fn proxy_follows_a_rotated_token() {
+    let node = Node::start(Behavior::Respond).await;
+    let file = std::env::temp_dir().join(format!("krita-ui-token-{}", std::process::id()));
+    let options = Options::new("test", [node.address.to_string()]).insecure().token("old");
+    let upstream = Upstream::new(&options).unwrap().with_token_file(Some(file.clone()));
+    let (listener, address) = listen().await;
+    tokio::spawn(proxy::serve(listener, Guard::new(address, own_user_id()), upstream));
+    for (text, expected) in [("", "Bearer old"), ("new\n", "Bearer new")] {
+        std::fs::write(&file, text).unwrap();
+        assert_eq!(send(address, "GET", &[HOST]).await, 200);
+        assert_eq!(node.requests().last().unwrap()["authorization"], expected);
+    }
+    std::fs::remove_file(&file).unwrap();
+}
+
+#[tokio::test]
 async fn proxy_rejects_foreign_origins_and_host_names() {
     let node = Node::start(Behavior::Respond).await;
     let proxy = start_proxy(own_user_id(), &[&node]).await;

@@ -4,6 +4,7 @@
 //! A read that is interrupted is repeated on another node. A write is not, because it may have been applied.
 
 use std::error::Error;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,6 +18,7 @@ use hyper::http::uri::{PathAndQuery, Scheme};
 use hyper::{Request, Response, Uri, Version};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use krita_proto::routing::CORE_DOMAIN;
+use kritaclient::node_file::read_token;
 use kritaclient::{Options, Security};
 use rustls_pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -73,6 +75,7 @@ pub(super) struct Upstream {
     connect_timeout: Duration,
     /// The headers with the token and the cluster name. They are added to requests that lack them.
     credentials: HeaderMap,
+    token_file: Option<PathBuf>,
     /// The current connection. The mutex is held while connecting, so that concurrent requests share one attempt.
     current: Mutex<Current>,
 }
@@ -111,7 +114,12 @@ impl Upstream {
             credentials.insert(header::AUTHORIZATION, bearer);
         }
         let (nodes, connect_timeout) = (options.nodes.clone(), options.connect_timeout);
-        Ok(Self { nodes, tls, connect_timeout, credentials, current: Mutex::default() })
+        Ok(Self { nodes, tls, connect_timeout, credentials, token_file: None, current: Mutex::default() })
+    }
+
+    /// Follows a rotated token. Each request reads the file, because a streamed body cannot be resent after a 401.
+    pub(super) fn with_token_file(self, token_file: Option<PathBuf>) -> Self {
+        Self { token_file, ..self }
     }
 
     /// Sends a request to a node. Both bodies are streamed.
@@ -151,6 +159,13 @@ impl Upstream {
         }
         if head.method.is_safe() {
             head.headers.remove(header::CONTENT_LENGTH);
+        }
+        if let Some(Ok(token)) = self.token_file.as_deref().map(read_token)
+            && !token.is_empty()
+            && let Ok(mut bearer) = HeaderValue::from_str(&format!("Bearer {token}"))
+        {
+            bearer.set_sensitive(true);
+            head.headers.entry(header::AUTHORIZATION).or_insert(bearer);
         }
         for (name, value) in &self.credentials {
             head.headers.entry(name).or_insert_with(|| value.clone());
