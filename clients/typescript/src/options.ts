@@ -18,7 +18,6 @@ const GUARDS: Record<string, string> = {
   forUpdate: 'lock',
   unique: 'isunique',
   deduplicationId: 'dedupid dedupeid deduplicationkey jobid idempotencykey',
-  idempotencyKey: 'idempotency idempotencyid idempotencytoken idempotentkey',
   ids: 'id jobid jobids',
   at: 'atms eta runat sendat deliverat scheduledat scheduledfor startafter notbefore',
   where: 'filter filters match query predicate condition conditions',
