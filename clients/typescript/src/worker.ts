@@ -220,11 +220,13 @@ async function extend(job: Job): Promise<boolean> {
 /** Extends a job until it is lost, or the returned function is called. */
 function keepClaimed(job: Job, visibilityMs: number): () => void {
   let timer: Timer | undefined;
-  const extendLater = () => (timer = clock.setTimeout(() => void extendNow(), visibilityMs / 3));
+  const extendIn = (ms: number) => (timer = clock.setTimeout(() => void extendNow(), ms));
   const extendNow = async () => {
-    if ((await extend(job)) && timer !== undefined) extendLater();
+    // The interval counts from the start, because an outage can make the attempt use much of the claim's time.
+    const dueAt = clock.now() + visibilityMs / 3;
+    if ((await extend(job)) && timer !== undefined) extendIn(Math.max(0, dueAt - clock.now()));
   };
-  extendLater();
+  extendIn(visibilityMs / 3);
   return () => {
     clock.clearTimeout(timer);
     timer = undefined;

@@ -299,7 +299,9 @@ class Lane(ABC, Generic[JobT]):
 
     async def _extend_jobs(self) -> None:
         """Extends the running jobs, until the last one has finished."""
-        while not await self._until(lambda: not self._is_claiming and not self._running, self._visibility / 3):
+        pause = self._visibility / 3
+        while not await self._until(lambda: not self._is_claiming and not self._running, pause):
+            due_at = time.monotonic() + self._visibility / 3
             jobs = {receipt: job for receipt, job in self._running.copy().items() if not job.lost}
             # A job's own ack reports that the client is closed.
             with contextlib.suppress(KritaError, RuntimeError):
@@ -309,6 +311,8 @@ class Lane(ABC, Generic[JobT]):
                     # A handler may end the claim itself, and then continue.
                     if isinstance(error, JobLost) and not job._claim.may_be_ended:
                         self._lose(job)
+            # The interval counts from the start, because an outage can make the attempt use much of the claims' time.
+            pause = max(0, due_at - time.monotonic())
 
     async def _run_job(self, job: JobT) -> None:
         try:

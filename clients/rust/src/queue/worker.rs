@@ -333,11 +333,15 @@ async fn release(queue: &Queue, job: &Job) {
 
 /// Extends a job until it is lost.
 async fn keep_claimed(queue: &Queue, receipt: &str, visibility: Duration) {
+    let mut pause = visibility / 3;
     loop {
-        tokio::time::sleep(visibility / 3).await;
-        if let Err(Error::JobLost { .. }) = queue.extend(receipt, visibility).await {
-            return;
-        }
+        tokio::time::sleep(pause).await;
+        pause = match queue.extend(receipt, visibility).await {
+            Err(Error::JobLost { .. }) => return,
+            // The attempt may have used much of the claim's remaining time.
+            Err(_) => visibility / 30,
+            Ok(()) => visibility / 3,
+        };
     }
 }
 
