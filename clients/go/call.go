@@ -66,6 +66,7 @@ type call struct {
 	previous       *Error
 	budgeted       bool      // the retry budget has paid for the next attempt
 	uncertainSince time.Time // when the first attempt with an unknown outcome was sent
+	idempotencyKey string    // the application's, for Resolve
 }
 
 func (c *Client) newCall(req request) *call {
@@ -100,6 +101,10 @@ func (c *Client) do(ctx context.Context, req request) error {
 // Resolve decides a write that has failed with [ErrOutcomeUnknown], and reports whether it is applied. The answer is
 // final. Resolve sends the write again, so it completes one that had not arrived. Call it within five minutes of the
 // write, on the same client. If it fails with ErrOutcomeUnknown too, it can be repeated.
+//
+// If another call has committed with the write's [IdempotencyKey], Resolve returns true and [ErrAlreadyApplied].
+//
+// With nodes of release 0ab8f97, Resolve and all retries require an idempotency_retain_ms of at least 600000.
 func (c *Client) Resolve(ctx context.Context, unknown error) (applied bool, err error) {
 	unresolved := details(unknown).unresolved
 	if unresolved == nil || unresolved.client != c {
@@ -112,7 +117,15 @@ func (c *Client) Resolve(ctx context.Context, unknown error) (applied bool, err 
 	if _, err = resumed.run(ctx); errors.Is(err, ErrOutcomeUnknown) {
 		return false, err
 	}
-	return err == nil, nil
+	if err == nil || resumed.idempotencyKey == "" {
+		return err == nil, nil
+	}
+	if applied, err = c.WasApplied(ctx, resumed.idempotencyKey); err != nil {
+		return false, unknown
+	} else if applied {
+		return true, alreadyApplied(resumed.idempotencyKey)
+	}
+	return false, nil
 }
 
 func (c *call) run(ctx context.Context) (*response, error) {
@@ -172,7 +185,8 @@ func (c *call) attempt(ctx context.Context) (*response, *Error) {
 
 // backOff waits until the next attempt is due. If there must be none, it returns the error of the call.
 func (c *call) backOff(ctx context.Context, e *Error) error {
-	if e.Outcome == OutcomeNeverApplied {
+	// To a touch, ErrNotFound is the recorded response.
+	if e.Outcome == OutcomeNeverApplied || e.Code == ErrNotFound {
 		return e
 	}
 	if e.Outcome == OutcomeUnknown {

@@ -50,7 +50,9 @@ func Connect(ctx context.Context, config Config) (*Client, error) {
 			DisableCompression:  true,
 		},
 	}
-	if config.TLS != nil {
+	if config.CAFile != "" {
+		c.pool.DialTLSContext = clusterCA{config.TLS.RootCAs}.dial
+	} else if config.TLS != nil {
 		c.pool.TLSClientConfig.NextProtos = nil // Another transport may have added HTTP/2.
 	}
 	c.transport = c.pool

@@ -149,6 +149,10 @@ func interrupted(ctx context.Context) *Error {
 	switch {
 	case errors.Is(context.Cause(ctx), ErrClosed):
 		return errorf(ErrClosed, "the client or the watch is closed")
+	case errors.Is(context.Cause(ctx), ErrLockLost):
+		return errorf(ErrLockLost, "the lock is not held: %w", ctx.Err())
+	case errors.Is(context.Cause(ctx), ErrJobLost):
+		return errorf(ErrJobLost, "the claim on the job has ended: %w", ctx.Err())
 	case errors.Is(ctx.Err(), context.Canceled):
 		return errorf(errCanceled, "%w", ctx.Err())
 	default:

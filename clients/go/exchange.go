@@ -90,7 +90,21 @@ func (c *call) exchange(ctx context.Context) (*response, *Error) {
 		default:
 		}
 	}
-	return resp, c.decode(head.StatusCode, resp.body)
+	return resp, c.interpret(head.StatusCode, resp)
+}
+
+// interpret decodes a response, and rejects a stale read.
+func (c *call) interpret(status int, resp *response) *Error {
+	p, isPage := c.into.(*page)
+	if isPage {
+		*p = page{} // Nothing of a stale page may remain.
+	}
+	e := c.decode(status, resp.body)
+	// With the setting read_fallback, a node answers even without a quorum.
+	if isPage && p.stale() || resp.header.Get("Krita-Stale") == "true" {
+		e = errorf(ErrUnavailable, "no quorum has confirmed the read at %s", c.node)
+	}
+	return e
 }
 
 // timeLimits returns how long the node may wait for an event, and how long it may work in addition.

@@ -20,7 +20,7 @@ func (c *Client) WasApplied(ctx context.Context, idempotencyKey string) (bool, e
 
 func (c *Client) transactOnce(ctx context.Context, fn func(*Tx) error, o options) error {
 	marker := c.config.IdempotencyPrefix + o.idempotencyKey
-	applied := errorf(ErrAlreadyApplied, "a call with the idempotency key %q has already committed", o.idempotencyKey)
+	applied := alreadyApplied(o.idempotencyKey)
 	err := c.transact(ctx, o.fence, func(tx *Tx) error {
 		if _, err := tx.Get(marker); err == nil {
 			return applied
@@ -30,6 +30,9 @@ func (c *Client) transactOnce(ctx context.Context, fn func(*Tx) error, o options
 		tx.Put(marker, []byte("1"), TTL(c.config.IdempotencyTTL))
 		return fn(tx)
 	})
+	if call := details(err).unresolved; call != nil && call.idempotencyKey == "" {
+		call.idempotencyKey = o.idempotencyKey
+	}
 	undecided := errors.Is(err, ErrOutcomeUnknown) || errors.Is(err, ErrUnavailable) || ctx.Err() != nil
 	if err == nil || errors.Is(err, applied) || undecided {
 		return err
@@ -41,6 +44,10 @@ func (c *Client) transactOnce(ctx context.Context, fn func(*Tx) error, o options
 		return applied
 	}
 	return err
+}
+
+func alreadyApplied(key string) error {
+	return errorf(ErrAlreadyApplied, "a call with the idempotency key %q has already committed", key)
 }
 
 func (c *Client) writeOnce(ctx context.Context, key string, m mutation) error {

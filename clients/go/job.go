@@ -63,7 +63,7 @@ func (j *Job) Extend(ctx context.Context) error {
 }
 
 func (j *Job) decline(ctx context.Context, fields object, reason error) error {
-	j.claim.declined.Store(true)
+	j.claim.skipAck.Store(true)
 	if reason != nil {
 		text := reason.Error()
 		fields["error"] = strings.ToValidUTF8(text[:min(len(text), maxReasonBytes)], "")
@@ -92,7 +92,7 @@ type claim struct {
 	receipt    string
 	visibility time.Duration
 
-	declined atomic.Bool   // a nack was requested, so the job must not be acknowledged even if that has failed
+	skipAck  atomic.Bool   // a nack was requested, or the outcome of an ack is unknown
 	requests atomic.Int32  // the acks and nacks that may have been applied
 	ended    chan struct{} // closed when one was applied
 	end      sync.Once
@@ -101,9 +101,12 @@ type claim struct {
 func (c *claim) settling() { c.requests.Add(1) }
 
 func (c *claim) settled(err error) {
-	if err == nil {
+	switch {
+	case err == nil:
 		c.end.Do(func() { close(c.ended) })
-	} else if !errors.Is(err, ErrOutcomeUnknown) {
+	case errors.Is(err, ErrOutcomeUnknown):
+		c.skipAck.Store(true) // A separate ack could complete the job without the writes of this commit.
+	default:
 		c.requests.Add(-1)
 	}
 }

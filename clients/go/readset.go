@@ -155,7 +155,7 @@ func (s *readSet) unfetched(keys []string) []string {
 
 func (s *readSet) record(keys []string, results []result) {
 	for i, r := range results[:min(len(results), len(keys))] {
-		if r.Error == nil {
+		if r.Error == nil && !r.Stale {
 			s.prefetched[keys[i]] = r.entry(keys[i])
 			s.instants++
 		}
@@ -174,6 +174,7 @@ func (s *readSet) scan(ctx context.Context, sel selection) ([]Entry, error) {
 	s.ranges = append(s.ranges, sel.Range)
 	s.instants += 2 // Even one page reads several shards.
 	sel.pageSize = txPageItems
+	sel.inTx = true
 	sel.checked = s.snapshot == ""
 	var entries []Entry
 	for p, err := range sel.pages(ctx, s.do) {

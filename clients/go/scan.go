@@ -7,6 +7,7 @@ import (
 	"math"
 	"net/http"
 	"net/url"
+	"slices"
 	"strconv"
 )
 
@@ -133,6 +134,7 @@ type selection struct {
 	fields   []string
 	count    bool
 	pageSize int
+	inTx     bool
 	checked  bool // each page needs a check for a commit
 }
 
@@ -141,6 +143,12 @@ type page struct {
 	Count  int64           `json:"count"`
 	Cursor string          `json:"cursor"`
 	Check  json.RawMessage `json:"check_range"`
+	Stale  bool            `json:"stale"`
+	Shards []result        `json:"versions"` // where a forward scan reports staleness
+}
+
+func (p *page) stale() bool {
+	return p.Stale || slices.ContainsFunc(p.Shards, func(shard result) bool { return shard.Stale })
 }
 
 func newSelection(r Range, where *Filter, opts []ScanOption) selection {
@@ -176,7 +184,7 @@ func (s selection) pages(ctx context.Context, do func(context.Context, request) 
 
 func (s selection) request(cursor string, limit int) request {
 	// Only a query returns a check for a page in reverse order.
-	if s.isQuery() || s.checked && s.reverse {
+	if s.isQuery() || s.inTx && s.reverse {
 		return request{method: http.MethodPost, path: "/v1/query", json: s.queryBody(cursor, limit)}
 	}
 	query := s.inURL()

@@ -195,6 +195,7 @@ func TestLockEndsBeforeItsLease(t *testing.T) {
 		<-lock.Context().Done()
 		is(t, context.Cause(lock.Context()), ErrLockLost)
 		equal(t, time.Since(start), 9*time.Second)
+		is(t, c.Delete(lock.Context(), "k"), ErrLockLost)
 	})
 }
 
@@ -254,4 +255,87 @@ func TestWorkerKeepsLostGroupInOrder(t *testing.T) {
 
 func TestWorkerSurvivesPanic(t *testing.T) {
 	equal(t, work(t, time.Hour, `{"id":"panic"}`, `{"id":"b"}`), "+panic nack error +b -b")
+}
+
+func TestWorkerLeavesAnUnknownAckAlone(t *testing.T) {
+	simulate(t, func(r *http.Request) (int, string) {
+		if strings.HasSuffix(r.URL.Path, "/receive") {
+			return 200, `{"jobs":[{"id":"a"}]}`
+		}
+		if body, _ := io.ReadAll(r.Body); !strings.Contains(string(body), `"add"`) {
+			t.Errorf("a request without the payment: %s", body)
+		}
+		return 0, ""
+	}, func(t *testing.T, c *Client) {
+		serving, stop := context.WithCancel(t.Context())
+		defer stop()
+		var err error
+		is(t, c.Work(serving, map[string]Handler{"q": func(ctx context.Context, job *Job) error {
+			stop()
+			err = c.Transact(ctx, func(tx *Tx) error {
+				tx.Add("k", 1)
+				tx.Ack(job)
+				return nil
+			})
+			return nil
+		}}, WorkOptions{Visibility: time.Hour}), nil)
+		is(t, err, ErrOutcomeUnknown)
+	})
+}
+
+func TestWorkerExtendsSoonAfterAnOutage(t *testing.T) {
+	var recovery time.Time
+	var extensions atomic.Int32
+	simulate(t, func(r *http.Request) (int, string) {
+		if strings.HasSuffix(r.URL.Path, "/extend") {
+			if time.Now().Before(recovery) {
+				return 0, ""
+			}
+			extensions.Add(1)
+		}
+		return 200, `{"jobs":[{"id":"a"}],"results":[{}]}`
+	}, func(t *testing.T, c *Client) {
+		recovery = time.Now().Add(21 * time.Second)
+		serving, stop := context.WithCancel(t.Context())
+		defer stop()
+		is(t, c.Work(serving, map[string]Handler{"q": func(context.Context, *Job) error {
+			stop()
+			time.Sleep(23 * time.Second)
+			return nil
+		}}, WorkOptions{}), nil)
+		equal(t, extensions.Load(), 1)
+	})
+}
+
+// replay returns responses in order.
+func replay(bodies ...string) script {
+	return func(*http.Request) (int, string) {
+		body := bodies[0]
+		if bodies = bodies[1:]; strings.HasPrefix(body, `{"error"`) {
+			return 400, body
+		}
+		return 200, body
+	}
+}
+
+func TestResolveFindsRecordedAnswers(t *testing.T) {
+	missing := refusal(ErrNotFound, false, OutcomeAttemptNotApplied)
+	unknown := refusal("INTERNAL", false, OutcomeUnknown)
+	conflict := refusal(ErrConditionFailed, false, OutcomeNeverApplied)
+	simulate(t, replay(missing, unknown, conflict, `{"results":[{"version":1}]}`), func(t *testing.T, c *Client) {
+		_, err := c.Resolve(t.Context(), c.Delete(t.Context(), "k", IdempotencyKey("i")))
+		is(t, err, ErrAlreadyApplied)
+	})
+	simulate(t, replay(unknown, missing), func(t *testing.T, c *Client) {
+		applied, err := c.Resolve(t.Context(), c.Persist(t.Context(), "k"))
+		equal(t, []any{applied, err}, []any{false, nil})
+	})
+}
+
+func TestStalePageIsReadAgain(t *testing.T) {
+	s := replay(`{"count":1,"cursor":"x","stale":true}`, `{"versions":[{"stale":true}]}`, `{"count":2,"cursor":null}`)
+	simulate(t, s, func(t *testing.T, c *Client) {
+		n, err := c.Count(t.Context(), Range{}, Filter{})
+		equal(t, []any{n, err}, []any{int64(2), nil})
+	})
 }

@@ -64,6 +64,7 @@ func (c *Client) transact(ctx context.Context, fence *Lock, fn func(*Tx) error) 
 			if e := details(err); p.attempt > 0 && (e.contended || e.Code == errDeadline) {
 				e = errorf(ErrConflict, "the transaction conflicted until its deadline: %w", context.DeadlineExceeded)
 				e.Key = conflict.key
+				e.status = details(err).status
 				return e
 			}
 			return err

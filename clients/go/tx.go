@@ -62,7 +62,8 @@ func (tx *Tx) GetMany(keys ...string) (entries []Entry, err error) {
 }
 
 // Scan reads a range. The transaction runs again if the range changes before the commit. With a [Limit], only the
-// part that was read is protected. All scans and queries together may return 100,000 entries.
+// part that was read is protected. All scans and queries together may return 100,000 entries. With [Reverse], it
+// skips the keys in which queues store their jobs, as a query does.
 func (tx *Tx) Scan(r Range, opts ...ScanOption) ([]Entry, error) {
 	return tx.entries(newSelection(r, nil, opts))
 }

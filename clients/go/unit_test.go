@@ -1,9 +1,13 @@
 package krita
 
 import (
+	"crypto/ed25519"
+	cryptorand "crypto/rand"
+	"crypto/x509"
 	"encoding/json"
 	"errors"
 	"math"
+	"math/big"
 	"math/rand/v2"
 	"os"
 	"path/filepath"
@@ -116,4 +120,21 @@ func TestProfile(t *testing.T) {
 	other := Config{Nodes: []string{"other"}}
 	is(t, other.resolve(), nil)
 	equal(t, other.Nodes, []string{"https://other:9"})
+}
+
+func TestCertificateNames(t *testing.T) {
+	for name, want := range map[string]bool{"host": true, "*.node.krita.internal": true, "other": false} {
+		public, private, err := ed25519.GenerateKey(nil)
+		is(t, err, nil)
+		template := &x509.Certificate{SerialNumber: big.NewInt(1), DNSNames: []string{name}}
+		template.NotAfter = time.Now().Add(forever)
+		der, err := x509.CreateCertificate(cryptorand.Reader, template, template, public, private)
+		is(t, err, nil)
+		chain, err := x509.ParseCertificates(der)
+		is(t, err, nil)
+		ca := clusterCA{x509.NewCertPool()}
+		equal(t, ca.verify(chain, "host") == nil, false)
+		ca.roots.AddCert(chain[0])
+		equal(t, ca.verify(chain, "host") == nil, want)
+	}
 }

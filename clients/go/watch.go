@@ -20,10 +20,10 @@ const progressInterval = 2 * time.Second
 
 // WatchOptions configure a watch. Set at most one of Initial, After and AfterVersion. With none, it starts now.
 type WatchOptions struct {
-	Initial      bool    // start with the current state of the range, followed by a ChangeReady
-	After        string  // resume after this cursor, which a watch of the same range and filter has returned
-	AfterVersion Version // start with the first change that has a greater version
-	Where        string  // a filter in text form, which a value must match before or after its change
+	Initial      bool     // start with the current state of the range, followed by a ChangeReady
+	After        string   // resume after this cursor, which a watch of the same range and filter has returned
+	AfterVersion *Version // start with the first change that has a greater version
+	Where        string   // a filter in text form, which a value must match before or after its change
 }
 
 // A ChangeKind is what has happened to a key.
@@ -71,7 +71,7 @@ type Watch struct {
 // Watch returns once the watch is established, so it delivers every write that starts later. The watch lasts until
 // ctx ends or it is closed.
 func (c *Client) Watch(ctx context.Context, r Range, opts WatchOptions) (*Watch, error) {
-	if countTrue(opts.Initial, opts.After != "", opts.AfterVersion != 0) > 1 {
+	if countTrue(opts.Initial, opts.After != "", opts.AfterVersion != nil) > 1 {
 		return nil, errorf(ErrInvalidArgument, "set at most one of Initial, After and AfterVersion")
 	}
 	w := &Watch{client: c, keys: r, opts: opts, received: opts.After, delivered: opts.After}
@@ -215,8 +215,8 @@ func (w *Watch) query() url.Values {
 		query.Set("cursor", w.received)
 	case w.opts.Initial:
 		query.Set("initial", "true")
-	case w.opts.AfterVersion != 0:
-		query.Set("after_version", strconv.FormatUint(uint64(w.opts.AfterVersion), 10))
+	case w.opts.AfterVersion != nil:
+		query.Set("after_version", strconv.FormatUint(uint64(*w.opts.AfterVersion), 10))
 	}
 	return query
 }

@@ -73,6 +73,7 @@ type result struct {
 	Value    []byte     `json:"value_base64"`
 	Version  Version    `json:"version"`
 	Sum      int64      `json:"sum"`
+	Stale    bool       `json:"stale"`
 	JobID    string     `json:"job_id"`
 	Error    *wireError `json:"error"`
 	Deadline struct {

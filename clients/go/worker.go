@@ -214,8 +214,11 @@ func (w *worker) hold(s *source, job *Job) *delivery {
 	d := &delivery{job: job, source: s, done: make(chan struct{})}
 	d.ctx, d.cancel = context.WithCancelCause(w.base)
 	go func() {
-		for sleep(d.ctx, w.Visibility/3) && !job.claim.hasEnded() {
+		for pause := w.Visibility / 3; sleep(d.ctx, pause) && !job.claim.hasEnded(); {
 			err := job.Extend(d.ctx)
+			if pause = w.Visibility / 3; err != nil {
+				pause = min(pause, maxBackoff) // The claim is running out.
+			}
 			if errors.Is(err, ErrJobLost) && job.claim.requests.Load() == 0 || errors.Is(err, ErrClosed) {
 				d.cancel(ErrJobLost)
 			}
@@ -298,7 +301,7 @@ func (w *worker) report(job *Job, failure error) error {
 	ctx, cancel := context.WithTimeout(w.base, max(w.Visibility, cleanupTimeout))
 	defer cancel()
 	switch {
-	case job.claim.hasEnded(), failure == nil && job.claim.declined.Load():
+	case job.claim.hasEnded(), failure == nil && job.claim.skipAck.Load():
 		return nil
 	case failure == nil:
 		return job.Ack(ctx)

@@ -1,0 +1,45 @@
+package krita
+
+import (
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"net"
+	"time"
+)
+
+// nodeName matches the certificate of every node, whose address may have changed since it was issued.
+const nodeName = "any.node.krita.internal"
+
+// A clusterCA trusts the certificates that it has issued for the dialed host, or for nodeName.
+type clusterCA struct{ roots *x509.CertPool }
+
+func (ca clusterCA) dial(ctx context.Context, network, address string) (net.Conn, error) {
+	host, _, err := net.SplitHostPort(address)
+	if err != nil {
+		return nil, err
+	}
+	dialer := tls.Dialer{
+		NetDialer: &net.Dialer{Timeout: 10 * time.Second},
+		Config: &tls.Config{
+			InsecureSkipVerify: true, // VerifyConnection replaces the standard check, which takes only one name.
+			VerifyConnection:   func(s tls.ConnectionState) error { return ca.verify(s.PeerCertificates, host) },
+		},
+	}
+	return dialer.DialContext(ctx, network, address)
+}
+
+// verify checks a server's chain, which crypto/tls never leaves empty.
+func (ca clusterCA) verify(chain []*x509.Certificate, host string) error {
+	opts := x509.VerifyOptions{DNSName: nodeName, Roots: ca.roots, Intermediates: x509.NewCertPool()}
+	if chain[0].VerifyHostname(host) == nil {
+		opts.DNSName = host
+	}
+	for _, certificate := range chain[1:] {
+		opts.Intermediates.AddCert(certificate)
+	}
+	if _, err := chain[0].Verify(opts); err != nil {
+		return &tls.CertificateVerificationError{UnverifiedCertificates: chain, Err: err}
+	}
+	return nil
+}
