@@ -19,6 +19,8 @@ final class Request {
     private static final long GRACE_MS = 400;
     /** The longest wait of one long poll. It bounds the time to notice a node that hangs. */
     private static final long POLL_MS_MAX = 5000;
+    private static final int VALUE_BYTES_MAX = 16 << 20;
+    private static final int JSON_BYTES_MAX = 8 << 20;
 
     private final String method;
     private final String path;
@@ -77,12 +79,12 @@ final class Request {
     }
 
     Request value(Bytes value) {
-        body = value;
+        body = requireAtMost(VALUE_BYTES_MAX, value, "a value");
         return header("Content-Type", "application/octet-stream");
     }
 
     Request json(Bytes json) {
-        body = json;
+        body = requireAtMost(JSON_BYTES_MAX, json, "a request, with its keys and values as base64,");
         return header("Content-Type", "application/json");
     }
 
@@ -128,5 +130,14 @@ final class Request {
         Map<String, String> all = new HashMap<>(clientHeaders);
         all.putAll(headers);
         return new Transport.Message(node, method, path + query, all, body, waitMs + timeoutMs + GRACE_MS, silenceMs);
+    }
+
+    /** A node may close the connection during an oversized upload, which would look like an unknown outcome. */
+    private static Bytes requireAtMost(int bytesMax, Bytes body, String what) {
+        if (body.size() > bytesMax) {
+            String message = what + " must be at most " + bytesMax + " bytes, not " + body.size();
+            throw Failure.local(ErrorCode.INVALID_ARGUMENT, message).toException();
+        }
+        return body;
     }
 }

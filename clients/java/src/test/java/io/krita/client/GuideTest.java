@@ -48,7 +48,8 @@ class GuideTest {
         assumeTrue(System.getenv("KRITA_HOST") != null, "running the examples needs a cluster");
         ByteArrayOutputStream output = new ByteArrayOutputStream();
         URL[] path = {directory.toUri().toURL()};
-        try (Krita db = Krita.builder().idempotencyKeys("java/" + UUID.randomUUID(), Duration.ofHours(1)).connect();
+        Krita.Builder builder = Krita.builder().timeout(Duration.ofMinutes(1));
+        try (Krita db = builder.idempotencyKeys("java/" + UUID.randomUUID(), Duration.ofHours(1)).connect();
                 URLClassLoader loader = new URLClassLoader(path, getClass().getClassLoader())) {
             loader.loadClass("Guide").getMethod("run", Krita.class, PrintStream.class)
                     .invoke(null, db, new PrintStream(output, true, UTF_8));

@@ -25,6 +25,14 @@ class ValuesTest {
     }
 
     @Test
+    void oversizedWritesAreNotSent() {
+        Krita db = new FakeCluster().connect();
+        Bytes key = Bytes.of("k");
+        assertThrows(NotAppliedException.class, () -> db.put(key, Bytes.of(new byte[(16 << 20) + 1])));
+        assertThrows(NotAppliedException.class, () -> db.transact(t -> t.put(key, Bytes.of(new byte[6 << 20]))));
+    }
+
+    @Test
     void textIsNeverReplaced() {
         assertThrows(IllegalArgumentException.class, () -> Bytes.of("\ud800"));
         assertThrows(IllegalStateException.class, () -> Bytes.of(new byte[] {-1}).text());
