@@ -28,7 +28,14 @@ public record Change(Kind kind, Bytes key, Optional<Entry> entry, long version, 
         /** The key's TTL has passed. */
         EXPIRE,
         /** A put whose value no longer matches the watch's filter. */
-        LEAVE
+        LEAVE,
+        /** The {@linkplain Options#initialState initial state} is complete. The key is empty, and there is no entry. */
+        READY
+    }
+
+    static Change ready(JsonNode json) {
+        long version = json.path("resolved_version").asLong();
+        return new Change(Kind.READY, Bytes.EMPTY, Optional.empty(), version, true, true, json.path("cursor").asText());
     }
 
     static Change parse(JsonNode json, ObjectMapper mapper) {

@@ -89,7 +89,15 @@ final class Cluster {
 
     /** Sends a request that is safe to repeat, until it succeeds or the call ends. */
     JsonNode fetch(Call call, Request request) {
-        return call.retry(() -> attempt(call, request).json());
+        return call.retry(() -> {
+            Reply reply = attempt(call, request);
+            try {
+                return reply.json();
+            } catch (UnavailableException e) {
+                nodes.leave(reply.node());
+                throw e;
+            }
+        });
     }
 
     Reply attempt(Call call, Request request) {

@@ -5,8 +5,8 @@ import static java.util.concurrent.TimeUnit.MILLISECONDS;
 import java.time.Duration;
 import java.util.concurrent.TimeUnit;
 
-/** A time on the monotonic clock. */
-record Deadline(long nanos) {
+/** A time on the monotonic clock, and the same time on the wall clock. */
+record Deadline(long nanos, long epochMs) {
     /** Longer than any process runs, and short enough that sums of nanoseconds do not overflow. */
     static final Duration FOREVER = Duration.ofDays(100 * 365);
 
@@ -15,7 +15,7 @@ record Deadline(long nanos) {
     }
 
     static Deadline afterMs(long ms) {
-        return new Deadline(System.nanoTime()).plusMs(ms);
+        return new Deadline(System.nanoTime(), System.currentTimeMillis()).plusMs(ms);
     }
 
     /** Converts an argument. It rounds up, because the servers take 0 to mean their default. */
@@ -34,7 +34,7 @@ record Deadline(long nanos) {
     }
 
     Deadline plusMs(long ms) {
-        return new Deadline(nanos + MILLISECONDS.toNanos(ms));
+        return new Deadline(nanos + MILLISECONDS.toNanos(ms), epochMs + ms);
     }
 
     long remainingMs() {
@@ -43,5 +43,10 @@ record Deadline(long nanos) {
 
     boolean hasPassed() {
         return remainingMs() == 0;
+    }
+
+    /** The check for safety: the monotonic clock stops in a suspended machine, and the wall clock can be set back. */
+    boolean mayHavePassed() {
+        return hasPassed() || System.currentTimeMillis() >= epochMs;
     }
 }

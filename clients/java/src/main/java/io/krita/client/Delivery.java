@@ -17,7 +17,7 @@ final class Delivery {
     private static final Optional<String> TIMED_OUT = Optional.of("the visibility timeout passed");
     private static final Duration SETTINGS_TIMEOUT = Duration.ofSeconds(1);
     private static final Duration LIMIT_DELAY = Duration.ofSeconds(1);
-    private static final long REPORT_PAUSE_MS = 250;
+    private static final long RETRY_MS = 250;
     private static final int EXTENSIONS_PER_TIMEOUT = 3;
 
     private final Job job;
@@ -33,7 +33,7 @@ final class Delivery {
         this.handler = handler;
         this.visibility = visibility;
         this.onError = onError;
-        extendLater();
+        extendAfter(extensionIntervalMs());
     }
 
     JobQueue queue() {
@@ -98,18 +98,23 @@ final class Delivery {
     /** Sends an ack or a nack, and repeats it for a while during an outage. Returns its final error. */
     private static Optional<KritaException> report(Runnable send, Duration patience) {
         Deadline end = Deadline.after(patience);
+        boolean mayBeApplied = false;
         while (true) {
             // An interrupt that the handler has left behind would cancel the report.
             Thread.interrupted();
             try {
                 send.run();
                 return Optional.empty();
+            } catch (JobLostException e) {
+                // The cluster also rejects the repetition of a report that was applied.
+                return mayBeApplied ? Optional.empty() : Optional.of(e);
             } catch (KritaException e) {
+                mayBeApplied |= e instanceof OutcomeUnknownException;
                 if (!e.failure().retry() || end.hasPassed()) {
                     return Optional.of(e);
                 }
             }
-            LockSupport.parkNanos(MILLISECONDS.toNanos(REPORT_PAUSE_MS));
+            LockSupport.parkNanos(MILLISECONDS.toNanos(RETRY_MS));
         }
     }
 
@@ -118,20 +123,27 @@ final class Delivery {
         extension.cancel(false);
     }
 
-    private synchronized void extendLater() {
+    private long extensionIntervalMs() {
+        return Deadline.millis(visibility) / EXTENSIONS_PER_TIMEOUT;
+    }
+
+    private synchronized void extendAfter(long delayMs) {
         if (!finished.isDone()) {
-            extension = Background.schedule(Deadline.millis(visibility) / EXTENSIONS_PER_TIMEOUT, this::extend);
+            extension = Background.schedule(delayMs, this::extend);
         }
     }
 
     private void extend() {
+        // The first attempt may be the one that is applied, so the interval starts now.
+        Deadline next = Deadline.afterMs(extensionIntervalMs());
         try {
             job.extend(visibility);
-        } catch (JobLostException e) {
-            return;
+            extendAfter(next.remainingMs());
+        } catch (JobLostException expected) {
+            // The handler can see this in isLost.
         } catch (KritaException e) {
             Background.LOG.log(Level.DEBUG, "cannot extend a job", e);
+            extendAfter(RETRY_MS);
         }
-        extendLater();
     }
 }

@@ -13,6 +13,7 @@ import java.util.concurrent.Future;
 public final class DistributedLock implements AutoCloseable {
     /** The share of the TTL for which the holder relies on a renewal. The rest allows for clock drift. */
     private static final double VALID_SHARE = 0.9;
+    private static final long RETRY_MS = 250;
 
     private final Lease lease;
     private final long fencingNumber;
@@ -50,7 +51,7 @@ public final class DistributedLock implements AutoCloseable {
 
     /** Returns whether the lock is still held. Once false, it stays false. */
     public synchronized boolean isHeld() {
-        if (validUntil.hasPassed() && end("no renewal has succeeded in time")) {
+        if (validUntil.mayHavePassed() && end("no renewal has succeeded in time")) {
             // The cluster may still have the lease, and waiters need not wait for its TTL.
             lease.releaseInBackground(fencingNumber);
         }
@@ -133,7 +134,7 @@ public final class DistributedLock implements AutoCloseable {
 
     private synchronized void renewLater() {
         if (isHeld()) {
-            renewal = Background.schedule(lease.renewalIntervalMs() / 2, this::renew);
+            renewal = Background.schedule(RETRY_MS, this::renew);
         }
     }
 

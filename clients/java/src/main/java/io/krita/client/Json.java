@@ -73,18 +73,18 @@ final class Json {
         return Deadline.millis(duration) + "ms";
     }
 
-    /** Lifts Jackson's limit on strings, which the largest values exceed in base64. Its API exists only from 2.15. */
+    /** Lifts Jackson's limit on strings, which the largest values exceed in base64. Jackson 2.14 may lack that API. */
     private static JsonFactory newFactory() {
-        JsonFactory factory = new JsonFactory();
+        var factory = JsonFactory.builder();
         try {
             Class<?> type = Class.forName("com.fasterxml.jackson.core.StreamReadConstraints");
             Object builder = type.getMethod("builder").invoke(null);
             builder.getClass().getMethod("maxStringLength", int.class).invoke(builder, STRING_CHARACTERS_MAX);
             Object constraints = builder.getClass().getMethod("build").invoke(builder);
-            JsonFactory.class.getMethod("setStreamReadConstraints", type).invoke(factory, constraints);
+            factory.getClass().getMethod("streamReadConstraints", type).invoke(factory, constraints);
         } catch (ReflectiveOperationException expected) {
-            // Jackson 2.14 has no such limit.
+            // Without the API, there is no limit.
         }
-        return factory;
+        return factory.build();
     }
 }

@@ -199,9 +199,11 @@ public final class Krita extends KeyReader implements AutoCloseable {
 
     /**
      * Decides a write by resending it, so a write that never arrived is applied now. Call it within 5 minutes.
+     * Servers below feature version 22 must have an {@code idempotency_retain_ms} of at least 600,000, as by default.
      *
      * @return true if the write is applied, exactly once; false if it never will be
      * @throws OutcomeUnknownException if the write is still undecided
+     * @throws AlreadyAppliedException if another call with its idempotency key has committed instead
      */
     public boolean resolve(OutcomeUnknownException unknown) {
         return unknown.resolve(cluster.urgentCall(timeout));
@@ -287,12 +289,10 @@ public final class Krita extends KeyReader implements AutoCloseable {
     private boolean setExpiry(Bytes key, String parameter, String value) {
         Request request = Request.ofKey("POST", "touch", key).parameter(parameter, value);
         try {
-            write(call(), key, request);
+            new Write(cluster, request, List.of(key)).recording(ErrorCode.NOT_FOUND).send(call());
             return true;
-        } catch (KritaException e) {
-            // Here NOT_FOUND is the write's recorded result, so it also decides an earlier, uncertain attempt.
-            KritaException last = e.getCause() instanceof KritaException cause ? cause : e;
-            if (last.code() != ErrorCode.NOT_FOUND) {
+        } catch (NotAppliedException e) {
+            if (e.code() != ErrorCode.NOT_FOUND) {
                 throw e;
             }
             return false;

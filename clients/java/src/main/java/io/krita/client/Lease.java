@@ -30,7 +30,7 @@ record Lease(Cluster cluster, Bytes key, long ttlMs, Duration timeout) {
             long version = granted.getAsLong();
             try {
                 // After a long wait, it is unknown how much of the TTL is left.
-                boolean isOld = sentAt.plusMs(renewalIntervalMs()).hasPassed();
+                boolean isOld = sentAt.plusMs(renewalIntervalMs()).mayHavePassed();
                 return Optional.of(DistributedLock.hold(this, version, isOld ? renew(call, version) : sentAt));
             } catch (ConditionFailedException e) {
                 call.backOff(Failure.local(ErrorCode.UNAVAILABLE, "the lock expired before its use").toException(e));
@@ -89,8 +89,12 @@ record Lease(Cluster cluster, Bytes key, long ttlMs, Duration timeout) {
                 }
             });
             call.requireNotCanceled();
-            String message = "cannot acquire the lock " + key + ": " + e.getCause().getMessage();
-            throw Failure.local(ErrorCode.UNAVAILABLE, message).toException(e.getCause());
+            NotAppliedException cause = (NotAppliedException) e.getCause();
+            // Only a new write can use a rotated token, or outlast the time for resending.
+            if (write.hasExpired() || cause.code() == ErrorCode.UNAUTHENTICATED) {
+                throw Failure.local(ErrorCode.UNAVAILABLE, cause.getMessage()).toException(cause);
+            }
+            throw cause;
         }
     }
 

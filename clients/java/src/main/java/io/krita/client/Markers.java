@@ -26,6 +26,8 @@ record Markers(Source source, Transactor transactor, String prefix, Duration ttl
         };
         try {
             return transactor.run(call, marked, options.fencingLock());
+        } catch (OutcomeUnknownException e) {
+            throw withMarker(e, key);
         } catch (Exception e) {
             // A concurrent call with this key may have caused the failure, for example by acknowledging the job.
             if (Transactor.mayDependOnData(e) && exists(call, key)) {
@@ -38,6 +40,23 @@ record Markers(Source source, Transactor transactor, String prefix, Duration ttl
     boolean exists(Call call, String key) {
         Bytes marker = markerOf(key);
         return source.getTogether(call, List.of(marker)).get(marker).isPresent();
+    }
+
+    /** A commit that is resolved as not applied may have lost to a repetition of its call. */
+    private OutcomeUnknownException withMarker(OutcomeUnknownException unknown, String key) {
+        return new OutcomeUnknownException(unknown.getCause(), call -> {
+            try {
+                boolean isApplied = unknown.resolve(call);
+                if (!isApplied && exists(call, key)) {
+                    throw new AlreadyAppliedException(key);
+                }
+                return isApplied;
+            } catch (OutcomeUnknownException e) {
+                throw withMarker(e, key);
+            } catch (NotAppliedException e) {
+                throw withMarker(new OutcomeUnknownException(e, unknown::resolve), key);
+            }
+        });
     }
 
     private Bytes markerOf(String key) {

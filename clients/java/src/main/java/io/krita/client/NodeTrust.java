@@ -13,6 +13,7 @@ import java.security.cert.CertificateFactory;
 import java.security.cert.X509Certificate;
 import java.util.Collection;
 import java.util.List;
+import java.util.regex.Pattern;
 import javax.net.ssl.SSLContext;
 import javax.net.ssl.SSLEngine;
 import javax.net.ssl.TrustManager;
@@ -21,10 +22,10 @@ import javax.net.ssl.X509ExtendedTrustManager;
 
 /**
  * Trusts the cluster's CA. The chain is always verified. The certificate must then name either the host or
- * {@value #NODE_NAME}, which identifies a node at any address.
+ * Krita's internal domain, which identifies a node at any address.
  */
 final class NodeTrust extends X509ExtendedTrustManager {
-    private static final String NODE_NAME = "any.node.krita.internal";
+    private static final Pattern NODE_NAME = Pattern.compile("(?i)(\\*|any)\\.node\\.krita\\.internal");
     private static final int DNS_NAME = 2;
 
     private final X509ExtendedTrustManager standard;
@@ -58,7 +59,7 @@ final class NodeTrust extends X509ExtendedTrustManager {
     @Override
     public void checkServerTrusted(X509Certificate[] chain, String type, SSLEngine engine) throws CertificateException {
         Collection<List<?>> names = chain[0].getSubjectAlternativeNames();
-        if (names != null && names.contains(List.of(DNS_NAME, NODE_NAME))) {
+        if (names != null && names.stream().anyMatch(NodeTrust::isNodeName)) {
             standard.checkServerTrusted(chain, type);
         } else {
             standard.checkServerTrusted(chain, type, engine);
@@ -93,5 +94,9 @@ final class NodeTrust extends X509ExtendedTrustManager {
     @Override
     public X509Certificate[] getAcceptedIssuers() {
         return standard.getAcceptedIssuers();
+    }
+
+    private static boolean isNodeName(List<?> name) {
+        return name.get(0).equals(DNS_NAME) && NODE_NAME.matcher((String) name.get(1)).matches();
     }
 }

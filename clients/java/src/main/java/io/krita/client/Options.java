@@ -157,7 +157,7 @@ public final class Options {
         return new Setting("select", List.of(fields));
     }
 
-    /** Starts with the current state of the range. */
+    /** Starts with the current state of the range, which ends with one {@link Change.Kind#READY}. */
     public static ForWatch initialState() {
         return new Setting("initial", true);
     }
@@ -190,6 +190,10 @@ public final class Options {
 
     boolean keepsTtl() {
         return values.containsKey("keep_ttl");
+    }
+
+    boolean hasInitialState() {
+        return values.containsKey("initial");
     }
 
     boolean isReverse() {

@@ -5,16 +5,21 @@ import static java.util.concurrent.TimeUnit.MILLISECONDS;
 import com.fasterxml.jackson.databind.JsonNode;
 import com.fasterxml.jackson.databind.node.ObjectNode;
 import java.time.Duration;
-import java.util.ArrayList;
+import java.util.Comparator;
+import java.util.HashMap;
+import java.util.HashSet;
 import java.util.LinkedHashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.OptionalLong;
+import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ExecutionException;
 import java.util.concurrent.TimeoutException;
+import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.function.LongSupplier;
 import java.util.function.Predicate;
+import java.util.stream.Collectors;
 import java.util.stream.IntStream;
 
 /**
@@ -22,8 +27,8 @@ import java.util.stream.IntStream;
  * only while others are in flight, as in a group commit.
  *
  * <p>One operation can fail others in its batch, so a put that was not applied continues alone and gets its own error.
- * Resending the batch would then apply that put twice. So a batch is resent only if its first attempt is uncertain, and
- * a put leaves such a batch only when the shard has recorded its result.
+ * Resending the batch would then apply that put twice. So a batch is resent only while one of its puts is uncertain,
+ * and until then, a put leaves it only with a result that the shard has recorded.
  */
 final class PutBatcher {
     private static final int REQUESTS_AT_ONCE = 2;
@@ -175,49 +180,62 @@ final class PutBatcher {
         Write write = new Write(cluster, request, batch.stream().map(Put::key).toList());
         long timeoutMs = batch.stream().mapToLong(put -> put.deadline().remainingMs()).max().orElseThrow();
         Call call = cluster.urgentCall(Duration.ofMillis(timeoutMs));
+        Set<Put> uncertain = new HashSet<>();
         try {
-            try {
-                write.attempt(call, reply -> distribute(reply, batch));
-            } catch (NotAppliedException e) {
-                if (!write.isUncertain()) {
-                    throw e;
-                }
-                call.backOff(e);
-                call.retry(() -> write.attempt(call, reply -> distribute(reply, batch)));
-            }
+            call.retry(() -> attempt(call, write, batch, uncertain)).forEach(
+                    (put, failure) -> put.version().completeExceptionally(failure.toException()));
         } catch (NotAppliedException e) {
-            boolean isUnknown = write.isUncertain() && !e.isRecorded();
+            // Resolving one put resends all, so none of the others is decided either.
             IntStream.range(0, batch.size()).forEach(index -> {
                 Predicate<Call> resolver = later -> write.resolve(later, reply -> versionAt(reply.json(), index));
-                batch.get(index).version().completeExceptionally(
-                        isUnknown ? new OutcomeUnknownException(e, resolver) : e.failure().toException(e));
+                batch.get(index).version().completeExceptionally(new OutcomeUnknownException(e, resolver));
             });
         }
     }
 
-    /** Completes the puts that a response decides. Throws the error that matters most among the others. */
-    private Reply distribute(Reply reply, List<Put> batch) {
-        JsonNode response = reply.json();
-        List<Failure> undecided = new ArrayList<>();
+    /** Returns the puts that were not applied, or throws if any put remains uncertain. */
+    private Map<Put, Failure> attempt(Call call, Write write, List<Put> batch, Set<Put> uncertain) {
+        AtomicBoolean hasResults = new AtomicBoolean();
+        try {
+            return write.attempt(call, reply -> {
+                JsonNode response = reply.json();
+                hasResults.set(true);
+                return distribute(reply.node(), response, batch, uncertain);
+            });
+        } catch (NotAppliedException e) {
+            if (!hasResults.get() && Write.leavesDoubt(e.failure())) {
+                uncertain.addAll(batch);
+            }
+            if (!uncertain.isEmpty()) {
+                throw e;
+            }
+            return batch.stream().collect(Collectors.toMap(put -> put, put -> e.failure()));
+        }
+    }
+
+    /** Completes the puts that a response decides, and then returns or throws like {@link #attempt}. */
+    private Map<Put, Failure> distribute(String node, JsonNode response, List<Put> batch, Set<Put> uncertain) {
+        Map<Put, Failure> failures = new HashMap<>();
         for (int index = 0; index < batch.size(); index++) {
-            CompletableFuture<Long> version = batch.get(index).version();
+            Put put = batch.get(index);
             try {
-                version.complete(versionAt(response, index));
+                put.version().complete(versionAt(response, index));
             } catch (NotAppliedException e) {
+                failures.put(put, cluster.blame(node, e.failure()));
                 if (e.isRecorded()) {
-                    version.completeExceptionally(e);
-                } else if (!version.isDone()) {
-                    undecided.add(e.failure());
+                    put.version().completeExceptionally(e);
+                } else if (Write.leavesDoubt(e.failure())) {
+                    uncertain.add(put);
                 }
             }
         }
-        if (undecided.isEmpty()) {
-            return reply;
+        uncertain.removeIf(put -> put.version().isDone());
+        if (uncertain.isEmpty()) {
+            return failures;
         }
-        Failure worst = undecided.stream().filter(failure -> failure.outcome() == Outcome.UNKNOWN).findFirst()
-                .or(() -> undecided.stream().filter(Failure::retry).findFirst())
-                .orElse(undecided.get(0));
-        throw cluster.blame(reply.node(), worst).toException();
+        // The batch continues if another attempt can decide any put.
+        Failure failure = uncertain.stream().map(failures::get).max(Comparator.comparing(Failure::retry)).orElseThrow();
+        throw failure.toException();
     }
 
     private static long versionAt(JsonNode response, int index) {

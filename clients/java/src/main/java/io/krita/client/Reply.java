@@ -20,6 +20,9 @@ record Reply(String node, int status, HttpHeaders headers, byte[] body, InputStr
         if (!json.isObject()) {
             throw Failure.inconclusive("the response of " + node + " is not a JSON object").toException();
         }
+        if (json.path("stale").asBoolean() || json.path("versions").findValuesAsText("stale").contains("true")) {
+            throw stale().toException();
+        }
         return json;
     }
 
@@ -30,6 +33,9 @@ record Reply(String node, int status, HttpHeaders headers, byte[] body, InputStr
     }
 
     Optional<Failure> failure() {
+        if (headers.allValues("Krita-Stale").contains("true")) {
+            return Optional.of(stale());
+        }
         if (status < 300 || status == 304) {
             return Optional.empty();
         }
@@ -40,5 +46,10 @@ record Reply(String node, int status, HttpHeaders headers, byte[] body, InputStr
         // A busy lock is a result. Any other response is a proxy's, whose 404 must not pass for a missing key.
         return json.has("ticket") ? Optional.empty()
                 : Optional.of(Failure.inconclusive(node + " responded with status " + status + " and no Krita error"));
+    }
+
+    /** With the setting {@code read_fallback}, a node serves reads without a quorum. This client promises more. */
+    private Failure stale() {
+        return Failure.local(ErrorCode.UNAVAILABLE, "cannot confirm the read: " + node + " reaches no quorum");
     }
 }

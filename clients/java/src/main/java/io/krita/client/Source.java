@@ -71,7 +71,7 @@ record Source(Cluster cluster, ObjectMapper mapper, String snapshot) {
     Map<Bytes, Optional<Entry>> getTogether(Call call, List<Bytes> keys) {
         Map<Bytes, Optional<Entry>> entries = resultsOf(keys, post(call, "batch", gets(keys).put("atomic", true)));
         if (entries.size() < keys.size()) {
-            throw Failure.inconclusive("the response has too few results").toException();
+            throw Failure.inconclusive("the response lacks a confirmed result").toException();
         }
         return entries;
     }
@@ -82,7 +82,7 @@ record Source(Cluster cluster, ObjectMapper mapper, String snapshot) {
         for (int index = 0; index < keys.size(); index++) {
             Bytes key = keys.get(index);
             JsonNode result = response.path("results").path(index);
-            if (result.has("found")) {
+            if (result.has("found") && !result.path("stale").asBoolean()) {
                 boolean exists = result.get("found").asBoolean();
                 entries.put(key, exists ? Optional.of(entryOf(key, result)) : Optional.empty());
             }

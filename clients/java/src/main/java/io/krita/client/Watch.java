@@ -40,11 +40,13 @@ public final class Watch implements AutoCloseable {
     /** The position before the first buffered change, if it is known. */
     private String delivered;
     private Throwable failure;
+    private boolean isInInitialState;
     private boolean isClosed;
 
     Watch(Source source, Range range, Options options) {
         cluster = source.cluster();
         mapper = source.mapper();
+        isInInitialState = options.hasInitialState();
         delivered = options.text("cursor").orElse(null);
         request = Request.ofRange("GET", "watch", range).options(options).parameter("progress_ms", PROGRESS_MS)
                 .streamed(SILENCE_MS_MAX);
@@ -55,7 +57,7 @@ public final class Watch implements AutoCloseable {
         return next(Deadline.FOREVER);
     }
 
-    /** Like {@link #next()}, but also returns nothing after the wait. No change is lost by that. */
+    /** Like {@link #next()}, but also returns nothing after the wait. {@link #isClosed} tells the cases apart. */
     public synchronized Optional<Change> next(Duration wait) throws InterruptedException {
         if (!await(() -> !buffer.isEmpty(), Deadline.after(wait))) {
             return Optional.empty();
@@ -72,6 +74,11 @@ public final class Watch implements AutoCloseable {
      */
     public synchronized Optional<String> cursor() {
         return Optional.ofNullable(delivered);
+    }
+
+    /** Returns whether the watch or its client is closed. */
+    public synchronized boolean isClosed() {
+        return isClosed || cluster.lifetime().isClosed();
     }
 
     /** Ends the watch, and wakes the threads that wait for it. */
@@ -105,7 +112,7 @@ public final class Watch implements AutoCloseable {
 
     /** Returns false at the deadline, or if the watch is closed. */
     private synchronized boolean await(BooleanSupplier condition, Deadline deadline) throws InterruptedException {
-        while (!isClosed && !cluster.lifetime().isClosed()) {
+        while (!isClosed()) {
             if (condition.getAsBoolean()) {
                 return true;
             }
@@ -183,6 +190,11 @@ public final class Watch implements AutoCloseable {
         if (event.name().equals("change")) {
             buffer.add(Change.parse(event.data(), mapper));
             cluster.observe(buffer.getLast().version());
+            // A cursor can point into the initial state.
+            isInInitialState |= buffer.getLast().isInitial();
+        } else if (event.name().equals("ready") && isInInitialState) {
+            isInInitialState = false;
+            buffer.add(Change.ready(event.data()));
         }
         received = Json.text(event.data(), "cursor").orElseThrow();
         if (buffer.isEmpty()) {

@@ -2,7 +2,6 @@ package io.krita.client;
 
 import com.fasterxml.jackson.databind.JsonNode;
 import java.time.Duration;
-import java.time.Instant;
 import java.util.List;
 import java.util.UUID;
 import java.util.function.Function;
@@ -26,15 +25,11 @@ final class Write {
      *
      * @param token later attempts must keep it, because an idempotency key belongs to the name of a token
      */
-    private record Doubt(String token, Deadline resendUntil, Instant sentAt) {
-        /** The monotonic clock stops while the machine is suspended, and the wall clock can be set back. */
-        boolean hasExpired() {
-            return resendUntil.hasPassed() || Instant.now().isAfter(sentAt.plus(RESEND_WINDOW));
-        }
-    }
+    private record Doubt(String token, Deadline resendUntil) {}
 
     private final Cluster cluster;
     private final Request request;
+    private ErrorCode recordedCode;
     private volatile Doubt doubt;
 
     Write(Cluster cluster, Request request, List<Bytes> keys) {
@@ -48,8 +43,23 @@ final class Write {
         }
     }
 
-    boolean isUncertain() {
+    static boolean leavesDoubt(Failure failure) {
+        return failure.outcome() == Outcome.UNKNOWN || HAS_HIDDEN_RETRIES;
+    }
+
+    private boolean isUncertain() {
         return doubt != null;
+    }
+
+    /** Whether the write has been uncertain for too long to be resent. */
+    boolean hasExpired() {
+        return isUncertain() && doubt.resendUntil().mayHavePassed();
+    }
+
+    /** Declares that the route reports one of its recorded results as this error. */
+    Write recording(ErrorCode code) {
+        recordedCode = code;
+        return this;
     }
 
     JsonNode send(Call call) {
@@ -61,7 +71,7 @@ final class Write {
         try {
             return call.retry(() -> attempt(call, decoder));
         } catch (NotAppliedException e) {
-            if (isUncertain() && !e.isRecorded()) {
+            if (isUncertain() && !e.isRecorded() && e.code() != recordedCode) {
                 throw new OutcomeUnknownException(e, later -> resolve(later, decoder));
             }
             throw e;
@@ -83,7 +93,7 @@ final class Write {
         if (!isUncertain()) {
             return cluster.authenticated(token -> attempt(call, decoder, token));
         }
-        if (doubt.hasExpired()) {
+        if (hasExpired()) {
             String message = "cannot resend a write after " + RESEND_WINDOW.toMinutes() + " minutes";
             throw Failure.local(ErrorCode.INVALID_ARGUMENT, message).toException();
         }
@@ -91,11 +101,11 @@ final class Write {
     }
 
     private <T> T attempt(Call call, Function<Reply, T> decoder, String token) {
-        Doubt first = isUncertain() ? doubt : new Doubt(token, Deadline.after(RESEND_WINDOW), Instant.now());
+        Doubt first = isUncertain() ? doubt : new Doubt(token, Deadline.after(RESEND_WINDOW));
         try {
             return decoder.apply(cluster.attempt(call, request, first.token()));
         } catch (NotAppliedException e) {
-            if (e.failure().outcome() == Outcome.UNKNOWN || HAS_HIDDEN_RETRIES) {
+            if (leavesDoubt(e.failure())) {
                 doubt = first;
                 call.makeUrgent();
             }

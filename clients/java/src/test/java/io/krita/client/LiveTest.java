@@ -5,6 +5,10 @@ import static org.junit.jupiter.api.Assertions.assertFalse;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
+import java.io.IOException;
+import java.net.InetAddress;
+import java.net.ServerSocket;
+import java.net.Socket;
 import java.nio.file.Files;
 import java.nio.file.Path;
 import java.security.KeyStore;
@@ -134,8 +138,25 @@ class LiveTest {
         db.put(key, "{\"n\":2}");
         try (Watch watch = db.watch(range, Options.initialState(), Options.where("n > 1"))) {
             assertTrue(watch.next().orElseThrow().isInitial());
+            assertEquals(Change.Kind.READY, watch.next().orElseThrow().kind());
             db.put(key, "{\"n\":0}");
             assertEquals(Change.Kind.LEAVE, watch.next().orElseThrow().kind());
+        }
+    }
+
+    @Test
+    void nodeIsTrustedAtAddressThatItsCertificateLacks() throws IOException {
+        try (ServerSocket relay = new ServerSocket(0, 1, InetAddress.getByName("127.0.0.2"));
+                Socket node = new Socket(System.getenv("KRITA_HOST"), Integer.parseInt(System.getenv("KRITA_PORT")))) {
+            Background.POOL.submit(() -> {
+                try (Socket client = relay.accept()) {
+                    Background.POOL.submit(() -> client.getInputStream().transferTo(node.getOutputStream()));
+                    return node.getInputStream().transferTo(client.getOutputStream());
+                }
+            });
+            try (Krita relayed = Krita.builder().nodes("127.0.0.2:" + relay.getLocalPort()).connect()) {
+                assertEquals(Optional.empty(), relayed.get(key));
+            }
         }
     }
 

@@ -138,12 +138,59 @@ class RetryTest {
     @Test
     void noPutLeavesAnUncertainBatchWithoutRecordedResult() {
         List<Object> results = sendBatch(
-                reply(207, "{'results':[{'error':{'name':'UNAVAILABLE'}},{'error':{'name':'UNKNOWN_OUTCOME'}}]}"),
+                LOST,
                 reply(207, "{'results':[{'error':{'name':'QUOTA_EXCEEDED'}},{'error':{'name':'UNIQUE_VIOLATION'}}]}"),
                 reply(207, "{'results':[{'version':5},{'error':{'name':'UNIQUE_VIOLATION'}}]}"));
         assertInstanceOf(NotAppliedException.class, results.get(1));
         OutcomeUnknownException unknown = assertInstanceOf(OutcomeUnknownException.class, results.get(0));
         assertTrue(new FakeCluster().connect().resolve(unknown));
+    }
+
+    @Test
+    void rejectedPutDoesNotInheritTheDoubtOfAnother() {
+        List<Object> results = sendBatch(
+                reply(207, "{'results':[{'error':{'name':'QUOTA_EXCEEDED'}},{'error':{'name':'UNKNOWN_OUTCOME'}}]}"),
+                reply(207, "{'results':[{'error':{'name':'QUOTA_EXCEEDED'}},{'version':5}]}"));
+        assertInstanceOf(NotAppliedException.class, results.get(0));
+        assertEquals(5L, results.get(1));
+    }
+
+    @Test
+    void resolveReportsThatRepetitionHasCommitted() {
+        Krita db = new FakeCluster(error(404, "NOT_FOUND"), error(500, "INTERNAL"), error(412, "CONDITION_FAILED"),
+                reply(200, "{'results':[{'found':true}]}")).connect();
+        var unknown = assertThrows(OutcomeUnknownException.class, () -> db.put("k", "v", Options.idempotencyKey("i")));
+        assertThrows(AlreadyAppliedException.class, () -> db.resolve(unknown));
+    }
+
+    @Test
+    void touchOfMissingKeyCanBeResolved() {
+        Krita db = new FakeCluster(error(500, "INTERNAL"), error(404, "NOT_FOUND")).connect();
+        assertFalse(db.resolve(assertThrows(OutcomeUnknownException.class, () -> db.persist("k"))));
+    }
+
+    @Test
+    void staleReadsAreRetried() {
+        Krita db = new FakeCluster(
+                reply(200, "{'results':[{'found':false,'stale':true},{'found':false}]}"),
+                reply(404, "{'error':{'name':'NOT_FOUND'}}", "Krita-Stale", "true"), reply(200, "v", "ETag", "3"),
+                reply(200, "{'count':1,'stale':true}"), reply(200, "{'count':2}")).connect();
+        assertTrue(db.getMany("a", "b").get(0).isPresent());
+        assertEquals(2, db.count(Range.ALL, Filter.ALL));
+    }
+
+    @Test
+    void lockFailsOnPermanentError() {
+        Krita db = new FakeCluster(error(500, "INTERNAL"), error(500, "INTERNAL")).connect();
+        KritaException failed = assertThrows(NotAppliedException.class, () -> db.lock("k", Duration.ofHours(1)));
+        assertEquals(ErrorCode.INTERNAL, failed.code());
+    }
+
+    @Test
+    void lockIsLostAfterSuspension() {
+        Cluster cluster = new FakeCluster(WRITTEN).connect().source().cluster();
+        Lease lease = new Lease(cluster, Bytes.of("k"), 3_600_000, Krita.DEFAULT_TIMEOUT);
+        assertFalse(DistributedLock.hold(lease, 1, new Deadline(System.nanoTime(), 0)).isHeld());
     }
 
     @Test

@@ -47,6 +47,16 @@ class WorkerTest {
     }
 
     @Test
+    void repeatedAckIsNoFailure() throws InterruptedException {
+        Krita db = new FakeCluster(reply(200, "{'jobs':[" + JOB + "]}"), error(500, "INTERNAL"), error(409, "JOB_LOST"),
+                NO_JOBS).connect();
+        List<Throwable> errors = new CopyOnWriteArrayList<>();
+        db.worker().handle(db.queue("q"), job -> {}).onError((job, e) -> errors.add(e)).idleTimeout(Duration.ZERO)
+                .start().await();
+        assertEquals(List.of(), errors);
+    }
+
+    @Test
     void workerThatCannotReceiveFails() {
         Krita db = new FakeCluster(error(403, "PERMISSION_DENIED")).connect();
         Worker worker = db.worker().handle(db.queue("q"), job -> {}).start();
