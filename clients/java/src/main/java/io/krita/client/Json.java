@@ -1,7 +1,9 @@
 package io.krita.client;
 
-import com.fasterxml.jackson.core.JsonFactory;
+import com.fasterxml.jackson.core.JsonParser;
 import com.fasterxml.jackson.core.JsonProcessingException;
+import com.fasterxml.jackson.core.JsonToken;
+import com.fasterxml.jackson.core.util.JsonParserDelegate;
 import com.fasterxml.jackson.databind.DeserializationFeature;
 import com.fasterxml.jackson.databind.JsonNode;
 import com.fasterxml.jackson.databind.ObjectMapper;
@@ -17,13 +19,13 @@ import java.util.stream.StreamSupport;
 /** Reads and writes JSON without rounding any number. */
 final class Json {
     /** The mapper of the protocol, and the default for the application's values. */
-    static final ObjectMapper MAPPER = new ObjectMapper(newFactory())
+    static final ObjectMapper MAPPER = new ObjectMapper()
             .setNodeFactory(new JsonNodeFactory(true))
             .enable(DeserializationFeature.USE_BIG_DECIMAL_FOR_FLOATS)
             .enable(DeserializationFeature.FAIL_ON_TRAILING_TOKENS)
             .disable(DeserializationFeature.ACCEPT_FLOAT_AS_INT);
 
-    private static final int STRING_CHARACTERS_MAX = 32 << 20;
+    private static final int LARGE_BYTES_MIN = 4 << 20;
 
     private Json() {}
 
@@ -49,8 +51,8 @@ final class Json {
 
     /** Returns the missing node if the text is not JSON. */
     static JsonNode parse(byte[] text) {
-        try {
-            return MAPPER.readTree(text);
+        try (JsonParser parser = MAPPER.createParser(text)) {
+            return MAPPER.readValue(text.length < LARGE_BYTES_MIN ? parser : new LargeValues(parser), JsonNode.class);
         } catch (IOException e) {
             return MAPPER.missingNode();
         }
@@ -73,18 +75,16 @@ final class Json {
         return Deadline.millis(duration) + "ms";
     }
 
-    /** Lifts Jackson's limit on strings, which the largest values exceed in base64. Jackson 2.14 may lack that API. */
-    private static JsonFactory newFactory() {
-        var factory = JsonFactory.builder();
-        try {
-            Class<?> type = Class.forName("com.fasterxml.jackson.core.StreamReadConstraints");
-            Object builder = type.getMethod("builder").invoke(null);
-            builder.getClass().getMethod("maxStringLength", int.class).invoke(builder, STRING_CHARACTERS_MAX);
-            Object constraints = builder.getClass().getMethod("build").invoke(builder);
-            factory.getClass().getMethod("streamReadConstraints", type).invoke(factory, constraints);
-        } catch (ReflectiveOperationException expected) {
-            // Without the API, there is no limit.
+    /** The largest values exceed Jackson's limit on strings in base64, but that limit does not apply to binary data. */
+    private static final class LargeValues extends JsonParserDelegate {
+        LargeValues(JsonParser parser) {
+            super(parser);
         }
-        return factory.build();
+
+        @Override
+        public String getText() throws IOException {
+            boolean isValue = hasToken(JsonToken.VALUE_STRING) && "value_base64".equals(currentName());
+            return isValue ? Base64.getEncoder().encodeToString(getBinaryValue()) : super.getText();
+        }
     }
 }
