@@ -40,6 +40,9 @@ const READ_RETRY: Duration = Duration::from_millis(200);
 /// nodes may be reaching it too.
 const LOG_READ_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// The pause between attempts during that time. Each reads the whole log, which can make a failing disk worse.
+const LOG_READ_RETRY: Duration = Duration::from_secs(2);
+
 /// The limit on the number of `log-NNN.damaged-N` directories of one log.
 const ASIDE_MAX: u32 = 10_000;
 
@@ -151,27 +154,29 @@ pub async fn open(
             Err(OpenError::Io { path, source }) if is_unreadable(&source) => {
                 attempts += 1;
                 let reason = format!("cannot read {}: {source}", path.display());
+                let since = *unreadable_since.get_or_insert_with(|| runtime.now());
+                let is_final = attempts > READ_ATTEMPTS && runtime.now().since(since) >= LOG_READ_TIMEOUT;
                 // Nodes that share storage lose it together. They must not all give up their intact logs.
-                if attempts >= READ_ATTEMPTS && is_outage(runtime, &options.directory).await {
+                if (attempts == READ_ATTEMPTS || is_final) && is_outage(runtime, &options.directory).await {
                     return Err(NodeFailure(format!(
                         "cannot open log {log}: {reason}. Most of the log is unreadable, so nothing was changed. \
                          Start the node again when the disk works"
                     )));
                 }
-                let since = *unreadable_since.get_or_insert_with(|| runtime.now());
                 if attempts == READ_ATTEMPTS {
                     tracing::warn!(log, reason, "a read error delays the start");
                     options.unreadable_is_corrupt = true;
                     // The next attempt may find more corrupt shards, which must be checked for other replicas too.
                     options.refuses_corrupt_state = true;
-                } else if attempts > READ_ATTEMPTS && runtime.now().since(since) >= LOG_READ_TIMEOUT {
+                } else if is_final {
                     if !options.refuses_unreadable_log || !affects_single_shards(&path) {
                         break reason;
                     }
                     options.refuses_unreadable_log = false;
                     options.refuses_corrupt_state = true;
                 }
-                runtime.sleep(READ_RETRY).await;
+                let is_waiting = attempts > READ_ATTEMPTS && !is_final;
+                runtime.sleep(if is_waiting { LOG_READ_RETRY } else { READ_RETRY }).await;
             }
             Err(error) => return Err(failed(&error)),
         }
