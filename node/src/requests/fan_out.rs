@@ -87,7 +87,7 @@ fn destination(core: &Core, request: &ShardRequest) -> Option<Destination> {
         return None;
     }
     let leader = core.shard_leaders.leader(cores, shard);
-    if cores.is_local(leader.node) || !core.peers.has_stopped_responding(leader.node) {
+    if cores.is_local(leader.node) || !core.peers.is_unlikely_to_lead(leader.node) {
         return Some(leader);
     }
     core.shard_leaders.on_failure(cores, leader, &Failure::deadline());

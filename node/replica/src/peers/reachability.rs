@@ -47,6 +47,14 @@ impl Peers {
             && state.contacts.of_node(node_number).all(|contact| is_overdue(contact.at))
     }
 
+    /// Whether a node has probably lost its leaderships. Unlike [`Self::has_stopped_responding`], this also detects a
+    /// hung core with which this core shares no group.
+    pub fn is_unlikely_to_lead(&self, node_number: u32) -> bool {
+        self.has_stopped_responding(node_number)
+            || self.is_best_avoided(node_number)
+            || self.state.borrow().members.is_down(node_number)
+    }
+
     /// Whether a burst that was due from the node is less than `tolerance` late, here or on core 0. This works for any
     /// node, on any core.
     pub fn is_in_contact(&self, node_number: u32, now: Instant, tolerance: Duration) -> bool {
