@@ -95,4 +95,5 @@ def test_patches_batches_and_sends_apply_once(client: KritaClient, prefix: str) 
             call(f"{prefix}{number}")
     with pytest.raises(TypeError, match="atomic"):
         client.batch([Add(prefix + "n")], idempotency_key=prefix)
-    assert (accounts.get("a"), client.get(prefix + "n"), queue.purge()) == (Account("ann", 3), "1", 1001)
+    assert (accounts.get("a"), queue.purge()) == (Account("ann", 3), 1001)
+    assert client.get(prefix + "n") == "1"

@@ -143,7 +143,22 @@ impl Rest {
     /// If no response arrives.
     #[track_caller]
     pub fn call(&self, method: &str, target: &str, headers: &[(&str, &str)], body: &[u8]) -> Response {
-        with_retries(method, headers, || self.connect()?.call(method, target, headers, body))
+        with_retries(method, headers, || self.connect_to_busy_node()?.call(method, target, headers, body))
+    }
+
+    /// Completes the TLS handshake, and repeats it if the node sheds it.
+    fn connect_to_busy_node(&self) -> io::Result<Connection> {
+        let attempt = || {
+            let mut connection = self.connect()?;
+            let stream = connection.stream.get_mut();
+            stream.conn.complete_io(&mut stream.sock)?;
+            Ok(connection)
+        };
+        let is_shed = |error: &io::Error| {
+            matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset)
+        };
+        wait_until("a handshake", RETRY_MAX, || Some(attempt()).filter(|it| !it.as_ref().is_err_and(is_shed)))
+            .unwrap_or_else(|_| attempt())
     }
 
     /// Sends a `GET` request.

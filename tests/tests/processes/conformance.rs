@@ -20,7 +20,7 @@ use std::time::Duration;
 use std::{fs, thread};
 
 use krita_tests::clients;
-use krita_tests::process::{Cluster, TestDirectory};
+use krita_tests::process::{Cluster, TestDirectory, wait_until};
 use krita_tests::proxy::{Messages, Proxy};
 use krita_tests::rest::Rest;
 use kritaclient::blocking::Client;
@@ -92,7 +92,15 @@ impl Session<'_> {
 
     /// Replaces the session's client.
     fn connect(&self) {
-        self.call(json!({"op": "connect", "timeout": CLIENT_TIMEOUT.as_secs()}));
+        self.connect_by(&json!({"op": "connect", "timeout": CLIENT_TIMEOUT.as_secs()}));
+    }
+
+    /// A client tries each node only once, and a node sheds handshakes if a hundred sessions connect together.
+    fn connect_by(&self, command: &Value) {
+        let is_shed = |error: &Value| error["class"] == "UnavailableError";
+        let attempt =
+            || Some(self.start(command.clone()).outcome()).filter(|it| !it.as_ref().is_err_and(is_shed));
+        wait_until("the client connects", REPLY_MAX, attempt).unwrap().unwrap();
     }
 
     fn token_name(&self) -> String {
@@ -105,8 +113,8 @@ impl Session<'_> {
         let permissions = TokenPermissions { read, write, ..TokenPermissions::default() };
         let secret = self.other.create_token(&self.token_name(), permissions).unwrap();
         fs::write(&self.token_file, format!("{secret}\n")).unwrap();
-        self.call(
-            json!({"op": "connect", "timeout": CLIENT_TIMEOUT.as_secs(), "token_file": self.token_file}),
+        self.connect_by(
+            &json!({"op": "connect", "timeout": CLIENT_TIMEOUT.as_secs(), "token_file": self.token_file}),
         );
         secret
     }

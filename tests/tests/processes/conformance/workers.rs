@@ -56,7 +56,9 @@ fn full_queue(s: &Session<'_>) {
     s.other.queue(full.clone()).configure(settings).unwrap();
     let send = json!({"op": "send", "queue": full, "body": "job"});
     s.call(send.clone());
-    s.start(send.clone()).fails(&["QueueFull"]);
+    // The limit takes effect shortly after the queue has reached it.
+    let error = wait_until("the queue is full", REPLY_MAX, || s.start(send.clone()).outcome().err()).unwrap();
+    assert_eq!(error["class"], "QueueFull");
     let steps = json!([{"op": "add", "key": counter, "delta": 1}, send]);
     s.start(json!({"op": "transact", "steps": steps})).fails(&["QueueFull"]);
 
