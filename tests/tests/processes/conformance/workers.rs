@@ -53,12 +53,12 @@ fn slow_handler(s: &Session<'_>) {
 fn full_queue(s: &Session<'_>) {
     let (full, counter) = (s.key("full"), s.key("counter"));
     let settings = QueueSettings { max_depth: Some(1), ..Default::default() };
-    s.other.queue(full.clone()).configure(settings).unwrap();
     let send = json!({"op": "send", "queue": full, "body": "job"});
     s.call(send.clone());
-    // The limit takes effect shortly after the queue has reached it.
-    let error = wait_until("the queue is full", REPLY_MAX, || s.start(send.clone()).outcome().err()).unwrap();
-    assert_eq!(error["class"], "QueueFull");
+    // A new limit takes effect at once, while a send would fill the queue only shortly afterwards.
+    wait_until("the job is counted", REPLY_MAX, || (s.counts(&full).depth() == 1).then_some(())).unwrap();
+    s.other.queue(full.clone()).configure(settings).unwrap();
+    s.start(send.clone()).fails(&["QueueFull"]);
     let steps = json!([{"op": "add", "key": counter, "delta": 1}, send]);
     s.start(json!({"op": "transact", "steps": steps})).fails(&["QueueFull"]);
 
