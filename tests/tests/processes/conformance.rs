@@ -17,7 +17,7 @@ mod workers;
 use std::path::PathBuf;
 use std::sync::mpsc::{self, Receiver, Sender};
 use std::time::Duration;
-use std::{fs, thread};
+use std::{fs, iter, thread};
 
 use krita_tests::clients;
 use krita_tests::process::{Cluster, TestDirectory, wait_until};
@@ -61,6 +61,9 @@ enum Phase {
     Healed,
 }
 
+/// How many sessions run at a time before the first phase.
+const SESSIONS_MAX: usize = 12;
+
 /// One scenario's use of one client.
 struct Session<'a> {
     /// The session's name in the driver, and the prefix of its keys.
@@ -95,7 +98,7 @@ impl Session<'_> {
         self.connect_by(&json!({"op": "connect", "timeout": CLIENT_TIMEOUT.as_secs()}));
     }
 
-    /// A client tries each node only once, and a node sheds handshakes if a hundred sessions connect together.
+    /// A client tries each node only once, and a node sheds handshakes while it is busy.
     fn connect_by(&self, command: &Value) {
         let is_shed = |error: &Value| error["class"] == "UnavailableError";
         let attempt =
@@ -184,8 +187,10 @@ fn run(
     let drivers: Vec<Driver> = programs.iter_mut().map(|program| program.start(&cluster, port)).collect();
     let failed: Vec<String> = thread::scope(|scope| {
         let mut runs = Vec::new();
-        for driver in &drivers {
-            for &(scenario, run) in scenarios {
+        // Many more sessions at a time would overload the nodes, and a close or a renewal would miss its time limit.
+        for group in scenarios.chunks(SESSIONS_MAX / drivers.len().max(1)) {
+            let first = runs.len();
+            for (driver, &(scenario, run)) in drivers.iter().flat_map(|it| iter::repeat(it).zip(group)) {
                 let name = format!("{}/{scenario}", driver.name);
                 let ((ready, is_ready), (begin, phases)) = (mpsc::channel(), mpsc::channel());
                 let (rest, token_file) =
@@ -198,12 +203,12 @@ fn run(
                 });
                 runs.push((name, thread.unwrap(), is_ready, begin));
             }
-        }
-        for &phase in phases {
             // The channels of a scenario that has ended or failed are closed.
-            for (_, _, is_ready, _) in &runs {
+            for (_, _, is_ready, _) in &runs[first..] {
                 let _ = is_ready.recv();
             }
+        }
+        for &phase in phases {
             match phase {
                 Phase::BeforeFailover | Phase::Calm => {}
                 Phase::Losing(messages) => proxy.expect("a loss needs a proxy").lose(messages),
@@ -214,6 +219,9 @@ fn run(
             }
             for (_, _, _, begin) in &runs {
                 let _ = begin.send(phase);
+            }
+            for (_, _, is_ready, _) in &runs {
+                let _ = is_ready.recv();
             }
         }
         runs.into_iter().filter_map(|(name, thread, ..)| thread.join().is_err().then_some(name)).collect()
