@@ -79,7 +79,7 @@ pub struct Options {
     /// Whether recovery treats an unreadable run, checkpoint or log block as corrupt. If false, recovery fails on such
     /// a block, because the error may be transient. See also [`crate::Store::reopen_state`].
     pub unreadable_is_corrupt: bool,
-    /// Exempts log blocks from [`Self::unreadable_is_corrupt`]. Unlike a state, entries are given up permanently.
+    /// Exempts log blocks from [`Self::unreadable_is_corrupt`]. Unlike a state, entries are discarded permanently.
     pub refuses_unreadable_log: bool,
     /// Whether a corrupt checkpoint makes recovery fail with [`crate::OpenError::StateCorrupt`], without changing the
     /// disk. Otherwise the shard waits for a Raft snapshot, and its values in the log may be discarded.

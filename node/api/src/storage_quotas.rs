@@ -2,7 +2,7 @@
 //!
 //! A rejection holds only for a new request. The caller must make sure that no earlier copy of it was applied.
 //!
-//! A transaction that acknowledges a job is judged by its net effect on each exceeded quota, so that workers can drain
+//! A transaction that acknowledges a job is checked by its net effect on each exceeded quota, so that workers can drain
 //! a backlog. It gets a [`Credit`] for each value that it removes on the condition of a version. That needs no lock: a
 //! version has only one value, and only one transaction can remove it. A job of a group is removed only by the leader's
 //! next step, so the leader remembers the ack in case a client deletes its result key before that step.
