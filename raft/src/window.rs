@@ -17,12 +17,18 @@ const QUEUEING_MAX: Duration = Duration::from_millis(50);
 /// A lower latency may only reflect the resolution of the driver's clock.
 const LATENCY_MIN: Duration = Duration::from_millis(1);
 
+/// The base latency rises only after appends have exceeded it for this long, as in BBR (Cardwell et al., 2016).
+/// Otherwise groups would mistake each other's backlogs for distance, and raise their targets in turns.
+const BASE_RISES_AFTER: Duration = Duration::from_secs(10);
+
 /// The window of one follower. It is unlimited until an append is late.
 pub(crate) struct Window {
     bytes: usize,
-    /// The latency of the latest minimal append. No smaller window could reduce it, so distance and slow flushes do
-    /// not keep the window small.
-    base_latency: Duration,
+    /// The latency of a minimal append. No smaller window could reduce it, so distance and slow flushes do not keep
+    /// the window small.
+    base_latency: Option<Duration>,
+    /// Since when every append has been late.
+    late_since: Option<Time>,
 }
 
 /// What the window needs to know about an append in flight.
@@ -44,7 +50,7 @@ impl Sample {
 }
 
 impl Window {
-    pub(crate) const UNLIMITED: Self = Self { bytes: usize::MAX, base_latency: Duration::ZERO };
+    pub(crate) const UNLIMITED: Self = Self { bytes: usize::MAX, base_latency: None, late_since: None };
 
     /// Whether another append may start. One may always be in flight.
     #[inline]
@@ -62,20 +68,23 @@ impl Window {
     #[inline]
     pub(crate) fn adapt(&mut self, sample: Sample, now: Time) {
         let latency = now.since(sample.sent_at);
-        if sample.is_minimal {
-            self.base_latency = latency;
-        }
-        if self.bytes == usize::MAX && latency <= QUEUEING_MAX {
-            return;
+        let may_rise = self.late_since.is_some_and(|since| now.since(since) >= BASE_RISES_AFTER);
+        if sample.is_minimal && (may_rise || self.base_latency.is_none_or(|base| latency < base)) {
+            self.base_latency = Some(latency);
         }
         // An append can wait for one flush before its own.
-        let target = 2 * self.base_latency + QUEUEING_MAX;
+        let target = 2 * self.base_latency.unwrap_or_default() + QUEUEING_MAX;
+        self.late_since = (latency > target).then(|| self.late_since.unwrap_or(now));
+        // A late minimal append shows a stall rather than a backlog.
+        if self.bytes == usize::MAX && (latency <= target || sample.is_minimal) {
+            return;
+        }
         let scale = target.div_duration_f64(latency.max(LATENCY_MIN));
         let bytes = (sample.backlog_bytes as f64 * scale) as usize;
         // A timely append with a small backlog says nothing against a larger window.
         self.bytes = if latency > target { self.bytes.min(bytes) } else { self.bytes.max(bytes) };
         if latency > target && sample.backlog_bytes <= 4 * APPEND_BYTES_MIN {
-            // Even a small backlog is late, so the base latency may have risen. The next append measures it.
+            // Even a small backlog is late, so the base latency may have risen. Minimal appends measure it.
             self.bytes = 0;
         }
     }
@@ -88,12 +97,13 @@ mod tests {
     /// Sends a full window per round trip to a follower that needs `fixed`, plus a microsecond per byte. Returns the
     /// latency of the last round trip.
     fn settle(window: &mut Window, fixed: Duration) -> Duration {
-        let start = Time::default();
+        let mut start = Time::default();
         let mut latency = Duration::ZERO;
-        for _ in 0..40 {
+        for _ in 0..80 {
             let bytes = window.bytes.clamp(APPEND_BYTES_MIN, 32 << 20);
             latency = fixed + Duration::from_micros(bytes as u64);
             window.adapt(Sample::new(start, 0, bytes, 10), start.after(latency));
+            start = start.after(latency);
         }
         latency
     }
@@ -110,6 +120,16 @@ mod tests {
         settle(&mut window, Duration::from_millis(1));
         settle(&mut window, Duration::from_millis(300));
         assert!(window.bytes > 300_000, "{}", window.bytes);
+    }
+
+    #[test]
+    fn backlog_of_another_group_does_not_raise_the_target() {
+        let (mut window, start) = (Window::UNLIMITED, Time::default());
+        settle(&mut window, Duration::from_millis(1));
+        for _ in 0..2 {
+            window.adapt(Sample::new(start, 0, 1_000, 1), start.after(Duration::from_millis(400)));
+        }
+        assert!(!window.has_space(1));
     }
 
     #[test]
