@@ -59,8 +59,18 @@ impl JoinClient {
         links: &NodeLinks,
         address: &str,
     ) -> Result<Arc<MetaState>, String> {
-        let reply = self.request(links, address, self.cluster_id()).await?;
-        let own = self.cluster_id().map(|id| id.to_bytes());
+        self.fetch_metadata_of(links, address, self.cluster_id()).await
+    }
+
+    /// Like [`Self::fetch_metadata`], but also works before the core serves.
+    pub(super) async fn fetch_metadata_of(
+        &self,
+        links: &NodeLinks,
+        address: &str,
+        cluster_id: Option<ClusterId>,
+    ) -> Result<Arc<MetaState>, String> {
+        let reply = self.request(links, address, cluster_id).await?;
+        let own = cluster_id.map(|id| id.to_bytes());
         let received = reply.record.as_ref().map(|record| record.cluster_id.clone());
         if own.is_none() || own != received || reply.state.is_empty() {
             return Err(format!("it returned no metadata for this cluster: {}", reply.reason));

@@ -1,4 +1,4 @@
-//! Connections to other nodes by address, for requests that cannot rely on node numbers. Used on core 0.
+//! Connections to other nodes by address, for requests that cannot rely on node numbers.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

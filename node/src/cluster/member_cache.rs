@@ -1,4 +1,4 @@
-//! A copy of the cluster metadata on disk, with which a node finds the other members after a restart. Used on core 0.
+//! A copy of the cluster metadata on disk, with which a node finds the other members after a restart. Core 0 owns it.
 //!
 //! A restarted node may have applied nothing yet and so know only the founders, and its configuration may name only
 //! those. If the founders never return, the other members could not find each other without this file.

@@ -15,6 +15,7 @@
 //! | [`tag_driver`] | the leader of shard 0 | drives an attempt to turn on hash tags |
 //! | [`reports`] | every core | reports this node's description and token uses to shard 0 |
 //! | [`rate_reports`] | core 0 | reports the use of tokens' rates to shard 0, and receives this node's shares |
+//! | [`rebuild_check`] | every core | confirms that other nodes can rebuild a log that is unreadable at startup |
 //! | [`recovery`] | every core | forces a shard that has lost its quorum to continue |
 //! | [`status`], [`status_log`], [`readiness`], [`scrape`] | every core | report on the node |
 //! | [`diagnostics`] | core 0 | builds the node's part of a support bundle |
@@ -48,6 +49,7 @@ mod overload;
 pub(crate) mod promise;
 pub(crate) mod rate_reports;
 pub(crate) mod readiness;
+pub(crate) mod rebuild_check;
 pub(crate) mod recent_metrics;
 pub(crate) mod recovery;
 pub(crate) mod refresh;

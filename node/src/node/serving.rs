@@ -15,6 +15,7 @@ use crate::cluster::groups::ShardGroups;
 use crate::cluster::host::Startup;
 use crate::cluster::meta_leader::MetaLeader;
 use crate::cluster::rate_reports::RateReporter;
+use crate::cluster::rebuild_check::RebuildCheck;
 use crate::cluster::refresh::MembershipRefresher;
 use crate::cluster::reports::Reporter;
 use crate::core::Core;
@@ -46,7 +47,10 @@ impl Core {
 
     /// Opens the logs of this core, and starts its replicas and their background work.
     async fn open(self: &Rc<Self>, cluster: Arc<Cluster>) -> Result<(), NodeFailure> {
-        let serving = self.opener.open_logs(cluster, || self.replication.timing.current()).await?;
+        let check = RebuildCheck::new(&self.handles());
+        let can_rebuild = async |log: u16| check.can_rebuild(&cluster, log).await;
+        let timing = || self.replication.timing.current();
+        let serving = self.opener.open_logs(cluster.clone(), timing, can_rebuild).await?;
         for replica in serving.replicas.values() {
             if let Some(mark) = replica.lifecycle().suspect_mark() {
                 tracing::error!(

@@ -88,7 +88,11 @@ impl TestContext {
             lease: config.lease(),
             clock_drift_max: config.clock_drift_max(),
         };
-        let serving = self.opener.open_logs(cluster.clone(), timing).await.expect("the log opens");
+        let serving = self
+            .opener
+            .open_logs(cluster.clone(), timing, async |_: u16| false)
+            .await
+            .expect("the log opens");
         self.meta.set(cluster.state.clone());
         self.peers.begin(&cluster);
         self.replicas.start_serving(serving);

@@ -10,6 +10,9 @@
 //!
 //! A start that finds a suspect file completes the remaining steps. If the node may hold the only replica of an
 //! affected shard, it moves nothing and fails to start, so that the operator can decide.
+//!
+//! A read error may pass, and may affect a majority at once, but discarding entries is final. So a log with an
+//! unreadable part stays unchanged until it is readable, or other nodes confirm that they can rebuild its replicas.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -36,12 +39,14 @@ const SUSPECT_FILE_BYTES_MAX: usize = 64 << 10;
 const READ_ATTEMPTS: u32 = 5;
 const READ_RETRY: Duration = Duration::from_millis(200);
 
-/// How long a segment or the manifest may be unreadable before it counts as corrupt. That verdict is final, and other
-/// nodes may be reaching it too.
+/// How long a segment or the manifest may be unreadable before a rebuild is worth its cost.
 const LOG_READ_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The pause between attempts during that time. Each reads the whole log, which can make a failing disk worse.
 const LOG_READ_RETRY: Duration = Duration::from_secs(2);
+
+/// After that time, how often the other nodes are asked between two attempts, with the same pause.
+const CHECKS_PER_READ: u32 = 5;
 
 /// The limit on the number of `log-NNN.damaged-N` directories of one log.
 const ASIDE_MAX: u32 = 10_000;
@@ -122,6 +127,7 @@ pub async fn open(
     config: &Config,
     cluster: &Cluster,
     log: u16,
+    can_rebuild: &impl AsyncFn(u16) -> bool,
 ) -> Result<(Store, Vec<RecoveredShard>, bool), NodeFailure> {
     let mut options = log_options(config, log, cluster.logs_total);
     options.refuses_corrupt_state = true;
@@ -133,7 +139,12 @@ pub async fn open(
         match krita_engine::open(runtime.clone(), options.clone()).await {
             Ok((store, shards)) => return Ok((store, shards, false)),
             Err(OpenError::Corruption(corruption) | OpenError::ManifestLost(corruption)) => {
-                break describe(&corruption);
+                let reason = describe(&corruption);
+                fail_if_only_copy(cluster, log, &reason)?;
+                // Once unreadable blocks are tolerated, they may be what appears as corruption.
+                if options.refuses_unreadable_log || may_discard(runtime, &mut options, can_rebuild).await {
+                    break reason;
+                }
             }
             Err(OpenError::StateCorrupt(found)) => {
                 let is_only_copy = |state: &CorruptState| {
@@ -149,7 +160,9 @@ pub async fn open(
                     return Err(only_copy_failure(log, &reason, ShardNumber(state.shard.0), cluster.ring()));
                 }
                 // Other nodes have these shards, so their leaders will rebuild the replicas.
-                options.refuses_corrupt_state = false;
+                if options.refuses_unreadable_log || may_discard(runtime, &mut options, can_rebuild).await {
+                    options.refuses_corrupt_state = false;
+                }
             }
             Err(OpenError::Io { path, source }) if is_unreadable(&source) => {
                 attempts += 1;
@@ -170,7 +183,11 @@ pub async fn open(
                     options.refuses_corrupt_state = true;
                 } else if is_final {
                     if !options.refuses_unreadable_log || !affects_single_shards(&path) {
-                        break reason;
+                        fail_if_only_copy(cluster, log, &reason)?;
+                        if may_discard(runtime, &mut options, can_rebuild).await {
+                            break reason;
+                        }
+                        continue;
                     }
                     options.refuses_unreadable_log = false;
                     options.refuses_corrupt_state = true;
@@ -181,7 +198,6 @@ pub async fn open(
             Err(error) => return Err(failed(&error)),
         }
     };
-    fail_if_only_copy(cluster, log, &reason)?;
     tracing::error!(log, reason, "a log is corrupt; its replicas will be rebuilt from their leaders");
     write_suspect_file(runtime, config, log, &reason).await?;
     let aside = set_aside(runtime, config, log).await;
@@ -191,6 +207,26 @@ pub async fn open(
     let (store, shards) =
         krita_engine::open(runtime.clone(), options).await.map_err(|error| failed(&error))?;
     Ok((store, shards, true))
+}
+
+/// Waits briefly until other nodes can rebuild the log's replicas. If they cannot, this returns false, and resets the
+/// options so that the next attempt discards nothing.
+async fn may_discard(
+    runtime: &Runtime,
+    options: &mut krita_engine::Options,
+    can_rebuild: &impl AsyncFn(u16) -> bool,
+) -> bool {
+    let log = options.log.0;
+    for _ in 0..CHECKS_PER_READ {
+        if can_rebuild(log).await {
+            return true;
+        }
+        runtime.sleep(LOG_READ_RETRY).await;
+    }
+    tracing::warn!(log, "a part of a log is unreadable, and no healthy majority can rebuild it; retrying");
+    options.refuses_unreadable_log = true;
+    options.refuses_corrupt_state = true;
+    false
 }
 
 /// Whether reads fail in most parts of a log, which a few bad sectors do not explain.

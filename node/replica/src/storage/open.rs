@@ -131,17 +131,18 @@ impl ReplicaOpener {
     }
 
     /// Opens all logs that this core owns and restores their replicas. `timing` returns the current Raft timeouts,
-    /// which can change meanwhile.
+    /// which can change meanwhile. `can_rebuild` returns whether other nodes can rebuild all replicas of a log.
     pub async fn open_logs(
         &self,
         cluster: Arc<Cluster>,
         timing: impl Fn() -> Timing,
+        can_rebuild: impl AsyncFn(u16) -> bool,
     ) -> Result<Serving, NodeFailure> {
         let here = self.runtime.core();
         let mut logs = Vec::new();
         let mut replicas = ByShard::default();
         for log in (0..cluster.logs_total).filter(|log| cluster.core_of_log(*log) == here) {
-            let (opened, shards) = self.open_log(&cluster, log).await?;
+            let (opened, shards) = self.open_log(&cluster, log, &can_rebuild).await?;
             for shard in shards {
                 let changes = read_membership_changes(&opened.store, &shard.shard).await?;
                 let replica = self.restore(&cluster, &opened.store, logs.len(), shard, changes, timing())?;
@@ -162,9 +163,15 @@ impl ReplicaOpener {
     }
 
     /// Opens one log, creates the shards that it should own but lacks, and removes those that it does not own.
-    async fn open_log(&self, cluster: &Cluster, log: u16) -> Result<(OpenedLog, Vec<Opened>), NodeFailure> {
+    async fn open_log(
+        &self,
+        cluster: &Cluster,
+        log: u16,
+        can_rebuild: &impl AsyncFn(u16) -> bool,
+    ) -> Result<(OpenedLog, Vec<Opened>), NodeFailure> {
         let config = self.node.config();
-        let (store, recovered, is_set_aside) = lost_logs::open(&self.runtime, config, cluster, log).await?;
+        let (store, recovered, is_set_aside) =
+            lost_logs::open(&self.runtime, config, cluster, log, can_rebuild).await?;
         let found = store.mark_at_open();
         let mut owned = BTreeMap::new();
         for shard in recovered {

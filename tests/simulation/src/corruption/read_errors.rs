@@ -17,6 +17,9 @@ use crate::workload::WriteCondition;
 /// Long enough for a replica to be quarantined, and to accept a snapshot.
 const OUTAGE: Duration = Duration::from_secs(6);
 
+/// Long enough for a starting node to consider a rebuild of its log twice.
+const LONG_OUTAGE: Duration = Duration::from_secs(40);
+
 /// Which nodes cannot read, and what else happens meanwhile.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ReadOutage {
@@ -30,6 +33,8 @@ pub enum ReadOutage {
     AcrossRestart,
     /// All nodes start while one batch that they must replay is unreadable.
     InLogAtStart,
+    /// Likewise on so many nodes, for much longer. On a single node, it is a bad sector.
+    LongInLogAtStart(usize),
     /// So many nodes have stored a mark for a read error, as earlier releases did at once.
     StoredMarks(usize),
 }
@@ -37,27 +42,33 @@ pub enum ReadOutage {
 impl World {
     /// See [`super::survive_read_outage`].
     pub(super) fn survive(&mut self, outage: ReadOutage) {
-        if outage == ReadOutage::InLogAtStart {
-            (0..3).for_each(|position| self.write_after_checkpoint(position));
-        }
+        let (unreadable_logs, duration) = if let ReadOutage::LongInLogAtStart(count) = outage {
+            (count, LONG_OUTAGE)
+        } else {
+            (if outage == ReadOutage::InLogAtStart { 3 } else { 0 }, OUTAGE)
+        };
+        (0..unreadable_logs).for_each(|position| self.write_after_checkpoint(position));
         // A restart empties the caches.
         self.kill(0..3);
-        if outage == ReadOutage::InLogAtStart {
-            (0..3).for_each(|position| self.fail_replay(position));
-        }
+        let passes_after = (unreadable_logs > 1).then_some(duration);
+        (0..unreadable_logs).for_each(|position| self.fail_replay(position, passes_after));
         if let ReadOutage::StoredMarks(count) = outage {
             (0..count).for_each(|position| self.store_mark(position));
         }
         let running = if outage == ReadOutage::BesideDeadNode { 2 } else { 3 };
         (0..running).for_each(|position| self.cluster.boot(position));
-        self.settle(Duration::from_secs(6), None);
-        if !matches!(outage, ReadOutage::StoredMarks(_) | ReadOutage::InLogAtStart) {
+        self.settle(duration, None);
+        if unreadable_logs == 0 && !matches!(outage, ReadOutage::StoredMarks(_)) {
             let spared = self.leader_of_target().filter(|_| outage == ReadOutage::OnFollowers);
             self.fail_reads(outage, (0..running).filter(|position| Some(*position) != spared).collect());
         }
         self.everything_serves(0);
         (running..3).for_each(|position| self.cluster.boot(position));
         assert_eq!(self.wait_for_outcome(0), Outcome::Heals { restarts: 0 }, "{outage:?}");
+        if unreadable_logs == 1 {
+            // The bad sector may delay the next start too.
+            return;
+        }
         // Alone, a node cannot be healed, so it shows the marks that it has stored.
         self.kill(0..3);
         for position in 0..3 {
@@ -97,13 +108,15 @@ impl World {
         }
     }
 
-    fn fail_replay(&self, position: usize) {
+    fn fail_replay(&self, position: usize, passes_after: Option<Duration>) {
         let disk = self.simulation.disk(self.cluster.nodes[position].host);
         let spot =
             spot::find(&disk, Location::ReplayBatch, &self.target()).expect("a batch awaits its replay");
-        disk.fail_reads_of(&spot.path, spot.offset..spot.offset + 1, ReadFault::Permanent);
+        let fault = if passes_after.is_some() { ReadFault::Permanent } else { ReadFault::UntilWritten };
+        disk.fail_reads_of(&spot.path, spot.offset..spot.offset + 1, fault);
+        let Some(duration) = passes_after else { return };
         self.simulation.spawn_on(self.client, move |runtime| async move {
-            runtime.sleep(OUTAGE).await;
+            runtime.sleep(duration).await;
             disk.clear_read_faults(&spot.path);
         });
     }

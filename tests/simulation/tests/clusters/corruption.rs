@@ -75,6 +75,14 @@ fn log_that_is_briefly_unreadable_at_every_start_loses_nothing() {
 }
 
 #[test]
+fn log_that_is_unreadable_for_long_is_discarded_only_on_a_minority() {
+    for nodes in [1, 2] {
+        let outage = ReadOutage::LongInLogAtStart(nodes);
+        corruption::survive_read_outage(outage, SEED, environment("KRITA_SHOW").is_some());
+    }
+}
+
+#[test]
 fn only_replica_keeps_an_unreadable_log() {
     lost_run::keeps_an_unreadable_log();
 }
