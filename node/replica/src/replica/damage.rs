@@ -16,6 +16,7 @@ use krita_raft::{Index, ReplicaId};
 use krita_runtime::Instant;
 
 use crate::replica::Replica;
+use crate::replica::unapplied::Unapplied;
 
 /// A repair or a skip ends a stall sooner than this.
 const LONG_STALL: Duration = Duration::from_secs(3);
@@ -54,6 +55,8 @@ pub(crate) struct Damage {
     pub(crate) is_dropping: bool,
     /// The operator has chosen this replica at this index, which overrides earlier choices.
     pub(crate) adopted_at: Index,
+    /// What the rest of the log may write, while this replica leads and is stalled by a lost block.
+    pub(crate) unapplied: Option<Box<Unapplied>>,
     /// When other members last reported that they are damaged.
     reports: BTreeMap<ReplicaId, Instant>,
 }
@@ -123,7 +126,7 @@ impl Replica {
         self.damage.record_stall(self.applied().next(), stall, now);
     }
 
-    /// The error for every request, if they would all wait behind an entry that needs a lost block.
+    /// The error for a request that would wait behind an entry that needs a lost block.
     #[inline]
     pub(crate) fn stall_failure(&self) -> Option<Failure> {
         matches!(self.long_stall()?, Stall::Unreadable | Stall::Corrupt).then(|| {
@@ -161,7 +164,7 @@ impl Replica {
             ));
         };
         let effect = match self.long_stall() {
-            Some(_) => "its log needs them, so it serves no requests",
+            Some(_) => "its log needs them, so it accepts no writes, and serves only some reads",
             None => "its other keys are served",
         };
         Some(format!(

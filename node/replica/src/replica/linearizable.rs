@@ -3,15 +3,17 @@
 //! A read is *confirmed* by the leader's lease or by a round of heartbeats (ReadIndex). It then waits until the commit
 //! index of that time is applied, and `replier` serves it.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use futures_channel::oneshot;
+use krita_node_api::request::Write;
 use krita_node_base::failure::Failure;
 use krita_raft::{Index, ReadError, ReadOutcome, ReadToken};
 use krita_runtime::Instant;
 
 use crate::replica::group::Group;
 use crate::replica::reads::{AsOf, PendingRead, Read};
+use crate::replica::unapplied::Unapplied;
 use crate::replica::{Replica, raft_time};
 
 /// The most confirmed reads that may wait for entries to be applied. Raft limits those that wait for confirmation.
@@ -24,6 +26,8 @@ pub(super) struct PendingReads {
     unconfirmed: BTreeMap<u64, PendingRead>,
     /// The confirmed reads, each with the index that must be applied first.
     confirmed: VecDeque<(Index, PendingRead)>,
+    /// The tokens of the unconfirmed reads that depend on no unapplied entry.
+    independent: BTreeSet<u64>,
     last_token: u64,
     /// Reads also wait until this index is applied, even if it is not committed yet. It is the last entry before a
     /// cut's marker: a later read must not miss a write that the snapshot has.
@@ -45,6 +49,9 @@ impl PendingReads {
         match outcome {
             ReadOutcome::Done { token, index } => {
                 let read = self.unconfirmed.remove(&token.0)?;
+                if self.independent.remove(&token.0) {
+                    return Some(read);
+                }
                 self.wait_for(index.max(self.floor), applied, read)
             }
             ReadOutcome::Failed { token } => {
@@ -75,6 +82,7 @@ impl PendingReads {
                 read.fail(Failure::unavailable("no quorum confirmed the read within its deadline"));
             }
         }
+        self.independent.retain(|token| self.unconfirmed.contains_key(token));
         if self.confirmed.iter().any(|(_, read)| read.deadline <= now) {
             for (index, read) in std::mem::take(&mut self.confirmed) {
                 if read.deadline <= now {
@@ -95,22 +103,24 @@ impl PendingReads {
         self.fail_confirmed(failure);
     }
 
-    /// Starts Raft's ReadIndex protocol for a read.
-    fn confirm(&mut self, group: &mut Group, now: Instant, read: PendingRead) {
+    /// Starts Raft's ReadIndex protocol for a read. Returns its token, unless it has failed.
+    fn confirm(&mut self, group: &mut Group, now: Instant, read: PendingRead) -> Option<u64> {
         if self.confirmed.len() >= CONFIRMED_MAX {
-            return read
-                .fail(Failure::overloaded("too many reads are waiting for this shard to apply its log"));
+            read.fail(Failure::overloaded("too many reads are waiting for this shard to apply its log"));
+            return None;
         }
         self.last_token += 1;
         match group.raft_mut().read(raft_time(now), ReadToken(self.last_token)) {
             Ok(()) => {
                 self.unconfirmed.insert(self.last_token, read);
+                return Some(self.last_token);
             }
             Err(ReadError::NotLeader { .. }) => read.fail(group.not_leader()),
             Err(ReadError::TooMuchPending) => {
                 read.fail(Failure::overloaded("too many reads are waiting for this shard"));
             }
         }
+        None
     }
 
     /// Queues a read until `index` is applied. Returns the read if `index` is already applied.
@@ -141,10 +151,60 @@ impl Replica {
 
     /// Asks Raft to confirm a read, and serves the read once its index is applied.
     pub fn read(&mut self, now: Instant, read: PendingRead) {
-        match self.lifecycle.stopped_failure().or_else(|| self.stall_failure()) {
-            Some(failure) => read.fail(failure),
-            None => self.reads.confirm(&mut self.group, now, read),
+        self.read_unless(now, read, |unapplied, read| match read {
+            Read::Get { key, .. } => unapplied.may_write(key),
+            // A view that stays pinned may be read for other ranges.
+            Read::Scan { scan, .. } => {
+                scan.of_moment || scan.keep || unapplied.may_write_within(&scan.start, &scan.end)
+            }
+            Read::Range(_) | Read::Barrier(_) => true,
+        });
+    }
+
+    /// Like [`Self::confirm_leadership`], but only for the keys of these gets, so it can succeed during a stall.
+    pub fn confirm_gets(
+        &mut self,
+        now: Instant,
+        deadline: Instant,
+        gets: &Write,
+    ) -> oneshot::Receiver<Result<AsOf, Failure>> {
+        let (sender, confirmed) = oneshot::channel();
+        self.read_unless(now, PendingRead { read: Read::Barrier(sender), deadline }, |unapplied, _| {
+            gets.transaction != 0 || gets.operations.iter().any(|get| unapplied.may_write(&get.key))
+        });
+        confirmed
+    }
+
+    /// Confirms a read, unless the log is stalled and the read depends on it; see [`super::unapplied`].
+    fn read_unless(
+        &mut self,
+        now: Instant,
+        read: PendingRead,
+        depends: impl FnOnce(&Unapplied, &Read) -> bool,
+    ) {
+        if let Some(failure) = self.lifecycle.stopped_failure() {
+            return read.fail(failure);
         }
+        let Some(failure) = self.stall_failure() else {
+            self.reads.confirm(&mut self.group, now, read);
+            return;
+        };
+        let origin = (self.raft().term(), self.state.applied);
+        let unapplied = self.damage.unapplied.as_deref().filter(|it| it.origin == origin);
+        if unapplied.is_some_and(|it| depends(it, &read.read)) {
+            return read.fail(failure);
+        }
+        // With an earlier log time, a key that has expired could reappear.
+        let is_complete = unapplied.is_some_and(|it| {
+            it.through == self.raft().last_index()
+                && (!self.state.machine.has_deadlines() || it.log_time_ms <= self.state.log_time_now(now))
+        });
+        if !is_complete {
+            return read
+                .fail(Failure::unavailable("the shard is checking which keys it can still read: retry"));
+        }
+        let token = self.reads.confirm(&mut self.group, now, read);
+        self.reads.independent.extend(token);
     }
 
     /// Serves a read once every entry that is in the log now has been applied. This does not confirm leadership.

@@ -84,6 +84,7 @@ pub mod subscriptions;
 pub mod suspect;
 pub mod tags;
 pub mod transfer;
+pub(crate) mod unapplied;
 pub mod unconfirmed;
 pub mod usage;
 pub mod view_keys;

@@ -23,6 +23,7 @@ use krita_node_replica::context::{Handles, LeaderHandle, ReplicaSet};
 use krita_node_replica::replica::Replica;
 use krita_node_replica::replica::proposer::KeyClaim;
 use krita_proto::batch::Size;
+use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
 use krita_proto::sharding::ShardNumber;
 use krita_runtime::{Instant, Runtime, TaskClass};
@@ -120,7 +121,15 @@ impl<H: Host> PartExecutor<H> {
         deadline: Instant,
         responder: Responder,
     ) {
-        let confirmed = self.replicas.barrier(shard, self.runtime.now(), deadline).await;
+        let mut confirmed = self.replicas.barrier(shard, self.runtime.now(), deadline).await;
+        // A lost block has stalled the log, but these keys may not depend on it.
+        if confirmed.as_ref().is_err_and(|failure| failure.code == ErrorCode::Corruption)
+            && let Some(pending) =
+                self.replicas.with_replica(shard, |it| it.confirm_gets(self.runtime.now(), deadline, &gets))
+            && let Ok(outcome) = pending.await
+        {
+            confirmed = outcome;
+        }
         self.replicas.with_replica(shard, |replica| {
             if let Err(failure) = confirmed.and_then(|as_of| as_of.check(replica.source())) {
                 return responder.fail(&failure);

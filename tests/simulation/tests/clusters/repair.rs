@@ -30,3 +30,8 @@ fn only_keys_without_a_readable_copy_are_lost() {
 fn drop_keeps_the_keys_that_only_followers_can_read() {
     repair::salvage(0, seeds::one().is_some()).unwrap_or_else(|error| panic!("{error}"));
 }
+
+#[test]
+fn other_keys_stay_readable_while_replay_needs_a_lost_block() {
+    repair::stalled_replay(seeds::one().is_some()).unwrap_or_else(|error| panic!("{error}"));
+}

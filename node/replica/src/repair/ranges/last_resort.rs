@@ -15,7 +15,7 @@
 //! replica whose block has become readable again in between.
 //!
 //! Any other entry that needs a lost block stalls the shard until the keys are dropped. After a restart, for example,
-//! the entry may have been acknowledged.
+//! the entry may have been acknowledged. The leader still serves the reads that [`Unapplied`] allows.
 //!
 //! # Dropping keys
 //!
@@ -49,6 +49,7 @@ use super::{APPLY_TIMEOUT, Members, POLL_INTERVAL, RangeRepairer, Target, failed
 use crate::context::leader_handle::deposed;
 use crate::replica::Replica;
 use crate::replica::damage::{Stall, range_to_wire};
+use crate::replica::unapplied::Unapplied;
 
 /// The most bytes of the log that are read at a time.
 const READ_BYTES_MAX: usize = 1 << 20;
@@ -98,6 +99,33 @@ impl Target {
                 if replica.damage.skipped.take().is_some() {
                     replica.raft_mut().log_truncated_before(skipped.next());
                 }
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Extends a stalled leader's [`Unapplied`] to the end of its log, and frees that of any other replica.
+    pub(super) async fn list_unapplied(&self) -> Result<(), Failure> {
+        let origin = self.inspect(|it| {
+            let is_stalled = matches!(it.stall(), Some(Stall::Corrupt | Stall::Unreadable));
+            (is_stalled && it.is_leader()).then(|| (it.raft().term(), it.applied()))
+        })?;
+        if self.inspect(|it| it.damage.unapplied.as_ref().map(|it| it.origin))? != origin {
+            self.change(|it| it.damage.unapplied = origin.map(Unapplied::new).map(Box::new))?;
+        }
+        let through = self.inspect(|it| it.raft().durable_through())?;
+        while let Some(last) = self.inspect(|it| it.damage.unapplied.as_ref().map(|it| it.through))?
+            && last < through
+        {
+            let records = self.read_log(last.next(), through).await?;
+            let last = Index(records.last().ok_or_else(unusable)?.index.0);
+            self.change(|replica| {
+                let Some(unapplied) = &mut replica.damage.unapplied else { return };
+                for record in records.iter().filter(|it| kind_of(it.kind.into()) == Some(EntryKind::Command))
+                {
+                    unapplied.add(command_of(record));
+                }
+                unapplied.through = last;
             })?;
         }
         Ok(())

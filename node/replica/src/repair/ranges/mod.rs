@@ -202,6 +202,8 @@ impl Target {
                 // No round runs while a snapshot is installed, but the report of the damage must not expire.
                 drop(self.probe().await);
             }
+            // After an error, the log is not read again until the next round.
+            let mut is_listing = self.list_unapplied().await.is_ok();
             let has_work = |it: &Replica| {
                 it.id() == self.id
                     && (it.stall() == Some(Stall::Superseded)
@@ -218,6 +220,7 @@ impl Target {
             let damaged = self.damaged();
             while runtime.now() < until && rounds > 0 {
                 runtime.sleep(POLL_INTERVAL).await;
+                is_listing = is_listing && self.list_unapplied().await.is_ok();
                 if situation() != before || self.damaged() != damaged {
                     rounds = 0;
                 }

@@ -225,6 +225,22 @@ impl Client {
         );
     }
 
+    /// Requires a get of a key of shard 1 to fail, once its leader serves other keys.
+    pub(super) async fn expect_unreadable(&mut self, key: Bytes) {
+        let get = Request::Get(v1::Get { key, ..Default::default() });
+        let outcome = self.lane.run(CallKind::Read, 1, get).await;
+        assert!(matches!(outcome, Err(Error::Failed(_))), "the key's state is unknown: {outcome:?}");
+    }
+
+    /// Deletes keys of shard 1 with one entry.
+    pub(super) async fn delete(&mut self, keys: &[Bytes]) {
+        let delete =
+            |key: &Bytes| Operation::Delete(v1::OperationDelete { key: key.clone(), condition: None });
+        let batch = v1::Batch { shard: 1, operations: wrap(keys.iter().map(delete)), ..Default::default() };
+        self.call(WRITE, 1, Request::Batch(batch)).await;
+        self.documents.retain(|key, _| !keys.contains(key));
+    }
+
     /// Requires these keys to work again after a drop. Each is now absent, or else `read` requires its newest value.
     pub(super) async fn take_back(&mut self, keys: Vec<Bytes>) {
         for key in keys {

@@ -57,6 +57,15 @@ pub fn salvage(round: u64, shown: bool) -> Result<(), String> {
     run_script(round * ROUND as u64 + offset, shown, Trial::play_salvage)
 }
 
+/// All replicas must replay an acknowledged write that needs a lost block. The keys that it does not write must stay
+/// readable, and no older value of the others may show through.
+///
+/// # Errors
+/// As for [`run`].
+pub fn stalled_replay(shown: bool) -> Result<(), String> {
+    run_script(Circumstance::KeyLostEverywhere as u64, shown, Trial::play_stalled_replay)
+}
+
 fn run_script<T>(seed: u64, shown: bool, script: fn(&mut Trial) -> T) -> Result<T, String> {
     let event_log = EventLog::default();
     trace::listen(&event_log, shown, || {
@@ -188,6 +197,40 @@ impl Trial {
             scrub(client).await;
             drop_lost(client).await;
             client.keys.retain(|key| !excused.contains(key));
+            client.take_back(excused).await;
+            client.read().await;
+        });
+        self.check_replicas();
+    }
+
+    fn play_stalled_replay(&mut self) {
+        self.prepare();
+        self.deadline = self.run.simulation.now() + HEALS_WITHIN;
+        self.serve(&self.nodes());
+        let written = self.step("delete two keys after a checkpoint", async |client| {
+            client.write_run(0.0).await;
+            let mut keys = client.keys_in(1);
+            keys.retain(|key| client.documents.contains_key(key));
+            let written = [keys[keys.len() * 3 / 4].clone(), keys[0].clone()];
+            client.delete(&written).await;
+            written
+        });
+        self.stop(&self.nodes());
+        for node in self.nodes() {
+            let newest = self.find_places(node).into_iter().find(|place| place.keys.contains(&written[0]));
+            self.inject(node, newest.expect("every key is in a run"));
+        }
+        self.boot(&self.nodes());
+        let mut excused = self.client.as_ref().expect("no step is running").keys_in(1);
+        excused.retain(|key| written.contains(key) || self.placed.iter().any(|(_, place)| place.covers(key)));
+        self.step("read during the stall, and drop the lost keys", async move |client| {
+            client.keys.retain(|key| !excused.contains(key));
+            assert!(!client.keys_in(1).is_empty(), "one block covers all keys of the shard");
+            client.read().await;
+            for key in written {
+                client.expect_unreadable(key).await;
+            }
+            drop_lost(client).await;
             client.take_back(excused).await;
             client.read().await;
         });
