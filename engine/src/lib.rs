@@ -145,6 +145,7 @@ pub use error::{
 };
 pub use fair_share::LARGE_ENTRY_BYTES;
 pub use free_space::{bytes_for_new_logs, reserve_bytes_for};
+pub use manifest::BALLAST;
 pub use manual::DiskUsage;
 pub use mark::LogMark;
 pub use pinned::{PinnedView, RetainedMemory};

@@ -43,8 +43,8 @@ pub(crate) const FRAME_MAGIC: u32 = u32::from_le_bytes(*b"KMAN");
 pub(crate) const FLAG_FULL_STATE: u32 = 1;
 /// The minimum length of a manifest file.
 const FILE_BYTES_MIN: usize = 256 << 10;
-/// A file of zeros that becomes the next manifest file; see [`Manifest::reserve_next_file`].
-const BALLAST: &str = "ballast";
+/// A file of zeros that becomes the next manifest file, even if the disk is full by then.
+pub const BALLAST: &str = "ballast";
 /// A smaller disk reserve cannot spare that file, because merges need the space.
 pub(crate) const BALLAST_RESERVE_BYTES_MIN: u64 = 4 * FILE_BYTES_MIN as u64;
 /// How many times to retry an operation that lacks a file descriptor, and the delay between attempts.

@@ -14,6 +14,8 @@
 //! A `Runtime` value is a cheap handle that belongs to one core. Only what crosses the mesh is `Send`; futures are
 //! `!Send` and run where they were spawned.
 //!
+//! [`encryption`] wraps either backend to encrypt its files.
+//!
 //! The crate also has the pure helpers that the layers above share: [`RateLimiter`], [`Backoff`], [`ByteReader`] and
 //! [`TaskFailures`].
 
@@ -21,6 +23,7 @@ mod backoff;
 mod buffer;
 mod byte_reader;
 mod classes;
+pub mod encryption;
 mod io_backend;
 mod names;
 mod rate_limit;

@@ -8,7 +8,7 @@ use crate::common::*;
 use bytes::Bytes;
 use krita_engine::{
     CheckpointMeta, CorruptionReport, EntryRecord, HardState, Index, OpenError, ReadError, RecoveredShard,
-    ReplicaId, ShardId, Store, Term, open,
+    ReplicaId, ShardId, Store, Term,
 };
 use krita_runtime::sim::{CorruptionKind, InjectedCorruption, Random};
 
@@ -237,9 +237,7 @@ fn corrupt_world(seed: u64) -> (World, Random, Vec<Model>, Vec<InjectedCorruptio
 /// Starts recovery and cuts the power at a random time, up to three times.
 fn interrupt_recovery(world: &World, random: &Random) {
     for _ in 0..random.between(1, 3) {
-        world.simulation.spawn_on(world.host, |runtime| async move {
-            drop(open(runtime, options()).await);
-        });
+        world.spawn_open();
         world.simulation.run_for(Duration::from_micros(random.below(12_000)));
         world.simulation.crash(world.host);
     }
@@ -256,7 +254,7 @@ struct Counts {
 #[test]
 fn random_corruption_does_not_affect_intact_data() {
     let mut counts = Counts::default();
-    for_seeds("damage", 40, |seed| {
+    for_seeds_with_encryption("damage", 40, |seed| {
         let (world, _, models, faults) = corrupt_world(seed);
         let manifest_hit = faults.iter().any(|fault| fault.path.to_string_lossy().contains("manifest-"));
         let opened = world.try_open();
@@ -305,7 +303,7 @@ fn random_corruption_does_not_affect_intact_data() {
 
 #[test]
 fn crash_during_recovery_does_not_change_its_outcome() {
-    for_seeds("damage", 20, |seed| {
+    for_seeds_with_encryption("damage", 20, |seed| {
         let seed = seed + 1_000;
         let (world, _, _, faults) = corrupt_world(seed);
         let straight = world.try_open().map(|(_, shards)| outcome(&shards));
@@ -324,7 +322,7 @@ fn crash_during_recovery_does_not_change_its_outcome() {
 fn online_repairs_survive_a_restart() {
     let kinds = [CorruptionKind::FlippedBit, CorruptionKind::ZeroedBlock, CorruptionKind::MisplacedBlock];
     let (mut states, mut intact) = (0, 0);
-    for_seeds("damage", 30, |seed| {
+    for_seeds_with_encryption("damage", 30, |seed| {
         let (world, random) = (World::new(seed), Random::new(seed));
         let models = build(&world, &random);
         let (store, shards) = world.open();

@@ -612,7 +612,12 @@ fn run_seed(seed: u64, counts: &Rc<RefCell<Counts>>) {
         .map(|id| ShardModel { id: ShardId(id), known: None, in_flight: InFlight::Nothing })
         .map(|model| Rc::new(RefCell::new(model)))
         .collect();
+    let is_encrypted = world.data_key.get() > 0;
     for round in 0..6 {
+        if is_encrypted {
+            // Start with plaintext, turn encryption on, and rotate the key twice.
+            world.data_key.set([0, 1, 1, 2, 2, 3][round as usize]);
+        }
         let (store, found) = world.open();
         world.run(verify(store.clone(), found, models.clone(), counts.clone()));
         for model in &models {
@@ -646,9 +651,7 @@ fn run_seed(seed: u64, counts: &Rc<RefCell<Counts>>) {
         drop(store);
         // Sometimes crash while the log is being opened.
         if random.chance(0.3) {
-            world.simulation.spawn_on(world.host, |runtime| async move {
-                let _ = krita_engine::open(runtime, options()).await;
-            });
+            world.spawn_open();
             world.simulation.run_for(Duration::from_micros(random.between(100, 20_000)));
             world.simulation.crash(world.host);
         }
@@ -661,7 +664,7 @@ fn run_seed(seed: u64, counts: &Rc<RefCell<Counts>>) {
 #[test]
 fn store_recovers_all_acknowledged_writes_after_random_crashes() {
     let counts = Rc::new(RefCell::new(Counts::default()));
-    for_seeds("model", 80 / case_step(4) as u64, |seed| run_seed(seed, &counts));
+    for_seeds_with_encryption("model", 80 / case_step(4) as u64, |seed| run_seed(seed, &counts));
     println!("{:?}", counts.borrow());
     if std::env::var("KRITA_SEED").is_err() {
         let counts = counts.borrow();

@@ -5,6 +5,7 @@
 pub mod contents;
 pub mod node;
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::{Path, PathBuf};
@@ -15,6 +16,7 @@ use krita_engine::{
     Change, CheckpointMeta, Deadline, EntryRecord, HardState, Index, KeyRegion, LiveValueSearch, LogId,
     OpenError, Options, ReadError, RecoveredShard, ReplicaId, ShardId, Store, Term, open, value_checksum,
 };
+use krita_runtime::encryption::{Keyring, encrypted};
 use krita_runtime::sim::{HostId, Simulation, SimulationOptions};
 
 pub type Opened = Result<(Store, Vec<RecoveredShard>), OpenError>;
@@ -51,9 +53,14 @@ pub fn options() -> Options {
     }
 }
 
+/// Adding this to a seed gives a world with encrypted files.
+const ENCRYPTED: u64 = 1 << 32;
+
 pub struct World {
     pub simulation: Simulation,
     pub host: HostId,
+    /// The data key with which the log is opened next; 0 = none.
+    pub data_key: Cell<u32>,
     /// Even seeds walk the index, and odd seeds scan the segment.
     compaction_search: LiveValueSearch,
 }
@@ -64,12 +71,26 @@ impl World {
         let host = simulation.add_host("node1");
         let compaction_search =
             if seed.is_multiple_of(2) { LiveValueSearch::ByIndex } else { LiveValueSearch::BySegment };
-        Self { simulation, host, compaction_search }
+        Self { simulation, host, data_key: Cell::new(u32::from(seed / ENCRYPTED == 1)), compaction_search }
+    }
+
+    fn keyring(&self) -> Keyring {
+        let mut keyring = Keyring::default();
+        (1..=self.data_key.get()).for_each(|number| keyring.rotate(number, || number.into()));
+        keyring
+    }
+
+    /// Starts to open the log, for a test that interrupts that.
+    pub fn spawn_open(&self) {
+        let keyring = self.keyring();
+        self.simulation.spawn_on(self.host, |runtime| async move {
+            drop(open(encrypted(runtime, keyring, &[]), options()).await);
+        });
     }
 
     pub fn try_open(&self) -> Opened {
         let options = Options { compaction_search: self.compaction_search, ..options() };
-        self.simulation.block_on(self.host, |runtime| open(runtime, options))
+        open_with(self, options)
     }
 
     pub fn open(&self) -> (Store, Vec<RecoveredShard>) {
@@ -281,13 +302,24 @@ pub fn for_seeds(name: &str, count: u64, mut test: impl FnMut(u64)) {
     }
 }
 
+/// Like [`for_seeds`], and adds an encrypted world for every fifth seed.
+pub fn for_seeds_with_encryption(name: &str, count: u64, mut test: impl FnMut(u64)) {
+    for_seeds(name, count, |seed| {
+        test(seed);
+        if seed.is_multiple_of(5) {
+            test(seed + ENCRYPTED);
+        }
+    });
+}
+
 /// Options that disable automatic seals.
 pub fn unsealed() -> Options {
     Options { seal_after: Duration::from_secs(10_000), ..options() }
 }
 
 pub fn open_with(world: &World, options: Options) -> Opened {
-    world.simulation.block_on(world.host, |runtime| open(runtime, options))
+    let keyring = world.keyring();
+    world.simulation.block_on(world.host, |runtime| open(encrypted(runtime, keyring, &[]), options))
 }
 
 /// A store with one new shard, opened with these options.
