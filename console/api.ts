@@ -46,6 +46,7 @@ export interface MemberStatus {
   free_bytes: number | null;
   disk_full: boolean;
   certificate_expires_ms: number | null;
+  encryption: { data_key: number; plaintext_bytes: number; old_key_bytes: number } | null;
   config: { state: 'current' | 'restart_needed' | 'rejected'; restart_keys: string[]; error: string | null } | null;
 }
 

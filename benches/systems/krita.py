@@ -115,6 +115,8 @@ class Krita(Cluster):
     def _command(self, host: Host) -> list[object]:
         settings = {"node_id": host.name, "port": host.port, "data_directory": host.data, "cores": self.options.cores}
         settings.update(self.setup.settings)
+        if self.options.encrypt_at_rest:
+            settings["encryption_key_command"] = "echo " + "5a" * 32
         settings.update(option.partition("=")[::2] for option in self.options.set)
         flags = [f"--set={name}={value}" for name, value in settings.items() if value is not None]
         return [self.server, "--config=krita.yaml", *flags]

@@ -71,6 +71,7 @@ pub use krita_node_api::context::messages::CoreMessage;
 pub use krita_node_base as base;
 pub use krita_node_base::addresses::Addresses;
 pub use krita_node_base::descriptors::Descriptors;
+pub use krita_node_base::encryption::NodeEncryption;
 pub use krita_node_base::failure::NodeFailure;
 pub use krita_node_base::{audit, auth, spans};
 pub use krita_node_config as config;

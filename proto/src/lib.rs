@@ -13,6 +13,7 @@ pub mod batch;
 pub mod bundle;
 pub mod condition;
 pub mod counter;
+pub mod encryption_status;
 pub mod error;
 pub mod events;
 pub mod expiry;

@@ -9,6 +9,7 @@ pub mod certificates;
 pub mod chunks;
 #[cfg(feature = "documents")]
 pub mod documents;
+pub mod key_source;
 pub mod memory;
 pub mod pinning;
 pub mod save;

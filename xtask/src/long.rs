@@ -83,7 +83,7 @@ const TESTS: [(&str, &str, &str); 20] = [
     (
         "exhaustive",
         "All fixed seeds and cases of the simulations, the storage tests and the alert rules",
-        "binary(clusters) & test(/^(cluster|contention|failover|full_disks|money|moves|operators)::/) \
+        "binary(clusters) & test(/^(cluster|contention|encryption|failover|full_disks|money|moves|operators)::/) \
          | binary(storage) & test(/^(compaction|full|inspect|model)::/) | test(/^metrics::alert_rules/)",
     ),
     ("repair", "1,000 seeds with corruption on several replicas", "binary(clusters) & test(/^repair::/)"),

@@ -3,6 +3,7 @@
 use std::io::{self, Write};
 use std::time::Duration;
 
+use krita_proto::encryption_status::EncryptionStatus;
 use krita_proto::io_status::IoStatus;
 use kritaclient::{Added, Deadline, Deleted, Error, MemberHealth, Record, Written, v1};
 use serde_json::{Map, Value, json};
@@ -272,6 +273,11 @@ pub fn health_text(out: &mut dyn Write, member: &MemberHealth, style: Style) -> 
     }
 }
 
+/// A member's encryption at rest; `None` if it is off or unknown.
+pub(crate) fn encryption(member: &MemberHealth) -> Option<EncryptionStatus> {
+    EncryptionStatus::of(member.status.as_ref().ok()?.diagnostics.as_ref()?)
+}
+
 fn member_value(member: &MemberHealth) -> Value {
     let mut value = match &member.status {
         Ok(status) => json!({
@@ -293,6 +299,13 @@ fn member_value(member: &MemberHealth) -> Value {
     };
     if let Some(IoStatus { backend, reason }) = member.status.as_ref().ok().and_then(IoStatus::of) {
         value["io_backend"] = json!({ "name": backend, "reason": reason });
+    }
+    if let Some(EncryptionStatus { data_key, plaintext_bytes, old_key_bytes }) = encryption(member) {
+        value["encryption"] = json!({
+            "data_key": data_key,
+            "plaintext_bytes": plaintext_bytes,
+            "old_key_bytes": old_key_bytes,
+        });
     }
     value["node_id"] = member.node_id.clone().into();
     value["node_number"] = member.node_number.into();

@@ -69,7 +69,7 @@ fn order_of_erasing(name: &str) -> Option<u8> {
     match bare {
         "identity" => Some(0),
         "cluster" | "ownership" | "meta.created" | "founded-ms" | "members" | "promised-ms" | "removed"
-        | ADDRESS_FILE => Some(1),
+        | "keyring" | ADDRESS_FILE => Some(1),
         _ => (is_numbered("log-") || is_numbered("peer-logs-")).then_some(1),
     }
 }

@@ -11,13 +11,15 @@ use std::time::Duration;
 
 use krita_node::config::Config;
 use krita_node::{
-    Addresses, Build, CoreMessage, NodeInput, Reload, StopSignal, claim_directory, run_core, run_first_core,
+    Addresses, Build, CoreMessage, NodeEncryption, NodeInput, Reload, StopSignal, claim_directory, run_core,
+    run_first_core,
 };
 use krita_runtime::glommio::{
     NodeOptions, Preflight, Signal, Signals, exit_on_hung_core, preflight, set_address_file, signals, start,
     unpin_thread,
 };
 use krita_runtime::{CoreId, IoChoice, Mesh, Runtime, TaskClass};
+use krita_toolkit::key_source;
 use krita_toolkit::pinning::{Machine, NodeSettings};
 use kritaclient::Profile;
 
@@ -45,6 +47,10 @@ pub fn run(arguments: &NodeArguments, build: Build) -> Result<(), Failure> {
     let verified = VerifiedSet::load(&config, certificates::now())?;
     verified.iter().try_for_each(|set| set.check_start(&config))?;
     let certificates = verified.as_ref().map(VerifiedSet::files);
+    let master_keys =
+        key_source::read(config.encryption.key_file.as_deref(), config.encryption.key_command.as_deref())
+            .map_err(Failure::new)?;
+    let encryption = NodeEncryption::new(master_keys.as_deref()).map_err(Failure::new)?;
     erase::resume(&config.data_directory)?;
     // Check this before the log starts, because the log file may be in the data directory.
     let is_fresh = fs::read_dir(&config.data_directory).map_or(true, |mut found| found.next().is_none());
@@ -94,6 +100,7 @@ pub fn run(arguments: &NodeArguments, build: Build) -> Result<(), Failure> {
     let input = NodeInput {
         config,
         certificates,
+        encryption,
         boot_id,
         stop,
         recent_log: crate::recent_log::records(),

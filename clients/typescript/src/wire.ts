@@ -281,6 +281,11 @@ export interface components {
                     } | null;
                     cores: number;
                     disk_full: boolean;
+                    encryption: {
+                        data_key: number;
+                        old_key_bytes: number;
+                        plaintext_bytes: number;
+                    } | null;
                     free_bytes: number | null;
                     shards_led: number;
                     state: string;

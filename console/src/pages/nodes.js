@@ -106,6 +106,7 @@ function memberDetails(member, nowMs) {
         ['Leaders', leaders(member)],
         ['Replicas', h('a', { href: link('/shards', { node: member.node_number }) }, count(member.replicas))],
         ['Disk', disk(member)],
+        ['Encryption at rest', encryption(member)],
         ['Certificate', certificate(member, nowMs)],
         ['Configuration', configuration(member)],
       ]),
@@ -143,6 +144,14 @@ function disk({ status: report }) {
   if (free === null) return bytes(stored);
   const use = report.disk_full ? status('bad', 'Full') : progress(stored / (stored + free || 1), bytes(stored));
   return [use, detail(`${bytes(free)} free`)];
+}
+
+/** @param {Member} member */
+function encryption({ status: report }) {
+  if (!report?.encryption) return report ? muted('Off') : UNKNOWN;
+  const { data_key: dataKey, plaintext_bytes: plaintext, old_key_bytes: old } = report.encryption;
+  const state = plaintext > 0 ? status('warning', `${bytes(plaintext)} not encrypted yet`) : 'On';
+  return [state, detail(`data key ${dataKey}`), old > 0 && detail(`${bytes(old)} with older keys`)];
 }
 
 /** @param {Member} member @param {number} nowMs */

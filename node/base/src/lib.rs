@@ -7,6 +7,7 @@ pub mod budget;
 pub mod by_shard;
 pub mod clock;
 pub mod descriptors;
+pub mod encryption;
 pub mod events;
 pub mod failure;
 pub mod governor;

@@ -26,6 +26,11 @@ pub struct Twins<T> {
 }
 
 impl<T> Twins<T> {
+    /// The bytes from which the value was decoded.
+    pub fn content(&self) -> &[u8] {
+        &self.content
+    }
+
     /// Durably rewrites the file or its copy if they differ, and returns the value.
     ///
     /// # Errors

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use krita_node_base::addresses::Addresses;
 use krita_node_base::audit::AuditLog;
 use krita_node_base::descriptors::Descriptors;
+use krita_node_base::encryption::NodeEncryption;
 use krita_node_base::pulses::Pulses;
 use krita_node_base::rates::Rates;
 use krita_node_base::recent_log::RecentLog;
@@ -21,6 +22,8 @@ pub struct NodeInput {
     pub config: Config,
     /// The certificates, unless the node runs with `insecure`.
     pub certificates: Option<Certificates>,
+    /// The keys and the progress of encryption at rest.
+    pub encryption: NodeEncryption,
     /// A random id that differs for each start of the process.
     pub boot_id: u64,
     /// Requests a graceful shutdown.

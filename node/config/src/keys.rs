@@ -111,7 +111,7 @@ const fn integer(min: u64, max: u64, unit: &'static str) -> Kind {
 
 /// Every key, in the order of the documentation.
 #[rustfmt::skip]
-pub const KEYS: [Key; 56] = [
+pub const KEYS: [Key; 59] = [
     key("cluster_name", Kind::Name, None,
         "Name of the cluster. Nodes and clients that use a different name are rejected."),
     key("node_id", Kind::Name, None,
@@ -124,6 +124,14 @@ pub const KEYS: [Key; 56] = [
          has joined."),
     key("data_directory", Kind::Path, None,
         "Directory for all persistent data. Each node needs its own."),
+    optional(key("encryption_key_file", Kind::Path, None,
+        "File with the master key for encryption at rest: 32 bytes in hexadecimal or base64. Further lines hold \
+         earlier keys, during a rotation. Once a node has started with a key, it cannot start without one.")),
+    optional(key("encryption_key_command", Kind::Secret, None,
+        "Shell command that prints the master key at each start, in place of encryption_key_file.")),
+    key("encryption_data_key", integer(1, 999_999_999, "key number"), Some("1"),
+        "Number of the data key that encrypts new files. Raise it to make the node generate a new data key. Lowering \
+         it has no effect."),
     key("port", integer(1, 65_535, "port"), Some("8080"),
         "Port for both client and node-to-node traffic."),
     key("bind_address", Kind::IpOrAuto, Some("auto"),

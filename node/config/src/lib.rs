@@ -5,6 +5,7 @@
 //! configuration is accepted or rejected as a whole, and a rejection lists every error with its remedy.
 
 mod document;
+mod encryption;
 pub mod input;
 mod keys;
 mod log_level;
@@ -27,6 +28,7 @@ use krita_proto::settings::parse_bytes;
 use krita_runtime::IoBackend;
 
 pub use document::text_of;
+pub use encryption::Encryption;
 pub use keys::{KEYS, Key, Kind};
 pub use log_level::filter as log_filter;
 pub use memory::CoreMemory;
@@ -85,6 +87,8 @@ pub struct Config {
     pub pin_cpus: Pinning,
     /// The required I/O backend; `None` = the best available.
     pub io_backend: Option<IoBackend>,
+    /// Encryption at rest.
+    pub encryption: Encryption,
     /// The number of data shards of a new cluster; `None` = the cluster shards automatically.
     pub shards: Option<u32>,
     /// The replication factor of a new cluster.
@@ -413,6 +417,7 @@ fn assemble(values: &Values<'_>, errors: &mut Errors<'_>, warnings: &mut Vec<Str
         cores: values.configured_cores(),
         pin_cpus: values.pinning(),
         io_backend: IoBackend::from_name(values.text("io_backend")),
+        encryption: encryption::encryption(values, errors),
         shards: values.optional("shards").map(|_| values.number_u32("shards")),
         replication_factor: values.number_u32("replication_factor"),
         election_timeout: values.milliseconds("election_timeout_ms"),

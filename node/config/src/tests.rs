@@ -332,6 +332,14 @@ fn cors_origins_are_validated() {
 }
 
 #[test]
+fn encryption_key_has_one_source() {
+    let config = accepted("encryption_key_command: echo hunter2");
+    assert_eq!(config.encryption.key_command.as_deref(), Some("echo hunter2"));
+    assert!(!format!("{config:?}").contains("hunter2"));
+    refused("encryption_key_file: a\nencryption_key_command: b", &["only one of encryption_key_file"]);
+}
+
+#[test]
 fn defaults_are_valid() {
     for key in &KEYS {
         if let Some(default) = key.default {

@@ -11,7 +11,7 @@ use krita_node_meta::{META_BYTES_MAX, MetaState};
 use krita_runtime::Runtime;
 
 /// The name of the file in the data directory. It holds a CRC-32, then the encoded state.
-const FILE: &str = "members";
+pub(crate) const FILE: &str = "members";
 const CHECKSUM_BYTES: usize = 4;
 
 /// The numbers and addresses of the other members.

@@ -41,7 +41,7 @@ pub(crate) mod host;
 mod joining;
 mod leader_transfers;
 mod links;
-mod member_cache;
+pub(crate) mod member_cache;
 pub(crate) mod meta_leader;
 pub(crate) mod meta_service;
 pub(crate) mod metrics_copies;

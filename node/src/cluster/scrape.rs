@@ -308,6 +308,10 @@ impl Scraper {
         sample.add(Id::Cores, &[], u64::from(self.cores));
         sample.add_fraction(Id::Uptime, &[], uptime.as_secs_f64());
         sample.add(Id::BuildInfo, &[self.node.input().build.version], 1);
+        let encryption = self.node.input().encryption.status().unwrap_or_default();
+        sample.add(Id::EncryptionDataKey, &[], encryption.data_key);
+        sample.add(Id::EncryptionRemaining, &["plaintext"], encryption.plaintext_bytes);
+        sample.add(Id::EncryptionRemaining, &["old_key"], encryption.old_key_bytes);
         if let Some(io) = self.runtime.io_choice() {
             sample.add(Id::IoBackendInfo, &[io.backend.name(), io.reason.name()], 1);
         }

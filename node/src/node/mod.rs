@@ -18,8 +18,10 @@ use krita_runtime::{CoreId, Mesh, OwnedFuture, Runtime, TaskClass, is_flush_unsu
 use crate::cluster::rejoin::Rejoiner;
 use crate::cluster::status_log::StatusLogger;
 use crate::core::Core;
+use crate::node::encryption::KeyManager;
 
 mod dispatch;
+mod encryption;
 mod front_ends;
 mod peer_frames;
 mod reload;
@@ -99,7 +101,13 @@ async fn start_and_run_first_core(
             return Err(NodeFailure(format!("cannot start {core}")));
         }
     }
-    let core = Core::new(runtime, mesh, input, identity)?;
+    if input.encryption.master_keys().is_some() {
+        let (plain, input) = (runtime.clone(), input.clone());
+        runtime.spawn(TaskClass::Background, "data-keys", async move {
+            KeyManager::new(&plain, &input.config.data_directory, &input.encryption).retire_old_keys().await;
+        });
+    }
+    let core = Core::new(encryption::wrap(runtime, &input.encryption), mesh, input, identity)?;
     core.start().await?;
     let follow = core.clone();
     core.runtime.spawn(TaskClass::Background, "reload", follow.follow_reloads(reloads));
@@ -124,7 +132,7 @@ async fn run_other_core(
     input: Arc<NodeInput>,
     identity: Identity,
 ) -> Result<(), NodeFailure> {
-    let core = Core::new(runtime, mesh, input, identity)?;
+    let core = Core::new(encryption::wrap(runtime, &input.encryption), mesh, input, identity)?;
     core.start().await?;
     core.lifecycle.ended().await
 }
@@ -133,7 +141,7 @@ async fn run_other_core(
 /// anything that another process may be using.
 ///
 /// # Errors
-/// The directory belongs to another node or program, or cannot be used.
+/// The directory belongs to another node or program, needs another encryption key, or cannot be used.
 pub async fn claim_directory(runtime: &Runtime, input: &NodeInput) -> Result<Claimed, NodeFailure> {
     let directory = &input.config.data_directory;
     let bad = |what: String| NodeFailure(format!("data directory {}: {what}", directory.display()));
@@ -163,8 +171,8 @@ pub async fn claim_directory(runtime: &Runtime, input: &NodeInput) -> Result<Cla
         }
         _ => bad(format!("cannot lock it: {error}")),
     })?;
-    let identity = identity::load_or_create_identity(runtime, directory, &logs, node_id).await;
-    identity.map(Claimed).map_err(|error| NodeFailure(error.to_string()))
+    let manager = KeyManager::new(runtime, directory, &input.encryption);
+    manager.open(node_id, &logs, config.encryption.data_key).await.map(Claimed)
 }
 
 /// Locks the data directory. A killed process holds its lock until its pending disk I/O completes, so this waits for

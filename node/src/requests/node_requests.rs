@@ -103,6 +103,9 @@ fn serve(core: &Rc<Core>, request: NodeRequest, responder: Responder) {
                     IoStatus { backend: io.backend.name(), reason: &io.reason.to_string() }
                         .add_to(&mut status);
                 }
+                if let Some(encryption) = task.node.input().encryption.status() {
+                    encryption.add_to(status.diagnostics.get_or_insert_default());
+                }
                 if !sees_keys {
                     status
                         .events

@@ -2692,6 +2692,8 @@ pub struct NodeStatusReply {
     pub wait_starts: ::core::option::Option<WaitStarts>,
     /// Complete only if it was requested. Otherwise, with `shards`, it has just the entries `io_backend` and
     /// `io_backend_reason` of `config`. Nodes of earlier releases do not set it.
+    /// A node with encryption at rest always adds `encryption_data_key`, `encryption_plaintext_bytes` and
+    /// `encryption_old_key_bytes`.
     #[prost(message, optional, tag = "57")]
     pub diagnostics: ::core::option::Option<NodeDiagnostics>,
 }

@@ -25,6 +25,8 @@ pub(crate) struct Cluster {
     pub(crate) feature_version_max: Cell<Option<u32>>,
     /// Overrides the default disk reserve on nodes that start after it is set.
     pub(crate) disk_reserve_bytes: Cell<Option<u64>>,
+    /// Whether each start of a node rotates both encryption keys. The first node begins without encryption.
+    pub(crate) is_encrypted: Cell<bool>,
     random: Random,
 }
 
@@ -73,6 +75,7 @@ impl Cluster {
             snapshot_ttl: Cell::new(None),
             feature_version_max: Cell::new(None),
             disk_reserve_bytes: Cell::new(None),
+            is_encrypted: Cell::new(false),
             random: simulation.random(),
         }
     }
@@ -125,6 +128,13 @@ impl Cluster {
         config.disk_reserve_bytes = self.disk_reserve_bytes.get().unwrap_or(config.disk_reserve_bytes);
         config.snapshot_ttl = self.snapshot_ttl.get().unwrap_or(config.snapshot_ttl);
         config.feature_version_max = self.feature_version_max.get().unwrap_or(config.feature_version_max);
+        let keys = (position + self.nodes[position].boots.borrow().len()).saturating_sub(1);
+        if self.is_encrypted.get() && keys > 0 {
+            let master_keys: Vec<String> = (0..keys).rev().map(|number| format!("{number:064}")).collect();
+            config.encryption.key_command = Some(format!("echo {}", master_keys.join(" ")));
+            // A node on a bad disk restarts more often than a keyring has space for.
+            config.encryption.data_key = keys.min(16) as u32;
+        }
         if self.plan.has_uneven_timeouts {
             config.election_timeout = Duration::from_millis([2_400, 750, 300, 1_200, 600][position % 5]);
         }

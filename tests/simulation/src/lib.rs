@@ -203,6 +203,22 @@ pub fn run(seed: u64, shown: bool) -> Result<Report, String> {
     trace::listen(&event_log, shown, || Run::new(seed, event_log.clone(), Variant::Plain).finish())
 }
 
+/// Like [`run`], but shorter, and the restarts turn on encryption at rest and rotate its keys.
+///
+/// # Errors
+/// The violations, as text.
+pub fn run_with_encryption(seed: u64, shown: bool) -> Result<Report, String> {
+    let event_log = EventLog::default();
+    trace::listen(&event_log, shown, || {
+        let run = Run::new(seed, event_log.clone(), Variant::Short);
+        run.cluster.is_encrypted.set(true);
+        let disk = run.simulation.disk(run.cluster.nodes[1].host);
+        let report = run.finish()?;
+        let has_encrypted = disk.files().iter().any(|path| path.to_string_lossy().contains(".key"));
+        if has_encrypted { Ok(report) } else { Err("no file is encrypted".to_owned()) }
+    })
+}
+
 /// Like [`run`], with more nodes than a shard has replicas, and constant replica moves.
 ///
 /// # Errors

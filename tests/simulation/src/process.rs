@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use krita_node::audit::AuditLog;
 use krita_node::config::{Config, Sources, load};
-use krita_node::{Addresses, CoreMessage, NodeInput, StopSignal, run_core};
+use krita_node::{Addresses, CoreMessage, NodeEncryption, NodeInput, StopSignal, run_core};
 use krita_runtime::sim::{HostId, Simulation};
 use krita_runtime::{CoreId, Mesh, Runtime};
 
@@ -31,9 +31,13 @@ pub fn start(
     on_failure: impl Fn(CoreId, String) + 'static,
 ) -> StopSignal {
     let stop = StopSignal::default();
+    // A simulated host has no shell, so its only command is `echo`.
+    let master_keys = config.encryption.key_command.as_deref().map(|it| it.trim_start_matches("echo "));
+    let encryption = NodeEncryption::new(master_keys).expect("the keys are valid");
     let input = Arc::new(NodeInput {
         config,
         certificates: None,
+        encryption,
         boot_id,
         stop: stop.clone(),
         recent_log: Default::default(),

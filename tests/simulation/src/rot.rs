@@ -87,7 +87,7 @@ fn is_exempt(path: &Path) -> bool {
 fn lacks_second_copy(disk: &DiskControl) -> bool {
     let files = disk.files();
     let is_there = |name: &str| files.iter().any(|path| path == Path::new(name));
-    ["/data/identity", "/data/cluster"]
+    ["/data/identity", "/data/cluster", "/data/keyring"]
         .iter()
         .any(|name| is_there(name) && !is_there(&format!("{name}.copy")))
 }

@@ -19,6 +19,7 @@ use krita_engine::{
     Batch, Change, CheckpointMeta, Deadline, EntryRecord, HardState, Index, LogId, Options, ReplicaId,
     ShardId, Store, Term, open, value_checksum,
 };
+use krita_runtime::encryption::{Keyring, MasterKeys, stored_path};
 use krita_runtime::sim::{Simulation, SimulationOptions};
 use krita_tests::process::{Cluster, CommandResult, TestDirectory, command_path, run};
 
@@ -148,6 +149,45 @@ fn debug_output_matches_the_golden_files() {
         let answer = kritactl(path, &arguments).expect(0);
         assert_eq!(answer.stderr, "", "{arguments}");
         golden(name, &String::from_utf8(answer.stdout).unwrap());
+    }
+}
+
+#[test]
+fn encrypted_log_reads_the_same_with_its_key_and_is_not_corrupt_without_it() {
+    let directory = sample_log();
+    let path = directory.path();
+    let outputs = |flags: &str| {
+        let files = ["segment", "run", "manifest"].map(|kind| format!("{kind} {}", file(path, kind)));
+        let commands = files.into_iter().chain(["log . --records".to_owned()]);
+        commands.map(|it| kritactl(path, &format!("debug {it} {flags}")).expect(0).stdout).collect::<Vec<_>>()
+    };
+    let expected = outputs("");
+
+    let simulation = Simulation::new(1, SimulationOptions::default());
+    let runtime = simulation.runtime(simulation.add_host("node1"));
+    let mut keyring = Keyring::default();
+    keyring.rotate(1, || runtime.random_u64());
+    let master = "1".repeat(64);
+    fs::write(path.join("keyring.copy"), keyring.seal(&runtime, &MasterKeys::parse(&master).unwrap()))
+        .unwrap();
+    fs::write(path.join("right"), master).unwrap();
+    fs::write(path.join("wrong"), "2".repeat(64)).unwrap();
+    let files: Vec<PathBuf> =
+        fs::read_dir(path.join("log-000")).unwrap().map(|it| it.unwrap().path()).collect();
+    for plain in files {
+        let stored = stored_path(&plain, 1);
+        let mut bytes = fs::read(&plain).unwrap();
+        keyring.cipher(&stored.file_name().unwrap().to_string_lossy()).unwrap().encrypt(&mut bytes, 0);
+        fs::write(stored, bytes).unwrap();
+        fs::remove_file(plain).unwrap();
+    }
+
+    assert_eq!(outputs("--encryption-key-file right"), expected);
+    for (flags, reason) in
+        [("", "pass --encryption-key-file"), ("--encryption-key-file wrong", "wrong encryption key")]
+    {
+        let answer = kritactl(path, &format!("debug log . {flags}")).expect(1);
+        assert!(answer.stderr.contains(reason) && answer.stdout.is_empty(), "{}", answer.stderr);
     }
 }
 

@@ -16,7 +16,7 @@ const WIDTH_MAX: usize = 120;
 const TABLE_WIDTH_MAX: usize = 150;
 
 /// Files that may call `sleep`, each with its reason.
-const MAY_SLEEP: [(&str, &str); 25] = [
+const MAY_SLEEP: [(&str, &str); 26] = [
     ("bin/server/src/layout.rs", "it tries a busy port once more, because a killed node releases it late"),
     ("backup/src/archive/source.rs", "the archiver paces its reads and its retries"),
     ("backup/src/archive/prune.rs", "a command that waits for a running backup to end"),
@@ -47,6 +47,7 @@ const MAY_SLEEP: [(&str, &str); 25] = [
     ("tests/tests/processes/recovery.rs", "it slows a bounded poll that starts a process each time"),
     ("tests/tests/processes/recovery/shop.rs", "it paces a workload that must span real time"),
     ("toolkit/src/chunks.rs", "it waits for the delay that an overloaded node suggests"),
+    ("toolkit/src/key_source.rs", "it polls the command that prints a key, within a bound"),
     ("xtask/src/planted.rs", "it polls a test with a planted bug, which may hang, within a bound"),
 ];
 

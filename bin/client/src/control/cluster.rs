@@ -31,6 +31,7 @@ pub(super) fn status(target: &Target, print: &mut Printer<'_>) -> Result {
             members.iter().try_for_each(|member| print::health_text(out, member, style))?;
             members.iter().try_for_each(|member| storage(out, member))?;
             io_backends(out, &members)?;
+            encryption(out, &members)?;
             if let Some(has_tags) = has_tags {
                 writeln!(out, "hash tags: {}", if has_tags { "on" } else { "off" })?;
             }
@@ -66,6 +67,30 @@ fn io_backends(out: &mut dyn Write, members: &[MemberHealth]) -> io::Result<()> 
             if nodes.len() == members.len() { String::new() } else { format!(" on {}", nodes.join(", ")) };
         writeln!(out, "I/O backend{place}: {backend} ({reason})")
     })
+}
+
+/// Writes each node's encryption at rest, if any node has it.
+fn encryption(out: &mut dyn Write, members: &[MemberHealth]) -> io::Result<()> {
+    if members.iter().all(|member| print::encryption(member).is_none()) {
+        return Ok(());
+    }
+    for member in members.iter().filter(|member| member.status.is_ok()) {
+        write!(out, "{}  encryption at rest: ", member.node_id)?;
+        match print::encryption(member) {
+            None => writeln!(out, "off")?,
+            Some(status) if status.plaintext_bytes == 0 && status.old_key_bytes == 0 => {
+                writeln!(out, "data key {}, complete", status.data_key)?;
+            }
+            Some(status) => writeln!(
+                out,
+                "data key {}; {} MiB of plaintext and {} MiB with older keys remain: run `kritactl compact --erase`",
+                status.data_key,
+                status.plaintext_bytes.div_ceil(1 << 20),
+                status.old_key_bytes.div_ceil(1 << 20),
+            )?,
+        }
+    }
+    Ok(())
 }
 
 fn storage(out: &mut dyn Write, member: &MemberHealth) -> io::Result<()> {

@@ -7,9 +7,10 @@ use krita_engine::inspect::{
     BatchInfo, Directory, LogContext, RecordInfo, SegmentItem, inspect_checkpoint, inspect_log,
     inspect_manifest, inspect_run, inspect_segment,
 };
+use krita_runtime::encryption::parse_name;
 use serde_json::json;
 
-use crate::control::files::{Folder, OpenFile, logs, named};
+use crate::control::files::{Folder, logs, master_keys, named};
 use crate::control::{Debug, FileArguments, json, lock, text};
 use crate::failure::{Failure, Result};
 use crate::output::Printer;
@@ -113,10 +114,12 @@ impl Lister<'_, '_> {
 
 fn log(files: &FileArguments, records: bool, print: &mut Printer<'_>) -> Result<bool> {
     let mut damaged = false;
+    let master = master_keys(files)?;
     for path in logs(&files.path)? {
         let which = if records { Which::All } else { Which::None };
         let mut lister = Lister { print: &mut *print, which, listing: false, has_listed: false };
-        let report = inspect_log(&Folder(path.clone()), files.nonce, &mut |item| lister.show(item))?;
+        let folder = Folder::unlock(&path, master.as_ref())?;
+        let report = inspect_log(&folder, files.nonce, &mut |item| lister.show(item))?;
         if report.context.is_none() && !report.findings.has_corruption() {
             let what = format!(
                 "{}: no log found; specify a log directory such as log-000, or a data directory",
@@ -131,17 +134,17 @@ fn log(files: &FileArguments, records: bool, print: &mut Printer<'_>) -> Result<
     Ok(damaged)
 }
 
-/// Splits a path into its directory and file name.
-fn split_path(path: &Path) -> (Folder, String) {
+/// Returns the directory of the file to inspect, and the name that the file has there.
+fn locate(files: &FileArguments) -> Result<(Folder, String)> {
+    let path = &files.path;
     let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-    (Folder(parent.to_owned()), name)
+    Ok((Folder::unlock(parent, master_keys(files)?.as_ref())?, parse_name(&name).0.to_owned()))
 }
 
 /// Returns the log's identity, from the manifest in the same directory as the file. `--nonce` overrides the manifest's
 /// nonce.
-fn context(files: &FileArguments) -> Result<LogContext> {
-    let (folder, _) = split_path(&files.path);
+fn context(files: &FileArguments, folder: &Folder) -> Result<LogContext> {
     let mut identity = None;
     for name in folder.names()?.iter().filter(|name| name.starts_with("manifest-")) {
         let report = inspect_manifest(folder.open(name)?.as_ref(), name, &mut |_| Ok(()))?;
@@ -159,11 +162,11 @@ fn context(files: &FileArguments) -> Result<LogContext> {
 }
 
 fn segment(files: &FileArguments, which: Which, print: &mut Printer<'_>) -> Result<bool> {
-    let context = context(files)?;
-    let (_, name) = split_path(&files.path);
-    let file = OpenFile::open(&files.path)?;
+    let (folder, name) = locate(files)?;
+    let context = context(files, &folder)?;
+    let file = folder.open(&name)?;
     let mut lister = Lister { print: &mut *print, which, listing: false, has_listed: false };
-    let report = inspect_segment(&file, &name, context, &mut |item| lister.show(item))?;
+    let report = inspect_segment(file.as_ref(), &name, context, &mut |item| lister.show(item))?;
     if let (Which::One(sequence), false) = (which, lister.has_listed) {
         warn(&format!("{name} has no intact batch {sequence}; list its batches with --records"));
     }
@@ -178,10 +181,10 @@ fn segment(files: &FileArguments, which: Which, print: &mut Printer<'_>) -> Resu
 }
 
 fn run_file(files: &FileArguments, keys: bool, print: &mut Printer<'_>) -> Result<bool> {
-    let context = context(files)?;
-    let (_, name) = split_path(&files.path);
-    let file = OpenFile::open(&files.path)?;
-    let report = inspect_run(&file, &name, context, &mut |item| match keys {
+    let (folder, name) = locate(files)?;
+    let context = context(files, &folder)?;
+    let file = folder.open(&name)?;
+    let report = inspect_run(file.as_ref(), &name, context, &mut |item| match keys {
         false => Ok(()),
         true => print.item(|out| text::run_item(out, &item), || json::run_item(&item)),
     })?;
@@ -190,17 +193,17 @@ fn run_file(files: &FileArguments, keys: bool, print: &mut Printer<'_>) -> Resul
 }
 
 fn checkpoint(files: &FileArguments, print: &mut Printer<'_>) -> Result<bool> {
-    let context = context(files)?;
-    let (_, name) = split_path(&files.path);
-    let report = inspect_checkpoint(&OpenFile::open(&files.path)?, &name, context)?;
+    let (folder, name) = locate(files)?;
+    let context = context(files, &folder)?;
+    let report = inspect_checkpoint(folder.open(&name)?.as_ref(), &name, context)?;
     print.item(|out| text::checkpoint(out, &report), || json::verdict(json!(report), &report.findings))?;
     Ok(report.findings.has_corruption())
 }
 
 fn manifest(files: &FileArguments, frames: bool, print: &mut Printer<'_>) -> Result<bool> {
-    let (_, name) = split_path(&files.path);
-    let file = OpenFile::open(&files.path)?;
-    let report = inspect_manifest(&file, &name, &mut |frame| match frames {
+    let (folder, name) = locate(files)?;
+    let file = folder.open(&name)?;
+    let report = inspect_manifest(file.as_ref(), &name, &mut |frame| match frames {
         false => Ok(()),
         true => print.item(|out| text::frame(out, frame), || json!(frame)),
     })?;

@@ -516,6 +516,12 @@ pub struct FileArguments {
     /// Use this checksum seed (decimal or 0x...). Needed only if the manifest, which stores it, is lost.
     #[arg(long, value_parser = parse_nonce)]
     pub nonce: Option<u64>,
+    /// Read the master key of an encrypted data directory from this file.
+    #[arg(long, value_name = "FILE")]
+    pub encryption_key_file: Option<PathBuf>,
+    /// Run this shell command to get the master key of an encrypted data directory.
+    #[arg(long, value_name = "COMMAND", conflicts_with = "encryption_key_file")]
+    pub encryption_key_command: Option<String>,
     /// Inspect the files even if a node is using them. Concurrent writes may be reported as corruption.
     #[arg(long)]
     pub force: bool,

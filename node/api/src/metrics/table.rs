@@ -272,6 +272,10 @@ metrics! {
     Cores, Gauge, "krita_cores", [], "CPU cores used by this node.";
     Uptime, Gauge, "krita_uptime_seconds", [], "Time since this node started.";
     Serving, Gauge, "krita_node_serving", [], "1 once this node has formed or joined a cluster and opened its logs.";
+    EncryptionDataKey, Gauge, "krita_encryption_data_key", [],
+        "Number of the data key that encrypts new files, or 0 if encryption at rest is off.";
+    EncryptionRemaining, Gauge, "krita_encryption_remaining_bytes", ["state"],
+        "Size of the files without the current data key: `plaintext` or `old_key`. 0 if encryption at rest is off.";
     IoBackendInfo, Gauge, "krita_io_backend_info", ["backend", "reason"], "Always 1. The labels hold the node's I/O backend and why it was chosen.";
     BuildInfo, Gauge, "krita_build_info", ["version"], "Always 1. The label holds the node's release and commit.";
     NodeInfo, Gauge, "krita_node_info", ["cluster", "node"], "Always 1. The labels hold the cluster name and the node name.";

@@ -50,7 +50,7 @@ pub const MEMBERS_MAX: usize = 1024;
 const FORMAT_VERSION: u32 = 1;
 
 /// The newest format that this version reads.
-const FORMAT_MAX: u32 = FormatMark::HashTags as u32;
+const FORMAT_MAX: u32 = FormatMark::Encrypted as u32;
 
 /// A format version of these files that older releases refuse to open. Each variant names the feature whose data
 /// those releases could not read.
@@ -64,6 +64,8 @@ pub enum FormatMark {
     HashRanges = 4,
     /// Keys that are placed by their hash tags.
     HashTags = 5,
+    /// Encryption at rest. Only encrypted directories have this mark, so a later one must record that separately.
+    Encrypted = 6,
 }
 
 /// The first byte of the cluster file's body on a node that joined an existing cluster.
@@ -354,7 +356,16 @@ pub async fn check_directory(
     Ok(find_identity(runtime, directory, logs, node_id).await?.map(|found| found.value))
 }
 
-async fn find_identity(
+/// Whether the directory with this identity file cannot be opened without an encryption key.
+pub fn is_encrypted(found: &Twins<Identity>) -> bool {
+    found.content() == seal_as(FormatMark::Encrypted as u32, &IDENTITY_MAGIC, &encode_identity(&found.value))
+}
+
+/// Like [`check_directory`], but returns the file, for [`repair_or_create`].
+///
+/// # Errors
+/// The directory is not this node's, or cannot be used.
+pub async fn find_identity(
     runtime: &Runtime,
     directory: &Path,
     logs: &[&Path],
@@ -383,8 +394,22 @@ pub async fn load_or_create_identity(
     logs: &[&Path],
     node_id: &str,
 ) -> Result<Identity, IdentityError> {
+    let found = find_identity(runtime, directory, logs, node_id).await?;
+    repair_or_create(runtime, directory, found, node_id).await
+}
+
+/// The part of [`load_or_create_identity`] that writes.
+///
+/// # Errors
+/// The disk failed.
+pub async fn repair_or_create(
+    runtime: &Runtime,
+    directory: &Path,
+    found: Option<Twins<Identity>>,
+    node_id: &str,
+) -> Result<Identity, IdentityError> {
     let path = directory.join(IDENTITY_FILE);
-    if let Some(found) = find_identity(runtime, directory, logs, node_id).await? {
+    if let Some(found) = found {
         return found.repair(runtime).await.map_err(|source| IdentityError::Io { path, source });
     }
     let identity = Identity { node_id: node_id.to_owned(), node_uuid: NodeUuid::random(runtime) };

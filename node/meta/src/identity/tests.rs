@@ -189,8 +189,8 @@ fn unusable_files_are_classified_and_left_unchanged() {
     load(&disk, "node1").expect("fresh");
     let good = disk.files.borrow()[&directory().join(IDENTITY_FILE)].clone();
     let mut newer = good.clone();
-    newer[8] = 6;
-    assert!(matches!(read(&newer), IdentityError::Newer { format: 6, .. }));
+    newer[8] = 7;
+    assert!(matches!(read(&newer), IdentityError::Newer { format: 7, .. }));
     assert!(matches!(read(b"some other program's file"), IdentityError::Foreign(_)));
     assert!(matches!(read(&seal(&CLUSTER_MAGIC, b"x")), IdentityError::Foreign(_)));
     assert!(matches!(read(&vec![0; FILE_BYTES_MAX + 1]), IdentityError::Foreign(_)));

@@ -9,6 +9,7 @@ mod contention;
 mod corruption;
 mod cost;
 mod counts;
+mod encryption;
 mod escrow;
 mod expiry_watch;
 mod failover;

@@ -5,6 +5,7 @@ use std::num::NonZeroU64;
 use krita_node_api::metrics::interval::UNKNOWN_BYTES;
 use krita_node_base::clock::milliseconds;
 use krita_node_meta::MemberState;
+use krita_proto::encryption_status::EncryptionStatus;
 use krita_proto::v1;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -105,6 +106,15 @@ struct Status<'a> {
     disk_full: bool,
     certificate_expires_ms: Option<NonZeroU64>,
     config: Option<Config<'a>>,
+    encryption: Option<Encryption>,
+}
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(inline)]
+struct Encryption {
+    data_key: u64,
+    plaintext_bytes: u64,
+    old_key_bytes: u64,
 }
 
 #[derive(Serialize, JsonSchema)]
@@ -198,6 +208,11 @@ impl<'a> Status<'a> {
             disk_full: storage.full,
             certificate_expires_ms: NonZeroU64::new(status.certificate_expires_ms),
             config: status.config.as_ref().map(Config::from_wire),
+            encryption: status.diagnostics.as_ref().and_then(EncryptionStatus::of).map(|it| Encryption {
+                data_key: it.data_key,
+                plaintext_bytes: it.plaintext_bytes,
+                old_key_bytes: it.old_key_bytes,
+            }),
         }
     }
 }

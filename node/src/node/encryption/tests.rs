@@ -1,0 +1,201 @@
+//! Turns encryption on and rotates its keys, with power cuts and wrong keys.
+
+use std::cell::Cell;
+use std::rc::Rc;
+
+use krita_runtime::BLOCK_SIZE;
+use krita_runtime::sim::{HostId, Simulation, SimulationOptions};
+
+use super::*;
+
+const MEMBERS: &str = "/data/members";
+const LOG: &str = "/data/log-000";
+const MARKER: [u8; 16] = [b'm'; 16];
+
+/// A node's settings: one digit for each master key, and the number of the data key.
+type Settings = (&'static str, u32);
+
+const OFF: Settings = ("", 0);
+
+/// Opens the directory, and checks that all files are readable.
+async fn start(plain: &Runtime, (digits, data_key): Settings) -> Result<NodeEncryption, String> {
+    let text: String = digits.chars().map(|digit| digit.to_string().repeat(64) + "\n").collect();
+    let shared = NodeEncryption::new((!text.is_empty()).then_some(text.as_str())).unwrap();
+    let manager = KeyManager::new(plain, Path::new("/data"), &shared);
+    manager.open("node1", &[], data_key).await.map_err(|failure| failure.0)?;
+    let runtime = wrap(plain.clone(), &shared);
+    assert_eq!(runtime.read_small_file(Path::new(MEMBERS), 16).await.unwrap(), MARKER);
+    // The oldest run is always complete.
+    let file = runtime.open(&runs(&runtime).await[0], OpenOptions::default()).await.unwrap();
+    assert_eq!(file.read_at(3, 16).await.unwrap().to_vec(), MARKER);
+    Ok(shared)
+}
+
+async fn runs(runtime: &Runtime) -> Vec<PathBuf> {
+    let names = runtime.list_directory(Path::new(LOG)).await.unwrap();
+    names.iter().filter(|name| !name.ends_with("ballast")).map(|name| Path::new(LOG).join(name)).collect()
+}
+
+async fn write(runtime: &Runtime, name: &str, byte: u8) {
+    let options = OpenOptions { write: true, create: true, durable_writes: false };
+    let file = runtime.open(&Path::new(LOG).join(name), options).await.unwrap();
+    let mut buffer = file.buffer(BLOCK_SIZE);
+    buffer.fill(byte);
+    file.write_at(buffer, 0).await.unwrap();
+    file.sync_data().await.unwrap();
+    runtime.sync_directory(Path::new(LOG)).await.unwrap();
+}
+
+/// Starts, and replaces the older runs as compaction does. Their removal is not durable yet.
+async fn start_and_rewrite(plain: &Runtime, settings: Settings) -> NodeEncryption {
+    let shared = start(plain, settings).await.unwrap();
+    let runtime = wrap(plain.clone(), &shared);
+    let name = format!("run-{}", settings.1);
+    let older: Vec<PathBuf> = runs(&runtime).await.into_iter().filter(|it| !it.ends_with(&name)).collect();
+    for path in older {
+        write(&runtime, &name, MARKER[0]).await;
+        runtime.remove_file(&path).await.unwrap();
+    }
+    shared
+}
+
+struct World {
+    simulation: Simulation,
+    host: HostId,
+}
+
+impl World {
+    /// A directory with plaintext files.
+    fn new(seed: u64) -> Self {
+        let simulation = Simulation::new(seed, SimulationOptions::default());
+        let host = simulation.add_host("node1");
+        simulation.block_on(host, async |runtime| {
+            runtime.create_directory(Path::new("/data")).await.unwrap();
+            runtime.sync_directory(Path::new("/")).await.unwrap();
+            identity::load_or_create_identity(&runtime, Path::new("/data"), &[], "node1").await.unwrap();
+            runtime.create_directory(Path::new(LOG)).await.unwrap();
+            runtime.replace_small_file(Path::new(MEMBERS), &MARKER).await.unwrap();
+            write(&runtime, "run-0", MARKER[0]).await;
+            write(&runtime, "ballast", 0).await;
+        });
+        Self { simulation, host }
+    }
+
+    fn start(&self, settings: Settings) -> Result<NodeEncryption, String> {
+        self.simulation.block_on(self.host, move |runtime| async move { start(&runtime, settings).await })
+    }
+
+    fn convert(&self, settings: Settings) {
+        self.simulation.block_on(self.host, move |runtime| async move {
+            let shared = start_and_rewrite(&runtime, settings).await;
+            KeyManager::new(&runtime, Path::new("/data"), &shared).retire_old_keys().await;
+            let done = EncryptionStatus { data_key: settings.1.into(), ..EncryptionStatus::default() };
+            assert_eq!(shared.status(), Some(done));
+        });
+    }
+
+    fn files(&self) -> BTreeMap<PathBuf, Vec<u8>> {
+        let disk = self.simulation.disk(self.host);
+        disk.files().into_iter().map(|path| (path.clone(), disk.read(path).unwrap())).collect()
+    }
+
+    fn assert_refused(&self, settings: Settings, reason: &str) {
+        let before = self.files();
+        let error = self.start(settings).unwrap_err();
+        assert!(error.contains(reason) && !error.contains("corrupt"), "{error}");
+        assert_eq!(self.files(), before);
+    }
+}
+
+/// Changes the settings, and cuts the power ever later, until the change completes first.
+fn cut_power_at_every_step(before: Settings, during: Settings, after: Settings) {
+    for point in 0..2_000_u32 {
+        let world = World::new(u64::from(point % 3));
+        if before != OFF {
+            world.convert(before);
+        }
+        let is_done = Rc::new(Cell::new(false));
+        let finished = is_done.clone();
+        world.simulation.spawn_on(world.host, move |runtime| async move {
+            let shared = start_and_rewrite(&runtime, during).await;
+            let manager = KeyManager::new(&runtime, Path::new("/data"), &shared);
+            let used = manager.survey(during.1, &mut BTreeMap::new()).await.unwrap();
+            manager
+                .destroy_unused(&mut shared.keyring(), shared.master_keys().unwrap(), &used)
+                .await
+                .unwrap();
+            finished.set(true);
+        });
+        world.simulation.run_for(Duration::from_micros(60) * point);
+        world.simulation.crash(world.host);
+        world.convert(during);
+        assert!(world.start(after).unwrap().keyring().numbers().eq([after.1]), "at {point}");
+        for (path, content) in world.files() {
+            assert!(!content.windows(16).any(|it| it == MARKER), "{} at {point}", path.display());
+        }
+        if is_done.get() {
+            assert!(point > 7, "{point} points are too few");
+            return;
+        }
+    }
+    panic!("the change never completes");
+}
+
+#[test]
+fn turning_encryption_on_survives_a_power_cut_at_every_step() {
+    cut_power_at_every_step(OFF, ("1", 1), ("1", 1));
+}
+
+#[test]
+fn master_key_rotation_survives_a_power_cut_at_every_step() {
+    cut_power_at_every_step(("1", 1), ("21", 1), ("2", 1));
+}
+
+#[test]
+fn data_key_rotation_survives_a_power_cut_at_every_step() {
+    cut_power_at_every_step(("1", 1), ("1", 2), ("1", 2));
+}
+
+#[test]
+fn missing_or_wrong_master_key_changes_nothing() {
+    let world = World::new(1);
+    world.convert(("1", 1));
+    world.convert(("21", 1));
+    // Not even these files are repaired.
+    world.simulation.disk(world.host).flip_byte("/data/identity", 25);
+    world.simulation.disk(world.host).flip_byte("/data/keyring", 25);
+    world.assert_refused(OFF, "there is no encryption key");
+    world.assert_refused(("13", 2), "wrong encryption key");
+    world.start(("2", 1)).unwrap();
+    let files = world.files();
+    assert_eq!(files[Path::new("/data/keyring")], files[Path::new("/data/keyring.copy")]);
+}
+
+#[test]
+fn outdated_or_missing_keyring_changes_nothing() {
+    let world = World::new(1);
+    let disk = world.simulation.disk(world.host);
+    world.convert(("1", 1));
+    let outdated = disk.read("/data/keyring").unwrap();
+    world.convert(("1", 2));
+    disk.overwrite("/data/keyring", 0, &outdated);
+    world.assert_refused(("1", 2), ".key2 is missing");
+    disk.remove("/data/keyring");
+    disk.remove("/data/keyring.copy");
+    world.assert_refused(("1", 2), "its data keys are missing");
+}
+
+#[test]
+fn status_counts_the_files_without_the_current_key() {
+    let world = World::new(1);
+    let status = |settings| world.start(settings).unwrap().status();
+    assert_eq!(status(OFF), None);
+    assert_eq!(
+        status(("1", 1)),
+        Some(EncryptionStatus { data_key: 1, plaintext_bytes: 4096, old_key_bytes: 0 })
+    );
+    world.convert(("1", 1));
+    let rotated = Some(EncryptionStatus { data_key: 5, plaintext_bytes: 0, old_key_bytes: 4096 });
+    assert_eq!(status(("1", 5)), rotated);
+    assert_eq!(status(("1", 1)), rotated, "a lower setting does not bring an old key back");
+}
