@@ -356,12 +356,23 @@ impl Shard for DataShard<'_> {
     }
 
     fn cached_version(&self, key: &[u8]) -> Option<u64> {
+        if self.machine.transactions().locks().writer(key).is_some_and(|writer| self.is_finishing(&writer)) {
+            return None;
+        }
         match self.replica.store().state_now(self.replica.engine_shard(), key) {
             // Report no version for a key with a TTL, because the key may have expired.
             StateNow::Known(Some(state)) if Queue::of(state.deadline) == Some(Queue::Ttls) => None,
             StateNow::Known(state) => Some(state.map_or(0, |state| state.version.0)),
             StateNow::Unknown => None,
         }
+    }
+
+    fn is_finishing(&self, transaction: &TransactionId) -> bool {
+        self.replica.is_finishing(transaction)
+    }
+
+    fn has_proposed_write(&self, is_wanted: &dyn Fn(&[u8]) -> bool) -> bool {
+        self.replica.has_proposed_write(is_wanted)
     }
 
     fn machine(&self) -> &Machine {

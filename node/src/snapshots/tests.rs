@@ -278,6 +278,21 @@ fn write_after_the_marker_is_held_until_the_cut_is_confirmed() {
 }
 
 #[test]
+fn decision_releases_no_key_during_a_hold() {
+    run(async |fixture| {
+        let transaction = fixture.prepare(vec![put("a", "1")]).await;
+        let version = fixture.future_version();
+        fixture.begin(version).await;
+        let decision = Decision::Commit { version: version + 1 };
+        let _finish = fixture.propose(vec![put("a", "1")], Step::Finish { transaction, decision });
+        assert_eq!(
+            fixture.context.replicas.inspect(ShardNumber(1), |it| it.is_finishing(&transaction)),
+            Some(false)
+        );
+    });
+}
+
+#[test]
 fn hold_ends_by_itself_and_the_cut_then_fails() {
     run(async |fixture| {
         fixture.begin(fixture.future_version()).await;

@@ -40,8 +40,15 @@ pub(crate) trait Shard {
     /// Whether the replica has applied everything that earlier leaders committed.
     fn is_current(&self) -> bool;
 
-    /// A key's applied version, or 0 if it is absent. Returns `None` if that needs a disk read or the key has a TTL.
+    /// A key's applied version, or 0 if it is absent. Returns `None` if that needs a disk read or the key has a TTL,
+    /// or if clients may already have read its next version.
     fn cached_version(&self, key: &[u8]) -> Option<u64>;
+
+    /// Whether the transaction's finish is proposed, so that its locks end before any further proposal is applied.
+    fn is_finishing(&self, transaction: &TransactionId) -> bool;
+
+    /// Whether an unapplied entry may write one of these keys, or lock it for writing.
+    fn has_proposed_write(&self, is_wanted: &dyn Fn(&[u8]) -> bool) -> bool;
 
     /// The applied state.
     fn machine(&self) -> &Machine;

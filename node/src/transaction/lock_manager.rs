@@ -7,6 +7,9 @@
 //!
 //! An add in escrow passes the reservations on its key if the state machine would admit or reject it, and no read waits
 //! for them. Otherwise they are locks like any other, so the same rule rules out deadlocks.
+//!
+//! A replicated lock stops being an obstacle once its finish is proposed, because the log orders the request behind
+//! that. The applied state can therefore lack a committed write of a key that a request has just acquired.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -144,6 +147,25 @@ impl<H: Host> LockManager<H> {
 
     /// Waits until a write outside a transaction may be proposed. The caller drops the guard after proposing.
     pub(crate) async fn acquire_for_write(
+        self: &Rc<Self>,
+        shard: ShardNumber,
+        write: &Write,
+        deadline: Instant,
+    ) -> Result<Guard<H>, Failure> {
+        let guard = self.queue_write(shard, write, deadline).await?;
+        // The leader may evaluate a patch or a condition on the applied state, which must then include every commit.
+        let reads_state = write.needs_resolving() || write.operations.iter().any(|it| it.condition.is_some());
+        let is_locked = |replica: &dyn Shard| {
+            let locks = replica.machine().transactions().locks();
+            write.operations.iter().any(|it| locks.writer(&it.key).is_some())
+        };
+        if reads_state && self.host.with_shard(shard, is_locked)? {
+            self.host.await_proposals(shard, deadline).await?;
+        }
+        Ok(guard)
+    }
+
+    async fn queue_write(
         self: &Rc<Self>,
         shard: ShardNumber,
         write: &Write,
@@ -317,6 +339,9 @@ impl<H: Host> LockManager<H> {
     ) -> (TransactionId, State) {
         let mut longest = (Duration::ZERO, holders[0]);
         for holder in holders {
+            if self.host.inspect(shard, |shard| shard.is_finishing(holder)) == Some(true) {
+                continue;
+            }
             let age = self.resolver.age(shard, holder);
             longest = longest.max((age, *holder));
             // A freeze ends soon by itself.
@@ -484,7 +509,9 @@ fn lock_obstacle(
     let (machine, locks) = (shard.machine(), shard.machine().transactions().locks());
     let (mut first, mut holders) = (None, Vec::new());
     let mut record = |index: usize, conflicting: &mut dyn Iterator<Item = TransactionId>| {
-        holders.extend(conflicting);
+        // A read that still waits for the key would never find it unlocked between a finish and the next prepare.
+        let is_awaited = || claims.keys.get(index).is_some_and(|(key, _)| shard.has_waiter_for(key, now));
+        holders.extend(conflicting.filter(|holder| !shard.is_finishing(holder) || is_awaited()));
         first = first.or((!holders.is_empty()).then_some(index));
     };
     for (index, (key, mode)) in claims.keys.iter().enumerate() {

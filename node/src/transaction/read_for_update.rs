@@ -1,5 +1,6 @@
 //! Serves reads for update: waits for advisory locks on the keys, reads them, and holds the locks for their lease.
 
+use std::collections::BTreeSet;
 use std::pin::pin;
 use std::rc::Rc;
 
@@ -127,10 +128,18 @@ impl<H: Host> ReadForUpdate<H> {
         let (guard, waited) = self.lock(shard, &request, claims, deadline, responder).await?;
         guard.lease(request.lease);
         // A write that was proposed before the grant would invalidate the read.
-        self.host.await_proposals(shard, deadline).await?;
+        if self.has_proposed_write(shard, &request)? {
+            self.host.await_proposals(shard, deadline).await?;
+        }
         let reply = self.read(shard, &request, deadline).await?;
         let Priority { began_ms, id } = guard.priority();
         Ok((guard, v1::BatchReply { lock_owner: Some(v1::LockOwner { began_ms, id }), waited, ..reply }))
+    }
+
+    fn has_proposed_write(&self, shard: ShardNumber, request: &LockRequest) -> Result<bool, Failure> {
+        let keys: BTreeSet<&[u8]> = request.keys.iter().map(|(key, _)| &key[..]).collect();
+        let is_locked = |key: &[u8]| keys.contains(key) || request.ranges.iter().any(|it| it.contains(key));
+        self.host.with_shard(shard, |shard| shard.has_proposed_write(&is_locked))
     }
 
     /// Waits for the request's turn. Also returns whether it had to wait.

@@ -156,6 +156,13 @@ impl Escrow {
         self.accounts.contains_key(key)
     }
 
+    /// The key's value if its reserved add commits. `None` if the key has further adds in escrow, or a deadline.
+    pub fn sum_of_sole_add(&self, key: &[u8]) -> Option<i64> {
+        let Account { stored, committed, reserved, held } = self.accounts.get(key)?;
+        let is_sole = reserved.len() == 1 && held.is_empty();
+        (is_sole && stored.deadline.is_none()).then(|| committed.wrapping_add(reserved[0].addition.delta))
+    }
+
     /// The verdict at this log time on an action of a transaction that commits in `lane`. `None` unless the action
     /// is an add and the key has an account.
     pub fn verdict<V>(

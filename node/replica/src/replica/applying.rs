@@ -172,7 +172,13 @@ impl Replica {
                 self.applier.read_ahead.release_counters();
             }
             self.group.raft_mut().applied(self.state.applied);
-            let mut replier = Replier { group: &self.group, state: &self.state, blocked: &mut self.blocked };
+            self.decisions.forget_through(self.state.applied);
+            let mut replier = Replier {
+                group: &mut self.group,
+                decisions: &self.decisions,
+                state: &self.state,
+                blocked: &mut self.blocked,
+            };
             self.reads.release(self.state.applied, |read| {
                 // A deposed leader still serves the reads that it had confirmed.
                 if self.role.is_none() {

@@ -148,6 +148,11 @@ impl Cuts {
         Self { cuts: Vec::new(), held_after: Index(u64::MAX), last_version: 0 }
     }
 
+    #[inline]
+    pub(super) fn is_idle(&self) -> bool {
+        self.cuts.is_empty()
+    }
+
     /// The last entry that may be applied.
     #[inline]
     pub(super) fn held_after(&self) -> Index {

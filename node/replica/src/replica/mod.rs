@@ -12,6 +12,7 @@
 //! | `Damage` | The entry that waits for a bad block, and the ranges that are lost |
 //! | [`LogWrites`] | The writes to the log that are in flight |
 //! | [`Proposals`], [`PendingReads`], [`BlockedRequests`] | Requests that wait for a commit, a quorum or a lock |
+//! | `Decisions` | The transactions whose keys are released, although their finish is not applied yet |
 //! | [`LeaderRole`] | What exists only while the replica leads |
 //!
 //! Work that spans components goes through a short-lived struct that borrows only those: [`Proposer`] proposes,
@@ -28,6 +29,7 @@ use krita_runtime::Instant;
 use crate::replica::applying::Applier;
 use crate::replica::blocked::BlockedRequests;
 use crate::replica::damage::Damage;
+use crate::replica::decisions::Decisions;
 use crate::replica::group::Group;
 use crate::replica::leader::LeaderRole;
 use crate::replica::lifecycle::ReplicaLifecycle;
@@ -51,6 +53,7 @@ mod batch_slots;
 pub mod blocked;
 pub mod cuts;
 pub(crate) mod damage;
+mod decisions;
 pub mod expiry;
 pub mod group;
 pub mod hashes;
@@ -104,6 +107,7 @@ pub struct Replica {
     transfer: TransferState,
     reads: PendingReads,
     blocked: BlockedRequests,
+    decisions: Decisions,
     subscriptions: Subscriptions,
     log: LogWrites,
     startup: Startup,
@@ -149,6 +153,7 @@ impl Replica {
             transfer: TransferState::default(),
             reads: PendingReads::default(),
             blocked: BlockedRequests::default(),
+            decisions: Decisions::default(),
             subscriptions: Subscriptions::default(),
             log: LogWrites::new(parts.log, parts.generation),
             startup,
@@ -167,13 +172,24 @@ impl Replica {
             floor: self.state.source.peers.versions().floor(),
             log_time: &mut self.state.log_time,
             proposals: &mut self.proposals,
+            blocked: &mut self.blocked,
+            decisions: self
+                .role
+                .as_ref()
+                .is_some_and(|role| role.cuts.is_idle())
+                .then_some(&mut self.decisions),
             history: self.role.as_mut().map(|role| &mut role.history),
         }
     }
 
     #[inline]
     pub fn replier(&mut self) -> Replier<'_> {
-        Replier { group: &self.group, state: &self.state, blocked: &mut self.blocked }
+        Replier {
+            group: &mut self.group,
+            decisions: &self.decisions,
+            state: &self.state,
+            blocked: &mut self.blocked,
+        }
     }
 
     pub fn unconfirmed_reads(&self) -> UnconfirmedReads<'_> {

@@ -21,6 +21,8 @@ use krita_proto::feature::Feature;
 use krita_raft::{Index, ProposeError, Term};
 use krita_runtime::Instant;
 
+use crate::replica::blocked::BlockedRequests;
+use crate::replica::decisions::Decisions;
 use crate::replica::group::Group;
 use crate::replica::history::HistoryLeader;
 use crate::replica::lifecycle::ReplicaLifecycle;
@@ -67,6 +69,9 @@ pub struct Proposer<'a> {
     pub(super) floor: u64,
     pub(super) log_time: &'a mut LogTime,
     pub(super) proposals: &'a mut Proposals,
+    pub(super) blocked: &'a mut BlockedRequests,
+    /// `None` while a finish must not release its keys before it is applied.
+    pub(super) decisions: Option<&'a mut Decisions>,
     /// `None` unless the replica has the leader's role.
     pub(super) history: Option<&'a mut HistoryLeader>,
 }
@@ -160,6 +165,13 @@ impl Proposer<'_> {
         {
             self.commit_above_floor(stamp, log_time_ms);
         }
+        if is_prepare
+            && stamp.feature >= Feature::Watch.version()
+            && self.decisions.as_deref_mut().is_some_and(Decisions::take_wants_ceiling)
+            && let (Some(history), Some(machine)) = (&mut self.history, self.machine.data())
+        {
+            history.raise_ceiling(self.group.raft_mut(), now, log_time_ms, machine);
+        }
         let has_digest = stamp.feature >= Feature::TransactionDigests.version() && request.digest != 0;
         let command = WriteCommand::of_step(log_time_ms, request.id, operations, step);
         let command = command
@@ -183,6 +195,12 @@ impl Proposer<'_> {
         {
             Ok(at) => {
                 self.log_time.proposed(now, log_time_ms);
+                if let Some(Step::Finish { transaction, decision }) = command.step()
+                    && let Some(decisions) = &mut self.decisions
+                {
+                    decisions.record(*transaction, *decision, at);
+                    self.blocked.request_retry();
+                }
                 if is_load {
                     self.load.count_writes(command.operations());
                 }

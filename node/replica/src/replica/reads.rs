@@ -37,7 +37,7 @@ use crate::replica::views::ViewKind;
 const STALE_RETRIES_MAX: usize = 16;
 
 /// An upper bound on the bytes that a value adds to a reply, besides its own length.
-const FOUND_BYTES: u64 = 32;
+pub(super) const FOUND_BYTES: u64 = 32;
 
 /// A read of up to this many bytes reserves no memory.
 pub(super) const READING_COUNTED: u64 = 16 << 10;
@@ -259,13 +259,15 @@ pub fn serve_pinned(
     });
 }
 
-/// Reads the gets of a batch whose writes have been applied, and sends the reply.
+/// Reads the gets of a batch whose writes have been applied, and sends the reply. `decided` replaces the results at
+/// its positions.
 pub(crate) fn complete_batch(
     source: &Rc<ReadSource>,
     served_by: v1::ServedBy,
     confirmed: Confirmed,
     time: ReadTime,
     batch: BatchGets,
+    decided: Vec<(usize, v1::OperationResult)>,
 ) {
     let (runtime, source) = (&source.runtime, source.clone());
     run(runtime, "batch", async move {
@@ -291,6 +293,9 @@ pub(crate) fn complete_batch(
                 let deadline = source.deadline_to_wire(deadline, &time);
                 results[*position] = v1::OperationResult { version, existed: true, value, deadline };
             }
+        }
+        for (position, result) in decided {
+            results[position] = result;
         }
         responder.message(&v1::BatchReply {
             lock_owner: None,

@@ -2,6 +2,7 @@
 //!
 //! A read of a key that a transaction has locked for writing must wait, because the transaction may already have
 //! committed on another shard. Such reads go to [`BlockedRequests`]; `reads` reads the values for all others.
+//! `decisions` explains when a get can continue before the lock ends.
 
 use bytes::Bytes;
 use krita_node_api::rejection::{name_add_key, refusal_of, refusal_on};
@@ -16,15 +17,18 @@ use krita_proto::{counter, v1};
 use krita_runtime::Instant;
 
 use crate::replica::blocked::{Blocked, BlockedRequests};
+use crate::replica::decisions::{Decisions, Finished};
 use crate::replica::expiry::{Basis, Postponed, ReadTime};
 use crate::replica::group::Group;
 use crate::replica::proposals::{BatchAdd, EntryOutcome, Proposal, ReplyShape, Waiter};
-use crate::replica::reads::{self, BatchGets, Confirmed, PendingRead, Read};
+use crate::replica::raft_time;
+use crate::replica::reads::{self, BatchGets, Confirmed, PendingRead, READING_COUNTED, Read};
 use crate::replica::state::ShardState;
 
 /// The parts of a replica that a reply needs.
 pub struct Replier<'a> {
-    pub(super) group: &'a Group,
+    pub(super) group: &'a mut Group,
+    pub(super) decisions: &'a Decisions,
     pub(super) state: &'a ShardState,
     pub(super) blocked: &'a mut BlockedRequests,
 }
@@ -102,8 +106,27 @@ impl Replier<'_> {
     pub(super) fn serve_or_block(&mut self, read: PendingRead, since: Option<Instant>, basis: Basis) {
         let state = self.state;
         if state.machine.has_locks() && self.is_locked(&read.read) {
-            let since = since.unwrap_or_else(|| state.source.runtime.now());
-            return self.blocked.push(Blocked::Read { read, since });
+            let decided = match &read.read {
+                Read::Get { key, .. } => self.decided_results(&[(0, key.clone())], basis),
+                Read::Scan { .. } | Read::Range(_) | Read::Barrier(_) => None,
+            };
+            let Some(mut decided) = decided else {
+                let since = since.unwrap_or_else(|| state.source.runtime.now());
+                return self.blocked.push(Blocked::Read { read, since });
+            };
+            if let Some((_, v1::OperationResult { value, version, .. })) = decided.pop() {
+                let Read::Get { key, responder } = read.read else { unreachable!("only a get has a result") };
+                state.source.load.count_read();
+                state.source.load.count_key(&key);
+                let served_by = Some(self.group.served_by());
+                return responder.message(&v1::GetReply {
+                    found: true,
+                    value,
+                    version,
+                    served_by,
+                    ..Default::default()
+                });
+            }
         }
         let (time, postponed) = match &read.read {
             Read::Get { key, .. } => (state.time_of_keys(basis, std::iter::once(key)), None),
@@ -128,12 +151,42 @@ impl Replier<'_> {
     /// Like [`Self::serve_or_block`], for the gets of a batch.
     pub(super) fn serve_gets(&mut self, gets: BatchGets, basis: Basis) {
         let ShardState { machine, source, .. } = self.state;
-        if machine.has_locks() && gets.gets.iter().any(|(_, key)| machine.is_written(key)) {
+        let is_locked = machine.has_locks() && gets.gets.iter().any(|(_, key)| machine.is_written(key));
+        let decided = if is_locked { self.decided_results(&gets.gets, basis) } else { Some(Vec::new()) };
+        let Some(decided) = decided else {
             let deadline = gets.responder.deadline().unwrap_or_default();
             return self.blocked.push(Blocked::Gets { gets, deadline });
-        }
+        };
         let time = self.state.time_of_keys(basis, gets.gets.iter().map(|(_, key)| key));
-        reads::complete_batch(source, self.group.served_by(), Confirmed::Yes, time, gets);
+        reads::complete_batch(source, self.group.served_by(), Confirmed::Yes, time, gets, decided);
+    }
+
+    /// The results of those gets whose keys a committed transaction still has locked. The store has the others.
+    /// Returns `None` if the gets must wait.
+    fn decided_results(
+        &mut self,
+        gets: &[(usize, Bytes)],
+        basis: Basis,
+    ) -> Option<Vec<(usize, v1::OperationResult)>> {
+        let ShardState { machine, source, applied, .. } = self.state;
+        let machine = machine.data().filter(|_| basis == Basis::Now)?;
+        let mut results = Vec::new();
+        for (position, key) in gets {
+            if let Finished::Written { value, version } =
+                self.decisions.finished(key, machine, self.group.raft(), *applied)?
+            {
+                results
+                    .push((*position, v1::OperationResult { version, existed: true, value, deadline: None }));
+            }
+        }
+        let bytes: u64 = results.iter().map(|(_, it)| it.value.len() as u64 + reads::FOUND_BYTES).sum();
+        let committed = self.group.raft_mut().read_by_lease(raft_time(source.runtime.now()));
+        if bytes > READING_COUNTED || committed != Some(*applied) {
+            return None;
+        }
+        // The client's next write must commit above what it has read.
+        results.iter().for_each(|(_, it)| source.peers.versions().observe(it.version));
+        Some(results)
     }
 
     /// Restarts a postponed read, or blocks it while its obstacle remains.

@@ -119,6 +119,7 @@ impl UnconfirmedReads<'_> {
                     confirmed,
                     time,
                     gets,
+                    Vec::new(),
                 );
             }
             ShardOperation::Verify

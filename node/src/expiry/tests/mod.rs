@@ -35,6 +35,7 @@ use prost::Message as _;
 
 use super::*;
 
+mod decisions;
 mod keys;
 mod leases;
 mod locks;

@@ -508,6 +508,15 @@ impl Shard for ShardState {
         Some(self.store.version(key).unwrap_or(0))
     }
 
+    // A fake shard's state does not see its log, so requests wait for all of it.
+    fn is_finishing(&self, _: &TransactionId) -> bool {
+        false
+    }
+
+    fn has_proposed_write(&self, _: &dyn Fn(&[u8]) -> bool) -> bool {
+        true
+    }
+
     fn machine(&self) -> &Machine {
         &self.machine
     }

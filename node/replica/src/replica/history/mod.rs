@@ -167,6 +167,24 @@ impl HistoryLeader {
         }
     }
 
+    /// Proposes a ceiling above the versions of the near future, unless the current one suffices.
+    pub(super) fn raise_ceiling(
+        &mut self,
+        raft: &mut Raft<Payload>,
+        now: Instant,
+        log_time_ms: u64,
+        machine: &Machine,
+    ) {
+        let history = machine.history();
+        let target = machine.version();
+        if let Some(ceiling) =
+            self.promises.next_ceiling(target, log_time_ms, history.ceiling(), history.is_archived())
+            && self.propose(raft, now, step_payload(log_time_ms, HistoryStep::Reserve(ceiling))).is_ok()
+        {
+            self.promises.reserved(ceiling);
+        }
+    }
+
     pub(super) fn commit_above(&mut self, version: u64) {
         if version > self.floor {
             self.floor = version;

@@ -94,13 +94,24 @@ impl Promises {
     /// The ceiling to propose so that `target` can be promised. Returns `None` if `target` needs no new promise, or if
     /// at most half of the current reservation is used.
     pub(super) fn ceiling_to_reserve(&self, target: u64, now_ms: u64, log: LogState) -> Option<u64> {
-        let (reserved_ms, versions) = match log.is_archived {
+        let is_needed = target > self.promised.max(log.version);
+        self.next_ceiling(target, now_ms, log.ceiling, log.is_archived).filter(|_| is_needed)
+    }
+
+    /// The ceiling that replaces the applied one, once more than half of the reservation is used.
+    pub(super) fn next_ceiling(
+        &self,
+        target: u64,
+        now_ms: u64,
+        applied: u64,
+        is_archived: bool,
+    ) -> Option<u64> {
+        let (reserved_ms, versions) = match is_archived {
             true => (ARCHIVED_RESERVED_MS, ARCHIVED_RESERVED_VERSIONS),
             false => (RESERVED_MS, RESERVED_VERSIONS),
         };
         let ahead = |part: u64| version_at(now_ms + reserved_ms / part).max(target + versions / part);
-        let is_needed = target > self.promised.max(log.version);
-        (is_needed && self.reserved.max(log.ceiling) < ahead(2)).then(|| ahead(1))
+        (self.reserved.max(applied) < ahead(2)).then(|| ahead(1))
     }
 
     /// Records that a ceiling has been proposed.
