@@ -205,7 +205,7 @@ func (s *readSet) lock(ctx context.Context, exclusive, shared []string, ranges [
 	body["lease_ms"] = min(maxReadLease, time.Second<<min(s.plan.attempt, 3)).Milliseconds()
 	if s.lockToken != "" {
 		body["lock_token"] = s.lockToken
-	} else if s.plan.priority != "" {
+	} else if s.plan.priority != "" && s.plan.attempt >= conflictsBeforePriority {
 		body["previous_lock_token"] = s.plan.priority
 	}
 	var reply struct {

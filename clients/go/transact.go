@@ -40,6 +40,9 @@ const (
 	fromSnapshot                 // after one that only read, and scanned or keeps reading new keys
 )
 
+// Earlier retries queue anew, so that they take no lock from its holder. Later ones must not starve.
+const conflictsBeforePriority = 3
+
 // A plan is what an attempt inherits from the earlier ones.
 type plan struct {
 	strategy      strategy

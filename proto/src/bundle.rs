@@ -12,8 +12,8 @@ use crate::v1;
 /// The most requests in one bundle.
 pub const REQUESTS_MAX: usize = 256;
 
-/// A key range is locked on up to this many shards one after another, because the same order for all transactions
-/// wastes the least work. On more shards, the round trips cost more, so all but the first are locked with bundles.
+/// The most shards on which clients of version 0.2 lock a key range one after another. Later clients lock all but the
+/// first shard at once.
 pub const LOCKS_IN_ORDER_MAX: usize = 8;
 
 /// The most bytes of requests that [`divide`] puts into one bundle.

@@ -22,6 +22,8 @@ export interface KeyLock {
 
 const LEASE_MS_FIRST = 1000;
 const LEASE_MS_MAX = 6000;
+/** Earlier retries queue anew, so that they take no lock from its holder. Later ones must not starve. */
+const CONFLICTS_BEFORE_PRIORITY = 3;
 
 /** @internal */
 export class ReadLocks {
@@ -38,7 +40,7 @@ export class ReadLocks {
   constructor(cluster: Cluster, attempt: number, previous: string | undefined) {
     this.#cluster = cluster;
     this.#leaseMs = Math.min(LEASE_MS_MAX, LEASE_MS_FIRST * 2 ** attempt);
-    this.#previous = previous;
+    this.#previous = attempt >= CONFLICTS_BEFORE_PRIORITY ? previous : undefined;
   }
 
   get token(): string | undefined {

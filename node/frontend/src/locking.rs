@@ -1,6 +1,6 @@
-//! Read for update over gRPC and REST: locks a batch's keys shard by shard in the order of the ring, or releases them.
-//! If a range spans many shards, all but the first are locked at once, with one bundle per node. The shards' leaders
-//! hold the locks; this module releases them if the client cancels its request.
+//! Read for update over gRPC and REST: locks a batch's keys, or releases them. It queues on the first shard that needs
+//! an exclusive lock, and then locks all other shards at once, with one bundle per node. The shards' leaders hold the
+//! locks; this module releases them if the client cancels its request.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,7 +10,6 @@ use futures_util::stream::{self, StreamExt as _};
 use krita_node_api::access::Caller;
 use krita_node_base::failure::Failure;
 use krita_proto::batch::Part;
-use krita_proto::bundle::LOCKS_IN_ORDER_MAX;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::{ShardRing, SliceNumber};
 use krita_proto::v1;
@@ -26,8 +25,8 @@ const PARTS_AT_ONCE: usize = 4_096;
 
 /// Executes a validated batch of gets that has `lock`.
 ///
-/// Locking stops at the first shard that fails. If earlier shards have granted locks, the response still contains the
-/// lock owner, and each remaining get has the error as its outcome.
+/// If a later shard fails, the response still contains the lock owner, and each remaining get has the error as its
+/// outcome. The client must release all of its keys, because their shards may have granted locks.
 ///
 /// # Errors
 /// The first shard failed, or a later one failed and there is no remaining get whose outcome could report that. Any
@@ -45,6 +44,7 @@ pub(super) async fn read_for_update(
     let mut outcomes = Outcomes::new(get_count);
     // The parts are in reverse order, so that `pop` yields the next one.
     let mut parts: Vec<_> = plan.all(&*gateway.ring()?).into_iter().rev().collect();
+    parts.sort_by_key(|(_, part)| part.operations.iter().any(is_exclusive));
     let mut lock_owner = None;
     let owner = lock.owner.get_or_insert_default();
     let is_new_owner = owner.id == 0;
@@ -70,11 +70,7 @@ pub(super) async fn read_for_update(
                 lock.owner = lock_owner.or(lock.owner);
                 requested.owner = lock_owner.unwrap_or(requested.owner);
                 outcomes.insert_reply(SliceNumber(batch.shard), &positions, reply);
-                if !plan.ranges.is_empty()
-                    && lock_owner.is_some()
-                    && early.is_empty()
-                    && parts.len() >= LOCKS_IN_ORDER_MAX
-                {
+                if lock_owner.is_some() && early.is_empty() && parts.len() > 1 {
                     let batches = parts.iter().map(|(range, part)| {
                         let (operations, lock) = (part.operations.clone(), Some(lock.clone()));
                         (*range, v1::Batch { operations, timeout_ms, lock, ..plan.batch(*range) })
@@ -106,6 +102,10 @@ pub(super) async fn read_for_update(
     }
     requested.parts.clear();
     Ok(v1::KeyBatchReply { lock_owner, ..plan.reply(outcomes) })
+}
+
+fn is_exclusive(operation: &v1::Operation) -> bool {
+    matches!(&operation.operation, Some(v1::operation::Operation::Get(get)) if !get.shared)
 }
 
 /// The parts in which a request holds or awaits locks that its client does not know of. They are released on drop,
@@ -304,13 +304,14 @@ mod tests {
     }
 
     #[test]
-    fn failure_on_a_later_shard_stops_locking_and_returns_the_owner() {
+    fn failure_on_a_later_shard_returns_the_owner() {
         run("", async |server| {
             server.backend.respond(&grant(10));
             server.backend.respond(&contended());
+            server.backend.respond(&grant(40));
             let reply = send(&server, &[4, 1, 2], v1::LockRequest::default()).await.unwrap();
             assert_eq!((outcomes(&reply), reply.lock_owner), (vec![Err(2), Ok(10), Err(2)], Some(OWNER)));
-            assert_eq!(server.backend.executed().len(), 2);
+            assert_eq!(server.backend.executed().len(), 3);
         });
     }
 
@@ -318,7 +319,7 @@ mod tests {
     fn error_for_a_contended_range_has_an_operation_index_after_the_gets() {
         run("", async |server| {
             server.backend.respond(&grant(10));
-            server.backend.respond(&contended());
+            (0..3).for_each(|_| server.backend.respond(&contended()));
             let lock = v1::LockRequest { ranges: vec![v1::LockRange::default()], ..Default::default() };
             let failure = send(&server, &[1], lock).await.unwrap_err();
             assert_eq!(
@@ -331,7 +332,7 @@ mod tests {
     #[test]
     fn range_on_many_shards_is_locked_on_the_first_and_then_on_all_others_at_once() {
         run("", async |server| {
-            let count = LOCKS_IN_ORDER_MAX + 1;
+            let count = 3_usize;
             server.backend.set_ring(Some(ShardRing::plain(count as u32)));
             let granted = v1::BatchReply { lock_owner: Some(OWNER), ..Default::default() };
             server.backend.respond(&granted);

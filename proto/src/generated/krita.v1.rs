@@ -385,8 +385,9 @@ pub struct BatchPart {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LockOwner {
     /// The transaction's priority: a lower value is older and wins conflicts. Send 0 in the transaction's first lock
-    /// request, and send that request alone. In all later requests and attempts, send the value from
-    /// `BatchReply.lock_owner`. Clients never compute it.
+    /// request, and send that request alone. In all later requests, send the value from `BatchReply.lock_owner`.
+    /// Clients never compute it. Start the first two retries with 0 again, so that they take no lock from its holder.
+    /// Keep the value in later ones, so that the transaction cannot starve.
     #[prost(uint64, tag = "1")]
     pub began_ms: u64,
     /// A random nonzero number, new for each attempt; 0 = the node chooses.
@@ -412,7 +413,7 @@ pub struct LockRange {
 /// or when the lease expires.
 ///
 /// Wound-wait prevents deadlocks: an older transaction takes a lock from a younger holder, and a younger one waits.
-/// Keys may be locked in any order, but ascending shard order wastes the least work.
+/// Keys may be locked in any order, and in parallel once the priority is known.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LockRequest {
     #[prost(message, optional, tag = "1")]
@@ -7154,7 +7155,7 @@ pub struct KeyBatch {
     /// Key checks and range checks are allowed only in an atomic batch.
     #[prost(bool, tag = "5")]
     pub atomic: bool,
-    /// Read for update, as in Batch. The keys may be on any shards, which are locked in ascending order. In a release, the
+    /// Read for update, as in Batch. The keys may be on any shards, which are locked in two rounds. In a release, the
     /// keys of the gets only select the shards to contact.
     #[prost(message, optional, tag = "6")]
     pub lock: ::core::option::Option<LockRequest>,

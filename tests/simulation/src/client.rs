@@ -123,6 +123,17 @@ impl Lane {
         Self { pool: Some(pool), ..self }
     }
 
+    pub(crate) fn is_pooled(&self) -> bool {
+        self.pool.is_some()
+    }
+
+    /// Another lane of the same client, for a concurrent call.
+    pub(crate) fn sibling(&self) -> Self {
+        let random = Random::new(self.random.next());
+        let lane = Self::new(self.runtime.clone(), random, self.options.clone(), self.shared.clone());
+        Self { pool: self.pool.clone(), ..lane }
+    }
+
     pub(crate) fn policy(&self) -> RetryPolicy {
         self.options.policy
     }

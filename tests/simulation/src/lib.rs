@@ -26,6 +26,7 @@
 //! - [`queues`]: producers and workers of a queue, while shards split and merge.
 //! - [`liveness`]: those scenarios under a partial fault that does not end.
 //! - [`overload`]: a spike of several times the capacity, on CPUs whose work takes time.
+//! - [`round_trips`]: what operations and contended keys cost on a slow network.
 //! - [`quotas`]: storage quotas through failures, transfers and retries.
 //! - [`hash_tags`]: turning on hash tags, and tags that outgrow a shard. `placement`: the slice of a key.
 //! - [`idempotency`]: REST callers that retry with idempotency keys.
@@ -102,6 +103,7 @@ pub mod queries;
 pub mod queues;
 pub mod quotas;
 mod rot;
+pub mod round_trips;
 pub mod scale;
 mod scenario;
 mod seats;

@@ -198,7 +198,8 @@ impl KritaGrpc {
                 .await
                 .map_err(|status| problem(&status).of_read())?;
             let lock_owner = reply.lock_owner;
-            began_ms = lock_owner.map_or(0, |owner| owner.began_ms);
+            // Like the clients, keep the priority only from the third conflict on.
+            began_ms = lock_owner.filter(|_| conflicts >= 2).map_or(0, |owner| owner.began_ms);
             let found = results(reply)?.into_iter().map(|result| {
                 result.existed.then_some(Found { value: result.value, version: result.version })
             });

@@ -280,7 +280,11 @@ impl KritaRest {
                 "coordinator_key_base64": changes.last().map(|change| STANDARD.encode(&change.key)),
             });
             if let Some(token) = locked["lock_token"].as_str() {
-                (commit["lock_token"], lock["previous_lock_token"]) = (token.into(), token.into());
+                commit["lock_token"] = token.into();
+                // Like the clients, keep the priority only from the third conflict on.
+                if conflicts >= 2 {
+                    lock["previous_lock_token"] = token.into();
+                }
             }
             if self.write_once(route, "/v1/batch", &commit).await? {
                 return Ok(Reply::Posted { conflicts });

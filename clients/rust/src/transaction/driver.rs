@@ -414,7 +414,7 @@ impl Shared {
         self.remaining().map(|remaining| self.client.with_timeout(remaining))
     }
 
-    /// Returns the response to a request. With a lock request for a range, it also sends those for the other shards,
+    /// Returns the response to a request. With a lock request, it also sends those for the other shards,
     /// and stores their responses in `early`. `plan` is that of a read's lock request.
     async fn send(
         &self,
@@ -429,8 +429,7 @@ impl Shared {
             Some(_) | None => early.clear(),
         }
         let cluster = self.client.cluster();
-        let upcoming =
-            if cluster.has_bundles() { self.transaction().upcoming_locks(plan) } else { Vec::new() };
+        let upcoming = self.transaction().upcoming_locks(plan);
         if upcoming.is_empty() {
             return cluster.exchange(exchange, Some(timeout)).await;
         }

@@ -1,8 +1,10 @@
 //! Drives the client library's transaction state machine over a simulated connection, as its tokio driver does.
 
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use krita_proto::v1;
 use kritaclient::core::call::CallKind;
 use kritaclient::core::message::{Request, Response};
@@ -16,6 +18,9 @@ use crate::client::Lane;
 use crate::placement::shard_of;
 
 const RELEASE_TIMEOUT_MS: u64 = 300;
+
+/// Lock requests that were sent ahead of their turn, with their responses.
+type EarlyLocks = VecDeque<(Exchange, Result<Response, Error>)>;
 
 /// One client's connection and what it has learned about hot keys.
 pub(crate) struct Session {
@@ -70,6 +75,20 @@ impl Session {
         ended
     }
 
+    /// Gets keys in parallel, outside a transaction.
+    pub(crate) async fn get_many(&self, keys: &[Bytes]) -> Result<Vec<Option<Record>>, Error> {
+        let gets = keys.iter().map(|key| async move {
+            let request = Request::Get(v1::Get { key: key.clone(), ..v1::Get::default() });
+            let mut lane = self.lane.sibling();
+            let response = lane.run(CallKind::Read, shard_of(key, self.shard_count), request).await;
+            response.map(|response| match response {
+                Response::Get(reply) => Record::of_get(reply),
+                other => panic!("unexpected response: {other:?}"),
+            })
+        });
+        join_all(gets).await.into_iter().collect()
+    }
+
     /// Locks a key for update, and never commits or releases it.
     pub(crate) async fn abandon_lock(&mut self, key: &Bytes, timeout_ms: u64) -> Result<(), Error> {
         let transaction = Transaction::new(self.lane.now(), timeout_ms);
@@ -86,6 +105,19 @@ impl Driver<'_> {
         let fetched = self.fetch(key, intent).await;
         fetched.map_err(|error| self.read_failed(error))?;
         Ok(self.attempt().get(key)?.map_or(0, |entry| number_of(&entry.value)))
+    }
+
+    /// Reads counters in parallel, and never from a snapshot.
+    pub(crate) async fn read_many(&mut self, keys: &[Bytes], intent: Intent) -> Result<Vec<i64>, Error> {
+        let number = self.number;
+        let plan = self.decide(|transaction, context| transaction.plan_get(number, keys, intent, context))?;
+        self.lock(plan).await?;
+        let missing = self.attempt().missing(keys);
+        if !missing.is_empty() {
+            let entries = self.session.get_many(&missing).await?;
+            self.attempt().fetched(missing, entries, Source::Separate);
+        }
+        keys.iter().map(|key| Ok(self.attempt().get(key)?.map_or(0, |it| number_of(&it.value)))).collect()
     }
 
     /// Reads all counters whose keys start with `prefix`.
@@ -138,6 +170,7 @@ impl Driver<'_> {
     /// Ends the attempt. Returns `None` if the transaction's function must run again.
     async fn finish(&mut self, outcome: FunctionOutcome) -> Option<Result<(), Error>> {
         self.snapshot = None;
+        let mut early = EarlyLocks::new();
         let mut step = self.decide(|transaction, context| transaction.function_ended(outcome, context));
         loop {
             self.release().await;
@@ -152,7 +185,7 @@ impl Driver<'_> {
                     self.decide(Transaction::slept)
                 }
                 Step::Send(exchange) => {
-                    let response = self.send(exchange).await;
+                    let response = self.send(exchange, None, &mut early).await;
                     self.decide(|transaction, context| transaction.received(response, context))
                 }
                 Step::Snapshot { range: KeyRange { start, end }, timeout_ms } => {
@@ -238,25 +271,45 @@ impl Driver<'_> {
 
     async fn lock(&mut self, mut plan: LockPlan) -> Result<(), Error> {
         let number = self.number;
+        let mut early = EarlyLocks::new();
         while let Some(exchange) =
             self.decide(|transaction, context| transaction.next_lock(number, &mut plan, context))?
         {
-            let response = self.send(exchange).await;
+            let response = self.send(exchange, Some(&plan), &mut early).await;
             self.transaction.lock_received(number, &mut plan, response)?;
         }
         Ok(())
     }
 
-    async fn send(&mut self, exchange: Exchange) -> Result<Response, Error> {
+    /// With pooled connections, this also sends the lock requests that follow `exchange`.
+    async fn send(
+        &mut self,
+        exchange: Exchange,
+        plan: Option<&LockPlan>,
+        early: &mut EarlyLocks,
+    ) -> Result<Response, Error> {
+        match early.pop_front() {
+            Some((sent, response)) if sent == exchange => return response,
+            Some(_) | None => early.clear(),
+        }
         let timeout_ms = self.transaction.remaining_ms(self.session.lane.now())?;
-        self.exchange(exchange, timeout_ms).await
+        let upcoming =
+            if self.session.lane.is_pooled() { self.transaction.upcoming_locks(plan) } else { Vec::new() };
+        if upcoming.is_empty() {
+            return self.exchange(exchange, timeout_ms).await;
+        }
+        let session = &*self.session;
+        let requests = std::iter::once(exchange).chain(upcoming).map(|exchange| async move {
+            let mut lane = session.lane.sibling();
+            let response = send_on(&mut lane, session.shard_count, exchange.clone(), timeout_ms).await;
+            (exchange, response)
+        });
+        early.extend(join_all(requests).await);
+        early.pop_front().expect("every request has a response").1
     }
 
     async fn exchange(&mut self, exchange: Exchange, timeout_ms: u64) -> Result<Response, Error> {
-        let lane = &mut self.session.lane;
-        let (kind, call) = (exchange.kind(), exchange.call(lane.policy(), lane.now(), timeout_ms));
-        let (shard, request) = exchange.into_request(self.session.shard_count);
-        lane.run_call(kind, call, shard, request).await
+        send_on(&mut self.session.lane, self.session.shard_count, exchange, timeout_ms).await
     }
 
     fn read_failed(&mut self, error: Error) -> Error {
@@ -268,6 +321,17 @@ impl Driver<'_> {
         let (now, random, ring) = (lane.now(), lane.random.next(), lane.ring());
         decide(&mut self.transaction, &mut Context { now, random, ring: ring.as_deref(), hot_keys })
     }
+}
+
+pub(crate) async fn send_on(
+    lane: &mut Lane,
+    shard_count: u32,
+    exchange: Exchange,
+    timeout_ms: u64,
+) -> Result<Response, Error> {
+    let (kind, call) = (exchange.kind(), exchange.call(lane.policy(), lane.now(), timeout_ms));
+    let (shard, request) = exchange.into_request(shard_count);
+    lane.run_call(kind, call, shard, request).await
 }
 
 pub(crate) fn number_of(value: &[u8]) -> i64 {

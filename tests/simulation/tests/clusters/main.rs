@@ -36,6 +36,7 @@ mod queries;
 mod queues;
 mod quotas;
 mod repair;
+mod round_trips;
 mod scale;
 mod sharding;
 mod shutdown;

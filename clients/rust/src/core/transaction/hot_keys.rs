@@ -12,6 +12,10 @@ const KEYS_MAX: usize = 256;
 /// After a conflict or a lock wait on a key, transactions lock that key in their first attempt for this long.
 const LOCK_FOR_MS: u64 = 2_000;
 
+/// A read locks a hot key if it has at most this many keys, or twice as many as the key's writers have read. A larger
+/// read is probably a report, which would delay the writers for nothing.
+const SMALL_READ_KEYS_MAX: usize = 16;
+
 /// The keys that recently conflicted or waited for a lock. It affects only performance, never correctness.
 #[derive(Debug, Default)]
 pub struct HotKeys {
@@ -24,6 +28,8 @@ pub struct HotKeys {
 struct HotKey {
     last_report: u64,
     lock_until: Timestamp,
+    /// The most keys that a transaction has read before it wrote this one.
+    writer_reads_max: usize,
 }
 
 impl HotKeys {
@@ -32,9 +38,11 @@ impl HotKeys {
         self.report(key);
     }
 
-    /// Records that a read-modify-write of `key` conflicted or waited for a lock.
-    pub(super) fn lock_for_a_while(&mut self, key: &Bytes, now: Timestamp) {
-        self.report(key).lock_until = now.after(LOCK_FOR_MS);
+    /// Records that a read-modify-write of `key` conflicted or waited for a lock, and has read `reads` keys in all.
+    pub(super) fn lock_for_a_while(&mut self, key: &Bytes, reads: usize, now: Timestamp) {
+        let hot = self.report(key);
+        hot.lock_until = now.after(LOCK_FOR_MS);
+        hot.writer_reads_max = hot.writer_reads_max.max(reads);
     }
 
     /// Records that a transaction locked `key` and did not write it.
@@ -44,8 +52,11 @@ impl HotKeys {
         }
     }
 
-    pub(super) fn should_lock(&self, key: &Bytes, now: Timestamp) -> bool {
-        self.keys.get(key).is_some_and(|hot| now < hot.lock_until)
+    /// Whether a first attempt locks `key` in a read of `reads` keys.
+    pub(super) fn should_lock(&self, key: &Bytes, reads: usize, now: Timestamp) -> bool {
+        self.keys.get(key).is_some_and(|hot| {
+            now < hot.lock_until && reads <= SMALL_READ_KEYS_MAX.max(2 * hot.writer_reads_max)
+        })
     }
 
     /// A number that is greater for a more recently contended key, or `None` if the key is not known to be contended.

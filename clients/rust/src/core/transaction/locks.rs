@@ -1,12 +1,12 @@
 //! The advisory locks of one transaction: which to request, which it holds, and which to release.
 //!
 //! A lock request is a batch of gets on one shard, which the leader answers once it has granted the locks. Leaders
-//! prevent deadlocks by wound-wait, so the shards can safely be locked in any order. Ring order wastes the least work.
+//! prevent deadlocks by wound-wait, so the shards can safely be locked in any order. A transaction first queues
+//! on the first shard where it needs an exclusive lock, and then locks all other shards at once.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use krita_proto::bundle::LOCKS_IN_ORDER_MAX;
 use krita_proto::error::ErrorCode;
 use krita_proto::released::v1;
 use krita_proto::released::v1::operation::Operation as Wire;
@@ -47,7 +47,7 @@ enum Scope {
 pub struct LockPlan {
     /// The keys to lock, grouped by their shard's hash range. The first entry is the request in flight, or the next
     /// one.
-    shards: BTreeMap<HashRange, Vec<(Bytes, LockMode)>>,
+    shards: VecDeque<(HashRange, Vec<(Bytes, LockMode)>)>,
     /// The ranges to lock on each of these shards.
     ranges: Vec<KeyRange>,
     intent: Intent,
@@ -70,8 +70,7 @@ struct HeldLocks {
 
 #[derive(Debug, Default)]
 pub(super) struct Locks {
-    /// The transaction's start time from its first lock grant, which serves as its priority. All attempts reuse it, so
-    /// a retry does not lose priority.
+    /// The transaction's start time from its first lock grant, which serves as its priority.
     began_ms: Option<u64>,
     lease_ms: u64,
     scope: Scope,
@@ -89,37 +88,41 @@ impl Locks {
         ring: Option<&Ring>,
     ) -> LockPlan {
         ranges.retain(|range| !range.is_empty() && !self.covers(range));
-        let mut plan = LockPlan { shards: BTreeMap::new(), ranges, intent };
+        let mut plan = LockPlan { shards: VecDeque::new(), ranges, intent };
         let Some(ring) = ring else { return plan };
+        let mut shards: BTreeMap<HashRange, Vec<(Bytes, LockMode)>> = BTreeMap::new();
         for range in &plan.ranges {
             let positions = ring.placement().positions(&range.start, &range.end);
             let owned =
                 ring.shards().map(|(_, owned)| owned).filter(|owned| owned.intersection(positions).is_some());
-            plan.shards.extend(owned.map(|owned| (owned, Vec::new())));
+            shards.extend(owned.map(|owned| (owned, Vec::new())));
         }
         for (key, mode) in keys {
             if self.held.keys.get(&key) < Some(&mode) {
                 let owned = ring.range_of(ring.shard_of(&key)).expect("the key's shard owns a range");
-                plan.shards.entry(owned).or_default().push((key, mode));
+                shards.entry(owned).or_default().push((key, mode));
             }
         }
+        plan.shards.extend(shards);
+        plan.shards
+            .make_contiguous()
+            .sort_by_key(|(_, keys)| keys.iter().all(|(_, mode)| *mode == LockMode::Shared));
         self.narrow(&mut plan);
         plan
     }
 
     /// Returns the plan's next request, or `None` if it is complete.
     pub(super) fn next(&mut self, plan: &mut LockPlan, random: u64) -> Option<Exchange> {
-        let (&shard, keys) = plan.shards.first_key_value()?;
+        let (shard, keys) = plan.shards.front()?;
         if self.held.id == 0 {
             self.held.id = random.max(1);
         }
-        Some(self.request(shard, keys, &plan.ranges))
+        Some(self.request(*shard, keys, &plan.ranges))
     }
 
-    /// Returns the requests that follow the one in flight, if they should be sent with it: the plan has a range on many
-    /// shards, and the transaction's priority is known.
+    /// Returns the requests that follow the one in flight, to be sent with it. They need the transaction's priority.
     pub(super) fn upcoming(&mut self, plan: &LockPlan) -> Vec<Exchange> {
-        if plan.ranges.is_empty() || plan.shards.len() < LOCKS_IN_ORDER_MAX || self.began_ms.is_none() {
+        if self.began_ms.is_none() {
             return Vec::new();
         }
         plan.shards.iter().skip(1).map(|(shard, keys)| self.request(*shard, keys, &plan.ranges)).collect()
@@ -149,7 +152,7 @@ impl Locks {
         plan: &mut LockPlan,
         response: Result<Response>,
     ) -> Result<(Vec<Bytes>, Vec<Option<Record>>)> {
-        let (shard, keys) = plan.shards.pop_first().expect("a lock request is in flight");
+        let (shard, keys) = plan.shards.pop_front().expect("a lock request is in flight");
         let reply = match response {
             Ok(Response::Batch(reply)) if reply.results.len() == keys.len() => reply,
             Ok(_) => {
@@ -159,7 +162,7 @@ impl Locks {
                 let has_shared =
                     !plan.ranges.is_empty() || keys.iter().any(|(_, mode)| *mode == LockMode::Shared);
                 self.scope = if has_shared { Scope::WrittenKeys } else { Scope::Nothing };
-                plan.shards.insert(shard, keys);
+                plan.shards.push_front((shard, keys));
                 self.narrow(plan);
                 return Ok(Default::default());
             }
@@ -247,6 +250,12 @@ impl Locks {
         self.held = HeldLocks::default();
     }
 
+    /// Makes the next attempt queue like a new transaction.
+    pub(super) fn forget_priority(&mut self) {
+        assert!(self.held.shards.is_empty(), "a release needs the priority");
+        self.began_ms = None;
+    }
+
     fn queue_releases(&mut self) {
         let owner = self.current_owner();
         for &shard in &self.held.shards {
@@ -270,13 +279,13 @@ impl Locks {
             (Intent::Read, Scope::WrittenKeys) => {
                 plan.ranges.clear();
                 plan.shards
-                    .values_mut()
-                    .for_each(|keys| keys.retain(|(_, mode)| *mode == LockMode::Exclusive));
+                    .iter_mut()
+                    .for_each(|(_, keys)| keys.retain(|(_, mode)| *mode == LockMode::Exclusive));
             }
             (Intent::Read, Scope::Nothing) => plan.shards.clear(),
         }
         if plan.ranges.is_empty() {
-            plan.shards.retain(|_, keys| !keys.is_empty());
+            plan.shards.retain(|(_, keys)| !keys.is_empty());
         }
     }
 }

@@ -43,6 +43,7 @@ mod jobs;
 mod locks;
 mod query;
 mod scan;
+mod stopwatch;
 #[cfg(test)]
 mod tests;
 mod write;
@@ -65,6 +66,7 @@ pub use self::locks::LockPlan;
 use self::locks::{LockMode, Locks};
 pub use self::query::{QueryKind, QueryRead};
 pub use self::scan::{KeyRange, RangeRead};
+use self::stopwatch::Stopwatch;
 use crate::core::Timestamp;
 use crate::core::call::ADD_ADVICE;
 use crate::core::message::{Response, check_key};
@@ -77,9 +79,9 @@ const BACKOFF_MS_MAX: u64 = 100;
 /// timeout. It does not get one sooner because a snapshot briefly blocks all writers.
 const CONFLICTS_BEFORE_SNAPSHOT: u32 = 4;
 
-/// A first attempt locks hot keys only in reads of at most this many keys. A larger read is probably a report, which
-/// would delay the writers for nothing.
-const HOT_READ_KEYS_MAX: usize = 16;
+/// Earlier retries queue anew. One that kept its priority would take its locks from their holders, which would do the
+/// same in their retries. Later retries do keep it, so that the transaction becomes the oldest and cannot starve.
+const CONFLICTS_BEFORE_PRIORITY: u32 = 3;
 
 /// The inputs that the transaction's state machine needs from its driver.
 #[derive(Debug)]
@@ -162,27 +164,6 @@ enum SnapshotScope {
     /// The smallest range that covers the function's reads.
     Footprint,
     Nothing,
-}
-
-/// Measures how long the transaction's function runs, excluding its waits for locks.
-#[derive(Debug)]
-struct Stopwatch {
-    elapsed_ms: u64,
-    running_since: Option<Timestamp>,
-}
-
-impl Stopwatch {
-    fn started(now: Timestamp) -> Self {
-        Self { elapsed_ms: 0, running_since: Some(now) }
-    }
-
-    fn stop(&mut self, now: Timestamp) {
-        self.elapsed_ms += self.running_since.take().map_or(0, |since| now.since(since));
-    }
-
-    fn resume(&mut self, now: Timestamp) {
-        self.running_since.get_or_insert(now);
-    }
 }
 
 /// One transaction, across all of its attempts.
@@ -299,7 +280,7 @@ impl Transaction {
                 (Intent::Read, Some(Strategy::Prefetch | Strategy::Snapshot)) => continue,
                 (Intent::Read, Some(Strategy::Lock)) => self.lock_mode(key),
                 (Intent::Read, None) => {
-                    if keys.len() > HOT_READ_KEYS_MAX || !context.hot_keys.should_lock(key, context.now) {
+                    if !context.hot_keys.should_lock(key, keys.len(), context.now) {
                         continue;
                     }
                     LockMode::Exclusive
@@ -461,9 +442,12 @@ impl Transaction {
 
     /// Marks keys as hot if the function waited for them and then updated them. Unmarks the keys that it only read.
     fn update_hot_keys(&self, context: &mut Context<'_>) {
+        let reads = self.attempt.keys_read().count();
         for key in self.locks.exclusive_keys() {
             match self.attempt.is_written(key) {
-                true if self.locks.waited_for(key) => context.hot_keys.lock_for_a_while(key, context.now),
+                true if self.locks.waited_for(key) => {
+                    context.hot_keys.lock_for_a_while(key, reads, context.now)
+                }
                 true => {}
                 false => context.hot_keys.stop_locking(key),
             }
@@ -530,7 +514,7 @@ impl Transaction {
         let was_locked = match &conflict.subject {
             Subject::Read(key) | Subject::Write(key) => {
                 if self.attempt.is_written(key) {
-                    context.hot_keys.lock_for_a_while(key, now);
+                    context.hot_keys.lock_for_a_while(key, self.attempt.keys_read().count(), now);
                 }
                 self.locks.covers(&KeyRange::of_key(key))
             }
@@ -539,6 +523,9 @@ impl Transaction {
         self.conflicts += 1;
         (self.last_conflict, self.read_error) = (Some(conflict), None);
         self.locks.release();
+        if self.conflicts < CONFLICTS_BEFORE_PRIORITY {
+            self.locks.forget_priority();
+        }
         self.locks.extend_lease(now.since(self.attempt_began));
         let strategy = self.remember_attempt(now, context.ring);
 

@@ -20,7 +20,7 @@ fn attempt_after_a_conflict_takes_locks_and_commits_as_their_owner() {
 }
 
 #[test]
-fn later_attempt_keeps_its_priority_and_gets_a_longer_lease() {
+fn retry_gets_a_longer_lease_and_keeps_its_priority_from_the_third_conflict() {
     let mut driver = Driver::after_conflict();
     let first = driver.lock_request();
     driver.respond(Ok(granted(2)));
@@ -29,8 +29,12 @@ fn later_attempt_keeps_its_priority_and_gets_a_longer_lease() {
     driver.conflict(0);
     driver.expect(&["run", "commit x=5@2 price@2", "release", "lock price? x"]);
     let second = driver.lock_request();
-    assert_eq!((first.lease_ms, second.lease_ms, second.owner.unwrap().began_ms), (1_000, 4_000, BEGAN_MS));
+    assert_eq!((first.lease_ms, second.lease_ms, second.owner.unwrap().began_ms), (1_000, 4_000, 0));
     assert_ne!(first.owner.unwrap().id, second.owner.unwrap().id);
+    driver.respond(Ok(granted(2)));
+    driver.update_x();
+    driver.conflict(0);
+    assert_eq!(driver.lock_request().owner.unwrap().began_ms, BEGAN_MS);
 }
 
 #[test]
@@ -149,8 +153,7 @@ fn recently_contended_key_is_locked_in_the_first_attempt() {
 fn large_read_does_not_lock_hot_keys() {
     let mut driver = Driver::after_conflict();
     driver.restart();
-    let keys: Vec<_> =
-        (0..HOT_READ_KEYS_MAX).map(|number| number.to_string().into()).chain([bytes("x")]).collect();
+    let keys: Vec<_> = (0..16_u32).map(|number| number.to_string().into()).chain([bytes("x")]).collect();
     let mut plan = driver.decide(|t, context| t.plan_get(0, &keys, Intent::Read, context)).unwrap();
     assert_eq!(driver.decide(|t, context| t.next_lock(0, &mut plan, context)), Ok(None));
 }

@@ -20,11 +20,14 @@ final class ReadLocks {
     private static final long LEASE_MS_MAX = 6000;
     /** A request outlasts the longest lease, because a new one would lose its place in the queue. */
     private static final long ATTEMPT_MS = LEASE_MS_MAX + 500;
+    /** Earlier retries queue anew, so that they take no lock from its holder. Later ones must not starve. */
+    private static final int CONFLICTS_BEFORE_PRIORITY = 3;
 
     private final Source source;
     private final Set<Bytes> heldKeys = new HashSet<>();
     private final Set<Range> heldRanges = new HashSet<>();
     private long leaseMs = LEASE_MS_FIRST;
+    private int conflicts;
     private String token;
     /** The token of an earlier attempt, whose priority this one inherits. */
     private String previousToken;
@@ -52,7 +55,7 @@ final class ReadLocks {
             return Map.of();
         }
         ObjectNode body = body(keys, isShared, ranges).put("lease_ms", leaseMs);
-        body.put("previous_lock_token", token == null ? previousToken : null);
+        body.put("previous_lock_token", token == null && conflicts >= CONFLICTS_BEFORE_PRIORITY ? previousToken : null);
         JsonNode response = source.cluster().fetch(call, Request.post("locks", body).attemptMs(ATTEMPT_MS));
         token = Json.text(response, "lock_token").orElse(token);
         heldKeys.addAll(keys);
@@ -74,6 +77,7 @@ final class ReadLocks {
         heldRanges.clear();
         previousToken = token().orElse(previousToken);
         token = null;
+        conflicts++;
         leaseMs = Math.min(LEASE_MS_MAX, 2 * leaseMs);
     }
 
