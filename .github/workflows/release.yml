@@ -21,6 +21,9 @@ jobs:
           rustup default 1.95
           rustup component add llvm-tools
           rustup target add aarch64-unknown-linux-gnu
+      - uses: anchore/sbom-action/download-syft@v0
+        with:
+          syft-version: v1.44.0
       - run: cargo xtask release --tag "$GITHUB_REF_NAME"
       - uses: actions/upload-artifact@v4
         with:

@@ -55,6 +55,11 @@
           <include>LICENSE</include>
         </includes>
       </resource>
+      <!-- The third-party notices and the SBOM, which `cargo xtask release` generates. -->
+      <resource>
+        <directory>target/notices</directory>
+        <targetPath>META-INF</targetPath>
+      </resource>
     </resources>
     <plugins>
       <plugin>

@@ -1,6 +1,7 @@
 //! `cargo xtask package`: packages for this system in `target/package`: an archive of the programs and their
-//! documentation, a Debian package with the same contents, and checksums. It needs binutils, and dpkg-dev for the
-//! Debian package. It uses profile-guided optimization if the machine can. The container image uses the archive.
+//! documentation, a Debian package with the same contents, and checksums. It needs binutils, Python and Syft, and
+//! dpkg-dev for the Debian package. It uses profile-guided optimization if the machine can. The container image uses
+//! the archive.
 
 #![allow(clippy::disallowed_methods, reason = "it writes real files and runs the packaging tools")]
 
@@ -207,7 +208,25 @@ fn fill_release(
         copy(&root.join("deploy").join(unit), &release.join("lib/systemd/system").join(unit))?;
     }
     copy(&root.join("deploy/Containerfile"), &release.join("Containerfile"))?;
+    write_notices(root, "krita", portable.map(|it| it.architecture), &release.join("share/doc/kritad"))?;
     copy_manual(root, release)
+}
+
+/// Writes the third-party notices and the SBOM to `folder`. `package` is a crate, `npm` or `jar`. The default
+/// architecture is this machine's.
+pub(crate) fn write_notices(
+    root: &Path,
+    package: &str,
+    architecture: Option<&str>,
+    folder: &Path,
+) -> Result<(), String> {
+    let mut python = Command::new("python3");
+    succeed(python.arg(root.join("xtask/notices.py")).arg(package).arg(folder).args(architecture.map(triple)))
+}
+
+/// The Rust target of an architecture.
+pub(crate) fn triple(architecture: &str) -> String {
+    format!("{architecture}-unknown-linux-gnu")
 }
 
 /// Copies the manual with its directory structure, so that its relative links still work.

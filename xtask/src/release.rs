@@ -13,7 +13,7 @@ use std::process::Command;
 
 use clap::Args;
 
-use crate::package::{self, PROGRAMS, Portable, copy, recreate_directory, write};
+use crate::package::{self, PROGRAMS, Portable, copy, recreate_directory, triple, write, write_notices};
 use crate::production;
 use crate::production::{BASE_PORT, ServerOptions};
 use crate::steps::{self, succeed};
@@ -162,12 +162,29 @@ impl<'a> Release<'a> {
         let mut maturin = self.tool("maturin");
         maturin.args(["build", "--locked", "--zig", "--manifest-path=clients/python/Cargo.toml"]);
         maturin.args(["--compatibility", &manylinux(), "--target", &triple(architecture)]);
-        succeed(maturin.arg("--out").arg(&self.output))
+        let folder = self.work.join(format!("client-wheel-{architecture}"));
+        succeed(maturin.arg("--out").arg(&folder))?;
+        let built = fs::read_dir(&folder).ok().and_then(|mut files| files.next()?.ok());
+        let built = built.ok_or_else(|| format!("cannot find a wheel in {}", folder.display()))?;
+        succeed(self.tool("wheel").arg("unpack").arg(built.path()).arg("--dest").arg(&folder))?;
+        let info = folder.join(format!("kritaclient-{VERSION}/kritaclient-{VERSION}.dist-info"));
+        self.pack_wheel("krita-python", architecture, &info)
     }
 
     fn server_wheel(&self, architecture: &str, programs: &Path) -> Result<(), String> {
         let tree = self.work.join(format!("wheel-{architecture}"));
         fill_server_wheel(self.root, programs, architecture, &tree)?;
+        self.pack_wheel("krita", architecture, &tree.join(format!("kritad-{VERSION}.dist-info")))
+    }
+
+    /// Adds a crate's notices and SBOM to a `.dist-info` directory (PEP 639 and 770), and packs the wheel around it.
+    fn pack_wheel(&self, package: &str, architecture: &str, info: &Path) -> Result<(), String> {
+        let notices = self.work.join("notices");
+        write_notices(self.root, package, Some(architecture), &notices)?;
+        for (folder, name) in [("licenses", "THIRD-PARTY-NOTICES.txt"), ("sboms", "sbom.cdx.json")] {
+            copy(&notices.join(name), &info.join(folder).join(name))?;
+        }
+        let tree = info.parent().expect("it is in the wheel's directory");
         succeed(self.tool("wheel").arg("pack").arg(tree).arg("--dest-dir").arg(&self.output))
     }
 
@@ -176,6 +193,7 @@ impl<'a> Release<'a> {
         // The compiler does not delete the output of a source file that no longer exists.
         recreate_directory(&client.join("dist"))?;
         succeed(Command::new("npm").args(["ci", "--no-audit"]).current_dir(&client))?;
+        write_notices(self.root, "npm", None, &client.join("dist"))?;
         let pack = ["pack", "--loglevel=warn", "--pack-destination"];
         succeed(Command::new("npm").args(pack).arg(&self.output).current_dir(&client))
     }
@@ -183,6 +201,7 @@ impl<'a> Release<'a> {
     fn jar(&self) -> Result<(), String> {
         let client = self.root.join("clients/java");
         recreate_directory(&client.join("target"))?;
+        write_notices(self.root, "jar", None, &client.join("target/notices"))?;
         let mut maven = Command::new("mvn");
         if Path::new(DEBIAN_MAVEN_PLUGIN).exists() {
             maven.args(["-s", "debian-settings.xml", "-Ddebian"]);
@@ -232,10 +251,6 @@ fn fill_server_wheel(root: &Path, programs: &Path, architecture: &str, tree: &Pa
         &info.join("WHEEL"),
         &format!("Wheel-Version: 1.0\nGenerator: xtask\nRoot-Is-Purelib: false\nTag: {tag}\n"),
     )
-}
-
-fn triple(architecture: &str) -> String {
-    format!("{architecture}-unknown-linux-gnu")
 }
 
 fn manylinux() -> String {
