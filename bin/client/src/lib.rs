@@ -17,6 +17,8 @@ pub mod confirm;
 pub mod connection;
 #[cfg(feature = "control")]
 pub mod control;
+#[cfg(unix)]
+mod core_dumps;
 pub mod data;
 pub mod documents;
 pub mod failure;

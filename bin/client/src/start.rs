@@ -54,12 +54,15 @@ fn execute<A: Parser>(
 }
 
 /// Parses a program's command line. `version` is the output of `--version`. Blank environment variables count as unset,
-/// except `KRITA_TOKEN`.
+/// except `KRITA_TOKEN`. It also disables core dumps.
 pub fn parse<A: Parser>(version: &'static str) -> A {
     parse_from(A::command().version(version), std::env::args_os())
 }
 
 fn parse_from<A: Parser>(command: Command, words: impl IntoIterator<Item = OsString>) -> A {
+    // Every program starts here, before it has read a secret.
+    #[cfg(unix)]
+    crate::core_dumps::disable();
     let mut matches =
         try_matches(&mut without_unset_variables(command), words).unwrap_or_else(|error| error.exit());
     A::from_arg_matches_mut(&mut matches).unwrap_or_else(|error| error.format(&mut A::command()).exit())
