@@ -8,6 +8,7 @@ use std::io;
 use std::path::Path;
 
 use crate::Failure;
+use crate::audit::SEQUENCE_FILE;
 use crate::node::ADDRESS_FILE;
 
 const MARKER_FILE: &str = "erasing";
@@ -69,7 +70,7 @@ fn order_of_erasing(name: &str) -> Option<u8> {
     match bare {
         "identity" => Some(0),
         "cluster" | "ownership" | "meta.created" | "founded-ms" | "members" | "promised-ms" | "removed"
-        | "keyring" | ADDRESS_FILE => Some(1),
+        | "keyring" | ADDRESS_FILE | SEQUENCE_FILE => Some(1),
         _ => (is_numbered("log-") || is_numbered("peer-logs-")).then_some(1),
     }
 }

@@ -225,6 +225,7 @@ async fn core_main(
     // Write the pid file only after claiming the data directory, so that an accidental second start cannot overwrite
     // the running node's file.
     pid_file.write().unwrap_or_else(|failure| exit_fatally(&failure.0));
+    audit::record_start(&input.config, input.build.version);
     set_address_file(Some(directory.join(ADDRESS_FILE)));
     run_first_core(runtime, mesh, input, claimed, Box::pin(reloads.into_stream()), systemd::notify_ready)
         .await

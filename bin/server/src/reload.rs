@@ -150,7 +150,13 @@ impl Watcher {
         let switch_audit_log = audit::prepare(&loaded.config.audit)?;
         let switch_collector = traces::prepare(&loaded.config.traces)?;
         log::reconfigure(loaded.config.log_file.as_deref(), &loaded.config.log_level)?;
-        switch_audit_log();
+        let (_, differences) = self.config.with_running(&loaded.config);
+        let mut changed = [differences.taken, differences.waiting].concat();
+        if certificates.as_ref().map(VerifiedSet::files) != self.certificates.as_ref().map(VerifiedSet::files)
+        {
+            changed.push("certificates");
+        }
+        switch_audit_log(Some(audit::reload_event(&changed, &loaded.config.audit)));
         switch_collector();
         loaded.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
         Ok((loaded.config, certificates))
@@ -160,7 +166,7 @@ impl Watcher {
     /// configuration is refused.
     fn reopen_logs(&self) {
         let log = log::reconfigure(self.config.log_file.as_deref(), &self.config.log_level);
-        let audit = audit::prepare(&self.config.audit).map(|switch| switch());
+        let audit = audit::prepare(&self.config.audit).map(|switch| switch(None));
         for failure in [log, audit].into_iter().filter_map(Result::err) {
             tracing::error!("{failure}");
         }

@@ -41,6 +41,8 @@ pub struct AuditEvent {
     pub details: String,
     /// Each operation's name and key, in the order of the request.
     pub keys: Vec<(&'static str, Vec<u8>)>,
+    /// The exclusive end of a range that starts at the only key; empty if it is unbounded.
+    pub end: Option<Vec<u8>>,
     /// The number of keys that were omitted because there were too many.
     pub keys_left_out: usize,
 }
@@ -53,11 +55,27 @@ impl AuditEvent {
 }
 
 impl AuditRecord {
+    /// The record of something that no client has requested. `who` is `cluster` or `node`.
+    pub fn internal(at: WallTime, who: &str, event: AuditEvent) -> Self {
+        Self {
+            at,
+            who: who.to_owned(),
+            address: None,
+            door: "internal",
+            event,
+            outcome: "OK",
+            reason: String::new(),
+        }
+    }
+
     /// The approximate size of the record in memory.
     pub fn bytes(&self) -> usize {
         let keys: usize = self.event.keys.iter().map(|(_, key)| key.len() + 40).sum();
         let texts = [&self.who, &self.event.what, &self.event.details, &self.reason];
-        size_of::<Self>() + texts.map(String::len).iter().sum::<usize>() + keys
+        size_of::<Self>()
+            + texts.map(String::len).iter().sum::<usize>()
+            + keys
+            + self.event.end.as_ref().map_or(0, Vec::len)
     }
 
     /// The record as JSON, without a line feed. `time` is [`Self::at`], formatted for display.
@@ -76,7 +94,10 @@ impl AuditRecord {
         }
         match &event.keys[..] {
             [] => {}
-            [(_, key)] => line.add_bytes("key", key),
+            [(operation, key)] => {
+                line.add("operation", operation);
+                line.add_bytes("key", key);
+            }
             keys => {
                 let each = keys.iter().map(|(verb, key)| {
                     let mut one = Line::default();
@@ -85,6 +106,9 @@ impl AuditRecord {
                 });
                 line.add_json("keys", &format!("[{}]", each.collect::<Vec<_>>().join(",")));
             }
+        }
+        if let Some(end) = &event.end {
+            line.add_bytes("end", end);
         }
         if event.keys_left_out > 0 {
             line.add("keys_left_out", &event.keys_left_out);
@@ -204,7 +228,7 @@ mod tests {
             record(vec![("put", b"order/1".to_vec())]).to_json("now"),
             concat!(
                 r#"{"time":"now","who":"token:till","address":"10.0.0.7:5000","door":"native","#,
-                r#""what":"put","key":"order/1","outcome":"OK"}"#
+                r#""what":"put","operation":"put","key":"order/1","outcome":"OK"}"#
             )
         );
         let several = record(vec![("put", b"a".to_vec()), ("delete", b"\xff".to_vec())]).to_json("now");

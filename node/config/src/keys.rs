@@ -15,6 +15,9 @@ use super::log_level;
 use super::origins::{ORIGINS_MAX, is_origin};
 use super::traces::complete_url;
 
+/// The most audited prefixes. Each request is compared with all of them.
+const PREFIXES_MAX: usize = 256;
+
 /// One configuration key.
 #[derive(Clone, Copy, Debug)]
 pub struct Key {
@@ -53,6 +56,8 @@ pub enum Kind {
     Addresses,
     /// A list of web origins.
     Origins,
+    /// A list of key prefixes.
+    Prefixes,
     /// An HTTP or HTTPS URL.
     Url,
     /// `auto`, `on`, `off`, or a list of CPUs.
@@ -111,7 +116,7 @@ const fn integer(min: u64, max: u64, unit: &'static str) -> Kind {
 
 /// Every key, in the order of the documentation.
 #[rustfmt::skip]
-pub const KEYS: [Key; 59] = [
+pub const KEYS: [Key; 60] = [
     key("cluster_name", Kind::Name, None,
         "Name of the cluster. Nodes and clients that use a different name are rejected."),
     key("node_id", Kind::Name, None,
@@ -261,6 +266,9 @@ key("checkpoint_after_bytes", Kind::Bytes { min: MIB, max: 1024 * GIB }, Some("2
          Unset: no audit log.")),
     key("audit_writes", Kind::Boolean, Some("false"),
         "Also record every write in the audit log, with its keys but without values."),
+    key("audit_reads", Kind::Prefixes, Some(""),
+        "Also record every request that reads keys with one of these prefixes. \"*\": all keys. In a variable or flag, \
+         separate the prefixes with commas."),
     key("audit_file_bytes", Kind::Bytes { min: 64 * 1024, max: 1024 * GIB }, Some("64MiB"),
         "Size at which the audit log is rotated. The current file is renamed with the suffix .1, the previous .1 \
          becomes .2, and so on."),
@@ -299,6 +307,9 @@ impl Key {
             Kind::IpOrAuto => "auto, or an IP address".to_owned(),
             Kind::Addresses => format!("list of at most {MEMBERS_MAX} host:port addresses"),
             Kind::Origins => format!("list of at most {ORIGINS_MAX} origins"),
+            Kind::Prefixes => {
+                format!("list of at most {PREFIXES_MAX} prefixes, without commas or outer spaces")
+            }
             Kind::Url => "http:// or https:// URL, without credentials or a query".to_owned(),
             Kind::Pinning => Pinning::FORM.to_owned(),
             Kind::Boolean => "true or false".to_owned(),
@@ -315,7 +326,7 @@ impl Key {
     pub(super) fn wanted(&self) -> String {
         let units = "in bytes or with the unit KiB, MiB or GiB";
         match self.kind {
-            Kind::Name | Kind::Secret | Kind::Path | Kind::Addresses | Kind::Origins => {
+            Kind::Name | Kind::Secret | Kind::Path | Kind::Addresses | Kind::Origins | Kind::Prefixes => {
                 format!("a {}", self.form())
             }
             Kind::Url => format!("an {}", self.form()),
@@ -361,6 +372,7 @@ impl Key {
                 }
                 list.len() <= MEMBERS_MAX
             }
+            Kind::Prefixes => split_addresses(text).len() <= PREFIXES_MAX,
             Kind::Origins => {
                 let list = split_addresses(text);
                 if let Some(other) = list.iter().find(|origin| !is_origin(origin)) {

@@ -172,6 +172,8 @@ pub struct Audit {
     pub file: Option<PathBuf>,
     /// Whether the audit log also records writes of keys.
     pub writes: bool,
+    /// The prefixes of the keys whose reads it records.
+    pub reads: Vec<String>,
     /// The size at which the file is rotated.
     pub file_bytes: u64,
     /// The number of files to retain, including the current one.
@@ -464,9 +466,11 @@ fn audit(values: &Values<'_>, errors: &mut Errors<'_>) -> Audit {
     if audit_file.is_some() && audit_file == file("log_file") {
         errors.report(&["audit_file", "log_file"], "audit_file and log_file must be different files");
     }
+    let reads = split_addresses(values.text("audit_reads"));
     Audit {
         file: audit_file,
         writes: values.boolean("audit_writes"),
+        reads: reads.iter().map(|prefix| prefix.trim_end_matches('*').to_owned()).collect(),
         file_bytes: values.bytes("audit_file_bytes"),
         files: values.number_u32("audit_files"),
     }

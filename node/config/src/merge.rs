@@ -134,6 +134,10 @@ impl Merger {
             if VARIABLES_OF_CLIENTS.contains(&variable.as_str()) || is_idle {
                 continue;
             }
+            // Every program reads this one itself, before it has a configuration.
+            if name == "CORE_DUMPS" {
+                continue;
+            }
             if is_service_link(name, text) {
                 links.push(variable.as_str());
                 continue;
@@ -257,7 +261,16 @@ fn text_of(key: &Key, value: &Value) -> Result<String, String> {
             let texts: Option<Vec<&str>> = items.iter().map(Value::as_str).collect();
             texts.map(|texts| texts.join(",")).ok_or_else(|| key.wanted())
         }
-        (Kind::Addresses | Kind::Origins, Value::Null) => Ok(String::new()),
+        (Kind::Prefixes, Value::Array(items)) => {
+            // The empty prefix would vanish from a list that commas separate.
+            let texts: Option<Vec<&str>> = items
+                .iter()
+                .map(|item| item.as_str().filter(|text| !text.contains(',') && text.trim() == *text))
+                .map(|text| if text == Some("") { Some("*") } else { text })
+                .collect();
+            texts.map(|texts| texts.join(",")).ok_or_else(|| key.wanted())
+        }
+        (Kind::Addresses | Kind::Origins | Kind::Prefixes, Value::Null) => Ok(String::new()),
         (_, Value::String(text)) => Ok(text.clone()),
         // YAML would silently change a name such as 1.10 or 007.
         (Kind::Name | Kind::Secret | Kind::Digest | Kind::LogLevel | Kind::Path, Value::Number(number)) => {

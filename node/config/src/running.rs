@@ -3,7 +3,7 @@
 use super::Config;
 
 /// The keys that take effect without a restart. `docs/reference/configuration.md` marks them.
-pub const RUNNING: [&str; 31] = [
+pub const RUNNING: [&str; 32] = [
     "tls_cert_path",
     "token",
     "token_sha256",
@@ -29,6 +29,7 @@ pub const RUNNING: [&str; 31] = [
     "log_level",
     "audit_file",
     "audit_writes",
+    "audit_reads",
     "audit_file_bytes",
     "audit_files",
     "trace_endpoint",
@@ -137,6 +138,7 @@ impl Config {
             ("log_level", self.log_level != *log_level),
             ("audit_file", self.audit.file != audit.file),
             ("audit_writes", self.audit.writes != audit.writes),
+            ("audit_reads", self.audit.reads != audit.reads),
             ("audit_file_bytes", self.audit.file_bytes != audit.file_bytes),
             ("audit_files", self.audit.files != audit.files),
             ("trace_endpoint", self.traces.endpoint != traces.endpoint),

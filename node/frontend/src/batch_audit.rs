@@ -49,20 +49,10 @@ impl<'a> AuditedBatch<'a> {
             let failure = error.map(|code| Failure::new(ErrorCode::from_number(code), ""));
             // Skip denials: a denied part was already audited separately, with the reason.
             if !failure.as_ref().is_some_and(Auditor::is_denial) {
-                self.record_operations(&operations, failure.as_ref());
+                self.auditor.record(self.caller, events::describe_batch(&operations), failure.as_ref());
             }
         }
         reply
-    }
-
-    /// Writes the audit record of these operations, or several records if their keys exceed the size limit of a record.
-    fn record_operations(&self, mut operations: &[v1::Operation], failure: Option<&Failure>) {
-        while !operations.is_empty() {
-            let mut described = events::describe_batch(operations);
-            described.event.keys_left_out = 0;
-            operations = &operations[described.event.keys.len().max(1)..];
-            self.auditor.record(self.caller, described, failure);
-        }
     }
 }
 

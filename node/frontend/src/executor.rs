@@ -52,7 +52,8 @@ pub(super) enum Scope<'a> {
     Whole(&'a RequestMeter),
     /// The message is one of several parts, and is audited on behalf of the whole request.
     MainPart,
-    /// Any other part, or a request of the node itself. It is audited only if it is denied.
+    /// Any other part, or a request of the node itself. It is audited only if it is denied or reads an audited prefix,
+    /// so that no handler can forget to record a read.
     Part,
     /// Like `Part`, for one of many messages that are sent at once. Those for the shards of one node share a bundle.
     FanOut,
@@ -129,9 +130,9 @@ impl Executor {
         limit: Option<Duration>,
         scope: Scope<'_>,
     ) -> Result<Bytes, Failure> {
-        let only_denial = matches!(scope, Scope::Part | Scope::FanOut);
+        let is_part = matches!(scope, Scope::Part | Scope::FanOut);
         let mut audit =
-            AuditGuard { auditor: &self.auditor, caller, kind, body: Some(body.clone()), only_denial };
+            AuditGuard { auditor: &self.auditor, caller, kind, body: Some(body.clone()), is_part };
         let result = match self.authorize(backend, caller, kind, body, limit) {
             Ok(request) => self.retry(backend, request, scope).await,
             Err(failure) => Err(failure),
@@ -456,13 +457,15 @@ struct AuditGuard<'a> {
     kind: FrameKind,
     /// The encoded request, or `None` once it has been audited.
     body: Option<Bytes>,
-    only_denial: bool,
+    is_part: bool,
 }
 
 impl AuditGuard<'_> {
     fn record(&mut self, failure: Option<&Failure>) {
         if let Some(body) = self.body.take()
-            && (!self.only_denial || failure.is_some_and(Auditor::is_denial))
+            && (!self.is_part
+                || failure.is_some_and(Auditor::is_denial)
+                || self.auditor.is_audited_read(self.kind, &body))
         {
             self.auditor.record_request(self.caller, self.kind, &body, failure);
         }

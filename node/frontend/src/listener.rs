@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_net::{AcceptFailure, AcceptOptions, Accepted, TlsConfig, accept};
-use krita_node_api::access::Auditor;
+use krita_node_api::access::{Auditor, Caller};
 use krita_node_api::context::messages::CoreMessage;
 use krita_node_api::context::{CoreMesh, Lifecycle};
 use krita_node_api::metrics;
@@ -142,7 +142,13 @@ impl<B: Backend + Management + PeerHandler + Clone + 'static> Listener<B> {
             Err(error) => {
                 if matches!(error.failure, AcceptFailure::NotANode) {
                     let failure = Failure::new(ErrorCode::PermissionDenied, error.failure.to_string());
-                    self.auditor.record_denied_connection(error.peer, "connect as a node", "", &failure);
+                    self.auditor.record_denied_connection(
+                        Caller::Anonymous,
+                        error.peer,
+                        "connect as a node",
+                        "",
+                        &failure,
+                    );
                 }
                 self.admission.report_failed_handshake(&error);
             }

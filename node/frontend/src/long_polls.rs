@@ -249,7 +249,7 @@ impl OpenPoll {
         let polls = &self.polls;
         polls.open.borrow_mut().remove(&self.number);
         polls.metrics.long_polls.end(self.poll.access().kind, failure.map(|failure| failure.code));
-        if failure.is_some() || self.poll.changes_data() {
+        if failure.is_some() || self.poll.changes_data() || polls.auditor.records_reads() {
             let (kind, request) = self.poll.encode();
             polls.auditor.record_request(&self.caller, kind, &request, failure);
         }

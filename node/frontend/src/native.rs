@@ -186,7 +186,8 @@ impl<B: Backend + PeerHandler> NativeFrontEnd<B> {
             Err(failure) => {
                 let peer = address.map(tracing::field::display);
                 tracing::warn!(peer, client = hello.client, "refused: {}", failure.message);
-                self.auditor.record_denied_connection(address, "connect", &hello.client, &failure);
+                let caller = Caller::rejected(&hello.token);
+                self.auditor.record_denied_connection(caller, address, "connect", &hello.client, &failure);
                 return connection.refuse(&failure.to_wire()).await;
             }
         };
@@ -632,7 +633,7 @@ impl<B: Backend + PeerHandler> NativeFrontEnd<B> {
             let held_bytes = if is_client { bytes } else { 0 };
             sink = LargeSink::new(sink, &session.in_flight, held_bytes, session.reserved.take());
         }
-        if is_client && self.auditor.records_all(frame.kind) {
+        if is_client && self.auditor.covers(frame.kind, &frame.body) {
             // Build the audit event now, so that the request's values need not stay in memory until the response.
             let described = Cell::new(Some(self.auditor.describe(frame.kind, &frame.body)));
             let (auditor, caller) = (self.auditor.clone(), session.audited_caller());
@@ -646,7 +647,7 @@ impl<B: Backend + PeerHandler> NativeFrontEnd<B> {
 
     /// Audits a denied request, unless its [`AuditedSink`] will audit it.
     fn audit_denial(&self, session: &Session, kind: FrameKind, body: &Bytes, failure: &Failure) {
-        if !self.auditor.records_all(kind) {
+        if !self.auditor.covers(kind, body) {
             self.auditor.record_request(&session.audited_caller(), kind, body, Some(failure));
         }
     }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use futures_util::{Stream, StreamExt as _};
 use krita_net::TlsConfig;
 use krita_node_api::context::messages::CoreMessage;
+use krita_node_base::audit::AuditEvent;
 use krita_node_config::input::{Certificates, Reload};
 use krita_node_replica::storage::open::{log_budgets, share};
 
@@ -39,6 +40,8 @@ impl Core {
             Reload::Refused(reason) => {
                 if self.node.is_first_core() {
                     tracing::error!("rejected the changed configuration and kept the previous one: {reason}");
+                    // The reason is left out, because it may quote the file.
+                    self.auditor.record_automatic(AuditEvent::new("reload rejected", ""));
                 }
                 return self.running.reject(reason);
             }

@@ -30,7 +30,7 @@ impl World {
         fs::read_to_string(&self.file).expect("the node has made it")
     }
 
-    /// Returns the caller, front end, operation, key or details, and outcome of each record.
+    /// Returns the caller, front end, operation, key or details, and outcome of each request.
     fn records(&self) -> Vec<String> {
         let text = self.text();
         let of_line = |line: &str| {
@@ -42,7 +42,7 @@ impl World {
             let about = if record["key"].is_string() { field("key") } else { field("details") };
             [field("who"), field("door"), field("what"), about, field("outcome")].join(" | ")
         };
-        text.lines().map(of_line).collect()
+        text.lines().filter(|line| !line.contains(r#""door":"internal""#)).map(of_line).collect()
     }
 
     fn await_record(&self, wanted: &str) {
@@ -62,8 +62,11 @@ fn audit_log_records_denials_admin_changes_and_writes() {
     let world = World::start();
     let secret = denials_and_admin_changes_are_audited(&world);
     writes_are_audited_once_enabled(&world);
+    reads_of_a_prefix_are_audited(&world);
     write_is_audited_after_its_client_disconnects(&world);
-    let text = world.text();
+    records_are_numbered_and_include_the_configuration(&world);
+    // The node's own records name the test's directory, which may contain any digits.
+    let text = world.text().replace(world.file.to_str().expect("it is UTF-8"), "");
     // Remove client ports first, because a port may contain the digits of the value that must stay hidden.
     let text = text.replace("127.0.0.1:4711", "").replace("4711\",\"door", "");
     for hidden in [world.cluster.token(), &secret, "krita_wrong", "4711"] {
@@ -119,7 +122,7 @@ fn denials_and_admin_changes_are_audited(world: &World) -> String {
 fn writes_are_audited_once_enabled(world: &World) {
     let folder = world.cluster.certificates().parent().expect("it has a parent").join("node1/krita.yaml");
     let text = fs::read_to_string(&folder).expect("it is readable");
-    fs::write(&folder, format!("{text}audit_writes: true\n")).expect("it is writable");
+    fs::write(&folder, format!("{text}audit_writes: true\naudit_reads: [card/]\n")).expect("it is writable");
     let admin = world.cluster.token();
     let counts = wait_until("the setting takes effect", WRITTEN_WITHIN, || {
         assert_eq!(world.client(admin, &["put", "shop/b", "4711"]), Some(0));
@@ -135,6 +138,26 @@ fn writes_are_audited_once_enabled(world: &World) {
     let records = world.records();
     assert!(records.contains(&format!("admin | native | put | {forged} | OK")), "{records:?}");
     assert!(!records.iter().any(|record| record.contains("http | get")), "{records:?}");
+}
+
+fn reads_of_a_prefix_are_audited(world: &World) {
+    let rest = Rest::of(&world.cluster, 1);
+    rest.put("/v1/kv/card/1", &[], b"4711").expect(200);
+    assert_eq!(world.client(world.cluster.token(), &["get", "card/1"]), Some(0));
+    world.await_record("admin | native | get | card/1 | OK");
+    rest.get("/v1/kv/card/1").expect(200);
+    world.await_record("admin | http | get | card/1 | OK");
+    rest.get("/v1/scan?prefix=car").expect(200);
+    world.await_record("admin | http | scan | car | OK");
+}
+
+fn records_are_numbered_and_include_the_configuration(world: &World) {
+    let text = world.text();
+    assert!(text.lines().next().is_some_and(|line| line.contains(r#""what":"start""#)), "{text}");
+    assert!(text.contains("changed audit_writes, audit_reads;"), "{text}");
+    for (number, line) in (1..).zip(text.lines()) {
+        assert!(line.ends_with(&format!(r#","sequence":{number}}}"#)), "{text}");
+    }
 }
 
 /// A write is applied even if its client does not wait for the response.

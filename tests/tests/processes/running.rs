@@ -19,7 +19,7 @@ const NEW_TOKEN: &str = "krita_another_token_of_the_administrator";
 const CONNECTIONS_MAX: usize = 8;
 
 /// Each key, with a value that differs from both the file and the default.
-const CHANGED: [(&str, &str); 30] = [
+const CHANGED: [(&str, &str); 31] = [
     ("console", "false"),
     ("cors_origins", "https://shop.example"),
     ("tls_cert_path", "other-certs"),
@@ -45,6 +45,7 @@ const CHANGED: [(&str, &str); 30] = [
     ("log_level", "debug"),
     ("audit_file", "audit.log"),
     ("audit_writes", "true"),
+    ("audit_reads", "card/"),
     ("audit_file_bytes", "64KiB"),
     ("audit_files", "3"),
     ("trace_endpoint", "http://COLLECTOR"),

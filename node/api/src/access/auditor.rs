@@ -1,9 +1,9 @@
-//! Decides what goes into the audit log: every denied request, every admin command and, if configured, every write.
-//! The core that has the client's connection records a request when it responds.
+//! Decides what goes into the audit log: every denied request, every admin command and, if configured, every write and
+//! the reads of some prefixes. The core that has the client's connection records a request when it responds.
 //!
 //! With the audit log disabled, a request costs one check of a flag.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;
 use std::rc::Rc;
 
@@ -16,6 +16,7 @@ use krita_proto::frame::FrameKind;
 use krita_runtime::WallTime;
 
 use crate::access::events::{Described, describe};
+use crate::access::reads::AuditedPrefixes;
 use crate::access::{Authorizer, Caller, Origin};
 use crate::context::MetaView;
 use crate::operation::{Audit, OperationKind};
@@ -23,10 +24,14 @@ use crate::operation::{Audit, OperationKind};
 /// The maximum length, in characters, of a rejected client's self-description in a record.
 const CLIENT_NAME_CHARS_MAX: usize = 128;
 
+/// The maximum total size of the keys in one record.
+const KEYS_BYTES_MAX: usize = 1 << 20;
+
 /// Creates the audit records of one core.
 pub struct Auditor {
     log: AuditLog,
     level: Cell<Level>,
+    reads: RefCell<AuditedPrefixes>,
     /// Provides the caller's name for a record.
     authorizer: Rc<Authorizer>,
     /// Provides the names of the members that admin commands refer to.
@@ -52,14 +57,21 @@ impl Auditor {
         meta: Rc<MetaView>,
         wall_clock: impl Fn() -> WallTime + 'static,
     ) -> Self {
-        let auditor =
-            Self { log, level: Cell::new(Level::Off), authorizer, meta, wall_clock: Box::new(wall_clock) };
+        let auditor = Self {
+            log,
+            level: Cell::new(Level::Off),
+            reads: RefCell::default(),
+            authorizer,
+            meta,
+            wall_clock: Box::new(wall_clock),
+        };
         auditor.configure(settings);
         auditor
     }
 
     /// Applies reloaded settings.
     pub fn configure(&self, settings: &config::Audit) {
+        *self.reads.borrow_mut() = AuditedPrefixes::new(&settings.reads);
         self.level.set(match (&settings.file, settings.writes) {
             (None, _) => Level::Off,
             (Some(_), false) => Level::Admin,
@@ -74,8 +86,30 @@ impl Auditor {
             && match OperationKind::of_frame(kind).map(OperationKind::audit) {
                 Some(Audit::Admin) => true,
                 Some(Audit::Write) => self.level.get() == Level::Writes,
-                Some(Audit::Read) | None => false,
+                // It may export the digests of the tokens.
+                Some(Audit::Read) => kind == FrameKind::ClusterRead,
+                None => false,
             }
+    }
+
+    /// Whether the reads of any prefix are recorded.
+    #[inline]
+    pub fn records_reads(&self) -> bool {
+        self.is_enabled() && !self.reads.borrow().is_empty()
+    }
+
+    /// Whether an encoded request reads an audited prefix. A malformed request reads nothing.
+    #[inline]
+    pub fn is_audited_read(&self, kind: FrameKind, body: &Bytes) -> bool {
+        self.records_reads()
+            && OperationKind::of_frame(kind)
+                .is_some_and(|kind| self.reads.borrow().are_read_by(kind, body).unwrap_or(false))
+    }
+
+    /// Whether an encoded request must be passed to [`Self::record`] whatever its outcome.
+    #[inline]
+    pub fn covers(&self, kind: FrameKind, body: &Bytes) -> bool {
+        self.records_all(kind) || self.is_audited_read(kind, body)
     }
 
     /// True if the failure is a denial of access, and false for any other error.
@@ -88,12 +122,14 @@ impl Auditor {
 
     /// Describes an encoded request, for a later [`Self::record`].
     pub fn describe(&self, kind: FrameKind, body: &Bytes) -> Described {
-        describe(kind, body, self.meta.state().as_deref())
+        let mut described = describe(kind, body, self.meta.state().as_deref());
+        described.changes = described.changes || self.is_audited_read(kind, body);
+        described
     }
 
-    /// Records the outcome of a request if it was denied, or if all requests of its kind are recorded.
+    /// Records the outcome of a request if it was denied, or if the log [covers](Self::covers) it.
     pub fn record_request(&self, caller: &Caller, kind: FrameKind, body: &Bytes, failure: Option<&Failure>) {
-        if (self.is_enabled() && failure.is_some_and(Self::is_denial)) || self.records_all(kind) {
+        if (self.is_enabled() && failure.is_some_and(Self::is_denial)) || self.covers(kind, body) {
             self.record(caller, self.describe(kind, body), failure);
         }
     }
@@ -111,25 +147,27 @@ impl Auditor {
     /// Records that a native connection was denied. `client` is how the client described itself.
     pub fn record_denied_connection(
         &self,
+        caller: Caller,
         address: Option<SocketAddr>,
         what: &str,
         client: &str,
         failure: &Failure,
     ) {
         let event = || AuditEvent::new(what, client.chars().take(CLIENT_NAME_CHARS_MAX).collect::<String>());
-        self.record_denial(&Caller::Anonymous.at(Origin::native(address)), event, failure);
+        self.record_denial(&caller.at(Origin::native(address)), event, failure);
     }
 
-    /// Writes a record if the request changes something or was denied.
+    /// Writes a record if the request changes something, is an audited read, or was denied.
     pub fn record(&self, caller: &Caller, described: Described, failure: Option<&Failure>) {
-        let Described { event, changes } = described;
+        let Described { mut event, changes } = described;
         let denial = failure.filter(|failure| Self::is_denial(failure));
         // The node's own requests have no origin, and are not audited.
         let Caller::Remote(remote) = caller else { return };
         if !changes && denial.is_none() {
             return;
         }
-        self.log.take(AuditRecord {
+        let keys = std::mem::take(&mut event.keys);
+        let record = AuditRecord {
             at: (self.wall_clock)(),
             who: self.authorizer.name_of(&remote.caller),
             address: remote.origin.address,
@@ -138,22 +176,35 @@ impl Auditor {
             outcome: failure.map_or("OK", |failure| failure.code.row().name),
             // Only a denial's message is recorded, because other error messages may quote the request.
             reason: denial.map(|failure| failure.message.clone()).unwrap_or_default(),
-        });
+        };
+        let is_rejected = denial.is_some() || failure.is_some_and(|it| it.code == ErrorCode::InvalidArgument);
+        self.write_in_parts(record, keys, is_rejected);
+    }
+
+    /// Writes as many copies of a record as its keys need, so that padding cannot hide a key. A rejected request has
+    /// touched no key, and gets only one.
+    fn write_in_parts(&self, mut record: AuditRecord, keys: Vec<(&'static str, Vec<u8>)>, is_rejected: bool) {
+        let mut bytes = 0;
+        for (operation, key) in keys {
+            bytes += key.len();
+            if bytes > KEYS_BYTES_MAX {
+                if is_rejected {
+                    record.event.keys_left_out += 1;
+                    continue;
+                }
+                self.log.take(record.clone());
+                record.event.keys.clear();
+                bytes = key.len();
+            }
+            record.event.keys.push((operation, key));
+        }
+        self.log.take(record);
     }
 
     /// Records a change that the cluster has made by itself.
     pub fn record_automatic(&self, event: AuditEvent) {
         if self.is_enabled() {
-            let (at, who, reason) = ((self.wall_clock)(), "cluster".to_owned(), String::new());
-            self.log.take(AuditRecord {
-                at,
-                who,
-                address: None,
-                door: "internal",
-                event,
-                outcome: "OK",
-                reason,
-            });
+            self.log.take(AuditRecord::internal((self.wall_clock)(), "cluster", event));
         }
     }
 
@@ -162,7 +213,8 @@ impl Auditor {
         self.level.get() != Level::Off
     }
 
-    fn record_denial(&self, caller: &Caller, event: impl FnOnce() -> AuditEvent, failure: &Failure) {
+    /// Records a failure if it is a denial.
+    pub fn record_denial(&self, caller: &Caller, event: impl FnOnce() -> AuditEvent, failure: &Failure) {
         if self.is_enabled() && Self::is_denial(failure) {
             self.record(caller, Described { event: event(), changes: false }, Some(failure));
         }
@@ -180,7 +232,13 @@ mod tests {
 
     fn settings(level: Level) -> config::Audit {
         let file = (level != Level::Off).then(|| "audit.log".into());
-        config::Audit { file, writes: level != Level::Admin, file_bytes: 1 << 20, files: 1 }
+        config::Audit {
+            file,
+            writes: level != Level::Admin,
+            reads: Vec::new(),
+            file_bytes: 1 << 20,
+            files: 1,
+        }
     }
 
     fn auditor(level: Level) -> (Auditor, Records) {
@@ -223,6 +281,59 @@ mod tests {
         auditor.configure(&settings(Level::Writes));
         send_one_of_each(&auditor);
         assert_eq!(records.take()[2..], ["admin native put CONDITION_FAILED"]);
+    }
+
+    /// A new kind of request fails this test until it has a record, or is listed here with a reason.
+    #[test]
+    fn every_kind_of_request_has_a_distinct_record() {
+        use FrameKind as Kind;
+        let (auditor, records) = auditor(Level::Writes);
+        auditor.configure(&config::Audit { reads: vec![String::new()], ..settings(Level::Writes) });
+        let caller = Caller::Admin(TokenDigest::of("admin")).at(Origin::native(None));
+        let get =
+            || vec![v1::Operation { operation: Some(v1::operation::Operation::Get(Default::default())) }];
+        let mut seen = std::collections::BTreeSet::new();
+        for &kind in Kind::ALL.iter().filter(|kind| OperationKind::of_frame(**kind).is_some()) {
+            let body = match kind {
+                // Each request in it has its own record.
+                Kind::Bundle => continue,
+                // Monitoring changes nothing, and reveals no value.
+                Kind::ClusterStatus | Kind::NodeStatus | Kind::ListLocks | Kind::ListIndexes => continue,
+                Kind::Batch => encode(&v1::Batch { operations: get(), ..Default::default() }),
+                Kind::Transact => encode(&v1::Transact { operations: get(), ..Default::default() }),
+                Kind::ClusterRead => encode(&v1::ClusterRead { with_digests: true, ..Default::default() }),
+                Kind::ShardOrder => encode(&v1::ShardOrder { drop_lost: Some(1), ..Default::default() }),
+                Kind::ClusterChange => {
+                    let change = Some(v1::cluster_change::Change::Drain(1));
+                    encode(&v1::ClusterChange { change, ..Default::default() })
+                }
+                Kind::BackupStep => {
+                    let step = Some(v1::backup_step::Step::ReadLeases(Default::default()));
+                    encode(&v1::BackupStep { step, ..Default::default() })
+                }
+                Kind::NodeOrder => {
+                    let order = Some(v1::node_order::Order::Join(Default::default()));
+                    encode(&v1::NodeOrder { order })
+                }
+                _ => Bytes::new(),
+            };
+            auditor.record_request(&caller, kind, &body, None);
+            let written = records.take();
+            assert_eq!(written.len(), 1, "{kind} must have a record");
+            assert!(seen.insert(written), "{kind} must have a name of its own");
+        }
+    }
+
+    #[test]
+    fn large_batch_takes_several_records_unless_it_is_denied() {
+        let (auditor, records) = auditor(Level::Writes);
+        let delete = v1::OperationDelete { key: vec![b'k'; 4096].into(), ..Default::default() };
+        let operation = v1::Operation { operation: Some(v1::operation::Operation::Delete(delete)) };
+        let batch = v1::Batch { operations: vec![operation; 300], ..Default::default() };
+        send(&auditor, &batch, None);
+        assert_eq!(records.take().len(), 2);
+        send(&auditor, &batch, Some(ErrorCode::PermissionDenied));
+        assert_eq!(records.take().len(), 1);
     }
 
     #[test]

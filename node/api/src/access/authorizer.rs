@@ -253,8 +253,8 @@ impl Authorizer {
             Caller::Admin(digest) if self.is_admin(digest) => "admin".to_owned(),
             Caller::Token(digest) => {
                 let (tokens, previous) = (self.tokens.borrow(), self.previous_tokens.borrow());
-                let now_ms = (self.now_ms)();
-                let known = tokens.find(digest, now_ms).or_else(|| previous.find(digest, now_ms));
+                // At time 0, no secret has expired.
+                let known = tokens.find(digest, 0).or_else(|| previous.find(digest, 0));
                 known.map_or_else(|| "unknown".to_owned(), |known| format!("token:{}", known.token))
             }
             Caller::Admin(_) | Caller::Anonymous => "unknown".to_owned(),

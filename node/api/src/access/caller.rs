@@ -72,6 +72,11 @@ pub struct Origin {
 }
 
 impl Caller {
+    /// The sender of a token that was rejected, only for the audit log, which can still name an expired token.
+    pub fn rejected(token: &str) -> Self {
+        Self::Token(TokenDigest::of(token))
+    }
+
     /// Returns this caller with its origin attached.
     pub fn at(self, origin: Origin) -> Self {
         Self::Remote(Rc::new(RemoteCaller {

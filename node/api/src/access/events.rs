@@ -13,14 +13,13 @@ use krita_proto::v1::node_order::Order;
 use krita_proto::v1::shard_order::Action;
 use prost::{DecodeError, Message as _};
 
+use crate::access::reads::range_of;
 use crate::operation::{Audit, KeyAccess, OperationKind};
-
-/// The maximum total size of the keys in one event.
-const KEYS_BYTES_MAX: usize = 1 << 20;
 
 /// An audit event, and whether its request would change anything.
 pub struct Described {
     pub event: AuditEvent,
+    /// [`super::Auditor::describe`] also sets it for an audited read, which is recorded like a change.
     pub changes: bool,
 }
 
@@ -47,8 +46,12 @@ fn decode(kind: OperationKind, body: &Bytes, state: Option<&MetaState>) -> Resul
         },
         // The operation table describes all other requests, so a new operation needs no match arm here.
         _ => {
-            let event =
-                kind.decode_key(&body)?.map_or_else(|| AuditEvent::new(name, ""), |key| of_key(kind, &key));
+            let event = match range_of(kind, &body)? {
+                Some((start, end)) => AuditEvent { end: Some(end.to_vec()), ..of_key(kind, &start) },
+                None => kind
+                    .decode_key(&body)?
+                    .map_or_else(|| AuditEvent::new(name, ""), |key| of_key(kind, &key)),
+            };
             Described { event, changes: kind.audit() != Audit::Read }
         }
     })
@@ -105,15 +108,11 @@ fn of_backup_step(request: &v1::BackupStep, state: Option<&MetaState>) -> Descri
         }
         Some(Step::Mirror(mirrored)) => of_change(mirrored.change.clone(), state),
         Some(Step::RecordSlices(_)) => changing("backup restore", "idempotency records"),
-        Some(
-            Step::ReadRecords(_)
-            | Step::ReadLeases(_)
-            | Step::DeleteRecords(_)
-            | Step::WriteRecords(_)
-            | Step::Fence(_)
-            | Step::ReadState(_),
-        )
-        | None => reading(changing(OperationKind::BackupStep.event_name(), "")),
+        Some(Step::ReadRecords(_)) => reading(changing("backup step", "read idempotency records")),
+        Some(Step::ReadLeases(_)) => reading(changing("backup step", "read leases")),
+        Some(Step::DeleteRecords(_) | Step::WriteRecords(_) | Step::Fence(_) | Step::ReadState(_)) | None => {
+            reading(changing(OperationKind::BackupStep.event_name(), ""))
+        }
     }
 }
 
@@ -127,14 +126,11 @@ fn reading(described: Described) -> Described {
 
 fn of_operations(what: &str, operations: &[v1::Operation]) -> Described {
     let mut event = AuditEvent::new(what, "");
-    let (mut bytes, mut changes) = (0, false);
-    for KeyAccess { kind, key, .. } in operations.iter().filter_map(KeyAccess::of_wire) {
+    let mut changes = false;
+    for KeyAccess { kind, key, range_end, .. } in operations.iter().filter_map(KeyAccess::of_wire) {
         changes |= kind.audit() != Audit::Read;
-        bytes += key.len();
-        match bytes <= KEYS_BYTES_MAX {
-            true => event.keys.push((kind.event_name(), key.to_vec())),
-            false => event.keys_left_out += 1,
-        }
+        event.keys.push((kind.event_name(), key.to_vec()));
+        event.keys.extend(range_end.map(|end| ("end", end.to_vec())));
     }
     Described { event, changes }
 }
@@ -339,14 +335,6 @@ mod tests {
         assert_eq!(batch.event.keys, [("get", b"a".to_vec()), ("put", b"b".to_vec())]);
         let reads = v1::Batch { operations: operations[..1].to_vec(), ..Default::default() };
         assert!(!describe(FrameKind::Batch, &reads.encode_to_vec().into(), None).changes);
-    }
-
-    #[test]
-    fn audit_event_counts_but_omits_keys_beyond_its_size_limit() {
-        let key = Bytes::from(vec![b'k'; 4096]);
-        let delete = Kind::Delete(v1::OperationDelete { key, ..Default::default() });
-        let event = of_batch(&vec![v1::Operation { operation: Some(delete) }; 300]);
-        assert_eq!((event.keys.len(), event.keys_left_out), (256, 44));
     }
 
     #[test]

@@ -8,6 +8,7 @@ mod authorizer;
 mod caller;
 mod demotion;
 pub mod events;
+mod reads;
 mod restore;
 pub mod testing;
 

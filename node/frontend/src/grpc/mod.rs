@@ -74,10 +74,10 @@ impl Call {
         if self.origin.is_surplus {
             return Err(too_many_connections().into());
         }
-        let admitted = self.gateway.authenticate(&self.headers, self.origin).await.or_else(|failure| {
-            let (anonymous, event) =
-                (Caller::Anonymous.at(self.origin), || AuditEvent::new(self.uri.path(), ""));
-            self.gateway.auditor().record_if_denied(&anonymous, event, Err(failure))
+        let admitted = self.gateway.authenticate(&self.headers, self.origin).await.inspect_err(|failure| {
+            let caller =
+                Caller::rejected(crate::gateway::token(&self.headers).unwrap_or_default()).at(self.origin);
+            self.gateway.auditor().record_denial(&caller, || AuditEvent::new(self.uri.path(), ""), failure);
         });
         let mut caller = admitted?.at(self.origin);
         if let Some(routing) = &self.routing {

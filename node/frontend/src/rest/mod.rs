@@ -281,8 +281,11 @@ async fn handle(
         .auditor()
         .record_if_denied(&anonymous, || request.event(), page.authorize(method))
         .map_err(RestError::origin)?;
-    let admitted = admit(gateway, operation, headers, origin).await;
-    let mut caller = gateway.auditor().record_if_denied(&anonymous, || request.event(), admitted)?.at(origin);
+    let admitted = admit(gateway, operation, headers, origin).await.inspect_err(|failure| {
+        let caller = Caller::rejected(crate::gateway::token(headers).unwrap_or_default()).at(origin);
+        gateway.auditor().record_denial(&caller, || request.event(), failure);
+    });
+    let mut caller = admitted?.at(origin);
     // A client without a token must not be able to create spans, or to exchange floors.
     if operation.access != Access::Open {
         gateway.begin_span(&mut caller, headers, "rest", || operation.id.into());
