@@ -14,6 +14,7 @@ use crate::cache::ValueCache;
 use crate::checkpoint::CheckpointIdentity;
 use crate::compact::Compaction;
 use crate::epochs::Epochs;
+use crate::erase::ErasureState;
 use crate::error::{IoFailure, LogError, is_full};
 use crate::format::{COMPRESSED_VERSION, FORMAT_VERSION, SLICES_VERSION, VALUES_VERSION};
 use crate::free_space::ShardTotals;
@@ -76,6 +77,7 @@ pub(crate) struct Inner {
     pub(crate) inline_copies: RefCell<BytesMut>,
     pub(crate) reclaiming: RefCell<Reclaiming>,
     pub(crate) compaction: RefCell<Compaction>,
+    pub(crate) erasure: ErasureState,
     /// The epochs of the open index views.
     pub(crate) epochs: Rc<Epochs>,
     /// The oldest segment that each outgoing snapshot needs, and that each snapshot installation with entries on disk
@@ -164,6 +166,7 @@ impl Inner {
             inline_copies: RefCell::default(),
             reclaiming: RefCell::default(),
             compaction: RefCell::default(),
+            erasure: ErasureState::default(),
             epochs: parts.epochs,
             floors: RefCell::default(),
             cache,
@@ -255,7 +258,7 @@ impl Inner {
         Ok(())
     }
 
-    fn append_failed(&self, error: AppendError) -> LogError {
+    pub(crate) fn append_failed(&self, error: AppendError) -> LogError {
         match error {
             AppendError::NotWritten(error) => io_error("cannot write the manifest", &error),
             AppendError::Unknown(error) => self.poison("cannot write the manifest", &error),
@@ -423,7 +426,11 @@ impl Inner {
     }
 
     /// Creates one spare segment, unless there are already `enough`.
-    async fn make_spare(self: &Rc<Self>, enough: usize, space_limit: SpaceLimit) -> Result<(), LogError> {
+    pub(crate) async fn make_spare(
+        self: &Rc<Self>,
+        enough: usize,
+        space_limit: SpaceLimit,
+    ) -> Result<(), LogError> {
         let _pass = self.making.enter().await;
         if self.segments.borrow().spare.len() >= enough {
             return Ok(());

@@ -90,6 +90,7 @@ mod compact;
 mod derived;
 mod discard;
 mod epochs;
+mod erase;
 mod error;
 mod fair_share;
 mod format;
@@ -140,6 +141,7 @@ mod types;
 pub use backlog::{Backlog, BacklogCause};
 pub use bulk_delete::BULK_DELETES_MIN;
 pub use derived::{Derivation, ENTRIES_UNCHECKED};
+pub use erase::{Erasure, ErasureRemainder};
 pub use error::{
     CorruptState, Corruption, CorruptionReport, IoFailure, LogError, OpenError, ReadError, is_unreadable,
 };

@@ -403,6 +403,9 @@ impl Log {
 /// for those tasks because compaction may still need its copies to be written.
 pub(crate) async fn run(inner: Rc<Inner>) {
     loop {
+        if inner.erasure.wants_next_segment.get() {
+            crate::erase::switch_segment(&inner).await;
+        }
         if let Some(reason) = inner.poisoned() {
             inner.log.borrow_mut().fail_all(&LogError::Poisoned(reason));
         }

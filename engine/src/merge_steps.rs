@@ -94,6 +94,16 @@ impl<'a> Merge<'a> {
         })
     }
 
+    /// Makes the merge rewrite even the files that it would not change.
+    pub(crate) fn keeping_no_file(self) -> Self {
+        Self { kept: Some(VecDeque::new()), ..self }
+    }
+
+    /// The keys that have yet to be merged.
+    pub(crate) fn rest(&self) -> &KeyRange {
+        &self.rest
+    }
+
     pub(crate) fn inputs(&self) -> &[Rc<Run>] {
         &self.inputs
     }

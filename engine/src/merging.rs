@@ -212,6 +212,53 @@ async fn merge_space(inner: &Rc<Inner>, shard: ShardId, space: Space) -> Result<
     Err(LogError::Refused(format!("the merge of {shard} was interrupted; try again")))
 }
 
+/// See `Erasure::rewrite`.
+pub(crate) async fn rewrite_all(inner: &Rc<Inner>, shard: ShardId) -> Result<(), LogError> {
+    let spaces: Vec<Space> = {
+        let shards = inner.shards.borrow();
+        shards.get(&shard).ok_or(LogError::UnknownShard(shard))?.indexes().map(|(space, _)| space).collect()
+    };
+    for space in spaces {
+        let _pass = inner.merging.enter().await;
+        rewrite_space(inner, shard, space).await?;
+    }
+    Ok(())
+}
+
+/// Merges all runs of one key space into new files. The caller holds `Inner::merging`.
+async fn rewrite_space(inner: &Rc<Inner>, shard: ShardId, space: Space) -> Result<(), LogError> {
+    let mut keys = KeyRange::default();
+    let mut attempts = 0;
+    while attempts < MANUAL_ATTEMPTS {
+        inner.refresh_free_space().await;
+        let plan = {
+            let shards = inner.shards.borrow();
+            let state = shards.get(&shard).ok_or(LogError::UnknownShard(shard))?;
+            state.check_intact()?;
+            let found = state.indexes().find(|(other, index)| *other == space && !index.runs().is_empty());
+            let Some((_, index)) = found else { return Ok(()) };
+            inner.check_merge_fits(index.merge_bytes(index.runs(), inner.file_size()))?;
+            MergePlan { shard, space, runs: 0..index.runs().len(), keys }
+        };
+        let mut merge = Merge::new(inner, &plan)?.keeping_no_file();
+        match take_steps(inner, &plan, &mut merge, &[]).await? {
+            Progress::Finished => {
+                let mut shards = inner.shards.borrow_mut();
+                if let Some(index) = shards.get_mut(&shard).and_then(|state| state.index_mut(space)) {
+                    index.finish_merge(0);
+                }
+                return Ok(());
+            }
+            // The store is closing.
+            Progress::Unfinished => break,
+            // Every checkpoint with a range tombstone can do this, so the next attempt keeps the finished steps.
+            Progress::Superseded => keys = merge.rest().clone(),
+        }
+        attempts = if keys == plan.keys { attempts + 1 } else { 0 };
+    }
+    Err(LogError::Refused(format!("the merge of {shard} was interrupted; try again")))
+}
+
 /// Chooses the runs to merge next. It prefers runs that a trim has made obsolete. Otherwise it chooses the key space
 /// with the most runs among those that are due for a merge.
 fn due(inner: &Inner, failed: &[(ShardId, LogError)], now: Instant) -> Option<MergePlan> {

@@ -282,6 +282,7 @@ impl Store {
         {
             return Err(LogError::Refused("the copy of a range is invalid".to_owned()));
         }
+        self.inner.erasure.count_import();
         let patch = Patch { inner: self.inner.clone(), shard, file };
         let write = async move { patch.write(copy).await };
         let written = detached(&self.inner.runtime, TaskClass::Foreground, "range repair", write).await;

@@ -231,10 +231,10 @@ impl Inner {
             reclaiming.evacuated.remove(&segment);
             reclaiming.pointed.remove(&segment);
         }
-        let mut segments = self.segments.borrow_mut();
+        let file = self.segments.borrow_mut().used.remove(&segment);
         // A segment without a file cannot become a spare.
-        if let Some(file) = segments.used.remove(&segment) {
-            segments.spare.push_back(file);
+        if let Some(file) = file {
+            self.release_segment_file(file);
             self.statistics.borrow_mut().segments_recycled += 1;
         }
     }

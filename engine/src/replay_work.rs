@@ -70,7 +70,11 @@ impl Store {
 
     /// Whether a checkpoint of the shard would record anything new.
     pub fn has_changed_since_checkpoint(&self, shard: ShardId) -> bool {
-        let has_changed = |shard: &Shard| shard.can_checkpoint() || shard.index.memtable_counts().items > 0;
+        let has_changed = |shard: &Shard| {
+            shard.can_checkpoint()
+                || shard.index.memtable_counts().items > 0
+                || self.inner.erasure.has_old_checkpoint(shard)
+        };
         self.inner.shards.borrow().get(&shard).is_some_and(has_changed)
     }
 }

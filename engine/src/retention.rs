@@ -82,7 +82,7 @@ impl Inner {
     pub(crate) fn limit_retention(&self) {
         let needed = self.oldest_required();
         while let Some(oldest) = self.oldest_retained() {
-            let mut shards = self.shards.borrow_mut();
+            let shards = self.shards.borrow();
             let (mut entries, mut snapshot_bytes) = (0, 0);
             for (shard, from) in shards.values().filter_map(|shard| Some((shard, shard.retained_from()?))) {
                 entries += (shard.checkpoint.applied.0 - from.0) as usize;
@@ -95,10 +95,17 @@ impl Inner {
             {
                 return;
             }
-            for shard in shards.values_mut().filter(|shard| shard.retained_segment() == Some(oldest)) {
-                shard.retention.abandon();
-                shard.drop_unkept(self.options.entries_retained);
-            }
+            drop(shards);
+            self.abandon_retention_before(SegmentId(oldest.0 + 1));
+        }
+    }
+
+    /// Abandons the requests that retain a segment before `end`.
+    pub(crate) fn abandon_retention_before(&self, end: SegmentId) {
+        let mut shards = self.shards.borrow_mut();
+        for shard in shards.values_mut().filter(|shard| shard.retained_segment().is_some_and(|it| it < end)) {
+            shard.retention.abandon();
+            shard.drop_unkept(self.options.entries_retained);
         }
     }
 }

@@ -186,7 +186,8 @@ impl Store {
     /// return, all or none. It is an error if a shard exists already.
     pub async fn create_shards(&self, shards: Vec<NewShard>) -> Result<(), LogError> {
         let inner = self.inner.clone();
-        let create = async move { create_shards(&inner, shards).await };
+        let create =
+            async move { create_shards(&inner, shards).await.inspect(|()| inner.erasure.count_import()) };
         self.detached(TaskClass::Foreground, "shard creation", create).await
     }
 

@@ -60,6 +60,10 @@ pub(crate) struct Compaction {
     has_backlog: bool,
     /// Set by a manual compaction: garbage-collect the segments before this one, however small the log is.
     requested: Option<SegmentId>,
+    /// Set by an erasure: garbage-collect the segments before this one, however much of them is live.
+    erasing_before: Option<SegmentId>,
+    /// The segment of the pass in progress.
+    pub(crate) collecting: Option<SegmentId>,
     /// Set while the migration runs: it empties the segments before this one.
     migrating_before: Option<SegmentId>,
     /// The estimated dead bytes in those segments, at the last measurement.
@@ -70,6 +74,12 @@ impl Compaction {
     /// Requests the garbage collection of all segments before `end` that have enough dead bytes.
     pub(crate) fn request(&mut self, end: SegmentId) {
         self.requested = self.requested.max(Some(end));
+        self.wake.notify();
+    }
+
+    /// Requests the garbage collection of all segments before `end`, or withdraws the request with `None`.
+    pub(crate) fn erase_before(&mut self, end: Option<SegmentId>) {
+        self.erasing_before = end;
         self.wake.notify();
     }
 
@@ -156,7 +166,9 @@ pub(crate) async fn run(inner: Rc<Inner>) {
         if inner.poisoned().is_none() {
             let (victim, sizes) = evaluate(&inner).await;
             if let Some(victim) = victim {
+                inner.compaction.borrow_mut().collecting = Some(victim.segment);
                 evacuate(&inner, victim, (sizes.live, sizes.uncertainty)).await;
+                inner.compaction.borrow_mut().collecting = None;
                 continue;
             }
         }
@@ -211,7 +223,11 @@ pub(crate) async fn evaluate(inner: &Rc<Inner>) -> (Option<Candidate>, Sizes) {
     compaction.is_freeing = victim.is_some() || (compaction.wants_checkpoint && is_held);
     compaction.has_backlog = worth.is_some() || is_held;
     compaction.observe(sizes, inner.statistics.borrow().segments_recycled);
-    (victim.or(on_request), sizes)
+    let to_erase = candidates
+        .first()
+        .copied()
+        .filter(|oldest| Some(oldest.segment) < compaction.erasing_before && !sizes.has_enough_copies());
+    (victim.or(on_request).or(to_erase), sizes)
 }
 
 /// Whether a segment is left to the migration. A nearly full disk cannot wait for it.

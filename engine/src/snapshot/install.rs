@@ -308,6 +308,7 @@ impl Installer {
             pin: inner.staged.pin([]),
         };
         inner.installing.borrow_mut().push(shard);
+        inner.erasure.count_import();
         Self { inner, shard, replica, staged: Some(Box::new(staged)), floor: None, entries: Rc::default() }
     }
 

@@ -10,6 +10,7 @@ mod deletes;
 mod derived;
 mod disks;
 mod documents;
+mod erasure;
 mod foreign;
 mod full;
 mod images;
