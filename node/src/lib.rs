@@ -34,6 +34,7 @@
 //! | `indexing` | Builds, cleans, drops and verifies secondary indexes |
 //! | `queues` | Claims, delays and orders the jobs of queues, and serves their receivers |
 //! | `cluster` | Bootstrap, gossip, the metadata service and status reports |
+//! | `erasure` | Removes deleted data from the replicated state and from the files |
 //! | `transfer` | Executes splits and merges: copies a hash range, hands it over, and purges it |
 //! | `hash_tags` | A shard's part in turning on hash tags, and the sampling of large shards |
 //! | `quotas` | Measures the usage of storage quotas, and records it in shard 0 |
@@ -51,6 +52,7 @@ mod backup;
 mod changes;
 mod cluster;
 mod core;
+mod erasure;
 mod expiry;
 mod hash_tags;
 mod indexing;

@@ -182,6 +182,8 @@ features! {
     SlicedRuns = 22,
     /// One log entry deletes all entries of a dropped index, or a span of adjacent keys without listing them.
     RangeTombstones = 22,
+    /// An erasure removes the deadline items of deleted keys, and the prefixes from the events of range deletes.
+    Erasure = 22,
     /// Replicas repair corrupt blocks by key range, and a shard can skip an entry or drop keys that none can read.
     RangeRepair = 22,
 }

@@ -174,9 +174,30 @@ impl Cluster {
             AdminCommand::Erase(_) | AdminCommand::Compact(_) => self.resolve_address(address),
         };
         let command = v1::NodeCommand { order: Some(command) };
-        match self.send_once(&target, &recipient, Request::NodeOrder(command), limit).await? {
+        match self.send_once(&target, &recipient, Request::NodeOrder(command.into()), limit).await? {
             Response::NodeOrder(_) => Ok(()),
             other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Starts or polls a step of an erasure on the node at `address`.
+    pub(crate) async fn erasure_step(
+        &self,
+        address: &str,
+        step: wire::ErasureStep,
+        limit: Duration,
+    ) -> Result<wire::ErasureStatus> {
+        let (target, recipient) = self.resolve_address(address);
+        let command = wire::NodeOrder { order: Some(wire::node_order::Order::Erasure(step)) };
+        match self.send_once(&target, &recipient, Request::NodeOrder(command), limit).await {
+            Ok(Response::NodeOrder(wire::NodeOrderReply { erasure: Some(status), .. })) => Ok(status),
+            Ok(other) => Err(unexpected(&other)),
+            Err(error) if error.code() == ErrorCode::InvalidArgument => {
+                let message =
+                    format!("cannot erase on {address}: that needs feature version 22; upgrade all nodes");
+                Err(Error::new(ErrorCode::InvalidArgument, message))
+            }
+            Err(error) => Err(error),
         }
     }
 
@@ -194,7 +215,7 @@ impl Cluster {
                 format!("cannot compact {address}: its version has no manual compaction; upgrade it");
             Error::new(ErrorCode::InvalidArgument, message)
         };
-        match self.send_once(&target, &recipient, Request::NodeOrder(command), limit).await {
+        match self.send_once(&target, &recipient, Request::NodeOrder(command.into()), limit).await {
             Ok(Response::NodeOrder(reply)) => reply.compaction.ok_or_else(too_old),
             Ok(other) => Err(unexpected(&other)),
             // A node that supports this request never rejects it as invalid.

@@ -347,6 +347,9 @@ forward! { async Client.client:
     pub fn scrub(&self, address: &str) -> Result<()>;
     pub fn start_compaction(&self, address: &str, shard: Option<u32>) -> Result<v1::CompactionStatus>;
     pub fn compaction_status(&self, address: &str) -> Result<v1::CompactionStatus>;
+    #[doc(hidden)]
+    pub fn erasure_step(&self, address: &str, step: krita_proto::v1::ErasureStep)
+        -> Result<krita_proto::v1::ErasureStatus>;
     pub fn send_node_command(&self, address: &str, command: v1::AdminCommand) -> Result<()>;
     pub fn health(&self) -> Result<Vec<MemberHealth>>;
     #[doc(hidden)]

@@ -505,6 +505,16 @@ impl Client {
         self.cluster.compact(address, v1::NodeCompact::default(), self.node_timeout(ADMIN_TIMEOUT)).await
     }
 
+    /// Starts or polls a step of `kritactl compact --erase`.
+    #[doc(hidden)]
+    pub async fn erasure_step(
+        &self,
+        address: &str,
+        step: krita_proto::v1::ErasureStep,
+    ) -> Result<krita_proto::v1::ErasureStatus> {
+        self.cluster.erasure_step(address, step, self.node_timeout(HEALTH_TIMEOUT)).await
+    }
+
     /// Instructs the node at `address` to create a cluster, join one, or erase itself. See [`v1::NodeCommand`].
     pub async fn send_node_command(&self, address: &str, command: v1::AdminCommand) -> Result<()> {
         self.cluster.send_node_command(address, command, self.node_timeout(HEALTH_TIMEOUT)).await

@@ -145,12 +145,15 @@ impl Machine {
         let moving = self.ownership.stage().moving_range().map(|range| self.placement().keys_in(range));
         let mut changes = Changes::with_capacity(sweep.keys.len() + 1);
         let mut results = Vec::with_capacity(sweep.keys.len());
-        for DueKey { key, remaining_ms } in &sweep.keys {
+        for (position, DueKey { key, remaining_ms }) in sweep.keys.iter().enumerate() {
+            let exists = keys.version(key).is_some();
+            if let Some(at_ms) = sweep.orphans_ms.get(position).filter(|_| !exists) {
+                changes.push(Change::Remove { space: queue.space(), key: queue_item(*at_ms, key) });
+            }
             let is_owned = self.ownership.owns_key(key);
             let is_moving = !is_owned && moving.is_some_and(|range| range.contains_key(key));
-            let is_due = keys.version(key).is_some()
-                && queue.is_due(keys.deadline(key), sweep.checked_ms)
-                && (is_owned || is_moving);
+            let is_due =
+                exists && queue.is_due(keys.deadline(key), sweep.checked_ms) && (is_owned || is_moving);
             let is_locked = is_due && self.is_sweep_blocked(key, keys.deadline(key));
             let delay_ms = (*remaining_ms)
                 .max(if is_locked { queue.locked_retry_ms() } else { 0 })

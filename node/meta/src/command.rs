@@ -361,6 +361,7 @@ impl Command {
             Self::Standby(_) => Feature::Standby.version(),
             Self::SetRecordSlices(_) => Feature::RecordBackups.version(),
             Self::ResetArchive(_) => Feature::RecoveryPointResets.version(),
+            Self::RangeDeleted(deletion) if deletion.erase_prefixes => Feature::Erasure.version(),
             Self::RangeDeleted(_) => Feature::RangeDeleteEvents.version(),
             Self::SetTagPhase { .. } => Feature::HashTags.version(),
             Self::SetArchive { .. } | Self::ReportArchive { .. } => Feature::ContinuousBackup.version(),

@@ -259,6 +259,10 @@ impl MetaState {
             Command::SetTagPhase { phase, attempt, at_ms } => {
                 self.set_tag_phase(at, *phase, *attempt, *at_ms)
             }
+            Command::RangeDeleted(deletion) if deletion.erase_prefixes => {
+                self.erase_deleted_prefixes();
+                Ok(Effect::Changed)
+            }
             Command::RecordRestore(_) | Command::RangeDeleted(_) => Ok(Effect::Changed),
             Command::RecordProcesses(processes) => Ok(self.record_processes(processes)),
             Command::RecordBackup { at_ms } => {

@@ -47,7 +47,10 @@ impl MemberCache {
         if !is_stable || others == self.written {
             return Ok(());
         }
-        let state = cluster.state.encode();
+        // An erasure does not rewrite this file.
+        let mut state = MetaState::clone(&cluster.state);
+        state.erase_deleted_prefixes();
+        let state = state.encode();
         let file = [&crc32fast::hash(&state).to_le_bytes()[..], &state].concat();
         disk.replace_small_file(&directory.join(FILE), &file).await.inspect_err(|error| {
             tracing::warn!(

@@ -12,6 +12,7 @@ use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::TransactionId;
 use krita_node_meta::{Command, META_SHARD, MetaState, Outcome};
 use krita_node_replica::context::Handles;
+use krita_node_replica::context::leader_handle::LeaderTerm;
 use krita_node_replica::replica::Replica;
 use krita_proto::frame::RequestMessage;
 use krita_proto::ring::HashRange;
@@ -36,6 +37,7 @@ use crate::cluster::recovery::ShardRecovery;
 use crate::cluster::scrape::Scraper;
 use crate::cluster::status::StatusReporter;
 use crate::core::Core;
+use crate::erasure::{Eraser, ErasureHost};
 use crate::transaction::{fan_out_step, step_message_for_part};
 
 /// How long a metadata command may take from its proposal until it is applied.
@@ -56,6 +58,7 @@ pub(crate) struct ClusterServices {
     pub(crate) recent_metrics: Rc<RecentMetrics>,
     pub(crate) metrics_copies: Rc<MetricsCopies>,
     pub(crate) compactor: Rc<Compactor>,
+    pub(crate) eraser: Rc<Eraser>,
 }
 
 impl ClusterServices {
@@ -74,6 +77,7 @@ impl ClusterServices {
             metrics_copies: Rc::new(MetricsCopies::new(handles)),
             scraper: Scraper::new(handles, memory, status.clone()),
             compactor: Rc::new(Compactor::new(handles)),
+            eraser: Rc::new(Eraser::new(handles)),
             duplicates,
             gossip,
             promises,
@@ -165,6 +169,16 @@ impl MembershipFollower for Rc<Core> {
 
     fn is_node_removed(&self) -> bool {
         self.replication.node_removal.is_removed()
+    }
+}
+
+impl ErasureHost for Rc<Core> {
+    async fn purge_claims(
+        &self,
+        leader: &LeaderTerm,
+        check: impl Fn() -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        self.unique.sweeper.sweep_all(&self.transactions.host, leader, check).await
     }
 }
 

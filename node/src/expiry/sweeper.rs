@@ -225,7 +225,8 @@ impl Sweeper {
                     .max(self.hold_ms(deadline.lease_ms, now_ms, stamp.now)),
                 key,
             });
-            let sweep = Sweep { queue, checked_ms, below: front.below, keys: keys.collect() };
+            let sweep =
+                Sweep { queue, checked_ms, below: front.below, keys: keys.collect(), ..Sweep::default() };
             Some(replica.propose_sweep(stamp, sweep))
         };
         let Some(outcome) = self.leader.with_stamp(shard, propose).flatten() else {

@@ -76,6 +76,9 @@ fn serve(core: &Rc<Core>, request: NodeRequest, responder: Responder) {
         NodeRequest::Form { from, form } => cluster.bootstrap.answer_form(*from, *form, responder),
         NodeRequest::Join { from, join } => cluster.admission.answer(core.clone(), &from, *join, responder),
         NodeRequest::Order(order) => {
+            if let Some(v1::node_order::Order::Erasure(step)) = &order.order {
+                return answer_erasure(core, step.clone(), responder);
+            }
             let executed = cluster.bootstrap.execute(*order, core.clone());
             responder.result(executed.map(|()| v1::NodeOrderReply::default()));
         }
@@ -139,6 +142,10 @@ fn serve(core: &Rc<Core>, request: NodeRequest, responder: Responder) {
         NodeRequest::CoreCompact(request) => {
             responder.result(cluster.compactor.on_core(core, &request).map(compaction_reply));
         }
+        NodeRequest::CoreErasure(step) => match cluster.eraser.on_core(core, *step) {
+            Ok(status) => respond_to_core(responder, &status),
+            Err(failure) => responder.fail(&failure),
+        },
         NodeRequest::CoreScrub if !core.replicas.is_serving() => responder.fail(&core.replicas.not_serving()),
         NodeRequest::CoreScrub => {
             core.repair.scrubber.request_pass();
@@ -152,8 +159,16 @@ fn respond_to_core(responder: Responder, message: &impl Message) {
     responder.body(FrameKind::NodeStatusReply, message.encode_to_vec().into());
 }
 
+fn answer_erasure(core: &Rc<Core>, step: v1::ErasureStep, responder: Responder) {
+    let task = core.clone();
+    core.runtime.spawn(TaskClass::Foreground, "erase", async move {
+        let status = task.cluster.eraser.on_node(&task, step).await;
+        responder.result(status.map(|status| v1::NodeOrderReply { compaction: None, erasure: Some(status) }));
+    });
+}
+
 fn compaction_reply(status: v1::CompactionStatus) -> v1::NodeOrderReply {
-    v1::NodeOrderReply { compaction: Some(status) }
+    v1::NodeOrderReply { compaction: Some(status), erasure: None }
 }
 
 /// Starts a scrub on every core. Fails if any core did not start one.

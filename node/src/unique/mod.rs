@@ -37,7 +37,7 @@ pub(crate) use view::read_claims;
 pub(crate) struct Unique {
     pub(crate) service: ClaimService,
     verifier: Rc<Verifier>,
-    sweeper: Rc<ClaimSweeper>,
+    pub(crate) sweeper: Rc<ClaimSweeper>,
 }
 
 impl Unique {

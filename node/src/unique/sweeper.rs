@@ -25,6 +25,7 @@ use krita_proto::feature::Feature;
 use krita_proto::keys::successor;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
+use krita_proto::v1::ClaimStanding;
 use krita_runtime::{Instant, Rate, Runtime, TaskClass};
 
 use crate::transaction::Host;
@@ -43,7 +44,11 @@ const REMOVED_RATE: Rate = Rate::per_second(20_000);
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(super) struct ClaimSweeper {
+/// A full sweep repeats an undecided challenge for this long, with this pause.
+const UNDECIDED_MAX: Duration = Duration::from_secs(15);
+const CHALLENGE_PAUSE: Duration = Duration::from_millis(100);
+
+pub(crate) struct ClaimSweeper {
     runtime: Runtime,
     lifecycle: Rc<Lifecycle>,
     replicas: Rc<ReplicaSet>,
@@ -54,6 +59,8 @@ pub(super) struct ClaimSweeper {
     due: Cell<Option<Instant>>,
     /// Where the next pass continues on each shard.
     positions: RefCell<BTreeMap<ShardNumber, Bytes>>,
+    /// When a pass began the page that it is sweeping.
+    page_began: Cell<Option<Instant>>,
 }
 
 impl ClaimSweeper {
@@ -67,6 +74,7 @@ impl ClaimSweeper {
             metrics: handles.metrics.clone(),
             due: Cell::new(Some(handles.runtime.now() + FIRST_PAUSE)),
             positions: RefCell::default(),
+            page_began: Cell::new(None),
         }
     }
 
@@ -98,6 +106,40 @@ sweeper.positions.borrow_mut().insert(leader.shard(), position);
             }
             sweeper.due.set(Some(sweeper.runtime.now() + PAUSE));
         });
+    }
+
+    /// Removes every obsolete claim of a shard, for an erasure. Stops as soon as `check` fails.
+    pub(crate) async fn sweep_all(
+        &self,
+        host: &impl Host,
+        leader: &LeaderTerm,
+        check: impl Fn() -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        let mut start = Bytes::new();
+        loop {
+            let view = leader.inspect(pin)??;
+            let mut claims = read_claims(&view, &start, None, STEP_CLAIMS_MAX).await?;
+            drop(view);
+            let Some(last) = claims.last() else { break };
+            start = successor(&last.encode());
+            let mut pause = REMOVED_RATE.cost(claims.len() as u64);
+            let until = self.runtime.now() + UNDECIDED_MAX;
+            while !claims.is_empty() {
+                if self.runtime.now() > until {
+                    return Err(Failure::unavailable("a key in a unique index is locked or unavailable"));
+                }
+                self.runtime.sleep(std::mem::replace(&mut pause, CHALLENGE_PAUSE)).await;
+                check()?;
+                (_, claims) = self.remove_obsolete(host, leader, claims).await?;
+            }
+        }
+        // A pass may have read some of the removed claims, and is then about to write their keys to the logs again.
+        let ended = self.runtime.now();
+        while self.page_began.get().is_some_and(|began| began <= ended) {
+            self.runtime.sleep(CHALLENGE_PAUSE).await;
+            check()?;
+        }
+        Ok(())
     }
 
     /// Sweeps the shard's own claims in a circle from `position`, which it advances.
@@ -163,13 +205,16 @@ sweeper.positions.borrow_mut().insert(leader.shard(), position);
         end: Option<&[u8]>,
         budget: &mut SweepBudget,
     ) -> Result<bool, Failure> {
-        while let Some(next) = self.sweep_page(host, leader, start, end, budget).await? {
+        loop {
+            self.page_began.set(Some(self.runtime.now()));
+            let next = self.sweep_page(host, leader, start, end, budget).await;
+            self.page_began.set(None);
+            let Some(next) = next? else { return Ok(true) };
             *start = next;
             if budget.is_spent() || self.lifecycle.is_ending() {
                 return Ok(false);
             }
         }
-        Ok(true)
     }
 
     /// Sweeps one page of claims. Returns where the next page starts, or `None` at the end.
@@ -185,7 +230,23 @@ sweeper.positions.borrow_mut().insert(leader.shard(), position);
         let claims = read_claims(&view, start, end, STEP_CLAIMS_MAX).await?;
         drop(view);
         let Some(next) = claims.last().map(|last| successor(&last.encode())) else { return Ok(None) };
-        let (count, deadline) = (claims.len(), self.runtime.now() + TIMEOUT);
+        let count = claims.len();
+        let (removed, _) = self.remove_obsolete(host, leader, claims).await?;
+        budget.record_page(count as u64, removed as u64);
+        self.runtime
+            .sleep(KEPT_RATE.cost((count - removed) as u64) + REMOVED_RATE.cost(removed as u64))
+            .await;
+        Ok((count == STEP_CLAIMS_MAX).then_some(next))
+    }
+
+    /// Removes those of the claims that are obsolete. Returns their number, and the claims that remain undecided.
+    async fn remove_obsolete(
+        &self,
+        host: &impl Host,
+        leader: &LeaderTerm,
+        claims: Vec<Claim>,
+    ) -> Result<(usize, Vec<Claim>), Failure> {
+        let deadline = self.runtime.now() + TIMEOUT;
         let (foreign, own): (Vec<Claim>, Vec<Claim>) = leader.inspect(|replica| {
             led_machine(replica)
                 .map(|machine| claims.into_iter().partition(|claim| machine.is_foreign(claim)))
@@ -194,7 +255,10 @@ sweeper.positions.borrow_mut().insert(leader.shard(), position);
             self.meta.state().as_ref().is_some_and(|state| state.indexes().has_dropped(claim.value.index))
         });
         let mut above = 0;
-        obsolete.extend(fenced(challenge(host, live, &mut above, deadline).await));
+        let standings = challenge(host, live, &mut above, deadline).await;
+        let undecided = standings.iter().filter(|(_, standing)| *standing == ClaimStanding::Unspecified);
+        let undecided: Vec<Claim> = undecided.map(|(claim, _)| claim.clone()).collect();
+        obsolete.extend(fenced(standings));
         let removed = foreign.len() + obsolete.len();
         if !foreign.is_empty() {
             leader.commit(Step::Unique(UniqueStep::Purge(foreign)), Vec::new(), deadline).await?;
@@ -204,10 +268,6 @@ sweeper.positions.borrow_mut().insert(leader.shard(), position);
             leader.commit(Step::Unique(UniqueStep::Release(obsolete)), Vec::new(), deadline).await?;
         }
         self.metrics.indexes.count_claims_removed(removed);
-        budget.record_page(count as u64, removed as u64);
-        self.runtime
-            .sleep(KEPT_RATE.cost((count - removed) as u64) + REMOVED_RATE.cost(removed as u64))
-            .await;
-        Ok((count == STEP_CLAIMS_MAX).then_some(next))
+        Ok((removed, undecided))
     }
 }

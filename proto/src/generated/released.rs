@@ -249,6 +249,20 @@ pub struct MetaSnapshot {
     #[prost(message, optional, tag = "40")] pub archive: Option<MetaArchive>,
 }
 convert_message!(MetaSnapshot { format, cluster_name, cluster_id, applied_index, feature, feature_version, epoch, nodes_numbered, jobs_numbered, members, tombstones, shards, settings, jobs, events, roles, tokens, last_backup_ms, feeds, quotas, indexes: repeated, last_index_id, slice_count, recent_transfers, hidden_indexes: repeated, hash_tags_attempt, hash_tags_fencing, hash_tags_since_ms, archive });
+/// The released shape of [`crate::v1::NodeOrder`].
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NodeOrder {
+    #[prost(oneof = "node_order::Order", tags = "1, 2, 3, 4")] pub order: Option<node_order::Order>,
+}
+convert_message!(NodeOrder { order: optional });
+frame_message!(NodeOrder);
+/// The released shape of [`crate::v1::NodeOrderReply`].
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NodeOrderReply {
+    #[prost(message, optional, tag = "1")] pub compaction: Option<CompactionStatus>,
+}
+convert_message!(NodeOrderReply { compaction });
+frame_message!(NodeOrderReply);
 /// The released shape of [`crate::v1::QueryNodeReply`].
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct QueryNodeReply {
@@ -580,6 +594,17 @@ pub mod meta_command {
     }
 }
 convert_oneof!(meta_command::Command { Join, UpdateMember, SetMemberState, ReportDown, RemoveMember, SetSetting, RaiseFeature, StartChange, RecordConfiguration, PreferLeader, ReportProgress, CancelJob, FinishJob, PutRole, DeleteRole, PutToken, DeleteToken, UseToken, RecordBackup, RecordRestore, RecordProcesses, PutFeed, DeleteFeed, SetQuota, DeleteQuota, RecordUsage, CreateIndex, DropIndex, StartTransfer, SwitchRing, RemoveShard, CreateTenantIndex, RebuildIndex, SetTagPhase, SetArchive, ReportArchive });
+/// The released shape of [`crate::v1::node_order`].
+pub mod node_order {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Order {
+        #[prost(message, tag = "1")] Create(super::NodeAddresses),
+        #[prost(message, tag = "2")] Join(super::NodeAddresses),
+        #[prost(message, tag = "3")] Erase(super::NodeErase),
+        #[prost(message, tag = "4")] Compact(super::NodeCompact),
+    }
+}
+convert_oneof!(node_order::Order { Create, Join, Erase, Compact });
 /// The released shape of [`crate::v1::queue_partition`].
 pub mod queue_partition {
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use krita_tests::source::{SourceFile, assert_none, files};
 
 /// The layers, from the lowest to the highest. The `lib.rs` of each crate describes them.
-const LAYERS: [&str; 24] = [
+const LAYERS: [&str; 25] = [
     "peers",
     "replica",
     "context",
@@ -27,6 +27,7 @@ const LAYERS: [&str; 24] = [
     "indexing",
     "queues",
     "cluster",
+    "erasure",
     "transfer",
     "hash_tags",
     "quotas",

@@ -15,7 +15,7 @@ use crate::output::Printer;
 use crate::progress::Progress;
 
 /// A node compacts in the background and sends no notification, so the command polls its status.
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How many consecutive polls may find the node unavailable. A busy node can miss a poll.
 const POLL_FAILURES_MAX: u32 = 10;
@@ -26,13 +26,17 @@ time, and the nodes continue to serve requests. A node needs free space for a fe
 or for a copy of its largest shard if that was written below feature version 22.
 If you interrupt the command, the current node continues in the background. Requires the admin permission on all keys.
 
+With --erase, the nodes rewrite all their files, and the command fails unless everything that was deleted, overwritten
+or expired before it has left them. An interrupted erasure stops. Backups and standby clusters are not affected.
+
 Examples:
   kritactl compact
+  kritactl compact --erase
   kritactl compact --node node2
   kritactl compact --shard 5 -o json";
 
 /// What to compact.
-#[derive(Args, Debug)]
+#[derive(Args, Debug, Default)]
 #[command(after_help = HELP)]
 pub struct CompactArguments {
     /// Compact only this node, given by its node_id or number [default: all nodes].
@@ -41,6 +45,16 @@ pub struct CompactArguments {
     /// Compact only the replicas of this shard [default: all shards].
     #[arg(long)]
     pub shard: Option<u32>,
+    /// Remove deleted data from every file and confirm that, or name what still holds it.
+    #[arg(long, conflicts_with = "shard")]
+    pub erase: bool,
+    /// Erase the change history too. Watchers and feeds that are behind get HISTORY_GONE.
+    #[arg(long, requires = "erase")]
+    pub drop_history: bool,
+    /// Require only the data that was deleted this long ago to be erased, such as 7d. The history keeps the rest.
+    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+    #[arg(requires = "erase", conflicts_with = "drop_history")]
+    pub older_than: Option<Duration>,
     /// List the nodes that would be compacted; change nothing.
     #[arg(long)]
     pub dry_run: bool,
@@ -49,6 +63,9 @@ pub struct CompactArguments {
 /// Compacts the chosen nodes. A failure on one node does not stop the others, but fails the command.
 pub(super) fn run(target: &Target, arguments: &CompactArguments, print: &mut Printer<'_>) -> Result {
     let client = target.client()?;
+    if arguments.erase && !arguments.dry_run {
+        return super::erase::run(client, arguments, print);
+    }
     let mut failed = None;
     for member in choose(&client.cluster_status()?, arguments)? {
         let outcome = match arguments.dry_run {
@@ -69,7 +86,10 @@ pub(super) fn run(target: &Target, arguments: &CompactArguments, print: &mut Pri
 }
 
 /// Returns the members that the arguments select. Fails if they select none.
-fn choose(cluster: &v1::ClusterStatusReply, arguments: &CompactArguments) -> Result<Vec<v1::Member>> {
+pub(super) fn choose(
+    cluster: &v1::ClusterStatusReply,
+    arguments: &CompactArguments,
+) -> Result<Vec<v1::Member>> {
     let mut members = cluster.members.clone();
     if let Some(named) = &arguments.node {
         let by_name =
@@ -114,7 +134,7 @@ fn compact(client: &Client, address: &str, shard: Option<u32>) -> Result<v1::Com
 
 /// Converts an error to a failure. An older node rejects the request as invalid, so the usual advice to correct the
 /// request is omitted.
-fn failure_of(error: Error) -> Failure {
+pub(super) fn failure_of(error: Error) -> Failure {
     match error {
         Error::InvalidRequest(detail) => Failure::Refused(detail.message),
         other => other.into(),
@@ -209,7 +229,7 @@ mod tests {
             shards: vec![v1::ShardPlace { shard: 1, nodes: vec![1, 2], ..Default::default() }],
             ..Default::default()
         };
-        let arguments = CompactArguments { node: node.map(str::to_owned), shard, dry_run: false };
+        let arguments = CompactArguments { node: node.map(str::to_owned), shard, ..Default::default() };
         let members = choose(&cluster, &arguments).ok()?;
         Some(members.iter().map(|member| member.node_number).collect())
     }

@@ -13,6 +13,7 @@ mod config_status;
 pub mod debug;
 mod doctor;
 mod drop_lost;
+mod erase;
 mod events;
 mod feeds;
 mod files;

@@ -271,6 +271,11 @@ fn of_node_command(order: Option<Order>) -> Described {
         Some(Order::Join(nodes)) => changing("node join", nodes.addresses.join(" ")),
         Some(Order::Erase(erase)) => changing("cluster destroy", erase.cluster_name),
         Some(Order::Compact(request)) => of_compaction(&request, None),
+        Some(Order::Erasure(step)) => {
+            let purge = if step.drop_history { "purge, drop history" } else { "purge" };
+            let details = if step.rewrite { "rewrite" } else { purge };
+            Described { changes: step.start, ..changing("compact --erase", details) }
+        }
         None => reading(changing("order to this node", "")),
     }
 }

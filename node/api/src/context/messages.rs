@@ -187,6 +187,8 @@ pub enum NodeRequest {
     CoreScrub,
     /// Starts or polls the manual compaction of one core's logs.
     CoreCompact(v1::NodeCompact),
+    /// Starts or polls a step of an erasure on one core.
+    CoreErasure(Box<v1::ErasureStep>),
     /// Requests the leader of each shard of this core, as (shard, node) pairs in a ClusterStatusReply.
     CoreLeaders,
     /// Reads the history of shards that one core leads.

@@ -83,6 +83,7 @@ pub fn describe(state: &MetaState, command: &Command, now_ms: u64) -> Option<v1:
         }
         Command::RecordBackup { .. } => Event::new(Kind::BackupFinished, "a backup has finished"),
         Command::RecordRestore(restore) => restored(restore),
+        Command::RangeDeleted(deletion) if deletion.erase_prefixes => return None,
         Command::RangeDeleted(deletion) => range_deleted(deletion),
         Command::Standby(next) => standby_changed(state.standby.mode(), next)?,
         Command::Restore(next) if next.phase == Phase::Abandoned as u32 => {
@@ -402,7 +403,7 @@ fn transfer_reason(state: &MetaState, TransferReason { cause, bytes, load }: Tra
 }
 
 fn range_deleted(deletion: &v1::MetaRangeDeletion) -> Event {
-    let v1::MetaRangeDeletion { caller, start, end, deleted, complete, before_ms } = deletion;
+    let v1::MetaRangeDeletion { caller, start, end, deleted, complete, before_ms, .. } = deletion;
     // A restore takes a prefix, so the event has the longest one that covers the range.
     let covers = |prefix: &&[u8]| {
         let limit = prefix_end(prefix);

@@ -110,6 +110,10 @@ fn oldest_of_largest_group<'a>(members: impl Iterator<Item = (usize, &'a str)>) 
     largest.map_or(0, |(_, oldest)| oldest)
 }
 
+fn names_deleted_prefix(event: &v1::ClusterEvent) -> bool {
+    event.kind == EventKind::RangeDeleted.name() && event.prefix.is_some()
+}
+
 impl MetaState {
     /// Whether the cluster records events and the times of jobs.
     pub fn records_events(&self) -> bool {
@@ -122,6 +126,18 @@ impl MetaState {
             events: self.events.iter().filter(|event| event.id > after).cloned().collect(),
             dropped: self.events.dropped,
             recording: self.records_events(),
+        }
+    }
+
+    /// Whether an event names the prefix of a range delete.
+    pub fn has_deleted_prefixes(&self) -> bool {
+        self.events.iter().any(names_deleted_prefix)
+    }
+
+    /// Removes the prefixes from the events of range deletes, because they are parts of deleted keys.
+    pub fn erase_deleted_prefixes(&mut self) {
+        for event in Arc::make_mut(&mut self.events.events).iter_mut().filter(|it| names_deleted_prefix(it)) {
+            Arc::make_mut(event).prefix = None;
         }
     }
 

@@ -52,7 +52,9 @@ impl Bootstrap {
                 self.node.input().stop.stop_and_erase();
                 Ok(())
             }
-            Some(Order::Compact(_)) => unreachable!("the core that receives a compaction serves it"),
+            Some(Order::Compact(_) | Order::Erasure(_)) => {
+                unreachable!("the core that receives a compaction serves it")
+            }
             None => Err(Failure::invalid("the admin command is empty or not supported by this node")),
         }
     }

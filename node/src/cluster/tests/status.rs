@@ -215,7 +215,9 @@ fn a_compaction_reports_the_shard_that_failed() {
 #[test]
 fn a_compaction_fails_if_a_core_does_not_respond() {
     run(async |fixture| {
-        fixture.host.set_core_reply(0, &v1::NodeOrderReply { compaction: Some(Default::default()) });
+        fixture
+            .host
+            .set_core_reply(0, &v1::NodeOrderReply { compaction: Some(Default::default()), erasure: None });
         let result = Compactor::new(&fixture.handles()).on_node(&fixture.host, Default::default()).await;
         assert_eq!(result.unwrap_err().code, ErrorCode::Unavailable);
     });

@@ -44,7 +44,13 @@ fn renewal_between_the_check_and_the_sweep_keeps_the_lease() {
         shard
             .step(
                 Vec::new(),
-                Step::Expire(Sweep { queue: Queue::Leases, checked_ms, below: Bytes::new(), keys }),
+                Step::Expire(Sweep {
+                    queue: Queue::Leases,
+                    checked_ms,
+                    below: Bytes::new(),
+                    keys,
+                    ..Sweep::default()
+                }),
             )
             .await;
         assert_eq!(shard.get("lock").await.version, version);

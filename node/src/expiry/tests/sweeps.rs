@@ -56,6 +56,26 @@ fn mass_expiry_delays_no_read_and_skips_a_locked_key() {
 }
 
 #[test]
+fn erasure_removes_the_item_of_a_key_only_if_that_is_gone() {
+    run(async |shard| {
+        let at_ms = shard.now_ms() + 60_000;
+        shard
+            .write_all(["gone", "live"].map(|key| put_with(key, Expiry::At { at_ms })).into())
+            .await
+            .unwrap();
+        shard.write(put("gone")).await;
+        shard.write(operation("gone", Action::Delete)).await;
+        assert_eq!(shard.queued(Queue::Ttls).await, 2);
+        let keys = ["gone", "live"].map(|key| DueKey { key: key.into(), remaining_ms: 0 }).into();
+        let sweep = Step::Expire(Sweep { keys, orphans_ms: vec![at_ms; 2], ..Sweep::default() });
+        let command = WriteCommand::of_step(9, Default::default(), Vec::new(), sweep.clone()).unwrap();
+        assert_eq!(WriteCommand::decode(&command.encode()).as_ref(), Ok(&command));
+        shard.step(Vec::new(), sweep).await;
+        assert_eq!((shard.stored().await, shard.queued(Queue::Ttls).await), (1, 1));
+    });
+}
+
+#[test]
 fn snapshot_freeze_postpones_sweeps() {
     run(async |shard| {
         shard.start_sweeper();
@@ -73,7 +93,13 @@ fn snapshot_freeze_postpones_sweeps() {
 #[test]
 fn expiry_commands_round_trip_and_need_disk_space_only_if_they_store_values() {
     let keys = vec![DueKey { key: "a".into(), remaining_ms: 0 }, DueKey { key: "b".into(), remaining_ms: 7 }];
-    let sweep = Step::Expire(Sweep { queue: Queue::Leases, checked_ms: 5, below: "c".into(), keys });
+    let sweep = Step::Expire(Sweep {
+        queue: Queue::Leases,
+        checked_ms: 5,
+        below: "c".into(),
+        keys,
+        ..Sweep::default()
+    });
     let encode = |command: WriteCommand| {
         assert_eq!(WriteCommand::decode(&command.encode()).as_ref(), Ok(&command));
         command.encode()

@@ -55,6 +55,7 @@ impl DeleteEvents {
             deleted,
             complete,
             before_ms: began_ms.saturating_sub(CLOCK_MARGIN_MS),
+            erase_prefixes: false,
         })
     }
 }
