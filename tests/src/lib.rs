@@ -10,6 +10,7 @@ pub mod expiry;
 pub mod history;
 pub mod linearizability;
 pub mod machine;
+pub mod markers;
 pub mod native;
 pub mod network;
 pub mod npm;

@@ -66,6 +66,7 @@ pub mod cost;
 pub mod cost_counts;
 pub mod counts;
 pub mod distant_nodes;
+pub mod erasure;
 pub mod escrow;
 pub mod expiry_watch;
 pub mod failover;

@@ -23,6 +23,7 @@ mod denied;
 mod descriptors;
 mod desk;
 mod documents;
+mod erasure;
 mod events;
 mod external_ca;
 mod foreign_directories;

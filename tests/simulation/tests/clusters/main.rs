@@ -10,6 +10,7 @@ mod corruption;
 mod cost;
 mod counts;
 mod encryption;
+mod erasure;
 mod escrow;
 mod expiry_watch;
 mod failover;
