@@ -184,6 +184,8 @@ features! {
     RangeTombstones = 22,
     /// An erasure removes the deadline items of deleted keys, and the prefixes from the events of range deletes.
     Erasure = 22,
+    /// Shards read for transactions without locks, and the range lock of a query can have a predicate.
+    UnlockedReads = 22,
     /// Replicas repair corrupt blocks by key range, and a shard can skip an entry or drop keys that none can read.
     RangeRepair = 22,
 }

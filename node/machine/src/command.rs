@@ -72,6 +72,7 @@ pub mod index;
 mod operation;
 pub mod parts;
 pub mod patch;
+pub mod predicate;
 mod reader;
 pub mod receipt;
 mod regions;
@@ -229,6 +230,9 @@ pub enum CommandError {
     /// An index step exceeds a limit, or has an invalid definition.
     #[error("the index step is invalid")]
     InvalidIndexStep,
+    /// The predicate of a range lock is malformed.
+    #[error("the predicate of a range lock is invalid")]
+    InvalidPredicate,
     /// A patch step has positions that are out of range or unsorted, or an unknown reason.
     #[error("the description of a batch's patches is invalid")]
     InvalidPatchStep,

@@ -25,9 +25,9 @@ impl Machine {
             Step::Prepare(transaction) | Step::Freeze(transaction) => {
                 self.prepare(index, *transaction, step, operations, versions).alone()
             }
-            Step::PrepareRanges { transaction, ranges } => {
+            Step::PrepareRanges { transaction, ranges, predicates } => {
                 // The transaction's own writes may be inside its ranges.
-                match self.transactions.locks().range_conflict(ranges) {
+                match self.transactions.range_conflict(ranges, predicates) {
                     Some(holder) if holder != *transaction => Outcome::Locked(holder).alone(),
                     _ => self.prepare(index, *transaction, step, operations, versions).alone(),
                 }

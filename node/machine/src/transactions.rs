@@ -13,7 +13,7 @@
 //! A transaction that has **scanned** prepares on the coordinator too, and on every shard that can have a key of its
 //! ranges. Each shard locks the ranges, and only then does its leader read them. The coordinator commits if they
 //! contain what the transaction saw. Applying an entry therefore never reads a range, and all replicas agree. The
-//! decision releases the coordinator's own locks.
+//! decision releases the coordinator's own locks. A query locks less than its range; see [`crate::command::predicate`].
 //!
 //! The adds of different transactions can share a key; see [`crate::escrow`].
 //!
@@ -54,7 +54,8 @@ use krita_proto::routing::TRANSACTION_RANGES_MAX;
 use krita_proto::sharding::ShardNumber;
 
 use crate::MachineError;
-use crate::command::step::{Decision, SHARDS_MAX, Step, TRANSACTION_BYTES, TransactionId};
+use crate::command::predicate::{Predicate, Written};
+use crate::command::step::{Decision, KeyRange, SHARDS_MAX, Step, TRANSACTION_BYTES, TransactionId};
 use crate::command::{Action, Operation, Reader, RequestId, WriteCommand};
 
 mod lock_table;
@@ -173,6 +174,28 @@ impl Transactions {
         self.locks.holders(key, true).filter_map(|holder| self.lock_time(&holder)).min()
     }
 
+    /// The transactions with a prepared write inside the range that the predicate, if there is one, covers.
+    pub fn writers_of(&self, range: &KeyRange, predicate: Option<&Predicate>) -> Vec<TransactionId> {
+        let mut seen = BTreeSet::new();
+        let writers = self.locks.writers_within(&range.start, &range.end).filter(|id| seen.insert(*id));
+        let Some(predicate) = predicate else { return writers.collect() };
+        let is_covered = |it: &Operation| {
+            it.action.is_exclusive() && range.contains(&it.key) && predicate.covers(&it.key, Written::by(it))
+        };
+        writers.filter(|id| self.prepared_operations(id).iter().any(is_covered)).collect()
+    }
+
+    /// One transaction whose lock conflicts with locking these ranges.
+    pub(crate) fn range_conflict(
+        &self,
+        ranges: &[KeyRange],
+        predicates: &[Option<Predicate>],
+    ) -> Option<TransactionId> {
+        ranges.iter().enumerate().find_map(|(index, range)| {
+            self.writers_of(range, predicates.get(index).and_then(Option::as_ref)).first().copied()
+        })
+    }
+
     /// The operations that the transaction has prepared; none if it is not prepared.
     pub fn prepared_operations(&self, transaction: &TransactionId) -> &[Operation] {
         self.prepared.get(transaction).map_or(&[], WriteCommand::operations)
@@ -236,7 +259,9 @@ impl Transactions {
             return false;
         };
         let span = match step {
-            Step::PrepareRanges { ranges, .. } => Some(Span::Ranges(ranges.clone())),
+            Step::PrepareRanges { ranges, predicates, .. } => {
+                Some(Span::Ranges(ranges.clone(), predicates.clone()))
+            }
             _ => matches!(step, Step::Freeze(_)).then_some(Span::Shard),
         };
         let bytes = self.prepared_bytes + 4 + command.encoded_bytes();
@@ -343,15 +368,16 @@ impl Transactions {
             let length = reader.u32("length").map_err(corrupt)? as usize;
             let command = WriteCommand::decode(&reader.slice(length, "command").map_err(corrupt)?);
             let command = command.map_err(corrupt)?;
-            let (step, transaction, ranges) = match command.step() {
+            let (step, transaction, range_conflict) = match command.step() {
                 Some(step @ (Step::Prepare(transaction) | Step::Freeze(transaction))) => {
-                    (step, transaction, &[][..])
+                    (step, transaction, None)
                 }
-                Some(step @ Step::PrepareRanges { transaction, ranges }) => (step, transaction, &ranges[..]),
+                Some(step @ Step::PrepareRanges { transaction, ranges, predicates }) => {
+                    (step, transaction, transactions.range_conflict(ranges, predicates))
+                }
                 _ => return Err(MachineError("a prepared transaction holds a step that is not a prepare")),
             };
-            let is_free = transactions.locks.can_lock(command.operations())
-                && transactions.locks.range_conflict(ranges).is_none();
+            let is_free = transactions.locks.can_lock(command.operations()) && range_conflict.is_none();
             let lock = LockTime { at_ms: command.log_time_ms(), holder: *transaction };
             if !is_free || !transactions.prepare(lock, step, command.operations()) {
                 return Err(MachineError("prepared transactions hold conflicting locks"));

@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use krita_engine::StateNow;
 use krita_net::{Lane, Pool, Reservation};
+use krita_node_api::context::messages::NodeRequest;
 use krita_node_api::context::{Lifecycle, MetaView, RunningConfig};
 use krita_node_api::metrics::CoreMetrics;
 use krita_node_api::request::transaction::{ScannedRange, Transaction};
@@ -28,6 +29,7 @@ use krita_node_replica::replica::pages::range_digest;
 use krita_node_replica::replica::proposer::Admitted;
 use krita_node_replica::replica::reads::AsOf;
 use krita_node_replica::replica::transfer::NewLocks;
+use krita_proto::feature::Feature;
 use krita_proto::frame::FrameKind;
 use krita_proto::ring::HashRange;
 use krita_proto::routing::RangeDigest;
@@ -38,7 +40,7 @@ use krita_runtime::{Instant, Runtime};
 use crate::core::leader_links::LeaderLinks;
 use crate::core::router::RouterHandle;
 use crate::transaction::claimant::Claiming;
-use crate::transaction::{Host, Proposal, Shard, part_moved, shard_left};
+use crate::transaction::{Host, Proposal, Shard, ShardReader, part_moved, shard_left};
 use crate::writes::Stages;
 use crate::writes::conditions::{self, Mismatch};
 use crate::writes::deduplicator::Registration;
@@ -58,6 +60,7 @@ pub(crate) struct TransactionHost {
     metrics: Rc<CoreMetrics>,
     running: Rc<RunningConfig>,
     lock_memory: Rc<Pool>,
+    reader: Rc<ShardReader>,
     stages: Rc<Stages>,
     router: Rc<RouterHandle>,
     links: Rc<LeaderLinks>,
@@ -80,6 +83,7 @@ impl TransactionHost {
             metrics: handles.metrics.clone(),
             running: handles.running.clone(),
             lock_memory: Rc::new(handles.memory.pool(Lane::Locks)),
+            reader: Rc::new(ShardReader::new(handles.runtime.clone(), handles.replicas.clone())),
             stages,
             router,
             links,
@@ -319,6 +323,15 @@ impl Host for TransactionHost {
         tenant: Tenant,
     ) -> impl Future<Output = Result<Bytes, Failure>> {
         self.execute_request(kind, body, tenant, |request| ShardRequest { fans_out: true, ..request })
+    }
+
+    fn reader(&self) -> Option<&ShardReader> {
+        (self.feature() >= Feature::UnlockedReads.version()).then_some(&*self.reader)
+    }
+
+    async fn query_here(&self, request: v1::QueryShards) -> Result<v1::QueryShardsReply, Failure> {
+        let request = NodeRequest::QueryShards(Box::new(request));
+        self.router.ask_core(self.runtime.core(), request, TIMEOUT_DEFAULT).await
     }
 
     async fn get(&self, batch: &v1::Batch) -> Result<v1::BatchReply, Failure> {

@@ -11,6 +11,7 @@ use krita_node_api::storage_quotas::Credit;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::{Decision, SHARDS_MAX, Step, TransactionId};
 use krita_node_machine::command::unique::Clearance;
+use krita_node_machine::transactions::ATTEMPT_TTL_MS;
 use krita_node_machine::{FailedOperation, Outcome, ranks};
 use krita_node_replica::admission::Origin;
 use krita_proto::error::ErrorCode;
@@ -34,7 +35,10 @@ use crate::transaction::prepare::{
     AttemptError, Part, Request, condition_failed, is_rejection, position_of, prepare_all, rejection_in,
     split_by_shard,
 };
+use crate::transaction::read_only;
 use crate::transaction::resolver::READ_WITHIN;
+use crate::transaction::shard_reader::Reads;
+use crate::transaction::snapshot_reads::SnapshotReads;
 use crate::transaction::unique_values::UniqueValues;
 use crate::transaction::wire::release_locks;
 
@@ -47,6 +51,7 @@ pub(super) struct Attempt<'a, H: Host> {
     pub(super) finisher: &'a Rc<Finisher<H>>,
     pub(super) participant: &'a Participant<H>,
     pub(super) outages: &'a Outages,
+    pub(super) snapshots: &'a SnapshotReads<H>,
     pub(super) request: &'a Request,
     pub(super) id: TransactionId,
     /// The ring by which this attempt is planned. Each shard checks that it owns its part.
@@ -82,8 +87,12 @@ impl<H: Host> Attempt<'_, H> {
         if self.ring.shard_at(anchor) != shard {
             return Err(Failure::not_owner().into());
         }
-        if transaction.is_atomic_read() && self.is_inside_one_tag() {
-            // The keys are read by one batch, which is atomic without locks.
+        let needs_no_entry = read_only::is_eligible(self.host, transaction);
+        if transaction.is_atomic_read()
+            && self.is_inside_one_tag()
+            && !(needs_no_entry && self.meets_escrow())
+        {
+            // The keys are read by one batch, which is atomic without locks. It would stop adds in escrow.
             return Box::pin(self.read(0)).await;
         }
         let operations =
@@ -110,6 +119,16 @@ impl<H: Host> Attempt<'_, H> {
         }
         let unique = UniqueValues::of(self.host, self.request, self.ring).await?;
         self.outages.check(&self, parts.keys().copied().chain(unique.shards(self.ring))).await?;
+        if needs_no_entry && self.request.is_optimistic() {
+            if let Some(result) = Box::pin(read_only::run(&self)).await {
+                return result;
+            }
+            // The reads have used up some of this attempt's time to live.
+            self.request.lost_races.update(|count| count + 1);
+            self.id.deadline_ms = self.id.deadline_ms.max(self.host.log_time_ms(shard) + ATTEMPT_TTL_MS);
+            self.request.stages.enter("prepare");
+        }
+        let is_one_entry = self.may_scan_in_one_entry(&parts) && !unique.needs_locks(self.request, &own);
         let locks_own_keys = !transaction.ranges.is_empty() || unique.needs_locks(self.request, &own);
         if locks_own_keys {
             self.id.escrow &= self.host.feature() >= Feature::PreparedEscrow.version()
@@ -118,6 +137,10 @@ impl<H: Host> Attempt<'_, H> {
         let is_distributed_read =
             transaction.is_atomic_read() || (!transaction.changes_data() && !parts.is_empty());
         let commit = match is_distributed_read || locks_own_keys {
+            true if is_one_entry => {
+                parts.clear();
+                Box::pin(self.scan_in_one_entry(&own, &unique)).await
+            }
             true => {
                 if !own.is_empty() || !transaction.ranges.is_empty() {
                     parts.insert(shard, own.clone());
@@ -168,6 +191,47 @@ impl<H: Host> Attempt<'_, H> {
     fn check(&self, own: &Part, credits: &[Credit]) -> Result<(), Failure> {
         let origin = Origin::Coordinator(&self.request.transaction, credits);
         self.host.check(self.request.shard, origin, own.iter().map(|(_, operation)| operation))
+    }
+
+    /// Whether one of the keys has adds in escrow on the coordinator's shard.
+    pub(super) fn meets_escrow(&self) -> bool {
+        let mut keys = self.request.transaction.operations.iter().map(|(_, operation)| &operation.key);
+        self.host.inspect(self.request.shard, |it| keys.any(|key| it.machine().escrow().has_account(key)))
+            == Some(true)
+    }
+
+    fn may_scan_in_one_entry(&self, parts: &BTreeMap<ShardNumber, Part>) -> bool {
+        let Request { shard, transaction, .. } = self.request;
+        !transaction.ranges.is_empty()
+            && !transaction.has_queries()
+            && transaction.changes_data()
+            && parts.keys().all(|other| other == shard)
+            && self.request.is_optimistic()
+            && self.host.reader().is_some()
+    }
+
+    /// Checks the scans of a transaction that involves only the coordinator's shard, without a prepare. The caller must
+    /// propose the decision before it awaits anything; see [`super::shard_reader`].
+    async fn scan_in_one_entry(&self, own: &Part, unique: &UniqueValues) -> Result<Commit<H>, AttemptError> {
+        let Request { shard, ref transaction, deadline, .. } = *self.request;
+        let lost_race = || {
+            self.request.lost_races.update(|count| count + 1);
+            AttemptError::Retry(conflict())
+        };
+        let commit = match self.prepare_others(&BTreeMap::new(), own, Vec::new(), unique).await {
+            // The value may come from a scan that is no longer valid.
+            Err(AttemptError::Violation { .. }) => return Err(lost_race()),
+            commit => commit?,
+        };
+        let ranges: Vec<_> = transaction.ranges.iter().map(|(_, scanned)| scanned.clone()).collect();
+        let reads =
+            Reads { shard, scope: self.ring.range_of(shard), operations: &[], ranges: &ranges, deadline };
+        let reader = self.host.reader().ok_or_else(lost_race)?;
+        let found = reader.check_for_entry(reads).await.ok_or_else(lost_race)?;
+        match transaction.ranges.iter().zip(found).find(|((_, scanned), found)| scanned.seen != *found) {
+            Some(((position, _), _)) => Err(AttemptError::Rejected(condition_failed(*position, 0))),
+            None => Ok(commit),
+        }
     }
 
     fn is_inside_one_tag(&self) -> bool {
@@ -236,6 +300,7 @@ impl<H: Host> Attempt<'_, H> {
         let mut operations: Vec<KeyOperation> = own.iter().map(|(_, operation)| operation.clone()).collect();
         let mut guard = None;
         if operations.iter().any(KeyOperation::has_value_condition)
+            || !self.request.transaction.ranges.is_empty()
             || self.host.with_shard(shard, |replica| {
                 self.locks.is_contended(shard, replica.machine(), &operations, Adds::of(&self.id))
             })?
@@ -262,8 +327,9 @@ impl<H: Host> Attempt<'_, H> {
     ) -> Result<Guard<H>, AttemptError> {
         let Request { shard, ref transaction, deadline, .. } = *self.request;
         let id = transaction.lock_owner.map_or(self.id.number, |owner| owner.id);
+        let ranges = transaction.ranges.iter().map(|(_, scanned)| scanned.range.clone());
         let (priority, claims) =
-            (Priority { began_ms: self.id.began_ms, id }, claims_of(operations, [], Adds::of(&self.id)));
+            (Priority { began_ms: self.id.began_ms, id }, claims_of(operations, ranges, Adds::of(&self.id)));
         let request =
             lock_manager::Request { shard, priority, claims, conditions: operations, holding, deadline };
         let acquire = self.request.interest.bound(self.host.runtime(), self.locks.acquire(request));

@@ -38,7 +38,9 @@ use crate::transaction::participant::Participant;
 use crate::transaction::patches::run_with_patches;
 use crate::transaction::prepare::{AttemptError, AttemptIds, Request, condition_failed, is_rejection};
 use crate::transaction::range_order::{RangeOrder, RangeState, Turn};
+use crate::transaction::read_only;
 use crate::transaction::seniority::Retried;
+use crate::transaction::snapshot_reads::SnapshotReads;
 use crate::transaction::wire::send;
 
 /// The pause between two attempts, before jitter.
@@ -62,6 +64,7 @@ pub(crate) struct Coordinator<H: Host> {
     participant: Rc<Participant<H>>,
     range_order: RangeOrder,
     outages: Outages,
+    snapshots: SnapshotReads<H>,
     lanes: LaneBudget,
 }
 
@@ -79,6 +82,7 @@ impl<H: Host> Coordinator<H> {
             participant,
             range_order: RangeOrder::default(),
             outages: Outages::default(),
+            snapshots: SnapshotReads::new(),
             lanes: LaneBudget::default(),
         }
     }
@@ -203,9 +207,12 @@ impl<H: Host> Coordinator<H> {
     }
 
     /// Runs a range transaction after the conflicting ones that this core coordinates. A transaction with advisory
-    /// locks skips this order: it has already waited for its turn, and the others may be waiting for it.
+    /// locks skips this order: it has already waited for its turn, and the others may be waiting for it. So does
+    /// a reader that needs no locks.
     async fn run_in_order(&self, request: &Request) -> TransactResult {
-        if request.transaction.lock_owner.is_some() {
+        if request.transaction.lock_owner.is_some()
+            || read_only::is_eligible(&self.host, &request.transaction)
+        {
             return self.retry(request).await;
         }
         match self.wait_for_turn(request).await? {
@@ -221,10 +228,15 @@ impl<H: Host> Coordinator<H> {
 
     async fn wait_for_turn(&self, request: &Request) -> Result<(Turn, RangeState), Failure> {
         let transaction = &request.transaction;
-        let ranges = transaction.ranges.iter().map(|(_, scanned)| scanned.range.clone()).collect();
+        let has_predicates = self.host.reader().is_some();
+        let ranges = transaction
+            .ranges
+            .iter()
+            .map(|(_, it)| (it.range.clone(), it.predicate().filter(|_| has_predicates)))
+            .collect();
         let on_write = if transaction.has_queries() { RangeState::Unchanged } else { RangeState::Changed };
         let writes = transaction.operations.iter().filter(|(_, operation)| operation.is_write());
-        let writes = writes.map(|(_, operation)| operation.key.clone()).collect();
+        let writes = writes.map(|(_, it)| (it.key.clone(), it.action.value().cloned())).collect();
         let time_left = request.deadline.since(self.host.now());
         let turn =
             timeout(self.host.runtime(), time_left, self.range_order.enter(ranges, writes, on_write)).await;
@@ -236,7 +248,7 @@ impl<H: Host> Coordinator<H> {
     }
 
     async fn retry(&self, request: &Request) -> TransactResult {
-        let Self { host, locks, finisher, participant, outages, .. } = self;
+        let Self { host, locks, finisher, participant, outages, snapshots, .. } = self;
         // An attempt checks this too, but only after it has replaced the patches by puts.
         Origin::Coordinator(&request.transaction, &[]).check_features(host.feature())?;
         let owner = request.transaction.lock_owner;
@@ -257,7 +269,8 @@ impl<H: Host> Coordinator<H> {
             if id.escrow && host.feature() >= Feature::MoreLanes.version() {
                 id.lane_doublings = self.lanes.doublings(&ring, request.shard, || host.now());
             }
-            let attempt = Attempt { host, locks, finisher, participant, outages, request, id, ring: &ring };
+            let attempt =
+                Attempt { host, locks, finisher, participant, outages, snapshots, request, id, ring: &ring };
             participant.begin_attempt(&id);
             let result = match request.transaction.has_patches() {
                 // Boxed, so that other transactions do not pay for the size of its future.

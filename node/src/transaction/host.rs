@@ -29,6 +29,7 @@ use krita_proto::v1;
 use krita_runtime::{Instant, Runtime};
 
 use crate::transaction::claimant::Claiming;
+use crate::transaction::shard_reader::ShardReader;
 
 /// A data shard's replica on this core.
 pub(crate) trait Shard {
@@ -211,6 +212,12 @@ pub(crate) trait Host: Clone + 'static {
     async fn fan_out(&self, kind: FrameKind, body: Bytes, tenant: Tenant) -> Result<Bytes, Failure> {
         self.send(kind, body, tenant).await
     }
+
+    /// Reads this core's shards without locks; `None` if the cluster cannot do that yet.
+    fn reader(&self) -> Option<&ShardReader>;
+
+    /// Queries replicas of this core.
+    async fn query_here(&self, request: v1::QueryShards) -> Result<v1::QueryShardsReply, Failure>;
 
     /// Reads keys as a client would.
     async fn get(&self, batch: &v1::Batch) -> Result<v1::BatchReply, Failure>;

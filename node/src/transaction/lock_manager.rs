@@ -11,7 +11,7 @@
 //! A replicated lock stops being an obstacle once its finish is proposed, because the log orders the request behind
 //! that. The applied state can therefore lack a committed write of a key that a request has just acquired.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
@@ -22,8 +22,10 @@ use krita_node_api::request::{Condition, KeyOperation, Write, request_id};
 use krita_node_api::responder::Interest;
 use krita_node_base::failure::Failure;
 use krita_node_machine::Machine;
+use krita_node_machine::command::predicate::Written;
 use krita_node_machine::command::step::{KeyRange, TransactionId};
 use krita_node_machine::escrow::{Lane, Verdict};
+use krita_node_machine::transactions::LockTable;
 use krita_proto::sharding::ShardNumber;
 use krita_runtime::{Instant, Notify, timeout};
 
@@ -49,6 +51,10 @@ const HOLDING_WAIT_MAX: Duration = Duration::from_millis(800);
 /// The advisory lock's owner may be blocked in a plain read of a key that this transaction has locked, and a plain read
 /// never aborts a transaction.
 const HOLDING_LEASE_WAIT_MAX: Duration = Duration::from_millis(30);
+
+/// Prepares with predicates pass the queue, so they could starve a write. Once one has waited this long for them,
+/// queries lock their whole ranges for as long.
+const PREDICATE_WAIT_MAX: Duration = Duration::from_millis(400);
 
 /// A request for keys of one shard.
 pub(super) struct Request<'a> {
@@ -116,11 +122,18 @@ pub(crate) struct LockManager<H: Host> {
     /// The lock queue of each shard. No queue is empty.
     queues: RefCell<BTreeMap<ShardNumber, LockQueue>>,
     seniority: Seniority,
+    predicates_paused_until: Cell<Instant>,
 }
 
 impl<H: Host> LockManager<H> {
     pub(super) fn new(host: H, resolver: Rc<Resolver<H>>) -> Self {
-        Self { host, resolver, queues: RefCell::default(), seniority: Seniority::default() }
+        Self {
+            host,
+            resolver,
+            queues: RefCell::default(),
+            seniority: Seniority::default(),
+            predicates_paused_until: Cell::default(),
+        }
     }
 
     /// Whether the operations may have to wait. If not, they can be proposed at once, without a queue entry.
@@ -140,7 +153,7 @@ impl<H: Host> LockManager<H> {
         operations.iter().any(|operation| {
             let mode = mode_of(operation, adds);
             queue.is_some_and(|queue| queue.is_claimed(&operation.key, mode))
-                || (locks.holders(&operation.key, mode != Mode::Read).next().is_some()
+                || (holders_against(locks, &operation.key, mode, Some(operation)).next().is_some()
                     && !matches!(adds, Adds::InEscrow(lane) if passes_reservations(machine, operation, lane)))
         })
     }
@@ -177,11 +190,23 @@ impl<H: Host> LockManager<H> {
             id: Priority::ANONYMOUS,
         };
         let claims = claims_of(&write.operations, [], Adds::Exclusive);
-        let request = Request { shard, priority, claims, conditions: &[], holding: None, deadline };
+        // Predicates need the values. A stale condition must not end the wait, because the log decides on it.
+        let operations: Vec<KeyOperation> =
+            write.operations.iter().map(|it| KeyOperation { condition: None, ..it.clone() }).collect();
+        let request = Request { shard, priority, claims, conditions: &operations, holding: None, deadline };
         self.acquire(request).await.map_err(|error| {
             self.seniority.suspend(retried, priority.began_ms);
             error.into_failure(|index| &write.operations[index].key)
         })
+    }
+
+    /// Makes queries queue for their whole ranges for a while, because a write keeps finding its keys locked.
+    pub(crate) fn pause_predicates(&self) {
+        self.predicates_paused_until.set(self.host.now() + PREDICATE_WAIT_MAX);
+    }
+
+    pub(super) fn admits_predicates(&self) -> bool {
+        self.host.now() >= self.predicates_paused_until.get()
     }
 
     /// The start times of requests whose clients will retry them.
@@ -227,6 +252,11 @@ impl<H: Host> LockManager<H> {
                 Obstacle::Queue { index } => (index, None, State::Queued),
                 Obstacle::Locks { index, holders } => {
                     let (holder, state) = self.wound_or_wait(shard, priority, &holders);
+                    if self.host.now().since(began) > PREDICATE_WAIT_MAX
+                        && self.host.transactions(shard, |it| it.locks().holds_ranges(&holder)) == Some(true)
+                    {
+                        self.pause_predicates();
+                    }
                     (index, Some(holder), state)
                 }
             };
@@ -489,6 +519,20 @@ fn mode_of(operation: &KeyOperation, adds: Adds) -> Mode {
     }
 }
 
+/// The transactions whose replicated locks conflict with this use of a key.
+fn holders_against(
+    locks: &LockTable,
+    key: &[u8],
+    mode: Mode,
+    operation: Option<&KeyOperation>,
+) -> impl Iterator<Item = TransactionId> {
+    let is_write = matches!(mode, Mode::Write | Mode::Add);
+    let written = operation.map_or(Written::Unknown, |it| Written::of(&it.action, |value| value));
+    let of_write = is_write.then(|| locks.blockers(key, written));
+    let of_read = (!is_write).then(|| locks.holders(key, false));
+    of_write.into_iter().flatten().chain(of_read.into_iter().flatten())
+}
+
 /// Whether an add's key has reservations, and the state machine would decide on the add without waiting for them.
 fn passes_reservations(machine: &Machine, add: &KeyOperation, lane: Lane) -> bool {
     match machine.escrow().verdict(&add.key, &add.action, lane, machine.log_time_ms()) {
@@ -519,7 +563,7 @@ fn lock_obstacle(
             && operations.get(index).is_some_and(|add| passes_reservations(machine, add, lane))
             && !shard.has_waiter_for(key, now);
         if !shares_key {
-            record(index, &mut locks.holders(key, matches!(mode, Mode::Write | Mode::Add)));
+            record(index, &mut holders_against(locks, key, *mode, operations.get(index)));
         }
     }
     for (index, (range, _)) in (claims.keys.len()..).zip(&claims.ranges) {

@@ -7,6 +7,7 @@
 //! | [`Participant`] | executes one step on a shard that this core leads |
 //! | [`LockManager`] | orders the requests that wait for keys, by wound-wait |
 //! | [`ReadForUpdate`] | grants advisory locks to read-modify-write transactions |
+//! | [`ShardReader`] | reads a shard without locks, for `read_only` and for scans that commit in one entry |
 //! | [`Resolver`] | completes transactions whose coordinator has crashed or fallen silent |
 //! | [`SnapshotCoordinator`] | freezes all shards for a snapshot, in a cluster that cannot cut them yet |
 //!
@@ -37,14 +38,18 @@ mod participant;
 mod patches;
 mod prepare;
 mod query_checks;
+mod query_locks;
 mod range_order;
 mod read_for_update;
+mod read_only;
 mod resolver;
 #[cfg(test)]
 mod scripts;
 mod seniority;
 mod settle;
+mod shard_reader;
 mod snapshot;
+mod snapshot_reads;
 pub(crate) mod snapshot_views;
 mod unique_values;
 mod wire;
@@ -56,6 +61,7 @@ pub(crate) use participant::Participant;
 pub(crate) use read_for_update::ReadForUpdate;
 pub(crate) use resolver::Resolver;
 pub(crate) use settle::settle_write;
+pub(crate) use shard_reader::ShardReader;
 pub(crate) use snapshot::{SnapshotCoordinator, release_scan};
 pub(crate) use wire::release_locks;
 pub(crate) use wire::{fan_out_step, send, step_message_for_part};

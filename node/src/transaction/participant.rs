@@ -28,7 +28,9 @@ use crate::transaction::host::{Host, HostExt as _, part_moved};
 use crate::transaction::listing::list_locks;
 use crate::transaction::lock_manager::{Adds, LockManager, Request, WaitError, claims_of};
 use crate::transaction::lock_queue::Priority;
+use crate::transaction::query_locks::QueryLocks;
 use crate::transaction::resolver::Resolver;
+use crate::transaction::shard_reader::Reads;
 use crate::transaction::unique_values::has_values_per_tag;
 use crate::transaction::wire::step_reply;
 
@@ -43,6 +45,7 @@ struct Part {
     /// The part of the ring in which `ranges` are checked; `None` without ranges.
     scope: Option<HashRange>,
     clearance: Option<Clearance>,
+    narrows_queries: bool,
 }
 
 pub(crate) struct Participant<H: Host> {
@@ -97,11 +100,18 @@ impl<H: Host> Participant<H> {
         let scope = || self.scope_of(shard, request.hash_range);
         let finished = || step_reply(TransactionState::Finished, 0);
         match request.action {
-            StepAction::Prepare { operations, ranges, clearance } => {
+            StepAction::Read { operations, ranges, round } => {
+                let Some(reader) = self.host.reader() else { return Ok(conflict()) };
+                let scope = (!ranges.is_empty()).then(scope).transpose()?;
+                let reads = Reads { shard, scope, operations: &operations, ranges: &ranges, deadline };
+                Box::pin(reader.serve(reads, round)).await
+            }
+            StepAction::Prepare { operations, ranges, clearance, narrows_queries } => {
                 let id = if request.lock_owner == 0 { transaction.number } else { request.lock_owner };
                 let priority = Priority { began_ms: transaction.began_ms, id };
                 let scope = (!ranges.is_empty()).then(scope).transpose()?;
-                let part = Part { transaction, priority, operations, ranges, scope, clearance };
+                let part =
+                    Part { transaction, priority, operations, ranges, scope, clearance, narrows_queries };
                 let reply = self.prepare(shard, part, deadline).await;
                 // Replicated locks have replaced the advisory ones, or the attempt has failed.
                 self.locks.release(shard, priority);
@@ -163,7 +173,8 @@ impl<H: Host> Participant<H> {
 
     /// Waits for the part's keys and ranges, and locks them.
     async fn prepare(&self, shard: ShardNumber, part: Part, deadline: Instant) -> StepResult {
-        let Part { transaction, priority, operations, ranges: scanned, scope, clearance } = part;
+        let Part { transaction, priority, operations, ranges: scanned, scope, clearance, narrows_queries } =
+            part;
         self.check_owns(shard, scope, &operations)?;
         if !self.host.admits(shard, &transaction) || self.would_starve_scan(shard, &operations) {
             return Ok(conflict());
@@ -174,7 +185,15 @@ impl<H: Host> Participant<H> {
         if self.would_prolong_lease(shard, &operations, &ranges) || self.would_delay_transfer(shard, locks) {
             return Ok(conflict());
         }
-        let claims = claims_of(&operations, ranges.iter().cloned(), Adds::of(&transaction));
+        let mut query_locks = QueryLocks::default();
+        if narrows_queries
+            && self.locks.admits_predicates()
+            && self.host.transactions(shard, |known| known.is_prepared(&transaction)) == Some(false)
+        {
+            let reads = Reads { shard, scope, operations: &[], ranges: &scanned, deadline };
+            query_locks = Box::pin(QueryLocks::list(&self.host, reads)).await;
+        }
+        let claims = claims_of(&operations, query_locks.claims(&ranges), Adds::of(&transaction));
         // Pass the conditions only if the feature is enabled: a coordinator of an older release would retry a stale
         // prepare until its deadline.
         let conditions =
@@ -188,7 +207,7 @@ impl<H: Host> Participant<H> {
 
         let step = match ranges.is_empty() {
             true => Step::Prepare(transaction),
-            false => Step::PrepareRanges { transaction, ranges },
+            false => Step::PrepareRanges { transaction, ranges, predicates: query_locks.predicates.clone() },
         };
         let request = ClientRequest { scope, clearance, ..Default::default() };
         let (outcome, demands) = self.lock(shard, request, operations, step, deadline).await?;
@@ -196,6 +215,9 @@ impl<H: Host> Participant<H> {
             Outcome::Prepared { version } => version,
             rejected => return self.rejection(shard, &transaction, &rejected),
         };
+        if narrows_queries && !query_locks.are_complete(&self.host, shard, &transaction) {
+            return Ok(v1::TransactionStepReply { lost_race: true, ..conflict() });
+        }
         let mut reply = step_reply(TransactionState::Prepared, version);
         reply.contended = guard.waited_for().map(|index| index as u32);
         drop(guard);

@@ -63,6 +63,11 @@ impl Request {
         self.lost_races.get() < LOST_RACES_MAX
     }
 
+    /// Whether the next attempt may check its ranges without locking all of their keys.
+    pub(super) fn is_optimistic(&self) -> bool {
+        self.lost_races.get() == 0 && !self.has_met_violation.get()
+    }
+
     /// Whether the transaction adds to a key inside one of its own ranges, which needs an exclusive lock.
     pub(super) fn adds_within_ranges(&self) -> bool {
         let Transaction { operations, ranges, .. } = &self.transaction;
@@ -189,11 +194,20 @@ pub(super) async fn prepare_all<'a, H: Host>(
     let lock_owner = request.transaction.lock_owner.map_or(0, |owner| owner.id);
     let hash_ranges: BTreeMap<_, _> =
         if ranges.is_empty() { BTreeMap::new() } else { ring.shards().collect() };
+    let narrows_queries =
+        request.transaction.has_queries() && request.is_optimistic() && host.reader().is_some();
     let vote_of = |(shard, part): (&'a ShardNumber, &'a Part)| {
         let operations = part.iter().map(|(_, operation)| operation_to_wire(operation)).collect();
         let ranges = ranges.iter().map(|(_, range)| range_to_wire(range)).collect();
         let copies_leases = part.iter().any(|(_, operation)| is_lease(operation));
-        let prepare = v1::TransactionPart { operations, ranges, checked_index, copies_leases };
+        let prepare = v1::TransactionPart {
+            operations,
+            ranges,
+            checked_index,
+            copies_leases,
+            read: None,
+            narrows_queries,
+        };
         let step = v1::transaction_step::Step::Prepare(prepare);
         let hash_range = hash_ranges.get(shard).map(|range| range.to_wire());
         let message =
@@ -265,6 +279,8 @@ pub(super) async fn prepare_all<'a, H: Host>(
         // The shard may have seen the value before the others had locked their keys. Its second vote follows them all.
         let voter = parts.iter().find(|(_, it)| std::ptr::eq(*it, part)).filter(|_| parts.len() > 1);
         let Some(voter) = voter else { return Err(error) };
+        // A shard cannot vote twice for predicates, so the next attempt does without them.
+        request.has_met_violation.update(|has_met| has_met || narrows_queries);
         let confirmed = Box::pin(vote_of(voter)).await.1.ok().and_then(|reply| violation_in(part, &reply));
         return Err(confirmed.unwrap_or_else(|| AttemptError::Retry(conflict())));
     }

@@ -1,7 +1,7 @@
 //! Checks the queries of a transaction on its coordinator, by running them again once every shard has locked their
 //! ranges.
 //!
-//! No key of a locked range changes, so the shards together show one state, however many rounds a query takes. If a
+//! No match in a locked range changes, so the shards together show one state, however many rounds a query takes. If a
 //! lock ends early, the transaction has been aborted and cannot commit, whatever the check finds.
 
 use bytes::Bytes;
@@ -18,15 +18,36 @@ use crate::transaction::host::{Host, HostExt as _, timeout_ms};
 use crate::transaction::prepare::{AttemptError, Request, condition_failed};
 use crate::transaction::wire::STEP_TIMEOUT;
 
-/// Fails unless every query of the request still has its result. `transaction` is the number that holds the locks.
+/// Fails unless every query of the request still has its result. `transaction` is the number that holds the locks,
+/// or 0.
 pub(super) async fn check_queries(
     host: &impl Host,
     request: &Request,
     transaction: u64,
 ) -> Result<(), AttemptError> {
+    check(host, request, transaction, None).await
+}
+
+/// Fails unless every query and every scan of the request has its result in the snapshot. A scan has the digest of a
+/// query without options.
+pub(super) async fn check_in_snapshot(
+    host: &impl Host,
+    request: &Request,
+    snapshot: &v1::MomentReply,
+) -> Result<(), AttemptError> {
+    check(host, request, 0, Some(snapshot)).await
+}
+
+async fn check(
+    host: &impl Host,
+    request: &Request,
+    transaction: u64,
+    snapshot: Option<&v1::MomentReply>,
+) -> Result<(), AttemptError> {
     let deadline = request.deadline.min(host.now() + STEP_TIMEOUT);
-    for (position, checked) in request.transaction.ranges.iter().filter(|(_, range)| range.is_query()) {
-        match run_again(host, checked, transaction, deadline).await {
+    let ranges = request.transaction.ranges.iter();
+    for (position, checked) in ranges.filter(|(_, range)| range.is_query() || snapshot.is_some()) {
+        match run_again(host, checked, transaction, snapshot, deadline).await {
             Ok(found) if found == checked.seen => {}
             Ok(_) => return Err(AttemptError::Rejected(condition_failed(*position, 0))),
             Err(failure) if failure.code == ErrorCode::InvalidArgument => return Err(failure.into()),
@@ -44,6 +65,7 @@ async fn run_again(
     host: &impl Host,
     checked: &ScannedRange,
     transaction: u64,
+    snapshot: Option<&v1::MomentReply>,
     deadline: Instant,
 ) -> Result<RangeDigest, Failure> {
     let asked = v1::Query::decode(checked.query.clone()).map_err(malformed)?;
@@ -57,7 +79,7 @@ async fn run_again(
         prefix: Bytes::new(),
         output: output.into(),
         consistency: v1::Consistency::Linearizable.into(),
-        snapshot: None,
+        snapshot: snapshot.cloned(),
         check_types: false,
         for_check: true,
         transaction,

@@ -9,6 +9,7 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
+use krita_node_machine::command::predicate::{Predicate, Written};
 use krita_node_machine::command::step::KeyRange;
 
 /// The running and waiting transactions, in order of arrival.
@@ -16,9 +17,9 @@ use krita_node_machine::command::step::KeyRange;
 pub(super) struct RangeOrder(Rc<RefCell<Vec<Rc<Entry>>>>);
 
 struct Entry {
-    ranges: Vec<KeyRange>,
-    /// The keys that the transaction writes, sorted.
-    writes: Vec<Bytes>,
+    ranges: Vec<(KeyRange, Option<Predicate>)>,
+    /// The keys that the transaction writes, sorted, each with its value or patch, if any.
+    writes: Vec<(Bytes, Option<Bytes>)>,
     has_committed: Cell<bool>,
     /// The transactions that wait for this one. Each receives `has_committed` when this one ends.
     waiters: RefCell<Vec<oneshot::Sender<bool>>>,
@@ -26,9 +27,12 @@ struct Entry {
 
 impl Entry {
     fn writes_into(&self, other: &Self) -> bool {
-        other.ranges.iter().any(|range| {
-            let first = self.writes.partition_point(|key| *key < range.start);
-            self.writes.get(first).is_some_and(|key| range.contains(key))
+        other.ranges.iter().any(|(range, predicate)| {
+            let first = self.writes.partition_point(|(key, _)| *key < range.start);
+            self.writes[first..].iter().take_while(|(key, _)| range.contains(key)).any(|(key, value)| {
+                let written = value.as_deref().map_or(Written::Nothing, Written::Value);
+                predicate.as_ref().is_none_or(|it| it.covers(key, written))
+            })
         })
     }
 }
@@ -51,8 +55,8 @@ impl RangeOrder {
     /// `ranges` implies: it changes a scan, but may leave the result of a query unchanged.
     pub(super) async fn enter(
         &self,
-        ranges: Vec<KeyRange>,
-        mut writes: Vec<Bytes>,
+        ranges: Vec<(KeyRange, Option<Predicate>)>,
+        mut writes: Vec<(Bytes, Option<Bytes>)>,
         on_write: RangeState,
     ) -> (Turn, RangeState) {
         writes.sort_unstable();
@@ -107,7 +111,7 @@ mod tests {
     ) -> impl Future<Output = (Turn, RangeState)> + use<> {
         let range = KeyRange { start: range.0.into(), end: range.1.into() };
         let order = order.clone();
-        async move { order.enter(vec![range], vec![write.into()], RangeState::Changed).await }
+        async move { order.enter(vec![(range, None)], vec![(write.into(), None)], RangeState::Changed).await }
     }
 
     #[test]

@@ -207,6 +207,10 @@ impl<H: Host> Pipeline<H> {
                     if request.write.has_patches() {
                         count(&self.host.metrics().patch_retries);
                     }
+                    // The lock manager does not know the result of a patch, so it lets that pass a predicate.
+                    if attempts > 2 && matches!(retry, Retry::Locked(_)) {
+                        self.locks.pause_predicates();
+                    }
                     // Only the lock manager may wait for a transaction, because it prevents deadlocks.
                     held =
                         matches!(retry, Retry::LostRace(_)).then_some(locked).filter(|it| it.guard.is_some());

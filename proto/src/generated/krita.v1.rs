@@ -2021,7 +2021,7 @@ pub struct ScrubReply {}
 /// An admin command for one node rather than for the cluster.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct NodeOrder {
-    #[prost(oneof = "node_order::Order", tags = "1, 2, 3, 4")]
+    #[prost(oneof = "node_order::Order", tags = "1, 2, 3, 4, 5")]
     pub order: ::core::option::Option<node_order::Order>,
 }
 /// Nested message and enum types in `NodeOrder`.
@@ -2041,6 +2041,9 @@ pub mod node_order {
         /// Starts a manual compaction of the node, or polls it. Older nodes return INVALID_ARGUMENT.
         #[prost(message, tag = "4")]
         Compact(super::NodeCompact),
+        /// Starts a step of an erasure on the node, or polls it. Older nodes return INVALID_ARGUMENT.
+        #[prost(message, tag = "5")]
+        Erasure(super::ErasureStep),
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2079,6 +2082,69 @@ pub struct CompactionStatus {
     #[prost(string, repeated, tag = "9")]
     pub problems: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
+/// One step of `kritactl compact --erase`. A node abandons a step that is not polled for 30 seconds.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ErasureStep {
+    /// Identifies the step. The client chooses it.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// Start the step, unless it has started. If false, only report the progress, and ignore the fields below.
+    #[prost(bool, tag = "2")]
+    pub start: bool,
+    /// False: purge the shards that the node leads, except those in `purged`. True: wait until the node's replicas have
+    /// applied the entries in `purged`, and rewrite its files.
+    #[prost(bool, tag = "3")]
+    pub rewrite: bool,
+    #[prost(message, repeated, tag = "4")]
+    pub purged: ::prost::alloc::vec::Vec<PurgedShard>,
+    /// A purge also drops the change history.
+    #[prost(bool, tag = "5")]
+    pub drop_history: bool,
+    /// A purge only reports each shard's current index. That must follow once all shards are purged, because the purge of
+    /// one shard writes deleted keys to the logs of others.
+    #[prost(bool, tag = "6")]
+    pub index_only: bool,
+}
+/// A shard whose replicated state has no trace of earlier deletes, apart from its change history.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PurgedShard {
+    #[prost(uint32, tag = "1")]
+    pub shard: u32,
+    /// The log index from which that is true.
+    #[prost(uint64, tag = "2")]
+    pub index: u64,
+    /// When the purge began, in milliseconds since 1970.
+    #[prost(uint64, tag = "3")]
+    pub at_ms: u64,
+    /// The time of the oldest change in the history, at most `at_ms`. Not set if the purge has left none.
+    #[prost(uint64, optional, tag = "4")]
+    pub history_ms: ::core::option::Option<u64>,
+    /// The shard stores the key ranges of feeds or recent watches.
+    #[prost(bool, tag = "5")]
+    pub is_watched: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ErasureStatus {
+    /// False if the step must be started, or started again: after a restart, or because the node has since copied a
+    /// replica, which may have brought deleted data back.
+    #[prost(bool, tag = "1")]
+    pub started: bool,
+    #[prost(bool, tag = "2")]
+    pub running: bool,
+    #[prost(uint32, tag = "3")]
+    pub shards_total: u32,
+    #[prost(uint32, tag = "4")]
+    pub shards_done: u32,
+    /// The replaced files that have yet to be deleted.
+    #[prost(uint64, tag = "5")]
+    pub files_left: u64,
+    /// The result of a purge.
+    #[prost(message, repeated, tag = "6")]
+    pub purged: ::prost::alloc::vec::Vec<PurgedShard>,
+    /// What may still hold deleted data; at most 8 messages per core.
+    #[prost(string, repeated, tag = "7")]
+    pub problems: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct NodeErase {
     #[prost(string, tag = "1")]
@@ -2096,6 +2162,9 @@ pub struct NodeOrderReply {
     /// Set in the response to `compact`.
     #[prost(message, optional, tag = "1")]
     pub compaction: ::core::option::Option<CompactionStatus>,
+    /// Set in the response to `erasure`.
+    #[prost(message, optional, tag = "2")]
+    pub erasure: ::core::option::Option<ErasureStatus>,
 }
 /// Changes the membership of a shard's Raft group, transfers its leadership, or reads its state. The shard's leader
 /// executes the command. The command includes the log index of the configuration that it changes, so a late or duplicate
@@ -3692,6 +3761,9 @@ pub struct MetaRangeDeletion {
     /// A log time at which the keys still existed.
     #[prost(uint64, tag = "6")]
     pub before_ms: u64,
+    /// Record nothing, and remove the prefixes from the events of earlier range deletes. From feature version 22.
+    #[prost(bool, tag = "7")]
+    pub erase_prefixes: bool,
 }
 /// Whether this cluster is a standby, and how far it has followed its source.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -6077,6 +6149,22 @@ pub struct TransactionPart {
     /// As in `Transact`.
     #[prost(bool, tag = "71")]
     pub copies_leases: bool,
+    /// Read the part instead of locking it: the values for gets, and the versions for checks. From feature version 22.
+    #[prost(message, optional, tag = "80")]
+    pub read: ::core::option::Option<TransactionRead>,
+    /// A query may lock only the writes that could change its result. From feature version 22.
+    #[prost(bool, tag = "81")]
+    pub narrows_queries: bool,
+}
+/// One round of a read-only transaction.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TransactionRead {
+    /// Observe the writes to the part from now on, for a second round.
+    #[prost(bool, tag = "1")]
+    pub observe: bool,
+    /// From the reply to the first round; 0 = none. The read loses a race if the part may have been written since.
+    #[prost(fixed64, tag = "2")]
+    pub observer: u64,
 }
 /// The result of a TransactionStep. A failed condition or add is returned as an Error instead.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -6108,6 +6196,12 @@ pub struct TransactionStepReply {
     /// The leader proposed the prepare, but an entry that was still in flight took a conflicting lock first.
     #[prost(bool, tag = "70")]
     pub lost_race: bool,
+    /// After a read: the state of each key, in order. `ranges` then omits the queries.
+    #[prost(message, repeated, tag = "80")]
+    pub results: ::prost::alloc::vec::Vec<OperationResult>,
+    /// After a read with `observe`: the id for the second round.
+    #[prost(fixed64, tag = "81")]
+    pub observer: u64,
 }
 /// `keys` and `digest` as in OperationCheckRange, for one shard's keys. Counting stops at one more than the expected
 /// total for all shards.

@@ -456,6 +456,21 @@ pub struct TransactionStep {
 }
 convert_message!(TransactionStep { shard, transaction, timeout_ms, commit_version, lock_owner, hash_range, more_decisions, step: optional });
 frame_message!(TransactionStep);
+/// The released shape of [`crate::v1::TransactionStepReply`].
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TransactionStepReply {
+    #[prost(enumeration = "TransactionState", tag = "1")] pub state: i32,
+    #[prost(message, repeated, tag = "2")] pub ranges: Vec<RangeContent>,
+    #[prost(uint64, tag = "3")] pub version: u64,
+    #[prost(message, repeated, tag = "4")] pub locks: Vec<LockInfo>,
+    #[prost(uint32, optional, tag = "5")] pub contended: Option<u32>,
+    #[prost(uint32, optional, tag = "6")] pub stale: Option<u32>,
+    #[prost(uint32, tag = "7")] pub blocking_shard: u32,
+    #[prost(uint32, tag = "74")] pub more_finished: u32,
+    #[prost(bool, tag = "70")] pub lost_race: bool,
+}
+convert_message!(TransactionStepReply { state, ranges, version, locks, contended, stale, blocking_shard, more_finished, lost_race });
+frame_message!(TransactionStepReply);
 /// The released shape of [`crate::v1::Transfer`].
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Transfer {

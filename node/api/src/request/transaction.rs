@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::Expiry;
+use krita_node_machine::command::predicate::Predicate;
 use krita_node_machine::command::step::{Decision, KeyRange, TransactionId};
 use krita_node_machine::command::unique::Clearance;
 use krita_node_machine::indexes::IndexId;
@@ -62,6 +63,11 @@ impl ScannedRange {
     pub fn is_query(&self) -> bool {
         !self.query.is_empty()
     }
+
+    /// The filter of a query that has one, as a predicate without keys.
+    pub fn predicate(&self) -> Option<Predicate> {
+        Predicate::new(&v1::Query::decode(self.query.clone()).ok()?.filter?)
+    }
 }
 
 impl Transaction {
@@ -120,7 +126,11 @@ pub enum StepAction {
         ranges: Vec<ScannedRange>,
         /// Set if the coordinator checks the puts against the unique indexes.
         clearance: Option<Clearance>,
+        /// Whether the range lock of a query may have a predicate.
+        narrows_queries: bool,
     },
+    /// Reads keys and ranges without locking them.
+    Read { operations: Vec<KeyOperation>, ranges: Vec<ScannedRange>, round: ReadRound },
     /// Blocks writes to the shard.
     Freeze,
     /// Applies the decisions of the step's transaction and of any others, in order.
@@ -131,6 +141,25 @@ pub enum StepAction {
     ListLocks(usize),
     /// Asks the coordinator for its decision.
     Settle(IfUndecided),
+}
+
+/// Which of a read-only transaction's reads of one shard this is.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ReadRound {
+    Only,
+    /// The leader starts to observe the writes to what it has read.
+    First,
+    /// The read fails unless this observer has seen no write.
+    Second {
+        observer: u64,
+    },
+}
+
+impl ReadRound {
+    pub fn to_wire(self) -> v1::TransactionRead {
+        let observer = if let Self::Second { observer } = self { observer } else { 0 };
+        v1::TransactionRead { observe: self == Self::First, observer }
+    }
 }
 
 /// What a coordinator does when it is asked about a transaction that it has not decided.
@@ -236,7 +265,17 @@ pub fn step_from_wire(message: v1::TransactionStep) -> Result<StepRequest, Failu
     let id = message.transaction.or(matches!(step, Step::ListLocks(_)).then(v1::TransactionId::default));
     let transaction = id_from_wire(id.ok_or_else(unknown)?);
     let action = match step {
+        Step::Prepare(v1::TransactionPart { operations, ranges, read: Some(read), .. }) => StepAction::Read {
+            operations: operations_of(operations, is_unsupported_in_prepare)?,
+            ranges: ranges.into_iter().map(scanned).collect::<Result<_, _>>()?,
+            round: match read.observer {
+                0 if read.observe => ReadRound::First,
+                0 => ReadRound::Only,
+                observer => ReadRound::Second { observer },
+            },
+        },
         Step::Prepare(prepare) => StepAction::Prepare {
+            narrows_queries: prepare.narrows_queries,
             clearance: (prepare.checked_index != 0)
                 .then_some(Clearance::of_transaction(IndexId(prepare.checked_index))),
             operations: {

@@ -11,7 +11,7 @@
 //!               90 and 91: see `receipt`; since feature version 16: 21 = checkpoint leases; 82: see `transfer`;
 //!               since feature version 17: 50 to 53: see `tags`; 62: see `parts`;
 //!               since feature version 18: 140 to 148: see `unique`; 150 and 151: see `transfer`; 110 = move jobs;
-//!               since feature version 22: 29: see `span`;
+//!               since feature version 22: 29: see `span`; 14 = like 9, followed by a `predicate` for each range;
 //!               23 = skip an entry, 24 = adopt a replica's state, each with a u64
 //!  10, 11 and 12:
 //!      1     8  the version, not 0; then 10 continues like commit and 11 like decide, eight bytes further on
@@ -54,6 +54,7 @@ use super::history::{self, HistoryStep};
 use super::index::{self, IndexStep};
 use super::parts::{self, Parts};
 use super::patch::{self, PatchStep};
+use super::predicate::{self, Predicate};
 use super::receipt::{self, ReceiptStep};
 use super::span::{self, Span};
 use super::tags::{self, TagStep};
@@ -79,6 +80,7 @@ const COMMIT_AT: u8 = 10;
 const DECIDE_ABOVE: u8 = 11;
 const ADVANCE_CLOCK: u8 = 12;
 const REFUSE_ADD: u8 = 13;
+const PREPARE_PREDICATES: u8 = 14;
 const EXPIRE: u8 = 20;
 const CHECKPOINT_LEASES: u8 = 21;
 const QUEUE: u8 = 110;
@@ -284,6 +286,8 @@ pub enum Step {
         transaction: TransactionId,
         /// The ranges that it has scanned.
         ranges: Vec<KeyRange>,
+        /// Empty, or one for each range. A range with a predicate blocks only the writes that the predicate covers.
+        predicates: Vec<Option<Predicate>>,
     },
     /// Maintains the change history. Belongs to no transaction.
     History(HistoryStep),
@@ -379,6 +383,11 @@ impl Step {
             Self::Forget(transactions) if transactions.len() > SHARDS_MAX => {
                 Err(CommandError::StepCount(transactions.len()))
             }
+            Self::PrepareRanges { ranges, predicates, .. }
+                if ![0, ranges.len()].contains(&predicates.len()) =>
+            {
+                Err(CommandError::InvalidPredicate)
+            }
             Self::PrepareRanges { ranges, .. } if ranges.len() > TRANSACTION_RANGES_MAX => {
                 Err(CommandError::StepCount(ranges.len()))
             }
@@ -407,8 +416,11 @@ impl Step {
             Self::Index(step) => step.fields_bytes(),
             Self::Unique(step) => step.fields_bytes(),
             Self::Forget(transactions) => 2 + TRANSACTION_BYTES * transactions.len(),
-            Self::PrepareRanges { ranges, .. } => {
-                TRANSACTION_BYTES + 2 + ranges.iter().map(KeyRange::encoded_bytes).sum::<usize>()
+            Self::PrepareRanges { ranges, predicates, .. } => {
+                TRANSACTION_BYTES
+                    + 2
+                    + ranges.iter().map(KeyRange::encoded_bytes).sum::<usize>()
+                    + predicates.iter().map(predicate::encoded_bytes).sum::<usize>()
             }
         };
         1 + version_bytes + fields_bytes
@@ -486,11 +498,12 @@ impl Step {
                 out.put_u8(FREEZE);
                 transaction.encode(out);
             }
-            Self::PrepareRanges { transaction, ranges } => {
-                out.put_u8(PREPARE_RANGES);
+            Self::PrepareRanges { transaction, ranges, predicates } => {
+                out.put_u8(if predicates.is_empty() { PREPARE_RANGES } else { PREPARE_PREDICATES });
                 transaction.encode(out);
                 out.put_u16_le(ranges.len() as u16);
                 ranges.iter().for_each(|range| range.encode(out));
+                predicates.iter().for_each(|it| predicate::encode(it.as_ref(), out));
             }
         }
     }
@@ -555,14 +568,16 @@ impl Step {
                 Self::Forget(transactions.collect::<Result<_, _>>()?)
             }
             FREEZE => Self::Freeze(TransactionId::decode(reader)?),
-            PREPARE_RANGES => {
+            PREPARE_RANGES | PREPARE_PREDICATES => {
                 let transaction = TransactionId::decode(reader)?;
                 let count = usize::from(reader.u16("number of ranges")?);
-                if count > TRANSACTION_RANGES_MAX {
+                if count > TRANSACTION_RANGES_MAX || (count == 0 && step == PREPARE_PREDICATES) {
                     return Err(CommandError::StepCount(count));
                 }
                 let ranges = (0..count).map(|_| KeyRange::decode(reader)).collect::<Result<_, _>>()?;
-                Self::PrepareRanges { transaction, ranges }
+                let count = if step == PREPARE_PREDICATES { count } else { 0 };
+                let predicates = (0..count).map(|_| predicate::decode(reader)).collect::<Result<_, _>>()?;
+                Self::PrepareRanges { transaction, ranges, predicates }
             }
             step => return Err(CommandError::UnknownStep(step)),
         })

@@ -214,7 +214,11 @@ fn reservation_blocks_everything_but_adds_in_escrow() {
     let (mut shard, holder) = (Shard::default(), id(1, 2));
     shard.reserve(holder, [add("a", 1)]);
     let conditional = Operation { condition: Condition::IfVersion(0), ..add("a", 1) };
-    let range = Step::PrepareRanges { transaction: id(2, 2), ranges: vec![KeyRange::default()] };
+    let range = Step::PrepareRanges {
+        transaction: id(2, 2),
+        ranges: vec![KeyRange::default()],
+        predicates: Vec::new(),
+    };
     let outcomes = [
         shard.write(add("a", 1)),
         shard.prepare(id(2, 2), put("a", 1)),
@@ -503,7 +507,7 @@ proptest! {
 
 fn prepare_ranges(transaction: TransactionId) -> Step {
     let ranges = vec![crate::command::step::KeyRange { start: "m".into(), end: "p".into() }];
-    Step::PrepareRanges { transaction, ranges }
+    Step::PrepareRanges { transaction, ranges, predicates: Vec::new() }
 }
 
 #[test]

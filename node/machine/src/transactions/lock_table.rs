@@ -5,7 +5,7 @@
 //! | shared lock on the key | allowed | conflict | allowed |
 //! | exclusive lock on the key | conflict | conflict | conflict |
 //! | escrow lock on the key | conflict | conflict, unless it is an add in escrow | conflict |
-//! | range lock that covers the key | allowed | conflict | allowed |
+//! | range lock that covers the key | allowed | conflict, unless its predicate does not cover the write | allowed |
 //! | freeze | allowed | conflict | allowed |
 //!
 //! The table only records locks and reports conflicts. The caller checks for conflicts before it locks.
@@ -16,6 +16,7 @@ use std::ops::Bound;
 use bytes::Bytes;
 
 use crate::command::Operation;
+use crate::command::predicate::{Predicate, Written};
 use crate::command::step::{KeyRange, TransactionId};
 
 /// The most range locks on one shard. Every write checks all of them.
@@ -53,15 +54,29 @@ impl KeyLock {
 pub(super) enum Span {
     /// A freeze of the whole shard. Transactions that prepared earlier can still finish.
     Shard,
-    Ranges(Vec<KeyRange>),
+    Ranges(Vec<KeyRange>, Vec<Option<Predicate>>),
 }
 
 impl Span {
     fn ranges(&self) -> &[KeyRange] {
         match self {
             Self::Shard => &[],
-            Self::Ranges(ranges) => ranges,
+            Self::Ranges(ranges, _) => ranges,
         }
+    }
+
+    fn predicates(&self) -> &[Option<Predicate>] {
+        match self {
+            Self::Shard => &[],
+            Self::Ranges(_, predicates) => predicates,
+        }
+    }
+
+    fn covers(&self, key: &[u8], written: Written<'_>) -> bool {
+        self.ranges().iter().enumerate().any(|(index, range)| {
+            let predicate = self.predicates().get(index).and_then(Option::as_ref);
+            range.contains(key) && predicate.is_none_or(|it| it.covers(key, written))
+        })
     }
 }
 
@@ -107,13 +122,22 @@ impl LockTable {
             (Some(KeyLock::Exclusive(holder)), _) => Some(*holder),
             (Some(KeyLock::Shared(_)) | None, false) => None,
             (Some(KeyLock::Shared(readers)), true) => readers.first().copied(),
-            (None, true) => self.range_holders(&operation.key).next(),
+            (None, true) => self.range_holders(&operation.key, Written::by(operation)).next(),
         })
     }
 
-    /// One transaction whose lock conflicts with locking these ranges.
-    pub(crate) fn range_conflict(&self, ranges: &[KeyRange]) -> Option<TransactionId> {
-        ranges.iter().find_map(|range| self.writer_within(&range.start, &range.end))
+    /// Like [`Self::holders`] for a write, without the range locks whose predicates do not cover it.
+    pub fn blockers(&self, key: &[u8], written: Written<'_>) -> impl Iterator<Item = TransactionId> {
+        let of_key = self.keys.get(key).into_iter().flat_map(|lock| {
+            let readers = if let KeyLock::Shared(readers) = lock { Some(readers) } else { None };
+            lock.writers().chain(readers.into_iter().flatten().copied())
+        });
+        of_key.chain(self.freezers()).chain(self.range_holders(key, written))
+    }
+
+    /// The predicates of the transaction's range locks; empty if it has none.
+    pub fn predicates_of(&self, transaction: &TransactionId) -> &[Option<Predicate>] {
+        self.spans.get(transaction).map_or(&[], Span::predicates)
     }
 
     /// All transactions that conflict with reading a key or, if `is_write`, with writing it.
@@ -124,7 +148,7 @@ impl LockTable {
             Some(KeyLock::Shared(readers)) if is_write => (None, Some(readers.iter().copied())),
             Some(KeyLock::Shared(_)) | None => (None, None),
         };
-        let spans = is_write.then(|| self.freezers().chain(self.range_holders(key)));
+        let spans = is_write.then(|| self.freezers().chain(self.range_holders(key, Written::Unknown)));
         writer.into_iter().chain(sharers.into_iter().flatten()).chain(spans.into_iter().flatten())
     }
 
@@ -152,7 +176,7 @@ impl LockTable {
 
     /// Whether this transaction holds range locks.
     pub fn holds_ranges(&self, transaction: &TransactionId) -> bool {
-        matches!(self.spans.get(transaction), Some(Span::Ranges(_)))
+        matches!(self.spans.get(transaction), Some(Span::Ranges(..)))
     }
 
     /// Whether `span` fits within [`RANGES_MAX`].
@@ -202,9 +226,11 @@ impl LockTable {
         }
     }
 
-    fn range_holders(&self, key: &[u8]) -> impl Iterator<Item = TransactionId> {
-        let covers_key = |span: &Span| span.ranges().iter().any(|range| range.contains(key));
-        self.spans.iter().filter(move |(_, span)| covers_key(span)).map(|(transaction, _)| *transaction)
+    fn range_holders(&self, key: &[u8], written: Written<'_>) -> impl Iterator<Item = TransactionId> {
+        self.spans
+            .iter()
+            .filter(move |(_, span)| span.covers(key, written))
+            .map(|(transaction, _)| *transaction)
     }
 
     /// The holders of all write locks from `start` up to `end`.
@@ -218,7 +244,9 @@ impl LockTable {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::Condition;
+    use crate::command::step::Step;
+    use crate::command::{Action, Condition, PutValue};
+    use crate::transactions::{CommitVersions, LockTime, Transactions};
 
     fn id(number: u64) -> TransactionId {
         TransactionId { number, ..TransactionId::default() }
@@ -241,8 +269,8 @@ mod tests {
         let mut locks = LockTable::default();
         locks.lock(id(1), &write("b"), None);
         assert_eq!([locks.conflict(&read("b")), locks.conflict(&write("b"))], [Some(id(1)); 2]);
-        assert_eq!(locks.range_conflict(&range("a", "")), Some(id(1)));
-        assert_eq!(locks.range_conflict(&range("a", "b")), None, "the end is exclusive");
+        assert_eq!(locks.writer_within(b"a", b""), Some(id(1)));
+        assert_eq!(locks.writer_within(b"a", b"b"), None, "the end is exclusive");
     }
 
     #[test]
@@ -260,9 +288,35 @@ mod tests {
     #[test]
     fn range_lock_covers_absent_keys() {
         let mut locks = LockTable::default();
-        locks.lock(id(1), &[], Some(Span::Ranges(range("a", "c"))));
+        locks.lock(id(1), &[], Some(Span::Ranges(range("a", "c"), Vec::new())));
         assert_eq!([locks.conflict(&write("b")), locks.conflict(&write("c"))], [Some(id(1)), None]);
         assert_eq!(locks.conflict(&read("b")), None);
+    }
+
+    #[test]
+    fn predicate_blocks_only_writes_that_could_change_the_result() {
+        let put = |key: &'static str, value: &'static str| {
+            let key = Bytes::from(key);
+            let action = Action::Put(PutValue::new(&key, Bytes::from(value)));
+            [Operation { key, condition: Condition::None, action }]
+        };
+        let predicate = Predicate::new(&krita_json::Filter::parse("n=1").unwrap().to_wire()).unwrap();
+        let predicates = vec![Some(predicate.with_keys([&b"match"[..]].into_iter()))];
+        let step = Step::PrepareRanges { transaction: id(2), ranges: range("a", "x"), predicates };
+        let mut known = Transactions::default();
+        assert!(known.prepare(LockTime { at_ms: 0, holder: id(2) }, &step, &[]));
+        for (holder, key) in [(id(1), "older"), (id(3), "newer")] {
+            assert!(known.prepare(LockTime { at_ms: 0, holder }, &Step::Prepare(holder), &put(key, "{}")));
+        }
+        let mut encoded = bytes::BytesMut::new();
+        known.encode(&mut encoded, CommitVersions::Included);
+        let known = Transactions::decode(&encoded, CommitVersions::Included).unwrap();
+        for blocked in [put("b", r#"{"n":1}"#), put("match", "{}"), write("match")] {
+            assert_eq!(known.locks().conflict(&blocked), Some(id(2)));
+        }
+        for free in [put("b", r#"{"n":2}"#), put("z", r#"{"n":1}"#), write("b")] {
+            assert_eq!(known.locks().conflict(&free), None);
+        }
     }
 
     #[test]

@@ -288,7 +288,7 @@ fn frozen_shard_applies_only_previously_prepared_writes() {
 
 fn scanned(transaction: TransactionId, start: &'static str, end: &'static str) -> Step {
     let ranges = vec![KeyRange { start: start.into(), end: end.into() }];
-    Step::PrepareRanges { transaction, ranges }
+    Step::PrepareRanges { transaction, ranges, predicates: Vec::new() }
 }
 
 #[test]
@@ -357,7 +357,7 @@ fn range_locks_are_bounded() {
     let ranges = vec![KeyRange { start: "a".into(), end: "b".into() }; TRANSACTION_RANGES_MAX];
     let mut prepare = |number| {
         let (transaction, ranges) = (transaction(number), ranges.clone());
-        shard.step(vec![], Step::PrepareRanges { transaction, ranges })
+        shard.step(vec![], Step::PrepareRanges { transaction, ranges, predicates: Vec::new() })
     };
     let fitting = (RANGES_MAX / TRANSACTION_RANGES_MAX) as u64;
     assert!((0..fitting).all(|number| is_prepared(&prepare(number))));

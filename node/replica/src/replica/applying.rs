@@ -272,6 +272,7 @@ impl Replica {
                 self.subscriptions.notify(&applied.changes);
                 if let Some(role) = &mut self.role {
                     role.queues.observe(&command, &applied);
+                    role.observers.on_applied(&source.runtime, &command, &applied.changes);
                     role.usage.observe(source, &applied.changes);
                 }
                 if let Some(role) = &mut self.role

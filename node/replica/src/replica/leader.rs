@@ -21,6 +21,7 @@ use crate::replica::cuts::Cuts;
 use crate::replica::history::{HistoryLeader, LedHistory};
 use crate::replica::indexing::Cleaning;
 use crate::replica::queues::QueueChanges;
+use crate::replica::read_sets::Observers;
 use crate::replica::tags::TagFindings;
 use crate::replica::usage::Usage;
 
@@ -30,6 +31,7 @@ pub struct LeaderRole {
     pub(super) cleaning: Cleaning,
     pub(super) tags: TagFindings,
     pub cuts: Cuts,
+    pub observers: Observers,
     pub queues: QueueChanges,
     pub(super) usage: Usage,
     /// A sweep with at least this log time has been proposed for postponed reads.
@@ -45,6 +47,7 @@ impl LeaderRole {
             cleaning: Cleaning::new(machine, now),
             tags: TagFindings::default(),
             cuts: Cuts::new(),
+            observers: Observers::default(),
             queues: QueueChanges::default(),
             usage: Usage::new(),
             sweep_proposed_ms: 0,

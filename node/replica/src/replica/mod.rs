@@ -76,6 +76,7 @@ pub mod proposer;
 pub mod queues;
 pub mod range_reads;
 pub mod read_ahead;
+pub mod read_sets;
 pub mod reads;
 pub mod receipts;
 mod replier;

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_engine::ReadError;
+use krita_engine::{PinnedView, ReadError};
 use krita_net::Reservation;
 use krita_node_api::request::Scan;
 use krita_node_api::responder::Responder;
@@ -174,23 +174,37 @@ pub async fn range_digest(
 ) -> Result<RangeDigest, Failure> {
     as_of.check(source)?;
     let view = source.store.pinned(source.shard).map_err(|error| index_failure(&error))?;
+    let digest = view_digest(source, &view, time, range, filter, keys_max).await;
+    digest.map(|(digest, _)| digest).map_err(Stopped::into_failure)
+}
+
+/// Like [`range_digest`], for any view. Also returns the earliest deadline of the keys, or else the highest time.
+pub(super) async fn view_digest(
+    source: &ReadSource,
+    view: &PinnedView,
+    time: &ReadTime,
+    range: &KeyRange,
+    filter: Option<PlacedRange>,
+    keys_max: u64,
+) -> Result<(RangeDigest, u64), Stopped> {
+    let mut earliest_ms = u64::MAX;
     let end = (!range.end.is_empty()).then_some(&range.end[..]);
     let (mut content, mut start) = (RangeDigest::default(), range.start.to_vec());
     loop {
         let slots = view.scan(&start, end, DIGEST_CHUNK_KEYS).await.map_err(|error| index_failure(&error))?;
         for (key, slot) in slots.iter().filter(|(key, _)| filter.is_none_or(|part| part.contains_key(key))) {
-            if time
-                .is_live(key, slot.deadline)
-                .map_err(|postponed| Stopped::Postponed(postponed).into_failure())?
-            {
+            if time.is_live(key, slot.deadline).map_err(Stopped::Postponed)? {
                 content.add(key, slot.version.0);
+                if !slot.deadline.is_none() {
+                    earliest_ms = earliest_ms.min(slot.deadline.at_ms);
+                }
             }
         }
         match slots.last() {
             Some((last, _)) if slots.len() == DIGEST_CHUNK_KEYS && content.keys <= keys_max => {
                 start = [&last[..], b"\0"].concat();
             }
-            _ => return Ok(content),
+            _ => return Ok((content, earliest_ms)),
         }
         source.runtime.pause().await;
     }

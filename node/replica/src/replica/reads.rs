@@ -387,7 +387,7 @@ async fn value_for(
 /// must pin a view meanwhile. A single key is looked up again if it was overwritten before its value was read. Several
 /// keys are never looked up again: a later state might show a write but miss an earlier transaction that still has
 /// another of the keys locked.
-async fn values_of(
+pub(super) async fn values_of(
     source: &Rc<ReadSource>,
     as_of: AsOf,
     time: &ReadTime,

@@ -14,7 +14,11 @@ fn check(key: &'static str, version: u64) -> KeyOperation {
 impl Fixture {
     async fn lock_all(&self, number: u64) -> TransactionId {
         let transaction = self.transaction(number);
-        self.step(Vec::new(), Step::PrepareRanges { transaction, ranges: vec![KeyRange::default()] }).await;
+        self.step(
+            Vec::new(),
+            Step::PrepareRanges { transaction, ranges: vec![KeyRange::default()], predicates: Vec::new() },
+        )
+        .await;
         transaction
     }
 

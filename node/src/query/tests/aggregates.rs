@@ -102,8 +102,13 @@ fn transaction_reads_its_locked_range_without_waiting_for_its_own_writes() {
         fixture.fill(3, |_| String::new()).await;
         let (transaction, ranges) =
             (fixture.transaction(), vec![KeyRange { start: "d/".into(), end: "d0".into() }]);
-        let outcome =
-            fixture.step(1, vec![put("d/new", "")], Step::PrepareRanges { transaction, ranges }).await;
+        let outcome = fixture
+            .step(
+                1,
+                vec![put("d/new", "")],
+                Step::PrepareRanges { transaction, ranges, predicates: Vec::new() },
+            )
+            .await;
         assert!(matches!(outcome, Outcome::Prepared { .. }), "{outcome:?}");
         assert!(fixture.page(&all()).await.is_err(), "another reader waits for the write");
         let query =

@@ -41,7 +41,7 @@ use prost::Message as _;
 use crate::transaction::claimant::Claiming;
 use crate::transaction::host::{HostExt as _, outcome_of};
 use crate::transaction::wire::send;
-use crate::transaction::{Host, Proposal, Shard, TransactionService, settle_write};
+use crate::transaction::{Host, Proposal, Shard, ShardReader, TransactionService, settle_write};
 
 mod transfers;
 
@@ -427,6 +427,15 @@ impl Host for FakeHost {
         _: Instant,
     ) -> Result<Vec<KeyOperation>, Failure> {
         Ok(operations)
+    }
+
+    /// These shards have no views, so the scripts cover the paths that take locks.
+    fn reader(&self) -> Option<&ShardReader> {
+        None
+    }
+
+    async fn query_here(&self, _: v1::QueryShards) -> Result<v1::QueryShardsReply, Failure> {
+        Err(Failure::invalid("the scripts have no queries"))
     }
 
     async fn query(&self, _: &v1::Query) -> Result<v1::QueryReply, Failure> {

@@ -197,7 +197,11 @@ fn shard_keeps_one_contiguous_range() {
 fn seal_waits_for_locks_in_the_range_only() {
     let (low, high) = halves(slice(1));
     let ([outside], [inside]) = (keys_in(low), keys_in(high));
-    let ranges = Step::PrepareRanges { transaction: TRANSACTION, ranges: vec![KeyRange::default()] };
+    let ranges = Step::PrepareRanges {
+        transaction: TRANSACTION,
+        ranges: vec![KeyRange::default()],
+        predicates: Vec::new(),
+    };
     let locked = Outcome::Locked(TRANSACTION);
     for (lock, outcome) in [
         (step(vec![put(&outside)], Step::Prepare(TRANSACTION)), Outcome::Finished),
