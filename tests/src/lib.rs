@@ -3,6 +3,7 @@
 //!
 //! This crate does not depend on the node. The cluster simulation, which is slow to compile, is in `krita_simulation`.
 
+pub mod atomic_reads;
 pub mod callgrind;
 pub mod clients;
 pub mod data;

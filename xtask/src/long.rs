@@ -108,6 +108,7 @@ const SIMULATIONS: [(&str, &str, u64); 16] = [
     ("clusters", "repair::", 150),
     ("clusters", "overload::", 28),
     ("clusters", "escrow::bounded", 100),
+    ("clusters", "atomic_reads::", 2_000),
     ("clusters", "checkouts::", 30),
     ("clusters", "queues::", 100),
     ("clusters", "idempotency::", 100),

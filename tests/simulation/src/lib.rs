@@ -21,6 +21,7 @@
 //!   watchers; [`queries`], indexes, queries, patches and range deletes.
 //! - [`sharding`]: those workloads while shards split and merge. [`scale`]: automatic sharding as nodes come and go.
 //! - [`unique`]: writers that race for the values of a unique index, while shards split and merge.
+//! - [`atomic_reads`]: reads and range checks without locks, with uneven delays.
 //! - [`escrow`]: concurrent bounded adds on several shards, while shards split and merge.
 //! - [`checkouts`]: escrow, unique indexes and queues in one transaction, on many shards.
 //! - [`queues`]: producers and workers of a queue, while shards split and merge.
@@ -50,6 +51,7 @@
 //! - `trace`: counts the events in the nodes' logs.
 
 pub mod adds;
+pub mod atomic_reads;
 pub mod background;
 pub mod boot_order;
 pub mod busy_move;

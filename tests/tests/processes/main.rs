@@ -3,6 +3,7 @@
 //!
 //! `cargo test --workspace` builds the programs too; `cargo test -p krita-tests` does not.
 
+mod atomic_reads;
 mod audit;
 mod auto_join;
 mod auto_sharding;

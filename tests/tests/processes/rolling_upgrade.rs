@@ -15,6 +15,7 @@ use krita_tests::release;
 use kritaclient::blocking::Client;
 use serde_json::json;
 
+use crate::atomic_reads::Readers;
 use crate::kills::Workload;
 use crate::transactions::Bank;
 use crate::waits::await_wait;
@@ -63,6 +64,7 @@ fn upgrade_roll_back_and_upgrade(commit: &str, released_feature: u32) {
     };
     await_feature(released_feature);
     let (workload, bank) = (Workload::new(&cluster), Bank::open(&cluster));
+    let readers = Readers::new(&cluster);
     let await_progress = || {
         workload.await_progress();
         bank.await_progress();
@@ -76,7 +78,7 @@ fn upgrade_roll_back_and_upgrade(commit: &str, released_feature: u32) {
         await_feature(FEATURE_MAX);
         await_progress();
     };
-    workload.run_during(|| bank.run_during(upgrades));
+    workload.run_during(|| bank.run_during(|| readers.run_during(upgrades)));
     workload.check(&cluster);
     cluster.control(1, &["verify"]).expect(0);
 }

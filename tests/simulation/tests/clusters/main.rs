@@ -2,6 +2,7 @@
 //! `krita_simulation` has the scenarios.
 
 mod adds;
+mod atomic_reads;
 mod auto_join;
 mod checkouts;
 mod cluster;
