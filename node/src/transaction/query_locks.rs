@@ -21,7 +21,6 @@ use crate::transaction::shard_reader::Reads;
 /// The most matching keys that one prepare lists, and the most keys that it examines for each query. A query that
 /// exceeds either locks its whole range on this shard.
 const KEYS_MAX: usize = 4_096;
-const EXAMINED_MAX: u32 = 16_384;
 
 /// The predicates of one prepare. The default locks whole ranges.
 #[derive(Default)]
@@ -100,7 +99,7 @@ async fn list_matches(
         positions: vec![v1::QueryPosition { shard: reads.shard.0, hash_range, ..Default::default() }],
         items_max: KEYS_MAX as u32,
         bytes_max: u32::MAX,
-        examined_max: EXAMINED_MAX,
+        examined_max: KEYS_MAX as u32,
         plan: Some(v1::QueryPlan { index_ids, ..Default::default() }),
         ..Default::default()
     };

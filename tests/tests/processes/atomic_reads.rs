@@ -16,14 +16,14 @@ use krita_tests::process::{Cluster, StopOnDrop};
 use kritaclient::ErrorCode;
 use kritaclient::core::message::{Request, Response};
 
-/// As in [`Cluster::start_release`].
-const SLICES: u32 = 4;
-
 /// The clients of the workload.
-pub(crate) struct Readers([Native; 3]);
+pub(crate) struct Readers {
+    nodes: [Native; 3],
+    slice_count: u32,
+}
 
 struct Connections<'a> {
-    nodes: &'a [Native; 3],
+    cluster: &'a Readers,
     open: [Option<NativeConnection>; 3],
     draws: u64,
     events: BTreeSet<&'static str>,
@@ -31,8 +31,8 @@ struct Connections<'a> {
 }
 
 impl Readers {
-    pub(crate) fn new(cluster: &Cluster) -> Self {
-        Self([1, 2, 3].map(|node| Native::of(cluster, node)))
+    pub(crate) fn new(cluster: &Cluster, slice_count: u32) -> Self {
+        Self { nodes: [1, 2, 3].map(|node| Native::of(cluster, node)), slice_count }
     }
 
     /// Runs the clients until `faults` returns, and checks what they have observed.
@@ -41,7 +41,7 @@ impl Readers {
         let is_over = AtomicBool::new(false);
         let run = |role: u64| {
             let mut db = Connections {
-                nodes: &self.0,
+                cluster: self,
                 open: [None, None, None],
                 draws: role << 32,
                 events: BTreeSet::new(),
@@ -74,7 +74,7 @@ impl Connections<'_> {
     fn ask(&mut self, request: &Request) -> Option<Response> {
         let first = self.below(3);
         for node in (first..first + 3).map(|node| node % 3) {
-            let connection = self.open[node].take().or_else(|| self.nodes[node].open().ok());
+            let connection = self.open[node].take().or_else(|| self.cluster.nodes[node].open().ok());
             let Some(mut connection) = connection else { continue };
             connection.send(request).ok()?;
             let response = connection.receive().ok()?;
@@ -101,7 +101,7 @@ impl Database for Connections<'_> {
     }
 
     fn slice_of(&self, key: &[u8]) -> u32 {
-        KeyPlacement::HashTag.slice_of(key, SLICES)
+        KeyPlacement::HashTag.slice_of(key, self.cluster.slice_count)
     }
 
     fn below(&mut self, bound: usize) -> usize {

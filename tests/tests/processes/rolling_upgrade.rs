@@ -55,6 +55,7 @@ fn upgrade_roll_back_and_upgrade(commit: &str, released_feature: u32) {
         (VERSION_MAX, &*released_feature.to_string()),
         // Each release must open the other's checkpoints too, not only its log.
         ("KRITA_CHECKPOINT_AFTER_BYTES", "1MiB"),
+        ("KRITA_SHARDS", &*SHARDS.to_string()),
     ];
     let mut cluster = Cluster::start_release(&previous, 3, &settings);
     let client = Client::connect(cluster.client_options()).expect("the cluster is available");
@@ -64,7 +65,7 @@ fn upgrade_roll_back_and_upgrade(commit: &str, released_feature: u32) {
     };
     await_feature(released_feature);
     let (workload, bank) = (Workload::new(&cluster), Bank::open(&cluster));
-    let readers = Readers::new(&cluster);
+    let readers = Readers::new(&cluster, SHARDS);
     let await_progress = || {
         workload.await_progress();
         bank.await_progress();

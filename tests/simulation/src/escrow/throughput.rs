@@ -13,13 +13,14 @@ use krita_proto::released::v1::operation::Operation as Wire;
 use krita_runtime::sim::{Random, Simulation};
 use krita_tests::data::key_on;
 use kritaclient::core::call::CallKind;
-use kritaclient::core::message::Request;
+use kritaclient::core::message::{Request, Response};
 use kritaclient::json::declare_index;
-use kritaclient::{Path, RetryPolicy};
+use kritaclient::{Filter, Path, RetryPolicy};
 
 use crate::client::{ClientOptions, Lane, Shared};
 use crate::cluster::{CLUSTER_NAME, Cluster};
 use crate::cost::steady_world;
+use crate::placement::shard_of;
 use crate::plan::Plan;
 use crate::scenario::client::{put, wrap};
 use crate::sharding::send;
@@ -27,6 +28,7 @@ use crate::sharding::send;
 const SEED: u64 = 1;
 const SHARDS: u32 = 3;
 const CLIENTS: usize = 24;
+const DOCUMENTS: &str = "{none}:document/";
 const WARM_UP: Duration = Duration::from_millis(10);
 const COUNTED: Duration = Duration::from_millis(30);
 
@@ -43,6 +45,14 @@ pub enum Load {
     HotWithOrders,
     /// Like [`Self::Hot`], and each payment checks an empty range inside a hash tag.
     HotWithRanges,
+    /// Like [`Self::Hot`], while one more client reads both accounts atomically without a pause.
+    HotWithAtomicReader,
+    /// Each payment only puts its client's document. All documents have one hash tag.
+    Puts,
+    /// Like [`Self::Puts`], and each payment checks an empty range inside that tag.
+    PutsWithScans,
+    /// Like [`Self::Puts`], while one more client commits writes after a query that none of the documents match.
+    PutsBesideQueries,
 }
 
 /// The requests that have completed.
@@ -50,7 +60,7 @@ pub enum Load {
 pub struct Completed {
     /// The payments of all clients.
     pub payments: u64,
-    /// The gets of the reader.
+    /// The requests of the reader.
     pub reads: u64,
 }
 
@@ -96,7 +106,7 @@ pub fn run<const N: usize>(loads: [Load; N]) -> [Completed; N] {
             let (stage, lane) = (stage.clone(), lane());
             simulation.spawn_on(host, move |_| stage.pay(lane, client));
         }
-        if load == Load::HotWithReader {
+        if matches!(load, Load::HotWithReader | Load::HotWithAtomicReader | Load::PutsBesideQueries) {
             let (stage, lane) = (stage.clone(), lane());
             simulation.spawn_on(host, move |_| stage.read(lane));
         }
@@ -134,7 +144,12 @@ impl Stage {
                     put(&format!("order/{id}").into(), format!(r#"{{"id":{id}}}"#).into(), None, None);
                 payment.operations.extend(wrap([order]));
             }
-            if self.load == Load::HotWithRanges {
+            if matches!(self.load, Load::Puts | Load::PutsWithScans | Load::PutsBesideQueries) {
+                let key = Bytes::from(format!("{DOCUMENTS}{client}"));
+                payment.shard = shard_of(&key, SHARDS);
+                payment.operations = wrap([put(&key, r#"{"n":0}"#.into(), None, None)]);
+            }
+            if matches!(self.load, Load::HotWithRanges | Load::PutsWithScans) {
                 let range = v1::OperationCheckRange {
                     start: "{none}/".into(),
                     end: "{none}0".into(),
@@ -143,15 +158,35 @@ impl Stage {
                 payment.operations.extend(wrap([Wire::CheckRange(range)]));
             }
             let kind = CallKind::Write { condition_is_remembered: true };
-            lane.run(kind, shard, Request::Transact(payment)).await.expect("the payment commits");
+            lane.run(kind, payment.shard, Request::Transact(payment)).await.expect("the payment commits");
             self.completed.update(|done| Completed { payments: done.payments + 1, ..done });
         }
     }
 
     async fn read(self: Rc<Self>, mut lane: Lane) {
+        let (kind, shard, request) = if self.load == Load::PutsBesideQueries {
+            let shard = shard_of(DOCUMENTS.as_bytes(), SHARDS);
+            let filter = Some(Filter::parse("n=1").expect("the filter is valid").to_wire());
+            let query = v1::Query { prefix: DOCUMENTS.into(), filter, for_check: true, ..Default::default() };
+            let Ok(Response::Query(page)) =
+                lane.run(CallKind::Read, shard, Request::Query(Box::new(query))).await
+            else {
+                panic!("the query has failed");
+            };
+            let check = Wire::CheckRange(page.check.expect("the query has asked for it"));
+            let operations = wrap([check, put(&"{none}:total".into(), Bytes::new(), None, None)]);
+            let commit = Request::Transact(v1::Transact { shard, operations, ..Default::default() });
+            (CallKind::Write { condition_is_remembered: true }, shard, commit)
+        } else if self.load == Load::HotWithAtomicReader {
+            let keys = [key_on("merchant", 2, SHARDS, 0), fees(0)];
+            let operations = wrap(keys.map(|key| Wire::Get(v1::OperationGet { key, shared: false })));
+            let read = v1::Transact { shard: SHARDS, operations, ..Default::default() };
+            (CallKind::Read, SHARDS, Request::Transact(read))
+        } else {
+            (CallKind::Read, SHARDS, Request::Get(v1::Get { key: fees(0), ..Default::default() }))
+        };
         while !self.is_over.get() {
-            let get = Request::Get(v1::Get { key: fees(0), ..Default::default() });
-            lane.run(CallKind::Read, SHARDS, get).await.expect("the get succeeds");
+            lane.run(kind, shard, request.clone()).await.expect("the request succeeds");
             self.completed.update(|done| Completed { reads: done.reads + 1, ..done });
         }
     }

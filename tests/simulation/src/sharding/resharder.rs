@@ -78,6 +78,8 @@ impl Resharder {
         }
         while self.activity.get() == Activity::Working {
             let state = read_state(&mut lane).await;
+            let has_split = transfers(&state).any(|(job, it)| job.state == JOB_DONE && it.kind == SPLIT);
+            self.counts.borrow_mut().add("changes after a split", has_split.into());
             // Many of the changes are impossible, and the cluster rejects them.
             let change = self.choose(&lane.random, &state);
             send(&mut lane, change).await;

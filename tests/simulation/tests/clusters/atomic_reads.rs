@@ -1,20 +1,47 @@
 //! Reads and range checks without locks: see `krita_tests::atomic_reads` for what is checked.
 
+use krita_simulation::escrow::throughput::{self, Load};
 use krita_simulation::{Counts, atomic_reads};
 use krita_tests::seeds;
 
 #[test]
 fn reads_without_locks_are_strictly_serializable() {
     let seeds = seeds::chosen(0..16);
-    let runs = seeds::all(&seeds, ("atomic_reads::", "KRITA_SEED"), |seed| {
+    let runs = seeds::all(&seeds, ("atomic_reads::reads_without", "KRITA_SEED"), |seed| {
         atomic_reads::run(*seed, seeds::one().is_some())
     });
     let total: Counts = runs.into_iter().sum();
     println!("{} seeds: {total}", seeds.len());
     if seeds.len() >= 16 {
-        for event in ["gets", "atomic reads", "validations", "writes with range checks", "expiries", "splits"]
-        {
+        for event in [
+            "gets",
+            "atomic reads",
+            "validations",
+            "writes with range checks",
+            "expiries",
+            "changes after a split",
+        ] {
             assert!(total.get(event) > 0, "the seeds had no {event}");
         }
     }
+}
+
+#[test]
+fn atomic_reads_finish_beside_hot_payments_without_stalling_them() {
+    let [alone, beside] = throughput::run([Load::Hot, Load::HotWithAtomicReader]);
+    assert!(
+        beside.reads >= 2 && 10 * beside.payments >= 8 * alone.payments,
+        "{beside:?} instead of {alone:?}"
+    );
+}
+
+#[test]
+fn scan_in_a_tag_adds_no_entry_and_a_query_blocks_no_unrelated_put() {
+    let [alone, with_scan, beside] =
+        throughput::run([Load::Puts, Load::PutsWithScans, Load::PutsBesideQueries]);
+    assert!(4 * with_scan.payments >= 3 * alone.payments, "{with_scan:?} instead of {alone:?}");
+    assert!(
+        beside.reads >= 2 && 4 * beside.payments >= 3 * alone.payments,
+        "{beside:?} instead of {alone:?}"
+    );
 }
