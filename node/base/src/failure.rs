@@ -28,6 +28,8 @@ pub struct Failure {
     pub idempotency_key_reused: bool,
     /// For `PermissionDenied`, true if the cluster is a standby or was demoted, so that no token may write.
     pub read_only: bool,
+    /// True if other steps of the request may have been applied, which makes its outcome unknown whatever the code.
+    pub partly_applied: bool,
     /// For `UniqueViolation`, the name of the index.
     pub unique_index: Option<Box<str>>,
 }
@@ -51,7 +53,8 @@ impl Failure {
 
     /// Whether the client should retry, and what happened to its write.
     pub fn retry_rule(&self) -> RetryRule {
-        self.to_wire().retry_rule()
+        let error = self.to_wire();
+        RetryRule { retry: error.retry, outcome: error.outcome() }
     }
 
     /// A failure with only a code and a message.
@@ -67,6 +70,7 @@ impl Failure {
             contended: false,
             idempotency_key_reused: false,
             read_only: false,
+            partly_applied: false,
             unique_index: None,
         }
     }
@@ -196,6 +200,8 @@ impl Failure {
             code: error.error_code(),
             retry_after_ms: error.retry_delay_ms(),
             read_only: error.read_only || says_read_only(error.error_code(), &error.message),
+            partly_applied: error.outcome() == v1::ErrorOutcome::Unknown
+                && error.retry_rule().outcome != v1::ErrorOutcome::Unknown,
             message: error.message,
             current_version: error.current_version,
             operation: error.operation,
@@ -225,7 +231,8 @@ impl Failure {
             ..Default::default()
         };
         let rule = error.retry_rule();
-        v1::Error { retry: rule.retry, outcome: rule.outcome.into(), ..error }
+        let outcome = if self.partly_applied { v1::ErrorOutcome::Unknown } else { rule.outcome };
+        v1::Error { retry: rule.retry, outcome: outcome.into(), ..error }
     }
 }
 

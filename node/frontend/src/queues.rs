@@ -119,9 +119,17 @@ pub(super) async fn update(
     results.sort_by_key(
         |result| !matches!(result, Err(failure) if failure.retry_rule().outcome == v1::ErrorOutcome::Unknown),
     );
+    let partly_applied = results.iter().any(Result::is_ok);
     let mut lost = Vec::new();
     for result in results {
-        lost.extend(result?);
+        lost.extend(result.map_err(|failure| match partly_applied {
+            true => {
+                let message =
+                    format!("only some of the jobs were updated; for the others: {}", failure.message);
+                Failure { message, partly_applied, ..failure }
+            }
+            false => failure,
+        })?);
     }
     lost.sort_unstable();
     Ok(v1::UpdateJobsReply { lost })
@@ -272,6 +280,25 @@ mod tests {
             let request = v1::UpdateJobs { operations: vec![ack(1), ack(2)], timeout_ms: 0 };
             let failure = update(&server.gateway(), &server.admin(), request, None).await.unwrap_err();
             assert_eq!(failure.retry_rule().outcome, v1::ErrorOutcome::Unknown);
+        });
+    }
+
+    #[test]
+    fn half_done_bulk_ack_has_an_unknown_outcome() {
+        run("", async |server| {
+            use_hash_tags(&server);
+            let ack = |partition: u8| {
+                let ack =
+                    v1::OperationAck { queue: "q".into(), receipt: format!("{partition}-{:018x}-7", 1) };
+                v1::Operation { operation: Some(Kind::Ack(ack)) }
+            };
+            server.backend.respond(&v1::TransactReply::default());
+            server.backend.respond(&Failure::new(ErrorCode::QuotaExceeded, "").to_wire());
+            let request = v1::UpdateJobs { operations: vec![ack(1), ack(2)], timeout_ms: 0 };
+            let failure = update(&server.gateway(), &server.admin(), request, None).await.unwrap_err();
+            let forwarded = Failure::from_wire(failure.to_wire());
+            assert_eq!(forwarded.code, ErrorCode::QuotaExceeded);
+            assert_eq!(forwarded.retry_rule().outcome, v1::ErrorOutcome::Unknown);
         });
     }
 

@@ -291,6 +291,7 @@ impl<Q: Requests> Administrator<Q> {
                     "the queue may be partly changed, so repeat the request: {}",
                     failure.message
                 ),
+                partly_applied: true,
                 ..failure
             })?;
             (reply.jobs, reply.more) = (reply.jobs + jobs, reply.more || more);

@@ -134,7 +134,9 @@ impl RangeDeleter {
             match result {
                 Ok(keys) => deleted += keys,
                 // An unknown outcome takes precedence, because the other errors promise that nothing was applied.
-                Err(error) if error.code == ErrorCode::UnknownOutcome => failure = Some(error),
+                Err(error) if error.retry_rule().outcome == v1::ErrorOutcome::Unknown => {
+                    failure = Some(error)
+                }
                 Err(error) => failure = failure.or(Some(error)),
             }
         }
