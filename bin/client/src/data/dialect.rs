@@ -1,13 +1,17 @@
 //! The conventions by which a table is read. The same bytes can be valid in two dialects and mean different rows, so
-//! `import` never guesses: it reads a spreadsheet's table, and warns if the file may be PostgreSQL's.
+//! `import` never guesses: it reads a spreadsheet's table, and warns if the file may be PostgreSQL's. It fails if
+//! the two readings would not even have the same rows.
 
 use std::io::{self, BufReader, Read};
 
 use super::decode::Text;
 use super::postgres::{self, Format, unescaped};
-use super::rows::{Table, rows};
+use super::rows::{Row, Table, rows};
 use super::spaces::Spaces;
 use super::warnings::Warnings;
+
+const AMBIGUOUS: &str = "a quote would merge several lines into one row, although each is a complete row: if they are \
+                         one row, use --dialect spreadsheet";
 
 /// The program that wrote a table.
 #[derive(clap::ValueEnum, Clone, Copy, Default, PartialEq, Eq, Debug)]
@@ -38,13 +42,32 @@ impl Dialect {
         match self {
             Self::Auto => {
                 let all = Box::new(BufReader::new(Watched { from: text.all, warnings: warnings.clone() }));
-                rows(Text { head: text.head, all }, spaces)
+                let table = rows(Text { head: text.head, all }, spaces)?;
+                if table.separator != b'\t' {
+                    return Ok(table);
+                }
+                let warnings = warnings.clone();
+                let checked = table.rows.map(move |(line, row)| {
+                    let is_ambiguous =
+                        row.as_ref().is_ok_and(may_be_several) && !warnings.dialect_signs().is_ruled_out;
+                    (line, if is_ambiguous { Err(io::Error::other(AMBIGUOUS)) } else { row })
+                });
+                Ok(Table { rows: Box::new(checked), ..table })
             }
             Self::Spreadsheet => rows(text, spaces),
             Self::PostgresText => postgres::open(text, Format::Text).map_err(|error| (1, error)),
             Self::PostgresCsv => postgres::open(text, Format::Csv).map_err(|error| (1, error)),
         }
     }
+}
+
+/// Whether a tab-separated row spans several lines, each of which would be a whole row if quotes had no meaning.
+fn may_be_several(row: &Row) -> bool {
+    if !row.iter().any(|(_, text)| text.contains('\n')) {
+        return false;
+    }
+    let fields: Vec<&str> = row.iter().map(|(_, text)| text.as_str()).collect();
+    fields.join("\t").split('\n').all(|line| line.split('\t').count() == row.len())
 }
 
 /// The evidence that PostgreSQL has written a table, and means other cells than a spreadsheet would.

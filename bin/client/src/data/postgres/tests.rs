@@ -49,6 +49,16 @@ fn file_that_reads_differently_as_a_spreadsheet_names_its_dialect() {
 }
 
 #[test]
+fn quotes_merge_whole_rows_only_in_a_named_dialect() {
+    let file = "id\tmemo\tsum\n1\t\"sale\t10\n2\tfee\t20\n3\t27\"\t30\n";
+    let error = import(file, "--key-column id").unwrap_err();
+    for (dialect, rows) in [("--dialect spreadsheet", 1), ("--dialect postgres-text", 3)] {
+        assert!(error.contains(dialect), "{error}");
+        assert_eq!(import(file, &format!("--key-column id {dialect}")).unwrap().0.len(), rows);
+    }
+}
+
+#[test]
 fn cells_without_an_exact_reading_are_rejected() {
     for (file, flags, reason) in [
         (TEXT, "text --type ratio=number", "line 3: the column \"ratio\" has \"NaN\""),
