@@ -83,9 +83,10 @@ impl Client {
         Ok(Self { cluster, timeout: None })
     }
 
-    /// Checks that a node responds and accepts the token. Tries each configured node once, until one succeeds.
+    /// Checks that a node responds and accepts the token. Tries each configured node once, and again until the timeout
+    /// if one is too busy for the handshake.
     pub async fn greet(&self) -> Result<()> {
-        self.within_timeout(self.cluster.greet()).await?;
+        self.within_timeout(self.cluster.greet(self.default_timeout())).await?;
         tokio::spawn(discover_if_idle(Arc::downgrade(&self.cluster)));
         Ok(())
     }
@@ -531,7 +532,7 @@ impl Client {
     ///
     /// Fails only if the token or the configuration is rejected, or if this client has never reached a node.
     pub async fn health(&self) -> Result<Vec<MemberHealth>> {
-        self.within_timeout(self.cluster.greet_first()).await?;
+        self.within_timeout(self.cluster.greet_first(self.default_timeout())).await?;
         // Start the fallback before the first request has timed out, so that hung nodes cost only one timeout in total.
         let mut fallback = pin!(async {
             tokio::time::sleep(HEAD_START).await;

@@ -5,6 +5,7 @@ mod admission;
 mod any_node;
 pub(crate) mod bundles;
 pub(crate) mod fan_out;
+mod greeting;
 pub(crate) mod map;
 pub(crate) mod outage;
 mod parallel;
@@ -12,7 +13,7 @@ pub(crate) mod routing;
 mod tickets;
 mod timeout;
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -36,9 +37,9 @@ use crate::lifetime::Lifetime;
 use crate::options::{Options, node_address};
 use crate::pool::Pool;
 use crate::profile::DEFAULT_PORT;
+use crate::queue::Claims;
 use crate::random::{SplitMix, unpredictable};
 use crate::reachability::Reachability;
-use crate::staggered::{HEAD_START, first_success};
 use crate::throttle::{Load, Throttle};
 use crate::trace::Tracing;
 pub(crate) use crate::transport::server_timeout_ms;
@@ -59,6 +60,7 @@ const RESOLVE_MS_MAX: u64 = 10_000;
 pub(crate) struct Cluster {
     pub(crate) options: Options,
     pub(crate) lifetime: Lifetime,
+    pub(crate) claims: Claims,
     pool: Arc<Pool>,
     /// A seed node has completed a handshake at least once.
     has_greeted: AtomicBool,
@@ -127,6 +129,7 @@ impl Cluster {
         Ok(Self {
             options,
             lifetime: Lifetime::default(),
+            claims: Claims::default(),
             pool: Arc::new(Pool::new(connector)),
             has_greeted: AtomicBool::new(false),
             origin: Instant::now(),
@@ -184,31 +187,6 @@ impl Cluster {
         self.state().topology.as_ref().is_some_and(has_second)
     }
 
-    /// Connects to a seed node, unless this client has already reached the cluster.
-    pub(crate) async fn greet_first(&self) -> Result<()> {
-        let is_new = self.state().topology.is_none() && !self.has_greeted.load(Ordering::Relaxed);
-        if is_new { self.greet().await } else { Ok(()) }
-    }
-
-    /// Connects to the first seed node that responds. A slow node does not delay the others.
-    pub(crate) async fn greet(&self) -> Result<()> {
-        let greeted = first_success(self.options.nodes.clone(), HEAD_START, |address| {
-            let pool = self.pool.clone();
-            async move { pool.link(&address, None).await }
-        });
-        match greeted.await {
-            Ok(link) => {
-                self.learn_log_time(link.take_log_time());
-                self.has_greeted.store(true, Ordering::Relaxed);
-                Ok(())
-            }
-            Err(errors) => {
-                let best = errors.into_iter().fold(None, |best, error| Some(more_actionable(best, error)));
-                Err(best.expect("there is at least one node"))
-            }
-        }
-    }
-
     /// The cluster's id, if it is known.
     pub(crate) fn id(&self) -> Option<Bytes> {
         self.state().topology.as_ref().map(|topology| topology.cluster_id().clone())
@@ -262,7 +240,12 @@ impl Cluster {
         let mut call = exchange.call(self.options.retry, self.now(), self.timeout_ms(timeout));
         let ring = self.with_topology(&mut call, |topology| topology.ring().clone()).await?;
         let (slice, request) = exchange.into_request_in(&ring);
-        self.run(call, kind, slice, request.into()).await.map(Response::into_released)
+        let claims = self.claims.ended_by(&request);
+        let response = self.run(call, kind, slice, request.into()).await?;
+        for claim in claims {
+            claim.notify_one();
+        }
+        Ok(response.into_released())
     }
 
     /// Runs a call on one shard, with retries. A write whose outcome stays unknown is recorded, so that it can be

@@ -43,8 +43,9 @@ pub struct Options {
     /// The client's name and version, for the server's log.
     pub client_name: String,
     /// The token's file, and the token that it had at first.
-    #[cfg_attr(not(feature = "tokio"), allow(dead_code, reason = "only connections read it"))]
-    pub(crate) token_file: Option<(PathBuf, String)>,
+    token_file: Option<(PathBuf, String)>,
+    #[cfg(feature = "tokio")]
+    pub(crate) token_callback: Option<crate::token::TokenCallback>,
     #[cfg(feature = "tokio")]
     pub(crate) tracer: Option<crate::trace::Tracer>,
     #[cfg(feature = "tokio")]
@@ -69,6 +70,8 @@ impl Options {
             nodes: nodes.into_iter().map(Into::into).collect(),
             token: String::new(),
             token_file: None,
+            #[cfg(feature = "tokio")]
+            token_callback: None,
             security: Security::Tls { ca_pem: Vec::new() },
             timeout: Duration::from_secs(10),
             connect_timeout: Duration::from_secs(2),
@@ -85,6 +88,10 @@ impl Options {
     pub fn token(mut self, token: impl Into<String>) -> Self {
         self.token = token.into().trim().to_owned();
         self.token_file = None;
+        #[cfg(feature = "tokio")]
+        {
+            self.token_callback = None;
+        }
         self
     }
 
@@ -95,11 +102,37 @@ impl Options {
     /// The file cannot be read.
     pub fn token_file(mut self, path: impl AsRef<Path>) -> Result<Self> {
         let path = path.as_ref();
-        self.token = read_token(path).map_err(|message| Error::new(ErrorCode::WrongCluster, message))?;
+        self = self.token(read_token(path).map_err(|message| Error::new(ErrorCode::WrongCluster, message))?);
         // The program may change its directory later.
         let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
         self.token_file = Some((path, self.token.clone()));
         Ok(self)
+    }
+
+    /// Calls `callback` for the access token before the first connection, and again whenever a node rejects the token,
+    /// such as an expired JWT. Calls, watches and locks then continue with the new one.
+    ///
+    /// A client runs one callback at a time, on its runtime, so it must neither block nor use that client. If it fails
+    /// or outlasts the timeout, the client treats that as an outage: [`Error::Unavailable`].
+    #[cfg(feature = "tokio")]
+    pub fn token_callback<F, E>(self, callback: impl Fn() -> F + Send + Sync + 'static) -> Self
+    where
+        F: Future<Output = Result<String, E>> + Send + 'static,
+        E: std::fmt::Display + 'static,
+    {
+        use futures_util::FutureExt as _;
+        let load = move || callback().map(|loaded| loaded.map_err(|error| error.to_string())).boxed();
+        Self {
+            token_callback: Some(crate::token::TokenCallback(std::sync::Arc::new(load))),
+            ..self.token("")
+        }
+    }
+
+    /// The file that will have the token's successor.
+    #[doc(hidden)]
+    pub fn followed_token_file(&self) -> Option<&Path> {
+        // A program that has assigned another token must not fall back to the file's, which may be the admin's.
+        self.token_file.as_ref().filter(|(_, read)| *read == self.token).map(|(path, _)| path.as_path())
     }
 
     /// Trusts the CA in `place/ca.crt`, or in `place` itself if it is a file.

@@ -4,11 +4,16 @@
 //! certificate outside its validity period is a fault of one node or of a clock: it is `UNAVAILABLE`, so the client
 //! tries other nodes and recovers when the certificate is renewed.
 
+use std::time::Duration;
+
 use krita_proto::error::ErrorCode;
 use rustls::CertificateError;
 use rustls_pki_types::UnixTime;
 
-use crate::error::Error;
+use crate::error::{Detail, Error};
+
+/// An overloaded node sheds a handshake by closing the connection, so it cannot suggest a delay itself.
+const SHED_DELAY: Duration = Duration::from_millis(10);
 
 /// The error for a TLS handshake with `address` that failed.
 pub(crate) fn handshake_error(address: &str, error: &std::io::Error) -> Error {
@@ -19,7 +24,14 @@ pub(crate) fn handshake_error(address: &str, error: &std::io::Error) -> Error {
             "the node does not use TLS; check whether it runs with --insecure".to_owned(),
         ),
         Some(other) => (ErrorCode::WrongCluster, format!("the TLS handshake failed: {other}")),
-        None => (ErrorCode::Unavailable, format!("the TLS handshake was interrupted: {error}")),
+        None => {
+            let message = format!("cannot connect to {address}: the TLS handshake was interrupted: {error}");
+            return Error::from_detail(Detail {
+                code: ErrorCode::Unavailable,
+                message,
+                retry_after: Some(SHED_DELAY),
+            });
+        }
     };
     Error::new(code, format!("cannot connect to {address}: {reason}"))
 }
@@ -74,7 +86,6 @@ fn interval(from: UnixTime, to: UnixTime) -> String {
 #[cfg(test)]
 mod tests {
     use std::io::ErrorKind;
-    use std::time::Duration;
 
     use super::*;
 

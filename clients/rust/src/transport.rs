@@ -227,7 +227,7 @@ impl Connector {
     ) -> Result<Link> {
         let mut is_retry = false;
         loop {
-            let token = self.token.current();
+            let token = self.token.load().await?;
             let connecting = self.connect_unbounded(address, core, &token, is_accepted);
             let Ok(connected) = timeout(self.connect_timeout, connecting).await else {
                 let waited = self.connect_timeout.as_millis();
@@ -272,7 +272,7 @@ impl Connector {
         };
         let mut connection = Connection::new(&greeting).with_floor(self.floor.clone());
         let greeted = greet(&mut stream, &mut connection, address, self.tls.is_some()).await;
-        let hello = greeted.map_err(|error| self.explained(error))?;
+        let hello = greeted.map_err(|error| self.explained(error, token))?;
         let token = Some((greeting.token, self.token.clone()));
         Ok(Link { token, trace_source: self.trace_source.clone(), ..Link::start(stream, connection, &hello) })
     }
@@ -298,7 +298,7 @@ impl Connector {
 
     /// Extends a handshake error with advice: where to find a token if none was given, or a note that this client has
     /// TLS disabled.
-    fn explained(&self, error: Error) -> Error {
+    fn explained(&self, error: Error, token: &str) -> Error {
         match error {
             Error::InvalidRequest(mut detail) if self.tls.is_none() => {
                 detail
@@ -306,7 +306,7 @@ impl Connector {
                     .push_str(" (this client has TLS disabled; to enable it, pass the cluster's ca.crt)");
                 Error::InvalidRequest(detail)
             }
-            Error::Denied(mut detail) if self.token.current().is_empty() => {
+            Error::Denied(mut detail) if token.is_empty() => {
                 detail.message.push_str(" (`init` and the demo write the admin token to admin.token)");
                 Error::Denied(detail)
             }

@@ -35,6 +35,25 @@ async fn client_puts_gets_and_deletes_a_key() {
 }
 
 #[tokio::test]
+async fn write_outlasts_its_token_and_a_failure_of_the_callback() {
+    let cluster = Fake::start(1, 1).await;
+    let tokens = [Ok("expired"), Ok(fake::TOKEN), Err("the provider is down"), Ok(fake::TOKEN)];
+    let tokens = std::sync::Arc::new(std::sync::Mutex::new(tokens.into_iter()));
+    let source = tokens.clone();
+    let next = move || std::future::ready(source.lock().unwrap().next().unwrap().map(str::to_owned));
+    let client = Client::connect(cluster.options().token_callback(next)).await.unwrap();
+    client.put("k", "first").await.unwrap();
+    cluster.world().faults.extend([Fault::ApplyAndClose, Fault::Refuse(refusal(ErrorCode::Unauthenticated))]);
+    client.put("k", "second").await.unwrap();
+    assert_eq!(cluster.world().applied, 2);
+    assert_eq!(tokens.lock().unwrap().len(), 0);
+
+    let wrong = || std::future::ready(Ok::<_, Error>("wrong".to_owned()));
+    let refused = Client::connect(cluster.options().token_callback(wrong)).await;
+    assert!(matches!(refused, Err(Error::Denied(_))));
+}
+
+#[tokio::test]
 async fn leader_hint_is_followed_and_cached() {
     let cluster = Fake::start(3, 1).await;
     let client = cluster.client().await;

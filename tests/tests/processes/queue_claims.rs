@@ -90,6 +90,28 @@ fn job_that_has_timed_out_waits_for_its_earlier_handler() {
 }
 
 #[test]
+fn job_waits_for_the_handler_of_a_lost_job_of_its_group() {
+    let (_cluster, client) = start();
+    client.queue("jobs").send(NewJob::new("lost").group("g")).unwrap();
+    let options = WorkOptions::default().concurrency(2).visibility(3 * WAIT).wait(Duration::ZERO);
+    let ended = Mutex::new(Vec::new());
+    let worked = client.work(&["jobs"], options, |queue, job| {
+        if job.body == "lost" {
+            queue.purge(v1::PurgeScope::Jobs)?;
+            queue.send(NewJob::new("next").group("g"))?;
+            until("the next job is held", || !queue.peek(v1::QueueJobState::InFlight, 1).unwrap().is_empty());
+            // An ack that fails passes no turn.
+            queue.ack(&job.receipt).unwrap_err();
+            client.put("later", "")?;
+        }
+        ended.lock().unwrap().push(job.body);
+        Ok::<_, Error>(())
+    });
+    worked.unwrap();
+    assert_eq!(*ended.lock().unwrap(), ["lost", "next"]);
+}
+
+#[test]
 fn handler_that_has_ended_its_claim_can_wait_for_its_group() {
     let (_cluster, client) = start();
     for body in ["first", "second"] {

@@ -4,6 +4,7 @@
 
 use std::net::TcpListener;
 use std::process::Command;
+use std::time::Duration;
 
 use krita_tests::process::{Cluster, TestDirectory, command_path, run};
 
@@ -29,4 +30,22 @@ fn commands_work_when_the_advertised_address_times_out() {
     bench.args("get --clients 1 --keys 100 --seconds 1 --warm-up 0".split(' '));
     let measured = run(bench.env("KRITA_TLS_CERT_PATH", cluster.certificates()), &[]).expect(0);
     assert!(measured.stderr.contains(&advertised), "it warns about forwarding: {measured:?}");
+}
+
+#[test]
+fn connect_repeats_a_shed_handshake_but_not_one_with_the_wrong_server() {
+    use std::io::Write as _;
+
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a port is free");
+    let mut options = Cluster::start_automatic(1).client_options().timeout(Duration::from_secs(60));
+    options.nodes = vec![listener.local_addr().unwrap().to_string()];
+    options.connect_timeout = options.timeout;
+    let server = std::thread::spawn(move || {
+        let mut stream = listener.incoming().nth(3).unwrap().unwrap();
+        stream.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n").unwrap();
+        stream
+    });
+    let result = kritaclient::blocking::Client::connect(options).map(drop);
+    assert!(matches!(result, Err(kritaclient::Error::Configuration(_))), "{result:?}");
+    server.join().unwrap();
 }

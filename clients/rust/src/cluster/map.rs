@@ -89,7 +89,7 @@ impl Cluster {
     async fn find_status(&self) -> Result<v1::ClusterStatusReply> {
         let is_new = self.state().topology.is_none();
         if is_new && !self.options.nodes.iter().any(|address| self.pool.is_open(address)) {
-            self.greet().await?;
+            self.greet(Duration::ZERO).await?;
         }
         self.fetch_status().await
     }

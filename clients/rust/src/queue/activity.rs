@@ -4,12 +4,11 @@
 //! of a job begins a new *epoch*. The worker is idle once every queue has had an empty poll that began and ended within
 //! one epoch without jobs. Such a queue polls no more in that epoch, so an idle worker has no open poll.
 //!
-//! A lost job can be delivered again while its handler still runs. So the deliveries of one job take turns, and
-//! the one that waits blocks its group in the cluster. Different jobs of a group do not take turns here: the worker
-//! cannot see a handler's own ack, after which that handler may wait for the next job. The exception is a
-//! manual handler, which returns after its ack.
+//! A lost job, or the next one of its group, can be delivered while its handler still runs. So the deliveries of one
+//! job or group take turns. A handler that has acknowledged or nacked its job passes its turn, because it may then wait
+//! for the next job.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use tokio::sync::watch;
@@ -56,6 +55,8 @@ pub(super) enum Subject {
 struct State {
     /// The deliveries that are held, oldest first. No line is empty.
     lines: BTreeMap<Line, VecDeque<u64>>,
+    /// Those of them that have passed their turn.
+    passed: BTreeSet<u64>,
     epoch: u64,
     epoch_start: Instant,
     idle_queues: usize,
@@ -63,7 +64,13 @@ struct State {
 
 impl Activity {
     pub(super) fn new(queues: usize) -> Self {
-        let state = State { lines: BTreeMap::new(), epoch: 0, epoch_start: Instant::now(), idle_queues: 0 };
+        let state = State {
+            lines: BTreeMap::new(),
+            passed: BTreeSet::new(),
+            epoch: 0,
+            epoch_start: Instant::now(),
+            idle_queues: 0,
+        };
         Self { state: watch::Sender::new(state), queues }
     }
 
@@ -111,7 +118,7 @@ impl Activity {
 }
 
 impl Delivery<'_> {
-    /// Whether the earlier deliveries of the same subject have ended.
+    /// Whether the earlier deliveries of the same subject have ended or passed their turn.
     pub(super) fn has_turn(&self) -> bool {
         self.is_first(&self.activity.state.borrow())
     }
@@ -121,8 +128,13 @@ impl Delivery<'_> {
         self.activity.until(|state| self.is_first(state)).await;
     }
 
+    /// Lets the next delivery start. This one still counts as held.
+    pub(super) fn pass_turn(&self) {
+        self.activity.state.send_if_modified(|state| state.passed.insert(self.epoch));
+    }
+
     fn is_first(&self, state: &State) -> bool {
-        state.lines[&self.line].front() == Some(&self.epoch)
+        state.lines[&self.line].iter().find(|epoch| !state.passed.contains(*epoch)) == Some(&self.epoch)
     }
 }
 
@@ -130,6 +142,7 @@ impl Drop for Delivery<'_> {
     fn drop(&mut self) {
         self.activity.state.send_modify(|state| {
             state.begin_epoch();
+            state.passed.remove(&self.epoch);
             let line = state.lines.get_mut(&self.line).expect("a delivery is in its line");
             line.retain(|epoch| *epoch != self.epoch);
             if line.is_empty() {

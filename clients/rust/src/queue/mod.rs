@@ -2,6 +2,7 @@
 
 mod activity;
 mod by_id;
+mod claims;
 mod handler_error;
 mod receiver;
 mod worker;
@@ -15,6 +16,7 @@ use krita_proto::released::v1;
 use krita_proto::released::v1::change_queue::Change;
 use serde::Serialize;
 
+pub(crate) use self::claims::Claims;
 pub(crate) use self::handler_error::HandlerError;
 pub use self::receiver::{Claimed, Receiver};
 pub use self::worker::{Shutdown, WorkOptions};

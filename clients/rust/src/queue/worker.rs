@@ -295,8 +295,8 @@ async fn claim<'a>(
         let delivered = jobs.len();
         for job in jobs {
             let subject = match &job.group {
-                Some(group) if options.is_manual => Subject::Group(group.clone()),
-                Some(_) | None => Subject::Job(job.id.clone()),
+                Some(group) => Subject::Group(group.clone()),
+                None => Subject::Job(job.id.clone()),
             };
             let delivery = activity.hold(queue.name(), subject);
             let task = Task { queue, job, delivery, slot: free.pop().expect("each job has a slot") };
@@ -333,10 +333,17 @@ async fn release(queue: &Queue, job: &Job) {
 
 /// Extends a job until it is lost.
 async fn keep_claimed(queue: &Queue, receipt: &str, visibility: Duration) {
+    extend_until_lost(visibility, || queue.extend(receipt, visibility)).await;
+}
+
+async fn extend_until_lost<F: Future<Output = Result<()>>>(
+    visibility: Duration,
+    mut extend: impl FnMut() -> F,
+) {
     let mut pause = visibility / 3;
     loop {
         tokio::time::sleep(pause).await;
-        pause = match queue.extend(receipt, visibility).await {
+        pause = match extend().await {
             Err(Error::JobLost { .. }) => return,
             // The attempt may have used much of the claim's remaining time.
             Err(_) => visibility / 30,
@@ -351,12 +358,18 @@ async fn run<F: Future<Output = Result<(), impl Display>>>(
     options: &WorkOptions,
     handler: &impl Fn(Queue, Job) -> F,
 ) {
-    // A job that has not timed out was nacked, and the handler that did so may be waiting for this delivery.
-    let may_be_awaited = !options.is_manual && job.last_error.as_deref() != Some(TIMED_OUT);
-    let may_start = may_be_awaited || delivery.has_turn();
     let mut handling = pin!(async {
-        if may_start || wait_for_turn(queue, &job, &delivery, options.receive.visibility).await {
-            handle(queue, job, options, handler).await;
+        if delivery.has_turn() || wait_for_turn(queue, &job, &delivery, options.receive.visibility).await {
+            let claim = queue.client.cluster().claims.track(&job.receipt);
+            let passing = async {
+                claim.used().await;
+                delivery.pass_turn();
+                pending().await
+            };
+            tokio::select! {
+                () = handle(queue, job, options, handler) => {}
+                never = passing, if !options.is_manual => never,
+            }
         }
     });
     if tokio::time::timeout(options.receive.visibility.max(GRACE_MIN), &mut handling).await.is_err() {
@@ -367,12 +380,15 @@ async fn run<F: Future<Output = Result<(), impl Display>>>(
 
 /// Extends a job until its turn. Returns false if it is lost by then.
 async fn wait_for_turn(queue: &Queue, job: &Job, delivery: &Delivery<'_>, visibility: Duration) -> bool {
+    let began = Instant::now();
     tokio::select! {
         () = delivery.turn() => {}
         () = keep_claimed(queue, &job.receipt, visibility) => return false,
     }
-    // The handler's extensions assume that it starts with a whole visibility timeout.
-    !matches!(queue.extend(&job.receipt, visibility).await, Err(Error::JobLost { .. }))
+    // The handler's extensions assume that it starts with most of a visibility timeout. A short wait is common: a
+    // group's next job can overtake the response to the ack before it.
+    began.elapsed() < visibility / 30
+        || !matches!(queue.extend(&job.receipt, visibility).await, Err(Error::JobLost { .. }))
 }
 
 async fn handle<F: Future<Output = Result<(), impl Display>>>(
@@ -413,5 +429,27 @@ async fn handle<F: Future<Output = Result<(), impl Display>>>(
         Err(error) => {
             tracing::warn!(job = id, %error, "cannot report a job's result, so it may be delivered again")
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use krita_proto::error::ErrorCode;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn failed_extension_is_retried_before_the_claim_ends() {
+        let errors =
+            [Some(ErrorCode::Unavailable), Some(ErrorCode::UnknownOutcome), None, Some(ErrorCode::JobLost)];
+        let began = Instant::now();
+        let mut seconds = Vec::<u64>::new();
+        let extend = || {
+            let error = errors[seconds.len()];
+            seconds.push(began.elapsed().as_secs());
+            std::future::ready(error.map_or(Ok(()), |code| Err(Error::new(code, ""))))
+        };
+        extend_until_lost(Duration::from_secs(30), extend).await;
+        assert_eq!(seconds, [10, 11, 12, 22]);
     }
 }
