@@ -30,7 +30,6 @@ pub struct KritaGrpc {
     channels: Vec<Channel>,
     /// The connections that follow hints. There are about as many as `channels`, divided among the leaders.
     to_leaders: RefCell<BTreeMap<(Leader, usize), Channel>>,
-    token: Option<MetadataValue<Ascii>>,
     hints: Hints,
     retries: SafeRetries,
 }
@@ -54,21 +53,14 @@ impl KritaGrpc {
             channels
                 .push(endpoint(settings, address, None).map_err(failed)?.connect().await.map_err(failed)?);
         }
-        let token = match settings.token.as_str() {
-            "" => None,
-            token => {
-                let header = format!("Bearer {token}").parse();
-                Some(header.map_err(|_| {
-                    Failure::new("the token contains characters that are not valid in an HTTP header")
-                })?)
-            }
-        };
+        if settings.token.bearer().is_some_and(|bearer| bearer.parse::<MetadataValue<Ascii>>().is_err()) {
+            return Err(Failure::new("the token contains characters that are not valid in an HTTP header"));
+        }
         Ok(Self {
             settings: settings.clone(),
             channels,
             to_leaders: RefCell::default(),
             hints: Hints::new(settings),
-            token,
             retries: SafeRetries::new(settings)?,
         })
     }
@@ -96,8 +88,8 @@ impl KritaGrpc {
 
     fn request<Q>(&self, message: Q) -> tonic::Request<Q> {
         let mut request = tonic::Request::new(message);
-        if let Some(token) = &self.token {
-            request.metadata_mut().insert("authorization", token.clone());
+        if let Some(Ok(token)) = self.settings.token.bearer().map(MetadataValue::<Ascii>::try_from) {
+            request.metadata_mut().insert("authorization", token);
         }
         if let Some(precision) = self.hints.precision() {
             request.metadata_mut().insert(ROUTING_HEADER, MetadataValue::from_static(precision));

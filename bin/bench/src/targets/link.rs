@@ -158,10 +158,14 @@ impl Link {
     }
 
     /// Completes when the server has stopped responding. One timer for the link is cheaper than one for each request.
-    async fn await_silence(&self, runtime: &Runtime) {
+    async fn await_silence(self: &Rc<Self>, runtime: &Runtime) {
         while self.state.borrow().silent_checks <= SILENCE_CHECKS {
             runtime.sleep(RetryPolicy::default().attempt_timeout / SILENCE_CHECKS).await;
             let mut state = self.state.borrow_mut();
+            // The link was replaced after a rotation of the token.
+            if Rc::strong_count(self) == 1 && state.waiting.is_empty() {
+                return;
+            }
             state.silent_checks += u32::from(!state.waiting.is_empty());
         }
     }

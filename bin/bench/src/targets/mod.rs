@@ -10,12 +10,15 @@ pub mod redis;
 pub mod rest;
 mod retries;
 mod safe_retries;
+pub mod token;
 
 use std::future::Future;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kritaclient::{Options, Security};
 
+use self::token::Token;
 use crate::Failure;
 use crate::target::{Caller, Problem};
 
@@ -29,7 +32,7 @@ pub struct ClientSettings {
     /// The cluster's name; Krita only.
     pub cluster_name: String,
     /// The token; Krita only.
-    pub token: String,
+    pub token: Arc<Token>,
     /// The CA certificate as PEM; `None` for plain text.
     pub ca_pem: Option<Vec<u8>>,
     /// The cluster's log time in milliseconds, and when it was read; Krita only.
@@ -51,7 +54,7 @@ impl ClientSettings {
     pub fn of(options: &Options) -> Self {
         Self {
             cluster_name: options.cluster_name.clone(),
-            token: options.token.clone(),
+            token: Token::of(options),
             ca_pem: match &options.security {
                 Security::Tls { ca_pem } => Some(ca_pem.clone()),
                 Security::Insecure => None,
@@ -66,7 +69,7 @@ impl ClientSettings {
             nodes: endpoints.to_vec(),
             unreachable: Vec::new(),
             cluster_name: String::new(),
-            token: String::new(),
+            token: Arc::default(),
             ca_pem: None,
             has_idempotency_keys: false,
             idempotency_scope: None,

@@ -87,6 +87,8 @@ pub struct Native {
     sessions: RefCell<VecDeque<Rc<RefCell<Sessions>>>>,
     clock: RefCell<LogClock>,
     is_refreshing: Cell<bool>,
+    /// The token's rotations when `groups` was last cleared.
+    rotations: Cell<u32>,
     /// The hot keys that each worker has learned.
     hot_keys: RefCell<BTreeMap<u32, HotKeys>>,
 }
@@ -139,6 +141,7 @@ impl Native {
             sessions: RefCell::default(),
             clock: RefCell::new(clock),
             is_refreshing: Cell::new(false),
+            rotations: Cell::new(0),
             hot_keys: RefCell::default(),
         };
         native.connect_all(connections).await
@@ -178,6 +181,12 @@ impl Native {
     }
 
     fn group_of(&self, shard: u32) -> Result<Rc<Group>, Problem> {
+        // A connection keeps the secret of its handshake. Requests in flight finish on the old connections.
+        let rotations = self.settings.token.rotations();
+        if self.rotations.replace(rotations) != rotations {
+            self.groups.borrow_mut().clear();
+            self.by_shard.borrow_mut().clear();
+        }
         if let Some(group) = self.by_shard.borrow().get(&shard) {
             return Ok(group.clone());
         }
@@ -436,7 +445,7 @@ pub(super) fn count_query(prefix: String, filter: &str, cursor: String) -> v1::Q
 fn greeting(settings: &ClientSettings, core: Option<u16>) -> Greeting {
     Greeting {
         cluster_name: settings.cluster_name.clone(),
-        token: settings.token.clone(),
+        token: settings.token.secret(),
         core,
         client_name: concat!("krita-bench ", env!("CARGO_PKG_VERSION")).to_owned(),
     }

@@ -129,8 +129,8 @@ impl KritaRest {
         if let Some(precision) = self.hints.precision() {
             request = request.header(ROUTING_HEADER, precision);
         }
-        if !self.settings.token.is_empty() {
-            request = request.header("authorization", format!("Bearer {}", self.settings.token));
+        if let Some(bearer) = self.settings.token.bearer() {
+            request = request.header("authorization", bearer);
         }
         let request = request.body(Full::new(body)).map_err(|_| Problem::refused("NO_REQUEST"))?;
         let lost = |_| Problem::unknown("CONNECTION_LOST");
