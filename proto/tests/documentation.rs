@@ -88,7 +88,7 @@ fn retry_rules_of_the_clients_match_the_code() {
     let mut cases = Vec::new();
     for (code, field, value, rule) in retry_rules() {
         let (retry, outcome) = (rule.retry, rule.outcome_name());
-        source.push(format!("  ['{code}', '{field}', {retry}, '{outcome}'],"));
+        source.push(format!("  ['{code}', '{field}', {retry}, '{outcome}', {}],", code.row().http));
         let detail = if field.is_empty() { String::new() } else { format!(r#","{field}":{value}"#) };
         let error = format!(r#"{{"code":{},"name":"{code}"{detail}}}"#, code as u32);
         cases.push(format!(r#"  {{"error":{error},"retry":{retry},"outcome":"{outcome}"}}"#));

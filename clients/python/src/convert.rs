@@ -433,6 +433,12 @@ pub(crate) fn error_table() -> Vec<(u32, &'static str, u8, bool, &'static str, &
     .collect()
 }
 
+/// Whether the error code stands for one of the cluster's limits.
+#[pyfunction]
+pub(crate) fn is_limit(code: u32) -> bool {
+    Error::new(ErrorCode::from_number(code), "").is_limit()
+}
+
 /// Returns the name of the Rust client's category for an error.
 fn category(error: &Error) -> &'static str {
     match error {

@@ -117,7 +117,7 @@ impl Handle {
         host: Option<String>,
         port: Option<u16>,
         cluster_name: Option<String>,
-        token: Option<String>,
+        token: Option<Bound<'_, PyAny>>,
         token_file: Option<PathBuf>,
         ca_path: Option<PathBuf>,
         ca_pem: Option<Vec<u8>>,
@@ -127,10 +127,10 @@ impl Handle {
         let timeout = duration(timeout)?;
         // With PEM text there is no CA file to find. `insecure` skips that search, and TLS is enabled again below.
         let insecure = insecure || ca_pem.is_some();
+        let certificates = ca_path;
         let explicit =
-            Profile { nodes, host, port, cluster_name, token, certificates: ca_path, insecure, timeout };
-        let mut options = explicit.resolve(profile, token_file).map_err(|error| failure(py, &error))?;
-        options.client_name = concat!("kritaclient-python ", env!("CARGO_PKG_VERSION")).to_owned();
+            Profile { nodes, host, port, cluster_name, token: None, certificates, insecure, timeout };
+        let mut options = crate::settings::resolve(py, explicit, profile, token, token_file)?;
         if let Some(ca_pem) = ca_pem {
             options.security = Security::Tls { ca_pem };
         }

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | [`process`] | one network runtime per process; fork detection |
 //! | [`handle`] | the client object, which creates calls |
+//! | [`settings`] | its options and its token |
 //! | [`call`] | one call: waited for with the GIL released, or run for an asyncio loop |
 //! | [`scan`] | a scan, a few items at a time |
 //! | [`query`] | filters and fields as arguments; pages and indexes as results |
@@ -33,6 +34,7 @@ mod process;
 mod query;
 mod queue;
 mod scan;
+mod settings;
 mod snapshot;
 mod traceparent;
 mod transaction;
@@ -51,7 +53,7 @@ mod native {
     #[pymodule_export]
     use crate::command::run_command;
     #[pymodule_export]
-    use crate::convert::error_table;
+    use crate::convert::{error_table, is_limit};
     #[pymodule_export]
     use crate::handle::Handle;
     #[pymodule_export]

@@ -97,3 +97,13 @@ def test_patches_batches_and_sends_apply_once(client: KritaClient, prefix: str) 
         client.batch([Add(prefix + "n")], idempotency_key=prefix)
     assert (accounts.get("a"), queue.purge()) == (Account("ann", 3), 1001)
     assert client.get(prefix + "n") == "1"
+
+
+def test_inner_already_applied_is_not_the_transactions(client: KritaClient, prefix: str) -> None:
+    def inner(_: object) -> None:
+        client.put(prefix + "k", "v", idempotency_key=prefix + "inner")
+
+    inner(None)
+    with pytest.raises(RequestError, match="inner call"):
+        client.transact(inner, idempotency_key=prefix + "outer")
+    assert not client.was_applied(prefix + "outer")

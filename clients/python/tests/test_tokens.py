@@ -10,7 +10,15 @@ from functools import partial
 from typing import TypeVar
 
 import pytest
-from kritaclient import AccessError, AsyncKritaClient, ConditionFailed, KritaClient, RateLimited, RequestError
+from kritaclient import (
+    AccessError,
+    AsyncKritaClient,
+    ConditionFailed,
+    KritaClient,
+    RateLimited,
+    RequestError,
+    UnavailableError,
+)
 
 T = TypeVar("T")
 
@@ -92,3 +100,27 @@ def test_async_client_creates_and_revokes_a_token(prefix: str) -> None:
             await client.revoke_token(secret.name)
 
     asyncio.run(main())
+
+
+def test_token_function_replaces_a_rejected_token(client: KritaClient, prefix: str) -> None:
+    secret = client.create_token(read=[prefix])
+    with once_known(lambda: KritaClient(token=secret)) as reader:
+        once_known(lambda: list(reader.scan(prefix)))
+    tokens = [secret, "expired"] * 2
+    with KritaClient(token=tokens.pop) as reader:
+        assert list(reader.scan(prefix)) == []
+
+    async def main() -> None:
+        loop = asyncio.get_running_loop()
+
+        async def load() -> str:
+            assert asyncio.get_running_loop() is loop
+            return tokens.pop()
+
+        async with AsyncKritaClient(token=load) as reader:
+            assert [item async for item in reader.scan(prefix)] == []
+
+    asyncio.run(main())
+    assert tokens == []
+    with pytest.raises(UnavailableError, match="cannot load the token: IndexError"):
+        KritaClient(token=tokens.pop)

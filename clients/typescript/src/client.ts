@@ -76,6 +76,8 @@ export interface ClientOptions {
   token?: string | undefined;
   /** Node.js only: a file with the token, which is read again after a rotation. */
   tokenFile?: string | undefined;
+  /** Returns the token, at first and whenever a node rejects it. A failure counts as an outage, and is retried. */
+  tokenCallback?: (() => string | PromiseLike<string>) | undefined;
   /** Reject any cluster with another name. */
   clusterName?: string | undefined;
   /** Connect without TLS. */

@@ -19,17 +19,15 @@ import { Nodes } from './nodes.js';
 import { OptionChecker } from './options.js';
 import { type Hash, Routes } from './routes.js';
 import { type LaneName, type Load, Throttle } from './throttle.js';
+import { type TokenSettings, Tokens } from './tokens.js';
 import { type TraceSource, traceHeaders } from './tracing.js';
 import type { Exchange, HttpResponse, Transport, Wire } from './transport.js';
 
 /** @internal */
-export interface Settings extends TraceSource {
+export interface Settings extends TraceSource, TokenSettings {
   /** Base URLs. */
   nodes: string[];
   transport: Transport;
-  token?: string;
-  /** Reads the token's file again. */
-  readToken?: () => string;
   clusterName?: string;
   timeout?: number;
   discover: boolean;
@@ -122,7 +120,7 @@ export class Cluster {
   readonly #nodes: Nodes;
   readonly #routes: Routes | undefined;
   readonly #discovers: boolean;
-  readonly #readToken: (() => string) | undefined;
+  readonly #tokens: Tokens;
   readonly #traceSource: TraceSource;
   readonly #headers: Record<string, string> = {};
   readonly #closing = new AbortController();
@@ -140,17 +138,19 @@ export class Cluster {
   readonly #servedAt = new Map<string, number>();
 
   constructor(settings: Settings) {
-    const { nodes, transport, token, clusterName, timeout = DEFAULT_TIMEOUT, discover } = settings;
+    const { nodes, transport, clusterName, timeout = DEFAULT_TIMEOUT, discover } = settings;
     this.timeoutMs = milliseconds(timeout, 'timeout');
     this.transport = transport;
     this.options = new OptionChecker(settings);
     this.#nodes = new Nodes(nodes, (node) => this.#isReady(node));
     this.#discovers = discover;
-    this.#readToken = settings.readToken;
+    this.#tokens = new Tokens(
+      settings,
+      Math.min(ATTEMPT_MS_MAX, Math.max(ATTEMPT_MS_MIN, this.timeoutMs)),
+      this.#closed.signal,
+    );
     if (discover && settings.loadHash) this.#routes = new Routes(settings.loadHash, (node) => this.#isMember(node));
     this.#traceSource = { traceparent: settings.traceparent, tracestate: settings.tracestate };
-    if (token && /[^!-~]/.test(token)) throw new ConfigurationError('a token must be ASCII text without spaces');
-    if (token) this.#headers.authorization = `Bearer ${token}`;
     if (clusterName) this.#headers['krita-cluster'] = clusterName;
   }
 
@@ -262,11 +262,14 @@ export class Cluster {
   async stream(call: Call, request: Request, silenceMs: number) {
     if (!this.#isGreeted()) await this.#greet(call);
     const { node, exchange, limitMs, authorization } = this.#start(call, request);
-    const retryIfRotated = (error: Error) => this.#retryIfRotated(error, authorization);
+    // If the token ends a stream, the attempt to reopen that stream replaces it.
+    const retryIfRotated = (error: Error) =>
+      this.#tokens.mayReplace(error) ? new UnavailableError('the token has ended', { cause: error }) : error;
     const head = await this.#await(call, node, exchange, exchange.response, limitMs);
+    this.#tokens.observe(head.status);
     if (head.status !== 200) {
       const body = await this.#await(call, node, exchange, head.bytes(), limitMs);
-      throw retryIfRotated(this.#rejection(new Reply(node, head, body)));
+      throw await this.#tokens.retryIfRotated(call, this.#rejection(new Reply(node, head, body)), authorization);
     }
     this.floor.learn(head, 0);
     const chunk = (reading: Call) =>
@@ -326,6 +329,7 @@ export class Cluster {
   }
 
   async #discover(): Promise<void> {
+    if (this.#tokens.isMissing) await this.#tokens.load();
     const call = new Call(Math.max(ATTEMPT_MS_MIN, this.timeoutMs), [this.#closed.signal]);
     const reply = await this.#exchange(call, { method: 'GET', path: '/v1/cluster', untimed: true });
     const cluster = reply.json<Partial<Wire['Cluster']>>();
@@ -347,7 +351,7 @@ export class Cluster {
   }
 
   async #isMember(node: string): Promise<boolean> {
-    const reply = await this.#probe(node, '/v1/cluster', this.#headers);
+    const reply = await this.#probe(node, '/v1/cluster', { ...this.#headers, ...this.#tokens.headers });
     return reply?.json<Partial<Wire['Cluster']>>().cluster_name === this.#headers['krita-cluster'];
   }
 
@@ -376,6 +380,7 @@ export class Cluster {
     const sentAt = clock.now();
     const complete = exchange.response.then(async (head) => new Reply(node, head, await head.bytes()));
     const reply = await this.#await(call, node, exchange, complete, limitMs);
+    this.#tokens.observe(reply.head.status);
     this.floor.learn(reply.head, floor);
     if (request.waitUntil === undefined) this.#nodes.observe(node, clock.now() - sentAt);
     const hint = request.routingKey && reply.head.header('krita-leader');
@@ -387,7 +392,7 @@ export class Cluster {
     // A proxy's 404 must not pass for a missing key.
     const isFromNode = reply.head.status === 304 || reply.head.header('content-type') === 'application/json';
     if (isFromNode && request.accept?.includes(reply.head.status)) return reply;
-    const error = this.#retryIfRotated(this.#rejection(reply), authorization);
+    const error = await this.#tokens.retryIfRotated(call, this.#rejection(reply), authorization);
     const isTimeout = error instanceof DeadlineExceeded && !error.contended;
     if (isTimeout && this.#wasOvertaken(node, clock.now() - sentAt)) call.overload = error;
     throw error;
@@ -408,7 +413,7 @@ export class Cluster {
     const query = parameters.flatMap(([name, value]) =>
       value === undefined ? [] : `${name}=${encodeURIComponent(value)}`,
     );
-    const headers = { ...this.#headers, ...request.headers, ...extraHeaders };
+    const headers = { ...this.#headers, ...this.#tokens.headers, ...request.headers, ...extraHeaders };
     if (call.trace) Object.assign(headers, call.trace);
     const floor = this.floor.attach(request.method, headers);
     const body = request.json ?? request.body;
@@ -445,19 +450,6 @@ export class Cluster {
       const message = `cannot reach ${node}: ${String(reason)}`;
       throw new (mayBeSent ? Inconclusive : UnavailableError)(message, { cause });
     }
-  }
-
-  /** Makes the rejection of the credentials `used` a transient error, if the token's file has others. */
-  #retryIfRotated(error: Error, used: string | undefined): Error {
-    if (!this.#readToken || !(error instanceof KritaError) || error.code !== 'UNAUTHENTICATED') return error;
-    try {
-      const token = this.#readToken();
-      if (/^[!-~]+$/.test(token)) this.#headers.authorization = `Bearer ${token}`;
-    } catch {
-      // The file may be missing while it is being rewritten.
-    }
-    if (this.#headers.authorization === used) return error;
-    return new UnavailableError('the token was rotated', { cause: error });
   }
 
   #rejection(reply: Reply): Error {

@@ -76,8 +76,12 @@ export class Marker {
 
   /** Throws `error`, unless another call with the key has committed, because that call may be its cause. */
   async rethrow(call: Call, error: unknown): Promise<never> {
-    const isKept = [AlreadyApplied, OutcomeUnknown, UnavailableError].some((type) => error instanceof type);
-    throw !isKept && !call.isCanceled && (await this.read(call.renewed())) ? this.#alreadyApplied() : error;
+    const isOwn = error instanceof AlreadyApplied && error.key === this.#key;
+    if (isOwn || error instanceof OutcomeUnknown || error instanceof UnavailableError) throw error;
+    if (!call.isCanceled && (await this.read(call.renewed()))) throw this.#alreadyApplied();
+    if (!(error instanceof AlreadyApplied)) throw error;
+    // The caller would take the transaction for done.
+    throw new RequestError('cannot commit: the function must handle AlreadyApplied of an inner call', { cause: error });
   }
 
   #alreadyApplied(): AlreadyApplied {

@@ -55,7 +55,7 @@ const MATCH = 'where index useIndex';
 const ITEMS = 'select orderBy reverse keysOnly';
 const MEASURES = 'groupBy sum min max avg countOf decimals';
 const SEND = 'delay at group deduplicationId';
-const CONNECTION = 'nodes host port token tokenFile clusterName insecure ca profile fetch';
+const CONNECTION = 'nodes host port token tokenFile tokenCallback clusterName insecure ca profile fetch';
 
 const METHODS = {
   Krita: takes('other', `${CONNECTION} timeout discover coalesce strict traceparent tracestate`),

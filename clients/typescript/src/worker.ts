@@ -24,6 +24,7 @@ import type { Job } from './job.js';
 import { JOBS_MAX } from './operations.js';
 import type { Queue } from './queue.js';
 import type { Claims } from './receiver.js';
+import { RULES } from './rules.js';
 
 export interface WorkOptions {
   /** How many jobs of each queue run at a time. Default: 1. */
@@ -48,9 +49,6 @@ const SETTINGS_TIMEOUT_MS = 1000;
 
 /** The pause before a failed ack or nack is repeated. */
 const RETRY_MS = 250;
-
-/** The codes of the cluster's limits, whose HTTP status is 429 or 507. */
-const LIMITS = ['QUEUE_FULL', 'QUOTA_EXCEEDED', 'RESOURCE_EXHAUSTED', 'RATE_LIMITED', 'OVERLOADED'];
 
 /** The seconds until a job returns whose handler was rejected by a limit. */
 const LIMIT_DELAY = 1;
@@ -277,7 +275,8 @@ function isLimit(error: unknown, depth = 0): boolean {
   if (error instanceof ManyFailed) {
     return error.results.every((result: unknown) => !(result instanceof KritaError) || isLimit(result, depth + 1));
   }
-  return (error instanceof KritaError && LIMITS.includes(error.code)) || isLimit(error.cause, depth + 1);
+  const [, , , , status] = RULES.find(([name]) => error instanceof KritaError && name === error.code) ?? [];
+  return status === 429 || status === 507 || isLimit(error.cause, depth + 1);
 }
 
 function isOutage(error: unknown): boolean {

@@ -297,3 +297,41 @@ test('a call retries during an election, but not for a lost shard', async () => 
     assert.deepEqual([outcome, writes], expected);
   }
 });
+
+test('calls and a watch outlast their token and a failure of its callback', async () => {
+  let secret = await db.admin.createToken('called', { read: ['called/'], write: ['called/'] });
+  const accepts = (token) =>
+    node
+      .client({ token })
+      .get('called/n')
+      .then(
+        () => true,
+        () => false,
+      );
+  await until(() => accepts(secret));
+  let loads = 0;
+  const tokenCallback = async () => {
+    if (++loads === 2) throw new Error('the provider is down');
+    return secret;
+  };
+  const client = node.client({ tokenCallback });
+  await client.put('called/n', '0');
+  const changes = client.watch({ prefix: 'called/' }, { initial: true })[Symbol.asyncIterator]();
+  await changes.next();
+  const old = secret;
+  secret = db.admin.rotateToken('called');
+  await until(async () => !(await accepts(old)));
+  await Promise.all(range(10).map(() => client.add('called/n', 1)));
+  await db.put('called/last', '');
+  await until(async () => (await changes.next()).value.key === 'called/last');
+  await changes.return();
+  assert.deepEqual([(await db.get('called/n')).text(), loads], ['10', 3]);
+  await assert.rejects(node.client({ tokenCallback: () => `wrong${loads++}` }).get('k'), krita.AccessError);
+});
+
+test("AlreadyApplied of an inner call is not the transaction's", async () => {
+  const inner = () => db.put('inner', '', { idempotencyKey: 'inner' });
+  await inner();
+  await assert.rejects(db.transact(inner, { idempotencyKey: 'outer' }), krita.RequestError);
+  assert.equal(await db.wasApplied('outer'), false);
+});

@@ -1,8 +1,7 @@
 """The one definition of the methods that the blocking and asyncio APIs share: signatures, documentation and logic.
 
 A method that waits for the cluster is a coroutine that awaits nothing but ``self._run``. The asyncio classes inherit
-it. The blocking classes have a ``_run`` that blocks instead of suspending, and expose the method with ``blocking``.
-"""
+it. The blocking classes have a ``_run`` that blocks instead of suspending, and expose the method with ``blocking``."""
 
 from __future__ import annotations
 
@@ -12,7 +11,7 @@ from abc import abstractmethod
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Generic, TypeVar
 
-from . import _calls, _json, _native
+from . import _calls, _json, _native, _tokens
 from ._documents import BaseQueries, QueriesMethods, RangeAndIndexMethods
 from ._filters import Where, filter_of
 from ._idempotency import IdempotencyKey, Marker
@@ -57,7 +56,7 @@ class BaseClient(BaseQueries[QueryT], Generic[ScanT, KeysT, SnapshotT, WatchT, Q
         *,
         profile: str | os.PathLike[str] | None = None,
         nodes: str | Iterable[str] = (),
-        token: str | None = None,
+        token: _tokens.Token | None = None,
         token_file: str | os.PathLike[str] | None = None,
         ca: _calls.CaCertificate | None = None,
         insecure: bool = False,
@@ -65,7 +64,8 @@ class BaseClient(BaseQueries[QueryT], Generic[ScanT, KeysT, SnapshotT, WatchT, Q
         strict: bool = False,
     ) -> None:
         self._is_strict = strict
-        self._handle = _calls.handle(host, port, cluster_name, profile, nodes, token, token_file, ca, insecure, timeout)
+        auth = _tokens.for_native(token, self)
+        self._handle = _calls.handle(host, port, cluster_name, profile, nodes, auth, token_file, ca, insecure, timeout)
         self._resources = Resources(self._handle)
         self._start()
 

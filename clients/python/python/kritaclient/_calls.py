@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import secrets
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import timedelta
 from typing import Any, SupportsIndex, TypeVar, Union
 
@@ -50,7 +50,7 @@ def handle(
     cluster_name: str | None,
     profile: str | os.PathLike[str] | None,
     nodes: str | Iterable[str],
-    token: str | None,
+    token: str | Callable[[], str] | None,
     token_file: str | os.PathLike[str] | None,
     ca: CaCertificate | None,
     insecure: bool,

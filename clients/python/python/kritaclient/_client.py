@@ -49,7 +49,8 @@ class KritaClient(BaseClient["Scan", Iterator[Data], "Snapshot", Watch, Query[It
     :param profile: a directory created by ``init`` or the demo, ``"demo"``, or a name under
         ``~/.config/krita/profiles/``. Default: ``KRITA_PROFILE``, or the current directory.
     :param nodes: one or more ``host:port`` addresses, instead of ``host`` and ``port``. One reachable node is enough.
-    :param token: the access token. Default: ``KRITA_TOKEN``, or the token file.
+    :param token: the access token, or a function or coroutine function that returns it. The function is called on
+        another thread, at first and whenever a node rejects the token. Default: ``KRITA_TOKEN``, or the token file.
     :param token_file: a file with the token, which is read again after a rotation. Default: ``KRITA_TOKEN_FILE``, or
         the profile's ``admin.token``.
     :param ca: the CA certificate: a directory that contains ``ca.crt``, a file, or PEM text. Default:

@@ -48,6 +48,7 @@ class Marker:
         self._run = client._run
         self._handle = handle
         self._timeout = timeout
+        self._applied: AlreadyApplied | None = None
 
     async def read(self) -> Value | None:
         """Reads the marker. Unlike a plain read, an atomic one never falls back to a stale replica."""
@@ -61,8 +62,14 @@ class Marker:
 
     async def raise_if_applied(self, error: Exception) -> None:
         """Replaces a failure if another call with the key has committed, because that call may be its cause."""
-        if not isinstance(error, (AlreadyApplied, OutcomeUnknown, UnavailableError)) and await self.read() is not None:
+        if error is self._applied or isinstance(error, (OutcomeUnknown, UnavailableError)):
+            return
+        if await self.read() is not None:
             raise self._already_applied() from error
+        if isinstance(error, AlreadyApplied):
+            # The caller would take the transaction for done.
+            message = f"cannot commit: the function must handle this error of an inner call: {error}"
+            raise RequestError(message) from error
 
     mark_blocking = blocking(mark)
     raise_if_applied_blocking = blocking(raise_if_applied)
@@ -140,4 +147,5 @@ class Marker:
         return result
 
     def _already_applied(self) -> AlreadyApplied:
-        return AlreadyApplied(f"a call with the idempotency key {self._options.key!r} has already committed")
+        self._applied = AlreadyApplied(f"a call with the idempotency key {self._options.key!r} has already committed")
+        return self._applied

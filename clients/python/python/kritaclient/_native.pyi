@@ -30,6 +30,7 @@ __all__ = [
     "Task",
     "Watch",
     "error_table",
+    "is_limit",
     "is_queue_key",
     "merge_patch",
     "run_command",
@@ -52,6 +53,7 @@ _Groups: TypeAlias = tuple[list[_Group], _Explanation]
 
 def is_queue_key(key: bytes) -> bool: ...
 def merge_patch(key: bytes, current: bytes | None, patch: Changes) -> bytes: ...
+def is_limit(code: int) -> bool: ...
 def error_table() -> list[tuple[int, str, int, bool, str, str]]: ...
 def run_command(arguments: Sequence[str]) -> NoReturn: ...
 def wait_for_releases() -> None: ...
@@ -214,7 +216,7 @@ class Handle:
         host: str | None,
         port: int | None,
         cluster_name: str | None,
-        token: str | None,
+        token: str | Callable[[], str] | None,
         token_file: str | None,
         ca_path: str | PathLike[str] | None,
         ca_pem: bytes | None,

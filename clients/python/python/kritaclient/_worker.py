@@ -25,23 +25,13 @@ from datetime import timedelta
 from queue import SimpleQueue
 from typing import Any, Generic, Literal
 
+from . import _native
 from ._activity import Activity
 from ._jobs import Update, queue_info_of
 from ._queue import _ACK, AsyncJob, BaseQueue, Job, JobT, _text_of
 from ._running import blocking
 from ._values import Duration
-from .errors import (
-    JobLost,
-    KritaError,
-    ManyFailed,
-    OutcomeUnknown,
-    Overloaded,
-    QueueFull,
-    QuotaExceeded,
-    RateLimited,
-    ResourceExhausted,
-    UnavailableError,
-)
+from .errors import JobLost, KritaError, ManyFailed, OutcomeUnknown, UnavailableError
 
 _logger = logging.getLogger("kritaclient")
 
@@ -73,7 +63,7 @@ def _is_limit(error: BaseException | None, depth: int = 0) -> bool:
     """Whether an error, or its explicit cause, is a rejection by one of the cluster's limits."""
     if error is None or isinstance(error, OutcomeUnknown) or depth == _CAUSES_MAX:
         return False
-    if isinstance(error, (QueueFull, QuotaExceeded, ResourceExhausted, RateLimited, Overloaded)):
+    if isinstance(error, KritaError) and _native.is_limit(error.code):
         return True
     # A task group raises an ExceptionGroup, which Python 3.10 lacks.
     parts = tuple(error.errors) if isinstance(error, ManyFailed) else getattr(error, "exceptions", None)

@@ -17,6 +17,7 @@ export class Krita extends Client {
     super({
       ...settings,
       transport: options.fetch ? fetchTransport(options.fetch) : nodeTransport(ca),
+      tokenCallback: options.tokenCallback,
       timeout: options.timeout,
       discover: options.discover ?? true,
       loadHash,

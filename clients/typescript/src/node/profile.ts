@@ -23,7 +23,9 @@ export function findSettings(options: ClientOptions) {
   if (options.token !== undefined && options.tokenFile !== undefined) {
     throw new ConfigurationError('pass either token or tokenFile, not both');
   }
-  let settings = merge({ ...options, nodes }, environment());
+  // With a callback, the empty token ends the search for one.
+  const given = options.token ?? (options.tokenCallback && options.tokenFile === undefined ? '' : undefined);
+  let settings = merge({ ...options, nodes, token: given }, environment());
   const name = options.profile ?? variable('KRITA_PROFILE');
   const hasCredentials = hasToken(settings) && (settings.insecure || settings.ca !== undefined);
   // A caller with its own credentials, or with a URL, may mean another cluster than the one in this directory.

@@ -75,7 +75,7 @@ export async function temporaryNode({ kritad, nodes = 1 }: TemporaryNodeOptions 
       const client = new Krita({
         nodes: address,
         clusterName,
-        token: options?.tokenFile === undefined ? token : undefined,
+        token: (options?.tokenFile ?? options?.tokenCallback) === undefined ? token : undefined,
         ca,
         profile: environment.KRITA_PROFILE,
         ...options,
