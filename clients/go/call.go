@@ -7,6 +7,7 @@ package krita
 // a success, or an error whose outcome is never_applied. Any other error covers only its own attempt.
 
 import (
+	"cmp"
 	"context"
 	cryptorand "crypto/rand"
 	"encoding/hex"
@@ -39,6 +40,9 @@ type request struct {
 	into      any // receives the JSON response
 	accept    int // a further status whose body, unless it is an error, is a response
 
+	verdict func(body []byte) *Error // finds a failure inside a response
+	as      *credential              // replaces the client's token
+
 	write  bool   // must apply at most once
 	id     string // the Idempotency-Key; newCall chooses it for a write
 	scoped bool   // the record of id may be stored with the data, which saves a commit
@@ -57,16 +61,17 @@ type call struct {
 	client  *Client
 	started time.Time
 
-	node   string    // of the last attempt
-	token  string    // of the last attempt
-	sentAt time.Time // of the last attempt
+	node   string      // of the last attempt
+	token  *credential // of the last attempt
+	sentAt time.Time   // of the last attempt
 
 	failures       int
 	timeouts       int
 	previous       *Error
-	budgeted       bool      // the retry budget has paid for the next attempt
-	uncertainSince time.Time // when the first attempt with an unknown outcome was sent
-	idempotencyKey string    // the application's, for Resolve
+	budgeted       bool       // the retry budget has paid for the next attempt
+	uncertainSince time.Time  // when the first attempt with an unknown outcome was sent
+	idempotencyKey string     // the application's, for Resolve
+	awaited        *queuedPut // for Resolve: the caller has left this put in its batch
 }
 
 func (c *Client) newCall(req request) *call {
@@ -112,6 +117,9 @@ func (c *Client) Resolve(ctx context.Context, unknown error) (applied bool, err 
 	}
 	ctx, cancel := c.bounded(ctx)
 	defer cancel()
+	if unresolved.awaited != nil {
+		return unresolved.awaited.resolve(ctx, c, unknown)
+	}
 	resumed := *unresolved
 	resumed.into = new(struct{})
 	if _, err = resumed.run(ctx); errors.Is(err, ErrOutcomeUnknown) {
@@ -166,7 +174,7 @@ func (c *call) attempt(ctx context.Context) (*response, *Error) {
 	}
 	if !c.uncertain() {
 		// An uncertain write keeps its token, because its record belongs to that token's name.
-		c.token = c.client.tokens.current()
+		c.token = cmp.Or(c.as, c.client.tokens.current())
 	} else if elapsed(c.uncertainSince) > maxUncertainty {
 		return nil, errorf(ErrOutcomeUnknown, "the cluster may no longer remember it")
 	}
@@ -196,14 +204,7 @@ func (c *call) backOff(ctx context.Context, e *Error) error {
 		return nil
 	}
 	if c.uncertain() {
-		return &Error{
-			Code:       ErrOutcomeUnknown,
-			Message:    "the write may have been applied: " + e.Message,
-			Action:     "call Resolve to find out",
-			Outcome:    OutcomeUnknown,
-			cause:      e.cause,
-			unresolved: c,
-		}
+		return unknownOutcome(e, c)
 	}
 	// No write was executed, whatever has become of the request.
 	e.Outcome = OutcomeAttemptNotApplied
@@ -213,16 +214,38 @@ func (c *call) backOff(ctx context.Context, e *Error) error {
 	return e
 }
 
+func unknownOutcome(last *Error, unresolved *call) *Error {
+	return &Error{
+		Code:       ErrOutcomeUnknown,
+		Message:    "the write may have been applied: " + last.Message,
+		Action:     "call Resolve to find out",
+		Outcome:    OutcomeUnknown,
+		cause:      last.cause,
+		unresolved: unresolved,
+	}
+}
+
 // prepareRetry chooses the token, the node and the time of the next attempt, or returns why there is none.
 func (c *call) prepareRetry(ctx context.Context, e *Error) *Error {
-	if e.Code == ErrUnauthenticated && !c.uncertain() {
+	if e.Code == ErrUnauthenticated && c.as == nil {
 		if failure := c.client.tokens.replace(ctx, c.token); failure != nil {
+			// The provider may be back soon.
+			if failure.Code == ErrUnauthenticated && failure.cause != nil && c.pause(ctx, failure) {
+				return nil
+			}
 			return failure
 		}
-		// A TokenFunc may return a new invalid token each time.
-		if c.client.tokens.current() == c.token || c.previous != nil && c.previous.Code == ErrUnauthenticated {
+		// A TokenFunc may return a new invalid token each time. One that has a name was valid, and has expired since.
+		next := c.client.tokens.current()
+		again := c.previous != nil && c.previous.Code == ErrUnauthenticated
+		if next == c.token || again && c.token.name.Load() == nil {
 			return e
 		}
+		c.client.identify(ctx, next)
+		if c.uncertain() && !next.succeeds(c.token) {
+			return e
+		}
+		c.token = next
 		c.previous = e
 		return nil
 	}

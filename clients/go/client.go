@@ -23,6 +23,7 @@ type Client struct {
 	tokens    *tokenSource
 	nodes     *nodeList
 	throttle  *throttle
+	puts      *putBatcher // nil with middleware, which must see the context of each put
 	floor     versionFloor
 	hot       hotKeys
 	slow      chan struct{} // signals a slow response
@@ -58,6 +59,8 @@ func Connect(ctx context.Context, config Config) (*Client, error) {
 	c.transport = c.pool
 	if config.WrapTransport != nil {
 		c.transport = config.WrapTransport(c.pool)
+	} else {
+		c.puts = &putBatcher{client: c}
 	}
 	ctx, cancel := c.bounded(ctx)
 	defer cancel()
@@ -72,6 +75,14 @@ func Connect(ctx context.Context, config Config) (*Client, error) {
 	}
 	c.tasks.start(c.maintain)
 	return c, nil
+}
+
+// Must returns value, or panics if err is not nil. It is meant for scripts, tests and a program's setup.
+func Must[T any](value T, err error) T {
+	if err != nil {
+		panic(err)
+	}
+	return value
 }
 
 // Close releases the client's locks and connections, within a few seconds. Calls that wait for an event fail with
@@ -137,6 +148,7 @@ func (c *Client) discover(ctx context.Context) (string, error) {
 		}
 		c.nodes.learn(members)
 	}
+	c.identify(ctx, c.tokens.current())
 	return cluster.Name, nil
 }
 

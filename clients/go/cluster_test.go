@@ -62,6 +62,23 @@ func fails(t *testing.T, err, want error) {
 	}
 }
 
+func TestClusterInnerFailures(t *testing.T) {
+	ctx, db := connect()
+	defer db.Close()
+	inner := func(*krita.Tx) error {
+		_, err := db.Put(ctx, "inner", []byte("text"), krita.IdempotencyKey("inner"))
+		return err
+	}
+	check(inner(nil))
+	err := db.Transact(ctx, inner, krita.IdempotencyKey("outer"))
+	fails(t, err, krita.ErrInvalidArgument)
+	prints(t, "false false", errors.Is(err, krita.ErrAlreadyApplied), must(db.WasApplied(ctx, "outer")))
+	fails(t, db.Transact(ctx, func(tx *krita.Tx) error {
+		tx.PutJSON("inner", tx.Int("missing")+tx.Int("inner"))
+		return nil
+	}), krita.ErrNotAnInteger)
+}
+
 func TestClusterExpiry(t *testing.T) {
 	ctx, db := connect()
 	defer db.Close()

@@ -100,6 +100,9 @@ func (c *call) interpret(status int, resp *response) *Error {
 		*p = page{} // Nothing of a stale page may remain.
 	}
 	e := c.decode(status, resp.body)
+	if e == nil && c.verdict != nil {
+		e = c.verdict(resp.body)
+	}
 	// With the setting read_fallback, a node answers even without a quorum.
 	if isPage && p.stale() || resp.header.Get("Krita-Stale") == "true" {
 		e = errorf(ErrUnavailable, "no quorum has confirmed the read at %s", c.node)
@@ -134,8 +137,8 @@ func (c *call) url(wait, timeout time.Duration) string {
 
 // setHeaders returns the version floor that it has set.
 func (c *call) setHeaders(h http.Header) (floor uint64) {
-	if c.token != "" {
-		h.Set("Authorization", "Bearer "+c.token)
+	if c.token.secret != "" {
+		h.Set("Authorization", "Bearer "+c.token.secret)
 	}
 	if name := c.client.config.ClusterName; name != "" {
 		h.Set("Krita-Cluster", name)

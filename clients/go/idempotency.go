@@ -28,7 +28,13 @@ func (c *Client) transactOnce(ctx context.Context, fn func(*Tx) error, o options
 			return err
 		}
 		tx.Put(marker, []byte("1"), TTL(c.config.IdempotencyTTL))
-		return fn(tx)
+		err := fn(tx)
+		if errors.Is(err, ErrAlreadyApplied) {
+			// It is not wrapped, because the caller would take the transaction for done.
+			return errorf(ErrInvalidArgument,
+				"cannot commit: the function must handle this error of an inner call: %s", err.Error())
+		}
+		return err
 	})
 	if call := details(err).unresolved; call != nil && call.idempotencyKey == "" {
 		call.idempotencyKey = o.idempotencyKey

@@ -106,6 +106,8 @@ func (c *Client) Wait(ctx context.Context, key string) (Entry, error) {
 
 // Put stores a value, and returns its version. It accepts [IfVersion], [IfAbsent], [TTL], [KeepTTL] and
 // [IdempotencyKey]. With the last, the version takes another read, and is 0 if that fails.
+//
+// Concurrent puts of small values without options share requests, unless [Config.WrapTransport] is set.
 func (c *Client) Put(ctx context.Context, key string, value []byte, opts ...Option) (Version, error) {
 	o, err := collect(opts, optCondition, optTTL, optKeepTTL, optIdempotency)
 	if err = cmp.Or(err, checkValue(value)); err != nil {
@@ -115,10 +117,18 @@ func (c *Client) Put(ctx context.Context, key string, value []byte, opts ...Opti
 	if o.idempotencyKey != "" {
 		return c.putOnce(ctx, key, mutation{kind: putKind, value: value, options: o})
 	}
-	req := keyRequest(http.MethodPut, "kv", key)
-	req.body = value
-	r, err := c.write(ctx, key, req, o)
-	return r.Version, err
+	ctx, cancel := c.bounded(ctx)
+	defer cancel()
+	alone := func() (Version, error) {
+		req := keyRequest(http.MethodPut, "kv", key)
+		req.body = value
+		r, err := c.write(ctx, key, req, o)
+		return r.Version, err
+	}
+	if len(opts) > 0 || c.puts == nil {
+		return alone()
+	}
+	return c.puts.put(ctx, key, value, alone)
 }
 
 // PutJSON is like [Client.Put] with the JSON encoding of value.

@@ -24,7 +24,13 @@ type script func(*http.Request) (int, string)
 
 func (s script) RoundTrip(r *http.Request) (*http.Response, error) {
 	status, body := 200, `{"cluster_name":"c","members":[{"address":"b.invalid:1"}]}`
-	if r.URL.Path != "/v1/cluster" && r.URL.Path != "/readyz" {
+	if r.URL.Path == "/v1/whoami" {
+		// The first two secrets belong to one token.
+		body = fmt.Sprintf(`{"kind":"token","name":%q}`, max(r.Header.Get("Authorization"), "Bearer 2"))
+		if r.Header.Get("Authorization") > "Bearer 3" {
+			status, body = 401, refusal(ErrUnauthenticated, false, OutcomeAttemptNotApplied)
+		}
+	} else if r.URL.Path != "/v1/cluster" && r.URL.Path != "/readyz" {
 		if status, body = s(r); status == 0 {
 			return nil, io.ErrUnexpectedEOF
 		}
@@ -69,11 +75,12 @@ func TestOutcomes(t *testing.T) {
 	}{
 		{[]int{0, 418, 502, 202, 200}, nil},
 		{[]int{401, 200}, nil},
-		{[]int{401, 401}, ErrUnauthenticated},
+		{[]int{401, 401, 401, 401}, ErrUnauthenticated},
 		{[]int{418, 507}, ErrQuotaExceeded},
 		{[]int{0, 409}, ErrOutOfBounds},
 		{[]int{0, 507}, ErrOutcomeUnknown},
-		{[]int{0, 401}, ErrOutcomeUnknown},
+		{[]int{0, 401, 200}, nil},
+		{[]int{0, 401, 401}, ErrOutcomeUnknown},
 		{[]int{500}, ErrOutcomeUnknown},
 	} {
 		var ids []string
@@ -338,4 +345,57 @@ func TestStalePageIsReadAgain(t *testing.T) {
 		n, err := c.Count(t.Context(), Range{}, Filter{})
 		equal(t, []any{n, err}, []any{int64(2), nil})
 	})
+}
+
+func TestBatchedPutsApplyOnce(t *testing.T) {
+	const written = `{"version":7}`
+	full := refusal(ErrQuotaExceeded, false, OutcomeAttemptNotApplied)
+	unknown := refusal(ErrOutcomeUnknown, true, OutcomeUnknown)
+	for _, test := range []struct {
+		responses      []string // to the batch; an empty one is lost
+		canceled       bool
+		alone, unknown int32
+	}{
+		{responses: []string{written + "," + written}},
+		{responses: []string{written + "," + written}, canceled: true, unknown: 2},
+		{responses: []string{written + "," + full}, alone: 1},
+		{responses: []string{"", written + "," + unknown, unknown + "," + written}},
+		{responses: []string{"", written + "," + full, full + "," + written}, unknown: 1},
+	} {
+		var ids []string
+		var alone, unresolved atomic.Int32
+		simulate(t, func(r *http.Request) (int, string) {
+			if r.Method == http.MethodPut {
+				alone.Add(1)
+				return 200, written
+			}
+			time.Sleep(100 * time.Millisecond)
+			results := test.responses[len(ids)]
+			if ids = append(ids, r.Header.Get("Idempotency-Key")); results == "" {
+				return 0, ""
+			}
+			return 207, `{"results":[` + results + `]}`
+		}, func(t *testing.T, c *Client) {
+			c.puts = &putBatcher{client: c, inFlight: putRequestsAtOnce}
+			ctx, cancel := context.WithCancel(t.Context())
+			defer cancel()
+			if test.canceled {
+				time.AfterFunc(2*maxQueueing, cancel)
+			}
+			var puts sync.WaitGroup
+			for _, key := range []string{"a", "b"} {
+				puts.Go(func() {
+					if version, err := c.Put(ctx, key, nil); err == nil {
+						equal(t, version, Version(7))
+					} else {
+						unresolved.Add(1)
+						equal(t, Must(c.Resolve(t.Context(), err)), true)
+					}
+				})
+			}
+			puts.Wait()
+			equal(t, []int32{alone.Load(), unresolved.Load()}, []int32{test.alone, test.unknown})
+			equal(t, []int{len(ids), len(distinct(ids))}, []int{len(test.responses), 1})
+		})
+	}
 }

@@ -2,6 +2,7 @@ package krita
 
 import (
 	"context"
+	"net/http"
 	"os"
 	"path/filepath"
 	"strings"
@@ -12,7 +13,34 @@ import (
 type tokenSource struct {
 	load    func(context.Context) (string, error)
 	loading chan struct{} // a mutex whose wait can be canceled
-	token   atomic.Pointer[string]
+	token   atomic.Pointer[credential]
+}
+
+// A credential is one secret of a token.
+type credential struct {
+	secret string
+	name   atomic.Pointer[string] // nil until a node has reported it
+}
+
+// succeeds reports whether a retry with this secret finds the idempotency records of the earlier one.
+func (c *credential) succeeds(earlier *credential) bool {
+	name, earlierName := c.name.Load(), earlier.name.Load()
+	return name != nil && earlierName != nil && *name == *earlierName
+}
+
+// identify learns the name of a token that can rotate. A node reports it only while the secret is valid.
+func (c *Client) identify(ctx context.Context, token *credential) {
+	if token.name.Load() != nil || c.config.TokenFile == "" && c.config.TokenFunc == nil {
+		return
+	}
+	ctx, cancel := context.WithTimeout(ctx, min(2*attemptLimit, remaining(ctx)/2))
+	defer cancel()
+	var identity struct{ Kind, Name string }
+	req := request{method: http.MethodGet, path: "/v1/whoami", into: &identity, as: token, probe: true, lane: urgent}
+	if _, err := c.send(ctx, req); err == nil && identity.Kind != "" {
+		name := identity.Kind + ":" + identity.Name
+		token.name.Store(&name)
+	}
 }
 
 func newTokenSource(ctx context.Context, config Config) (*tokenSource, error) {
@@ -29,17 +57,17 @@ func newTokenSource(ctx context.Context, config Config) (*tokenSource, error) {
 	} else if s.load == nil {
 		s.load = func(context.Context) (string, error) { return config.Token, nil }
 	}
-	s.token.Store(new(string))
-	if err := s.replace(ctx, ""); err != nil {
+	s.token.Store(new(credential))
+	if err := s.replace(ctx, s.current()); err != nil {
 		return nil, err
 	}
 	return s, nil
 }
 
-func (s *tokenSource) current() string { return *s.token.Load() }
+func (s *tokenSource) current() *credential { return s.token.Load() }
 
 // replace loads the token again, unless another call has already replaced the rejected one.
-func (s *tokenSource) replace(ctx context.Context, rejected string) *Error {
+func (s *tokenSource) replace(ctx context.Context, rejected *credential) *Error {
 	select {
 	case s.loading <- struct{}{}:
 		defer func() { <-s.loading }()
@@ -58,8 +86,8 @@ func (s *tokenSource) replace(ctx context.Context, rejected string) *Error {
 		return errorf(ErrUnauthenticated, "a token must be ASCII text without spaces")
 	}
 	// A file that is being rewritten is empty for a moment, which must not make the client anonymous.
-	if token != "" {
-		s.token.Store(&token)
+	if token != "" && token != rejected.secret {
+		s.token.Store(&credential{secret: token})
 	}
 	return nil
 }

@@ -130,6 +130,8 @@ func (c *Client) attempt(tx *Tx, fence *Lock, fn func(*Tx) error) error {
 	switch {
 	case errors.Is(tx.err, errSnapshotEnded):
 		return conflictError{}
+	case details(tx.err).Outcome == OutcomeNeverApplied && !tx.reads.consistent():
+		return c.validate(tx, tx.err) // Int has rejected a value.
 	case tx.err != nil && errors.Is(err, tx.err):
 		return err // with the context that the function has added
 	case tx.err != nil:

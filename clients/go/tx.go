@@ -44,6 +44,20 @@ func (tx *Tx) Get(key string) (Entry, error) {
 	return existing(entries[0], nil)
 }
 
+// Int reads a counter; see [Entry.Int]. After a failure it returns 0, and the transaction fails with that error,
+// whatever its function returns.
+func (tx *Tx) Int(key string) (n int64) {
+	// The transaction keeps the error.
+	_ = tx.read(func() error {
+		entries, err := tx.current([]string{key})
+		if err == nil {
+			n, err = entries[0].Int()
+		}
+		return tx.fail(err)
+	})
+	return n
+}
+
 // GetForUpdate is like [Tx.Get], but first waits for a lock, so that other writers queue instead of conflicting.
 func (tx *Tx) GetForUpdate(key string) (Entry, error) {
 	if err := tx.read(func() error { return tx.fail(tx.reads.lock(tx.ctx, []string{key}, nil, nil)) }); err != nil {

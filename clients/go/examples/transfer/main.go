@@ -1,4 +1,3 @@
-// Transfer moves 5 from one account to another.
 package main
 
 import (
@@ -10,16 +9,17 @@ import (
 
 func main() {
 	ctx := context.Background()
-	db, err := krita.Connect(ctx, krita.Config{}) // finds the demo's address, CA certificate and token
-	if err != nil {
-		panic(err)
-	}
-	if err := db.Transact(ctx, func(tx *krita.Tx) error {
-		tx.Add("acct/ann", -5)
-		tx.Add("acct/bob", 5)
+	db := krita.Must(krita.Connect(ctx, krita.Config{})) // finds the demo's address, CA certificate and token
+	krita.Must(db.PutJSON(ctx, "acct/ann", 100))
+	krita.Must(db.PutJSON(ctx, "acct/bob", 100))
+	err := db.Transact(ctx, func(tx *krita.Tx) error { // retries on conflict
+		ann, bob := tx.Int("acct/ann"), tx.Int("acct/bob")
+		if ann < 5 {
+			return fmt.Errorf("cannot pay 5 from a balance of %d", ann)
+		}
+		tx.PutJSON("acct/ann", ann-5)
+		tx.PutJSON("acct/bob", bob+5)
 		return nil
-	}); err != nil {
-		panic(err)
-	}
-	fmt.Println(db.GetTogether(ctx, "acct/ann", "acct/bob"))
+	})
+	fmt.Println(krita.Must(db.GetTogether(ctx, "acct/ann", "acct/bob")), err)
 }

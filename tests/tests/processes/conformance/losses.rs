@@ -112,11 +112,7 @@ fn rotation_during_retry(s: &Session<'_>) {
     await_count(s, 2);
     s.rotate_token(Duration::ZERO);
     s.enter(Phase::Healed);
-    match call.outcome() {
-        // Their retries are exactly-once only under one token name, and the file could hold another's secret.
-        Err(error) if ["go", "java"].contains(&s.driver.name) => assert_eq!(error["class"], "OutcomeUnknown"),
-        outcome => assert_eq!(outcome, Ok(json!("2"))),
-    }
+    assert_eq!(call.result(), "2");
     assert_eq!(s.call(add(s)), "3");
 }
 

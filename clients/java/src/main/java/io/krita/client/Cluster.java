@@ -25,6 +25,7 @@ final class Cluster {
     private static final String FLOOR_HEADER = "Krita-Version-Floor";
     private static final long DISCOVERY_INTERVAL_MS = 60_000;
     private static final Duration RELEASE_TIMEOUT = Duration.ofSeconds(5);
+    private static final Duration IDENTIFY_TIMEOUT = Duration.ofSeconds(2);
     /** Even the shortest wait gets this long to reach the cluster. */
     private static final long WAIT_MS_MIN = 2000;
     private static final long WAIT_EXCESS_MS = 500;
@@ -51,10 +52,6 @@ final class Cluster {
 
     Lifetime lifetime() {
         return lifetime;
-    }
-
-    Tokens tokens() {
-        return tokens;
     }
 
     Call call(Duration timeout) {
@@ -85,6 +82,7 @@ final class Cluster {
             nodes.learn(Json.elements(cluster, "members").map(member -> member.path("address").asText()).toList());
         }
         nextDiscovery.set(Deadline.afterMs(DISCOVERY_INTERVAL_MS));
+        identify(tokens.current());
     }
 
     /** Sends a request that is safe to repeat, until it succeeds or the call ends. */
@@ -135,7 +133,34 @@ final class Cluster {
             if (!tokens.replaceAfter(e, token)) {
                 throw e;
             }
-            return attempt.apply(tokens.current());
+            String next = tokens.current();
+            identify(next);
+            return attempt.apply(next);
+        }
+    }
+
+    /** Returns the successor of a token that an error has rejected, if it has the same name. */
+    Optional<String> successor(KritaException error, String rejected) {
+        if (!tokens.replaceAfter(error, rejected)) {
+            return Optional.empty();
+        }
+        String next = tokens.current();
+        identify(next);
+        String earlier = tokens.nameOf(rejected);
+        return earlier != null && earlier.equals(tokens.nameOf(next)) ? Optional.of(next) : Optional.empty();
+    }
+
+    /** Learns a token's name. A node reports it only while the secret is valid. */
+    private void identify(String token) {
+        if (token.isEmpty() || tokens.nameOf(token) != null) {
+            return;
+        }
+        Call call = urgentCall(IDENTIFY_TIMEOUT);
+        try {
+            JsonNode identity = call.retry(() -> attempt(call, new Request("GET", "whoami").untimed(), token).json());
+            Json.text(identity, "kind").ifPresent(kind -> tokens.setName(token, kind + ":" + identity.path("name")));
+        } catch (KritaException e) {
+            Background.LOG.log(Level.DEBUG, "cannot read the token's name", e);
         }
     }
 

@@ -20,7 +20,14 @@ record Markers(Source source, Transactor transactor, String prefix, Duration ttl
             if (transaction.get(markerOf(key)).isPresent()) {
                 throw new AlreadyAppliedException(key);
             }
-            T result = body.run(transaction);
+            T result;
+            try {
+                result = body.run(transaction);
+            } catch (AlreadyAppliedException e) {
+                // The caller would take the transaction for done.
+                String message = "cannot commit: the function must handle this exception of an inner call: " + e;
+                throw Failure.local(ErrorCode.INVALID_ARGUMENT, message).toException();
+            }
             transaction.put(markerOf(key), VALUE, Options.ttl(ttl));
             return result;
         };

@@ -32,6 +32,8 @@ import java.util.stream.IntStream;
  */
 final class PutBatcher {
     private static final int REQUESTS_AT_ONCE = 2;
+    /** A batch costs a commit on each shard. So one of this size takes all slots, which lets the next one grow. */
+    private static final int LARGE_PUTS_MIN = 16;
     private static final int PUTS_MAX = 128;
     private static final int PUT_BYTES_MAX = 4096;
     /** A put that has waited this long starts a further batch, so that slow requests cannot stall all puts. */
@@ -45,7 +47,7 @@ final class PutBatcher {
     record Put(Bytes key, Bytes value, Deadline deadline, CompletableFuture<Long> version) {}
 
     private final Cluster cluster;
-    /** Guarded by {@code this}, like {@link #inFlight}. It is empty while fewer requests than the limit run. */
+    /** Guarded by {@code this}, like {@link #inFlight}. It is empty while a slot for a request is free. */
     private final Map<Bytes, Put> queue = new LinkedHashMap<>();
     private int inFlight;
 
@@ -75,7 +77,13 @@ final class PutBatcher {
             return Admission.FIRST;
         }
         // A batch cannot contain a key twice.
-        return queue.putIfAbsent(put.key(), put) == null ? Admission.QUEUED : Admission.DUPLICATE;
+        if (queue.putIfAbsent(put.key(), put) != null) {
+            return Admission.DUPLICATE;
+        }
+        if (queue.size() == PUTS_MAX) {
+            startBatch();
+        }
+        return Admission.QUEUED;
     }
 
     private synchronized boolean withdraw(Put put) {
@@ -86,32 +94,33 @@ final class PutBatcher {
         try {
             return alone.getAsLong();
         } finally {
-            requestEnded();
+            requestEnded(1);
         }
     }
 
-    private synchronized void requestEnded() {
-        inFlight--;
+    private synchronized void requestEnded(int slots) {
+        inFlight -= slots;
         if (inFlight < REQUESTS_AT_ONCE && !queue.isEmpty()) {
             startBatch();
         }
     }
 
     private synchronized void flush(Put put) {
-        while (queue.get(put.key()) == put) {
+        if (queue.get(put.key()) == put) {
             startBatch();
         }
     }
 
     private synchronized void startBatch() {
-        List<Put> batch = queue.values().stream().limit(PUTS_MAX).toList();
-        inFlight++;
-        batch.forEach(this::withdraw);
+        List<Put> batch = queue.values().stream().toList();
+        int slots = batch.size() >= LARGE_PUTS_MIN ? REQUESTS_AT_ONCE : 1;
+        inFlight += slots;
+        queue.clear();
         Background.POOL.execute(() -> {
             try {
                 send(batch);
             } finally {
-                requestEnded();
+                requestEnded(slots);
             }
         });
     }

@@ -23,7 +23,7 @@ final class Write {
     /**
      * The first uncertain attempt.
      *
-     * @param token later attempts must keep it, because an idempotency key belongs to the name of a token
+     * @param token later attempts need one with the same name, because an idempotency key belongs to that name
      */
     private record Doubt(String token, Deadline resendUntil) {}
 
@@ -97,7 +97,17 @@ final class Write {
             String message = "cannot resend a write after " + RESEND_WINDOW.toMinutes() + " minutes";
             throw Failure.local(ErrorCode.INVALID_ARGUMENT, message).toException();
         }
-        return attempt(call, decoder, doubt.token());
+        Doubt known = doubt;
+        try {
+            return attempt(call, decoder, known.token());
+        } catch (NotAppliedException e) {
+            doubt = new Doubt(cluster.successor(e, known.token()).orElseThrow(() -> e), known.resendUntil());
+            // The token's source may have taken long.
+            if (hasExpired()) {
+                throw e;
+            }
+            return attempt(call, decoder, doubt.token());
+        }
     }
 
     private <T> T attempt(Call call, Function<Reply, T> decoder, String token) {

@@ -68,6 +68,11 @@ final class FakeCluster implements Transport {
         if (message.target().equals("/v1/cluster")) {
             return reply(200, "{'cluster_name':'test','members':[{'address':'a:1'},{'address':'b:1'}]}").send(message);
         }
+        if (message.target().equals("/v1/whoami")) {
+            // A secret is the token's name, optionally with a dot and a suffix.
+            String name = message.headers().get("Authorization").split("\\.")[0];
+            return reply(200, "{'kind':'token','name':'" + name + "'}").send(message);
+        }
         sent.add(message);
         return script.remove().send(message);
     }

@@ -50,6 +50,14 @@ class LiveTest {
     }
 
     @Test
+    void innerAlreadyAppliedIsNotTheTransactions() {
+        db.put(key, "v", Options.idempotencyKey(key + "inner"));
+        assertThrows(NotAppliedException.class, () -> db.transact(t -> {
+            db.put(key, "v", Options.idempotencyKey(key + "inner"));
+        }, Options.idempotencyKey(key + "outer")));
+    }
+
+    @Test
     void ttlIsSetKeptAndRemoved() {
         assertFalse(db.touch(key, HOUR));
         assertEquals(1, db.add(key, 1, Options.ttl(HOUR)));

@@ -67,7 +67,15 @@ class RetryTest {
     }
 
     @Test
-    void tokenRotatesUnlessTheWriteIsUncertain() {
+    void uncertainWriteFollowsTheRotationOfItsToken() {
+        FakeCluster cluster = new FakeCluster(LOST, error(401, "UNAUTHENTICATED"), WRITTEN);
+        AtomicInteger loads = new AtomicInteger();
+        assertEquals(7, cluster.connect(Krita.builder().tokenSource(() -> "t." + loads.addAndGet(1))).put("k", "v"));
+        assertEquals(List.of("Bearer t.1", "Bearer t.1", "Bearer t.2"), cluster.headers("Authorization"));
+    }
+
+    @Test
+    void uncertainWriteRefusesTokenOfAnotherName() {
         Transport rejected = error(401, "UNAUTHENTICATED");
         FakeCluster cluster = new FakeCluster(rejected, LOST, rejected);
         AtomicInteger loads = new AtomicInteger();

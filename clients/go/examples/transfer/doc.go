@@ -1,0 +1,2 @@
+// Transfer moves 5 from one account to another.
+package main
