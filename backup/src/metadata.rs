@@ -9,10 +9,10 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use krita_proto::feature::Feature;
+use krita_proto::v1::{self, cluster_change::Change};
+use kritaclient::Error;
 use kritaclient::admin::{HASH_TAGS, SettingRow, all_settings, rights_names};
 use kritaclient::blocking::Client;
-use kritaclient::v1::cluster_change::Change;
-use kritaclient::{Error, v1};
 use serde::{Deserialize, Serialize};
 
 use crate::BackupError;
@@ -25,6 +25,7 @@ pub(crate) use mirror::{Build, BuildState};
 pub(crate) const NO_HASH_TAGS: &str =
     "it is unique per hash tag, which requires hash_tags and feature version 21";
 const NO_BACKUP_PERMISSION: &str = "it has the backup permission, which requires feature version 21";
+const NO_CREATE_PERMISSION: &str = "it has the create permission, which requires feature version 22";
 
 /// The part of a cluster's state that applications depend on.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -102,6 +103,17 @@ struct Token {
     /// In request units per second.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     rate: Option<u32>,
+    /// An older release skips this, and restores a token whose secret nobody has.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    jwt: Option<JwtBinding>,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+struct JwtBinding {
+    issuer: String,
+    /// Names and values.
+    claims: Vec<(String, String)>,
+    manage_tokens: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -168,7 +180,8 @@ impl Metadata {
     }
     /// Reads the cluster's current metadata, if the client's token and the cluster's release allow it.
     pub(super) fn read(client: &Client) -> Result<Result<Self, Inaccessible>, BackupError> {
-        match client.export_cluster() {
+        let read = v1::ClusterRead { without_shards: true, with_digests: true, ..Default::default() };
+        match client.read_metadata(read) {
             Ok(state) => {
                 let promoted_from = crate::standby::promoted_from(client)?;
                 Ok(Self::of(state).map(|metadata| Self { promoted_from, ..metadata }))
@@ -242,16 +255,17 @@ impl Metadata {
             if present.roles.get(name).is_some_and(|other| other != grants) {
                 conflicting.insert(name);
                 plan.skipped.push(format!("role {name:?} is not restored: a different role has this name"));
-            } else if present.lacks_permission_of(grants) {
+            } else if let Some(reason) = present.lacks_permission_of(grants) {
                 conflicting.insert(name);
                 plan.is_incomplete = true;
-                plan.skipped.push(format!("role {name:?} is not restored: {NO_BACKUP_PERMISSION}"));
+                plan.skipped.push(format!("role {name:?} is not restored: {reason}"));
             } else {
                 let role = v1::ClusterRole { name: name.clone(), grants: grants_to_wire(grants) };
                 plan.changes.push(Change::CreateRole(role));
             }
         }
         for (name, token) in &self.tokens {
+            let lacking = present.lacks_permission_of(&token.grants);
             let reason = match token.roles.iter().find(|role| conflicting.contains(role)) {
                 // Skip the token. Otherwise it would use the cluster's role of the same name, and get permissions that
                 // it never had.
@@ -259,7 +273,10 @@ impl Metadata {
                 None if present.tokens.get(name).is_some_and(|other| other != token) => {
                     "a different token has this name".to_owned()
                 }
-                None if present.lacks_permission_of(&token.grants) => NO_BACKUP_PERMISSION.to_owned(),
+                None if lacking.is_some() => lacking.unwrap_or_default().to_owned(),
+                None if token.jwt.is_some() && present.feature < Feature::JwtBindings.version() => {
+                    "it is bound to JWTs, which requires feature version 22".to_owned()
+                }
                 // An older node would restore the token without its rate.
                 None if token.rate.is_some() && present.feature < Feature::TokenRates.version() => {
                     "it has a rate, which requires feature version 19".to_owned()
@@ -305,10 +322,13 @@ impl Metadata {
         plan
     }
 
-    /// Whether the grants have a permission that this cluster does not know.
-    fn lacks_permission_of(&self, grants: &[Grant]) -> bool {
-        self.feature < Feature::BackupPermission.version()
-            && grants.iter().any(|grant| rights_names(grant.rights).contains(&"backup"))
+    /// The reason to skip the grants, if they have a permission that this cluster does not know.
+    fn lacks_permission_of(&self, grants: &[Grant]) -> Option<&'static str> {
+        grants.iter().flat_map(|grant| rights_names(grant.rights)).find_map(|name| match name {
+            "backup" if self.feature < Feature::BackupPermission.version() => Some(NO_BACKUP_PERMISSION),
+            "create" if self.feature < Feature::CreatePermission.version() => Some(NO_CREATE_PERMISSION),
+            _ => None,
+        })
     }
 
     fn plan_quotas(&self, present: &Self, plan: &mut Plan) {
@@ -386,6 +406,11 @@ impl Token {
             created_ms: token.created_ms,
             expires_ms: token.expires_ms,
             rate: (token.rate != 0).then_some(token.rate),
+            jwt: token.jwt.map(|jwt| JwtBinding {
+                issuer: jwt.issuer,
+                claims: jwt.claims.into_iter().map(|claim| (claim.name, claim.value)).collect(),
+                manage_tokens: jwt.manage_tokens,
+            }),
             previous: previous
                 .map(|secret| PreviousSecret { digest: Base64(secret.digest), until_ms: secret.until_ms })
                 .collect(),
@@ -406,6 +431,11 @@ impl Token {
             created_ms: self.created_ms,
             expires_ms: self.expires_ms,
             rate: self.rate.unwrap_or(0),
+            jwt: self.jwt.clone().map(|jwt| v1::JwtBinding {
+                issuer: jwt.issuer,
+                claims: jwt.claims.into_iter().map(|(name, value)| v1::JwtClaim { name, value }).collect(),
+                manage_tokens: jwt.manage_tokens,
+            }),
             previous_digest: newest.digest,
             previous_until_ms: newest.until_ms,
             earlier: previous.collect(),
@@ -479,6 +509,20 @@ mod tests {
     fn backed_up() -> Metadata {
         let json = serde_json::to_string(&metadata(vec![role(b"a/\xff")], vec![token(1)], Some(9))).unwrap();
         serde_json::from_str(&json).unwrap()
+    }
+
+    #[test]
+    fn jwt_binding_is_mirrored_and_restored_where_it_is_supported() {
+        let claims = vec![v1::JwtClaim { name: "sub".into(), value: "pay".into() }];
+        let jwt = Some(v1::JwtBinding { issuer: "i".into(), claims, manage_tokens: true });
+        let bound = v1::MetaToken { jwt, ..token(1) };
+        let json = serde_json::to_string(&metadata(Vec::new(), vec![bound.clone()], None)).unwrap();
+        let stored: Metadata = serde_json::from_str(&json).unwrap();
+        let empty = |feature| Metadata { feature, ..metadata(Vec::new(), Vec::new(), None) };
+        let expected = [Change::RestoreToken(bound)];
+        assert_eq!(stored.plan(&empty(22)).changes, expected);
+        assert_eq!(stored.mirror_access(&empty(22)), expected);
+        assert!(stored.plan(&empty(21)).is_incomplete);
     }
 
     #[test]

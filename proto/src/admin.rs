@@ -83,8 +83,8 @@ impl SettingRow {
 }
 
 /// The permissions that a grant can include: their names and bits.
-pub const RIGHTS: [(&str, u32); 5] =
-    [("read", 1), ("write", 2), ("admin", 4), ("monitor", 8), ("backup", 16)];
+pub const RIGHTS: [(&str, u32); 6] =
+    [("read", 1), ("write", 2), ("admin", 4), ("monitor", 8), ("backup", 16), ("create", 32)];
 
 /// The bit of a permission.
 pub fn right_named(name: &str) -> Option<u32> {
@@ -94,6 +94,13 @@ pub fn right_named(name: &str) -> Option<u32> {
 /// The names of the permissions in a grant.
 pub fn rights_names(rights: u32) -> Vec<&'static str> {
     RIGHTS.iter().filter(|right| rights & right.1 != 0).map(|right| right.0).collect()
+}
+
+/// Describes the JWTs that authenticate as a token.
+pub fn describe_jwts(binding: &crate::v1::JwtBinding) -> String {
+    let claims = Vec::from_iter(binding.claims.iter().map(|it| format!("{}={:?}", it.name, it.value)));
+    let note = if binding.manage_tokens { " (may manage tokens)" } else { "" };
+    format!("JWTs of {} with {}{note}", binding.issuer, claims.join(" and "))
 }
 
 /// Extracts the node number from a replica id, which packs a generation, a shard and a node.

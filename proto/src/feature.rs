@@ -178,6 +178,12 @@ features! {
     StandbyGuard = 22,
     /// Leases can be listed for the archive, and copied to a standby, which holds them until its promotion.
     StandbyLeases = 22,
+    /// A token can be bound to JWTs.
+    JwtBindings = 22,
+    /// Roles and tokens can have the create permission.
+    CreatePermission = 22,
+    /// A rotation can set a token's expiry.
+    TokenRenewal = 22,
     /// Logs have disk format 7: runs are cut into files, and Raft snapshots carry the placements of those.
     SlicedRuns = 22,
     /// One log entry deletes all entries of a dropped index, or a span of adjacent keys without listing them.

@@ -2,9 +2,9 @@
 
 use krita_proto::feature::Feature;
 use krita_proto::restore::{MIRRORED_SETTINGS, is_site_local};
+use krita_proto::v1::{self, cluster_change::Change};
 use kritaclient::admin::SettingRow;
 use kritaclient::blocking::Client;
-use kritaclient::v1::{self, cluster_change::Change};
 use serde::{Deserialize, Serialize};
 
 use super::{Feed, Index, Metadata, Quota, Token, grants_to_wire};

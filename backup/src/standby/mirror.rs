@@ -4,8 +4,8 @@ use std::ops::Range;
 
 use krita_proto::feature::Feature;
 use krita_proto::v1::backup_step::Step;
+use krita_proto::v1::{self, cluster_change::Change};
 use kritaclient::blocking::Client;
-use kritaclient::v1::{self, cluster_change::Change};
 use kritaclient::{Error, Index};
 
 use super::RESTORE;
@@ -161,11 +161,11 @@ fn send(record: &mut StandbyRecord<'_>, change: Change) -> Result<(), Error> {
     let client = record.client();
     if has_feature(client, Feature::StandbyGuard)? {
         let change = v1::ClusterChange { change: Some(change), timeout_ms: 0 };
-        return client.backup_step(Step::Mirror(change.into()), record.epoch()).map(drop);
+        return client.backup_step(Step::Mirror(change), record.epoch()).map(drop);
     }
     // The epoch does not protect this request, so check that the cluster has not been promoted.
     record.save()?;
-    client.change_cluster(change).map(drop)
+    client.change_metadata(change).map(drop)
 }
 
 #[cfg(test)]

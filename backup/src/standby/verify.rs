@@ -15,11 +15,11 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use krita_proto::v1::ClusterMode;
+use krita_proto::v1::cluster_change::Change as MetadataChange;
+use krita_proto::v1::{self, ClusterMode};
 use krita_toolkit::shown;
 use kritaclient::blocking::{Client, Snapshot};
-use kritaclient::v1::cluster_change::Change as MetadataChange;
-use kritaclient::{Error, WatchFrom, v1};
+use kritaclient::{Error, WatchFrom};
 
 use super::load::{in_chunks, scan, sorted};
 use super::record::StandbyRecord;

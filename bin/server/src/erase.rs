@@ -71,7 +71,8 @@ fn order_of_erasing(name: &str) -> Option<u8> {
         "identity" => Some(0),
         "cluster" | "ownership" | "meta.created" | "founded-ms" | "members" | "promised-ms" | "removed"
         | "keyring" | ADDRESS_FILE | SEQUENCE_FILE => Some(1),
-        _ => (is_numbered("log-") || is_numbered("peer-logs-")).then_some(1),
+        _ => (is_numbered("log-") || is_numbered("peer-logs-") || is_numbered(crate::jwt::FILE_PREFIX))
+            .then_some(1),
     }
 }
 

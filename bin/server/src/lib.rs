@@ -5,11 +5,11 @@
 //!   memory limit.
 //! - `certificates` verifies a node's certificates, `reload` watches its files, and `systemd` reports the results.
 //! - [`demo`] and [`init`] write files (`layout`), start nodes (`children`) and load example data (`examples`).
-//! - `traces` exports the spans of traced requests.
+//! - `traces` exports the spans of traced requests, and `jwt` verifies JWTs with their issuers' keys.
 //! - `temporary` runs a demo cluster for the duration of a test.
 //!
 //! Unlike the crates below it, this one may use files, processes and threads directly. A server process uses tokio
-//! only on the thread that exports traces; commands that act as clients use the client library.
+//! only on the threads of `traces` and `jwt`; commands that act as clients use the client library.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -27,6 +27,7 @@ pub mod files;
 #[cfg(target_os = "linux")]
 mod in_place;
 pub mod init;
+mod jwt;
 mod layout;
 pub mod log;
 mod log_limit;

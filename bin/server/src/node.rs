@@ -29,7 +29,7 @@ use crate::certificates::{self, VerifiedSet};
 use crate::demo::{command_line, shown};
 use crate::files::load_config;
 use crate::reload::{self, ReloadTrigger};
-use crate::{audit, erase, log, readable, systemd, traces};
+use crate::{audit, erase, jwt, log, readable, systemd, traces};
 
 /// How long a shutdown may take before the process exits anyway. Acknowledged writes are already durable.
 const STOP_TIMEOUT: Duration = Duration::from_secs(9);
@@ -57,6 +57,7 @@ pub fn run(arguments: &NodeArguments, build: Build) -> Result<(), Failure> {
     log::start(config.log_file.as_deref(), &config.log_level, config.log_format)?;
     let audit = audit::start(&config.audit)?;
     let spans = traces::start(&config, build.version)?;
+    jwt::prepare(&config.jwt_issuers, &config.data_directory)?();
     for warning in &loaded.warnings {
         tracing::warn!("{warning}");
     }
@@ -113,6 +114,7 @@ pub fn run(arguments: &NodeArguments, build: Build) -> Result<(), Failure> {
         versions: Default::default(),
         descriptors,
         spans,
+        jwts: Some(Arc::new(jwt::Verifier)),
         build,
     };
     let input = Arc::new(input);
@@ -128,6 +130,7 @@ pub fn run(arguments: &NodeArguments, build: Build) -> Result<(), Failure> {
     if outcome.erases() {
         // A late answer to a lookup must not leave a file in the erased directory.
         set_address_file(None);
+        jwt::save_keys_in(None);
         erase::erase(&data_directory)?;
         tracing::warn!(data = %data_directory.display(), "erased the data directory");
     }
@@ -227,6 +230,7 @@ async fn core_main(
     pid_file.write().unwrap_or_else(|failure| exit_fatally(&failure.0));
     audit::record_start(&input.config, input.build.version);
     set_address_file(Some(directory.join(ADDRESS_FILE)));
+    jwt::save_keys_in(Some(input.config.data_directory.clone()));
     run_first_core(runtime, mesh, input, claimed, Box::pin(reloads.into_stream()), systemd::notify_ready)
         .await
         .unwrap_or_else(|failure| exit_fatally(&failure.0));

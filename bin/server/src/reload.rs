@@ -16,7 +16,7 @@ use crate::arguments::NodeArguments;
 use crate::certificates::{VerifiedSet, now};
 use crate::files::{CONFIG_FILE, TOKEN_FILE, load_config};
 use crate::systemd::ReloadRequest;
-use crate::{Failure, audit, log, traces};
+use crate::{Failure, audit, jwt, log, traces};
 
 /// How often the files are read. A change takes effect once two consecutive reads agree.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -149,6 +149,7 @@ impl Watcher {
         }
         let switch_audit_log = audit::prepare(&loaded.config.audit)?;
         let switch_collector = traces::prepare(&loaded.config.traces)?;
+        let switch_issuers = jwt::prepare(&loaded.config.jwt_issuers, &loaded.config.data_directory)?;
         log::reconfigure(loaded.config.log_file.as_deref(), &loaded.config.log_level)?;
         let (_, differences) = self.config.with_running(&loaded.config);
         let mut changed = [differences.taken, differences.waiting].concat();
@@ -158,6 +159,7 @@ impl Watcher {
         }
         switch_audit_log(Some(audit::reload_event(&changed, &loaded.config.audit)));
         switch_collector();
+        switch_issuers();
         loaded.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
         Ok((loaded.config, certificates))
     }

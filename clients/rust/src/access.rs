@@ -5,12 +5,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_proto::admin::right_named;
+use krita_proto::error::ErrorCode;
+use krita_proto::feature::Feature;
 use krita_proto::released::v1;
 use krita_proto::released::v1::cluster_change::Change;
+use krita_proto::v1 as current;
 
 use crate::cluster::unexpected;
 use crate::core::wire::{Request, Response};
-use crate::{Client, Result};
+use crate::{Client, Error, Result};
 
 /// The permissions of a new token. The server rejects a token with no permissions.
 ///
@@ -32,6 +35,54 @@ pub struct TokenRights {
 }
 
 pub use self::TokenRights as TokenPermissions;
+
+/// All attributes of a new token. Start from the default, or convert [`TokenPermissions`].
+#[derive(Clone, PartialEq, Debug, Default)]
+#[non_exhaustive]
+pub struct TokenOptions {
+    /// Its roles, basic permissions and lifetime.
+    pub permissions: TokenPermissions,
+    /// Key prefixes in which the token may add keys, but not change, expire or delete them.
+    pub create: Vec<Bytes>,
+    /// Whether the token may create backups and run the archiver.
+    pub backup: bool,
+    /// Its limit in request units per second.
+    pub rate: Option<NonZeroU32>,
+    /// The JWTs that authenticate as the token, instead of a secret.
+    pub jwt: Option<JwtBinding>,
+}
+
+impl From<TokenPermissions> for TokenOptions {
+    fn from(permissions: TokenPermissions) -> Self {
+        Self { permissions, ..Self::default() }
+    }
+}
+
+/// The JWTs that authenticate as a token.
+#[derive(Clone, PartialEq, Debug)]
+pub struct JwtBinding(current::JwtBinding);
+
+impl JwtBinding {
+    /// The JWTs of `issuer` that have all of 1 to 8 claims, such as `("sub", "payments")`. An array matches if it
+    /// contains the value. A name that starts with a slash is a JSON Pointer.
+    pub fn new<S: Into<String>>(issuer: &str, claims: impl IntoIterator<Item = (S, S)>) -> Self {
+        let claims = claims
+            .into_iter()
+            .map(|(name, value)| current::JwtClaim { name: name.into(), value: value.into() });
+        Self(current::JwtBinding {
+            issuer: issuer.to_owned(),
+            claims: claims.collect(),
+            manage_tokens: false,
+        })
+    }
+
+    /// Sets whether their holders may create and rotate tokens, given the admin permission. By default, they may not.
+    #[must_use]
+    pub fn manage_tokens(mut self, is_allowed: bool) -> Self {
+        self.0.manage_tokens = is_allowed;
+        self
+    }
+}
 
 impl TokenPermissions {
     /// Converts the permissions, except the roles, into protocol messages.
@@ -58,7 +109,7 @@ impl Client {
     /// # Errors
     /// The name is taken, or this client may not grant these permissions.
     pub async fn create_token(&self, name: &str, permissions: TokenPermissions) -> Result<String> {
-        self.create_token_with(name, permissions, None).await
+        self.create_token_with(name, permissions.into()).await
     }
 
     /// Like [`Client::create_token`], but the token also gets the backup permission: it may read all keys and metadata,
@@ -67,25 +118,86 @@ impl Client {
     /// # Errors
     /// The name is taken, this client lacks the admin permission on all keys, or the feature version is below 21.
     pub async fn create_backup_token(&self, name: &str, permissions: TokenPermissions) -> Result<String> {
-        let backup = right_named("backup").map(|rights| v1::MetaGrant { key_prefix: Bytes::new(), rights });
-        self.create_token_with(name, permissions, backup).await
+        self.create_token_with(name, TokenOptions { backup: true, ..permissions.into() }).await
     }
 
-    async fn create_token_with(
-        &self,
-        name: &str,
-        permissions: TokenPermissions,
-        extra: Option<v1::MetaGrant>,
-    ) -> Result<String> {
-        let token = v1::ClusterToken {
+    /// Like [`Client::create_token`], with more options. The secret is empty for a token that is bound to JWTs.
+    ///
+    /// # Errors
+    /// The name is taken, this client may not grant these permissions, or the cluster does not support an option.
+    pub async fn create_token_with(&self, name: &str, options: TokenOptions) -> Result<String> {
+        let TokenOptions { permissions, create, backup, rate, jwt } = options;
+        if jwt.is_some() {
+            self.require_token_feature(Feature::JwtBindings, "a token for JWTs").await?;
+        } else if !create.is_empty() {
+            self.require_token_feature(Feature::CreatePermission, "the create permission").await?;
+        } else if rate.is_some() {
+            self.require_token_feature(Feature::TokenRates, "a rate").await?;
+        }
+        let more =
+            create.into_iter().map(|it| ("create", it)).chain(backup.then(|| ("backup", Bytes::new())));
+        let more = more.map(|(name, key_prefix)| v1::MetaGrant {
+            key_prefix,
+            rights: right_named(name).expect("the permission table has this name"),
+        });
+        let token = current::ClusterToken {
             name: name.to_owned(),
             digest: Bytes::new(),
-            grants: permissions.grants().into_iter().chain(extra).collect(),
+            grants: permissions.grants().into_iter().chain(more).collect(),
             roles: permissions.roles,
             lifetime_ms: permissions.lifetime.map_or(0, |lifetime| milliseconds(lifetime).max(1)),
-            rate: 0,
+            rate: rate.map_or(0, NonZeroU32::get),
+            jwt: jwt.map(|binding| binding.0),
         };
-        Ok(self.change_cluster(Change::CreateToken(token)).await?.secret)
+        Ok(self.change_metadata(current::cluster_change::Change::CreateToken(token)).await?.secret)
+    }
+
+    /// Like [`Client::rotate_token`], but the token, which may have expired, is then valid for `lifetime`. The old
+    /// secret does not outlast the old expiry. The new one is empty for a token that is bound to JWTs.
+    ///
+    /// # Errors
+    /// The token does not exist, this client may not manage it, or the feature version is below 22.
+    pub async fn renew_token(&self, name: &str, keep: Duration, lifetime: Duration) -> Result<String> {
+        self.require_token_feature(Feature::TokenRenewal, "renewing a token").await?;
+        let rotation = current::ClusterRotation {
+            name: name.to_owned(),
+            digest: Bytes::new(),
+            keep_ms: milliseconds(keep),
+            lifetime_ms: milliseconds(lifetime).max(1),
+        };
+        Ok(self.change_metadata(current::cluster_change::Change::RotateToken(rotation)).await?.secret)
+    }
+
+    /// Like [`Client::read_cluster`], with the fields that the released messages lack.
+    #[doc(hidden)]
+    pub async fn read_metadata(&self, read: v1::ClusterRead) -> Result<current::MetaSnapshot> {
+        match self.cluster().read_from_any_node(Request::ClusterRead(read), self.default_timeout()).await? {
+            Response::ClusterRead(reply) => Ok(reply.state.unwrap_or_default()),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Like [`Client::change_cluster`], with the fields that the released messages lack.
+    #[doc(hidden)]
+    pub async fn change_metadata(
+        &self,
+        change: current::cluster_change::Change,
+    ) -> Result<v1::ClusterChangeReply> {
+        self.cluster().change_cluster(change, self.default_timeout()).await
+    }
+
+    /// A leader of an older release would ignore the option, and report success.
+    async fn require_token_feature(&self, feature: Feature, what: &str) -> Result<()> {
+        let found = self.read_cluster(true).await?.feature;
+        if found >= feature.version() {
+            return Ok(());
+        }
+        let message = format!(
+            "{what} requires feature version {}, and the cluster has {found}; upgrade all nodes, or wait a few \
+             seconds if the cluster has just started",
+            feature.version()
+        );
+        Err(Error::new(ErrorCode::InvalidArgument, message))
     }
 
     /// Replaces a token's secret and returns the new one. The old secret stays valid for `keep`.

@@ -341,6 +341,12 @@ forward! { async Client.client:
     pub fn create_token(&self, name: &str, permissions: TokenPermissions) -> Result<String>;
     pub fn create_backup_token(&self, name: &str, permissions: TokenPermissions) -> Result<String>;
     pub fn rotate_token(&self, name: &str, keep: Duration) -> Result<String>;
+    pub fn create_token_with(&self, name: &str, options: crate::TokenOptions) -> Result<String>;
+    pub fn renew_token(&self, name: &str, keep: Duration, lifetime: Duration) -> Result<String>;
+    #[doc(hidden)]
+    pub fn read_metadata(&self, read: v1::ClusterRead) -> Result<krita_proto::v1::MetaSnapshot>;
+    #[doc(hidden)]
+    pub fn change_metadata(&self, change: krita_proto::v1::cluster_change::Change) -> Result<v1::ClusterChangeReply>;
     pub fn set_token_rate(&self, name: &str, rate: Option<std::num::NonZeroU32>) -> Result<()>;
     pub fn token_rates(&self) -> Result<Vec<v1::RateUsage>>;
     pub fn revoke_token(&self, name: &str) -> Result<()>;

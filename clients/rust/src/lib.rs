@@ -78,7 +78,7 @@ mod waiter;
 mod watch;
 
 #[cfg(feature = "tokio")]
-pub use access::{TokenPermissions, TokenRights};
+pub use access::{JwtBinding, TokenOptions, TokenPermissions, TokenRights};
 pub use aggregate::{Aggregates, Group, MeasureValue};
 /// The type of keys and values. Strings and byte vectors convert into it.
 pub use bytes::Bytes;

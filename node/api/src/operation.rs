@@ -210,12 +210,14 @@ pub struct KeyAccess<'a> {
     /// True if the outcome depends on the stored value, as with `if_value`. The operation then also requires read
     /// permission.
     pub(crate) reveals_value: bool,
+    /// True for a put without an expiry that fails if the key exists. The create permission then suffices.
+    pub(crate) only_creates: bool,
 }
 
 impl<'a> KeyAccess<'a> {
     /// Describes an operation on one key whose outcome does not depend on the stored value.
     pub fn key(kind: OperationKind, key: &'a Bytes) -> Self {
-        Self { kind, key, range_end: None, reveals_value: false }
+        Self { kind, key, range_end: None, reveals_value: false, only_creates: false }
     }
 
     /// An operation on the keys in `start..end`.
@@ -232,7 +234,11 @@ impl<'a> KeyAccess<'a> {
             Self { reveals_value, ..Self::key(kind, key) }
         };
         Some(match operation.operation.as_ref()? {
-            Operation::Put(put) => write(OperationKind::Put, &put.key, &put.condition),
+            Operation::Put(put) => {
+                let condition = put.condition.as_ref().and_then(|it| it.condition.as_ref());
+                let only_creates = matches!(condition, Some(v1::condition::Condition::IfVersion(0)));
+                Self { only_creates, ..write(OperationKind::Put, &put.key, &put.condition) }
+            }
             Operation::Delete(delete) => write(OperationKind::Delete, &delete.key, &delete.condition),
             Operation::PutExpiring(put) => write(OperationKind::Put, &put.key, &put.condition),
             Operation::Touch(touch) => write(OperationKind::Touch, &touch.key, &touch.condition),

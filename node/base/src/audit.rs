@@ -45,6 +45,8 @@ pub struct AuditEvent {
     pub end: Option<Vec<u8>>,
     /// The number of keys that were omitted because there were too many.
     pub keys_left_out: usize,
+    /// The subject of the JWT that the request was made with.
+    pub subject: Option<String>,
 }
 
 impl AuditEvent {
@@ -84,6 +86,9 @@ impl AuditRecord {
         let mut line = Line::default();
         line.add("time", time);
         line.add("who", who);
+        if let Some(subject) = &event.subject {
+            line.add("subject", subject);
+        }
         if let Some(address) = address {
             line.add("address", address);
         }

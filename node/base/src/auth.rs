@@ -13,8 +13,8 @@ use ring::digest;
 /// The prefix of every token, so that people and secret scanners can recognise a token.
 pub const TOKEN_PREFIX: &str = "krita_";
 
-/// The longest token that is accepted, in bytes.
-pub const TOKEN_BYTES_MAX: usize = 512;
+/// The longest token that is accepted, in bytes. A JWT that lists many groups has several thousand.
+pub const TOKEN_BYTES_MAX: usize = 16 * 1024;
 
 /// The number of random bytes in a token.
 pub const TOKEN_RANDOM_BYTES: usize = 32;

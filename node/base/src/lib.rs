@@ -11,6 +11,7 @@ pub mod encryption;
 pub mod events;
 pub mod failure;
 pub mod governor;
+pub mod jwt;
 pub mod log_fields;
 pub mod log_throttle;
 pub mod pulses;

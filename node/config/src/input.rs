@@ -7,6 +7,7 @@ use krita_node_base::addresses::Addresses;
 use krita_node_base::audit::AuditLog;
 use krita_node_base::descriptors::Descriptors;
 use krita_node_base::encryption::NodeEncryption;
+use krita_node_base::jwt::JwtVerifier;
 use krita_node_base::pulses::Pulses;
 use krita_node_base::rates::Rates;
 use krita_node_base::recent_log::RecentLog;
@@ -48,6 +49,8 @@ pub struct NodeInput {
     pub descriptors: Descriptors,
     /// Where the spans of traced requests are queued.
     pub spans: SpanQueue,
+    /// Verifies JWTs; `None` = all are rejected.
+    pub jwts: Option<Arc<dyn JwtVerifier>>,
     /// The version and the console files, which the program supplies.
     pub build: Build,
 }

@@ -11,9 +11,9 @@ use krita_proto::pinning::Pinning;
 use krita_proto::routing::{NAME_BYTES_MAX, TIMEOUT_MS_MAX};
 use krita_proto::settings::parse_bytes;
 
-use super::log_level;
 use super::origins::{ORIGINS_MAX, is_origin};
 use super::traces::complete_url;
+use super::{jwt, log_level};
 
 /// The most audited prefixes. Each request is compared with all of them.
 const PREFIXES_MAX: usize = 256;
@@ -58,6 +58,8 @@ pub enum Kind {
     Origins,
     /// A list of key prefixes.
     Prefixes,
+    /// A list of issuers of JWTs, in JSON.
+    Issuers,
     /// An HTTP or HTTPS URL.
     Url,
     /// `auto`, `on`, `off`, or a list of CPUs.
@@ -116,7 +118,7 @@ const fn integer(min: u64, max: u64, unit: &'static str) -> Kind {
 
 /// Every key, in the order of the documentation.
 #[rustfmt::skip]
-pub const KEYS: [Key; 60] = [
+pub const KEYS: [Key; 61] = [
     key("cluster_name", Kind::Name, None,
         "Name of the cluster. Nodes and clients that use a different name are rejected."),
     key("node_id", Kind::Name, None,
@@ -166,6 +168,9 @@ pub const KEYS: [Key; 60] = [
     key("cors_origins", Kind::Origins, Some(""),
         "Origins of the web pages that may call the REST API (CORS), such as https://shop.example or \
          capacitor://localhost. Empty: none. In a variable or flag, separate the origins with commas."),
+    key("jwt_issuers", Kind::Issuers, Some(""),
+        "Issuers whose JWTs authenticate clients. Each has issuer and audience, and optionally jwks_url or jwks_file, \
+         ca_file and token_file. Empty: none. In a variable or flag, write the list in JSON."),
     key("cores", Kind::IntegerOrAuto { min: 1, max: 1024, unit: "cores" }, Some("auto"),
         "Number of CPU cores to use. auto: all cores available to the process, or as many as pin_cpus lists."),
     key("pin_cpus", Kind::Pinning, Some("auto"),
@@ -311,6 +316,7 @@ impl Key {
                 format!("list of at most {PREFIXES_MAX} prefixes, without commas or outer spaces")
             }
             Kind::Url => "http:// or https:// URL, without credentials or a query".to_owned(),
+            Kind::Issuers => format!("list of at most {} issuers", jwt::ISSUERS_MAX),
             Kind::Pinning => Pinning::FORM.to_owned(),
             Kind::Boolean => "true or false".to_owned(),
             Kind::Integer { min, max, unit } => format!("{min} to {max} ({unit})"),
@@ -329,6 +335,7 @@ impl Key {
             Kind::Name | Kind::Secret | Kind::Path | Kind::Addresses | Kind::Origins | Kind::Prefixes => {
                 format!("a {}", self.form())
             }
+            Kind::Issuers => format!("a {}, each with issuer and audience", self.form()),
             Kind::Url => format!("an {}", self.form()),
             Kind::Bytes { min, max } => format!("{} to {}, {units}", show_bytes(min), show_bytes(max)),
             Kind::BytesOrAuto { min, max } => {
@@ -383,6 +390,7 @@ impl Key {
                 }
                 list.len() <= ORIGINS_MAX
             }
+            Kind::Issuers => return jwt::parse(text).map(drop),
             Kind::Url => complete_url(text).is_some(),
             Kind::Pinning => Pinning::parse(text).is_some(),
             Kind::Boolean => matches!(text, "true" | "false"),

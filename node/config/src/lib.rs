@@ -7,6 +7,7 @@
 mod document;
 mod encryption;
 pub mod input;
+mod jwt;
 mod keys;
 mod log_level;
 mod memory;
@@ -29,6 +30,7 @@ use krita_runtime::IoBackend;
 
 pub use document::text_of;
 pub use encryption::Encryption;
+pub use jwt::{JwtIssuer, is_secure_url};
 pub use keys::{KEYS, Key, Kind};
 pub use log_level::filter as log_filter;
 pub use memory::CoreMemory;
@@ -81,6 +83,8 @@ pub struct Config {
     pub console: bool,
     /// The origins of the web pages that may call the REST API.
     pub cors_origins: Vec<String>,
+    /// The issuers whose JWTs the node accepts.
+    pub jwt_issuers: Vec<JwtIssuer>,
     /// The number of cores to use; `None` = all that are available.
     pub cores: Option<u16>,
     /// Whether the cores are pinned to CPUs. If it lists CPUs, `cores` is their number.
@@ -442,6 +446,7 @@ fn assemble(values: &Values<'_>, errors: &mut Errors<'_>, warnings: &mut Vec<Str
         scrub_bytes_per_second: values.bytes("scrub_bytes_per_second"),
         console: values.boolean("console"),
         cors_origins: split_addresses(values.text("cors_origins")),
+        jwt_issuers: jwt::parse(values.text("jwt_issuers")).unwrap_or_default(),
         auto_join: values.boolean("auto_join"),
         wait_for_order: values.boolean("wait_for_order"),
         feature_version_max: values

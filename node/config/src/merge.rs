@@ -184,7 +184,7 @@ impl Merger {
             Err(wanted) => {
                 let shown = match key.kind {
                     // A URL is invalid if it contains a password.
-                    Kind::Secret | Kind::Digest | Kind::Url => "malformed".to_owned(),
+                    Kind::Secret | Kind::Digest | Kind::Url | Kind::Issuers => "malformed".to_owned(),
                     _ => format!("\"{}\"", text.escape_debug()),
                 };
                 self.mark_invalid(key);
@@ -271,6 +271,8 @@ fn text_of(key: &Key, value: &Value) -> Result<String, String> {
             texts.map(|texts| texts.join(",")).ok_or_else(|| key.wanted())
         }
         (Kind::Addresses | Kind::Origins | Kind::Prefixes, Value::Null) => Ok(String::new()),
+        (Kind::Issuers, Value::Array(_)) => Ok(value.to_string()),
+        (Kind::Issuers, Value::Null) => Ok(String::new()),
         (_, Value::String(text)) => Ok(text.clone()),
         // YAML would silently change a name such as 1.10 or 007.
         (Kind::Name | Kind::Secret | Kind::Digest | Kind::LogLevel | Kind::Path, Value::Number(number)) => {

@@ -17,6 +17,7 @@ use krita_node_api::metrics::{CoreMetrics, Limit};
 use krita_node_base::addresses::{AddressSlot, ConnectionSlot};
 use krita_node_base::auth::Token;
 use krita_node_base::failure::Failure;
+use krita_node_base::jwt::{self, JwtError};
 use krita_node_base::log_throttle::LogThrottle;
 use krita_proto::error::ErrorCode;
 use krita_runtime::Runtime;
@@ -34,6 +35,10 @@ const DELAY_MAX: Duration = Duration::from_secs(5);
 /// The maximum wait for a new token to reach this core, and the interval between checks for it.
 const NEW_TOKEN_WAIT_MAX: Duration = Duration::from_millis(750);
 const NEW_TOKEN_INTERVAL: Duration = Duration::from_millis(25);
+
+/// The maximum wait for the node to fetch an issuer's new key, and the interval between checks for it.
+const NEW_KEY_WAIT_MAX: Duration = Duration::from_secs(3);
+const NEW_KEY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How often a core reports the file descriptors that its storage and peers need.
 const DESCRIPTORS_INTERVAL: Duration = Duration::from_secs(1);
@@ -208,9 +213,33 @@ impl Admission {
                 {
                     self.runtime.sleep(NEW_TOKEN_INTERVAL).await;
                 }
+                Err(_) if jwt::has_form(token) => return Box::pin(self.await_jwt(token)).await,
                 result => return result,
             }
         }
+    }
+
+    /// Authenticates a rejected JWT again, once its key or its token has had time to arrive.
+    async fn await_jwt(&self, token: &str) -> Result<Caller, Failure> {
+        let began = self.runtime.now();
+        let result = loop {
+            let Some(error) = self.authorizer.jwt_error(token) else {
+                break self.authorizer.authenticate(token);
+            };
+            let wait_max = match error {
+                JwtError::UnknownKey | JwtError::NoKeys => NEW_KEY_WAIT_MAX,
+                JwtError::Unbound => NEW_TOKEN_WAIT_MAX,
+                JwtError::Invalid(_) => Duration::ZERO,
+            };
+            if self.runtime.now() >= began + wait_max {
+                break Err(error.into());
+            }
+            self.runtime.sleep(NEW_KEY_INTERVAL).await;
+        };
+        if let (Err(_), Some(verifier)) = (&result, &self.node.input().jwts) {
+            verifier.count_rejection();
+        }
+        result
     }
 
     /// How many client connections the node admits: `connections_max`, or fewer if descriptors are short.

@@ -1,6 +1,7 @@
 //! Roles and tokens, as shard 0 replicates them. [`super::permissions`] authorizes requests against them.
 
 use bytes::Bytes;
+use krita_proto::v1::JwtBinding;
 
 use crate::refusal::Refusal;
 use crate::types::{NAME_BYTES_MAX, Version};
@@ -17,6 +18,10 @@ pub const TOKEN_ROLES_MAX: usize = 16;
 pub const TOKEN_GRANTS_MAX: usize = 8;
 /// The maximum length of a grant's key prefix, in bytes.
 pub(crate) const PREFIX_BYTES_MAX: usize = 256;
+/// The maximum number of claims in a token's JWT binding.
+pub const CLAIMS_MAX: usize = 8;
+/// The maximum length of a binding's issuer and claims together, which the size of a snapshot limits.
+const BINDING_BYTES_MAX: usize = 1024;
 /// The highest rate of a token, in request units per second.
 pub const RATE_MAX: u32 = 1_000_000_000;
 
@@ -37,8 +42,10 @@ impl Rights {
     /// Read all metadata, enable continuous backup and report its progress. It implies [`Self::READ`] and
     /// [`Self::MONITOR`], and is granted only with the empty prefix.
     pub const BACKUP: Self = Self(16);
+    /// Add keys that do not exist, without an expiry. [`Self::WRITE`] implies it.
+    pub const CREATE: Self = Self(32);
 
-    const ALL: u32 = 31;
+    const ALL: u32 = 63;
 
     /// Decodes a bit set; `None` if it is empty or has an unknown bit.
     pub fn from_bits(bits: u32) -> Option<Self> {
@@ -64,7 +71,8 @@ impl Rights {
 
     /// Whether all permissions in `other` are granted or implied.
     pub fn include(self, other: Self) -> bool {
-        let missing = other.0 & !self.0;
+        let implied = if self.lists(Self::WRITE) { Self::CREATE.0 } else { 0 };
+        let missing = other.0 & !(self.0 | implied);
         missing == 0
             || self.lists(Self::ADMINISTER)
             || self.lists(Self::BACKUP) && missing & !(Self::READ.0 | Self::MONITOR.0) == 0
@@ -122,6 +130,8 @@ pub struct TokenTerms {
     pub previous: Vec<PreviousSecret>,
     /// Request units per second; 0 = no limit.
     pub rate: u32,
+    /// The JWTs that authenticate as this token. It then has no secret, and `digest` only identifies it.
+    pub jwt: Option<Box<JwtBinding>>,
 }
 
 /// The maximum number of a token's replaced secrets that are valid at the same time.
@@ -139,8 +149,13 @@ pub struct PreviousSecret {
 impl TokenTerms {
     /// Whether feature version 2 can express these terms.
     pub(crate) fn are_plain(&self) -> bool {
-        let Self { digest: _, roles: _, grants, created_ms, expires_ms, previous, rate } = self;
-        grants.is_empty() && *created_ms == 0 && *expires_ms == 0 && previous.is_empty() && *rate == 0
+        let Self { digest: _, roles: _, grants, created_ms, expires_ms, previous, rate, jwt } = self;
+        grants.is_empty()
+            && *created_ms == 0
+            && *expires_ms == 0
+            && previous.is_empty()
+            && *rate == 0
+            && jwt.is_none()
     }
 
     /// The digests of the current and previous secrets.
@@ -198,5 +213,21 @@ pub(crate) fn check_terms(terms: &TokenTerms) -> Result<(), Refusal> {
     if grants.len() > TOKEN_GRANTS_MAX {
         return Err(Refusal::Invalid("a token must have at most 8 direct grants; use a role for up to 64"));
     }
+    terms.jwt.as_deref().map_or(Ok(()), check_binding)?;
     check_each_grant(grants)
+}
+
+fn check_binding(binding: &JwtBinding) -> Result<(), Refusal> {
+    // Without a claim, every customer of a public issuer would match.
+    if !(1..=CLAIMS_MAX).contains(&binding.claims.len()) {
+        return Err(Refusal::Invalid("a token for JWTs must name 1 to 8 claims, such as the subject"));
+    }
+    let texts = || binding.claims.iter().flat_map(|it| [&it.name, &it.value]).chain([&binding.issuer]);
+    if texts().any(|text| text.is_empty() || text.contains(char::is_control)) {
+        return Err(Refusal::Invalid("an issuer or a claim must not be empty or contain control characters"));
+    }
+    if texts().map(String::len).sum::<usize>() > BINDING_BYTES_MAX {
+        return Err(Refusal::Invalid("the issuer and the claims must be at most 1,024 bytes long in total"));
+    }
+    Ok(())
 }

@@ -1,5 +1,7 @@
 //! The changes to roles and tokens that an admin can request, and their translation into commands.
 
+use std::num::NonZeroU64;
+
 use krita_node_base::failure::Failure;
 use krita_proto::admin::RIGHTS;
 use krita_proto::error::ErrorCode;
@@ -32,8 +34,9 @@ pub enum AccessChange {
     DeleteRole(String),
     /// Creates a token with a lifetime in milliseconds; 0 = no expiry.
     CreateToken(String, TokenTerms, u64),
-    /// Gives a token a new secret. The previous secret stays valid for the given number of milliseconds.
-    Rotate(String, [u8; 32], u64),
+    /// Gives a token a new secret. The previous secret stays valid for the given number of milliseconds. The
+    /// last field is a new lifetime, which is all that changes for a token that is bound to JWTs.
+    Rotate(String, [u8; 32], u64, Option<NonZeroU64>),
     /// Sets the rate of a token; 0 = no limit.
     SetRate(String, u32),
     /// Removes a token.
@@ -59,27 +62,55 @@ impl AccessChange {
 
     /// Decodes a request to create a token, and sorts and deduplicates its roles.
     pub fn create_token(wire: v1::ClusterToken) -> Result<Self, Failure> {
-        let v1::ClusterToken { name, digest, mut roles, grants, lifetime_ms, rate } = wire;
+        let v1::ClusterToken { name, digest, mut roles, grants, lifetime_ms, rate, jwt } = wire;
+        let mut jwt = jwt.map(Box::new);
+        if let Some(binding) = &mut jwt {
+            if !digest.is_empty() {
+                return Err(Failure::invalid("a token for JWTs must not have a secret"));
+            }
+            binding.claims.sort_by(|a, b| (&a.name, &a.value).cmp(&(&b.name, &b.value)));
+            binding.claims.dedup();
+        }
         roles.sort();
         roles.dedup();
         let digest = digest_or_none(&digest)?;
-        let terms =
-            TokenTerms { digest, roles, grants: grants_from_wire(grants)?, rate, ..TokenTerms::default() };
+        let terms = TokenTerms {
+            digest,
+            roles,
+            grants: grants_from_wire(grants)?,
+            rate,
+            jwt,
+            ..TokenTerms::default()
+        };
         Ok(Self::CreateToken(name, terms, lifetime_ms))
     }
 
     pub(crate) fn rotate(wire: v1::ClusterRotation) -> Result<Self, Failure> {
-        Ok(Self::Rotate(wire.name, digest_or_none(&wire.digest)?, wire.keep_ms))
+        Ok(Self::Rotate(
+            wire.name,
+            digest_or_none(&wire.digest)?,
+            wire.keep_ms,
+            NonZeroU64::new(wire.lifetime_ms),
+        ))
     }
 
     /// The digest that the server must fill in, if the client asked the server to generate the secret.
     pub fn missing_digest(&mut self) -> Option<&mut [u8; 32]> {
         let digest = match self {
             Self::CreateToken(_, terms, _) => &mut terms.digest,
-            Self::Rotate(_, digest, _) => digest,
+            Self::Rotate(_, digest, ..) => digest,
             _ => return None,
         };
         (*digest == NO_DIGEST).then_some(digest)
+    }
+
+    /// Whether the change creates or renews a token that is bound to JWTs, and thus has no secret to return.
+    pub fn is_for_jwts(&self, state: &MetaState) -> bool {
+        match self {
+            Self::CreateToken(_, terms, _) => terms.jwt.is_some(),
+            Self::Rotate(name, ..) => state.token(name).is_some_and(|token| token.terms.jwt.is_some()),
+            _ => false,
+        }
     }
 
     /// Whether only nodes may request the change.
@@ -146,6 +177,7 @@ impl AccessChange {
                 if let Some(role) = terms.roles.iter().find(|role| state.role(role).is_none()) {
                     return Err(no_role(role));
                 }
+                terms.jwt.as_deref().map_or(Ok(()), |binding| check_overlap(state, name, binding, now_ms))?;
                 let expires_ms = match lifetime_ms {
                     0 => 0,
                     lifetime => now_ms.saturating_add(*lifetime),
@@ -153,32 +185,27 @@ impl AccessChange {
                 let terms = TokenTerms { created_ms: now_ms, expires_ms, ..terms.clone() };
                 Ok(Some(Command::PutToken { name: name.clone(), expected: Version(0), terms }))
             }
-            Self::Rotate(name, digest, keep_ms) => {
+            Self::Rotate(name, digest, keep_ms, lifetime_ms) => {
                 let token = state.token(name).ok_or_else(|| no_token(name))?;
                 if token.terms.digest == *digest {
                     return Ok(None);
                 }
-                if token.terms.expires_ms != 0 && token.terms.expires_ms <= now_ms {
-                    let message = format!(
-                        "cannot rotate token {name:?}: it has expired; revoke it and create a new one"
-                    );
-                    return Err(Failure::invalid(message));
+                let refuse =
+                    |reason: &str| Failure::invalid(format!("cannot rotate token {name:?}: {reason}"));
+                let mut terms = match (&token.terms.jwt, lifetime_ms) {
+                    (Some(_), None) => return Err(refuse("it is bound to JWTs, and has no secret")),
+                    (Some(binding), Some(_)) => {
+                        check_overlap(state, name, binding, now_ms)?;
+                        token.terms.clone()
+                    }
+                    (None, None) if (1..=now_ms).contains(&token.terms.expires_ms) => {
+                        return Err(refuse("it has expired; give it a new lifetime (--expires)"));
+                    }
+                    (None, _) => rotated(state, &token.terms, *digest, *keep_ms, now_ms),
+                };
+                if let Some(lifetime_ms) = lifetime_ms {
+                    terms.expires_ms = now_ms.saturating_add(lifetime_ms.get());
                 }
-                let until_ms = now_ms.saturating_add(*keep_ms);
-                let latest = PreviousSecret { digest: token.terms.digest, until_ms };
-                // Earlier secrets keep their grace periods, in case a client rotates again because it lost the new
-                // secret.
-                let good = token.terms.previous.iter().copied().filter(|secret| secret.until_ms > now_ms);
-                let most = if state.feature().0 >= Feature::SeveralPreviousSecrets.version() {
-                    PREVIOUS_MAX
-                } else {
-                    1
-                };
-                let previous = match keep_ms {
-                    0 => Vec::new(),
-                    _ => std::iter::once(latest).chain(good).take(most).collect(),
-                };
-                let terms = TokenTerms { digest: *digest, previous, ..token.terms.clone() };
                 Ok(Some(Command::PutToken { name: name.clone(), expected: token.version, terms }))
             }
             Self::SetRate(name, rate) => {
@@ -206,6 +233,43 @@ impl AccessChange {
     }
 }
 
+/// The terms of a token after a rotation.
+fn rotated(state: &MetaState, old: &TokenTerms, digest: [u8; 32], keep_ms: u64, now_ms: u64) -> TokenTerms {
+    let latest = PreviousSecret { digest: old.digest, until_ms: now_ms.saturating_add(keep_ms) };
+    let most = match keep_ms {
+        0 => 0,
+        _ if state.feature().0 >= Feature::SeveralPreviousSecrets.version() => PREVIOUS_MAX,
+        _ => 1,
+    };
+    // A renewal must neither extend nor revive an old secret.
+    let end_ms = NonZeroU64::new(old.expires_ms).map_or(u64::MAX, NonZeroU64::get);
+    // Earlier secrets keep their grace periods, in case a client rotates again because it lost the new secret.
+    let previous = std::iter::once(latest)
+        .chain(old.previous.iter().copied())
+        .map(|secret| PreviousSecret { until_ms: secret.until_ms.min(end_ms), ..secret })
+        .filter(|secret| secret.until_ms > now_ms);
+    TokenTerms { digest, previous: previous.take(most).collect(), ..old.clone() }
+}
+
+/// A JWT that matches two tokens is rejected, so a binding that includes another would lock out all users of one.
+fn check_overlap(state: &MetaState, own: &str, new: &v1::JwtBinding, now_ms: u64) -> Result<(), Failure> {
+    let includes = |a: &v1::JwtBinding, b: &v1::JwtBinding| b.claims.iter().all(|it| a.claims.contains(it));
+    for (name, token) in state.tokens() {
+        if let Some(old) = token.terms.jwt.as_deref()
+            && name != own
+            && old.issuer == new.issuer
+            && !(1..=now_ms).contains(&token.terms.expires_ms)
+            && !new.claims.is_empty()
+            && (includes(old, new) || includes(new, old))
+        {
+            let message =
+                format!("token {name:?} already matches these JWTs: revoke it, or name other claims");
+            return Err(Failure::new(ErrorCode::ConditionFailed, message));
+        }
+    }
+    Ok(())
+}
+
 fn digest_or_none(digest: &[u8]) -> Result<[u8; 32], Failure> {
     match digest {
         [] => Ok(NO_DIGEST),
@@ -216,8 +280,9 @@ fn digest_or_none(digest: &[u8]) -> Result<[u8; 32], Failure> {
 /// Decodes grants, and merges those with the same prefix.
 fn grants_from_wire(grants: Vec<v1::MetaGrant>) -> Result<Vec<Grant>, Failure> {
     let grants: Result<Vec<Grant>, _> = grants.into_iter().map(grant_from_wire).collect();
-    let unknown =
-        |_| Failure::invalid("permissions must be one or more of read, write, admin, monitor and backup");
+    let unknown = |_| {
+        Failure::invalid("permissions must be one or more of read, write, admin, monitor, backup and create")
+    };
     Ok(Permissions::of(&grants.map_err(unknown)?).grants())
 }
 
@@ -260,6 +325,7 @@ fn check_revoked(name: &str, remaining: &[Grant], revoked: &[Grant]) -> Result<(
             let held = match grant.rights {
                 rights if rights.lists(wanted) => permission,
                 rights if rights.lists(Rights::ADMINISTER) => "admin",
+                _ if wanted == Rights::CREATE => "write",
                 _ => "backup",
             };
             return Err(Failure::invalid(format!(
@@ -414,7 +480,7 @@ mod tests {
         let used = AccessChange::Used("till".to_owned());
         assert_eq!(execute(&mut state, &used, 2 * HOUR_MS), Ok(true));
         assert_eq!(execute(&mut state, &used, 3 * HOUR_MS - 1), Ok(false), "recorded at most once an hour");
-        let rotate = |digest, keep_ms| AccessChange::Rotate("till".to_owned(), [digest; 32], keep_ms);
+        let rotate = |digest, keep_ms| AccessChange::Rotate("till".to_owned(), [digest; 32], keep_ms, None);
         assert_eq!(execute(&mut state, &rotate(3, 50), 100), Ok(true));
         let first = PreviousSecret { digest: [1; 32], until_ms: 150 };
         assert_eq!(token(&state).terms.previous, [first]);
@@ -433,6 +499,21 @@ mod tests {
     }
 
     #[test]
+    fn renewal_extends_only_the_new_secret() {
+        let mut state = state();
+        let grants = vec![grant("a/", Rights::CREATE)];
+        let terms = TokenTerms { digest: [1; 32], grants, ..TokenTerms::default() };
+        execute(&mut state, &AccessChange::CreateToken("till".to_owned(), terms, 100), 0).unwrap();
+        let first = PreviousSecret { digest: [1; 32], until_ms: 100 };
+        for (digest, now_ms, previous) in [(2, 50, vec![first]), (3, 900, Vec::new())] {
+            let renew = AccessChange::Rotate("till".to_owned(), [digest; 32], HOUR_MS, NonZeroU64::new(200));
+            execute(&mut state, &renew, now_ms).unwrap();
+            let terms = &state.token("till").unwrap().terms;
+            assert_eq!((terms.expires_ms, &terms.previous), (now_ms + 200, &previous));
+        }
+    }
+
+    #[test]
     fn affected_grants_are_unknown_for_a_missing_role_or_token() {
         let mut state = state();
         let terms = |roles: &[&str]| TokenTerms {
@@ -442,7 +523,7 @@ mod tests {
         };
         let create = |roles| AccessChange::CreateToken("till".to_owned(), terms(roles), 0);
         assert_eq!(create(&["chief"]).affected_grants(&state), None, "the role may have just been created");
-        assert_eq!(AccessChange::Rotate("till".to_owned(), [1; 32], 0).affected_grants(&state), None);
+        assert_eq!(AccessChange::Rotate("till".to_owned(), [1; 32], 0, None).affected_grants(&state), None);
         assert_eq!(create(&[]).affected_grants(&state), Some(vec![grant("a/", Rights::READ)]));
         let chief = vec![grant("", Rights::ADMINISTER)];
         execute(&mut state, &AccessChange::CreateRole("chief".to_owned(), chief), 0).expect("accepted");

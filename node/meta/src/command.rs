@@ -338,6 +338,13 @@ impl Command {
             | Self::ReportProgress { .. }
             | Self::CancelJob { .. }
             | Self::FinishJob { .. } => 1,
+            Self::PutToken { terms, .. } if terms.jwt.is_some() => Feature::JwtBindings.version(),
+            Self::PutRole { grants, .. } if lists(grants, Rights::CREATE) => {
+                Feature::CreatePermission.version()
+            }
+            Self::PutToken { terms, .. } if lists(&terms.grants, Rights::CREATE) => {
+                Feature::CreatePermission.version()
+            }
             Self::PutRole { grants, .. } if lists(grants, Rights::BACKUP) => {
                 Feature::BackupPermission.version()
             }

@@ -115,6 +115,8 @@ pub struct KnownSecret {
     pub last_used_ms: u64,
     /// Request units per second; 0 = no limit.
     pub rate: u32,
+    /// Whether the token is bound to JWTs, so that no secret may authenticate as it.
+    pub is_for_jwts: bool,
     digest: TokenDigest,
     /// When the secret expires; 0 = never.
     pub until_ms: u64,
@@ -139,6 +141,7 @@ impl Access {
                 permissions: Rc::default(),
                 last_used_ms: token.last_used_ms,
                 rate: terms.rate,
+                is_for_jwts: terms.jwt.is_some(),
                 digest: TokenDigest::from_bytes(digest),
                 until_ms,
             };

@@ -35,7 +35,7 @@ use crate::wire::{
 };
 
 /// The maximum size of an encoded state. A map of 131,072 shards with 14 replicas each takes 24 MB, and the maximum
-/// numbers of tombstones, roles, tokens, jobs, indexes and events take 37 MB.
+/// numbers of tombstones, roles, tokens, jobs, indexes and events take 42 MB.
 pub const META_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 const FORMAT: u32 = 1;

@@ -164,6 +164,7 @@ fn to_wire(command: &Command) -> Wire {
                 previous_until_ms,
                 earlier,
                 rate,
+                jwt,
                 ..
             } = terms_to_wire(&terms);
             Wire::PutToken(v1::MetaPutToken {
@@ -178,6 +179,7 @@ fn to_wire(command: &Command) -> Wire {
                 previous_until_ms,
                 earlier,
                 rate,
+                jwt,
             })
         }
         Command::DeleteToken { name, expected } => {
@@ -301,6 +303,7 @@ fn from_wire(wire: Wire) -> Result<Command, CommandError> {
                 previous_until_ms: m.previous_until_ms,
                 earlier: m.earlier,
                 rate: m.rate,
+                jwt: m.jwt,
                 ..Default::default()
             })?,
         },
@@ -467,6 +470,7 @@ pub(crate) fn terms_to_wire(terms: &TokenTerms) -> v1::MetaToken {
         previous_until_ms: newest.until_ms,
         earlier: previous.collect(),
         rate: terms.rate,
+        jwt: terms.jwt.as_deref().cloned(),
         ..Default::default()
     }
 }
@@ -484,6 +488,7 @@ pub(crate) fn terms_from_wire(token: v1::MetaToken) -> Result<TokenTerms, Comman
         created_ms: token.created_ms,
         expires_ms: token.expires_ms,
         rate: token.rate,
+        jwt: token.jwt.map(Box::new),
         previous: previous.map(secret).collect::<Result<_, _>>()?,
     })
 }

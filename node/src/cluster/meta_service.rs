@@ -114,7 +114,7 @@ impl MetaService {
         host: &(impl MetaGroup + ShardRequests),
         mut change: MetaChange,
     ) -> Result<v1::ClusterChangeReply, Failure> {
-        let secret = self.generate_secret(&mut change);
+        let mut secret = self.generate_secret(&mut change);
         let reply = match change {
             MetaChange::Rebalance { dry_run } => self.rebalancer.rebalance(host, dry_run).await?,
             MetaChange::AdvanceVersions(floor) => {
@@ -143,6 +143,14 @@ impl MetaService {
             MetaChange::Trial(_) => {
                 let reply = self.commit(host, &change).await?;
                 self.check_disk_space(host, &change).await?;
+                reply
+            }
+            MetaChange::Access(ref access) => {
+                let reply = self.commit(host, &change).await?;
+                // Such a token needs a unique digest, but no secret authenticates as it.
+                if host.local_state().is_some_and(|(state, _)| access.is_for_jwts(&state)) {
+                    secret = None;
+                }
                 reply
             }
             change => self.commit(host, &change).await?,

@@ -303,6 +303,10 @@ impl Scraper {
         sample.add(Id::SpansExported, &[], spans.exported);
         sample.add(Id::SpansDropped, &[], spans.dropped);
         sample.add(Id::TracesSkipped, &[], spans.skipped);
+        let jwts = self.node.input().jwts.as_ref().map(|it| it.counts()).unwrap_or_default();
+        sample.add(Id::JwtVerifications, &[], jwts.verifications);
+        sample.add(Id::JwtRejections, &[], jwts.rejections);
+        sample.add(Id::JwtIssuersFailing, &[], jwts.issuers_failing);
         sample.add(Id::ConfigurationRefused, &[], u64::from(self.running.is_refused()));
         let uptime = self.runtime.now().since(self.node.started_at());
         sample.add(Id::Cores, &[], u64::from(self.cores));

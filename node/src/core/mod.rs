@@ -187,6 +187,7 @@ impl Core {
         let metrics = CoreMetrics::new(move || monotonic_clock.now());
         let tracer = Tracer::new(&runtime, &input.spans);
         let authorizer = Rc::new(Authorizer::new(input.config.token_digest, move || log_clock.now_ms()));
+        authorizer.accept_jwts(input.jwts.clone());
         let auditor = Rc::new(Auditor::new(
             input.audit.clone(),
             &input.config.audit,

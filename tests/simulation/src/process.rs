@@ -50,6 +50,7 @@ pub fn start(
         versions: Default::default(),
         descriptors: krita_node::Descriptors::default(),
         spans: Default::default(),
+        jwts: None,
         // Use a fixed version, because gossip carries it and a new release must not change the run of a seed.
         build: krita_node::Build { version: "0.1.0", console: &[] },
     });

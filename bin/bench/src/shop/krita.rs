@@ -53,7 +53,8 @@ impl KritaShop {
         let admin = Client::connect(options.clone()).await?;
         let connect = async |role: Role, scope: &str| {
             let (mut options, keys) = (options.clone(), vec![Bytes::from(format!("{prefix}{scope}"))]);
-            if !options.token.is_empty() {
+            // All roles share a JWT, so that the run measures its cost.
+            if !options.token.is_empty() && options.token.split('.').count() != 3 {
                 let permissions = TokenPermissions {
                     read: keys.clone(),
                     write: keys,

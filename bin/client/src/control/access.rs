@@ -1,13 +1,16 @@
 //! `kritactl role` and `kritactl token`: manage roles, tokens and their permissions.
 
 use std::io::Write;
+use std::num::NonZeroU32;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use clap::{Args, Subcommand};
+use krita_proto::admin::describe_jwts;
+use krita_proto::v1::MetaToken;
 use kritaclient::admin::{right_named, rights_names};
-use kritaclient::v1;
 use kritaclient::v1::cluster_change::Change;
+use kritaclient::{JwtBinding, TokenOptions, TokenPermissions, v1};
 use serde_json::{Map, Value, json};
 
 use super::changes::submit_change;
@@ -74,6 +77,9 @@ pub struct PermissionArguments {
     /// Permission to write and delete keys with this prefix.
     #[arg(long, value_name = "PREFIX")]
     pub write: Vec<String>,
+    /// Permission to add keys with this prefix, but not to change, expire or delete them.
+    #[arg(long, value_name = "PREFIX")]
+    pub create: Vec<String>,
     /// Permission to read and write keys with this prefix, and to manage roles and tokens for them.
     #[arg(long, value_name = "PREFIX")]
     pub admin: Vec<String>,
@@ -92,7 +98,7 @@ pub enum Token {
     #[command(after_help = format!("{GRANT_HELP}\n\nExamples:\n  \
                                     kritactl token create till --role shop --expires 90d > till.token\n  \
                                     kritactl token create archiver --backup"))]
-    Create(TokenArguments),
+    Create(Box<TokenArguments>),
     /// List the tokens with their permissions, expiry and last use (accurate to an hour).
     List,
     /// Replace a token's secret and print the new one. With --keep, both are valid while applications switch over.
@@ -104,6 +110,9 @@ pub enum Token {
         #[arg(long, value_name = "TIME", default_value = "0s", value_parser = humantime::parse_duration)]
         #[arg(visible_alias = "grace-period")]
         keep: Duration,
+        /// Renew the token for this long from now, such as 90d [default: keep its expiry].
+        #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+        expires: Option<Duration>,
     },
     /// Delete a token. All nodes reject it within seconds.
     Revoke {
@@ -118,6 +127,7 @@ pub enum Token {
 /// A new token.
 #[derive(Args, Debug)]
 #[command(group = clap::ArgGroup::new("allowed").required(true).multiple(true))]
+#[command(group = clap::ArgGroup::new("matched").multiple(true).requires("issuer"))]
 pub struct TokenArguments {
     /// The token's name. It is not secret.
     pub name: String,
@@ -130,6 +140,9 @@ pub struct TokenArguments {
     /// Permission to write and delete keys with this prefix.
     #[arg(long, value_name = "PREFIX", group = "allowed")]
     pub write: Vec<String>,
+    /// Permission to add keys with this prefix, but not to change, expire or delete them.
+    #[arg(long, value_name = "PREFIX", group = "allowed")]
+    pub create: Vec<String>,
     /// Permission to read and write keys with this prefix, and to manage roles and tokens for them.
     #[arg(long, value_name = "PREFIX", group = "allowed")]
     pub admin: Vec<String>,
@@ -145,16 +158,57 @@ pub struct TokenArguments {
     /// Limit the token to this many request units per second; see `kritactl rate` [default: no limit].
     #[arg(long, value_name = "UNITS", value_parser = rates::parser())]
     pub rate: Option<u32>,
+    /// Accept JWTs of this issuer instead of a secret. The nodes must list it in jwt_issuers.
+    #[arg(long, value_name = "ISSUER", requires = "matched")]
+    pub issuer: Option<String>,
+    /// Accept only JWTs with this subject.
+    #[arg(long, value_name = "SUBJECT", group = "matched")]
+    pub subject: Option<String>,
+    /// Accept only JWTs whose claim is or contains this value, such as groups=ops. Can be repeated.
+    #[arg(long = "claim", value_name = "NAME=VALUE", group = "matched", value_parser = parse_claim)]
+    pub claims: Vec<(String, String)>,
+    /// Let the holders of these JWTs create and rotate tokens, if they have the admin permission.
+    #[arg(long, requires = "issuer")]
+    pub manage_tokens: bool,
+}
+
+fn parse_claim(text: &str) -> std::result::Result<(String, String), &'static str> {
+    let (name, value) = text.split_once('=').ok_or("a claim must have the form NAME=VALUE")?;
+    Ok((name.to_owned(), value.to_owned()))
+}
+
+impl TokenArguments {
+    fn options(&self) -> TokenOptions {
+        let prefixes = |texts: &[String]| Vec::from_iter(texts.iter().cloned().map(Bytes::from));
+        let mut options = TokenOptions::from(TokenPermissions {
+            roles: self.roles.clone(),
+            read: prefixes(&self.read),
+            write: prefixes(&self.write),
+            admin: prefixes(&self.admin),
+            monitor: self.monitor,
+            lifetime: self.expires,
+        });
+        options.create = prefixes(&self.create);
+        options.backup = self.backup;
+        options.rate = self.rate.and_then(NonZeroU32::new);
+        options.jwt = self.issuer.as_deref().map(|issuer| {
+            let subject = self.subject.clone().map(|subject| ("sub".to_owned(), subject));
+            JwtBinding::new(issuer, self.claims.iter().cloned().chain(subject))
+                .manage_tokens(self.manage_tokens)
+        });
+        options
+    }
 }
 
 /// Converts the permission flags to grants.
 fn grants(
     read: &[String],
     write: &[String],
+    create: &[String],
     admin: &[String],
     flags: [(&str, bool); 2],
 ) -> Vec<v1::MetaGrant> {
-    let named = [("read", read), ("write", write), ("admin", admin)];
+    let named = [("read", read), ("write", write), ("create", create), ("admin", admin)];
     let of_keys =
         named.into_iter().flat_map(|(name, prefixes)| prefixes.iter().map(move |it| (name, it.as_str())));
     let all = of_keys.chain(flags.into_iter().filter_map(|(name, is_set)| is_set.then_some((name, ""))));
@@ -167,10 +221,10 @@ fn grants(
 
 impl RoleArguments {
     fn to_wire(&self) -> v1::ClusterRole {
-        let PermissionArguments { read, write, admin, monitor, backup } = &self.rights;
+        let PermissionArguments { read, write, create, admin, monitor, backup } = &self.rights;
         v1::ClusterRole {
             name: self.name.clone(),
-            grants: grants(read, write, admin, [("monitor", *monitor), ("backup", *backup)]),
+            grants: grants(read, write, create, admin, [("monitor", *monitor), ("backup", *backup)]),
         }
     }
 }
@@ -241,24 +295,28 @@ pub(super) fn role(target: &Target, command: &Role, print: &mut Printer<'_>) -> 
 pub(super) fn token(target: &Target, command: &Token, print: &mut Printer<'_>) -> Result {
     let client = target.client()?;
     match command {
-        Token::Create(TokenArguments { name, roles, read, write, admin, monitor, backup, expires, rate }) => {
-            if rate.is_some() {
+        Token::Create(token) => {
+            if token.rate.is_some() {
                 rates::require_feature(client)?;
             }
-            let token = v1::ClusterToken {
-                name: name.clone(),
-                digest: Bytes::new(),
-                roles: roles.clone(),
-                grants: grants(read, write, admin, [("monitor", *monitor), ("backup", *backup)]),
-                lifetime_ms: expires
-                    .map_or(0, |time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX).max(1)),
-                rate: rate.unwrap_or(0),
-            };
-            print_secret(name, &client.change_cluster(Change::CreateToken(token))?.secret, print)
+            print_secret(&token.name, &client.create_token_with(&token.name, token.options())?, print)
         }
-        Token::Rotate { name, keep } => print_secret(name, &client.rotate_token(name, *keep)?, print),
+        Token::Rotate { name, keep, expires: Some(lifetime) } => {
+            print_secret(name, &client.renew_token(name, *keep, *lifetime)?, print)
+        }
+        Token::Rotate { name, keep, expires: None } => {
+            // Read first, because the rotation may end this command's own secret.
+            let tokens = client.read_cluster(true).map(|state| state.tokens).unwrap_or_default();
+            print_secret(name, &client.rotate_token(name, *keep)?, print)?;
+            let end = tokens.iter().find(|it| it.name == *name).and_then(|it| format_time(it.expires_ms));
+            if let Some(end) = end.filter(|_| print.output() == Output::Text) {
+                note::say(format_args!("the token still expires at {end}; --expires renews it"));
+            }
+            Ok(())
+        }
         Token::List => {
-            let state = client.read_cluster(true)?;
+            let state =
+                client.read_metadata(v1::ClusterRead { without_shards: true, ..Default::default() })?;
             for token in &state.tokens {
                 print.item(|out| token_text(out, token), || token_value(token))?;
             }
@@ -279,6 +337,12 @@ pub(super) fn token(target: &Target, command: &Token, print: &mut Printer<'_>) -
 
 /// Prints only the secret to stdout, so that it can be redirected to a file.
 fn print_secret(name: &str, secret: &str, print: &mut Printer<'_>) -> Result {
+    if secret.is_empty() {
+        return Ok(print.result(
+            |out| writeln!(out, "token {name} accepts JWTs, and has no secret"),
+            || json!({ "token": name, "secret": null }),
+        )?);
+    }
     print.result(|out| writeln!(out, "{secret}"), || json!({ "token": name, "secret": secret }))?;
     if print.output() == Output::Text {
         note::say(format_args!("this is the secret of token {name}; it is not shown again"));
@@ -325,13 +389,16 @@ fn format_time(milliseconds: u64) -> Option<String> {
     time.filter(|_| has_form).map(|time| humantime::format_rfc3339_seconds(time).to_string())
 }
 
-fn token_text(out: &mut dyn Write, token: &v1::MetaToken) -> std::io::Result<()> {
+fn token_text(out: &mut dyn Write, token: &MetaToken) -> std::io::Result<()> {
     write!(out, "{}", shown(token.name.as_bytes()))?;
     if !token.roles.is_empty() {
         write!(out, "  roles {}", token.roles.join(", "))?;
     }
     if !token.grants.is_empty() {
         write!(out, "  {}", granted(&token.grants))?;
+    }
+    if let Some(binding) = &token.jwt {
+        write!(out, "  {}", describe_jwts(binding))?;
     }
     if token.rate != 0 {
         write!(out, "  rate {}/s", token.rate)?;
@@ -346,8 +413,8 @@ fn token_text(out: &mut dyn Write, token: &v1::MetaToken) -> std::io::Result<()>
     }
 }
 
-fn token_value(token: &v1::MetaToken) -> Value {
-    json!({
+fn token_value(token: &MetaToken) -> Value {
+    let mut value = json!({
         "token": token.name,
         "roles": token.roles,
         "grants": grants_value(&token.grants),
@@ -355,7 +422,13 @@ fn token_value(token: &v1::MetaToken) -> Value {
         "expires": format_time(token.expires_ms),
         "last_used": format_time(token.last_used_ms),
         "rate": (token.rate != 0).then_some(token.rate),
-    })
+    });
+    if let Some(jwt) = &token.jwt {
+        let claims =
+            Vec::from_iter(jwt.claims.iter().map(|it| json!({ "name": it.name, "value": it.value })));
+        value["jwt"] = json!({ "issuer": jwt.issuer, "claims": claims, "manage_tokens": jwt.manage_tokens });
+    }
+    value
 }
 
 #[cfg(test)]
@@ -365,15 +438,20 @@ mod tests {
     #[test]
     fn grants_are_formatted_as_text_and_json() {
         let texts = |texts: &[&str]| texts.iter().map(|text| (*text).to_owned()).collect::<Vec<String>>();
-        let typed =
-            grants(&texts(&["item/", ""]), &texts(&["order/"]), &[], [("monitor", true), ("backup", false)]);
+        let typed = grants(
+            &texts(&["item/", ""]),
+            &texts(&["order/"]),
+            &[],
+            &[],
+            [("monitor", true), ("backup", false)],
+        );
         assert_eq!(granted(&typed), "read item/, read all keys, write order/, monitor");
         assert_eq!(grants_value(&typed)[0], json!({ "prefix": "item/", "rights": ["read"] }));
     }
 
     #[test]
     fn token_text_shows_expiry_and_last_use() {
-        let token = v1::MetaToken {
+        let token = MetaToken {
             name: "till".into(),
             roles: vec!["shop".into()],
             expires_ms: 1_800_000_000_000,

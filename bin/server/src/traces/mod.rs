@@ -15,6 +15,7 @@ use krita_node::spans::{SpanQueue, SpanRecord};
 use rustix::time::{ClockId, clock_gettime};
 
 use self::collector::Collector;
+pub(crate) use self::collector::root_cause;
 use self::otlp::Encoder;
 use crate::Failure;
 

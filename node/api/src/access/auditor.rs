@@ -172,7 +172,7 @@ impl Auditor {
             who: self.authorizer.name_of(&remote.caller),
             address: remote.origin.address,
             door: remote.origin.front_end,
-            event,
+            event: AuditEvent { subject: caller.subject().map(str::to_owned), ..event },
             outcome: failure.map_or("OK", |failure| failure.code.row().name),
             // Only a denial's message is recorded, because other error messages may quote the request.
             reason: denial.map(|failure| failure.message.clone()).unwrap_or_default(),

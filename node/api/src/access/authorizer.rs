@@ -13,6 +13,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use krita_node_base::auth::{TOKEN_BYTES_MAX, TokenDigest};
 use krita_node_base::failure::Failure;
+use krita_node_base::jwt::{JwtError, JwtVerifier, has_form};
 use krita_node_machine::versions::is_far_ahead;
 use krita_node_meta::change::MetaChange;
 use krita_node_meta::change_access::{AccessChange, USE_RECORD_INTERVAL_MS};
@@ -21,9 +22,11 @@ use krita_node_meta::{MetaState, Rights};
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
 use krita_proto::frame::FrameKind;
+use krita_proto::queue_keys::is_queue_key;
 use krita_proto::v1;
 use prost::Message as _;
 
+use crate::access::jwt::{self, JwtCache};
 use crate::access::{Caller, Idempotency, restore};
 use crate::operation::{KeyAccess, OperationKind};
 use crate::request::KeyOperationExt as _;
@@ -58,6 +61,7 @@ pub struct Authorizer {
     state: RefCell<Option<Arc<MetaState>>>,
     /// The names of recently used tokens whose time of last use must be updated in the metadata.
     used: RefCell<BTreeSet<Rc<str>>>,
+    jwts: RefCell<JwtCache>,
     /// Whether any of `tokens` has a rate.
     has_rates: Cell<bool>,
     /// Whether the cluster is a standby that hides its incomplete data even from admins.
@@ -74,9 +78,21 @@ impl Authorizer {
             previous_tokens: RefCell::default(),
             state: RefCell::new(None),
             used: RefCell::default(),
+            jwts: RefCell::default(),
             has_rates: Cell::new(false),
             hides_keys: Cell::new(false),
         }
+    }
+
+    /// Sets the verifier without which all JWTs are rejected.
+    pub fn accept_jwts(&self, verifier: Option<Arc<dyn JwtVerifier>>) {
+        self.jwts.replace(JwtCache::new(verifier));
+    }
+
+    /// Why this core rejects a JWT now, if it does.
+    pub fn jwt_error(&self, token: &str) -> Option<JwtError> {
+        let state = self.state.borrow().clone().filter(|_| token.len() <= TOKEN_BYTES_MAX)?;
+        self.jwts.borrow_mut().resolve(token, &state, (self.now_ms)()).err()
     }
 
     /// Whether a client without a token is rejected.
@@ -87,6 +103,7 @@ impl Authorizer {
     /// Replaces the admin token. The previous one stops working at once, also on open connections.
     pub fn replace_admin(&self, admin: Option<TokenDigest>) {
         self.admin.set(admin);
+        self.jwts.borrow_mut().unbind();
     }
 
     /// Loads the roles and tokens of new metadata.
@@ -96,6 +113,7 @@ impl Authorizer {
         if !self.state.borrow().as_ref().is_some_and(is_same) {
             self.previous_tokens.replace(self.tokens.replace(Access::of(state)));
             self.has_rates.set(state.rates().next().is_some());
+            self.jwts.borrow_mut().unbind();
         }
         self.hides_keys.set(state.standby.hides_keys());
         // Replace the state even if the tokens are unchanged, so that the old state can be freed.
@@ -113,11 +131,20 @@ impl Authorizer {
         if token.is_empty() && self.admin.get().is_some() {
             return Err(unauthenticated(MISSING));
         }
+        if let Some(caller) = self.jwts.borrow().get(token, &self.now_ms) {
+            return Ok(Caller::Jwt(caller));
+        }
         let digest = TokenDigest::of(token);
         if self.is_admin(&digest) {
             Ok(Caller::Admin(digest))
-        } else if self.tokens.borrow().find(&digest, (self.now_ms)()).is_some() {
+        } else if self.tokens.borrow().find(&digest, (self.now_ms)()).is_some_and(|it| !it.is_for_jwts) {
             Ok(Caller::Token(digest))
+        } else if let Some(state) = self.state.borrow().as_deref().filter(|_| has_form(token)) {
+            self.jwts
+                .borrow_mut()
+                .resolve(token, state, (self.now_ms)())
+                .map(Caller::Jwt)
+                .map_err(Failure::from)
         } else if self.state.borrow().is_none() {
             Err(Failure::not_ready("this node has not loaded the cluster's tokens yet"))
         } else {
@@ -139,9 +166,10 @@ impl Authorizer {
             // Handle the common callers inline, without a function call or a clock read.
             Caller::Node => Ok(()),
             Caller::Admin(digest) if self.is_admin(digest) => Ok(()),
-            Caller::Admin(_) | Caller::Token(_) | Caller::Anonymous | Caller::Remote(_) => {
+            Caller::Admin(_) | Caller::Token(_) | Caller::Jwt(_) | Caller::Anonymous | Caller::Remote(_) => {
                 self.authorize_receipt(caller, &request.body)?;
                 self.check(caller, |permissions| {
+                    jwt::check_token_change(caller.jwt(), permissions, &request.operation)?;
                     self.check_rate_escape(caller, permissions, request)?;
                     self.check_request(permissions, request)?;
                     match &request.operation {
@@ -228,6 +256,15 @@ impl Authorizer {
             Caller::Token(digest) => {
                 self.tokens.borrow().find(digest, (self.now_ms)()).cloned().map(Principal::Token)
             }
+            Caller::Jwt(jwt) => {
+                let now_ms = (self.now_ms)();
+                jwt.check(now_ms).ok()?;
+                let mut known = self.tokens.borrow().find(&jwt.digest, now_ms)?.clone();
+                if !(1..jwt.expires_ms).contains(&known.until_ms) {
+                    known.until_ms = jwt.expires_ms;
+                }
+                Some(Principal::Token(known))
+            }
             Caller::Anonymous => None,
             Caller::Remote(remote) => self.principal(&remote.caller),
         }
@@ -259,6 +296,7 @@ impl Authorizer {
             }
             Caller::Admin(_) | Caller::Anonymous => "unknown".to_owned(),
             Caller::Remote(remote) => self.name_of(&remote.caller),
+            Caller::Jwt(jwt) => self.name_of(&Caller::Token(jwt.digest)),
         }
     }
 
@@ -287,10 +325,14 @@ impl Authorizer {
             Caller::Admin(digest) if self.is_admin(digest) => return Ok(None),
             Caller::Admin(_) => return Err(unauthenticated("the administrator's token has been replaced")),
             Caller::Token(digest) => digest,
+            Caller::Jwt(jwt) => &jwt.digest,
             Caller::Anonymous => return Err(unauthenticated(MISSING)),
             Caller::Remote(remote) => return self.permissions(&remote.caller),
         };
         let (tokens, now_ms) = (self.tokens.borrow(), (self.now_ms)());
+        if let Caller::Jwt(holder) = caller {
+            holder.check(now_ms)?;
+        }
         let Some(known) = tokens.find(digest, now_ms) else {
             return Err(unauthenticated("the token has been revoked, or has expired"));
         };
@@ -360,8 +402,9 @@ impl Authorizer {
             // The session ID cannot be guessed, so any client that knows it and has some write permission may settle
             // the write.
             ShardOperation::Settle(settle) if settle.key.is_empty() => {
-                check_somewhere(permissions, Rights::WRITE, "settle a write")
+                check_somewhere(permissions, Rights::CREATE, "settle a write")
             }
+            ShardOperation::Settle(settle) if permissions.may(Rights::CREATE, &settle.key) => Ok(()),
             ShardOperation::Settle(settle) => on_key(OperationKind::Settle, &settle.key),
             ShardOperation::Backup(request) => match restore::required_for(request) {
                 Rights::MONITOR if permissions.may_everywhere(Rights::READ) => Ok(()),
@@ -474,7 +517,11 @@ fn check_operation(permissions: &Permissions, index: usize, access: KeyAccess<'_
 }
 
 fn check_access(permissions: &Permissions, access: KeyAccess<'_>) -> Result<(), Failure> {
-    let KeyAccess { kind, key, range_end, reveals_value } = access;
+    let KeyAccess { kind, key, range_end, reveals_value, only_creates } = access;
+    // A new key in a queue can change what happens to its other jobs.
+    if only_creates && permissions.may(Rights::CREATE, key) && !is_queue_key(key) {
+        return Ok(());
+    }
     let required = kind.permission().expect("an operation on keys requires a permission");
     match range_end {
         Some(end) => check_range(permissions, required, key, end)?,
@@ -486,6 +533,10 @@ fn check_access(permissions: &Permissions, access: KeyAccess<'_>) -> Result<(), 
 fn check_key(permissions: &Permissions, required: Rights, key: &[u8]) -> Result<(), Failure> {
     if permissions.may(required, key) {
         return Ok(());
+    }
+    if required == Rights::WRITE && permissions.may(Rights::CREATE, key) {
+        let message = "this token may only create this key: use a put with if_version 0 and no TTL";
+        return Err(Failure::new(ErrorCode::PermissionDenied, message));
     }
     Err(denied(
         if required == Rights::READ { "read this key" } else { "write this key" },
@@ -578,7 +629,7 @@ fn apply_tenant_limits(permissions: &Permissions, request: &mut ShardRequest) ->
 fn denied(action: &str, permissions: &Permissions, required: Rights) -> Failure {
     let verb = match required {
         Rights::READ => "read",
-        Rights::WRITE => "write",
+        Rights::WRITE | Rights::CREATE => "write",
         _ => "administer",
     };
     let message = format!("this token may not {action}: it may {verb} {}", permissions.describe(required));
@@ -604,6 +655,7 @@ mod tests {
         authorizer.follow(&state_with_tokens(&[
             ("reader", "shop/", Rights::READ),
             ("writer", "shop/", Rights::WRITE),
+            ("creator", "shop/", Rights::CREATE.and(Rights::READ)),
             ("owner", "shop/", Rights::ADMINISTER),
             ("monitor", "", Rights::MONITOR),
         ]));
@@ -618,6 +670,34 @@ mod tests {
         let authorizer = authorizer();
         let caller = authorizer.authenticate(token).unwrap();
         code(authorizer.authorize(&caller, &mut shard_request(message)))
+    }
+
+    #[test]
+    fn create_permission_allows_only_a_permanent_put_of_an_absent_key() {
+        let version = |it| Some(v1::Condition { condition: Some(v1::condition::Condition::IfVersion(it)) });
+        let put = |key: &'static str, condition| {
+            Operation::Put(v1::OperationPut { key: key.into(), value: "v".into(), condition })
+        };
+        let key = || Bytes::from("shop/1");
+        let expiry = Some(v1::Expiry { expiry: Some(v1::expiry::Expiry::TtlMs(1000)) });
+        let expiring =
+            v1::OperationPutExpiring { key: key(), condition: version(0), expiry, ..Default::default() };
+        let add = v1::OperationAdd { key: key(), condition: version(0), ..Default::default() };
+        for (operation, expected) in [
+            (put("shop/1", version(0)), Ok(())),
+            (put("other", version(0)), DENIED),
+            (put("shop/1", version(7)), DENIED),
+            (put("shop/1", None), DENIED),
+            (Operation::PutExpiring(expiring), DENIED),
+            (Operation::Add(add), DENIED),
+            (Operation::Delete(v1::OperationDelete { key: key(), condition: version(0) }), DENIED),
+        ] {
+            let operations = vec![v1::Operation { operation: Some(operation) }];
+            let authorizer = authorizer();
+            let caller = authorizer.authenticate("creator").unwrap();
+            assert_eq!(code(authorizer.authorize_batch(&caller, &operations)), expected, "{operations:?}");
+            assert_eq!(authorize("creator", &v1::Batch { operations, ..Default::default() }), expected);
+        }
     }
 
     #[test]

@@ -9,6 +9,7 @@ use krita_node_base::tenant::Tenant;
 use krita_node_machine::command::receipt::{Receipt, ReceiptId, TokenTag};
 use krita_proto::v1::ServedBy;
 
+use crate::access::JwtCaller;
 use crate::tracer::Span;
 
 /// The sender of a request. It holds no permissions: the authorizer looks them up for every request.
@@ -20,6 +21,8 @@ pub enum Caller {
     Admin(TokenDigest),
     /// A client with a token that the cluster stores.
     Token(TokenDigest),
+    /// A client with a JWT that matches a stored token.
+    Jwt(Rc<JwtCaller>),
     /// A client without a token. It may only use the public HTTP routes.
     Anonymous,
     /// Wraps one of the other variants with the connection that the request arrived on. Only remote callers appear in
@@ -150,8 +153,22 @@ impl Caller {
     pub fn token_digest(&self) -> Option<&TokenDigest> {
         match self {
             Self::Token(digest) => Some(digest),
+            Self::Jwt(jwt) => Some(&jwt.digest),
             Self::Remote(remote) => remote.caller.token_digest(),
             Self::Node | Self::Admin(_) | Self::Anonymous => None,
+        }
+    }
+
+    /// The subject of the caller's JWT.
+    pub fn subject(&self) -> Option<&str> {
+        self.jwt()?.subject.as_deref()
+    }
+
+    pub(super) fn jwt(&self) -> Option<&JwtCaller> {
+        match self {
+            Self::Jwt(jwt) => Some(jwt.as_ref()),
+            Self::Remote(remote) => remote.caller.jwt(),
+            Self::Node | Self::Admin(_) | Self::Token(_) | Self::Anonymous => None,
         }
     }
 
@@ -166,6 +183,7 @@ impl Caller {
             Self::Node | Self::Anonymous => Tenant::default(),
             Self::Admin(_) => Tenant::ADMIN,
             Self::Token(digest) => Tenant::of_token(digest),
+            Self::Jwt(jwt) => Tenant::of_token(&jwt.digest),
             Self::Remote(remote) => remote.caller.tenant(),
         }
     }

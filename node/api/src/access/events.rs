@@ -194,7 +194,12 @@ fn of_change(change: Option<Change>, state: Option<&MetaState>) -> Described {
             };
             let named = with_grants(&token.name, &token.grants);
             let rate = if token.rate == 0 { String::new() } else { format!(", rate {}", token.rate) };
-            changing("token create", format!("{named}{roles}{lifetime}{rate}"))
+            let jwts = token.jwt.as_ref().map(krita_proto::admin::describe_jwts);
+            let jwts = jwts.map(|jwts| format!(", {jwts}")).unwrap_or_default();
+            changing("token create", format!("{named}{roles}{lifetime}{rate}{jwts}"))
+        }
+        Some(Change::RotateToken(v1::ClusterRotation { name, lifetime_ms: lifetime_ms @ 1.., .. })) => {
+            changing("token rotate", format!("{name}, for {} s", lifetime_ms / 1000))
         }
         Some(Change::RotateToken(rotation)) => changing("token rotate", rotation.name),
         Some(Change::SetTokenRate(set)) if set.rate == 0 => changing("rate delete", set.name),
@@ -367,6 +372,7 @@ mod tests {
             roles: vec![text("seller")],
             grants: vec![grant],
             lifetime_ms: 90_000,
+            jwt: None,
             rate: 0,
         };
         assert_eq!(

@@ -9,9 +9,11 @@ mod caller;
 mod demotion;
 pub mod events;
 mod reads;
+mod jwt;
 mod restore;
 pub mod testing;
 
 pub use auditor::Auditor;
 pub use authorizer::{Authorizer, Principal};
 pub use caller::{Caller, Idempotency, IdempotencyScope, Origin};
+pub use jwt::JwtCaller;

@@ -28,6 +28,7 @@ pub fn state_with_tokens(tokens: &[(&str, &'static str, Rights)]) -> Arc<MetaSta
             expires_ms: 0,
             previous: Vec::new(),
             rate: 0,
+            jwt: None,
         };
         apply(&mut state, &Command::PutToken { name: name.to_owned(), expected: Version(0), terms }).unwrap();
     }

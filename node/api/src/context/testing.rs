@@ -186,6 +186,7 @@ fn input(settings: &str) -> NodeInput {
         versions: Default::default(),
         descriptors: Default::default(),
         spans: Default::default(),
+        jwts: None,
         build: krita_node_config::input::Build {
             version: "1.2.3+0123456789",
             console: &[("index.html", b"<!doctype html>"), ("lib/api.js", b"export {};")],

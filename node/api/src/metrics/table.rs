@@ -179,6 +179,9 @@ metrics! {
     SpansExported, Counter, "krita_trace_spans_exported_total", [], "Spans that the OpenTelemetry collector has accepted.";
     SpansDropped, Counter, "krita_trace_spans_dropped_total", [], "Spans dropped because the collector was unreachable or slow, or rejected them.";
     TracesSkipped, Counter, "krita_trace_requests_skipped_total", [], "Sampled requests not traced because of trace_requests_per_second_max.";
+    JwtVerifications, Counter, "krita_jwt_verifications_total", [], "Signature checks of JWTs that were not cached.";
+    JwtRejections, Counter, "krita_jwt_rejections_total", [], "Connections and HTTP requests whose JWT was rejected.";
+    JwtIssuersFailing, Gauge, "krita_jwt_issuers_failing", [], "Issuers of JWTs whose keys this node cannot refresh.";
     ConfigurationRefused, Gauge, "krita_configuration_refused", [],
         "1 while changed configuration or certificate files are invalid and the node keeps using the previous ones.";
     Shards, Gauge, "krita_shards", ["role"], "Replicas on this node, by Raft role.";

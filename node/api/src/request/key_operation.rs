@@ -63,6 +63,9 @@ impl KeyOperationExt for KeyOperation {
 
     #[inline]
     fn access(&self) -> KeyAccess<'_> {
+        if let (Action::Put(_), Some(Condition::Version(0))) = (&self.action, &self.condition) {
+            return KeyAccess { only_creates: true, ..KeyAccess::key(OperationKind::Put, &self.key) };
+        }
         let kind = match self.action {
             Action::Put(_) | Action::PutExpiring(..) => OperationKind::Put,
             Action::Touch { .. } => OperationKind::Touch,

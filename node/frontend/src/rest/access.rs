@@ -90,7 +90,8 @@ pub(crate) async fn tokens(
     gateway: &Rc<Gateway>,
     call: &Call<'_>,
 ) -> Result<Response<OutgoingBody>, RestError> {
-    let state = state(gateway, call).await?;
+    let read = v1::ClusterRead { without_shards: true, ..Default::default() };
+    let state = gateway.execute(&call.caller, &read).await?.state.unwrap_or_default();
     Ok(response::json(StatusCode::OK, &Tokens::from_wire(&state)))
 }
 
@@ -103,7 +104,10 @@ pub(crate) async fn create_token(
     let name = call.named()?;
     let token = parse::<TokenBody>(call, body).await?.into_wire(name)?;
     if token.rate != 0 {
-        require_rates(gateway, call).await?;
+        require(gateway, call, Feature::TokenRates, "rates").await?;
+    }
+    if token.jwt.is_some() {
+        require(gateway, call, Feature::JwtBindings, "tokens for JWTs").await?;
     }
     find_roles(gateway, call, &token.roles).await?;
     respond_with_secret(gateway, call, Change::CreateToken(token)).await
@@ -116,9 +120,12 @@ pub(crate) async fn rotate_token(
     body: &mut Option<IncomingBody>,
 ) -> Result<Response<OutgoingBody>, RestError> {
     let name = call.named()?;
-    let RotationBody { keep_ms } = parse(call, body).await?;
+    let RotationBody { keep_ms, lifetime_ms } = parse(call, body).await?;
+    if lifetime_ms != 0 {
+        require(gateway, call, Feature::TokenRenewal, "renewals of tokens").await?;
+    }
     find_token(gateway, call, &name).await?;
-    let rotation = v1::ClusterRotation { name, digest: Bytes::new(), keep_ms };
+    let rotation = v1::ClusterRotation { name, digest: Bytes::new(), keep_ms, lifetime_ms };
     respond_with_secret(gateway, call, Change::RotateToken(rotation)).await
 }
 
@@ -171,10 +178,15 @@ pub(crate) async fn set_rate(
     apply_change(gateway, call, Change::SetTokenRate(v1::ClusterTokenRate { name, rate })).await
 }
 
-/// Fails unless all nodes support rates. A leader of an older release would create a token without its rate.
-async fn require_rates(gateway: &Rc<Gateway>, call: &Call<'_>) -> Result<(), RestError> {
-    match state(gateway, call).await?.feature >= Feature::TokenRates.version() {
+/// Fails unless all nodes support a feature. A leader of an older release would ignore its field.
+async fn require(
+    gateway: &Rc<Gateway>,
+    call: &Call<'_>,
+    feature: Feature,
+    name: &str,
+) -> Result<(), RestError> {
+    match state(gateway, call).await?.feature >= feature.version() {
         true => Ok(()),
-        false => Err(Failure::needs_upgrade("rates").into()),
+        false => Err(Failure::needs_upgrade(name).into()),
     }
 }

@@ -168,6 +168,7 @@ impl CommandGenerator {
             grants: (0..self.dice.below(2)).map(|_| grant.clone()).collect(),
             created_ms: self.dice.below(2),
             expires_ms: self.dice.below(2),
+            jwt: None,
             rate: self.dice.below(3).saturating_sub(1) as u32,
             previous: (0..self.dice.below(3))
                 .map(|_| PreviousSecret { digest: digest(self.dice.below(6)), until_ms: self.dice.below(2) })

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use krita_node_api::access::Principal;
 use krita_node_config::Config;
 use krita_node_meta::Rights;
-use krita_node_meta::access::{GRANTS_MAX, RATE_MAX, TOKEN_GRANTS_MAX, TOKEN_ROLES_MAX};
+use krita_node_meta::access::{CLAIMS_MAX, GRANTS_MAX, RATE_MAX, TOKEN_GRANTS_MAX, TOKEN_ROLES_MAX};
 use krita_proto::protection;
 use krita_proto::released::v1::MetaSnapshot;
 use krita_proto::{admin, v1};
@@ -93,11 +93,63 @@ pub(crate) struct TokenBody {
     /// In request units per second. The default is no limit.
     #[schemars(range(min = 1, max = RATE_MAX))]
     rate: Option<u32>,
+    /// The token then has no secret.
+    jwt: Option<Object<JwtBinding>>,
+}
+
+/// The JWTs that authenticate as a token.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct JwtBinding {
+    #[schemars(length(min = 1))]
+    issuer: String,
+    /// All of them must match.
+    #[schemars(length(min = 1, max = CLAIMS_MAX))]
+    claims: Vec<Object<JwtClaim>>,
+    /// Whether their holders may create and rotate tokens, given the admin permission.
+    #[serde(default)]
+    manage_tokens: bool,
+}
+
+/// A claim that must equal the value, or be an array that contains it.
+#[derive(Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+#[schemars(inline)]
+struct JwtClaim {
+    /// A top-level name such as sub, or a JSON Pointer.
+    #[schemars(length(min = 1))]
+    name: String,
+    #[schemars(length(min = 1))]
+    value: String,
+}
+
+impl JwtBinding {
+    fn into_wire(self) -> v1::JwtBinding {
+        let claims =
+            self.claims.into_iter().map(|Object(JwtClaim { name, value })| v1::JwtClaim { name, value });
+        v1::JwtBinding { issuer: self.issuer, claims: claims.collect(), manage_tokens: self.manage_tokens }
+    }
+}
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(inline, deny_unknown_fields)]
+struct BoundJwts<'a> {
+    issuer: &'a str,
+    claims: Vec<JwtClaim>,
+    manage_tokens: bool,
+}
+
+impl<'a> BoundJwts<'a> {
+    fn from_wire(binding: &'a v1::JwtBinding) -> Self {
+        let claims =
+            binding.claims.iter().map(|it| JwtClaim { name: it.name.clone(), value: it.value.clone() });
+        Self { issuer: &binding.issuer, claims: claims.collect(), manage_tokens: binding.manage_tokens }
+    }
 }
 
 impl TokenBody {
     pub(crate) fn into_wire(self, name: String) -> Result<v1::ClusterToken, RestError> {
-        let Self { roles, grants, lifetime_ms, rate } = self;
+        let Self { roles, grants, lifetime_ms, rate, jwt } = self;
         if roles.len() > TOKEN_ROLES_MAX || grants.len() > TOKEN_GRANTS_MAX {
             return Err(RestError::invalid(format!(
                 "a token must have at most {TOKEN_ROLES_MAX} roles and {TOKEN_GRANTS_MAX} direct grants"
@@ -110,6 +162,7 @@ impl TokenBody {
             grants: grants_into_wire(grants)?,
             lifetime_ms,
             rate: rate.map_or(Ok(0), |rate| RateBody { rate }.into_wire())?,
+            jwt: jwt.map(|Object(binding)| binding.into_wire()),
         })
     }
 }
@@ -168,6 +221,10 @@ pub(crate) struct RotationBody {
     #[serde(default)]
     #[schemars(range(max = u64::MAX))]
     pub(crate) keep_ms: u64,
+    /// The token's new lifetime from now, in milliseconds. By default, it keeps its expiry.
+    #[serde(default)]
+    #[schemars(range(max = u64::MAX))]
+    pub(crate) lifetime_ms: u64,
 }
 
 #[derive(Serialize, JsonSchema)]
@@ -236,10 +293,13 @@ struct Token<'a> {
     last_used_ms: Option<NonZeroU64>,
     /// In request units per second; null = no limit.
     rate: Option<NonZeroU32>,
+    /// Absent for a token with a secret.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    jwt: Option<BoundJwts<'a>>,
 }
 
 impl<'a> Tokens<'a> {
-    pub(crate) fn from_wire(state: &'a MetaSnapshot) -> Self {
+    pub(crate) fn from_wire(state: &'a v1::MetaSnapshot) -> Self {
         let tokens = state.tokens.iter().map(|token| Token {
             token: &token.name,
             roles: &token.roles,
@@ -248,6 +308,7 @@ impl<'a> Tokens<'a> {
             expires_ms: NonZeroU64::new(token.expires_ms),
             last_used_ms: NonZeroU64::new(token.last_used_ms),
             rate: NonZeroU32::new(token.rate),
+            jwt: token.jwt.as_ref().map(BoundJwts::from_wire),
         });
         Self { tokens: tokens.collect() }
     }
@@ -320,5 +381,6 @@ fn implied(prefix: &[u8], rights: Rights) -> u32 {
 #[derive(Serialize, JsonSchema)]
 #[schemars(deny_unknown_fields)]
 pub(crate) struct Secret {
+    /// Empty for a token that is bound to JWTs.
     pub secret: String,
 }
