@@ -8,7 +8,7 @@ export interface ErrorDetail {
   index?: string;
 }
 
-export type Permission = 'read' | 'write' | 'admin' | 'monitor' | 'backup';
+export type Permission = 'read' | 'write' | 'admin' | 'monitor' | 'backup' | 'create';
 
 export interface Grant {
   prefix_base64: string;
@@ -253,6 +253,7 @@ export interface Role {
 
 export interface Token {
   token: string;
+  jwt?: { issuer: string; claims: { name: string; value: string }[]; manage_tokens: boolean };
   roles: string[];
   grants: Grant[];
   expires_ms: number | null;

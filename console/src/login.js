@@ -28,7 +28,10 @@ export async function logIn(reason) {
 
 /** @param {string | null} reason @returns {Promise<Identity>} */
 function askForToken(reason) {
-  const token = textField('Token', { type: 'password', hint: 'It is kept until you close this tab.' });
+  const token = textField('Token', {
+    type: 'password',
+    hint: 'A secret or a JWT. It is kept until you close this tab.',
+  });
   const problem = h('div', {}, reason && notice('warning', reason));
   const tip = h('p', { class: 'muted' }, 'To skip this step, run ', code('kritactl ui'), ' on your computer.');
   return new Promise((resolve) => {
@@ -51,7 +54,10 @@ async function tryToken(token) {
   if (!/^[\x20-\x7e]+$/.test(token)) throw new InputError('Paste a token, such as the content of admin.token.');
   setToken(token);
   return whoami().catch((error) => {
-    throw hasCode(error, 'UNAUTHENTICATED') ? new InputError('The node does not accept this token.') : error;
+    if (!hasCode(error, 'UNAUTHENTICATED')) throw error;
+    // A JWT can be rejected for many reasons, which the node names.
+    const reason = token.split('.').length === 3 && error instanceof Error ? `: ${error.message}` : '';
+    throw new InputError(`The node does not accept this token${reason}.`);
   });
 }
 

@@ -5,10 +5,9 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use bytes::Bytes;
 use kritaclient::{
     Client, Error, ErrorCode, LockOptions, Options, Profile, ReadOptions, RecordRead, ScanOptions, Security,
-    TokenPermissions, TransactionAttempt, WatchFrom, WatchOptions, WriteOptions,
+    TransactionAttempt, WatchFrom, WatchOptions, WriteOptions,
 };
 use pyo3::exceptions::PyRuntimeError;
 use pyo3::prelude::*;
@@ -635,37 +634,24 @@ impl Handle {
     }
 
     /// Creates a token. Returns its secret.
-    #[expect(clippy::too_many_arguments, reason = "mirrors the Python signature")]
-    fn create_token(
-        &self,
-        py: Python<'_>,
-        name: String,
-        roles: Vec<String>,
-        read: Vec<Bound<'_, PyAny>>,
-        write: Vec<Bound<'_, PyAny>>,
-        admin: Vec<Bound<'_, PyAny>>,
-        monitor: bool,
-        backup: bool,
-        lifetime: Option<f64>,
-    ) -> PyResult<Call> {
-        let prefixes =
-            |given: Vec<Bound<'_, PyAny>>| given.iter().map(data).collect::<PyResult<Vec<Bytes>>>();
-        let (read, write, admin) = (prefixes(read)?, prefixes(write)?, prefixes(admin)?);
-        let lifetime = duration(lifetime)?;
-        let permissions = TokenPermissions { roles, read, write, admin, monitor, lifetime };
+    fn create_token(&self, py: Python<'_>, name: String, options: &Bound<'_, PyAny>) -> PyResult<Call> {
+        let options = crate::access::token_options(options)?;
         self.call(py, move |client| async move {
-            match backup {
-                true => client.create_backup_token(&name, permissions).await.map(Reply::Secret),
-                false => client.create_token(&name, permissions).await.map(Reply::Secret),
-            }
+            client.create_token_with(&name, options).await.map(Reply::Secret)
         })
     }
 
     /// Replaces a token's secret. Returns the new one.
-    fn rotate_token(&self, py: Python<'_>, name: String, keep: f64) -> PyResult<Call> {
+    fn rotate_token(&self, py: Python<'_>, name: String, keep: f64, lifetime: Option<f64>) -> PyResult<Call> {
         // Zero is valid here, unlike for a timeout.
         let keep = if keep == 0.0 { Duration::ZERO } else { duration(Some(keep))?.unwrap_or_default() };
-        self.call(py, move |client| async move { client.rotate_token(&name, keep).await.map(Reply::Secret) })
+        let lifetime = duration(lifetime)?;
+        self.call(py, move |client| async move {
+            match lifetime {
+                Some(lifetime) => client.renew_token(&name, keep, lifetime).await.map(Reply::Secret),
+                None => client.rotate_token(&name, keep).await.map(Reply::Secret),
+            }
+        })
     }
 
     /// Sets or removes a token's rate.

@@ -22,6 +22,7 @@
 #![forbid(unsafe_code)]
 #![allow(clippy::disallowed_methods, reason = "clients use real threads")]
 
+mod access;
 mod aggregate;
 mod call;
 mod command;

@@ -13,6 +13,8 @@ export interface TokenOptions extends CallOptions {
   read?: readonly Data[];
   /** Key prefixes that the token may write and delete. */
   write?: readonly Data[];
+  /** Key prefixes in which the token may add keys, but not change, expire or delete them. */
+  create?: readonly Data[];
   /** Key prefixes that the token may read and write, and within which it may manage tokens and indexes. */
   admin?: readonly Data[];
   /** Whether the token may read the cluster's status. */
@@ -21,6 +23,11 @@ export interface TokenOptions extends CallOptions {
   backup?: boolean;
   /** The seconds for which the token is valid. Default: until it is revoked. */
   lifetime?: number | undefined;
+  /**
+   * The token accepts the JWTs of `issuer` that have all `claims`, and its secret is empty. Their holders may create
+   * and rotate tokens only with `manageTokens`.
+   */
+  jwt?: { issuer: string; claims: Readonly<Record<string, string>>; manageTokens?: boolean } | undefined;
 }
 
 export type Member = Wire['Member'];
@@ -39,20 +46,31 @@ export class Admin {
   /** Creates a token with exactly these permissions, and returns its secret, which cannot be retrieved later. */
   async createToken(name: string, options: TokenOptions = {}): Promise<string> {
     this.#cluster.options.check('createToken', options);
-    const grants: Wire['Grant'][] = (['read', 'write', 'admin'] as const).flatMap((right) =>
+    const grants: Wire['Grant'][] = (['read', 'write', 'create', 'admin'] as const).flatMap((right) =>
       (options[right] ?? []).map((prefix) => ({ ...inBody('prefix', checked(prefix, 'a prefix')), rights: [right] })),
     );
     if (options.monitor) grants.push({ prefix: '', rights: ['monitor'] });
     if (options.backup) grants.push({ prefix: '', rights: ['backup'] });
     const lifetime = options.lifetime === undefined ? undefined : milliseconds(options.lifetime, 'lifetime');
     const body: Wire['TokenBody'] = { grants, roles: options.roles?.slice(), lifetime_ms: lifetime };
+    if (options.jwt) {
+      const claims = Object.entries(options.jwt.claims).map(([claim, value]) => ({ name: claim, value }));
+      body.jwt = { issuer: options.jwt.issuer, claims, manage_tokens: options.jwt.manageTokens ?? false };
+    }
     return (await this.#change<Wire['Secret']>(options, `/v1/tokens/${segment(name)}`, body)).secret;
   }
 
-  /** Replaces a token's secret and returns the new one. The old secret stays valid for `keep` seconds. */
-  async rotateToken(name: string, options: CallOptions & { keep?: number | undefined } = {}): Promise<string> {
+  /**
+   * Replaces a token's secret and returns the new one. The old secret stays valid for `keep` seconds. `lifetime` renews
+   * the token for that many seconds from now.
+   */
+  async rotateToken(
+    name: string,
+    options: CallOptions & { keep?: number | undefined; lifetime?: number | undefined } = {},
+  ): Promise<string> {
     this.#cluster.options.check('rotateToken', options);
     const body: Wire['RotationBody'] = { keep_ms: milliseconds(options.keep ?? 0, 'keep') };
+    if (options.lifetime !== undefined) body.lifetime_ms = Math.max(1, milliseconds(options.lifetime, 'lifetime'));
     return (await this.#change<Wire['Secret']>(options, `/v1/tokens/${segment(name)}/rotate`, body)).secret;
   }
 

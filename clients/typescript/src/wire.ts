@@ -479,12 +479,12 @@ export interface components {
         Grant: {
             prefix?: string | null;
             prefix_base64?: string | null;
-            rights: ("read" | "write" | "admin" | "monitor" | "backup")[];
+            rights: ("read" | "write" | "admin" | "monitor" | "backup" | "create")[];
         };
         Granted: {
             prefix: string | null;
             prefix_base64: string;
-            rights: ("read" | "write" | "admin" | "monitor" | "backup")[];
+            rights: ("read" | "write" | "admin" | "monitor" | "backup" | "create")[];
         };
         Health: {
             checks?: {
@@ -1090,6 +1090,7 @@ export interface components {
         };
         RotationBody: {
             keep_ms?: number;
+            lifetime_ms?: number;
         };
         Secret: {
             secret: string;
@@ -1177,8 +1178,17 @@ export interface components {
         SplitBody: {
             at?: string | null;
         };
+        JwtBinding: {
+            claims: {
+                name: string;
+                value: string;
+            }[];
+            issuer: string;
+            manage_tokens?: boolean;
+        };
         TokenBody: {
             grants?: components["schemas"]["Grant"][];
+            jwt?: components["schemas"]["JwtBinding"] | null;
             lifetime_ms?: number;
             rate?: number | null;
             roles?: string[];

@@ -14,6 +14,7 @@ const CHOICES = [
   ['read', 'Read'],
   ['write', 'Write'],
   ['read write', 'Read and write'],
+  ['create', 'Create only'],
   ['admin', 'Admin'],
 ];
 

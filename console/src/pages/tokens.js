@@ -32,7 +32,7 @@ export function tokensPage({ session, signal }) {
   const done = () => poll.refresh();
   /** @param {Token} token */
   const buttons = (token) => [
-    changeButton('Rotate', () => rotate(token, done), { kind: 'quiet', about: token.token }),
+    changeButton(token.jwt ? 'Renew' : 'Rotate', () => rotate(token, done), { kind: 'quiet', about: token.token }),
     revokeButton(token, done),
   ];
   const list = (/** @type {Token[]} */ rows) =>
@@ -44,6 +44,7 @@ export function tokensPage({ session, signal }) {
         { title: 'Token', kind: 'key', cell: (token) => h('strong', {}, token.token) },
         { title: 'Roles', kind: 'key', cell: (token) => token.roles.join(', ') || muted('None') },
         { title: 'Own permissions', kind: 'wide', cell: (token) => grantList(token.grants) },
+        rows.some((token) => token.jwt) && { title: 'JWTs', kind: 'key', cell: boundJwts },
         rows.some((token) => token.rate) && { title: 'Rate', cell: rateLink },
         { title: 'Expires', cell: (token) => expiry(token, session.nowMs) },
         { title: 'Last used', cell: (token) => lastUse(token, session.nowMs) },
@@ -59,6 +60,13 @@ export function tokensPage({ session, signal }) {
       tokens.length > 0 ? list(tokens) : empty('No tokens', 'The admin token from the configuration is not listed.'),
     ),
   ];
+}
+
+/** @param {Token} token */
+function boundJwts({ jwt }) {
+  if (!jwt) return muted('None');
+  const claims = jwt.claims.map(({ name, value }) => `${name}=${value}`).join(', ');
+  return [claims, detail(jwt.manage_tokens ? `${jwt.issuer}, may manage tokens` : jwt.issuer)];
 }
 
 /** @param {Token} token */
@@ -83,6 +91,7 @@ function lastUse({ last_used_ms: usedMs }, nowMs) {
 const revealing = (target, json) => async () => {
   /** @type {{secret: string}} */
   const { secret } = await call('POST', target, { json });
+  if (secret === '') return h('p', {}, 'The token accepts JWTs, and has no secret.');
   const warning = notice('warning', 'Copy the secret now. It cannot be shown again.');
   return h('div', { class: 'stack' }, warning, copyable(secret, 'secret'));
 };
@@ -90,18 +99,35 @@ const revealing = (target, json) => async () => {
 /** Returns 0 for an empty field. @param {HTMLInputElement} input @param {string} what */
 const optionalDuration = (input, what) => (input.value.trim() === '' ? 0 : parseDuration(input.value, what));
 
+/** The fields that bind a new token to JWTs. */
+function jwtEditor() {
+  const issuer = textField('JWT issuer', { placeholder: 'None', hint: 'Accept its JWTs instead of a secret.' });
+  const claim = textField('JWT claim', { hint: 'For example sub=payments or groups=ops.' });
+  function read() {
+    const text = claim.input.value.trim();
+    if (text === '' && issuer.input.value.trim() === '') return undefined;
+    const at = text.indexOf('=');
+    if (at < 1) throw new InputError('Enter a claim in the form name=value.');
+    const claims = [{ name: text.slice(0, at), value: text.slice(at + 1) }];
+    return { text, jwt: { issuer: required(issuer.input, 'an issuer'), claims } };
+  }
+  return { elements: [issuer.element, claim.element], read };
+}
+
 /** @param {Session} session @param {Role[]} offered @param {() => unknown} done */
 function createToken(session, offered, done) {
   const nameField = textField('Name');
   const choices = offered.map(({ role }) => ({ role, ...checkbox(role) }));
   const editor = grantsEditor(session);
   const lifetime = textField('Expires after', { placeholder: 'Never', hint: 'For example 12h or 90d.' });
+  const jwts = jwtEditor();
   function prepare() {
     const name = required(nameField.input, 'a name');
     const roles = choices.filter(({ input }) => input.checked).map(({ role }) => role);
     const grants = editor.read();
     if (roles.length + grants.length === 0) throw new InputError('Choose a role, or add a permission.');
     const lifetimeMs = optionalDuration(lifetime.input, 'The lifetime');
+    const bound = jwts.read();
     return {
       command: command(
         'kritactl token create',
@@ -110,9 +136,11 @@ function createToken(session, offered, done) {
           ...roles.map((role) => /** @type {[string, string]} */ (['role', role])),
           ...grantOptions(grants),
           lifetimeMs > 0 && ['expires', exactDuration(lifetimeMs)],
+          bound !== undefined && ['issuer', bound.jwt.issuer],
+          bound !== undefined && ['claim', bound.text],
         ],
       ),
-      perform: revealing(path`/v1/tokens/${name}`, { roles, grants, lifetime_ms: lifetimeMs }),
+      perform: revealing(path`/v1/tokens/${name}`, { roles, grants, lifetime_ms: lifetimeMs, jwt: bound?.jwt }),
     };
   }
   const boxes = h(
@@ -122,26 +150,35 @@ function createToken(session, offered, done) {
   );
   const roleFields = choices.length > 0 && h('fieldset', {}, h('legend', {}, 'Roles'), boxes);
   const fields = [nameField.element, roleFields, editor.element, lifetime.element];
+  if (session.identity.may_administer) fields.push(...jwts.elements);
   openAction({ title: 'New token', verb: 'Create', fields, prepare, done });
 }
 
 /** @param {Token} token @param {() => unknown} done */
-function rotate({ token: name }, done) {
+function rotate({ token: name, jwt }, done) {
   const hint = 'Leave this empty to reject the old secret immediately.';
-  const keep = textField('Keep the old secret for', { value: '1h', hint });
+  const keep = textField('Keep the old secret for', { value: jwt ? '' : '1h', hint });
+  const lifetime = textField('Expires after', { placeholder: 'Unchanged', hint: 'From now, for example 90d.' });
   function prepare() {
     const keepMs = optionalDuration(keep.input, 'The time');
+    const lifetimeMs = optionalDuration(lifetime.input, 'The lifetime');
+    if (jwt && lifetimeMs === 0) throw new InputError('Enter a lifetime.');
     return {
-      command: command('kritactl token rotate', [name], [keepMs > 0 && ['keep', exactDuration(keepMs)]]),
-      perform: revealing(path`/v1/tokens/${name}/rotate`, { keep_ms: keepMs }),
+      command: command(
+        'kritactl token rotate',
+        [name],
+        [keepMs > 0 && ['keep', exactDuration(keepMs)], lifetimeMs > 0 && ['expires', exactDuration(lifetimeMs)]],
+      ),
+      perform: revealing(path`/v1/tokens/${name}/rotate`, { keep_ms: keepMs, lifetime_ms: lifetimeMs || undefined }),
     };
   }
-  const description = 'The token gets a new secret, and keeps its permissions.';
+  const description = `The token gets a new ${jwt ? 'expiry' : 'secret'}, and keeps its permissions.`;
+  const verb = jwt ? 'Renew' : 'Rotate';
   openAction({
-    title: 'Rotate the token',
+    title: `${verb} the token`,
     description,
-    verb: 'Rotate',
-    fields: keep.element,
+    verb,
+    fields: [!jwt && keep.element, lifetime.element],
     confirmName: name,
     prepare,
     done,

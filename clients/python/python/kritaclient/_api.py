@@ -560,10 +560,14 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
         roles: Iterable[str] = (),
         read: Iterable[Bytes] = (),
         write: Iterable[Bytes] = (),
+        create: Iterable[Bytes] = (),
         admin: Iterable[Bytes] = (),
         monitor: bool = False,
         backup: bool = False,
         lifetime: float | None = None,
+        issuer: str | None = None,
+        claims: Mapping[str, str] | None = None,
+        manage_tokens: bool = False,
     ) -> Secret:
         """Creates a token with exactly these permissions and returns its secret, which cannot be retrieved later.
 
@@ -571,18 +575,29 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
         :param roles: roles whose permissions the token inherits.
         :param read: key prefixes that the token may read. An empty prefix matches all keys.
         :param write: key prefixes that the token may write and delete.
+        :param create: key prefixes in which the token may add keys, but not change, expire or delete them.
         :param admin: key prefixes that the token may read and write, and within which it may manage tokens.
         :param monitor: whether the token may read the cluster's status.
         :param backup: whether the token may create backups and run the archiver. It can then read all keys.
         :param lifetime: how many seconds the token is valid. ``None`` means until it is revoked.
+        :param issuer: the token accepts JWTs of this issuer, and its secret is empty.
+        :param claims: the claims that those JWTs must have, such as ``{"sub": "payments"}``.
+        :param manage_tokens: whether their holders may create and rotate tokens, given the admin permission.
         :raises kritaclient.AccessError: this client may not grant these permissions.
         """
-        name, permissions = _calls.token_of(name, roles, read, write, admin)
-        return Secret(await self._run(self._handle.create_token(name, *permissions, monitor, backup, lifetime)), name)
+        if issuer is None and (claims or manage_tokens):
+            raise ValueError("claims and manage_tokens require an issuer")
+        name, options = _calls.token_of(name, roles=roles, read=read, write=write, create=create, admin=admin)
+        options.update(monitor=monitor, backup=backup, lifetime=lifetime)
+        options.update(issuer=issuer, claims=[*(claims or {}).items()], manage_tokens=manage_tokens)
+        return Secret(await self._run(self._handle.create_token(name, options)), name)
 
-    async def rotate_token(self, name: str, *, keep: float = 0.0) -> Secret:
-        """Replaces a token's secret and returns the new one. The old secret stays valid for ``keep`` seconds."""
-        return Secret(await self._run(self._handle.rotate_token(name, keep)), name)
+    async def rotate_token(self, name: str, *, keep: float = 0.0, lifetime: float | None = None) -> Secret:
+        """Replaces a token's secret and returns the new one. The old secret stays valid for ``keep`` seconds.
+
+        :param lifetime: renews the token for this many seconds from now. ``None`` keeps its expiry.
+        """
+        return Secret(await self._run(self._handle.rotate_token(name, keep, lifetime)), name)
 
     async def set_token_rate(self, name: str, rate: int | None) -> None:
         """Limits a token to ``rate`` request units per second in the whole cluster. ``None`` removes the limit.

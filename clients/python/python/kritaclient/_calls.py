@@ -129,16 +129,9 @@ class Distinct:
         return [found[position] for position in self.positions]
 
 
-def token_of(
-    name: str | None,
-    roles: Iterable[str],
-    read: Iterable[Bytes],
-    write: Iterable[Bytes],
-    admin: Iterable[Bytes],
-) -> tuple[str, tuple[list[str], list[Bytes], list[Bytes], list[Bytes]]]:
-    """Returns a new token's name and permissions in the native module's format."""
-    prefixes = collection_of(read, "read"), collection_of(write, "write"), collection_of(admin, "admin")
-    return name or f"token-{secrets.token_hex(4)}", (collection_of(roles, "roles"), *prefixes)
+def token_of(name: str | None, **lists: Iterable[Bytes]) -> tuple[str, dict[str, object]]:
+    """Returns a new token's name, and its roles and prefixes in the native module's format."""
+    return name or f"token-{secrets.token_hex(4)}", {key: collection_of(it, key) for key, it in lists.items()}
 
 
 def pairs_of(pairs: Pairs) -> list[tuple[Bytes, Bytes]]:
