@@ -41,6 +41,7 @@ mod host_check;
 mod inspector;
 mod jobs_and_documents;
 mod joining;
+mod jwts;
 mod kills;
 mod kubernetes;
 mod limits;

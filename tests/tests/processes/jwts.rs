@@ -1,0 +1,149 @@
+//! A real node accepts the JWTs of npm's `oidc-provider`, which `tests/oidc/provider.js` starts on loopback.
+
+#![allow(clippy::disallowed_methods, reason = "these tests use real processes")]
+
+use std::io::{BufRead, BufReader, Lines, Write};
+use std::process::{Child, ChildStdout, Command, Stdio};
+use std::time::Duration;
+
+use krita_proto::v1;
+use krita_tests::npm::with_tools;
+use krita_tests::process::{Cluster, end, wait_until};
+use krita_tests::rest::Rest;
+use kritaclient::blocking::Client;
+use kritaclient::{Error, WatchOptions};
+use prost::Message as _;
+use serde_json::json;
+
+use crate::calls::Channel;
+
+const WAIT_MAX: Duration = Duration::from_secs(60);
+
+struct Provider {
+    process: Child,
+    replies: Lines<BufReader<ChildStdout>>,
+}
+
+impl Drop for Provider {
+    fn drop(&mut self) {
+        end(&mut self.process);
+    }
+}
+
+impl Provider {
+    /// Starts a provider, and a node with a token for its JWTs. Returns `None` if npm is unavailable.
+    fn start_with_cluster() -> Option<(Self, Cluster)> {
+        let mut node = Command::new("node");
+        node.arg(with_tools("tests/oidc")?.join("provider.js"));
+        let mut process = node.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("Node.js starts");
+        let replies = BufReader::new(process.stdout.take().unwrap()).lines();
+        let mut provider = Self { process, replies };
+        let issuer = provider.replies.next().expect("the provider starts").unwrap();
+        let issuers = json!([{ "issuer": issuer, "audience": "krita" }]).to_string();
+        let cluster = Cluster::start_empty_with(1, 1, 2, &[("KRITA_JWT_ISSUERS", &*issuers)]);
+        let line =
+            format!("token create pay --issuer {issuer} --subject pay --admin pay/ --create l/ --read l/");
+        let create =
+            || Some(cluster.control(1, &Vec::from_iter(line.split(' ')))).filter(|it| it.code == Some(0));
+        let created = wait_until("the cluster supports JWTs", WAIT_MAX, create).unwrap();
+        assert_eq!(created.stdout, b"token pay accepts JWTs, and has no secret\n");
+        Some((provider, cluster))
+    }
+
+    fn ask(&mut self, command: &str) -> String {
+        writeln!(self.process.stdin.as_mut().unwrap(), "{command}").unwrap();
+        self.replies.next().expect("the provider replies").unwrap()
+    }
+}
+
+/// Writes a key over REST, gRPC and the native protocol. Expects a rejection if there is a reason.
+fn put_everywhere(cluster: &Cluster, jwt: &str, reason: Option<&str>) {
+    let rest = Rest::of(cluster, 1).with_token(jwt);
+    let response = rest.put("/v1/kv/pay/1", &[], b"v");
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let grpc = runtime.block_on(async {
+        let put = v1::Put { key: "pay/1".into(), ..Default::default() }.encode_to_vec();
+        Channel::open(&rest).await.unwrap().call("/krita.v1.Krita/Put", &put).await.unwrap()
+    });
+    let native = Client::connect(cluster.client_options().token(jwt)).and_then(|it| it.put("pay/1", "v"));
+    let body = String::from_utf8_lossy(&response.body);
+    if let Some(reason) = reason {
+        assert_eq!((response.status, grpc), (401, 16), "{reason}: {body}");
+        assert!(body.contains(reason), "{reason}: {body}");
+        assert!(matches!(native, Err(Error::Denied(_))), "{reason}: {native:?}");
+    } else {
+        assert_eq!((response.status, grpc), (200, 0), "{body}");
+        native.unwrap();
+    }
+}
+
+fn metric(cluster: &Cluster, name: &str) -> u64 {
+    let metrics = String::from_utf8(Rest::of(cluster, 1).get("/metrics").expect(200).body).unwrap();
+    metrics.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok()).expect(name)
+}
+
+#[test]
+fn invalid_jwts_are_rejected_on_every_front_end() {
+    let Some((mut provider, cluster)) = Provider::start_with_cluster() else { return };
+    for command in ["issue", "large"] {
+        put_everywhere(&cluster, &provider.ask(command), None);
+    }
+    let invalid: Vec<(String, String)> = serde_json::from_str(&provider.ask("invalid")).unwrap();
+    for (reason, jwt) in &invalid {
+        put_everywhere(&cluster, jwt, Some(reason.as_str()));
+    }
+    assert!(metric(&cluster, "krita_jwt_rejections_total") >= 3 * 15);
+}
+
+#[test]
+fn keys_rotate_and_outlast_an_outage_of_the_provider() {
+    let Some((mut provider, mut cluster)) = Provider::start_with_cluster() else { return };
+    let old = Client::connect(cluster.client_options().token(provider.ask("issue"))).unwrap();
+    old.put("pay/1", "v").unwrap();
+    provider.ask("rotate ES256");
+    let jwt = provider.ask("issue");
+    put_everywhere(&cluster, &jwt, None);
+    assert!(matches!(old.get("pay/1"), Err(Error::Denied(_))), "its key is withdrawn");
+
+    provider.ask("fail");
+    assert_eq!(cluster.stop(1, WAIT_MAX), Some(0));
+    cluster.start_node(1);
+    cluster.await_health(WAIT_MAX);
+    let is_failing = || (metric(&cluster, "krita_jwt_issuers_failing") == 1).then_some(());
+    wait_until("the node reports the outage", WAIT_MAX, is_failing).unwrap();
+    put_everywhere(&cluster, &jwt, None);
+}
+
+#[test]
+fn expiry_ends_open_connections_and_watches() {
+    let Some((mut provider, cluster)) = Provider::start_with_cluster() else { return };
+    let client = Client::connect(cluster.client_options().token(provider.ask("lasting 10"))).unwrap();
+    client.put("pay/1", "v").unwrap();
+    let mut options = WatchOptions::prefix("pay/");
+    options.progress_interval = Duration::from_millis(250);
+    let mut watch = client.watch(options).unwrap();
+    let error = wait_until("the watch ends", WAIT_MAX, || watch.next_page().err()).unwrap();
+    assert!(matches!(error, Error::Denied(_)), "{error}");
+    assert!(matches!(client.get("pay/1"), Err(Error::Denied(_))));
+}
+
+#[test]
+fn jwts_share_the_permissions_and_idempotency_keys_of_their_token() {
+    let Some((mut provider, cluster)) = Provider::start_with_cluster() else { return };
+    let [rest, later] = [(); 2].map(|()| Rest::of(&cluster, 1).with_token(&provider.ask("issue")));
+    let once = [("if-none-match", "*"), ("idempotency-key", "payment-1")];
+    let version = rest.put("/v1/kv/l/1", &once, b"1").expect(200).version();
+    assert_eq!(later.put("/v1/kv/l/1", &once, b"1").expect(200).version(), version);
+
+    rest.put("/v1/kv/l/1", &once[..1], b"2").expect(412);
+    rest.put("/v1/kv/l/2?ttl=1h", &once[..1], b"2").expect(403);
+    for (method, target, body) in [
+        ("PUT", "/v1/kv/l/1", "2"),
+        ("DELETE", "/v1/kv/l/1", ""),
+        ("DELETE", "/v1/range?prefix=l/", ""),
+        ("POST", "/v1/tokens/lasting", r#"{"grants":[{"prefix":"pay/","rights":["read"]}]}"#),
+    ] {
+        rest.call(method, target, &[("content-type", "application/json")], body.as_bytes()).expect(403);
+    }
+    assert_eq!(rest.get("/v1/kv/l/1").expect(200).body, b"1");
+}
