@@ -4192,7 +4192,7 @@ pub struct MetaGrant {
     /// Empty = all keys.
     #[prost(bytes = "bytes", tag = "1")]
     pub key_prefix: ::prost::bytes::Bytes,
-    /// Permission bits: 1 read, 2 write, 4 admin, 8 monitor, 16 backup. The last two require an empty prefix.
+    /// Permission bits: 1 read, 2 write, 4 admin, 8 monitor, 16 backup, 32 create. 8 and 16 require an empty prefix.
     #[prost(uint32, tag = "2")]
     pub rights: u32,
 }
@@ -4242,6 +4242,9 @@ pub struct MetaPutToken {
     /// Request units per second; 0 = no limit.
     #[prost(uint32, tag = "48")]
     pub rate: u32,
+    /// If set, `digest` only identifies the token: no secret has it.
+    #[prost(message, optional, tag = "60")]
+    pub jwt: ::core::option::Option<JwtBinding>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MetaPreviousSecret {
@@ -4638,6 +4641,31 @@ pub struct MetaToken {
     /// Request units per second; 0 = no limit.
     #[prost(uint32, tag = "48")]
     pub rate: u32,
+    /// If set, `digest` only identifies the token: no secret has it.
+    #[prost(message, optional, tag = "60")]
+    pub jwt: ::core::option::Option<JwtBinding>,
+}
+/// The JWTs that authenticate as a token.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct JwtBinding {
+    /// Their claim `iss`.
+    #[prost(string, tag = "1")]
+    pub issuer: ::prost::alloc::string::String,
+    /// 1 to 8 claims, all of which must match.
+    #[prost(message, repeated, tag = "2")]
+    pub claims: ::prost::alloc::vec::Vec<JwtClaim>,
+    /// Whether their holders may create and rotate tokens, given the admin permission.
+    #[prost(bool, tag = "3")]
+    pub manage_tokens: bool,
+}
+/// A claim that must equal a value, or be an array that contains it.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct JwtClaim {
+    /// A top-level name, or a JSON Pointer if it starts with a slash.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub value: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -4876,6 +4904,9 @@ pub struct ClusterToken {
     /// As in ClusterTokenRate. A node of an older release ignores it, so check that the feature version is at least 19.
     #[prost(uint32, tag = "48")]
     pub rate: u32,
+    /// If set, the token has no secret, and `digest` must be empty. Check that the feature version is at least 22.
+    #[prost(message, optional, tag = "60")]
+    pub jwt: ::core::option::Option<JwtBinding>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ClusterTokenRate {
@@ -4943,6 +4974,10 @@ pub struct ClusterRotation {
     /// How long the previous secret stays valid, in milliseconds.
     #[prost(uint64, tag = "3")]
     pub keep_ms: u64,
+    /// The token's new lifetime from now, in milliseconds; 0 = it keeps its expiry. Check that the feature version is at
+    /// least 22.
+    #[prost(uint64, tag = "60")]
+    pub lifetime_ms: u64,
 }
 /// A dry run of a change; the fields are those of ClusterChange.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -66,6 +66,25 @@ pub struct ClusterReadReply {
 }
 convert_message!(ClusterReadReply { state: optional, rates, served_by });
 frame_message!(ClusterReadReply);
+/// The released shape of [`crate::v1::ClusterRotation`].
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ClusterRotation {
+    #[prost(string, tag = "1")] pub name: String,
+    #[prost(bytes = "bytes", tag = "2")] pub digest: ::prost::bytes::Bytes,
+    #[prost(uint64, tag = "3")] pub keep_ms: u64,
+}
+convert_message!(ClusterRotation { name, digest, keep_ms });
+/// The released shape of [`crate::v1::ClusterToken`].
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ClusterToken {
+    #[prost(string, tag = "1")] pub name: String,
+    #[prost(bytes = "bytes", tag = "2")] pub digest: ::prost::bytes::Bytes,
+    #[prost(string, repeated, tag = "3")] pub roles: Vec<String>,
+    #[prost(message, repeated, tag = "4")] pub grants: Vec<MetaGrant>,
+    #[prost(uint64, tag = "5")] pub lifetime_ms: u64,
+    #[prost(uint32, tag = "48")] pub rate: u32,
+}
+convert_message!(ClusterToken { name, digest, roles, grants, lifetime_ms, rate });
 /// The released shape of [`crate::v1::ClusterTrial`].
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ClusterTrial {
@@ -215,6 +234,22 @@ pub struct MetaIndex {
     #[prost(bool, tag = "28")] pub by_tenant: bool,
 }
 convert_message!(MetaIndex { id, name, prefix, field, fields, unique, instant_terms, by_tenant });
+/// The released shape of [`crate::v1::MetaPutToken`].
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MetaPutToken {
+    #[prost(string, tag = "1")] pub name: String,
+    #[prost(uint64, tag = "2")] pub expected: u64,
+    #[prost(bytes = "bytes", tag = "3")] pub digest: ::prost::bytes::Bytes,
+    #[prost(string, repeated, tag = "4")] pub roles: Vec<String>,
+    #[prost(message, repeated, tag = "5")] pub grants: Vec<MetaGrant>,
+    #[prost(uint64, tag = "6")] pub expires_ms: u64,
+    #[prost(uint64, tag = "7")] pub created_ms: u64,
+    #[prost(bytes = "bytes", tag = "8")] pub previous_digest: ::prost::bytes::Bytes,
+    #[prost(uint64, tag = "9")] pub previous_until_ms: u64,
+    #[prost(message, repeated, tag = "10")] pub earlier: Vec<MetaPreviousSecret>,
+    #[prost(uint32, tag = "48")] pub rate: u32,
+}
+convert_message!(MetaPutToken { name, expected, digest, roles, grants, expires_ms, created_ms, previous_digest, previous_until_ms, earlier, rate });
 /// The released shape of [`crate::v1::MetaSnapshot`].
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MetaSnapshot {
@@ -248,7 +283,24 @@ pub struct MetaSnapshot {
     #[prost(uint64, tag = "32")] pub hash_tags_since_ms: u64,
     #[prost(message, optional, tag = "40")] pub archive: Option<MetaArchive>,
 }
-convert_message!(MetaSnapshot { format, cluster_name, cluster_id, applied_index, feature, feature_version, epoch, nodes_numbered, jobs_numbered, members, tombstones, shards, settings, jobs, events, roles, tokens, last_backup_ms, feeds, quotas, indexes: repeated, last_index_id, slice_count, recent_transfers, hidden_indexes: repeated, hash_tags_attempt, hash_tags_fencing, hash_tags_since_ms, archive });
+convert_message!(MetaSnapshot { format, cluster_name, cluster_id, applied_index, feature, feature_version, epoch, nodes_numbered, jobs_numbered, members, tombstones, shards, settings, jobs, events, roles, tokens: repeated, last_backup_ms, feeds, quotas, indexes: repeated, last_index_id, slice_count, recent_transfers, hidden_indexes: repeated, hash_tags_attempt, hash_tags_fencing, hash_tags_since_ms, archive });
+/// The released shape of [`crate::v1::MetaToken`].
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MetaToken {
+    #[prost(string, tag = "1")] pub name: String,
+    #[prost(uint64, tag = "2")] pub version: u64,
+    #[prost(bytes = "bytes", tag = "3")] pub digest: ::prost::bytes::Bytes,
+    #[prost(string, repeated, tag = "4")] pub roles: Vec<String>,
+    #[prost(message, repeated, tag = "5")] pub grants: Vec<MetaGrant>,
+    #[prost(uint64, tag = "6")] pub expires_ms: u64,
+    #[prost(uint64, tag = "7")] pub created_ms: u64,
+    #[prost(bytes = "bytes", tag = "8")] pub previous_digest: ::prost::bytes::Bytes,
+    #[prost(uint64, tag = "9")] pub previous_until_ms: u64,
+    #[prost(uint64, tag = "10")] pub last_used_ms: u64,
+    #[prost(message, repeated, tag = "11")] pub earlier: Vec<MetaPreviousSecret>,
+    #[prost(uint32, tag = "48")] pub rate: u32,
+}
+convert_message!(MetaToken { name, version, digest, roles, grants, expires_ms, created_ms, previous_digest, previous_until_ms, last_used_ms, earlier, rate });
 /// The released shape of [`crate::v1::NodeOrder`].
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct NodeOrder {
