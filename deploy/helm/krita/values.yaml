@@ -28,6 +28,12 @@ imagePullSecrets: []
 config: {}
 # More environment variables for the nodes.
 env: []
+# More parts of the nodes' pods, for example to fetch a key from a KMS, or to mount an issuer's CA certificate.
+initContainers: []
+volumes: []
+volumeMounts: []
+# An existing service account for the nodes. Empty: the namespace's default.
+serviceAccountName: ""
 
 # A node runs one core for each whole CPU of its limit, and takes memory_bytes from the memory limit.
 resources:
@@ -67,6 +73,22 @@ clusterDomain: cluster.local
 adminToken:
   # A secret with the key `token`. Empty: a job generates one.
   existingSecret: ""
+
+# Authentication with JWTs; see docs/operate/jwt.md. A change restarts the pods.
+jwt:
+  # Accept the tokens of this Kubernetes cluster's service accounts.
+  serviceAccounts:
+    # The issuer that `kubectl get --raw /.well-known/openid-configuration` shows. Empty: accept none.
+    issuer: ""
+    # Empty: the service's host name, such as krita.db.svc.cluster.local, which no other release accepts.
+    audience: ""
+  # Other issuers, as in the setting jwt_issuers: [{issuer: "https://login.example.com", audience: krita}].
+  issuers: []
+
+# Encryption at rest; see docs/operate/encryption.md. It cannot be turned off again.
+encryption:
+  # A secret whose key `key` has the master key. The chart never generates one. Empty: no encryption.
+  keySecret: ""
 
 # The nodes' certificate. By default, a job generates a CA and a certificate.
 tls:
@@ -137,6 +159,8 @@ backup:
   # A secret whose key `token` is a token created with `--backup`. Empty: the admin token.
   # In a pair of sites, the token's name must start with `standby-`.
   tokenSecret: ""
+  # Authenticate with a JWT of serviceAccountName instead of a secret; see jwt.serviceAccounts.
+  serviceAccountToken: false
   # The AWS_* variables, or a service account that your cloud maps to a role.
   env: []
   envFrom: []
@@ -160,6 +184,8 @@ standby:
   replaceData: ""
   # A secret whose key `token` is an admin token with a name that starts with `standby-`. Empty: the admin token.
   tokenSecret: ""
+  # Authenticate with a JWT of serviceAccountName instead of a secret; see jwt.serviceAccounts.
+  serviceAccountToken: false
   env: []
   envFrom: []
   serviceAccountName: ""

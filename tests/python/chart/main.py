@@ -75,7 +75,16 @@ OWN_RESOURCES = {
     'seccomp': {'localhostProfile': 'krita.json'},
     # A key without a value removes the default.
     **dict.fromkeys(['config', 'nodeSelector', 'podLabels', 'podAnnotations', 'podSecurityContext', 'resources']),
-    'tracing': None,
+    **dict.fromkeys(['tracing', 'jwt', 'encryption', 'initContainers', 'volumes', 'volumeMounts']),
+}
+
+SECURED = {
+    'jwt': {'serviceAccounts': {'issuer': 'https://cluster'}, 'issuers': [{'issuer': 'https://a', 'audience': '$$'}]},
+    'encryption': {'keySecret': '1'},
+    'serviceAccountName': 'nodes',
+    'volumes': [{'name': 'audit', 'emptyDir': {}}],
+    'volumeMounts': [{'name': 'audit', 'mountPath': '/audit'}],
+    'backup': {'enabled': True, 'location': 's3://a/b', 'serviceAccountName': 'backup', 'serviceAccountToken': True},
 }
 
 # Bad values, and what the error must say.
@@ -88,6 +97,11 @@ MISTAKES = {
     'config.trace_headers=a': 'use tracing.headersSecret',
     'tracing.endpoint=collector:4318': 'endpoint',
     'tracing.endpoint=http://a,config.trace_endpoint=http://b': 'must not both be set',
+    'config.jwt_issuers[0].issuer=a': 'use jwt.issuers',
+    'jwt.issuers[0].issuer=https://a': 'audience',
+    'config.audit_reads[0]=': 'must not be empty',
+    'encryption.keySecret=a,config.encryption_key_command=b': 'must not both be set',
+    'standby.enabled=true,standby.location=s3://a/b,standby.serviceAccountToken=true': 'requires serviceAccountName',
     'podSecurityContext.fsGroup=null': 'fsGroup must be set',
     'backup.enabled=true': 'backup.location must be',
     'backup.enabled=true,backup.existingClaim=a,backup.location=/backups/../b': 'backup.location must be',
@@ -118,6 +132,24 @@ def accept(api, release, values):
     return {(it['kind'], it['metadata']['name']): it for it in map(json.loads, lines)}
 
 
+def check_secured(resources):
+    """The files that the settings name are mounted, and the nodes accept the archiver's JWT."""
+
+    def pod(kind, name):
+        spec = resources[kind, name]['spec']['template']['spec']
+        sources = [it for source in spec['volumes'][0]['projected']['sources'] for it in source.values()]
+        return spec, {f'/etc/krita/{file["path"]}': it for it in sources for file in it.get('items', [it])}
+
+    node, files = pod('StatefulSet', 'krita')
+    settings = dict(expand(word, {}).split('=', 2)[1:] for word in node['containers'][0]['command'][2:])
+    provider, accounts = json.loads(settings['jwt_issuers'])
+    assert [provider] == SECURED['jwt']['issuers'] and node['serviceAccountName'] == 'nodes'
+    assert files[settings['encryption_key_file']]['name'] == '1'
+    assert files[accounts['ca_file']]['name'] == 'kube-root-ca.crt' and 'audience' not in files[accounts['token_file']]
+    _, files = pod('Deployment', 'krita-backup')
+    assert files['/etc/krita/admin.token']['audience'] == accounts['audience'] == 'krita.db.svc.cluster.local'
+
+
 def accepted(api):
     for kind in ('Issuer', 'Certificate'):
         define_resource(api, 'cert-manager.io', kind)
@@ -133,6 +165,7 @@ def accepted(api):
     assert kinds(accept(api, 'krita', INSTALLER)) == default | {'DaemonSet'}
     assert api.run('helm', 'template', 'krita', CHART) == api.run('helm', 'template', 'krita', CHART)
     assert kinds(accept(api, 'krita', OWN_RESOURCES)) == required
+    check_secured(accept(api, 'krita', SECURED))
     issued = accept(api, 'krita', {**INSTALLER, 'tls': {'certManager': {'enabled': True, 'issuerRef': {'name': 'a'}}}})
     assert 'Issuer' not in kinds(issued) and issued['Certificate', 'krita']['spec']['issuerRef'] == {'name': 'a'}
 

@@ -23,6 +23,11 @@
 {{- include "krita.name" . }}.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain -}}
 {{- end }}
 
+{{/* The audience of the service accounts' JWTs. */}}
+{{- define "krita.audience" -}}
+{{- .Values.jwt.serviceAccounts.audience | default (include "krita.serviceHost" .) -}}
+{{- end }}
+
 {{/* The names in the nodes' certificate, as a YAML list. The first identifies its holder as a node. */}}
 {{- define "krita.hosts" -}}
 {{- $name := include "krita.name" . -}}
@@ -119,7 +124,8 @@ imagePullPolicy: {{ .Values.image.pullPolicy }}
 terminationMessagePolicy: FallbackToLogsOnError
 {{- end }}
 
-{{/* The volume with a profile for kritactl, without the nodes' key. Takes a list: the root context and a token's secret. */}}
+{{/* The volume with a profile for kritactl, without the nodes' key. Takes a list: the root context and a token's secret,
+or an empty name for a JWT of the pod's service account. */}}
 {{- define "krita.clientProfile" -}}
 {{- $root := first . -}}
 name: profile
@@ -129,9 +135,13 @@ projected:
     - configMap:
         name: {{ include "krita.name" $root }}
         items: [{key: client.yaml, path: krita.yaml}]
+    {{- if last . }}
     - secret:
         name: {{ last . | quote }}
         items: [{key: token, path: admin.token}]
+    {{- else }}
+    - serviceAccountToken: {path: admin.token, audience: {{ include "krita.audience" $root | quote }}}
+    {{- end }}
     - secret:
         name: {{ include "krita.tlsSecret" $root | quote }}
         items: [{key: ca.crt, path: certs/ca.crt}]

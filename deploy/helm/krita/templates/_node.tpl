@@ -2,12 +2,24 @@
 {{- define "krita.nodeTemplate" -}}
 {{- $selector := include "krita.selector" (list . "node") | fromYaml -}}
 {{- $tracing := default dict .Values.tracing -}}
+{{- $keySecret := (.Values.encryption).keySecret -}}
+{{- $accounts := default dict (.Values.jwt).serviceAccounts -}}
+{{- $issuers := default list (.Values.jwt).issuers -}}
+{{- if $accounts.issuer -}}
+{{- $keys := dict "jwks_url" "https://kubernetes.default.svc/openid/v1/jwks" "ca_file" "/etc/krita/kubernetes/ca.crt" "token_file" "/etc/krita/kubernetes/token" -}}
+{{- $issuers = append $issuers (merge $keys (dict "issuer" $accounts.issuer "audience" (include "krita.audience" .))) -}}
+{{- end -}}
 metadata:
   labels: {{ merge (dict) $selector (default dict .Values.podLabels) | toJson }}
   annotations: {{ toJson .Values.podAnnotations }}
 spec:
   {{- include "krita.pod" . | nindent 2 }}
   securityContext: {{ include "krita.podSecurityContext" . }}
+  {{- range $key := list "serviceAccountName" "initContainers" }}
+  {{- with get $.Values $key }}
+  {{ $key }}: {{ toJson . }}
+  {{- end }}
+  {{- end }}
   # On SIGTERM, a node transfers its leaderships and exits within 10 s.
   terminationGracePeriodSeconds: 30
   affinity:
@@ -36,6 +48,12 @@ spec:
         - --config=/etc/krita/krita.yaml
         {{- with $tracing.endpoint }}
         - {{ printf "--set=trace_endpoint=%s" . | replace "$" "$$" | toJson }}
+        {{- end }}
+        {{- with $issuers }}
+        - {{ printf "--set=jwt_issuers=%s" (toJson .) | replace "$" "$$" | toJson }}
+        {{- end }}
+        {{- if $keySecret }}
+        - --set=encryption_key_file=/etc/krita/master.key
         {{- end }}
         {{- range $key, $value := .Values.config }}
         {{- if not (kindIs "invalid" $value) }}
@@ -101,6 +119,9 @@ spec:
       volumeMounts:
         - {name: config, mountPath: /etc/krita, readOnly: true}
         - {name: data, mountPath: /var/lib/krita}
+        {{- range .Values.volumeMounts }}
+        - {{ toJson . }}
+        {{- end }}
   volumes:
     - name: config
       projected:
@@ -123,4 +144,19 @@ spec:
               name: {{ quote . }}
               items: [{key: ca.crt, path: collector-ca.crt}]
           {{- end }}
+          {{- with $keySecret }}
+          - secret:
+              name: {{ quote . }}
+              items: [{key: key, path: master.key}]
+          {{- end }}
+          {{- if $accounts.issuer }}
+          # Every service account may read the API server's public keys, so the nodes need no role.
+          - serviceAccountToken: {path: kubernetes/token}
+          - configMap:
+              name: kube-root-ca.crt
+              items: [{key: ca.crt, path: kubernetes/ca.crt}]
+          {{- end }}
+    {{- range .Values.volumes }}
+    - {{ toJson . }}
+    {{- end }}
 {{- end }}

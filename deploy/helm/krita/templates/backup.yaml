@@ -5,6 +5,13 @@ or `kritactl standby`. */}}
 {{- $component := index . 1 -}}
 {{- $command := eq $component "standby" | ternary "standby" "backup" -}}
 {{- $backup := index $root.Values $command -}}
+{{- $tokenSecret := $backup.tokenSecret | default (include "krita.tokenSecret" $root) -}}
+{{- if $backup.serviceAccountToken -}}
+{{- if or $backup.tokenSecret (not (and $backup.serviceAccountName (($root.Values.jwt).serviceAccounts).issuer)) -}}
+{{- fail (printf "%s.serviceAccountToken requires serviceAccountName and jwt.serviceAccounts.issuer, and no tokenSecret" $command) -}}
+{{- end -}}
+{{- $tokenSecret = "" -}}
+{{- end -}}
 metadata:
   labels: {{ merge (include "krita.selector" (list $root $component) | fromYaml) (default dict $root.Values.podLabels) | toJson }}
   annotations: {{ toJson $root.Values.podAnnotations }}
@@ -37,7 +44,7 @@ spec:
         - {name: backups, mountPath: /backups}
         {{- end }}
   volumes:
-    - {{ include "krita.clientProfile" (list $root ($backup.tokenSecret | default (include "krita.tokenSecret" $root))) | indent 6 | trim }}
+    - {{ include "krita.clientProfile" (list $root $tokenSecret) | indent 6 | trim }}
     - {name: scratch, emptyDir: {}}
     {{- with $backup.identitySecret }}
     - {name: identity, secret: {secretName: {{ quote . }}, defaultMode: 288}}

@@ -11,6 +11,20 @@
 {{- if and (.Values.config).trace_endpoint (.Values.tracing).endpoint }}
 {{- fail "config.trace_endpoint and tracing.endpoint must not both be set" }}
 {{- end }}
+{{- if (.Values.config).jwt_issuers }}
+{{- fail "config.jwt_issuers must not be set: use jwt.issuers" }}
+{{- end }}
+{{- if and (.Values.encryption).keySecret (or (.Values.config).encryption_key_file (.Values.config).encryption_key_command) }}
+{{- fail "encryption.keySecret and a key in config must not both be set" }}
+{{- end }}
+{{- /* The list becomes one flag, in which such a prefix would silently audit other keys, or none. */}}
+{{- if kindIs "slice" (.Values.config).audit_reads }}
+{{- range .Values.config.audit_reads }}
+{{- if regexMatch "^$|,|^ | $" (toString .) }}
+{{- fail "a prefix in config.audit_reads must not be empty, or have a comma or an outer space: \"*\" means all keys" }}
+{{- end }}
+{{- end }}
+{{- end }}
 {{- with dig "data" "client.yaml" "" (lookup "v1" "ConfigMap" .Release.Namespace $name) }}
 {{- if ne (fromYaml .).cluster_name $clusterName }}
 {{- fail (printf "clusterName must stay %s: the nodes' volumes belong to that cluster" (fromYaml .).cluster_name) }}
