@@ -4,6 +4,9 @@ Usage: notices.py krita|krita-python|npm|jar OUTPUT [RUST_TARGET]
 
 Syft generates the SBOM from a lock file, which also lists test tools and the code of other platforms. So the package
 manager says what the package really uses, and the notices are the license files of exactly those dependencies.
+
+A release must have an SBOM. A package for this machine, which names no target, omits it if Syft is unavailable or
+KRITA_SBOM is `false`.
 """
 
 import json
@@ -39,15 +42,29 @@ def output_of(*command: str | Path, **variables: str) -> str:
     return subprocess.check_output(command, cwd=ROOT, env=os.environ | variables, encoding="utf-8")
 
 
-def find_syft() -> Path:
+def find_syft() -> Path | None:
     if found := shutil.which("syft"):
         return Path(found)
     prefix = ROOT / os.environ.get("CARGO_TARGET_DIR", "target") / "tools/syft"
-    if not (prefix / "bin/syft").exists():
-        if not shutil.which("micromamba"):
-            sys.exit("cannot generate the SBOM: install Syft (https://github.com/anchore/syft), or micromamba")
-        output_of("micromamba", "create", "-y", "-q", "-p", prefix, "-c", "conda-forge", f"syft={SYFT_VERSION}")
-    return prefix / "bin/syft"
+    syft = prefix / "bin/syft"
+    if not syft.exists() and shutil.which("micromamba"):
+        install = ["micromamba", "create", "-y", "-q", "-p", prefix, "-c", "conda-forge", f"syft={SYFT_VERSION}"]
+        subprocess.run(install, stdout=sys.stderr, check=False)
+    return syft if syft.exists() else None
+
+
+def scan(manifest: Path, *, is_required: bool) -> dict | None:
+    """Returns Syft's SBOM of a whole lock file."""
+    if not is_required and os.environ.get("KRITA_SBOM") == "false":
+        return None
+    if syft := find_syft():
+        settings = {"SYFT_CHECK_FOR_APP_UPDATE": "false", "SYFT_JAVASCRIPT_INCLUDE_DEV_DEPENDENCIES": "true"}
+        return json.loads(output_of(syft, "-q", f"file:{manifest}", "-o", "cyclonedx-json@1.6", **settings))
+    message = "cannot generate the SBOM: install Syft (https://github.com/anchore/syft), or micromamba"
+    if is_required:
+        sys.exit(message)
+    print(f"warning: {message}", file=sys.stderr)
+    return None
 
 
 def license_texts(folder: Path) -> list[str]:
@@ -141,8 +158,7 @@ def notices(dependencies: list[Dependency]) -> list[str]:
 def main(package: str, output: str, target: str = "") -> None:
     manifests = {"npm": "clients/typescript/package-lock.json", "jar": "clients/java/pom.xml"}
     manifest = ROOT / manifests.get(package, "Cargo.lock")
-    settings = {"SYFT_CHECK_FOR_APP_UPDATE": "false", "SYFT_JAVASCRIPT_INCLUDE_DEV_DEPENDENCIES": "true"}
-    sbom = json.loads(output_of(find_syft(), "-q", f"file:{manifest}", "-o", "cyclonedx-json@1.6", **settings))
+    sbom = scan(manifest, is_required=package in manifests or bool(target))
     runtime = []
     if package == "npm":
         dependencies = npm_packages(manifest)
@@ -150,14 +166,17 @@ def main(package: str, output: str, target: str = "") -> None:
         dependencies = maven_artifacts(manifest, sbom["components"])
     else:
         dependencies = crates(package, target or output_of("rustc", "--print=host-tuple").strip())
-        page = (rust_documents() / "COPYRIGHT-library.html").read_text("utf-8")
+        # A distribution's toolchain may lack this file.
+        file = rust_documents() / "COPYRIGHT-library.html"
+        page = file.read_text("utf-8") if target or file.exists() else "The Rust standard library (MIT OR Apache-2.0)"
         runtime = [re.sub(r"\n\s*\n", "\n\n", unescape(re.sub(r"<[^>]*>", "", page))).strip()]
-    restrict(sbom, "kritaclient" if package in manifests else package, dependencies)
     sections = ["This package contains or requires the following software.", *notices(dependencies), *runtime]
     folder = Path(output)
     folder.mkdir(parents=True, exist_ok=True)
     (folder / "THIRD-PARTY-NOTICES.txt").write_text(f"\n\n{'=' * 80}\n".join(sections) + "\n", "utf-8")
-    (folder / "sbom.cdx.json").write_text(json.dumps(sbom, indent=1) + "\n", "utf-8")
+    if sbom:
+        restrict(sbom, "kritaclient" if package in manifests else package, dependencies)
+        (folder / "sbom.cdx.json").write_text(json.dumps(sbom, indent=1) + "\n", "utf-8")
 
 
 if __name__ == "__main__":

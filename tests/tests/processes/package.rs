@@ -110,16 +110,22 @@ fn upgrading_or_removing_the_debian_package_preserves_the_data() {
     let may_mount =
         run(Command::new("unshare").args(["--mount", "--pid", "--fork", "true"]), b"").code == Some(0);
     if !may_mount
-        || !["/usr/bin/dpkg-shlibdeps", "/usr/bin/debconf"].iter().all(|tool| root().join(tool).exists())
+        || !["/usr/bin/dpkg-shlibdeps", "/usr/bin/debconf", "/usr/bin/python3"]
+            .iter()
+            .all(|tool| root().join(tool).exists())
     {
-        return println!("SKIP: this needs root, and Debian's dpkg-dev and debconf");
+        return println!("SKIP: this needs root, and Debian's dpkg-dev, debconf and python3");
     }
     let programs = command_path("kritad").with_file_name("");
     let mut package = Command::new(command_path("xtask"));
     package.args(["package", "--programs"]).arg(programs).env("CARGO_TARGET_DIR", folder.path());
+    // The default suite must not need Syft, or download it.
+    package.env("KRITA_SBOM", "false");
     let made = run(package.env("DPKG_DEB_COMPRESSOR_TYPE", "none"), b"").expect(0).text();
     let deb = made.lines().find_map(|line| line.strip_prefix("made ").filter(|path| path.ends_with(".deb")));
     let release = folder.path().join(format!("package/krita-{VERSION}-linux-{}", std::env::consts::ARCH));
+    let notices = std::fs::read_to_string(release.join("share/doc/kritad/THIRD-PARTY-NOTICES.txt"));
+    assert!(notices.expect("the archive has notices").contains("\nrustls "));
     let readme = std::fs::read_to_string(release.join("README.md")).expect("the archive has its front page");
     for link in readme.split("](").skip(1).filter_map(|rest| rest.split([')', '#']).next()) {
         assert!(link.contains("://") || release.join(link).exists(), "the archive lacks {link}");
