@@ -121,6 +121,8 @@ fn cluster_works_under_the_shipped_profile() {
     }
     // The profile must allow the fallback too.
     cluster.set("KRITA_IO_BACKEND", "poll");
+    // And a key command that starts a program. The first node turns encryption on at its restart.
+    cluster.set("KRITA_ENCRYPTION_KEY_COMMAND", &format!("echo {} | head -n 1", "5a".repeat(32)));
     cluster.add_node();
     cluster.set("KRITA_IO_BACKEND", "io_uring");
     cluster.await_health(WAIT_MAX);
