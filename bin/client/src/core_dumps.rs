@@ -6,9 +6,14 @@ use std::io;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
+/// Whether the environment asks for core dumps.
+pub(crate) fn are_allowed() -> bool {
+    std::env::var("KRITA_CORE_DUMPS").is_ok_and(|text| text == "true")
+}
+
 /// Disables core dumps, unless `KRITA_CORE_DUMPS` is `true`. A sandbox may forbid that, which is worth only a warning.
 pub(crate) fn disable() {
-    if std::env::var("KRITA_CORE_DUMPS").is_ok_and(|text| text == "true") {
+    if are_allowed() {
         return;
     }
     // For a handler that ignores the limit. Without /proc, the limit has to suffice.

@@ -34,7 +34,8 @@ fn metadata(state: &MetaState) -> Vec<u8> {
 }
 
 fn options(config: &Config) -> Vec<v1::NamedValue> {
-    let options: [(&str, &dyn ToString); 23] = [
+    let is_audited = config.audit.file.is_some();
+    let options: [(&str, &dyn ToString); 26] = [
         ("advertised_address", &config.advertised_address),
         ("bind_address", &config.bind_address),
         ("peers", &config.peers.join(" ")),
@@ -58,6 +59,10 @@ fn options(config: &Config) -> Vec<v1::NamedValue> {
         ("scrub_bytes_per_second", &config.scrub_bytes_per_second),
         ("connections_max", &config.connections_max),
         ("log_level", &config.log_level),
+        // For `kritactl doctor`. The audited prefixes are keys, so they stay out.
+        ("audit_log", &is_audited),
+        ("audit_writes", &(is_audited && config.audit.writes)),
+        ("audit_reads", &(is_audited && !config.audit.reads.is_empty())),
     ];
     options
         .iter()

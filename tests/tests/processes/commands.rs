@@ -487,6 +487,10 @@ fn doctor_runs_every_check(world: &World) {
         assert!(!found.is_empty(), "doctor looks at {name}");
     }
     assert_eq!(checks.iter().filter(|check| check["check"] == "peer").count(), 3);
+    let strict = world.ctl(&["doctor", "--security"]).expect(UNHEALTHY).text();
+    for (verdict, name, found) in [("ok", "tls", "enabled"), ("bad", "audit reads", "off on")] {
+        assert!(strict.contains(&format!("{verdict:7}  {name:13}  {found}")), "{strict}");
+    }
 }
 
 /// The profile lists all nodes, so the commands still work when the first one is down.

@@ -98,7 +98,7 @@ pub enum Command {
     #[command(after_help = "\
 Checks the kernel, io_uring, the locked-memory and open-file limits, the data directory's disk, the certificates and \
 their expiry, the token, and clock skew. For each peer, it checks name resolution, the port, and a handshake with the \
-token. Exits with 10 if a problem must be fixed.
+token. It also reports on the security checklist. Exits with 10 if a problem must be fixed.
 
 The limits are those of this process, so run it as the node's user (under systemd, compare with `systemctl show`). \
 Pass the same --data-directory as kritad gets; the systemd unit sets one.
@@ -114,6 +114,9 @@ Examples:
         /// Check this data directory [default: data_directory in the configuration].
         #[arg(long, value_name = "PATH", env = "KRITA_DATA_DIRECTORY")]
         data_directory: Option<PathBuf>,
+        /// Fail if an item of the security checklist is not met, or cannot be checked.
+        #[arg(long)]
+        security: bool,
     },
     /// List, add, drain and remove nodes.
     #[command(subcommand)]
@@ -544,8 +547,8 @@ pub fn run(arguments: &Arguments, print: &mut Printer<'_>) -> Result {
     let target = || arguments.connection.target();
     match &arguments.command {
         Command::Status => cluster::status(&target()?, print),
-        Command::Doctor { config, data_directory } => {
-            doctor::run(config.as_deref(), data_directory.as_deref(), &arguments.connection, print)
+        Command::Doctor { config, data_directory, security } => {
+            doctor::run(config.as_deref(), data_directory.as_deref(), *security, &arguments.connection, print)
         }
         Command::Node(Node::List) => inventory::nodes(&target()?, print),
         Command::Node(Node::Status) => inventory::node(&target()?, print),

@@ -96,7 +96,7 @@ fn of_folder(folder: &Path, subject: &Subject) -> Vec<Check> {
     let cores = if subject.is_node { subject.cores } else { 1 };
     checks.extend(verification(folder, files, &chain[0], cores, now));
     for name in ["node.key", "ca.key"] {
-        checks.extend(secrecy(&folder.join(name)));
+        checks.extend(secrecy("certificates", &folder.join(name)));
     }
     checks
 }
@@ -160,16 +160,16 @@ fn expiry(shown: &str, valid: Range<u64>, now: u64, advice: &str) -> Check {
 }
 
 #[cfg(unix)]
-fn secrecy(path: &Path) -> Option<Check> {
+pub(super) fn secrecy(name: &'static str, path: &Path) -> Option<Check> {
     use std::os::unix::fs::PermissionsExt;
     let mode = fs::metadata(path).ok()?.permissions().mode() & 0o777;
     (mode & 0o077 != 0).then(|| {
         let found = format!("{} is readable by other users (mode {mode:o})", path.display());
-        Check::warning("certificates", found, format!("chmod 600 {}", path.display()))
+        Check::warning(name, found, format!("chmod 600 {}", path.display()))
     })
 }
 
 #[cfg(not(unix))]
-fn secrecy(_path: &Path) -> Option<Check> {
+pub(super) fn secrecy(_name: &'static str, _path: &Path) -> Option<Check> {
     None
 }

@@ -1,4 +1,4 @@
-//! Reports whether the data directory is on an encrypted device, from the stack of block devices that sysfs shows.
+//! Reports whether the data directory and swap are on encrypted devices, from the stack of block devices in sysfs.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -19,21 +19,47 @@ pub(super) fn check(directory: &Path) -> Check {
         Some(false) => Check::good(
             NAME,
             format!(
-                "{shown} is not on an encrypted device; use LUKS unless the disk or its provider encrypts it"
+                "{shown} is not on an encrypted device; use LUKS unless Krita, the disk or its provider encrypts it"
             ),
         ),
         None => Check::unknown(NAME, format!("cannot find the block device of {shown}")),
     }
 }
 
+/// Swap can hold tokens, keys and values.
+pub(super) fn swap() -> Check {
+    match fs::read_to_string("/proc/swaps") {
+        Ok(table) => swap_in(&table),
+        // The kernel has no support for swap.
+        Err(_) if Path::new("/proc/meminfo").exists() && !Path::new("/proc/swaps").exists() => swap_in(""),
+        Err(error) => Check::unknown("swap", format!("cannot read /proc/swaps: {error}")),
+    }
+}
+
+fn swap_in(table: &str) -> Check {
+    let is_safe = |area: &str| {
+        let device =
+            fs::metadata(area).ok().and_then(|it| in_sysfs(it.rdev()).or_else(|| device_of(Path::new(area))));
+        area.starts_with("/dev/zram") || device.is_some_and(|device| is_encrypted(&device, DEPTH_MAX))
+    };
+    match table.lines().skip(1).filter_map(|line| line.split_whitespace().next()).find(|area| !is_safe(area))
+    {
+        Some(area) => {
+            Check::advised("swap", format!("{area} is not known to be encrypted"), "disable or encrypt it")
+        }
+        None => Check::good("swap", "off, encrypted or in memory"),
+    }
+}
+
+fn in_sysfs(device: u64) -> Option<PathBuf> {
+    let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
+    fs::canonicalize(format!("/sys/dev/block/{major}:{minor}")).ok()
+}
+
 /// The sysfs directory of the device that has `directory`, or will have it once it is created.
 fn device_of(directory: &Path) -> Option<PathBuf> {
     let directory =
         std::path::absolute(directory).ok()?.ancestors().find_map(|path| path.canonicalize().ok())?;
-    let in_sysfs = |device: u64| {
-        let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
-        fs::canonicalize(format!("/sys/dev/block/{major}:{minor}")).ok()
-    };
     // Btrfs reports a device number of its own, so its device is found through the mount.
     in_sysfs(fs::metadata(&directory).ok()?.dev()).or_else(|| {
         let mounts = fs::read_to_string("/proc/self/mounts").ok()?;
@@ -73,6 +99,12 @@ fn is_encrypted(device: &Path, depth_left: u32) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn swap_on_an_unknown_device_gets_advice() {
+        let tables = ["Filename\n", "Filename\n/dev/zram0 partition\n", "Filename\n/no/such/swap file\n"];
+        assert_eq!(tables.map(|table| swap_in(table).advice.is_empty()), [true, true, false]);
+    }
 
     #[test]
     fn a_volume_is_encrypted_only_if_all_its_devices_are() {

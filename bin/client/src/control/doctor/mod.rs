@@ -2,7 +2,7 @@
 //!
 //! It checks the machine ([`machine`]), the certificates and the token ([`certificates`]), the connection to each peer
 //! ([`peers`]), and the connectivity that the nodes report among themselves ([`pairs`]). It also reports lost
-//! protection. It needs no running node, and changes nothing.
+//! protection, and the [`security`] checklist. It needs no running node, and changes nothing.
 
 mod certificates;
 #[cfg(target_os = "linux")]
@@ -10,6 +10,7 @@ mod encryption;
 mod machine;
 mod pairs;
 mod peers;
+mod security;
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -74,6 +75,11 @@ struct Check {
 impl Check {
     fn good(name: &'static str, found: impl Into<String>) -> Self {
         Self { name, verdict: Verdict::Good, found: found.into(), advice: String::new() }
+    }
+
+    /// An optional protection is off, which is no fault.
+    fn advised(name: &'static str, found: impl Into<String>, advice: impl Into<String>) -> Self {
+        Self { name, verdict: Verdict::Good, found: found.into(), advice: advice.into() }
     }
 
     fn warning(name: &'static str, found: impl Into<String>, advice: impl Into<String>) -> Self {
@@ -181,6 +187,7 @@ impl Subject {
 pub(super) fn run(
     config: Option<&Path>,
     data_directory: Option<&Path>,
+    requires_security: bool,
     connection: &ConnectionArguments,
     print: &mut Printer<'_>,
 ) -> Result {
@@ -232,11 +239,16 @@ pub(super) fn run(
     for check in peers::checks(&known, own.as_deref()) {
         show(check, print)?;
     }
-    let members = pairs::members(&known);
+    let client = pairs::connect(&known);
+    let members = client.as_ref().and_then(|client| client.health().ok()).unwrap_or_default();
     for check in
         pairs::evaluate(&members).into_iter().chain(super::protection::of(&members).and_then(protection))
     {
         show(check, print)?;
+    }
+    let local = security::of_machine(&subject, node.as_ref());
+    for check in local.into_iter().chain(security::of_cluster(client.as_ref(), &members)) {
+        show(if requires_security { security::require(check) } else { check }, print)?;
     }
     print.end_list()?;
     if has_bad { Err(Failure::Unhealthy) } else { Ok(()) }

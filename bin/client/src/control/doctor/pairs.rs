@@ -15,11 +15,10 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// This keeps one lost packet from counting as a partition.
 const UNREACHED_MIN_MS: u64 = 5_000;
 
-/// The members' own reports. Empty if no node responds: the peer checks report that.
-pub(super) fn members(known: &Profile) -> Vec<MemberHealth> {
+/// A client for the members' own reports. `None` if no node responds: the peer checks report that.
+pub(super) fn connect(known: &Profile) -> Option<Client> {
     let timed = Profile { timeout: Some(REQUEST_TIMEOUT), ..known.clone() };
-    let connected = timed.options().ok().and_then(|options| Client::connect(options).ok());
-    connected.and_then(|client| client.health().ok()).unwrap_or_default()
+    Client::connect(timed.options().ok()?).ok()
 }
 
 /// Returns a failed check for each partitioned pair and each node that is down, or one passed check.

@@ -102,7 +102,8 @@ fn collect(target: &Target, members: &[MemberHealth], keys: Keys) -> Result<Bund
     let members: Vec<MemberHealth> = members.iter().map(|member| contents::redacted(member, keys)).collect();
     bundle.add_json("status.json".to_owned(), &contents::cluster_status(&members));
     let (mut copies, mut events) = (Vec::new(), None::<v1::EventList>);
-    for (member, reply) in members.iter().zip(fetch_diagnostics(client, &members, keys)) {
+    let request = v1::DiagnosticsRequest { keys: keys == Keys::Included };
+    for (member, reply) in members.iter().zip(fetch_diagnostics(client, &members, request)) {
         let name = if member.node_id.is_empty() { &member.address } else { &member.node_id };
         let folder = format!("nodes/{}-{}", member.node_number, file_name(name));
         if let Ok(status) = &member.status {
@@ -156,12 +157,11 @@ fn collect(target: &Target, members: &[MemberHealth], keys: Keys) -> Result<Bund
 }
 
 /// The diagnostics and the events of each member. A member that is unreachable is not asked again.
-fn fetch_diagnostics(
+pub(super) fn fetch_diagnostics(
     client: &Client,
     members: &[MemberHealth],
-    keys: Keys,
+    request: v1::DiagnosticsRequest,
 ) -> Vec<Result<v1::NodeStatusReply, Error>> {
-    let request = v1::DiagnosticsRequest { keys: keys == Keys::Included };
     let fetch = |member: &MemberHealth| match &member.status {
         Ok(_) => client.node_diagnostics(&member.address, request),
         Err(error) => Err(error.clone()),
