@@ -3,7 +3,7 @@
 use super::Config;
 
 /// The keys that take effect without a restart. `docs/reference/configuration.md` marks them.
-pub const RUNNING: [&str; 32] = [
+pub const RUNNING: [&str; 33] = [
     "tls_cert_path",
     "token",
     "token_sha256",
