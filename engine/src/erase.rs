@@ -163,10 +163,7 @@ impl Erasure {
         self.replaced = Some(replaced);
         if remainder.is_none() {
             // This also flushes the directory, and with it all the removals.
-            let appender = inner.manifest.appender().await;
-            inner.check_poison()?;
-            let rolled = appender.upgrade(&inner.runtime, inner.manifest.version()).await;
-            rolled.map_err(|error| inner.append_failed(error))?;
+            replace_manifest(&inner).await?;
         }
         Ok(remainder)
     }
@@ -201,9 +198,9 @@ impl Drop for Erasure {
 }
 
 impl Inner {
-    /// Makes a free segment file a spare, or deletes it if it is from before an erasure.
+    /// Makes a free segment file a spare, or deletes it if it is from before an erasure or the current data key.
     pub(crate) fn release_segment_file(&self, file: SegmentFile) {
-        if !self.erasure.is_old(&file) {
+        if !self.erasure.is_old(&file) && !file.file.lacks_current_key() {
             self.segments.borrow_mut().spare.push_back(file);
             return;
         }
@@ -216,6 +213,29 @@ impl Inner {
             }
         });
     }
+}
+
+/// Continues the manifest and the log in new files if encryption was turned on or its data key was rotated. Runs before
+/// the writer starts, so all new data gets the current key. After a crash, the next start repeats what is left.
+pub(crate) async fn switch_to_current_key(inner: &Rc<Inner>) -> Result<(), LogError> {
+    if inner.manifest.lacks_current_key() {
+        replace_manifest(inner).await?;
+    }
+    let is_head_outdated = || inner.log.borrow().head.file.file.lacks_current_key();
+    if is_head_outdated() {
+        // A node with a full disk must still start, so this may use the reserve.
+        inner.make_spare(1, SpaceLimit::Reserve).await?;
+        log::next_segment(inner, SpaceLimit::Reserve).await?;
+        assert!(!is_head_outdated(), "every spare has the current data key");
+    }
+    Ok(())
+}
+
+async fn replace_manifest(inner: &Rc<Inner>) -> Result<(), LogError> {
+    let appender = inner.manifest.appender().await;
+    inner.check_poison()?;
+    let rolled = appender.upgrade(&inner.runtime, inner.manifest.version()).await;
+    rolled.map_err(|error| inner.append_failed(error))
 }
 
 /// Continues the log in the next segment. Only the writer may call this, between two batches.

@@ -343,6 +343,11 @@ impl Manifest {
         self.state.borrow().version
     }
 
+    /// Whether the file is from before encryption was turned on or its data key was rotated.
+    pub(crate) fn lacks_current_key(&self) -> bool {
+        self.state.borrow().file.lacks_current_key()
+    }
+
     /// Sets space aside for the next file, if there still is any. Everything that frees space needs a frame, so a full
     /// manifest on a full disk would be a deadlock.
     pub(crate) async fn reserve_next_file(&self, runtime: &Runtime) {

@@ -517,6 +517,10 @@ impl Recovery<'_> {
         let directory = &self.options.directory;
         let names = self.runtime.list_directory(directory).await.map_err(|e| OpenError::io(directory, e))?;
         let mut orphans = std::mem::take(&mut found.orphans);
+        // A reused file would keep its data key, or stay plaintext.
+        let outdated = found.spare.iter().filter(|spare| spare.file.lacks_current_key());
+        orphans.extend(outdated.map(|spare| Segments::path(directory, spare.number)));
+        found.spare.retain(|spare| !spare.file.lacks_current_key());
         for name in names {
             let evaluated = |shard| shards.iter().find(|evaluated| evaluated.record.shard == shard);
             let record = |shard| evaluated(shard).map(|evaluated| &evaluated.record);

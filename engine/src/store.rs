@@ -87,6 +87,9 @@ pub async fn open(runtime: Runtime, options: Options) -> Result<(Store, Vec<Reco
             )));
         }
     }
+    crate::erase::switch_to_current_key(&inner).await.map_err(|error| {
+        failed(std::io::Error::other(format!("cannot continue the log with the current data key: {error}")))
+    })?;
     // Start throttling before the first write. Otherwise a log that restarts repeatedly would grow after each restart.
     if inner.poisoned().is_none() {
         compact::evaluate(&inner).await;

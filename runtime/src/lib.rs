@@ -277,6 +277,11 @@ pub trait DirectFile {
 
     /// The file's length in bytes.
     fn length(&self) -> OwnedFuture<io::Result<u64>>;
+
+    /// Whether encryption is on, but this file is plaintext or has an older data key. It must then get no new data.
+    fn lacks_current_key(&self) -> bool {
+        false
+    }
 }
 
 /// Streams of bytes between nodes and from clients.

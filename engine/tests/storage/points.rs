@@ -1,5 +1,6 @@
 //! A crash at any point of a checkpoint, a snapshot installation, a move or a removal leaves the old or the new state.
 
+use std::path::Path;
 use std::time::Duration;
 
 use crate::common::contents::snapshot_item;
@@ -9,11 +10,14 @@ use krita_engine::{
     CheckpointMeta, EntryRecord, HardState, Index, LogError, RecoveredShard, ReplicaId, ShardId,
     SnapshotItem, Store, Term,
 };
+use krita_runtime::encryption::parse_name;
 
 const STEP: Duration = Duration::from_micros(60);
+const POINTS_MAX: u64 = 100_000;
 
 /// Prepares a world, starts `work`, and cuts the power after 0, 1, 2 … steps, until `work` completes first. Calls
-/// `check` on each recovered store, with a flag that says whether `work` had completed.
+/// `check` on each recovered store, with a flag that says whether `work` had completed. Repeats that with
+/// encryption; the default suite then samples the points.
 pub(crate) fn at_every_point<W>(
     seed: u64,
     prepare: impl Fn(&World) -> Store,
@@ -22,8 +26,7 @@ pub(crate) fn at_every_point<W>(
 ) where
     W: AsyncFn(Store) + Clone + 'static,
 {
-    let mut points = 0;
-    loop {
+    let completes_before_cut = |seed: u64, points: u64| {
         let world = World::new(seed + points % 3);
         let store = prepare(&world);
         let done = std::rc::Rc::new(std::cell::Cell::new(false));
@@ -38,12 +41,13 @@ pub(crate) fn at_every_point<W>(
         world.simulation.crash(world.host);
         let (store, shards) = world.open();
         check(&world, store, shards, finished);
-        points += 1;
-        if finished {
-            break;
-        }
+        finished
+    };
+    for (seed, step) in [(seed, 1), (seed + ENCRYPTED, case_step(5))] {
+        let last = (0..POINTS_MAX).step_by(step).find(|point| completes_before_cut(seed, *point));
+        let points = last.expect("the work completes") + 1;
+        assert!(points > 7, "{points} points are too few");
     }
-    assert!(points > 7, "{points} points are too few");
 }
 
 fn with_entries(world: &World) -> Store {
@@ -99,6 +103,60 @@ fn checkpoint_is_atomic() {
             assert_eq!(world.files("run-").len() as u64, store.statistics().runs, "no orphan stays");
         },
     );
+}
+
+#[test]
+fn switch_to_a_new_data_key_loses_nothing() {
+    for seed in [1, 1 + ENCRYPTED] {
+        let has_switched_before_cut = |point: u64| {
+            let world = World::new(seed);
+            let expected = index_and_log(&world, with_entries(&world), SHARD, Index(30));
+            world.simulation.crash(world.host);
+            world.data_key.update(|number| number + 1);
+            let is_open = world.spawn_open();
+            world.simulation.run_for(STEP * point as u32);
+            let has_switched = is_open.get();
+            world.simulation.crash(world.host);
+            let (store, shards) = world.open();
+            assert_eq!((shards[0].last_index, &shards[0].suspect), (Index(30), &None), "at {point}");
+            assert!(index_and_log(&world, store, SHARD, Index(30)) == expected, "at {point}");
+            has_switched
+        };
+        assert!((0..POINTS_MAX).step_by(case_step(11)).any(has_switched_before_cut));
+    }
+}
+
+#[test]
+fn files_without_the_current_data_key_get_no_new_data() {
+    for seed in [1, 1 + ENCRYPTED] {
+        let world = World::new(seed);
+        drop(with_entries(&world));
+        world.simulation.crash(world.host);
+        world.data_key.update(|number| number + 1);
+        let (store, _) = world.open();
+        let outdated = || {
+            let files = world.files("").into_iter().filter(|path| !has_current_key(&world, path));
+            files.map(|path| (world.read(&path), path)).collect::<Vec<_>>()
+        };
+        let before = outdated();
+        assert!(!before.is_empty());
+        index_and_log(&world, store.clone(), SHARD, Index(30));
+        for index in 31..=150 {
+            let writer = store.clone();
+            world.run(async move {
+                write_and_apply(&writer, index, &[put(&format!("k{}", index % 7), vec![1; 9_000])]).await;
+                if index % 10 == 0 {
+                    checkpoint(&writer).await;
+                }
+            });
+            assert!(outdated().iter().all(|file| before.contains(file)), "at entry {index}");
+        }
+        assert!(store.statistics().segments_recycled > 0);
+    }
+}
+
+fn has_current_key(world: &World, path: &Path) -> bool {
+    parse_name(&path.to_string_lossy()).1 == world.data_key.get()
 }
 
 /// Enough checkpoints for runs to be merged, with some deleted keys.

@@ -114,8 +114,9 @@ impl Disk for Encrypted {
             found => found?,
         };
         let name = stored.file_name().unwrap_or_default().to_string_lossy();
-        let Some(cipher) = self.keyring.cipher(&name) else { return Ok(inner) };
-        let file: File = Rc::new(EncryptedFile { inner, cipher: Rc::new(cipher) });
+        let cipher = self.keyring.cipher(&name).map(Rc::new);
+        let lacks_current_key = parse_name(&name).1 != self.keyring.current();
+        let file: File = Rc::new(EncryptedFile { inner, cipher, lacks_current_key });
         Ok(file)
     }
 
@@ -189,7 +190,9 @@ impl Disk for Encrypted {
 
 struct EncryptedFile {
     inner: File,
-    cipher: Rc<FileCipher>,
+    /// `None` for a file from before encryption was turned on.
+    cipher: Option<Rc<FileCipher>>,
+    lacks_current_key: bool,
 }
 
 impl DirectFile for EncryptedFile {
@@ -199,16 +202,18 @@ impl DirectFile for EncryptedFile {
 
     fn write_at(&self, mut buffer: Buffer, position: u64) -> OwnedFuture<io::Result<()>> {
         // A write of nothing but zeros preallocates space. Zeros within any other write are encrypted.
-        if !is_zero(&buffer) {
-            self.cipher.encrypt(&mut buffer, position);
+        if let Some(cipher) = &self.cipher
+            && !is_zero(&buffer)
+        {
+            cipher.encrypt(&mut buffer, position);
         }
         self.inner.write_at(buffer, position)
     }
 
     fn read_at(&self, position: u64, length: usize) -> OwnedFuture<io::Result<Bytes>> {
+        let Some(cipher) = self.cipher.clone() else { return self.inner.read_at(position, length) };
         let range = FileCipher::covering(position, length);
         let read = self.inner.read_at(range.start, (range.end - range.start) as usize);
-        let cipher = self.cipher.clone();
         Box::pin(async move {
             let mut stored = Vec::<u8>::from(read.await?);
             let stored_bytes = stored.len();
@@ -224,6 +229,10 @@ impl DirectFile for EncryptedFile {
 
     fn length(&self) -> OwnedFuture<io::Result<u64>> {
         self.inner.length()
+    }
+
+    fn lacks_current_key(&self) -> bool {
+        self.lacks_current_key
     }
 }
 

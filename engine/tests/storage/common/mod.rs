@@ -9,6 +9,7 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::{Path, PathBuf};
+use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -54,7 +55,7 @@ pub fn options() -> Options {
 }
 
 /// Adding this to a seed gives a world with encrypted files.
-const ENCRYPTED: u64 = 1 << 32;
+pub const ENCRYPTED: u64 = 1 << 32;
 
 pub struct World {
     pub simulation: Simulation,
@@ -80,12 +81,16 @@ impl World {
         keyring
     }
 
-    /// Starts to open the log, for a test that interrupts that.
-    pub fn spawn_open(&self) {
+    /// Starts to open the log, for a test that interrupts that. Returns a flag that is set when the attempt ends.
+    pub fn spawn_open(&self) -> Rc<Cell<bool>> {
+        let has_ended = Rc::new(Cell::new(false));
+        let flag = has_ended.clone();
         let keyring = self.keyring();
         self.simulation.spawn_on(self.host, |runtime| async move {
             drop(open(encrypted(runtime, keyring, &[]), options()).await);
+            flag.set(true);
         });
+        has_ended
     }
 
     pub fn try_open(&self) -> Opened {
@@ -123,7 +128,12 @@ impl World {
 
     /// The format version of the log's manifest.
     pub fn format_version(&self) -> u16 {
-        u16::from_le_bytes(self.read(&self.files("manifest-")[0])[12..14].try_into().unwrap())
+        let path = self.files("manifest-").remove(0);
+        let mut bytes = self.read(&path);
+        if let Some(cipher) = self.keyring().cipher(&path.file_name().unwrap().to_string_lossy()) {
+            cipher.decrypt(&mut bytes[..BLOCK], 0, BLOCK);
+        }
+        u16::from_le_bytes(bytes[12..14].try_into().unwrap())
     }
 
     pub fn read(&self, path: impl AsRef<Path>) -> Vec<u8> {
