@@ -25,9 +25,22 @@ pub(crate) struct Cluster {
     pub(crate) feature_version_max: Cell<Option<u32>>,
     /// Overrides the default disk reserve on nodes that start after it is set.
     pub(crate) disk_reserve_bytes: Cell<Option<u64>>,
-    /// Whether each start of a node rotates both encryption keys. The first node begins without encryption.
-    pub(crate) is_encrypted: Cell<bool>,
+    pub(crate) encryption: Cell<Encryption>,
     random: Random,
+}
+
+/// How the nodes use encryption at rest.
+#[derive(Clone, Copy)]
+pub(crate) enum Encryption {
+    Off,
+    /// Every node always has [`master_key`] 0.
+    Fixed,
+    /// Each start of a node rotates both keys. The first node begins without encryption.
+    Rotating,
+}
+
+pub(crate) fn master_key(number: usize) -> String {
+    format!("{number:064}")
 }
 
 /// One node and its host.
@@ -75,7 +88,7 @@ impl Cluster {
             snapshot_ttl: Cell::new(None),
             feature_version_max: Cell::new(None),
             disk_reserve_bytes: Cell::new(None),
-            is_encrypted: Cell::new(false),
+            encryption: Cell::new(Encryption::Off),
             random: simulation.random(),
         }
     }
@@ -128,9 +141,13 @@ impl Cluster {
         config.disk_reserve_bytes = self.disk_reserve_bytes.get().unwrap_or(config.disk_reserve_bytes);
         config.snapshot_ttl = self.snapshot_ttl.get().unwrap_or(config.snapshot_ttl);
         config.feature_version_max = self.feature_version_max.get().unwrap_or(config.feature_version_max);
-        let keys = (position + self.nodes[position].boots.borrow().len()).saturating_sub(1);
-        if self.is_encrypted.get() && keys > 0 {
-            let master_keys: Vec<String> = (0..keys).rev().map(|number| format!("{number:064}")).collect();
+        let keys = match self.encryption.get() {
+            Encryption::Off => 0,
+            Encryption::Fixed => 1,
+            Encryption::Rotating => (position + self.nodes[position].boots.borrow().len()).saturating_sub(1),
+        };
+        if keys > 0 {
+            let master_keys: Vec<String> = (0..keys).rev().map(master_key).collect();
             config.encryption.key_command = Some(format!("echo {}", master_keys.join(" ")));
             // A node on a bad disk restarts more often than a keyring has space for.
             config.encryption.data_key = keys.min(16) as u32;

@@ -216,7 +216,7 @@ pub fn run_with_encryption(seed: u64, shown: bool) -> Result<Report, String> {
     let event_log = EventLog::default();
     trace::listen(&event_log, shown, || {
         let run = Run::new(seed, event_log.clone(), Variant::Short);
-        run.cluster.is_encrypted.set(true);
+        run.cluster.encryption.set(cluster::Encryption::Rotating);
         let disk = run.simulation.disk(run.cluster.nodes[1].host);
         let report = run.finish()?;
         let has_encrypted = disk.files().iter().any(|path| path.to_string_lossy().contains(".key"));

@@ -23,6 +23,7 @@ use std::time::Duration;
 pub use read_errors::ReadOutage;
 pub use spot::{Damage, Location};
 
+use crate::cluster::Encryption;
 use crate::trace::{self, EventLog};
 use world::World;
 
@@ -187,9 +188,22 @@ pub fn survive_read_outage(outage: ReadOutage, seed: u64, shown: bool) {
 /// # Errors
 /// The violations, as text.
 pub fn run(case: Case, seed: u64, shown: bool) -> Result<Outcome, String> {
+    run_with(Encryption::Off, case, seed, shown)
+}
+
+/// Like [`run`], with encryption at rest.
+///
+/// # Errors
+/// The violations, as text.
+pub fn run_encrypted(case: Case, seed: u64, shown: bool) -> Result<Outcome, String> {
+    run_with(Encryption::Fixed, case, seed, shown)
+}
+
+fn run_with(encryption: Encryption, case: Case, seed: u64, shown: bool) -> Result<Outcome, String> {
     let event_log = EventLog::default();
     trace::listen(&event_log, shown, || {
         let mut world = World::new(seed, event_log.clone());
+        world.cluster.encryption.set(encryption);
         world.begin(case.location);
         let mut outcome = world.play(case);
         let mut violations = world.finish();

@@ -9,7 +9,10 @@ use krita_engine::inspect::{
     LogReport, RecordName, SegmentItem, SegmentState, SegmentSummary, inspect_log, inspect_manifest,
 };
 use krita_runtime::BLOCK_SIZE;
+use krita_runtime::encryption::{MasterKeys, SealedKeyring, parse_name, stored_path};
 use krita_runtime::sim::{DiskControl, ReadFault};
+
+use crate::cluster::master_key;
 
 /// The directory of the only log of a node.
 pub(super) const LOG: &str = "/data/log-000";
@@ -239,9 +242,11 @@ fn another_block(disk: &DiskControl, spot: &FilePosition, content: &[u8]) -> Opt
     disk.files().into_iter().find(|path| is_sibling(path) && holds(path)).map(|path| (path, 0))
 }
 
-/// A copy of a log's files, and the inspector's report on them.
+/// A decrypted copy of a log's files, and the inspector's report on them.
 struct Image {
     files: BTreeMap<String, Vec<u8>>,
+    /// The data key of all files.
+    data_key: u32,
     report: LogReport,
     batches: Vec<Batch>,
 }
@@ -262,10 +267,18 @@ struct Entry {
 
 impl Image {
     fn of(disk: &DiskControl) -> Option<Self> {
+        let master = MasterKeys::parse(&master_key(0)).expect("the key is valid");
+        let sealed = disk.read("/data/keyring").and_then(|content| SealedKeyring::decode(&content));
+        let keyring = sealed.and_then(|sealed| sealed.open(&master)).unwrap_or_default();
         let mut files = BTreeMap::new();
         for path in disk.files() {
             if let Ok(name) = path.strip_prefix(LOG) {
-                files.insert(name.to_string_lossy().into_owned(), disk.read(&path)?);
+                let name = name.to_string_lossy();
+                let mut content = disk.read(&path)?;
+                if let Some(cipher) = keyring.cipher(&name) {
+                    cipher.decrypt(&mut content, 0, usize::MAX);
+                }
+                files.insert(parse_name(&name).0.to_owned(), content);
             }
         }
         let mut found: Vec<(u64, Batch)> = Vec::new();
@@ -299,7 +312,7 @@ impl Image {
                 Some(Batch { file: name_of(generation)?.file.clone(), ..batch })
             })
             .collect();
-        Some(Self { files, report, batches })
+        Some(Self { files, data_key: keyring.current(), report, batches })
     }
 
     fn find(&self, location: Location, target: &Target) -> Option<FilePosition> {
@@ -353,7 +366,7 @@ impl Image {
     }
 
     fn spot(&self, file: &str, offset: u64) -> Option<FilePosition> {
-        Some(FilePosition { path: PathBuf::from(LOG).join(file), offset })
+        Some(FilePosition { path: stored_path(&PathBuf::from(LOG).join(file), self.data_key), offset })
     }
 
     fn applied(&self, shard: u32) -> u64 {

@@ -55,6 +55,21 @@ fn corruption_on_one_node_is_repaired_and_never_served() {
 }
 
 #[test]
+fn corruption_of_encrypted_files_is_repaired_and_never_served() {
+    let cases: Vec<Case> = match environment("KRITA_CASE") {
+        Some(wanted) => {
+            Case::all().into_iter().filter(|case| case.to_string().starts_with(&wanted)).collect()
+        }
+        None if environment("KRITA_LONG").is_some() => Case::all(),
+        None => ordinary_cases().into_iter().skip(1).step_by(5).collect(),
+    };
+    let shown = cases.len() == 1;
+    seeds::all(&cases, ("corruption::", "KRITA_CASE"), |case: &Case| {
+        corruption::run_encrypted(*case, SEED, shown)?.problem(case).map_or(Ok(()), Err)
+    });
+}
+
+#[test]
 fn read_errors_that_pass_leave_no_mark() {
     use ReadOutage::{AcrossRestart, BesideDeadNode, Everywhere, OnFollowers};
     for outage in [Everywhere, OnFollowers, BesideDeadNode, AcrossRestart] {
