@@ -110,6 +110,7 @@ impl Eraser {
             total.shards_done += part.shards_done;
             total.files_left += part.files_left;
             total.purged.extend(part.purged);
+            total.watched.extend(part.watched);
             total.problems.extend(part.problems);
         }
         Ok(total)

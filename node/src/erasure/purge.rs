@@ -34,6 +34,9 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 const PAGE_ITEMS: usize = 256;
 const PAGE_BYTES: usize = 64 << 10;
 
+/// Bounds the keys of feeds and watches that one core reports.
+const WATCHED_BYTES_MAX: usize = 32 << 10;
+
 /// How long watchers have to read the history before it is dropped.
 const WATCHER_GRACE: Duration = Duration::from_secs(3);
 
@@ -81,7 +84,16 @@ impl Purge<'_> {
         self.barrier().await?;
         if self.leader.shard() == META_SHARD {
             let index = self.erase_event_prefixes(host).await?;
-            return Ok(v1::PurgedShard { shard: self.shard.0, index, at_ms, ..Default::default() });
+            let state = self.leader.inspect(|it| it.machine().meta_state().cloned())?.ok_or_else(deposed)?;
+            let has_unlisted_watches =
+                !self.list_watched(state.feeds().iter().map(|feed| feed.prefix.clone()));
+            return Ok(v1::PurgedShard {
+                shard: self.shard.0,
+                index,
+                at_ms,
+                has_unlisted_watches,
+                ..Default::default()
+            });
         }
         if step.index_only {
             let index = self.leader.inspect(|replica| replica.applied().0)?;
@@ -105,8 +117,25 @@ impl Purge<'_> {
         };
         self.barrier().await?;
         let index = self.leader.inspect(|replica| replica.applied().0)?;
-        let is_watched = self.inspect(|machine| !machine.history().recordings().is_empty())?;
-        Ok(v1::PurgedShard { shard: self.shard.0, index, at_ms, history_ms, is_watched })
+        let has_unlisted_watches =
+            !self.list_watched(self.inspect(|machine| machine.history().watched_keys())?);
+        Ok(v1::PurgedShard { shard: self.shard.0, index, at_ms, history_ms, has_unlisted_watches })
+    }
+
+    /// Adds keys to the step's result, and returns whether all fit. They cannot be removed without breaking cursors, so
+    /// the client checks that they reveal no deleted key.
+    fn list_watched(&self, keys: impl IntoIterator<Item = Bytes>) -> bool {
+        let mut status = self.eraser.status.borrow_mut();
+        let mut bytes: usize = status.watched.iter().map(Bytes::len).sum();
+        for key in keys.into_iter().filter(|key| !key.is_empty()) {
+            let Err(position) = status.watched.binary_search(&key) else { continue };
+            bytes += key.len();
+            if bytes > WATCHED_BYTES_MAX {
+                return false;
+            }
+            status.watched.insert(position, key);
+        }
+        true
     }
 
     /// Returns the index of the last command of shard 0.

@@ -2119,9 +2119,9 @@ pub struct PurgedShard {
     /// The time of the oldest change in the history, at most `at_ms`. Not set if the purge has left none.
     #[prost(uint64, optional, tag = "4")]
     pub history_ms: ::core::option::Option<u64>,
-    /// The shard stores the key ranges of feeds or recent watches.
+    /// The shard stores keys of feeds or watches that did not fit into `ErasureStatus.watched`.
     #[prost(bool, tag = "5")]
-    pub is_watched: bool,
+    pub has_unlisted_watches: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ErasureStatus {
@@ -2144,6 +2144,9 @@ pub struct ErasureStatus {
     /// What may still hold deleted data; at most 8 messages per core.
     #[prost(string, repeated, tag = "7")]
     pub problems: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The keys and prefixes that the purged shards store for feeds and recent watches; at most 32 KiB per core.
+    #[prost(bytes = "bytes", repeated, tag = "8")]
+    pub watched: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct NodeErase {

@@ -16,6 +16,7 @@ use kritaclient::blocking::Client;
 use serde_json::Value;
 
 const WAIT_MAX: Duration = Duration::from_secs(60);
+const SMALL_NODE: [(&str, &str); 2] = [("KRITA_SEGMENT_BYTES", "4MiB"), ("KRITA_CORES", "1")];
 
 /// Commands of `kritaclient`, in which `<name>` stands for a marker.
 const WRITES: &str = r#"
@@ -24,6 +25,7 @@ put overwritten <overwritten>
 put user/<indexed-key> {"email":"<unique>","city":"<indexed>"}
 patch user/<indexed-key> {"city":"<patched>"}
 put watched/<watched-key> <watched>
+put watched/public public
 put expiring/<expiring-key> <expiring> --ttl 1h
 put blind/<blind-key> first --ttl 1h
 put blind/<blind-key> second
@@ -77,6 +79,17 @@ fn erasure_leaves_no_marker_in_any_file() {
 }
 
 #[test]
+fn erasure_names_a_deleted_key_that_a_feed_holds() {
+    let cluster = Cluster::start_empty_with(1, 1, 1, &SMALL_NODE);
+    cluster.client(1, &["put", "user/ada", "1"]).expect(0);
+    cluster.control(1, &["feed", "create", "user/ada", "--retain", "1h"]).expect(0);
+    cluster.client(1, &["delete", "user/ada"]).expect(0);
+    let output = cluster.control(1, &["compact", "--erase", "--older-than", "1d"]).expect(1).text();
+    assert!(output.contains("not erased: feeds or recent watches name `user/ada`"), "{output}");
+    cluster.control(1, &["compact", "--erase", "--older-than", "1d", "--keep-watches"]).expect(0);
+}
+
+#[test]
 fn encryption_leaves_no_marker_in_any_file() {
     let directory = TestDirectory::new("master-key");
     let key_file = directory.path().join("key");
@@ -98,7 +111,7 @@ struct Marked {
 impl Marked {
     /// Starts a cluster that has markers in its logs and runs, and in the leftovers of a split.
     fn start(settings: &[(&str, &str)]) -> Self {
-        let settings = [settings, &[("KRITA_SEGMENT_BYTES", "4MiB"), ("KRITA_CORES", "1")]].concat();
+        let settings = [settings, &SMALL_NODE[..]].concat();
         let cluster = Cluster::start_empty_with(3, 3, 2, &settings);
         let client = Client::connect(cluster.client_options()).expect("the options are valid");
         let mut marked = Self { client, cluster, names: BTreeSet::new() };

@@ -55,6 +55,9 @@ pub struct CompactArguments {
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
     #[arg(requires = "erase", conflicts_with = "drop_history")]
     pub older_than: Option<Duration>,
+    /// Succeed even if a feed or a recent watch names a deleted key, which then stays in the files.
+    #[arg(long, requires = "erase")]
+    pub keep_watches: bool,
     /// List the nodes that would be compacted; change nothing.
     #[arg(long)]
     pub dry_run: bool,

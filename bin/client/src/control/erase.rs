@@ -5,15 +5,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, RandomState};
 use std::time::Duration;
 
+use bytes::Bytes;
 use krita_proto::events::format_time_ms;
 use krita_proto::v1::{ErasureStatus, ErasureStep, PurgedShard};
 use kritaclient::blocking::Client;
-use kritaclient::{Error, v1};
+use kritaclient::{Error, ScanOptions, v1};
 use serde_json::json;
 
 use super::compact::{CompactArguments, POLL_INTERVAL, choose, failure_of};
 use crate::failure::{Failure, Result};
-use crate::note;
 use crate::output::Printer;
 use crate::progress::Progress;
 
@@ -24,21 +24,24 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a step is repeated because leaders, shards or replicas have changed.
 const ROUNDS_MAX: u32 = 6;
 
+/// How many watched keys an error lists.
+const NAMED_KEYS_MAX: usize = 5;
+
 /// Fails unless the deleted data has left all chosen nodes.
 pub(super) fn run(client: &Client, arguments: &CompactArguments, print: &mut Printer<'_>) -> Result {
     choose(&client.cluster_status()?, arguments)?;
-    let purged = purge(client, ErasureStep { drop_history: arguments.drop_history, ..Default::default() })?;
+    let (purged, watched) =
+        purge(client, ErasureStep { drop_history: arguments.drop_history, ..Default::default() })?;
     let up_to_ms = erased_up_to_ms(&purged, arguments.older_than.unwrap_or_default())?;
     let up_to = format_time_ms(up_to_ms).to_string();
-    if purged.iter().any(|it| it.is_watched) {
-        note::say(format_args!(
-            "note: the keys or prefixes that feeds and recent watches name are not erased"
-        ));
-    }
-    let purged = purge(client, ErasureStep { index_only: true, ..Default::default() })?;
+    // The files are rewritten in any case, which erases everything else.
+    let held_by_watches =
+        if arguments.keep_watches { None } else { check_watches(client, &purged, &watched) };
+    let (purged, _) = purge(client, ErasureStep { index_only: true, ..Default::default() })?;
     let step = ErasureStep { id: new_id(), rewrite: true, purged, ..Default::default() };
     let mut holders = Vec::new();
     for (node, error) in rewrite(client, arguments, &step)? {
+        let error = error.or_else(|| held_by_watches.clone());
         let text =
             error.as_ref().map_or_else(|| format!("erased up to {up_to}"), |it| format!("not erased: {it}"));
         let erased = error.is_none();
@@ -58,13 +61,14 @@ pub(super) fn run(client: &Client, arguments: &CompactArguments, print: &mut Pri
     )))
 }
 
-/// Has every shard purged by its leader.
-fn purge(client: &Client, mut step: ErasureStep) -> Result<Vec<PurgedShard>> {
+/// Has every shard purged by its leader. Also returns the keys that the shards store for feeds and watches.
+fn purge(client: &Client, mut step: ErasureStep) -> Result<(Vec<PurgedShard>, BTreeSet<Bytes>)> {
     let shards_of = |cluster: &v1::ClusterStatusReply| -> BTreeSet<u32> {
         cluster.places().map(|place| place.shard).chain([0]).collect()
     };
     let mut cluster = client.cluster_status()?;
     let mut problems = Vec::new();
+    let mut watched = BTreeSet::new();
     for _ in 0..ROUNDS_MAX {
         step.id = new_id();
         let earlier = std::mem::take(&mut problems);
@@ -76,6 +80,7 @@ fn purge(client: &Client, mut step: ErasureStep) -> Result<Vec<PurgedShard>> {
             match complete(client, member, &step) {
                 Ok(status) => {
                     step.purged.extend(status.purged);
+                    watched.extend(status.watched);
                     problems.extend(status.problems);
                 }
                 // Other nodes take over its shards.
@@ -93,7 +98,7 @@ fn purge(client: &Client, mut step: ErasureStep) -> Result<Vec<PurgedShard>> {
         }
         missing.retain(|shard| step.purged.iter().all(|it| it.shard != *shard));
         if missing.is_empty() {
-            return Ok(step.purged);
+            return Ok((step.purged, watched));
         }
         problems.push(format!("no leader has purged {}", shard_list(missing)));
         if problems.len() > 1 && problems == earlier {
@@ -102,6 +107,25 @@ fn purge(client: &Client, mut step: ErasureStep) -> Result<Vec<PurgedShard>> {
         std::thread::sleep(RETRY_INTERVAL);
     }
     Err(Failure::Refused(format!("cannot erase: {}", problems.join("; "))))
+}
+
+/// Describes the watched keys that may be deleted data. A prefix of an existing key is in the files anyway.
+fn check_watches(client: &Client, purged: &[PurgedShard], watched: &BTreeSet<Bytes>) -> Option<String> {
+    let describe = |key: &Bytes| {
+        let first = ScanOptions { limit: Some(1), ..ScanOptions::prefix(key.clone()).keys_only() };
+        let reason = match client.scan(first).next() {
+            Some(Ok(_)) => return None,
+            Some(Err(error)) => format!("cannot check it: {error}"),
+            None => "no such key exists".to_owned(),
+        };
+        Some(format!("`{}` ({reason})", key.escape_ascii()))
+    };
+    let mut held: Vec<String> = watched.iter().filter_map(describe).take(NAMED_KEYS_MAX).collect();
+    if purged.iter().any(|it| it.has_unlisted_watches) {
+        held.push("too many keys to check".to_owned());
+    }
+    let advice = "end them and wait for the history's retention, or add --keep-watches";
+    (!held.is_empty()).then(|| format!("feeds or recent watches name {}; {advice}", held.join(", ")))
 }
 
 /// The time before which no deleted data is in the replicated state. Fails if the history holds what must be erased.

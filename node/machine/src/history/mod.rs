@@ -13,9 +13,12 @@
 //! replica that was filled from a snapshot has no log. Records copy their values, because references would keep the log
 //! from being reclaimed.
 
+use std::collections::BTreeSet;
+
 use bytes::{BufMut, Bytes, BytesMut};
 use krita_engine::Change;
 use krita_proto::counter;
+use krita_proto::keys::prefix_end;
 use krita_proto::ring::HashRange;
 use krita_proto::routing::VALUE_BYTES_MAX;
 use smallvec::SmallVec;
@@ -96,6 +99,27 @@ impl History {
     /// The ranges in which a recorded change also gets the key's previous value.
     pub fn previous_recordings(&self) -> &Recordings {
         &self.previous_recordings
+    }
+
+    /// The keys and prefixes that the bounds of the recorded ranges reveal, also from before a take-over.
+    pub fn watched_keys(&self) -> BTreeSet<Bytes> {
+        let earlier = self.periods.iter().map(|period| &period.recordings);
+        let ranges =
+            earlier.chain([&self.recordings, &self.previous_recordings]).flat_map(Recordings::ranges);
+        let bounds: BTreeSet<&Bytes> = ranges.flat_map(|range| [&range.start, &range.end]).collect();
+        let mut keys = BTreeSet::new();
+        let mut prefix_ends = BTreeSet::new();
+        // Ranges are split and joined, so any bound may be the end of a single key or of a prefix.
+        for bound in bounds.iter().copied().filter(|bound| !bound.is_empty()) {
+            let shorter = bound.slice(..bound.len() - 1);
+            if bound.ends_with(&[0]) && bounds.contains(&shorter) {
+                keys.insert(shorter);
+            } else if !prefix_ends.contains(bound) {
+                prefix_ends.insert(prefix_end(bound));
+                keys.insert(bound.clone());
+            }
+        }
+        keys
     }
 
     /// The age and the size of the records.

@@ -110,6 +110,16 @@ fn effects_of_history_steps_survive_a_restart() {
 }
 
 #[test]
+fn watched_keys_are_recovered_from_overlapping_recordings() {
+    let mut machine = Machine::new();
+    let range = |start: &'static str, end: &'static str| KeyRange { start: start.into(), end: end.into() };
+    step(&mut machine, HistoryStep::Record(vec![range("a/1", "a/1\0"), range("a/2", "a/2\0")]));
+    step(&mut machine, HistoryStep::Record(vec![range("a/", "a0"), range("x", "")]));
+    step(&mut machine, HistoryStep::RecordPrevious(vec![range("c", "f")]));
+    assert_eq!(Vec::from_iter(machine.history.watched_keys()), ["a/", "a/1", "a/2", "c", "f", "x"]);
+}
+
+#[test]
 fn a_recording_stops_only_if_it_ended_before_the_time_in_the_step() {
     let mut machine = recording();
     let until_ms = machine.history.recordings.coverage(&KeyRange::default()).unwrap().until_ms;
