@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use krita_node_api::topology::cluster::Cluster;
-use krita_node_meta::{META_BYTES_MAX, MetaState};
+use krita_node_meta::{Feed, META_BYTES_MAX, MetaState};
 use krita_runtime::Runtime;
 
 /// The name of the file in the data directory. It holds a CRC-32, then the encoded state.
@@ -17,12 +17,14 @@ const CHECKSUM_BYTES: usize = 4;
 /// The numbers and addresses of the other members.
 type Members = Vec<(u32, String)>;
 
-/// Rewrites the file whenever the members change, unless the members are exactly the founders.
+/// Rewrites the file whenever the members or the feeds change, unless the members are exactly the founders.
 #[derive(Default)]
 pub(super) struct MemberCache {
     /// The members at the previous update.
     seen: Members,
     written: Members,
+    /// The prefix of a deleted feed can be erased data, so it must leave the file.
+    written_feeds: Vec<Feed>,
 }
 
 impl MemberCache {
@@ -44,7 +46,7 @@ impl MemberCache {
         }
         let is_stable = self.seen == others;
         self.seen.clone_from(&others);
-        if !is_stable || others == self.written {
+        if !is_stable || (others == self.written && cluster.state.feeds() == self.written_feeds) {
             return Ok(());
         }
         // An erasure does not rewrite this file.
@@ -59,6 +61,7 @@ impl MemberCache {
             );
         })?;
         self.written = others;
+        self.written_feeds = cluster.state.feeds().to_vec();
         Ok(())
     }
 }

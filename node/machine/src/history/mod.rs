@@ -108,7 +108,7 @@ impl History {
             earlier.chain([&self.recordings, &self.previous_recordings]).flat_map(Recordings::ranges);
         let bounds: BTreeSet<&Bytes> = ranges.flat_map(|range| [&range.start, &range.end]).collect();
         let mut keys = BTreeSet::new();
-        let mut prefix_ends = BTreeSet::new();
+        let mut prefix_ends: BTreeSet<Bytes> = BTreeSet::new();
         // Ranges are split and joined, so any bound may be the end of a single key or of a prefix.
         for bound in bounds.iter().copied().filter(|bound| !bound.is_empty()) {
             let shorter = bound.slice(..bound.len() - 1);

@@ -110,8 +110,12 @@ fn oldest_of_largest_group<'a>(members: impl Iterator<Item = (usize, &'a str)>) 
     largest.map_or(0, |(_, oldest)| oldest)
 }
 
-fn names_deleted_prefix(event: &v1::ClusterEvent) -> bool {
-    event.kind == EventKind::RangeDeleted.name() && event.prefix.is_some()
+fn names_deleted_prefix(event: &v1::ClusterEvent, feeds: &[crate::Feed]) -> bool {
+    let Some(prefix) = &event.prefix else { return false };
+    let is = |kind: EventKind| event.kind == kind.name();
+    // An event has only the start of a long prefix.
+    let has_feed = || feeds.iter().any(|feed| feed.prefix.starts_with(prefix));
+    is(EventKind::RangeDeleted) || ((is(EventKind::FeedChanged) || is(EventKind::FeedDeleted)) && !has_feed())
 }
 
 impl MetaState {
@@ -129,14 +133,17 @@ impl MetaState {
         }
     }
 
-    /// Whether an event names the prefix of a range delete.
+    /// Whether an event names the prefix of a range delete or of a deleted feed.
     pub fn has_deleted_prefixes(&self) -> bool {
-        self.events.iter().any(names_deleted_prefix)
+        self.events.iter().any(|event| names_deleted_prefix(event, self.feeds()))
     }
 
-    /// Removes the prefixes from the events of range deletes, because they are parts of deleted keys.
+    /// Removes those prefixes from the events, because they can be parts of deleted keys.
     pub fn erase_deleted_prefixes(&mut self) {
-        for event in Arc::make_mut(&mut self.events.events).iter_mut().filter(|it| names_deleted_prefix(it)) {
+        let feeds = self.feeds().to_vec();
+        for event in
+            Arc::make_mut(&mut self.events.events).iter_mut().filter(|it| names_deleted_prefix(it, &feeds))
+        {
             Arc::make_mut(event).prefix = None;
         }
     }

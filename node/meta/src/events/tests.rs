@@ -227,3 +227,11 @@ fn range_delete_names_the_longest_prefix_that_covers_it() {
         );
     }
 }
+
+#[test]
+fn prefix_of_a_feed_is_erased_only_once_the_feed_is_deleted() {
+    let feed = Feed { prefix: "secret/".repeat(100).into(), retain_ms: 60_000 };
+    let event = describe(Leader::new().state(), &Command::PutFeed(feed.clone()), 0).unwrap();
+    assert!(!super::names_deleted_prefix(&event, &[feed]));
+    assert!(super::names_deleted_prefix(&event, &[]));
+}
