@@ -172,6 +172,9 @@ impl Scraper {
         }
         sample.add(Id::ReplicationPauses, &[], flow.pauses());
         sample.add(Id::TasksFailing, &[], self.replicas.failing_tasks(self.runtime.now()).len() as u64);
+        sample.add(Id::ErasureCores, &[], u64::from(self.counters.is_erasing.get()));
+        sample.add(Id::ErasureLogs, &[], self.counters.logs_erased.get());
+        sample.add(Id::ErasureProblems, &[], self.counters.erasure_problems.get());
         sample.add(Id::Repaired, &[], self.counters.values_repaired.get());
         sample.add(Id::RangesRepaired, &[], self.counters.ranges_repaired.get());
         sample.add(Id::RangeRepairBytes, &[], self.counters.range_repair_bytes.get());

@@ -20,6 +20,7 @@ use krita_node_api::context::{Lifecycle, LocalNode, MetaView};
 use krita_node_base::failure::Failure;
 use krita_node_replica::context::leader_handle::LeaderTerm;
 use krita_node_replica::context::{Handles, LeaderHandle, ReplicaSet};
+use krita_node_replica::replica::source::Counters;
 use krita_proto::feature::Feature;
 use krita_proto::v1;
 use krita_runtime::{CoreId, Instant, Runtime, TaskClass};
@@ -59,6 +60,7 @@ pub(crate) struct Eraser {
     replicas: Rc<ReplicaSet>,
     leader: LeaderHandle,
     meta: Rc<MetaView>,
+    counters: Rc<Counters>,
     /// The ID and the status of the current or last step.
     id: Cell<u64>,
     status: RefCell<v1::ErasureStatus>,
@@ -78,6 +80,7 @@ impl Eraser {
             replicas: handles.replicas.clone(),
             leader: LeaderHandle::new(handles),
             meta: handles.meta.clone(),
+            counters: handles.counters.clone(),
             id: Cell::new(0),
             status: RefCell::default(),
             polled_at: Cell::new(None),
@@ -148,12 +151,14 @@ impl Eraser {
     }
 
     async fn run(self: Rc<Self>, host: impl ErasureHost, step: v1::ErasureStep) {
+        self.counters.is_erasing.set(true);
         if step.rewrite {
             rewrite::run(&self, &host, &step.purged).await;
         } else {
             purge::run(&self, &host, &step).await;
         }
         self.status.borrow_mut().running = false;
+        self.counters.is_erasing.set(false);
     }
 
     fn stores(&self) -> Vec<Store> {
@@ -204,6 +209,7 @@ impl Eraser {
     }
 
     fn report(&self, problem: String) {
+        self.counters.erasure_problems.update(|count| count + 1);
         let mut status = self.status.borrow_mut();
         if status.problems.len() < PROBLEMS_MAX {
             status.problems.push(problem);

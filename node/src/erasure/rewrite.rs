@@ -84,6 +84,7 @@ async fn rewrite_log(eraser: &Eraser, host: &impl Checkpoints, store: &Store) ->
         }
     }
     eraser.status.borrow_mut().files_left = 0;
+    eraser.counters.logs_erased.update(|count| count + 1);
     Ok(())
 }
 

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
+use krita_proto::v1::ErasureStep;
 use krita_tests::markers::{marker, markers_in};
 use krita_tests::process::{Cluster, TestDirectory};
 use kritaclient::blocking::Client;
@@ -79,6 +80,39 @@ fn erasure_leaves_no_marker_in_any_file() {
 }
 
 #[test]
+fn erasure_names_a_node_that_is_down_and_succeeds_once_it_is_back() {
+    let mut marked = Marked::empty(3, &[]);
+    marked.run("put <key> <value>");
+    marked.cluster.await_equal_replicas(&marked.client, WAIT_MAX);
+    marked.cluster.kill(3);
+    marked.run("delete <key>");
+    let refused = marked.cluster.control(1, &["compact", "--erase"]).expect(1);
+    assert!(refused.stderr.contains("may remain on node3;"), "{}", refused.stderr);
+    let files: Vec<PathBuf> = marked.found().into_values().flatten().collect();
+    let down = marked.cluster.data_directory(3);
+    assert!(!files.is_empty() && files.iter().all(|file| file.starts_with(down)), "{files:?}");
+
+    marked.cluster.start_node(3);
+    marked.cluster.await_health(WAIT_MAX);
+    marked.control("compact --erase");
+    assert_eq!(marked.found(), BTreeMap::new());
+}
+
+#[test]
+fn erasure_replaces_one_whose_client_was_interrupted() {
+    let mut marked = Marked::empty(1, &[]);
+    marked.run("put <key> <value>\ndelete <key>");
+    // Without the indexes of a purge, this step keeps waiting for its replicas.
+    let step = ErasureStep { id: 1, start: true, rewrite: true, ..Default::default() };
+    let address = marked.cluster.address(1);
+    assert!(marked.client.erasure_step(&address, step.clone()).expect("it starts").running);
+    marked.control("compact --erase");
+    assert_eq!(marked.found(), BTreeMap::new());
+    let status = marked.client.erasure_step(&address, ErasureStep { start: false, ..step });
+    assert!(!status.expect("the node responds").started, "an interrupted step confirms nothing");
+}
+
+#[test]
 fn erasure_names_a_deleted_key_that_a_feed_holds() {
     let cluster = Cluster::start_empty_with(1, 1, 1, &SMALL_NODE);
     cluster.client(1, &["put", "user/ada", "1"]).expect(0);
@@ -109,12 +143,16 @@ struct Marked {
 }
 
 impl Marked {
+    fn empty(nodes: u16, settings: &[(&str, &str)]) -> Self {
+        let settings = [settings, &SMALL_NODE[..]].concat();
+        let cluster = Cluster::start_empty_with(nodes, nodes, 2, &settings);
+        let client = Client::connect(cluster.client_options()).expect("the options are valid");
+        Self { client, cluster, names: BTreeSet::new() }
+    }
+
     /// Starts a cluster that has markers in its logs and runs, and in the leftovers of a split.
     fn start(settings: &[(&str, &str)]) -> Self {
-        let settings = [settings, &SMALL_NODE[..]].concat();
-        let cluster = Cluster::start_empty_with(3, 3, 2, &settings);
-        let client = Client::connect(cluster.client_options()).expect("the options are valid");
-        let mut marked = Self { client, cluster, names: BTreeSet::new() };
+        let mut marked = Self::empty(3, settings);
         marked.control("feed create watched/ --retain 1h");
         marked.control("index create by_email --prefix user/ --field email --unique");
         marked.control("index create by_city --prefix user/ --field city");

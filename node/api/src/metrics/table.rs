@@ -233,6 +233,9 @@ metrics! {
     CompactedSegments, Counter, "krita_compaction_segments_total", [], "Log segments garbage-collected by moving out their live values.";
     CompactedValues, Counter, "krita_compaction_values_total", [], "Live values moved by log garbage collection.";
     CompactedBytes, Counter, "krita_compaction_moved_bytes_total", [], "Bytes of live values moved by log garbage collection.";
+    ErasureCores, Gauge, "krita_erasure_active_cores", [], "Cores that are working on `kritactl compact --erase`.";
+    ErasureLogs, Counter, "krita_erasure_logs_total", [], "Logs in which an erasure has replaced every file.";
+    ErasureProblems, Counter, "krita_erasure_problems_total", [], "Obstacles and interruptions that erasures met.";
     ScrubBytes, Counter, "krita_scrub_read_bytes_total", [], "Bytes read and verified by the scrubber.";
     ScrubPasses, Counter, "krita_scrub_passes_total", [], "Completed scrub passes, counted per log.";
     Damages, Counter, "krita_storage_damages_total", [], "Corruptions detected by scrubbing or by reads.";

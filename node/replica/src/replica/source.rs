@@ -53,6 +53,10 @@ pub struct Counters {
     pub history_trims_for_space: Cell<u64>,
     /// How many logs are being scrubbed now.
     pub scrubs_running: Cell<u32>,
+    /// Whether a step of an erasure is running.
+    pub is_erasing: Cell<bool>,
+    pub logs_erased: Cell<u64>,
+    pub erasure_problems: Cell<u64>,
     /// Descriptions of corrupt data of which no other replica has an intact copy.
     pub losses: RefCell<Vec<String>>,
 }
