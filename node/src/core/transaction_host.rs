@@ -384,6 +384,10 @@ impl Shard for DataShard<'_> {
         self.replica.is_finishing(transaction)
     }
 
+    fn releases_early(&self, key: &[u8]) -> bool {
+        self.replica.releases_early(key)
+    }
+
     fn has_proposed_write(&self, is_wanted: &dyn Fn(&[u8]) -> bool) -> bool {
         self.replica.has_proposed_write(is_wanted)
     }

@@ -48,6 +48,9 @@ pub(crate) trait Shard {
     /// Whether the transaction's finish is proposed, so that its locks end before any further proposal is applied.
     fn is_finishing(&self, transaction: &TransactionId) -> bool;
 
+    /// Whether a request may acquire the key while a finishing transaction still has it locked.
+    fn releases_early(&self, key: &[u8]) -> bool;
+
     /// Whether an unapplied entry may write one of these keys, or lock it for writing.
     fn has_proposed_write(&self, is_wanted: &dyn Fn(&[u8]) -> bool) -> bool;
 

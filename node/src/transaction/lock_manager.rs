@@ -553,9 +553,8 @@ fn lock_obstacle(
     let (machine, locks) = (shard.machine(), shard.machine().transactions().locks());
     let (mut first, mut holders) = (None, Vec::new());
     let mut record = |index: usize, conflicting: &mut dyn Iterator<Item = TransactionId>| {
-        // A read that still waits for the key would never find it unlocked between a finish and the next prepare.
-        let is_awaited = || claims.keys.get(index).is_some_and(|(key, _)| shard.has_waiter_for(key, now));
-        holders.extend(conflicting.filter(|holder| !shard.is_finishing(holder) || is_awaited()));
+        let must_wait = || claims.keys.get(index).is_some_and(|(key, _)| !shard.releases_early(key));
+        holders.extend(conflicting.filter(|holder| !shard.is_finishing(holder) || must_wait()));
         first = first.or((!holders.is_empty()).then_some(index));
     };
     for (index, (key, mode)) in claims.keys.iter().enumerate() {

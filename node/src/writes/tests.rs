@@ -174,6 +174,33 @@ fn refusal_waits_neither_for_another_part_nor_for_another_claim() {
     });
 }
 
+#[test]
+fn decision_releases_a_key_unless_a_unique_index_covers_it() {
+    for is_unique in [false, true] {
+        run(async move |leader| {
+            let delete = || operation(key_in(1, 0), Action::Delete);
+            let transaction = leader.shard.prepare(1, delete()).await;
+            if is_unique {
+                enforce_unique_index(&leader).await;
+            }
+            leader.shard.learn_commit(transaction);
+            assert_eq!(leader.hold(delete()).await.is_none(), is_unique);
+        });
+    }
+}
+
+async fn enforce_unique_index(leader: &Leader) {
+    let (id, fields) = (IndexId(5), IndexFields::new(TermKind::Instant, Path::parse_list("n").unwrap()));
+    let index = Definition {
+        id,
+        prefix: "k".into(),
+        fields: fields.unwrap(),
+        unique: krita_json::Uniqueness::Global,
+    };
+    leader.shard.step(Vec::new(), Step::Index(IndexStep::Add(index))).await;
+    leader.shard.step(Vec::new(), Step::Unique(UniqueStep::Enforce { id, name: "n".to_owned() })).await;
+}
+
 async fn check_all(leader: &Rc<Leader>, envelope: Envelope, kind: Kind, id: Id) {
     use {Earlier::*, Refusal::*};
     // The token needs a record to be over its capacity.
@@ -181,15 +208,7 @@ async fn check_all(leader: &Rc<Leader>, envelope: Envelope, kind: Kind, id: Id) 
     records.claim(SHARD, receipt(1_000, 1, 3_600_000), now + TIMEOUT).await.unwrap();
     records.tick(now);
     if kind == Kind::Unique {
-        let (id, fields) = (IndexId(5), IndexFields::new(TermKind::Instant, Path::parse_list("n").unwrap()));
-        let index = Definition {
-            id,
-            prefix: "k".into(),
-            fields: fields.unwrap(),
-            unique: krita_json::Uniqueness::Global,
-        };
-        leader.shard.step(Vec::new(), Step::Index(IndexStep::Add(index))).await;
-        leader.shard.step(Vec::new(), Step::Unique(UniqueStep::Enforce { id, name: "n".to_owned() })).await;
+        enforce_unique_index(leader).await;
     }
     let refusals = [FeatureVersion, DiskFull, Quota, KeyCapacity, UnconfirmedClock, LockTimeout];
     let refusals = refusals.into_iter().filter(|refusal| *refusal != KeyCapacity || id != Id::Session);

@@ -78,6 +78,11 @@ impl BlockedRequests {
         self.requests.iter().any(|blocked| blocked.needs(key, now))
     }
 
+    /// Like [`Self::is_waiting_for`], but a scan counts at once.
+    pub(super) fn may_wait_for(&self, key: &[u8], now: Instant) -> bool {
+        self.is_waiting_for(key, now + SCAN_STARVES_AFTER)
+    }
+
     /// Adds a request, or fails it if too many are blocked.
     pub(super) fn push(&mut self, blocked: Blocked) {
         if self.requests.len() < BLOCKED_MAX {

@@ -130,6 +130,14 @@ impl Replica {
         self.decisions.get(transaction, self.raft().term()).is_some()
     }
 
+    /// Whether a request may acquire the key while a finishing transaction still has it locked.
+    pub fn releases_early(&self, key: &[u8]) -> bool {
+        // Under a unique index, the finish fences the key, which would void the clearance of the next write. Challenges
+        // and blocked reads need to find the key unlocked between the finish and the next prepare.
+        let is_unique = self.state.machine.data().is_some_and(|machine| machine.enforced().cover(key));
+        !is_unique && !self.blocked.may_wait_for(key, self.state.source.runtime.now())
+    }
+
     /// Whether an unapplied entry may write one of these keys, or lock it for writing.
     pub fn has_proposed_write(&self, is_wanted: &dyn Fn(&[u8]) -> bool) -> bool {
         may_write(self.raft(), self.applied(), self.raft().last_index(), is_wanted)

@@ -18,7 +18,7 @@ impl Fixture {
     }
 
     /// Returns the commit version.
-    fn learn_commit(&self, transaction: TransactionId) -> u64 {
+    pub(crate) fn learn_commit(&self, transaction: TransactionId) -> u64 {
         let version = version_at(self.now_ms() + 10);
         let writes = self.replica(|it| it.machine().transactions()?.prepared_writes(&transaction));
         let step = Step::Finish { transaction, decision: Decision::Commit { version } };

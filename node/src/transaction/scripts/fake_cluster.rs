@@ -522,6 +522,10 @@ impl Shard for ShardState {
         false
     }
 
+    fn releases_early(&self, _: &[u8]) -> bool {
+        false
+    }
+
     fn has_proposed_write(&self, _: &dyn Fn(&[u8]) -> bool) -> bool {
         true
     }
