@@ -25,8 +25,8 @@ const PARTS_AT_ONCE: usize = 4_096;
 
 /// Executes a validated batch of gets that has `lock`.
 ///
-/// If a later shard fails, the response still contains the lock owner, and each remaining get has the error as its
-/// outcome. The client must release all of its keys, because their shards may have granted locks.
+/// If a later shard fails, the response still contains the lock owner, and each get without a lock has the error as
+/// its outcome.
 ///
 /// # Errors
 /// The first shard failed, or a later one failed and there is no remaining get whose outcome could report that. Any
@@ -87,8 +87,19 @@ pub(super) async fn read_for_update(
             Err(failure) => {
                 let operation = position_in_request(failure.operation, &positions, get_count);
                 let failure = Failure { operation, ..failure };
-                let later = parts.into_iter().flat_map(|(_, part)| part.positions);
-                let remaining: Vec<usize> = positions.into_iter().chain(later).collect();
+                let mut remaining = positions;
+                for (range, part) in parts {
+                    match early.remove(&range) {
+                        Some(Ok(reply)) => {
+                            outcomes.insert_reply(
+                                SliceNumber(plan.batch(range).shard),
+                                &part.positions,
+                                reply,
+                            );
+                        }
+                        Some(Err(_)) | None => remaining.extend(part.positions),
+                    }
+                }
                 if lock_owner.is_none() || remaining.is_empty() {
                     if lock_owner.is_none() || !is_new_owner {
                         requested.parts.clear();
@@ -310,7 +321,7 @@ mod tests {
             server.backend.respond(&contended());
             server.backend.respond(&grant(40));
             let reply = send(&server, &[4, 1, 2], v1::LockRequest::default()).await.unwrap();
-            assert_eq!((outcomes(&reply), reply.lock_owner), (vec![Err(2), Ok(10), Err(2)], Some(OWNER)));
+            assert_eq!((outcomes(&reply), reply.lock_owner), (vec![Ok(40), Ok(10), Err(2)], Some(OWNER)));
             assert_eq!(server.backend.executed().len(), 3);
         });
     }
