@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use krita_proto::placement::common_hash_tag;
 use krita_proto::v1;
 use kritaclient::core::call::CallKind;
 use kritaclient::core::message::{Request, Response};
@@ -217,7 +218,10 @@ impl Driver<'_> {
     }
 
     async fn fetch_range(&mut self, range: &KeyRange) -> Result<(Vec<(Bytes, Record)>, Source), Error> {
-        self.fetch_from(1..=self.session.shard_count, range).await
+        let first = shard_of(&range.start, self.session.shard_count);
+        let is_inside_tag = common_hash_tag(&range.start, &range.end).is_some();
+        let shards = if is_inside_tag { first..=first } else { 1..=self.session.shard_count };
+        self.fetch_from(shards, range).await
     }
 
     /// Reads from the snapshot if there is one and it is still open.

@@ -24,6 +24,13 @@ const LATENCIES: &[Row] = &[
     ("`get_together` on two shards", Operation::GetTogether, 1.0, 2.0),
     ("Read-only transaction on two shards", Operation::ReadOnly, 2.0, 1.0),
     ("Read-only transaction in one hash tag", Operation::ReadOnlyInTag, 2.0, 0.0),
+    ("Read-only transaction that scans a hash tag", Operation::ScanInTag, 2.0, 0.0),
+    ("Scan a hash tag, and write one of its keys", Operation::ScanAndWriteInTag, 2.0, 1.0),
+    ("Query on all shards", Operation::Query, 1.0, 1.0),
+    ("Write new unique values to keys of one hash tag", Operation::UniquePuts, 1.0, 3.0),
+    ("Send a job", Operation::Send, 1.0, 1.0),
+    ("Send, receive and acknowledge a job", Operation::Job, 3.0, 5.0),
+    ("Take a snapshot", Operation::Snapshot, 1.0, 3.0),
 ];
 
 const HOLDING_TIMES: &[Row] = &[

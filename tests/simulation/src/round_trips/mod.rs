@@ -24,6 +24,8 @@ use crate::contention::driver::{Driver, Session, send_on};
 use crate::placement::shard_of;
 use crate::plan::Plan;
 
+mod requests;
+
 const SHARDS: u32 = 6;
 const TIMEOUT_MS: u64 = 20_000;
 
@@ -68,6 +70,20 @@ pub enum Operation {
     Invoice,
     /// Like [`Self::Update`], but also reads a key that changes once during each client's third transaction.
     DisturbedUpdate,
+    /// Scans a hash tag in a transaction.
+    ScanInTag,
+    /// Scans a hash tag in a transaction, and writes one of its keys.
+    ScanAndWriteInTag,
+    /// Queries a prefix on all shards.
+    Query,
+    /// Puts keys of one hash tag, with new values of a global unique index.
+    UniquePuts,
+    /// Sends a job.
+    Send,
+    /// Sends a job, receives it and acknowledges it.
+    Job,
+    /// Takes a snapshot of all shards.
+    Snapshot,
 }
 
 /// Sequential round trips, rounded to halves.
@@ -171,6 +187,9 @@ async fn repeat(lane: &Lane, operation: Operation, clients: usize) -> Run {
     let name = &format!("{:x}/", lane.random.next());
     let hot = &key_on(name, SHARDS, SHARDS, 0);
     put(lane, hot).await;
+    if operation == Operation::UniquePuts {
+        requests::create_unique_index(&mut lane.sibling()).await.expect("the cluster is healthy");
+    }
     let distant = (1..SHARDS).find(|shard| lane.leader_address(*shard) != lane.leader_address(SHARDS));
     let distant = distant.expect("the leaders are on several nodes");
     let ends = &RefCell::new(Vec::new());
@@ -227,6 +246,13 @@ async fn perform(
             let exchange = Exchange::atomic_read(keys).expect("two keys fit");
             return send_on(&mut session.lane, SHARDS, exchange, TIMEOUT_MS).await.map(|_| 0);
         }
+        Operation::ScanInTag => return requests::scan_tag(session, None).await,
+        Operation::ScanAndWriteInTag => return requests::scan_tag(session, Some(round)).await,
+        Operation::Query => return requests::query(&mut session.lane, busy).await.map(|()| 0),
+        Operation::UniquePuts => return requests::put_unique_values(&mut session.lane).await.map(|()| 0),
+        Operation::Send => return requests::send_job(&mut session.lane, "backlog").await.map(|()| 0),
+        Operation::Job => return requests::process_job(&mut session.lane).await.map(|()| 0),
+        Operation::Snapshot => return requests::take_snapshot(&mut session.lane).await.map(|()| 0),
         Operation::Transfer | Operation::TransferInTag => (keys.to_vec(), Intent::Read, 2),
         Operation::ReadOnly | Operation::ReadOnlyInTag => (keys.to_vec(), Intent::Read, 0),
         Operation::Adds | Operation::AddsThenGets => (Vec::new(), Intent::Read, 0),
