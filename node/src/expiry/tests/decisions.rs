@@ -123,3 +123,14 @@ fn only_proposals_that_write_a_key_delay_its_lock() {
         assert_eq!(["a", "b", "c"].map(is_written), [true, false, false]);
     });
 }
+
+#[test]
+fn waiting_scan_precedes_the_next_holder_of_a_decided_key() {
+    run(async |shard| {
+        shard.learn_commit(shard.prepare(1, put("a")).await);
+        assert!(shard.replica(|it| it.releases_early(b"a")));
+        let _scan = shard.send_scan(v1::Scan::default());
+        shard.pass(30).await;
+        assert!(!shard.replica(|it| it.releases_early(b"a")));
+    });
+}
