@@ -39,6 +39,7 @@ use crate::unique::UniqueIndexes;
 use crate::versions::VersionClock;
 
 pub mod command;
+pub mod dry_run;
 pub mod escrow;
 mod evaluate;
 pub mod expiry;

@@ -57,6 +57,10 @@ pub(crate) struct Damage {
     pub(crate) adopted_at: Index,
     /// What the rest of the log may write, while this replica leads and is stalled by a lost block.
     pub(crate) unapplied: Option<Box<Unapplied>>,
+    /// Clients may know the outcomes of the entries up to this one from a dry run, even if those are not applied.
+    pub(crate) revealed: Index,
+    /// `revealed` when a range was last found to be lost. Outcomes up to it may depend on that range.
+    pub(crate) revealed_at_loss: Index,
     /// When other members last reported that they are damaged.
     reports: BTreeMap<ReplicaId, Instant>,
 }
@@ -126,6 +130,11 @@ impl Replica {
         self.damage.record_stall(self.applied().next(), stall, now);
     }
 
+    /// Whether this leader knows that no client has the outcome of an unapplied entry, or of a later one.
+    pub(crate) fn may_skip(&self, index: Index) -> bool {
+        index > self.damage.revealed && self.raft().term_of(index) == Some(self.raft().term())
+    }
+
     /// The error for a request that would wait behind an entry that needs a lost block.
     #[inline]
     pub(crate) fn stall_failure(&self) -> Option<Failure> {
@@ -164,6 +173,10 @@ impl Replica {
             ));
         };
         let effect = match self.long_stall() {
+            Some(_) if !self.is_leader() => "its log needs them, so it serves only some requests",
+            Some(_) if self.lookahead().is_some_and(|it| !it.run.is_full()) => {
+                "its log needs them, so it serves only plain reads and writes of other keys"
+            }
             Some(_) => "its log needs them, so it accepts no writes, and serves only some reads",
             None => "its other keys are served",
         };

@@ -9,7 +9,7 @@ use futures_channel::oneshot;
 use krita_node_api::request::Write;
 use krita_node_base::failure::Failure;
 use krita_raft::{Index, ReadError, ReadOutcome, ReadToken};
-use krita_runtime::Instant;
+use krita_runtime::{Instant, TaskClass};
 
 use crate::replica::group::Group;
 use crate::replica::reads::{AsOf, PendingRead, Read};
@@ -123,6 +123,12 @@ impl PendingReads {
         None
     }
 
+    /// Like [`Self::confirm`], for a read that waits for no entry.
+    pub(super) fn confirm_independent(&mut self, group: &mut Group, now: Instant, read: PendingRead) {
+        let token = self.confirm(group, now, read);
+        self.independent.extend(token);
+    }
+
     /// Queues a read until `index` is applied. Returns the read if `index` is already applied.
     fn wait_for(&mut self, index: Index, applied: Index, read: PendingRead) -> Option<PendingRead> {
         if index <= applied {
@@ -151,6 +157,16 @@ impl Replica {
 
     /// Asks Raft to confirm a read, and serves the read once its index is applied.
     pub fn read(&mut self, now: Instant, read: PendingRead) {
+        if let Read::Get { key, .. } = &read.read
+            && let Some(gets) = self.stalled_gets(now, read.deadline, std::iter::once(key))
+        {
+            let Read::Get { responder, .. } = read.read else { unreachable!("the read is a get") };
+            return self.state.source.runtime.spawn(
+                TaskClass::Foreground,
+                "get",
+                gets.reply_to_get(responder),
+            );
+        }
         self.read_unless(now, read, |unapplied, read| match read {
             Read::Get { key, .. } => unapplied.may_write(key),
             // A view that stays pinned may be read for other ranges.
@@ -196,15 +212,14 @@ impl Replica {
         }
         // With an earlier log time, a key that has expired could reappear.
         let is_complete = unapplied.is_some_and(|it| {
-            it.through == self.raft().last_index()
+            (it.through == self.raft().last_index() || self.is_looking_ahead())
                 && (!self.state.machine.has_deadlines() || it.log_time_ms <= self.state.log_time_now(now))
         });
         if !is_complete {
             return read
                 .fail(Failure::unavailable("the shard is checking which keys it can still read: retry"));
         }
-        let token = self.reads.confirm(&mut self.group, now, read);
-        self.reads.independent.extend(token);
+        self.reads.confirm_independent(&mut self.group, now, read);
     }
 
     /// Serves a read once every entry that is in the log now has been applied. This does not confirm leadership.

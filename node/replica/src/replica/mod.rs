@@ -67,6 +67,7 @@ pub mod lifecycle;
 mod linearizable;
 pub mod load;
 mod log_writes;
+pub mod lookahead;
 pub mod owned;
 pub mod pages;
 pub mod parts;

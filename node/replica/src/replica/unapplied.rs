@@ -19,6 +19,8 @@ use krita_node_machine::command::step::Step;
 use krita_node_machine::command::{Action, WriteCommand};
 use krita_raft::{Index, Term};
 
+use crate::replica::lookahead::Lookahead;
+
 /// Beyond about this much memory, every key counts as written.
 const BYTES_MAX: usize = 64 << 20;
 /// What a key counts besides its length.
@@ -32,6 +34,8 @@ pub(crate) struct Unapplied {
     pub(crate) through: Index,
     /// The highest log time of the included entries.
     pub(super) log_time_ms: u64,
+    /// The outcomes of the entries, while they can be computed. It never passes `through`.
+    pub(crate) lookahead: Option<Lookahead>,
     keys: BTreeSet<Bytes>,
     ranges: Vec<KeyRange>,
     bytes: usize,
@@ -39,11 +43,12 @@ pub(crate) struct Unapplied {
 }
 
 impl Unapplied {
-    pub(crate) fn new(origin: (Term, Index)) -> Self {
+    pub(crate) fn new(origin: (Term, Index), lookahead: Option<Lookahead>) -> Self {
         Self {
             origin,
             through: origin.1,
             log_time_ms: 0,
+            lookahead,
             keys: BTreeSet::new(),
             ranges: Vec::new(),
             bytes: 0,
@@ -135,7 +140,7 @@ mod tests {
     #[test]
     fn unapplied_entries_cover_their_keys_and_spans_or_else_everything() {
         let step = |step| Some(WriteCommand::of_step(1, Default::default(), Vec::new(), step).unwrap());
-        let mut unapplied = Unapplied::new((Term(1), Index(1)));
+        let mut unapplied = Unapplied::new((Term(1), Index(1)), None);
         let delete = Operation::delete("k".into(), Condition::None);
         unapplied.add(WriteCommand::new(1, Default::default(), vec![delete]).ok());
         unapplied.add(step(Step::DeleteSpan(Span::of(&[("a".into(), 1), ("c".into(), 2)]).unwrap())));

@@ -6,7 +6,7 @@
 //! bad block, after it has committed. The leader then commits [`Step::Skip`]. Each stalled replica finds that step
 //! ahead in its log, and applies the entry as a no-op. The leader does so only if it cannot take effect anywhere:
 //!
-//! - The entry is of its own term, so no client has its outcome, and the shard is free to reject it.
+//! - The entry is of its own term and in no dry run, so no client has its outcome, and the shard may reject it.
 //! - Every other member is stalled at it by a checksum failure, or can pass it only with a snapshot. A read error does
 //!   not count, because it may pass on one member.
 //!
@@ -15,7 +15,8 @@
 //! replica whose block has become readable again in between.
 //!
 //! Any other entry that needs a lost block stalls the shard until the keys are dropped. After a restart, for example,
-//! the entry may have been acknowledged. The leader still serves the reads that [`Unapplied`] allows.
+//! the entry may have been acknowledged. The leader still serves the reads that [`Unapplied`] allows, and the
+//! writes whose outcomes [`Lookahead`] can compute.
 //!
 //! # Dropping keys
 //!
@@ -29,26 +30,31 @@
 //! Every state after the step thus descends from the leader's, wherever it crashes. If its node is lost before it has
 //! sent a snapshot, the operator repeats the command, and the later step supersedes the earlier.
 
+use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use krita_engine::{DamagedRange, EntryRecord, Space};
+use bytes::Bytes;
+use krita_engine::{DamagedRange, EntryRecord, ReadError, Space};
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_node_base::wire::kind_of;
 use krita_node_machine::command::WriteCommand;
 use krita_node_machine::command::step::Step;
+use krita_node_machine::dry_run::{DryRun, KeyState};
 use krita_node_machine::ownership::Stage;
 use krita_node_machine::{Machine, spaces};
+use krita_proto::counter::COUNTER_BYTES_MAX;
 use krita_proto::feature::Feature;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
-use krita_raft::{EntryKind, Index};
+use krita_raft::{EntryKind, Index, Position, Term};
 use prost::Message as _;
 
 use super::{APPLY_TIMEOUT, Members, POLL_INTERVAL, RangeRepairer, Target, failed, unusable};
 use crate::context::leader_handle::deposed;
 use crate::replica::Replica;
 use crate::replica::damage::{Stall, range_to_wire};
+use crate::replica::lookahead::Lookahead;
 use crate::replica::unapplied::Unapplied;
 
 /// The most bytes of the log that are read at a time.
@@ -111,7 +117,10 @@ impl Target {
             (is_stalled && it.is_leader()).then(|| (it.raft().term(), it.applied()))
         })?;
         if self.inspect(|it| it.damage.unapplied.as_ref().map(|it| it.origin))? != origin {
-            self.change(|it| it.damage.unapplied = origin.map(Unapplied::new).map(Box::new))?;
+            self.change(|it| {
+                it.damage.unapplied =
+                    origin.map(|origin| Box::new(Unapplied::new(origin, Lookahead::new(it))));
+            })?;
         }
         let through = self.inspect(|it| it.raft().durable_through())?;
         while let Some(last) = self.inspect(|it| it.damage.unapplied.as_ref().map(|it| it.through))?
@@ -128,7 +137,46 @@ impl Target {
                 unapplied.through = last;
             })?;
         }
+        self.look_ahead(through.min(self.inspect(|it| it.raft().status().commit)?)).await
+    }
+
+    /// Extends the [`Lookahead`], if there is one, to a committed entry.
+    async fn look_ahead(&self, through: Index) -> Result<(), Failure> {
+        while let Some(last) = self.inspect(|it| it.lookahead().map(|it| it.through.index))?
+            && last < through
+        {
+            let records = self.read_log(last.next(), through).await?;
+            records.first().ok_or_else(unusable)?;
+            for record in &records {
+                let command = match kind_of(record.kind.into()).ok_or_else(unusable)? {
+                    EntryKind::Command => Some(command_of(record).ok_or_else(unusable)?),
+                    EntryKind::TermStart | EntryKind::Configuration => None,
+                };
+                let mut inputs = BTreeMap::new();
+                for (key, is_counter) in command.iter().flat_map(DryRun::inputs) {
+                    let state = match self.inspect(|it| it.lookahead()?.run.get(key))? {
+                        Some(state) => state,
+                        None => self.stored_state(key, is_counter).await.unwrap_or(KeyState::Unknown),
+                    };
+                    inputs.insert(key.clone(), state);
+                }
+                // If the store has applied anything during those reads, the replica ignores them.
+                let at = Position { index: Index(record.index.0), term: Term(record.term.0) };
+                if !self.change(|it| it.look_ahead(at, command.as_ref(), &inputs))? {
+                    return Ok(());
+                }
+            }
+        }
         Ok(())
+    }
+
+    async fn stored_state(&self, key: &Bytes, is_counter: bool) -> Result<KeyState, ReadError> {
+        let Some(slot) = self.store.get(self.engine_shard(), key).await? else { return Ok(KeyState::Absent) };
+        let value = match is_counter && slot.value_length() <= COUNTER_BYTES_MAX as u64 {
+            true => self.store.value(self.engine_shard(), key, &slot).await?,
+            false => Bytes::new(),
+        };
+        Ok(KeyState::Present(slot.version.0, slot.deadline, value))
     }
 
     /// Whether a committed entry skips the one at `index`.
@@ -158,7 +206,7 @@ impl Target {
             };
             it.is_leader()
                 && it.applied().next() == index
-                && it.raft().term_of(index) == Some(it.raft().term())
+                && it.may_skip(index)
                 && matches!(it.stall(), Some(Stall::Corrupt | Stall::Unreadable))
                 && self.others(it).iter().all(|node| {
                     members

@@ -308,6 +308,9 @@ impl Target {
             }
             if lost.iter().any(|it| !replica.damage.lost.contains(it)) {
                 replica.damage.lost_at = replica.applied();
+                // A dry run may have read the range, so it starts again.
+                replica.damage.revealed_at_loss = replica.damage.revealed;
+                replica.damage.unapplied = None;
             }
             self.store.set_lost(self.engine_shard(), &lost);
             replica.damage.lost = lost;

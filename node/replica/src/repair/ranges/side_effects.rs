@@ -11,6 +11,7 @@ use krita_raft::Index;
 
 use super::last_resort::command_of;
 use super::{Target, unusable};
+use crate::replica::Replica;
 use crate::replica::damage::Stall;
 
 /// Beyond this size, one line stands for all further entries, so that the reply fits in a frame.
@@ -50,8 +51,12 @@ impl Target {
             next = Index(records.last().ok_or_else(unusable)?.index.0).next();
             for record in &records {
                 let index = Index(record.index.0);
-                // No client has an outcome from this term. Omitting these entries also keeps the digest stable.
-                if index > first && self.inspect(|it| it.raft().term_of(index) == Some(it.raft().term()))? {
+                // No outcome that a client has of these entries depends on a lost key. Omitting them also keeps the
+                // digest stable.
+                let is_safe = |it: &Replica| {
+                    index > it.damage.revealed_at_loss && it.raft().term_of(index) == Some(it.raft().term())
+                };
+                if index > first && self.inspect(is_safe)? {
                     return Ok(lines);
                 }
                 if bytes > TEXT_BYTES_MAX {

@@ -206,6 +206,18 @@ impl Client {
         }
     }
 
+    /// Looks up the first keys of shard 1, with one request for each.
+    pub(super) async fn get_each(&mut self, count: usize) {
+        for key in self.keys_in(1).into_iter().take(count) {
+            let get = Request::Get(v1::Get { key: key.clone(), ..Default::default() });
+            let Response::Get(reply) = self.call(CallKind::Read, 1, get).await else {
+                panic!("unexpected response to a get");
+            };
+            let found = reply.found.then_some((reply.version, reply.value));
+            assert_eq!(found.as_ref(), self.documents.get(&key), "a get of {key:?} is wrong");
+        }
+    }
+
     /// Deletes a key that has no intact copy, and reads it. Each request may fail.
     pub(super) async fn touch_lost_key(&mut self, key: Bytes) {
         let mut allowed = vec![self.documents.get(&key).cloned()];

@@ -58,7 +58,7 @@ pub fn salvage(round: u64, shown: bool) -> Result<(), String> {
 }
 
 /// All replicas must replay an acknowledged write that needs a lost block. The keys that it does not write must stay
-/// readable, and no older value of the others may show through.
+/// readable and writable, with the same versions after a restart and a drop. No older value of the others may show.
 ///
 /// # Errors
 /// As for [`run`].
@@ -222,11 +222,26 @@ impl Trial {
         }
         self.boot(&self.nodes());
         let mut excused = self.client.as_ref().expect("no step is running").keys_in(1);
-        excused.retain(|key| written.contains(key) || self.placed.iter().any(|(_, place)| place.covers(key)));
-        self.step("read during the stall, and drop the lost keys", async move |client| {
+        excused
+            .retain(|key| written.contains(key) || self.placed.iter().any(|(_, place)| place.may_lose(key)));
+        let excused = self.step("read and write during the stall", async move |client| {
             client.keys.retain(|key| !excused.contains(key));
             assert!(!client.keys_in(1).is_empty(), "one block covers all keys of the shard");
             client.read().await;
+            for _ in 0..3 {
+                client.write(0.3).await;
+                client.read().await;
+            }
+            excused
+        });
+        self.stop(&self.nodes());
+        self.boot(&self.nodes());
+        self.step("write after a restart, and drop the lost keys", async move |client| {
+            client.read().await;
+            client.write(0.3).await;
+            client.get_each(8).await;
+            // Requests that depend on the lost block fail at once only after the stall has lasted for seconds.
+            client.lane.runtime.sleep(Duration::from_secs(4)).await;
             for key in written {
                 client.expect_unreadable(key).await;
             }

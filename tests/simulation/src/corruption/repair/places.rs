@@ -28,6 +28,14 @@ impl Place {
         self.span.as_ref().is_none_or(|span| span.contains(key))
     }
 
+    /// Like [`Self::covers`], but the lost range of a file's first or last block may extend beyond the file's keys.
+    pub(super) fn may_lose(&self, key: &Bytes) -> bool {
+        self.span.as_ref().is_none_or(|span| {
+            (key >= span.start() || self.keys.first() == Some(span.start()))
+                && (key <= span.end() || self.keys.last() == Some(span.end()))
+        })
+    }
+
     pub(super) fn overlaps(&self, other: &Self) -> bool {
         let spans = self.span.as_ref().zip(other.span.as_ref());
         spans.is_none_or(|(own, other)| own.start() <= other.end() && other.start() <= own.end())
