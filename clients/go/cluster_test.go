@@ -79,6 +79,32 @@ func TestClusterInnerFailures(t *testing.T) {
 	}), krita.ErrNotAnInteger)
 }
 
+func TestClusterBatchValidatesAllButUnvalidatedReads(t *testing.T) {
+	ctx, db := connect()
+	defer db.Close()
+	for changed, want := range map[string]string{"price": "1", "plain": "2", "row/0": "2"} {
+		at := "batch/" + changed + "/"
+		must(db.Put(ctx, at+"price", []byte("5")))
+		must(db.Put(ctx, at+"row/1", []byte(`{"a":{"x":1},"n":12345678901234567890.10}`), krita.TTL(time.Hour)))
+		attempts := 0
+		check(db.Transact(ctx, func(tx *krita.Tx) error {
+			results := must(tx.Batch(krita.GetUnvalidatedStep(at+"price"), krita.GetStep(at+"plain"),
+				krita.GetForUpdateStep(at+"next"),
+				krita.PatchStep(at+"row/1", map[string]any{"a": map[string]any{"x": nil, "y": 2}}),
+				krita.ScanStep(krita.Prefix(at+"row/"), krita.Reverse())))
+			prints(t, `5 false {"a":{"y":2},"n":12345678901234567890.10}`,
+				string(results[0][0].Value), results[2][0].Exists, string(results[4][0].Value))
+			tx.Add(at+"price", 1)
+			prints(t, "6", string(must(tx.GetUnvalidated(at+"price")).Value))
+			if attempts++; attempts == 1 {
+				must(db.Put(ctx, at+changed, []byte("7")))
+			}
+			return nil
+		}))
+		prints(t, want+" false", attempts, must(db.Get(ctx, at+"row/1")).ExpiresAt.IsZero())
+	}
+}
+
 func TestClusterExpiry(t *testing.T) {
 	ctx, db := connect()
 	defer db.Close()

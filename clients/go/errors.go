@@ -18,6 +18,7 @@ const (
 	ErrConditionFailed  Code = "CONDITION_FAILED"  // IfVersion or IfAbsent did not hold.
 	ErrOutOfBounds      Code = "OUT_OF_BOUNDS"     // A sum would violate AtLeast or AtMost.
 	ErrIntegerOverflow  Code = "INTEGER_OVERFLOW"  // A sum would not fit in an int64.
+	ErrNotJSON          Code = "NOT_JSON"          // The value to patch is not JSON.
 	ErrNotAnInteger     Code = "NOT_AN_INTEGER"    // The value is not an int64 in decimal text.
 	ErrUniqueViolation  Code = "UNIQUE_VIOLATION"  // Another key has this value in a unique index.
 	ErrQuotaExceeded    Code = "QUOTA_EXCEEDED"    // The prefix has used up its storage quota.

@@ -7,6 +7,7 @@ import (
 	"net/http"
 	"net/url"
 	"slices"
+	"sync/atomic"
 	"time"
 )
 
@@ -26,8 +27,8 @@ type readSet struct {
 	prefetched  map[string]Entry // not validated until the function reads them
 	ranges      []Range
 	rangeChecks []operation
-	scanned     int
-	instants    int // at least the number of points in time that the reads have seen
+	scanned     *atomic.Int64 // shared with the forks
+	instants    int           // at least the number of points in time that the reads have seen
 
 	snapshot     string
 	lockToken    string
@@ -37,7 +38,26 @@ type readSet struct {
 }
 
 func newReadSet(c *Client, p plan) *readSet {
-	return &readSet{client: c, plan: p, entries: map[string]Entry{}, prefetched: map[string]Entry{}}
+	return &readSet{
+		client: c, plan: p, entries: map[string]Entry{}, prefetched: map[string]Entry{}, scanned: new(atomic.Int64),
+	}
+}
+
+// fork returns an empty set for another goroutine. It takes no locks, and its reads are validated only after join.
+func (s *readSet) fork() *readSet {
+	fork := newReadSet(s.client, plan{})
+	fork.snapshot = s.snapshot
+	fork.lockToken = s.lockToken
+	fork.scanned = s.scanned
+	fork.denied = true
+	return fork
+}
+
+func (s *readSet) join(fork *readSet) {
+	maps.Copy(s.prefetched, fork.prefetched)
+	s.ranges = append(s.ranges, fork.ranges...)
+	s.rangeChecks = append(s.rangeChecks, fork.rangeChecks...)
+	s.instants += fork.instants
 }
 
 // begin takes the precautions of the plan.
@@ -96,6 +116,11 @@ func (s *readSet) locksAll() bool {
 	return s.plan.strategy == pessimistic && !s.plan.denied && !s.denied
 }
 
+// isContended reports whether a plain read locks key.
+func (s *readSet) isContended(key string) bool {
+	return !s.denied && (s.locksAll() || s.client.hot.contains(key))
+}
+
 // checks returns the operations that validate the reads, except those of written keys.
 func (s *readSet) checks(written map[string]buffer) []operation {
 	var ops []operation
@@ -111,9 +136,7 @@ func (s *readSet) checks(written map[string]buffer) []operation {
 
 // fetch adds distinct keys to entries.
 func (s *readSet) fetch(ctx context.Context, keys []string) error {
-	contended := slices.DeleteFunc(s.unfetched(keys), func(key string) bool {
-		return s.denied || !s.locksAll() && !s.client.hot.contains(key)
-	})
+	contended := slices.DeleteFunc(s.unfetched(keys), func(key string) bool { return !s.isContended(key) })
 	if err := s.optional(s.lock(ctx, contended, nil, nil)); err != nil {
 		return err
 	}
@@ -166,10 +189,8 @@ func (s *readSet) scan(ctx context.Context, sel selection) ([]Entry, error) {
 	if !sel.contains(sel.Start) {
 		return nil, nil
 	}
-	if s.locksAll() && !slices.Contains(s.lockedRanges, sel.Range) {
-		if err := s.optional(s.lock(ctx, nil, nil, []Range{sel.Range})); err != nil {
-			return nil, err
-		}
+	if err := s.lockRanges(ctx, []Range{sel.Range}); err != nil {
+		return nil, err
 	}
 	s.ranges = append(s.ranges, sel.Range)
 	s.instants += 2 // Even one page reads several shards.
@@ -181,7 +202,7 @@ func (s *readSet) scan(ctx context.Context, sel selection) ([]Entry, error) {
 		if err != nil {
 			return nil, err
 		}
-		if s.scanned += len(p.Items); s.scanned > maxScanned {
+		if s.scanned.Add(int64(len(p.Items))) > maxScanned {
 			return nil, errorf(ErrInvalidArgument, "a transaction must scan at most %d keys", maxScanned)
 		}
 		if sel.checked {
@@ -192,6 +213,25 @@ func (s *readSet) scan(ctx context.Context, sel selection) ([]Entry, error) {
 		}
 	}
 	return entries, nil
+}
+
+// lockRanges takes the locks that the plan calls for before a scan.
+func (s *readSet) lockRanges(ctx context.Context, ranges []Range) error {
+	return s.optional(s.lock(ctx, nil, nil, slices.DeleteFunc(ranges, func(r Range) bool {
+		return !s.locksAll() || !r.contains(r.Start) || slices.Contains(s.lockedRanges, r)
+	})))
+}
+
+// lockForUpdate locks keys, and in the same request the contended ones, if the token permits that.
+func (s *readSet) lockForUpdate(ctx context.Context, keys, contended []string) error {
+	keys = slices.DeleteFunc(distinct(keys), func(key string) bool {
+		return slices.Contains(s.lockedKeys, key) && !slices.Contains(s.plan.read, key)
+	})
+	err := s.lock(ctx, distinct(slices.Concat(keys, contended)), nil, nil)
+	if err != nil && len(contended) > 0 && s.optional(err) == nil {
+		return s.lock(ctx, keys, nil, nil)
+	}
+	return err
 }
 
 // lock waits for locks, and prefetches their keys.

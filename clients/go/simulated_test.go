@@ -98,6 +98,35 @@ func TestOutcomes(t *testing.T) {
 	}
 }
 
+func TestBatchTakesOneRoundTrip(t *testing.T) {
+	const roundTrip = 30 * time.Millisecond
+	const twoKeys = `{"lock_token":"t","results":[{"found":false},{"found":false}]}`
+	rollBack := errors.New("roll back")
+	var requests atomic.Int32
+	simulate(t, func(r *http.Request) (int, string) {
+		requests.Add(1)
+		time.Sleep(roundTrip)
+		if r.URL.Path == "/v1/scan" {
+			return 200, `{"items":[],"check_range":{}}`
+		}
+		return 200, twoKeys
+	}, func(t *testing.T, c *Client) {
+		// The script cannot answer the validation.
+		_ = c.Transact(t.Context(), func(tx *Tx) error {
+			began := time.Now()
+			_, err := tx.Batch(GetStep("a"), PatchStep("b", object{}), GetForUpdateStep("c"), GetForUpdateStep("d"),
+				GetUnvalidatedStep("e"), GetUnvalidatedStep("f"), ScanStep(Prefix("g")), ScanStep(Prefix("h")))
+			is(t, err, nil)
+			equal(t, time.Since(began), roundTrip)
+			equal(t, int(requests.Load()), 5)
+			equal(t, tx.reads.lockedKeys, []string{"c", "d"})
+			equal(t, len(tx.reads.checks(nil)), 6)
+			return rollBack
+		})
+		equal(t, requests.Load() > 5, true)
+	})
+}
+
 func TestHiddenResendIsUncertain(t *testing.T) {
 	simulate(t, func(r *http.Request) (int, string) {
 		for range 2 {

@@ -12,7 +12,7 @@ import (
 )
 
 // A Tx is one attempt of [Client.Transact], and is valid only until its function returns. Goroutines may share it, but
-// their calls run one at a time.
+// their calls run one at a time; [Tx.Batch] reads concurrently.
 //
 // Writes are buffered until the commit, and reads see them. A condition refers to the key as it was before the
 // transaction. After an invalid write or a failed request, the transaction fails even if the function returns nil.
@@ -192,14 +192,16 @@ func (tx *Tx) run(fn func(*Tx) error) (err error) {
 }
 
 // current returns keys as the buffered writes leave them.
-func (tx *Tx) current(keys []string) ([]Entry, error) {
+func (tx *Tx) current(keys []string) ([]Entry, error) { return tx.currentIn(tx.reads, keys) }
+
+func (tx *Tx) currentIn(reads *readSet, keys []string) ([]Entry, error) {
 	needed := slices.DeleteFunc(distinct(keys), func(key string) bool { return !tx.writes[key].needsStored() })
-	if err := tx.reads.fetch(tx.ctx, needed); err != nil {
+	if err := reads.fetch(tx.ctx, needed); err != nil {
 		return nil, tx.fail(err)
 	}
 	entries := make([]Entry, len(keys))
 	for i, key := range keys {
-		entries[i] = tx.reads.entries[key]
+		entries[i] = reads.entries[key]
 		if writes, ok := tx.writes[key]; ok {
 			m, err := writes.apply(key, entries[i])
 			if err != nil {
@@ -213,20 +215,34 @@ func (tx *Tx) current(keys []string) ([]Entry, error) {
 }
 
 func (tx *Tx) scan(s selection) ([]Entry, error) {
-	written := slices.DeleteFunc(slices.Sorted(maps.Keys(tx.writes)), func(key string) bool { return !s.contains(key) })
+	entries, err := tx.reads.scan(tx.ctx, tx.widened(s))
+	if err != nil {
+		return nil, tx.fail(err)
+	}
+	return tx.withWrites(s, entries)
+}
+
+func (tx *Tx) writtenIn(r Range) []string {
+	return slices.DeleteFunc(slices.Sorted(maps.Keys(tx.writes)), func(key string) bool { return !r.contains(key) })
+}
+
+// widened raises the limit of a scan, because each write may hide one stored key.
+func (tx *Tx) widened(s selection) selection {
+	if s.limit > 0 {
+		s.limit += min(len(tx.writtenIn(s.Range)), math.MaxInt-s.limit)
+	}
+	return s
+}
+
+// withWrites returns the stored entries of a widened scan as the buffered writes leave them.
+func (tx *Tx) withWrites(s selection, entries []Entry) ([]Entry, error) {
+	written := tx.writtenIn(s.Range)
 	if len(written) == 0 || s.limit <= 0 {
-		entries, err := tx.reads.scan(tx.ctx, s)
-		return entries, tx.fail(err)
+		return entries, nil
 	}
 	if s.isQuery() {
 		return nil, tx.fail(errorf(ErrInvalidArgument,
 			"%w: cannot query a range after writing %q in it: query first, or scan", errors.ErrUnsupported, written[0]))
-	}
-	limit := s.limit
-	s.limit += min(len(written), math.MaxInt-limit) // Each write may hide one stored key.
-	entries, err := tx.reads.scan(tx.ctx, s)
-	if err != nil {
-		return nil, tx.fail(err)
 	}
 	own, err := tx.current(written)
 	if err != nil {
@@ -245,7 +261,7 @@ func (tx *Tx) scan(s selection) ([]Entry, error) {
 	if s.reverse {
 		slices.Reverse(entries)
 	}
-	return entries[:min(limit, len(entries))], nil
+	return entries[:min(s.limit, len(entries))], nil
 }
 
 // operations returns the writes of the commit. It first reads the keys whose writes cannot be combined otherwise.

@@ -37,6 +37,8 @@ pub(crate) enum Reply {
     Reads(Vec<Result<RecordRead, Error>>),
     Outcomes(Vec<Result<BatchOutcome, Error>>),
     Items(Vec<(Bytes, Record)>),
+    /// The value and the items of each step of a transaction's batch.
+    Steps(Vec<kritaclient::StepResult>),
     /// The items of a query, and the cursor after them.
     Page(Vec<(Bytes, Record)>, Option<String>, Explanation),
     Count(u64),
@@ -306,6 +308,11 @@ impl Reply {
             }),
             Self::Items(items) => list(py, items, |(key, record)| {
                 let parts = (PyBytes::new(py, &key), value(py, &record, None)?);
+                Ok(parts.into_pyobject(py)?.into_any().unbind())
+            }),
+            Self::Steps(results) => list(py, results, |result| {
+                let found = optional_value(py, &confirmed(result.record))?;
+                let parts = (found, Self::Items(result.items).into_python(py)?);
                 Ok(parts.into_pyobject(py)?.into_any().unbind())
             }),
             Self::Page(items, cursor, explanation) => {

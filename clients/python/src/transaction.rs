@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kritaclient::core::transaction::{FunctionOutcome, Intent};
-use kritaclient::{ScanOptions, TransactionAttempt};
-use pyo3::exceptions::PyRuntimeError;
+use kritaclient::{ScanOptions, TransactionAttempt, TransactionStep};
+use pyo3::exceptions::{PyRuntimeError, PyValueError};
 use pyo3::prelude::*;
 
 use crate::aggregate::{AggregationArguments, aggregation, groups};
@@ -19,6 +19,17 @@ use crate::query::Query;
 use crate::queue::{
     JobArguments, QueueReply, ScheduleArguments, UpdateArguments, job_update, new_job, schedule_of,
 };
+
+type Optional<'py> = Option<Bound<'py, PyAny>>;
+
+/// `prefix`, `start`, `end`, `keys_only`, `reverse` and `limit`.
+type ScanArguments<'py> = (Optional<'py>, Optional<'py>, Optional<'py>, bool, bool, Option<u64>);
+
+/// A patch, with `if_version` and `if_value`.
+type ConditionalPatch<'py> = (PatchArguments<'py>, (Option<u64>, Optional<'py>));
+
+/// The kind of a step, its key, and its other arguments.
+type StepArguments<'py> = (String, Bound<'py, PyAny>, Bound<'py, PyAny>);
 
 /// An attempt, from its start until `finish` or `abort`.
 #[pyclass(frozen, module = "kritaclient._native")]
@@ -64,6 +75,13 @@ impl Attempt {
             let entries = attempt.get_many(keys, intent).await?;
             Ok(Reply::Reads(entries.into_iter().map(|record| Ok(confirmed(record))).collect()))
         }))
+    }
+
+    /// Runs gets, scans and patches together. Returns `(value, items)` for each.
+    fn batch(&self, steps: Vec<StepArguments<'_>>) -> PyResult<Call> {
+        let steps = steps.into_iter().map(step).collect::<PyResult<Vec<_>>>()?;
+        let (process, attempt) = self.running()?;
+        Ok(Call::new(process, async move { attempt.batch(steps).await.map(Reply::Steps) }))
     }
 
     /// Reads a range. Returns a list of `(key, value)`.
@@ -211,4 +229,25 @@ impl Attempt {
     fn abort(&self) {
         drop(self.slot().take());
     }
+}
+
+fn step((kind, key, arguments): StepArguments<'_>) -> PyResult<TransactionStep> {
+    Ok(match kind.as_str() {
+        "get" => TransactionStep::Get(data(&key)?),
+        "get_for_update" => TransactionStep::GetForUpdate(data(&key)?),
+        "get_unvalidated" => TransactionStep::GetUnvalidated(data(&key)?),
+        "scan" => {
+            let (prefix, start, end, keys_only, reverse, limit) = arguments.extract::<ScanArguments<'_>>()?;
+            let range = scan_options(prefix.as_ref(), start.as_ref(), end.as_ref())?;
+            let options = ScanOptions { keys_only, limit, ..range };
+            if reverse { TransactionStep::ScanReverse(options) } else { TransactionStep::Scan(options) }
+        }
+        "patch" => {
+            let (changes, (if_version, if_value)) = arguments.extract::<ConditionalPatch<'_>>()?;
+            let mut patch = crate::patch::build(&key, changes)?;
+            patch.condition = condition(if_version, if_value.as_ref())?;
+            TransactionStep::Patch(patch)
+        }
+        other => return Err(PyValueError::new_err(format!("unknown kind of step: {other}"))),
+    })
 }

@@ -48,7 +48,7 @@ use crate::error::{Error, Result};
 use crate::lifetime::Lifetime;
 use crate::options::Options;
 use crate::snapshot::SnapshotPage;
-use crate::transaction::{IdempotencyKey, Once};
+use crate::transaction::{IdempotencyKey, Once, StepResult, TransactionStep};
 use crate::types::{
     Add, Added, BatchOperation, BatchOutcome, Condition, Deleted, Entry, MemberHealth, Operation,
     OperationOutcome, Read, ReadOptions, ScanItem, ScanOptions, ScannedRange, ShardVersion, WriteOptions,
@@ -168,6 +168,9 @@ forward! { async Transaction.transaction:
     pub fn get_many(&mut self, keys: Vec<Bytes>) -> Result<Vec<Option<Bytes>>>;
     pub fn get_for_update(&mut self, key: impl Into<Bytes>) -> Result<Option<Bytes>>;
     pub fn get_many_for_update(&mut self, keys: Vec<Bytes>) -> Result<Vec<Option<Bytes>>>;
+    pub fn get_unvalidated(&mut self, key: impl Into<Bytes>) -> Result<Option<Bytes>>;
+    pub fn get_many_unvalidated(&mut self, keys: Vec<Bytes>) -> Result<Vec<Option<Bytes>>>;
+    pub fn batch(&mut self, steps: Vec<TransactionStep>) -> Result<Vec<StepResult>>;
     pub fn scan(&mut self, options: ScanOptions) -> Result<Vec<(Bytes, Bytes)>>;
 }
 

@@ -132,7 +132,9 @@ pub use trace::{Trace, TraceAttempt};
 #[cfg(feature = "tokio")]
 pub use traceparent::{with_trace_context, with_traceparent};
 #[cfg(feature = "tokio")]
-pub use transaction::{AtomicBatch, IdempotencyKey, Once, Transaction, TransactionAttempt};
+pub use transaction::{
+    AtomicBatch, IdempotencyKey, Once, StepResult, Transaction, TransactionAttempt, TransactionStep,
+};
 #[cfg(feature = "tokio")]
 pub use typed::{Decoded, Typed, TypedChange, TypedItem};
 pub use types::{

@@ -8,6 +8,7 @@ mod locks;
 mod overload;
 mod querying;
 mod sharding;
+mod steps;
 mod tunnel;
 mod waiting;
 mod watching;

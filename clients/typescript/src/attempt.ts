@@ -138,6 +138,20 @@ export class Attempt {
     return keys.map((key) => this.current(key));
   }
 
+  /** Like `get`, but neither locks the keys nor adds them to `reads`. */
+  async getUnvalidated(keys: Data[]): Promise<(Entry | undefined)[]> {
+    const isKnown = (id: string) => this.reads.has(id) || this.writes.get(id)?.needsStored === false;
+    const missing = keys.filter((key) => !isKnown(identity(key)));
+    const entries = await this.#getStored(missing);
+    const found = new Map(missing.map((key, index) => [identity(key), entries[index]]));
+    return keys.map((key) => {
+      const id = identity(key);
+      if (isKnown(id)) return this.current(key);
+      const writes = this.writes.get(id);
+      return writes ? writes.read(found.get(id)) : found.get(id);
+    });
+  }
+
   /** Returns what a read sees of a key that has been fetched or replaced. */
   current(key: Data): Entry | undefined {
     const [stored, writes] = [this.reads.get(identity(key))?.entry, this.writes.get(identity(key))];
@@ -171,10 +185,14 @@ export class Attempt {
     }
     const missing = unread();
     this.#readTimes += missing.length;
+    record(missing, await this.#getStored(missing));
+  }
+
+  async #getStored(keys: Data[]): Promise<(Entry | undefined)[]> {
     const mayYield = this.#strategy.kind === 'optimistic' && this.#locks.token !== undefined;
     const timer = mayYield ? clock.setTimeout(() => this.#locks.release(), LOCKED_READ_MS_MAX) : undefined;
     try {
-      record(missing, await this.#reading(this.#source.getMany(() => this.#call, missing).then(throwFirst)));
+      return await this.#reading(this.#source.getMany(() => this.#call, keys).then(throwFirst));
     } finally {
       clock.clearTimeout(timer);
     }

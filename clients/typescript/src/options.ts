@@ -94,6 +94,7 @@ const METHODS = {
   'batch touch': takes('write', 'op key ttl'),
   'batch persist': takes('write', 'op key'),
   't.get': takes('other', 'forUpdate decimals'),
+  't.getUnvalidated': takes('other', ''),
   't.scan': takes('range', 'keysOnly reverse limit'),
   't.query': takes('range', `${MATCH} ${ITEMS} limit`),
   't.count': takes('range', MATCH),

@@ -5,6 +5,7 @@ import type { Call } from './call.js';
 import type { Cluster } from './cluster.js';
 import { type Data, identity, inBody } from './data.js';
 import type { Entry } from './entry.js';
+import { AccessError, RequestError } from './errors.js';
 import { entriesOf } from './source.js';
 import type { Wire } from './transport.js';
 
@@ -18,6 +19,14 @@ export interface Span {
 export interface KeyLock {
   key: Data;
   shared: boolean;
+}
+
+/** A call of `acquire` whose request has not been sent. */
+interface Waiter {
+  keys: KeyLock[];
+  spans: Span[];
+  /** Returns its part of a shared request's outcome. */
+  entries?: () => Promise<(Entry | undefined)[]>;
 }
 
 const LEASE_MS_FIRST = 1000;
@@ -36,6 +45,7 @@ export class ReadLocks {
   #token: string | undefined;
   /** Requests run one at a time, so that all of them use the token of the first. */
   #last: Promise<unknown> = Promise.resolve();
+  readonly #waiters: Waiter[] = [];
 
   constructor(cluster: Cluster, attempt: number, previous: string | undefined) {
     this.#cluster = cluster;
@@ -51,9 +61,15 @@ export class ReadLocks {
     return this.#keys.get(identity(key))?.shared === false;
   }
 
-  /** Waits for the locks, and returns the entries of `keys`. */
+  /** Waits for the locks, and returns the entries of `keys`. Concurrent calls share a request. */
   acquire(call: Call, keys: KeyLock[], spans: Span[]): Promise<(Entry | undefined)[]> {
-    const acquired = this.#last.then(() => this.#acquire(call, keys, spans));
+    const waiter: Waiter = { keys, spans };
+    this.#waiters.push(waiter);
+    const acquired = this.#last.then(async () => {
+      const waiters = this.#waiters.splice(0);
+      if (waiters.length > 1) await this.#acquireTogether(call, waiters);
+      return waiter.entries?.() ?? this.#acquire(call, keys, spans);
+    });
     this.#last = acquired.catch(() => undefined);
     return acquired;
   }
@@ -69,6 +85,26 @@ export class ReadLocks {
         this.#cluster.attempt(call, { method: 'POST', path: '/v1/locks/release', json, unqueued: true }),
       );
     });
+  }
+
+  async #acquireTogether(call: Call, waiters: Waiter[]): Promise<void> {
+    const locks = new Map<string, KeyLock>();
+    for (const lock of waiters.flatMap(({ keys }) => keys)) {
+      if (locks.get(identity(lock.key))?.shared !== false) locks.set(identity(lock.key), lock);
+    }
+    const spans = waiters.flatMap((waiter) => waiter.spans);
+    const found = this.#acquire(call, [...locks.values()], spans).then(
+      (entries) => new Map([...locks.keys()].map((id, index) => [id, entries[index]])),
+    );
+    try {
+      await found;
+    } catch (error) {
+      // One key may be forbidden, or the request too large. Each call then sends its own.
+      if (error instanceof AccessError || error instanceof RequestError) return;
+    }
+    for (const waiter of waiters) {
+      waiter.entries = () => found.then((entries) => waiter.keys.map(({ key }) => entries.get(identity(key))));
+    }
   }
 
   async #acquire(call: Call, keys: KeyLock[], spans: Span[]): Promise<(Entry | undefined)[]> {

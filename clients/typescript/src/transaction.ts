@@ -82,6 +82,21 @@ export class Transaction {
     });
   }
 
+  /**
+   * Like `get`, but the commit neither checks nor locks the key, so the transaction commits even if the value has
+   * changed. Use it for data such as prices, and never to compute the key's next value.
+   */
+  getUnvalidated(key: Data): Promise<Entry | undefined>;
+  getUnvalidated(key: Data, mistaken?: unknown): Promise<Entry | undefined> {
+    return this.#track(async () => (await this.#getUnvalidated([key], mistaken))[0]);
+  }
+
+  /** Like `getUnvalidated` for many keys. */
+  getManyUnvalidated(keys: Iterable<Data>): Promise<(Entry | undefined)[]>;
+  getManyUnvalidated(keys: Iterable<Data>, mistaken?: unknown): Promise<(Entry | undefined)[]> {
+    return this.#track(async () => this.#getUnvalidated(keys, mistaken));
+  }
+
   /** Returns a range, of at most 100,000 keys. The transaction runs again if the range changes before the commit. */
   scan<T = unknown>(range: KeyRange, options: TransactionScanOptions = {}): Promise<Entry<T>[]> {
     return this.#track(async () => {
@@ -242,6 +257,11 @@ export class Transaction {
 
   #get(keys: Iterable<Data>, { forUpdate = false }: GetForUpdate): Promise<(Entry | undefined)[]> {
     return this.#read((attempt) => attempt.get(checkedKeys(keys), forUpdate));
+  }
+
+  #getUnvalidated(keys: Iterable<Data>, mistaken: unknown): Promise<(Entry | undefined)[]> {
+    this.#options.check('t.getUnvalidated', mistaken);
+    return this.#read((attempt) => attempt.getUnvalidated(checkedKeys(keys)));
   }
 
   #rewrite(key: Data, expiry: ExpiryFields): Promise<boolean> {

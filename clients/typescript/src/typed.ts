@@ -127,11 +127,16 @@ export class Typed<T> {
   }
 
   /** Returns the same view inside a transaction. */
-  within(transaction: Transaction): TypedTransaction<T> {
+  within(transaction: Transaction): TypedTransaction<T> & { getUnvalidated(id: string): Promise<T | undefined> } {
     return {
       get: (id, options) =>
         transaction.wrapRead(async () => {
           const entry = await transaction.get(this.#key(id), options);
+          return entry && this.#convert(entry).value;
+        }),
+      getUnvalidated: (id) =>
+        transaction.wrapRead(async () => {
+          const entry = await transaction.getUnvalidated(this.#key(id));
           return entry && this.#convert(entry).value;
         }),
       put: (id, value, options) => {

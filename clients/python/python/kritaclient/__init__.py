@@ -33,6 +33,7 @@ from ._native import VERSION as __version__  # noqa: N811
 from ._query import AsyncQuery, Explanation, Query, QueryPage
 from ._queue import AsyncJob, AsyncQueue, AsyncReceiver, Job, JobTransaction, Queue, QueueTransaction, Receiver
 from ._records import Record, TypedChange
+from ._steps import GetForUpdate, GetUnvalidated, ScanRange
 from ._transaction import AsyncTransaction, Transaction
 from ._typed import Typed, TypedReader, TypedTransaction, TypedWatch
 from ._typed_asyncio import AsyncTyped, AsyncTypedReader, AsyncTypedTransaction, AsyncTypedWatch
@@ -124,6 +125,8 @@ __all__ = [
     "FailedError",
     "Filter",
     "Get",
+    "GetForUpdate",
+    "GetUnvalidated",
     "Group",
     "Groups",
     "HistoryGone",
@@ -177,6 +180,7 @@ __all__ = [
     "RequestError",
     "Result",
     "Scan",
+    "ScanRange",
     "Secret",
     "Shard",
     "ShardVersion",

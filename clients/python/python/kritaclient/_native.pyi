@@ -179,6 +179,7 @@ class Lock:
 @final
 class Attempt:
     def get_many(self, keys: Sequence[Bytes], for_update: bool) -> Call[list[Value | None]]: ...
+    def batch(self, steps: Sequence[tuple[Any, ...]]) -> Call[list[tuple[Value | None, list[tuple[bytes, Value]]]]]: ...
     def scan(
         self,
         prefix: Bytes | None,

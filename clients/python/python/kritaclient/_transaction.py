@@ -21,10 +21,11 @@ from ._filters import Field, Where, filter_of, path_of
 from ._guard import Guard
 from ._helper_tasks import current_helper, has_waiting_task, has_waiting_thread, running_function
 from ._increments import split_patch
-from ._options import guarded
+from ._options import check_argument, guarded
 from ._query import check_limit, selected
 from ._running import Runner, blocking
-from ._values import Bytes, Duration, Item, Timestamp, Value
+from ._steps import GetUnvalidated, ScanRange, Step
+from ._values import Bytes, Duration, Item, Patch, Timestamp, Value
 from ._waiting import sleep
 
 T = TypeVar("T")
@@ -169,6 +170,43 @@ class TransactionMethods(BaseTransaction):
         """Like :meth:`get` for many keys, in few round trips. If any read fails, it raises that read's error."""
         return await self._read(lambda attempt: attempt.get_many(_calls.collection_of(keys, "keys"), for_update))
 
+    async def get_unvalidated(self, key: Bytes) -> Value | None:
+        """Like :meth:`get`, but the transaction commits even if the value has changed in the meantime.
+
+        The commit neither checks nor locks the key. Use it for data such as prices, and never to compute the key's
+        next value.
+        """
+        return (await TransactionMethods.get_many_unvalidated(self, [key]))[0]
+
+    async def get_many_unvalidated(self, keys: Iterable[Bytes]) -> list[Value | None]:
+        """Like :meth:`get_unvalidated` for many keys."""
+        steps = [GetUnvalidated(key)._native() for key in _calls.collection_of(keys, "keys")]
+        return [value for value, _ in await self._read(lambda attempt: attempt.batch(steps))]
+
+    async def batch(self, steps: Iterable[Step]) -> list[Any]:
+        """Runs gets, scans and patches as if in order, but sends their requests together.
+
+        Returns a value or ``None`` for a :class:`kritaclient.Get`, :class:`kritaclient.GetForUpdate` or
+        :class:`kritaclient.GetUnvalidated`, a list of items for a :class:`kritaclient.ScanRange`, and ``None`` for a
+        :class:`kritaclient.Patch`. It raises the error of the first step that fails; earlier patches stay buffered.
+        """
+        listed = _calls.collection_of(steps, "steps")
+        for step in listed:
+            if not isinstance(step, Step):
+                raise TypeError(
+                    f"a step must be a Get, GetForUpdate, GetUnvalidated, ScanRange or Patch, not {type(step).__name__}"
+                )
+            check_argument(self, step)
+        native = [step._native() for step in listed]
+        if any(isinstance(step, Patch) for step in listed):
+            results = await self._run(self._use().batch(native))
+        else:
+            results = await self._read(lambda attempt: attempt.batch(native))
+        return [
+            list(map(_calls.item_of, items)) if isinstance(step, ScanRange) else value
+            for step, (value, items) in zip(listed, results, strict=True)
+        ]
+
     async def touch(self, key: Bytes, ttl: Duration) -> bool:
         """Reads a key and writes its value back with a new TTL. Returns ``False`` if the key does not exist."""
         return await self._run(self._use().touch(key, ttl))
@@ -298,6 +336,9 @@ class Transaction(BaseTransaction):
 
     get = blocking(TransactionMethods.get)
     get_many = blocking(TransactionMethods.get_many)
+    get_unvalidated = blocking(TransactionMethods.get_unvalidated)
+    get_many_unvalidated = blocking(TransactionMethods.get_many_unvalidated)
+    batch = blocking(TransactionMethods.batch)
     touch = blocking(TransactionMethods.touch)
     persist = blocking(TransactionMethods.persist)
     patch = blocking(TransactionMethods.patch)

@@ -166,6 +166,15 @@ class AsyncTypedTransaction(TracksCalls, Generic[T]):
         stored = self._namespace.keys(keys)
         return self._namespace.values(stored, await self._transaction.get_many(stored, for_update=for_update))
 
+    async def get_unvalidated(self, key: Bytes) -> T | None:
+        """See :meth:`kritaclient.Transaction.get_unvalidated`."""
+        return (await self.get_many_unvalidated([key]))[0]
+
+    async def get_many_unvalidated(self, keys: Iterable[Bytes]) -> list[T | None]:
+        """See :meth:`kritaclient.Transaction.get_many_unvalidated`."""
+        stored = self._namespace.keys(keys)
+        return self._namespace.values(stored, await self._transaction.get_many_unvalidated(stored))
+
     async def scan(self, prefix: Bytes = b"", **options: Unpack[RangeOptions]) -> list[Record[T]]:
         """See :meth:`kritaclient.Transaction.scan`."""
         arguments = self._namespace.range(prefix, options)

@@ -120,6 +120,12 @@ impl<C: Codec> Typed<&mut Transaction, C> {
         runtime.block_on(Typed { store: transaction, keys: self.keys.clone() }.get(key))
     }
 
+    /// See [`crate::Transaction::get_unvalidated`].
+    pub fn get_unvalidated(&mut self, key: impl AsRef<[u8]>) -> Result<Option<TypedItem<C::Value>>> {
+        let Transaction { transaction, runtime } = &mut *self.store;
+        runtime.block_on(Typed { store: transaction, keys: self.keys.clone() }.get_unvalidated(key))
+    }
+
     /// See [`crate::Transaction::scan`].
     pub fn scan(&mut self, options: ScanOptions) -> Result<Vec<TypedItem<C::Value>>> {
         let Transaction { transaction, runtime } = &mut *self.store;

@@ -264,7 +264,7 @@ impl TransactionAttempt {
     }
 
     /// Locks the keys as needed, and fetches those that are still missing.
-    async fn fetch(&self, keys: &[Bytes], intent: Intent) -> Result<()> {
+    pub(super) async fn fetch(&self, keys: &[Bytes], intent: Intent) -> Result<()> {
         if intent == Intent::Update {
             let client = self.shared.client_until_deadline()?;
             client.cluster().with_topology(&mut client.call(CallKind::Read, None), |_| ()).await?;
@@ -278,7 +278,7 @@ impl TransactionAttempt {
         self.with_attempt(|attempt| attempt.fetched(missing, entries, source))
     }
 
-    async fn read_keys(&self, keys: &[Bytes]) -> Result<(Vec<Option<Record>>, Source)> {
+    pub(super) async fn read_keys(&self, keys: &[Bytes]) -> Result<(Vec<Option<Record>>, Source)> {
         if let Some(snapshot) = self.snapshot_of(keys.iter().map(KeyRange::of_key))?
             && let Ok(entries) = snapshot.get_records(keys.to_vec()).await.into_iter().collect()
         {
@@ -295,7 +295,7 @@ impl TransactionAttempt {
         Ok((entries, Source::Separate))
     }
 
-    async fn fetch_range(&self, read: RangeRead) -> Result<(RangeRead, Source)> {
+    pub(super) async fn fetch_range(&self, read: RangeRead) -> Result<(RangeRead, Source)> {
         let options = read.options();
         let range = KeyRange::of_scan(&options);
         self.lock(|transaction, context| transaction.plan_scan(self.number, range.clone(), context)).await?;
@@ -363,7 +363,7 @@ impl TransactionAttempt {
 
     /// Cancels a read at the transaction's deadline. Request timeouts alone cannot ensure this, because each chunk and
     /// page has its own timeout.
-    async fn before_deadline<T>(&self, read: impl Future<Output = Result<T>>) -> Result<T> {
+    pub(super) async fn before_deadline<T>(&self, read: impl Future<Output = Result<T>>) -> Result<T> {
         let remaining = self.shared.remaining().unwrap_or_default();
         let holder = Arc::downgrade(&self.shared);
         let result =
@@ -377,7 +377,7 @@ impl TransactionAttempt {
         }
     }
 
-    fn with_attempt<T>(&self, access: impl FnOnce(&mut Attempt) -> T) -> Result<T> {
+    pub(super) fn with_attempt<T>(&self, access: impl FnOnce(&mut Attempt) -> T) -> Result<T> {
         self.shared.transaction().attempt(self.number).map(access)
     }
 

@@ -1,6 +1,7 @@
 //! The async API for transactions and atomic requests. The state machine is in [`crate::core::transaction`].
 
 mod atomic_batch;
+mod batch;
 mod driver;
 mod idempotency;
 
@@ -11,6 +12,7 @@ use krita_json::Aggregation;
 use serde::Serialize;
 
 pub use self::atomic_batch::AtomicBatch;
+pub use self::batch::{StepResult, TransactionStep};
 pub use self::driver::TransactionAttempt;
 pub use self::idempotency::{IdempotencyKey, Once};
 use crate::aggregate::Aggregates;
@@ -57,6 +59,26 @@ impl Transaction {
     /// Like [`Transaction::get_for_update`] for many keys. Returns one result per key, in order.
     pub async fn get_many_for_update(&mut self, keys: Vec<Bytes>) -> Result<Vec<Option<Bytes>>> {
         self.values(keys, Intent::Update).await
+    }
+
+    /// Like [`Transaction::get`], but the commit neither checks nor locks the key, so the transaction commits even if
+    /// the value has changed. Use it for data such as prices, and never to compute the key's next value.
+    pub async fn get_unvalidated(&mut self, key: impl Into<Bytes>) -> Result<Option<Bytes>> {
+        Ok(self.get_many_unvalidated(vec![key.into()]).await?.remove(0))
+    }
+
+    /// Like [`Transaction::get_unvalidated`] for many keys. Returns one result per key, in order.
+    pub async fn get_many_unvalidated(&mut self, keys: Vec<Bytes>) -> Result<Vec<Option<Bytes>>> {
+        let entries = self.attempt.get_many_unvalidated(keys).await?;
+        Ok(entries.into_iter().map(|entry| entry.map(|entry| entry.value)).collect())
+    }
+
+    /// Runs gets, scans and patches as if in order, but sends their requests together. Returns one result per step.
+    ///
+    /// # Errors
+    /// That of a failed request, or else of the first step that fails. The patches before that step stay buffered.
+    pub async fn batch(&mut self, steps: Vec<TransactionStep>) -> Result<Vec<StepResult>> {
+        self.attempt.batch(steps).await
     }
 
     /// Reads a range in key order, including this transaction's own writes. The result is held in memory and limited to

@@ -132,6 +132,13 @@ impl<C: Codec> Typed<&mut Transaction, C> {
         self.keys.found(key, record)
     }
 
+    /// See [`Transaction::get_unvalidated`].
+    pub async fn get_unvalidated(&mut self, key: impl AsRef<[u8]>) -> Result<Option<TypedItem<C::Value>>> {
+        let key = self.key(key);
+        let record = self.store.attempt().get_many_unvalidated(vec![key.clone()]).await?.remove(0);
+        self.keys.found(key, record)
+    }
+
     /// See [`Transaction::scan`].
     pub async fn scan(&mut self, options: ScanOptions) -> Result<Vec<TypedItem<C::Value>>> {
         self.scan_in(options, Direction::Forward).await

@@ -41,6 +41,53 @@ test('contended transfers all finish, and readers see a constant total', async (
   assert.deepEqual(await texts(...accounts), ['100', '100', '100']);
 });
 
+test('an unvalidated read sees own writes, and causes no conflict', async () => {
+  await db.put('unvalidated/price', '5');
+  let attempts = 0;
+  await db.transact(async (t) => {
+    attempts++;
+    assert.equal(await db.typed('unvalidated/').within(t).getUnvalidated('price'), 5);
+    t.add('unvalidated/price', 1);
+    t.put('unvalidated/own', 'x');
+    const entries = await t.getManyUnvalidated(['price', 'own', 'absent'].map((id) => `unvalidated/${id}`));
+    assert.deepEqual(
+      entries.map((entry) => entry?.text()),
+      ['6', 'x', undefined],
+    );
+    await db.put('unvalidated/price', '10');
+  });
+  assert.deepEqual([attempts, ...(await texts('unvalidated/price'))], [1, '11']);
+});
+
+test('concurrent gets, scans and patches take one round trip', async () => {
+  await db.put('trip/locked', 'x');
+  const locked = [];
+  let [trips, isCounting] = [0, false];
+  const client = intercepted(node, async (url, init, send) => {
+    if (!isCounting || !/\/v1\/(kv|batch|scan|locks)/.test(url)) return send();
+    if (url.includes('/locks')) locked.push(JSON.parse(init.body).keys.length);
+    const trip = trips + 1;
+    const response = await send();
+    trips = Math.max(trips, trip);
+    return response;
+  });
+  await client.get('trip/locked');
+  await client.transact(async (t) => {
+    isCounting = true;
+    const results = await Promise.all([
+      ...range(4).map((index) => t.patch(`trip/stock/${index % 2}`, { n: new krita.Increment(1) })),
+      t.get('trip/locked', { forUpdate: true }),
+      t.get('trip/plain'),
+      t.getUnvalidated('trip/price'),
+      ...range(10).map((index) => t.scan(`trip/${index}/`)),
+    ]);
+    isCounting = false;
+    assert.equal(results[4].text(), 'x');
+  });
+  assert.deepEqual([trips, locked], [1, [3]]);
+  assert.deepEqual(await texts('trip/stock/0', 'trip/stock/1'), ['{"n":2}', '{"n":2}']);
+});
+
 test('a scan prevents phantoms', async () => {
   const join = (name) =>
     db.transact(

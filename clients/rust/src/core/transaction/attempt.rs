@@ -82,10 +82,22 @@ impl Attempt {
     pub fn get(&mut self, key: &Bytes) -> Result<Option<Record>> {
         let needs_stored = self.writes.get(key).is_none_or(Write::needs_stored_value);
         let stored = if needs_stored { self.read(key).expect("the key is not missing") } else { None };
-        match self.writes.get(key) {
-            Some(write) => Ok(write.apply(key, stored.as_ref())?.map(|value| Record::new(value, 0))),
-            None => Ok(stored),
-        }
+        self.with_writes(key, stored)
+    }
+
+    /// Like [`Attempt::get`], but the attempt does not come to depend on the key. `fetched` is the key's state if it is
+    /// [missing](Attempt::missing).
+    ///
+    /// # Errors
+    /// Those of [`Attempt::get`].
+    pub fn peek(&self, key: &Bytes, fetched: Option<&Record>) -> Result<Option<Record>> {
+        let stored = match self.stored.get(key) {
+            Some(stored) => stored.entry.clone(),
+            None => {
+                self.scans.iter().find_map(|(scan, _)| scan.entry(key)).unwrap_or_else(|| fetched.cloned())
+            }
+        };
+        self.with_writes(key, stored)
     }
 
     /// Starts a scan, which sees the writes buffered so far.
@@ -96,6 +108,11 @@ impl Attempt {
     /// Like [`Attempt::begin_scan`], in descending key order.
     pub fn begin_reverse_scan(&self, options: ScanOptions) -> RangeRead {
         RangeRead::new(options, Direction::Reverse, &self.writes)
+    }
+
+    /// Makes a scan also see the puts that were buffered since it began.
+    pub fn refresh_scan(&self, scan: &mut RangeRead) {
+        scan.add_puts(&self.writes);
     }
 
     /// Records a complete scan. Returns its items as the function sees them.
@@ -328,6 +345,13 @@ impl Attempt {
             operations.push(operation);
         }
         Ok(operations)
+    }
+
+    fn with_writes(&self, key: &Bytes, stored: Option<Record>) -> Result<Option<Record>> {
+        match self.writes.get(key) {
+            Some(write) => Ok(write.apply(key, stored.as_ref())?.map(|value| Record::new(value, 0))),
+            None => Ok(stored),
+        }
     }
 
     /// Returns a key's state in the cluster, and makes the attempt depend on it. `None` if it is not known.

@@ -74,6 +74,12 @@ impl RangeRead {
         Self { options, direction, writes, found: Vec::new() }
     }
 
+    /// Unlike a delete, a put hides no stored key, so the items that were fetched still fill the limit.
+    pub(super) fn add_puts(&mut self, writes: &BTreeMap<Bytes, Write>) {
+        let current = Self::new(self.options.clone(), self.direction, writes).writes;
+        self.writes.extend(current.into_iter().filter(|(_, write)| matches!(write, Write::Put(..))));
+    }
+
     /// Returns the options of the scan to run. The limit is raised to compensate for keys that the transaction has
     /// deleted.
     pub fn options(&self) -> ScanOptions {

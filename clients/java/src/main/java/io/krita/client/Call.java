@@ -38,6 +38,11 @@ final class Call {
         deadline = Deadline.afterMs(timeoutMs);
     }
 
+    /** Returns a call with the same deadline, for another thread. */
+    Call fork() {
+        return new Call(kind, remainingMs(), budget, lifetime);
+    }
+
     long remainingMs() {
         return deadline.remainingMs();
     }

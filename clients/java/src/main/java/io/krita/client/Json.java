@@ -58,6 +58,22 @@ final class Json {
         }
     }
 
+    /** Applies a merge patch (RFC 7396). It may modify the target. */
+    static JsonNode merge(JsonNode target, JsonNode patch) {
+        if (!patch.isObject()) {
+            return patch;
+        }
+        ObjectNode merged = target instanceof ObjectNode members ? members : object();
+        patch.fieldNames().forEachRemaining(name -> {
+            if (patch.get(name).isNull()) {
+                merged.remove(name);
+            } else {
+                merged.set(name, merge(merged.path(name), patch.get(name)));
+            }
+        });
+        return merged;
+    }
+
     static Optional<String> text(JsonNode object, String name) {
         return Optional.ofNullable(object.path(name).textValue());
     }

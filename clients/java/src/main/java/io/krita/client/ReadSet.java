@@ -10,6 +10,7 @@ import java.util.Map;
 import java.util.Objects;
 import java.util.Optional;
 import java.util.Set;
+import java.util.concurrent.atomic.AtomicInteger;
 import java.util.function.Predicate;
 import java.util.stream.Stream;
 
@@ -31,7 +32,8 @@ final class ReadSet {
     private boolean wasDenied;
     /** An upper bound of the points in time at which the attempt has read. */
     private int readTimes;
-    private int scannedKeys;
+    /** Shared with the forks. */
+    private AtomicInteger scannedKeys = new AtomicInteger();
 
     ReadSet(Source source, Call call, ReadLocks locks, Predicate<Bytes> isHot) {
         this.source = source;
@@ -63,6 +65,20 @@ final class ReadSet {
             String snapshot = source.cluster().fetch(call, request).path("snapshot").asText();
             source = new Source(source.cluster(), source.mapper(), snapshot);
         });
+    }
+
+    /** Returns an empty set for another thread. It takes no locks, and is validated only after {@link #join}. */
+    ReadSet fork() {
+        ReadSet fork = new ReadSet(source, call.fork(), new ReadLocks(source), key -> false);
+        fork.scannedKeys = scannedKeys;
+        return fork;
+    }
+
+    void join(ReadSet fork) {
+        fork.prefetched.forEach(prefetched::putIfAbsent);
+        ranges.addAll(fork.ranges);
+        rangeChecks.addAll(fork.rangeChecks);
+        readTimes += fork.readTimes;
     }
 
     void end() {
@@ -114,6 +130,28 @@ final class ReadSet {
         readTimes += missing.size();
         prefetched.putAll(source.getMany(call, missing));
         keys.forEach(key -> entries.putIfAbsent(key, prefetched.get(key)));
+    }
+
+    /** Prefetches keys for {@link #fetch}, with one request for all locks, while other reads run. */
+    void prefetch(List<Bytes> keys, List<Bytes> forUpdate, List<Runnable> others) {
+        List<Bytes> locked = Stream.concat(forUpdate.stream(), unknown(keys).filter(locksKey)).distinct().toList();
+        List<Bytes> plain = unknown(keys).filter(Predicate.not(Set.copyOf(locked)::contains)).toList();
+        ReadSet fork = fork();
+        List<Runnable> tasks = new ArrayList<>(others);
+        tasks.add(0, () -> fork.fetch(plain));
+        Background.runBeside(() -> {
+            lockExclusively(locked);
+            // A snapshot or a denied lock leaves the keys unread.
+            fetch(locked);
+        }, tasks);
+        join(fork);
+    }
+
+    /** Locks ranges before they are read, if this attempt locks all its reads. */
+    void lockRanges(List<Range> wanted) {
+        if (locksRanges) {
+            lock(List.of(), key -> false, wanted.stream().filter(range -> !locks.holdsStartOf(range)).toList());
+        }
     }
 
     void lockExclusively(List<Bytes> keys) {
@@ -171,16 +209,13 @@ final class ReadSet {
 
     /** Records that a range is read, and returns a pager that collects the check of each page. */
     private Source.Pager checked(Range range, Source.Pager pager) {
-        if (locksRanges && !locks.holdsStartOf(range)) {
-            lock(List.of(), key -> false, List.of(range));
-        }
+        lockRanges(List.of(range));
         ranges.add(range);
         // Even one page reads its shards at different times.
         readTimes += 2;
         return (cursor, items) -> {
             JsonNode page = pager.fetch(cursor, items);
-            scannedKeys += page.path("items").size();
-            if (scannedKeys > SCANNED_KEYS_MAX) {
+            if (scannedKeys.addAndGet(page.path("items").size()) > SCANNED_KEYS_MAX) {
                 String message = "a transaction must read at most " + SCANNED_KEYS_MAX + " keys in ranges";
                 throw Failure.local(ErrorCode.INVALID_ARGUMENT, message).toException();
             }

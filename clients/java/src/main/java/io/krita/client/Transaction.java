@@ -14,6 +14,7 @@ import java.util.Objects;
 import java.util.Optional;
 import java.util.Set;
 import java.util.TreeMap;
+import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.Future;
 import java.util.function.Supplier;
 import java.util.stream.Stream;
@@ -59,8 +60,8 @@ public final class Transaction extends KeyReader {
     @Override
     public List<Optional<Entry>> getMany(List<Bytes> keys) {
         requireActive();
-        reads.fetch(keys.stream().filter(key -> !hasWritten(key) || writes.get(key).needsStored()).toList());
-        return keys.stream().map(this::current).toList();
+        reads.fetch(keys.stream().filter(this::needsStored).toList());
+        return keys.stream().map(key -> current(reads, key)).toList();
     }
 
     /** Waits for a lock on a key, and reads it. On a busy key, this saves the first conflict. */
@@ -80,20 +81,49 @@ public final class Transaction extends KeyReader {
     public Stream<Entry> scan(Range range, Options.ForScan... options) {
         requireActive();
         Options given = new Options(options);
-        if (range.isEmpty() || given.entriesMax() == 0) {
-            return Stream.empty();
+        return withWrites(range, given, scanner(reads, range, given).get());
+    }
+
+    /**
+     * Reads a key that the commit neither checks nor locks, so the transaction commits even if the value has changed.
+     * Use it for data such as prices, and never to compute the key's next value.
+     */
+    public Optional<Entry> getUnvalidated(String key) {
+        return getUnvalidated(Bytes.of(key));
+    }
+
+    /** Like {@link #getUnvalidated(String)}, for a binary key. */
+    public Optional<Entry> getUnvalidated(Bytes key) {
+        requireActive();
+        return readUnvalidated(reads.fork(), key);
+    }
+
+    /**
+     * Runs steps as if in order, but sends their requests together. Returns the entries of each step: at most one for
+     * a get, the range for a scan, and none for a patch. It stops at the first step that fails.
+     */
+    public List<List<Entry>> batch(Step... steps) {
+        return batch(List.of(steps));
+    }
+
+    /** Like {@link #batch(Step...)}, for a list. */
+    public List<List<Entry>> batch(List<Step> steps) {
+        requireActive();
+        ReadSet unvalidated = reads.fork();
+        Map<Step, List<Entry>> scanned = prefetch(steps, unvalidated);
+        List<List<Entry>> entries = new ArrayList<>();
+        for (Step step : steps) {
+            entries.add(switch (step.kind()) {
+                case GET, GET_FOR_UPDATE -> get(step.key()).stream().toList();
+                case GET_UNVALIDATED -> readUnvalidated(unvalidated, step.key()).stream().toList();
+                case SCAN -> withWrites(step.range(), step.options(), scanned.get(step)).toList();
+                case PATCH -> {
+                    patch(step.key(), step.changes());
+                    yield List.of();
+                }
+            });
         }
-        List<Bytes> written = writes.keySet().stream().filter(range::contains).toList();
-        // Each write may hide one stored key.
-        long wanted = Math.min(given.entriesMax(), Integer.MAX_VALUE) + written.size();
-        List<Entry> stored = given.isReverse()
-                ? reads.scanLast(range, wanted, given.isKeysOnly())
-                : reads.scanFirst(range, wanted, given.isKeysOnly());
-        NavigableMap<Bytes, Entry> merged = new TreeMap<>();
-        stored.forEach(entry -> merged.put(entry.key(), entry));
-        written.forEach(merged::remove);
-        getMany(written).stream().flatMap(Optional::stream).forEach(entry -> merged.put(entry.key(), entry));
-        return (given.isReverse() ? merged.descendingMap() : merged).values().stream().limit(given.entriesMax());
+        return entries;
     }
 
     /**
@@ -262,12 +292,90 @@ public final class Transaction extends KeyReader {
         return result;
     }
 
-    private Optional<Entry> current(Bytes key) {
+    /** Reads the keys of steps, and returns the stored entries of each scan. */
+    private Map<Step, List<Entry>> prefetch(List<Step> steps, ReadSet unvalidated) {
+        List<Step> scans = steps.stream().filter(step -> step.kind() == Step.Kind.SCAN).distinct().toList();
+        reads.lockRanges(scans.stream().map(Step::range).filter(range -> !range.isEmpty()).toList());
+        List<Bytes> unchecked = keysOf(steps, Step.Kind.GET_UNVALIDATED).filter(this::isUnread).toList();
+        List<Runnable> tasks = new ArrayList<>(List.of(() -> unvalidated.fetch(unchecked)));
+        List<ReadSet> forks = new ArrayList<>();
+        Map<Step, List<Entry>> scanned = new ConcurrentHashMap<>();
+        for (Step step : scans) {
+            ReadSet fork = reads.fork();
+            Supplier<List<Entry>> scanner = scanner(fork, step.range(), step.options());
+            forks.add(fork);
+            tasks.add(() -> scanned.put(step, scanner.get()));
+        }
+        List<Bytes> keys = keysOf(steps, Step.Kind.GET, Step.Kind.PATCH).filter(this::isUnread).toList();
+        reads.prefetch(keys, keysOf(steps, Step.Kind.GET_FOR_UPDATE).toList(), tasks);
+        forks.forEach(reads::join);
+        return scanned;
+    }
+
+    private static Stream<Bytes> keysOf(List<Step> steps, Step.Kind... kinds) {
+        return steps.stream().filter(step -> List.of(kinds).contains(step.kind())).map(Step::key);
+    }
+
+    /** Returns a read of a range's stored entries, which uses nothing but {@code from}. */
+    private Supplier<List<Entry>> scanner(ReadSet from, Range range, Options given) {
+        if (range.isEmpty() || given.entriesMax() == 0) {
+            return List::of;
+        }
+        // Each write may hide one stored key.
+        long wanted = Math.min(given.entriesMax(), Integer.MAX_VALUE) + writtenIn(range).size();
+        return () -> given.isReverse()
+                ? from.scanLast(range, wanted, given.isKeysOnly())
+                : from.scanFirst(range, wanted, given.isKeysOnly());
+    }
+
+    private Stream<Entry> withWrites(Range range, Options given, List<Entry> stored) {
+        List<Bytes> written = given.entriesMax() == 0 ? List.of() : writtenIn(range);
+        NavigableMap<Bytes, Entry> merged = new TreeMap<>();
+        stored.forEach(entry -> merged.put(entry.key(), entry));
+        written.forEach(merged::remove);
+        getMany(written).stream().flatMap(Optional::stream).forEach(entry -> merged.put(entry.key(), entry));
+        return (given.isReverse() ? merged.descendingMap() : merged).values().stream().limit(given.entriesMax());
+    }
+
+    private List<Bytes> writtenIn(Range range) {
+        return writes.keySet().stream().filter(range::contains).toList();
+    }
+
+    private void patch(Bytes key, Object patch) {
+        JsonNode changes = Json.parse(Json.encode(mapper, patch).array());
+        if (!changes.isObject()) {
+            throw new IllegalArgumentException("a patch must be a JSON object; to replace the value, use putJson");
+        }
+        JsonNode value = get(key).map(entry -> Json.parse(entry.bytes().array())).orElseGet(Json::object);
+        if (value.isMissingNode()) {
+            String message = "cannot patch " + key + ": its value is not JSON";
+            throw Failure.local(ErrorCode.NOT_JSON, message).about(key).toException();
+        }
+        put(key, Json.encode(Json.MAPPER, Json.merge(value, changes)), Options.keepTtl());
+    }
+
+    private Optional<Entry> readUnvalidated(ReadSet unvalidated, Bytes key) {
+        if (!isUnread(key)) {
+            return current(reads, key);
+        }
+        unvalidated.fetch(List.of(key));
+        return current(unvalidated, key);
+    }
+
+    private boolean needsStored(Bytes key) {
+        return !hasWritten(key) || writes.get(key).needsStored();
+    }
+
+    private boolean isUnread(Bytes key) {
+        return needsStored(key) && !reads.keys().contains(key);
+    }
+
+    private Optional<Entry> current(ReadSet from, Bytes key) {
         KeyWrites buffered = writes.get(key);
         if (buffered == null) {
-            return reads.stored(key);
+            return from.stored(key);
         }
-        Optional<Entry> stored = buffered.needsStored() ? reads.stored(key) : Optional.empty();
+        Optional<Entry> stored = buffered.needsStored() ? from.stored(key) : Optional.empty();
         return buffered.read(stored).map(value -> new Entry(key, value, 0, 0, mapper));
     }
 

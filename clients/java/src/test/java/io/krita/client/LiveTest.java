@@ -58,6 +58,30 @@ class LiveTest {
     }
 
     @Test
+    void batchValidatesAllButUnvalidatedReads() {
+        Map.of("price", 1, "plain", 2, "row/2", 2).forEach((changed, expected) -> {
+            String at = key + changed + "/";
+            db.put(at + "price", "5");
+            db.put(at + "row/1", "{\"a\":{\"x\":1,\"y\":2},\"n\":12345678901234567890.10}", Options.ttl(HOUR));
+            AtomicInteger attempts = new AtomicInteger();
+            db.transact(t -> {
+                List<List<Entry>> found = t.batch(Step.getUnvalidated(at + "price"), Step.get(at + "plain"),
+                        Step.patch(at + "row/1", Map.of("a", Collections.singletonMap("x", null))),
+                        Step.scan(Range.prefix(at + "row/")), Step.getForUpdate(at + "next"));
+                assertEquals(5, found.get(0).get(0).asLong());
+                assertEquals("{\"a\":{\"y\":2},\"n\":12345678901234567890.10}", found.get(3).get(0).bytes().text());
+                t.add(at + "price", 1);
+                assertEquals(6, t.getUnvalidated(at + "price").orElseThrow().asLong());
+                if (attempts.incrementAndGet() == 1) {
+                    db.put(at + changed, "7");
+                }
+            });
+            assertEquals(expected, attempts.get(), changed);
+            assertTrue(db.get(at + "row/1").orElseThrow().expiresAt().isPresent());
+        });
+    }
+
+    @Test
     void ttlIsSetKeptAndRemoved() {
         assertFalse(db.touch(key, HOUR));
         assertEquals(1, db.add(key, 1, Options.ttl(HOUR)));

@@ -10,6 +10,7 @@ import static org.junit.jupiter.api.Assertions.assertTrue;
 import java.io.IOException;
 import java.util.List;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.CountDownLatch;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.Timeout;
 
@@ -45,6 +46,22 @@ class TransactionTest {
             throw new IOException(t.get("a").isPresent() + " " + t.get("b").isPresent());
         }));
         assertEquals("false false", error.getMessage());
+    }
+
+    @Test
+    void batchTakesOneRoundTrip() {
+        CountDownLatch unsent = new CountDownLatch(5);
+        Transport held = message -> {
+            unsent.countDown();
+            unsent.await();
+            return reply(200, "{'results':[{'found':false},{'found':false}],'items':[]}").send(message);
+        };
+        FakeCluster cluster = new FakeCluster(held, held, held, held, held, WRITTEN);
+        cluster.connect().transact(t -> t.batch(Step.get("a"), Step.patch("b", Json.object()), Step.getForUpdate("c"),
+                Step.getForUpdate("d"), Step.getUnvalidated("e"), Step.getUnvalidated("f"),
+                Step.scan(Range.prefix("g")), Step.scan(Range.prefix("h"))));
+        assertEquals(1, cluster.sent().stream().filter(message -> message.target().startsWith("/v1/locks")).count());
+        assertEquals(4, Json.parse(cluster.sent().get(5).body().array()).path("operations").size());
     }
 
     @Test
