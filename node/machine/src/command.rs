@@ -332,6 +332,7 @@ impl CommandError {
             | Self::ValueLength { .. }
             | Self::EntryLength(_)
             | Self::KeyTwice { .. }
+            | Self::InvalidPredicate
             | Self::Checksum { .. } => false,
         }
     }
