@@ -7,6 +7,7 @@ pub(crate) mod bundles;
 pub(crate) mod fan_out;
 mod greeting;
 pub(crate) mod map;
+mod nearest;
 pub(crate) mod outage;
 mod parallel;
 pub(crate) mod routing;
@@ -21,6 +22,7 @@ use bytes::Bytes;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use self::nearest::Nearest;
 pub(crate) use self::parallel::in_parallel;
 use self::routing::{OnMismatch, Recipient, connection_timed_out};
 use self::tickets::{OpenTicket, Tickets};
@@ -94,6 +96,7 @@ struct Refreshed {
 struct State {
     topology: Option<Topology>,
     reachability: Reachability,
+    nearest: Nearest,
     sessions: Sessions,
     unresolved: UnresolvedWrites,
     /// Spaces the retries after faults and conflicts. The throttle limits those after overload.
@@ -118,6 +121,7 @@ impl Cluster {
         let state = State {
             topology: None,
             reachability: Reachability::default(),
+            nearest: Nearest::default(),
             sessions: Sessions::default(),
             unresolved: UnresolvedWrites::default(),
             budget: RetryBudget::new(Timestamp(0)),
@@ -419,30 +423,6 @@ impl Cluster {
         }
     }
 
-    /// Returns the shard of a request, and chooses the target of its next attempt.
-    fn target(
-        &self,
-        call: &Call,
-        slice: u32,
-        avoid: Option<u32>,
-        request: &Request,
-        now: Timestamp,
-    ) -> Option<(u32, Target)> {
-        let state = self.state();
-        let topology = state.topology.as_ref()?;
-        let shard = request.route().shard(topology.ring(), slice);
-        let target = match request.takes_any() {
-            true => {
-                // A client always picks the same replica of a shard, so that a scan stays on the replica that pins its
-                // view.
-                let rotation = call.attempts().wrapping_add(self.preference).wrapping_add(shard);
-                topology.replica_target(shard, avoid, rotation, now)
-            }
-            false => topology.shard_target(shard, avoid, call.attempts(), now),
-        };
-        Some((shard, target?))
-    }
-
     /// Sends a request once. If a seed node receives it in place of `target`, `target` is set to that node.
     async fn attempt(
         &self,
@@ -460,13 +440,23 @@ impl Cluster {
             Ok(Err(error)) => return Err(Attempt::NotSent(error)),
             Err(_) => return Err(connection_timed_out(target)),
         };
+        // A seed's latency counts for the replica that it stands in for.
+        let measured = request.takes_any().then(|| (target.node_number, Instant::now()));
         *target = route.target;
         // Take the log time only from a node of this cluster. Another cluster's time would be wrong for the sessions.
         if recipient.accepts(&route.link, target) {
             self.learn_log_time(route.link.take_log_time());
         }
         if request.wait_ms() == 0 {
-            return route.link.call(request, attempt_timeout).await;
+            let deadline = attempt_timeout.until();
+            let outcome = route.link.call(request, attempt_timeout).await;
+            if let Some((node, sent_at)) = measured {
+                // A node that fails quickly must not attract reads.
+                let ended_at = if outcome.is_ok() { Instant::now() } else { deadline };
+                let now = self.now();
+                self.state().nearest.record(node, ended_at - sent_at, now);
+            }
+            return outcome;
         }
         // Boxed, so that the future of an ordinary call stays small.
         Box::pin(self.long_poll(target, recipient, request, attempt_timeout)).await

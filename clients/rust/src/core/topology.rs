@@ -8,6 +8,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use krita_proto::placement::KeyPlacement;
@@ -122,6 +123,9 @@ const SUSPICION_MS_MAX: u64 = 32_000;
 
 /// A node that has been down for less than this may only be restarting.
 const DOWN_MS_MIN: u64 = 5_000;
+
+/// Replicas whose latencies differ by no more than this are equally near.
+const JITTER_MAX: Duration = Duration::from_millis(2);
 
 /// Why a cluster status cannot be used.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -356,9 +360,24 @@ impl Topology {
         rotation: u32,
         now: Timestamp,
     ) -> Option<Target> {
+        self.nearest_target(shard, avoid, rotation, now, |_| Duration::ZERO)
+    }
+
+    /// Like [`Topology::replica_target`], among the replicas that are about as near as the nearest healthy one.
+    #[doc(hidden)]
+    pub fn nearest_target(
+        &self,
+        shard: u32,
+        avoid: Option<u32>,
+        rotation: u32,
+        now: Timestamp,
+        distance: impl Fn(u32) -> Duration,
+    ) -> Option<Target> {
         let place = self.place(shard);
         let fit = place.nodes.iter().copied().filter(|node| Some(*node) != avoid && self.is_fit(*node, now));
-        match self.pick_healthy(fit, rotation) {
+        let shortest = fit.clone().filter(|node| !self.impaired.contains(node)).map(&distance).min();
+        let limit = shortest.map_or(Duration::MAX, |it| it.saturating_add(it / 2).saturating_add(JITTER_MAX));
+        match self.pick_healthy(fit.filter(|node| distance(*node) <= limit), rotation) {
             Some(node) => self.target_at(node, if node == place.leader { place.core } else { None }),
             None => self.shard_target(shard, avoid, rotation, now),
         }

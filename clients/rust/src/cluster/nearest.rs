@@ -1,0 +1,141 @@
+//! Chooses the node for a request: its shard's leader, or for a stale read the nearest replica.
+//!
+//! A node's distance is the fastest of its last reads. A node that needs measuring counts as the nearest, so the client
+//! sends no probes, and tries no other replica while its own responds quickly.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::{Cluster, State};
+use crate::core::Timestamp;
+use crate::core::call::Call;
+use crate::core::topology::Target;
+use crate::core::wire::Request;
+
+const SAMPLES: usize = 8;
+
+/// One slow read may have met a queue or a cold cache.
+const SAMPLES_MIN: usize = 2;
+
+/// A node is measured again once both this time and this many reads have passed without it.
+const REMEASURE_AFTER_MS: u64 = 10_000;
+const REMEASURE_AFTER_READS: u64 = 200;
+
+/// A scan's replica is remembered until at least this many others have been used since its last page.
+const SCANS_PER_GENERATION: usize = 16_384;
+
+/// The id of a scan's views, and a shard.
+type ScanKey = (u64, u32);
+
+#[derive(Default)]
+pub(super) struct Nearest {
+    nodes: BTreeMap<u32, Latencies>,
+    reads: u64,
+    /// The node that pins each scan's view, in the current generation and in the previous one.
+    scans: [BTreeMap<ScanKey, u32>; 2],
+}
+
+#[derive(Default)]
+struct Latencies {
+    /// At most [`SAMPLES`], the newest first.
+    recent: Vec<Duration>,
+    /// The time and the number of the newest read.
+    last: Option<(Timestamp, u64)>,
+}
+
+impl Cluster {
+    /// Returns the shard of a request, and chooses the target of its next attempt.
+    pub(super) fn target(
+        &self,
+        call: &Call,
+        slice: u32,
+        avoid: Option<u32>,
+        request: &Request,
+        now: Timestamp,
+    ) -> Option<(u32, Target)> {
+        let mut state = self.state();
+        let State { topology, nearest, .. } = &mut *state;
+        let topology = topology.as_ref()?;
+        let shard = request.route().shard(topology.ring(), slice);
+        let target = match request.takes_any() {
+            true => {
+                let scan = match request {
+                    Request::Scan(scan) if scan.scan_id != 0 => Some((scan.scan_id, shard)),
+                    _ => None,
+                };
+                let pinned = scan.and_then(|scan| nearest.node_of_scan(scan));
+                let distance = |node: u32| match pinned {
+                    // After a failure, all other replicas get their turn.
+                    _ if avoid.is_some() => Duration::ZERO,
+                    // A scan stays on the replica that pins its view.
+                    Some(pinned) if pinned == node => Duration::ZERO,
+                    Some(_) => Duration::MAX,
+                    None => nearest.distance(node, now),
+                };
+                let rotation = call.attempts().wrapping_add(self.preference).wrapping_add(shard);
+                let target = topology.nearest_target(shard, avoid, rotation, now, distance)?;
+                if let Some(scan) = scan {
+                    // The view is on the node that the first page reached in the end.
+                    let has_view = matches!(request, Request::Scan(page) if page.applied_index != 0);
+                    nearest.pin_scan(scan, pinned.filter(|_| has_view).unwrap_or(target.node_number));
+                }
+                Some(target)
+            }
+            false => topology.shard_target(shard, avoid, call.attempts(), now),
+        };
+        Some((shard, target?))
+    }
+}
+
+impl Nearest {
+    pub(super) fn record(&mut self, node: u32, latency: Duration, now: Timestamp) {
+        self.reads += 1;
+        let known = self.nodes.entry(node).or_default();
+        known.recent.truncate(SAMPLES - 1);
+        known.recent.insert(0, latency);
+        known.last = Some((now, self.reads));
+    }
+
+    fn distance(&self, node: u32, now: Timestamp) -> Duration {
+        let is_current = |(at, read): (Timestamp, u64)| {
+            now < at.after(REMEASURE_AFTER_MS) || self.reads < read + REMEASURE_AFTER_READS
+        };
+        let known = self
+            .nodes
+            .get(&node)
+            .filter(|it| it.recent.len() >= SAMPLES_MIN && it.last.is_some_and(is_current));
+        known.and_then(|it| it.recent.iter().copied().min()).unwrap_or_default()
+    }
+
+    /// The node that pins the scan's view.
+    fn node_of_scan(&self, scan: ScanKey) -> Option<u32> {
+        self.scans.iter().find_map(|generation| generation.get(&scan).copied())
+    }
+
+    fn pin_scan(&mut self, scan: ScanKey, node: u32) {
+        if self.scans[0].len() == SCANS_PER_GENERATION {
+            self.scans[1] = std::mem::take(&mut self.scans[0]);
+        }
+        self.scans[0].insert(scan, node);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reads_stay_near_and_follow_a_change_of_distance() {
+        let mut nearest = Nearest::default();
+        for (round, latencies_ms) in [(0, [100, 100, 20]), (1, [1, 100, 20])] {
+            let mut counts = [0; 3];
+            for read in 0..2_000_u64 {
+                let now = Timestamp((round * 2_000 + read) * 100);
+                let node = (0..3_u32).min_by_key(|node| nearest.distance(*node, now)).unwrap();
+                nearest.record(node, Duration::from_millis(latencies_ms[node as usize]), now);
+                counts[node as usize] += 1;
+            }
+            assert!(counts[if round == 0 { 2 } else { 0 }] > 1_750, "{counts:?}");
+        }
+    }
+}
