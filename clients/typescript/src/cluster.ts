@@ -15,6 +15,7 @@ import {
   errorOf,
 } from './errors.js';
 import { VersionFloor } from './floor.js';
+import { Nearest } from './nearest.js';
 import { Nodes } from './nodes.js';
 import { OptionChecker } from './options.js';
 import { type Hash, Routes } from './routes.js';
@@ -43,8 +44,10 @@ export interface Request {
   path: string;
   query?: Record<string, string | number | boolean | undefined>;
   headers?: Record<string, string>;
-  /** The request's only key. The first attempt goes to its leader, if that is known. */
+  /** The first attempt goes to the leader of this key, if that is known. */
   routingKey?: Data;
+  /** The first attempt of a stale read goes to this node instead of the nearest. */
+  staleNode?: string;
   /** A raw value. */
   body?: string | Uint8Array;
   /** The text of a JSON body. */
@@ -118,6 +121,10 @@ export class Cluster {
   readonly floor = new VersionFloor();
   readonly throttle = new Throttle();
   readonly #nodes: Nodes;
+  readonly #nearest = new Nearest(
+    (node) => this.#isReady(node),
+    (node) => this.#isMember(node),
+  );
   readonly #routes: Routes | undefined;
   readonly #discovers: boolean;
   readonly #tokens: Tokens;
@@ -169,6 +176,11 @@ export class Cluster {
 
   set logTimeMs(reported: number) {
     this.#clockOffsetMs = reported - clock.now();
+  }
+
+  /** The node that would receive a request with this `routingKey`. */
+  leaderOf(key: Data): string {
+    return this.#routes?.leaderOf(key) ?? this.#nodes.current;
   }
 
   /** Reads the ID again, because a standby may have taken over the addresses. A failure keeps the old one. */
@@ -283,6 +295,7 @@ export class Cluster {
     // Another node would need new connections, and would forward the request to the same leader.
     if (isShed(error) && (error.retryAfter ?? 0) < LIMIT_RETRY_MIN) return;
     this.#nodes.leave(node);
+    this.#nearest.drop(node);
     this.#routes?.drop(node);
   }
 
@@ -419,11 +432,13 @@ export class Cluster {
     const body = request.json ?? request.body;
     if (body !== undefined) headers['content-type'] = `application/${request.json ? 'json' : 'octet-stream'}`;
     let node = this.#nodes.current;
+    // A route may be outdated, so the call must have time for another attempt.
+    const mayRoute = call.failures === 0 && call.remainingMs >= attemptMs + ATTEMPT_MS_MIN;
     if (this.#routes && request.routingKey) {
       headers['krita-routing'] = 'node';
-      // The route may be outdated, so the call must have time for another attempt.
-      if (call.failures === 0 && call.remainingMs >= 2 * attemptMs)
-        node = this.#routes.leaderOf(request.routingKey) ?? node;
+      if (mayRoute) node = this.leaderOf(request.routingKey);
+    } else if (call.failures === 0 && request.query?.consistency === 'any') {
+      node = request.staleNode ?? this.#nearest.choose(this.#nodes.all, node);
     }
     const url = node + request.path + (query.length > 0 ? `?${query.join('&')}` : '');
     const exchange = this.transport.send(url, { method: request.method, headers, body });
@@ -439,6 +454,7 @@ export class Cluster {
       exchange.cancel();
       // A caller's signal may be a shorter time limit, and a hung leader sends no hint that would replace its route.
       this.#routes?.drop(node);
+      this.#nearest.drop(node);
       call.throwIfCanceled();
       if (cause instanceof DeadlineExceeded && this.#wasOvertaken(node, Math.min(ms, ATTEMPT_MS_MIN))) {
         throw (call.overload = new (mayBeSent ? Inconclusive : UnavailableError)(`${node} did not respond in time`));

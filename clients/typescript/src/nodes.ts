@@ -48,6 +48,10 @@ export class Nodes {
     this.#isReady = isReady;
   }
 
+  get all(): readonly string[] {
+    return this.#all;
+  }
+
   get current(): string {
     return this.#current;
   }

@@ -68,6 +68,8 @@ export interface Encoded {
   isWrite: boolean;
   /** The operation checks a range that starts at `key`. */
   isRange?: boolean;
+  /** The kind of an add. An increment is positive and has no bounds. */
+  add?: 'increment' | 'other';
   /** The operation depends on a job that was read by its ID, so its failure is a conflict. */
   isOnReadJob?: boolean;
   /** The operation ends or extends the claim on a job, so its commit is urgent. */
@@ -144,7 +146,14 @@ export function encodeConditional(op: 'delete' | 'check', key: Data, condition: 
 /** @internal */
 export function encodeAdd(key: Data, { delta, atLeast, atMost, ttl }: Addition, returnsSum: boolean): Encoded {
   const add = { ...inBody('key', key), delta, at_least: atLeast, at_most: atMost, ttl, return_value: returnsSum };
-  return { key, isWrite: true, json: stringifyJson({ add }) };
+  const isIncrement = delta > 0 && atLeast === undefined && atMost === undefined;
+  return { key, isWrite: true, add: isIncrement ? 'increment' : 'other', json: stringifyJson({ add }) };
+}
+
+/** @internal The key whose shard a node chooses to coordinate an atomic batch. A wrong guess costs only a hop. */
+export function coordinatorKey(operations: Encoded[]): Data | undefined {
+  const add = operations.find(({ add }) => add === 'increment') ?? operations.find(({ add }) => add);
+  return (add ?? operations.find(({ isRange }) => isRange) ?? operations[0])?.key;
 }
 
 /** @internal Returns the body of `/v1/batch`. */

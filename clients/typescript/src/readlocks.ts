@@ -117,6 +117,7 @@ export class ReadLocks {
         const reply = await this.#cluster.attempt(call, {
           method: 'POST',
           path: '/v1/locks',
+          routingKey: keys[0]?.key,
           json: JSON.stringify(body),
           ...limits,
         });

@@ -24,6 +24,12 @@ export interface Read {
 
 const KEYS_PER_REQUEST = 1000;
 
+/** Up to this many keys are read from their leaders directly. A larger read gains little from one hop less. */
+const ROUTED_KEYS_MAX = 32;
+
+/** The node that served each scan's last page. A stale scan stays there, because that replica pins its view. */
+const scanNodes = new WeakMap<Bounds, string>();
+
 /** @internal */
 export class Source {
   constructor(
@@ -34,8 +40,7 @@ export class Source {
   async get(call: Call, key: Data): Promise<Read> {
     const query = { ...this.parameters, key_encoding: 'base64url' };
     const path = `/v1/kv/${inUrl(key)}`;
-    // Other reads need no leader.
-    const routingKey = (query.consistency ?? 'linearizable') === 'linearizable' && !query.snapshot ? key : undefined;
+    const routingKey = this.#needsLeader ? key : undefined;
     return readOf(key, await this.cluster.send(call, { method: 'GET', path, query, routingKey, accept: [404] }));
   }
 
@@ -48,7 +53,7 @@ export class Source {
       const results =
         chunk.length === 1
           ? []
-          : await this.#batch(call, chunk, {}).catch((error: unknown) => {
+          : await this.#batchPerLeader(call, chunk).catch((error: unknown) => {
               // The values may be too large for one response.
               if (error instanceof RequestError) return [];
               throw error;
@@ -84,7 +89,10 @@ export class Source {
     options: { limit: number; cursor?: string; keys_only?: boolean; reverse?: boolean },
   ) {
     const query = { ...this.parameters, ...rangeInUrl(bounds), ...options };
-    return (await this.cluster.send(call, { method: 'GET', path: '/v1/scan', query })).json<Wire['Page']>();
+    const staleNode = scanNodes.get(bounds);
+    const reply = await this.cluster.send(call, { method: 'GET', path: '/v1/scan', query, staleNode });
+    scanNodes.set(bounds, reply.node);
+    return reply.json<Wire['Page']>();
   }
 
   /** Sends a query for one page, or an aggregation. */
@@ -95,9 +103,25 @@ export class Source {
     return (await this.cluster.send(call, { method: 'POST', ...request })).json<R>();
   }
 
+  get #needsLeader(): boolean {
+    return (this.parameters.consistency ?? 'linearizable') === 'linearizable' && !this.parameters.snapshot;
+  }
+
+  async #batchPerLeader(call: Call, keys: Data[]): Promise<(Wire['Result'] | undefined)[]> {
+    if (!this.#needsLeader || keys.length > ROUTED_KEYS_MAX) return this.#batch(call, keys, {});
+    const leaders = keys.map((key) => this.cluster.leaderOf(key));
+    const batches = [...new Set(leaders)].map(async (leader) => {
+      const led = keys.filter((_, index) => leaders[index] === leader);
+      return [leader, await this.#batch(call, led, {})] as const;
+    });
+    const results = new Map(await Promise.all(batches));
+    return leaders.map((leader) => results.get(leader)?.shift());
+  }
+
   async #batch(call: Call, keys: Data[], fields: { atomic?: boolean }): Promise<Wire['Result'][]> {
     const json = batchBody(keys.map(encodeGet), fields);
-    const reply = await this.cluster.send(call, { method: 'POST', path: '/v1/batch', query: this.parameters, json });
+    const request = { query: this.parameters, json, routingKey: this.#needsLeader ? keys[0] : undefined };
+    const reply = await this.cluster.send(call, { method: 'POST', path: '/v1/batch', ...request });
     return reply.json<Wire['BatchResults']>().results;
   }
 }

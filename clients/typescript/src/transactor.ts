@@ -27,7 +27,7 @@ import {
 } from './errors.js';
 import type { Idempotent, Marker } from './idempotency.js';
 import type { Lock } from './lock.js';
-import { type Encoded, batchBody, encodeConditional } from './operations.js';
+import { type Encoded, batchBody, coordinatorKey, encodeConditional } from './operations.js';
 import { ReadLocks } from './readlocks.js';
 import { Transaction } from './transaction.js';
 import type { Wire } from './transport.js';
@@ -97,7 +97,8 @@ export class Transactor {
     // The coordinator's keys are not locked during the commit, so it should have the busiest one.
     const hot = writes.find(({ key }) => this.#isHot(key));
     const json = batchBody(operations, { atomic: true, lock_token: lockToken, ...inBody('coordinator_key', hot?.key) });
-    const request: Request = { method: 'POST', path: '/v1/batch', json, unqueued: lockToken !== undefined };
+    const routingKey = hot?.key ?? coordinatorKey(operations);
+    const request: Request = { method: 'POST', path: '/v1/batch', json, routingKey, unqueued: lockToken !== undefined };
     call.isUrgent ||= writes.some(({ isOnClaim }) => isOnClaim);
     const [first] = writes;
     if (!first) return (await this.#cluster.send(call, request)).json();

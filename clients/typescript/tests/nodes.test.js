@@ -117,3 +117,42 @@ test('close cancels a probe, and starts no other', async (t) => {
   await nextTurn();
   assert.deepEqual([probed, canceled], [['a'], ['http://a:8080/readyz']]);
 });
+
+test('stale reads move to a clearly nearer node until it fails', async (t) => {
+  const { Nearest } = await import(`${PACKAGE}dist/nearest.js`);
+  let now = 0;
+  t.mock.method(clock, 'now', () => now);
+  const latenciesMs = { far: 20, near: 1, similar: 2, foreign: 0 };
+  const isReady = async (node) => {
+    const due = now + latenciesMs[node];
+    while (now < due) await nextTurn();
+    return true;
+  };
+  const nearest = new Nearest(isReady, async (node) => node !== 'foreign');
+  const choose = (current) => nearest.choose(Object.keys(latenciesMs), current);
+  assert.equal(choose('far'), 'far');
+  for (; now < 100; now++) for (let turn = 0; turn < 2; turn++) await nextTurn();
+  assert.equal(choose('similar'), 'similar');
+  nearest.drop('similar');
+  assert.equal(choose('far'), 'near');
+  nearest.drop('near');
+  assert.equal(choose('far'), 'far');
+});
+
+test('a read of a few keys sends one batch to each leader', async () => {
+  const { Source } = await import(`${PACKAGE}dist/source.js`);
+  const routed = [];
+  async function send(_, { json, routingKey }) {
+    routed.push(routingKey);
+    const results = JSON.parse(json).operations.map(({ get }) => ({ found: true, value_base64: btoa(get.key) }));
+    return { json: () => ({ results }) };
+  }
+  const entries = await new Source({ send, leaderOf: (key) => key[0] }).getMany(() => ({}), ['11', '21', '12']);
+  assert.deepEqual(
+    [routed, entries.map((entry) => entry.number())],
+    [
+      ['11', '21'],
+      [11, 21, 12],
+    ],
+  );
+});
