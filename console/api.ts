@@ -50,6 +50,11 @@ export interface MemberStatus {
   config: { state: 'current' | 'restart_needed' | 'rejected'; restart_keys: string[]; error: string | null } | null;
 }
 
+export interface Zones {
+  leader_zones: string[];
+  round_trips: { from: string; to: string; round_trip_us: number }[];
+}
+
 export interface Member {
   node_id: string;
   node_number: number;

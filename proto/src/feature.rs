@@ -176,6 +176,8 @@ features! {
     UtcIndexes = 21,
     /// A standby can reserve its mirrored metadata, and its incomplete data, for the follower.
     StandbyGuard = 22,
+    /// The setting `leader_zones`.
+    LeaderZones = 22,
     /// Leases can be listed for the archive, and copied to a standby, which holds them until its promotion.
     StandbyLeases = 22,
     /// A token can be bound to JWTs.

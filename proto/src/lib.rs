@@ -46,6 +46,7 @@ pub mod trace_context;
 pub mod version_floor;
 pub mod waits;
 pub mod yaml;
+pub mod zones;
 
 /// The messages of package `krita.v1`, generated from `proto/krita/v1/*.proto`.
 #[allow(missing_docs, clippy::all, reason = "generated; the .proto files carry the documentation")]

@@ -336,6 +336,10 @@ forward! { async Client.client:
     pub fn verify(&self, shard: u32) -> Result<v1::VerifyReply>;
     pub fn verify_all(&self, shards: Vec<u32>) -> Vec<(u32, Result<v1::VerifyReply>)>;
     pub fn read_cluster(&self, without_shards: bool) -> Result<v1::MetaSnapshot>;
+    #[doc(hidden)]
+    pub fn zone_report(&self) -> Result<Option<krita_proto::v1::ZoneReport>>;
+    #[doc(hidden)]
+    pub fn set_leader_zones(&self, zones: krita_proto::v1::LeaderZones, dry_run: bool) -> Result<bool>;
     pub fn events(&self, after: u64) -> Result<crate::Events>;
     pub fn export_cluster(&self) -> Result<v1::MetaSnapshot>;
     pub fn storage_quotas(&self) -> Result<Vec<v1::MetaQuota>>;

@@ -9,6 +9,7 @@ pub(crate) mod indexes;
 mod patch;
 pub(crate) mod query;
 mod shards;
+mod zones;
 
 use std::collections::BTreeMap;
 use std::pin::pin;

@@ -15,6 +15,7 @@ import { nodeEvents } from './events.js';
 import { metadataAge } from './health.js';
 import { mayStopCheck } from './may_stop.js';
 import { waitsSection } from './waits.js';
+import { zonesSection } from './zones.js';
 
 const CERTIFICATE_WARNING_MS = 30 * 86_400_000;
 
@@ -30,6 +31,7 @@ export function nodesPage({ session, signal }) {
   return [
     pageHeader('Nodes', description, rebalanceButton(session)),
     live(signal, session.overview, (overview) => [metadataAge(overview), membersTable(overview)]),
+    zonesSection(signal),
   ];
 }
 

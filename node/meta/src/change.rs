@@ -27,6 +27,8 @@ use crate::{
 pub enum MetaChange {
     /// Sets a setting.
     Setting(Setting, u64),
+    /// Sets `leader_zones`.
+    LeaderZones(Vec<String>),
     /// Moves, adds or removes a replica.
     Move {
         /// The shard.
@@ -107,6 +109,7 @@ impl MetaChange {
                     .ok_or_else(|| Failure::invalid(format!("there is no setting {}", set.setting)))?;
                 Ok(Self::Setting(setting, set.value))
             }
+            Wire::LeaderZones(set) => Ok(Self::LeaderZones(set.zones)),
             Wire::Move(of) => {
                 let (from, to) = (node(of.from_node), node(of.to_node));
                 if from == to {
@@ -175,6 +178,7 @@ impl MetaChange {
             Self::ReportRates(_) | Self::Describe(_) | Self::RangeDeleted(_) | Self::Join(_) => true,
             Self::Access(change) => change.is_between_nodes(),
             Self::Setting(..)
+            | Self::LeaderZones(_)
             | Self::Move { .. }
             | Self::Member(..)
             | Self::Trial(..)
@@ -220,6 +224,7 @@ impl MetaChange {
                 value: *value,
                 expected: state.settings().version(*setting),
             })),
+            Self::LeaderZones(zones) => crate::zones::command(state, zones),
             Self::RestoreToken(name, terms) => match state.token(name) {
                 None => Ok(Some(Command::PutToken {
                     name: name.clone(),
@@ -312,6 +317,7 @@ pub fn real_change(trial: Trial) -> Wire {
         Trial::Setting(setting) => Wire::Setting(setting),
         Trial::CancelJob(number) => Wire::CancelJob(number),
         Trial::Move(of) => Wire::Move(of),
+        Trial::LeaderZones(zones) => Wire::LeaderZones(zones),
         Trial::Lead(lead) => Wire::Lead(lead),
         Trial::CreateIndex(index) => Wire::CreateIndex(index),
         Trial::DropIndex(index) => Wire::DropIndex(index),

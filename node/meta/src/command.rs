@@ -71,6 +71,8 @@ pub enum Command {
         /// The setting's version.
         expected: Version,
     },
+    /// Replaces the setting `leader_zones`.
+    SetLeaderZones(Vec<String>),
     /// Raises the cluster's feature version.
     RaiseFeature {
         /// The new feature version.
@@ -323,6 +325,7 @@ impl Command {
     /// version, so no node receives a command that it cannot decode.
     pub fn feature(&self) -> u32 {
         match self {
+            Self::SetLeaderZones(_) => Feature::LeaderZones.version(),
             Self::SetSetting { setting, value, .. } => setting.feature(*value),
             Self::Join(_)
             | Self::UpdateMember { .. }

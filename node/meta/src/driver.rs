@@ -307,7 +307,7 @@ impl<IsLive: Fn(NodeNumber) -> bool> ChangeDriver<'_, IsLive> {
     }
 
     /// A live voter other than `leaves` to take over leadership. Caught-up voters rank first, because no other can take
-    /// it. Next come those that are not impaired, which keep it, and then the preferred leader.
+    /// it. Next come those that are not impaired, which keep it, the preferred leader, and `leader_zones`.
     fn successor(&self, leaves: ReplicaId) -> Option<ReplicaId> {
         let preferred = self.state.map().shard(self.change.shard).map(|shard| shard.preferred_leader);
         let can = |replica: &&Replica| {
@@ -315,7 +315,13 @@ impl<IsLive: Fn(NodeNumber) -> bool> ChangeDriver<'_, IsLive> {
         };
         let candidates = self.view.replicas.iter().filter(can).map(|replica| replica.id);
         candidates.min_by_key(|id| {
-            (!self.view.caught_up.contains(id), (self.is_impaired)(node_of(*id)), Some(*id) != preferred)
+            let zone = crate::zones::zone_rank(self.state, node_of(*id));
+            (
+                !self.view.caught_up.contains(id),
+                (self.is_impaired)(node_of(*id)),
+                Some(*id) != preferred,
+                zone,
+            )
         })
     }
 

@@ -79,6 +79,7 @@ pub mod testing;
 mod transfer;
 mod types;
 pub mod wire;
+pub mod zones;
 
 #[cfg(test)]
 mod tests;

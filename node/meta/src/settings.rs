@@ -10,7 +10,7 @@ use crate::types::Version;
 /// The highest `idempotency_records_max` that members accept if they do not support [`Feature::TokenTags`].
 const RECORDS_MAX_BEFORE_TOKEN_TAGS: u64 = 1_000_000_000;
 
-/// Every setting of the cluster. All are whole numbers.
+/// The settings of the cluster that are whole numbers.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Setting {
     /// Replicas of each data shard; a smaller cluster has fewer.
@@ -225,6 +225,8 @@ impl Setting {
 pub struct Settings {
     /// Only the settings that have been set explicitly.
     pub set: BTreeMap<Setting, (u64, Version)>,
+    /// The zones that should lead, the most preferred first.
+    pub leader_zones: Vec<String>,
 }
 
 impl Settings {

@@ -138,6 +138,7 @@ fn to_wire(state: &MetaState) -> v1::MetaSnapshot {
         // from before feature version 15.
         slice_count: if slice_count == numbers - 1 { 0 } else { slice_count },
         recent_transfers: state.recent_transfers.iter().copied().map(PastTransfer::to_wire).collect(),
+        leader_zones: state.settings.leader_zones.clone(),
         settings: state
             .settings
             .set
@@ -193,7 +194,7 @@ fn from_wire(m: v1::MetaSnapshot) -> Result<MetaState, SnapshotError> {
     if removed_uuids.len() != tombstones.len() {
         return Err(SnapshotError("a data directory was removed twice"));
     }
-    let mut settings = Settings::default();
+    let mut settings = Settings { leader_zones: m.leader_zones, ..Settings::default() };
     for set in m.settings {
         let setting = Setting::from_number(set.setting).filter(|setting| setting.allows(set.value));
         let setting = setting.ok_or(SnapshotError("a setting or its value is unknown"))?;

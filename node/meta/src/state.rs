@@ -199,6 +199,10 @@ impl MetaState {
             Command::SetSetting { setting, value, expected } => {
                 self.set_setting(at, *setting, *value, *expected)
             }
+            Command::SetLeaderZones(zones) => {
+                self.settings.leader_zones.clone_from(zones);
+                Ok(Effect::Changed)
+            }
             Command::KeepLeader { balance, expected, .. } => {
                 self.set_setting(at, Setting::Balance, *balance, *expected)
             }

@@ -81,6 +81,7 @@ fn to_wire(command: &Command) -> Wire {
     match command.clone() {
         Command::Restore(restore) => Wire::Restore(restore),
         Command::Standby(record) => Wire::Standby(record),
+        Command::SetLeaderZones(zones) => Wire::LeaderZones(v1::LeaderZones { zones }),
         Command::SetRecordSlices(count) => Wire::RecordSlices(count),
         Command::RangeDeleted(deletion) => Wire::RangeDeleted(deletion),
         Command::ResetArchive(progress) => Wire::ResetArchive(progress),
@@ -226,6 +227,7 @@ fn from_wire(wire: Wire) -> Result<Command, CommandError> {
     Ok(match wire {
         Wire::Restore(restore) => Command::Restore(restore),
         Wire::Standby(record) => Command::Standby(record),
+        Wire::LeaderZones(m) => Command::SetLeaderZones(m.zones),
         Wire::RecordSlices(count) => Command::SetRecordSlices(count),
         Wire::RangeDeleted(deletion) => Command::RangeDeleted(deletion),
         Wire::ResetArchive(progress) => Command::ResetArchive(progress),

@@ -9,7 +9,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_net::gossip::Health;
-use krita_node_api::context::MetaView;
+use krita_node_api::context::{MetaView, RunningConfig};
 use krita_node_api::topology::view::View;
 use krita_node_base::auth::{TOKEN_RANDOM_BYTES, Token};
 use krita_node_base::failure::Failure;
@@ -53,6 +53,7 @@ pub(crate) struct MetaService {
     runtime: Runtime,
     clock: Rc<LogClock>,
     meta: Rc<MetaView>,
+    running: Rc<RunningConfig>,
     rebalancer: Rebalancer,
     leader_transfers: LeaderTransfers,
     tag_driver: Rc<TagDriver>,
@@ -68,6 +69,7 @@ impl MetaService {
             runtime: handles.runtime.clone(),
             clock: handles.clock.clone(),
             meta: handles.meta.clone(),
+            running: handles.running.clone(),
             rebalancer: Rebalancer::new(handles),
             leader_transfers: LeaderTransfers::new(handles),
             tag_driver: Rc::new(TagDriver::new(handles)),
@@ -94,13 +96,18 @@ impl MetaService {
             .ok_or_else(|| Failure::not_ready("shard 0 (cluster metadata) is not open on this node"))?;
         // A view without prefixes is that of the monitor permission, which includes the usage of all rates.
         let sees_all_rates = read.access_view.as_ref().is_none_or(|view| view.key_prefixes.is_empty());
+        let zones = (read.without_shards && !read.only_quotas).then(|| {
+            let config = self.running.config();
+            let lease = config.lease_within(config.promise()).unwrap_or_default();
+            self.meta.observed().round_trips.report(&state, lease.as_millis() as u32)
+        });
         let visible = visible_state(&state, read);
         let is_visible =
             |name: &str| visible.tokens.binary_search_by(|it| it.name.as_str().cmp(name)).is_ok();
         let rates = state.rates().filter(|(name, _)| sees_all_rates || is_visible(name));
         let rates =
             rates.map(|(name, rate)| self.rates.borrow().usage(name, rate, self.runtime.now())).collect();
-        let reply = v1::ClusterReadReply { state: Some(visible), served_by: Some(served_by), rates };
+        let reply = v1::ClusterReadReply { state: Some(visible), served_by: Some(served_by), rates, zones };
         if reply.encoded_len() > VALUE_BYTES_MAX {
             let message = "the cluster metadata is too large for one response: request it without the shards";
             return Err(Failure::new(ErrorCode::ResourceExhausted, message));

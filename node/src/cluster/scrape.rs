@@ -186,6 +186,15 @@ impl Scraper {
             let totals = self.peers.link_totals(member.number);
             sample.add(Id::PeerConnections, &[&member.node_id], totals.connections);
             sample.add(Id::PeerBurstsDropped, &[&member.node_id], totals.bursts_dropped);
+            if let Some(distance) =
+                self.peers.distance_to(member.number).filter(|_| self.node.is_first_core())
+            {
+                sample.add_fraction(
+                    Id::PeerRoundTrip,
+                    &[&member.node_id],
+                    f64::from(distance.round_trip_us) / 1e6,
+                );
+            }
         }
         let links = self.peers.usage();
         sample.add(Id::PeerLinks, &["kept"], links.kept);

@@ -1,5 +1,6 @@
 //! Shuts a core down cleanly: it checkpoints its shards, transfers its leaderships and sends its last responses.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::pin::pin;
 use std::rc::Rc;
@@ -102,7 +103,10 @@ impl Core {
                 .filter(|follower| follower.mode == ReplicationMode::Pipeline)
                 .filter(|follower| replica.raft().configuration().voters.contains(&follower.id))
                 .filter(|follower| self.peers.is_connected(node_of(follower.id).0))
-                .max_by_key(|follower| follower.matched);
+                .max_by_key(|follower| {
+                    let rank = Reverse(self.peers.successor_rank(node_of(follower.id).0));
+                    (replica.group().is_ready_to_lead(follower.id).then_some(rank), follower.matched)
+                });
             if let Some(best) = best {
                 unfinished += 1;
                 transferred.insert(replica.shard(), status.term);

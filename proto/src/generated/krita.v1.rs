@@ -3648,7 +3648,7 @@ pub struct MetaCommand {
     pub feature: u32,
     #[prost(
         oneof = "meta_command::Command",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 52, 53, 21, 22, 44, 45, 46, 23, 24, 25, 26, 27, 28, 29, 30, 40, 41, 70, 71, 72, 73, 74"
+        tags = "2, 3, 4, 5, 6, 7, 90, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 52, 53, 21, 22, 44, 45, 46, 23, 24, 25, 26, 27, 28, 29, 30, 40, 41, 70, 71, 72, 73, 74"
     )]
     pub command: ::core::option::Option<meta_command::Command>,
 }
@@ -3668,6 +3668,8 @@ pub mod meta_command {
         RemoveMember(super::MetaRemoveMember),
         #[prost(message, tag = "7")]
         SetSetting(super::MetaSetSetting),
+        #[prost(message, tag = "90")]
+        LeaderZones(super::LeaderZones),
         #[prost(message, tag = "8")]
         RaiseFeature(super::MetaRaiseFeature),
         #[prost(message, tag = "9")]
@@ -3998,6 +4000,13 @@ pub struct MetaSetSetting {
     pub value: u64,
     #[prost(uint64, tag = "3")]
     pub expected: u64,
+}
+/// The value of the setting `leader_zones`. Requires feature version 22.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LeaderZones {
+    /// The most preferred first; empty for no preference.
+    #[prost(string, repeated, tag = "1")]
+    pub zones: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MetaRaiseFeature {
@@ -4395,6 +4404,8 @@ pub struct MetaSnapshot {
     pub shards: ::prost::alloc::vec::Vec<MetaShard>,
     #[prost(message, repeated, tag = "13")]
     pub settings: ::prost::alloc::vec::Vec<MetaSettingValue>,
+    #[prost(string, repeated, tag = "90")]
+    pub leader_zones: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(message, repeated, tag = "14")]
     pub jobs: ::prost::alloc::vec::Vec<MetaJob>,
     /// Not in the reply to a read: see `NodeStatus.events_after`.
@@ -4741,8 +4752,36 @@ pub struct ClusterReadReply {
     /// The tokens with a rate, by name. An admin of some prefixes sees only those in `state`.
     #[prost(message, repeated, tag = "48")]
     pub rates: ::prost::alloc::vec::Vec<RateUsage>,
+    /// Set only for a read without the shards.
+    #[prost(message, optional, tag = "90")]
+    pub zones: ::core::option::Option<ZoneReport>,
     #[prost(message, optional, tag = "2")]
     pub served_by: ::core::option::Option<ServedBy>,
+}
+/// Where leaders should be, and how far apart the nodes are.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ZoneReport {
+    #[prost(string, repeated, tag = "1")]
+    pub leader_zones: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Each measured pair once, the longest first; at most 2,016.
+    #[prost(message, repeated, tag = "2")]
+    pub round_trips: ::prost::alloc::vec::Vec<NodeRoundTrip>,
+    /// The longest confirmed round trip from a data shard's preferred leader to a majority.
+    #[prost(uint32, tag = "3")]
+    pub quorum_round_trip_us: u32,
+    /// The leader lease that the responding node is configured with; 0 if leases are off.
+    #[prost(uint32, tag = "4")]
+    pub lease_ms: u32,
+}
+/// The round trip between two nodes, which are given by name.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NodeRoundTrip {
+    #[prost(string, tag = "1")]
+    pub from: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub to: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "3")]
+    pub round_trip_us: u32,
 }
 /// Changes the cluster metadata. After any error other than UNKNOWN_OUTCOME, nothing was changed. After
 /// UNKNOWN_OUTCOME it is safe to retry: a running job is not started twice. Nodes are identified by node number.
@@ -4753,7 +4792,7 @@ pub struct ClusterChange {
     pub timeout_ms: u32,
     #[prost(
         oneof = "cluster_change::Change",
-        tags = "1, 2, 3, 4, 5, 11, 6, 7, 8, 9, 10, 12, 13, 14, 16, 17, 18, 19, 20, 21, 48, 49, 22, 23, 24, 52, 25, 26, 27, 44, 45, 28, 29, 30, 31, 40, 41, 70"
+        tags = "1, 90, 2, 3, 4, 5, 11, 6, 7, 8, 9, 10, 12, 13, 14, 16, 17, 18, 19, 20, 21, 48, 49, 22, 23, 24, 52, 25, 26, 27, 44, 45, 28, 29, 30, 31, 40, 41, 70"
     )]
     pub change: ::core::option::Option<cluster_change::Change>,
 }
@@ -4763,6 +4802,8 @@ pub mod cluster_change {
     pub enum Change {
         #[prost(message, tag = "1")]
         Setting(super::ClusterSetting),
+        #[prost(message, tag = "90")]
+        LeaderZones(super::LeaderZones),
         #[prost(message, tag = "2")]
         Move(super::ClusterMove),
         /// Move all leaderships and replicas off a node, which stays a member.
@@ -4987,7 +5028,7 @@ pub struct ClusterRotation {
 pub struct ClusterTrial {
     #[prost(
         oneof = "cluster_trial::Change",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12"
+        tags = "1, 2, 3, 4, 5, 90, 6, 7, 8, 9, 10, 11, 12"
     )]
     pub change: ::core::option::Option<cluster_trial::Change>,
 }
@@ -5005,6 +5046,8 @@ pub mod cluster_trial {
         CallBack(u32),
         #[prost(message, tag = "5")]
         Setting(super::ClusterSetting),
+        #[prost(message, tag = "90")]
+        LeaderZones(super::LeaderZones),
         #[prost(uint64, tag = "6")]
         CancelJob(u64),
         #[prost(message, tag = "7")]
@@ -6863,6 +6906,20 @@ pub struct ProbeReply {
     /// The share of the recent time in which the core ran on a CPU, in thousandths.
     #[prost(uint32, tag = "4")]
     pub cpu_per_mille: u32,
+    /// What this node has measured of the others. Only core 0 sends it.
+    #[prost(message, repeated, tag = "5")]
+    pub distances: ::prost::alloc::vec::Vec<PeerDistance>,
+}
+/// The round trip to a node, without the time in queues.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PeerDistance {
+    #[prost(uint32, tag = "1")]
+    pub node_number: u32,
+    #[prost(uint32, tag = "2")]
+    pub round_trip_us: u32,
+    /// False if the round trip is only an upper bound, which load may explain.
+    #[prost(bool, tag = "3")]
+    pub confirmed: bool,
 }
 /// Makes the receiver connect to another member on the sender's behalf. The reply is that member's `HelloReply`. From then
 /// on, the receiver passes all frames of this connection on unchanged, in both directions.

@@ -55,6 +55,8 @@ pub(crate) struct Node {
     pub(crate) boots: RefCell<Vec<Duration>>,
     /// The number of cores at the latest start.
     pub(crate) cores: Cell<u16>,
+    /// The zone from the next start on.
+    pub(crate) zone: Cell<&'static str>,
 }
 
 /// The state that the test has put a node in.
@@ -80,6 +82,7 @@ impl Cluster {
             failures: Rc::default(),
             boots: RefCell::default(),
             cores: Cell::new(0),
+            zone: Cell::new(""),
         };
         Self {
             simulation: simulation.clone(),
@@ -131,6 +134,7 @@ impl Cluster {
             self.plan.leader_lease,
         );
         let mut config = process::config(&text);
+        config.zone = self.nodes[position].zone.get().to_owned();
         // These sizes are far below the allowed minimum, so that a minute of load recycles the log many times.
         config.segment_bytes = self.plan.segment_bytes;
         config.checkpoint_after_bytes = self.plan.checkpoint_after_bytes;

@@ -126,6 +126,7 @@ pub mod watch_positions;
 pub mod watch_shards;
 pub(crate) mod workload;
 pub mod wrong_clock;
+pub mod zones;
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;

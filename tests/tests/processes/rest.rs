@@ -567,6 +567,9 @@ fn admin_routes_change_the_cluster(nodes: &[Rest]) {
     set("moves_max", r#"{"value": 32}"#).expect(200);
     assert_eq!(setting("moves_max"), 32);
     assert_error(&set("moves_max", r#"{"value": 0}"#), 400, "INVALID_ARGUMENT");
+    assert_error(&set("leader_zones", r#"{"value": "nowhere"}"#), 400, "INVALID_ARGUMENT");
+    set("leader_zones", r#"{"value": ""}"#).expect(200);
+    assert_eq!(nodes[2].get("/v1/cluster/zones").expect(200).json()["leader_zones"], serde_json::json!([]));
     assert_error(&set("moves_min", r#"{"value": 1}"#), 404, "INVALID_ARGUMENT");
 
     // No other node can take the replicas, so the job never ends by itself.

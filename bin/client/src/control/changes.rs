@@ -1,6 +1,7 @@
 //! Commands that change membership, placement or settings, such as `kritactl node drain`. The leader of shard 0 applies
 //! each change. A long-running change becomes a job, which `kritactl job` shows.
 
+use krita_proto::zones::LEADER_ZONES;
 use kritaclient::admin::{SettingRow, all_settings, find_member, member_name, node_of_replica};
 use kritaclient::blocking::Client;
 use kritaclient::v1::cluster_change::Change;
@@ -243,6 +244,7 @@ pub(super) fn settings(target: &Target, print: &mut Printer<'_>) -> Result {
             || json!({ "name": name, "value": value, "default": default, "least": least, "most": most }),
         )?;
     }
+    super::zones::list(target.client()?, print)?;
     Ok(print.end_list()?)
 }
 
@@ -275,8 +277,11 @@ pub(super) fn set(
     dry_run: bool,
     print: &mut Printer<'_>,
 ) -> Result {
+    if name == LEADER_ZONES {
+        return super::zones::set(target.client()?, value, dry_run, print);
+    }
     let Some(row) = SettingRow::named(name) else {
-        let names: Vec<&str> = all_settings().iter().map(|row| row.name).collect();
+        let names: Vec<&str> = all_settings().iter().map(|row| row.name).chain([LEADER_ZONES]).collect();
         return Err(Failure::Refused(format!(
             "unknown setting {name}; the settings are {}",
             names.join(", ")

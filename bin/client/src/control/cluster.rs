@@ -21,6 +21,7 @@ use crate::print::{self, free_bytes};
 pub(super) fn status(target: &Target, print: &mut Printer<'_>) -> Result {
     let members = fetch_health(target, true)?;
     let advisories = Advisories::of(&members);
+    let zones = super::zones::report(&members, || target.client().ok().cloned());
     let site = protection::of(&members);
     // A node learns the setting a moment after the cluster has changed it, and it never changes back.
     let has_tags =
@@ -32,6 +33,9 @@ pub(super) fn status(target: &Target, print: &mut Printer<'_>) -> Result {
             members.iter().try_for_each(|member| storage(out, member))?;
             io_backends(out, &members)?;
             encryption(out, &members)?;
+            if let Some(zones) = &zones {
+                super::zones::write_text(out, zones)?;
+            }
             if let Some(has_tags) = has_tags {
                 writeln!(out, "hash tags: {}", if has_tags { "on" } else { "off" })?;
             }
@@ -43,6 +47,9 @@ pub(super) fn status(target: &Target, print: &mut Printer<'_>) -> Result {
         || {
             let mut result = print::health_value(&members);
             result["hash_tags"] = has_tags.into();
+            if let Some(zones) = &zones {
+                super::zones::add_to(&mut result, zones);
+            }
             if let Some(site) = site {
                 protection::add_to(&mut result, site);
             }

@@ -38,6 +38,7 @@ mod text;
 mod transactions;
 mod ui;
 mod waits;
+mod zones;
 
 use std::path::PathBuf;
 
@@ -424,11 +425,12 @@ Examples:
   kritactl cluster set replace_after_ms 10m
   kritactl cluster set shard_bytes_max 1GiB
   kritactl cluster set balance off
+  kritactl cluster set leader_zones east-1,east-2
   kritactl cluster set replication_factor 5 --dry-run")]
     Set {
         /// The name of the setting.
         name: String,
-        /// The new value: a whole number, or a size, duration or switch such as 16MiB, 5m or on.
+        /// The new value: a whole number, a size, duration or switch such as 16MiB, 5m or on, or a list of zones.
         value: String,
         /// Show the current and the new value; change nothing.
         #[arg(long)]

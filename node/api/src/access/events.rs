@@ -153,6 +153,9 @@ fn of_change(change: Option<Change>, state: Option<&MetaState>) -> Described {
             let name = Setting::from_number(set.setting).map_or("unknown", Setting::name);
             changing("cluster set", format!("{name} {}", set.value))
         }
+        Some(Change::LeaderZones(set)) => {
+            changing("cluster set", format!("leader_zones {}", krita_proto::zones::format(&set.zones)))
+        }
         Some(Change::Move(of)) => {
             let from = (of.from_node != 0).then(|| format!(" from {}", node(of.from_node)));
             let to = (of.to_node != 0).then(|| format!(" to {}", node(of.to_node)));

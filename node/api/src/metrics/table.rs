@@ -260,6 +260,8 @@ metrics! {
     PeerConnections, Counter, "krita_peer_connections_total", ["peer"], "Connections opened to the peer, summed over all cores.";
     PeerBurstsDropped, Counter, "krita_peer_bursts_dropped_total", ["peer"],
         "Batches of Raft messages dropped because the connection to the peer was down or its queue was full.";
+    PeerRoundTrip, Gauge, "krita_peer_round_trip_seconds", ["peer"],
+        "The round trip to the peer, without the time in queues.";
     PeerLinks, Gauge, "krita_peer_links", ["kind"],
         "Connected links from this node's cores to other nodes: kept (for Raft groups) or on_demand (for requests; closed when idle).";
     PeerDetours, Gauge, "krita_peer_detours", [],

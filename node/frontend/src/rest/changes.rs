@@ -16,11 +16,12 @@ use krita_proto::released::v1::MetaSnapshot;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
+use krita_proto::zones::LEADER_ZONES;
 use serde::de::DeserializeOwned;
 
 use super::bodies::admin::{
     Changed, Job, Jobs, MergeBody, MoveBody, Plan, SettingBody, SettingValue, Settings, SplitBody,
-    TransferLeaderBody,
+    TransferLeaderBody, Zones,
 };
 use super::dry_run::{self, Action};
 use super::error::RestError;
@@ -156,6 +157,15 @@ pub(crate) async fn set(
     body: &mut Option<IncomingBody>,
 ) -> Result<Response<OutgoingBody>, RestError> {
     let name = call.named()?;
+    if name == LEADER_ZONES {
+        let SettingBody { value } = parse(call, body).await?;
+        let SettingValue::Text(text) = value else {
+            return Err(
+                Failure::invalid("leader_zones must be text: zones that are separated by commas").into()
+            );
+        };
+        return dry_run::execute(gateway, call, Action::LeaderZones(krita_proto::zones::parse(&text))).await;
+    }
     let row = SettingRow::named(&name).ok_or_else(|| not_found(format!("there is no setting {name:?}")))?;
     let SettingBody { value } = parse(call, body).await?;
     let value = match value {
@@ -173,6 +183,16 @@ pub(crate) async fn set(
         if changed.pending.is_empty() { StatusCode::OK } else { StatusCode::ACCEPTED },
         &changed,
     ))
+}
+
+/// `GET /v1/cluster/zones`.
+pub(crate) async fn zones(
+    gateway: &Rc<Gateway>,
+    call: &Call<'_>,
+) -> Result<Response<OutgoingBody>, RestError> {
+    let read = v1::ClusterRead { without_shards: true, ..Default::default() };
+    let reply = gateway.execute(&call.caller, &read).await?;
+    Ok(response::json(StatusCode::OK, &Zones::from_wire(reply.zones.unwrap_or_default())))
 }
 
 /// `GET /v1/jobs`.

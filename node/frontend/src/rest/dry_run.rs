@@ -61,6 +61,10 @@ fn steps(state: &MetaState, action: Action) -> Vec<String> {
             let changed = current.filter(|(_, current)| *current != value);
             Vec::from_iter(changed.map(|(name, current)| format!("Change {name} from {current} to {value}.")))
         }
+        Action::LeaderZones(set) if set.zones == state.settings().leader_zones => Vec::new(),
+        Action::LeaderZones(set) => {
+            vec![format!("Change leader_zones to {}.", krita_proto::zones::format(&set.zones))]
+        }
         Action::CreateIndex(index) => vec![format!("Build the index {} on every shard.", index.name)],
         Action::DropIndex(index) => vec![format!("Drop the index {}, and delete its entries.", index.name)],
         Action::Split(split) => resharding_steps(state, split.into()),

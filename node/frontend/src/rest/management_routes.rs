@@ -5,6 +5,7 @@ use krita_proto::admin::SETTINGS;
 
 use super::bodies::admin::{
     Changed, Job, Jobs, MergeBody, MoveBody, Plan, SettingBody, Settings, SplitBody, TransferLeaderBody,
+    Zones,
 };
 use super::bodies::cluster::{Cluster, Nodes, Shards};
 use super::compaction;
@@ -27,6 +28,7 @@ pub(super) const ROUTES: &[Route] = &[
     Route { path: "/v1/cluster/rebalance", operations: &[REBALANCE] },
     Route { path: "/v1/cluster/settings", operations: &[GET_SETTINGS] },
     Route { path: "/v1/cluster/settings/{setting}", operations: &[PUT_SETTING] },
+    Route { path: "/v1/cluster/zones", operations: &[GET_ZONES] },
     Route { path: "/v1/nodes", operations: &[NODES] },
     Route { path: "/v1/nodes/{node}/drain", operations: &[DRAIN] },
     Route { path: "/v1/nodes/{node}/decommission", operations: &[DECOMMISSION] },
@@ -199,10 +201,21 @@ const GET_SETTINGS: Operation = Operation {
     ..CLUSTER
 };
 
-const SETTING_NAMES: [&str; SETTINGS.len()] = {
-    let mut names = [""; SETTINGS.len()];
+const GET_ZONES: Operation = Operation {
+    endpoint: Endpoint::GetZones,
+    id: "getZones",
+    summary: "Show leader zones and round trips",
+    description: "Returns the setting leader_zones, and the round trips between nodes without the time in queues.",
+    parameters: &[],
+    responses: &[ResponseSpec::json::<Zones>(200, "The setting and the round trips.")],
+    ..GET_SETTINGS
+};
+
+/// The numeric settings, and then `leader_zones`.
+const SETTING_NAMES: [&str; SETTINGS.len() + 1] = {
+    let mut names = [krita_proto::zones::LEADER_ZONES; SETTINGS.len() + 1];
     let mut position = 0;
-    while position < names.len() {
+    while position < SETTINGS.len() {
         names[position] = SETTINGS[position].name;
         position += 1;
     }

@@ -370,6 +370,7 @@ async fn handle(
         Endpoint::MergeShard => changes::merge(gateway, &call, body).await,
         Endpoint::TransferLeader => changes::transfer_leader(gateway, &call, body).await,
         Endpoint::Rebalance => changes::rebalance(gateway, &call).await,
+        Endpoint::GetZones => changes::zones(gateway, &call).await,
         Endpoint::GetSettings => changes::settings(gateway, &call).await,
         Endpoint::PutSetting => changes::set(gateway, &call, body).await,
         Endpoint::Jobs => changes::jobs(gateway, &call).await,

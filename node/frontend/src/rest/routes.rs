@@ -63,6 +63,7 @@ pub(crate) enum Endpoint {
     MergeShard,
     Rebalance,
     GetSettings,
+    GetZones,
     PutSetting,
     Jobs,
     GetJob,

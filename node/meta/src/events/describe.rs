@@ -54,6 +54,12 @@ pub fn describe(state: &MetaState, command: &Command, now_ms: u64) -> Option<v1:
             format!("the feature version was raised from {} to {to}", state.feature),
         )
         .because("every member supports it"),
+        Command::SetLeaderZones(zones) => {
+            let old = krita_proto::zones::format(&state.settings().leader_zones);
+            let message =
+                format!("leader_zones was changed from {old} to {}", krita_proto::zones::format(zones));
+            Event::new(Kind::SettingChanged, message).because(BY_OPERATOR)
+        }
         Command::SetSetting { setting, value, .. } => setting_changed(state, *setting, *value)?,
         Command::SetTagPhase { phase: TagPhase::On, .. } => setting_changed(state, Setting::HashTags, 1)?,
         Command::RecordConfiguration { shard, replicas, .. } => recovered(state, *shard, replicas)?,

@@ -8,7 +8,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use crate::planner::leaders::can_lead;
+use crate::planner::leaders::{can_lead, may_lead};
 use crate::planner::table::Table;
 
 /// A node's index, and the number of one of its cores.
@@ -61,7 +61,7 @@ impl Leaders {
             if !table.may_move(row) || can_lead(table, table.rows[row].leader) {
                 continue;
             }
-            let able = table.rows[row].holders.iter().copied().filter(|at| can_lead(table, *at));
+            let able = table.rows[row].holders.iter().copied().filter(|at| may_lead(table, row, *at));
             let emptiest =
                 able.min_by_key(|at| (self.count(core(table, row, *at)), table.nodes[*at as usize].leaders));
             if let Some(to) = emptiest {
@@ -83,7 +83,7 @@ impl Leaders {
             let rows = self.led.get(&from).map_or(&[][..], Vec::as_slice);
             table.operations += rows.len() as u64;
             for row in rows.iter().copied().filter(|row| table.may_move(*row)) {
-                for at in table.rows[row].holders.iter().copied().filter(|at| can_lead(table, *at)) {
+                for at in table.rows[row].holders.iter().copied().filter(|at| may_lead(table, row, *at)) {
                     let to = core(table, row, at);
                     if to == start || reached.contains_key(&to) || self.exhausted.contains(&to) {
                         continue;

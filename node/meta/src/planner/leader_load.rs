@@ -6,7 +6,7 @@
 
 use std::cmp::Reverse;
 
-use crate::planner::leaders::{CoreCounts, can_lead, core_counts};
+use crate::planner::leaders::{CoreCounts, can_lead, core_counts, may_lead};
 use crate::planner::quota::SCALE;
 use crate::planner::table::{Table, band};
 
@@ -63,8 +63,11 @@ fn options(table: &Table<'_>, from: u32, limit: usize) -> Vec<Handover> {
     let followed = &followed;
     let options = led.into_iter().flat_map(|row| {
         let others = table.rows[row].holders.iter().copied();
-        others.filter(move |to| *to != from && can_lead(table, *to)).flat_map(move |to| {
-            let returned = followed.iter().copied().filter(move |other| table.rows[*other].leader == to);
+        others.filter(move |to| *to != from && may_lead(table, row, *to)).flat_map(move |to| {
+            let returned = followed
+                .iter()
+                .copied()
+                .filter(move |other| table.rows[*other].leader == to && may_lead(table, *other, from));
             returned.map(Some).chain([None]).map(move |returned| (row, to, returned))
         })
     });

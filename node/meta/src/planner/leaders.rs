@@ -27,7 +27,8 @@ pub(super) fn move_off_leaving_nodes(table: &mut Table<'_>) {
         if !is_free(table, row) || !is_leaving(table, leader) {
             continue;
         }
-        let others = voters_now(table, row).into_iter().filter(|at| *at != leader && can_lead(table, *at));
+        let others =
+            voters_now(table, row).into_iter().filter(|at| *at != leader && may_lead(table, row, *at));
         let least = others.min_by_key(|at| (table.nodes[*at as usize].leader_surplus(), *at));
         if let Some(to) = least {
             table.lead(row, to);
@@ -91,6 +92,11 @@ pub(super) fn can_lead(table: &Table<'_>, at: u32) -> bool {
     node.holds && node.live
 }
 
+/// Whether a holder may receive the shard's leadership.
+pub(super) fn may_lead(table: &Table<'_>, row: usize, at: u32) -> bool {
+    can_lead(table, at) && !table.rows[row].outranked.contains(&at)
+}
+
 fn is_leaving(table: &Table<'_>, at: u32) -> bool {
     let member = table.state.member(table.nodes[at as usize].number);
     member.is_some_and(|member| match member.state {
@@ -100,7 +106,7 @@ fn is_leaving(table: &Table<'_>, at: u32) -> bool {
 }
 
 /// Whether the shard has a quorum and no change in progress.
-fn is_free(table: &Table<'_>, row: usize) -> bool {
+pub(super) fn is_free(table: &Table<'_>, row: usize) -> bool {
     !table.rows[row].is_busy && table.rows[row].has_quorum
 }
 
@@ -159,9 +165,9 @@ fn neighbours(table: &mut Table<'_>, at: u32, is_above: bool) -> Vec<(usize, u32
     for row in rows.iter().map(|row| *row as usize).filter(|row| table.may_move(*row)) {
         let leader = table.rows[row].leader;
         if is_above && leader == at {
-            let others = table.rows[row].holders.iter().filter(|to| **to != at && can_lead(table, **to));
+            let others = table.rows[row].holders.iter().filter(|to| **to != at && may_lead(table, row, **to));
             found.extend(others.map(|to| (row, *to)));
-        } else if !is_above && leader != at {
+        } else if !is_above && leader != at && !table.rows[row].outranked.contains(&at) {
             found.push((row, leader));
         }
     }
@@ -223,7 +229,9 @@ fn balance_cores(table: &mut Table<'_>) {
                 for second in &taking {
                     tried += 1;
                     let other = table.rows[*second].leader;
-                    let holds = table.rows[*first].holders.contains(&other) && can_lead(table, other);
+                    let holds = table.rows[*first].holders.contains(&other)
+                        && may_lead(table, *first, other)
+                        && !table.rows[*second].outranked.contains(&at);
                     let (Some(gains), Some(loses)) =
                         (table.core_of(*first, other), table.core_of(*second, other))
                     else {

@@ -43,6 +43,7 @@ pub mod explain;
 pub mod factor;
 mod footprint;
 mod leader_load;
+mod leader_sites;
 mod leaders;
 mod meta_group;
 pub mod pins;
@@ -89,6 +90,8 @@ pub struct Observed {
     pub free_bytes: BTreeMap<NodeNumber, u64>,
     /// The nodes that were lost recently; see [`factor::Outages::recovering`].
     pub recovering: BTreeMap<NodeNumber, u64>,
+    /// The distances between the nodes.
+    pub round_trips: crate::zones::RoundTrips,
 }
 
 /// The input of the planner.
@@ -232,8 +235,10 @@ pub fn plan(input: &Input<'_>) -> Plan {
     steps.truncate(input.steps_max);
     let mut table = Table::new(input, steps.len());
     waits::of_members(&mut table, &steps);
+    let misplaced = leader_sites::rank(&mut table);
     leaders::move_off_leaving_nodes(&mut table);
     repair::repair(&mut table);
+    leader_sites::relocate(&mut table, misplaced);
     let is_resharding = sharding::split_and_merge(&mut table);
     let balances = input.state.settings().get(Setting::Balance) == 1 && table.has_statistics;
     if balances && !is_resharding && !table.is_limit_reached() {

@@ -92,6 +92,8 @@ pub(super) struct ShardRow {
     pub(super) holders: Vec<u32>,
     /// The index of the preferred leader's node.
     pub(super) leader: u32,
+    /// The holders that must not receive the leadership, because another is in a better zone or nearer to a majority.
+    pub(super) outranked: Vec<u32>,
     /// True if the shard has a running job, a joint configuration, or a step in this plan.
     pub(super) is_busy: bool,
     /// True if a majority of the shard's current voters is live.
@@ -244,6 +246,7 @@ impl<'a> Table<'a> {
                 seed,
                 holders,
                 leader,
+                outranked: Vec::new(),
                 is_busy,
                 has_quorum,
             });

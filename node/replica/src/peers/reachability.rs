@@ -10,7 +10,9 @@ use std::time::Duration;
 use krita_net::LinkState;
 use krita_node_api::topology::peer_summary::{Liveness, PeerNode, PeerSummary};
 use krita_node_base::clock::milliseconds;
+use krita_node_meta::NodeNumber;
 use krita_node_meta::identity::Member;
+use krita_node_meta::zones::{Distance, NEAR_US_MAX, RoundTrips, zone_rank};
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::Instant;
@@ -95,7 +97,31 @@ impl Peers {
                 link.connection.request_probe();
             }
         }
-        self.health.on_probe(node_number, probe, now)
+        let mut reply = self.health.on_probe(node_number, probe, now);
+        if self.is_first_core() {
+            reply.distances = self.health.distances.borrow().to_wire();
+        }
+        reply
+    }
+
+    /// The distance to a node, if this core has measured it.
+    pub fn distance_to(&self, node_number: u32) -> Option<Distance> {
+        self.health.distances.borrow().get(node_number)
+    }
+
+    /// The distances between all nodes. Only core 0 knows them.
+    pub fn round_trips(&self) -> RoundTrips {
+        let own = self.state.borrow().members.cluster().map(|cluster| cluster.node_number);
+        own.map(|own| self.health.distances.borrow().round_trips(own)).unwrap_or_default()
+    }
+
+    /// Orders the nodes that could take over a leadership, the best first: the healthy ones, by `leader_zones`, and
+    /// then by their distance from this node, in steps that ignore jitter.
+    pub fn successor_rank(&self, node_number: u32) -> (bool, usize, u32) {
+        let state = self.state.borrow();
+        let zone = state.members.cluster().map_or(0, |it| zone_rank(&it.state, NodeNumber(node_number)));
+        let steps = self.distance_to(node_number).map_or(0, |it| it.round_trip_us / (2 * NEAR_US_MAX));
+        (self.is_best_avoided(node_number), zone, steps)
     }
 
     /// Ends a period of [`Health`](super::health::Health), and requests the probes that the next one needs.
@@ -105,6 +131,13 @@ impl Peers {
             // An evicted node may get no traffic, and a suspected one must be compared with others.
             let kept = state.links.iter().filter(|(_, link)| link.is_kept());
             kept.for_each(|(_, link)| link.connection.request_probe());
+        }
+        let due = self.health.distances.borrow_mut().end_period(&state.members.others());
+        let due = due.filter(|_| self.is_first_core()).map(PeerCore::first_of);
+        for (peer, link) in state.links.iter().filter(|(_, link)| link.is_kept()) {
+            if due == Some(peer) || self.health.distances.borrow().is_in_doubt(peer.node_number) {
+                link.connection.request_probe();
+            }
         }
     }
 

@@ -6,6 +6,7 @@
 //! behind to receive the deletes.
 
 use std::cell::Cell;
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
@@ -249,7 +250,12 @@ impl DiskSpaceMonitor {
                 && self.peers.is_connected(node)
                 && !self.peers.space_of(node, replica.shard()).is_full()
         });
-        eligible.max_by_key(|follower| follower.matched).map(|follower| follower.id)
+        eligible
+            .max_by_key(|follower| {
+                let rank = Reverse(self.peers.successor_rank(node_of(follower.id).0));
+                (replica.group().is_ready_to_lead(follower.id).then_some(rank), follower.matched)
+            })
+            .map(|follower| follower.id)
     }
 }
 

@@ -97,6 +97,8 @@ impl LeaderBalancer {
             healthy.retain(|to| replica.group().is_ready_to_lead(*to));
             // Any other successor would pass the leadership on to the preferred one.
             let preferred = cluster.leader_to_be(replica.shard()).filter(|to| healthy.contains(to));
+            let best = healthy.iter().map(|to| self.peers.successor_rank(node_of(*to).0)).min();
+            healthy.retain(|to| Some(self.peers.successor_rank(node_of(*to).0)) == best);
             let turn = turn + usize::from(self.runtime.core().0);
             if let Some(to) = preferred.or_else(|| Some(healthy[turn.checked_rem(healthy.len())?]))
                 && replica.raft_mut().transfer_leadership(raft_time(now), to).is_ok()

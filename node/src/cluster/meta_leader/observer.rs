@@ -70,13 +70,14 @@ impl Observer {
         self.meta.waits().step_down();
     }
 
-    /// Polls the shards that are due, and updates the nodes' free disk space.
+    /// Polls the shards that are due, and updates the nodes' distances and free disk space.
     pub(super) async fn poll(
         &self,
         shards: &impl ShardRequests,
         state: &MetaState,
         schedule: &mut PollSchedule,
     ) {
+        self.meta.update_observed(|observed| observed.round_trips = self.peers.round_trips());
         let polls = schedule.take_due(state, self.runtime.now()).into_iter().map(|shard| async move {
             let view = shards.send_request(&to_wire(shard, Order::Look, POLL_TIMEOUT)).await.ok()?;
             Some((shard, view.statistics?))

@@ -10,6 +10,7 @@ use krita_node_base::failure::Failure;
 use krita_node_meta::planner::explain::Source;
 use krita_node_meta::planner::statistics::Statistics;
 use krita_node_meta::planner::{Finding, Input, Plan, Step};
+use krita_node_meta::zones::RoundTrips;
 use krita_node_meta::{META_SHARD, MetaState, NodeNumber, Reason, Setting, ShardNumber, Version, planner};
 use krita_node_replica::context::{Handles, LogClock, ReplicaSet};
 use krita_node_replica::peers::Peers;
@@ -41,8 +42,8 @@ pub(crate) struct Rebalancer {
 #[derive(Default)]
 pub(super) struct PlanSchedule {
     next_at: Instant,
-    /// The applied index, the health and the recovering nodes for which the last plan was empty.
-    empty_for: Option<(u64, Health, BTreeMap<NodeNumber, u64>)>,
+    /// The applied index, the health, the recovering nodes and the distances for which the last plan was empty.
+    empty_for: Option<(u64, Health, BTreeMap<NodeNumber, u64>, RoundTrips)>,
     /// The findings of the last plan, which have been logged.
     findings: Vec<Finding>,
     /// The nodes whose disks filled up during a move, and when. Cancelling the move frees the space, so without this
@@ -118,7 +119,12 @@ impl Rebalancer {
         // An empty plan stays valid while its inputs are unchanged. Time is an input only while a member is down, and
         // measurements only if shards differ.
         let is_any_down = state.members().any(|member| member.down_since_ms != 0);
-        let basis = (state.applied_index(), health.clone(), self.meta.observed().recovering.clone());
+        let basis = (
+            state.applied_index(),
+            health.clone(),
+            self.meta.observed().recovering.clone(),
+            self.meta.observed().round_trips.clone(),
+        );
         if !is_any_down && !Statistics::are_needed(&state) && schedule.empty_for.as_ref() == Some(&basis) {
             return false;
         }

@@ -49,3 +49,4 @@ mod versions;
 mod watch_positions;
 mod watch_shards;
 mod wrong_clock;
+mod zones;

@@ -7,6 +7,7 @@
 mod certificates;
 #[cfg(target_os = "linux")]
 mod encryption;
+mod lease;
 mod machine;
 mod pairs;
 mod peers;
@@ -241,6 +242,9 @@ pub(super) fn run(
     }
     let client = pairs::connect(&known);
     let members = client.as_ref().and_then(|client| client.health().ok()).unwrap_or_default();
+    if let Some(check) = lease::check(client.as_ref(), &members) {
+        show(check, print)?;
+    }
     for check in
         pairs::evaluate(&members).into_iter().chain(super::protection::of(&members).and_then(protection))
     {

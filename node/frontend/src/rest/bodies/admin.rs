@@ -154,6 +154,31 @@ impl Settings {
 }
 
 #[derive(Serialize, JsonSchema)]
+pub(crate) struct Zones {
+    /// The zones that should lead, the most preferred first.
+    leader_zones: Vec<String>,
+    /// Each measured pair of nodes once, the longest first.
+    round_trips: Vec<RoundTrip>,
+}
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(inline)]
+struct RoundTrip {
+    from: String,
+    to: String,
+    round_trip_us: u32,
+}
+
+impl Zones {
+    pub(crate) fn from_wire(report: v1::ZoneReport) -> Self {
+        let pairs = report.round_trips.into_iter();
+        let round_trips =
+            pairs.map(|it| RoundTrip { from: it.from, to: it.to, round_trip_us: it.round_trip_us });
+        Self { leader_zones: report.leader_zones, round_trips: round_trips.collect() }
+    }
+}
+
+#[derive(Serialize, JsonSchema)]
 #[schemars(deny_unknown_fields)]
 pub(crate) struct Jobs<'a> {
     pub jobs: Vec<Job<'a>>,

@@ -2,6 +2,7 @@
 
 mod cluster;
 mod floating;
+mod leader_sites;
 mod pins;
 mod sharding;
 mod waits;

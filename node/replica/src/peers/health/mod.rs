@@ -9,6 +9,7 @@
 //! Nothing here is replicated, so it also works while shard 0 is slow. It only moves leaderships, so a wrong verdict
 //! costs time but no data. `replication::health_monitor` combines the verdicts of a node's cores.
 
+mod distances;
 mod observations;
 mod verdict;
 
@@ -19,6 +20,7 @@ use std::time::Duration;
 use krita_proto::v1;
 use krita_runtime::{CoreId, Instant};
 
+use self::distances::Distances;
 use self::observations::Observations;
 pub(super) use self::observations::Zone;
 use self::verdict::Verdict;
@@ -62,6 +64,7 @@ pub struct Vitals {
 /// One core's view of its peers' health and of its own node's.
 #[derive(Default)]
 pub struct Health {
+    pub(super) distances: RefCell<Distances>,
     observations: RefCell<Observations>,
     verdict: RefCell<Verdict>,
     vitals: Cell<Vitals>,
@@ -109,6 +112,7 @@ impl Health {
             padding: probe.padding,
             write_latency_us: u32::try_from(write_latency.as_micros()).unwrap_or(u32::MAX),
             cpu_per_mille,
+            distances: Vec::new(),
         }
     }
 
@@ -124,6 +128,12 @@ impl Health {
         now: Instant,
     ) {
         self.observations.borrow_mut().record(peer, round_trip, reply, now);
+        let cpu_per_mille = reply.cpu_per_mille.max(self.vitals.get().cpu_per_mille);
+        let is_loaded = cpu_per_mille >= observations::SATURATED_PER_MILLE
+            || reply.impaired
+            || self.impairment().is_some();
+        let round_trip_us = u32::try_from(round_trip.as_micros()).unwrap_or(u32::MAX);
+        self.distances.borrow_mut().record(peer.node_number, round_trip_us, is_loaded, &reply.distances);
     }
 
     /// Ends a period. Returns whether the next one needs probes even of idle links.

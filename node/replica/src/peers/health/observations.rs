@@ -29,7 +29,7 @@ const SCORE_TO_ACCUSE: u32 = 8;
 const BUSY_PER_MILLE_MIN: u32 = 250;
 
 /// So is a saturated core, which cannot exceed the others by half if they are loaded too.
-const SATURATED_PER_MILLE: u32 = 850;
+pub(super) const SATURATED_PER_MILLE: u32 = 850;
 
 /// A peer's score is discarded after this long without a response, and the rest after the longer time.
 const SCORE_TTL: Duration = Duration::from_secs(15);

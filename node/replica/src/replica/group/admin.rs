@@ -250,7 +250,7 @@ impl Group {
 
     /// Whether a follower could take over quickly. During a transfer, the shard accepts no writes until that follower
     /// has the whole log.
-    pub(crate) fn is_ready_to_lead(&self, to: ReplicaId) -> bool {
+    pub fn is_ready_to_lead(&self, to: ReplicaId) -> bool {
         let status = self.raft.status();
         status.transferring_to.is_none()
             && status.followers.iter().any(|follower| {
