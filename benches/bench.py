@@ -20,6 +20,7 @@ WORKLOADS = [
     "queries",
     "clients",
     "documents",
+    "distance",
     "failures",
     "overload",
     "backup",

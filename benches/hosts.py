@@ -72,16 +72,24 @@ def disk(directory: Path) -> Iterator[None]:
 
 
 @contextmanager
-def namespace(host: Host) -> Iterator[Host]:
-    """Moves a host to a new network namespace, whose device `eth0` is linked to the bridge."""
-    number = next(_numbers)
+def empty_namespace(host: Host) -> Iterator[tuple[Host, int]]:
+    """Moves a host to a new network namespace that has only loopback. Also yields the ID of a process in it."""
     with spawn("unshare", "--net", "sleep", "infinity") as holder:
         network = Path(f"/proc/{holder.pid}/ns/net")
         wait_until("a network namespace", lambda: not network.samefile("/proc/self/ns/net"))
-        host = replace(host, address=f"{SUBNET}.{number}", enter=("nsenter", f"--net={network}", *host.enter))
-        run("ip", "link", "add", f"link{number}", "type", "veth", "peer", "name", "eth0", "netns", holder.pid)
+        host = replace(host, enter=("nsenter", f"--net={network}", *host.enter))
+        run(*host.enter, "ip", "link", "set", "lo", "up")
+        yield host, holder.pid
+
+
+@contextmanager
+def namespace(host: Host) -> Iterator[Host]:
+    """Moves a host to a new network namespace, whose device `eth0` is linked to the bridge."""
+    number = next(_numbers)
+    with empty_namespace(host) as (inside, pid):
+        host = replace(inside, address=f"{SUBNET}.{number}")
+        run("ip", "link", "add", f"link{number}", "type", "veth", "peer", "name", "eth0", "netns", pid)
         run("ip", "link", "set", f"link{number}", "master", "switch", "up")
         run(*host.enter, "ip", "address", "add", f"{host.address}/24", "dev", "eth0")
-        for device in "lo", "eth0":
-            run(*host.enter, "ip", "link", "set", device, "up")
+        run(*host.enter, "ip", "link", "set", "eth0", "up")
         yield host

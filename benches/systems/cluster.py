@@ -20,6 +20,7 @@ from typing import TypeVar
 
 import hosts
 import machine
+from delays import DelayedNetwork
 from hosts import Host
 from machine import BenchmarkError, wait_until
 from options import krita_programs, server_program
@@ -44,6 +45,8 @@ class Setup:
     # A network namespace for each node, or a loop device. Both require `hosts.isolate`.
     own_networks: bool = False
     own_disks: bool = False
+    # Puts each node in a zone of its own on this network, instead of `own_networks`.
+    network: DelayedNetwork | None = None
     # Each node's memory limit, page cache included; 0 for none.
     memory_bytes: int = 0
     # Each node's CPU quota, in percent of one CPU; 0 for none.
@@ -152,7 +155,9 @@ class Cluster(ABC):
         # Otherwise a workload could write to a server that is not its own. A killed node releases its port late.
         wait_until(f"port {port} to be free; try another --base-port", lambda: _can_bind(host), seconds=5)
         host.data.parent.mkdir()
-        if self.setup.own_networks:
+        if self.setup.network:
+            host = self._stack.enter_context(self.setup.network.attach(host))
+        elif self.setup.own_networks:
             host = self._stack.enter_context(hosts.namespace(host))
         if self.setup.own_disks:
             self._stack.enter_context(hosts.disk(host.data.parent))

@@ -114,6 +114,8 @@ class Krita(Cluster):
 
     def _command(self, host: Host) -> list[object]:
         settings = {"node_id": host.name, "port": host.port, "data_directory": host.data, "cores": self.options.cores}
+        if self.setup.network:
+            settings["zone"] = host.name
         settings.update(self.setup.settings)
         if self.options.encrypt_at_rest:
             settings["encryption_key_command"] = "echo " + "5a" * 32
