@@ -230,7 +230,8 @@ impl Core {
         let transactions = TransactionService::new(host);
         let unique = Unique::new(&handles, replication.disk_space.clone(), &stages.unique);
         let pipeline = Pipeline::new(&handles, stages.clone(), &transactions);
-        let part_executor = PartExecutor::new(&handles, memory.clone(), stages.clone(), pipeline.clone());
+        let part_executor =
+            PartExecutor::new(&handles, memory.clone(), stages.clone(), pipeline.clone(), &transactions);
         let divided_batches = DividedBatches::new(&handles, stages.clone());
         let view_finder = ViewFinder::new(&handles);
         let backup = BackupService::new(&handles, stages.admission.clone());

@@ -213,6 +213,9 @@ impl Core {
             return super::writes::serve_divided(self.clone(), replica, request, deadline, responder);
         }
         match request.operation {
+            ShardOperation::Get { key } if self.transactions.snapshot_reads.is_hot(replica, &key) => {
+                super::snapshots::serve_hot_get(self.clone(), replica, key, deadline, responder);
+            }
             ShardOperation::Get { key } => {
                 self.read(replica, now, PendingRead { read: Read::Get { key, responder }, deadline });
             }

@@ -4,16 +4,19 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use krita_node_api::context::messages::NodeRequest;
-use krita_node_api::request::{ShardOperation, ShardRequest};
+use krita_node_api::request::{Action, KeyOperation, ShardOperation, ShardRequest};
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;
 use krita_node_replica::context::fan_out::Destination;
+use krita_node_replica::replica::Replica;
+use krita_node_replica::replica::reads::{PendingRead, Read};
 use krita_proto::feature::Feature;
 use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;
-use krita_runtime::TaskClass;
+use krita_runtime::{Instant, TaskClass};
 
 use crate::core::Core;
 use crate::core::shard_cores::ShardCores;
@@ -51,6 +54,36 @@ pub(super) fn serve(core: &Rc<Core>, shard: ShardNumber, job: Job, responder: Re
             return responder.result(coordinator.pin(&job, position).await);
         }
         responder.result(coordinator.cut(&job).await);
+    });
+}
+
+/// Serves a get of a hot counter from a snapshot, or else like any other get.
+#[cold]
+pub(super) fn serve_hot_get(
+    core: Rc<Core>,
+    replica: &Replica,
+    key: Bytes,
+    deadline: Instant,
+    responder: Responder,
+) {
+    let shard = replica.shard();
+    let served_by = Some(replica.group().served_by());
+    core.runtime.clone().spawn(TaskClass::Foreground, "hot-get", async move {
+        let gets = [KeyOperation { key: key.clone(), action: Action::Get, condition: None }];
+        let results = core.transactions.snapshot_reads.get(&gets, deadline).await;
+        if let Some(result) = results.and_then(|mut results| results.pop()) {
+            let v1::OperationResult { existed: found, value, version, deadline } = result;
+            return responder.message(&v1::GetReply {
+                found,
+                value,
+                version,
+                deadline,
+                served_by,
+                ..Default::default()
+            });
+        }
+        let read = PendingRead { read: Read::Get { key, responder }, deadline };
+        core.replicas.with_replica(shard, |replica| replica.read(core.runtime.now(), read));
     });
 }
 

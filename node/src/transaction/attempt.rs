@@ -51,7 +51,7 @@ pub(super) struct Attempt<'a, H: Host> {
     pub(super) finisher: &'a Rc<Finisher<H>>,
     pub(super) participant: &'a Participant<H>,
     pub(super) outages: &'a Outages,
-    pub(super) snapshots: &'a SnapshotReads<H>,
+    pub(super) snapshots: &'a Rc<SnapshotReads<H>>,
     pub(super) request: &'a Request,
     pub(super) id: TransactionId,
     /// The ring by which this attempt is planned. Each shard checks that it owns its part.

@@ -64,7 +64,7 @@ pub(crate) struct Coordinator<H: Host> {
     participant: Rc<Participant<H>>,
     range_order: RangeOrder,
     outages: Outages,
-    snapshots: SnapshotReads<H>,
+    snapshots: Rc<SnapshotReads<H>>,
     lanes: LaneBudget,
 }
 
@@ -74,6 +74,7 @@ impl<H: Host> Coordinator<H> {
         locks: Rc<LockManager<H>>,
         finisher: Rc<Finisher<H>>,
         participant: Rc<Participant<H>>,
+        snapshots: Rc<SnapshotReads<H>>,
     ) -> Self {
         Self {
             host,
@@ -82,7 +83,7 @@ impl<H: Host> Coordinator<H> {
             participant,
             range_order: RangeOrder::default(),
             outages: Outages::default(),
-            snapshots: SnapshotReads::new(),
+            snapshots,
             lanes: LaneBudget::default(),
         }
     }

@@ -8,6 +8,7 @@
 //! | [`LockManager`] | orders the requests that wait for keys, by wound-wait |
 //! | [`ReadForUpdate`] | grants advisory locks to read-modify-write transactions |
 //! | [`ShardReader`] | reads a shard without locks, for `read_only` and for scans that commit in one entry |
+//! | [`SnapshotReads`] | reads hot keys from a shared snapshot, so that their writers do not wait |
 //! | [`Resolver`] | completes transactions whose coordinator has crashed or fallen silent |
 //! | [`SnapshotCoordinator`] | freezes all shards for a snapshot, in a cluster that cannot cut them yet |
 //!
@@ -63,6 +64,7 @@ pub(crate) use resolver::Resolver;
 pub(crate) use settle::settle_write;
 pub(crate) use shard_reader::ShardReader;
 pub(crate) use snapshot::{SnapshotCoordinator, release_scan};
+pub(crate) use snapshot_reads::SnapshotReads;
 pub(crate) use wire::release_locks;
 pub(crate) use wire::{fan_out_step, send, step_message_for_part};
 
@@ -75,6 +77,7 @@ pub(crate) struct TransactionService<H: Host> {
     pub(crate) read_for_update: Rc<ReadForUpdate<H>>,
     pub(crate) resolver: Rc<Resolver<H>>,
     pub(crate) snapshots: Rc<SnapshotCoordinator<H>>,
+    pub(crate) snapshot_reads: Rc<SnapshotReads<H>>,
 }
 
 impl<H: Host> TransactionService<H> {
@@ -90,13 +93,16 @@ impl<H: Host> TransactionService<H> {
             resolver.clone(),
             freezes.clone(),
         ));
+        let snapshot_reads = Rc::new(SnapshotReads::new(host.clone()));
         Self {
             coordinator: Rc::new(Coordinator::new(
                 host.clone(),
                 locks.clone(),
                 finisher.clone(),
                 participant.clone(),
+                snapshot_reads.clone(),
             )),
+            snapshot_reads,
             snapshots: Rc::new(SnapshotCoordinator::new(host.clone(), finisher, freezes)),
             participant,
             read_for_update: Rc::new(ReadForUpdate::new(host.clone(), locks.clone())),

@@ -103,21 +103,20 @@ impl<H: Host> Rounds<'_, H> {
                 result => return result,
             }
         }
-        let Attempt { host, request, snapshots, .. } = *self.attempt;
+        let Attempt { request, snapshots, .. } = *self.attempt;
         // The operations of a hash tag should not involve other shards.
         if self.parts.len() == 1 && !self.attempt.meets_escrow() {
             return Err(Stop::NeedsLocks);
         }
-        let snapshot = snapshots.take(host, request.deadline).await.ok_or(Stop::NeedsLocks)?;
-        let found = self.read_snapshot(&snapshot).await;
-        snapshot.release();
-        found
+        let snapshot = snapshots.take(request.deadline).await.ok_or(Stop::NeedsLocks)?;
+        self.read_snapshot(&snapshot).await
     }
 
     async fn read_snapshot(&self, snapshot: &Snapshot<H>) -> Result<Found, Stop> {
         let Attempt { host, request, .. } = *self.attempt;
         let operations = &self.transaction.operations;
-        let results = snapshot.read(operations, request.deadline).await.ok_or(Stop::NeedsLocks)?;
+        let keys = operations.iter().map(|(_, operation)| operation);
+        let results = snapshot.read(keys, ENTRY_BYTES_MAX, request.deadline).await.ok_or(Stop::NeedsLocks)?;
         let found: Found = operations.iter().map(|(position, _)| *position).zip(results).collect();
         self.check_conditions(&found)?;
         check_in_snapshot(host, request, snapshot.reply()).await?;

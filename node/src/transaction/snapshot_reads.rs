@@ -1,76 +1,122 @@
-//! The snapshots of the read-only transactions that have lost a race on this core. A snapshot locks nothing, so a hot
-//! key keeps its throughput.
+//! The snapshots of this core's read-only transactions that have lost a race, and of its gets of hot counters. A
+//! snapshot locks nothing, so a hot key keeps its throughput.
+//!
+//! The counter's shard cannot serve such a get alone. Its adds are decided on other shards, and not in version order,
+//! so a stored sum may include one add and lack another that had completed before.
 //!
 //! A core takes one snapshot at a time. The requests that wait share the next one, which begins after they have arrived
 //! and therefore takes effect during each of them.
+//!
+//! A snapshot needs every shard. After a failure, reads do without until one has succeeded in the background.
 
-use std::cell::Cell;
-use std::rc::{Rc, Weak};
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
 use std::time::Duration;
 
-use futures_util::lock::Mutex;
+use futures_channel::oneshot;
 use futures_util::stream::{self, StreamExt as _};
 use krita_node_api::request::{Condition, KeyOperation};
 use krita_node_base::tenant::Tenant;
+use krita_node_replica::replica::Replica;
 use krita_proto::keys::successor;
 use krita_proto::ring::HashRange;
-use krita_proto::routing::ENTRY_BYTES_MAX;
 use krita_proto::v1;
-use krita_runtime::{Instant, timeout};
+use krita_runtime::{Instant, TaskClass, timeout};
 
 use crate::transaction::host::{Host, HostExt as _, timeout_ms};
 use crate::transaction::snapshot::release_scan;
 use crate::transaction::wire::{STEP_TIMEOUT, send};
 
-/// A snapshot needs every shard. After a failure, reads use locks for this long, which need only their own shards.
-const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(5);
+/// The least time between a failed snapshot and the next one.
+const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(1);
+
+/// A counter is hot while it has this many adds in escrow. Waiting for fewer costs less than a snapshot.
+const HOT_ADDS_MIN: usize = 3;
+
+/// The most keys and bytes of a batch of gets that a snapshot serves. Its response reserves no memory.
+const GETS_MAX: usize = 256;
+const GET_BYTES_MAX: usize = 16 << 10;
 
 /// The most keys that one request reads at a time.
 const READS_MAX: usize = 32;
 
-pub(super) struct SnapshotReads<H: Host> {
-    /// The number of snapshots that have begun.
-    begun: Cell<u64>,
-    /// The last of them, if it has succeeded and is in use. It is locked while the next one is taken.
-    last: Mutex<Weak<Snapshot<H>>>,
-    paused_until: Cell<Instant>,
+pub(crate) struct SnapshotReads<H: Host> {
+    host: H,
+    /// The requests for the next snapshot. They are in flight, or have timed out during the current snapshot.
+    waiters: RefCell<Vec<oneshot::Sender<Rc<Snapshot<H>>>>>,
+    /// Whether a task is taking snapshots. True while there are waiters.
+    is_running: Cell<bool>,
+    /// Set if the last snapshot has failed.
+    failed_at: Cell<Option<Instant>>,
 }
 
-/// A snapshot of all keys.
+/// A snapshot of all keys. Dropping it releases its views.
 pub(super) struct Snapshot<H: Host> {
     host: H,
     reply: v1::MomentReply,
+    _release: oneshot::Sender<()>,
 }
 
 impl<H: Host> SnapshotReads<H> {
-    pub(super) fn new() -> Self {
-        Self { begun: Cell::new(0), last: Mutex::new(Weak::new()), paused_until: Cell::default() }
+    pub(super) fn new(host: H) -> Self {
+        Self { host, waiters: RefCell::default(), is_running: Cell::new(false), failed_at: Cell::new(None) }
+    }
+
+    /// Whether an ordinary get of the key would stop a stream of adds, so that [`Self::get`] should serve it.
+    #[inline]
+    pub(crate) fn is_hot(&self, replica: &Replica, key: &[u8]) -> bool {
+        replica.machine().has_locks()
+            && replica.led_machine().is_some_and(|machine| machine.escrow().adds_to(key) >= HOT_ADDS_MIN)
+            && self.host.reader().is_some()
+    }
+
+    /// Reads keys atomically and linearizably. Returns `None` if the caller must read them from their shard.
+    pub(crate) async fn get(
+        self: &Rc<Self>,
+        gets: &[KeyOperation],
+        deadline: Instant,
+    ) -> Option<Vec<v1::OperationResult>> {
+        if gets.len() > GETS_MAX {
+            return None;
+        }
+        let snapshot = self.take(deadline).await?;
+        snapshot.read(gets.iter(), GET_BYTES_MAX, deadline).await
     }
 
     /// Returns a snapshot that takes effect during this call, if that is possible in half of the remaining time.
-    pub(super) async fn take(&self, host: &H, deadline: Instant) -> Option<Rc<Snapshot<H>>> {
-        let begun_before = self.begun.get();
-        let limit = deadline.since(host.now()) / 2;
-        let until = host.now() + limit;
-        let mut last = timeout(host.runtime(), limit, self.last.lock()).await.ok()?;
-        let is_recent = self.begun.get() > begun_before;
-        if let Some(snapshot) = last.upgrade().filter(|_| is_recent) {
-            return Some(snapshot);
-        }
-        if host.now() < self.paused_until.get() {
+    pub(super) async fn take(self: &Rc<Self>, deadline: Instant) -> Option<Rc<Snapshot<H>>> {
+        let now = self.host.now();
+        if let Some(failed_at) = self.failed_at.get() {
+            if now.since(failed_at) >= PAUSE_AFTER_FAILURE {
+                self.start();
+            }
             return None;
         }
-        self.begun.update(|count| count + 1);
-        *last = Weak::new();
-        let timeout_ms = timeout_ms(STEP_TIMEOUT.min(until.since(host.now())));
-        let request = v1::Moment { shard: 1, timeout_ms, ..Default::default() };
-        let Ok(reply) = send(host, request, Tenant::default()).await else {
-            self.paused_until.set(host.now() + PAUSE_AFTER_FAILURE);
-            return None;
-        };
-        let snapshot = Rc::new(Snapshot { host: host.clone(), reply });
-        *last = Rc::downgrade(&snapshot);
-        Some(snapshot)
+        let (sender, snapshot) = oneshot::channel();
+        self.waiters.borrow_mut().push(sender);
+        self.start();
+        timeout(self.host.runtime(), deadline.since(now) / 2, snapshot).await.ok()?.ok()
+    }
+
+    fn start(self: &Rc<Self>) {
+        if !self.is_running.replace(true) {
+            self.host.runtime().spawn(TaskClass::Foreground, "read-snapshots", self.clone().run());
+        }
+    }
+
+    /// Takes snapshots until no request waits. It is a task, so that one request's deadline does not fail the others.
+    async fn run(self: Rc<Self>) {
+        while self.is_running.get() {
+            let waiters = self.waiters.take();
+            let snapshot = Snapshot::open(&self.host).await;
+            self.failed_at.set(snapshot.is_none().then(|| self.host.now()));
+            match snapshot {
+                // A request may have timed out.
+                Some(snapshot) => waiters.into_iter().for_each(|it| drop(it.send(snapshot.clone()))),
+                None => self.waiters.borrow_mut().clear(),
+            }
+            self.is_running.set(!self.waiters.borrow().is_empty());
+        }
     }
 }
 
@@ -79,26 +125,18 @@ impl<H: Host> Snapshot<H> {
         &self.reply
     }
 
-    /// Releases the views, unless another request still uses them.
-    pub(super) fn release(self: Rc<Self>) {
-        if Rc::strong_count(&self) == 1
-            && let Ok(ring) = self.host.ring()
-        {
-            release_scan(&self.host, self.reply.scan_id, &ring, HashRange::ALL);
-        }
-    }
-
-    /// Returns the state of each key; `None` if a read fails, or the values exceed one response.
-    pub(super) async fn read(
+    /// Returns the state of each key; `None` if a read fails, or the values exceed `bytes_max`.
+    pub(super) async fn read<'a>(
         &self,
-        operations: &[(usize, KeyOperation)],
+        operations: impl Iterator<Item = &'a KeyOperation>,
+        bytes_max: usize,
         deadline: Instant,
     ) -> Option<Vec<v1::OperationResult>> {
         let deadline = self.host.now() + deadline.since(self.host.now()) / 2;
-        let reads = operations.iter().map(|(_, operation)| self.read_key(operation, deadline));
+        let reads = operations.map(|operation| self.read_key(operation, deadline));
         let mut reads = stream::iter(reads).buffered(READS_MAX);
-        let mut results = Vec::with_capacity(operations.len());
-        let mut bytes_left = ENTRY_BYTES_MAX;
+        let mut results = Vec::new();
+        let mut bytes_left = bytes_max;
         while let Some(result) = reads.next().await {
             let result = result?;
             bytes_left = bytes_left.checked_sub(result.value.len())?;
@@ -107,8 +145,23 @@ impl<H: Host> Snapshot<H> {
         Some(results)
     }
 
+    async fn open(host: &H) -> Option<Rc<Self>> {
+        let request = v1::Moment { shard: 1, timeout_ms: timeout_ms(STEP_TIMEOUT), ..Default::default() };
+        let reply = send(host, request, Tenant::default()).await.ok()?;
+        let (release, dropped) = oneshot::channel::<()>();
+        let scan_id = reply.scan_id;
+        let releaser = host.clone();
+        host.runtime().spawn(TaskClass::Foreground, "release-snapshot", async move {
+            assert!(dropped.await.is_err(), "the sender is only dropped");
+            if let Ok(ring) = releaser.ring() {
+                release_scan(&releaser, scan_id, &ring, HashRange::ALL);
+            }
+        });
+        Some(Rc::new(Self { host: host.clone(), reply, _release: release }))
+    }
+
     async fn read_key(&self, operation: &KeyOperation, deadline: Instant) -> Option<v1::OperationResult> {
-        let Self { host, reply } = self;
+        let Self { host, reply, .. } = self;
         let ring = host.ring().ok().filter(|ring| ring.placement().uses_tags() == reply.hash_tags)?;
         let position = ring.position(&operation.key);
         let slice = ring.slice_of(&operation.key).0;

@@ -85,7 +85,7 @@ impl Leader {
             TransactionService::new(Host::new(&handles, stages.clone(), router.clone(), links));
         let unique = Unique::new(&handles, shard.replication.disk_space.clone(), &stages.unique);
         let pipeline = Pipeline::new(&handles, stages.clone(), &transactions);
-        let parts = PartExecutor::new(&handles, memory, stages.clone(), pipeline.clone());
+        let parts = PartExecutor::new(&handles, memory, stages.clone(), pipeline.clone(), &transactions);
         let claims_sent = RefCell::default();
         let leader = Rc::new(Self { shard, stages, claims_sent, transactions, unique, pipeline, parts });
         router.connect(&leader);

@@ -11,7 +11,7 @@
 //!
 //! An account exists exactly while it has a reservation, and each reservation is a write lock for everything but other
 //! adds in escrow. So reads, other writes, range locks, sweeps and the seal of a split wait as they do for a put, and
-//! then find every committed add in the stored value.
+//! then find every committed add in the stored value. A get of a key with many adds reads a snapshot instead.
 //!
 //! # Version order
 //!
@@ -154,6 +154,11 @@ impl Escrow {
     /// Whether some transaction has reserved an add to the key.
     pub fn has_account(&self, key: &[u8]) -> bool {
         self.accounts.contains_key(key)
+    }
+
+    /// The number of the key's reserved and held adds.
+    pub fn adds_to(&self, key: &[u8]) -> usize {
+        self.accounts.get(key).map_or(0, |account| account.reserved.len() + account.held.len())
     }
 
     /// The key's value if its reserved add commits. `None` if the key has further adds in escrow, or a deadline.

@@ -22,13 +22,15 @@ use krita_node_replica::admission::check_index_entries;
 use krita_node_replica::context::{Handles, LeaderHandle, ReplicaSet};
 use krita_node_replica::replica::Replica;
 use krita_node_replica::replica::proposer::KeyClaim;
+use krita_node_replica::replica::reads::AsOf;
 use krita_proto::batch::Size;
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
 use krita_proto::sharding::ShardNumber;
+use krita_proto::v1;
 use krita_runtime::{Instant, Runtime, TaskClass};
 
-use crate::transaction::Host;
+use crate::transaction::{Host, SnapshotReads, TransactionService};
 use crate::unique::needs_check;
 use crate::writes::Stages;
 use crate::writes::deduplicator::Registration;
@@ -55,6 +57,7 @@ pub(crate) struct PartExecutor<H: Host> {
     memory: MemoryBudget,
     stages: Rc<Stages>,
     pipeline: Rc<Pipeline<H>>,
+    snapshots: Rc<SnapshotReads<H>>,
 }
 
 /// A part with writes that has not been answered.
@@ -76,6 +79,7 @@ impl<H: Host> PartExecutor<H> {
         memory: MemoryBudget,
         stages: Rc<Stages>,
         pipeline: Rc<Pipeline<H>>,
+        transactions: &TransactionService<H>,
     ) -> Rc<Self> {
         Rc::new(Self {
             runtime: handles.runtime.clone(),
@@ -85,6 +89,7 @@ impl<H: Host> PartExecutor<H> {
             memory,
             stages,
             pipeline,
+            snapshots: transactions.snapshot_reads.clone(),
         })
     }
 
@@ -156,12 +161,35 @@ impl<H: Host> PartExecutor<H> {
                 return responder.fail(&failure);
             }
             let Some(parts) = parts.filter(|_| !can_read_together(replica, &gets)) else {
-                return replica.replier().reply_to_gets(gets, responder);
+                return self.reply_to_gets(replica, gets, deadline, responder);
             };
             for (gets, responder) in self.split(replica, parts.split(gets), responder).1.into_iter().flatten()
             {
-                replica.replier().reply_to_gets(gets, responder);
+                self.reply_to_gets(replica, gets, deadline, responder);
             }
+        });
+    }
+
+    /// Replies to confirmed gets, from a snapshot if one of their keys is a hot counter.
+    fn reply_to_gets(&self, replica: &mut Replica, gets: Write, deadline: Instant, responder: Responder) {
+        if gets.transaction != 0
+            || !gets.operations.iter().any(|get| self.snapshots.is_hot(replica, &get.key))
+        {
+            return replica.replier().reply_to_gets(gets, responder);
+        }
+        let shard = replica.shard();
+        let served_by = Some(replica.group().served_by());
+        let as_of = AsOf::now(replica.source());
+        let snapshots = self.snapshots.clone();
+        let replicas = self.replicas.clone();
+        self.runtime.spawn(TaskClass::Foreground, "hot-gets", async move {
+            if let Some(results) = snapshots.get(&gets.operations, deadline).await {
+                return responder.message(&v1::BatchReply { results, served_by, ..Default::default() });
+            }
+            replicas.with_replica(shard, |replica| match as_of.check(replica.source()) {
+                Ok(()) => replica.replier().reply_to_gets(gets, responder),
+                Err(failure) => responder.fail(&failure),
+            });
         });
     }
 

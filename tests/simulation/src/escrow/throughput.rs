@@ -41,6 +41,8 @@ pub enum Load {
     Hot,
     /// Like [`Self::Hot`], while one more client reads the fee account without a pause.
     HotWithReader,
+    /// Like [`Self::Hot`], while eight more clients read the fee account with batches.
+    HotWithBatchReaders,
     /// Like [`Self::Hot`], and each payment stores an order with a new value in a unique index.
     HotWithOrders,
     /// Like [`Self::Hot`], and each payment checks an empty range inside a hash tag.
@@ -106,7 +108,10 @@ pub fn run<const N: usize>(loads: [Load; N]) -> [Completed; N] {
             let (stage, lane) = (stage.clone(), lane());
             simulation.spawn_on(host, move |_| stage.pay(lane, client));
         }
-        if matches!(load, Load::HotWithReader | Load::HotWithAtomicReader | Load::PutsBesideQueries) {
+        let has_reader =
+            matches!(load, Load::HotWithReader | Load::HotWithAtomicReader | Load::PutsBesideQueries);
+        let readers = if load == Load::HotWithBatchReaders { 8 } else { usize::from(has_reader) };
+        for _ in 0..readers {
             let (stage, lane) = (stage.clone(), lane());
             simulation.spawn_on(host, move |_| stage.read(lane));
         }
@@ -182,6 +187,13 @@ impl Stage {
             let operations = wrap(keys.map(|key| Wire::Get(v1::OperationGet { key, shared: false })));
             let read = v1::Transact { shard: SHARDS, operations, ..Default::default() };
             (CallKind::Read, SHARDS, Request::Transact(read))
+        } else if self.load == Load::HotWithBatchReaders {
+            let operations = wrap([Wire::Get(v1::OperationGet { key: fees(0), shared: false })]);
+            (
+                CallKind::Read,
+                SHARDS,
+                Request::Batch(v1::Batch { shard: SHARDS, operations, ..Default::default() }),
+            )
         } else {
             (CallKind::Read, SHARDS, Request::Get(v1::Get { key: fees(0), ..Default::default() }))
         };

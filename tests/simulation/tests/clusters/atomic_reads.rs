@@ -28,7 +28,13 @@ fn reads_without_locks_are_strictly_serializable() {
 
 #[test]
 fn atomic_reads_finish_beside_hot_payments_without_stalling_them() {
-    let [alone, beside] = throughput::run([Load::Hot, Load::HotWithAtomicReader]);
+    let [alone, beside, shared] =
+        throughput::run([Load::Hot, Load::HotWithAtomicReader, Load::HotWithBatchReaders]);
+    // Readers that took turns instead of sharing snapshots would complete an eighth as many reads.
+    assert!(
+        shared.reads >= 20 && 10 * shared.payments >= 8 * alone.payments,
+        "{shared:?} instead of {alone:?}"
+    );
     assert!(
         beside.reads >= 2 && 10 * beside.payments >= 8 * alone.payments,
         "{beside:?} instead of {alone:?}"
