@@ -9,7 +9,7 @@ use krita_node_api::request::{Action, ClientRequest, KeyOperation, KeyOperationE
 use krita_node_api::responder::check_time_to_commit;
 use krita_node_api::storage_quotas::Credit;
 use krita_node_base::failure::Failure;
-use krita_node_machine::command::step::{Decision, SHARDS_MAX, Step, TransactionId};
+use krita_node_machine::command::step::{Decision, KeyRange, SHARDS_MAX, Step, TransactionId};
 use krita_node_machine::command::unique::Clearance;
 use krita_node_machine::transactions::ATTEMPT_TTL_MS;
 use krita_node_machine::{FailedOperation, Outcome, ranks};
@@ -35,6 +35,8 @@ use crate::transaction::prepare::{
     AttemptError, Part, Request, condition_failed, is_rejection, position_of, prepare_all, rejection_in,
     split_by_shard,
 };
+use crate::transaction::query_checks::check_queries;
+use crate::transaction::query_locks::QueryLocks;
 use crate::transaction::read_only;
 use crate::transaction::resolver::READ_WITHIN;
 use crate::transaction::shard_reader::Reads;
@@ -153,7 +155,7 @@ impl<H: Host> Attempt<'_, H> {
             false => {
                 let writers = self.writers(&parts, |_| true)?;
                 self.check_own_versions(&own, &writers)?;
-                self.prepare_others(&parts, &own, writers, &unique).await
+                self.prepare_others(&parts, &own, &[], writers, &unique).await
             }
         };
         if let Err(error) = &commit {
@@ -203,32 +205,44 @@ impl<H: Host> Attempt<'_, H> {
     fn may_scan_in_one_entry(&self, parts: &BTreeMap<ShardNumber, Part>) -> bool {
         let Request { shard, transaction, .. } = self.request;
         !transaction.ranges.is_empty()
-            && !transaction.has_queries()
             && transaction.changes_data()
             && parts.keys().all(|other| other == shard)
             && self.request.is_optimistic()
             && self.host.reader().is_some()
     }
 
-    /// Checks the scans of a transaction that involves only the coordinator's shard, without a prepare. The caller must
-    /// propose the decision before it awaits anything; see [`super::shard_reader`].
+    /// Checks the ranges of a transaction that involves only the coordinator's shard, without a prepare. The caller
+    /// must propose the decision before it awaits anything; see [`super::shard_reader`].
     async fn scan_in_one_entry(&self, own: &Part, unique: &UniqueValues) -> Result<Commit<H>, AttemptError> {
         let Request { shard, ref transaction, deadline, .. } = *self.request;
         let lost_race = || {
             self.request.lost_races.update(|count| count + 1);
             AttemptError::Retry(conflict())
         };
-        let commit = match self.prepare_others(&BTreeMap::new(), own, Vec::new(), unique).await {
+        let reader = self.host.reader().ok_or_else(lost_race)?;
+        let ranges: Vec<_> = transaction.ranges.iter().map(|(_, scanned)| scanned.clone()).collect();
+        let reads =
+            Reads { shard, scope: self.ring.range_of(shard), operations: &[], ranges: &ranges, deadline };
+        let queries = match transaction.has_queries() {
+            true => QueryLocks::list(self.host, reads).await,
+            false => QueryLocks::default(),
+        };
+        let claims = queries.claims(&ranges.iter().map(|it| it.range.clone()).collect::<Vec<_>>());
+        let commit = match self.prepare_others(&BTreeMap::new(), own, &claims, Vec::new(), unique).await {
             // The value may come from a scan that is no longer valid.
             Err(AttemptError::Violation { .. }) => return Err(lost_race()),
             commit => commit?,
         };
-        let ranges: Vec<_> = transaction.ranges.iter().map(|(_, scanned)| scanned.clone()).collect();
-        let reads =
-            Reads { shard, scope: self.ring.range_of(shard), operations: &[], ranges: &ranges, deadline };
-        let reader = self.host.reader().ok_or_else(lost_race)?;
-        let found = reader.check_for_entry(reads).await.ok_or_else(lost_race)?;
-        match transaction.ranges.iter().zip(found).find(|((_, scanned), found)| scanned.seen != *found) {
+        let check = check_queries(self.host, self.request, 0);
+        let found = reader.check_for_entry(reads, &queries.predicates, check).await;
+        let are_current = queries.are_current(self.host, shard);
+        let found = match found {
+            Ok(Some(found)) if are_current => found,
+            Ok(_) | Err(AttemptError::Retry(_)) => return Err(lost_race()),
+            Err(error) => return Err(error),
+        };
+        let scans = transaction.ranges.iter().filter(|(_, scanned)| !scanned.is_query());
+        match scans.zip(found).find(|((_, scanned), found)| scanned.seen != *found) {
             Some(((position, _), _)) => Err(AttemptError::Rejected(condition_failed(*position, 0))),
             None => Ok(commit),
         }
@@ -275,11 +289,12 @@ impl<H: Host> Attempt<'_, H> {
     }
 
     /// Prepares only the other shards, which is the usual case. The coordinator takes no replicated lock, and checks
-    /// its own operations in the deciding entry.
+    /// its own operations in the deciding entry. It also queues for `ranges`.
     async fn prepare_others(
         &self,
         parts: &BTreeMap<ShardNumber, Part>,
         own: &Part,
+        ranges: &[KeyRange],
         writers: Vec<ShardNumber>,
         unique: &UniqueValues,
     ) -> Result<Commit<H>, AttemptError> {
@@ -300,13 +315,13 @@ impl<H: Host> Attempt<'_, H> {
         let mut operations: Vec<KeyOperation> = own.iter().map(|(_, operation)| operation.clone()).collect();
         let mut guard = None;
         if operations.iter().any(KeyOperation::has_value_condition)
-            || !self.request.transaction.ranges.is_empty()
+            || !ranges.is_empty()
             || self.host.with_shard(shard, |replica| {
                 self.locks.is_contended(shard, replica.machine(), &operations, Adds::of(&self.id))
             })?
         {
             let holding = (!parts.is_empty()).then_some(self.id);
-            guard = Some(Box::pin(self.acquire(own, &operations, holding)).await?);
+            guard = Some(Box::pin(self.acquire(own, &operations, ranges, holding)).await?);
             operations = match Box::pin(self.host.resolve_conditions(shard, operations, deadline)).await {
                 Ok(operations) => operations,
                 Err(failure) if is_rejection(&failure) => return Err(rejection_in(own, failure)),
@@ -323,13 +338,13 @@ impl<H: Host> Attempt<'_, H> {
         &self,
         own: &Part,
         operations: &[KeyOperation],
+        ranges: &[KeyRange],
         holding: Option<TransactionId>,
     ) -> Result<Guard<H>, AttemptError> {
         let Request { shard, ref transaction, deadline, .. } = *self.request;
         let id = transaction.lock_owner.map_or(self.id.number, |owner| owner.id);
-        let ranges = transaction.ranges.iter().map(|(_, scanned)| scanned.range.clone());
-        let (priority, claims) =
-            (Priority { began_ms: self.id.began_ms, id }, claims_of(operations, ranges, Adds::of(&self.id)));
+        let priority = Priority { began_ms: self.id.began_ms, id };
+        let claims = claims_of(operations, ranges.iter().cloned(), Adds::of(&self.id));
         let request =
             lock_manager::Request { shard, priority, claims, conditions: operations, holding, deadline };
         let acquire = self.request.interest.bound(self.host.runtime(), self.locks.acquire(request));

@@ -63,7 +63,7 @@ impl Request {
         self.lost_races.get() < LOST_RACES_MAX
     }
 
-    /// Whether the next attempt may check its ranges without locking all of their keys.
+    /// Whether the next attempt may check its ranges without locks.
     pub(super) fn is_optimistic(&self) -> bool {
         self.lost_races.get() == 0 && !self.has_met_violation.get()
     }
@@ -194,8 +194,10 @@ pub(super) async fn prepare_all<'a, H: Host>(
     let lock_owner = request.transaction.lock_owner.map_or(0, |owner| owner.id);
     let hash_ranges: BTreeMap<_, _> =
         if ranges.is_empty() { BTreeMap::new() } else { ring.shards().collect() };
-    let narrows_queries =
-        request.transaction.has_queries() && request.is_optimistic() && host.reader().is_some();
+    let narrows_queries = request.transaction.has_queries()
+        && request.may_race()
+        && !request.has_met_violation.get()
+        && host.reader().is_some();
     let vote_of = |(shard, part): (&'a ShardNumber, &'a Part)| {
         let operations = part.iter().map(|(_, operation)| operation_to_wire(operation)).collect();
         let ranges = ranges.iter().map(|(_, range)| range_to_wire(range)).collect();

@@ -5,7 +5,7 @@
 //! key can then enter, leave or change within the matches, which is all that [`super::query_checks`] needs. Expiry is
 //! still delayed in the whole range.
 //!
-//! Such a prepare does not queue for its range. After a lost race, the next attempt locks the whole range, and does.
+//! Such a prepare does not queue for its range. After three lost races, an attempt locks the whole range, and does.
 
 use krita_node_api::request::transaction::ScannedRange;
 use krita_node_machine::command::predicate::Predicate;
@@ -55,10 +55,16 @@ impl QueryLocks {
         claims.collect()
     }
 
-    /// Whether the applied prepare has locked all matches. It may have come from another copy of the request.
-    pub(super) fn are_complete(&self, host: &impl Host, shard: ShardNumber, id: &TransactionId) -> bool {
+    /// Whether the predicates still list all matches. This ends the observer, so it can be asked only once.
+    pub(super) fn are_current(&self, host: &impl Host, shard: ShardNumber) -> bool {
         let is_unchanged =
             host.reader().zip(self.observer).is_some_and(|(it, id)| it.end_observer(shard, id));
+        is_unchanged || self.predicates.is_empty()
+    }
+
+    /// Whether the applied prepare has locked all matches. It may have come from another copy of the request.
+    pub(super) fn are_complete(&self, host: &impl Host, shard: ShardNumber, id: &TransactionId) -> bool {
+        let is_unchanged = self.are_current(host, shard);
         let are_complete = host.transactions(shard, |known| {
             let locked = known.locks().predicates_of(id);
             locked.is_empty() || (is_unchanged && *locked == self.predicates[..])

@@ -1,7 +1,7 @@
 //! Reads a transaction's keys and ranges without locks, on a shard that this core leads. [`super::read_only`] combines
 //! the reads of several shards.
 //!
-//! # A scan and its writes in one entry
+//! # A scan or a query, and its writes in one entry
 //!
 //! If everything is on the coordinator's shard, the leader checks the ranges and then proposes only the decision. That
 //! is correct if no entry between the checked state and the decision changes the ranges. In the same poll as the
@@ -9,7 +9,10 @@
 //!
 //! - no applied entry has, and the term is the same, because its observer still exists;
 //! - no unapplied entry writes there, and no transaction holds a write lock there;
-//! - log time has not reached the deadline of a key that it saw, so no such entry lets one expire.
+//! - log time has not reached the deadline of a key that it saw, so no such entry lets one expire. A query does
+//!   not report deadlines, so the earliest deadline of the shard stands in for them.
+//!
+//! For a query with a [predicate](super::query_locks), only the writes that the predicate covers count.
 //!
 //! Raft commits the decision after exactly those entries, or not at all. The lock queue only makes success likely.
 
@@ -22,6 +25,7 @@ use krita_node_api::request::transaction::{ReadRound, ScannedRange};
 use krita_node_api::request::{Action, KeyOperation};
 use krita_node_base::failure::Failure;
 use krita_node_machine::Machine;
+use krita_node_machine::command::predicate::Predicate;
 use krita_node_machine::command::step::TransactionId;
 use krita_node_replica::context::ReplicaSet;
 use krita_node_replica::replica::Replica;
@@ -35,6 +39,7 @@ use krita_proto::v1::TransactionState;
 use krita_runtime::{Backoff, Instant, Runtime};
 
 use crate::transaction::host::{part_moved, shard_left};
+use crate::transaction::prepare::AttemptError;
 use crate::transaction::wire::step_reply;
 
 /// A read polls for the end of write locks, because a read that the replica blocks would stop new adds in escrow.
@@ -89,24 +94,44 @@ impl ShardReader {
         })
     }
 
-    /// Returns the digests that the scanned ranges have for an entry that is proposed before the caller's next await.
-    /// Returns `None` if they are uncertain.
-    pub(super) async fn check_for_entry(&self, reads: Reads<'_>) -> Option<Vec<RangeDigest>> {
+    /// Checks the ranges for an entry that is proposed before the caller's next await. Returns the digests of the
+    /// scans, or `None` if they or the result of `check_queries` may not hold for that entry. `predicates` is empty, or
+    /// has one for each range.
+    pub(super) async fn check_for_entry(
+        &self,
+        reads: Reads<'_>,
+        predicates: &[Option<Predicate>],
+        check_queries: impl Future<Output = Result<(), AttemptError>>,
+    ) -> Result<Option<Vec<RangeDigest>>, AttemptError> {
         let Reads { shard, ranges, deadline, .. } = reads;
-        assert!(!ranges.iter().any(ScannedRange::is_query), "the deadlines of a query's keys are unknown");
-        let is_settled = |replica: &Replica| {
-            let is_read = |key: &[u8]| ranges.iter().any(|it| it.range.contains(key));
-            let is_in_flight = has_unapplied_write(replica, is_read);
-            !is_in_flight && replica.led_machine().is_some_and(|machine| reads.writers(machine).is_empty())
-        };
-        if !self.replicas.inspect(shard, is_settled)? {
-            self.replicas.await_proposals(shard, deadline).await.ok()?;
+        let predicate_of = |index: usize| predicates.get(index).cloned().flatten();
+        let set =
+            ReadSet::new(&[], ranges.iter().enumerate().map(|(index, it)| (&it.range, predicate_of(index))));
+        let is_settled =
+            || self.replicas.inspect(shard, |it| self.is_settled(it, ranges, &set)) == Some(true);
+        if !is_settled() && (self.replicas.await_proposals(shard, deadline).await.is_err() || !is_settled()) {
+            return Ok(None);
         }
-        let (content, observer) = self.read(reads, ReadRound::First, Duration::ZERO).await.ok()??;
-        let is_unchanged = self.end_observer(shard, observer) && self.replicas.inspect(shard, is_settled)?;
-        let now_ms =
-            self.replicas.inspect(shard, |replica| replica.state().log_time_now(self.runtime.now()))?;
-        (is_unchanged && now_ms + EXPIRY_MARGIN_MS < content.live_until_ms).then_some(content.ranges)
+        let Some(observer) = self.begin_observer(shard, set.clone()) else { return Ok(None) };
+        let checked = check_queries.await;
+        let read = self.read(reads, ReadRound::Only, Duration::ZERO).await;
+        let is_unchanged = self.end_observer(shard, observer) && is_settled();
+        checked?;
+        let Ok(Some((content, _))) = read else { return Ok(None) };
+        let now_ms = self.replicas.inspect(shard, |replica| replica.state().log_time_now(self.runtime.now()));
+        let is_live = now_ms.is_some_and(|now_ms| now_ms + EXPIRY_MARGIN_MS < content.live_until_ms);
+        Ok((is_unchanged && is_live).then_some(content.ranges))
+    }
+
+    /// Whether nothing that is in progress can change the set.
+    fn is_settled(&self, replica: &Replica, ranges: &[ScannedRange], set: &ReadSet) -> bool {
+        let Some(machine) = replica.led_machine() else { return false };
+        // A query without locks waits for every write lock in its range, so no predicate applies here.
+        let is_locked =
+            ranges.iter().any(|it| !machine.transactions().writers_of(&it.range, None).is_empty());
+        let may_expire = ranges.iter().any(ScannedRange::is_query)
+            && replica.may_expire_within(self.runtime.now(), EXPIRY_MARGIN_MS);
+        !is_locked && !may_expire && !has_unapplied_write(replica, set)
     }
 
     /// Returns the id of a new observer; `None` unless this core leads the shard.

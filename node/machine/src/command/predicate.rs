@@ -51,7 +51,8 @@ impl<'a> Written<'a> {
         }
     }
 
-    pub(crate) fn by(operation: &'a Operation) -> Self {
+    /// The result of an operation in the log.
+    pub fn by(operation: &'a Operation) -> Self {
         Self::of(&operation.action, |put| &put.value)
     }
 }

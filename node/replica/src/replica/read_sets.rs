@@ -37,6 +37,7 @@ const UNAPPLIED_MAX: u64 = 1_024;
 const LOOKUPS_MAX: usize = 32;
 
 /// The writes that remove an observer.
+#[derive(Clone)]
 pub struct ReadSet {
     /// The hashes of the keys.
     keys: BTreeSet<u64>,
@@ -210,8 +211,8 @@ impl SetRead {
     }
 }
 
-/// Whether an entry that is in the log, but not applied yet, may write or lock a key for which `is_read` is true.
-pub fn has_unapplied_write(replica: &Replica, is_read: impl Fn(&[u8]) -> bool) -> bool {
+/// Whether an entry that is in the log, but not applied yet, may make or prepare a write to the set.
+pub fn has_unapplied_write(replica: &Replica, set: &ReadSet) -> bool {
     let last = replica.raft().last_index();
     let count = last.0.saturating_sub(replica.applied().0);
     if count == 0 || count > UNAPPLIED_MAX {
@@ -219,7 +220,9 @@ pub fn has_unapplied_write(replica: &Replica, is_read: impl Fn(&[u8]) -> bool) -
     }
     let is_unrelated = |command: WriteCommand| {
         !affects_unnamed_keys(&command)
-            && !command.operations().iter().any(|it| it.action.is_exclusive() && is_read(&it.key[..]))
+            && !command.operations().iter().any(|it| {
+                it.action.is_exclusive() && set.covers(&it.key, ring_position(&it.key), Written::by(it))
+            })
     };
     let unrelated = replica.raft().entries(replica.applied().next(), last).filter(|entry| {
         entry.kind != EntryKind::Command || WriteCommand::decode(&entry.payload.0).is_ok_and(is_unrelated)

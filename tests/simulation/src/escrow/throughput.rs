@@ -27,7 +27,8 @@ use crate::sharding::send;
 
 const SEED: u64 = 1;
 const SHARDS: u32 = 3;
-const CLIENTS: usize = 24;
+/// The number of clients that pay.
+pub const CLIENTS: usize = 24;
 const DOCUMENTS: &str = "{none}:document/";
 const WARM_UP: Duration = Duration::from_millis(10);
 const COUNTED: Duration = Duration::from_millis(30);

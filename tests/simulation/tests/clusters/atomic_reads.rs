@@ -45,6 +45,9 @@ fn atomic_reads_finish_beside_hot_payments_without_stalling_them() {
 fn scan_in_a_tag_adds_no_entry_and_a_query_blocks_no_unrelated_put() {
     let [alone, with_scan, beside] =
         throughput::run([Load::Puts, Load::PutsWithScans, Load::PutsBesideQueries]);
+    // With two entries, the client with the queries would commit half as often as each of the others.
+    let puts_per_client = beside.payments / throughput::CLIENTS as u64;
+    assert!(5 * beside.reads >= 3 * puts_per_client, "{beside:?}");
     assert!(4 * with_scan.payments >= 3 * alone.payments, "{with_scan:?} instead of {alone:?}");
     assert!(
         beside.reads >= 2 && 4 * beside.payments >= 3 * alone.payments,

@@ -229,6 +229,13 @@ impl Replica {
         (may_sweep && earliest_ms <= self.state.log_time_now(now)).then_some(earliest_ms)
     }
 
+    /// Whether some key may have a deadline at most `margin_ms` after the current log time.
+    pub fn may_expire_within(&self, now: Instant, margin_ms: u64) -> bool {
+        let until_ms = self.state.log_time_now(now) + margin_ms;
+        self.state.machine.has_deadlines()
+            && Queue::ALL.into_iter().any(|queue| self.state.deadlines.earliest_ms(queue) <= until_ms)
+    }
+
     /// Whether this replica leads a shard that may have leases, and should propose a lease checkpoint.
     pub fn is_lease_checkpoint_due(&self, now: Instant) -> bool {
         let earliest_ms = self.state.deadlines.earliest_ms(Queue::Leases);
