@@ -26,6 +26,7 @@ type readSet struct {
 	entries     map[string]Entry // the first read of each key
 	prefetched  map[string]Entry // not validated until the function reads them
 	ranges      []Range
+	retryRanges []Range // those of ranges that the next attempt locks
 	rangeChecks []operation
 	scanned     *atomic.Int64 // shared with the forks
 	instants    int           // at least the number of points in time that the reads have seen
@@ -56,6 +57,7 @@ func (s *readSet) fork() *readSet {
 func (s *readSet) join(fork *readSet) {
 	maps.Copy(s.prefetched, fork.prefetched)
 	s.ranges = append(s.ranges, fork.ranges...)
+	s.retryRanges = append(s.retryRanges, fork.retryRanges...)
 	s.rangeChecks = append(s.rangeChecks, fork.rangeChecks...)
 	s.instants += fork.instants
 }
@@ -189,8 +191,14 @@ func (s *readSet) scan(ctx context.Context, sel selection) ([]Entry, error) {
 	if !sel.contains(sel.Start) {
 		return nil, nil
 	}
-	if err := s.lockRanges(ctx, []Range{sel.Range}); err != nil {
-		return nil, err
+	filtered := sel.where != nil && sel.where.node != nil
+	if !filtered || s.plan.attempt >= conflictsBeforeQueryLocks {
+		if err := s.lockRanges(ctx, []Range{sel.Range}); err != nil {
+			return nil, err
+		}
+	}
+	if !filtered || s.plan.attempt+1 >= conflictsBeforeQueryLocks {
+		s.retryRanges = append(s.retryRanges, sel.Range)
 	}
 	s.ranges = append(s.ranges, sel.Range)
 	s.instants += 2 // Even one page reads several shards.

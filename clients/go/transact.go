@@ -43,6 +43,9 @@ const (
 // Earlier retries queue anew, so that they take no lock from its holder. Later ones must not starve.
 const conflictsBeforePriority = 3
 
+// A lock on a query's range also blocks the writes that do not match its filter, so the first retry does without it.
+const conflictsBeforeQueryLocks = 2
+
 // A plan is what an attempt inherits from the earlier ones.
 type plan struct {
 	strategy      strategy
@@ -85,7 +88,7 @@ func (c *Client) transact(ctx context.Context, fence *Lock, fn func(*Tx) error) 
 func (p plan) next(tx *Tx) plan {
 	next := plan{
 		attempt:  p.attempt + 1,
-		ranges:   tx.reads.ranges,
+		ranges:   tx.reads.retryRanges,
 		priority: cmp.Or(tx.reads.lockToken, p.priority),
 		denied:   p.denied || tx.reads.denied,
 	}
@@ -102,7 +105,7 @@ func (p plan) next(tx *Tx) plan {
 		if next.denied {
 			next.read, next.ranges = nil, nil
 		}
-	case !next.denied && (len(next.ranges) > 0 || p.attempt >= 2):
+	case !next.denied && (len(tx.reads.ranges) > 0 || p.attempt >= 2):
 		next.strategy = fromSnapshot
 	default:
 		next.strategy = together

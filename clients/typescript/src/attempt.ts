@@ -22,8 +22,8 @@ const LOCKED_READ_MS_MAX = 100;
 /** @internal How an attempt avoids the conflict of the previous one. */
 export type Strategy =
   | { kind: 'optimistic' }
-  /** Queue for these locks first, and lock every further read if `locksAll`. */
-  | { kind: 'lock'; keys: KeyLock[]; spans: Span[]; locksAll: boolean }
+  /** Queue for these locks first, and lock every further read if `locksAll`, but `skipsFilters` exempts queries. */
+  | { kind: 'lock'; keys: KeyLock[]; spans: Span[]; locksAll: boolean; skipsFilters?: boolean }
   /** Start with one atomic read of these keys. */
   | { kind: 'together'; keys: Data[] }
   | { kind: 'snapshot' };
@@ -43,6 +43,8 @@ export class Attempt {
   readonly reads = new Map<string, { key: Data; entry: Entry | undefined }>();
   readonly writes = new Map<string, BufferedWrites>();
   readonly spans: Span[] = [];
+  /** Those of the spans that a query with a filter has read. */
+  readonly filtered = new Set<Span>();
   /** The operations on jobs, in the order of their calls. */
   readonly jobs: Encoded[] = [];
   /** The errors of failed reads, which say nothing about the data. */
@@ -223,6 +225,7 @@ export class Attempt {
     route: 'query' | 'aggregate',
     body: object,
   ) {
+    if ('where' in body && body.where !== undefined) this.filtered.add(span);
     if (!this.spans.includes(span)) await this.#protect(span);
     const forCheck = this.#strategy.kind !== 'snapshot';
     const reply = await this.#reading(this.#source.query<R>(this.#call, route, { ...body, for_check: forCheck }));
@@ -286,7 +289,8 @@ export class Attempt {
   async #protect(span: Span): Promise<void> {
     const isLocked =
       this.#strategy.kind === 'lock' && this.#strategy.spans.some((it) => compare(it.start, span.start) === 0);
-    if (this.#locksAll() && !isLocked) await this.#lock([], [{ ...span }], false);
+    const isSkipped = this.#strategy.kind === 'lock' && this.#strategy.skipsFilters && this.filtered.has(span);
+    if (this.#locksAll() && !isLocked && !isSkipped) await this.#lock([], [{ ...span }], false);
     this.spans.push(span);
     this.#readTimes += 2;
   }

@@ -319,8 +319,7 @@ impl TransactionAttempt {
     async fn fetch_query(&self, read: QueryRead) -> Result<(QueryRead, Source)> {
         let range = read.range().clone();
         if read.request()?.is_some() {
-            self.lock(|transaction, context| transaction.plan_scan(self.number, range.clone(), context))
-                .await?;
+            self.lock(|transaction, context| transaction.plan_query(self.number, &read, context)).await?;
         }
         if let Some(snapshot) = self.snapshot_of(std::iter::once(range))?
             && let Ok(read) = self.complete(read.clone().on_snapshot(snapshot.to_wire())).await

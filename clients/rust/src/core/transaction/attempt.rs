@@ -7,7 +7,7 @@ use krita_proto::released::v1;
 use krita_proto::ring::Ring;
 
 use super::jobs::JobBuffer;
-use super::query::{QueryKind, QueryRead};
+use super::query::{QueryKind, QueryRead, has_filter};
 use super::scan::{KeyRange, RangeRead, ScannedItems};
 use super::write::{PendingAdd, Write, check_condition, condition_failed};
 use crate::core::queue::{JobIds, JobUpdate, NewJob};
@@ -280,6 +280,13 @@ impl Attempt {
 
     pub(super) fn ranges_read(&self) -> impl Iterator<Item = KeyRange> {
         let of_queries = self.query_checks().map(|check| KeyRange { start: check.start, end: check.end });
+        self.scans.iter().map(|(scan, _)| scan.requested().clone()).chain(of_queries)
+    }
+
+    /// Like [`Self::ranges_read`], without the queries that have a filter.
+    pub(super) fn unfiltered_ranges(&self) -> impl Iterator<Item = KeyRange> {
+        let checks = self.query_checks().filter(|check| !has_filter(check));
+        let of_queries = checks.map(|check| KeyRange { start: check.start, end: check.end });
         self.scans.iter().map(|(scan, _)| scan.requested().clone()).chain(of_queries)
     }
 

@@ -30,8 +30,8 @@
 //! 3. Return [`Attempt::get`].
 //!
 //! A scan uses [`Transaction::plan_scan`], [`Attempt::begin_scan`] and [`Attempt::end_scan`] in the same way, and a
-//! query uses [`Attempt::begin_query`] and [`Attempt::end_query`] instead. Pass any error through
-//! [`Transaction::read_failed`].
+//! query uses [`Transaction::plan_query`], [`Attempt::begin_query`] and [`Attempt::end_query`] instead. Pass any error
+//! through [`Transaction::read_failed`].
 
 mod attempt;
 mod commit;
@@ -551,7 +551,7 @@ impl Transaction {
     fn remember_attempt(&mut self, now: Timestamp, ring: Option<&Ring>) -> Strategy {
         let attempt = std::mem::take(&mut self.attempt);
         let mut read: BTreeSet<Bytes> = attempt.keys_read().chain(&self.rejected).cloned().collect();
-        let ranges: Vec<KeyRange> = attempt.ranges_read().collect();
+        let mut ranges: Vec<KeyRange> = attempt.ranges_read().collect();
         let written: BTreeSet<Bytes> = attempt.keys_written().cloned().collect();
         let is_late = 3 * now.since(self.began) > self.deadline.since(self.began);
         let keeps_conflicting =
@@ -564,6 +564,9 @@ impl Transaction {
         };
         if is_read_only && read.len() + self.footprint.read.len() <= BATCH_OPERATIONS_MAX {
             read.append(&mut self.footprint.read);
+        }
+        if !is_read_only && self.conflicts < query::CONFLICTS_BEFORE_QUERY_LOCKS {
+            ranges = attempt.unfiltered_ranges().collect();
         }
         self.footprint = Footprint { read, written, ranges };
         if strategy != Strategy::Snapshot || !ring.is_some_and(|ring| self.footprint.is_inside_one_tag(ring))

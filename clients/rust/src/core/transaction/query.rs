@@ -10,6 +10,7 @@ use krita_proto::routing::TRANSACTION_RANGE_KEYS_MAX;
 use prost::Message as _;
 
 use super::scan::KeyRange;
+use super::{Context, Intent, LockPlan, Transaction};
 use crate::aggregate::{self, Aggregates};
 use crate::core::query::Pager;
 use crate::error::{Error, Result};
@@ -17,6 +18,10 @@ use crate::expiry::Record;
 use crate::query::{Direction, Query};
 use crate::types::Consistency;
 use crate::v1;
+
+/// A lock on a query's range also blocks the writes that do not match its filter. The first retry does without it, so a
+/// conflict on some key does not stop a whole prefix. Later retries take it, so that they cannot starve.
+pub(super) const CONFLICTS_BEFORE_QUERY_LOCKS: u32 = 2;
 
 /// What a query in a transaction returns.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -219,6 +224,23 @@ impl QueryRead {
         let query = v1::Query { items_max, ..decode(&check.query)? }.encode_to_vec().into();
         Ok(Some(v1::OperationCheckRange { query, ..check }))
     }
+}
+
+impl Transaction {
+    /// Like [`Transaction::plan_scan`], for a query.
+    ///
+    /// # Errors
+    /// The attempt has ended.
+    pub fn plan_query(&mut self, number: u32, read: &QueryRead, context: &Context<'_>) -> Result<LockPlan> {
+        if read.query.filter.is_some() && self.conflicts < CONFLICTS_BEFORE_QUERY_LOCKS {
+            return self.plan_get(number, &[], Intent::Read, context);
+        }
+        self.plan_scan(number, read.range.clone(), context)
+    }
+}
+
+pub(super) fn has_filter(check: &v1::OperationCheckRange) -> bool {
+    decode(&check.query).is_ok_and(|query| query.filter.is_some())
 }
 
 fn decode(query: &Bytes) -> Result<v1::Query> {

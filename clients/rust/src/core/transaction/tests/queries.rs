@@ -91,6 +91,22 @@ fn commit_checks_all_pages_together_and_a_retry_locks_the_range() {
 }
 
 #[test]
+fn filtered_query_locks_its_range_from_the_second_conflict() {
+    let mut driver = Driver::new();
+    let mut reply = page(&[], "");
+    let query =
+        v1::Query { filter: open_orders().filter.as_ref().map(Filter::to_wire), ..Default::default() };
+    reply.check.as_mut().unwrap().query = query.encode_to_vec().into();
+    for locks_range in [false, true] {
+        complete(&mut driver, open_orders(), &QueryKind::Count, vec![reply.clone()]);
+        driver.put("x");
+        driver.returns();
+        driver.conflict(1);
+        assert_eq!(driver.log.iter().any(|line| line == "lock [o,p)"), locks_range, "{:?}", driver.log);
+    }
+}
+
+#[test]
 fn node_that_returns_no_check_fails_the_query() {
     let mut read = Driver::new().attempt().begin_query(open_orders(), &QueryKind::Count).unwrap();
     assert!(read.received(v1::QueryReply::default()).unwrap_err().to_string().contains("upgrade"));

@@ -18,6 +18,8 @@ import java.util.stream.Stream;
 final class ReadSet {
     private static final int SCANNED_KEYS_MAX = 100_000;
     private static final long SNAPSHOT_ATTEMPT_MS = 5000;
+    /** A lock on a query's range also blocks the writes that do not match, so the first retry does without it. */
+    private static final int CONFLICTS_BEFORE_QUERY_LOCKS = 2;
 
     private final Call call;
     private final ReadLocks locks;
@@ -25,10 +27,13 @@ final class ReadSet {
     /** Entries that were fetched in advance. They count as read only once the function asks for them. */
     private final Map<Bytes, Optional<Entry>> prefetched = new HashMap<>();
     private final List<Range> ranges = new ArrayList<>();
+    /** Those of the ranges that queries with a filter have read. */
+    private final List<Range> queried = new ArrayList<>();
     private final List<Operation> rangeChecks = new ArrayList<>();
     private Source source;
     private Predicate<Bytes> locksKey;
     private boolean locksRanges;
+    private boolean locksQueries;
     private boolean wasDenied;
     /** An upper bound of the points in time at which the attempt has read. */
     private int readTimes;
@@ -43,10 +48,15 @@ final class ReadSet {
     }
 
     /** Starts by locking what an earlier attempt has read, and locks every further read. */
-    void lockAll(ReadSet earlier, Predicate<Bytes> isWritten) {
+    void lockAll(ReadSet earlier, Predicate<Bytes> isWritten, int conflicts) {
         locksKey = key -> true;
         locksRanges = true;
-        lock(List.copyOf(earlier.keys()), isWritten.negate(), earlier.ranges);
+        locksQueries = conflicts >= CONFLICTS_BEFORE_QUERY_LOCKS;
+        List<Range> wanted = new ArrayList<>(earlier.ranges);
+        if (!locksQueries) {
+            earlier.queried.forEach(wanted::remove);
+        }
+        lock(List.copyOf(earlier.keys()), isWritten.negate(), wanted);
     }
 
     /** Starts with one atomic read of the keys that an earlier attempt has read. */
@@ -167,6 +177,7 @@ final class ReadSet {
     /** Reads the first entries of a range. */
     List<Entry> scanFirst(Range range, long limit, boolean keysOnly) {
         Options options = keysOnly ? new Options(Options.keysOnly()) : new Options();
+        lockRanges(List.of(range));
         List<Entry> found = collect(checked(range, source.scanner(() -> call, range, options)), limit);
         if (found.size() == limit) {
             // The next attempt need not lock the rest.
@@ -195,21 +206,31 @@ final class ReadSet {
 
     List<Entry> query(Range range, Filter filter, Options options) {
         Source.Pager pager = source.querier(() -> call, filter.toJson(range).put("for_check", !isSnapshot()), options);
-        return collect(checked(range, pager), options.entriesMax());
+        return collect(checkedQuery(range, filter, pager), options.entriesMax());
     }
 
     long count(Range range, Filter filter) {
         Source.Pager pager = source.counter(() -> call, filter.toJson(range).put("for_check", !isSnapshot()));
-        return Source.sum(checked(range, pager), "count");
+        return Source.sum(checkedQuery(range, filter, pager), "count");
     }
 
     private List<Entry> collect(Source.Pager pager, long limit) {
         return source.entries(pager, limit, Source.PAGE_ITEMS_MAX).toList();
     }
 
+    private Source.Pager checkedQuery(Range range, Filter filter, Source.Pager pager) {
+        boolean isFiltered = !Filter.ALL.equals(filter);
+        if (locksQueries || !isFiltered) {
+            lockRanges(List.of(range));
+        }
+        if (isFiltered) {
+            queried.add(range);
+        }
+        return checked(range, pager);
+    }
+
     /** Records that a range is read, and returns a pager that collects the check of each page. */
     private Source.Pager checked(Range range, Source.Pager pager) {
-        lockRanges(List.of(range));
         ranges.add(range);
         // Even one page reads its shards at different times.
         readTimes += 2;

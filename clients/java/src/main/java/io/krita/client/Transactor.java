@@ -122,7 +122,7 @@ final class Transactor {
                 // A token can lock only what it may write.
                 reads.lockExclusively(previous.reads.keys().stream().filter(isWritten).toList());
             } else {
-                reads.lockAll(previous.reads, isWritten);
+                reads.lockAll(previous.reads, isWritten, conflicts);
             }
         }
 
