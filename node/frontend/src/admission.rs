@@ -129,7 +129,12 @@ impl Admission {
         address: Option<SocketAddr>,
     ) -> Result<Caller, Failure> {
         let result = self.await_token(token).await;
-        let is_invalid = |failure: &Failure| failure.code == ErrorCode::Unauthenticated && !token.is_empty();
+        // When a token expires, all of a client's requests in flight are rejected. A delay would use up their timeouts.
+        let is_invalid = |failure: &Failure| {
+            failure.code == ErrorCode::Unauthenticated
+                && !token.is_empty()
+                && !self.authorizer.is_genuine(token)
+        };
         if let (Some(address), true) = (address, result.as_ref().is_err_and(is_invalid)) {
             let failures = self.node.input().addresses.fail(address, self.runtime.now());
             if failures > FREE_FAILURES {
@@ -208,6 +213,7 @@ impl Admission {
                 Err(failure)
                     if failure.code == ErrorCode::Unauthenticated
                         && Token::has_form(token)
+                        && !self.authorizer.is_genuine(token)
                         && self.runtime.now()
                             < *until.get_or_insert_with(|| self.runtime.now() + NEW_TOKEN_WAIT_MAX) =>
                 {

@@ -263,7 +263,10 @@ impl OpenPoll {
 
 impl ReplySink for OpenPoll {
     fn reply(&self, _ticket: u64, kind: FrameKind, body: Bytes) {
-        if let Err(denial) = self.authorize() {
+        // A denial would claim that a write was not applied, and leave its lock or its jobs without a holder.
+        if !self.poll.changes_data()
+            && let Err(denial) = self.authorize()
+        {
             return self.fail(&denial);
         }
         if kind != FrameKind::Error {

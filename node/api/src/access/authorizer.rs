@@ -95,6 +95,20 @@ impl Authorizer {
         self.jwts.borrow_mut().resolve(token, &state, (self.now_ms)()).err()
     }
 
+    /// Whether a rejected token was really issued, such as one that has expired. Its sender is then not guessing.
+    pub fn is_genuine(&self, token: &str) -> bool {
+        // At time 0, no secret has expired.
+        self.jwts.borrow().contains(token) || self.tokens.borrow().find(&TokenDigest::of(token), 0).is_some()
+    }
+
+    /// Checks the caller's expiry as of now for the rest of a batch. Otherwise only its later parts would fail, and a
+    /// client replaces its token only if a whole request fails. `caller` must belong to one request, not a connection.
+    pub fn begin_batch(&self, caller: &Caller) {
+        if let Caller::Remote(remote) = caller {
+            remote.batch_began_ms.set(Some((self.now_ms)()));
+        }
+    }
+
     /// Whether a client without a token is rejected.
     pub fn requires_token(&self) -> bool {
         self.admin.get().is_some()
@@ -320,6 +334,14 @@ impl Authorizer {
 
     /// The caller's current permissions. `None`: the caller may do everything.
     pub fn permissions(&self, caller: &Caller) -> Result<Option<Rc<Permissions>>, Failure> {
+        self.permissions_at(caller, None)
+    }
+
+    fn permissions_at(
+        &self,
+        caller: &Caller,
+        time_ms: Option<u64>,
+    ) -> Result<Option<Rc<Permissions>>, Failure> {
         let digest = match caller {
             Caller::Node => return Ok(None),
             Caller::Admin(digest) if self.is_admin(digest) => return Ok(None),
@@ -327,9 +349,12 @@ impl Authorizer {
             Caller::Token(digest) => digest,
             Caller::Jwt(jwt) => &jwt.digest,
             Caller::Anonymous => return Err(unauthenticated(MISSING)),
-            Caller::Remote(remote) => return self.permissions(&remote.caller),
+            Caller::Remote(remote) => {
+                return self.permissions_at(&remote.caller, remote.batch_began_ms.get());
+            }
         };
-        let (tokens, now_ms) = (self.tokens.borrow(), (self.now_ms)());
+        let tokens = self.tokens.borrow();
+        let now_ms = time_ms.unwrap_or_else(&self.now_ms);
         if let Caller::Jwt(holder) = caller {
             holder.check(now_ms)?;
         }

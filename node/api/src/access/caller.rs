@@ -35,6 +35,8 @@ pub enum Caller {
 pub struct RemoteCaller {
     pub(super) caller: Caller,
     pub(super) origin: Origin,
+    /// See [`super::Authorizer::begin_batch`].
+    pub(super) batch_began_ms: Cell<Option<u64>>,
     idempotency: Option<Box<Idempotency>>,
     /// The span of a traced REST or gRPC request. It ends when the last copy of the caller is dropped.
     span: Option<Rc<Span>>,
@@ -85,6 +87,7 @@ impl Caller {
         Self::Remote(Rc::new(RemoteCaller {
             caller: self,
             origin,
+            batch_began_ms: Cell::new(None),
             units_spent: Cell::new(0),
             idempotency: None,
             span: None,
@@ -99,6 +102,7 @@ impl Caller {
         Self::Remote(Rc::new(RemoteCaller {
             caller,
             origin: remote.origin,
+            batch_began_ms: remote.batch_began_ms.clone(),
             units_spent: remote.units_spent.clone(),
             idempotency,
             span: remote.span.clone(),

@@ -90,6 +90,11 @@ impl JwtCache {
         entry.caller.clone().filter(|caller| now_ms < caller.token_expires_ms && caller.check(now_ms).is_ok())
     }
 
+    /// Whether the JWT is known to have a valid signature. It may have expired.
+    pub(super) fn contains(&self, text: &str) -> bool {
+        self.entries.get(&crc32fast::hash(text.as_bytes())).is_some_and(|entry| entry.is_for(text))
+    }
+
     /// Verifies a JWT unless it is cached, and finds its token.
     pub(super) fn resolve(
         &mut self,
@@ -98,7 +103,7 @@ impl JwtCache {
         now_ms: u64,
     ) -> Result<Rc<JwtCaller>, JwtError> {
         let checksum = crc32fast::hash(text.as_bytes());
-        if !self.entries.get(&checksum).is_some_and(|entry| entry.is_for(text)) {
+        if !self.contains(text) {
             let verifier = self.verifier.as_ref().ok_or(JwtError::Invalid("is not accepted by this node"))?;
             let jwt = verifier.verify(text)?;
             if self.bytes + text.len() > CACHE_BYTES_MAX {
@@ -299,6 +304,23 @@ mod tests {
             }
             assert_eq!(authorizer.permissions(&caller).unwrap_err().code, ErrorCode::Unauthenticated);
             assert!(authorizer.authenticate(jwt).is_err(), "{cause}");
+            assert_eq!(authorizer.is_genuine(jwt), cause != "key");
         }
+    }
+
+    #[test]
+    fn batch_that_has_begun_outlasts_an_expiry_but_not_a_revocation() {
+        let key = Arc::new(());
+        let clock = Rc::new(Cell::new(999));
+        let authorizer = authorizer(&key, clock.clone());
+        let holder = authorizer.authenticate(r#"..{"iss":"i","sub":"pay","exp":1}"#).unwrap();
+        let [early, late] = [(); 2].map(|()| holder.clone().at(crate::access::Origin::native(None)));
+        authorizer.begin_batch(&early);
+        clock.set(1000);
+        authorizer.begin_batch(&late);
+        assert!(authorizer.sees_all_keys(&early));
+        assert!(!authorizer.sees_all_keys(&late));
+        authorizer.follow(&state_with_tokens(&[]));
+        assert!(!authorizer.sees_all_keys(&early));
     }
 }

@@ -153,6 +153,7 @@ pub(super) async fn batch(call: &Call, body: IncomingBody) -> Result<Response<Ou
     let caller = call.admit().await?;
     let request = decode_request::<v1::KeyBatch>(call, body, BODY_BYTES_MAX).await?;
     let only_reads = request.operations.iter().all(|it| matches!(it.operation, Some(Kind::Get(_))));
+    call.gateway.authorizer().begin_batch(&caller);
     let reply = batching::batch(&call.gateway, &caller, request, call.left()).await?;
     let mut response = unary(frame(&reply));
     if !only_reads {

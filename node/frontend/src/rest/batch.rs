@@ -38,6 +38,7 @@ pub(crate) async fn batch(
     let reply = match snapshots::named(gateway, call)? {
         Some(snapshot) => snapshots::batch(gateway, call, snapshot, request).await?,
         None => {
+            gateway.authorizer().begin_batch(&call.caller);
             let reply = batching::batch(gateway, &call.caller, request, None).await;
             reply.map_err(|failure| operations.error(failure))?
         }
