@@ -258,6 +258,9 @@ fn exception<'py>(py: Python<'py>, error: &Error) -> PyResult<Bound<'py, PyAny>>
         write_id,
         index,
     ))?;
+    if error.is_partly_applied() {
+        exception.setattr("partly_applied", true)?;
+    }
     if error.is_read_only() {
         exception.setattr("read_only", true)?;
         exception.setattr("advice", error.advice())?;

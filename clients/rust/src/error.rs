@@ -1,13 +1,16 @@
 //! Client errors, grouped by what the caller should do next.
 //!
 //! Every variant except [`Error::UnknownOutcome`] guarantees that nothing was applied. That variant means that the
-//! client could not determine the outcome before the deadline. A range delete is the exception: it is not atomic, so
-//! any error may leave it partly done.
+//! client could not determine the outcome before the deadline. Range deletes and changes to a whole queue are the
+//! exception, because they are not atomic: see [`Error::is_partly_applied`].
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use krita_proto::error::{ErrorCode, READ_ONLY_ADVICE, says_read_only};
+
+/// Starts the message of a partly applied call. Programs construct [`Detail`], so it cannot gain a field for that.
+const PARTLY_APPLIED: &str = "the call may be partly applied; its last request failed: ";
 
 /// The result type of this crate.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
@@ -275,6 +278,25 @@ impl Error {
     /// the token. Send the write to the primary cluster.
     pub fn is_read_only(&self) -> bool {
         says_read_only(self.code(), &self.detail().message)
+    }
+
+    /// Whether a range delete, or a purge, redrive or configuration of a queue, may have done a part of its work. The
+    /// variant then describes only the call's last request. Repeat the call to finish it.
+    pub fn is_partly_applied(&self) -> bool {
+        self.detail().message.starts_with(PARTLY_APPLIED)
+    }
+
+    /// Whether a request that is retried without a session may have had an attempt whose response was lost.
+    #[cfg(feature = "tokio")]
+    pub(crate) fn may_hide_progress(&self) -> bool {
+        matches!(self, Self::Unavailable(_) | Self::Failed(_)) && self.code() != ErrorCode::NotReady
+    }
+
+    /// Converts the error of one request into that of a call which has made this `progress`.
+    #[cfg(feature = "tokio")]
+    pub(crate) fn partly_applied(&self, progress: &str) -> Self {
+        let message = format!("{PARTLY_APPLIED}{}; {progress}", self.detail().message);
+        Self::from_detail(Detail { message, ..self.detail().clone() })
     }
 
     /// One line of advice on how to handle the error.

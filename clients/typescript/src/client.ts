@@ -27,6 +27,7 @@ import {
   UnavailableError,
   UniqueViolation,
   allOrThrow,
+  throwPartial,
 } from './errors.js';
 import { type IdempotencyKey, type Idempotent, Marker } from './idempotency.js';
 import { Indexes } from './indexes.js';
@@ -334,11 +335,9 @@ export abstract class Client extends Reader implements AsyncDisposable {
     do {
       const query: Record<string, string | undefined> = { ...rangeInUrl(bounds), cursor };
       if (options.keepQueues) query['keep_queues'] = 'true';
-      const page = await this.#cluster.fetch<Wire['RangeDeleted']>(options, {
-        method: 'DELETE',
-        path: '/v1/range',
-        query,
-      });
+      const page = await this.#cluster
+        .fetch<Wire['RangeDeleted']>(options, { method: 'DELETE', path: '/v1/range', query })
+        .catch((error: unknown) => throwPartial(error, cursor === undefined ? undefined : total, 'keys were deleted'));
       total += page.deleted;
       for (const queue of page.queues?.filter((name) => !queues.has(name)) ?? []) {
         queues.add(queue);

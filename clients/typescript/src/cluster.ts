@@ -406,6 +406,12 @@ export class Cluster {
     const isFromNode = reply.head.status === 304 || reply.head.header('content-type') === 'application/json';
     if (isFromNode && request.accept?.includes(reply.head.status)) return reply;
     const error = await this.#tokens.retryIfRotated(call, this.#rejection(reply), authorization);
+    // A short-lived token may also expire during the next long poll, so that no response would show it to be valid.
+    const isRotated = reply.head.status === 401 && error instanceof UnavailableError;
+    if (isRotated && request.waitUntil !== undefined) {
+      const probed = await this.#probe(node, '/v1/whoami', { ...this.#headers, ...this.#tokens.headers });
+      if (probed) this.#tokens.observe(probed.head.status);
+    }
     const isTimeout = error instanceof DeadlineExceeded && !error.contended;
     if (isTimeout && this.#wasOvertaken(node, clock.now() - sentAt)) call.overload = error;
     throw error;

@@ -36,6 +36,8 @@ export class KritaError extends Error {
   declare readonly retryAfter?: number;
   /** The request failed while it waited for a lock on `key`. */
   declare readonly contended?: boolean;
+  /** A range delete or a change to a whole queue may have done a part of its work. Repeat the call. */
+  declare readonly partlyApplied?: boolean;
 
   constructor(message: string, { cause, code, ...details }: ErrorDetails = {}) {
     super(message, cause === undefined ? undefined : { cause });
@@ -43,13 +45,13 @@ export class KritaError extends Error {
     Object.assign(this, Object.fromEntries(Object.entries(details).filter(([, value]) => value !== undefined)));
   }
 
-  /** Whether nothing was applied and the same call may succeed later. */
+  /** Whether the same call is safe to repeat, and may succeed later. */
   get retryable(): boolean {
     return this instanceof UnavailableError || this.code === 'CORRUPTION';
   }
 }
 
-/** The call failed, and its write can never take effect. */
+/** The call failed, and its write can never take effect. The exception is a call that is `partlyApplied`. */
 export class NotApplied extends KritaError {
   override readonly name: string = 'NotApplied';
 }
@@ -323,6 +325,20 @@ export function errorOf(wire: components['schemas']['ErrorDetail'], key?: string
     RULES.find(([name, field]) => name === wire.name && (!field || field in wire)) ?? [];
   rules.set(error, { retry: wire.retry ?? retry, outcome: wire.outcome ?? outcome });
   return error;
+}
+
+/** @internal Throws the error of a call that is not atomic. `count` is its progress, if a request has succeeded. */
+export function throwPartial(error: unknown, count: number | undefined, what: string): never {
+  if (!(error instanceof KritaError)) throw error;
+  // During an outage, an earlier attempt may have lost its response.
+  const isOutage = error instanceof UnavailableError && error.code !== 'NOT_READY';
+  if (count === undefined && !isOutage && ruleOf(error).outcome !== 'unknown') throw error;
+  const message =
+    `the call may be partly applied; its last request failed: ${error.message}; ` +
+    `at least ${count ?? 0} ${what}: repeat the call to finish it`;
+  // Other calls may share the error, as when the client is closed.
+  const copy = new (error.constructor as typeof KritaError)(message, { cause: error });
+  throw Object.assign(copy, error, { message, partlyApplied: true });
 }
 
 /** @internal Returns the results, or throws ManyFailed if one of them is an error. */

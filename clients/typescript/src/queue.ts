@@ -3,7 +3,7 @@
 import type { CallOptions } from './call.js';
 import type { Cluster, Request } from './cluster.js';
 import { milliseconds, natural, segment } from './data.js';
-import { JobLost, KritaError, RequestError, allOrThrow } from './errors.js';
+import { JobLost, KritaError, RequestError, allOrThrow, throwPartial } from './errors.js';
 import { type Idempotent, Marker } from './idempotency.js';
 import { type Commit, type Job, JobInfo, type NewJob, type SendOptions, checkTransaction, encodeSend } from './job.js';
 import { type Encoded, JOBS_MAX, checkJobCount } from './operations.js';
@@ -210,7 +210,11 @@ export class Queue<T = unknown> {
       deduplication_window_ms: ms(deduplicationWindow, 'deduplicationWindow'),
     };
     const request: Request = { method: 'PATCH', path: this.#path, json: JSON.stringify(body) };
-    return settingsOf(await this.#cluster.fetch(options, request));
+    try {
+      return settingsOf(await this.#cluster.fetch(options, request));
+    } catch (error) {
+      throwPartial(error, undefined, 'jobs were changed');
+    }
   }
 
   /** Makes the dead letters with these `ids`, or all of them, ready again. Returns their number. */
@@ -219,11 +223,12 @@ export class Queue<T = unknown> {
     if (Array.isArray(options) || typeof options.ids === 'string') throw new TypeError('pass a list of IDs as { ids }');
     this.#cluster.options.check('redrive', options);
     if (options.ids === undefined) return this.#change({ ...request, json: '{}' }, options);
-    let total = 0;
+    let total: number | undefined;
     for (const ids = [...options.ids]; ids.length > 0;) {
-      total += await this.#change({ ...request, json: JSON.stringify({ ids: ids.splice(0, JOBS_MAX) }) }, options);
+      const json = JSON.stringify({ ids: ids.splice(0, JOBS_MAX) });
+      total = await this.#change({ ...request, json }, options, total);
     }
-    return total;
+    return total ?? 0;
   }
 
   /** Deletes all jobs except dead letters or, with `dead`, only those. Returns their number. It is not atomic. */
@@ -273,17 +278,21 @@ export class Queue<T = unknown> {
   }
 
   /** The first request only fixes the jobs that the change affects, so that no retry includes later ones. */
-  async #change(request: Request, options: CallOptions): Promise<number> {
+  async #change(request: Request, options: CallOptions, total?: number): Promise<number> {
     const send = (cursor?: string) =>
       this.#cluster.fetch<Wire['QueueChanged']>(options, { ...request, query: { ...request.query, cursor } });
-    let reply = await send('start').catch((error: unknown) => {
-      // An earlier release rejects the parameter.
-      if (error instanceof RequestError) return send();
-      throw error;
-    });
-    for (let total = reply.jobs; ; total += reply.jobs) {
-      if (!reply.more) return total;
-      reply = await send(reply.cursor ?? undefined);
+    try {
+      let reply = await send('start').catch((error: unknown) => {
+        // An earlier release rejects the parameter.
+        if (error instanceof RequestError) return send();
+        throw error;
+      });
+      for (total = (total ?? 0) + reply.jobs; ; total += reply.jobs) {
+        if (!reply.more) return total;
+        reply = await send(reply.cursor ?? undefined);
+      }
+    } catch (error) {
+      throwPartial(error, total, 'jobs were changed');
     }
   }
 }

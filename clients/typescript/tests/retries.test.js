@@ -335,3 +335,37 @@ test("AlreadyApplied of an inner call is not the transaction's", async () => {
   await assert.rejects(db.transact(inner, { idempotencyKey: 'outer' }), krita.RequestError);
   assert.equal(await db.wasApplied('outer'), false);
 });
+
+test('a range delete or a purge that fails on a later page is partly applied', async () => {
+  const error = { code: 4, name: 'PERMISSION_DENIED', message: 'denied' };
+  for (const call of [(it) => it.deleteRange({ prefix: 'paged/' }), (it) => it.queue('paged').purge()]) {
+    let pages = 2;
+    const flaky = intercepted(node, (_, init, send) => {
+      if (init.method !== 'DELETE') return send();
+      const page = { deleted: 3, jobs: 3, more: true, cursor: 'next' };
+      return pages-- > 0 ? Response.json(page) : Response.json({ error }, { status: 403 });
+    });
+    await assert.rejects(call(flaky), { name: 'AccessError', partlyApplied: true, message: /at least 6/ });
+    await assert.rejects(call(flaky), (first) => first.message === 'denied' && !first.partlyApplied);
+  }
+});
+
+test('a wait outlasts many tokens that expire during its polls', async () => {
+  await db.queue('expiring').send('job');
+  const error = { code: 3, name: 'UNAUTHENTICATED', message: 'the JWT has expired' };
+  const send = fetchOf(node);
+  let loads = 0;
+  const fetch = async (url, init) => {
+    if (url.includes('/receive') && loads < 7) return Response.json({ error }, { status: 401 });
+    return send(url, {
+      ...init,
+      headers: { ...init.headers, authorization: `Bearer ${node.environment.KRITA_TOKEN}` },
+    });
+  };
+  const client = node.client({ fetch, tokenCallback: () => `jwt${++loads}` });
+  for await (const job of client.queue('expiring').receive()) {
+    await job.ack();
+    break;
+  }
+  assert.equal(loads, 7);
+});

@@ -73,6 +73,8 @@ class KritaError(Exception):
     exit_code: ClassVar[int] = 1
     #: Whether a write was denied because the cluster is a standby or was demoted, and not because of the token.
     read_only: bool = False
+    #: Whether a range delete or a change to a whole queue may have done a part of its work. Repeat the call.
+    partly_applied: bool = False
 
     def __init__(self, message: str = "", *, retry_after: float | None = None) -> None:
         super().__init__(message)
@@ -86,7 +88,7 @@ class KritaError(Exception):
 
 
 class NotApplied(KritaError):
-    """The request was not applied, and never will be."""
+    """The request was not applied, and never will be. With ``partly_applied``, other parts of its call may be."""
 
 
 class RequestError(NotApplied, ValueError):

@@ -18,7 +18,7 @@ use crate::core::call::CallKind;
 use crate::core::query::{Pager, RangeDelete};
 use crate::core::topology::Topology;
 use crate::core::wire::{Request, Response};
-use crate::error::{Detail, Error, Result};
+use crate::error::{Error, Result};
 use crate::expiry::Record;
 use crate::query::{Explanation, Query, QueryPage};
 use crate::snapshot::Snapshot;
@@ -322,14 +322,25 @@ fn limited(query: Query) -> Query {
 
 /// Adds the number of keys deleted so far to an error that may have interrupted a range delete.
 fn partly_deleted(error: Error, deleted: u64) -> Error {
-    let may_have_deleted = matches!(error, Error::Unavailable(_)) && error.code() != ErrorCode::NotReady;
-    if deleted == 0 && !may_have_deleted {
+    if deleted == 0 && !error.may_hide_progress() {
         return error;
     }
-    let detail = error.detail();
-    let message = format!(
-        "{}; at least {deleted} keys were deleted: repeat the call to delete the rest",
-        detail.message
-    );
-    Error::from_detail(Detail { message, ..detail.clone() })
+    error.partly_applied(&format!("at least {deleted} keys were deleted: repeat the call to delete the rest"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn interrupted_range_delete_keeps_its_code_and_is_partly_applied() {
+        for (code, deleted, is_partly_applied) in [
+            (ErrorCode::PermissionDenied, 0, false),
+            (ErrorCode::PermissionDenied, 3, true),
+            (ErrorCode::DeadlineExceeded, 0, true),
+        ] {
+            let error = partly_deleted(Error::new(code, "reason"), deleted);
+            assert_eq!((error.code(), error.is_partly_applied()), (code, is_partly_applied));
+        }
+    }
 }

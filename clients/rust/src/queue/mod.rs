@@ -189,7 +189,8 @@ impl Queue {
     pub async fn redrive_jobs(&self, ids: &[String]) -> Result<u64> {
         let mut jobs = 0;
         for ids in ids.chunks(krita_proto::queue::JOBS_MAX) {
-            jobs += self.change(Change::Redrive(v1::QueueRedrive { ids: ids.to_vec() })).await?.jobs;
+            jobs =
+                self.change_after(jobs, Change::Redrive(v1::QueueRedrive { ids: ids.to_vec() })).await?.jobs;
         }
         Ok(jobs)
     }
@@ -202,6 +203,11 @@ impl Queue {
 
     /// Repeats a change until it is complete. Returns the last reply, with the jobs of all replies.
     async fn change(&self, change: Change) -> Result<wire::ChangeQueueReply> {
+        self.change_after(0, change).await
+    }
+
+    /// Like [`Queue::change`], in a call that has already changed this many jobs.
+    async fn change_after(&self, mut jobs: u64, change: Change) -> Result<wire::ChangeQueueReply> {
         let (queue, cursor) = (checked_name(&self.name)?, START_CURSOR.to_owned());
         let mut request = wire::ChangeQueue {
             queue,
@@ -210,9 +216,17 @@ impl Queue {
             cursor_first: true,
             ..Default::default()
         };
-        let mut jobs = 0;
+        let mut has_begun = jobs > 0;
         loop {
-            let response = self.run(Request::ChangeQueue(request.clone())).await?;
+            let response = match self.run(Request::ChangeQueue(request.clone())).await {
+                Err(error) if has_begun || error.may_hide_progress() => {
+                    let progress = format!("at least {jobs} jobs were changed: repeat the call to finish it");
+                    return Err(error.partly_applied(&progress));
+                }
+                response => response?,
+            };
+            // Even without a job so far, the next request can fail after it has changed some partitions.
+            has_begun = true;
             let Response::ChangeQueue(reply) = response else { return Err(unexpected(&response)) };
             jobs += reply.jobs;
             if !reply.more {

@@ -135,7 +135,16 @@ final class Cluster {
             }
             String next = tokens.current();
             identify(next);
-            return attempt.apply(next);
+            try {
+                return attempt.apply(next);
+            } catch (NotAppliedException again) {
+                // A token that has a name was valid, and has expired since, as during a long poll.
+                if (tokens.nameOf(next) == null || !tokens.replaceAfter(again, next)) {
+                    throw again;
+                }
+                identify(tokens.current());
+                throw Failure.local(ErrorCode.UNAVAILABLE, "the token was rotated").toException(again);
+            }
         }
     }
 

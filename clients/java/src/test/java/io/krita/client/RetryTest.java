@@ -75,6 +75,14 @@ class RetryTest {
     }
 
     @Test
+    void callOutlastsSeveralTokens() {
+        Transport expired = error(401, "UNAUTHENTICATED");
+        FakeCluster cluster = new FakeCluster(expired, expired, expired, WRITTEN);
+        AtomicInteger loads = new AtomicInteger();
+        assertEquals(7, cluster.connect(Krita.builder().tokenSource(() -> "t." + loads.addAndGet(1))).put("k", "v"));
+    }
+
+    @Test
     void uncertainWriteRefusesTokenOfAnotherName() {
         Transport rejected = error(401, "UNAUTHENTICATED");
         FakeCluster cluster = new FakeCluster(rejected, LOST, rejected);
