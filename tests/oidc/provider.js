@@ -58,6 +58,7 @@ const commands = {
     if (!response.ok) throw new Error(await response.text());
     return (await response.json()).access_token;
   },
+  keys: async () => (await fetch(`${issuer}/jwks`)).text(),
   lasting: (seconds) => mint({ exp: now() + Number(seconds) }),
   large: () => mint({ padding: 'x'.repeat(11_000) }),
   /** Invalid JWTs, each with a part of the expected error. The key must be an RSA key. */

@@ -2,18 +2,19 @@
 
 #![allow(clippy::disallowed_methods, reason = "these tests use real processes")]
 
+use std::fs;
 use std::io::{BufRead, BufReader, Lines, Write};
 use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::Duration;
 
 use krita_proto::v1;
 use krita_tests::npm::with_tools;
-use krita_tests::process::{Cluster, end, wait_until};
+use krita_tests::process::{Cluster, TestDirectory, end, wait_until};
 use krita_tests::rest::Rest;
 use kritaclient::blocking::Client;
 use kritaclient::{Error, WatchOptions};
 use prost::Message as _;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::calls::Channel;
 
@@ -33,14 +34,23 @@ impl Drop for Provider {
 impl Provider {
     /// Starts a provider, and a node with a token for its JWTs. Returns `None` if npm is unavailable.
     fn start_with_cluster() -> Option<(Self, Cluster)> {
+        Self::start_with(json!({}), &[])
+    }
+
+    /// Adds fields to the issuer's configuration, and variables to the node's.
+    fn start_with(mut fields: Value, variables: &[(&str, &str)]) -> Option<(Self, Cluster)> {
         let mut node = Command::new("node");
         node.arg(with_tools("tests/oidc")?.join("provider.js"));
         let mut process = node.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("Node.js starts");
         let replies = BufReader::new(process.stdout.take().unwrap()).lines();
         let mut provider = Self { process, replies };
         let issuer = provider.replies.next().expect("the provider starts").unwrap();
-        let issuers = json!([{ "issuer": issuer, "audience": "krita" }]).to_string();
-        let cluster = Cluster::start_empty_with(1, 1, 2, &[("KRITA_JWT_ISSUERS", &*issuers)]);
+        fields["issuer"] = json!(issuer);
+        fields["audience"] = json!("krita");
+        let issuers = json!([fields]).to_string();
+        let mut variables = variables.to_vec();
+        variables.push(("KRITA_JWT_ISSUERS", issuers.as_str()));
+        let cluster = Cluster::start_empty_with(1, 1, 2, &variables);
         let line =
             format!("token create pay --issuer {issuer} --subject pay --admin pay/ --create l/ --read l/");
         let create =
@@ -146,4 +156,83 @@ fn jwts_share_the_permissions_and_idempotency_keys_of_their_token() {
         rest.call(method, target, &[("content-type", "application/json")], body.as_bytes()).expect(403);
     }
     assert_eq!(rest.get("/v1/kv/l/1").expect(200).body, b"1");
+}
+
+#[test]
+fn keys_follow_their_file_and_outlast_its_corruption() {
+    let directory = TestDirectory::new("jwks");
+    let file = directory.path().join("keys.json");
+    let Some((mut provider, cluster)) = Provider::start_with(json!({ "jwks_file": file }), &[]) else {
+        return;
+    };
+    let write = |keys: &str, failing: u64| {
+        fs::write(&file, keys).unwrap();
+        let is_read = || (metric(&cluster, "krita_jwt_issuers_failing") == failing).then_some(());
+        wait_until("the node reads the file", WAIT_MAX, is_read).unwrap();
+    };
+    write(&provider.ask("keys"), 0);
+    let old = Client::connect(cluster.client_options().token(provider.ask("issue"))).unwrap();
+    write("{", 1);
+    old.put("pay/1", "v").unwrap();
+
+    provider.ask("rotate ES256");
+    write(&provider.ask("keys"), 0);
+    put_everywhere(&cluster, &provider.ask("issue"), None);
+    assert!(matches!(old.get("pay/1"), Err(Error::Denied(_))), "its key is withdrawn");
+}
+
+#[test]
+fn audit_log_has_the_subject_on_every_front_end() {
+    let directory = TestDirectory::new("jwt-audit");
+    let file = directory.path().join("audit.log");
+    let variables = [("KRITA_AUDIT_FILE", file.to_str().unwrap()), ("KRITA_AUDIT_WRITES", "true")];
+    let Some((mut provider, cluster)) = Provider::start_with(json!({}), &variables) else { return };
+    let jwt = provider.ask("issue");
+    put_everywhere(&cluster, &jwt, None);
+    Rest::of(&cluster, 1).with_token(&jwt).put("/v1/kv/other", &[], b"v").expect(403);
+    let read = || {
+        let text = fs::read_to_string(&file).unwrap();
+        assert!(!text.contains(&jwt));
+        let records = text.lines().filter_map(|line| line.parse::<Value>().ok());
+        Some(Vec::from_iter(records.filter(|it| it["who"] == "token:pay"))).filter(|it| it.len() >= 4)
+    };
+    for record in wait_until("the writes and the denial are recorded", WAIT_MAX, read).unwrap() {
+        assert_eq!(record["subject"], "pay", "{record}");
+    }
+}
+
+#[test]
+fn requests_watches_and_locks_outlast_a_jwt_in_a_file() {
+    let Some((mut provider, cluster)) = Provider::start_with_cluster() else { return };
+    let directory = TestDirectory::new("jwt-file");
+    let file = directory.path().join("token");
+    let first = provider.ask("lasting 5");
+    fs::write(&file, &first).unwrap();
+    let options = cluster.client_options().token_file(&file).unwrap();
+    fs::write(&file, provider.ask("issue")).unwrap();
+    let client = Client::connect(options).unwrap();
+    let lock = client.lock("pay/lock", WAIT_MAX).unwrap();
+    let mut watch = client.watch(WatchOptions::prefix("pay/watched")).unwrap();
+
+    let rest = Rest::of(&cluster, 1).with_token(&first);
+    let has_expired = || {
+        client.put("pay/1", "v").unwrap();
+        (rest.get("/v1/whoami").status == 401).then_some(())
+    };
+    wait_until("the first JWT expires", WAIT_MAX, has_expired).unwrap();
+    let has_change = || {
+        client.put("pay/watched", "v").unwrap();
+        watch.next_page().unwrap().changes.pop()
+    };
+    wait_until("the watch reports a put", WAIT_MAX, has_change).unwrap();
+    assert!(lock.release().unwrap());
+
+    for _ in 0..64 {
+        rest.get("/v1/whoami").expect(401);
+    }
+    assert_eq!(
+        metric(&cluster, r#"krita_client_limits_total{limit="wrong_tokens"}"#),
+        0,
+        "nothing is delayed"
+    );
 }
