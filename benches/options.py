@@ -28,6 +28,7 @@ def add_server_options(parser: ArgumentParser) -> None:
     add("--cores", type=at_least(1), default=1, help="Give each Krita node this many cores")
     add("--set", action="append", default=[], metavar="NAME=VALUE", help="Set an option on all Krita nodes")
     add("--encrypt-at-rest", action="store_true", help="Encrypt the files of all Krita nodes, with a fixed key")
+    add("--jwt", action="store_true", help="Authenticate Krita's clients with a JWT; requires TLS and openssl")
     add("--directory", type=Path, default="/var/tmp", help="Store the data in temporary directories here; not on tmpfs")
     add("--base-port", type=at_least(1), default=20_380, help="Use 20 ports for each cluster, from this one upward")
     add("--logs", type=Path, metavar="DIR", help="Save the servers' logs here")

@@ -9,8 +9,9 @@ from subprocess import Popen
 from typing import Any
 
 from hosts import Host
-from machine import expect, run
+from machine import BenchmarkError, expect, run
 
+from systems import jwts
 from systems.cluster import Cluster
 
 MAINTENANCE_SECONDS_MAX = 3600
@@ -109,8 +110,17 @@ class Krita(Cluster):
             security = f'token: "{token}"'
         peers = "".join(f'  - address: "{host.endpoint}"\n' for host in self.hosts)
         shared = f"cluster_name: measured\nport: {self.hosts[0].port}\n{security}\npeers:\n{peers}"
+        if self.options.jwt:
+            if not self.setup.tls:
+                raise BenchmarkError("cannot use --jwt without TLS, because no token is checked: add --tls")
+            shared += f"jwt_issuers: {json.dumps([jwts.create_issuer(self.directory)])}\n"
         (self.directory / "krita.yaml").write_text(shared)
         super()._form()
+        if self.options.jwt:
+            binding = [f"--issuer={jwts.ISSUER}", f"--subject={jwts.SUBJECT}", "--manage-tokens"]
+            self.control("token", "create", "bench", "--admin=", *binding)
+            # Only the clients read this file, because the nodes have the admin token in their configuration.
+            (self.directory / "admin.token").write_text(jwts.issue(self.directory))
 
     def _command(self, host: Host) -> list[object]:
         settings = {"node_id": host.name, "port": host.port, "data_directory": host.data, "cores": self.options.cores}

@@ -14,6 +14,7 @@ from workloads.compare.cases import PROTOCOLS, Case, run_case, start_targets
 
 # The cases that run in every round on every target, with their arguments for krita-bench.
 COMPARED = {
+    "checkout": {"checkout": "checkout --seconds 3"},
     "expiry": {"puts": "put", "puts with a TTL": "put --ttl 3600", "lock": "lock-handover --seconds 2"},
     "watch": {
         "unwatched": "watch --watchers 0 --seconds 2",
@@ -48,6 +49,8 @@ FEATURES = sorted({*COMPARED, *(feature for feature, *_ in ONCE)})
 
 
 def default_targets(features: list[str]) -> list[str]:
+    if "checkout" in features:
+        return ["krita"]
     if "queues" in features:
         return ["krita-auto", "nats"]
     return ["krita", "krita-auto" if "sharding" in features else "etcd"]
