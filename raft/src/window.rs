@@ -12,7 +12,7 @@ use crate::types::Time;
 const APPEND_BYTES_MIN: usize = 2 << 10;
 
 /// How long appends may queue at the follower.
-const QUEUEING_MAX: Duration = Duration::from_millis(50);
+const QUEUEING_MAX: Duration = Duration::from_millis(25);
 
 /// A lower latency may only reflect the resolution of the driver's clock.
 const LATENCY_MIN: Duration = Duration::from_millis(1);
@@ -111,7 +111,7 @@ mod tests {
     #[test]
     fn backlog_of_a_slow_follower_settles_at_the_target() {
         let mut window = Window::UNLIMITED;
-        assert!((45..=55).contains(&settle(&mut window, Duration::from_millis(1)).as_millis()));
+        assert!((22..=30).contains(&settle(&mut window, Duration::from_millis(1)).as_millis()));
     }
 
     #[test]

@@ -51,6 +51,8 @@ pub(super) struct Queue {
     /// The sum of the tokens' lengths.
     len: usize,
     len_max: usize,
+    /// When each flow last rejected a waiter for its age. A flow that empties briefly still holds overload.
+    rejected_at: BTreeMap<(Tenant, FlowKey), Instant>,
 }
 
 #[derive(Default)]
@@ -83,7 +85,7 @@ impl Rotation {
 
 impl Queue {
     pub(super) fn new(len_max: usize) -> Self {
-        Self { tokens: BTreeMap::new(), len: 0, len_max }
+        Self { tokens: BTreeMap::new(), len: 0, len_max, rejected_at: BTreeMap::new() }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -181,10 +183,13 @@ impl Queue {
     /// Removes the waiters that have waited too long.
     pub(super) fn take_overdue(&mut self, now: Instant) -> Vec<Waiter> {
         let mut overdue = Vec::new();
-        self.tokens.retain(|_, token| {
+        self.rejected_at.retain(|_, at| now < *at + BURST_MAX);
+        self.tokens.retain(|tenant, token| {
             let before = overdue.len();
-            token.flows.retain(|(lane, _), flow| {
-                let wait_max = if lane.kind == Kind::LargeWrite && !flow.has_rejected {
+            token.flows.retain(|key @ (lane, _), flow| {
+                let wait_max = if self.rejected_at.contains_key(&(*tenant, *key)) {
+                    WAIT_MAX
+                } else if lane.kind == Kind::LargeWrite && !flow.has_rejected {
                     LARGE_WAIT_MAX
                 } else if now < flow.created + BURST_MAX {
                     BURST_MAX
@@ -193,6 +198,9 @@ impl Queue {
                 };
                 let waiting = flow.waiters.len();
                 let too_old = flow.waiters.partition_point(|waiter| waiter.arrived + wait_max <= now);
+                if too_old > 0 {
+                    self.rejected_at.insert((*tenant, *key), now);
+                }
                 overdue.extend(flow.waiters.drain(..too_old));
                 // Timeouts differ, so the expired waiters need not be the first.
                 if flow.waiters.iter().any(|waiter| waiter.expires < now) {

@@ -111,6 +111,18 @@ fn slow_shard_stays_busy_and_its_excess_is_rejected_and_reported() {
 }
 
 #[test]
+fn overload_does_not_become_a_burst_when_its_queue_empties() {
+    run(async |governor| {
+        let flood = Sender::new(&governor, 2, 1, Kind::Write);
+        for wait_ms in [1_200, 400] {
+            flood.send(1_000, TIMEOUT);
+            sleep_ms(&governor, wait_ms).await;
+            assert_eq!(governor.statistics().waiting, 0);
+        }
+    });
+}
+
+#[test]
 fn stalled_shard_does_not_delay_another() {
     run(async |governor| {
         let [stalled, healthy] = [1, 2].map(|shard| Sender::new(&governor, 2, shard, Kind::Write));
