@@ -591,6 +591,14 @@ export interface components {
         Jobs: {
             jobs: components["schemas"]["Job"][];
         };
+        JwtBinding: {
+            claims: {
+                name: string;
+                value: string;
+            }[];
+            issuer: string;
+            manage_tokens?: boolean;
+        };
         KeyToLock: {
             key?: string | null;
             key_base64?: string | null;
@@ -1178,14 +1186,6 @@ export interface components {
         SplitBody: {
             at?: string | null;
         };
-        JwtBinding: {
-            claims: {
-                name: string;
-                value: string;
-            }[];
-            issuer: string;
-            manage_tokens?: boolean;
-        };
         TokenBody: {
             grants?: components["schemas"]["Grant"][];
             jwt?: components["schemas"]["JwtBinding"] | null;
@@ -1198,6 +1198,14 @@ export interface components {
                 created_ms: number | null;
                 expires_ms: number | null;
                 grants: components["schemas"]["Granted"][];
+                jwt?: {
+                    claims: {
+                        name: string;
+                        value: string;
+                    }[];
+                    issuer: string;
+                    manage_tokens: boolean;
+                } | null;
                 last_used_ms: number | null;
                 rate: number | null;
                 roles: string[];
@@ -1234,6 +1242,14 @@ export interface components {
         };
         Written: {
             version: number;
+        };
+        Zones: {
+            leader_zones: string[];
+            round_trips: {
+                from: string;
+                round_trip_us: number;
+                to: string;
+            }[];
         };
     };
     responses: never;
