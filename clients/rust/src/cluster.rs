@@ -436,26 +436,20 @@ impl Cluster {
         let route =
             self.route(target, recipient, on_mismatch, attempt_timeout.until() - attempt_timeout.began);
         let route = match tokio::time::timeout_at(attempt_timeout.until(), route).await {
-            Ok(Ok(route)) => route,
-            Ok(Err(error)) => return Err(Attempt::NotSent(error)),
-            Err(_) => return Err(connection_timed_out(target)),
+            Ok(route) => route.map_err(Attempt::NotSent),
+            Err(_) => Err(connection_timed_out(target)),
         };
         // A seed's latency counts for the replica that it stands in for.
         let measured = request.takes_any().then(|| (target.node_number, Instant::now()));
+        let route = route.inspect_err(|failure| self.measure(measured, Some(failure)))?;
         *target = route.target;
         // Take the log time only from a node of this cluster. Another cluster's time would be wrong for the sessions.
         if recipient.accepts(&route.link, target) {
             self.learn_log_time(route.link.take_log_time());
         }
         if request.wait_ms() == 0 {
-            let deadline = attempt_timeout.until();
             let outcome = route.link.call(request, attempt_timeout).await;
-            if let Some((node, sent_at)) = measured {
-                // A node that fails quickly must not attract reads.
-                let ended_at = if outcome.is_ok() { Instant::now() } else { deadline };
-                let now = self.now();
-                self.state().nearest.record(node, ended_at - sent_at, now);
-            }
+            self.measure(measured, outcome.as_ref().err());
             return outcome;
         }
         // Boxed, so that the future of an ordinary call stays small.

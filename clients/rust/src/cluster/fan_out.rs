@@ -74,6 +74,8 @@ struct Sending {
     deadline: Timestamp,
     send_by: Timestamp,
     class: Class,
+    /// Whether the parts are stale reads, whose latency guides the choice of replicas.
+    is_stale: bool,
     /// Closed once the callers of all parts have left.
     interest: watch::Sender<()>,
 }
@@ -137,6 +139,7 @@ impl Cluster {
                 let calls = || together.iter().map(|part| &parts[part.position].call);
                 let send_by = calls().map(Call::send_by).max().unwrap_or_default();
                 let class = if calls().any(Call::is_urgent) { Class::Urgent } else { Class::Ordinary };
+                let is_stale = together.iter().all(|part| parts[part.position].request.takes_any());
                 let interest = watch::Sender::new(());
                 let (bundle, outstanding) = Outstanding::bundle(together.into_iter().map(|part| {
                     let (waiter, outcome) = oneshot::channel();
@@ -156,6 +159,7 @@ impl Cluster {
                     deadline,
                     send_by,
                     class,
+                    is_stale,
                     interest,
                 };
                 // A task of its own fetches all replies, so that the node need not wait for a canceled caller.
@@ -199,6 +203,7 @@ impl Cluster {
             deadline,
             send_by,
             class,
+            is_stale,
             interest,
         } = sending;
         let lane = LaneKey { destination: target.node_number, kind: FrameKind::Bundle, class };
@@ -220,7 +225,10 @@ impl Cluster {
         let failed = loop {
             let idle = Duration::from_millis(attempt_ms);
             let timeout = AttemptTimeout { began: Instant::now(), idle, deadline: self.instant(deadline) };
-            let reply = match self.attempt(&mut target, &recipient, Request::Bundle(bundle), timeout).await {
+            let measured = is_stale.then_some((target.node_number, timeout.began));
+            let outcome = self.attempt(&mut target, &recipient, Request::Bundle(bundle), timeout).await;
+            self.measure(measured, outcome.as_ref().err());
+            let reply = match outcome {
                 Ok(Response::Bundle(reply)) => reply,
                 Ok(_) => break Attempt::Lost("the response does not match the bundle".to_owned()),
                 Err(attempt) => break attempt,

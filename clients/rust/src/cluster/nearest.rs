@@ -6,9 +6,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use tokio::time::Instant;
+
 use super::{Cluster, State};
+use crate::ErrorCode;
 use crate::core::Timestamp;
-use crate::core::call::Call;
+use crate::core::call::{Attempt, Call};
 use crate::core::topology::Target;
 use crate::core::wire::Request;
 
@@ -85,10 +88,31 @@ impl Cluster {
         };
         Some((shard, target?))
     }
+
+    /// Records the end of an attempt. `sent` has its node and its start, if it was a stale read.
+    pub(super) fn measure(&self, sent: Option<(u32, Instant)>, failure: Option<&Attempt>) {
+        let Some((node, sent_at)) = sent else { return };
+        let now = self.now();
+        self.state().nearest.record(node, sample(sent_at.elapsed(), failure), now);
+    }
+}
+
+/// The latency to record. A node that fails quickly must not attract reads, but the caller's own mistakes must not
+/// drive them away.
+fn sample(elapsed: Duration, failure: Option<&Attempt>) -> Duration {
+    match failure {
+        None => elapsed,
+        Some(Attempt::Refused(error))
+            if matches!(error.code, ErrorCode::InvalidArgument | ErrorCode::PermissionDenied) =>
+        {
+            elapsed
+        }
+        Some(_) => Duration::MAX,
+    }
 }
 
 impl Nearest {
-    pub(super) fn record(&mut self, node: u32, latency: Duration, now: Timestamp) {
+    fn record(&mut self, node: u32, latency: Duration, now: Timestamp) {
         self.reads += 1;
         let known = self.nodes.entry(node).or_default();
         known.recent.truncate(SAMPLES - 1);
@@ -123,6 +147,18 @@ impl Nearest {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn failing_node_is_farthest_until_it_responds() {
+        let mut nearest = Nearest::default();
+        let quick = Duration::from_millis(1);
+        for _ in 0..SAMPLES_MIN {
+            nearest.record(1, sample(quick, Some(&Attempt::Lost(String::new()))), Timestamp(0));
+        }
+        assert_eq!(nearest.distance(1, Timestamp(0)), Duration::MAX);
+        nearest.record(1, sample(quick, None), Timestamp(0));
+        assert_eq!(nearest.distance(1, Timestamp(0)), quick);
+    }
 
     #[test]
     fn reads_stay_near_and_follow_a_change_of_distance() {
