@@ -22,7 +22,9 @@ pub fn far_node_leads_only_once_it_is_near(seed: u64) {
     let read = Request::ClusterRead(v1::ClusterRead { without_shards: true, ..Default::default() });
     let Response::ClusterRead(reply) = sites.call(read) else { panic!("cannot read the metadata") };
     let report = reply.zones.expect("a read without shards has the report");
-    let tens_of_ms: Vec<u32> = report.round_trips.iter().map(|it| it.round_trip_us / 10_000).collect();
+    // Rounded, because a slow clock measures slightly less than the delay.
+    let tens_of_ms: Vec<u32> =
+        report.round_trips.iter().map(|it| (it.round_trip_us + 5_000) / 10_000).collect();
     assert_eq!(tens_of_ms, [6, 6, 0]);
     sites.cluster.stop(0);
     assert_eq!(sites.led_after(3), [0, 6, 0]);
@@ -56,6 +58,8 @@ pub fn leader_zones_hold(seed: u64) {
 struct Sites {
     cluster: Cluster,
     client: HostId,
+    /// The original handle. Dropping it ends the simulation.
+    simulation: Simulation,
 }
 
 impl Sites {
@@ -64,13 +68,17 @@ impl Sites {
         (plan.nodes, plan.shards, plan.cores_max, plan.segment_bytes) = (3, 6, 1, 4 << 20);
         plan.has_uneven_timeouts = false;
         let simulation = Simulation::new(seed, plan.options());
-        let sites = Self { cluster: Cluster::new(&simulation, &plan), client: simulation.add_host("client") };
+        let sites = Self {
+            cluster: Cluster::new(&simulation, &plan),
+            client: simulation.add_host("client"),
+            simulation,
+        };
         sites.set_far_ms(60);
         for (node, zone) in ["a", "b", "c"].into_iter().enumerate() {
             sites.cluster.nodes[node].zone.set(zone);
             sites.cluster.boot(node);
         }
-        simulation.run_for(Duration::from_secs(15));
+        sites.simulation.run_for(Duration::from_secs(15));
         sites
     }
 
