@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use krita_proto::placement::common_hash_tag;
+use krita_proto::placement::{KeyPlacement, common_hash_tag};
+use krita_proto::ring::Ring;
 use krita_proto::v1;
 use kritaclient::core::call::CallKind;
 use kritaclient::core::message::{Request, Response};
@@ -334,7 +335,8 @@ pub(crate) async fn send_on(
     timeout_ms: u64,
 ) -> Result<Response, Error> {
     let (kind, call) = (exchange.kind(), exchange.call(lane.policy(), lane.now(), timeout_ms));
-    let (shard, request) = exchange.into_request(shard_count);
+    let ring = Ring::plain(shard_count).with_placement(KeyPlacement::HashTag);
+    let (shard, request) = exchange.into_request_in(&ring);
     lane.run_call(kind, call, shard, request).await
 }
 

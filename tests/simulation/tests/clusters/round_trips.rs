@@ -30,7 +30,8 @@ const LATENCIES: &[Row] = &[
     ("Write new unique values to keys of one hash tag", Operation::UniquePuts, 1.0, 3.0),
     ("Send a job", Operation::Send, 1.0, 1.0),
     ("Send, receive and acknowledge a job", Operation::Job, 3.0, 5.0),
-    ("Take a snapshot", Operation::Snapshot, 1.0, 3.0),
+    // A cut has three rounds, and repeats a slow probe once.
+    ("Take a snapshot", Operation::Snapshot, 1.0, 4.0),
 ];
 
 const HOLDING_TIMES: &[Row] = &[
