@@ -107,7 +107,8 @@ impl AtomicReads {
             let event = match db.below(5) {
                 0 => group.get_all(db).await.map(|_| "gets"),
                 1 | 2 => group.get_together(db).await.map(|()| "atomic reads"),
-                _ => group.validate(db).await.map(|()| "validations"),
+                // Most validations make a false claim on purpose.
+                _ => Some(group.validate(db).await.map_or("unconfirmed claims", |()| "validations")),
             };
             db.count(event.unwrap_or("failed reads"));
         }

@@ -34,6 +34,14 @@ pub const CLAIMED_WITH_WRITE: &str = "claimed_with_write";
 pub const CLAIMS_SHARED: &str = "claims_shared";
 /// A node was asked to merge a part of a query from several of its cores.
 pub const CORES_MERGED: &str = "cores_merged";
+/// A read without locks has completed its second round.
+pub const READ_TWICE: &str = "read_twice";
+/// A read without locks has lost its races, and uses a snapshot.
+pub const READ_FROM_SNAPSHOT: &str = "read_from_snapshot";
+/// The ranges of a transaction were checked for a commit in one entry.
+pub const RANGES_CHECKED_IN_ONE_ENTRY: &str = "ranges_checked_in_one_entry";
+/// A leader has listed the matches of a query, to protect only those.
+pub const MATCHES_LISTED: &str = "matches_listed";
 /// An empty replica was created. Field: `replica`.
 pub const REPLICA_CREATED: &str = "replica_created";
 /// A replica learned from a peer that it had missed its removal.

@@ -8,6 +8,7 @@ use krita_node_api::rejection::{add_failed, was_settled};
 use krita_node_api::request::{Action, ClientRequest, KeyOperation, KeyOperationExt as _};
 use krita_node_api::responder::check_time_to_commit;
 use krita_node_api::storage_quotas::Credit;
+use krita_node_base::events;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::{Decision, KeyRange, SHARDS_MAX, Step, TransactionId};
 use krita_node_machine::command::unique::Clearance;
@@ -241,6 +242,7 @@ impl<H: Host> Attempt<'_, H> {
             Ok(_) | Err(AttemptError::Retry(_)) => return Err(lost_race()),
             Err(error) => return Err(error),
         };
+        tracing::trace!(name: events::RANGES_CHECKED_IN_ONE_ENTRY, "checked ranges without a prepare");
         let scans = transaction.ranges.iter().filter(|(_, scanned)| !scanned.is_query());
         match scans.zip(found).find(|((_, scanned), found)| scanned.seen != *found) {
             Some(((position, _), _)) => Err(AttemptError::Rejected(condition_failed(*position, 0))),

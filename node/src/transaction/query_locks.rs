@@ -8,6 +8,7 @@
 //! Such a prepare does not queue for its range. After three lost races, an attempt locks the whole range, and does.
 
 use krita_node_api::request::transaction::ScannedRange;
+use krita_node_base::events;
 use krita_node_machine::command::predicate::Predicate;
 use krita_node_machine::command::step::{KeyRange, TransactionId};
 use krita_node_replica::replica::read_sets::ReadSet;
@@ -112,5 +113,6 @@ async fn list_matches(
     let page = host.query_here(request).await.ok()?.shards.pop();
     let page = page.filter(|page| page.error.is_none() && page.examined_to.is_empty())?;
     *keys_left = keys_left.checked_sub(page.items.len())?;
+    tracing::trace!(name: events::MATCHES_LISTED, "listed the matches of a query");
     Some(predicate.with_keys(page.items.iter().map(|item| &item.key[..])))
 }

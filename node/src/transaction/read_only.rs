@@ -25,6 +25,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures_util::future::try_join_all;
 use krita_node_api::request::transaction::{ReadRound, Transaction};
 use krita_node_api::request::{Action, Condition, KeyOperation};
+use krita_node_base::events;
 use krita_proto::routing::{ENTRY_BYTES_MAX, RangeDigest};
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
@@ -109,6 +110,7 @@ impl<H: Host> Rounds<'_, H> {
             return Err(Stop::NeedsLocks);
         }
         let snapshot = snapshots.take(request.deadline).await.ok_or(Stop::NeedsLocks)?;
+        tracing::trace!(name: events::READ_FROM_SNAPSHOT, "reading from a snapshot");
         self.read_snapshot(&snapshot).await
     }
 
@@ -136,6 +138,9 @@ impl<H: Host> Rounds<'_, H> {
         }
         next.extend(stable.iter().map(|shard| (*shard, ReadRound::Only)));
         let (again, _) = self.round(next).await?;
+        if needs_two_reads {
+            tracing::trace!(name: events::READ_TWICE, "read the leaders twice");
+        }
         let has_expired =
             again.iter().any(|(at, now)| found.get(at).is_some_and(|it| it.version != now.version));
         if has_expired { Err(Stop::LostRace) } else { Ok(found) }

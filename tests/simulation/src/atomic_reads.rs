@@ -1,10 +1,14 @@
 //! Runs [`krita_tests::atomic_reads`] with uneven delays, while leaders change and shards split and merge. A run is
-//! short and does not wait for the cluster to recover, so that thousands of seeds are affordable.
+//! short and does not wait for the replicas to become equal, so that thousands of seeds are affordable.
 
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_runtime::sim::{Latency, Random};
+use krita_node::meta::Setting;
+use krita_proto::released::v1;
+use krita_proto::released::v1::cluster_change::Change;
+use krita_proto::ring::CLIENT_LEVEL_HASH_RANGES;
+use krita_runtime::sim::{HostId, Latency};
 use krita_tests::atomic_reads::{AtomicReads, Database};
 use kritaclient::core::message::{Request, Response};
 
@@ -12,11 +16,20 @@ use crate::Counts;
 use crate::plan::Plan;
 use crate::scenario::client::Client;
 use crate::scenario::{Harness, Phase, Running};
-use crate::sharding::Resharder;
+use crate::sharding::{owning_shards, read_state, send, set};
 use crate::trace::{self, EventLog};
 
-const LOAD: Duration = Duration::from_millis(2_500);
+const LOAD: Duration = Duration::from_millis(1_200);
+const SHARDS: u32 = 3;
 const READERS: usize = 3;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The longest wait for a transfer or a recovery. Other scenarios check liveness, so a run then just continues.
+const WAIT_MAX: Duration = Duration::from_secs(10);
+
+/// A run ends with this many atomic reads after its faults and its transfer.
+const FINAL_READS: u64 = 10;
 
 /// Runs one seed. `shown`: the nodes' logs go to standard error, filtered by `RUST_LOG`.
 ///
@@ -24,25 +37,31 @@ const READERS: usize = 3;
 /// The violations, as text.
 pub fn run(seed: u64, shown: bool) -> Result<Counts, String> {
     let event_log = EventLog::default();
-    let resharder = Rc::new(Resharder::draw(seed));
     let counts = trace::listen(&event_log, shown, || {
-        let plan = |plan: Plan| Plan { nodes: 3, joiners: 0, shards: 3, cores_max: 1, load: LOAD, ..plan };
-        let harness = Harness::with_plan(seed, event_log.clone(), plan);
-        run_on(if seed.is_multiple_of(2) { harness.resharded_by(resharder.clone()) } else { harness }, seed)
+        let plan =
+            |plan: Plan| Plan { nodes: 3, joiners: 0, shards: SHARDS, cores_max: 1, load: LOAD, ..plan };
+        run_on(Harness::with_plan(seed, event_log.clone(), plan), seed)
     })?;
-    Ok([counts, resharder.counts()].into_iter().sum())
+    Ok([counts, event_log.read_paths()].into_iter().sum())
 }
 
 fn run_on(mut harness: Harness, seed: u64) -> Result<Counts, String> {
-    harness.start();
-    // Only one pair of nodes is far apart. Every leader then commits several writes while a read crosses that link.
-    let random = Random::new(seed ^ 0x7265_6164);
-    let near = random.index(3);
-    for offsets in [[1, 2], [2, 1]] {
-        let [from, to] = offsets.map(|offset: usize| harness.run.cluster.nodes[(near + offset) % 3].host);
-        let latency = Latency::fixed(Duration::from_millis(random.between(2, 50)));
-        harness.run.simulation.network().set_link_latency(from, to, Some(latency));
+    let resharding = Running::default();
+    if seed.is_multiple_of(4) {
+        // Most of a split is spent on adding replicas, which is cheaper without the clients.
+        (0..3).for_each(|node| harness.run.cluster.boot(node));
+        harness.spawn(&resharding, begin_split);
+        run_until(&mut harness, || resharding.get() == 0);
     }
+    harness.start();
+    if seed % 4 == 2 {
+        harness.spawn(&resharding, begin_merge);
+    }
+    if seed.is_multiple_of(2) {
+        harness.spawn(&resharding, await_handover);
+    }
+    let hosts = [0_usize, 1, 2].map(|node| harness.run.cluster.nodes[node].host);
+    harness.spawn(&Running::default(), move |client| delay_links(client, hosts));
     let workload = Rc::new(AtomicReads::default());
     for role in 0..2 + READERS {
         let workload = workload.clone();
@@ -55,12 +74,74 @@ fn run_on(mut harness: Harness, seed: u64) -> Result<Counts, String> {
         });
     }
     // A fault takes up most of a run. Without one, the operator still moves leaders.
-    match seed.is_multiple_of(3) {
-        true => harness.run.nemesis.run_with_some_faults(),
-        false => harness.run.nemesis.wait_until(harness.run.simulation.now() + LOAD),
+    let has_faults = seed.is_multiple_of(3);
+    if has_faults {
+        harness.run.nemesis.run_with_some_faults();
+    } else {
+        harness.run.nemesis.wait_until(harness.run.simulation.now() + LOAD);
+        run_until(&mut harness, || resharding.get() == 0);
+    }
+    let world = harness.world.clone();
+    let reads = || world.counts.borrow().get("atomic reads");
+    let wanted = reads() + FINAL_READS;
+    run_until(&mut harness, || reads() >= wanted);
+    if has_faults && reads() >= wanted {
+        world.counts.borrow_mut().add("recoveries", 1);
     }
     workload.check()?;
     harness.verdict()
+}
+
+fn run_until(harness: &mut Harness, is_done: impl Fn() -> bool) {
+    let deadline = harness.run.simulation.now() + WAIT_MAX;
+    while !is_done() && harness.run.simulation.now() < deadline {
+        harness.run.nemesis.settle(POLL_INTERVAL);
+    }
+}
+
+/// Keeps one pair of nodes far apart, so that every leader commits several writes while a read crosses that link. The
+/// pair changes before its nodes would take a detour through the third.
+async fn delay_links(client: Client, mut hosts: [HostId; 3]) {
+    let simulation = &client.worker.scene.simulation;
+    while client.is_running() {
+        hosts.rotate_left(1);
+        let set_latency = |latency: Option<Duration>| {
+            for (from, to) in [(hosts[0], hosts[1]), (hosts[1], hosts[0])] {
+                simulation.network().set_link_latency(from, to, latency.map(Latency::fixed));
+            }
+        };
+        set_latency(Some(Duration::from_millis(client.random().between(2, 50))));
+        client.pause(150, 250).await;
+        set_latency(None);
+    }
+}
+
+/// Starts a split, and waits until the new shard has its second replica.
+async fn begin_split(mut client: Client) {
+    let lane = &mut client.worker.lane;
+    set(lane, Setting::ClientLevelMin, CLIENT_LEVEL_HASH_RANGES.into()).await;
+    while !send(lane, Change::Split(v1::ClusterSplit { shard: 1, position: None })).await {
+        lane.runtime.sleep(POLL_INTERVAL).await;
+    }
+    while read_state(lane).await.shards.get(SHARDS as usize + 1).is_none_or(|it| it.replica_ids.len() < 2) {
+        lane.runtime.sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn begin_merge(mut client: Client) {
+    client.pause(200, 600).await;
+    send(&mut client.worker.lane, Change::Merge(v1::ClusterMerge { shard: 2, neighbour: 0 })).await;
+}
+
+/// Counts a split or a merge, unless its range had moved before the clients began.
+async fn await_handover(mut client: Client) {
+    let mut shards = owning_shards(&mut client.worker.lane).await.len();
+    while shards == SHARDS as usize {
+        client.sleep(POLL_INTERVAL).await;
+        shards = owning_shards(&mut client.worker.lane).await.len();
+        client.add("splits", (shards > SHARDS as usize).into());
+        client.add("merges", (shards < (SHARDS as usize)).into());
+    }
 }
 
 impl Database for Client {

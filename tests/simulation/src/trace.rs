@@ -45,6 +45,7 @@ struct Counts {
     claims_with_writes: u64,
     shared_claims: u64,
     merges_of_cores: u64,
+    read_paths: crate::Counts,
 }
 
 /// Totals of [`EventLog`].
@@ -86,6 +87,11 @@ impl EventLog {
     /// The entries that wrote adds which had waited in escrow for another transaction.
     pub(crate) fn releases_of_held_adds(&self) -> u64 {
         self.lock().releases_of_held_adds
+    }
+
+    /// How often transactions have taken each path that avoids locks.
+    pub(crate) fn read_paths(&self) -> crate::Counts {
+        self.lock().read_paths.clone()
     }
 
     pub(crate) fn counts(&self) -> EventCounts {
@@ -140,6 +146,10 @@ impl Counts {
             events::BUNDLE_SENT => self.bundles += 1,
             events::CLAIMED_WITH_WRITE => self.claims_with_writes += 1,
             events::CLAIMS_SHARED => self.shared_claims += 1,
+            events::READ_TWICE => self.read_paths.add("reads in two rounds", 1),
+            events::READ_FROM_SNAPSHOT => self.read_paths.add("reads from snapshots", 1),
+            events::RANGES_CHECKED_IN_ONE_ENTRY => self.read_paths.add("range checks in one entry", 1),
+            events::MATCHES_LISTED => self.read_paths.add("predicates", 1),
             events::CORES_MERGED => self.merges_of_cores += 1,
             _ => {}
         }
@@ -193,6 +203,7 @@ pub(crate) fn listen<T>(event_log: &EventLog, shown: bool, body: impl FnOnce() -
         "krita_engine::derived",
         "krita_node_replica::context::bundler",
         "krita_node::query",
+        "krita_node::transaction",
         "krita_node::writes",
         "krita_node_replica::replica::applying",
     ]

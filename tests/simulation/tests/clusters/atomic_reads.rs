@@ -19,10 +19,18 @@ fn reads_without_locks_are_strictly_serializable() {
             "validations",
             "writes with range checks",
             "expiries",
-            "changes after a split",
+            "reads in two rounds",
+            "reads from snapshots",
+            "range checks in one entry",
+            "predicates",
+            "leader transfers",
+            "splits",
+            "merges",
+            "recoveries",
         ] {
             assert!(total.get(event) > 0, "the seeds had no {event}");
         }
+        assert!(10 * total.get("failed reads") < total.get("gets") + total.get("atomic reads"), "{total}");
     }
 }
 
