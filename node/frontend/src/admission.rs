@@ -36,8 +36,9 @@ const DELAY_MAX: Duration = Duration::from_secs(5);
 const NEW_TOKEN_WAIT_MAX: Duration = Duration::from_millis(750);
 const NEW_TOKEN_INTERVAL: Duration = Duration::from_millis(25);
 
-/// The maximum wait for the node to fetch an issuer's new key, and the interval between checks for it.
-const NEW_KEY_WAIT_MAX: Duration = Duration::from_secs(3);
+/// The maximum wait for the node to fetch an issuer's new key, and the interval between checks for it. A client
+/// must learn of a rejection within its connect timeout, which is 2 s by default.
+const NEW_KEY_WAIT_MAX: Duration = Duration::from_millis(1400);
 const NEW_KEY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How often a core reports the file descriptors that its storage and peers need.
@@ -129,10 +130,13 @@ impl Admission {
         address: Option<SocketAddr>,
     ) -> Result<Caller, Failure> {
         let result = self.await_token(token).await;
+        // A JWT's signature cannot be guessed. An admin token may have two dots too, but is not JSON in base64.
+        let is_jwt = || token.starts_with("eyJ") && jwt::has_form(token);
         // When a token expires, all of a client's requests in flight are rejected. A delay would use up their timeouts.
         let is_invalid = |failure: &Failure| {
             failure.code == ErrorCode::Unauthenticated
                 && !token.is_empty()
+                && !is_jwt()
                 && !self.authorizer.is_genuine(token)
         };
         if let (Some(address), true) = (address, result.as_ref().is_err_and(is_invalid)) {
@@ -330,6 +334,8 @@ mod tests {
                 assert!(!is_delayed("wrong").await);
             }
             assert!(is_delayed("wrong").await);
+            assert!(is_delayed("not.a.jwt").await);
+            assert!(!is_delayed("eyJ9.e30.AA").await);
             assert!(!is_delayed(ADMIN_TOKEN).await);
         });
     }

@@ -148,7 +148,7 @@ fn jwts_share_the_permissions_and_idempotency_keys_of_their_token() {
     rest.put("/v1/kv/l/1", &once[..1], b"2").expect(412);
     rest.put("/v1/kv/l/2?ttl=1h", &once[..1], b"2").expect(403);
     for (method, target, body) in [
-        ("PUT", "/v1/kv/l/1", "2"),
+        ("PUT", "/v1/kv/l/1", r#"{"value":"2222"}"#),
         ("DELETE", "/v1/kv/l/1", ""),
         ("DELETE", "/v1/range?prefix=l/", ""),
         ("POST", "/v1/tokens/lasting", r#"{"grants":[{"prefix":"pay/","rights":["read"]}]}"#),

@@ -5,7 +5,7 @@ use std::error::Error;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
 use std::sync::{Arc, Mutex, Weak};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use std::{fs, io, thread};
 
 use krita_node::auth::TokenDigest;
@@ -44,8 +44,9 @@ pub(super) fn start(settings: &JwtIssuer, directory: &Path) -> io::Result<Arc<Is
     let source = format!("{} {}", settings.issuer, settings.jwks_url.as_deref().unwrap_or_default());
     let file = format!("{FILE_PREFIX}{}", u64::from_be_bytes(TokenDigest::of(&source).first_bytes()));
     let path = settings.jwks_file.clone().unwrap_or_else(|| directory.join(&file));
-    let saved = fs::read_to_string(path).unwrap_or_default();
-    let state = Mutex::new(State { keys: keys::parse(&saved, &[]).ok(), is_failing: false });
+    let saved = read(&path).unwrap_or_default();
+    let state =
+        Mutex::new(State { keys: keys::parse(&saved, &[]).ok(), is_failing: false, attempted_at: None });
     let (refresh, requests) = sync_channel(1);
     let issuer = Arc::new(Issuer { settings: settings.clone(), state, refresh });
     let runtime =
@@ -109,6 +110,7 @@ impl Loader {
     /// Logs only the start and the end of an outage.
     fn report(&self, failure: Option<&str>) {
         let Some(shared) = self.issuer.upgrade() else { return };
+        lock(&shared.state).attempted_at = Some(Instant::now());
         let was_failing = std::mem::replace(&mut lock(&shared.state).is_failing, failure.is_some());
         let issuer = self.settings.issuer.as_str();
         match (failure, was_failing) {
@@ -167,5 +169,6 @@ async fn get(settings: &JwtIssuer, url: &str) -> Result<String, Box<dyn Error>> 
 }
 
 fn read(file: &Path) -> Result<String, String> {
-    fs::read_to_string(file).map_err(|error| format!("cannot read {}: {error}", file.display()))
+    let bytes = fs::read(file).map_err(|error| format!("cannot read {}: {error}", file.display()))?;
+    krita_node::config::text_of(&bytes).map_err(|reason| format!("{}:{reason}", file.display()))
 }

@@ -10,6 +10,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::SyncSender;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
 use krita_node::base::jwt::{JwtCounts, JwtError, JwtVerifier, VerifiedJwt};
 use krita_node::config::JwtIssuer;
@@ -18,6 +19,10 @@ use serde_json::Value;
 use self::keys::Key;
 pub(crate) use self::loader::{FILE_PREFIX, save_keys_in};
 use crate::Failure;
+
+/// A key counts as unknown only this soon after an attempt to load the keys. Otherwise a slow provider may be about to
+/// deliver it, so the client must retry.
+const CURRENT_FOR: Duration = Duration::from_secs(3);
 
 static ISSUERS: Mutex<Vec<Arc<Issuer>>> = Mutex::new(Vec::new());
 static VERIFICATIONS: AtomicU64 = AtomicU64::new(0);
@@ -39,6 +44,8 @@ struct State {
     /// The last keys that were loaded.
     keys: Option<Arc<[Key]>>,
     is_failing: bool,
+    /// When the last attempt to load them ended.
+    attempted_at: Option<Instant>,
 }
 
 /// Starts loading the keys of new and changed issuers. Calling the returned function switches to these issuers.
@@ -70,8 +77,9 @@ impl JwtVerifier for Verifier {
         let name = unverified.claims["iss"].as_str();
         let issuer = lock(&ISSUERS).iter().find(|it| Some(it.settings.issuer.as_str()) == name).cloned();
         let issuer = issuer.ok_or(JwtError::Invalid("has an issuer that is not in jwt_issuers"))?;
+        let is_current = lock(&issuer.state).attempted_at.is_some_and(|at| at.elapsed() < CURRENT_FOR);
         let keys = lock(&issuer.state).keys.clone();
-        let mut error = if keys.is_some() { JwtError::UnknownKey } else { JwtError::NoKeys };
+        let mut error = if keys.is_some() && is_current { JwtError::UnknownKey } else { JwtError::NoKeys };
         for key in keys.as_deref().unwrap_or_default().iter().filter(|key| key.has_id(header.kid.as_deref()))
         {
             VERIFICATIONS.fetch_add(1, Ordering::Relaxed);
