@@ -17,12 +17,12 @@ const CHECKSUM_BYTES: usize = 4;
 /// The numbers and addresses of the other members.
 type Members = Vec<(u32, String)>;
 
-/// Rewrites the file whenever the members or the feeds change, unless the members are exactly the founders.
+/// Rewrites the file whenever the members or the feeds change. Creates none while all others are founders.
 #[derive(Default)]
 pub(super) struct MemberCache {
     /// The members at the previous update.
     seen: Members,
-    written: Members,
+    written: Option<Members>,
     /// The prefix of a deleted feed can be erased data, so it must leave the file.
     written_feeds: Vec<Feed>,
 }
@@ -41,13 +41,24 @@ impl MemberCache {
             let mut founders = cluster.record.members.iter();
             founders.any(|founder| (founder.number, &founder.address) == (*number, address))
         };
-        if others.iter().all(is_founder) {
-            return Ok(());
-        }
         let is_stable = self.seen == others;
         self.seen.clone_from(&others);
-        if !is_stable || (others == self.written && cluster.state.feeds() == self.written_feeds) {
+        if !is_stable
+            || (self.written.as_ref() == Some(&others) && cluster.state.feeds() == self.written_feeds)
+        {
             return Ok(());
+        }
+        if others.iter().all(is_founder) {
+            let file = disk.read_small_file(&directory.join(FILE), CHECKSUM_BYTES + META_BYTES_MAX).await;
+            if file.is_err_and(|error| error.kind() == std::io::ErrorKind::NotFound) {
+                self.mark_written(others, cluster);
+                return Ok(());
+            }
+            // This node may not have applied the joins yet.
+            let applied = cluster.state.applied_index();
+            if load(disk, directory).await.is_some_and(|saved| saved.applied_index() > applied) {
+                return Ok(());
+            }
         }
         // An erasure does not rewrite this file.
         let mut state = MetaState::clone(&cluster.state);
@@ -60,14 +71,18 @@ impl MemberCache {
                 "cannot save the member list; this node may not find the other members after a restart"
             );
         })?;
-        self.written = others;
-        self.written_feeds = cluster.state.feeds().to_vec();
+        self.mark_written(others, cluster);
         Ok(())
+    }
+
+    fn mark_written(&mut self, others: Members, cluster: &Cluster) {
+        self.written = Some(others);
+        self.written_feeds = cluster.state.feeds().to_vec();
     }
 }
 
 /// Reads the saved metadata. A corrupt file is treated as missing.
-pub(super) async fn load(disk: &Runtime, directory: &Path) -> Option<Arc<MetaState>> {
+pub(crate) async fn load(disk: &Runtime, directory: &Path) -> Option<Arc<MetaState>> {
     let file = disk.read_small_file(&directory.join(FILE), CHECKSUM_BYTES + META_BYTES_MAX).await.ok()?;
     let (checksum, state) = file.split_at_checked(CHECKSUM_BYTES)?;
     let is_intact = crc32fast::hash(state).to_le_bytes() == checksum;

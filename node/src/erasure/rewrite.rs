@@ -8,6 +8,7 @@ use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 
 use crate::cluster::host::Checkpoints;
+use crate::cluster::member_cache;
 use crate::erasure::Eraser;
 
 pub(super) async fn run(eraser: &Eraser, host: &impl Checkpoints, purged: &[v1::PurgedShard]) {
@@ -27,6 +28,11 @@ pub(super) async fn run(eraser: &Eraser, host: &impl Checkpoints, purged: &[v1::
         if let Err(failure) = rewrite_log(eraser, host, store).await {
             eraser.report(failure.message);
         }
+    }
+    if eraser.node.is_first_core()
+        && let Err(failure) = await_member_cache(eraser).await
+    {
+        eraser.report(failure.message);
     }
     let problems = eraser.status.borrow().problems.len();
     tracing::info!(core = eraser.runtime.core().0, problems, "an erasure has ended");
@@ -85,6 +91,19 @@ async fn rewrite_log(eraser: &Eraser, host: &impl Checkpoints, store: &Store) ->
     }
     eraser.status.borrow_mut().files_left = 0;
     eraser.counters.logs_erased.update(|count| count + 1);
+    Ok(())
+}
+
+/// Waits until the copy of the metadata names no deleted feed. Another task rewrites it, which can lag or fail.
+async fn await_member_cache(eraser: &Eraser) -> Result<(), Failure> {
+    let since = eraser.runtime.now();
+    while let Some(saved) = member_cache::load(&eraser.runtime, &eraser.node.config().data_directory).await {
+        let current = eraser.meta.state().clone();
+        if current.is_some_and(|current| saved.feeds().iter().all(|feed| current.feeds().contains(feed))) {
+            break;
+        }
+        eraser.pause(since, "the file `members` still names a deleted feed; see the node's log").await?;
+    }
     Ok(())
 }
 

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
+use std::sync::Arc;
 
 use krita_node_api::context::messages::CoreMessage;
 use krita_node_api::topology::cluster::Cluster;
 use krita_node_api::topology::view::Standing;
 use krita_node_meta::identity::NodeUuid;
-use krita_node_meta::testing::description;
+use krita_node_meta::testing::{apply, description};
 use krita_node_meta::wire::node_to_wire;
 use krita_node_meta::{MetaState, NodeDescription};
 use krita_node_replica::context::testing::Responses;
@@ -97,6 +98,24 @@ fn founders_are_not_cached() {
     run(async |fixture| {
         cache(&fixture, &fixture.cluster(3), 2).await;
         assert_eq!(cached_members(&fixture).await, None);
+    });
+}
+
+#[test]
+fn only_newer_metadata_of_the_founders_replaces_the_cache() {
+    run(async |fixture| {
+        let founded = fixture.cluster(1);
+        cache(&fixture, &fixture.grown_cluster(), 2).await;
+        cache(&fixture, &founded, 2).await;
+        assert_eq!(cached_members(&fixture).await, Some(2));
+
+        // A join for another cluster only advances the applied index.
+        let mut state = MetaState::clone(&founded.state);
+        for _ in 0..2 {
+            apply(&mut state, &krita_node_meta::testing::join(description(2))).unwrap_err();
+        }
+        cache(&fixture, &founded.with_state(&Arc::new(state)).unwrap(), 2).await;
+        assert_eq!(cached_members(&fixture).await, Some(1));
     });
 }
 
