@@ -30,7 +30,10 @@ pub fn read(file: Option<&Path>, command: Option<&str>) -> Result<Option<String>
 fn read_text(source: impl Read) -> io::Result<String> {
     let mut bytes = Vec::new();
     source.take(TEXT_BYTES_MAX).read_to_end(&mut bytes)?;
-    Ok(String::from_utf8_lossy(&bytes).into_owned())
+    // The parser rejects a binary key, and explains the format.
+    let text = krita_proto::text::decode(&bytes).unwrap_or_default();
+    // In a rotation, two files may have been concatenated, each with its byte-order mark.
+    Ok(text.replace('\u{feff}', "\n"))
 }
 
 fn run(command: &str, timeout: Duration) -> io::Result<String> {
@@ -61,6 +64,15 @@ fn collect(child: &mut Child, timeout: Duration) -> io::Result<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn keys_may_have_byte_order_marks() {
+        let text = "\u{feff}new\r\n\u{feff}old\r\n";
+        let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for bytes in [text.as_bytes(), utf16.as_slice()] {
+            assert_eq!(Vec::from_iter(read_text(bytes).unwrap().split_whitespace()), ["new", "old"]);
+        }
+    }
 
     #[test]
     fn only_a_command_that_succeeds_in_time_supplies_a_key() {

@@ -6,6 +6,7 @@ use std::net::UdpSocket;
 use std::path::{Path, PathBuf};
 
 use krita_net::tls::Defect;
+use krita_node::NodeEncryption;
 use krita_node::config::{self, Loaded, Sources};
 use krita_toolkit::save;
 pub(crate) use krita_toolkit::save::Secrecy;
@@ -59,7 +60,7 @@ pub fn load_config(arguments: &NodeArguments) -> Result<Loaded, Failure> {
 /// # Errors
 /// The configuration is invalid, or clients or peers would reject the certificates.
 pub(crate) fn check(arguments: &NodeArguments) -> Result<(), Failure> {
-    match load_and_validate(arguments).and_then(check_certificates) {
+    match load_and_validate(arguments).and_then(check_certificates).and_then(check_key_file) {
         Ok(loaded) => {
             say("the configuration is valid");
             loaded.warnings.iter().for_each(|warning| say(format_args!("warning: {warning}")));
@@ -71,6 +72,17 @@ pub(crate) fn check(arguments: &NodeArguments) -> Result<(), Failure> {
             Err(Failure::new("invalid configuration"))
         }
     }
+}
+
+/// As with certificates, an unreadable file is only a warning. A key command may have side effects, so it is not run.
+fn check_key_file(mut loaded: Loaded) -> Result<Loaded, ConfigError> {
+    match krita_toolkit::key_source::read(loaded.config.encryption.key_file.as_deref(), None) {
+        Ok(text) => {
+            NodeEncryption::new(text.as_deref()).map_err(|it| ConfigError::Invalid(vec![it.to_owned()]))?;
+        }
+        Err(reason) => loaded.warnings.push(reason),
+    }
+    Ok(loaded)
 }
 
 fn check_certificates(mut loaded: Loaded) -> Result<Loaded, ConfigError> {
