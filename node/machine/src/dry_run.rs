@@ -10,8 +10,8 @@
 //! - Log time and the version clock advance with each write, whatever its outcome.
 //! - A session admits a write before its keys are read. Only the size of the stored outcome is in doubt, so the dry run
 //!   ends long before a session table is full.
-//! - The dry run ends at a command in doubt that may take locks or decide a transaction, and at any command that
-//!   involves unique claims or changes which writes the shard accepts.
+//! - The dry run ends at a command in doubt that may change locks, escrow or the stored decisions, and at any command
+//!   that involves unique claims or changes which writes the shard accepts.
 //! - The state hash, the history and the index entries do differ, but no write's outcome depends on them.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -133,6 +133,7 @@ impl DryRun {
             return Err(Ended);
         }
         let applied = if reads_more {
+            self.machine.clock.advance_to(command.step().map_or(0, Step::version));
             let tick = WriteCommand::of_step(
                 command.log_time_ms(),
                 RequestId::default(),
@@ -182,13 +183,19 @@ impl DryRun {
             Step::Prepare(_)
             | Step::PrepareRanges { .. }
             | Step::Freeze(_)
-            | Step::Decide { .. }
             | Step::Settle(_)
             | Step::Forget(_)
             | Step::History(_)
             | Step::AdvanceClock(_)
             | Step::CheckpointLeases { .. }
             | Step::Index(_) => !is_in_doubt,
+            Step::Decide { transaction, others, .. } => {
+                // Such a decision is not stored, releases no locks and enters no lane.
+                let is_plain_write = others.is_empty()
+                    && !machine.transactions.is_prepared(transaction)
+                    && !command.operations().iter().any(|it| machine.escrow.has_account(&it.key));
+                is_plain_write || !is_in_doubt
+            }
             Step::Skip(skipped) => *skipped <= self.start,
             Step::Unique(_) | Step::Transfer(_) | Step::Tags(_) | Step::Fence(_) | Step::Adopt(_) => false,
         }
@@ -263,7 +270,11 @@ impl KeyVersions for Inputs<'_> {
 
 #[cfg(test)]
 mod tests {
+    use krita_proto::sharding::ShardNumber;
+
     use super::*;
+    use crate::command::receipt::Receipt;
+    use crate::command::step::TransactionId;
     use crate::command::{Condition, Operation};
 
     /// The outcomes of one log, if the key "lost" has this state.
@@ -297,6 +308,36 @@ mod tests {
         let skip = WriteCommand::of_step(1, RequestId::default(), Vec::new(), Step::Skip(1)).unwrap();
         assert_eq!(run.apply(9, &skip, &BTreeMap::new()), Err(Ended));
         outcomes
+    }
+
+    #[test]
+    fn transaction_in_doubt_passes_only_without_participants() {
+        let transaction = TransactionId {
+            deadline_ms: 10,
+            number: 1,
+            coordinator: ShardNumber(1),
+            began_ms: 1,
+            read_only: false,
+            escrow: false,
+            lane_doublings: 0,
+        };
+        let decide = |others| {
+            let delete = Operation::delete("lost".into(), Condition::None);
+            let put = Operation::put("a".into(), "v".into(), Condition::None);
+            let step = Step::Decide { transaction, others, above: 5_000 };
+            WriteCommand::of_step(1, RequestId::default(), vec![delete, put], step).unwrap()
+        };
+        let inputs = BTreeMap::from([(Bytes::from("lost"), KeyState::Unknown)]);
+        let receipt = Receipt::decode(&[1; 32]).unwrap();
+        for command in [decide(Vec::new()), decide(Vec::new()).with_receipt(receipt, 0)] {
+            let mut real = Machine::new();
+            real.clock.advance_to(100);
+            let mut run = DryRun::new(real.clone(), Vec::new());
+            assert_eq!(run.apply(1, &command, &inputs), Ok(None));
+            assert_eq!(run.get(b"a"), Some(KeyState::Unknown));
+            assert_eq!(real.apply(1, &command, &Inputs(&inputs)).version, run.machine().version());
+            assert_eq!(run.apply(2, &decide(vec![ShardNumber(2)]), &inputs), Err(Ended));
+        }
     }
 
     #[test]
