@@ -22,6 +22,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bytes::Bytes;
 use futures_util::future::try_join_all;
 use krita_node_api::request::transaction::{ReadRound, Transaction};
 use krita_node_api::request::{Action, Condition, KeyOperation};
@@ -42,8 +43,8 @@ use crate::transaction::wire::{STEP_TIMEOUT, fan_out_step, operation_to_wire, ra
 /// A snapshot costs an entry on every shard, so a request that has met a single write tries again first.
 const TRIES_MAX: usize = 2;
 
-/// The state of each key, by the position of its operation in the request.
-type Found = BTreeMap<usize, v1::OperationResult>;
+/// The state of each key, in the order of the request. The keys of one job share a position.
+type Found = BTreeMap<(usize, Bytes), v1::OperationResult>;
 
 /// Why there is no result.
 enum Stop {
@@ -119,7 +120,7 @@ impl<H: Host> Rounds<'_, H> {
         let operations = &self.transaction.operations;
         let keys = operations.iter().map(|(_, operation)| operation);
         let results = snapshot.read(keys, ENTRY_BYTES_MAX, request.deadline).await.ok_or(Stop::NeedsLocks)?;
-        let found: Found = operations.iter().map(|(position, _)| *position).zip(results).collect();
+        let found: Found = operations.iter().map(slot_of).zip(results).collect();
         self.check_conditions(&found)?;
         check_in_snapshot(host, request, snapshot.reply()).await?;
         Ok(found)
@@ -160,7 +161,7 @@ impl<H: Host> Rounds<'_, H> {
             if *round == ReadRound::First {
                 next.push((*shard, ReadRound::Second { observer: reply.observer }));
             }
-            found.extend(self.parts[shard].iter().map(|(position, _)| *position).zip(reply.results));
+            found.extend(self.parts[shard].iter().map(slot_of).zip(reply.results));
             for (sum, v1::RangeContent { keys, digest }) in digests.iter_mut().zip(reply.ranges) {
                 *sum += RangeDigest { keys, digest };
             }
@@ -206,8 +207,9 @@ impl<H: Host> Rounds<'_, H> {
     }
 
     fn check_conditions(&self, found: &Found) -> Result<(), Stop> {
-        for (position, operation) in &self.transaction.operations {
-            let Some((condition, key)) = operation.condition.as_ref().zip(found.get(position)) else {
+        for numbered @ (position, operation) in &self.transaction.operations {
+            let Some((condition, key)) = operation.condition.as_ref().zip(found.get(&slot_of(numbered)))
+            else {
                 continue;
             };
             let holds = match condition {
@@ -223,6 +225,10 @@ impl<H: Host> Rounds<'_, H> {
         }
         Ok(())
     }
+}
+
+fn slot_of((position, operation): &(usize, KeyOperation)) -> (usize, Bytes) {
+    (*position, operation.key.clone())
 }
 
 fn is_stable(operation: &KeyOperation) -> bool {
