@@ -19,11 +19,12 @@ const NEW_TOKEN: &str = "krita_another_token_of_the_administrator";
 const CONNECTIONS_MAX: usize = 8;
 
 /// Each key, with a value that differs from both the file and the default.
-const CHANGED: [(&str, &str); 31] = [
+const CHANGED: [(&str, &str); 32] = [
     ("console", "false"),
     ("cors_origins", "https://shop.example"),
     ("tls_cert_path", "other-certs"),
     ("token", NEW_TOKEN),
+    ("jwt_issuers", r#"[{issuer: "https://id.example", audience: krita, jwks_file: /dev/null}]"#),
     // More than any machine has, because a lower limit can require a restart.
     ("memory_bytes", "65536GiB"),
     ("memtable_bytes", "1MiB"),
