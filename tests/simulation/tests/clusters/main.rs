@@ -37,6 +37,7 @@ mod patches;
 mod queries;
 mod queues;
 mod quotas;
+mod read_races;
 mod repair;
 mod round_trips;
 mod scale;
