@@ -125,6 +125,7 @@ mod tests {
     #[test]
     fn backlog_of_another_group_does_not_raise_the_target() {
         let (mut window, start) = (Window::UNLIMITED, Time::default());
+        window.adapt(Sample::new(start, 0, 100, 1), start.after(Duration::from_millis(1)));
         settle(&mut window, Duration::from_millis(1));
         for _ in 0..2 {
             window.adapt(Sample::new(start, 0, 1_000, 1), start.after(Duration::from_millis(400)));

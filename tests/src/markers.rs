@@ -49,7 +49,8 @@ mod tests {
     #[test]
     fn finds_a_marker_that_only_decompression_reveals() {
         let marker = marker("a");
-        let plain = marker[..12].repeat(50) + &marker;
+        // zstd stores the literals together, so the dash keeps the two parts of the marker apart.
+        let plain = format!("{}-", &marker[..12]).repeat(50) + &marker;
         let file = [&[1, 2, 3][..], &zstd::encode_all(plain.as_bytes(), 1).unwrap(), &[4]].concat();
         assert!(!String::from_utf8_lossy(&file).contains(&marker));
         assert_eq!(markers_in(&file), BTreeSet::from([marker]));

@@ -16,7 +16,7 @@ const PAIRS_MAX = 21;
 export function zonesSection(signal) {
   const element = h('div', {});
   /** @type {Poll<Zones>} */
-  const poll = new Poll(signal, INTERVAL_MS, (signal) => call('GET', '/v1/cluster/zones', { signal }));
+  const poll = new Poll(signal, INTERVAL_MS, (stop) => call('GET', '/v1/cluster/zones', { signal: stop }));
   poll.subscribe(signal, () => patch(element, poll.data && !poll.isStale && render(poll.data)));
   return element;
 }

@@ -318,8 +318,9 @@ mod tests {
     fn failure_on_a_later_shard_returns_the_owner() {
         run("", async |server| {
             server.backend.respond(&grant(10));
-            server.backend.respond(&contended());
+            // The second round starts with the last shard.
             server.backend.respond(&grant(40));
+            server.backend.respond(&contended());
             let reply = send(&server, &[4, 1, 2], v1::LockRequest::default()).await.unwrap();
             assert_eq!((outcomes(&reply), reply.lock_owner), (vec![Ok(40), Ok(10), Err(2)], Some(OWNER)));
             assert_eq!(server.backend.executed().len(), 3);

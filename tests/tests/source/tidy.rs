@@ -16,7 +16,8 @@ const WIDTH_MAX: usize = 120;
 const TABLE_WIDTH_MAX: usize = 150;
 
 /// Files that may call `sleep`, each with its reason.
-const MAY_SLEEP: [(&str, &str); 29] = [
+const MAY_SLEEP: [(&str, &str); 30] = [
+    ("bin/client/src/control/erase.rs", "a command that polls the progress of an erasure"),
     ("bin/bench/src/targets/token.rs", "its thread polls the token's file"),
     ("bin/server/src/jwt/loader.rs", "its thread limits the rate of requests to a provider"),
     ("bin/server/src/layout.rs", "it tries a busy port once more, because a killed node releases it late"),

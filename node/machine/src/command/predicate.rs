@@ -13,7 +13,8 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use krita_json::Filter;
-use krita_proto::routing::ring_position;
+/// Identifies a key, and does not place it. It must ignore hash tags, or all keys of a tag would collide.
+pub use krita_proto::routing::ring_position as key_hash;
 use krita_proto::v1;
 use prost::Message as _;
 
@@ -66,7 +67,7 @@ impl Predicate {
     /// Sets the keys that match.
     #[must_use]
     pub fn with_keys<'a>(self, keys: impl Iterator<Item = &'a [u8]>) -> Self {
-        let mut keys: Vec<u64> = keys.map(ring_position).collect();
+        let mut keys: Vec<u64> = keys.map(key_hash).collect();
         keys.sort_unstable();
         Self { keys, ..self }
     }
@@ -78,7 +79,7 @@ impl Predicate {
 
     /// Whether a write inside the query's range could change its result.
     pub fn covers(&self, key: &[u8], written: Written<'_>) -> bool {
-        let matches_now = self.keys.binary_search(&ring_position(key)).is_ok();
+        let matches_now = self.keys.binary_search(&key_hash(key)).is_ok();
         matches_now
             || match written {
                 Written::Value(value) => self.filter.matches(value),

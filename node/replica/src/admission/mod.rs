@@ -23,6 +23,7 @@ use krita_node_machine::command::receipt::TokenTag;
 use krita_node_meta::Setting;
 use krita_proto::feature::Feature;
 
+use crate::replica::lookahead::is_blind;
 use crate::context::{Handles, ReplicaSet};
 use crate::replica::Replica;
 use crate::replica::damage::lost_failure;
@@ -339,13 +340,6 @@ fn check_readable<'a>(
         return Err(lost_failure());
     }
     replica.stall_failure().map_or(Ok(()), Err)
-}
-
-/// Whether the operation replaces its key without reading it.
-pub(crate) fn is_blind(operation: &KeyOperation) -> bool {
-    operation.condition.is_none()
-        && (matches!(operation.action, Action::Put(_))
-            || matches!(operation.action, Action::PutExpiring(_, expiry) if expiry != Expiry::Keep))
 }
 
 /// Refuses a TTL that a later correction of log time could cut short. A lease is safe, because it also needs its whole

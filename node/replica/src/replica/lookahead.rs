@@ -27,7 +27,6 @@ use krita_proto::v1;
 use krita_raft::Position;
 use krita_runtime::Instant;
 
-use crate::admission::is_blind;
 use crate::replica::Replica;
 use crate::replica::expiry::ReadTime;
 use crate::replica::proposals::EntryOutcome;
@@ -245,4 +244,11 @@ impl StalledGets {
         }
         Ok(results)
     }
+}
+
+/// Whether the operation replaces its key without reading it.
+pub(crate) fn is_blind(operation: &KeyOperation) -> bool {
+    operation.condition.is_none()
+        && (matches!(operation.action, Action::Put(_))
+            || matches!(operation.action, Action::PutExpiring(_, expiry) if expiry != Expiry::Keep))
 }

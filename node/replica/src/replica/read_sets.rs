@@ -12,10 +12,10 @@ use bytes::Bytes;
 use krita_engine::Change;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::WriteCommand;
-use krita_node_machine::command::predicate::{Predicate, Written};
+use krita_node_machine::command::predicate::{key_hash, Predicate, Written};
 use krita_node_machine::command::step::{KeyRange, Step};
 use krita_proto::placement::PlacedRange;
-use krita_proto::routing::{RangeDigest, ring_position};
+use krita_proto::routing::RangeDigest;
 use krita_proto::v1;
 use krita_raft::EntryKind;
 use krita_runtime::{Instant, Runtime};
@@ -79,7 +79,7 @@ impl ReadSet {
         let ranges = ranges.map(|(KeyRange { start, end }, predicate)| {
             (KeyRange { start: Bytes::copy_from_slice(start), end: Bytes::copy_from_slice(end) }, predicate)
         });
-        Self { keys: keys.iter().map(|key| ring_position(key)).collect(), ranges: ranges.collect() }
+        Self { keys: keys.iter().map(|key| key_hash(key)).collect(), ranges: ranges.collect() }
     }
 
     fn covers(&self, key: &[u8], hash: u64, written: Written<'_>) -> bool {
@@ -131,7 +131,7 @@ impl Observers {
                 | Change::DeleteRange { .. }
                 | Change::DeleteWhere { .. } => continue,
             };
-            let hash = ring_position(key);
+            let hash = key_hash(key);
             self.0.retain(|(.., set)| !set.covers(key, hash, written));
         }
     }
@@ -221,7 +221,7 @@ pub fn has_unapplied_write(replica: &Replica, set: &ReadSet) -> bool {
     let is_unrelated = |command: WriteCommand| {
         !affects_unnamed_keys(&command)
             && !command.operations().iter().any(|it| {
-                it.action.is_exclusive() && set.covers(&it.key, ring_position(&it.key), Written::by(it))
+                it.action.is_exclusive() && set.covers(&it.key, key_hash(&it.key), Written::by(it))
             })
     };
     let unrelated = replica.raft().entries(replica.applied().next(), last).filter(|entry| {
