@@ -55,7 +55,6 @@ fn upgrade_roll_back_and_upgrade(commit: &str, released_feature: u32) {
         (VERSION_MAX, &*released_feature.to_string()),
         // Each release must open the other's checkpoints too, not only its log.
         ("KRITA_CHECKPOINT_AFTER_BYTES", "1MiB"),
-        ("KRITA_SHARDS", &*SHARDS.to_string()),
     ];
     let mut cluster = Cluster::start_release(&previous, 3, &settings);
     let client = Client::connect(cluster.client_options()).expect("the cluster is available");
@@ -65,7 +64,8 @@ fn upgrade_roll_back_and_upgrade(commit: &str, released_feature: u32) {
     };
     await_feature(released_feature);
     let (workload, bank) = (Workload::new(&cluster), Bank::open(&cluster));
-    let readers = Readers::new(&cluster, SHARDS);
+    let state = client.read_cluster(true).expect("the cluster is available");
+    let readers = Readers::new(&cluster, state.slice_count);
     let await_progress = || {
         workload.await_progress();
         bank.await_progress();

@@ -8,8 +8,8 @@ mod authorizer;
 mod caller;
 mod demotion;
 pub mod events;
-mod reads;
 mod jwt;
+mod reads;
 mod restore;
 pub mod testing;
 

@@ -23,10 +23,10 @@ use krita_node_machine::command::receipt::TokenTag;
 use krita_node_meta::Setting;
 use krita_proto::feature::Feature;
 
-use crate::replica::lookahead::is_blind;
 use crate::context::{Handles, ReplicaSet};
 use crate::replica::Replica;
 use crate::replica::damage::lost_failure;
+use crate::replica::lookahead::is_blind;
 use crate::replica::proposer::Admitted;
 use crate::replication::disk_space::DiskSpaceMonitor;
 

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use krita_engine::Change;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::WriteCommand;
-use krita_node_machine::command::predicate::{key_hash, Predicate, Written};
+use krita_node_machine::command::predicate::{Predicate, Written, key_hash};
 use krita_node_machine::command::step::{KeyRange, Step};
 use krita_proto::placement::PlacedRange;
 use krita_proto::routing::RangeDigest;
@@ -220,9 +220,10 @@ pub fn has_unapplied_write(replica: &Replica, set: &ReadSet) -> bool {
     }
     let is_unrelated = |command: WriteCommand| {
         !affects_unnamed_keys(&command)
-            && !command.operations().iter().any(|it| {
-                it.action.is_exclusive() && set.covers(&it.key, key_hash(&it.key), Written::by(it))
-            })
+            && !command
+                .operations()
+                .iter()
+                .any(|it| it.action.is_exclusive() && set.covers(&it.key, key_hash(&it.key), Written::by(it)))
     };
     let unrelated = replica.raft().entries(replica.applied().next(), last).filter(|entry| {
         entry.kind != EntryKind::Command || WriteCommand::decode(&entry.payload.0).is_ok_and(is_unrelated)
