@@ -116,6 +116,6 @@ def summary(case: Case, rounds: list[Round]) -> Round:
 
 
 def _data_set(operation: str) -> str:
-    if operation in ("add", "put-one-key"):
+    if operation in ("add", "put-one-key", "order", "query", "jobs"):
         return operation
     return "accounts" if operation.startswith("pay") else "keys"
