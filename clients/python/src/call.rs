@@ -3,6 +3,7 @@
 
 use std::future::Future;
 use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -165,7 +166,7 @@ impl Drop for Promise {
 
 /// The results that one asyncio loop has not yet received.
 pub(crate) struct ResultQueue {
-    /// The loop's `call_soon_threadsafe` method.
+    /// Schedules a callback on the loop from any thread. It raises an exception if the loop is closed.
     schedule: Py<PyAny>,
     /// The queued results with their futures. There is at most one per call that the loop has in flight.
     results: Mutex<Vec<(Py<PyAny>, Slot)>>,
@@ -180,13 +181,42 @@ impl ResultQueue {
 /// Schedules the delivery of the queued results on their loop.
 pub(crate) fn wake(py: Python<'_>, waiting: Arc<ResultQueue>) -> PyResult<()> {
     let schedule = waiting.schedule.clone_ref(py);
-    let deliver = Bound::new(py, Completions { waiting: waiting.clone() })?.getattr("deliver")?;
-    if schedule.call1(py, (deliver,)).is_err() {
+    let completions = Completions { waiting: waiting.clone() };
+    let wakeup = Wakeup { process: Process::current(py)?, completions, has_run: AtomicBool::new(false) };
+    let wakeup = Bound::new(py, wakeup)?;
+    if schedule.call1(py, (wakeup.getattr("run")?,)).is_err() {
         // The loop is closed. Dropping its results releases the locks and snapshots among them.
         let results = std::mem::take(&mut *waiting.results());
         results.iter().for_each(|(_, slot)| drop(slot.result().take()));
     }
     Ok(())
+}
+
+/// A delivery that is scheduled on a loop.
+#[pyclass(frozen, module = "kritaclient._native")]
+struct Wakeup {
+    process: &'static Process,
+    completions: Completions,
+    has_run: AtomicBool,
+}
+
+#[pymethods]
+impl Wakeup {
+    fn run(&self, py: Python<'_>) -> PyResult<()> {
+        self.has_run.store(true, Ordering::Relaxed);
+        self.completions.deliver(py)
+    }
+}
+
+impl Drop for Wakeup {
+    fn drop(&mut self) {
+        // A loop that closes drops its callbacks. The queued results, and all later ones, would wait for this callback
+        // forever. Another wake-up finds the loop closed, and releases them.
+        let waiting = &self.completions.waiting;
+        if !*self.has_run.get_mut() && self.process.is_this_one() && !waiting.results().is_empty() {
+            self.process.wake(waiting.clone());
+        }
+    }
 }
 
 /// Delivers results to the futures of one asyncio loop.
@@ -197,7 +227,7 @@ pub(crate) struct Completions {
 
 #[pymethods]
 impl Completions {
-    /// Creates the queue for a loop. `schedule` is the loop's `call_soon_threadsafe`.
+    /// Creates the queue for a loop. `schedule` works like the loop's `call_soon_threadsafe`.
     #[new]
     fn new(schedule: Py<PyAny>) -> Self {
         Self { waiting: Arc::new(ResultQueue { schedule, results: Mutex::default() }) }

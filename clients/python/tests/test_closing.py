@@ -7,6 +7,8 @@ import logging
 import socket
 import subprocess
 import sys
+import threading
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -159,6 +161,41 @@ def test_lock_granted_after_its_event_loop_has_closed_is_released(client: KritaC
         with client.lock(prefix, ttl=LONG):
             asyncio.run(start())
         assert [getattr(watch.poll(60), "kind", None) for _ in range(4)] == ["put", "delete", "put", "delete"]
+
+
+@pytest.mark.parametrize("closes_while_scheduling", [False, True])
+def test_lock_is_released_if_its_event_loop_closes_before_the_delivery(
+    client: KritaClient, prefix: str, monkeypatch: pytest.MonkeyPatch, closes_while_scheduling: bool
+) -> None:
+    loop = asyncio.new_event_loop()
+    call_soon = loop.call_soon_threadsafe
+    scheduled = threading.Event()
+    kept = []
+
+    def schedule(callback: Callable[[], None]) -> None:
+        if loop.is_running():
+            call_soon(callback)
+            return
+        if closes_while_scheduling:
+            loop.close()
+            kept.append(callback)
+        else:
+            call_soon(callback)
+        scheduled.set()
+
+    async def start() -> None:
+        await waiter.__aenter__()
+        acquire.send(None)
+
+    monkeypatch.setattr(loop, "call_soon_threadsafe", schedule)
+    waiter = AsyncKritaClient()
+    acquire = waiter.lock(prefix, ttl=LONG).acquire()
+    with client.lock(prefix, ttl=LONG):
+        loop.run_until_complete(start())
+    assert scheduled.wait(60)
+    assert closes_while_scheduling or client.get(prefix) is not None
+    loop.close()
+    wait_until_free(client, prefix)
 
 
 def test_with_block_logs_one_warning_if_its_lock_was_deleted(

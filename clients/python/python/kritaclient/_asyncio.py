@@ -7,6 +7,7 @@ import logging
 import os
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from functools import partial
 from types import TracebackType
 from typing import Any, TypeVar
 
@@ -90,7 +91,7 @@ class AsyncKritaClient(ClientMethods["AsyncScan", AsyncIterator[Data], "AsyncSna
         loop, process = asyncio.get_running_loop(), os.getpid()
         delivery = self._delivery
         if delivery is None or delivery[0] is not loop or delivery[1] != process:
-            delivery = self._delivery = (loop, process, _native.Completions(loop.call_soon_threadsafe))
+            delivery = self._delivery = (loop, process, _native.Completions(partial(_schedule, loop)))
         future: asyncio.Future[T] = loop.create_future()
         if is_exiting():
             loop.call_later(_EXIT_POLL_INTERVAL, _poll, delivery[2], future)
@@ -246,6 +247,13 @@ class AsyncScan(AsyncIterator[Item]):
     def versions(self) -> dict[int, ShardVersion]:
         """See :attr:`kritaclient.Scan.versions`."""
         return _calls.versions_of(self._scan)
+
+
+def _schedule(loop: asyncio.AbstractEventLoop, callback: Callable[[], None]) -> None:
+    loop.call_soon_threadsafe(callback)
+    # A loop that closes during that call may keep the callback, and never run it.
+    if loop.is_closed():
+        raise RuntimeError("the event loop is closed")
 
 
 def _poll(completions: _native.Completions, future: asyncio.Future[T]) -> None:
