@@ -1,17 +1,24 @@
 //! A TCP proxy in front of the nodes on loopback, which loses requests or replies on demand. It does not decrypt, so
 //! it works with every client. [`Cluster::start_proxied`](crate::process::Cluster::start_proxied) makes the nodes
 //! advertise it, so discovery does not bypass it.
+//!
+//! A client can complete a TLS handshake during a loss. An HTTP client may need a new connection for any call, for
+//! example while its health probe occupies the idle one, and that call must still send its request.
 
 #![allow(clippy::disallowed_methods, reason = "it forwards real connections")]
 
 use std::io::{self, Read as _, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 
 use krita_proto::frame::ALPN;
 
 use crate::machine::free_ports;
+
+/// The types of the TLS records `change_cipher_spec` and `handshake`.
+const PLAIN_RECORD_TYPES: [u8; 2] = [20, 22];
 
 /// One direction of a connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -100,25 +107,41 @@ fn relay(client: &TcpStream, port: u16, spares_native: bool, state: &Mutex<State
     let mut hello = [0; 4096];
     let length = client.peek(&mut hello)?;
     let is_spared = spares_native && hello[..length].windows(ALPN.len()).any(|bytes| bytes == ALPN);
+    client.set_nodelay(true)?;
+    node.set_nodelay(true)?;
+    let is_losable = AtomicBool::new(false);
     thread::scope(|scope| {
-        for (from, to, messages) in [(client, &node, Messages::Requests), (&node, client, Messages::Replies)]
-        {
-            scope.spawn(move || {
-                drop(forward(from, to, (!is_spared).then_some(messages), state));
-                drop(to.shutdown(Shutdown::Both));
-            });
+        scope.spawn(|| {
+            drop(forward(&node, client, Messages::Replies, &is_losable, state));
+            drop(client.shutdown(Shutdown::Both));
+        });
+        if forward_hello(client, &node).is_ok() {
+            is_losable.store(!is_spared, Ordering::SeqCst);
+            drop(forward(client, &node, Messages::Requests, &is_losable, state));
         }
-    });
+        node.shutdown(Shutdown::Both)
+    })
+}
+
+/// Forwards the records before the client's first encrypted one. By then, the client has the node's whole handshake.
+fn forward_hello(mut client: &TcpStream, mut node: &TcpStream) -> io::Result<()> {
+    let mut header = [0; 5];
+    while client.peek(&mut header)? > 0 && PLAIN_RECORD_TYPES.contains(&header[0]) {
+        client.read_exact(&mut header)?;
+        let mut body = vec![0; usize::from(u16::from_be_bytes([header[3], header[4]]))];
+        client.read_exact(&mut body)?;
+        node.write_all(&[&header[..], &body[..]].concat())?;
+    }
     Ok(())
 }
 
 fn forward(
     mut from: &TcpStream,
     mut to: &TcpStream,
-    losable: Option<Messages>,
+    messages: Messages,
+    is_losable: &AtomicBool,
     state: &Mutex<State>,
 ) -> io::Result<()> {
-    to.set_nodelay(true)?;
     let mut buffer = [0; 16 * 1024];
     loop {
         let length = from.read(&mut buffer)?;
@@ -126,12 +149,50 @@ fn forward(
             return Ok(());
         }
         let mut state = lock(state);
-        if losable.is_some() && state.losing == losable {
+        if state.losing == Some(messages) && is_losable.load(Ordering::SeqCst) {
             state.broken.push(from.try_clone()?);
             drop(state);
             return io::copy(&mut from, &mut io::sink()).map(drop);
         }
         drop(state);
         to.write_all(&buffer[..length])?;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::machine::wait_until;
+
+    const WAIT_MAX: Duration = Duration::from_secs(60);
+    const HELLO: [u8; 6] = [22, 3, 3, 0, 1, 0];
+    const ENCRYPTED: [u8; 6] = [23, 3, 3, 0, 1, 0];
+
+    fn pass(mut from: &TcpStream, mut to: &TcpStream, record: [u8; 6]) {
+        let mut received = [0; 6];
+        from.write_all(&record).unwrap();
+        to.set_read_timeout(Some(WAIT_MAX)).unwrap();
+        to.read_exact(&mut received).unwrap();
+        assert_eq!(received, record);
+    }
+
+    #[test]
+    fn new_connection_delivers_its_request_while_replies_are_lost() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let proxy = Proxy::start(listener.local_addr().unwrap().port(), 1);
+        proxy.lose(Messages::Replies);
+        let mut client = TcpStream::connect(("127.0.0.1", proxy.port(1))).unwrap();
+        let (mut node, _) = listener.accept().unwrap();
+        pass(&client, &node, HELLO);
+        pass(&node, &client, HELLO);
+        pass(&node, &client, ENCRYPTED);
+        pass(&client, &node, ENCRYPTED);
+
+        node.write_all(&ENCRYPTED).unwrap();
+        wait_until("the reply is lost", WAIT_MAX, || (proxy.losses() == 1).then_some(())).unwrap();
+        proxy.heal();
+        assert_eq!(client.read(&mut [0]).unwrap(), 0);
     }
 }

@@ -1,7 +1,7 @@
 //! Scenarios in which the network loses requests or replies.
 //!
-//! No handshake completes during a loss. So a scenario opens its connection with a write in [`Phase::Calm`], and then
-//! has one call in flight.
+//! The handshake of the native protocol cannot complete during a loss. So a scenario opens its connection with a write
+//! in [`Phase::Calm`].
 
 use std::time::Duration;
 
