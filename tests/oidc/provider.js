@@ -83,6 +83,11 @@ const commands = {
       ['not recognized', mint({ padding: 'x'.repeat(13_000) })],
     ]);
   },
+  /** Delays each response, until the next rotation. */
+  slow() {
+    const respond = handle;
+    handle = (request, response) => setTimeout(respond, 750, request, response);
+  },
   fail() {
     handle = (_request, response) => response.writeHead(503).end();
   },

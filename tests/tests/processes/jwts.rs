@@ -20,6 +20,10 @@ use crate::calls::Channel;
 
 const WAIT_MAX: Duration = Duration::from_secs(60);
 
+/// The gRPC statuses that ask for a retry.
+const RESOURCE_EXHAUSTED: u32 = 8;
+const UNAVAILABLE: u32 = 14;
+
 struct Provider {
     process: Child,
     replies: Lines<BufReader<ChildStdout>>,
@@ -71,11 +75,21 @@ fn put_everywhere(cluster: &Cluster, jwt: &str, reason: Option<&str>) {
     let rest = Rest::of(cluster, 1).with_token(jwt);
     let response = rest.put("/v1/kv/pay/1", &[], b"v");
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let grpc = runtime.block_on(async {
-        let put = v1::Put { key: "pay/1".into(), ..Default::default() }.encode_to_vec();
-        Channel::open(&rest).await.unwrap().call("/krita.v1.Krita/Put", &put).await.unwrap()
+    // A busy node sheds handshakes and requests, and is not ready for an unknown key while the provider is slow.
+    let grpc = wait_until("gRPC has a final status", WAIT_MAX, || {
+        runtime.block_on(async {
+            let put = v1::Put { key: "pay/1".into(), ..Default::default() }.encode_to_vec();
+            let channel = Channel::open(&rest).await.ok()?;
+            let status = channel.call("/krita.v1.Krita/Put", &put).await.unwrap();
+            (![RESOURCE_EXHAUSTED, UNAVAILABLE].contains(&status)).then_some(status)
+        })
     });
-    let native = Client::connect(cluster.client_options().token(jwt)).and_then(|it| it.put("pay/1", "v"));
+    let grpc = grpc.unwrap();
+    let native = wait_until("the native client has a final result", WAIT_MAX, || {
+        let result = Client::connect(cluster.client_options().token(jwt)).and_then(|it| it.put("pay/1", "v"));
+        (!matches!(result, Err(Error::Unavailable(_)))).then_some(result)
+    });
+    let native = native.unwrap();
     let body = String::from_utf8_lossy(&response.body);
     if let Some(reason) = reason {
         assert_eq!((response.status, grpc), (401, 16), "{reason}: {body}");
@@ -122,6 +136,19 @@ fn keys_rotate_and_outlast_an_outage_of_the_provider() {
     let is_failing = || (metric(&cluster, "krita_jwt_issuers_failing") == 1).then_some(());
     wait_until("the node reports the outage", WAIT_MAX, is_failing).unwrap();
     put_everywhere(&cluster, &jwt, None);
+}
+
+#[test]
+fn new_key_is_accepted_from_a_slow_provider_right_after_a_fetch() {
+    let Some((mut provider, cluster)) = Provider::start_with_cluster() else { return };
+    let put = |jwt: String| Rest::of(&cluster, 1).with_token(&jwt).put("/v1/kv/pay/1", &[], b"v");
+    put(provider.ask("issue")).expect(200);
+    for _ in 0..2 {
+        provider.ask("rotate ES256");
+        let jwt = provider.ask("issue");
+        provider.ask("slow");
+        put(jwt).expect(200);
+    }
 }
 
 #[test]

@@ -21,8 +21,9 @@ pub(crate) use self::loader::{FILE_PREFIX, save_keys_in};
 use crate::Failure;
 
 /// A key counts as unknown only this soon after an attempt to load the keys. Otherwise a slow provider may be about to
-/// deliver it, so the client must retry.
-const CURRENT_FOR: Duration = Duration::from_secs(3);
+/// deliver it, so the client must retry. It must not exceed the front end's `NEW_KEY_WAIT_MAX`, or an attempt that
+/// ended before the JWT arrived would count.
+const CURRENT_FOR: Duration = Duration::from_millis(1400);
 
 static ISSUERS: Mutex<Vec<Arc<Issuer>>> = Mutex::new(Vec::new());
 static VERIFICATIONS: AtomicU64 = AtomicU64::new(0);
