@@ -35,6 +35,7 @@ import java.util.Locale;
 import java.util.Map;
 import java.util.Optional;
 import java.util.concurrent.BlockingQueue;
+import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.ExecutorService;
 import java.util.concurrent.Executors;
@@ -50,13 +51,14 @@ final class ConformanceDriver {
     private final CountDownLatch resumed = new CountDownLatch(1);
     private final BlockingQueue<Job> startedJobs = new LinkedBlockingQueue<>();
     private final BlockingQueue<Command> finishes = new LinkedBlockingQueue<>();
+    // A command that cancels or stops may overtake its target.
+    private final BlockingQueue<Thread> cancelable = new LinkedBlockingQueue<>();
+    private final CompletableFuture<Worker> startedWorker = new CompletableFuture<>();
     private volatile Krita client;
     private volatile DistributedLock lock;
     private volatile Watch watch;
     private volatile Job job;
-    private volatile Worker worker;
     private volatile OutcomeUnknownException unknown;
-    private volatile Thread cancelable;
 
     public static void main(String[] args) throws IOException {
         Map<String, ConformanceDriver> sessions = new HashMap<>();
@@ -73,7 +75,7 @@ final class ConformanceDriver {
     private JsonNode reply(Command command) {
         ObjectNode reply = JSON.createObjectNode().set("id", command.json().get("id"));
         if (command.flag("cancelable")) {
-            cancelable = Thread.currentThread();
+            cancelable.add(Thread.currentThread());
         }
         try {
             return reply.set("result", JSON.valueToTree(run(command)));
@@ -128,8 +130,8 @@ final class ConformanceDriver {
             case "ack" -> job.ack();
             case "work" -> work(db, c);
             case "finish_job" -> finishes.add(c);
-            case "stop_work" -> worker.stop();
-            case "cancel" -> cancelable.interrupt();
+            case "stop_work" -> startedWorker.join().stop();
+            case "cancel" -> cancelable.take().interrupt();
             default -> throw new UnsupportedOperationException(c.text("op"));
         }
     }
@@ -190,12 +192,13 @@ final class ConformanceDriver {
             t.add(claimed.text(), 1);
             t.ack(claimed);
         });
-        worker = db.worker()
+        Worker worker = db.worker()
                 .handle(db.queue(c.text("queue")), c.flag("settle") ? settle : this::awaitFinish)
                 .visibility(c.seconds("visibility").orElseThrow())
                 .concurrency(c.json().get("concurrency").asInt())
                 .onError((failed, error) -> System.err.println(failed + ": " + error))
                 .start();
+        startedWorker.complete(worker);
         worker.await();
     }
 

@@ -180,9 +180,9 @@ impl Rest {
     }
 }
 
-/// Retries after the errors that a leader change causes. A 503 with `Retry-After` means that nothing was applied, so
-/// the request is always retried. After an unknown outcome, only these are retried: requests with an ID, and
-/// unconditional requests other than POST.
+/// Retries after the errors that a leader change or a busy machine causes. `OVERLOADED` and a 503 with `Retry-After`
+/// mean that nothing was applied, so the request is always retried. After an unknown outcome, only these are retried:
+/// requests with an ID, and unconditional requests other than POST.
 #[track_caller]
 fn with_retries(
     method: &str,
@@ -196,6 +196,7 @@ fn with_retries(
         let watch = Stopwatch::start();
         let response = call().unwrap_or_else(|error| panic!("{method}: {error}"));
         let is_transient = match response.status {
+            429 => String::from_utf8_lossy(&response.body).contains(r#""OVERLOADED""#),
             503 => response.header("retry-after").is_some(),
             520 => is_repeatable && is_late(watch),
             _ => false,

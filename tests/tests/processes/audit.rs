@@ -26,8 +26,10 @@ impl World {
         Self { cluster: Cluster::start_in(directory, 1, &settings), file }
     }
 
+    /// Omits a last line that the node is still writing.
     fn text(&self) -> String {
-        fs::read_to_string(&self.file).expect("the node has made it")
+        let text = fs::read_to_string(&self.file).expect("the node has made it");
+        text.split_inclusive('\n').filter(|line| line.ends_with('\n')).collect()
     }
 
     /// Returns the caller, front end, operation, key or details, and outcome of each request.

@@ -23,6 +23,7 @@ use krita_tests::clients;
 use krita_tests::process::{Cluster, TestDirectory, wait_until};
 use krita_tests::proxy::{Messages, Proxy};
 use krita_tests::rest::Rest;
+use krita_tests::seeds::caught;
 use kritaclient::blocking::Client;
 use kritaclient::{TokenPermissions, v1};
 use serde_json::{Value, json};
@@ -171,10 +172,10 @@ fn all_clients_behave_alike() {
     let (cluster, proxy) = Cluster::start_proxied(1);
     let on_one_node = [data::ALL, workers::ALL, losses::ALL].concat();
     failed.extend(run(&mut programs, cluster, Some(&proxy), &on_one_node, losses::PHASES));
-    assert!(failed.is_empty(), "failed scenarios: {failed:?}");
+    assert!(failed.is_empty(), "failed scenarios:\n{}", failed.join("\n"));
 }
 
-/// Runs each scenario with each client, and returns the names of the pairs that have failed.
+/// Runs each scenario with each client, and returns the name and the message of each pair that has failed.
 fn run(
     programs: &mut [Program],
     mut cluster: Cluster,
@@ -198,8 +199,11 @@ fn run(
                 let session =
                     Session { name: name.clone(), driver, other: &other, rest, token_file, ready, phases };
                 let thread = thread::Builder::new().name(name.clone()).spawn_scoped(scope, move || {
-                    session.connect();
-                    run(&session);
+                    caught(|| {
+                        session.connect();
+                        run(&session);
+                        Ok(())
+                    })
                 });
                 runs.push((name, thread.unwrap(), is_ready, begin));
             }
@@ -224,7 +228,9 @@ fn run(
                 let _ = is_ready.recv();
             }
         }
-        runs.into_iter().filter_map(|(name, thread, ..)| thread.join().is_err().then_some(name)).collect()
+        runs.into_iter()
+            .filter_map(|(name, thread, ..)| thread.join().unwrap().err().map(|it| format!("{name}: {it}")))
+            .collect()
     });
     if !failed.is_empty() {
         cluster.print_logs();

@@ -146,7 +146,8 @@ impl Marked {
     fn empty(nodes: u16, settings: &[(&str, &str)]) -> Self {
         let settings = [settings, &SMALL_NODE[..]].concat();
         let cluster = Cluster::start_empty_with(nodes, nodes, 2, &settings);
-        let client = Client::connect(cluster.client_options()).expect("the options are valid");
+        let client =
+            Client::connect(cluster.client_options().timeout(WAIT_MAX)).expect("the options are valid");
         Self { client, cluster, names: BTreeSet::new() }
     }
 

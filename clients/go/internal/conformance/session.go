@@ -17,17 +17,18 @@ type session struct {
 	watch    atomic.Pointer[krita.Watch]
 	job      atomic.Pointer[krita.Job]
 	unknown  atomic.Pointer[error]
-	cancel   atomic.Pointer[context.CancelFunc]
 	stopWork atomic.Pointer[context.CancelFunc]
 
 	paused, resumed context.Context // latches
 	pause, resume   context.CancelFunc
 	started         chan *krita.Job
 	finished        chan command
+	cancels         chan context.CancelFunc // a cancel command may overtake the one that it cancels
 }
 
 func newSession() *session {
 	s := &session{started: make(chan *krita.Job, 1000), finished: make(chan command, 1000)}
+	s.cancels = make(chan context.CancelFunc, 1)
 	s.paused, s.pause = context.WithCancel(context.Background())
 	s.resumed, s.resume = context.WithCancel(context.Background())
 	return s
@@ -37,7 +38,7 @@ func (s *session) run(c command) (any, error) {
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
 	if c.Cancelable {
-		s.cancel.Store(&cancel)
+		s.cancels <- cancel
 	}
 	if c.Timeout != nil && *c.Timeout > 0 {
 		var stop context.CancelFunc
@@ -55,7 +56,7 @@ func (s *session) run(c command) (any, error) {
 	case "close":
 		s.client.Load().Close()
 	case "cancel":
-		(*s.cancel.Load())()
+		(<-s.cancels)()
 	case "await_pause":
 		<-s.paused.Done()
 	case "resume":

@@ -74,6 +74,8 @@ fn close(s: &Session<'_>) {
     let loops =
         [json!({"op": "next_change"}), json!({"op": "receive", "queue": s.key("queue"), "visibility": HOUR})]
             .map(|command| s.start(command));
+    // Count the time only once the driver has read these commands.
+    assert_eq!(s.call(json!({"op": "held"})), true);
     waits.iter().chain(&loops).for_each(|call| call.still_runs_after(MOMENT));
 
     s.call(json!({"op": "close"}));
