@@ -47,7 +47,11 @@ async function survive(prefix, fault) {
 
 const KEYS = [...range(20).map((index) => `routed/${index}`), 'a{tag}', '{}{a}', '}{{a}}', 'é'.repeat(300)];
 
-const SINGLE_KEY_CALLS = { get: (db, key) => db.get(key), put: (db, key) => db.put(key, '1') };
+const SINGLE_KEY_CALLS = {
+  get: (db, key) => db.get(key),
+  put: (db, key) => db.put(key, '1'),
+  transact: (db, key) => db.transact((t) => t.put(key, '1')),
+};
 
 for (const [name, call] of Object.entries(SINGLE_KEY_CALLS)) {
   test(`${name} follows routing hints until no node forwards it`, async () => {

@@ -226,9 +226,13 @@ impl Gateway {
         limit: Option<Duration>,
         scope: Scope<'_>,
     ) -> Result<M::Reply, Failure> {
-        decode_reply(
-            self.execute_in_scope(caller, M::KIND, request.encode_to_vec().into(), limit, scope).await?,
-        )
+        let reply =
+            self.execute_in_scope(caller, M::KIND, request.encode_to_vec().into(), limit, scope).await?;
+        // The part that ends last gives the hint. It has most likely been forwarded.
+        if let Some(slot) = caller.leader_slot() {
+            slot.set(routing::leader_in(M::KIND, reply.clone()).or(slot.get()));
+        }
+        decode_reply(reply)
     }
 
     async fn execute_in_scope(

@@ -92,7 +92,7 @@ pub(super) fn leader_in(kind: FrameKind, reply: Bytes) -> Option<v1::ServedBy> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::{READER_TOKEN, TestServer, run};
+    use crate::testing::{ADMIN_TOKEN, READER_TOKEN, TestServer, run};
 
     /// Gets an absent key from node 1, core 0, and returns the hint. Shard 2 serves the read on `node` and `core`.
     async fn hint(
@@ -130,6 +130,20 @@ mod tests {
             assert_eq!(hint(&server, BY_NODE, (1, 1), false).await, None);
             assert_eq!(hint(&server, BY_CORE, (1, 0), false).await, None);
             assert!(hint(&server, BY_CORE, (1, 1), false).await.is_some());
+        });
+    }
+
+    #[test]
+    fn atomic_batch_names_the_leader_of_its_coordinator() {
+        run("", async |server| {
+            server.form_cluster(3);
+            let served_by = Some(v1::ServedBy { node_number: 3, shard_number: 2, ..Default::default() });
+            server.backend.respond(&v1::TransactReply { served_by, ..Default::default() });
+            let body = r#"{"atomic": true, "operations": [{"put": {"key": "a", "value": "1"}}]}"#;
+            let content = format!("content-type: application/json\r\ncontent-length: {}\r\n", body.len());
+            let headers = format!("token: {ADMIN_TOKEN}\r\n{BY_NODE}{content}");
+            let response = server.http_with_body("POST /v1/batch", &headers, body).await;
+            assert!(response.contains("krita-leader: address=node3:8080"), "{response}");
         });
     }
 
