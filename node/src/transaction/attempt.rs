@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use krita_node_api::rejection::{add_failed, was_settled};
-use krita_node_api::request::{Action, ClientRequest, KeyOperation, KeyOperationExt as _};
+use krita_node_api::request::{Action, ClientRequest, Condition, KeyOperation, KeyOperationExt as _};
 use krita_node_api::responder::check_time_to_commit;
 use krita_node_api::storage_quotas::Credit;
 use krita_node_base::events;
@@ -29,7 +29,7 @@ use crate::transaction::lock_manager;
 use crate::transaction::lock_manager::{
     Adds, Guard, LockManager, WaitError, claims_of, conflict, stale_condition,
 };
-use crate::transaction::lock_queue::Priority;
+use crate::transaction::lock_queue::{Mode, Priority};
 use crate::transaction::outages::Outages;
 use crate::transaction::participant::Participant;
 use crate::transaction::prepare::{
@@ -155,6 +155,9 @@ impl<H: Host> Attempt<'_, H> {
             }
             false => {
                 let writers = self.writers(&parts, |_| true)?;
+                if !writers.is_empty() {
+                    self.await_own_writers(&own).await?;
+                }
                 self.check_own_versions(&own, &writers)?;
                 self.prepare_others(&parts, &own, &[], writers, &unique).await
             }
@@ -275,6 +278,23 @@ impl<H: Host> Attempt<'_, H> {
             ))),
             false => Ok(writers),
         }
+    }
+
+    /// Waits for the older requests that are about to change a key whose version the coordinator's part expects. The
+    /// attempt will most likely fail, and its prepares would meanwhile lock the keys of other shards again and again.
+    /// A transaction with advisory locks has already waited for its turn.
+    async fn await_own_writers(&self, own: &Part) -> Result<(), AttemptError> {
+        if self.request.transaction.lock_owner.is_some() {
+            return Ok(());
+        }
+        let claimed = self.locks.with_queue(self.request.shard, |queue| {
+            let expected = own.iter().filter(|(_, it)| matches!(it.condition, Some(Condition::Version(_))));
+            expected.filter(|(_, it)| queue.is_claimed(&it.key, Mode::Shared)).cloned().collect::<Part>()
+        });
+        let Some(claimed) = claimed.filter(|part| !part.is_empty()) else { return Ok(()) };
+        let operations: Vec<KeyOperation> = claimed.iter().map(|(_, operation)| operation.clone()).collect();
+        // The guard blocks older requests too, so holding it during the prepares could deadlock.
+        Box::pin(self.acquire(&claimed, &operations, &[], None)).await.map(drop)
     }
 
     /// Fails early if a version condition on the coordinator's shard is stale, so that no participant prepares in vain.

@@ -68,6 +68,14 @@ pub(super) struct Request<'a> {
     pub(super) deadline: Instant,
 }
 
+/// Whether a request's priority is final.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Order {
+    Strict,
+    /// The transaction holds nothing, and adopts [`Guard::priority`]; see [`LockQueue::backfill`].
+    Backfill,
+}
+
 /// How a request's adds use their keys.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Adds {
@@ -221,13 +229,14 @@ impl<H: Host> LockManager<H> {
 
     /// Waits until no older request and no replicated lock conflicts with the request.
     pub(super) async fn acquire(self: &Rc<Self>, request: Request<'_>) -> Result<Guard<H>, WaitError> {
-        self.acquire_while(request, &Interest::default()).await
+        self.acquire_while(request, Order::Strict, &Interest::default()).await
     }
 
     /// Like [`Self::acquire`], but fails when the caller has gone. Unlike [`Interest::bound`], it adds no timer.
     pub(super) async fn acquire_while(
         self: &Rc<Self>,
         request: Request<'_>,
+        order: Order,
         interest: &Interest,
     ) -> Result<Guard<H>, WaitError> {
         let Request { shard, priority, claims, conditions, holding, deadline } = request;
@@ -237,12 +246,18 @@ impl<H: Host> LockManager<H> {
         }
         let (claims, began) = (Rc::new(claims), self.host.now());
         let mut guard = self.enqueue(shard, priority, claims.clone())?;
+        if order == Order::Backfill {
+            self.with_queue(shard, |queue| queue.allow_backfill(guard.ticket));
+        }
         let mut until = deadline - RESPONSE_MARGIN.min(deadline.since(began) / 10);
         if holding.is_some() {
             until = until.min(began + HOLDING_WAIT_MAX);
         }
         let mut waiting = None;
         loop {
+            if order == Order::Backfill {
+                self.backfill(&mut guard, &claims);
+            }
             let check = |replica: &dyn Shard| self.check(replica, &guard, &claims, conditions, holding);
             let Some(obstacle) = self.host.with_shard(shard, check)?? else {
                 guard.set_state(State::Running);
@@ -313,6 +328,19 @@ impl<H: Host> LockManager<H> {
         let ticket =
             self.queues.borrow_mut().entry(shard).or_default().insert(priority, claims, wake.clone());
         Ok(Guard { manager: self.clone(), shard, ticket, wake, waited_for: None })
+    }
+
+    /// Moves the entry ahead if its keys are idle. A prepared transaction has no entry, and must not be wounded.
+    fn backfill(&self, guard: &mut Guard<H>, claims: &Claims) {
+        let shard = guard.shard;
+        let is_unlocked = |replica: &dyn Shard| {
+            lock_obstacle(replica, claims, &[], Lane::any_of(shard), self.host.now()).is_none()
+        };
+        if self.host.inspect(shard, is_unlocked) == Some(true)
+            && let Some(moved) = self.with_queue(shard, |queue| queue.backfill(guard.ticket)).flatten()
+        {
+            guard.ticket = moved;
+        }
     }
 
     /// Finds the entry's obstacle, or the reason why it must not wait.

@@ -9,6 +9,9 @@
 //!
 //! An advisory lock is an entry that stays in the queue. It blocks only younger requests, which is wound-wait: an older
 //! request proceeds, and the holder's commit then fails validation. Safety never depends on the queue.
+//!
+//! In strict order, a request that waits for one key leaves its other keys idle, and so do the requests behind it.
+//! [`LockQueue::backfill`] limits such convoys among the transactions that hold nothing yet.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -30,6 +33,12 @@ const _: () = assert!(KEY_WAITERS_MAX < WAITERS_MAX && KEY_WAITERS_MAX < LEASES_
 /// The most ranges that all advisory locks may claim. The same limit applies separately to prepares. Every write checks
 /// all of these ranges.
 const RANGES_MAX: usize = 1_024;
+
+/// How often backfilling may overtake one request. More would add little throughput.
+const OVERTAKES_MAX: u8 = 4;
+
+/// A request with more keys or more conflicts than this does not backfill, which bounds the cost of a release.
+const BACKFILL_CLAIMS_MAX: usize = 16;
 
 /// The age of a transaction. The lower value is older and goes first. Entries with equal priority belong to one
 /// transaction and never block each other.
@@ -130,6 +139,8 @@ struct Entry {
     claims: Rc<Claims>,
     state: State,
     wake: Notify,
+    /// How often the entry may still be overtaken. `None` if it takes no part in backfilling.
+    overtakes_left: Option<u8>,
 }
 
 /// The entries that claim each key.
@@ -236,7 +247,7 @@ impl LockQueue {
         }
         self.waiting += 1;
         self.advisory += usize::from(claims.is_advisory());
-        self.entries.insert(ticket, Entry { claims, state: State::Queued, wake });
+        self.entries.insert(ticket, Entry { claims, state: State::Queued, wake, overtakes_left: None });
         ticket
     }
 
@@ -252,6 +263,79 @@ impl LockQueue {
         }
         self.by_key.remove(ticket, &claims);
         self.wake_unblocked(&claims);
+        self.wake_for_backfill(&claims);
+    }
+
+    /// Lets a transaction's first read for update overtake others, and be overtaken, if it has a few keys. A sole key
+    /// is often the first of several, and an older priority would wound the holders of the others.
+    pub(super) fn allow_backfill(&mut self, ticket: Ticket) {
+        let Some(entry) = self.entries.get_mut(&ticket) else { return };
+        if entry.claims.ranges.is_empty() && (2..=BACKFILL_CLAIMS_MAX).contains(&entry.claims.keys.len()) {
+            entry.overtakes_left = Some(OVERTAKES_MAX);
+        }
+    }
+
+    /// If the entry's keys are idle, moves it ahead of the entries that block it, and returns its new ticket.
+    ///
+    /// The transaction becomes older than they are, so wound-wait still holds and they do not take its locks. That is
+    /// possible because it has not used its priority anywhere yet.
+    pub(super) fn backfill(&mut self, ticket: Ticket) -> Option<Ticket> {
+        let overtaken = self.overtaken_by(ticket)?;
+        // 0 would mean that the transaction has no priority.
+        let began_ms = overtaken.first()?.priority.began_ms.checked_sub(1).filter(|ms| *ms > 0)?;
+        for other in &overtaken {
+            let left = self.entries.get_mut(other).and_then(|entry| entry.overtakes_left.as_mut());
+            *left.expect("the entry may be overtaken") -= 1;
+        }
+        let claims = self.entries[&ticket].claims.clone();
+        let wake = self.entries[&ticket].wake.clone();
+        let moved = self.insert(Priority { began_ms, ..ticket.priority }, claims, wake);
+        self.remove(ticket);
+        debug_assert_eq!(self.blocked_claim(moved), None);
+        Some(moved)
+    }
+
+    /// The entries that a backfill of this one would overtake, if that is allowed.
+    fn overtaken_by(&self, ticket: Ticket) -> Option<BTreeSet<Ticket>> {
+        let entry = self.entries.get(&ticket)?;
+        if entry.overtakes_left.is_none() || entry.state != State::Queued {
+            return None;
+        }
+        let mut older = BTreeSet::new();
+        let others = self.conflicts(&entry.claims).map(|(_, other)| other).filter(|other| *other != ticket);
+        for (count, other) in others.enumerate() {
+            // Two copies of one request must keep the same priority, or one would wait for the other's lock.
+            if count == BACKFILL_CLAIMS_MAX
+                || self.granted.contains(&other)
+                || other.shares_owner_with(ticket)
+            {
+                return None;
+            }
+            if other < ticket {
+                older.insert(other);
+            }
+        }
+        let yields = |other: &Ticket| {
+            self.entries[other].overtakes_left.is_some_and(|left| left > 0)
+                && self.blocked_claim(*other).is_some()
+        };
+        (!older.is_empty() && older.iter().all(yields)).then_some(older)
+    }
+
+    /// Wakes the entries that can backfill the released keys, oldest first.
+    fn wake_for_backfill(&self, released: &Claims) {
+        if self.waiting < 2 || !released.is_advisory() {
+            return;
+        }
+        let mut candidates = BTreeSet::new();
+        for (key, _) in &released.keys {
+            candidates.extend(self.by_key.claims_on(key).take(BACKFILL_CLAIMS_MAX).map(|(ticket, _)| ticket));
+        }
+        for ticket in candidates {
+            if self.overtaken_by(ticket).is_some() {
+                self.entries[&ticket].wake.notify();
+            }
+        }
     }
 
     /// The priority of an owner that has an entry.
@@ -481,6 +565,58 @@ mod tests {
             [1, 3, 2].map(|ms| enqueue(&mut queue, began(ms), keys(&["a"], Mode::Exclusive)));
         queue.remove(holder.ticket);
         assert_eq!((second.was_woken(), third.was_woken()), (true, false));
+    }
+
+    fn first_request(queue: &mut LockQueue, began_ms: u64, wanted: [&'static str; 2]) -> Waiter {
+        let waiter = enqueue(queue, Priority { began_ms, id: began_ms }, keys(&wanted, Mode::Exclusive));
+        queue.allow_backfill(waiter.ticket);
+        waiter
+    }
+
+    fn holder_of(queue: &mut LockQueue, key: &'static str) -> Ticket {
+        let ticket = enqueue(queue, began(1), keys(&[key], Mode::Exclusive)).ticket;
+        queue.set_state(ticket, leased());
+        ticket
+    }
+
+    #[test]
+    fn release_lets_a_waiter_backfill_and_keep_its_locks() {
+        let mut queue = LockQueue::default();
+        let [of_a, of_b] = ["a", "b"].map(|key| holder_of(&mut queue, key));
+        let stuck = first_request(&mut queue, 10, ["a", "b"]);
+        let later = first_request(&mut queue, 20, ["b", "c"]);
+        assert_eq!(queue.backfill(later.ticket), None);
+        queue.remove(of_b);
+        assert_eq!((stuck.was_woken(), later.was_woken()), (false, true));
+        let moved = queue.backfill(later.ticket).unwrap();
+        queue.set_state(moved, leased());
+        queue.remove(of_a);
+        assert_eq!(queue.blocked_claim(stuck.ticket), Some(1));
+    }
+
+    #[test]
+    fn backfilling_does_not_starve_a_waiter() {
+        let mut queue = LockQueue::default();
+        holder_of(&mut queue, "a");
+        first_request(&mut queue, 10, ["a", "b"]);
+        for round in 0..=OVERTAKES_MAX {
+            let later = first_request(&mut queue, 20, ["b", "c"]);
+            let moved = queue.backfill(later.ticket);
+            assert_eq!(moved.is_some(), round < OVERTAKES_MAX);
+            queue.remove(moved.unwrap_or(later.ticket));
+        }
+    }
+
+    #[test]
+    fn backfilling_overtakes_only_first_requests_that_cannot_proceed() {
+        let mut queue = LockQueue::default();
+        holder_of(&mut queue, "a");
+        enqueue(&mut queue, began(10), keys(&["a", "b"], Mode::Exclusive));
+        first_request(&mut queue, 11, ["x", "y"]);
+        for (began_ms, wanted) in [(20, ["b", "c"]), (21, ["y", "z"])] {
+            let later = first_request(&mut queue, began_ms, wanted);
+            assert_eq!(queue.backfill(later.ticket), None);
+        }
     }
 
     #[test]

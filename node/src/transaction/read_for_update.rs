@@ -22,7 +22,7 @@ use crate::transaction::busy_keys::{BusyKeys, Promotion};
 use crate::transaction::cancellations::Cancellations;
 use crate::transaction::gets::get_all;
 use crate::transaction::host::{Host, HostExt as _, timeout_ms};
-use crate::transaction::lock_manager::{Guard, LockManager, Request, WaitError};
+use crate::transaction::lock_manager::{Guard, LockManager, Order, Request, WaitError};
 use crate::transaction::lock_queue::{Claims, Mode, Priority};
 use crate::transaction::resolver::ASK_AFTER;
 use crate::transaction::seniority::Retried;
@@ -191,21 +191,24 @@ impl<H: Host> ReadForUpdate<H> {
             Request { shard, priority, claims: claims.clone(), conditions: &[], holding: None, deadline }
         };
         let interest = responder.interest();
+        let order = if is_first { Order::Backfill } else { Order::Strict };
         let acquire = async {
             if let Some(index) = busy.filter(|_| observed.is_some_and(|it| it.is_surplus(self.host.now()))) {
                 return Err(WaitError::Blocked { index, holder: None });
             }
-            let Promotion { began_ms, previous } =
-                match select(pin!(self.locks.acquire_while(wanted(priority.began_ms), &interest)), promotion)
-                    .await
-                {
-                    Either::Left((result, _)) => return result,
-                    Either::Right((Err(_), in_order)) => match busy.filter(|_| is_first) {
-                        Some(index) => return Err(WaitError::Blocked { index, holder: None }),
-                        None => return in_order.await,
-                    },
-                    Either::Right((Ok(promotion), _)) => promotion,
-                };
+            let Promotion { began_ms, previous } = match select(
+                pin!(self.locks.acquire_while(wanted(priority.began_ms), order, &interest)),
+                promotion,
+            )
+            .await
+            {
+                Either::Left((result, _)) => return result,
+                Either::Right((Err(_), in_order)) => match busy.filter(|_| is_first) {
+                    Some(index) => return Err(WaitError::Blocked { index, holder: None }),
+                    None => return in_order.await,
+                },
+                Either::Right((Ok(promotion), _)) => promotion,
+            };
             let has_committed = self.await_commit(shard, request, deadline).await;
             let promoted = Priority { began_ms, ..priority };
             let next = self.locks.with_queue(shard, |queue| match queue.priority_of(priority.id) {
@@ -218,7 +221,9 @@ impl<H: Host> ReadForUpdate<H> {
                 None => priority,
             });
             drop(previous);
-            self.locks.acquire_while(wanted(next.unwrap_or(priority).began_ms), &interest).await
+            self.locks
+                .acquire_while(wanted(next.unwrap_or(priority).began_ms), Order::Strict, &interest)
+                .await
         };
         let acquired = self.cancellations.unless_canceled((shard, priority.id), acquire).await;
         let late = busy.filter(|_| observed.is_some_and(|it| it.would_waste_turn(self.host.now())));
