@@ -12,9 +12,11 @@
 //! "Controlling queue delay", 2012). A request that has waited too long is rejected, and has had no effect.
 //!
 //! Reading and rejecting requests takes CPU time too. So the connections of a token that floods the core move to
-//! [`TaskClass::Excess`], where they neither delay admitted work nor shrink its window.
+//! [`TaskClass::Excess`], where they neither delay admitted work nor shrink its window. Where a rejection is
+//! expensive, a front end can also [`screen`](Governor::screen) requests on arrival.
 
 mod accounts;
+mod excess;
 mod queue;
 #[cfg(test)]
 mod tests;
@@ -30,6 +32,8 @@ use krita_runtime::{Notify, Runtime, TaskClass, timeout};
 
 use self::accounts::{Account, Accounts};
 pub use self::accounts::{Pressure, Statistics};
+pub use self::excess::Age;
+use self::excess::Excess;
 use self::queue::{Queue, WAIT_MAX, Waiter};
 use self::windows::{ADAPT_INTERVAL, CoreWindow, LaneWindow, Lanes, Place};
 pub use self::work::{Kind, Lane, Resource, Work};
@@ -58,6 +62,7 @@ pub struct Governor {
     lanes: Lanes,
     accounts: Accounts,
     queue: RefCell<Queue>,
+    excess: Excess,
     /// Wakes the task that admits queued requests.
     changed: Notify,
     /// Wakes the task that rejects them.
@@ -90,6 +95,7 @@ impl Governor {
             lanes: Lanes::default(),
             accounts: Accounts::default(),
             queue: RefCell::new(Queue::new(waiting_max)),
+            excess: Excess::default(),
             changed: Notify::new(),
             queued: Notify::new(),
         })
@@ -130,6 +136,27 @@ impl Governor {
             self.changed.notify();
             self.queued.notify();
         }
+    }
+
+    /// Whether [`Self::screen`] may reject any work.
+    #[inline]
+    pub fn is_shedding(&self) -> bool {
+        !self.excess.is_empty()
+    }
+
+    /// Whether [`Self::screen`] may reject work of this token.
+    pub fn is_shedding_for(&self, tenant: Tenant) -> bool {
+        self.excess.has_flow_of(tenant)
+    }
+
+    /// Rejects work that would wait too long in an overloaded flow, and returns the limiting resource. After `None`,
+    /// the work must ask for admission at once, so that the next call counts it.
+    pub fn screen(&self, work: &Work, age: Age) -> Option<Resource> {
+        let now = self.runtime.now();
+        let waiting = self.queue.borrow().waiting_before(work);
+        let resource = self.excess.screen(work, age, waiting, now)?;
+        self.accounts.record_rejection(resource, work.tenant, now);
+        Some(resource)
     }
 
     /// Rejects all queued requests, so that their clients learn before a shutdown that they were not applied.
@@ -179,6 +206,7 @@ impl Governor {
     fn issue(self: &Rc<Self>, work: &Work, account: Rc<Account>, lane: Rc<LaneWindow>) -> Permit {
         let cost = work.cost();
         account.begin(cost);
+        self.excess.record_start(work);
         self.window.load.begin(cost);
         if self.window.is_turn_over() {
             self.changed.notify();
@@ -193,14 +221,20 @@ impl Governor {
             let is_turn_over = self.window.is_turn_over();
             if is_turn_over {
                 self.runtime.pause().await;
-            } else if self.queue.borrow().is_empty() && !self.accounts.is_any_flooding() {
+            } else if self.queue.borrow().is_empty()
+                && !self.accounts.is_any_flooding()
+                && !self.is_shedding()
+            {
                 self.changed.notified().await;
             } else {
                 let _elapsed = timeout(&self.runtime, wait, self.changed.notified()).await;
             }
             let now = self.runtime.now();
             self.window.adapt(now, self.accounts.sharing(), || self.runtime.take_queueing_delay());
-            let is_backlogged = |tenant| self.queue.borrow().is_backlogged(tenant, now);
+            self.excess.review(now);
+            let is_backlogged = |tenant| {
+                self.queue.borrow().is_backlogged(tenant, now) || self.excess.is_flooding(tenant, now)
+            };
             self.accounts.review(now, || self.window.take_congestion(), is_backlogged);
             if is_turn_over {
                 self.window.load.begin_turn();
@@ -254,7 +288,8 @@ impl Governor {
         }
     }
 
-    fn reject(&self, Waiter { work, resume, .. }: Waiter, storage: &dyn Storage) {
+    fn reject(&self, waiter: Waiter, storage: &dyn Storage) {
+        let work = waiter.work;
         let resource = match work.lane.kind {
             Kind::LargeWrite => storage.bottleneck(work.lane.shard),
             Kind::Query | Kind::Report => Resource::Cpu,
@@ -266,11 +301,24 @@ impl Governor {
                 storage.bottleneck(work.lane.shard)
             }
         };
-        resume(Err(&self.rejection(resource, work.tenant)));
+        let now = self.runtime.now();
+        if self.queue.borrow().shows_overload(&waiter, now) {
+            if !self.is_shedding() {
+                // The admitting task notices when the overload has ended.
+                self.changed.notify();
+            }
+            self.excess.record_overload(&work, resource, now);
+        }
+        (waiter.resume)(Err(&self.rejection(resource, work.tenant)));
     }
 
     fn rejection(&self, resource: Resource, tenant: Tenant) -> Failure {
         self.record_rejection(resource, tenant);
+        Self::failure(resource)
+    }
+
+    /// The error of a request that was rejected for lack of `resource`.
+    pub fn failure(resource: Resource) -> Failure {
         let message =
             ["the node is overloaded (", resource.name(), "); this attempt was not applied"].concat();
         Failure { retry_after_ms: WAIT_MAX.as_millis() as u32, ..Failure::overloaded(message) }

@@ -100,11 +100,22 @@ impl Queue {
     /// Whether `work` would overtake a request of its own flow.
     #[inline]
     pub(super) fn has_flow_of(&self, work: &Work) -> bool {
-        !self.is_empty()
-            && self
-                .tokens
-                .get(&work.tenant)
-                .is_some_and(|it| it.flows.contains_key(&(work.lane, work.has_begun)))
+        !self.is_empty() && self.flow_of(work).is_some()
+    }
+
+    /// How many requests wait in the flow of `work`.
+    pub(super) fn waiting_before(&self, work: &Work) -> usize {
+        self.flow_of(work).map_or(0, |flow| flow.waiters.len())
+    }
+
+    /// Whether the rejection of a waiter shows overload. One with a short timeout can also expire in a burst.
+    pub(super) fn shows_overload(&self, rejected: &Waiter, now: Instant) -> bool {
+        let created = self.flow_of(&rejected.work).map_or(now, |flow| flow.created);
+        now <= rejected.expires || created.min(rejected.arrived) + BURST_MAX <= now
+    }
+
+    fn flow_of(&self, work: &Work) -> Option<&Flow> {
+        self.tokens.get(&work.tenant)?.flows.get(&(work.lane, work.has_begun))
     }
 
     /// A token may hold only as much as stays free, which always leaves space for another token, and urgent work.

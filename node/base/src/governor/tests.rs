@@ -111,6 +111,49 @@ fn slow_shard_stays_busy_and_its_excess_is_rejected_and_reported() {
 }
 
 #[test]
+fn screening_keeps_a_shard_busy_and_leaves_the_queue_little_to_reject() {
+    run(async |governor| {
+        let flood = Sender::new(&governor, 2, 1, Kind::Write);
+        for round in 0..500 {
+            for _ in 0..80 {
+                match governor.screen(&flood.work, Age::Fresh) {
+                    None => flood.send(1, TIMEOUT),
+                    Some(_) => assert!(round > 80, "a burst is not screened"),
+                }
+            }
+            sleep_ms(&governor, 10).await;
+            assert!(flood.complete(20) == 20 || round < 10);
+            if round == 300 {
+                flood.rejected.set(0);
+            }
+        }
+        assert!(flood.rejected.get() < 200 * 60 / 10, "{}", flood.rejected.get());
+        assert_eq!(governor.class_of(flood.work.tenant), TaskClass::Excess);
+        sleep_ms(&governor, 4_000).await;
+        assert!(!governor.is_shedding());
+    });
+}
+
+#[test]
+fn late_requests_are_screened_only_in_an_overloaded_flow() {
+    run(async |governor| {
+        let flood = Sender::new(&governor, 2, 1, Kind::Write);
+        let passed = |work: Work, age| (0..128).filter(|_| governor.screen(&work, age).is_none()).count();
+        flood.send(1_000, Duration::from_millis(100));
+        sleep_ms(&governor, 200).await;
+        assert!(flood.rejected.get() > 0 && !governor.is_shedding(), "short timeouts do not show overload");
+
+        flood.send(1_000, TIMEOUT);
+        sleep_ms(&governor, 1_200).await;
+        assert_eq!([Age::Fresh, Age::Late].map(|age| passed(flood.work, age)), [128, 2]);
+        assert_eq!(passed(Work { has_begun: true, ..flood.work }, Age::Late), 128);
+        for (token, shard, kind) in [(3, 1, Kind::Write), (2, 2, Kind::Write), (2, 1, Kind::Read)] {
+            assert_eq!(passed(Sender::new(&governor, token, shard, kind).work, Age::Late), 128);
+        }
+    });
+}
+
+#[test]
 fn overload_does_not_become_a_burst_when_its_queue_empties() {
     run(async |governor| {
         let flood = Sender::new(&governor, 2, 1, Kind::Write);
