@@ -112,18 +112,37 @@ pub struct IncomingBody {
     /// When reading began. The time before the service starts to read does not count against the sender.
     began: Option<Instant>,
     received: usize,
+    /// What [`Self::peek`] has taken from `inner`. It is the next chunk, and not yet part of `received`.
+    peeked: Option<Bytes>,
     started: Started,
-    extra: Option<Rc<ExtraStream>>,
+    pub(super) extra: Option<Rc<ExtraStream>>,
 }
 
 impl IncomingBody {
-    pub(super) fn new(
-        inner: hyper::body::Incoming,
-        rules: Rc<BodyRules>,
-        started: Started,
-        extra: Option<Rc<ExtraStream>>,
-    ) -> Self {
-        Self { inner, rules, began: None, received: 0, started, extra }
+    pub(super) fn new(inner: hyper::body::Incoming, rules: Rc<BodyRules>, started: Started) -> Self {
+        Self { inner, rules, began: None, received: 0, peeked: None, started, extra: None }
+    }
+
+    /// Returns the whole body of an HTTP/2 request, if it is small and has arrived. The body can still be read.
+    pub(super) fn peek(&mut self) -> Option<Bytes> {
+        // Some clients send a gRPC prefix, its message and the end of the stream in a frame each.
+        for _ in 0..3 {
+            if self.inner.is_end_stream() {
+                break;
+            }
+            let polled = Pin::new(&mut self.inner).poll_frame(&mut Context::from_waker(Waker::noop()));
+            // h2 reports an error again to the next reader.
+            let Poll::Ready(Some(Ok(frame))) = polled else { return None };
+            let Some(data) = frame.into_data().ok().filter(|data| !data.is_empty()) else { continue };
+            let all: Bytes = match self.peeked.take() {
+                None => data,
+                Some(earlier) => [&earlier[..], &data[..]].concat().into(),
+            };
+            if self.peeked.insert(all).len() >= UNMETERED_BODY_BYTES {
+                return None;
+            }
+        }
+        self.inner.is_end_stream().then(|| self.peeked.clone().unwrap_or_default())
     }
 
     /// Where the request came from. This is stored in the body because a request extension would cost three
@@ -139,12 +158,12 @@ impl IncomingBody {
 
     /// Whether there is nothing more to read.
     pub fn is_end(&self) -> bool {
-        self.inner.is_end_stream()
+        self.peeked.is_none() && self.inner.is_end_stream()
     }
 
     /// The length given in the headers, if there is one and nothing has been read yet.
     pub fn announced_length(&self) -> Option<u64> {
-        self.inner.size_hint().exact()
+        Some(self.inner.size_hint().exact()? + self.peeked.as_ref().map_or(0, Bytes::len) as u64)
     }
 
     /// Reads and discards the rest of the body, however long it is.
@@ -171,7 +190,11 @@ impl IncomingBody {
             let on_pace = began + Duration::from_secs(seconds);
             let mut alarm = None;
             let inner = &mut self.inner;
+            let peeked = &mut self.peeked;
             let polled = poll_fn(|context| {
+                if let Some(data) = peeked.take() {
+                    return Poll::Ready(Ok(Some(Ok(Frame::data(data)))));
+                }
                 if let Poll::Ready(frame) = Pin::new(&mut *inner).poll_frame(context) {
                     return Poll::Ready(Ok(frame));
                 }
@@ -392,6 +415,14 @@ impl OutgoingBody {
     pub fn channel() -> (BodySender, Self) {
         let state = Rc::new(RefCell::new(Channel::default()));
         (BodySender { state: state.clone() }, Self::new(Content::Channel(Receiver { state })))
+    }
+
+    /// The content that has not been sent. `None`: the body is produced while it is being sent.
+    pub fn to_bytes(&self) -> Option<Bytes> {
+        match &self.content {
+            Content::Whole { bytes, .. } => Some(bytes.clone()),
+            Content::Channel(_) => None,
+        }
     }
 
     fn new(content: Content) -> Self {

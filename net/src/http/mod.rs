@@ -40,6 +40,17 @@ pub trait HttpService: 'static {
     /// within limits.
     fn call(&self, request: Request<IncomingBody>) -> impl Future<Output = Response<OutgoingBody>> + 'static;
 
+    /// Whether the service is overloaded, and wants to [screen](Self::screen) requests.
+    fn is_shedding(&self) -> bool {
+        false
+    }
+
+    /// Decides about a small HTTP/2 request that has arrived with its whole body, before the request has a task. It is
+    /// called only while the service or the connection is overloaded. `None`: the request is served as usual.
+    fn screen(&self, _request: &Request<IncomingBody>, _body: Bytes, _backlog: Backlog) -> Option<Screening> {
+        None
+    }
+
     /// Whether an HTTP/2 request is a long poll: it is idle most of the time, and the client normally ends it by
     /// cancelling it. The service must limit the number of such requests itself.
     fn is_long_poll(&self, method: &Method, path: &str) -> bool;
@@ -50,6 +61,24 @@ pub trait HttpService: 'static {
     /// Returns the response to send instead of `dropped`, which does not fit into the memory budget. The replacement
     /// must be small. It tells the client that it may retry, unless `dropped` is marked [`Done`].
     fn overloaded(&self, dropped: &Response<OutgoingBody>) -> Response<OutgoingBody>;
+}
+
+/// The result of [`HttpService::screen`].
+#[derive(Debug)]
+pub enum Screening {
+    /// The service limits such requests itself. The call starts at once, so that the next screening can count it.
+    Passed,
+    /// The request gets this response, which must be small, and the service is not called.
+    Rejected(Box<Response<OutgoingBody>>),
+}
+
+/// The signs of overload that only a request's connection sees.
+#[derive(Clone, Copy, Debug)]
+pub struct Backlog {
+    /// Requests have recently waited too long for the connection's limit on requests in execution.
+    pub is_displacing: bool,
+    /// Requests age in the socket, because the core does not reject them as fast as they arrive.
+    pub is_read_late: bool,
 }
 
 /// A response extension, which marks that the request may have had an effect.

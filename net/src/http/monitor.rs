@@ -28,6 +28,9 @@ const TURN_BYTES: usize = 64 << 10;
 /// The same for a connection that floods the core. Its admitted requests wait for a turn of every such connection.
 const EXCESS_TURN_BYTES: usize = 16 << 10;
 
+/// A flood is read late if its connection has waited this long to empty its socket. A CPU quota causes shorter waits.
+const READ_DELAY_MAX: Duration = Duration::from_millis(300);
+
 /// Cancelling a stream counts as a rapid reset only if the stream is younger than this.
 const RAPID_RESET_AGE: Duration = Duration::from_millis(100);
 
@@ -106,6 +109,10 @@ pub(super) struct Monitor {
     /// The bytes that the connection may still read in this poll of its task.
     turn_bytes: Cell<usize>,
     has_requested_turn: Cell<bool>,
+    /// Whether this turn has rejected a request on arrival.
+    has_shed: Cell<bool>,
+    /// Since when requests may have waited in the socket. It is known only after a turn that has shed some.
+    unread_since: Cell<Option<Instant>>,
     task: RefCell<Option<Waker>>,
     timer: RefCell<Option<(Instant, Timer)>>,
 }
@@ -132,6 +139,8 @@ impl Monitor {
             received_at: Cell::new(now),
             turn_bytes: Cell::new(TURN_BYTES),
             has_requested_turn: Cell::new(false),
+            has_shed: Cell::new(false),
+            unread_since: Cell::new(None),
             task: RefCell::default(),
             timer: RefCell::default(),
         }
@@ -141,7 +150,19 @@ impl Monitor {
     pub(super) fn begin_turn(&self) {
         let is_excess = self.version == HttpVersion::Two && self.clock.class() == TaskClass::Excess;
         self.turn_bytes.set(if is_excess { EXCESS_TURN_BYTES } else { TURN_BYTES });
-        self.has_requested_turn.set(false);
+        let was_cut_short = self.has_requested_turn.take();
+        let since = self.unread_since.get().filter(|_| was_cut_short).unwrap_or(self.received_at.get());
+        self.unread_since.set(self.has_shed.take().then_some(since));
+    }
+
+    /// Records that a request was rejected on arrival.
+    pub(super) fn record_shedding(&self) {
+        self.has_shed.set(true);
+    }
+
+    /// See [`super::Backlog::is_read_late`].
+    pub(super) fn is_read_late(&self) -> bool {
+        self.unread_since.get().is_some_and(|since| since + READ_DELAY_MAX <= self.received_at.get())
     }
 
     /// Schedules the connection's next poll. It does so only once per turn, because hyper retries the read for each
@@ -265,6 +286,10 @@ impl Monitor {
     /// Checks the connection's limits, and is ready with the reason once one is exceeded.
     pub(super) fn poll_broken(&self, context: &mut Context<'_>) -> Poll<HttpEnd> {
         self.task.borrow_mut().get_or_insert_with(|| context.waker().clone()).clone_from(context.waker());
+        if self.has_shed.get() {
+            // The time until the next turn then shows how busy the core is, and not how long the client was silent.
+            context.waker().wake_by_ref();
+        }
         if self.chatter.is_used_up() {
             return Poll::Ready(HttpEnd::Chatter);
         }

@@ -6,7 +6,8 @@
 //! is a long poll, it also needs a permit before it is executed. A connection has `requests_max` permits.
 //!
 //! A burst may wait for permits for any time. But while further requests keep arriving, they displace those that have
-//! waited too long, or else every request of an overloaded connection would be late.
+//! waited too long, or else every request of an overloaded connection would be late. The service cannot see that
+//! overload, so it then [screens](super::HttpService::screen) the new requests, and those that pass need no permit.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -37,6 +38,9 @@ const RESPONSE_ALLOWANCE_BYTES: usize = 16 << 20;
 const DISPLACED_MAX: usize = 8;
 const DISPLACE_AFTER: Duration = Duration::from_secs(1);
 
+/// How long a connection counts as overloaded after a displacement, during which its service can notice the overload.
+const DISPLACING_LASTS: Duration = Duration::from_secs(2);
+
 /// The shared state of one connection's streams.
 pub(super) struct Multiplex {
     memory: MemoryBudget,
@@ -47,6 +51,7 @@ pub(super) struct Multiplex {
     /// The streams that wait for a permit: at most `queue_max` entries, including those of cancelled streams.
     queue: RefCell<VecDeque<(Instant, oneshot::Sender<Permit>)>>,
     queue_max: usize,
+    displaced_at: Cell<Option<Instant>>,
 }
 
 /// A stream beyond the first [`HttpOptions::requests_max`] of its connection.
@@ -70,6 +75,7 @@ impl Multiplex {
             free_permits: Cell::new(options.requests_max),
             queue: RefCell::default(),
             queue_max: 2 * options.streams_max as usize,
+            displaced_at: Cell::new(None),
         }
     }
 
@@ -119,14 +125,25 @@ impl Multiplex {
         Some(permit)
     }
 
+    pub(super) fn is_displacing(&self, now: Instant) -> bool {
+        self.displaced_at.get().is_some_and(|at| now < at + DISPLACING_LASTS)
+    }
+
+    fn displace(&self, now: Instant) {
+        let mut queue = self.queue.borrow_mut();
+        for _ in 0..DISPLACED_MAX {
+            if queue.pop_front_if(|(arrived, _)| *arrived + DISPLACE_AFTER <= now).is_some() {
+                self.displaced_at.set(Some(now));
+            }
+        }
+    }
+
     fn enqueue(&self, now: Instant) -> oneshot::Receiver<Permit> {
+        self.displace(now);
         let (sender, receiver) = oneshot::channel();
         let mut queue = self.queue.borrow_mut();
         if queue.len() >= self.queue_max {
             queue.retain(|(_, sender)| !sender.is_canceled());
-        }
-        for _ in 0..DISPLACED_MAX {
-            queue.pop_front_if(|(arrived, _)| *arrived + DISPLACE_AFTER <= now);
         }
         queue.push_back((now, sender));
         receiver
@@ -177,6 +194,12 @@ impl ExtraStream {
         monitor.capacity().await;
         self.started.set(Started { at: monitor.clock.now(), is_idle: false });
         Ok(())
+    }
+
+    /// Lets the request execute without a permit.
+    pub(super) fn exempt(&self) {
+        self.needs_permit.set(false);
+        self.multiplex.displace(self.started.get().at);
     }
 
     /// Releases the permit, so that the next request can start.

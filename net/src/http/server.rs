@@ -6,7 +6,7 @@ use std::convert::Infallible;
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
 use std::rc::Rc;
-use std::task::Poll;
+use std::task::{Context, Poll, Waker};
 use std::time::{Duration, UNIX_EPOCH};
 
 use ::http::{HeaderValue, Request, Response, header};
@@ -20,7 +20,7 @@ use super::cork::Corked;
 use super::monitor::{Active, Monitor};
 use super::multiplex::Multiplex;
 use super::stream::{HttpStream, SCRATCH_BYTES, Scratch};
-use super::{HttpConnection, HttpEnd, HttpOptions, HttpPeer, HttpService, HttpVersion};
+use super::{Backlog, HttpConnection, HttpEnd, HttpOptions, HttpPeer, HttpService, HttpVersion, Screening};
 use crate::memory::{Lane, MemoryBudget, NO_OWNER, Reservation, UNMETERED_BYTES, WAIT_MAX};
 use crate::transport::{Transport, UPLOAD_LIMITS, linger_within};
 
@@ -137,7 +137,7 @@ impl<S: HttpService> HttpServer<S> {
             waiting: Cell::new(0),
             multiplex: Rc::new(Multiplex::new(&self.options, self.memory.clone(), number)),
         });
-        let calls = Calls { server: self.clone(), rules };
+        let calls = Calls { server: self.clone(), rules, is_screened: Rc::default() };
         match version {
             HttpVersion::One => {
                 let stream = HttpStream::new(transport, received, monitor.clone(), self.scratch.clone());
@@ -217,7 +217,8 @@ impl<S: HttpService> HttpServer<S> {
         calls: Calls<S>,
         monitor: &Monitor,
     ) -> Result<(), HttpEnd> {
-        let mut builder = http2::Builder::new(Tasks(self.runtime.clone()));
+        let tasks = Tasks { runtime: self.runtime.clone(), is_screened: calls.is_screened.clone() };
+        let mut builder = http2::Builder::new(tasks);
         let header_bytes_max = u32::try_from(self.options.header_bytes_max).unwrap_or(u32::MAX);
         // h2's two limits on resets cannot distinguish long polls from other requests, and the limit on local resets
         // counts over the connection's whole lifetime. So they only bound h2's memory, and the monitor detects rapid
@@ -302,7 +303,7 @@ impl Shutdown {
         &mut self,
         server: &HttpServer<S>,
         monitor: &Monitor,
-        context: &mut std::task::Context<'_>,
+        context: &mut Context<'_>,
     ) -> Poll<Option<HttpEnd>> {
         if let Some(close_timer) = &mut self.close_timer
             && close_timer.as_mut().poll(context).is_ready()
@@ -326,11 +327,25 @@ impl Shutdown {
 
 /// Runs hyper's tasks as tasks of the core.
 #[derive(Clone)]
-struct Tasks(Runtime);
+struct Tasks {
+    runtime: Runtime,
+    /// Whether the latest call has a [`Screening`]. hyper executes each call before it makes the next.
+    is_screened: Rc<Cell<bool>>,
+}
 
 impl<F: Future<Output = ()> + 'static> hyper::rt::Executor<F> for Tasks {
     fn execute(&self, future: F) {
-        self.0.spawn(self.0.class(), "http-request", future);
+        let class = self.runtime.class();
+        let mut future = Box::pin(future);
+        // A screened call begins in the connection's task, and a rejection also ends there. No wake-up is lost, because
+        // a new task is polled in any case.
+        let is_done = self.is_screened.take()
+            && future.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_ready();
+        if !is_done {
+            self.runtime.spawn_boxed(self.runtime.class(), "http-request", future);
+        }
+        // The call may have chosen a class for its own task.
+        self.runtime.set_class(class);
     }
 }
 
@@ -338,6 +353,35 @@ impl<F: Future<Output = ()> + 'static> hyper::rt::Executor<F> for Tasks {
 struct Calls<S: HttpService> {
     server: Rc<HttpServer<S>>,
     rules: Rc<BodyRules>,
+    /// Shared with [`Tasks`].
+    is_screened: Rc<Cell<bool>>,
+}
+
+impl<S: HttpService> Calls<S> {
+    /// Screens only complete requests. Rejecting any other would reset its stream, and clients limit such resets.
+    fn screen(&self, request: &mut Request<IncomingBody>, now: Instant) -> Option<Screening> {
+        let is_displacing = self.rules.multiplex.is_displacing(now);
+        if !is_displacing && !self.server.service.is_shedding() {
+            return None;
+        }
+        let body = request.body_mut().peek()?;
+        let backlog = Backlog { is_displacing, is_read_late: self.rules.monitor.is_read_late() };
+        self.server.service.screen(request, body, backlog)
+    }
+
+    fn reject(&self, mut response: Response<OutgoingBody>) -> ResponseFuture {
+        let monitor = &self.rules.monitor;
+        monitor.record_shedding();
+        // No work has started, so a reset counts like that of a long poll.
+        let mut active = Active::new(monitor.clone(), monitor.start(true), None);
+        if response.body().is_end_stream() {
+            active.answered_without_body();
+        } else {
+            response.headers_mut().insert(header::DATE, self.server.date());
+        }
+        response.body_mut().watch(active, self.rules.clone(), None);
+        Box::pin(std::future::ready(Ok(response)))
+    }
 }
 
 type ResponseFuture = Pin<Box<dyn Future<Output = Result<Response<OutgoingBody>, Infallible>>>>;
@@ -354,12 +398,25 @@ impl<S: HttpService> hyper::service::Service<Request<hyper::body::Incoming>> for
         let started = rules
             .monitor
             .start(is_http2 && server.service.is_long_poll(request.method(), request.uri().path()));
+        let mut request = request.map(|body| IncomingBody::new(body, rules.clone(), started));
+        let screening = if is_http2 { self.screen(&mut request, started.at) } else { None };
+        self.is_screened.set(screening.is_some());
+        let has_passed = match screening {
+            Some(Screening::Rejected(response)) => return self.reject(*response),
+            Some(Screening::Passed) => true,
+            None => false,
+        };
         let is_extra = rules.monitor.is_crowded();
         let extra = if is_extra { rules.multiplex.admit(&request, started).map(Rc::new) } else { None };
         let mut active = Active::new(rules.monitor.clone(), started, extra.clone());
-        let request = request.map(|body| IncomingBody::new(body, rules.clone(), started, extra));
+        request.body_mut().extra = extra;
         Box::pin(async move {
             let is_rejected = match active.extra() {
+                Some(extra) if has_passed => {
+                    extra.exempt();
+                    rules.monitor.capacity().await;
+                    false
+                }
                 Some(extra) if request.body().is_end() => {
                     Box::pin(extra.start(&rules.monitor)).await.is_err()
                 }

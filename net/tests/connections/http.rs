@@ -11,8 +11,8 @@ use bytes::Bytes;
 use futures_util::io::{AsyncReadExt, AsyncWriteExt};
 use krita_net::accept::accept;
 use krita_net::http::{
-    BodyError, BodySender, Done, HeaderMap, HttpEnd, HttpOptions, HttpServer, HttpService, IncomingBody,
-    Method, OutgoingBody, Request, Response, StatusCode, Uri,
+    Backlog, BodyError, BodySender, Done, HeaderMap, HttpEnd, HttpOptions, HttpServer, HttpService,
+    IncomingBody, Method, OutgoingBody, Request, Response, Screening, StatusCode, Uri,
 };
 use krita_net::{AcceptOptions, Accepted, Lane, MemoryBudget};
 use krita_runtime::{CoreId, Runtime, Stream, TaskClass, timeout};
@@ -26,6 +26,7 @@ struct Echo {
     /// Requests for `/slow` whose execution has begun.
     started: Rc<Cell<u32>>,
     answered: Rc<Cell<u32>>,
+    is_shedding: Rc<Cell<bool>>,
     senders: Rc<RefCell<Vec<BodySender>>>,
 }
 
@@ -79,6 +80,19 @@ impl HttpService for Echo {
         }
     }
 
+    fn is_shedding(&self) -> bool {
+        self.is_shedding.get()
+    }
+
+    fn screen(&self, _: &Request<IncomingBody>, body: Bytes, backlog: Backlog) -> Option<Screening> {
+        let text = format!("shed after {}, late: {}", self.answered.get(), backlog.is_read_late);
+        match &body[..] {
+            b"pass" => Some(Screening::Passed),
+            b"shed" => Some(Screening::Rejected(Box::new(Response::new(OutgoingBody::full(text.into()))))),
+            _ => None,
+        }
+    }
+
     fn is_long_poll(&self, _: &Method, path: &str) -> bool {
         matches!(path, "/wait" | "/watch")
     }
@@ -117,6 +131,7 @@ impl Bench {
             world: world.clone(),
             started: Rc::default(),
             answered: Rc::default(),
+            is_shedding: Rc::default(),
             senders: Rc::default(),
         };
         let server = HttpServer::new(Runtime::clone(&world), echo.clone(), options, memory.clone());

@@ -180,6 +180,54 @@ fn later_requests_displace_those_that_have_waited_too_long() {
 }
 
 #[test]
+fn screening_counts_earlier_requests_and_resets_no_stream() {
+    let bench = Bench::new(HttpOptions::default());
+    bench.echo.is_shedding.set(true);
+    run(&bench, 100, async |mut client| {
+        client.start(2, |stream| echo(stream, if stream == 1 { b"pass" } else { b"shed" })).await;
+        for _ in 0..100 {
+            // A silent client does not make the connection late.
+            bench.world.sleep(Duration::from_secs(1)).await;
+            client.start(10, |stream| echo(stream, b"shed")).await;
+        }
+        let bodies = client.bodies();
+        assert_eq!(bodies[&0], b"pass");
+        assert!((1..1_002).all(|request| bodies[&request] == b"shed after 1, late: false"));
+        assert!(h2::frames(&client.received.borrow()).iter().all(|frame| frame.0 != h2::RESET));
+        client.assert_served().await;
+    });
+}
+
+#[test]
+fn incomplete_body_is_not_screened_and_stays_intact() {
+    let bench = Bench::new(HttpOptions::default());
+    bench.echo.is_shedding.set(true);
+    run(&bench, 100, async |mut client| {
+        let data = |stream, bytes: &[u8]| h2::frame(h2::DATA, 0, stream, bytes);
+        let begin = |stream| [h2::post(stream, "/e"), data(stream, b"sh"), data(stream, b"ed")].concat();
+        client.start(1, begin).await;
+        client.send(&h2::frame(h2::DATA, h2::END_STREAM, 1, b"ding")).await;
+        assert_eq!(client.bodies()[&0], b"shedding");
+        client.start(1, |stream| [begin(stream), reset(stream)].concat()).await;
+        assert_eq!(bench.echo.answered.get(), 1, "a reset body is not complete");
+    });
+}
+
+#[test]
+fn overloaded_connection_leaves_admission_to_its_service() {
+    let bench = Bench::new(HttpOptions::default());
+    run(&bench, 100, async |mut client| {
+        client.get(256 + 100, "/slow").await;
+        bench.world.sleep(Duration::from_secs(2)).await;
+        // The first request waits for a permit, and displaces others.
+        for answered in [0, 1] {
+            client.start(1, |stream| echo(stream, b"pass")).await;
+            assert_eq!(bench.echo.answered.get(), answered);
+        }
+    });
+}
+
+#[test]
 fn queued_uploads_succeed_even_if_their_total_exceeds_the_main_memory_budget() {
     let bench = Bench::with_memory(HttpOptions::default(), MemoryBudget::new(4 << 20));
     run(&bench, 100, async |mut client| {
