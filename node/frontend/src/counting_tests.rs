@@ -10,7 +10,7 @@ use crate::batching;
 use crate::testing::{ADMIN_TOKEN, SHARD_COUNT, TestServer, key_on, run};
 
 /// The series of `krita_requests_total` that are not 0.
-fn counted(server: &TestServer) -> Vec<String> {
+pub(super) fn counted(server: &TestServer) -> Vec<String> {
     let mut sample = CoreSample::default();
     server.metrics.sample(&mut sample);
     assert_eq!(sample.value(Id::RequestsInFlight, &[]), Some(0.0));

@@ -3,9 +3,10 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use krita_net::http::{
-    Done, HeaderMap, HttpConnection, HttpEnd, HttpOptions, HttpServer, HttpService, IncomingBody, Method,
-    OutgoingBody, Request, Response, Uri, header,
+    Backlog, Done, HeaderMap, HttpConnection, HttpEnd, HttpOptions, HttpServer, HttpService, IncomingBody,
+    Method, OutgoingBody, Request, Response, Screening, Uri, header,
 };
 use krita_node_api::access::Origin;
 use krita_node_base::failure::Failure;
@@ -13,6 +14,7 @@ use krita_runtime::{Runtime, TaskClass, timeout};
 
 use crate::gateway::Gateway;
 use crate::rest::cors::Page;
+use crate::shedding::Shedder;
 use crate::{grpc, rest};
 
 /// How long a core that shuts down waits for its last HTTP connections.
@@ -27,7 +29,7 @@ pub struct HttpFrontEnd {
 impl HttpFrontEnd {
     pub(super) fn new(gateway: Rc<Gateway>) -> Self {
         let (runtime, memory) = (gateway.runtime().clone(), gateway.memory().clone());
-        let server = HttpServer::new(runtime.clone(), Service(gateway), HttpOptions::default(), memory);
+        let server = HttpServer::new(runtime.clone(), Service::new(gateway), HttpOptions::default(), memory);
         Self { runtime, server }
     }
 
@@ -60,11 +62,14 @@ pub(super) fn origin(body: &IncomingBody) -> Origin {
     Origin { address: peer.address, front_end: "http", is_surplus: peer.is_surplus }
 }
 
-struct Service(Rc<Gateway>);
+struct Service {
+    gateway: Rc<Gateway>,
+    shedder: Shedder,
+}
 
 impl HttpService for Service {
     fn call(&self, request: Request<IncomingBody>) -> impl Future<Output = Response<OutgoingBody>> + 'static {
-        let gateway = self.0.clone();
+        let gateway = self.gateway.clone();
         async move {
             // Until its token is known, the request may be a health check on a connection that a flood also uses.
             gateway.runtime().set_class(TaskClass::Foreground);
@@ -77,6 +82,14 @@ impl HttpService for Service {
         }
     }
 
+    fn is_shedding(&self) -> bool {
+        self.gateway.governor().is_shedding()
+    }
+
+    fn screen(&self, request: &Request<IncomingBody>, body: Bytes, backlog: Backlog) -> Option<Screening> {
+        self.shedder.screen(request, body, origin(request.body()), backlog)
+    }
+
     fn is_long_poll(&self, method: &Method, path: &str) -> bool {
         grpc::is_long_poll(path) || rest::is_long_poll(method, path)
     }
@@ -86,7 +99,7 @@ impl HttpService for Service {
             "cannot accept the request: the core has too many open HTTP/2 streams; end some, or spread them over \
              more nodes",
         );
-        self.refuse(failure, headers, self.0.cors().page(uri, headers))
+        self.refuse(failure, headers, self.gateway.cors().page(uri, headers))
     }
 
     fn overloaded(&self, dropped: &Response<OutgoingBody>) -> Response<OutgoingBody> {
@@ -100,13 +113,17 @@ impl HttpService for Service {
 }
 
 impl Service {
+    fn new(gateway: Rc<Gateway>) -> Self {
+        Self { shedder: Shedder::new(gateway.clone()), gateway }
+    }
+
     /// Returns an error response. `headers`, from the request or from a response, determine whether it is gRPC or REST.
     fn refuse(&self, failure: Failure, headers: &HeaderMap, page: Page<'_>) -> Response<OutgoingBody> {
         if grpc::is_grpc(headers.get(header::CONTENT_TYPE)) {
             return grpc::refused(failure);
         }
         let mut response = rest::refused(failure);
-        self.0.cors().add_headers(page, response.headers_mut());
+        self.gateway.cors().add_headers(page, response.headers_mut());
         response
     }
 }
@@ -129,7 +146,7 @@ mod tests {
     #[test]
     fn only_waits_acquires_and_watches_are_long_polls() {
         run("", async |server| {
-            let service = Service(Rc::new(server.gateway()));
+            let service = Service::new(Rc::new(server.gateway()));
             let is_long_poll = |request: &str| {
                 let (method, path) = request.split_once(' ').unwrap();
                 service.is_long_poll(&method.parse().unwrap(), path)
@@ -149,7 +166,7 @@ mod tests {
     #[test]
     fn overload_errors_have_cors_headers_for_an_allowed_origin() {
         run("cors_origins: [https://shop.example]\n", async |server| {
-            let service = Service(Rc::new(server.gateway()));
+            let service = Service::new(Rc::new(server.gateway()));
             let request = HeaderMap::from_iter([(header::ORIGIN, "https://shop.example".parse().unwrap())]);
             let rejected = service.too_many_streams(&Uri::from_static("/v1/watch"), &request);
             for response in [service.overloaded(&rejected), rejected] {

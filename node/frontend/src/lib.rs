@@ -48,6 +48,7 @@ mod rest;
 mod routing;
 mod scanning;
 mod settling;
+mod shedding;
 mod slice_view;
 mod snapshots;
 mod survey;
