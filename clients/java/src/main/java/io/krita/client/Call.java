@@ -29,6 +29,8 @@ final class Call {
     private long backoffMs = BACKOFF_MS_MIN;
     /** How often the time limit of an attempt has doubled, as a slow link or a busy key needs. */
     private int doublings;
+    /** Whether the retry budget has paid for the current attempt. */
+    private boolean isBudgeted;
 
     Call(Kind kind, long timeoutMs, RetryBudget budget, Lifetime lifetime) {
         this.kind = kind;
@@ -83,6 +85,15 @@ final class Call {
         }
     }
 
+    /** Records that a node has served the current attempt. */
+    void recordSuccess() {
+        budget.recordSuccess();
+        if (isBudgeted) {
+            budget.refund();
+            isBudgeted = false;
+        }
+    }
+
     /** Waits before the next attempt, or throws the error if there must be none. */
     void backOff(NotAppliedException error) {
         Failure failure = error.failure();
@@ -100,6 +111,7 @@ final class Call {
             sleep(delayMs);
             delayMs = BUDGET_POLL_MS;
         } while (needsBudget && !budget.tryTake());
+        isBudgeted = needsBudget;
         backoffMs = Math.min(BACKOFF_MS_MAX, 2 * backoffMs);
         if (failure.isContended() || failure.code() == ErrorCode.DEADLINE_EXCEEDED) {
             doublings = Math.min(DOUBLINGS_MAX, doublings + 1);

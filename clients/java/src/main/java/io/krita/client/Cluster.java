@@ -116,7 +116,7 @@ final class Cluster {
         }
         Optional<Failure> failure = reply.failure();
         if (failure.filter(Failure::retry).isEmpty()) {
-            budget.recordSuccess();
+            call.recordSuccess();
         }
         if (failure.isPresent()) {
             throw blame(reply.node(), failure.get()).toException();

@@ -23,6 +23,11 @@ final class RetryBudget {
         earn(RETRY_NANOS / 5);
     }
 
+    /** Returns a retry that was served, so that a burst drains as fast as the cluster serves it. */
+    synchronized void refund() {
+        earn(RETRY_NANOS);
+    }
+
     synchronized boolean tryTake() {
         long now = clock.getAsLong();
         earn(now - refilledAtNanos);

@@ -126,6 +126,18 @@ class RetryTest {
     }
 
     @Test
+    void servedRetryIsRefundedOnce() {
+        RetryBudget budget = new RetryBudget(() -> 0);
+        Call call = new Call(Call.Kind.ORDINARY, 60_000, budget, new Lifetime());
+        call.backOff(Failure.local(ErrorCode.OVERLOADED, "", Json.object().put("retry_after_ms", 11)).toException());
+        LongSupplier takeAll = () -> IntStream.range(0, 100).filter(attempt -> budget.tryTake()).count();
+        assertEquals(63, takeAll.getAsLong());
+        call.recordSuccess();
+        call.recordSuccess();
+        assertEquals(1, takeAll.getAsLong());
+    }
+
+    @Test
     void writesCarryTheFloorUntilNodeRefutesIt() {
         String floor = "Krita-Version-Floor";
         FakeCluster cluster = new FakeCluster(reply(200, "{}", floor, "90"), reply(200, "{}", floor, "40"), WRITTEN);
