@@ -1,6 +1,9 @@
 //! Predicts which requests the queue would reject, so that a front end can reject them before it spends time on them.
 //!
 //! This concerns only a flow that has already proven to hold overload, so the queue still absorbs a burst.
+//!
+//! Rejections on arrival must not sustain themselves. They also hit bursts that the queue would absorb, and a client
+//! that resends at once keeps its connection late. So they confirm the overload only while the queue rarely empties.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -11,8 +14,14 @@ use krita_runtime::Instant;
 use super::work::{Lane, Resource, Work};
 use crate::tenant::Tenant;
 
-/// How long a flow counts as overloaded after its last rejection.
+/// How long a flow counts as overloaded after that was last confirmed.
 const OVERLOAD_LASTS: Duration = Duration::from_secs(2);
+
+/// The same while its requests are late.
+const CATCH_UP_MAX: Duration = Duration::from_secs(6);
+
+/// A flow whose queue is empty for this much of a period has spare capacity.
+const IDLE_MAX: Duration = Duration::from_millis(200);
 
 /// The time over which a flow's throughput is measured.
 const PERIOD: Duration = Duration::from_millis(600);
@@ -41,7 +50,13 @@ pub(super) struct Excess {
 
 struct Flow {
     resource: Resource,
-    overloaded_until: Instant,
+    confirmed_at: Instant,
+    /// A period after the last late request.
+    late_until: Instant,
+    reviewed_at: Instant,
+    /// How long the queue was empty in this period, and in the one before.
+    idle: Duration,
+    idle_before: Duration,
     /// A period after the last rejection on arrival.
     floods_until: Instant,
     period_ends: Instant,
@@ -71,7 +86,11 @@ impl Excess {
         let mut flows = self.flows.borrow_mut();
         let flow = flows.entry(key).or_insert(Flow {
             resource,
-            overloaded_until: now,
+            confirmed_at: now,
+            late_until: now,
+            reviewed_at: now,
+            idle: Duration::ZERO,
+            idle_before: Duration::ZERO,
             floods_until: now,
             period_ends: now + PERIOD,
             started: 0,
@@ -79,7 +98,7 @@ impl Excess {
             late: 0,
         });
         flow.resource = resource;
-        flow.overloaded_until = now + OVERLOAD_LASTS;
+        flow.confirmed_at = now;
     }
 
     #[inline]
@@ -91,13 +110,19 @@ impl Excess {
     }
 
     /// Forgets the flows that have recovered, and begins new periods.
-    pub(super) fn review(&self, now: Instant) {
-        self.flows.borrow_mut().retain(|_, flow| {
+    pub(super) fn review(&self, now: Instant, has_waiters: impl Fn(&Work) -> bool) {
+        self.flows.borrow_mut().retain(|&(tenant, lane), flow| {
+            let is_late = now < flow.late_until;
+            if !is_late && !has_waiters(&Work { tenant, lane, units: 0, bytes: 0, has_begun: false }) {
+                flow.idle += now.since(flow.reviewed_at);
+            }
+            flow.reviewed_at = now;
             if flow.period_ends <= now {
                 flow.period_ends = now + PERIOD;
                 flow.started_before = std::mem::take(&mut flow.started);
+                flow.idle_before = std::mem::take(&mut flow.idle);
             }
-            now < flow.overloaded_until
+            now < flow.confirmed_at + if is_late { CATCH_UP_MAX } else { OVERLOAD_LASTS }
         });
     }
 
@@ -105,16 +130,21 @@ impl Excess {
     pub(super) fn screen(&self, work: &Work, age: Age, waiting: usize, now: Instant) -> Option<Resource> {
         let mut flows = self.flows.borrow_mut();
         let flow = flows.get_mut(&key_of(work)?)?;
-        flow.late += u64::from(age == Age::Late);
+        if age == Age::Late {
+            flow.late += 1;
+            flow.late_until = now + PERIOD;
+        }
         let resource = if waiting >= WAITING_MIN.max(flow.started.max(flow.started_before) / WAITING_DIVISOR)
         {
+            if flow.idle.max(flow.idle_before) < IDLE_MAX {
+                flow.confirmed_at = now;
+            }
             flow.resource
         } else if age == Age::Late && !flow.late.is_multiple_of(LATE_SAMPLE) {
             Resource::Cpu
         } else {
             return None;
         };
-        flow.overloaded_until = now + OVERLOAD_LASTS;
         flow.floods_until = now + PERIOD;
         Some(resource)
     }

@@ -231,7 +231,9 @@ impl Governor {
             }
             let now = self.runtime.now();
             self.window.adapt(now, self.accounts.sharing(), || self.runtime.take_queueing_delay());
-            self.excess.review(now);
+            if self.is_shedding() {
+                self.excess.review(now, |work| self.queue.borrow().has_flow_of(work));
+            }
             let is_backlogged = |tenant| {
                 self.queue.borrow().is_backlogged(tenant, now) || self.excess.is_flooding(tenant, now)
             };

@@ -154,6 +154,31 @@ fn late_requests_are_screened_only_in_an_overloaded_flow() {
 }
 
 #[test]
+fn bursts_and_late_requests_do_not_prolong_screening() {
+    for (age, bursts) in [(Age::Fresh, 6), (Age::Late, 13)] {
+        run(async move |governor| {
+            let sender = Sender::new(&governor, 2, 1, Kind::Write);
+            sender.send(1_000, TIMEOUT);
+            sleep_ms(&governor, 1_200).await;
+            assert!(governor.is_shedding());
+            sender.complete(usize::MAX);
+            for _ in 0..bursts {
+                for _ in 0..500 {
+                    if governor.screen(&sender.work, age).is_none() {
+                        sender.send(1, TIMEOUT);
+                    }
+                }
+                for _ in 0..50 {
+                    sleep_ms(&governor, 10).await;
+                    sender.complete(usize::MAX);
+                }
+            }
+            assert!(!governor.is_shedding(), "{age:?}");
+        });
+    }
+}
+
+#[test]
 fn overload_does_not_become_a_burst_when_its_queue_empties() {
     run(async |governor| {
         let flood = Sender::new(&governor, 2, 1, Kind::Write);
