@@ -163,7 +163,11 @@ impl IncomingBody {
 
     /// The length given in the headers, if there is one and nothing has been read yet.
     pub fn announced_length(&self) -> Option<u64> {
-        Some(self.inner.size_hint().exact()? + self.peeked.as_ref().map_or(0, Bytes::len) as u64)
+        Some(self.inner.size_hint().exact()? + self.peeked_bytes() as u64)
+    }
+
+    pub(super) fn peeked_bytes(&self) -> usize {
+        self.peeked.as_ref().map_or(0, Bytes::len)
     }
 
     /// Reads and discards the rest of the body, however long it is.

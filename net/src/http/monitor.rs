@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use krita_runtime::{Instant, OwnedFuture, Runtime, TaskClass};
 
-use super::multiplex::ExtraStream;
+use super::multiplex::{ExtraStream, FirstStreams};
 use super::{HttpEnd, HttpOptions, HttpVersion};
 use crate::waiting::Waiters;
 
@@ -30,6 +30,9 @@ const EXCESS_TURN_BYTES: usize = 16 << 10;
 
 /// A flood is read late if its connection has waited this long to empty its socket. A CPU quota causes shorter waits.
 const READ_DELAY_MAX: Duration = Duration::from_millis(300);
+
+/// A connection can open this many streams even if other connections have used up the core's memory.
+const GUARANTEED_STREAMS: u32 = 4;
 
 /// Cancelling a stream counts as a rapid reset only if the stream is younger than this.
 const RAPID_RESET_AGE: Duration = Duration::from_millis(100);
@@ -89,6 +92,8 @@ pub(super) struct Monitor {
     pub(super) version: HttpVersion,
     /// The number of requests whose response has not been sent completely.
     active: Cell<u32>,
+    /// Counts `min(active, requests_max)` for this connection.
+    first_streams: Rc<FirstStreams>,
     /// Whether the connection has received any request.
     is_used: Cell<bool>,
     /// When the last request ended.
@@ -118,7 +123,12 @@ pub(super) struct Monitor {
 }
 
 impl Monitor {
-    pub(super) fn new(clock: Runtime, options: Rc<HttpOptions>, version: HttpVersion) -> Self {
+    pub(super) fn new(
+        clock: Runtime,
+        options: Rc<HttpOptions>,
+        version: HttpVersion,
+        first_streams: Rc<FirstStreams>,
+    ) -> Self {
         let now = clock.now();
         let (resets_max, streams_max) = (u64::from(options.resets_max), u64::from(options.streams_max));
         Self {
@@ -126,6 +136,7 @@ impl Monitor {
             options,
             version,
             active: Cell::new(0),
+            first_streams,
             is_used: Cell::new(false),
             idle_since: Cell::new(now),
             // The header timeout of the first request starts when the connection opens.
@@ -221,7 +232,8 @@ impl Monitor {
 
     /// Whether the next request would be an [`ExtraStream`].
     pub(super) fn is_crowded(&self) -> bool {
-        self.active.get() >= self.options.requests_max
+        let active = self.active.get();
+        active >= self.options.requests_max || (active >= GUARANTEED_STREAMS && self.first_streams.is_full())
     }
 
     /// Records that the client has cancelled a request before its response.
@@ -361,6 +373,9 @@ pub(super) struct Active {
 
 impl Active {
     pub(super) fn new(monitor: Rc<Monitor>, started: Started, extra: Option<Rc<ExtraStream>>) -> Self {
+        if monitor.active.get() < monitor.options.requests_max {
+            monitor.first_streams.begin();
+        }
         monitor.active.set(monitor.active.get() + 1);
         monitor.is_used.set(true);
         monitor.head_began.set(None);
@@ -396,6 +411,9 @@ impl Drop for Active {
             monitor.cancelled(self.extra().map_or(started, ExtraStream::started));
         }
         monitor.active.set(monitor.active.get() - 1);
+        if monitor.active.get() < monitor.options.requests_max {
+            monitor.first_streams.end();
+        }
         if monitor.active.get() == 0 {
             monitor.idle_since.set(monitor.clock.now());
         }

@@ -5,6 +5,8 @@
 //! stream is an [`ExtraStream`], which reserves memory from a pool that all connections of the core share. Unless it
 //! is a long poll, it also needs a permit before it is executed. A connection has `requests_max` permits.
 //!
+//! Many connections would multiply the streams without a reservation, so [`FirstStreams`] also bounds those per core.
+//!
 //! A burst may wait for permits for any time. But while further requests keep arriving, they displace those that have
 //! waited too long, or else every request of an overloaded connection would be late. The service cannot see that
 //! overload, so it then [screens](super::HttpService::screen) the new requests, and those that pass need no permit.
@@ -21,7 +23,7 @@ use futures_channel::oneshot;
 use krita_runtime::Instant;
 
 use super::HttpOptions;
-use super::body::BodyError;
+use super::body::{BodyError, IncomingBody};
 use super::monitor::{Monitor, Started};
 use crate::memory::{Lane, MemoryBudget, NO_OWNER, Reservation};
 
@@ -41,6 +43,36 @@ const DISPLACE_AFTER: Duration = Duration::from_secs(1);
 /// How long a connection counts as overloaded after a displacement, during which its service can notice the overload.
 const DISPLACING_LASTS: Duration = Duration::from_secs(2);
 
+/// A core admits one stream without a reservation for this many bytes of its pools' limit, and at least the minimum.
+const FIRST_STREAM_BYTES: usize = 2 * STREAM_BYTES;
+const FIRST_STREAMS_MIN: usize = 1_024;
+
+/// Counts the first [`HttpOptions::requests_max`] requests of all connections of a core.
+pub(super) struct FirstStreams {
+    memory: MemoryBudget,
+    open: Cell<usize>,
+}
+
+impl FirstStreams {
+    pub(super) fn new(memory: MemoryBudget) -> Self {
+        Self { memory, open: Cell::new(0) }
+    }
+
+    pub(super) fn begin(&self) {
+        self.open.update(|open| open + 1);
+    }
+
+    pub(super) fn end(&self) {
+        self.open.update(|open| open - 1);
+    }
+
+    /// Whether further streams need a reservation.
+    pub(super) fn is_full(&self) -> bool {
+        let open = self.open.get();
+        open >= FIRST_STREAMS_MIN && open >= self.memory.statistics().pool_limit_bytes / FIRST_STREAM_BYTES
+    }
+}
+
 /// The shared state of one connection's streams.
 pub(super) struct Multiplex {
     memory: MemoryBudget,
@@ -54,7 +86,7 @@ pub(super) struct Multiplex {
     displaced_at: Cell<Option<Instant>>,
 }
 
-/// A stream beyond the first [`HttpOptions::requests_max`] of its connection.
+/// A stream beyond the first [`HttpOptions::requests_max`] of its connection, or beyond [`FirstStreams`].
 pub(super) struct ExtraStream {
     multiplex: Rc<Multiplex>,
     memory: RefCell<Reservation>,
@@ -80,14 +112,20 @@ impl Multiplex {
     }
 
     /// Admits an extra stream, or returns `None` if the core has no memory for it.
-    pub(super) fn admit<B>(self: &Rc<Self>, request: &Request<B>, started: Started) -> Option<ExtraStream> {
+    pub(super) fn admit(
+        self: &Rc<Self>,
+        request: &Request<IncomingBody>,
+        started: Started,
+    ) -> Option<ExtraStream> {
         let fields =
             request.headers().iter().map(|(name, value)| FIELD_BYTES + name.as_str().len() + value.len());
         let target = request.uri().path_and_query().map_or(0, |target| target.as_str().len());
         let authority = request.uri().authority().map_or(0, |authority| authority.as_str().len());
         let head_bytes = STREAM_BYTES + target + authority + fields.sum::<usize>();
+        // Flow control no longer bounds what screening has read.
+        let bytes = head_bytes + request.body().peeked_bytes();
         Some(ExtraStream {
-            memory: RefCell::new(self.memory.try_reserve(Lane::Streams, head_bytes)?),
+            memory: RefCell::new(self.memory.try_reserve(Lane::Streams, bytes)?),
             multiplex: self.clone(),
             head_bytes,
             needs_permit: Cell::new(!started.is_idle),

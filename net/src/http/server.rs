@@ -18,7 +18,7 @@ use krita_runtime::{Instant, Notify, Runtime, timeout};
 use super::body::{BodyRules, IncomingBody, OutgoingBody, UNMETERED_HTTP2_BYTES};
 use super::cork::Corked;
 use super::monitor::{Active, Monitor};
-use super::multiplex::Multiplex;
+use super::multiplex::{FirstStreams, Multiplex};
 use super::stream::{HttpStream, SCRATCH_BYTES, Scratch};
 use super::{Backlog, HttpConnection, HttpEnd, HttpOptions, HttpPeer, HttpService, HttpVersion, Screening};
 use crate::memory::{Lane, MemoryBudget, NO_OWNER, Reservation, UNMETERED_BYTES, WAIT_MAX};
@@ -49,6 +49,7 @@ pub struct HttpServer<S: HttpService> {
     service: Rc<S>,
     options: Rc<HttpOptions>,
     memory: MemoryBudget,
+    first_streams: Rc<FirstStreams>,
     scratch: Scratch,
     date: RefCell<(u64, HeaderValue)>,
     connections: RefCell<BTreeMap<u64, Rc<Monitor>>>,
@@ -76,6 +77,7 @@ impl<S: HttpService> HttpServer<S> {
         Rc::new(Self {
             runtime,
             service: Rc::new(service),
+            first_streams: Rc::new(FirstStreams::new(memory.clone())),
             memory,
             options: Rc::new(options),
             scratch: Rc::new(RefCell::new(vec![0; SCRATCH_BYTES].into_boxed_slice())),
@@ -121,7 +123,12 @@ impl<S: HttpService> HttpServer<S> {
         // The monitor closes a connection whose peer does not read, so the transport's own stall timeout must be longer
         // than the monitor's.
         transport.set_stall_timeout(self.options.stall_timeout + 10 * CLOSE_TIMEOUT);
-        let monitor = Rc::new(Monitor::new(self.runtime.clone(), self.options.clone(), version));
+        let monitor = Rc::new(Monitor::new(
+            self.runtime.clone(),
+            self.options.clone(),
+            version,
+            self.first_streams.clone(),
+        ));
         let number = self.connections_ever.get();
         self.connections_ever.set(number + 1);
         self.connections.borrow_mut().insert(number, monitor.clone());
@@ -337,11 +344,12 @@ impl<F: Future<Output = ()> + 'static> hyper::rt::Executor<F> for Tasks {
     fn execute(&self, future: F) {
         let class = self.runtime.class();
         let mut future = Box::pin(future);
+        if !self.is_screened.take() {
+            return self.runtime.spawn_boxed(class, "http-request", future);
+        }
         // A screened call begins in the connection's task, and a rejection also ends there. No wake-up is lost, because
         // a new task is polled in any case.
-        let is_done = self.is_screened.take()
-            && future.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_ready();
-        if !is_done {
+        if future.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
             self.runtime.spawn_boxed(self.runtime.class(), "http-request", future);
         }
         // The call may have chosen a class for its own task.

@@ -273,6 +273,29 @@ fn extra_streams_of_all_connections_share_one_memory_budget() {
 }
 
 #[test]
+fn many_connections_do_not_multiply_the_streams_without_a_reservation() {
+    let bench = Bench::new(HttpOptions::default());
+    bench.memory.set_pool_limit(1 << 20);
+    run(&bench, 100, async |mut client| {
+        let mut others = Vec::new();
+        for _ in 0..10 {
+            let mut other = Client::connect(&bench, 100).await;
+            other.get(128, "/wait").await;
+            others.push(other);
+        }
+        let rejected: Vec<usize> = others.iter().map(|other| other.bodies().len()).collect();
+        assert_eq!((rejected[7], rejected[9]), (0, 128 - 4));
+        client.assert_served().await;
+
+        for other in &mut others[..3] {
+            other.cancel(0..128).await;
+        }
+        client.get(100, "/wait").await;
+        assert_eq!(client.bodies().len(), 1, "none is rejected");
+    });
+}
+
+#[test]
 fn unread_responses_hold_their_memory_reservation_until_their_streams_end() {
     let bench = Bench::with_memory(HttpOptions::default(), MemoryBudget::new(4 << 20));
     run(&bench, 1, async |mut client| {
