@@ -51,6 +51,10 @@ pub trait HttpService: 'static {
         None
     }
 
+    /// Reports a request that was rejected because it waited too long behind others of its connection, whose
+    /// [`MemoryOwner`] is `owner`.
+    fn record_displacement(&self, _owner: u64) {}
+
     /// Whether an HTTP/2 request is a long poll: it is idle most of the time, and the client normally ends it by
     /// cancelling it. The service must limit the number of such requests itself.
     fn is_long_poll(&self, method: &Method, path: &str) -> bool;

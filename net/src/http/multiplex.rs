@@ -92,6 +92,7 @@ pub(super) struct ExtraStream {
     memory: RefCell<Reservation>,
     head_bytes: usize,
     needs_permit: Cell<bool>,
+    is_displaced: Cell<bool>,
     permit: Cell<Option<Permit>>,
     started: Cell<Started>,
 }
@@ -129,6 +130,7 @@ impl Multiplex {
             multiplex: self.clone(),
             head_bytes,
             needs_permit: Cell::new(!started.is_idle),
+            is_displaced: Cell::new(false),
             permit: Cell::new(None),
             started: Cell::new(started),
         })
@@ -227,11 +229,16 @@ impl ExtraStream {
             return Ok(());
         }
         self.started.update(|started| Started { is_idle: true, ..started });
-        let permit = self.multiplex.permit(monitor.clock.now()).await.ok_or(BodyError::Displaced)?;
-        self.permit.set(Some(permit));
+        let permit = self.multiplex.permit(monitor.clock.now()).await;
+        self.is_displaced.set(permit.is_none());
+        self.permit.set(Some(permit.ok_or(BodyError::Displaced)?));
         monitor.capacity().await;
         self.started.set(Started { at: monitor.clock.now(), is_idle: false });
         Ok(())
+    }
+
+    pub(super) fn is_displaced(&self) -> bool {
+        self.is_displaced.get()
     }
 
     /// Lets the request execute without a permit.

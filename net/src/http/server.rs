@@ -453,6 +453,9 @@ impl<S: HttpService> hyper::service::Service<Request<hyper::body::Incoming>> for
             }
             if let Some(extra) = active.extra() {
                 extra.finish();
+                if extra.is_displaced() {
+                    server.service.record_displacement(rules.owner.get());
+                }
             }
             if !response.body().has_trailers() {
                 response.headers_mut().insert(header::DATE, server.date());

@@ -26,6 +26,7 @@ struct Echo {
     /// Requests for `/slow` whose execution has begun.
     started: Rc<Cell<u32>>,
     answered: Rc<Cell<u32>>,
+    displaced: Rc<Cell<u32>>,
     is_shedding: Rc<Cell<bool>>,
     senders: Rc<RefCell<Vec<BodySender>>>,
 }
@@ -80,6 +81,10 @@ impl HttpService for Echo {
         }
     }
 
+    fn record_displacement(&self, _: u64) {
+        self.displaced.update(|count| count + 1);
+    }
+
     fn is_shedding(&self) -> bool {
         self.is_shedding.get()
     }
@@ -131,6 +136,7 @@ impl Bench {
             world: world.clone(),
             started: Rc::default(),
             answered: Rc::default(),
+            displaced: Rc::default(),
             is_shedding: Rc::default(),
             senders: Rc::default(),
         };

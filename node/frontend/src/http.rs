@@ -10,6 +10,8 @@ use krita_net::http::{
 };
 use krita_node_api::access::Origin;
 use krita_node_base::failure::Failure;
+use krita_node_base::governor::Resource;
+use krita_node_base::tenant::Tenant;
 use krita_runtime::{Runtime, TaskClass, timeout};
 
 use crate::gateway::Gateway;
@@ -88,6 +90,13 @@ impl HttpService for Service {
 
     fn screen(&self, request: &Request<IncomingBody>, body: Bytes, backlog: Backlog) -> Option<Screening> {
         self.shedder.screen(request, body, origin(request.body()), backlog)
+    }
+
+    fn record_displacement(&self, owner: u64) {
+        // A client without a valid token must not be able to raise an alert.
+        if owner != krita_net::memory::NO_OWNER {
+            self.gateway.governor().record_rejection(Resource::Connection, Tenant::from_wire(owner));
+        }
     }
 
     fn is_long_poll(&self, method: &Method, path: &str) -> bool {

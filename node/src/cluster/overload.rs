@@ -21,6 +21,7 @@ pub(super) fn wait(node_id: &str, state: &MetaState, pressure: Pressure) -> v1::
         Resource::Maintenance => "Write less until checkpoints and merges have caught up, or add nodes.",
         Resource::Replication => "Check the CPU, the disks and the network of the other nodes.",
         Resource::Locks => "Find the busy key. Use an add, shorten its transactions, or divide it.",
+        Resource::Connection => "Send fewer requests, or spread them over more HTTP/2 connections.",
     };
     v1::ClusterWait {
         kind: waits::OVERLOAD.to_owned(),

@@ -224,6 +224,7 @@ fn overloaded_connection_leaves_admission_to_its_service() {
             client.start(1, |stream| echo(stream, b"pass")).await;
             assert_eq!(bench.echo.answered.get(), answered);
         }
+        assert_eq!(bench.echo.displaced.get(), 2 * 8);
     });
 }
 

@@ -199,7 +199,8 @@ impl Accounts {
         Statistics {
             waited: self.waited.get(),
             rejected: self.rejected.each_ref().map(Cell::get),
-            pressure: pressures.max_by_key(|pressure| pressure.rejected),
+            // Any other shortage also fills the connections, and is then the cause.
+            pressure: pressures.max_by_key(|it| (it.resource != Resource::Connection, it.rejected)),
             ..Statistics::default()
         }
     }

@@ -179,6 +179,16 @@ fn bursts_and_late_requests_do_not_prolong_screening() {
 }
 
 #[test]
+fn full_connection_is_reported_only_without_another_cause() {
+    run(async |governor| {
+        for resource in [Resource::Connection, Resource::Connection, Resource::Disk] {
+            governor.record_rejection(resource, Tenant::ADMIN);
+            assert_eq!(governor.statistics().pressure.map(|it| it.resource), Some(resource));
+        }
+    });
+}
+
+#[test]
 fn overload_does_not_become_a_burst_when_its_queue_empties() {
     run(async |governor| {
         let flood = Sender::new(&governor, 2, 1, Kind::Write);

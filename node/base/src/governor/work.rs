@@ -95,12 +95,21 @@ pub enum Resource {
     Replication,
     /// A busy key.
     Locks,
+    /// The requests that one HTTP/2 connection may execute at a time.
+    Connection,
 }
 
 impl Resource {
     /// All resources, in the order of their numbers.
-    pub const ALL: [Self; 6] =
-        [Self::Cpu, Self::Memory, Self::Disk, Self::Maintenance, Self::Replication, Self::Locks];
+    pub const ALL: [Self; 7] = [
+        Self::Cpu,
+        Self::Memory,
+        Self::Disk,
+        Self::Maintenance,
+        Self::Replication,
+        Self::Locks,
+        Self::Connection,
+    ];
 
     /// The name in errors, the status and metrics.
     pub fn name(self) -> &'static str {
@@ -111,6 +120,7 @@ impl Resource {
             Self::Maintenance => "maintenance",
             Self::Replication => "replication",
             Self::Locks => "locks",
+            Self::Connection => "connection",
         }
     }
 }
