@@ -93,6 +93,7 @@ mod epochs;
 mod erase;
 mod error;
 mod fair_share;
+mod fork;
 mod format;
 mod free_space;
 mod gate;

@@ -41,6 +41,8 @@ pub(crate) struct Reclaiming {
     evacuated: BTreeMap<SegmentId, Evacuation>,
     /// The segments that a slot points to or once pointed to. An open view may still need them.
     pointed: BTreeSet<SegmentId>,
+    /// A pass of garbage collection is void if this changes during it.
+    pub(crate) forks_discarded: u64,
 }
 
 impl Reclaiming {

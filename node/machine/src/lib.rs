@@ -39,11 +39,11 @@ use crate::unique::UniqueIndexes;
 use crate::versions::VersionClock;
 
 pub mod command;
-pub mod dry_run;
 pub mod escrow;
 mod evaluate;
 pub mod expiry;
 mod failed_operation;
+pub mod fork;
 pub mod history;
 pub mod indexes;
 pub mod lease_clock;
@@ -159,6 +159,8 @@ pub struct Machine {
     /// The attempt to turn on hash tags that the shard takes part in.
     tag_check: Option<Box<TagCheck>>,
     fence: u64,
+    /// `Some` in a [`fork`]. It is not encoded.
+    doubts: Option<Box<fork::Doubts>>,
 }
 
 /// What applying a command did.
@@ -539,6 +541,7 @@ impl Machine {
             lease_clock: LeaseClock::decode(sections.expiry.as_deref().unwrap_or_default())?,
             tag_check: tag_check.map(Box::new),
             fence,
+            doubts: None,
         })
     }
 

@@ -391,7 +391,7 @@ fn sample_shards(serving: &Serving, detail: bool, sample: &mut CoreSample) {
         }
         terms += status.term.0;
         uncommitted += status.last.0.saturating_sub(status.commit.0);
-        unapplied += status.commit.0.saturating_sub(replica.applied().0);
+        unapplied += status.commit.0.saturating_sub(replica.exact_applied().0);
         if detail {
             sample_replica(replica, sample);
         }
@@ -418,7 +418,7 @@ fn sample_replica(replica: &Replica, sample: &mut CoreSample) {
     sample.add(Id::ShardLeader, &[&shard], u64::from(replica.is_leader()));
     sample.add(Id::ShardTerm, &[&shard], status.term.0);
     sample.add(Id::ShardCommit, &[&shard], status.commit.0);
-    sample.add(Id::ShardApplied, &[&shard], replica.applied().0);
+    sample.add(Id::ShardApplied, &[&shard], replica.exact_applied().0);
     sample.add(Id::ShardKeys, &[&shard], replica.state().owned_keys_estimate());
     sample.add(
         Id::ShardBytes,

@@ -161,7 +161,12 @@ impl Host for TransactionHost {
     }
 
     fn inspect<T>(&self, shard: ShardNumber, inspect: impl FnOnce(&dyn Shard) -> T) -> Option<T> {
-        self.replicas.inspect(shard, |replica| DataShard::of(replica).map(|shard| inspect(&shard))).flatten()
+        // In a rewound state, a commit that was just applied would look like an abort.
+        self.replicas
+            .inspect(shard, |replica| {
+                DataShard::of(replica).filter(|_| !replica.is_rewound()).map(|shard| inspect(&shard))
+            })
+            .flatten()
     }
 
     fn for_each_shard(&self, mut inspect: impl FnMut(&dyn Shard)) {

@@ -64,6 +64,7 @@ pub(crate) struct Sweeper {
 /// readable again, and must then expire.
 #[derive(Clone)]
 struct Bypass {
+    /// Empty if the cause is a fork.
     lost_key: Bytes,
     /// The items below this bound have been swept, except those of lost keys.
     below: Bytes,
@@ -181,9 +182,10 @@ impl Sweeper {
     fn has_bypass_ended(&self, replica: &Replica, queue: Queue) -> bool {
         let source = replica.source();
         let bypasses = self.bypasses.borrow();
-        bypasses
-            .get(&(replica.shard(), queue))
-            .is_some_and(|it| !source.store.is_lost(source.shard, &it.lost_key))
+        bypasses.get(&(replica.shard(), queue)).is_some_and(|it| {
+            source.store.fork_bytes(source.shard).is_none()
+                && !source.store.is_lost(source.shard, &it.lost_key)
+        })
     }
 
     /// Runs one round on a shard.
@@ -201,12 +203,15 @@ impl Sweeper {
         };
         let bypass = self.bypasses.borrow().get(&(shard, queue)).cloned();
         let start = bypass.as_ref().map_or_else(|| queue_item(from_ms, &[]), |it| it.below.clone());
+        // A fork lacks the items of its unknown keys, so it must not trim the queue either.
+        let is_forked = source.store.fork_bytes(source.shard).is_some();
         let Some(mut front) = read_front(&source, queue, &start, checked_ms).await else {
             self.record_attempt(shard, Some("the deadlines are unreadable"));
             self.rest(shard, queue, REST_AFTER_ERROR);
             return;
         };
-        let lost_key = bypass.map(|it| it.lost_key).or(front.lost_key.take());
+        let lost_key =
+            bypass.map(|it| it.lost_key).or(front.lost_key.take()).or_else(|| is_forked.then(Bytes::new));
         let bypass =
             lost_key.map(|lost_key| Bypass { lost_key, below: std::mem::take(&mut front.below).max(start) });
         // Without due items, the sweep only advances log time, and the next round finds them.

@@ -25,8 +25,7 @@ use krita_proto::feature::Feature;
 
 use crate::context::{Handles, ReplicaSet};
 use crate::replica::Replica;
-use crate::replica::damage::lost_failure;
-use crate::replica::lookahead::is_blind;
+use crate::replica::damage::{lost_failure, stalled_failure};
 use crate::replica::proposer::Admitted;
 use crate::replication::disk_space::DiskSpaceMonitor;
 
@@ -102,7 +101,7 @@ impl Admission {
         origin.check_features(self.meta.feature())?;
         self.check_mode(replica, origin)?;
         check_ownership(replica, origin)?;
-        check_readable(replica, origin, operations.clone())?;
+        check_readable(replica, operations.clone())?;
         self.check_disk_space(replica, origin, operations.clone())?;
         self.check_quotas(origin)?;
         self.check_capacity(replica, origin)?;
@@ -320,26 +319,30 @@ fn check_ownership(replica: &Replica, origin: Origin<'_>) -> Result<(), Failure>
 
 /// Refuses an operation that depends on a lost key, because its entry would stall the log. A blind put replaces one.
 #[inline]
-fn check_readable<'a>(
-    replica: &Replica,
-    origin: Origin<'_>,
-    mut operations: impl Operations<'a>,
-) -> Result<(), Failure> {
+fn check_readable<'a>(replica: &Replica, mut operations: impl Operations<'a>) -> Result<(), Failure> {
     if replica.damage.lost.is_empty() {
         return Ok(());
     }
-    if let Origin::Write(write) | Origin::Shrinking(write) = origin
-        && replica.lookahead().is_some_and(|it| it.accepts(write))
+    if operations.clone().any(|it| !is_blind(it) && replica.store().is_lost(replica.engine_shard(), &it.key))
     {
-        return match replica.is_looking_ahead() {
-            true => Ok(()),
-            false => Err(Failure::unavailable("the shard is checking which keys it can still write: retry")),
-        };
-    }
-    if operations.any(|it| !is_blind(it) && replica.store().is_lost(replica.engine_shard(), &it.key)) {
         return Err(lost_failure());
     }
+    let may_be_locked = |key: &[u8]| replica.machine().data().is_some_and(|machine| machine.doubts_lock(key));
+    if replica.is_fork_full() || operations.any(|it| it.is_write() && may_be_locked(&it.key)) {
+        return Err(stalled_failure());
+    }
+    // Until then, a write of an unknown key would be admitted, and make its other keys unknown too.
+    if replica.damage.has_running_fork() && !replica.is_current() {
+        return Err(Failure::unavailable("the shard is checking which keys it can still write: retry"));
+    }
     replica.stall_failure().map_or(Ok(()), Err)
+}
+
+/// Whether the operation replaces its key without reading it.
+fn is_blind(operation: &KeyOperation) -> bool {
+    operation.condition.is_none()
+        && (matches!(operation.action, Action::Put(_))
+            || matches!(operation.action, Action::PutExpiring(_, expiry) if expiry != Expiry::Keep))
 }
 
 /// Refuses a TTL that a later correction of log time could cut short. A lease is safe, because it also needs its whole

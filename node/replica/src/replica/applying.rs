@@ -16,6 +16,7 @@ use krita_raft::{Entry, EntryKind, Index, Position, Term};
 use crate::replica::Replica;
 use crate::replica::damage::{Stall, lost_failure, no_op};
 use crate::replica::expiry::LeaseTracker;
+use crate::replica::fork::{Verdict, record_replaced};
 use crate::replica::proposals::EntryOutcome;
 use crate::replica::read_ahead::{Fetched, ReadAhead, Wanted};
 use crate::replica::replier::Replier;
@@ -90,7 +91,7 @@ impl Applier {
         self.apply_through = index;
     }
 
-    /// Continues after a snapshot at `index`.
+    /// Continues with another state at `index`: a snapshot, a fork or the base of a fork.
     pub(super) fn skip_to(&mut self, index: Index) {
         self.apply_through = self.apply_through.max(index);
         // Discard the read-ahead, because any key state that is being fetched comes from the old state.
@@ -162,7 +163,9 @@ impl Replica {
             }
             self.state.applied = entry.index;
             self.state.applied_term = entry.term;
-            self.state.hashes.record(entry.index.0, self.state.machine.state_hash());
+            if self.damage.fork.is_none() {
+                self.state.hashes.record(entry.index.0, self.state.machine.state_hash());
+            }
             self.applier.read_ahead.entry_applied();
         }
         // If no entry was applied, keep the prefetched counter values: they may be for entries that have yet to be
@@ -171,7 +174,9 @@ impl Replica {
             if waits_for.is_none() {
                 self.applier.read_ahead.release_counters();
             }
-            self.group.raft_mut().applied(self.state.applied);
+            if self.damage.fork.is_none() {
+                self.group.raft_mut().applied(self.state.applied);
+            }
             self.decisions.forget_through(self.state.applied);
             let mut replier = Replier {
                 group: &mut self.group,
@@ -193,6 +198,21 @@ impl Replica {
         waits_for
     }
 
+    /// Notifies all that waits for an entry that a fork has applied without an outcome.
+    #[cold]
+    fn complete_in_doubt(&mut self, entry: &Entry<Payload>, command: &WriteCommand, changes: &[Change]) {
+        // It may have read what has just become unknown.
+        self.applier.read_ahead = ReadAhead::default();
+        self.blocked.request_retry();
+        self.subscriptions.notify_all();
+        if let Some(role) = &mut self.role {
+            role.observers.on_applied(&self.state.source.runtime, command, changes);
+        }
+        if let Some(proposal) = self.proposals.take(entry.term, entry.index) {
+            proposal.waiter.fail(Failure::unknown_outcome(lost_failure().message));
+        }
+    }
+
     /// Returns false, and applies nothing, if key state must be read first or the entry is held.
     fn apply_entry(&mut self, entry: &Entry<Payload>) -> Result<bool, String> {
         let ShardState { machine, source, deadlines, key_count, applied_term, .. } = &mut self.state;
@@ -209,6 +229,20 @@ impl Replica {
                     // The skip is not durable yet, and another copy of the request may have been applied.
                     if let Some(proposal) = self.proposals.take(entry.term, entry.index) {
                         proposal.waiter.fail(Failure::unknown_outcome(lost_failure().message));
+                    }
+                }
+                let stall = self.damage.stall_at(entry.index).map(|(stall, _)| stall);
+                match self
+                    .damage
+                    .fork
+                    .as_mut()
+                    .map(|it| it.examine(machine, source, entry.index, &command, stall))
+                {
+                    None | Some(Verdict::Exact) => {}
+                    Some(Verdict::Halted) => return Ok(false),
+                    Some(Verdict::InDoubt(changes)) => {
+                        self.complete_in_doubt(entry, &command, &changes);
+                        return Ok(true);
                     }
                 }
                 if matches!(command.step(), Some(Step::Adopt(chosen)) if *chosen != self.group.id().0)
@@ -242,6 +276,9 @@ impl Replica {
                 let mut applied = machine.apply(entry.index.0, &command, &versions);
                 read_ahead.command_applied(&command);
                 read_ahead.observe(&applied.changes);
+                if self.damage.fork.is_some() {
+                    record_replaced(source, &applied.changes);
+                }
                 if machine.has_deadlines() {
                     let (now, leases) = (|| source.runtime.now(), &source.leases);
                     match command.step() {

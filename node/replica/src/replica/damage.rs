@@ -16,10 +16,14 @@ use krita_raft::{Index, ReplicaId};
 use krita_runtime::Instant;
 
 use crate::replica::Replica;
+use crate::replica::fork::{ADMITTED_BYTES_MAX, Fork};
 use crate::replica::unapplied::Unapplied;
 
 /// A repair or a skip ends a stall sooner than this.
 const LONG_STALL: Duration = Duration::from_secs(3);
+
+/// A skip ends a stall for good, and a fork rules it out. So a leader that may skip the entry tries that for this long.
+const SKIP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A damaged member repeats its report with each round of repairs. The report that it is intact again may be lost.
 const REPORT_LIFETIME: Duration = Duration::from_secs(20);
@@ -57,10 +61,10 @@ pub(crate) struct Damage {
     pub(crate) adopted_at: Index,
     /// What the rest of the log may write, while this replica leads and is stalled by a lost block.
     pub(crate) unapplied: Option<Box<Unapplied>>,
-    /// Clients may know the outcomes of the entries up to this one from a dry run, even if those are not applied.
-    pub(crate) revealed: Index,
-    /// `revealed` when a range was last found to be lost. Outcomes up to it may depend on that range.
-    pub(crate) revealed_at_loss: Index,
+    /// `Some` while the applied state is a fork.
+    pub(crate) fork: Option<Box<Fork>>,
+    /// The last entry that a discarded fork had applied.
+    pub(super) forked_through: Index,
     /// When other members last reported that they are damaged.
     reports: BTreeMap<ReplicaId, Instant>,
 }
@@ -84,8 +88,29 @@ impl Damage {
     #[inline]
     pub(super) fn holds(&self, index: Index) -> bool {
         self.is_dropping
+            || self.fork.as_ref().is_some_and(|fork| fork.is_halted)
             || self.skipped.is_some_and(|skipped| index > skipped)
             || matches!(self.stall, Some((at, Stall::Superseded, _)) if at == index && at > self.adopted_at)
+    }
+
+    /// Why the last attempt to apply this entry has failed, and since when.
+    #[inline]
+    pub(super) fn stall_at(&self, index: Index) -> Option<(Stall, Instant)> {
+        self.stall.filter(|(at, ..)| *at == index).map(|(_, stall, since)| (stall, since))
+    }
+
+    /// Whether a fork is applying the log.
+    pub(crate) fn has_running_fork(&self) -> bool {
+        self.fork.as_ref().is_some_and(|fork| !fork.is_halted)
+    }
+
+    /// Removes the fork, and all that refers to its state.
+    pub(super) fn take_fork(&mut self, applied: Index) -> Option<Box<Fork>> {
+        let fork = self.fork.take()?;
+        self.forked_through = self.forked_through.max(applied);
+        self.stall = None;
+        self.unapplied = None;
+        Some(fork)
     }
 
     pub(super) fn record_stall(&mut self, index: Index, stall: Stall, now: Instant) {
@@ -108,22 +133,58 @@ pub(crate) fn lost_failure() -> Failure {
     Failure::new(ErrorCode::Corruption, message)
 }
 
+/// The error of a request that depends on an entry that needs a lost block.
+pub(crate) fn stalled_failure() -> Failure {
+    let message = "the shard cannot apply its log: an entry needs a corrupt block that no replica can repair; see \
+                   `kritactl status`";
+    Failure::new(ErrorCode::Corruption, message)
+}
+
 pub(crate) fn range_to_wire(shard: ShardNumber, space: Space, keys: &KeyRange) -> v1::SpaceRange {
     let KeyRange { start, end } = keys.clone();
     v1::SpaceRange { shard: shard.0, space: space.0.into(), start, end: end.unwrap_or_default() }
 }
 
 impl Replica {
-    /// Why the next entry cannot be applied, if the last attempt has failed.
+    /// Why the entry after [`Self::exact_applied`] cannot be applied, if the last attempt has failed.
     pub(crate) fn stall(&self) -> Option<Stall> {
-        self.damage.stall.filter(|(at, ..)| *at == self.applied().next()).map(|(_, stall, _)| stall)
+        self.stall_since().map(|(stall, _)| stall)
     }
 
     /// Like [`Self::stall`], once it has lasted for seconds.
     #[inline]
     pub(crate) fn long_stall(&self) -> Option<Stall> {
-        let (.., since) = self.damage.stall?;
-        self.stall().filter(|_| self.source().runtime.now().since(since) >= LONG_STALL)
+        let (stall, since) = self.stall_since()?;
+        (self.source().runtime.now().since(since) >= LONG_STALL).then_some(stall)
+    }
+
+    /// The stall, if this replica should start a fork because of it.
+    pub(crate) fn stall_to_fork(&self) -> Option<(Stall, Instant)> {
+        let next = self.applied().next();
+        let (stall, since) = self.stall_since()?;
+        let is_due = matches!(stall, Stall::Corrupt | Stall::Unreadable)
+            && self.is_leader()
+            && self.lifecycle.may_discard()
+            && self.damage.fork.is_none()
+            && self.damage.skipped.is_none()
+            && !self.damage.is_dropping
+            && !self.damage.lost.is_empty()
+            && (!self.may_skip(next) || self.source().runtime.now().since(since) >= SKIP_TIMEOUT);
+        is_due.then_some((stall, since))
+    }
+
+    #[inline]
+    fn stall_since(&self) -> Option<(Stall, Instant)> {
+        self.damage
+            .fork
+            .as_ref()
+            .map(|fork| fork.stall)
+            .or_else(|| self.damage.stall_at(self.applied().next()))
+    }
+
+    /// Whether a fork has no capacity for new writes.
+    pub(crate) fn is_fork_full(&self) -> bool {
+        self.store().fork_bytes(self.engine_shard()).is_some_and(|bytes| bytes >= ADMITTED_BYTES_MAX)
     }
 
     pub(crate) fn record_stall(&mut self, stall: Stall, now: Instant) {
@@ -132,17 +193,14 @@ impl Replica {
 
     /// Whether this leader knows that no client has the outcome of an unapplied entry, or of a later one.
     pub(crate) fn may_skip(&self, index: Index) -> bool {
-        index > self.damage.revealed && self.raft().term_of(index) == Some(self.raft().term())
+        self.damage.fork.is_none() && self.raft().term_of(index) == Some(self.raft().term())
     }
 
     /// The error for a request that would wait behind an entry that needs a lost block.
     #[inline]
     pub(crate) fn stall_failure(&self) -> Option<Failure> {
-        matches!(self.long_stall()?, Stall::Unreadable | Stall::Corrupt).then(|| {
-            let message = "the shard cannot apply its log: an entry needs a corrupt block that no replica can \
-                           repair; see `kritactl status`";
-            Failure::new(ErrorCode::Corruption, message)
-        })
+        let needs_lost_block = matches!(self.long_stall()?, Stall::Unreadable | Stall::Corrupt);
+        (needs_lost_block && !self.damage.has_running_fork()).then(stalled_failure)
     }
 
     /// The first ranges that no replica can repair.
@@ -174,8 +232,8 @@ impl Replica {
         };
         let effect = match self.long_stall() {
             Some(_) if !self.is_leader() => "its log needs them, so it serves only some requests",
-            Some(_) if self.lookahead().is_some_and(|it| !it.run.is_full()) => {
-                "its log needs them, so it serves only plain reads and writes of other keys"
+            Some(_) if self.damage.has_running_fork() && !self.is_fork_full() => {
+                "its log needs them, so it serves its other keys from memory, up to a limit"
             }
             Some(_) => "its log needs them, so it accepts no writes, and serves only some reads",
             None => "its other keys are served",

@@ -28,6 +28,7 @@ impl Replica {
         if self.lifecycle.has_provisional_mark() && self.lifecycle.is_quarantined() && !self.can_be_healed() {
             return SnapshotOffer::Rejected;
         }
+        self.discard_fork();
         if self.has_state_through(meta.position.index) {
             return SnapshotOffer::NotNeeded;
         }
@@ -40,7 +41,7 @@ impl Replica {
 
     /// Whether a snapshot at `index` has nothing to add.
     pub(crate) fn has_state_through(&self, index: Index) -> bool {
-        self.state.applied >= index && !self.lifecycle.lacks_state()
+        self.exact_applied() >= index && !self.lifecycle.lacks_state()
     }
 
     /// Stops new writes to the shard. The store may switch to the snapshot once the pending ones have completed.

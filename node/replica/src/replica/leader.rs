@@ -69,7 +69,7 @@ impl LeaderRole {
 impl Replica {
     /// Whether the replica has applied an entry of its current term, and so everything that earlier leaders committed.
     pub fn is_current(&self) -> bool {
-        self.state.applied_term == self.group.raft().term()
+        self.state.applied_term == self.group.raft().term() && !self.is_rewound()
     }
 
     /// The state machine, if this replica leads a data shard, is current, and may serve.

@@ -9,7 +9,7 @@ use futures_channel::oneshot;
 use krita_node_api::request::Write;
 use krita_node_base::failure::Failure;
 use krita_raft::{Index, ReadError, ReadOutcome, ReadToken};
-use krita_runtime::{Instant, TaskClass};
+use krita_runtime::Instant;
 
 use crate::replica::group::Group;
 use crate::replica::reads::{AsOf, PendingRead, Read};
@@ -124,7 +124,7 @@ impl PendingReads {
     }
 
     /// Like [`Self::confirm`], for a read that waits for no entry.
-    pub(super) fn confirm_independent(&mut self, group: &mut Group, now: Instant, read: PendingRead) {
+    fn confirm_independent(&mut self, group: &mut Group, now: Instant, read: PendingRead) {
         let token = self.confirm(group, now, read);
         self.independent.extend(token);
     }
@@ -157,16 +157,6 @@ impl Replica {
 
     /// Asks Raft to confirm a read, and serves the read once its index is applied.
     pub fn read(&mut self, now: Instant, read: PendingRead) {
-        if let Read::Get { key, .. } = &read.read
-            && let Some(gets) = self.stalled_gets(now, read.deadline, std::iter::once(key))
-        {
-            let Read::Get { responder, .. } = read.read else { unreachable!("the read is a get") };
-            return self.state.source.runtime.spawn(
-                TaskClass::Foreground,
-                "get",
-                gets.reply_to_get(responder),
-            );
-        }
         self.read_unless(now, read, |unapplied, read| match read {
             Read::Get { key, .. } => unapplied.may_write(key),
             // A view that stays pinned may be read for other ranges.
@@ -212,7 +202,7 @@ impl Replica {
         }
         // With an earlier log time, a key that has expired could reappear.
         let is_complete = unapplied.is_some_and(|it| {
-            (it.through == self.raft().last_index() || self.is_looking_ahead())
+            it.through == self.raft().last_index()
                 && (!self.state.machine.has_deadlines() || it.log_time_ms <= self.state.log_time_now(now))
         });
         if !is_complete {

@@ -90,10 +90,6 @@ impl Proposer<'_> {
 }
 
 impl PartsWaiter {
-    pub(super) fn has_gets(&self) -> bool {
-        self.parts.iter().any(|(_, shape)| shape.has_gets())
-    }
-
     /// Calls `reply` for each part whose outcome is final, and hands the others back to their task.
     pub(super) fn finish(
         self,

@@ -156,10 +156,6 @@ impl ReplyShape {
         Self::Batch { operations: write.operations.len(), gets, adds, renewals }
     }
 
-    pub(super) fn has_gets(&self) -> bool {
-        matches!(self, Self::Batch { gets, .. } if !gets.is_empty())
-    }
-
     /// The key of the add at this position of the request.
     pub(crate) fn add_key(&self, position: usize) -> Option<&Bytes> {
         let Self::Batch { adds, .. } = self else { return None };
@@ -239,23 +235,6 @@ impl Proposals {
         let message = "a new leader replaced the write's log entry; this attempt was not applied";
         proposal.waiter.fail(Failure::unavailable(message));
         None
-    }
-
-    /// Takes the proposal of a committed entry before it is applied, if the reply needs only the entry's outcome.
-    pub(super) fn take_unapplied(&mut self, term: Term, index: Index) -> Option<Proposal> {
-        let position = self.waiting.binary_search_by_key(&index, |proposal| proposal.index).ok()?;
-        let proposal = &self.waiting[position];
-        let needs_state = match &proposal.waiter {
-            Waiter::Write { shape, .. } => shape.has_gets(),
-            Waiter::Parts(waiter) => waiter.has_gets(),
-            Waiter::Patch(_) | Waiter::Step(..) | Waiter::Meta(_) => true,
-        };
-        if needs_state || proposal.term != term {
-            return None;
-        }
-        // The session does not have the outcome yet, and a retry must not be told that nothing was applied.
-        self.overdue.extend(proposal.waiter.identities().iter().map(|identity| (term, index, *identity)));
-        self.waiting.remove(position)
     }
 
     /// Called when a later term begins: limits the wait for the next leader's entries.

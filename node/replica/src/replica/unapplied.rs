@@ -1,5 +1,5 @@
 //! Lets a leader serve reads while its log is stalled at an entry that needs a lost block. Owned by the replica;
-//! `repair::ranges` feeds it the log.
+//! `repair::ranges` feeds it the log. It is the fallback while there is no [fork](super::fork), or that has halted.
 //!
 //! # Why these reads are linearizable
 //!
@@ -15,11 +15,10 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 use krita_engine::KeyRange;
+use krita_node_machine::command::WriteCommand;
 use krita_node_machine::command::step::Step;
-use krita_node_machine::command::{Action, WriteCommand};
+use krita_node_machine::fork::written_keys;
 use krita_raft::{Index, Term};
-
-use crate::replica::lookahead::Lookahead;
 
 /// Beyond about this much memory, every key counts as written.
 const BYTES_MAX: usize = 64 << 20;
@@ -34,8 +33,6 @@ pub(crate) struct Unapplied {
     pub(crate) through: Index,
     /// The highest log time of the included entries.
     pub(super) log_time_ms: u64,
-    /// The outcomes of the entries, while they can be computed. It never passes `through`.
-    pub(crate) lookahead: Option<Lookahead>,
     keys: BTreeSet<Bytes>,
     ranges: Vec<KeyRange>,
     bytes: usize,
@@ -43,12 +40,11 @@ pub(crate) struct Unapplied {
 }
 
 impl Unapplied {
-    pub(crate) fn new(origin: (Term, Index), lookahead: Option<Lookahead>) -> Self {
+    pub(crate) fn new(origin: (Term, Index)) -> Self {
         Self {
             origin,
             through: origin.1,
             log_time_ms: 0,
-            lookahead,
             keys: BTreeSet::new(),
             ranges: Vec::new(),
             bytes: 0,
@@ -68,9 +64,7 @@ impl Unapplied {
             self.bytes += range.start.len() + range.end.len() + KEY_OVERHEAD_BYTES;
             self.ranges.push(key_range(&range.start, &range.end));
         }
-        let writes =
-            command.operations().iter().filter(|it| !matches!(it.action, Action::Check | Action::Get));
-        for key in writes.map(|it| &it.key).chain(command.due_keys().iter().map(|it| &it.key)) {
+        for key in written_keys(&command) {
             // A slice would keep the whole entry in memory.
             if self.keys.insert(Bytes::copy_from_slice(key)) {
                 self.bytes += key.len() + KEY_OVERHEAD_BYTES;
@@ -92,7 +86,7 @@ impl Unapplied {
     }
 }
 
-fn key_range(start: &[u8], end: &[u8]) -> KeyRange {
+pub(super) fn key_range(start: &[u8], end: &[u8]) -> KeyRange {
     KeyRange {
         start: Bytes::copy_from_slice(start),
         end: (!end.is_empty()).then(|| Bytes::copy_from_slice(end)),
@@ -140,7 +134,7 @@ mod tests {
     #[test]
     fn unapplied_entries_cover_their_keys_and_spans_or_else_everything() {
         let step = |step| Some(WriteCommand::of_step(1, Default::default(), Vec::new(), step).unwrap());
-        let mut unapplied = Unapplied::new((Term(1), Index(1)), None);
+        let mut unapplied = Unapplied::new((Term(1), Index(1)));
         let delete = Operation::delete("k".into(), Condition::None);
         unapplied.add(WriteCommand::new(1, Default::default(), vec![delete]).ok());
         unapplied.add(step(Step::DeleteSpan(Span::of(&[("a".into(), 1), ("c".into(), 2)]).unwrap())));

@@ -105,10 +105,6 @@ impl<H: Host> PartExecutor<H> {
     ) {
         let shard = replica.shard();
         if !batch.changes_data() {
-            if batch.transaction == 0 && replica.is_looking_ahead() {
-                let read = self.clone().read_during_stall(shard, batch, parts, deadline, responder);
-                return self.runtime.spawn(TaskClass::Foreground, "batch-gets", read);
-            }
             let read = self.clone().read(shard, batch, parts, deadline, responder);
             return self.runtime.spawn(TaskClass::Foreground, "batch-gets", read);
         }
@@ -120,23 +116,6 @@ impl<H: Host> PartExecutor<H> {
             "batch-parts",
             self.clone().write(shard, writes, registrations, deadline, responder),
         );
-    }
-
-    async fn read_during_stall(
-        self: Rc<Self>,
-        shard: ShardNumber,
-        gets: Write,
-        parts: Option<Box<Parts>>,
-        deadline: Instant,
-        responder: Responder,
-    ) {
-        let keys = gets.operations.iter().map(|get| &get.key);
-        let stalled =
-            self.replicas.with_replica(shard, |it| it.stalled_gets(self.runtime.now(), deadline, keys));
-        match stalled.flatten() {
-            Some(stalled) => stalled.reply_to_batch(responder).await,
-            None => self.read(shard, gets, parts, deadline, responder).await,
-        }
     }
 
     async fn read(
@@ -201,7 +180,7 @@ impl<H: Host> PartExecutor<H> {
         deadline: Instant,
         responder: Responder,
     ) {
-        if self.replicas.inspect(shard, |it| it.is_current() || it.is_looking_ahead()) != Some(true) {
+        if self.replicas.inspect(shard, Replica::is_current) != Some(true) {
             // A new leader knows neither its hash range nor all locks until it has applied its predecessors' entries.
             if let Err(failure) = self.replicas.barrier(shard, self.runtime.now(), deadline).await {
                 return responder.fail(&failure);

@@ -6,7 +6,7 @@
 //! bad block, after it has committed. The leader then commits [`Step::Skip`]. Each stalled replica finds that step
 //! ahead in its log, and applies the entry as a no-op. The leader does so only if it cannot take effect anywhere:
 //!
-//! - The entry is of its own term and in no dry run, so no client has its outcome, and the shard may reject it.
+//! - The entry is of its own term and in no fork, so no client has its outcome, and the shard may reject it.
 //! - Every other member is stalled at it by a checksum failure, or can pass it only with a snapshot. A read error does
 //!   not count, because it may pass on one member.
 //!
@@ -15,8 +15,7 @@
 //! replica whose block has become readable again in between.
 //!
 //! Any other entry that needs a lost block stalls the shard until the keys are dropped. After a restart, for example,
-//! the entry may have been acknowledged. The leader still serves the reads that [`Unapplied`] allows, and the
-//! writes whose outcomes [`Lookahead`] can compute.
+//! the entry may have been acknowledged. The leader then serves from a [fork](crate::replica::fork).
 //!
 //! # Dropping keys
 //!
@@ -30,31 +29,26 @@
 //! Every state after the step thus descends from the leader's, wherever it crashes. If its node is lost before it has
 //! sent a snapshot, the operator repeats the command, and the later step supersedes the earlier.
 
-use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use bytes::Bytes;
-use krita_engine::{DamagedRange, EntryRecord, ReadError, Space};
+use krita_engine::{DamagedRange, EntryRecord, Space};
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_node_base::wire::kind_of;
 use krita_node_machine::command::WriteCommand;
 use krita_node_machine::command::step::Step;
-use krita_node_machine::dry_run::{DryRun, KeyState};
 use krita_node_machine::ownership::Stage;
 use krita_node_machine::{Machine, spaces};
-use krita_proto::counter::COUNTER_BYTES_MAX;
 use krita_proto::feature::Feature;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
-use krita_raft::{EntryKind, Index, Position, Term};
+use krita_raft::{EntryKind, Index};
 use prost::Message as _;
 
 use super::{APPLY_TIMEOUT, Members, POLL_INTERVAL, RangeRepairer, Target, failed, unusable};
 use crate::context::leader_handle::deposed;
 use crate::replica::Replica;
 use crate::replica::damage::{Stall, range_to_wire};
-use crate::replica::lookahead::Lookahead;
 use crate::replica::unapplied::Unapplied;
 
 /// The most bytes of the log that are read at a time.
@@ -81,7 +75,7 @@ impl RangeRepairer {
 impl Target {
     /// Skips the next entry if the log says so. On the leader, it first decides that.
     pub(super) async fn skip_lost_entry(&self, members: &Members) -> Result<(), Failure> {
-        if let Some(next) = self.inspect(|it| it.stall().map(|_| it.applied().next()))?
+        if let Some(next) = self.inspect(|it| it.stall().map(|_| it.exact_applied().next()))?
             && self.inspect(|it| it.damage.skipped.is_none())?
         {
             if self.inspect(|it| !it.damage.lost.is_empty())? {
@@ -94,7 +88,8 @@ impl Target {
                     index = next.0,
                     "skipping a write that needs a lost key"
                 );
-                self.change(|it| it.damage.skipped = Some(next).filter(|next| *next > it.applied()))?;
+                self.change(Replica::discard_fork)?;
+                self.change(|it| it.damage.skipped = Some(next).filter(|next| *next > it.exact_applied()))?;
             }
         }
         if let Some(skipped) = self.inspect(|it| it.damage.skipped)?
@@ -110,17 +105,30 @@ impl Target {
         Ok(())
     }
 
+    /// Starts or discards the fork, and maintains its fallback.
+    pub(super) async fn serve_past_stall(&self) -> Result<(), Failure> {
+        let is_deposed = |it: &Replica| {
+            it.damage.fork.as_ref().is_some_and(|fork| !it.is_leader() || fork.term != it.raft().term())
+        };
+        if self.inspect(is_deposed)? {
+            self.change(Replica::discard_fork)?;
+        }
+        let forked = match self.inspect(Replica::stall_to_fork)? {
+            Some(_) => self.checkpoint().await.and_then(|()| self.change(Replica::begin_fork)),
+            None => Ok(()),
+        };
+        self.list_unapplied().await.and(forked)
+    }
+
     /// Extends a stalled leader's [`Unapplied`] to the end of its log, and frees that of any other replica.
-    pub(super) async fn list_unapplied(&self) -> Result<(), Failure> {
+    async fn list_unapplied(&self) -> Result<(), Failure> {
         let origin = self.inspect(|it| {
             let is_stalled = matches!(it.stall(), Some(Stall::Corrupt | Stall::Unreadable));
-            (is_stalled && it.is_leader()).then(|| (it.raft().term(), it.applied()))
+            (is_stalled && it.is_leader() && !it.damage.has_running_fork())
+                .then(|| (it.raft().term(), it.applied()))
         })?;
         if self.inspect(|it| it.damage.unapplied.as_ref().map(|it| it.origin))? != origin {
-            self.change(|it| {
-                it.damage.unapplied =
-                    origin.map(|origin| Box::new(Unapplied::new(origin, Lookahead::new(it))));
-            })?;
+            self.change(|it| it.damage.unapplied = origin.map(|origin| Box::new(Unapplied::new(origin))))?;
         }
         let through = self.inspect(|it| it.raft().durable_through())?;
         while let Some(last) = self.inspect(|it| it.damage.unapplied.as_ref().map(|it| it.through))?
@@ -137,46 +145,7 @@ impl Target {
                 unapplied.through = last;
             })?;
         }
-        self.look_ahead(through.min(self.inspect(|it| it.raft().status().commit)?)).await
-    }
-
-    /// Extends the [`Lookahead`], if there is one, to a committed entry.
-    async fn look_ahead(&self, through: Index) -> Result<(), Failure> {
-        while let Some(last) = self.inspect(|it| it.lookahead().map(|it| it.through.index))?
-            && last < through
-        {
-            let records = self.read_log(last.next(), through).await?;
-            records.first().ok_or_else(unusable)?;
-            for record in &records {
-                let command = match kind_of(record.kind.into()).ok_or_else(unusable)? {
-                    EntryKind::Command => Some(command_of(record).ok_or_else(unusable)?),
-                    EntryKind::TermStart | EntryKind::Configuration => None,
-                };
-                let mut inputs = BTreeMap::new();
-                for (key, is_counter) in command.iter().flat_map(DryRun::inputs) {
-                    let state = match self.inspect(|it| it.lookahead()?.run.get(key))? {
-                        Some(state) => state,
-                        None => self.stored_state(key, is_counter).await.unwrap_or(KeyState::Unknown),
-                    };
-                    inputs.insert(key.clone(), state);
-                }
-                // If the store has applied anything during those reads, the replica ignores them.
-                let at = Position { index: Index(record.index.0), term: Term(record.term.0) };
-                if !self.change(|it| it.look_ahead(at, command.as_ref(), &inputs))? {
-                    return Ok(());
-                }
-            }
-        }
         Ok(())
-    }
-
-    async fn stored_state(&self, key: &Bytes, is_counter: bool) -> Result<KeyState, ReadError> {
-        let Some(slot) = self.store.get(self.engine_shard(), key).await? else { return Ok(KeyState::Absent) };
-        let value = match is_counter && slot.value_length() <= COUNTER_BYTES_MAX as u64 {
-            true => self.store.value(self.engine_shard(), key, &slot).await?,
-            false => Bytes::new(),
-        };
-        Ok(KeyState::Present(slot.version.0, slot.deadline, value))
     }
 
     /// Whether a committed entry skips the one at `index`.
@@ -202,10 +171,10 @@ impl Target {
             let is_stuck = |peer: &v1::RepairReply| {
                 it.stall() == Some(Stall::Corrupt)
                     && peer.needs_lost_block
-                    && peer.applied_index == it.applied().0
+                    && peer.applied_index == it.exact_applied().0
             };
             it.is_leader()
-                && it.applied().next() == index
+                && it.exact_applied().next() == index
                 && it.may_skip(index)
                 && matches!(it.stall(), Some(Stall::Corrupt | Stall::Unreadable))
                 && self.others(it).iter().all(|node| {
@@ -257,6 +226,7 @@ impl Target {
         self.change(|it| it.damage.is_dropping = true)?;
         self.checkpoint().await?;
         let index = self.commit(Step::Adopt(self.id.0)).await?;
+        self.change(Replica::discard_fork)?;
         for (damaged, salvaged) in lost.iter().zip(&salvage.items) {
             self.store.drop_range(self.engine_shard(), damaged, salvaged).await.map_err(failed)?;
         }
@@ -284,14 +254,15 @@ impl Target {
         if !replica.is_leader() {
             return Err(replica.group().not_leader());
         }
-        let is_behind = members.responding.iter().any(|(_, peer)| peer.applied_index > replica.applied().0);
+        let is_behind =
+            members.responding.iter().any(|(_, peer)| peer.applied_index > replica.exact_applied().0);
         if replica.stall().is_some() && is_behind {
             return Err(Failure::unavailable(
                 "another replica has applied more, and is about to lead the shard",
             ));
         }
         // An entry of an earlier term may yet stall, and would be missing from the side effects.
-        let next_term = replica.raft().term_of(replica.applied().next());
+        let next_term = replica.raft().term_of(replica.exact_applied().next());
         if replica.stall().is_none() && next_term.is_some_and(|term| term != replica.raft().term()) {
             return Err(Failure::unavailable("the shard's leader is still replaying its log"));
         }

@@ -7,10 +7,12 @@
 //!
 //! - `scenario`: what a seed selects. `places`: where a fault can hit.
 //! - `client`: reads and writes of documents. `spaces`: the other key spaces. `admin`: scrubs and transfers.
+//! - `requests`: each kind of request, for a shard whose log is stalled.
 
 mod admin;
 mod client;
 mod places;
+mod requests;
 mod scenario;
 mod spaces;
 
@@ -24,6 +26,7 @@ use krita_proto::released::v1;
 use krita_proto::released::v1::cluster_change::Change;
 use krita_runtime::sim::{DiskControl, Random};
 use krita_tests::seeds;
+use kritaclient::json::Uniqueness;
 
 use super::HEALS_WITHIN;
 use crate::client::{Shared, node_status};
@@ -208,6 +211,7 @@ impl Trial {
         self.deadline = self.run.simulation.now() + HEALS_WITHIN;
         self.serve(&self.nodes());
         let written = self.step("delete two keys after a checkpoint", async |client| {
+            client.create_index(requests::INDEXED_PREFIX, Uniqueness::Global).await;
             client.write_run(0.0).await;
             let mut keys = client.keys_in(1);
             keys.retain(|key| client.documents.contains_key(key));
@@ -232,22 +236,24 @@ impl Trial {
                 client.write(0.3).await;
                 client.read().await;
             }
+            client.use_each_feature(1).await;
             excused
         });
+        self.deadline = self.run.simulation.now() + HEALS_WITHIN;
         self.stop(&self.nodes());
         self.boot(&self.nodes());
         self.step("write after a restart, and drop the lost keys", async move |client| {
             client.read().await;
             client.write(0.3).await;
             client.get_each(8).await;
-            // Requests that depend on the lost block fail at once only after the stall has lasted for seconds.
-            client.lane.runtime.sleep(Duration::from_secs(4)).await;
+            client.use_each_feature(2).await;
             for key in written {
                 client.expect_unreadable(key).await;
             }
             drop_lost(client).await;
             client.take_back(excused).await;
             client.read().await;
+            client.use_each_feature(3).await;
         });
         self.check_replicas();
     }

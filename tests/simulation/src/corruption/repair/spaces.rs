@@ -49,8 +49,8 @@ impl Client {
     pub(super) async fn prepare_subject(&mut self) {
         match self.subject {
             Subject::Data | Subject::Deadlines => {}
-            Subject::Indexes => self.create_index(Uniqueness::None).await,
-            Subject::Claims => self.create_index(Uniqueness::Global).await,
+            Subject::Indexes => self.create_index(PREFIX, Uniqueness::None).await,
+            Subject::Claims => self.create_index(PREFIX, Uniqueness::Global).await,
             Subject::History => {
                 self.create_feed(PREFIX.into()).await;
                 self.expected.cursor = self.watch(None).await.cursor;
@@ -104,7 +104,7 @@ impl Client {
         }
     }
 
-    fn any_node(&self) -> &str {
+    pub(super) fn any_node(&self) -> &str {
         &self.live[self.lane.random.index(self.live.len())]
     }
 
@@ -117,9 +117,9 @@ impl Client {
         self.change(Change::CreateFeed(v1::MetaFeed { prefix, retain_ms: TTL_MS })).await;
     }
 
-    async fn create_index(&mut self, uniqueness: Uniqueness) {
+    pub(super) async fn create_index(&mut self, prefix: &'static str, uniqueness: Uniqueness) {
         let index =
-            v1::MetaIndex { name: "by_id".to_owned(), prefix: PREFIX.into(), ..uniqueness.declare(&[id()]) };
+            v1::MetaIndex { name: "by_id".to_owned(), prefix: prefix.into(), ..uniqueness.declare(&[id()]) };
         self.change(Change::CreateIndex(index)).await;
         loop {
             match self.call(CallKind::Read, 1, Request::ListIndexes(v1::ListIndexes::default())).await {
@@ -188,7 +188,7 @@ impl Client {
         }
     }
 
-    async fn acquire(&mut self, key: Bytes) -> bool {
+    pub(super) async fn acquire(&mut self, key: Bytes) -> bool {
         match self
             .call(WRITE, 1, Request::Acquire(v1::Acquire { key, ttl_ms: TTL_MS, ..Default::default() }))
             .await
