@@ -9,6 +9,10 @@
 //!
 //! - Log time, the version clock, sessions and the fences of unique indexes change before a command's keys are read.
 //!   So a command in doubt is applied as if its keys were absent, and its other effects are undone.
+//! - A lock or a record in doubt may end the real command before it reaches its session or its fences. A later command
+//!   is then in doubt if its admission or its clearance could depend on that.
+//! - A decision in doubt may have released its own locks, so its prepare is in doubt from then on.
+//! - An add in doubt makes the sums of its escrow account unknown, so each step that releases them is in doubt.
 //! - It inserts the index entries of all its values. A query that finds one looks up the unknown key, and fails.
 //! - The sizes of the machine's tables are in doubt, so the fork halts long before one of them is full.
 //! - It also halts at a command whose effects cannot be confined in this way; see [`Machine::halts_fork`].
@@ -18,13 +22,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use krita_engine::{Change, Deadline};
+use krita_proto::sharding::SliceNumber;
 
 use crate::command::receipt::ReceiptStep;
-use crate::command::step::{KeyRange, Step, TransactionId};
+use crate::command::step::{Decision, KeyRange, Step, TransactionId};
 use crate::command::{RequestId, WriteCommand};
 use crate::evaluate::put;
 use crate::ownership::Stage;
-use crate::sessions::{RESULT_BYTES_MAX, SESSIONS_MAX};
+use crate::sessions::{RESULT_BYTES_MAX, SEQUENCE_WINDOW, SESSION_TTL_MS, SESSIONS_MAX, may_register};
+use crate::transactions::LockTime;
 use crate::{Changes, KeyVersions, Machine, needs_version};
 
 /// What a command and each of its keys count besides their length. It exceeds their share of a stored outcome.
@@ -46,6 +52,30 @@ pub(crate) struct Doubts {
     prepares: BTreeMap<TransactionId, WriteCommand>,
     /// The transactions that may have committed here, each with a bound on the size of its decision.
     decisions: BTreeMap<TransactionId, usize>,
+    /// The transactions in `prepares` whose decision is in the log.
+    past_decision: BTreeSet<TransactionId>,
+    /// The keys whose escrow account may differ, each with a bound on the adds that it lacks.
+    counters: BTreeMap<Bytes, usize>,
+    /// The sessions that a command in doubt may or may not have used.
+    sessions: BTreeMap<(SliceNumber, u64), SessionDoubt>,
+    /// The version of the last fence that may or may not exist. No clearance since then depends on it.
+    fenced_at: u64,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+struct SessionDoubt {
+    /// The log time of the last use in doubt.
+    used_ms: u64,
+    /// The log time of the last certain use before that.
+    certain_ms: Option<u64>,
+    /// The highest watermark that a use in doubt may have set.
+    watermark: u64,
+}
+
+/// Whether a prepare has a lock of any kind on the key, if it has succeeded.
+pub fn locks_key(prepare: &WriteCommand, key: &[u8]) -> bool {
+    prepare.operations().iter().any(|it| it.key[..] == *key)
+        || ranges_of(prepare).iter().any(|it| it.contains(key))
 }
 
 /// The keys whose state a command reads, apart from those of a span.
@@ -73,24 +103,56 @@ impl Machine {
 
     /// Whether a transaction in doubt may have a lock that blocks writes of the key.
     pub fn doubts_lock(&self, key: &[u8]) -> bool {
-        self.prepares_in_doubt().any(|prepare| {
-            prepare.operations().iter().any(|it| it.key[..] == *key)
-                || ranges_of(prepare).iter().any(|it| it.contains(key))
-        })
+        self.prepares_in_doubt().any(|prepare| locks_key(prepare, key))
+    }
+
+    /// The prepares that may hold locks, each with a lower bound on the time of those. `None` if there are none.
+    #[inline]
+    pub fn locks_in_doubt(&self) -> Option<Vec<(LockTime, WriteCommand)>> {
+        let prepares = self.doubts.as_ref().filter(|it| !it.prepares.is_empty())?.prepares.iter();
+        Some(
+            prepares
+                .map(|(id, it)| (LockTime { at_ms: it.log_time_ms(), holder: *id }, it.clone()))
+                .collect(),
+        )
+    }
+
+    /// Whether it is unknown if the transaction holds locks here.
+    pub fn doubts_prepare(&self, id: &TransactionId) -> bool {
+        self.doubts.as_ref().is_some_and(|it| it.prepares.contains_key(id))
+    }
+
+    /// Whether the sums of the key's escrow account are unknown.
+    pub fn doubts_counter(&self, key: &[u8]) -> bool {
+        self.doubts.as_ref().is_some_and(|it| it.counters.contains_key(key))
+    }
+
+    /// The transactions that still hold locks here only if their decision in doubt has failed. An abort on this shard
+    /// alone is right in that case, and has no effect in the other.
+    pub fn releasable_in_doubt(&self) -> impl Iterator<Item = TransactionId> {
+        self.doubts.iter().flat_map(|it| it.past_decision.iter().copied())
+    }
+
+    /// The keys of the escrow reservations that a command may end. It may write them, but does not name them.
+    pub fn released_counters(&self, command: &WriteCommand) -> Vec<Bytes> {
+        let Some(Step::Decide { transaction, .. } | Step::Finish { transaction, .. }) = command.step() else {
+            return Vec::new();
+        };
+        let prepared = self.transactions.prepared_operations(transaction);
+        prepared.iter().filter(|it| it.action.is_add()).map(|it| it.key.clone()).collect()
     }
 
     /// Whether a command is in doubt even if its keys and records are known.
     pub fn doubts_command(&self, command: &WriteCommand) -> bool {
-        self.meets_transaction_in_doubt(command)
-            || requests_of(command).into_iter().any(|it| self.doubts_request(it))
+        self.meets_doubt(command) || requests_of(command).into_iter().any(|it| self.doubts_request(it))
     }
 
-    /// Whether a leader must not propose a step, because that could halt its fork.
+    /// Whether a leader must not propose a command, because that could halt its fork or make more keys unknown.
     #[inline]
     pub fn fork_refuses(&self, command: &WriteCommand) -> bool {
         self.doubts.is_some()
             && !matches!(command.step(), Some(Step::Finish { .. } | Step::Adopt(_)))
-            && (self.meets_transaction_in_doubt(command) || self.halts_fork(command, false))
+            && (self.meets_doubt(command) || self.halts_fork(command, false))
     }
 
     /// Whether a fork must stop before this command, because later outcomes could differ from the real ones.
@@ -109,6 +171,8 @@ impl Machine {
     /// # Panics
     /// If the machine is no fork.
     pub fn apply_in_doubt(&mut self, index: u64, command: &WriteCommand) -> Changes {
+        let doubts_fences = self.may_skip_fences(command);
+        let mut doubts = self.take_doubts_with(command);
         // A finish releases its locks whatever its keys hold.
         let is_undone =
             transaction_of(command).is_some() && !matches!(command.step(), Some(Step::Finish { .. }));
@@ -119,7 +183,16 @@ impl Machine {
         if let Some(before) = before {
             (self.transactions, self.escrow) = before;
         }
-        self.doubts.as_mut().expect("only a fork has commands in doubt").add(command);
+        if let Some(Step::Decide { transaction, .. }) = command.step() {
+            self.doubt_own_locks(*transaction, &mut doubts);
+        }
+        if doubts_fences {
+            doubts.fenced_at = self.version();
+        }
+        let Doubts { counters, prepares, .. } = &mut *doubts;
+        counters
+            .retain(|key, _| self.escrow.has_account(key) || prepares.values().any(|it| locks_key(it, key)));
+        self.doubts = Some(doubts);
         let puts = command
             .operations()
             .iter()
@@ -141,6 +214,97 @@ impl Machine {
         }
     }
 
+    /// Takes the doubts out of the machine, and adds those of a command that is about to be applied.
+    fn take_doubts_with(&mut self, command: &WriteCommand) -> Box<Doubts> {
+        let may_skip_session = self.may_end_before_step(command)
+            || self.meets_transaction_in_doubt(command)
+            || self.meets_session_in_doubt(command);
+        let mut doubts = self.doubts.take().expect("only a fork has commands in doubt");
+        doubts.add(command);
+        if may_skip_session {
+            for (slice, request) in self.sliced_requests(command) {
+                let last_used_ms = self.sessions.last_use_of(slice, request.session);
+                let doubt = doubts.sessions.entry((slice, request.session)).or_default();
+                doubt.certain_ms = doubt.last_certain_use(last_used_ms);
+                doubt.used_ms = self.log_time_ms.max(command.log_time_ms());
+                doubt.watermark = doubt.watermark.max(request.lowest_unacknowledged);
+            }
+        }
+        if transaction_of(command).is_some_and(|it| it.escrow) {
+            let adds = command.operations().iter().filter(|it| it.action.is_add());
+            for key in adds.map(|it| Bytes::copy_from_slice(&it.key)).chain(self.released_counters(command)) {
+                let earlier = self.escrow.adds_to(&key);
+                *doubts.counters.entry(key).or_insert(earlier) += 1;
+            }
+        }
+        doubts
+    }
+
+    /// Replaces the locks and reservations that a decision in doubt may have released with a prepare in doubt.
+    fn doubt_own_locks(&mut self, transaction: TransactionId, doubts: &mut Doubts) {
+        let prepare =
+            self.transactions.prepared_commands().find(|it| it.0 == transaction).map(|it| it.1.clone());
+        if let Some(prepare) = prepare {
+            self.finish_in_escrow(&transaction, Decision::Abort);
+            self.transactions.finish(transaction, self.log_time_ms);
+            doubts.prepares.insert(transaction, prepare);
+        }
+        if doubts.prepares.contains_key(&transaction) {
+            doubts.past_decision.insert(transaction);
+        }
+    }
+
+    fn meets_doubt(&self, command: &WriteCommand) -> bool {
+        self.meets_transaction_in_doubt(command)
+            || self.meets_session_in_doubt(command)
+            || self.meets_fence_in_doubt(command)
+            || self.released_counters(command).iter().any(|key| self.doubts_counter(key))
+    }
+
+    /// The command's requests, each with the slice of its session table.
+    fn sliced_requests(&self, command: &WriteCommand) -> Vec<(SliceNumber, RequestId)> {
+        let sliced = |it: &WriteCommand| {
+            let has_slice = self.ownership.is_plain() || it.anchor(self.placement()).is_some();
+            (has_slice && it.request().session != 0).then(|| (self.session_slice(it), it.request()))
+        };
+        let Some(Step::Parts(parts)) = command.step() else { return sliced(command).into_iter().collect() };
+        command.split(parts).filter_map(|part| sliced(&part)).collect()
+    }
+
+    fn meets_session_in_doubt(&self, command: &WriteCommand) -> bool {
+        let Some(doubts) = self.doubts.as_ref().filter(|it| !it.sessions.is_empty()) else { return false };
+        if command.span().is_some() {
+            // Its slice may depend on the keys that it expands to.
+            return doubts.sessions.keys().any(|(_, session)| *session == command.request().session);
+        }
+        let now_ms = self.log_time_ms.max(command.log_time_ms());
+        self.sliced_requests(command).into_iter().any(|(slice, request)| {
+            let last_used_ms = self.sessions.last_use_of(slice, request.session);
+            let doubt = doubts.sessions.get(&(slice, request.session));
+            doubt.is_some_and(|it| it.affects(request, last_used_ms, now_ms))
+        })
+    }
+
+    fn meets_fence_in_doubt(&self, command: &WriteCommand) -> bool {
+        self.doubts.as_ref().zip(command.clearance()).is_some_and(|(doubts, it)| it.since < doubts.fenced_at)
+    }
+
+    /// Whether it is unknown if a command in doubt passes the checks of its idempotency record and its clearance.
+    fn may_end_before_step(&self, command: &WriteCommand) -> bool {
+        !command.record_keys().is_empty() || self.meets_fence_in_doubt(command)
+    }
+
+    /// Whether it is unknown if a command in doubt fences its keys.
+    fn may_skip_fences(&self, command: &WriteCommand) -> bool {
+        let enforced = self.enforced();
+        let moves_values = command.clearance().is_some_and(|it| it.moves_values);
+        // A repeated prepare may need no clearance.
+        let is_own = transaction_of(command).is_some_and(|it| self.doubts_prepare(it));
+        (moves_values || matches!(command.step(), Some(Step::Decide { .. })))
+            && (is_own || self.may_end_before_step(command))
+            && written_keys(command).any(|key| enforced.cover(key))
+    }
+
     fn prepares_in_doubt(&self) -> impl Iterator<Item = &WriteCommand> {
         self.doubts.iter().flat_map(|it| it.prepares.values())
     }
@@ -156,23 +320,16 @@ impl Machine {
         };
         let may_use_any_key = matches!(command.step(), Some(Step::Freeze(_) | Step::DeleteSpan(_)));
         written_keys(command).any(|key| self.doubts_lock(key))
+            // Even a shared lock delays the expiry of its key.
+            || (self.has_deadlines && read_keys(command).any(|key| self.doubts_lock(key)))
             || self.prepares_in_doubt().any(|prepare| may_use_any_key || written_keys(prepare).any(is_read))
     }
 
     /// Whether [`Doubts`] and the unknown keys cover all that a command in doubt may change.
     fn can_confine(&self, command: &WriteCommand) -> bool {
         let operations = command.operations();
-        let prepared =
-            transaction_of(command).map_or(&[][..], |it| self.transactions.prepared_operations(it));
-        let may_be_locked = self.meets_transaction_in_doubt(command);
-        // The real command may end before it reaches its session, its fences or its lane.
-        let may_be_repeat = !command.record_keys().is_empty();
-        let may_end_early = may_be_locked || may_be_repeat || command.span().is_some();
-        let enforced = self.enforced();
-        if (may_end_early && !requests_of(command).is_empty())
-            || (may_be_repeat && operations.iter().any(|it| enforced.cover(&it.key)))
-            || command.clearance().is_some_and(|it| it.claimed != 0 || may_be_locked)
-            || operations.iter().chain(prepared).any(|it| self.escrow.has_account(&it.key))
+        if (command.span().is_some() && command.request().session != 0)
+            || command.clearance().is_some_and(|it| it.claimed != 0)
             // A shard's first deadline changes the time of later locks.
             || (!self.has_deadlines && operations.iter().any(|it| it.action.has_expiry()))
         {
@@ -188,14 +345,27 @@ impl Machine {
             | Step::Receipt(_)
             | Step::Refuse { .. }
             | Step::RefuseAdd { .. }
-            | Step::Prepare(_)
-            | Step::PrepareRanges { .. }
             | Step::Settle(_)
             | Step::Finish { .. } => true,
+            // Only the first prepare of a transaction is recorded, so a later one must take the same locks.
+            Step::Prepare(transaction) | Step::PrepareRanges { transaction, .. } => {
+                self.doubts.as_ref().and_then(|it| it.prepares.get(transaction)).is_none_or(|first| {
+                    ranges_of(first) == ranges_of(command)
+                        && written_keys(first).eq(written_keys(command))
+                        && operations.iter().all(|it| locks_key(first, &it.key))
+                })
+            }
             Step::Decide { transaction, others, .. } => {
-                let is_lane_unknown =
-                    transaction.escrow && (may_be_locked || (may_be_repeat && !others.is_empty()));
-                !is_lane_unknown && !self.transactions.is_prepared(transaction)
+                // All later versions depend on whether the decision advances the clock to its lane.
+                let is_prepared = self.transactions.is_prepared(transaction);
+                let has_lane = is_prepared
+                    || !others.is_empty()
+                    || operations.iter().any(|it| self.escrow.has_account(&it.key));
+                let is_lane_unknown = self.doubts_transaction(transaction)
+                    || (has_lane && self.may_end_before_step(command))
+                    || ((is_prepared || others.is_empty()) && self.meets_transaction_in_doubt(command));
+                let is_clock_unknown = transaction.escrow && is_lane_unknown;
+                !is_clock_unknown && !self.transactions.locks().is_frozen_by(transaction)
             }
             Step::Freeze(_)
             | Step::Forget(_)
@@ -224,20 +394,23 @@ impl Machine {
             return true;
         }
         let count = doubts.prepares.len() + doubts.decisions.len();
-        if count > 0 && transaction_of(command).is_some() {
+        let held: usize = doubts.counters.values().sum();
+        if count + held > 0 && transaction_of(command).is_some() {
             let prepares = || doubts.prepares.values().chain([command]);
             let prepared_bytes: usize = prepares().map(|it| it.encoded_bytes() + OVERHEAD_BYTES).sum();
             let decided_bytes: usize = doubts.decisions.values().sum();
             let ranges = prepares().flat_map(ranges_of).cloned().collect();
             if count > TRANSACTIONS_MAX
-                || !self.escrow.has_capacity_for(prepares().map(|it| it.operations().len()).sum())
+                || !self
+                    .escrow
+                    .has_capacity_for(held + prepares().map(|it| it.operations().len()).sum::<usize>())
                 || !self.transactions.has_ample_capacity(prepared_bytes, decided_bytes, ranges)
             {
                 return true;
             }
         }
         doubts.outcome_bytes > 0
-            && (self.sessions.len() > SESSIONS_MAX / 2
+            && (self.sessions.len() + doubts.sessions.len() > SESSIONS_MAX / 2
                 || self.sessions.encoded_bytes() + doubts.outcome_bytes + outcome_bytes(command)
                     > RESULT_BYTES_MAX / 2)
     }
@@ -252,14 +425,32 @@ impl Doubts {
         self.requests.extend(requests.iter().map(|it| (it.session, it.sequence)));
         self.records += command.record_keys().len() as u64;
         if let Some(Step::Prepare(transaction) | Step::PrepareRanges { transaction, .. }) = command.step() {
-            self.prepares.insert(*transaction, command.clone());
+            self.prepares.entry(*transaction).or_insert_with(|| command.clone());
         } else if let Some(Step::Finish { transaction, .. }) = command.step() {
             self.prepares.remove(transaction);
+            self.past_decision.remove(transaction);
         } else if let Some(Step::Decide { transaction, others, .. }) = command.step()
             && !others.is_empty()
         {
             self.decisions.insert(*transaction, OVERHEAD_BYTES + size_of_val(&others[..]));
         }
+    }
+}
+
+impl SessionDoubt {
+    /// `last_used_ms` is the session's last use in the fork.
+    fn last_certain_use(&self, last_used_ms: Option<u64>) -> Option<u64> {
+        last_used_ms.filter(|it| *it > self.used_ms).or(self.certain_ms)
+    }
+
+    /// Whether the admission of a request could depend on the uses in doubt.
+    fn affects(&self, request: RequestId, last_used_ms: Option<u64>, now_ms: u64) -> bool {
+        let is_recent = |used_ms: u64| now_ms - used_ms <= SESSION_TTL_MS;
+        let exists =
+            may_register(request, now_ms) || self.last_certain_use(last_used_ms).is_some_and(is_recent);
+        (!exists && is_recent(self.used_ms))
+            || request.sequence < self.watermark
+            || request.sequence.saturating_sub(request.lowest_unacknowledged.max(1)) >= SEQUENCE_WINDOW
     }
 }
 
@@ -308,11 +499,11 @@ impl KeyVersions for Absent {
 
 #[cfg(test)]
 mod tests {
+    use krita_proto::counter::Addition;
     use krita_proto::sharding::ShardNumber;
 
     use super::*;
     use crate::Outcome;
-    use crate::command::step::Decision;
     use crate::command::{Condition, Operation};
 
     const ID: TransactionId = TransactionId {
@@ -384,6 +575,65 @@ mod tests {
         assert!(machine.doubts_command(&finish) && !machine.halts_fork(&finish, true));
         machine.apply_in_doubt(2, &finish);
         assert!(!machine.doubts_lock(b"lost"));
+    }
+
+    #[test]
+    fn shared_lock_in_doubt_affects_checks_only_if_keys_can_expire() {
+        let mut machine = fork();
+        let check = || vec![Operation::check("read".into(), 5)];
+        machine.apply_in_doubt(1, &step(check(), Step::Prepare(ID)));
+        let later = step(check(), Step::Prepare(TransactionId { number: 2, ..ID }));
+        assert!(!machine.doubts_command(&later));
+        machine.has_deadlines = true;
+        assert!(machine.doubts_command(&later) && machine.fork_refuses(&later));
+    }
+
+    #[test]
+    fn decision_in_doubt_affects_only_its_own_range_until_that_is_released() {
+        let mut machine = fork();
+        let ranges = vec![KeyRange { start: "l".into(), end: "m".into() }];
+        let prepare = Step::PrepareRanges { transaction: ID, ranges, predicates: Vec::new() };
+        machine.apply(1, &step(Vec::new(), prepare), &Absent);
+        let decide = step(create("lost"), Step::Decide { transaction: ID, others: Vec::new(), above: 0 });
+        let mut reals = [machine.clone(), machine.clone()];
+        assert_ne!(reals[0].apply(2, &decide, &Absent), reals[1].apply(2, &decide, &Present));
+        assert!(!machine.halts_fork(&decide, true));
+        machine.apply_in_doubt(2, &decide);
+        assert!(machine.releasable_in_doubt().eq([ID]));
+
+        let finish = step(Vec::new(), Step::Finish { transaction: ID, decision: Decision::Abort });
+        for (index, command) in [(3, write(1, "locked")), (4, finish)] {
+            assert!(machine.doubts_command(&command) && !machine.halts_fork(&command, true));
+            machine.apply_in_doubt(index, &command);
+            for real in &mut reals {
+                real.apply(index, &command, &Absent);
+            }
+        }
+        // Only one of the real machines has the session, which can no longer register at this time.
+        let next = write(2, "later");
+        assert!(machine.doubts_command(&WriteCommand::new(11, next.request(), create("other")).unwrap()));
+        assert!(!machine.doubts_command(&next));
+        let reported = machine.apply(5, &next, &Absent);
+        for real in &mut reals {
+            assert_eq!(real.apply(5, &next, &Absent), reported);
+        }
+    }
+
+    #[test]
+    fn add_in_doubt_hides_the_sums_of_its_account() {
+        let mut machine = fork();
+        let addition = Addition { delta: 1, at_least: i64::MIN, at_most: i64::MAX };
+        let add = || vec![Operation::add("sum".into(), addition)];
+        let [first, second] = [1, 2].map(|number| TransactionId { number, escrow: true, ..ID });
+        machine.apply(1, &step(add(), Step::Prepare(first)), &Absent);
+        let decide = step(add(), Step::Decide { transaction: second, others: Vec::new(), above: 0 });
+        assert!(!machine.halts_fork(&decide, true));
+        machine.apply_in_doubt(2, &decide);
+        let finish = step(Vec::new(), Step::Finish { transaction: first, decision: Decision::Abort });
+        assert!(machine.doubts_command(&finish) && !machine.halts_fork(&finish, true));
+        assert_eq!(machine.released_counters(&finish), ["sum"]);
+        machine.apply_in_doubt(3, &finish);
+        assert!(!machine.doubts_counter(b"sum"));
     }
 
     #[test]

@@ -223,7 +223,10 @@ impl Sweeper {
             }
             replica.due_since_ms(queue, stamp.now)?;
             let now_ms = replica.state().log_time_now(stamp.now);
-            let keys = front.keys.into_iter().map(|(key, deadline)| DueKey {
+            // A fork would refuse the whole sweep because of one key that may be locked.
+            let fork = replica.machine().data().filter(|_| is_forked);
+            let keys = front.keys.into_iter().filter(|(key, _)| fork.is_none_or(|it| !it.doubts_lock(key)));
+            let keys = keys.map(|(key, deadline)| DueKey {
                 remaining_ms: replica
                     .state()
                     .lease_remaining_ms(&key, deadline, stamp.now)

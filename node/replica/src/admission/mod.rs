@@ -328,7 +328,10 @@ fn check_readable<'a>(replica: &Replica, mut operations: impl Operations<'a>) ->
         return Err(lost_failure());
     }
     let may_be_locked = |key: &[u8]| replica.machine().data().is_some_and(|machine| machine.doubts_lock(key));
-    if replica.is_fork_full() || operations.any(|it| it.is_write() && may_be_locked(&it.key)) {
+    // Even a shared lock delays the expiry of its key.
+    let may_expire = replica.machine().has_deadlines();
+    if replica.is_fork_full() || operations.any(|it| (may_expire || it.is_write()) && may_be_locked(&it.key))
+    {
         return Err(stalled_failure());
     }
     // Until then, a write of an unknown key would be admitted, and make its other keys unknown too.

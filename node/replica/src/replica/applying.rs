@@ -207,6 +207,8 @@ impl Replica {
         self.subscriptions.notify_all();
         if let Some(role) = &mut self.role {
             role.observers.on_applied(&self.state.source.runtime, command, changes);
+            // A cut cannot include a commit whose writes are unknown.
+            role.cuts.cancel_all();
         }
         if let Some(proposal) = self.proposals.take(entry.term, entry.index) {
             proposal.waiter.fail(Failure::unknown_outcome(lost_failure().message));

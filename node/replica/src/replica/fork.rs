@@ -82,9 +82,11 @@ impl Fork {
         if !is_in_doubt {
             return Verdict::Exact;
         }
+        let mut keys = machine.released_counters(command);
+        keys.extend(written_keys(command).cloned());
         store.apply(*shard, krita_engine::Index(index.0), machine.apply_in_doubt(index.0, command));
         source.machine_version.set(machine.version());
-        for key in written_keys(command) {
+        for key in &keys {
             store.set_unknown(*shard, Space::DATA, key);
             self.keys.insert(Bytes::copy_from_slice(key));
         }
@@ -96,9 +98,7 @@ impl Fork {
             self.spans.push(span.range().clone());
         }
         Verdict::InDoubt(
-            written_keys(command)
-                .map(|key| Change::Touch { key: key.clone(), deadline: Deadline::NONE })
-                .collect(),
+            keys.into_iter().map(|key| Change::Touch { key, deadline: Deadline::NONE }).collect(),
         )
     }
 }

@@ -116,6 +116,9 @@ impl Proposer<'_> {
             Ok(built) => built,
             Err(failure) => return responder.fail(&failure),
         };
+        if self.machine.data().is_some_and(|machine| machine.fork_refuses(&command)) {
+            return responder.fail(&stalled_failure());
+        }
         self.commit_above_floor(stamp, log_time_ms);
         match self.append(now, Payload(command.encode())) {
             Ok(at) => {

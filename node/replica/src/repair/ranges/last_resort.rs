@@ -36,7 +36,7 @@ use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_node_base::wire::kind_of;
 use krita_node_machine::command::WriteCommand;
-use krita_node_machine::command::step::Step;
+use krita_node_machine::command::step::{Decision, Step};
 use krita_node_machine::ownership::Stage;
 use krita_node_machine::{Machine, spaces};
 use krita_proto::feature::Feature;
@@ -117,7 +117,29 @@ impl Target {
             Some(_) => self.checkpoint().await.and_then(|()| self.change(Replica::begin_fork)),
             None => Ok(()),
         };
+        self.release_locks_in_doubt()?;
         self.list_unapplied().await.and(forked)
+    }
+
+    /// Ends the locks that decisions in doubt may have left on this shard. The next call repeats a lost proposal.
+    fn release_locks_in_doubt(&self) -> Result<(), Failure> {
+        let transactions: Vec<_> = self.inspect(|it| {
+            let machine = it.led_machine().filter(|_| it.damage.has_running_fork());
+            machine
+                .into_iter()
+                .flat_map(Machine::releasable_in_doubt)
+                .filter(|id| !it.is_finishing(id))
+                .collect()
+        })?;
+        for transaction in transactions {
+            let stamp = self.repairer.leader.stamp();
+            let step = Step::Finish { transaction, decision: Decision::Abort };
+            let deadline = stamp.now + APPLY_TIMEOUT;
+            self.change(|it| {
+                drop(it.proposer().propose_step(stamp, Default::default(), Vec::new(), step, deadline))
+            })?;
+        }
+        Ok(())
     }
 
     /// Extends a stalled leader's [`Unapplied`] to the end of its log, and frees that of any other replica.

@@ -199,7 +199,10 @@ impl ShardState {
     pub(super) fn is_obstacle(&self, obstacle: Obstacle) -> bool {
         match obstacle {
             Obstacle::LogTime(time_ms) => self.machine.log_time_ms() < time_ms,
-            Obstacle::Lock(holder) => self.machine.is_prepared(&holder),
+            Obstacle::Lock(holder) => {
+                self.machine.is_prepared(&holder)
+                    || self.machine.data().is_some_and(|it| it.doubts_prepare(&holder))
+            }
         }
     }
 
@@ -216,7 +219,11 @@ impl ShardState {
                 lock.map_or_else(now, |lock| (lock.at_ms, basis))
             }
         };
-        ReadTime { evaluated_ms, basis, locks: transactions.map(locks_of).map(Rc::new) }
+        let mut locks = transactions.map(locks_of);
+        if let Some(in_doubt) = self.machine.data().and_then(Machine::locks_in_doubt) {
+            locks.get_or_insert_default().in_doubt = in_doubt;
+        }
+        ReadTime { evaluated_ms, basis, locks: locks.map(Rc::new) }
     }
 }
 
