@@ -35,3 +35,8 @@ fn drop_keeps_the_keys_that_only_followers_can_read() {
 fn other_keys_keep_working_while_replay_needs_a_lost_block() {
     repair::stalled_replay(seeds::one().is_some()).unwrap_or_else(|error| panic!("{error}"));
 }
+
+#[test]
+fn transactions_and_watches_survive_a_stall_whose_block_heals() {
+    repair::healed_stall(seeds::one().is_some()).unwrap_or_else(|error| panic!("{error}"));
+}

@@ -22,6 +22,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_proto::feature::Feature;
+use krita_proto::keys::prefix_end;
 use krita_proto::released::v1;
 use krita_proto::released::v1::cluster_change::Change;
 use krita_runtime::sim::{DiskControl, Random};
@@ -36,7 +37,7 @@ use crate::sharding::send;
 use crate::trace::{self, EventLog};
 use crate::{Counts, Run, checks};
 use admin::{await_feature, drop_lost, leader, reports, reshard, scrub, start_scrub, statuses};
-use client::Client;
+use client::{Client, PREFIX};
 use places::Place;
 use scenario::{Circumstance, Fault, SLICES, Scenario};
 
@@ -67,6 +68,15 @@ pub fn salvage(round: u64, shown: bool) -> Result<(), String> {
 /// As for [`run`].
 pub fn stalled_replay(shown: bool) -> Result<(), String> {
     run_script(Circumstance::KeyLostEverywhere as u64, shown, Trial::play_stalled_replay)
+}
+
+/// All replicas must replay transactions that need a lost block, which later becomes readable again. Reads and watches
+/// must then show those transactions, and the writes of the stall with their acknowledged versions.
+///
+/// # Errors
+/// As for [`run`].
+pub fn healed_stall(shown: bool) -> Result<(), String> {
+    run_script(Circumstance::KeyLostEverywhere as u64, shown, Trial::play_healed_stall)
 }
 
 fn run_script<T>(seed: u64, shown: bool, script: fn(&mut Trial) -> T) -> Result<T, String> {
@@ -254,6 +264,67 @@ impl Trial {
             client.take_back(excused).await;
             client.read().await;
             client.use_each_feature(3).await;
+        });
+        self.check_replicas();
+    }
+
+    fn play_healed_stall(&mut self) {
+        self.prepare();
+        self.deadline = self.run.simulation.now() + HEALS_WITHIN;
+        self.serve(&self.nodes());
+        let (written, watches) = self.step("commit transactions after a checkpoint", async |client| {
+            let mut keys = client.keys_in(1);
+            keys.retain(|key| client.documents.contains_key(key));
+            let written = [keys[keys.len() * 3 / 4].clone(), keys[keys.len() - 1].clone()];
+            client.create_feed(PREFIX.into()).await;
+            client.expected.puts.clear();
+            let mut watches = Vec::new();
+            for end in [written[0].clone(), prefix_end(PREFIX.as_bytes())] {
+                let cursor = client.watch(&end, None).await.cursor;
+                watches.push((end, cursor));
+            }
+            client.write_run(0.0).await;
+            let remote = client.keys_in(2);
+            client.delete_atomically([&written[0], &written[1], &remote[0]]).await;
+            client.delete_atomically([&remote[1], &remote[2], &written[0]]).await;
+            // This waits until the participants have finished.
+            client.read().await;
+            (written, watches)
+        });
+        self.stop(&self.nodes());
+        for node in self.nodes() {
+            let newest = self.find_places(node).into_iter().find(|place| place.keys.contains(&written[0]));
+            self.placed.push((node, newest.expect("every key is in a run")));
+        }
+        // With a fixed seed, the second call restores the bits.
+        let flip_bits = |trial: &Self| {
+            for (node, place) in &trial.placed {
+                place.inject(&trial.disk(*node), Fault::FlippedBit, &Random::new(1));
+            }
+        };
+        flip_bits(self);
+        self.boot(&self.nodes());
+        let mut excused = self.client.as_ref().expect("no step is running").keys_in(1);
+        excused
+            .retain(|key| written.contains(key) || self.placed.iter().any(|(_, place)| place.may_lose(key)));
+        let (end, cursor) = watches[0].clone();
+        self.step("write and watch during the stall", async move |client| {
+            client.keys.retain(|key| !excused.contains(key));
+            assert!(!client.keys_in(1).is_empty(), "one block covers all keys of the shard");
+            client.read().await;
+            client.write(0.5).await;
+            client.check_history(&end, cursor).await;
+            for key in written {
+                client.expect_unreadable(key).await;
+            }
+            client.keys.extend(excused);
+        });
+        flip_bits(self);
+        self.step("read and watch after the block has healed", async move |client| {
+            client.read().await;
+            for (end, cursor) in watches {
+                client.check_history(&end, cursor).await;
+            }
         });
         self.check_replicas();
     }

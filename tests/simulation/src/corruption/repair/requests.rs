@@ -1,5 +1,6 @@
 //! Sends each kind of request to keys of shard 1 that are far from its documents. Each round checks the earlier ones.
 
+use bytes::Bytes;
 use krita_runtime::timeout;
 use krita_tests::data::key_on;
 
@@ -30,6 +31,14 @@ impl Client {
             let received = self.rest(&receive, "", "", 200).await;
             assert!(received.contains(&format!(r#""value":"{round}""#)), "{received}");
         }
+    }
+
+    /// Deletes documents with one transaction.
+    pub(super) async fn delete_atomically(&mut self, keys: [&Bytes; 3]) {
+        let deletes = keys.map(|key| format!(r#"{{"delete":{{"key":"{}"}}}}"#, key.escape_ascii()));
+        let batch = format!(r#"{{"atomic":true,"operations":[{}]}}"#, deletes.join(","));
+        self.rest("POST /v1/batch", "", &batch, 200).await;
+        self.documents.retain(|key, _| !keys.contains(&key));
     }
 
     async fn use_documents(&self, round: usize) {

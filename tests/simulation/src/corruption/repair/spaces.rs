@@ -53,7 +53,7 @@ impl Client {
             Subject::Claims => self.create_index(PREFIX, Uniqueness::Global).await,
             Subject::History => {
                 self.create_feed(PREFIX.into()).await;
-                self.expected.cursor = self.watch(None).await.cursor;
+                self.expected.cursor = self.watch(&prefix_end(PREFIX.as_bytes()), None).await.cursor;
             }
             Subject::Locks => {
                 for _ in 0..SAMPLES {
@@ -83,7 +83,9 @@ impl Client {
             Subject::Data | Subject::Deadlines => {}
             Subject::Indexes => self.check_index().await,
             Subject::Claims => self.check_claims().await,
-            Subject::History => self.check_history().await,
+            Subject::History => {
+                self.check_history(&prefix_end(PREFIX.as_bytes()), self.expected.cursor.clone()).await
+            }
             Subject::Locks => {
                 for key in self.expected.locks.clone() {
                     assert!(!self.acquire(key).await, "a lock is granted twice");
@@ -113,7 +115,7 @@ impl Client {
         self.call(CallKind::Read, 1, request).await;
     }
 
-    async fn create_feed(&mut self, prefix: Bytes) {
+    pub(super) async fn create_feed(&mut self, prefix: Bytes) {
         self.change(Change::CreateFeed(v1::MetaFeed { prefix, retain_ms: TTL_MS })).await;
     }
 
@@ -157,25 +159,22 @@ impl Client {
         }
     }
 
-    async fn watch(&self, cursor: Option<String>) -> v1::WatchReply {
+    /// Watches the documents below `end`.
+    pub(super) async fn watch(&self, end: &Bytes, cursor: Option<String>) -> v1::WatchReply {
         let from = cursor.map(v1::watch::From::Cursor);
-        let watch = v1::Watch {
-            start: PREFIX.into(),
-            end: prefix_end(PREFIX.as_bytes()),
-            from,
-            ..Default::default()
-        };
+        let watch = v1::Watch { start: PREFIX.into(), end: end.clone(), from, ..Default::default() };
         match self.call_node(self.any_node(), Request::Watch(watch)).await {
             Response::Watch(reply) => reply,
             other => panic!("unexpected response to a watch: {other:?}"),
         }
     }
 
-    async fn check_history(&mut self) {
+    /// Requires a watch to return all acknowledged puts below `end`.
+    pub(super) async fn check_history(&self, end: &Bytes, mut cursor: String) {
         let mut missing = self.expected.puts.clone();
-        let mut cursor = self.expected.cursor.clone();
+        missing.retain(|(_, key), _| key < end);
         loop {
-            let reply = self.watch(Some(cursor)).await;
+            let reply = self.watch(end, Some(cursor)).await;
             for change in reply.changes {
                 if let Some(value) = missing.remove(&(change.version, change.key.clone())) {
                     assert_eq!(change.value, value, "the history of {:?} is wrong", change.key);
