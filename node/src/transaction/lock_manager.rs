@@ -33,6 +33,7 @@ use crate::transaction::host::{Host, HostExt as _, Shard};
 use crate::transaction::lock_queue::{Claims, LockQueue, Mode, Priority, State, Ticket};
 use crate::transaction::resolver::{ASK_AFTER, IN_DOUBT_AFTER, Resolver};
 use crate::transaction::seniority::{Retried, Seniority};
+use crate::transaction::unique_values::await_fences;
 
 /// How often a waiter checks for changes that do not wake it: a lost leadership, a freeze, or a new key version.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -183,6 +184,7 @@ impl<H: Host> LockManager<H> {
         if reads_state && self.host.with_shard(shard, is_locked)? {
             self.host.await_proposals(shard, deadline).await?;
         }
+        await_fences(&self.host, shard, write.operations.iter(), deadline).await?;
         Ok(guard)
     }
 

@@ -31,7 +31,7 @@ use crate::transaction::lock_queue::Priority;
 use crate::transaction::query_locks::QueryLocks;
 use crate::transaction::resolver::Resolver;
 use crate::transaction::shard_reader::Reads;
-use crate::transaction::unique_values::has_values_per_tag;
+use crate::transaction::unique_values::{await_fences, has_values_per_tag};
 use crate::transaction::wire::step_reply;
 
 type StepResult = Result<v1::TransactionStepReply, Failure>;
@@ -265,6 +265,7 @@ impl<H: Host> Participant<H> {
                 has_values_per_tag(shard.machine(), operations.iter())
             })?;
             if is_per_tag {
+                await_fences(&self.host, shard, operations.iter(), deadline).await?;
                 let check = |claiming| Box::pin(self.host.check_per_tag(shard, &operations, claiming));
                 let (local, left) = check(Claiming::InEntry).await?;
                 let local = Some(Clearance { checked: *checked, ..local });

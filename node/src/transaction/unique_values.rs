@@ -25,6 +25,7 @@ use krita_proto::error::ErrorCode;
 use krita_proto::routing::TRANSACTION_BYTES_MAX;
 use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;
+use krita_runtime::Instant;
 
 use crate::transaction::claimant::{Claiming, Verdict, claim};
 use crate::transaction::gets::get_all;
@@ -58,6 +59,24 @@ pub(super) fn has_values_per_tag<'a>(
         let indexes = machine.enforced().only(Uniqueness::PerTag);
         operations.any(|it| it.action.value().is_some() && indexes.cover(&it.key))
     }
+}
+
+/// Waits for the proposed finishes that will fence the keys of these puts, and would void a clearance that begins now.
+pub(super) async fn await_fences<'a>(
+    host: &impl Host,
+    shard: ShardNumber,
+    operations: impl Iterator<Item = &'a KeyOperation>,
+    deadline: Instant,
+) -> Result<(), Failure> {
+    let will_be_fenced = host.with_shard(shard, |shard| {
+        let machine = shard.machine();
+        machine.unique().is_active()
+            && operations.filter(|it| it.action.value().is_some()).any(|put| {
+                let writer = machine.transactions().locks().writer(&put.key);
+                writer.is_some_and(|id| shard.is_finishing(&id)) && machine.enforced().cover(&put.key)
+            })
+    })?;
+    if will_be_fenced { Box::pin(host.await_proposals(shard, deadline)).await } else { Ok(()) }
 }
 
 /// Claims values, and returns the version to commit above. `position` finds a demand's operation in the request.
@@ -129,6 +148,9 @@ impl UniqueValues {
         mut clearance: Clearance,
     ) -> Result<(Clearance, u64), AttemptError> {
         let operations = || own.iter().map(|(_, operation)| operation);
+        if self.is_per_tag || self.needs_claims() {
+            await_fences(host, request.shard, operations(), request.deadline).await.map_err(setback)?;
+        }
         // The version precedes the claims, so any challenge of them fences the coordinator's keys after it.
         let (since, is_per_tag) = host.with_shard(request.shard, |shard| {
             (shard.machine().version(), has_values_per_tag(shard.machine(), operations()))

@@ -147,6 +147,8 @@ impl ClaimService {
         let indexes = self.definitions(claims)?;
         let keys = Vec::from_iter(claims.iter().map(|claim| claim.key.clone()).collect::<BTreeSet<_>>());
         self.replicas.barrier(leader.shard(), self.runtime.now(), deadline).await?;
+        let keys = Rc::new(keys);
+        leader.change(|replica| replica.begin_challenge(&keys))?;
         let until = deadline.min(self.runtime.now() + jitter(PATIENCE, self.runtime.random_u64()));
         let (mut races, mut guard) = (0, None);
         loop {

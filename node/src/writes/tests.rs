@@ -175,18 +175,20 @@ fn refusal_waits_neither_for_another_part_nor_for_another_claim() {
 }
 
 #[test]
-fn decision_releases_a_key_unless_a_unique_index_covers_it() {
-    for is_unique in [false, true] {
-        run(async move |leader| {
-            let delete = || operation(key_in(1, 0), Action::Delete);
-            let transaction = leader.shard.prepare(1, delete()).await;
-            if is_unique {
-                enforce_unique_index(&leader).await;
-            }
-            leader.shard.learn_commit(transaction);
-            assert_eq!(leader.hold(delete()).await.is_none(), is_unique);
-        });
-    }
+fn decision_releases_a_unique_key_unless_it_is_challenged() {
+    run(async |leader| {
+        let delete = || operation(key_in(1, 0), Action::Delete);
+        let transaction = leader.shard.prepare(1, delete()).await;
+        enforce_unique_index(&leader).await;
+        leader.shard.learn_commit(transaction);
+        let challenged = Rc::new(vec![delete().key]);
+        leader.shard.replica(|it| it.begin_challenge(&challenged));
+        assert!(leader.hold(delete()).await.is_none());
+        drop(challenged);
+        assert!(leader.hold(delete()).await.is_some());
+        let put = leader.hold(operation(key_in(1, 0), Action::Put("{}".into())));
+        assert!(futures_util::FutureExt::now_or_never(put).is_none(), "its clearance must follow the finish");
+    });
 }
 
 async fn enforce_unique_index(leader: &Leader) {

@@ -7,7 +7,8 @@
 //! # Writes
 //!
 //! A later proposal of the same term follows the finish in every log that has it. The state machine checks its locks
-//! and conditions as always.
+//! and conditions as always, and also its clearance under a unique index. The finish fences its keys, so a put whose
+//! clearance names a version gets its key at once, but reads that version only when the finish is applied.
 //!
 //! # Gets
 //!
@@ -26,6 +27,7 @@
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
+use std::rc::{Rc, Weak};
 
 use bytes::Bytes;
 use krita_node_base::wire::Payload;
@@ -51,6 +53,8 @@ pub(super) struct Decisions {
     proposed: BTreeMap<TransactionId, (Decision, Index)>,
     /// Whether a get has needed the ceiling. Shards without such gets spend no entries on it.
     wants_ceiling: Cell<bool>,
+    /// The sorted keys of each challenge in progress.
+    challenged: Vec<Weak<Vec<Bytes>>>,
 }
 
 /// The state of a key once the transaction that has locked it is finished.
@@ -133,10 +137,17 @@ impl Replica {
 
     /// Whether a request may acquire the key while a finishing transaction still has it locked.
     pub fn releases_early(&self, key: &[u8]) -> bool {
-        // Under a unique index, the finish fences the key, which would void the clearance of the next write. Challenges
-        // and blocked reads need to find the key unlocked between the finish and the next prepare.
-        let is_unique = self.state.machine.data().is_some_and(|machine| machine.enforced().cover(key));
-        !is_unique && !self.blocked.may_wait_for(key, self.state.source.runtime.now())
+        // Challenges and blocked reads need to find the key unlocked between the finish and the next prepare.
+        let mut challenges = self.decisions.challenged.iter().filter_map(Weak::upgrade);
+        let is_challenged = challenges.any(|keys| keys.binary_search_by(|it| it[..].cmp(key)).is_ok());
+        !is_challenged && !self.blocked.may_wait_for(key, self.state.source.runtime.now())
+    }
+
+    /// Suspends the early release of these keys until the caller drops them.
+    pub fn begin_challenge(&mut self, keys: &Rc<Vec<Bytes>>) {
+        assert!(keys.is_sorted(), "the keys are searched by bisection");
+        self.decisions.challenged.retain(|keys| keys.strong_count() > 0);
+        self.decisions.challenged.push(Rc::downgrade(keys));
     }
 
     /// Whether an unapplied entry may write one of these keys, or lock it for writing.
