@@ -242,7 +242,11 @@ impl Core {
         let hash_tags = Rc::new(HashTags::new(&handles));
         let cluster = ClusterServices::new(&handles, memory.clone());
         let history = HistoryComponents::prepare(&handles);
-        let query_service = Rc::new(QueryService::new(&handles));
+        let readers = (transactions.snapshot_reads.clone(), replicas.clone());
+        let query_service = Rc::new(QueryService::new(&handles, move |part, keys, deadline| {
+            let (snapshots, replicas) = readers.clone();
+            async move { snapshots.view(&replicas, part, &keys, deadline).await }
+        }));
         let (coordinator, shard_cores) =
             (Coordinator::prepare(&handles, memory.clone()), ShardCores::prepare(&handles));
         let queue_host = QueueHost { replicas: replicas.clone(), router: router.clone() };

@@ -5,7 +5,7 @@ use std::cell::OnceCell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{FutureExt as _, LocalBoxFuture, join_all};
 use krita_json::TermKind;
 use krita_node_api::metrics::CoreMetrics;
 use krita_node_api::range::planning::IndexRead;
@@ -46,11 +46,17 @@ const SHARD_SORT_BYTES_MAX: usize = 8 << 20;
 /// A shard stops reading after this time, or after a quarter of the request's timeout.
 const READ_TIME_MAX: Duration = Duration::from_millis(250);
 
+/// Pins a part of a shard linearizably, without stopping the adds to a key range. `None`: read the current state.
+type PinBesideAdds = Box<
+    dyn Fn((ShardNumber, HashRange), KeyRange, Instant) -> LocalBoxFuture<'static, Option<Rc<ShardView>>>,
+>;
+
 pub(crate) struct QueryService {
     runtime: Runtime,
     replicas: Rc<ReplicaSet>,
     metrics: Rc<CoreMetrics>,
     peer_requests: PeerRequests,
+    pin_beside_adds: PinBesideAdds,
 }
 
 /// A validated request, without its shards.
@@ -76,12 +82,18 @@ enum Pinned {
 }
 
 impl QueryService {
-    pub(crate) fn new(handles: &Handles<'_>) -> Self {
+    pub(crate) fn new<F: Future<Output = Option<Rc<ShardView>>> + 'static>(
+        handles: &Handles<'_>,
+        pin_beside_adds: impl Fn((ShardNumber, HashRange), KeyRange, Instant) -> F + 'static,
+    ) -> Self {
         Self {
             runtime: handles.runtime.clone(),
             replicas: handles.replicas.clone(),
             metrics: handles.metrics.clone(),
             peer_requests: PeerRequests::new(),
+            pin_beside_adds: Box::new(move |part, keys, deadline| {
+                pin_beside_adds(part, keys, deadline).boxed_local()
+            }),
         }
     }
 
@@ -198,7 +210,11 @@ impl QueryService {
             self.replicas.serving_ring().slice_count(),
         );
         let part = part.ok_or_else(|| Failure::invalid("a position must name a hash range"))?;
-        let (source, mut pinned) = self.pin(request, position, part, &keys)?;
+        let (source, mut pinned) =
+            match self.pin_counters(request, (ShardNumber(position.shard), part), &keys).await {
+                Some(pinned) => pinned,
+                None => self.pin(request, position, part, &keys)?,
+            };
         loop {
             let view = match pinned {
                 Pinned::Now(view) => view,
@@ -233,6 +249,23 @@ impl QueryService {
                 }
             }
         }
+    }
+
+    /// Returns `None` unless [`Self::pin`] would wait for adds in escrow, and eventually stop them.
+    async fn pin_counters(
+        &self,
+        request: &Request,
+        (shard, part): (ShardNumber, HashRange),
+        keys: &KeyRange,
+    ) -> Option<(Rc<ReadSource>, Pinned)> {
+        let Request { query, snapshot_id, deadline, .. } = request;
+        if snapshot_id.is_some() || query.transaction != 0 || query.consistency == v1::Consistency::Any {
+            return None;
+        }
+        let source =
+            self.replicas.inspect(shard, |it| it.has_adds_within(keys).then(|| it.source().clone()))??;
+        let view = (self.pin_beside_adds)((shard, part), keys.clone(), *deadline).await?;
+        Some((source, Pinned::Now(view)))
     }
 
     fn pin(

@@ -219,6 +219,9 @@ impl Core {
             ShardOperation::Get { key } => {
                 self.read(replica, now, PendingRead { read: Read::Get { key, responder }, deadline });
             }
+            ShardOperation::Scan(scan) if super::snapshots::meets_adds(replica, &scan) => {
+                super::snapshots::serve_hot_scan(self.clone(), replica, scan, deadline, responder);
+            }
             ShardOperation::Scan(scan) => {
                 self.read(replica, now, PendingRead { read: Read::Scan { scan, responder }, deadline });
             }
@@ -380,7 +383,7 @@ impl Core {
         }
     }
 
-    fn read(&self, replica: &mut Replica, now: Instant, read: PendingRead) {
+    pub(super) fn read(&self, replica: &mut Replica, now: Instant, read: PendingRead) {
         if let Some(read) = replica.read_at_once(now, read) {
             replica.read(now, read);
             self.replicas.mark_dirty(replica);

@@ -6,13 +6,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_node_api::context::messages::NodeRequest;
-use krita_node_api::request::{Action, KeyOperation, ShardOperation, ShardRequest};
+use krita_node_api::request::{Action, KeyOperation, Scan, ShardOperation, ShardRequest};
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;
 use krita_node_replica::context::fan_out::Destination;
 use krita_node_replica::replica::Replica;
+use krita_node_replica::replica::pages::page_of_cut;
 use krita_node_replica::replica::reads::{PendingRead, Read};
+use krita_node_replica::replica::views::ViewKind;
 use krita_proto::feature::Feature;
 use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;
@@ -84,6 +86,38 @@ pub(super) fn serve_hot_get(
         }
         let read = PendingRead { read: Read::Get { key, responder }, deadline };
         core.replicas.with_replica(shard, |replica| replica.read(core.runtime.now(), read));
+    });
+}
+
+/// Whether the page needs a new view, of a range with adds in escrow.
+pub(super) fn meets_adds(replica: &Replica, scan: &Scan) -> bool {
+    replica.machine().has_locks()
+        && (!scan.of_moment || scan.applied_index == 0)
+        && replica.has_adds_within(&scan.range())
+        && !replica.source().views.has(replica.shard(), scan, ViewKind::Confirmed)
+}
+
+/// Like [`serve_hot_get`], for a page that [`meets_adds`].
+#[cold]
+pub(super) fn serve_hot_scan(
+    core: Rc<Core>,
+    replica: &Replica,
+    scan: Box<Scan>,
+    deadline: Instant,
+    responder: Responder,
+) {
+    let shard = replica.shard();
+    let served_by = Some(replica.group().served_by());
+    let source = replica.source().clone();
+    core.runtime.clone().spawn(TaskClass::Foreground, "hot-scan", async move {
+        let snapshots = &core.transactions.snapshot_reads;
+        let view = snapshots.view(&core.replicas, (shard, scan.part), &scan.range(), deadline).await;
+        if let Some(view) = view {
+            let page = page_of_cut(&source, &scan, view, &responder).await;
+            return responder.result(page.map(|page| v1::ScanReply { served_by, ..page }));
+        }
+        let read = PendingRead { read: Read::Scan { scan, responder }, deadline };
+        core.replicas.with_replica(shard, |replica| core.read(replica, core.runtime.now(), read));
     });
 }
 

@@ -199,11 +199,16 @@ impl<H: Host> Attempt<'_, H> {
         self.host.check(self.request.shard, origin, own.iter().map(|(_, operation)| operation))
     }
 
-    /// Whether one of the keys has adds in escrow on the coordinator's shard.
+    /// Whether one of the keys or ranges has adds in escrow on the coordinator's shard.
     pub(super) fn meets_escrow(&self) -> bool {
         let mut keys = self.request.transaction.operations.iter().map(|(_, operation)| &operation.key);
-        self.host.inspect(self.request.shard, |it| keys.any(|key| it.machine().escrow().has_account(key)))
-            == Some(true)
+        let mut ranges = self.request.transaction.ranges.iter().map(|(_, scanned)| &scanned.range);
+        let has_adds = self.host.inspect(self.request.shard, |shard| {
+            let escrow = shard.machine().escrow();
+            keys.any(|key| escrow.has_account(key))
+                || ranges.any(|range| escrow.adds_within(range).next().is_some())
+        });
+        has_adds == Some(true)
     }
 
     fn may_scan_in_one_entry(&self, parts: &BTreeMap<ShardNumber, Part>) -> bool {

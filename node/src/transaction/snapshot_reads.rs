@@ -1,13 +1,15 @@
-//! The snapshots of this core's read-only transactions that have lost a race, and of its gets of hot counters. A
+//! The snapshots of this core's read-only transactions that have lost a race, and of its reads of hot counters. A
 //! snapshot locks nothing, so a hot key keeps its throughput.
 //!
-//! The counter's shard cannot serve such a get alone. Its adds are decided on other shards, and not in version order,
-//! so a stored sum may include one add and lack another that had completed before.
+//! The counter's shard cannot serve such a read alone. Its adds are decided on other shards, and not in version order,
+//! so a stored sum may include one add and lack another that had completed before. Nor can it add up the
+//! reservations that it had when the read arrived: one of them may yet come to depend on a later add, on another shard.
 //!
 //! A core takes one snapshot at a time. The requests that wait share the next one, which begins after they have arrived
 //! and therefore takes effect during each of them.
 //!
-//! A snapshot needs every shard. After a failure, reads do without until one has succeeded in the background.
+//! A snapshot needs every shard. After a failure, reads do without until one has succeeded in the background. A read
+//! of a counter does not await that failure: it returns to its own shard once a snapshot takes unusually long.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -17,9 +19,13 @@ use futures_channel::oneshot;
 use futures_util::stream::{self, StreamExt as _};
 use krita_node_api::request::{Condition, KeyOperation};
 use krita_node_base::tenant::Tenant;
+use krita_node_machine::command::step::KeyRange;
+use krita_node_replica::context::ReplicaSet;
 use krita_node_replica::replica::Replica;
+use krita_node_replica::replica::source::ShardView;
 use krita_proto::keys::successor;
 use krita_proto::ring::HashRange;
+use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::{Instant, TaskClass, timeout};
 
@@ -32,6 +38,14 @@ const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(1);
 
 /// A counter is hot while it has this many adds in escrow. Waiting for fewer costs less than a snapshot.
 const HOT_ADDS_MIN: usize = 3;
+
+/// A snapshot is overdue after this multiple of the previous one's duration. A request may have to wait for two.
+const PATIENCE_FACTOR: u32 = 4;
+const PATIENCE_MIN: Duration = Duration::from_millis(100);
+
+/// A read of a range polls for the end of a few adds, because a read that the replica blocks would stop new ones.
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
+const POLL_TIME_MAX: Duration = Duration::from_millis(100);
 
 /// The most keys and bytes of a batch of gets that a snapshot serves. Its response reserves no memory.
 const GETS_MAX: usize = 256;
@@ -48,6 +62,10 @@ pub(crate) struct SnapshotReads<H: Host> {
     is_running: Cell<bool>,
     /// Set if the last snapshot has failed.
     failed_at: Cell<Option<Instant>>,
+    /// When the snapshot in progress began.
+    began: Cell<Option<Instant>>,
+    /// How long the last snapshot took.
+    duration: Cell<Duration>,
 }
 
 /// A snapshot of all keys. Dropping it releases its views.
@@ -59,7 +77,14 @@ pub(super) struct Snapshot<H: Host> {
 
 impl<H: Host> SnapshotReads<H> {
     pub(super) fn new(host: H) -> Self {
-        Self { host, waiters: RefCell::default(), is_running: Cell::new(false), failed_at: Cell::new(None) }
+        Self {
+            host,
+            waiters: RefCell::default(),
+            is_running: Cell::new(false),
+            failed_at: Cell::new(None),
+            began: Cell::new(None),
+            duration: Cell::default(),
+        }
     }
 
     /// Whether an ordinary get of the key would stop a stream of adds, so that [`Self::get`] should serve it.
@@ -79,8 +104,45 @@ impl<H: Host> SnapshotReads<H> {
         if gets.len() > GETS_MAX {
             return None;
         }
-        let snapshot = self.take(deadline).await?;
+        let snapshot = self.take_unless_overdue(deadline).await?;
         snapshot.read(gets.iter(), GET_BYTES_MAX, deadline).await
+    }
+
+    /// Returns a linearizable view of `part` for a scan or a query of a range with adds in escrow. Returns `None` if
+    /// the caller must read the shard's current state, usually because the adds have ended.
+    pub(crate) async fn view(
+        self: &Rc<Self>,
+        replicas: &ReplicaSet,
+        (shard, part): (ShardNumber, HashRange),
+        range: &KeyRange,
+        deadline: Instant,
+    ) -> Option<Rc<ShardView>> {
+        self.host.reader()?;
+        let until = self.host.now() + POLL_TIME_MAX.min(deadline.since(self.host.now()) / 4);
+        loop {
+            let adds: usize = self.host.inspect(shard, |it| {
+                it.machine().escrow().adds_within(range).take(HOT_ADDS_MIN).sum::<usize>()
+            })?;
+            if adds == 0 {
+                return None;
+            }
+            if adds >= HOT_ADDS_MIN || self.host.now() >= until {
+                break;
+            }
+            self.host.runtime().sleep(POLL_INTERVAL).await;
+        }
+        let snapshot = self.take_unless_overdue(deadline).await?;
+        let v1::MomentReply { scan_id, version, .. } = snapshot.reply;
+        let now = self.host.now();
+        replicas.inspect(shard, |it| it.unconfirmed_reads().snapshot_view(now, scan_id, version, part))?.ok()
+    }
+
+    /// Like [`Self::take`], for a read that one shard can serve, and that must not wait for an outage of another.
+    async fn take_unless_overdue(self: &Rc<Self>, deadline: Instant) -> Option<Rc<Snapshot<H>>> {
+        let now = self.host.now();
+        let patience = PATIENCE_MIN.max(self.duration.get() * PATIENCE_FACTOR);
+        let left = patience.checked_sub(now.since(self.began.get().unwrap_or(now)))?;
+        timeout(self.host.runtime(), left, self.take(deadline)).await.ok()?
     }
 
     /// Returns a snapshot that takes effect during this call, if that is possible in half of the remaining time.
@@ -107,6 +169,8 @@ impl<H: Host> SnapshotReads<H> {
     /// Takes snapshots until no request waits. It is a task, so that one request's deadline does not fail the others.
     async fn run(self: Rc<Self>) {
         while self.is_running.get() {
+            let began = self.host.now();
+            self.began.set(Some(began));
             let waiters = self.waiters.take();
             let snapshot = Snapshot::open(&self.host).await;
             self.failed_at.set(snapshot.is_none().then(|| self.host.now()));
@@ -115,6 +179,8 @@ impl<H: Host> SnapshotReads<H> {
                 Some(snapshot) => waiters.into_iter().for_each(|it| drop(it.send(snapshot.clone()))),
                 None => self.waiters.borrow_mut().clear(),
             }
+            self.began.set(None);
+            self.duration.set(self.host.now().since(began));
             self.is_running.set(!self.waiters.borrow().is_empty());
         }
     }

@@ -11,7 +11,7 @@
 //!
 //! An account exists exactly while it has a reservation, and each reservation is a write lock for everything but other
 //! adds in escrow. So reads, other writes, range locks, sweeps and the seal of a split wait as they do for a put, and
-//! then find every committed add in the stored value. A get of a key with many adds reads a snapshot instead.
+//! then find every committed add in the stored value. A read of a key with many adds reads a snapshot instead.
 //!
 //! # Version order
 //!
@@ -49,7 +49,7 @@ use krita_engine::{Change, Deadline};
 use krita_proto::counter::{self, AddError, Addition};
 use krita_proto::routing::value_checksum;
 
-use crate::command::step::TransactionId;
+use crate::command::step::{KeyRange, TransactionId};
 use crate::command::{Action, Operation};
 use crate::expiry::has_expired;
 
@@ -159,6 +159,13 @@ impl Escrow {
     /// The number of the key's reserved and held adds.
     pub fn adds_to(&self, key: &[u8]) -> usize {
         self.accounts.get(key).map_or(0, |account| account.reserved.len() + account.held.len())
+    }
+
+    /// Like [`Self::adds_to`], for each account in a range. No item is 0.
+    pub fn adds_within(&self, range: &KeyRange) -> impl Iterator<Item = usize> {
+        let from_start = self.accounts.range(range.start.clone()..);
+        let within = from_start.take_while(move |(key, _)| range.contains(key));
+        within.map(|(_, account)| account.reserved.len() + account.held.len())
     }
 
     /// The key's value if its reserved add commits. `None` if the key has further adds in escrow, or a deadline.

@@ -102,7 +102,30 @@ pub(super) async fn read_page(
         // Only this range was free of write locks.
         view.range = scan.range();
     }
-    let view = Rc::new(view);
+    first_page(source, scan, confirmed, Rc::new(view), responder).await
+}
+
+/// Reads a page from the view of a cut that has taken effect during the request, and pins it for the next page.
+pub async fn page_of_cut(
+    source: &Rc<ReadSource>,
+    scan: &Scan,
+    view: Rc<ShardView>,
+    responder: &Responder,
+) -> Result<v1::ScanReply, Failure> {
+    source.load.count_read();
+    view.check_readable(&scan.range())?;
+    let _share = reserve_page_memory(source, scan, responder).await?;
+    first_page(source, scan, Confirmed::Yes, view, responder).await.map_err(Stopped::into_failure)
+}
+
+/// Reads a page from a view that is new to the scan, and pins it for the next page.
+async fn first_page(
+    source: &Rc<ReadSource>,
+    scan: &Scan,
+    confirmed: Confirmed,
+    view: Rc<ShardView>,
+    responder: &Responder,
+) -> Result<v1::ScanReply, Stopped> {
     if view.is_misdirected(scan) {
         return Err(Failure::other_placement().into());
     }

@@ -29,6 +29,11 @@ pub struct RangeRead {
 pub type PendingView = oneshot::Receiver<Result<ShardView, Failure>>;
 
 impl Replica {
+    /// Whether this replica leads, and a key of the range has an add in escrow.
+    pub fn has_adds_within(&self, range: &KeyRange) -> bool {
+        self.led_machine().is_some_and(|machine| machine.escrow().adds_within(range).next().is_some())
+    }
+
     /// Pins the range as a linearizable read. The caller must mark the replica dirty unless the view is ready at once.
     pub fn pin_confirmed(&mut self, now: Instant, range: KeyRange, deadline: Instant) -> PendingView {
         let (read, view) = range_read(&self.state.source, range, deadline);

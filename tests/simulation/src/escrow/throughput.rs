@@ -44,6 +44,10 @@ pub enum Load {
     HotWithReader,
     /// Like [`Self::Hot`], while eight more clients read the fee account with batches.
     HotWithBatchReaders,
+    /// Like [`Self::HotWithReader`], but the client scans the account's shard.
+    HotWithScanner,
+    /// Like [`Self::HotWithReader`], but the client queries the account.
+    HotWithQuerier,
     /// Like [`Self::Hot`], and each payment stores an order with a new value in a unique index.
     HotWithOrders,
     /// Like [`Self::Hot`], and each payment checks an empty range inside a hash tag.
@@ -109,8 +113,14 @@ pub fn run<const N: usize>(loads: [Load; N]) -> [Completed; N] {
             let (stage, lane) = (stage.clone(), lane());
             simulation.spawn_on(host, move |_| stage.pay(lane, client));
         }
-        let has_reader =
-            matches!(load, Load::HotWithReader | Load::HotWithAtomicReader | Load::PutsBesideQueries);
+        let has_reader = matches!(
+            load,
+            Load::HotWithReader
+                | Load::HotWithScanner
+                | Load::HotWithQuerier
+                | Load::HotWithAtomicReader
+                | Load::PutsBesideQueries
+        );
         let readers = if load == Load::HotWithBatchReaders { 8 } else { usize::from(has_reader) };
         for _ in 0..readers {
             let (stage, lane) = (stage.clone(), lane());
@@ -188,6 +198,11 @@ impl Stage {
             let operations = wrap(keys.map(|key| Wire::Get(v1::OperationGet { key, shared: false })));
             let read = v1::Transact { shard: SHARDS, operations, ..Default::default() };
             (CallKind::Read, SHARDS, Request::Transact(read))
+        } else if self.load == Load::HotWithScanner {
+            (CallKind::Read, SHARDS, Request::Scan(v1::Scan { shard: SHARDS, ..Default::default() }))
+        } else if self.load == Load::HotWithQuerier {
+            let query = v1::Query { prefix: fees(0), ..Default::default() };
+            (CallKind::Read, SHARDS, Request::Query(Box::new(query)))
         } else if self.load == Load::HotWithBatchReaders {
             let operations = wrap([Wire::Get(v1::OperationGet { key: fees(0), shared: false })]);
             (

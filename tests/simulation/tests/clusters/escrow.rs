@@ -28,7 +28,18 @@ fn payments_to_hot_accounts_run_in_parallel_and_starve_no_reader() {
     println!("{counts}");
     assert!(distinct.payments >= 100 && 10 * hot.payments >= 9 * distinct.payments, "{counts}");
     // Each read takes a snapshot, which waits for the payments that are in progress.
-    assert!(with_reader.reads >= 5 && 10 * with_reader.payments >= 8 * hot.payments, "{counts}");
+    assert!(with_reader.reads >= 8 && 10 * with_reader.payments >= 8 * hot.payments, "{counts}");
+}
+
+#[test]
+fn scans_and_queries_finish_beside_hot_payments() {
+    let [alone, others @ ..] = throughput::run([Load::Hot, Load::HotWithScanner, Load::HotWithQuerier]);
+    for beside in others {
+        assert!(
+            beside.reads >= 5 && 10 * beside.payments >= 8 * alone.payments,
+            "{beside:?} instead of {alone:?}"
+        );
+    }
 }
 
 #[test]

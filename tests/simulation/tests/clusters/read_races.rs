@@ -116,6 +116,44 @@ fn transaction_with_contradictory_counts_never_commits() {
     });
 }
 
+/// `NEAR` acknowledges an add before the counter's shard learns the decision, so the stored sum lags behind.
+#[test]
+fn scan_and_query_of_a_hot_counter_include_acknowledged_adds() {
+    for_each_seed("read_races::scan_and_query", async |client| {
+        client.put(FAR, counter::format(0)).await;
+        let acknowledged = Cell::new(0);
+        let reads = client.sweep(60 * client.long_delay, 4).map(async |start| {
+            client.runtime.sleep(4 * client.long_delay + start).await;
+            let before = acknowledged.get();
+            let scan = client.call(FAR, v1::Scan { shard: FAR, ..Default::default() });
+            let query = client.call(FAR, v1::Query { prefix: key_on(FAR), ..Default::default() });
+            let (scan, query) = join(scan, query).await;
+            for items in [scan.expect("the scan succeeds").items, query.expect("the query succeeds").items] {
+                let seen = counter::parse(&items[0].value).expect("the value is a number");
+                assert!(seen >= before, "the read at {start:?} returned {seen} after {before} adds");
+            }
+        });
+        join(client.keep_adding(FAR, 70 * client.long_delay, &acknowledged), join_all(reads)).await;
+    });
+}
+
+#[test]
+fn get_of_a_hot_counter_does_not_wait_for_an_unrelated_shard() {
+    for_each_seed("read_races::get_of_a_hot_counter", async |client| {
+        (client.isolate_far)();
+        let acknowledged = Cell::new(0);
+        let read = async {
+            client.runtime.sleep(2 * client.long_delay).await;
+            let began = client.runtime.now();
+            let get = v1::Get { key: key_on(MIDDLE), ..Default::default() };
+            client.call(MIDDLE, get).await.expect("the get succeeds");
+            let elapsed = client.runtime.now().since(began);
+            assert!(elapsed < Duration::from_millis(300), "the get took {elapsed:?}");
+        };
+        join(client.keep_adding(MIDDLE, 4 * client.long_delay, &acknowledged), read).await;
+    });
+}
+
 fn for_each_seed(name: &str, test: impl AsyncFn(&Client) + Copy + Sync + 'static) {
     seeds::all(&seeds::chosen(0..2), (name, "KRITA_SEED"), |seed| {
         let mut options = SimulationOptions::default();
@@ -165,8 +203,15 @@ async fn start_cluster(simulation: &Simulation, runtime: Runtime) -> Client {
             simulation.network().set_link_latency(host_of(from), host_of(to), Some(Latency::fixed(delay)));
         }
     }
+    let [near, middle, far] = [NEAR, MIDDLE, FAR].map(host_of);
+    let simulation = simulation.clone();
+    let isolate_far = Box::new(move || {
+        for (from, to) in [(far, near), (near, far), (far, middle), (middle, far)] {
+            simulation.network().set_link_latency(from, to, Some(Latency::fixed(TIMEOUT)));
+        }
+    });
     let leaders = links.into_iter().map(|(.., link)| link).collect();
-    Client { runtime, random, long_delay, leaders }
+    Client { runtime, random, long_delay, leaders, isolate_far }
 }
 
 fn connect(runtime: &Runtime, address: String) -> PeerLink {
@@ -190,6 +235,7 @@ struct Client {
     long_delay: Duration,
     /// In the order of their shards.
     leaders: Vec<PeerLink>,
+    isolate_far: Box<dyn Fn()>,
 }
 
 impl Client {
@@ -208,6 +254,22 @@ impl Client {
     async fn delete(&self, shard: u32) {
         let delete = v1::Delete { key: key_on(shard), ..Default::default() };
         self.call(shard, delete).await.expect("the delete succeeds");
+    }
+
+    /// Increments the key of `shard` with overlapping transactions, which `NEAR` coordinates.
+    async fn keep_adding(&self, shard: u32, span: Duration, acknowledged: &Cell<i64>) {
+        let end = self.runtime.now() + span;
+        let add = |shard| Operation::Add(counter::Addition::new(1, None, None).to_wire(key_on(shard)));
+        let writers = self.sweep(2 * self.long_delay, 8).map(async |start| {
+            self.runtime.sleep(start).await;
+            while self.runtime.now() < end {
+                // A scan without a snapshot makes adds conflict.
+                let has_committed = self.transact(NEAR, [NEAR, shard].map(add)).await.is_ok();
+                acknowledged.update(|count| count + i64::from(has_committed));
+            }
+        });
+        join_all(writers).await;
+        assert!(acknowledged.get() > 0, "no add has committed");
     }
 
     /// Reads atomically, with `NEAR` as the coordinator.
