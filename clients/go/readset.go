@@ -35,7 +35,8 @@ type readSet struct {
 	lockToken    string
 	lockedKeys   []string
 	lockedRanges []Range
-	denied       bool // the token lacks a permission that the plan needs
+	queryRanges  []Range // locked only for the matches of a filter
+	denied       bool    // the token lacks a permission that the plan needs
 }
 
 func newReadSet(c *Client, p plan) *readSet {
@@ -96,8 +97,9 @@ func (s *readSet) end() {
 	if s.snapshot != "" {
 		s.client.cleanUp(s.within(request{method: http.MethodDelete, path: "/v1/snapshots"}))
 	}
-	if s.lockToken != "" && len(s.lockedKeys)+len(s.lockedRanges) > 0 {
-		body := lockBody(distinct(s.lockedKeys), nil, s.lockedRanges)
+	ranges := slices.Concat(s.lockedRanges, s.queryRanges)
+	if s.lockToken != "" && len(s.lockedKeys)+len(ranges) > 0 {
+		body := lockBody(distinct(s.lockedKeys), nil, ranges)
 		body["lock_token"] = s.lockToken
 		s.client.cleanUp(request{method: http.MethodPost, path: "/v1/locks/release", json: body})
 	}
@@ -191,14 +193,13 @@ func (s *readSet) scan(ctx context.Context, sel selection) ([]Entry, error) {
 	if !sel.contains(sel.Start) {
 		return nil, nil
 	}
-	filtered := sel.where != nil && sel.where.node != nil
-	if !filtered || s.plan.attempt >= conflictsBeforeQueryLocks {
+	if sel.where == nil || sel.where.node == nil {
 		if err := s.lockRanges(ctx, []Range{sel.Range}); err != nil {
 			return nil, err
 		}
-	}
-	if !filtered || s.plan.attempt+1 >= conflictsBeforeQueryLocks {
 		s.retryRanges = append(s.retryRanges, sel.Range)
+	} else if err := s.lockMatches(ctx, sel); err != nil {
+		return nil, err
 	}
 	s.ranges = append(s.ranges, sel.Range)
 	s.instants += 2 // Even one page reads several shards.
@@ -230,6 +231,23 @@ func (s *readSet) lockRanges(ctx context.Context, ranges []Range) error {
 	})))
 }
 
+// lockMatches blocks the writes that could change the result of a query, if the plan calls for that.
+func (s *readSet) lockMatches(ctx context.Context, sel selection) error {
+	if !s.locksAll() || s.plan.attempt < conflictsBeforeQueryLocks {
+		return nil
+	}
+	span := sel.inBody()
+	span["where"] = sel.where
+	err := s.acquire(ctx, object{"ranges": []object{span}}, nil, nil)
+	if errors.Is(err, ErrInvalidArgument) {
+		return s.lockRanges(ctx, []Range{sel.Range}) // An earlier release can lock only whole ranges.
+	}
+	if err == nil {
+		s.queryRanges = append(s.queryRanges, sel.Range)
+	}
+	return s.optional(err)
+}
+
 // lockForUpdate locks keys, and in the same request the contended ones, if the token permits that.
 func (s *readSet) lockForUpdate(ctx context.Context, keys, contended []string) error {
 	keys = slices.DeleteFunc(distinct(keys), func(key string) bool {
@@ -249,7 +267,11 @@ func (s *readSet) lock(ctx context.Context, exclusive, shared []string, ranges [
 	if len(keys)+len(ranges) == 0 || s.snapshot != "" {
 		return nil
 	}
-	body := lockBody(exclusive, shared, ranges)
+	return s.acquire(ctx, lockBody(exclusive, shared, ranges), keys, ranges)
+}
+
+// acquire sends a lock request, and records keys and ranges as locked.
+func (s *readSet) acquire(ctx context.Context, body object, keys []string, ranges []Range) error {
 	body["lease_ms"] = min(maxReadLease, time.Second<<min(s.plan.attempt, 3)).Milliseconds()
 	if s.lockToken != "" {
 		body["lock_token"] = s.lockToken

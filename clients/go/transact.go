@@ -43,7 +43,7 @@ const (
 // Earlier retries queue anew, so that they take no lock from its holder. Later ones must not starve.
 const conflictsBeforePriority = 3
 
-// A lock on a query's range also blocks the writes that do not match its filter, so the first retry does without it.
+// The lock of a query with a filter costs a request to each shard, so the first retry does without it.
 const conflictsBeforeQueryLocks = 2
 
 // A plan is what an attempt inherits from the earlier ones.

@@ -225,8 +225,9 @@ export class Attempt {
     route: 'query' | 'aggregate',
     body: object,
   ) {
-    if ('where' in body && body.where !== undefined) this.filtered.add(span);
-    if (!this.spans.includes(span)) await this.#protect(span);
+    const { where } = body as Pick<Span, 'where'>;
+    if (where !== undefined) this.filtered.add(span);
+    if (!this.spans.includes(span)) await this.#protect(span, where);
     const forCheck = this.#strategy.kind !== 'snapshot';
     const reply = await this.#reading(this.#source.query<R>(this.#call, route, { ...body, for_check: forCheck }));
     this.#addCheck(span, reply.check_range);
@@ -286,11 +287,13 @@ export class Attempt {
   }
 
   /** Records that the attempt reads a range, and first locks the range if the strategy calls for that. */
-  async #protect(span: Span): Promise<void> {
+  async #protect(span: Span, where?: Span['where']): Promise<void> {
     const isLocked =
-      this.#strategy.kind === 'lock' && this.#strategy.spans.some((it) => compare(it.start, span.start) === 0);
+      where === undefined &&
+      this.#strategy.kind === 'lock' &&
+      this.#strategy.spans.some((it) => compare(it.start, span.start) === 0);
     const isSkipped = this.#strategy.kind === 'lock' && this.#strategy.skipsFilters && this.filtered.has(span);
-    if (this.#locksAll() && !isLocked && !isSkipped) await this.#lock([], [{ ...span }], false);
+    if (this.#locksAll() && !isLocked && !isSkipped) await this.#lock([], [{ ...span, where }], false);
     this.spans.push(span);
     this.#readTimes += 2;
   }

@@ -6,6 +6,7 @@ import type { Cluster } from './cluster.js';
 import { type Data, identity, inBody } from './data.js';
 import type { Entry } from './entry.js';
 import { AccessError, RequestError } from './errors.js';
+import { stringifyJson } from './json.js';
 import { entriesOf } from './source.js';
 import type { Wire } from './transport.js';
 
@@ -13,6 +14,8 @@ import type { Wire } from './transport.js';
 export interface Span {
   start: Data;
   end: Data;
+  /** Narrows a lock to the writes that could change the matches of this filter. */
+  where?: Wire['RangeToLock']['where'];
 }
 
 /** @internal */
@@ -118,27 +121,35 @@ export class ReadLocks {
           method: 'POST',
           path: '/v1/locks',
           routingKey: keys[0]?.key,
-          json: JSON.stringify(body),
+          json: stringifyJson(body),
           ...limits,
         });
         const { lock_token: token, results } = reply.json<Wire['Locked']>();
         this.#token = token ?? this.#token;
         for (const lock of keys) this.#keys.set(identity(lock.key), lock);
-        this.#spans.push(...spans.filter((span) => !this.#spans.includes(span)));
+        this.#spans.push(...spans.filter((span) => !this.#spans.includes(span)).map(withoutFilter));
         return entriesOf(
           keys.map(({ key }) => key),
           results,
         );
       } catch (error) {
+        // An earlier release can lock only whole ranges.
+        if (error instanceof RequestError && spans.some(({ where }) => where !== undefined)) {
+          return this.#acquire(call, keys, spans.map(withoutFilter));
+        }
         await call.backOff(error);
       }
     }
   }
 }
 
+function withoutFilter(span: Span): Span {
+  return span.where === undefined ? span : { start: span.start, end: span.end };
+}
+
 function subjects(keys: KeyLock[], spans: Span[]) {
   return {
     keys: keys.map(({ key, shared }) => ({ ...inBody('key', key), shared })),
-    ranges: spans.map(({ start, end }) => ({ ...inBody('start', start), ...inBody('end', end) })),
+    ranges: spans.map(({ start, end, where }) => ({ ...inBody('start', start), ...inBody('end', end), where })),
   };
 }

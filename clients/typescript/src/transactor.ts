@@ -212,9 +212,9 @@ function nextStrategy(attempt: Attempt, number: number, denials: number): Strate
   const { reads, writes, spans, jobs } = attempt;
   if (writes.size + jobs.length > 0) {
     const keys = [...reads].map(([id, { key }]) => ({ key, shared: !writes.has(id) }));
-    // A lock on a query's range also blocks the writes that do not match, so the first retry does without it.
+    // A query with a filter takes its own lock. That costs a request to each shard, so the first retry skips it.
     const skipsFilters = number === 0;
-    const locked = spans.filter((span) => !(skipsFilters && attempt.filtered.has(span)));
+    const locked = spans.filter((span) => !attempt.filtered.has(span));
     if (denials === 0) return { kind: 'lock', keys, spans: locked, locksAll: true, skipsFilters };
     return { kind: 'lock', keys: keys.filter(({ shared }) => !shared), spans: [], locksAll: false };
   }

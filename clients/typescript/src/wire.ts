@@ -994,6 +994,7 @@ export interface components {
             end_base64?: string | null;
             start?: string | null;
             start_base64?: string | null;
+            where?: (string | components["schemas"]["Filter"]) | null;
         };
         RateBody: {
             rate: number;

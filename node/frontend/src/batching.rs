@@ -10,6 +10,7 @@ use krita_node_api::access::Caller;
 use krita_node_api::access::events::of_batch;
 use krita_node_api::metrics::is_served;
 use krita_node_api::queue;
+use krita_node_api::request::lock::take_filters;
 use krita_node_api::request::long_poll::to_milliseconds;
 use krita_node_base::failure::Failure;
 use krita_proto::batch::Part;
@@ -74,6 +75,7 @@ async fn execute_batch(
     limit: Option<Duration>,
 ) -> Result<v1::KeyBatchReply, Failure> {
     let ring = gateway.ring()?;
+    let filters = if request.lock.is_some() { take_filters(&mut request.operations) } else { Vec::new() };
     if let Err(rejection) =
         gateway.throttle().admit_batch(caller, &request.operations, request.lock.as_ref(), &ring)
     {
@@ -88,7 +90,7 @@ async fn execute_batch(
     }
     match request.lock.take() {
         Some(lock) if lock.release => locking::release(gateway, caller, request, lock, limit).await,
-        Some(lock) => locking::read_for_update(gateway, caller, request, lock, limit).await,
+        Some(lock) => locking::read_for_update(gateway, caller, request, lock, &filters, limit).await,
         None if request.atomic => transact(gateway, caller, request, limit, &ring).await,
         None => execute_by_slice(gateway, caller, request, limit).await,
     }

@@ -10,6 +10,7 @@ use futures_util::stream::{self, StreamExt as _};
 use krita_node_api::access::Caller;
 use krita_node_base::failure::Failure;
 use krita_proto::batch::Part;
+use krita_proto::error::ErrorCode;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::{ShardRing, SliceNumber};
 use krita_proto::v1;
@@ -23,7 +24,7 @@ use crate::gateway::Gateway;
 /// The most requests in flight for one batch. Those for one node share a bundle.
 const PARTS_AT_ONCE: usize = 4_096;
 
-/// Executes a validated batch of gets that has `lock`.
+/// Executes a validated batch of gets that has `lock`. `filters` narrow its ranges.
 ///
 /// If a later shard fails, the response still contains the lock owner, and each get without a lock has the error as
 /// its outcome.
@@ -36,6 +37,7 @@ pub(super) async fn read_for_update(
     caller: &Caller,
     request: v1::KeyBatch,
     mut lock: v1::LockRequest,
+    filters: &[v1::Operation],
     limit: Option<Duration>,
 ) -> Result<v1::KeyBatchReply, Failure> {
     let v1::KeyBatch { operations, timeout_ms, .. } = request;
@@ -60,7 +62,7 @@ pub(super) async fn read_for_update(
         requested.parts.insert(range);
         let response = match early.remove(&range) {
             Some(response) => response,
-            None => execute(gateway, caller, &batch, deadline, Scope::Part).await,
+            None => execute(gateway, caller, &batch, filters, deadline, Scope::Part).await,
         };
         let failure = match response {
             Ok(reply) => {
@@ -76,7 +78,7 @@ pub(super) async fn read_for_update(
                         (*range, v1::Batch { operations, timeout_ms, lock, ..plan.batch(*range) })
                     });
                     requested.parts.extend(parts.iter().map(|(range, _)| *range));
-                    early = execute_all(gateway, caller, batches.collect(), deadline).await;
+                    early = execute_all(gateway, caller, batches.collect(), filters, deadline).await;
                 }
                 continue;
             }
@@ -153,7 +155,7 @@ pub(super) async fn release(
     while !parts.is_empty() {
         let releases = std::mem::take(&mut parts).into_iter().map(async |(range, part)| {
             let batch = v1::Batch { timeout_ms, lock: Some(release.clone()), ..plan.batch(range) };
-            let moved = match execute(gateway, caller, &batch, deadline, Scope::FanOut).await {
+            let moved = match execute(gateway, caller, &batch, &[], deadline, Scope::FanOut).await {
                 Ok(_) => Ok(None),
                 Err(failure) => gateway.ring_after(failure, deadline).await.map(Some),
             };
@@ -183,9 +185,20 @@ async fn execute(
     gateway: &Gateway,
     caller: &Caller,
     batch: &v1::Batch,
+    filters: &[v1::Operation],
     deadline: Deadline,
     scope: Scope<'static>,
 ) -> Result<v1::BatchReply, Failure> {
+    if !filters.is_empty() {
+        let mut narrowed = batch.clone();
+        narrowed.operations.extend_from_slice(filters);
+        let limit = Some(deadline.left(gateway.runtime())?);
+        match gateway.execute_part(caller, &narrowed, limit, scope).await {
+            // A leader of an earlier release can lock only whole ranges.
+            Err(failure) if failure.code == ErrorCode::InvalidArgument => {}
+            result => return result,
+        }
+    }
     gateway.execute_part(caller, batch, Some(deadline.left(gateway.runtime())?), scope).await
 }
 
@@ -194,10 +207,11 @@ async fn execute_all(
     gateway: &Gateway,
     caller: &Caller,
     batches: Vec<(HashRange, v1::Batch)>,
+    filters: &[v1::Operation],
     deadline: Deadline,
 ) -> BTreeMap<HashRange, Result<v1::BatchReply, Failure>> {
     let requests = batches.into_iter().map(|(range, batch)| async move {
-        (range, execute(gateway, caller, &batch, deadline, Scope::FanOut).await)
+        (range, execute(gateway, caller, &batch, filters, deadline, Scope::FanOut).await)
     });
     stream::iter(requests).buffer_unordered(PARTS_AT_ONCE).collect().await
 }
@@ -258,7 +272,6 @@ fn position_in_request(position: u32, gets_of_part: &[usize], get_count: usize) 
 
 #[cfg(test)]
 mod tests {
-    use krita_proto::error::ErrorCode;
     use krita_proto::v1::key_outcome::Outcome;
     use krita_proto::v1::operation::Operation;
 

@@ -83,5 +83,12 @@ fn describe(command: &WriteCommand) -> (LockKind, Claims) {
         _ => (LockKind::Read, Vec::new()),
     };
     let kind = if keys.iter().any(|(_, mode)| *mode == Mode::Write) { LockKind::Write } else { kind };
-    (kind, Claims { keys, ranges: ranges.into_iter().map(|range| (range, Mode::Read)).collect() })
+    (
+        kind,
+        Claims {
+            keys,
+            ranges: ranges.into_iter().map(|range| (range, Mode::Read)).collect(),
+            ..Claims::default()
+        },
+    )
 }

@@ -519,6 +519,8 @@ pub(super) fn claims_of(
     Claims {
         keys: operations.iter().map(|operation| (operation.key.clone(), mode_of(operation, adds))).collect(),
         ranges: ranges.into_iter().map(|range| (range, Mode::Read)).collect(),
+        actions: operations.iter().map(|operation| operation.action.clone()).collect(),
+        predicates: Vec::new(),
     }
 }
 
@@ -595,8 +597,9 @@ fn lock_obstacle(
             record(index, &mut holders_against(locks, key, *mode, operations.get(index)));
         }
     }
-    for (index, (range, _)) in (claims.keys.len()..).zip(&claims.ranges) {
-        record(index, &mut locks.writers_within(&range.start, &range.end));
+    for (index, (range, _)) in claims.ranges.iter().enumerate() {
+        let writers = machine.transactions().writers_of(range, claims.predicate(index));
+        record(claims.keys.len() + index, &mut writers.into_iter());
     }
     holders.sort_unstable();
     holders.dedup();

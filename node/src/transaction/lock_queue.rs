@@ -17,6 +17,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use bytes::Bytes;
+use krita_node_api::request::Action;
+use krita_node_machine::command::predicate::{Predicate, Written};
 use krita_node_machine::command::step::KeyRange;
 use krita_runtime::{Instant, Notify};
 
@@ -104,9 +106,33 @@ pub(super) struct Claims {
     /// The keys, without duplicates, each with its mode.
     pub(super) keys: Vec<(Bytes, Mode)>,
     pub(super) ranges: Vec<(KeyRange, Mode)>,
+    /// Empty, or one for each key.
+    pub(super) actions: Vec<Action>,
+    /// Empty, or one for each range. A range with a predicate conflicts only with the writes that it covers.
+    pub(super) predicates: Vec<Option<Predicate>>,
 }
 
 impl Claims {
+    pub(super) fn predicate(&self, range_index: usize) -> Option<&Predicate> {
+        self.predicates.get(range_index)?.as_ref()
+    }
+
+    /// Whether one of these ranges conflicts with one of the keys of `other`.
+    fn range_meets_key(&self, range_index: usize, other: &Self, key_index: usize) -> bool {
+        let (range, claimed) = &self.ranges[range_index];
+        let (key, mode) = &other.keys[key_index];
+        let written = match other.actions.get(key_index) {
+            // The queue never sees the result of a patch.
+            Some(action) if action.is_patch() => Written::Unknown,
+            Some(action) => Written::of(action, |value| value),
+            // The commit of an advisory lock's owner queues again, with its value.
+            None => Written::Nothing,
+        };
+        claimed.conflicts_with(*mode)
+            && range.contains(key)
+            && self.predicate(range_index).is_none_or(|predicate| predicate.covers(key, written))
+    }
+
     pub(super) fn is_advisory(&self) -> bool {
         let first = self.keys.first().map(|(_, mode)| mode).or(self.ranges.first().map(|(_, mode)| mode));
         matches!(first, Some(Mode::Shared | Mode::Exclusive))
@@ -415,7 +441,7 @@ impl LockQueue {
             .is_some_and(|entry| self.conflicts(&entry.claims).any(|(_, other)| blocks(other)))
     }
 
-    /// Whether any entry conflicts with this use of a key.
+    /// Whether any entry may conflict with this use of a key. It ignores predicates.
     pub(super) fn is_claimed(&self, key: &Bytes, mode: Mode) -> bool {
         self.key_conflicts(key, mode).next().is_some()
     }
@@ -491,12 +517,23 @@ impl LockQueue {
 
     /// The entries that conflict with each claim, with the claim's index. Two ranges never conflict.
     fn conflicts(&self, claims: &Claims) -> impl Iterator<Item = (usize, Ticket)> {
-        let of_keys = claims.keys.iter().enumerate();
-        let of_keys = of_keys
-            .flat_map(|(index, (key, mode))| self.key_conflicts(key, *mode).map(move |other| (index, other)));
-        let of_ranges = (claims.keys.len()..).zip(&claims.ranges);
-        of_keys.chain(of_ranges.flat_map(|(index, (range, mode))| {
-            self.by_key.conflicts_within(range, *mode).map(move |other| (index, other))
+        let of_keys = claims.keys.iter().enumerate().flat_map(move |(index, (key, mode))| {
+            let with_ranges = self.with_ranges.iter().copied().filter(move |ticket| {
+                let other = &self.entries[ticket].claims;
+                (0..other.ranges.len()).any(|range| other.range_meets_key(range, claims, index))
+            });
+            self.by_key.conflicts_on(key, *mode).chain(with_ranges).map(move |other| (index, other))
+        });
+        of_keys.chain(claims.ranges.iter().enumerate().flat_map(move |(index, (range, mode))| {
+            let mut examined = BTreeSet::new();
+            let covered = self.by_key.conflicts_within(range, *mode).filter(move |ticket| {
+                claims.predicate(index).is_none() || {
+                    let other = &self.entries[ticket].claims;
+                    examined.insert(*ticket)
+                        && (0..other.keys.len()).any(|key| claims.range_meets_key(index, other, key))
+                }
+            });
+            covered.map(move |other| (claims.keys.len() + index, other))
         }))
     }
 
@@ -541,7 +578,7 @@ mod tests {
     }
 
     fn keys(keys: &[&'static str], mode: Mode) -> Claims {
-        Claims { keys: keys.iter().map(|key| (Bytes::from(*key), mode)).collect(), ranges: Vec::new() }
+        Claims { keys: keys.iter().map(|key| (Bytes::from(*key), mode)).collect(), ..Claims::default() }
     }
 
     fn leased() -> State {
@@ -742,7 +779,7 @@ mod tests {
     fn advisory_locks_do_not_use_the_capacity_of_prepares() {
         let mut queue = LockQueue::default();
         let ranges =
-            |count, mode| Claims { keys: Vec::new(), ranges: vec![(KeyRange::default(), mode); count] };
+            |count, mode| Claims { ranges: vec![(KeyRange::default(), mode); count], ..Claims::default() };
         enqueue(&mut queue, began(1), ranges(RANGES_MAX, Mode::Shared));
         assert!(
             !queue.has_capacity_for(&ranges(1, Mode::Shared))

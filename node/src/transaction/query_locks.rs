@@ -21,7 +21,7 @@ use crate::transaction::shard_reader::Reads;
 
 /// The most matching keys that one prepare lists, and the most keys that it examines for each query. A query that
 /// exceeds either locks its whole range on this shard.
-const KEYS_MAX: usize = 4_096;
+pub(super) const KEYS_MAX: usize = 4_096;
 
 /// The predicates of one prepare. The default locks whole ranges.
 #[derive(Default)]
@@ -74,7 +74,8 @@ impl QueryLocks {
     }
 }
 
-async fn list_matches(
+/// Returns the query's predicate with the keys that match in the applied state; `None` locks the whole range.
+pub(super) async fn list_matches(
     host: &impl Host,
     reads: Reads<'_>,
     scanned: &ScannedRange,

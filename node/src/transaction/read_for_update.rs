@@ -1,4 +1,8 @@
 //! Serves reads for update: waits for advisory locks on the keys, reads them, and holds the locks for their lease.
+//!
+//! The range of a query with a filter is locked in two steps. The first blocks the writes of matching values, so that
+//! no younger request can add a match. The second also locks the keys that match then. Only an older request can still
+//! change the result, so the oldest transaction commits.
 
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -8,12 +12,14 @@ use bytes::Bytes;
 use futures_channel::oneshot;
 use futures_util::future::{Either, select};
 use krita_node_api::request::lock::{KeyLockMode, LockRequest};
+use krita_node_api::request::transaction::ScannedRange;
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;
 use krita_node_machine::command::step::KeyRange;
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
+use krita_proto::routing::RangeDigest;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::{Instant, timeout};
@@ -24,8 +30,10 @@ use crate::transaction::gets::get_all;
 use crate::transaction::host::{Host, HostExt as _, timeout_ms};
 use crate::transaction::lock_manager::{Guard, LockManager, Order, Request, WaitError};
 use crate::transaction::lock_queue::{Claims, Mode, Priority};
+use crate::transaction::query_locks::{KEYS_MAX, list_matches};
 use crate::transaction::resolver::ASK_AFTER;
 use crate::transaction::seniority::Retried;
+use crate::transaction::shard_reader::Reads;
 use crate::transaction::wire::send;
 
 /// The estimated memory of one locked key or range, in addition to its bytes.
@@ -125,8 +133,18 @@ impl<H: Host> ReadForUpdate<H> {
         deadline: Instant,
         responder: &Responder,
     ) -> Result<(Guard<H>, v1::BatchReply), Failure> {
-        let (guard, waited) = self.lock(shard, &request, claims, deadline, responder).await?;
+        let (mut guard, waited) = self.lock(shard, &request, claims, deadline, responder).await?;
         guard.lease(request.lease);
+        if claims.predicates.iter().any(Option::is_some) {
+            let priority = guard.priority();
+            let lock = Box::pin(self.lock_matches(shard, &request, priority, deadline, responder));
+            guard = self
+                .cancellations
+                .unless_canceled((shard, priority.id), lock)
+                .await
+                .ok_or_else(canceled)??;
+            guard.lease(request.lease);
+        }
         // A write that was proposed before the grant would invalidate the read.
         if self.has_proposed_write(shard, &request)? {
             self.host.await_proposals(shard, deadline).await?;
@@ -134,6 +152,28 @@ impl<H: Host> ReadForUpdate<H> {
         let reply = self.read(shard, &request, deadline).await?;
         let Priority { began_ms, id } = guard.priority();
         Ok((guard, v1::BatchReply { lock_owner: Some(v1::LockOwner { began_ms, id }), waited, ..reply }))
+    }
+
+    /// Queues again, now also for the keys that match the request's filters. The caller holds the first step's lock.
+    async fn lock_matches(
+        &self,
+        shard: ShardNumber,
+        request: &LockRequest,
+        priority: Priority,
+        deadline: Instant,
+        responder: &Responder,
+    ) -> Result<Guard<H>, Failure> {
+        // An earlier write or finish may still add a match.
+        self.host.await_proposals(shard, deadline).await?;
+        let reads = Reads { shard, scope: Some(request.part), operations: &[], ranges: &[], deadline };
+        let mut claims = claims_of(request);
+        let mut keys_left = KEYS_MAX;
+        for (predicate, scanned) in claims.predicates.iter_mut().zip(scanned_ranges(request)) {
+            *predicate = list_matches(&self.host, reads, &scanned, &mut keys_left).await;
+        }
+        let wanted = Request { shard, priority, claims, conditions: &[], holding: None, deadline };
+        let acquired = self.locks.acquire_while(wanted, &responder.interest()).await;
+        acquired.map_err(|error| error.into_failure(|index| request.key_at(index)))
     }
 
     fn has_proposed_write(&self, shard: ShardNumber, request: &LockRequest) -> Result<bool, Failure> {
@@ -314,11 +354,20 @@ fn claims_of(request: &LockRequest) -> Claims {
     let ranges = request.ranges.iter().map(|KeyRange { start, end }| {
         (KeyRange { start: Bytes::copy_from_slice(start), end: Bytes::copy_from_slice(end) }, Mode::Shared)
     });
-    Claims { keys: keys.collect(), ranges: ranges.collect() }
+    let predicates = scanned_ranges(request).map(|scanned| scanned.predicate()).collect();
+    Claims { keys: keys.collect(), ranges: ranges.collect(), actions: Vec::new(), predicates }
+}
+
+fn scanned_ranges(request: &LockRequest) -> impl Iterator<Item = ScannedRange> {
+    let ranges = request.ranges.iter().cloned().zip(request.queries.iter().cloned());
+    ranges.map(|(range, query)| ScannedRange { range, seen: RangeDigest::default(), query })
 }
 
 fn memory_of(request: &LockRequest) -> usize {
     let keys = request.keys.iter().map(|(key, _)| key.len());
     let ranges = request.ranges.iter().map(|range| range.start.len() + range.end.len());
-    keys.chain(ranges).map(|bytes| bytes + CLAIM_OVERHEAD_BYTES).sum()
+    let filters: usize = request.queries.iter().map(Bytes::len).sum();
+    // A filter is held encoded and parsed, by the request and by the queue.
+    let predicates = (filters > 0).then_some(4 * filters + KEYS_MAX * size_of::<u64>());
+    keys.chain(ranges).chain(predicates).map(|bytes| bytes + CLAIM_OVERHEAD_BYTES).sum()
 }

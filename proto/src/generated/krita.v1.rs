@@ -414,6 +414,10 @@ pub struct LockRange {
 ///
 /// Wound-wait prevents deadlocks: an older transaction takes a lock from a younger holder, and a younger one waits.
 /// Keys may be locked in any order, and in parallel once the priority is known.
+///
+/// After its gets, the batch may have a `check_range` with a `query` and the bounds of one of `ranges`. That range then
+/// blocks only the writes that could change the matches of the query's filter. The operation has no result. A node of
+/// release 0ab8f97 or earlier rejects it as an invalid argument.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LockRequest {
     #[prost(message, optional, tag = "1")]

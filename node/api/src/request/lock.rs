@@ -27,6 +27,8 @@ pub struct LockRequest {
     /// The keys to lock, without duplicates.
     pub keys: Vec<(Bytes, KeyLockMode)>,
     pub ranges: Vec<KeyRange>,
+    /// For each range, the encoded query whose filter narrows its lock. It is empty for a scan.
+    pub queries: Vec<Bytes>,
     pub lease: Duration,
     /// True if the request releases all of the owner's locks on the shard. It then has no keys and no ranges.
     pub is_release: bool,
@@ -49,7 +51,30 @@ impl LockRequest {
     }
 }
 
-pub(super) fn decode(batch: v1::Batch, lock: v1::LockRequest, ring: &ShardRing) -> Decoded {
+/// Removes and returns the operations of a read for update that narrow its ranges to the filters of queries.
+pub fn take_filters(operations: &mut Vec<v1::Operation>) -> Vec<v1::Operation> {
+    operations.extract_if(.., |operation| as_filter(operation).is_some()).collect()
+}
+
+fn as_filter(operation: &v1::Operation) -> Option<&v1::OperationCheckRange> {
+    let Some(v1::operation::Operation::CheckRange(check)) = &operation.operation else { return None };
+    (!check.query.is_empty()).then_some(check)
+}
+
+/// Assigns each filter to one range with the same bounds.
+fn queries_of(filters: &[v1::Operation], ranges: &[KeyRange]) -> Result<Vec<Bytes>, Failure> {
+    let mut queries = vec![Bytes::new(); ranges.len()];
+    for check in filters.iter().filter_map(as_filter) {
+        let index = ranges.iter().zip(&queries).position(|(range, query)| {
+            query.is_empty() && range.start == check.start && range.end == check.end
+        });
+        let message = "each query of a read for update must have a locked range with the same bounds";
+        queries[index.ok_or_else(|| Failure::invalid(message))?] = check.query.clone();
+    }
+    Ok(queries)
+}
+
+pub(super) fn decode(mut batch: v1::Batch, lock: v1::LockRequest, ring: &ShardRing) -> Decoded {
     if batch.consistency != v1::Consistency::Linearizable as i32 {
         return Err(Failure::invalid("a read for update must use linearizable consistency"));
     }
@@ -59,11 +84,20 @@ pub(super) fn decode(batch: v1::Batch, lock: v1::LockRequest, ring: &ShardRing) 
     };
     let part = Route::part(ring, SliceNumber(batch.shard), batch.hash_range.as_ref())?;
     let owner = lock.owner.unwrap_or_default();
-    let mut request =
-        LockRequest { owner, part, keys: Vec::new(), ranges: Vec::new(), lease, is_release: lock.release };
+    let mut request = LockRequest {
+        owner,
+        part,
+        keys: Vec::new(),
+        ranges: Vec::new(),
+        queries: Vec::new(),
+        lease,
+        is_release: lock.release,
+    };
     if !lock.release {
+        let filters = take_filters(&mut batch.operations);
         request.keys = keys_of(batch.operations, ring, part)?;
         request.ranges = ranges_of(lock.ranges)?;
+        request.queries = queries_of(&filters, &request.ranges)?;
         if request.keys.is_empty() && request.ranges.is_empty() {
             return Err(Failure::invalid("a read for update must have at least one key or range"));
         }

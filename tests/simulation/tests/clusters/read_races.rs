@@ -154,6 +154,28 @@ fn get_of_a_hot_counter_does_not_wait_for_an_unrelated_shard() {
     });
 }
 
+#[test]
+fn lock_for_a_query_blocks_only_the_writes_that_change_its_matches() {
+    for_each_seed("read_races::lock_for_a_query", async |client| {
+        const LEASE_MS: u32 = 400;
+        let lease = Duration::from_millis(LEASE_MS.into());
+        for (before, after, is_blocked) in [(0, 2, false), (0, 1, true), (1, 0, true)] {
+            client.put(MIDDLE, format!(r#"{{"open":{before}}}"#)).await;
+            let filter = client.count(MIDDLE, "open=1").await;
+            let Operation::CheckRange(check) = &filter else { unreachable!("a count returns its check") };
+            let ranges = vec![v1::LockRange { start: check.start.clone(), end: check.end.clone() }];
+            let lock = Some(v1::LockRequest { ranges, lease_ms: LEASE_MS, ..Default::default() });
+            let operations = vec![v1::Operation { operation: Some(filter) }];
+            let batch = v1::Batch { shard: MIDDLE, operations, lock, ..Default::default() };
+            client.call(MIDDLE, batch).await.expect("the lock is granted");
+            let began = client.runtime.now();
+            client.put(MIDDLE, format!(r#"{{"open":{after}}}"#)).await;
+            assert_eq!(client.runtime.now().since(began) > lease / 2, is_blocked, "from {before} to {after}");
+            client.runtime.sleep(lease).await;
+        }
+    });
+}
+
 fn for_each_seed(name: &str, test: impl AsyncFn(&Client) + Copy + Sync + 'static) {
     seeds::all(&seeds::chosen(0..2), (name, "KRITA_SEED"), |seed| {
         let mut options = SimulationOptions::default();

@@ -50,6 +50,8 @@ pub struct LockPlan {
     shards: VecDeque<(HashRange, Vec<(Bytes, LockMode)>)>,
     /// The ranges to lock on each of these shards.
     ranges: Vec<KeyRange>,
+    /// The encoded query whose filter narrows the locks on `ranges`.
+    pub(super) query: Option<Bytes>,
     intent: Intent,
 }
 
@@ -88,7 +90,7 @@ impl Locks {
         ring: Option<&Ring>,
     ) -> LockPlan {
         ranges.retain(|range| !range.is_empty() && !self.covers(range));
-        let mut plan = LockPlan { shards: VecDeque::new(), ranges, intent };
+        let mut plan = LockPlan { shards: VecDeque::new(), ranges, query: None, intent };
         let Some(ring) = ring else { return plan };
         let mut shards: BTreeMap<HashRange, Vec<(Bytes, LockMode)>> = BTreeMap::new();
         for range in &plan.ranges {
@@ -117,7 +119,7 @@ impl Locks {
         if self.held.id == 0 {
             self.held.id = random.max(1);
         }
-        Some(self.request(*shard, keys, &plan.ranges))
+        Some(self.request(*shard, keys, plan))
     }
 
     /// Returns the requests that follow the one in flight, to be sent with it. They need the transaction's priority.
@@ -125,17 +127,23 @@ impl Locks {
         if self.began_ms.is_none() {
             return Vec::new();
         }
-        plan.shards.iter().skip(1).map(|(shard, keys)| self.request(*shard, keys, &plan.ranges)).collect()
+        plan.shards.iter().skip(1).map(|(shard, keys)| self.request(*shard, keys, plan)).collect()
     }
 
     /// Builds a request, and records that its shard may grant locks.
-    fn request(&mut self, shard: HashRange, keys: &[(Bytes, LockMode)], ranges: &[KeyRange]) -> Exchange {
+    fn request(&mut self, shard: HashRange, keys: &[(Bytes, LockMode)], plan: &LockPlan) -> Exchange {
         self.held.shards.insert(shard);
         let operations = keys.iter().map(|(key, mode)| {
             let get = v1::OperationGet { key: key.clone(), shared: *mode == LockMode::Shared };
             v1::Operation { operation: Some(Wire::Get(get)) }
         });
-        let ranges = ranges.iter().cloned().map(|KeyRange { start, end }| v1::LockRange { start, end });
+        let operations = operations.chain(plan.ranges.iter().filter_map(|range| {
+            let KeyRange { start, end } = range.clone();
+            let check =
+                v1::OperationCheckRange { start, end, query: plan.query.clone()?, ..Default::default() };
+            Some(v1::Operation { operation: Some(Wire::CheckRange(check)) })
+        }));
+        let ranges = plan.ranges.iter().cloned().map(|KeyRange { start, end }| v1::LockRange { start, end });
         let lock = v1::LockRequest {
             owner: Some(self.current_owner()),
             lease_ms: self.lease_ms.clamp(LEASE_MS_MIN, LEASE_MS_MAX) as u32,
@@ -166,6 +174,12 @@ impl Locks {
                 self.narrow(plan);
                 return Ok(Default::default());
             }
+            // A node of an earlier release can lock only whole ranges.
+            Err(Error::InvalidRequest(_)) if plan.query.is_some() => {
+                plan.query = None;
+                plan.shards.push_front((shard, keys));
+                return Ok(Default::default());
+            }
             // The request or its values are too large, an old node has rejected a batch without gets, or the shard has
             // split. Fall back to reads without locks.
             Err(error)
@@ -185,7 +199,7 @@ impl Locks {
                 if reply.waited {
                     self.held.waited.extend(keys.iter().map(|(key, _)| key.clone()));
                 }
-                if plan.shards.is_empty() {
+                if plan.shards.is_empty() && plan.query.is_none() {
                     self.held.ranges.append(&mut plan.ranges);
                 }
             }

@@ -565,7 +565,8 @@ impl Transaction {
         if is_read_only && read.len() + self.footprint.read.len() <= BATCH_OPERATIONS_MAX {
             read.append(&mut self.footprint.read);
         }
-        if !is_read_only && self.conflicts < query::CONFLICTS_BEFORE_QUERY_LOCKS {
+        if !is_read_only {
+            // A query with a filter takes its own lock, because the next attempt may use another filter.
             ranges = attempt.unfiltered_ranges().collect();
         }
         self.footprint = Footprint { read, written, ranges };

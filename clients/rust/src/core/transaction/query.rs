@@ -19,9 +19,9 @@ use crate::query::{Direction, Query};
 use crate::types::Consistency;
 use crate::v1;
 
-/// A lock on a query's range also blocks the writes that do not match its filter. The first retry does without it, so a
-/// conflict on some key does not stop a whole prefix. Later retries take it, so that they cannot starve.
-pub(super) const CONFLICTS_BEFORE_QUERY_LOCKS: u32 = 2;
+/// The lock of a query with a filter costs a request to each shard, so the first retry does without it. Later retries
+/// take it, so that they cannot starve.
+const CONFLICTS_BEFORE_QUERY_LOCKS: u32 = 2;
 
 /// What a query in a transaction returns.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -235,7 +235,11 @@ impl Transaction {
         if read.query.filter.is_some() && self.conflicts < CONFLICTS_BEFORE_QUERY_LOCKS {
             return self.plan_get(number, &[], Intent::Read, context);
         }
-        self.plan_scan(number, read.range.clone(), context)
+        let mut plan = self.plan_scan(number, read.range.clone(), context)?;
+        plan.query = read.query.filter.as_ref().map(|filter| {
+            v1::Query { filter: Some(filter.to_wire()), ..Default::default() }.encode_to_vec().into()
+        });
+        Ok(plan)
     }
 }
 

@@ -2,11 +2,13 @@
 
 use krita_proto::routing::BATCH_OPERATIONS_MAX;
 use krita_proto::v1;
+use prost::Message as _;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::batch::BatchResults;
 use super::encoding::{self, Base64, EncodedKey};
+use super::filter::Where;
 use super::object::Object;
 use super::rules;
 use crate::rest::error::RestError;
@@ -86,6 +88,8 @@ struct RangeToLock {
     start_base64: Option<Base64<String>>,
     end: Option<String>,
     end_base64: Option<Base64<String>>,
+    /// Block only the writes that could change the matches of this filter.
+    r#where: Option<Where>,
 }
 
 impl LockBody {
@@ -123,16 +127,25 @@ fn lock_batch(
     if keys.is_empty() && ranges.is_empty() {
         return Err(RestError::invalid("keys or ranges must not be empty"));
     }
-    for Object(range) in ranges {
-        lock.ranges.push(v1::LockRange {
-            start: encoding::decode_or_empty("start", range.start, range.start_base64)?,
-            end: encoding::decode_or_empty("end", range.end, range.end_base64)?,
-        });
-    }
     let mut operations = Vec::with_capacity(keys.len());
     for Object(KeyToLock { key, key_base64, shared }) in keys {
         let get = v1::OperationGet { key: encoding::decode("key", key, key_base64)?, shared };
         operations.push(v1::Operation { operation: Some(v1::operation::Operation::Get(get)) });
+    }
+    for Object(range) in ranges {
+        let start = encoding::decode_or_empty("start", range.start, range.start_base64)?;
+        let end = encoding::decode_or_empty("end", range.end, range.end_base64)?;
+        lock.ranges.push(v1::LockRange { start: start.clone(), end: end.clone() });
+        if let Some(filter) = range.r#where {
+            let query = v1::Query { filter: Some(filter.into_filter()?.to_wire()), ..Default::default() };
+            let check = v1::OperationCheckRange {
+                start,
+                end,
+                query: query.encode_to_vec().into(),
+                ..Default::default()
+            };
+            operations.push(v1::Operation { operation: Some(v1::operation::Operation::CheckRange(check)) });
+        }
     }
     Ok(v1::KeyBatch { operations, lock: Some(lock), ..Default::default() })
 }
@@ -258,6 +271,14 @@ mod tests {
     #[test]
     fn previous_lock_token_passes_on_the_priority_but_not_the_owner_id() {
         assert_eq!(owner("previous_lock_token"), Some(v1::LockOwner { id: 0, ..OWNER }));
+    }
+
+    #[test]
+    fn only_a_range_with_a_filter_is_narrowed() {
+        let mut batch =
+            lock(&json!({ "ranges": [{ "end": "a" }, { "start": "b", "where": "n = 1" }] })).unwrap();
+        let filters = krita_node_api::request::lock::take_filters(&mut batch.operations);
+        assert_eq!((filters.len(), batch.lock.unwrap().ranges.len()), (1, 2));
     }
 
     #[test]

@@ -91,18 +91,31 @@ fn commit_checks_all_pages_together_and_a_retry_locks_the_range() {
 }
 
 #[test]
-fn filtered_query_locks_its_range_from_the_second_conflict() {
+fn filtered_query_locks_its_matches_from_the_second_conflict() {
     let mut driver = Driver::new();
     let mut reply = page(&[], "");
     let query =
         v1::Query { filter: open_orders().filter.as_ref().map(Filter::to_wire), ..Default::default() };
     reply.check.as_mut().unwrap().query = query.encode_to_vec().into();
-    for locks_range in [false, true] {
+    // The second request is for a node that rejects the filter.
+    for expected in [&[][..], &["lock [o,p)#0 [o,p)", "lock [o,p)"][..]] {
         complete(&mut driver, open_orders(), &QueryKind::Count, vec![reply.clone()]);
         driver.put("x");
         driver.returns();
         driver.conflict(1);
-        assert_eq!(driver.log.iter().any(|line| line == "lock [o,p)"), locks_range, "{:?}", driver.log);
+        assert!(!driver.log.iter().any(|line| line.starts_with("lock")), "{:?}", driver.log);
+        driver.log.clear();
+        let number = driver.number;
+        let read = driver.attempt().begin_query(open_orders(), &QueryKind::Count).unwrap();
+        let mut plan = driver.decide(|t, context| t.plan_query(number, &read, context)).unwrap();
+        while let Some(exchange) =
+            driver.decide(|t, context| t.next_lock(number, &mut plan, context)).unwrap()
+        {
+            driver.sent(exchange);
+            let rejection = crate::Error::new(crate::ErrorCode::InvalidArgument, "only gets");
+            driver.transaction.lock_received(number, &mut plan, Err(rejection)).unwrap();
+        }
+        driver.expect(expected);
     }
 }
 

@@ -26,6 +26,8 @@ final class ReadLocks {
     private final Source source;
     private final Set<Bytes> heldKeys = new HashSet<>();
     private final Set<Range> heldRanges = new HashSet<>();
+    /** The ranges that are locked only for the matches of a filter. */
+    private final Set<Range> queryRanges = new HashSet<>();
     private long leaseMs = LEASE_MS_FIRST;
     private int conflicts;
     private String token;
@@ -54,13 +56,34 @@ final class ReadLocks {
         if (keys.isEmpty() && ranges.isEmpty()) {
             return Map.of();
         }
-        ObjectNode body = body(keys, isShared, ranges).put("lease_ms", leaseMs);
-        body.put("previous_lock_token", token == null && conflicts >= CONFLICTS_BEFORE_PRIORITY ? previousToken : null);
-        JsonNode response = source.cluster().fetch(call, Request.post("locks", body).attemptMs(ATTEMPT_MS));
-        token = Json.text(response, "lock_token").orElse(token);
+        JsonNode response = send(call, body(keys, isShared, ranges));
         heldKeys.addAll(keys);
         heldRanges.addAll(ranges);
         return source.resultsOf(keys, response);
+    }
+
+    /** Blocks the writes that could change the result of a query. */
+    void acquireMatches(Call call, Range range, Filter filter) {
+        ObjectNode body = Json.object().put("lock_token", token);
+        body.putArray("ranges").add(filter.toJson(range));
+        try {
+            send(call, body);
+            queryRanges.add(range);
+        } catch (NotAppliedException e) {
+            if (e.code() != ErrorCode.INVALID_ARGUMENT) {
+                throw e;
+            }
+            // An earlier release can lock only whole ranges.
+            acquire(call, List.of(), key -> false, List.of(range));
+        }
+    }
+
+    private JsonNode send(Call call, ObjectNode body) {
+        body.put("lease_ms", leaseMs);
+        body.put("previous_lock_token", token == null && conflicts >= CONFLICTS_BEFORE_PRIORITY ? previousToken : null);
+        JsonNode response = source.cluster().fetch(call, Request.post("locks", body).attemptMs(ATTEMPT_MS));
+        token = Json.text(response, "lock_token").orElse(token);
+        return response;
     }
 
     /** Records a commit, which has an operation on each key that was read, and so has released those locks. */
@@ -70,6 +93,8 @@ final class ReadLocks {
 
     /** Releases the remaining locks in the background, and prepares for another attempt. */
     void endAttempt() {
+        heldRanges.addAll(queryRanges);
+        queryRanges.clear();
         if (token != null && heldKeys.size() + heldRanges.size() > 0) {
             source.cluster().release(Request.post("locks/release", body(heldKeys, key -> false, heldRanges)));
         }

@@ -18,7 +18,7 @@ import java.util.stream.Stream;
 final class ReadSet {
     private static final int SCANNED_KEYS_MAX = 100_000;
     private static final long SNAPSHOT_ATTEMPT_MS = 5000;
-    /** A lock on a query's range also blocks the writes that do not match, so the first retry does without it. */
+    /** The lock of a query with a filter costs a request to each shard, so the first retry does without it. */
     private static final int CONFLICTS_BEFORE_QUERY_LOCKS = 2;
 
     private final Call call;
@@ -53,9 +53,7 @@ final class ReadSet {
         locksRanges = true;
         locksQueries = conflicts >= CONFLICTS_BEFORE_QUERY_LOCKS;
         List<Range> wanted = new ArrayList<>(earlier.ranges);
-        if (!locksQueries) {
-            earlier.queried.forEach(wanted::remove);
-        }
+        earlier.queried.forEach(wanted::remove);
         lock(List.copyOf(earlier.keys()), isWritten.negate(), wanted);
     }
 
@@ -219,11 +217,12 @@ final class ReadSet {
     }
 
     private Source.Pager checkedQuery(Range range, Filter filter, Source.Pager pager) {
-        boolean isFiltered = !Filter.ALL.equals(filter);
-        if (locksQueries || !isFiltered) {
+        if (Filter.ALL.equals(filter)) {
             lockRanges(List.of(range));
-        }
-        if (isFiltered) {
+        } else {
+            if (locksQueries && !wasDenied) {
+                ifPermitted(() -> locks.acquireMatches(call, range, filter));
+            }
             queried.add(range);
         }
         return checked(range, pager);
