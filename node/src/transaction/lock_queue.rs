@@ -121,16 +121,12 @@ impl Claims {
     fn range_meets_key(&self, range_index: usize, other: &Self, key_index: usize) -> bool {
         let (range, claimed) = &self.ranges[range_index];
         let (key, mode) = &other.keys[key_index];
-        let written = match other.actions.get(key_index) {
-            // The queue never sees the result of a patch.
-            Some(action) if action.is_patch() => Written::Unknown,
-            Some(action) => Written::of(action, |value| value),
+        let covers = |predicate: &Predicate| match other.actions.get(key_index) {
+            Some(action) => predicate.covers_request(key, action),
             // The commit of an advisory lock's owner queues again, with its value.
-            None => Written::Nothing,
+            None => predicate.covers(key, Written::Nothing),
         };
-        claimed.conflicts_with(*mode)
-            && range.contains(key)
-            && self.predicate(range_index).is_none_or(|predicate| predicate.covers(key, written))
+        claimed.conflicts_with(*mode) && range.contains(key) && self.predicate(range_index).is_none_or(covers)
     }
 
     pub(super) fn is_advisory(&self) -> bool {

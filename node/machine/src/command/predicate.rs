@@ -12,12 +12,13 @@
 //! ```
 
 use bytes::{BufMut, Bytes, BytesMut};
-use krita_json::Filter;
+use krita_json::{Filter, Path, Projection};
 /// Identifies a key, and does not place it. It must ignore hash tags, or all keys of a tag would collide.
 pub use krita_proto::routing::ring_position as key_hash;
 use krita_proto::v1;
 use prost::Message as _;
 
+use super::patch::PatchOptions;
 use super::{Action, CommandError, Operation, Reader};
 
 /// A query's filter, and the keys of one shard that match it.
@@ -32,7 +33,7 @@ pub struct Predicate {
 /// What a write leaves in its key.
 #[derive(Clone, Copy, Debug)]
 pub enum Written<'a> {
-    /// This value.
+    /// This value, or one that no filter can distinguish from it.
     Value(&'a [u8]),
     /// No value.
     Nothing,
@@ -45,7 +46,9 @@ impl<'a> Written<'a> {
     pub fn of<V>(action: &'a Action<V>, bytes: fn(&V) -> &Bytes) -> Self {
         match action {
             Action::Put(value) | Action::PutExpiring(value, _) => Self::Value(&bytes(value)[..]),
-            Action::Add { .. } | Action::Touch { .. } => Self::Unknown,
+            // A filter tests only fields, and no sum has any.
+            Action::Add { .. } => Self::Value(b"0"),
+            Action::Touch { .. } => Self::Unknown,
             Action::Delete | Action::Patch(..) | Action::Renew { .. } | Action::Check | Action::Get => {
                 Self::Nothing
             }
@@ -88,6 +91,32 @@ impl Predicate {
             }
     }
 
+    /// Like [`Self::covers`], for an advisory lock, which never sees the result of a patch. It does not matter that a
+    /// TTL change could keep an expiring match alive, because the commit validates the query.
+    pub fn covers_request(&self, key: &[u8], action: &Action<Bytes>) -> bool {
+        let written = if let Action::Patch(patch, options) = action {
+            // An unrelated patch can still create a key, and a negated condition matches a missing field.
+            if self.ignores(patch, options.as_deref()) { Written::Value(b"{}") } else { Written::Unknown }
+        } else if action.keeps_value() {
+            Written::Nothing
+        } else {
+            Written::of(action, |value| value)
+        };
+        self.covers(key, written)
+    }
+
+    /// Whether a patch names none of the top-level fields that the filter reads.
+    fn ignores(&self, patch: &[u8], options: Option<&PatchOptions>) -> bool {
+        let mut read: Vec<&String> = self.filter.paths().into_iter().map(|path| &path.names()[0]).collect();
+        read.dedup();
+        let fields: Result<Vec<Path>, _> = read.iter().map(|name| Path::new([name.as_str()])).collect();
+        let merged = fields.and_then(Projection::new).ok().and_then(|fields| fields.apply(patch));
+        let increments = options.into_iter().flat_map(|options| options.increments.to_wire());
+        let mut incremented = increments.filter_map(|increment| increment.path);
+        merged.is_some_and(|merged| merged == b"{}")
+            && incremented.all(|path| path.names.first().is_some_and(|name| !read.contains(&name)))
+    }
+
     fn parse(encoded: Bytes) -> Option<Self> {
         let filter = Filter::from_wire(&v1::Filter::decode(encoded.clone()).ok()?).ok()?;
         (!encoded.is_empty()).then_some(Self { filter, encoded, keys: Vec::new() })
@@ -116,4 +145,41 @@ pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Option<Predicate>, Comma
     let keys = (0..count).map(|_| reader.u64("hash of a key")).collect::<Result<Vec<u64>, _>>()?;
     let predicate = predicate.filter(|_| keys.is_sorted()).ok_or(CommandError::InvalidPredicate)?;
     Ok(Some(Predicate { keys, ..predicate }))
+}
+
+#[cfg(test)]
+mod tests {
+    use krita_json::Increments;
+    use krita_proto::counter::Addition;
+
+    use super::*;
+
+    #[test]
+    fn request_is_covered_only_if_it_could_change_the_matches() {
+        let filter = Filter::parse("a.n=1").unwrap();
+        let plain = Predicate::new(&filter.to_wire()).unwrap().with_keys([&b"match"[..]].into_iter());
+        let negated = Predicate::new(&(!filter).to_wire()).unwrap();
+        let patch = |text: &'static str| Action::Patch(Bytes::from(text), None);
+        let increment = |text: &str| {
+            let options = PatchOptions { ttl_ms: None, increments: Increments::parse(text).unwrap() };
+            Action::Patch(Bytes::from("{}"), Some(Box::new(options)))
+        };
+        let add = Action::Add { addition: Addition::new(1, None, None), return_value: false, ttl_ms: None };
+        for (action, expected) in [
+            (patch(r#"{"b":1}"#), [false, true]),
+            (patch(r#"{"a":{"n":1}}"#), [true, true]),
+            (patch(r#"{"a":null}"#), [true, true]),
+            (increment("b=1"), [false, true]),
+            (increment("a.n=1"), [true, true]),
+            (add, [false, true]),
+            (Action::Touch { ttl_ms: None }, [false, false]),
+        ] {
+            assert_eq!(
+                [&plain, &negated].map(|it| it.covers_request(b"other", &action)),
+                expected,
+                "{action:?}"
+            );
+            assert!(plain.covers_request(b"match", &action), "{action:?}");
+        }
+    }
 }
