@@ -75,7 +75,7 @@ async fn execute_batch(
     limit: Option<Duration>,
 ) -> Result<v1::KeyBatchReply, Failure> {
     let ring = gateway.ring()?;
-    let filters = if request.lock.is_some() { take_filters(&mut request.operations) } else { Vec::new() };
+    let filters = if request.lock.is_some() { take_filters(&mut request.operations)? } else { Vec::new() };
     if let Err(rejection) =
         gateway.throttle().admit_batch(caller, &request.operations, request.lock.as_ref(), &ring)
     {

@@ -7,9 +7,10 @@ use bytes::Bytes;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::KeyRange;
 use krita_proto::ring::HashRange;
-use krita_proto::routing::{BATCH_OPERATIONS_MAX, TRANSACTION_RANGES_MAX};
+use krita_proto::routing::{BATCH_OPERATIONS_MAX, TRANSACTION_BYTES_MAX, TRANSACTION_RANGES_MAX};
 use krita_proto::sharding::{ShardRing, SliceNumber};
 use krita_proto::v1;
+use prost::Message as _;
 
 use crate::request::{Checked, Decoded, Route, ShardOperation, check_key, check_range};
 
@@ -52,8 +53,19 @@ impl LockRequest {
 }
 
 /// Removes and returns the operations of a read for update that narrow its ranges to the filters of queries.
-pub fn take_filters(operations: &mut Vec<v1::Operation>) -> Vec<v1::Operation> {
-    operations.extract_if(.., |operation| as_filter(operation).is_some()).collect()
+///
+/// # Errors
+/// They are too many or too large. A front end copies them for every shard.
+pub fn take_filters(operations: &mut Vec<v1::Operation>) -> Result<Vec<v1::Operation>, Failure> {
+    let filters: Vec<v1::Operation> = operations.extract_if(.., |it| as_filter(it).is_some()).collect();
+    let bytes: usize = filters.iter().map(v1::Operation::encoded_len).sum();
+    if filters.len() > TRANSACTION_RANGES_MAX || bytes > TRANSACTION_BYTES_MAX {
+        return Err(Failure::invalid(format!(
+            "a read for update must have at most {TRANSACTION_RANGES_MAX} queries, with at most \
+             {TRANSACTION_BYTES_MAX} bytes in all"
+        )));
+    }
+    Ok(filters)
 }
 
 fn as_filter(operation: &v1::Operation) -> Option<&v1::OperationCheckRange> {
@@ -94,7 +106,7 @@ pub(super) fn decode(mut batch: v1::Batch, lock: v1::LockRequest, ring: &ShardRi
         is_release: lock.release,
     };
     if !lock.release {
-        let filters = take_filters(&mut batch.operations);
+        let filters = take_filters(&mut batch.operations)?;
         request.keys = keys_of(batch.operations, ring, part)?;
         request.ranges = ranges_of(lock.ranges)?;
         request.queries = queries_of(&filters, &request.ranges)?;

@@ -248,6 +248,7 @@ impl<'a> Lock<'a> {
 
 #[cfg(test)]
 mod tests {
+    use krita_node_api::request::lock::take_filters;
     use serde_json::{Value, json};
 
     use super::*;
@@ -277,8 +278,9 @@ mod tests {
     fn only_a_range_with_a_filter_is_narrowed() {
         let mut batch =
             lock(&json!({ "ranges": [{ "end": "a" }, { "start": "b", "where": "n = 1" }] })).unwrap();
-        let filters = krita_node_api::request::lock::take_filters(&mut batch.operations);
+        let filters = take_filters(&mut batch.operations).unwrap();
         assert_eq!((filters.len(), batch.lock.unwrap().ranges.len()), (1, 2));
+        assert!(take_filters(&mut vec![filters[0].clone(); 65]).is_err(), "a request has at most 64 ranges");
     }
 
     #[test]
