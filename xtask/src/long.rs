@@ -96,7 +96,7 @@ const TESTS: [(&str, &str, &str); 20] = [
 
 /// The seeded simulations: a test program, a part of the tests' names, and the number of seeds that take one or two
 /// minutes.
-const SIMULATIONS: [(&str, &str, u64); 17] = [
+const SIMULATIONS: [(&str, &str, u64); 18] = [
     ("clusters", "cluster::", 40),
     ("clusters", "moves::replicas_move", 20),
     ("clusters", "contention::", 60),
@@ -109,6 +109,7 @@ const SIMULATIONS: [(&str, &str, u64); 17] = [
     ("clusters", "overload::", 28),
     ("clusters", "escrow::bounded", 100),
     ("clusters", "atomic_reads::reads_without", 2_000),
+    ("clusters", "atomic_reads::hot_counters", 2_000),
     ("clusters", "checkouts::", 30),
     ("clusters", "queues::", 100),
     ("clusters", "idempotency::", 100),

@@ -38,6 +38,8 @@ pub const CORES_MERGED: &str = "cores_merged";
 pub const READ_TWICE: &str = "read_twice";
 /// A read without locks has lost its races, and uses a snapshot.
 pub const READ_FROM_SNAPSHOT: &str = "read_from_snapshot";
+/// A scan or a query of hot counters reads a snapshot.
+pub const VIEW_BESIDE_ADDS: &str = "view_beside_adds";
 /// The ranges of a transaction were checked for a commit in one entry.
 pub const RANGES_CHECKED_IN_ONE_ENTRY: &str = "ranges_checked_in_one_entry";
 /// A leader has listed the matches of a query, to protect only those.

@@ -18,6 +18,7 @@ use std::time::Duration;
 use futures_channel::oneshot;
 use futures_util::stream::{self, StreamExt as _};
 use krita_node_api::request::{Condition, KeyOperation};
+use krita_node_base::events;
 use krita_node_base::tenant::Tenant;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_replica::context::ReplicaSet;
@@ -133,6 +134,7 @@ impl<H: Host> SnapshotReads<H> {
         }
         let snapshot = self.take_unless_overdue(deadline).await?;
         let v1::MomentReply { scan_id, version, .. } = snapshot.reply;
+        tracing::trace!(name: events::VIEW_BESIDE_ADDS, "reading counters from a snapshot");
         let now = self.host.now();
         replicas.inspect(shard, |it| it.unconfirmed_reads().snapshot_view(now, scan_id, version, part))?.ok()
     }

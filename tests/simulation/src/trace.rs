@@ -149,6 +149,7 @@ impl Counts {
             events::READ_TWICE => self.read_paths.add("reads in two rounds", 1),
             events::READ_FROM_SNAPSHOT => self.read_paths.add("reads from snapshots", 1),
             events::RANGES_CHECKED_IN_ONE_ENTRY => self.read_paths.add("range checks in one entry", 1),
+            events::VIEW_BESIDE_ADDS => self.read_paths.add("views beside adds", 1),
             events::MATCHES_LISTED => self.read_paths.add("predicates", 1),
             events::CORES_MERGED => self.merges_of_cores += 1,
             _ => {}

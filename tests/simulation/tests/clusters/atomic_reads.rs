@@ -1,5 +1,6 @@
 //! Reads and range checks without locks: see `krita_tests::atomic_reads` for what is checked.
 
+use krita_simulation::atomic_reads::Workload;
 use krita_simulation::escrow::throughput::{self, Load};
 use krita_simulation::{Counts, atomic_reads};
 use krita_tests::seeds;
@@ -8,7 +9,7 @@ use krita_tests::seeds;
 fn reads_without_locks_are_strictly_serializable() {
     let seeds = seeds::chosen(0..16);
     let runs = seeds::all(&seeds, ("atomic_reads::reads_without", "KRITA_SEED"), |seed| {
-        atomic_reads::run(*seed, seeds::one().is_some())
+        atomic_reads::run(Workload::Tokens, *seed, seeds::one().is_some())
     });
     let total: Counts = runs.into_iter().sum();
     println!("{} seeds: {total}", seeds.len());
@@ -31,6 +32,28 @@ fn reads_without_locks_are_strictly_serializable() {
             assert!(total.get(event) > 0, "the seeds had no {event}");
         }
         assert!(10 * total.get("failed reads") < total.get("gets") + total.get("atomic reads"), "{total}");
+    }
+}
+
+#[test]
+fn hot_counters_are_linearizable_and_released_keys_stay_unique() {
+    let seeds = seeds::chosen(0..4);
+    let runs = seeds::all(&seeds, ("atomic_reads::hot_counters", "KRITA_SEED"), |seed| {
+        atomic_reads::run(Workload::HotKeys, *seed, seeds::one().is_some())
+    });
+    let total: Counts = runs.into_iter().sum();
+    println!("{} seeds: {total}", seeds.len());
+    if seeds.len() >= 4 {
+        for event in [
+            "scans of counters",
+            "queries of counters",
+            "views beside adds",
+            "unique writes",
+            "taken values",
+            "atomic reads",
+        ] {
+            assert!(total.get(event) > 0, "the seeds had no {event}");
+        }
     }
 }
 

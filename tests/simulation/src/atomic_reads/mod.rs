@@ -1,6 +1,8 @@
 //! Runs [`krita_tests::atomic_reads`] with uneven delays, while leaders change and shards split and merge. A run is
 //! short and does not wait for the replicas to become equal, so that thousands of seeds are affordable.
 
+mod hot_keys;
+
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -31,21 +33,30 @@ const WAIT_MAX: Duration = Duration::from_secs(10);
 /// A run ends with this many atomic reads after its faults and its transfer.
 const FINAL_READS: u64 = 10;
 
+/// The clients of a run.
+#[derive(Clone, Copy, Debug)]
+pub enum Workload {
+    /// Those of [`krita_tests::atomic_reads`].
+    Tokens,
+    /// Scans and queries of hot counters, and racing writes under a unique index.
+    HotKeys,
+}
+
 /// Runs one seed. `shown`: the nodes' logs go to standard error, filtered by `RUST_LOG`.
 ///
 /// # Errors
 /// The violations, as text.
-pub fn run(seed: u64, shown: bool) -> Result<Counts, String> {
+pub fn run(workload: Workload, seed: u64, shown: bool) -> Result<Counts, String> {
     let event_log = EventLog::default();
     let counts = trace::listen(&event_log, shown, || {
         let plan =
             |plan: Plan| Plan { nodes: 3, joiners: 0, shards: SHARDS, cores_max: 1, load: LOAD, ..plan };
-        run_on(Harness::with_plan(seed, event_log.clone(), plan), seed)
+        run_on(Harness::with_plan(seed, event_log.clone(), plan), workload, seed)
     })?;
     Ok([counts, event_log.read_paths()].into_iter().sum())
 }
 
-fn run_on(mut harness: Harness, seed: u64) -> Result<Counts, String> {
+fn run_on(mut harness: Harness, workload: Workload, seed: u64) -> Result<Counts, String> {
     let resharding = Running::default();
     if seed.is_multiple_of(4) {
         // Most of a split is spent on adding replicas, which is cheaper without the clients.
@@ -62,16 +73,10 @@ fn run_on(mut harness: Harness, seed: u64) -> Result<Counts, String> {
     }
     let hosts = [0_usize, 1, 2].map(|node| harness.run.cluster.nodes[node].host);
     harness.spawn(&Running::default(), move |client| delay_links(client, hosts));
-    let workload = Rc::new(AtomicReads::default());
-    for role in 0..2 + READERS {
-        let workload = workload.clone();
-        harness.spawn(&Running::default(), move |mut client| async move {
-            match role {
-                0 => workload.write(&mut client).await,
-                1 => workload.stamp(&mut client).await,
-                _ => workload.read(&mut client).await,
-            }
-        });
+    let tokens = Rc::new(AtomicReads::default());
+    match workload {
+        Workload::Tokens => spawn_token_clients(&harness, &tokens),
+        Workload::HotKeys => hot_keys::spawn(&harness),
     }
     // A fault takes up most of a run. Without one, the operator still moves leaders.
     let has_faults = seed.is_multiple_of(3);
@@ -88,8 +93,21 @@ fn run_on(mut harness: Harness, seed: u64) -> Result<Counts, String> {
     if has_faults && reads() >= wanted {
         world.counts.borrow_mut().add("recoveries", 1);
     }
-    workload.check()?;
+    tokens.check()?;
     harness.verdict()
+}
+
+fn spawn_token_clients(harness: &Harness, workload: &Rc<AtomicReads>) {
+    for role in 0..2 + READERS {
+        let workload = workload.clone();
+        harness.spawn(&Running::default(), move |mut client| async move {
+            match role {
+                0 => workload.write(&mut client).await,
+                1 => workload.stamp(&mut client).await,
+                _ => workload.read(&mut client).await,
+            }
+        });
+    }
 }
 
 fn run_until(harness: &mut Harness, is_done: impl Fn() -> bool) {
