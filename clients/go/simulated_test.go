@@ -428,3 +428,35 @@ func TestBatchedPutsApplyOnce(t *testing.T) {
 		})
 	}
 }
+
+func TestRetryLocksMatchesOrElseTheRange(t *testing.T) {
+	for _, want := range [][]bool{{true}, {true, false}} {
+		var filtered []bool // whether each lock request has a filter
+		commits := 0
+		simulate(t, func(r *http.Request) (int, string) {
+			switch r.URL.Path {
+			case "/v1/query":
+				return 200, `{"items":[],"check_range":{}}`
+			case "/v1/locks/release":
+				return 200, `{}`
+			case "/v1/locks":
+				body, _ := io.ReadAll(r.Body)
+				if filtered = append(filtered, strings.Contains(string(body), `"where"`)); len(filtered) < len(want) {
+					return 400, refusal(ErrInvalidArgument, false, OutcomeNeverApplied)
+				}
+				return 200, `{"lock_token":"t","results":[]}`
+			}
+			if commits++; commits <= conflictsBeforeQueryLocks {
+				return 412, `{"error":{"name":"CONDITION_FAILED","outcome":"never_applied","operation":1}}`
+			}
+			return 200, `{"results":[{},{}]}`
+		}, func(t *testing.T, c *Client) {
+			is(t, c.Transact(t.Context(), func(tx *Tx) error {
+				_, err := tx.Query(Prefix("o"), Exists("open"))
+				tx.Put("x", nil)
+				return err
+			}), nil)
+			equal(t, filtered, want)
+		})
+	}
+}

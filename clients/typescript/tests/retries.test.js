@@ -369,3 +369,23 @@ test('a wait outlasts many tokens that expire during its polls', async () => {
   }
   assert.equal(loads, 7);
 });
+
+test("a retry locks a query's matches, or its range if the node rejects the filter", async () => {
+  const error = { name: 'INVALID_ARGUMENT', message: 'unknown field `where`' };
+  for (const isOld of [true, false]) {
+    const filters = [];
+    const client = intercepted(node, async (url, init, send) => {
+      if (new URL(url).pathname !== '/v1/locks') return send();
+      const { ranges } = await new Response(init.body).json();
+      filters.push(ranges[0].where);
+      return isOld && ranges[0].where ? Response.json({ error }, { status: 400 }) : send();
+    });
+    const prefix = `matches/${isOld}/`;
+    await client.transact(async (t) => {
+      const count = await t.count({ prefix }, { where: 'open = 1' });
+      if (count < 2) await db.put(prefix + count, '{"open":1}');
+      t.put('match count', String(count));
+    });
+    assert.deepEqual([...new Set(filters)], isOld ? ['open = 1', undefined] : ['open = 1']);
+  }
+});
