@@ -459,10 +459,12 @@ impl Authorizer {
                     reveals_value: true,
                     ..KeyAccess::key(OperationKind::Lock, key)
                 });
-                let ranges = lock
-                    .ranges
-                    .iter()
-                    .map(|range| KeyAccess::range(OperationKind::Lock, &range.start, &range.end));
+                // The writes that a filter blocks reveal which stored values match it.
+                let ranges = lock.ranges.iter().zip(&lock.queries).map(|(range, query)| KeyAccess {
+                    reveals_value: !query.is_empty(),
+                    ..KeyAccess::range(OperationKind::Lock, &range.start, &range.end)
+                });
+                assert_eq!(lock.ranges.len(), lock.queries.len(), "every range is checked");
                 keys.chain(ranges)
                     .enumerate()
                     .try_for_each(|(index, access)| check_operation(permissions, index, access))
@@ -548,11 +550,12 @@ fn check_access(permissions: &Permissions, access: KeyAccess<'_>) -> Result<(), 
         return Ok(());
     }
     let required = kind.permission().expect("an operation on keys requires a permission");
-    match range_end {
-        Some(end) => check_range(permissions, required, key, end)?,
-        None => check_key(permissions, required, key)?,
-    }
-    if reveals_value { check_key(permissions, Rights::READ, key) } else { Ok(()) }
+    let check = |required| match range_end {
+        Some(end) => check_range(permissions, required, key, end),
+        None => check_key(permissions, required, key),
+    };
+    check(required)?;
+    if reveals_value { check(Rights::READ) } else { Ok(()) }
 }
 
 fn check_key(permissions: &Permissions, required: Rights, key: &[u8]) -> Result<(), Failure> {
@@ -747,6 +750,19 @@ mod tests {
         let operator = authorizer.authenticate("operator").unwrap();
         assert_eq!(code(authorizer.authorize(&operator, &mut shard_request(&list))), Ok(()));
         assert!(authorizer.sees_all_keys(&operator));
+    }
+
+    #[test]
+    fn lock_with_a_filter_requires_read_permission() {
+        let range = v1::LockRange { start: "shop/a".into(), end: "shop/b".into() };
+        let v1::LockRange { start, end } = range.clone();
+        let check = v1::OperationCheckRange { start, end, query: "query".into(), ..Default::default() };
+        let lock = Some(v1::LockRequest { ranges: vec![range], ..Default::default() });
+        let mut batch = v1::Batch { shard: 1, lock, ..Default::default() };
+        assert_eq!(authorize("writer", &batch), Ok(()));
+        batch.operations.push(v1::Operation { operation: Some(Operation::CheckRange(check)) });
+        assert_eq!(authorize("writer", &batch), DENIED);
+        assert_eq!(authorize("owner", &batch), Ok(()));
     }
 
     #[test]
