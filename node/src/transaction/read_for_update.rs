@@ -172,7 +172,7 @@ impl<H: Host> ReadForUpdate<H> {
             *predicate = list_matches(&self.host, reads, &scanned, &mut keys_left).await;
         }
         let wanted = Request { shard, priority, claims, conditions: &[], holding: None, deadline };
-        let acquired = self.locks.acquire_while(wanted, &responder.interest()).await;
+        let acquired = self.locks.acquire_while(wanted, Order::Strict, &responder.interest()).await;
         acquired.map_err(|error| error.into_failure(|index| request.key_at(index)))
     }
 
