@@ -25,6 +25,7 @@ use bytes::{Bytes, BytesMut};
 use futures_channel::oneshot;
 use futures_util::future::{Either, select};
 use krita_proto::error::ErrorCode;
+use krita_proto::feature::Feature;
 use krita_proto::frame::{Flags, Frame, FrameError, FrameKind, FrameMessage, KindRole, RequestMessage};
 use krita_proto::v1;
 use krita_runtime::{Backoff, Instant, Notify, Runtime, TaskClass, jitter, timeout};
@@ -176,6 +177,8 @@ struct Inner {
     /// Wakes the probes.
     traffic: Notify,
     wants_probe: Cell<bool>,
+    /// Whether the connected process knows `CancelRequest`. With an earlier release, it would end the connection.
+    can_cancel: Cell<bool>,
     floors: floors::Floors,
 }
 
@@ -193,6 +196,7 @@ impl PeerLink {
             changed: Waiters::default(),
             traffic: Notify::new(),
             wants_probe: Cell::new(false),
+            can_cancel: Cell::new(false),
             floors: floors::Floors::default(),
         });
         runtime.spawn(TaskClass::Control, "peer-link", inner.clone().run());
@@ -268,7 +272,8 @@ impl PeerLink {
     /// Sends a request and waits for its response, until `deadline` at the latest.
     ///
     /// While the first connection attempt is in progress, the request waits for it. Once the link is known to be down,
-    /// requests fail at once. Dropping the future discards the response, but does not cancel the request.
+    /// requests fail at once. Dropping the future discards the response. It also asks the peer to stop a read, a write
+    /// or a query, which may still be executed.
     pub async fn request<Q: RequestMessage>(
         &self,
         request: &Q,
@@ -282,7 +287,7 @@ impl PeerLink {
             }
             false => sender.send(Flags::NONE, correlation, request),
         };
-        let frame = self.exchange(send, deadline).await?;
+        let frame = self.exchange(Q::KIND, send, deadline).await?;
         frame.decode().map_err(RequestError::Answer)
     }
 
@@ -294,7 +299,7 @@ impl PeerLink {
     ) -> Result<Q::Reply, RequestError> {
         let send =
             |sender: &FrameSender, correlation| sender.send_body(Q::KIND, Flags::NONE, correlation, body);
-        let frame = self.exchange(send, deadline).await?;
+        let frame = self.exchange(Q::KIND, send, deadline).await?;
         frame.decode().map_err(RequestError::Answer)
     }
 
@@ -309,7 +314,7 @@ impl PeerLink {
         let send = |sender: &FrameSender, correlation| {
             self.inner.floors.send(sender, kind, Flags::FORWARDED, correlation, body)
         };
-        match self.exchange(send, deadline).await {
+        match self.exchange(kind, send, deadline).await {
             Err(RequestError::Refused(error)) => Ok(Frame {
                 kind: FrameKind::Error,
                 flags: Flags::NONE,
@@ -331,26 +336,28 @@ impl PeerLink {
 
     async fn probe(&self, probe: &v1::Probe, deadline: Instant) -> Result<v1::ProbeReply, RequestError> {
         let send = |sender: &FrameSender, correlation| sender.send(Flags::NONE, correlation, probe);
-        Ok(self.round_trip(send, deadline).await?.decode()?)
+        Ok(self.round_trip(FrameKind::Probe, send, deadline).await?.decode()?)
     }
 
     /// Like [`Self::round_trip`], for a request that counts as traffic.
     fn exchange(
         &self,
+        kind: FrameKind,
         send: impl Fn(&FrameSender, u64) -> Result<(), SendError>,
         deadline: Instant,
     ) -> impl Future<Output = Result<Frame, RequestError>> {
         self.inner.traffic.notify();
-        self.round_trip(send, deadline)
+        self.round_trip(kind, send, deadline)
     }
 
     async fn round_trip(
         &self,
+        kind: FrameKind,
         send: impl Fn(&FrameSender, u64) -> Result<(), SendError>,
         deadline: Instant,
     ) -> Result<Frame, RequestError> {
         let clock = &self.inner.runtime;
-        let sent = timeout(clock, deadline.since(clock.now()), self.send_request(send)).await;
+        let sent = timeout(clock, deadline.since(clock.now()), self.send_request(kind, send)).await;
         let (_awaited, answer) = sent.unwrap_or_else(|_| {
             Err(RequestError::NotSent(
                 "timed out waiting for a connection or for space in its send queue".into(),
@@ -369,6 +376,7 @@ impl PeerLink {
     /// Queues a request once there is a connection with capacity. If the future is dropped, nothing has been sent.
     async fn send_request(
         &self,
+        kind: FrameKind,
         send: impl Fn(&FrameSender, u64) -> Result<(), SendError>,
     ) -> Result<(Awaited, oneshot::Receiver<Result<Frame, RequestError>>), RequestError> {
         let inner = &self.inner;
@@ -384,7 +392,7 @@ impl PeerLink {
                     inner.next_correlation.set(correlation + 1);
                     let (give, take) = oneshot::channel();
                     inner.awaiting.borrow_mut().insert(correlation, give);
-                    return Ok((Awaited { inner: inner.clone(), correlation }, take));
+                    return Ok((Awaited { inner: inner.clone(), kind, correlation }, take));
                 }
             }
         }
@@ -395,15 +403,30 @@ fn unexpected(kind: FrameKind) -> String {
     format!("received a {kind} frame where a response was expected")
 }
 
-/// A guard that removes a request's entry from `awaiting` when the request is dropped.
+/// Whether a request is of no use without its caller. The steps of a commit must finish, and long polls are idle.
+fn is_cancelable(kind: FrameKind) -> bool {
+    use FrameKind::{Batch, Bundle, Delete, Get, Put, QueryNode, QueryShards, Scan, Transact};
+    matches!(kind, Get | Scan | Put | Delete | Batch | Transact | Bundle | QueryNode | QueryShards)
+}
+
+/// A guard that removes a request's entry from `awaiting` when the request is dropped, and cancels it at the peer.
 struct Awaited {
     inner: Rc<Inner>,
+    kind: FrameKind,
     correlation: u64,
 }
 
 impl Drop for Awaited {
     fn drop(&mut self) {
-        self.inner.awaiting.borrow_mut().remove(&self.correlation);
+        let is_unanswered = self.inner.awaiting.borrow_mut().remove(&self.correlation).is_some();
+        if is_unanswered
+            && is_cancelable(self.kind)
+            && self.inner.can_cancel.get()
+            && let Some(sender) = &*self.inner.sender.borrow()
+        {
+            // If the queue is full, or the connection has been replaced, the request ends at its deadline.
+            let _ = sender.send(Flags::NONE, 0, &v1::CancelRequest { correlation: self.correlation });
+        }
     }
 }
 
@@ -496,6 +519,7 @@ impl Inner {
     fn connected(&self, sender: FrameSender, reply: v1::HelloReply, detour: Option<&Detour>) {
         *self.sender.borrow_mut() = Some(sender);
         self.floors.on_connected(&reply);
+        self.can_cancel.set(reply.feature_version_max >= Feature::CancelRequests.version());
         {
             let mut state = self.state.borrow_mut();
             state.connected = true;

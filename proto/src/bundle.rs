@@ -61,6 +61,11 @@ impl<T> Outstanding<T> {
         (v1::Bundle { requests, ..v1::Bundle::default() }, Self { waiters })
     }
 
+    /// The waiters that have no response yet.
+    pub fn waiters_mut(&mut self) -> impl Iterator<Item = &mut T> {
+        self.waiters.iter_mut().flatten()
+    }
+
     /// Delivers the responses of a reply. Returns the request for the remaining ones, unless the bundle has ended. A
     /// reply that answers no request also ends it, so a faulty node cannot keep the sender busy.
     pub fn receive(

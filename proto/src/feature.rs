@@ -178,6 +178,8 @@ features! {
     StandbyGuard = 22,
     /// The setting `leader_zones`.
     LeaderZones = 22,
+    /// A node can cancel a request that it has sent to another node.
+    CancelRequests = 22,
     /// Leases can be listed for the archive, and copied to a standby, which holds them until its promotion.
     StandbyLeases = 22,
     /// A token can be bound to JWTs.

@@ -11,6 +11,7 @@ use krita_net::{
     RequestError, accept,
 };
 use krita_proto::error::ErrorCode;
+use krita_proto::feature::Feature;
 use krita_proto::frame::{Flags, FrameKind};
 use krita_proto::v1;
 use krita_runtime::{CoreId, TaskClass};
@@ -23,6 +24,10 @@ type Received = Rc<RefCell<Vec<FrameKind>>>;
 /// The other node. It accepts `connections` one after another, then stops listening. It answers Identify, refuses
 /// Form, does not answer SnapshotBegin, and closes the connection at SnapshotChunk.
 fn serve(world: &World, connections: usize) -> Received {
+    serve_as_release(world, connections, 0)
+}
+
+fn serve_as_release(world: &World, connections: usize, feature_version_max: u32) -> Received {
     let received = Received::default();
     let (task, log) = (world.clone(), received.clone());
     world.spawn(TaskClass::Foreground, "server", async move {
@@ -33,7 +38,8 @@ fn serve(world: &World, connections: usize) -> Received {
             let accepted =
                 accept(&world, stream, Bytes::new(), &AcceptOptions::new(None, CoreId(0), 1)).await;
             let Ok(Accepted::Here(mut incoming)) = accepted else { panic!("one core") };
-            incoming.connection.accept(incoming.correlation, &v1::HelloReply::default()).unwrap();
+            let reply = v1::HelloReply { feature_version_max, ..Default::default() };
+            incoming.connection.accept(incoming.correlation, &reply).unwrap();
             let (mut receiver, sender) = incoming.connection.split();
             while let Ok(frame) = receiver.receive().await {
                 log.borrow_mut().push(frame.kind);
@@ -109,6 +115,29 @@ fn link_reports_a_distinct_result_for_each_request_outcome() {
     use FrameKind::*;
     assert_eq!(*received.borrow(), [Identify, Form, SnapshotBegin, Get, RaftBurst, SnapshotChunk]);
     assert_eq!(*events.borrow(), ["connected", "closed by the other side"]);
+}
+
+#[test]
+fn unanswered_write_is_canceled_if_the_peer_supports_that() {
+    use FrameKind::{CancelRequest, Get, Put, TransactionStep};
+    let version = Feature::CancelRequests.version();
+    for (version, expected) in [
+        (version, vec![Get, Put, CancelRequest, TransactionStep, Get]),
+        (version - 1, vec![Get, Put, TransactionStep, Get]),
+    ] {
+        let world = World::default();
+        let received = serve_as_release(&world, 1, version);
+        world.block_on(async {
+            world.let_tasks_run().await;
+            let link = PeerLink::start(&world, options(&Rc::default()));
+            for kind in [Get, Put, TransactionStep, Get] {
+                let response = link.forward(kind, &Bytes::new(), world.now() + Duration::from_secs(1)).await;
+                assert_eq!(response.is_ok(), kind == Get);
+            }
+            link.stop();
+        });
+        assert_eq!(*received.borrow(), expected);
+    }
 }
 
 #[test]

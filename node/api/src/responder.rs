@@ -54,6 +54,11 @@ pub trait ReplySink {
         true
     }
 
+    /// Whether the node that sent this request has canceled it.
+    fn is_canceled(&self, _ticket: u64) -> bool {
+        false
+    }
+
     /// Returns a signal that is notified after [`Self::is_open`] has become false. `None` if the sink has no such
     /// signal.
     fn abandonment(&self) -> Option<&Notify> {
@@ -113,6 +118,11 @@ impl Responder {
     #[inline]
     pub fn hold(&mut self, permit: Permit) {
         self.permit = Some(permit);
+    }
+
+    /// Whether the request holds a permit.
+    pub fn has_permit(&self) -> bool {
+        self.permit.is_some()
     }
 
     /// Frees the permit of a request that waits in a queue with its own limits, so that it holds no other one back.
@@ -210,12 +220,12 @@ impl Responder {
 
     /// Whether the response can still be delivered. If not, the work can be abandoned.
     pub fn is_wanted(&self) -> bool {
-        self.sink.as_ref().is_some_and(|sink| sink.is_open())
+        self.sink.as_ref().is_some_and(|sink| sink.is_open() && !sink.is_canceled(self.ticket))
     }
 
     /// Returns a handle that answers [`Self::is_wanted`] for the tasks and waits of this request.
     pub fn interest(&self) -> Interest {
-        Interest(self.sink.as_ref().map(Rc::downgrade))
+        Interest { sink: self.sink.as_ref().map(Rc::downgrade), ticket: self.ticket }
     }
 
     /// Completes once the response to a long poll is no longer wanted. Only one task may wait.

@@ -262,6 +262,10 @@ impl ReplySink for TracedSink {
         self.inner.is_open()
     }
 
+    fn is_canceled(&self, ticket: u64) -> bool {
+        self.inner.is_canceled(ticket)
+    }
+
     fn abandonment(&self) -> Option<&Notify> {
         self.inner.abandonment()
     }

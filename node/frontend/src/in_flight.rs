@@ -5,7 +5,7 @@
 //! from a client until some of its requests have completed; a client with one small request at a time never waits.
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 
 use bytes::Bytes;
@@ -58,6 +58,9 @@ pub(super) struct InFlight {
     unqueued: Rc<Budget>,
     /// The memory reserved for responses that are still being produced, by correlation id.
     prepared: RefCell<BTreeMap<u64, Prepared>>,
+    /// The latest correlation ids that the other node has canceled; at most [`REQUESTS_MAX`]. A node never reuses an
+    /// id, so that of a finished request is harmless.
+    canceled: RefCell<BTreeSet<u64>>,
 }
 
 #[derive(Default)]
@@ -89,6 +92,7 @@ impl InFlight {
             unreserved_bytes: Cell::new(0),
             unqueued: Budget::new(UNQUEUED_BYTES_MAX),
             prepared: RefCell::default(),
+            canceled: RefCell::default(),
         })
     }
 
@@ -108,6 +112,19 @@ impl InFlight {
     /// Whether responses can still be sent.
     pub(super) fn is_open(&self) -> bool {
         self.sender.is_open()
+    }
+
+    /// Records that the other node no longer waits for a request.
+    pub(super) fn cancel(&self, correlation: u64) {
+        let mut canceled = self.canceled.borrow_mut();
+        canceled.insert(correlation);
+        if canceled.len() > REQUESTS_MAX as usize {
+            canceled.pop_first();
+        }
+    }
+
+    pub(super) fn is_canceled(&self, correlation: u64) -> bool {
+        self.canceled.borrow().contains(&correlation)
     }
 
     /// Whether so many requests are open that delaying a response could soon stop the node from reading others.
@@ -243,6 +260,10 @@ impl ReplySink for ConnectionSink {
         self.in_flight.sender.is_open()
     }
 
+    fn is_canceled(&self, ticket: u64) -> bool {
+        self.in_flight.is_canceled(ticket)
+    }
+
     fn budgets(&self) -> Option<(&Rc<Budget>, &MemoryBudget)> {
         Some((&self.in_flight.unqueued, &self.in_flight.memory))
     }
@@ -312,6 +333,10 @@ impl ReplySink for LargeSink {
 
     fn is_open(&self) -> bool {
         self.inner.is_open()
+    }
+
+    fn is_canceled(&self, ticket: u64) -> bool {
+        self.inner.is_canceled(ticket)
     }
 
     fn budgets(&self) -> Option<(&Rc<Budget>, &MemoryBudget)> {

@@ -359,6 +359,12 @@ impl<B: Backend + PeerHandler> NativeFrontEnd<B> {
         if let (FrameKind::Gossip, Some(peer)) = (frame.kind, &session.peer) {
             return self.backend.on_gossip(&peer.identity, frame);
         }
+        if frame.kind == FrameKind::CancelRequest {
+            if let Ok(cancel) = frame.decode::<v1::CancelRequest>() {
+                session.in_flight.cancel(cancel.correlation);
+            }
+            return;
+        }
         let has_span = self.tracer.is_enabled() && self.begin_span(session, &mut frame);
         // The gateway applies the token's rate to a translated request.
         if session.released.is_some_and(|client| self.translate(session, client, &frame)) {
@@ -717,6 +723,27 @@ mod tests {
             assert_eq!(request(&mut connection, Flags::NONE, &put()).await, Ok(FrameKind::WriteReply));
             assert_eq!(server.backend.executed(), [FrameKind::Put]);
             assert_eq!(server.records.take(), ["admin native put OK"]);
+        });
+    }
+
+    #[test]
+    fn node_cancels_only_the_request_or_bundle_that_it_names() {
+        run("", async |server| {
+            let connection = server.connect(node(MEMBER)).await.unwrap();
+            let sender = connection.sender();
+            let large = v1::Put { value: vec![0; REQUEST_BYTES].into(), ..put() };
+            let scan = prost::Message::encode_to_vec(&v1::Scan { shard: 1, ..Default::default() });
+            let part = v1::BundlePart { kind: FrameKind::Scan as u32, body: scan.into(), request: 0 };
+            sender.send(Flags::FORWARDED, 7, &put()).unwrap();
+            sender.send(Flags::FORWARDED, 8, &large).unwrap();
+            sender.send(Flags::NONE, 9, &v1::Bundle { requests: vec![part], ..Default::default() }).unwrap();
+            for correlation in [8, 9] {
+                sender.send(Flags::NONE, 0, &v1::CancelRequest { correlation }).unwrap();
+            }
+            server.runtime().sleep(std::time::Duration::from_secs(2)).await;
+            let parked = server.backend.take_parked();
+            assert_eq!(parked.iter().map(Responder::is_wanted).collect::<Vec<_>>(), [true, false, false]);
+            assert!(parked.iter().all(|it| it.interest().check().is_ok() == it.is_wanted()));
         });
     }
 

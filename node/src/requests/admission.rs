@@ -57,6 +57,14 @@ pub(super) fn admit(core: &Rc<Core>, arrival: Arrival, request: ShardRequest, mu
     start(core, arrival, request, responder);
 }
 
+/// Whether the request needs a permit of its leader's core, on whichever path it arrives there.
+#[inline]
+pub(super) fn is_client_write(request: &ShardRequest) -> bool {
+    matches!(request.operation, ShardOperation::Write(_) | ShardOperation::Transact(_))
+        && request.tenant != Tenant::default()
+        && request.changes_data()
+}
+
 /// Serves a page for a key range once the governor has admitted it.
 pub(super) fn admit_range(core: &Rc<Core>, request: RangeRequest, timeout: Duration, responder: Responder) {
     let (tenant, lane, has_begun) = match &request {

@@ -42,10 +42,10 @@ impl Deref for CoreBackend {
 
 impl Router for Core {
     fn send_to_shard(self: Rc<Self>, request: ShardRequest, responder: Responder) {
-        match request.operation {
-            // A long poll is not admitted as a whole, so each of its rounds is.
-            ShardOperation::Round(_) => admission::admit(&self, Arrival::FrontEnd, request, responder),
-            _ => self.dispatch(request, responder),
+        // A long poll is not admitted as a whole, so each of its rounds is.
+        match matches!(request.operation, ShardOperation::Round(_)) || admission::is_client_write(&request) {
+            true => admission::admit(&self, Arrival::FrontEnd, request, responder),
+            false => self.dispatch(request, responder),
         }
     }
 

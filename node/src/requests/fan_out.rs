@@ -2,6 +2,7 @@
 //! of its shard, which forwards it alone. Here, the request goes directly to the node that is believed to lead its
 //! shard, in a bundle with the others for that node. Only if that fails without an effect is it routed as usual.
 
+use std::pin::pin;
 use std::rc::Rc;
 
 use bytes::Bytes;
@@ -19,7 +20,7 @@ use krita_runtime::TaskClass;
 
 use crate::core::Core;
 use crate::core::leader_links::forward_failure;
-use crate::requests::router::limit;
+use crate::requests::router::{limit, unless_abandoned};
 
 /// How the attempt on the believed leader has ended.
 enum Attempt {
@@ -42,14 +43,16 @@ pub(super) fn dispatch(core: &Rc<Core>, request: ShardRequest, responder: Respon
     let owned = core.clone();
     core.runtime.spawn(TaskClass::Foreground, "fan-out", async move {
         let attempt = match remote {
-            Some(response) => match response.await {
-                Ok(frame) => classify(frame.kind, frame.body),
-                Err(error @ RequestError::NotSent(_)) => {
-                    Attempt::Misdirected(forward_failure(to.node, &error, false))
+            Some(response) => {
+                match unless_abandoned(&owned.runtime, &request, &responder, pin!(response)).await {
+                    Ok(frame) => classify(frame.kind, frame.body),
+                    Err(error @ RequestError::NotSent(_)) => {
+                        Attempt::Misdirected(forward_failure(to.node, &error, false))
+                    }
+                    Err(RequestError::Refused(error)) => Attempt::Failed(Failure::from_wire(*error)),
+                    Err(error) => Attempt::Failed(forward_failure(to.node, &error, request.changes_data())),
                 }
-                Err(RequestError::Refused(error)) => Attempt::Failed(Failure::from_wire(*error)),
-                Err(error) => Attempt::Failed(forward_failure(to.node, &error, request.changes_data())),
-            },
+            }
             // Like a forwarded request, it fails unless this node leads the shard. That corrects the cache.
             None => match owned.router.answer_to(ShardRequest { forwarded: true, ..request.clone() }).await {
                 Ok((kind, body)) => classify(kind, body),

@@ -1,7 +1,7 @@
 //! Routes a shard request to the replica on this core, through the mesh to the core that owns the shard, or to the node
 //! that leads it. A request that another node has forwarded is never forwarded again.
 
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -28,7 +28,7 @@ use krita_proto::feature::Feature;
 use krita_proto::frame::{Frame, FrameKind};
 use krita_proto::sharding::SliceNumber;
 use krita_proto::v1;
-use krita_runtime::{CoreId, Instant, TaskClass};
+use krita_runtime::{CoreId, Instant, Runtime, TaskClass};
 use prost::Message as _;
 
 use crate::core::Core;
@@ -206,6 +206,10 @@ impl Core {
     ) {
         let (shard, deadline) = (request.shard, now + request.timeout);
         assert!(replica.shard() == shard, "the request has reached its own shard");
+        debug_assert!(
+            responder.has_permit() || !admission::is_client_write(&request),
+            "no write of a client skips the governor"
+        );
         if request.has_span {
             self.tracer.begin_execution(&self.metrics, &mut request, &mut responder);
         }
@@ -470,8 +474,9 @@ impl Core {
                     break;
                 }
             }
-            match self.peers.forward(node, request.shard, request.kind, &request.forwarded_body(), left).await
-            {
+            let body = request.forwarded_body();
+            let sent = pin!(self.peers.forward(node, request.shard, request.kind, &body, left));
+            match unless_abandoned(&self.runtime, &request, &responder, sent).await {
                 Ok(frame) => match not_leader_hint(&frame) {
                     // The group's leader itself has rejected the request, so it must be routed again.
                     Some(Some(leader)) if refused.contains(&leader) && request.slice != SliceNumber::NONE => {
@@ -538,7 +543,8 @@ impl Core {
                 Err(failure) => return responder.fail(&failure),
             };
             let body = request.forwarded_body();
-            let sent = core.peers.forward(node, request.shard, request.kind, &body, limit(&request));
+            let sent = pin!(core.peers.forward(node, request.shard, request.kind, &body, limit(&request)));
+            let sent = unless_abandoned(&core.runtime, &request, &responder, sent);
             let moved =
                 core.leader_links.await_new_leader(request.shard, node, detour.map(|detour| detour.owner));
             let response = match select(pin!(sent), pin!(moved)).await {
@@ -559,6 +565,40 @@ impl Core {
 
 /// The most nodes that a request is sent to in search of the shard's leader.
 const HOPS_MAX: usize = 8;
+
+/// How often a forwarded request checks whether its client still waits.
+const CLIENT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Awaits another node's response, but fails once the client has gone. Dropping `sent` then cancels the request there.
+pub(super) fn unless_abandoned<'a, F: Future<Output = Result<Frame, RequestError>>>(
+    runtime: &'a Runtime,
+    request: &ShardRequest,
+    responder: &Responder,
+    mut sent: Pin<&'a mut F>,
+) -> impl Future<Output = Result<Frame, RequestError>> + use<'a, F> {
+    // Locks and long polls need the response, to release what it grants.
+    let is_for_keys = matches!(
+        request.operation,
+        ShardOperation::Get { .. }
+            | ShardOperation::Scan(_)
+            | ShardOperation::Write(_)
+            | ShardOperation::Transact(_)
+    );
+    let may_stop = is_for_keys && request.tenant != Tenant::default() && !request.is_release();
+    let interest = may_stop.then(|| responder.interest());
+    async move {
+        let Some(interest) = interest else { return sent.await };
+        loop {
+            if let Ok(response) = krita_runtime::timeout(runtime, CLIENT_CHECK_INTERVAL, sent.as_mut()).await
+            {
+                return response;
+            }
+            if interest.check().is_err() {
+                return Err(RequestError::Lost("the client has stopped waiting".to_owned()));
+            }
+        }
+    }
+}
 
 /// The time limit for a forwarded request: its own timeout, plus time for the response to arrive.
 pub(super) fn limit(request: &ShardRequest) -> Duration {
@@ -608,9 +648,31 @@ fn had_no_effect(response: &Result<Frame, RequestError>) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use krita_node_api::context::testing::{LeavingCaller, run};
     use krita_proto::frame::Flags;
+    use krita_proto::sharding::ShardRing;
 
     use super::*;
+
+    #[test]
+    fn forwarded_write_ends_early_only_if_its_client_has_gone() {
+        run(async |context| {
+            let second = Duration::from_secs(1);
+            let body = v1::Put { key: "a".into(), ..Default::default() }.encode_to_vec().into();
+            let decoded = ShardRequest::decode(FrameKind::Put, &body, false, &ShardRing::plain(1), second);
+            let mut request = decoded.unwrap().unwrap();
+            for (tenant, has_left, ends) in
+                [(Tenant::ADMIN, true, true), (Tenant::ADMIN, false, false), (Tenant::default(), true, false)]
+            {
+                request.tenant = tenant;
+                let responder = Responder::new(Rc::new(LeavingCaller { has_left: has_left.into() }), 0, true);
+                let sent = pin!(std::future::pending());
+                let response = unless_abandoned(&context.runtime, &request, &responder, sent);
+                let response = krita_runtime::timeout(&context.runtime, second, response).await;
+                assert_eq!(matches!(response, Ok(Err(RequestError::Lost(_)))), ends);
+            }
+        });
+    }
 
     #[test]
     fn request_takes_its_detour_only_if_it_was_certainly_not_executed() {

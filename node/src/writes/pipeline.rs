@@ -2,6 +2,7 @@
 //!
 //! | Stage | Job | Returns |
 //! |---|---|---|
+//! | 0. Queue | Waits for the core's governor, in `requests::admission`. The router asserts this. | A permit |
 //! | 1. Deduplicate | Answers a retry from its session or record, and claims a new idempotency key | [`New`] |
 //! | 2. Lock | Waits for older requests and transactions that have the keys | [`Locked`] |
 //! | 3. Resolve | Reads what the entry depends on: compared values, patched values, unique values | [`Resolved`] |

@@ -278,6 +278,8 @@ kinds! {
     ProbeReply = 117, Reply;
     /// Extends a connection to another member.
     Tunnel = 118, Request;
+    /// Stops a request whose caller has gone.
+    CancelRequest = 119, OneWay;
 }
 
 impl std::fmt::Display for FrameKind {

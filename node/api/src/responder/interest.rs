@@ -2,7 +2,7 @@
 //!
 //! The answer comes from the request's [`ReplySink`]: a connection is open, a task still awaits its response, or
 //! another core has not reported its ticket as abandoned. Waits poll it, so a request that never waits pays nothing.
-//! Another node reports nothing but its deadline, which each hop reduces to the time left.
+//! Another node sends a `CancelRequest`. Each hop also reduces the timeout to the time left.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -24,7 +24,10 @@ const COMMIT_TIME_MAX: Duration = Duration::from_millis(50);
 
 /// A caller's interest in a response. The default never ends, which suits the node's own work.
 #[derive(Clone, Default)]
-pub struct Interest(pub(super) Option<Weak<dyn ReplySink>>);
+pub struct Interest {
+    pub(super) sink: Option<Weak<dyn ReplySink>>,
+    pub(super) ticket: u64,
+}
 
 impl Interest {
     /// An interest that lasts until the returned value is dropped, for work in another task without a responder.
@@ -34,12 +37,13 @@ impl Interest {
             fn reply(&self, _: u64, _: FrameKind, _: Bytes) {}
         }
         let scope: Rc<dyn ReplySink> = Rc::new(Scope);
-        (Self(Some(Rc::downgrade(&scope))), scope)
+        (Self { sink: Some(Rc::downgrade(&scope)), ticket: 0 }, scope)
     }
 
     /// Fails if the caller has gone.
     pub fn check(&self) -> Result<(), Failure> {
-        match self.0.as_ref().is_none_or(|sink| sink.upgrade().is_some_and(|sink| sink.is_open())) {
+        let is_wanted = |sink: Rc<dyn ReplySink>| sink.is_open() && !sink.is_canceled(self.ticket);
+        match self.sink.as_ref().is_none_or(|sink| sink.upgrade().is_some_and(is_wanted)) {
             true => Ok(()),
             false => Err(abandoned()),
         }

@@ -66,6 +66,8 @@ pub(super) struct Gathering {
     responses: RefCell<VecDeque<Held>>,
     /// The request that continues the bundle, until the bundle's task takes it.
     continuation: Cell<Option<Responder>>,
+    /// The correlation id of the bundle, or of its latest continuation.
+    correlation: Cell<u64>,
     is_abandoned: Cell<bool>,
     changed: Notify,
 }
@@ -107,7 +109,7 @@ impl Bundles {
             }
         };
         if requests.is_empty() {
-            self.resume(bundle.ticket, responder);
+            self.resume(bundle.ticket, frame.correlation, responder);
             return None;
         }
         self.open_requests.update(|count| count + requests.len());
@@ -118,6 +120,7 @@ impl Bundles {
             running: Cell::new(requests.len()),
             responses: RefCell::default(),
             continuation: Cell::new(None),
+            correlation: Cell::new(frame.correlation),
             is_abandoned: Cell::new(false),
             changed: Notify::new(),
         });
@@ -125,12 +128,13 @@ impl Bundles {
         Some((gathering, requests))
     }
 
-    fn resume(&self, ticket: u64, responder: Responder) {
+    fn resume(&self, ticket: u64, correlation: u64, responder: Responder) {
         let Some(gathering) = self.waiting.borrow_mut().remove(&ticket) else {
             let message =
                 "cannot continue the bundle: its ticket has expired, or belongs to another connection";
             return responder.fail(&Failure::unknown_outcome(message));
         };
+        gathering.correlation.set(correlation);
         gathering.continuation.set(Some(responder));
         gathering.changed.notify();
     }
@@ -230,7 +234,8 @@ impl ReplySink for Gathering {
     }
 
     fn is_open(&self) -> bool {
-        !self.is_abandoned.get() && self.bundles.in_flight.is_open()
+        let in_flight = &self.bundles.in_flight;
+        !self.is_abandoned.get() && in_flight.is_open() && !in_flight.is_canceled(self.correlation.get())
     }
 
     fn admit(&self, _: u64, bytes: usize) -> bool {

@@ -6,12 +6,15 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::pin::pin;
 use std::rc::Rc;
+use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
-use futures_util::future::join_all;
+use futures_util::future::{Either, join_all, select};
 use krita_net::RequestError;
 use krita_node_base::events;
 use krita_proto::bundle::{self, Outstanding};
@@ -100,8 +103,10 @@ impl<L: Links> Bundler<L> {
         let deadline = requests.iter().map(|request| request.deadline).max().unwrap_or_default();
         let left = || deadline.since(self.runtime.now());
         let requests = match <[Queued; 1]>::try_from(requests) {
-            Ok([Queued { to, kind, body, waiter, .. }]) => {
-                return deliver(waiter, self.links.forward(to, kind, &body, left()).await);
+            Ok([Queued { to, kind, body, mut waiter, .. }]) => {
+                let sent = pin!(self.links.forward(to, kind, &body, left()));
+                let Either::Left((response, _)) = select(sent, waiter.cancellation()).await else { return };
+                return deliver(waiter, response);
             }
             Err(requests) => requests,
         };
@@ -109,9 +114,15 @@ impl<L: Links> Bundler<L> {
         let parts = requests.into_iter().map(|Queued { kind, body, waiter, .. }| (kind, body, waiter));
         let (mut request, mut outstanding) = Outstanding::bundle(parts);
         let error = loop {
-            let reply = match self.links.send_bundle(node, &request, left()).await {
-                Ok(reply) => reply,
-                Err(error) => break error_of_parts(&request, error),
+            let abandoned = poll_fn(|context| {
+                let is_abandoned = outstanding.waiters_mut().all(|it| it.poll_canceled(context).is_ready());
+                if is_abandoned { Poll::Ready(()) } else { Poll::Pending }
+            });
+            let reply = match select(pin!(self.links.send_bundle(node, &request, left())), abandoned).await {
+                Either::Left((Ok(reply), _)) => reply,
+                Either::Left((Err(error), _)) => break error_of_parts(&request, error),
+                // Dropping the bundle cancels it on the other node.
+                Either::Right(_) => return,
             };
             match outstanding.receive(reply, |waiter, frame| deliver(waiter, Ok(frame))) {
                 Some(next) => request = next,
@@ -211,6 +222,21 @@ mod tests {
         run(async |context| {
             let (sent, _) = scan(&context.runtime, &[2, 3, 2, 2], []).await;
             assert_eq!(sent, [(2, FrameKind::Bundle), (3, FrameKind::Scan)]);
+        });
+    }
+
+    #[test]
+    fn sending_ends_once_no_request_waits() {
+        run(async |context| {
+            let bundler = Rc::new(Bundler::new(context.runtime.clone(), Rc::new(Script::default())));
+            let to = |node| Destination { node, shard: ShardNumber(1) };
+            let responses =
+                [2, 2, 3].map(|node| bundler.send(to(node), FrameKind::Scan, Bytes::new(), LIMIT));
+            for (response, tasks) in responses.into_iter().zip([2, 1, 0]) {
+                drop(response);
+                context.runtime.sleep(LIMIT / 10).await;
+                assert_eq!(Rc::strong_count(&bundler) - 1, tasks);
+            }
         });
     }
 
