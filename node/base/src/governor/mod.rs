@@ -192,8 +192,10 @@ impl Governor {
             || work.lane.kind.is_urgent()
             || account.load.get() * self.accounts.len() < self.window.limit();
         if work.lane.kind == Kind::Report {
+            let queries = self.lanes.of(Lane { kind: Kind::Query, ..work.lane });
             // A report can take long, so an idle token does not wait for those of others.
-            return fits_core && (account.load.open() == 0 || lane.has_space_for_report());
+            return fits_core
+                && (account.load.open() == 0 || lane.has_space_for_report(&queries, self.runtime.now()));
         }
         fits_core && lane.has_space(|| self.runtime.now())
     }

@@ -19,7 +19,7 @@ const WINDOW_IDLE: u64 = 1_024;
 
 /// A lane may hold what it completes in this time plus its lowest latency, which distance can make long. By Little's
 /// law, a full lane therefore adds this time to each request.
-const LANE_TIME: Duration = Duration::from_millis(200);
+const LANE_TIME: Duration = Duration::from_millis(150);
 
 /// A lane's first requests may already meet a queue, so its lowest latency counts only up to this.
 const BASE_LATENCY_MAX: Duration = Duration::from_millis(500);
@@ -31,19 +31,30 @@ const LATENCY_MIN: Duration = Duration::from_millis(16);
 /// About the largest window that a request can earn alone, as a multiple of its cost.
 const LONE_EARNINGS: u64 = (LANE_TIME.as_millis() / LATENCY_MIN.as_millis()) as u64;
 
-/// The smallest window of a lane. Even a very slow disk or CPU must complete that much well within a timeout.
-const LANE_WINDOW_MIN: u64 = 32;
+/// What a lane admits however little it has earned.
+#[derive(Clone, Copy)]
+struct Floor {
+    units: u64,
+    /// Reports share the CPU, so each further one slows all of them.
+    reports: u64,
+    /// A full lane admits one request this often, in case its requests wait for something that others do not need.
+    probe_interval: Duration,
+}
+
+/// A burst, or one page that waits for a lock, must not delay other requests.
+const NORMAL: Floor = Floor { units: 32, reports: 3, probe_interval: Duration::from_millis(100) };
+
+/// Every core has a lane for each shard, and together their normal floors can exceed what a slow disk completes. So a
+/// lane is congested for [`CONGESTED_FOR`] after it has served a request late.
+const CONGESTED: Floor = Floor { units: 16, reports: 2, probe_interval: Duration::from_millis(250) };
+const CONGESTED_FOR: Duration = Duration::from_secs(5);
 
 /// Transactions complete somewhat out of order, so a lane's backlog counts up to this multiple of the work that
 /// has not been overtaken.
-const REORDERING_MAX: u64 = 3;
+const REORDERING_MAX: u64 = 2;
 
-/// A full lane admits one request this often, in case its requests wait for something that others do not need.
-const PROBE_INTERVAL: Duration = Duration::from_millis(100);
-
-/// Reports share the CPU, so each further one slows all of them. Their lane holds this many, plus a part of what it
-/// completes in [`LANE_TIME`], which covers round trips to other nodes.
-const REPORTS_FLOOR: u64 = 3;
+/// Beyond its floor, the lane of reports holds this part of what it has earned, which covers round trips to other
+/// nodes.
 const REPORTS_EARNED_DIVISOR: u64 = 8;
 
 /// Whether several tokens use the core.
@@ -203,6 +214,7 @@ pub(super) struct LaneWindow {
     earned: Cell<u64>,
     /// The lowest latency of a served request.
     base_latency: Cell<Option<Duration>>,
+    congested_until: Cell<Instant>,
     /// The value of `started` when the lane was last found full, and since when it has had that value.
     full: Cell<Option<(u64, Instant)>>,
 }
@@ -220,24 +232,26 @@ pub(super) struct Place {
 impl LaneWindow {
     #[inline]
     pub(super) fn has_space(&self, now: impl FnOnce() -> Instant) -> bool {
-        self.backlog() < LANE_WINDOW_MIN.max(self.earned.get()) || self.is_probe_due(now())
+        self.backlog() < CONGESTED.units.max(self.earned.get()) || self.is_below_floor(now())
     }
 
     /// Like [`Self::has_space`], but every open report counts, because it uses the CPU even if it was overtaken.
-    pub(super) fn has_space_for_report(&self) -> bool {
-        self.open.get() < REPORTS_FLOOR + self.earned.get() / REPORTS_EARNED_DIVISOR
+    /// Short `queries` that are very late become reports, so their congestion counts too.
+    pub(super) fn has_space_for_report(&self, queries: &Self, now: Instant) -> bool {
+        let floor = self.floor(now).reports.min(queries.floor(now).reports);
+        self.open.get() < floor + self.earned.get() / REPORTS_EARNED_DIVISOR
     }
 
     /// Whether the lane has recently delayed a request.
     pub(super) fn was_full(&self, now: Instant) -> bool {
-        self.full.get().is_some_and(|(_, since)| now < since + 2 * PROBE_INTERVAL)
+        self.full.get().is_some_and(|(_, since)| now < since + 2 * self.floor(now).probe_interval)
     }
 
     #[inline]
     pub(super) fn begin(&self, cost: u32, now: impl FnOnce() -> Instant) -> Place {
         // Cached reads never overlap, so this spares them the clock.
         let is_timed =
-            self.open.get() > 0 || self.earned.get() < LANE_WINDOW_MIN.min(LONE_EARNINGS * u64::from(cost));
+            self.open.get() > 0 || self.earned.get() < NORMAL.units.min(LONE_EARNINGS * u64::from(cost));
         self.open.update(|open| open + u64::from(cost));
         self.started.update(|started| started + u64::from(cost));
         let (backlog, began) = if is_timed { (self.backlog() as u32, now()) } else { Default::default() };
@@ -256,7 +270,8 @@ impl LaneWindow {
         if place.backlog == 0 {
             return;
         }
-        let latency = now().since(place.began).max(LATENCY_MIN);
+        let now = now();
+        let latency = now.since(place.began).max(LATENCY_MIN);
         if ending == Ending::Served {
             self.base_latency.update(|base| Some(latency.min(base.unwrap_or(BASE_LATENCY_MAX))));
         }
@@ -264,6 +279,9 @@ impl LaneWindow {
         let scaled = |units: u32| u64::from(units) * target.as_nanos() as u64 / latency.as_nanos() as u64;
         let earned = self.earned.get();
         if latency > target {
+            if ending == Ending::Served {
+                self.congested_until.set(now + CONGESTED_FOR);
+            }
             let used = if is_overtaken { earned } else { earned.min(self.open.get()) };
             self.earned.set(used.saturating_sub(u64::from(place.cost) - scaled(place.cost)));
         } else if ending == Ending::Served {
@@ -281,11 +299,19 @@ impl LaneWindow {
         self.open.get().min(REORDERING_MAX * (self.started.get() - self.served_through.get()))
     }
 
+    fn floor(&self, now: Instant) -> Floor {
+        if now < self.congested_until.get() { CONGESTED } else { NORMAL }
+    }
+
+    fn is_below_floor(&self, now: Instant) -> bool {
+        self.backlog() < self.floor(now).units || self.is_probe_due(now)
+    }
+
     fn is_probe_due(&self, now: Instant) -> bool {
         let unchanged = self.full.get().filter(|(started, _)| *started == self.started.get());
         let since = unchanged.map_or(now, |(_, since)| since);
         self.full.set(Some((self.started.get(), since)));
-        now >= since + PROBE_INTERVAL
+        now >= since + self.floor(now).probe_interval
     }
 }
 
@@ -310,9 +336,20 @@ mod tests {
         let lane = LaneWindow::default();
         let disk = |ms_each: u64| move |count| Duration::from_millis(count * ms_each);
         let fast = [(); 4].map(|()| group_commit(&lane, disk(1)));
-        assert!(fast[0] == LANE_WINDOW_MIN && (230..=232).contains(&fast[3]), "{fast:?}");
+        assert!(fast[0] == NORMAL.units && (180..=182).contains(&fast[3]), "{fast:?}");
         let slow = [(); 6].map(|()| group_commit(&lane, disk(4)));
-        assert!(slow[4..].iter().all(|count| (52..=58).contains(count)), "{slow:?}");
+        assert!(slow[4..].iter().all(|count| (41..=45).contains(count)), "{slow:?}");
+    }
+
+    #[test]
+    fn floor_is_lower_for_a_while_after_late_responses() {
+        let lane = LaneWindow::default();
+        let latency = Duration::from_secs(1);
+        assert_eq!([(); 2].map(|()| group_commit(&lane, |_| latency)), [NORMAL.units, CONGESTED.units]);
+        lane.begin(CONGESTED.units as u32, Instant::default);
+        assert!(!lane.has_space(|| Instant::default() + CONGESTED_FOR));
+        assert!(!lane.has_space(|| Instant::default() + CONGESTED_FOR + NORMAL.probe_interval));
+        assert_eq!(lane.floor(Instant::default() + latency + CONGESTED_FOR).units, NORMAL.units);
     }
 
     #[test]
@@ -325,10 +362,15 @@ mod tests {
     #[test]
     fn slow_reports_start_only_as_others_end() {
         let lane = LaneWindow::default();
-        let admit = || lane.has_space_for_report().then(|| lane.begin(1, Instant::default));
+        let queries = LaneWindow::default();
+        let admit = || {
+            lane.has_space_for_report(&queries, Instant::default()).then(|| lane.begin(1, Instant::default))
+        };
         let last = std::iter::from_fn(admit).last().unwrap();
-        assert_eq!(last.position, REPORTS_FLOOR);
+        assert_eq!(last.position, NORMAL.reports);
         lane.complete(last, Ending::Served, || Instant::default() + Duration::from_secs(2));
+        lane.end(1);
+        assert!(admit().is_none(), "the lane is congested");
         lane.end(1);
         assert_eq!(std::iter::from_fn(admit).count(), 1);
     }
