@@ -39,10 +39,16 @@ const CANDIDATES_MAX: usize = 4;
 /// A request that can expect its turn sooner than this always waits for it.
 const SURPLUS_WAIT_MIN: Duration = Duration::from_millis(50);
 
+/// A key whose queue empties keeps its credit until this long after its last loss. Rejections keep the queue short, and
+/// without the credit it would grow again until its waiters time out.
+const CREDIT_TTL: Duration = Duration::from_secs(1);
+
 /// The keys for whose exclusive advisory locks requests wait. `G` holds such a lock.
 pub(super) struct BusyKeys<G> {
     /// Each key has at least one waiter.
     keys: RefCell<BTreeMap<Bytes, BusyKey<G>>>,
+    /// The last key whose queue has emptied while it had credit.
+    drained: RefCell<Option<(Bytes, BusyKey<G>)>>,
     arrivals: Cell<u64>,
 }
 
@@ -53,6 +59,8 @@ struct BusyKey<G> {
     hold_time: Duration,
     /// From `-CREDIT_MAX` to `CREDIT_MAX`.
     credit: i32,
+    /// When a waiter last left without the lock.
+    lost_at: Instant,
     promotions_in_a_row: u32,
 }
 
@@ -81,7 +89,7 @@ pub(super) struct Waiting<'a, G> {
 
 impl<G> BusyKeys<G> {
     pub(super) fn new() -> Self {
-        Self { keys: RefCell::default(), arrivals: Cell::new(0) }
+        Self { keys: RefCell::default(), drained: RefCell::default(), arrivals: Cell::new(0) }
     }
 
     /// Records a waiter. Only one with `promote` can be promoted.
@@ -89,19 +97,23 @@ impl<G> BusyKeys<G> {
         &self,
         key: Bytes,
         began_ms: u64,
+        now: Instant,
         deadline: Instant,
         promote: Option<oneshot::Sender<Promotion<G>>>,
     ) -> Waiting<'_, G> {
         let position = (began_ms, self.arrivals.replace(self.arrivals.get() + 1));
+        let drained = self.drained.borrow_mut().take_if(|(drained, _)| *drained == key);
+        let recent = drained.map(|(_, it)| it).filter(|it| now < it.lost_at + CREDIT_TTL);
         let new = || BusyKey {
             waiters: BTreeMap::new(),
             hold_time: Duration::ZERO,
             credit: 0,
+            lost_at: Instant::default(),
             promotions_in_a_row: 0,
         };
         let mut keys = self.keys.borrow_mut();
         keys.entry(key.clone())
-            .or_insert_with(new)
+            .or_insert_with(|| recent.unwrap_or_else(new))
             .waiters
             .insert(position, Waiter { deadline, first_arrival: None, promote });
         Waiting { keys: self, key, position }
@@ -170,7 +182,8 @@ impl<G> BusyKey<G> {
 
 impl<G> Waiting<'_, G> {
     /// Records that the request leaves without the lock.
-    pub(super) fn record_leave(&self) {
+    pub(super) fn record_leave(&self, now: Instant) {
+        self.keys.keys.borrow_mut().get_mut(&self.key).expect("the key has this waiter").lost_at = now;
         self.keys.add_credit(&self.key, LEAVE_CREDIT);
     }
 
@@ -213,8 +226,12 @@ impl<G> Drop for Waiting<'_, G> {
         let mut keys = self.keys.keys.borrow_mut();
         let waiters = &mut keys.get_mut(&self.key).expect("the key has this waiter").waiters;
         waiters.remove(&self.position);
-        if waiters.is_empty() {
-            keys.remove(&self.key);
+        if waiters.is_empty()
+            && let Some(key) = keys.remove(&self.key)
+            && key.credit >= PROMOTION_COST
+        {
+            // A copy, so that the request's buffer is freed.
+            *self.keys.drained.borrow_mut() = Some((Bytes::copy_from_slice(&self.key), key));
         }
     }
 }
@@ -227,11 +244,11 @@ mod tests {
     fn new_request_is_surplus_only_behind_recent_waiters_of_a_key_that_loses_many() {
         let keys = BusyKeys::<()>::new();
         let now = Instant::default();
-        let waiters = [(); CANDIDATES_MAX + 1].map(|()| keys.join("a".into(), 1, now, None));
+        let waiters = [(); CANDIDATES_MAX + 1].map(|()| keys.join("a".into(), 1, now, now, None));
         waiters.iter().for_each(|waiter| waiter.record_first_arrival(now));
         let [.., candidate, last] = &waiters;
         assert!(!last.is_surplus(now));
-        (0..CREDIT_MAX / LEAVE_CREDIT).for_each(|_| last.record_leave());
+        (0..CREDIT_MAX / LEAVE_CREDIT).for_each(|_| last.record_leave(now));
         assert!(!last.is_surplus(now), "the key changes hands quickly");
         keys.hand_over(["a".into()].iter(), (), Some(SURPLUS_WAIT_MIN), now);
         assert!(last.is_surplus(now) && !candidate.is_surplus(now));
@@ -239,14 +256,26 @@ mod tests {
     }
 
     #[test]
+    fn key_keeps_its_credit_while_its_queue_is_briefly_empty() {
+        let keys = BusyKeys::<()>::new();
+        let key = Bytes::from("a");
+        let start = Instant::default();
+        keys.join(key.clone(), 1, start, start, None).record_leave(start);
+        for (now, credit) in [(start + CREDIT_TTL / 2, LEAVE_CREDIT), (start + CREDIT_TTL, 0)] {
+            let _waiting = keys.join(key.clone(), 1, now, now, None);
+            assert_eq!(keys.keys.borrow()[&key].credit, credit);
+        }
+    }
+
+    #[test]
     fn short_timeout_loses_its_turn_only_while_waiters_leave_for_good() {
         let keys = BusyKeys::<()>::new();
         let key = Bytes::from("a");
         let at = |ms| Instant::default() + Duration::from_millis(ms);
-        let [hasty, patient] = [10, 10_000].map(|ms| keys.join(key.clone(), 1, at(ms), None));
+        let [hasty, patient] = [10, 10_000].map(|ms| keys.join(key.clone(), 1, at(0), at(ms), None));
         keys.hand_over(std::iter::once(&key), (), Some(Duration::from_secs(1)), at(0));
         assert!(!hasty.would_waste_turn(at(0)));
-        hasty.record_leave();
+        hasty.record_leave(at(0));
         assert!(hasty.would_waste_turn(at(0)) && !patient.would_waste_turn(at(0)));
         hasty.record_return();
         assert!(!hasty.would_waste_turn(at(0)));

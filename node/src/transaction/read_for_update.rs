@@ -217,8 +217,15 @@ impl<H: Host> ReadForUpdate<H> {
         let (promote, promotion) = oneshot::channel();
         let busy = self.busy_claim(shard, claims);
         let promote = is_first.then_some(promote);
-        let waiting = busy
-            .map(|at| self.busy_keys.join(claims.keys[at].0.clone(), priority.began_ms, deadline, promote));
+        let waiting = busy.map(|at| {
+            self.busy_keys.join(
+                claims.keys[at].0.clone(),
+                priority.began_ms,
+                self.host.now(),
+                deadline,
+                promote,
+            )
+        });
         // Only the retry of a first request is recognized, so only such a request shows whether its client has left.
         let observed = waiting.as_ref().filter(|_| is_first);
         match observed {
@@ -277,7 +284,7 @@ impl<H: Host> ReadForUpdate<H> {
             (None, _) => None,
         };
         if let Some(waiting) = observed {
-            waiting.record_leave();
+            waiting.record_leave(self.host.now());
         }
         let error = error.ok_or_else(canceled)?;
         self.locks.seniority().suspend(retried, arrived_ms.min(priority.began_ms));
