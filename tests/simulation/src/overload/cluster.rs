@@ -43,6 +43,10 @@ const IDLE_GAUGES: [&str; 9] = [
     "krita_scan_views",
 ];
 
+/// The sample that counts appends in flight, and the time in which a follower at full speed must receive them all.
+const REPLICATION_GAUGE: &str = "krita_in_flight_bytes{kind=\"peers\"}";
+const CATCHES_UP_WITHIN: Duration = Duration::from_secs(2);
+
 pub(super) struct Cluster {
     pub(super) simulation: Simulation,
     /// The runtime of all clients.
@@ -171,6 +175,16 @@ impl Cluster {
 
     /// The samples of [`IDLE_GAUGES`] that are not zero, or are missing.
     pub(super) fn busy_gauges(&self) -> Vec<String> {
+        let busy = self.nonzero_gauges();
+        // A follower that is slower than the quorum may still be receiving the spike's entries.
+        if !busy.is_empty() && busy.iter().all(|sample| sample.contains(REPLICATION_GAUGE)) {
+            self.simulation.run_for(CATCHES_UP_WITHIN);
+            return self.nonzero_gauges();
+        }
+        busy
+    }
+
+    fn nonzero_gauges(&self) -> Vec<String> {
         let mut busy = Vec::new();
         for node in self.nodes {
             let metrics = self.simulation.drive(self.scrape(node)).expect("the node serves its metrics");

@@ -109,7 +109,14 @@ impl Measured {
     }
 
     pub(super) fn rejection_latency(&self) -> Duration {
-        median(self.flood(&self.standing).filter(|it| !it.is_timely()))
+        let mut standing = self.standing.clone();
+        if self.plan.kinds == [Kind::Payment] {
+            // A busy key serves all waiters in order until it loses one, so its onset lasts until then.
+            let losses = self.flood(&self.spike).filter(|it| !it.is_timely());
+            let first_loss = losses.map(|it| it.began + it.latency).min();
+            standing.start = standing.start.max(first_loss.unwrap_or_default());
+        }
+        median(self.flood(&standing).filter(|it| !it.is_timely()))
     }
 
     fn quiet_latency(&self, kind: Kind) -> Duration {
