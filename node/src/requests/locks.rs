@@ -17,8 +17,12 @@ use prost::Message as _;
 use crate::core::Core;
 use crate::transaction::{Host as _, release_locks};
 
-/// How often the connection is checked. It has no signal that many requests could wait for.
-const CHECK_INTERVAL: Duration = Duration::from_millis(50);
+/// When the connection is first checked. It has no signal that many requests could wait for.
+const FIRST_CHECK: Duration = Duration::from_millis(50);
+
+/// Later checks are rare, or those of a busy key's waiters would fill the core. A lock that is granted between two
+/// checks is released at once.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Routes a read for update, or a release.
 #[inline(never)]
@@ -35,10 +39,12 @@ pub(super) fn route(core: &Rc<Core>, request: ShardRequest, mut responder: Respo
     let core = core.clone();
     core.runtime.clone().spawn(TaskClass::Foreground, "relay-lock", async move {
         let mut response = pin!(response);
+        let mut interval = FIRST_CHECK;
         let (kind, body) = loop {
-            if let Ok(response) = timeout(&core.runtime, CHECK_INTERVAL, response.as_mut()).await {
+            if let Ok(response) = timeout(&core.runtime, interval, response.as_mut()).await {
                 break response;
             }
+            interval = CHECK_INTERVAL;
             // The request most likely waits for a busy key. Otherwise the leader's governor limits it.
             responder.release_permit();
             if let Some(owner) = waiter.take_if(|_| !responder.is_wanted()) {

@@ -39,7 +39,7 @@ use crate::transaction::unique_values::await_fences;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Reads for update poll less often in a long queue, so that all of them together poll once in this time.
-const POLL_SPACING: Duration = Duration::from_micros(250);
+const POLL_SPACING: Duration = Duration::from_micros(500);
 
 /// A wait ends this long before the request's deadline, so that the client receives the reason.
 const RESPONSE_MARGIN: Duration = Duration::from_millis(100);

@@ -130,7 +130,7 @@ pub enum Response {
 }
 
 /// The longest delay that a node suggests after a conflict between transactions, which is `OVERLOADED` too.
-const CONFLICT_RETRY_MS_MAX: u32 = 10;
+pub(crate) const CONFLICT_RETRY_MS_MAX: u32 = 10;
 
 /// An error response from the server.
 #[derive(Clone, PartialEq, Debug)]

@@ -16,7 +16,7 @@ use super::commit::{Commit, Subject};
 use super::exchange::{Exchange, entries};
 use super::scan::KeyRange;
 use super::{Intent, Phase, Transaction};
-use crate::core::message::Response;
+use crate::core::message::{CONFLICT_RETRY_MS_MAX, Response};
 use crate::error::{Error, Result};
 use crate::expiry::Record;
 
@@ -62,6 +62,8 @@ struct HeldLocks {
     id: u64,
     /// The ranges of the shards that may have granted a lock, including those whose response is outstanding.
     shards: BTreeSet<HashRange>,
+    /// At least the number of requests that may have been granted.
+    requests: usize,
     keys: BTreeMap<Bytes, LockMode>,
     ranges: Vec<KeyRange>,
     /// The keys whose lock requests had to wait in a queue.
@@ -133,6 +135,7 @@ impl Locks {
     /// Builds a request, and records that its shard may grant locks.
     fn request(&mut self, shard: HashRange, keys: &[(Bytes, LockMode)], plan: &LockPlan) -> Exchange {
         self.held.shards.insert(shard);
+        self.held.requests += 1;
         let operations = keys.iter().map(|(key, mode)| {
             let get = v1::OperationGet { key: key.clone(), shared: *mode == LockMode::Shared };
             v1::Operation { operation: Some(Wire::Get(get)) }
@@ -189,7 +192,19 @@ impl Locks {
                 self.narrow(plan);
                 return Ok(Default::default());
             }
-            Err(error) => return Err(error),
+            Err(error) => {
+                // A node never rejects a release, so one for each rejected request would add to its overload.
+                let is_shed = error.code() == ErrorCode::Overloaded
+                    && error
+                        .detail()
+                        .retry_after
+                        .is_some_and(|it| it.as_millis() > u128::from(CONFLICT_RETRY_MS_MAX));
+                if (is_shed || error.is_lock_timeout()) && self.held.requests == 1 {
+                    self.held.requests = 0;
+                    self.held.shards.clear();
+                }
+                return Err(error);
+            }
         };
         match &reply.lock_owner {
             Some(owner) => {

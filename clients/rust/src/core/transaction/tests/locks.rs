@@ -108,6 +108,22 @@ fn abandoned_transaction_releases_a_lock_that_is_in_flight() {
 }
 
 #[test]
+fn rejected_lock_request_needs_a_release_only_after_a_grant() {
+    for grants in [0, 1] {
+        let mut driver = Driver::new();
+        if grants == 1 {
+            driver.read("price", Intent::Update).unwrap();
+        }
+        let mut plan =
+            driver.decide(|t, context| t.plan_get(0, &[bytes("x")], Intent::Update, context)).unwrap();
+        let request = driver.decide(|t, context| t.next_lock(0, &mut plan, context)).unwrap().unwrap();
+        assert!(driver.transaction.lock_received(0, &mut plan, Err(lock_timeout(&request))).is_err());
+        driver.transaction.abandon();
+        assert_eq!(driver.transaction.take_releases().len(), grants);
+    }
+}
+
+#[test]
 fn denied_shared_lock_narrows_locking_to_written_keys() {
     let mut driver = Driver::after_conflict();
     driver.reject(ErrorCode::PermissionDenied, 0);

@@ -393,7 +393,7 @@ fn timeout_after_a_lock_wait_names_the_key() {
 fn lock_timeout_after_a_conflict_names_the_key() {
     let mut driver = Driver::after_conflict();
     driver.respond(Err(lock_timeout(driver.last.as_ref().unwrap())));
-    driver.expect(&["release", "CONDITION_FAILED"]);
+    driver.expect(&["CONDITION_FAILED"]);
     assert!(driver.error().to_string().contains("key \"x\" is contended"));
 }
 
