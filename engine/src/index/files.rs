@@ -9,15 +9,18 @@ use crate::run::{FILE_ITEMS_MAX, Run, Slice};
 
 /// Files grow with their key space once it has this many, because each takes a file descriptor.
 const FILES_PER_SPACE: u64 = 128;
+/// Until then, files have at most this size. A file is deleted only with its last key, so a merge retains up to one
+/// file of each input, and a range delete one at each end. A checkpoint's run must therefore have several files.
+const INITIAL_FILE_BYTES_MAX: u64 = 8 << 20;
 /// A file is worth keeping as it is from `1 / LARGE_SHARE` of the full size.
 const LARGE_SHARE: u64 = 4;
 /// A run may have this many more small or partial slices than other ones.
 const FRAGMENTS_MAX: usize = 32;
-/// Overwritten values may take this share of the live bytes, or the size of this many files.
+/// Overwritten values may take this share of the live bytes, or the nominal size of this many files.
 const OVERWRITTEN_PERCENT: u64 = 28;
 const OVERWRITTEN_FILES: u64 = 4;
 
-/// The size at which a run's file is cut, in bytes.
+/// The size of a run's files in bytes: the store's nominal size, or the result of [`Self::in_space_of`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct FileSize(pub(crate) u64);
 
@@ -33,9 +36,12 @@ impl FileSize {
     /// The size below format 7, where a run is one whole file.
     pub(crate) const UNCUT: Self = Self(u64::MAX);
 
-    /// The size of files in a key space of `bytes`.
+    /// The size at which files are cut in a key space of `bytes`.
     pub(crate) fn in_space_of(self, bytes: u64) -> Self {
-        Self(self.0.max(bytes / FILES_PER_SPACE).max(1))
+        if self == Self::UNCUT {
+            return self;
+        }
+        Self(self.0.min(INITIAL_FILE_BYTES_MAX).max(bytes / FILES_PER_SPACE).max(1))
     }
 
     /// Whether a merge should rewrite the slice even if nothing overlaps it.

@@ -73,8 +73,8 @@ pub struct Options {
     /// The longest inline value, once [`crate::Store::enable_compression`] was called. At most
     /// [`INLINE_DATA_BYTES_MAX`]. Earlier formats inline at most 512 bytes.
     pub inline_value_bytes: usize,
-    /// The size at which a run's files are cut, once [`crate::Store::enable_slices`] was called. A very large key space
-    /// has larger files.
+    /// The nominal size of a run's files, once [`crate::Store::enable_slices`] was called. It scales the thresholds of
+    /// merges. Files are cut at this size or at 8 MiB, whichever is less, and grow once their key space has 128.
     pub run_file_bytes: u64,
     /// Whether recovery treats an unreadable run, checkpoint or log block as corrupt. If false, recovery fails on such
     /// a block, because the error may be transient. See also [`crate::Store::reopen_state`].

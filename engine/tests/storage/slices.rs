@@ -403,6 +403,17 @@ fn range_tombstone_frees_files_without_writing_and_spares_earlier_views() {
 }
 
 #[test]
+fn range_tombstone_frees_whole_files_of_a_shard_below_the_nominal_file_size() {
+    let shard = loaded(with_files_of(32 << 20), 12_000);
+    let before = shard.store.statistics();
+    shard.run(async |store| flush(&store, delete_range(0, 8_500)).await);
+    let after = shard.settle();
+    assert_eq!((before.run_files, after.run_files), (2, 1));
+    assert_eq!(after.run_bytes_written, before.run_bytes_written);
+    assert!(shard.keys().into_iter().eq((8_500..12_000).map(key)));
+}
+
+#[test]
 fn excised_keys_leave_the_disk_once_they_are_many_or_on_request() {
     let shard = loaded(with_files_of(32 << 20), 1_000);
     shard.run(async |store| flush(&store, delete_range(100, 600)).await);
