@@ -1,7 +1,7 @@
 //! `cargo xtask package`: packages for this system in `target/package`: an archive of the programs and their
-//! documentation, a Debian package with the same contents, and checksums. It needs binutils and Python, Syft for
-//! the SBOM, and dpkg-dev for the Debian package. It uses profile-guided optimization if the machine can. The container
-//! image uses the archive.
+//! documentation, a Debian package with the same contents, and checksums. It needs binutils and Python, the tools of
+//! `notices.py`, and dpkg-dev for the Debian package. It uses profile-guided optimization if the machine can. The
+//! container image uses the archive.
 
 #![allow(clippy::disallowed_methods, reason = "it writes real files and runs the packaging tools")]
 

@@ -28,6 +28,18 @@ const GLIBC: &str = "2.28";
 /// The Rust client and its dependencies.
 const CRATES: [&str; 3] = ["krita-proto", "krita-json", "krita-client"];
 
+/// The files that `write_notices` generates.
+const NOTICES: &str = "THIRD-PARTY-NOTICES.txt";
+const SBOM: &str = "sbom.cdx.json";
+
+/// Extracts the license files of the jar's dependencies to `target/dependency`, where `notices.py` reads them.
+const UNPACK_LICENSES: [&str; 4] = [
+    "org.apache.maven.plugins:maven-dependency-plugin:3.5.0:unpack-dependencies",
+    "-DincludeScope=runtime",
+    "-Dmdep.unpack.includes=META-INF/*LICENSE*,META-INF/*NOTICE*",
+    "-Dmdep.useSubDirectoryPerArtifact",
+];
+
 /// If this exists, Maven uses Debian's packages instead of Maven Central.
 const DEBIAN_MAVEN_PLUGIN: &str =
     "/usr/share/maven-repo/org/apache/maven/plugins/maven-surefire-plugin/2.22.3";
@@ -181,9 +193,16 @@ impl<'a> Release<'a> {
     fn pack_wheel(&self, package: &str, architecture: &str, info: &Path) -> Result<(), String> {
         let notices = self.work.join("notices");
         write_notices(self.root, package, Some(architecture), &notices)?;
-        for (folder, name) in [("licenses", "THIRD-PARTY-NOTICES.txt"), ("sboms", "sbom.cdx.json")] {
+        for (folder, name) in [("licenses", NOTICES), ("sboms", SBOM)] {
             copy(&notices.join(name), &info.join(folder).join(name))?;
         }
+        // Scanners read only the license files that the metadata declares.
+        let path = info.join("METADATA");
+        let metadata = fs::read_to_string(&path).map_err(|error| format!("{}: {error}", path.display()))?;
+        write(
+            &path,
+            &metadata.replacen("License-File:", &format!("License-File: {NOTICES}\nLicense-File:"), 1),
+        )?;
         let tree = info.parent().expect("it is in the wheel's directory");
         succeed(self.tool("wheel").arg("pack").arg(tree).arg("--dest-dir").arg(&self.output))
     }
@@ -201,12 +220,16 @@ impl<'a> Release<'a> {
     fn jar(&self) -> Result<(), String> {
         let client = self.root.join("clients/java");
         recreate_directory(&client.join("target"))?;
+        let maven = |arguments: &[&str]| {
+            let mut maven = Command::new("mvn");
+            if Path::new(DEBIAN_MAVEN_PLUGIN).exists() {
+                maven.args(["-s", "debian-settings.xml", "-Ddebian"]);
+            }
+            succeed(maven.args(["-B", "-q"]).args(arguments).current_dir(&client))
+        };
+        maven(&UNPACK_LICENSES)?;
         write_notices(self.root, "jar", None, &client.join("target/notices"))?;
-        let mut maven = Command::new("mvn");
-        if Path::new(DEBIAN_MAVEN_PLUGIN).exists() {
-            maven.args(["-s", "debian-settings.xml", "-Ddebian"]);
-        }
-        succeed(maven.args(["-B", "-q", "-Dmaven.test.skip", "package"]).current_dir(&client))?;
+        maven(&["-Dmaven.test.skip", "package"])?;
         self.add(&client.join(format!("target/kritaclient-{VERSION}.jar")))?;
         copy(&client.join("pom.xml"), &self.output.join(format!("kritaclient-{VERSION}.pom")))
     }
@@ -215,9 +238,16 @@ impl<'a> Release<'a> {
     fn crates(&self) -> Result<(), String> {
         let packages = CRATES.map(|name| format!("--package={name}"));
         succeed(steps::cargo(self.root, &["package", "--locked"]).args(packages))?;
-        CRATES
-            .iter()
-            .try_for_each(|name| self.add(&self.target.join(format!("package/{name}-{VERSION}.crate"))))
+        let notices = self.work.join("notices");
+        for name in CRATES {
+            self.add(&self.target.join(format!("package/{name}-{VERSION}.crate")))?;
+            // Cargo packs only committed files, so these accompany the crate.
+            write_notices(self.root, name, Some(ARCH), &notices)?;
+            for file in [NOTICES, SBOM] {
+                copy(&notices.join(file), &self.output.join(format!("{name}-{VERSION}.{file}")))?;
+            }
+        }
+        Ok(())
     }
 
     fn checksums(&self) -> Result<(), String> {

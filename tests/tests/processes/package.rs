@@ -119,13 +119,11 @@ fn upgrading_or_removing_the_debian_package_preserves_the_data() {
     let programs = command_path("kritad").with_file_name("");
     let mut package = Command::new(command_path("xtask"));
     package.args(["package", "--programs"]).arg(programs).env("CARGO_TARGET_DIR", folder.path());
-    // The default suite must not need Syft, or download it.
-    package.env("KRITA_SBOM", "false");
+    // The default suite must not need the tools for the notices and the SBOM, or download them.
+    package.env("KRITA_NOTICES", "false");
     let made = run(package.env("DPKG_DEB_COMPRESSOR_TYPE", "none"), b"").expect(0).text();
     let deb = made.lines().find_map(|line| line.strip_prefix("made ").filter(|path| path.ends_with(".deb")));
     let release = folder.path().join(format!("package/krita-{VERSION}-linux-{}", std::env::consts::ARCH));
-    let notices = std::fs::read_to_string(release.join("share/doc/kritad/THIRD-PARTY-NOTICES.txt"));
-    assert!(notices.expect("the archive has notices").contains("\nrustls "));
     let readme = std::fs::read_to_string(release.join("README.md")).expect("the archive has its front page");
     for link in readme.split("](").skip(1).filter_map(|rest| rest.split([')', '#']).next()) {
         assert!(link.contains("://") || release.join(link).exists(), "the archive lacks {link}");
@@ -135,4 +133,23 @@ fn upgrading_or_removing_the_debian_package_preserves_the_data() {
     machine.args(["--mount", "--pid", "--fork", "--propagation", "private", "sh", "-euc", MACHINE, "sh"]);
     machine.arg(deb.expect("there is a Debian package")).arg(folder.path()).env("LIFE", LIFE);
     run(&mut machine, b"").expect(0);
+}
+
+#[test]
+#[ignore = "long suite"]
+fn archive_has_the_notices_of_its_dependencies() {
+    let folder = TestDirectory::new("notices");
+    let programs = command_path("kritad").with_file_name("");
+    let mut package = Command::new(command_path("xtask"));
+    package.args(["package", "--programs"]).arg(programs).env("CARGO_TARGET_DIR", folder.path());
+    // It may compile cargo-bundle-licenses, which takes longer than `run` allows.
+    assert!(package.env("DPKG_DEB_COMPRESSOR_TYPE", "none").status().expect("xtask starts").success());
+    let release = folder.path().join(format!("package/krita-{VERSION}-linux-{}", std::env::consts::ARCH));
+    let notices = std::fs::read_to_string(release.join("share/doc/kritad/THIRD-PARTY-NOTICES.txt"));
+    let notices = notices.expect("the archive has notices");
+    // An ordinary crate, a crate without a license file, an embedded C library, and a NOTICE file.
+    for expected in ["\nrustls ", "\nage ", "Daan Leijen", "Apache Arrow"] {
+        assert!(notices.contains(expected), "the notices lack {expected:?}");
+    }
+    assert!(!notices.contains("NOT FOUND"));
 }
