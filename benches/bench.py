@@ -21,6 +21,7 @@ WORKLOADS = [
     "clients",
     "documents",
     "distance",
+    "tpcc",
     "failures",
     "overload",
     "backup",

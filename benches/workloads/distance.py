@@ -54,14 +54,14 @@ def run(options: Namespace) -> None:
         ):
             network.client_ms, network.node_ms = options.client_ms, options.node_ms
             if isinstance(cluster, Krita) and not options.spread_leaders:
-                _gather_leaders(cluster, options.shards)
+                gather_leaders(cluster, options.shards)
             rounds = [_measure(options, cluster) for _ in range(options.rounds)]
         errors = sum(sum(result.get("errors", {}).values()) for result in rounds)
         rows.append([name, *(median(rounds, column) for column in COLUMNS), errors])
     print_table(["System", *COLUMNS.values(), "Errors"], rows)
 
 
-def _gather_leaders(cluster: Krita, shards: int) -> None:
+def gather_leaders(cluster: Krita, shards: int) -> None:
     first = cluster.hosts[0]
     cluster.control("cluster", "set", "leader_zones", first.name)
     cluster.wait("the leaders", lambda: all(cluster.is_leader(first, shard + 1) for shard in range(shards)))

@@ -24,6 +24,7 @@ WORKLOADS = [
     *(f"{words} --target {target}" for target in ("krita-grpc", "krita-rest") for words in EACH_PROTOCOL),
     *(f"put --clients 64 --target krita-rest --idempotency-keys --idempotency-scope {it}" for it in ("token", "key")),
 ]
+# Never add `tpcc`: it shows how the build performs on a workload that it was not trained on.
 SCENARIOS = ["queries --documents 20000", "queue --workers 16 --seconds 2", "watch --seconds 2", "checkout --seconds 3"]
 
 

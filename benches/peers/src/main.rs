@@ -15,6 +15,10 @@ mod queries;
 #[allow(dead_code, reason = "krita-bench uses the rest")]
 #[path = "../../../bin/bench/src/shop/mod.rs"]
 mod shop;
+mod terminals;
+#[allow(dead_code, reason = "krita-bench uses the rest")]
+#[path = "../../../bin/bench/src/tpcc/mod.rs"]
+mod tpcc;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -59,6 +63,7 @@ enum Workload {
     Payments(payments::Run),
     Checkout(checkout::Options),
     Queries(queries::Options),
+    Tpcc(terminals::Options),
 }
 
 #[tokio::main(flavor = "current_thread")]
@@ -68,6 +73,9 @@ async fn main() -> Result<()> {
     let mongodb = || ReplicaSet::connect(&endpoints[0], ca.as_deref());
     let postgresql = || Cluster { primary: endpoints[0].clone(), ca: ca.clone() };
     match (workload, target) {
+        (Workload::Tpcc(run), Target::Krita) => run.serve_krita(Client::connect(krita()?).await?).await,
+        (Workload::Tpcc(_), Target::Mongodb) => bail!("the target of tpcc must be krita or postgresql"),
+        (Workload::Tpcc(run), Target::Postgresql) => run.serve_postgresql(postgresql()).await,
         (Workload::Payments(_), Target::Krita) => bail!("cannot run payments on Krita: use krita-bench"),
         (Workload::Payments(run), Target::Mongodb) => run.measure(&mongodb().await?).await,
         (Workload::Payments(run), Target::Postgresql) => run.measure(&postgresql()).await,

@@ -7,6 +7,7 @@
 //! - [`accounts`]: the payment workloads, and [`store`]: orders and jobs. [`audit`] checks both at the end.
 //! - [`scenarios`]: watches, lock handovers and mass expiry, which have loops of their own.
 //! - `shop`: a whole application, for the `checkout` scenario and `benches/peers`.
+//! - `tpcc`: a workload derived from TPC-C, for its scenario and `benches/peers`.
 //! - [`tally`]: the counts and latencies. [`servers`]: the servers' resource use. [`report`]: the output.
 //! - [`timeline`]: how the operations of an open loop with a deadline have ended.
 //!
@@ -36,6 +37,7 @@ pub mod tally;
 pub mod target;
 pub mod targets;
 pub mod timeline;
+mod tpcc;
 pub mod values;
 pub mod worker;
 pub mod workload;

@@ -251,6 +251,16 @@ fn long_noisy_tenant_scenario_measures_each_flood_with_and_without_a_rate() {
 }
 
 #[test]
+fn tpcc_scenario_keeps_the_consistency_conditions() {
+    let cluster = Cluster::start_automatic(1);
+    // The count ends the run, so every machine runs the same requests.
+    let words = "tpcc --warehouses 2 --scale 1 --terminals 4 --transactions 100";
+    let answer = run(&mut connected(&cluster, words, 3_600), &[]).expect(0);
+    let results: Value = serde_json::from_slice(&answer.stdout).expect("it prints JSON");
+    assert_eq!(results["transactions"], 400.0, "{results}");
+}
+
+#[test]
 fn queue_scenario_acknowledges_every_job_once() {
     let cluster = Cluster::start_automatic(1);
     let answer = run(&mut connected(&cluster, "queue --workers 4 --batch 3", 1), &[]).expect(0);

@@ -3,6 +3,7 @@
 pub mod checkout;
 pub mod payments;
 pub mod queries;
+pub mod tpcc;
 
 use std::path::PathBuf;
 

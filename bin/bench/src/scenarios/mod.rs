@@ -14,6 +14,7 @@ mod queries;
 mod queue;
 mod scans;
 mod split;
+mod tpcc;
 mod watch;
 
 use std::io::{Write as _, stdout};
@@ -58,6 +59,8 @@ enum Scenario {
     Locality(WithTarget<locality::Options>),
     /// Fill one shard, and measure the latency of puts before and while it splits. Krita only.
     Split(WithTarget<split::Options>),
+    /// Measure a workload derived from TPC-C, and check its consistency conditions. Krita only.
+    Tpcc(WithTarget<tpcc::Options>),
     /// Measure a tenant's latency beside another that floods the cluster, without and with a rate. Krita only.
     NoisyTenant(WithTarget<noisy_tenant::Options>),
     /// Measure a whole application: checkouts, their jobs, and listings of orders. Krita only.
@@ -121,6 +124,7 @@ pub fn run(arguments: &Arguments) -> Result<(), Failure> {
     | Scenario::Queries(WithTarget { common, .. })
     | Scenario::Queue(WithTarget { common, .. })
     | Scenario::Scans(WithTarget { common, .. })
+    | Scenario::Tpcc(WithTarget { common, .. })
     | Scenario::Locality(WithTarget { common, .. })
     | Scenario::NoisyTenant(WithTarget { common, .. })
     | Scenario::Checkout(WithTarget { common, .. })
@@ -172,6 +176,11 @@ async fn measure(
             scans::run(client, settings, &scenario.options, servers).await
         }
         Scenario::Locality(scenario) => locality::run(krita()?, &scenario.options, servers).await,
+        Scenario::Tpcc(scenario) => {
+            krita()?;
+            let connection = scenario.common.connection.target()?.options()?;
+            tpcc::run(connection, &scenario.options).await.map_err(|error| Failure::new(error.to_string()))
+        }
         Scenario::Split(scenario) => split::run(krita()?, &scenario.options).await,
         Scenario::Checkout(scenario) => {
             krita()?;

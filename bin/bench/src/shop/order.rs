@@ -67,7 +67,7 @@ pub(super) fn reference(id: u64) -> String {
 }
 
 /// Returns an order's pseudo-random numbers (SplitMix64). With one `salt`, no two orders get the same.
-pub(super) fn hash(id: u64, salt: u64) -> u64 {
+pub(crate) fn hash(id: u64, salt: u64) -> u64 {
     let mixed = (id ^ (salt << 56)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     let mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);

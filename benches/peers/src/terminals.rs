@@ -1,0 +1,52 @@
+//! Runs the [workload derived from TPC-C](crate::tpcc) on one system.
+
+use std::time::Duration;
+
+use anyhow::{Error, Result};
+use clap::{Args, Parser};
+use kritaclient::Client;
+use serde_json::Value;
+
+use crate::measure::serve_rounds;
+use crate::postgresql::Cluster;
+use crate::postgresql::tpcc::{Isolation, Procedures};
+use crate::tpcc::krita::Krita;
+use crate::tpcc::{Benchmark, Database, Scale};
+
+/// Load the warehouses, and run and audit a round for each line of input.
+#[derive(Args, Debug)]
+pub struct Options {
+    #[command(flatten)]
+    scale: Scale,
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..=512))]
+    terminals: u16,
+    /// Choose PostgreSQL's isolation level.
+    #[arg(long, default_value = "serializable")]
+    isolation: Isolation,
+}
+
+#[derive(Parser)]
+struct Round {
+    #[arg(long)]
+    seconds: u64,
+}
+
+impl Options {
+    pub async fn serve_krita(&self, client: Client) -> Result<()> {
+        self.serve(&Krita::new(client, "tpcc/".into(), self.scale)).await
+    }
+
+    pub async fn serve_postgresql(&self, cluster: Cluster) -> Result<()> {
+        self.serve(&Procedures { cluster, isolation: self.isolation }).await
+    }
+
+    async fn serve(&self, database: &impl Database) -> Result<()> {
+        let mut benchmark =
+            Benchmark::load(database, self.scale, self.terminals).await.map_err(Error::from_boxed)?;
+        serve_rounds(async |Round { seconds }| {
+            let results = benchmark.run(Duration::from_secs(seconds), usize::MAX).await;
+            Ok(results.map_err(Error::from_boxed)?.into_iter().collect::<Value>())
+        })
+        .await
+    }
+}
