@@ -1,7 +1,6 @@
 """Summarizes spikes as the rows of a table, and as a chart."""
 
-import math
-
+import charts
 from results import Round
 
 from workloads.overload.measure import Spike
@@ -12,8 +11,7 @@ NORMAL_LATENCY_FACTOR = 2
 # A cluster has recovered once it is normal for this long.
 NORMAL_SECONDS = 1
 
-COLORS = {"native": "#0969da", "grpc": "#1a7f37", "rest": "#8250df", "rest-http1": "#9a6700", "etcd": "#cf222e"}
-PANEL_WIDTH, PANEL_HEIGHT = 460, 300
+COLORS = dict(zip(["native", "grpc", "rest", "rest-http1", "etcd"], charts.COLORS, strict=False))
 
 
 def row(spike: Spike) -> dict[str, object]:
@@ -61,44 +59,20 @@ def recovery_seconds(baseline: Round, after: Round, intervals: list[Round]) -> f
 
 def chart(spikes: list[Spike]) -> str:
     """Draws a panel per workload, and a line per system and protocol. Each line is relative to its own capacity."""
-    workloads = list(dict.fromkeys(spike.case.workload for spike in spikes))
-    size = f'width="{PANEL_WIDTH * min(2, len(workloads))}" height="{PANEL_HEIGHT * math.ceil(len(workloads) / 2)}"'
-    parts = [f'<svg xmlns="http://www.w3.org/2000/svg" {size} font-family="sans-serif" font-size="11">']
-    parts.append(f'<rect {size} fill="white"/>')
-    for index, workload in enumerate(workloads):
-        parts.append(f'<g transform="translate({index % 2 * PANEL_WIDTH} {index // 2 * PANEL_HEIGHT})">')
-        parts += [*_panel([spike for spike in spikes if spike.case.workload == workload]), "</g>"]
-    return "\n".join([*parts, "</svg>\n"])
+    workloads = dict.fromkeys(spike.case.workload for spike in spikes)
+    return charts.draw([_panel([spike for spike in spikes if spike.case.workload == it]) for it in workloads])
 
 
-def _panel(spikes: list[Spike]) -> list[str]:
-    left, right, top, bottom = 45, PANEL_WIDTH - 20, 35, PANEL_HEIGHT - 85
-    factors = sorted({spike.factor for spike in spikes})
-    quarters = math.ceil(4 * max(1, *map(_timely, spikes)))
-
-    def x(factor: float) -> int:
-        return round(left + (right - left) * factor / factors[-1])
-
-    def y(share: float) -> int:
-        return round(bottom - (bottom - top) * share * 4 / quarters)
-
-    title = f"{spikes[0].case.workload.capitalize()}: timely results / capacity"
-    parts = [f'<text x="{left}" y="20" font-weight="bold">{title}</text>']
-    for share in (quarter / 4 for quarter in range(quarters + 1)):
-        parts.append(f'<text x="{left - 6}" y="{y(share) + 4}" text-anchor="end">{share:g}</text>')
-        parts.append(f'<path d="M{left} {y(share)}H{right}" stroke="#ddd"/>')
-    parts += [f'<text x="{x(it)}" y="{bottom + 15}" text-anchor="middle">{it:g}</text>' for it in factors]
-    parts.append(f'<text x="{right}" y="{bottom + 30}" text-anchor="end">Offered load / capacity</text>')
-    for index, case in enumerate(dict.fromkeys(spike.case for spike in spikes)):
+def _panel(spikes: list[Spike]) -> charts.Panel:
+    lines = []
+    for case in dict.fromkeys(spike.case for spike in spikes):
         line = [spike for spike in spikes if spike.case == case]
         name, key = (f"Krita, {case.protocol}", case.protocol) if case.system == "krita" else ("etcd", "etcd")
-        points = [(x(spike.factor), y(_timely(spike))) for spike in line]
-        path = "L".join(f"{across} {down}" for across, down in points)
-        parts.append(f'<path d="M{path}" fill="none" stroke="{COLORS[key]}" stroke-width="2"/>')
-        parts += [f'<circle cx="{across}" cy="{down}" r="3" fill="{COLORS[key]}"/>' for across, down in points]
-        place = f'x="{left + index % 2 * 205}" y="{bottom + 47 + index // 2 * 14}"'
-        parts.append(f'<text {place} fill="{COLORS[key]}">{name}: capacity {line[0].capacity:,.0f}/s</text>')
-    return parts
+        points = [(spike.factor, _timely(spike)) for spike in line]
+        lines.append(charts.Line(f"{name}: capacity {line[0].capacity:,.0f}/s", COLORS[key], points))
+    title = f"{spikes[0].case.workload.capitalize()}: timely results / capacity"
+    shares = charts.ticks(max(1, *map(_timely, spikes)))
+    return charts.Panel(title, "Offered load / capacity", sorted({it.factor for it in spikes}), shares, lines)
 
 
 def _timely(spike: Spike) -> float:
