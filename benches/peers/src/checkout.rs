@@ -9,6 +9,7 @@ use serde_json::json;
 
 use crate::measure::serve_rounds;
 use crate::shop::krita::{KritaShop, Variant};
+use crate::shop::order::MERCHANTS;
 use crate::shop::{Application, Shop, Traffic};
 
 /// The prefix of the shop's keys and tokens on Krita.
@@ -36,6 +37,12 @@ struct Round {
     /// Pay only one merchant.
     #[arg(long)]
     hot: bool,
+    /// Stripe the hot merchant's balance over this many accounts.
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=MERCHANTS))]
+    stripes: u64,
+    /// Use this many clients from now on.
+    #[arg(long)]
+    clients: Option<usize>,
     #[arg(long)]
     seconds: f64,
 }
@@ -58,13 +65,22 @@ impl Options {
         let mut application = loaded.map_err(Error::from_boxed)?;
         // This reads every order, so it also warms the caches.
         application.verify().await.map_err(Error::from_boxed)?;
-        serve_rounds(async |Round { hot, seconds }| {
-            let mut traffic = if hot { Traffic::HOT } else { Traffic::UNIFORM };
+        serve_rounds(async |Round { hot, stripes, clients, seconds }| {
+            if let Some(clients) = clients {
+                application.set_clients(clients).await.map_err(Error::from_boxed)?;
+            }
+            // No index covers the merchant, so other merchants' accounts can serve as the stripes.
+            let mut traffic =
+                if hot { Traffic { merchants: stripes, ..Traffic::HOT } } else { Traffic::UNIFORM };
             traffic.duplicate_percent = if self.duplicates { 10 } else { 0 };
             let time = Duration::try_from_secs_f64(seconds)?;
             let round = application.run(traffic, time).await.map_err(Error::from_boxed)?;
-            let checkouts = round.latencies.len();
-            Ok(json!({ "checkouts": checkouts, "per_second": round.per_second(), "p99_ms": round.p99_ms() }))
+            Ok(json!({
+                "checkouts": round.latencies.len(),
+                "per_second": round.per_second(),
+                "p99_ms": round.p99_ms(),
+                "timeline": round.timeline,
+            }))
         })
         .await?;
         application.verify().await.map_err(Error::from_boxed)

@@ -1,4 +1,5 @@
-//! The shop on Krita. A user's balance and orders share a hash tag with the user's stripe of the fee account.
+//! The shop on Krita. A user's balance and orders share a hash tag with the user's stripe of the fee account, unless
+//! the [`Variant`] gives each user a tag.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -21,6 +22,9 @@ const RECEIVE_WAIT: Duration = Duration::from_secs(30);
 /// Departures from the plain checkout. They are flags of `benches/peers`.
 #[derive(Clone, Copy, Default, Debug, clap::Args)]
 pub(crate) struct Variant {
+    /// Each user has a hash tag, and all fees go to one key, as in the manual.
+    #[arg(long = "tag-per-user")]
+    has_tag_per_user: bool,
     /// The unique index spans all hash tags.
     #[arg(long = "global-unique")]
     is_globally_unique: bool,
@@ -94,13 +98,17 @@ impl KritaShop {
         format!("{}{rest}", self.prefix)
     }
 
+    fn tag(&self, account: u64) -> u64 {
+        if account < FIRST_USER || self.variant.has_tag_per_user { account } else { fee_stripe(account) }
+    }
+
     fn balance_key(&self, account: u64) -> Bytes {
-        let tag = if account < FIRST_USER { account } else { fee_stripe(account) };
+        let tag = self.tag(account);
         format!("{}balance/{account:07}/{{{tag}}}", self.prefix).into()
     }
 
     fn orders_of(&self, user: u64) -> String {
-        format!("{}order/{{{}}}/{user:07}/", self.prefix, fee_stripe(user))
+        format!("{}order/{{{}}}/{user:07}/", self.prefix, self.tag(user))
     }
 
     fn pair(&self, order: &Order) -> (Bytes, Bytes) {
@@ -139,6 +147,12 @@ impl Shop for KritaShop {
         Ok(Session { receiver: queue.receive(ReceiveOptions::default()), queue, client })
     }
 
+    fn postings(&self, order: &Order) -> [(u64, i64); 3] {
+        let [payer, (stripe, fee), merchant] = order.postings();
+        let fee_account = if self.variant.has_tag_per_user { fee_stripe(FIRST_USER) } else { stripe };
+        [payer, (fee_account, fee), merchant]
+    }
+
     async fn check_out(&self, session: &mut Session, order: &Order) -> Result<Outcome> {
         let committed = session.client.transact(async |transaction| {
             if self.variant.has_query {
@@ -149,7 +163,7 @@ impl Shop for KritaShop {
                 true => transaction.put_expiring_if(key, value, DAY, Condition::IfVersion(0)),
                 false => transaction.put_if(key, value, Condition::IfVersion(0)),
             }
-            for (account, change) in order.postings() {
+            for (account, change) in self.postings(order) {
                 let add = Add::new(self.balance_key(account), change);
                 transaction.add_with(if change < 0 { add.at_least(0) } else { add });
             }

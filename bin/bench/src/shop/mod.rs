@@ -43,6 +43,11 @@ pub(crate) trait Shop {
 
     async fn connect(&self, role: Role) -> Result<Self::Session>;
 
+    /// Returns the accounts that an order changes in this shop's data model, each with its change.
+    fn postings(&self, order: &Order) -> [(u64, i64); 3] {
+        order.postings()
+    }
+
     /// Stores the order, applies its postings and queues a job with its ID, in one transaction.
     async fn check_out(&self, session: &mut Self::Session, order: &Order) -> Result<Outcome>;
 
@@ -108,6 +113,9 @@ impl Traffic {
 pub(crate) struct Round {
     /// Of each checkout, in ascending order.
     pub(crate) latencies: Vec<Duration>,
+    /// The number of checkouts that ended in each second, up to the last that has any.
+    #[allow(dead_code, reason = "benches/peers reads it")]
+    pub(crate) timeline: Vec<u64>,
     /// Until the last job was completed.
     time: Duration,
 }
@@ -147,6 +155,8 @@ struct User {
 struct Model {
     next_id: Cell<u64>,
     balances: RefCell<Vec<i64>>,
+    /// Becomes [`Round::timeline`].
+    timeline: RefCell<Vec<u64>>,
     /// The jobs of the current round.
     jobs_sent: RefCell<Vec<u64>>,
     /// The number of jobs that no worker has set out to claim.
@@ -167,22 +177,28 @@ impl<'a, S: Shop> Application<'a, S> {
             account: FIRST_USER + first,
             orders: (first..orders).step_by(users as usize).collect(),
         };
-        let mut customers = Vec::new();
-        for client in 0..clients as u64 {
-            let users = (client..users).step_by(clients).map(user).collect();
-            customers.push(Customer { session: shop.connect(Role::Storefront).await?, users });
-        }
+        let customers = connect_customers(shop, (0..users).map(user).collect(), clients).await?;
         let workers = try_join_all((0..WORKERS).map(|_| shop.connect(Role::Worker))).await?;
         let balances = vec![OPENING_BALANCE; (FIRST_USER + users) as usize].into();
         let model = Model { next_id: orders.into(), balances, ..Model::default() };
         Ok(Self { shop, customers, workers, model })
     }
 
+    /// Changes the number of clients. The old ones disconnect, because idle connections can slow a database.
+    #[allow(dead_code, reason = "benches/peers calls it")]
+    pub(crate) async fn set_clients(&mut self, clients: usize) -> Result<()> {
+        if clients != self.customers.len() {
+            let users = self.customers.drain(..).flat_map(|it| it.users).collect();
+            self.customers = connect_customers(self.shop, users, clients).await?;
+        }
+        Ok(())
+    }
+
     /// Starts checkouts for `time`, and waits until each one's job has been processed exactly once.
     pub(crate) async fn run(&mut self, traffic: Traffic, time: Duration) -> Result<Round> {
         let (shop, model, began) = (self.shop, &self.model, Instant::now());
         model.closed_at.set(None);
-        let customers = self.customers.iter_mut().map(|it| it.run(shop, model, traffic, began + time));
+        let customers = self.customers.iter_mut().map(|it| it.run(shop, model, traffic, began..began + time));
         let customers = async {
             let latencies = customers.collect::<FuturesUnordered<_>>().try_concat().await;
             model.closed_at.set(Some(Instant::now()));
@@ -195,7 +211,7 @@ impl<'a, S: Shop> Application<'a, S> {
         processed.sort_unstable();
         sent.sort_unstable();
         expect_all("processed jobs", &processed, &sent)?;
-        Ok(Round { latencies, time })
+        Ok(Round { latencies, timeline: model.timeline.take(), time })
     }
 
     /// Checks that the database enforces the constraints, and then all listings, balances and counts.
@@ -230,10 +246,10 @@ impl<S: Shop> Customer<S> {
         shop: &S,
         model: &Model,
         traffic: Traffic,
-        end: Instant,
+        round: Range<Instant>,
     ) -> Result<Vec<Duration>> {
         let (mut latencies, users) = (Vec::new(), self.users.len());
-        while Instant::now() < end {
+        while Instant::now() < round.end {
             let id = model.next_id.replace(model.next_id.get() + 1);
             let [payer, merchant, duplicate, reader] = [1, 2, 3, 4].map(|salt| hash(id, salt));
             let user = &mut self.users[payer as usize % users];
@@ -245,9 +261,10 @@ impl<S: Shop> Customer<S> {
             let began = Instant::now();
             expect("outcome of a checkout", shop.check_out(&mut self.session, &order).await?, outcome)?;
             latencies.push(began.elapsed());
+            model.count_checkout(round.start.elapsed());
             if outcome == Outcome::Accepted {
                 user.orders.push(id);
-                for (account, change) in order.postings() {
+                for (account, change) in shop.postings(&order) {
                     model.balances.borrow_mut()[account as usize] += change;
                 }
                 model.jobs_sent.borrow_mut().push(id);
@@ -266,6 +283,32 @@ impl User {
         let last = self.orders.iter().rev().take(LISTED_ORDERS as usize).copied().collect();
         expect("listing", shop.list(session, self.account).await?, last)
     }
+}
+
+impl Model {
+    fn count_checkout(&self, since_start: Duration) {
+        let second = since_start.as_secs() as usize;
+        let mut timeline = self.timeline.borrow_mut();
+        if timeline.len() <= second {
+            timeline.resize(second + 1, 0);
+        }
+        timeline[second] += 1;
+    }
+}
+
+/// Connects the clients, and divides the users evenly among them.
+async fn connect_customers<S: Shop>(shop: &S, users: Vec<User>, clients: usize) -> Result<Vec<Customer<S>>> {
+    if !(1..=users.len()).contains(&clients) {
+        return Err(format!("the number of clients must be from 1 to {}", users.len()).into());
+    }
+    let mut customers: Vec<Customer<S>> = Vec::new();
+    for _ in 0..clients {
+        customers.push(Customer { session: shop.connect(Role::Storefront).await?, users: Vec::new() });
+    }
+    for (index, user) in users.into_iter().enumerate() {
+        customers[index % clients].users.push(user);
+    }
+    Ok(customers)
 }
 
 /// Runs a worker for one round, and returns the jobs that it has processed. It waits for a full batch, so that a slow
