@@ -77,7 +77,7 @@ def cgroup_limits(membership: str, memory_bytes: int, cpu_percent: int) -> dict[
     if memory_bytes:
         add("memory", {"memory.limit_in_bytes": memory_bytes}, {"memory.max": memory_bytes})
     if cpu_percent:
-        quota_us = max(CPU_QUOTA_US_MIN, CPU_PERIOD_US * cpu_percent // 100)
+        quota_us = _quota_us(cpu_percent)
         period_us = quota_us * 100 // cpu_percent
         version_1: dict[str, object] = {"cpu.cfs_period_us": period_us, "cpu.cfs_quota_us": quota_us}
         add("cpu", version_1, {"cpu.max": f"{quota_us} {period_us}"})
@@ -101,6 +101,12 @@ def cgroups(name: str, memory_bytes: int, cpu_percent: int = 0) -> Iterator[list
                 advice = "run as root, or in a cgroup with delegated cpu and memory controllers"
                 raise BenchmarkError(f"cannot create a cgroup: {error}; {advice}") from error
         yield groups
+
+
+def set_cpu_quota(group: Path, cpu_percent: int) -> None:
+    """Lifts a cgroup's CPU quota if `cpu_percent` is 0, or restores the quota that it was created with."""
+    control, unlimited = ("cpu.max", "max") if (group / "cpu.max").exists() else ("cpu.cfs_quota_us", "-1")
+    (group / control).write_text(str(_quota_us(cpu_percent)) if cpu_percent else unlimited)
 
 
 def memory_bytes(group: Path) -> int:
@@ -165,6 +171,10 @@ def evict(paths: Iterable[Path]) -> None:
     for path in paths:
         with suppress(FileNotFoundError), path.open("rb") as file:
             os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+
+
+def _quota_us(cpu_percent: int) -> int:
+    return max(CPU_QUOTA_US_MIN, CPU_PERIOD_US * cpu_percent // 100)
 
 
 def _remove_cgroup(group: Path) -> None:

@@ -72,6 +72,7 @@ class Cluster(ABC):
         self.directory = Path(stack.enter_context(temporary))
         self.processes: dict[Host, Popen[str]] = {}
         self.memory_cgroups: list[Path] = []
+        self._cpu_cgroups: list[Path] = []
         self._stack = stack
         self._stopped_usage: Counter[str] = Counter()
         self._headers: dict[str, str] = {}
@@ -131,6 +132,16 @@ class Cluster(ABC):
         device = Counter(device=machine.device_written_bytes(self.directory))
         return self._stopped_usage + machine.usage(*self.pids()) + device
 
+    def lift_cpu_quotas(self) -> None:
+        """Lets the nodes use all CPU time, for work that is not measured."""
+        for group in self._cpu_cgroups:
+            machine.set_cpu_quota(group, 0)
+
+    def restore_cpu_quotas(self) -> None:
+        """Enforces the setup's quota again, if it has one."""
+        for group in self._cpu_cgroups:
+            machine.set_cpu_quota(group, self.setup.cpu_percent)
+
     def connection(self) -> list[str]:
         """Returns the options that connect a load generator to this cluster."""
         tls = [f"--ca={self.directory}/certs/ca.crt"] if self.setup.tls else []
@@ -164,6 +175,8 @@ class Cluster(ABC):
         groups = self._stack.enter_context(machine.cgroups(str(port), self.setup.memory_bytes, self.setup.cpu_percent))
         if self.setup.memory_bytes:
             self.memory_cgroups.append(groups[0])
+        if self.setup.cpu_percent:
+            self._cpu_cgroups.append(groups[-1])
         for group in groups:
             host = host.in_cgroup(group)
         return host
