@@ -6935,6 +6935,13 @@ pub struct Tunnel {
     #[prost(message, optional, tag = "2")]
     pub hello: ::core::option::Option<Hello>,
 }
+/// Reports that nobody waits for an earlier request of this connection. The receiver stops it as if the connection had
+/// closed, and still responds. A write that has been proposed is not undone.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CancelRequest {
+    #[prost(uint64, tag = "1")]
+    pub correlation: u64,
+}
 /// What the reply to a QueuePartition must reflect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
