@@ -253,7 +253,7 @@ impl Inner {
         let mut candidates = self.manifest.generations();
         candidates.extend(self.segments.borrow().used.keys());
         let mut reclaiming = self.reclaiming.borrow_mut();
-        let Reclaiming { dead, evacuated, pointed } = &mut *reclaiming;
+        let Reclaiming { dead, evacuated, pointed, .. } = &mut *reclaiming;
         let mut closed = None;
         let mut free = Vec::new();
         for segment in candidates.range(..oldest).copied() {
