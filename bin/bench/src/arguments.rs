@@ -29,7 +29,7 @@ const STEPS_MAX: usize = 1_000;
 #[command(name = "krita-bench", version, after_help = PROFILE_HELP)]
 pub struct Arguments {
     /// Choose the workload to run. The scenarios watch, lock-handover, mass-expiry, queries, queue, scans, split,
-    /// checkout and noisy-tenant have their own --help.
+    /// checkout, tpcc and noisy-tenant have their own --help.
     #[arg(value_enum)]
     pub workload: Workload,
     /// Choose the database and protocol to test.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use kritaclient::TransactionStep::{GetForUpdate, GetUnvalidated};
 use kritaclient::{
-    Bytes, Client, Error, Field, IndexDefinition, Query, ScanOptions, StepResult, Transaction,
+    Bytes, Client, Error, Field, Filter, IndexDefinition, Query, ScanOptions, StepResult, Transaction,
 };
 use serde_json::{Value, json};
 
@@ -202,7 +202,7 @@ impl Krita {
         let c = self.find(customer).await?;
         let key = self.key(Table::Customer, &[customer.warehouse, customer.district, c]);
         t.get(key).await?.ok_or("cannot find a customer")?;
-        let orders = self.in_district(Table::Orders, customer).filter(Field::new("c").equals(c));
+        let orders = self.in_district(Table::Orders, customer, Field::new("c").equals(c));
         let last = t.query(orders.order_by(path("o")).reverse().limit(1)).await?;
         let order = parse(last.first().map(|(_, value)| value))?;
         Ok(lines(&order).count() as i64)
@@ -259,8 +259,7 @@ impl Krita {
     /// Returns a customer's number. Names never change, so the query is not part of the transaction.
     async fn find(&self, customer: &Customer) -> Result<i64> {
         let Some(name) = &customer.last_name else { return Ok(customer.number) };
-        let query =
-            self.in_district(Table::Customer, customer).filter(Field::new("last").equals(name.as_str()));
+        let query = self.in_district(Table::Customer, customer, Field::new("last").equals(name.as_str()));
         let mut results = self.client.query(query.order_by(path("first")));
         let mut namesakes = Vec::new();
         while let Some(item) = results.next().await {
@@ -269,10 +268,10 @@ impl Krita {
         integer(&parse(namesakes.get(namesakes.len().saturating_sub(1) / 2))?, "c")
     }
 
-    fn in_district(&self, table: Table, customer: &Customer) -> Query {
-        Query::prefix(self.key(table, &[customer.warehouse]))
-            .filter(Field::new("w").equals(customer.warehouse))
-            .filter(Field::new("d").equals(customer.district))
+    fn in_district(&self, table: Table, customer: &Customer, filter: Filter) -> Query {
+        let district =
+            Field::new("w").equals(customer.warehouse).and(Field::new("d").equals(customer.district));
+        Query::prefix(self.key(table, &[customer.warehouse])).filter(district.and(filter))
     }
 
     fn put(&self, t: &mut Transaction, table: Table, row: &Value) -> Result<()> {
