@@ -36,6 +36,7 @@ SUPPLEMENTS = [
     "*/**/LICENSE*",
     "LICENSE-THIRD-PARTY",
     "LICENCE.md",
+    "LICENSE.BSD-*",
     "LICENSE-BoringSSL",
     "LICENSE-other-bits",
     "LICENSE-UNICODE",
