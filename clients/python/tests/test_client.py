@@ -352,13 +352,18 @@ def test_reads_with_weaker_consistency_report_whether_they_may_be_stale(client: 
     while (value := client.get(prefix + "k", consistency="any")) is None:
         assert time.monotonic() < deadline, "the replica never applied the write"
     assert value == "v" and value.stale_at is not None and value.stale_at >= value.version
-    read = client.read(prefix + "k", consistency="any")
+    # Each stale read may reach another replica, which may lag.
+    while (read := client.read(prefix + "k", consistency="any")).value is None:
+        assert time.monotonic() < deadline, "the replica never applied the write"
     assert read.value == "v" and read.stale_at is not None
     absent = client.read(prefix + "absent", consistency="any")
     assert absent.value is None and absent.stale_at is not None
     assert client.read(prefix + "absent") == (None, None)
-    (found,) = client.get_many([prefix + "k"], consistency="any")
-    assert found == b"v" and found is not None and found.stale_at is not None
-    assert [item.key.text for item in client.scan(prefix, consistency="any")] == [prefix + "k"]
+    while (found := client.get_many([prefix + "k"], consistency="any")[0]) is None:
+        assert time.monotonic() < deadline, "the replica never applied the write"
+    assert found == b"v" and found.stale_at is not None
+    while not (items := list(client.scan(prefix, consistency="any"))):
+        assert time.monotonic() < deadline, "the replica never applied the write"
+    assert [item.key.text for item in items] == [prefix + "k"]
     with pytest.raises(ValueError):
         client.get(prefix + "k", consistency="sometimes")  # type: ignore[arg-type]
