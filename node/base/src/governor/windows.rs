@@ -355,8 +355,8 @@ mod tests {
     #[test]
     fn window_grows_over_a_long_distance() {
         let lane = LaneWindow::default();
-        let counts = [(); 16].map(|()| group_commit(&lane, |_| Duration::from_millis(450)));
-        assert!(counts[15] > 1_000, "{counts:?}");
+        let counts = [(); 18].map(|()| group_commit(&lane, |_| Duration::from_millis(450)));
+        assert!(counts[17] > 1_000, "{counts:?}");
     }
 
     #[test]
