@@ -22,7 +22,7 @@ use crate::replica::unapplied::Unapplied;
 /// A repair or a skip ends a stall sooner than this.
 const LONG_STALL: Duration = Duration::from_secs(3);
 
-/// A skip ends a stall for good, and a fork rules it out. So a leader that may skip the entry tries that for this long.
+/// A skip is permanent, and a fork rules it out. So a leader that may skip the entry tries that for this long.
 const SKIP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A damaged member repeats its report with each round of repairs. The report that it is intact again may be lost.
