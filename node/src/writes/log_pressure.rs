@@ -2,7 +2,10 @@
 //!
 //! A log and a Raft group keep their order, so a small write waits for every large entry before it, and for the log's
 //! throttle. While a log also has small writes, large ones therefore stay in the governor's queue, where small ones
-//! overtake them. Alone, they are faster in a deep pipeline, and never wait here.
+//! overtake them. Alone, they are faster in a deep pipeline.
+//!
+//! A throttled log can take many seconds to drain such a pipeline, and a write that times out there has an unknown
+//! outcome. So large writes also wait here, where they can still be rejected, while a throttled log has enough to do.
 //!
 //! Each wait counts from the start of the log's previous large write, so an occasional one starts at once.
 
@@ -11,6 +14,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use krita_engine::Backlog;
 use krita_node_base::governor::{Resource, Storage};
 use krita_node_replica::context::{Handles, ReplicaSet};
 use krita_node_replica::replica::Replica;
@@ -23,7 +27,9 @@ const PENDING_BYTES_MAX: usize = 1 << 20;
 /// prolonging the log's rest.
 const PENDING_RATE_MIN: Rate = Rate::per_second(10_000_000);
 const RESTING_RATE_MIN: Rate = Rate::per_second(4_000_000);
-/// The longest time between two large writes.
+/// A throttled log is never full with fewer uncommitted bytes. It writes them in a second if checkpoints lag most.
+const THROTTLED_BYTES_MIN: usize = 256 << 10;
+/// The longest time between two large writes, unless a throttled log is full.
 const HOLD_MAX: Duration = Duration::from_secs(1);
 /// How often the uncommitted bytes are measured. A shorter delay is not worth a timer.
 const POLL_INTERVAL: Duration = Duration::from_micros(500);
@@ -59,6 +65,18 @@ impl LogPressure {
         }
         self.pending.get().1
     }
+
+    /// Whether a throttled log has enough to do. The rate of large writes is well below the log's, which leaves a
+    /// margin: the uncommitted entries will raise the backlog further.
+    fn is_full(&self, backlog: Backlog, now: Instant) -> bool {
+        let pending = self.pending_bytes(now);
+        pending >= THROTTLED_BYTES_MIN && backlog.large_write_delay(pending) > HOLD_MAX
+    }
+
+    fn record_start(&self, log: usize, now: Instant, bytes: usize) {
+        self.previous.borrow_mut().insert(log, (now, bytes));
+        self.pending.update(|(measured_at, pending)| (measured_at, pending + bytes));
+    }
 }
 
 impl Storage for LogPressure {
@@ -66,12 +84,25 @@ impl Storage for LogPressure {
         // A write that this core only forwards waits at its leader.
         let of_leader =
             |it: &Replica| it.is_leader().then(|| (it.store().rests_until(), it.store().backlog()));
-        let (Some(rests_until), backlog) = self.replicas.inspect(shard, of_leader)?? else { return None };
+        let (rests_until, backlog) = self.replicas.inspect(shard, of_leader)??;
+        let is_throttled = backlog.level() > 1.0;
+        if rests_until.is_none() && !is_throttled {
+            return None;
+        }
         let log = self.replicas.inspect(shard, |it| it.log().position())?;
         let now = self.runtime.now();
         let (started, previous_bytes) = self.previous.borrow().get(&log).copied().unwrap_or_default();
+        // The wait ends even if the log stays full, so that small writes or a stalled shard cannot starve large ones.
+        let due = started + backlog.large_write_delay(previous_bytes);
+        if is_throttled && self.is_full(backlog, now) && now < due {
+            return Some(due.since(now));
+        }
+        let Some(rests_until) = rests_until else {
+            self.record_start(log, now, bytes);
+            return None;
+        };
         let after = |delay: Duration| started + delay.min(HOLD_MAX);
-        let for_backlog = (after(backlog.large_write_delay(previous_bytes)), Resource::Maintenance);
+        let for_backlog = (due.min(started + HOLD_MAX), Resource::Maintenance);
         let for_rest = (after(RESTING_RATE_MIN.cost(previous_bytes as u64)).min(rests_until), Resource::Disk);
         let (until, resource) = for_backlog.max(for_rest);
         if until > now.max(started + POLL_INTERVAL) {
@@ -83,8 +114,7 @@ impl Storage for LogPressure {
         {
             return Some(POLL_INTERVAL);
         }
-        self.previous.borrow_mut().insert(log, (now, bytes));
-        self.pending.update(|(measured_at, pending)| (measured_at, pending + bytes));
+        self.record_start(log, now, bytes);
         None
     }
 
@@ -116,6 +146,7 @@ mod tests {
 
     use super::*;
     use crate::expiry::tests::{Log, SHARD, operation, run};
+    use crate::writes::testing::throttle_log;
 
     const MIB: usize = 1 << 20;
 
@@ -132,6 +163,29 @@ mod tests {
             assert_eq!(are_held(ShardNumber(999)), [false; 3]);
             shard.pass(10_000).await;
             assert_eq!(are_held(SHARD), [false; 3]);
+        });
+    }
+
+    #[test]
+    fn throttled_log_gets_large_writes_only_as_it_drains() {
+        run(async |shard| {
+            let logs = LogPressure::new(&shard.context.handles());
+            let are_held = || [(); 2].map(|()| logs.hold(SHARD, MIB / 2).is_some());
+            let large = || vec![operation("large", Action::Put(vec![0; MIB / 2].into()))];
+            throttle_log(&shard).await;
+            shard.pass(10_000).await;
+            assert!(shard.context.store().rests_until().is_none(), "there are no small writes");
+            assert_eq!(are_held(), [false, true]);
+            let _first = shard.send_write(Default::default(), large());
+            shard.pass(1_500).await;
+            assert_eq!(are_held(), [true, true]);
+            shard.pass(1_500).await;
+            assert_eq!(are_held(), [false, true], "the log has drained");
+
+            shard.log.set(Log::Stalled);
+            let _second = shard.send_write(Default::default(), large());
+            shard.pass(4_100).await;
+            assert!(!are_held()[0], "the wait is bounded");
         });
     }
 

@@ -6,11 +6,12 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use krita_engine::{BacklogCause, Budgets};
 use krita_net::MemoryBudget;
 use krita_node_api::access::testing::state_with_tokens;
 use krita_node_api::access::{Auditor, Authorizer};
 use krita_node_api::context::messages::NodeRequest;
-use krita_node_api::request::{KeyOperation, ShardOperation, ShardRequest, Write};
+use krita_node_api::request::{Action, KeyOperation, ShardOperation, ShardRequest, Write};
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_node_frontend::backend::Backend;
@@ -25,7 +26,7 @@ use krita_runtime::{CoreId, TaskClass};
 use crate::core::leader_links::LeaderLinks;
 use crate::core::router::{Router, RouterHandle};
 use crate::core::transaction_host::TransactionHost;
-use crate::expiry::tests::{Fixture, Pending, SHARD, TIMEOUT};
+use crate::expiry::tests::{Fixture, Pending, SHARD, TIMEOUT, operation};
 use crate::transaction::TransactionService;
 use crate::unique::Unique;
 use crate::writes::Stages;
@@ -53,6 +54,21 @@ pub(crate) fn run(test: impl AsyncFnOnce(Rc<Leader>) + 'static) {
 pub(crate) fn stages(shard: &Fixture) -> Rc<Stages> {
     shard.context.meta.set(state_with_tokens(&[]));
     Stages::new(&shard.context.handles(), shard.replication.disk_space.clone())
+}
+
+/// Fills the memtables until the log throttles writes to 256 KiB/s. That lasts until the test writes a checkpoint.
+pub(crate) async fn throttle_log(shard: &Fixture) {
+    let store = shard.context.store();
+    store.enable_compression().await.unwrap();
+    store.set_budgets(Budgets { memtable: 0, value_cache: 0, block_cache: 0 });
+    let value = Bytes::from(vec![0; 30_000]);
+    let has_space = || store.backlog().level_of(BacklogCause::Memtables) < 6.0;
+    for batch in (0..60).take_while(|_| has_space()) {
+        let puts = (0..34).map(|key| operation(format!("{batch}/{key}"), Action::Put(value.clone())));
+        shard.write_all(puts.collect()).await.unwrap();
+        shard.pass(20).await;
+    }
+    assert!(!has_space(), "{:?}", store.backlog());
 }
 
 /// Returns the key with this number among those of a slice.
