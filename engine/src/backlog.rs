@@ -36,6 +36,8 @@ const RUNS: Scale =
 const THROTTLED_RATE: f64 = (256 << 20) as f64;
 const RATE_FACTOR: f64 = 4.0;
 const LEVEL_MAX: f64 = 11.0;
+/// From this level on, entries can wait in the log for longer than a client's attempt lasts.
+const HEAVY_LEVEL: f64 = 3.0;
 /// The longest delay of each started MiB.
 const DELAY_PER_MIB_MAX: Duration = Duration::from_secs(4);
 
@@ -107,6 +109,13 @@ impl Store {
     /// The current backlog. Parts of it are cached for a few milliseconds.
     pub fn backlog(&self) -> Backlog {
         self.inner.backlog()
+    }
+
+    /// Whether the log's current or latest write was throttled to 16 MiB/s or less. Unlike [`Self::backlog`], this is
+    /// cheap enough to call for every request.
+    #[inline]
+    pub fn is_heavily_throttled(&self) -> bool {
+        self.inner.write_level.get() >= HEAVY_LEVEL
     }
 
     /// The total time for which the log has throttled entries. It is not the disk's time.

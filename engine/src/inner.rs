@@ -97,6 +97,8 @@ pub(crate) struct Inner {
     pub(crate) available: Cell<u64>,
     /// The last measurement of all shards, with its time.
     pub(crate) totals_cached: Cell<Option<(Instant, ShardTotals)>>,
+    /// The level of the backlog when the log last had something to write.
+    pub(crate) write_level: Cell<f64>,
     /// The most bytes that one merge takes temporarily, if runs hold values.
     pub(crate) merge_bytes: Cell<u64>,
     /// The free bytes when the current step of a merge began.
@@ -178,6 +180,7 @@ impl Inner {
             corruptions: CorruptionReports::default(),
             available: Cell::new(u64::MAX),
             totals_cached: Cell::new(None),
+            write_level: Cell::new(0.0),
             merge_bytes: Cell::new(0),
             step_began_with: Cell::new(None),
             installing: RefCell::default(),

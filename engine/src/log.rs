@@ -434,7 +434,9 @@ fn capacity(inner: &Inner) -> usize {
 
 async fn write_next(inner: &Rc<Inner>) {
     let bytes = inner.log.borrow().queue_bytes().min(inner.options.batch_bytes_max as usize);
-    let (write_delay, cause) = inner.backlog().log_delay(bytes);
+    let backlog = inner.backlog();
+    inner.write_level.set(backlog.level());
+    let (write_delay, cause) = backlog.log_delay(bytes);
     // A discard waits for its shard's queued entries, so the throttle would delay the very step that frees space.
     let is_discarding = || inner.shards.borrow().values().any(|shard| shard.discard == Discard::Pending);
     let write_delay = if write_delay.is_zero() || is_discarding() { Duration::ZERO } else { write_delay };

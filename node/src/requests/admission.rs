@@ -26,6 +26,7 @@ use krita_proto::v1;
 
 use crate::core::Core;
 use crate::query::Length;
+use crate::writes::deduplicator::has_only_throttled_retries;
 
 /// The cost of a page, and of one shard's part in a transaction or a snapshot, relative to a put.
 const PAGE_UNITS: usize = 16;
@@ -137,11 +138,18 @@ fn start_range(core: &Rc<Core>, request: RangeRequest, timeout: Duration, respon
 #[inline(never)]
 fn enqueue_request(
     core: &Rc<Core>,
-    work: Work,
+    mut work: Work,
     arrival: Arrival,
     request: ShardRequest,
     responder: Responder,
 ) {
+    // Such a retry only collects the outcome of admitted work, so it must not compete with new writes for the log.
+    if work.lane.kind == Kind::LargeWrite
+        && core.replicas.inspect(request.shard, |it| has_only_throttled_retries(it, &request)) == Some(true)
+    {
+        let lane = Lane { kind: Kind::Write, ..work.lane };
+        work = Work { lane, units: 1, bytes: 0, has_begun: true, ..work };
+    }
     // A retry can overtake a write that waits here, and must then not be told that nothing was applied.
     let registrations =
         core.replicas.inspect(request.shard, |it| core.stages.deduplicator.register_request(it, &request));

@@ -21,7 +21,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_node_api::request::long_poll::Round;
-use krita_node_api::request::{ClientRequest, Identity, ShardOperation, ShardRequest, Write};
+use krita_node_api::request::{ClientRequest, Identity, ShardOperation, ShardRequest, Write, request_id};
 use krita_node_base::failure::Failure;
 use krita_node_machine::Outcome;
 use krita_node_machine::command::receipt::Receipt;
@@ -53,6 +53,29 @@ pub(crate) struct Deduplicator {
 pub(crate) struct Registration {
     tasks: Tasks,
     request: (ShardNumber, Identity),
+}
+
+/// Whether the log is heavily throttled, and a copy of the write is in it, or has an outcome in its session. Such a
+/// retry must not be proposed: it would time out behind the throttle too, and delay the next one. Otherwise retries are
+/// too rare to justify this search.
+#[inline]
+pub(super) fn is_throttled_retry(replica: &Replica, write: &Write) -> bool {
+    if !replica.store().is_heavily_throttled() {
+        return false;
+    }
+    let machine = replica.machine();
+    let Some(identity) = write.identity(machine.placement()) else { return false };
+    // The digest 0 matches any request, and saves the checksum. The lookup of the outcome compares the real one.
+    let remembered = machine.remembered(write.anchor(machine.placement()), request_id(&write.request_id), 0);
+    (write.receipt.is_none() && remembered.is_some()) || replica.holds_copy(identity)
+}
+
+/// Whether [`is_throttled_retry`] holds for all writes of a request, so that it will add nothing to the log.
+pub(crate) fn has_only_throttled_retries(replica: &Replica, request: &ShardRequest) -> bool {
+    let ShardOperation::Write(batch) = &request.operation else { return false };
+    let Some(parts) = &request.parts else { return is_throttled_retry(replica, batch) };
+    replica.store().is_heavily_throttled()
+        && parts.split(batch.clone()).iter().all(|it| !it.changes_data() || is_throttled_retry(replica, it))
 }
 
 impl Deduplicator {
@@ -200,16 +223,37 @@ impl Deduplicator {
         while self.tasks.borrow().contains_key(&(shard, identity))
             || self.replicas.inspect(shard, |replica| replica.holds_copy(identity)) == Some(true)
         {
-            // A deposed leader may never learn the outcome, so it sends the client to its successor.
-            let deposed = |replica: &Replica| (!replica.is_leader()).then(|| replica.group().not_leader());
-            if let Some(redirect) = self.replicas.inspect(shard, deposed).ok_or_else(closed)? {
-                return Err(redirect);
-            }
-            if self.runtime.now() + POLL_INTERVAL >= deadline {
-                return Err(Failure::unknown_outcome("another attempt of the write is still in progress"));
-            }
-            self.runtime.sleep(POLL_INTERVAL).await;
+            self.pause(shard, deadline).await?;
         }
+        Ok(())
+    }
+
+    /// Waits until no proposed copy can be applied. Unlike a refusal, this ignores the copies in tasks, so the caller
+    /// keeps its registration. It must hold no locks.
+    pub(super) async fn await_proposed_copies(
+        &self,
+        shard: ShardNumber,
+        write: &Write,
+        deadline: Instant,
+    ) -> Result<(), Failure> {
+        let Some(identity) = write.identity(self.replicas.placement(shard)) else { return Ok(()) };
+        while self.replicas.inspect(shard, |replica| replica.holds_copy(identity)) == Some(true) {
+            self.pause(shard, deadline).await?;
+        }
+        Ok(())
+    }
+
+    /// Pauses between two searches for a copy. Fails if the request cannot wait any longer.
+    async fn pause(&self, shard: ShardNumber, deadline: Instant) -> Result<(), Failure> {
+        // A deposed leader may never learn the outcome, so it sends the client to its successor.
+        let deposed = |replica: &Replica| (!replica.is_leader()).then(|| replica.group().not_leader());
+        if let Some(redirect) = self.replicas.inspect(shard, deposed).ok_or_else(closed)? {
+            return Err(redirect);
+        }
+        if self.runtime.now() + POLL_INTERVAL >= deadline {
+            return Err(Failure::unknown_outcome("another attempt of the write is still in progress"));
+        }
+        self.runtime.sleep(POLL_INTERVAL).await;
         Ok(())
     }
 

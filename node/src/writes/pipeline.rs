@@ -49,7 +49,7 @@ use crate::transaction::claimant::Claiming;
 use crate::transaction::{Adds, Guard, Host, LockManager, TransactionService};
 use crate::unique::{Setback, needs_check};
 use crate::writes::conditions::{self, Mismatch};
-use crate::writes::deduplicator::Registration;
+use crate::writes::deduplicator::{Registration, is_throttled_retry};
 use crate::writes::{Stages, closed, spans};
 
 /// The pause between two attempts, before jitter. It lets one of several conflicting writes finish.
@@ -162,6 +162,7 @@ impl<H: Host> Pipeline<H> {
             spans::is_candidate(&write) && self.leader.stamp().feature >= Feature::RangeTombstones.version();
         if is_ready
             && !may_be_span
+            && !is_throttled_retry(replica, &write)
             && let Ok(admitted) =
                 self.stages.admission.admit(replica, Origin::Write(&write), write.operations.iter())
         {
@@ -250,6 +251,12 @@ impl<H: Host> Pipeline<H> {
         let mut locked = match held {
             Some(locked) => locked,
             None => {
+                if self.inspect(request, |replica| is_throttled_retry(replica, &request.write))? {
+                    let deduplicator = &self.stages.deduplicator;
+                    let copies =
+                        deduplicator.await_proposed_copies(request.shard, &request.write, request.deadline);
+                    Box::pin(request.interest.bound(&self.runtime, copies)).await?;
+                }
                 let new = self.deduplicate(request).await?;
                 // This precedes the lock, because a write that a quota rejects must not wait for one.
                 let (admission, write) = (&self.stages.admission, &request.write);

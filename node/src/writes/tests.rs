@@ -26,9 +26,9 @@ use krita_proto::v1::operation::Operation;
 use prost::Message as _;
 
 use crate::expiry::tests::{HOUR_MS, Log, Pending, SHARD, TIMEOUT, operation};
-use crate::writes::deduplicator::Registration;
+use crate::writes::deduplicator::{Registration, has_only_throttled_retries};
 use crate::writes::idempotency::tests::receipt;
-use crate::writes::testing::{Leader, batch_of, key_in, run};
+use crate::writes::testing::{Leader, batch_of, key_in, run, throttle_log};
 
 #[derive(Clone, Copy, PartialEq, Debug)]
 enum Envelope {
@@ -117,6 +117,33 @@ fn retry_waits_for_its_earlier_copy_and_returns_that_outcome() {
         assert!(retry.is_waiting());
         leader.shard.log.set(Log::Running);
         assert_eq!(first.result::<v1::WriteReply>().await.unwrap(), retry.result().await.unwrap());
+    });
+}
+
+#[test]
+fn retries_add_nothing_to_a_throttled_log() {
+    run(async |leader| {
+        let shard = &leader.shard;
+        throttle_log(shard).await;
+        let entries = || shard.replica(|replica| replica.raft().status().last.0);
+        for (number, envelope) in [(1, Envelope::Single), (2, Envelope::Part)] {
+            let case = Case::new(&leader, number, envelope, Kind::Put, Id::Session);
+            let decoded = shard.context.replicas.decode(case.frame_kind(), &case.body, false, TIMEOUT);
+            let request = decoded.unwrap().unwrap();
+            let is_retry = || shard.replica(|replica| has_only_throttled_retries(replica, &request));
+            let before = entries();
+            assert!(!is_retry());
+            // The log delays the first copy for 500 ms.
+            for _ in 0..2 {
+                let error = case.error(case.send(&leader, SHORT / 3)).await;
+                assert_eq!(error, Some(ErrorCode::UnknownOutcome), "{envelope:?}");
+            }
+            for earlier in [Earlier::Overdue, Earlier::Applied] {
+                assert!(is_retry(), "{envelope:?}, {earlier:?}");
+                assert_eq!(case.error(case.send(&leader, TIMEOUT)).await, None, "{envelope:?}, {earlier:?}");
+                assert_eq!(entries(), before + 1, "{envelope:?}, {earlier:?}");
+            }
+        }
     });
 }
 

@@ -33,7 +33,7 @@ use krita_runtime::{Instant, Runtime, TaskClass};
 use crate::transaction::{Host, SnapshotReads, TransactionService};
 use crate::unique::needs_check;
 use crate::writes::Stages;
-use crate::writes::deduplicator::Registration;
+use crate::writes::deduplicator::{Registration, is_throttled_retry};
 use crate::writes::pipeline::{Locked, Pipeline, Request, Resolved};
 
 #[cfg(test)]
@@ -203,6 +203,7 @@ impl<H: Host> PartExecutor<H> {
                 match self.pipeline.shortcut(replica, &part.request) {
                     // A large write gains nothing from sharing an entry.
                     _ if part.request.write().is_large() => self.execute_alone(part),
+                    _ if is_throttled_retry(replica, part.request.write()) => self.execute_alone(part),
                     Some(resolved) => self.add(&mut shared, part, resolved),
                     None => unresolved.push(part),
                 }
