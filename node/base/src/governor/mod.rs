@@ -5,7 +5,8 @@
 //! - The **core's window** follows the queueing delay of the core's tasks. Only CPU work raises that delay, so distance
 //!   and waits for locks cannot shrink the window. A token below its equal share always fits.
 //! - Its **lane's window** is what the lane completes in a fixed time. A lane is one kind of work on one shard, so a
-//!   slow disk, slow followers or a busy node elsewhere delay only the requests that depend on them.
+//!   slow disk, slow followers or a busy node elsewhere delay only the requests that depend on them. A full lane
+//!   has a reserve for tokens with little work in progress.
 //!
 //! Any other request waits in the queue, which serves the token with the least work in progress first. The queue
 //! absorbs a burst, but keeps its waits short once it has not emptied for a second, as in CoDel (Nichols and Jacobson,
@@ -197,7 +198,9 @@ impl Governor {
             return fits_core
                 && (account.load.open() == 0 || lane.has_space_for_report(&queries, self.runtime.now()));
         }
-        fits_core && lane.has_space(|| self.runtime.now())
+        fits_core
+            && (lane.has_space(|| self.runtime.now())
+                || lane.has_reserve_for(&account.load, self.runtime.now()))
     }
 
     fn is_lane_full(&self, lane: Lane) -> bool {

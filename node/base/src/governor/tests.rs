@@ -111,6 +111,15 @@ fn slow_shard_stays_busy_and_its_excess_is_rejected_and_reported() {
 }
 
 #[test]
+fn full_lane_has_a_bounded_reserve_for_other_tokens() {
+    run(async |governor| {
+        let senders = [2, 3, 4, 5].map(|token| Sender::new(&governor, token, 1, Kind::Write));
+        senders.iter().for_each(|sender| sender.send(100, TIMEOUT));
+        assert_eq!(senders.each_ref().map(|sender| sender.open()), [32, 8, 8, 0]);
+    });
+}
+
+#[test]
 fn screening_keeps_a_shard_busy_and_leaves_the_queue_little_to_reject() {
     run(async |governor| {
         let flood = Sender::new(&governor, 2, 1, Kind::Write);

@@ -242,6 +242,13 @@ impl LaneWindow {
         self.open.get() < floor + self.earned.get() / REPORTS_EARNED_DIVISOR
     }
 
+    /// Whether a token may exceed the window. A group commit frees all places at once, so a quiet token would otherwise
+    /// wait for one commit before its own. The reserve is half a window, and one token gets at most half of that.
+    pub(super) fn has_reserve_for(&self, token: &Load, now: Instant) -> bool {
+        let window = self.floor(now).units.max(self.earned.get());
+        token.open() < window / 4 && self.backlog() < window + window / 2
+    }
+
     /// Whether the lane has recently delayed a request.
     pub(super) fn was_full(&self, now: Instant) -> bool {
         self.full.get().is_some_and(|(_, since)| now < since + 2 * self.floor(now).probe_interval)

@@ -20,9 +20,6 @@ const QUIET_GET_MAX: Duration = Duration::from_millis(100);
 const QUIET_PUT_MAX: Duration = Duration::from_millis(300);
 const QUIET_PUT_ON_SLOW_DISK_MAX: Duration = Duration::from_millis(700);
 
-/// A put in the flood's own lane waits for a place, and then for its commit. Distance adds a round trip to each.
-const QUIET_PUT_AMONG_DISTANT_PUTS_MAX: Duration = Duration::from_millis(380);
-
 /// After the spike, the median latency may be twice that before it, plus this.
 const LATENCY_MARGIN: Duration = Duration::from_millis(20);
 
@@ -47,8 +44,6 @@ impl Measured {
     pub(super) fn violations(&self) -> Vec<String> {
         let quiet_put_max = if self.plan.bottleneck == Bottleneck::Disks {
             QUIET_PUT_ON_SLOW_DISK_MAX
-        } else if self.plan.bottleneck == Bottleneck::Distance && self.plan.kinds == [Kind::Put] {
-            QUIET_PUT_AMONG_DISTANT_PUTS_MAX
         } else {
             QUIET_PUT_MAX
         };
