@@ -28,6 +28,9 @@ const BASE_LATENCY_MAX: Duration = Duration::from_millis(500);
 /// itself that many lanes share in a spike.
 const LATENCY_MIN: Duration = Duration::from_millis(16);
 
+/// The same for a transaction, which writes to two logs, and so meets the lanes of two shards on every core.
+const TRANSACTION_LATENCY_MIN: Duration = LATENCY_MIN.saturating_mul(2);
+
 /// About the largest window that a request can earn alone, as a multiple of its cost.
 const LONE_EARNINGS: u64 = (LANE_TIME.as_millis() / LATENCY_MIN.as_millis()) as u64;
 
@@ -196,7 +199,7 @@ impl Lanes {
     fn create(&self, Lane { shard, kind }: Lane) -> Rc<LaneWindow> {
         let mut by_shard = self.by_shard.borrow_mut();
         let mut kinds = by_shard.remove(shard).unwrap_or_default();
-        let window = kinds[kind as usize].get_or_insert_default().clone();
+        let window = kinds[kind as usize].get_or_insert_with(|| Rc::new(LaneWindow::new(kind))).clone();
         by_shard.insert(shard, kinds);
         window
     }
@@ -212,6 +215,8 @@ pub(super) struct LaneWindow {
     /// that the lane shares: it waits for a lock, for example.
     served_through: Cell<u64>,
     earned: Cell<u64>,
+    /// A quicker response earns no larger window than one with this latency.
+    earning_latency_min: Duration,
     /// The lowest latency of a served request.
     base_latency: Cell<Option<Duration>>,
     congested_until: Cell<Instant>,
@@ -283,6 +288,7 @@ impl LaneWindow {
             self.base_latency.update(|base| Some(latency.min(base.unwrap_or(BASE_LATENCY_MAX))));
         }
         let target = LANE_TIME + self.base_latency.get().unwrap_or_default();
+        let latency = latency.max(self.earning_latency_min);
         let scaled = |units: u32| u64::from(units) * target.as_nanos() as u64 / latency.as_nanos() as u64;
         let earned = self.earned.get();
         if latency > target {
@@ -299,6 +305,12 @@ impl LaneWindow {
     #[inline]
     pub(super) fn end(&self, cost: u64) {
         self.open.update(|open| open - cost);
+    }
+
+    fn new(kind: Kind) -> Self {
+        let earning_latency_min =
+            if kind == Kind::Transaction { TRANSACTION_LATENCY_MIN } else { LATENCY_MIN };
+        Self { earning_latency_min, ..Self::default() }
     }
 
     #[inline]
@@ -346,6 +358,16 @@ mod tests {
         assert!(fast[0] == NORMAL.units && (180..=182).contains(&fast[3]), "{fast:?}");
         let slow = [(); 6].map(|()| group_commit(&lane, disk(4)));
         assert!(slow[4..].iter().all(|count| (41..=45).contains(count)), "{slow:?}");
+    }
+
+    #[test]
+    fn quick_transactions_earn_half_the_window_of_quick_writes() {
+        let earned = [Kind::Write, Kind::Transaction].map(|kind| {
+            let lane = LaneWindow::new(kind);
+            group_commit(&lane, |_| Duration::from_millis(1));
+            lane.earned.get()
+        });
+        assert_eq!(earned, [320, 160]);
     }
 
     #[test]
