@@ -30,7 +30,6 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Throughput is measured from this long after a change of the load.
 const ONSET: Duration = Duration::from_secs(1);
-const CAPACITY_PERIOD: Duration = Duration::from_millis(1_500);
 
 /// The light load as a share of the capacity, and the period over which its latency is measured.
 const LIGHT_LOAD: f64 = 0.3;
@@ -88,7 +87,7 @@ pub fn run(seed: u64, shown: bool) -> Result<String, String> {
 fn measure(plan: Plan, load: &Rc<Load>, event_log: &EventLog) -> Measured {
     let elections_before = event_log.counts().elections;
     load.start_bystanders();
-    let closed = load.closed_loop(ONSET + CAPACITY_PERIOD);
+    let closed = load.closed_loop(ONSET + plan.capacity_period());
     let capacity = load.goodput(&(closed.start + ONSET..closed.end));
     assert!(capacity > 0.0, "{plan}: nothing succeeds in a closed loop");
     let before = load.open_loop(LIGHT_LOAD * capacity, LIGHT_PERIOD);

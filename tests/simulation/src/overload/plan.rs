@@ -97,6 +97,12 @@ impl Plan {
         }
     }
 
+    /// How long the closed loop is measured. Queries share the CPU, so they complete in waves, about twice a second.
+    /// One wave more or less must not distort their capacity.
+    pub(super) fn capacity_period(&self) -> Duration {
+        Duration::from_millis(if self.kinds == [Kind::Query] { 4_500 } else { 1_500 })
+    }
+
     /// The CPU of the node at this position. It commits only hundreds of writes per second, so that a run needs few
     /// requests. A put costs each replica about ten times as much as its rejection costs one node.
     pub(super) fn cpu_costs(&self, node: usize) -> CpuCosts {
