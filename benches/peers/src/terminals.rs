@@ -13,7 +13,7 @@ use crate::postgresql::tpcc::{Isolation, Procedures};
 use crate::tpcc::krita::Krita;
 use crate::tpcc::{Benchmark, Database, Scale};
 
-/// Load the warehouses, and run and audit a round for each line of input.
+/// Load the warehouses, run a round for each line of input, and audit the data.
 #[derive(Args, Debug)]
 pub struct Options {
     #[command(flatten)]
@@ -29,6 +29,9 @@ pub struct Options {
 struct Round {
     #[arg(long)]
     seconds: u64,
+    /// Use only this many of the terminals.
+    #[arg(long)]
+    terminals: Option<u16>,
 }
 
 impl Options {
@@ -43,10 +46,13 @@ impl Options {
     async fn serve(&self, database: &impl Database) -> Result<()> {
         let mut benchmark =
             Benchmark::load(database, self.scale, self.terminals).await.map_err(Error::from_boxed)?;
-        serve_rounds(async |Round { seconds }| {
-            let results = benchmark.run(Duration::from_secs(seconds), usize::MAX).await;
+        serve_rounds(async |Round { seconds, terminals }| {
+            let terminals = terminals.unwrap_or(self.terminals);
+            let results = benchmark.run(terminals, Duration::from_secs(seconds), usize::MAX).await;
             Ok(results.map_err(Error::from_boxed)?.into_iter().collect::<Value>())
         })
-        .await
+        .await?;
+        // An audit between rounds would warm the caches, and prune PostgreSQL's pages outside the measured time.
+        benchmark.audit().await.map_err(Error::from_boxed)
     }
 }

@@ -33,7 +33,8 @@ pub(super) async fn run(connection: kritaclient::Options, options: &Options) -> 
     let database = Krita::new(client, fresh_prefix("tpcc")?, options.scale);
     let mut benchmark = Benchmark::load(&database, options.scale, options.terminals).await?;
     let limit = options.transactions.unwrap_or(usize::MAX);
-    let results = benchmark.run(Duration::from_secs(options.seconds), limit).await?;
+    let results = benchmark.run(options.terminals, Duration::from_secs(options.seconds), limit).await?;
+    benchmark.audit().await?;
     database.remove().await?;
     Ok(results)
 }

@@ -143,14 +143,19 @@ impl<'a, D: Database> Benchmark<'a, D> {
         Ok(Self { database, scale, terminals, totals: RefCell::default() })
     }
 
-    /// Runs the terminals for `time`, or until each has run `limit` transactions. Then audits the database.
-    pub(crate) async fn run(&mut self, time: Duration, limit: usize) -> Result<Vec<(&'static str, f64)>> {
+    /// Runs the first `terminals` terminals for `time`, or until each has run `limit` transactions.
+    pub(crate) async fn run(
+        &mut self,
+        terminals: u16,
+        time: Duration,
+        limit: usize,
+    ) -> Result<Vec<(&'static str, f64)>> {
         let database = self.database;
         let scale = self.scale;
         let totals = &self.totals;
         let began = Instant::now();
         let running = FuturesUnordered::new();
-        for (number, (session, generator)) in (0_i64..).zip(&mut self.terminals) {
+        for (number, (session, generator)) in (0..i64::from(terminals)).zip(&mut self.terminals) {
             let home = number % scale.warehouses + 1;
             running.push(async move {
                 let mut samples = Vec::new();
@@ -168,12 +173,6 @@ impl<'a, D: Database> Benchmark<'a, D> {
         let mut samples: Vec<Sample> = running.try_concat().await?;
         let seconds = began.elapsed().as_secs_f64();
 
-        let mut audit = Audit::default();
-        for table in Table::MUTABLE {
-            database.dump(table, |row| audit.add(table, row)).await?;
-        }
-        audit.verify(scale, *totals.borrow())?;
-
         samples.sort_unstable_by_key(|sample| sample.latency);
         let count = samples.len() as f64;
         let new_orders = samples.iter().filter(|sample| sample.is_new_order).count() as f64;
@@ -188,6 +187,15 @@ impl<'a, D: Database> Benchmark<'a, D> {
             ("p99_ms", latency_ms(99)),
             ("mean_attempts", samples.iter().map(|it| f64::from(it.attempts)).sum::<f64>() / count),
         ])
+    }
+
+    /// Reads all mutable rows, and checks them against the transactions of all runs so far.
+    pub(crate) async fn audit(&self) -> Result<()> {
+        let mut audit = Audit::default();
+        for table in Table::MUTABLE {
+            self.database.dump(table, |row| audit.add(table, row)).await?;
+        }
+        audit.verify(self.scale, *self.totals.borrow())
     }
 }
 
