@@ -34,6 +34,7 @@ use crate::postgresql::queries::PostgreSql;
 
 /// Run a workload on a cluster that `cargo xtask bench` has started.
 #[derive(Parser, Debug)]
+#[command(version = krita_version::VERSION)]
 struct Options {
     /// Choose the database.
     #[arg(long, default_value = "krita")]
