@@ -34,6 +34,14 @@ def add_server_options(parser: ArgumentParser) -> None:
     add("--logs", type=Path, metavar="DIR", help="Save the servers' logs here")
 
 
+def add_round_options(parser: ArgumentParser, targets: Collection[str], *, rounds: int, seconds: int) -> None:
+    """Adds the options of a comparison in rounds, with these defaults."""
+    add = parser.add_argument
+    add("--targets", type=some_of(targets), default=",".join(targets), help="Compare these systems")
+    add("--rounds", type=at_least(1), default=rounds, help="Report the median of this many rounds")
+    add("--seconds", type=at_least(1), default=seconds, help="Start operations for this long in each round")
+
+
 def at_least(minimum: int) -> Callable[[str], int]:
     """Returns the type of an integer option."""
 

@@ -12,7 +12,7 @@ from systems.cluster import Cluster
 # For data that fits in the cache, and rounds that are too short to share the cost of a checkpoint fairly.
 IN_MEMORY = {
     "shared_buffers": "2GB",
-    "max_wal_size": "4GB",
+    "max_wal_size": "16GB",
     "checkpoint_timeout": "30min",
     "random_page_cost": 1.1,
     "max_connections": 600,
@@ -34,6 +34,11 @@ class PostgreSQL(Cluster):
     def checkpoint(self) -> None:
         for host in self.hosts:
             self._call(host, "CHECKPOINT")
+
+    def set_commit_delay(self, microseconds: int) -> None:
+        """Makes the primary wait before a flush, so that more commits share it. Open connections follow."""
+        self._call(self.hosts[0], f"ALTER SYSTEM SET commit_delay = {microseconds}")
+        self._call(self.hosts[0], "SELECT pg_reload_conf()")
 
     def _form(self) -> None:
         primary, *standbys = self.hosts

@@ -2,21 +2,24 @@
 
 import math
 import os
-import time
 from argparse import ArgumentParser, Namespace
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 
 import charts
+import turns
 from generators import application
 from hosts import NODES_MAX
-from machine import BenchmarkError, usage
-from options import at_least, counts, log_versions, some_of
-from results import Round, log, median, print_table
+from machine import BenchmarkError
+from options import add_round_options, at_least, counts, log_versions, some_of
+from results import Round, log, print_table
 from systems import SYSTEMS, TUNING
-from systems.cluster import Cluster, Setup, launch
+from systems.cluster import Setup, launch
+from systems.postgresql import PostgreSQL
+from turns import Contender, Load
 
 # Each system's isolation level and connections.
 SHOPS = {
@@ -27,12 +30,11 @@ SHOPS = {
 # Krita's data models and the kinds of traffic, with their flags for krita-peers.
 MODELS = {"tag-per-stripe": "", "tag-per-user": "--tag-per-user"}
 MERCHANTS = {"uniform": "", "hot": "--hot", "striped": "--hot --stripes 64"}
-COLUMNS = {
-    "per_second": "Checkouts/s",
-    "p99_ms": "p99, ms",
-    "cpu_us": "Server CPU per checkout, µs",
-    "busiest_percent": "Busiest node, % of a CPU",
-}
+# The variants of the same traffic. They are compared, so they must share their turns.
+RIVALS = [["uniform"], ["hot", "striped"]]
+COLUMNS = {**turns.COLUMNS, "busiest_percent": "Busiest node, % of a CPU"}
+# PostgreSQL's sweep also tries larger group commits, which save flushes and messages to the standbys.
+COMMIT_DELAYS_US = [0, 1000]
 # A long run must include checkpoints, so PostgreSQL gets its default interval back.
 LONG_TUNING = {**TUNING, "postgresql": {**TUNING["postgresql"], "checkpoint_timeout": "5min"}}
 CLIENTS_MAX = 256
@@ -52,23 +54,21 @@ class Case:
         return f"{self.system}, {self.model}, {self.nodes} nodes" if self.model else self.system
 
 
-# Runs one round, given the kind of merchants, the number of clients and the seconds.
-Shop = Callable[[str, int, int], Round]
+# Runs one round, given the kind of merchants, the load and the seconds.
+Shop = Callable[[str, Load, int], Round]
 # Results by the kind of merchants and the case.
 Results = dict[tuple[str, Case], Round]
 
 
 def add_options(parser: ArgumentParser) -> None:
+    add_round_options(parser, SHOPS, rounds=5, seconds=5)
     add = parser.add_argument
-    add("--targets", type=some_of(SHOPS), default=",".join(SHOPS), help="Compare these systems")
     add("--models", type=some_of(MODELS), default=",".join(MODELS), help="Run Krita with these data models")
     add("--nodes", type=counts, default="3", help="Run Krita on each of these numbers of nodes, from 3 to 6")
     add("--cpu", type=at_least(0), default=0, metavar="PERCENT", help="Limit each node to this share of one CPU")
     add("--orders", type=at_least(1000), default=1_000_000, help="Load this many orders")
     add("--clients", type=counts, default="8,16,32,64,128,256", help="Use the fastest of these numbers of clients")
-    add("--rounds", type=at_least(1), default=5, help="Report the median of this many rounds")
-    add("--seconds", type=at_least(1), default=5, help="Start checkouts for this long in each round")
-    add("--long-seconds", type=at_least(1), help="Then run each system alone for this long")
+    add("--long-seconds", type=at_least(1), help="Run each system alone for this long, instead of in turns")
     add("--chart", type=Path, metavar="FILE.svg", help="Draw the throughput of the long runs over time")
 
 
@@ -79,34 +79,29 @@ def run(options: Namespace) -> None:
     if "krita" in options.targets:
         cases = [Case("krita", model, nodes) for model in options.models for nodes in options.nodes] + cases
     cases = list(dict.fromkeys(cases))
-    with ExitStack() as stack:
-        results = measure({case: stack.enter_context(_open(case, options, TUNING)) for case in cases}, options)
+    if options.long_seconds:
+        results = _run_long(cases, options)
+    else:
+        with ExitStack() as stack:
+            results = measure({case: stack.enter_context(_open(case, options, TUNING)) for case in cases}, options)
     print(f"Each node has {options.cpu}% of a CPU.\n" if options.cpu else "The nodes share all CPUs.\n")
     print_table(["System", "Isolation", "Connections"], ([name, *SHOPS[name]] for name in options.targets))
-    if len(options.clients) > 1:
-        header = ["Merchants", "Checkouts/s by number of clients", *map(str, dict.fromkeys(options.clients))]
-        print_table(header, ([*key, *result["sweep"].values()] for key, result in results.items()))
-    _print_results(results)
-    if options.long_seconds:
-        _run_long({case: results["uniform", case]["clients"] for case in cases}, options)
+    header = ["Merchants", "System", *COLUMNS.values(), "/ best PostgreSQL", "/ 3 nodes"]
+    print_table(header, ([*key, *map(it.get, COLUMNS), *ratios(results, *key)] for key, it in results.items()))
 
 
 def measure(shops: Mapping[Case, Shop], options: Namespace) -> Results:
-    """Finds each shop's best number of clients, and returns the medians of rounds in turns with that number."""
+    """Returns the medians of rounds in turns, with each shop at its best load."""
     results: Results = {}
-    for merchants in MERCHANTS:
-        # Krita's adds do not wait for each other, so an application has no reason to stripe them.
-        cases = [case for case in shops if merchants != "striped" or case.system != "krita"]
-        sweeps = {case: _sweep(shops[case], merchants, options) for case in cases}
-        best = {case: max(rates, key=rates.__getitem__, default=options.clients[0]) for case, rates in sweeps.items()}
-        # The sweep's maximum is biased upward by noise, so it does not count. Nor does the first turn, a warm-up.
-        turns = [
-            {case: shops[case](merchants, best[case], options.seconds) for case in cases}
-            for _ in range(options.rounds + 1)
-        ]
-        for case in cases:
-            medians = {name: median((turn[case] for turn in turns[1:]), name) for name in COLUMNS}
-            results[merchants, case] = {**medians, "clients": best[case], "sweep": sweeps[case]}
+    for variants in RIVALS:
+        contenders = {
+            (merchants, case): _contender(case, partial(shop, merchants), options)
+            for merchants in variants
+            for case, shop in shops.items()
+            # Krita's adds do not wait for each other, so an application has no reason to stripe them.
+            if merchants != "striped" or case.system != "krita"
+        }
+        results.update(turns.compare(contenders, options.rounds, options.seconds))
     return results
 
 
@@ -117,7 +112,7 @@ def ratios(results: Results, merchants: str, case: Case) -> list[float | None]:
         rates = [results[key]["per_second"] for key in keys if key in results]
         return results[merchants, case]["per_second"] / max(rates) if rates else None
 
-    variants = ["uniform"] if merchants == "uniform" else ["hot", "striped"]
+    variants = next(it for it in RIVALS if merchants in it)
     scale = relative_to((merchants, replace(case, nodes=3))) if case.nodes != 3 else None
     return [relative_to(*((it, Case("postgresql")) for it in variants)), scale]
 
@@ -150,66 +145,43 @@ def _open(case: Case, options: Namespace, tuning: Mapping[str, Mapping[str, obje
     with launch(SYSTEMS[case.system], options, setup) as cluster:
         cluster.lift_cpu_quotas()
         with application(cluster, words) as run_round:
+            connected = 0
 
-            def shop(merchants: str, clients: int, seconds: int) -> Round:
-                result = _round(cluster, run_round, f"{MERCHANTS[merchants]} --clients {clients} --seconds {seconds}")
-                log(f"{merchants}, {case}, {clients} clients: {result['per_second']:.0f} per second")
-                return {**result, "clients": clients}
+            def shop(merchants: str, load: Load, seconds: int) -> Round:
+                nonlocal connected
+                if isinstance(cluster, PostgreSQL):
+                    cluster.set_commit_delay(load.commit_delay_us)
+                if connected != load.clients:
+                    # Neither the handshakes nor the cold caches of new connections may count.
+                    run_round(f"--clients {load.clients} --seconds 1")
+                    turns.wait_until_idle(cluster)
+                    connected = load.clients
+                arguments = f"{MERCHANTS[merchants]} --seconds {seconds}"
+                result = turns.with_cpu_time(cluster, partial(run_round, arguments), "checkouts")
+                log(f"{merchants}, {case}, clients {load}: {result['per_second']:.0f} per second")
+                return result
 
-            _cpu_ms_when_idle(cluster)
+            turns.wait_until_idle(cluster)
             yield shop
 
 
-def _round(cluster: Cluster, run_round: Callable[[str], Round], words: str) -> Round:
-    cluster.restore_cpu_quotas()
-    began = time.monotonic()
-    before = {pid: usage(pid)["cpu_ms"] for pid in cluster.pids()}
-    result = run_round(words)
-    busiest_ms = max(usage(pid)["cpu_ms"] - used for pid, used in before.items())
-    result["busiest_percent"] = busiest_ms / 10 / (time.monotonic() - began)
-    cluster.lift_cpu_quotas()
-    # Work that is left, such as that of a lagging replica, must count here, not slow the next system.
-    result["cpu_us"] = (_cpu_ms_when_idle(cluster) - sum(before.values())) * 1000 / result["checkouts"]
-    return result
+def _contender(case: Case, run_round: Callable[[Load, int], Round], options: Namespace) -> Contender:
+    delays = COMMIT_DELAYS_US if case.system == "postgresql" else [0]
+    return Contender(run_round, [Load(clients, delay) for clients in options.clients for delay in delays])
 
 
-def _sweep(shop: Shop, merchants: str, options: Namespace) -> dict[int, float]:
-    rates = {}
-    for clients in options.clients if len(options.clients) > 1 else []:
-        shop(merchants, clients, 1)  # New connections have cold caches.
-        rates[clients] = shop(merchants, clients, options.seconds)["per_second"]
-    return rates
-
-
-def _run_long(best_clients: dict[Case, int], options: Namespace) -> None:
+def _run_long(cases: list[Case], options: Namespace) -> Results:
     results: Results = {}
     lines = []
-    for (case, clients), color in zip(best_clients.items(), charts.COLORS, strict=False):
+    for case, color in zip(cases, charts.COLORS, strict=False):
         # One cluster at a time, so that no system pays for another's background work.
         with _open(case, options, LONG_TUNING) as shop:
-            shop("uniform", clients, options.seconds)  # The warm-up.
-            results["uniform", case] = result = shop("uniform", clients, options.long_seconds)
+            load = _contender(case, partial(shop, "uniform"), options).best_load(options.seconds)
+            results["uniform", case] = result = {**shop("uniform", load, options.long_seconds), "load": load}
         points = intervals(result["timeline"], options.long_seconds)
-        lines.append(charts.Line(f"{case}, {clients} clients: {result['per_second']:,.0f}/s", color, points))
-    print(f"One run of {options.long_seconds} s:\n")
-    _print_results(results)
+        lines.append(charts.Line(f"{case}: {result['per_second']:,.0f}/s", color, points))
     if options.chart:
         rates = charts.ticks(max(rate for line in lines for _, rate in line.points))
         panel = charts.Panel("Checkouts per second", "Seconds", charts.ticks(options.long_seconds), rates, lines)
         options.chart.write_text(charts.draw([panel]))
-
-
-def _print_results(results: Results) -> None:
-    header = ["Merchants", "System", "Clients", *COLUMNS.values(), "/ best PostgreSQL", "/ 3 nodes"]
-    rows = ([*key, it["clients"], *map(it.get, COLUMNS), *ratios(results, *key)] for key, it in results.items())
-    print_table(header, rows)
-
-
-def _cpu_ms_when_idle(cluster: Cluster) -> int:
-    """Waits up to two minutes until the servers use at most 10% of a CPU per three. Returns their CPU time by then."""
-    for _ in range(240):
-        used = cluster.usage()["cpu_ms"]
-        time.sleep(0.5)
-        if cluster.usage()["cpu_ms"] <= used + 50 * len(cluster.hosts) / 3:
-            break
-    return used
+    return results

@@ -9,11 +9,10 @@ from argparse import ArgumentParser, Namespace
 import generators
 import hosts
 import machine
-from delays import DelayedNetwork
-from options import at_least, krita_programs, log_versions, peers_program, some_of
+from options import add_round_options, at_least, krita_programs, log_versions, peers_program
 from results import Round, log, median, print_table
-from systems import SYSTEMS
-from systems.cluster import Cluster, Setup, launch
+from sites import gather_leaders, launch_apart
+from systems.cluster import Cluster
 from systems.krita import SMALL_CACHES, Krita
 
 SETTINGS: dict[str, dict[str, object]] = {
@@ -24,8 +23,8 @@ COLUMNS = {"ops_per_second": "Transfers/s", "p50_us": "p50, µs", "p99_us": "p99
 
 
 def add_options(parser: ArgumentParser) -> None:
+    add_round_options(parser, SETTINGS, rounds=3, seconds=10)
     add = parser.add_argument
-    add("--targets", type=some_of(SETTINGS), default=list(SETTINGS), help="Compare these systems")
     add("--node-ms", type=at_least(0), default=40, help="Put this round trip between the sites of the nodes")
     add("--client-ms", type=at_least(0), default=1, help="Put this round trip between the clients and the first node")
     add("--spread-leaders", action="store_true", help="Leave Krita's leader_zones unset")
@@ -34,8 +33,6 @@ def add_options(parser: ArgumentParser) -> None:
     add("--method", choices=["read-modify-write", "add"], default="read-modify-write", help="Change balances this way")
     add("--accounts", type=at_least(3), default=20, help="Transfer among this many accounts")
     add("--clients", type=at_least(1), default=16, help="Transfer with this many clients, at most 256")
-    add("--rounds", type=at_least(1), default=3, help="Report the median of this many rounds")
-    add("--seconds", type=at_least(1), default=10, help="Measure each round for this long")
 
 
 def run(options: Namespace) -> None:
@@ -48,23 +45,14 @@ def run(options: Namespace) -> None:
     rows = []
     for name in options.targets:
         settings = SETTINGS[name] | ({"shards": options.shards} if name == "krita" else {})
-        with (
-            DelayedNetwork() as network,
-            launch(SYSTEMS[name], options, Setup(settings=settings, network=network)) as cluster,
-        ):
-            network.client_ms, network.node_ms = options.client_ms, options.node_ms
-            if isinstance(cluster, Krita) and not options.spread_leaders:
+        with launch_apart(name, options, settings, options.client_ms) as (cluster, network):
+            network.node_ms = options.node_ms
+            if not options.spread_leaders:
                 gather_leaders(cluster, options.shards)
             rounds = [_measure(options, cluster) for _ in range(options.rounds)]
         errors = sum(sum(result.get("errors", {}).values()) for result in rounds)
         rows.append([name, *(median(rounds, column) for column in COLUMNS), errors])
     print_table(["System", *COLUMNS.values(), "Errors"], rows)
-
-
-def gather_leaders(cluster: Krita, shards: int) -> None:
-    first = cluster.hosts[0]
-    cluster.control("cluster", "set", "leader_zones", first.name)
-    cluster.wait("the leaders", lambda: all(cluster.is_leader(first, shard + 1) for shard in range(shards)))
 
 
 def _measure(options: Namespace, cluster: Cluster) -> Round:

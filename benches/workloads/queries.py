@@ -4,7 +4,7 @@ from argparse import ArgumentParser, Namespace
 from contextlib import ExitStack
 
 from generators import application
-from options import at_least, log_versions, some_of
+from options import add_round_options, at_least, log_versions, some_of
 from results import log, median, print_table
 from systems import SYSTEMS, TUNING
 from systems.cluster import Setup, launch
@@ -22,12 +22,10 @@ OPERATIONS = {
 
 
 def add_options(parser: ArgumentParser) -> None:
+    add_round_options(parser, TARGETS, rounds=5, seconds=2)
     add = parser.add_argument
-    add("--targets", type=some_of(TARGETS), default=TARGETS, help="Compare these systems")
     add("--operations", type=some_of(OPERATIONS), default=list(OPERATIONS), help="Measure these operations")
     add("--orders", type=at_least(10_000), default=200_000, help="Load this many orders")
-    add("--rounds", type=at_least(1), default=5, help="Report the median of this many rounds")
-    add("--seconds", type=at_least(1), default=2, help="Run each round for this long")
 
 
 def run(options: Namespace) -> None:

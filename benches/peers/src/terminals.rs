@@ -1,5 +1,6 @@
 //! Runs the [workload derived from TPC-C](crate::tpcc) on one system.
 
+use std::cell::Cell;
 use std::time::Duration;
 
 use anyhow::{Error, Result};
@@ -9,7 +10,7 @@ use serde_json::Value;
 
 use crate::measure::serve_rounds;
 use crate::postgresql::Cluster;
-use crate::postgresql::tpcc::{Isolation, Procedures};
+use crate::postgresql::tpcc::{Procedures, Variant};
 use crate::tpcc::krita::Krita;
 use crate::tpcc::{Benchmark, Database, Scale};
 
@@ -20,9 +21,6 @@ pub struct Options {
     scale: Scale,
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=512))]
     terminals: u16,
-    /// Choose PostgreSQL's isolation level.
-    #[arg(long, default_value = "serializable")]
-    isolation: Isolation,
 }
 
 #[derive(Parser)]
@@ -32,21 +30,25 @@ struct Round {
     /// Use only this many of the terminals.
     #[arg(long)]
     terminals: Option<u16>,
+    #[command(flatten)]
+    variant: Variant,
 }
 
 impl Options {
     pub async fn serve_krita(&self, client: Client) -> Result<()> {
-        self.serve(&Krita::new(client, "tpcc/".into(), self.scale)).await
+        self.serve(&Krita::new(client, "tpcc/".into(), self.scale), |_| {}).await
     }
 
     pub async fn serve_postgresql(&self, cluster: Cluster) -> Result<()> {
-        self.serve(&Procedures { cluster, isolation: self.isolation }).await
+        let database = Procedures { cluster, variant: Cell::default() };
+        self.serve(&database, |variant| database.variant.set(variant)).await
     }
 
-    async fn serve(&self, database: &impl Database) -> Result<()> {
+    async fn serve(&self, database: &impl Database, select: impl Fn(Variant)) -> Result<()> {
         let mut benchmark =
             Benchmark::load(database, self.scale, self.terminals).await.map_err(Error::from_boxed)?;
-        serve_rounds(async |Round { seconds, terminals }| {
+        serve_rounds(async |Round { seconds, terminals, variant }| {
+            select(variant);
             let terminals = terminals.unwrap_or(self.terminals);
             let results = benchmark.run(terminals, Duration::from_secs(seconds), usize::MAX).await;
             Ok(results.map_err(Error::from_boxed)?.into_iter().collect::<Value>())

@@ -3,8 +3,9 @@
 
 create table warehouse (w int primary key, tax int, name text, address text);
 create table district (w int, d int, tax int, name text, address text, primary key (w, d));
-create table warehouse_ytd (w int primary key, value bigint) with (fillfactor = 10);
-create table district_ytd (w int, d int, value bigint, primary key (w, d)) with (fillfactor = 10);
+-- A total is the sum of its stripes. The loaded row has no stripe number.
+create table warehouse_ytd (w int, stripe int, value bigint, unique (w, stripe)) with (fillfactor = 10);
+create table district_ytd (w int, d int, stripe int, value bigint, unique (w, d, stripe)) with (fillfactor = 10);
 create table next_order (w int, d int, value int, primary key (w, d)) with (fillfactor = 10);
 create table customer (w int, d int, c int, discount int, since bigint, credit_limit bigint, balance bigint,
     ytd bigint, payments int, deliveries int, first text, middle text, last text, address text, phone text,
@@ -28,27 +29,25 @@ create view whole_orders as
 create function place_order(_w bigint, _d bigint, _c bigint, _items bigint[], _suppliers bigint[],
     _quantities bigint[]) returns bigint language plpgsql as $$
 declare
-    _o int; _price int; _info text; _amounts int[]; _infos text[]; _total bigint := 0;
+    _o int; _count int; _total bigint;
 begin
     update next_order set value = value + 1 where w = _w and d = _d returning value - 1 into _o;
-    for _n in 1..cardinality(_items) loop
-        select price into _price from item where i = _items[_n];
-        if not found then
-            raise 'unknown item';
-        end if;
-        update stock set quantity = quantity - _quantities[_n] + 91 * (quantity - _quantities[_n] < 10)::int,
-            ytd = ytd + _quantities[_n], orders = orders + 1, remote_orders = remote_orders + (w <> _w)::int
-            where w = _suppliers[_n] and i = _items[_n] returning substr(infos, _d::int * 24 - 23, 24) into _info;
-        _infos[_n] := _info;
-        _amounts[_n] := _price * _quantities[_n];
-        _total := _total + _amounts[_n];
-    end loop;
-    insert into orders
-        values (_w, _d, _o, _c, date_part('epoch', now()), null, cardinality(_items), _w = all(_suppliers));
+    -- One statement for all lines costs much less than a loop. Its nested loop locks the stock in the lines' order.
+    with sold as (
+        update stock set quantity = quantity - units + 91 * (quantity - units < 10)::int, ytd = ytd + units,
+            orders = orders + 1, remote_orders = remote_orders + (w <> _w)::int
+        from unnest(_items, _suppliers, _quantities) with ordinality line (wanted, supplier, units, n)
+        where w = supplier and i = wanted returning n, i, w, units, substr(infos, _d::int * 24 - 23, 24) info
+    ), lines as (
+        insert into order_line select _w, _d, _o, n, i, w, units, units * price, null, info
+        from sold join item using (i) returning amount
+    )
+    select count(*), sum(amount) into _count, _total from lines;
+    if _count < cardinality(_items) then
+        raise 'unknown item';
+    end if;
+    insert into orders values (_w, _d, _o, _c, date_part('epoch', now()), null, _count, _w = all(_suppliers));
     insert into new_order values (_w, _d, _o);
-    insert into order_line select _w, _d, _o, n, i, supplier, quantity, amount, null, info
-        from unnest(_items, _suppliers, _quantities, _amounts, _infos)
-        with ordinality line (i, supplier, quantity, amount, info, n);
     return (select _total * (10000 + warehouse.tax + district.tax) * (10000 - discount) / 100000000
         from warehouse join district using (w) join customer using (w, d) where w = _w and d = _d and c = _c);
 end $$;
@@ -60,14 +59,16 @@ begin
     return _all[(cardinality(_all) + 1) / 2];
 end $$;
 
-create function payment(_paid_w bigint, _paid_d bigint, _w bigint, _d bigint, _c bigint, _last text, _amount bigint)
-    returns bigint language plpgsql as $$
+create function payment(_paid_w bigint, _paid_d bigint, _w bigint, _d bigint, _c bigint, _last text, _amount bigint,
+    _is_striped boolean) returns bigint language plpgsql as $$
 declare
-    _balance bigint;
+    _balance bigint; _stripe int := case when _is_striped then pg_backend_pid() else 0 end;
 begin
     -- The hottest row comes first: a waiter then holds no other lock, and a serialization failure wastes no work.
-    update warehouse_ytd set value = value + _amount where w = _paid_w;
-    update district_ytd set value = value + _amount where w = _paid_w and d = _paid_d;
+    insert into warehouse_ytd as total values (_paid_w, _stripe, _amount)
+        on conflict (w, stripe) do update set value = total.value + _amount;
+    insert into district_ytd as total values (_paid_w, _paid_d, _stripe, _amount)
+        on conflict (w, d, stripe) do update set value = total.value + _amount;
     if _last is not null then
         _c := find_customer(_w, _d, _last);
     end if;
@@ -95,20 +96,26 @@ end $$;
 
 create function delivery(_w bigint, _carrier bigint) returns bigint language plpgsql as $$
 declare
-    _o int; _c int; _count bigint := 0;
+    _districts int[]; _orders int[];
 begin
-    for _d in 1..10 loop
-        select o into _o from new_order where w = _w and d = _d order by o limit 1 for update;
-        continue when not found;
-        delete from new_order where w = _w and d = _d and o = _o;
-        update orders set carrier = _carrier where w = _w and d = _d and o = _o returning c into _c;
-        with lines as (update order_line set delivered = date_part('epoch', now())
-            where w = _w and d = _d and o = _o returning amount)
-        update customer set balance = balance + (select sum(amount) from lines), deliveries = deliveries + 1
-            where w = _w and d = _d and c = _c;
-        _count := _count + 1;
-    end loop;
-    return _count;
+    with oldest as (
+        delete from new_order where ctid = any(array(
+            select (select ctid from new_order where w = _w and d = district order by o limit 1 for update)
+            from generate_series(1, 10) district))
+        returning d, o
+    )
+    select array_agg(d), array_agg(o) into _districts, _orders from oldest;
+    with shipped as (
+        update orders set carrier = _carrier from unnest(_districts, _orders) oldest (district, number)
+        where w = _w and d = district and o = number returning district, number, c buyer
+    ), lines as (
+        update order_line set delivered = date_part('epoch', now()) from shipped
+        where w = _w and d = district and o = number returning district, buyer, amount
+    )
+    update customer set balance = balance + total, deliveries = deliveries + 1
+        from (select district, buyer, sum(amount) total from lines group by district, buyer) totals
+        where w = _w and d = district and c = buyer;
+    return coalesce(cardinality(_orders), 0);
 end $$;
 
 create function stock_level(_w bigint, _d bigint, _threshold bigint) returns bigint language plpgsql stable as $$
