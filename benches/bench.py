@@ -27,6 +27,7 @@ WORKLOADS = [
     "backup",
     "standby",
     "train",
+    "page",
 ]
 
 

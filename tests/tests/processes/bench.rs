@@ -193,7 +193,8 @@ fn run_writes_a_histogram_log_and_a_chart() {
 #[test]
 fn driver_passes_its_unit_tests() {
     let Some(tools) = python::tools() else { return };
-    for file in ["benches/test_checkout.py", "benches/test_compare.py", "benches/test_overload.py"] {
+    for name in ["checkout", "compare", "overload", "page"] {
+        let file = format!("benches/test_{name}.py");
         run(Command::new(tools.join("python")).arg(root().join(file)), &[]).expect(0);
     }
 }
