@@ -21,7 +21,7 @@ def add_server_options(parser: ArgumentParser) -> None:
     """Adds the options that the launchers read."""
     add = parser.add_argument_group("servers").add_argument
     add("--programs", type=Path, metavar="DIR", help="Take Krita's programs from here instead of building them")
-    add("--peers", type=Path, metavar="PATH", help="Use this build of benches/peers instead of building it")
+    add("--peers", metavar="PATH", help="Use this build of benches/peers instead of building it")
     for option, name in {"etcd": "etcd", "nats": "nats-server", "redis": "redis-server", "mongod": "mongod"}.items():
         add(f"--{option}", default=name, metavar="PATH", help=f"Run this program as {name}")
     add("--postgresql", type=Path, metavar="DIR", help="Take PostgreSQL's programs from here instead of PATH")
