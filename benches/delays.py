@@ -98,7 +98,7 @@ class DelayedNetwork:
     def _run(self) -> None:
         # Waiting for a CPU behind many busy server processes would lengthen the round trips.
         with suppress(PermissionError):
-            os.setpriority(os.PRIO_PROCESS, threading.get_native_id(), -20)
+            os.sched_setscheduler(threading.get_native_id(), os.SCHED_FIFO, os.sched_param(1))
         # The senders' TCP windows bound this queue.
         due: list[tuple[float, int, int, bytes]] = []
         order = itertools.count()
