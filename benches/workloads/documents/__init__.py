@@ -112,9 +112,10 @@ def _can_limit_memory() -> bool:
 def _describe(options: Namespace, cache_mib: int, limit_mib: int) -> str:
     """Returns the conditions that a reader of the table must know."""
     size = options.documents * ORDER_BYTES
+    exception = f" MongoDB has at least {MONGODB_CACHE_MIB_MIN} MiB." if "mongodb" in options.targets else ""
     return (
         f"{options.documents:,} documents, about {size / 1e6:,.0f} MB: {size / (cache_mib << 20):.1f} times a node's "
-        f"caches of {cache_mib} MiB. MongoDB has at least {MONGODB_CACHE_MIB_MIN} MiB.\n"
+        f"caches of {cache_mib} MiB.{exception}\n"
         f"Nodes: {options.nodes}; clients: {options.clients}. CPU time and sizes are sums over the nodes.\n"
         '"Written" can overstate the buffered writes of the peers; "Device writes" includes all other processes.\n'
         f"Each node's memory limit: {f'{limit_mib} MiB' if limit_mib else 'none'}. **Memory use is not equal**: the "

@@ -42,6 +42,7 @@ DOCUMENTS = [
     "p99, ms",
     "CPU, s",
     "Read, MB",
+    "Written, MB",
     "Device writes, MB",
     "Disk, MB",
     "Of which log, MB",
