@@ -26,6 +26,7 @@ WORKLOADS = [
     "overload",
     "backup",
     "standby",
+    "soak",
     "train",
     "page",
 ]
