@@ -193,7 +193,7 @@ fn run_writes_a_histogram_log_and_a_chart() {
 #[test]
 fn driver_passes_its_unit_tests() {
     let Some(tools) = python::tools() else { return };
-    for name in ["checkout", "compare", "overload", "page"] {
+    for name in ["checkout", "compare", "overload", "page", "soak"] {
         let file = format!("benches/test_{name}.py");
         run(Command::new(tools.join("python")).arg(root().join(file)), &[]).expect(0);
     }
