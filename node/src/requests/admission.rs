@@ -147,8 +147,8 @@ fn enqueue_request(
     if work.lane.kind == Kind::LargeWrite
         && core.replicas.inspect(request.shard, |it| has_only_throttled_retries(it, &request)) == Some(true)
     {
-        let lane = Lane { kind: Kind::Write, ..work.lane };
-        work = Work { lane, units: 1, bytes: 0, has_begun: true, ..work };
+        work.lane.kind = Kind::Retry;
+        work.has_begun = true;
     }
     // A retry can overtake a write that waits here, and must then not be told that nothing was applied.
     let registrations =

@@ -29,8 +29,9 @@ const PENDING_RATE_MIN: Rate = Rate::per_second(10_000_000);
 const RESTING_RATE_MIN: Rate = Rate::per_second(4_000_000);
 /// A throttled log is never full with fewer uncommitted bytes. It writes them in a second if checkpoints lag most.
 const THROTTLED_BYTES_MIN: usize = 256 << 10;
-/// The longest time between two large writes, unless a throttled log is full.
+/// The longest time between two large writes, and the same while a throttled log is full.
 const HOLD_MAX: Duration = Duration::from_secs(1);
+const FULL_HOLD_MAX: Duration = Duration::from_secs(4);
 /// How often the uncommitted bytes are measured. A shorter delay is not worth a timer.
 const POLL_INTERVAL: Duration = Duration::from_micros(500);
 
@@ -93,7 +94,7 @@ impl Storage for LogPressure {
         let now = self.runtime.now();
         let (started, previous_bytes) = self.previous.borrow().get(&log).copied().unwrap_or_default();
         // The wait ends even if the log stays full, so that small writes or a stalled shard cannot starve large ones.
-        let due = started + backlog.large_write_delay(previous_bytes);
+        let due = started + backlog.large_write_delay(previous_bytes).min(FULL_HOLD_MAX);
         if is_throttled && self.is_full(backlog, now) && now < due {
             return Some(due.since(now));
         }

@@ -298,7 +298,7 @@ impl Governor {
     fn reject(&self, waiter: Waiter, storage: &dyn Storage) {
         let work = waiter.work;
         let resource = match work.lane.kind {
-            Kind::LargeWrite => storage.bottleneck(work.lane.shard),
+            Kind::LargeWrite | Kind::Retry => storage.bottleneck(work.lane.shard),
             Kind::Query | Kind::Report => Resource::Cpu,
             _ if !self.is_lane_full(work.lane) => Resource::Cpu,
             Kind::Read | Kind::StaleRead => Resource::Disk,

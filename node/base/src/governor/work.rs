@@ -66,6 +66,9 @@ pub enum Kind {
     Report,
     /// A receive of jobs, until it has some or begins to wait for some.
     Receive,
+    /// A large write that only collects the outcome of an earlier attempt. Its quick response must not count as
+    /// progress of the writes that still wait in the log.
+    Retry,
     /// A snapshot, a range delete or a transaction that writes to the log of every shard.
     Wide,
 }
