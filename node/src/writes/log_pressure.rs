@@ -176,8 +176,10 @@ mod tests {
             throttle_log(&shard).await;
             shard.pass(10_000).await;
             assert!(shard.context.store().rests_until().is_none(), "there are no small writes");
-            assert_eq!(are_held(), [false, true]);
+            // The log delays this entry for 4 s, so it drains 2 s before the next hold would reach its bound.
             let _first = shard.send_write(Default::default(), large());
+            shard.pass(2_000).await;
+            assert_eq!(are_held(), [false, true]);
             shard.pass(1_500).await;
             assert_eq!(are_held(), [true, true]);
             shard.pass(1_500).await;

@@ -133,7 +133,7 @@ fn retries_add_nothing_to_a_throttled_log() {
             let is_retry = || shard.replica(|replica| has_only_throttled_retries(replica, &request));
             let before = entries();
             assert!(!is_retry());
-            // The log delays the first copy for 500 ms.
+            // The log delays the first copy for longer than these attempts last.
             for _ in 0..2 {
                 let error = case.error(case.send(&leader, SHORT / 3)).await;
                 assert_eq!(error, Some(ErrorCode::UnknownOutcome), "{envelope:?}");
