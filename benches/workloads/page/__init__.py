@@ -93,7 +93,7 @@ def _check_requirements(names: list[str], origin: Origin) -> None:
 
 
 def _measure(name: str, options: Namespace, folder: Path, origin: Origin) -> Saved | None:
-    """Runs a part in its own process, because some workloads leave the machine's network for good."""
+    """Runs a part in its own process, because some workloads leave the machine's network permanently."""
     part = PARTS[name]
     arguments = part.arguments(is_trial=options.trial)
     log(f"part {name}: {arguments}")

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from enum import Enum
 
 NODES = 3
-# The stages, in percent of the run. A restart would hide a leak, so the stage that is judged has no faults.
+# The stages, in percent of the run. A restart would hide a leak, so the stage that is checked has no faults.
 UPGRADES_PERCENT = (2, 4, 6)
 ENCRYPTION_PERCENT = 8
 FULL_RATE_PERCENT = 12
