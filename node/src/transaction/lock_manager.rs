@@ -338,7 +338,8 @@ impl<H: Host> LockManager<H> {
         let is_unlocked = |replica: &dyn Shard| {
             lock_obstacle(replica, claims, &[], Lane::any_of(shard), self.host.now()).is_none()
         };
-        if self.host.inspect(shard, is_unlocked) == Some(true)
+        if self.with_queue(shard, |queue| queue.can_backfill(guard.ticket)) == Some(true)
+            && self.host.inspect(shard, is_unlocked) == Some(true)
             && let Some(moved) = self.with_queue(shard, |queue| queue.backfill(guard.ticket)).flatten()
         {
             guard.ticket = moved;

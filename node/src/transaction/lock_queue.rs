@@ -65,7 +65,6 @@ pub(super) struct Ticket {
 
 impl Ticket {
     const FIRST: Self = Self { priority: Priority { began_ms: 0, id: 0 }, arrival: 0 };
-    const LAST: Self = Self { priority: Priority { began_ms: u64::MAX, id: u64::MAX }, arrival: u64::MAX };
 
     fn shares_owner_with(self, other: Self) -> bool {
         self == other || (self.priority == other.priority && self.priority.id != Priority::ANONYMOUS)
@@ -191,7 +190,9 @@ impl KeyIndex {
 
     /// The entries that claim a key, oldest first.
     fn claims_on(&self, key: &Bytes) -> impl Iterator<Item = (Ticket, Mode)> {
-        let claims = self.0.range((key.clone(), Ticket::FIRST)..=(key.clone(), Ticket::LAST));
+        // An upper bound would cost a second search, and most keys have at most one claim.
+        let from_key = self.0.range((key.clone(), Ticket::FIRST)..);
+        let claims = from_key.take_while(move |((claimed, _), _)| claimed == key);
         claims.map(|((_, ticket), mode)| (*ticket, *mode))
     }
 
@@ -317,6 +318,11 @@ impl LockQueue {
         Some(moved)
     }
 
+    /// Whether [`Self::backfill`] has entries to overtake. Both they and this entry must be waiting.
+    pub(super) fn can_backfill(&self, ticket: Ticket) -> bool {
+        self.waiting >= 2 && self.overtaken_by(ticket).is_some()
+    }
+
     /// The entries that a backfill of this one would overtake, if that is allowed.
     fn overtaken_by(&self, ticket: Ticket) -> Option<BTreeSet<Ticket>> {
         let entry = self.entries.get(&ticket)?;
@@ -354,7 +360,7 @@ impl LockQueue {
             candidates.extend(self.by_key.claims_on(key).take(BACKFILL_CLAIMS_MAX).map(|(ticket, _)| ticket));
         }
         for ticket in candidates {
-            if self.overtaken_by(ticket).is_some() {
+            if self.can_backfill(ticket) {
                 self.entries[&ticket].wake.notify();
             }
         }
@@ -386,7 +392,7 @@ impl LockQueue {
             self.parked_by_key.remove(ticket, &claims);
             self.by_key.insert(ticket, &claims);
         }
-        if state == State::Running && self.by_key.share_adds(ticket, &claims) && self.waiting > 0 {
+        if state == State::Running && self.by_key.share_adds(ticket, &claims) {
             self.wake_unblocked(&claims);
         }
     }
@@ -480,6 +486,9 @@ impl LockQueue {
     }
 
     fn wake_unblocked(&self, released: &Claims) {
+        if self.waiting == 0 {
+            return;
+        }
         let mut candidates = BTreeSet::new();
         for (key, mode) in &released.keys {
             let mut exclusive = None;
@@ -600,6 +609,14 @@ mod tests {
         assert_eq!((second.was_woken(), third.was_woken()), (true, false));
     }
 
+    #[test]
+    fn claim_does_not_cover_neighboring_keys() {
+        let mut queue = LockQueue::default();
+        enqueue(&mut queue, began(1), keys(&["ab"], Mode::Write));
+        let are_claimed = ["a", "ab", "abc"].map(|key| queue.is_claimed(&Bytes::from(key), Mode::Write));
+        assert_eq!(are_claimed, [false, true, false]);
+    }
+
     fn first_request(queue: &mut LockQueue, began_ms: u64, wanted: [&'static str; 2]) -> Waiter {
         let waiter = enqueue(queue, Priority { began_ms, id: began_ms }, keys(&wanted, Mode::Exclusive));
         queue.allow_backfill(waiter.ticket);
@@ -621,6 +638,7 @@ mod tests {
         assert_eq!(queue.backfill(later.ticket), None);
         queue.remove(of_b);
         assert_eq!((stuck.was_woken(), later.was_woken()), (false, true));
+        assert_eq!([stuck.ticket, later.ticket].map(|ticket| queue.can_backfill(ticket)), [false, true]);
         let moved = queue.backfill(later.ticket).unwrap();
         queue.set_state(moved, leased());
         queue.remove(of_a);
