@@ -162,7 +162,7 @@ impl<H: Host> LockManager<H> {
         operations.iter().any(|operation| {
             let mode = mode_of(operation, adds);
             queue.is_some_and(|queue| queue.is_claimed(&operation.key, mode))
-                || (holders_against(locks, &operation.key, mode, Some(operation)).next().is_some()
+                || (with_holders(locks, &operation.key, mode, Some(operation), |it| it.next().is_some())
                     && !matches!(adds, Adds::InEscrow(lane) if passes_reservations(machine, operation, lane)))
         })
     }
@@ -552,18 +552,20 @@ fn mode_of(operation: &KeyOperation, adds: Adds) -> Mode {
     }
 }
 
-/// The transactions whose replicated locks conflict with this use of a key.
-fn holders_against(
+/// Calls `visit` with the transactions whose replicated locks conflict with this use of a key. The iterators are large,
+/// so they are lent: combining and returning them would copy them several times for each key.
+fn with_holders<T>(
     locks: &LockTable,
     key: &[u8],
     mode: Mode,
     operation: Option<&KeyOperation>,
-) -> impl Iterator<Item = TransactionId> {
-    let is_write = matches!(mode, Mode::Write | Mode::Add);
+    visit: impl FnOnce(&mut dyn Iterator<Item = TransactionId>) -> T,
+) -> T {
     let written = operation.map_or(Written::Unknown, |it| Written::of(&it.action, |value| value));
-    let of_write = is_write.then(|| locks.blockers(key, written));
-    let of_read = (!is_write).then(|| locks.holders(key, false));
-    of_write.into_iter().flatten().chain(of_read.into_iter().flatten())
+    match mode {
+        Mode::Write | Mode::Add => visit(&mut locks.blockers(key, written)),
+        Mode::Read | Mode::Shared | Mode::Exclusive => visit(&mut locks.holders(key, false)),
+    }
 }
 
 /// Whether an add's key has reservations, and the state machine would decide on the add without waiting for them.
@@ -584,6 +586,9 @@ fn lock_obstacle(
     now: Instant,
 ) -> Option<Obstacle> {
     let (machine, locks) = (shard.machine(), shard.machine().transactions().locks());
+    if locks.is_empty() {
+        return None;
+    }
     let (mut first, mut holders) = (None, Vec::new());
     let mut record = |index: usize, conflicting: &mut dyn Iterator<Item = TransactionId>| {
         let must_wait = || claims.keys.get(index).is_some_and(|(key, _)| !shard.releases_early(key));
@@ -595,7 +600,7 @@ fn lock_obstacle(
             && operations.get(index).is_some_and(|add| passes_reservations(machine, add, lane))
             && !shard.has_waiter_for(key, now);
         if !shares_key {
-            record(index, &mut holders_against(locks, key, *mode, operations.get(index)));
+            with_holders(locks, key, *mode, operations.get(index), |found| record(index, found));
         }
     }
     for (index, (range, _)) in claims.ranges.iter().enumerate() {
