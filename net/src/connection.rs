@@ -125,13 +125,16 @@ impl Connection {
     /// Starts the writer's task. `reader` may hold bytes that were received already.
     pub(crate) fn start(
         runtime: &Runtime,
-        transport: Transport,
+        mut transport: Transport,
         reader: FrameReader,
         facts: PeerFacts,
         options: &ConnectionOptions,
     ) -> Self {
         let now = runtime.now();
         let peer_address = transport.peer_address();
+        if facts.is_node {
+            transport.enable_read_ahead();
+        }
         let transport = Rc::new(RefCell::new(transport));
         let sender = FrameSender::new(options.outgoing_bytes_max, now);
         let writer = write_queued(runtime.clone(), transport.clone(), sender.clone(), options.stall_timeout);

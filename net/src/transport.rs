@@ -3,8 +3,9 @@
 use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
@@ -19,6 +20,9 @@ const LINGER_BYTES_MAX: usize = 1024 * 1024;
 
 /// The time and byte limits for lingering while a client is still sending a large, rejected body.
 pub(crate) const UPLOAD_LIMITS: (Duration, usize) = (Duration::from_secs(5), 64 << 20);
+
+/// The size of the buffer of a [`ReadAhead`].
+const READ_AHEAD_BYTES: usize = 32 << 10;
 
 /// Reads and discards until the other side closes, within limits.
 pub(crate) async fn linger(
@@ -60,15 +64,49 @@ pub(crate) async fn send_and_close(clock: &Runtime, mut stream: Stream, bytes: &
     }
 }
 
+/// Serves small reads from one large read. rustls asks for only 4 KiB at a time, and each read is a system call.
+#[derive(Default)]
+struct ReadAhead {
+    /// Empty until a read fills the caller's buffer, so that a quiet connection needs no memory and no copy.
+    buffer: Vec<u8>,
+    /// The part of `buffer` that has been received but not returned.
+    unread: Range<usize>,
+}
+
+impl ReadAhead {
+    fn poll_read(
+        &mut self,
+        stream: &mut (impl AsyncRead + Unpin),
+        context: &mut Context<'_>,
+        out: &mut [u8],
+    ) -> Poll<io::Result<usize>> {
+        if self.buffer.is_empty() {
+            let length = ready!(Pin::new(stream).poll_read(context, out))?;
+            if length == out.len() {
+                self.buffer = vec![0; READ_AHEAD_BYTES];
+            }
+            return Poll::Ready(Ok(length));
+        }
+        if self.unread.is_empty() {
+            self.unread = 0..ready!(Pin::new(stream).poll_read(context, &mut self.buffer))?;
+        }
+        let length = self.unread.len().min(out.len());
+        out[..length].copy_from_slice(&self.buffer[self.unread.start..][..length]);
+        self.unread.start += length;
+        Poll::Ready(Ok(length))
+    }
+}
+
 /// A stream together with bytes that were already read from it. Reads return those bytes first.
 pub(crate) struct Prefixed {
     prefix: Bytes,
     stream: Stream,
+    read_ahead: Option<ReadAhead>,
 }
 
 impl Prefixed {
     pub(crate) fn new(prefix: Bytes, stream: Stream) -> Self {
-        Self { prefix, stream }
+        Self { prefix, stream, read_ahead: None }
     }
 }
 
@@ -79,7 +117,11 @@ impl AsyncRead for Prefixed {
         buffer: &mut [u8],
     ) -> Poll<io::Result<usize>> {
         if self.prefix.is_empty() {
-            return Pin::new(&mut self.stream).poll_read(context, buffer);
+            let Self { stream, read_ahead, .. } = &mut *self;
+            return match read_ahead {
+                Some(read_ahead) => read_ahead.poll_read(stream, context, buffer),
+                None => Pin::new(stream).poll_read(context, buffer),
+            };
         }
         let length = self.prefix.len().min(buffer.len());
         self.prefix.copy_to_slice(&mut buffer[..length]);
@@ -146,6 +188,13 @@ impl Transport {
         }
     }
 
+    /// Lets a TLS session read ahead. No budget covers that buffer, so this is only for the links between nodes.
+    pub(crate) fn enable_read_ahead(&mut self) {
+        if let Self::Tls(session) = self {
+            session.get_mut().0.read_ahead.get_or_insert_default();
+        }
+    }
+
     pub(crate) fn is_encrypted(&self) -> bool {
         match self {
             Self::Plain(_) => false,
@@ -187,5 +236,30 @@ impl AsyncWrite for Transport {
             Self::Plain(stream) => Pin::new(stream).poll_close(context),
             Self::Tls(session) => Pin::new(session).poll_close(context),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::task::Waker;
+
+    use super::*;
+
+    #[test]
+    fn read_ahead_returns_all_bytes_in_order_from_few_reads() {
+        let sent: Vec<u8> = (0..251).cycle().take(2 * READ_AHEAD_BYTES).collect();
+        let mut stream = &sent[..];
+        let mut read_ahead = ReadAhead::default();
+        let mut context = Context::from_waker(Waker::noop());
+        let mut out = [0; 1_000];
+        let mut received = Vec::new();
+        let mut bytes_left = Vec::new();
+        while let Poll::Ready(Ok(length @ 1..)) = read_ahead.poll_read(&mut stream, &mut context, &mut out) {
+            received.extend_from_slice(&out[..length]);
+            bytes_left.push(stream.len());
+        }
+        assert_eq!(received, sent);
+        bytes_left.dedup();
+        assert_eq!(bytes_left, [sent.len() - out.len(), READ_AHEAD_BYTES - out.len(), 0]);
     }
 }
