@@ -28,6 +28,9 @@ const RANGES_MAX: usize = 2048;
 /// See [`IndexFields::stored_terms`]. It exceeds any one term with its key, and is part of the disk format.
 const STORED_BYTES_MAX: usize = 64 << 10;
 
+/// The initial capacity of a compound term, which suffices for a few short fields.
+const COMPOUND_TERM_CAPACITY: usize = 64;
+
 const MISSING: u8 = 0;
 const OVERFLOW: u8 = 8;
 
@@ -39,6 +42,8 @@ pub struct IndexFields {
     paths: Vec<Path>,
     /// The stems of `paths`, sorted and distinct.
     stems: Vec<Path>,
+    /// For each of `paths`, the position of its stem in `stems`.
+    stem_positions: [u8; INDEX_FIELDS_MAX],
 }
 
 /// How a query reads an index.
@@ -94,7 +99,10 @@ impl IndexFields {
         if kind == TermKind::Text && paths.len() + with_elements > 1 {
             return Err(Error::new("an index with text terms must have one field, without `[]`"));
         }
-        Ok(Self { kind, stems: Path::stems(&paths), paths })
+        let stems = Path::stems(&paths);
+        let stem_positions =
+            std::array::from_fn(|at| paths.get(at).map_or(0, |path| path.stem_position(&stems) as u8));
+        Ok(Self { kind, paths, stems, stem_positions })
     }
 
     /// How the index encodes times.
@@ -139,34 +147,52 @@ impl IndexFields {
     }
 
     fn terms_up_to(&self, value: &[u8], elements_max: usize, spelling: &mut Spelling) -> Vec<Vec<u8>> {
-        let mut found = [None; INDEX_FIELDS_MAX];
-        if find_fields(value, &self.stems, &mut found[..self.stems.len()]).is_none() {
+        let Some(stems) = self.find_stems(value) else { return Vec::new() };
+        // All compound terms are `shared`, with one of `elements` inserted at `elements_at`.
+        let mut shared = Vec::with_capacity(COMPOUND_TERM_CAPACITY);
+        let mut elements: Vec<Vec<u8>> = Vec::new();
+        let mut elements_at = 0;
+        let mut is_listed = true;
+        for (position, (path, stem)) in self.paths.iter().zip(stems).enumerate() {
+            let has_term = match stem {
+                None => false,
+                Some(stem) if path.has_elements() => {
+                    elements = self.element_terms(path, stem, elements_max, spelling);
+                    elements_at = shared.len();
+                    !elements.is_empty()
+                }
+                Some(stem) => self.append_term(stem, spelling, &mut shared),
+            };
+            if !has_term {
+                // Even in an unlisted value, the later fields affect `spelling`, which is replicated state.
+                is_listed &= position > 0;
+                shared.push(MISSING);
+            }
+        }
+        if !is_listed {
             return Vec::new();
         }
-        let mut compounds = vec![Vec::new()];
-        for (position, path) in self.paths.iter().enumerate() {
-            let stem = found[path.stem_position(&self.stems)];
-            let mut terms =
-                stem.map(|stem| self.field_terms(path, stem, elements_max, spelling)).unwrap_or_default();
-            if terms.is_empty() && position > 0 {
-                terms.push(vec![MISSING]);
-            }
-            compounds = if position == 0 { terms } else { concatenations(&compounds, &terms) };
+        if elements.is_empty() {
+            return vec![shared];
         }
-        compounds
+        let (before, after) = shared.split_at(elements_at);
+        elements.iter().map(|term| [before, term.as_slice(), after].concat()).collect()
+    }
+
+    /// Returns the text of each field's stem, in the order of the fields; `None` if `value` is not JSON.
+    fn find_stems<'a>(&self, value: &'a [u8]) -> Option<[Option<&'a str>; INDEX_FIELDS_MAX]> {
+        let mut found = [None; INDEX_FIELDS_MAX];
+        find_fields(value, &self.stems, &mut found[..self.stems.len()])?;
+        Some(self.stem_positions.map(|position| found[usize::from(position)]))
     }
 
     /// Returns the identities of each field, by which a unique index compares values. The list is empty if `value` is
     /// not JSON or any field has none.
     pub fn identities(&self, value: &[u8]) -> Vec<Identities> {
-        let mut found = [None; INDEX_FIELDS_MAX];
-        if find_fields(value, &self.stems, &mut found[..self.stems.len()]).is_none() {
-            return Vec::new();
-        }
-        let of_field = |path: &Path| {
-            Some(identities(path, found[path.stem_position(&self.stems)]?)).filter(|all| !all.is_empty())
-        };
-        self.paths.iter().map(of_field).collect::<Option<_>>().unwrap_or_default()
+        let Some(stems) = self.find_stems(value) else { return Vec::new() };
+        let of_field =
+            |(path, stem): (&Path, Option<&str>)| Some(identities(path, stem?)).filter(|all| !all.is_empty());
+        self.paths.iter().zip(stems).map(of_field).collect::<Option<_>>().unwrap_or_default()
     }
 
     /// Splits `bytes` into the compound term at its start and the rest. Returns `None` if it does not start with one.
@@ -255,27 +281,30 @@ impl IndexFields {
         (order, counts.iter().enumerate().all(|(field, count)| *count <= 1 || Some(field) == position))
     }
 
-    /// Returns the sorted, distinct terms of one field, given the text of its stem.
-    fn field_terms(
+    /// Appends the term of the field with this text to `bytes`. Returns false if the field has no term.
+    fn append_term(&self, text: &str, spelling: &mut Spelling, bytes: &mut Vec<u8>) -> bool {
+        let Some(value) = Value::of_field(text) else { return false };
+        if *spelling == Spelling::Utc && matches!(&value, Value::String(text) if is_respelled(text)) {
+            *spelling = Spelling::Any;
+        }
+        self.kind.append(&value, bytes);
+        true
+    }
+
+    /// Returns the sorted, distinct terms of a field with elements, given the text of its stem.
+    fn element_terms(
         &self,
         path: &Path,
         stem: &str,
         elements_max: usize,
         spelling: &mut Spelling,
     ) -> Vec<Vec<u8>> {
-        let mut term = |text: &str| {
-            let value = Value::of_field(text)?;
-            if *spelling == Spelling::Utc && matches!(&value, Value::String(text) if is_respelled(text)) {
-                *spelling = Spelling::Any;
-            }
-            Some(self.kind.encode(&value).into_bytes())
-        };
-        if !path.has_elements() {
-            return Vec::from_iter(term(stem));
-        }
         let mut terms = BTreeSet::new();
         let overflows = visit_matches(stem, path, &mut |text| {
-            terms.extend(term(text));
+            let mut term = Vec::new();
+            if self.append_term(text, spelling, &mut term) {
+                terms.insert(term);
+            }
             terms.len() > elements_max
         });
         if overflows { vec![vec![OVERFLOW]] } else { terms.into_iter().collect() }

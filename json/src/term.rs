@@ -77,9 +77,26 @@ impl TermKind {
     }
 
     pub(crate) fn encode(self, value: &Value<'_>) -> Term {
-        match self {
-            Self::Text => Term::encode(value),
-            Self::Instant => Term::encode(value.to_time().as_ref().unwrap_or(value)),
+        let mut bytes = Vec::new();
+        self.append(value, &mut bytes);
+        Term(bytes)
+    }
+
+    /// Appends the term of `value` to `bytes`.
+    pub(crate) fn append(self, value: &Value<'_>, bytes: &mut Vec<u8>) {
+        let time = match self {
+            Self::Text => None,
+            Self::Instant => value.to_time(),
+        };
+        match time.as_ref().unwrap_or(value) {
+            Value::Null => bytes.push(NULL),
+            Value::Boolean(false) => bytes.push(FALSE),
+            Value::Boolean(true) => bytes.push(TRUE),
+            Value::Number(number) => append_number(*number, bytes),
+            Value::String(string) => {
+                append_string_prefix(string, bytes);
+                bytes.push(TERMINATOR);
+            }
         }
     }
 }
@@ -122,17 +139,7 @@ impl Term {
     }
 
     pub(crate) fn encode(value: &Value<'_>) -> Self {
-        Self(match value {
-            Value::Null => vec![NULL],
-            Value::Boolean(false) => vec![FALSE],
-            Value::Boolean(true) => vec![TRUE],
-            Value::Number(number) => encode_number(*number),
-            Value::String(string) => {
-                let mut bytes = encode_string_prefix(string);
-                bytes.push(TERMINATOR);
-                bytes
-            }
-        })
+        TermKind::Text.encode(value)
     }
 
     /// Whether larger or smaller values may have the same term.
@@ -217,10 +224,10 @@ impl TermRange {
     }
 }
 
-fn encode_number(number: Decimal<'_>) -> Vec<u8> {
+fn append_number(number: Decimal<'_>, bytes: &mut Vec<u8>) {
     let (tag, mask) = match number.sign() {
         Ordering::Less => (NEGATIVE, 0xff),
-        Ordering::Equal => return vec![ZERO],
+        Ordering::Equal => return bytes.push(ZERO),
         Ordering::Greater => (POSITIVE, 0),
     };
     let exponent = number.exponent().cast_unsigned() ^ (1 << 31);
@@ -229,18 +236,22 @@ fn encode_number(number: Decimal<'_>) -> Vec<u8> {
     let pairs = pairs.take(TERM_BYTES_MAX - NUMBER_HEADER_BYTES - 1);
     let magnitude = exponent.to_be_bytes().into_iter().chain(pairs).chain([TERMINATOR]);
 
-    let mut bytes = Vec::with_capacity(16);
+    bytes.reserve(16);
     bytes.push(tag);
     bytes.extend(magnitude.map(|byte| byte ^ mask));
+}
+
+fn encode_string_prefix(string: &[u8]) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    append_string_prefix(string, &mut bytes);
     bytes
 }
 
 /// Encodes a string without its terminator. UTF-8 never uses the byte `ff`, so adding 1 to each byte leaves `00` free
 /// for the terminator, without escaping.
-fn encode_string_prefix(string: &[u8]) -> Vec<u8> {
+fn append_string_prefix(string: &[u8], bytes: &mut Vec<u8>) {
     let kept = &string[..string.len().min(TERM_BYTES_MAX - 2)];
-    let mut bytes = Vec::with_capacity(kept.len() + 2);
+    bytes.reserve(kept.len() + 2);
     bytes.push(STRING);
     bytes.extend(kept.iter().map(|byte| byte + 1));
-    bytes
 }

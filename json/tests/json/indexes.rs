@@ -25,6 +25,14 @@ fn compound_terms_match_golden_file() {
 }
 
 #[test]
+fn value_without_the_first_field_still_affects_the_spelling() {
+    let mut spelling = Spelling::Utc;
+    let value = br#"{"b": "2026-01-01T12:00:00+01:00"}"#;
+    assert!(index("a,b").stored_terms_with_spelling(b"k", value, &mut spelling).is_empty());
+    assert_eq!(spelling, Spelling::Any);
+}
+
+#[test]
 fn invalid_fields_are_rejected() {
     for fields in ["a,a", "a[],b[]", "a,b,c,d,e,f,g,h,i"] {
         assert!(IndexFields::new(TermKind::Instant, Path::parse_list(fields).unwrap()).is_err(), "{fields}");

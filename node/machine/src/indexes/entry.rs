@@ -243,13 +243,16 @@ pub fn entry_prefix_for(id: IndexId, placement: KeyPlacement, keys: &KeyRange) -
     is_inside_tag
         .then(|| tag_entry_prefix(id, &keys.start))
         .flatten()
-        .unwrap_or_else(|| entry_prefix(id).to_vec())
+        .map_or_else(|| entry_prefix(id).to_vec(), Vec::from)
 }
 
 /// What the tag entry of a key starts with; `None` if the key has no hash tag.
-fn tag_entry_prefix(id: IndexId, key: &[u8]) -> Option<Vec<u8>> {
+fn tag_entry_prefix(id: IndexId, key: &[u8]) -> Option<[u8; ID_BYTES + TAG_BYTES]> {
     let hash = KeyPlacement::WholeKey.position(through_hash_tag(key)?);
-    Some([&entry_prefix(id)[..], &[TAG_ENTRY], &hash.to_be_bytes()].concat())
+    let mut prefix = [TAG_ENTRY; ID_BYTES + TAG_BYTES];
+    prefix[..ID_BYTES].copy_from_slice(&entry_prefix(id));
+    prefix[ID_BYTES + 1..].copy_from_slice(&hash.to_be_bytes());
+    Some(prefix)
 }
 
 /// The entry of a key whose value has this term.
