@@ -92,7 +92,10 @@ pub use operation::{Action, Condition, Expiry, Operation, PutValue};
 pub(super) use operation::{decode_add_error, encode_add_error};
 pub(super) use reader::Reader;
 use receipt::{RECEIPT_BYTES, Receipt, allows_receipt, take_receipt};
-pub use regions::{has_operations, is_sound_put, is_sound_step, log_time_of, regions_of, stores_values};
+pub use regions::{
+    has_operations, is_sound_put, is_sound_step, log_time_of, regions_of, stores_values,
+    writes_only_other_keys,
+};
 use step::Step;
 pub use sweep::{DueKey, SWEEP_KEYS_MAX, Sweep};
 use transfer::{RANGE_BYTES, put_range, take_range};

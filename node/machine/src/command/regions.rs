@@ -14,7 +14,7 @@ use super::{
 /// The locations of the keys and values of the puts in an encoded command. For a malformed payload, returns the
 /// locations before the first malformed operation. Every region is within the payload.
 pub fn regions_of(payload: &[u8]) -> Vec<KeyRegion> {
-    operations_of(payload).filter_map(|(_, region)| region).collect()
+    operations_of(payload).filter_map(|(_, _, region)| region).collect()
 }
 
 /// The log time of an encoded command; 0 if it is truncated.
@@ -30,20 +30,41 @@ pub fn has_operations(payload: &[u8]) -> bool {
 /// Whether applying the payload may store a value; see [`super::Action::stores_value`].
 pub fn stores_values(payload: &[u8]) -> bool {
     super::is_compressed(payload)
-        || operations_of(payload).any(|(kind, _)| {
+        || operations_of(payload).any(|(kind, _, _)| {
             matches!(kind, OPERATION_PUT | OPERATION_PUT_EXPIRING | OPERATION_ADD | OPERATION_ADD_EXPIRING)
         })
 }
 
-/// The kind of each operation and, for a put, the region of its key and value. Stops at the first malformed operation.
-fn operations_of(payload: &[u8]) -> impl Iterator<Item = (u8, Option<KeyRegion>)> {
+/// Whether the payload has operations, and none of them writes a wanted key. False if an operation is malformed.
+pub fn writes_only_other_keys(payload: &[u8], is_wanted: &dyn Fn(&[u8]) -> bool) -> bool {
+    let count = operation_count(payload);
+    let others =
+        operations_of(payload).take_while(|&(kind, key, _)| kind == OPERATION_CHECK || !is_wanted(key));
+    count > 0 && others.count() == usize::from(count)
+}
+
+/// The number of operations in the header; 0 if the payload is not an uncompressed command.
+fn operation_count(payload: &[u8]) -> u16 {
     let is_command = payload.len() <= ENTRY_BYTES_MAX && (is_write(payload) || is_step(payload));
     let count = payload.get(HEADER_BYTES - 2..HEADER_BYTES).and_then(|bytes| bytes.try_into().ok());
+    count.filter(|_| is_command).map_or(0, u16::from_le_bytes)
+}
+
+/// The kind and key of each operation and, for a put, its region. Stops at the first malformed operation.
+fn operations_of(payload: &[u8]) -> impl Iterator<Item = (u8, &[u8], Option<KeyRegion>)> {
     let mut position = HEADER_BYTES;
-    (0..count.filter(|_| is_command).map_or(0, u16::from_le_bytes)).map_while(move |_| {
+    (0..operation_count(payload)).map_while(move |_| {
         let (region, end) = region_at(payload, position)?;
-        Some((payload[std::mem::replace(&mut position, end)], region))
+        let start = std::mem::replace(&mut position, end);
+        Some((payload[start], key_at(payload, start)?, region))
     })
+}
+
+/// The key of the operation at `position`; `None` if it is truncated.
+#[inline]
+fn key_at(payload: &[u8], position: usize) -> Option<&[u8]> {
+    let (header, rest) = payload.get(position..)?.split_first_chunk::<OPERATION_HEADER_BYTES>()?;
+    rest.get(..usize::from(u16::from_le_bytes([header[10], header[11]])))
 }
 
 /// Whether a payload is a valid command with one plain put, whose value matches its checksum. This is a fast path: if
@@ -97,13 +118,12 @@ fn is_step(payload: &[u8]) -> bool {
 /// Parses the operation at `position`. Returns the region of its key and value if it is a put, and the offset of its
 /// end. `None` if it is malformed.
 fn region_at(payload: &[u8], position: usize) -> Option<(Option<KeyRegion>, usize)> {
-    let header = payload.get(position..position + OPERATION_HEADER_BYTES)?;
+    let kind = *payload.get(position)?;
     let key = position + OPERATION_HEADER_BYTES;
-    let key_length = usize::from(u16::from_le_bytes([header[10], header[11]]));
+    let key_length = key_at(payload, position)?.len();
     let after_key = key + key_length;
-    payload.get(key..after_key)?;
-    let has_expiry = (OPERATION_PUT_EXPIRING..=OPERATION_ADD_EXPIRING).contains(&header[0]);
-    let (region, end) = match header[0] {
+    let has_expiry = (OPERATION_PUT_EXPIRING..=OPERATION_ADD_EXPIRING).contains(&kind);
+    let (region, end) = match kind {
         OPERATION_DELETE | OPERATION_CHECK | OPERATION_TOUCH | OPERATION_RENEW => (None, after_key),
         OPERATION_ADD | OPERATION_ADD_EXPIRING => (None, after_key + ADDITION_BYTES),
         OPERATION_PUT | OPERATION_PUT_EXPIRING => {

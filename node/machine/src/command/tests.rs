@@ -41,6 +41,24 @@ fn one(operation: Operation) -> Result<WriteCommand, CommandError> {
 }
 
 #[test]
+fn search_without_decoding_rules_out_only_keys_that_are_not_written() {
+    let encode =
+        |operations, step| WriteCommand::of_step(0, RequestId::default(), operations, step).unwrap().encode();
+    let operations = vec![
+        Operation::put(key("put"), key("value"), Condition::None),
+        Operation::check(key("checked"), 1),
+        Operation::delete(key("deleted"), Condition::None),
+    ];
+    let payload = encode(operations, Step::Prepare(TransactionId::default()));
+    for (wanted, expected) in [("put", false), ("checked", true), ("deleted", false), ("other", true)] {
+        assert_eq!(writes_only_other_keys(&payload, &|it| it == wanted.as_bytes()), expected, "{wanted}");
+    }
+    assert!(!writes_only_other_keys(&payload[..HEADER_BYTES + 40], &|_| false), "the check is truncated");
+    let span = span::Span::of(&[(key("a"), 1), (key("c"), 2)]).unwrap();
+    assert!(!writes_only_other_keys(&encode(Vec::new(), Step::DeleteSpan(span)), &|_| false));
+}
+
+#[test]
 fn encoding_matches_the_documented_layout() {
     let request = RequestId { session: 2, sequence: 3, lowest_unacknowledged: 4, register_until_ms: 5 };
     let operations = vec![

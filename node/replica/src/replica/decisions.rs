@@ -33,13 +33,13 @@ use bytes::Bytes;
 use krita_node_base::wire::Payload;
 use krita_node_machine::Machine;
 use krita_node_machine::command::step::{Decision, Step, TransactionId};
-use krita_node_machine::command::{Action, WriteCommand, is_compressed};
+use krita_node_machine::command::{Action, WriteCommand, is_compressed, writes_only_other_keys};
 use krita_proto::counter;
 use krita_raft::{EntryKind, Index, Raft, Term};
 
 use crate::replica::Replica;
 
-/// The most bytes of unapplied entries that one search decodes. Any further entry counts as a match.
+/// The most bytes of unapplied entries that one search examines. Any further entry counts as a match.
 const SEARCHED_BYTES_MAX: usize = 256 << 10;
 
 /// The most operations that are searched for a prepared value, so that a large batch of gets stays cheap.
@@ -172,6 +172,10 @@ fn may_write(
         bytes += payload.len();
         if entry.kind != EntryKind::Command || bytes > SEARCHED_BYTES_MAX || is_compressed(payload) {
             return false;
+        }
+        // Most entries need not be decoded. A span delete is not among them, because it has no operations.
+        if writes_only_other_keys(payload, is_wanted) {
+            return true;
         }
         WriteCommand::decode(payload).is_ok_and(|command| {
             let mut writes = command.operations().iter().filter(|it| it.action.is_write());
