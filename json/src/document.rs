@@ -13,6 +13,50 @@ use serde_json::value::RawValue;
 use crate::scanner::{Member, visit_members};
 use crate::{Error, Path};
 
+/// The longest value whose members a [`Document`] caches. Their list can be several times as large as the value.
+const CACHED_BYTES_MAX: usize = 64 << 10;
+
+/// The initial capacity of that list.
+const MEMBERS_CAPACITY: usize = 16;
+
+/// A value in which several indexes can find their fields with one scan. Only nodes use it.
+pub struct Document<'a> {
+    /// `None` if the value is known not to be JSON.
+    text: Option<&'a str>,
+    /// All top-level members, if they are cached.
+    members: Option<Vec<Member<'a>>>,
+}
+
+impl<'a> Document<'a> {
+    /// Wraps a value, which need not be JSON.
+    pub fn new(value: &'a [u8]) -> Self {
+        Self { text: str::from_utf8(value).ok(), members: None }
+    }
+
+    /// Scans the value once for all later searches, unless it is large. No result depends on this.
+    pub fn cache_members(&mut self) {
+        if let Some(text) = self.text
+            && self.members.is_none()
+            && text.len() <= CACHED_BYTES_MAX
+        {
+            let mut members = Vec::with_capacity(MEMBERS_CAPACITY);
+            match visit_members(text, |member| members.push(member)) {
+                Some(()) => self.members = Some(members),
+                None => self.text = None,
+            }
+        }
+    }
+
+    /// Like [`find_fields`].
+    pub(crate) fn find_fields(&self, paths: &[Path], found: &mut [Option<&'a str>]) -> Option<()> {
+        assert_eq!(paths.len(), found.len());
+        match &self.members {
+            Some(members) => find_at_depth(members.as_slice(), 0, paths, found),
+            None => find_at_depth(self.text?, 0, paths, found),
+        }
+    }
+}
+
 /// Returns whether `value` is one JSON text in UTF-8.
 pub fn is_json(value: &[u8]) -> bool {
     validate_json(value).is_ok()
@@ -83,10 +127,31 @@ pub(crate) fn quote(text: &str) -> String {
     serde_json::Value::from(text).to_string()
 }
 
-/// Finds `paths` inside `text`. All of them share their first `depth` names, which lead to `text`, and each has at
+/// An object, as its text or as the list of its members.
+trait Object<'a> {
+    /// Like [`visit_members`].
+    fn visit(self, visit: impl FnMut(Member<'a>)) -> Option<()>;
+}
+
+impl<'a> Object<'a> for &'a str {
+    #[inline]
+    fn visit(self, visit: impl FnMut(Member<'a>)) -> Option<()> {
+        visit_members(self, visit)
+    }
+}
+
+impl<'a> Object<'a> for &[Member<'a>] {
+    #[inline]
+    fn visit(self, visit: impl FnMut(Member<'a>)) -> Option<()> {
+        self.iter().copied().for_each(visit);
+        Some(())
+    }
+}
+
+/// Finds `paths` inside `object`. All of them share their first `depth` names, which lead to `object`, and each has at
 /// least one more name.
 fn find_at_depth<'a>(
-    text: &'a str,
+    object: impl Object<'a>,
     depth: usize,
     paths: &[Path],
     found: &mut [Option<&'a str>],
@@ -94,7 +159,7 @@ fn find_at_depth<'a>(
     // Paths with the same next name form a group. The member's text is stored in the group's first slot of `found`.
     found.fill(None);
     let wanted = paths.iter().fold(0, |bits, path| bits | name_bit(path.names()[depth].as_bytes()));
-    visit_members(text, |Member { quoted_name, is_escaped, value }| {
+    object.visit(|Member { quoted_name, is_escaped, value }| {
         let written = &quoted_name.as_bytes()[1..quoted_name.len() - 1];
         if !is_escaped && wanted & name_bit(written) == 0 {
             return;

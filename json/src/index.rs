@@ -10,7 +10,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::document::{find_fields, visit_matches};
+use crate::document::{Document, visit_matches};
 use crate::error::check_limit;
 use crate::identity::{Identities, identities};
 use crate::scalar::Value;
@@ -125,7 +125,7 @@ impl IndexFields {
     ///
     /// An index stores [`Self::stored_terms`], which a reader of its entries must use instead.
     pub fn terms(&self, value: &[u8]) -> Vec<Vec<u8>> {
-        self.terms_up_to(value, INDEX_ELEMENTS_MAX, &mut Spelling::Any)
+        self.terms_up_to(&Document::new(value), INDEX_ELEMENTS_MAX, &mut Spelling::Any)
     }
 
     /// Returns the terms under which an index lists a key. They are those of [`Self::terms`], but overflow too if they
@@ -141,12 +141,28 @@ impl IndexFields {
         value: &[u8],
         spelling: &mut Spelling,
     ) -> Vec<Vec<u8>> {
+        self.stored_terms_of_document(key, &Document::new(value), spelling)
+    }
+
+    /// Like [`Self::stored_terms_with_spelling`], for a value that other indexes read too.
+    #[doc(hidden)]
+    pub fn stored_terms_of_document(
+        &self,
+        key: &[u8],
+        value: &Document<'_>,
+        spelling: &mut Spelling,
+    ) -> Vec<Vec<u8>> {
         let terms = self.terms_up_to(value, INDEX_ELEMENTS_MAX, spelling);
         let bytes: usize = terms.iter().map(|term| term.len() + key.len()).sum();
         if bytes > STORED_BYTES_MAX { self.terms_up_to(value, 0, spelling) } else { terms }
     }
 
-    fn terms_up_to(&self, value: &[u8], elements_max: usize, spelling: &mut Spelling) -> Vec<Vec<u8>> {
+    fn terms_up_to(
+        &self,
+        value: &Document<'_>,
+        elements_max: usize,
+        spelling: &mut Spelling,
+    ) -> Vec<Vec<u8>> {
         let Some(stems) = self.find_stems(value) else { return Vec::new() };
         // All compound terms are `shared`, with one of `elements` inserted at `elements_at`.
         let mut shared = Vec::with_capacity(COMPOUND_TERM_CAPACITY);
@@ -180,16 +196,16 @@ impl IndexFields {
     }
 
     /// Returns the text of each field's stem, in the order of the fields; `None` if `value` is not JSON.
-    fn find_stems<'a>(&self, value: &'a [u8]) -> Option<[Option<&'a str>; INDEX_FIELDS_MAX]> {
+    fn find_stems<'a>(&self, value: &Document<'a>) -> Option<[Option<&'a str>; INDEX_FIELDS_MAX]> {
         let mut found = [None; INDEX_FIELDS_MAX];
-        find_fields(value, &self.stems, &mut found[..self.stems.len()])?;
+        value.find_fields(&self.stems, &mut found[..self.stems.len()])?;
         Some(self.stem_positions.map(|position| found[usize::from(position)]))
     }
 
     /// Returns the identities of each field, by which a unique index compares values. The list is empty if `value` is
     /// not JSON or any field has none.
     pub fn identities(&self, value: &[u8]) -> Vec<Identities> {
-        let Some(stems) = self.find_stems(value) else { return Vec::new() };
+        let Some(stems) = self.find_stems(&Document::new(value)) else { return Vec::new() };
         let of_field =
             |(path, stem): (&Path, Option<&str>)| Some(identities(path, stem?)).filter(|all| !all.is_empty());
         self.paths.iter().zip(stems).map(of_field).collect::<Option<_>>().unwrap_or_default()

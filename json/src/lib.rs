@@ -40,6 +40,8 @@ pub use aggregate::{
 };
 pub use arithmetic::{NUMBER_DIGITS_MAX, Number, QUOTIENT_DIGITS, Quotient};
 pub use declaration::{TAG_FIELD, Uniqueness, declare_index, declared_fields};
+#[doc(hidden)]
+pub use document::Document;
 pub use document::{is_json, validate_json};
 pub use error::Error;
 pub use filter::{Field, FieldType, Filter, OrderedFilter, TypeMismatch};

@@ -1,7 +1,8 @@
 //! Compound terms, and that the ranges of an index contain every match, in the promised order.
 
 use krita_json::{
-    Field, Filter, INDEX_ELEMENTS_MAX, IndexFields, Path, RangeOrder, Scalar, Spelling, TermKind, order_term,
+    Document, Field, Filter, INDEX_ELEMENTS_MAX, IndexFields, Path, RangeOrder, Scalar, Spelling, TermKind,
+    order_term,
 };
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -30,6 +31,20 @@ fn value_without_the_first_field_still_affects_the_spelling() {
     let value = br#"{"b": "2026-01-01T12:00:00+01:00"}"#;
     assert!(index("a,b").stored_terms_with_spelling(b"k", value, &mut spelling).is_empty());
     assert_eq!(spelling, Spelling::Any);
+}
+
+#[test]
+fn cached_members_give_the_same_terms() {
+    let large = format!(r#"{{"a": 1, "d": "{}"}}"#, "x".repeat(100_000));
+    let nested = r#"{"c": [2, 1], "a": 1, "b": {"c": "x"}, "\u0061": 2}"#;
+    for value in [nested, large.as_str(), r#"{"a": 1} x"#, r#"{"a": 1, "b"}"#, "{}", "[1]", ""] {
+        let mut document = Document::new(value.as_bytes());
+        for index in ["a", "b.c,a,b", "a,c[],d"].map(index) {
+            document.cache_members();
+            let terms = index.stored_terms_of_document(b"k", &document, &mut Spelling::Any);
+            assert_eq!(terms, index.stored_terms(b"k", value.as_bytes()), "{value:.60}");
+        }
+    }
 }
 
 #[test]

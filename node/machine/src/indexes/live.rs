@@ -1,6 +1,7 @@
 //! The indexes that a shard's writes maintain, searchable by id and by key.
 
 use bytes::Bytes;
+use krita_json::Document;
 use krita_proto::placement::KeyPlacement;
 
 use super::{Definition, IndexId, PrefixTree, ShardIndex, id_of};
@@ -54,9 +55,15 @@ impl LiveIndexes {
         mut on_other_spelling: impl FnMut(IndexId),
     ) -> Vec<Bytes> {
         let mut entries = Vec::new();
-        for index in self.prefixes.covering(key).map(|position| &self.indexes[*position]) {
+        let mut document: Option<Document<'_>> = None;
+        let mut indexes = self.prefixes.covering(key).map(|position| &self.indexes[*position]).peekable();
+        while let Some(index) = indexes.next() {
+            let document = document.get_or_insert_with(|| Document::new(value));
+            if indexes.peek().is_some() {
+                document.cache_members();
+            }
             let mut spelling = index.spelling;
-            let terms = index.definition.fields.stored_terms_with_spelling(key, value, &mut spelling);
+            let terms = index.definition.fields.stored_terms_of_document(key, document, &mut spelling);
             entries.extend(index.definition.entries_with_terms(placement, key, terms));
             if spelling != index.spelling {
                 on_other_spelling(index.definition.id);
