@@ -139,17 +139,24 @@ impl ReadAhead {
         shard: ShardId,
         command: &'a WriteCommand,
     ) -> Option<KeyState<'a>> {
-        let (mut versions, mut counters) = (Vec::new(), Vec::new());
-        for operation in command.operations().iter().filter(|operation| needs_version(operation)) {
+        let operations = command.operations().iter().filter(|operation| needs_version(operation));
+        let mut versions = Vec::with_capacity(operations.clone().count());
+        let mut counters = Vec::new();
+        for operation in operations {
             let key = &operation.key[..];
-            let stored = self.stored(store, shard, key)?;
+            // One lookup gives an add both its version and its value.
+            let slot = if operation.action.is_add() { store.slot_now(shard, key) } else { None };
+            let stored = match &slot {
+                Some(slot) => Some((slot.version.0, slot.deadline)),
+                None => self.stored(store, shard, key)?,
+            };
             versions.push((key, stored));
             if stored.is_some() && operation.action.keeps_value() {
                 store.slot_now(shard, key)?;
             }
             if let Some((version, _)) = stored.filter(|_| operation.action.is_add()) {
                 let read = find(&self.counters, key).filter(|counter| counter.version == version);
-                let counter = read.or_else(|| counter_in_memory(store, shard, key))?;
+                let counter = read.or_else(|| counter_in_slot(key, slot.as_ref()?))?;
                 counters.push((versions.len() - 1, counter.value));
             }
         }
@@ -360,8 +367,11 @@ fn find<T: Copy>(items: &Option<ByKey<T>>, key: &[u8]) -> Option<T> {
 
 /// An existing key's current value, if that needs no I/O.
 fn counter_in_memory(store: &Store, shard: ShardId, key: &[u8]) -> Option<Counter> {
-    let slot = store.slot_now(shard, key)?;
-    let value = if is_too_long(&slot) { None } else { counter::parse(slot.inline_value(key)?) };
+    counter_in_slot(key, &store.slot_now(shard, key)?)
+}
+
+fn counter_in_slot(key: &[u8], slot: &Slot) -> Option<Counter> {
+    let value = if is_too_long(slot) { None } else { counter::parse(slot.inline_value(key)?) };
     Some(Counter { version: slot.version.0, value })
 }
 
