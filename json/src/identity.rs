@@ -20,10 +20,11 @@ pub type Identities = BTreeSet<Vec<u8>>;
 /// Returns the identities of the field `path`, whose stem has this JSON text. Stops once there are more than
 /// [`UNIQUE_VALUES_MAX`].
 pub(crate) fn identities(path: &Path, stem: &str) -> Identities {
-    if !path.has_elements() {
-        return identity(stem).into_iter().collect();
-    }
     let mut found = Identities::new();
+    if !path.has_elements() {
+        found.extend(identity(stem));
+        return found;
+    }
     visit_matches(stem, path, &mut |text| {
         found.extend(identity(text));
         found.len() > UNIQUE_VALUES_MAX

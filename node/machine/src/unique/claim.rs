@@ -21,6 +21,7 @@ use krita_json::UNIQUE_VALUES_MAX;
 use krita_proto::placement::{KeyPlacement, hash_tag};
 use krita_proto::routing::KEY_BYTES_MAX;
 use ring::digest::{Context, SHA256, digest};
+use smallvec::SmallVec;
 
 use crate::command::transfer::CURSOR_BYTES_MAX;
 use crate::indexes::{Definition, IndexId};
@@ -77,21 +78,17 @@ impl UniqueValue {
             start.update(&index.id.0.to_be_bytes());
             // The fields follow as digests of a fixed length, so the tag needs no delimiter.
             start.update(tag.flatten().unwrap_or_default());
-            // At most one field has several identities, so this list grows only once.
-            let mut hashes = vec![start];
-            for identities in fields {
-                if identities.len() > UNIQUE_VALUES_MAX {
-                    return Err(TooManyValues(index.id));
-                }
-                let mut longer = Vec::with_capacity(hashes.len() * identities.len());
-                for identity in &identities {
+            // At most one field has several identities: one for each hash. Any other identity goes into all hashes.
+            let count: usize = fields.iter().map(BTreeSet::len).product();
+            if count > UNIQUE_VALUES_MAX {
+                return Err(TooManyValues(index.id));
+            }
+            let mut hashes = SmallVec::<[Context; 1]>::from_elem(start, count);
+            for identities in &fields {
+                for (identity, hashes) in identities.iter().zip(hashes.chunks_mut(count / identities.len())) {
                     let field = digest(&SHA256, identity);
-                    longer.extend(hashes.iter().cloned().map(|mut hash| {
-                        hash.update(field.as_ref());
-                        hash
-                    }));
+                    hashes.iter_mut().for_each(|hash| hash.update(field.as_ref()));
                 }
-                hashes = longer;
             }
             let position = tag.map(|_| KeyPlacement::HashTag.position(key));
             let found = hashes.into_iter().map(|hash| Self::of_digest(index.id, hash.finish().as_ref()));
@@ -136,5 +133,27 @@ impl Claim {
             version: u64::from_be_bytes(*version),
             key: item.slice(HEADER_BYTES..),
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use krita_json::{IndexFields, Path, TermKind, Uniqueness};
+
+    use super::*;
+
+    #[test]
+    fn each_element_is_hashed_between_the_other_fields() {
+        let fields = IndexFields::new(TermKind::Instant, Path::parse_list("c,b[],a").unwrap()).unwrap();
+        let index = Definition { id: IndexId(7), prefix: Bytes::new(), fields, unique: Uniqueness::Global };
+        let expected = [b"sx", b"sy"].map(|element| {
+            let mut input = 7_u64.to_be_bytes().to_vec();
+            for identity in [b"sc", element, b"sa"] {
+                input.extend_from_slice(digest(&SHA256, identity).as_ref());
+            }
+            UniqueValue::of_digest(index.id, digest(&SHA256, &input).as_ref())
+        });
+        let found = UniqueValue::all([&index], b"k", br#"{"a": "a", "b": ["y", "x"], "c": "c"}"#);
+        assert_eq!(found, Ok(BTreeSet::from(expected)));
     }
 }
