@@ -2,6 +2,7 @@
 //! module decides only what needs no data: what the caller may use, and the order on which all shards must agree.
 
 use std::cmp::Reverse;
+use std::rc::Rc;
 
 use krita_json::{Access, IndexFields, Path, RangeOrder, Spelling, TermKind};
 use krita_node_base::failure::Failure;
@@ -39,7 +40,7 @@ pub struct Candidate<'a> {
     /// The index.
     pub index: &'a NamedIndex,
     /// How the query reads it.
-    pub read: IndexRead,
+    pub read: Rc<IndexRead>,
 }
 
 /// How a query reads one index.
@@ -63,8 +64,13 @@ impl IndexRead {
 
     /// Like [`Self::new`], on a shard that knows how the index's times are spelled.
     pub fn with_spelling(query: &Query, index: &Definition, spelling: Spelling) -> Option<Self> {
+        let KeyRange { start, end } = &query.range;
+        // Most indexes belong to other prefixes, and are ruled out here without an allocation.
+        if !start.starts_with(&index.prefix) && !query.range.is_empty() {
+            return None;
+        }
         let keys = index.keys();
-        if !query.range.is_empty() && query.range.intersection(&keys).as_ref() != Some(&query.range) {
+        if !query.range.is_empty() && !keys.end.is_empty() && (end.is_empty() || *end > keys.end) {
             return None;
         }
         let access =
@@ -120,7 +126,7 @@ impl ClientQuery {
         };
         let usable =
             indexes.into_iter().filter(|_| self.index_use != IndexUse::Forbidden).filter_map(|index| {
-                Some(Candidate { index, read: IndexRead::new(&self.query, &index.definition)? })
+                Some(Candidate { index, read: Rc::new(IndexRead::new(&self.query, &index.definition)?) })
             });
         let (mut usable, others): (Vec<_>, Vec<_>) = usable.partition(is_safe);
         // An index that would confine the query is no better than one that the caller may read, with the same fields.
