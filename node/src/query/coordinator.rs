@@ -1,6 +1,6 @@
 //! Serves the pages of queries on the client's core. A page is built in rounds, and usually needs only one. Each round
 //! sends one `QueryNode` to every node from which [`Merge`] needs more keys. Until all nodes support that, it sends one
-//! `QueryShards` to every such core.
+//! `QueryShards` to every such core. If the page has only one shard, on this core, its first round reads it directly.
 //!
 //! A shard that fails is retried without the others, on another node if that may help. If the ring has changed by then,
 //! the page starts again with the new ring, so no key is counted twice or missed.
@@ -14,7 +14,7 @@ use krita_net::memory::UNMETERED_BYTES;
 use krita_net::{Lane, MemoryBudget};
 use krita_node_api::context::MetaView;
 use krita_node_api::metrics::{CoreMetrics, Limit};
-use krita_node_api::range::planning::Plan;
+use krita_node_api::range::planning::{Candidate, Plan};
 use krita_node_api::range::position::Position;
 use krita_node_api::range::query::ClientQuery;
 use krita_node_api::topology::cluster::Cluster;
@@ -23,7 +23,7 @@ use krita_node_base::failure::Failure;
 use krita_node_base::shares::{ScanMemory, ScanShares, ScanSlot};
 use krita_node_machine::command::step::KeyRange;
 use krita_node_meta::MetaState;
-use krita_node_replica::context::fan_out::{Destination, LeaderCache, RETRY_BACKOFF};
+use krita_node_replica::context::fan_out::{self, Destination, LeaderCache, RETRY_BACKOFF};
 use krita_node_replica::context::{Handles, ReplicaSet};
 use krita_node_replica::replica::reads::snapshot_ended;
 use krita_proto::error::ErrorCode;
@@ -40,6 +40,7 @@ use crate::query::merge::{Level, Merge, Round};
 use crate::query::node_reader::PARTS_MAX;
 use crate::query::plan::{self, Part};
 use crate::query::rounds::{Host, Reads, ShardPart, failure_of_request, timeout_ms};
+use crate::query::service::Prepared;
 use crate::query::shapes::{Length, SHORT_EXAMINED_MAX, Shapes};
 
 /// Once a page has made progress, it starts no further round after this time or after a third of its timeout.
@@ -75,6 +76,7 @@ struct Page<'a, H> {
     index_id: u64,
     /// The indexes among which the shards choose, once all nodes can do that.
     plan: Option<v1::QueryPlan>,
+    candidates: &'a [Candidate<'a>],
     times: Times,
     /// The shards that have failed in this page.
     failures: BTreeMap<ShardNumber, Failed>,
@@ -184,6 +186,7 @@ impl<H: Host> Coordinator<H> {
                 sources: Vec::new(),
                 index_id: plan.candidates.first().map_or(0, |candidate| candidate.read.id.0),
                 plan: (feature >= Feature::ShardPlanning.version()).then(|| plan.to_wire()),
+                candidates: &plan.candidates,
                 times,
                 failures: BTreeMap::new(),
                 fallen_back: BTreeSet::new(),
@@ -351,6 +354,11 @@ impl<H: Host> Page<'_, H> {
         let is_retry = round.sources.iter().any(|(number, _)| is_failing(number));
         let asked: Vec<_> =
             round.sources.iter().filter(|(number, _)| !is_retry || is_failing(number)).collect();
+        if let [(number, after)] = asked[..]
+            && let Some(response) = self.read_locally(round, *number, after).await
+        {
+            return vec![response];
+        }
         match self.level {
             Level::Nodes => {
                 join_all(asked.iter().map(|(number, after)| self.send_to_node(round, *number, after))).await
@@ -365,7 +373,8 @@ impl<H: Host> Page<'_, H> {
 
     async fn send_to_node(&self, round: &Round, number: u32, after: &Position) -> Response {
         let source = self.source(number);
-        let Reads { query, index_id, plan, limit, .. } = self.reads(round, source.consistency);
+        let Reads { query, index_id, plan, limit, .. } =
+            self.reads(round, source.consistency, self.request.for_shards.clone());
         let request = v1::QueryNode {
             query: Some(query),
             index_id,
@@ -410,9 +419,37 @@ impl<H: Host> Page<'_, H> {
             let position = self.position(source.parts[0], after);
             Some(ShardPart { source: *number, node: source.node, position })
         });
-        let reads = self.reads(round, consistency);
+        let reads = self.reads(round, consistency, self.request.for_shards.clone());
         let results = reads.send(&self.coordinator.host, parts.collect()).await;
-        let response = |(number, result): (u32, Result<v1::ShardPage, Failure>)| match result {
+        results.into_iter().map(|(number, result)| self.shard_response(number, result)).collect()
+    }
+
+    /// Reads a source without parsing, planning and merging again, if it is one shard of this core. Returns `None`
+    /// once that shard has returned a part, because further rounds must yield to other tasks.
+    async fn read_locally(&self, round: &Round, number: u32, after: &Position) -> Option<Response> {
+        let source = self.source(number);
+        let [part] = source.parts[..] else { return None };
+        let to = Destination { node: source.node, shard: self.parts[part].shard };
+        if self.used_index.contains_key(&to.shard) {
+            return None;
+        }
+        let service = self.coordinator.host.local_service(to)?;
+        let prepared = Prepared {
+            query: self.request.query.clone(),
+            reads: self.candidates.iter().map(|candidate| candidate.read.clone()).collect(),
+        };
+        let query = v1::Query { snapshot: self.request.for_shards.snapshot.clone(), ..Default::default() };
+        let reads = self.reads(round, source.consistency, query);
+        let limit = reads.limit;
+        let request = reads.into_request(vec![self.position(part, after)]);
+        let reply = service.serve_local(request, Some(prepared), limit).await;
+        let pages = reply.map(|reply| reply.shards).map_err(failure_of_request);
+        fan_out::results([to], pages).next().map(|(_, result)| self.shard_response(number, result))
+    }
+
+    /// The response of a source that has one part.
+    fn shard_response(&self, number: u32, result: Result<v1::ShardPage, Failure>) -> Response {
+        match result {
             Ok(mut page) => {
                 let reports = self.source(number).parts.iter().copied().zip(page.report.take()).collect();
                 let scanned =
@@ -420,19 +457,14 @@ impl<H: Host> Page<'_, H> {
                 Response { source: number, page: Some(page), failed: BTreeMap::new(), scanned, reports }
             }
             Err(failure) => self.failed_response(number, &failure),
-        };
-        results.into_iter().map(response).collect()
+        }
     }
 
-    fn reads<'r>(&self, round: &'r Round, consistency: Consistency) -> Reads<'r> {
+    fn reads<'r>(&self, round: &'r Round, consistency: Consistency, query: v1::Query) -> Reads<'r> {
         let deadline =
             if consistency == Consistency::Any { self.times.deadline } else { self.times.confirm_by };
         let left = deadline.since(self.coordinator.runtime.now());
-        let query = v1::Query {
-            consistency: consistency.into(),
-            timeout_ms: timeout_ms(left),
-            ..self.request.for_shards.clone()
-        };
+        let query = v1::Query { consistency: consistency.into(), timeout_ms: timeout_ms(left), ..query };
         Reads {
             round,
             query,

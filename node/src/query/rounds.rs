@@ -14,11 +14,15 @@ use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1::{self, Consistency};
 
 use crate::query::merge::Round;
+use crate::query::service::QueryService;
 
 /// What the components of queries need from their core.
 pub(crate) trait Host: Topology {
     /// Which shard owns which hash range, as far as the core knows. Only called once the core serves.
     fn ring(&self) -> Arc<ShardRing>;
+
+    /// This core's service, if the destination is one of its replicas.
+    fn local_service(&self, to: Destination) -> Option<Rc<QueryService>>;
 
     /// Sends a request to the core that owns the request's first shard on the given node, which may be this node.
     async fn send(
@@ -71,6 +75,7 @@ pub(super) struct ShardPart {
 }
 
 /// What all requests of a round have in common.
+#[derive(Clone)]
 pub(super) struct Reads<'a> {
     pub(super) round: &'a Round,
     /// The query, with the consistency and the timeout for the shards.
@@ -95,6 +100,21 @@ impl Reads<'_> {
         join_all(requests).await.into_iter().flatten().collect()
     }
 
+    /// The request for these shards of one core.
+    pub(super) fn into_request(self, positions: Vec<v1::QueryPosition>) -> v1::QueryShards {
+        let Round { until, limits, .. } = self.round;
+        v1::QueryShards {
+            query: Some(self.query),
+            positions,
+            index_id: self.index_id,
+            plan: self.plan,
+            items_max: limits.items_max as u32,
+            bytes_max: limits.bytes_max as u32,
+            examined_max: limits.examined_max as u32,
+            until: until.to_wire(),
+        }
+    }
+
     async fn send_batch(
         &self,
         host: &impl Host,
@@ -106,17 +126,7 @@ impl Reads<'_> {
             .iter()
             .map(|position| Destination { node, shard: ShardNumber(position.shard) })
             .collect();
-        let Round { until, limits, .. } = self.round;
-        let request = v1::QueryShards {
-            query: Some(self.query.clone()),
-            positions,
-            index_id: self.index_id,
-            plan: self.plan.clone(),
-            items_max: limits.items_max as u32,
-            bytes_max: limits.bytes_max as u32,
-            examined_max: limits.examined_max as u32,
-            until: until.to_wire(),
-        };
+        let request = self.clone().into_request(positions);
         let reply = host.send(shards[0], request, self.limit).await;
         let pages = reply.map(|reply| reply.shards).map_err(failure_of_request);
         sources.into_iter().zip(fan_out::results(shards, pages).map(|(_, result)| result)).collect()

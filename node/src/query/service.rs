@@ -5,8 +5,9 @@ use std::cell::OnceCell;
 use std::rc::Rc;
 use std::time::Duration;
 
+use futures_channel::oneshot;
 use futures_util::future::{FutureExt as _, LocalBoxFuture, join_all};
-use krita_json::TermKind;
+use krita_json::{Spelling, TermKind};
 use krita_node_api::metrics::CoreMetrics;
 use krita_node_api::range::planning::IndexRead;
 use krita_node_api::range::position::Position;
@@ -14,7 +15,7 @@ use krita_node_api::range::query::Query;
 use krita_node_api::responder::{Interest, Responder};
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::KeyRange;
-use krita_node_machine::indexes::{INDEXES_MAX, IndexId, entry_prefix_for};
+use krita_node_machine::indexes::{Definition, INDEXES_MAX, IndexId, entry_prefix_for};
 use krita_node_replica::context::fan_out::{BATCH_SHARDS_MAX, requested_part};
 use krita_node_replica::context::{Handles, ReplicaSet};
 use krita_node_replica::replica::range_reads::PendingView;
@@ -51,6 +52,9 @@ type PinBesideAdds = Box<
     dyn Fn((ShardNumber, HashRange), KeyRange, Instant) -> LocalBoxFuture<'static, Option<Rc<ShardView>>>,
 >;
 
+/// How a query reads an index; `None` if the index cannot serve it.
+type LazyRead = OnceCell<Option<Rc<IndexRead>>>;
+
 pub(crate) struct QueryService {
     runtime: Runtime,
     replicas: Rc<ReplicaSet>,
@@ -59,13 +63,24 @@ pub(crate) struct QueryService {
     pin_beside_adds: PinBesideAdds,
 }
 
+/// What a coordinator on the shard's own core has already parsed and planned. The query in its request then has only
+/// the consistency, the timeout and the snapshot.
+pub(crate) struct Prepared {
+    pub(super) query: Rc<Query>,
+    /// How the query reads each index, for [`Spelling::Any`].
+    pub(super) reads: Vec<Rc<IndexRead>>,
+}
+
 /// A validated request, without its shards.
 struct Request {
-    query: Query,
+    query: Rc<Query>,
+    /// It replaces that of `query`, which may be the client's.
+    consistency: v1::Consistency,
+    prepared_reads: Vec<Rc<IndexRead>>,
     snapshot_id: Option<u64>,
     /// The indexes that the shards may use. Each has its ranges once a replica has supplied its definition, since this
     /// core's metadata may lag behind. The ranges depend on the spelling of the shard's times.
-    indexes: Vec<(IndexId, [OnceCell<Option<IndexRead>>; 2])>,
+    indexes: Vec<(IndexId, [LazyRead; 2])>,
     first_is_named: bool,
     rules: Rules,
     sort_bytes_max: usize,
@@ -79,6 +94,18 @@ struct Request {
 enum Pinned {
     Now(Rc<ShardView>),
     Later(PendingView),
+}
+
+impl Request {
+    /// How the query reads a shard's index. A known spelling narrows the range of a field that is not fixed.
+    fn plan(&self, index: &Definition, spelling: Spelling) -> Option<Rc<IndexRead>> {
+        let prepared = self.prepared_reads.iter().find(|read| {
+            read.id == index.id
+                && read.fields == index.fields
+                && (spelling == Spelling::Any || read.access.restricted == read.access.fixed)
+        });
+        prepared.cloned().or_else(|| IndexRead::with_spelling(&self.query, index, spelling).map(Rc::new))
+    }
 }
 
 impl QueryService {
@@ -105,22 +132,47 @@ impl QueryService {
         };
         let service = self.clone();
         self.runtime.spawn(TaskClass::Foreground, "query-shards", async move {
-            let reply = service.serve(&wire, responder.interest()).await;
+            let reply = service.serve(&wire, None, responder.interest()).await;
             drop(share);
             responder.result(reply);
         });
     }
 
-    /// Answers the request in the caller's task, whose class it may change.
-    pub(crate) async fn serve(
+    /// Answers a request from this core within `limit`, without encoding the items. The first slice of a prepared
+    /// request runs in the caller's task, so the caller must not repeat such requests without yielding.
+    pub(crate) async fn serve_local(
+        self: &Rc<Self>,
+        wire: v1::QueryShards,
+        prepared: Option<Prepared>,
+        limit: Duration,
+    ) -> Result<v1::QueryShardsReply, Failure> {
+        let starts_at_once = prepared.is_some();
+        let (interest, _waiting) = Interest::scoped();
+        let service = self.clone();
+        let mut read = async move { service.serve(&wire, prepared, interest).await }.boxed_local();
+        if starts_at_once && let Some(reply) = read.as_mut().now_or_never() {
+            return reply;
+        }
+        // A task of its own lets a read of a value finish even if the disk is slower than the limit.
+        let (sender, reply) = oneshot::channel();
+        self.runtime.spawn(TaskClass::Foreground, "query-shards", async move {
+            drop(sender.send(read.await));
+        });
+        let reply = timeout(&self.runtime, limit, reply).await.ok().and_then(Result::ok);
+        reply.unwrap_or_else(|| Err(Failure::unavailable(format!("{} did not respond", self.runtime.core()))))
+    }
+
+    /// Answers the request in the caller's task, whose class it may change once it has yielded.
+    async fn serve(
         &self,
         wire: &v1::QueryShards,
+        prepared: Option<Prepared>,
         interest: Interest,
     ) -> Result<v1::QueryShardsReply, Failure> {
         if !self.replicas.is_serving() {
             return Err(self.replicas.not_serving());
         }
-        let request = self.decode(wire)?;
+        let request = self.decode(wire, prepared)?;
         // Writers wait for the locks of a transaction that checks its query.
         let class_if_long =
             if request.query.transaction == 0 { TaskClass::Bulk } else { TaskClass::Foreground };
@@ -129,14 +181,17 @@ impl QueryService {
         Ok(v1::QueryShardsReply { shards: join_all(parts).await })
     }
 
-    fn decode(&self, wire: &v1::QueryShards) -> Result<Request, Failure> {
+    fn decode(&self, wire: &v1::QueryShards, prepared: Option<Prepared>) -> Result<Request, Failure> {
         let has_shards = (1..=BATCH_SHARDS_MAX).contains(&wire.positions.len());
         let Some(asked) = wire.query.as_ref().filter(|_| has_shards) else {
             return Err(Failure::invalid(format!(
                 "the request must have a query and 1 to {BATCH_SHARDS_MAX} shards"
             )));
         };
-        let query = Query::from_wire(asked)?;
+        let (query, prepared_reads) = match prepared {
+            Some(Prepared { query, reads }) => (query, reads),
+            None => (Rc::new(Query::from_wire(asked)?), Vec::new()),
+        };
         let timeout = Duration::from_millis(asked.timeout_ms.min(TIMEOUT_MS_MAX).into());
         let plan = wire.plan.clone().unwrap_or_else(|| v1::QueryPlan {
             index_ids: Vec::from_iter(Some(wire.index_id).filter(|id| *id != 0)),
@@ -144,6 +199,8 @@ impl QueryService {
         });
         let terms = if plan.instant_order { TermKind::Instant } else { TermKind::Text };
         Ok(Request {
+            consistency: asked.consistency(),
+            prepared_reads,
             snapshot_id: asked.snapshot.as_ref().map(|snapshot| snapshot.scan_id),
             indexes: plan
                 .index_ids
@@ -181,8 +238,7 @@ impl QueryService {
                     if part.used_index { &metrics.examined_by_index } else { &metrics.examined_by_scan };
                 examined.update(|count| count + part.examined);
                 metrics.matches.update(|count| count + part.count);
-                let stale =
-                    request.query.consistency == v1::Consistency::Any && request.snapshot_id.is_none();
+                let stale = request.consistency == v1::Consistency::Any && request.snapshot_id.is_none();
                 v1::ShardPage { shard, stale, ..part }
             }
             Err(failure) => v1::ShardPage { shard, error: Some(failure.to_wire()), ..Default::default() },
@@ -259,7 +315,7 @@ impl QueryService {
         keys: &KeyRange,
     ) -> Option<(Rc<ReadSource>, Pinned)> {
         let Request { query, snapshot_id, deadline, .. } = request;
-        if snapshot_id.is_some() || query.transaction != 0 || query.consistency == v1::Consistency::Any {
+        if snapshot_id.is_some() || query.transaction != 0 || request.consistency == v1::Consistency::Any {
             return None;
         }
         let source =
@@ -299,7 +355,7 @@ impl QueryService {
         if let Some(view) = locked.and_then(|number| replica.unconfirmed_reads().pin_locked(number, keys)) {
             return Ok((replica.source().clone(), Pinned::Now(Rc::new(view))));
         }
-        let pinned = if request.query.consistency == v1::Consistency::Any {
+        let pinned = if request.consistency == v1::Consistency::Any {
             Pinned::Now(Rc::new(replica.unconfirmed_reads().pin_applied()?))
         } else {
             let mut view = replica.pin_confirmed(now, keys.clone(), request.deadline);
@@ -348,9 +404,9 @@ impl QueryService {
                 let indexes = replica.machine().data()?.indexes();
                 let ready = request.indexes.iter().enumerate().filter_map(|(rank, (id, read))| {
                     let index = indexes.get(*id).filter(|_| indexes.is_ready_at(*id, log_index))?;
-                    let plan = || IndexRead::with_spelling(query, &index.definition, index.spelling);
+                    let plan = || request.plan(&index.definition, index.spelling);
                     Some(ReadyIndex {
-                        read: read[index.spelling as usize].get_or_init(plan).as_ref()?,
+                        read: read[index.spelling as usize].get_or_init(plan).as_deref()?,
                         prefix: entry_prefix_for(*id, view.placement(), &query.range),
                         is_named: request.first_is_named && rank == 0,
                     })

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use krita_node_api::context::messages::NodeRequest;
 use krita_node_api::range::query::ClientQuery;
-use krita_node_api::responder::{Interest, Responder};
+use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_node_base::governor::Ending;
 use krita_node_meta::indexes::NamedIndex;
@@ -20,7 +20,7 @@ use prost::Message as _;
 
 use crate::core::Core;
 use crate::core::shard_cores::ShardCores;
-use crate::query::Host;
+use crate::query::{Host, QueryService};
 
 /// Serves one page in a task of its own.
 pub(super) fn serve(core: &Rc<Core>, query: Rc<ClientQuery>, timeout: Duration, responder: Responder) {
@@ -42,7 +42,7 @@ pub(super) fn serve(core: &Rc<Core>, query: Rc<ClientQuery>, timeout: Duration, 
             responder.reserve_space(&owned.runtime, page.encoded_len() as u64).await?;
             Ok(page)
         };
-        // Other tasks read the shards. They stop when the page is dropped.
+        // A read of a shard that must wait has another task, which stops when the page is dropped.
         let page = responder.interest().bound(&owned.runtime, pin!(page)).await;
         responder.result(page);
     });
@@ -64,25 +64,23 @@ impl Host for ShardCores {
         self.replicas.serving_ring()
     }
 
+    fn local_service(&self, to: Destination) -> Option<Rc<QueryService>> {
+        if !self.is_local(to.node) || self.replicas.inspect(to.shard, |_| ()).is_none() {
+            return None;
+        }
+        Some(self.core().ok()?.query_service.clone())
+    }
+
     async fn send(
         &self,
         to: Destination,
         request: v1::QueryShards,
         limit: Duration,
     ) -> Result<v1::QueryShardsReply, Failure> {
-        if !self.is_local(to.node) || self.replicas.inspect(to.shard, |_| ()).is_none() {
-            return Box::pin(self.request(to, request, NodeRequest::QueryShards, limit)).await;
+        match self.local_service(to) {
+            Some(service) => service.serve_local(request, None, limit).await,
+            None => Box::pin(self.request(to, request, NodeRequest::QueryShards, limit)).await,
         }
-        // This core has the shards, so the items need no encoding. A task of its own lets a read of a value finish
-        // even if the disk is slower than the limit.
-        let (service, (sender, reply)) =
-            (self.core()?.query_service.clone(), futures_channel::oneshot::channel());
-        let (interest, _waiting) = Interest::scoped();
-        self.runtime.spawn(TaskClass::Foreground, "query-shards", async move {
-            drop(sender.send(service.serve(&request, interest).await));
-        });
-        let reply = krita_runtime::timeout(&self.runtime, limit, reply).await.ok().and_then(Result::ok);
-        reply.unwrap_or_else(|| Err(Failure::unavailable(format!("{} did not respond", self.runtime.core()))))
     }
 
     async fn send_to_node(

@@ -27,7 +27,7 @@ use crate::request::{check_range, consistency, malformed};
 
 /// An authorized request for one page of a query.
 pub struct ClientQuery {
-    pub query: Query,
+    pub query: Rc<Query>,
     cursor: CursorCodec,
     /// The terms by which the previous page was sorted, if the next one must use the same.
     pub(super) cursor_terms: Option<TermKind>,
@@ -168,7 +168,7 @@ impl ClientQuery {
             },
             index_use,
             permissions: authorizer.permissions(caller)?,
-            query,
+            query: Rc::new(query),
         })
     }
 

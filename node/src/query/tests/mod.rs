@@ -70,6 +70,8 @@ struct Network {
     /// The ring as the coordinator knows it.
     ring: RefCell<Arc<ShardRing>>,
     latency: Cell<Duration>,
+    /// Whether the coordinator's core has the replicas of node 1.
+    is_local: Cell<bool>,
     /// Whether each of the next requests fails.
     faults: RefCell<VecDeque<bool>>,
     /// The shards in each `QueryNode` that has reached node 1.
@@ -106,6 +108,7 @@ fn run(test: impl AsyncFnOnce(Fixture) + 'static) {
             service,
             ring,
             latency,
+            is_local: Cell::new(false),
             faults,
             node_requests,
             without_quorum,
@@ -297,6 +300,10 @@ impl Topology for Network {
 impl Host for Rc<Network> {
     fn ring(&self) -> Arc<ShardRing> {
         self.ring.borrow().clone()
+    }
+
+    fn local_service(&self, to: Destination) -> Option<Rc<QueryService>> {
+        (self.is_local.get() && to.node == 1).then(|| self.service.clone())
     }
 
     async fn send(

@@ -94,3 +94,22 @@ fn invalid_request_for_a_node_is_rejected() {
         }
     });
 }
+
+#[test]
+fn single_shard_of_the_coordinators_core_is_read_directly_with_the_same_result() {
+    run(async |fixture| {
+        fixture.create_instant_index("d/", "a, b").await;
+        fixture.fill(600, |number| format!(r#"{{"a": {}, "b": {number}}}"#, number % 75)).await;
+        // The count takes several slices, so it moves to a task of its own.
+        for query in [ordered("b", filtered("a = 1")), counted(filtered("b > 7"))] {
+            fixture.network.is_local.set(false);
+            let (expected, _) = fixture.page_and_requests(query.clone()).await;
+            fixture.network.is_local.set(true);
+            // Shard 2 fails once, and is then read alone.
+            fixture.network.faults.replace([false, false, true].into());
+            let (page, requests) = fixture.page_and_requests(query).await;
+            assert_eq!((page.items, page.count), (expected.items, expected.count));
+            assert_eq!(requests, [[1, 2]]);
+        }
+    });
+}
