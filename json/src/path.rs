@@ -18,15 +18,16 @@ use crate::{Error, PATH_BYTES_MAX, PATH_DEPTH_MAX};
 pub struct Path {
     /// The member names, outermost first. The list is never empty.
     names: Vec<String>,
-    /// For each `[]`, the number of names before it. The list is sorted.
-    elements: Vec<usize>,
+    /// For each `[]`, the number of names before it. The list is sorted, and never empty: comparing two empty lists
+    /// calls `memcmp` with dangling pointers, which is very slow with AVX-512.
+    elements: Option<Vec<usize>>,
 }
 
 impl Path {
     /// Builds a path from literal member names. Fails if `names` is empty, or if the path exceeds a limit.
     pub fn new(names: impl IntoIterator<Item: Into<String>>) -> Result<Self, Error> {
         let names = names.into_iter().take(PATH_DEPTH_MAX + 1).map(Into::into).collect();
-        let path = Self { names, elements: Vec::new() };
+        let path = Self { names, elements: None };
         path.validate()?;
         Ok(path)
     }
@@ -79,7 +80,7 @@ impl Path {
 
     /// Whether the path contains `[]`, and can therefore name several fields of one value.
     pub fn has_elements(&self) -> bool {
-        !self.elements.is_empty()
+        self.elements.is_some()
     }
 
     /// Fails if the path has elements. `action` completes "cannot ... FIELD", as `order by` does.
@@ -94,7 +95,7 @@ impl Path {
 
     /// The part of the path before its first `[]`.
     pub(crate) fn stem(&self) -> Self {
-        Self { names: self.stem_names().to_vec(), elements: Vec::new() }
+        Self { names: self.stem_names().to_vec(), elements: None }
     }
 
     /// Returns the stems of `paths`, sorted and distinct.
@@ -111,17 +112,17 @@ impl Path {
     }
 
     pub(crate) fn stem_names(&self) -> &[String] {
-        &self.names[..self.elements.first().copied().unwrap_or(self.names.len())]
+        &self.names[..self.elements().first().copied().unwrap_or(self.names.len())]
     }
 
     /// For each `[]`, the number of names before it.
     pub(crate) fn elements(&self) -> &[usize] {
-        &self.elements
+        self.elements.as_deref().unwrap_or_default()
     }
 
     /// Starts a path for the filter builder, which checks the limits later.
     pub(crate) fn unchecked(name: String) -> Self {
-        Self { names: vec![name], elements: Vec::new() }
+        Self { names: vec![name], elements: None }
     }
 
     pub(crate) fn push_unchecked(&mut self, name: String) {
@@ -129,7 +130,7 @@ impl Path {
     }
 
     pub(crate) fn push_elements_unchecked(&mut self) {
-        self.elements.push(self.names.len());
+        self.elements.get_or_insert_default().push(self.names.len());
     }
 
     pub(crate) fn bytes(&self) -> usize {
@@ -140,7 +141,7 @@ impl Path {
         if self.names.is_empty() {
             return Err(Error::new("a field path must have at least one name"));
         }
-        check_limit("a field path", self.names.len() + self.elements.len(), PATH_DEPTH_MAX, "names")?;
+        check_limit("a field path", self.names.len() + self.elements().len(), PATH_DEPTH_MAX, "names")?;
         check_limit("a field path", self.bytes(), PATH_BYTES_MAX, "bytes")
     }
 }
@@ -164,7 +165,10 @@ impl fmt::Display for Path {
             } else {
                 f.write_str(&quote(name))?;
             }
-            self.elements.iter().filter(|names| **names == depth + 1).try_for_each(|_| f.write_str("[]"))?;
+            self.elements()
+                .iter()
+                .filter(|names| **names == depth + 1)
+                .try_for_each(|_| f.write_str("[]"))?;
         }
         Ok(())
     }
