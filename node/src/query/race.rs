@@ -17,12 +17,13 @@ use krita_json::{RangeOrder, TermKind};
 use krita_node_api::range::planning::{IndexRead, MERGED_RANGES_MAX};
 use krita_node_api::range::query::Query;
 use krita_node_machine::command::step::KeyRange;
+use krita_proto::placement::common_hash_tag;
 use krita_proto::v1;
 
 use crate::query::progress::Progress;
 use crate::query::sort::{Sortable, Sorted};
 use crate::query::stream::Stream;
-use crate::query::view_reader::{CHUNK_MAX, ViewReader};
+use crate::query::view_reader::{CHUNK_MAX, LOOKUPS_MAX, ViewReader};
 
 /// The most entries that a shard sorts.
 const SORTED_MAX: usize = 1 << 17;
@@ -61,6 +62,8 @@ pub(super) struct Race<'a> {
     must_sort: bool,
     /// Whether the most selective index streams cheaply. Nothing is then sorted until a stream has wasted work.
     prefers_stream: bool,
+    /// Whether the first turn is a whole batch of lookups. Inside a hash tag, only one shard can waste that turn.
+    has_head_start: bool,
     budget: v1::SortBudget,
 }
 
@@ -156,7 +159,9 @@ impl<'a> Race<'a> {
             runners[number].is_narrower = is_narrower;
         }
         let (must_sort, prefers_stream) = (named.is_some() && !follows_named, prefers_stream == Some(true));
-        Self { runners, sortables, must_sort, prefers_stream, budget }
+        let has_head_start =
+            prefers_stream && common_hash_tag(&query.range.start, &query.range.end).is_some();
+        Self { runners, sortables, must_sort, prefers_stream, has_head_start, budget }
     }
 
     /// Chooses the runner for the next turn. Returns its number, and the most keys that it may examine.
@@ -172,7 +177,8 @@ impl<'a> Race<'a> {
             self.runners.len() > 1 || (!self.sortables.is_empty() && self.budget.threshold != NEVER);
         // A turn may be wasted entirely, so it is small compared with the work so far.
         let Tally { examined, matches, .. } = runner.tally;
-        (number, if has_alternative { 2 + matches / 2 + examined / 16 } else { CHUNK_MAX })
+        let count_min = if self.has_head_start && number == 0 && examined == 0 { LOOKUPS_MAX } else { 2 };
+        (number, if has_alternative { count_min + matches / 2 + examined / 16 } else { CHUNK_MAX })
     }
 
     pub(super) fn runner(&mut self, number: usize) -> &mut Runner<'a> {
