@@ -181,6 +181,7 @@ impl<'a> ShardRead<'a> {
             let mut slots = self.reader.slots(&looked_up).await?.into_iter();
             for nominee in now {
                 let found = if needs_lookup(nominee) { slots.next().flatten() } else { None };
+                let slot = nominee.slot.as_ref().or(found.as_ref());
                 let (work, matches) = (usize::from(!nominee.is_counted), turn.matches);
                 turn.examined += work;
                 self.examined += work;
@@ -191,7 +192,7 @@ impl<'a> ShardRead<'a> {
                         self.end = Some(nominee.sort_key.clone());
                     }
                     turn.redeemed += usize::from(nominee.is_counted);
-                    match nominee.slot.as_ref().or(found.as_ref()) {
+                    match slot {
                         Some(slot) => self.examine(nominee, slot, narrower, turn).await?,
                         None => turn.stale += 1,
                     }
@@ -200,11 +201,11 @@ impl<'a> ShardRead<'a> {
                     self.reader.record_miss(nominee.key());
                 }
                 self.charged += usize::from(self.end.is_some());
-                // A short, scanned value takes too little time to read the clock for each. But whole turns of all
+                // A short value takes too little time to read the clock for each. But whole turns of all
                 // shards can exceed the deadline on a busy core.
                 let is_quick = !self.charged.is_multiple_of(16)
                     && self.query.filter_bytes <= QUICK_BYTES_MAX
-                    && nominee.slot.as_ref().is_some_and(|slot| {
+                    && slot.is_some_and(|slot| {
                         slot.extents().is_empty() && slot.value_length() as usize <= QUICK_BYTES_MAX
                     });
                 if self.is_at_limit() || (!is_quick && self.is_complete()) {

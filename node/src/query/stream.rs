@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use bytes::Bytes;
+use bytes::{Buf as _, Bytes};
 use krita_engine::{Direction, Space};
 use krita_json::{IndexFields, Path, RangeOrder, Term, TermRange};
 use krita_node_api::range::planning::IndexRead;
@@ -301,18 +301,19 @@ impl<'a> Segment<'a> {
     }
 
     fn nominee(&self, item: Bytes) -> Option<Nominee> {
-        if let (Layout::Key { term }, true) = (&self.layout, self.prefix.is_empty()) {
-            return Some(Nominee::new(term, item));
-        }
-        let suffix = item.slice(self.prefix.len()..);
+        let into_suffix = |mut item: Bytes| {
+            item.advance(self.prefix.len());
+            item
+        };
         Some(match &self.layout {
-            Layout::Key { term } => Nominee::new(term, suffix),
+            Layout::Key { term } => Nominee::new(term, into_suffix(item)),
             Layout::SortKey => {
+                let suffix = into_suffix(item);
                 Nominee { term_bytes: Term::split(&suffix)?.0.len(), ..Nominee::new(&[], suffix) }
             }
             Layout::Tied { fields, compound_at } => {
                 let (_, key) = fields.split(&item[*compound_at..])?;
-                Nominee::new(Term::split(&suffix)?.0, item.slice_ref(key))
+                Nominee::new(Term::split(&item[self.prefix.len()..])?.0, item.slice_ref(key))
             }
         })
     }
