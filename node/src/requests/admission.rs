@@ -275,5 +275,23 @@ fn widen(ring: &ShardRing, range: &KeyRange, work: Work) -> Work {
 /// Whether the client has read the key before, or holds its lease.
 #[inline]
 fn follows_read(operation: &KeyOperation) -> bool {
-    matches!(operation.condition, Some(Condition::Version(1..))) || matches!(operation.action, Action::Check)
+    matches!(operation.condition, Some(Condition::Version(1..)))
+        || (matches!(operation.action, Action::Check) && !is_depth_marker(&operation.key))
+}
+
+/// Whether the key marks a full queue. The node adds a check of that key to every send, without a read by the client.
+fn is_depth_marker(key: &[u8]) -> bool {
+    layout::parse(key).is_some_and(|key| key.area == Area::Full)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sending_a_job_does_not_count_as_work_that_has_begun() {
+        let check = |key| KeyOperation { key, action: Action::Check, condition: Some(Condition::Version(0)) };
+        assert!(!follows_read(&check(layout::Layout::new("jobs", 0).key(Area::Full, ""))));
+        assert!(follows_read(&check("absent".into())));
+    }
 }
