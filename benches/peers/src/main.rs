@@ -32,6 +32,9 @@ use crate::mongodb::checkout::MongoShop;
 use crate::postgresql::Cluster;
 use crate::postgresql::queries::PostgreSql;
 
+#[global_allocator]
+static ALLOCATOR: krita_runtime::allocator::Allocator = krita_runtime::allocator::Allocator;
+
 /// Run a workload on a cluster that `cargo xtask bench` has started.
 #[derive(Parser, Debug)]
 #[command(version = krita_version::VERSION)]
