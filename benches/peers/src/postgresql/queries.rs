@@ -10,7 +10,7 @@ use futures_util::SinkExt;
 use tokio_postgres::{Client, Row, Statement};
 
 use super::Cluster;
-use crate::queries::orders::{OPEN_LIMIT, Order, Orders, USER_LIMIT};
+use crate::queries::orders::{OPEN_LIMIT, Order, Orders, USER_LIMIT, number_of};
 use crate::queries::{CLIENTS_MAX, System};
 
 const TABLES: &str = "create table orders (key text primary key, doc jsonb not null);
@@ -75,14 +75,14 @@ impl System for PostgreSql {
         Ok(())
     }
 
-    async fn open_orders(&self, client: usize) -> Result<Vec<String>> {
+    async fn open_orders(&self, client: usize) -> Result<Vec<u64>> {
         let Connection { client, open_orders, .. } = &self.connections[client];
-        Ok(keys(&client.query(open_orders, &[]).await?))
+        numbers(&client.query(open_orders, &[]).await?)
     }
 
-    async fn last_orders(&self, client: usize, user: &str) -> Result<Vec<String>> {
+    async fn last_orders(&self, client: usize, user: &str) -> Result<Vec<u64>> {
         let Connection { client, last_orders, .. } = &self.connections[client];
-        Ok(keys(&client.query(last_orders, &[&user]).await?))
+        numbers(&client.query(last_orders, &[&user]).await?)
     }
 
     async fn totals(&self) -> Result<BTreeMap<String, String>> {
@@ -104,6 +104,10 @@ impl System for PostgreSql {
     }
 }
 
-fn keys(rows: &[Row]) -> Vec<String> {
-    rows.iter().map(|row| row.get(0)).collect()
+fn numbers(rows: &[Row]) -> Result<Vec<u64>> {
+    let mut numbers = Vec::with_capacity(rows.len());
+    for row in rows {
+        numbers.push(number_of(row.get::<_, &str>(0).as_bytes())?);
+    }
+    Ok(numbers)
 }

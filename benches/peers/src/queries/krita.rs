@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use kritaclient::{Aggregation, Client, Field, Group, IndexDefinition, Query};
 
 use super::System;
-use super::orders::{OPEN_LIMIT, Order, Orders, USER_LIMIT};
+use super::orders::{OPEN_LIMIT, Order, Orders, USER_LIMIT, number_of};
 use crate::shop::krita::path;
 
 const BUILD_TIME_MAX: Duration = Duration::from_secs(3_600);
@@ -25,18 +25,18 @@ impl System for Client {
         create_index(self, "tagged", IndexDefinition::new("tagged/", [path("user"), path("created")])).await
     }
 
-    async fn open_orders(&self, _client: usize) -> Result<Vec<String>> {
-        keys(self, by_date("status", "open").limit(OPEN_LIMIT)).await
+    async fn open_orders(&self, _client: usize) -> Result<Vec<u64>> {
+        numbers(self, "", by_date("status", "open").limit(OPEN_LIMIT)).await
     }
 
-    async fn last_orders(&self, _client: usize, user: &str) -> Result<Vec<String>> {
-        keys(self, last_orders(user)).await
+    async fn last_orders(&self, _client: usize, user: &str) -> Result<Vec<u64>> {
+        numbers(self, "", last_orders(user)).await
     }
 
-    async fn last_orders_in_tag(&self, _client: usize, user: &str) -> Result<Vec<String>> {
+    async fn last_orders_in_tag(&self, _client: usize, user: &str) -> Result<Vec<u64>> {
         let (mut query, prefix) = (last_orders(user), tagged_prefix(user));
         query.prefix = prefix.clone().into();
-        Ok(keys(self, query).await?.into_iter().map(|mut key| key.split_off(prefix.len())).collect())
+        numbers(self, &prefix, query).await
     }
 
     async fn totals(&self) -> Result<BTreeMap<String, String>> {
@@ -71,12 +71,16 @@ async fn create_index(client: &Client, name: &str, definition: IndexDefinition) 
     Ok(())
 }
 
-async fn keys(client: &Client, query: Query) -> Result<Vec<String>> {
-    let (mut results, mut keys) = (client.query(query), Vec::new());
-    while let Some(item) = results.next().await {
-        keys.push(String::from_utf8(item?.key.to_vec())?);
+/// Runs a query on a copy of the orders whose keys are preceded by `prefix`.
+async fn numbers(client: &Client, prefix: &str, query: Query) -> Result<Vec<u64>> {
+    let mut numbers = Vec::with_capacity(OPEN_LIMIT as usize);
+    let mut results = client.query(query);
+    while let Some(page) = results.next_page().await {
+        for (key, _) in &page?.items {
+            numbers.push(number_of(key.strip_prefix(prefix.as_bytes()).context("wrong prefix of a key")?)?);
+        }
     }
-    Ok(keys)
+    Ok(numbers)
 }
 
 fn last_orders(user: &str) -> Query {

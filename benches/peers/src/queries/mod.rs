@@ -22,14 +22,14 @@ pub trait System {
     /// e-mail addresses of users.
     async fn load(&self, orders: &Orders) -> Result<()>;
 
-    /// Fetches the oldest open orders, and returns their keys.
-    async fn open_orders(&self, client: usize) -> Result<Vec<String>>;
+    /// Fetches the oldest open orders, and returns the numbers in their keys.
+    async fn open_orders(&self, client: usize) -> Result<Vec<u64>>;
 
-    /// Fetches a user's last orders, and returns their keys.
-    async fn last_orders(&self, client: usize, user: &str) -> Result<Vec<String>>;
+    /// Fetches a user's last orders, and returns the numbers in their keys.
+    async fn last_orders(&self, client: usize, user: &str) -> Result<Vec<u64>>;
 
     /// The same, from a copy of the orders with the user as their hash tag. A system without shards needs no copy.
-    async fn last_orders_in_tag(&self, client: usize, user: &str) -> Result<Vec<String>> {
+    async fn last_orders_in_tag(&self, client: usize, user: &str) -> Result<Vec<u64>> {
         self.last_orders(client, user).await
     }
 
@@ -90,14 +90,14 @@ impl Operation {
         let number = orders.fresh_number();
         let email = || format!("{:x}.{number}@example.com", scatter(number));
         match self {
-            Self::OpenOrders => check(&system.open_orders(client).await?, &orders.open_keys()),
+            Self::OpenOrders => check(&system.open_orders(client).await?, &orders.oldest_open()),
             Self::LastOrders => {
-                let (user, keys) = orders.user(number);
-                check(&system.last_orders(client, &user).await?, &keys)
+                let (user, expected) = orders.user(number);
+                check(&system.last_orders(client, &user).await?, &expected)
             }
             Self::LastOrdersInTag => {
-                let (user, keys) = orders.user(number);
-                check(&system.last_orders_in_tag(client, &user).await?, &keys)
+                let (user, expected) = orders.user(number);
+                check(&system.last_orders_in_tag(client, &user).await?, &expected)
             }
             Self::Totals => check(&system.totals().await?, orders.totals()),
             Self::IndexedPut => system.put_order(client, &orders.order(number)).await,

@@ -3,6 +3,7 @@
 use std::cell::{Cell, OnceCell};
 use std::collections::BTreeMap;
 
+use anyhow::{Context as _, Result};
 use jiff::Timestamp;
 
 /// The limit of "open orders by date".
@@ -83,16 +84,16 @@ impl Orders {
         })
     }
 
-    /// The keys of the oldest open orders.
-    pub fn open_keys(&self) -> Vec<String> {
-        (self.first_open()..).take(OPEN_LIMIT as usize).map(key).collect()
+    /// The numbers of the oldest open orders.
+    pub fn oldest_open(&self) -> Vec<u64> {
+        (self.first_open()..).take(OPEN_LIMIT as usize).collect()
     }
 
-    /// Picks a user, and returns the name and the keys of that user's last orders, newest first.
-    pub fn user(&self, sample: u64) -> (String, Vec<String>) {
+    /// Picks a user, and returns the name and the numbers of that user's last orders, newest first.
+    pub fn user(&self, sample: u64) -> (String, Vec<u64>) {
         let user = scatter(sample) % self.users();
-        let numbers: Vec<u64> = (user..self.count).step_by(self.users() as usize).collect();
-        (user_name(user), numbers.into_iter().rev().take(USER_LIMIT as usize).map(key).collect())
+        let positions = (0..(self.count - user).div_ceil(self.users())).rev().take(USER_LIMIT as usize);
+        (user_name(user), positions.map(|position| user + position * self.users()).collect())
     }
 
     /// The sum of the totals by status.
@@ -115,6 +116,13 @@ impl Orders {
     }
 }
 
+/// Returns the number of an order. Only the order's exact key has that number.
+pub fn number_of(key: &[u8]) -> Result<u64> {
+    let digits = key.strip_prefix(b"order/").filter(|it| it.len() == 9 && it.iter().all(u8::is_ascii_digit));
+    let digits = digits.with_context(|| format!("wrong key of an order: {}", key.escape_ascii()))?;
+    Ok(digits.iter().fold(0, |number, digit| number * 10 + u64::from(digit - b'0')))
+}
+
 fn key(number: u64) -> String {
     format!("order/{number:09}")
 }
@@ -130,4 +138,17 @@ fn decimal(cents: u64) -> String {
 /// Maps consecutive numbers to unrelated ones (Fibonacci hashing).
 pub fn scatter(number: u64) -> u64 {
     number.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 16
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_exact_key_has_a_number() {
+        assert_eq!(number_of(key(1_207).as_bytes()).unwrap(), 1_207);
+        for wrong in ["order/1207", "order/+00001207", "order/0000001207", "other/000001207"] {
+            assert!(number_of(wrong.as_bytes()).is_err(), "{wrong}");
+        }
+    }
 }
