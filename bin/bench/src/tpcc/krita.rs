@@ -2,16 +2,19 @@
 //! integer. Only fields that never change are read without validation, so the transactions stay serializable.
 
 use std::collections::BTreeSet;
+use std::fmt::Write as _;
 use std::time::Duration;
 
 use kritaclient::TransactionStep::{GetForUpdate, GetUnvalidated};
 use kritaclient::{
     Bytes, Client, Error, Field, Filter, IndexDefinition, Query, ScanOptions, StepResult, Transaction,
 };
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::input::{Customer, Line, Request};
-use super::{DISTRICTS, Database, Reply, Scale, Table, integer, lines, now};
+use super::rows::{self, History, Item, NewOrder, Order, OrderLine, Site, Stock};
+use super::{DISTRICTS, Database, Reply, Scale, Table, integer, now};
 use crate::shop::Result;
 use crate::shop::krita::path;
 
@@ -19,6 +22,10 @@ const INDEXES: [(Table, [&str; 4]); 2] =
     [(Table::Customer, ["w", "d", "last", "first"]), (Table::Orders, ["w", "d", "c", "o"])];
 
 const INDEX_BUILD_TIME_MAX: Duration = Duration::from_secs(3_600);
+
+/// Buffers of these sizes hold most keys and rows without growing.
+const KEY_BYTES: usize = 64;
+const ROW_BYTES: usize = 1_024;
 
 pub(crate) struct Krita {
     client: Client,
@@ -75,7 +82,7 @@ impl Database for Krita {
         let mut scan = self.client.scan(ScanOptions::prefix(prefix.clone()));
         while let Some(item) = scan.next().await {
             let item = item?;
-            let mut row = parse(Some(&item.value))?;
+            let mut row: Value = parse(Some(&item.value))?;
             if row.is_number() {
                 row = json!({ "value": row });
                 let parts = str::from_utf8(&item.key[prefix.len()..])?.split('/');
@@ -132,35 +139,41 @@ impl Krita {
             GetUnvalidated(self.key(Table::Customer, &[w, d, c])),
         ];
         steps.extend(wanted.iter().map(|it| GetUnvalidated(self.key(Table::Item, &[it.item]))));
-        steps.extend(wanted.iter().map(|it| GetForUpdate(self.key(Table::Stock, &[it.supplier, it.item]))));
-        let mut rows = parse_steps(&t.batch(steps).await?)?;
-        let o = rows[0].as_i64().ok_or("cannot find the next order number")?;
-        let factor = (10_000 + integer(&rows[1], "tax")? + integer(&rows[2], "tax")?)
-            * (10_000 - integer(&rows[3], "discount")?);
-        let (items, stocks) = rows[4..].split_at_mut(wanted.len());
-        if items.iter().any(Value::is_null) {
+        let stock_keys: Vec<Bytes> =
+            wanted.iter().map(|it| self.key(Table::Stock, &[it.supplier, it.item])).collect();
+        steps.extend(stock_keys.iter().cloned().map(GetForUpdate));
+        let found = t.batch(steps).await?;
+        let o: i64 = parse_step(&found[0])?;
+        let warehouse: Site<'_> = parse_step(&found[1])?;
+        let district: Site<'_> = parse_step(&found[2])?;
+        let customer: rows::Customer<'_> = parse_step(&found[3])?;
+        let factor = (10_000 + warehouse.tax + district.tax) * (10_000 - customer.discount);
+        let (items, stocks) = found[4..].split_at(wanted.len());
+        if items.iter().any(|item| item.record.is_none()) {
             return Ok(None);
         }
-        let mut lines: Vec<Value> = Vec::new();
+        let mut lines = Vec::with_capacity(wanted.len());
         let mut total = 0;
-        for ((line, item), stock) in wanted.iter().zip(items).zip(stocks) {
-            let left = integer(stock, "quantity")? - line.quantity;
-            stock["quantity"] = Value::from(if left < 10 { left + 91 } else { left });
-            increase(stock, "ytd", line.quantity)?;
-            increase(stock, "orders", 1)?;
-            increase(stock, "remote_orders", (line.supplier != w).into())?;
-            self.put(t, Table::Stock, stock)?;
-            let amount = line.quantity * integer(item, "price")?;
+        for (position, key) in stock_keys.into_iter().enumerate() {
+            let Line { item: i, supplier, quantity } = wanted[position];
+            let mut stock: Stock<'_> = parse_step(&stocks[position])?;
+            let left = stock.quantity - quantity;
+            stock.quantity = if left < 10 { left + 91 } else { left };
+            stock.ytd += quantity;
+            stock.orders += 1;
+            stock.remote_orders += i64::from(supplier != w);
+            t.put(key, encode(&stock)?);
+            let amount = quantity * parse_step::<Item>(&items[position])?.price;
             total += amount;
-            let info = text(stock, "infos")?.get((d as usize - 1) * 24..d as usize * 24);
-            let n = lines.len() + 1;
-            lines.push(json!({ "n": n, "i": line.item, "supplier": line.supplier, "quantity": line.quantity,
-                "amount": amount, "info": info }));
+            let info = stock.infos.get((d as usize - 1) * 24..d as usize * 24);
+            let info = info.ok_or("a stock row must have a text for each district")?;
+            lines.push(OrderLine { n: position + 1, i, supplier, quantity, amount, delivered: None, info });
         }
-        let order = json!({ "w": w, "d": d, "o": o, "c": c, "entered": now(), "line_count": lines.len(),
-            "all_local": wanted.iter().all(|line| line.supplier == w), "lines": lines });
-        self.put(t, Table::Orders, &order)?;
-        self.put(t, Table::NewOrder, &json!({ "w": w, "d": d, "o": o }))?;
+        let all_local = wanted.iter().all(|line| line.supplier == w);
+        let order =
+            Order { w, d, o, c, entered: now(), line_count: lines.len(), all_local, carrier: None, lines };
+        t.put(self.key(Table::Orders, &[w, d, o]), encode(&order)?);
+        t.put(self.key(Table::NewOrder, &[w, d, o]), encode(&NewOrder { w, d, o })?);
         t.put(self.key(Table::NextOrder, &[w, d]), (o + 1).to_string());
         Ok(Some(total * factor / 100_000_000))
     }
@@ -173,29 +186,41 @@ impl Krita {
         amount: i64,
     ) -> Result<i64> {
         let c = self.find(payer).await?;
+        let key = self.key(Table::Customer, &[payer.warehouse, payer.district, c]);
         let steps = vec![
-            GetForUpdate(self.key(Table::Customer, &[payer.warehouse, payer.district, c])),
+            GetForUpdate(key.clone()),
             GetUnvalidated(self.key(Table::Warehouse, &[w])),
             GetUnvalidated(self.key(Table::District, &[w, d])),
         ];
-        let mut rows = parse_steps(&t.batch(steps).await?)?;
-        let names = format!("{}    {}", text(&rows[1], "name")?, text(&rows[2], "name")?);
-        let customer = &mut rows[0];
-        increase(customer, "balance", -amount)?;
-        increase(customer, "ytd", amount)?;
-        increase(customer, "payments", 1)?;
-        if customer["credit"] == "BC" {
-            let old = text(customer, "data")?;
-            let data = format!("{c} {} {} {d} {w} {amount} {old}", payer.district, payer.warehouse);
-            customer["data"] = format!("{data:.500}").into();
+        let found = t.batch(steps).await?;
+        let mut customer: rows::Customer<'_> = parse_step(&found[0])?;
+        let warehouse: Site<'_> = parse_step(&found[1])?;
+        let district: Site<'_> = parse_step(&found[2])?;
+        customer.balance -= amount;
+        customer.ytd += amount;
+        customer.payments += 1;
+        let data;
+        if customer.credit == "BC" {
+            data = format!("{c} {} {} {d} {w} {amount} {}", payer.district, payer.warehouse, customer.data);
+            customer.data = &data[..data.floor_char_boundary(500)];
         }
-        self.put(t, Table::Customer, customer)?;
-        let history = json!({ "w": payer.warehouse, "d": payer.district, "c": c, "n": customer["payments"],
-            "paid_w": w, "paid_d": d, "paid": now(), "amount": amount, "data": names });
-        self.put(t, Table::History, &history)?;
+        t.put(key, encode(&customer)?);
+        let names = [warehouse.name, district.name].join("    ");
+        let history = History {
+            w: payer.warehouse,
+            d: payer.district,
+            c,
+            n: customer.payments,
+            paid_w: w,
+            paid_d: d,
+            paid: now(),
+            amount,
+            data: &names,
+        };
+        t.put(self.key(Table::History, &[history.w, history.d, c, history.n]), encode(&history)?);
         t.add(self.key(Table::WarehouseYtd, &[w]), amount);
         t.add(self.key(Table::DistrictYtd, &[w, d]), amount);
-        integer(customer, "balance")
+        Ok(customer.balance)
     }
 
     async fn order_status(&self, t: &mut Transaction, customer: &Customer) -> Result<i64> {
@@ -204,8 +229,8 @@ impl Krita {
         t.get(key).await?.ok_or("cannot find a customer")?;
         let orders = self.in_district(Table::Orders, customer, Field::new("c").equals(c));
         let last = t.query(orders.order_by(path("o")).reverse().limit(1)).await?;
-        let order = parse(last.first().map(|(_, value)| value))?;
-        Ok(lines(&order).count() as i64)
+        let order: Order<'_> = parse(last.first().map(|(_, value)| value))?;
+        Ok(order.lines.len() as i64)
     }
 
     async fn delivery(&self, t: &mut Transaction, w: i64, carrier: i64) -> Result<i64> {
@@ -217,22 +242,23 @@ impl Krita {
         let mut amounts = Vec::new();
         for ((d, cursor), order) in (1..).zip(&mut cursors).zip(orders) {
             let Some(order) = order else { continue };
-            let mut order = parse(Some(&order))?;
-            buyers.push(self.key(Table::Customer, &[w, d, integer(&order, "c")?]));
-            amounts.push(lines(&order).map(|line| integer(line, "amount")).sum::<Result<i64>>()?);
-            order["carrier"] = carrier.into();
-            for line in order["lines"].as_array_mut().into_iter().flatten() {
-                line["delivered"] = now().into();
+            let mut order: Order<'_> = parse(Some(&order))?;
+            buyers.push(self.key(Table::Customer, &[w, d, order.c]));
+            amounts.push(order.lines.iter().map(|line| line.amount).sum::<i64>());
+            order.carrier = Some(carrier);
+            let delivered = Some(now());
+            for line in &mut order.lines {
+                line.delivered = delivered;
             }
-            self.put(t, Table::Orders, &order)?;
+            t.put(self.key(Table::Orders, &[w, d, *cursor]), encode(&order)?);
             t.delete(self.key(Table::NewOrder, &[w, d, *cursor]));
             *cursor += 1;
         }
         for (customer, amount) in t.get_many_for_update(buyers).await?.iter().zip(&amounts) {
-            let mut customer = parse(customer.as_ref())?;
-            increase(&mut customer, "balance", *amount)?;
-            increase(&mut customer, "deliveries", 1)?;
-            self.put(t, Table::Customer, &customer)?;
+            let mut customer: rows::Customer<'_> = parse(customer.as_ref())?;
+            customer.balance += *amount;
+            customer.deliveries += 1;
+            t.put(self.key(Table::Customer, &[w, customer.d, customer.c]), encode(&customer)?);
         }
         t.put(self.cursors_key(w), serde_json::to_vec(&cursors)?);
         Ok(amounts.len() as i64)
@@ -243,15 +269,14 @@ impl Krita {
         let next = t.get_unvalidated(self.key(Table::NextOrder, &[w, d])).await?.unwrap_or_default();
         let next: i64 = serde_json::from_slice(&next)?;
         let orders = (next - 20..next).map(|o| self.key(Table::Orders, &[w, d, o])).collect();
-        let mut stocks = BTreeSet::new();
+        let mut items = BTreeSet::<i64>::new();
         for order in t.get_many_unvalidated(orders).await? {
-            for line in lines(&parse(order.as_ref())?) {
-                stocks.insert(self.key(Table::Stock, &[w, integer(line, "i")?]));
-            }
+            items.extend(parse::<Order<'_>>(order.as_ref())?.lines.iter().map(|line| line.i));
         }
+        let stocks = items.into_iter().map(|i| self.key(Table::Stock, &[w, i])).collect();
         let mut scarce = 0;
-        for stock in t.get_many_unvalidated(stocks.into_iter().collect()).await? {
-            scarce += i64::from(integer(&parse(stock.as_ref())?, "quantity")? < threshold);
+        for stock in t.get_many_unvalidated(stocks).await? {
+            scarce += i64::from(parse::<Stock<'_>>(stock.as_ref())?.quantity < threshold);
         }
         Ok(scarce)
     }
@@ -265,17 +290,13 @@ impl Krita {
         while let Some(item) = results.next().await {
             namesakes.push(item?.value);
         }
-        integer(&parse(namesakes.get(namesakes.len().saturating_sub(1) / 2))?, "c")
+        integer(&parse::<Value>(namesakes.get(namesakes.len().saturating_sub(1) / 2))?, "c")
     }
 
     fn in_district(&self, table: Table, customer: &Customer, filter: Filter) -> Query {
         let district =
             Field::new("w").equals(customer.warehouse).and(Field::new("d").equals(customer.district));
         Query::prefix(self.key(table, &[customer.warehouse])).filter(district.and(filter))
-    }
-
-    fn put(&self, t: &mut Transaction, table: Table, row: &Value) -> Result<()> {
-        self.pair(table, row).map(|(key, value)| t.put(key, value))
     }
 
     fn pair(&self, table: Table, row: &Value) -> Result<(Bytes, Bytes)> {
@@ -285,13 +306,15 @@ impl Krita {
 
     /// Returns a row's key, or a prefix if `numbers` is incomplete. The items share a tag, so one request reads many.
     fn key(&self, table: Table, numbers: &[i64]) -> Bytes {
-        let mut key = format!("{}{}/", self.prefix, table.schema().0);
+        let mut key = String::with_capacity(KEY_BYTES);
+        key.extend([self.prefix.as_str(), table.schema().0, "/"]);
         for (position, number) in numbers.iter().enumerate() {
-            key.push_str(&match position {
-                0 if table == Table::Item => format!("{{items}}/{number}"),
-                0 => format!("{{{number}}}"),
-                _ => format!("/{number}"),
-            });
+            let written = match position {
+                0 if table == Table::Item => write!(key, "{{items}}/{number}"),
+                0 => write!(key, "{{{number}}}"),
+                _ => write!(key, "/{number}"),
+            };
+            written.expect("writing to a string cannot fail");
         }
         key.into()
     }
@@ -306,20 +329,18 @@ impl Krita {
     }
 }
 
-/// A missing key becomes null.
-fn parse(value: Option<&Bytes>) -> Result<Value> {
-    Ok(value.map(|bytes| serde_json::from_slice::<Value>(bytes)).transpose()?.unwrap_or_default())
+fn parse<'a, T: Deserialize<'a>>(value: Option<&'a Bytes>) -> Result<T> {
+    let value = value.ok_or_else(|| format!("cannot find a row of type {}", std::any::type_name::<T>()))?;
+    // One check of the whole text costs less than one for each string.
+    Ok(serde_json::from_str(str::from_utf8(value)?)?)
 }
 
-fn parse_steps(results: &[StepResult]) -> Result<Vec<Value>> {
-    results.iter().map(|result| parse(result.record.as_ref().map(|record| &record.value))).collect()
+fn parse_step<'a, T: Deserialize<'a>>(result: &'a StepResult) -> Result<T> {
+    parse(result.record.as_ref().map(|record| &record.value))
 }
 
-fn text<'a>(row: &'a Value, field: &str) -> Result<&'a str> {
-    row[field].as_str().ok_or_else(|| format!("{field} must be a string in {row}").into())
-}
-
-fn increase(row: &mut Value, field: &str, amount: i64) -> Result<()> {
-    row[field] = (integer(row, field)? + amount).into();
-    Ok(())
+fn encode(row: &impl Serialize) -> Result<Vec<u8>> {
+    let mut json = Vec::with_capacity(ROW_BYTES);
+    serde_json::to_writer(&mut json, row)?;
+    Ok(json)
 }

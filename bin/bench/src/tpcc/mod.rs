@@ -6,6 +6,7 @@
 mod audit;
 pub(crate) mod input;
 pub(crate) mod krita;
+mod rows;
 
 use std::cell::RefCell;
 use std::time::{Duration, Instant, SystemTime};
