@@ -285,12 +285,13 @@ impl Krita {
     async fn find(&self, customer: &Customer) -> Result<i64> {
         let Some(name) = &customer.last_name else { return Ok(customer.number) };
         let query = self.in_district(Table::Customer, customer, Field::new("last").equals(name.as_str()));
-        let mut results = self.client.query(query.order_by(path("first")));
+        let mut results = self.client.query(query.order_by(path("first")).keys_only());
         let mut namesakes = Vec::new();
         while let Some(item) = results.next().await {
-            namesakes.push(item?.value);
+            namesakes.push(item?.key);
         }
-        integer(&parse::<Value>(namesakes.get(namesakes.len().saturating_sub(1) / 2))?, "c")
+        let key = namesakes.get(namesakes.len().saturating_sub(1) / 2).ok_or("cannot find a customer")?;
+        Ok(str::from_utf8(key)?.rsplit('/').next().unwrap_or_default().parse()?)
     }
 
     fn in_district(&self, table: Table, customer: &Customer, filter: Filter) -> Query {
