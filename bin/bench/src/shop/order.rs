@@ -1,5 +1,7 @@
 //! The shop's accounts and orders. Accounts are numbered: first the merchants, then the fee stripes, then the users.
 
+use std::fmt::{self, Write as _};
+
 pub(crate) const MERCHANTS: u64 = 5_000;
 
 /// The fee account is striped by payer, so that it is not a hot row.
@@ -41,19 +43,23 @@ impl Order {
 
     /// The whole order without its ID, padded to [`ORDER_BYTES`].
     pub(crate) fn json(&self) -> String {
+        let mut json = String::with_capacity(ORDER_BYTES);
+        self.write_up_to_note(&mut json).expect("writing to a string cannot fail");
+        json.push_str(&".".repeat((ORDER_BYTES - 3).saturating_sub(json.len())));
+        json + r#""}}"#
+    }
+
+    fn write_up_to_note(&self, json: &mut String) -> fmt::Result {
         let Self { id, user, merchant, reference, created_ms, cents } = self;
-        let line = |line| {
+        write!(json, r#"{{"user":{user},"reference":"{reference}","created":{created_ms},"#)?;
+        write!(json, r#""merchant":{merchant},"cents":{cents},"details":{{"lines":"#)?;
+        for line in 1..=4 {
             let number = hash(*id, line);
-            let (sku, quantity, cents) = (number % 100_000, 1 + number % 3, number % 4_999);
-            format!(r#"{{"sku":"sku-{sku}","name":"Item {number:x}","quantity":{quantity},"cents":{cents}}}"#)
-        };
-        let lines = [1, 2, 3, 4].map(line).join(",");
-        let fields = [
-            format!(r#"{{"user":{user},"reference":"{reference}","created":{created_ms},"#),
-            format!(r#""merchant":{merchant},"cents":{cents},"details":{{"lines":[{lines}],"#),
-            format!(r#""address":{{"name":"Customer {user}","street":"{user} Main Street"}},"note":""#),
-        ];
-        format!(r#"{:.<width$}"}}}}"#, fields.concat(), width = ORDER_BYTES - 3)
+            json.push(if line == 1 { '[' } else { ',' });
+            write!(json, r#"{{"sku":"sku-{}","name":"Item {number:x}","#, number % 100_000)?;
+            write!(json, r#""quantity":{},"cents":{}}}"#, 1 + number % 3, number % 4_999)?;
+        }
+        write!(json, r#"],"address":{{"name":"Customer {user}","street":"{user} Main Street"}},"note":""#)
     }
 }
 
@@ -72,4 +78,17 @@ pub(crate) fn hash(id: u64, salt: u64) -> u64 {
     let mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     mixed ^ (mixed >> 31)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn order_is_padded_json() {
+        let json = Order::new(7, FIRST_USER, 3).json();
+        assert_eq!(json.len(), ORDER_BYTES);
+        let order: serde_json::Value = serde_json::from_str(&json).unwrap();
+        assert_eq!(order["details"]["lines"].as_array().unwrap().len(), 4);
+    }
 }
