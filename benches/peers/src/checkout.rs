@@ -78,6 +78,8 @@ impl Options {
             Ok(json!({
                 "checkouts": round.latencies.len(),
                 "per_second": round.per_second(),
+                "elapsed_seconds": round.time.as_secs_f64(),
+                "late_listings": round.late_listings,
                 "p99_ms": round.p99_ms(),
                 "timeline": round.timeline,
             }))

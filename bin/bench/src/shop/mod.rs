@@ -117,12 +117,14 @@ pub(crate) struct Round {
     #[allow(dead_code, reason = "benches/peers reads it")]
     pub(crate) timeline: Vec<u64>,
     /// Until the last job was completed.
-    time: Duration,
+    pub(crate) time: Duration,
+    /// The listings that were still in flight then. The checkout before each does not count for the rate.
+    pub(crate) late_listings: usize,
 }
 
 impl Round {
     pub(crate) fn per_second(&self) -> f64 {
-        self.latencies.len() as f64 / self.time.as_secs_f64()
+        (self.latencies.len() - self.late_listings) as f64 / self.time.as_secs_f64()
     }
 
     pub(crate) fn p99_ms(&self) -> f64 {
@@ -161,7 +163,9 @@ struct Model {
     jobs_sent: RefCell<Vec<u64>>,
     /// The number of jobs that no worker has set out to claim.
     jobs_waiting: Cell<usize>,
-    /// When the last checkout of the current round ended.
+    checkouts_in_flight: Cell<usize>,
+    listings_in_flight: Cell<usize>,
+    /// When a worker found that the last checkout of the current round had ended.
     closed_at: Cell<Option<Instant>>,
 }
 
@@ -199,19 +203,22 @@ impl<'a, S: Shop> Application<'a, S> {
         let (shop, model, began) = (self.shop, &self.model, Instant::now());
         model.closed_at.set(None);
         let customers = self.customers.iter_mut().map(|it| it.run(shop, model, traffic, began..began + time));
-        let customers = async {
-            let latencies = customers.collect::<FuturesUnordered<_>>().try_concat().await;
-            model.closed_at.set(Some(Instant::now()));
-            latencies
+        let customers: FuturesUnordered<_> = customers.collect();
+        let workers: FuturesUnordered<_> =
+            self.workers.iter_mut().map(|it| work(shop, it, model, began + time)).collect();
+        // The clock stops with the workers, because the database is idle while a last listing backs off.
+        let workers = async {
+            let processed: Vec<u64> = workers.try_concat().await?;
+            Result::Ok((processed, began.elapsed(), model.listings_in_flight.get()))
         };
-        let workers: FuturesUnordered<_> = self.workers.iter_mut().map(|it| work(shop, it, model)).collect();
-        let (mut latencies, mut processed) = try_join(customers, workers.try_concat()).await?;
-        let (time, mut sent) = (began.elapsed(), model.jobs_sent.take());
+        let (mut latencies, (mut processed, time, late_listings)) =
+            try_join(customers.try_concat(), workers).await?;
+        let mut sent = model.jobs_sent.take();
         latencies.sort_unstable();
         processed.sort_unstable();
         sent.sort_unstable();
         expect_all("processed jobs", &processed, &sent)?;
-        Ok(Round { latencies, timeline: model.timeline.take(), time })
+        Ok(Round { latencies, timeline: model.timeline.take(), time, late_listings })
     }
 
     /// Checks that the database enforces the constraints, and then all listings, balances and counts.
@@ -259,7 +266,9 @@ impl<S: Shop> Customer<S> {
                 (order.reference, outcome) = (reference(user.orders[0]), Outcome::Duplicate);
             }
             let began = Instant::now();
+            model.checkouts_in_flight.update(|count| count + 1);
             expect("outcome of a checkout", shop.check_out(&mut self.session, &order).await?, outcome)?;
+            model.checkouts_in_flight.update(|count| count - 1);
             latencies.push(began.elapsed());
             model.count_checkout(round.start.elapsed());
             if outcome == Outcome::Accepted {
@@ -271,7 +280,9 @@ impl<S: Shop> Customer<S> {
                 model.jobs_waiting.update(|jobs| jobs + 1);
             }
             if id.is_multiple_of(CHECKOUTS_PER_LISTING) {
+                model.listings_in_flight.update(|count| count + 1);
                 self.users[reader as usize % users].check_listing(shop, &mut self.session).await?;
+                model.listings_in_flight.update(|count| count - 1);
             }
         }
         Ok(latencies)
@@ -313,9 +324,13 @@ async fn connect_customers<S: Shop>(shop: &S, users: Vec<User>, clients: usize) 
 
 /// Runs a worker for one round, and returns the jobs that it has processed. It waits for a full batch, so that a slow
 /// database does not pay for more polls per job than a fast one.
-async fn work<S: Shop>(shop: &S, session: &mut S::Session, model: &Model) -> Result<Vec<u64>> {
+async fn work<S: Shop>(shop: &S, session: &mut S::Session, model: &Model, end: Instant) -> Result<Vec<u64>> {
     let mut processed = Vec::new();
     loop {
+        let now = Instant::now();
+        if now >= end && model.checkouts_in_flight.get() == 0 {
+            model.closed_at.update(|closed| closed.or(Some(now)));
+        }
         match (model.jobs_waiting.get().min(BATCH_JOBS), model.closed_at.get()) {
             (..BATCH_JOBS, None) => tokio::time::sleep(WORKER_PAUSE).await,
             (limit, Some(closed)) if limit == 0 || closed.elapsed() > DRAIN_TIME_MAX => return Ok(processed),
