@@ -1,5 +1,8 @@
 //! The state that all calls of a client share (shard map, sessions, retry budget and connections), and the retry loop
 //! that runs each call.
+//!
+//! A future is as large as its largest branch, and every move copies all of it. So rare branches, such as a retry, a
+//! refresh or a new connection, are boxed.
 
 mod admission;
 mod any_node;
@@ -214,12 +217,12 @@ impl Cluster {
             if call.attempt_ms(now).is_none() {
                 return Err(call.abort(now));
             }
-            match self.refresh(call.deadline()).await {
+            match Box::pin(self.refresh(call.deadline())).await {
                 Ok(()) => {}
                 // The refresh has tried every seed node, so a retry would not help.
                 Err(error @ (Error::Configuration(_) | Error::Denied(_))) => return Err(error),
                 Err(error) => {
-                    self.after_failure(call, Attempt::NotSent(error), Load::Unknown).await?;
+                    Box::pin(self.after_failure(call, Attempt::NotSent(error), Load::Unknown)).await?;
                 }
             }
         }
@@ -379,8 +382,9 @@ impl Cluster {
                 }
                 Err(attempt) => {
                     self.record_failure(&target, &attempt, load);
-                    let retry = self.prepare_retry(call, attempt, load, &mut slice, request, tickets).await?;
-                    avoid = retry.avoid.then_some(preferred);
+                    let retry =
+                        Box::pin(self.prepare_retry(call, attempt, load, &mut slice, request, tickets));
+                    avoid = retry.await?.avoid.then_some(preferred);
                 }
             }
         }
@@ -433,11 +437,15 @@ impl Cluster {
     ) -> Result<Response, Attempt> {
         let is_status = matches!(request, Request::ClusterStatus(_) | Request::NodeStatus(_));
         let on_mismatch = if is_status { OnMismatch::Send } else { OnMismatch::Fail };
-        let route =
-            self.route(target, recipient, on_mismatch, attempt_timeout.until() - attempt_timeout.began);
-        let route = match tokio::time::timeout_at(attempt_timeout.until(), route).await {
-            Ok(route) => route.map_err(Attempt::NotSent),
-            Err(_) => Err(connection_timed_out(target)),
+        let route = if let Some(route) = self.open_route(target, recipient) {
+            Ok(route)
+        } else {
+            let until = attempt_timeout.until();
+            let route = self.find_route(target, recipient, on_mismatch, until - attempt_timeout.began);
+            match Box::pin(tokio::time::timeout_at(until, route)).await {
+                Ok(route) => route.map_err(Attempt::NotSent),
+                Err(_) => Err(connection_timed_out(target)),
+            }
         };
         // A seed's latency counts for the replica that it stands in for.
         let measured = request.takes_any().then(|| (target.node_number, Instant::now()));
@@ -539,7 +547,7 @@ impl Cluster {
         }
         if retry.refresh && self.state().topology.is_some() {
             // If the refresh fails, the call continues with the current map.
-            if let Err(error) = self.refresh(call.deadline()).await {
+            if let Err(error) = Box::pin(self.refresh(call.deadline())).await {
                 tracing::debug!(%error, "cannot refresh the shard map");
             }
         }

@@ -98,7 +98,7 @@ impl Client {
             return self.send_group(bundle.into_groups().remove(0), consistency, None).await;
         }
         let call = self.call(bundle.kind(), None);
-        let parts = self.cluster.run_bundle(call, &bundle, consistency.to_wire()).await;
+        let parts = Box::pin(self.cluster.run_bundle(call, &bundle, consistency.to_wire())).await;
         let mut sends = Vec::with_capacity(parts.len());
         for (group, part) in bundle.into_groups().into_iter().zip(parts) {
             sends.push(self.send_group(group, consistency, Some(part)));
@@ -142,7 +142,8 @@ impl Client {
         let (kind, alone) = (group.kind(), || Request::Batch(group.to_request(consistency.to_wire())));
         let response = match part {
             Some(part) => self.cluster.finish_part(part, group.shard, alone).await,
-            None => self.cluster.run(self.call(kind, None), kind, group.shard, alone()).await,
+            // Boxed, because a bundle has one of these futures for each group.
+            None => Box::pin(self.cluster.run(self.call(kind, None), kind, group.shard, alone())).await,
         };
         let error = match self.outcomes(response, group.shard, &group.operations).await {
             Ok(outcomes) => return Sent::Done(Ok(outcomes)),

@@ -41,7 +41,7 @@ impl Cluster {
                 return Ok((target, permit));
             }
             permit = None;
-            self.await_tickets(tickets, call, slice, request).await?;
+            Box::pin(self.await_tickets(tickets, call, slice, request)).await?;
         }
     }
 

@@ -88,7 +88,7 @@ impl Cluster {
         };
         let mut request = alone();
         let mut tickets = Tickets::new(call.kind(), ticket);
-        let ended = async {
+        let ended = Box::pin(async {
             if let Some(error) = refusal {
                 self.record_refusal(&error);
                 let attempt = Attempt::Refused(error);
@@ -99,7 +99,7 @@ impl Cluster {
                 return Err(call.abort(self.now()));
             }
             self.run_attempts(&mut call, slice, &mut request, &mut tickets, None).await
-        }
+        })
         .await;
         ended.map_err(|error| {
             self.record_unresolved(error, slice, &request, tickets.single(), sent_at, &cluster_id)

@@ -100,22 +100,24 @@ impl Cluster {
         member.unwrap_or_else(|| (target(0), Recipient::Address))
     }
 
-    /// Returns a connection for a request to `target`. `time_left` is how long the caller will wait for it.
+    /// Returns the connection to `target`'s own address, if it is open and leads to the recipient.
+    pub(super) fn open_route(&self, target: &Target, recipient: &Recipient) -> Option<Route> {
+        let link = self.pool.open_link(&target.address, target.core)?;
+        recipient.accepts(&link, target).then(|| self.direct(target, recipient, link))
+    }
+
+    /// Returns a connection if [`Cluster::open_route`] has none. `time_left` is how long the caller will wait for it.
     ///
     /// # Errors
     /// Neither the target's own address nor a seed can be used. The error describes the failure of the target's
     /// address.
-    pub(super) async fn route(
+    pub(super) async fn find_route(
         &self,
         target: &Target,
         recipient: &Recipient,
         on_mismatch: OnMismatch,
         time_left: Duration,
     ) -> Result<Route> {
-        let open = self.pool.open_link(&target.address, target.core);
-        if let Some(link) = open.filter(|link| recipient.accepts(link, target)) {
-            return Ok(self.direct(target, recipient, link));
-        }
         let seeds = self.seeds_for(target, recipient);
         if let Some(route) = self.bypass(target, recipient, &seeds) {
             return Ok(route);

@@ -1,4 +1,6 @@
 //! Performs the I/O of a [`Transaction`] on tokio. The async, blocking and Python APIs are thin layers over it.
+//!
+//! Requests are boxed where they start. Otherwise each layer would copy their futures, even if it sends nothing.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -256,7 +258,7 @@ impl TransactionAttempt {
                     let timeout = Some(Duration::from_millis(timeout_ms));
                     let range = ScanOptions { start, end, timeout, ..Default::default() };
                     let taken = shared.client.take_snapshot(range, crate::v1::SnapshotCoverage::Available);
-                    let result = taken.await.map(|taken| snapshot = Some(taken));
+                    let result = Box::pin(taken).await.map(|taken| snapshot = Some(taken));
                     shared.decide(|transaction, context| transaction.snapshot_taken(result, context))
                 }
             };
@@ -280,15 +282,15 @@ impl TransactionAttempt {
 
     pub(super) async fn read_keys(&self, keys: &[Bytes]) -> Result<(Vec<Option<Record>>, Source)> {
         if let Some(snapshot) = self.snapshot_of(keys.iter().map(KeyRange::of_key))?
-            && let Ok(entries) = snapshot.get_records(keys.to_vec()).await.into_iter().collect()
+            && let Ok(entries) = Box::pin(snapshot.get_records(keys.to_vec())).await.into_iter().collect()
         {
             return Ok((entries, Source::Atomic));
         }
         let client = self.shared.client_until_deadline()?;
         let entries = match keys {
-            [key] => vec![client.get_record(key.clone()).await?],
+            [key] => vec![Box::pin(client.get_record(key.clone())).await?],
             _ => {
-                let reads = client.read_records_with(keys.to_vec(), ReadOptions::default()).await;
+                let reads = Box::pin(client.read_records_with(keys.to_vec(), ReadOptions::default())).await;
                 reads.into_iter().map(|read| Ok(read?.record)).collect::<Result<_>>()?
             }
         };
@@ -430,10 +432,10 @@ impl Shared {
         let cluster = self.client.cluster();
         let upcoming = self.transaction().upcoming_locks(plan);
         if upcoming.is_empty() {
-            return cluster.exchange(exchange, Some(timeout)).await;
+            return Box::pin(cluster.exchange(exchange, Some(timeout))).await;
         }
         let exchanges: Vec<Exchange> = std::iter::once(exchange).chain(upcoming).collect();
-        let responses = cluster.exchange_all(exchanges.clone(), Some(timeout)).await;
+        let responses = Box::pin(cluster.exchange_all(exchanges.clone(), Some(timeout))).await;
         early.extend(exchanges.into_iter().zip(responses));
         early.pop_front().expect("every request has a response").1
     }
