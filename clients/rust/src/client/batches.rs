@@ -41,12 +41,16 @@ impl Client {
             Err(error) => return operations.iter().map(|_| Err(error.clone())).collect(),
         };
         let Plan { groups, refused } = plan(operations, &ring);
-        let bundles = bundles(groups, &ring, feature);
+        let mut bundles = bundles(groups, &ring, feature);
         let client = options.timeout.map_or_else(|| self.clone(), |timeout| self.with_timeout(timeout));
         let consistency = options.consistency;
-        let send = move |_, bundle| client.clone().send_bundle(bundle, consistency);
-        let at_once = bundles_at_once(&bundles).min(REQUESTS_IN_FLIGHT_MAX);
-        let sent = in_parallel(bundles, at_once, send, &self.cluster).await;
+        let sent = if bundles.len() == 1 {
+            vec![Box::pin(client.send_bundle(bundles.remove(0), consistency)).await]
+        } else {
+            let send = move |_, bundle| client.clone().send_bundle(bundle, consistency);
+            let at_once = bundles_at_once(&bundles).min(REQUESTS_IN_FLIGHT_MAX);
+            in_parallel(bundles, at_once, send, &self.cluster).await
+        };
         let mut results: Vec<Option<Result<Outcome>>> = operations.iter().map(|_| None).collect();
         let refused = refused.into_iter().map(|(position, error)| (position, Err(error)));
         for (position, result) in refused.chain(sent.into_iter().flatten()) {
