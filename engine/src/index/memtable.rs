@@ -15,7 +15,7 @@
 //! long.
 
 use std::cell::{Cell, Ref, RefCell};
-use std::collections::{BTreeMap, BTreeSet, VecDeque, btree_map};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem::size_of;
 use std::ops::Bound;
 use std::rc::Rc;
@@ -24,7 +24,7 @@ use bytes::Bytes;
 use krita_runtime::Instant;
 
 use super::emptied::Emptied;
-use super::key::Key;
+use super::key_map::{KeyId, KeyMap};
 use super::stored::Stored;
 use super::tombstones::Counts;
 use crate::predicate::Predicates;
@@ -38,11 +38,11 @@ const RELEASED_AT_ONCE: usize = 256;
 /// version, so the backlog shrinks.
 const RELEASED_PER_WRITE: usize = 8;
 
-/// The memory per key, excluding a long key's bytes: the key and its newest version, plus one sixth for the tree's
-/// nodes.
-const KEY_COST: usize = (size_of::<Key>() + size_of::<Newest>()) * 7 / 6;
-/// The memory that one old version takes, including its key in the owning view's list.
-const OLD_VERSION_COST: usize = size_of::<OldVersion>() + size_of::<Key>();
+/// The memory per key and its newest version, excluding the key's bytes and [`heap_bytes`].
+const KEY_COST: usize = KeyMap::<Newest>::KEY_COST;
+/// The memory that one old version takes, including its list, and its key there and in the owning view.
+const OLD_VERSION_COST: usize =
+    size_of::<OldVersion>() + size_of::<Vec<OldVersion>>() + 2 * size_of::<KeyId>();
 
 /// The size of an `Rc`'s reference counts.
 const COUNTS_BYTES: usize = 2 * size_of::<usize>();
@@ -69,7 +69,7 @@ struct OldVersion {
 struct ViewGroup {
     views: usize,
     /// The keys of the old versions that these views own, once per version.
-    owned: Vec<Key>,
+    owned: Vec<KeyId>,
 }
 
 /// One memtable; see the module.
@@ -87,22 +87,22 @@ pub(crate) struct Memtable {
 }
 
 struct State {
-    newest: BTreeMap<Key, Newest>,
+    newest: KeyMap<Newest>,
     /// The old versions of each key, in ascending order. No list is empty.
-    old_versions: BTreeMap<Key, Vec<OldVersion>>,
+    old_versions: BTreeMap<KeyId, Vec<OldVersion>>,
     /// The sequence number of the next writes, which is higher than that of any view.
     now: Sequence,
     /// Whether any write has used the sequence number `now`.
     written: bool,
     view_groups: BTreeMap<Sequence, ViewGroup>,
     /// Old versions whose owning view was dropped, each with that view's sequence number.
-    released: VecDeque<(Sequence, Key)>,
+    released: VecDeque<(Sequence, KeyId)>,
     bytes: usize,
     /// The bytes of the keys and values in `newest`, excluding tombstones.
     data_bytes: u64,
     tombstones: usize,
     /// The keys whose newest value is large.
-    large: BTreeSet<Key>,
+    large: BTreeSet<KeyId>,
     /// Whether every value that was ever in the log is large.
     lists_log_values: bool,
     /// The log bytes that this memtable's versions point to, by segment. Segments with 0 bytes are omitted.
@@ -117,7 +117,7 @@ impl Memtable {
     pub(crate) fn with_predicates(predicates: Predicates) -> Self {
         Self {
             state: RefCell::new(State {
-                newest: BTreeMap::new(),
+                newest: KeyMap::new(),
                 old_versions: BTreeMap::new(),
                 now: Sequence(1),
                 written: false,
@@ -170,9 +170,9 @@ impl Memtable {
 
     /// Copies the current entry of every key into `other`, unless one of the `newer` memtables hides it.
     pub(super) fn copy_into(&self, other: &Self, newer: &[Rc<Self>]) {
-        for (key, newest) in &self.state.borrow().newest {
-            if !newer.iter().any(|memtable| memtable.contains(key.as_slice())) {
-                other.set(key.as_slice(), newest.entry.to_entry());
+        for (key, newest) in self.state.borrow().newest.range(&[], None) {
+            if !newer.iter().any(|memtable| memtable.contains(key)) {
+                other.set(key, newest.entry.to_entry());
             }
         }
         self.flush_at.get().into_iter().for_each(|at| other.flush_by(at));
@@ -183,17 +183,12 @@ impl Memtable {
 
     /// What this memtable holds for a key now.
     pub(super) fn get(&self, key: &[u8]) -> Option<Entry> {
-        let state = self.state.borrow();
-        // Look up a short key as a `Key`, which compares faster than a slice.
-        let newest = Key::short(key).map_or_else(|| state.newest.get(key), |short| state.newest.get(&short));
-        newest.map(|newest| newest.entry.to_entry()).or_else(|| self.predicates.tombstone(key))
+        self.state.borrow().get(key, None).or_else(|| self.predicates.tombstone(key))
     }
 
     /// Whether the key has a value or a tombstone here.
     pub(crate) fn contains(&self, key: &[u8]) -> bool {
-        let newest = &self.state.borrow().newest;
-        Key::short(key).map_or_else(|| newest.contains_key(key), |short| newest.contains_key(&short))
-            || self.predicates.tombstone(key).is_some()
+        self.state.borrow().newest.find(key).is_some() || self.predicates.tombstone(key).is_some()
     }
 
     /// The bytes of the current keys and values, including values that are stored in the log.
@@ -205,42 +200,40 @@ impl Memtable {
     /// is `None`.
     pub(super) fn slice(&self, walk: Walk<'_>, sequence: Option<Sequence>) -> Slice {
         let state = self.state.borrow();
-        match walk.direction {
-            Direction::Forward => {
-                let keys = state.newest.range::<[u8], _>((walk.from, Bound::Unbounded));
-                state.slice(keys.take(walk.steps_max), sequence)
-            }
-            Direction::Backward => {
-                let keys = state.newest.range::<[u8], _>((Bound::Unbounded, walk.from));
-                state.slice(keys.rev().take(walk.steps_max), sequence)
-            }
+        let mut ids = Vec::with_capacity(walk.steps_max.min(state.newest.len()));
+        ids.extend(state.newest.walk(walk.from, walk.direction).take(walk.steps_max));
+        let keys = state.newest.copy_keys(&ids);
+        let last = keys.last().cloned();
+        let mut items = Vec::with_capacity(ids.len());
+        for (id, key) in ids.into_iter().zip(keys) {
+            items.extend(state.seen(id, sequence).map(|entry| (key, entry.to_entry())));
         }
+        Slice { items, last }
     }
 
     /// The keys whose value is large and has an extent in `segment`.
     pub(super) fn large_keys(&self, segment: SegmentId) -> Vec<Bytes> {
         let state = self.state.borrow();
-        let extents = |key: &Key| state.newest[key.as_slice()].entry.extents();
-        let large =
-            state.large.iter().filter(|key| extents(key).iter().any(|extent| extent.segment == segment));
-        large.map(Key::to_bytes).collect()
+        let is_in_segment = |entry: &Stored| entry.extents().iter().any(|extent| extent.segment == segment);
+        let large = state.large.iter().map(|id| state.newest.at(*id));
+        large
+            .filter(|(_, newest)| is_in_segment(&newest.entry))
+            .map(|(key, _)| Bytes::copy_from_slice(key))
+            .collect()
     }
 
     /// The memory that the newest versions of the keys from `start` up to but not including `end` take, in bytes.
     pub(crate) fn bytes_between(&self, start: &[u8], end: &[u8]) -> usize {
         let state = self.state.borrow();
-        let range = state.newest.range::<[u8], _>((Bound::Included(start), Bound::Excluded(end)));
-        range
-            .map(|(key, newest)| KEY_COST + Key::heap_bytes(key.as_slice()) + heap_bytes(&newest.entry))
-            .sum()
+        let range = state.newest.range(start, Some(end));
+        range.map(|(key, newest)| KEY_COST + key.len() + heap_bytes(&newest.entry)).sum()
     }
 
     /// Counts the items and tombstones from `start` up to but not including `end`, which must not be below `start`.
     /// Visits every key that it counts, and stops after `items_max`.
     pub(super) fn counts_within(&self, start: &[u8], end: Option<&[u8]>, items_max: usize) -> Counts {
         let state = self.state.borrow();
-        let bounds = (Bound::Included(start), end.map_or(Bound::Unbounded, Bound::Excluded));
-        state.newest.range::<[u8], _>(bounds).take(items_max).fold(Counts::default(), |sum, (_, newest)| {
+        state.newest.range(start, end).take(items_max).fold(Counts::default(), |sum, (_, newest)| {
             sum + Counts { items: 1, tombstones: u64::from(is_tombstone(&newest.entry)) }
         })
     }
@@ -251,7 +244,7 @@ impl Memtable {
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.state.borrow().newest.is_empty() && self.predicates.is_empty()
+        self.len() == 0 && self.predicates.is_empty()
     }
 
     /// How many keys map to a tombstone.
@@ -270,26 +263,25 @@ impl Memtable {
     pub(super) fn check(&self) {
         let state = self.state.borrow();
         let (mut bytes, mut segments) = (0, BTreeMap::new());
-        let newest = state
-            .newest
-            .iter()
-            .map(|(key, newest)| (key, &newest.entry, KEY_COST + Key::heap_bytes(key.as_slice())));
+        let all = || state.newest.range(&[], None);
+        let newest = all().map(|(key, newest)| (key, &newest.entry, KEY_COST + key.len()));
         let old_versions =
             state.old_versions.iter().flat_map(|(key, list)| list.iter().map(move |version| (key, version)));
-        let old_versions = old_versions.map(|(key, version)| (key, &version.entry, OLD_VERSION_COST));
+        let old_versions =
+            old_versions.map(|(id, version)| (state.newest.at(*id).0, &version.entry, OLD_VERSION_COST));
         for (key, entry, cost) in newest.chain(old_versions) {
             bytes += cost + heap_bytes(entry);
-            for (segment, length) in contributions(key.as_slice(), entry.extents()) {
+            for (segment, length) in contributions(key, entry.extents()) {
                 *segments.entry(segment).or_default() += length;
             }
         }
         assert_eq!((state.bytes, &state.segments), (bytes, &segments));
-        let tombstones = state.newest.values().filter(|newest| is_tombstone(&newest.entry)).count();
+        let tombstones = all().filter(|(_, newest)| is_tombstone(&newest.entry)).count();
         assert_eq!(state.tombstones, tombstones);
-        let data = state.newest.iter().map(|(key, newest)| data_bytes(key.as_slice(), &newest.entry));
+        let data = all().map(|(key, newest)| data_bytes(key, &newest.entry));
         assert_eq!(state.data_bytes, data.sum::<u64>());
-        let large = state.newest.iter().filter(|(_, newest)| is_large(&newest.entry)).map(|(key, _)| key);
-        assert!(large.eq(&state.large));
+        let large = all().filter(|(_, newest)| is_large(&newest.entry));
+        assert_eq!(state.large, large.filter_map(|(key, _)| state.newest.find(key)).collect());
         let kept: usize = state.view_groups.values().map(|group| group.owned.len()).sum();
         let versions: usize = state.old_versions.values().map(Vec::len).sum();
         assert_eq!(kept + state.released.len(), versions, "every old version has one owner");
@@ -328,61 +320,42 @@ impl State {
         self.data_bytes += data_bytes(key, &entry);
         let is_large = is_large(&entry);
         self.lists_log_values &= is_large || entry.extents().is_empty();
-        let present = match self.newest.entry(Key::new(key)) {
-            btree_map::Entry::Occupied(present) => present.into_mut(),
-            btree_map::Entry::Vacant(vacant) => {
-                self.bytes += KEY_COST + Key::heap_bytes(key) + heap_bytes(&entry);
-                if is_large {
-                    self.large.insert(vacant.key().clone());
-                }
-                vacant.insert(Newest { since: now, entry });
-                return;
-            }
-        };
         self.bytes += heap_bytes(&entry);
-        let old = std::mem::replace(present, Newest { since: now, entry });
+        let (id, old) = self.newest.insert(key, Newest { since: now, entry });
+        if is_large {
+            self.large.insert(id);
+        } else {
+            self.large.remove(&id);
+        }
+        let Some(old) = old else {
+            self.bytes += KEY_COST + key.len();
+            return;
+        };
         self.tombstones -= usize::from(is_tombstone(&old.entry));
         self.data_bytes -= data_bytes(key, &old.entry);
-        if is_large {
-            self.large.insert(Key::new(key));
-        } else if !self.large.is_empty() {
-            self.large.remove(key);
-        }
         let owner = self.view_groups.last_entry().filter(|group| *group.key() >= old.since);
         let Some(mut owner) = owner else {
             self.bytes -= heap_bytes(&old.entry);
-            self.uncount(key, &old.entry);
+            Self::uncount(&mut self.segments, key, &old.entry);
             return;
         };
-        let (shared, _) = self.newest.get_key_value(key).expect("the key was just updated");
-        owner.get_mut().owned.push(shared.clone());
+        owner.get_mut().owned.push(id);
         let version = OldVersion { since: old.since, until: now, entry: old.entry };
-        self.old_versions.entry(shared.clone()).or_default().push(version);
+        self.old_versions.entry(id).or_default().push(version);
         self.bytes += OLD_VERSION_COST;
     }
 
-    fn slice<'a>(
-        &'a self,
-        keys: impl Iterator<Item = (&'a Key, &'a Newest)>,
-        sequence: Option<Sequence>,
-    ) -> Slice {
-        let capacity = keys.size_hint().1.unwrap_or(0).min(self.newest.len());
-        let (mut items, mut last) = (Vec::with_capacity(capacity), None);
-        for (key, newest) in keys {
-            if let Some(entry) = self.seen(key, newest, sequence) {
-                items.push((key.to_bytes(), entry.to_entry()));
-            }
-            last = Some(key);
-        }
-        Slice { items, last: last.map(Key::to_bytes) }
+    fn get(&self, key: &[u8], sequence: Option<Sequence>) -> Option<Entry> {
+        self.seen(self.newest.find(key)?, sequence).map(Stored::to_entry)
     }
 
     /// A key's entry as of `sequence`, or its current entry if that is `None`.
-    fn seen<'a>(&'a self, key: &Key, newest: &'a Newest, sequence: Option<Sequence>) -> Option<&'a Stored> {
+    fn seen(&self, id: KeyId, sequence: Option<Sequence>) -> Option<&Stored> {
+        let (_, newest) = self.newest.at(id);
         let Some(sequence) = sequence.filter(|sequence| newest.since > *sequence) else {
             return Some(&newest.entry);
         };
-        let old_versions = self.old_versions.get(key)?;
+        let old_versions = self.old_versions.get(&id)?;
         let position = old_versions.partition_point(|version| version.until <= sequence);
         old_versions.get(position).filter(|version| version.since <= sequence).map(|version| &version.entry)
     }
@@ -406,7 +379,7 @@ impl State {
                 self.old_versions.remove(&key);
             }
             self.bytes -= OLD_VERSION_COST + heap_bytes(&version.entry);
-            self.uncount(key.as_slice(), &version.entry);
+            Self::uncount(&mut self.segments, self.newest.at(key).0, &version.entry);
         }
     }
 
@@ -416,12 +389,12 @@ impl State {
         }
     }
 
-    fn uncount(&mut self, key: &[u8], entry: &Stored) {
+    fn uncount(segments: &mut BTreeMap<SegmentId, u64>, key: &[u8], entry: &Stored) {
         for (segment, bytes) in contributions(key, entry.extents()) {
-            let count = self.segments.get_mut(&segment).expect("every version was counted");
+            let count = segments.get_mut(&segment).expect("every version was counted");
             *count -= bytes;
             if *count == 0 {
-                self.segments.remove(&segment);
+                segments.remove(&segment);
             }
         }
     }
@@ -466,13 +439,8 @@ impl MemtableView {
     }
 
     pub(super) fn get(&self, key: &[u8]) -> Option<Entry> {
-        let state = self.memtable.state.borrow();
-        let found = match Key::short(key) {
-            Some(short) => state.newest.get_key_value(&short),
-            None => state.newest.get_key_value(key),
-        };
-        let seen = found.and_then(|(key, newest)| state.seen(key, newest, Some(self.sequence)));
-        seen.map(Stored::to_entry).or_else(|| self.memtable.predicates.tombstone(key))
+        let seen = self.memtable.state.borrow().get(key, Some(self.sequence));
+        seen.or_else(|| self.memtable.predicates.tombstone(key))
     }
 
     pub(super) fn slice(&self, walk: Walk<'_>) -> Slice {
@@ -511,7 +479,7 @@ fn heap_bytes(entry: &Stored) -> usize {
     let content_bytes = match entry.content() {
         Some(SlotContent::Inline(value)) => value.len() + COUNTS_BYTES,
         Some(SlotContent::InLog(Extents::Many(extents))) => {
-            size_of_val(&extents[..]) + COUNTS_BYTES + size_of::<Key>()
+            size_of_val(&extents[..]) + COUNTS_BYTES + size_of::<KeyId>()
         }
         Some(SlotContent::InLog(Extents::One(_))) | None => 0,
     };

@@ -18,7 +18,7 @@
 mod emptied;
 mod files;
 mod hot_ranges;
-mod key;
+mod key_map;
 mod known;
 mod memtable;
 mod merge;
