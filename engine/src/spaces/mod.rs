@@ -49,6 +49,8 @@ pub(crate) struct KeySpace {
     trimmed_since: Option<Instant>,
     /// The memory that the memtables still use for keys below the floor, in bytes.
     trimmed_memtable_bytes: usize,
+    /// Shared by all empty values, such as those of index entries, which saves each an allocation.
+    empty_value: Rc<[u8]>,
 }
 
 /// Rebuilds the data index and the secondary spaces from a checkpoint's runs. Within a space, the newest run comes
@@ -164,13 +166,22 @@ impl KeySpace {
     fn new(runtime: &Runtime, runs: Vec<Rc<Run>>, floor: Bytes) -> Self {
         // No slot points into the log, so views of this index need not keep segments from being reused.
         let index = ShardIndex::new(runtime, &Rc::default(), runs);
-        Self { index, durable_floor: floor.clone(), floor, trimmed_since: None, trimmed_memtable_bytes: 0 }
+        Self {
+            index,
+            durable_floor: floor.clone(),
+            floor,
+            trimmed_since: None,
+            trimmed_memtable_bytes: 0,
+            empty_value: Rc::new([]),
+        }
     }
 
     pub(crate) fn insert(&mut self, key: &[u8], value: &[u8]) {
         assert!(key.len() <= SPACE_KEY_BYTES_MAX && value.len() <= INLINE_VALUE_BYTES_MAX);
         if *key >= *self.floor {
-            let (checksum, content) = (value_checksum(key, value), SlotContent::Inline(value.into()));
+            let checksum = value_checksum(key, value);
+            let content =
+                SlotContent::Inline(if value.is_empty() { self.empty_value.clone() } else { value.into() });
             self.index.put(key, Slot { version: Index(0), checksum, content, deadline: Deadline::NONE });
         }
     }
