@@ -70,13 +70,23 @@ impl RunFile {
         }
         let plain = self.caches.decompressor.borrow_mut().expand(block);
         let mut cursor = BlockCursor::new(plain.map_err(|Malformed| "cannot decompress a block")?);
+        // Keys and separators both ascend, so if the index finds a block's first and last key, it finds all of them.
+        let number = sums.blocks;
+        let items_before = sums.items;
+        let check_indexed = |key: &[u8]| {
+            if self.blocks.find(key) == Some(number) {
+                Ok(())
+            } else {
+                Err("a key is missing from the block index")
+            }
+        };
         while let Some(entry) = cursor.next().map_err(|Malformed| "cannot parse the items of a block")? {
             let key = cursor.key();
             if sums.last_key.as_deref().is_some_and(|last| last >= key) {
                 return Err("keys are not in ascending order");
             }
-            if self.blocks.find(key) != Some(sums.blocks) {
-                return Err("a key is missing from the block index");
+            if sums.items == items_before {
+                check_indexed(key)?;
             }
             if self.filter.as_ref().is_some_and(|(filter, _)| !filter.may_hold(key)) {
                 return Err("a key is missing from the Bloom filter");
@@ -96,6 +106,9 @@ impl RunFile {
                     count_segments(&mut sums.segments, key, slot);
                 }
             }
+        }
+        if let Some(last) = sums.last_key.as_deref().filter(|_| sums.items > items_before) {
+            check_indexed(last)?;
         }
         sums.blocks += 1;
         Ok(())
