@@ -202,8 +202,15 @@ impl Memtable {
         let state = self.state.borrow();
         let mut ids = Vec::with_capacity(walk.steps_max.min(state.newest.len()));
         ids.extend(state.newest.walk(walk.from, walk.direction).take(walk.steps_max));
+        let last_id = ids.last().copied();
+        // A cursor skips the keys that are newer than its view without yielding, so they must not be copied.
+        ids.retain(|id| state.seen(*id, sequence).is_some());
         let keys = state.newest.copy_keys(&ids);
-        let last = keys.last().cloned();
+        let last = if ids.last().copied() == last_id {
+            keys.last().cloned()
+        } else {
+            last_id.map(|id| Bytes::copy_from_slice(state.newest.at(id).0))
+        };
         let mut items = Vec::with_capacity(ids.len());
         for (id, key) in ids.into_iter().zip(keys) {
             items.extend(state.seen(id, sequence).map(|entry| (key, entry.to_entry())));
@@ -341,7 +348,8 @@ impl State {
         };
         owner.get_mut().owned.push(id);
         let version = OldVersion { since: old.since, until: now, entry: old.entry };
-        self.old_versions.entry(id).or_default().push(version);
+        // By default the first push reserves four versions, of which only one is counted.
+        self.old_versions.entry(id).or_insert_with(|| Vec::with_capacity(1)).push(version);
         self.bytes += OLD_VERSION_COST;
     }
 
@@ -494,4 +502,40 @@ pub(super) fn contributions<'a>(
 ) -> impl Iterator<Item = (SegmentId, u64)> + 'a {
     let keys = std::iter::once(key.len() as u64).chain(std::iter::repeat(0));
     extents.iter().zip(keys).map(|(extent, key)| (extent.segment, u64::from(extent.length) + key))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::Index;
+
+    fn delete(memtable: &Memtable, keys: &[&str]) {
+        for key in keys {
+            memtable.set(key.as_bytes(), Entry::Tombstone(Index(1)));
+        }
+    }
+
+    #[test]
+    fn slice_passes_newer_keys_without_copying_them() {
+        let memtable = Rc::new(Memtable::new());
+        delete(&memtable, &["a", "c"]);
+        let view = MemtableView::new(&memtable);
+        delete(&memtable, &["b", "d"]);
+        for (steps_max, last) in [(3, "c"), (4, "d")] {
+            let slice = view.slice(Walk { from: Bound::Unbounded, direction: Direction::Forward, steps_max });
+            assert_eq!(slice.last.unwrap(), last);
+            let keys: Vec<_> = slice.items.into_iter().map(|(key, _)| key).collect();
+            assert_eq!(keys, ["a", "c"]);
+            assert_eq!(keys[0].as_ptr_range().end, keys[1].as_ptr(), "the buffer has no other key");
+        }
+    }
+
+    #[test]
+    fn first_old_version_reserves_no_uncounted_memory() {
+        let memtable = Rc::new(Memtable::new());
+        delete(&memtable, &["a"]);
+        let _view = MemtableView::new(&memtable);
+        delete(&memtable, &["a"]);
+        assert_eq!(memtable.state.borrow().old_versions.values().map(Vec::capacity).sum::<usize>(), 1);
+    }
 }
