@@ -241,9 +241,123 @@ impl AsyncWrite for Transport {
 
 #[cfg(test)]
 mod tests {
+    use std::cell::Cell;
+    use std::rc::Rc;
     use std::task::Waker;
 
+    use futures_util::future::try_join;
+    use futures_util::io::AsyncReadExt as _;
+    use krita_runtime::sim::{NetworkOptions, Simulation, SimulationOptions};
+    use krita_runtime::{ByteStream, Handoff};
+
     use super::*;
+    use crate::certificates;
+    use crate::tls::{TlsConfig, server_name};
+
+    /// Joins the buffers of a vectored write, as a socket does. A simulated stream writes only the first.
+    struct Gathering {
+        stream: Stream,
+        /// The most bytes that one vectored write has sent.
+        written_max: Rc<Cell<usize>>,
+    }
+
+    impl ByteStream for Gathering {
+        fn peer_address(&self) -> Option<SocketAddr> {
+            self.stream.peer_address()
+        }
+
+        fn detach(self: Box<Self>) -> Handoff {
+            self.stream.detach()
+        }
+    }
+
+    impl AsyncRead for Gathering {
+        fn poll_read(
+            mut self: Pin<&mut Self>,
+            context: &mut Context<'_>,
+            buffer: &mut [u8],
+        ) -> Poll<io::Result<usize>> {
+            Pin::new(&mut self.stream).poll_read(context, buffer)
+        }
+    }
+
+    impl AsyncWrite for Gathering {
+        fn poll_write(
+            mut self: Pin<&mut Self>,
+            context: &mut Context<'_>,
+            bytes: &[u8],
+        ) -> Poll<io::Result<usize>> {
+            Pin::new(&mut self.stream).poll_write(context, bytes)
+        }
+
+        fn poll_write_vectored(
+            mut self: Pin<&mut Self>,
+            context: &mut Context<'_>,
+            buffers: &[io::IoSlice<'_>],
+        ) -> Poll<io::Result<usize>> {
+            let bytes: Vec<u8> = buffers.iter().flat_map(|buffer| buffer.iter().copied()).collect();
+            let length = ready!(Pin::new(&mut self.stream).poll_write(context, &bytes))?;
+            self.written_max.update(|written| written.max(length));
+            Poll::Ready(Ok(length))
+        }
+
+        fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+            Pin::new(&mut self.stream).poll_flush(context)
+        }
+
+        fn poll_close(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+            Pin::new(&mut self.stream).poll_close(context)
+        }
+    }
+
+    /// Returns the client's and the server's end of a TLS session. The client's stream is a [`Gathering`].
+    async fn tls_pair(runtime: &Runtime, written_max: Rc<Cell<usize>>) -> (Transport, Transport) {
+        const ADDRESS: &str = "127.0.0.1:1";
+        let set = certificates::generate(&[]).unwrap();
+        let tls =
+            TlsConfig::from_pem(set.ca_crt.as_bytes(), set.node_crt.as_bytes(), set.node_key.as_bytes())
+                .unwrap();
+        let listener = runtime.listen(ADDRESS.parse().unwrap()).await.unwrap();
+        let stream = runtime.connect(ADDRESS, Duration::from_secs(60)).await.unwrap();
+        let client = Prefixed::new(Bytes::new(), Box::new(Gathering { stream, written_max }));
+        let server = Prefixed::new(Bytes::new(), listener.accept().await.unwrap());
+        let connect = tls.connector().connect(server_name(ADDRESS, None).unwrap(), client);
+        let (client, server) = try_join(connect, tls.acceptor().accept(server)).await.unwrap();
+        (
+            Transport::Tls(Box::new(TlsStream::Client(client))),
+            Transport::Tls(Box::new(TlsStream::Server(server))),
+        )
+    }
+
+    #[test]
+    fn tls_records_share_a_write_that_may_end_inside_a_record() {
+        // Between two and three records.
+        const WRITE_BYTES_MAX: usize = 40_000;
+        let network = NetworkOptions {
+            window_bytes_min: 2 * WRITE_BYTES_MAX,
+            window_bytes_max: 2 * WRITE_BYTES_MAX,
+            transfer_bytes_max: WRITE_BYTES_MAX,
+            short_write_chance: 0.0,
+            ..NetworkOptions::default()
+        };
+        let simulation = Simulation::new(1, SimulationOptions { network, ..SimulationOptions::default() });
+        let runtime = simulation.runtime(simulation.add_host("host"));
+        let written_max = Rc::new(Cell::new(0));
+        let sent: Vec<u8> = (0..251).cycle().take(10 * WRITE_BYTES_MAX).collect();
+        let mut received = vec![0; sent.len()];
+        simulation.drive(async {
+            let (mut client, mut server) = tls_pair(&runtime, written_max.clone()).await;
+            server.enable_read_ahead();
+            // The client stays open, so that no later event can release bytes that are stuck in a buffer.
+            let send = async {
+                client.write_all(&sent).await?;
+                client.flush().await
+            };
+            try_join(send, server.read_exact(&mut received)).await.unwrap();
+        });
+        assert!(received == sent);
+        assert_eq!(written_max.get(), WRITE_BYTES_MAX);
+    }
 
     #[test]
     fn read_ahead_returns_all_bytes_in_order_from_few_reads() {
