@@ -1,6 +1,7 @@
 //! Tests that the event loop loses and starves no wake-up, and releases what it should.
 
 use std::cell::Cell;
+use std::io::IoSlice;
 use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
@@ -202,6 +203,37 @@ fn stream_waits_in_both_directions_and_again_after_a_handoff(backend: IoBackend)
     });
 }
 
+fn vectored_write_continues_after_the_socket_was_full(backend: IoBackend) {
+    const BUFFER_BYTES: usize = 4_001;
+    run(backend, async |runtime| {
+        let listener = runtime.listen(local(0)).await.unwrap();
+        let address = listener.local_address().to_string();
+        let mut client = runtime.connect(&address, Duration::from_secs(60)).await.unwrap();
+        let mut server = listener.accept().await.unwrap();
+        // More bytes than the sockets hold, in more buffers than one system call accepts.
+        let sent: Vec<u8> = (0..251).cycle().take(16 << 20).collect();
+        let mut received = vec![0; sent.len()];
+        let (done, is_done) = oneshot::channel();
+        let bytes = sent.clone();
+        // The writer has its own task, so that the reader's wake-ups cannot replace a lost one.
+        runtime.spawn(TaskClass::Foreground, "writer", async move {
+            let mut buffers: Vec<_> = bytes.chunks(BUFFER_BYTES).map(IoSlice::new).collect();
+            let mut unsent = &mut buffers[..];
+            let mut written_max = 0;
+            while !unsent.is_empty() {
+                let written = client.write_vectored(unsent).await.unwrap();
+                assert_ne!(written, 0);
+                IoSlice::advance_slices(&mut unsent, written);
+                written_max = written.max(written_max);
+            }
+            done.send(written_max).unwrap();
+        });
+        timeout(&runtime, Duration::from_secs(60), server.read_exact(&mut received)).await.unwrap().unwrap();
+        assert!(received == sent);
+        assert!(is_done.await.unwrap() > BUFFER_BYTES);
+    });
+}
+
 fn failed_write_is_reported_and_a_dropped_file_is_closed(backend: IoBackend) {
     let directory = Directory::new("closed", backend);
     let path = directory.0.join("data");
@@ -232,5 +264,6 @@ on_both_backends! {
     waiting_is_not_counted_as_busy_and_polls_no_tasks,
     end_of_stream_that_arrives_with_the_last_bytes_is_read,
     stream_waits_in_both_directions_and_again_after_a_handoff,
+    vectored_write_continues_after_the_socket_was_full,
     failed_write_is_reported_and_a_dropped_file_is_closed,
 }
