@@ -208,7 +208,7 @@ fn a_simulated_cluster_checks_out_and_lists() {
     counts::tags::check_out_and_list(CHECKOUTS);
 }
 
-/// Measured over REST with one client: 794,480 and 728,931 instructions. The bounds have 5 % of headroom.
+/// Measured over REST with one client: 816,164 and 672,343 instructions. The bounds have at least 2 % of headroom.
 #[test]
 #[ignore = "long suite"]
 fn checkout_and_small_query_stay_within_their_instructions() {
@@ -218,7 +218,7 @@ fn checkout_and_small_query_stay_within_their_instructions() {
     };
     let each: Vec<u64> = stages.iter().map(|stage| stage.instructions / u64::from(CHECKOUTS)).collect();
     println!("instructions per checkout and per query: {each:?}");
-    let is_within = matches!(each[..], [1..=835_000, 1..=766_000]);
+    let is_within = matches!(each[..], [1..=835_000, 1..=690_000]);
     if !is_within && !is_measured_toolchain() {
         return println!("SKIP: {each:?} exceed bounds that were measured with {MEASURED_WITH:?}");
     }
