@@ -79,12 +79,11 @@ impl Reports {
         let most_used = ways.iter().find_map(|((id, _), _)| candidate(*id));
         reply.index =
             name_of(most_used.or(plan.candidates.first()).filter(|_| any_indexed)).unwrap_or_default();
-        for ((id, sorted), shard_count) in ways {
-            let separator = if reply.plan.is_empty() { "" } else { "; " };
-            let shards = if shard_count == 1 { " shard " } else { " shards " };
-            let way = describe(request, plan, candidate(id), sorted);
-            reply.plan = [reply.plan.as_str(), separator, &shard_count.to_string(), shards, &way].concat();
-        }
+        let sentences = ways.iter().map(|&((id, sorted), shard_count)| {
+            let shards = if shard_count == 1 { "shard" } else { "shards" };
+            format!("{shard_count} {shards} {}", describe(request, plan, candidate(id), sorted))
+        });
+        reply.plan = sentences.collect::<Vec<_>>().join("; ");
         if reply.examined > EXAMINED_WITHOUT_ADVICE + EXAMINED_PER_MATCH_WITHOUT_ADVICE * reply.count
             && request.index_use == IndexUse::Allowed
             && let Some(useful) = useful_index(&request.query)
@@ -116,10 +115,11 @@ fn describe(request: &ClientQuery, plan: &Plan<'_>, used: Option<&Candidate<'_>>
             ),
         };
     };
-    let mut fields = String::new();
-    for path in &read.fields.paths()[..read.access.restricted] {
-        let separator = if fields.is_empty() { " that match the filter on " } else { " and " };
-        fields = [fields.as_str(), separator, &path.to_string()].concat();
+    let restricted: Vec<String> =
+        read.fields.paths()[..read.access.restricted].iter().map(ToString::to_string).collect();
+    let mut entries = format!("the entries of the index {}", index.name);
+    if !restricted.is_empty() {
+        entries = format!("{entries} that match the filter on {}", restricted.join(" and "));
     }
     let order = request.query.order_by.as_ref().map_or_else(|| "key".to_owned(), ToString::to_string);
     let is_named = matches!(&request.index_use, IndexUse::Named(name) if *name == index.name);
@@ -129,8 +129,8 @@ fn describe(request: &ClientQuery, plan: &Plan<'_>, used: Option<&Candidate<'_>>
         false if plan.candidates.len() > 1 => "it found matches faster than the other indexes",
         false => "it is the only index that can serve the query",
     };
-    // Every page has this text, and `format!` would grow it in several steps.
-    let (verb, before, after) = if sorted { ("sorted", " by ", "") } else { ("followed", " in ", " order") };
-    [verb, " the entries of the index ", &index.name, &fields, before, &order, after, ", because ", reason]
-        .concat()
+    match sorted {
+        true => format!("sorted {entries} by {order}, because {reason}"),
+        false => format!("followed {entries} in {order} order, because {reason}"),
+    }
 }
