@@ -88,10 +88,7 @@ impl Progress {
 
     /// Whether the sort key is in [`Self::rest`].
     pub(super) fn is_ahead(&self, sort_key: &[u8]) -> bool {
-        let KeyRange { start, end } = &self.bounds;
-        // An empty slice points to no memory, for which the masked loads of `memcmp` are very slow with AVX-512.
-        (start.is_empty() || start[..] <= *sort_key)
-            && (end.is_empty() || *sort_key < end[..])
+        self.bounds.contains(sort_key)
             && self.reached.as_ref().is_none_or(|reached| self.compare(reached, sort_key).is_lt())
     }
 

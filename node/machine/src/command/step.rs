@@ -168,7 +168,8 @@ pub struct KeyRange {
 impl KeyRange {
     /// Whether the key is in the range.
     pub fn contains(&self, key: &[u8]) -> bool {
-        self.start <= *key && (self.end.is_empty() || *key < self.end[..])
+        // An empty slice points to no memory, for which the masked loads of `memcmp` are very slow with AVX-512.
+        (self.start.is_empty() || self.start <= *key) && (self.end.is_empty() || *key < self.end[..])
     }
 
     /// Whether the range is empty.
