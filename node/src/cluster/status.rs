@@ -220,8 +220,8 @@ impl StatusReporter {
         }
         let disconnected = reply.peers.iter().filter(|peer| !peer.connected);
         for peer in disconnected {
-            let (node_number, problem) =
-                (peer.node_number, format!("{}{}", condition::cut_off(peer), peer.problem));
+            let reason = if peer.problem.is_empty() { "still connecting" } else { &peer.problem };
+            let (node_number, problem) = (peer.node_number, format!("{}{reason}", condition::cut_off(peer)));
             reply.problems.push(problem.clone());
             reply
                 .condition
