@@ -8,11 +8,14 @@ use std::time::Duration;
 use krita_runtime::Instant;
 
 use super::windows::{Load, Sharing};
-use super::work::Resource;
+use super::work::{Kind, Resource};
 use crate::tenant::Tenant;
 
 /// How often the tokens' use of a busy core is compared.
 const REVIEW_INTERVAL: Duration = Duration::from_millis(100);
+
+/// A token's recent use covers about this many reviews, which evens out batches.
+const RECENT_REVIEWS: u64 = 8;
 
 /// How long a token counts as active after its last request.
 const ACTIVE_FOR: Duration = Duration::from_secs(2);
@@ -59,12 +62,19 @@ pub(super) struct Account {
     pub(super) load: Load,
     /// The cost of the work that has started since the last review.
     used: Cell<u64>,
+    /// A decaying sum of the earlier values of `used`.
+    used_recently: Cell<u64>,
     active_at: Cell<Instant>,
+    /// False while the token has only consumed jobs.
+    is_interactive: Cell<bool>,
 }
 
 impl Account {
     #[inline]
-    pub(super) fn begin(&self, cost: u64) {
+    pub(super) fn begin(&self, kind: Kind, cost: u64) {
+        if !matches!(kind, Kind::Receive | Kind::Commit) {
+            self.is_interactive.set(true);
+        }
         self.load.begin(cost);
         self.used.update(|used| used + cost);
     }
@@ -112,11 +122,14 @@ impl Accounts {
         self.active.borrow().len() as u64
     }
 
-    /// The cluster's own requests do not count as a token.
+    /// Whether a token needs protection from the busiest one. Short rounds cost throughput, which matters more to a
+    /// queue worker than some milliseconds of latency. The cluster's own requests do not count as a token.
     pub(super) fn sharing(&self) -> Sharing {
-        let second =
-            self.active.borrow().keys().copied().filter(|tenant| *tenant != Tenant::default()).nth(1);
-        if second.is_some() { Sharing::Shared } else { Sharing::Alone }
+        let active = self.active.borrow();
+        let tokens = || active.iter().filter(|(tenant, _)| **tenant != Tenant::default());
+        let busiest = tokens().max_by_key(|(_, it)| it.used_recently.get() + it.used.get()).map(|it| it.0);
+        let is_shared = tokens().any(|(tenant, it)| Some(tenant) != busiest && it.is_interactive.get());
+        if is_shared { Sharing::Shared } else { Sharing::Alone }
     }
 
     #[inline]
@@ -154,6 +167,7 @@ impl Accounts {
         let mut flooding = Vec::new();
         active.retain(|tenant, account| {
             let used = account.used.take();
+            account.used_recently.update(|sum| sum - sum / RECENT_REVIEWS + used);
             let dominates = is_shared && used > share.max(FLOOD_COST_MIN);
             // Moving a flood out of the foreground ends the congestion, which must not move it back.
             if is_backlogged(*tenant) || (dominates && (was_congested || self.is_flooding(*tenant))) {
@@ -203,5 +217,40 @@ impl Accounts {
             pressure: pressures.max_by_key(|it| (it.resource != Resource::Connection, it.rejected)),
             ..Statistics::default()
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Runs one review interval, in which the tokens from 1 upwards start this work.
+    fn sharing_after(accounts: &Accounts, work: &[(Kind, u64)]) -> Sharing {
+        for (token, &(kind, cost)) in (1..).zip(work) {
+            accounts.of(Tenant::from_wire(token)).begin(kind, cost);
+        }
+        let sharing = accounts.sharing();
+        accounts.review(accounts.reviewed_at.get() + REVIEW_INTERVAL, || true, |_| false);
+        sharing
+    }
+
+    #[test]
+    fn rounds_are_short_unless_all_smaller_tokens_are_workers() {
+        let sharing = |work| sharing_after(&Accounts::default(), work);
+        assert_eq!(sharing(&[(Kind::Write, 500)]), Sharing::Alone);
+        assert_eq!(sharing(&[(Kind::Write, 500), (Kind::Receive, 4), (Kind::Commit, 100)]), Sharing::Alone);
+        assert_eq!(sharing(&[(Kind::Write, 500), (Kind::Receive, 4), (Kind::Read, 1)]), Sharing::Shared);
+        assert_eq!(sharing(&[(Kind::Read, 1), (Kind::Receive, 500)]), Sharing::Shared);
+    }
+
+    #[test]
+    fn only_a_lasting_flood_of_a_worker_shortens_the_rounds() {
+        let accounts = Accounts::default();
+        for acks in [0, 0, 300].repeat(10) {
+            assert_eq!(sharing_after(&accounts, &[(Kind::Write, 200), (Kind::Commit, acks)]), Sharing::Alone);
+        }
+        let flood = [(); 4].map(|()| sharing_after(&accounts, &[(Kind::Write, 1), (Kind::Commit, 500)]));
+        assert_eq!(flood[3], Sharing::Shared);
+        assert!(accounts.is_flooding(Tenant::from_wire(2)));
     }
 }

@@ -210,7 +210,7 @@ impl Governor {
     #[inline]
     fn issue(self: &Rc<Self>, work: &Work, account: Rc<Account>, lane: Rc<LaneWindow>) -> Permit {
         let cost = work.cost();
-        account.begin(cost);
+        account.begin(work.lane.kind, cost);
         self.excess.record_start(work);
         self.window.load.begin(cost);
         if self.window.is_turn_over() {
@@ -235,7 +235,7 @@ impl Governor {
                 let _elapsed = timeout(&self.runtime, wait, self.changed.notified()).await;
             }
             let now = self.runtime.now();
-            self.window.adapt(now, self.accounts.sharing(), || self.runtime.take_queueing_delay());
+            self.window.adapt(now, || self.accounts.sharing(), || self.runtime.take_queueing_delay());
             if self.is_shedding() {
                 self.excess.review(now, |work| self.queue.borrow().has_flow_of(work));
             }

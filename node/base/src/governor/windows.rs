@@ -60,10 +60,10 @@ const REORDERING_MAX: u64 = 2;
 /// nodes.
 const REPORTS_EARNED_DIVISOR: u64 = 8;
 
-/// Whether several tokens use the core.
+/// Whether the core trades throughput for the latency of its smaller tokens.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 pub(super) enum Sharing {
-    /// Long rounds batch best, and delay only the token that causes them.
+    /// Long rounds batch best, and delay only queue workers and the token that causes them.
     #[default]
     Alone,
     /// Short rounds protect the latency of each token from the others.
@@ -158,11 +158,17 @@ impl CoreWindow {
     }
 
     /// Takes one step towards the target. Steps are bounded, so one long stall of the process has little effect.
-    pub(super) fn adapt(&self, now: Instant, sharing: Sharing, queueing_delay: impl FnOnce() -> Duration) {
+    pub(super) fn adapt(
+        &self,
+        now: Instant,
+        sharing: impl FnOnce() -> Sharing,
+        queueing_delay: impl FnOnce() -> Duration,
+    ) {
         if now < self.adapted_at.get() + ADAPT_INTERVAL {
             return;
         }
         self.adapted_at.set(now);
+        let sharing = sharing();
         let is_congested = queueing_delay() > sharing.target_delay();
         self.was_congested.update(|was| was || is_congested);
         if is_congested {
@@ -348,6 +354,20 @@ mod tests {
             lane.end(1);
         }
         count
+    }
+
+    #[test]
+    fn core_window_shrinks_to_its_minimum_only_above_the_target_delay() {
+        let limit = |sharing, delay_ms| {
+            let window = CoreWindow::default();
+            for step in 1..=10 {
+                let now = Instant::default() + ADAPT_INTERVAL * step;
+                window.adapt(now, || sharing, || Duration::from_millis(delay_ms));
+            }
+            window.limit()
+        };
+        assert_eq!([10, 11].map(|ms| limit(Sharing::Alone, ms)), [WINDOW_IDLE, 256]);
+        assert_eq!([2, 3].map(|ms| limit(Sharing::Shared, ms)), [WINDOW_IDLE, 48]);
     }
 
     #[test]
