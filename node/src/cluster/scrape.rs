@@ -383,7 +383,7 @@ const ROLES: [(RoleKind, &str); 4] = [
 
 fn sample_shards(serving: &Serving, detail: bool, sample: &mut CoreSample) {
     let mut roles = [0; ROLES.len()];
-    let (mut terms, mut uncommitted, mut unapplied) = (0, 0, 0);
+    let (mut terms, mut uncommitted, mut unapplied, mut unreplicated) = (0, 0, 0, 0);
     for replica in serving.replicas.values() {
         let status = replica.raft().status();
         for ((role, _), count) in ROLES.iter().zip(&mut roles) {
@@ -392,6 +392,9 @@ fn sample_shards(serving: &Serving, detail: bool, sample: &mut CoreSample) {
         terms += status.term.0;
         uncommitted += status.last.0.saturating_sub(status.commit.0);
         unapplied += status.commit.0.saturating_sub(replica.exact_applied().0);
+        // Until a follower responds, a new leader does not know how much of the log it has.
+        let followers = status.followers.iter().filter(|it| it.is_member && it.matched.0 > 0);
+        unreplicated += followers.map(|it| status.commit.0.saturating_sub(it.matched.0)).sum::<u64>();
         if detail {
             sample_replica(replica, sample);
         }
@@ -409,6 +412,7 @@ fn sample_shards(serving: &Serving, detail: bool, sample: &mut CoreSample) {
     sample.add(Id::ShardsStopped, &[], count(|replica| replica.lifecycle().is_stopped()));
     sample.add(Id::RaftTerms, &[], terms);
     sample.add(Id::RaftUncommitted, &[], uncommitted);
+    sample.add(Id::RaftUnreplicated, &[], unreplicated);
     sample.add(Id::RaftUnapplied, &[], unapplied);
 }
 

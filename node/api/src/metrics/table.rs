@@ -191,6 +191,8 @@ metrics! {
     ShardsStopped, Gauge, "krita_shards_stopped", [], "Replicas that have stopped because of an unrecoverable error.";
     RaftTerms, Gauge, "krita_raft_terms", [], "Sum of the Raft terms of all replicas on this node. It increases with every election.";
     RaftUncommitted, Gauge, "krita_raft_uncommitted_entries", [], "Raft log entries that are not committed yet.";
+    RaftUnreplicated, Gauge, "krita_raft_unreplicated_entries", [],
+        "Committed entries that followers of this node's leaders lack. If it keeps rising, a node is slow or down.";
     RaftUnapplied, Gauge, "krita_raft_unapplied_entries", [], "Raft log entries that are committed but not applied yet.";
     ReadsFallenBack, Counter, "krita_reads_without_quorum_total", [],
         "Possibly stale reads served by a single replica because no leader confirmed them (read_fallback).";
