@@ -32,7 +32,7 @@ def run(*command: object, cwd: Path | None = None, check: bool = True) -> str:
     words = [str(word) for word in command]
     done = subprocess.run(words, cwd=cwd, stdin=subprocess.DEVNULL, capture_output=True, text=True)
     if check and done.returncode != 0:
-        raise BenchmarkError(f"cannot run {' '.join(words)}: {(done.stderr or done.stdout).strip()}")
+        raise BenchmarkError(f"cannot run {' '.join(words)}: {(done.stdout[-2000:] + done.stderr).strip()}")
     return done.stdout if check else done.stdout + done.stderr
 
 
