@@ -10,6 +10,7 @@ use crate::ready::{LogLoad, ProposeError, ReadError, ReadOutcome};
 use crate::rounds::{Reads, Rounds};
 use crate::status::{FollowerStatus, ReplicationMode};
 use crate::types::{Entry, EntryKind, Index, Payload, ReadToken, ReplicaId, Round, Term, Time};
+use crate::window::QuorumLatency;
 
 /// Maximum bytes of entries in a probe, the append that finds where two logs match.
 const PROBE_BYTES_MAX: usize = 4 << 10;
@@ -61,6 +62,7 @@ pub(crate) struct Leader {
     pub(crate) tried_transfer: bool,
     pub(crate) quiescence: Quiescence,
     idle_since: Time,
+    quorum_latency: QuorumLatency,
     heartbeat_due: Time,
 }
 
@@ -81,6 +83,7 @@ impl Leader {
             tried_transfer: false,
             quiescence: Quiescence::Awake,
             idle_since: core.now,
+            quorum_latency: QuorumLatency::default(),
             heartbeat_due: core.now.after(core.config.heartbeat_interval),
         };
         leader.track_members(core, next);
@@ -423,7 +426,7 @@ impl Leader {
                 if matched > progress.matched {
                     self.idle_since = core.now;
                 }
-                progress.accepted(matched, core.now);
+                progress.accepted(core, matched, &mut self.quorum_latency);
                 progress.catch_up.observe(progress.matched, core.log.last(), core.now);
                 self.try_commit(core);
                 self.check_transfer(core)

@@ -8,7 +8,7 @@ use crate::flow::Credit;
 use crate::healer::SuspectProgress;
 use crate::status::ReplicationMode;
 use crate::types::{Index, Payload, Round, Time};
-use crate::window::{Sample, Window};
+use crate::window::{QuorumLatency, Sample, Window};
 
 /// A removed member briefly continues to receive entries, so that it learns of its removal.
 #[derive(Clone, Copy, Debug)]
@@ -136,15 +136,23 @@ impl Progress {
         }
     }
 
-    /// Records that the member acknowledged everything up to `matched`.
-    pub(crate) fn accepted(&mut self, matched: Index, now: Time) {
+    /// Records that the member acknowledged everything up to `matched`. The commit index must not include that yet.
+    pub(crate) fn accepted<P: Payload>(
+        &mut self,
+        core: &Core<P>,
+        matched: Index,
+        quorum: &mut QuorumLatency,
+    ) {
         self.matched = self.matched.max(matched);
         while let Some(&(through, bytes, sample)) = self.inflight.front()
             && through <= matched
         {
             self.inflight.pop_front();
             self.inflight_bytes -= bytes;
-            self.window.adapt(sample, now);
+            if through > core.log.commit() {
+                quorum.record(sample, core.now);
+            }
+            self.window.adapt(sample, *quorum, core.now);
         }
         if self.mode == ReplicationMode::Probe && matched.next() >= self.next {
             self.mode = ReplicationMode::Pipeline;

@@ -3,6 +3,9 @@
 //! Admission control follows the quorum, so nothing else limits such a follower's backlog. Its node also leads other
 //! groups, whose writes and heartbeats would wait behind that backlog. The window keeps the follower busy, and leaves
 //! the rest in the leader's log. It is the measured rate times a target latency, as in FAST TCP (Wei et al., 2006).
+//!
+//! A window that follows delay starves beside traffic that tolerates more delay, and on busy nodes the quorum's appends
+//! are such traffic. So the target rises with their latency, and a follower that is as fast as the others keeps up.
 
 use std::time::Duration;
 
@@ -20,6 +23,26 @@ const LATENCY_MIN: Duration = Duration::from_millis(1);
 /// The base latency rises only after appends have exceeded it for this long, as in BBR (Cardwell et al., 2016).
 /// Otherwise groups would mistake each other's backlogs for distance, and raise their targets in turns.
 const BASE_RISES_AFTER: Duration = Duration::from_secs(10);
+
+/// The quorum's latency raises the target only up to this, so that a backlog stays well below an election timeout.
+const QUORUM_LATENCY_MAX: Duration = Duration::from_millis(150);
+
+/// A moving average of the latency of the appends that commits wait for.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct QuorumLatency {
+    nanos: u64,
+}
+
+impl QuorumLatency {
+    /// The number of recent appends that dominate the average.
+    const SAMPLES: u64 = 8;
+
+    #[inline]
+    pub(crate) fn record(&mut self, sample: Sample, now: Time) {
+        let latency = now.since(sample.sent_at).min(QUORUM_LATENCY_MAX);
+        self.nanos = (self.nanos * (Self::SAMPLES - 1) + latency.as_nanos() as u64) / Self::SAMPLES;
+    }
+}
 
 /// The window of one follower. It is unlimited until an append is late.
 pub(crate) struct Window {
@@ -66,14 +89,15 @@ impl Window {
 
     /// Adapts the window to an append that the follower has just acknowledged.
     #[inline]
-    pub(crate) fn adapt(&mut self, sample: Sample, now: Time) {
+    pub(crate) fn adapt(&mut self, sample: Sample, quorum: QuorumLatency, now: Time) {
         let latency = now.since(sample.sent_at);
         let may_rise = self.late_since.is_some_and(|since| now.since(since) >= BASE_RISES_AFTER);
         if sample.is_minimal && (may_rise || self.base_latency.is_none_or(|base| latency < base)) {
             self.base_latency = Some(latency);
         }
+        let unavoidable = self.base_latency.unwrap_or_default().max(Duration::from_nanos(quorum.nanos));
         // An append can wait for one flush before its own.
-        let target = 2 * self.base_latency.unwrap_or_default() + QUEUEING_MAX;
+        let target = 2 * unavoidable + QUEUEING_MAX;
         self.late_since = (latency > target).then(|| self.late_since.unwrap_or(now));
         // A late minimal append shows a stall rather than a backlog.
         if self.bytes == usize::MAX && (latency <= target || sample.is_minimal) {
@@ -94,6 +118,8 @@ impl Window {
 mod tests {
     use super::*;
 
+    const QUICK: QuorumLatency = QuorumLatency { nanos: 0 };
+
     /// Sends a full window per round trip to a follower that needs `fixed`, plus a microsecond per byte. Returns the
     /// latency of the last round trip.
     fn settle(window: &mut Window, fixed: Duration) -> Duration {
@@ -102,7 +128,7 @@ mod tests {
         for _ in 0..80 {
             let bytes = window.bytes.clamp(APPEND_BYTES_MIN, 32 << 20);
             latency = fixed + Duration::from_micros(bytes as u64);
-            window.adapt(Sample::new(start, 0, bytes, 10), start.after(latency));
+            window.adapt(Sample::new(start, 0, bytes, 10), QUICK, start.after(latency));
             start = start.after(latency);
         }
         latency
@@ -123,12 +149,34 @@ mod tests {
     }
 
     #[test]
+    fn delay_that_the_quorum_shares_does_not_starve_a_follower() {
+        let smallest_window = |quorum_ms| {
+            let (mut window, mut quorum, mut now) = (Window::UNLIMITED, QUICK, Time::default());
+            window.adapt(Sample::new(now, 0, 100, 1), QUICK, now.after(Duration::from_millis(1)));
+            settle(&mut window, Duration::from_millis(1));
+            // The quick appends of a busy node keep its base latency from rising.
+            let windows = [5, 90, 120, 60, 90].repeat(40).into_iter().map(|delay_ms| {
+                let bytes = window.bytes.max(APPEND_BYTES_MIN);
+                let sample = Sample::new(now, 0, bytes, 10);
+                quorum.record(sample, now.after(Duration::from_millis(quorum_ms)));
+                now = now.after(Duration::from_millis(delay_ms) + Duration::from_micros(bytes as u64));
+                window.adapt(sample, quorum, now);
+                window.bytes
+            });
+            windows.skip(100).min().unwrap()
+        };
+        assert_eq!(smallest_window(1), 0, "only this follower is slow");
+        assert!(smallest_window(70) > 45_000);
+        assert!(smallest_window(5_000) < 325_000, "the backlog stays bounded");
+    }
+
+    #[test]
     fn backlog_of_another_group_does_not_raise_the_target() {
         let (mut window, start) = (Window::UNLIMITED, Time::default());
-        window.adapt(Sample::new(start, 0, 100, 1), start.after(Duration::from_millis(1)));
+        window.adapt(Sample::new(start, 0, 100, 1), QUICK, start.after(Duration::from_millis(1)));
         settle(&mut window, Duration::from_millis(1));
         for _ in 0..2 {
-            window.adapt(Sample::new(start, 0, 1_000, 1), start.after(Duration::from_millis(400)));
+            window.adapt(Sample::new(start, 0, 1_000, 1), QUICK, start.after(Duration::from_millis(400)));
         }
         assert!(!window.has_space(1));
     }
@@ -136,7 +184,11 @@ mod tests {
     #[test]
     fn stall_of_an_idle_follower_leaves_the_window_unlimited() {
         let mut window = Window::UNLIMITED;
-        window.adapt(Sample::new(Time::default(), 0, 100, 1), Time::default().after(Duration::from_secs(1)));
+        window.adapt(
+            Sample::new(Time::default(), 0, 100, 1),
+            QUICK,
+            Time::default().after(Duration::from_secs(1)),
+        );
         assert!(window.has_space(32 << 20));
     }
 }
