@@ -19,6 +19,7 @@ const RECENT_REVIEWS: u64 = 8;
 
 /// How long a token counts as active after its last request.
 const ACTIVE_FOR: Duration = Duration::from_secs(2);
+const ACTIVE_REVIEWS: u32 = (ACTIVE_FOR.as_millis() / REVIEW_INTERVAL.as_millis()) as u32;
 
 /// A token that uses less between two reviews is not flooding.
 const FLOOD_COST_MIN: u64 = 64;
@@ -62,18 +63,18 @@ pub(super) struct Account {
     pub(super) load: Load,
     /// The cost of the work that has started since the last review.
     used: Cell<u64>,
-    /// A decaying sum of the earlier values of `used`.
+    /// A decaying sum of what it used per review interval.
     used_recently: Cell<u64>,
     active_at: Cell<Instant>,
-    /// False while the token has only consumed jobs.
-    is_interactive: Cell<bool>,
+    /// For how many more reviews the token counts as interactive; 0 if it has lately only consumed jobs.
+    interactive_reviews: Cell<u32>,
 }
 
 impl Account {
     #[inline]
     pub(super) fn begin(&self, kind: Kind, cost: u64) {
         if !matches!(kind, Kind::Receive | Kind::Commit) {
-            self.is_interactive.set(true);
+            self.interactive_reviews.set(ACTIVE_REVIEWS);
         }
         self.load.begin(cost);
         self.used.update(|used| used + cost);
@@ -128,7 +129,8 @@ impl Accounts {
         let active = self.active.borrow();
         let tokens = || active.iter().filter(|(tenant, _)| **tenant != Tenant::default());
         let busiest = tokens().max_by_key(|(_, it)| it.used_recently.get() + it.used.get()).map(|it| it.0);
-        let is_shared = tokens().any(|(tenant, it)| Some(tenant) != busiest && it.is_interactive.get());
+        let is_shared =
+            tokens().any(|(tenant, it)| Some(tenant) != busiest && it.interactive_reviews.get() > 0);
         if is_shared { Sharing::Shared } else { Sharing::Alone }
     }
 
@@ -157,7 +159,8 @@ impl Accounts {
         if now < self.reviewed_at.get() + REVIEW_INTERVAL {
             return;
         }
-        self.reviewed_at.set(now);
+        // A core with little load reviews rarely.
+        let intervals = now.since(self.reviewed_at.replace(now)).div_duration_f64(REVIEW_INTERVAL);
         self.latest.take();
         let was_congested = was_congested();
         let is_shared = self.sharing() == Sharing::Shared;
@@ -167,7 +170,8 @@ impl Accounts {
         let mut flooding = Vec::new();
         active.retain(|tenant, account| {
             let used = account.used.take();
-            account.used_recently.update(|sum| sum - sum / RECENT_REVIEWS + used);
+            account.used_recently.update(|sum| sum - sum / RECENT_REVIEWS + (used as f64 / intervals) as u64);
+            account.interactive_reviews.update(|left| left.saturating_sub(1));
             let dominates = is_shared && used > share.max(FLOOD_COST_MIN);
             // Moving a flood out of the foreground ends the congestion, which must not move it back.
             if is_backlogged(*tenant) || (dominates && (was_congested || self.is_flooding(*tenant))) {
@@ -241,6 +245,22 @@ mod tests {
         assert_eq!(sharing(&[(Kind::Write, 500), (Kind::Receive, 4), (Kind::Commit, 100)]), Sharing::Alone);
         assert_eq!(sharing(&[(Kind::Write, 500), (Kind::Receive, 4), (Kind::Read, 1)]), Sharing::Shared);
         assert_eq!(sharing(&[(Kind::Read, 1), (Kind::Receive, 500)]), Sharing::Shared);
+    }
+
+    #[test]
+    fn one_read_of_a_worker_shortens_the_rounds_only_briefly() {
+        let accounts = Accounts::default();
+        let sharing = |kind| sharing_after(&accounts, &[(Kind::Write, 500), (kind, 1)]);
+        assert_eq!(sharing(Kind::Read), Sharing::Shared);
+        assert_eq!((1..100).find(|_| sharing(Kind::Commit) == Sharing::Alone), Some(ACTIVE_REVIEWS));
+    }
+
+    #[test]
+    fn use_over_a_long_time_does_not_make_a_token_the_busiest() {
+        let accounts = Accounts::default();
+        accounts.of(Tenant::from_wire(1)).begin(Kind::Read, 500);
+        accounts.review(Instant::default() + 500 * REVIEW_INTERVAL, || false, |_| false);
+        assert_eq!(sharing_after(&accounts, &[(Kind::Read, 1), (Kind::Receive, 100)]), Sharing::Shared);
     }
 
     #[test]
