@@ -426,9 +426,13 @@ impl Leader {
                 if matched > progress.matched {
                     self.idle_since = core.now;
                 }
-                progress.accepted(core, matched, &mut self.quorum_latency);
+                let latency = progress.accepted(matched, self.quorum_latency, core.now);
                 progress.catch_up.observe(progress.matched, core.log.last(), core.now);
+                let commit = core.log.commit();
                 self.try_commit(core);
+                if let Some(latency) = latency.filter(|_| core.log.commit() > commit) {
+                    self.quorum_latency.record(latency, core.config.election_timeout);
+                }
                 self.check_transfer(core)
             }
             AppendResult::Accepted { .. } => Standing::Leads,

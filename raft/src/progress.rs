@@ -1,6 +1,7 @@
 //! The leader's replication state and flow control for one other member.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use crate::catch_up::CatchUp;
 use crate::core::Core;
@@ -136,29 +137,25 @@ impl Progress {
         }
     }
 
-    /// Records that the member acknowledged everything up to `matched`. The commit index must not include that yet.
-    pub(crate) fn accepted<P: Payload>(
-        &mut self,
-        core: &Core<P>,
-        matched: Index,
-        quorum: &mut QuorumLatency,
-    ) {
+    /// Records that the member acknowledged everything up to `matched`. Returns the latency of the oldest append among
+    /// that.
+    pub(crate) fn accepted(&mut self, matched: Index, quorum: QuorumLatency, now: Time) -> Option<Duration> {
+        let mut latency = None;
         self.matched = self.matched.max(matched);
         while let Some(&(through, bytes, sample)) = self.inflight.front()
             && through <= matched
         {
             self.inflight.pop_front();
             self.inflight_bytes -= bytes;
-            if through > core.log.commit() {
-                quorum.record(sample, core.now);
-            }
-            self.window.adapt(sample, *quorum, core.now);
+            self.window.adapt(sample, quorum, now);
+            latency.get_or_insert(now.since(sample.sent_at));
         }
         if self.mode == ReplicationMode::Probe && matched.next() >= self.next {
             self.mode = ReplicationMode::Pipeline;
             self.waiting = false;
         }
         self.next = self.next.max(self.matched.next());
+        latency
     }
 
     /// Switches to `Probe` mode, which sends one append at a time, starting at `next`.

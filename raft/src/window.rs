@@ -24,8 +24,11 @@ const LATENCY_MIN: Duration = Duration::from_millis(1);
 /// Otherwise groups would mistake each other's backlogs for distance, and raise their targets in turns.
 const BASE_RISES_AFTER: Duration = Duration::from_secs(10);
 
-/// The quorum's latency raises the target only up to this, so that a backlog stays well below an election timeout.
-const QUORUM_LATENCY_MAX: Duration = Duration::from_millis(150);
+/// Even a busy follower sometimes responds at once, so only this many quick appends in a row confirm its base latency.
+const QUICK_APPENDS_MIN: u8 = 4;
+
+/// The quorum's latency counts up to this fraction of an election timeout, so that a backlog causes no election.
+const ELECTION_TIMEOUT_DIVISOR: u32 = 5;
 
 /// A moving average of the latency of the appends that commits wait for.
 #[derive(Clone, Copy, Default)]
@@ -38,8 +41,8 @@ impl QuorumLatency {
     const SAMPLES: u64 = 8;
 
     #[inline]
-    pub(crate) fn record(&mut self, sample: Sample, now: Time) {
-        let latency = now.since(sample.sent_at).min(QUORUM_LATENCY_MAX);
+    pub(crate) fn record(&mut self, latency: Duration, election_timeout: Duration) {
+        let latency = latency.min(election_timeout / ELECTION_TIMEOUT_DIVISOR);
         self.nanos = (self.nanos * (Self::SAMPLES - 1) + latency.as_nanos() as u64) / Self::SAMPLES;
     }
 }
@@ -50,14 +53,16 @@ pub(crate) struct Window {
     /// The latency of a minimal append. No smaller window could reduce it, so distance and slow flushes do not keep
     /// the window small.
     base_latency: Option<Duration>,
-    /// Since when every append has been late.
+    /// Since when appends have taken longer than the base latency explains.
     late_since: Option<Time>,
+    /// How many appends in a row have not.
+    quick_appends: u8,
 }
 
 /// What the window needs to know about an append in flight.
 #[derive(Clone, Copy)]
 pub(crate) struct Sample {
-    sent_at: Time,
+    pub(crate) sent_at: Time,
     /// The bytes in flight, including this append.
     backlog_bytes: usize,
     /// Whether even the smallest window would have allowed the append.
@@ -73,7 +78,8 @@ impl Sample {
 }
 
 impl Window {
-    pub(crate) const UNLIMITED: Self = Self { bytes: usize::MAX, base_latency: None, late_since: None };
+    pub(crate) const UNLIMITED: Self =
+        Self { bytes: usize::MAX, base_latency: None, late_since: None, quick_appends: 0 };
 
     /// Whether another append may start. One may always be in flight.
     #[inline]
@@ -94,11 +100,19 @@ impl Window {
         let may_rise = self.late_since.is_some_and(|since| now.since(since) >= BASE_RISES_AFTER);
         if sample.is_minimal && (may_rise || self.base_latency.is_none_or(|base| latency < base)) {
             self.base_latency = Some(latency);
+            self.late_since.take_if(|_| may_rise);
         }
-        let unavoidable = self.base_latency.unwrap_or_default().max(Duration::from_nanos(quorum.nanos));
         // An append can wait for one flush before its own.
-        let target = 2 * unavoidable + QUEUEING_MAX;
-        self.late_since = (latency > target).then(|| self.late_since.unwrap_or(now));
+        let own_target = 2 * self.base_latency.unwrap_or_default() + QUEUEING_MAX;
+        // The quorum's latency does not count here, because it must not keep the base latency from rising.
+        if latency > own_target {
+            self.quick_appends = 0;
+            self.late_since.get_or_insert(now);
+        } else {
+            self.quick_appends = self.quick_appends.saturating_add(1);
+            self.late_since.take_if(|_| self.quick_appends >= QUICK_APPENDS_MIN);
+        }
+        let target = own_target.max(Duration::from_nanos(2 * quorum.nanos) + QUEUEING_MAX);
         // A late minimal append shows a stall rather than a backlog.
         if self.bytes == usize::MAX && (latency <= target || sample.is_minimal) {
             return;
@@ -154,16 +168,15 @@ mod tests {
             let (mut window, mut quorum, mut now) = (Window::UNLIMITED, QUICK, Time::default());
             window.adapt(Sample::new(now, 0, 100, 1), QUICK, now.after(Duration::from_millis(1)));
             settle(&mut window, Duration::from_millis(1));
-            // The quick appends of a busy node keep its base latency from rising.
-            let windows = [5, 90, 120, 60, 90].repeat(40).into_iter().map(|delay_ms| {
+            let windows = [5, 90, 120, 60, 90].repeat(12).into_iter().map(|delay_ms| {
                 let bytes = window.bytes.max(APPEND_BYTES_MIN);
                 let sample = Sample::new(now, 0, bytes, 10);
-                quorum.record(sample, now.after(Duration::from_millis(quorum_ms)));
+                quorum.record(Duration::from_millis(quorum_ms), Duration::from_millis(750));
                 now = now.after(Duration::from_millis(delay_ms) + Duration::from_micros(bytes as u64));
                 window.adapt(sample, quorum, now);
                 window.bytes
             });
-            windows.skip(100).min().unwrap()
+            windows.skip(40).min().unwrap()
         };
         assert_eq!(smallest_window(1), 0, "only this follower is slow");
         assert!(smallest_window(70) > 45_000);
