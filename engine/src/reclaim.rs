@@ -152,7 +152,11 @@ impl Inner {
         let shards = self.shards.borrow();
         let installing = self.installing.borrow();
         let unable = shards.iter().filter(|(id, shard)| !shard.can_checkpoint() || installing.contains(id));
-        let waiting = unable.filter_map(|(_, shard)| Some(shard.first_needed()?.segment));
+        // Whenever the log begins a segment, the previous one briefly has unapplied entries. That must not permit
+        // another file.
+        let waiting = unable
+            .filter_map(|(_, shard)| Some(shard.first_needed()?.segment))
+            .filter(|segment| segment.0 + 1 < head.0);
         let from = self
             .floors
             .borrow()

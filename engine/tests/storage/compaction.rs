@@ -6,6 +6,7 @@ use std::time::Duration;
 use crate::common::node::*;
 use crate::common::*;
 use krita_engine::{CorruptionReport, LiveValueSearch, Options, ShardId, Slot, Statistics};
+use krita_runtime::{Runtime, timeout};
 
 fn eager() -> Options {
     Options { compaction_factor: 1.0, ..options() }
@@ -21,6 +22,15 @@ struct Steady {
     /// Bytes written to the log per byte of new values.
     amplification: f64,
     statistics: Statistics,
+}
+
+/// A throttled write waits for checkpoints to free segments, so those must not wait for the write in turn.
+async fn write_beside_checkpoints(runtime: Runtime, node: Node, puts: Vec<Operation>) {
+    let mut write = std::pin::pin!(node.write_all(puts));
+    while timeout(&runtime, Duration::from_millis(10), &mut write).await.is_err() {
+        node.checkpoint_due().await;
+    }
+    node.checkpoint_due().await;
 }
 
 /// Fills a log with `segments` segments' worth of values, and overwrites them uniformly `rounds` times.
@@ -40,11 +50,7 @@ fn overwrite(seed: u64, options: Options, segments: u64, value_bytes: u64, round
                 (first..first + at_once).map(|number| if round == 0 { number } else { random.below(keys) });
             let puts = numbers.map(|number| put(&key(number), value(&random, value_bytes))).collect();
             new_bytes += u64::from(round > 1) * at_once * value_bytes;
-            let writer = node.clone();
-            world.run(async move {
-                writer.write_all(puts).await;
-                writer.checkpoint_due().await;
-            });
+            world.run(write_beside_checkpoints(world.simulation.runtime(world.host), node.clone(), puts));
             files_max = files_max.max(segment_files(&world));
         }
         if round == 1 {
@@ -84,6 +90,15 @@ fn log_stays_below_twice_the_live_bytes_plus_four_segments() {
         let steady = overwrite(seed, options, segments, value_bytes, 6);
         assert!(steady.statistics.segments_compacted > 10);
         assert!(steady.files_max <= 2 * segments + 4, "{} segments", steady.files_max);
+    }
+}
+
+/// The bound is tightest for a small log, where the outcome depends on the timing of a segment switch.
+#[test]
+fn small_log_keeps_its_bound_with_any_seed() {
+    for seed in 0..12 {
+        let steady = overwrite(seed, Options { compaction_factor: 1.5, ..options() }, 2, 1_000, 6);
+        assert!(steady.files_max <= 2 * 2 + 4, "seed {seed}: {} segments", steady.files_max);
     }
 }
 
