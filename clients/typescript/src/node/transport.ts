@@ -1,13 +1,16 @@
 // HTTP for Node.js. Its `fetch` cannot be given a private CA, does not tell whether a failed request was sent, and
 // costs several times as much CPU as these modules.
 
+import { AsyncResource } from 'node:async_hooks';
 import http, { type IncomingMessage } from 'node:http';
 import https from 'node:https';
+import type { Socket } from 'node:net';
 import { type PeerCertificate, checkServerIdentity, createSecureContext } from 'node:tls';
 
 import { ConfigurationError } from '../errors.js';
-import { type HttpResponse, type Transport, WRONG_PEER } from '../transport.js';
+import { type Exchange, type HttpRequest, type HttpResponse, type Transport, WRONG_PEER } from '../transport.js';
 import { setImmediate } from './clock.js';
+import { Pacer } from './pacer.js';
 import { cachingLookup } from './resolver.js';
 
 /** A name in every node's certificate. With the cluster's own CA, it identifies a node at any address. */
@@ -21,33 +24,22 @@ export function nodeTransport(ca: string | undefined): Transport {
   const pooling = { keepAlive: true, timeout: IDLE_MS, lookup: cachingLookup() };
   const trust = ca === undefined ? {} : { secureContext: createSecureContext({ ca }), checkServerIdentity: checkNode };
   const agents = { plain: new http.Agent(pooling), secure: new https.Agent({ ...pooling, ...trust }) };
+  const agentOf = (url: URL): http.Agent => (url.protocol === 'https:' ? agents.secure : agents.plain);
+  const pacers = new Map<string, Pacer>();
   return {
-    send(url, { method, headers, body }) {
-      const isSecure = url.startsWith('https:');
-      const request = (isSecure ? https : http).request(url, {
-        method,
-        headers,
-        agent: isSecure ? agents.secure : agents.plain,
-      });
-      let isConnected = false;
-      request.once('socket', (socket) => {
-        if (request.reusedSocket) isConnected = true;
-        else socket.once(isSecure ? 'secureConnect' : 'connect', () => (isConnected = true));
-      });
-      const response = new Promise<HttpResponse>((resolve, reject) => {
-        request.once('response', (message) => resolve(responseOf(message)));
-        request.on('error', (error: NodeJS.ErrnoException) => reject(classify(url, error)));
-      });
-      request.end(body);
-      return { response, mayBeSent: () => isConnected, cancel: () => request.destroy() };
+    send(address, request) {
+      const url = new URL(address);
+      const agent = agentOf(url);
+      let pacer = pacers.get(url.origin);
+      if (!pacer) {
+        pacer = new Pacer(() => idleSockets(agent, url).some((socket) => !socket.destroyed));
+        pacers.set(url.origin, pacer);
+      }
+      return pacer.tryStart() ? start(agent, url, request) : startLater(pacer, () => start(agent, url, request));
     },
     closeIdle(node) {
-      const { protocol, hostname, port } = new URL(node);
-      const [agent, defaultPort] = protocol === 'https:' ? [agents.secure, 443] : [agents.plain, 80];
-      const pool = `${hostname.replace(/[[\]]/g, '')}:${port || defaultPort}:`;
-      for (const [name, sockets = []] of Object.entries(agent.freeSockets)) {
-        if (name.startsWith(pool)) for (const socket of [...sockets]) socket.destroy();
-      }
+      const url = new URL(node);
+      for (const socket of [...idleSockets(agentOf(url), url)]) socket.destroy();
     },
     defer: (task) => setImmediate(task),
     close() {
@@ -57,13 +49,49 @@ export function nodeTransport(ca: string | undefined): Transport {
   };
 }
 
+function start(agent: http.Agent, url: URL, { method, headers, body }: HttpRequest): Exchange {
+  const isSecure = url.protocol === 'https:';
+  const request = (isSecure ? https : http).request(url, { method, headers, agent });
+  let isConnected = false;
+  request.once('socket', (socket) => {
+    if (request.reusedSocket) isConnected = true;
+    else socket.once(isSecure ? 'secureConnect' : 'connect', () => (isConnected = true));
+  });
+  const response = new Promise<HttpResponse>((resolve, reject) => {
+    request.once('response', (message) => resolve(responseOf(message)));
+    request.on('error', (error: NodeJS.ErrnoException) => reject(classify(url, error)));
+  });
+  request.end(body);
+  return { response, mayBeSent: () => isConnected, cancel: () => request.destroy() };
+}
+
+function startLater(pacer: Pacer, startNow: () => Exchange): Exchange {
+  let exchange: Exchange | undefined;
+  let waiter: () => void;
+  const response = new Promise<HttpResponse>((resolve) => {
+    // The inner promise turns an exception into a rejection. The binding keeps the caller's tracing context.
+    waiter = AsyncResource.bind(() => resolve(new Promise((started) => started((exchange = startNow()).response))));
+    pacer.enqueue(waiter);
+  });
+  return {
+    response,
+    mayBeSent: () => exchange?.mayBeSent() ?? false,
+    cancel: () => (exchange ? exchange.cancel() : pacer.remove(waiter)),
+  };
+}
+
+function idleSockets(agent: http.Agent, { protocol, hostname, port }: URL): Socket[] {
+  const prefix = `${hostname.replace(/[[\]]/g, '')}:${port || (protocol === 'https:' ? 443 : 80)}:`;
+  return Object.entries(agent.freeSockets).find(([name]) => name.startsWith(prefix))?.[1] ?? [];
+}
+
 function checkNode(host: string, certificate: PeerCertificate): Error | undefined {
   return checkServerIdentity(NODE_NAME, certificate) && checkServerIdentity(host, certificate);
 }
 
-function classify(url: string, cause: NodeJS.ErrnoException): Error {
+function classify(url: URL, cause: NodeJS.ErrnoException): Error {
   if (!WRONG_PEER.test(cause.code ?? '')) return cause;
-  const message = `cannot connect to ${new URL(url).origin}: ${cause.message.trim()}; check ca and insecure`;
+  const message = `cannot connect to ${url.origin}: ${cause.message.trim()}; check ca and insecure`;
   return new ConfigurationError(message, { cause });
 }
 
