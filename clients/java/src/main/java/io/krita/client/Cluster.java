@@ -209,6 +209,8 @@ final class Cluster {
             return call.isWait() && message.silenceMs() == 0 ? sendUntilClosed(message) : transport.send(message);
         } catch (InterruptedException e) {
             throw Failure.interrupted().afterSending().toException(e);
+        } catch (ConnectLimiter.BacklogException e) {
+            throw Failure.local(ErrorCode.UNAVAILABLE, e.getMessage()).toException(e);
         } catch (IOException e) {
             nodes.markDown(message.node());
             throw blame(message.node(), classify("cannot reach " + message.node() + ": " + e, e)).toException(e);

@@ -7,6 +7,7 @@ import java.lang.System.Logger.Level;
 import java.net.URI;
 import java.net.http.HttpClient;
 import java.net.http.HttpRequest;
+import java.net.http.HttpRequest.BodyPublisher;
 import java.net.http.HttpRequest.BodyPublishers;
 import java.net.http.HttpResponse;
 import java.net.http.HttpResponse.BodySubscriber;
@@ -28,6 +29,7 @@ import java.util.concurrent.Future;
  */
 final class HttpTransport implements Transport {
     private final HttpClient http;
+    private final ConnectLimiter connects = new ConnectLimiter();
 
     /** Without a CA, the JVM's trust store is used. */
     HttpTransport(Optional<Path> ca) {
@@ -39,15 +41,16 @@ final class HttpTransport implements Transport {
 
     @Override
     public Reply send(Message message) throws IOException, InterruptedException {
-        Bytes body = message.body();
-        HttpRequest.Builder request = HttpRequest.newBuilder(URI.create(message.node() + message.target()))
-                .timeout(Duration.ofMillis(message.limitMs()))
-                .method(message.method(),
-                        body.isEmpty() ? BodyPublishers.noBody() : BodyPublishers.ofByteArray(body.array()));
-        message.headers().forEach(request::header);
         Deadline deadline = Deadline.afterMs(message.limitMs());
-        // Unlike sendAsync, send avoids the common pool, which starts a thread per task on two cores.
-        return http.send(request.build(), head -> subscriberFor(message, head, deadline)).body();
+        Bytes bytes = message.body();
+        BodyPublisher body = bytes.isEmpty() ? BodyPublishers.noBody() : BodyPublishers.ofByteArray(bytes.array());
+        HttpRequest.Builder request = HttpRequest.newBuilder(URI.create(message.node() + message.target()));
+        message.headers().forEach(request::header);
+        try (ConnectLimiter.Permit permit = connects.acquire(message.node(), message.limitMs(), body)) {
+            request.method(message.method(), permit).timeout(Duration.ofMillis(Math.max(1, deadline.remainingMs())));
+            // Unlike sendAsync, send avoids the common pool, which starts a thread per task on two cores.
+            return http.send(request.build(), head -> subscriberFor(message, head, deadline)).body();
+        }
     }
 
     private static BodySubscriber<Reply> subscriberFor(Message message, HttpResponse.ResponseInfo head, Deadline end) {
