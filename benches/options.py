@@ -95,7 +95,11 @@ def log_versions(options: Namespace) -> None:
 
 def krita_programs(options: Namespace) -> Path:
     """Returns the directory of Krita's programs. By default, builds them as `cargo install` does."""
-    return Path(options.programs or _build(TARGET, "--locked", "-p", "krita", "-p", "krita-bench")).absolute()
+    if options.programs:
+        return Path(options.programs).absolute()
+    # In a single build, Cargo would also enable the load generator's features in the server's dependencies.
+    _build(TARGET, "--locked", "-p", "krita-bench")
+    return _build(TARGET, "--locked", "-p", "krita").absolute()
 
 
 def peers_program(options: Namespace) -> Path:
