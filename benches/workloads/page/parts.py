@@ -45,7 +45,7 @@ PARTS = {
     "watches": Part("compare --features expiry,watch", "--rounds 1"),
     "queues": Part("compare --features queues --targets krita", "--rounds 1"),
     "overload": Part(
-        "overload --protocols native,grpc --factors 1,2,4,10 --seconds 4",
+        "overload --protocols native,grpc,rest --factors 1,2,4,10 --seconds 4",
         "--workloads puts --factors 2 --seconds 2 --recovery 2",
         chart="overload.svg",
     ),
