@@ -73,13 +73,19 @@ class Page(unittest.TestCase):
             self.assertRaises(BenchmarkError, common_version, versions)
 
     def test_a_part_is_reused_only_with_its_origin_and_its_command(self) -> None:
-        part = Saved(ORIGIN, PARTS["tpcc"].arguments(is_trial=True), "output")
+        part = Saved(ORIGIN, PARTS["throughput"].arguments(is_trial=True), "output")
         with tempfile.TemporaryDirectory() as name:
-            save(Path(name), "tpcc", part)
-            assert load(Path(name), ORIGIN, is_trial=True) == {"tpcc": part}
+            save(Path(name), "throughput", part)
+            assert load(Path(name), ORIGIN, is_trial=True) == {"throughput": part}
             assert load(Path(name), ORIGIN, is_trial=False) == {}
             for key in ORIGIN:
                 self.assertRaises(BenchmarkError, load, Path(name), {**ORIGIN, key: "other"}, is_trial=True)
+
+    def test_a_part_without_etcd_is_reused_with_another_etcd(self) -> None:
+        part = Saved(ORIGIN, PARTS["tpcc"].words, "output")
+        with tempfile.TemporaryDirectory() as name:
+            save(Path(name), "tpcc", part)
+            assert load(Path(name), {**ORIGIN, "etcd": "other"}, is_trial=False) == {"tpcc": part}
 
     def test_the_workloads_accept_the_commands(self) -> None:
         for part in (it for it in PARTS.values() if not it.needs_package):
@@ -90,6 +96,7 @@ class Page(unittest.TestCase):
             options = parser.parse_args(words)
             if workload == "compare":
                 compare.complete(options)
+            assert part.needs_etcd == ("etcd" in getattr(options, "targets", [])), part
 
     def test_a_table_drops_empty_columns_but_reports_a_missing_row(self) -> None:
         table = Table.find("Text\n" + printed(["X"]) + printed(["A", "B", "C"], [["a", None, "1,200, 3 ms"]]), "B")

@@ -57,7 +57,8 @@ def load(folder: Path, origin: Origin, *, is_trial: bool) -> dict[str, Saved]:
     for name, part in PARTS.items():
         if (file := folder / f"{name}.json").exists():
             result = Saved(**json.loads(file.read_text()))
-            require_same(name, result.origin, origin)
+            relevant = {key: value for key, value in origin.items() if key != "etcd" or part.needs_etcd}
+            require_same(name, result.origin, relevant)
             if result.arguments == part.arguments(is_trial=is_trial):
                 saved[name] = result
     return saved

@@ -44,7 +44,7 @@ def require_same(part: str, saved: Origin, current: Origin) -> None:
     for name, value in current.items():
         if saved.get(name) != value:
             reason = f"its {name} was {saved.get(name)}, not {value}"
-            raise BenchmarkError(f"cannot reuse the part {part}: {reason}; choose an empty directory with --results")
+            raise BenchmarkError(f"cannot reuse the part {part}: {reason}; delete its file, or change --results")
 
 
 def _version(program: Path) -> str:

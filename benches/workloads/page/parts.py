@@ -12,6 +12,7 @@ class Part:
     chart: str = ""
     # The part's clients use the Python package.
     needs_package: bool = False
+    needs_etcd: bool = False
 
     def arguments(self, *, is_trial: bool) -> str:
         """Returns the command line, without the options of the servers."""
@@ -34,7 +35,9 @@ PARTS = {
     ),
     "tpcc": Part("tpcc --warehouses 10 --seconds 6", f"--scale 1 --terminals 10 {ONE_ROUND}"),
     "throughput": Part(
-        "compare --report --targets krita,krita-grpc,krita-rest,etcd,postgresql --rounds 3", f"--keys 1000 {ONE_ROUND}"
+        "compare --report --targets krita,krita-grpc,krita-rest,etcd,postgresql --rounds 3",
+        f"--keys 1000 {ONE_ROUND}",
+        needs_etcd=True,
     ),
     "queries": Part("queries --orders 200000 --seconds 1", f"--orders 10000 {ONE_ROUND}"),
     "documents": Part(
@@ -42,14 +45,17 @@ PARTS = {
         "--documents 2000 --quiet 1",
         needs_package=True,
     ),
-    "watches": Part("compare --features expiry,watch", "--rounds 1"),
+    "watches": Part("compare --features expiry,watch", "--rounds 1", needs_etcd=True),
     "queues": Part("compare --features queues --targets krita", "--rounds 1"),
     "overload": Part(
         "overload --protocols native,grpc,rest --factors 1,2,4,10 --seconds 4",
         "--workloads puts --factors 2 --seconds 2 --recovery 2",
         chart="overload.svg",
+        needs_etcd=True,
     ),
-    "failures": Part("failures --hold 20 --kills 10", "--parts dead-node,failover --hold 13 --kills 1"),
+    "failures": Part(
+        "failures --hold 20 --kills 10", "--parts dead-node,failover --hold 13 --kills 1", needs_etcd=True
+    ),
     "backup": Part("backup --keys 1000000 --factor 1", "--keys 1000 --seconds 1"),
     "standby": Part("standby --keys 200000 --rate 5000 --seconds 30", "--keys 2000 --seconds 2", needs_package=True),
 }

@@ -93,7 +93,8 @@ def page(saved: Mapping[str, Saved]) -> str:
     compared = list(comparisons(saved))
     losses = [it._replace(goal=None) for it in compared if it.krita < it.baseline]
     values: dict[str, object] = {
-        **saved["checkout"].origin,
+        # This part runs every system, so all of its versions are current.
+        **saved["throughput"].origin,
         **{f"{name}_command": f"```sh\ncargo xtask bench {it.arguments}\n```" for name, it in saved.items()},
         **{f"{name}_remarks": it.remarks() for name, it in saved.items()},
         **{name: saved[name].table(RATE) for name in ("checkout", "quotas", "long", "tpcc")},
