@@ -8,6 +8,7 @@ use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 
 use bytes::Buf;
 use futures_channel::oneshot;
@@ -67,16 +68,17 @@ impl ConnectFailure {
 }
 
 impl Link {
-    /// Connects and performs the handshake.
+    /// Connects and performs the handshake, within `limit`.
     pub(super) async fn connect(
         runtime: &Runtime,
         address: &str,
         tls: Option<&Arc<ClientConfig>>,
         greeting: &Greeting,
+        limit: Duration,
     ) -> Result<(Rc<Self>, v1::HelloReply), ConnectFailure> {
         // The handshakes have a large state, which would otherwise be part of every request's future.
         let connecting = Box::pin(Self::connect_unbounded(runtime, address, tls, greeting));
-        match timeout(runtime, CONNECT_TIMEOUT, connecting).await {
+        match timeout(runtime, limit, connecting).await {
             Ok(connected) => connected,
             Err(_) => Err(ConnectFailure::Unreachable(format!("{address}: the connection timed out"))),
         }

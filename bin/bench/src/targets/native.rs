@@ -18,6 +18,7 @@ use krita_proto::error::ErrorCode;
 use krita_proto::released::v1;
 use krita_proto::ring::Ring;
 use krita_runtime::{Instant, Runtime, TaskClass};
+use kritaclient::RetryPolicy;
 use kritaclient::core::Moment;
 use kritaclient::core::call::{CallKind, Retry};
 use kritaclient::core::connection::Greeting;
@@ -32,7 +33,7 @@ use rustls::ClientConfig;
 
 use super::link::Link;
 use super::retries::{Outcome, Retries, Step};
-use super::{ClientSettings, REQUEST_TIMEOUT};
+use super::{CONNECT_TIMEOUT, ClientSettings, REQUEST_TIMEOUT};
 use crate::Failure;
 use crate::accounts::Posting;
 use crate::target::{Caller, Change, Fate, Found, Problem, Reply, Request, Target};
@@ -114,7 +115,7 @@ impl Native {
         let mut first = None;
         for address in &settings.nodes {
             let greeting = greeting(&settings, None);
-            match Link::connect(&runtime, address, tls.as_ref(), &greeting).await {
+            match Link::connect(&runtime, address, tls.as_ref(), &greeting, CONNECT_TIMEOUT).await {
                 Ok(connected) => {
                     first = Some(connected);
                     break;
@@ -126,25 +127,32 @@ impl Native {
         let failed = |reason: String| Failure::new(format!("cannot fetch the shard map: {reason}"));
         let status = status(&link).await.map_err(|problem| failed(problem.name))?;
         let topology = Topology::new(&status).map_err(|error| failed(error.to_string()))?;
-        let started = runtime.now();
-        let mut clock = LogClock::default();
-        clock.learn(hello.log_time_ms, Moment(0));
-        let native = Self {
+        let native = Self::new(runtime, settings, tls, topology);
+        native.clock.borrow_mut().learn(hello.log_time_ms, Moment(0));
+        native.connect_all(connections).await
+    }
+
+    fn new(
+        runtime: Runtime,
+        settings: ClientSettings,
+        tls: Option<Arc<ClientConfig>>,
+        topology: Topology,
+    ) -> Self {
+        Self {
+            started: runtime.now(),
             runtime,
             settings,
             tls,
-            started,
             topology: RefCell::new(topology),
             per_core: 1,
             groups: RefCell::default(),
             by_shard: RefCell::default(),
             sessions: RefCell::default(),
-            clock: RefCell::new(clock),
+            clock: RefCell::default(),
             is_refreshing: Cell::new(false),
             rotations: Cell::new(0),
             hot_keys: RefCell::default(),
-        };
-        native.connect_all(connections).await
+        }
     }
 
     async fn connect_all(mut self, connections: u32) -> Result<Self, Failure> {
@@ -156,7 +164,7 @@ impl Native {
         for destination in destinations {
             let group = self.group(destination);
             for slot in 0..group.slots.len() {
-                if let Err(problem) = self.link(&group, slot).await {
+                if let Err(problem) = self.link(&group, slot, CONNECT_TIMEOUT).await {
                     return Err(Failure::new(format!("cannot connect: {}", problem.name)));
                 }
             }
@@ -196,8 +204,8 @@ impl Native {
         Ok(group)
     }
 
-    /// Returns one connection of a group, and reconnects if it has closed.
-    async fn link(&self, group: &Group, slot: usize) -> Result<Rc<Link>, Problem> {
+    /// Returns one connection of a group, and reconnects within `limit` if it has closed.
+    async fn link(&self, group: &Group, slot: usize, limit: Duration) -> Result<Rc<Link>, Problem> {
         match &*group.slots[slot].borrow() {
             Slot::Open(link) if link.is_open() => return Ok(link.clone()),
             Slot::Connecting => return Err(Problem::refused("NOT_CONNECTED")),
@@ -210,7 +218,7 @@ impl Native {
             false => (group.destination.address.as_str(), group.destination.core),
         };
         let greeting = greeting(&self.settings, core);
-        let connected = Link::connect(&self.runtime, address, self.tls.as_ref(), &greeting).await;
+        let connected = Link::connect(&self.runtime, address, self.tls.as_ref(), &greeting, limit).await;
         drop(connecting);
         match connected {
             Ok((link, _)) => {
@@ -234,8 +242,10 @@ impl Native {
     async fn attempt(&self, caller: Caller, slice: u32, request: &Wire) -> Outcome {
         let shard = shard_for(self.topology.borrow().ring(), slice, request);
         let group = self.group_of(shard)?;
-        let outcome =
-            self.link(&group, caller.worker as usize % group.slots.len()).await?.call(request).await;
+        let slot = caller.worker as usize % group.slots.len();
+        // The kernel accepts connections for a hung core. The handshake must time out while a retry still has time.
+        let link = self.link(&group, slot, RetryPolicy::default().attempt_timeout).await?;
+        let outcome = link.call(request).await;
         let served_by = match &outcome {
             Ok(Ok(response)) => response.served_by(),
             Ok(Err(error)) => error.message.hint.as_ref(),
@@ -289,11 +299,15 @@ impl Native {
         }
         let _refreshing = OnDrop(|| self.is_refreshing.set(false));
         let mut links = Vec::new();
-        for group in self.groups.borrow().values() {
-            if let Slot::Open(link) = &*group.slots[0].borrow()
-                && link.is_open()
-            {
-                links.push(link.clone());
+        // Nodes that have failed come last, because one with a hung core responds late, with outdated leaders.
+        for node in self.topology.borrow().informants(0, self.now()) {
+            for group in self.groups.borrow().values() {
+                if group.destination.node_number == node.node_number
+                    && let Slot::Open(link) = &*group.slots[0].borrow()
+                    && link.is_open()
+                {
+                    links.push(link.clone());
+                }
             }
         }
         for link in links {
@@ -582,5 +596,38 @@ impl Target for Native {
 
     fn spawn(&self, task: impl Future<Output = ()> + 'static) {
         self.runtime.spawn(TaskClass::Foreground, "load", task);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use krita_runtime::sim::{Simulation, SimulationOptions};
+
+    use super::*;
+
+    #[test]
+    fn unanswered_handshake_leaves_time_to_retry_on_another_node() {
+        let member =
+            |node_number| v1::Member { node_number, address: "hung:80".into(), ..Default::default() };
+        let place = v1::ShardPlace { shard: 1, nodes: vec![1, 2], leader_node: 1, leader_core_plus_one: 1 };
+        let status = v1::ClusterStatusReply {
+            members: vec![member(1), member(2)],
+            shards: vec![place],
+            ..Default::default()
+        };
+        let simulation = Simulation::new(1, SimulationOptions::default());
+        simulation.block_on(simulation.add_host("hung"), async move |runtime: Runtime| {
+            let _listener = runtime.listen("0.0.0.0:80".parse().unwrap()).await.unwrap();
+            let native = Native::new(
+                runtime,
+                ClientSettings::of_endpoints(&[]),
+                None,
+                Topology::new(&status).unwrap(),
+            );
+            let outcome = native.attempt(Caller::patient(0), 1, &Wire::Get(v1::Get::default())).await;
+            assert_eq!(outcome, Err(Problem::refused("NOT_CONNECTED")));
+            assert_eq!(native.now().0 / 1_000, RetryPolicy::default().attempt_timeout.as_secs());
+            assert_eq!(native.group_of(1).unwrap().destination.node_number, 2);
+        });
     }
 }
