@@ -250,6 +250,11 @@ not_a_server_error.expected-statuses = ["2xx", "3xx", "4xx", 520]
 positive_data_acceptance.expected-statuses = ["2xx", "3xx", 404, 412, 429, 431, 520]
 negative_data_rejection.expected-statuses = [400, 401, 404, 405, 406, 409, 412, 413, 415, 429, 431]
 
+# A server must ignore unknown headers. schemathesis allows that, unless it also sends a numeric header, whose text it
+# then mistakes for an invalid number. The fuzzing phase still sends unknown parameters.
+[phases.coverage.generation]
+allow-extra-parameters = false
+
 # A generated timeout would be 1 ms, to which a busy machine correctly responds with 503 or 504.
 # `invalid_requests_are_rejected_without_affecting_others` tests an invalid timeout.
 [parameters]
