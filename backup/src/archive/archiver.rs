@@ -574,7 +574,7 @@ impl<S: Source> Archiver<S> {
 }
 
 impl Run {
-    /// Checks that the cluster has not returned to an earlier state.
+    /// Checks that the cluster can continue the timeline.
     fn observe(&mut self, state: &v1::MetaSnapshot) -> Result<(), Problem> {
         if hex::encode(&state.cluster_id) != self.recorder.timeline().description.cluster_id {
             return Err(Problem::Gap("the cluster has been replaced by another".to_owned()));
@@ -582,9 +582,15 @@ impl Run {
         if state.applied_index < self.metadata_index {
             return Err(Problem::Gap("the cluster has been rolled back".to_owned()));
         }
-        if state.archive.is_none() {
+        let Some(archive) = state.archive else {
             return Err(Problem::Fatal(BackupError::Refused(DISABLED.to_owned())));
+        };
+        // While continuous backup is disabled, the history may continue, but without idempotency records.
+        let head = &mut self.recorder.timeline_mut().head;
+        if head.enabled_ms != 0 && head.enabled_ms != archive.enabled_ms {
+            return Err(Problem::Gap("continuous backup was disabled for some time".to_owned()));
         }
+        head.enabled_ms = archive.enabled_ms;
         // The history has only the records from the upgrade on.
         let is_upgraded = !self.base_has_records && state.feature >= Feature::RecordBackups.version();
         if is_upgraded && matches!(self.base, NextBase::Due { .. }) {

@@ -41,6 +41,7 @@ struct World {
     /// The history is complete after this version.
     floor: u64,
     applied_index: u64,
+    enabled_ms: u64,
     setting: u64,
     leases: Vec<HeldLease>,
     promotion_version: Option<u64>,
@@ -106,12 +107,12 @@ impl Source for Fake {
     }
 
     fn state(&mut self) -> Result<v1::MetaSnapshot, ClusterError> {
-        let World { applied_index, setting, .. } = *self.world.borrow();
+        let World { applied_index, enabled_ms, setting, .. } = *self.world.borrow();
         let settings = vec![v1::MetaSettingValue { value: setting, ..Default::default() }];
         Ok(v1::MetaSnapshot {
             applied_index,
             settings,
-            archive: Some(Default::default()),
+            archive: Some(v1::MetaArchive { enabled_ms, ..Default::default() }),
             ..Default::default()
         })
     }
@@ -191,7 +192,14 @@ struct Scene {
 
 impl Scene {
     fn new(location: Folder) -> Self {
-        Self { location, world: Rc::new(RefCell::new(World { now_ms: START_MS, ..World::default() })) }
+        Self {
+            location,
+            world: Rc::new(RefCell::new(World {
+                now_ms: START_MS,
+                enabled_ms: START_MS,
+                ..World::default()
+            })),
+        }
     }
 
     /// Runs a new archiver for some seconds, and then kills it. `each_step` changes the cluster.
@@ -274,9 +282,12 @@ fn idle_cluster_keeps_a_fresh_recovery_point_without_new_chunks() {
 }
 
 #[test]
-fn lost_history_and_a_rollback_each_start_a_timeline_and_are_reported() {
-    let losses: [fn(&mut World); 2] =
-        [|world| world.floor = world.version(), |world| world.applied_index = 0];
+fn each_loss_of_changes_starts_a_timeline_and_is_reported() {
+    let losses: [fn(&mut World); 3] = [
+        |world| world.enabled_ms = world.now_ms,
+        |world| world.floor = world.version(),
+        |world| world.applied_index = 0,
+    ];
     for lose in losses {
         let scene = Scene::new(in_memory(Keys::default()));
         scene.archive(15, World::write);

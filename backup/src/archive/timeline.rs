@@ -55,6 +55,9 @@ pub(super) struct Head {
     /// The time of the last copy of the metadata, so that its loss shows; 0 if it is unknown.
     #[serde(default)]
     pub(super) metadata_ms: u64,
+    /// When continuous backup was enabled for this timeline; 0 if it is unknown.
+    #[serde(default)]
+    pub(super) enabled_ms: u64,
 }
 
 /// A backup that contains every change up to version `after`, and none beyond `usable_from`.

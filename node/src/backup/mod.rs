@@ -67,12 +67,14 @@ impl BackupService {
         Self { runtime, replicas, leader: LeaderHandle::new(handles), meta, admission }
     }
 
+    /// Executes a step. `is_archived` asks shard 0 whether continuous backup is enabled, and is rarely awaited.
     pub(crate) async fn serve(
         &self,
         shard: ShardNumber,
         start: RecordKey,
         step: ShardStep,
         deadline: Instant,
+        is_archived: impl Future<Output = Result<bool, Failure>>,
     ) -> Result<v1::BackupStepReply, Failure> {
         // The client has seen this feature version, so this node is only behind.
         self.until(shard, deadline, |_| self.meta.feature() >= Feature::RecordBackups.version()).await?;
@@ -81,7 +83,7 @@ impl BackupService {
         let range = range.filter(|range| range.contains(start.position())).ok_or_else(Failure::not_owner)?;
         let span = Span { shard, start, range, deadline };
         match step {
-            ShardStep::ReadRecords => self.export(span).await,
+            ShardStep::ReadRecords => self.export(span, is_archived).await,
             ShardStep::ReadLeases(read) => self.leases(span, read).await,
             ShardStep::DeleteRecords { epoch } => self.delete(span, epoch).await,
             ShardStep::WriteRecords { epoch, records } => self.import(span, epoch, records).await,
@@ -89,11 +91,19 @@ impl BackupService {
         }
     }
 
-    async fn export(&self, span: Span) -> Result<v1::BackupStepReply, Failure> {
-        // In a base backup, each record must be in this page or else in the history.
-        let is_archived = || self.meta.state().as_ref().is_some_and(|state| state.archive.state().is_some());
-        let has_receipts = |replica: &Replica| replica.state().history().is_some_and(|it| it.has_receipts());
-        self.until(span.shard, span.deadline, |replica| !is_archived() || has_receipts(replica)).await?;
+    async fn export(
+        &self,
+        span: Span,
+        is_archived: impl Future<Output = Result<bool, Failure>>,
+    ) -> Result<v1::BackupStepReply, Failure> {
+        // In a base backup, each record must be in this page or else in the history. The archiver watches all keys
+        // before it takes a base, so the shard records them even if this core has not learned of the archive.
+        let omits_records = |replica: &Replica| {
+            replica.state().history().is_some_and(|it| it.recordings().contains(&[]) && !it.has_receipts())
+        };
+        if self.inspect(span.shard, omits_records)? && is_archived.await? {
+            self.until(span.shard, span.deadline, |replica| !omits_records(replica)).await?;
+        }
         let (page, now_ms) = (self.read(span).await?, self.now_ms(span)?);
         let records = page.records.iter().filter(|record| !record.has_expired(now_ms)).map(|record| {
             let key = Bytes::copy_from_slice(record.key().as_bytes());

@@ -13,6 +13,7 @@ use krita_runtime::TaskClass;
 
 use crate::cluster::groups::ShardGroups;
 use crate::cluster::host::Startup;
+use crate::cluster::host::is_archived;
 use crate::cluster::meta_leader::MetaLeader;
 use crate::cluster::rate_reports::RateReporter;
 use crate::cluster::rebuild_check::RebuildCheck;
@@ -94,7 +95,9 @@ impl Core {
         self.runtime.spawn(TaskClass::Foreground, "disk-space", self.replication.disk_space.clone().run());
         self.runtime.spawn(TaskClass::Background, "rebuild", self.replication.rebuilder.clone().run());
         self.runtime.spawn(TaskClass::Background, "memory", self.repair.lost_writes.clone().save_positions());
-        self.runtime.spawn(TaskClass::Foreground, "history-upkeep", self.history.upkeep.clone().run());
+        let core = self.clone();
+        let upkeep = self.history.upkeep.clone().run(async move || is_archived(&core).await);
+        self.runtime.spawn(TaskClass::Foreground, "history-upkeep", upkeep);
         self.runtime.spawn(TaskClass::Background, "compare", self.repair.divergence.clone().run());
         self.runtime.spawn(
             TaskClass::Background,

@@ -31,6 +31,7 @@ use krita_proto::v1;
 use krita_runtime::{CoreId, Instant, Runtime, TaskClass};
 use prost::Message as _;
 
+use crate::cluster::host::is_archived;
 use crate::core::Core;
 use crate::core::leader_links::{RESPONSE_TIME, forward_failure, leader_lost};
 use crate::requests::admission::{self, Arrival};
@@ -332,7 +333,7 @@ impl Core {
                             core.cluster.metadata.backup_state(&core, change, deadline).await
                         }
                         BackupRequest::Shard(start, step) => {
-                            core.backup.serve(shard, start, step, deadline).await
+                            core.backup.serve(shard, start, step, deadline, is_archived(&core)).await
                         }
                     });
                 });

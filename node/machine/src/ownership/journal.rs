@@ -35,7 +35,7 @@ pub struct JournalPosition {
 pub enum Journaled {
     /// A key of the range that was put, deleted, touched or renewed.
     Key(Bytes),
-    /// The key of the first item of a history record that describes a key in the range.
+    /// The key of the first item of a history record that describes a key or an idempotency record in the range.
     HistoryRecord(Bytes),
     /// An idempotency record that was stored in the range.
     IdempotencyRecord(RecordKey),
@@ -81,7 +81,8 @@ pub fn parse_item(item: &Bytes) -> Option<(JournalPosition, Journaled)> {
 pub(crate) fn append(changes: &mut Changes, index: u64, range: PlacedRange) {
     let keys = changes.iter().filter_map(changed_key).filter(|key| range.contains_key(key));
     let mut named: Vec<(Space, Bytes)> = keys.map(|key| (Space::DATA, key.clone())).collect();
-    if !named.is_empty() {
+    let changes_keys = !named.is_empty();
+    if changes_keys {
         named.extend(records_in(range, changes).into_iter().map(|key| (HISTORY, key)));
     }
     // Each part of a batch can store an idempotency record, whose chunks are consecutive changes.
@@ -92,6 +93,11 @@ pub(crate) fn append(changes: &mut Changes, index: u64, range: PlacedRange) {
     let claims =
         changes.iter().filter_map(stored_claim).filter(|claim| range.range.contains(claim.value.position));
     named.extend(claims.map(|claim| (CLAIMS, claim.encode())));
+    // An archived history also has the idempotency records of entries that change no key in the range. Release 0ab8f97
+    // omits these items. They come last, so that the other items have the same positions on all replicas.
+    if !changes_keys && !records.is_empty() {
+        named.extend(records_in(range, changes).into_iter().map(|key| (HISTORY, key)));
+    }
     changes.extend((0..).zip(named).map(|(ordinal, (space, key))| {
         let mut item = Vec::with_capacity(POSITION_BYTES + 1 + key.len());
         item.put_slice(&JournalPosition { index, ordinal }.key());

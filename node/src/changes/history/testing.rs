@@ -50,6 +50,8 @@ pub(super) struct Node {
 pub(super) struct Fixture {
     pub(super) node: Rc<Node>,
     pub(super) client: HistoryClient<Rc<Node>>,
+    /// What shard 0 reports about continuous backup; `None` makes it unreachable.
+    pub(super) is_archived: Rc<Cell<Option<bool>>>,
 }
 
 pub(super) fn run(test: impl AsyncFnOnce(Fixture) + 'static) {
@@ -57,13 +59,17 @@ pub(super) fn run(test: impl AsyncFnOnce(Fixture) + 'static) {
         context.serve(1).await;
         let (handles, runtime) = (context.handles(), context.runtime.clone());
         let replication = Replication::new(&handles, context.opener.clone());
-        runtime.spawn(TaskClass::Foreground, "upkeep", Rc::new(HistoryUpkeep::new(&handles)).run());
+        let is_archived = Rc::new(Cell::new(None));
+        let reported = is_archived.clone();
+        let upkeep = Rc::new(HistoryUpkeep::new(&handles))
+            .run(async move || reported.get().ok_or_else(|| Failure::unavailable("no leader")));
+        runtime.spawn(TaskClass::Foreground, "upkeep", upkeep);
         let service = Rc::new(HistoryService::new(&handles));
         let (unreachable, requests, transactions) = Default::default();
         let ring = RefCell::new(Arc::new(ShardRing::plain(2)));
         let node = Rc::new(Node { context, service, ring, unreachable, requests, transactions });
         node.context.drive_data_shards(replication);
-        let fixture = Fixture { client: HistoryClient::new(node.clone()), node };
+        let fixture = Fixture { client: HistoryClient::new(node.clone()), node, is_archived };
         fixture.change_metadata(|state| state.feature = FEATURE_MAX);
         fixture.sleep(2 * SECOND).await;
         test(fixture).await;

@@ -75,24 +75,28 @@ impl HistoryUpkeep {
         self.metadata_changed.notify();
     }
 
-    /// Runs until the core ends.
-    pub(crate) async fn run(self: Rc<Self>) {
+    /// Runs until the core ends. `is_archived` asks shard 0 whether continuous backup is enabled.
+    pub(crate) async fn run(self: Rc<Self>, is_archived: impl AsyncFn() -> Result<bool, Failure>) {
         while !self.lifecycle.is_ending() {
-            self.maintain();
+            // If outdated metadata stopped the archiving, the archive would silently lack idempotency records.
+            if self.maintain(false) && matches!(is_archived().await, Ok(false)) {
+                self.maintain(true);
+            }
             timeout(&self.runtime, INTERVAL, self.metadata_changed.notified()).await.ok();
         }
     }
 
-    /// Proposes at most one entry for each shard.
-    pub(super) fn maintain(&self) {
+    /// Proposes at most one entry for each shard. Returns whether a shard needs `may_stop_archiving`.
+    fn maintain(&self, may_stop_archiving: bool) -> bool {
         let stamp = self.leader.stamp();
         let Some(state) = self.meta.state().clone().filter(|_| stamp.feature >= Feature::Watch.version())
         else {
-            return;
+            return false;
         };
         let (policy, share) = (Policy::of(&state, stamp.feature, stamp.clock_ms), Share::of(&state));
         let mut guard = self.replicas.serving_mut();
-        let Some(serving) = guard.as_mut() else { return };
+        let Some(serving) = guard.as_mut() else { return false };
+        let mut has_deferred = false;
         for replica in serving.replicas.values_mut().filter(|replica| replica.is_leader()) {
             let is_idle = replica.led_history().is_ok_and(|history| !history.has_pending_step());
             let Some(machine) = replica.led_machine().filter(|_| is_idle) else { continue };
@@ -102,6 +106,10 @@ impl HistoryUpkeep {
             };
             let now_ms = replica.state().log_time_at(stamp.now, stamp.clock_ms);
             let Some(step) = policy.next_step(machine, has_led, bytes_max, now_ms) else { continue };
+            if step == HistoryStep::SetArchived(false) && !may_stop_archiving {
+                has_deferred = true;
+                continue;
+            }
             let by_age = Retention { retain_ms: policy.retain_ms, bytes_max: u64::MAX };
             let trimmed = if let HistoryStep::Trim(through) = step { Some(through) } else { None };
             let early = trimmed.filter(|_| trimmed > machine.history().buckets().excess(by_age, now_ms));
@@ -116,6 +124,7 @@ impl HistoryUpkeep {
             }
             self.replicas.mark_dirty(replica);
         }
+        has_deferred
     }
 
     fn report_trim_for_space(&self, shard: ShardNumber, through: u64, bytes_max: u64, now: Instant) {
@@ -172,10 +181,8 @@ impl Policy {
         {
             return Some(HistoryStep::ArchiveReceipts);
         }
-        // A leader that has just started may not know yet that continuous backup is enabled.
-        if has_keys && self.is_archived != history.is_archived() && (self.is_archived || has_led(TRIM_GRACE))
-        {
-            return Some(HistoryStep::SetArchived(self.is_archived));
+        if has_keys && self.is_archived && !history.is_archived() {
+            return Some(HistoryStep::SetArchived(true));
         }
         let recordings = history.recordings();
         let feeds = recordings.due(self.feeds.iter().filter(|_| has_keys), now_ms);
@@ -195,7 +202,11 @@ impl Policy {
         // The retention also applies to a shard without recordings: a higher floor would discard the records that a
         // later merge imports.
         let retain_ms = if has_led(TRIM_GRACE) { self.retain_ms } else { u64::MAX };
-        history.buckets().excess(Retention { retain_ms, bytes_max }, now_ms).map(HistoryStep::Trim)
+        if let Some(through) = history.buckets().excess(Retention { retain_ms, bytes_max }, now_ms) {
+            return Some(HistoryStep::Trim(through));
+        }
+        // This step comes last, because it waits for shard 0.
+        (has_keys && !self.is_archived && history.is_archived()).then_some(HistoryStep::SetArchived(false))
     }
 
     /// Returns the entry that stops the recordings that were not polled during the whole retention period, if there are

@@ -1,7 +1,7 @@
 //! Reads the history of one range in batches that contain only complete versions, as a buffer requires.
 
 use bytes::Bytes;
-use krita_node_machine::history::COPIED_VALUE_BYTES_MAX;
+use krita_node_machine::history::{COPIED_VALUE_BYTES_MAX, is_receipt};
 use krita_proto::routing::PAGE_BYTES_MAX;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
@@ -47,7 +47,7 @@ impl<C: ChangeReader> BatchReader<C> {
     /// Returns the next batch, like [`ChangeReader::next`]. Dropping the future loses nothing.
     pub(super) async fn next(&mut self, until: Instant) -> Result<Batch, HistoryError> {
         let mut page = self.reader.next(PAGE_LIMITS, until).await?;
-        self.omit_excess_values(&mut page.changes);
+        omit_excess_values(&self.incomplete, &mut page.changes);
         self.resolved = self.resolved.max(page.resolved);
         self.incomplete.extend(page.changes);
         let complete = self.incomplete.partition_point(|change| change.version <= self.resolved);
@@ -65,16 +65,34 @@ impl<C: ChangeReader> BatchReader<C> {
     pub(super) fn stop_at_target(&mut self) {
         self.reader.stop_at_target();
     }
+}
 
-    /// Omits values once the batch is too large, but only those that were read from their keys. A poll reads them again
-    /// when it delivers them.
-    fn omit_excess_values(&self, changes: &mut [v1::Change]) {
-        let mut bytes: usize = self.incomplete.iter().map(|change| change.value.len()).sum();
-        for change in changes {
-            if change.value.len() > COPIED_VALUE_BYTES_MAX && bytes + change.value.len() > VALUE_BYTES_MAX {
-                (change.value, change.value_omitted) = (Bytes::new(), true);
-            }
-            bytes += change.value.len();
+/// Omits values once the batch is too large, but only those that were read from their keys. A poll reads them again
+/// when it delivers them. An idempotency record has no key to read.
+fn omit_excess_values(earlier: &[v1::Change], changes: &mut [v1::Change]) {
+    let mut bytes: usize = earlier.iter().map(|change| change.value.len()).sum();
+    for change in changes {
+        let can_reread = change.value.len() > COPIED_VALUE_BYTES_MAX && !is_receipt(change);
+        if can_reread && bytes + change.value.len() > VALUE_BYTES_MAX {
+            (change.value, change.value_omitted) = (Bytes::new(), true);
         }
+        bytes += change.value.len();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn full_batch_keeps_a_large_idempotency_record() {
+        let put = |key: &'static str, bytes| v1::Change {
+            key: key.into(),
+            value: vec![0; bytes].into(),
+            ..Default::default()
+        };
+        let mut changes = ["", "b"].map(|key| put(key, COPIED_VALUE_BYTES_MAX + 1));
+        omit_excess_values(&[put("a", VALUE_BYTES_MAX)], &mut changes);
+        assert_eq!(changes.map(|change| change.value_omitted), [false, true]);
     }
 }

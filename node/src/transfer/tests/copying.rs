@@ -154,6 +154,29 @@ fn transfer_moves_idempotency_records_written_before_and_during_the_copy() {
 }
 
 #[test]
+fn transfer_moves_the_archived_record_of_a_write_outside_its_range() {
+    run(async |fixture| {
+        for step in [HistoryStep::ArchiveReceipts, HistoryStep::Record(vec![KeyRange::default()])] {
+            fixture.step(1, ClientRequest::default(), Vec::new(), Step::History(step)).await.unwrap();
+        }
+        let transaction = fixture.lock(1, moving_key()).await;
+        let job = fixture.shift(1, QUARTER);
+        fixture.wait_until(|| fixture.phase(1) == "waiting for locks").await;
+        let receipt = Receipt { id: ReceiptId([1; 16]), digest: 1, retain_ms: 3_600_000, token: TokenTag(1) };
+        let anchor = HashRange::at(QUARTER);
+        let request = ClientRequest { receipt: Some(receipt), ..Default::default() }.within(anchor);
+        let staying_key = (0..100).map(key).find(|key| HashRange::of_key(key).first() < QUARTER).unwrap();
+        let version = fixture.write_as(request, put(staying_key, "once")).await;
+        fixture.unlock(1, transaction).await;
+        assert_eq!(fixture.end_of(job).await, JobState::Done);
+        let view = fixture.context.store().pinned(ShardId(2)).unwrap();
+        let history =
+            export::scan(&view, KeyPlacement::WholeKey.keys_in(anchor), &[], 1 << 20).await.unwrap();
+        assert_eq!(Vec::from_iter(history.records.iter().map(|record| record.version())), [version]);
+    });
+}
+
+#[test]
 fn a_deleted_key_stays_deleted_when_its_range_returns() {
     run(async |fixture| {
         fixture.fill(100).await;
