@@ -32,6 +32,10 @@ use crate::writes::deduplicator::has_only_throttled_retries;
 const PAGE_UNITS: usize = 16;
 const SHARD_UNITS: usize = 2;
 
+/// What a scan's pages from all shards cost together on the core that merges them. They must fit into its window at
+/// once, or they would not share one bundle per node. Their total size does not grow with their number.
+const FAN_OUT_UNITS: usize = 512;
+
 /// A receive also causes a claim and an ack, which the core's window does not hold back.
 const RECEIVE_UNITS: usize = 4;
 
@@ -199,6 +203,10 @@ pub(super) fn describe(replicas: &ReplicaSet, request: &ShardRequest) -> Option<
     Some(match &request.operation {
         ShardOperation::Get { .. } => work(read, 1, false),
         ShardOperation::Scan(scan) if scan.release => return None,
+        ShardOperation::Scan(scan) if request.fans_out => {
+            let shards = replicas.serving().as_ref()?.cluster.ring().shard_count();
+            work(read, (FAN_OUT_UNITS / shards).min(PAGE_UNITS), scan.applied_index != 0)
+        }
         ShardOperation::Scan(scan) => work(read, PAGE_UNITS, scan.applied_index != 0),
         ShardOperation::Write(batch) if !batch.changes_data() => work(read, batch.operations.len(), false),
         ShardOperation::Write(Write { operations, .. }) => {
