@@ -114,6 +114,20 @@ fn acknowledgements_from_a_suspect_do_not_commit_entries() {
 }
 
 #[test]
+fn response_from_before_the_loss_does_not_end_the_healing() {
+    let mut raft = leader(plain(3), &[2]);
+    raft.propose(Time(1), vec![1]).expect("the replica is the leader");
+    drain(&mut raft, Time(1));
+    raft.step(Time(2), marked(heartbeat_reply(3, 1), suspect(7, 0)));
+    beat(&mut raft, 100);
+    raft.step(Time(101 * MILLISECOND), heartbeat_reply(2, 2));
+    assert!(heal_of(&beat(&mut raft, 200), 3).is_some());
+    raft.step(Time(201 * MILLISECOND), accepted(3, 2));
+    assert_eq!(raft.status().commit, Index(1));
+    assert!(raft.status().followers[1].suspect);
+}
+
+#[test]
 fn suspect_cannot_support_a_lease_or_receive_leadership() {
     let mut raft = leader(plain(3), &[3]);
     assert!(raft.status().lease_until.is_some());
