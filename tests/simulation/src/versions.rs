@@ -10,7 +10,9 @@ use super::wrong_clock::{SHARDS, SingleNode, key, put, transact};
 
 const HOUR_MS: i64 = 3_600_000;
 
+/// Uses a new connection, because a client's version floor would raise the versions of all shards.
 async fn call(node: &mut NodeClient, request: Request) -> Response {
+    node.link = node.another_link().await;
     let response = node.link.call(&node.runtime, &request, LIMIT).await;
     response.unwrap_or_else(|error| panic!("{request:?} failed: {error:?}"))
 }
@@ -27,6 +29,14 @@ async fn versions(node: &mut NodeClient) -> Vec<u64> {
     versions
 }
 
+/// Writes a shard's key, and returns its new version.
+async fn write(node: &mut NodeClient, shard: u32) -> u64 {
+    match call(node, Request::Put(v1::Put { key: key(shard), ..v1::Put::default() })).await {
+        Response::Write(reply) => reply.version,
+        other => panic!("unexpected response {other:?}"),
+    }
+}
+
 fn put_everywhere() -> Request {
     transact(1, (1..=SHARDS).map(put))
 }
@@ -38,16 +48,16 @@ fn put_everywhere() -> Request {
 /// Unless all keys of a transaction get the same version, which is above their previous ones.
 pub fn a_transaction_commits_at_one_version(seed: u64) {
     let cluster = SingleNode::begin(seed, 0);
-    cluster.run_script(|mut node, _| async move { call(&mut node, put_everywhere()).await });
+    // An unfinished transaction would write to all logs while the clock is fast, so this only starts the shards.
+    cluster.run_script(|_, _| async {});
     cluster.set_clock(HOUR_MS);
-    let mut previous = cluster.run_on_shard(SHARDS, |mut node| async move {
-        match call(&mut node, Request::Put(v1::Put { key: key(SHARDS), ..v1::Put::default() })).await {
-            Response::Write(reply) => reply.version,
-            other => panic!("unexpected response {other:?}"),
-        }
-    });
+    let mut previous = cluster.run_on_shard(SHARDS, |mut node| async move { write(&mut node, SHARDS).await });
     cluster.set_clock(-HOUR_MS);
-    let first = cluster.run_script(|mut node, _| async move {
+    let first = cluster.run_script(move |mut node, _| async move {
+        for shard in 1..SHARDS {
+            let lag_ms = previous.saturating_sub(write(&mut node, shard).await) / 1_000;
+            assert!(lag_ms > HOUR_MS as u64 / 2, "the log time of shard {shard} is only {lag_ms} ms behind");
+        }
         call(&mut node, put_everywhere()).await;
         versions(&mut node).await
     });
@@ -89,7 +99,7 @@ pub fn advanced_versions_survive_a_restart(seed: u64) {
     cluster.set_clock(0);
     let found = cluster.run_script(|mut node, _| async move {
         for shard in 1..=SHARDS {
-            call(&mut node, Request::Put(v1::Put { key: key(shard), ..v1::Put::default() })).await;
+            write(&mut node, shard).await;
         }
         versions(&mut node).await
     });
