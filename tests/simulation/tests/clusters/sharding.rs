@@ -3,8 +3,11 @@
 use krita_simulation::{Counts, sharding};
 use krita_tests::seeds;
 
-/// Seeds that found a bug: a late report of lost writes made the first replica of a new shard suspect.
-const REGRESSIONS: [u64; 1] = [57087];
+/// Seeds that found a bug.
+const REGRESSIONS: [u64; 2] = [
+    57087,           // A late report of lost writes reaches the first replica of a new shard.
+    798880034000052, // A leader stalls at a bad block, and cannot read its later log entries either.
+];
 
 /// A batch spans slices only after a merge has finished despite the faults, which about every third run achieves. Any
 /// change of timing changes those runs, so the test tries these seeds until it has seen such a batch.

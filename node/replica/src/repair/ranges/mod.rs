@@ -240,13 +240,15 @@ impl Target {
         }
         self.store.recheck_damage(self.engine_shard()).await;
         let members = self.probe().await?;
+        // These steps use the local disk, and may fail in every round. They must not prevent the escalation, which is
+        // then the only way to progress.
         let checkpointed = self.checkpoint_past_loss(&members).await;
         let repaired = self.repair_all(&members).await;
-        self.skip_lost_entry(&members).await?;
+        let skipped = self.skip_lost_entry(&members).await;
         if self.repairer.runtime.now() >= *escalate_at && self.escalate(&members).await? {
             *escalate_at = self.repairer.runtime.now() + ESCALATE_AGAIN_AFTER;
         }
-        repaired.and(checkpointed)
+        repaired.and(checkpointed).and(skipped)
     }
 
     /// Ensures that a restart replays no entry that has read a lost block, from the cache or before it went bad.
