@@ -135,10 +135,13 @@ impl LeaderBalancer {
             if to == replica.id() || transfers == TRANSFERS_MAX || now < replica.group().next_transfer_at() {
                 continue;
             }
-            // A drain must not wait for an impaired node to recover. That node passes the leadership on.
+            // An impaired node passes the leadership on, and so does a damaged replica that has an intact peer.
+            let would_pass_on = self.peers.health().is_impaired(preferred)
+                || (replica.damage.is_reported_by(to, now) && !replica.has_incomplete_state());
+            // A drain must not wait for their recovery.
             if replica.group().is_ready_to_lead(to)
                 && self.can_lead(replica, to)
-                && !(self.peers.health().is_impaired(preferred) && is_active(cluster, replica.id()))
+                && !(would_pass_on && is_active(cluster, replica.id()))
                 && replica.raft_mut().transfer_leadership(raft_time(now), to).is_ok()
             {
                 transfers += 1;

@@ -40,3 +40,8 @@ fn other_keys_keep_working_while_replay_needs_a_lost_block() {
 fn transactions_and_watches_survive_a_stall_whose_block_heals() {
     repair::healed_stall(seeds::one().is_some()).unwrap_or_else(|error| panic!("{error}"));
 }
+
+#[test]
+fn preferred_leader_leads_again_only_after_its_repair() {
+    repair::delayed_repair(seeds::one().is_some()).unwrap_or_else(|error| panic!("{error}"));
+}

@@ -240,8 +240,7 @@ impl Target {
         }
         self.store.recheck_damage(self.engine_shard()).await;
         let members = self.probe().await?;
-        // These steps use the local disk, and may fail in every round. They must not prevent the escalation, which is
-        // then the only way to progress.
+        // These steps use the local disk, and may fail in every round. They must not prevent the escalation.
         let checkpointed = self.checkpoint_past_loss(&members).await;
         let repaired = self.repair_all(&members).await;
         let skipped = self.skip_lost_entry(&members).await;

@@ -79,6 +79,14 @@ pub fn healed_stall(shown: bool) -> Result<(), String> {
     run_script(Circumstance::KeyLostEverywhere as u64, shown, Trial::play_healed_stall)
 }
 
+/// The preferred leader has a bad block, and cannot create the file that repairs it. It must not lead until it can.
+///
+/// # Errors
+/// As for [`run`].
+pub fn delayed_repair(shown: bool) -> Result<(), String> {
+    run_script(Circumstance::KeyLostEverywhere as u64, shown, Trial::play_delayed_repair)
+}
+
 fn run_script<T>(seed: u64, shown: bool, script: fn(&mut Trial) -> T) -> Result<T, String> {
     let event_log = EventLog::default();
     trace::listen(&event_log, shown, || {
@@ -327,6 +335,29 @@ impl Trial {
             }
         });
         self.check_replicas();
+    }
+
+    fn play_delayed_repair(&mut self) {
+        // Each pause is longer than the balancer's interval between two transfers.
+        let settled_leader = |trial: &mut Self| {
+            trial.run.simulation.run_for(Duration::from_secs(20));
+            trial.deadline = trial.run.simulation.now() + HEALS_WITHIN;
+            trial.step("find the leader and its term", async |client| {
+                let node = leader(client).await;
+                (node, statuses(client).await[node].shards.iter().find(|it| it.shard == 1).map(|it| it.term))
+            })
+        };
+        self.prepare();
+        self.boot(&self.nodes());
+        let (preferred, _) = settled_leader(self);
+        self.disk(preferred).set_read_only("/data/log-000", true);
+        self.inject(preferred, self.find_places(preferred).swap_remove(0));
+        self.step("find the bad block", async |client| scrub(client).await);
+        let successor = settled_leader(self);
+        assert_ne!(successor.0, preferred, "the damaged replica leads");
+        assert_eq!(settled_leader(self), successor, "the leadership keeps moving");
+        self.disk(preferred).set_read_only("/data/log-000", false);
+        assert_eq!(settled_leader(self).0, preferred, "the repaired replica does not lead");
     }
 
     /// Writes the data, and stops all nodes to empty their caches.
