@@ -94,8 +94,7 @@ const TESTS: [(&str, &str, &str); 20] = [
     ),
 ];
 
-/// The seeded simulations: a test program, a part of the tests' names, and the number of seeds that take one or two
-/// minutes.
+/// The seeded simulations: a test program, a part of the tests' names, and a number of seeds that take a few minutes.
 const SIMULATIONS: [(&str, &str, u64); 18] = [
     ("clusters", "cluster::", 40),
     ("clusters", "moves::replicas_move", 20),
@@ -117,6 +116,8 @@ const SIMULATIONS: [(&str, &str, u64); 18] = [
     ("storage", "model::", 1_000),
 ];
 
+const SIMULATIONS_PER_PART: usize = 9;
+
 /// A part of the long suite.
 pub(crate) struct Part {
     name: String,
@@ -130,7 +131,8 @@ enum Work {
     /// The ignored tests that no other part selects, so that every test is in some part.
     Others,
     Api,
-    Seeds,
+    /// Some of the [`SIMULATIONS`].
+    Seeds(&'static [(&'static str, &'static str, u64)]),
     Packaging,
     Benchmarks,
     /// A part of the planted bugs, counted from 0.
@@ -148,7 +150,10 @@ pub(crate) fn parts(root: &Path, names: &[String]) -> Result<Vec<Part>, String> 
     }
     add("others", "Disk faults, and all other tests that the ordinary suite omits", Work::Others);
     add("api", "The Rust client's API, compared with that of the previous release", Work::Api);
-    add("seeds", "The simulations, with new seeds", Work::Seeds);
+    for (position, simulations) in SIMULATIONS.chunks(SIMULATIONS_PER_PART).enumerate() {
+        let description = format!("{} simulations, with new seeds", simulations.len());
+        add(&format!("seeds-{}", position + 1), &description, Work::Seeds(simulations));
+    }
     add("packaging", "A build with the minimum Rust version, and lintian", Work::Packaging);
     add("benchmarks", "Lints of the load generator for MongoDB and PostgreSQL", Work::Benchmarks);
     for (position, description) in planted::parts(root)?.iter().enumerate() {
@@ -189,9 +194,9 @@ pub(crate) fn run(root: &Path, steps: &mut Steps, parts: &[Part], minutes: Optio
                 tests.extend(run_tests(root, steps, name, ("only", &filter), LONG));
             }
             Work::Api => api::step(root, steps),
-            Work::Seeds => {
+            Work::Seeds(simulations) => {
                 let from = fresh_seed();
-                for (program, test, count) in SIMULATIONS {
+                for (program, test, count) in *simulations {
                     let seeds = Seeds { from, to: from + count }.to_string();
                     let (name, filter) =
                         (format!("{program} {test} {seeds}"), format!("binary({program}) & test(/^{test}/)"));
