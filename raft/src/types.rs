@@ -173,7 +173,8 @@ impl<P: Payload> Entry<P> {
 
 /// The state, apart from the log, that must survive a crash.
 ///
-/// Invariant: `term` never decreases; `vote` changes within a term only from `None`; `commit` never decreases.
+/// Invariant: `term` never decreases; `vote` changes within a term only from `None`. `commit` decreases only
+/// after a suspicion, because a suspect ignores the stored one. Any lower value is safe.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HardState {
     /// The newest term in which this replica has taken part.

@@ -139,6 +139,9 @@ pub(crate) struct Replica {
     pub(crate) writes: VecDeque<Write>,
     pub(crate) machine: Machine,
     pub(crate) apply_through: Index,
+    /// The replica has begun a survey and has written no hard state since. It ignored its stored commit index, and a
+    /// survey heals it without supplying another, so its next hard state may have a lower one.
+    pub(crate) may_lower_commit: bool,
 }
 
 impl Replica {
@@ -153,7 +156,7 @@ impl Replica {
         let machine = disk.checkpoint.clone();
         let apply_through = machine.applied;
         disk.has_run = true;
-        Replica { id, raft, disk, writes: VecDeque::new(), machine, apply_through }
+        Replica { id, raft, disk, writes: VecDeque::new(), machine, apply_through, may_lower_commit: false }
     }
 
     /// Queues a Ready's records after the earlier ones, together with the messages that must wait for them.
@@ -176,7 +179,8 @@ impl Replica {
         if let Some(hard_state) = write.hard_state {
             let before = self.disk.hard_state;
             assert!(hard_state.term >= before.term);
-            assert!(hard_state.commit >= before.commit || self.disk.suspect.is_some());
+            let may_lower_commit = std::mem::take(&mut self.may_lower_commit) || self.disk.suspect.is_some();
+            assert!(hard_state.commit >= before.commit || may_lower_commit);
             assert!(
                 hard_state.term > before.term || before.vote.is_none() || hard_state.vote == before.vote,
                 "a replica votes at most once per term"

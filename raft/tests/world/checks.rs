@@ -77,6 +77,18 @@ impl Checks {
         }
     }
 
+    /// Checks that a stored commit index covers only committed entries, if a restart would trust it.
+    pub(crate) fn stored_commit(&self, replica: &Replica) {
+        let (id, disk) = (replica.id, &replica.disk);
+        if disk.suspect.is_some() {
+            return;
+        }
+        for entry in disk.entries.iter().take_while(|entry| entry.index <= disk.hard_state.commit) {
+            let committed = self.committed.get(entry.index.0 as usize - 1);
+            assert_eq!(committed, Some(&entry.term), "{id} would commit another entry at {}", entry.index);
+        }
+    }
+
     /// Checks that committed entries are on the disks of a quorum, so that no crash loses them.
     pub(crate) fn durability(&mut self, holds: impl Fn(ReplicaId, Index, Term) -> bool) {
         if self.durable_checked == self.committed.len() {

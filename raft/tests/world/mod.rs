@@ -257,6 +257,7 @@ impl World {
         // Only a minority loses data, so some voter has each committed entry.
         if replica.disk.suspect == Some(Suspicion::LostWrites) && node.incarnation % 2 == 1 {
             replica.raft.begin_survey();
+            replica.may_lower_commit = true;
         }
         node.replica = Some(replica);
         node.write_busy = false;
@@ -380,7 +381,8 @@ impl World {
                 replica.raft.peer_unreachable(now, peer);
             }
             Event::ClearSuspectMark { incarnation } if incarnation == current_incarnation => {
-                replica.clear_suspect_mark()
+                replica.clear_suspect_mark();
+                self.checks.stored_commit(replica);
             }
             Event::ClearSuspectMark { .. }
             | Event::WriteDone { .. }
