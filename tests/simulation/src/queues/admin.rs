@@ -11,9 +11,10 @@ use kritaclient::core::message::{Request, Response};
 
 use super::history::{Outcome, Update};
 use super::writes::{EFFECTS, Form, effect_key};
-use super::{ATTEMPTS_MAX, BACKOFF_MS, Board, QUEUE, workers};
+use super::{ATTEMPTS_MAX, BACKOFF_MS, Board, QUEUE, editor, workers};
 use crate::scenario::Phase;
 use crate::scenario::client::Client;
+use crate::scenario::clocks::Clocks;
 
 /// The prefix of the keys that list the partitions in use.
 const REGISTRY: &str = "~queues/";
@@ -53,7 +54,12 @@ pub(super) async fn empty(board: Board, mut client: Client) {
         if !held.is_empty() {
             continue;
         }
-        let Some(counts) = counts(&mut client).await.filter(|counts| counts.depth() == 0) else { continue };
+        let Some(counts) = counts(&mut client).await.filter(|counts| counts.depth() == 0) else {
+            if client.world.clocks == Clocks::MajorityWrong {
+                editor::reschedule_distant_jobs(&board, &mut client).await;
+            }
+            continue;
+        };
         let Some(dead) = peek_dead(&board, &mut client).await else { continue };
         if counts.dead != dead.len() as u64 {
             return client.violation(format!("the counts are {counts:?}, but the dead letters are {dead:?}"));

@@ -1,6 +1,6 @@
 //! A client that reads jobs by id while workers claim them, and cancels or reschedules some.
 
-use krita_proto::queue::{JobEdit, JobHandle};
+use krita_proto::queue::{JobEdit, JobHandle, scheduled_time_ms};
 use krita_proto::v1;
 use kritaclient::core::wire::{Request, Response};
 
@@ -12,6 +12,9 @@ use crate::scenario::client::Client;
 
 /// The client reads one of this many latest jobs.
 const RECENT_JOBS: usize = 12;
+
+/// The end of a run waits for a job that is scheduled up to this far ahead.
+const SCHEDULE_AHEAD_MS_MAX: u64 = 15_000;
 
 pub(super) async fn work(board: Board, mut client: Client) {
     // The first lookup then has jobs to index.
@@ -26,6 +29,34 @@ pub(super) async fn work(board: Board, mut client: Client) {
             && board.borrow().edit_of(job).is_none()
         {
             edit(&board, &mut client, job, &handle, reply.state()).await;
+        }
+    }
+}
+
+/// Makes the jobs due that are scheduled for after the end of the run.
+///
+/// A producer takes a job's time from the log time of any shard. If most clocks were a day ahead for a moment, only the
+/// shards that wrote in that moment have followed them. Any other shard correctly delays such a job for a day.
+pub(super) async fn reschedule_distant_jobs(board: &Board, client: &mut Client) {
+    let count = board.borrow().jobs.len();
+    for job in 0..count {
+        let due_ms = scheduled_time_ms(board.borrow().jobs[job].send.delay_ms).unwrap_or(0);
+        let is_distant_from = |time_ms: u64| due_ms > time_ms + SCHEDULE_AHEAD_MS_MAX;
+        if is_distant_from(client.worker.lane.runtime.wall_clock().0)
+            && let Some((found, reply)) = look_up(board, client, job).await
+            && found == job
+            && let Some(stored) = &reply.job
+            && stored.ready_at_ms == due_ms
+            && is_distant_from(stored.sent_at_ms)
+            && let Some(handle) = JobHandle::parse(&reply.handle)
+        {
+            tracing::info!(job, ahead_ms = due_ms - stored.sent_at_ms, "a distant job");
+            let (kind, form) = (JobEdit::Reschedule(0), Form::Standalone);
+            let write = writes::begin(board, client, form);
+            // The job still has its first time, so no earlier edit was applied.
+            board.borrow_mut().jobs[job].edit = Some(Edit { kind, version: handle.version, write });
+            let operation = kind.to_operation(QUEUE.into(), handle.to_string());
+            writes::commit(board, client, write, form, vec![operation]).await;
         }
     }
 }

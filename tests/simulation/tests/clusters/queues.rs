@@ -5,7 +5,8 @@ use krita_tests::seeds;
 
 #[test]
 fn no_job_is_lost_or_acknowledged_twice_and_groups_stay_in_order() {
-    let seeds = seeds::chosen(0..4);
+    // The last seed schedules a job by a log time that is a day ahead of its own shard's.
+    let seeds = seeds::chosen((0..4).chain([798_885_795_000_044]));
     let runs =
         seeds::all(&seeds, ("queues::", "KRITA_SEED"), |seed| queues::run(*seed, seeds::one().is_some()));
     let total: Counts = runs.into_iter().sum();
