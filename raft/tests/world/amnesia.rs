@@ -285,6 +285,10 @@ impl World {
         let Some(amnesia) = &mut self.amnesia else { return };
         let delay = amnesia.chance.below(300) * MILLISECOND;
         let node = self.nodes.get_mut(&id).unwrap();
+        if let Some(replica) = &mut node.replica {
+            // A leader that heals a replica also supplies a commit index.
+            replica.may_lower_commit &= node.is_reinstated;
+        }
         node.disk_before_loss = None;
         node.is_reinstated = false;
         node.reinstated_disks.clear();

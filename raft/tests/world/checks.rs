@@ -83,6 +83,7 @@ impl Checks {
         if disk.suspect.is_some() {
             return;
         }
+        assert!(disk.hard_state.commit <= disk.last(), "{id} has stored a commit index beyond its log");
         for entry in disk.entries.iter().take_while(|entry| entry.index <= disk.hard_state.commit) {
             let committed = self.committed.get(entry.index.0 as usize - 1);
             assert_eq!(committed, Some(&entry.term), "{id} would commit another entry at {}", entry.index);

@@ -43,17 +43,17 @@ pub(super) async fn reschedule_distant_jobs(board: &Board, client: &mut Client) 
         let due_ms = scheduled_time_ms(board.borrow().jobs[job].send.delay_ms).unwrap_or(0);
         let is_distant_from = |time_ms: u64| due_ms > time_ms + SCHEDULE_AHEAD_MS_MAX;
         if is_distant_from(client.worker.lane.runtime.wall_clock().0)
+            && board.borrow().edit_of(job).is_none()
             && let Some((found, reply)) = look_up(board, client, job).await
-            && found == job
+            && (found, reply.state()) == (job, v1::QueueJobState::Delayed)
             && let Some(stored) = &reply.job
             && stored.ready_at_ms == due_ms
             && is_distant_from(stored.sent_at_ms)
             && let Some(handle) = JobHandle::parse(&reply.handle)
         {
-            tracing::info!(job, ahead_ms = due_ms - stored.sent_at_ms, "a distant job");
+            client.count("distant jobs");
             let (kind, form) = (JobEdit::Reschedule(0), Form::Standalone);
             let write = writes::begin(board, client, form);
-            // The job still has its first time, so no earlier edit was applied.
             board.borrow_mut().jobs[job].edit = Some(Edit { kind, version: handle.version, write });
             let operation = kind.to_operation(QUEUE.into(), handle.to_string());
             writes::commit(board, client, write, form, vec![operation]).await;

@@ -3,10 +3,12 @@
 use krita_simulation::{Counts, queues};
 use krita_tests::seeds;
 
+/// This seed schedules a job by a log time that is a day ahead of its own shard's.
+const DISTANT_JOB_SEED: u64 = 798_885_795_000_044;
+
 #[test]
 fn no_job_is_lost_or_acknowledged_twice_and_groups_stay_in_order() {
-    // The last seed schedules a job by a log time that is a day ahead of its own shard's.
-    let seeds = seeds::chosen((0..4).chain([798_885_795_000_044]));
+    let seeds = seeds::chosen((0..4).chain([DISTANT_JOB_SEED]));
     let runs =
         seeds::all(&seeds, ("queues::", "KRITA_SEED"), |seed| queues::run(*seed, seeds::one().is_some()));
     let total: Counts = runs.into_iter().sum();
@@ -42,6 +44,12 @@ fn no_job_is_lost_or_acknowledged_twice_and_groups_stay_in_order() {
         ] {
             assert!(total.get(event) > 0, "the seeds had no {event}");
         }
+    }
+    if seeds.contains(&DISTANT_JOB_SEED) {
+        assert!(
+            total.get("distant jobs") > 0,
+            "the timing has changed, so DISTANT_JOB_SEED needs a new value"
+        );
     }
     if seeds.len() >= 50 {
         assert!(total.get("settled writes") > 0, "the seeds had no settled writes");
