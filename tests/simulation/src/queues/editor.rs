@@ -35,8 +35,8 @@ pub(super) async fn work(board: Board, mut client: Client) {
 
 /// Makes the jobs due that are scheduled for after the end of the run.
 ///
-/// A producer takes a job's time from the log time of any shard. If most clocks were a day ahead for a moment, only the
-/// shards that wrote in that moment have followed them. Any other shard correctly delays such a job for a day.
+/// A producer takes a job's time from the log time of any shard. If most clocks were briefly a day ahead, only the
+/// shards that wrote at that time have followed them. Any other shard correctly delays such a job for a day.
 pub(super) async fn reschedule_distant_jobs(board: &Board, client: &mut Client) {
     let count = board.borrow().jobs.len();
     for job in 0..count {
