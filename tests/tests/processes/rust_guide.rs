@@ -8,8 +8,8 @@ use krita_tests::process::Cluster;
 use krita_tests::source::files;
 use kritaclient::blocking::Client;
 use kritaclient::{
-    Add, Bytes, Condition, Error, ErrorCode, Field, Json, Operation, Options, Query, Result, ScanOptions,
-    parse_path,
+    Add, Aggregation, Bytes, Condition, Error, ErrorCode, Field, Json, Once, Operation, Options, Query,
+    Result, ScanOptions, parse_path,
 };
 
 use crate::desk::{blocks, document, fences};
@@ -94,6 +94,32 @@ fn largest_payments(client: &Client, payer: &str) -> Result<Vec<Payment>> {
     client.query(query).map(|item| item?.json()).collect()
 }
 
+fn highest_quotes(client: &Client) -> Result<Vec<Bytes>> {
+    let total = parse_path("total")?;
+    client.create_index("quote_total", "quote/", &total)?;
+    client.wait_for_index("quote_total", Duration::from_secs(60))?;
+    let query = Query::prefix("quote/").order_by(total).reverse().limit(2);
+    client.query(query).map(|item| Ok(item?.key)).collect()
+}
+
+fn totals_by_status(client: &Client) -> Result<Vec<String>> {
+    let totals = Aggregation::default().group_by(parse_path("status")?).sum(parse_path("total")?);
+    let groups = client.aggregate(Query::prefix("deal/"), &totals)?.groups;
+    // A group's keys and values are JSON text, so a line is `"open": 30`.
+    Ok(groups.iter().map(|group| format!("{}: {}", group.key[0], group.values[0].json)).collect())
+}
+
+fn deposit(client: &Client, payment_id: &str, account: &str, amount: i64) -> Result<&'static str> {
+    let outcome = client.transact_once(format!("payment/{payment_id}"), |t| {
+        t.add(account.to_owned(), amount);
+        Ok(())
+    })?;
+    Ok(match outcome {
+        Once::Applied(()) => "paid",
+        Once::AlreadyApplied => "repeated",
+    })
+}
+
 fn follow(client: &Client, mut apply: impl FnMut(&Bytes, Option<&Bytes>) -> bool) -> Result<()> {
     for change in client.watch(kritaclient::WatchOptions::prefix("fruit/").initial())? {
         let change = change?;
@@ -142,6 +168,17 @@ fn the_rust_examples_run() {
     assert_eq!(largest.iter().map(|payment| payment.cents).collect::<Vec<_>>(), [1_000, 200]);
     assert_eq!(client.delete_prefix("pay/"), Ok(2));
     assert_eq!(snapshot.count(Query::default().filter(Field::new("cents").equals(1))), Ok(1));
+
+    for (number, (status, total)) in [("open", 10), ("open", 20), ("paid", 5)].into_iter().enumerate() {
+        let value = serde_json::json!({"status": status, "total": total});
+        client.put_json(format!("quote/{number}"), &value).unwrap();
+        client.put_json(format!("deal/{number}"), &value).unwrap();
+    }
+    assert_eq!(highest_quotes(&client).unwrap(), ["quote/1", "quote/0"]);
+    assert_eq!(totals_by_status(&client).unwrap(), [r#""open": 30"#, r#""paid": 5"#]);
+    assert_eq!(deposit(&client, "a81f", "acct/cy", 25), Ok("paid"));
+    assert_eq!(deposit(&client, "a81f", "acct/cy", 25), Ok("repeated"));
+    assert_eq!(client.get("acct/cy").unwrap().unwrap().value, "25");
 
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let (node, ca) = (format!("127.0.0.1:{}", cluster.port(1)), cluster.certificates().display().to_string());
