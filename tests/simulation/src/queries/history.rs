@@ -9,9 +9,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use krita_node::machine::versions::VERSIONS_PER_MS;
 
 use super::model::{self, Document, Selection};
 use crate::scenario::clocks::Tolerances;
+
+/// The Unix time at which the simulator's wall clocks start.
+const START_MS: u64 = 1_767_225_600_000;
 
 #[derive(Default)]
 pub(super) struct History {
@@ -104,13 +108,35 @@ impl History {
         Ok(())
     }
 
+    /// Returns the latest time from which a write's TTL may count.
+    ///
+    /// That is the acknowledgement, unless a participant applies a transaction later *and* the commit version is ahead
+    /// of the clocks, as after an election. The participant uses the earlier of those two times.
+    fn ttl_start(&self, key: &[u8], write: &Write) -> Duration {
+        // Of the puts, only those of a transaction get no version in their response.
+        let (None, Some(document)) = (write.version, write.effect.document()) else {
+            return write.acknowledged;
+        };
+        let reads = self.reads.borrow();
+        let waits_for_participant = |read: &&Read| {
+            write.acknowledged < read.began
+                && key.starts_with(read.selection.prefix.as_bytes())
+                && read.selection.term(document).is_some()
+        };
+        let applied_by = reads.iter().filter(waits_for_participant).map(|read| read.ended);
+        let seen = reads.iter().flat_map(Read::items).find(|item| item.document == document);
+        let version_ms = seen.map(|item| (item.version / VERSIONS_PER_MS).saturating_sub(START_MS));
+        let start = applied_by.chain(version_ms.map(Duration::from_millis)).min();
+        start.unwrap_or_default().max(write.acknowledged)
+    }
+
     fn check_read(&self, read: &Read, tolerance: &Tolerances) -> Result<u64, String> {
         let (selection, writes) = (&read.selection, self.writes.borrow());
         read.check_order()?;
         let (mut count_min, mut count_max) = (0, 0);
         for key in model::keys().filter(|key| key.starts_with(selection.prefix.as_bytes())) {
             let writes = writes.get(&key).map_or(&[][..], Vec::as_slice);
-            let states = read.possible_states(writes, tolerance);
+            let states = read.possible_states(writes, tolerance, |write| self.ttl_start(&key, write));
             let terms: Vec<Option<u64>> =
                 states.iter().map(|state| state.and_then(|document| selection.term(document))).collect();
             // A key whose term changes can appear twice or not at all.
@@ -174,7 +200,12 @@ impl Read {
 
     /// Returns the states that a key with these writes may have had during the read. `None` means absent. The result is
     /// never empty.
-    fn possible_states(&self, writes: &[Write], tolerance: &Tolerances) -> Vec<Option<Document>> {
+    fn possible_states(
+        &self,
+        writes: &[Write],
+        tolerance: &Tolerances,
+        ttl_start: impl Fn(&Write) -> Duration,
+    ) -> Vec<Option<Document>> {
         let last_sent =
             writes.iter().filter(|write| write.acknowledged < self.began).map(|write| write.sent).max();
         let is_possible = |write: &&Write| {
@@ -187,7 +218,7 @@ impl Read {
                 Effect::PutExpiring(document, ttl) => {
                     let early = tolerance.during(write.sent..write.acknowledged).early;
                     let late = tolerance.during(self.began..self.ended).late;
-                    let latest = write.acknowledged.saturating_add(ttl).saturating_add(late);
+                    let latest = ttl_start(write).saturating_add(ttl).saturating_add(late);
                     if self.began <= latest {
                         states.push(Some(document));
                     }
@@ -216,21 +247,39 @@ mod tests {
         Document::parse(format!("{{\"id\":{id}}}").as_bytes()).expect("it is a document")
     }
 
-    /// Checks a history in which a key expires by 110 ms, and a read that begins at `began_ms` still finds it.
-    fn check_read_at(began_ms: u64) -> Result<u64, String> {
+    /// Checks a put with a TTL of 100 ms that is acknowledged at 10 ms, and reads that take 10 ms and find it.
+    fn check_reads(is_transaction: bool, version_ms: u64, starts_ms: &[u64]) -> Result<u64, String> {
         let (history, effect) = (History::default(), Effect::PutExpiring(document(1), ms(100)));
-        let write = Write { effect, sent: ms(0), acknowledged: ms(10), version: None };
-        history.record_write(model::key(EXPIRING_PREFIX, 0), write);
-        let mut selection = Selection::all(None);
-        selection.prefix = EXPIRING_PREFIX;
-        let (began, ended) = (ms(began_ms), ms(began_ms + 10));
-        history.record_read(Read { selection, began, ended, found: Found::Count(1) });
+        let (key, version) = (model::key(EXPIRING_PREFIX, 0), (START_MS + version_ms) * VERSIONS_PER_MS);
+        let write = Write {
+            effect,
+            sent: ms(0),
+            acknowledged: ms(10),
+            version: (!is_transaction).then_some(version),
+        };
+        history.record_write(key.clone(), write);
+        for &began_ms in starts_ms {
+            let mut selection = Selection::all(None);
+            selection.prefix = EXPIRING_PREFIX;
+            let found = Found::Items(vec![Item { key: key.clone(), version, document: document(1) }]);
+            history.record_read(Read { selection, began: ms(began_ms), ended: ms(began_ms + 10), found });
+        }
         history.check(&Tolerances::default())
     }
 
     #[test]
     fn read_that_begins_after_the_deadline_must_not_find_the_key() {
-        assert!(check_read_at(110).is_ok());
-        assert!(check_read_at(111).is_err());
+        for (is_transaction, version_ms) in [(false, 5), (false, 4_000), (true, 5)] {
+            assert!(check_reads(is_transaction, version_ms, &[110]).is_ok());
+            assert!(check_reads(is_transaction, version_ms, &[111]).is_err());
+        }
+    }
+
+    #[test]
+    fn ttl_of_a_transaction_starts_by_its_version_and_by_the_next_read() {
+        assert!(check_reads(true, 4_000, &[4_100]).is_ok());
+        assert!(check_reads(true, 4_000, &[4_101]).is_err());
+        assert!(check_reads(true, 4_000, &[500, 610]).is_ok());
+        assert!(check_reads(true, 4_000, &[500, 611]).is_err());
     }
 }

@@ -180,7 +180,8 @@ async fn read_items(client: &mut Client, pager: &mut Pager) -> Option<Vec<Item>>
     Some(read_pages(client, pager).await?.into_iter().map(decode).collect())
 }
 
-fn decode((key, Record { value, version, .. }): (Bytes, Record)) -> Item {
+fn decode((key, Record { value, version, deadline, .. }): (Bytes, Record)) -> Item {
+    tracing::trace!(?key, version, ?deadline, "read a document");
     let document = Document::parse(&value).unwrap_or_else(|| panic!("{key:?} is not a document: {value:?}"));
     Item { key, version, document }
 }
