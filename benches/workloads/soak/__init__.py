@@ -40,7 +40,7 @@ def add_options(parser: ArgumentParser) -> None:
 def run(options: Namespace) -> None:
     _prepare(options)
     rate = options.rate or _half_capacity(options)
-    upgrade_rate = options.rate or min(rate, _half_capacity(options, options.older))
+    upgrade_rate = min(rate, _half_capacity(options, options.older))
     events = plan.events(options.minutes * 60, options.seed)
     steps = plan.steps(events, options.minutes * 60, upgrade_rate, rate)
     quota = f"{options.cpu}% of a CPU" if options.cpu else "no CPU quota"
