@@ -118,16 +118,18 @@ impl History {
             return write.acknowledged;
         };
         let reads = self.reads.borrow();
+        // A count reveals no version, so it is no evidence that the version was ahead.
+        let Some(seen) = reads.iter().flat_map(Read::items).find(|item| item.document == document) else {
+            return write.acknowledged;
+        };
+        let version_ms = (seen.version / VERSIONS_PER_MS).saturating_sub(START_MS);
         let waits_for_participant = |read: &&Read| {
             write.acknowledged < read.began
                 && key.starts_with(read.selection.prefix.as_bytes())
                 && read.selection.term(document).is_some()
         };
         let applied_by = reads.iter().filter(waits_for_participant).map(|read| read.ended);
-        let seen = reads.iter().flat_map(Read::items).find(|item| item.document == document);
-        let version_ms = seen.map(|item| (item.version / VERSIONS_PER_MS).saturating_sub(START_MS));
-        let start = applied_by.chain(version_ms.map(Duration::from_millis)).min();
-        start.unwrap_or_default().max(write.acknowledged)
+        applied_by.fold(Duration::from_millis(version_ms), Duration::min).max(write.acknowledged)
     }
 
     fn check_read(&self, read: &Read, tolerance: &Tolerances) -> Result<u64, String> {
@@ -247,10 +249,11 @@ mod tests {
         Document::parse(format!("{{\"id\":{id}}}").as_bytes()).expect("it is a document")
     }
 
-    /// Checks a put with a TTL of 100 ms that is acknowledged at 10 ms, and reads that take 10 ms and find it.
-    fn check_reads(is_transaction: bool, version_ms: u64, starts_ms: &[u64]) -> Result<u64, String> {
+    /// Records a put with a TTL of 100 ms that is acknowledged at 10 ms, and reads that take 10 ms and find it.
+    fn record_reads(is_transaction: bool, version_ms: u64, starts_ms: &[u64]) -> History {
         let (history, effect) = (History::default(), Effect::PutExpiring(document(1), ms(100)));
-        let (key, version) = (model::key(EXPIRING_PREFIX, 0), (START_MS + version_ms) * VERSIONS_PER_MS);
+        let key = model::key(EXPIRING_PREFIX, 0);
+        let version = (START_MS + version_ms) * VERSIONS_PER_MS;
         let write = Write {
             effect,
             sent: ms(0),
@@ -264,7 +267,20 @@ mod tests {
             let found = Found::Items(vec![Item { key: key.clone(), version, document: document(1) }]);
             history.record_read(Read { selection, began: ms(began_ms), ended: ms(began_ms + 10), found });
         }
-        history.check(&Tolerances::default())
+        history
+    }
+
+    fn check_reads(is_transaction: bool, version_ms: u64, starts_ms: &[u64]) -> Result<u64, String> {
+        record_reads(is_transaction, version_ms, starts_ms).check(&Tolerances::default())
+    }
+
+    #[test]
+    fn ttl_of_a_transaction_with_an_unknown_version_starts_by_its_acknowledgement() {
+        for (began_ms, is_allowed) in [(110, true), (111, false)] {
+            let history = record_reads(true, 4_000, &[began_ms]);
+            history.reads.borrow_mut()[0].found = Found::Count(1);
+            assert_eq!(history.check(&Tolerances::default()).is_ok(), is_allowed);
+        }
     }
 
     #[test]
