@@ -10,7 +10,7 @@ use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::command::unique::Duplicate;
-use krita_node_machine::indexes::{Phase, ShardIndex};
+use krita_node_machine::indexes::{IndexId, Phase, ShardIndex};
 use krita_node_machine::ownership::Ownership;
 use krita_node_machine::unique::Verification;
 use krita_node_replica::replica::Replica;
@@ -76,9 +76,14 @@ impl Indexer {
         let id = id.ok_or_else(|| {
             Failure::not_ready("this node knows no index with this name: retry if it is new")
         })?;
-        let view = self
-            .read_confirmed(shard, deadline, |replica| IndexedView::pin(replica, &self.reading))
-            .await??;
+        let pin = |replica: &Replica| {
+            // The name may now belong to a newer index, which "building" would let the caller skip.
+            if has_dropped(replica, id) {
+                return Err(Failure::not_ready("this node's definition of the index is outdated: retry"));
+            }
+            IndexedView::pin(replica, &self.reading)
+        };
+        let view = self.read_confirmed(shard, deadline, pin).await??;
         let Some((view, index)) = view.only(id).filter(|(_, index)| !index.is_building()) else {
             return Ok(v1::VerifyIndexReply { building: true, ..Default::default() });
         };
@@ -107,6 +112,12 @@ impl Indexer {
         let read = |replica: &Replica| as_of.check(replica.source()).map(|()| read(replica));
         self.replicas.inspect(shard, read).ok_or_else(closed)?
     }
+}
+
+/// A shard adds indexes in the order of their ids, and skips only those that have been dropped.
+fn has_dropped(replica: &Replica, id: IndexId) -> bool {
+    let indexes = replica.machine().data().map(|machine| machine.indexes());
+    indexes.is_some_and(|indexes| id <= indexes.last_id() && indexes.get(id).is_none())
 }
 
 async fn verify_page(

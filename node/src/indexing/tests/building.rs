@@ -6,6 +6,7 @@ use krita_node_machine::command::index::IndexStep;
 use krita_node_machine::command::step::Step;
 use krita_node_machine::command::{Condition, Operation};
 use krita_node_machine::indexes::entry_key;
+use krita_proto::error::ErrorCode;
 use krita_proto::v1;
 
 use super::{Fixture, MILLISECOND, SECOND, SHARD, key, put, run};
@@ -117,6 +118,25 @@ fn stale_metadata_neither_drops_a_newer_index_nor_restores_a_dropped_one() {
         fixture.sleep(5 * SECOND).await;
         assert!(fixture.is_ready(new) && fixture.indexes(|indexes| indexes.get(old).is_none()));
         assert_eq!(fixture.log_length(), log_length);
+    });
+}
+
+#[test]
+fn verify_with_stale_metadata_does_not_report_a_recreated_index_as_building() {
+    run(async |fixture| {
+        load(&fixture).await;
+        let old = fixture.create_and_build("f").await;
+        let stale = fixture.catalog();
+        fixture.drop_index(old);
+        fixture.create_and_build("f").await;
+        let current = fixture.catalog();
+
+        fixture.change_metadata(|state| state.indexes = stale);
+        let result = fixture.indexer.verify(SHARD, "f", Bytes::new(), fixture.now() + SECOND).await;
+        assert_eq!(result.unwrap_err().code, ErrorCode::NotReady);
+
+        fixture.change_metadata(|state| state.indexes = current);
+        assert_eq!(verify(&fixture).await, v1::VerifyIndexReply { keys: KEYS as u64, ..Default::default() });
     });
 }
 

@@ -6,9 +6,12 @@ use krita_tests::seeds;
 /// In this seed, a TTL starts late, because a participant has no leader and the commit version is ahead of the clocks.
 const LATE_PARTICIPANT_SEED: u64 = 798_908_762_000_050;
 
+/// In this seed, a leader is asked to verify a recreated index while its node replays the metadata of the dropped one.
+const STALE_METADATA_SEED: u64 = 798_940_617_000_113;
+
 #[test]
 fn queries_return_correct_results_while_indexes_are_built_and_dropped() {
-    let seeds = seeds::chosen((0..3).chain([LATE_PARTICIPANT_SEED]));
+    let seeds = seeds::chosen((0..3).chain([LATE_PARTICIPANT_SEED, STALE_METADATA_SEED]));
     let runs =
         seeds::all(&seeds, ("queries::", "KRITA_SEED"), |seed| queries::run(*seed, seeds::one().is_some()));
     let total: Counts = runs.into_iter().sum();
