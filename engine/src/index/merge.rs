@@ -3,12 +3,14 @@
 //! # Policy
 //!
 //! The oldest run is the *base*, and all others are *young*. At rest there are at most [`YOUNG_MAX`] young runs. With
-//! one more, the newest runs are merged, up to the first one that is larger than their sum. This is the binomial scheme
-//! of "Bigtable Merge Compaction" (Mathieu, Staelin, Young, Yousefi 2014), driven by sizes alone: with K runs, an item
-//! of n equal flushes is rewritten at most d times, where C(K + d, d) >= n. Once the young runs exceed
-//! [`young_bytes_max`], all runs are merged into a new base. A tombstone counts with the size of the value that it may
-//! hide. [`super::tombstones`] triggers further merges where tombstones are dense or slow down scans.
-//! [`super::files`] does so where overwritten values take 28% of the live size.
+//! one more, the newest runs are merged, up to the first one that is larger than their sum times a ratio, which grows
+//! with the K-th root of the young runs' size. This approximates the binomial scheme of "Bigtable Merge Compaction"
+//! (Mathieu, Staelin, Young, Yousefi 2014) from sizes alone: with K runs, an item of n flushes is rewritten about d
+//! times, where C(K + d, d) >= n.
+//!
+//! Once the young runs exceed [`young_bytes_max`], all runs are merged into a new base. A tombstone counts with the
+//! size of the value that it may hide. [`super::tombstones`] triggers further merges where tombstones are dense or slow
+//! down scans. [`super::files`] does so where overwritten values take 28% of the live size.
 //!
 //! In the steady state, an index of pointers has a write amplification of about 1 + d + 4, flush included, because the
 //! base is rewritten whenever a quarter of its size has been added. A test measures 4.2 for an index of 16 flushes, 5.6
@@ -32,6 +34,8 @@ use crate::run::{Entry, Run, RunCursor, RunFormat, RunIdentity, RunRecord, RunWr
 
 /// The maximum number of young runs when no merge is due.
 pub(crate) const YOUNG_MAX: usize = 7;
+/// The precision of [`size_ratio`].
+const RATIO_STEP: f64 = 0.125;
 /// When no merge is due, the young runs of an index of pointers take at most `1 / BASE_SHARE` of the base's size.
 const BASE_SHARE: u64 = 4;
 /// A run whose average item is longer than this consists mostly of inline values.
@@ -85,15 +89,32 @@ pub(crate) fn merge_plan(sizes: &[u64], young_bytes_max: u64) -> Option<Range<us
     (young.len() > YOUNG_MAX).then(|| newest_to_merge(young))
 }
 
-/// The newest runs up to the first that is larger than their sum, but at least two.
+/// The newest runs up to the first that exceeds [`size_ratio`] times their sum, but at least two.
 pub(crate) fn newest_to_merge(young: &[u64]) -> Range<usize> {
+    let ratio = size_ratio(young);
     let mut merged = young[0];
     let mut count = 1;
-    while let Some(next) = young.get(count).filter(|next| count < 2 || **next <= merged) {
+    while let Some(next) = young.get(count).filter(|next| count < 2 || **next as f64 <= ratio * merged as f64)
+    {
         merged += next;
         count += 1;
     }
     0..count
+}
+
+/// How much larger than all newer runs each run must be, so that [`YOUNG_MAX`] runs can hold these bytes.
+///
+/// With a fixed ratio of 1, they hold only 128 checkpoints. Beyond that, each checkpoint is merged into an ever larger
+/// newest run, at a cost that grows with the size of the shard.
+fn size_ratio(young: &[u64]) -> f64 {
+    let checkpoints = young.iter().sum::<u64>() as f64 / young[0].max(1) as f64;
+    // Unlike a root, products are the same on every platform, which the simulator needs to replay a seed.
+    let capacity = |ratio: f64| [1.0 + ratio; YOUNG_MAX].iter().product::<f64>();
+    let mut ratio = 1.0;
+    while capacity(ratio + RATIO_STEP) <= checkpoints {
+        ratio += RATIO_STEP;
+    }
+    ratio
 }
 
 /// One layer of a merge.

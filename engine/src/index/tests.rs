@@ -585,6 +585,28 @@ fn merge_policy_bounds_write_amplification() {
     }
 }
 
+#[test]
+fn small_flushes_of_varying_sizes_above_a_large_base_are_rewritten_few_times() {
+    // The binomial scheme rewrites an item 6, 10 and 14 times.
+    for (flushes, at_most) in [(1_000, 7.0), (10_000, 12.0), (100_000, 18.0)] {
+        let mut runs = vec![u64::MAX];
+        let (mut flushed, mut written) = (0, 0);
+        for number in 0..flushes {
+            let bytes = (20 + number * number % 163) << 10;
+            runs.insert(0, bytes);
+            flushed += bytes;
+            while let Some(range) = merge_plan(&runs, u64::MAX) {
+                let merged = runs.drain(range).sum();
+                written += merged;
+                runs.insert(0, merged);
+            }
+        }
+        let rewrites = written as f64 / flushed as f64;
+        println!("{flushes} flushes: rewritten {rewrites:.1} times");
+        assert!(rewrites <= at_most, "{flushes} flushes: {rewrites}");
+    }
+}
+
 proptest! {
     /// Repeated merging terminates. It leaves few runs, and the young runs are small.
     #[test]
