@@ -330,7 +330,8 @@ fn crowded(inner: &Inner, interrupted: &[&Merge<'_>]) -> Option<MergePlan> {
         let runs = index.runs();
         let (_, young) = runs.split_last().filter(|_| runs.len() > CROWDED_RUNS && !space.is_queue())?;
         let sizes: Vec<u64> = young.iter().take_while(is_free).map(|run| run.bytes()).collect();
-        let newest = (sizes.len() >= CROWDED_NEW_RUNS).then(|| newest_to_merge(&sizes))?;
+        let newest =
+            (sizes.len() >= CROWDED_NEW_RUNS).then(|| newest_to_merge(&sizes, index.flush_sizes()))?;
         index
             .can_merge(&runs[newest.clone()], limits)
             .then(|| (runs.len(), MergePlan::of_runs(id, space, newest)))

@@ -3,10 +3,10 @@
 //! # Policy
 //!
 //! The oldest run is the *base*, and all others are *young*. At rest there are at most [`YOUNG_MAX`] young runs. With
-//! one more, the newest runs are merged, up to the first one that is larger than their sum times a ratio, which grows
-//! with the K-th root of the young runs' size. This approximates the binomial scheme of "Bigtable Merge Compaction"
-//! (Mathieu, Staelin, Young, Yousefi 2014) from sizes alone: with K runs, an item of n flushes is rewritten about d
-//! times, where C(K + d, d) >= n.
+//! one more, the newest runs are merged, up to the first one that is larger than their sum times a ratio. If K runs
+//! hold n flushes, that ratio grows with the K-th root of n. This approximates the binomial scheme of "Bigtable Merge
+//! Compaction" (Mathieu, Staelin, Young, Yousefi 2014) from sizes alone: an item is rewritten about d times, where
+//! C(K + d, d) >= n.
 //!
 //! Once the young runs exceed [`young_bytes_max`], all runs are merged into a new base. A tombstone counts with the
 //! size of the value that it may hide. [`super::tombstones`] triggers further merges where tombstones are dense or slow
@@ -80,18 +80,40 @@ pub(crate) fn appended_bytes(runs: &[Rc<Run>]) -> u64 {
     appended.map(|pair| pair[0].bytes()).sum()
 }
 
+/// The flushes of an index since it was opened. Their mean size is the unit in which the policy measures runs.
+///
+/// The newest run is no substitute: after one tiny flush, all young runs would seem too close in size and be merged.
+#[derive(Clone, Copy, Default, Debug)]
+pub(crate) struct FlushSizes {
+    count: u64,
+    bytes: u64,
+}
+
+impl FlushSizes {
+    /// Records a flush that has written a run.
+    pub(crate) fn record(&mut self, bytes: u64) {
+        self.count += 1;
+        self.bytes += bytes;
+    }
+
+    /// How many flushes of the mean size make up `bytes`. Zero before the first flush.
+    fn count_in(self, bytes: u64) -> f64 {
+        bytes as f64 * self.count as f64 / self.bytes.max(1) as f64
+    }
+}
+
 /// Which neighbouring runs to merge now. Sizes are in bytes, newest first. `None` if no merge is needed.
-pub(crate) fn merge_plan(sizes: &[u64], young_bytes_max: u64) -> Option<Range<usize>> {
+pub(crate) fn merge_plan(sizes: &[u64], young_bytes_max: u64, flushes: FlushSizes) -> Option<Range<usize>> {
     let (_, young) = sizes.split_last()?;
     if young.iter().sum::<u64>() > young_bytes_max {
         return Some(0..sizes.len());
     }
-    (young.len() > YOUNG_MAX).then(|| newest_to_merge(young))
+    (young.len() > YOUNG_MAX).then(|| newest_to_merge(young, flushes))
 }
 
 /// The newest runs up to the first that exceeds [`size_ratio`] times their sum, but at least two.
-pub(crate) fn newest_to_merge(young: &[u64]) -> Range<usize> {
-    let ratio = size_ratio(young);
+pub(crate) fn newest_to_merge(young: &[u64], flushes: FlushSizes) -> Range<usize> {
+    let ratio = size_ratio(flushes.count_in(young.iter().sum()));
     let mut merged = young[0];
     let mut count = 1;
     while let Some(next) = young.get(count).filter(|next| count < 2 || **next as f64 <= ratio * merged as f64)
@@ -102,16 +124,15 @@ pub(crate) fn newest_to_merge(young: &[u64]) -> Range<usize> {
     0..count
 }
 
-/// How much larger than all newer runs each run must be, so that [`YOUNG_MAX`] runs can hold these bytes.
+/// How much larger than all newer runs each run must be, so that [`YOUNG_MAX`] runs can hold this many flushes.
 ///
-/// With a fixed ratio of 1, they hold only 128 checkpoints. Beyond that, each checkpoint is merged into an ever larger
-/// newest run, at a cost that grows with the size of the shard.
-fn size_ratio(young: &[u64]) -> f64 {
-    let checkpoints = young.iter().sum::<u64>() as f64 / young[0].max(1) as f64;
+/// With a fixed ratio of 1, they hold only 128. Beyond that, each flush is merged into an ever larger newest run, at a
+/// cost that grows with the size of the shard.
+fn size_ratio(flushes: f64) -> f64 {
     // Unlike a root, products are the same on every platform, which the simulator needs to replay a seed.
     let capacity = |ratio: f64| [1.0 + ratio; YOUNG_MAX].iter().product::<f64>();
     let mut ratio = 1.0;
-    while capacity(ratio + RATIO_STEP) <= checkpoints {
+    while capacity(ratio + RATIO_STEP) <= flushes {
         ratio += RATIO_STEP;
     }
     ratio

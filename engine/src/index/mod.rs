@@ -49,7 +49,8 @@ use hot_ranges::HotRange;
 use known::PrefetchCache;
 pub(crate) use memtable::Memtable;
 pub(crate) use merge::{
-    MergeCursor, RunInput, RunTarget, WriteError, YOUNG_MAX, merge_plan, newest_to_merge, write_file,
+    FlushSizes, MergeCursor, RunInput, RunTarget, WriteError, YOUNG_MAX, merge_plan, newest_to_merge,
+    write_file,
 };
 pub(crate) use tombstones::Skipped;
 use tombstones::{CHECKPOINT_DELAY, Counts, DERIVED_DELAY, DERIVED_INSERTS, SkipTotals};
@@ -97,6 +98,7 @@ pub(crate) struct ShardIndex {
     /// The index's runs, newest first.
     runs: Rc<[Rc<Run>]>,
     generation: Generation,
+    flush_sizes: FlushSizes,
     known: PrefetchCache,
     skips: SkipTotals,
     hot_ranges: Vec<HotRange>,
@@ -116,6 +118,7 @@ impl ShardIndex {
             frozen: Rc::new([]),
             runs: runs.into(),
             generation: Generation { index: runtime.random_u64(), flushes: 0 },
+            flush_sizes: FlushSizes::default(),
             known: PrefetchCache::default(),
             skips: SkipTotals::default(),
             hot_ranges: Vec::new(),
@@ -350,9 +353,12 @@ impl ShardIndex {
             older.clear_blocks(&memtable.deleted);
         }
         self.frozen = rest.into();
-        let runs =
-            runs.into_iter().inspect(|run| run.files().iter().for_each(|file| file.set_sample_checked()));
-        self.replace_runs(runs_after_flush(&self.runs, memtable, runs).into());
+        let runs = runs.into_iter().inspect(|run| {
+            run.files().iter().for_each(|file| file.set_sample_checked());
+            self.flush_sizes.record(run.bytes());
+        });
+        let runs = runs_after_flush(&self.runs, memtable, runs);
+        self.replace_runs(runs.into());
         self.generation.flushes += 1;
         (self.skips.since_checkpoint, self.skips.stale_lookups) = (0, 0);
         self.deleting_since = (self.memtable_counts().tombstones > 0).then(|| self.runtime.now());
@@ -403,7 +409,7 @@ impl ShardIndex {
         let fits = |range: &Range<usize>| self.can_merge(&self.runs[range.clone()], limits);
         if let Some(damaged) = self.runs.iter().position(|run| run.is_corrupt()) {
             // Leave the corrupt run, and merge only newer ones.
-            return merge::merge_plan(&sizes[..=damaged], u64::MAX).filter(fits);
+            return merge::merge_plan(&sizes[..=damaged], u64::MAX, self.flush_sizes).filter(fits);
         }
         let hidden = self.runs.iter().position(|run| run.has_predicates()).map(|first| first..sizes.len());
         let overwritten = || self.overwritten_excess(limits.file_size, 0).map(|_| 0..sizes.len());
@@ -421,8 +427,9 @@ impl ShardIndex {
         let due = merge::merge_plan(
             &sizes,
             young_bytes_max.saturating_sub(merge::hidden_inline_bytes(deleted, base)),
+            self.flush_sizes,
         );
-        due.filter(fits).or_else(|| merge::merge_plan(&sizes, u64::MAX).filter(fits))
+        due.filter(fits).or_else(|| merge::merge_plan(&sizes, u64::MAX, self.flush_sizes).filter(fits))
     }
 
     /// Records the tombstones that a scan has skipped. Returns true if that has just made a merge due.
@@ -534,6 +541,11 @@ impl ShardIndex {
     /// Returns the index's runs, newest first.
     pub(crate) fn runs(&self) -> &[Rc<Run>] {
         &self.runs
+    }
+
+    /// The sizes of the flushes, for the merge policy.
+    pub(crate) fn flush_sizes(&self) -> FlushSizes {
+        self.flush_sizes
     }
 
     /// The files of all runs.

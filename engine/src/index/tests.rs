@@ -13,7 +13,7 @@ use krita_runtime::{Runtime, TaskClass};
 use proptest::prelude::*;
 
 use super::memtable::{MemtableView, Walk, contributions};
-use super::merge::merge_plan;
+use super::merge::{FlushSizes, merge_plan, newest_to_merge};
 use super::*;
 use crate::range::KeyRange;
 use crate::run::{RunCaches, RunIdentity, Slice, splice};
@@ -557,11 +557,12 @@ fn relocation_after_a_flush_may_need_another_lookup() {
 /// `distinct` limits the size of a merge's output. The young runs may take `1 / share` of the base's size.
 fn write_amplification(flushes: u64, flush_bytes: u64, distinct: u64, share: u64) -> (f64, usize) {
     let mut runs: Vec<u64> = Vec::new();
-    let (mut written, mut runs_max) = (0, 0);
+    let (mut written, mut runs_max, mut recorded) = (0, 0, FlushSizes::default());
     for _ in 0..flushes {
         runs.insert(0, flush_bytes);
+        recorded.record(flush_bytes);
         written += flush_bytes;
-        while let Some(range) = merge_plan(&runs, runs.last().map_or(0, |base| base / share)) {
+        while let Some(range) = merge_plan(&runs, runs.last().map_or(0, |base| base / share), recorded) {
             let merged = runs.drain(range).sum::<u64>().min(distinct);
             written += merged;
             runs.insert(0, merged);
@@ -585,36 +586,69 @@ fn merge_policy_bounds_write_amplification() {
     }
 }
 
+/// How often the merge policy rewrites the average item of flushes of these sizes, above a base that is never merged.
+fn rewrites(sizes: impl Iterator<Item = u64>) -> f64 {
+    let (mut runs, mut flushes) = (vec![u64::MAX], FlushSizes::default());
+    let (mut flushed, mut written) = (0, 0);
+    for bytes in sizes {
+        runs.insert(0, bytes);
+        flushes.record(bytes);
+        flushed += bytes;
+        while let Some(range) = merge_plan(&runs, u64::MAX, flushes) {
+            let merged = runs.drain(range).sum();
+            written += merged;
+            runs.insert(0, merged);
+        }
+    }
+    written as f64 / flushed as f64
+}
+
 #[test]
 fn small_flushes_of_varying_sizes_above_a_large_base_are_rewritten_few_times() {
-    // The binomial scheme rewrites an item 6, 10 and 14 times.
+    // The binomial scheme rewrites an item 6, 9 and 14 times.
     for (flushes, at_most) in [(1_000, 7.0), (10_000, 12.0), (100_000, 18.0)] {
-        let mut runs = vec![u64::MAX];
-        let (mut flushed, mut written) = (0, 0);
-        for number in 0..flushes {
-            let bytes = (20 + number * number % 163) << 10;
-            runs.insert(0, bytes);
-            flushed += bytes;
-            while let Some(range) = merge_plan(&runs, u64::MAX) {
-                let merged = runs.drain(range).sum();
-                written += merged;
-                runs.insert(0, merged);
-            }
-        }
-        let rewrites = written as f64 / flushed as f64;
+        let rewrites = rewrites((0..flushes).map(|number| (20 + number * number % 163) << 10));
         println!("{flushes} flushes: rewritten {rewrites:.1} times");
         assert!(rewrites <= at_most, "{flushes} flushes: {rewrites}");
     }
 }
 
+#[test]
+fn tiny_flushes_between_large_ones_cause_no_large_merges() {
+    for (flushes, at_most) in [(256, 3.0), (1_000, 5.0)] {
+        let rewrites = rewrites([16 << 10, 16 << 20].into_iter().cycle().take(flushes));
+        println!("{flushes} flushes: rewritten {rewrites:.1} times");
+        assert!(rewrites <= at_most, "{flushes} flushes: {rewrites}");
+    }
+}
+
+#[test]
+fn index_measures_runs_by_its_flushes() {
+    simulate(|runtime| async move {
+        let mut bench = Bench::new(runtime).await;
+        // Each run is three times the previous one, which is too little once flushes are known to be tiny.
+        let young: Vec<u64> = (0..8).map(|position| 3u64.pow(position) << 30).collect();
+        assert_eq!(newest_to_merge(&young, bench.index.flush_sizes()), 0..2);
+        bench.put(b"k");
+        bench.index.freeze();
+        bench.flush().await;
+        assert_eq!(newest_to_merge(&young, bench.index.flush_sizes()), 0..8);
+    });
+}
+
 proptest! {
     /// Repeated merging terminates. It leaves few runs, and the young runs are small.
     #[test]
-    fn repeated_merging_terminates_with_few_runs(sizes in proptest::collection::vec(1u64..1 << 40, 0..40)) {
+    fn repeated_merging_terminates_with_few_runs(
+        sizes in proptest::collection::vec(1u64..1 << 40, 0..40),
+        flush_bytes in 1u64..1 << 30,
+    ) {
+        let mut flushes = FlushSizes::default();
+        flushes.record(flush_bytes);
         let mut runs = sizes;
         let mut merges = 0;
         let before = runs.len();
-        while let Some(range) = merge_plan(&runs, runs.last().map_or(0, |base| base / 4)) {
+        while let Some(range) = merge_plan(&runs, runs.last().map_or(0, |base| base / 4), flushes) {
             prop_assert!(range.len() >= 2 && range.end <= runs.len(), "a merge makes fewer runs");
             let start = range.start;
             let merged = runs.drain(range).sum();

@@ -74,7 +74,7 @@ pub(crate) fn restore(
 
 /// Which runs of a queue to merge so that their number stays small, if they fit into `free_bytes`.
 pub(crate) fn merge_due(index: &ShardIndex, free_bytes: u64) -> Option<Range<usize>> {
-    policy::merge(&run_sizes(index, &[]), free_bytes)
+    policy::merge(&run_sizes(index, &[]), free_bytes, index.flush_sizes())
 }
 
 impl Inner {

@@ -11,7 +11,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use crate::index::merge_plan;
+use crate::index::{FlushSizes, merge_plan};
 
 /// The smallest sealed run.
 const SEALED_BYTES_MIN: u64 = 8 << 20;
@@ -89,7 +89,7 @@ pub(super) fn reclaim(runs: &[RunSize], urgency: Urgency, output_bytes_max: u64)
 
 /// Chooses neighbouring runs to merge, so that the number of runs stays small. The output must fit into
 /// `output_bytes_max`.
-pub(super) fn merge(runs: &[RunSize], output_bytes_max: u64) -> Option<Range<usize>> {
+pub(super) fn merge(runs: &[RunSize], output_bytes_max: u64, flushes: FlushSizes) -> Option<Range<usize>> {
     let sealed = sealed_bytes(live_bytes(runs));
     let small = runs.iter().take_while(|run| run.bytes < sealed && !run.is_corrupt).count();
     // Reuse the data index's policy, with the sealed runs as a base that is never merged.
@@ -105,7 +105,7 @@ pub(super) fn merge(runs: &[RunSize], output_bytes_max: u64) -> Option<Range<usi
             .filter(|pair| can_merge(&runs[pair.clone()], output_bytes_max));
         pairs.min_by_key(|pair| live_bytes(&runs[pair.clone()]))
     };
-    let due = merge_plan(&sizes, u64::MAX).map(|newest| to_seal().unwrap_or(newest));
+    let due = merge_plan(&sizes, u64::MAX, flushes).map(|newest| to_seal().unwrap_or(newest));
     let due = due.filter(|range| can_merge(&runs[range.clone()], output_bytes_max));
     due.or_else(|| if runs.len() > RUNS_MAX { smallest_pair() } else { None })
 }
@@ -133,6 +133,8 @@ mod tests {
     fn run_queue(flush_bytes: u64, queue_bytes: u64) -> (f64, usize, u64) {
         let (mut runs, mut written, mut runs_max, mut bytes_max) = (Vec::new(), 0, 0, 0);
         let flushes = 10 * queue_bytes / flush_bytes;
+        let mut sizes = FlushSizes::default();
+        sizes.record(flush_bytes);
         for _ in 0..flushes {
             runs.insert(0, run(flush_bytes, 0));
             written += flush_bytes;
@@ -141,7 +143,8 @@ mod tests {
                 run.trimmed_bytes = run.bytes.saturating_sub(kept);
                 kept -= run.live_bytes();
             }
-            while let Some(due) = reclaim(&runs, Urgency::Normal, u64::MAX).or_else(|| merge(&runs, u64::MAX))
+            while let Some(due) =
+                reclaim(&runs, Urgency::Normal, u64::MAX).or_else(|| merge(&runs, u64::MAX, sizes))
             {
                 let bytes = live_bytes(&runs[due.clone()]);
                 written += bytes;
@@ -188,7 +191,7 @@ mod tests {
     #[test]
     fn small_runs_between_sealed_runs_are_merged_above_the_run_limit() {
         let runs = [run(100 * MIB, 0), run(1, 0), run(1, 0)].repeat(11);
-        assert_eq!(merge(&runs[..RUNS_MAX], u64::MAX), None);
-        assert_eq!(merge(&runs, u64::MAX), Some(1..3));
+        assert_eq!(merge(&runs[..RUNS_MAX], u64::MAX, FlushSizes::default()), None);
+        assert_eq!(merge(&runs, u64::MAX, FlushSizes::default()), Some(1..3));
     }
 }
