@@ -541,6 +541,7 @@ async fn write_placed(inner: &Rc<Inner>, placed: &[Placed], used: usize, flags: 
     let mut statistics = inner.statistics.borrow_mut();
     statistics.batches += 1;
     statistics.log_bytes += length as u64;
+    statistics.padding_bytes += (length - used) as u64;
     statistics.seals += u64::from(flags & FLAG_SEAL != 0);
     Ok(())
 }

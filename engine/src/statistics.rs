@@ -11,6 +11,8 @@ pub struct Statistics {
     pub batches: u64,
     /// Bytes written to the log, padding included.
     pub log_bytes: u64,
+    /// The part of `log_bytes` that fills the last block of each batch.
+    pub padding_bytes: u64,
     /// Seal batches among `batches`.
     pub seals: u64,
     /// Checkpoints published, installs included.

@@ -72,6 +72,23 @@ fn inspect(image: &Image) -> LogReport {
 }
 
 #[test]
+fn store_counts_the_padding_that_the_inspector_finds() {
+    let world = World::new(1);
+    let (store, _) = world.simulation.block_on(world.host, |runtime| open(runtime, small())).unwrap();
+    let writer = store.clone();
+    world.run(async move {
+        writer.create_shard(SHARD, REPLICA, CheckpointMeta::default()).await.unwrap();
+        for index in 1..=4 {
+            write_and_apply(&writer, index, &[put("key", vec![1; 1_500 * index as usize])]).await;
+        }
+    });
+    world.simulation.run_for(Duration::from_secs(1));
+    let found: u64 = inspect(&image(&world)).segments.iter().map(|segment| segment.padding_bytes).sum();
+    assert!(found > 0);
+    assert_eq!(store.statistics().padding_bytes, found);
+}
+
+#[test]
 fn inspector_reports_all_contents_of_an_intact_log() {
     let image = sample(7);
     let (mut batches, mut records) = (0, 0);

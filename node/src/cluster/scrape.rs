@@ -438,6 +438,7 @@ fn sample_storage(statistics: &Statistics, sample: &mut CoreSample) {
     let Statistics {
         batches,
         log_bytes,
+        padding_bytes,
         seals: _,
         checkpoints,
         manifest_frames,
@@ -486,6 +487,7 @@ fn sample_storage(statistics: &Statistics, sample: &mut CoreSample) {
     for (id, labels, value) in [
         (Id::LogWrites, &[][..], batches),
         (Id::LogBytes, &[], log_bytes),
+        (Id::LogPadding, &[], padding_bytes),
         (Id::LogZeroed, &[], zeroed_bytes),
         (Id::LogQueue, &[], queue_bytes),
         (Id::LogSegments, &["used"], in_use),

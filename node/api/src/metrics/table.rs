@@ -200,6 +200,8 @@ metrics! {
     RaftMessages, Counter, "krita_raft_messages_total", ["direction"], "Raft messages sent to and received from other nodes.";
     LogWrites, Counter, "krita_log_writes_total", [], "Batches written and flushed to the log.";
     LogBytes, Counter, "krita_log_written_bytes_total", [], "Bytes written to the log, including padding.";
+    LogPadding, Counter, "krita_log_padding_bytes_total", [],
+        "Bytes that pad log batches to whole 4 KiB blocks. A faster disk gets smaller batches, and so more padding.";
     LogZeroed, Counter, "krita_log_zeroed_bytes_total", [], "Bytes of zeros written to preallocate new log segments.";
     LogWriteTimes, Histogram, "krita_log_write_duration_seconds", [],
         "Time to write and flush a log batch, including any wait for disk space, but not throttling.";
