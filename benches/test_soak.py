@@ -10,7 +10,7 @@ from dataclasses import replace
 
 from machine import BenchmarkError
 from workloads.soak import plan, shop
-from workloads.soak.verdict import MIB, Books, Sample, Usage, cpu_percent, longest_stall, trends
+from workloads.soak.verdict import MIB, Books, Sample, Trend, Usage, cpu_percent, longest_stall, run_writes, trends
 
 RATE = 500
 
@@ -21,7 +21,8 @@ def healthy(second: int) -> Usage:
     runs = 400 * checkouts + second % 700 * MIB / 4
     return Usage(
         cpu_seconds=second / 3,
-        written_bytes=300 * checkouts * math.log(checkouts),
+        run_written_bytes=300 * checkouts * math.log(checkouts),
+        other_written_bytes=1500 * checkouts,
         resident_bytes=(100 + second % 70 / 3) * MIB + runs / 20,
         block_index_bytes=runs / 20,
         disk_bytes=runs + (96 + second % 170 / 10) * MIB,
@@ -38,6 +39,17 @@ def growing(**extras: Callable[[int], float]) -> list[str]:
         other = replace(usage, **{name: getattr(usage, name) + extra(second) for name, extra in extras.items()})
         samples.append(Sample(second, RATE * second, 20 * MIB, {"a": usage, "b": other}))
     return [trend.name.partition(",")[0] for trend in trends(samples) if not trend.is_level]
+
+
+def merging(bytes_per_checkout: Callable[[int], float], restart: int = 0) -> Trend:
+    """Judges a node whose sorted runs have this cost at each second, and which is down for a minute at `restart`."""
+    samples, written = [], 0.0
+    for second in range(1080, 7200, 30):
+        is_down = restart <= second < restart + 60
+        written = 0 if second == restart else written + 30 * RATE * bytes_per_checkout(second)
+        nodes = {} if is_down else {"a": replace(healthy(second), run_written_bytes=written)}
+        samples.append(Sample(second, RATE * second, 0, nodes))
+    return run_writes(samples, 4320)
 
 
 def leak(bytes_per_checkout: int) -> Callable[[int], float]:
@@ -91,7 +103,20 @@ class Verdict(unittest.TestCase):
 
     def test_costs_that_grow_with_the_data_are_found(self) -> None:
         assert growing(cpu_seconds=lambda it: it**2 / 15_000) == ["CPU time per checkout"]
-        assert growing(written_bytes=lambda it: it**2 * 500) == ["disk writes per checkout"]
+        assert growing(other_written_bytes=lambda it: it**2 * 200) == ["other writes per checkout"]
+        assert not merging(lambda it: it).is_level
+        assert not merging(lambda it: 3000 if it < 5700 else 5400).is_level
+        assert not merging(lambda it: 3000 + 2400 * max(0, it - 4320) / 2880).is_level
+
+    def test_the_cycle_of_merges_is_no_trend(self) -> None:
+        assert merging(lambda it: 300 * math.log(RATE * it)).is_level
+        # The cost triples during each doubling of the data, wherever the calm stage falls in that cycle.
+        for phase in range(10):
+            assert merging(lambda it, phase=phase: 2000 + 4000 * ((math.log2(it) + phase / 10) % 1)).is_level
+
+    def test_a_restart_hides_no_writes(self) -> None:
+        trend = merging(lambda _: 3000, restart=3000)
+        assert 2.95 < trend.start <= trend.end <= 3
 
     def test_a_partial_checkout_is_found_although_the_total_is_right(self) -> None:
         books = Books([-2, 2, 0], {0: -1, 1: 1}, orders=1, jobs=1, digest="")

@@ -118,14 +118,17 @@ def _soak(
                 return
             time.sleep(0.5)
 
-    _undergo(site, observer, events, run_until)
+    encrypted_second = _undergo(site, observer, events, run_until)
     calm_second = max(observer.now(), seconds - calm_seconds)
     # Even at half of its capacity, a node fills its quota with small batches. That cap would hide a rising cost.
     run_until(calm_second)
     site.lift_cpu_quotas()
     run_until(seconds + shop.PAUSE_AFTER_SECONDS)
     site.wait("the last checkout", lambda: jobs.is_paused and checkouts.is_paused)
-    failures = _judge_trends(site.options, [it for it in observer.samples if it.second >= calm_second], calm_seconds)
+    # Encryption rewrites all sorted runs, which would raise the mean of their writes and hide its growth.
+    judged_second = max(encrypted_second, seconds * plan.FAULTS_PERCENT[0] / 100)
+    judged = [sample for sample in observer.samples if sample.second >= judged_second]
+    failures = _judge_trends(site.options, judged, calm_second, calm_seconds)
 
     log("verifying the cluster")
     books = shop.read_books(site)
@@ -146,9 +149,9 @@ def _soak(
     return books, failures
 
 
-def _undergo(site: Site, observer: Observer, events: list[plan.Event], run_until: Callable[[float], None]) -> None:
-    """Performs the events in turn. A slow recovery delays the next one, except for a spike."""
-    rows = []
+def _undergo(site: Site, observer: Observer, events: list[plan.Event], run_until: Callable[[float], None]) -> float:
+    """Performs the events in turn, and returns when encryption ended. A slow one delays the next, except a spike."""
+    rows, ends = [], {}
     for event in events:
         run_until(event.second)
         began = observer.now()
@@ -158,14 +161,18 @@ def _undergo(site: Site, observer: Observer, events: list[plan.Event], run_until
         row["seconds"] = event.seconds if event.kind is plan.Kind.SPIKE else round(observer.now() - began)
         append(site.options.output / "events.jsonl", row)
         rows.append(list(row.values()))
+        ends[event.kind] = observer.now()
     print_table(["Event", "At, s", "Details", "Took, s"], rows)
+    return ends[plan.Kind.ENCRYPT]
 
 
-def _judge_trends(options: Namespace, samples: list[verdict.Sample], calm_seconds: int) -> list[str]:
-    complete = [sample for sample in samples if len(sample.nodes) == plan.NODES]
+def _judge_trends(
+    options: Namespace, samples: list[verdict.Sample], calm_second: float, calm_seconds: int
+) -> list[str]:
+    complete = [sample for sample in samples if sample.second >= calm_second and len(sample.nodes) == plan.NODES]
     if len(complete) <= verdict.PERIODS or complete[-1].second - complete[0].second < calm_seconds / 2:
         return ["samples without faults must cover half of the calm stage: raise --minutes or --cpu"]
-    trends = list(verdict.trends(complete))
+    trends = [*verdict.trends(complete), verdict.run_writes(samples, complete[0].second)]
     header = ["Trend", f"At {complete[0].second:.0f} s", f"At {complete[-1].second:.0f} s", "Limit", "Level"]
     print_table(header, ([it.name, it.start, it.end, it.end_max, "yes" if it.is_level else "NO"] for it in trends))
     print(f"The average node used {verdict.cpu_percent(complete[0], complete[-1]):.1f}% of a CPU.\n")

@@ -67,7 +67,7 @@ class Observer:
         sample = Sample(self.now(), sum(self._checkouts.per_second), archiver_bytes, {})
         metrics = {}
         for host, process in list(self._site.processes.items()):
-            # A node that is down does not respond, and one that is starting lacks some metrics.
+            # A node that is down does not respond. One that is starting or runs the older release lacks some metrics.
             with suppress(BenchmarkError, KeyError):
                 metrics[host.name] = self._site.metrics(host)
                 sample.nodes[host.name] = _usage(host, process.pid, metrics[host.name])
@@ -82,9 +82,12 @@ def append(path: Path, record: object) -> None:
 
 
 def _usage(host: Host, pid: int, metrics: dict[str, float]) -> Usage:
+    run_written_bytes = metrics["krita_index_written_bytes_total"]
+    padding_bytes = metrics["krita_log_padding_bytes_total"]
     return Usage(
         cpu_seconds=metrics["process_cpu_seconds_total"],
-        written_bytes=machine.usage(pid)["written"],
+        run_written_bytes=run_written_bytes,
+        other_written_bytes=machine.usage(pid)["written"] - run_written_bytes - padding_bytes,
         resident_bytes=metrics["process_resident_memory_bytes"],
         block_index_bytes=metrics['krita_index_memory_bytes{part="block_indexes"}'],
         disk_bytes=machine.disk_bytes(machine.files(host.data)),

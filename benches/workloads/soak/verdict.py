@@ -21,7 +21,9 @@ SPACE_FACTOR_MAX = 1.5
 SIZE_GROWTH_MAX = 0.1
 # An LSM tree's costs grow with the logarithm of its size. One that grows with the size itself rises by about 50%.
 COST_GROWTH_MAX = 0.2
-# Costs are averaged over this many periods, so that each includes its share of checkpoints and merges.
+# A running mean moves about half as much as the calm stage's own mean, which may thus be a third higher.
+RUNNING_MEAN_GROWTH_MAX = 0.15
+# Costs are averaged over this many periods, so that each includes its share of checkpoints and small merges.
 PERIODS = 12
 
 
@@ -30,7 +32,9 @@ class Usage:
     """One node's resources. CPU time and writes count from the start of its process."""
 
     cpu_seconds: float
-    written_bytes: float
+    run_written_bytes: float
+    # Excludes the WAL's padding, which depends on the size of group commits, and so on the disk's current latency.
+    other_written_bytes: float
     resident_bytes: float
     block_index_bytes: float
     disk_bytes: float
@@ -106,7 +110,18 @@ def trends(samples: Sequence[Sample]) -> Iterator[Trend]:
     archiver = [(sample.second, sample.archiver_peak_bytes / MIB) for sample in samples]
     yield fit("archiver: peak memory, MiB", archiver, SIZE_GROWTH_MAX)
     yield fit("CPU time per checkout, µs", _costs(samples, "cpu_seconds", 1e6), COST_GROWTH_MAX)
-    yield fit("disk writes per checkout, kB", _costs(samples, "written_bytes", 1e-3), COST_GROWTH_MAX)
+    yield fit("other writes per checkout, kB", _costs(samples, "other_written_bytes", 1e-3), COST_GROWTH_MAX)
+
+
+def run_writes(samples: Sequence[Sample], calm_second: float) -> Trend:
+    """Judges the mean writes of sorted runs since the first sample, at the start and the end of the calm stage.
+
+    Merges are cheap after a shard's full merge, and cost more until the next one, when its data has doubled. The calm
+    stage is shorter than that cycle, so a line through it would show only which part of the cycle it covers.
+    """
+    start = _mean_run_writes([sample for sample in samples if sample.second <= calm_second])
+    end = _mean_run_writes(samples)
+    return Trend("sorted-run writes per checkout, running mean, kB", start, end, start * (1 + RUNNING_MEAN_GROWTH_MAX))
 
 
 def cpu_percent(first: Sample, last: Sample) -> float:
@@ -118,6 +133,15 @@ def cpu_percent(first: Sample, last: Sample) -> float:
 def longest_stall(per_second: Sequence[int]) -> int:
     """Returns the most consecutive seconds without a success."""
     return max((len(list(group)) for count, group in itertools.groupby(per_second) if count == 0), default=0)
+
+
+def _mean_run_writes(samples: Sequence[Sample]) -> float:
+    written = 0.0
+    for node in {node for sample in samples for node in sample.nodes}:
+        counts = (sample.nodes[node].run_written_bytes for sample in samples if node in sample.nodes)
+        # A restart resets the counter.
+        written += sum(last - first if last >= first else last for first, last in itertools.pairwise(counts))
+    return 1e-3 * written / max(1, samples[-1].checkouts - samples[0].checkouts)
 
 
 def _costs(samples: Sequence[Sample], counter: str, scale: float) -> list[tuple[float, float]]:
