@@ -80,9 +80,10 @@ pub(crate) fn appended_bytes(runs: &[Rc<Run>]) -> u64 {
     appended.map(|pair| pair[0].bytes()).sum()
 }
 
-/// The flushes of an index since it was opened. Their mean size is the unit in which the policy measures runs.
+/// The recent flushes of an index. Their mean size is the unit in which the policy measures runs.
 ///
 /// The newest run is no substitute: after one tiny flush, all young runs would seem too close in size and be merged.
+/// Nor is the mean of all flushes: long after a bulk load, it would still hide how small the flushes have become.
 #[derive(Clone, Copy, Default, Debug)]
 pub(crate) struct FlushSizes {
     count: u64,
@@ -90,14 +91,26 @@ pub(crate) struct FlushSizes {
 }
 
 impl FlushSizes {
-    /// Records a flush that has written a run.
+    /// A mean of fewer flushes is not used, because one tiny flush after a restart would determine it.
+    const COUNT_MIN: u64 = 8;
+    /// At this count, the weight of the recorded flushes is halved.
+    const COUNT_MAX: u64 = 64;
+
+    /// Records a run that a flush has written.
     pub(crate) fn record(&mut self, bytes: u64) {
+        if self.count == Self::COUNT_MAX {
+            self.count /= 2;
+            self.bytes /= 2;
+        }
         self.count += 1;
         self.bytes += bytes;
     }
 
-    /// How many flushes of the mean size make up `bytes`. Zero before the first flush.
+    /// How many flushes of the mean size make up `bytes`. Zero while the mean is unknown.
     fn count_in(self, bytes: u64) -> f64 {
+        if self.count < Self::COUNT_MIN {
+            return 0.0;
+        }
         bytes as f64 * self.count as f64 / self.bytes.max(1) as f64
     }
 }

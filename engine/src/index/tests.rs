@@ -586,28 +586,47 @@ fn merge_policy_bounds_write_amplification() {
     }
 }
 
-/// How often the merge policy rewrites the average item of flushes of these sizes, above a base that is never merged.
-fn rewrites(sizes: impl Iterator<Item = u64>) -> f64 {
-    let (mut runs, mut flushes) = (vec![u64::MAX], FlushSizes::default());
-    let (mut flushed, mut written) = (0, 0);
-    for bytes in sizes {
-        runs.insert(0, bytes);
-        flushes.record(bytes);
-        flushed += bytes;
-        while let Some(range) = merge_plan(&runs, u64::MAX, flushes) {
-            let merged = runs.drain(range).sum();
-            written += merged;
-            runs.insert(0, merged);
-        }
+/// The sizes of the runs of an index whose base is never merged.
+struct Sizes {
+    runs: Vec<u64>,
+    flushes: FlushSizes,
+}
+
+impl Sizes {
+    fn new() -> Self {
+        Self { runs: vec![u64::MAX], flushes: FlushSizes::default() }
     }
-    written as f64 / flushed as f64
+
+    /// Flushes runs of these sizes, and returns the bytes that merges write per flushed byte.
+    fn rewrites(&mut self, sizes: impl Iterator<Item = u64>) -> f64 {
+        let (mut flushed, mut written) = (0, 0);
+        for bytes in sizes {
+            self.runs.insert(0, bytes);
+            self.flushes.record(bytes);
+            flushed += bytes;
+            while let Some(range) = merge_plan(&self.runs, u64::MAX, self.flushes) {
+                let merged = self.runs.drain(range).sum();
+                written += merged;
+                self.runs.insert(0, merged);
+            }
+        }
+        written as f64 / flushed as f64
+    }
+}
+
+fn small_flushes(count: u64) -> impl Iterator<Item = u64> {
+    (0..count).map(|number| (20 + number * number % 163) << 10)
+}
+
+fn large_flushes(count: usize) -> impl Iterator<Item = u64> {
+    std::iter::repeat_n(16 << 20, count)
 }
 
 #[test]
 fn small_flushes_of_varying_sizes_above_a_large_base_are_rewritten_few_times() {
     // The binomial scheme rewrites an item 6, 9 and 14 times.
     for (flushes, at_most) in [(1_000, 7.0), (10_000, 12.0), (100_000, 18.0)] {
-        let rewrites = rewrites((0..flushes).map(|number| (20 + number * number % 163) << 10));
+        let rewrites = Sizes::new().rewrites(small_flushes(flushes));
         println!("{flushes} flushes: rewritten {rewrites:.1} times");
         assert!(rewrites <= at_most, "{flushes} flushes: {rewrites}");
     }
@@ -616,22 +635,41 @@ fn small_flushes_of_varying_sizes_above_a_large_base_are_rewritten_few_times() {
 #[test]
 fn tiny_flushes_between_large_ones_cause_no_large_merges() {
     for (flushes, at_most) in [(256, 3.0), (1_000, 5.0)] {
-        let rewrites = rewrites([16 << 10, 16 << 20].into_iter().cycle().take(flushes));
+        let rewrites = Sizes::new().rewrites([16 << 10, 16 << 20].into_iter().cycle().take(flushes));
         println!("{flushes} flushes: rewritten {rewrites:.1} times");
         assert!(rewrites <= at_most, "{flushes} flushes: {rewrites}");
     }
 }
 
 #[test]
-fn index_measures_runs_by_its_flushes() {
+fn small_flushes_after_a_bulk_load_are_rewritten_few_times() {
+    let mut sizes = Sizes::new();
+    sizes.rewrites(large_flushes(1_000));
+    // This includes merges of the load's runs, which are 16 times as large as all small flushes together.
+    let rewrites = sizes.rewrites(small_flushes(10_000));
+    assert!(rewrites <= 35.0, "{rewrites}");
+}
+
+#[test]
+fn bulk_load_after_many_small_flushes_is_rewritten_few_times() {
+    let mut sizes = Sizes::new();
+    sizes.rewrites(small_flushes(100_000));
+    let rewrites = sizes.rewrites(large_flushes(100));
+    assert!(rewrites <= 4.0, "{rewrites}");
+}
+
+#[test]
+fn index_measures_runs_by_its_flushes_once_it_has_several() {
     simulate(|runtime| async move {
         let mut bench = Bench::new(runtime).await;
         // Each run is three times the previous one, which is too little once flushes are known to be tiny.
         let young: Vec<u64> = (0..8).map(|position| 3u64.pow(position) << 30).collect();
-        assert_eq!(newest_to_merge(&young, bench.index.flush_sizes()), 0..2);
-        bench.put(b"k");
-        bench.index.freeze();
-        bench.flush().await;
+        for _ in 0..8 {
+            assert_eq!(newest_to_merge(&young, bench.index.flush_sizes()), 0..2);
+            bench.put(b"k");
+            bench.index.freeze();
+            bench.flush().await;
+        }
         assert_eq!(newest_to_merge(&young, bench.index.flush_sizes()), 0..8);
     });
 }
@@ -641,10 +679,12 @@ proptest! {
     #[test]
     fn repeated_merging_terminates_with_few_runs(
         sizes in proptest::collection::vec(1u64..1 << 40, 0..40),
-        flush_bytes in 1u64..1 << 30,
+        flushed in proptest::collection::vec(1u64..1 << 30, 0..100),
     ) {
         let mut flushes = FlushSizes::default();
-        flushes.record(flush_bytes);
+        for bytes in flushed {
+            flushes.record(bytes);
+        }
         let mut runs = sizes;
         let mut merges = 0;
         let before = runs.len();

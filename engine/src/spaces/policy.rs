@@ -134,9 +134,9 @@ mod tests {
         let (mut runs, mut written, mut runs_max, mut bytes_max) = (Vec::new(), 0, 0, 0);
         let flushes = 10 * queue_bytes / flush_bytes;
         let mut sizes = FlushSizes::default();
-        sizes.record(flush_bytes);
         for _ in 0..flushes {
             runs.insert(0, run(flush_bytes, 0));
+            sizes.record(flush_bytes);
             written += flush_bytes;
             let mut kept = queue_bytes;
             for run in &mut runs {
