@@ -1,5 +1,6 @@
 """Tests the schedule and the verdicts of `soak`. `tests/tests/processes/bench.rs` runs this file."""
 
+import functools
 import itertools
 import json
 import math
@@ -42,7 +43,7 @@ def growing(**extras: Callable[[int], float]) -> list[str]:
 
 
 def merging(bytes_per_checkout: Callable[[int], float], restart: int = 0) -> Trend:
-    """Judges a node whose sorted runs have this cost at each second, and which is down for a minute at `restart`."""
+    """The trend of a node whose sorted runs have this cost at each second. It is down for a minute at `restart`."""
     samples, written = [], 0.0
     for second in range(1080, 7200, 30):
         is_down = restart <= second < restart + 60
@@ -50,6 +51,11 @@ def merging(bytes_per_checkout: Callable[[int], float], restart: int = 0) -> Tre
         nodes = {} if is_down else {"a": replace(healthy(second), run_written_bytes=written)}
         samples.append(Sample(second, RATE * second, 0, nodes))
     return run_writes(samples, 4320)
+
+
+def cyclic_cost(phase: float, second: int) -> float:
+    """A cost that triples during each doubling of the data, and then starts again."""
+    return 2000 + 4000 * ((math.log2(second) + phase) % 1)
 
 
 def leak(bytes_per_checkout: int) -> Callable[[int], float]:
@@ -110,9 +116,9 @@ class Verdict(unittest.TestCase):
 
     def test_the_cycle_of_merges_is_no_trend(self) -> None:
         assert merging(lambda it: 300 * math.log(RATE * it)).is_level
-        # The cost triples during each doubling of the data, wherever the calm stage falls in that cycle.
+        # The calm stage may cover any part of the cycle.
         for phase in range(10):
-            assert merging(lambda it, phase=phase: 2000 + 4000 * ((math.log2(it) + phase / 10) % 1)).is_level
+            assert merging(functools.partial(cyclic_cost, phase / 10)).is_level
 
     def test_a_restart_hides_no_writes(self) -> None:
         trend = merging(lambda _: 3000, restart=3000)

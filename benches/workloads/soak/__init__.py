@@ -18,7 +18,7 @@ from workloads.soak.observer import Observer, append
 from workloads.soak.site import Site, open_site
 
 # In a shorter run, the caches, the log and the sessions are still filling during the calm stage.
-JUDGED_MINUTES_MIN = 30
+TREND_MINUTES_MIN = 30
 MINUTES_MAX = 1440
 CHECKOUTS_PER_QUEUE_OPERATION = 20
 CHECKOUTS_PER_LISTING = 100
@@ -126,9 +126,9 @@ def _soak(
     run_until(seconds + shop.PAUSE_AFTER_SECONDS)
     site.wait("the last checkout", lambda: jobs.is_paused and checkouts.is_paused)
     # Encryption rewrites all sorted runs, which would raise the mean of their writes and hide its growth.
-    judged_second = max(encrypted_second, seconds * plan.FAULTS_PERCENT[0] / 100)
-    judged = [sample for sample in observer.samples if sample.second >= judged_second]
-    failures = _judge_trends(site.options, judged, calm_second, calm_seconds)
+    first_second = max(encrypted_second, seconds * plan.FAULTS_PERCENT[0] / 100)
+    samples = [sample for sample in observer.samples if sample.second >= first_second]
+    failures = _check_trends(site.options, samples, calm_second, calm_seconds)
 
     log("verifying the cluster")
     books = shop.read_books(site)
@@ -140,7 +140,7 @@ def _soak(
     site.check_running()
     observer.check()
     calm_listings = [is_served for second, is_served in observer.listings if second >= seconds - calm_seconds]
-    failures += _judge_service(results, calm_listings)
+    failures += _check_service(results, calm_listings)
     stall = verdict.longest_stall(checkouts.per_second[:seconds])
     print(f"The longest time without a checkout was {stall} s.")
     if stall > STALL_SECONDS_MAX:
@@ -166,7 +166,7 @@ def _undergo(site: Site, observer: Observer, events: list[plan.Event], run_until
     return ends[plan.Kind.ENCRYPT]
 
 
-def _judge_trends(
+def _check_trends(
     options: Namespace, samples: list[verdict.Sample], calm_second: float, calm_seconds: int
 ) -> list[str]:
     complete = [sample for sample in samples if sample.second >= calm_second and len(sample.nodes) == plan.NODES]
@@ -176,13 +176,13 @@ def _judge_trends(
     header = ["Trend", f"At {complete[0].second:.0f} s", f"At {complete[-1].second:.0f} s", "Limit", "Level"]
     print_table(header, ([it.name, it.start, it.end, it.end_max, "yes" if it.is_level else "NO"] for it in trends))
     print(f"The average node used {verdict.cpu_percent(complete[0], complete[-1]):.1f}% of a CPU.\n")
-    if options.minutes < JUDGED_MINUTES_MIN:
-        print(f"SKIP: the trends count only in a run of at least {JUDGED_MINUTES_MIN} minutes.\n")
+    if options.minutes < TREND_MINUTES_MIN:
+        print(f"SKIP: the trends count only in a run of at least {TREND_MINUTES_MIN} minutes.\n")
         return []
     return [f"{trend.name} has not levelled off" for trend in trends if not trend.is_level]
 
 
-def _judge_service(results: dict[str, Round], calm_listings: list[bool]) -> list[str]:
+def _check_service(results: dict[str, Round], calm_listings: list[bool]) -> list[str]:
     endings = ["offered", "timely", "late", "rejected", "unknown", "not_sent"]
     steps = {name: result["timeline"]["steps"] for name, result in results.items()}
     totals = ([name, *(sum(step[ending] for step in steps[name]) for ending in endings)] for name in steps)

@@ -94,7 +94,7 @@ def fit(name: str, points: Sequence[tuple[float, float]], growth_max: float, sla
 
 
 def trends(samples: Sequence[Sample]) -> Iterator[Trend]:
-    """Judges complete samples of a time without restarts. Sizes count per node, so that no node hides another."""
+    """Fits lines to complete samples of a time without restarts. Sizes count per node, so that none hides another."""
     assert len(samples) > PERIODS
     added_mib = (samples[-1].checkouts - samples[0].checkouts) * CHECKOUT_BYTES / MIB
     for node in samples[0].nodes:
@@ -114,7 +114,7 @@ def trends(samples: Sequence[Sample]) -> Iterator[Trend]:
 
 
 def run_writes(samples: Sequence[Sample], calm_second: float) -> Trend:
-    """Judges the mean writes of sorted runs since the first sample, at the start and the end of the calm stage.
+    """Compares the mean writes of sorted runs since the first sample, at the start and the end of the calm stage.
 
     Merges are cheap after a shard's full merge, and cost more until the next one, when its data has doubled. The calm
     stage is shorter than that cycle, so a line through it would show only which part of the cycle it covers.
