@@ -442,7 +442,8 @@ impl Core {
         let serving = guard.as_ref().ok_or_else(|| self.replicas.not_serving())?;
         let map = serving.cluster.state.map();
         if map.shard(shard).is_none() {
-            return Err(no_such_shard(&serving.cluster, &self.meta.gossip_view(), request));
+            let is_behind = has_stale_map(&serving.cluster, &self.meta.gossip_view());
+            return Err(no_such_shard(request, map.next_number(), is_behind));
         }
         let voting = serving.cluster.voting_nodes(shard);
         let departed = serving.departed.get(&shard).into_iter().flatten().copied();
@@ -606,24 +607,29 @@ pub(super) fn limit(request: &ShardRequest) -> Duration {
     request.timeout + RESPONSE_TIME
 }
 
-/// The failure for a shard number that is not in this node's map.
-fn no_such_shard(cluster: &Cluster, view: &View, request: &ShardRequest) -> Failure {
-    let (map, shard) = (cluster.state.map(), request.shard);
-    // A node with a stalled disk applies no change of the map.
+/// Whether a live node has a newer shard map. A node with a stalled disk applies no change of the map.
+fn has_stale_map(cluster: &Cluster, view: &View) -> bool {
     let mut live = view
         .nodes()
         .filter(|(uuid, it)| cluster.number_of(*uuid).is_some() && it.standing.down_since().is_none());
-    let is_behind = live.any(|(_, node)| node.vitals.shard_map_epoch > cluster.epoch());
-    match (map.is_removed(shard), request.is_between_nodes()) {
+    live.any(|(_, node)| node.vitals.shard_map_epoch > cluster.epoch())
+}
+
+/// The failure for a shard that is not in this core's map. Shards with a number below `next` have been removed.
+fn no_such_shard(request: &ShardRequest, next: ShardNumber, is_behind: bool) -> Failure {
+    let shard = request.shard;
+    match (shard < next, request.is_between_nodes()) {
         (true, true) => Failure::new(ErrorCode::RangeMoved, format!("shard {shard} has been removed")),
-        (true, false) => Failure::invalid(format!("there is no shard {shard}: it has been removed")),
         (false, is_internal) if is_internal || is_behind => {
             Failure::unavailable(format!("this node does not know shard {shard} yet"))
         }
-        (false, _) => Failure::invalid(format!(
-            "there is no shard {shard}: shards are numbered 1 to {}",
-            map.next_number().0 - 1
-        )),
+        // The client did not name this shard. The request was routed before a merge, or by a core that learned of a
+        // split first, so it is valid and must be routed again.
+        _ if request.slice != SliceNumber::NONE => Failure::not_owner(),
+        (true, _) => Failure::invalid(format!("there is no shard {shard}: it has been removed")),
+        (false, _) => {
+            Failure::invalid(format!("there is no shard {shard}: shards are numbered 1 to {}", next.0 - 1))
+        }
     }
 }
 
@@ -673,6 +679,22 @@ mod tests {
                 assert_eq!(matches!(response, Ok(Err(RequestError::Lost(_)))), ends);
             }
         });
+    }
+
+    #[test]
+    fn missing_shard_is_invalid_only_if_the_client_has_named_it() {
+        let decode = |kind, body: Vec<u8>| {
+            let ring = ShardRing::plain(1);
+            ShardRequest::decode(kind, &body.into(), false, &ring, Duration::from_secs(1)).unwrap().unwrap()
+        };
+        let put = decode(FrameKind::Put, v1::Put { key: "a".into(), ..Default::default() }.encode_to_vec());
+        let verify = decode(FrameKind::Verify, v1::Verify { shard: 1, ..Default::default() }.encode_to_vec());
+        // Shard 1 is not known yet, or has been removed.
+        for next in [1, 2].map(ShardNumber) {
+            assert!(no_such_shard(&put, next, false).is_transient());
+            assert_eq!(no_such_shard(&verify, next, false).code, ErrorCode::InvalidArgument);
+        }
+        assert_eq!(no_such_shard(&verify, ShardNumber(1), true).code, ErrorCode::Unavailable);
     }
 
     #[test]
