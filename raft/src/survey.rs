@@ -30,10 +30,15 @@
 //!
 //! # What this assumes
 //!
-//! Some voter of R's configuration must have e. That holds if the suspects lost nothing, or lost entries only by
-//! installing a snapshot, because the leader that sent the last snapshot had all committed entries. It does not hold
-//! if disks have lost *every* copy of e, or if R has also lost the promotion of the only voters that have e while the
-//! voters that they replaced still run. So the driver must not begin a survey for a mark that reports lost writes.
+//! - *Some voter still has e.* That holds if the suspects lost nothing, or lost entries only by installing a snapshot,
+//!   because the leader that sent the last snapshot had all committed entries. It does not hold if disks have lost
+//!   every copy of e.
+//! - *R asks every replica that can have used what R lost.* R knows only the voters of its own configuration. If it has
+//!   lost a promotion, the promoted replica may be the only one that has e. If it has lost its vote for a replica of
+//!   whose promotion it does not know, it may vote again in the term that this replica leads.
+//!
+//! So the driver must not begin a survey for a mark that reports lost writes, or after a snapshot has discarded a
+//! membership change.
 
 use std::collections::BTreeMap;
 

@@ -30,8 +30,17 @@ fn seeds(ordinary: u64) -> std::ops::Range<u64> {
 }
 
 /// Regression seeds, which each once found a bug in Raft or in the checks.
-const REGRESSION_SEEDS: [u64; 8] =
-    [3_864, 5_073, 5_550, 6_970, 12_810, 15_031, 798_885_965_000_793, 798_885_965_002_986];
+const REGRESSION_SEEDS: [u64; 9] = [
+    3_864,
+    5_073,
+    5_550,
+    6_970,
+    12_810,
+    15_031,
+    798_885_965_000_793,
+    798_885_965_002_986,
+    798_970_910_000_969,
+];
 
 /// Runs the seeds that the environment requests, or else the first `ordinary` seeds. Returns the totals if several
 /// seeds ran.

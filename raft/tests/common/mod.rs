@@ -84,9 +84,13 @@ impl Disk {
 
     /// The newest configuration on the disk.
     pub(crate) fn configuration(&self) -> Configuration {
+        self.membership().configuration
+    }
+
+    pub(crate) fn membership(&self) -> Membership {
         let mut entries = self.entries.iter().rev();
         let newest = entries.find(|entry| entry.kind == EntryKind::Configuration).map(membership_of);
-        newest.unwrap_or_else(|| self.checkpoint.membership.clone()).configuration
+        newest.unwrap_or_else(|| self.checkpoint.membership.clone())
     }
 
     fn term_runs(&self) -> Vec<TermRun> {

@@ -72,6 +72,22 @@ impl World {
             .all(|current| may(&current.voters) && may(&current.voters_outgoing))
     }
 
+    /// Whether the assumptions of `survey.rs` hold for a replica that starts with the configuration `initial`, unless
+    /// its disk has a newer one. Only a minority loses data, so some voter has each committed entry.
+    pub(super) fn may_survey(&self, id: ReplicaId, initial: &Configuration) -> bool {
+        let node = &self.nodes[&id];
+        let own = node.disk.membership();
+        let known = if own.configuration == Configuration::default() { initial } else { &own.configuration };
+        let in_memory =
+            self.nodes.values().filter_map(|it| Some(it.replica.as_ref()?.raft.membership().clone()));
+        let mut memberships = self.nodes.values().map(|it| it.disk().membership()).chain(in_memory);
+        let misses_promotion = memberships.any(|other| {
+            (other.set_by.term, other.set_by.index) > (own.set_by.term, own.set_by.index)
+                && other.configuration.all_voters().any(|voter| !known.is_voter(voter))
+        });
+        !(node.has_lost_vote_or_membership && misses_promotion)
+    }
+
     /// Randomly makes a restarting replica lose data.
     pub(super) fn may_forget(&mut self, id: ReplicaId) {
         let allowed = self.may_be_suspect(id);
@@ -84,6 +100,9 @@ impl World {
         node.disk_before_loss.get_or_insert(node.disk.clone());
         let hard_states = [node.disk.hard_state, HardState::default()];
         let disk = &mut node.disk;
+        let vote_and_members =
+            |disk: &Disk| (disk.hard_state.term, disk.hard_state.vote, disk.configuration());
+        let before = vote_and_members(disk);
         disk.suspect = Some(disk.suspect.unwrap_or(Suspicion::LostWrites));
         match chance.below(5) {
             0 => *disk = Disk { has_run: true, suspect: Some(Suspicion::LostWrites), ..Disk::default() },
@@ -106,6 +125,7 @@ impl World {
                 disk.hard_state = hard_states[chance.below(2) as usize];
             }
         }
+        node.has_lost_vote_or_membership |= vote_and_members(disk) != before;
         self.totals.data_losses += 1;
         let text = format!("{id} has lost data: {:?} {:?}", disk.suspect, disk.hard_state);
         let text = format!("{text}, log {}..={}", disk.start.index, disk.last());
@@ -292,6 +312,7 @@ impl World {
         node.disk_before_loss = None;
         node.is_reinstated = false;
         node.reinstated_disks.clear();
+        node.has_lost_vote_or_membership = false;
         let incarnation = node.incarnation;
         self.checks.durability_again();
         self.at(delay, id, Event::ClearSuspectMark { incarnation });

@@ -96,6 +96,8 @@ struct Node {
     is_reinstated: bool,
     /// Its disk at the end of each such period, until it is healed.
     reinstated_disks: Vec<Disk>,
+    /// A suspect has lost a vote, a term or a membership change.
+    has_lost_vote_or_membership: bool,
     /// Earlier states of its disk.
     past: VecDeque<Disk>,
 }
@@ -248,14 +250,14 @@ impl World {
         let is_initial_member = self.configuration.is_member(id);
         let configuration =
             if is_initial_member { self.configuration.clone() } else { Configuration::default() };
+        let may_survey = self.may_survey(id, &configuration);
         let node = self.nodes.get_mut(&id).unwrap();
         if node.disk.suspect.is_some() && node.disk_before_loss.is_none() {
             // The replica was healed, but crashed before its driver cleared the suspect mark.
             node.disk_before_loss = Some(node.disk.clone());
         }
         let mut replica = Replica::start(config, configuration, std::mem::take(&mut node.disk), now);
-        // Only a minority loses data, so some voter has each committed entry.
-        if replica.disk.suspect == Some(Suspicion::LostWrites) && node.incarnation % 2 == 1 {
+        if replica.disk.suspect == Some(Suspicion::LostWrites) && node.incarnation % 2 == 1 && may_survey {
             replica.raft.begin_survey();
             replica.may_lower_commit = true;
         }
@@ -411,6 +413,8 @@ impl World {
             return self.at(MILLISECOND, from, Event::SnapshotResponse { from: id, installed: None });
         }
         let index = machine.applied;
+        node.has_lost_vote_or_membership |=
+            replica.disk.suspect.is_some() && replica.raft.membership().set_by.index > index;
         replica.install(machine, now);
         self.totals.snapshots += 1;
         self.trace(|| format!("{id} installs a snapshot of {index}"));
@@ -683,6 +687,7 @@ impl Node {
             disk_before_loss: None,
             is_reinstated: false,
             reinstated_disks: Vec::new(),
+            has_lost_vote_or_membership: false,
             past: VecDeque::new(),
         }
     }

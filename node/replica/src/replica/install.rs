@@ -2,11 +2,13 @@
 //! `replication::snapshot_receiver` writes the chunks, and calls these steps in order.
 
 use krita_engine::CheckpointMeta;
-use krita_raft::{Index, Position, ReplicaId, SnapshotMeta, Time};
+use krita_node_base::wire::kind_number;
+use krita_raft::{EntryKind, Index, Position, ReplicaId, SnapshotMeta, Time};
 
 use crate::replica::Replica;
 use crate::replica::leader::LeaderRole;
 use crate::replica::shard_machine::ShardMachine;
+use crate::replica::suspect::is_for_read_error;
 
 /// A replica's response to the offer of a snapshot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -28,6 +30,11 @@ impl Replica {
         if self.lifecycle.has_provisional_mark() && self.lifecycle.is_quarantined() && !self.can_be_healed() {
             return SnapshotOffer::Rejected;
         }
+        // Without the change, a survey would ask the wrong voters. The leader writes a new checkpoint for each offer to
+        // a suspect, so an offer is accepted once the leader has applied the change, or an entry of a later term.
+        if self.may_survey_after_restart() && self.would_lose_membership_change(meta.position) {
+            return SnapshotOffer::Rejected;
+        }
         self.discard_fork();
         if self.has_state_through(meta.position.index) {
             return SnapshotOffer::NotNeeded;
@@ -37,6 +44,18 @@ impl Replica {
         }
         self.lifecycle.begin_install(from);
         SnapshotOffer::Accepted
+    }
+
+    fn may_survey_after_restart(&self) -> bool {
+        self.store().suspect(self.engine_shard()).is_some_and(|mark| is_for_read_error(&mark))
+    }
+
+    /// Whether a snapshot would discard a membership change that may be committed.
+    fn would_lose_membership_change(&self, snapshot: Position) -> bool {
+        // Raft does not know the changes in the log if the replica was opened with a corrupt state.
+        let stored = self.store().entries_of_kind(self.engine_shard(), kind_number(EntryKind::Configuration));
+        let newest = self.raft().membership().set_by.index.0.max(stored.last().map_or(0, |index| index.0));
+        newest > snapshot.index.0 && self.raft().status().last_term >= snapshot.term
     }
 
     /// Whether a snapshot at `index` has nothing to add.

@@ -33,7 +33,9 @@
 //! right after it installed a snapshot. Earlier releases also stored such a mark at the first error, over any other,
 //! and on any number of replicas. If the engine opens the state without finding corruption, the replica is healed by a
 //! leader or else by a survey of all voters, which tolerates such a loss as long as some voter has each committed
-//! entry. `raft/src/survey.rs` has the argument.
+//! entry. `raft/src/survey.rs` has the argument. It does not tolerate a lost vote or membership change while the voters
+//! change. A replica with such a mark therefore rejects a snapshot that would discard a membership change, and only the
+//! mark of an earlier release can hide that kind of loss.
 //!
 //! A loss that is detected later rules the survey out. At startup, `; lost writes` is appended to the stored mark. At
 //! runtime, a report of corruption or lost writes replaces the mark.

@@ -19,7 +19,10 @@ use krita_node_meta::{MetaState, NodeNumber, ShardNumber, replica_id};
 use krita_proto::counter::Addition;
 use krita_proto::error::ErrorCode;
 use krita_proto::v1;
-use krita_raft::{Body, Index, Message, ReplicaId, Round, Suspicion, Term};
+use krita_raft::{
+    Body, Entry, EntryKind, Heal, Index, Marks, Message, Position, ReplicaId, Round, SnapshotMeta, Suspicion,
+    Term,
+};
 use krita_runtime::{Notify, TaskClass};
 
 use super::*;
@@ -335,11 +338,52 @@ fn provisional_mark_admits_no_snapshot_that_the_leader_cannot_follow_with_a_repa
         });
         node.settle().await;
         node.replica(|replica| {
-            let position = krita_raft::Position { index: Index(9), term: Term(1) };
-            let meta = krita_raft::SnapshotMeta { position, membership: replica.raft().membership().clone() };
+            let position = Position { index: Index(9), term: Term(1) };
+            let meta = SnapshotMeta { position, membership: replica.raft().membership().clone() };
             assert_eq!(replica.begin_install(node.now(), id(2, 0), &meta), SnapshotOffer::Rejected);
         });
     });
+}
+
+#[test]
+fn replica_that_may_survey_rejects_a_snapshot_that_discards_a_membership_change() {
+    use SnapshotOffer::{Accepted, Rejected};
+    const READ_ERROR: &str = "run-1-2: Input/output error (os error 5)";
+    for (reason, index, term, expected) in [
+        (READ_ERROR, 1, 1, Rejected),
+        (READ_ERROR, 2, 1, Accepted),
+        (READ_ERROR, 1, 2, Accepted),
+        ("bad block", 1, 1, Accepted),
+    ] {
+        run(3, async move |node| {
+            let membership = node.replica(|replica| replica.raft().membership().clone());
+            let mut changed = membership.configuration.clone();
+            changed.learners.insert(id(4, 0));
+            let entry = |index, kind, payload| Entry { index: Index(index), term: Term(1), kind, payload };
+            let entries = vec![
+                entry(1, EntryKind::TermStart, Payload::default()),
+                entry(2, EntryKind::Configuration, Payload(changed.encode().into())),
+            ];
+            let (previous_index, previous_term) = (Index(0), Term(0));
+            let body =
+                Body::Append { previous_index, previous_term, commit: Index(0), entries, round: Round(1) };
+            node.replica(|replica| {
+                replica.raft_mut().step(node.now(), Message { body, ..heartbeat(id(1, 0)) });
+                assert_eq!(replica.raft().configuration(), &changed);
+                replica.mark_provisionally(node.now(), reason);
+                let sent = replica.ready(node.context.runtime.now()).expect("it announces the mark").messages;
+                let nonce = sent.iter().find_map(|it| it.marks.suspect).expect("it is suspect").nonce;
+                let marks = Marks { heal: Some(Heal { nonce, through: Index(2) }), ..Marks::default() };
+                replica.raft_mut().step(node.now(), Message { marks, ..heartbeat(id(1, 0)) });
+                node.replication.suspects.save_mark(replica);
+            });
+            node.settle().await;
+            let meta =
+                SnapshotMeta { position: Position { index: Index(index), term: Term(term) }, membership };
+            let offer = node.replica(|replica| replica.begin_install(node.now(), id(2, 0), &meta));
+            assert_eq!(offer, expected, "{reason}, {:?}", meta.position);
+        });
+    }
 }
 
 #[test]
@@ -347,8 +391,8 @@ fn snapshot_cannot_overtake_a_discard() {
     run(3, async |node| {
         node.replica(|replica| {
             node.replication.suspects.discard(replica, "no space");
-            let position = krita_raft::Position { index: Index(9), term: Term(1) };
-            let meta = krita_raft::SnapshotMeta { position, membership: replica.raft().membership().clone() };
+            let position = Position { index: Index(9), term: Term(1) };
+            let meta = SnapshotMeta { position, membership: replica.raft().membership().clone() };
             assert_eq!(replica.begin_install(node.now(), id(2, 0), &meta), SnapshotOffer::Rejected);
         });
         node.settle().await;
