@@ -45,6 +45,7 @@ use crate::changes::waiters::Waiters;
 use crate::core::cluster::ClusterServices;
 use crate::core::history::HistoryComponents;
 use crate::core::leader_links::LeaderLinks;
+use crate::core::lock_relay::LockRelay;
 use crate::core::maintenance::MaintenanceController;
 use crate::core::queue_host::QueueHost;
 use crate::core::router::RouterHandle;
@@ -71,6 +72,7 @@ mod cluster;
 mod emit;
 pub(crate) mod history;
 pub(crate) mod leader_links;
+pub(crate) mod lock_relay;
 mod maintenance;
 mod metadata;
 mod queue_host;
@@ -105,6 +107,7 @@ pub(crate) struct Core {
     /// Where the requests of a fan-out go first.
     pub(crate) shard_leaders: LeaderCache,
     pub(crate) leader_links: Rc<LeaderLinks>,
+    pub(crate) lock_relay: Rc<LockRelay>,
     pub(crate) node_reader: NodeReader<ShardCores>,
     pub(crate) query_coordinator: Coordinator<ShardCores>,
     pub(crate) query_service: Rc<QueryService>,
@@ -227,6 +230,7 @@ impl Core {
         let leader_links = LeaderLinks::new(&handles, replication.node_removal.clone());
         let stages = Stages::new(&handles, replication.disk_space.clone());
         let host = TransactionHost::new(&handles, stages.clone(), router.clone(), leader_links.clone());
+        let lock_relay = LockRelay::new(host.clone(), router.clone());
         let transactions = TransactionService::new(host);
         let unique = Unique::new(&handles, replication.disk_space.clone(), &stages.unique);
         let pipeline = Pipeline::new(&handles, stages.clone(), &transactions);
@@ -259,6 +263,7 @@ impl Core {
             bundler: Rc::new(Bundler::new(runtime.clone(), shard_cores(core.clone()))),
             shard_leaders: LeaderCache::default(),
             leader_links,
+            lock_relay,
             node_reader: NodeReader::new(runtime.clone(), shard_cores(core.clone()), memory.clone()),
             query_coordinator: coordinator(shard_cores(core.clone())),
             query_service,

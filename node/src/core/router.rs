@@ -61,15 +61,6 @@ impl RouterHandle {
         self.executor.await_dispatch(request, |request, responder| self.send(request, responder)).await
     }
 
-    /// Sends a request at once, and returns a future for the kind and the body of its response.
-    pub(crate) fn begin(&self, request: ShardRequest) -> impl Future<Output = (FrameKind, Bytes)> + use<> {
-        let (sender, receiver) = oneshot::channel();
-        let responder =
-            Responder::new(Rc::new(LocalSink(RefCell::new(Some(sender)))), 0, request.changes_data());
-        self.send(request, responder);
-        async { receiver.await.expect("a responder responds even when it is dropped") }
-    }
-
     pub(crate) fn send(&self, request: ShardRequest, responder: Responder) {
         match self.router() {
             Ok(router) => router.send_to_shard(request, responder),

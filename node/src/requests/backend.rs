@@ -137,7 +137,7 @@ impl Backend for CoreBackend {
     }
 
     fn release_locks(&self, owner: v1::LockOwner, part: HashRange) {
-        super::locks::release(self, owner, part);
+        crate::core::lock_relay::release(&self.transactions.host, owner, part);
     }
 
     fn reads_fall_back(&self) -> bool {

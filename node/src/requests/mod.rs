@@ -5,7 +5,6 @@ pub(crate) mod backend;
 mod failover;
 mod fallback;
 mod fan_out;
-mod locks;
 mod node_requests;
 pub(crate) mod queries;
 mod queues;

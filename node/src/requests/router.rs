@@ -60,8 +60,11 @@ impl ReplySink for MeshSink {
 impl Core {
     /// Routes a client's request that the governor has admitted. The responder always receives a response.
     pub(super) fn route(self: &Rc<Self>, request: ShardRequest, responder: Responder) {
-        if matches!(request.operation, ShardOperation::Lock(_)) {
-            return super::locks::route(self, request, responder);
+        // A leader on this core checks the connection of a lock's waiter itself.
+        if matches!(&request.operation, ShardOperation::Lock(lock) if !lock.is_release)
+            && self.replicas.inspect(request.shard, Replica::is_leader) != Some(true)
+        {
+            return self.lock_relay.send(request, responder);
         }
         match request.is_read() && self.falls_back(&request) {
             true => self.read_or_fall_back(request, responder),
