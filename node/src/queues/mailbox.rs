@@ -77,7 +77,9 @@ pub(super) struct Mailbox {
     /// It outlasts a reload of the partition, so that a failed step does not restart a pass.
     pub(super) alias_sweep: RefCell<AliasSweep>,
     withdrawn: RefCell<VecDeque<u64>>,
-    /// A client has changed the settings, the key that marks the queue as full, or the key in the registry.
+    /// A client has changed the settings since the partition read them.
+    pub(super) has_new_settings: Cell<bool>,
+    /// A client has changed the key that marks the queue as full, or the key in the registry.
     pub(super) is_reconfigured: Cell<bool>,
     /// A client, such as a restore, has changed a key that only the leader normally writes.
     pub(super) is_disturbed: Cell<bool>,
@@ -106,6 +108,7 @@ impl Mailbox {
             has_unlisted_edits: Cell::new(false),
             alias_sweep: RefCell::new(AliasSweep::begin()),
             withdrawn: RefCell::default(),
+            has_new_settings: Cell::new(false),
             is_reconfigured: Cell::new(false),
             is_disturbed: Cell::new(false),
             running_report: RefCell::default(),
@@ -145,7 +148,8 @@ impl Mailbox {
             (Area::Claimed, None) if !key.item.ends_with('g') => self.record_claim(key.item, None),
             (Area::Timer, Some(deadline_ms)) => self.record_claim(key.item, Some(deadline_ms)),
             (Area::Result, Some(_)) => self.record_claim(key.item, Some(0)),
-            (Area::Settings | Area::Full, _) => self.is_reconfigured.set(true),
+            (Area::Settings, _) => self.has_new_settings.set(true),
+            (Area::Full, _) => self.is_reconfigured.set(true),
             (Area::Timer | Area::Result | Area::Edit | Area::Alias, None)
             | (Area::Order | Area::Deduplication, _) => {
                 return;

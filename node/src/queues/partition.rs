@@ -50,6 +50,7 @@ pub(super) struct Partition<'a> {
     metrics: &'a QueueMetrics,
     /// The settings that differ from the defaults; `None` if the queue was never configured.
     settings: Option<v1::QueueSettings>,
+    settings_key: Bytes,
     is_full: bool,
     pub(super) is_paused: bool,
     is_registered: bool,
@@ -82,6 +83,7 @@ impl<'a> Partition<'a> {
         store.await_proposals().await?;
         // The scans find everything that was applied before this point, and the mailbox has everything after it.
         mailbox.claim_changes.take();
+        mailbox.has_new_settings.set(true);
         mailbox.is_reconfigured.set(true);
         mailbox.alias_sweep.borrow_mut().record_change();
         let layout = &store.layout;
@@ -91,6 +93,7 @@ impl<'a> Partition<'a> {
             mailbox,
             metrics,
             settings: None,
+            settings_key: layout.key(Area::Settings, ""),
             is_full: false,
             is_paused: store.get(layout.key(Area::Paused, "")).await?.is_some(),
             is_registered: false,
@@ -118,10 +121,10 @@ impl<'a> Partition<'a> {
     /// Takes over the changes in the mailbox. Returns the log time.
     pub(super) async fn refresh(&mut self) -> Result<u64, Failure> {
         let (store, mailbox) = (self.store, self.mailbox);
+        if self.has_outdated_settings() {
+            Box::pin(self.read_settings()).await?;
+        }
         if mailbox.is_reconfigured.take() {
-            let settings: Option<v1::QueueSettings> =
-                store.message(store.layout.key(Area::Settings, "")).await?;
-            self.settings = settings.filter(|settings| settings.check().is_ok());
             self.is_full = store.get(store.layout.key(Area::Full, "")).await?.is_some();
             self.is_registered = store.get(store.layout.registration()).await?.is_some();
         }
@@ -141,6 +144,19 @@ impl<'a> Partition<'a> {
         let has_new_jobs = mailbox.new_jobs.borrow().count() > 0;
         self.new_since_ms = has_new_jobs.then_some(self.new_since_ms.unwrap_or(now_ms));
         Ok(now_ms)
+    }
+
+    /// A change of the settings is a cross-shard transaction, so it may be acknowledged while it is only prepared here.
+    fn has_outdated_settings(&self) -> bool {
+        self.mailbox.has_new_settings.get() || self.store.is_locked(&self.settings_key)
+    }
+
+    async fn read_settings(&mut self) -> Result<(), Failure> {
+        self.store.await_unlock(&self.settings_key).await?;
+        self.mailbox.has_new_settings.set(false);
+        let settings: Option<v1::QueueSettings> = self.store.message(self.settings_key.clone()).await?;
+        self.settings = settings.filter(|settings| settings.check().is_ok());
+        Ok(())
     }
 
     /// The log time at which a step has work to do, even without a request.
@@ -255,6 +271,10 @@ impl<'a> Partition<'a> {
         {
             allowance.spend(Some(&job));
             claim(&mut plan, position, job);
+        }
+        // The plan may include a job or a nack that followed a change of the settings.
+        if self.has_outdated_settings() {
+            return Err(Failure::unavailable("the queue's settings have changed; retry"));
         }
         let version = self.commit(plan).await?;
         // The timers started before this time, so no claim is ended early.

@@ -29,6 +29,9 @@ use prost::Message as _;
 /// How long a step may take to commit.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// How often a locked key is checked. Its transaction usually ends within a round trip.
+const UNLOCK_POLL: Duration = Duration::from_millis(5);
+
 /// The largest value that is kept in memory with its key.
 pub(super) const CACHED_BYTES_MAX: usize = 1024;
 
@@ -87,6 +90,18 @@ impl Store {
     /// Whether a prepared transaction writes the key.
     pub(super) fn is_locked(&self, key: &[u8]) -> bool {
         self.leadership.term.inspect(|replica| replica.machine().is_written(key)).unwrap_or(false)
+    }
+
+    /// Waits until no prepared transaction writes the key.
+    pub(super) async fn await_unlock(&self, key: &[u8]) -> Result<(), Failure> {
+        let deadline = self.commit_deadline();
+        while self.is_locked(key) {
+            if self.runtime().now() >= deadline {
+                return Err(Failure::unavailable("a transaction has locked a key of the queue; retry"));
+            }
+            self.runtime().sleep(UNLOCK_POLL).await;
+        }
+        Ok(())
     }
 
     /// The error with which the shard rejects all writes, if the cluster is read-only.

@@ -165,3 +165,23 @@ fn job_that_outlasts_the_deletion_of_its_queue_keeps_its_ids() {
         assert_eq!(test.drain().await, ["0"]);
     });
 }
+
+#[test]
+fn job_waits_for_settings_that_are_only_prepared() {
+    run(async |test| {
+        let settings = v1::QueueSettings { deduplication_window_ms: Some(5_000), ..Default::default() };
+        let mut prepared = Vec::new();
+        for (number, layout) in (1..).zip(Layout::all(QUEUE)) {
+            let put = Action::Put(settings.encode_to_vec().into());
+            prepared.push(test.shard.prepare(number, operation(layout.key(Area::Settings, ""), put)).await);
+        }
+        test.commit(vec![Kind::Send(labeled(0, "", "order 7"))]).await.unwrap();
+        test.shard.pass(500).await;
+        for transaction in prepared {
+            test.shard.commit(transaction).await;
+        }
+        test.shard.pass(6_000).await;
+        test.commit(vec![Kind::Send(labeled(1, "", "order 7"))]).await.unwrap();
+        assert_eq!(test.drain().await, ["0", "1"]);
+    });
+}
