@@ -3,6 +3,7 @@
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -14,6 +15,9 @@ use super::plan::healthy_network;
 use super::rot::{self, Rot};
 use super::scenario::clocks::{self, Lags};
 use super::workload::Scene;
+
+/// A node measures its free space again, and tells its peers, within this time.
+const SPACE_KNOWN_WITHIN: Duration = Duration::from_secs(2);
 
 /// A scheduled action.
 #[derive(Clone, Copy, Debug)]
@@ -109,6 +113,8 @@ pub(crate) struct Nemesis {
     rot: Option<Rot>,
     pub(crate) counts: Counts,
     pub(crate) lags: Lags,
+    /// The periods in which a leader may have considered a disk full.
+    pub(crate) full_disks: Vec<Range<Duration>>,
 }
 
 /// Statistics of the injected faults.
@@ -142,6 +148,7 @@ impl Nemesis {
             rot,
             counts: Counts::default(),
             lags: Lags::default(),
+            full_disks: Vec::new(),
         }
     }
 
@@ -320,8 +327,12 @@ impl Nemesis {
     fn rot(&mut self) {
         let Some(rot) = &self.rot else { return };
         let disk = self.cluster.simulation.disk(self.cluster.nodes[rot.position].host);
-        let ((lasts, symptoms), pause) = (rot.strike(&disk), rot.pause());
-        self.excused[rot.position].extend(symptoms);
+        let ((fault, lasts), pause) = (rot.strike(&disk), rot.pause());
+        self.excused[rot.position].extend(fault.symptoms());
+        if matches!(fault, rot::Fault::Full) {
+            let now = self.cluster.simulation.now();
+            self.full_disks.push(now..now + lasts + SPACE_KNOWN_WITHIN);
+        }
         self.schedule(lasts, Act::CalmRot);
         self.schedule(lasts + pause, Act::Rot);
     }

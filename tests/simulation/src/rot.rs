@@ -15,7 +15,7 @@ const WORLDS_PERCENT: u64 = 50;
 
 /// A fault of the bad disk, which is either instant or lasts for a while.
 #[derive(Clone, Copy, Debug)]
-enum Fault {
+pub(crate) enum Fault {
     Corrupt(CorruptionKind),
     LostWrites,
     MisdirectedWrites,
@@ -29,7 +29,7 @@ enum Fault {
 
 impl Fault {
     /// Parts of the fatal errors that this fault can cause, at once or when the node next reads the file.
-    fn symptoms(self) -> &'static [&'static str] {
+    pub(crate) fn symptoms(self) -> &'static [&'static str] {
         match self {
             Self::Corrupt(CorruptionKind::DeletedFile) => &["corrupt", LOSES_WRITES, "not found"],
             Self::Corrupt(_) | Self::LostWrites | Self::MisdirectedWrites | Self::RepeatedWrites => {
@@ -105,8 +105,8 @@ impl Rot {
         Duration::from_millis(self.random.between(CALM_MEAN_MS / 5, CALM_MEAN_MS * 9 / 5))
     }
 
-    /// Injects one fault, and returns its duration and its [symptoms](Fault::symptoms).
-    pub(crate) fn strike(&self, disk: &DiskControl) -> (Duration, &'static [&'static str]) {
+    /// Injects one fault, and returns it with its duration.
+    pub(crate) fn strike(&self, disk: &DiskControl) -> (Fault, Duration) {
         let fault = self.draw_fault();
         tracing::info!(?fault, node = self.position + 1, "the disk is bad");
         let faults = DiskFaultOptions { is_exempt, ..DiskFaultOptions::default() };
@@ -136,7 +136,7 @@ impl Rot {
             | Fault::FailedReads
             | Fault::UnreadableBlocks => {}
         }
-        (duration, fault.symptoms())
+        (fault, duration)
     }
 
     fn draw_fault(&self) -> Fault {

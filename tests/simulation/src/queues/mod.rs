@@ -57,7 +57,8 @@ pub(crate) fn run_on(mut harness: Harness) -> Result<Counts, String> {
         violations = rules::check_completion(&board.borrow());
     }
     let counts = &harness.world.counts;
-    violations.extend(rules::check(&board.borrow(), &harness.expiry_tolerance(), &mut counts.borrow_mut()));
+    let (tolerance, full_disks) = (harness.expiry_tolerance(), &harness.run.nemesis.full_disks);
+    violations.extend(rules::check(&board.borrow(), &tolerance, full_disks, &mut counts.borrow_mut()));
     for violation in violations {
         harness.run.scene.violation(violation);
     }

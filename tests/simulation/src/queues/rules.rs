@@ -17,8 +17,13 @@ use crate::Counts;
 use crate::scenario::clocks::Tolerances;
 
 /// Checks the rules that hold at any time, and returns the violations.
-pub(super) fn check(history: &History, tolerance: &Tolerances, counts: &mut Counts) -> Vec<String> {
-    let mut checker = Checker { history, tolerance, counts, violations: Vec::new() };
+pub(super) fn check(
+    history: &History,
+    tolerance: &Tolerances,
+    full_disks: &[Range<Duration>],
+    counts: &mut Counts,
+) -> Vec<String> {
+    let mut checker = Checker { history, tolerance, full_disks, counts, violations: Vec::new() };
     let mut ordered: Vec<&Delivery> = history.deliveries.iter().collect();
     ordered.sort_by_key(|delivery| delivery.version);
     let mut groups: BTreeMap<&str, Vec<&Delivery>> = BTreeMap::new();
@@ -60,6 +65,7 @@ pub(super) fn check_completion(history: &History) -> Vec<String> {
 struct Checker<'a> {
     history: &'a History,
     tolerance: &'a Tolerances,
+    full_disks: &'a [Range<Duration>],
     counts: &'a mut Counts,
     violations: Vec<String>,
 }
@@ -130,12 +136,18 @@ impl Checker<'_> {
             if has(history, before, |update| update == Update::Ack) {
                 self.report("an acknowledged job is delivered again", pair);
             }
+            // A timeout does not count if the claim was in flight while a disk was full.
+            let meets_full_disk = self
+                .full_disks
+                .iter()
+                .any(|full| full.start <= after.received && before.requested <= full.end);
+            let is_timeout_counted = !before.may_be_prefetched && !meets_full_disk;
             let is_counted = !may_have(history, before, is_nack(NackAction::Release))
-                && (!before.may_be_prefetched || has(history, before, is_nack(NackAction::Retry)));
+                && (is_timeout_counted || has(history, before, is_nack(NackAction::Retry)));
             let is_next_attempt = after.attempts >= before.attempts + u32::from(is_counted)
                 && !has(history, before, is_nack(NackAction::DeadLetter));
             if !is_next_attempt && !job.is_redriven_by(after.received) {
-                self.report("a job has an attempt too many", pair);
+                self.report("a job is delivered again although its attempt was not counted", pair);
             }
         }
     }

@@ -4,11 +4,14 @@ use krita_simulation::{Counts, queues};
 use krita_tests::seeds;
 
 /// This seed schedules a job by a log time that is a day ahead of its own shard's.
-const DISTANT_JOB_SEED: u64 = 798_885_795_000_044;
+const DISTANT_JOB_SEED: u64 = 798_985_000_000_842;
+
+/// A claim times out while a disk is full, and a job is sent while new settings are only prepared on its shard.
+const REGRESSION_SEEDS: [u64; 2] = [798_985_000_000_042, 798_985_000_000_362];
 
 #[test]
 fn no_job_is_lost_or_acknowledged_twice_and_groups_stay_in_order() {
-    let seeds = seeds::chosen((0..4).chain([DISTANT_JOB_SEED]));
+    let seeds = seeds::chosen((0..4).chain([DISTANT_JOB_SEED]).chain(REGRESSION_SEEDS));
     let runs =
         seeds::all(&seeds, ("queues::", "KRITA_SEED"), |seed| queues::run(*seed, seeds::one().is_some()));
     let total: Counts = runs.into_iter().sum();
