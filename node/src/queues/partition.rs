@@ -152,7 +152,11 @@ impl<'a> Partition<'a> {
     }
 
     async fn read_settings(&mut self) -> Result<(), Failure> {
-        self.store.await_unlock(&self.settings_key).await?;
+        if self.store.is_locked(&self.settings_key) {
+            // Requests that time out meanwhile must not be answered as if the partition were working.
+            self.mailbox.running_report.take();
+            self.store.await_unlock(&self.settings_key).await?;
+        }
         self.mailbox.has_new_settings.set(false);
         let settings: Option<v1::QueueSettings> = self.store.message(self.settings_key.clone()).await?;
         self.settings = settings.filter(|settings| settings.check().is_ok());

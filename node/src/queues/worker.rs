@@ -129,6 +129,8 @@ impl<Q: Requests> Worker<Q> {
         let mut partition =
             Partition::load(&self.store, mailbox, &self.metrics.queues, self.stored_counts.get()).await?;
         let load_time = runtime.now().since(began);
+        // A report includes the settings.
+        partition.refresh().await?;
         mailbox.running_report.replace(Some(Box::new(partition.report())));
         let mut has_idled = false;
         let mut needs_repair = self.stored_counts.get() == StoredCounts::Suspect;
@@ -216,8 +218,12 @@ impl<Q: Requests> Worker<Q> {
             let _ = timeout(self.store.runtime(), SPACE_CHECK, mailbox.wake.notified()).await;
             return;
         }
-        let loaded = Partition::load(&self.store, mailbox, &self.metrics.queues, StoredCounts::Trusted).await;
-        let report = loaded.map(|partition| partition.report());
+        let report = async {
+            let mut partition =
+                Partition::load(&self.store, mailbox, &self.metrics.queues, StoredCounts::Trusted).await?;
+            partition.refresh().await.map(|_| partition.report())
+        };
+        let report = report.await;
         reports.into_iter().for_each(|request| request.respond(report.clone()));
     }
 

@@ -30,8 +30,8 @@ impl Replica {
         if self.lifecycle.has_provisional_mark() && self.lifecycle.is_quarantined() && !self.can_be_healed() {
             return SnapshotOffer::Rejected;
         }
-        // Without the change, a survey would ask the wrong voters. The leader writes a new checkpoint for each offer to
-        // a suspect, so an offer is accepted once the leader has applied the change, or an entry of a later term.
+        // Without the change, a survey would ask the wrong voters. The leader tries to write a new checkpoint for
+        // each offer to a suspect. It is accepted once it has the change, or an entry of a later term.
         if self.may_survey_after_restart() && self.would_lose_membership_change(meta.position) {
             return SnapshotOffer::Rejected;
         }

@@ -177,6 +177,9 @@ fn job_waits_for_settings_that_are_only_prepared() {
         }
         test.commit(vec![Kind::Send(labeled(0, "", "order 7"))]).await.unwrap();
         test.shard.pass(500).await;
+        let poll =
+            test.request_jobs(u64::MAX, v1::ReceiveJobs { timeout_ms: 500, ..receive_request(1, 200) });
+        assert_eq!(poll.await, None, "the queue is not empty");
         for transaction in prepared {
             test.shard.commit(transaction).await;
         }

@@ -86,6 +86,7 @@ fn standby_serves_whole_transactions_and_mirrors_the_metadata() {
     ] {
         run(&primary, line);
     }
+    primary.cluster.client(1, &words("queue configure ship --max-attempts 7")).expect(OK);
     primary.client.put("shop/doc/duplicate", r#"{"ref":"seat"}"#).unwrap();
     standby.await_catch_up();
     assert!(
@@ -107,6 +108,8 @@ fn standby_serves_whole_transactions_and_mirrors_the_metadata() {
             .unwrap()
     };
     assert_eq!(depth(&standby), depth(&primary));
+    let queue = Rest::of(&standby.cluster, 1).get("/v1/queues/ship").expect(200).json();
+    assert_eq!(queue["settings"]["max_attempts"], 7);
     assert!(run(&standby, "status").contains("read-only standby with a lag of"));
     let acquire = |site: &Site| {
         Rest::of(&site.cluster, 1).call(
