@@ -5,11 +5,12 @@ mod chance;
 mod checks;
 mod faults;
 mod members;
+mod node;
 mod reigns;
 mod totals;
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use std::time::Duration;
 
 use krita_raft::*;
@@ -19,6 +20,7 @@ use amnesia::{DataLoss, Scenario};
 use chance::Random;
 use checks::Checks;
 use members::Changes;
+use node::Node;
 pub(crate) use totals::Totals;
 
 const MILLISECOND: u64 = 1_000_000;
@@ -71,35 +73,6 @@ enum Event {
     Reconnect,
     /// Proposes a membership change.
     Change,
-}
-
-struct Node {
-    /// `None` while the replica is down. Its disk is then in `disk`.
-    replica: Option<Replica>,
-    disk: Disk,
-    incarnation: u64,
-    paused_until: u64,
-    clock_offset: u64,
-    /// The speed of the node's clock, in thousandths of true time.
-    clock_rate: u64,
-    write_time: u64,
-    write_busy: bool,
-    proposals: Vec<(Term, Index, u64)>,
-    reads: BTreeMap<ReadToken, u64>,
-    reads_ready: Vec<(ReadToken, Index)>,
-    /// If true, this replica crashes as leader when it receives one of its first acknowledgements. The entries that it
-    /// has committed by then must survive.
-    crashes_on_reply: bool,
-    /// A suspect's disk as it was before the data loss. Earlier commits may rely on that content.
-    disk_before_loss: Option<Disk>,
-    /// True while a replica that is not healed counts for commits, so that they may rely on its actual disk too.
-    is_reinstated: bool,
-    /// Its disk at the end of each such period, until it is healed.
-    reinstated_disks: Vec<Disk>,
-    /// A suspect has lost a vote, a term or a membership change.
-    has_lost_vote_or_membership: bool,
-    /// Earlier states of its disk.
-    past: VecDeque<Disk>,
 }
 
 pub(crate) struct World {
@@ -666,39 +639,5 @@ impl World {
         self.checks.finished(replicas, self.end());
         self.totals.changes_over += u64::from(*self.checks.current() != self.configuration);
         self.totals
-    }
-}
-
-impl Node {
-    fn new(disk: Disk) -> Self {
-        Node {
-            replica: None,
-            disk,
-            incarnation: 0,
-            paused_until: 0,
-            clock_offset: 0,
-            clock_rate: 1000,
-            write_time: MILLISECOND,
-            write_busy: false,
-            proposals: Vec::new(),
-            reads: BTreeMap::new(),
-            reads_ready: Vec::new(),
-            crashes_on_reply: false,
-            disk_before_loss: None,
-            is_reinstated: false,
-            reinstated_disks: Vec::new(),
-            has_lost_vote_or_membership: false,
-            past: VecDeque::new(),
-        }
-    }
-
-    fn disk(&self) -> &Disk {
-        self.replica.as_ref().map_or(&self.disk, |replica| &replica.disk)
-    }
-
-    fn holds(&self, index: Index, term: Term) -> bool {
-        self.disk_before_loss.as_ref().unwrap_or(self.disk()).holds(index, term)
-            || (self.is_reinstated && self.disk().holds(index, term))
-            || self.reinstated_disks.iter().any(|disk| disk.holds(index, term))
     }
 }

@@ -66,8 +66,10 @@ impl Site {
     fn new(name: &str) -> Self {
         let (mut desk, port) = (Workstation::new(&format!("manual-{name}")), free_ports(2));
         desk.words = vec![
+            // A free port can contain the other one's digits, as in 28080 and 28081.
+            ("8081".to_owned(), "SECOND_PORT".to_owned()),
             ("8080".to_owned(), port.to_string()),
-            ("8081".to_owned(), (port + 1).to_string()),
+            ("SECOND_PORT".to_owned(), (port + 1).to_string()),
             ("node$number.example".to_owned(), "127.0.0.$number".to_owned()),
         ];
         desk.words.extend((1..=4).map(|it| (format!("node{it}.example"), format!("127.0.0.{it}"))));

@@ -250,6 +250,10 @@ impl World {
 
     /// Runs the case.
     pub(crate) fn play(&mut self, case: Case) -> Outcome {
+        self.play_with_retries(case, 3)
+    }
+
+    fn play_with_retries(&mut self, case: Case, retries: u32) -> Outcome {
         let leader = self.leader_of_target().expect("the target has a leader");
         let victim = match case.role {
             Role::Leader => leader,
@@ -264,6 +268,13 @@ impl World {
             }
             self.cluster.kill(victim);
             self.settle(Duration::from_millis(200), Some(victim));
+            // A seal that is already on its way to the disk survives the kill.
+            let disk = self.simulation.disk(self.cluster.nodes[victim].host);
+            if case.location == Location::UnsealedBatch && !spot::has_unsealed_batch(&disk) && retries > 0 {
+                self.cluster.boot(victim);
+                self.settle(Duration::from_secs(10), None);
+                return self.play_with_retries(case, retries - 1);
+            }
         }
         if !self.damage(case, victim) {
             return Outcome::Absent;
