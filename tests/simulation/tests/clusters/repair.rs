@@ -45,3 +45,8 @@ fn transactions_and_watches_survive_a_stall_whose_block_heals() {
 fn preferred_leader_leads_again_only_after_its_repair() {
     repair::delayed_repair(seeds::one().is_some()).unwrap_or_else(|error| panic!("{error}"));
 }
+
+#[test]
+fn stalled_replica_catches_up_although_its_log_is_unreadable() {
+    repair::stall_with_unreadable_log(seeds::one().is_some()).unwrap_or_else(|error| panic!("{error}"));
+}

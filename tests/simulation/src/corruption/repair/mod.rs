@@ -25,7 +25,7 @@ use krita_proto::feature::Feature;
 use krita_proto::keys::prefix_end;
 use krita_proto::released::v1;
 use krita_proto::released::v1::cluster_change::Change;
-use krita_runtime::sim::{DiskControl, Random};
+use krita_runtime::sim::{DiskControl, Random, ReadFault};
 use krita_tests::seeds;
 use kritaclient::json::Uniqueness;
 
@@ -85,6 +85,14 @@ pub fn healed_stall(shown: bool) -> Result<(), String> {
 /// As for [`run`].
 pub fn delayed_repair(shown: bool) -> Result<(), String> {
     run_script(Circumstance::KeyLostEverywhere as u64, shown, Trial::play_delayed_repair)
+}
+
+/// A follower stalls at a bad block, and cannot read its later log entries either. It must still catch up.
+///
+/// # Errors
+/// As for [`run`].
+pub fn stall_with_unreadable_log(shown: bool) -> Result<(), String> {
+    run_script(Circumstance::KeyLostEverywhere as u64, shown, Trial::play_stall_with_unreadable_log)
 }
 
 fn run_script<T>(seed: u64, shown: bool, script: fn(&mut Trial) -> T) -> Result<T, String> {
@@ -358,6 +366,46 @@ impl Trial {
         assert_eq!(settled_leader(self), successor, "the leadership keeps moving");
         self.disk(preferred).set_read_only("/data/log-000", false);
         assert_eq!(settled_leader(self).0, preferred, "the repaired replica does not lead");
+    }
+
+    fn play_stall_with_unreadable_log(&mut self) {
+        self.prepare();
+        self.deadline = self.run.simulation.now() + HEALS_WITHIN;
+        self.serve(&self.nodes());
+        let leader = self.step("find the leader", async |client| leader(client).await);
+        let follower = (leader + 1) % self.nodes().len();
+        let client = self.client.as_ref().expect("no step is running");
+        let mut keys = client.keys_in(1);
+        keys.retain(|key| client.documents.contains_key(key));
+        let key = keys.swap_remove(keys.len() * 3 / 4);
+        let newest = self.find_places(follower).into_iter().find(|place| place.keys.contains(&key));
+        self.inject(follower, newest.expect("every key is in a run"));
+        let disk = self.disk(follower);
+        for path in disk.files().into_iter().filter(|path| path.to_string_lossy().contains("segment-")) {
+            disk.fail_reads_of(
+                &path,
+                0..disk.read(&path).map_or(0, |it| it.len() as u64),
+                ReadFault::Permanent,
+            );
+        }
+        // The peers checkpoint past the delete, so neither can provide a copy of the block from before it.
+        let host = self.run.cluster.nodes[follower].host;
+        self.run.simulation.network().isolate(host);
+        self.step("delete a key of the block", async move |client| {
+            client.delete(&[key]).await;
+            client.write_run(0.0).await;
+        });
+        self.run.simulation.network().rejoin(host);
+        self.step("catch up with the leader", async move |client| {
+            let applied = |status: &v1::NodeStatusReply| {
+                status.shards.iter().find(|it| it.shard == 1).map(|it| it.applied_index)
+            };
+            let goal = applied(&statuses(client).await[leader]);
+            while applied(&statuses(client).await[follower]) < goal {
+                client.back_off("the follower is behind".to_owned()).await;
+            }
+        });
+        assert!(self.run.simulation.statistics().failed_reads > 0, "the follower has not read its log");
     }
 
     /// Writes the data, and stops all nodes to empty their caches.
