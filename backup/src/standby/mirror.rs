@@ -129,7 +129,7 @@ pub(super) fn drop_indexes(
     for Index { name, prefix, .. } in selected {
         send(record, Change::DropIndex(v1::MetaIndex { name, prefix, ..Default::default() }))?;
     }
-    // The fence makes every leader learn of that.
+    // The fence returns once no shard enforces these indexes.
     record.take_over().map(|_| true)
 }
 

@@ -197,6 +197,9 @@ impl BackupService {
         // log. The fence then stops a later leader that lacks the record.
         let has_record = || self.meta.state().as_ref().is_some_and(|state| state.standby.epoch() >= epoch);
         self.until(span.shard, span.deadline, |_| has_record()).await?;
+        // A follower drops a unique index, fences, and then writes what that index would reject. The metadata that has
+        // the record also has the drop, but the shard applies it only at a later tick of the indexer.
+        self.until(span.shard, span.deadline, |replica| !self.has_dropped_unique_index(replica)).await?;
         // A majority receives the second entry together with the news that the first is committed. So every replica
         // that can win an election applies the fence without waiting for a commit of its own.
         for _ in 0..2 {
@@ -213,6 +216,15 @@ impl BackupService {
         }
         let version = self.inspect(span.shard, |replica| replica.machine().data().map(|it| it.version()))?;
         Ok(v1::BackupStepReply { version: version.ok_or_else(Failure::not_owner)?, ..span.reply(None) })
+    }
+
+    /// Whether the shard still has a unique index that the cluster has dropped.
+    fn has_dropped_unique_index(&self, replica: &Replica) -> bool {
+        let (state, machine) = (self.meta.state(), replica.machine().data());
+        state.as_ref().zip(machine).is_some_and(|(state, machine)| {
+            let mut indexes = machine.indexes().live().iter().map(|index| &index.definition);
+            indexes.any(|index| index.is_unique() && state.indexes().has_dropped(index.id))
+        })
     }
 
     async fn read(&self, span: Span) -> Result<RecordPage, Failure> {

@@ -3,10 +3,13 @@
 use std::future::{pending, ready};
 
 use futures_util::future::join;
+use krita_json::Uniqueness;
 use krita_node_api::request::Action;
 use krita_node_machine::command::history::HistoryStep;
-use krita_node_meta::Command;
+use krita_node_machine::command::index::IndexStep;
+use krita_node_machine::indexes::Definition;
 use krita_node_meta::testing::apply;
+use krita_node_meta::{Command, NamedIndex};
 use krita_node_replica::replica::proposer::KeyClaim;
 use krita_proto::error::ErrorCode;
 
@@ -15,19 +18,25 @@ use crate::expiry::tests::{Pending, SHARD, TIMEOUT, operation};
 use crate::writes::testing::{Leader, batch_of, key_in, run};
 
 async fn demote(leader: &Leader) {
+    fence_after(leader, &[]).await.unwrap();
+}
+
+/// Fences the shard under metadata that has these changes, and then a demotion.
+async fn fence_after(leader: &Leader, changes: &[Command]) -> Result<(), ErrorCode> {
     let record = v1::MetaStandby {
         mode: v1::ClusterMode::Demoted.into(),
         revision: 1,
         epoch: 5,
         ..Default::default()
     };
-    leader.change_metadata(|state| assert!(apply(state, &Command::Standby(record)).is_ok()));
+    leader.change_metadata(|state| {
+        assert!(changes.iter().chain([&Command::Standby(record)]).all(|it| apply(state, it).is_ok()));
+    });
     let service = BackupService::new(&leader.shard.context.handles(), leader.stages.admission.clone());
     let deadline = leader.shard.stamp().now + TIMEOUT;
-    service
-        .serve(SHARD, RecordKey::default(), ShardStep::Fence { epoch: 5 }, deadline, pending())
-        .await
-        .unwrap();
+    let reply =
+        service.serve(SHARD, RecordKey::default(), ShardStep::Fence { epoch: 5 }, deadline, pending());
+    reply.await.map(drop).map_err(|failure| failure.code)
 }
 
 fn put(leader: &Leader) -> Pending {
@@ -57,6 +66,22 @@ fn write_that_waits_for_a_lock_does_not_commit_after_the_fence() {
         demote(&leader).await;
         leader.shard.commit(transaction).await;
         assert_eq!(error(pending).await, ErrorCode::Unavailable);
+    });
+}
+
+#[test]
+fn fence_waits_until_the_shard_has_dropped_a_unique_index() {
+    run(async |leader| {
+        let wire = v1::MetaIndex { id: 5, name: "n".into(), field: vec!["n".into()], ..Default::default() };
+        let index = NamedIndex::from_wire(v1::MetaIndex { instant_terms: true, ..wire }).unwrap();
+        let unique = Definition { unique: Uniqueness::Global, ..index.definition.clone() };
+        let id = unique.id;
+        leader.shard.step(Vec::new(), Step::Index(IndexStep::Add(unique))).await;
+        let changes = [Command::CreateIndex(index), Command::DropIndex(id)];
+        assert_eq!(fence_after(&leader, &changes[..1]).await, Ok(()));
+        assert_eq!(fence_after(&leader, &changes).await, Err(ErrorCode::Unavailable));
+        leader.shard.step(Vec::new(), Step::Index(IndexStep::Drop(id))).await;
+        assert_eq!(fence_after(&leader, &changes).await, Ok(()));
     });
 }
 
