@@ -37,11 +37,15 @@ impl Core {
         self.running.promise(serve.promised);
         let core = self.clone();
         self.runtime.spawn(TaskClass::Foreground, "open", async move {
-            if let Err(failure) = core.open(Arc::new(serve.cluster.clone())).await {
-                core.lifecycle.fail(failure.0);
-            } else if serve.is_founding {
+            match core.open(Arc::new(serve.cluster.clone())).await {
                 // Nothing has been awaited since the core began to serve, so no request has passed yet.
-                core.cluster.readiness.hold_clients().await;
+                Ok(()) if serve.is_founding => core.cluster.readiness.hold_clients().await,
+                Ok(()) => {}
+                Err(failure) if core.lifecycle.is_stopping() => {
+                    tracing::warn!(reason = failure.0, "stopping before the logs are open");
+                    core.lifecycle.finish();
+                }
+                Err(failure) => core.lifecycle.fail(failure.0),
             }
         });
     }

@@ -23,6 +23,7 @@ use krita_node_api::topology::cluster::Cluster;
 use krita_node_base::failure::NodeFailure;
 use krita_node_base::wire;
 use krita_node_config::Config;
+use krita_node_config::input::StopSignal;
 use krita_node_machine::Machine;
 use krita_node_meta::META_SHARD;
 use krita_proto::sharding::{ShardNumber, ShardRing};
@@ -121,12 +122,14 @@ pub(crate) async fn apply_suspect_file<'a>(
 }
 
 /// Opens a log. If the corruption is not confined to single shards, this writes the suspect file, moves the log's files
-/// aside, and opens an empty log instead. The returned flag is true in that case.
+/// aside, and opens an empty log instead. The returned flag is true in that case. It fails if the node is asked to
+/// `stop` while it waits for an unreadable part.
 pub async fn open(
     runtime: &Runtime,
     config: &Config,
     cluster: &Cluster,
     log: u16,
+    stop: &StopSignal,
     can_rebuild: &impl AsyncFn(u16) -> bool,
 ) -> Result<(Store, Vec<RecoveredShard>, bool), NodeFailure> {
     let mut options = log_options(config, log, cluster.logs_total);
@@ -136,13 +139,19 @@ pub async fn open(
     let mut attempts = 0;
     let mut unreadable_since = None;
     let reason = loop {
+        // The wait has no time limit, and no I/O is in flight between its attempts.
+        if unreadable_since.is_some() && stop.is_set() {
+            return Err(NodeFailure(format!("a part of log {log} is still unreadable")));
+        }
         match krita_engine::open(runtime.clone(), options.clone()).await {
             Ok((store, shards)) => return Ok((store, shards, false)),
             Err(OpenError::Corruption(corruption) | OpenError::ManifestLost(corruption)) => {
                 let reason = describe(&corruption);
                 fail_if_only_copy(cluster, log, &reason)?;
                 // Once unreadable blocks are tolerated, they may be what appears as corruption.
-                if options.refuses_unreadable_log || may_discard(runtime, &mut options, can_rebuild).await {
+                if options.refuses_unreadable_log
+                    || may_discard(runtime, &mut options, stop, can_rebuild).await
+                {
                     break reason;
                 }
             }
@@ -160,7 +169,9 @@ pub async fn open(
                     return Err(only_copy_failure(log, &reason, ShardNumber(state.shard.0), cluster.ring()));
                 }
                 // Other nodes have these shards, so their leaders will rebuild the replicas.
-                if options.refuses_unreadable_log || may_discard(runtime, &mut options, can_rebuild).await {
+                if options.refuses_unreadable_log
+                    || may_discard(runtime, &mut options, stop, can_rebuild).await
+                {
                     options.refuses_corrupt_state = false;
                 }
             }
@@ -184,7 +195,7 @@ pub async fn open(
                 } else if is_final {
                     if !options.refuses_unreadable_log || !affects_single_shards(&path) {
                         fail_if_only_copy(cluster, log, &reason)?;
-                        if may_discard(runtime, &mut options, can_rebuild).await {
+                        if may_discard(runtime, &mut options, stop, can_rebuild).await {
                             break reason;
                         }
                         continue;
@@ -214,12 +225,16 @@ pub async fn open(
 async fn may_discard(
     runtime: &Runtime,
     options: &mut krita_engine::Options,
+    stop: &StopSignal,
     can_rebuild: &impl AsyncFn(u16) -> bool,
 ) -> bool {
     let log = options.log.0;
     for _ in 0..CHECKS_PER_READ {
         if can_rebuild(log).await {
             return true;
+        }
+        if stop.is_set() {
+            break;
         }
         runtime.sleep(LOG_READ_RETRY).await;
     }

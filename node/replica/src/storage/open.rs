@@ -171,7 +171,8 @@ impl ReplicaOpener {
     ) -> Result<(OpenedLog, Vec<Opened>), NodeFailure> {
         let config = self.node.config();
         let (store, recovered, is_set_aside) =
-            lost_logs::open(&self.runtime, config, cluster, log, can_rebuild).await?;
+            lost_logs::open(&self.runtime, config, cluster, log, &self.node.input().stop, can_rebuild)
+                .await?;
         let found = store.mark_at_open();
         let mut owned = BTreeMap::new();
         for shard in recovered {

@@ -20,6 +20,9 @@ const OUTAGE: Duration = Duration::from_secs(6);
 /// Long enough for a starting node to consider a rebuild of its log twice.
 const LONG_OUTAGE: Duration = Duration::from_secs(40);
 
+/// The time limit for a node that waits for its log to obey a stop.
+const STOPS_WITHIN: Duration = Duration::from_secs(4);
+
 /// Which nodes cannot read, and what else happens meanwhile.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ReadOutage {
@@ -35,6 +38,8 @@ pub enum ReadOutage {
     InLogAtStart,
     /// Likewise on so many nodes, for much longer. On a single node, it is a bad sector.
     LongInLogAtStart(usize),
+    /// All nodes wait for such a batch, and are stopped and started again during each phase of that wait.
+    StoppedAtStart,
     /// So many nodes have stored a mark for a read error, as earlier releases did at once.
     StoredMarks(usize),
 }
@@ -42,10 +47,11 @@ pub enum ReadOutage {
 impl World {
     /// See [`super::survive_read_outage`].
     pub(super) fn survive(&mut self, outage: ReadOutage) {
-        let (unreadable_logs, duration) = if let ReadOutage::LongInLogAtStart(count) = outage {
-            (count, LONG_OUTAGE)
-        } else {
-            (if outage == ReadOutage::InLogAtStart { 3 } else { 0 }, OUTAGE)
+        let (unreadable_logs, duration) = match outage {
+            ReadOutage::InLogAtStart => (3, OUTAGE),
+            ReadOutage::LongInLogAtStart(count) => (count, LONG_OUTAGE),
+            ReadOutage::StoppedAtStart => (3, LONG_OUTAGE),
+            _ => (0, OUTAGE),
         };
         (0..unreadable_logs).for_each(|position| self.write_after_checkpoint(position));
         // A restart empties the caches.
@@ -57,6 +63,10 @@ impl World {
         }
         let running = if outage == ReadOutage::BesideDeadNode { 2 } else { 3 };
         (0..running).for_each(|position| self.cluster.boot(position));
+        if outage == ReadOutage::StoppedAtStart {
+            // A node first only reads again. After 20 s, it also asks whether its peers can rebuild the log.
+            [4, 23].into_iter().for_each(|seconds| self.restart_after(Duration::from_secs(seconds)));
+        }
         self.settle(duration, None);
         if unreadable_logs == 0 && !matches!(outage, ReadOutage::StoredMarks(_)) {
             let spared = self.leader_of_target().filter(|_| outage == ReadOutage::OnFollowers);
@@ -119,6 +129,14 @@ impl World {
             runtime.sleep(duration).await;
             disk.clear_read_faults(&spot.path);
         });
+    }
+
+    fn restart_after(&mut self, wait: Duration) {
+        self.settle(wait, None);
+        (0..3).for_each(|position| self.cluster.stop(position));
+        self.settle(STOPS_WITHIN, None);
+        assert!((0..3).all(|position| self.is_gone(position)), "a node ignores a stop after {wait:?}");
+        (0..3).for_each(|position| self.cluster.boot(position));
     }
 
     fn kill(&mut self, positions: Range<usize>) {

@@ -193,7 +193,7 @@ impl World {
         }
     }
 
-    fn is_gone(&self, position: usize) -> bool {
+    pub(super) fn is_gone(&self, position: usize) -> bool {
         !self.simulation.is_running(self.cluster.nodes[position].host)
     }
 

@@ -90,6 +90,11 @@ fn log_that_is_briefly_unreadable_at_every_start_loses_nothing() {
 }
 
 #[test]
+fn node_that_waits_for_an_unreadable_log_obeys_a_stop() {
+    corruption::survive_read_outage(ReadOutage::StoppedAtStart, SEED, environment("KRITA_SHOW").is_some());
+}
+
+#[test]
 fn log_that_is_unreadable_for_long_is_discarded_only_on_a_minority() {
     for nodes in [1, 2] {
         let outage = ReadOutage::LongInLogAtStart(nodes);
