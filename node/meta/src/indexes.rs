@@ -171,11 +171,6 @@ impl IndexCatalog {
         self.indexes.iter().chain(&self.hidden).map(|index| &index.definition)
     }
 
-    /// The highest id among [`Self::maintained`].
-    pub fn newest_id(&self) -> Option<IndexId> {
-        self.indexes.last().map(NamedIndex::id).max(self.hidden.last().map(NamedIndex::id))
-    }
-
     /// The index with this name.
     pub fn named(&self, name: &str) -> Option<&NamedIndex> {
         self.indexes.iter().find(|index| index.name == name)

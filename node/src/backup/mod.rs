@@ -263,7 +263,7 @@ impl BackupService {
         while !self.inspect(shard, &test)? {
             if self.runtime.now() + POLL_INTERVAL >= deadline {
                 return Err(Failure::unavailable(format!(
-                    "shard {shard} lacks the latest cluster metadata; retry"
+                    "shard {shard} has not applied the latest cluster metadata; retry"
                 )));
             }
             self.runtime.sleep(POLL_INTERVAL).await;

@@ -80,12 +80,12 @@ pub(super) fn jobs(
 /// Drops come first, so that a key never has more indexes than the limit. Indexes are added in the order of their ids,
 /// and a shard ignores any id below its highest. An id that this skips has been dropped, since the catalog lacks it.
 pub(super) fn reconcile(catalog: &IndexCatalog, indexes: &Indexes) -> Option<IndexStep> {
-    // Every tick gets here, so recognize a shard that is up to date without comparing all indexes.
-    let newest = indexes.live().last().map(|index| index.definition.id);
-    if indexes.live().len() == catalog.maintained().count() && newest == catalog.newest_id() {
+    // Every tick gets here, so recognize a shard that is up to date without searching the catalog.
+    let live = || indexes.live().iter().map(|index| index.definition.id);
+    if live().eq(catalog.maintained().map(|index| index.id)) {
         return None;
     }
-    let dropped = indexes.live().iter().map(|index| index.definition.id).find(|id| catalog.has_dropped(*id));
+    let dropped = live().find(|id| catalog.has_dropped(*id));
     dropped.map(IndexStep::Drop).or_else(|| {
         let missing = catalog.maintained().filter(|index| index.id > indexes.last_id());
         let added = missing.min_by_key(|index| index.id).filter(|index| indexes.can_add(index))?;

@@ -37,15 +37,11 @@ impl Core {
         self.running.promise(serve.promised);
         let core = self.clone();
         self.runtime.spawn(TaskClass::Foreground, "open", async move {
-            match core.open(Arc::new(serve.cluster.clone())).await {
+            if let Err(failure) = core.open(Arc::new(serve.cluster.clone())).await {
+                core.lifecycle.fail(failure.0);
+            } else if serve.is_founding {
                 // Nothing has been awaited since the core began to serve, so no request has passed yet.
-                Ok(()) if serve.is_founding => core.cluster.readiness.hold_clients().await,
-                Ok(()) => {}
-                Err(failure) if core.lifecycle.is_stopping() => {
-                    tracing::warn!(reason = failure.0, "stopping before the logs are open");
-                    core.lifecycle.finish();
-                }
-                Err(failure) => core.lifecycle.fail(failure.0),
+                core.cluster.readiness.hold_clients().await;
             }
         });
     }

@@ -122,6 +122,22 @@ fn stale_metadata_neither_drops_a_newer_index_nor_restores_a_dropped_one() {
 }
 
 #[test]
+fn shard_drops_an_index_after_a_forced_recovery_has_restored_another() {
+    run(async |fixture| {
+        let (restored, dropped) = (fixture.create_and_build("g").await, fixture.create_and_build("h").await);
+        fixture.create_and_build("f").await;
+        let mut recovered = fixture.catalog();
+        fixture.drop_index(restored);
+        fixture.wait_until(|| fixture.indexes(|indexes| indexes.get(restored).is_none())).await;
+        // The catalog then has as many indexes as the shard, and the same newest one.
+        assert!(recovered.drop_index(dropped).is_ok());
+        fixture.change_metadata(|state| state.indexes = recovered);
+        fixture.sleep(5 * SECOND).await;
+        assert!(fixture.indexes(|indexes| indexes.get(dropped).is_none()));
+    });
+}
+
+#[test]
 fn verify_with_stale_metadata_does_not_report_a_recreated_index_as_building() {
     run(async |fixture| {
         load(&fixture).await;
