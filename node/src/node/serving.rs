@@ -51,7 +51,10 @@ impl Core {
         let check = RebuildCheck::new(&self.handles());
         let can_rebuild = async |log: u16| check.can_rebuild(&cluster, log).await;
         let timing = || self.replication.timing.current();
-        let serving = self.opener.open_logs(cluster.clone(), timing, can_rebuild).await?;
+        let Some(serving) = self.opener.open_logs(cluster.clone(), timing, can_rebuild).await? else {
+            self.lifecycle.finish();
+            return Ok(());
+        };
         for replica in serving.replicas.values() {
             if let Some(mark) = replica.lifecycle().suspect_mark() {
                 tracing::error!(

@@ -92,7 +92,8 @@ impl TestContext {
             .opener
             .open_logs(cluster.clone(), timing, async |_: u16| false)
             .await
-            .expect("the log opens");
+            .expect("the log opens")
+            .expect("nothing stops the node");
         self.meta.set(cluster.state.clone());
         self.peers.begin(&cluster);
         self.replicas.start_serving(serving);

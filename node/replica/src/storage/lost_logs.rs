@@ -122,8 +122,8 @@ pub(crate) async fn apply_suspect_file<'a>(
 }
 
 /// Opens a log. If the corruption is not confined to single shards, this writes the suspect file, moves the log's files
-/// aside, and opens an empty log instead. The returned flag is true in that case. It fails if the node is asked to
-/// `stop` while it waits for an unreadable part.
+/// aside, and opens an empty log instead. The returned flag is true in that case. Returns `None` if the node is
+/// asked to stop while it waits for an unreadable part.
 pub async fn open(
     runtime: &Runtime,
     config: &Config,
@@ -131,7 +131,7 @@ pub async fn open(
     log: u16,
     stop: &StopSignal,
     can_rebuild: &impl AsyncFn(u16) -> bool,
-) -> Result<(Store, Vec<RecoveredShard>, bool), NodeFailure> {
+) -> Result<Option<(Store, Vec<RecoveredShard>, bool)>, NodeFailure> {
     let mut options = log_options(config, log, cluster.logs_total);
     options.refuses_corrupt_state = true;
     options.refuses_unreadable_log = true;
@@ -139,12 +139,13 @@ pub async fn open(
     let mut attempts = 0;
     let mut unreadable_since = None;
     let reason = loop {
-        // The wait has no time limit, and no I/O is in flight between its attempts.
+        // The wait is unbounded, so check for a stop here, where no I/O is in flight.
         if unreadable_since.is_some() && stop.is_set() {
-            return Err(NodeFailure(format!("a part of log {log} is still unreadable")));
+            tracing::warn!(log, "stopping while a part of a log is unreadable");
+            return Ok(None);
         }
         match krita_engine::open(runtime.clone(), options.clone()).await {
-            Ok((store, shards)) => return Ok((store, shards, false)),
+            Ok((store, shards)) => return Ok(Some((store, shards, false))),
             Err(OpenError::Corruption(corruption) | OpenError::ManifestLost(corruption)) => {
                 let reason = describe(&corruption);
                 fail_if_only_copy(cluster, log, &reason)?;
@@ -217,11 +218,11 @@ pub async fn open(
     tracing::warn!(log, aside = %aside.display(), "moved the corrupt files aside; delete them when not needed");
     let (store, shards) =
         krita_engine::open(runtime.clone(), options).await.map_err(|error| failed(&error))?;
-    Ok((store, shards, true))
+    Ok(Some((store, shards, true)))
 }
 
 /// Waits briefly until other nodes can rebuild the log's replicas. If they cannot, this returns false, and resets the
-/// options so that the next attempt discards nothing.
+/// options so that the next attempt discards nothing. After a stop it also returns false, and no attempt follows.
 async fn may_discard(
     runtime: &Runtime,
     options: &mut krita_engine::Options,
@@ -230,11 +231,12 @@ async fn may_discard(
 ) -> bool {
     let log = options.log.0;
     for _ in 0..CHECKS_PER_READ {
-        if can_rebuild(log).await {
-            return true;
-        }
+        let is_dispensable = !stop.is_set() && can_rebuild(log).await;
+        // The operator may have stopped the node to copy its disk, so a stop during the check also keeps the log.
         if stop.is_set() {
-            break;
+            return false;
+        } else if is_dispensable {
+            return true;
         }
         runtime.sleep(LOG_READ_RETRY).await;
     }

@@ -132,17 +132,20 @@ impl ReplicaOpener {
 
     /// Opens all logs that this core owns and restores their replicas. `timing` returns the current Raft timeouts,
     /// which can change meanwhile. `can_rebuild` returns whether other nodes can rebuild all replicas of a log.
+    /// Returns `None` if the node is asked to stop while a log is unreadable.
     pub async fn open_logs(
         &self,
         cluster: Arc<Cluster>,
         timing: impl Fn() -> Timing,
         can_rebuild: impl AsyncFn(u16) -> bool,
-    ) -> Result<Serving, NodeFailure> {
+    ) -> Result<Option<Serving>, NodeFailure> {
         let here = self.runtime.core();
         let mut logs = Vec::new();
         let mut replicas = ByShard::default();
         for log in (0..cluster.logs_total).filter(|log| cluster.core_of_log(*log) == here) {
-            let (opened, shards) = self.open_log(&cluster, log, &can_rebuild).await?;
+            let Some((opened, shards)) = self.open_log(&cluster, log, &can_rebuild).await? else {
+                return Ok(None);
+            };
             for shard in shards {
                 let changes = read_membership_changes(&opened.store, &shard.shard).await?;
                 let replica = self.restore(&cluster, &opened.store, logs.len(), shard, changes, timing())?;
@@ -151,7 +154,7 @@ impl ReplicaOpener {
             logs.push(LogWriter::new(opened));
         }
         let notes = cluster.noted.of(|shard| cluster.core_of(shard) == Some(here));
-        Ok(Serving {
+        Ok(Some(Serving {
             cluster,
             logs,
             replicas,
@@ -159,7 +162,7 @@ impl ReplicaOpener {
             notes,
             departed: BTreeMap::new(),
             created: BTreeSet::new(),
-        })
+        }))
     }
 
     /// Opens one log, creates the shards that it should own but lacks, and removes those that it does not own.
@@ -168,11 +171,10 @@ impl ReplicaOpener {
         cluster: &Cluster,
         log: u16,
         can_rebuild: &impl AsyncFn(u16) -> bool,
-    ) -> Result<(OpenedLog, Vec<Opened>), NodeFailure> {
-        let config = self.node.config();
-        let (store, recovered, is_set_aside) =
-            lost_logs::open(&self.runtime, config, cluster, log, &self.node.input().stop, can_rebuild)
-                .await?;
+    ) -> Result<Option<(OpenedLog, Vec<Opened>)>, NodeFailure> {
+        let (config, stop) = (self.node.config(), &self.node.input().stop);
+        let opened = lost_logs::open(&self.runtime, config, cluster, log, stop, can_rebuild).await?;
+        let Some((store, recovered, is_set_aside)) = opened else { return Ok(None) };
         let found = store.mark_at_open();
         let mut owned = BTreeMap::new();
         for shard in recovered {
@@ -221,7 +223,7 @@ impl ReplicaOpener {
         let shards = owned.values_mut().map(|opened| &mut opened.shard);
         lost_logs::apply_suspect_file(&self.runtime, config, log, &store, shards).await?;
         let was_replaced = is_set_aside || (is_marked && lacks_shards);
-        Ok((OpenedLog { store, number: log, found, was_replaced }, owned.into_values().collect()))
+        Ok(Some((OpenedLog { store, number: log, found, was_replaced }, owned.into_values().collect())))
     }
 
     /// Creates the shards of a new log, or shards that were lost. For lost shards the caller must first record the loss

@@ -64,7 +64,7 @@ impl World {
         let running = if outage == ReadOutage::BesideDeadNode { 2 } else { 3 };
         (0..running).for_each(|position| self.cluster.boot(position));
         if outage == ReadOutage::StoppedAtStart {
-            // A node first only reads again. After 20 s, it also asks whether its peers can rebuild the log.
+            // For 20 s, a node only retries the read. It then also asks whether its peers can rebuild the log.
             [4, 23].into_iter().for_each(|seconds| self.restart_after(Duration::from_secs(seconds)));
         }
         self.settle(duration, None);
