@@ -40,7 +40,7 @@ use admin::{await_feature, drop_lost, reports, reshard, scrub, start_scrub, stat
 use client::Client;
 pub use directed::{delayed_repair, healed_stall, salvage, stall_with_unreadable_log, stalled_replay};
 use places::Place;
-use scenario::{Circumstance, Fault, SLICES, Scenario};
+use scenario::{Circumstance, Fault, SLICES, Scenario, Subject};
 
 /// The seeds below this one cover each circumstance and each key space.
 pub const ROUND: usize = Circumstance::ALL.len();
@@ -111,8 +111,11 @@ impl Trial {
             // The status does not count a file that fails to open, but a Raft snapshot then replaces the state.
             Fault::FlippedBit => reports > 0 || (self.scenario.subject.space().is_none() && snapshots > 0),
         };
-        // A merge can export the subject from the leader's cache, and delete its files before the first scrub.
-        let may_be_unread = is_merged_away && !self.scenario.scrubs_first;
+        // A new leader's sweeper reads the idempotency records before the fault. A merge can then export them from the
+        // cache, and delete their files before the first scrub.
+        let may_be_unread = is_merged_away
+            && self.scenario.subject == Subject::IdempotencyRecords
+            && !self.scenario.scrubs_first;
         assert!(is_found || may_be_unread, "no node has found the corruption");
         if self.scenario.cuts_power {
             self.stop(&self.nodes());
