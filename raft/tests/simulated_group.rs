@@ -30,7 +30,7 @@ fn seeds(ordinary: u64) -> std::ops::Range<u64> {
 }
 
 /// Regression seeds, which each once found a bug in Raft or in the checks.
-const REGRESSION_SEEDS: [u64; 9] = [
+const REGRESSION_SEEDS: [u64; 10] = [
     3_864,
     5_073,
     5_550,
@@ -40,6 +40,7 @@ const REGRESSION_SEEDS: [u64; 9] = [
     798_885_965_000_793,
     798_885_965_002_986,
     798_970_910_000_969,
+    799_045_255_000_855,
 ];
 
 /// Runs the seeds that the environment requests, or else the first `ordinary` seeds. Returns the totals if several

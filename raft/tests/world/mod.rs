@@ -92,6 +92,8 @@ pub(crate) struct World {
     delay_max: u64,
     cut: BTreeSet<(ReplicaId, ReplicaId)>,
     healed: bool,
+    /// How long leaders have spent reading their logs since the faults ended.
+    log_load_time: u64,
     idle: bool,
     next_token: u64,
     checks: Checks,
@@ -145,6 +147,7 @@ impl World {
             delay_max: [2, 10, 100][random.below(3) as usize] * MILLISECOND,
             cut: BTreeSet::new(),
             healed: false,
+            log_load_time: 0,
             idle: false,
             next_token: 0,
             totals: Totals::default(),
@@ -454,6 +457,7 @@ impl World {
             for (to, entries) in loads {
                 self.totals.log_loads += 1;
                 let delay = self.random.below(20) * MILLISECOND;
+                self.log_load_time += if self.healed { delay } else { 0 };
                 self.at(delay, id, Event::Loaded { incarnation, to, entries });
             }
             for needed in ready.snapshots {
@@ -603,7 +607,12 @@ impl World {
     }
 
     fn end(&self) -> u64 {
-        FAULTY + if self.base.inflight_messages_max == 1 { HEALED_SLOWLY } else { HEALED }
+        if self.base.inflight_messages_max == 1 {
+            return FAULTY + HEALED_SLOWLY;
+        }
+        // With the smallest appends, a leader reads each entry separately, first for the voters and then for the
+        // learners. That time does not count, up to a limit that ends a run in which a leader reads without progress.
+        FAULTY + (HEALED + self.log_load_time).min(HEALED_SLOWLY)
     }
 
     fn heal(&mut self) {
