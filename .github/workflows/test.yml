@@ -33,6 +33,5 @@ jobs:
           git config --global --add safe.directory "$PWD"
           rustup component add clippy rustfmt
           apt-get update
-          apt-get install --yes faketime iproute2 jq lintian python3-pip python3-venv \
-            golang-go golang-google-grpc-dev golang-github-golang-protobuf-1-5-dev protoc-gen-go protoc-gen-go-grpc
+          apt-get install --yes iproute2 jq python3-pip python3-venv
       - run: .ci/run ${{ inputs.arguments }}
