@@ -82,8 +82,13 @@ impl TestDirectory {
     /// A fresh directory.
     pub fn new(name: &str) -> Self {
         static NEXT: AtomicU64 = AtomicU64::new(0);
-        let number = NEXT.fetch_add(1, Ordering::Relaxed);
-        let path = std::env::temp_dir().join(format!("krita-{name}-{}-{number}", std::process::id()));
+        let parent = std::env::temp_dir();
+        // A failed or killed test leaves its directory behind, and a later process can get the same id.
+        let path = (0..u16::MAX)
+            .map(|_| NEXT.fetch_add(1, Ordering::Relaxed))
+            .map(|number| parent.join(format!("krita-{name}-{}-{number}", std::process::id())))
+            .find(|path| !path.exists())
+            .expect("some name is free");
         fs::create_dir_all(&path).expect("the directory for temporary files is writable");
         Self(path)
     }
