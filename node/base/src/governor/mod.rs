@@ -29,7 +29,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_proto::sharding::ShardNumber;
-use krita_runtime::{Notify, Runtime, TaskClass, timeout};
+use krita_runtime::{Instant, Notify, Runtime, TaskClass, timeout};
 
 use self::accounts::{Account, Accounts};
 pub use self::accounts::{Pressure, Statistics};
@@ -46,6 +46,10 @@ const SHED_INTERVAL: Duration = Duration::from_millis(20);
 
 /// How many requests are rejected before the task yields.
 const REJECTIONS_PER_TURN: usize = 128;
+
+/// A queued write starts only if this multiple of its congested lane's latency remains. That latency may still be
+/// rising, and is that of the youngest request in a group commit.
+const LATENCY_MARGIN: u32 = 2;
 
 /// What the governor needs to know about the core's logs. It asks only from its own tasks.
 pub trait Storage {
@@ -269,7 +273,7 @@ impl Governor {
             // The queue is no longer borrowed, because a request may end, and another arrive, within `resume`.
             match next {
                 None => drop(rotations.remove(index)),
-                Some(waiter) if now > waiter.expires => self.reject(waiter, storage),
+                Some(waiter) if self.is_too_late(&waiter, now) => self.reject(waiter, storage),
                 Some(Waiter { work, arrived, resume, .. }) => {
                     self.accounts.record_wait(now.since(arrived));
                     resume(Ok(self.issue(&work, account.clone(), self.lanes.of(work.lane))));
@@ -277,6 +281,17 @@ impl Governor {
             }
         }
         wait
+    }
+
+    /// Whether a waiter has too little of its timeout left to start. Half of the timeout may not suffice in a congested
+    /// lane, and a write that times out in the log has an unknown outcome.
+    fn is_too_late(&self, waiter: &Waiter, now: Instant) -> bool {
+        let lane = waiter.work.lane;
+        let may_time_out = |latency| now + latency * LATENCY_MARGIN > waiter.deadline();
+        // Requests of the other kinds differ too much for one latency to predict the next.
+        now > waiter.expires
+            || (matches!(lane.kind, Kind::Write | Kind::Transaction)
+                && self.lanes.of(lane).congested_latency(now).is_some_and(may_time_out))
     }
 
     async fn shed(self: Rc<Self>, storage: Rc<dyn Storage>) {

@@ -45,6 +45,13 @@ pub(super) struct Waiter {
     pub(super) resume: Resume,
 }
 
+impl Waiter {
+    /// When the request times out. It expires halfway there.
+    pub(super) fn deadline(&self) -> Instant {
+        self.expires + self.expires.since(self.arrived)
+    }
+}
+
 pub(super) struct Queue {
     /// No token and no flow is empty.
     tokens: BTreeMap<Tenant, Flows>,

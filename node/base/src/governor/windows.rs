@@ -225,6 +225,8 @@ pub(super) struct LaneWindow {
     earning_latency_min: Duration,
     /// The lowest latency of a served request.
     base_latency: Cell<Option<Duration>>,
+    /// The latency of the last timed request that was served without being overtaken.
+    latest_latency: Cell<Duration>,
     congested_until: Cell<Instant>,
     /// The value of `started` when the lane was last found full, and since when it has had that value.
     full: Cell<Option<(u64, Instant)>>,
@@ -260,6 +262,12 @@ impl LaneWindow {
         token.open() < window / 4 && self.backlog() < window + window / 2
     }
 
+    /// How long a congested lane takes to serve a request. An overtaken request does not count, because it may have
+    /// waited for a lock.
+    pub(super) fn congested_latency(&self, now: Instant) -> Option<Duration> {
+        (now < self.congested_until.get()).then(|| self.latest_latency.get())
+    }
+
     /// Whether the lane has recently delayed a request.
     pub(super) fn was_full(&self, now: Instant) -> bool {
         self.full.get().is_some_and(|(_, since)| now < since + 2 * self.floor(now).probe_interval)
@@ -292,6 +300,9 @@ impl LaneWindow {
         let latency = now.since(place.began).max(LATENCY_MIN);
         if ending == Ending::Served {
             self.base_latency.update(|base| Some(latency.min(base.unwrap_or(BASE_LATENCY_MAX))));
+            if !is_overtaken {
+                self.latest_latency.set(latency);
+            }
         }
         let target = LANE_TIME + self.base_latency.get().unwrap_or_default();
         let latency = latency.max(self.earning_latency_min);
