@@ -43,6 +43,12 @@ const IDLE_GAUGES: [&str; 9] = [
     "krita_scan_views",
 ];
 
+/// The gauges that together count the entries by which replicas lag.
+const LAG_GAUGES: [&str; 2] = ["krita_raft_unreplicated_entries", "krita_raft_unapplied_entries"];
+
+/// A light load has at most this many entries in flight.
+const LAGGING_ENTRIES_MAX: u64 = 50;
+
 /// The sample that counts appends in flight, and the time in which a follower at full speed must receive them all.
 const REPLICATION_GAUGE: &str = "krita_in_flight_bytes{kind=\"peers\"}";
 const CATCHES_UP_WITHIN: Duration = Duration::from_secs(2);
@@ -198,6 +204,19 @@ impl Cluster {
             );
         }
         busy
+    }
+
+    /// Whether followers have a backlog of committed entries to receive or to apply.
+    pub(super) fn has_lagging_followers(&self) -> bool {
+        let lag = |line: &str| {
+            let (name, value) = line.split_once(' ')?;
+            LAG_GAUGES.contains(&name).then(|| value.parse::<u64>().expect("a number of entries"))
+        };
+        let lag_of = |node| {
+            let metrics = self.simulation.drive(self.scrape(node)).expect("the node serves its metrics");
+            metrics.lines().filter_map(lag).sum::<u64>()
+        };
+        self.nodes.into_iter().map(lag_of).sum::<u64>() > LAGGING_ENTRIES_MAX
     }
 
     /// Whether a node names the flood's token as the cause of its overload.

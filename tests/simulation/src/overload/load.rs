@@ -140,12 +140,13 @@ impl Load {
         period
     }
 
-    /// The flood's timely results per second in a period.
-    pub(super) fn goodput(&self, period: &Range<Duration>) -> f64 {
+    /// The total weight of the flood's timely results in a period, per second.
+    pub(super) fn goodput(&self, period: &Range<Duration>, weight: fn(Kind) -> u32) -> f64 {
         let samples = self.samples.borrow();
         let timely = samples.iter().filter(|it| it.source == Source::Flood && it.is_timely());
-        let count = timely.filter(|it| period.contains(&(it.began + it.latency))).count();
-        count as f64 / (period.end - period.start).as_secs_f64()
+        let completed = timely.filter(|it| period.contains(&(it.began + it.latency)));
+        f64::from(completed.map(|it| weight(it.kind)).sum::<u32>())
+            / (period.end - period.start).as_secs_f64()
     }
 
     /// Stops the bystanders, and returns all operations once they have ended.

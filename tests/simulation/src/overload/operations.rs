@@ -68,6 +68,13 @@ pub(super) enum Kind {
     Renew(u64),
 }
 
+impl Kind {
+    /// The keys that an operation accesses, as a measure of its work relative to the other kinds in a mix.
+    pub(super) fn keys(self) -> u32 {
+        if self == Self::Transfer { 3 } else { 1 }
+    }
+}
+
 /// Runs one operation at a time.
 pub(super) struct Caller(Session);
 

@@ -23,14 +23,21 @@ const QUIET_PUT_ON_SLOW_DISK_MAX: Duration = Duration::from_millis(700);
 /// After the spike, the median latency may be twice that before it, plus this.
 const LATENCY_MARGIN: Duration = Duration::from_millis(20);
 
+/// A slow node spends its spare CPU time on the spike's entries until it has caught up, which delays its requests.
+const CATCH_UP_MARGIN: Duration = Duration::from_millis(100);
+
 /// What was measured in one run.
 pub(super) struct Measured {
     pub(super) plan: Plan,
     pub(super) samples: Vec<Sample>,
-    /// Timely results per second in the closed loop, and during `standing`.
+    /// Timely results per second in the closed loop.
     pub(super) capacity: f64,
-    pub(super) goodput: f64,
+    /// The timely work during `standing`, divided by that in the closed loop. Work is counted in keys, because an
+    /// overloaded node serves the kinds of a mix in other proportions than they arrive in.
+    pub(super) timely_share: f64,
     pub(super) elections: u64,
+    /// Whether a node names the flood's token as the cause of its overload.
+    pub(super) blames_flood: bool,
     /// The light load before the spike.
     pub(super) before: Range<Duration>,
     pub(super) spike: Range<Duration>,
@@ -38,6 +45,8 @@ pub(super) struct Measured {
     pub(super) standing: Range<Duration>,
     /// The light load once the time for recovery has passed.
     pub(super) after: Range<Duration>,
+    /// The light load once a slow node has caught up, if it still lagged at the end of `after`.
+    pub(super) caught_up: Option<Range<Duration>>,
 }
 
 impl Measured {
@@ -48,13 +57,22 @@ impl Measured {
             QUIET_PUT_MAX
         };
         let normal = 2 * median(self.flood(&self.before)) + LATENCY_MARGIN;
+        let recovered = self.caught_up.as_ref().unwrap_or(&self.after);
         let bounds = [
-            (self.goodput >= self.plan.spike.goodput_min * self.capacity, "too few results are timely"),
+            (self.timely_share >= self.plan.spike.goodput_min, "too few results are timely"),
             (self.elections == 0, "the load causes elections"),
             (self.rejection_latency() <= REJECTED_WITHIN, "rejections are slow"),
             (self.quiet_latency(Kind::Get) <= QUIET_GET_MAX, "the quiet token's gets are slow"),
             (self.quiet_latency(Kind::Put) <= quiet_put_max, "the quiet token's puts are slow"),
-            (median(self.flood(&self.after)) <= normal, "the latency stays high after the spike"),
+            (median(self.flood(recovered)) <= normal, "the latency stays high after the spike"),
+            (
+                median(self.flood(&self.after)) <= normal + CATCH_UP_MARGIN,
+                "requests are slow during catch-up",
+            ),
+            (
+                self.blames_flood || self.rejection_latency().is_zero(),
+                "no node reports the token that overloads it",
+            ),
         ];
         let mut violations: Vec<_> =
             bounds.into_iter().filter(|(holds, _)| !holds).map(|(_, text)| text.to_owned()).collect();
@@ -69,7 +87,8 @@ impl Measured {
         forbid("requests of the quiet token fail", &|it| it.source == Source::Quiet && !it.is_timely());
         forbid("renewals fail", &|it| it.source == Source::Lease && !it.is_timely());
         forbid("requests fail under light load", &|it| {
-            (self.before.contains(&it.began) || self.after.contains(&it.began)) && !it.is_timely()
+            [&self.before, &self.after, recovered].iter().any(|period| period.contains(&it.began))
+                && !it.is_timely()
         });
         forbid(
             "errors are not retryable",
@@ -133,7 +152,7 @@ impl fmt::Display for Measured {
              after {}, rejection {}, quiet get {}, quiet put {}",
             self.plan,
             self.capacity,
-            self.goodput / self.capacity,
+            self.timely_share,
             self.elections,
             self.unknown(),
             self.samples.len(),

@@ -3,12 +3,22 @@
 use krita_simulation::overload;
 use krita_tests::seeds;
 
+const REGRESSION_SEEDS: [u64; 4] = [
+    // A busy key's waiters need a cheap relay.
+    798_970_910_000_020,
+    // Queued transactions would time out in a slow log.
+    799_058_393_000_006,
+    // A slow node still catches up after the spike.
+    799_058_393_000_081,
+    // The overloaded nodes serve a mix with more than its share of transfers.
+    799_058_393_000_139,
+];
+
 #[test]
 fn spike_costs_only_the_excess() {
     // Puts, a busy key, queries, queues and transfers. Seed 235 needs the reserve of a full lane, and seed 302 the
-    // smaller windows of transactions. Of the last two, one needs a cheap relay of a busy key's waiters, and the other
-    // the rejection of queued transactions that a slow lane cannot finish in time.
-    let seeds = seeds::chosen([0, 2, 3, 4, 8, 235, 302, 798_970_910_000_020, 799_058_393_000_006]);
+    // smaller windows of transactions.
+    let seeds = seeds::chosen([0, 2, 3, 4, 8, 235, 302].into_iter().chain(REGRESSION_SEEDS));
     seeds::all(&seeds, ("overload::", "KRITA_SEED"), |seed| {
         overload::run(*seed, seeds::one().is_some()).map(|figures| println!("{seed}: {figures}"))
     });
