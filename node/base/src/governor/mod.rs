@@ -47,7 +47,7 @@ const SHED_INTERVAL: Duration = Duration::from_millis(20);
 /// How many requests are rejected before the task yields.
 const REJECTIONS_PER_TURN: usize = 128;
 
-/// A queued write starts only if this multiple of its congested lane's latency remains. That latency may still be
+/// A write stays queued only while this multiple of its congested lane's latency remains. That latency may still be
 /// rising, and is that of the youngest request in a group commit.
 const LATENCY_MARGIN: u32 = 2;
 
@@ -166,7 +166,8 @@ impl Governor {
 
     /// Rejects all queued requests, so that their clients learn before a shutdown that they were not applied.
     pub fn reject_all(&self, failure: &Failure) {
-        let waiters = self.queue.borrow_mut().take_overdue(self.runtime.now() + Duration::MAX);
+        let waiters =
+            self.queue.borrow_mut().take_overdue(self.runtime.now() + Duration::MAX, |_| Duration::ZERO);
         waiters.into_iter().for_each(|waiter| (waiter.resume)(Err(failure)));
     }
 
@@ -273,7 +274,7 @@ impl Governor {
             // The queue is no longer borrowed, because a request may end, and another arrive, within `resume`.
             match next {
                 None => drop(rotations.remove(index)),
-                Some(waiter) if self.is_too_late(&waiter, now) => self.reject(waiter, storage),
+                Some(waiter) if now > waiter.expires => self.reject(waiter, storage),
                 Some(Waiter { work, arrived, resume, .. }) => {
                     self.accounts.record_wait(now.since(arrived));
                     resume(Ok(self.issue(&work, account.clone(), self.lanes.of(work.lane))));
@@ -283,24 +284,14 @@ impl Governor {
         wait
     }
 
-    /// Whether a waiter has too little of its timeout left to start. Half of the timeout may not suffice in a congested
-    /// lane, and a write that times out in the log has an unknown outcome.
-    fn is_too_late(&self, waiter: &Waiter, now: Instant) -> bool {
-        let lane = waiter.work.lane;
-        let may_time_out = |latency| now + latency * LATENCY_MARGIN > waiter.deadline();
-        // Requests of the other kinds differ too much for one latency to predict the next.
-        now > waiter.expires
-            || (matches!(lane.kind, Kind::Write | Kind::Transaction)
-                && self.lanes.of(lane).congested_latency(now).is_some_and(may_time_out))
-    }
-
     async fn shed(self: Rc<Self>, storage: Rc<dyn Storage>) {
         loop {
             if self.queue.borrow().is_empty() {
                 self.queued.notified().await;
             }
             self.runtime.sleep(SHED_INTERVAL).await;
-            let overdue = self.queue.borrow_mut().take_overdue(self.runtime.now());
+            let now = self.runtime.now();
+            let overdue = self.queue.borrow_mut().take_overdue(now, |lane| self.time_needed(lane, now));
             for (count, waiter) in (1usize..).zip(overdue) {
                 self.reject(waiter, &*storage);
                 if count.is_multiple_of(REJECTIONS_PER_TURN) {
@@ -308,6 +299,17 @@ impl Governor {
                 }
             }
         }
+    }
+
+    /// How much of its timeout a queued request needs. Half of the timeout may not suffice in a congested lane, and a
+    /// write that times out in the log has an unknown outcome. Admission ignores this, so an outdated latency cannot
+    /// keep a lane from measuring a new one.
+    fn time_needed(&self, lane: Lane, now: Instant) -> Duration {
+        // Requests of the other kinds differ too much for one latency to predict the next.
+        if !matches!(lane.kind, Kind::Write | Kind::Transaction) {
+            return Duration::ZERO;
+        }
+        self.lanes.of(lane).congested_latency(now).unwrap_or_default() * LATENCY_MARGIN
     }
 
     fn reject(&self, waiter: Waiter, storage: &dyn Storage) {

@@ -47,7 +47,7 @@ pub(super) struct Waiter {
 
 impl Waiter {
     /// When the request times out. It expires halfway there.
-    pub(super) fn deadline(&self) -> Instant {
+    fn deadline(&self) -> Instant {
         self.expires + self.expires.since(self.arrived)
     }
 }
@@ -118,7 +118,9 @@ impl Queue {
     /// Whether the rejection of a waiter shows overload. One with a short timeout can also expire in a burst.
     pub(super) fn shows_overload(&self, rejected: &Waiter, now: Instant) -> bool {
         let created = self.flow_of(&rejected.work).map_or(now, |flow| flow.created);
-        now <= rejected.expires || created.min(rejected.arrived) + BURST_MAX <= now
+        let flow = (rejected.work.tenant, (rejected.work.lane, rejected.work.has_begun));
+        let is_too_old = now <= rejected.expires && self.rejected_at.contains_key(&flow);
+        is_too_old || created.min(rejected.arrived) + BURST_MAX <= now
     }
 
     fn flow_of(&self, work: &Work) -> Option<&Flow> {
@@ -198,8 +200,8 @@ impl Queue {
         }
     }
 
-    /// Removes the waiters that have waited too long.
-    pub(super) fn take_overdue(&mut self, now: Instant) -> Vec<Waiter> {
+    /// Removes the waiters that have waited too long, or have less of their timeout left than their lane `needs`.
+    pub(super) fn take_overdue(&mut self, now: Instant, needs: impl Fn(Lane) -> Duration) -> Vec<Waiter> {
         let mut overdue = Vec::new();
         self.rejected_at.retain(|_, at| now < *at + BURST_MAX);
         self.tokens.retain(|tenant, token| {
@@ -221,9 +223,11 @@ impl Queue {
                 }
                 overdue.extend(flow.waiters.drain(..too_old));
                 // Timeouts differ, so the expired waiters need not be the first.
-                if flow.waiters.iter().any(|waiter| waiter.expires < now) {
+                let finish = now + needs(*lane);
+                let is_expired = |waiter: &Waiter| waiter.expires < now || waiter.deadline() < finish;
+                if flow.waiters.iter().any(is_expired) {
                     let expired: VecDeque<_>;
-                    (expired, flow.waiters) = flow.waiters.drain(..).partition(|waiter| waiter.expires < now);
+                    (expired, flow.waiters) = flow.waiters.drain(..).partition(is_expired);
                     overdue.extend(expired);
                 }
                 flow.has_rejected |= flow.waiters.len() < waiting;

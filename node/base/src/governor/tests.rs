@@ -262,18 +262,25 @@ fn request_is_rejected_after_half_of_its_timeout() {
 
 #[test]
 fn queued_write_is_rejected_if_its_lane_is_too_slow_for_its_timeout() {
-    run(async |governor| {
-        let [hasty, patient] = [(); 2].map(|()| Sender::new(&governor, 2, 1, Kind::Write));
-        hasty.send(32, TIMEOUT);
-        sleep_ms(&governor, 790).await;
-        hasty.send(5, Duration::from_millis(1_500));
-        patient.send(5, TIMEOUT);
-        sleep_ms(&governor, 10).await;
-        assert_eq!(hasty.complete(usize::MAX), 32);
-        sleep_ms(&governor, 10).await;
-        assert_eq!((hasty.open(), hasty.rejected.get()), (0, 5));
-        assert_eq!((patient.open(), patient.rejected.get()), (5, 0));
-    });
+    for kind in [Kind::Write, Kind::Transaction] {
+        run(async move |governor| {
+            let [hasty, patient] = [(); 2].map(|()| Sender::new(&governor, 2, 1, kind));
+            patient.send(32, TIMEOUT);
+            sleep_ms(&governor, 800).await;
+            assert_eq!(patient.complete(1), 1);
+            patient.send(5, TIMEOUT);
+            hasty.send(5, Duration::from_millis(1_500));
+            sleep_ms(&governor, 50).await;
+            assert_eq!((hasty.rejected.get(), patient.rejected.get()), (5, 0));
+            assert!(!governor.is_shedding(), "a short timeout does not show overload");
+
+            // Once the lane has space, a request starts whatever its timeout.
+            patient.complete(usize::MAX);
+            hasty.send(5, Duration::from_millis(1_500));
+            sleep_ms(&governor, 50).await;
+            assert_eq!((hasty.open(), patient.open()), (5, 5));
+        });
+    }
 }
 
 #[test]
@@ -281,14 +288,12 @@ fn slow_write_that_was_overtaken_causes_no_rejection() {
     run(async |governor| {
         let [blocked, burst] = [(); 2].map(|()| Sender::new(&governor, 2, 1, Kind::Write));
         blocked.send(1, TIMEOUT);
-        sleep_ms(&governor, 790).await;
-        burst.send(40, Duration::from_millis(1_500));
-        sleep_ms(&governor, 10).await;
-        let completed = burst.complete(usize::MAX);
-        assert!(completed < 40, "the others are queued");
-        assert_eq!(blocked.complete(1), 1);
-        sleep_ms(&governor, 10).await;
-        assert_eq!((completed + burst.open(), burst.rejected.get()), (40, 0));
+        sleep_ms(&governor, 800).await;
+        burst.send(100, Duration::from_millis(1_500));
+        assert_eq!((burst.complete(1), blocked.complete(1)), (1, 1));
+        sleep_ms(&governor, 50).await;
+        assert!(governor.statistics().waiting > 0);
+        assert_eq!(burst.rejected.get(), 0);
     });
 }
 

@@ -206,6 +206,12 @@ impl Cluster {
         busy
     }
 
+    /// Gives followers the time to catch up at full speed.
+    pub(super) fn await_catch_up(&self) {
+        self.simulation.run_for(CATCHES_UP_WITHIN);
+        assert!(!self.has_lagging_followers(), "a follower does not catch up");
+    }
+
     /// Whether followers have a backlog of committed entries to receive or to apply.
     pub(super) fn has_lagging_followers(&self) -> bool {
         let lag = |line: &str| {

@@ -140,13 +140,9 @@ impl Load {
         period
     }
 
-    /// The total weight of the flood's timely results in a period, per second.
-    pub(super) fn goodput(&self, period: &Range<Duration>, weight: fn(Kind) -> u32) -> f64 {
-        let samples = self.samples.borrow();
-        let timely = samples.iter().filter(|it| it.source == Source::Flood && it.is_timely());
-        let completed = timely.filter(|it| period.contains(&(it.began + it.latency)));
-        f64::from(completed.map(|it| weight(it.kind)).sum::<u32>())
-            / (period.end - period.start).as_secs_f64()
+    /// All operations so far.
+    pub(super) fn samples(&self) -> Vec<Sample> {
+        self.samples.borrow().clone()
     }
 
     /// Stops the bystanders, and returns all operations once they have ended.
@@ -157,7 +153,7 @@ impl Load {
             self.simulation.run_until(3 * TIMEOUT, || self.in_flight.get() == 0),
             "every call has a timeout"
         );
-        self.samples.take()
+        self.samples()
     }
 
     fn repeat(self: &Rc<Self>, source: Source, kinds: Vec<Kind>, interval: Duration) {

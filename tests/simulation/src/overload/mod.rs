@@ -15,7 +15,6 @@ mod operations;
 mod plan;
 mod rules;
 
-use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -24,7 +23,7 @@ use cluster::{ADMIN, Cluster};
 use load::Load;
 use operations::{Caller, Kind};
 use plan::{Bottleneck, Plan};
-use rules::Measured;
+use rules::{Measured, goodput};
 
 /// The timeout of every request. A later result is not timely.
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -37,9 +36,6 @@ const LIGHT_LOAD: f64 = 0.3;
 const LIGHT_PERIOD: Duration = Duration::from_secs(1);
 
 const RECOVERS_WITHIN: Duration = Duration::from_secs(2);
-
-/// A slow node must catch up within this many periods without load. After large writes, it needs whole snapshots.
-const CATCH_UP_PERIODS_MAX: usize = 90;
 
 /// The time after the last response in which the nodes must finish their own work, such as the release of locks.
 const IDLE_WITHIN: Duration = Duration::from_secs(1);
@@ -63,18 +59,31 @@ pub fn run(seed: u64, shown: bool) -> Result<String, String> {
         cluster.slow_down(&plan);
         // The clients stay connected until the end, because a disconnect could free what the spike has leaked.
         let load = Load::new(&cluster, plan);
-        let measured = measure(plan, &cluster, &load, &event_log);
+        let mut measured = measure(plan, &cluster, &load, &event_log);
         measured.log_timeline();
+        let blames_flood = cluster.blames_flood();
         cluster.simulation.run_for(IDLE_WITHIN);
         cluster.speed_up();
 
-        let mut violations = measured.violations();
+        let mut violations = Vec::new();
+        if !blames_flood && !measured.rejection_latency().is_zero() {
+            violations.push("no node reports the token that overloads it".to_owned());
+        }
         let mut tasks = cluster.tasks_started(&measured.spike);
         tasks.retain(|name, _| !LASTING_TASKS.contains(name));
         if !tasks.is_empty() {
             violations.push(format!("the spike leaves tasks behind: {tasks:?}"));
         }
         violations.extend(cluster.busy_gauges().into_iter().map(|gauge| format!("not idle: {gauge}")));
+        // This follows the checks for leaks, so that a leak gets no more time to end by itself.
+        if measured.is_lagging {
+            cluster.await_catch_up();
+            cluster.slow_down(&plan);
+            measured.recovered = load.open_loop(LIGHT_LOAD * measured.capacity, LIGHT_PERIOD);
+            measured.samples = load.finish();
+            cluster.speed_up();
+        }
+        violations.extend(measured.violations());
         let audit = cluster.simulation.drive(admin.audit(&measured.samples));
         violations.extend(audit.unwrap_or_else(|error| vec![format!("cannot audit the data: {error}")]));
         match violations.is_empty() {
@@ -89,7 +98,7 @@ fn measure(plan: Plan, cluster: &Cluster, load: &Rc<Load>, event_log: &EventLog)
     load.start_bystanders();
     let closed = load.closed_loop(ONSET + plan.capacity_period());
     let saturated = closed.start + ONSET..closed.end;
-    let capacity = load.goodput(&saturated, |_| 1);
+    let capacity = goodput(&load.samples(), &saturated, |_| 1);
     assert!(capacity > 0.0, "{plan}: nothing succeeds in a closed loop");
     let before = load.open_loop(LIGHT_LOAD * capacity, LIGHT_PERIOD);
     // The last of those requests must not meet the spike.
@@ -98,34 +107,21 @@ fn measure(plan: Plan, cluster: &Cluster, load: &Rc<Load>, event_log: &EventLog)
     load.open_loop(LIGHT_LOAD * capacity, RECOVERS_WITHIN);
     let after = load.open_loop(LIGHT_LOAD * capacity, LIGHT_PERIOD);
     let standing = spike.start + ONSET..spike.end;
-    // The nodes report an overload only for a few seconds, so this cannot wait for a slow node.
-    let blames_flood = cluster.blames_flood();
     let is_lagging = plan.bottleneck == Bottleneck::SlowNode && cluster.has_lagging_followers();
-    let caught_up = is_lagging.then(|| load_after_catch_up(cluster, load, LIGHT_LOAD * capacity));
-    let timely_share = load.goodput(&standing, Kind::keys) / load.goodput(&saturated, Kind::keys);
     let samples = load.finish();
     let elections = event_log.counts().elections - elections_before;
+    let recovered = after.clone();
     Measured {
         plan,
         samples,
         capacity,
-        timely_share,
         elections,
-        blames_flood,
+        is_lagging,
+        saturated,
         before,
         spike,
         standing,
         after,
-        caught_up,
+        recovered,
     }
-}
-
-/// Waits for the slow node to catch up, and then offers a load for one period, which it returns.
-fn load_after_catch_up(cluster: &Cluster, load: &Rc<Load>, rate: f64) -> Range<Duration> {
-    let has_caught_up = (0..CATCH_UP_PERIODS_MAX).any(|_| {
-        cluster.simulation.run_for(LIGHT_PERIOD);
-        !cluster.has_lagging_followers()
-    });
-    assert!(has_caught_up, "the slow node does not catch up without load");
-    load.open_loop(rate, LIGHT_PERIOD)
 }

@@ -12,6 +12,9 @@ use super::plan::{Bottleneck, Plan};
 
 const UNKNOWN_SHARE_MAX: f64 = 0.001;
 
+/// The part of its rate in the closed loop that each kind of request must keep under standing overload.
+const KIND_SHARE_MIN: f64 = 0.2;
+
 /// The bound of the median time to a rejection, under standing overload.
 const REJECTED_WITHIN: Duration = Duration::from_millis(500);
 
@@ -32,12 +35,11 @@ pub(super) struct Measured {
     pub(super) samples: Vec<Sample>,
     /// Timely results per second in the closed loop.
     pub(super) capacity: f64,
-    /// The timely work during `standing`, divided by that in the closed loop. Work is counted in keys, because an
-    /// overloaded node serves the kinds of a mix in other proportions than they arrive in.
-    pub(super) timely_share: f64,
     pub(super) elections: u64,
-    /// Whether a node names the flood's token as the cause of its overload.
-    pub(super) blames_flood: bool,
+    /// Whether the plan's slow node still lagged at the end of `after`.
+    pub(super) is_lagging: bool,
+    /// The closed loop without its onset.
+    pub(super) saturated: Range<Duration>,
     /// The light load before the spike.
     pub(super) before: Range<Duration>,
     pub(super) spike: Range<Duration>,
@@ -45,8 +47,8 @@ pub(super) struct Measured {
     pub(super) standing: Range<Duration>,
     /// The light load once the time for recovery has passed.
     pub(super) after: Range<Duration>,
-    /// The light load once a slow node has caught up, if it still lagged at the end of `after`.
-    pub(super) caught_up: Option<Range<Duration>>,
+    /// The same as `after`, or the light load once a lagging node has caught up.
+    pub(super) recovered: Range<Duration>,
 }
 
 impl Measured {
@@ -57,21 +59,18 @@ impl Measured {
             QUIET_PUT_MAX
         };
         let normal = 2 * median(self.flood(&self.before)) + LATENCY_MARGIN;
-        let recovered = self.caught_up.as_ref().unwrap_or(&self.after);
+        let is_served = |kind: &Kind| self.timely_share(|it| u32::from(it == *kind)) >= KIND_SHARE_MIN;
         let bounds = [
-            (self.timely_share >= self.plan.spike.goodput_min, "too few results are timely"),
+            (self.plan.kinds.iter().all(is_served), "a kind of request is starved"),
+            (self.timely_share(Kind::keys) >= self.plan.spike.goodput_min, "too few results are timely"),
             (self.elections == 0, "the load causes elections"),
             (self.rejection_latency() <= REJECTED_WITHIN, "rejections are slow"),
             (self.quiet_latency(Kind::Get) <= QUIET_GET_MAX, "the quiet token's gets are slow"),
             (self.quiet_latency(Kind::Put) <= quiet_put_max, "the quiet token's puts are slow"),
-            (median(self.flood(recovered)) <= normal, "the latency stays high after the spike"),
+            (median(self.flood(&self.recovered)) <= normal, "the latency stays high after the spike"),
             (
                 median(self.flood(&self.after)) <= normal + CATCH_UP_MARGIN,
                 "requests are slow during catch-up",
-            ),
-            (
-                self.blames_flood || self.rejection_latency().is_zero(),
-                "no node reports the token that overloads it",
             ),
         ];
         let mut violations: Vec<_> =
@@ -87,7 +86,7 @@ impl Measured {
         forbid("requests of the quiet token fail", &|it| it.source == Source::Quiet && !it.is_timely());
         forbid("renewals fail", &|it| it.source == Source::Lease && !it.is_timely());
         forbid("requests fail under light load", &|it| {
-            [&self.before, &self.after, recovered].iter().any(|period| period.contains(&it.began))
+            [&self.before, &self.after, &self.recovered].iter().any(|period| period.contains(&it.began))
                 && !it.is_timely()
         });
         forbid(
@@ -123,6 +122,12 @@ impl Measured {
         self.samples.iter().filter(|it| it.source == Source::Flood && period.contains(&it.began))
     }
 
+    /// The timely work under standing overload, divided by that in the closed loop. An overloaded node serves the kinds
+    /// of a mix in other proportions than they arrive in, so each result has a weight.
+    fn timely_share(&self, weight: impl Fn(Kind) -> u32) -> f64 {
+        goodput(&self.samples, &self.standing, &weight) / goodput(&self.samples, &self.saturated, &weight)
+    }
+
     fn unknown(&self) -> usize {
         self.samples.iter().filter(|it| matches!(it.outcome, Outcome::Unknown(_))).count()
     }
@@ -152,7 +157,7 @@ impl fmt::Display for Measured {
              after {}, rejection {}, quiet get {}, quiet put {}",
             self.plan,
             self.capacity,
-            self.timely_share,
+            self.timely_share(Kind::keys),
             self.elections,
             self.unknown(),
             self.samples.len(),
@@ -164,6 +169,13 @@ impl fmt::Display for Measured {
             self.quiet_latency(Kind::Put).as_millis(),
         )
     }
+}
+
+/// The total weight of the flood's timely results in a period, per second.
+pub(super) fn goodput(samples: &[Sample], period: &Range<Duration>, weight: impl Fn(Kind) -> u32) -> f64 {
+    let timely = samples.iter().filter(|it| it.source == Source::Flood && it.is_timely());
+    let completed = timely.filter(|it| period.contains(&(it.began + it.latency)));
+    f64::from(completed.map(|it| weight(it.kind)).sum::<u32>()) / (period.end - period.start).as_secs_f64()
 }
 
 /// The median latency; zero without samples.
