@@ -79,6 +79,10 @@ const OTHERS_EACH_SECOND: f64 = 40.0;
 /// Other load on the machine only adds calls, so the test takes the minimum of this many rounds.
 const ROUNDS: usize = 4;
 
+/// `strace` makes probes late, so a link may open connections to look for a better path. These trials become rarer.
+/// If all rounds so far had one, the test runs up to this many in total.
+const ROUNDS_MAX: usize = 16;
+
 #[test]
 fn system_calls_are_within_bounds() {
     // Use infrequent heartbeats, and a long election timeout so that leaders stay.
@@ -98,7 +102,10 @@ fn system_calls_are_within_bounds() {
     for (stage, max) in CALL_BOUNDS {
         let mut lowest =
             Calls { network: f64::MAX, executor: f64::MAX, barriers: f64::MAX, others: f64::MAX };
-        for _ in 0..ROUNDS {
+        let mut rounds: Vec<BTreeMap<String, u64>> = Vec::new();
+        while rounds.len() < ROUNDS
+            || (rounds.len() < ROUNDS_MAX && rounds.iter().all(|counts| counts.contains_key("connect")))
+        {
             let strace = match Strace::attach(&cluster) {
                 Ok(strace) => strace,
                 Err(reason) => return println!("SKIP: {reason}"),
@@ -107,6 +114,7 @@ fn system_calls_are_within_bounds() {
             runtime.block_on(serve(&clients, stage));
             let counts = strace.detach();
             lowest = lowest.min(Calls::of(&counts, stage, watch.elapsed()));
+            rounds.push(counts);
         }
         let name = stage.to_string();
         println!(
@@ -127,7 +135,7 @@ fn system_calls_are_within_bounds() {
             && lowest.barriers <= max.barriers
             && lowest.others <= max.others;
         if lowest.network == 0.0 || !is_within {
-            exceeded.push(name);
+            exceeded.push((name, rounds));
         }
     }
     assert!(exceeded.is_empty(), "out of bounds: {exceeded:?}");
