@@ -21,9 +21,7 @@ pub fn with_tools(path: &str) -> Option<PathBuf> {
     let package = root().join(path);
     let name = path.replace('/', "-");
     // Tests run in parallel, and `npm ci` starts by deleting what is installed.
-    let lock = File::create(target().join(format!("{name}-tools.lock")));
-    let lock = lock.expect("the target directory is writable");
-    lock.lock().expect("a file can be locked");
+    let _lock = lock(&format!("{name}-tools"));
 
     let wanted = fs::read(package.join("package-lock.json")).expect("the lock file is in the repository");
     let installed = package.join("node_modules/.installed-lock.json");
@@ -47,11 +45,21 @@ pub fn with_tools(path: &str) -> Option<PathBuf> {
 /// If the program does not compile.
 pub fn typescript_program(path: &str) -> Option<Command> {
     let package = with_tools("clients/typescript")?;
+    let name = path.replace('/', "-");
+    // Tests that run the same program share its directory and its log.
+    let _lock = lock(&name);
     let mut stage = Command::new("node");
     stage.arg(package.join("scripts/stage.js")).arg(root().join(path));
-    let log = target().join(format!("{}.log", path.replace('/', "-")));
+    let log = target().join(format!("{name}.log"));
     let program = run(&mut stage, &log, INSTALL_MAX).unwrap_or_else(|error| panic!("{error}"));
     let mut node = Command::new("node");
     node.arg(program.lines().last().expect("the script prints the program's path"));
     Some(node)
+}
+
+/// Waits for an exclusive lock that all test processes share. Dropping the file releases it.
+fn lock(name: &str) -> File {
+    let file = File::create(target().join(format!("{name}.lock"))).expect("the target directory is writable");
+    file.lock().expect("a file can be locked");
+    file
 }
