@@ -106,7 +106,7 @@ fn roll(cluster: &mut Cluster, server: &Path, await_progress: &dyn Fn()) {
     cluster.set_server(server);
     assert_eq!(cluster.stop(1, LIMIT), Some(0));
     restart(cluster, 1);
-    cluster.control(1, &["shard", "split", "1"]).expect(0);
+    split_a_shard(cluster);
     pause(cluster, 2);
     // After a kill, one release recovers the other's log and its prepared transactions.
     cluster.kill(2);
@@ -114,6 +114,20 @@ fn roll(cluster: &mut Cluster, server: &Path, await_progress: &dyn Fn()) {
     pause(cluster, 1);
     cluster.kill(3);
     restart(cluster, 3);
+}
+
+/// Starts a split of the shard with the lowest number.
+///
+/// The cluster also splits and merges shards by itself, so that shard may be busy, or removed after it was listed.
+fn split_a_shard(cluster: &Cluster) {
+    let client = Client::connect(cluster.client_options()).expect("the cluster is available");
+    let started = wait_until("a split starts", LIMIT, || {
+        let shard = client.shards().ok()?.iter().map(|shard| shard.number).min()?.to_string();
+        let result = cluster.control(1, &["shard", "split", &shard]);
+        let races = ["there is no shard", "is already splitting or merging"];
+        (!races.iter().any(|race| result.stderr.contains(race))).then_some(result)
+    });
+    started.unwrap_or_else(|error| panic!("{error}")).expect(0);
 }
 
 /// The feature version rises only when all nodes allow it. After that, a node with a lower limit refuses to start.
