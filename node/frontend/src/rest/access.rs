@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use bytes::Bytes;
-use krita_net::http::{IncomingBody, OutgoingBody, Response, StatusCode};
+use krita_net::http::{OutgoingBody, Response};
 use krita_node_base::failure::Failure;
 use krita_proto::feature::Feature;
 use krita_proto::v1;
@@ -12,9 +12,9 @@ use krita_proto::v1::cluster_change::Change;
 use super::bodies::access::{
     Identity, RateBody, Rates, RoleBody, Roles, RotationBody, Secret, TokenBody, Tokens,
 };
-use super::changes::{apply_change, not_found, parse, send_change, state};
+use super::changes::{apply_change, not_found, parse, read, send_change, state};
 use super::error::RestError;
-use super::{Call, response};
+use super::{Call, RequestBody, RestResult, response};
 use crate::gateway::Gateway;
 
 /// `GET /v1/whoami`.
@@ -22,16 +22,13 @@ pub(crate) fn who_am_i(gateway: &Gateway, call: &Call<'_>) -> Response<OutgoingB
     let principal = gateway.authorizer().principal(&call.caller);
     // The role does not depend on the time.
     let role = gateway.management().cluster().map(|cluster| cluster.state.protection(0).role);
-    response::json(StatusCode::OK, &Identity::new(principal.as_ref(), gateway.node().config(), role))
+    response::ok(&Identity::new(principal.as_ref(), gateway.node().config(), role))
 }
 
 /// `GET /v1/roles`.
-pub(crate) async fn roles(
-    gateway: &Rc<Gateway>,
-    call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, RestError> {
+pub(crate) async fn roles(gateway: &Rc<Gateway>, call: &Call<'_>) -> RestResult {
     let state = state(gateway, call).await?;
-    Ok(response::json(StatusCode::OK, &Roles::from_wire(&state)))
+    Ok(response::ok(&Roles::from_wire(&state)))
 }
 
 /// Fails with 404 unless all of these roles exist.
@@ -55,8 +52,8 @@ async fn find_token(gateway: &Rc<Gateway>, call: &Call<'_>, name: &str) -> Resul
 pub(crate) async fn create_role(
     gateway: &Rc<Gateway>,
     call: &Call<'_>,
-    body: &mut Option<IncomingBody>,
-) -> Result<Response<OutgoingBody>, RestError> {
+    body: &mut RequestBody,
+) -> RestResult {
     let name = call.named()?;
     let grants = parse::<RoleBody>(call, body).await?.into_wire()?;
     apply_change(gateway, call, Change::CreateRole(v1::ClusterRole { name, grants })).await
@@ -66,9 +63,9 @@ pub(crate) async fn create_role(
 pub(crate) async fn change_role(
     gateway: &Rc<Gateway>,
     call: &Call<'_>,
-    body: &mut Option<IncomingBody>,
+    body: &mut RequestBody,
     change: fn(v1::ClusterRole) -> Change,
-) -> Result<Response<OutgoingBody>, RestError> {
+) -> RestResult {
     let name = call.named()?;
     let grants = parse::<RoleBody>(call, body).await?.into_wire()?;
     find_roles(gateway, call, std::slice::from_ref(&name)).await?;
@@ -76,31 +73,24 @@ pub(crate) async fn change_role(
 }
 
 /// `DELETE /v1/roles/{role}`.
-pub(crate) async fn delete_role(
-    gateway: &Rc<Gateway>,
-    call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, RestError> {
+pub(crate) async fn delete_role(gateway: &Rc<Gateway>, call: &Call<'_>) -> RestResult {
     let name = call.named()?;
     find_roles(gateway, call, std::slice::from_ref(&name)).await?;
     apply_change(gateway, call, Change::DeleteRole(name)).await
 }
 
 /// `GET /v1/tokens`.
-pub(crate) async fn tokens(
-    gateway: &Rc<Gateway>,
-    call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, RestError> {
-    let read = v1::ClusterRead { without_shards: true, ..Default::default() };
-    let state = gateway.execute(&call.caller, &read).await?.state.unwrap_or_default();
-    Ok(response::json(StatusCode::OK, &Tokens::from_wire(&state)))
+pub(crate) async fn tokens(gateway: &Rc<Gateway>, call: &Call<'_>) -> RestResult {
+    let state = read(gateway, call).await?.state.unwrap_or_default();
+    Ok(response::ok(&Tokens::from_wire(&state)))
 }
 
 /// `POST /v1/tokens/{token}`.
 pub(crate) async fn create_token(
     gateway: &Rc<Gateway>,
     call: &Call<'_>,
-    body: &mut Option<IncomingBody>,
-) -> Result<Response<OutgoingBody>, RestError> {
+    body: &mut RequestBody,
+) -> RestResult {
     let name = call.named()?;
     let token = parse::<TokenBody>(call, body).await?.into_wire(name)?;
     if token.rate != 0 {
@@ -117,8 +107,8 @@ pub(crate) async fn create_token(
 pub(crate) async fn rotate_token(
     gateway: &Rc<Gateway>,
     call: &Call<'_>,
-    body: &mut Option<IncomingBody>,
-) -> Result<Response<OutgoingBody>, RestError> {
+    body: &mut RequestBody,
+) -> RestResult {
     let name = call.named()?;
     let RotationBody { keep_ms, lifetime_ms } = parse(call, body).await?;
     if lifetime_ms != 0 {
@@ -129,50 +119,30 @@ pub(crate) async fn rotate_token(
     respond_with_secret(gateway, call, Change::RotateToken(rotation)).await
 }
 
-async fn respond_with_secret(
-    gateway: &Rc<Gateway>,
-    call: &Call<'_>,
-    change: Change,
-) -> Result<Response<OutgoingBody>, RestError> {
+async fn respond_with_secret(gateway: &Rc<Gateway>, call: &Call<'_>, change: Change) -> RestResult {
     let reply = send_change(gateway, call, change).await?;
-    Ok(response::json(StatusCode::OK, &Secret { secret: reply.secret }))
+    Ok(response::ok(&Secret { secret: reply.secret }))
 }
 
 /// `DELETE /v1/tokens/{token}`.
-pub(crate) async fn revoke_token(
-    gateway: &Rc<Gateway>,
-    call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, RestError> {
+pub(crate) async fn revoke_token(gateway: &Rc<Gateway>, call: &Call<'_>) -> RestResult {
     let name = call.named()?;
     find_token(gateway, call, &name).await?;
     apply_change(gateway, call, Change::RevokeToken(name)).await
 }
 
 /// `GET /v1/rates`.
-pub(crate) async fn rates(
-    gateway: &Rc<Gateway>,
-    call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, RestError> {
-    let read = v1::ClusterRead { without_shards: true, ..Default::default() };
-    let reply = gateway.execute(&call.caller, &read).await?;
-    Ok(response::json(StatusCode::OK, &Rates::from_wire(&reply.rates)))
+pub(crate) async fn rates(gateway: &Rc<Gateway>, call: &Call<'_>) -> RestResult {
+    Ok(response::ok(&Rates::from_wire(&read(gateway, call).await?.rates)))
 }
 
 /// `PUT /v1/tokens/{token}/rate`.
-pub(crate) async fn put_rate(
-    gateway: &Rc<Gateway>,
-    call: &Call<'_>,
-    body: &mut Option<IncomingBody>,
-) -> Result<Response<OutgoingBody>, RestError> {
+pub(crate) async fn put_rate(gateway: &Rc<Gateway>, call: &Call<'_>, body: &mut RequestBody) -> RestResult {
     set_rate(gateway, call, parse::<RateBody>(call, body).await?.into_wire()?).await
 }
 
 /// Sets the rate of the token in the path; 0 = no limit.
-pub(crate) async fn set_rate(
-    gateway: &Rc<Gateway>,
-    call: &Call<'_>,
-    rate: u32,
-) -> Result<Response<OutgoingBody>, RestError> {
+pub(crate) async fn set_rate(gateway: &Rc<Gateway>, call: &Call<'_>, rate: u32) -> RestResult {
     let name = call.named()?;
     find_token(gateway, call, &name).await?;
     apply_change(gateway, call, Change::SetTokenRate(v1::ClusterTokenRate { name, rate })).await

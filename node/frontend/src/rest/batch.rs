@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use krita_net::http::{Done, IncomingBody, OutgoingBody, Response, StatusCode};
+use krita_net::http::{Done, StatusCode};
 use krita_node_base::failure::Failure;
 use krita_proto::routing::KEY_BYTES_MAX;
 use krita_proto::v1::key_outcome::Outcome;
@@ -16,16 +16,12 @@ use super::bodies::counter::sum_text;
 use super::bodies::kv::Version;
 use super::error::RestError;
 use super::kv::{JSON_BODY_BYTES_MAX, parse_json, require_json};
-use super::{Call, conditions, response, snapshots};
+use super::{Call, RequestBody, RestResult, conditions, response, snapshots};
 use crate::batching;
 use crate::gateway::Gateway;
 
 /// `POST /v1/batch`.
-pub(crate) async fn batch(
-    gateway: &Rc<Gateway>,
-    call: &Call<'_>,
-    body: &mut Option<IncomingBody>,
-) -> Result<Response<OutgoingBody>, RestError> {
+pub(crate) async fn batch(gateway: &Rc<Gateway>, call: &Call<'_>, body: &mut RequestBody) -> RestResult {
     // Check the content type first, because a 415 takes precedence over errors in the other headers and the query.
     require_json(call.headers)?;
     let request = v1::KeyBatch {

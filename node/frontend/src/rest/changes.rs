@@ -5,7 +5,7 @@ use std::num::{NonZeroU32, NonZeroU64};
 use std::rc::Rc;
 
 use hex::FromHex as _;
-use krita_net::http::{IncomingBody, OutgoingBody, Response, StatusCode};
+use krita_net::http::StatusCode;
 use krita_node_base::audit::AuditEvent;
 use krita_node_base::failure::Failure;
 use krita_node_meta::planner::admission;
@@ -26,7 +26,7 @@ use super::bodies::admin::{
 use super::dry_run::{self, Action};
 use super::error::RestError;
 use super::kv::parse_json;
-use super::{Call, response, shard_numbers};
+use super::{Call, RequestBody, RestResult, response, shard_numbers};
 use crate::gateway::Gateway;
 use crate::monitoring::overview;
 use crate::monitoring::overview::Overview;
@@ -35,20 +35,13 @@ use crate::monitoring::overview::Overview;
 const BODY_BYTES_MAX: usize = 64 << 10;
 
 /// `POST /v1/nodes/{node}/drain`, `/decommission` and `/call-back`.
-pub(crate) async fn member(
-    gateway: &Rc<Gateway>,
-    call: &Call<'_>,
-    action: fn(u32) -> Action,
-) -> Result<Response<OutgoingBody>, RestError> {
+pub(crate) async fn member(gateway: &Rc<Gateway>, call: &Call<'_>, action: fn(u32) -> Action) -> RestResult {
     let number = number_of(&state(gateway, call).await?, &call.named()?)?;
     dry_run::execute(gateway, call, action(number)).await
 }
 
 /// `POST /v1/nodes/{node}/retire`.
-pub(crate) async fn retire(
-    gateway: &Rc<Gateway>,
-    call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, RestError> {
+pub(crate) async fn retire(gateway: &Rc<Gateway>, call: &Call<'_>) -> RestResult {
     let number = number_of(&state(gateway, call).await?, &call.named()?)?;
     let accepts_loss = call.query.switch("accept_data_loss")?;
     let known = gateway.management().cluster().map(|cluster| cluster.state.clone());
@@ -67,8 +60,8 @@ pub(crate) async fn retire(
 pub(crate) async fn move_replica(
     gateway: &Rc<Gateway>,
     call: &Call<'_>,
-    body: &mut Option<IncomingBody>,
-) -> Result<Response<OutgoingBody>, RestError> {
+    body: &mut RequestBody,
+) -> RestResult {
     let shard = call.number()?;
     let MoveBody { from, to } = parse(call, body).await?;
     let state = state(gateway, call).await?;
@@ -82,8 +75,8 @@ pub(crate) async fn move_replica(
 pub(crate) async fn transfer_leader(
     gateway: &Rc<Gateway>,
     call: &Call<'_>,
-    body: &mut Option<IncomingBody>,
-) -> Result<Response<OutgoingBody>, RestError> {
+    body: &mut RequestBody,
+) -> RestResult {
     let shard = call.number()?;
     let TransferLeaderBody { to } = parse(call, body).await?;
     let node = number_of(&state(gateway, call).await?, &to)?;
@@ -92,11 +85,7 @@ pub(crate) async fn transfer_leader(
 }
 
 /// `POST /v1/shards/{shard}/split`.
-pub(crate) async fn split(
-    gateway: &Rc<Gateway>,
-    call: &Call<'_>,
-    body: &mut Option<IncomingBody>,
-) -> Result<Response<OutgoingBody>, RestError> {
+pub(crate) async fn split(gateway: &Rc<Gateway>, call: &Call<'_>, body: &mut RequestBody) -> RestResult {
     let shard = call.number()?;
     let SplitBody { at } = parse(call, body).await?;
     let invalid = |_| RestError::invalid("at must be a ring position of 16 hexadecimal digits");
@@ -105,11 +94,7 @@ pub(crate) async fn split(
 }
 
 /// `POST /v1/shards/{shard}/merge`.
-pub(crate) async fn merge(
-    gateway: &Rc<Gateway>,
-    call: &Call<'_>,
-    body: &mut Option<IncomingBody>,
-) -> Result<Response<OutgoingBody>, RestError> {
+pub(crate) async fn merge(gateway: &Rc<Gateway>, call: &Call<'_>, body: &mut RequestBody) -> RestResult {
     let shard = call.number()?;
     let MergeBody { into } = parse(call, body).await?;
     let neighbour = into.map_or(0, NonZeroU32::get);
@@ -117,45 +102,32 @@ pub(crate) async fn merge(
 }
 
 /// `POST /v1/cluster/rebalance`.
-pub(crate) async fn rebalance(
-    gateway: &Rc<Gateway>,
-    call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, RestError> {
+pub(crate) async fn rebalance(gateway: &Rc<Gateway>, call: &Call<'_>) -> RestResult {
     let dry_run = call.query.switch("dry_run")?;
     let reply = send_change(gateway, call, Change::Rebalance(v1::ClusterRebalance { dry_run })).await?;
     let body =
         Plan { dry_run, steps: reply.steps, findings: reply.findings, job: NonZeroU64::new(reply.job) };
-    Ok(response::json(StatusCode::OK, &body))
+    Ok(response::ok(&body))
 }
 
 /// `GET /v1/cluster/settings`.
-pub(crate) async fn settings(
-    gateway: &Rc<Gateway>,
-    call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, RestError> {
+pub(crate) async fn settings(gateway: &Rc<Gateway>, call: &Call<'_>) -> RestResult {
     let cluster = || gateway.management().cluster().ok_or_else(|| gateway.backend().not_serving());
     if !call.query.switch("local")? {
         let state = state(gateway, call).await?;
-        return Ok(response::json(
-            StatusCode::OK,
-            &Settings::from_wire(&state, cluster()?.genesis.settings()),
-        ));
+        return Ok(response::ok(&Settings::from_wire(&state, cluster()?.genesis.settings())));
     }
     let allowed = gateway.authorizer().authorize_everywhere(&call.caller, Rights::MONITOR);
     gateway.auditor().record_if_denied(&call.caller, || AuditEvent::new("cluster settings", ""), allowed)?;
     let cluster = cluster()?;
     let settings = Settings::from_wire(&cluster.state.to_message().into(), cluster.genesis.settings());
-    let mut response = response::json(StatusCode::OK, &settings);
+    let mut response = response::ok(&settings);
     response::mark_stale(response.headers_mut(), cluster.state.applied_index());
     Ok(response)
 }
 
 /// `PUT /v1/cluster/settings/{setting}`.
-pub(crate) async fn set(
-    gateway: &Rc<Gateway>,
-    call: &Call<'_>,
-    body: &mut Option<IncomingBody>,
-) -> Result<Response<OutgoingBody>, RestError> {
+pub(crate) async fn set(gateway: &Rc<Gateway>, call: &Call<'_>, body: &mut RequestBody) -> RestResult {
     let name = call.named()?;
     if name == LEADER_ZONES {
         let SettingBody { value } = parse(call, body).await?;
@@ -186,39 +158,28 @@ pub(crate) async fn set(
 }
 
 /// `GET /v1/cluster/zones`.
-pub(crate) async fn zones(
-    gateway: &Rc<Gateway>,
-    call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, RestError> {
-    let read = v1::ClusterRead { without_shards: true, ..Default::default() };
-    let reply = gateway.execute(&call.caller, &read).await?;
-    Ok(response::json(StatusCode::OK, &Zones::from_wire(reply.zones.unwrap_or_default())))
+pub(crate) async fn zones(gateway: &Rc<Gateway>, call: &Call<'_>) -> RestResult {
+    Ok(response::ok(&Zones::from_wire(read(gateway, call).await?.zones.unwrap_or_default())))
 }
 
 /// `GET /v1/jobs`.
-pub(crate) async fn jobs(
-    gateway: &Rc<Gateway>,
-    call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, RestError> {
+pub(crate) async fn jobs(gateway: &Rc<Gateway>, call: &Call<'_>) -> RestResult {
     let state = state(gateway, call).await?;
     let waiting = waiting_jobs(gateway);
     let overview = overview_if_active(gateway, &state.jobs).await;
     let waits = overview.as_ref().map(Overview::waits).unwrap_or_default();
     let jobs =
         state.jobs.iter().map(|job| Job::from_wire(&state, &waiting, job).with_waits(&waits)).collect();
-    Ok(response::json(StatusCode::OK, &Jobs { jobs }))
+    Ok(response::ok(&Jobs { jobs }))
 }
 
 /// `GET /v1/jobs/{job}`.
-pub(crate) async fn job(gateway: &Rc<Gateway>, call: &Call<'_>) -> Result<Response<OutgoingBody>, RestError> {
+pub(crate) async fn job(gateway: &Rc<Gateway>, call: &Call<'_>) -> RestResult {
     let (number, state) = (u64::from(call.number()?), state(gateway, call).await?);
     let job = state.jobs.iter().find(|job| job.job == number).ok_or_else(|| no_job(number))?;
     let overview = overview_if_active(gateway, std::slice::from_ref(job)).await;
     let waits = overview.as_ref().map(Overview::waits).unwrap_or_default();
-    Ok(response::json(
-        StatusCode::OK,
-        &Job::from_wire(&state, &waiting_jobs(gateway), job).with_waits(&waits),
-    ))
+    Ok(response::ok(&Job::from_wire(&state, &waiting_jobs(gateway), job).with_waits(&waits)))
 }
 
 /// Probes the members for the cluster's waits, unless all of these jobs have ended.
@@ -234,10 +195,7 @@ fn waiting_jobs(gateway: &Gateway) -> Vec<u64> {
 }
 
 /// `DELETE /v1/jobs/{job}`.
-pub(crate) async fn cancel(
-    gateway: &Rc<Gateway>,
-    call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, RestError> {
+pub(crate) async fn cancel(gateway: &Rc<Gateway>, call: &Call<'_>) -> RestResult {
     let number = u64::from(call.number()?);
     if !state(gateway, call).await?.jobs.iter().any(|job| job.job == number) {
         return Err(no_job(number));
@@ -247,19 +205,20 @@ pub(crate) async fn cancel(
 
 pub(crate) async fn parse<T: DeserializeOwned>(
     call: &Call<'_>,
-    body: &mut Option<IncomingBody>,
+    body: &mut RequestBody,
 ) -> Result<T, RestError> {
     parse_json(call, body, BODY_BYTES_MAX).await
 }
 
-/// Reads the cluster's metadata from shard 0, without the shard map.
+/// Reads the cluster's metadata and reports from shard 0, without the shard map.
+pub(crate) async fn read(gateway: &Gateway, call: &Call<'_>) -> Result<v1::ClusterReadReply, Failure> {
+    gateway.execute(&call.caller, &v1::ClusterRead { without_shards: true, ..Default::default() }).await
+}
+
+/// Returns only the metadata of [`read`].
 pub(crate) async fn state(gateway: &Rc<Gateway>, call: &Call<'_>) -> Result<MetaSnapshot, RestError> {
-    let read = v1::ClusterRead { without_shards: true, ..Default::default() };
-    let reply = gateway.execute(&call.caller, &read).await?;
-    reply
-        .state
-        .map(Into::into)
-        .ok_or_else(|| Failure::unavailable("the response from shard 0 has no cluster metadata").into())
+    let missing = || Failure::unavailable("the response from shard 0 has no cluster metadata");
+    Ok(read(gateway, call).await?.state.ok_or_else(missing)?.into())
 }
 
 pub(crate) async fn send_change(
@@ -270,14 +229,8 @@ pub(crate) async fn send_change(
     gateway.execute(&call.caller, &v1::ClusterChange { change: Some(change), timeout_ms: 0 }).await
 }
 
-pub(crate) async fn apply_change(
-    gateway: &Rc<Gateway>,
-    call: &Call<'_>,
-    change: Change,
-) -> Result<Response<OutgoingBody>, RestError> {
-    let reply = send_change(gateway, call, change).await?;
-    let body = Changed::from_wire(&reply);
-    Ok(response::json(StatusCode::OK, &body))
+pub(crate) async fn apply_change(gateway: &Rc<Gateway>, call: &Call<'_>, change: Change) -> RestResult {
+    Ok(response::ok(&Changed::from_wire(&send_change(gateway, call, change).await?)))
 }
 
 pub(crate) fn not_found(message: String) -> RestError {

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use futures_channel::oneshot;
 use krita_net::RequestError;
-use krita_net::http::{OutgoingBody, Response, StatusCode};
 use krita_node_api::access::events::of_compaction;
 use krita_node_base::failure::Failure;
 use krita_node_meta::ShardNumber;
@@ -18,11 +17,10 @@ use krita_runtime::TaskClass;
 
 use super::bodies::admin::Compaction;
 use super::changes::not_found;
-use super::error::RestError;
 use super::management_routes::{CHANGE_ERRORS, NODE, SHARD_MAX};
 use super::routes::{Access, Endpoint, Kind, Operation, Parameter, ResponseSpec};
 use super::shard_numbers::{self, CLIENT_LEVEL};
-use super::{Call, response};
+use super::{Call, RestResult, response};
 use crate::gateway::Gateway;
 
 /// The timeout for another node's response. That node responds without waiting for the compaction to finish.
@@ -66,28 +64,18 @@ pub(super) const SHOW: Operation = Operation {
 };
 
 /// `POST /v1/nodes/{node}/compact`.
-pub(super) async fn start(
-    gateway: &Rc<Gateway>,
-    call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, RestError> {
+pub(super) async fn start(gateway: &Rc<Gateway>, call: &Call<'_>) -> RestResult {
     let shard = call.query.number("shard", 0, SHARD_MAX)?;
     shard_numbers::client_level(call)?;
     serve(gateway, call, v1::NodeCompact { start: true, shard }).await
 }
 
 /// `GET /v1/nodes/{node}/compact`.
-pub(super) async fn show(
-    gateway: &Rc<Gateway>,
-    call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, RestError> {
+pub(super) async fn show(gateway: &Rc<Gateway>, call: &Call<'_>) -> RestResult {
     serve(gateway, call, v1::NodeCompact::default()).await
 }
 
-async fn serve(
-    gateway: &Rc<Gateway>,
-    call: &Call<'_>,
-    request: v1::NodeCompact,
-) -> Result<Response<OutgoingBody>, RestError> {
+async fn serve(gateway: &Rc<Gateway>, call: &Call<'_>, request: v1::NodeCompact) -> RestResult {
     let named = call.named()?;
     let described = || of_compaction(&request, Some(&named));
     gateway.auditor().record_if_denied(
@@ -128,7 +116,7 @@ async fn serve(
     if let Some(shard) = request.shard.filter(|_| status.shards_total == 0) {
         return Err(not_found(format!("{node} has no replica of shard {shard}; see /v1/shards")));
     }
-    Ok(response::json(StatusCode::OK, &Compaction::from_wire(&node, &status)))
+    Ok(response::ok(&Compaction::from_wire(&node, &status)))
 }
 
 async fn forward(

@@ -15,7 +15,7 @@ use krita_node_config::input::ConsoleFiles;
 use twox_hash::XxHash3_64;
 
 use super::error::RestError;
-use super::response;
+use super::{RestResult, response};
 
 /// The console may load only its own files and call only its own origin. It cannot be embedded in a frame, and cannot
 /// turn text into markup or code, so a key or a value can never run as a script.
@@ -47,12 +47,7 @@ impl Console {
     }
 
     /// Serves the console file at a path that [`file_path`] returned.
-    pub(super) fn serve(
-        &self,
-        method: &Method,
-        path: &str,
-        headers: &HeaderMap,
-    ) -> Result<Response<OutgoingBody>, RestError> {
+    pub(super) fn serve(&self, method: &Method, path: &str, headers: &HeaderMap) -> RestResult {
         let not_found = |message| RestError::with_status(StatusCode::NOT_FOUND, message);
         if !self.running.config().console {
             return Err(not_found("the console is turned off on this node: set console: true to serve it"));

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use krita_json::Increments;
-use krita_net::http::{IncomingBody, OutgoingBody, Response, StatusCode};
+use krita_net::http::StatusCode;
 use krita_node_base::failure::Failure;
 use krita_proto::error::ErrorCode;
 use krita_proto::routing::PATCH_BYTES_MAX;
@@ -20,7 +20,7 @@ use super::routes::{
     KEY, KEY_ENCODING, Kind, NOT_MODIFIED, Operation, PUT_KEY, Parameter, REQUEST_ID, ResponseSpec, Route,
     TIMEOUT,
 };
-use super::{Call, conditions};
+use super::{Call, RequestBody, RestResult, conditions};
 use crate::gateway::Gateway;
 
 /// The media type of RFC 7396.
@@ -107,13 +107,13 @@ pub(super) const PATCH: Operation = Operation {
 };
 
 /// `GET /v1/json/{key}`.
-pub(super) async fn get(gateway: &Gateway, call: &Call<'_>) -> Result<Response<OutgoingBody>, RestError> {
+pub(super) async fn get(gateway: &Gateway, call: &Call<'_>) -> RestResult {
     conditions::negotiate(call.headers, &[JSON])?;
     kv::read(gateway, call, Form::Document).await
 }
 
 /// Returns a response with a stored value as its JSON document.
-pub(super) fn response(value: Bytes) -> Result<Response<OutgoingBody>, RestError> {
+pub(super) fn response(value: Bytes) -> RestResult {
     if value.len() > JSON_BODY_BYTES_MAX {
         let message = format!("a value of {} bytes is too large for JSON: read it from /v1/kv", value.len());
         return Err(RestError::with_status(StatusCode::NOT_ACCEPTABLE, message));
@@ -125,11 +125,7 @@ pub(super) fn response(value: Bytes) -> Result<Response<OutgoingBody>, RestError
 }
 
 /// `PUT /v1/json/{key}`.
-pub(super) async fn put(
-    gateway: &Gateway,
-    call: &Call<'_>,
-    body: &mut Option<IncomingBody>,
-) -> Result<Response<OutgoingBody>, RestError> {
+pub(super) async fn put(gateway: &Gateway, call: &Call<'_>, body: &mut RequestBody) -> RestResult {
     kv::require_json(call.headers)?;
     let options = PutOptions::of(call)?;
     let value = kv::collect(body, JSON_BODY_BYTES_MAX).await?;
@@ -138,11 +134,7 @@ pub(super) async fn put(
 }
 
 /// `PATCH /v1/kv/{key}` and `/v1/json/{key}`.
-pub(super) async fn patch(
-    gateway: &Gateway,
-    call: &Call<'_>,
-    body: &mut Option<IncomingBody>,
-) -> Result<Response<OutgoingBody>, RestError> {
+pub(super) async fn patch(gateway: &Gateway, call: &Call<'_>, body: &mut RequestBody) -> RestResult {
     // Reject other media types, in particular that of JSON Patch (RFC 6902). If a JSON Patch were applied as a merge
     // patch, it would replace the document.
     if !conditions::has_type(call.headers, MERGE_PATCH) && !conditions::is_json(call.headers) {

@@ -5,7 +5,6 @@
 
 use std::rc::Rc;
 
-use krita_net::http::{OutgoingBody, Response, StatusCode};
 use krita_node_meta::change::real_change;
 use krita_node_meta::resharding::Resharding;
 use krita_node_meta::{JobKind, JobNumber, MemberState, MetaState, NodeNumber, Setting, resharding};
@@ -17,7 +16,7 @@ use super::bodies::admin::Changed;
 use super::changes::send_change;
 use super::error::RestError;
 use super::routes::{Kind, Parameter};
-use super::{Call, response};
+use super::{Call, RestResult, response};
 use crate::gateway::Gateway;
 
 pub(super) const DRY_RUN: Parameter = Parameter::query(
@@ -27,12 +26,8 @@ pub(super) const DRY_RUN: Parameter = Parameter::query(
 );
 
 /// Executes an action, or only validates it if the request is a dry run.
-pub(super) async fn execute(
-    gateway: &Rc<Gateway>,
-    call: &Call<'_>,
-    action: Action,
-) -> Result<Response<OutgoingBody>, RestError> {
-    Ok(response::json(StatusCode::OK, &outcome(gateway, call, action).await?))
+pub(super) async fn execute(gateway: &Rc<Gateway>, call: &Call<'_>, action: Action) -> RestResult {
+    Ok(response::ok(&outcome(gateway, call, action).await?))
 }
 
 /// Executes or validates an action like [`execute`], but returns only the body of the response.

@@ -3,7 +3,6 @@
 use std::rc::Rc;
 
 use bytes::Bytes;
-use krita_net::http::{IncomingBody, OutgoingBody, Response, StatusCode};
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 
@@ -14,12 +13,12 @@ use super::management_routes::{CHANGED, CLUSTER, DRAIN};
 use super::routes::{
     Content, Endpoint, KEY_ENCODING, KEY_TEXT_MAX, Kind, Location, Operation, Parameter, ResponseSpec, Route,
 };
-use super::{Call, response};
+use super::{Call, RequestBody, RestResult, response};
 use crate::gateway::Gateway;
 
 pub(super) const ROUTES: &[Route] = &[Route { path: "/v1/feeds", operations: &[LIST, PUT, DELETE] }];
 
-const PREFIX: Parameter = Parameter {
+pub(super) const PREFIX: Parameter = Parameter {
     name: "prefix",
     location: Location::Query,
     is_required: true,
@@ -60,19 +59,12 @@ const DELETE: Operation = Operation {
 };
 
 /// `GET /v1/feeds`.
-pub(super) async fn list(
-    gateway: &Rc<Gateway>,
-    call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, RestError> {
-    Ok(response::json(StatusCode::OK, &Feeds::from_wire(&state(gateway, call).await?.feeds)))
+pub(super) async fn list(gateway: &Rc<Gateway>, call: &Call<'_>) -> RestResult {
+    Ok(response::ok(&Feeds::from_wire(&state(gateway, call).await?.feeds)))
 }
 
 /// `PUT /v1/feeds`.
-pub(super) async fn put(
-    gateway: &Rc<Gateway>,
-    call: &Call<'_>,
-    body: &mut Option<IncomingBody>,
-) -> Result<Response<OutgoingBody>, RestError> {
+pub(super) async fn put(gateway: &Rc<Gateway>, call: &Call<'_>, body: &mut RequestBody) -> RestResult {
     let prefix = prefix(call)?;
     let FeedBody { retain_ms } = parse(call, body).await?;
     let change = if exists(gateway, call, &prefix).await? { Change::UpdateFeed } else { Change::CreateFeed };
@@ -80,10 +72,7 @@ pub(super) async fn put(
 }
 
 /// `DELETE /v1/feeds`.
-pub(super) async fn delete(
-    gateway: &Rc<Gateway>,
-    call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, RestError> {
+pub(super) async fn delete(gateway: &Rc<Gateway>, call: &Call<'_>) -> RestResult {
     let prefix = prefix(call)?;
     if !exists(gateway, call, &prefix).await? {
         return Err(not_found(
@@ -93,7 +82,7 @@ pub(super) async fn delete(
     apply_change(gateway, call, Change::DeleteFeed(prefix)).await
 }
 
-fn prefix(call: &Call<'_>) -> Result<Bytes, RestError> {
+pub(super) fn prefix(call: &Call<'_>) -> Result<Bytes, RestError> {
     let missing = || RestError::invalid("the parameter prefix is required; pass prefix= for all keys");
     call.query.key(PREFIX.name)?.ok_or_else(missing)
 }

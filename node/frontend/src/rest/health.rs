@@ -10,13 +10,12 @@ use krita_proto::protection::{Protection, Role};
 
 use super::bodies::cluster::{Gossip, Member};
 use super::bodies::health::{Check, Health, Process, ShardCounts};
-use super::error::RestError;
 use super::management::{MemberReport, member_reports, own_report};
-use super::{Call, response};
+use super::{Call, RestResult, response};
 use crate::gateway::Gateway;
 
 /// `GET /livez`: succeeds whenever this core can respond.
-pub(crate) fn live(gateway: &Rc<Gateway>, call: &Call<'_>) -> Result<Response<OutgoingBody>, RestError> {
+pub(crate) fn live(gateway: &Rc<Gateway>, call: &Call<'_>) -> RestResult {
     let mut body = Health { healthy: true, ..Health::default() };
     if call.query.switch("verbose")? {
         let uptime = gateway.runtime().now().since(gateway.node().started_at());
@@ -29,10 +28,7 @@ pub(crate) fn live(gateway: &Rc<Gateway>, call: &Call<'_>) -> Result<Response<Ou
 }
 
 /// `GET /readyz`: whether a load balancer should send requests to this node.
-pub(crate) async fn ready(
-    gateway: &Rc<Gateway>,
-    call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, RestError> {
+pub(crate) async fn ready(gateway: &Rc<Gateway>, call: &Call<'_>) -> RestResult {
     let verbose = call.query.switch("verbose")?;
     let check = match call.query.switch("caught_up")? {
         true => gateway.management().caught_up_readiness(),
@@ -48,10 +44,7 @@ pub(crate) async fn ready(
 }
 
 /// `GET /healthcheck`: the same as `/readyz`, with the node's name and problems.
-pub(crate) async fn node(
-    gateway: &Rc<Gateway>,
-    call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, RestError> {
+pub(crate) async fn node(gateway: &Rc<Gateway>, call: &Call<'_>) -> RestResult {
     let verbose = call.query.switch("verbose")?;
     let (readiness, own) = join(gateway.management().readiness(), own_report(gateway)).await;
     let mut body = readiness_body(readiness, &own);
@@ -70,10 +63,7 @@ fn readiness_body(readiness: Readiness, own: &MemberReport) -> Health<'_> {
 }
 
 /// `GET /healthz`, `GET /cluster/healthcheck`: every member's state, and whether the site protects the data.
-pub(crate) async fn cluster(
-    gateway: &Rc<Gateway>,
-    call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, RestError> {
+pub(crate) async fn cluster(gateway: &Rc<Gateway>, call: &Call<'_>) -> RestResult {
     let verbose = call.query.switch("verbose")?;
     let states = member_reports(gateway).await;
     let is_formed = gateway.management().cluster().is_some();

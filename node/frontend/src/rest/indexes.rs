@@ -2,7 +2,6 @@
 
 use std::rc::Rc;
 
-use krita_net::http::{IncomingBody, OutgoingBody, Response, StatusCode};
 use krita_proto::v1;
 
 use super::bodies::indexes::{Index, IndexBody, Indexes};
@@ -11,7 +10,7 @@ use super::dry_run::{self, Action, DRY_RUN};
 use super::error::RestError;
 use super::management_routes::{CLUSTER, DRAIN, FIND_ERRORS};
 use super::routes::{Content, Endpoint, Kind, Operation, Parameter, ResponseSpec, Route, TIMEOUT};
-use super::{Call, response};
+use super::{Call, RequestBody, RestResult, response};
 use crate::gateway::Gateway;
 
 pub(super) const ROUTES: &[Route] = &[
@@ -64,31 +63,24 @@ const DROP: Operation = Operation {
 };
 
 /// `GET /v1/indexes`.
-pub(super) async fn list(gateway: &Gateway, call: &Call<'_>) -> Result<Response<OutgoingBody>, RestError> {
+pub(super) async fn list(gateway: &Gateway, call: &Call<'_>) -> RestResult {
     let indexes = read(gateway, call, String::new()).await?;
-    Ok(response::json(StatusCode::OK, &Indexes { indexes: indexes.iter().map(Index::from_wire).collect() }))
+    Ok(response::ok(&Indexes { indexes: indexes.iter().map(Index::from_wire).collect() }))
 }
 
 /// `GET /v1/indexes/{index}`.
-pub(super) async fn show(gateway: &Gateway, call: &Call<'_>) -> Result<Response<OutgoingBody>, RestError> {
-    Ok(response::json(StatusCode::OK, &Index::from_wire(&find(gateway, call).await?)))
+pub(super) async fn show(gateway: &Gateway, call: &Call<'_>) -> RestResult {
+    Ok(response::ok(&Index::from_wire(&find(gateway, call).await?)))
 }
 
 /// `POST /v1/indexes`.
-pub(super) async fn create(
-    gateway: &Rc<Gateway>,
-    call: &Call<'_>,
-    body: &mut Option<IncomingBody>,
-) -> Result<Response<OutgoingBody>, RestError> {
+pub(super) async fn create(gateway: &Rc<Gateway>, call: &Call<'_>, body: &mut RequestBody) -> RestResult {
     let index = parse::<IndexBody>(call, body).await?.into_wire()?;
     dry_run::execute(gateway, call, Action::CreateIndex(index)).await
 }
 
 /// `DELETE /v1/indexes/{index}`.
-pub(super) async fn remove(
-    gateway: &Rc<Gateway>,
-    call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, RestError> {
+pub(super) async fn remove(gateway: &Rc<Gateway>, call: &Call<'_>) -> RestResult {
     let v1::IndexInfo { name, prefix, .. } = find(gateway, call).await?;
     dry_run::execute(gateway, call, Action::DropIndex(v1::MetaIndex { name, prefix, ..Default::default() }))
         .await

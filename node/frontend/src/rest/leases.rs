@@ -1,6 +1,6 @@
 //! `/v1/leases/{key}`: acquires, renews and releases a lease. Its version is the fencing number and the entity tag.
 
-use krita_net::http::{IncomingBody, OutgoingBody, Response, StatusCode, header};
+use krita_net::http::{StatusCode, header};
 use krita_node_api::request::condition::VERSION_NEVER;
 use krita_node_machine::versions::VERSION_MAX;
 use krita_proto::expiry::LEASE_VALUE_BYTES_MAX;
@@ -11,15 +11,11 @@ use krita_proto::v1::operation::Operation;
 use super::bodies::expiry::{LeaseBusy, LeaseGranted};
 use super::bodies::kv::Version;
 use super::error::RestError;
-use super::{Call, conditions, kv, response};
+use super::{Call, RequestBody, RestResult, conditions, kv, response};
 use crate::gateway::Gateway;
 
 /// `POST /v1/leases/{key}`.
-pub(crate) async fn acquire(
-    gateway: &Gateway,
-    call: &Call<'_>,
-    body: &mut Option<IncomingBody>,
-) -> Result<Response<OutgoingBody>, RestError> {
+pub(crate) async fn acquire(gateway: &Gateway, call: &Call<'_>, body: &mut RequestBody) -> RestResult {
     let request = v1::Acquire {
         key: call.key()?,
         ttl_ms: call.query.lease_ttl_ms()?,
@@ -35,13 +31,13 @@ pub(crate) async fn acquire(
         // Respond with an error status, so that a script that checks only the status does not proceed.
         return Ok(response::json(StatusCode::CONFLICT, &LeaseBusy { acquired, ticket }));
     }
-    let mut response = response::json(StatusCode::OK, &LeaseGranted { acquired, version: Version(version) });
+    let mut response = response::ok(&LeaseGranted { acquired, version: Version(version) });
     response.headers_mut().insert(header::ETAG, response::etag(version));
     Ok(response)
 }
 
 /// `PUT /v1/leases/{key}`.
-pub(crate) async fn renew(gateway: &Gateway, call: &Call<'_>) -> Result<Response<OutgoingBody>, RestError> {
+pub(crate) async fn renew(gateway: &Gateway, call: &Call<'_>) -> RestResult {
     let renew =
         v1::OperationRenew { key: call.key()?, version: fence(call)?, ttl_ms: call.query.lease_ttl_ms()? };
     let reply = kv::execute_operation(gateway, call, Operation::Renew(renew), None).await?;
@@ -50,7 +46,7 @@ pub(crate) async fn renew(gateway: &Gateway, call: &Call<'_>) -> Result<Response
 
 /// `DELETE /v1/leases/{key}`: releases a lease by deleting its key. The request must give the lease's version in
 /// `If-Match`.
-pub(crate) async fn release(gateway: &Gateway, call: &Call<'_>) -> Result<Response<OutgoingBody>, RestError> {
+pub(crate) async fn release(gateway: &Gateway, call: &Call<'_>) -> RestResult {
     fence(call)?;
     kv::delete(gateway, call).await
 }

@@ -4,26 +4,20 @@
 
 use std::rc::Rc;
 
-use krita_net::http::{IncomingBody, OutgoingBody, Response, StatusCode};
 use krita_proto::v1;
 use krita_proto::v1::key_outcome::Outcome;
 
 use super::batch::{self, Operations};
 use super::bodies::locks::{LockBody, LockToken, Locked, Locks, ReleaseBody, Released};
-use super::error::RestError;
 use super::kv::{JSON_BODY_BYTES_MAX, parse_json};
 use super::management_routes::SHARD_MAX;
-use super::{Call, response};
+use super::{Call, RequestBody, RestResult, response};
 use crate::batching;
 use crate::gateway::Gateway;
 use crate::lock_listing::ROWS_MAX;
 
 /// `POST /v1/locks`.
-pub(super) async fn lock(
-    gateway: &Rc<Gateway>,
-    call: &Call<'_>,
-    body: &mut Option<IncomingBody>,
-) -> Result<Response<OutgoingBody>, RestError> {
+pub(super) async fn lock(gateway: &Rc<Gateway>, call: &Call<'_>, body: &mut RequestBody) -> RestResult {
     let timeout_ms = call.query.timeout_ms()?;
     let request = v1::KeyBatch {
         timeout_ms,
@@ -38,11 +32,7 @@ pub(super) async fn lock(
 }
 
 /// `POST /v1/locks/release`.
-pub(super) async fn release(
-    gateway: &Rc<Gateway>,
-    call: &Call<'_>,
-    body: &mut Option<IncomingBody>,
-) -> Result<Response<OutgoingBody>, RestError> {
+pub(super) async fn release(gateway: &Rc<Gateway>, call: &Call<'_>, body: &mut RequestBody) -> RestResult {
     let timeout_ms = call.query.timeout_ms()?;
     let request = v1::KeyBatch {
         timeout_ms,
@@ -55,15 +45,12 @@ pub(super) async fn release(
 }
 
 /// `GET /v1/locks`.
-pub(super) async fn list(
-    gateway: &Rc<Gateway>,
-    call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, RestError> {
+pub(super) async fn list(gateway: &Rc<Gateway>, call: &Call<'_>) -> RestResult {
     let request = v1::ListLocks {
         limit: call.query.number("limit", 1, ROWS_MAX)?.unwrap_or(0),
         timeout_ms: call.query.timeout_ms()?,
         involving_shard: call.query.number("involving_shard", 1, SHARD_MAX)?,
     };
     let reply = gateway.execute(&call.caller, &request).await?;
-    Ok(response::json(StatusCode::OK, &Locks::from_wire(&reply)))
+    Ok(response::ok(&Locks::from_wire(&reply)))
 }

@@ -4,13 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use futures_util::future::join_all;
-use krita_net::http::{OutgoingBody, Response, StatusCode};
 use krita_proto::{condition, v1};
 use krita_runtime::timeout;
 
 use super::bodies::cluster::{Cluster, Gossip, Member, MemberDetails, MemberStatus, Nodes, Shards};
-use super::error::RestError;
-use super::response;
+use super::{RestResult, response};
 use crate::gateway::Gateway;
 use crate::monitoring::{MEMBER_TIMEOUT, member_status, own_status};
 
@@ -59,16 +57,16 @@ impl MemberReport {
 }
 
 /// `GET /v1/cluster`.
-pub(crate) async fn cluster(gateway: &Rc<Gateway>) -> Result<Response<OutgoingBody>, RestError> {
+pub(crate) async fn cluster(gateway: &Rc<Gateway>) -> RestResult {
     let status = gateway.execute_as_node(&v1::ClusterStatus {}).await?;
-    Ok(response::json(StatusCode::OK, &Cluster::from_wire(&status, gateway.slice_count()?)))
+    Ok(response::ok(&Cluster::from_wire(&status, gateway.slice_count()?)))
 }
 
 /// `GET /v1/shards`.
-pub(crate) async fn shards(gateway: &Rc<Gateway>) -> Result<Response<OutgoingBody>, RestError> {
+pub(crate) async fn shards(gateway: &Rc<Gateway>) -> RestResult {
     let mut status = gateway.execute_as_node(&v1::ClusterStatus {}).await?;
     fill_in_leaders(gateway, &mut status).await;
-    Ok(response::json(StatusCode::OK, &Shards::from_wire(&status)))
+    Ok(response::ok(&Shards::from_wire(&status)))
 }
 
 /// Fills in the leaders of the shards that have no replica on this node. It queries the members that do have a replica,
@@ -104,10 +102,10 @@ async fn fill_in_leaders(gateway: &Rc<Gateway>, status: &mut v1::ClusterStatusRe
 }
 
 /// `GET /v1/nodes`.
-pub(crate) async fn nodes(gateway: &Rc<Gateway>) -> Result<Response<OutgoingBody>, RestError> {
+pub(crate) async fn nodes(gateway: &Rc<Gateway>) -> RestResult {
     let members = member_reports(gateway).await;
     let nodes = members.iter().map(MemberReport::detailed).collect();
-    Ok(response::json(StatusCode::OK, &Nodes { nodes }))
+    Ok(response::ok(&Nodes { nodes }))
 }
 
 /// Requests the status of all members concurrently, and waits at most [`MEMBER_TIMEOUT`]. A node that has not joined a

@@ -3,18 +3,15 @@
 use std::rc::Rc;
 
 use bytes::Bytes;
-use krita_net::http::{OutgoingBody, Response, StatusCode};
+use krita_net::http::StatusCode;
 use krita_node_api::metrics::CONTENT_TYPE;
 
 use super::error::RestError;
-use super::{Call, response};
+use super::{Call, RestResult, response};
 use crate::gateway::Gateway;
 
 /// `GET /metrics`.
-pub(crate) async fn metrics(
-    gateway: &Rc<Gateway>,
-    call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, RestError> {
+pub(crate) async fn metrics(gateway: &Rc<Gateway>, call: &Call<'_>) -> RestResult {
     let shards = match call.query.text("detail")? {
         None => false,
         Some("shards") => true,

@@ -89,6 +89,12 @@ mod unused;
 mod watch;
 mod watch_routes;
 
+/// What a handler returns.
+type RestResult = Result<Response<OutgoingBody>, RestError>;
+
+/// The body of a request, until a handler takes it.
+type RequestBody = Option<IncomingBody>;
+
 /// An authenticated request with a well-formed query.
 pub(crate) struct Call<'a> {
     pub(crate) headers: &'a HeaderMap,
@@ -282,10 +288,10 @@ impl RequestHead<'_> {
 async fn handle(
     gateway: &Rc<Gateway>,
     request: RequestHead<'_>,
-    body: &mut Option<IncomingBody>,
+    body: &mut RequestBody,
     routing: &mut Option<Routing>,
     floor: &mut Option<u64>,
-) -> Result<Response<OutgoingBody>, RestError> {
+) -> RestResult {
     let RequestHead { method, uri, headers, origin, page } = request;
     if let Err(failure) = gateway.check_host(uri, headers, origin) {
         let anonymous = Caller::Anonymous.at(origin);

@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use bytes::Bytes;
-use krita_net::http::{OutgoingBody, Response, StatusCode};
+use krita_net::http::{OutgoingBody, Response};
 use krita_node_api::operation::{KeyAccess, OperationKind};
 use krita_node_api::topology::cluster::Cluster;
 use krita_node_machine::versions::VERSION_MAX;
@@ -16,35 +16,31 @@ use super::bodies::overview::ClusterOverview;
 use super::changes::number_of;
 use super::error::RestError;
 use super::monitoring_routes::Report;
-use super::{Call, response};
+use super::{Call, RestResult, response};
 use crate::gateway::Gateway;
 use crate::monitoring::{may_stop, metrics, overview, survey};
 
 /// Responds to a caller that has the monitor permission.
-pub(super) async fn serve(
-    gateway: &Rc<Gateway>,
-    call: &Call<'_>,
-    report: Report,
-) -> Result<Response<OutgoingBody>, RestError> {
+pub(super) async fn serve(gateway: &Rc<Gateway>, call: &Call<'_>, report: Report) -> RestResult {
     let cluster = || gateway.management().cluster().ok_or_else(|| gateway.backend().not_serving());
     match report {
         Report::Overview => {
             let (overview, name) = (overview(gateway).await, &gateway.node().config().cluster_name);
-            Ok(response::json(StatusCode::OK, &ClusterOverview::new(name, &overview)))
+            Ok(response::ok(&ClusterOverview::new(name, &overview)))
         }
         Report::Events => events(call, &*cluster()?, gateway.authorizer().sees_all_keys(&call.caller)),
         Report::Metrics => metrics(gateway, call, &*cluster()?).await,
         Report::Shards => {
             let cluster = cluster()?;
             let survey = survey(gateway, cluster.members(), with_shards()).await;
-            Ok(response::json(StatusCode::OK, &ShardReports::new(&cluster, survey)))
+            Ok(response::ok(&ShardReports::new(&cluster, survey)))
         }
         Report::Activity => Ok(activity(gateway, call, &*cluster()?).await),
         Report::MayStop => may_stop(gateway, call, &*cluster()?).await,
     }
 }
 
-fn events(call: &Call<'_>, cluster: &Cluster, sees_keys: bool) -> Result<Response<OutgoingBody>, RestError> {
+fn events(call: &Call<'_>, cluster: &Cluster, sees_keys: bool) -> RestResult {
     let query = &call.query;
     let kinds = query.text("kind")?.into_iter().flat_map(|kinds| kinds.split(','));
     let kinds = kinds.filter(|kind| !kind.is_empty());
@@ -64,14 +60,10 @@ fn events(call: &Call<'_>, cluster: &Cluster, sees_keys: bool) -> Result<Respons
         warnings: query.switch("warnings")?,
     };
     let limit = query.number("limit", 1, EVENTS_MAX)?.unwrap_or(EVENTS_MAX);
-    Ok(response::json(StatusCode::OK, &ClusterEvents::new(&cluster.state, &filter, limit, sees_keys)))
+    Ok(response::ok(&ClusterEvents::new(&cluster.state, &filter, limit, sees_keys)))
 }
 
-async fn metrics(
-    gateway: &Gateway,
-    call: &Call<'_>,
-    cluster: &Cluster,
-) -> Result<Response<OutgoingBody>, RestError> {
+async fn metrics(gateway: &Gateway, call: &Call<'_>, cluster: &Cluster) -> RestResult {
     let since_ms = call.query.number("since_ms", 0, VERSION_MAX)?.unwrap_or(0);
     let only = call
         .query
@@ -79,21 +71,17 @@ async fn metrics(
         .map(|named| number_of(&cluster.state.to_summary().into(), named))
         .transpose()?;
     let collected = metrics::collect(gateway, cluster, only, since_ms).await;
-    Ok(response::json(StatusCode::OK, &RecentMetrics::new(collected)))
+    Ok(response::ok(&RecentMetrics::new(collected)))
 }
 
-async fn may_stop(
-    gateway: &Gateway,
-    call: &Call<'_>,
-    cluster: &Cluster,
-) -> Result<Response<OutgoingBody>, RestError> {
+async fn may_stop(gateway: &Gateway, call: &Call<'_>, cluster: &Cluster) -> RestResult {
     let named = call.named()?;
     let node_number = number_of(&cluster.state.to_summary().into(), &named)?;
     let node_id =
         cluster.members().find(|member| member.number == node_number).map_or(named, |it| it.node_id);
     let (shards, missing_nodes) = may_stop::interrupted_shards(gateway, cluster, node_number).await?;
     let body = MayStop { node_id, node_number, may_stop: shards.is_empty(), shards, missing_nodes };
-    Ok(response::json(StatusCode::OK, &body))
+    Ok(response::ok(&body))
 }
 
 async fn activity(gateway: &Gateway, call: &Call<'_>, cluster: &Cluster) -> Response<OutgoingBody> {
@@ -104,7 +92,7 @@ async fn activity(gateway: &Gateway, call: &Call<'_>, cluster: &Cluster) -> Resp
         authorizer.authorize_access(&call.caller, KeyAccess::key(OperationKind::Get, key)).is_ok()
     };
     let activity = Activity::new(&survey, cluster.ring(), may_read);
-    response::json(StatusCode::OK, &activity)
+    response::ok(&activity)
 }
 
 /// Returns a status request that also asks for the shards, the slow requests and the hot keys.

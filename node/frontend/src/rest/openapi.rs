@@ -1,6 +1,6 @@
 //! Generates the OpenAPI 3.1 document: paths from the route table, and schemas from the types in `bodies`.
 
-use krita_net::http::{OutgoingBody, Response, StatusCode};
+use krita_net::http::{OutgoingBody, Response};
 use krita_node_machine::versions::VERSION_MAX;
 use schemars::generate::SchemaSettings;
 use schemars::transform::RecursiveTransform;
@@ -46,7 +46,7 @@ impl Serialize for BytesFirst<'_> {
 
 /// `GET /v1/openapi.json`.
 pub(crate) fn serve() -> Response<OutgoingBody> {
-    response::json(StatusCode::OK, &Document(document()))
+    response::ok(&Document(document()))
 }
 
 /// Collects the schemas of the bodies. Requests and responses need separate generators: an `Option` field may be

@@ -1,7 +1,7 @@
 //! `/v1/queues`: sends, receives and updates jobs, and inspects and changes queues.
 
 use bytes::Bytes;
-use krita_net::http::{Done, IncomingBody, OutgoingBody, Response, StatusCode};
+use krita_net::http::{Done, OutgoingBody, Response};
 use krita_node_api::queue::operations::job_lost;
 use krita_node_base::failure::Failure;
 use krita_proto::error::ErrorCode;
@@ -21,20 +21,18 @@ use super::bodies::queues::{
 use super::error::RestError;
 use super::kv::{JSON_BODY_BYTES_MAX, parse_json};
 use super::queue_routes::QueueEndpoint;
-use super::{Call, response};
+use super::{Call, RequestBody, RestResult, response};
 use crate::gateway::Gateway;
 use crate::queues;
 
 /// The largest body of any request but a send.
 const BODY_BYTES_MAX: usize = 256 * 1024;
 
-type RestResult = Result<Response<OutgoingBody>, RestError>;
-
 pub(super) async fn serve(
     gateway: &Gateway,
     call: &Call<'_>,
     endpoint: QueueEndpoint,
-    body: &mut Option<IncomingBody>,
+    body: &mut RequestBody,
 ) -> RestResult {
     let (queue, timeout_ms) = (Bytes::from(call.named()?), call.query.timeout_ms()?);
     let purge = |scope: v1::PurgeScope| Change::Purge(v1::QueuePurge { scope: scope as i32 });
@@ -46,7 +44,7 @@ pub(super) async fn serve(
         QueueEndpoint::Get => {
             let reply =
                 gateway.execute(&call.caller, &v1::GetJob { queue, id: job_id(call)?, timeout_ms }).await?;
-            return Ok(response::json(StatusCode::OK, &QueueJobFound::from_wire(&reply)));
+            return Ok(response::ok(&QueueJobFound::from_wire(&reply)));
         }
         QueueEndpoint::Cancel => return change_job(gateway, call, queue, JobChange::Cancel(true)).await,
         QueueEndpoint::Reschedule => {
@@ -105,10 +103,10 @@ async fn list(gateway: &Gateway, call: &Call<'_>, queue: Bytes) -> RestResult {
     let mut queues = reply.queues.iter().map(Queue::from_wire);
     if request.queue.is_empty() {
         let page = QueuePage { queues: queues.collect(), cursor: unless_empty(&reply.cursor) };
-        return Ok(response::json(StatusCode::OK, &page));
+        return Ok(response::ok(&page));
     }
     let queue = queues.next().ok_or_else(|| Failure::new(ErrorCode::Internal, "the reply has no queue"))?;
-    Ok(response::json(StatusCode::OK, &queue))
+    Ok(response::ok(&queue))
 }
 
 async fn peek(gateway: &Gateway, call: &Call<'_>, queue: Bytes) -> RestResult {
@@ -127,7 +125,7 @@ async fn peek(gateway: &Gateway, call: &Call<'_>, queue: Bytes) -> RestResult {
     let request = v1::PeekJobs { queue, state: state as i32, jobs_max, cursor, timeout_ms };
     let reply = gateway.execute(&call.caller, &request).await?;
     let jobs = reply.jobs.iter().map(QueueJob::from_wire).collect();
-    Ok(response::json(StatusCode::OK, &QueueJobPage { jobs, cursor: unless_empty(&reply.cursor) }))
+    Ok(response::ok(&QueueJobPage { jobs, cursor: unless_empty(&reply.cursor) }))
 }
 
 async fn receive(gateway: &Gateway, call: &Call<'_>, queue: Bytes) -> RestResult {
@@ -141,10 +139,7 @@ async fn receive(gateway: &Gateway, call: &Call<'_>, queue: Bytes) -> RestResult
         timeout_ms: call.query.timeout_ms()?,
     };
     let reply = gateway.execute(&call.caller, &request).await?;
-    Ok(response::json(
-        StatusCode::OK,
-        &QueueJobsReceived { jobs: reply.jobs.iter().map(QueueJob::from_wire).collect() },
-    ))
+    Ok(response::ok(&QueueJobsReceived { jobs: reply.jobs.iter().map(QueueJob::from_wire).collect() }))
 }
 
 async fn update(gateway: &Gateway, call: &Call<'_>, updates: Vec<Kind>) -> RestResult {
@@ -190,7 +185,7 @@ fn cursor(call: &Call<'_>) -> Result<String, RestError> {
 
 /// The response to a request that has changed data.
 fn done(body: &impl Serialize) -> Response<OutgoingBody> {
-    let mut response = response::json(StatusCode::OK, body);
+    let mut response = response::ok(body);
     response.extensions_mut().insert(Done);
     response
 }

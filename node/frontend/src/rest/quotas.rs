@@ -2,29 +2,23 @@
 
 use std::rc::Rc;
 
-use bytes::Bytes;
-use krita_net::http::{IncomingBody, OutgoingBody, Response, StatusCode};
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 
 use super::bodies::quotas::{QuotaBody, Quotas};
 use super::changes::{apply_change, not_found, parse};
 use super::error::RestError;
+use super::feeds::{self, prefix};
 use super::management_routes::{CHANGED, CLUSTER, DRAIN};
-use super::routes::{
-    Content, Endpoint, KEY_ENCODING, KEY_TEXT_MAX, Kind, Location, Operation, Parameter, ResponseSpec, Route,
-};
-use super::{Call, response};
+use super::routes::{Content, Endpoint, KEY_ENCODING, Operation, Parameter, ResponseSpec, Route};
+use super::{Call, RequestBody, RestResult, response};
 use crate::gateway::Gateway;
 
 pub(super) const ROUTES: &[Route] = &[Route { path: "/v1/quotas", operations: &[LIST, PUT, DELETE] }];
 
 const PREFIX: Parameter = Parameter {
-    name: "prefix",
-    location: Location::Query,
-    is_required: true,
-    kind: Kind::Text { min: 0, max: KEY_TEXT_MAX },
     description: "The quota's key prefix, of at most 256 bytes. An empty prefix means all keys.",
+    ..feeds::PREFIX
 };
 
 const LIST: Operation = Operation {
@@ -60,39 +54,24 @@ const DELETE: Operation = Operation {
 };
 
 /// `GET /v1/quotas`.
-pub(super) async fn list(
-    gateway: &Rc<Gateway>,
-    call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, RestError> {
-    Ok(response::json(StatusCode::OK, &Quotas::from_wire(&read(gateway, call).await?)))
+pub(super) async fn list(gateway: &Rc<Gateway>, call: &Call<'_>) -> RestResult {
+    Ok(response::ok(&Quotas::from_wire(&read(gateway, call).await?)))
 }
 
 /// `PUT /v1/quotas`.
-pub(super) async fn put(
-    gateway: &Rc<Gateway>,
-    call: &Call<'_>,
-    body: &mut Option<IncomingBody>,
-) -> Result<Response<OutgoingBody>, RestError> {
+pub(super) async fn put(gateway: &Rc<Gateway>, call: &Call<'_>, body: &mut RequestBody) -> RestResult {
     let prefix = prefix(call)?;
     let QuotaBody { limit_bytes } = parse(call, body).await?;
     apply_change(gateway, call, Change::SetQuota(v1::MetaSetQuota { prefix, limit_bytes })).await
 }
 
 /// `DELETE /v1/quotas`.
-pub(super) async fn delete(
-    gateway: &Rc<Gateway>,
-    call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, RestError> {
+pub(super) async fn delete(gateway: &Rc<Gateway>, call: &Call<'_>) -> RestResult {
     let prefix = prefix(call)?;
     if !read(gateway, call).await?.iter().any(|quota| quota.prefix == prefix) {
         return Err(not_found("there is no quota with this prefix, or this token may not see it".to_owned()));
     }
     apply_change(gateway, call, Change::DeleteQuota(prefix)).await
-}
-
-fn prefix(call: &Call<'_>) -> Result<Bytes, RestError> {
-    let missing = || RestError::invalid("the parameter prefix is required; pass prefix= for all keys");
-    call.query.key(PREFIX.name)?.ok_or_else(missing)
 }
 
 async fn read(gateway: &Rc<Gateway>, call: &Call<'_>) -> Result<Vec<v1::MetaQuota>, RestError> {

@@ -24,6 +24,11 @@ pub(crate) fn json<T: Serialize>(status: StatusCode, body: &T) -> Response<Outgo
     bytes(status, JSON, Bytes::from(text))
 }
 
+/// A JSON response with status 200.
+pub(crate) fn ok<T: Serialize>(body: &T) -> Response<OutgoingBody> {
+    json(StatusCode::OK, body)
+}
+
 /// Builds a JSON page by inserting the items into `envelope`, whose first field must be an empty `items`. A large page
 /// is written in chunks, and the task yields between them.
 pub(crate) async fn page(

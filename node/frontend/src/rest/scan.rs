@@ -22,7 +22,7 @@ use super::bodies::scan::{CheckedRange, EndLine, ShardVersion, StreamEnd};
 use super::error::RestError;
 use super::query::{BASE64_URL, Query};
 use super::response::{CHUNK_BYTES, JSON, NDJSON, write_line};
-use super::{Call, bodies, conditions, response, snapshots};
+use super::{Call, RestResult, bodies, conditions, response, snapshots};
 use crate::gateway::Gateway;
 use crate::scanning::{Page, PageSize, QueryScanner, ScanIdentity, ScanRange, Scanner};
 
@@ -140,10 +140,7 @@ impl PageSource {
 }
 
 /// `GET /v1/scan`.
-pub(crate) async fn scan(
-    gateway: &Rc<Gateway>,
-    call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, RestError> {
+pub(crate) async fn scan(gateway: &Rc<Gateway>, call: &Call<'_>) -> RestResult {
     let consistency = call.query.consistency()?;
     let form = conditions::negotiate(call.headers, &[JSON, NDJSON])?;
     let limit = call.query.number("limit", 1, SCAN_ITEMS_MAX as u32)?;

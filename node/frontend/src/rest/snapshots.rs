@@ -1,7 +1,6 @@
 //! The routes of `/v1/snapshots`, and the `snapshot` parameter of the read routes.
 
 use bytes::Bytes;
-use krita_net::http::{OutgoingBody, Response, StatusCode};
 use krita_proto::v1;
 
 use super::bodies::snapshots::OpenedSnapshot;
@@ -10,7 +9,7 @@ use super::range_routes::{END, PREFIX, START};
 use super::routes::{
     Access, Endpoint, KEY_ENCODING, Kind, Operation, Parameter, READ_ERRORS, ResponseSpec, Route, TIMEOUT,
 };
-use super::{Call, response};
+use super::{Call, RestResult, response};
 use crate::gateway::Gateway;
 use crate::snapshots;
 use crate::snapshots::{Snapshot, TOKEN_CHARS_MAX};
@@ -61,17 +60,17 @@ const CLOSE: Operation = Operation {
 };
 
 /// `POST /v1/snapshots`.
-pub(super) async fn open(gateway: &Gateway, call: &Call<'_>) -> Result<Response<OutgoingBody>, RestError> {
+pub(super) async fn open(gateway: &Gateway, call: &Call<'_>) -> RestResult {
     let (start, end) = call.query.range()?;
     let (timeout_ms, complete) = (call.query.timeout_ms()?, call.query.switch(COMPLETE.name)?);
     let request = v1::SnapshotOpen { start, end, prefix: Bytes::new(), timeout_ms, complete };
     let v1::SnapshotOpenReply { snapshot, ttl_ms, version, missing_shards } =
         snapshots::open(gateway, &call.caller, request, None).await?;
-    Ok(response::json(StatusCode::OK, &OpenedSnapshot { snapshot, ttl_ms, version, missing_shards }))
+    Ok(response::ok(&OpenedSnapshot { snapshot, ttl_ms, version, missing_shards }))
 }
 
 /// `DELETE /v1/snapshots`.
-pub(super) async fn close(gateway: &Gateway, call: &Call<'_>) -> Result<Response<OutgoingBody>, RestError> {
+pub(super) async fn close(gateway: &Gateway, call: &Call<'_>) -> RestResult {
     let snapshot = named(gateway, call)?
         .ok_or_else(|| RestError::invalid("the snapshot query parameter is required: pass the token"))?;
     snapshot.close(gateway, &call.caller, gateway.deadline(call.query.timeout_ms()?, None)).await;

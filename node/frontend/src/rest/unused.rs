@@ -4,8 +4,9 @@
 //! into an unconditional one, or a dry run into a real one. The route table lists what each operation uses; `query`
 //! applies the same rule to query parameters.
 
-use krita_net::http::{HeaderMap, HeaderName, IncomingBody};
+use krita_net::http::{HeaderMap, HeaderName};
 
+use super::RequestBody;
 use super::error::RestError;
 use super::kv::collect;
 use super::routes::{Access, Endpoint, Location, Operation};
@@ -51,10 +52,7 @@ pub(crate) fn reject_headers(headers: &HeaderMap, operation: &Operation) -> Resu
 }
 
 /// Rejects a body on an operation that takes none. Health probes and the OpenAPI document are exempt.
-pub(crate) async fn reject_body(
-    body: &mut Option<IncomingBody>,
-    operation: &Operation,
-) -> Result<(), RestError> {
+pub(crate) async fn reject_body(body: &mut RequestBody, operation: &Operation) -> Result<(), RestError> {
     if !operation.body.is_empty() || operation.access == Access::Open {
         return Ok(());
     }

@@ -21,7 +21,7 @@ use super::bodies::watch::{Change, WatchEvent, WatchProgress};
 use super::error::RestError;
 use super::query::Query;
 use super::response::{self, EVENT_STREAM};
-use super::{Call, RequestHead, conditions, watch_routes};
+use super::{Call, RequestHead, RestResult, conditions, watch_routes};
 use crate::gateway::Gateway;
 use crate::watching::{End, PROGRESS_MS_MIN, Stage, WatchStream};
 
@@ -32,10 +32,7 @@ pub(super) const LAST_EVENT_ID: &str = "Last-Event-ID";
 /// stream.
 const RECONNECT_MS_MIN: u32 = 1_000;
 
-pub(super) async fn watch(
-    gateway: &Rc<Gateway>,
-    call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, RestError> {
+pub(super) async fn watch(gateway: &Rc<Gateway>, call: &Call<'_>) -> RestResult {
     conditions::negotiate(call.headers, &[EVENT_STREAM])?;
     let request = request(&call.query, call.headers)?;
     let stream = WatchStream::open(gateway.clone(), call.caller.clone(), request, render).await?;

@@ -61,7 +61,7 @@ pub(crate) enum SettingValue {
     Text(String),
 }
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize, JsonSchema, Default)]
 #[schemars(rename = "Change", deny_unknown_fields)]
 pub(crate) struct Changed {
     changed: bool,
@@ -83,25 +83,11 @@ pub(crate) struct Changed {
 impl Changed {
     pub(crate) fn from_wire(reply: &v1::ClusterChangeReply) -> Self {
         let job = NonZeroU64::new(reply.job);
-        Self {
-            changed: reply.changed,
-            job,
-            dry_run: false,
-            steps: None,
-            warnings: Vec::new(),
-            pending: reply.pending.clone(),
-        }
+        Self { changed: reply.changed, job, pending: reply.pending.clone(), ..Self::default() }
     }
 
     pub(crate) fn dry_run(steps: Vec<String>) -> Self {
-        Self {
-            changed: false,
-            job: None,
-            dry_run: true,
-            steps: Some(steps),
-            warnings: Vec::new(),
-            pending: String::new(),
-        }
+        Self { dry_run: true, steps: Some(steps), ..Self::default() }
     }
 
     pub(crate) fn with_warnings(self, warnings: Vec<String>) -> Self {
