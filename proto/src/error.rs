@@ -6,7 +6,7 @@
 //! The Rust client exports the enum, so it gets no new variants: see `docs/internals/client_compatibility.md`.
 
 use crate::released::for_both_shapes;
-use crate::v1::{self, ErrorOutcome};
+use crate::v1::{self, ErrorCause, ErrorOutcome};
 
 /// The message with which a standby rejects a write. It never changes: see [`says_read_only`].
 pub const STANDBY_MESSAGE: &str = "cannot write: this cluster is a read-only standby; connect to the primary";
@@ -202,6 +202,56 @@ impl RetryRule {
             ErrorOutcome::NeverApplied => "never_applied",
             ErrorOutcome::AttemptNotApplied => "attempt_not_applied",
             ErrorOutcome::Unknown | ErrorOutcome::Unspecified => "unknown",
+        }
+    }
+}
+
+impl ErrorCause {
+    /// The delay that a node suggests with this cause, in milliseconds. It must lead [`Self::implied_by`] back to the
+    /// cause, because earlier releases read only the delay.
+    pub const fn delay_ms(self) -> u32 {
+        match self {
+            Self::Unspecified => 0,
+            Self::Conflict => 10,
+            Self::Capacity => 200,
+            Self::Limit | Self::LostShard => 1_000,
+        }
+    }
+
+    /// The cause of an error that has no field for it: one from an earlier release, or one of the Rust client's types.
+    pub fn implied_by(code: ErrorCode, delay_ms: u32) -> Self {
+        match (code, delay_ms) {
+            (E::Overloaded, ..=10) => Self::Conflict,
+            (E::Overloaded, 11..1_000) => Self::Capacity,
+            (E::Overloaded, 1_000..) => Self::Limit,
+            (E::Unavailable, 1_000..) => Self::LostShard,
+            _ => Self::Unspecified,
+        }
+    }
+
+    /// Whether a node has rejected the request for lack of capacity, so that a retry must use the retry budget.
+    pub fn is_shed(self) -> bool {
+        matches!(self, Self::Capacity | Self::Limit)
+    }
+
+    /// The cause as REST and gRPC's `ErrorInfo` spell it.
+    pub fn name(self) -> Option<&'static str> {
+        match self {
+            Self::Unspecified => None,
+            Self::Conflict => Some("conflict"),
+            Self::Capacity => Some("capacity"),
+            Self::Limit => Some("limit"),
+            Self::LostShard => Some("lost_shard"),
+        }
+    }
+}
+
+impl v1::Error {
+    /// The error's cause. Use this instead of the field `cause`, which earlier releases neither set nor forward.
+    pub fn error_cause(&self) -> ErrorCause {
+        match self.cause() {
+            ErrorCause::Unspecified => ErrorCause::implied_by(self.error_code(), self.retry_after_ms),
+            declared => declared,
         }
     }
 }

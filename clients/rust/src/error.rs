@@ -239,6 +239,13 @@ impl Error {
         self.code() == ErrorCode::DeadlineExceeded && self.detail().retry_after == Some(Duration::ZERO)
     }
 
+    /// Whether a node has rejected the request for lack of capacity. [`Detail`] has no field for the cause.
+    pub(crate) fn is_shed(&self) -> bool {
+        let delay_ms = self.detail().retry_after.unwrap_or_default().as_millis();
+        krita_proto::v1::ErrorCause::implied_by(self.code(), delay_ms.try_into().unwrap_or(u32::MAX))
+            .is_shed()
+    }
+
     /// Whether a call that waits should repeat the request. An exhausted quota or disk needs an operator instead.
     pub(crate) fn is_outage(&self) -> bool {
         matches!(self, Self::Unavailable(_)) && self.code() != ErrorCode::ResourceExhausted

@@ -191,7 +191,7 @@ mod tests {
     fn reply_is_sent_after_the_last_part_and_keeps_the_order_of_the_parts() {
         let (client, [first, second, third]) = parts(0, &MemoryBudget::new(64 << 20));
         third.message(&found(&[1]));
-        first.fail(&Failure::overloaded("busy"));
+        first.fail(&Failure::shed("busy"));
         assert_eq!(client.0.take(), None);
         drop(second);
         let parts = client.0.take().unwrap().parts;

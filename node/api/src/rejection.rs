@@ -155,9 +155,12 @@ pub fn refusal_of(outcome: &Outcome, log_time_ms: u64) -> Failure {
                  its effect before you repeat the operation",
             )
         },
-        Outcome::Locked(_) | Outcome::LostRace | Outcome::Over | Outcome::NoRoom => Failure::overloaded(
+        Outcome::Locked(_) | Outcome::LostRace | Outcome::Over => Failure::conflict(
             "conflict with other transactions on the same keys; this attempt was not applied",
         ),
+        Outcome::NoRoom => {
+            Failure::shed("the shard has too much work in progress; this attempt was not applied")
+        }
         Outcome::NotOwner => Failure::not_owner(),
         Outcome::Prepared { .. } | Outcome::Finished | Outcome::Settled(_) | Outcome::Parts(_) => {
             Failure::new(ErrorCode::Internal, "unexpected outcome for this kind of request")

@@ -257,7 +257,7 @@ impl Responder {
                 let bytes = bytes as usize + SMALL_RESPONSE_BYTES;
                 let reserved =
                     memory.reserve(runtime, Lane::of_response(bytes), bytes, left().min(WAIT_MAX)).await;
-                reservation = Some(reserved.ok_or_else(|| Failure::overloaded(NO_MEMORY))?);
+                reservation = Some(reserved.ok_or_else(|| Failure::shed(NO_MEMORY))?);
             }
             sink.hold(self.ticket, share, reservation);
         }
@@ -298,11 +298,7 @@ impl Responder {
         if !has_values || self.sink.as_ref()?.admit(self.ticket, bytes) {
             return None;
         }
-        Some(if self.changes_data {
-            Failure::unknown_outcome(NO_MEMORY)
-        } else {
-            Failure::overloaded(NO_MEMORY)
-        })
+        Some(if self.changes_data { Failure::unknown_outcome(NO_MEMORY) } else { Failure::shed(NO_MEMORY) })
     }
 
     fn respond(&mut self, mut kind: FrameKind, mut body: Bytes) {

@@ -3,13 +3,15 @@
 use krita_proto::error::{ErrorCode, KEY_REUSED_ADVICE, READ_ONLY_ADVICE, RetryRule, says_read_only};
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
-use krita_proto::v1;
+use krita_proto::v1::{self, ErrorCause};
 
 /// Why a request failed. It is converted to [`v1::Error`] when it leaves the node.
 #[derive(Clone, Debug)]
 pub struct Failure {
     /// The error code, which determines what the caller does next.
     pub code: ErrorCode,
+    /// Why the code is `Overloaded` or `Unavailable`. Branch on this, never on the delay.
+    pub cause: ErrorCause,
     /// A description for users.
     pub message: String,
     /// How long the caller should wait before a retry, in milliseconds; 0 = no advice.
@@ -61,6 +63,7 @@ impl Failure {
     pub fn new(code: ErrorCode, message: impl Into<String>) -> Self {
         Self {
             code,
+            cause: ErrorCause::Unspecified,
             message: message.into(),
             retry_after_ms: 0,
             current_version: 0,
@@ -85,9 +88,42 @@ impl Failure {
         Self { retry_after_ms: 50, ..Self::new(ErrorCode::Unavailable, message) }
     }
 
-    /// The node is overloaded; this attempt was not applied.
-    pub fn overloaded(message: impl Into<String>) -> Self {
-        Self { retry_after_ms: 10, ..Self::new(ErrorCode::Overloaded, message) }
+    /// Too many of a shard's nodes are down, so a retry is unlikely to succeed soon; this attempt was not applied.
+    pub fn lost_shard(message: impl Into<String>) -> Self {
+        Self::with_cause(ErrorCode::Unavailable, ErrorCause::LostShard, message)
+    }
+
+    /// The request lost to another on the same keys; this attempt was not applied. The client retries soon, and outside
+    /// its retry budget.
+    pub fn conflict(message: impl Into<String>) -> Self {
+        Self::with_cause(ErrorCode::Overloaded, ErrorCause::Conflict, message)
+    }
+
+    /// The node lacks a resource, or a queue is full. The client retries within its retry budget.
+    ///
+    /// No part of this attempt may have been applied, because the client may give its retry a new request id.
+    pub fn shed(message: impl Into<String>) -> Self {
+        Self::with_cause(ErrorCode::Overloaded, ErrorCause::Capacity, message)
+    }
+
+    /// Like [`Self::shed`], for a limit on something that clients hold open, such as connections. Completed requests do
+    /// not free that, so the client waits longer, and may try another node.
+    pub fn at_limit(message: impl Into<String>) -> Self {
+        Self::with_cause(ErrorCode::Overloaded, ErrorCause::Limit, message)
+    }
+
+    fn with_cause(code: ErrorCode, cause: ErrorCause, message: impl Into<String>) -> Self {
+        Self { cause, retry_after_ms: cause.delay_ms(), ..Self::new(code, message) }
+    }
+
+    /// The failure of a request that can be repeated, after one of its steps has failed with `self`. A lack of capacity
+    /// keeps its cause, so that the client backs off. Anything else becomes [`Self::unavailable`].
+    #[must_use]
+    pub fn retryable(&self, message: impl Into<String>) -> Self {
+        match self.cause.is_shed() {
+            true => Self::with_cause(self.code, self.cause, message),
+            false => Self::unavailable(message),
+        }
     }
 
     /// The write may or may not take effect.
@@ -198,6 +234,7 @@ impl Failure {
     pub fn from_wire(error: v1::Error) -> Self {
         Self {
             code: error.error_code(),
+            cause: error.error_cause(),
             retry_after_ms: error.retry_delay_ms(),
             read_only: error.read_only || says_read_only(error.error_code(), &error.message),
             partly_applied: error.outcome() == v1::ErrorOutcome::Unknown
@@ -217,6 +254,7 @@ impl Failure {
     pub fn to_wire(&self) -> v1::Error {
         let error = v1::Error {
             code: self.code as u32,
+            cause: self.cause.into(),
             message: self.message.clone(),
             retry_after_ms: self.retry_after_ms,
             current_version: self.current_version,
@@ -240,3 +278,43 @@ impl Failure {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct NodeFailure(pub String);
+
+#[cfg(test)]
+mod tests {
+    use krita_proto::released;
+
+    use super::*;
+
+    #[test]
+    fn cause_survives_a_node_or_client_that_reads_only_the_delay() {
+        for (failure, cause) in [
+            (Failure::conflict(""), ErrorCause::Conflict),
+            (Failure::shed(""), ErrorCause::Capacity),
+            (Failure::at_limit(""), ErrorCause::Limit),
+            (Failure::lost_shard(""), ErrorCause::LostShard),
+            (Failure::unavailable(""), ErrorCause::Unspecified),
+        ] {
+            let error = failure.to_wire();
+            assert_eq!(error.cause(), cause);
+            let forwarded = v1::Error::from(released::v1::Error::from(error));
+            assert_eq!(forwarded.cause(), ErrorCause::Unspecified);
+            assert_eq!(Failure::from_wire(forwarded).cause, cause);
+        }
+    }
+
+    #[test]
+    fn declared_cause_takes_precedence_over_the_delay() {
+        let error = v1::Error { retry_after_ms: 1, ..Failure::shed("").to_wire() };
+        assert_eq!(Failure::from_wire(error).cause, ErrorCause::Capacity);
+    }
+
+    #[test]
+    fn failed_step_passes_on_only_a_lack_of_capacity() {
+        let passed_on = |step: Failure| step.retryable("why").to_wire();
+        assert_eq!(passed_on(Failure::shed("")), Failure::shed("why").to_wire());
+        assert_eq!(passed_on(Failure::at_limit("")), Failure::at_limit("why").to_wire());
+        for step in [Failure::conflict(""), Failure::unknown_outcome(""), Failure::not_owner()] {
+            assert_eq!(passed_on(step), Failure::unavailable("why").to_wire());
+        }
+    }
+}

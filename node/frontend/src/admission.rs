@@ -272,7 +272,7 @@ impl Admission {
 
 /// The error for a client whose address has too many connections.
 pub(super) fn too_many_connections() -> Failure {
-    Failure::overloaded(
+    Failure::at_limit(
         "too many connections from this address; close some, or raise connections_per_address_max",
     )
 }

@@ -87,7 +87,7 @@ fn a_batch_has_one_audit_record_for_each_outcome() {
         (0..SHARD_COUNT).for_each(|_| server.backend.respond(&part_reply()));
         batching::batch(&server.gateway(), &server.admin(), batch(), None).await.unwrap();
         assert_eq!(server.records.take(), ["admin native batch OK"]);
-        server.backend.respond(&Failure::overloaded("full").to_wire());
+        server.backend.respond(&Failure::shed("full").to_wire());
         (1..SHARD_COUNT).for_each(|_| server.backend.respond(&part_reply()));
         batching::batch(&server.gateway(), &server.admin(), batch(), None).await.unwrap();
         assert_eq!(server.records.take(), ["admin native batch OK", "admin native batch OVERLOADED"]);

@@ -36,9 +36,6 @@ const RETRY_DURATION_MAX: Duration = Duration::from_millis(1_500);
 
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(25);
 
-/// The suggested delay after a request for a lost shard. Clients tell that error from an election by this value.
-const LOST_SHARD_RETRY_AFTER_MS: u32 = 1_000;
-
 /// How long after its timeout a read may still respond, usually with the reason why it failed.
 const READ_GRACE: Duration = Duration::from_millis(500);
 
@@ -241,10 +238,7 @@ impl Executor {
                 let message = format!(
                     "shard {shard} has no quorum, because too many of its nodes are down: start them"
                 );
-                return Err(Failure {
-                    retry_after_ms: LOST_SHARD_RETRY_AFTER_MS,
-                    ..Failure::unavailable(message)
-                });
+                return Err(Failure::lost_shard(message));
             }
             if is_last {
                 return Err(failure);

@@ -365,7 +365,7 @@ impl Gateway {
     pub(super) fn admit_scan(&self, caller: &Caller, memory: ScanMemory) -> Result<ScanSlot, Failure> {
         self.scan_shares.admit(caller.tenant(), memory).ok_or_else(|| {
             self.metrics.count_limit(Limit::ScansPerToken);
-            Failure::overloaded(
+            Failure::shed(
                 "cannot start the scan: this token has too many scans in progress; finish some and retry",
             )
         })

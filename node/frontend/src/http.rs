@@ -104,7 +104,7 @@ impl HttpService for Service {
     }
 
     fn too_many_streams(&self, uri: &Uri, headers: &HeaderMap) -> Response<OutgoingBody> {
-        let failure = Failure::overloaded(
+        let failure = Failure::at_limit(
             "cannot accept the request: the core has too many open HTTP/2 streams; end some, or spread them over \
              more nodes",
         );
@@ -115,7 +115,7 @@ impl HttpService for Service {
         let reason = "cannot send the response: the node's memory for responses in flight is full";
         let failure = match dropped.extensions().get::<Done>() {
             Some(Done) => Failure::unknown_outcome(reason),
-            None => Failure::overloaded(reason),
+            None => Failure::shed(reason),
         };
         self.refuse(failure, dropped.headers(), Page::of_response(dropped.headers()))
     }

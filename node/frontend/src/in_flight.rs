@@ -381,7 +381,7 @@ fn replacement_error(kind: FrameKind) -> Option<Failure> {
         FrameKind::GetReply
         | FrameKind::ScanReply
         | FrameKind::FetchValueReply
-        | FrameKind::QueryNodeReply => Some(Failure::overloaded(reason)),
+        | FrameKind::QueryNodeReply => Some(Failure::shed(reason)),
         // The request may have applied writes.
         FrameKind::BatchReply | FrameKind::BundleReply => Some(Failure::unknown_outcome(reason)),
         _ => None,

@@ -409,7 +409,7 @@ impl<B: Backend + PeerHandler> NativeFrontEnd<B> {
             // A peer's connection has no backpressure, so requests beyond the connection's limits are rejected.
             Some(Ok(_)) if is_peer && session.in_flight.is_full() => {
                 let failure =
-                    Failure::overloaded("the forwarding node has too many requests in progress; retry later");
+                    Failure::shed("the forwarding node has too many requests in progress; retry later");
                 measured_responder(false).fail(&failure);
             }
             Some(Ok(mut request)) => {
@@ -589,7 +589,7 @@ impl<B: Backend + PeerHandler> NativeFrontEnd<B> {
         self.admission.report_limit(Limit::Memory, session.address);
         let responder = session.plain_responder(correlation);
         responder.measured(self.metrics.begin(session.front_end(), kind, &Bytes::new())).fail(
-            &Failure::overloaded(
+            &Failure::shed(
                 "cannot accept the request: the node's memory for requests in flight is full; retry later",
             ),
         );

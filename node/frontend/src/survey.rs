@@ -79,9 +79,7 @@ impl Surveyor {
     pub(super) fn begin(&self, timeout_ms: u32, limit: Option<Duration>) -> Result<Survey<'_>, Failure> {
         let ring = self.backend.ring().ok_or_else(|| self.backend.not_serving())?;
         if Rc::strong_count(&self.in_progress) > self.in_progress_max {
-            return Err(Failure::overloaded(
-                "cannot start the listing: too many are in progress; retry later",
-            ));
+            return Err(Failure::shed("cannot start the listing: too many are in progress; retry later"));
         }
         // A quarter of the time is left for the response to reach the client.
         let timeout = Deadline::of(&self.runtime, timeout_ms, self.executor.default_timeout(), limit);

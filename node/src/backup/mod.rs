@@ -250,7 +250,7 @@ impl BackupService {
             Ok(Outcome::Finished) => Ok(()),
             Ok(outcome) => Err(refusal_of(&outcome, 0)),
             // Every step can be repeated, so an unknown outcome only calls for a retry.
-            Err(failure) => Err(Failure::unavailable(failure.message)),
+            Err(failure) => Err(failure.retryable(&failure.message)),
         }
     }
 

@@ -80,7 +80,7 @@ pub(crate) trait ShardRequests {
 /// Asks shard 0 whether continuous backup is enabled, because the local metadata may be outdated.
 pub(crate) async fn is_archived(shards: &impl ShardRequests) -> Result<bool, Failure> {
     let read = v1::ClusterRead { without_shards: true, timeout_ms: 1_000, ..Default::default() };
-    let reply = shards.send_request(&read).await.map_err(|failure| Failure::unavailable(failure.message))?;
+    let reply = shards.send_request(&read).await.map_err(|failure| failure.retryable(&failure.message))?;
     Ok(reply.state.is_some_and(|state| state.archive.is_some()))
 }
 

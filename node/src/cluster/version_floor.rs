@@ -24,7 +24,7 @@ pub(super) async fn advance(host: &(impl MetaGroup + ShardRequests), floor: u64)
     let steps = state.map().ring().shards().map(|part| host.advance_versions(part, floor, STEP_TIMEOUT));
     let advanced = stream::iter(steps).buffer_unordered(SHARDS_AT_ONCE).try_for_each(|()| async { Ok(()) });
     advanced.await.map_err(|failure| {
-        Failure::unavailable(format!("cannot advance the versions of every shard: {}", failure.message))
+        failure.retryable(format!("cannot advance the versions of every shard: {}", failure.message))
     })?;
     match host.leader_state() {
         Some((_, now)) if now.map().next_number() == state.map().next_number() => Ok(()),

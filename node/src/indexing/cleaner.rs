@@ -126,7 +126,7 @@ async fn clean_window(worker: &Worker, window: Window) -> Result<(), Failure> {
     let mut unread = &keys[..];
     while !unread.is_empty() {
         if before.source().store.space_pressure() > 1.0 {
-            return Err(Failure::overloaded("the log needs the disk space that the cleaner's view pins"));
+            return Err(Failure::shed("the log needs the disk space that the cleaner's view pins"));
         }
         let replaced = before.entries_of(unread).await?;
         unread = &unread[replaced.len()..];

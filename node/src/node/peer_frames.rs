@@ -252,7 +252,7 @@ fn relay_to_core(
     if core.mesh.try_send(to, CoreMessage::PeerRequest(Box::new(request))).is_err()
         && let Some(responder) = core.mesh.redeem_ticket(ticket)
     {
-        responder.fail(&Failure::overloaded(format!("{to} is overloaded")));
+        responder.fail(&Failure::shed(format!("{to} is overloaded")));
     }
 }
 

@@ -210,9 +210,7 @@ impl<H: Host> Coordinator<H> {
         }
         self.shares.admit(request.tenant, ScanMemory::Exhausted).map(Some).ok_or_else(|| {
             self.metrics.count_limit(Limit::QueriesPerToken);
-            Failure::overloaded(
-                "cannot start the query: this token has too many queries in progress; retry later",
-            )
+            Failure::shed("cannot start the query: this token has too many queries in progress; retry later")
         })
     }
 

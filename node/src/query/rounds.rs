@@ -63,7 +63,7 @@ impl PeerRequests {
     /// Counts a request until the result is dropped.
     pub(super) fn admit(&self) -> Result<Share, Failure> {
         let share = self.0.try_take(1);
-        share.ok_or_else(|| Failure::overloaded("too many queries are in progress on a node; retry later"))
+        share.ok_or_else(|| Failure::shed("too many queries are in progress on a node; retry later"))
     }
 }
 

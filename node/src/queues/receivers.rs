@@ -231,9 +231,9 @@ impl<Q: Requests> Receivers<Q> {
             self.quota.take(tenant)
         });
         let slot = slot.map_err(|_| {
-            let message =
-                "cannot receive: this core's clients wait on too many queues; spread them over more nodes";
-            Failure { retry_after_ms: 1_000, ..Failure::overloaded(message) }
+            Failure::at_limit(
+                "cannot receive: this core's clients wait on too many queues; spread them over more nodes",
+            )
         })?;
         let queue = Rc::new(Queue {
             name: name.to_owned(),

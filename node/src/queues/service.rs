@@ -154,9 +154,7 @@ impl<Q: Requests> QueueService<Q> {
         };
         let (_, version) = Store::new(led.leadership.clone(), layout.clone()).clocks()?;
         let mailbox = self.open(&led, layout).ok_or_else(|| {
-            Failure::overloaded(
-                "too many queues are in use on this core at once; retry, or add shards and cores",
-            )
+            Failure::shed("too many queues are in use on this core at once; retry, or add shards and cores")
         })?;
         let watch =
             if let Action::WatchMs(ms) = action { Some(Duration::from_millis(ms.into())) } else { None };

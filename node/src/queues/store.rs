@@ -174,7 +174,7 @@ impl Store {
             }
             Ok(other) => Err(refusal_of(&other, 0)),
             // No request depends on whether the step was applied: the jobs of a lost claim time out.
-            Err(failure) => Err(Failure::unavailable(failure.message)),
+            Err(failure) => Err(failure.retryable(&failure.message)),
         }
     }
 

@@ -106,7 +106,7 @@ impl Host for ShardCores {
             ..Default::default()
         };
         let reply = self.core()?.router.ask(&read).await.map_err(|failure| {
-            Failure::unavailable(format!("cannot look up the query's index: {}", failure.message))
+            failure.retryable(format!("cannot look up the query's index: {}", failure.message))
         })?;
         reply.state.unwrap_or_default().indexes.into_iter().map(NamedIndex::from_wire).collect()
     }

@@ -17,11 +17,10 @@ use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;
 use krita_node_replica::context::Handles;
 use krita_node_replica::context::fan_out::{self, Batch, Destination, LeaderCache, RETRY_BACKOFF, Topology};
-use krita_node_replica::replica::views::SHARE_RETRY_MS;
 use krita_proto::error::ErrorCode;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};
-use krita_proto::v1::{self, CutRound, SnapshotCoverage};
+use krita_proto::v1::{self, CutRound, ErrorCause, SnapshotCoverage};
 use krita_runtime::{Instant, Runtime, TaskClass, jitter};
 
 use crate::snapshots::margins::{Clocks, Margins};
@@ -169,14 +168,14 @@ impl<H: Host> SnapshotCoordinator<H> {
 
     /// Converts a shard's failure into the client's error. The client cannot act on a redirect for a single shard.
     fn for_client(&self, shard: ShardNumber, failure: Failure) -> Failure {
-        if failure.retry_after_ms >= SHARE_RETRY_MS {
+        if failure.cause == ErrorCause::Limit {
             self.metrics.count_limit(Limit::SnapshotsPerToken);
             return failure;
         }
         let message = format!("cannot take a snapshot of shard {shard}: {}", failure.message);
-        match failure.code == ErrorCode::Overloaded {
-            true => Failure::overloaded(message),
-            false => Failure::unavailable(message),
+        match failure.cause == ErrorCause::Conflict {
+            true => Failure::conflict(message),
+            false => failure.retryable(message),
         }
     }
 
@@ -210,7 +209,11 @@ impl<H: Host> SnapshotCoordinator<H> {
         let results = self.round(members, request, limit).await.into_iter();
         let failures = results.filter_map(|((to, _), result)| Some((to.shard, result.err()?)));
         let weight = |failure: &Failure| {
-            (failure.retry_after_ms >= SHARE_RETRY_MS, failure.code != ErrorCode::Overloaded)
+            (
+                failure.cause == ErrorCause::Limit,
+                failure.code != ErrorCode::Overloaded,
+                failure.cause.is_shed(),
+            )
         };
         failures.max_by_key(|(_, failure)| weight(failure)).map_or(Ok(()), Err)
     }
@@ -242,8 +245,7 @@ impl<H: Host> Attempts<'_, H> {
             count(&coordinator.metrics.snapshots.retries);
             failures += 1;
             let pause = jitter(RETRY_BACKOFF.delay(failures), coordinator.runtime.random_u64());
-            if failure.retry_after_ms >= SHARE_RETRY_MS || pause + 4 * survey.clocks.round >= self.time_left()
-            {
+            if failure.cause == ErrorCause::Limit || pause + 4 * survey.clocks.round >= self.time_left() {
                 return Err(coordinator.for_client(shard, failure));
             }
             // Wider margins do not help against a concurrent snapshot, which would only widen its own in turn.

@@ -419,7 +419,7 @@ impl<H: Host> Attempt<'_, H> {
         };
         if self.id.read_only && self.host.now().since(began) > READ_WITHIN {
             // Some locks may have expired.
-            return Err(AttemptError::Retry(Failure::overloaded("reading the keys took too long")));
+            return Err(AttemptError::Retry(Failure::conflict("reading the keys took too long")));
         }
         // The conditions hold, because the keys are locked. The decision applies the reserved adds without naming them.
         let reserved = match self.id.escrow && parts.contains_key(&self.request.shard) {

@@ -159,12 +159,12 @@ async fn contest(
     }
     if is_truncated {
         handled.crowding = [same_key, replaced].concat();
-        return Err(Failure::overloaded(
+        return Err(Failure::conflict(
             "too many writes have claimed a unique value; this attempt was not applied",
         ));
     }
     if is_undecided {
-        return Err(Failure::overloaded(
+        return Err(Failure::conflict(
             "cannot check a unique value: a key that has claimed it is locked or unavailable; this attempt was not \
              applied",
         ));

@@ -242,9 +242,7 @@ impl<H: Host> Coordinator<H> {
         let turn =
             timeout(self.host.runtime(), time_left, self.range_order.enter(ranges, writes, on_write)).await;
         turn.map_err(|_| {
-            Failure::overloaded(
-                "timed out waiting for conflicting transactions; this attempt was not applied",
-            )
+            Failure::conflict("timed out waiting for conflicting transactions; this attempt was not applied")
         })
     }
 
@@ -337,7 +335,7 @@ impl<H: Host> Coordinator<H> {
             }
             Err(AttemptError::Fatal(failure)) if failure.code == ErrorCode::UnknownOutcome => return,
             Err(AttemptError::Retry(_)) if is_wounded() => AbortCause::Wounded,
-            Err(AttemptError::Retry(failure)) if failure.code == ErrorCode::Overloaded => {
+            Err(AttemptError::Retry(failure)) if failure.cause == v1::ErrorCause::Conflict => {
                 AbortCause::Conflict
             }
             Err(AttemptError::Retry(_) | AttemptError::Fatal(_)) => AbortCause::Unavailable,
@@ -367,7 +365,7 @@ impl<H: Host> Coordinator<H> {
         let version = match send(&self.host, scan, Tenant::default()).await {
             Ok(page) if page.items.is_empty() && page.more => return conflict(),
             Ok(page) => page.items.first().map_or(0, |item| item.version),
-            Err(failure) => return Failure::unavailable(failure.message),
+            Err(failure) => return failure.retryable(&failure.message),
         };
         match operation.condition {
             Some(Condition::Version(expected)) if expected != version => condition_failed(position, version),

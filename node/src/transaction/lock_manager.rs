@@ -503,12 +503,12 @@ impl From<Failure> for WaitError {
 }
 
 fn queue_full() -> Failure {
-    Failure::overloaded("too many requests are waiting for locks; this attempt was not applied")
+    Failure::shed("too many requests are waiting for locks; this attempt was not applied")
 }
 
 /// The error for an attempt that lost to another transaction.
 pub(super) fn conflict() -> Failure {
-    Failure::overloaded("conflict with other transactions on the same keys; this attempt was not applied")
+    Failure::conflict("conflict with other transactions on the same keys; this attempt was not applied")
 }
 
 /// The claims of a write, a prepare or a decision.

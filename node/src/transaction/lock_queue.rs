@@ -248,12 +248,12 @@ impl LockQueue {
         self.waiting > WAITERS_MAX
     }
 
-    /// The index of a key that has too many waiters for a further one, and that `owner` has not claimed yet.
-    pub(super) fn full_claim(&self, owner: u64, claims: &Claims) -> Option<usize> {
+    /// Whether a key that `owner` has not claimed yet has too many waiters for a further one.
+    pub(super) fn has_full_key(&self, owner: u64, claims: &Claims) -> bool {
         if self.waiting < KEY_WAITERS_MAX {
-            return None;
+            return false;
         }
-        claims.keys.iter().position(|(key, _)| {
+        claims.keys.iter().any(|(key, _)| {
             let entries = || self.by_key.claims_on(key).chain(self.parked_by_key.claims_on(key));
             entries().filter(|(ticket, _)| !self.granted.contains(ticket)).count() >= KEY_WAITERS_MAX
                 && entries().all(|(ticket, _)| ticket.priority.id != owner)
@@ -775,8 +775,8 @@ mod tests {
         for _ in 0..KEY_WAITERS_MAX {
             enqueue(&mut queue, began(1), keys(&["a"], Mode::Exclusive));
         }
-        let full = [(2, "a"), (1, "a"), (2, "b")].map(|(owner, key)| queue.full_claim(owner, &claims(key)));
-        assert_eq!(full, [Some(1), None, None]);
+        let full = [(2, "a"), (1, "a"), (2, "b")].map(|(owner, key)| queue.has_full_key(owner, &claims(key)));
+        assert_eq!(full, [true, false, false]);
     }
 
     #[test]

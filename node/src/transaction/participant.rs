@@ -176,7 +176,10 @@ impl<H: Host> Participant<H> {
         let Part { transaction, priority, operations, ranges: scanned, scope, clearance, narrows_queries } =
             part;
         self.check_owns(shard, scope, &operations)?;
-        if !self.host.admits(shard, &transaction) || self.would_starve_scan(shard, &operations) {
+        if !self.host.admits(shard, &transaction) {
+            return Err(too_many_transactions());
+        }
+        if self.would_starve_scan(shard, &operations) {
             return Ok(conflict());
         }
         self.host.check(shard, Origin::Participant, operations.iter())?;
@@ -223,7 +226,7 @@ impl<H: Host> Participant<H> {
         drop(guard);
         if !demands.wanted().is_empty() {
             match Box::pin(claim(&self.host, &demands, deadline)).await {
-                Err(failure) if failure.code == krita_proto::error::ErrorCode::Overloaded => {
+                Err(failure) if failure.cause == v1::ErrorCause::Conflict => {
                     return Ok(conflict());
                 }
                 Err(failure) => return Err(failure),
@@ -303,7 +306,7 @@ impl<H: Host> Participant<H> {
                 Err(Failure { message, ..failure })
             }
             Outcome::Locked(_) => Ok(v1::TransactionStepReply { lost_race: true, ..conflict() }),
-            Outcome::LostRace | Outcome::Over | Outcome::NoRoom => Ok(conflict()),
+            Outcome::LostRace | Outcome::Over => Ok(conflict()),
             Outcome::NotOwner => Err(part_moved()),
             _ => Err(failure),
         }
@@ -336,7 +339,7 @@ impl<H: Host> Participant<H> {
                 Ok(step_reply(TransactionState::Committed, version))
             }
             Outcome::Settled(Decision::Abort) => Ok(step_reply(TransactionState::GivenUp, 0)),
-            _ => Err(Failure::overloaded("too many transactions are in progress")),
+            _ => Err(too_many_transactions()),
         }
     }
 
@@ -375,6 +378,10 @@ fn vote_to_abort(error: WaitError) -> StepResult {
         WaitError::Ended => Ok(conflict()),
         WaitError::Failed(failure) => Err(failure),
     }
+}
+
+fn too_many_transactions() -> Failure {
+    Failure::shed("too many transactions are in progress")
 }
 
 fn conflict() -> v1::TransactionStepReply {

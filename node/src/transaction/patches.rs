@@ -58,7 +58,7 @@ pub(super) async fn run_with_patches<H: Host>(attempt: Attempt<'_, H>) -> Attemp
         // Do not wait for memory: waiters would hold the values that they have read, and locks that others need.
         let bytes = stored.iter().map(|stored| stored.value.len()).sum();
         let _memory = host.try_reserve_patched(bytes).ok_or_else(|| {
-            AttemptError::Retry(Failure::overloaded("cannot patch: too many large values are being patched"))
+            AttemptError::Retry(Failure::shed("cannot patch: too many large values are being patched"))
         })?;
         let operations = resolve(host, transaction, stored, bytes_max(request, ring)).await?;
         let transaction = Transaction { operations, lock_owner: Some(owner), ..transaction.clone() };
@@ -114,10 +114,9 @@ async fn read_for_update(
             let position = positions.get(failure.operation as usize).copied().unwrap_or(0);
             Err(AttemptError::Retry(Failure { operation: position as u32, hint: None, ..failure }))
         }
-        Err(failure) => Err(AttemptError::Retry(Failure::unavailable(format!(
-            "cannot read a patched key: {}",
-            failure.message
-        )))),
+        Err(failure) => Err(AttemptError::Retry(
+            failure.retryable(format!("cannot read a patched key: {}", failure.message)),
+        )),
     }
 }
 

@@ -99,9 +99,10 @@ impl Request {
     ) -> AttemptError {
         let (position, key) = self.record_wait(part, index);
         // Use the error code of a conflict, which released clients retry.
-        let Failure { code, retry_after_ms, .. } = conflict();
+        let Failure { code, cause, retry_after_ms, .. } = conflict();
         AttemptError::Retry(Failure {
             code,
+            cause,
             retry_after_ms,
             ..lock_timeout(position, key, holder_coordinator)
         })
@@ -232,7 +233,7 @@ pub(super) async fn prepare_all<'a, H: Host>(
         1 => Either::Left(stream::once(Box::pin(votes.next().expect("there is one part")))),
         _ => Either::Right(votes.collect::<FuturesUnordered<_>>()),
     };
-    let (mut above, mut unavailable, mut violation) = (0, None::<Failure>, None);
+    let (mut above, mut failed, mut violation) = (0, None::<Failure>, None);
     let mut found = vec![RangeDigest::default(); ranges.len()];
     while let Some((part, vote)) = votes.next().await {
         let reply = match vote {
@@ -249,10 +250,12 @@ pub(super) async fn prepare_all<'a, H: Host>(
             }
             // The next attempt needs the latest log time of all participants.
             Err(failure) => {
-                let log_time_ms =
-                    failure.log_time_ms.max(unavailable.map_or(0, |earlier| earlier.log_time_ms));
+                let log_time_ms = failure.log_time_ms.max(failed.as_ref().map_or(0, |it| it.log_time_ms));
                 let message = format!("a participant shard of the transaction failed: {}", failure.message);
-                unavailable = Some(Failure { log_time_ms, ..Failure::unavailable(message) });
+                // An outage takes precedence over a lack of capacity, so that the next attempt probes the shards first.
+                let outage = failed.filter(|earlier| !earlier.cause.is_shed());
+                failed =
+                    Some(Failure { log_time_ms, ..outage.unwrap_or_else(|| failure.retryable(message)) });
                 continue;
             }
         };
@@ -265,7 +268,7 @@ pub(super) async fn prepare_all<'a, H: Host>(
             *found += RangeDigest { keys, digest };
         }
     }
-    if let Some(failure) = unavailable {
+    if let Some(failure) = failed {
         return Err(AttemptError::Retry(failure));
     }
     let changed =

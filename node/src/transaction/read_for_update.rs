@@ -97,7 +97,10 @@ impl<H: Host> ReadForUpdate<H> {
                 self.busy_keys.hand_over(exclusive.map(|(key, _)| key), guard, held_for, now);
             }
             Err(failure) => {
-                if failure.contended || (is_busy && failure.code == ErrorCode::Overloaded) {
+                if failure.contended
+                    || failure.cause.is_shed()
+                    || (is_busy && failure.code == ErrorCode::Overloaded)
+                {
                     on_rejection();
                 }
                 responder.fail(&failure);
@@ -196,8 +199,10 @@ impl<H: Host> ReadForUpdate<H> {
         if retried.is_some() && self.cancellations.take_early_release((shard, id)) {
             return Err(canceled());
         }
-        if let Some(index) = self.locks.with_queue(shard, |queue| queue.full_claim(id, claims)).flatten() {
-            return Err(too_many_waiters(index));
+        if self.locks.with_queue(shard, |queue| queue.has_full_key(id, claims)) == Some(true) {
+            return Err(Failure::shed(
+                "cannot lock a key: too many requests are waiting for it; retry later",
+            ));
         }
         // If the response to an earlier copy was lost, the request must not wait for its own locks.
         let earlier =
@@ -340,12 +345,7 @@ impl<H: Host> ReadForUpdate<H> {
 
 /// The error is retryable, because a transaction that continues may also release its locks.
 fn canceled() -> Failure {
-    Failure::overloaded("cannot lock the keys: the lock owner has released its locks meanwhile; retry")
-}
-
-fn too_many_waiters(index: usize) -> Failure {
-    let failure = Failure::overloaded("cannot lock a key: too many requests are waiting for it; retry later");
-    Failure { contended: true, operation: index as u32, ..failure }
+    Failure::conflict("cannot lock the keys: the lock owner has released its locks meanwhile; retry")
 }
 
 /// Copies the request's keys and ranges into claims, so that a lock does not retain the buffer in which its request

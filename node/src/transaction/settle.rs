@@ -77,7 +77,7 @@ async fn outcome(
     let step = Step::Refuse { operation, current_version: 0 };
     // Settling is idempotent, so every failure is retryable.
     let outcome = host.execute(shard, request, Vec::new(), step, deadline).await;
-    let outcome = outcome.map_err(|failure| Failure::unavailable(failure.message))?;
+    let outcome = outcome.map_err(|failure| failure.retryable(&failure.message))?;
     let (served_by, never_registered) =
         host.with_shard(shard, |shard| (shard.served_by(), never_registered(shard, settle, sent_at)))?;
     // Around the change to hash tags, the write may have gone to the owner of another position.

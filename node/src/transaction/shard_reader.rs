@@ -199,7 +199,7 @@ impl ShardReader {
         let mut polls = 0;
         while !current.is_empty() {
             if self.runtime.now() >= until {
-                return Err(Failure::overloaded("a transaction has locked a key of the read"));
+                return Err(Failure::conflict("a transaction has locked a key of the read"));
             }
             polls += 1;
             self.runtime.sleep(POLL.delay(polls)).await;

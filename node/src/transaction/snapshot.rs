@@ -20,13 +20,12 @@ use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;
 use krita_node_machine::Outcome;
 use krita_node_machine::command::step::{Decision, Step, TransactionId};
-use krita_node_replica::replica::views;
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};
 use krita_proto::v1;
-use krita_proto::v1::TransactionState;
+use krita_proto::v1::{ErrorCause, TransactionState};
 use krita_runtime::{Instant, TaskClass, jitter};
 
 use crate::transaction::finisher::Finisher;
@@ -113,7 +112,7 @@ impl<H: Host> SnapshotCoordinator<H> {
             let result = self.attempt(attempt).await;
             self.freezes.end_coordinating(&id);
             let Err(failure) = result else { return result };
-            if failure.retry_after_ms >= views::SHARE_RETRY_MS {
+            if failure.cause == ErrorCause::Limit {
                 self.host.metrics().count_limit(Limit::SnapshotsPerToken);
                 return Err(failure);
             }
@@ -139,7 +138,7 @@ impl<H: Host> SnapshotCoordinator<H> {
             |parts: &[(ShardNumber, HashRange)]| parts.iter().map(|(shard, _)| *shard).collect::<Vec<_>>();
         if let Err(failure) = self.freeze(attempt, &first).await {
             // A shard that rejected the freeze has nothing to abort.
-            if failure.code != ErrorCode::Overloaded {
+            if failure.cause != ErrorCause::Conflict {
                 self.finisher.broadcast(id, numbers(&first), Decision::Abort);
             }
             return Err(failure);
@@ -173,7 +172,7 @@ impl<H: Host> SnapshotCoordinator<H> {
                 Ok(reply) if reply.state() == TransactionState::Prepared => {}
                 Ok(_) => {
                     result =
-                        Err(Failure::overloaded("too many snapshots are being created at once; retry later"))
+                        Err(Failure::conflict("too many snapshots are being created at once; retry later"))
                 }
                 Err(failure) if failure.code == ErrorCode::RangeMoved => {
                     result =
@@ -183,7 +182,7 @@ impl<H: Host> SnapshotCoordinator<H> {
                     log_time_ms = log_time_ms.max(failure.log_time_ms);
                     let message =
                         format!("cannot take a snapshot: a shard is not responding: {}", failure.message);
-                    result = Err(Failure::unavailable(message));
+                    result = Err(failure.retryable(message));
                 }
             }
         }
@@ -213,7 +212,7 @@ impl<H: Host> SnapshotCoordinator<H> {
             page => page,
         });
         let pages = pages.collect::<Result<_, _>>()?;
-        let timed_out = || Failure::overloaded("cannot take a snapshot: timed out pinning all shards");
+        let timed_out = || Failure::shed("cannot take a snapshot: timed out pinning all shards");
         if self.host.now() >= attempt.deadline {
             return Err(timed_out());
         }
@@ -221,7 +220,7 @@ impl<H: Host> SnapshotCoordinator<H> {
         match self.host.execute_within(attempt.id.coordinator, attempt.anchor, step, attempt.deadline).await {
             Ok(Outcome::Applied(_)) => Ok(pages),
             Ok(_) => Err(timed_out()),
-            Err(failure) => Err(Failure::unavailable(failure.message)),
+            Err(failure) => Err(failure.retryable(&failure.message)),
         }
     }
 }

@@ -102,10 +102,8 @@ impl UniqueChecker {
             let bytes: usize =
                 attempt.operations.iter().filter_map(|it| it.action.value()).map(Bytes::len).sum();
             let busy = "too many patches wait for unique values; this attempt was not applied";
-            *memory = self
-                .claiming
-                .try_take(bytes as u64)
-                .ok_or_else(|| Setback::Retry(Failure::overloaded(busy)))?;
+            *memory =
+                self.claiming.try_take(bytes as u64).ok_or_else(|| Setback::Retry(Failure::shed(busy)))?;
         }
         match claim(host, &demands, deadline).await {
             Ok(Verdict::Free { moves_values, above }) => {

@@ -237,7 +237,7 @@ impl Verifier {
             }
         }
         match duplicates.is_empty() {
-            true => Err(Failure::overloaded("a key has changed while its value was claimed")),
+            true => Err(Failure::conflict("a key has changed while its value was claimed")),
             false => Ok(duplicates),
         }
     }

@@ -217,7 +217,7 @@ impl<H: Host> Pipeline<H> {
                     held =
                         matches!(retry, Retry::LostRace(_)).then_some(locked).filter(|it| it.guard.is_some());
                     let (Retry::LostRace(returned) | Retry::Locked(returned)) = retry;
-                    (Failure::overloaded(CONFLICT), returned)
+                    (Failure::conflict(CONFLICT), returned)
                 }
             };
             request.claiming = Claiming::Separately;

@@ -1342,8 +1342,8 @@ pub mod json_scalar {
 }
 /// Deletes one page of keys from a range, across all shards. Any node serves it. To delete the whole range, send the
 /// request again with the reply's `cursor` until that is empty. The deletion is not atomic: every key that existed at
-/// the start and was not written meanwhile is deleted, but keys that were written meanwhile may or may not be deleted. A
-/// request is safe to repeat. Requires read and write permission.
+/// the start and was not written meanwhile is deleted, but keys that were written meanwhile may or may not be deleted.
+/// With `cursor_first`, a request is safe to repeat. Requires read and write permission.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DeleteRange {
     /// `start`, `end` and `prefix` are as in Query. If all three are empty, `all` must be set.
@@ -1370,6 +1370,11 @@ pub struct DeleteRange {
     /// queues too, as clients before 0.3.0 expect.
     #[prost(bool, tag = "8")]
     pub reads_queues: bool,
+    /// If `cursor` is empty, only return a cursor for the keys that exist now. A request with that cursor or a later one
+    /// then never deletes a key that was written after this reply, however late it arrives. The native protocol implies
+    /// this option. It has no effect below feature version 23.
+    #[prost(bool, tag = "9")]
+    pub cursor_first: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DeleteRangeReply {
@@ -1920,6 +1925,9 @@ pub struct Error {
     /// What happened to a write. Since release 0.3.0.
     #[prost(enumeration = "ErrorOutcome", tag = "12")]
     pub outcome: i32,
+    /// Why the error is OVERLOADED or UNAVAILABLE. Since release 0.4.0.
+    #[prost(enumeration = "ErrorCause", tag = "13")]
+    pub cause: i32,
     /// Set if the error is RATE_LIMITED. In the native protocol, `code` is then OVERLOADED, which released clients retry.
     #[prost(bool, tag = "48")]
     pub rate_limited: bool,
@@ -3415,6 +3423,50 @@ impl SnapshotCoverage {
             "SNAPSHOT_COVERAGE_RING" => Some(Self::Ring),
             "SNAPSHOT_COVERAGE_RANGE" => Some(Self::Range),
             "SNAPSHOT_COVERAGE_AVAILABLE" => Some(Self::Available),
+            _ => None,
+        }
+    }
+}
+/// Refines an error's code by what the caller should do. Clients and nodes before release 0.4.0 infer the cause from
+/// `retry_after_ms`, so the delay always stays within the range that is given here.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum ErrorCause {
+    /// None of these, or a node of an earlier release has sent or forwarded the error.
+    Unspecified = 0,
+    /// OVERLOADED, with at most 10 ms: the request lost to another on the same keys. Retry after a short backoff.
+    Conflict = 1,
+    /// OVERLOADED, with 11 to 999 ms: a node lacks a resource, or a queue is full. Retry on the same node, within a retry
+    /// budget.
+    Capacity = 2,
+    /// OVERLOADED, with at least 1 s: a node has reached its limit on something that clients hold open, such as
+    /// connections, long polls or snapshots. End some, or retry within a retry budget; another node may be below it.
+    Limit = 3,
+    /// UNAVAILABLE, with at least 1 s: too many of a shard's nodes are down. Only REST and gRPC report this.
+    LostShard = 4,
+}
+impl ErrorCause {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "ERROR_CAUSE_UNSPECIFIED",
+            Self::Conflict => "ERROR_CAUSE_CONFLICT",
+            Self::Capacity => "ERROR_CAUSE_CAPACITY",
+            Self::Limit => "ERROR_CAUSE_LIMIT",
+            Self::LostShard => "ERROR_CAUSE_LOST_SHARD",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "ERROR_CAUSE_UNSPECIFIED" => Some(Self::Unspecified),
+            "ERROR_CAUSE_CONFLICT" => Some(Self::Conflict),
+            "ERROR_CAUSE_CAPACITY" => Some(Self::Capacity),
+            "ERROR_CAUSE_LIMIT" => Some(Self::Limit),
+            "ERROR_CAUSE_LOST_SHARD" => Some(Self::LostShard),
             _ => None,
         }
     }
@@ -6182,7 +6234,7 @@ pub struct TransactionStep {
     /// must check `more_finished` in the reply.
     #[prost(message, repeated, tag = "74")]
     pub more_decisions: ::prost::alloc::vec::Vec<TransactionDecision>,
-    #[prost(oneof = "transaction_step::Step", tags = "3, 4, 5, 7, 8, 10")]
+    #[prost(oneof = "transaction_step::Step", tags = "3, 4, 5, 7, 8, 10, 90")]
     pub step: ::core::option::Option<transaction_step::Step>,
 }
 /// Nested message and enum types in `TransactionStep`.
@@ -6201,12 +6253,16 @@ pub mod transaction_step {
         /// Block writes to the shard until the transaction ends.
         #[prost(bool, tag = "7")]
         Freeze(bool),
-        /// Makes every later version of the shard greater than this one. The transaction is ignored.
+        /// Starts a restore: makes every later version of the shard greater than this one, and ends its watches. The
+        /// transaction is ignored.
         #[prost(uint64, tag = "8")]
         AdvanceClock(u64),
         /// Return at most this many of the shard's locks, oldest first. This step does not belong to a transaction.
         #[prost(uint32, tag = "10")]
         ListLocks(u32),
+        /// Like `advance_clock`, but watches continue. From feature version 23.
+        #[prost(uint64, tag = "90")]
+        PassVersion(u64),
     }
 }
 /// The fields are those of a TransactionStep.

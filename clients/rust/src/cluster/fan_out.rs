@@ -294,7 +294,7 @@ impl Cluster {
 /// Decodes the response to a request of this kind.
 fn outcome_of(request: FrameKind, frame: &Frame) -> Result<Response, Attempt> {
     let decoded = match frame.kind {
-        FrameKind::Error => frame.decode().map(|error| Err(Attempt::Refused(ServerError::new(error)))),
+        FrameKind::Error => frame.decode().map(|error| Err(Attempt::Refused(ServerError::from_wire(error)))),
         _ => Response::decode(request.reply().expect("a client sends requests only"), frame).map(Ok),
     };
     decoded.unwrap_or_else(|error| Err(Attempt::Lost(error.to_string())))

@@ -249,7 +249,7 @@ impl Connection {
 
     fn greeted(&mut self, frame: &Frame) -> Result<v1::HelloReply, ConnectionError> {
         if frame.kind == FrameKind::Error {
-            return Err(ConnectionError::Refused(ServerError::new(frame.decode()?)));
+            return Err(ConnectionError::Refused(ServerError::from_wire(frame.decode()?)));
         }
         let reply: v1::HelloReply = frame.decode()?;
         if reply.protocol_version != PROTOCOL_VERSION {
@@ -273,7 +273,7 @@ impl Connection {
     ) -> Result<E, ConnectionError> {
         let correlation = frame.correlation;
         if correlation == 0 && frame.kind == FrameKind::Error {
-            return Err(ConnectionError::Refused(ServerError::new(frame.decode()?)));
+            return Err(ConnectionError::Refused(ServerError::from_wire(frame.decode()?)));
         }
         let Some((expected, floor)) = self.in_flight.remove(&correlation) else {
             return Err(ConnectionError::Protocol(format!(
@@ -286,7 +286,7 @@ impl Connection {
             self.floor.observe(reported, if frame.kind == FrameKind::Error { 0 } else { floor });
         }
         let answer = if frame.kind == FrameKind::Error {
-            Err(ServerError::new(frame.decode()?))
+            Err(ServerError::from_wire(frame.decode()?))
         } else {
             Ok(decode(expected, frame)?)
         };

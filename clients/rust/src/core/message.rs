@@ -2,6 +2,7 @@
 
 use krita_proto::error::ErrorCode;
 use krita_proto::routing::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
+use krita_proto::v1::ErrorCause;
 
 use crate::error::{Detail, Error, Result};
 use crate::types::Condition;
@@ -129,9 +130,6 @@ pub enum Response {
     Bundle(v1::BundleReply),
 }
 
-/// The longest delay that a node suggests after a conflict between transactions, which is `OVERLOADED` too.
-pub(crate) const CONFLICT_RETRY_MS_MAX: u32 = 10;
-
 /// An error response from the server.
 #[derive(Clone, PartialEq, Debug)]
 pub struct ServerError {
@@ -147,6 +145,16 @@ impl ServerError {
         Self { code: message.error_code(), message }
     }
 
+    /// Converts an error to the released shape, which has no field for the cause. The delay stands for the cause there,
+    /// so a declared cause replaces a delay that implies another.
+    pub(crate) fn from_wire(mut error: super::wire::Error) -> Self {
+        let cause = error.error_cause();
+        if cause != ErrorCause::implied_by(error.error_code(), error.retry_after_ms) {
+            error.retry_after_ms = cause.delay_ms();
+        }
+        Self::new(error.into())
+    }
+
     /// Whether the shard rejected the session as unknown and too old to register. *This attempt* was not applied, but
     /// an earlier attempt with the same id may have been.
     ///
@@ -155,11 +163,9 @@ impl ServerError {
         self.code == ErrorCode::UnknownOutcome && self.message.log_time_ms != 0
     }
 
-    /// Whether the node has rejected the request for lack of capacity, before starting it.
+    /// Whether the node has rejected the request for lack of capacity.
     pub(crate) fn is_shed(&self) -> bool {
-        self.code == ErrorCode::Overloaded
-            && !self.message.contended
-            && self.message.retry_after_ms > CONFLICT_RETRY_MS_MAX
+        ErrorCause::implied_by(self.code, self.message.retry_after_ms).is_shed()
     }
 
     /// Converts the server's error into a client error.

@@ -123,7 +123,7 @@ impl CoreMesh {
             CoreMessage::Request(request) => {
                 // The other core has not seen the request, so nothing was applied.
                 if let Some(responder) = self.redeem_ticket(request.ticket) {
-                    responder.fail(&Failure::overloaded(format!("{to} is overloaded")));
+                    responder.fail(&Failure::shed(format!("{to} is overloaded")));
                 }
             }
             reply => self.send(to, reply),
@@ -147,7 +147,7 @@ impl CoreMesh {
     pub fn issue_ticket(&self, responder: Responder) -> Option<u64> {
         let mut tickets = self.tickets.borrow_mut();
         if tickets.len() >= TICKETS_MAX {
-            responder.fail(&Failure::overloaded("too many requests are waiting for other cores"));
+            responder.fail(&Failure::shed("too many requests are waiting for other cores"));
             return None;
         }
         let ticket = self.last_ticket.get() + 1;

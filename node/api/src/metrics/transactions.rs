@@ -12,7 +12,7 @@ use crate::metrics::table::Id;
 pub enum AbortCause {
     /// A key had changed since it was read, or a condition or an add failed.
     Condition,
-    /// The transaction did not get a lock in time, or a shard had reached a limit.
+    /// The transaction did not get a lock in time.
     Conflict,
     /// The transaction was aborted by an older transaction, or by a participant that had waited too long.
     Wounded,

@@ -260,5 +260,5 @@ pub fn reject(metrics: &CoreMetrics, exceeded: QuotaExceeded, which: &str) -> Fa
         "cannot wait: {owner} reached the limit of {count} long polls (waits, acquires and watches) that {which}; \
          end some, or spread them over more connections and nodes"
     );
-    Failure { retry_after_ms: 1_000, ..Failure::overloaded(message) }
+    Failure::at_limit(message)
 }

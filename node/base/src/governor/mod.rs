@@ -35,7 +35,7 @@ use self::accounts::{Account, Accounts};
 pub use self::accounts::{Pressure, Statistics};
 pub use self::excess::Age;
 use self::excess::Excess;
-use self::queue::{Queue, WAIT_MAX, Waiter};
+use self::queue::{Queue, Waiter};
 use self::windows::{ADAPT_INTERVAL, CoreWindow, LaneWindow, Lanes, Place};
 pub use self::work::{Kind, Lane, Resource, Work};
 use crate::failure::Failure;
@@ -343,9 +343,9 @@ impl Governor {
 
     /// The error of a request that was rejected for lack of `resource`.
     pub fn failure(resource: Resource) -> Failure {
-        let message =
-            ["the node is overloaded (", resource.name(), "); this attempt was not applied"].concat();
-        Failure { retry_after_ms: WAIT_MAX.as_millis() as u32, ..Failure::overloaded(message) }
+        Failure::shed(
+            ["the node is overloaded (", resource.name(), "); this attempt was not applied"].concat(),
+        )
     }
 }
 

@@ -17,7 +17,7 @@ use crate::tenant::Tenant;
 const BURST_MAX: Duration = Duration::from_secs(1);
 
 /// The longest wait in such a flow. Rejecting at once would only make clients without a backoff send more.
-pub(super) const WAIT_MAX: Duration = Duration::from_millis(200);
+const WAIT_MAX: Duration = Duration::from_millis(200);
 
 /// The longest wait of a large write. It is expensive to send again, and a few dozen of them, as from one import,
 /// already take this long. So such a flow holds overload only once it has had to reject one.

@@ -96,9 +96,7 @@ impl Bundles {
         let decoded = decode(sender, frame).and_then(|(bundle, requests)| {
             match self.open_requests.get() + requests.len() <= OPEN_REQUESTS_MAX {
                 true => Ok((bundle, requests)),
-                false => {
-                    Err(Failure::overloaded("the connection has too many bundles in progress; retry later"))
-                }
+                false => Err(Failure::shed("the connection has too many bundles in progress; retry later")),
             }
         });
         let (bundle, requests) = match decoded {

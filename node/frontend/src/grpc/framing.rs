@@ -263,7 +263,7 @@ fn body_failure(error: BodyError) -> Status {
     let code = match error {
         BodyError::TooLarge(_) | BodyError::Broken(_) | BodyError::Reset => ErrorCode::InvalidArgument,
         BodyError::Timeout => ErrorCode::DeadlineExceeded,
-        BodyError::Overloaded | BodyError::Displaced => return Failure::overloaded(error.to_string()).into(),
+        BodyError::Overloaded | BodyError::Displaced => return Failure::shed(error.to_string()).into(),
     };
     Failure::new(code, error.to_string()).into()
 }

@@ -57,7 +57,7 @@ async fn serve_stream(runtime: &Runtime, mut messages: Messages, mut sender: Bod
             return;
         }
     }
-    let failure = Failure::overloaded("too many reflection requests on this stream: open a new one");
+    let failure = Failure::at_limit("too many reflection requests on this stream: open a new one");
     sender.finish(Some(Status::from(failure).trailers()));
 }
 

@@ -123,6 +123,9 @@ fn details(code: u8, failure: &Failure) -> Vec<u8> {
     let rule = failure.retry_rule();
     metadata.insert("retry".to_owned(), rule.retry.to_string());
     metadata.insert("outcome".to_owned(), rule.outcome_name().to_owned());
+    if let Some(cause) = failure.cause.name() {
+        metadata.insert("cause".to_owned(), cause.to_owned());
+    }
     if failure.idempotency_key_reused {
         metadata.insert("idempotency_key_reused".to_owned(), "true".to_owned());
     }
@@ -245,6 +248,14 @@ mod tests {
             let info = ErrorInfo::decode(&status.details[1].value[..]).unwrap();
             assert_eq!(info.metadata.contains_key("read_only"), read_only);
         }
+    }
+
+    #[test]
+    fn cause_is_in_both_details() {
+        let status = RpcStatus::decode(&details(8, &Failure::shed(""))[..]).unwrap();
+        let error = v1::Error::decode(&status.details[0].value[..]).unwrap();
+        assert_eq!(error.cause(), v1::ErrorCause::Capacity);
+        assert_eq!(ErrorInfo::decode(&status.details[1].value[..]).unwrap().metadata["cause"], "capacity");
     }
 
     #[test]

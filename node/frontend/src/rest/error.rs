@@ -139,6 +139,7 @@ impl RestError {
             action,
             retry: Some(rule.retry),
             outcome: Some(rule.outcome_name()),
+            cause: failure.cause.name(),
             retry_after_ms: (failure.retry_after_ms > 0).then_some(failure.retry_after_ms),
             current_version: is_condition.then_some(failure.current_version),
             operation: (is_condition || concerns_key(failure) || concerns_job(failure))
@@ -216,7 +217,7 @@ mod tests {
     fn retry_and_outcome_do_not_follow_from_the_status() {
         let reused = Failure { idempotency_key_reused: true, ..Failure::invalid("") };
         for (failure, retry, outcome) in [
-            (Failure::overloaded(""), true, "attempt_not_applied"),
+            (Failure::shed(""), true, "attempt_not_applied"),
             (Failure::new(ErrorCode::QueueFull, ""), false, "never_applied"),
             (Failure::unknown_outcome(""), true, "unknown"),
             (reused, false, "unknown"),
@@ -227,8 +228,21 @@ mod tests {
     }
 
     #[test]
+    fn cause_refines_the_code() {
+        for (failure, cause) in [
+            (Failure::conflict(""), Some("conflict")),
+            (Failure::shed(""), Some("capacity")),
+            (Failure::at_limit(""), Some("limit")),
+            (Failure::lost_shard(""), Some("lost_shard")),
+            (Failure::unavailable(""), None),
+        ] {
+            assert_eq!(RestError::from(failure).detail().cause, cause);
+        }
+    }
+
+    #[test]
     fn error_details_are_also_sent_as_headers() {
-        let overloaded = RestError::from(Failure::overloaded("busy")).response();
+        let overloaded = RestError::from(Failure::shed("busy")).response();
         assert_eq!(overloaded.headers()[header::RETRY_AFTER], "1");
         let method = RestError::method("GET, HEAD").response();
         assert_eq!(

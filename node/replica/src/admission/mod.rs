@@ -190,9 +190,7 @@ impl Admission {
             return Ok(());
         }
         self.governor.record_rejection(Resource::Disk, Tenant::default());
-        Err(Failure::overloaded(
-            "cannot accept the write: too many writes wait for the leader's disk; retry later",
-        ))
+        Err(Failure::shed("cannot accept the write: too many writes wait for the leader's disk; retry later"))
     }
 
     #[inline]

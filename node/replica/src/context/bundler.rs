@@ -257,7 +257,7 @@ mod tests {
     fn failed_continuation_does_not_claim_that_its_requests_had_no_effect() {
         run(async |context| {
             let not_sent = RequestError::NotSent("down".to_owned());
-            let rejected = RequestError::Refused(Box::new(Failure::overloaded("down").to_wire()));
+            let rejected = RequestError::Refused(Box::new(Failure::shed("down").to_wire()));
             let last = async |replies: Vec<Reply>| scan(&context.runtime, &[2, 2], replies).await.1.remove(1);
             for error in [not_sent, rejected] {
                 assert_eq!(last(vec![Err(error.clone())]).await, Err(error.clone()));

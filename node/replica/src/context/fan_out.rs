@@ -236,7 +236,7 @@ mod tests {
 
     #[test]
     fn error_of_one_shard_does_not_fail_the_others() {
-        let failed = v1::ShardPage { error: Some(Failure::overloaded("busy").to_wire()), ..page(2) };
+        let failed = v1::ShardPage { error: Some(Failure::shed("busy").to_wire()), ..page(2) };
         assert_eq!(errors(Ok(vec![page(1), failed, page(3)])), [None, Some(ErrorCode::Overloaded), None]);
     }
 

@@ -88,8 +88,7 @@ impl BlockedRequests {
         if self.requests.len() < BLOCKED_MAX {
             self.requests.push(blocked);
         } else {
-            blocked
-                .fail(Failure::overloaded("too many requests are waiting for keys locked by transactions"));
+            blocked.fail(Failure::shed("too many requests are waiting for keys locked by transactions"));
         }
     }
 
@@ -288,7 +287,7 @@ mod tests {
         (0..BLOCKED_MAX).for_each(|_| blocked.push(read(100).0));
         let (request, mut reply) = read(100);
         blocked.push(request);
-        assert_eq!(code(&mut reply), Some(Failure::overloaded("").code));
+        assert_eq!(code(&mut reply), Some(Failure::shed("").code));
     }
 
     #[test]

@@ -223,9 +223,11 @@ impl Cuts {
 
     fn check_capacity(&self, plan: &CutPlan) -> Result<(), Failure> {
         // The marker of another snapshot has already advanced the clock to this cut's version.
-        let is_overtaken = plan.version <= self.last_version;
-        match is_overtaken || self.cuts.len() >= CUTS_MAX {
-            true => Err(Failure::overloaded("too many snapshots are being taken at once")),
+        if plan.version <= self.last_version {
+            return Err(Failure::conflict("a concurrent snapshot has overtaken this one"));
+        }
+        match self.cuts.len() >= CUTS_MAX {
+            true => Err(Failure::shed("too many snapshots are being taken at once")),
             false => Ok(()),
         }
     }
@@ -272,7 +274,7 @@ impl PinnedCut {
             })
         });
         match has_overdue_key {
-            true => Err(Failure::overloaded("a transaction has delayed the expiry of a key")),
+            true => Err(Failure::conflict("a transaction has delayed the expiry of a key")),
             false => Ok(view),
         }
     }

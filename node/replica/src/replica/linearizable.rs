@@ -106,7 +106,7 @@ impl PendingReads {
     /// Starts Raft's ReadIndex protocol for a read. Returns its token, unless it has failed.
     fn confirm(&mut self, group: &mut Group, now: Instant, read: PendingRead) -> Option<u64> {
         if self.confirmed.len() >= CONFIRMED_MAX {
-            read.fail(Failure::overloaded("too many reads are waiting for this shard to apply its log"));
+            read.fail(Failure::shed("too many reads are waiting for this shard to apply its log"));
             return None;
         }
         self.last_token += 1;
@@ -117,7 +117,7 @@ impl PendingReads {
             }
             Err(ReadError::NotLeader { .. }) => read.fail(group.not_leader()),
             Err(ReadError::TooMuchPending) => {
-                read.fail(Failure::overloaded("too many reads are waiting for this shard"));
+                read.fail(Failure::shed("too many reads are waiting for this shard"));
             }
         }
         None

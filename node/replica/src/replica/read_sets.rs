@@ -189,7 +189,7 @@ impl SetRead {
             .zip(&content.keys)
             .any(|(it, key)| it.as_ref().map_or(0, |it| it.version) != key.version)
         {
-            return Err(Failure::overloaded("a value was overwritten while it was being read").into());
+            return Err(Failure::conflict("a value was overwritten while it was being read").into());
         }
         if detail == Detail::Values {
             let results = values.into_iter().map(|found| {

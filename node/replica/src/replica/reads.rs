@@ -439,7 +439,7 @@ pub(super) async fn values_of(
         }
         return Ok(values);
     }
-    Err(Failure::overloaded(
+    Err(Failure::conflict(
         "the keys are changing faster than they can be read, or a corrupt value cannot be fetched from another replica \
          right now",
     ).into())
@@ -466,7 +466,7 @@ pub(super) async fn reread_value(
 /// Reserves memory for `bytes` of values from the core's budget for reads.
 pub(super) async fn reserve_read_memory(source: &Rc<ReadSource>, bytes: u64) -> Result<Reservation, Failure> {
     let share = timeout(&source.runtime, READING_WAIT_MAX, source.reading.take(bytes)).await;
-    share.map_err(|_| Failure::overloaded("this node is reading too many large values at once"))
+    share.map_err(|_| Failure::shed("this node is reading too many large values at once"))
 }
 
 /// The error for a page of a snapshot whose view is no longer pinned.
@@ -501,7 +501,7 @@ pub fn read_failure(error: &ReadError) -> Failure {
                 "the value failed its checksum, and no other replica has an intact copy",
             )
         }
-        ReadError::Stale => Failure::overloaded(
+        ReadError::Stale => Failure::conflict(
             "a value was overwritten while it was being read, or is corrupt and cannot be fetched from another replica \
              right now",
         ),

@@ -42,10 +42,6 @@ const AGE_MAX_SHORT: Duration = Duration::from_secs(2);
 const PRESSURE_TIGHT: f64 = 1.0;
 const PRESSURE_SHORT: f64 = 2.0;
 
-/// How long a token that has used up its share of views should wait before it retries a snapshot. Each attempt briefly
-/// delays all writes.
-pub const SHARE_RETRY_MS: u32 = 1000;
-
 /// Which views may serve a page.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ViewKind {
@@ -311,9 +307,9 @@ fn subtract(pinned: &mut PinnedParts, removed: Part) {
 }
 
 fn too_many_snapshots() -> Failure {
-    let message =
-        "cannot take a snapshot: this token has too many open snapshots and scans; close some and retry";
-    Failure { retry_after_ms: SHARE_RETRY_MS, ..Failure::overloaded(message) }
+    Failure::at_limit(
+        "cannot take a snapshot: this token has too many open snapshots and scans; close some and retry",
+    )
 }
 
 /// The maximum age of a view at this space pressure.

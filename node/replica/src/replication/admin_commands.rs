@@ -49,7 +49,7 @@ impl AdminCommands {
         responder: Responder,
     ) {
         if self.running.get() >= RUNNING_MAX {
-            return responder.fail(&Failure::overloaded("too many shard commands are waiting on this core"));
+            return responder.fail(&Failure::shed("too many shard commands are waiting on this core"));
         }
         self.running.set(self.running.get() + 1);
         let result = self.run(shard, command, deadline).await;

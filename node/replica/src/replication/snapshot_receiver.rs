@@ -147,9 +147,7 @@ impl SnapshotReceiver {
             return Err(Failure::unavailable("the snapshot does not fit on the replica's disk"));
         }
         if self.incoming.borrow().len() >= INCOMING_MAX {
-            return Err(Failure::overloaded(
-                "this core is already receiving the maximum number of snapshots",
-            ));
+            return Err(Failure::shed("this core is already receiving the maximum number of snapshots"));
         }
         let now = raft_time(self.runtime.now());
         let offered = self.replicas.with_replica(ShardNumber(begin.shard), |replica| {

@@ -132,7 +132,7 @@ impl HistoryService {
     /// Starts a task that answers the request.
     pub(crate) fn on_request(self: &Rc<Self>, wire: v1::ReadHistory, responder: Responder) {
         if self.in_progress.get() >= READS_MAX {
-            return responder.fail(&Failure::overloaded("too many reads of the history are in progress"));
+            return responder.fail(&Failure::shed("too many reads of the history are in progress"));
         }
         let Some(cluster) = self.replicas.cluster() else {
             return responder.fail(&self.replicas.not_serving());

@@ -106,11 +106,9 @@ impl RangeDeleter {
         }
         let _slot = self.in_progress.take(request.tenant).map_err(|exceeded| match exceeded {
             QuotaExceeded::PerToken(_) => {
-                Failure::overloaded("this token has too many range deletes in progress; retry later")
+                Failure::shed("this token has too many range deletes in progress; retry later")
             }
-            QuotaExceeded::Total(_) => {
-                Failure::overloaded("too many range deletes are in progress; retry later")
-            }
+            QuotaExceeded::Total(_) => Failure::shed("too many range deletes are in progress; retry later"),
         })?;
         let now = self.runtime.now();
         // The listing must leave time for the deletes, and the deletes must leave time for the reply to reach the

@@ -16,7 +16,7 @@ use super::commit::{Commit, Subject};
 use super::exchange::{Exchange, entries};
 use super::scan::KeyRange;
 use super::{Intent, Phase, Transaction};
-use crate::core::message::{CONFLICT_RETRY_MS_MAX, Response};
+use crate::core::message::Response;
 use crate::error::{Error, Result};
 use crate::expiry::Record;
 
@@ -194,12 +194,7 @@ impl Locks {
             }
             Err(error) => {
                 // A node never rejects a release, so one for each rejected request would add to its overload.
-                let is_shed = error.code() == ErrorCode::Overloaded
-                    && error
-                        .detail()
-                        .retry_after
-                        .is_some_and(|it| it.as_millis() > u128::from(CONFLICT_RETRY_MS_MAX));
-                if (is_shed || error.is_lock_timeout()) && self.held.requests == 1 {
+                if (error.is_shed() || error.is_lock_timeout()) && self.held.requests == 1 {
                     self.held.requests = 0;
                     self.held.shards.clear();
                 }

@@ -31,6 +31,12 @@ pub(crate) struct ErrorDetail {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "String")]
     pub outcome: Option<&'static str>,
+    /// OVERLOADED: conflict (retry after a short backoff), capacity (retry within a retry budget), or limit (the same,
+    /// but another node may be below the limit). UNAVAILABLE: lost_shard (too many of a shard's nodes are down).
+    /// Absent before release 0.4.0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String")]
+    pub cause: Option<&'static str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "u32", range(min = 1))]
     pub retry_after_ms: Option<u32>,

@@ -180,7 +180,7 @@ impl Group {
         match error {
             ProposeError::NotLeader { .. } => self.not_leader(),
             ProposeError::TooMuchPending => {
-                Failure::overloaded(format!("too many writes are waiting for shard {}", self.shard))
+                Failure::shed(format!("too many writes are waiting for shard {}", self.shard))
             }
             ProposeError::Transferring => {
                 Failure::unavailable("leadership of the shard is being transferred")

@@ -92,7 +92,7 @@ impl<C: LocalCores> RelayService<C> {
             || sessions.values().map(Session::reads).sum::<usize>() + reads.len() > READS_MAX
         {
             // Fail only the new reads. A failed poll would also end those that are running.
-            let failure = Failure::overloaded("too many reads of the history are being relayed");
+            let failure = Failure::shed("too many reads of the history are being relayed");
             let results = reads.iter().map(|read| result_of(read.number, Err(failure.clone()))).collect();
             return responder.message(&v1::RelayHistoryReply { results });
         }
@@ -146,7 +146,7 @@ impl<C: LocalCores> RelayService<C> {
             let bytes = result.encoded_len();
             let held = session.memory.bytes();
             if bytes > SMALL_RESULT_BYTES && !session.memory.try_resize(held + bytes) {
-                let failure = Failure::overloaded("too much of the history is waiting to be sent");
+                let failure = Failure::shed("too much of the history is waiting to be sent");
                 result = result_of(result.number, Err(failure));
             }
             session.memory.set(held + result.encoded_len());
