@@ -12,10 +12,6 @@ use crate::v1;
 /// The most requests in one bundle.
 pub const REQUESTS_MAX: usize = 256;
 
-/// The most shards on which clients of version 0.2 lock a key range one after another. Later clients lock all but the
-/// first shard at once.
-pub const LOCKS_IN_ORDER_MAX: usize = 8;
-
 /// The most bytes of requests that [`divide`] puts into one bundle.
 const BYTES_MAX: usize = 1 << 20;
 

@@ -29,7 +29,7 @@ use crate::types::{
     VALUE_CHECKSUM_BYTES, value_checksum,
 };
 
-/// The default number of keys per run that a snapshot installation writes. A Bloom filter must be sized in advance, and
+/// The number of keys per run that a snapshot installation writes. A Bloom filter must be sized in advance, and
 /// the snapshot's total number of keys may be unknown.
 const RUN_ITEMS_MAX: u64 = 1 << 20;
 /// An installation checks the free space each time it has written `1 / SPACE_CHECK_DIVISOR` of a segment to runs. A
@@ -59,7 +59,6 @@ struct Staged {
     floors: BTreeMap<Space, Bytes>,
     /// The format version that the items need.
     format_needed: u16,
-    items_expected: u64,
     /// The bytes written to runs since the last check of the free space.
     unchecked_bytes: u64,
     writing: Option<Writing>,
@@ -219,7 +218,7 @@ impl Staged {
         }
         let is_full = |writing: &Writing| match space == Space::DATA {
             _ if writing.is_cut => writing.writer.is_full(),
-            true => writing.items >= self.items_expected,
+            true => writing.items >= RUN_ITEMS_MAX,
             false => space.is_queue() && writing.bytes_left == 0,
         };
         if self.writing.as_ref().is_some_and(|writing| writing.identity.space != space || is_full(writing)) {
@@ -238,8 +237,7 @@ impl Staged {
             let writer = match is_cut {
                 true => RunWriter::create_cut(&inner.runtime, directory, identity, size.0).await?,
                 false => {
-                    RunWriter::create(&inner.runtime, directory, identity, format, self.items_expected)
-                        .await?
+                    RunWriter::create(&inner.runtime, directory, identity, format, RUN_ITEMS_MAX).await?
                 }
             };
             let bytes_left = spaces::installed_run_bytes(written);
@@ -299,7 +297,6 @@ impl Installer {
             last: None,
             floors: BTreeMap::new(),
             format_needed: FORMAT_VERSION,
-            items_expected: RUN_ITEMS_MAX,
             unchecked_bytes: 0,
             writing: None,
             copying: None,
@@ -310,13 +307,6 @@ impl Installer {
         inner.installing.borrow_mut().push(shard);
         inner.erasure.count_import();
         Self { inner, shard, replica, staged: Some(Box::new(staged)), floor: None, entries: Rc::default() }
-    }
-
-    /// Sets the expected number of items, from [`SnapshotSource::items_estimate`].
-    pub fn expect_items(&mut self, items: u64) {
-        if let Some(staged) = &mut self.staged {
-            staged.items_expected = items.clamp(1024, 16 * RUN_ITEMS_MAX);
-        }
     }
 
     /// Verifies and writes items, which must arrive in the order of [`SnapshotSource::next`] across all calls. After an

@@ -76,16 +76,12 @@ pub mod predicate;
 mod reader;
 pub mod receipt;
 mod regions;
-mod released;
 pub mod span;
 pub mod step;
 mod sweep;
 pub mod tags;
 pub mod transfer;
 pub mod unique;
-
-#[doc(hidden)]
-pub use released::*;
 
 pub use compression::is_compressed;
 pub use operation::{Action, Condition, Expiry, Operation, PutValue};
@@ -477,11 +473,6 @@ impl WriteCommand {
     /// Whether the command may evict idle sessions from a full session table.
     pub fn may_evict_sessions(&self) -> bool {
         self.format >= FORMAT_EVICTS_SESSIONS
-    }
-
-    #[doc(hidden)]
-    pub fn makes_room(&self) -> bool {
-        self.may_evict_sessions()
     }
 
     /// The leader's log time, in milliseconds since 1970.

@@ -28,7 +28,7 @@ pub enum FailedOperation {
 }
 
 /// The bit that marks a position in the client's request.
-pub const IN_REQUEST: u16 = 0x8000;
+const IN_REQUEST: u16 = 0x8000;
 const DIVIDED: u16 = u16::MAX - 1;
 const SETTLED: u16 = u16::MAX;
 

@@ -67,7 +67,6 @@ mod protection;
 mod quotas;
 pub mod recovery;
 mod refusal;
-mod released;
 pub mod replicated;
 pub mod resharding;
 mod restore;
@@ -110,6 +109,4 @@ pub use types::{
 };
 pub use wire::CommandError;
 
-#[doc(hidden)]
-pub use released::*;
 pub use types::MAP_SHARDS_MAX;

@@ -51,7 +51,7 @@ pub use record::{
     Assembler, COPIED_VALUE_BYTES_MAX, HistoryRecord, Position, Previous, STORED_RECORD_BYTES_MAX, records_in,
 };
 pub use recordings::{Coverage, RECORDING_TTL_MS, Recordings};
-pub use transfer::{HANDOVER_BYTES_MAX, Handover};
+pub use transfer::Handover;
 
 /// The maximum size of the encoded state, in bytes.
 pub(super) const HISTORY_BYTES_MAX: usize =

@@ -9,15 +9,11 @@ use krita_proto::placement::KeyPlacement;
 use krita_proto::ring::HashRange;
 
 use super::flatten::flatten;
-use super::periods::{self, OPEN, Period, Periods};
-use super::{History, HistoryRecord, Recordings, recordings};
+use super::periods::{OPEN, Period, Periods};
+use super::{History, HistoryRecord, Recordings};
 use crate::command::Reader;
 use crate::versions::VERSION_MAX;
 use crate::{Changes, Machine};
-
-/// The most bytes of an encoded [`Handover`].
-pub const HANDOVER_BYTES_MAX: usize =
-    size_of::<u64>() + periods::ENCODED_BYTES_MAX + 1 + recordings::ENCODED_BYTES_MAX;
 
 /// The byte after the periods of an encoded [`Handover`] if the target must flatten the periods.
 const FLATTENS: u8 = 1;
