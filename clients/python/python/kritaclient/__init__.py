@@ -35,8 +35,16 @@ from ._queue import AsyncJob, AsyncQueue, AsyncReceiver, Job, JobTransaction, Qu
 from ._records import Record, TypedChange
 from ._steps import GetForUpdate, GetUnvalidated, ScanRange
 from ._transaction import AsyncTransaction, Transaction
-from ._typed import Typed, TypedReader, TypedTransaction, TypedWatch
-from ._typed_asyncio import AsyncTyped, AsyncTypedReader, AsyncTypedTransaction, AsyncTypedWatch
+from ._typed import (
+    AsyncTyped,
+    AsyncTypedReader,
+    AsyncTypedTransaction,
+    AsyncTypedWatch,
+    Typed,
+    TypedReader,
+    TypedTransaction,
+    TypedWatch,
+)
 from ._values import (
     Add,
     Data,

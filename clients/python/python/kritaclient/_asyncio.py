@@ -21,7 +21,7 @@ from ._query import AsyncQuery, Pager
 from ._queue import AsyncJob, AsyncQueue
 from ._records import Namespace
 from ._transaction import AsyncTransaction
-from ._typed_asyncio import AsyncTyped
+from ._typed import AsyncTyped
 from ._values import Bytes, Data, Duration, Item, ShardVersion, Value
 from ._waiting import discard, is_exiting
 from ._watch import AsyncWatch

@@ -1,13 +1,13 @@
-"""Typed access to a prefix with the blocking client. Each method converts keys and values around the untyped one.
+"""Typed access to a prefix, blocking and with asyncio. Each method converts keys and values around the untyped one.
 
-``_typed_asyncio`` has the same classes. They do not share definitions as in ``_api``, because ``blocking`` cannot keep
-the type parameter of a class.
+The two APIs do not share definitions as in ``_api``, because ``blocking`` cannot keep the type parameter of a class.
 """
 
 from __future__ import annotations
 
+import asyncio
 import time
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import AsyncIterator, Generator, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 
 from . import _patching
@@ -15,7 +15,7 @@ from ._aggregates import Groups
 from ._idempotency import Marker
 from ._native import is_queue_key
 from ._options import check_patch
-from ._query import Query
+from ._query import AsyncQuery, Query
 from ._records import (
     AggregateOptions,
     BufferedPatchOptions,
@@ -38,15 +38,16 @@ from ._records import (
     TypedChange,
     WatchOptions,
 )
-from ._transaction import Transaction
-from ._values import Bytes
-from ._watch import Watch
-from ._without_jobs import Documents, countdown, has_jobs
+from ._transaction import AsyncTransaction, TracksCalls, Transaction
+from ._values import Bytes, Item
+from ._watch import AsyncWatch, Watch
+from ._without_jobs import AsyncDocuments, Documents, countdown, has_jobs
 from .errors import ConditionFailed
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
 
+    from ._asyncio import AsyncKritaClient, AsyncSnapshot
     from ._client import KritaClient, Snapshot
 
 T = TypeVar("T")
@@ -249,3 +250,213 @@ class TypedWatch(Iterator[TypedChange[T]]):
         while change is not None and is_queue_key(change.key):
             change = self.raw.poll(left())
         return None if change is None else TypedChange(self._namespace, change)
+
+
+class AsyncTypedReader(Generic[T]):
+    """The asyncio version of :class:`kritaclient.TypedReader`."""
+
+    def __init__(self, source: AsyncKritaClient | AsyncSnapshot, namespace: Namespace[T]) -> None:
+        self._source = source
+        self._namespace = namespace
+
+    async def get(self, key: Bytes, **options: Unpack[Timeout]) -> T | None:
+        """Returns a key's value, or ``None`` if the key does not exist."""
+        record = await self.get_record(key, **options)
+        return None if record is None else record.value
+
+    async def get_record(self, key: Bytes, **options: Unpack[Timeout]) -> Record[T] | None:
+        """Like :meth:`get`, but also returns the version, for a conditional write."""
+        stored = self._namespace.key(key)
+        return self._namespace.optional_record(stored, await self._source.get(stored, **options))
+
+    async def get_many(self, keys: Iterable[Bytes], **options: Unpack[Timeout]) -> list[T | None]:
+        """See :meth:`kritaclient.KritaClient.get_many`."""
+        stored = self._namespace.keys(keys)
+        return self._namespace.values(stored, await self._source.get_many(stored, **options))
+
+    def scan(self, prefix: Bytes = b"", **options: Unpack[ScanOptions]) -> AsyncIterator[Record[T]]:
+        """See :meth:`kritaclient.KritaClient.scan`."""
+        return _Records(self._namespace, AsyncDocuments(self._source, self._namespace.range(prefix, options)))
+
+    def query(self, prefix: Bytes = b"", **options: Unpack[QueryOptions]) -> AsyncQuery[Record[T]]:
+        """See :meth:`kritaclient.KritaClient.query`."""
+        query = self._source.query(**self._namespace.range(prefix, options))
+        return AsyncQuery(query._client, query._pager, self._namespace.record)
+
+    async def count(self, prefix: Bytes = b"", **options: Unpack[CountOptions]) -> int:
+        """See :meth:`kritaclient.KritaClient.count`."""
+        return await self._source.count(**self._namespace.range(prefix, options))
+
+    async def aggregate(self, prefix: Bytes = b"", **options: Unpack[AggregateOptions]) -> Groups:
+        """See :meth:`kritaclient.KritaClient.aggregate`."""
+        return await self._source.aggregate(**self._namespace.range(prefix, options))
+
+
+class AsyncTyped(AsyncTypedReader[T]):
+    """The asyncio version of :class:`kritaclient.Typed`."""
+
+    def __init__(self, client: AsyncKritaClient, namespace: Namespace[T]) -> None:
+        super().__init__(client, namespace)
+        self._client = client
+
+    async def put(self, key: Bytes, value: T, **options: Unpack[PutOptions]) -> int:
+        """See :meth:`kritaclient.KritaClient.put`."""
+        return await self._client.put(*self._namespace.pair(key, value), **options)
+
+    async def put_many(
+        self, pairs: Mapping[Any, T] | Iterable[tuple[Bytes, T]], **options: Unpack[PutManyOptions]
+    ) -> list[int]:
+        """See :meth:`kritaclient.KritaClient.put_many`."""
+        return await self._client.put_many(self._namespace.pairs(pairs), **options)
+
+    async def patch(self, key: Bytes, patch: Mapping[str, object], **options: Unpack[PatchOptions]) -> int:
+        """See :meth:`kritaclient.Typed.patch`."""
+        stored = self._namespace.key(key)
+        check_patch(self._client, patch, options)
+        attempts = _patching.Attempts(self._namespace, stored, patch, options)
+        once = options.get("idempotency_key")
+        write: dict[str, Any] = {**_patching.expiry(options), "idempotency_key": once}
+        while attempts.must_read:
+            current = await self._client.get(stored, timeout=attempts.timeout())
+            try:
+                version = attempts.version_of(current)
+                value = _patching.patched(self._namespace, stored, current, patch)
+            except Exception as error:
+                if once is not None:
+                    marker = Marker(self._client, self._client._handle, once, attempts.timeout())
+                    await marker.raise_if_applied(error)
+                raise
+            try:
+                return await self._client.put(stored, value, if_version=version, timeout=attempts.timeout(), **write)
+            except ConditionFailed as conflict:
+                await asyncio.sleep(attempts.record_conflict(conflict))
+        return await self._client.patch(stored, patch, **attempts.options())
+
+    async def delete(self, key: Bytes, **options: Unpack[ChangeOptions]) -> bool:
+        """See :meth:`kritaclient.KritaClient.delete`."""
+        return await self._client.delete(self._namespace.key(key), **options)
+
+    def watch(self, prefix: Bytes = b"", **options: Unpack[WatchOptions]) -> AsyncTypedWatch[T]:
+        """See :meth:`kritaclient.KritaClient.watch`."""
+        return AsyncTypedWatch(self._client.watch(**self._namespace.range(prefix, options)), self._namespace)
+
+    @overload
+    def within(self, scope: AsyncTransaction) -> AsyncTypedTransaction[T]: ...
+
+    @overload
+    def within(self, scope: AsyncSnapshot) -> AsyncTypedReader[T]: ...
+
+    def within(self, scope: AsyncTransaction | AsyncSnapshot) -> AsyncTypedTransaction[T] | AsyncTypedReader[T]:
+        """Returns the same prefix and codec inside a transaction or a snapshot."""
+        if isinstance(scope, AsyncTransaction):
+            return AsyncTypedTransaction(scope, self._namespace)
+        return AsyncTypedReader(scope, self._namespace)
+
+
+class AsyncTypedTransaction(TracksCalls, Generic[T]):
+    """The asyncio version of :class:`kritaclient.TypedTransaction`. Await its reads and ``patch``."""
+
+    def __init__(self, transaction: AsyncTransaction, namespace: Namespace[T]) -> None:
+        self._transaction = transaction
+        self._coroutines = transaction._coroutines
+        self._namespace = namespace
+
+    async def get(self, key: Bytes, *, for_update: bool = False) -> T | None:
+        """See :meth:`kritaclient.Transaction.get`."""
+        return (await self.get_many([key], for_update=for_update))[0]
+
+    async def get_many(self, keys: Iterable[Bytes], *, for_update: bool = False) -> list[T | None]:
+        """See :meth:`kritaclient.Transaction.get_many`."""
+        stored = self._namespace.keys(keys)
+        return self._namespace.values(stored, await self._transaction.get_many(stored, for_update=for_update))
+
+    async def get_unvalidated(self, key: Bytes) -> T | None:
+        """See :meth:`kritaclient.Transaction.get_unvalidated`."""
+        return (await self.get_many_unvalidated([key]))[0]
+
+    async def get_many_unvalidated(self, keys: Iterable[Bytes]) -> list[T | None]:
+        """See :meth:`kritaclient.Transaction.get_many_unvalidated`."""
+        stored = self._namespace.keys(keys)
+        return self._namespace.values(stored, await self._transaction.get_many_unvalidated(stored))
+
+    async def scan(self, prefix: Bytes = b"", **options: Unpack[RangeOptions]) -> list[Record[T]]:
+        """See :meth:`kritaclient.Transaction.scan`."""
+        arguments = self._namespace.range(prefix, options)
+        items = await self._transaction.scan(**arguments)
+        if has_jobs(items):
+            items = await self._transaction.query(**arguments)
+        return list(map(self._namespace.record, items))
+
+    async def query(self, prefix: Bytes = b"", **options: Unpack[TransactionQueryOptions]) -> list[Record[T]]:
+        """See :meth:`kritaclient.Transaction.query`."""
+        items = await self._transaction.query(**self._namespace.range(prefix, options))
+        return list(map(self._namespace.record, items))
+
+    async def count(self, prefix: Bytes = b"", **options: Unpack[MatchOptions]) -> int:
+        """See :meth:`kritaclient.Transaction.count`."""
+        return await self._transaction.count(**self._namespace.range(prefix, options))
+
+    async def aggregate(self, prefix: Bytes = b"", **options: Unpack[MeasureOptions]) -> Groups:
+        """See :meth:`kritaclient.Transaction.aggregate`."""
+        return await self._transaction.aggregate(**self._namespace.range(prefix, options))
+
+    def put(self, key: Bytes, value: T, **options: Unpack[BufferedPutOptions]) -> None:
+        """See :meth:`kritaclient.Transaction.put`."""
+        self._transaction.put(*self._namespace.pair(key, value), **options)
+
+    async def patch(self, key: Bytes, patch: Mapping[str, object], **options: Unpack[BufferedPatchOptions]) -> None:
+        """See :meth:`kritaclient.Transaction.patch` and :meth:`kritaclient.Typed.patch`."""
+        stored = self._namespace.key(key)
+        check_patch(self._transaction, patch, {})
+        current = await self._transaction.get(stored, for_update=_patching.has_increments(patch))
+        _patching.check_buffered(stored, current, options)
+        value = _patching.patched(self._namespace, stored, current, patch)
+        self._transaction.put(stored, value, **_patching.expiry(options))
+
+    def delete(self, key: Bytes, **options: Unpack[Condition]) -> None:
+        """See :meth:`kritaclient.Transaction.delete`."""
+        self._transaction.delete(self._namespace.key(key), **options)
+
+
+class AsyncTypedWatch(AsyncIterator[TypedChange[T]]):
+    """The asyncio version of :class:`kritaclient.TypedWatch`. ``await`` or ``async with`` establishes it."""
+
+    def __init__(self, watch: AsyncWatch, namespace: Namespace[T]) -> None:
+        #: The untyped watch, which has the ``cursor``, the ``pause`` and ``close``.
+        self.raw = watch
+        self._namespace = namespace
+
+    def __await__(self) -> Generator[Any, None, AsyncTypedWatch[T]]:
+        return self.__aenter__().__await__()
+
+    async def __aenter__(self) -> AsyncTypedWatch[T]:
+        await self.raw
+        return self
+
+    async def __aexit__(self, *exception: object) -> None:
+        self.raw.close()
+
+    async def __anext__(self) -> TypedChange[T]:
+        change = await anext(self.raw)
+        while is_queue_key(change.key):
+            change = await anext(self.raw)
+        return TypedChange(self._namespace, change)
+
+    async def poll(self, timeout: float | None) -> TypedChange[T] | None:
+        """See :meth:`kritaclient.Watch.poll`."""
+        left = countdown(timeout)
+        change = await self.raw.poll(timeout)
+        while change is not None and is_queue_key(change.key):
+            change = await self.raw.poll(left())
+        return None if change is None else TypedChange(self._namespace, change)
+
+
+class _Records(AsyncIterator[Record[T]]):
+    """The decoded items of a scan. Unlike an async generator, it can continue after a cancelled wait."""
+
+    def __init__(self, namespace: Namespace[T], items: AsyncIterator[Item]) -> None:
+        self._namespace = namespace
+        self._items = items
+
+    async def __anext__(self) -> Record[T]:
+        return self._namespace.record(await anext(self._items))
