@@ -6,12 +6,16 @@ import com.fasterxml.jackson.databind.node.NullNode;
 import com.fasterxml.jackson.databind.node.ObjectNode;
 import com.fasterxml.jackson.databind.node.TextNode;
 import java.math.BigDecimal;
+import java.time.Instant;
 import java.util.Collection;
 import java.util.Objects;
 
 /**
  * A condition on JSON values, which the servers evaluate. A field is a path such as {@code address.city}. A constant is
- * a string, a finite number, a boolean or null. Constants are never parsed, so they may come from users.
+ * a string, a finite number, a boolean, null or a time. Constants are never parsed, so they may come from users.
+ *
+ * <p>A time is an {@code Instant}, {@code OffsetDateTime}, {@code ZonedDateTime}, {@code Date} or {@code Calendar}. It
+ * compares by instant with strings in RFC 3339 form, and not with numbers.
  *
  * <pre>{@code Filter.eq("state", "paid").and(Filter.gt("total", new BigDecimal("9.99")))}</pre>
  */
@@ -151,7 +155,9 @@ public final class Filter {
         if (value == null || value instanceof String || value instanceof Boolean) {
             return Json.MAPPER.valueToTree(value);
         }
-        throw new IllegalArgumentException(
-                "a constant must be a string, a number, a boolean or null, not " + value.getClass().getName());
+        Instant time = Times.instantOf(value).orElseThrow(() -> new IllegalArgumentException(
+                "a constant must be a string, a number, a boolean, null or a time with a zone, such as an Instant, not "
+                        + value.getClass().getName()));
+        return Json.object().put("time", Times.format(time));
     }
 }

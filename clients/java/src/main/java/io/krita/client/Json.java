@@ -20,6 +20,7 @@ import java.util.stream.StreamSupport;
 final class Json {
     /** The mapper of the protocol, and the default for the application's values. */
     static final ObjectMapper MAPPER = new ObjectMapper()
+            .registerModule(Times.module())
             .setNodeFactory(new JsonNodeFactory(true))
             .enable(DeserializationFeature.USE_BIG_DECIMAL_FOR_FLOATS)
             .enable(DeserializationFeature.FAIL_ON_TRAILING_TOKENS)

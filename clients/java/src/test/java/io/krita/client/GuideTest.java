@@ -29,6 +29,7 @@ class GuideTest {
             import java.math.BigDecimal;
             import java.nio.file.Path;
             import java.time.Duration;
+            import java.time.Instant;
             public class Guide {
                 public static void run(Krita db, java.io.PrintStream out) throws Exception { %s }
             }

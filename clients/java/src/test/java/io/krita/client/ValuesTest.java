@@ -6,6 +6,16 @@ import static org.junit.jupiter.api.Assertions.assertThrows;
 
 import com.fasterxml.jackson.databind.JsonNode;
 import java.time.Duration;
+import java.time.Instant;
+import java.time.LocalDate;
+import java.time.LocalDateTime;
+import java.time.OffsetDateTime;
+import java.time.ZoneId;
+import java.time.ZoneOffset;
+import java.time.ZonedDateTime;
+import java.util.Date;
+import java.util.GregorianCalendar;
+import java.util.List;
 import org.junit.jupiter.api.Test;
 
 class ValuesTest {
@@ -16,6 +26,37 @@ class ValuesTest {
         assertEquals(text, valueOf(text).json(JsonNode.class).toString());
         assertThrows(IllegalStateException.class, () -> valueOf("19.90").json(Long.class));
         assertThrows(IllegalArgumentException.class, () -> Filter.eq("amount", Double.NaN));
+    }
+
+    @Test
+    void timeConstantsAreInstants() {
+        Instant time = Instant.parse("2026-02-01T00:00:00Z");
+        ZonedDateTime zoned = time.atZone(ZoneId.of("Europe/Paris"));
+        String constant = "{\"time\":\"2026-02-01T00:00:00Z\"}";
+        for (Object same : List.of(time, zoned, zoned.toOffsetDateTime(), Date.from(time),
+                java.sql.Timestamp.from(time), GregorianCalendar.from(zoned))) {
+            assertEquals("{\"ge\":{\"field\":\"at\",\"value\":" + constant + "}}", Filter.ge("at", same).toString());
+            assertEquals("{\"in\":{\"field\":\"at\",\"values\":[" + constant + "]}}",
+                    Filter.in("at", List.of(same)).toString());
+        }
+        for (Object invalid : List.of(LocalDateTime.of(2026, 2, 1, 0, 0), LocalDate.EPOCH, new java.sql.Date(0),
+                Instant.MIN, Instant.MAX)) {
+            assertThrows(IllegalArgumentException.class, () -> Filter.ge("at", invalid));
+        }
+    }
+
+    @Test
+    void timesAreStoredAsFiltersNeedThem() {
+        OffsetDateTime time = OffsetDateTime.parse("2026-02-01T00:30+01:00");
+        List<Object> times = List.of(time, time.atZoneSameInstant(ZoneId.of("Europe/Paris")),
+                time.toInstant().plusNanos(1), time.withOffsetSameInstant(ZoneOffset.ofTotalSeconds(561)));
+        assertEquals("['2026-02-01T00:30:00+01:00','2026-02-01T00:30:00+01:00','2026-01-31T23:30:00.000000001Z',"
+                + "'2026-01-31T23:30:00Z']", Json.encode(Json.MAPPER, times).text().replace('"', '\''));
+        Value stored = valueOf("\"2026-02-01 00:30:00+01:00\"");
+        assertEquals(time, stored.json(OffsetDateTime.class));
+        assertEquals(time.toInstant(), stored.json(Instant.class));
+        assertEquals(time.toZonedDateTime(), stored.json(ZonedDateTime.class));
+        assertThrows(IllegalStateException.class, () -> valueOf("1769902200").json(Instant.class));
     }
 
     @Test
