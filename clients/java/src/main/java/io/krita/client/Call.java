@@ -1,6 +1,10 @@
 package io.krita.client;
 
+import java.util.concurrent.ExecutionException;
+import java.util.concurrent.Future;
 import java.util.concurrent.ThreadLocalRandom;
+import java.util.concurrent.TimeUnit;
+import java.util.concurrent.TimeoutException;
 import java.util.function.Supplier;
 
 /** One call of the API: its deadline, and the only loop that retries requests. One thread uses it at a time. */
@@ -20,6 +24,8 @@ final class Call {
     /** The time reserved for an attempt after overload. A shorter one would often have an unknown outcome. */
     private static final long LAST_ATTEMPT_MS = 1000;
     private static final int DOUBLINGS_MAX = 3;
+    /** For this long, a late call may still start requests, so that it can validate the error of a slow function. */
+    private static final long OVERTIME_MS = 200;
 
     private final long timeoutMs;
     private final Deadline deadline;
@@ -31,6 +37,8 @@ final class Call {
     private int doublings;
     /** Whether the retry budget has paid for the current attempt. */
     private boolean isBudgeted;
+    /** Null until the call needs a request after its deadline. */
+    private Deadline overtime;
 
     Call(Kind kind, long timeoutMs, RetryBudget budget, Lifetime lifetime) {
         this.kind = kind;
@@ -42,6 +50,7 @@ final class Call {
 
     /** Returns a call with the same deadline, for another thread. */
     Call fork() {
+        requireTime();
         return new Call(kind, remainingMs(), budget, lifetime);
     }
 
@@ -69,6 +78,29 @@ final class Call {
         }
         if (isWait()) {
             lifetime.requireOpen();
+        }
+    }
+
+    /** Ends a series of requests that each succeed, but together take too long. */
+    void requireTime() {
+        if (overtime == null && deadline.hasPassed()) {
+            overtime = Deadline.afterMs(OVERTIME_MS);
+        } else if (overtime != null && overtime.hasPassed()) {
+            throw Failure.timedOut().toException();
+        }
+    }
+
+    /** Waits for another thread's work, and then cancels it. Closing the client cancels the work of a wait. */
+    <T> T await(Future<T> work, long limitMs) throws ExecutionException, InterruptedException, TimeoutException {
+        Runnable cancel = () -> work.cancel(true);
+        try {
+            if (isWait()) {
+                lifetime.onClose(cancel);
+            }
+            return work.get(limitMs, TimeUnit.MILLISECONDS);
+        } finally {
+            lifetime.forget(cancel);
+            cancel.run();
         }
     }
 

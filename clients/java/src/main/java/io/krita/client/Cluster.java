@@ -14,7 +14,7 @@ import java.util.Optional;
 import java.util.concurrent.CancellationException;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ExecutionException;
-import java.util.concurrent.Future;
+import java.util.concurrent.TimeoutException;
 import java.util.concurrent.atomic.AtomicLong;
 import java.util.concurrent.atomic.AtomicReference;
 import java.util.function.Function;
@@ -25,7 +25,9 @@ final class Cluster {
     private static final String FLOOR_HEADER = "Krita-Version-Floor";
     private static final long DISCOVERY_INTERVAL_MS = 60_000;
     private static final Duration RELEASE_TIMEOUT = Duration.ofSeconds(5);
-    private static final Duration IDENTIFY_TIMEOUT = Duration.ofSeconds(2);
+    private static final long IDENTIFY_MS_MAX = 2000;
+    /** A token source gets this long, or the client's timeout if that is longer. */
+    private static final long TOKEN_LOAD_MS_MIN = 30_000;
     /** Even the shortest wait gets this long to reach the cluster. */
     private static final long WAIT_MS_MIN = 2000;
     private static final long WAIT_EXCESS_MS = 500;
@@ -42,12 +44,23 @@ final class Cluster {
     private final AtomicReference<Deadline> nextDiscovery = new AtomicReference<>();
     private volatile String name;
 
-    Cluster(Profile settings, Transport transport, boolean discovers) {
+    static {
+        // A class whose initialization meets a full heap stays unusable, and that is when the first failure may occur.
+        Failure.closed().toException();
+    }
+
+    Cluster(Profile settings, Transport transport, boolean discovers, Duration timeout) {
         this.transport = transport;
         this.discovers = discovers;
         nodes = new Nodes(settings.urls());
-        tokens = new Tokens(Objects.requireNonNullElse(settings.token(), () -> ""));
+        tokens = new Tokens(Objects.requireNonNullElse(settings.token(), () -> ""),
+                Math.max(TOKEN_LOAD_MS_MIN, Deadline.millis(timeout)), token -> identify(token, IDENTIFY_MS_MAX));
         name = settings.clusterName();
+    }
+
+    void connect(Call call) {
+        tokens.loadFirst(call);
+        discover(call);
     }
 
     Lifetime lifetime() {
@@ -73,7 +86,7 @@ final class Cluster {
         return lifetime.cleanUp(() -> fetch(urgentCall(RELEASE_TIMEOUT), request));
     }
 
-    void discover(Call call) {
+    private void discover(Call call) {
         JsonNode cluster = fetch(call, new Request("GET", "cluster").untimed());
         // Later requests name the cluster, because an address may pass to another one.
         name = Json.text(cluster, "cluster_name").orElseThrow(
@@ -82,7 +95,7 @@ final class Cluster {
             nodes.learn(Json.elements(cluster, "members").map(member -> member.path("address").asText()).toList());
         }
         nextDiscovery.set(Deadline.afterMs(DISCOVERY_INTERVAL_MS));
-        identify(tokens.current());
+        identify(tokens.current(), call.remainingMs());
     }
 
     /** Sends a request that is safe to repeat, until it succeeds or the call ends. */
@@ -99,12 +112,13 @@ final class Cluster {
     }
 
     Reply attempt(Call call, Request request) {
-        return authenticated(token -> attempt(call, request, token));
+        return authenticated(call, token -> attempt(call, request, token));
     }
 
     /** Sends a request once. */
     Reply attempt(Call call, Request request, String token) {
         call.requireNotCanceled();
+        call.requireTime();
         rediscoverIfDue();
         // A read sends 0, which only asks for the node's report.
         long sentFloor = request.isGet() ? 0 : floor.get();
@@ -125,46 +139,44 @@ final class Cluster {
     }
 
     /** Runs an attempt with the current token, and once more if that token has been rotated. */
-    <T> T authenticated(Function<String, T> attempt) {
+    <T> T authenticated(Call call, Function<String, T> attempt) {
         String token = tokens.current();
         try {
             return attempt.apply(token);
         } catch (NotAppliedException e) {
-            if (!tokens.replaceAfter(e, token)) {
+            if (!tokens.replaceAfter(call, e, token)) {
                 throw e;
             }
             String next = tokens.current();
-            identify(next);
             try {
                 return attempt.apply(next);
             } catch (NotAppliedException again) {
                 // A token that has a name was valid, and has expired since, as during a long poll.
-                if (tokens.nameOf(next) == null || !tokens.replaceAfter(again, next)) {
+                if (tokens.nameOf(next) == null || !tokens.replaceAfter(call, again, next)) {
                     throw again;
                 }
-                identify(tokens.current());
                 throw Failure.local(ErrorCode.UNAVAILABLE, "the token was rotated").toException(again);
             }
         }
     }
 
     /** Returns the successor of a token that an error has rejected, if it has the same name. */
-    Optional<String> successor(KritaException error, String rejected) {
-        if (!tokens.replaceAfter(error, rejected)) {
+    Optional<String> successor(Call call, KritaException error, String rejected) {
+        if (!tokens.replaceAfter(call, error, rejected)) {
             return Optional.empty();
         }
         String next = tokens.current();
-        identify(next);
+        identify(next, call.remainingMs());
         String earlier = tokens.nameOf(rejected);
         return earlier != null && earlier.equals(tokens.nameOf(next)) ? Optional.of(next) : Optional.empty();
     }
 
     /** Learns a token's name. A node reports it only while the secret is valid. */
-    private void identify(String token) {
-        if (token.isEmpty() || tokens.nameOf(token) != null) {
+    private void identify(String token, long limitMs) {
+        if (token.isEmpty() || tokens.nameOf(token) != null || limitMs == 0) {
             return;
         }
-        Call call = urgentCall(IDENTIFY_TIMEOUT);
+        Call call = urgentCall(Duration.ofMillis(Math.min(IDENTIFY_MS_MAX, limitMs)));
         try {
             JsonNode identity = call.retry(() -> attempt(call, new Request("GET", "whoami").untimed(), token).json());
             Json.text(identity, "kind").ifPresent(kind -> tokens.setName(token, kind + ":" + identity.path("name")));
@@ -206,7 +218,7 @@ final class Cluster {
     private Reply exchange(Call call, Transport.Message message) {
         try {
             // A stream has its own thread, which its owner interrupts.
-            return call.isWait() && message.silenceMs() == 0 ? sendUntilClosed(message) : transport.send(message);
+            return call.isWait() && message.silenceMs() == 0 ? sendUntilClosed(call, message) : transport.send(message);
         } catch (InterruptedException e) {
             throw Failure.interrupted().afterSending().toException(e);
         } catch (ConnectLimiter.BacklogException e) {
@@ -218,19 +230,13 @@ final class Cluster {
     }
 
     /** Sends on another thread, so that closing the client need not interrupt a thread of the application. */
-    private Reply sendUntilClosed(Transport.Message message) throws IOException, InterruptedException {
-        Future<Reply> reply = Background.POOL.submit(() -> transport.send(message));
-        Runnable cancel = () -> reply.cancel(true);
-        lifetime.onClose(cancel);
+    private Reply sendUntilClosed(Call call, Transport.Message message) throws IOException, InterruptedException {
         try {
-            return reply.get();
+            return call.await(Background.POOL.submit(() -> transport.send(message)), message.limitMs());
         } catch (CancellationException e) {
             throw Failure.closed().afterSending().toException();
-        } catch (ExecutionException e) {
-            throw e.getCause() instanceof IOException cause ? cause : new IOException(e.getCause());
-        } finally {
-            lifetime.forget(cancel);
-            cancel.run();
+        } catch (ExecutionException | TimeoutException e) {
+            throw HttpTransport.failureOf(e);
         }
     }
 

@@ -38,8 +38,10 @@ final class ConnectLimiter {
     Permit acquire(String node, long limitMs, BodyPublisher body) throws ConnectException, InterruptedException {
         Gate gate = nodes.computeIfAbsent(node, unused -> new Gate(new Semaphore(PERMITS), new AtomicLong()));
         long connectedBefore = gate.connected().get();
+        // This comes first, so that a full heap cannot leak a permit.
+        Permit permit = new Permit(gate, body);
         if (gate.permits().tryAcquire(limitMs / 2, TimeUnit.MILLISECONDS)) {
-            return new Permit(gate, body);
+            return permit;
         }
         if (gate.connected().get() > connectedBefore) {
             throw new BacklogException();

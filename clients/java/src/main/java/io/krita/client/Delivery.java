@@ -118,7 +118,7 @@ final class Delivery {
         }
     }
 
-    private synchronized void finish() {
+    synchronized void finish() {
         finished.complete(null);
         extension.cancel(false);
     }

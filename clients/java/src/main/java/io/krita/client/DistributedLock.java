@@ -149,12 +149,12 @@ public final class DistributedLock implements AutoCloseable {
         if (endReason != null) {
             return false;
         }
+        // The application's callbacks must not run under this monitor. If the heap is full, nothing has changed yet.
+        ended.completeAsync(() -> null, Background.POOL);
         endReason = reason;
         renewal.cancel(false);
         expiry.cancel(false);
         lease.cluster().lifetime().forget(onClientClose);
-        // The application's callbacks must not run under this monitor.
-        ended.completeAsync(() -> null, Background.POOL);
         return true;
     }
 }

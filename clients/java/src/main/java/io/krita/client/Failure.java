@@ -54,6 +54,10 @@ record Failure(ErrorCode code, String message, boolean retry, Outcome outcome, i
         return local(ErrorCode.CANCELED, "the thread was interrupted");
     }
 
+    static Failure timedOut() {
+        return local(ErrorCode.DEADLINE_EXCEEDED, "no response within the timeout");
+    }
+
     static Failure closed() {
         return local(ErrorCode.CLIENT_CLOSED, "the client is closed");
     }

@@ -25,6 +25,8 @@ public final class JobQueue {
     public record Counts(long ready, long delayed, long blocked, long inFlight, long dead, boolean isComplete) {}
 
     private static final int JOBS_MAX = 1000;
+    /** How long an interrupted poll waits for its withdrawal, which then continues in the background. */
+    private static final long WITHDRAWAL_MS_MAX = 1000;
 
     private final Krita client;
     private final Cluster cluster;
@@ -138,7 +140,9 @@ public final class JobQueue {
                 CompletableFuture<?> done = cluster.release(request("POST", "/withdraw").parameter("receive_id", id));
                 // After an interrupt, the process may exit or run a suspect next.
                 if (e.code() == ErrorCode.CANCELED) {
-                    done.join();
+                    Thread.interrupted();
+                    Background.isDoneWithin(done, WITHDRAWAL_MS_MAX);
+                    Thread.currentThread().interrupt();
                 }
             }
             throw e;

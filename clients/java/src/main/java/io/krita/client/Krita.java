@@ -348,7 +348,10 @@ public final class Krita extends KeyReader implements AutoCloseable {
             return tokenSource(Profile.tokenIn(Objects.requireNonNull(file, "file")));
         }
 
-        /** Gets the token from a function, and again whenever the cluster rejects it. One thread calls it at a time. */
+        /**
+         * Gets the token from a function, and again whenever the cluster rejects it. One background thread calls it at
+         * a time. If it takes more than 30 seconds and more than the {@link #timeout}, the client may interrupt it.
+         */
         public Builder tokenSource(Supplier<String> supplier) {
             token = Objects.requireNonNull(supplier, "supplier");
             return this;
@@ -384,7 +387,10 @@ public final class Krita extends KeyReader implements AutoCloseable {
             return this;
         }
 
-        /** Sets the mapper for values and job bodies. The default reads untyped fractions as {@code BigDecimal}. */
+        /**
+         * Sets the mapper for values and job bodies. The default reads untyped fractions as {@code BigDecimal}, and
+         * maps {@code Instant}, {@code OffsetDateTime} and {@code ZonedDateTime} to RFC 3339 strings.
+         */
         public Builder objectMapper(ObjectMapper objectMapper) {
             mapper = Objects.requireNonNull(objectMapper, "objectMapper");
             return this;
@@ -412,8 +418,8 @@ public final class Krita extends KeyReader implements AutoCloseable {
         }
 
         Krita connect(Profile settings, Transport transport) {
-            Cluster cluster = new Cluster(settings, transport, discovers);
-            cluster.discover(cluster.call(timeout));
+            Cluster cluster = new Cluster(settings, transport, discovers, timeout);
+            cluster.connect(cluster.call(timeout));
             Source source = new Source(cluster, mapper, null);
             Markers markers = new Markers(source, new Transactor(source), markerPrefix, markerTtl);
             Optional<PutBatcher> batcher = coalesces ? Optional.of(new PutBatcher(cluster)) : Optional.empty();

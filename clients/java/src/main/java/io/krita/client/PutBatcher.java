@@ -1,7 +1,5 @@
 package io.krita.client;
 
-import static java.util.concurrent.TimeUnit.MILLISECONDS;
-
 import com.fasterxml.jackson.databind.JsonNode;
 import com.fasterxml.jackson.databind.node.ObjectNode;
 import java.time.Duration;
@@ -14,8 +12,6 @@ import java.util.Map;
 import java.util.OptionalLong;
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
-import java.util.concurrent.ExecutionException;
-import java.util.concurrent.TimeoutException;
 import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.function.LongSupplier;
 import java.util.function.Predicate;
@@ -114,7 +110,6 @@ final class PutBatcher {
     private synchronized void startBatch() {
         List<Put> batch = queue.values().stream().toList();
         int slots = batch.size() >= LARGE_PUTS_MIN ? REQUESTS_AT_ONCE : 1;
-        inFlight += slots;
         queue.clear();
         Background.POOL.execute(() -> {
             try {
@@ -123,11 +118,13 @@ final class PutBatcher {
                 requestEnded(slots);
             }
         });
+        // This comes last, so that a thread that cannot start leaks no slot. Its puts end at their deadlines.
+        inFlight += slots;
     }
 
     /** Returns nothing if the put was not applied, and must continue alone. */
     private OptionalLong await(Call call, Put put) {
-        if (!isDoneWithin(put, QUEUEING_MS_MAX)) {
+        if (!Background.isDoneWithin(put.version(), QUEUEING_MS_MAX)) {
             if (Thread.currentThread().isInterrupted() && withdraw(put)) {
                 return OptionalLong.empty();
             }
@@ -144,9 +141,8 @@ final class PutBatcher {
     }
 
     private static long resultOf(Call call, Put put) {
-        if (!isDoneWithin(put, call.remainingMs())) {
-            Failure cause = Thread.currentThread().isInterrupted() ? Failure.interrupted()
-                    : Failure.local(ErrorCode.DEADLINE_EXCEEDED, "no response within the timeout");
+        if (!Background.isDoneWithin(put.version(), call.remainingMs())) {
+            Failure cause = Thread.currentThread().isInterrupted() ? Failure.interrupted() : Failure.timedOut();
             throw new OutcomeUnknownException(cause.toException(), later -> resolve(later, put));
         }
         if (put.version().isCompletedExceptionally()) {
@@ -157,7 +153,7 @@ final class PutBatcher {
 
     /** Waits for the batch first, because only its end shows whether it may be resent. */
     private static boolean resolve(Call call, Put put) {
-        boolean hasEnded = isDoneWithin(put, call.remainingMs());
+        boolean hasEnded = Background.isDoneWithin(put.version(), call.remainingMs());
         try {
             resultOf(call, put);
             return true;
@@ -169,17 +165,6 @@ final class PutBatcher {
             }
             return e.resolve(call);
         }
-    }
-
-    private static boolean isDoneWithin(Put put, long ms) {
-        try {
-            put.version().get(ms, MILLISECONDS);
-        } catch (InterruptedException e) {
-            Thread.currentThread().interrupt();
-        } catch (ExecutionException | TimeoutException expected) {
-            // The future's state tells these apart.
-        }
-        return put.version().isDone();
     }
 
     /** Completes every put of a batch. */

@@ -147,7 +147,7 @@ final class ReadSet {
         ReadSet fork = fork();
         List<Runnable> tasks = new ArrayList<>(others);
         tasks.add(0, () -> fork.fetch(plain));
-        Background.runBeside(() -> {
+        Background.runBeside(call, () -> {
             lockExclusively(locked);
             // A snapshot or a denied lock leaves the keys unread.
             fetch(locked);

@@ -33,8 +33,7 @@ public final class Watch implements AutoCloseable {
     private final FutureTask<Void> reader = new FutureTask<>(this::follow, null);
     private final Runnable onClientClose = this::close;
     // The remaining fields are guarded by this.
-    private final Deque<Change> buffer = new ArrayDeque<>();
-    private InputStream stream = InputStream.nullInputStream();
+    private final Deque<Change> buffer = new ArrayDeque<>(BUFFERED_MAX + 1);
     /** The position after the last event that was received. Null until the watch is established. */
     private String received;
     /** The position before the first buffered change, if it is known. */
@@ -87,7 +86,6 @@ public final class Watch implements AutoCloseable {
         isClosed = true;
         cluster.lifetime().forget(onClientClose);
         reader.cancel(true);
-        HttpTransport.abort(stream);
         notifyAll();
     }
 
@@ -130,18 +128,27 @@ public final class Watch implements AutoCloseable {
 
     /** Runs in the background until the watch is closed or fails. */
     private void follow() {
-        Call call = cluster.waitCall(Deadline.after(Deadline.FOREVER));
         try {
-            while (!reader.isCancelled()) {
-                String position = call.retry(() -> cluster.authenticated(token -> read(call, token)));
-                request.parameter("initial", null).parameter("cursor", position);
+            Call call = cluster.waitCall(Deadline.after(Deadline.FOREVER));
+            Runnable connect = () -> {
+                skipReceived();
+                call.retry(() -> cluster.authenticated(call, token -> read(call, token)));
                 call.sleep(RECONNECT_MS);
+            };
+            while (!reader.isCancelled()) {
+                Background.outlastFullHeap(connect);
             }
         } catch (RuntimeException | Error e) {
             synchronized (this) {
                 failure = e;
                 notifyAll();
             }
+        }
+    }
+
+    private synchronized void skipReceived() {
+        if (received != null) {
+            request.parameter("initial", null).parameter("cursor", received);
         }
     }
 
@@ -153,7 +160,8 @@ public final class Watch implements AutoCloseable {
         Reply reply = cluster.attempt(call, request, token);
         Failure end = Failure.inconclusive(reply.node() + " has ended the stream");
         String position = null;
-        try (BufferedReader lines = new BufferedReader(new InputStreamReader(attach(reply.stream()), UTF_8))) {
+        try (InputStream stream = Objects.requireNonNullElseGet(reply.stream(), InputStream::nullInputStream)) {
+            BufferedReader lines = new BufferedReader(new InputStreamReader(stream, UTF_8));
             for (Event event = Event.read(lines); event != null; event = Event.read(lines)) {
                 if (event.name().equals("error")) {
                     end = Failure.parse(event.data().path("error"), 0);
@@ -175,28 +183,23 @@ public final class Watch implements AutoCloseable {
         return position;
     }
 
-    private synchronized InputStream attach(InputStream opened) throws IOException {
-        stream = Objects.requireNonNullElseGet(opened, InputStream::nullInputStream);
-        if (isClosed) {
-            stream.close();
-        }
-        return stream;
-    }
-
     private synchronized String accept(Event event) throws InterruptedException {
         if (!await(() -> buffer.size() < BUFFERED_MAX, Deadline.after(Deadline.FOREVER))) {
             throw Failure.closed().toException();
         }
+        // Nothing is allocated between buffering a change and recording its position, so a full heap repeats none.
+        String position = Json.text(event.data(), "cursor").orElseThrow();
         if (event.name().equals("change")) {
-            buffer.add(Change.parse(event.data(), mapper));
-            cluster.observe(buffer.getLast().version());
+            Change change = Change.parse(event.data(), mapper);
+            cluster.observe(change.version());
             // A cursor can point into the initial state.
-            isInInitialState |= buffer.getLast().isInitial();
+            isInInitialState |= change.isInitial();
+            buffer.add(change);
         } else if (event.name().equals("ready") && isInInitialState) {
-            isInInitialState = false;
             buffer.add(Change.ready(event.data()));
+            isInInitialState = false;
         }
-        received = Json.text(event.data(), "cursor").orElseThrow();
+        received = position;
         if (buffer.isEmpty()) {
             delivered = received;
         }

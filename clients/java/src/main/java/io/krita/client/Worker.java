@@ -218,7 +218,12 @@ public final class Worker implements AutoCloseable {
     private void serve(JobQueue queue) {
         try {
             while (isClaiming()) {
-                poll(queue);
+                try {
+                    poll(queue);
+                } catch (OutOfMemoryError e) {
+                    // Any task can briefly fill the heap. The poll's jobs return after their visibility timeout.
+                    Thread.sleep(BUSY_POLL_MS_MIN);
+                }
             }
         } catch (InterruptedException expected) {
             // The supervisor has ended this poller.
@@ -252,7 +257,12 @@ public final class Worker implements AutoCloseable {
         }
         for (Job job : jobs) {
             Delivery delivery = new Delivery(job, handlers.get(queue), visibility, onError);
-            accept(delivery, delivery.isSuspect(jobs.size()));
+            try {
+                accept(delivery, delivery.isSuspect(jobs.size()));
+            } catch (OutOfMemoryError e) {
+                delivery.finish();
+                throw e;
+            }
         }
     }
 
@@ -279,20 +289,26 @@ public final class Worker implements AutoCloseable {
     }
 
     private synchronized void execute(Delivery delivery, Runnable task) {
+        Runnable end = () -> ended(delivery);
         threads.execute(() -> {
             try {
                 isHandlerThread.set(true);
                 task.run();
+            } catch (OutOfMemoryError e) {
+                // The job could not be reported, so it returns after its visibility timeout.
+                delivery.finish();
             } catch (RuntimeException | Error e) {
                 fail(e);
             } finally {
-                synchronized (this) {
-                    running.remove(delivery);
-                    jobsChanged();
-                }
+                Background.outlastFullHeap(end);
             }
         });
         running.put(delivery, Deadline.afterMs(Math.max(GRACE_MS_MIN, Deadline.millis(visibility))));
+        jobsChanged();
+    }
+
+    private synchronized void ended(Delivery delivery) {
+        running.remove(delivery);
         jobsChanged();
     }
 
@@ -303,10 +319,10 @@ public final class Worker implements AutoCloseable {
     }
 
     private synchronized void fail(Throwable error) {
-        // The application may never call await.
-        Background.LOG.log(Level.ERROR, "the worker stops after an error", error);
         failure = Objects.requireNonNullElse(failure, error);
         stop();
+        // The application may never call await.
+        Background.LOG.log(Level.ERROR, "the worker stops after an error", error);
     }
 
     private synchronized boolean isCurrent(IdlePeriod period) {

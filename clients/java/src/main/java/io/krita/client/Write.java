@@ -91,7 +91,7 @@ final class Write {
 
     <T> T attempt(Call call, Function<Reply, T> decoder) {
         if (!isUncertain()) {
-            return cluster.authenticated(token -> attempt(call, decoder, token));
+            return cluster.authenticated(call, token -> attempt(call, decoder, token));
         }
         if (hasExpired()) {
             String message = "cannot resend a write after " + RESEND_WINDOW.toMinutes() + " minutes";
@@ -101,7 +101,7 @@ final class Write {
         try {
             return attempt(call, decoder, known.token());
         } catch (NotAppliedException e) {
-            doubt = new Doubt(cluster.successor(e, known.token()).orElseThrow(() -> e), known.resendUntil());
+            doubt = new Doubt(cluster.successor(call, e, known.token()).orElseThrow(() -> e), known.resendUntil());
             // The token's source may have taken long.
             if (hasExpired()) {
                 throw e;

@@ -22,6 +22,9 @@ final class FakeCluster implements Transport {
     static final Transport REFUSED = message -> {
         throw new ConnectException();
     };
+    static final Transport FULL_HEAP = message -> {
+        throw new OutOfMemoryError();
+    };
     static final Transport WRITTEN = reply(200, "{'version':7}");
 
     private final List<Message> sent = new CopyOnWriteArrayList<>();

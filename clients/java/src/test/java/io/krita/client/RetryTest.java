@@ -234,6 +234,18 @@ class RetryTest {
         assertTrue(resumed.contains("cursor=c1") && !resumed.contains("initial"), resumed);
     }
 
+    @Test
+    void watchOutlastsFullHeap() throws InterruptedException {
+        String event = "event: change\ndata: {'kind':'delete','key_base64':'aw==','cursor':'%s'}\n\n";
+        FakeCluster cluster = new FakeCluster(reply(200, event.formatted("c1")), FakeCluster.FULL_HEAP,
+                reply(200, event.formatted("c2")), error(410, "HISTORY_GONE"));
+        try (Watch watch = cluster.connect().watch(Range.ALL)) {
+            assertEquals("c1", watch.next().orElseThrow().cursor());
+            assertEquals("c2", watch.next().orElseThrow().cursor());
+        }
+        assertTrue(cluster.sent().get(2).target().contains("cursor=c1"));
+    }
+
     private static List<Object> sendBatch(Transport... responses) {
         Deadline deadline = Deadline.afterMs(60_000);
         List<PutBatcher.Put> puts = Stream.of("a", "b")

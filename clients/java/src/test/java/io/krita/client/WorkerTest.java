@@ -57,6 +57,15 @@ class WorkerTest {
     }
 
     @Test
+    void workerOutlastsFullHeap() throws InterruptedException {
+        FakeCluster cluster = new FakeCluster(reply(200, "{'jobs':[" + JOB + "]}"), FakeCluster.FULL_HEAP,
+                reply(200, "{'jobs':[" + JOB + "]}"), WRITTEN, NO_JOBS);
+        Krita db = cluster.connect();
+        db.worker().handle(db.queue("q"), job -> {}).idleTimeout(Duration.ZERO).start().await();
+        assertTrue(cluster.body(3).contains("'ack'"), cluster.body(3));
+    }
+
+    @Test
     void workerThatCannotReceiveFails() {
         Krita db = new FakeCluster(error(403, "PERMISSION_DENIED")).connect();
         Worker worker = db.worker().handle(db.queue("q"), job -> {}).start();
