@@ -34,7 +34,8 @@ type Config struct {
 	Token string
 	// TokenFile is read at the start, every minute, and when the cluster rejects its token (KRITA_TOKEN_FILE).
 	TokenFile string
-	// TokenFunc is called whenever TokenFile would be read, and never concurrently.
+	// TokenFunc is called whenever TokenFile would be read, and never concurrently. It runs in its own
+	// goroutine, so calls end at their deadlines even if it hangs.
 	TokenFunc func(context.Context) (string, error)
 
 	// CAFile is the cluster's CA certificate, or a directory with ca.crt (KRITA_TLS_CERT_PATH). Without one, the

@@ -7,11 +7,13 @@ import (
 	"path/filepath"
 	"strings"
 	"sync/atomic"
+	"time"
 )
 
 // A tokenSource caches the access token.
 type tokenSource struct {
 	load    func(context.Context) (string, error)
+	timeout time.Duration // limits a load for a call without a deadline
 	loading chan struct{} // a mutex whose wait can be canceled
 	token   atomic.Pointer[credential]
 }
@@ -44,7 +46,7 @@ func (c *Client) identify(ctx context.Context, token *credential) {
 }
 
 func newTokenSource(ctx context.Context, config Config) (*tokenSource, error) {
-	s := &tokenSource{load: config.TokenFunc, loading: make(chan struct{}, 1)}
+	s := &tokenSource{load: config.TokenFunc, timeout: config.Timeout, loading: make(chan struct{}, 1)}
 	if config.TokenFile != "" {
 		path, err := filepath.Abs(config.TokenFile) // The working directory may change.
 		if err != nil {
@@ -70,12 +72,31 @@ func (s *tokenSource) current() *credential { return s.token.Load() }
 func (s *tokenSource) replace(ctx context.Context, rejected *credential) *Error {
 	select {
 	case s.loading <- struct{}{}:
-		defer func() { <-s.loading }()
 	case <-ctx.Done():
 		return interrupted(ctx)
 	}
+	// A TokenFunc may ignore its context. The call then ends without it, and its token serves later calls.
+	done := make(chan *Error, 1)
+	go func() {
+		defer func() { <-s.loading }()
+		done <- s.replaceLocked(ctx, rejected)
+	}()
+	select {
+	case e := <-done:
+		return e
+	case <-ctx.Done():
+		return interrupted(ctx)
+	}
+}
+
+func (s *tokenSource) replaceLocked(ctx context.Context, rejected *credential) *Error {
 	if s.current() != rejected {
 		return nil
+	}
+	if _, ok := ctx.Deadline(); !ok {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, s.timeout)
+		defer cancel()
 	}
 	token, err := s.load(ctx)
 	if err != nil {

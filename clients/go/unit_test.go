@@ -1,6 +1,7 @@
 package krita
 
 import (
+	"context"
 	"crypto/ed25519"
 	cryptorand "crypto/rand"
 	"crypto/x509"
@@ -137,4 +138,16 @@ func TestCertificateNames(t *testing.T) {
 		ca.roots.AddCert(chain[0])
 		equal(t, ca.verify(chain, "host") == nil, want)
 	}
+}
+
+// A watch has no deadline, and its load would otherwise block the loads of all other calls.
+func TestTokenLoadWithoutDeadlineTimesOut(t *testing.T) {
+	_, err := newTokenSource(context.Background(), Config{
+		Timeout: time.Millisecond,
+		TokenFunc: func(ctx context.Context) (string, error) {
+			<-ctx.Done()
+			return "", ctx.Err()
+		},
+	})
+	is(t, err, context.DeadlineExceeded)
 }
