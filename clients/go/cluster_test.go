@@ -134,6 +134,8 @@ func TestClusterFilters(t *testing.T) {
 		{
 			krita.Eq("n", int64(1<<53+1)), krita.Eq("s", nil), krita.In("s", "ab", "c"), krita.StartsWith("s", "a"),
 			krita.Contains("tags", "x"), krita.Eq("at", time.Date(2026, 1, 1, 0, 0, 0, 0, time.UTC)),
+			krita.Eq("at", time.Date(2026, 1, 1, 0, 9, 21, 0, time.FixedZone("", 561))),
+			krita.Eq("s", (*time.Time)(nil)),
 		},
 		{{}, krita.And(krita.Exists("s"), krita.Gt("n", 0))},
 	} {

@@ -76,9 +76,14 @@ func comparison(operator, field string, constant any) Filter {
 }
 
 func scalar(constant any) any {
-	switch constant.(type) {
-	case time.Time, *time.Time:
-		return object{"time": constant}
+	switch t := constant.(type) {
+	case time.Time:
+		return object{"time": t.UTC()} // RFC 3339 would drop the seconds of an offset.
+	case *time.Time:
+		if t == nil {
+			return nil
+		}
+		return scalar(*t)
 	default:
 		return constant
 	}
