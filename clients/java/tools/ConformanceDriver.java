@@ -40,6 +40,7 @@ import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.ExecutorService;
 import java.util.concurrent.Executors;
 import java.util.concurrent.LinkedBlockingQueue;
+import java.util.concurrent.Semaphore;
 import java.util.function.IntFunction;
 
 /** Translates the commands of the conformance suite, which are JSON lines, into calls. An instance is one session. */
@@ -140,6 +141,13 @@ final class ConformanceDriver {
         Krita.Builder builder = Krita.builder().timeout(c.seconds("timeout").orElseThrow());
         c.optional("token").ifPresent(builder::token);
         c.optional("token_file").map(Path::of).ifPresent(builder::tokenFile);
+        c.optional("only_token").ifPresent(secret -> {
+            Semaphore once = new Semaphore(1);
+            builder.tokenSource(() -> {
+                once.acquireUninterruptibly();
+                return secret;
+            });
+        });
         client = builder.connect();
     }
 

@@ -135,6 +135,10 @@ class Session:
         match command["op"]:
             case "connect":
                 options = pick(command, "timeout", "token", "token_file")
+                if "only_token" in command:
+                    tokens: queue.SimpleQueue[str] = queue.SimpleQueue()
+                    tokens.put(command["only_token"])
+                    options["token"] = tokens.get
                 self.client = await AsyncKritaClient(**options).__aenter__() if IS_ASYNC else KritaClient(**options)
             case "close":
                 await done(self.client.close())

@@ -24,6 +24,7 @@ interface Command {
   timeout?: number;
   token?: string;
   token_file?: string;
+  only_token?: string;
   idempotency_key?: string;
   hex?: boolean;
   settle?: boolean;
@@ -124,9 +125,13 @@ class Session {
     const { key, timeout, idempotency_key: idempotencyKey } = command;
     const writing = { timeout, signal, ...(idempotencyKey !== undefined && { idempotencyKey }) };
     switch (command.op) {
-      case 'connect':
-        this.#db = await new krita.Krita({ timeout, token: command.token, tokenFile: command.token_file }).connect();
+      case 'connect': {
+        const { token, token_file: tokenFile, only_token: onlyToken } = command;
+        const tokens = [onlyToken];
+        const tokenCallback = onlyToken ? () => tokens.pop() ?? new Promise<string>(() => undefined) : undefined;
+        this.#db = await new krita.Krita({ timeout, token, tokenFile, tokenCallback }).connect();
         return null;
+      }
       case 'close':
         return this.#db.close();
       case 'get':

@@ -33,6 +33,7 @@ type command struct {
 	IfVersion      *krita.Version `json:"if_version"`
 	IdempotencyKey *string        `json:"idempotency_key"`
 	TokenFile      string         `json:"token_file"`
+	OnlyToken      string         `json:"only_token"`
 }
 
 func main() {

@@ -48,6 +48,11 @@ func (s *session) run(c command) (any, error) {
 	switch c.Op {
 	case "connect":
 		config := krita.Config{Timeout: seconds(*c.Timeout), Token: c.Token, TokenFile: c.TokenFile}
+		if c.OnlyToken != "" {
+			tokens := make(chan string, 1)
+			tokens <- c.OnlyToken
+			config.TokenFunc = func(context.Context) (string, error) { return <-tokens, nil }
+		}
 		db, err := krita.Connect(ctx, config)
 		if old := s.client.Swap(db); old != nil {
 			old.Close()

@@ -7,10 +7,11 @@ use std::time::Duration;
 use krita_runtime::sim::Random;
 use krita_tests::process::wait_until;
 use krita_tests::seeds;
+use kritaclient::TokenPermissions;
 use serde_json::{Value, json};
 
 use super::driver::{REPLY_MAX, hex};
-use super::{HOUR, Scenarios, Session};
+use super::{CLIENT_TIMEOUT, HOUR, MOMENT, Scenarios, Session};
 
 pub(super) const ALL: Scenarios = &[
     ("integer_limits", integer_limits),
@@ -21,6 +22,7 @@ pub(super) const ALL: Scenarios = &[
     ("racing_idempotency_keys", racing_idempotency_keys),
     ("overload", overload),
     ("token_rotation", token_rotation),
+    ("hanging_token_source", hanging_token_source),
 ];
 
 /// No delta, bound or sum passes through a floating-point number.
@@ -207,4 +209,22 @@ fn token_rotation(s: &Session<'_>) {
     s.other.revoke_token(&s.token_name()).unwrap();
     let get = || s.start(json!({"op": "get", "key": counter})).outcome().err();
     assert_eq!(wait_until("the token is revoked", REPLY_MAX, get).unwrap()["class"], "AccessError");
+}
+
+/// Neither the call that asks the source nor a later one waits for it beyond its time limit or its cancellation.
+fn hanging_token_source(s: &Session<'_>) {
+    let (key, name) = (s.key("key"), s.token_name());
+    let permissions = TokenPermissions { read: vec![key.clone().into()], ..TokenPermissions::default() };
+    let secret = s.other.create_token(&name, permissions).unwrap();
+    s.connect_by(&json!({"op": "connect", "timeout": CLIENT_TIMEOUT.as_secs(), "only_token": secret}));
+    s.other.revoke_token(&name).unwrap();
+
+    let get = || s.start(json!({"op": "get", "key": key, "timeout": 1}));
+    let error = wait_until("the token is revoked", REPLY_MAX, || get().outcome().err()).unwrap();
+    assert_eq!(error["class"], "UnavailableError");
+    get().fails(&["UnavailableError"]);
+    let wait = s.start(json!({"op": "wait", "key": key, "cancelable": true}));
+    wait.still_runs_after(MOMENT);
+    s.call(json!({"op": "cancel"}));
+    wait.fails(&["Canceled"]);
 }

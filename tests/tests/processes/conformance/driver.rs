@@ -6,7 +6,7 @@
 //!
 //! | `op` | Arguments | Result |
 //! |---|---|---|
-//! | `connect` | `timeout`, `token?`, `token_file?` | |
+//! | `connect` | `timeout`, `token?`, `token_file?`, `only_token?` | |
 //! | `close` | | |
 //! | `get`, `wait` | `key`, `timeout?` | The value or null. `wait` waits for the key to exist. |
 //! | `put` | `key`, `value`, `if_version?`, `timeout?`, `idempotency_key?` | |
@@ -34,6 +34,8 @@
 //!
 //! The steps of a transaction are `get`, `scan`, `put`, `delete`, `add`, `ack`, `send`, `increment` (`key`, `delta`: a
 //! read and a put) and `pause`, which completes `await_pause` and waits for `resume`.
+//!
+//! With `only_token`, the client's token source returns that token once, and from then on hangs.
 //!
 //! With `settle`, a handler does not wait: in one transaction, it acknowledges its job and adds 1 to the key in the
 //! body. With `hex`, the keys and values of a command or step, and of its result, are hexadecimal. `delta` and

@@ -3,6 +3,7 @@
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
+use std::sync::Mutex;
 use std::time::Duration;
 
 use kritaclient::{
@@ -100,6 +101,18 @@ impl Session {
             }
             if let Some(file) = command["token_file"].as_str() {
                 options = options.token_file(file)?;
+            }
+            if let Some(token) = command["only_token"].as_str() {
+                let unused = Mutex::new(Some(token.to_owned()));
+                options = options.token_callback(move || {
+                    let token = unused.lock().unwrap().take();
+                    async move {
+                        match token {
+                            Some(token) => Ok::<_, Error>(token),
+                            None => std::future::pending().await,
+                        }
+                    }
+                });
             }
             let client = Client::connect(options).await?;
             self.client.replace(Some(client));
