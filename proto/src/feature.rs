@@ -198,6 +198,8 @@ features! {
     UnlockedReads = 22,
     /// Replicas repair corrupt blocks by key range, and a shard can skip an entry or drop keys that none can read.
     RangeRepair = 22,
+    /// A range delete fixes a version bound before it deletes, and its cursors carry that bound.
+    BoundedDeletes = 23,
 }
 
 /// The lowest feature version that this release supports.

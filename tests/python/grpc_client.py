@@ -466,8 +466,8 @@ def test_documents_are_patched_queried_and_deleted() -> None:
     code, _, error = refused(lambda: STUBS[1].Batch(checked, metadata=AUTHORIZED))
     assert (code, error.operation) == (grpc.StatusCode.FAILED_PRECONDITION, 0), error
     assert not STUBS[1].ListIndexes(data_pb2.ListIndexes(name="absent"), metadata=AUTHORIZED).indexes
-    replies = all_replies(STUBS[2].DeleteRange, data_pb2.DeleteRange(prefix=b"grpc/json/"))
-    assert sum(reply.deleted for reply in replies) == 3
+    replies = all_replies(STUBS[2].DeleteRange, data_pb2.DeleteRange(prefix=b"grpc/json/", cursor_first=True))
+    assert [reply.deleted for reply in replies] == [0, 3]
 
 
 def test_jobs_and_skipped_values_are_told_from_documents() -> None:

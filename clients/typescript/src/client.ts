@@ -52,6 +52,7 @@ import {
   successOf,
 } from './operations.js';
 import { exactRange, warn } from './options.js';
+import { fetchChange } from './paging.js';
 import { Changes, type PatchOptions, type Validate } from './patch.js';
 import { Patcher } from './patcher.js';
 import { Queue, type QueueInfo, listQueues } from './queue.js';
@@ -316,9 +317,9 @@ export abstract class Client extends Reader implements AsyncDisposable {
   }
 
   /**
-   * Deletes the keys of a range, not atomically, and returns their number. The range must have a bound. After an error,
-   * call it again. `timeout` applies to each of its requests. A queue in the range loses its jobs, with a warning,
-   * unless `keepQueues` is set.
+   * Deletes the keys of a range, not atomically, and returns their number. It spares the keys that are written after it
+   * has returned. The range must have a bound. After an error, call it again. `timeout` applies to each of its
+   * requests. A queue in the range loses its jobs, with a warning, unless `keepQueues` is set.
    */
   async deleteRange(range: KeyRange, options: CallOptions & { keepQueues?: boolean } = {}): Promise<number> {
     this.#cluster.options.check('deleteRange', options);
@@ -331,13 +332,15 @@ export abstract class Client extends Reader implements AsyncDisposable {
       this.#cluster.options.warn(`${name} of deleteRange is empty, which widens the range: pass a value or omit it`);
     }
     const queues = new Set<string>();
-    let [total, cursor]: [number, string | undefined] = [0, undefined];
+    const query = { ...rangeInUrl(bounds), keep_queues: options.keepQueues ? 'true' : undefined };
+    const request = { method: 'DELETE', path: '/v1/range', query } as const;
+    const send = (cursor?: string) => fetchChange<Wire['RangeDeleted']>(this.#cluster, options, request, cursor);
+    let total = 0;
+    let cursor: string | undefined;
     do {
-      const query: Record<string, string | undefined> = { ...rangeInUrl(bounds), cursor };
-      if (options.keepQueues) query['keep_queues'] = 'true';
-      const page = await this.#cluster
-        .fetch<Wire['RangeDeleted']>(options, { method: 'DELETE', path: '/v1/range', query })
-        .catch((error: unknown) => throwPartial(error, cursor === undefined ? undefined : total, 'keys were deleted'));
+      const page = await send(cursor).catch((error: unknown) =>
+        throwPartial(error, total || undefined, 'keys were deleted'),
+      );
       total += page.deleted;
       for (const queue of page.queues?.filter((name) => !queues.has(name)) ?? []) {
         queues.add(queue);

@@ -1,6 +1,9 @@
-// Scans and queries as async iterables. A cursor is all their state, so each page is a call of its own.
+// Scans and queries as async iterables, and changes in pages. A cursor is all their state, so each page is a call of its own.
 
+import type { CallOptions } from './call.js';
+import type { Cluster, Request } from './cluster.js';
 import type { Entry } from './entry.js';
+import { RequestError } from './errors.js';
 
 /** Consecutive items. There may be none, because the work for one page is bounded. */
 export interface Page<T> {
@@ -121,4 +124,18 @@ export class Query<T = unknown> extends Results<Entry<T>, QueryPage<T>> {
     }
     return hasMatches ? { ...total, typeMismatch: undefined } : total;
   }
+}
+
+/**
+ * @internal Sends one request of a range delete, a purge or a redrive. The first, which has no `cursor`, only fixes the
+ * keys that the change affects, so that no late attempt includes later ones.
+ */
+export function fetchChange<T>(cluster: Cluster, options: CallOptions, request: Request, cursor?: string): Promise<T> {
+  const send = (cursor?: string) => cluster.fetch<T>(options, { ...request, query: { ...request.query, cursor } });
+  if (cursor !== undefined) return send(cursor);
+  return send('start').catch((error: unknown) => {
+    // An earlier release rejects that cursor.
+    if (error instanceof RequestError) return send();
+    throw error;
+  });
 }

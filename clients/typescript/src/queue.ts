@@ -7,6 +7,7 @@ import { JobLost, KritaError, RequestError, allOrThrow, throwPartial } from './e
 import { type Idempotent, Marker } from './idempotency.js';
 import { type Commit, type Job, JobInfo, type NewJob, type SendOptions, checkTransaction, encodeSend } from './job.js';
 import { type Encoded, JOBS_MAX, checkJobCount } from './operations.js';
+import { fetchChange } from './paging.js';
 import { Claims, type ReceiveOptions, Receiver, checkLimit } from './receiver.js';
 import { type JobStatus, JobsById, type Schedule } from './scheduling.js';
 import type { Transaction } from './transaction.js';
@@ -277,16 +278,10 @@ export class Queue<T = unknown> {
     }
   }
 
-  /** The first request only fixes the jobs that the change affects, so that no retry includes later ones. */
   async #change(request: Request, options: CallOptions, total?: number): Promise<number> {
-    const send = (cursor?: string) =>
-      this.#cluster.fetch<Wire['QueueChanged']>(options, { ...request, query: { ...request.query, cursor } });
+    const send = (cursor?: string) => fetchChange<Wire['QueueChanged']>(this.#cluster, options, request, cursor);
     try {
-      let reply = await send('start').catch((error: unknown) => {
-        // An earlier release rejects the parameter.
-        if (error instanceof RequestError) return send();
-        throw error;
-      });
+      let reply = await send();
       for (total = (total ?? 0) + reply.jobs; ; total += reply.jobs) {
         if (!reply.more) return total;
         reply = await send(reply.cursor ?? undefined);

@@ -350,6 +350,19 @@ test('a range delete or a purge that fails on a later page is partly applied', a
   }
 });
 
+test('late attempts of a range delete spare later keys', async () => {
+  const attempts = [];
+  const recording = intercepted(node, (_, init, send) => {
+    if (init.method === 'DELETE') attempts.push(send);
+    return send();
+  });
+  await db.put('reloaded/a', 'old');
+  assert.equal(await recording.deleteRange({ prefix: 'reloaded/' }), 1);
+  await db.put('reloaded/a', 'new');
+  for (const send of attempts) assert.equal((await (await send()).json()).deleted, 0);
+  assert.equal(await db.count({ prefix: 'reloaded/' }), 1);
+});
+
 test('a wait outlasts many tokens that expire during its polls', async () => {
   await db.queue('expiring').send('job');
   const error = { code: 3, name: 'UNAUTHENTICATED', message: 'the JWT has expired' };

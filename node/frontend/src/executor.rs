@@ -13,6 +13,7 @@ use krita_node_api::access::{Auditor, Authorizer, Caller};
 use krita_node_api::context::RunningConfig;
 use krita_node_api::context::messages::NodeRequest;
 use krita_node_api::metrics::{CoreMetrics, RequestMeter};
+use krita_node_api::range::delete::Bounding;
 use krita_node_api::request::{ShardOperation, ShardRequest};
 use krita_node_api::responder::{ReplySink, Responder};
 use krita_node_api::tracer::Span;
@@ -176,8 +177,16 @@ impl Executor {
             }
             Some(Err(failure)) => Err(failure),
             None => {
-                match RangeRequest::authorize(&self.authorizer, caller, kind, &body, self.default_timeout())
-                    .transpose()?
+                let timeout = self.default_timeout();
+                match RangeRequest::authorize(
+                    &self.authorizer,
+                    caller,
+                    kind,
+                    &body,
+                    timeout,
+                    Bounding::OnRequest,
+                )
+                .transpose()?
                 {
                     Some(request) => {
                         let timeout = limit.map_or(request.timeout(), |limit| limit.min(request.timeout()));

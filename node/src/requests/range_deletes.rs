@@ -7,16 +7,19 @@ use std::time::Duration;
 use krita_node_api::range::delete::RangeDelete;
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
+use krita_node_machine::command::step::TransactionId;
 use krita_proto::events::format_time_ms;
 use krita_proto::feature::Feature;
-use krita_proto::sharding::ShardRing;
+use krita_proto::ring::HashRange;
+use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;
 use krita_runtime::TaskClass;
 
 use crate::core::Core;
-use crate::writes::range_delete::Requests;
+use crate::transaction::{fan_out_step, step_message_for_part};
+use crate::writes::range_delete::{Requests, only_fixes_bound};
 
-/// Deletes one page in a task of its own, which continues if the client disconnects.
+/// Deletes one page in a task of its own. Once it has listed the page, it continues if the client disconnects.
 pub(super) fn serve(core: &Rc<Core>, request: Rc<RangeDelete>, timeout: Duration, responder: Responder) {
     if !core.replicas.is_serving() {
         return responder.fail(&core.replicas.not_serving());
@@ -27,11 +30,12 @@ pub(super) fn serve(core: &Rc<Core>, request: Rc<RangeDelete>, timeout: Duration
     let owned = core.clone();
     core.runtime.spawn(TaskClass::Foreground, "delete-range", async move {
         let began_ms = owned.clock.now_ms();
-        let result = owned.range_deleter.delete_page(&owned, &request, timeout).await;
-        let deletion = owned.range_deleter.events().of_page(&request, &result, began_ms);
+        let may_delete = !only_fixes_bound(&request, owned.meta.feature());
+        let result = owned.range_deleter.delete_page(&owned, &request, timeout, &responder.interest()).await;
+        let deletion = may_delete.then(|| owned.range_deleter.events().of_page(&request, &result, began_ms));
         // The reply comes first, so that deletes do not depend on shard 0.
         responder.result(result);
-        if let Some(deletion) = deletion {
+        if let Some(deletion) = deletion.flatten() {
             record(&owned, deletion).await;
         }
     });
@@ -55,6 +59,21 @@ impl Requests for Rc<Core> {
 
     fn feature(&self) -> u32 {
         self.meta.feature()
+    }
+
+    fn latest_version(&self) -> u64 {
+        self.node.input().versions.latest()
+    }
+
+    async fn pass_version(
+        &self,
+        part: (ShardNumber, HashRange),
+        version: u64,
+        timeout: Duration,
+    ) -> Result<(), Failure> {
+        let step = v1::transaction_step::Step::PassVersion(version);
+        let message = step_message_for_part(part, &TransactionId::default(), step, timeout);
+        fan_out_step(&self.transactions.host, message).await.map(drop)
     }
 
     async fn query(&self, request: v1::Query) -> Result<v1::QueryReply, Failure> {

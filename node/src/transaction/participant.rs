@@ -9,6 +9,7 @@ use krita_node_api::request::{ClientRequest, KeyOperation};
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_node_machine::Outcome;
+use krita_node_machine::command::history::HistoryStep;
 use krita_node_machine::command::step::{Decision, KeyRange, Step, TransactionId};
 use krita_node_machine::command::unique::Clearance;
 use krita_node_machine::unique::Demands;
@@ -128,12 +129,32 @@ impl<H: Host> Participant<H> {
             }
             StepAction::Settle(if_undecided) => self.settle(shard, transaction, if_undecided, deadline).await,
             StepAction::AdvanceClock(version) => {
-                match self.host.execute_within(shard, scope()?, Step::AdvanceClock(version), deadline).await?
-                {
-                    Outcome::Finished => Ok(finished()),
-                    rejected => self.rejection(shard, &transaction, &rejected),
-                }
+                self.advance(shard, scope()?, Step::AdvanceClock(version), deadline).await
             }
+            StepAction::PassVersion(version) => {
+                // The applied state is committed, so even a deposed leader may answer from it: a shard that takes over
+                // the range later also takes over the clock.
+                self.check_owns(shard, Some(scope()?), &[])?;
+                if self.host.with_shard(shard, |shard| shard.machine().version() >= version)? {
+                    return Ok(finished());
+                }
+                self.advance(shard, scope()?, Step::History(HistoryStep::Advance(version)), deadline).await
+            }
+        }
+    }
+
+    /// Executes a step that advances the version clock of the shard that owns `scope`.
+    async fn advance(
+        &self,
+        shard: ShardNumber,
+        scope: HashRange,
+        step: Step,
+        deadline: Instant,
+    ) -> StepResult {
+        match self.host.execute_within(shard, scope, step, deadline).await? {
+            Outcome::Finished => Ok(step_reply(TransactionState::Finished, 0)),
+            Outcome::NotOwner => Err(part_moved()),
+            rejected => Err(self.host.refusal(shard, &rejected)),
         }
     }
 

@@ -61,8 +61,9 @@ impl Client {
     /// read and write permission.
     ///
     /// The delete is not atomic. Every key that existed at the start and was not written meanwhile is deleted; keys
-    /// written meanwhile may or may not be. The timeout applies to each of its requests. The count is too low if a
-    /// request had to be repeated.
+    /// written meanwhile may or may not be. From feature version 23, no key that is written after the call has
+    /// succeeded is deleted. The timeout applies to each of its requests. The count is too low if a request had to be
+    /// repeated.
     ///
     /// A queue in the range loses its jobs, and a warning is logged. [`RangeDelete::keep_queues`] spares it.
     ///
@@ -79,7 +80,8 @@ impl Client {
     }
 
     /// Deletes one batch of keys from a range with a single request, for callers that show progress. Call it until
-    /// [`RangeDelete::is_done`]. After an error, the next call continues from the same position.
+    /// [`RangeDelete::is_done`]. The first call only fixes which keys to delete. After an error, the next call
+    /// continues from the same position.
     pub async fn delete_next(&self, delete: &mut RangeDelete) -> Result<()> {
         let Some(request) = delete.wire_request()? else { return Ok(()) };
         match self.cluster.run_anywhere(Request::DeleteRange(request), self.timeout).await? {

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;
 use krita_node_machine::command::step::KeyRange;
+use krita_proto::queue::START_CURSOR;
 use krita_proto::range_delete::{KEEP_QUEUES, without_report};
 use krita_proto::routing::TIMEOUT_MS_MAX;
 use krita_proto::v1;
@@ -19,7 +20,30 @@ use crate::request::malformed;
 /// A range delete's cursor is this prefix followed by the cursor of its query. The prefix alone means the start of the
 /// range. So even after a partly deleted first page, the reply can report the count and make the client repeat that
 /// page.
-pub const CURSOR_TAG: &str = "d";
+const CURSOR_TAG: &str = "d";
+
+/// Precedes the bound in a cursor. The bound, in decimal, and a hyphen come before the rest.
+const BOUND_TAG: &str = "b";
+
+/// Which versions a request may delete.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum VersionBound {
+    /// All that exist when the node reads the request.
+    None,
+    /// The request only asks for a cursor with a bound.
+    Wanted,
+    /// Those up to this one.
+    AtMost(u64),
+}
+
+/// When a delete fixes its bound.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Bounding {
+    /// For native clients, all releases of which follow cursors.
+    Always,
+    /// For REST and gRPC, whose callers may expect their first request to delete a small range.
+    OnRequest,
+}
 
 /// An authorized request to delete one page of a range.
 pub struct RangeDelete {
@@ -27,6 +51,7 @@ pub struct RangeDelete {
     pub range: KeyRange,
     /// The cursor of the query that lists the keys to delete.
     pub position: String,
+    pub bound: VersionBound,
     /// Whether the keys of queues are spared.
     pub keeps_queues: bool,
     /// Whether the caller expects the deleted queues in the reply's cursor.
@@ -46,9 +71,10 @@ impl RangeDelete {
         caller: &Caller,
         body: &Bytes,
         timeout_default: Duration,
+        bounding: Bounding,
     ) -> Result<Self, Failure> {
-        let v1::DeleteRange { start, end, prefix, all, cursor, timeout_ms, keep_queues, reads_queues } =
-            v1::DeleteRange::decode(body.clone()).map_err(malformed)?;
+        let request = v1::DeleteRange::decode(body.clone()).map_err(malformed)?;
+        let v1::DeleteRange { start, end, prefix, all, timeout_ms, keep_queues, reads_queues, .. } = request;
         if start.is_empty() && end.is_empty() && prefix.is_empty() && !all {
             return Err(Failure::invalid(
                 "a range delete must have a prefix, a start or an end; set `all` to delete every key",
@@ -59,7 +85,14 @@ impl RangeDelete {
         for kind in [OperationKind::DeleteRange, OperationKind::Query] {
             authorizer.authorize_access(caller, KeyAccess::range(kind, &range.start, &range.end))?;
         }
-        let rest = without_report(&cursor);
+        let asks_for_bound = request.cursor == START_CURSOR;
+        let cursor = if asks_for_bound { "" } else { &request.cursor };
+        let wants_bound = asks_for_bound || request.cursor_first || bounding == Bounding::Always;
+        let (bound, rest) = match split_bound(without_report(cursor)) {
+            (Some(version), rest) => (VersionBound::AtMost(version), rest),
+            (None, rest @ ("" | KEEP_QUEUES)) if wants_bound => (VersionBound::Wanted, rest),
+            (None, rest) => (VersionBound::None, rest),
+        };
         let keeping = rest.strip_prefix(KEEP_QUEUES);
         if keep_queues && keeping.is_none() && !rest.is_empty() {
             return Err(Failure::invalid("the cursor is from a delete without keep_queues: omit it"));
@@ -75,6 +108,7 @@ impl RangeDelete {
         Ok(Self {
             range,
             position: position.to_owned(),
+            bound,
             keeps_queues: keep_queues || keeping.is_some(),
             reports_in_cursor: !reads_queues,
             is_finished: rest.is_empty() && !cursor.is_empty(),
@@ -88,6 +122,24 @@ impl RangeDelete {
     pub fn timeout(&self) -> Duration {
         self.timeout
     }
+
+    /// The cursor with which the delete continues at a query's cursor.
+    pub fn cursor_at(&self, position: &str, bound: VersionBound) -> String {
+        let tag = if self.keeps_queues { KEEP_QUEUES } else { CURSOR_TAG };
+        match bound {
+            VersionBound::AtMost(version) => format!("{BOUND_TAG}{version}-{tag}{position}"),
+            VersionBound::None | VersionBound::Wanted => format!("{tag}{position}"),
+        }
+    }
+}
+
+/// Returns the bound of a cursor, if it has one, and the rest.
+fn split_bound(cursor: &str) -> (Option<u64>, &str) {
+    let split = || {
+        let (digits, rest) = cursor.strip_prefix(BOUND_TAG)?.split_once('-')?;
+        (!rest.is_empty()).then_some((Some(digits.parse().ok()?), rest))
+    };
+    split().unwrap_or((None, cursor))
 }
 
 #[cfg(test)]
@@ -107,7 +159,8 @@ mod tests {
             ("owner", "shop/", Rights::ADMINISTER),
         ]));
         let caller = authorizer.authenticate(token).unwrap();
-        let request = RangeDelete::authorize(&authorizer, &caller, &encode(&request), Duration::ZERO);
+        let request =
+            RangeDelete::authorize(&authorizer, &caller, &encode(&request), Duration::ZERO, Bounding::Always);
         request.map(|request| request.range).map_err(|failure| failure.code)
     }
 
@@ -144,8 +197,45 @@ mod tests {
             (true, CURSOR_TAG, None),
         ] {
             let body = encode(&v1::DeleteRange { keep_queues, cursor: cursor.into(), ..prefix("a") });
-            let request = RangeDelete::authorize(&authorizer, &Caller::Node, &body, Duration::ZERO);
+            let request =
+                RangeDelete::authorize(&authorizer, &Caller::Node, &body, Duration::ZERO, Bounding::Always);
             assert_eq!(request.ok().map(|it| it.keeps_queues), expected, "{keep_queues}, {cursor:?}");
+        }
+    }
+
+    fn decode(request: &v1::DeleteRange, bounding: Bounding) -> RangeDelete {
+        let authorizer = Authorizer::new(None, || 0);
+        RangeDelete::authorize(&authorizer, &Caller::Node, &encode(request), Duration::ZERO, bounding)
+            .unwrap()
+    }
+
+    #[test]
+    fn first_request_wants_a_bound_if_it_is_native_or_asks_for_one() {
+        for (bounding, cursor_first, cursor, expected) in [
+            (Bounding::Always, false, "", VersionBound::Wanted),
+            (Bounding::Always, false, KEEP_QUEUES, VersionBound::Wanted),
+            (Bounding::Always, false, "dAA", VersionBound::None),
+            (Bounding::OnRequest, false, "", VersionBound::None),
+            (Bounding::OnRequest, false, START_CURSOR, VersionBound::Wanted),
+            (Bounding::OnRequest, true, "", VersionBound::Wanted),
+            (Bounding::OnRequest, true, "q61-b7-d", VersionBound::AtMost(7)),
+        ] {
+            let request = v1::DeleteRange { cursor_first, cursor: cursor.into(), ..prefix("a") };
+            let decoded = decode(&request, bounding);
+            assert_eq!((decoded.bound, decoded.is_finished), (expected, false), "{bounding:?}, {request:?}");
+        }
+    }
+
+    #[test]
+    fn cursor_carries_the_bound_the_position_and_the_option_for_queues() {
+        for (keep_queues, position) in [(false, ""), (true, ""), (false, "b1-d"), (true, "AA-_")] {
+            let first = decode(&v1::DeleteRange { keep_queues, ..prefix("a") }, Bounding::Always);
+            let cursor = first.cursor_at(position, VersionBound::AtMost(42));
+            let next = decode(&v1::DeleteRange { cursor, ..prefix("a") }, Bounding::Always);
+            assert_eq!(
+                (next.bound, &*next.position, next.keeps_queues),
+                (VersionBound::AtMost(42), position, keep_queues)
+            );
         }
     }
 
@@ -164,7 +254,9 @@ mod tests {
 
     #[test]
     fn cursor_that_is_not_from_a_range_delete_is_rejected() {
-        let request = v1::DeleteRange { cursor: "abc".to_owned(), ..prefix("shop/") };
-        assert_eq!(authorize("admin", request), Err(ErrorCode::InvalidArgument));
+        for cursor in ["abc", "b7-", "b-d", "bx-d", "b7-start", "b99999999999999999999-d"] {
+            let request = v1::DeleteRange { cursor: cursor.to_owned(), ..prefix("shop/") };
+            assert_eq!(authorize("admin", request), Err(ErrorCode::InvalidArgument), "{cursor}");
+        }
     }
 }

@@ -135,8 +135,10 @@ pub enum StepAction {
     Freeze,
     /// Applies the decisions of the step's transaction and of any others, in order.
     Finish(Vec<(TransactionId, Decision)>),
-    /// Makes every later version greater than this one. This step does not belong to a transaction.
+    /// Like `PassVersion`, and also ends the shard's recordings, as a restore requires.
     AdvanceClock(u64),
+    /// Makes every later version greater than this one. This step does not belong to a transaction.
+    PassVersion(u64),
     /// Lists at most this many locks. This step does not belong to a transaction.
     ListLocks(usize),
     /// Asks the coordinator for its decision.
@@ -290,6 +292,7 @@ pub fn step_from_wire(message: v1::TransactionStep) -> Result<StepRequest, Failu
             StepAction::Finish(decisions_of(first, message.more_decisions)?)
         }
         Step::AdvanceClock(version) => StepAction::AdvanceClock(version),
+        Step::PassVersion(version) => StepAction::PassVersion(version),
         Step::Settle(true) => StepAction::Settle(IfUndecided::Abort),
         Step::Settle(false) => StepAction::Settle(IfUndecided::Report),
         Step::Freeze(_) => StepAction::Freeze,

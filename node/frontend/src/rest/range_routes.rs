@@ -132,8 +132,9 @@ const DELETE: Operation = Operation {
     id: "deleteRange",
     summary: "Delete a range of keys",
     description: "Deletes the keys of a range, not atomically. If that takes more than half of the timeout, the \
-                  response has a cursor. The request is safe to repeat; after an error, some keys may have been \
-                  deleted. Requires read and write permission on the whole range.",
+                  response has a cursor. After an error, some keys may have been deleted. If you retry, begin with \
+                  the cursor start: it only returns a cursor for the keys that exist now, so that no late attempt \
+                  deletes later ones. Requires read and write permission on the whole range.",
     parameters: &[
         PREFIX,
         START,

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use krita_net::http::{IncomingBody, OutgoingBody, Response, StatusCode};
 use krita_node_base::failure::Failure;
 use krita_proto::frame::RequestMessage;
+use krita_proto::queue::START_CURSOR;
 use krita_proto::queue_keys::without_queues;
 use krita_proto::range_delete::add_to_report;
 use krita_proto::v1;
@@ -141,8 +142,10 @@ impl Stepwise for v1::DeleteRange {
     }
 
     fn advance(&mut self, total: &v1::DeleteRangeReply) -> bool {
+        // A bound protects only once the caller has received it. This request may be an abandoned one.
+        let asked_for_bound = self.cursor == START_CURSOR;
         self.cursor.clone_from(&total.cursor);
-        !self.cursor.is_empty()
+        !self.cursor.is_empty() && !asked_for_bound
     }
 
     fn add(total: v1::DeleteRangeReply, next: v1::DeleteRangeReply) -> v1::DeleteRangeReply {

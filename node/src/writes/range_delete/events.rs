@@ -62,6 +62,7 @@ impl DeleteEvents {
 
 #[cfg(test)]
 mod tests {
+    use krita_node_api::range::delete::VersionBound;
     use krita_node_base::tenant::Tenant;
 
     use super::*;
@@ -76,6 +77,7 @@ mod tests {
                 reports_in_cursor: true,
                 is_finished: false,
                 range,
+                bound: VersionBound::None,
                 position: position.into(),
                 tenant: Tenant::ADMIN,
                 caller: caller.into(),

@@ -1,10 +1,20 @@
 //! Serves `DeleteRange` on the core that received it: lists one page of the range's keys, and deletes them in batches.
 //!
-//! The batches are ordinary writes, so locks, watches, leases and a full disk treat them like any delete. Each delete
-//! is conditional on the listed version. A batch can be applied after its request has failed, and without the condition
-//! it could then delete a key that the client wrote after the range delete had finished.
+//! The batches are ordinary writes, so locks, watches, leases and a full disk treat them like any delete. The keys of a
+//! batch are adjacent on their shard, so its leader usually logs only their [span](super::spans).
 //!
-//! The keys of a batch are adjacent on their shard, so its leader usually logs only their [span](super::spans).
+//! # Late attempts
+//!
+//! A request or a batch can arrive long after its retry has succeeded, for example from the socket of a paused node. It
+//! must then spare the keys that were written since.
+//!
+//! - **The first request deletes nothing.** It returns a cursor with a **bound**: a version that covers every key in
+//!   the range, and that every shard of the range has passed. All later writes therefore have higher versions.
+//! - **The other requests** carry that cursor, and skip the keys above the bound.
+//! - **Each delete of a batch** is conditional on the listed version.
+//!
+//! A REST or gRPC caller may omit the first step, and all do below [`Feature::BoundedDeletes`]. Such a request is still
+//! dropped if its caller has disconnected by the end of the listing.
 
 mod events;
 #[cfg(test)]
@@ -16,16 +26,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt as _};
 use krita_node_api::metrics::CoreMetrics;
-use krita_node_api::range::delete::{CURSOR_TAG, RangeDelete};
+use krita_node_api::range::delete::{RangeDelete, VersionBound};
+use krita_node_api::responder::Interest;
 use krita_node_base::failure::Failure;
 use krita_node_base::quota::{Quota, QuotaExceeded, QuotaLimits};
 use krita_node_machine::command::span::SPAN_KEYS_MAX;
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
 use krita_proto::queue_keys::{QueueKey, is_queue_key, without_queues};
-use krita_proto::range_delete::{KEEP_QUEUES, REPORTED_QUEUES_MAX, with_report};
+use krita_proto::range_delete::{REPORTED_QUEUES_MAX, with_report};
 use krita_proto::ring::HashRange;
 use krita_proto::routing::SCAN_ITEMS_MAX;
 use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};
@@ -43,6 +55,10 @@ const _: () = assert!(BATCH_KEYS_MAX <= SPAN_KEYS_MAX);
 const KEYS_AT_ONCE: usize = 2_048;
 const BATCHES_AT_ONCE_MAX: usize = 128;
 
+/// The first request lists this many keys. If that is the whole range, the bound is the highest of their versions,
+/// which most shards have passed already. The node's latest version costs a log entry on most.
+const BOUND_KEYS_MAX: usize = 1_000;
+
 /// The most requests in progress on one core.
 const REQUESTS_MAX: QuotaLimits = QuotaLimits { per_token: 8, total: 32 };
 
@@ -53,6 +69,17 @@ pub(crate) trait Requests {
 
     /// The cluster's feature version.
     fn feature(&self) -> u32;
+
+    /// A version that covers every write of the shards that have responded to this node.
+    fn latest_version(&self) -> u64;
+
+    /// Makes all later writes to a shard's part of the ring commit above a version.
+    async fn pass_version(
+        &self,
+        part: (ShardNumber, HashRange),
+        version: u64,
+        timeout: Duration,
+    ) -> Result<(), Failure>;
 
     async fn query(&self, request: v1::Query) -> Result<v1::QueryReply, Failure>;
 
@@ -87,7 +114,7 @@ impl RangeDeleter {
         &self.events
     }
 
-    /// Deletes one page, within `timeout`. If some batches fail, the cursor repeats the page.
+    /// Deletes one page or fixes the bound, within `timeout`. If some batches fail, the cursor repeats the page.
     ///
     /// # Errors
     /// No key is known to be deleted. After `UnknownOutcome`, some may be.
@@ -96,6 +123,7 @@ impl RangeDeleter {
         requests: &impl Requests,
         request: &RangeDelete,
         timeout: Duration,
+        interest: &Interest,
     ) -> Result<v1::DeleteRangeReply, Failure> {
         if request.is_finished {
             return Ok(v1::DeleteRangeReply::default());
@@ -111,9 +139,18 @@ impl RangeDeleter {
             QuotaExceeded::Total(_) => Failure::shed("too many range deletes are in progress; retry later"),
         })?;
         let now = self.runtime.now();
+        if only_fixes_bound(request, requests.feature()) {
+            let cursor = self.first_cursor(requests, request, now + timeout * 7 / 8).await?;
+            return Ok(v1::DeleteRangeReply { cursor, ..Default::default() });
+        }
         // The listing must leave time for the deletes, and the deletes must leave time for the reply to reach the
         // client.
-        let page = self.list(requests, request, now + timeout / 2).await?;
+        let mut page = self.list(requests, request, SCAN_ITEMS_MAX, now + timeout / 2).await?;
+        // This must follow the listing: a caller that still waits has not written anything after its call.
+        interest.check()?;
+        if let VersionBound::AtMost(bound) = request.bound {
+            page.items.retain(|item| item.version <= bound);
+        }
         let (listed_at, deadline) = (self.runtime.now(), now + timeout * 7 / 8);
         // A batch that times out has an unknown outcome, and its keys are not counted. So no batch starts close to the
         // deadline.
@@ -139,11 +176,10 @@ impl RangeDeleter {
             }
         }
         self.metrics.range_deleted_keys.update(|count| count + deleted);
-        let tag = if request.keeps_queues { KEEP_QUEUES } else { CURSOR_TAG };
         let cursor = match failure {
             None if page.cursor.is_empty() => String::new(),
-            None => format!("{tag}{}", page.cursor),
-            Some(_) if deleted > 0 => format!("{tag}{}", request.position),
+            None => request.cursor_at(&page.cursor, request.bound),
+            Some(_) if deleted > 0 => request.cursor_at(&request.position, request.bound),
             // A shard has split since the batches were formed. The client's retry forms them again.
             Some(failure) if failure.code == ErrorCode::RangeMoved => {
                 return Err(Failure::unavailable(
@@ -161,17 +197,46 @@ impl RangeDeleter {
         })
     }
 
+    /// Fixes the bound, and returns a cursor with it. The cursor is empty if the range is.
+    async fn first_cursor(
+        &self,
+        requests: &impl Requests,
+        request: &RangeDelete,
+        deadline: Instant,
+    ) -> Result<String, Failure> {
+        // Every shard of the range serves this listing, after the transactions that write in the range have finished.
+        // From then on, the latest version also covers the keys beyond the page.
+        let page = self.list(requests, request, BOUND_KEYS_MAX, deadline).await?;
+        let unlisted = (!page.cursor.is_empty()).then(|| requests.latest_version());
+        let Some(bound) = page.items.iter().map(|item| item.version).chain(unlisted).max() else {
+            return Ok(String::new());
+        };
+        // Each shard has its own clock. One that lags could otherwise give a later write a version below the bound.
+        let (ring, timeout) = (requests.ring(), Duration::from_millis(self.timeout_ms(deadline)?.into()));
+        let parts = ring.parts(ring.placement().positions(&request.range.start, &request.range.end));
+        let passed = join_all(parts.map(|part| requests.pass_version(part, bound, timeout))).await;
+        match passed.into_iter().find_map(Result::err) {
+            None => Ok(request.cursor_at("", VersionBound::AtMost(bound))),
+            Some(failure) if failure.code == ErrorCode::Overloaded => Err(failure),
+            Some(failure) => Err(Failure::unavailable(format!(
+                "cannot start the range delete, so it has deleted nothing: {}",
+                failure.message
+            ))),
+        }
+    }
+
     async fn list(
         &self,
         requests: &impl Requests,
         RangeDelete { range, position, keeps_queues, .. }: &RangeDelete,
+        keys_max: usize,
         deadline: Instant,
     ) -> Result<v1::QueryReply, Failure> {
         let query = v1::Query {
             start: range.start.clone(),
             end: range.end.clone(),
             output: v1::QueryOutput::Keys.into(),
-            items_max: SCAN_ITEMS_MAX as u32,
+            items_max: keys_max as u32,
             cursor: position.clone(),
             timeout_ms: self.timeout_ms(deadline)?,
             ..Default::default()
@@ -256,6 +321,11 @@ impl Batch {
         let operations = self.keys.iter().map(delete).collect();
         v1::Batch { shard: self.slice.0, operations, timeout_ms, ..Default::default() }
     }
+}
+
+/// Whether a request is the first of two or more, and deletes nothing.
+pub(crate) fn only_fixes_bound(request: &RangeDelete, feature: u32) -> bool {
+    request.bound == VersionBound::Wanted && feature >= Feature::BoundedDeletes.version()
 }
 
 /// The queues to which some of the keys belong.

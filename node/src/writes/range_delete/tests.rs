@@ -2,16 +2,19 @@
 
 use std::cell::{Cell, RefCell};
 
-use futures_util::future::join_all;
-use krita_node_base::tenant::Tenant;
-use krita_node_machine::command::step::KeyRange;
+use krita_node_api::access::{Authorizer, Caller};
+use krita_node_api::range::delete::Bounding;
 use krita_node_replica::context::testing::run_with_config;
+use krita_proto::feature::FEATURE_MAX;
+use krita_proto::queue::START_CURSOR;
 use krita_proto::ring::slice_of;
 use krita_runtime::Runtime;
+use prost::Message as _;
 
 use super::*;
 
 const SHARDS: u32 = 4;
+const CURSOR_TAG: &str = "d";
 const TIMEOUT: Duration = Duration::from_secs(8);
 const LATENCY: Duration = Duration::from_millis(10);
 
@@ -31,6 +34,9 @@ struct FakeCluster {
     scan_items: Cell<usize>,
     /// The kind of read that is stale.
     stale: Cell<Option<Read>>,
+    /// The version that each shard has been told to pass.
+    passed: RefCell<BTreeMap<u32, u64>>,
+    interest: RefCell<Interest>,
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -59,6 +65,8 @@ fn run(keys: usize, test: impl AsyncFnOnce(&FakeCluster) + 'static) {
             page_items: Cell::new(usize::MAX),
             scan_items: Cell::new(usize::MAX),
             stale: Cell::new(None),
+            passed: RefCell::default(),
+            interest: RefCell::default(),
         };
         test(&cluster).await;
         assert!(["k", "k0"].iter().all(|key| cluster.keys.borrow().contains_key(key.as_bytes())));
@@ -71,20 +79,20 @@ impl FakeCluster {
     }
 
     async fn delete_within(&self, cursor: &str, timeout: Duration) -> Result<(u64, String), ErrorCode> {
-        let range = KeyRange { start: "k/".into(), end: "k0".into() };
-        let position = cursor.strip_prefix(CURSOR_TAG).unwrap_or_default().to_owned();
-        let request = RangeDelete {
-            range,
-            position,
-            keeps_queues: false,
-            reports_in_cursor: true,
-            is_finished: false,
-            tenant: Tenant::ADMIN,
-            caller: String::new(),
-            timeout,
-        };
-        let reply = self.deleter.delete_page(self, &request, timeout).await;
+        let body = v1::DeleteRange { prefix: "k/".into(), cursor: cursor.into(), ..Default::default() };
+        let (authorizer, body) = (Authorizer::new(None, || 0), body.encode_to_vec().into());
+        let request = RangeDelete::authorize(&authorizer, &Caller::Node, &body, timeout, Bounding::OnRequest);
+        let interest = self.interest.borrow().clone();
+        let reply = self.deleter.delete_page(self, &request.unwrap(), timeout, &interest).await;
         reply.map(|reply| (reply.deleted, reply.cursor)).map_err(|failure| failure.code)
+    }
+
+    /// Writes a key with the lowest version that its shard may still issue.
+    fn put(&self, key: Bytes) {
+        let (shard, mut keys) = (slice_of(&key, SHARDS), self.keys.borrow_mut());
+        let own = keys.iter().filter(|(key, _)| slice_of(key, SHARDS) == shard).map(|(_, version)| *version);
+        let clock = own.chain(self.passed.borrow().get(&shard).copied()).max().unwrap_or(0);
+        keys.insert(key, clock + 1);
     }
 
     /// The keys that are left in the range.
@@ -127,7 +135,22 @@ impl Requests for FakeCluster {
     }
 
     fn feature(&self) -> u32 {
-        Feature::ShardBatches.version()
+        FEATURE_MAX
+    }
+
+    fn latest_version(&self) -> u64 {
+        self.keys.borrow().values().copied().max().unwrap_or(0)
+    }
+
+    async fn pass_version(
+        &self,
+        (shard, _): (ShardNumber, HashRange),
+        version: u64,
+        _: Duration,
+    ) -> Result<(), Failure> {
+        self.failures.borrow().get(&shard.0).cloned().map_or(Ok(()), Err)?;
+        self.passed.borrow_mut().insert(shard.0, version);
+        Ok(())
     }
 
     async fn query(&self, query: v1::Query) -> Result<v1::QueryReply, Failure> {
@@ -235,6 +258,59 @@ fn late_batch_cannot_delete_a_key_written_after_the_range_delete() {
         assert_eq!(cluster.delete("").await, Ok((1, String::new())));
         cluster.keys.borrow_mut().insert(key(0), 2);
         assert!(cluster.apply(&cluster.failed.take()[0]).is_err());
+    });
+}
+
+#[test]
+fn late_request_spares_later_keys_although_one_shard_is_far_ahead() {
+    // The newest key is within the first listing, or beyond it.
+    for keys in [10, BOUND_KEYS_MAX + 10] {
+        run(keys, async move |cluster| {
+            cluster.keys.borrow_mut().insert(key(keys - 1), 1_000_000);
+            let (deleted, cursor) = cluster.delete(START_CURSOR).await.unwrap();
+            assert_eq!((deleted, cluster.left().len()), (0, keys));
+            assert_eq!(cluster.delete(&cursor).await, Ok((keys as u64, String::new())));
+            (0..20).for_each(|number| cluster.put(key(number)));
+            assert_eq!(cluster.delete(&cursor).await, Ok((0, String::new())));
+            assert_eq!(cluster.delete(START_CURSOR).await.unwrap().0, 0);
+            assert_eq!(cluster.left().len(), 20);
+        });
+    }
+}
+
+#[test]
+fn every_cursor_keeps_the_bound() {
+    run(100, async |cluster| {
+        assert_eq!(cluster.delete(START_CURSOR).await, Ok((0, "b1-d".to_owned())));
+        cluster.page_items.set(50);
+        assert_eq!(cluster.delete("b1-d").await, Ok((50, "b1-dk/00050".to_owned())));
+        cluster.failures.borrow_mut().insert(2, Failure::unavailable("no leader"));
+        assert_eq!(cluster.delete("b1-dk/00050").await.unwrap().1, "b1-dk/00050");
+    });
+}
+
+#[test]
+fn empty_range_takes_one_request_and_no_log_entry() {
+    run(0, async |cluster| {
+        assert_eq!(cluster.delete(START_CURSOR).await, Ok((0, String::new())));
+        assert!(cluster.passed.borrow().is_empty());
+    });
+}
+
+#[test]
+fn no_bound_is_returned_unless_every_shard_has_passed_it() {
+    run(1, async |cluster| {
+        cluster.failures.borrow_mut().insert(2, Failure::unknown_outcome("lost"));
+        assert_eq!(cluster.delete(START_CURSOR).await, Err(ErrorCode::Unavailable));
+    });
+}
+
+#[test]
+fn request_without_a_bound_deletes_nothing_once_its_caller_has_gone() {
+    run(10, async |cluster| {
+        cluster.interest.replace(Interest::scoped().0);
+        assert_eq!(cluster.delete("").await, Err(ErrorCode::DeadlineExceeded));
+        assert_eq!(cluster.left().len(), 10);
     });
 }
 

@@ -19,21 +19,23 @@ use crate::scenario::client::{Client, Failure, put};
 pub(super) const CLIENTS: usize = 3;
 
 const RANGE_DELETE_TIMEOUT_MS: u32 = 1_000;
-const RANGE_DELETE_REQUESTS_MAX: usize = 4;
+const RANGE_DELETE_REQUESTS_MAX: usize = 5;
 
 pub(super) async fn work(history: Rc<History>, mut client: Client) {
     while client.phase() < Phase::Quiet {
         match client.random().below(30) {
             0 => delete_range(&history, &mut client).await,
             1..=6 => transact(&history, &mut client).await,
-            _ => write_one(&history, &mut client).await,
+            _ => {
+                let key = model::draw_key(client.random());
+                write_one(&history, &mut client, key).await;
+            }
         }
         client.pause(0, 200).await;
     }
 }
 
-async fn write_one(history: &History, client: &mut Client) {
-    let key = model::draw_key(client.random());
+async fn write_one(history: &History, client: &mut Client, key: Bytes) {
     let (operation, effect) = match client.random().chance(0.3) {
         true => plan_patch(history, client, &key),
         false => plan_write(history, client, &key),
@@ -55,19 +57,20 @@ async fn transact(history: &History, client: &mut Client) {
     record(history, client, sent, keys.into_iter().zip(effects), outcome);
 }
 
-/// Deletes a range without retries, because a request without a response may still delete keys at any later time.
+/// Deletes a range. Once that has succeeded, it writes a key and repeats all its requests, which must change nothing.
 async fn delete_range(history: &History, client: &mut Client) {
     let first = client.random().index(KEYS_PER_PREFIX);
     let end = first + 1 + client.random().index(KEYS_PER_PREFIX - first);
     let key = |number| model::key(TEMPORARY_PREFIX, number);
     let effects = || (first..end).map(|number| (key(number), Effect::Delete));
     let (mut delete, sent) = (RangeDelete::range(key(first), key(end)), client.now());
-    let mut is_abandoned = false;
+    let limit = Duration::from_millis(u64::from(RANGE_DELETE_TIMEOUT_MS) + 200);
+    let mut attempts = Vec::new();
     for _ in 0..RANGE_DELETE_REQUESTS_MAX {
         let Some(request) = delete.request().expect("the range has bounds") else { break };
         let request =
             Request::DeleteRange(v1::DeleteRange { timeout_ms: RANGE_DELETE_TIMEOUT_MS, ..request });
-        let limit = Duration::from_millis(u64::from(RANGE_DELETE_TIMEOUT_MS) + 200);
+        attempts.push(request.clone());
         match client.worker.lane.send_to_any_node(&request, limit).await {
             Ok(Response::DeleteRange(reply)) => {
                 client.add("keys deleted by range", reply.deleted);
@@ -77,16 +80,19 @@ async fn delete_range(history: &History, client: &mut Client) {
             Err(Attempt::Refused(error)) => {
                 client.classify(&error.to_error());
             }
-            Err(Attempt::NotSent(_)) => {}
-            Err(Attempt::Lost(_) | Attempt::TimedOut) => is_abandoned = true,
+            Err(Attempt::NotSent(_) | Attempt::Lost(_) | Attempt::TimedOut) => {}
         }
     }
-    if delete.is_done() {
-        client.count("range deletes");
-        record(history, client, sent, effects(), Ok(None));
+    if !delete.is_done() {
+        return record(history, client, sent, effects(), Err(Failure::Unknown));
     }
-    if is_abandoned || !delete.is_done() {
-        record(history, client, sent, effects(), Err(Failure::Unknown));
+    client.count("range deletes");
+    record(history, client, sent, effects(), Ok(None));
+    write_one(history, client, key(first)).await;
+    for request in attempts {
+        if let Ok(Response::DeleteRange(reply)) = client.worker.lane.send_to_any_node(&request, limit).await {
+            assert_eq!(reply.deleted, 0, "a late attempt of a range delete has deleted keys");
+        }
     }
 }
 

@@ -24,6 +24,18 @@ pub(crate) fn documents_are_patched_queried_and_deleted(nodes: &[Rest]) {
     assert_eq!(nodes[1].get("/v1/count?prefix=doc/").expect(200).json()["count"], 2);
     nodes[2].call("DELETE", "/v1/range?prefix=doc/", &[], b"").expect(200);
     assert_eq!(nodes[0].get("/v1/count?prefix=doc/").expect(200).json()["count"], 0);
+
+    // A node that receives both requests of a finished delete again spares the keys that were written since.
+    let delete = |node: &Rest, cursor: &str| {
+        node.call("DELETE", &format!("/v1/range?prefix=doc/&cursor={cursor}"), &[], b"").expect(200).json()
+    };
+    nodes[0].put("/v1/kv/doc/1", &[], b"old").expect(200);
+    let first = delete(&nodes[0], "start");
+    let cursor = first["cursor"].as_str().expect("the range has a key");
+    assert_eq!(delete(&nodes[1], cursor), json!({ "deleted": 1, "cursor": null }));
+    nodes[0].put("/v1/kv/doc/1", &[], b"new").expect(200);
+    assert_eq!(["start", cursor].map(|cursor| delete(&nodes[2], cursor)["deleted"].clone()), [0, 0]);
+    assert_eq!(nodes[0].get("/v1/kv/doc/1").expect(200).body, b"new");
 }
 
 pub(crate) fn an_index_is_created_used_and_dropped(nodes: &[Rest]) {
