@@ -2,6 +2,7 @@
 //! all three definitions.
 #![cfg(target_os = "linux")]
 
+mod linked;
 mod paths;
 mod reference;
 mod released;

@@ -1,5 +1,5 @@
 //! What `kritad` links: the two client commands, which launchers start, but not the simulator.
-#![cfg(target_os = "linux")]
+
 #![allow(clippy::disallowed_methods, reason = "it copies and runs real programs")]
 
 use std::fs;

@@ -2,7 +2,7 @@
 //!
 //! A script in `tests/scripts` is a sequence of `> command` lines, each followed by what then happens. Replicas are
 //! numbers. Each has its own clock, and a disk that writes at once unless it is held. Messages wait on their links
-//! until they are delivered. `KRITA_REWRITE=1 cargo test -p krita-raft --test scripts` updates the scripts with what
+//! until they are delivered. `KRITA_REWRITE=1 cargo test -p krita-raft scripts::` updates the scripts with what
 //! happens now; read the difference before you commit it.
 //!
 //! | command | meaning |
@@ -26,13 +26,10 @@
 // A test runner must read and write its scripts.
 #![allow(clippy::disallowed_methods)]
 
-mod common;
-mod story;
-
 use std::fmt::Write as _;
 use std::path::Path;
 
-use story::ScriptedGroup;
+use crate::story::ScriptedGroup;
 
 /// Runs a script, and returns its text with the actual output after each command.
 fn run(script: &str) -> String {
