@@ -9,11 +9,11 @@ import { createInterface } from 'node:readline';
 console.info = console.warn;
 const { default: Provider } = await import('oidc-provider');
 
-const server = createServer((request, response) => handle(request, response));
+const server = createServer((request, response) => (fault ?? handle)(request, response));
 await once(server.listen(0, '127.0.0.1'), 'listening');
 const issuer = `http://127.0.0.1:${server.address().port}`;
 const client = { client_id: 'pay', client_secret: randomUUID() };
-let handle, key;
+let handle, fault, key;
 
 function newKey(alg) {
   const pair = generateKeyPairSync(alg === 'RS256' ? 'rsa' : 'ec', { modulusLength: 2048, namedCurve: 'P-256' });
@@ -88,8 +88,16 @@ const commands = {
     const respond = handle;
     handle = (request, response) => setTimeout(respond, 750, request, response);
   },
+  /** Fails every request, until the recovery. */
   fail() {
-    handle = (_request, response) => response.writeHead(503).end();
+    fault = (_request, response) => response.writeHead(503).end();
+  },
+  /** Serves this text as the key set, until the recovery. */
+  publish(text) {
+    fault = (request, response) => (request.url === '/jwks' ? response.end(text) : handle(request, response));
+  },
+  recover() {
+    fault = undefined;
   },
 };
 

@@ -2,7 +2,6 @@
 //! issuers' keys come from files and HTTPS servers.
 
 use std::fmt;
-use std::sync::Weak;
 
 use krita_proto::error::ErrorCode;
 use serde_json::Value;
@@ -11,8 +10,13 @@ use crate::failure::Failure;
 
 /// Verifies JWTs for all cores of a node. No method waits for I/O.
 pub trait JwtVerifier: fmt::Debug + Send + Sync {
-    /// Checks the signature, the issuer and the audience. The caller checks the times, by log time.
-    fn verify(&self, jwt: &str) -> Result<VerifiedJwt, JwtError>;
+    /// Checks the signature, the issuer and the audience, and returns the claims. The caller checks their times. Only
+    /// a JWT that no key verifies is checked against `now_ms`, because no later key can make an expired JWT valid.
+    fn verify(&self, jwt: &str, now_ms: u64) -> Result<Value, JwtError>;
+
+    /// A number that grows after each change of the issuers or their keys. A verification holds for the generation that
+    /// was read before it.
+    fn generation(&self) -> u64;
 
     /// Counts a client whose JWT was rejected.
     fn count_rejection(&self);
@@ -21,37 +25,36 @@ pub trait JwtVerifier: fmt::Debug + Send + Sync {
     fn counts(&self) -> JwtCounts;
 }
 
-/// A JWT that a configured issuer has signed for this cluster.
-#[derive(Debug)]
-pub struct VerifiedJwt {
-    /// Its payload.
-    pub claims: Value,
-    /// Has a strong reference for as long as the node trusts the signing key.
-    pub trust: Weak<()>,
-}
-
 /// Why a JWT is rejected. No message quotes the JWT.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum JwtError {
     /// A retry would fail too.
     #[error("the JWT {0}")]
     Invalid(&'static str),
-    /// The node is fetching the issuer's keys again.
-    #[error("the JWT is not signed with a known key of its issuer")]
-    UnknownKey,
-    /// Another node may have the keys.
-    #[error("this node has not loaded the keys of the JWT's issuer yet")]
-    NoKeys,
+    /// The issuer has just listed its keys, and none of them verifies the JWT.
+    #[error("the JWT {0}")]
+    NoKey(&'static str),
+    /// No known key verifies the JWT, but the issuer may have one that does.
+    #[error("cannot verify the JWT yet: this node has not loaded the current keys of its issuer")]
+    KeysNotCurrent,
     /// The token may be too new for this core.
     #[error("the JWT matches no token; create one with `kritactl token create --issuer`")]
     Unbound,
+    /// No known token matches the JWT, but the cluster may have one that does.
+    #[error("cannot find the JWT's token yet: this node has not loaded the cluster's current tokens")]
+    TokensNotCurrent,
+}
+
+impl JwtError {
+    /// The JWT's `exp` has passed.
+    pub const EXPIRED: Self = Self::Invalid("has expired");
 }
 
 impl From<JwtError> for Failure {
     fn from(error: JwtError) -> Self {
         match error {
-            JwtError::NoKeys => Self::not_ready(error.to_string()),
-            JwtError::Invalid(_) | JwtError::UnknownKey | JwtError::Unbound => {
+            JwtError::KeysNotCurrent | JwtError::TokensNotCurrent => Self::not_ready(error.to_string()),
+            JwtError::Invalid(_) | JwtError::NoKey(_) | JwtError::Unbound => {
                 Self::new(ErrorCode::Unauthenticated, error.to_string())
             }
         }
@@ -67,6 +70,11 @@ pub struct JwtCounts {
     pub rejections: u64,
     /// The issuers whose keys could not be loaded at the last attempt.
     pub issuers_failing: u64,
+}
+
+/// Converts a claim such as `exp` to milliseconds since 1970.
+pub fn time_ms(claim: &Value) -> Option<u64> {
+    claim.as_f64().map(|seconds| (seconds * 1000.0) as u64)
 }
 
 /// Whether `text` has the three parts of a JWT.

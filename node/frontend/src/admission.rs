@@ -5,13 +5,14 @@
 //! Other nodes are exempt from the connection limits, so that clients cannot make a shard lose its quorum. Only the
 //! limit on handshakes also applies to nodes.
 
+use std::cell::Cell;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
 use krita_net::{AcceptError, AcceptFailure};
 use krita_node_api::access::{Authorizer, Caller};
-use krita_node_api::context::{Lifecycle, LocalNode, RunningConfig};
+use krita_node_api::context::{Lifecycle, LocalNode, MetaView, RunningConfig};
 use krita_node_api::metrics;
 use krita_node_api::metrics::{CoreMetrics, Limit};
 use krita_node_base::addresses::{AddressSlot, ConnectionSlot};
@@ -20,9 +21,12 @@ use krita_node_base::failure::Failure;
 use krita_node_base::jwt::{self, JwtError};
 use krita_node_base::log_throttle::LogThrottle;
 use krita_proto::error::ErrorCode;
-use krita_runtime::Runtime;
+use krita_proto::v1;
+use krita_runtime::{Instant, Runtime, timeout};
 
 use crate::Handles;
+use crate::backend::Backend;
+use crate::executor::Executor;
 
 /// How many invalid tokens an address may send before its rejections are delayed. An address's count of invalid tokens
 /// falls by one per second.
@@ -41,6 +45,9 @@ const NEW_TOKEN_INTERVAL: Duration = Duration::from_millis(25);
 const NEW_KEY_WAIT_MAX: Duration = Duration::from_millis(1400);
 const NEW_KEY_INTERVAL: Duration = Duration::from_millis(100);
 
+/// The timeout of the read that shows whether this core lacks a JWT's token.
+const METADATA_TIMEOUT: Duration = Duration::from_millis(500);
+
 /// How often a core reports the file descriptors that its storage and peers need.
 const DESCRIPTORS_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -50,19 +57,31 @@ pub(super) struct Admission {
     node: Rc<LocalNode>,
     running: Rc<RunningConfig>,
     authorizer: Rc<Authorizer>,
+    executor: Rc<Executor>,
+    backend: Box<dyn Backend>,
+    meta: Rc<MetaView>,
     metrics: Rc<CoreMetrics>,
+    /// When this core may read the cluster's metadata again.
+    next_read_at: Cell<Instant>,
+    /// When the newest successful read began, and the applied index that it returned.
+    last_read: Cell<Option<(Instant, u64)>>,
     /// Limits the log lines about rejected clients.
     log_throttle: LogThrottle,
 }
 
 impl Admission {
-    pub(super) fn new(handles: &Handles<'_>) -> Self {
+    pub(super) fn new(handles: &Handles<'_>, backend: impl Backend + 'static) -> Self {
         Self {
             runtime: handles.runtime.clone(),
             node: handles.node.clone(),
             running: handles.running.clone(),
             authorizer: handles.authorizer.clone(),
+            executor: handles.executor.clone(),
+            backend: Box::new(backend),
+            meta: handles.meta.clone(),
             metrics: handles.metrics.clone(),
+            next_read_at: Cell::new(handles.runtime.now()),
+            last_read: Cell::new(None),
             log_throttle: LogThrottle::default(),
         }
     }
@@ -149,6 +168,22 @@ impl Admission {
         result
     }
 
+    /// Waits briefly while the node cannot tell whether an admitted caller's JWT is still valid. Returns whether it had
+    /// to wait, and can tell now.
+    pub(super) async fn await_keys(&self, caller: &Caller) -> bool {
+        let is_in_doubt =
+            || self.authorizer.permissions(caller).is_err_and(|it| it.code == ErrorCode::NotReady);
+        let (until, mut has_waited) = (self.runtime.now() + NEW_KEY_WAIT_MAX, false);
+        while is_in_doubt() {
+            if self.runtime.now() >= until {
+                return false;
+            }
+            self.runtime.sleep(NEW_KEY_INTERVAL).await;
+            has_waited = true;
+        }
+        has_waited
+    }
+
     /// Counts that a client has reached a limit, and logs it, rate-limited.
     pub(super) fn report_limit(&self, limit: Limit, address: Option<SocketAddr>) {
         self.metrics.count_limit(limit);
@@ -231,15 +266,23 @@ impl Admission {
 
     /// Authenticates a rejected JWT again, once its key or its token has had time to arrive.
     async fn await_jwt(&self, token: &str) -> Result<Caller, Failure> {
-        let began = self.runtime.now();
+        let (began, mut has_current_tokens) = (self.runtime.now(), false);
         let result = loop {
             let Some(error) = self.authorizer.jwt_error(token) else {
                 break self.authorizer.authenticate(token);
             };
-            let wait_max = match error {
-                JwtError::UnknownKey | JwtError::NoKeys => NEW_KEY_WAIT_MAX,
-                JwtError::Unbound => NEW_TOKEN_WAIT_MAX,
-                JwtError::Invalid(_) => Duration::ZERO,
+            let (error, wait_max) = match error {
+                JwtError::NoKey(_) | JwtError::KeysNotCurrent => (error, NEW_KEY_WAIT_MAX),
+                JwtError::Unbound if has_current_tokens => (error, NEW_TOKEN_WAIT_MAX),
+                JwtError::Unbound | JwtError::TokensNotCurrent => {
+                    has_current_tokens = self.has_metadata_of(began).await;
+                    if has_current_tokens {
+                        // The token may have arrived during the read.
+                        continue;
+                    }
+                    (JwtError::TokensNotCurrent, NEW_TOKEN_WAIT_MAX)
+                }
+                JwtError::Invalid(_) => (error, Duration::ZERO),
             };
             if self.runtime.now() >= began + wait_max {
                 break Err(error.into());
@@ -250,6 +293,24 @@ impl Admission {
             verifier.count_rejection();
         }
         result
+    }
+
+    /// Whether this core is known to have all metadata that was committed at `time`. A node that has restarted or is
+    /// cut off may lack a token for any length of time. Callers share the reads, which bounds the load on shard 0.
+    async fn has_metadata_of(&self, time: Instant) -> bool {
+        let needed_index =
+            || self.last_read.get().filter(|(began, _)| *began >= time).map(|(_, index)| index);
+        let now = self.runtime.now();
+        if needed_index().is_none() && now >= self.next_read_at.get() {
+            self.next_read_at.set(now + NEW_KEY_INTERVAL);
+            let timeout_ms = METADATA_TIMEOUT.as_millis() as u32;
+            let read = v1::ClusterRead { without_shards: true, timeout_ms, ..Default::default() };
+            let reading = self.executor.execute(&*self.backend, &Caller::Node, &read);
+            if let Ok(Ok(reply)) = timeout(&self.runtime, METADATA_TIMEOUT, reading).await {
+                self.last_read.update(|last| last.max(reply.state.map(|state| (now, state.applied_index))));
+            }
+        }
+        needed_index().is_some_and(|index| self.meta.applied_index() >= index)
     }
 
     /// How many client connections the node admits: `connections_max`, or fewer if descriptors are short.
@@ -279,9 +340,19 @@ pub(super) fn too_many_connections() -> Failure {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::future::join;
+    use krita_node_api::access::testing::{FakeVerifier, state_with_jwt_tokens};
+    use krita_runtime::join_all;
 
     use super::*;
     use crate::testing::{ADMIN_TOKEN, run};
+
+    const JWT: &str = r#"..{"iss":"i","sub":"pay","exp":1}"#;
+
+    fn metadata(applied_index: u64) -> v1::ClusterReadReply {
+        let state = Some(v1::MetaSnapshot { applied_index, ..Default::default() });
+        v1::ClusterReadReply { state, ..Default::default() }
+    }
 
     fn address(host: u8) -> Option<SocketAddr> {
         Some(SocketAddr::from(([127, 0, 0, host], 1)))
@@ -290,7 +361,7 @@ mod tests {
     #[test]
     fn nodes_can_still_connect_when_the_client_limit_is_reached() {
         run("connections_max: 16", async |server| {
-            let admission = Admission::new(&server.handles());
+            let admission = Admission::new(&server.handles(), server.backend.clone());
             let client = || admission.admit_client(admission.admit_connection(None)?, None);
             let clients: Vec<ConnectionSlot> = std::iter::from_fn(client).take(100).collect();
             assert_eq!((clients.len(), server.metrics.connections_refused.get()), (16, 1));
@@ -301,7 +372,7 @@ mod tests {
     #[test]
     fn connections_are_limited_per_address() {
         run("connections_per_address_max: 1", async |server| {
-            let admission = Admission::new(&server.handles());
+            let admission = Admission::new(&server.handles(), server.backend.clone());
             let first = admission.admit_address(address(1)).unwrap();
             assert_eq!(admission.admit_address(address(1)).err().unwrap().code, ErrorCode::Overloaded);
             assert!(admission.admit_address(address(2)).is_ok());
@@ -313,7 +384,7 @@ mod tests {
     #[test]
     fn handshakes_are_limited_per_address() {
         run("handshakes_per_address_max: 2", async |server| {
-            let admission = Admission::new(&server.handles());
+            let admission = Admission::new(&server.handles(), server.backend.clone());
             assert_eq!(
                 [1, 1, 1, 2].map(|host| admission.admit_handshake(address(host))),
                 [true, true, false, true]
@@ -324,7 +395,7 @@ mod tests {
     #[test]
     fn repeated_invalid_tokens_delay_rejections_but_not_valid_logins() {
         run("", async |server| {
-            let admission = Admission::new(&server.handles());
+            let admission = Admission::new(&server.handles(), server.backend.clone());
             let is_delayed = async |token| {
                 let began = server.runtime().now();
                 let _result = admission.authenticate(token, address(1)).await;
@@ -343,14 +414,49 @@ mod tests {
     #[test]
     fn authentication_waits_for_a_newly_created_token() {
         run("", async |server| {
-            let (admission, token) = (Admission::new(&server.handles()), Token::generate(&[7; 32]));
+            let (admission, token) =
+                (Admission::new(&server.handles(), server.backend.clone()), Token::generate(&[7; 32]));
             let create = async {
                 server.runtime().sleep(NEW_TOKEN_WAIT_MAX / 2).await;
                 server.authorizer.replace_admin(Some(token.digest()));
             };
-            let (caller, ()) =
-                futures_util::future::join(admission.authenticate(token.reveal(), None), create).await;
+            let (caller, ()) = join(admission.authenticate(token.reveal(), None), create).await;
             assert!(caller.is_ok());
+        });
+    }
+
+    #[test]
+    fn jwt_without_a_token_is_denied_only_by_current_metadata() {
+        run("", async |server| {
+            let admission = Admission::new(&server.handles(), server.backend.clone());
+            FakeVerifier::install(&server.authorizer);
+            server.load_newest_metadata();
+            let own = server.handles().meta.applied_index();
+            for (index, expected) in [
+                (Some(own), ErrorCode::Unauthenticated),
+                (None, ErrorCode::NotReady),
+                (Some(own + 1), ErrorCode::NotReady),
+            ] {
+                index.into_iter().for_each(|index| server.backend.respond(&metadata(index)));
+                let failure = admission.authenticate(JWT, None).await.unwrap_err();
+                assert_eq!(failure.code, expected, "{index:?}");
+            }
+        });
+    }
+
+    #[test]
+    fn jwts_that_wait_for_their_token_share_one_read() {
+        run("", async |server| {
+            let admission = Admission::new(&server.handles(), server.backend.clone());
+            FakeVerifier::install(&server.authorizer);
+            server.backend.respond(&metadata(1));
+            let create = async {
+                server.runtime().sleep(NEW_TOKEN_WAIT_MAX / 2).await;
+                server.authorizer.follow(&state_with_jwt_tokens(&[("pay", "sub", "pay")]));
+            };
+            let logins = join_all((0..20).map(|_| admission.authenticate(JWT, None)));
+            assert!(join(logins, create).await.0.iter().all(Result::is_ok));
+            assert_eq!(server.backend.executed().len(), 1);
         });
     }
 }

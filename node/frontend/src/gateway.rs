@@ -430,6 +430,10 @@ impl Gateway {
         &self.watch_memory
     }
 
+    pub(super) fn admission(&self) -> &Admission {
+        &self.admission
+    }
+
     pub(super) fn authorizer(&self) -> &Authorizer {
         &self.authorizer
     }

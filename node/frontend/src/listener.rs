@@ -47,7 +47,7 @@ pub struct Listener<B> {
 
 impl<B: Backend + Management + PeerHandler + Clone + 'static> Listener<B> {
     pub fn new(handles: &Handles<'_>, backend: B) -> Rc<Self> {
-        let admission = Rc::new(Admission::new(handles));
+        let admission = Rc::new(Admission::new(handles, backend.clone()));
         let listers = Rc::new(Listers::new(handles, backend.clone()));
         let gateway = Rc::new(Gateway::new(handles, admission.clone(), listers.clone(), backend.clone()));
         let translator = Translator::new(gateway.clone());

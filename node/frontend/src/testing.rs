@@ -169,7 +169,8 @@ impl TestServer {
     pub(super) fn gateway(&self) -> Gateway {
         let handles = self.handles();
         let listers = Rc::new(Listers::new(&handles, self.backend.clone()));
-        Gateway::new(&handles, Rc::new(Admission::new(&handles)), listers, self.backend.clone())
+        let admission = Rc::new(Admission::new(&handles, self.backend.clone()));
+        Gateway::new(&handles, admission, listers, self.backend.clone())
     }
 
     /// Forms a cluster with two data shards, in which this node is node 1. The other nodes do not run.

@@ -150,7 +150,13 @@ impl Poller {
                 (Some(reduced), requested) => reduced.min(requested),
             };
             let request = v1::Watch { changes_max, ..self.request.clone() }.encode_to_vec().into();
-            let reply = self.gateway.execute_encoded(&self.caller, FrameKind::Watch, request, None).await?;
+            let reply =
+                match self.gateway.execute_encoded(&self.caller, FrameKind::Watch, request, None).await {
+                    Ok(reply) => reply,
+                    // A stream outlasts a reload of its JWT's keys, because not every client reconnects.
+                    Err(_) if self.gateway.admission().await_keys(&self.caller).await => continue,
+                    Err(failure) => return Err(failure),
+                };
             if let Some(chunk) = self.accept(reply) {
                 return Ok(chunk);
             }
@@ -188,6 +194,9 @@ mod tests {
     use krita_net::Lane;
     use krita_net::http::OutgoingBody;
     use krita_net::memory::NO_OWNER;
+    use krita_node_api::access::testing::{FakeVerifier, state_with_jwt_tokens};
+    use krita_node_base::jwt::JwtError;
+    use krita_proto::error::ErrorCode;
     use krita_runtime::timeout;
 
     use super::*;
@@ -215,6 +224,32 @@ mod tests {
             let polls = server.backend.long_polls::<v1::Watch>();
             assert_eq!(Vec::from_iter(polls.iter().map(|poll| poll.changes_max)), [0, 6, 6, 6, 0]);
         });
+    }
+
+    #[test]
+    fn stream_waits_briefly_for_the_keys_of_its_jwt() {
+        for (verdict, expected) in [
+            (None, None),
+            (Some(JwtError::NoKey("has no key")), Some(ErrorCode::Unauthenticated)),
+            (Some(JwtError::KeysNotCurrent), Some(ErrorCode::NotReady)),
+        ] {
+            run("", async move |server| {
+                let verifier = FakeVerifier::install(&server.authorizer);
+                server.authorizer.follow(&state_with_jwt_tokens(&[("pay", "sub", "pay")]));
+                let caller = server.authorizer.authenticate(r#"..{"iss":"i","sub":"pay","exp":1}"#).unwrap();
+                (0..2).for_each(|_| server.backend.respond(&reply(1)));
+                let stream =
+                    WatchStream::open(Rc::new(server.gateway()), caller, v1::Watch::default(), |it, _| it);
+                let mut poller = stream.await.unwrap().poller;
+                verifier.change(Some(JwtError::KeysNotCurrent));
+                let load = async {
+                    server.runtime().sleep(Duration::from_secs(1)).await;
+                    verifier.change(verdict);
+                };
+                let (next, ()) = futures_util::future::join(poller.next(), load).await;
+                assert_eq!(next.err().map(|failure| failure.code), expected);
+            });
+        }
     }
 
     #[test]

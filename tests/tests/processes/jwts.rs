@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use krita_proto::v1;
 use krita_tests::npm::with_tools;
-use krita_tests::process::{Cluster, TestDirectory, end, wait_until};
+use krita_tests::process::{Cluster, TestDirectory, end, signal, wait_until};
 use krita_tests::rest::Rest;
 use kritaclient::blocking::Client;
-use kritaclient::{Error, WatchOptions};
+use kritaclient::{Error, ErrorCode, WatchOptions};
 use prost::Message as _;
 use serde_json::{Value, json};
 
@@ -27,6 +27,7 @@ const UNAVAILABLE: u32 = 14;
 struct Provider {
     process: Child,
     replies: Lines<BufReader<ChildStdout>>,
+    issuer: String,
 }
 
 impl Drop for Provider {
@@ -43,25 +44,35 @@ impl Provider {
 
     /// Adds fields to the issuer's configuration, and variables to the node's.
     fn start_with(mut fields: Value, variables: &[(&str, &str)]) -> Option<(Self, Cluster)> {
-        let mut node = Command::new("node");
-        node.arg(with_tools("tests/oidc")?.join("provider.js"));
-        let mut process = node.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("Node.js starts");
-        let replies = BufReader::new(process.stdout.take().unwrap()).lines();
-        let mut provider = Self { process, replies };
-        let issuer = provider.replies.next().expect("the provider starts").unwrap();
-        fields["issuer"] = json!(issuer);
+        let provider = Self::start()?;
+        fields["issuer"] = json!(provider.issuer);
         fields["audience"] = json!("krita");
         let issuers = json!([fields]).to_string();
         let mut variables = variables.to_vec();
         variables.push(("KRITA_JWT_ISSUERS", issuers.as_str()));
         let cluster = Cluster::start_empty_with(1, 1, 2, &variables);
+        provider.create_token(&cluster);
+        Some((provider, cluster))
+    }
+
+    fn start() -> Option<Self> {
+        let mut node = Command::new("node");
+        node.arg(with_tools("tests/oidc")?.join("provider.js"));
+        let mut process = node.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("Node.js starts");
+        let replies = BufReader::new(process.stdout.take().unwrap()).lines();
+        let mut provider = Self { process, replies, issuer: String::new() };
+        provider.issuer = provider.replies.next().expect("the provider starts").unwrap();
+        Some(provider)
+    }
+
+    fn create_token(&self, cluster: &Cluster) {
+        let issuer = &self.issuer;
         let line =
             format!("token create pay --issuer {issuer} --subject pay --admin pay/ --create l/ --read l/");
         let create =
             || Some(cluster.control(1, &Vec::from_iter(line.split(' ')))).filter(|it| it.code == Some(0));
         let created = wait_until("the cluster supports JWTs", WAIT_MAX, create).unwrap();
         assert_eq!(created.stdout, b"token pay accepts JWTs, and has no secret\n");
-        Some((provider, cluster))
     }
 
     fn ask(&mut self, command: &str) -> String {
@@ -101,6 +112,28 @@ fn put_everywhere(cluster: &Cluster, jwt: &str, reason: Option<&str>) {
     }
 }
 
+/// Expects that REST, gRPC and the native protocol neither serve nor deny a JWT, but ask for a retry.
+fn expect_retry_everywhere(cluster: &Cluster, jwt: &str) {
+    let rest = Rest::of(cluster, 1).with_token(jwt);
+    let over_rest = || {
+        let response = rest.connect().and_then(|mut it| it.call("GET", "/v1/kv/pay/1", &[], b"")).ok()?;
+        (response.status != 429).then(|| response.expect(503).json()["error"]["name"].clone())
+    };
+    let over_grpc = || {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let status = runtime
+            .block_on(async { Channel::open(&rest).await.ok()?.call("/krita.v1.Krita/Get", &[]).await.ok() });
+        status.filter(|status| *status != RESOURCE_EXHAUSTED)
+    };
+    std::thread::scope(|scope| {
+        scope.spawn(|| assert_eq!(wait_until("REST responds", WAIT_MAX, over_rest).unwrap(), "NOT_READY"));
+        scope.spawn(|| assert_eq!(wait_until("gRPC responds", WAIT_MAX, over_grpc).unwrap(), UNAVAILABLE));
+        let options = cluster.client_options().token(jwt).timeout(Duration::from_secs(2));
+        let result = Client::connect(options).and_then(|client| client.get("pay/1"));
+        assert!(matches!(result, Err(Error::Unavailable(_))), "{result:?}");
+    });
+}
+
 fn metric(cluster: &Cluster, name: &str) -> u64 {
     let metrics = String::from_utf8(Rest::of(cluster, 1).get("/metrics").expect(200).body).unwrap();
     metrics.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok()).expect(name)
@@ -113,9 +146,12 @@ fn invalid_jwts_are_rejected_on_every_front_end() {
         put_everywhere(&cluster, &provider.ask(command), None);
     }
     let invalid: Vec<(String, String)> = serde_json::from_str(&provider.ask("invalid")).unwrap();
-    for (reason, jwt) in &invalid {
-        put_everywhere(&cluster, jwt, Some(reason.as_str()));
-    }
+    // Some rejections wait for the provider's keys.
+    std::thread::scope(|scope| {
+        for (reason, jwt) in &invalid {
+            scope.spawn(|| put_everywhere(&cluster, jwt, Some(reason.as_str())));
+        }
+    });
     assert!(metric(&cluster, "krita_jwt_rejections_total") >= 3 * 15);
 }
 
@@ -136,6 +172,77 @@ fn keys_rotate_and_outlast_an_outage_of_the_provider() {
     let is_failing = || (metric(&cluster, "krita_jwt_issuers_failing") == 1).then_some(());
     wait_until("the node reports the outage", WAIT_MAX, is_failing).unwrap();
     put_everywhere(&cluster, &jwt, None);
+}
+
+#[test]
+fn faults_of_the_provider_end_no_client() {
+    let Some((mut provider, cluster)) = Provider::start_with_cluster() else { return };
+    let client = Client::connect(cluster.client_options().token(provider.ask("issue"))).unwrap();
+    let mut watch = client.watch(WatchOptions::prefix("pay/watched")).unwrap();
+    let watching = std::thread::spawn(move || while watch.next_page().unwrap().changes.is_empty() {});
+    let keys = provider.ask("keys");
+    provider.ask("rotate ES256");
+    let (new, expired) = (provider.ask("issue"), provider.ask("lasting -10"));
+
+    for fault in ["fail", "publish {"] {
+        provider.ask(fault);
+        expect_retry_everywhere(&cluster, &new);
+        client.put("pay/1", "v").unwrap();
+    }
+    put_everywhere(&cluster, &expired, Some("expired"));
+
+    provider.ask(r#"publish {"keys":[]}"#);
+    let is_suspended = || {
+        expect_retry_everywhere(&cluster, &new);
+        client.with_timeout(Duration::from_millis(500)).get("pay/1").err().filter(|error| {
+            assert!(matches!(error, Error::Unavailable(_)), "{error}");
+            error.code() == ErrorCode::NotReady
+        })
+    };
+    wait_until("the empty set suspends the old key", WAIT_MAX, is_suspended).unwrap();
+
+    provider.ask(&format!("publish {keys}"));
+    wait_until("the client recovers", WAIT_MAX, || client.put("pay/watched", "v").ok()).unwrap();
+    wait_until("the watch reports the put", WAIT_MAX, || watching.is_finished().then_some(())).unwrap();
+    watching.join().unwrap();
+    provider.ask("recover");
+    put_everywhere(&cluster, &new, None);
+}
+
+#[test]
+fn open_connection_follows_edits_of_its_issuer_and_its_token() {
+    let Some(mut provider) = Provider::start() else { return };
+    let cluster = Cluster::start_empty(1, 1, 2);
+    provider.create_token(&cluster);
+    let file = cluster.data_directory(1).with_file_name("krita.yaml");
+    let plain = fs::read_to_string(&file).unwrap();
+    let configure = |issuers: Value| {
+        fs::write(&file, format!("{plain}\njwt_issuers: {issuers}\n")).unwrap();
+        signal("HUP", &cluster.process_id(1).to_string());
+    };
+    let (jwt, issuer) = (provider.ask("issue"), &provider.issuer);
+    configure(json!([{ "issuer": issuer, "audience": "krita" }]));
+    let connect = || Client::connect(cluster.client_options().token(&jwt)).ok();
+    let client = wait_until("the node knows the issuer", WAIT_MAX, connect).unwrap();
+    let await_access = |expected: bool| {
+        let has_access = || match client.get("pay/1") {
+            Ok(_) => Some(true),
+            Err(error) => matches!(error, Error::Denied(_)).then_some(false),
+        };
+        wait_until("access follows the edit", WAIT_MAX, || has_access().filter(|it| *it == expected))
+            .unwrap();
+    };
+    await_access(true);
+    for wrong in [json!([{ "issuer": issuer, "audience": "other" }]), json!([])] {
+        configure(wrong);
+        await_access(false);
+        configure(json!([{ "issuer": issuer, "audience": "krita", "jwks_url": format!("{issuer}/jwks") }]));
+        await_access(true);
+    }
+    Rest::of(&cluster, 1).call("DELETE", "/v1/tokens/pay", &[], b"");
+    await_access(false);
+    provider.create_token(&cluster);
+    await_access(true);
 }
 
 #[test]

@@ -15,7 +15,8 @@ use reqwest::{Certificate, Client};
 use serde_json::Value;
 use tokio::runtime::Runtime;
 
-use super::{Issuer, State, keys, lock};
+use super::keys::KeySet;
+use super::{Issuer, State, lock};
 use crate::traces::root_cause;
 
 /// Starts the name of a file with saved keys.
@@ -45,8 +46,8 @@ pub(super) fn start(settings: &JwtIssuer, directory: &Path) -> io::Result<Arc<Is
     let file = format!("{FILE_PREFIX}{}", u64::from_be_bytes(TokenDigest::of(&source).first_bytes()));
     let path = settings.jwks_file.clone().unwrap_or_else(|| directory.join(&file));
     let saved = read(&path).unwrap_or_default();
-    let state =
-        Mutex::new(State { keys: keys::parse(&saved, &[]).ok(), is_failing: false, attempted_at: None });
+    let keys = Arc::new(KeySet::parse(&saved).unwrap_or_default());
+    let state = Mutex::new(State { keys, ..State::default() });
     let (refresh, requests) = sync_channel(1);
     let issuer = Arc::new(Issuer { settings: settings.clone(), state, refresh });
     let runtime =
@@ -80,17 +81,22 @@ impl Loader {
 
     /// Loads, installs and saves the keys. Returns how long to wait before the next attempt.
     fn refresh(&mut self) -> Result<Duration, String> {
+        let began = Instant::now();
         let text = match &self.settings.jwks_file {
             Some(file) => read(file)?,
             None => self.runtime.block_on(fetch(&self.settings)).map_err(|error| root_cause(&*error))?,
         };
-        if let Some(issuer) = self.issuer.upgrade() {
-            let known = lock(&issuer.state).keys.clone();
-            let keys = keys::parse(&text, known.as_deref().unwrap_or_default())?;
-            lock(&issuer.state).keys = Some(keys);
-        } else {
-            return Ok(Duration::ZERO);
-        }
+        let keys = KeySet::parse(&text)?;
+        let Some(issuer) = self.issuer.upgrade() else { return Ok(Duration::ZERO) };
+        // An empty set may withdraw the last key, so it is installed and saved, although it counts as a failure.
+        let is_empty = keys.is_empty();
+        issuer.install(keys, began);
+        let wait = self.save(text)?;
+        if is_empty { Err("the key set has no usable key".to_owned()) } else { Ok(wait) }
+    }
+
+    /// Saves fetched keys. Returns how long to wait before the next attempt.
+    fn save(&mut self, text: String) -> Result<Duration, String> {
         if self.settings.jwks_file.is_some() {
             return Ok(Duration::ZERO);
         }
@@ -110,7 +116,6 @@ impl Loader {
     /// Logs only the start and the end of an outage.
     fn report(&self, failure: Option<&str>) {
         let Some(shared) = self.issuer.upgrade() else { return };
-        lock(&shared.state).attempted_at = Some(Instant::now());
         let was_failing = std::mem::replace(&mut lock(&shared.state).is_failing, failure.is_some());
         let issuer = self.settings.issuer.as_str();
         match (failure, was_failing) {

@@ -6,26 +6,23 @@
 mod keys;
 mod loader;
 
+use std::ops::Range;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::SyncSender;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use krita_node::base::jwt::{JwtCounts, JwtError, JwtVerifier, VerifiedJwt};
+use krita_node::base::jwt::{JwtCounts, JwtError, JwtVerifier, time_ms};
 use krita_node::config::JwtIssuer;
 use serde_json::Value;
 
-use self::keys::Key;
+use self::keys::KeySet;
 pub(crate) use self::loader::{FILE_PREFIX, save_keys_in};
 use crate::Failure;
 
-/// A key counts as unknown only this soon after an attempt to load the keys. Otherwise a slow provider may be about to
-/// deliver it, so the client must retry. It must not exceed the front end's `NEW_KEY_WAIT_MAX`, or an attempt that
-/// ended before the JWT arrived would count.
-const CURRENT_FOR: Duration = Duration::from_millis(1400);
-
 static ISSUERS: Mutex<Vec<Arc<Issuer>>> = Mutex::new(Vec::new());
+static GENERATION: AtomicU64 = AtomicU64::new(0);
 static VERIFICATIONS: AtomicU64 = AtomicU64::new(0);
 static REJECTIONS: AtomicU64 = AtomicU64::new(0);
 
@@ -33,7 +30,7 @@ static REJECTIONS: AtomicU64 = AtomicU64::new(0);
 #[derive(Debug)]
 pub(crate) struct Verifier;
 
-/// A configured issuer. Dropping it ends its thread, and the trust in its keys.
+/// A configured issuer. Dropping it ends its thread.
 struct Issuer {
     settings: JwtIssuer,
     state: Mutex<State>,
@@ -41,12 +38,25 @@ struct Issuer {
     refresh: SyncSender<()>,
 }
 
+#[derive(Clone, Default)]
 struct State {
     /// The last keys that were loaded.
-    keys: Option<Arc<[Key]>>,
+    keys: Arc<KeySet>,
+    /// When that load began and ended. `None` if the keys date from before this issuer was configured.
+    load: Option<Range<Instant>>,
     is_failing: bool,
-    /// When the last attempt to load them ended.
-    attempted_at: Option<Instant>,
+}
+
+impl Issuer {
+    /// Switches to the keys of a load that has just ended.
+    fn install(&self, keys: KeySet, began: Instant) {
+        let mut state = lock(&self.state);
+        state.load = Some(began..Instant::now());
+        if !state.keys.has_same_keys(&keys) {
+            state.keys = Arc::new(keys);
+            GENERATION.fetch_add(1, Ordering::Release);
+        }
+    }
 }
 
 /// Starts loading the keys of new and changed issuers. Calling the returned function switches to these issuers.
@@ -63,12 +73,15 @@ pub(crate) fn prepare(settings: &[JwtIssuer], directory: &Path) -> Result<impl F
     let issuers = issuers
         .collect::<std::io::Result<Vec<_>>>()
         .map_err(|error| Failure::new(format!("cannot start a thread for jwt_issuers: {error}")))?;
-    Ok(move || *lock(&ISSUERS) = issuers)
+    Ok(move || {
+        *lock(&ISSUERS) = issuers;
+        GENERATION.fetch_add(1, Ordering::Release);
+    })
 }
 
 impl JwtVerifier for Verifier {
-    fn verify(&self, jwt: &str) -> Result<VerifiedJwt, JwtError> {
-        // The unverified content only selects among the keys of configured issuers.
+    fn verify(&self, jwt: &str, now_ms: u64) -> Result<Value, JwtError> {
+        // The unverified content only selects among the keys of configured issuers, or rejects the JWT.
         let unverified = jsonwebtoken::dangerous::insecure_decode::<Value>(jwt)
             .map_err(|_| JwtError::Invalid("is malformed or unsigned"))?;
         let header = unverified.header;
@@ -78,22 +91,21 @@ impl JwtVerifier for Verifier {
         let name = unverified.claims["iss"].as_str();
         let issuer = lock(&ISSUERS).iter().find(|it| Some(it.settings.issuer.as_str()) == name).cloned();
         let issuer = issuer.ok_or(JwtError::Invalid("has an issuer that is not in jwt_issuers"))?;
-        let is_current = lock(&issuer.state).attempted_at.is_some_and(|at| at.elapsed() < CURRENT_FOR);
-        let keys = lock(&issuer.state).keys.clone();
-        let mut error = if keys.is_some() && is_current { JwtError::UnknownKey } else { JwtError::NoKeys };
-        for key in keys.as_deref().unwrap_or_default().iter().filter(|key| key.has_id(header.kid.as_deref()))
-        {
-            VERIFICATIONS.fetch_add(1, Ordering::Relaxed);
-            match key.verify(jwt, &issuer.settings) {
-                Some(result) => return result,
-                None => {
-                    error = JwtError::Invalid("has a signature or an algorithm that does not fit its key")
-                }
+        let State { keys, load, .. } = lock(&issuer.state).clone();
+        let result = keys.verify(jwt, header.kid.as_deref(), &issuer.settings, load.as_ref(), Instant::now());
+        if let Err(JwtError::NoKey(_) | JwtError::KeysNotCurrent) = result {
+            // A client replaces its JWT only after a denial, so an expired one must not wait for the provider.
+            if time_ms(&unverified.claims["exp"]).is_some_and(|expires_ms| now_ms >= expires_ms) {
+                return Err(JwtError::EXPIRED);
             }
+            // The issuer may have a new key. If the channel is full, a refresh is already pending.
+            let _full = issuer.refresh.try_send(());
         }
-        // The issuer may have a new key. If the channel is full, a refresh is already pending.
-        let _full = issuer.refresh.try_send(());
-        Err(error)
+        result
+    }
+
+    fn generation(&self) -> u64 {
+        GENERATION.load(Ordering::Acquire)
     }
 
     fn count_rejection(&self) {

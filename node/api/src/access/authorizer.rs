@@ -27,7 +27,7 @@ use krita_proto::v1;
 use prost::Message as _;
 
 use crate::access::jwt::{self, JwtCache};
-use crate::access::{Caller, Idempotency, restore};
+use crate::access::{Caller, Idempotency, JwtCaller, restore};
 use crate::operation::{KeyAccess, OperationKind};
 use crate::request::KeyOperationExt as _;
 use crate::request::index::IndexRequest;
@@ -169,8 +169,8 @@ impl Authorizer {
     /// Authorizes a request to a shard. A read of the metadata is restricted to what the caller may see.
     ///
     /// # Errors
-    /// `PermissionDenied`, or `Unauthenticated` if the caller's token is no longer valid. The other `authorize_*`
-    /// methods return the same errors.
+    /// `PermissionDenied`, or `Unauthenticated` if the caller's token is no longer valid. `NotReady` while this node
+    /// cannot tell whether the caller's JWT is valid. The other `authorize_*` methods return the same errors.
     #[inline]
     pub fn authorize(&self, caller: &Caller, request: &mut ShardRequest) -> Result<(), Failure> {
         if self.hides_keys.get() {
@@ -272,8 +272,8 @@ impl Authorizer {
             }
             Caller::Jwt(jwt) => {
                 let now_ms = (self.now_ms)();
-                jwt.check(now_ms).ok()?;
-                let mut known = self.tokens.borrow().find(&jwt.digest, now_ms)?.clone();
+                let digest = self.token_of(jwt, now_ms).ok()?;
+                let mut known = self.tokens.borrow().find(&digest, now_ms)?.clone();
                 if !(1..jwt.expires_ms).contains(&known.until_ms) {
                     known.until_ms = jwt.expires_ms;
                 }
@@ -292,7 +292,7 @@ impl Authorizer {
         }
         // Authorization rejects an expired secret, so this needs no clock.
         let tokens = self.tokens.borrow();
-        let known = tokens.find(caller.token_digest()?, 0).filter(|known| known.rate != 0)?;
+        let known = tokens.find(&caller.token_digest()?, 0).filter(|known| known.rate != 0)?;
         Some((known.token.clone(), known.rate))
     }
 
@@ -310,7 +310,7 @@ impl Authorizer {
             }
             Caller::Admin(_) | Caller::Anonymous => "unknown".to_owned(),
             Caller::Remote(remote) => self.name_of(&remote.caller),
-            Caller::Jwt(jwt) => self.name_of(&Caller::Token(jwt.digest)),
+            Caller::Jwt(jwt) => self.name_of(&Caller::Token(jwt.digest())),
         }
     }
 
@@ -342,23 +342,23 @@ impl Authorizer {
         caller: &Caller,
         time_ms: Option<u64>,
     ) -> Result<Option<Rc<Permissions>>, Failure> {
-        let digest = match caller {
+        let now_ms = || time_ms.unwrap_or_else(&self.now_ms);
+        let (digest, now_ms) = match caller {
             Caller::Node => return Ok(None),
             Caller::Admin(digest) if self.is_admin(digest) => return Ok(None),
             Caller::Admin(_) => return Err(unauthenticated("the administrator's token has been replaced")),
-            Caller::Token(digest) => digest,
-            Caller::Jwt(jwt) => &jwt.digest,
+            Caller::Token(digest) => (*digest, now_ms()),
+            Caller::Jwt(jwt) => {
+                let now_ms = now_ms();
+                (self.token_of(jwt, now_ms)?, now_ms)
+            }
             Caller::Anonymous => return Err(unauthenticated(MISSING)),
             Caller::Remote(remote) => {
                 return self.permissions_at(&remote.caller, remote.batch_began_ms.get());
             }
         };
         let tokens = self.tokens.borrow();
-        let now_ms = time_ms.unwrap_or_else(&self.now_ms);
-        if let Caller::Jwt(holder) = caller {
-            holder.check(now_ms)?;
-        }
-        let Some(known) = tokens.find(digest, now_ms) else {
+        let Some(known) = tokens.find(&digest, now_ms) else {
             return Err(unauthenticated("the token has been revoked, or has expired"));
         };
         if now_ms >= known.last_used_ms.saturating_add(USE_RECORD_INTERVAL_MS)
@@ -367,6 +367,18 @@ impl Authorizer {
             self.used.borrow_mut().insert(known.token.clone());
         }
         Ok(Some(known.permissions.clone()))
+    }
+
+    /// Checks a JWT again, and returns the digest of its token. If no token matches, it is that of the previous one.
+    fn token_of(&self, jwt: &JwtCaller, now_ms: u64) -> Result<TokenDigest, JwtError> {
+        let mut jwts = self.jwts.borrow_mut();
+        jwts.check(jwt, now_ms)?;
+        if self.tokens.borrow().find(&jwt.digest(), now_ms).is_none()
+            && let Some(state) = self.state.borrow().as_deref()
+        {
+            jwts.rebind(jwt, state, now_ms);
+        }
+        Ok(jwt.digest())
     }
 
     /// Rejects the changes with which a tenant could escape its rate: raising it, or obtaining another token's secret.

@@ -154,10 +154,10 @@ impl Caller {
     }
 
     /// The digest of the caller's secret, if the cluster stores its token.
-    pub fn token_digest(&self) -> Option<&TokenDigest> {
+    pub fn token_digest(&self) -> Option<TokenDigest> {
         match self {
-            Self::Token(digest) => Some(digest),
-            Self::Jwt(jwt) => Some(&jwt.digest),
+            Self::Token(digest) => Some(*digest),
+            Self::Jwt(jwt) => Some(jwt.digest()),
             Self::Remote(remote) => remote.caller.token_digest(),
             Self::Node | Self::Admin(_) | Self::Anonymous => None,
         }
@@ -187,7 +187,7 @@ impl Caller {
             Self::Node | Self::Anonymous => Tenant::default(),
             Self::Admin(_) => Tenant::ADMIN,
             Self::Token(digest) => Tenant::of_token(digest),
-            Self::Jwt(jwt) => Tenant::of_token(&jwt.digest),
+            Self::Jwt(jwt) => Tenant::of_token(&jwt.digest()),
             Self::Remote(remote) => remote.caller.tenant(),
         }
     }

@@ -1,17 +1,22 @@
-//! Tokens, requests and an in-memory audit log for unit tests.
+//! Tokens, JWTs, requests and an in-memory audit log for unit tests.
 
-use std::sync::{Arc, mpsc};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
 use bytes::Bytes;
 use krita_node_base::audit::{AuditLog, AuditRecord, AuditSink};
 use krita_node_base::auth::TokenDigest;
+use krita_node_base::jwt::{JwtCounts, JwtError, JwtVerifier};
 use krita_node_meta::change_access::AccessChange;
 use krita_node_meta::testing::{apply, formed, raise_feature};
 use krita_node_meta::{Command, Grant, MetaState, Rights, TokenTerms, Version};
 use krita_proto::frame::FrameMessage;
 use krita_proto::sharding::ShardRing;
+use krita_proto::v1;
+use serde_json::Value;
 
+use crate::access::Authorizer;
 use crate::request::ShardRequest;
 
 /// Returns the metadata of a cluster with these tokens. Each tuple has a name (also used as the secret), a key prefix,
@@ -33,6 +38,65 @@ pub fn state_with_tokens(tokens: &[(&str, &'static str, Rights)]) -> Arc<MetaSta
         apply(&mut state, &Command::PutToken { name: name.to_owned(), expected: Version(0), terms }).unwrap();
     }
     Arc::new(state)
+}
+
+/// Returns the metadata of a cluster whose tokens let JWTs of the issuer `i` read all keys. Each tuple has a token's
+/// name, and the name and the value of its claim.
+pub fn state_with_jwt_tokens(tokens: &[(&str, &str, &str)]) -> Arc<MetaState> {
+    let mut state = state_with_tokens(&[]);
+    for &(name, claim, value) in tokens {
+        let claims = vec![v1::JwtClaim { name: claim.into(), value: value.into() }];
+        let token = v1::ClusterToken {
+            name: name.into(),
+            grants: vec![v1::MetaGrant { rights: 1, ..Default::default() }],
+            jwt: Some(v1::JwtBinding { issuer: "i".into(), claims, manage_tokens: false }),
+            ..Default::default()
+        };
+        let mut change = AccessChange::create_token(token).unwrap();
+        *change.missing_digest().unwrap() = TokenDigest::of(name).to_bytes();
+        let command = change.command(&state, 0).unwrap().unwrap();
+        apply(Arc::make_mut(&mut state), &command).unwrap();
+    }
+    state
+}
+
+/// Accepts `..` followed by the claims, unless it has been given an error.
+#[derive(Default, Debug)]
+pub struct FakeVerifier {
+    error: Mutex<Option<JwtError>>,
+    generation: AtomicU64,
+    verifications: AtomicU64,
+}
+
+impl FakeVerifier {
+    pub fn install(authorizer: &Authorizer) -> Arc<Self> {
+        let verifier = Arc::new(Self::default());
+        authorizer.accept_jwts(Some(verifier.clone()));
+        verifier
+    }
+
+    /// Starts a generation in which every JWT gets this error.
+    pub fn change(&self, error: Option<JwtError>) {
+        *self.error.lock().unwrap() = error;
+        self.generation.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+impl JwtVerifier for FakeVerifier {
+    fn verify(&self, jwt: &str, _now_ms: u64) -> Result<Value, JwtError> {
+        self.verifications.fetch_add(1, Ordering::Relaxed);
+        self.error.lock().unwrap().map_or_else(|| Ok(jwt[2..].parse().unwrap()), Err)
+    }
+
+    fn generation(&self) -> u64 {
+        self.generation.load(Ordering::Relaxed)
+    }
+
+    fn count_rejection(&self) {}
+
+    fn counts(&self) -> JwtCounts {
+        JwtCounts { verifications: self.verifications.load(Ordering::Relaxed), ..JwtCounts::default() }
+    }
 }
 
 /// Returns the metadata with a rate for one of its tokens.
