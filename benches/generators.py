@@ -1,4 +1,4 @@
-"""Runs the load generators: krita-bench, and krita-peers for workloads that include MongoDB or PostgreSQL."""
+"""Runs the load generators: krita-bench, and krita-peers for workloads that include PostgreSQL."""
 
 import json
 from collections.abc import Callable, Iterator

@@ -3,10 +3,11 @@
 import os
 import shutil
 import subprocess
-from argparse import ArgumentParser, ArgumentTypeError, Namespace
+from argparse import SUPPRESS, ArgumentParser, ArgumentTypeError, Namespace
 from collections.abc import Callable, Collection
 from functools import cache
 from pathlib import Path
+from typing import NoReturn
 
 from machine import BenchmarkError, run
 from results import log
@@ -22,9 +23,10 @@ def add_server_options(parser: ArgumentParser) -> None:
     add = parser.add_argument_group("servers").add_argument
     add("--programs", type=Path, metavar="DIR", help="Take Krita's programs from here instead of building them")
     add("--peers", metavar="PATH", help="Use this build of benches/peers instead of building it")
-    for option, name in {"etcd": "etcd", "nats": "nats-server", "redis": "redis-server", "mongod": "mongod"}.items():
+    for option, name in {"etcd": "etcd", "nats": "nats-server", "redis": "redis-server"}.items():
         add(f"--{option}", default=name, metavar="PATH", help=f"Run this program as {name}")
     add("--postgresql", type=Path, metavar="DIR", help="Take PostgreSQL's programs from here instead of PATH")
+    add("--mongod", type=_reject_mongodb, help=SUPPRESS)
     add("--cores", type=at_least(1), default=1, help="Give each Krita node this many cores")
     add("--set", action="append", default=[], metavar="NAME=VALUE", help="Set an option on all Krita nodes")
     add("--encrypt-at-rest", action="store_true", help="Encrypt the files of all Krita nodes, with a fixed key")
@@ -62,6 +64,8 @@ def some_of(choices: Collection[str]) -> Callable[[str], list[str]]:
     """Returns the type of an option with comma-separated choices."""
 
     def names(text: str) -> list[str]:
+        if "mongodb" in text.split(","):
+            _reject_mongodb(text)
         if not set(text.split(",")) <= set(choices):
             raise ArgumentTypeError(f"must be some of {','.join(choices)}")
         return text.split(",")
@@ -83,8 +87,7 @@ def server_program(options: Namespace, system: str) -> Path:
     if system == "postgresql":
         # Its other programs are next to the real file, not next to a link.
         return find(Path(options.postgresql or "", "postgres"), "--postgresql").resolve()
-    option = "mongod" if system == "mongodb" else system
-    return find(getattr(options, option), f"--{option}")
+    return find(getattr(options, system), f"--{system}")
 
 
 def log_versions(options: Namespace) -> None:
@@ -103,9 +106,13 @@ def krita_programs(options: Namespace) -> Path:
 
 
 def peers_program(options: Namespace) -> Path:
-    """Returns krita-peers, the load generator with the drivers of MongoDB and PostgreSQL."""
+    """Returns krita-peers, the load generator with PostgreSQL's driver."""
     manifest = "--manifest-path=benches/peers/Cargo.toml"
     return find(options.peers or _build(TARGET / "peers", manifest) / "krita-peers", "--peers")
+
+
+def _reject_mongodb(_: str) -> NoReturn:
+    raise ArgumentTypeError("cannot measure MongoDB: use the benchmarks of Krita 0.3.0, the last with its driver")
 
 
 @cache

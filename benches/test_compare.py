@@ -2,17 +2,19 @@
 
 import io
 import unittest
-from argparse import ArgumentParser, Namespace
+from argparse import ArgumentError, ArgumentParser, Namespace
 from contextlib import redirect_stdout
 
 from machine import BenchmarkError
+from options import add_server_options
 from workloads import compare
 from workloads.compare import reports
 from workloads.compare.cases import Case, summary
 
 
 def parse(words: str) -> Namespace:
-    parser = ArgumentParser()
+    parser = ArgumentParser(exit_on_error=False)
+    add_server_options(parser)
     compare.add_options(parser)
     options = parser.parse_args(words.split())
     compare.complete(options)
@@ -25,9 +27,13 @@ class Compare(unittest.TestCase):
         assert [parse(words).shards for words in lines] == [None, None, None, 8, 64]
 
     def test_peers_run_only_payments(self) -> None:
-        assert parse("--targets mongodb --operations transfer,pay").targets == ["mongodb"]
+        assert parse("--targets postgresql --operations transfer,pay").targets == ["postgresql"]
         for words in "", "--hot-keys", "--operations pay --pipeline 2":
-            self.assertRaises(BenchmarkError, parse, f"--targets mongodb {words}")  # noqa: PT027
+            self.assertRaises(BenchmarkError, parse, f"--targets postgresql {words}")  # noqa: PT027
+
+    def test_options_for_mongodb_are_rejected_with_a_reason(self) -> None:
+        for words in "--targets krita,mongodb", "--mongod /usr/bin/mongod":
+            self.assertRaisesRegex(ArgumentError, "cannot measure MongoDB", parse, words)  # noqa: PT027
 
     def test_shared_connections_get_a_separate_case(self) -> None:
         cases = compare.selected_cases(

@@ -39,7 +39,7 @@ class Setup:
     """What a workload requires of a cluster. `settings` have the system's own names; the rest applies to any system."""
 
     nodes: int = 3
-    # TLS and authentication, on Krita, MongoDB and PostgreSQL.
+    # TLS and authentication, on Krita and PostgreSQL.
     tls: bool = False
     settings: Mapping[str, object] = field(default_factory=dict)
     # A network namespace for each node, or a loop device. Both require `hosts.isolate`.
@@ -147,7 +147,7 @@ class Cluster(ABC):
         tls = [f"--ca={self.directory}/certs/ca.crt"] if self.setup.tls else []
         return [f"--target={self.name}", f"--endpoints={','.join(host.endpoint for host in self.hosts)}", *tls]
 
-    def checkpoint(self) -> None:  # noqa: B027 (only MongoDB and PostgreSQL have dirty pages)
+    def checkpoint(self) -> None:  # noqa: B027 (only PostgreSQL has dirty pages)
         """Writes dirty pages, so that the workload that changed them pays for them."""
 
     def _form(self) -> None:

@@ -1,4 +1,4 @@
-"""Compare a whole application on Krita, MongoDB and PostgreSQL: checkouts, their jobs, and listings of orders."""
+"""Compare a whole application on Krita and PostgreSQL: checkouts, their jobs, and listings of orders."""
 
 import math
 import os
@@ -24,7 +24,6 @@ from turns import Contender, Load
 # Each system's isolation level and connections.
 SHOPS = {
     "krita": ("serializable", "one per core and credential, shared by the clients"),
-    "mongodb": ("snapshot", "a pool, one request at a time on each"),
     "postgresql": ("read committed", "one per client"),
 }
 # Krita's data models and the kinds of traffic, with their flags for krita-peers.

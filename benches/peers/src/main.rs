@@ -1,5 +1,5 @@
-//! The load generator for workloads that need the drivers of MongoDB or PostgreSQL. `benches/bench.py` starts the
-//! servers, and runs one copy of this program for each system. Every result is checked.
+//! The load generator for workloads that need PostgreSQL's driver. `benches/bench.py` starts the servers, and
+//! runs one copy of this program for each system. Every result is checked.
 
 #![allow(clippy::disallowed_methods, reason = "this program measures the real machine")]
 
@@ -8,7 +8,6 @@
 mod accounts;
 mod checkout;
 mod measure;
-mod mongodb;
 mod payments;
 mod postgresql;
 mod queries;
@@ -27,8 +26,6 @@ use anyhow::{Result, bail};
 use clap::{Parser, Subcommand, ValueEnum};
 use kritaclient::{Client, Profile};
 
-use crate::mongodb::ReplicaSet;
-use crate::mongodb::checkout::MongoShop;
 use crate::postgresql::Cluster;
 use crate::postgresql::queries::PostgreSql;
 
@@ -45,8 +42,8 @@ struct Options {
     /// Connect to Krita with the profile in this directory.
     #[arg(long, default_value = ".")]
     profile: PathBuf,
-    /// Connect to these nodes of MongoDB or PostgreSQL, the primary first.
-    #[arg(long, value_delimiter = ',', required_if_eq_any([("target", "mongodb"), ("target", "postgresql")]))]
+    /// Connect to these nodes of PostgreSQL, the primary first.
+    #[arg(long, value_delimiter = ',', required_if_eq("target", "postgresql"))]
     endpoints: Vec<String>,
     /// Use TLS with those nodes, and trust this CA certificate.
     #[arg(long)]
@@ -58,7 +55,6 @@ struct Options {
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum Target {
     Krita,
-    Mongodb,
     Postgresql,
 }
 
@@ -74,22 +70,15 @@ enum Workload {
 async fn main() -> Result<()> {
     let Options { target, profile, endpoints, ca, workload } = Options::parse();
     let krita = || anyhow::Ok(Profile::of_folder(&profile)?.options()?.timeout(Duration::from_secs(60)));
-    let mongodb = || ReplicaSet::connect(&endpoints[0], ca.as_deref());
     let postgresql = || Cluster { primary: endpoints[0].clone(), ca: ca.clone() };
     match (workload, target) {
         (Workload::Tpcc(run), Target::Krita) => run.serve_krita(Client::connect(krita()?).await?).await,
-        (Workload::Tpcc(_), Target::Mongodb) => bail!("the target of tpcc must be krita or postgresql"),
         (Workload::Tpcc(run), Target::Postgresql) => run.serve_postgresql(postgresql()).await,
         (Workload::Payments(_), Target::Krita) => bail!("cannot run payments on Krita: use krita-bench"),
-        (Workload::Payments(run), Target::Mongodb) => run.measure(&mongodb().await?).await,
         (Workload::Payments(run), Target::Postgresql) => run.measure(&postgresql()).await,
         (Workload::Checkout(run), Target::Krita) => run.serve_krita(krita()?).await,
-        (Workload::Checkout(run), Target::Mongodb) => {
-            run.serve(&MongoShop::open(&mongodb().await?).await?).await
-        }
         (Workload::Checkout(run), Target::Postgresql) => run.serve(&postgresql()).await,
         (Workload::Queries(run), Target::Krita) => run.serve(&Client::connect(krita()?).await?).await,
-        (Workload::Queries(_), Target::Mongodb) => bail!("the target of queries must be krita or postgresql"),
         (Workload::Queries(run), Target::Postgresql) => {
             run.serve(&PostgreSql::new(&postgresql()).await?).await
         }

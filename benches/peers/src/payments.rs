@@ -1,6 +1,5 @@
-//! Runs the payment workloads of `krita-bench` on MongoDB or PostgreSQL, for `cargo xtask compare`.
+//! Runs the payment workloads of `krita-bench` on PostgreSQL, for `cargo xtask compare`.
 
-use std::ops::Range;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
@@ -8,6 +7,8 @@ use clap::{Args, ValueEnum};
 
 use crate::accounts::{Method, Outcomes, Pattern, Posting};
 use crate::measure::{closed_loop, summary};
+use crate::postgresql::Cluster;
+use crate::postgresql::payments::Session;
 
 /// The most clients of a run.
 pub const CLIENTS_MAX: u32 = 256;
@@ -19,25 +20,7 @@ const ACCOUNT_BATCH: u64 = 10_000;
 const BACKOFF_DOUBLINGS: u32 = 6;
 
 /// A run fails if one payment has this many conflicts.
-pub const ATTEMPTS_MAX: u32 = 1_000;
-
-/// A running database that stores accounts.
-pub trait Bank {
-    /// The state of one client, which has one transaction in flight at a time.
-    type Session;
-
-    /// Creates these accounts, with the balance 0.
-    async fn create_accounts(&self, accounts: Range<u64>) -> Result<()>;
-
-    /// Returns the balances of all accounts, in order.
-    async fn balances(&self) -> Result<Vec<i64>>;
-
-    async fn session(&self) -> Result<Self::Session>;
-
-    /// Applies the postings in one transaction. A commit is on the disks of two servers.
-    async fn pay(&self, session: &mut Self::Session, method: Method, postings: &[Posting])
-    -> Result<Attempt>;
-}
+const ATTEMPTS_MAX: u32 = 1_000;
 
 /// The outcome of one transaction.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -92,30 +75,30 @@ pub fn new_balance(posting: &Posting, read: &[(String, i64)]) -> Result<i64> {
 
 impl Run {
     /// Runs the workload, checks the balances, and prints the result.
-    pub async fn measure<B: Bank>(&self, bank: &B) -> Result<()> {
+    pub async fn measure(&self, cluster: &Cluster) -> Result<()> {
         let (pattern, method) = match self.workload {
             Workload::Transfer => (Pattern::Distinct, Method::ReadModifyWrite),
             Workload::Pay => (Pattern::Distinct, self.method),
             Workload::PayMerchant => (Pattern::Merchant, self.method),
             Workload::PayMerchantFee => (Pattern::MerchantAndFee, self.method),
         };
-        for first in (bank.balances().await?.len() as u64..self.keys).step_by(ACCOUNT_BATCH as usize) {
-            bank.create_accounts(first..self.keys.min(first + ACCOUNT_BATCH)).await?;
+        for first in (cluster.balances().await?.len() as u64..self.keys).step_by(ACCOUNT_BATCH as usize) {
+            cluster.create_accounts(first..self.keys.min(first + ACCOUNT_BATCH)).await?;
         }
         let mut sessions = Vec::new();
         for _ in 0..self.clients {
-            sessions.push(bank.session().await?);
+            sessions.push(cluster.session().await?);
         }
-        let before = bank.balances().await?;
+        let before = cluster.balances().await?;
         let start = Duration::from_secs(self.warm_up.into());
         let end = start + Duration::from_secs(self.seconds.into());
-        let samples = closed_loop(sessions, end, async |session: &mut B::Session| {
-            pay_with_retries(bank, session, method, &self.random_postings(pattern)).await
+        let samples = closed_loop(sessions, end, async |session: &mut Session| {
+            pay_with_retries(session, method, &self.random_postings(pattern)).await
         });
         let mut samples = samples.await?;
         // A payment with an unknown outcome has failed the run, so the balances must match exactly.
         let outcomes = Outcomes { acknowledged: samples.len() as u64, unknown: 0 };
-        let checked = pattern.check(&before, &bank.balances().await?, outcomes);
+        let checked = pattern.check(&before, &cluster.balances().await?, outcomes);
         checked.map_err(|reason| anyhow!("wrong balances: {reason}"))?;
 
         samples.retain(|sample| (start..end).contains(&sample.ended));
@@ -133,14 +116,9 @@ impl Run {
     }
 }
 
-async fn pay_with_retries<B: Bank>(
-    bank: &B,
-    session: &mut B::Session,
-    method: Method,
-    postings: &[Posting],
-) -> Result<()> {
+async fn pay_with_retries(session: &Session, method: Method, postings: &[Posting]) -> Result<()> {
     for conflicts in 0..ATTEMPTS_MAX {
-        if bank.pay(session, method, postings).await? == Attempt::Committed {
+        if session.pay(method, postings).await? == Attempt::Committed {
             return Ok(());
         }
         back_off(conflicts).await;
@@ -149,7 +127,7 @@ async fn pay_with_retries<B: Bank>(
 }
 
 /// Waits after a conflict, given the number of earlier ones.
-pub async fn back_off(conflicts: u32) {
+async fn back_off(conflicts: u32) {
     let backoff_ms = fastrand::u64(..=1 << conflicts.min(BACKOFF_DOUBLINGS));
     tokio::time::sleep(Duration::from_millis(backoff_ms)).await;
 }

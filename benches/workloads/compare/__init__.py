@@ -1,4 +1,4 @@
-"""Compare Krita with etcd, NATS, Redis, MongoDB and PostgreSQL under the workloads of krita-bench.
+"""Compare Krita with etcd, NATS, Redis and PostgreSQL under the workloads of krita-bench.
 
 The databases take turns in each round, so that a drift in the machine's speed does not look like a difference between
 them. Each result is the median of the rounds.
@@ -14,7 +14,7 @@ from options import at_least, counts, some_of
 from results import print_table
 
 from workloads.compare import features, reports
-from workloads.compare.cases import METRICS, PEER_WORKLOADS, PEERS, TARGETS, Case, measure, summary
+from workloads.compare.cases import METRICS, PEER, PEER_WORKLOADS, TARGETS, Case, measure, summary
 
 DEFAULTS = {"rounds": 3, "seconds": 5, "clients": [1, 64, 256], "operations": ["put", "get"], "keys": 100_000}
 # The options that each mode sets itself.
@@ -67,13 +67,13 @@ def complete(options: Namespace) -> None:
     vars(options).update({name: value for name, value in defaults.items() if getattr(options, name) is None})
     if "krita-auto" in options.targets and not options.auto_shard:
         options.shards = options.shards or 64
-    for peer in set(options.targets) & set(PEERS):
+    if PEER in options.targets:
         if not options.report and not set(options.operations) <= set(PEER_WORKLOADS):
             raise BenchmarkError(
-                f"the target {peer} requires --report, or --operations from {','.join(PEER_WORKLOADS)}"
+                f"the target {PEER} requires --report, or --operations from {','.join(PEER_WORKLOADS)}"
             )
         if options.pipeline not in (None, 1) or options.connections:
-            raise BenchmarkError(f"cannot use --pipeline or --connections with the target {peer}")
+            raise BenchmarkError(f"cannot use --pipeline or --connections with the target {PEER}")
 
 
 def selected_cases(options: Namespace) -> Iterator[Case]:
@@ -82,8 +82,8 @@ def selected_cases(options: Namespace) -> Iterator[Case]:
         for target in options.targets:
             yield Case(target, operation, clients, shared_connections=options.connections)
         for target in options.targets:
-            # REST, MongoDB and PostgreSQL need a connection for each request in flight.
-            if options.also_shared and options.also_shared < clients and not target.startswith(("krita-rest", *PEERS)):
+            # REST and PostgreSQL need a connection for each request in flight.
+            if options.also_shared and options.also_shared < clients and not target.startswith(("krita-rest", PEER)):
                 yield Case(target, operation, clients, shared_connections=options.also_shared)
 
 

@@ -25,8 +25,8 @@ PROTOCOLS = {
 }
 # `krita-auto` is a second cluster, which ignores --shards.
 TARGETS = [*SYSTEMS, *PROTOCOLS, "krita-auto"]
-# The targets of krita-peers, and their workloads.
-PEERS = ["mongodb", "postgresql"]
+# The target of krita-peers, and its workloads.
+PEER = "postgresql"
 PEER_WORKLOADS = ["transfer", "pay", "pay-merchant", "pay-merchant-fee"]
 # The number of accounts in a case with a method.
 ACCOUNTS = 10_000
@@ -75,7 +75,7 @@ def run_case(options: Namespace, cluster: Cluster, case: Case, extra: str) -> Ro
     """Runs a case once. Fails if a read is wrong, or if the balances do not match the acknowledged payments."""
     words = f"{case.operation} --clients {case.clients} --warm-up 1 --seconds {options.seconds}"
     words += f" --method {case.method} --keys {ACCOUNTS}" if case.method else f" --keys {options.keys}"
-    if case.target in PEERS:
+    if case.target == PEER:
         return dict(json.loads(run(peers_program(options), *cluster.connection(), "payments", *words.split())))
     words += f" {PROTOCOLS.get(case.target, '')} --value-size {options.value_size} --pipeline {options.pipeline or 1}"
     if connections := case.shared_connections or options.connections:

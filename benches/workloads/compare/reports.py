@@ -9,7 +9,7 @@ from workloads.compare.cases import Case, Results
 
 ADD = "add"
 UPDATE = "read-modify-write"
-NAMES = {"krita": "Krita", "etcd": "etcd", "mongodb": "MongoDB", "postgresql": "PostgreSQL"}
+NAMES = {"krita": "Krita", "etcd": "etcd", "postgresql": "PostgreSQL"}
 SCOPES = {"token": "", "key": " in the scope `key`"}
 
 # A header, and the cases of each line by its label. A cell without a case stays empty.
@@ -119,12 +119,12 @@ def _throughput(operation: str) -> Table:
 
 def _transfers() -> Table:
     return ["Transfers", *NAMES.values()], {
-        "Two reads, then a conditional write": [Case("krita", "transfer"), Case("etcd", "transfer"), None, None],
+        "Two reads, then a conditional write": [Case("krita", "transfer"), Case("etcd", "transfer"), None],
         "Read-modify-write": [_update("pay", target) for target in NAMES],
         # etcd has no atomic add.
         "`add`": [None if target == "etcd" else _add("pay", target) for target in NAMES],
-        "`add`, to one merchant": [_add("pay-merchant"), None, None, None],
-        "`add`, to a merchant and a fee account": [_add("pay-merchant-fee"), None, None, None],
+        "`add`, to one merchant": [_add("pay-merchant"), None, None],
+        "`add`, to a merchant and a fee account": [_add("pay-merchant-fee"), None, None],
     }
 
 

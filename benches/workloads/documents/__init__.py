@@ -1,4 +1,4 @@
-"""Measure Krita, MongoDB and PostgreSQL with indexed JSON documents that exceed their caches."""
+"""Measure Krita and PostgreSQL with indexed JSON documents that exceed their caches."""
 
 from argparse import ArgumentParser, Namespace
 from collections.abc import Iterator
@@ -16,12 +16,10 @@ from workloads.documents.clients import Client, NativeClient
 from workloads.documents.orders import ORDER_BYTES
 from workloads.documents.phases import Phases
 
-TARGETS = ["krita", "mongodb", "postgresql"]
+TARGETS = ["krita", "postgresql"]
 KRITA_PHASES = ["churn", "outage", "rebuild", "split"]
 PHASES = ["load", "idle", "get", "overwrite", "scan", "aggregate", *KRITA_PHASES, "delete"]
 CACHE_MIB_MIN = 16
-# A very small cache, which MongoDB does not support, multiplies the CPU time of its writes.
-MONGODB_CACHE_MIB_MIN = 128
 
 
 def add_options(parser: ArgumentParser) -> None:
@@ -82,9 +80,9 @@ def _measure(
 def _client(system: str) -> type[Client]:
     if system == "krita":
         return NativeClient
-    from workloads.documents.peers import MongoClient, PostgresClient
+    from workloads.documents.peers import PostgresClient
 
-    return MongoClient if system == "mongodb" else PostgresClient
+    return PostgresClient
 
 
 def _settings(system: str, cache_mib: int) -> dict[str, object]:
@@ -92,10 +90,6 @@ def _settings(system: str, cache_mib: int) -> dict[str, object]:
         caches = {f"{name}_bytes": f"{cache_mib * 1024 // 3}KiB" for name in ("memtable", "block_cache", "value_cache")}
         # Scrubbing is off, because its work belongs to no phase.
         return {**caches, "shards": 1, "pin_cpus": "off", "scrub_bytes_per_second": 0}
-    if system == "mongodb":
-        # --wiredTigerCacheSizeGB rejects less than 256 MiB.
-        cache = f"cache_size={max(cache_mib, MONGODB_CACHE_MIB_MIN)}M"
-        return {"wiredTigerEngineConfigString": cache, "oplogSize": 1024}
     # A vacuum must start within the phase that causes it, and the scan's cursor reads all rows.
     return {"shared_buffers": f"{cache_mib}MB", "autovacuum_naptime": "5s", "cursor_tuple_fraction": 1}
 
@@ -112,12 +106,11 @@ def _can_limit_memory() -> bool:
 def _describe(options: Namespace, cache_mib: int, limit_mib: int) -> str:
     """Returns the conditions that a reader of the table must know."""
     size = options.documents * ORDER_BYTES
-    exception = f" MongoDB has at least {MONGODB_CACHE_MIB_MIN} MiB." if "mongodb" in options.targets else ""
     return (
         f"{options.documents:,} documents, about {size / 1e6:,.0f} MB: {size / (cache_mib << 20):.1f} times a node's "
-        f"caches of {cache_mib} MiB.{exception}\n"
+        f"caches of {cache_mib} MiB.\n"
         f"Nodes: {options.nodes}; clients: {options.clients}. CPU time and sizes are sums over the nodes.\n"
-        '"Written" can overstate the buffered writes of the peers; "Device writes" includes all other processes.\n'
-        f"Each node's memory limit: {f'{limit_mib} MiB' if limit_mib else 'none'}. **Memory use is not equal**: the "
-        "peers fill the spare part with page cache, and Krita, which uses direct I/O, leaves it unused.\n"
+        '"Written" can overstate the buffered writes of PostgreSQL; "Device writes" includes all other processes.\n'
+        f"Each node's memory limit: {f'{limit_mib} MiB' if limit_mib else 'none'}. **Memory use is not equal**: "
+        "PostgreSQL fills the spare part with page cache, and Krita, which uses direct I/O, leaves it unused.\n"
     )

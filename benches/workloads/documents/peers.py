@@ -1,66 +1,18 @@
-"""The clients of MongoDB and PostgreSQL, which need `benches/requirements.txt`."""
+"""PostgreSQL's client, which needs `benches/requirements.txt`."""
 
-# The test suite checks types without installing the drivers.
+# The test suite checks types without installing the driver.
 # mypy: disable-error-code="import-not-found"
 
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
-import bson
 import psycopg
-import pymongo
-from bson.raw_bson import RawBSONDocument
 from hosts import Host
 
 from workloads.documents.clients import Client
 from workloads.documents.orders import INDEXES, PREFIX, Order, encode
 
 PREFIX_END = PREFIX + "~"
-
-
-class MongoClient(Client):
-    """Stores orders as BSON, with the key as `_id`."""
-
-    error = pymongo.errors.PyMongoError
-
-    def __init__(self, profile: Path, primary: Host) -> None:
-        self._database: Any = pymongo.MongoClient(
-            primary.address, primary.port, RawBSONDocument, directConnection=True, w="majority", journal=True
-        ).shop
-        self._orders: Any = self._database.orders
-
-    def create_schema(self) -> None:
-        for name, fields in INDEXES.items():
-            self._orders.create_index(fields, name=name)
-
-    def insert(self, documents: dict[str, Order]) -> None:
-        self._orders.insert_many([{"_id": key, **order} for key, order in documents.items()], ordered=False)
-
-    def put(self, key: str, document: Order) -> None:
-        self._orders.replace_one({"_id": key}, document)
-
-    def put_unrelated(self, value: int) -> None:
-        self._database.bystander.replace_one({"_id": 0}, {"value": value}, upsert=True)
-
-    def get(self, key: str) -> object:
-        return self._orders.find_one({"_id": key})
-
-    def scan(self) -> Iterator[tuple[str, object]]:
-        return ((order["_id"], order) for order in self._orders.find(batch_size=1000).sort("_id"))
-
-    def totals(self) -> dict[str, int]:
-        groups = self._orders.aggregate([{"$group": {"_id": "$status", "total": {"$sum": "$total"}}}])
-        return {group["_id"]: group["total"] for group in groups}
-
-    def count(self, status: str) -> int:
-        return int(self._orders.count_documents({"status": status}, hint="by_status"))
-
-    def delete_prefix(self) -> int:
-        return int(self._orders.delete_many({"_id": {"$gte": PREFIX, "$lt": PREFIX_END}}).deleted_count)
-
-    def decode(self, encoded: RawBSONDocument) -> Order:
-        return {name: value for name, value in bson.decode(encoded.raw).items() if name != "_id"}
 
 
 class PostgresClient(Client):

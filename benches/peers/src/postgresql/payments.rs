@@ -10,7 +10,7 @@ use tokio_postgres::{Client, Error, Statement};
 
 use super::Cluster;
 use crate::accounts::{Method, Posting};
-use crate::payments::{Attempt, Bank, key, key_of, new_balance};
+use crate::payments::{Attempt, key, key_of, new_balance};
 
 /// Free space in each page lets an update skip the index, which also avoids false serialization conflicts.
 const TABLE: &str = "create table if not exists accounts (key text primary key, balance bigint not null)
@@ -36,16 +36,16 @@ pub struct Session {
     write: Statement,
 }
 
-impl Bank for Cluster {
-    type Session = Session;
-
-    async fn create_accounts(&self, accounts: Range<u64>) -> Result<()> {
+impl Cluster {
+    /// Creates these accounts, with the balance 0.
+    pub async fn create_accounts(&self, accounts: Range<u64>) -> Result<()> {
         let (client, keys) = (self.admin().await?, accounts.map(key).collect::<Vec<_>>());
         client.execute("insert into accounts select unnest($1::text[]), 0", &[&keys]).await?;
         Ok(client.batch_execute("vacuum analyze accounts").await?)
     }
 
-    async fn balances(&self) -> Result<Vec<i64>> {
+    /// Returns the balances of all accounts, in order.
+    pub async fn balances(&self) -> Result<Vec<i64>> {
         let client = self.admin().await?;
         // This is the first call of a run.
         client.batch_execute(TABLE).await?;
@@ -53,18 +53,21 @@ impl Bank for Cluster {
         Ok(rows.iter().map(|row| row.get(0)).collect())
     }
 
-    async fn session(&self) -> Result<Session> {
+    pub async fn session(&self) -> Result<Session> {
         let client = self.admin().await?;
         client.batch_execute(SESSION).await?;
         let (add, read) = (client.prepare(ADD).await?, client.prepare(READ).await?);
         Ok(Session { add, read, write: client.prepare(WRITE).await?, client })
     }
+}
 
-    async fn pay(&self, session: &mut Session, method: Method, postings: &[Posting]) -> Result<Attempt> {
+impl Session {
+    /// Applies the postings in one transaction. A commit is on the disks of two servers.
+    pub async fn pay(&self, method: Method, postings: &[Posting]) -> Result<Attempt> {
         let keys: Vec<&str> = postings.iter().map(key_of).collect();
         let updated = match method {
-            Method::Add => session.add(&keys, postings).await,
-            Method::ReadModifyWrite => session.read_modify_write(&keys, postings).await,
+            Method::Add => self.add(&keys, postings).await,
+            Method::ReadModifyWrite => self.read_modify_write(&keys, postings).await,
         };
         let is_conflict = |error: &Error| error.code() == Some(&SqlState::T_R_SERIALIZATION_FAILURE);
         match updated {
@@ -76,9 +79,7 @@ impl Bank for Cluster {
             Err(error) => Err(error),
         }
     }
-}
 
-impl Session {
     /// Returns the number of accounts that were updated.
     async fn add(&self, keys: &[&str], postings: &[Posting]) -> Result<u64> {
         let deltas: Vec<i64> = postings.iter().map(|posting| posting.delta).collect();

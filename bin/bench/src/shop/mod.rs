@@ -1,7 +1,7 @@
 //! A whole application on any database: customers check out and list their orders, and workers process a job for each
 //! order. `docs/internals/benchmarks.md` describes the method.
 //!
-//! `benches/peers` includes this folder, and adds MongoDB and PostgreSQL, so it must not use the rest of this crate.
+//! `benches/peers` includes this folder, and adds PostgreSQL, so it must not use the rest of this crate.
 
 pub(crate) mod krita;
 pub(crate) mod order;
