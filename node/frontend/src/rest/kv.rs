@@ -20,7 +20,7 @@ use super::bodies::kv::{Deleted, Item, PutBody, Settled, Version, Written};
 use super::conditions::{self, ReadConditions, ReadVerdict};
 use super::error::RestError;
 use super::response::{self, BYTES, JSON};
-use super::{Call, bodies, documents, durations, snapshots};
+use super::{Call, RequestBody, RestResult, bodies, documents, durations, snapshots};
 use crate::gateway::Gateway;
 use crate::{batching, settling};
 
@@ -50,16 +50,12 @@ impl Form {
 }
 
 /// `GET` and `HEAD /v1/kv/{key}`.
-pub(crate) async fn get(gateway: &Gateway, call: &Call<'_>) -> Result<Response<OutgoingBody>, RestError> {
+pub(crate) async fn get(gateway: &Gateway, call: &Call<'_>) -> RestResult {
     read(gateway, call, Form::negotiate(call.headers)?).await
 }
 
 /// Reads the key that the URL path names.
-pub(super) async fn read(
-    gateway: &Gateway,
-    call: &Call<'_>,
-    form: Form,
-) -> Result<Response<OutgoingBody>, RestError> {
+pub(super) async fn read(gateway: &Gateway, call: &Call<'_>, form: Form) -> RestResult {
     let consistency = call.query.consistency()? as i32;
     let conditions = ReadConditions::of(call.headers)?;
     let key = call.key()?;
@@ -76,7 +72,7 @@ pub(super) async fn read(
 }
 
 /// `GET /v1/wait/{key}`.
-pub(crate) async fn wait(gateway: &Gateway, call: &Call<'_>) -> Result<Response<OutgoingBody>, RestError> {
+pub(crate) async fn wait(gateway: &Gateway, call: &Call<'_>) -> RestResult {
     let form = Form::negotiate(call.headers)?;
     let request = v1::Wait {
         key: call.key()?,
@@ -91,12 +87,7 @@ pub(crate) async fn wait(gateway: &Gateway, call: &Call<'_>) -> Result<Response<
 }
 
 /// The response to a read.
-fn read_response(
-    key: &[u8],
-    reply: v1::GetReply,
-    verdict: ReadVerdict,
-    form: Form,
-) -> Result<Response<OutgoingBody>, RestError> {
+fn read_response(key: &[u8], reply: v1::GetReply, verdict: ReadVerdict, form: Form) -> RestResult {
     let v1::GetReply { found, value, version, stale, applied_index, deadline, .. } = reply;
     let mut response = match verdict {
         ReadVerdict::Failed => {
@@ -117,9 +108,7 @@ fn read_response(
         }
         ReadVerdict::Proceed => match form {
             Form::Bytes => response::bytes(StatusCode::OK, BYTES, value),
-            Form::Envelope => {
-                response::json(StatusCode::OK, &Item::new(key, Some(&value), version).with_deadline(deadline))
-            }
+            Form::Envelope => response::ok(&Item::new(key, Some(&value), version).with_deadline(deadline)),
             Form::Document => documents::response(value)?,
         },
     };
@@ -137,10 +126,7 @@ fn read_response(
 }
 
 /// `POST /v1/settle`.
-pub(crate) async fn settle(
-    gateway: &Rc<Gateway>,
-    call: &Call<'_>,
-) -> Result<Response<OutgoingBody>, RestError> {
+pub(crate) async fn settle(gateway: &Rc<Gateway>, call: &Call<'_>) -> RestResult {
     let key = call.query.key("key")?.ok_or_else(|| {
         RestError::invalid("the key query parameter is required: pass the key that was written")
     })?;
@@ -161,15 +147,11 @@ pub(crate) async fn settle(
     let settled = settling::settle(gateway, &call.caller, request, atomic, None).await?;
     // An atomic batch has no single version: its keys may have different ones.
     let version = (settled.version > 0).then_some(settled.version);
-    Ok(response::json(StatusCode::OK, &Settled { applied: settled.applied, version }))
+    Ok(response::ok(&Settled { applied: settled.applied, version }))
 }
 
 /// `PUT /v1/kv/{key}`.
-pub(crate) async fn put(
-    gateway: &Rc<Gateway>,
-    call: &Call<'_>,
-    body: &mut Option<IncomingBody>,
-) -> Result<Response<OutgoingBody>, RestError> {
+pub(crate) async fn put(gateway: &Rc<Gateway>, call: &Call<'_>, body: &mut RequestBody) -> RestResult {
     let mut options = PutOptions::of(call)?;
     if !conditions::is_json(call.headers) {
         return options.put(gateway, call, collect(body, VALUE_BYTES_MAX).await?).await;
@@ -213,12 +195,7 @@ impl PutOptions {
     }
 
     /// Stores the value.
-    pub(super) async fn put(
-        self,
-        gateway: &Gateway,
-        call: &Call<'_>,
-        value: Bytes,
-    ) -> Result<Response<OutgoingBody>, RestError> {
+    pub(super) async fn put(self, gateway: &Gateway, call: &Call<'_>, value: Bytes) -> RestResult {
         let Self { key, condition, request_id, timeout_ms, expiry } = self;
         if expiry.is_some() {
             let put = Operation::PutExpiring(v1::OperationPutExpiring { key, value, condition, expiry });
@@ -231,7 +208,7 @@ impl PutOptions {
 }
 
 /// `POST /v1/touch/{key}`.
-pub(crate) async fn touch(gateway: &Gateway, call: &Call<'_>) -> Result<Response<OutgoingBody>, RestError> {
+pub(crate) async fn touch(gateway: &Gateway, call: &Call<'_>) -> RestResult {
     let touch = durations::check_touch(v1::OperationTouch {
         key: call.key()?,
         ttl_ms: call.query.ttl_ms()?,
@@ -257,13 +234,13 @@ pub(super) async fn execute_operation(
 
 /// Returns the response to a successful write. `version` is the key's version after the write.
 pub(super) fn written(version: u64) -> Response<OutgoingBody> {
-    let mut response = response::json(StatusCode::OK, &Written { version: Version(version) });
+    let mut response = response::ok(&Written { version: Version(version) });
     response.headers_mut().insert(header::ETAG, response::etag(version));
     response
 }
 
 /// `DELETE /v1/kv/{key}`.
-pub(crate) async fn delete(gateway: &Gateway, call: &Call<'_>) -> Result<Response<OutgoingBody>, RestError> {
+pub(crate) async fn delete(gateway: &Gateway, call: &Call<'_>) -> RestResult {
     let request = v1::Delete {
         key: call.key()?,
         condition: conditions::write_condition(call.headers)?,
@@ -272,15 +249,11 @@ pub(crate) async fn delete(gateway: &Gateway, call: &Call<'_>) -> Result<Respons
         trace: false,
     };
     let reply = gateway.execute(&call.caller, &request).await.map_err(|failure| call.key_error(failure))?;
-    Ok(response::json(StatusCode::OK, &Deleted { existed: reply.existed, version: Version(reply.version) }))
+    Ok(response::ok(&Deleted { existed: reply.existed, version: Version(reply.version) }))
 }
 
 /// `POST /v1/add/{key}`.
-pub(crate) async fn add(
-    gateway: &Rc<Gateway>,
-    call: &Call<'_>,
-    body: &mut Option<IncomingBody>,
-) -> Result<Response<OutgoingBody>, RestError> {
+pub(crate) async fn add(gateway: &Rc<Gateway>, call: &Call<'_>, body: &mut RequestBody) -> RestResult {
     let request_id = conditions::request_id(call.headers)?;
     let timeout_ms = call.query.timeout_ms()?;
     let key = call.key()?;
@@ -290,10 +263,8 @@ pub(crate) async fn add(
     let add = v1::OperationAdd { ttl_ms, condition, ..add };
     let reply = batching::add(gateway, &call.caller, add, request_id, timeout_ms, None).await;
     let (sum, version) = reply.map_err(|failure| call.key_error(failure))?;
-    let mut response = response::json(
-        StatusCode::OK,
-        &Added { sum, sum_text: sum.and_then(sum_text), version: Version(version) },
-    );
+    let mut response =
+        response::ok(&Added { sum, sum_text: sum.and_then(sum_text), version: Version(version) });
     response.headers_mut().insert(header::ETAG, response::etag(version));
     response.extensions_mut().insert(Done);
     Ok(response)
@@ -302,7 +273,7 @@ pub(crate) async fn add(
 /// Reads and parses a body that must be JSON.
 pub(crate) async fn parse_json<T: DeserializeOwned>(
     call: &Call<'_>,
-    body: &mut Option<IncomingBody>,
+    body: &mut RequestBody,
     bytes_max: usize,
 ) -> Result<T, RestError> {
     require_json(call.headers)?;
@@ -310,7 +281,7 @@ pub(crate) async fn parse_json<T: DeserializeOwned>(
 }
 
 /// Reads the whole body, which must not exceed `bytes_max`.
-pub(crate) async fn collect(body: &mut Option<IncomingBody>, bytes_max: usize) -> Result<Bytes, RestError> {
+pub(crate) async fn collect(body: &mut RequestBody, bytes_max: usize) -> Result<Bytes, RestError> {
     let announced = body.as_ref().and_then(IncomingBody::announced_length);
     if announced.is_some_and(|length| length > bytes_max as u64) {
         // The body is left in place, so that `serve` can drain it.
