@@ -423,11 +423,6 @@ impl FrameReceiver {
         self.peer_address
     }
 
-    /// Whether the other side is a node.
-    pub fn peer_is_node(&self) -> bool {
-        self.facts.is_node
-    }
-
     /// Returns a live counter of the bytes received, after decryption.
     pub fn bytes_read(&self) -> Rc<Cell<u64>> {
         self.bytes_read.clone()

@@ -63,13 +63,6 @@ pub struct Share {
     bytes: u64,
 }
 
-impl Share {
-    /// Whether other tasks are waiting for the same budget.
-    pub fn is_contended(&self) -> bool {
-        self.budget.waiting.borrow().iter().any(|(_, sender)| !sender.is_canceled())
-    }
-}
-
 impl Drop for Share {
     fn drop(&mut self) {
         let budget = self.budget.clone();

@@ -92,11 +92,6 @@ impl Transaction {
         self.operations.iter().find(|(at, _)| *at == position).map(|(_, operation)| operation)
     }
 
-    /// The key of the operation at this position of the request.
-    pub fn key_at(&self, position: usize) -> Option<&Bytes> {
-        self.operation_at(position).map(|operation| &operation.key)
-    }
-
     /// False for an atomic read, and for a transaction that only validates reads.
     pub fn changes_data(&self) -> bool {
         self.operations.iter().any(|(_, operation)| operation.is_write())

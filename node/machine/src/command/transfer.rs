@@ -274,15 +274,6 @@ impl ImportBatch {
         self.import.sessions = Some(chunk);
     }
 
-    /// The number of keys and records in the batch. One import always has capacity for [`TRANSFER_ITEMS_MAX`] of them.
-    pub fn items(&self) -> usize {
-        self.puts.len()
-            + self.import.deleted.len()
-            + self.import.history.len()
-            + self.import.records.len()
-            + self.import.claims.len()
-    }
-
     /// The encoded size of the keys and records. A log entry can hold the largest key and value, plus 48 KiB.
     pub fn bytes(&self) -> usize {
         self.items_bytes
