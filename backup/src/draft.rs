@@ -15,6 +15,8 @@ use std::collections::BTreeSet;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
+use krita_proto::trees::CollectTree as _;
+
 use crate::listing::{MARKER, UNFINISHED, free_name};
 use crate::manifest::{CATALOG, MANIFEST, Manifest, PART, SUMS, ShardCopy, corrupt, has_all};
 use crate::metadata::Metadata;
@@ -190,7 +192,7 @@ pub(super) fn discard(backup: &Folder, draft: Manifest, lock: &Lock) -> Result<(
 
 /// Removes the parts that the manifest does not list, and temporary files. Interrupted attempts leave them behind.
 fn remove_unlisted_files(backup: &Folder, manifest: &Manifest) -> Result<(), Error> {
-    let listed: BTreeSet<String> = manifest.own_files().map(|file| file.file).collect();
+    let listed: BTreeSet<String> = manifest.own_files().map(|file| file.file).collect_tree();
     let is_ours =
         |name: &String| name.starts_with(PART) || name.starts_with(CATALOG) || name.ends_with(".new");
     let names = backup.list()?.into_iter().map(|entry| entry.name);

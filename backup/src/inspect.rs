@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use krita_proto::trees::CollectTree as _;
+
 use crate::archive::{Archive, Window};
 use crate::draft;
 use crate::listing::{Backups, backups_in, has_backup_name, is_backup, mark_damaged, resolve_links};
@@ -129,7 +131,7 @@ pub fn verify(location: &Folder, mut report: impl FnMut(&str, &[Error])) -> Resu
 pub(super) fn verified_for_restore(backup: &Folder) -> Result<Manifest, Error> {
     let manifest = read_complete(backup)?.unredacted(backup)?;
     let catalogs: BTreeSet<_> =
-        manifest.parts().filter_map(|part| Some(&part.catalog.as_ref()?.sha256)).collect();
+        manifest.parts().filter_map(|part| Some(&part.catalog.as_ref()?.sha256)).collect_tree();
     for (file, problem) in Verifier::default().problems_of_files(backup, &manifest)? {
         match (catalogs.contains(&file.sha256), problem.kind()) {
             (true, ErrorKind::NotFound) => {}

@@ -4,6 +4,8 @@ use std::collections::BTreeSet;
 use std::time::SystemTime;
 use std::{fs, io};
 
+use krita_proto::trees::CollectTree as _;
+
 use crate::clock::{Dated, local_ms, newest};
 use crate::manifest::{MANIFEST, Manifest, PART, SUMS, has_all};
 use crate::parse_time_ms;
@@ -44,9 +46,9 @@ pub(super) fn backups_in(location: &Folder) -> Result<Backups, Error> {
         entries.retain(|entry| !hidden.contains(&entry.name));
     }
     let marked = entries.iter().filter_map(|entry| entry.name.strip_suffix(MARKER));
-    let marked: BTreeSet<&str> = marked.filter(|name| has_backup_name(name)).collect();
+    let marked: BTreeSet<&str> = marked.filter(|name| has_backup_name(name)).collect_tree();
     let named = entries.iter().filter(|entry| entry.bytes.is_none() || has_backup_name(&entry.name));
-    let names: BTreeSet<&str> = named.map(|entry| &*entry.name).chain(marked.iter().copied()).collect();
+    let names: BTreeSet<&str> = named.map(|entry| &*entry.name).chain(marked.iter().copied()).collect_tree();
     let mut backups = Backups { complete: Vec::new(), unfinished: Vec::new(), inaccessible: None };
     for name in names {
         let (folder, is_renamed) = (location.child(name), name.ends_with(UNFINISHED));
@@ -85,7 +87,7 @@ pub(super) fn being_deleted(location: &Folder) -> Result<BTreeSet<String>, Error
         .lines()
         .filter(|name| has_backup_name(name))
         .map(str::to_owned)
-        .collect())
+        .collect_tree())
 }
 
 /// Whether the directory contains at least one backup file. One file is enough, because an incompletely copied backup
@@ -111,7 +113,7 @@ pub(super) fn has_backup_name(name: &str) -> bool {
 
 /// Returns a name for a backup of this time, such that it is unused in `location` with each of the `suffixes`.
 pub(super) fn free_name(location: &Folder, time: SystemTime, suffixes: &[&str]) -> Result<String, Error> {
-    let used: BTreeSet<String> = location.list()?.into_iter().map(|entry| entry.name).collect();
+    let used: BTreeSet<String> = location.list()?.into_iter().map(|entry| entry.name).collect_tree();
     // Some systems do not allow colons in names.
     let name = humantime::format_rfc3339_seconds(time).to_string().replace(':', "-");
     let mut names = std::iter::once(name.clone()).chain((2..).map(|number| format!("{name}-{number}")));

@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
+use krita_proto::trees::CollectTree as _;
 use serde::{Deserialize, Serialize};
 
 use crate::metadata::Metadata;
@@ -252,7 +253,7 @@ impl Manifest {
 
     /// The names of the earlier backups that this backup depends on.
     pub(super) fn builds_on(&self) -> BTreeSet<&str> {
-        self.parts().filter_map(Part::owner).collect()
+        self.parts().filter_map(Part::owner).collect_tree()
     }
 
     /// Returns this backup's slices as the base of an incremental backup in a sibling directory. The paths of the parts
@@ -285,7 +286,7 @@ pub(super) fn missing_files<'p>(
         let folder = parts[0].folder(backup);
         let entries = Error::unless_unusable(folder.list())?.unwrap_or_default();
         let lengths: BTreeMap<String, _> =
-            entries.into_iter().map(|entry| (entry.name, entry.bytes)).collect();
+            entries.into_iter().map(|entry| (entry.name, entry.bytes)).collect_tree();
         let files = parts.into_iter().flat_map(Part::files);
         missing.extend(
             files

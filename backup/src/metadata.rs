@@ -9,6 +9,7 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use krita_proto::feature::Feature;
+use krita_proto::trees::CollectTree as _;
 use krita_proto::v1::{self, cluster_change::Change};
 use kritaclient::Error;
 use kritaclient::admin::{HASH_TAGS, SettingRow, all_settings, rights_names};
@@ -204,7 +205,7 @@ impl Metadata {
             Some((row.name.to_owned(), set.value))
         };
         Ok(Self {
-            settings: explicit.filter_map(named).collect(),
+            settings: explicit.filter_map(named).collect_tree(),
             feeds: state
                 .feeds
                 .into_iter()
@@ -215,14 +216,14 @@ impl Metadata {
                 .iter()
                 .filter(|index| index.unique)
                 .map(|index| (index.name.clone(), Build { id: index.id, state: BuildState::Unfinished }))
-                .collect(),
+                .collect_tree(),
             indexes: state
                 .indexes
                 .into_iter()
                 .map(|v1::MetaIndex { name, prefix, field, fields, unique, .. }| {
                     (name, Index { prefix: Base64(prefix), field, fields, unique })
                 })
-                .collect(),
+                .collect_tree(),
             quotas: state
                 .quotas
                 .into_iter()
@@ -232,12 +233,16 @@ impl Metadata {
             has_hash_tags: state.settings.iter().any(|set| set.setting == HASH_TAGS && set.value == 1),
             continuous_backup: state.archive.is_some(),
             promoted_from: None,
-            roles: state.roles.into_iter().map(|role| (role.name, grants_from_wire(role.grants))).collect(),
+            roles: state
+                .roles
+                .into_iter()
+                .map(|role| (role.name, grants_from_wire(role.grants)))
+                .collect_tree(),
             tokens: state
                 .tokens
                 .into_iter()
                 .map(|token| (token.name.clone(), Token::from_wire(token)))
-                .collect(),
+                .collect_tree(),
         })
     }
 

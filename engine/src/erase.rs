@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_runtime::{Instant, TaskClass};
+use krita_runtime::{CollectTree as _, Instant, TaskClass};
 
 use crate::error::LogError;
 use crate::format::{SEGMENT_PREFIX, number_after};
@@ -268,5 +268,9 @@ async fn replaced_files(inner: &Inner) -> Result<BTreeSet<PathBuf>, LogError> {
             .or_else(|| checkpoint::parse_name(name))
             .is_some_and(|it| !live.contains(&it)),
     };
-    Ok(names.iter().filter(is_replaced).filter_map(|name| Some(directory.join(name.file_name()?))).collect())
+    Ok(names
+        .iter()
+        .filter(is_replaced)
+        .filter_map(|name| Some(directory.join(name.file_name()?)))
+        .collect_tree())
 }

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
-use krita_runtime::{Instant, timeout};
+use krita_runtime::{CollectTree as _, Instant, timeout};
 
 use crate::batch::{self, BATCH_HEADER_BYTES, BatchHeader, FLAG_SEAL};
 use crate::discard::Discard;
@@ -356,7 +356,7 @@ impl Log {
     fn collect(&mut self, capacity: usize, chunk_bytes: usize, throttled: bool) -> (Vec<Placed>, usize) {
         let mut placed = Vec::with_capacity(self.queue.len());
         let mut used = BATCH_HEADER_BYTES;
-        let mut blocked: BTreeSet<ShardId> = self.large.iter().map(|item| item.shard).collect();
+        let mut blocked: BTreeSet<ShardId> = self.large.iter().map(|item| item.shard).collect_tree();
         let mut waiting_shards: BTreeSet<ShardId> = BTreeSet::new();
         let is_large = |item: &Item| item.work.payload_bytes() > chunk_bytes;
         // Reserve space for one chunk. Otherwise small records could starve a large payload.

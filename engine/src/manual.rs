@@ -7,6 +7,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use futures_util::future::LocalBoxFuture;
 use krita_runtime::TaskClass;
 
 use crate::compact;
@@ -43,28 +44,32 @@ impl Store {
     /// nothing to merge or drop.
     ///
     /// Fails with [`LogError::DiskFull`], before it writes anything, if the merge might not fit on the disk.
-    pub async fn merge_all_runs(&self, shard: ShardId) -> Result<(), LogError> {
-        let inner = self.inner.clone();
-        let merge = async move { merging::merge_all(&inner, shard).await };
-        self.detached(TaskClass::Background, "manual merge", merge).await
+    pub fn merge_all_runs(&self, shard: ShardId) -> LocalBoxFuture<'_, Result<(), LogError>> {
+        Box::pin(async move {
+            let inner = self.inner.clone();
+            let merge = async move { merging::merge_all(&inner, shard).await };
+            self.detached(TaskClass::Background, "manual merge", merge).await
+        })
     }
 
     /// Garbage-collects every segment with enough dead bytes, however small the log is, and deletes surplus segment
     /// files. It skips segments that replay needs or that are written meanwhile. The caller must keep taking the
     /// checkpoints that [`Store::checkpoint_due`] requests, because they make moved values durable.
-    pub async fn compact_log(&self) -> Result<(), LogError> {
-        let inner = self.inner.clone();
-        let compact = async move {
-            // Advance the replay positions first, because an idle shard may still retain old segments.
-            inner.advance().await?;
-            inner.reclaim().await?;
-            let end = inner.oldest_needed();
-            inner.compaction.borrow_mut().request(end);
-            let collected = wait_until_collected(&inner, end).await;
-            inner.compaction.borrow_mut().finish_request(end);
-            collected
-        };
-        self.detached(TaskClass::Background, "manual compaction", compact).await
+    pub fn compact_log(&self) -> LocalBoxFuture<'_, Result<(), LogError>> {
+        Box::pin(async move {
+            let inner = self.inner.clone();
+            let compact = async move {
+                // Advance the replay positions first, because an idle shard may still retain old segments.
+                inner.advance().await?;
+                inner.reclaim().await?;
+                let end = inner.oldest_needed();
+                inner.compaction.borrow_mut().request(end);
+                let collected = wait_until_collected(&inner, end).await;
+                inner.compaction.borrow_mut().finish_request(end);
+                collected
+            };
+            self.detached(TaskClass::Background, "manual compaction", compact).await
+        })
     }
 }
 

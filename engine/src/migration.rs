@@ -14,8 +14,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::join_all;
-use krita_runtime::{TaskClass, timeout};
+use krita_runtime::{TaskClass, join_all, timeout};
 
 use crate::compact::LiveValue;
 use crate::error::{LogError, ReadError};

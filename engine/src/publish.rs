@@ -16,7 +16,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_runtime::Instant;
+use krita_runtime::{CollectTree as _, Instant};
 
 use crate::checkpoint;
 use crate::derived::{Cleaner, Derivation};
@@ -395,7 +395,7 @@ pub(crate) async fn run(inner: &Rc<Inner>, mut started: StartedCheckpoint) -> Re
         };
         // Use the shard's current runs, because they may have been merged since the checkpoint started.
         let mut spaces: BTreeMap<_, _> =
-            state.indexes().map(|(space, index)| (space, index.runs().to_vec())).collect();
+            state.indexes().map(|(space, index)| (space, index.runs().to_vec())).collect_tree();
         let mut new_runs = &new_runs[..];
         for ((space, memtable), count) in started.memtables.iter().zip(&counts) {
             let new = new_runs.split_off(..*count).expect("the runs were counted");

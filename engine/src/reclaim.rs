@@ -12,6 +12,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use krita_runtime::CollectTree as _;
+
 use crate::epochs::{EpochNumber, Epochs};
 use crate::error::LogError;
 use crate::inner::Inner;
@@ -108,7 +110,7 @@ impl Inner {
     pub(crate) fn evacuated(&self, segment: SegmentId, copied_bytes: u64) {
         let shards = self.shards.borrow();
         let holders = shards.iter().filter(|(_, shard)| shard.index.holds(segment));
-        let waiting: BTreeSet<ShardId> = holders.map(|(id, _)| *id).collect();
+        let waiting: BTreeSet<ShardId> = holders.map(|(id, _)| *id).collect_tree();
         let since = waiting.is_empty().then(|| self.epochs.close());
         self.reclaiming.borrow_mut().evacuated.insert(segment, Evacuation { waiting, since, copied_bytes });
         self.maintenance_wake.notify();

@@ -12,7 +12,7 @@ use std::rc::Rc;
 
 use bytes::{Bytes, BytesMut};
 use futures_util::stream::{self, StreamExt};
-use krita_runtime::{OpenOptions, Runtime, is_flush_unsupported};
+use krita_runtime::{CollectTree as _, OpenOptions, Runtime, is_flush_unsupported};
 
 use crate::chain::{End, Expected, UsedSegment, WalkItem, Walker};
 use crate::checkpoint::{self, CheckpointIdentity};
@@ -567,7 +567,7 @@ impl Recovery<'_> {
             write_header(file, header, self.nonce).await.map_err(failed)?;
         }
         let mut segments = Segments {
-            used: found.used.into_iter().map(|(id, segment)| (id, segment.file)).collect(),
+            used: found.used.into_iter().map(|(id, segment)| (id, segment.file)).collect_tree(),
             spare: found.spare,
             next_file: found.next_file,
         };
@@ -594,7 +594,7 @@ impl Recovery<'_> {
         let shards: BTreeMap<_, _> = evaluated
             .into_iter()
             .map(|evaluated| (evaluated.record.shard, (evaluated.shard, evaluated.record)))
-            .collect();
+            .collect_tree();
         let used_numbers = shards.values().flat_map(|(_, record)| {
             let meta = match record.meta {
                 MetaLocation::File(file, _) => file.number,

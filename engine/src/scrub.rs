@@ -14,6 +14,7 @@
 use std::rc::{Rc, Weak};
 
 use bytes::{Bytes, BytesMut};
+use futures_util::future::LocalBoxFuture;
 use krita_runtime::{Rate, TaskClass};
 
 use crate::batch::{self, BATCH_HEADER_BYTES, CheckedHeader};
@@ -69,16 +70,18 @@ impl Store {
     /// It repairs what it can rebuild locally. It reports other corruption through [`Store::take_corruption_reports`]
     /// as it finds it, and returns the first 256 reports. If the report queue is full, it waits for the queue to drain,
     /// or ends early if no task has ever called [`Store::corruption_found`].
-    pub async fn scrub(&self, bytes_per_second: u64) -> Vec<CorruptionReport> {
-        let (bytes_per_second, inner) = (bytes_per_second.max(1), self.inner.clone());
-        let mut pass = ScrubPass { inner, bytes_per_second, corruptions: Vec::new(), ranges: Vec::new() };
-        pass.states().await;
-        pass.manifest().await;
-        pass.segments().await;
-        pass.entries().await;
-        pass.values().await;
-        self.inner.statistics.borrow_mut().scrub_passes += 1;
-        pass.corruptions
+    pub fn scrub(&self, bytes_per_second: u64) -> LocalBoxFuture<'_, Vec<CorruptionReport>> {
+        Box::pin(async move {
+            let (bytes_per_second, inner) = (bytes_per_second.max(1), self.inner.clone());
+            let mut pass = ScrubPass { inner, bytes_per_second, corruptions: Vec::new(), ranges: Vec::new() };
+            pass.states().await;
+            pass.manifest().await;
+            pass.segments().await;
+            pass.entries().await;
+            pass.values().await;
+            self.inner.statistics.borrow_mut().scrub_passes += 1;
+            pass.corruptions
+        })
     }
 }
 

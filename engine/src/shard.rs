@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 
 use bytes::Bytes;
+use krita_runtime::CollectTree as _;
 
 use crate::bulk_delete::BulkDelete;
 use crate::discard::Discard;
@@ -240,7 +241,7 @@ impl Shard {
     pub(crate) fn newest_after_checkpoint(&self) -> BTreeMap<u8, &EntryLocation> {
         let numbered = (self.first.0..).zip(&self.entries);
         let behind = numbered.filter(|(index, _)| *index > self.checkpoint.applied.0);
-        behind.map(|(_, entry)| (entry.kind, entry)).collect()
+        behind.map(|(_, entry)| (entry.kind, entry)).collect_tree()
     }
 
     pub(crate) fn term_at(&self, index: Index) -> Option<Term> {

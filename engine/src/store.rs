@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use krita_runtime::{Runtime, TaskClass};
+use krita_runtime::{OwnedFuture, Runtime, TaskClass};
 
 use crate::compact;
 use crate::discard::Discard;
@@ -39,67 +39,74 @@ pub(crate) const INLINE_BYTES_MAX: usize = 16 << 10;
 
 /// Opens the log in `options.directory`, or creates it if the directory has none, and brings it to the state of the
 /// last acknowledged write. Returns the shards in ascending order.
-pub async fn open(runtime: Runtime, options: Options) -> Result<(Store, Vec<RecoveredShard>), OpenError> {
-    check_options(&options)?;
-    let task = (runtime.clone(), options.clone());
-    let recovering = async move { recovery::recover(&task.0, &task.1).await };
-    let recovered = detached(&runtime, TaskClass::Foreground, "recovery", recovering).await;
-    let recovered = recovered.unwrap_or_else(|| {
-        Err(OpenError::Options("the node shut down while the log was being opened".to_owned()))
-    })?;
-    let options = fitted(options, recovered.manifest.identity.segment_bytes);
-    let mut shards = BTreeMap::new();
-    let mut files = Vec::new();
-    for (id, (shard, record)) in recovered.shards {
-        if let MetaLocation::File(file, _) = record.meta {
-            files.push((id, file));
+pub fn open(
+    runtime: Runtime,
+    options: Options,
+) -> OwnedFuture<Result<(Store, Vec<RecoveredShard>), OpenError>> {
+    Box::pin(async move {
+        check_options(&options)?;
+        let task = (runtime.clone(), options.clone());
+        let recovering = async move { recovery::recover(&task.0, &task.1).await };
+        let recovered = detached(&runtime, TaskClass::Foreground, "recovery", recovering).await;
+        let recovered = recovered.unwrap_or_else(|| {
+            Err(OpenError::Options("the node shut down while the log was being opened".to_owned()))
+        })?;
+        let options = fitted(options, recovered.manifest.identity.segment_bytes);
+        let mut shards = BTreeMap::new();
+        let mut files = Vec::new();
+        for (id, (shard, record)) in recovered.shards {
+            if let MetaLocation::File(file, _) = record.meta {
+                files.push((id, file));
+            }
+            shards.insert(id, shard);
         }
-        shards.insert(id, shard);
-    }
-    let recovered_shards = shards.iter().map(|(id, shard)| shard.recovered(*id)).collect();
-    let parts = Parts {
-        shards,
-        log: Log::new(recovered.head),
-        manifest: recovered.manifest,
-        segments: recovered.segments,
-        epochs: recovered.epochs,
-        run_caches: recovered.run_caches,
-        next_number: recovered.next_number,
-    };
-    let directory = options.directory.clone();
-    let inner = Inner::new(runtime, options, parts);
-    for (id, record) in files {
-        let file = inner.checkpoint_file(id, record);
-        if let Some(shard) = inner.shards.borrow_mut().get_mut(&id) {
-            shard.file = Some(file);
+        let recovered_shards = shards.iter().map(|(id, shard)| shard.recovered(*id)).collect();
+        let parts = Parts {
+            shards,
+            log: Log::new(recovered.head),
+            manifest: recovered.manifest,
+            segments: recovered.segments,
+            epochs: recovered.epochs,
+            run_caches: recovered.run_caches,
+            next_number: recovered.next_number,
+        };
+        let directory = options.directory.clone();
+        let inner = Inner::new(runtime, options, parts);
+        for (id, record) in files {
+            let file = inner.checkpoint_file(id, record);
+            if let Some(shard) = inner.shards.borrow_mut().get_mut(&id) {
+                shard.file = Some(file);
+            }
         }
-    }
-    for shard in inner.shards.borrow_mut().values_mut() {
-        inner.retain_values(shard);
-    }
-    let failed = |error| OpenError::io(&directory, error);
-    // Seal the log, so that if its last batch becomes corrupt later, recovery does not mistake it for a torn write.
-    if !inner.log.borrow().head.sealed {
-        log::seal(&inner).await;
-        if let Some(cause) = inner.poison_cause() {
-            return Err(failed(std::io::Error::other(
-                cause.context("the log is unusable after a failed write"),
-            )));
+        for shard in inner.shards.borrow_mut().values_mut() {
+            inner.retain_values(shard);
         }
-    }
-    crate::erase::switch_to_current_key(&inner).await.map_err(|error| {
-        failed(std::io::Error::other(format!("cannot continue the log with the current data key: {error}")))
-    })?;
-    // Start throttling before the first write. Otherwise a log that restarts repeatedly would grow after each restart.
-    if inner.poisoned().is_none() {
-        compact::evaluate(&inner).await;
-    }
-    inner.spawn(TaskClass::Foreground, "log writer", log::run(inner.clone()));
-    inner.spawn(TaskClass::Background, "log maintenance", inner::maintain(inner.clone()));
-    inner.spawn(TaskClass::Background, "run merging", merging::run(inner.clone()));
-    inner.spawn(TaskClass::Background, "log compaction", compact::run(inner.clone()));
-    inner.spawn(TaskClass::Background, "format migration", migration::run(inner.clone()));
-    Ok((Store { _handle: Rc::new(Handle { inner: inner.clone() }), inner }, recovered_shards))
+        let failed = |error| OpenError::io(&directory, error);
+        // Seal the log, so that if its last batch becomes corrupt later, recovery does not mistake it for a torn write.
+        if !inner.log.borrow().head.sealed {
+            log::seal(&inner).await;
+            if let Some(cause) = inner.poison_cause() {
+                return Err(failed(std::io::Error::other(
+                    cause.context("the log is unusable after a failed write"),
+                )));
+            }
+        }
+        crate::erase::switch_to_current_key(&inner).await.map_err(|error| {
+            failed(std::io::Error::other(format!(
+                "cannot continue the log with the current data key: {error}"
+            )))
+        })?;
+        // Start throttling before the first write. Otherwise a log that restarts repeatedly would grow after each restart.
+        if inner.poisoned().is_none() {
+            compact::evaluate(&inner).await;
+        }
+        inner.spawn(TaskClass::Foreground, "log writer", log::run(inner.clone()));
+        inner.spawn(TaskClass::Background, "log maintenance", inner::maintain(inner.clone()));
+        inner.spawn(TaskClass::Background, "run merging", merging::run(inner.clone()));
+        inner.spawn(TaskClass::Background, "log compaction", compact::run(inner.clone()));
+        inner.spawn(TaskClass::Background, "format migration", migration::run(inner.clone()));
+        Ok((Store { _handle: Rc::new(Handle { inner: inner.clone() }), inner }, recovered_shards))
+    })
 }
 
 fn check_options(options: &Options) -> Result<(), OpenError> {

@@ -3,6 +3,8 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
+use krita_proto::trees::CollectTree as _;
+
 use crate::document::{is_object, unquote};
 use crate::error::check_limit;
 use crate::scanner::{Member, visit_members};
@@ -88,7 +90,7 @@ impl<'a> Change<'a> {
         // For each edit of an existing member, the position of that member's last occurrence.
         let edited: BTreeMap<usize, usize> = (members.iter().enumerate())
             .filter_map(|(position, member)| Some((edit_of(member)?.position, position)))
-            .collect();
+            .collect_tree();
         let mut added: Vec<_> = edits.values().filter(|edit| !edited.contains_key(&edit.position)).collect();
         added.sort_by_key(|edit| edit.position);
 

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use futures_rustls::TlsStream;
+use futures_util::future::LocalBoxFuture;
 use futures_util::io::{AsyncRead, AsyncReadExt};
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::{self, Flags, FrameError, FrameReader, HELLO_BODY_BYTES_MAX, PROTOCOL_VERSION};
@@ -254,75 +255,77 @@ pub fn classify(bytes: &[u8]) -> FirstBytes {
 ///
 /// Ends within the hello's timeout, plus about two seconds to send a refusal. Memory is limited by the size of a hello.
 /// Run this in its own task, so that a silent socket delays no other.
-pub async fn accept(
-    runtime: &Runtime,
+pub fn accept<'a>(
+    runtime: &'a Runtime,
     mut stream: Stream,
     received: Bytes,
-    options: &AcceptOptions,
-) -> Result<Accepted, AcceptError> {
-    let peer = stream.peer_address();
-    let error = |failure| AcceptError { peer, failure };
-    let deadline = runtime.now() + options.hello_timeout;
-    let mut received = BytesMut::from(received);
-    let peek = peek(&mut stream, &mut received, options.tls.is_some());
-    let peeked = within(runtime, deadline, peek).await.map_err(error)?;
-    let (requested, protocol) = match peeked {
-        Peeked::Wants(core, protocol) => (core, protocol),
-        Peeked::Refuse(failure, response) => {
-            send_and_close(runtime, stream, &response).await;
-            return Err(error(failure));
+    options: &'a AcceptOptions,
+) -> LocalBoxFuture<'a, Result<Accepted, AcceptError>> {
+    Box::pin(async move {
+        let peer = stream.peer_address();
+        let error = |failure| AcceptError { peer, failure };
+        let deadline = runtime.now() + options.hello_timeout;
+        let mut received = BytesMut::from(received);
+        let peek = peek(&mut stream, &mut received, options.tls.is_some());
+        let peeked = within(runtime, deadline, peek).await.map_err(error)?;
+        let (requested, protocol) = match peeked {
+            Peeked::Wants(core, protocol) => (core, protocol),
+            Peeked::Refuse(failure, response) => {
+                send_and_close(runtime, stream, &response).await;
+                return Err(error(failure));
+            }
+        };
+        if let Some(core) = requested
+            && core != options.core
+            && core.0 < options.cores
+        {
+            return Ok(Accepted::Elsewhere { core, stream, received: received.freeze() });
         }
-    };
-    if let Some(core) = requested
-        && core != options.core
-        && core.0 < options.cores
-    {
-        return Ok(Accepted::Elsewhere { core, stream, received: received.freeze() });
-    }
-    let incoming = match (&options.tls, protocol) {
-        (Some(tls), _) => {
-            await_handshake_turn(runtime).await.map_err(error)?;
-            let session = async {
-                let stream = Prefixed::new(received.freeze(), stream);
-                Ok(tls.acceptor().accept(stream).into_fallible().await)
-            };
-            match within(runtime, deadline, session).await.map_err(error)? {
-                Ok(session) => {
-                    let Encrypted { session, received, protocol } =
-                        within(runtime, deadline, detect_inner_protocol(session.into()))
-                            .await
-                            .map_err(error)?;
-                    match protocol {
-                        Protocol::Native => native_encrypted(runtime, session, &received, options),
-                        Protocol::Http(version) => {
-                            let transport = Transport::Tls(Box::new(session));
-                            return Ok(http(transport, received, version));
+        let incoming = match (&options.tls, protocol) {
+            (Some(tls), _) => {
+                await_handshake_turn(runtime).await.map_err(error)?;
+                let session = async {
+                    let stream = Prefixed::new(received.freeze(), stream);
+                    Ok(tls.acceptor().accept(stream).into_fallible().await)
+                };
+                match within(runtime, deadline, session).await.map_err(error)? {
+                    Ok(session) => {
+                        let Encrypted { session, received, protocol } =
+                            within(runtime, deadline, detect_inner_protocol(session.into()))
+                                .await
+                                .map_err(error)?;
+                        match protocol {
+                            Protocol::Native => native_encrypted(runtime, session, &received, options),
+                            Protocol::Http(version) => {
+                                let transport = Transport::Tls(Box::new(session));
+                                return Ok(http(transport, received, version));
+                            }
                         }
                     }
-                }
-                Err((source, mut stream)) => {
-                    // The TLS alert has been sent. Linger, so that a TCP reset does not discard it before the peer
-                    // reads it.
-                    linger(runtime, |context, scratch| Pin::new(&mut stream).poll_read(context, scratch))
-                        .await;
-                    return Err(error(AcceptFailure::of_handshake(source)));
+                    Err((source, mut stream)) => {
+                        // The TLS alert has been sent. Linger, so that a TCP reset does not discard it before the peer
+                        // reads it.
+                        linger(runtime, |context, scratch| Pin::new(&mut stream).poll_read(context, scratch))
+                            .await;
+                        return Err(error(AcceptFailure::of_handshake(source)));
+                    }
                 }
             }
-        }
-        (None, Protocol::Http(version)) => {
-            return Ok(http(Transport::Plain(stream), received.freeze(), version));
-        }
-        (None, Protocol::Native) => {
-            let mut reader = hello_reader();
-            reader.feed(&received);
-            let transport = Transport::Plain(stream);
-            // This is provisional: whether the peer is a node is decided when its hello arrives.
-            let facts = PeerFacts { is_node: true, connected_to_us: true };
-            Connection::start(runtime, transport, reader, facts, &options.connection)
-        }
-    };
-    let incoming = take_hello(runtime, incoming, deadline, options.tls.is_some()).await.map_err(error)?;
-    Ok(Accepted::Here(Box::new(incoming)))
+            (None, Protocol::Http(version)) => {
+                return Ok(http(Transport::Plain(stream), received.freeze(), version));
+            }
+            (None, Protocol::Native) => {
+                let mut reader = hello_reader();
+                reader.feed(&received);
+                let transport = Transport::Plain(stream);
+                // This is provisional: whether the peer is a node is decided when its hello arrives.
+                let facts = PeerFacts { is_node: true, connected_to_us: true };
+                Connection::start(runtime, transport, reader, facts, &options.connection)
+            }
+        };
+        let incoming = take_hello(runtime, incoming, deadline, options.tls.is_some()).await.map_err(error)?;
+        Ok(Accepted::Here(Box::new(incoming)))
+    })
 }
 
 /// Returns in a turn of [`TaskClass::Handshake`], in which the caller does the key exchange and the signature. The rest

@@ -4,6 +4,7 @@ use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::LocalBoxFuture;
 use krita_proto::frame::{Flags, FrameError, FrameKind, FrameMessage, PROTOCOL_VERSION, RequestMessage};
 use krita_proto::v1;
 use krita_runtime::{Runtime, timeout};
@@ -72,15 +73,17 @@ impl ConnectError {
 }
 
 /// Connects and sends the hello, after filling in the protocol version and the requested core.
-pub async fn connect(
-    runtime: &Runtime,
-    options: &ConnectOptions,
+pub fn connect<'a>(
+    runtime: &'a Runtime,
+    options: &'a ConnectOptions,
     hello: v1::Hello,
-) -> Result<(Connection, v1::HelloReply), ConnectError> {
-    let limit = options.timeout;
-    timeout(runtime, limit, connect_unbounded(runtime, options, hello))
-        .await
-        .unwrap_or(Err(ConnectError::Timeout))
+) -> LocalBoxFuture<'a, Result<(Connection, v1::HelloReply), ConnectError>> {
+    Box::pin(async move {
+        let limit = options.timeout;
+        timeout(runtime, limit, connect_unbounded(runtime, options, hello))
+            .await
+            .unwrap_or(Err(ConnectError::Timeout))
+    })
 }
 
 async fn connect_unbounded(

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::released::v1;
 use crate::ring::HashRange;
+use crate::trees::CollectTree as _;
 
 impl v1::MetaQuota {
     /// Whether writes that store a value under the prefix are rejected.
@@ -233,12 +234,12 @@ impl v1::ClusterStatusReply {
     pub fn hash_ranges(&self) -> BTreeMap<u32, HashRange> {
         if self.ranges.is_empty() {
             let count = u32::try_from(self.shards.len()).unwrap_or(u32::MAX);
-            return (1..=count).map(|slice| (slice, HashRange::of_slice(slice, count))).collect();
+            return (1..=count).map(|slice| (slice, HashRange::of_slice(slice, count))).collect_tree();
         }
         let entry = |range: &v1::ShardRange| {
             Some((range.place.as_ref()?.shard, HashRange::from_wire(range.hash_range.as_ref()?)?))
         };
-        self.ranges.iter().filter_map(entry).collect()
+        self.ranges.iter().filter_map(entry).collect_tree()
     }
 }
 

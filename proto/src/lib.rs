@@ -43,6 +43,7 @@ pub mod stages;
 pub mod survey;
 pub mod text;
 pub mod trace_context;
+pub mod trees;
 pub mod version_floor;
 pub mod waits;
 pub mod yaml;

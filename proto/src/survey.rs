@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use crate::trees::CollectTree as _;
 use crate::v1;
 
 /// The pause before the next survey of a [`StopCheck`].
@@ -83,7 +84,7 @@ impl Survey {
     /// The shards, including shard 0, that would be unavailable if the node stopped now: those that need it for a
     /// quorum, and those without a leader.
     fn stopped_without(&self, number: u32) -> BTreeSet<u32> {
-        let mut stopped: BTreeSet<u32> = self.map.places().map(|place| place.shard).collect();
+        let mut stopped: BTreeSet<u32> = self.map.places().map(|place| place.shard).collect_tree();
         stopped.insert(0);
         for leader in self.leaders().filter(|leader| !self.is_needed(number, leader)) {
             stopped.remove(&leader.shard);
@@ -101,8 +102,8 @@ impl Survey {
         let of_data = self.leaders().filter(|leader| leader.shard != 0);
         // Sort the indexes, so that a deposed leader's lower index is overwritten by the current leader's.
         let sorted: BTreeSet<(u32, u64)> =
-            of_data.map(|leader| (leader.shard, leader.commit_index)).collect();
-        sorted.into_iter().collect()
+            of_data.map(|leader| (leader.shard, leader.commit_index)).collect_tree();
+        sorted.into_iter().collect_tree()
     }
 
     /// Returns the node's shards in which the other replicas that have applied `committed` do not form a majority. If
@@ -116,7 +117,7 @@ impl Survey {
             2 * current.count() <= place.nodes.len()
         };
         let held = self.map.places().filter(|place| place.nodes.contains(&number));
-        held.filter(is_lagging).map(|place| place.shard).collect()
+        held.filter(is_lagging).map(|place| place.shard).collect_tree()
     }
 
     fn leaders(&self) -> impl Iterator<Item = &v1::ShardStatus> {
@@ -153,7 +154,7 @@ impl Survey {
             let left = place.nodes.iter().filter(|node| **node != number && has(node, place.shard)).count();
             place.nodes.contains(&number) && 2 * left <= place.nodes.len()
         };
-        self.map.places().filter(is_lost).map(|place| place.shard).collect()
+        self.map.places().filter(is_lost).map(|place| place.shard).collect_tree()
     }
 }
 

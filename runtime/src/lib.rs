@@ -25,12 +25,14 @@ mod byte_reader;
 mod classes;
 pub mod encryption;
 mod io_backend;
+mod join;
 mod names;
 mod rate_limit;
 mod rounds;
 pub mod sim;
 mod task_failures;
 mod time;
+mod trees;
 mod wait;
 
 #[cfg(feature = "glommio")]
@@ -60,9 +62,11 @@ pub use buffer::Buffer;
 pub use byte_reader::ByteReader;
 pub use classes::{FOREGROUND_SHARE, MAINTENANCE_SHARE_MIN, TaskClass};
 pub use io_backend::{IoBackend, IoChoice, IoReason};
+pub use join::join_all;
 pub use rate_limit::{Rate, RateLimiter};
 pub use task_failures::{FailingTask, TaskFailures};
 pub use time::{Instant, WallTime};
+pub use trees::CollectTree;
 pub use wait::{Elapsed, Notify, timeout};
 
 /// A hash map whose iteration order, unlike that of std's default, is not randomized, so that a run can be replayed.

@@ -52,6 +52,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::time::{Duration, UNIX_EPOCH};
 
+use krita_proto::trees::CollectTree as _;
 use serde::{Deserialize, Serialize};
 
 use crate::storage::{Error, ErrorKind, Folder};
@@ -113,7 +114,7 @@ impl Archive {
     /// Needs no key. A location without continuous backup has an empty archive.
     pub(super) fn open(location: &Folder) -> Result<Self, Error> {
         let mut archive = Self::default();
-        let backups: BTreeSet<String> = names_in(location)?.into_iter().collect();
+        let backups: BTreeSet<String> = names_in(location)?.into_iter().collect_tree();
         if !backups.contains(FOLDER) {
             return Ok(archive);
         }

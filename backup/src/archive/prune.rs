@@ -10,6 +10,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::thread;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use krita_proto::trees::CollectTree as _;
+
 use super::timeline::{DESCRIPTION, Timeline};
 use super::{Archive, Point, Recovery, chunk, names_in};
 use crate::create::LOCK;
@@ -109,8 +111,12 @@ pub(super) fn prune_locked(location: &Folder, since_ms: u64, lock: Option<&Lock>
         }
     }
     let bases = kept.iter().flat_map(|(timeline, first_needed)| &timeline.bases[*first_needed..]);
-    let backups =
-        unneeded_backups(location, bases.map(|base| base.backup.clone()).collect(), since_ms, &mut checks)?;
+    let backups = unneeded_backups(
+        location,
+        bases.map(|base| base.backup.clone()).collect_tree(),
+        since_ms,
+        &mut checks,
+    )?;
 
     let mut deletion = Deletion { lock, pruned: Pruned::default() };
     for timeline in old {
@@ -172,7 +178,7 @@ fn unneeded_backups(
     while let Some(name) = unvisited.pop() {
         unvisited.extend(dependencies.remove(&name).unwrap_or_default());
     }
-    Ok(dependencies.into_keys().chain(being_deleted(location)?).collect())
+    Ok(dependencies.into_keys().chain(being_deleted(location)?).collect_tree())
 }
 
 /// A backup that may be its cluster's newest.
@@ -300,7 +306,7 @@ impl Deletion<'_> {
         let superseded = timeline.metadata.windows(2).filter(|pair| pair[1].0 <= base.usable_from.time_ms);
         let kept_ms = superseded.clone().next_back().map_or(0, |pair| pair[1].0);
         self.files(&timeline.folder, |name| Timeline::time_of_mark(name).is_some_and(|it| it < kept_ms))?;
-        let superseded: BTreeSet<&str> = superseded.map(|pair| &*pair[0].1.file).collect();
+        let superseded: BTreeSet<&str> = superseded.map(|pair| &*pair[0].1.file).collect_tree();
         self.files(&timeline.folder, |name| superseded.contains(name))?;
         // A chunk that ends exactly at the base may be the last one, which marks the end of the timeline.
         self.chunks(timeline, base.after)

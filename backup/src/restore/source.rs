@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use krita_proto::trees::CollectTree as _;
 use krita_proto::v1::MetaRestore;
 use kritaclient::blocking::Client;
 
@@ -183,7 +184,7 @@ fn choose_latest(location: &Folder) -> Result<Choice, BackupError> {
     // Every window starts at a backup, so the backups name all clusters. The newest state may be that of an empty
     // replacement, whose backup job started before the restore.
     let backups = dated_backups(location)?;
-    if backups.iter().map(|it| &it.cluster_id).collect::<BTreeSet<_>>().len() > 1 {
+    if backups.iter().map(|it| &it.cluster_id).collect_tree::<BTreeSet<_>>().len() > 1 {
         return Err(BackupError::Refused(format!(
             "cannot restore {location}: it holds backups of several clusters; name one that `kritactl backup list` \
              shows, or pass --at with a time in one of its windows"

@@ -16,6 +16,7 @@ use std::path::{Path, PathBuf};
 use age::secrecy::ExposeSecret;
 use age::stream::StreamReader;
 use age::{DecryptError, Decryptor, Encryptor, pq};
+use krita_proto::trees::CollectTree as _;
 use krita_toolkit::save::{self, Secrecy};
 
 use super::{Error, ErrorKind, read_text, sha256_of};
@@ -120,7 +121,7 @@ impl Keys {
         self.recipients
             .iter()
             .map(|recipient| sha256_of(recipient.text().as_bytes())[..16].to_owned())
-            .collect()
+            .collect_tree()
     }
 
     /// Encrypts a small file. Returns `None` if there are no recipients.

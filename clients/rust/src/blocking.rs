@@ -30,8 +30,9 @@ mod typed;
 mod watch;
 
 use std::collections::BTreeMap;
-use std::ops::Deref;
+use std::pin::pin;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -64,10 +65,21 @@ struct Threads {
     lifetime: Lifetime,
 }
 
-impl Deref for Threads {
-    type Target = Runtime;
+impl Threads {
+    /// Runs a future on the calling thread. It erases the future's type, because tokio would otherwise compile both of
+    /// its schedulers for each method of this module.
+    fn block_on<T>(&self, future: impl Future<Output = T>) -> T {
+        let mut future = pin!(future);
+        let mut output = None;
+        self.run(&mut |context| future.as_mut().poll(context).map(|value| output = Some(value)));
+        output.expect("the future has completed")
+    }
 
-    fn deref(&self) -> &Runtime {
+    fn run(&self, poll: &mut dyn FnMut(&mut Context<'_>) -> Poll<()>) {
+        self.get().block_on(std::future::poll_fn(poll));
+    }
+
+    fn get(&self) -> &Runtime {
         self.runtime.as_ref().expect("only `drop` takes the runtime")
     }
 }
@@ -240,7 +252,7 @@ impl Client {
         mut body: impl FnMut(&mut Transaction) -> Result<T>,
     ) -> Result<T> {
         // `body` may spawn tasks and create timers.
-        let _entered = self.runtime.enter();
+        let _entered = self.runtime.get().enter();
         loop {
             let mut attempt = Transaction { transaction, runtime: self.runtime.clone() };
             let result = body(&mut attempt);

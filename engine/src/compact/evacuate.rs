@@ -20,8 +20,7 @@ use std::ops::Bound;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use futures_util::future::join_all;
-use krita_runtime::{ByteReader, Instant};
+use krita_runtime::{ByteReader, CollectTree as _, Instant, join_all};
 
 use super::choose::{self, Candidate, WALK_ITEMS_PER_KEY};
 use super::scan::{Assembled, Assembly, SegmentScan, Step};
@@ -604,5 +603,5 @@ fn items(inner: &Inner, shards: &BTreeSet<ShardId>) -> u64 {
 fn holders(inner: &Inner, segment: SegmentId) -> BTreeSet<ShardId> {
     let shards = inner.shards.borrow();
     let holders = shards.iter().filter(|(_, shard)| shard.index.holds(segment));
-    holders.map(|(id, _)| *id).collect()
+    holders.map(|(id, _)| *id).collect_tree()
 }

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_runtime::{Instant, Notify, timeout};
+use krita_runtime::{CollectTree as _, Instant, Notify, timeout};
 
 use crate::error::{ReadError, lacks_descriptors};
 use crate::inner::Inner;
@@ -264,7 +264,7 @@ fn sizes(inner: &Inner, (live, uncertainty): (u64, u64)) -> Sizes {
     let segment = u64::from(inner.segment_bytes());
     // Throttling cannot end a view, and the view's owner may itself be waiting for a write.
     let mut viewed: BTreeSet<SegmentId> =
-        inner.reclaiming.borrow().waiting_for_views(&inner.epochs).collect();
+        inner.reclaiming.borrow().waiting_for_views(&inner.epochs).collect_tree();
     viewed.retain(|segment| !inner.pins.is_pinned(*segment));
     let is_read = |segment| inner.pins.is_pinned(segment) || viewed.contains(&segment);
     let migrating = if inner.is_disk_low.get() { 0 } else { inner.compaction.borrow().migrating_dead_bytes };

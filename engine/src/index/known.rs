@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
+use krita_runtime::CollectTree as _;
 
 use super::Memtable;
 use crate::types::{KeyState, Slot};
@@ -54,7 +55,7 @@ impl PrefetchCache {
 
     pub(super) fn replace_slots(&mut self, items: Vec<(Bytes, Option<Slot>)>) {
         // Copy the keys: they may be slices of large entries.
-        self.slots = items.into_iter().map(|(key, slot)| (Bytes::copy_from_slice(&key), slot)).collect();
+        self.slots = items.into_iter().map(|(key, slot)| (Bytes::copy_from_slice(&key), slot)).collect_tree();
     }
 
     pub(super) fn release_slot(&mut self, key: &[u8]) {

@@ -33,7 +33,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::rc::Rc;
 
-use krita_runtime::{Instant, Runtime};
+use krita_runtime::{CollectTree as _, Instant, Runtime};
 
 use crate::compact::{Layers, Newer};
 use crate::epochs::Epochs;
@@ -385,7 +385,7 @@ impl ShardIndex {
     /// Sets the runs to those that the manifest has now, and retires the files that they no longer use.
     fn replace_runs(&mut self, runs: Rc<[Rc<Run>]>) {
         let used: BTreeSet<u64> =
-            runs.iter().flat_map(|run| run.files()).map(|file| file.record().number).collect();
+            runs.iter().flat_map(|run| run.files()).map(|file| file.record().number).collect_tree();
         self.files().filter(|file| !used.contains(&file.record().number)).for_each(|file| file.retire());
         self.runs = runs;
     }

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
+use krita_runtime::CollectTree as _;
 use serde::Serialize;
 
 use crate::format::{BLOCK, CHECKPOINT_PREFIX, MANIFEST_PREFIX, SEGMENT_PREFIX, number_after};
@@ -229,7 +230,7 @@ impl LogReport {
             .iter()
             .filter(|segment| segment.state == SegmentState::Used)
             .map(|segment| (segment.segment, segment))
-            .collect();
+            .collect_tree();
         let (findings, name) = (&mut self.findings, &manifest.file);
         for shard in &manifest.shards {
             // Runs may hold hidden slots that point to reclaimed segments, so their segments are not checked here.
@@ -274,7 +275,8 @@ impl LogReport {
         let shards = self.manifest.as_ref().map_or(&[][..], |manifest| &manifest.shards);
         let findings = &mut self.findings;
         let used = self.segments.iter().filter(|segment| segment.state == SegmentState::Used);
-        let ends: BTreeMap<SegmentId, u64> = used.map(|segment| (segment.segment, segment.end)).collect();
+        let ends: BTreeMap<SegmentId, u64> =
+            used.map(|segment| (segment.segment, segment.end)).collect_tree();
         for shard in shards {
             let mut lost = LostKeys { ends: &ends, keys: BTreeMap::new(), omitted: 0 };
             let first = self.runs.len();
@@ -330,7 +332,7 @@ impl LogReport {
             .iter()
             .map(|run| run.file.as_str())
             .chain(self.checkpoints.iter().map(|checkpoint| checkpoint.file.as_str()))
-            .collect();
+            .collect_tree();
         for name in names {
             let may_be_orphan = name.starts_with(RUN_PREFIX) || name.starts_with(CHECKPOINT_PREFIX);
             if !is_of_a_log(name) {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use bytes::Bytes;
-use krita_runtime::{BLOCK_SIZE, TaskClass};
+use krita_runtime::{BLOCK_SIZE, CollectTree as _, TaskClass};
 
 use super::filter::Filter;
 use super::{RunFile, read_footer};
@@ -144,7 +144,7 @@ impl RunFile {
 
     /// Makes reads of the bad blocks in exactly these ranges fail with [`ReadError::Lost`].
     pub(crate) fn set_lost<'a>(&self, ranges: impl Iterator<Item = &'a KeyRange>) {
-        self.health.lost.replace(ranges.flat_map(|keys| self.blocks_of(keys)).collect());
+        self.health.lost.replace(ranges.flat_map(|keys| self.blocks_of(keys)).collect_tree());
     }
 
     /// Whether a lookup of the key needs a known bad block.

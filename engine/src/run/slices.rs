@@ -16,6 +16,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use bytes::Bytes;
+use krita_runtime::CollectTree as _;
 
 use super::{Entry, Now, RunFile};
 use crate::range::{KeyRange, ScanRange, successor};
@@ -139,7 +140,7 @@ impl Run {
             return None;
         }
         let files: BTreeMap<_, _> =
-            slices.iter().map(|it| (it.file.record.number, it.file.clone())).collect();
+            slices.iter().map(|it| (it.file.record.number, it.file.clone())).collect_tree();
         let total = |of: fn(&RunFile) -> u64| {
             slices.iter().map(|slice| slice.share(of(&slice.file))).fold(0, u64::saturating_add)
         };

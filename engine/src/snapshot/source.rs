@@ -4,8 +4,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::rc::Rc;
 
 use bytes::Bytes;
-use futures_util::future::join_all;
-use krita_runtime::{Runtime, TaskClass};
+use krita_runtime::{Runtime, TaskClass, join_all};
 
 use crate::error::ReadError;
 use crate::gate::detached;

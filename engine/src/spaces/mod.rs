@@ -20,7 +20,7 @@ use std::ops::Range;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use krita_runtime::{Instant, Runtime};
+use krita_runtime::{CollectTree as _, Instant, Runtime};
 
 use crate::epochs::Epochs;
 use crate::index::ShardIndex;
@@ -61,7 +61,8 @@ pub(crate) fn restore(
     runs: Vec<Rc<Run>>,
     floors: &BTreeMap<Space, Bytes>,
 ) -> (ShardIndex, Spaces) {
-    let mut by_space: BTreeMap<Space, Vec<_>> = floors.keys().map(|space| (*space, Vec::new())).collect();
+    let mut by_space: BTreeMap<Space, Vec<_>> =
+        floors.keys().map(|space| (*space, Vec::new())).collect_tree();
     for run in runs {
         by_space.entry(run.space()).or_default().push(run);
     }
@@ -69,7 +70,7 @@ pub(crate) fn restore(
     let spaces = by_space.into_iter().map(|(space, runs)| {
         (space, KeySpace::new(runtime, runs, floors.get(&space).cloned().unwrap_or_default()))
     });
-    (data, Spaces { spaces: spaces.collect() })
+    (data, Spaces { spaces: spaces.collect_tree() })
 }
 
 /// Which runs of a queue to merge so that their number stays small, if they fit into `free_bytes`.
@@ -116,7 +117,7 @@ impl Spaces {
     /// The floors that a checkpoint records if it starts now.
     pub(crate) fn floors(&self) -> BTreeMap<Space, Bytes> {
         let trimmed = self.spaces.iter().filter(|(_, keys)| !keys.floor.is_empty());
-        trimmed.map(|(space, keys)| (*space, keys.floor.clone())).collect()
+        trimmed.map(|(space, keys)| (*space, keys.floor.clone())).collect_tree()
     }
 
     /// A space's floor as of the last checkpoint; empty if it had none.

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use krita_node_base::failure::Failure;
 use krita_node_meta::Quotas;
 use krita_proto::error::ErrorCode;
+use krita_proto::trees::CollectTree as _;
 use krita_proto::v1;
 use prost::Message as _;
 
@@ -72,7 +73,7 @@ impl Transaction {
 
     /// The position, key and version of each value that earns a credit. Empty unless a job is acknowledged.
     pub fn removals(&self) -> Vec<(usize, &Bytes, u64)> {
-        let acknowledged: BTreeSet<&Bytes> = self.acknowledged_keys().collect();
+        let acknowledged: BTreeSet<&Bytes> = self.acknowledged_keys().collect_tree();
         if acknowledged.is_empty() {
             return Vec::new();
         }

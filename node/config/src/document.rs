@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use krita_proto::text::{self, InvalidText};
+use krita_proto::trees::CollectTree as _;
 use krita_proto::yaml;
 use serde::de::{Deserialize, Deserializer, MapAccess, Visitor};
 use serde_json::Value;
@@ -44,7 +45,7 @@ pub(super) fn entries(text: &str) -> Result<Option<Vec<Entry>>, Error> {
     }
     let Entries(entries) = yaml::parse(text, DuplicateKeyPolicy::PassThrough)?;
     // The caller reports duplicate top-level keys together with other mistakes. The parser reports nested ones.
-    let names: BTreeSet<String> = entries.iter().map(|(name, _)| name.value.to_string()).collect();
+    let names: BTreeSet<String> = entries.iter().map(|(name, _)| name.value.to_string()).collect_tree();
     if names.len() == entries.len() {
         yaml::parse::<Value>(text, DuplicateKeyPolicy::Error)?;
     }

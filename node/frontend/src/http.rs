@@ -4,6 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::LocalBoxFuture;
 use krita_net::http::{
     Backlog, Done, HeaderMap, HttpConnection, HttpEnd, HttpOptions, HttpServer, HttpService, IncomingBody,
     Method, OutgoingBody, Request, Response, Screening, Uri, header,
@@ -35,15 +36,17 @@ impl HttpFrontEnd {
         Self { runtime, server }
     }
 
-    /// Serves a connection until it ends.
-    pub(super) async fn serve(&self, connection: HttpConnection) {
-        match self.server.serve(connection).await {
-            Ok(()) => {}
-            Err(end @ (HttpEnd::Protocol(_) | HttpEnd::Write(_) | HttpEnd::Idle | HttpEnd::Closing)) => {
-                tracing::debug!(%end, "HTTP connection ended");
+    /// Serves a connection until it ends. The box keeps REST and gRPC from being compiled in the caller's crate.
+    pub(super) fn serve(&self, connection: HttpConnection) -> LocalBoxFuture<'_, ()> {
+        Box::pin(async move {
+            match self.server.serve(connection).await {
+                Ok(()) => {}
+                Err(end @ (HttpEnd::Protocol(_) | HttpEnd::Write(_) | HttpEnd::Idle | HttpEnd::Closing)) => {
+                    tracing::debug!(%end, "HTTP connection ended");
+                }
+                Err(end) => tracing::info!(%end, "HTTP connection ended"),
             }
-            Err(end) => tracing::info!(%end, "HTTP connection ended"),
-        }
+        })
     }
 
     /// Starts a graceful shutdown: requests in progress complete, and no new ones start.

@@ -12,6 +12,7 @@ use krita_node_base::failure::Failure;
 use krita_node_meta::Rights;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
+use krita_proto::trees::CollectTree as _;
 use krita_proto::v1;
 use prost::Message as _;
 
@@ -64,14 +65,14 @@ impl IndexLister {
         if indexes.is_empty() {
             return Ok(v1::ListIndexesReply::default());
         }
-        let owners = survey.ring().shards().map(|(shard, _)| shard).collect();
+        let owners = survey.ring().shards().map(|(shard, _)| shard).collect_tree();
         let progress = survey.send_to_shards(owners, indexes.len(), |shard, timeout_ms| v1::IndexProgress {
             shard: shard.0,
             timeout_ms,
         });
         let mut shards: Vec<_> = progress.collect().await;
         shards.sort_unstable_by_key(|(shard, _)| *shard);
-        let ranges: BTreeMap<ShardNumber, HashRange> = survey.ring().shards().collect();
+        let ranges: BTreeMap<ShardNumber, HashRange> = survey.ring().shards().collect_tree();
         for (shard, reply) in &mut shards {
             if let (Some(reply), Some(range)) = (reply, ranges.get(&*shard)) {
                 require_range(reply, *range);

@@ -113,24 +113,19 @@ impl<B: Backend + Management + PeerHandler + Clone + 'static> Listener<B> {
     async fn serve(&self, stream: Stream, received: Bytes, slot: ConnectionSlot) {
         let address = stream.peer_address();
         let options = AcceptOptions::new(self.tls.clone(), self.runtime.core(), self.mesh.cores());
-        // The handshake and HTTP have large futures. They are boxed, so that a native connection does not retain them.
-        let accepted = Box::pin(accept(&self.runtime, stream, received, &options)).await;
+        let accepted = accept(&self.runtime, stream, received, &options).await;
         match accepted {
             Ok(Accepted::Here(incoming)) => self.native.serve(*incoming, slot).await,
             Ok(Accepted::Http(mut connection)) => {
                 let Some(_slot) = self.admission.admit_client(slot, address) else { return };
                 match self.admission.admit_address(address) {
-                    Ok(_address_slot) => Box::pin(self.http.serve(*connection)).await,
+                    Ok(_address_slot) => self.http.serve(*connection).await,
                     Err(_) => {
                         connection.is_surplus = true;
                         // Close the connection soon, because the client may be within the limit when it reconnects.
                         // Writes that have begun continue.
-                        let _late = timeout(
-                            &self.runtime,
-                            SURPLUS_LIFETIME_MAX,
-                            Box::pin(self.http.serve(*connection)),
-                        )
-                        .await;
+                        let _late =
+                            timeout(&self.runtime, SURPLUS_LIFETIME_MAX, self.http.serve(*connection)).await;
                     }
                 }
             }

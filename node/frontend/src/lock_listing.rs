@@ -130,8 +130,8 @@ fn involves(lock: &v1::LockInfo, shard: ShardNumber) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use futures_util::future::join_all;
     use krita_proto::error::ErrorCode;
+    use krita_runtime::join_all;
 
     use super::*;
     use crate::testing::{READER_TOKEN, run};

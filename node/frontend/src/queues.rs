@@ -4,15 +4,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use krita_node_api::access::{Caller, Idempotency};
 use krita_node_api::queue::invalid;
 use krita_node_base::failure::Failure;
 use krita_proto::error::ErrorCode;
 use krita_proto::queue::{JOBS_MAX, JobEdit, JobIds, PARTITIONS, delay_of, delay_until, partition_of};
+use krita_proto::trees::CollectTree as _;
 use krita_proto::v1;
 use krita_proto::v1::key_outcome::Outcome;
 use krita_proto::v1::operation::Operation as Kind;
+use krita_runtime::join_all;
 use twox_hash::XxHash3_64;
 
 use crate::deadline::Deadline;
@@ -42,7 +43,7 @@ pub(super) fn assign_ids(
         let Ok(ring) = gateway.ring() else { return ids };
         let puts =
             operations.iter().filter(|it| matches!(it.operation, Some(Kind::Put(_) | Kind::PutExpiring(_))));
-        let shards: BTreeSet<_> = puts.filter_map(|it| Some(ring.shard_of(it.key()?))).collect();
+        let shards: BTreeSet<_> = puts.filter_map(|it| Some(ring.shard_of(it.key()?))).collect_tree();
         if shards.is_empty() {
             return ids;
         }

@@ -12,6 +12,7 @@ use krita_node_api::context::MetaView;
 use krita_node_base::failure::Failure;
 use krita_proto::frame::RequestMessage;
 use krita_proto::sharding::{ShardNumber, ShardRing};
+use krita_proto::trees::CollectTree as _;
 use krita_runtime::{Runtime, timeout};
 
 use crate::Handles;
@@ -99,7 +100,7 @@ impl Survey<'_> {
     pub(super) fn all_shards(&self) -> BTreeSet<ShardNumber> {
         let state = self.surveyor.meta.state();
         let in_map = state.iter().flat_map(|state| state.map().data_shard_numbers());
-        self.ring.shards().map(|(shard, _)| shard).chain(in_map).collect()
+        self.ring.shards().map(|(shard, _)| shard).chain(in_map).collect_tree()
     }
 
     /// Sends one request, with a timeout of at most `limit`. `request` builds the message, given the timeout in

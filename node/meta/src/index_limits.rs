@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use krita_node_machine::indexes::INDEXES_MAX;
+use krita_proto::trees::CollectTree as _;
 
 use crate::indexes::NamedIndex;
 use crate::refusal::Refusal;
@@ -40,7 +41,7 @@ impl Tenants {
         let grants = of_roles.chain(state.tokens().values().flat_map(|token| &token.terms.grants));
         let delegates =
             |grant: &&Grant| grant.rights.include(Rights::ADMINISTER) && !grant.key_prefix.is_empty();
-        Self(grants.filter(delegates).map(|grant| grant.key_prefix.clone()).collect())
+        Self(grants.filter(delegates).map(|grant| grant.key_prefix.clone()).collect_tree())
     }
 
     /// Checks whether an index on `prefix` may be added to `indexes`.

@@ -16,6 +16,7 @@ use krita_node_machine::indexes::{
 };
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
+use krita_proto::trees::CollectTree as _;
 use krita_proto::v1;
 use krita_proto::v1::meta_rebuild_index::Step as WireStep;
 
@@ -204,7 +205,7 @@ impl IndexCatalog {
         let decode = |wire: Vec<v1::MetaIndex>, count_max: usize| {
             let list: Vec<NamedIndex> =
                 wire.into_iter().map(NamedIndex::from_wire).collect::<Result<_, _>>().ok()?;
-            let names: BTreeSet<&str> = list.iter().map(|index| index.name.as_str()).collect();
+            let names: BTreeSet<&str> = list.iter().map(|index| index.name.as_str()).collect_tree();
             let is_valid = list.len() <= count_max
                 && names.len() == list.len()
                 && list.is_sorted_by(|first, second| first.id() < second.id())

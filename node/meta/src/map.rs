@@ -9,6 +9,7 @@ use std::sync::Arc;
 use krita_proto::placement::KeyPlacement;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardRing;
+use krita_proto::trees::CollectTree as _;
 use krita_raft::ReplicaId;
 
 use crate::placement::NODE_NUMBER_MAX;
@@ -206,7 +207,7 @@ impl ShardMap {
         }
         let next_number = ShardNumber(entries.len() as u32);
         let numbered = (0..).map(ShardNumber).zip(entries);
-        let shards = numbered.filter_map(|(number, shard)| Some((number, shard?))).collect();
+        let shards = numbered.filter_map(|(number, shard)| Some((number, shard?))).collect_tree();
         let ring = Arc::new(ring_of(slice_count, &shards).ok_or(NOT_A_PARTITION)?);
         let map = Self { epoch, shards, next_number, ring };
         map.fault().map_or(Ok(map), Err)
@@ -340,14 +341,6 @@ impl ShardMap {
         let holds = |shard: &&Shard| shard.replica_on(node).is_some();
         let meta = u64::from(self.meta_group().replica_on(node).is_some());
         (self.shards.values().filter(holds).count() as u64, meta)
-    }
-
-    /// About how many bytes of memory the map takes.
-    pub fn memory_bytes(&self) -> usize {
-        let replicas: usize = self.shards.values().map(|shard| shard.replicas.capacity()).sum();
-        self.shards.len() * size_of::<Shard>()
-            + replicas * size_of::<Replica>()
-            + self.ring.shard_count() * size_of::<(u64, ShardNumber)>()
     }
 }
 

@@ -5,6 +5,8 @@
 
 use std::collections::BTreeSet;
 
+use krita_proto::trees::CollectTree as _;
+
 use crate::map::Shard;
 use crate::settings::Setting;
 use crate::state::MetaState;
@@ -23,7 +25,8 @@ pub(crate) struct CoreOccupancy {
 
 impl CoreOccupancy {
     pub(crate) fn new(state: &MetaState, shards: impl Iterator<Item = ShardNumber>) -> Self {
-        let core_counts: BTreeSet<u32> = state.members().map(|member| member.node.cores.max(1)).collect();
+        let core_counts: BTreeSet<u32> =
+            state.members().map(|member| member.node.cores.max(1)).collect_tree();
         let sizes = core_counts.into_iter().map(|cores| vec![0; cores as usize]).collect();
         let mut occupancy = Self { sizes };
         for shard in shards {

@@ -5,6 +5,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use krita_proto::trees::CollectTree as _;
 use krita_proto::v1;
 
 use crate::refusal::{Effect, Outcome, Refusal};
@@ -114,7 +115,8 @@ impl Quotas {
                 quotas.remove(position(prefix).map_err(missing)?);
             }
             QuotaCommand::RecordUsage(usages) => {
-                let by_id: std::collections::BTreeMap<_, _> = usages.iter().map(|it| (it.id, it)).collect();
+                let by_id: std::collections::BTreeMap<_, _> =
+                    usages.iter().map(|it| (it.id, it)).collect_tree();
                 for quota in &mut quotas {
                     if let Some(usage) = by_id.get(&quota.id) {
                         (quota.used_bytes, quota.measured) = (usage.used_bytes, usage.measured);

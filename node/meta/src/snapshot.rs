@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use krita_proto::placement::KeyPlacement;
+use krita_proto::trees::CollectTree as _;
 use krita_proto::v1;
 use krita_proto::v1::meta_job::Kind as WireKind;
 use krita_raft::ReplicaId;
@@ -190,7 +191,7 @@ fn from_wire(m: v1::MetaSnapshot) -> Result<MetaState, SnapshotError> {
     let tombstones =
         m.tombstones.into_iter().map(tombstone_from_wire).collect::<Result<BTreeMap<_, _>, _>>()?;
     let removed_uuids: BTreeMap<NodeUuid, NodeNumber> =
-        tombstones.values().map(|tombstone| (tombstone.node_uuid, tombstone.number)).collect();
+        tombstones.values().map(|tombstone| (tombstone.node_uuid, tombstone.number)).collect_tree();
     if removed_uuids.len() != tombstones.len() {
         return Err(SnapshotError("a data directory was removed twice"));
     }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use krita_proto::feature::Feature;
 use krita_proto::sharding::SliceNumber;
+use krita_proto::trees::CollectTree as _;
 use krita_raft::ReplicaId;
 
 use crate::access::{AccessRole, Token};
@@ -101,7 +102,7 @@ impl MetaState {
             .members
             .iter()
             .map(|member| (NodeNumber(member.number), first_member(member, feature)))
-            .collect();
+            .collect_tree();
         for (member, cores) in members.values_mut().zip(&record.founder_cores) {
             member.node.cores = *cores;
         }
@@ -330,11 +331,6 @@ impl MetaState {
         &self.cluster_name
     }
 
-    /// Distinguishes this cluster from others with the same name.
-    pub fn cluster_id(&self) -> ClusterId {
-        self.cluster_id
-    }
-
     /// The index of the last command applied.
     pub fn applied_index(&self) -> u64 {
         self.applied_index
@@ -422,15 +418,6 @@ impl MetaState {
         self.tokens.get(name)
     }
 
-    /// About how many bytes of memory the state takes: the map is nearly all of it.
-    pub fn memory_bytes(&self) -> usize {
-        let text = |node: &NodeDescription| node.node_id.len() + node.address.len() + node.zone.len();
-        let members: usize =
-            self.members.values().map(|member| size_of::<Member>() + text(&member.node)).sum();
-        let jobs = self.jobs.len() * size_of::<Job>();
-        self.map.memory_bytes() + members + jobs + self.tombstones.len() * size_of::<Tombstone>()
-    }
-
     /// How many jobs have not ended.
     pub(crate) fn jobs_running(&self) -> usize {
         self.jobs.values().filter(|job| !job.state.has_ended()).count()
@@ -453,15 +440,16 @@ impl MetaState {
             return Some(fault);
         }
         let numbers: BTreeSet<NodeNumber> =
-            self.members.keys().chain(self.tombstones.keys()).copied().collect();
+            self.members.keys().chain(self.tombstones.keys()).copied().collect_tree();
         let distinct = numbers.len() == self.members.len() + self.tombstones.len();
         if !distinct || numbers.last().is_some_and(|last| last.0 > self.nodes_numbered) {
             return Some("node numbers are duplicated or higher than the last one assigned");
         }
         let alive = || self.members.values().filter(|member| member.state != MemberState::Retired);
-        let uuids: BTreeSet<NodeUuid> = self.members.values().map(|member| member.node.node_uuid).collect();
-        let names: BTreeSet<&str> = alive().map(|member| member.node.node_id.as_str()).collect();
-        let addresses: BTreeSet<&str> = alive().map(|member| member.node.address.as_str()).collect();
+        let uuids: BTreeSet<NodeUuid> =
+            self.members.values().map(|member| member.node.node_uuid).collect_tree();
+        let names: BTreeSet<&str> = alive().map(|member| member.node.node_id.as_str()).collect_tree();
+        let addresses: BTreeSet<&str> = alive().map(|member| member.node.address.as_str()).collect_tree();
         if uuids.len() != self.members.len() || uuids.iter().any(|uuid| self.removed_uuids.contains_key(uuid))
         {
             return Some("a data directory belongs to two members, or to a member and a removed node");

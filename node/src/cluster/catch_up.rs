@@ -11,13 +11,12 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use krita_node_api::context::messages::NodeRequest;
 use krita_node_meta::{MemberState, MetaState, NodeNumber};
 use krita_node_replica::context::{Handles, ReplicaSet};
 use krita_node_replica::peers::Peers;
 use krita_proto::v1;
-use krita_runtime::CoreId;
+use krita_runtime::{CoreId, join_all};
 
 use crate::cluster::host::CoreRequests;
 

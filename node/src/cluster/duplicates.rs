@@ -11,7 +11,6 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use krita_node_api::context::{Lifecycle, LocalNode};
 use krita_node_base::failure::NodeFailure;
 use krita_node_meta::identity::{ClusterRecord, Identity, NodeUuid};
@@ -19,7 +18,7 @@ use krita_node_replica::context::{Handles, ReplicaSet};
 use krita_node_replica::peers::Peers;
 use krita_node_replica::replication::node_removal::REMOVED_FILE;
 use krita_proto::v1;
-use krita_runtime::{Instant, Runtime, TaskClass};
+use krita_runtime::{Instant, Runtime, TaskClass, join_all};
 
 use crate::cluster::links::NodeLinks;
 use crate::cluster::member_cache;

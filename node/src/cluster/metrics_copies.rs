@@ -10,7 +10,6 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use krita_node_api::context::{Lifecycle, MetaView};
 use krita_node_api::metrics::history::{HISTORY_MS, History, keepers};
 use krita_node_api::metrics::interval::INTERVAL_MS;
@@ -18,7 +17,7 @@ use krita_node_meta::NodeNumber;
 use krita_node_replica::context::{Handles, LogClock, ReplicaSet};
 use krita_node_replica::peers::Peers;
 use krita_proto::v1;
-use krita_runtime::Runtime;
+use krita_runtime::{Runtime, join_all};
 
 /// The time that a node gets to collect an interval before its keepers request it.
 const DELAY_MS: u64 = 700;

@@ -18,6 +18,7 @@ use krita_node_replica::context::{Handles, ReplicaSet, Serving};
 use krita_node_replica::peers::Peers;
 use krita_proto::condition;
 use krita_proto::feature::Feature;
+use krita_proto::trees::CollectTree as _;
 use krita_proto::v1::ClusterMode;
 use krita_runtime::{CoreId, Runtime};
 
@@ -236,7 +237,7 @@ impl ReadinessCheck {
             let is_down = view.standing(member.node_uuid).is_some_and(|it| it.down_since().is_some());
             self.peers.is_connected(member.number) && !is_down
         });
-        others.map(|member| member.number).chain([serving.cluster.node_number]).collect()
+        others.map(|member| member.number).chain([serving.cluster.node_number]).collect_tree()
     }
 }
 

@@ -15,15 +15,15 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use krita_node_api::context::{LocalNode, MetaView};
 use krita_node_api::topology::cluster::Cluster;
 use krita_node_meta::{META_SHARD, MetaState, Replica, Role};
 use krita_node_replica::context::{Handles, ReplicaSet};
 use krita_node_replica::peers::Peers;
 use krita_proto::sharding::ShardNumber;
+use krita_proto::trees::CollectTree as _;
 use krita_proto::v1;
-use krita_runtime::Runtime;
+use krita_runtime::{Runtime, join_all};
 
 use crate::cluster::joining::JoinClient;
 use crate::cluster::links::NodeLinks;
@@ -91,7 +91,7 @@ impl RebuildCheck {
     fn addresses(&self, cluster: &Cluster, state: &Arc<MetaState>) -> BTreeSet<String> {
         let config = self.node.config();
         let updated = cluster.with_state(state);
-        let mut addresses: BTreeSet<String> = config.join.iter().chain(&config.peers).cloned().collect();
+        let mut addresses: BTreeSet<String> = config.join.iter().chain(&config.peers).cloned().collect_tree();
         addresses.extend(updated.as_ref().unwrap_or(cluster).others().map(|member| member.address));
         addresses.extend(self.meta.gossip_view().live_addresses());
         addresses.remove(&config.advertised_address);

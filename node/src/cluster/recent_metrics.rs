@@ -8,7 +8,6 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use krita_node_api::context::Lifecycle;
 use krita_node_api::context::messages::NodeRequest;
 use krita_node_api::metrics::history::History;
@@ -16,7 +15,7 @@ use krita_node_api::metrics::interval::{INTERVAL_MS, UNKNOWN_BYTES};
 use krita_node_api::metrics::{CoreMetrics, interval};
 use krita_node_replica::context::{Handles, LogClock, ReplicaSet};
 use krita_proto::v1::MetricsInterval;
-use krita_runtime::{CoreId, Instant, Runtime};
+use krita_runtime::{CoreId, Instant, Runtime, join_all};
 
 use crate::cluster::host::CoreRequests;
 use crate::cluster::status::StatusReporter;

@@ -7,7 +7,6 @@ use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use futures_util::future::join_all;
 use krita_engine::{BacklogCause, Statistics};
 use krita_net::MemoryBudget;
 use krita_node_api::context::messages::{CoreMessage, NodeRequest};
@@ -27,7 +26,7 @@ use krita_node_replica::replica::views::Views;
 use krita_node_replica::replication::copies::under_replicated;
 use krita_proto::protection::Loss;
 use krita_raft::RoleKind;
-use krita_runtime::{CoreId, Runtime};
+use krita_runtime::{CoreId, Runtime, join_all};
 
 use crate::cluster::host::CoreRequests;
 use crate::cluster::overload;

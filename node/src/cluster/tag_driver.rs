@@ -15,6 +15,7 @@ use krita_node_api::rejection::shown;
 use krita_node_base::failure::Failure;
 use krita_node_meta::{MetaState, ShardNumber, TagPhase};
 use krita_node_replica::context::{Handles, LogClock};
+use krita_proto::trees::CollectTree as _;
 use krita_proto::v1;
 use krita_proto::v1::hash_tag_report::State;
 use krita_runtime::{Backoff, Instant, Runtime, TaskClass};
@@ -172,7 +173,7 @@ fn decide(state: &MetaState, reports: &Reports, is_late: bool) -> Verdict {
     };
     let current = || reports.iter().filter_map(|(_, report)| report.as_ref()).filter(is_current);
     let examples: BTreeSet<&[u8]> =
-        current().flat_map(|report| &report.examples).map(|key| &key[..]).collect();
+        current().flat_map(|report| &report.examples).map(|key| &key[..]).collect_tree();
     if !examples.is_empty() {
         return Verdict::Refuse(tagged_keys_exist(examples));
     }

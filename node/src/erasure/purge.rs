@@ -23,6 +23,7 @@ use krita_node_meta::META_SHARD;
 use krita_node_replica::context::leader_handle::{LeaderTerm, deposed};
 use krita_node_replica::replica::reads::read_failure;
 use krita_proto::keys::successor;
+use krita_proto::trees::CollectTree as _;
 use krita_proto::v1;
 
 use crate::erasure::{Eraser, ErasureHost};
@@ -44,7 +45,7 @@ const WATCHER_GRACE: Duration = Duration::from_secs(3);
 const EVENT_DELAY: Duration = Duration::from_millis(500);
 
 pub(super) async fn run(eraser: &Eraser, host: &impl ErasureHost, step: &v1::ErasureStep) {
-    let done: BTreeSet<u32> = step.purged.iter().map(|it| it.shard).collect();
+    let done: BTreeSet<u32> = step.purged.iter().map(|it| it.shard).collect_tree();
     let purges: Vec<Purge<'_>> = {
         let serving = eraser.replicas.serving();
         let replicas = serving.iter().flat_map(|serving| serving.replicas.values());

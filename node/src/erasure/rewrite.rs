@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use krita_engine::{LogError, ShardId, Store};
 use krita_node_base::failure::Failure;
 use krita_proto::sharding::ShardNumber;
+use krita_proto::trees::CollectTree as _;
 use krita_proto::v1;
 
 use crate::cluster::host::Checkpoints;
@@ -17,7 +18,7 @@ pub(super) async fn run(eraser: &Eraser, host: &impl Checkpoints, purged: &[v1::
     }
     let stores = eraser.stores();
     eraser.status.borrow_mut().shards_total = stores.iter().map(|store| store.shards().len() as u32).sum();
-    let indexes: BTreeMap<u32, u64> = purged.iter().map(|it| (it.shard, it.index)).collect();
+    let indexes: BTreeMap<u32, u64> = purged.iter().map(|it| (it.shard, it.index)).collect_tree();
     let lagging = || Ok(stores.iter().find_map(|store| lagging_replica(eraser, store, &indexes)));
     if let Err(failure) = eraser.wait_out(lagging).await {
         return eraser.report(failure.message);

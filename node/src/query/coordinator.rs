@@ -9,7 +9,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use krita_net::memory::UNMETERED_BYTES;
 use krita_net::{Lane, MemoryBudget};
 use krita_node_api::context::MetaView;
@@ -30,8 +29,9 @@ use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
 use krita_proto::routing::PAGE_BYTES_MAX;
 use krita_proto::sharding::{ShardNumber, ShardRing};
+use krita_proto::trees::CollectTree as _;
 use krita_proto::v1::{self, Consistency};
-use krita_runtime::{Instant, Runtime};
+use krita_runtime::{Instant, Runtime, join_all};
 
 use crate::query::aggregates::PageGroups;
 use crate::query::check;
@@ -392,14 +392,14 @@ impl<H: Host> Page<'_, H> {
         let failed = reply.failed.into_iter().filter_map(|v1::FailedPart { part, error }| {
             Some((in_plan(part)?, Failure::from_wire(error.unwrap_or_default())))
         });
-        let failed: BTreeMap<usize, Failure> = failed.collect();
+        let failed: BTreeMap<usize, Failure> = failed.collect_tree();
         if reply.page.is_some() == (failed.len() == source.parts.len()) {
             let failure = Failure::new(ErrorCode::Internal, "a node's page does not match its failed shards");
             return self.failed_response(number, &failure);
         }
         let scanned = match index_id {
-            0 => source.parts.iter().copied().collect(),
-            _ => reply.scanned.into_iter().filter_map(in_plan).collect(),
+            0 => source.parts.iter().copied().collect_tree(),
+            _ => reply.scanned.into_iter().filter_map(in_plan).collect_tree(),
         };
         let reports = source.parts.iter().copied().zip(reply.reports).collect();
         Response { source: number, page: reply.page, failed, scanned, reports }
@@ -451,7 +451,7 @@ impl<H: Host> Page<'_, H> {
             Ok(mut page) => {
                 let reports = self.source(number).parts.iter().copied().zip(page.report.take()).collect();
                 let scanned =
-                    self.source(number).parts.iter().copied().filter(|_| !page.used_index).collect();
+                    self.source(number).parts.iter().copied().filter(|_| !page.used_index).collect_tree();
                 Response { source: number, page: Some(page), failed: BTreeMap::new(), scanned, reports }
             }
             Err(failure) => self.failed_response(number, &failure),
@@ -473,7 +473,7 @@ impl<H: Host> Page<'_, H> {
     }
 
     fn failed_response(&self, source: u32, failure: &Failure) -> Response {
-        let failed = self.source(source).parts.iter().map(|part| (*part, failure.clone())).collect();
+        let failed = self.source(source).parts.iter().map(|part| (*part, failure.clone())).collect_tree();
         Response { source, page: None, failed, scanned: BTreeSet::new(), reports: Vec::new() }
     }
 

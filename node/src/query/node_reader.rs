@@ -14,6 +14,7 @@ use krita_node_base::events;
 use krita_node_base::failure::Failure;
 use krita_proto::routing::{SCAN_ITEMS_MAX, TIMEOUT_MS_MAX};
 use krita_proto::sharding::ShardNumber;
+use krita_proto::trees::CollectTree as _;
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime};
 
@@ -88,7 +89,7 @@ impl<H: Host> NodeReader<H> {
                 Ok(reply) => return Ok(v1::QueryNodeReply { failed, ..reply }),
                 Err(Stopped::Request(failure)) => return Err(failure),
                 Err(Stopped::Parts(more)) => {
-                    let removed: BTreeSet<u32> = more.iter().map(|failed| failed.part).collect();
+                    let removed: BTreeSet<u32> = more.iter().map(|failed| failed.part).collect_tree();
                     parts.retain(|part| !removed.contains(part));
                     failed.extend(more);
                 }

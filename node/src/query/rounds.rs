@@ -5,13 +5,13 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use krita_node_base::budget::{Budget, Share};
 use krita_node_base::failure::Failure;
 use krita_node_meta::indexes::NamedIndex;
 use krita_node_replica::context::fan_out::{self, Batch, Destination, Topology};
 use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1::{self, Consistency};
+use krita_runtime::join_all;
 
 use crate::query::merge::Round;
 use crate::query::service::QueryService;

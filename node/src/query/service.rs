@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_channel::oneshot;
-use futures_util::future::{FutureExt as _, LocalBoxFuture, join_all};
+use futures_util::future::{FutureExt as _, LocalBoxFuture};
 use krita_json::{Spelling, TermKind};
 use krita_node_api::metrics::CoreMetrics;
 use krita_node_api::range::planning::IndexRead;
@@ -26,7 +26,7 @@ use krita_proto::ring::HashRange;
 use krita_proto::routing::{PAGE_BYTES_MAX, SCAN_ITEMS_MAX, TIMEOUT_MS_MAX};
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
-use krita_runtime::{Instant, Runtime, TaskClass, timeout};
+use krita_runtime::{Instant, Runtime, TaskClass, join_all, timeout};
 
 use crate::query::merge::{EXAMINED_MAX, Limits};
 use crate::query::progress::Progress;

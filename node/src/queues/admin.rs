@@ -8,7 +8,6 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use futures_util::StreamExt as _;
-use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use krita_node_api::context::MetaView;
 use krita_node_api::metrics::queues::Backlog;
@@ -30,7 +29,7 @@ use krita_proto::v1;
 use krita_proto::v1::change_queue::Change;
 use krita_proto::v1::operation::Operation as Kind;
 use krita_proto::v1::queue_partition::Action;
-use krita_runtime::{Instant, Runtime};
+use krita_runtime::{Instant, Runtime, join_all};
 use prost::Message as _;
 
 use crate::queues::Requests;

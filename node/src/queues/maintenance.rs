@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use krita_node_api::queue::layout::{Area, PLACE_DIGITS, label};
 use krita_node_api::request::Action;
 use krita_node_base::failure::Failure;
+use krita_proto::trees::CollectTree as _;
 use krita_proto::v1;
 use krita_runtime::Instant;
 use prost::Message as _;
@@ -51,7 +52,7 @@ pub(super) async fn redrive(
     Limits { before_version, until }: Limits,
 ) -> Result<Progress, Failure> {
     let (store, mut progress) = (partition.store, Progress::default());
-    let mut ids: BTreeSet<String> = request.ids.iter().cloned().collect();
+    let mut ids: BTreeSet<String> = request.ids.iter().cloned().collect_tree();
     for id in &request.ids {
         ids.extend(partition.resolve_alias(id).await?);
     }

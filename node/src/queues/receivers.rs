@@ -11,7 +11,7 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
-use futures_util::future::{join_all, select};
+use futures_util::future::select;
 use futures_util::lock::Mutex;
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
@@ -20,7 +20,7 @@ use krita_node_base::tenant::Tenant;
 use krita_proto::queue::PARTITIONS;
 use krita_proto::v1;
 use krita_proto::v1::queue_partition::Action;
-use krita_runtime::{Instant, Notify, Runtime, TaskClass, timeout};
+use krita_runtime::{Instant, Notify, Runtime, TaskClass, join_all, timeout};
 
 use crate::queues::Requests;
 use crate::queues::admin::{Administrator, PartitionResult};

@@ -8,7 +8,6 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use krita_node_api::context::{MetaView, RunningConfig};
 use krita_node_api::metrics::{CoreMetrics, Limit, count};
 use krita_node_api::request::SnapshotRequest;
@@ -21,7 +20,7 @@ use krita_proto::error::ErrorCode;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};
 use krita_proto::v1::{self, CutRound, ErrorCause, SnapshotCoverage};
-use krita_runtime::{Instant, Runtime, TaskClass, jitter};
+use krita_runtime::{Instant, Runtime, TaskClass, jitter, join_all};
 
 use crate::snapshots::margins::{Clocks, Margins};
 use crate::transaction::timeout_ms;

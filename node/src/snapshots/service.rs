@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_channel::oneshot;
-use futures_util::future::{join, join_all};
+use futures_util::future::join;
 use krita_node_api::context::MetaView;
 use krita_node_api::metrics::{CoreMetrics, count};
 use krita_node_api::request::{Route, Scan};
@@ -28,8 +28,9 @@ use krita_proto::feature::Feature;
 use krita_proto::ring::HashRange;
 use krita_proto::routing::TIMEOUT_MS_MAX;
 use krita_proto::sharding::ShardNumber;
+use krita_proto::trees::CollectTree as _;
 use krita_proto::v1::{self, CutRound};
-use krita_runtime::{Instant, Runtime, TaskClass, timeout};
+use krita_runtime::{Instant, Runtime, TaskClass, join_all, timeout};
 
 pub(crate) struct CutService {
     runtime: Runtime,
@@ -217,7 +218,8 @@ fn plan_of(wire: v1::CutShards) -> CutPlan {
         id: wire.scan_id,
         version: wire.version,
         keys: KeyRange { start: wire.start, end: wire.end },
-        members: (!wire.members.is_empty()).then(|| wire.members.iter().copied().map(ShardNumber).collect()),
+        members: (!wire.members.is_empty())
+            .then(|| wire.members.iter().copied().map(ShardNumber).collect_tree()),
         age_ms: wire.age_ms.into(),
     }
 }

@@ -19,6 +19,7 @@ use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};
+use krita_proto::trees::CollectTree as _;
 use krita_proto::v1;
 
 use crate::transaction::credits::read_credits;
@@ -188,7 +189,8 @@ impl<H: Host> Attempt<'_, H> {
         others: impl Iterator<Item = ShardNumber>,
     ) {
         self.locks.release(self.request.shard, Priority { began_ms: owner.began_ms, id: owner.id });
-        let others: BTreeSet<ShardNumber> = others.filter(|shard| *shard != self.request.shard).collect();
+        let others: BTreeSet<ShardNumber> =
+            others.filter(|shard| *shard != self.request.shard).collect_tree();
         for range in others.into_iter().filter_map(|shard| self.ring.range_of(shard)) {
             release_locks(self.host, self.ring, owner, range);
         }
@@ -437,7 +439,7 @@ impl<H: Host> Attempt<'_, H> {
     fn reserved_keys(&self) -> Result<BTreeSet<Bytes>, AttemptError> {
         let keys = self.host.transactions(self.request.shard, |known| {
             let adds = known.prepared_operations(&self.id).iter().filter(|it| it.action.is_add());
-            known.is_prepared(&self.id).then(|| adds.map(|add| add.key.clone()).collect())
+            known.is_prepared(&self.id).then(|| adds.map(|add| add.key.clone()).collect_tree())
         });
         keys.flatten().ok_or_else(|| AttemptError::Retry(conflict()))
     }

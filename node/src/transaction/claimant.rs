@@ -13,6 +13,7 @@ use krita_node_machine::command::unique::STEP_CLAIMS_MAX;
 use krita_node_machine::unique::{Claim, Conflict, Demand, Demands, UniqueValue};
 use krita_proto::error::ErrorCode;
 use krita_proto::sharding::ShardNumber;
+use krita_proto::trees::CollectTree as _;
 use krita_proto::v1::{self, ClaimAction, ClaimStanding};
 use krita_runtime::{Instant, TaskClass};
 
@@ -123,7 +124,7 @@ async fn contest(
     deadline: Instant,
 ) -> Result<Verdict, Failure> {
     let wanted: BTreeMap<UniqueValue, &Demand> =
-        demands.wanted().iter().map(|demand| (demand.value, demand)).collect();
+        demands.wanted().iter().map(|demand| (demand.value, demand)).collect_tree();
     let (earlier, is_truncated) = register(host, demands, handled, deadline).await?;
     let (mut same_key, mut replaced, mut oldest, mut others) =
         (Vec::<Claim>::new(), Vec::<Claim>::new(), Vec::new(), Vec::new());
@@ -171,7 +172,7 @@ async fn contest(
     }
     // The new claim replaces older ones of its key only if every claimant in between has been fenced. Such a claimant
     // may not have read the older ones yet, and it ignores the new one.
-    let moved: BTreeSet<UniqueValue> = replaced.iter().map(|claim| claim.value).collect();
+    let moved: BTreeSet<UniqueValue> = replaced.iter().map(|claim| claim.value).collect_tree();
     handled.obsolete.extend(same_key.extract_if(.., |claim| !moved.contains(&claim.value)));
     if same_key.len() + replaced.len() > moved.len() * UNCHALLENGED_MAX {
         handled.crowding = [same_key, replaced].concat();

@@ -9,7 +9,7 @@ use std::collections::btree_map::Entry;
 use std::rc::Rc;
 use std::time::Duration;
 
-use futures_util::future::{Either, join_all};
+use futures_util::future::Either;
 use krita_node_api::request::ClientRequest;
 use krita_node_api::request::transaction::{DECISIONS_MAX, id_to_wire};
 use krita_node_base::failure::Failure;
@@ -18,7 +18,7 @@ use krita_node_machine::transactions::Transactions;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_proto::v1::TransactionState;
-use krita_runtime::{Backoff, Instant, TaskClass};
+use krita_runtime::{Backoff, Instant, TaskClass, join_all};
 
 use crate::transaction::freezes::Freezes;
 use crate::transaction::host::{Host, HostExt as _, outcome_of, shard_left};

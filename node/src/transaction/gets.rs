@@ -4,11 +4,11 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use futures_util::future::join_all;
 use krita_node_base::failure::Failure;
 use krita_proto::routing::ENTRY_BYTES_MAX;
 use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};
 use krita_proto::v1;
+use krita_runtime::join_all;
 use prost::Message as _;
 
 /// Sends batches like `template` in parallel, and merges their replies as if one batch had read all keys.

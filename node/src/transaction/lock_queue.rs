@@ -20,6 +20,7 @@ use bytes::Bytes;
 use krita_node_api::request::Action;
 use krita_node_machine::command::predicate::{Predicate, Written};
 use krita_node_machine::command::step::KeyRange;
+use krita_proto::trees::CollectTree as _;
 use krita_runtime::{Instant, Notify};
 
 /// The most requests that wait on one shard, and the most advisory locks. A request that need not wait is never
@@ -476,7 +477,7 @@ impl LockQueue {
 
     /// The number of waiting entries that conflict with these claims.
     pub(super) fn waiters_for(&self, claims: &Claims) -> usize {
-        let mut tickets: BTreeSet<Ticket> = self.conflicts(claims).map(|(_, ticket)| ticket).collect();
+        let mut tickets: BTreeSet<Ticket> = self.conflicts(claims).map(|(_, ticket)| ticket).collect_tree();
         tickets
             .extend(claims.keys.iter().flat_map(|(key, mode)| self.parked_by_key.conflicts_on(key, *mode)));
         tickets.extend(

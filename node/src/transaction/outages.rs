@@ -10,14 +10,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::join_all;
 use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;
 use krita_proto::error::ErrorCode;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};
+use krita_proto::trees::CollectTree as _;
 use krita_proto::v1;
-use krita_runtime::Instant;
+use krita_runtime::{Instant, join_all};
 
 use crate::transaction::attempt::Attempt;
 use crate::transaction::host::{Host, HostExt as _, timeout_ms};
@@ -67,7 +67,7 @@ impl Outages {
         let is_doubted = |shard: &ShardNumber| {
             *shard != attempt.request.shard && self.doubted.borrow().contains_key(shard)
         };
-        let doubted: BTreeSet<ShardNumber> = shards.clone().filter(is_doubted).collect();
+        let doubted: BTreeSet<ShardNumber> = shards.clone().filter(is_doubted).collect_tree();
         let probes = join_all(doubted.into_iter().map(|shard| self.probe(attempt, shard))).await;
         let Some(error) = probes.into_iter().find_map(Result::err) else { return Ok(()) };
         if let Some(owner) = attempt.request.transaction.lock_owner {

@@ -21,6 +21,7 @@ use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
 use krita_proto::routing::RangeDigest;
 use krita_proto::sharding::{ShardNumber, ShardRing};
+use krita_proto::trees::CollectTree as _;
 use krita_proto::v1;
 use krita_proto::v1::TransactionState;
 use krita_runtime::Instant;
@@ -194,7 +195,7 @@ pub(super) async fn prepare_all<'a, H: Host>(
     let timeout = STEP_TIMEOUT.min(request.deadline.since(host.now()));
     let lock_owner = request.transaction.lock_owner.map_or(0, |owner| owner.id);
     let hash_ranges: BTreeMap<_, _> =
-        if ranges.is_empty() { BTreeMap::new() } else { ring.shards().collect() };
+        if ranges.is_empty() { BTreeMap::new() } else { ring.shards().collect_tree() };
     let narrows_queries = request.transaction.has_queries()
         && request.may_race()
         && !request.has_met_violation.get()

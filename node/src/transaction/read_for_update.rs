@@ -21,6 +21,7 @@ use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
 use krita_proto::routing::RangeDigest;
 use krita_proto::sharding::ShardNumber;
+use krita_proto::trees::CollectTree as _;
 use krita_proto::v1;
 use krita_runtime::{Instant, timeout};
 
@@ -180,7 +181,7 @@ impl<H: Host> ReadForUpdate<H> {
     }
 
     fn has_proposed_write(&self, shard: ShardNumber, request: &LockRequest) -> Result<bool, Failure> {
-        let keys: BTreeSet<&[u8]> = request.keys.iter().map(|(key, _)| &key[..]).collect();
+        let keys: BTreeSet<&[u8]> = request.keys.iter().map(|(key, _)| &key[..]).collect_tree();
         let is_locked = |key: &[u8]| keys.contains(key) || request.ranges.iter().any(|it| it.contains(key));
         self.host.with_shard(shard, |shard| shard.has_proposed_write(&is_locked))
     }

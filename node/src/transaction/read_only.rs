@@ -29,6 +29,7 @@ use krita_node_api::request::{Action, Condition, KeyOperation};
 use krita_node_base::events;
 use krita_proto::routing::{ENTRY_BYTES_MAX, RangeDigest};
 use krita_proto::sharding::ShardNumber;
+use krita_proto::trees::CollectTree as _;
 use krita_proto::v1;
 use krita_proto::v1::TransactionState;
 use prost::Message as _;
@@ -120,7 +121,7 @@ impl<H: Host> Rounds<'_, H> {
         let operations = &self.transaction.operations;
         let keys = operations.iter().map(|(_, operation)| operation);
         let results = snapshot.read(keys, ENTRY_BYTES_MAX, request.deadline).await.ok_or(Stop::NeedsLocks)?;
-        let found: Found = operations.iter().map(slot_of).zip(results).collect();
+        let found: Found = operations.iter().map(slot_of).zip(results).collect_tree();
         self.check_conditions(&found)?;
         check_in_snapshot(host, request, snapshot.reply()).await?;
         Ok(found)

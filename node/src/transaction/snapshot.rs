@@ -13,7 +13,6 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use krita_node_api::metrics::Limit;
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
@@ -26,7 +25,7 @@ use krita_proto::ring::HashRange;
 use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};
 use krita_proto::v1;
 use krita_proto::v1::{ErrorCause, TransactionState};
-use krita_runtime::{Instant, TaskClass, jitter};
+use krita_runtime::{Instant, TaskClass, jitter, join_all};
 
 use crate::transaction::finisher::Finisher;
 use crate::transaction::freezes::{Freezes, is_frozen_first};

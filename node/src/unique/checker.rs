@@ -26,6 +26,7 @@ use krita_node_replica::replica::Replica;
 use krita_node_replica::replica::patch::Attempt;
 use krita_proto::error::ErrorCode;
 use krita_proto::sharding::ShardNumber;
+use krita_proto::trees::CollectTree as _;
 use krita_runtime::Instant;
 
 use crate::transaction::claimant::{Claiming, Verdict, claim};
@@ -149,7 +150,7 @@ impl UniqueChecker {
         if claiming == Claiming::Separately || carriable.len() > u64::BITS as usize || has_duplicates {
             carriable.clear();
         }
-        let ids: BTreeSet<_> = demands.wanted().iter().map(|demand| demand.value.index).collect();
+        let ids: BTreeSet<_> = demands.wanted().iter().map(|demand| demand.value.index).collect_tree();
         let verified = ids
             .into_iter()
             .filter(|id| machine.unique().get(*id).is_some_and(|it| it.verification == Verification::Passed))
@@ -211,7 +212,7 @@ async fn keep_held(demands: &mut Demands, view: KeyView, verified: &[Definition]
         Err(failure) if failure.code == ErrorCode::Corruption => return Ok(()),
         Err(failure) => return Err(failure),
     };
-    let held: BTreeMap<Bytes, _> = keys.into_iter().zip(states).collect();
+    let held: BTreeMap<Bytes, _> = keys.into_iter().zip(states).collect_tree();
     demands.keep(|demand| held.get(&demand.key).is_some_and(|state| state.values.contains(&demand.value)));
     Ok(())
 }

@@ -25,6 +25,7 @@ use krita_proto::feature::Feature;
 use krita_proto::keys::successor;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
+use krita_proto::trees::CollectTree as _;
 use krita_proto::v1::{self, ClaimStanding};
 use krita_runtime::{Instant, Runtime, jitter};
 
@@ -145,7 +146,7 @@ impl ClaimService {
         hold: impl AsyncFn(&Write, Instant) -> Result<Guard, Failure>,
     ) -> Result<Vec<ClaimStanding>, Failure> {
         let indexes = self.definitions(claims)?;
-        let keys = Vec::from_iter(claims.iter().map(|claim| claim.key.clone()).collect::<BTreeSet<_>>());
+        let keys = Vec::from_iter(claims.iter().map(|claim| claim.key.clone()).collect_tree::<BTreeSet<_>>());
         self.replicas.barrier(leader.shard(), self.runtime.now(), deadline).await?;
         let keys = Rc::new(keys);
         leader.change(|replica| replica.begin_challenge(&keys))?;
@@ -155,8 +156,11 @@ impl ClaimService {
             let states = self.read_unlocked(leader, &keys, &indexes, until).await?;
             let holds =
                 |claim: &Claim| states.get(&claim.key).map(|state| state.values.contains(&claim.value));
-            let lacking: BTreeSet<&Bytes> =
-                claims.iter().filter(|claim| holds(claim) == Some(false)).map(|claim| &claim.key).collect();
+            let lacking: BTreeSet<&Bytes> = claims
+                .iter()
+                .filter(|claim| holds(claim) == Some(false))
+                .map(|claim| &claim.key)
+                .collect_tree();
             let checks: Vec<Operation> =
                 lacking.iter().map(|key| Operation::check(Bytes::clone(key), states[*key].version)).collect();
             let outcome = match checks.is_empty() {
@@ -209,7 +213,7 @@ impl ClaimService {
             Ok((unlocked, KeyView::pin(replica, log_time_ms, &self.reading)?))
         })??;
         let states = view.states(&unlocked, indexes).await?;
-        Ok(unlocked.into_iter().zip(states).collect())
+        Ok(unlocked.into_iter().zip(states).collect_tree())
     }
 
     /// The definitions of the claims' indexes, except for dropped ones. The shard itself may not have them yet.
@@ -217,7 +221,7 @@ impl ClaimService {
         let unknown = || Failure::unavailable("this node does not know the unique index yet");
         let state = self.meta.state();
         let catalog = state.as_ref().map(|state| state.indexes()).ok_or_else(unknown)?;
-        let ids: BTreeSet<_> = claims.iter().map(|claim| claim.value.index).collect();
+        let ids: BTreeSet<_> = claims.iter().map(|claim| claim.value.index).collect_tree();
         let live = ids.into_iter().filter(|id| !catalog.has_dropped(*id));
         live.map(|id| catalog.get(id).map(|index| index.definition.clone()).ok_or_else(unknown)).collect()
     }

@@ -8,7 +8,6 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::join_all;
 use krita_net::Pool;
 use krita_node_api::context::{Lifecycle, MetaView};
 use krita_node_base::failure::Failure;
@@ -21,7 +20,7 @@ use krita_node_replica::context::leader_handle::LeaderTerm;
 use krita_node_replica::context::{Handles, LeaderHandle, ReplicaSet, ShardTasks};
 use krita_node_replica::replica::Replica;
 use krita_proto::keys::successor;
-use krita_runtime::{Runtime, TaskClass};
+use krita_runtime::{Runtime, TaskClass, join_all};
 
 use crate::transaction::Host;
 use crate::transaction::claimant::{Verdict, claim};

@@ -16,6 +16,7 @@ use bytes::Bytes;
 use super::keys::SMALL_FILE_OVERHEAD_BYTES;
 use super::xts::is_zero;
 use super::{FileCipher, Keyring, PLAINTEXT};
+use crate::CollectTree as _;
 use crate::{
     Backend, Buffer, Clock, CoreId, CoreStatistics, DirectFile, Disk, File, Handoff, Instant, IoChoice,
     Listener, Network, OpenOptions, OwnedFuture, Rng, Runtime, Spawn, Stream, TaskClass, WallTime,
@@ -128,7 +129,7 @@ impl Disk for Encrypted {
         let own_name =
             |name: PathBuf| name.to_str().map(|it| PathBuf::from(parse_name(it).0)).unwrap_or(name);
         let names: BTreeSet<PathBuf> =
-            self.inner.list_directory(path).await?.into_iter().map(own_name).collect();
+            self.inner.list_directory(path).await?.into_iter().map(own_name).collect_tree();
         Ok(names.into_iter().collect())
     }
 

@@ -9,6 +9,7 @@ use ring::hkdf::{HKDF_SHA256, Salt};
 use twox_hash::XxHash64;
 
 use super::{FileCipher, parse_name};
+use crate::CollectTree as _;
 use crate::{ByteReader, Runtime};
 
 /// Stands for the data key's number if a file is not encrypted.
@@ -123,7 +124,7 @@ impl SealedKeyring {
     pub fn open(&self, master: &MasterKeys) -> Option<Keyring> {
         let body = master.0.iter().find_map(|key| key.open(KEYRING_MAGIC, &self.0))?;
         let mut reader = ByteReader::new(&body);
-        Some(Keyring(std::iter::from_fn(|| Some((reader.u32()?, Secret(reader.array()?)))).collect()))
+        Some(Keyring(std::iter::from_fn(|| Some((reader.u32()?, Secret(reader.array()?)))).collect_tree()))
     }
 
     /// Whether the current master key has encrypted it.

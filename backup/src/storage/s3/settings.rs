@@ -7,6 +7,8 @@ use std::path::PathBuf;
 
 use reqwest::Url;
 
+use krita_proto::trees::CollectTree as _;
+
 use super::super::read_text;
 
 /// The settings of one section. A nested setting has a name such as `s3.endpoint_url`.
@@ -32,7 +34,7 @@ impl Settings {
     /// Reads the files that these variables name.
     pub(super) fn load(variables: impl IntoIterator<Item = (String, String)>) -> Result<Self, String> {
         let trimmed = variables.into_iter().map(|(name, value)| (name, value.trim().to_owned()));
-        let variables = trimmed.filter(|(_, value)| !value.is_empty()).collect();
+        let variables = trimmed.filter(|(_, value)| !value.is_empty()).collect_tree();
         let mut settings = Self { variables, sections: BTreeMap::new() };
         for (variable, default) in
             [("AWS_CONFIG_FILE", "~/.aws/config"), ("AWS_SHARED_CREDENTIALS_FILE", "~/.aws/credentials")]

@@ -8,6 +8,7 @@ use std::num::NonZeroU64;
 use std::time::Duration;
 
 use krita_proto::protection::Protection;
+use krita_proto::trees::CollectTree as _;
 use krita_proto::waits::BALANCE_CORES;
 use kritaclient::{MemberHealth, v1};
 use serde_json::{Value, json};
@@ -42,7 +43,7 @@ impl<'a> Advisories<'a> {
         let factors =
             reports().map(|(_, status)| (status.replication_factor, status.replication_factor_target));
         Self {
-            splits_waiting: reports().flat_map(|(_, status)| &status.splits_waiting).copied().collect(),
+            splits_waiting: reports().flat_map(|(_, status)| &status.splits_waiting).copied().collect_tree(),
             oversized_tags: reports().flat_map(|(_, status)| &status.oversized_tags).collect(),
             old_clients: old_clients.collect(),
             old_connections: reports().map(|(_, status)| u64::from(status.old_connections)).sum(),

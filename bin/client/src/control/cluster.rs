@@ -5,6 +5,7 @@ use std::io::{self, Write};
 
 use krita_proto::io_status::IoStatus;
 use krita_proto::protection::Protection;
+use krita_proto::trees::CollectTree as _;
 use kritaclient::{Error, MemberHealth, v1};
 use serde_json::{Value, json};
 
@@ -147,7 +148,7 @@ pub(super) fn verify(target: &Target, shard: Option<u32>, print: &mut Printer<'_
     let client = target.client()?;
     let status = client.cluster_status()?;
     let names: BTreeMap<u32, &str> =
-        status.members.iter().map(|member| (member.node_number, member.node_id.as_str())).collect();
+        status.members.iter().map(|member| (member.node_number, member.node_id.as_str())).collect_tree();
     let shards = match shard {
         Some(shard) => vec![shard],
         // Skip shards without a hash range: such a shard is about to be filled or removed, and has no data of its own.

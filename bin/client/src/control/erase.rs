@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_proto::events::format_time_ms;
+use krita_proto::trees::CollectTree as _;
 use krita_proto::v1::{ErasureStatus, ErasureStep, PurgedShard};
 use kritaclient::blocking::Client;
 use kritaclient::{Error, ScanOptions, v1};
@@ -64,7 +65,7 @@ pub(super) fn run(client: &Client, arguments: &CompactArguments, print: &mut Pri
 /// Has every shard purged by its leader. Also returns the keys that the shards store for feeds and watches.
 fn purge(client: &Client, mut step: ErasureStep) -> Result<(Vec<PurgedShard>, BTreeSet<Bytes>)> {
     let shards_of = |cluster: &v1::ClusterStatusReply| -> BTreeSet<u32> {
-        cluster.places().map(|place| place.shard).chain([0]).collect()
+        cluster.places().map(|place| place.shard).chain([0]).collect_tree()
     };
     let mut cluster = client.cluster_status()?;
     let mut problems = Vec::new();
@@ -74,7 +75,7 @@ fn purge(client: &Client, mut step: ErasureStep) -> Result<(Vec<PurgedShard>, BT
         let earlier = std::mem::take(&mut problems);
         for member in &cluster.members {
             // A node that is down takes long to fail.
-            if shards_of(&cluster).is_subset(&step.purged.iter().map(|it| it.shard).collect()) {
+            if shards_of(&cluster).is_subset(&step.purged.iter().map(|it| it.shard).collect_tree()) {
                 break;
             }
             match complete(client, member, &step) {
@@ -134,7 +135,7 @@ fn erased_up_to_ms(purged: &[PurgedShard], older_than: Duration) -> Result<u64> 
     let is_held = |it: &&PurgedShard| {
         it.history_ms.is_some_and(|ms| Duration::from_millis(it.at_ms.saturating_sub(ms)) >= older_than)
     };
-    let held: BTreeSet<u32> = purged.iter().filter(is_held).map(|it| it.shard).collect();
+    let held: BTreeSet<u32> = purged.iter().filter(is_held).map(|it| it.shard).collect_tree();
     if held.is_empty() {
         return Ok(up_to_ms);
     }

@@ -6,6 +6,7 @@ use std::io::{self, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 
 use krita_engine::inspect::{Directory, ReadAt};
+use krita_proto::trees::CollectTree as _;
 use krita_runtime::encryption::{FileCipher, Keyring, MasterKeys, PLAINTEXT, SealedKeyring, parse_name};
 use krita_toolkit::key_source;
 
@@ -83,7 +84,7 @@ impl Folder {
     pub(super) fn unlock(path: &Path, master: Option<&MasterKeys>) -> Result<Self> {
         let refused = |why: &str| Failure::Refused(format!("cannot decrypt {}: {why}", path.display()));
         let stored_names = list(path)?;
-        let mut needed: BTreeSet<u32> = stored_names.iter().map(|name| parse_name(name).1).collect();
+        let mut needed: BTreeSet<u32> = stored_names.iter().map(|name| parse_name(name).1).collect_tree();
         needed.remove(&PLAINTEXT);
         let mut keyring = Keyring::default();
         if !needed.is_empty() {
@@ -96,7 +97,7 @@ impl Folder {
                 sealed.ok_or_else(|| refused("its parent directory has no readable file `keyring`"))?;
             keyring = sealed.open(master).ok_or_else(|| refused("wrong encryption key"))?;
         }
-        if !needed.is_subset(&keyring.numbers().collect()) {
+        if !needed.is_subset(&keyring.numbers().collect_tree()) {
             return Err(refused("the file `keyring` in its parent directory lacks a data key"));
         }
         Ok(Self { path: path.to_owned(), stored_names, keyring })
@@ -105,7 +106,7 @@ impl Folder {
 
 impl Directory for Folder {
     fn names(&self) -> io::Result<Vec<String>> {
-        let names: BTreeSet<&str> = self.stored_names.iter().map(|name| parse_name(name).0).collect();
+        let names: BTreeSet<&str> = self.stored_names.iter().map(|name| parse_name(name).0).collect_tree();
         Ok(names.into_iter().map(str::to_owned).collect())
     }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::io::Write;
 
+use krita_proto::trees::CollectTree as _;
 use kritaclient::blocking::Client;
 use kritaclient::{Error, MemberHealth, v1};
 use serde_json::{Value, json};
@@ -64,7 +65,7 @@ fn sightings(members: &[MemberHealth]) -> BTreeMap<u32, v1::NodeSighting> {
     let reports = members.iter().filter_map(|member| member.status.as_ref().ok());
     let view = reports.map(|status| &status.sightings).find(|sightings| !sightings.is_empty());
     let of_members = view.into_iter().flatten().filter(|sighting| sighting.node_number != 0);
-    of_members.map(|sighting| (sighting.node_number, sighting.clone())).collect()
+    of_members.map(|sighting| (sighting.node_number, sighting.clone())).collect_tree()
 }
 
 fn sighting_text(sighting: &v1::NodeSighting, style: Style) -> String {
@@ -132,7 +133,7 @@ fn peer_value(peer: &v1::PeerStatus, gossip: Option<&v1::NodeSighting>) -> Value
 
 /// Names of the members, by number.
 pub(super) fn names(status: &v1::ClusterStatusReply) -> BTreeMap<u32, String> {
-    status.members.iter().map(|member| (member.node_number, member.node_id.clone())).collect()
+    status.members.iter().map(|member| (member.node_number, member.node_id.clone())).collect_tree()
 }
 
 pub(super) fn name(names: &BTreeMap<u32, String>, number: u32) -> String {

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 use std::time::Duration;
 
+use krita_proto::trees::CollectTree as _;
 use kritaclient::admin::{JobAim, TransferAim, is_active, job_state};
 use kritaclient::blocking::Client;
 use kritaclient::events::{format_duration, format_time};
@@ -34,7 +35,10 @@ fn reports(client: &Client, state: &v1::MetaSnapshot) -> (Transfers, Waits) {
     let waits = Waits::of(&members);
     let replicas = members.into_iter().flat_map(|member| member.status).flat_map(|status| status.shards);
     (
-        replicas.filter_map(|replica| replica.transfer).map(|progress| (progress.job, progress)).collect(),
+        replicas
+            .filter_map(|replica| replica.transfer)
+            .map(|progress| (progress.job, progress))
+            .collect_tree(),
         waits,
     )
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use krita_proto::trees::CollectTree as _;
 use kritaclient::{Error, ErrorCode, MemberHealth, ScanOptions};
 use serde_json::json;
 
@@ -52,7 +53,7 @@ pub(super) fn slow(target: &Target, print: &mut Printer<'_>) -> Result {
                 json!({
                     "node_id": node, "operation": request.operation, "key": key, "outcome": outcome,
                     "took_us": request.took_us, "ago_ms": request.ago_ms,
-                    "stages_us": stages.iter().copied().collect::<BTreeMap<_, _>>(),
+                    "stages_us": stages.iter().copied().collect_tree::<BTreeMap<_, _>>(),
                 })
             },
         )?;

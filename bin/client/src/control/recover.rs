@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use krita_proto::trees::CollectTree as _;
 use kritaclient::Error;
 use kritaclient::blocking::Client;
 use kritaclient::condition::has_opened_all;
@@ -200,7 +201,7 @@ fn refuse_if_running(survey: &Survey, lost: &BTreeSet<u32>) -> Result {
 
 /// Collects the replica states from every node that is not lost.
 fn survivors(client: &Client, status: &v1::ClusterStatusReply, lost: &BTreeSet<u32>) -> Result<Survivors> {
-    let mut shards: Survivors = status.places().map(|place| (place.shard, Vec::new())).collect();
+    let mut shards: Survivors = status.places().map(|place| (place.shard, Vec::new())).collect_tree();
     shards.insert(0, Vec::new());
     for member in status.members.iter().filter(|member| !lost.contains(&member.node_number)) {
         let node = client.member_status(member, &status.cluster_id).map_err(|error| {

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
+use krita_proto::trees::CollectTree as _;
 use krita_toolkit::chunks::{OutcomeResolver, with_duplicate_key};
 use kritaclient::json::{Increments, validate_patch};
 use kritaclient::{
@@ -173,8 +174,8 @@ fn with_failed_key(error: Error, operations: &[BatchOperation], checks: &[(Bytes
     let Error::ConditionFailed { current_version, operation, mut detail } = error else {
         return with_duplicate_key(error);
     };
-    let changed: BTreeSet<&Bytes> = operations.iter().map(BatchOperation::key).collect();
-    let left: BTreeSet<&Bytes> = checks.iter().map(|(key, _)| key).collect();
+    let changed: BTreeSet<&Bytes> = operations.iter().map(BatchOperation::key).collect_tree();
+    let left: BTreeSet<&Bytes> = checks.iter().map(|(key, _)| key).collect_tree();
     let mut keys = operations.iter().map(BatchOperation::key).chain(left.difference(&changed).copied());
     let what = keys.nth(operation).map_or_else(|| "checked range".to_owned(), |key| shown(key).into_owned());
     detail.message = format!("{what}: {}", detail.message);

@@ -8,6 +8,7 @@ use std::io::{self, BufRead};
 use std::iter;
 use std::rc::Rc;
 
+use krita_proto::trees::CollectTree as _;
 use serde_json::Value;
 
 use super::column_types::{ColumnTypes, header_name};
@@ -272,7 +273,7 @@ fn as_object(header: &[String], row: &Row, types: &ColumnTypes) -> Result<String
         return Err(reason.to_owned());
     }
     let mut cells: BTreeMap<&str, Option<&str>> =
-        header.iter().filter(|name| !name.is_empty()).map(|name| (name.as_str(), None)).collect();
+        header.iter().filter(|name| !name.is_empty()).map(|name| (name.as_str(), None)).collect_tree();
     cells.extend(row.iter().map(|(name, text)| (name.as_str(), Some(text.as_str()))));
     let mut members = Vec::with_capacity(cells.len());
     for (name, text) in cells {

@@ -11,6 +11,7 @@ use krita_proto::merge::MergeOptions;
 pub use krita_proto::merge::{BadPage, Fetch, Merged};
 use krita_proto::released::v1;
 use krita_proto::ring::{HashRange, Ring};
+use krita_proto::trees::CollectTree as _;
 
 use crate::types::ShardVersion;
 
@@ -56,7 +57,7 @@ impl Merge {
             is_newer: false,
             is_stale: false,
         };
-        self.versions = (1..).zip(applied.iter().copied().map(version)).collect();
+        self.versions = (1..).zip(applied.iter().copied().map(version)).collect_tree();
         self
     }
 

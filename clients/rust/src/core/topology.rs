@@ -15,6 +15,7 @@ use krita_proto::placement::KeyPlacement;
 use krita_proto::released::v1;
 use krita_proto::ring::{HashRange, Ring};
 use krita_proto::routing::SHARDS_MAX;
+use krita_proto::trees::CollectTree as _;
 
 use crate::core::Timestamp;
 use crate::core::parts::covers_ring;
@@ -183,7 +184,7 @@ impl Topology {
         self.epoch = status.epoch;
         self.epoch_hinted = self.epoch_hinted.max(status.epoch);
         self.members =
-            status.members.iter().map(|member| (member.node_number, member.address.clone())).collect();
+            status.members.iter().map(|member| (member.node_number, member.address.clone())).collect_tree();
         self.ring = Arc::new(ring);
         let impaired = status.sightings.iter().filter(|sighting| sighting.health == "impaired");
         self.impaired = impaired.map(|sighting| sighting.node_number).collect();

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use futures_util::future::{join_all, join4};
+use krita_proto::trees::CollectTree as _;
 
 use super::driver::TransactionAttempt;
 use crate::core::message::check_key;
@@ -93,7 +94,7 @@ impl TransactionAttempt {
             return Ok(BTreeMap::new());
         }
         let (entries, _) = self.read_keys(&missing).await?;
-        Ok(missing.into_iter().zip(entries).filter_map(|(key, entry)| Some((key, entry?))).collect())
+        Ok(missing.into_iter().zip(entries).filter_map(|(key, entry)| Some((key, entry?))).collect_tree())
     }
 }
 

@@ -34,6 +34,7 @@ use krita_node_base::twin_files;
 use krita_node_config::Config;
 use krita_node_meta::{MAP_SHARDS_MAX, generation_of, shard_of};
 use krita_proto::sharding::ShardNumber;
+use krita_proto::trees::CollectTree as _;
 use krita_raft::ReplicaId;
 use krita_runtime::Runtime;
 
@@ -103,7 +104,7 @@ impl ReplicaRegistry {
     /// Returns a copy with only the notes of the shards that match a predicate.
     pub fn of(&self, is_selected: impl Fn(ShardNumber) -> bool) -> Self {
         let selected = self.by_shard.iter().filter(|(shard, _)| is_selected(**shard));
-        Self { by_shard: selected.map(|(shard, note)| (*shard, *note)).collect() }
+        Self { by_shard: selected.map(|(shard, note)| (*shard, *note)).collect_tree() }
     }
 
     fn encode(&self) -> Vec<u8> {

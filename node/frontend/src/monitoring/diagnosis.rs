@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use krita_node_meta::MemberState;
 use krita_proto::protection::{Description, Loss};
+use krita_proto::trees::CollectTree as _;
 use krita_proto::{condition, v1, waits};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -293,7 +294,8 @@ fn member_faults(overview: &Overview) -> Vec<Finding> {
     .flatten()
     .collect();
     // Report the problems of members that no earlier finding covers, in the member's own words.
-    let explained: BTreeSet<String> = findings.iter().flat_map(|finding| finding.nodes.clone()).collect();
+    let explained: BTreeSet<String> =
+        findings.iter().flat_map(|finding| finding.nodes.clone()).collect_tree();
     let up = overview.members.iter().filter(|member| member.current_status().is_some());
     for member in up.filter(|member| !member.problems.is_empty() && !explained.contains(&member.node_id)) {
         let named = &member.problems[..member.problems.len().min(NAMED_MAX)];
@@ -330,7 +332,7 @@ fn warnings(overview: &Overview) -> impl Iterator<Item = Finding> {
     let outdated =
         reporting(overview, |status| status.config.as_ref().is_some_and(|it| !it.waiting.is_empty()));
     let current = overview.members.iter().filter_map(MemberView::current_status);
-    let versions: BTreeSet<&str> = current.map(|status| &*status.version).collect();
+    let versions: BTreeSet<&str> = current.map(|status| &*status.version).collect_tree();
     let mixed = (versions.len() > 1).then(|| {
         let message = format!("The nodes run different versions: {}.", Vec::from_iter(versions).join(", "));
         FindingKind::MixedVersions.finding(Vec::new(), message)

@@ -6,6 +6,7 @@ use krita_node_api::topology::cluster::Cluster;
 use krita_node_base::failure::Failure;
 use krita_node_meta::META_SHARD;
 use krita_proto::survey::{RECHECK_INTERVAL, StopCheck, Survey};
+use krita_proto::trees::CollectTree as _;
 use krita_proto::v1;
 
 use super::survey;
@@ -23,7 +24,8 @@ pub(crate) async fn interrupted_shards(
         let map = gateway.execute_as_node(&v1::ClusterStatus {}).await?;
         let members =
             survey(gateway, cluster.members(), v1::NodeStatus { shards: true, ..Default::default() }).await;
-        let reports = members.reports.into_iter().map(|(member, status)| (member.number, status)).collect();
+        let reports =
+            members.reports.into_iter().map(|(member, status)| (member.number, status)).collect_tree();
         let survey = Survey { map, reports, meta_nodes: cluster.voting_nodes(META_SHARD) };
         if let Some(shards) =
             check.get_or_insert_with(|| StopCheck::new(node, &survey)).interrupted_shards(&survey)

@@ -3,10 +3,11 @@
 
 use std::collections::BTreeMap;
 
-use futures_util::future::join_all;
 use krita_node_api::metrics::history::{HISTORY_MS, holders};
 use krita_node_api::topology::cluster::Cluster;
+use krita_proto::trees::CollectTree as _;
 use krita_proto::v1;
+use krita_runtime::join_all;
 
 use super::survey;
 use crate::gateway::Gateway;
@@ -37,7 +38,7 @@ pub(crate) async fn collect(
         survey(gateway, members(), v1::NodeStatus { metrics_since_ms: recent_ms, ..Default::default() })
             .await;
     let mut reports: BTreeMap<u32, _> =
-        own.reports.into_iter().map(|(member, status)| (member.number, status)).collect();
+        own.reports.into_iter().map(|(member, status)| (member.number, status)).collect_tree();
     let histories = members().map(|member| {
         let status = reports.remove(&member.number);
         async move {
@@ -50,7 +51,8 @@ pub(crate) async fn collect(
                 None => (Vec::new(), recent_ms),
             };
             let copies = copies(gateway, cluster, member.number, copies_since_ms).await;
-            let by_time: BTreeMap<u64, _> = copies.into_iter().chain(own).map(|it| (it.at_ms, it)).collect();
+            let by_time: BTreeMap<u64, _> =
+                copies.into_iter().chain(own).map(|it| (it.at_ms, it)).collect_tree();
             by_time.into_values().collect()
         }
     });

@@ -20,11 +20,10 @@ mod tests;
 use std::rc::Rc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use krita_node_api::topology::cluster::Cluster;
 use krita_node_meta::identity::Member;
 use krita_proto::v1;
-use krita_runtime::timeout;
+use krita_runtime::{join_all, timeout};
 
 use self::overview::Overview;
 use crate::gateway::Gateway;

@@ -11,9 +11,10 @@ use std::time::Duration;
 
 use futures_channel::oneshot;
 use futures_util::FutureExt as _;
-use futures_util::future::{Shared, join_all};
+use futures_util::future::Shared;
+use krita_proto::trees::CollectTree as _;
 use krita_proto::v1;
-use krita_runtime::{Instant, Runtime, TaskClass, timeout};
+use krita_runtime::{Instant, Runtime, TaskClass, join_all, timeout};
 
 /// How long a request waits for probes.
 const WAIT_MAX: Duration = Duration::from_millis(250);
@@ -88,7 +89,7 @@ impl Probes {
         // A member whose probe does not finish in time keeps its previous result.
         let _ = timeout(&self.runtime, WAIT_MAX, join_all(awaited)).await;
         let now = self.runtime.now();
-        self.members.borrow().iter().map(|(number, probed)| (*number, probed.observation(now))).collect()
+        self.members.borrow().iter().map(|(number, probed)| (*number, probed.observation(now))).collect_tree()
     }
 
     /// Whether a recent probe of this member has failed.

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use futures_util::future::join_all;
+use krita_proto::trees::CollectTree as _;
 use krita_proto::{condition, v1};
-use krita_runtime::timeout;
+use krita_runtime::{join_all, timeout};
 
 use super::bodies::cluster::{Cluster, Gossip, Member, MemberDetails, MemberStatus, Nodes, Shards};
 use super::{RestResult, response};
@@ -73,7 +73,7 @@ pub(crate) async fn shards(gateway: &Rc<Gateway>) -> RestResult {
 /// and waits at most [`MEMBER_TIMEOUT`].
 async fn fill_in_leaders(gateway: &Rc<Gateway>, status: &mut v1::ClusterStatusReply) {
     let unknown = status.places().filter(|place| place.leader_node == 0);
-    let holders: BTreeSet<u32> = unknown.flat_map(|place| place.nodes.iter().copied()).collect();
+    let holders: BTreeSet<u32> = unknown.flat_map(|place| place.nodes.iter().copied()).collect_tree();
     let others: Vec<u32> = match gateway.management().cluster() {
         None => return,
         Some(cluster) => cluster.others().map(|member| member.number).collect(),

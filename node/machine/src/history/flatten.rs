@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use krita_proto::placement::{KeyPlacement, PlacedRange};
 use krita_proto::ring::HashRange;
+use krita_proto::trees::CollectTree as _;
 
 use super::periods::{self, OPEN, PERIOD_HEADER_BYTES, Period, Periods};
 use super::recordings::{self, RECORDINGS_MAX, Recordings};
@@ -73,7 +74,7 @@ fn parts_of(side: &Periods, placement: KeyPlacement) -> Vec<Part> {
     let boundaries = side.iter().flat_map(|Period { hash_range, .. }| {
         [Some(hash_range.first()), hash_range.last().checked_add(1)].into_iter().flatten()
     });
-    let firsts: BTreeSet<u64> = boundaries.filter(|position| whole.contains(*position)).collect();
+    let firsts: BTreeSet<u64> = boundaries.filter(|position| whole.contains(*position)).collect_tree();
     let lasts = firsts.iter().skip(1).map(|next| next - 1).chain([whole.last()]);
     let ranges = firsts.iter().zip(lasts).filter_map(|(first, last)| HashRange::new(*first, last));
     ranges.map(|range| Part::of_chain(range, placement, &Periods::new(side.within(range, 0)))).collect()
@@ -182,7 +183,7 @@ impl Part {
 
 /// Divides the whole key space into ranges at these boundaries.
 fn ranges_between<'a>(boundaries: impl Iterator<Item = &'a Bytes>) -> std::vec::IntoIter<KeyRange> {
-    let starts: BTreeSet<Bytes> = boundaries.cloned().chain([Bytes::new()]).collect();
+    let starts: BTreeSet<Bytes> = boundaries.cloned().chain([Bytes::new()]).collect_tree();
     let ends = starts.iter().skip(1).cloned().chain([Bytes::new()]);
     let ranges: Vec<_> =
         starts.iter().cloned().zip(ends).map(|(start, end)| KeyRange { start, end }).collect();

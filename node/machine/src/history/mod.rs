@@ -21,6 +21,7 @@ use krita_proto::counter;
 use krita_proto::keys::prefix_end;
 use krita_proto::ring::HashRange;
 use krita_proto::routing::VALUE_BYTES_MAX;
+use krita_proto::trees::CollectTree as _;
 use smallvec::SmallVec;
 
 use crate::command::history::HistoryStep;
@@ -106,7 +107,7 @@ impl History {
         let earlier = self.periods.iter().map(|period| &period.recordings);
         let ranges =
             earlier.chain([&self.recordings, &self.previous_recordings]).flat_map(Recordings::ranges);
-        let bounds: BTreeSet<&Bytes> = ranges.flat_map(|range| [&range.start, &range.end]).collect();
+        let bounds: BTreeSet<&Bytes> = ranges.flat_map(|range| [&range.start, &range.end]).collect_tree();
         let mut keys = BTreeSet::new();
         let mut prefix_ends: BTreeSet<Bytes> = BTreeSet::new();
         // Ranges are split and joined, so any bound may be the end of a single key or of a prefix.

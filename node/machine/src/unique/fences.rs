@@ -3,6 +3,7 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use bytes::{BufMut, BytesMut};
+use krita_proto::trees::CollectTree as _;
 use twox_hash::XxHash3_64;
 
 use crate::command::{CommandError, Reader};
@@ -39,7 +40,7 @@ impl Fences {
     pub(super) fn after(&self, since: u64) -> impl Fn(&[u8]) -> bool + use<> {
         let later = self.recent.iter().rev().take_while(|(version, _)| *version > since);
         let (hashes, is_all): (BTreeSet<u64>, bool) =
-            (later.map(|(_, hash)| *hash).collect(), self.floor > since);
+            (later.map(|(_, hash)| *hash).collect_tree(), self.floor > since);
         move |key: &[u8]| is_all || hashes.contains(&XxHash3_64::oneshot(key))
     }
 

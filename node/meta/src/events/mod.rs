@@ -18,6 +18,7 @@ use std::sync::Arc;
 pub use describe::describe;
 use krita_proto::events::{EVENTS_MAX, EventKind};
 use krita_proto::feature::Feature;
+use krita_proto::trees::CollectTree as _;
 use krita_proto::v1;
 
 use crate::refusal::{Effect, Outcome};
@@ -75,7 +76,7 @@ impl EventLog {
         is_valid.then(|| Self {
             events: Arc::new(wire.events.into_iter().map(Arc::new).collect()),
             dropped: wire.dropped,
-            processes: Arc::new(processes.collect()),
+            processes: Arc::new(processes.collect_tree()),
         })
     }
 

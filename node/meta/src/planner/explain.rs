@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use krita_proto::trees::CollectTree as _;
 use krita_proto::v1;
 use krita_proto::waits::{BALANCE_CORES, NO_QUORUM, WAITS_MAX};
 
@@ -98,7 +99,7 @@ impl WaitBoard {
 
     /// All waits, most urgent first.
     fn all(&self) -> BTreeMap<&Wait, &Extent> {
-        self.waits.values().flat_map(|waits| &waits.0).collect()
+        self.waits.values().flat_map(|waits| &waits.0).collect_tree()
     }
 
     /// Describes the waits, most urgent first.
@@ -140,10 +141,11 @@ pub fn without_quorum(
 ) -> Option<v1::ClusterWait> {
     let shard = state.map().shard(META_SHARD).filter(|it| !has_majority(it, |node| !is_reachable(node)))?;
     let voters = || shard.replicas.iter().filter(|it| it.role != Role::Learner).map(|it| it.node());
-    let missing: BTreeSet<NodeNumber> = voters().filter(|node| !is_reachable(*node)).collect();
+    let missing: BTreeSet<NodeNumber> = voters().filter(|node| !is_reachable(*node)).collect_tree();
     // A recovery must name every lost node, whether or not it votes in shard 0.
     let members = state.members().filter(|member| member.state != MemberState::Retired);
-    let lost: BTreeSet<NodeNumber> = members.map(|it| it.number).filter(|it| !is_reachable(*it)).collect();
+    let lost: BTreeSet<NodeNumber> =
+        members.map(|it| it.number).filter(|it| !is_reachable(*it)).collect_tree();
     Some(v1::ClusterWait {
         kind: NO_QUORUM.to_owned(),
         message: format!(

@@ -8,6 +8,8 @@
 
 use std::collections::BTreeMap;
 
+use krita_proto::trees::CollectTree as _;
+
 use crate::planner::quota::zone_replicas_max;
 use crate::{
     Enters, META_SHARD, MemberState, MetaState, NodeNumber, Role, Setting, Settings, StartChange, node_of,
@@ -40,7 +42,7 @@ impl Outages {
     /// The nodes that were lost, and have not been up for [`RECOVERY_MS`] since, each with the log time at which it
     /// will have been.
     pub fn recovering(&self) -> BTreeMap<NodeNumber, u64> {
-        self.down_at_ms.iter().map(|(node, at_ms)| (*node, at_ms.saturating_add(RECOVERY_MS))).collect()
+        self.down_at_ms.iter().map(|(node, at_ms)| (*node, at_ms.saturating_add(RECOVERY_MS))).collect_tree()
     }
 }
 

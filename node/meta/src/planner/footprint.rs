@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use krita_proto::ring::HashRange;
+use krita_proto::trees::CollectTree as _;
 
 use crate::grid::Grid;
 use crate::planner::Input;
@@ -40,12 +41,12 @@ pub(super) fn footprints(input: &Input<'_>, grid: Option<&Grid>) -> BTreeMap<Sha
             [0, 1].map(|kind| ((weights[kind] * whole + totals[kind] / 2) / totals[kind]).max(1) as i64);
         (number, Footprint { range: Some(range), size, load })
     };
-    ranges.into_iter().zip(weights).map(footprint).collect()
+    ranges.into_iter().zip(weights).map(footprint).collect_tree()
 }
 
 /// The range that each shard will own once the running transfers have completed.
 pub(super) fn final_ranges(state: &MetaState) -> BTreeMap<ShardNumber, HashRange> {
-    let mut ranges: BTreeMap<ShardNumber, HashRange> = state.map().ring().shards().collect();
+    let mut ranges: BTreeMap<ShardNumber, HashRange> = state.map().ring().shards().collect_tree();
     for (_, transfer) in state.transfers().filter(|(_, transfer)| transfer.phase == TransferPhase::Copying) {
         let Transfer { source, target, range, .. } = transfer;
         let owned = ranges.remove(&source).expect("the source owns the range until the ring is switched");

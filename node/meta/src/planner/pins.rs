@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use krita_proto::events::EventKind;
+use krita_proto::trees::CollectTree as _;
 use krita_proto::v1;
 use krita_raft::ReplicaId;
 
@@ -42,14 +43,14 @@ pub(super) fn pinned_shards(state: &MetaState) -> BTreeSet<ShardNumber> {
     // A later event replaces an earlier one.
     let chosen: BTreeMap<ShardNumber, &String> = events(state)
         .filter_map(|event| Some((ShardNumber(*event.shards.first()?), event.nodes.first()?)))
-        .collect();
+        .collect_tree();
     let preferred =
         |shard| Some(&state.member(node_of(state.map().shard(shard)?.preferred_leader))?.node.node_id);
     chosen
         .into_iter()
         .filter(|(shard, name)| preferred(*shard) == Some(name))
         .map(|(shard, _)| shard)
-        .collect()
+        .collect_tree()
 }
 
 fn events(state: &MetaState) -> impl DoubleEndedIterator<Item = &v1::ClusterEvent> {

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
+use krita_proto::trees::CollectTree as _;
 use krita_raft::ReplicaId;
 
 use crate::grid::Grid;
@@ -199,7 +200,7 @@ impl<'a> Table<'a> {
 
     fn add_shard_rows(&mut self) {
         let position: BTreeMap<NodeNumber, u32> =
-            (0..).zip(&self.nodes).map(|(at, node)| (node.number, at)).collect();
+            (0..).zip(&self.nodes).map(|(at, node)| (node.number, at)).collect_tree();
         let footprints = footprints(self.input, self.grid.as_deref());
         for (number, shard) in self.state.map().shards().skip(1) {
             let footprint = footprints.get(&number).copied().unwrap_or_default();
@@ -282,7 +283,7 @@ impl<'a> Table<'a> {
             return;
         }
         let healthy: BTreeSet<NodeNumber> =
-            self.nodes.iter().filter(|node| node.holds && node.live).map(|node| node.number).collect();
+            self.nodes.iter().filter(|node| node.holds && node.live).map(|node| node.number).collect_tree();
         for row in 0..self.rows.len() {
             let shard = self.shard(row);
             if shard.arc_start.is_some() {
@@ -609,7 +610,7 @@ pub(super) fn replicas_wanted(
 /// Builds the model of each member.
 fn nodes(input: &Input<'_>) -> Vec<Node> {
     let state = input.state;
-    let zones: BTreeSet<&str> = state.members().map(|member| member.node.zone.as_str()).collect();
+    let zones: BTreeSet<&str> = state.members().map(|member| member.node.zone.as_str()).collect_tree();
     let replace_after = state.settings().get(Setting::ReplaceAfterMs);
     let is_floating = factor::is_floating(state.settings());
     let node = |member: &crate::Member| {

@@ -6,6 +6,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use krita_proto::trees::CollectTree as _;
+
 use crate::driver::Waiting;
 use crate::planner::table::{Node, Table, replicas_wanted, until_lost_ms};
 use crate::planner::{Step, admission, balance, factor};
@@ -264,7 +266,7 @@ fn shards_without_quorum(table: &mut Table<'_>) {
         holders.extend(shard.voters().map(|voter| voter.node()));
     }
     extent.jobs.extend(holders.iter().filter_map(|node| emptying_job(table.state, *node)));
-    extent.nodes = holders.into_iter().filter(|node| !is_live(node)).collect();
+    extent.nodes = holders.into_iter().filter(|node| !is_live(node)).collect_tree();
     if !extent.shards.is_empty() {
         table.waits.0.insert(Wait::ShardQuorum, extent);
     }
@@ -285,26 +287,28 @@ fn missing_replicas(table: &mut Table<'_>) -> bool {
     };
     let recovered_at = |node: &Node| table.input.observed.recovering.get(&node.number).copied();
     let recovering = || table.nodes.iter().filter(|node| node.is_recovering && node.receives);
-    let times: BTreeSet<u64> = recovering().filter_map(recovered_at).collect();
+    let times: BTreeSet<u64> = recovering().filter_map(recovered_at).collect_tree();
     let rise = times.into_iter().find_map(|at_ms| {
         let is_recovering = |node: &Node| node.is_recovering && recovered_at(node) > Some(at_ms);
         let wanted = replicas_wanted(table.state, &table.nodes, is_recovering);
         (wanted > fewest).then_some((wanted, at_ms))
     });
-    let mut extent =
-        Extent { shards: short.iter().map(|row| table.shard_number(*row)).collect(), ..Extent::default() };
+    let mut extent = Extent {
+        shards: short.iter().map(|row| table.shard_number(*row)).collect_tree(),
+        ..Extent::default()
+    };
     // A split copies nothing until its new shard has enough replicas.
     let waiting = admission::jobs_without_voters(table.state);
     let targets = short.iter().map(|row| table.shard(*row)).filter(|shard| shard.arc_start.is_none());
     extent.jobs.extend(targets.filter_map(|shard| shard.transfer).filter(|job| waiting.contains(&job.0)));
     let wait = if let Some((wanted, at_ms)) = rise {
         extent.nodes =
-            recovering().filter(|it| recovered_at(it) <= Some(at_ms)).map(|it| it.number).collect();
+            recovering().filter(|it| recovered_at(it) <= Some(at_ms)).map(|it| it.number).collect_tree();
         (extent.since_ms, extent.until_ms) = (Some(at_ms.saturating_sub(factor::RECOVERY_MS)), Some(at_ms));
         Wait::FactorRise(wanted)
     } else {
         let unfit = table.nodes.iter().filter(|node| !node.receives);
-        extent.obstacles = unfit.map(|node| (node.number, Obstacle::of_unfit(node))).collect();
+        extent.obstacles = unfit.map(|node| (node.number, Obstacle::of_unfit(node))).collect_tree();
         Wait::Nodes
     };
     table.waits.0.insert(wait, extent);

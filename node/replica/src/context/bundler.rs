@@ -14,14 +14,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
-use futures_util::future::{Either, join_all, select};
+use futures_util::future::{Either, select};
 use krita_net::RequestError;
 use krita_node_base::events;
 use krita_proto::bundle::{self, Outstanding};
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::{Frame, FrameKind};
 use krita_proto::v1;
-use krita_runtime::{Instant, Runtime, TaskClass, timeout};
+use krita_runtime::{Instant, Runtime, TaskClass, join_all, timeout};
 
 use crate::context::fan_out::Destination;
 

@@ -12,6 +12,7 @@ use krita_engine::{Batch, LogMark, ShardId, Store};
 use krita_node_base::wire;
 use krita_node_base::wire::Payload;
 use krita_proto::sharding::ShardNumber;
+use krita_proto::trees::CollectTree as _;
 use krita_raft::{Entry, HardState, Index, Message, ReadyNumber};
 use krita_runtime::Instant;
 
@@ -331,7 +332,7 @@ impl LogWriter {
             ordinary.next_entries += rest.next_entries;
             ordinary.include(rest.contents);
         }
-        self.bulk_shards = bulk.readies.iter().map(|ready| ready.shard).collect();
+        self.bulk_shards = bulk.readies.iter().map(|ready| ready.shard).collect_tree();
         self.is_bulk_stalled = false;
     }
 

@@ -9,6 +9,7 @@ use krita_node_api::topology::cluster::Cluster;
 use krita_node_api::topology::view::{Standing, View};
 use krita_node_meta::NodeNumber;
 use krita_node_meta::identity::Member;
+use krita_proto::trees::CollectTree as _;
 
 use crate::peers::health::Zone;
 
@@ -90,7 +91,7 @@ impl Members {
     fn update(&mut self) -> bool {
         let Some(cluster) = &self.cluster else { return false };
         let unhealthy = self.view.nodes().filter(|(_, sighting)| sighting.vitals.health != Health::Healthy);
-        self.unhealthy = unhealthy.map(|(_, sighting)| sighting.profile.node_number).collect();
+        self.unhealthy = unhealthy.map(|(_, sighting)| sighting.profile.node_number).collect_tree();
         let (mut moved_to, mut doubted) = (BTreeMap::new(), BTreeSet::new());
         for member in cluster.others() {
             match self.view.standing(member.node_uuid) {

@@ -14,6 +14,7 @@ use krita_node_meta::NodeNumber;
 use krita_node_meta::identity::Member;
 use krita_node_meta::zones::{Distance, NEAR_US_MAX, RoundTrips, zone_rank};
 use krita_proto::sharding::ShardNumber;
+use krita_proto::trees::CollectTree as _;
 use krita_proto::v1;
 use krita_runtime::Instant;
 
@@ -166,7 +167,7 @@ impl Peers {
         let state = self.state.borrow();
         let summarized = state.summary.nodes.iter();
         let mut bases: BTreeMap<u32, u64> =
-            summarized.filter_map(|(number, node)| Some((*number, node.clock_base_ms?))).collect();
+            summarized.filter_map(|(number, node)| Some((*number, node.clock_base_ms?))).collect_tree();
         // This core's own contacts are more recent.
         let contacts = state.contacts.iter();
         bases.extend(
@@ -203,7 +204,7 @@ impl State {
         {
             return None;
         }
-        let nodes = others.iter().map(|number| (*number, self.describe(*number))).collect();
+        let nodes = others.iter().map(|number| (*number, self.describe(*number))).collect_tree();
         self.summary = Arc::new(PeerSummary { sequence: self.summary.sequence + 1, nodes });
         Some(self.summary.clone())
     }

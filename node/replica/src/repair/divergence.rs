@@ -14,9 +14,10 @@ use krita_node_base::failure::Failure;
 use krita_node_base::log_fields::listed;
 use krita_node_meta::node_of;
 use krita_proto::sharding::ShardNumber;
+use krita_proto::trees::CollectTree as _;
 use krita_proto::v1;
 use krita_raft::{ReplicaId, Suspicion};
-use krita_runtime::{Instant, Runtime};
+use krita_runtime::{Instant, OwnedFuture, Runtime};
 
 use crate::context::ReplicaSet;
 use crate::peers::Peers;
@@ -93,14 +94,16 @@ impl DivergenceChecker {
     }
 
     /// Compares periodically until the core ends.
-    pub async fn run(self: Rc<Self>) {
-        while !self.lifecycle.is_ending() {
-            self.runtime.sleep(COMPARE_INTERVAL).await;
-            let led = self.leader_hashes(|_| true);
-            for (shard, reported) in self.collect_hashes(led).await {
-                self.handle_divergence(shard, &reported).await;
+    pub fn run(self: Rc<Self>) -> OwnedFuture<()> {
+        Box::pin(async move {
+            while !self.lifecycle.is_ending() {
+                self.runtime.sleep(COMPARE_INTERVAL).await;
+                let led = self.leader_hashes(|_| true);
+                for (shard, reported) in self.collect_hashes(led).await {
+                    self.handle_divergence(shard, &reported).await;
+                }
             }
-        }
+        })
     }
 
     /// The local hashes of the selected shards that this core leads.
@@ -113,10 +116,10 @@ impl DivergenceChecker {
         let led = replicas.filter(|replica| replica.is_leader() && is_selected(replica.shard()));
         led.map(|replica| {
             let points = replica.state().hashes().points().into_iter();
-            (replica.shard(), points.map(|(index, hash)| (index, vec![(replica.id(), hash)])).collect())
+            (replica.shard(), points.map(|(index, hash)| (index, vec![(replica.id(), hash)])).collect_tree())
         })
         .take(SHARDS_MAX)
-        .collect()
+        .collect_tree()
     }
 
     /// Adds the hashes at the same indexes from the other replicas that respond.
@@ -140,7 +143,7 @@ impl DivergenceChecker {
         let replies = requests.into_iter().map(|((node, _), (shard, request))| async move {
             (node, self.peers.request(node, shard, &request, COMPARE_TIMEOUT).await)
         });
-        for (node, reply) in futures_util::future::join_all(replies).await {
+        for (node, reply) in krita_runtime::join_all(replies).await {
             let Ok(reply) = reply else { continue };
             for point in reply.hashes {
                 let Some(replica) = self.replica_on(ShardNumber(point.shard), node) else { continue };
@@ -254,8 +257,15 @@ impl DivergenceChecker {
 
     /// Compares the replicas of one shard that this core leads, in a state that includes every write that was
     /// acknowledged before the call.
-    pub async fn verify(self: Rc<Self>, shard: ShardNumber, deadline: Instant, responder: Responder) {
-        responder.result(self.compare_current_state(shard, deadline).await);
+    pub fn verify(
+        self: Rc<Self>,
+        shard: ShardNumber,
+        deadline: Instant,
+        responder: Responder,
+    ) -> OwnedFuture<()> {
+        Box::pin(async move {
+            responder.result(self.compare_current_state(shard, deadline).await);
+        })
     }
 
     /// Compares the replicas at the log index for which the most replicas have a hash, among the indexes that are

@@ -19,7 +19,7 @@ use krita_node_api::context::Lifecycle;
 use krita_node_api::responder::Responder;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
-use krita_runtime::{Runtime, TaskClass};
+use krita_runtime::{OwnedFuture, Runtime, TaskClass};
 
 use crate::context::ReplicaSet;
 use crate::repair::ranges::{RangeRepairer, unusable};
@@ -50,14 +50,16 @@ impl Repairer {
     }
 
     /// Repairs the corruption in one log until the core ends.
-    pub async fn run(self: Rc<Self>, store: Store) {
-        while !self.lifecycle.is_ending() {
-            store.corruption_found().await;
-            for damage in store.take_corruption_reports() {
-                self.repair(&store, damage).await;
+    pub fn run(self: Rc<Self>, store: Store) -> OwnedFuture<()> {
+        Box::pin(async move {
+            while !self.lifecycle.is_ending() {
+                store.corruption_found().await;
+                for damage in store.take_corruption_reports() {
+                    self.repair(&store, damage).await;
+                }
+                self.runtime.sleep(REPAIR_INTERVAL).await;
             }
-            self.runtime.sleep(REPAIR_INTERVAL).await;
-        }
+        })
     }
 
     /// Responds to another replica that cannot read its copy of a value or of a range.

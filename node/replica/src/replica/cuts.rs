@@ -24,6 +24,7 @@ use krita_node_machine::escrow::{LANES, Sum};
 use krita_node_machine::expiry::has_expired;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
+use krita_proto::trees::CollectTree as _;
 use krita_raft::Index;
 use krita_runtime::Instant;
 
@@ -304,7 +305,7 @@ impl PinnedCut {
                 operation.action.is_exclusive() && plan.keys.contains(&operation.key)
             };
             let keys: BTreeSet<Bytes> =
-                prepare.operations().iter().filter(is_relevant).map(|write| write.key.clone()).collect();
+                prepare.operations().iter().filter(is_relevant).map(|write| write.key.clone()).collect_tree();
             if plan.members.as_ref().is_some_and(|members| !members.contains(&transaction.coordinator)) {
                 // The coordinator has no marker, so the commit version does not show whether it decided before the cut.
                 view.in_doubt.extend(keys);

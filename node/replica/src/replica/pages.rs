@@ -5,6 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::LocalBoxFuture;
 use krita_engine::{PinnedView, ReadError};
 use krita_net::Reservation;
 use krita_node_api::request::Scan;
@@ -106,16 +107,18 @@ pub(super) async fn read_page(
 }
 
 /// Reads a page from the view of a cut that has taken effect during the request, and pins it for the next page.
-pub async fn page_of_cut(
-    source: &Rc<ReadSource>,
-    scan: &Scan,
+pub fn page_of_cut<'a>(
+    source: &'a Rc<ReadSource>,
+    scan: &'a Scan,
     view: Rc<ShardView>,
-    responder: &Responder,
-) -> Result<v1::ScanReply, Failure> {
-    source.load.count_read();
-    view.check_readable(&scan.range())?;
-    let _share = reserve_page_memory(source, scan, responder).await?;
-    first_page(source, scan, Confirmed::Yes, view, responder).await.map_err(Stopped::into_failure)
+    responder: &'a Responder,
+) -> LocalBoxFuture<'a, Result<v1::ScanReply, Failure>> {
+    Box::pin(async move {
+        source.load.count_read();
+        view.check_readable(&scan.range())?;
+        let _share = reserve_page_memory(source, scan, responder).await?;
+        first_page(source, scan, Confirmed::Yes, view, responder).await.map_err(Stopped::into_failure)
+    })
 }
 
 /// Reads a page from a view that is new to the scan, and pins it for the next page.

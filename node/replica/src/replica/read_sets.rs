@@ -16,6 +16,7 @@ use krita_node_machine::command::predicate::{Predicate, Written, key_hash};
 use krita_node_machine::command::step::{KeyRange, Step};
 use krita_proto::placement::PlacedRange;
 use krita_proto::routing::RangeDigest;
+use krita_proto::trees::CollectTree as _;
 use krita_proto::v1;
 use krita_raft::EntryKind;
 use krita_runtime::{Instant, Runtime};
@@ -79,7 +80,7 @@ impl ReadSet {
         let ranges = ranges.map(|(KeyRange { start, end }, predicate)| {
             (KeyRange { start: Bytes::copy_from_slice(start), end: Bytes::copy_from_slice(end) }, predicate)
         });
-        Self { keys: keys.iter().map(|key| key_hash(key)).collect(), ranges: ranges.collect() }
+        Self { keys: keys.iter().map(|key| key_hash(key)).collect_tree(), ranges: ranges.collect() }
     }
 
     fn covers(&self, key: &[u8], hash: u64, written: Written<'_>) -> bool {

@@ -12,6 +12,7 @@ use krita_node_base::failure::Failure;
 use krita_node_machine::indexes::written;
 use krita_node_meta::Quotas;
 use krita_proto::ring::HashRange;
+use krita_proto::trees::CollectTree as _;
 use krita_proto::v1;
 
 use crate::replica::Replica;
@@ -87,7 +88,7 @@ impl Usage {
         };
         if !self.quotas.has_same_ids(quotas) {
             let ids = self.quotas.all().iter().map(|quota| quota.id);
-            let mut known: BTreeMap<u64, Tally> = ids.zip(self.tallies.drain(..)).collect();
+            let mut known: BTreeMap<u64, Tally> = ids.zip(self.tallies.drain(..)).collect_tree();
             let tally =
                 |quota: &v1::MetaQuota| known.remove(&quota.id).unwrap_or_else(|| unscanned(quota, 0));
             self.tallies = quotas.all().iter().map(tally).collect();

@@ -15,7 +15,7 @@ use krita_node_meta::{META_SHARD, MemberState, NodeNumber, node_of};
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_proto::v1::OrderOutcome;
-use krita_runtime::{Instant, Runtime};
+use krita_runtime::{Instant, OwnedFuture, Runtime};
 
 use crate::context::ReplicaSet;
 use crate::replica::group::admin::{Attempt, Progress};
@@ -41,23 +41,25 @@ impl AdminCommands {
     }
 
     /// Executes a command, and replies with its outcome and the shard's resulting membership.
-    pub async fn execute(
+    pub fn execute(
         self: Rc<Self>,
         shard: ShardNumber,
         command: Order,
         deadline: Instant,
         responder: Responder,
-    ) {
-        if self.running.get() >= RUNNING_MAX {
-            return responder.fail(&Failure::shed("too many shard commands are waiting on this core"));
-        }
-        self.running.set(self.running.get() + 1);
-        let result = self.run(shard, command, deadline).await;
-        self.running.set(self.running.get() - 1);
-        match result {
-            Ok(view) => responder.message(&view),
-            Err(failure) => responder.fail(&failure),
-        }
+    ) -> OwnedFuture<()> {
+        Box::pin(async move {
+            if self.running.get() >= RUNNING_MAX {
+                return responder.fail(&Failure::shed("too many shard commands are waiting on this core"));
+            }
+            self.running.set(self.running.get() + 1);
+            let result = self.run(shard, command, deadline).await;
+            self.running.set(self.running.get() - 1);
+            match result {
+                Ok(view) => responder.message(&view),
+                Err(failure) => responder.fail(&failure),
+            }
+        })
     }
 
     async fn run(

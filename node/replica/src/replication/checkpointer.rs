@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::LocalBoxFuture;
 use futures_util::stream::{self, StreamExt};
 use krita_engine::{LogError, LogMark, ShardId, Store};
 use krita_node_api::context::{Lifecycle, MetaView};
@@ -14,7 +14,7 @@ use krita_node_meta::node_of;
 use krita_proto::feature::Feature;
 use krita_proto::sharding::ShardNumber;
 use krita_raft::{Index, Suspicion};
-use krita_runtime::{Backoff, Runtime};
+use krita_runtime::{Backoff, OwnedFuture, Runtime, join_all};
 
 use crate::context::ReplicaSet;
 use crate::peers::Peers;
@@ -63,70 +63,80 @@ impl Checkpointer {
 
     /// Takes the due checkpoints, until the core shuts down. It does not pause while more are due, because a
     /// garbage-collected segment is freed only after the checkpoints of many shards.
-    pub async fn run(self: Rc<Self>) {
-        let (mut seen, mut failures) = (Vec::new(), 0_u32);
-        while !self.lifecycle.is_ending() {
-            let marks: Vec<LogMark> = self
+    pub fn run(self: Rc<Self>) -> OwnedFuture<()> {
+        Box::pin(async move {
+            let (mut seen, mut failures) = (Vec::new(), 0_u32);
+            while !self.lifecycle.is_ending() {
+                let marks: Vec<LogMark> = self
+                    .replicas
+                    .serving()
+                    .iter()
+                    .flat_map(|serving| &serving.logs)
+                    .map(|log| log.store.log_mark())
+                    .collect();
+                let (mut is_any_taken, mut has_any_failed) = (false, false);
+                for log in 0..marks.len() {
+                    for is_taken in self.checkpoint_log(log).await {
+                        is_any_taken |= is_taken;
+                        has_any_failed |= !is_taken;
+                    }
+                }
+                failures = if is_any_taken || !has_any_failed { 0 } else { failures + 1 };
+                if !is_any_taken {
+                    let is_idle = std::mem::replace(&mut seen, marks.clone()) == marks;
+                    let interval = if is_idle { POLL_INTERVAL_IDLE } else { POLL_INTERVAL };
+                    let backoff = Backoff::new(2 * interval, BACKOFF_MULTIPLE_MAX * interval);
+                    self.runtime.sleep(if failures == 0 { interval } else { backoff.delay(failures) }).await;
+                }
+            }
+        })
+    }
+
+    /// Waits for any checkpoint in progress, and then checkpoints the shard if it has changed.
+    pub fn checkpoint_now<'a>(
+        &'a self,
+        store: &'a Store,
+        shard: ShardId,
+    ) -> LocalBoxFuture<'a, Result<(), LogError>> {
+        Box::pin(async move {
+            while store.is_busy(shard) && !self.lifecycle.is_ending() {
+                self.runtime.sleep(BUSY_INTERVAL).await;
+            }
+            if !store.has_changed_since_checkpoint(shard) {
+                return Ok(());
+            }
+            if !self.may_checkpoint(shard) {
+                return Err(LogError::Refused(
+                    "the replica is being replaced by a snapshot or removed".to_owned(),
+                ));
+            }
+            self.checkpoint_shard(store, shard).await
+        })
+    }
+
+    /// Checkpoints the shards that would make the next start slow, each at most once. The future may be dropped.
+    pub fn before_shutdown(&self) -> LocalBoxFuture<'_, ()> {
+        Box::pin(async move {
+            let stores: Vec<Store> = self
                 .replicas
                 .serving()
                 .iter()
                 .flat_map(|serving| &serving.logs)
-                .map(|log| log.store.log_mark())
+                .map(|log| log.store.clone())
                 .collect();
-            let (mut is_any_taken, mut has_any_failed) = (false, false);
-            for log in 0..marks.len() {
-                for is_taken in self.checkpoint_log(log).await {
-                    is_any_taken |= is_taken;
-                    has_any_failed |= !is_taken;
-                }
-            }
-            failures = if is_any_taken || !has_any_failed { 0 } else { failures + 1 };
-            if !is_any_taken {
-                let is_idle = std::mem::replace(&mut seen, marks.clone()) == marks;
-                let interval = if is_idle { POLL_INTERVAL_IDLE } else { POLL_INTERVAL };
-                let backoff = Backoff::new(2 * interval, BACKOFF_MULTIPLE_MAX * interval);
-                self.runtime.sleep(if failures == 0 { interval } else { backoff.delay(failures) }).await;
-            }
-        }
-    }
-
-    /// Waits for any checkpoint in progress, and then checkpoints the shard if it has changed.
-    pub async fn checkpoint_now(&self, store: &Store, shard: ShardId) -> Result<(), LogError> {
-        while store.is_busy(shard) && !self.lifecycle.is_ending() {
-            self.runtime.sleep(BUSY_INTERVAL).await;
-        }
-        if !store.has_changed_since_checkpoint(shard) {
-            return Ok(());
-        }
-        if !self.may_checkpoint(shard) {
-            return Err(LogError::Refused(
-                "the replica is being replaced by a snapshot or removed".to_owned(),
-            ));
-        }
-        self.checkpoint_shard(store, shard).await
-    }
-
-    /// Checkpoints the shards that would make the next start slow, each at most once. The future may be dropped.
-    pub async fn before_shutdown(&self) {
-        let stores: Vec<Store> = self
-            .replicas
-            .serving()
-            .iter()
-            .flat_map(|serving| &serving.logs)
-            .map(|log| log.store.clone())
-            .collect();
-        let of_log = async |store: &Store| {
-            let checkpoint = |shard| async move {
-                if self.are_all_replicas_connected(shard) {
-                    // A failure is logged, and only makes the next start slower.
-                    let _ = self.checkpoint_now(store, shard).await;
-                }
+            let of_log = async |store: &Store| {
+                let checkpoint = |shard| async move {
+                    if self.are_all_replicas_connected(shard) {
+                        // A failure is logged, and only makes the next start slower.
+                        let _ = self.checkpoint_now(store, shard).await;
+                    }
+                };
+                stream::iter(store.checkpoints_before_shutdown())
+                    .for_each_concurrent(CONCURRENT_MAX, checkpoint)
+                    .await;
             };
-            stream::iter(store.checkpoints_before_shutdown())
-                .for_each_concurrent(CONCURRENT_MAX, checkpoint)
-                .await;
-        };
-        join_all(stores.iter().map(of_log)).await;
+            join_all(stores.iter().map(of_log)).await;
+        })
     }
 
     /// Takes some of the log's due checkpoints concurrently, and returns whether each succeeded.

@@ -18,6 +18,7 @@ use krita_node_base::failure::Failure;
 use krita_node_config::Config;
 use krita_node_meta::node_of;
 use krita_proto::error::ErrorCode;
+use krita_proto::trees::CollectTree as _;
 use krita_raft::{Configuration, ReplicaId, ReplicationMode};
 use krita_runtime::{Instant, Runtime};
 
@@ -100,7 +101,7 @@ impl DiskSpaceMonitor {
         if full.is_empty() {
             return None;
         }
-        let nodes = full.iter().map(|id| (node_of(*id).0, space(*id))).collect();
+        let nodes = full.iter().map(|id| (node_of(*id).0, space(*id))).collect_tree();
         Some(disk_full(&nodes, self.node.config().disk_reserve_bytes))
     }
 

@@ -38,6 +38,7 @@ use krita_node_base::events;
 use krita_node_base::failure::Failure;
 use krita_node_base::wire::GroupMessage;
 use krita_node_meta::{JobKind, ShardNumber, node_of, shard_of};
+use krita_proto::trees::CollectTree as _;
 use krita_proto::v1;
 use krita_raft::{Body, Configuration, Membership, ReplicaId};
 use krita_runtime::{Runtime, TaskClass};
@@ -354,7 +355,7 @@ impl ReplicaMembership {
                 let membership = self.clone();
                 async move { membership.peers.request(node, shard, &request, QUERY_TIMEOUT).await }
             });
-            for reply in futures_util::future::join_all(replies).await.into_iter().flatten() {
+            for reply in krita_runtime::join_all(replies).await.into_iter().flatten() {
                 reply.removed.iter().for_each(|removed| self.on_removal_confirmed(removed));
             }
         }
@@ -372,7 +373,7 @@ impl ReplicaMembership {
             else {
                 continue;
             };
-            let mut nodes: BTreeSet<u32> = replica.source().others.borrow().iter().copied().collect();
+            let mut nodes: BTreeSet<u32> = replica.source().others.borrow().iter().copied().collect_tree();
             // Ask other nodes too, because the members that the replica knows may also have left the group.
             let start = self.runtime.random_u64() as usize;
             let extra = members.iter().cycle().skip(start % members.len().max(1)).take(members.len());

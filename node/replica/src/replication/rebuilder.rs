@@ -18,13 +18,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use krita_node_api::context::{Lifecycle, LocalNode};
 use krita_node_config::Config;
 use krita_node_meta::{META_SHARD, ShardNumber, node_of};
+use krita_proto::trees::CollectTree as _;
 use krita_proto::v1;
 use krita_raft::{Configuration, Index, ReplicaId};
-use krita_runtime::Runtime;
+use krita_runtime::{OwnedFuture, Runtime, join_all};
 
 use crate::context::{Handles, ReplicaSet, Serving};
 use crate::peers::Peers;
@@ -104,23 +104,25 @@ impl Rebuilder {
     }
 
     /// Runs until the core shuts down.
-    pub async fn run(self: Rc<Self>) {
-        while !self.lifecycle.is_ending() {
-            let (applied, compacted) = self.progress();
-            self.runtime.sleep(ROUND).await;
-            if self.receiver.lacking_space().is_empty() && self.disk_space.full_for() < ROUND {
-                continue;
-            }
-            let asked_at = self.runtime.now();
-            let reports = self.collect_reports().await;
-            let age = self.runtime.now().since(asked_at);
-            if age <= REPORT_AGE_MAX {
-                if self.disk_space.full_for() >= ROUND + age {
-                    self.discard(&reports, &applied, compacted);
+    pub fn run(self: Rc<Self>) -> OwnedFuture<()> {
+        Box::pin(async move {
+            while !self.lifecycle.is_ending() {
+                let (applied, compacted) = self.progress();
+                self.runtime.sleep(ROUND).await;
+                if self.receiver.lacking_space().is_empty() && self.disk_space.full_for() < ROUND {
+                    continue;
                 }
-                self.discard_for_snapshot(&reports);
+                let asked_at = self.runtime.now();
+                let reports = self.collect_reports().await;
+                let age = self.runtime.now().since(asked_at);
+                if age <= REPORT_AGE_MAX {
+                    if self.disk_space.full_for() >= ROUND + age {
+                        self.discard(&reports, &applied, compacted);
+                    }
+                    self.discard_for_snapshot(&reports);
+                }
             }
-        }
+        })
     }
 
     /// Discards one replica whose snapshot would fit in its place. Each failed snapshot frees its space again, so the
@@ -155,7 +157,7 @@ impl Rebuilder {
             return Default::default();
         };
         (
-            serving.replicas.values().map(|replica| (replica.id(), replica.applied())).collect(),
+            serving.replicas.values().map(|replica| (replica.id(), replica.applied())).collect_tree(),
             segments_compacted(serving),
         )
     }
@@ -222,7 +224,7 @@ fn usable_reports(nodes: impl Iterator<Item = v1::NodeStatusReply>) -> Reports {
     let intact = with_space
         .flat_map(|node| node.shards)
         .filter(|replica| !replica.suspect && replica.repair_source() == v1::RepairSource::Unspecified);
-    intact.map(|replica| (ReplicaId(replica.replica_id), replica)).collect()
+    intact.map(|replica| (ReplicaId(replica.replica_id), replica)).collect_tree()
 }
 
 /// Rule 1. A replica applies only entries that are committed, and durable on its own disk.
@@ -262,7 +264,7 @@ fn choose(candidates: &[Candidate], capacity: Capacity) -> BTreeSet<ShardNumber>
     }
     let redundant = || candidates.iter().filter(|it| it.is_redundant);
     let shrunk = redundant().filter(|it| it.is_stalled && with_margin(it.bytes_needed) < it.bytes);
-    let mut chosen: BTreeSet<ShardNumber> = shrunk.map(|it| it.shard).collect();
+    let mut chosen: BTreeSet<ShardNumber> = shrunk.map(|it| it.shard).collect_tree();
     if chosen.is_empty() && capacity.is_deadlocked {
         // The shards share their segments, so a shard that has not shrunk can keep all of them in use.
         chosen.extend(redundant().max_by_key(|it| it.bytes).map(|it| it.shard));

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use futures_util::future::LocalBoxFuture;
 use krita_engine::{CheckpointMeta, Installer, LogError};
 use krita_node_base::events;
 use krita_node_base::failure::Failure;
@@ -58,25 +59,31 @@ impl SeedReceiver {
 
     /// Writes a chunk; repeating the previous one is harmless. After the last, the seed is durable. A chunk is ignored
     /// if the shard's state accepts no seed, which the sender sees in the shard's report.
-    pub async fn receive(&self, shard: ShardNumber, mut chunk: v1::SeedChunk) -> Result<(), Failure> {
-        let (transfer, last) = (TransferId(chunk.transfer), (chunk.attempt, chunk.sequence));
-        let is_repeated = self.partial.borrow().get(&shard).is_some_and(|partial| partial.last == last);
-        if is_repeated || !self.accepts(shard, transfer) {
-            return Ok(());
-        }
-        let starts =
-            self.partial.borrow().get(&shard).map_or(0, |it| it.starts) + u32::from(chunk.sequence == 0);
-        if starts > STARTS_MAX {
-            return Err(Failure::invalid("the seed has been interrupted too often"));
-        }
-        let mut installer = self.installer_for(shard, &chunk).await?;
-        installer.add(chunk.items.drain(..).map(item_from_wire).collect()).await.map_err(unwritable)?;
-        if !chunk.machine.is_empty() {
-            return self.install(shard, installer, &chunk).await;
-        }
-        let partial = Partial { installer, transfer, last, starts, active_at: self.runtime.now() };
-        self.partial.borrow_mut().insert(shard, partial);
-        Ok(())
+    pub fn receive(
+        &self,
+        shard: ShardNumber,
+        mut chunk: v1::SeedChunk,
+    ) -> LocalBoxFuture<'_, Result<(), Failure>> {
+        Box::pin(async move {
+            let (transfer, last) = (TransferId(chunk.transfer), (chunk.attempt, chunk.sequence));
+            let is_repeated = self.partial.borrow().get(&shard).is_some_and(|partial| partial.last == last);
+            if is_repeated || !self.accepts(shard, transfer) {
+                return Ok(());
+            }
+            let starts =
+                self.partial.borrow().get(&shard).map_or(0, |it| it.starts) + u32::from(chunk.sequence == 0);
+            if starts > STARTS_MAX {
+                return Err(Failure::invalid("the seed has been interrupted too often"));
+            }
+            let mut installer = self.installer_for(shard, &chunk).await?;
+            installer.add(chunk.items.drain(..).map(item_from_wire).collect()).await.map_err(unwritable)?;
+            if !chunk.machine.is_empty() {
+                return self.install(shard, installer, &chunk).await;
+            }
+            let partial = Partial { installer, transfer, last, starts, active_at: self.runtime.now() };
+            self.partial.borrow_mut().insert(shard, partial);
+            Ok(())
+        })
     }
 
     /// Deletes the partial seeds that will not be completed.

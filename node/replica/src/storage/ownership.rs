@@ -35,6 +35,7 @@ use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
+use futures_util::future::LocalBoxFuture;
 use krita_engine::{
     CheckpointMeta, EntryRecord, Index, OpenError, Options, RecoveredShard, ShardId, Store,
     bytes_for_new_logs,
@@ -209,50 +210,54 @@ pub(crate) async fn mark_created(runtime: &Runtime, marker: &Path) -> Result<(),
 
 /// Loads or creates the ownership file, and moves shards so that every core has its share. Runs only on core 0, before
 /// any log is open. `has_replica` covers the founding shards and every later one that the node has had.
-pub async fn prepare(
-    runtime: &Runtime,
-    config: &Config,
+pub fn prepare<'a>(
+    runtime: &'a Runtime,
+    config: &'a Config,
     founding: FoundingShards,
-    has_replica: &[bool],
+    has_replica: &'a [bool],
     cores: u16,
-) -> Result<Ownership, NodeFailure> {
-    let (FoundingShards::Spread(founding_shards) | FoundingShards::InDefaultLogs(founding_shards)) = founding;
-    let path = config.data_directory.join(OWNERSHIP_FILE);
-    let bad = |what: &dyn std::fmt::Display| NodeFailure(format!("{}: {what}", path.display()));
-    let decode = |_: &Path, file: io::Result<&[u8]>| match file {
-        Ok(file) => Ownership::decode(file).map_err(|error| bad(&error)),
-        Err(error) => Err(bad(&error)),
-    };
-    let mut ownership = match twin_files::read(runtime, &path, FILE_BYTES_MAX, decode).await? {
-        Some(found) => found.repair(runtime).await.map_err(|error| bad(&error))?,
-        None => {
-            refuse_orphan_logs(runtime, config, OWNERSHIP_FILE).await?;
-            let ownership = match founding {
-                FoundingShards::Spread(_) => Ownership::new(has_replica, cores),
-                // Shards that are all treated alike are assigned to the logs in turn.
-                FoundingShards::InDefaultLogs(_) => Ownership::new(&vec![true; has_replica.len()], cores),
-            };
-            save(runtime, &path, &ownership).await?;
-            ownership
+) -> LocalBoxFuture<'a, Result<Ownership, NodeFailure>> {
+    Box::pin(async move {
+        let (FoundingShards::Spread(founding_shards) | FoundingShards::InDefaultLogs(founding_shards)) =
+            founding;
+        let path = config.data_directory.join(OWNERSHIP_FILE);
+        let bad = |what: &dyn std::fmt::Display| NodeFailure(format!("{}: {what}", path.display()));
+        let decode = |_: &Path, file: io::Result<&[u8]>| match file {
+            Ok(file) => Ownership::decode(file).map_err(|error| bad(&error)),
+            Err(error) => Err(bad(&error)),
+        };
+        let mut ownership = match twin_files::read(runtime, &path, FILE_BYTES_MAX, decode).await? {
+            Some(found) => found.repair(runtime).await.map_err(|error| bad(&error))?,
+            None => {
+                refuse_orphan_logs(runtime, config, OWNERSHIP_FILE).await?;
+                let ownership = match founding {
+                    FoundingShards::Spread(_) => Ownership::new(has_replica, cores),
+                    // Shards that are all treated alike are assigned to the logs in turn.
+                    FoundingShards::InDefaultLogs(_) => Ownership::new(&vec![true; has_replica.len()], cores),
+                };
+                save(runtime, &path, &ownership).await?;
+                ownership
+            }
+        };
+        let mut held = ownership.shard_logs.iter().zip(has_replica).filter(|(_, is_held)| **is_held);
+        let listed = ownership.shard_logs.len();
+        if !(founding_shards as usize..=has_replica.len()).contains(&listed)
+            || held.any(|(log, _)| log.is_none())
+        {
+            return Err(bad(&"the file does not match this node's shards"));
         }
-    };
-    let mut held = ownership.shard_logs.iter().zip(has_replica).filter(|(_, is_held)| **is_held);
-    let listed = ownership.shard_logs.len();
-    if !(founding_shards as usize..=has_replica.len()).contains(&listed) || held.any(|(log, _)| log.is_none())
-    {
-        return Err(bad(&"the file does not match this node's shards"));
-    }
-    // A shard's default log depends on the number of logs, so record it before a handoff changes that number.
-    let (later, logs_total) = (listed as u32 + 1..=has_replica.len() as u32, ownership.logs_total);
-    ownership.shard_logs.extend(later.map(|shard| Some(default_log(ShardNumber(shard), logs_total))));
-    if ownership.fill(has_replica) {
-        save(runtime, &path, &ownership).await?;
-    }
-    remove_copies(runtime, config, ownership.logs_total, Copies::Unfinished).await;
-    if cores > ownership.logs_total {
-        hand_off(runtime, config, &path, &mut ownership, has_replica, cores).await?;
-    }
-    Ok(ownership)
+        // A shard's default log depends on the number of logs, so record it before a handoff changes that number.
+        let (later, logs_total) = (listed as u32 + 1..=has_replica.len() as u32, ownership.logs_total);
+        ownership.shard_logs.extend(later.map(|shard| Some(default_log(ShardNumber(shard), logs_total))));
+        if ownership.fill(has_replica) {
+            save(runtime, &path, &ownership).await?;
+        }
+        remove_copies(runtime, config, ownership.logs_total, Copies::Unfinished).await;
+        if cores > ownership.logs_total {
+            hand_off(runtime, config, &path, &mut ownership, has_replica, cores).await?;
+        }
+        Ok(ownership)
+    })
 }
 
 /// Fails if the data directory contains logs although the file `missing` does not exist. The cluster record and the

@@ -5,15 +5,17 @@ use std::time::Duration;
 
 use krita_engine::Store;
 use krita_node_api::context::Lifecycle;
-use krita_runtime::Runtime;
+use krita_runtime::{OwnedFuture, Runtime};
 
 /// A shard's size may be too low for about this long after a Raft snapshot or a merge of runs.
 const INTERVAL: Duration = Duration::from_secs(2);
 
 /// Runs until the core ends.
-pub async fn sample_sizes(runtime: Runtime, lifecycle: Rc<Lifecycle>, store: Store) {
-    while !lifecycle.is_ending() {
-        store.sample_runs().await;
-        runtime.sleep(INTERVAL).await;
-    }
+pub fn sample_sizes(runtime: Runtime, lifecycle: Rc<Lifecycle>, store: Store) -> OwnedFuture<()> {
+    Box::pin(async move {
+        while !lifecycle.is_ending() {
+            store.sample_runs().await;
+            runtime.sleep(INTERVAL).await;
+        }
+    })
 }

@@ -4,15 +4,15 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use futures_util::future::join_all;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::history::Position;
 use krita_node_replica::context::fan_out::RETRY_BACKOFF;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
+use krita_proto::trees::CollectTree as _;
 use krita_proto::v1::{self, HistoryMode};
-use krita_runtime::{Instant, timeout};
+use krita_runtime::{Instant, join_all, timeout};
 
 use crate::changes::history::api::{History, HistoryError, RANGES_MAX, RangeAfter};
 use crate::changes::history::large_values;
@@ -58,7 +58,7 @@ impl<H: Host> HistoryClient<H> {
             let ring = self.router.host().ring();
             let parts: Vec<_> = missing.iter().flat_map(|range| ring.parts(*range)).collect();
             if left.is_zero() {
-                let shards: BTreeSet<ShardNumber> = parts.iter().map(|(shard, _)| *shard).collect();
+                let shards: BTreeSet<ShardNumber> = parts.iter().map(|(shard, _)| *shard).collect_tree();
                 return Err(HistoryError::Unavailable { shards: shards.into_iter().collect(), failure });
             }
             missing = parts.iter().map(|(_, part)| *part).collect();

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use krita_node_machine::history::{Position, ring_position_of};
 use krita_proto::placement::KeyPlacement;
 use krita_proto::ring::HashRange;
+use krita_proto::trees::CollectTree as _;
 use krita_proto::v1;
 
 use crate::changes::history::page::size_of_change;
@@ -147,7 +148,7 @@ impl Merge {
     }
 
     fn of(parts: Vec<Part>) -> Self {
-        Self { fronts: parts.iter().map(Part::front).zip(0..).collect(), parts }
+        Self { fronts: parts.iter().map(Part::front).zip(0..).collect_tree(), parts }
     }
 
     fn first(&self) -> &(Front, usize) {

@@ -9,7 +9,6 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use krita_engine::PinnedView;
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
@@ -28,7 +27,7 @@ use krita_proto::error::ErrorCode;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1::{self, HistoryMode};
-use krita_runtime::{Instant, Notify, Runtime, TaskClass, timeout};
+use krita_runtime::{Instant, Notify, Runtime, TaskClass, join_all, timeout};
 
 use crate::changes::history::api::{RANGES_MAX, RangeAfter};
 use crate::changes::history::page::{ShardPage, position_from_wire, position_to_wire};

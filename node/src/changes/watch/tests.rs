@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::{join, join_all};
+use futures_util::future::join;
 use krita_net::MemoryBudget;
 use krita_node_api::metrics::CoreMetrics;
 use krita_node_api::request::long_poll::Receipts;
@@ -22,7 +22,7 @@ use krita_proto::ring::{HashRange, slice_of};
 use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;
 use krita_proto::v1::watch::From;
-use krita_runtime::{Instant, Runtime};
+use krita_runtime::{Instant, Runtime, join_all};
 use proptest::prelude::*;
 use prost::Message as _;
 

@@ -3,14 +3,13 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::{Failure, NodeFailure};
 use krita_node_meta::identity;
 use krita_node_meta::identity::forming::{Forming, Request, RequestBody};
 use krita_node_meta::identity::{ClusterId, ClusterRecord, ClusterState};
 use krita_proto::v1;
-use krita_runtime::TaskClass;
+use krita_runtime::{TaskClass, join_all};
 
 use super::{Bootstrap, LOG_EVERY_ROUNDS, Membership};
 use crate::cluster::links::NodeLinks;

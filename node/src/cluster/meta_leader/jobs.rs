@@ -7,7 +7,6 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use krita_node_api::context::MetaView;
 use krita_node_base::failure::Failure;
 use krita_node_meta::driver::{Next, ShardOrder, ShardView, Waiting};
@@ -18,6 +17,7 @@ use krita_node_meta::{
 use krita_node_replica::context::Handles;
 use krita_node_replica::peers::Peers;
 use krita_proto::v1::OrderOutcome;
+use krita_runtime::join_all;
 
 use super::health::Health;
 use crate::cluster::host::{MetaGroup, ShardRequests, Splits};

@@ -18,6 +18,7 @@ use krita_node_meta::planner::factor::Outages;
 use krita_node_meta::planner::waits::Waits;
 use krita_node_meta::{Command, FEATURE_MAX, Member, MemberState, MetaState, NodeDescription, NodeNumber};
 use krita_node_replica::context::{Handles, LogClock};
+use krita_proto::trees::CollectTree as _;
 use krita_raft::Term;
 use krita_runtime::{Instant, Runtime};
 
@@ -144,7 +145,7 @@ impl<H: MetaGroup + ShardRequests + Splits + AuditTrail> MetaLeader<H> {
 fn address_commands(state: &MetaState, live_address: impl Fn(&Member) -> Option<String>) -> Vec<Command> {
     let members = || state.members().filter(|member| member.state != MemberState::Retired);
     let live: BTreeMap<NodeNumber, String> =
-        members().filter_map(|member| Some((member.number, live_address(member)?))).collect();
+        members().filter_map(|member| Some((member.number, live_address(member)?))).collect_tree();
     let must_release = |member: &&Member| {
         let has_moved = live.get(&member.number).is_some_and(|address| *address != member.node.address);
         has_moved && live.values().any(|address| *address == member.node.address)

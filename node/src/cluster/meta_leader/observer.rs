@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use krita_node_api::context::{LocalNode, MetaView};
 use krita_node_meta::order::{Order, to_wire};
 use krita_node_meta::planner::Observed;
@@ -18,7 +17,8 @@ use krita_node_meta::planner::waits::Waits;
 use krita_node_meta::{META_SHARD, MetaState, NodeNumber, ShardNumber};
 use krita_node_replica::context::{Handles, LogClock, ReplicaSet};
 use krita_node_replica::peers::Peers;
-use krita_runtime::{Instant, Runtime};
+use krita_proto::trees::CollectTree as _;
+use krita_runtime::{Instant, Runtime, join_all};
 
 use crate::cluster::host::ShardRequests;
 
@@ -85,7 +85,7 @@ impl Observer {
         let reports: Vec<_> = join_all(polls).await.into_iter().flatten().collect();
         let now_ms = self.runtime.now().since(self.node.started_at()).as_millis() as u64;
         let free_bytes =
-            state.members().map(|member| (member.number, self.free_bytes(member.number))).collect();
+            state.members().map(|member| (member.number, self.free_bytes(member.number))).collect_tree();
         self.meta.update_observed(|observed| {
             observed.statistics.update(state, &reports, now_ms);
             observed.free_bytes = free_bytes;
@@ -109,7 +109,7 @@ impl PollSchedule {
         }
         let polled = Statistics::measurable(state).map(|shard| (self.0.get(&shard).copied(), shard));
         let mut shards: Vec<(Option<Instant>, ShardNumber)> = polled.collect();
-        self.0 = shards.iter().filter_map(|(at, shard)| Some((*shard, (*at)?))).collect();
+        self.0 = shards.iter().filter_map(|(at, shard)| Some((*shard, (*at)?))).collect_tree();
         shards.retain(|(at, _)| at.is_none_or(|at| at + POLL_INTERVAL <= now));
         shards.sort_unstable();
         shards.truncate(POLLS_PER_ROUND_MAX);

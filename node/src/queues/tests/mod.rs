@@ -12,7 +12,7 @@ use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures_util::future::{join, join_all};
+use futures_util::future::join;
 use krita_node_api::queue::layout::{Area, Layout, parse};
 use krita_node_api::rejection::refusal_of;
 use krita_node_api::request::{Action, ClientRequest, ShardOperation, ShardRequest};
@@ -37,7 +37,7 @@ use krita_proto::sharding::ShardRing;
 use krita_proto::v1;
 use krita_proto::v1::change_queue::Change;
 use krita_proto::v1::operation::Operation as Kind;
-use krita_runtime::Instant;
+use krita_runtime::{Instant, join_all};
 use prost::Message as _;
 
 use crate::expiry::tests::{Fixture, SHARD, TIMEOUT, operation};

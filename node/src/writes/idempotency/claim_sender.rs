@@ -168,9 +168,9 @@ fn without_hint(failure: Failure) -> Failure {
 
 #[cfg(test)]
 mod tests {
-    use futures_util::future::join_all;
     use krita_node_replica::context::testing::run;
     use krita_runtime::Runtime;
+    use krita_runtime::join_all;
 
     use super::*;
     use crate::writes::idempotency::tests::receipt;

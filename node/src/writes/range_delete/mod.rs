@@ -26,7 +26,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt as _};
 use krita_node_api::metrics::CoreMetrics;
 use krita_node_api::range::delete::{RangeDelete, VersionBound};
@@ -41,8 +40,9 @@ use krita_proto::range_delete::{REPORTED_QUEUES_MAX, with_report};
 use krita_proto::ring::HashRange;
 use krita_proto::routing::SCAN_ITEMS_MAX;
 use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};
+use krita_proto::trees::CollectTree as _;
 use krita_proto::v1;
-use krita_runtime::{Instant, Runtime};
+use krita_runtime::{Instant, Runtime, join_all};
 
 use events::DeleteEvents;
 
@@ -330,7 +330,7 @@ pub(crate) fn only_fixes_bound(request: &RangeDelete, feature: u32) -> bool {
 
 /// The queues to which some of the keys belong.
 fn queues_of(items: &[v1::ScanItem]) -> BTreeSet<String> {
-    items.iter().filter_map(|item| Some(QueueKey::in_partition(&item.key)?.queue.to_owned())).collect()
+    items.iter().filter_map(|item| Some(QueueKey::in_partition(&item.key)?.queue.to_owned())).collect_tree()
 }
 
 /// Groups ascending keys by shard, and also by slice if the feature version requires that. The groups' batches

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use krita_proto::trees::CollectTree as _;
 use kritaclient::blocking::Client;
 use kritaclient::{MemberHealth, Profile, v1};
 
@@ -30,7 +31,7 @@ pub(super) fn evaluate(members: &[MemberHealth]) -> Vec<Check> {
     }
     let gone = gone(&reports);
     let mut checks: Vec<Check> = gone.values().cloned().collect();
-    checks.extend(partitions(&reports, &gone.keys().copied().collect()));
+    checks.extend(partitions(&reports, &gone.keys().copied().collect_tree()));
     if checks.is_empty() {
         let nodes = reports.len();
         checks

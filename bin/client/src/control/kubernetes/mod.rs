@@ -12,6 +12,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use clap::Args;
 use krita_net::certificates::{AUTHORITY_NAME, Authority, CertifiedKey, Validity, authority};
+use krita_proto::trees::CollectTree as _;
 use krita_toolkit::certificates::Certificate;
 use ring::rand::{SecureRandom, SystemRandom};
 use serde_json::{Value, json};
@@ -191,7 +192,7 @@ fn first_certificate(pem: &str) -> Result<Certificate, String> {
 /// A certificate's names without the loopback addresses, of which a certificate from Helm's templates has fewer.
 fn remote_names(certificate: &Certificate) -> BTreeSet<String> {
     let is_remote = |name: &&String| !name.parse().is_ok_and(|address: IpAddr| address.is_loopback());
-    certificate.names.iter().filter(is_remote).cloned().collect()
+    certificate.names.iter().filter(is_remote).cloned().collect_tree()
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use krita_proto::trees::CollectTree as _;
 use kritaclient::admin::all_settings;
 use kritaclient::{ErrorCode, MemberHealth, v1};
 use prost::Message as _;
@@ -116,7 +117,7 @@ pub(super) fn requests(status: &v1::NodeStatusReply) -> Value {
         json!({
             "operation": it.operation, "key": key(&it.key), "took_us": it.took_us, "ago_ms": it.ago_ms,
             "error": (it.error != 0).then(|| ErrorCode::from_number(it.error).to_string()),
-            "stages_us": it.stages.unwrap_or_default().passed().iter().copied().collect::<BTreeMap<_, _>>(),
+            "stages_us": it.stages.unwrap_or_default().passed().iter().copied().collect_tree::<BTreeMap<_, _>>(),
         })
     });
     let hot = status.hot_keys.iter().map(|it| json!({ "key": key(&it.key), "per_second": it.per_second }));

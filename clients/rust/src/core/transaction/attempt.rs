@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use krita_proto::released::v1;
 use krita_proto::ring::Ring;
+use krita_proto::trees::CollectTree as _;
 
 use super::jobs::JobBuffer;
 use super::query::{QueryKind, QueryRead, has_filter};
@@ -240,7 +241,7 @@ impl Attempt {
         if let (Some(ring), None) = (ring, &self.job_ids) {
             // Counters and read keys are often shared, so they would attract all jobs to one busy shard.
             let puts = self.writes.iter().filter(|(_, write)| matches!(write, Write::Put(..)));
-            let shards: BTreeSet<u32> = puts.map(|(key, _)| ring.shard_of(key)).collect();
+            let shards: BTreeSet<u32> = puts.map(|(key, _)| ring.shard_of(key)).collect_tree();
             if shards.is_empty() {
                 return self.send_job(queue, job, ids);
             }

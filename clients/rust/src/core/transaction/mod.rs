@@ -54,6 +54,7 @@ use bytes::Bytes;
 use krita_proto::error::ErrorCode;
 use krita_proto::ring::Ring;
 use krita_proto::routing::BATCH_OPERATIONS_MAX;
+use krita_proto::trees::CollectTree as _;
 
 pub use self::attempt::{Attempt, Source};
 pub use self::commit::Commit;
@@ -550,9 +551,9 @@ impl Transaction {
     /// Replaces the attempt with an empty one, records its footprint, and returns the next attempt's strategy.
     fn remember_attempt(&mut self, now: Timestamp, ring: Option<&Ring>) -> Strategy {
         let attempt = std::mem::take(&mut self.attempt);
-        let mut read: BTreeSet<Bytes> = attempt.keys_read().chain(&self.rejected).cloned().collect();
+        let mut read: BTreeSet<Bytes> = attempt.keys_read().chain(&self.rejected).cloned().collect_tree();
         let mut ranges: Vec<KeyRange> = attempt.ranges_read().collect();
-        let written: BTreeSet<Bytes> = attempt.keys_written().cloned().collect();
+        let written: BTreeSet<Bytes> = attempt.keys_written().cloned().collect_tree();
         let is_late = 3 * now.since(self.began) > self.deadline.since(self.began);
         let keeps_conflicting =
             self.conflicts >= CONFLICTS_BEFORE_SNAPSHOT || (self.conflicts > 1 && is_late);
@@ -588,7 +589,7 @@ impl Transaction {
         match strategy {
             Strategy::Lock => {
                 let modes =
-                    self.footprint.read.iter().map(|key| (key.clone(), self.lock_mode(key))).collect();
+                    self.footprint.read.iter().map(|key| (key.clone(), self.lock_mode(key))).collect_tree();
                 let ranges = self.footprint.ranges.clone();
                 let plan = self.locks.plan(modes, ranges, Intent::Read, context.ring);
                 self.lock(plan, context)

@@ -6,6 +6,7 @@ use std::ops::Bound;
 use bytes::Bytes;
 use krita_proto::keys::successor;
 use krita_proto::routing::TRANSACTION_RANGE_KEYS_MAX;
+use krita_proto::trees::CollectTree as _;
 
 use super::write::Write;
 use crate::error::{Error, Result};
@@ -70,7 +71,7 @@ impl RangeRead {
         let range = KeyRange::of_scan(&options);
         let from_start = writes.range::<Bytes, _>((Bound::Included(&range.start), Bound::Unbounded));
         let within = from_start.take_while(|(key, _)| range.contains(key));
-        let writes = within.map(|(key, write)| (key.clone(), write.clone())).collect();
+        let writes = within.map(|(key, write)| (key.clone(), write.clone())).collect_tree();
         Self { options, direction, writes, found: Vec::new() }
     }
 
@@ -117,7 +118,8 @@ impl RangeRead {
         if options.limit == Some(0) || requested.is_empty() {
             return (Ok(Vec::new()), None);
         }
-        let mut merged: BTreeMap<&Bytes, Option<&Record>> = writes.keys().map(|key| (key, None)).collect();
+        let mut merged: BTreeMap<&Bytes, Option<&Record>> =
+            writes.keys().map(|key| (key, None)).collect_tree();
         merged.extend(found.iter().map(|(key, record)| (key, Some(record))));
         merged.retain(|key, _| writes.get(*key) != Some(&Write::Delete));
 

@@ -11,6 +11,7 @@ use krita_node_api::topology::cluster::Cluster;
 use krita_node_meta::ShardNumber;
 use krita_proto::error::ErrorCode;
 use krita_proto::sharding::ShardRing;
+use krita_proto::trees::CollectTree as _;
 use krita_proto::v1;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -146,7 +147,7 @@ impl ShardReports {
                 replicas.entry(ShardNumber(replica.shard)).or_default().push((member.number, replica));
             }
         }
-        let ranges: BTreeMap<ShardNumber, _> = cluster.ring().shards().collect();
+        let ranges: BTreeMap<ShardNumber, _> = cluster.ring().shards().collect_tree();
         let report = |shard: ShardNumber| {
             let replicas = replicas.get(&shard).map_or(&[][..], Vec::as_slice);
             let statuses = || replicas.iter().map(|(_, replica)| *replica);

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use krita_proto::routing::SCAN_ITEMS_MAX;
+use krita_proto::trees::CollectTree as _;
 use krita_proto::v1;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -259,7 +260,7 @@ impl<'a> RangeDeleted<'a> {
         Self {
             deleted: reply.deleted,
             cursor: non_empty(&reply.cursor),
-            queues: reply.queues.iter().cloned().collect(),
+            queues: reply.queues.iter().cloned().collect_tree(),
         }
     }
 }

@@ -43,6 +43,7 @@ use krita_proto::feature::Feature;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_raft::{EntryKind, Index};
+use krita_runtime::OwnedFuture;
 use prost::Message as _;
 
 use super::{APPLY_TIMEOUT, Members, POLL_INTERVAL, RangeRepairer, Target, failed, unusable};
@@ -59,16 +60,23 @@ const MAY_HAVE_COPY: &str = "another replica may have a copy; wait for the repai
 
 impl RangeRepairer {
     /// Lists a shard's lost ranges, and drops their unreadable keys if the list has this digest.
-    pub async fn drop_lost(self: Rc<Self>, shard: ShardNumber, digest: u64, responder: Responder) {
-        let Some(target) = self.replicas.inspect(shard, |replica| self.target(replica)) else {
-            return responder.fail(&unusable());
-        };
-        if !self.dropping.borrow_mut().insert(target.id) {
-            return responder.fail(&Failure::unavailable("the shard is already dropping its lost keys"));
-        }
-        responder.result(target.drop_lost(digest).await);
-        self.replicas.with_replica(shard, |replica| replica.damage.is_dropping = false);
-        self.dropping.borrow_mut().remove(&target.id);
+    pub fn drop_lost(
+        self: Rc<Self>,
+        shard: ShardNumber,
+        digest: u64,
+        responder: Responder,
+    ) -> OwnedFuture<()> {
+        Box::pin(async move {
+            let Some(target) = self.replicas.inspect(shard, |replica| self.target(replica)) else {
+                return responder.fail(&unusable());
+            };
+            if !self.dropping.borrow_mut().insert(target.id) {
+                return responder.fail(&Failure::unavailable("the shard is already dropping its lost keys"));
+            }
+            responder.result(target.drop_lost(digest).await);
+            self.replicas.with_replica(shard, |replica| replica.damage.is_dropping = false);
+            self.dropping.borrow_mut().remove(&target.id);
+        })
     }
 }
 

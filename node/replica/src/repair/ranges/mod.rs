@@ -46,7 +46,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::{Either, join_all, select};
+use futures_util::future::{Either, select};
 use krita_engine::{DamagedRange, KeyRange, RangeCopy, ShardId, Store};
 use krita_node_api::context::{Lifecycle, MetaView};
 use krita_node_base::failure::Failure;
@@ -54,7 +54,7 @@ use krita_node_meta::{MemberState, NodeNumber};
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_raft::{Index, ReplicaId};
-use krita_runtime::{Backoff, Instant, Runtime, TaskClass};
+use krita_runtime::{Backoff, Instant, Runtime, TaskClass, join_all};
 use prost::Message as _;
 
 use crate::context::{Handles, LeaderHandle, ReplicaSet};

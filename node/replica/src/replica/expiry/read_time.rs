@@ -14,6 +14,7 @@ use krita_node_machine::command::step::{KeyRange, Step, TransactionId};
 use krita_node_machine::expiry::has_expired;
 use krita_node_machine::fork::locks_key;
 use krita_node_machine::transactions::{LockTime, Transactions};
+use krita_proto::trees::CollectTree as _;
 
 /// The time at which a read evaluates deadlines.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -130,7 +131,7 @@ impl ReadTime {
 impl LockTimes {
     pub(super) fn of_keys<'a>(transactions: &Transactions, keys: impl Iterator<Item = &'a Bytes>) -> Self {
         let keys = keys.filter_map(|key| Some((key.clone(), transactions.oldest_lock(key)?)));
-        Self { keys: keys.collect(), ..Self::default() }
+        Self { keys: keys.collect_tree(), ..Self::default() }
     }
 
     pub(super) fn of_range(transactions: &Transactions, range: &KeyRange) -> Self {

@@ -12,6 +12,7 @@
 use krita_node_base::failure::Failure;
 use krita_node_meta::driver::ShardAction;
 use krita_node_meta::{NodeNumber, Role, generation_of, node_of};
+use krita_proto::trees::CollectTree as _;
 use krita_proto::v1;
 use krita_proto::v1::OrderOutcome;
 use krita_raft::{
@@ -66,7 +67,7 @@ fn change_of(action: ShardAction) -> Option<ConfigurationChange> {
     match action {
         ShardAction::AddLearner(id) => Some(ConfigurationChange::add(id)),
         ShardAction::Swap { promote, demote } => Some(ConfigurationChange {
-            demote: demote.into_iter().collect(),
+            demote: demote.into_iter().collect_tree(),
             ..ConfigurationChange::promote(promote)
         }),
         ShardAction::RemoveLearner(id) => Some(ConfigurationChange::remove([id])),

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
-use futures_util::future::join_all;
 use krita_net::{Lane, MemoryBudget};
 use krita_node_api::responder::{ReplySink, Responder};
 use krita_node_base::failure::Failure;
@@ -15,7 +14,7 @@ use krita_node_replica::context::testing::{self, Responses};
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::FrameKind;
 use krita_proto::v1::{self, HistoryMode};
-use krita_runtime::{Runtime, TaskClass, timeout};
+use krita_runtime::{Runtime, TaskClass, join_all, timeout};
 use prost::Message as _;
 
 use super::service::{GATHER_MAX, READS_MAX, SESSION_CHECK_INTERVAL};

@@ -1,11 +1,11 @@
 //! Writes whose keys the leader claims, on a real replica. Its shard stores all claims, so a put carries its own.
 
-use futures_util::future::join_all;
 use krita_node_api::request::{Action, Write};
 use krita_node_meta::testing::apply;
 use krita_node_meta::{Command, Version};
 use krita_node_replica::replica::proposer::KeyClaim;
 use krita_proto::error::ErrorCode;
+use krita_runtime::join_all;
 
 use super::*;
 use crate::expiry::tests::{TIMEOUT, operation};
