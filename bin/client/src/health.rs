@@ -27,6 +27,9 @@ pub fn require_healthy(members: &[MemberHealth]) -> Result {
     if all_healthy { Ok(()) } else { Err(Failure::Unhealthy) }
 }
 
+/// An alias of [`require_healthy`], kept because it was part of a release.
+pub use self::require_healthy as judge;
+
 /// Fails if a member rejected the token or the client's configuration. Returns the first such error.
 pub(crate) fn check_access(members: &[MemberHealth]) -> Result {
     let mut errors = members.iter().filter_map(|member| member.status.as_ref().err());

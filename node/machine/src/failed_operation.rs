@@ -28,7 +28,7 @@ pub enum FailedOperation {
 }
 
 /// The bit that marks a position in the client's request.
-const IN_REQUEST: u16 = 0x8000;
+pub const IN_REQUEST: u16 = 0x8000;
 const DIVIDED: u16 = u16::MAX - 1;
 const SETTLED: u16 = u16::MAX;
 

@@ -12,6 +12,9 @@ use crate::command::step::Step;
 use crate::command::{OPERATIONS_MAX, WriteCommand};
 use crate::{FailedOperation, Outcome};
 
+#[doc(hidden)]
+pub use crate::failed_operation::IN_REQUEST;
+
 /// The rank of the first key at or after the anchor. The keys before it have lower ranks.
 const RANK_OF_ANCHOR: usize = 2 * OPERATIONS_MAX;
 
