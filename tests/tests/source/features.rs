@@ -1,5 +1,5 @@
-//! Testing one crate must use the same dependency features as testing the workspace, so that nothing is compiled twice.
-//! The crate `krita-features` ensures that; this test reports the features that are missing from that crate.
+//! Testing one crate, or building one program, must use the same dependency features as testing the workspace, so that
+//! nothing is compiled twice. The crate `krita-features` ensures that; this test reports the features that it lacks.
 
 #![allow(clippy::disallowed_methods, reason = "it asks cargo")]
 
@@ -11,6 +11,9 @@ use krita_tests::source::{assert_none, root};
 
 /// The crates that are not checked. Each has no dependencies, has no Rust tests, or consists only of dependencies.
 const EXCEPTED: [&str; 4] = ["krita-raft", "krita-console", "krita-python", "krita-features"];
+
+/// The packages with programs, which are also built without their development dependencies.
+const PROGRAMS: [&str; 3] = ["krita", "krita-bench", "krita-init"];
 
 /// Returns the enabled feature sets of each package version. A package can have two: one for the target, and one for
 /// build scripts and macros.
@@ -33,13 +36,14 @@ fn each_crate_uses_the_same_dependency_features_as_the_workspace() {
     let all = features(&["--workspace"]);
     let members = all.keys().filter_map(|package| package.split_once(' ')).map(|(name, _)| name);
     let members = members.filter(|name| name.starts_with("krita-") && !EXCEPTED.contains(name));
+    let tested = members.map(|member| [member, "--edges=normal,build,dev"]);
     let mut findings = BTreeSet::new();
-    for member in members {
-        for (package, wanted) in features(&["--package", member]) {
+    for [member, edges] in tested.chain(PROGRAMS.map(|program| [program, "--edges=no-dev"])) {
+        for (package, wanted) in features(&["--package", member, edges]) {
             for features in wanted.difference(&all[&package]) {
                 findings.insert(format!(
-                    "{package} has only [{features}] when a crate is tested by itself: give it in \
-                     tests/features/Cargo.toml those of {:?}",
+                    "{package} has only [{features}] when {member} is built by itself: give it in \
+                     bin/features/Cargo.toml those of {:?}",
                     all[&package]
                 ));
             }

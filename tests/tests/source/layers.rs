@@ -117,17 +117,17 @@ const MAY_DEPEND_ON: [(&str, &[&str], &str); 32] = [
     ("bin/version", &[], "it changes with each commit, so only programs may depend on it"),
     (
         "bin/krita",
-        &["cli", "console", "runtime", "server", "version"],
+        &["cli", "console", "features", "runtime", "server", "version"],
         "thin mains: the work is in the libraries",
     ),
     (
         "bin/init",
-        &["cli", "console", "runtime", "server", "version"],
+        &["cli", "console", "features", "runtime", "server", "version"],
         "a thin main: the work is in the libraries",
     ),
     (
         "bin/bench",
-        &["cli", "client", "net", "proto", "runtime", "version"],
+        &["cli", "client", "features", "net", "proto", "runtime", "version"],
         "the load generator is only a client",
     ),
     ("tests", &["client", "engine", "net", "proto", "runtime"], "these tests start real nodes as processes"),
@@ -136,7 +136,7 @@ const MAY_DEPEND_ON: [(&str, &[&str], &str); 32] = [
         &["client", "engine", "net", "node", "proto", "raft", "runtime", "tests"],
         "simulated clusters see everything",
     ),
-    ("tests/features", &["runtime"], "it only unifies the features of third-party crates"),
+    ("bin/features", &["runtime"], "it only unifies the features of third-party crates"),
     (
         "tests/fuzz",
         &[
