@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use crate::steps::{Steps, cargo, succeed, target};
 
 /// The latest release. It has the whole API of every release since c25210a.
-const BASELINE: &str = "0ab8f97";
+const BASELINE: &str = "59a6f54";
 
 /// The package and library names of the crates that define the API, each after its dependencies.
 const CRATES: [(&str, &str); 3] =

@@ -66,7 +66,7 @@ def _prepare(options: Namespace) -> None:
     if options.minutes > MINUTES_MAX:
         raise BenchmarkError(f"--minutes must be at most {MINUTES_MAX}")
     if options.jwt:
-        raise BenchmarkError("cannot use --jwt: the older release does not support it")
+        raise BenchmarkError("cannot use --jwt: the soak test authenticates only with tokens")
     for name in "kritactl", "kritaclient", "krita-bench":
         find(krita_programs(options) / name, "--programs")
     find(options.older.absolute() / "kritactl", "--older")

@@ -67,7 +67,7 @@ class Observer:
         sample = Sample(self.now(), sum(self._checkouts.per_second), archiver_bytes, {})
         metrics = {}
         for host, process in list(self._site.processes.items()):
-            # A node that is down does not respond. One that is starting or runs the older release lacks some metrics.
+            # A node that is down does not respond. One that is starting or runs the older release may lack metrics.
             with suppress(BenchmarkError, KeyError):
                 metrics[host.name] = self._site.metrics(host)
                 sample.nodes[host.name] = _usage(host, process.pid, metrics[host.name])

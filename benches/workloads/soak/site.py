@@ -77,7 +77,7 @@ class Site(Krita):
             case Kind.UPGRADE:
                 self._wait_for_command(*self.kritactl("node", "may-stop", host.name))
                 expect(f"the exit status of {host.name}", self.stop(host), 0)
-                # This affects only the nodes that start from now on. The older release cannot encrypt.
+                # This affects only the nodes that start from now on. The older release has run without encryption.
                 self.server = self.programs / "kritad"
                 self.options.encrypt_at_rest = True
                 self._restart(host)

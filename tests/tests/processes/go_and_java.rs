@@ -1,6 +1,7 @@
 //! The lints, unit tests and examples of the Go and Java clients. The conformance suite tests their behavior.
 
 use std::path::Path;
+use std::process::Command;
 
 use krita_tests::clients::{go_program, java_program, succeed, tool};
 use krita_tests::process::{Cluster, TestDirectory, command_path};
@@ -34,15 +35,21 @@ fn java_client_passes_its_lints() {
     succeed(checkstyle.args(["-c", "checkstyle.xml", "src", "tools", "examples"]));
 }
 
-#[test]
-fn java_client_passes_its_tests() {
-    let Some(mut maven) = tool("java", "mvn") else { return };
+/// Returns the command that runs the Java client's tests offline. Without its tools, prints `SKIP` and returns `None`.
+pub(crate) fn maven_verify() -> Option<Command> {
+    let mut maven = tool("java", "mvn")?;
     if !Path::new("/usr/share/maven-repo/org/apache/maven/plugins/maven-surefire-plugin/2.22.3").exists() {
         println!("SKIP: the tests of clients/java need Debian's Maven plugins, which .ci/run lists");
-        return;
+        return None;
     }
-    let (cluster, output) = (Cluster::start_automatic(1), TestDirectory::new("java"));
     maven.args(["-B", "-q", "-s", "debian-settings.xml", "-Ddebian", "verify"]);
+    Some(maven)
+}
+
+#[test]
+fn java_client_passes_its_tests() {
+    let Some(mut maven) = maven_verify() else { return };
+    let (cluster, output) = (Cluster::start_automatic(1), TestDirectory::new("java"));
     succeed(with_cluster(&mut maven, &cluster).env("KRITAD", command_path("kritad")));
     let Some(mut transfer) = java_program("examples", "Transfer", output.path()) else { return };
     succeed(with_cluster(&mut transfer, &cluster));

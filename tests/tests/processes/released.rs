@@ -20,13 +20,16 @@ use serde_json::{Value, json};
 const START_MAX: Duration = Duration::from_secs(60);
 
 /// The releases whose data has a role, a token, a setting, a feed and an index.
-const WITH_METADATA: [&str; 3] = ["e307288", "c25210a", WITH_CARDS];
+const WITH_METADATA: [&str; 4] = ["e307288", "c25210a", "0ab8f97", WITH_LEDGER];
 
 /// The releases whose data also has queued jobs, and orders with a unique index, a compound index and a quota.
-const WITH_ORDERS: [&str; 2] = ["c25210a", WITH_CARDS];
+const WITH_ORDERS: [&str; 3] = ["c25210a", "0ab8f97", WITH_LEDGER];
 
-/// The release whose data also has a scheduled job, and cards that are unique per hash tag.
-const WITH_CARDS: &str = "0ab8f97";
+/// The releases whose data also has a scheduled job, and cards that are unique per hash tag.
+const WITH_CARDS: [&str; 2] = ["0ab8f97", WITH_LEDGER];
+
+/// The release whose data also has a token with the `create` permission. It has an encrypted directory too.
+const WITH_LEDGER: &str = "59a6f54";
 
 /// A running node. Dropping it kills the process.
 struct Node(Child);
@@ -92,7 +95,8 @@ fn data_directories_of_earlier_releases_open_without_data_loss() {
     let mut tried = 0;
     for release in releases.filter(|path| path.is_dir()) {
         let commit = release.file_name().unwrap().to_str().unwrap();
-        for state in ["clean", "killed"] {
+        let encrypted = (commit == WITH_LEDGER).then_some("encrypted");
+        for state in ["clean", "killed"].into_iter().chain(encrypted) {
             let (directory, port) = (TestDirectory::new(&format!("released-{state}")), free_ports(1));
             unpack(&release.join(format!("{state}.tar.gz")), directory.path());
             let wanted = expected_keys(commit, state);
@@ -120,7 +124,7 @@ fn data_directories_of_earlier_releases_open_without_data_loss() {
             tried += 1;
         }
     }
-    assert!(tried >= 10, "there is data to open");
+    assert!(tried >= 13, "there is data to open");
 }
 
 /// Reads a release's `STATE.txt`. gzip looks for `STATE.txt.gz` if that is missing, and copies plain text unchanged.
@@ -175,12 +179,15 @@ fn check_orders(commit: &str, folder: &Path, port: u16) {
     };
     await_list("quota", &["prefix", "limit_bytes", "used_bytes"], json!([["order/", 1 << 30, 225_384]]));
     let mut indexes = json!([[["note"], "ready"], [["number"], "ready"], [["status", "number"], "ready"]]);
-    if commit == WITH_CARDS {
+    if WITH_CARDS.contains(&commit) {
         indexes.as_array_mut().unwrap().insert(0, json!([["name"], "ready"]));
     }
     await_list("index", &["fields", "state"], indexes);
-    if commit == WITH_CARDS {
+    if WITH_CARDS.contains(&commit) {
         check_cards(folder, port);
+    }
+    if commit == WITH_LEDGER {
+        check_ledger(folder, port);
     }
     let duplicate = client(folder, port, &["put", "order/new", r#"{"number":105}"#]).expect(1);
     assert!(duplicate.stderr.contains("UNIQUE_VIOLATION"), "{}", duplicate.stderr);
@@ -204,6 +211,14 @@ fn check_cards(folder: &Path, port: u16) {
     assert!(client(folder, port, &peek).expect(0).json_lines().is_empty());
 }
 
+/// Uses the token in the data of [`WITH_LEDGER`], with a new secret. This changes the data.
+fn check_ledger(folder: &Path, port: u16) {
+    let rotated = control(folder, port, &["token", "rotate", "ledger", "-o", "json"]).expect(0).json();
+    let put = ["--token", rotated["secret"].as_str().expect("it has a secret"), "put", "ledger/new", "1"];
+    client(folder, port, &[&put[..], &["--if-version", "0"]].concat()).expect(0);
+    client(folder, port, &put).expect(4);
+}
+
 #[test]
 fn format_1_backups_can_be_extended_incrementally_and_restored() {
     continue_and_restore("68267a6", "backups/2026-12-25T21-43-16Z");
@@ -221,13 +236,19 @@ fn backups_with_jobs_a_unique_index_and_a_quota_can_be_extended_and_restored() {
 
 #[test]
 fn backups_with_a_scheduled_job_and_a_per_tag_index_can_be_extended_and_restored() {
-    continue_and_restore(WITH_CARDS, "backups/2026-12-31T02-35-49Z");
+    continue_and_restore("0ab8f97", "backups/2026-12-31T02-35-49Z");
+}
+
+#[test]
+fn backups_with_the_create_permission_can_be_extended_and_restored() {
+    continue_and_restore(WITH_LEDGER, "backups/2027-01-04T17-29-46Z");
 }
 
 #[test]
 fn archives_restore_the_times_before_and_after_their_changes() {
     restore_archive("c25210a", "2026-12-28T18:22:55Z");
-    restore_archive(WITH_CARDS, "2026-12-31T02:35:44Z");
+    restore_archive("0ab8f97", "2026-12-31T02:35:44Z");
+    restore_archive(WITH_LEDGER, "2027-01-04T17:29:41Z");
 }
 
 fn restore_archive(commit: &str, before_changes: &str) {
@@ -276,7 +297,7 @@ fn continue_and_restore(commit: &str, last_backup: &str) {
     for (location, created) in locations.iter().zip(created) {
         let created = created.expect(0).json();
         // No key has changed. Each backup has its own copy of the idempotency records, until they expire.
-        let record_bytes = if commit == WITH_CARDS { 275 } else { 0 };
+        let record_bytes = if WITH_CARDS.contains(&commit) { 275 } else { 0 };
         assert!(created["bytes"].as_u64().is_some_and(|bytes| bytes <= record_bytes), "{created}");
         assert_eq!(created["needs"].as_array().map(Vec::len), Some(2), "{created}");
         control(&["backup", "verify", location]).expect(0);

@@ -7,11 +7,13 @@
 use std::process::Command;
 use std::time::Duration;
 
+use krita_tests::clients::tool;
 use krita_tests::npm::with_tools;
 use krita_tests::process::{Cluster, TestDirectory, command_path};
 use krita_tests::python::{run, with_package};
 use krita_tests::release;
 
+use crate::go_and_java::maven_verify;
 use crate::python::with_cluster;
 
 const SUITE_MAX: Duration = Duration::from_secs(900);
@@ -30,6 +32,12 @@ fn long_python_tests_of_0ab8f97_pass() {
 
 #[test]
 #[ignore = "long suite"]
+fn long_python_tests_of_59a6f54_pass() {
+    python_tests_pass("59a6f54");
+}
+
+#[test]
+#[ignore = "long suite"]
 fn long_typescript_tests_of_c25210a_pass() {
     typescript_tests_pass("c25210a");
 }
@@ -38,6 +46,24 @@ fn long_typescript_tests_of_c25210a_pass() {
 #[ignore = "long suite"]
 fn long_typescript_tests_of_0ab8f97_pass() {
     typescript_tests_pass("0ab8f97");
+}
+
+#[test]
+#[ignore = "long suite"]
+fn long_typescript_tests_of_59a6f54_pass() {
+    typescript_tests_pass("59a6f54");
+}
+
+#[test]
+#[ignore = "long suite"]
+fn long_go_tests_of_59a6f54_pass() {
+    go_tests_pass("59a6f54");
+}
+
+#[test]
+#[ignore = "long suite"]
+fn long_java_tests_of_59a6f54_pass() {
+    java_tests_pass("59a6f54");
 }
 
 fn python_tests_pass(commit: &str) {
@@ -66,6 +92,18 @@ fn typescript_tests_pass(commit: &str) {
     for script in ["build", "generate", "test:built"] {
         println!("{}", succeed(Command::new("npm").args(["run", script]).current_dir(&package)));
     }
+}
+
+fn go_tests_pass(commit: &str) {
+    let (Some(source), Some(mut go)) = (release::source(commit), tool("go", "go")) else { return };
+    // These tests start their own cluster.
+    println!("{}", succeed(go.args(["test", "-count=1", "."]).current_dir(source.join("clients/go"))));
+}
+
+fn java_tests_pass(commit: &str) {
+    let (Some(source), Some(mut maven)) = (release::source(commit), maven_verify()) else { return };
+    let cluster = Cluster::start_automatic(1);
+    println!("{}", succeed(with_cluster(maven.current_dir(source.join("clients/java")), &cluster)));
 }
 
 fn succeed(command: &mut Command) -> String {

@@ -42,7 +42,14 @@ fn long_0ab8f97_upgrades_rolls_back_and_upgrades_again_under_faults() {
     upgrade_roll_back_and_upgrade("0ab8f97", 21);
 }
 
-/// Starts with the release at `commit`, whose highest feature version is `released_feature`.
+#[test]
+#[ignore = "long suite"]
+fn long_59a6f54_upgrades_rolls_back_and_upgrades_again_under_faults() {
+    upgrade_roll_back_and_upgrade("59a6f54", 22);
+}
+
+/// Starts with the release at `commit`, whose highest feature version is `released_feature`. That may also be the
+/// current release's highest.
 fn upgrade_roll_back_and_upgrade(commit: &str, released_feature: u32) {
     let Some(previous) = release::server(commit) else { return };
     let current = command_path("kritad");

@@ -33,9 +33,17 @@ fn services(site: &Site, other: &Site) -> [Daemon; 2] {
 #[test]
 #[ignore = "long suite"]
 fn long_pair_of_0ab8f97_upgrades_and_switches() {
-    let (Some(server), Some(clients)) = (release::server("0ab8f97"), release::clients("0ab8f97")) else {
-        return;
-    };
+    upgrade_and_switch("0ab8f97");
+}
+
+#[test]
+#[ignore = "long suite"]
+fn long_pair_of_59a6f54_upgrades_and_switches() {
+    upgrade_and_switch("59a6f54");
+}
+
+fn upgrade_and_switch(commit: &str) {
+    let (Some(server), Some(clients)) = (release::server(commit), release::clients(commit)) else { return };
     let mut east = site_of_release(Cluster::start_empty(1, 1, 2), &server);
     let mut west = site_of_release(east.cluster.start_beside(1, 3), &server);
     let spawn_released = |site: &Site, words: [&str; 3]| {
