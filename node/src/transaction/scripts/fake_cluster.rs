@@ -77,6 +77,8 @@ pub(super) struct FakeShard {
     pub(super) is_stalled: Cell<bool>,
     /// The shard neither sends nor receives requests.
     pub(super) is_cut_off: Cell<bool>,
+    /// The shard rejects all requests for lack of capacity.
+    pub(super) is_full: Cell<bool>,
     /// The shard is no longer in the map.
     pub(super) is_removed: Cell<bool>,
     /// The shard's leader cannot confirm that it has applied its predecessor's entries.
@@ -479,6 +481,9 @@ impl Host for FakeHost {
             false => Ok(()),
         };
         check_link()?;
+        if cluster.shard(to.0).is_full.get() {
+            return Err(Failure::shed(format!("shard {to} is full")));
+        }
         let (sender, response) = oneshot::channel();
         let responder = Responder::new(Rc::new(Reply(RefCell::new(Some(sender)))), 0, false);
         self.runtime.spawn(TaskClass::Foreground, "serve", cluster.clone().serve(request, responder));

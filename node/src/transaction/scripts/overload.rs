@@ -1,13 +1,14 @@
-//! Tests of a busy key under more payments than it can commit, in simulated time.
+//! Tests of a busy key under more payments than it can commit, and of full shards, in simulated time.
 
 use std::rc::Rc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::select_all;
 use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;
-use krita_proto::v1;
-use krita_runtime::timeout;
+use krita_proto::error::ErrorCode;
+use krita_proto::v1::{self, ErrorCause};
+use krita_runtime::{join_all, timeout};
 
 use super::batches::run;
 use super::fake_cluster::FakeCluster;
@@ -148,5 +149,33 @@ fn transaction_stops_waiting_when_its_client_has_gone() {
         );
         cluster.runtime.sleep(2 * SECOND).await;
         assert_eq!(cluster.items(1, &Default::default()), []);
+    });
+}
+
+#[test]
+fn participant_without_capacity_sheds_the_transaction_unless_another_is_unavailable() {
+    run(async |cluster| {
+        let commit = async || {
+            let operations = ["put:a@2=1", "put:b@3=1"].map(|it| operation(&Client::default(), it)).into();
+            let commit = v1::Transact { shard: 1, operations, timeout_ms: 500, ..Default::default() };
+            send(&cluster.host(0), commit, Tenant::default()).await.unwrap_err()
+        };
+        cluster.shard(3).is_full.set(true);
+        assert_eq!(commit().await.cause, ErrorCause::Capacity);
+        cluster.shard(2).is_cut_off.set(true);
+        assert_eq!(commit().await.code, ErrorCode::Unavailable);
+    });
+}
+
+#[test]
+fn key_with_too_many_waiters_sheds_further_ones() {
+    run(async |cluster| {
+        let request =
+            |id| v1::LockRequest { owner: Some(v1::LockOwner { began_ms: 0, id }), ..Default::default() };
+        let mut locks = (1..=1_030).map(|id| Box::pin(lock(&cluster, "account", request(id), HOLD)));
+        locks.next().unwrap().await.unwrap();
+        let failure = select_all(locks).await.0.unwrap_err();
+        // Released clients take a contended error for a conflict, whatever its delay.
+        assert_eq!((failure.cause, failure.contended), (ErrorCause::Capacity, false));
     });
 }

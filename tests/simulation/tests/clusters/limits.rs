@@ -203,11 +203,13 @@ fn stalled_uploads_block_only_large_requests_and_only_briefly() {
         runtime.sleep(Duration::from_secs(1)).await;
         assert_eq!(in_flight(&runtime, "large_requests").await, 22 * MIB);
         let client = Client::new(&runtime, 1, ADMIN);
-        assert_eq!(
-            client.put("large", VALUE_BYTES).await,
-            Err(ErrorCode::Overloaded),
-            "REST shares the budget"
-        );
+        let put = v1::Put { key: "large".into(), value: vec![7; VALUE_BYTES].into(), ..Default::default() };
+        let Err(RequestError::Refused(error)) = client.link.request(&put, runtime.now() + TIMEOUT).await
+        else {
+            panic!("REST shares the budget");
+        };
+        assert_eq!((error.error_code(), error.cause()), (ErrorCode::Overloaded, v1::ErrorCause::Capacity));
+        assert!(error.retry_after_ms > 10, "released clients would not use their retry budget");
         assert!(client.put("medium", MIB).await.is_ok());
         assert!(http(&runtime, "PUT /v1/kv/small", b"value").await.starts_with("HTTP/1.1 200"));
         runtime.sleep(Duration::from_secs(10)).await;
