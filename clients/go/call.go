@@ -256,7 +256,7 @@ func (c *call) prepareRetry(ctx context.Context, e *Error) *Error {
 	if ctx.Err() == nil && !e.atLimit() && !e.contended {
 		c.client.nodes.leave(c.node)
 	}
-	if e.lostShard() && !c.patient {
+	if e.reason == reasonLostShard && !c.patient {
 		return e
 	}
 	if e.contended || e.Code == errDeadline {

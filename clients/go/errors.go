@@ -64,6 +64,15 @@ const (
 	OutcomeUnknown           Outcome = "unknown"             // See ErrOutcomeUnknown.
 )
 
+// A reason says why an error is OVERLOADED or UNAVAILABLE.
+type reason string
+
+const (
+	reasonConflict  reason = "conflict"
+	reasonCapacity  reason = "capacity"
+	reasonLostShard reason = "lost_shard"
+)
+
 // An Error has the details of a failed call. Obtain it with [errors.As].
 type Error struct {
 	Code       Code
@@ -78,9 +87,10 @@ type Error struct {
 	Index          string  // for ErrUniqueViolation
 	ReadOnly       bool    // for ErrPermissionDenied: the cluster is a standby
 
-	status     int  // of the HTTP response, or 0
-	operation  *int // the position in the batch
-	contended  bool // the request failed while it waited for a lock
+	status     int    // of the HTTP response, or 0
+	operation  *int   // the position in the batch
+	contended  bool   // the request failed while it waited for a lock
+	reason     reason // the field cause of the node's error
 	cause      error
 	unresolved *call // what Resolve continues
 }
@@ -104,14 +114,9 @@ func (e *Error) Is(target error) bool {
 // Unwrap returns the underlying error, such as that of the context.
 func (e *Error) Unwrap() error { return e.cause }
 
-// shed reports whether a node lacked capacity. A conflict has the same code, but suggests a shorter delay.
+// shed reports whether a node lacked capacity. A conflict has the same code.
 func (e *Error) shed() bool {
-	return e.Code == errOverloaded && !e.contended && e.RetryAfter > 10*time.Millisecond
-}
-
-// lostShard reports whether a shard has no quorum. Only then does a node suggest so long a delay.
-func (e *Error) lostShard() bool {
-	return e.Code == ErrUnavailable && e.RetryAfter >= time.Second
+	return e.Code == errOverloaded && e.reason != reasonConflict
 }
 
 // atLimit reports whether one of Krita's own limits has rejected the call.

@@ -6,6 +6,7 @@ package krita
 
 import (
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
@@ -184,6 +185,22 @@ func TestRetryBudget(t *testing.T) {
 			}
 		})
 	}
+}
+
+func TestDeclaredCauseTakesPrecedenceOverDelay(t *testing.T) {
+	decode := func(code Code, cause reason, delayMs int) *Error {
+		var w wireError
+		body := fmt.Sprintf(`{"name":%q,"cause":%q,"retry_after_ms":%d}`, string(code), string(cause), delayMs)
+		is(t, json.Unmarshal([]byte(body), &w), nil)
+		return w.decode(0)
+	}
+	shed := func(cause reason, delayMs int) bool { return decode(errOverloaded, cause, delayMs).shed() }
+	equal(t, []bool{shed("capacity", 10), shed("limit", 10), shed("conflict", 200)}, []bool{true, true, false})
+	equal(t, []bool{shed("", 10), shed("", 11)}, []bool{false, true})
+	lost := func(cause reason, delayMs int) bool {
+		return decode(ErrUnavailable, cause, delayMs).reason == reasonLostShard
+	}
+	equal(t, []bool{lost("lost_shard", 50), lost("", 1000), lost("", 50)}, []bool{true, true, false})
 }
 
 func TestHungNodeIsLeft(t *testing.T) {

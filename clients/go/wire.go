@@ -98,6 +98,7 @@ type wireError struct {
 	Action         string  `json:"action"`
 	Retry          bool    `json:"retry"`
 	Outcome        Outcome `json:"outcome"`
+	Cause          reason  `json:"cause"`
 	RetryAfterMs   int64   `json:"retry_after_ms"`
 	Key            []byte  `json:"key_base64"`
 	CurrentVersion Version `json:"current_version"`
@@ -130,6 +131,23 @@ func (w *wireError) decode(status int) *Error {
 		status:         status,
 		operation:      w.Operation,
 		contended:      w.Contended,
+		reason:         w.reason(),
+	}
+}
+
+// reason returns the error's cause. A node before release 0.4.0 shows it only by the delay that it suggests.
+func (w *wireError) reason() reason {
+	switch {
+	case w.Cause != "":
+		return w.Cause
+	case w.Name == errOverloaded && w.RetryAfterMs <= 10:
+		return reasonConflict
+	case w.Name == errOverloaded:
+		return reasonCapacity
+	case w.Name == ErrUnavailable && w.RetryAfterMs >= 1000:
+		return reasonLostShard
+	default:
+		return ""
 	}
 }
 

@@ -21,9 +21,6 @@ const JITTER_MS_MAX = 2000;
 /** The time that a delayed call reserves for its last attempt. A shorter one would often have an unknown outcome. */
 const LAST_ATTEMPT_MS = 1000;
 
-/** The longest delay in seconds that a node suggests after a conflict of transactions, which is `OVERLOADED` too. */
-const CONFLICT_RETRY_MAX = 0.01;
-
 /** `setTimeout` fires at once if its delay is greater. */
 const TIMER_MS_MAX = 2 ** 31 - 1;
 
@@ -51,10 +48,9 @@ export function isTransient(error: unknown): error is KritaError {
   return error instanceof KritaError && ruleOf(error).retry;
 }
 
-/** @internal Whether a node has rejected an attempt for lack of capacity, before starting it. */
+/** @internal Whether a node has rejected an attempt for lack of capacity. */
 export function isShed(error: unknown): boolean {
-  if (!(error instanceof KritaError) || error.code !== 'OVERLOADED') return false;
-  return !error.contended && (error.retryAfter ?? 0) > CONFLICT_RETRY_MAX;
+  return error instanceof KritaError && error.code === 'OVERLOADED' && ruleOf(error).cause !== 'conflict';
 }
 
 /** @internal */
@@ -142,9 +138,7 @@ export class Call {
   /** Whether this call should try again after an error. */
   mayRetry(error: unknown): boolean {
     if (!isTransient(error) || (this.isExhausted && !this.isUrgent)) return false;
-    // A node suggests so long a delay only if a shard has lost its quorum.
-    const isLostShard = error.code === 'UNAVAILABLE' && (error.retryAfter ?? 0) >= 1;
-    return !isLostShard || this.isPatient || this.timeoutMs === Infinity;
+    return ruleOf(error).cause !== 'lost_shard' || this.isPatient || this.timeoutMs === Infinity;
   }
 
   /** Waits before the next attempt. Throws `error` if it is permanent, or likely to outlast the call. */

@@ -13,6 +13,7 @@ import {
   RateLimited,
   UnavailableError,
   errorOf,
+  ruleOf,
 } from './errors.js';
 import { VersionFloor } from './floor.js';
 import { Nearest } from './nearest.js';
@@ -108,9 +109,6 @@ const CLOSE_MS = 2000;
 
 /** An attempt that fails sooner than this has met a fault, not a queue. */
 const QUEUED_MS_MIN = 100;
-
-/** The delay in seconds that a node suggests at a limit, such as that of long polls. Another node may be below it. */
-const LIMIT_RETRY_MIN = 1;
 
 /** @internal */
 export class Cluster {
@@ -292,8 +290,9 @@ export class Cluster {
   /** Prefers another node if `error` may be the fault of `node`, for example because it is cut off. */
   blame(node: string, error: unknown): void {
     if (error instanceof RateLimited || !(error instanceof UnavailableError) || error.contended) return;
-    // Another node would need new connections, and would forward the request to the same leader.
-    if (isShed(error) && (error.retryAfter ?? 0) < LIMIT_RETRY_MIN) return;
+    // Another node would need new connections, and would forward the request to the same leader. It may be below a
+    // limit, though, such as that on long polls.
+    if (isShed(error) && ruleOf(error).cause !== 'limit') return;
     this.#nodes.leave(node);
     this.#nearest.drop(node);
     this.#routes?.drop(node);

@@ -293,6 +293,8 @@ export class SessionRejected extends UnavailableError {
 interface Rule {
   retry: boolean;
   outcome: string;
+  /** Why the error is `OVERLOADED` or `UNAVAILABLE`. */
+  cause?: string;
 }
 
 /** A rule describes one attempt, so it is no field of the error, which describes a whole call once it is thrown. */
@@ -323,8 +325,18 @@ export function errorOf(wire: components['schemas']['ErrorDetail'], key?: string
   });
   const [, , retry = false, outcome = 'unknown'] =
     RULES.find(([name, field]) => name === wire.name && (!field || field in wire)) ?? [];
-  rules.set(error, { retry: wire.retry ?? retry, outcome: wire.outcome ?? outcome });
+  const cause = wire.cause ?? impliedCause(wire);
+  rules.set(error, { retry: wire.retry ?? retry, outcome: wire.outcome ?? outcome, cause });
   return error;
+}
+
+/** A node before release 0.4.0 shows the cause only by the delay that it suggests. */
+function impliedCause(wire: components['schemas']['ErrorDetail']): string | undefined {
+  const delayMs = wire.retry_after_ms ?? 0;
+  if (wire.name === 'UNAVAILABLE' && delayMs >= 1000) return 'lost_shard';
+  if (wire.name !== 'OVERLOADED') return undefined;
+  if (delayMs <= 10) return 'conflict';
+  return delayMs < 1000 ? 'capacity' : 'limit';
 }
 
 /** @internal Throws the error of a call that is not atomic. `count` is its progress, if a request has succeeded. */

@@ -394,6 +394,7 @@ export interface components {
         ErrorDetail: {
             action: string;
             applied_index?: number;
+            cause?: string;
             code: number;
             column?: number;
             contended?: boolean;

@@ -6,9 +6,11 @@ import { setImmediate as nextTurn } from 'node:timers/promises';
 
 import { PACKAGE, range } from './support.js';
 
+const { Call, isShed } = await import(`${PACKAGE}dist/call.js`);
 const { clock } = await import(`${PACKAGE}dist/clock.js`);
 const { Cluster } = await import(`${PACKAGE}dist/cluster.js`);
 const { Coalescer } = await import(`${PACKAGE}dist/coalescing.js`);
+const { errorOf } = await import(`${PACKAGE}dist/errors.js`);
 const { Writer } = await import(`${PACKAGE}dist/writer.js`);
 
 const TICK_MS = 10;
@@ -104,6 +106,15 @@ for (const [name, isShared] of Object.entries({ single: false, shared: true })) 
     assert.ok(node.attempts <= 2000 * (isShared ? 2.3 : 1.3), `${node.attempts} attempts`);
   });
 }
+
+test('the declared cause decides how to retry, and the delay does only without one', () => {
+  const error = (name, cause, retry_after_ms) => errorOf({ name, message: '', cause, retry_after_ms });
+  const shed = (cause, delayMs) => isShed(error('OVERLOADED', cause, delayMs));
+  assert.ok(shed('capacity', 10) && shed('limit', 10) && shed('newer', 10) && !shed('conflict', 200));
+  assert.ok(shed(undefined, 11) && shed(undefined, 1000) && !shed(undefined, 10));
+  const retries = (cause, delayMs) => new Call(10_000, []).mayRetry(error('UNAVAILABLE', cause, delayMs));
+  assert.ok(retries(undefined, 50) && !retries(undefined, 1000) && !retries('lost_shard', 50));
+});
 
 test('a release passes waiting calls, and canceled ones are never sent', async (t) => {
   const { cluster, node, offer } = await connect(t, false);

@@ -829,6 +829,23 @@ mod tests {
         assert_eq!(pause_ms(8_300, 0), Err(ErrorCode::Overloaded), "too little time would be left");
     }
 
+    #[test]
+    fn declared_cause_takes_precedence_over_the_delay() {
+        use krita_proto::v1::{Error, ErrorCause as C};
+        for (cause, retry_after_ms, is_shed) in [
+            (C::Capacity, 10, true),
+            (C::Limit, 0, true),
+            (C::Conflict, 200, false),
+            (C::Unspecified, 10, false),
+            (C::Unspecified, 11, true),
+        ] {
+            let code = ErrorCode::Overloaded as u32;
+            let error = Error { code, cause: cause.into(), retry_after_ms, ..Default::default() };
+            let error = ServerError::from_wire(error);
+            assert_eq!([error.is_shed(), error.to_error().is_shed()], [is_shed; 2], "{cause:?}");
+        }
+    }
+
     fn any_attempt() -> impl Strategy<Value = Attempt> {
         prop_oneof![
             (1u32..=14).prop_map(|number| refused(ErrorCode::from_number(number))),

@@ -15,7 +15,7 @@ import java.util.stream.Stream;
  */
 record Failure(ErrorCode code, String message, boolean retry, Outcome outcome, int status, ObjectNode details)
         implements Serializable {
-    /** The longest delay that a node suggests after a conflict of transactions, which is also OVERLOADED. */
+    /** A node before release 0.4.0 shows an error's cause only by the delay that it suggests. */
     private static final long CONFLICT_DELAY_MS_MAX = 10;
     private static final long LOST_SHARD_DELAY_MS_MIN = 1000;
     private static final int CAUSES_MAX = 16;
@@ -88,11 +88,16 @@ record Failure(ErrorCode code, String message, boolean retry, Outcome outcome, i
 
     /** Whether a node has rejected the request for lack of capacity. */
     boolean isShed() {
-        return code == ErrorCode.OVERLOADED && !isContended() && retryAfterMs() > CONFLICT_DELAY_MS_MAX;
+        return code == ErrorCode.OVERLOADED && !hasCause("conflict", retryAfterMs() <= CONFLICT_DELAY_MS_MAX);
     }
 
     boolean isLostShard() {
-        return code == ErrorCode.UNAVAILABLE && retryAfterMs() >= LOST_SHARD_DELAY_MS_MIN;
+        return code == ErrorCode.UNAVAILABLE && hasCause("lost_shard", retryAfterMs() >= LOST_SHARD_DELAY_MS_MIN);
+    }
+
+    /** Whether the node has declared this cause. Returns {@code isImplied} if it has declared none. */
+    private boolean hasCause(String cause, boolean isImplied) {
+        return Json.text(details, "cause").map(cause::equals).orElse(isImplied);
     }
 
     /** Whether the request has met one of the cluster's limits on load or space. A batch's result has no status. */

@@ -108,6 +108,20 @@ class RetryTest {
     }
 
     @Test
+    void declaredCauseTakesPrecedenceOverTheDelay() {
+        assertTrue(failure(ErrorCode.OVERLOADED, "capacity", 10).isShed());
+        assertTrue(failure(ErrorCode.OVERLOADED, "limit", 10).isShed());
+        assertFalse(failure(ErrorCode.OVERLOADED, "conflict", 200).isShed());
+        assertFalse(failure(ErrorCode.OVERLOADED, null, 10).isShed());
+        assertTrue(failure(ErrorCode.UNAVAILABLE, "lost_shard", 50).isLostShard());
+        assertFalse(failure(ErrorCode.UNAVAILABLE, null, 50).isLostShard());
+    }
+
+    private static Failure failure(ErrorCode code, String cause, int delayMs) {
+        return Failure.local(code, "", Json.object().put("cause", cause).put("retry_after_ms", delayMs));
+    }
+
+    @Test
     void budgetIsEarnedBySuccessesAndByTime() {
         AtomicLong nanos = new AtomicLong();
         RetryBudget budget = new RetryBudget(nanos::get);
