@@ -36,6 +36,9 @@ struct Examined {
 /// A malformed request costs as much as an empty one of its size.
 pub(super) fn of_request(kind: FrameKind, body: &Bytes, ring: &ShardRing) -> Option<Cost> {
     let all_shards = ring.shard_count() as u64;
+    let shards_within = |prefix: &Bytes, start: &Bytes, end: &Bytes| {
+        shards_of(ring, prefix, &prefix_end(prefix)).min(shards_of(ring, start, end))
+    };
     let (units, class) = match kind {
         FrameKind::Get | FrameKind::Put => (1, Class::Ordinary),
         FrameKind::Delete => {
@@ -56,12 +59,15 @@ pub(super) fn of_request(kind: FrameKind, body: &Bytes, ring: &ShardRing) -> Opt
         FrameKind::Scan => (1, essential_if(decode::<v1::Scan>(body).release)),
         FrameKind::Query => {
             let v1::Query { prefix, start, end, .. } = decode(body);
-            let of_prefix = shards_of(ring, &prefix, &prefix_end(&prefix));
-            (of_prefix.min(shards_of(ring, &start, &end)), Class::Query)
+            (shards_within(&prefix, &start, &end), Class::Query)
+        }
+        FrameKind::DeleteRange => {
+            let v1::DeleteRange { prefix, start, end, .. } = decode(body);
+            (shards_within(&prefix, &start, &end), Class::Query)
         }
         // Like a nack, a withdrawal returns jobs.
         FrameKind::ChangeQueue if decode::<v1::ChangeQueue>(body).withdraw != 0 => (1, essential_if(true)),
-        FrameKind::DeleteRange | FrameKind::VerifyIndex | FrameKind::ChangeQueue => (1, Class::Query),
+        FrameKind::VerifyIndex | FrameKind::ChangeQueue => (1, Class::Query),
         FrameKind::Moment | FrameKind::ListLocks | FrameKind::ListIndexes | FrameKind::ListQueues => {
             (all_shards, Class::Ordinary)
         }

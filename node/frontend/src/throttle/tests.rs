@@ -40,6 +40,7 @@ fn requests_are_priced_by_keys_bytes_and_shards() {
     assert_eq!(price(&batch([Kind::Renew(Default::default()), ack()])), Some((2, Class::Essential)));
     assert_eq!(price(&v1::Settle::default()), Some((1, Class::Essential)));
     assert_eq!(price(&v1::Query::default()), Some((4, Class::Query)));
+    assert_eq!(price(&v1::DeleteRange::default()), Some((4, Class::Query)));
     assert_eq!(
         [price(&watch("b")), price(&watch("a\0"))],
         [Some((4, Class::Watch)), Some((1, Class::Watch))]
