@@ -200,6 +200,8 @@ features! {
     RangeRepair = 22,
     /// A range delete fixes a version bound before it deletes, and its cursors carry that bound.
     BoundedDeletes = 23,
+    /// A coordinator passes on a participant's lack of capacity, and does not take it for an outage.
+    ShedPrepares = 23,
 }
 
 /// The lowest feature version that this release supports.

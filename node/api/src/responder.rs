@@ -266,11 +266,16 @@ impl Responder {
 
     /// Responds with a message.
     pub fn message<M: FrameMessage>(self, message: &M) {
+        self.try_message(message);
+    }
+
+    /// Like [`Self::message`]. Returns false if the caller gets an error instead, because memory is short.
+    pub fn try_message<M: FrameMessage>(mut self, message: &M) -> bool {
         let body = match served_by_field(M::KIND).filter(|_| self.slice != SliceNumber::NONE) {
             Some(number) => with_slice(message, number, self.slice),
             None => message.encode_to_vec(),
         };
-        self.body(M::KIND, Bytes::from(body));
+        self.respond(M::KIND, Bytes::from(body)) == M::KIND
     }
 
     /// Responds with an encoded message.
@@ -301,7 +306,8 @@ impl Responder {
         Some(if self.changes_data { Failure::unknown_outcome(NO_MEMORY) } else { Failure::shed(NO_MEMORY) })
     }
 
-    fn respond(&mut self, mut kind: FrameKind, mut body: Bytes) {
+    /// Returns the kind of the response that was sent.
+    fn respond(&mut self, mut kind: FrameKind, mut body: Bytes) -> FrameKind {
         if body.len() > SMALL_RESPONSE_BYTES
             && let Some(failure) = self.rejection(kind, body.len())
         {
@@ -321,6 +327,7 @@ impl Responder {
         if let Some(sink) = self.sink.take() {
             sink.reply(self.ticket, kind, body);
         }
+        kind
     }
 
     /// Responds with a message or a failure.
@@ -418,6 +425,22 @@ mod tests {
         let sink = Rc::new(RefCell::new(Bytes::new()));
         respond(Responder::new(sink.clone(), 0, false).for_slice(SliceNumber(3)));
         M::decode(sink.take()).unwrap()
+    }
+
+    #[test]
+    fn sender_learns_that_its_message_was_replaced_by_an_error() {
+        struct Full;
+        impl ReplySink for Full {
+            fn reply(&self, _: u64, _: FrameKind, _: Bytes) {}
+            fn admit(&self, _: u64, _: usize) -> bool {
+                false
+            }
+        }
+        let is_sent = |bytes| {
+            let reply = v1::GetReply { value: vec![0; bytes].into(), ..Default::default() };
+            Responder::new(Rc::new(Full), 0, false).try_message(&reply)
+        };
+        assert_eq!([1, SMALL_RESPONSE_BYTES].map(is_sent), [true, false]);
     }
 
     #[test]

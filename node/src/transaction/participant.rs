@@ -198,7 +198,7 @@ impl<H: Host> Participant<H> {
             part;
         self.check_owns(shard, scope, &operations)?;
         if !self.host.admits(shard, &transaction) {
-            return Err(too_many_transactions());
+            return self.vote_when_full();
         }
         if self.would_starve_scan(shard, &operations) {
             return Ok(conflict());
@@ -317,6 +317,14 @@ impl<H: Host> Participant<H> {
         if owns { Ok(()) } else { Err(part_moved()) }
     }
 
+    /// The response of a shard that has no capacity for another transaction.
+    fn vote_when_full(&self) -> StepResult {
+        match self.host.feature() >= Feature::ShedPrepares.version() {
+            true => Err(too_many_transactions()),
+            false => Ok(conflict()),
+        }
+    }
+
     /// The response to a prepare that locked nothing.
     fn rejection(&self, shard: ShardNumber, transaction: &TransactionId, outcome: &Outcome) -> StepResult {
         let failure = self.host.refusal(shard, outcome);
@@ -328,6 +336,7 @@ impl<H: Host> Participant<H> {
             }
             Outcome::Locked(_) => Ok(v1::TransactionStepReply { lost_race: true, ..conflict() }),
             Outcome::LostRace | Outcome::Over => Ok(conflict()),
+            Outcome::NoRoom => self.vote_when_full(),
             Outcome::NotOwner => Err(part_moved()),
             _ => Err(failure),
         }

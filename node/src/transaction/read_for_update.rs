@@ -19,9 +19,9 @@ use krita_node_base::tenant::Tenant;
 use krita_node_machine::command::step::KeyRange;
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
+use krita_proto::ordering::CollectTree as _;
 use krita_proto::routing::RangeDigest;
 use krita_proto::sharding::ShardNumber;
-use krita_proto::trees::CollectTree as _;
 use krita_proto::v1;
 use krita_runtime::{Instant, timeout};
 
@@ -89,7 +89,10 @@ impl<H: Host> ReadForUpdate<H> {
             // A client that has disconnected cannot use the locks.
             Ok(_) if !responder.is_wanted() => {}
             Ok((guard, reply)) => {
-                responder.message(&reply);
+                // A client whose request is shed sends no release.
+                if !responder.try_message(&reply) {
+                    return;
+                }
                 let granted_at = self.host.now();
                 guard.hold().await;
                 let now = self.host.now();
