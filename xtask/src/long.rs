@@ -148,14 +148,14 @@ pub(crate) fn parts(root: &Path, names: &[String]) -> Result<Vec<Part>, String> 
     for (name, description, filter) in TESTS {
         add(name, description, Work::Tests(filter));
     }
-    add("others", "Disk faults, and all other tests that the ordinary suite omits", Work::Others);
+    add("others", "Disk faults, and all other ignored tests", Work::Others);
     add("api", "The Rust client's API, compared with that of the previous release", Work::Api);
     for (position, simulations) in SIMULATIONS.chunks(SIMULATIONS_PER_PART).enumerate() {
         let description = format!("{} simulations, with new seeds", simulations.len());
         add(&format!("seeds-{}", position + 1), &description, Work::Seeds(simulations));
     }
     add("packaging", "A build with the minimum Rust version, and lintian", Work::Packaging);
-    add("benchmarks", "Lints of the load generator for MongoDB and PostgreSQL", Work::Benchmarks);
+    add("benchmarks", "Lints of the load generator for PostgreSQL", Work::Benchmarks);
     for (position, description) in planted::parts(root)?.iter().enumerate() {
         add(&format!("planted-{}", position + 1), description, Work::Planted(position));
     }

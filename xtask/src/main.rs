@@ -1,4 +1,4 @@
-//! Development tasks: `cargo xtask test`, `simulate`, `counts`, `planted`, `proto`, `bench`, `fuzz`,
+//! Development tasks: `cargo xtask test`, `lint`, `simulate`, `counts`, `planted`, `proto`, `bench`, `fuzz`,
 //! `production`, `package`, `set-version` and `release`.
 //!
 //! The tasks need cargo and a C compiler; `planted` also needs git, and `bench` and `production` need Python. This
@@ -40,8 +40,10 @@ struct Arguments {
 
 #[derive(Subcommand, Debug)]
 enum Command {
-    /// Run all checks that a change must pass: formatting, clippy and all tests.
+    /// Test Raft, storage, the node, simulated and real clusters, and the Rust and Python clients.
     Test(test::Options),
+    /// Check the format, and run clippy.
+    Lint,
     /// Check that the Rust client keeps its released API.
     Api,
     /// Build the manual and the API references as a site in target/book.
@@ -50,7 +52,7 @@ enum Command {
     Proto,
     /// Start databases on this machine, and run a benchmark on them. `compare` and `backup` are short for two of these.
     Bench(bench::Options),
-    /// Benchmark Krita, etcd, NATS, Redis, MongoDB and PostgreSQL in turn on this machine, and print the results.
+    /// Benchmark Krita, etcd, NATS, Redis and PostgreSQL in turn on this machine, and print the results.
     Compare(bench::Options),
     /// Count requests, log entries, sockets and idle messages on simulated clusters, and print a Markdown table.
     Counts(counts::Options),
@@ -107,6 +109,7 @@ enum Command {
 fn main() -> ExitCode {
     let good = match Arguments::parse().command {
         Command::Test(options) => test::run(&root(), &options),
+        Command::Lint => test::lint(&root()),
         Command::Api => api::run(&root()),
         Command::Book(options) => book::run(&root(), &options),
         Command::Proto => proto(&root()),

@@ -62,6 +62,10 @@ pub(crate) fn run_as(root: &Path, steps: &mut Steps, run: &Run<'_>, selection: &
     // Remove any earlier report, so that it cannot be mistaken for this run's.
     let _ = fs::remove_file(&report);
     command.args(["run", "--profile", run.profile]).args(selection).envs(run.environment.iter().copied());
+    if !is_ci() {
+        // A terminal shows a progress bar instead of these lines.
+        command.env("NEXTEST_STATUS_LEVEL", "pass").env("NEXTEST_SHOW_PROGRESS", "only");
+    }
     let passed = steps.run(run.name, &mut command);
     match fs::read_to_string(&report).map_err(|error| error.to_string()).and_then(|text| read(&text)) {
         Ok(tests) => {
@@ -75,6 +79,11 @@ pub(crate) fn run_as(root: &Path, steps: &mut Steps, run: &Run<'_>, selection: &
             Vec::new()
         }
     }
+}
+
+/// Whether this is a run of continuous integration.
+pub(crate) fn is_ci() -> bool {
+    std::env::var("CI").is_ok_and(|value| value == "true")
 }
 
 /// Returns the command `cargo nextest`. If it is not installed, builds it once into the target directory.

@@ -1,7 +1,9 @@
-//! `cargo xtask test`: runs all checks that a change must pass before it is merged.
+//! `cargo xtask test` and `cargo xtask lint`: the checks that a change must pass before it is merged.
+//!
+//! The **default suite** is for people. It covers the database itself, takes minutes, and needs no optional tool. The
+//! **extended suite** is defined as everything else, so every test that is not ignored is in exactly one of them.
 
 use std::path::Path;
-use std::process::Command;
 
 use clap::Args;
 
@@ -12,15 +14,31 @@ use crate::{changed, long};
 /// How many of the slowest tests the summary lists.
 const SLOWEST: usize = 10;
 
-/// The tests of `--quick`, as a nextest filter: the unit tests, some simulator seeds and a real three-node cluster.
-const QUICK: &str = "kind(lib) \
+/// The crates whose tests the default suite does not even compile: the tools around the database.
+const EXTENDED_CRATES: [&str; 6] =
+    ["krita-backup", "krita-bench", "krita-cli", "krita-fuzz", "krita-toolkit", "xtask"];
+
+/// The modules of the process tests that the default suite runs.
+const DEFAULT_CLUSTERS: &str = "cluster|hash_tags|health|kills|lost_majority|network|python|queue_clients|released\
+    |resharding|rust_guide|snapshots|storage_faults|temporary|transactions|version_floors|watch_clients|watches";
+
+/// The modules of the simulations that it omits. They count costs, which takes long or needs valgrind.
+const EXTENDED_SIMULATIONS: &str = "cost|counts|load|overload|scale";
+
+/// What `--quick` builds, and the tests of it that it runs.
+const QUICK_TARGETS: &str =
+    "-p krita-raft -p krita-simulation -p krita-tests --test scenarios --test clusters --test processes";
+const QUICK_TESTS: &str = "binary(scenarios) \
     | binary(clusters) & test(/^(queries::|sharding::every)/) \
     | binary(processes) & test(/^cluster::/)";
 
 /// What to test.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Options {
-    /// Run only these parts of the long suite. Without a name, run the ordinary suite and then every part.
+    /// Run the tests that the default suite omits: the tools, the other clients, and those that need a browser or S3.
+    #[arg(long, conflicts_with_all = ["changed", "long", "quick"])]
+    extended: bool,
+    /// Run only these parts of the long suite. Without a name, run the other suites and then every part.
     #[arg(long, value_name = "PART", num_args = 0.., conflicts_with = "changed")]
     long: Option<Vec<String>>,
     /// List the parts of the long suite; run nothing.
@@ -32,18 +50,17 @@ pub(crate) struct Options {
     /// Start no further part of the long suite after this time, and report the remaining ones as skipped.
     #[arg(long, value_name = "N", requires = "long")]
     minutes: Option<u64>,
-    /// Test only the crates affected by uncommitted changes (or else by the last commit), without cluster tests.
+    /// Lint and test only the crates affected by uncommitted changes (or else by the last commit), without clusters.
     #[arg(long)]
     changed: bool,
-    /// Run only the unit tests, some simulator seeds and a real three-node cluster, without the lints.
+    /// Build and run only Raft's scenarios, some simulator seeds and a real three-node cluster.
     #[arg(long, conflicts_with_all = ["changed", "long"])]
     quick: bool,
 }
 
-/// Runs all steps and prints a summary; returns whether all passed. With `CI=true`, a test that prints
-/// `SKIP: reason` counts as failed.
+/// Runs a suite and prints a summary; returns whether it passed. With `CI=true`, a test that prints `SKIP: reason`
+/// counts as failed.
 pub(crate) fn run(root: &Path, options: &Options) -> bool {
-    let in_ci = std::env::var("CI").is_ok_and(|value| value == "true");
     let mut steps = Steps::default();
     let parts = options.long.as_ref().map_or(Ok(Vec::new()), |names| long::parts(root, names));
     let Ok(parts) = parts.inspect_err(|reason| eprintln!("{reason}")) else { return false };
@@ -51,31 +68,70 @@ pub(crate) fn run(root: &Path, options: &Options) -> bool {
         println!("{}", if options.json { long::names_as_json(&parts) } else { long::list(&parts) });
         return true;
     }
-    let mut tests = Vec::new();
-    if options.long.as_ref().is_none_or(Vec::is_empty) {
-        steps.run("format", &mut cargo(root, &["fmt", "--all", "--check"]));
-        tests = if options.changed {
+    let names_parts = options.long.as_ref().is_some_and(|names| !names.is_empty());
+    let mut tests = match options {
+        _ if names_parts => Vec::new(),
+        Options { changed: true, .. } => {
+            check_format(root, &mut steps);
             changed::run(root, &mut steps)
-        } else if options.quick {
-            nextest::run(root, &mut steps, &["--workspace", "-E", QUICK])
-        } else {
-            everything(root, &mut steps)
-        };
-    }
+        }
+        Options { quick: true, .. } => quick_suite(root, &mut steps),
+        Options { extended: true, .. } => extended_suite(root, &mut steps),
+        Options { long: Some(_), .. } => {
+            [default_suite(root, &mut steps), extended_suite(root, &mut steps)].concat()
+        }
+        Options { long: None, .. } => default_suite(root, &mut steps),
+    };
     tests.extend(long::run(root, &mut steps, &parts, options.minutes));
     print_slowest(&mut tests);
     print_failed(&tests);
     // A part that was requested by name has not passed if it skipped anything.
-    steps.summary(!in_ci && options.long.as_ref().is_none_or(Vec::is_empty))
+    steps.summary(!nextest::is_ci() && !names_parts)
 }
 
-fn everything(root: &Path, steps: &mut Steps) -> Vec<Test> {
-    steps.run("compiler", Command::new("cc").arg("--version").current_dir(root));
-    let clippy = ["clippy", "--workspace", "--all-targets", "--", "-D", "warnings"];
-    steps.run("clippy", &mut cargo(root, &clippy));
-    let tests = nextest::run(root, steps, &["--workspace"]);
+/// Checks the format, and runs clippy with warnings as errors.
+pub(crate) fn lint(root: &Path) -> bool {
+    let mut steps = Steps::default();
+    check_format(root, &mut steps);
+    steps
+        .run("clippy", &mut cargo(root, &["clippy", "--workspace", "--all-targets", "--", "-D", "warnings"]));
+    steps.summary(false)
+}
+
+fn check_format(root: &Path, steps: &mut Steps) {
+    steps.run("format", &mut cargo(root, &["fmt", "--all", "--check"]));
+}
+
+/// The nextest filter for the extended suite's tests outside [`EXTENDED_CRATES`].
+fn extended_tests() -> String {
+    format!(
+        "binary(source) | binary(processes) & not test(/^({DEFAULT_CLUSTERS})::/) \
+         | binary(clusters) & test(/^({EXTENDED_SIMULATIONS})::/)"
+    )
+}
+
+fn default_suite(root: &Path, steps: &mut Steps) -> Vec<Test> {
+    let filter = format!("not ({})", extended_tests());
+    let mut selection = vec!["--workspace", "-E", &filter];
+    selection.extend(EXTENDED_CRATES.iter().flat_map(|name| ["--exclude", name]));
+    nextest::run(root, steps, &selection)
+}
+
+fn extended_suite(root: &Path, steps: &mut Steps) -> Vec<Test> {
+    let crates = EXTENDED_CRATES.map(|name| format!("package({name})")).join(" | ");
+    let tests =
+        nextest::run(root, steps, &["--workspace", "-E", &format!("{crates} | {}", extended_tests())]);
     steps.run("examples", &mut cargo(root, &["test", "--workspace", "--doc", "--quiet"]));
     tests
+}
+
+fn quick_suite(root: &Path, steps: &mut Steps) -> Vec<Test> {
+    steps.run("programs", &mut cargo(root, &["build", "-p", "krita"]));
+    nextest::run(
+        root,
+        steps,
+        &QUICK_TARGETS.split_whitespace().chain(["-E", QUICK_TESTS]).collect::<Vec<_>>(),
+    )
 }
 
 /// Repeats the failures at the end of the output, where they are easy to find.

@@ -1,5 +1,5 @@
 // The fields `retry` and `outcome` for nodes that do not send them, and the HTTP status, which a batch's results lack.
-// The rows come from proto/src/error.rs: KRITA_BLESS=1 cargo test -p krita-proto --test documentation
+// The rows come from proto/src/error.rs: KRITA_BLESS=1 cargo test -p krita-proto documentation::
 
 /** @internal The first row applies that has the error's name, and no field that the error lacks. */
 export const RULES: [name: string, field: string, retry: boolean, outcome: string, status: number][] = [

@@ -91,7 +91,6 @@ fn real_text(count: usize) -> Vec<(Bytes, Bytes)> {
 }
 
 #[test]
-#[ignore = "long suite"]
 fn bulk_load_survives_killing_all_nodes() {
     const PAIRS_AT_ONCE: usize = 5_000;
     let mut cluster = Cluster::start_mixed(TestDirectory::new("cluster"), IoBackend::Uring, &[]);

@@ -101,7 +101,6 @@ fn not_alive(cluster: &Cluster, client: &Client) -> Vec<String> {
 }
 
 #[test]
-#[ignore = "long suite"]
 fn writes_survive_packet_loss_delay_and_partitions() {
     let network = match Network::new(3) {
         Ok(network) => network,

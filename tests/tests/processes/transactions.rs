@@ -119,7 +119,6 @@ impl Bank {
 }
 
 #[test]
-#[ignore = "long suite"]
 fn transfers_preserve_the_total_during_leader_kills() {
     let mut cluster = Cluster::start(3);
     let bank = Bank::open(&cluster);

@@ -12,9 +12,9 @@ use krita_proto::frame::{self, FrameKind, FrameReader, KindRole};
 use krita_proto::routing;
 use krita_proto::v1;
 
-const PROTOCOL: &str = include_str!("../../docs/internals/wire_protocol.md");
-const LIMITS: &str = include_str!("../../docs/reference/limits.md");
-const CLUSTER_SETTINGS: &str = include_str!("../../docs/reference/cluster_settings.md");
+const PROTOCOL: &str = include_str!("../../../docs/internals/wire_protocol.md");
+const LIMITS: &str = include_str!("../../../docs/reference/limits.md");
+const CLUSTER_SETTINGS: &str = include_str!("../../../docs/reference/cluster_settings.md");
 const ERRORS_PATH: &str = "docs/reference/error_codes.md";
 
 /// The lines of the table below a heading, without its header.
