@@ -5,6 +5,7 @@
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use krita_proto::ordering::SortCold as _;
 use krita_toolkit::unix_time;
 use kritaclient::blocking::Client;
 
@@ -75,7 +76,7 @@ pub(super) fn newest<T>(
     now_ms: u64,
     observer: &dyn Observer,
 ) -> Result<Option<T>, Error> {
-    states.sort_by_key(|it| (it.version, it.time_ms));
+    states.sort_cold_by_key(|it| (it.version, it.time_ms));
     let Some(highest) = states.pop() else { return Ok(None) };
     let later = states.iter().map(|it| it.time_ms).filter(|time_ms| *time_ms > highest.time_ms + slack_ms);
     if let Some(later_ms) = later.min() {

@@ -8,6 +8,7 @@ use std::thread;
 use std::time::{Instant, SystemTime};
 
 use krita_proto::feature::Feature;
+use krita_proto::ordering::SortCold as _;
 use kritaclient::blocking::Client;
 use kritaclient::v1::cluster_change::Change;
 use kritaclient::{Error, ScanOptions};
@@ -134,7 +135,7 @@ fn starting_point(
             false => interrupted.push((backup, stored)),
         }
     }
-    complete.sort_by_key(Folder::name);
+    complete.sort_cold_by_key(Folder::name);
     let read = |backup: Folder| Ok(of_cluster(Manifest::read(&backup))?.map(|stored| (backup, stored)));
     let last: Result<_, storage::Error> =
         complete.into_iter().rev().find_map(|it| read(it).transpose()).transpose();

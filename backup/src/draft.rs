@@ -15,7 +15,7 @@ use std::collections::BTreeSet;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
-use krita_proto::trees::CollectTree as _;
+use krita_proto::ordering::CollectTree as _;
 
 use crate::listing::{MARKER, UNFINISHED, free_name};
 use crate::manifest::{CATALOG, MANIFEST, Manifest, PART, SUMS, ShardCopy, corrupt, has_all};

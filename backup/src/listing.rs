@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::SystemTime;
 use std::{fs, io};
 
-use krita_proto::trees::CollectTree as _;
+use krita_proto::ordering::CollectTree as _;
 
 use crate::clock::{Dated, local_ms, newest};
 use crate::manifest::{MANIFEST, Manifest, PART, SUMS, has_all};

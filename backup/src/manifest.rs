@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
-use krita_proto::trees::CollectTree as _;
+use krita_proto::ordering::CollectTree as _;
 use serde::{Deserialize, Serialize};
 
 use crate::metadata::Metadata;

@@ -9,7 +9,7 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use krita_proto::feature::Feature;
-use krita_proto::trees::CollectTree as _;
+use krita_proto::ordering::CollectTree as _;
 use krita_proto::v1::{self, cluster_change::Change};
 use kritaclient::Error;
 use kritaclient::admin::{HASH_TAGS, SettingRow, all_settings, rights_names};

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-use krita_proto::trees::CollectTree as _;
+use krita_proto::ordering::CollectTree as _;
 
 use crate::document::{is_object, unquote};
 use crate::error::check_limit;

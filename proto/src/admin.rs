@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use crate::ordering::CollectTree as _;
 use crate::released::v1;
 use crate::ring::HashRange;
-use crate::trees::CollectTree as _;
 
 impl v1::MetaQuota {
     /// Whether writes that store a value under the prefix are rejected.

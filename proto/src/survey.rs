@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::trees::CollectTree as _;
+use crate::ordering::CollectTree as _;
 use crate::v1;
 
 /// The pause before the next survey of a [`StopCheck`].

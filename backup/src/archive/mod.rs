@@ -52,7 +52,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::time::{Duration, UNIX_EPOCH};
 
-use krita_proto::trees::CollectTree as _;
+use krita_proto::ordering::CollectTree as _;
 use serde::{Deserialize, Serialize};
 
 use crate::storage::{Error, ErrorKind, Folder};

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::thread;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use krita_proto::trees::CollectTree as _;
+use krita_proto::ordering::{CollectTree as _, SortCold as _};
 
 use super::timeline::{DESCRIPTION, Timeline};
 use super::{Archive, Point, Recovery, chunk, names_in};
@@ -168,9 +168,9 @@ fn unneeded_backups(
             continue;
         }
         // Times are out of order after a wrong clock, and versions after a rollback of the cluster.
-        candidates.sort_by_key(|it| it.taken_at);
+        candidates.sort_cold_by_key(|it| it.taken_at);
         needed.extend(checks.last_intact_and_later(&candidates)?);
-        candidates.sort_by_key(|it| it.version);
+        candidates.sort_cold_by_key(|it| it.version);
         needed.extend(checks.last_intact_and_later(&candidates)?);
     }
     // A backup that is kept for another's sake is listed too, so it must stay restorable.

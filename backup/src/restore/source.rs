@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use krita_proto::trees::CollectTree as _;
+use krita_proto::ordering::{CollectTree as _, SortCold as _};
 use krita_proto::v1::MetaRestore;
 use kritaclient::blocking::Client;
 
@@ -252,7 +252,7 @@ fn dated_backups(location: &Folder) -> Result<Vec<DatedBackup>, Error> {
             });
         }
     }
-    dated.sort_by_key(|it| it.time_ms);
+    dated.sort_cold_by_key(|it| it.time_ms);
     Ok(dated)
 }
 

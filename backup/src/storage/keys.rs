@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use age::secrecy::ExposeSecret;
 use age::stream::StreamReader;
 use age::{DecryptError, Decryptor, Encryptor, pq};
-use krita_proto::trees::CollectTree as _;
+use krita_proto::ordering::CollectTree as _;
 use krita_toolkit::save::{self, Secrecy};
 
 use super::{Error, ErrorKind, read_text, sha256_of};

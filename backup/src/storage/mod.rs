@@ -37,6 +37,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 
 use bytes::Bytes;
+use krita_proto::ordering::SortCold as _;
 use ring::rand::{SecureRandom, SystemRandom};
 
 use crate::Observer;
@@ -184,7 +185,7 @@ impl Folder {
         };
         #[cfg(test)]
         self.shared.traffic.count(entries.len(), 0);
-        entries.sort_by(|a, b| a.name.cmp(&b.name));
+        entries.sort_cold_by(|a, b| a.name.cmp(&b.name));
         Ok(entries)
     }
 
@@ -198,7 +199,7 @@ impl Folder {
         #[cfg(test)]
         self.shared.traffic.count(entries.len(), 0);
         entries.retain(|entry| entry.bytes.is_some() && *entry.name > *name);
-        entries.sort_by(|a, b| a.name.cmp(&b.name));
+        entries.sort_cold_by(|a, b| a.name.cmp(&b.name));
         Ok(entries)
     }
 
@@ -300,7 +301,7 @@ pub(super) fn in_parallel<T: Send, R: Send, E: Send>(
         let workers: Vec<_> = (0..threads).map(|_| scope.spawn(worker)).collect();
         workers.into_iter().flat_map(|worker| worker.join().expect("a worker does not panic")).collect()
     });
-    results.sort_by_key(|(index, _)| *index);
+    results.sort_cold_by_key(|(index, _)| *index);
     results.into_iter().map(|(_, result)| result).collect()
 }
 

@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_proto::error::ErrorCode;
+use krita_proto::ordering::SortCold as _;
 
 use crate::admin_commands::ADMIN_TIMEOUT;
 use crate::cluster::map::{discover_if_idle, refresh_in_background};
@@ -447,7 +448,7 @@ impl Client {
     pub async fn verify_all(&self, shards: Vec<u32>) -> Vec<(u32, Result<v1::VerifyReply>)> {
         let verify = |cluster: Arc<Cluster>, shard: u32| async move { (shard, cluster.verify(shard).await) };
         let mut verified = in_parallel(shards, REQUESTS_IN_FLIGHT_MAX, verify, &self.cluster).await;
-        verified.sort_by_key(|(shard, _)| *shard);
+        verified.sort_cold_by_key(|(shard, _)| *shard);
         verified
     }
 
@@ -556,7 +557,7 @@ impl Client {
             member_health(cluster, member, cluster_id.clone(), timeout, failure)
         };
         let mut health = in_parallel(members, REQUESTS_IN_FLIGHT_MAX, fetch, &self.cluster).await;
-        health.sort_by(|a, b| (a.node_number, &a.address).cmp(&(b.node_number, &b.address)));
+        health.sort_cold_by(|a, b| (a.node_number, &a.address).cmp(&(b.node_number, &b.address)));
         Ok(health)
     }
 

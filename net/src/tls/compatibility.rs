@@ -13,6 +13,8 @@ use x509_parser::extensions::{AuthorityKeyIdentifier, ParsedExtension};
 use x509_parser::oid_registry::{OID_PKCS1_MD5WITHRSAENC, OID_PKCS1_SHA1WITHRSA};
 use x509_parser::public_key::PublicKey;
 
+use krita_proto::ordering::SortCold as _;
+
 use super::CA_CERTIFICATE_FILE;
 use super::verify::Side;
 
@@ -135,7 +137,7 @@ pub(super) fn check(
     let mut candidates: Vec<Link<'_>> =
         Link::all(authorities, true).chain(Link::all(&chain[1..], false)).collect();
     // As in OpenSSL, prefer trusted certificates as issuers, and then those that are currently valid.
-    candidates.sort_by_key(|link| (!link.is_trusted, !link.is_valid_at(now)));
+    candidates.sort_cold_by_key(|link| (!link.is_trusted, !link.is_valid_at(now)));
     let Some(holder) = Link::all(&chain[..1], false).next() else { return Vec::new() };
     let path = build_path(holder, candidates);
     if !path.last().is_some_and(|top| top.is_trusted) {

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use krita_node_base::failure::Failure;
 use krita_node_meta::Quotas;
 use krita_proto::error::ErrorCode;
-use krita_proto::trees::CollectTree as _;
+use krita_proto::ordering::CollectTree as _;
 use krita_proto::v1;
 use prost::Message as _;
 

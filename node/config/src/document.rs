@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
+use krita_proto::ordering::CollectTree as _;
 use krita_proto::text::{self, InvalidText};
-use krita_proto::trees::CollectTree as _;
 use krita_proto::yaml;
 use serde::de::{Deserialize, Deserializer, MapAccess, Visitor};
 use serde_json::Value;

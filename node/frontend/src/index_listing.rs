@@ -10,9 +10,9 @@ use krita_json::{Uniqueness, declared_fields};
 use krita_node_api::access::{Authorizer, Caller};
 use krita_node_base::failure::Failure;
 use krita_node_meta::Rights;
+use krita_proto::ordering::{CollectTree as _, SortCold as _};
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
-use krita_proto::trees::CollectTree as _;
 use krita_proto::v1;
 use prost::Message as _;
 
@@ -59,7 +59,7 @@ impl IndexLister {
         indexes.retain(|index| {
             (request.name.is_empty() || index.name == request.name) && is_visible(&index.prefix)
         });
-        indexes.sort_by(|first, second| first.name.cmp(&second.name));
+        indexes.sort_cold_by(|first, second| first.name.cmp(&second.name));
         // Return early if there are no indexes. This also ensures that nodes of releases without indexes never receive
         // a progress request.
         if indexes.is_empty() {

@@ -9,6 +9,7 @@ use futures_util::StreamExt as _;
 use krita_node_api::access::{Authorizer, Caller};
 use krita_node_api::operation::{KeyAccess, OperationKind};
 use krita_node_base::failure::Failure;
+use krita_proto::ordering::SortCold as _;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use prost::Message as _;
@@ -109,7 +110,7 @@ impl Listing {
         locks.retain(|lock| self.involving_shard.is_none_or(|shard| involves(lock, shard)));
         let merged = &mut self.reply.locks;
         merged.append(&mut locks);
-        merged.sort_by_key(|lock| (Reverse(lock.age_ms), lock.shard));
+        merged.sort_cold_by_key(|lock| (Reverse(lock.age_ms), lock.shard));
         self.reply.truncated |= merged.len() > self.limit as usize;
         merged.truncate(self.limit as usize);
     }

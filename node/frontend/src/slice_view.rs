@@ -16,6 +16,7 @@ use krita_node_base::failure::Failure;
 use krita_node_meta::change::real_change;
 use krita_node_meta::{META_SHARD, ShardMap};
 use krita_proto::frame::FrameKind;
+use krita_proto::ordering::SortCold as _;
 use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
@@ -179,7 +180,7 @@ fn rows_by_slice(ring: &ShardRing, needed: &[u32], replicas: Vec<v1::ShardStatus
         replica.keys /= slices.len().max(1) as u64;
         rows.extend(slices.into_iter().map(|slice| v1::ShardStatus { shard: slice, ..replica.clone() }));
     }
-    rows.sort_by_key(|row| row.shard);
+    rows.sort_cold_by_key(|row| row.shard);
     rows
 }
 

@@ -11,8 +11,8 @@ use krita_node_api::access::Caller;
 use krita_node_api::context::MetaView;
 use krita_node_base::failure::Failure;
 use krita_proto::frame::RequestMessage;
+use krita_proto::ordering::CollectTree as _;
 use krita_proto::sharding::{ShardNumber, ShardRing};
-use krita_proto::trees::CollectTree as _;
 use krita_runtime::{Runtime, timeout};
 
 use crate::Handles;

@@ -6,6 +6,7 @@ use krita_node_base::failure::Failure;
 use krita_proto::admin::RIGHTS;
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
+use krita_proto::ordering::SortCold as _;
 use krita_proto::v1;
 
 use crate::access::{Grant, PREVIOUS_MAX, PreviousSecret, Rights, TokenTerms};
@@ -68,7 +69,7 @@ impl AccessChange {
             if !digest.is_empty() {
                 return Err(Failure::invalid("a token for JWTs must not have a secret"));
             }
-            binding.claims.sort_by(|a, b| (&a.name, &a.value).cmp(&(&b.name, &b.value)));
+            binding.claims.sort_cold_by(|a, b| (&a.name, &a.value).cmp(&(&b.name, &b.value)));
             binding.claims.dedup();
         }
         roles.sort();

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use krita_node_machine::indexes::INDEXES_MAX;
-use krita_proto::trees::CollectTree as _;
+use krita_proto::ordering::CollectTree as _;
 
 use crate::indexes::NamedIndex;
 use crate::refusal::Refusal;

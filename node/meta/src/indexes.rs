@@ -16,7 +16,7 @@ use krita_node_machine::indexes::{
 };
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
-use krita_proto::trees::CollectTree as _;
+use krita_proto::ordering::{CollectTree as _, SortCold as _};
 use krita_proto::v1;
 use krita_proto::v1::meta_rebuild_index::Step as WireStep;
 
@@ -299,7 +299,7 @@ impl IndexCatalog {
                 for (list, index) in [(&mut self.indexes, new), (&mut self.hidden, old)] {
                     list.retain(|other| other.name != index.name);
                     list.push(index);
-                    list.sort_by_key(NamedIndex::id);
+                    list.sort_cold_by_key(NamedIndex::id);
                 }
             }
             RebuildStep::Finish(id) => {

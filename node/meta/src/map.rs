@@ -6,10 +6,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use krita_proto::ordering::CollectTree as _;
 use krita_proto::placement::KeyPlacement;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardRing;
-use krita_proto::trees::CollectTree as _;
 use krita_raft::ReplicaId;
 
 use crate::placement::NODE_NUMBER_MAX;

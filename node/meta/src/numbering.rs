@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use krita_proto::trees::CollectTree as _;
+use krita_proto::ordering::CollectTree as _;
 
 use crate::map::Shard;
 use crate::settings::Setting;

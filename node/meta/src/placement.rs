@@ -14,6 +14,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use krita_proto::ordering::SortCold as _;
 use krita_proto::routing::SHARDS_MAX;
 use krita_proto::sharding::ShardNumber;
 use twox_hash::XxHash3_64;
@@ -66,7 +67,7 @@ pub const NODE_NUMBER_MAX: u32 = u16::MAX as u32;
 pub fn place(members: &[Candidate], shard_count: u32, replication_factor: u32) -> Vec<ShardPlacement> {
     assert!(!members.is_empty() && replication_factor > 0, "a cluster has members and replicas");
     let mut members = members.to_vec();
-    members.sort_by_key(|member| member.node_number);
+    members.sort_cold_by_key(|member| member.node_number);
     assert!(members.windows(2).all(|pair| pair[0].node_number < pair[1].node_number), "numbers are unique");
     let replicas = members.len().min(replication_factor as usize);
 
@@ -131,7 +132,7 @@ impl Table {
         for shard in 1..=shard_count {
             let of_shard: Vec<u64> = members.iter().map(|member| score(ShardNumber(shard), member)).collect();
             let mut ranking: Vec<usize> = (0..members.len()).collect();
-            ranking.sort_by_key(|member| (std::cmp::Reverse(of_shard[*member]), *member));
+            ranking.sort_cold_by_key(|member| (std::cmp::Reverse(of_shard[*member]), *member));
             ranking.truncate(replicas);
             scores.push(of_shard);
             holders.push(ranking);
@@ -199,7 +200,7 @@ impl Table {
     /// leaderships that has such a chain.
     fn leader_chain(&self, led: &[usize]) -> Option<Vec<(usize, usize)>> {
         let mut starts: Vec<usize> = (0..self.members).collect();
-        starts.sort_by_key(|member| (std::cmp::Reverse(led[*member]), *member));
+        starts.sort_cold_by_key(|member| (std::cmp::Reverse(led[*member]), *member));
         starts.into_iter().find_map(|start| self.leader_chain_from(start, led))
     }
 

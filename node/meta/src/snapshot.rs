@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use krita_proto::ordering::CollectTree as _;
 use krita_proto::placement::KeyPlacement;
-use krita_proto::trees::CollectTree as _;
 use krita_proto::v1;
 use krita_proto::v1::meta_job::Kind as WireKind;
 use krita_raft::ReplicaId;

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use krita_proto::feature::Feature;
+use krita_proto::ordering::CollectTree as _;
 use krita_proto::sharding::SliceNumber;
-use krita_proto::trees::CollectTree as _;
 use krita_raft::ReplicaId;
 
 use crate::access::{AccessRole, Token};

@@ -18,7 +18,7 @@ use krita_node_replica::context::{Handles, ReplicaSet, Serving};
 use krita_node_replica::peers::Peers;
 use krita_proto::condition;
 use krita_proto::feature::Feature;
-use krita_proto::trees::CollectTree as _;
+use krita_proto::ordering::CollectTree as _;
 use krita_proto::v1::ClusterMode;
 use krita_runtime::{CoreId, Runtime};
 

@@ -20,8 +20,8 @@ use krita_node_api::topology::cluster::Cluster;
 use krita_node_meta::{META_SHARD, MetaState, Replica, Role};
 use krita_node_replica::context::{Handles, ReplicaSet};
 use krita_node_replica::peers::Peers;
+use krita_proto::ordering::CollectTree as _;
 use krita_proto::sharding::ShardNumber;
-use krita_proto::trees::CollectTree as _;
 use krita_proto::v1;
 use krita_runtime::{Runtime, join_all};
 

@@ -22,6 +22,7 @@ use krita_node_replica::replica::Replica;
 use krita_node_replica::replica::receipts::record_bytes;
 use krita_node_replica::replica::source::Counters;
 use krita_node_replica::replication::copies::{Copies, copies, follower_copies, under_replicated};
+use krita_proto::ordering::SortCold as _;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::{ShardRing, SliceNumber};
 use krita_proto::waits::WAITS_MAX;
@@ -172,7 +173,7 @@ impl StatusReporter {
         status.config = Some(config);
         status.certificate_expires_ms = self.running.certificate_expiry().unwrap_or(0).saturating_mul(1_000);
         status.metadata_age_ms = self.metadata_age().map_or(u64::MAX, milliseconds);
-        status.shards.sort_by_key(|shard| shard.shard);
+        status.shards.sort_cold_by_key(|shard| shard.shard);
         // Several cores can report the same problem.
         status.problems.sort();
         status.problems.dedup();

@@ -15,7 +15,7 @@ use krita_node_api::rejection::shown;
 use krita_node_base::failure::Failure;
 use krita_node_meta::{MetaState, ShardNumber, TagPhase};
 use krita_node_replica::context::{Handles, LogClock};
-use krita_proto::trees::CollectTree as _;
+use krita_proto::ordering::CollectTree as _;
 use krita_proto::v1;
 use krita_proto::v1::hash_tag_report::State;
 use krita_runtime::{Backoff, Instant, Runtime, TaskClass};

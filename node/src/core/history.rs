@@ -10,6 +10,7 @@ use krita_node_base::failure::Failure;
 use krita_node_replica::context::Handles;
 use krita_node_replica::context::fan_out::{Destination, Topology};
 use krita_proto::feature::Feature;
+use krita_proto::ordering::SortCold as _;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;
@@ -79,7 +80,7 @@ impl Topology for HistoryHost {
     fn voters(&self, shard: ShardNumber) -> Vec<u32> {
         let mut voters = self.cores.voters(shard);
         if self.cores.replicas.inspect(shard, |replica| replica.is_leader()) == Some(true) {
-            voters.sort_by_key(|node| !self.cores.is_local(*node));
+            voters.sort_cold_by_key(|node| !self.cores.is_local(*node));
         }
         voters
     }

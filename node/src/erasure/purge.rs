@@ -23,7 +23,7 @@ use krita_node_meta::META_SHARD;
 use krita_node_replica::context::leader_handle::{LeaderTerm, deposed};
 use krita_node_replica::replica::reads::read_failure;
 use krita_proto::keys::successor;
-use krita_proto::trees::CollectTree as _;
+use krita_proto::ordering::CollectTree as _;
 use krita_proto::v1;
 
 use crate::erasure::{Eraser, ErasureHost};

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use krita_engine::{LogError, ShardId, Store};
 use krita_node_base::failure::Failure;
+use krita_proto::ordering::CollectTree as _;
 use krita_proto::sharding::ShardNumber;
-use krita_proto::trees::CollectTree as _;
 use krita_proto::v1;
 
 use crate::cluster::host::Checkpoints;

@@ -27,9 +27,9 @@ use krita_node_replica::context::{Handles, ReplicaSet};
 use krita_node_replica::replica::reads::snapshot_ended;
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
+use krita_proto::ordering::CollectTree as _;
 use krita_proto::routing::PAGE_BYTES_MAX;
 use krita_proto::sharding::{ShardNumber, ShardRing};
-use krita_proto::trees::CollectTree as _;
 use krita_proto::v1::{self, Consistency};
 use krita_runtime::{Instant, Runtime, join_all};
 

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use krita_node_api::range::advice::useful_index;
 use krita_node_api::range::planning::{Candidate, Plan};
 use krita_node_api::range::query::{ClientQuery, IndexUse};
+use krita_proto::ordering::SortCold as _;
 use krita_proto::v1;
 
 /// An index is suggested if a page examines more than this many keys, plus a number for each match.
@@ -74,7 +75,7 @@ impl Reports {
             *shard_counts.entry((report.index_id, report.sorted)).or_default() += 1;
         }
         let mut ways: Vec<_> = shard_counts.into_iter().collect();
-        ways.sort_by_key(|(_, shard_count)| Reverse(*shard_count));
+        ways.sort_cold_by_key(|(_, shard_count)| Reverse(*shard_count));
         let candidate = |id: u64| plan.candidates.iter().find(|candidate| candidate.read.id.0 == id);
         let most_used = ways.iter().find_map(|((id, _), _)| candidate(*id));
         reply.index =

@@ -12,9 +12,9 @@ use krita_node_api::range::position::Position;
 use krita_node_api::range::query::Query;
 use krita_node_base::events;
 use krita_node_base::failure::Failure;
+use krita_proto::ordering::CollectTree as _;
 use krita_proto::routing::{SCAN_ITEMS_MAX, TIMEOUT_MS_MAX};
 use krita_proto::sharding::ShardNumber;
-use krita_proto::trees::CollectTree as _;
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime};
 

@@ -22,6 +22,7 @@ use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
 use krita_proto::frame::RequestMessage;
 use krita_proto::keys::successor;
+use krita_proto::ordering::SortCold as _;
 use krita_proto::queue::{JOBS_MAX, PARTITIONS, START_CURSOR, check_name, for_routing};
 use krita_proto::ring::HashRange;
 use krita_proto::routing::KEY_BYTES_MAX;
@@ -523,7 +524,7 @@ fn merge_pages(pages: Vec<Page>, jobs_max: usize) -> v1::PeekJobsReply {
     let unfinished = pages.iter().filter(|(_, has_more)| *has_more);
     let bound = unfinished.filter_map(|(items, _)| items.last()).map(|(order, _)| order.clone()).min();
     let mut items: Vec<_> = pages.into_iter().flat_map(|(items, _)| items).collect();
-    items.sort_by(|(one, _), (other, _)| one.cmp(other));
+    items.sort_cold_by(|(one, _), (other, _)| one.cmp(other));
     let known = items.partition_point(|(order, _)| bound.as_ref().is_none_or(|bound| order <= bound));
     let has_more = bound.is_some() || known > jobs_max;
     items.truncate(known.min(jobs_max));

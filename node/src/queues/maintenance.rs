@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use krita_node_api::queue::layout::{Area, PLACE_DIGITS, label};
 use krita_node_api::request::Action;
 use krita_node_base::failure::Failure;
-use krita_proto::trees::CollectTree as _;
+use krita_proto::ordering::CollectTree as _;
 use krita_proto::v1;
 use krita_runtime::Instant;
 use prost::Message as _;

@@ -25,10 +25,10 @@ use krita_node_replica::replica::reads::AsOf;
 use krita_node_replica::replica::views::Views;
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
+use krita_proto::ordering::CollectTree as _;
 use krita_proto::ring::HashRange;
 use krita_proto::routing::TIMEOUT_MS_MAX;
 use krita_proto::sharding::ShardNumber;
-use krita_proto::trees::CollectTree as _;
 use krita_proto::v1::{self, CutRound};
 use krita_runtime::{Instant, Runtime, TaskClass, join_all, timeout};
 

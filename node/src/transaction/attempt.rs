@@ -17,9 +17,9 @@ use krita_node_machine::{FailedOperation, Outcome, ranks};
 use krita_node_replica::admission::Origin;
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
+use krita_proto::ordering::CollectTree as _;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};
-use krita_proto::trees::CollectTree as _;
 use krita_proto::v1;
 
 use crate::transaction::credits::read_credits;

@@ -12,8 +12,8 @@ use krita_node_base::tenant::Tenant;
 use krita_node_machine::command::unique::STEP_CLAIMS_MAX;
 use krita_node_machine::unique::{Claim, Conflict, Demand, Demands, UniqueValue};
 use krita_proto::error::ErrorCode;
+use krita_proto::ordering::CollectTree as _;
 use krita_proto::sharding::ShardNumber;
-use krita_proto::trees::CollectTree as _;
 use krita_proto::v1::{self, ClaimAction, ClaimStanding};
 use krita_runtime::{Instant, TaskClass};
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use krita_node_machine::command::step::{Step, TransactionId};
 use krita_node_machine::command::{Action, WriteCommand};
+use krita_proto::ordering::SortCold as _;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1::{self, LockKind};
 
@@ -48,7 +49,7 @@ pub(super) fn list_locks<H: Host>(
             rows.push((row(number, LockKind::ForUpdate, owner.id, host.now().since(since)), claims.clone()));
         }
     });
-    rows.sort_by_key(|(row, _)| Reverse(row.age_ms));
+    rows.sort_cold_by_key(|(row, _)| Reverse(row.age_ms));
     rows.truncate(limit.min(ROWS_MAX));
     let complete = |(row, claims): (v1::LockInfo, Claims)| {
         let written = claims.keys.iter().find(|(_, mode)| matches!(mode, Mode::Write | Mode::Exclusive));

@@ -20,7 +20,7 @@ use bytes::Bytes;
 use krita_node_api::request::Action;
 use krita_node_machine::command::predicate::{Predicate, Written};
 use krita_node_machine::command::step::KeyRange;
-use krita_proto::trees::CollectTree as _;
+use krita_proto::ordering::CollectTree as _;
 use krita_runtime::{Instant, Notify};
 
 /// The most requests that wait on one shard, and the most advisory locks. A request that need not wait is never

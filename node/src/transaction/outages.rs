@@ -13,9 +13,9 @@ use bytes::Bytes;
 use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;
 use krita_proto::error::ErrorCode;
+use krita_proto::ordering::CollectTree as _;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};
-use krita_proto::trees::CollectTree as _;
 use krita_proto::v1;
 use krita_runtime::{Instant, join_all};
 

@@ -25,8 +25,8 @@ use krita_node_replica::context::{Handles, ReplicaSet};
 use krita_node_replica::replica::Replica;
 use krita_node_replica::replica::patch::Attempt;
 use krita_proto::error::ErrorCode;
+use krita_proto::ordering::CollectTree as _;
 use krita_proto::sharding::ShardNumber;
-use krita_proto::trees::CollectTree as _;
 use krita_runtime::Instant;
 
 use crate::transaction::claimant::{Claiming, Verdict, claim};

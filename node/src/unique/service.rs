@@ -23,9 +23,9 @@ use krita_node_replica::context::{Handles, LeaderHandle, ReplicaSet};
 use krita_node_replica::replication::disk_space::DiskSpaceMonitor;
 use krita_proto::feature::Feature;
 use krita_proto::keys::successor;
+use krita_proto::ordering::CollectTree as _;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
-use krita_proto::trees::CollectTree as _;
 use krita_proto::v1::{self, ClaimStanding};
 use krita_runtime::{Instant, Runtime, jitter};
 

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use reqwest::Url;
 
-use krita_proto::trees::CollectTree as _;
+use krita_proto::ordering::CollectTree as _;
 
 use super::super::read_text;
 

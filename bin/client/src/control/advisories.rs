@@ -7,8 +7,8 @@ use std::io::{self, Write};
 use std::num::NonZeroU64;
 use std::time::Duration;
 
+use krita_proto::ordering::CollectTree as _;
 use krita_proto::protection::Protection;
-use krita_proto::trees::CollectTree as _;
 use krita_proto::waits::BALANCE_CORES;
 use kritaclient::{MemberHealth, v1};
 use serde_json::{Value, json};

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::io::{self, Write};
 
 use krita_proto::io_status::IoStatus;
+use krita_proto::ordering::CollectTree as _;
 use krita_proto::protection::Protection;
-use krita_proto::trees::CollectTree as _;
 use kritaclient::{Error, MemberHealth, v1};
 use serde_json::{Value, json};
 

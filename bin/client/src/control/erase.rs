@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_proto::events::format_time_ms;
-use krita_proto::trees::CollectTree as _;
+use krita_proto::ordering::CollectTree as _;
 use krita_proto::v1::{ErasureStatus, ErasureStep, PurgedShard};
 use kritaclient::blocking::Client;
 use kritaclient::{Error, ScanOptions, v1};

@@ -6,7 +6,7 @@ use std::io::{self, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 
 use krita_engine::inspect::{Directory, ReadAt};
-use krita_proto::trees::CollectTree as _;
+use krita_proto::ordering::CollectTree as _;
 use krita_runtime::encryption::{FileCipher, Keyring, MasterKeys, PLAINTEXT, SealedKeyring, parse_name};
 use krita_toolkit::key_source;
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::io::Write;
 
-use krita_proto::trees::CollectTree as _;
+use krita_proto::ordering::CollectTree as _;
 use kritaclient::blocking::Client;
 use kritaclient::{Error, MemberHealth, v1};
 use serde_json::{Value, json};

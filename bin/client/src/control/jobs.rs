@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 use std::time::Duration;
 
-use krita_proto::trees::CollectTree as _;
+use krita_proto::ordering::CollectTree as _;
 use kritaclient::admin::{JobAim, TransferAim, is_active, job_state};
 use kritaclient::blocking::Client;
 use kritaclient::events::{format_duration, format_time};

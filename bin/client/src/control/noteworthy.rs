@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use krita_proto::trees::CollectTree as _;
+use krita_proto::ordering::{CollectTree as _, SortCold as _};
 use kritaclient::{Error, ErrorCode, MemberHealth, ScanOptions};
 use serde_json::json;
 
@@ -25,7 +25,7 @@ pub(super) fn slow(target: &Target, print: &mut Printer<'_>) -> Result {
         requests.into_iter().map(move |request| (node.clone(), request)).collect::<Vec<_>>()
     };
     let mut requests: Vec<_> = members.iter().flat_map(of_member).collect();
-    requests.sort_by_key(|(_, request)| std::cmp::Reverse(request.ago_ms));
+    requests.sort_cold_by_key(|(_, request)| std::cmp::Reverse(request.ago_ms));
     if requests.is_empty() {
         let nothing = "no recent request took 100 ms or longer";
         return Ok(
@@ -71,7 +71,7 @@ pub(super) fn top(target: &Target, print: &mut Printer<'_>) -> Result {
         *rates.entry(hot.key.to_vec()).or_default() += hot.per_second;
     }
     let mut rates: Vec<(Vec<u8>, u64)> = rates.into_iter().collect();
-    rates.sort_by_key(|(_, per_second)| std::cmp::Reverse(*per_second));
+    rates.sort_cold_by_key(|(_, per_second)| std::cmp::Reverse(*per_second));
     rates.truncate(TOP_MAX);
     if rates.is_empty() {
         check_reads_all_keys(target)?;

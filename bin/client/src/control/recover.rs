@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use krita_proto::trees::CollectTree as _;
+use krita_proto::ordering::CollectTree as _;
 use kritaclient::Error;
 use kritaclient::blocking::Client;
 use kritaclient::condition::has_opened_all;

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_proto::trees::CollectTree as _;
+use krita_proto::ordering::CollectTree as _;
 use krita_toolkit::chunks::{OutcomeResolver, with_duplicate_key};
 use kritaclient::json::{Increments, validate_patch};
 use kritaclient::{

@@ -5,6 +5,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use clap::ValueEnum;
+use krita_proto::ordering::SortCold as _;
 use kritaclient::Scalar;
 use serde_json::Value;
 
@@ -82,7 +83,7 @@ impl ColumnTypes {
             };
             name.clone_into(column);
         }
-        self.declared.sort_by(|a, b| a.column.cmp(&b.column));
+        self.declared.sort_cold_by(|a, b| a.column.cmp(&b.column));
         self.declared.dedup();
         match self.declared.windows(2).find(|pair| pair[0].column == pair[1].column) {
             Some(pair) => {

@@ -8,7 +8,7 @@ use std::io::{self, BufRead};
 use std::iter;
 use std::rc::Rc;
 
-use krita_proto::trees::CollectTree as _;
+use krita_proto::ordering::CollectTree as _;
 use serde_json::Value;
 
 use super::column_types::{ColumnTypes, header_name};

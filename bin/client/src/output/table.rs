@@ -6,6 +6,7 @@
 
 use std::io::{self, Write};
 
+use krita_proto::ordering::SortCold as _;
 use serde_json::{Map, Value};
 use unicode_width::UnicodeWidthStr;
 
@@ -90,7 +91,7 @@ impl Table {
         self.columns.extend(new);
         sort(&mut self.columns);
         let rank = |name: &String| self.order.iter().position(|first| first == name).unwrap_or(usize::MAX);
-        self.columns.sort_by_key(|(name, _)| rank(name));
+        self.columns.sort_cold_by_key(|(name, _)| rank(name));
         self.has_begun = true;
         let titles: Vec<String> = self.columns.iter().map(|(name, _)| name.to_uppercase()).collect();
         let line = padded(titles.iter().map(String::as_str).zip(self.columns.iter().map(|column| column.1)));
@@ -121,7 +122,7 @@ fn columns(rows: &[Map<String, Value>]) -> Vec<(String, usize)> {
 
 fn sort(columns: &mut [(String, usize)]) {
     let rank = |name: &str| FIRST.iter().position(|first| *first == name).unwrap_or(FIRST.len());
-    columns.sort_by(|a, b| (rank(&a.0), &a.0).cmp(&(rank(&b.0), &b.0)));
+    columns.sort_cold_by(|a, b| (rank(&a.0), &a.0).cmp(&(rank(&b.0), &b.0)));
 }
 
 /// Whether a value is an object, or a list that contains objects or lists.

@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use krita_proto::error::ErrorCode;
+use krita_proto::ordering::SortCold as _;
 use tokio::time::Instant;
 
 use super::{Cluster, more_actionable, unexpected};
@@ -200,7 +201,7 @@ impl Cluster {
         drop(state);
         let mut seeds: Vec<&String> = self.options.nodes.iter().collect();
         // Try connected seeds first, because they are likely to respond.
-        seeds.sort_by_key(|address| !self.pool.is_open(address));
+        seeds.sort_cold_by_key(|address| !self.pool.is_open(address));
         for address in seeds {
             if targets.iter().all(|target| target.address != *address) {
                 targets.push(Target { node_number: 0, address: address.clone(), core: None });

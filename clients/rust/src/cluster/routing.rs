@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_proto::error::ErrorCode;
+use krita_proto::ordering::SortCold as _;
 
 use super::Cluster;
 use crate::core::call::Attempt;
@@ -213,7 +214,7 @@ impl Cluster {
                 seeds.push((!is_target, open.is_none(), seed.clone()));
             }
         }
-        seeds.sort_by_key(|(is_other_node, is_closed, _)| (*is_other_node, *is_closed));
+        seeds.sort_cold_by_key(|(is_other_node, is_closed, _)| (*is_other_node, *is_closed));
         seeds.into_iter().map(|(.., seed)| seed).collect()
     }
 

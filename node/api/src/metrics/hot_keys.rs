@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use krita_proto::ordering::SortCold as _;
 use krita_proto::v1;
 use krita_runtime::Instant;
 
@@ -150,7 +151,7 @@ impl Window {
 }
 
 fn hottest(mut keys: Vec<v1::HotKey>) -> Vec<v1::HotKey> {
-    keys.sort_by_key(|hot| std::cmp::Reverse(hot.per_second));
+    keys.sort_cold_by_key(|hot| std::cmp::Reverse(hot.per_second));
     keys.truncate(REPORTED_MAX);
     keys
 }

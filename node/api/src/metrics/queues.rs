@@ -4,6 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use krita_proto::ordering::SortCold as _;
 use krita_proto::v1;
 
 use crate::metrics::sample::CoreSample;
@@ -68,8 +69,9 @@ impl QueueMetrics {
     /// Replaces the backlogs. The largest queues keep their names.
     pub fn set_backlogs(&self, by_queue: BTreeMap<&str, Backlog>, now_ms: u64) {
         let mut sorted: Vec<_> = by_queue.into_iter().collect();
-        sorted
-            .sort_by_key(|(_, backlog)| Reverse(backlog.counts.depth().saturating_add(backlog.counts.dead)));
+        sorted.sort_cold_by_key(|(_, backlog)| {
+            Reverse(backlog.counts.depth().saturating_add(backlog.counts.dead))
+        });
         let others = sorted.split_off(sorted.len().min(LABELLED_QUEUES_MAX));
         if !others.is_empty() {
             let mut sum = Backlog::default();

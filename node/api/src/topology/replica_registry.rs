@@ -33,8 +33,8 @@ use krita_node_base::failure::NodeFailure;
 use krita_node_base::twin_files;
 use krita_node_config::Config;
 use krita_node_meta::{MAP_SHARDS_MAX, generation_of, shard_of};
+use krita_proto::ordering::CollectTree as _;
 use krita_proto::sharding::ShardNumber;
-use krita_proto::trees::CollectTree as _;
 use krita_raft::ReplicaId;
 use krita_runtime::Runtime;
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 use krita_net::gossip::{Health, Profile, Vitals};
 use krita_node_base::clock::milliseconds;
 use krita_node_meta::identity::NodeUuid;
+use krita_proto::ordering::SortCold as _;
 use krita_proto::v1;
 use krita_runtime::Instant;
 
@@ -138,7 +139,7 @@ impl View {
             for_ms: self.started_at.map_or(0, |started_at| milliseconds(now.since(started_at))),
             ..Default::default()
         }));
-        sightings.sort_by_key(|sighting| sighting.node_number);
+        sightings.sort_cold_by_key(|sighting| sighting.node_number);
         sightings
     }
 

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use krita_node_meta::MemberState;
+use krita_proto::ordering::{CollectTree as _, SortCold as _};
 use krita_proto::protection::{Description, Loss};
-use krita_proto::trees::CollectTree as _;
 use krita_proto::{condition, v1, waits};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -97,7 +97,7 @@ pub(crate) fn diagnose(overview: &Overview) -> Diagnosis {
             (finding.advice, finding.command) = (QUORUM_FIRST.to_owned(), None);
         }
     }
-    findings.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
+    findings.sort_cold_by_key(|finding| std::cmp::Reverse(finding.severity));
     let status = findings.first().map_or(Severity::Healthy, |worst| worst.severity);
     let message = findings.first().map_or("", |worst| worst.message.trim_end_matches('.'));
     let summary = match status {

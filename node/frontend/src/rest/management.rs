@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use krita_proto::trees::CollectTree as _;
+use krita_proto::ordering::{CollectTree as _, SortCold as _};
 use krita_proto::{condition, v1};
 use krita_runtime::{join_all, timeout};
 
@@ -130,7 +130,7 @@ pub(crate) async fn member_reports(gateway: &Rc<Gateway>) -> Vec<MemberReport> {
             member.sighting = Some(sighting);
         }
     }
-    members.sort_by_key(|member| member.node_number);
+    members.sort_cold_by_key(|member| member.node_number);
     members
 }
 

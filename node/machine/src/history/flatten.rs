@@ -9,9 +9,9 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use krita_proto::ordering::{CollectTree as _, SortCold as _};
 use krita_proto::placement::{KeyPlacement, PlacedRange};
 use krita_proto::ring::HashRange;
-use krita_proto::trees::CollectTree as _;
 
 use super::periods::{self, OPEN, PERIOD_HEADER_BYTES, Period, Periods};
 use super::recordings::{self, RECORDINGS_MAX, Recordings};
@@ -34,7 +34,7 @@ pub(super) fn flatten<'a>(
     placement: KeyPlacement,
 ) -> Periods {
     let mut parts: Vec<Part> = sides.flat_map(|side| parts_of(side, placement)).collect();
-    parts.sort_by_key(|part| part.hash_range);
+    parts.sort_cold_by_key(|part| part.hash_range);
     parts.dedup_by(|next, previous| {
         let is_same = (next.newest, &next.spans) == (previous.newest, &previous.spans);
         let joined = previous.hash_range.join(next.hash_range).filter(|_| is_same);

@@ -19,9 +19,9 @@ use bytes::{BufMut, Bytes, BytesMut};
 use krita_engine::Change;
 use krita_proto::counter;
 use krita_proto::keys::prefix_end;
+use krita_proto::ordering::CollectTree as _;
 use krita_proto::ring::HashRange;
 use krita_proto::routing::VALUE_BYTES_MAX;
-use krita_proto::trees::CollectTree as _;
 use smallvec::SmallVec;
 
 use crate::command::history::HistoryStep;

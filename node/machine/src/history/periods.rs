@@ -11,6 +11,7 @@
 //! cursor that the source would have accepted.
 
 use bytes::{BufMut, BytesMut};
+use krita_proto::ordering::SortCold as _;
 use krita_proto::ring::HashRange;
 
 use super::Recordings;
@@ -76,7 +77,7 @@ impl Periods {
     pub(super) fn new(periods: impl IntoIterator<Item = Period>) -> Self {
         let mut periods: Vec<_> =
             periods.into_iter().filter(|period| !period.recordings.is_empty()).collect();
-        periods.sort_by_key(|period| period.until);
+        periods.sort_cold_by_key(|period| period.until);
         let mut encoded = BytesMut::new();
         let fitting = periods.iter().rev().take(PERIODS_MAX).take_while(|period| {
             period.encode(&mut encoded);

@@ -7,6 +7,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use krita_proto::keys::prefix_end;
+use krita_proto::ordering::SortCold as _;
 
 use crate::command::history::RECORD_RANGES_MAX;
 use crate::command::step::KeyRange;
@@ -155,7 +156,7 @@ impl Recordings {
                 self.0.push(Recording { range, coverage: Coverage { since: version, until_ms } });
             }
         }
-        self.0.sort_by(|a, b| a.range.start.cmp(&b.range.start));
+        self.0.sort_cold_by(|a, b| a.range.start.cmp(&b.range.start));
         self.0.dedup_by(|next, previous| {
             let joins = previous.range.end == next.range.start && previous.coverage == next.coverage;
             if joins {

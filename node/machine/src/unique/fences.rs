@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use bytes::{BufMut, BytesMut};
-use krita_proto::trees::CollectTree as _;
+use krita_proto::ordering::CollectTree as _;
 use twox_hash::XxHash3_64;
 
 use crate::command::{CommandError, Reader};

@@ -18,7 +18,7 @@ use std::sync::Arc;
 pub use describe::describe;
 use krita_proto::events::{EVENTS_MAX, EventKind};
 use krita_proto::feature::Feature;
-use krita_proto::trees::CollectTree as _;
+use krita_proto::ordering::CollectTree as _;
 use krita_proto::v1;
 
 use crate::refusal::{Effect, Outcome};

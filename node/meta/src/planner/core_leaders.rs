@@ -8,6 +8,8 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use krita_proto::ordering::SortCold as _;
+
 use crate::planner::leaders::{can_lead, may_lead};
 use crate::planner::table::Table;
 
@@ -19,7 +21,7 @@ pub(super) fn balance(table: &mut Table<'_>) {
     let mut leaders = Leaders::new(table);
     leaders.replace_unavailable(table);
     let mut starts: Vec<Core> = leaders.led.keys().copied().filter(|(at, _)| can_lead(table, *at)).collect();
-    starts.sort_by_key(|core| Reverse(leaders.count(*core)));
+    starts.sort_cold_by_key(|core| Reverse(leaders.count(*core)));
     for start in starts {
         if table.is_leader_limit_reached() {
             return;

@@ -8,7 +8,7 @@
 
 use std::collections::BTreeMap;
 
-use krita_proto::trees::CollectTree as _;
+use krita_proto::ordering::CollectTree as _;
 
 use crate::planner::quota::zone_replicas_max;
 use crate::{

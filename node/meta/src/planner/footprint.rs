@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use krita_proto::ordering::CollectTree as _;
 use krita_proto::ring::HashRange;
-use krita_proto::trees::CollectTree as _;
 
 use crate::grid::Grid;
 use crate::planner::Input;

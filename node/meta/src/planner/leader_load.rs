@@ -6,6 +6,8 @@
 
 use std::cmp::Reverse;
 
+use krita_proto::ordering::SortCold as _;
+
 use crate::planner::leaders::{CoreCounts, can_lead, core_counts, may_lead};
 use crate::planner::quota::SCALE;
 use crate::planner::table::{Table, band};
@@ -28,7 +30,7 @@ pub(super) fn balance(table: &mut Table<'_>) {
             && 100 * excess[*at as usize] > TOLERANCE_PERCENT * table.nodes[*at as usize].leader_share
     };
     let mut overloaded: Vec<u32> = (0..table.nodes.len() as u32).filter(is_overloaded).collect();
-    overloaded.sort_by_key(|at| Reverse(excess[*at as usize]));
+    overloaded.sort_cold_by_key(|at| Reverse(excess[*at as usize]));
     let (mut cores, mut tries_left) = (core_counts(table), PAIRS_TRIED_MAX);
     for from in overloaded {
         // An exchange takes two steps, and the first step alone could make the balance worse, so the plan must have

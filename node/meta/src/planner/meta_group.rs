@@ -1,6 +1,7 @@
 //! Plans the meta group itself. Every member has a replica, and a few of those, spread over zones, are voters. This
 //! module also activates members that have joined, and removes those that have finished leaving.
 
+use krita_proto::ordering::SortCold as _;
 use krita_raft::ReplicaId;
 
 use crate::planner::score::{score, seed};
@@ -72,7 +73,7 @@ impl<'a> Group<'a> {
             replica.role == Role::Learner && member.state == MemberState::Active && is_healthy
         };
         let mut candidates: Vec<&Replica> = self.shard.replicas.iter().filter(may).collect();
-        candidates.sort_by_key(|replica| {
+        candidates.sort_cold_by_key(|replica| {
             let member = self.member(replica);
             let in_zone = self.voters_in(&member.node.zone, without);
             (in_zone, score(seed(b"meta"), seed(&member.node.node_uuid.0), 1), replica.id)

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use krita_proto::events::EventKind;
-use krita_proto::trees::CollectTree as _;
+use krita_proto::ordering::CollectTree as _;
 use krita_proto::v1;
 use krita_raft::ReplicaId;
 

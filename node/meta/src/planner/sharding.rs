@@ -13,6 +13,7 @@ mod alignment;
 use std::cmp::Reverse;
 
 use krita_proto::feature::Feature;
+use krita_proto::ordering::SortCold as _;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::SliceNumber;
 
@@ -161,7 +162,7 @@ impl<'a> Policy<'_, 'a> {
         let bytes_max = self.table.state.settings().get(Setting::ShardBytesMax);
         let mut large = self.measured(owners);
         large.retain(|(_, _, known)| known.bytes > bytes_max && known.oversized_ms() >= OVERSIZED_MS);
-        large.sort_by_key(|(_, _, known)| Reverse(known.bytes));
+        large.sort_cold_by_key(|(_, _, known)| Reverse(known.bytes));
         // Halving never shrinks a shard that holds one huge value, so stop splitting once a shard is far narrower than
         // the average.
         let width_min = HashRange::ALL.width() / (NARROWEST_DIVISOR * owners.len() as u128);
@@ -192,7 +193,7 @@ impl<'a> Policy<'_, 'a> {
         let cores = self.table.nodes.iter().filter(|node| node.holds && node.live).map(|node| node.cores);
         let mut idle_cores = cores.sum::<u64>().saturating_sub(used.div_ceil(load_max));
         shards.retain(|(_, _, known)| known.overloaded_ms() >= OVERLOADED_MS);
-        shards.sort_by_key(|(_, _, known)| Reverse(known.load));
+        shards.sort_cold_by_key(|(_, _, known)| Reverse(known.load));
         for (row, range, known) in shards {
             let Some(median) = dividing_position(known, load_max).filter(|_| idle_cores > 0) else {
                 continue;
@@ -205,7 +206,7 @@ impl<'a> Policy<'_, 'a> {
 
     fn split_widest(&mut self, owners: &[(usize, HashRange)]) {
         let mut owners = owners.to_vec();
-        owners.sort_by_key(|(_, range)| Reverse(range.width()));
+        owners.sort_cold_by_key(|(_, range)| Reverse(range.width()));
         let widest = owners[0].1.width();
         // Skip shards much narrower than the widest. Splitting them while the widest are busy would leave the widths
         // uneven.
@@ -220,7 +221,7 @@ impl<'a> Policy<'_, 'a> {
     fn merge_small(&mut self, owners: &[(usize, HashRange)]) {
         let width = |pair: &[(usize, HashRange)]| pair[0].1.width() + pair[1].1.width();
         let mut pairs: Vec<_> = owners.windows(2).filter(|pair| self.is_small(pair)).collect();
-        pairs.sort_by_key(|pair| width(pair));
+        pairs.sort_cold_by_key(|pair| width(pair));
         let (narrowest, mut emptied) = (pairs.first().map_or(0, |pair| width(pair)), Vec::new());
         // Do not merge a much wider pair while the narrowest pair cannot merge yet. As in `split_widest`, that would
         // leave the widths uneven.

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use krita_proto::trees::CollectTree as _;
+use krita_proto::ordering::CollectTree as _;
 
 use crate::driver::Waiting;
 use crate::planner::table::{Node, Table, replicas_wanted, until_lost_ms};

@@ -11,8 +11,8 @@ use std::time::Duration;
 use krita_engine::{Batch, LogMark, ShardId, Store};
 use krita_node_base::wire;
 use krita_node_base::wire::Payload;
+use krita_proto::ordering::CollectTree as _;
 use krita_proto::sharding::ShardNumber;
-use krita_proto::trees::CollectTree as _;
 use krita_raft::{Entry, HardState, Index, Message, ReadyNumber};
 use krita_runtime::Instant;
 

@@ -9,7 +9,7 @@ use krita_node_api::topology::cluster::Cluster;
 use krita_node_api::topology::view::{Standing, View};
 use krita_node_meta::NodeNumber;
 use krita_node_meta::identity::Member;
-use krita_proto::trees::CollectTree as _;
+use krita_proto::ordering::CollectTree as _;
 
 use crate::peers::health::Zone;
 

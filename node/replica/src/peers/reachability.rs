@@ -13,8 +13,8 @@ use krita_node_base::clock::milliseconds;
 use krita_node_meta::NodeNumber;
 use krita_node_meta::identity::Member;
 use krita_node_meta::zones::{Distance, NEAR_US_MAX, RoundTrips, zone_rank};
+use krita_proto::ordering::CollectTree as _;
 use krita_proto::sharding::ShardNumber;
-use krita_proto::trees::CollectTree as _;
 use krita_proto::v1;
 use krita_runtime::Instant;
 

@@ -22,9 +22,9 @@ use krita_node_machine::command::step::{Decision, KeyRange, Step, TransactionId}
 use krita_node_machine::command::{Operation, WriteCommand};
 use krita_node_machine::escrow::{LANES, Sum};
 use krita_node_machine::expiry::has_expired;
+use krita_proto::ordering::CollectTree as _;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
-use krita_proto::trees::CollectTree as _;
 use krita_raft::Index;
 use krita_runtime::Instant;
 

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use krita_node_meta::planner::statistics::BYTE_SAMPLES_MAX;
+use krita_proto::ordering::SortCold as _;
 use krita_proto::placement::{KeyPlacement, through_hash_tag};
 use krita_proto::v1;
 
@@ -63,7 +64,7 @@ pub(crate) fn largest_tags<'a>(
     let frequent = tags.into_values().filter(|(_, samples)| *samples >= TAG_SAMPLES_MIN);
     let amounts = frequent.map(|(prefix, samples)| (prefix.clone(), total.saturating_mul(samples) / count));
     let mut large: Vec<(Bytes, u64)> = amounts.filter(|(_, amount)| *amount > limit).collect();
-    large.sort_by_key(|(_, amount)| std::cmp::Reverse(*amount));
+    large.sort_cold_by_key(|(_, amount)| std::cmp::Reverse(*amount));
     large.truncate(TAGS_MAX);
     large
 }

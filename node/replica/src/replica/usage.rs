@@ -11,8 +11,8 @@ use krita_engine::{Change, PinnedView};
 use krita_node_base::failure::Failure;
 use krita_node_machine::indexes::written;
 use krita_node_meta::Quotas;
+use krita_proto::ordering::CollectTree as _;
 use krita_proto::ring::HashRange;
-use krita_proto::trees::CollectTree as _;
 use krita_proto::v1;
 
 use crate::replica::Replica;

@@ -18,7 +18,7 @@ use krita_node_base::failure::Failure;
 use krita_node_config::Config;
 use krita_node_meta::node_of;
 use krita_proto::error::ErrorCode;
-use krita_proto::trees::CollectTree as _;
+use krita_proto::ordering::CollectTree as _;
 use krita_raft::{Configuration, ReplicaId, ReplicationMode};
 use krita_runtime::{Instant, Runtime};
 

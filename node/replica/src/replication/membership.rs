@@ -38,7 +38,7 @@ use krita_node_base::events;
 use krita_node_base::failure::Failure;
 use krita_node_base::wire::GroupMessage;
 use krita_node_meta::{JobKind, ShardNumber, node_of, shard_of};
-use krita_proto::trees::CollectTree as _;
+use krita_proto::ordering::CollectTree as _;
 use krita_proto::v1;
 use krita_raft::{Body, Configuration, Membership, ReplicaId};
 use krita_runtime::{Runtime, TaskClass};

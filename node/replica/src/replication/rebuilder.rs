@@ -21,7 +21,7 @@ use std::time::Duration;
 use krita_node_api::context::{Lifecycle, LocalNode};
 use krita_node_config::Config;
 use krita_node_meta::{META_SHARD, ShardNumber, node_of};
-use krita_proto::trees::CollectTree as _;
+use krita_proto::ordering::CollectTree as _;
 use krita_proto::v1;
 use krita_raft::{Configuration, Index, ReplicaId};
 use krita_runtime::{OwnedFuture, Runtime, join_all};

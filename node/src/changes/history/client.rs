@@ -8,9 +8,9 @@ use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::history::Position;
 use krita_node_replica::context::fan_out::RETRY_BACKOFF;
+use krita_proto::ordering::CollectTree as _;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
-use krita_proto::trees::CollectTree as _;
 use krita_proto::v1::{self, HistoryMode};
 use krita_runtime::{Instant, join_all, timeout};
 

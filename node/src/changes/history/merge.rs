@@ -9,9 +9,9 @@ use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use krita_node_machine::history::{Position, ring_position_of};
+use krita_proto::ordering::CollectTree as _;
 use krita_proto::placement::KeyPlacement;
 use krita_proto::ring::HashRange;
-use krita_proto::trees::CollectTree as _;
 use krita_proto::v1;
 
 use crate::changes::history::page::size_of_change;

@@ -18,7 +18,7 @@ use krita_node_meta::planner::factor::Outages;
 use krita_node_meta::planner::waits::Waits;
 use krita_node_meta::{Command, FEATURE_MAX, Member, MemberState, MetaState, NodeDescription, NodeNumber};
 use krita_node_replica::context::{Handles, LogClock};
-use krita_proto::trees::CollectTree as _;
+use krita_proto::ordering::CollectTree as _;
 use krita_raft::Term;
 use krita_runtime::{Instant, Runtime};
 

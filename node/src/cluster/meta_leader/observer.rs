@@ -17,7 +17,7 @@ use krita_node_meta::planner::waits::Waits;
 use krita_node_meta::{META_SHARD, MetaState, NodeNumber, ShardNumber};
 use krita_node_replica::context::{Handles, LogClock, ReplicaSet};
 use krita_node_replica::peers::Peers;
-use krita_proto::trees::CollectTree as _;
+use krita_proto::ordering::CollectTree as _;
 use krita_runtime::{Instant, Runtime, join_all};
 
 use crate::cluster::host::ShardRequests;

@@ -35,12 +35,12 @@ use krita_node_base::quota::{Quota, QuotaExceeded, QuotaLimits};
 use krita_node_machine::command::span::SPAN_KEYS_MAX;
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
+use krita_proto::ordering::CollectTree as _;
 use krita_proto::queue_keys::{QueueKey, is_queue_key, without_queues};
 use krita_proto::range_delete::{REPORTED_QUEUES_MAX, with_report};
 use krita_proto::ring::HashRange;
 use krita_proto::routing::SCAN_ITEMS_MAX;
 use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};
-use krita_proto::trees::CollectTree as _;
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime, join_all};
 

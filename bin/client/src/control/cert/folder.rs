@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use krita_net::certificates::{self, CertifiedKey, Validity};
 use krita_net::tls::{CA_CERTIFICATE_FILE, Holder, NODE_CERTIFICATE_FILE, PemFiles, verify};
+use krita_proto::ordering::SortCold as _;
 use kritaclient::node_file::read_pem;
 use kritaclient::profile::folder_of as folder_of_profile;
 
@@ -124,7 +125,7 @@ pub(super) fn certificate_files(folder: &Path) -> Result<Vec<PathBuf>> {
             files.push(path);
         }
     }
-    files.sort_by_key(|path| (!path.ends_with(CA_CERTIFICATE_FILE), path.clone()));
+    files.sort_cold_by_key(|path| (!path.ends_with(CA_CERTIFICATE_FILE), path.clone()));
     Ok(files)
 }
 

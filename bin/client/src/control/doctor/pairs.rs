@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use krita_proto::trees::CollectTree as _;
+use krita_proto::ordering::CollectTree as _;
 use kritaclient::blocking::Client;
 use kritaclient::{MemberHealth, Profile, v1};
 

@@ -12,7 +12,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use clap::Args;
 use krita_net::certificates::{AUTHORITY_NAME, Authority, CertifiedKey, Validity, authority};
-use krita_proto::trees::CollectTree as _;
+use krita_proto::ordering::CollectTree as _;
 use krita_toolkit::certificates::Certificate;
 use ring::rand::{SecureRandom, SystemRandom};
 use serde_json::{Value, json};

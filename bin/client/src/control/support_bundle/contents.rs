@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use krita_proto::trees::CollectTree as _;
+use krita_proto::ordering::CollectTree as _;
 use kritaclient::admin::all_settings;
 use kritaclient::{ErrorCode, MemberHealth, v1};
 use prost::Message as _;

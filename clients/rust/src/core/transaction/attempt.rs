@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use krita_proto::ordering::CollectTree as _;
 use krita_proto::released::v1;
 use krita_proto::ring::Ring;
-use krita_proto::trees::CollectTree as _;
 
 use super::jobs::JobBuffer;
 use super::query::{QueryKind, QueryRead, has_filter};

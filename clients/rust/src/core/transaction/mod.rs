@@ -52,9 +52,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use krita_proto::error::ErrorCode;
+use krita_proto::ordering::CollectTree as _;
 use krita_proto::ring::Ring;
 use krita_proto::routing::BATCH_OPERATIONS_MAX;
-use krita_proto::trees::CollectTree as _;
 
 pub use self::attempt::{Attempt, Source};
 pub use self::commit::Commit;

@@ -5,8 +5,8 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 use krita_proto::keys::successor;
+use krita_proto::ordering::CollectTree as _;
 use krita_proto::routing::TRANSACTION_RANGE_KEYS_MAX;
-use krita_proto::trees::CollectTree as _;
 
 use super::write::Write;
 use crate::error::{Error, Result};

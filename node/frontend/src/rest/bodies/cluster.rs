@@ -1,5 +1,6 @@
 //! The bodies of `/v1/cluster`, `/v1/shards` and `/v1/nodes`.
 
+use krita_proto::ordering::SortCold as _;
 use krita_proto::{ring, v1};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -80,7 +81,7 @@ impl<'a> Shards<'a> {
             hash_range: ranges.get(&place.shard).copied().map(HashRange::from),
         });
         let mut shards: Vec<Placement<'a>> = shards.collect();
-        shards.sort_by_key(|placement| placement.shard);
+        shards.sort_cold_by_key(|placement| placement.shard);
         Self { epoch: status.epoch, hash_tags: status.hash_tags, shards }
     }
 }

@@ -10,8 +10,8 @@ use krita_node_api::metrics::{KEY_BYTES_KEPT, interval};
 use krita_node_api::topology::cluster::Cluster;
 use krita_node_meta::ShardNumber;
 use krita_proto::error::ErrorCode;
+use krita_proto::ordering::{CollectTree as _, SortCold as _};
 use krita_proto::sharding::ShardRing;
-use krita_proto::trees::CollectTree as _;
 use krita_proto::v1;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -233,9 +233,9 @@ impl<'a> Activity<'a> {
                 *rate = rate.saturating_add(hot.per_second);
             }
         }
-        slow.sort_by_key(|(_, request)| request.ago_ms);
+        slow.sort_cold_by_key(|(_, request)| request.ago_ms);
         let mut rates = Vec::from_iter(rates);
-        rates.sort_by_key(|(_, per_second)| Reverse(*per_second));
+        rates.sort_cold_by_key(|(_, per_second)| Reverse(*per_second));
         let slow_request = |(node_id, request): (&'a str, &'a v1::SlowRequest)| SlowRequest {
             node_id,
             operation: &request.operation,

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use krita_proto::ordering::CollectTree as _;
 use krita_proto::routing::SCAN_ITEMS_MAX;
-use krita_proto::trees::CollectTree as _;
 use krita_proto::v1;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

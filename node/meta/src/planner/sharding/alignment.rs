@@ -18,6 +18,7 @@
 use std::cmp::Reverse;
 use std::ops::Range;
 
+use krita_proto::ordering::SortCold as _;
 use krita_proto::ring::HashRange;
 
 use super::{MERGE_MEASURED_MS, Policy, bytes_in, portion, shards_wanted};
@@ -99,7 +100,7 @@ impl<'g> Alignment<'g> {
 
     fn split_at_gaps(&self, policy: &mut Policy<'_, '_>) {
         let mut shards: Vec<usize> = (0..self.owners.len()).filter(|at| !self.gaps(*at).is_empty()).collect();
-        shards.sort_by_key(|at| Reverse(self.range(*at).width()));
+        shards.sort_cold_by_key(|at| Reverse(self.range(*at).width()));
         for at in shards {
             if policy.count >= policy.wanted || policy.slots == 0 {
                 break;
@@ -115,7 +116,7 @@ impl<'g> Alignment<'g> {
         let must_split = |at: usize| !self.gaps(at).is_empty() && self.grid.is_too_wide(self.range(at));
         let is_split_waiting = (0..self.owners.len()).any(must_split);
         let mut surplus: Vec<usize> = (1..self.owners.len()).filter(|at| !self.is_anchor(*at)).collect();
-        surplus.sort_by_key(|at| self.range(at - 1).width() + self.range(*at).width());
+        surplus.sort_cold_by_key(|at| self.range(at - 1).width() + self.range(*at).width());
         for at in surplus {
             let makes_room =
                 policy.count == policy.wanted && (is_split_waiting || self.divides_needlessly(at));

@@ -51,6 +51,7 @@ use krita_engine::{DamagedRange, KeyRange, RangeCopy, ShardId, Store};
 use krita_node_api::context::{Lifecycle, MetaView};
 use krita_node_base::failure::Failure;
 use krita_node_meta::{MemberState, NodeNumber};
+use krita_proto::ordering::SortCold as _;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_raft::{Index, ReplicaId};
@@ -452,7 +453,7 @@ impl Target {
         let request = v1::RepairRequest { sender: self.id.0, is_sender_damaged, ..Default::default() };
         let probe = async |node: &u32| Some((*node, self.ask(*node, request.clone(), PROBE_TIMEOUT).await?));
         let mut responding: Vec<_> = join_all(others.iter().map(probe)).await.into_iter().flatten().collect();
-        responding.sort_by_key(|(_, peer)| std::cmp::Reverse(peer.applied_index));
+        responding.sort_cold_by_key(|(_, peer)| std::cmp::Reverse(peer.applied_index));
         Ok(Members { is_complete: responding.len() == others.len(), responding })
     }
 

@@ -14,7 +14,7 @@ use krita_node_machine::command::step::{KeyRange, Step, TransactionId};
 use krita_node_machine::expiry::has_expired;
 use krita_node_machine::fork::locks_key;
 use krita_node_machine::transactions::{LockTime, Transactions};
-use krita_proto::trees::CollectTree as _;
+use krita_proto::ordering::CollectTree as _;
 
 /// The time at which a read evaluates deadlines.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]

@@ -12,7 +12,7 @@
 use krita_node_base::failure::Failure;
 use krita_node_meta::driver::ShardAction;
 use krita_node_meta::{NodeNumber, Role, generation_of, node_of};
-use krita_proto::trees::CollectTree as _;
+use krita_proto::ordering::CollectTree as _;
 use krita_proto::v1;
 use krita_proto::v1::OrderOutcome;
 use krita_raft::{

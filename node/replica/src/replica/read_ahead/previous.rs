@@ -12,7 +12,7 @@ use krita_engine::{Change, ReadError, ShardId, StateNow, Store};
 use krita_node_machine::command::WriteCommand;
 use krita_node_machine::command::step::Step;
 use krita_node_machine::history::{COPIED_VALUE_BYTES_MAX, History, Previous};
-use krita_proto::trees::CollectTree as _;
+use krita_proto::ordering::CollectTree as _;
 
 use super::{ByKey, KeyState, READS_AT_ONCE, ReadAhead, WINDOW_ENTRIES_MAX, Wanted};
 
