@@ -13,8 +13,6 @@ import java.util.Objects;
 import java.util.Optional;
 import java.util.concurrent.CancellationException;
 import java.util.concurrent.CompletableFuture;
-import java.util.concurrent.ExecutionException;
-import java.util.concurrent.TimeoutException;
 import java.util.concurrent.atomic.AtomicLong;
 import java.util.concurrent.atomic.AtomicReference;
 import java.util.function.Function;
@@ -122,7 +120,7 @@ final class Cluster {
         rediscoverIfDue();
         // A read sends 0, which only asks for the node's report.
         long sentFloor = request.isGet() ? 0 : floor.get();
-        Reply reply = exchange(call, request.toMessage(call, nodes.current(), headers(token, sentFloor)));
+        Reply reply = exchange(request.toMessage(call, nodes.current(), headers(token, sentFloor)));
         long reported = reply.number(FLOOR_HEADER);
         // A lower report refutes the floor that was sent: it stems from a cluster that had this address before.
         if (reported > 0 && !floor.compareAndSet(sentFloor, reported)) {
@@ -215,10 +213,11 @@ final class Cluster {
         return headers;
     }
 
-    private Reply exchange(Call call, Transport.Message message) {
+    private Reply exchange(Transport.Message message) {
         try {
-            // A stream has its own thread, which its owner interrupts.
-            return call.isWait() && message.silenceMs() == 0 ? sendUntilClosed(call, message) : transport.send(message);
+            return transport.send(message);
+        } catch (CancellationException e) {
+            throw Failure.closed().afterSending().toException();
         } catch (InterruptedException e) {
             throw Failure.interrupted().afterSending().toException(e);
         } catch (ConnectLimiter.BacklogException e) {
@@ -226,17 +225,6 @@ final class Cluster {
         } catch (IOException e) {
             nodes.markDown(message.node());
             throw blame(message.node(), classify("cannot reach " + message.node() + ": " + e, e)).toException(e);
-        }
-    }
-
-    /** Sends on another thread, so that closing the client need not interrupt a thread of the application. */
-    private Reply sendUntilClosed(Call call, Transport.Message message) throws IOException, InterruptedException {
-        try {
-            return call.await(Background.POOL.submit(() -> transport.send(message)), message.limitMs());
-        } catch (CancellationException e) {
-            throw Failure.closed().afterSending().toException();
-        } catch (ExecutionException | TimeoutException e) {
-            throw HttpTransport.failureOf(e);
         }
     }
 

@@ -9,6 +9,7 @@ import java.util.concurrent.Flow;
 import java.util.concurrent.Semaphore;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.atomic.AtomicBoolean;
+import java.util.concurrent.atomic.AtomicInteger;
 import java.util.concurrent.atomic.AtomicLong;
 
 /**
@@ -21,30 +22,37 @@ import java.util.concurrent.atomic.AtomicLong;
 final class ConnectLimiter {
     static final int PERMITS = 4 * Runtime.getRuntime().availableProcessors();
 
+    private static final long CLOSE_POLL_MS = 250;
+
     private final Map<String, Gate> nodes = new ConcurrentHashMap<>();
 
     private record Gate(Semaphore permits, AtomicLong connected) {}
 
-    /** Other requests have reached the node while this one waited, so the node has not failed. */
+    /** The client is too busy to send the request, so the node has not failed. */
     static final class BacklogException extends ConnectException {
         private static final long serialVersionUID = 1;
 
-        BacklogException() {
-            super("the request waited behind other requests for a connection");
+        BacklogException(String message) {
+            super(message);
         }
     }
 
-    /** Waits for at most half of {@code limitMs}, because a handshake that starts later may be abandoned. */
-    Permit acquire(String node, long limitMs, BodyPublisher body) throws ConnectException, InterruptedException {
-        Gate gate = nodes.computeIfAbsent(node, unused -> new Gate(new Semaphore(PERMITS), new AtomicLong()));
+    /** Waits for at most half of the time limit, because a handshake that starts later may be abandoned. */
+    Permit acquire(Transport.Message message, BodyPublisher body) throws ConnectException, InterruptedException {
+        Gate gate = nodes.computeIfAbsent(message.node(), unused -> new Gate(new Semaphore(PERMITS), new AtomicLong()));
         long connectedBefore = gate.connected().get();
         // This comes first, so that a full heap cannot leak a permit.
         Permit permit = new Permit(gate, body);
-        if (gate.permits().tryAcquire(limitMs / 2, TimeUnit.MILLISECONDS)) {
-            return permit;
-        }
+        Deadline end = Deadline.afterMs(message.limitMs() / 2);
+        long stepMs = message.call().isWait() ? CLOSE_POLL_MS : Long.MAX_VALUE;
+        do {
+            if (gate.permits().tryAcquire(Math.min(stepMs, end.remainingMs()), TimeUnit.MILLISECONDS)) {
+                return permit;
+            }
+            message.call().requireNotCanceled();
+        } while (!end.hasPassed());
         if (gate.connected().get() > connectedBefore) {
-            throw new BacklogException();
+            throw new BacklogException("the request waited behind other requests for a connection");
         }
         throw new ConnectException("earlier connections are still being opened");
     }
@@ -52,6 +60,7 @@ final class ConnectLimiter {
     /** Serves as the request's body, because the library asks for the body's length only once it has connected. */
     static final class Permit implements BodyPublisher, AutoCloseable {
         private final AtomicBoolean isReleased = new AtomicBoolean();
+        private final AtomicInteger holders = new AtomicInteger(1);
         private final Gate gate;
         private final BodyPublisher body;
 
@@ -60,10 +69,27 @@ final class ConnectLimiter {
             this.body = body;
         }
 
+        /** The task holds the permit even after its caller has left, which bounds the threads in lookups that hang. */
+        void runInBackground(Runnable task) throws BacklogException {
+            holders.incrementAndGet();
+            try {
+                Background.POOL.execute(() -> {
+                    try {
+                        task.run();
+                    } finally {
+                        close();
+                    }
+                });
+            } catch (OutOfMemoryError e) {
+                close();
+                throw new BacklogException("cannot start the request: " + e);
+            }
+        }
+
         @Override
         public long contentLength() {
             gate.connected().incrementAndGet();
-            close();
+            release();
             return body.contentLength();
         }
 
@@ -74,6 +100,12 @@ final class ConnectLimiter {
 
         @Override
         public void close() {
+            if (holders.decrementAndGet() == 0) {
+                release();
+            }
+        }
+
+        private void release() {
             if (!isReleased.getAndSet(true)) {
                 gate.permits().release();
             }

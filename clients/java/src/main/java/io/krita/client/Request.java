@@ -129,7 +129,8 @@ final class Request {
         }
         Map<String, String> all = new HashMap<>(clientHeaders);
         all.putAll(headers);
-        return new Transport.Message(node, method, path + query, all, body, waitMs + timeoutMs + GRACE_MS, silenceMs);
+        long limitMs = waitMs + timeoutMs + GRACE_MS;
+        return new Transport.Message(call, node, method, path + query, all, body, limitMs, silenceMs);
     }
 
     /** A node may close the connection during an oversized upload, which would look like an unknown outcome. */

@@ -8,12 +8,13 @@ interface Transport {
     /**
      * One attempt of a request.
      *
+     * @param call its {@link Call#await} waits for the response, so that closing the client cancels a long poll
      * @param node the base URL
      * @param limitMs the time for the whole response, or for the headers of a stream
      * @param silenceMs the time for each read of a stream, or 0 if the response is not streamed
      */
-    record Message(String node, String method, String target, Map<String, String> headers, Bytes body, long limitMs,
-            long silenceMs) {}
+    record Message(Call call, String node, String method, String target, Map<String, String> headers, Bytes body,
+            long limitMs, long silenceMs) {}
 
     Reply send(Message message) throws IOException, InterruptedException;
 }

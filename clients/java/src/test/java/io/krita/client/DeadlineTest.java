@@ -127,14 +127,12 @@ class DeadlineTest {
 
     @Test
     void interruptedReceiveDoesNotWaitOutItsWithdrawal() {
-        Thread receiver = Thread.currentThread();
         Transport hanging = message -> {
             secondToken.join();
             return WRITTEN.send(message);
         };
         Krita db = new FakeCluster(message -> {
-            receiver.interrupt();
-            return hanging.send(message);
+            throw new InterruptedException();
         }, hanging).connect();
         assertThrows(InterruptedException.class, () -> db.queue("q").receive(HOUR));
     }

@@ -3,11 +3,13 @@ package io.krita.client;
 import static java.nio.charset.StandardCharsets.UTF_8;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertThrows;
+import static org.junit.jupiter.api.Assertions.assertThrowsExactly;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import java.io.IOException;
 import java.io.InputStream;
 import java.io.InterruptedIOException;
+import java.net.ConnectException;
 import java.net.InetAddress;
 import java.net.Proxy;
 import java.net.ProxySelector;
@@ -91,7 +93,7 @@ class HttpTransportTest {
 
     /** The library chooses a proxy where it also looks up the name: on the sending thread, without a time limit. */
     @Test
-    void lookupThatHangsTimesOut() throws Exception {
+    void lookupThatHangsTimesOutAndKeepsItsPermit() throws Exception {
         CompletableFuture<URI> asked = new CompletableFuture<>();
         Semaphore hang = new Semaphore(0);
         ProxySelector original = ProxySelector.getDefault();
@@ -107,11 +109,15 @@ class HttpTransportTest {
             public void connectFailed(URI uri, SocketAddress address, IOException error) {}
         });
         try {
-            assertThrows(HttpTimeoutException.class, () -> new HttpTransport(Optional.empty()).send(message(500, 0)));
+            HttpTransport hanging = new HttpTransport(Optional.empty());
+            for (int i = 0; i < ConnectLimiter.PERMITS; i++) {
+                assertThrows(HttpTimeoutException.class, () -> hanging.send(message(2, 0)));
+            }
+            assertThrowsExactly(ConnectException.class, () -> hanging.send(message(2, 0)));
             assertEquals(server.getLocalPort(), asked.get().getPort());
         } finally {
             ProxySelector.setDefault(original);
-            hang.release();
+            hang.release(ConnectLimiter.PERMITS);
         }
     }
 
@@ -130,6 +136,7 @@ class HttpTransportTest {
 
     private Transport.Message message(long limitMs, long silenceMs) {
         String node = Nodes.urlOf(server.getInetAddress().getHostAddress(), "http", server.getLocalPort());
-        return new Transport.Message(node, "GET", "/", Map.of(), Bytes.EMPTY, limitMs, silenceMs);
+        Call call = new Call(Call.Kind.ORDINARY, limitMs, new RetryBudget(() -> 0), new Lifetime());
+        return new Transport.Message(call, node, "GET", "/", Map.of(), Bytes.EMPTY, limitMs, silenceMs);
     }
 }
