@@ -96,7 +96,7 @@ pub fn open(
                 "cannot continue the log with the current data key: {error}"
             )))
         })?;
-        // Start throttling before the first write. Otherwise a log that restarts repeatedly would grow after each restart.
+        // Start throttling before the first write. Otherwise a log would grow after each of many restarts.
         if inner.poisoned().is_none() {
             compact::evaluate(&inner).await;
         }

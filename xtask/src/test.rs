@@ -18,9 +18,10 @@ const SLOWEST: usize = 10;
 const EXTENDED_CRATES: [&str; 6] =
     ["krita-backup", "krita-bench", "krita-cli", "krita-fuzz", "krita-toolkit", "xtask"];
 
-/// The modules of the process tests that the default suite runs.
-const DEFAULT_CLUSTERS: &str = "cluster|hash_tags|health|kills|lost_majority|network|python|queue_clients|released\
-    |resharding|rust_guide|snapshots|storage_faults|temporary|transactions|version_floors|watch_clients|watches";
+/// The modules, and one single test, of the process tests that the default suite runs.
+const DEFAULT_CLUSTERS: &str = "cluster|hash_tags|health|kills|lost_majority|network|python|queue_clients|resharding\
+    |rust_guide|snapshots|storage_faults|temporary|transactions|version_floors|watch_clients|watches\
+    |released::data_directories.*";
 
 /// The modules of the simulations that it omits. They count costs, which takes long or needs valgrind.
 const EXTENDED_SIMULATIONS: &str = "cost|counts|load|overload|scale";
@@ -105,7 +106,7 @@ fn check_format(root: &Path, steps: &mut Steps) {
 /// The nextest filter for the extended suite's tests outside [`EXTENDED_CRATES`].
 fn extended_tests() -> String {
     format!(
-        "binary(source) | binary(processes) & not test(/^({DEFAULT_CLUSTERS})::/) \
+        "binary(source) | binary(processes) & not test(/^({DEFAULT_CLUSTERS})(::|$)/) \
          | binary(clusters) & test(/^({EXTENDED_SIMULATIONS})::/)"
     )
 }
