@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use crate::steps::{Steps, cargo, target};
+use crate::steps::{Steps, build_tool, cargo, target};
 
 /// The version to build if cargo-nextest is not installed.
 const VERSION: &str = "0.9.143";
@@ -88,10 +88,9 @@ pub(crate) fn is_ci() -> bool {
 
 /// Returns the command `cargo nextest`. If it is not installed, builds it once into the target directory.
 fn command(root: &Path, steps: &mut Steps) -> Option<Command> {
-    let mut installed = cargo(root, &["nextest"]);
     let probe = cargo(root, &["nextest", "--version"]).stdout(Stdio::null()).stderr(Stdio::null()).status();
     if probe.is_ok_and(|status| status.success()) {
-        return Some(installed);
+        return Some(cargo(root, &["nextest"]));
     }
     let install_root = target(root).join("tools/nextest");
     let program = install_root.join("bin/cargo-nextest");
@@ -102,9 +101,9 @@ fn command(root: &Path, steps: &mut Steps) -> Option<Command> {
             return None;
         }
     }
-    installed = Command::new(program);
-    installed.arg("nextest").current_dir(root);
-    Some(installed)
+    let mut built = build_tool(root, &program);
+    built.arg("nextest");
+    Some(built)
 }
 
 /// Reads a report in JUnit's format.
