@@ -39,7 +39,7 @@ pub(crate) struct Options {
     /// Run the tests that the default suite omits: the tools, the other clients, and those that need a browser or S3.
     #[arg(long, conflicts_with_all = ["changed", "long", "quick"])]
     extended: bool,
-    /// Run only these parts of the long suite. Without a name, run the other suites and then every part.
+    /// Run only these parts of the long suite. Without a name, run the lints, the other suites and every part.
     #[arg(long, value_name = "PART", num_args = 0.., conflicts_with = "changed")]
     long: Option<Vec<String>>,
     /// List the parts of the long suite; run nothing.
@@ -79,6 +79,7 @@ pub(crate) fn run(root: &Path, options: &Options) -> bool {
         Options { quick: true, .. } => quick_suite(root, &mut steps),
         Options { extended: true, .. } => extended_suite(root, &mut steps),
         Options { long: Some(_), .. } => {
+            run_lints(root, &mut steps);
             [default_suite(root, &mut steps), extended_suite(root, &mut steps)].concat()
         }
         Options { long: None, .. } => default_suite(root, &mut steps),
@@ -93,10 +94,14 @@ pub(crate) fn run(root: &Path, options: &Options) -> bool {
 /// Checks the format, and runs clippy with warnings as errors.
 pub(crate) fn lint(root: &Path) -> bool {
     let mut steps = Steps::default();
-    check_format(root, &mut steps);
-    steps
-        .run("clippy", &mut cargo(root, &["clippy", "--workspace", "--all-targets", "--", "-D", "warnings"]));
+    run_lints(root, &mut steps);
     steps.summary(false)
+}
+
+fn run_lints(root: &Path, steps: &mut Steps) {
+    check_format(root, steps);
+    let clippy = ["clippy", "--workspace", "--all-targets", "--", "-D", "warnings"];
+    steps.run("clippy", &mut cargo(root, &clippy));
 }
 
 fn check_format(root: &Path, steps: &mut Steps) {
