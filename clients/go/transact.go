@@ -46,6 +46,10 @@ const conflictsBeforePriority = 3
 // The lock of a query with a filter costs a request to each shard, so the first retry does without it.
 const conflictsBeforeQueryLocks = 2
 
+// A transaction that only reads escapes conflicts through a snapshot. If it times out after fewer than this many, it
+// has spent its time waiting, and the conflicts are a result of that.
+const readerConflictsMin = 8
+
 // A plan is what an attempt inherits from the earlier ones.
 type plan struct {
 	strategy      strategy
@@ -67,7 +71,8 @@ func (c *Client) transact(ctx context.Context, fence *Lock, fn func(*Tx) error) 
 		tx := &Tx{ctx: ctx, reads: newReadSet(c, p), writes: map[string]buffer{}}
 		err := c.attempt(tx, fence, fn)
 		if !errors.As(err, &conflict) {
-			if e := details(err); p.attempt > 0 && (e.contended || e.Code == errDeadline) {
+			hasWaited := p.strategy != pessimistic && p.attempt < readerConflictsMin
+			if e := details(err); p.attempt > 0 && (e.contended || e.Code == errDeadline && !hasWaited) {
 				e = errorf(ErrConflict, "the transaction conflicted until its deadline: %w", context.DeadlineExceeded)
 				e.Key = conflict.key
 				e.status = details(err).status

@@ -246,7 +246,7 @@ impl Sites for Driver<'_> {
     }
 
     fn catch_up(&mut self, source_id: &str, checked: Option<Rollback>) -> Result<(), BackupError> {
-        let Setup { own, observer, location_advice, .. } = self.setup;
+        let Setup { own, observer, .. } = self.setup;
         let location = self.location();
         if !self.stored.is_owned_by(self.actor) {
             return refused(DISPLACED);
@@ -254,7 +254,8 @@ impl Sites for Driver<'_> {
         let follower = self
             .follower
             .get_or_insert_with(|| Follower::new(location, self.stored.record(own), source_id.to_owned()));
-        let awaited = format!("the changes in {location} to be read and applied{location_advice}");
+        // Either the location or this cluster may be the cause, so this does not advise `--offline`.
+        let awaited = format!("the changes in {location} to be read and applied; see `kritactl status`");
         while_waiting(observer, &awaited, || follower.advance(checked))
     }
 

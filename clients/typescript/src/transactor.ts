@@ -43,6 +43,12 @@ export interface TransactOptions extends CallOptions, Idempotent {
 const HOT_MS = 2000;
 const HOT_KEYS_MAX = 1024;
 
+/**
+ * A transaction that only reads escapes conflicts through a snapshot. If it times out after fewer than this many, it
+ * has spent its time waiting, and the conflicts are a result of that.
+ */
+const READER_CONFLICTS_MIN = 8;
+
 /** The attempt must run again. `key` is the key, or the start of the range, that has changed. */
 class Conflict {
   constructor(readonly key: Data | undefined) {}
@@ -68,6 +74,7 @@ export class Transactor {
   ): Promise<T> {
     let strategy: Strategy = { kind: 'optimistic' };
     let [denials, token, conflict]: [number, string?, Conflict?] = [0];
+    let hasWaited = false;
     for (let number = 0; ; number++) {
       if (fence?.held === false) throw fence.lost();
       const locks: ReadLocks = new ReadLocks(this.#cluster, number, token);
@@ -76,18 +83,21 @@ export class Transactor {
       try {
         outcome = await this.#runAttempt(call, attempt, strategy, locks, body, fence, marker);
       } catch (error) {
-        const ranOut = error instanceof UnavailableError && (error.contended || error instanceof DeadlineExceeded);
+        const isLate = error instanceof DeadlineExceeded && !hasWaited;
+        const ranOut = error instanceof UnavailableError && (error.contended || isLate);
         throw conflict && ranOut ? contended(conflict, number, error) : error;
       }
       if (!(outcome instanceof Conflict)) return outcome.result;
       conflict = outcome;
+      hasWaited = attempt.writes.size === 0 && number + 1 < READER_CONFLICTS_MIN;
       token = locks.token ?? token;
       denials += Number(attempt.wasDenied);
       if (conflict.key !== undefined && attempt.writes.has(identity(conflict.key))) this.#markHot(conflict.key);
       strategy = nextStrategy(attempt, number, denials);
       // Locks order the attempts. Without them, only a random delay separates the transactions.
       if (denials > 0) await call.sleep(Math.min(call.remainingMs, Math.random() * Math.min(200, 2 ** number)));
-      if (call.remainingMs === 0) throw contended(conflict, number + 1);
+      // The next attempt of a reader that has waited fails with the plain timeout.
+      if (call.remainingMs === 0 && !hasWaited) throw contended(conflict, number + 1);
     }
   }
 

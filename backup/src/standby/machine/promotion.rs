@@ -123,6 +123,16 @@ pub(super) struct Plan {
 
 const CLAIM: Step = Step::Claim { marker: None };
 
+impl Step {
+    /// A catch-up also writes to this cluster. If that fails, `--offline` would only lose the archived writes.
+    fn has_failed_in_location(&self, failure: &BackupError) -> bool {
+        matches!(
+            self,
+            Self::ReadMarker | Self::CheckLocation { .. } | Self::FindOthers | Self::CatchUp { .. }
+        ) && !matches!(failure, BackupError::Cluster(_) | BackupError::Interrupted(..))
+    }
+}
+
 impl Process for Promoting {
     type Output = u64;
 
@@ -460,14 +470,7 @@ impl Promoting {
             let outcome = "this cluster was promoted; see `kritactl standby status` on both clusters";
             return Err(failure.with_outcome(outcome));
         }
-        let mut is_about_location = matches!(
-            self.step,
-            Step::ReadMarker
-                | Step::Claim { marker: Some(_) }
-                | Step::CheckLocation { .. }
-                | Step::FindOthers
-                | Step::CatchUp { .. }
-        );
+        let mut is_about_location = self.step.has_failed_in_location(&failure);
         let read_rival =
             |role: &Role, context: Context<'_>| Ok((role.check_owner(context), role.rival(context)));
         if self.claims > 0
@@ -515,4 +518,20 @@ impl Promoting {
 
 fn incomplete<T>(reason: &str) -> Result<T, BackupError> {
     refused(format!("cannot promote the standby{reason}; to accept that, add --allow-incomplete"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_error_of_the_location_advises_an_offline_promotion() {
+        let of_location = BackupError::Unavailable("unreachable".to_owned());
+        let of_cluster =
+            BackupError::from(kritaclient::Error::new(kritaclient::ErrorCode::Unavailable, "no leader"));
+        let catch_up = Step::CatchUp { own_version: 0 };
+        assert!(catch_up.has_failed_in_location(&of_location));
+        assert!(!catch_up.has_failed_in_location(&of_cluster));
+        assert!(!CLAIM.has_failed_in_location(&of_location));
+    }
 }

@@ -80,6 +80,10 @@ const BACKOFF_MS_MAX: u64 = 100;
 /// timeout. It does not get one sooner because a snapshot briefly blocks all writers.
 const CONFLICTS_BEFORE_SNAPSHOT: u32 = 4;
 
+/// A transaction that only reads escapes conflicts through a snapshot. If it times out after fewer than this many, it
+/// has spent its time waiting, and the conflicts are a result of that.
+const READER_CONFLICTS_MIN: u32 = 8;
+
 /// Earlier retries queue anew. One that kept its priority would take its locks from their holders, which would do the
 /// same in their retries. Later retries do keep it, so that the transaction becomes the oldest and cannot starve.
 const CONFLICTS_BEFORE_PRIORITY: u32 = 3;
@@ -248,8 +252,13 @@ impl Transaction {
         }
     }
 
-    /// Returns the error of a transaction that has run out of time. It names the last conflict, if there was one.
+    /// Returns the error of a transaction that has run out of time. It names the last conflict, if that is the cause.
     pub fn timed_out(&self, now: Timestamp) -> Error {
+        if self.footprint.written.is_empty() && (1..READER_CONFLICTS_MIN).contains(&self.conflicts) {
+            let message =
+                "the transaction timed out while it read: a node may be down or slow; see `kritactl status`";
+            return Error::new(ErrorCode::DeadlineExceeded, message);
+        }
         self.contention_error(now, "").unwrap_or_else(|| {
             let mut message =
                 "the transaction timed out before it could commit: nothing was written".to_owned();

@@ -379,6 +379,18 @@ fn timeout_names_the_contended_key_and_suggests_add() {
 }
 
 #[test]
+fn reader_that_waited_for_a_node_reports_no_contention() {
+    let mut driver = Driver::new();
+    driver.get("a");
+    driver.now = Timestamp(TIMEOUT_MS * 3 / 4);
+    driver.get("b");
+    driver.returns();
+    driver.conflict(0);
+    driver.expect(&["read a@1 b@1", "DEADLINE_EXCEEDED"]);
+    assert!(driver.error().to_string().contains("a node may be down"));
+}
+
+#[test]
 fn timeout_after_a_lock_wait_names_the_key() {
     let mut driver = Driver::new();
     driver.read("x", Intent::Update).unwrap();

@@ -18,6 +18,12 @@ import java.util.function.Predicate;
  * exception is therefore thrown only after its reads have been validated. So is a failed bound or condition.
  */
 final class Transactor {
+    /**
+     * A transaction that only reads escapes conflicts through a snapshot. If it times out after fewer than this many,
+     * it has spent its time waiting, and the conflicts are a result of that.
+     */
+    private static final int READER_CONFLICTS_MIN = 8;
+
     /** For this long after a conflict on a key, transactions lock it from their first attempt. */
     private static final long HOT_MS = 2000;
     private static final int HOT_KEYS_MAX = 1024;
@@ -59,7 +65,9 @@ final class Transactor {
                 return attempt.run(body);
             } catch (Conflict conflict) {
                 conflict.key.filter(attempt.transaction::hasWritten).ifPresent(this::markHot);
-                if (call.remainingMs() == 0) {
+                // The next attempt of a reader that has waited fails with the plain timeout.
+                boolean hasWaited = attempt.transaction.isReadOnly() && conflicts + 1 < READER_CONFLICTS_MIN;
+                if (call.remainingMs() == 0 && !hasWaited) {
                     throw timedOut(conflict, conflicts + 1);
                 }
             } finally {
