@@ -37,7 +37,7 @@ use krita_proto::sharding::ShardRing;
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime};
 
-use crate::core::leader_links::LeaderLinks;
+use crate::core::leader_links::{Envelope, LeaderLinks, Start};
 use crate::core::router::RouterHandle;
 use crate::transaction::claimant::Claiming;
 use crate::transaction::{Host, Proposal, Shard, ShardReader, part_moved, shard_left};
@@ -161,12 +161,7 @@ impl Host for TransactionHost {
     }
 
     fn inspect<T>(&self, shard: ShardNumber, inspect: impl FnOnce(&dyn Shard) -> T) -> Option<T> {
-        // In a rewound state, a commit that was just applied would look like an abort.
-        self.replicas
-            .inspect(shard, |replica| {
-                DataShard::of(replica).filter(|_| !replica.is_rewound()).map(|shard| inspect(&shard))
-            })
-            .flatten()
+        self.replicas.inspect(shard, |replica| DataShard::of(replica).map(|shard| inspect(&shard))).flatten()
     }
 
     fn for_each_shard(&self, mut inspect: impl FnMut(&dyn Shard)) {
@@ -312,13 +307,19 @@ impl Host for TransactionHost {
     }
 
     async fn send_step(&self, shard: ShardNumber, body: Bytes, timeout: Duration) -> Result<Bytes, Failure> {
-        match self.links.remote_leader(shard) {
-            Some(node) => {
-                self.links.send_to_leader(node, shard, FrameKind::TransactionStep, &body, timeout).await
-            }
-            // Boxed, so that it does not enlarge the future of the common case.
-            None => Box::pin(self.send(FrameKind::TransactionStep, body, Tenant::default())).await,
+        let kind = FrameKind::TransactionStep;
+        // The router would also get there, but this way needs neither a decoded request nor a task.
+        if let Some(node) = self.links.remote_leader(shard) {
+            let envelope = Envelope { shard, kind, timeout, changes_data: false };
+            let reply = self.links.forward(Start::Leader(node), envelope, |_| body.clone()).await?;
+            return if reply.kind == FrameKind::Error {
+                Err(decode_failure(&reply.body))
+            } else {
+                Ok(reply.body)
+            };
         }
+        // Boxed, so that it does not enlarge the future of the common case.
+        Box::pin(self.send(kind, body, Tenant::default())).await
     }
 
     fn fan_out(

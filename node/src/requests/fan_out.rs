@@ -20,7 +20,7 @@ use krita_runtime::TaskClass;
 
 use crate::core::Core;
 use crate::core::leader_links::forward_failure;
-use crate::requests::router::{limit, unless_abandoned};
+use crate::requests::router::{Patience, limit};
 
 /// How the attempt on the believed leader has ended.
 enum Attempt {
@@ -44,7 +44,12 @@ pub(super) fn dispatch(core: &Rc<Core>, request: ShardRequest, responder: Respon
     core.runtime.spawn(TaskClass::Foreground, "fan-out", async move {
         let attempt = match remote {
             Some(response) => {
-                match unless_abandoned(&owned.runtime, &request, &responder, pin!(response)).await {
+                let response =
+                    match Patience::of(&request, &responder).bound(&owned.runtime, pin!(response)).await {
+                        Ok(response) => response,
+                        Err(failure) => return responder.fail(&failure),
+                    };
+                match response {
                     Ok(frame) => classify(frame.kind, frame.body),
                     Err(error @ RequestError::NotSent(_)) => {
                         Attempt::Misdirected(forward_failure(to.node, &error, false))

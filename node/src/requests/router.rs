@@ -6,12 +6,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::{Either, select};
-use krita_net::RequestError;
 use krita_node_api::context::messages::{CoreMessage, RequestFromCore};
 use krita_node_api::request::backup::BackupRequest;
 use krita_node_api::request::{KeyOperation, KeyOperationExt as _, ShardOperation, ShardRequest, Write};
-use krita_node_api::responder::{ReplySink, Responder};
+use krita_node_api::responder::{Interest, ReplySink, Responder};
 use krita_node_api::topology::cluster::Cluster;
 use krita_node_api::topology::view::View;
 use krita_node_base::failure::Failure;
@@ -25,17 +23,16 @@ use krita_node_replica::replica::reads::{self, PendingRead, Read};
 use krita_node_replica::replica::unconfirmed::Unconfirmed;
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
-use krita_proto::frame::{Frame, FrameKind};
+use krita_proto::frame::FrameKind;
 use krita_proto::sharding::SliceNumber;
 use krita_proto::v1;
 use krita_runtime::{CoreId, Instant, Runtime, TaskClass};
-use prost::Message as _;
 
 use crate::cluster::host::is_archived;
 use crate::core::Core;
-use crate::core::leader_links::{RESPONSE_TIME, forward_failure, leader_lost};
+use crate::core::leader_links::{Envelope, RESPONSE_TIME, Start};
 use crate::requests::admission::{self, Arrival};
-use crate::requests::shortcuts::{self, Detour};
+use crate::requests::shortcuts;
 use crate::snapshots::Job;
 use crate::transaction::settle_write;
 use crate::transaction::snapshot_views::Hop;
@@ -108,7 +105,7 @@ impl Core {
         match hop {
             Hop::Core(core) if core == self.runtime.core() => self.submit(request, responder),
             Hop::Core(core) => self.pass_to_core(core, request, responder),
-            Hop::Node(node) => self.forward(node, request, responder),
+            Hop::Node(node) => self.forward(Start::Only(node), request, responder),
             Hop::AnyReplica => self.pass_to_holder(request, responder),
             Hop::Released => responder.message(&v1::ScanReply::default()),
             Hop::Fail(failure) => responder.fail(&failure),
@@ -188,11 +185,14 @@ impl Core {
             }
             // Forwarding only once prevents a loop between two nodes that each take the other for the leader.
             let leader = replica.group().leader_node();
+            let is_member = replica.raft().configuration().is_member(replica.id());
             let failure = replica.group().not_leader();
             drop(guard);
-            return match leader.filter(|_| !request.forwarded) {
-                Some(node) => self.forward(node, request, responder),
-                None => responder.fail(&failure),
+            return match leader {
+                Some(node) if !request.forwarded => self.forward(Start::Leader(node), request, responder),
+                // The group sends nothing to a replica that it has removed, or has yet to add.
+                None if !is_member => self.pass_to_holder(request, responder),
+                Some(_) | None => responder.fail(&failure),
             };
         }
         self.serve_as_leader(replica, request, now, responder);
@@ -419,97 +419,15 @@ impl Core {
             let failure = Failure::new(ErrorCode::NotLeader, "this node has no replica of the shard");
             return responder.fail(&failure);
         }
-        let mut nodes = match self.likely_holders(&request) {
-            Ok(nodes) => nodes,
-            Err(failure) => return responder.fail(&failure),
+        let Some(cluster) = self.replicas.cluster() else {
+            return responder.fail(&self.replicas.not_serving());
         };
-        // Try connected, live and healthy nodes first.
-        let peers = &self.peers;
-        nodes.sort_by_cached_key(|node| {
-            (!peers.is_connected(*node), peers.has_stopped_responding(*node), peers.is_best_avoided(*node))
-        });
-        let core = self.clone();
-        self.runtime.spawn(TaskClass::Foreground, "forward", async move {
-            let _slot = match core.admit_forwarded(&request) {
-                Ok(slot) => slot,
-                Err(failure) => return responder.fail(&failure),
-            };
-            core.forward_to_candidates(nodes, request, responder).await;
-        });
-    }
-
-    /// The other nodes, ordered by how likely they are to lead the shard: the voters in the map, the group's members
-    /// when the local replica was removed, and then all others, since the map may be stale.
-    fn likely_holders(&self, request: &ShardRequest) -> Result<Vec<u32>, Failure> {
-        let (guard, shard) = (self.replicas.serving(), request.shard);
-        let serving = guard.as_ref().ok_or_else(|| self.replicas.not_serving())?;
-        let map = serving.cluster.state.map();
-        if map.shard(shard).is_none() {
-            let is_behind = has_stale_map(&serving.cluster, &self.meta.gossip_view());
-            return Err(no_such_shard(request, map.next_number(), is_behind));
+        let map = cluster.state.map();
+        if map.shard(request.shard).is_none() {
+            let is_behind = has_stale_map(&cluster, &self.meta.gossip_view());
+            return responder.fail(&no_such_shard(&request, map.next_number(), is_behind));
         }
-        let voting = serving.cluster.voting_nodes(shard);
-        let departed = serving.departed.get(&shard).into_iter().flatten().copied();
-        let others = serving.cluster.others().map(|member| member.number);
-        let mut nodes: Vec<u32> = Vec::new();
-        for node in voting.into_iter().chain(departed).chain(others) {
-            if node != serving.cluster.node_number && !nodes.contains(&node) {
-                nodes.push(node);
-            }
-        }
-        Ok(nodes)
-    }
-
-    /// Tries the nodes in order, and follows their leader hints. A node that responds with `NotLeader` has applied
-    /// nothing, so trying another is safe.
-    async fn forward_to_candidates(&self, nodes: Vec<u32>, mut request: ShardRequest, responder: Responder) {
-        let mut next = nodes.first().copied();
-        let mut others = nodes.into_iter().skip(1);
-        let mut failure = Failure::unavailable("cannot reach any node with a replica of the shard");
-        let deadline = self.runtime.now() + limit(&request);
-        // The nodes that have rejected the request without a leader hint: they have no replica, or their shard does not
-        // own the key.
-        let mut refused = Vec::new();
-        for hop in 0..HOPS_MAX {
-            let Some(node) = next.take().or_else(|| others.next()) else { break };
-            let left = deadline.since(self.runtime.now());
-            if hop > 0 {
-                request.timeout = left.saturating_sub(RESPONSE_TIME);
-                if request.timeout.is_zero() || !responder.is_wanted() {
-                    break;
-                }
-            }
-            let body = request.forwarded_body();
-            let sent = pin!(self.peers.forward(node, request.shard, request.kind, &body, left));
-            match unless_abandoned(&self.runtime, &request, &responder, sent).await {
-                Ok(frame) => match not_leader_hint(&frame) {
-                    // The group's leader itself has rejected the request, so it must be routed again.
-                    Some(Some(leader)) if refused.contains(&leader) && request.slice != SliceNumber::NONE => {
-                        return responder.fail(&Failure::not_owner());
-                    }
-                    Some(hint) => {
-                        refused.extend(hint.is_none().then_some(node));
-                        failure = Failure::unavailable(format!("node {node} is not the leader of the shard"));
-                        next = hint.filter(|hint| *hint != node);
-                    }
-                    None => return responder.body(frame.kind, frame.body),
-                },
-                Err(error) => {
-                    failure = forward_failure(node, &error, request.changes_data());
-                    if failure.code == ErrorCode::UnknownOutcome {
-                        break;
-                    }
-                }
-            }
-        }
-        let voters =
-            self.replicas.cluster().map(|cluster| cluster.voting_nodes(request.shard)).unwrap_or_default();
-        // Do not rely on hints alone: a shard with one replica has no follower that would name its leader.
-        let all_refused = !voters.is_empty() && voters.iter().all(|node| refused.contains(node));
-        if all_refused && request.slice != SliceNumber::NONE && failure.code != ErrorCode::UnknownOutcome {
-            failure = Failure::not_owner();
-        }
-        responder.fail(&failure);
+        self.forward(Start::Voters, request, responder);
     }
 
     /// Checks that a request may be sent to another node. The caller holds the result until that node has responded.
@@ -529,77 +447,79 @@ impl Core {
     }
 
     /// Forwards the request to the node that leads the shard.
-    fn forward(self: &Rc<Self>, node: u32, request: ShardRequest, responder: Responder) {
-        self.forward_with_detour(node, None, request, responder);
-    }
-
-    /// Like [`Self::forward`], but the request takes the detour if it was not sent, or that node is not the leader.
-    pub(super) fn forward_with_detour(
-        self: &Rc<Self>,
-        node: u32,
-        detour: Option<Detour>,
-        request: ShardRequest,
-        responder: Responder,
-    ) {
+    pub(super) fn forward(self: &Rc<Self>, start: Start, mut request: ShardRequest, responder: Responder) {
         let core = self.clone();
         self.runtime.spawn(TaskClass::Foreground, "forward", async move {
             let _slot = match core.admit_forwarded(&request) {
                 Ok(slot) => slot,
                 Err(failure) => return responder.fail(&failure),
             };
-            let body = request.forwarded_body();
-            let sent = pin!(core.peers.forward(node, request.shard, request.kind, &body, limit(&request)));
-            let sent = unless_abandoned(&core.runtime, &request, &responder, sent);
-            let moved =
-                core.leader_links.await_new_leader(request.shard, node, detour.map(|detour| detour.owner));
-            let response = match select(pin!(sent), pin!(moved)).await {
-                Either::Left((response, _)) => response,
-                Either::Right(_) => return responder.fail(&leader_lost(node, request.changes_data())),
+            let ShardRequest { shard, kind, timeout, .. } = request;
+            let (changes_data, deadline) = (request.changes_data(), core.runtime.now() + timeout);
+            let patience = Patience::of(&request, &responder);
+            let response = {
+                let body = |timeout| {
+                    request.timeout = timeout;
+                    request.forwarded_body()
+                };
+                let sent =
+                    core.leader_links.forward(start, Envelope { shard, kind, timeout, changes_data }, body);
+                patience.bound(&core.runtime, pin!(sent)).await
             };
-            match (detour.filter(|_| had_no_effect(&response)), response) {
-                (Some(Detour { owner, deadline }), _) => {
+            match response.flatten() {
+                Ok(frame) => responder.body(frame.kind, frame.body),
+                // This node has become the leader. The mark keeps the request from leaving it again.
+                Err(failure)
+                    if failure.hint.is_some_and(|hint| core.shard_cores.is_local(hint.node_number)) =>
+                {
                     let timeout = deadline.since(core.runtime.now());
-                    core.pass_to_core(owner, ShardRequest { timeout, ..request }, responder);
+                    core.dispatch(ShardRequest { timeout, forwarded: true, ..request }, responder);
                 }
-                (None, Ok(frame)) => responder.body(frame.kind, frame.body),
-                (None, Err(error)) => responder.fail(&forward_failure(node, &error, request.changes_data())),
+                Err(failure) => responder.fail(&failure),
             }
         });
     }
 }
 
-/// The most nodes that a request is sent to in search of the shard's leader.
-const HOPS_MAX: usize = 8;
-
 /// How often a forwarded request checks whether its client still waits.
 const CLIENT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Awaits another node's response, but fails once the client has gone. Dropping `sent` then cancels the request there.
-pub(super) fn unless_abandoned<'a, F: Future<Output = Result<Frame, RequestError>>>(
-    runtime: &'a Runtime,
-    request: &ShardRequest,
-    responder: &Responder,
-    mut sent: Pin<&'a mut F>,
-) -> impl Future<Output = Result<Frame, RequestError>> + use<'a, F> {
-    // Locks and long polls need the response, to release what it grants.
-    let is_for_keys = matches!(
-        request.operation,
-        ShardOperation::Get { .. }
-            | ShardOperation::Scan(_)
-            | ShardOperation::Write(_)
-            | ShardOperation::Transact(_)
-    );
-    let may_stop = is_for_keys && request.tenant != Tenant::default() && !request.is_release();
-    let interest = may_stop.then(|| responder.interest());
-    async move {
-        let Some(interest) = interest else { return sent.await };
+/// Ends the wait for another node's response once the client has gone.
+pub(super) struct Patience {
+    /// `None` if the response is needed in any case.
+    interest: Option<Interest>,
+    changes_data: bool,
+}
+
+impl Patience {
+    pub(super) fn of(request: &ShardRequest, responder: &Responder) -> Self {
+        // Locks and long polls need the response, to release what it grants.
+        let is_for_keys = matches!(
+            request.operation,
+            ShardOperation::Get { .. }
+                | ShardOperation::Scan(_)
+                | ShardOperation::Write(_)
+                | ShardOperation::Transact(_)
+        );
+        let may_stop = is_for_keys && request.tenant != Tenant::default() && !request.is_release();
+        Self { interest: may_stop.then(|| responder.interest()), changes_data: request.changes_data() }
+    }
+
+    /// Awaits the response, or fails. Dropping `sent` then cancels the request on the other node.
+    pub(super) async fn bound<F: Future>(
+        self,
+        runtime: &Runtime,
+        mut sent: Pin<&mut F>,
+    ) -> Result<F::Output, Failure> {
+        let Some(interest) = self.interest else { return Ok(sent.await) };
         loop {
             if let Ok(response) = krita_runtime::timeout(runtime, CLIENT_CHECK_INTERVAL, sent.as_mut()).await
             {
-                return response;
+                return Ok(response);
             }
             if interest.check().is_err() {
-                return Err(RequestError::Lost("the client has stopped waiting".to_owned()));
+                let failure = if self.changes_data { Failure::unknown_outcome } else { Failure::unavailable };
+                return Err(failure("the client has stopped waiting"));
             }
         }
     }
@@ -636,31 +556,11 @@ fn no_such_shard(request: &ShardRequest, next: ShardNumber, is_behind: bool) -> 
     }
 }
 
-/// `Some` if the frame is a `NotLeader` error, with the leader's node number if the sender knows it.
-fn not_leader_hint(frame: &Frame) -> Option<Option<u32>> {
-    if frame.kind != FrameKind::Error {
-        return None;
-    }
-    let error = v1::Error::decode(frame.body.clone()).ok()?;
-    match ErrorCode::from_number(error.code) {
-        ErrorCode::NotLeader => Some(error.hint.map(|hint| hint.node_number)),
-        _ => None,
-    }
-}
-
-/// Whether a forwarded request has certainly not been executed, so that it is safe to send it elsewhere.
-fn had_no_effect(response: &Result<Frame, RequestError>) -> bool {
-    match response {
-        Ok(frame) => not_leader_hint(frame).is_some(),
-        Err(error) => matches!(error, RequestError::NotSent(_)),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use krita_node_api::context::testing::{LeavingCaller, run};
-    use krita_proto::frame::Flags;
     use krita_proto::sharding::ShardRing;
+    use prost::Message as _;
 
     use super::*;
 
@@ -676,10 +576,10 @@ mod tests {
             {
                 request.tenant = tenant;
                 let responder = Responder::new(Rc::new(LeavingCaller { has_left: has_left.into() }), 0, true);
-                let sent = pin!(std::future::pending());
-                let response = unless_abandoned(&context.runtime, &request, &responder, sent);
+                let sent = pin!(std::future::pending::<()>());
+                let response = Patience::of(&request, &responder).bound(&context.runtime, sent);
                 let response = krita_runtime::timeout(&context.runtime, second, response).await;
-                assert_eq!(matches!(response, Ok(Err(RequestError::Lost(_)))), ends);
+                assert_eq!(matches!(response, Ok(Err(it)) if it.code == ErrorCode::UnknownOutcome), ends);
             }
         });
     }
@@ -698,18 +598,5 @@ mod tests {
             assert_eq!(no_such_shard(&verify, next, false).code, ErrorCode::InvalidArgument);
         }
         assert_eq!(no_such_shard(&verify, ShardNumber(1), true).code, ErrorCode::Unavailable);
-    }
-
-    #[test]
-    fn request_takes_its_detour_only_if_it_was_certainly_not_executed() {
-        let error = |code| {
-            let body = Failure::new(code, "").to_wire().encode_to_vec().into();
-            Ok(Frame { kind: FrameKind::Error, flags: Flags::NONE, correlation: 0, body })
-        };
-        assert!(had_no_effect(&error(ErrorCode::NotLeader)));
-        assert!(had_no_effect(&Err(RequestError::NotSent(String::new()))));
-        assert!(!had_no_effect(&error(ErrorCode::UnknownOutcome)));
-        assert!(!had_no_effect(&Err(RequestError::Lost(String::new()))));
-        assert!(!had_no_effect(&Err(RequestError::Timeout)));
     }
 }

@@ -8,16 +8,10 @@ use krita_node_api::responder::Responder;
 use krita_node_meta::node_of;
 use krita_node_replica::context::leader_table::Reported;
 use krita_proto::v1;
-use krita_runtime::{CoreId, Instant};
+use krita_runtime::CoreId;
 
 use crate::core::Core;
-
-/// Where a request continues if its shortcut has had no effect, and when its caller stops waiting.
-#[derive(Clone, Copy)]
-pub(super) struct Detour {
-    pub(super) owner: CoreId,
-    pub(super) deadline: Instant,
-}
+use crate::core::leader_links::Start;
 
 /// Routes a request for a shard that `owner`, another core of this node, owns.
 pub(super) fn dispatch(core: &Rc<Core>, owner: CoreId, request: ShardRequest, responder: Responder) {
@@ -28,8 +22,7 @@ pub(super) fn dispatch(core: &Rc<Core>, owner: CoreId, request: ShardRequest, re
         Reported::Leader(node)
             if !core.shard_cores.is_local(node) && core.peers.reaches_directly(node, shard) =>
         {
-            let detour = Detour { owner, deadline: core.runtime.now() + request.timeout };
-            core.forward_with_detour(node, Some(detour), request, responder);
+            core.forward(Start::Leader(node), request, responder);
         }
         Reported::NoReplica => match preferred_elsewhere(core, &request) {
             Some(node) => {

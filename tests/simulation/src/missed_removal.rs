@@ -10,6 +10,7 @@ use krita_proto::feature::Feature;
 use krita_proto::released::v1;
 use krita_proto::v1::shard_order::Action;
 use krita_proto::v1::{MemberRole, OrderOutcome};
+use krita_tests::data::key_on;
 use kritaclient::core::message::Request;
 
 use super::moves::{Mover, PAUSE, swap};
@@ -105,6 +106,44 @@ pub fn run() {
         assert_eq!((event_log.counts().opened, event_log.counts().dropped), (1, 1));
         assert_eq!(event_log.counts().missed_removals, 1);
         assert!(run.scene.violations.take().is_empty());
+    });
+}
+
+/// Moves a follower, and at once makes the new replica the leader. The removed replica still follows the old leader,
+/// and every request to its node must succeed without a retry.
+///
+/// # Panics
+/// If a request fails.
+pub fn run_with_moved_leader() {
+    let event_log = EventLog::default();
+    trace::listen(&event_log, false, || {
+        let mut run = Run::new(3, event_log.clone(), crate::Variant::Moves);
+        (0..run.cluster.nodes.len()).for_each(|position| run.cluster.boot_on(position, 1));
+        let (enters, leaves) = script(&mut run, |mut mover| async move {
+            let (enters, leaves) = successor(&mut mover).await;
+            retry_command(&mut mover, 1, swap(enters, leaves.replica_id)).await;
+            mover.lane.runtime.sleep(Duration::from_secs(1)).await;
+            (enters, leaves)
+        });
+        let position = leaves.node_number as usize - 1;
+        run.cluster.pause(position);
+        script(&mut run, move |mut mover| async move {
+            retry_command(&mut mover, 1, Action::RemoveLearner(leaves.replica_id)).await;
+            retry_command(&mut mover, 1, Action::TransferLeader(enters)).await;
+            mover.lane.runtime.sleep(Duration::from_millis(100)).await;
+        });
+        run.cluster.resume(position);
+        let (address, shards) = (run.cluster.nodes[position].address.clone(), run.cluster.plan.shards);
+        script(&mut run, move |mover| async move {
+            let runtime = mover.lane.runtime.clone();
+            let mut node = NodeClient::reach(&runtime, &address).await.expect("the node serves");
+            let key = key_on("moved", 1, shards, 0);
+            for _ in 0..20 {
+                let put = Request::Put(v1::Put { key: key.clone(), ..Default::default() });
+                node.link.call(&runtime, &put, LIMIT).await.expect("the node finds the leader");
+                runtime.sleep(Duration::from_millis(100)).await;
+            }
+        });
     });
 }
 

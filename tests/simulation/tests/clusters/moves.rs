@@ -45,6 +45,11 @@ fn stale_replica_removes_itself_after_a_full_restart() {
 }
 
 #[test]
+fn removed_replica_misleads_no_request() {
+    krita_simulation::missed_removal::run_with_moved_leader();
+}
+
+#[test]
 fn removed_replica_is_deleted_only_after_its_pending_disk_writes_finish() {
     krita_simulation::missed_removal::run_with_slow_write();
 }

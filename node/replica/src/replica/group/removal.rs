@@ -13,7 +13,7 @@ use crate::replica::lifecycle::ReplicaLifecycle;
 /// A member asks whether it was removed after this long without a message from a leader.
 const MEMBER_SILENCE: Duration = Duration::from_secs(3);
 
-/// A replica that is not in its own configuration waits longer, since it may be about to be added.
+/// A replica that has never been a member waits longer, since it may be about to be added.
 const NON_MEMBER_SILENCE: Duration = Duration::from_secs(30);
 
 /// The state with which a replica detects its own removal.
@@ -69,7 +69,8 @@ impl Group {
     ) -> Option<v1::MembershipQuestion> {
         let membership = self.raft.membership();
         let is_member = membership.configuration.is_member(self.id);
-        let silence = if is_member { MEMBER_SILENCE } else { NON_MEMBER_SILENCE };
+        let silence =
+            if is_member || self.removal_watch.was_member { MEMBER_SILENCE } else { NON_MEMBER_SILENCE };
         let expects_messages = includes_quiescent || self.leader.is_none() || !self.raft.status().quiesced;
         if self.is_leader()
             || lifecycle.is_removing()
