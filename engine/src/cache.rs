@@ -167,10 +167,6 @@ impl BlockCache {
         self.0.items.get(&key).cloned()
     }
 
-    pub(crate) fn remove(&mut self, key: BlockKey) {
-        self.0.items.remove(&key);
-    }
-
     /// Caches a block, unless it is already cached or too large. `block` must not pin a larger buffer.
     pub(crate) fn insert(&mut self, key: BlockKey, block: Bytes) {
         if self.0.admits(&key, &block) {

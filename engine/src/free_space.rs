@@ -89,11 +89,8 @@ impl Inner {
         if !self.manifest.allows_values() {
             return 0;
         }
-        let unwritten = |shard: &Shard| match shard.fork {
-            // No checkpoint writes a fork, so it must not throttle the other shards.
-            Some(_) => 0,
-            None => shard.memtable_bytes().saturating_sub(shard.spaces.trimmed_memtable_bytes()),
-        };
+        let unwritten =
+            |shard: &Shard| shard.memtable_bytes().saturating_sub(shard.spaces.trimmed_memtable_bytes());
         self.shards.borrow().values().map(unwritten).sum::<usize>() as u64
     }
 

@@ -93,7 +93,6 @@ mod epochs;
 mod erase;
 mod error;
 mod fair_share;
-mod fork;
 mod format;
 mod free_space;
 mod gate;

@@ -68,9 +68,7 @@ impl Store {
         let inner = &self.inner;
         let head = inner.log.borrow().head.segment;
         let shards = inner.shards.borrow();
-        let intact = || {
-            shards.iter().filter(|(id, shard)| shard.damaged.is_none() && shard.fork.is_none() && may(**id))
-        };
+        let intact = || shards.iter().filter(|(id, shard)| shard.damaged.is_none() && may(**id));
         let able = || intact().filter(|(_, shard)| shard.can_checkpoint());
         let largest =
             able().max_by_key(|(id, shard)| (shard.bytes_since_checkpoint, std::cmp::Reverse(**id)));
@@ -160,9 +158,6 @@ pub(crate) fn start(
     let mut shards = inner.shards.borrow_mut();
     let state = shards.get_mut(&shard).ok_or(LogError::UnknownShard(shard))?;
     state.check_intact()?;
-    if state.fork.is_some() {
-        return Err(LogError::Refused(format!("the log of {shard} needs a lost block")));
-    }
     assert_eq!(meta.applied, state.applied, "a checkpoint is taken at the last applied entry");
     // Freeze the data first, so that the cleaner's view has exactly the changes that this checkpoint writes.
     state.index.freeze_for_checkpoint();

@@ -167,14 +167,14 @@ impl Store {
         });
     }
 
-    /// Whether a lookup of a data key is certain to need a lost block, or a fork does not know the key. No I/O.
+    /// Whether a lookup of a data key is certain to need a lost block. No I/O.
     pub fn is_lost(&self, shard: ShardId, key: &[u8]) -> bool {
         let is_lost = |state: &Shard| {
             let mut files = state.index.runs().iter().filter_map(|run| run.file_for(key));
             state.index.get_now(key) == Now::Unknown
                 && files.find(|file| file.get_now(key) != Now::Absent).is_some_and(|file| file.has_lost(key))
         };
-        self.with(shard, |state| state.index.is_unknown(key) || is_lost(state)) == Some(true)
+        self.with(shard, is_lost) == Some(true)
     }
 
     /// The filter for [`Store::copy_range`]. A block of a small run spans many keys, but holds few of them.

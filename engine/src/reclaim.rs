@@ -43,8 +43,6 @@ pub(crate) struct Reclaiming {
     evacuated: BTreeMap<SegmentId, Evacuation>,
     /// The segments that a slot points to or once pointed to. An open view may still need them.
     pointed: BTreeSet<SegmentId>,
-    /// A pass of garbage collection is void if this changes during it.
-    pub(crate) forks_discarded: u64,
 }
 
 impl Reclaiming {
@@ -259,7 +257,7 @@ impl Inner {
         let mut candidates = self.manifest.generations();
         candidates.extend(self.segments.borrow().used.keys());
         let mut reclaiming = self.reclaiming.borrow_mut();
-        let Reclaiming { dead, evacuated, pointed, .. } = &mut *reclaiming;
+        let Reclaiming { dead, evacuated, pointed } = &mut *reclaiming;
         let mut closed = None;
         let mut free = Vec::new();
         for segment in candidates.range(..oldest).copied() {

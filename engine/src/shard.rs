@@ -105,8 +105,6 @@ pub(crate) struct Shard {
     pub(crate) runs_unread: Vec<RunRecord>,
     /// The number of the floor that retains the log while the checkpoint may yet be opened; see `reopen`.
     pub(crate) unread_floor: Option<u64>,
-    /// The lost block because of which the memtables must not be stored; see `fork`.
-    pub(crate) fork: Option<Corruption>,
 }
 
 impl Store {
@@ -158,7 +156,6 @@ impl Shard {
             damaged: None,
             runs_unread: Vec::new(),
             unread_floor: None,
-            fork: None,
         }
     }
 
@@ -369,10 +366,9 @@ impl Shard {
 
     /// Updates which segments the runs of the index point to, after the runs have changed.
     pub(crate) fn update_segment_pins(&mut self, run_pins: &Pins) {
-        let applied = if self.fork.is_some() { self.checkpoint.applied } else { self.applied };
         // From now on, checkpoints and merges keep the tombstones for the keys of a new file.
         for file in self.run_files() {
-            file.set_since(file.since().map_or(applied, |since| since.min(applied)));
+            file.set_since(file.since().map_or(self.applied, |since| since.min(self.applied)));
         }
         let mut old = std::mem::take(&mut self.run_pins);
         for file in self.index.files() {

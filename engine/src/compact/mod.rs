@@ -349,11 +349,7 @@ async fn evacuate(inner: &Rc<Inner>, victim: Candidate, live: (u64, u64)) {
     let end = inner.compaction.borrow().end_of(segment);
     let record =
         |error: Option<&str>| inner.task_failures.record(inner.runtime.now(), "compact the log", None, error);
-    let forks_discarded = inner.reclaiming.borrow().forks_discarded;
     let (retry_after, why) = match Pass::new(inner, victim, end, live).run().await {
-        Ok(_) if inner.has_fork_used(segment, forks_discarded) => {
-            (RETRY_AFTER_CORRUPTION, "a shard's log needs a lost block".to_owned())
-        }
         Ok(Outcome { values, bytes, live_bytes, packed_bytes, copied_bytes, corruptions }) => {
             inner.compaction.borrow_mut().overhead.learn(live_bytes, packed_bytes);
             let mut statistics = inner.statistics.borrow_mut();

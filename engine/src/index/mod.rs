@@ -37,8 +37,6 @@ use krita_runtime::{CollectTree as _, Instant, Runtime};
 
 use crate::compact::{Layers, Newer};
 use crate::epochs::Epochs;
-use crate::error::Corruption;
-use crate::fork::UnknownKeys;
 use crate::predicate::Predicates;
 use crate::range::{Direction, ScanRange};
 use crate::run::{Entry, Now, Run, RunFile, splice};
@@ -104,8 +102,6 @@ pub(crate) struct ShardIndex {
     hot_ranges: Vec<HotRange>,
     /// When the oldest tombstone in the memtables was written; `None` if no key was deleted since the last flush.
     deleting_since: Option<Instant>,
-    /// Takes precedence over all layers. Only a fork has it.
-    unknown: Option<Rc<UnknownKeys>>,
 }
 
 impl ShardIndex {
@@ -123,22 +119,7 @@ impl ShardIndex {
             skips: SkipTotals::default(),
             hot_ranges: Vec::new(),
             deleting_since: None,
-            unknown: None,
         }
-    }
-
-    /// Discards the memtables and the unknown keys. Earlier lookups are void.
-    pub(crate) fn reset_to_runs(&mut self) {
-        *self = Self::new(&self.runtime, &self.epochs, self.runs.to_vec());
-    }
-
-    #[inline]
-    pub(crate) fn is_unknown(&self, key: &[u8]) -> bool {
-        self.unknown.as_ref().is_some_and(|unknown| unknown.contains(key))
-    }
-
-    pub(crate) fn unknown_mut(&mut self, cause: Corruption) -> &mut UnknownKeys {
-        Rc::make_mut(self.unknown.get_or_insert_with(|| Rc::new(UnknownKeys::new(cause))))
     }
 
     /// Maps the key to this value.
@@ -220,9 +201,6 @@ impl ShardIndex {
 
     /// Looks up a key without I/O. The result may be a tombstone.
     pub(crate) fn get_now(&self, key: &[u8]) -> Now {
-        if self.is_unknown(key) {
-            return Now::Unknown;
-        }
         match self.in_memtables(key) {
             Some(entry) => Now::Found(entry),
             None => view::in_runs_now(&self.runs, key),
@@ -231,9 +209,6 @@ impl ShardIndex {
 
     /// A key's state, if it is in memory or was prefetched. The inner `None` means that the key is absent.
     pub(crate) fn state_now(&self, key: &[u8]) -> Option<Option<KeyState>> {
-        if self.is_unknown(key) {
-            return None;
-        }
         if let Some(entry) = self.in_memtables(key) {
             return Some(entry.state());
         }
@@ -249,7 +224,7 @@ impl ShardIndex {
         match self.get_now(key) {
             Now::Found(entry) => entry.into_slot(),
             Now::Absent => None,
-            Now::Unknown => self.known.slot(key).filter(|_| !self.is_unknown(key)),
+            Now::Unknown => self.known.slot(key),
         }
     }
 
@@ -279,7 +254,6 @@ impl ShardIndex {
             self.frozen.clone(),
             self.runs.clone(),
             self.generation,
-            self.unknown.clone(),
         )
     }
 

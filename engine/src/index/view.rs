@@ -14,7 +14,6 @@ use super::tombstones::Skipped;
 use super::{Generation, Now};
 use crate::epochs::Epoch;
 use crate::error::ReadError;
-use crate::fork::UnknownKeys;
 use crate::range::{Direction, ScanPage, ScanRange, successor};
 use crate::run::{Entry, Run, RunCursor, Use};
 use crate::types::{INLINE_DATA_BYTES_MAX, SegmentId, Slot};
@@ -63,7 +62,6 @@ pub(crate) struct IndexView {
     frozen: Rc<[Rc<Memtable>]>,
     runs: Rc<[Rc<Run>]>,
     generation: Generation,
-    unknown: Option<Rc<UnknownKeys>>,
     /// Delays the reuse of the segments that this view's slots point to.
     _epoch: Rc<Epoch>,
 }
@@ -76,7 +74,6 @@ impl Clone for IndexView {
             frozen: self.frozen.clone(),
             runs: self.runs.clone(),
             generation: self.generation,
-            unknown: self.unknown.clone(),
             _epoch: self._epoch.clone(),
         }
     }
@@ -90,10 +87,9 @@ impl IndexView {
         frozen: Rc<[Rc<Memtable>]>,
         runs: Rc<[Rc<Run>]>,
         generation: Generation,
-        unknown: Option<Rc<UnknownKeys>>,
     ) -> Self {
         let active = MemtableView::new(active);
-        Self { runtime: runtime.clone(), active, frozen, runs, generation, unknown, _epoch: Rc::new(epoch) }
+        Self { runtime: runtime.clone(), active, frozen, runs, generation, _epoch: Rc::new(epoch) }
     }
 
     /// The generation of the index when the view was taken.
@@ -162,14 +158,8 @@ impl IndexView {
         self.active.get(key).or_else(|| self.frozen.iter().find_map(|memtable| memtable.get(key)))
     }
 
-    #[inline]
-    fn check_known(&self, key: &[u8]) -> Result<(), ReadError> {
-        self.unknown.as_ref().map_or(Ok(()), |unknown| unknown.check(key))
-    }
-
     /// Looks up a key's slot. Completes at the first poll if that needs no I/O.
     pub(crate) async fn get(&self, key: &[u8]) -> Result<Option<Slot>, ReadError> {
-        self.check_known(key)?;
         let entry = match self.in_memtables(key) {
             Some(entry) => Some(entry),
             None => in_runs(&self.runs, key).await?,
@@ -191,7 +181,6 @@ impl IndexView {
         // Keys are looked up in place until one needs I/O, because a concurrent lookup allocates.
         let mut kept = Vec::with_capacity(keys.len());
         for key in keys.iter().map(AsRef::as_ref) {
-            self.check_known(key)?;
             let slot = match self.in_memtables(key).map_or_else(|| in_runs_now(&self.runs, key), Now::Found) {
                 Now::Found(entry) => entry.into_slot(),
                 Now::Absent => None,
@@ -252,9 +241,6 @@ impl IndexView {
                 page.examined_to = page.items.last().map(|(key, _)| key.clone());
                 break;
             }
-        }
-        if let Some(unknown) = &self.unknown {
-            unknown.check_page(range, page.examined_to.as_ref())?;
         }
         Ok((page, skipped))
     }

@@ -80,10 +80,6 @@ impl RunCaches {
         self.blocks.borrow().get(key)
     }
 
-    pub(super) fn evict(&self, key: BlockKey) {
-        self.blocks.borrow_mut().remove(key);
-    }
-
     pub(super) fn keep(&self, key: BlockKey, block: Bytes) {
         self.misses.set(self.misses.get() + 1);
         self.blocks.borrow_mut().insert(key, block);

@@ -152,11 +152,6 @@ impl RunFile {
         self.locate(key).is_some_and(|block| self.is_bad(block))
     }
 
-    /// Removes the lost blocks from the cache.
-    pub(crate) fn evict_lost(&self) {
-        self.health.lost.borrow().iter().for_each(|block| self.caches.evict(self.block_key(*block)));
-    }
-
     /// Whether a lookup of the key needs a lost block.
     pub(crate) fn has_lost(&self, key: &[u8]) -> bool {
         self.locate(key).is_some_and(|block| self.check_not_lost(block).is_err())

@@ -134,16 +134,6 @@ impl Spaces {
         }
     }
 
-    /// Discards all changes since the last checkpoint.
-    pub(crate) fn reset_to_checkpoint(&mut self) {
-        for keys in self.spaces.values_mut() {
-            keys.index.reset_to_runs();
-            keys.floor = keys.durable_floor.clone();
-            keys.trimmed_since = None;
-            keys.trimmed_memtable_bytes = 0;
-        }
-    }
-
     /// Whether a checkpoint should make a floor durable, so that the disk space below it can be freed.
     pub(crate) fn is_checkpoint_due(&self, now: Instant, urgency: Urgency) -> bool {
         self.spaces.values().any(|keys| {

@@ -43,7 +43,6 @@ pub mod escrow;
 mod evaluate;
 pub mod expiry;
 mod failed_operation;
-pub mod fork;
 pub mod history;
 pub mod indexes;
 pub mod lease_clock;
@@ -159,8 +158,6 @@ pub struct Machine {
     /// The attempt to turn on hash tags that the shard takes part in.
     tag_check: Option<Box<TagCheck>>,
     fence: u64,
-    /// `Some` in a [`fork`]. It is not encoded.
-    doubts: Option<Box<fork::Doubts>>,
 }
 
 /// What applying a command did.
@@ -541,7 +538,6 @@ impl Machine {
             lease_clock: LeaseClock::decode(sections.expiry.as_deref().unwrap_or_default())?,
             tag_check: tag_check.map(Box::new),
             fence,
-            doubts: None,
         })
     }
 

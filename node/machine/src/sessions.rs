@@ -159,12 +159,6 @@ impl SessionRequest {
     }
 }
 
-/// Whether a request may register its session at this log time.
-pub(crate) fn may_register(request: RequestId, now_ms: u64) -> bool {
-    let until = request.register_until_ms;
-    until != 0 && now_ms <= until && until - now_ms <= REGISTER_WINDOW_MAX_MS
-}
-
 /// What to do with a command.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Admission {
@@ -192,11 +186,6 @@ impl Sessions {
             Some(watermark) => request.sequence < watermark,
             None => request.session != 0 && request.register_until_ms < now_ms,
         }
-    }
-
-    /// The log time at which a session was last used in this slice.
-    pub(crate) fn last_use_of(&self, slice: SliceNumber, session: u64) -> Option<u64> {
-        self.table(slice)?.last_use_of(session)
     }
 
     /// Whether the shard remembers no session.

@@ -93,7 +93,7 @@ impl Machine {
                 Outcome::Settled(Decision::Abort).alone()
             }
             Step::Forget(transactions) => {
-                transactions.iter().for_each(|transaction| self.forget_decision(transaction));
+                transactions.iter().for_each(|transaction| self.transactions.forget(transaction));
                 Outcome::Finished.alone()
             }
         }

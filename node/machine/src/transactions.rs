@@ -302,19 +302,6 @@ impl Transactions {
         self.ended.len() + self.prepared.len() < ENDED_MAX
     }
 
-    /// Whether no limit would reject a step if the shard also had these prepares, decisions and range locks.
-    pub(super) fn has_ample_capacity(
-        &self,
-        prepared_bytes: usize,
-        decided_bytes: usize,
-        ranges: Vec<KeyRange>,
-    ) -> bool {
-        self.ended.len() + self.prepared.len() < ENDED_MAX / 2
-            && self.prepared_bytes + prepared_bytes < PREPARED_BYTES_MAX / 2
-            && self.decided_bytes + decided_bytes < DECIDED_BYTES_MAX / 2
-            && self.locks.has_capacity_for(&Span::Ranges(ranges, Vec::new()))
-    }
-
     /// Whether one more commit decision fits within [`DECIDED_BYTES_MAX`].
     pub(super) fn can_decide(&self, others: &[ShardNumber]) -> bool {
         self.decided_bytes + decided_bytes(others) <= DECIDED_BYTES_MAX

@@ -390,7 +390,7 @@ fn sample_shards(serving: &Serving, detail: bool, sample: &mut CoreSample) {
         }
         terms += status.term.0;
         uncommitted += status.last.0.saturating_sub(status.commit.0);
-        unapplied += status.commit.0.saturating_sub(replica.exact_applied().0);
+        unapplied += status.commit.0.saturating_sub(replica.applied().0);
         // Until a follower responds, a new leader does not know how much of the log it has.
         let followers = status.followers.iter().filter(|it| it.is_member && it.matched.0 > 0);
         unreplicated += followers.map(|it| status.commit.0.saturating_sub(it.matched.0)).sum::<u64>();
@@ -421,7 +421,7 @@ fn sample_replica(replica: &Replica, sample: &mut CoreSample) {
     sample.add(Id::ShardLeader, &[&shard], u64::from(replica.is_leader()));
     sample.add(Id::ShardTerm, &[&shard], status.term.0);
     sample.add(Id::ShardCommit, &[&shard], status.commit.0);
-    sample.add(Id::ShardApplied, &[&shard], replica.exact_applied().0);
+    sample.add(Id::ShardApplied, &[&shard], replica.applied().0);
     sample.add(Id::ShardKeys, &[&shard], replica.state().owned_keys_estimate());
     sample.add(
         Id::ShardBytes,

@@ -64,7 +64,6 @@ pub(crate) struct Sweeper {
 /// readable again, and must then expire.
 #[derive(Clone)]
 struct Bypass {
-    /// Empty if the cause is a fork.
     lost_key: Bytes,
     /// The items below this bound have been swept, except those of lost keys.
     below: Bytes,
@@ -182,10 +181,9 @@ impl Sweeper {
     fn has_bypass_ended(&self, replica: &Replica, queue: Queue) -> bool {
         let source = replica.source();
         let bypasses = self.bypasses.borrow();
-        bypasses.get(&(replica.shard(), queue)).is_some_and(|it| {
-            source.store.fork_bytes(source.shard).is_none()
-                && !source.store.is_lost(source.shard, &it.lost_key)
-        })
+        bypasses
+            .get(&(replica.shard(), queue))
+            .is_some_and(|it| !source.store.is_lost(source.shard, &it.lost_key))
     }
 
     /// Runs one round on a shard.
@@ -203,15 +201,12 @@ impl Sweeper {
         };
         let bypass = self.bypasses.borrow().get(&(shard, queue)).cloned();
         let start = bypass.as_ref().map_or_else(|| queue_item(from_ms, &[]), |it| it.below.clone());
-        // A fork lacks the items of its unknown keys, so it must not trim the queue either.
-        let is_forked = source.store.fork_bytes(source.shard).is_some();
         let Some(mut front) = read_front(&source, queue, &start, checked_ms).await else {
             self.record_attempt(shard, Some("the deadlines are unreadable"));
             self.rest(shard, queue, REST_AFTER_ERROR);
             return;
         };
-        let lost_key =
-            bypass.map(|it| it.lost_key).or(front.lost_key.take()).or_else(|| is_forked.then(Bytes::new));
+        let lost_key = bypass.map(|it| it.lost_key).or(front.lost_key.take());
         let bypass =
             lost_key.map(|lost_key| Bypass { lost_key, below: std::mem::take(&mut front.below).max(start) });
         // Without due items, the sweep only advances log time, and the next round finds them.
@@ -223,10 +218,7 @@ impl Sweeper {
             }
             replica.due_since_ms(queue, stamp.now)?;
             let now_ms = replica.state().log_time_now(stamp.now);
-            // A fork would refuse the whole sweep because of one key that may be locked.
-            let fork = replica.machine().data().filter(|_| is_forked);
-            let keys = front.keys.into_iter().filter(|(key, _)| fork.is_none_or(|it| !it.doubts_lock(key)));
-            let keys = keys.map(|(key, deadline)| DueKey {
+            let keys = front.keys.into_iter().map(|(key, deadline)| DueKey {
                 remaining_ms: replica
                     .state()
                     .lease_remaining_ms(&key, deadline, stamp.now)

@@ -126,7 +126,6 @@ impl Store {
 
     /// Reads a key with its value.
     pub(super) async fn get(&self, key: Bytes) -> Result<Option<Item>, Failure> {
-        self.leadership.term.inspect(|_| ())?;
         let source = &self.leadership.source;
         let found = reads::value_of(source, AsOf::now(source), &key).await?;
         Ok(found.map(|found| Item {
@@ -190,8 +189,6 @@ impl Leadership {
         range: &KeyRange,
         items_max: usize,
     ) -> Result<(Vec<Item>, Option<Bytes>), Failure> {
-        // A deposed leader may have discarded a fork, and so have an older state.
-        self.term.inspect(|_| ())?;
         let source = &self.source;
         let slots = source.store.scan(source.shard, &range.start, Some(&range.end[..]), items_max).await;
         let slots = slots.map_err(|error| Failure::unavailable(format!("cannot read a queue: {error}")))?;

@@ -195,6 +195,11 @@ impl Core {
                 Some(_) | None => responder.fail(&failure),
             };
         }
+        if let Some(failure) = replica.stall_failure().filter(|_| request.changes_data()) {
+            // The pipeline would refuse the write too, but does not know who asks. The range consists of keys.
+            let sees_keys = self.authorizer.tenant_sees_all_keys(request.tenant);
+            return responder.fail(&if sees_keys { replica.with_lost_range(failure) } else { failure });
+        }
         self.serve_as_leader(replica, request, now, responder);
     }
 

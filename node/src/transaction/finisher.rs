@@ -187,18 +187,10 @@ impl<H: Host> Finisher<H> {
             // A new leader may not have applied its predecessor's prepare yet.
             self.host.barrier(shard, deadline).await?;
         }
-        let mut result = Ok(());
         let mut proposals = Vec::with_capacity(decisions.len());
         for &(transaction, decision) in decisions {
             let prepared = self.host.transactions(shard, |known| known.prepared_writes(&transaction));
             let operations = match (prepared.ok_or_else(shard_left)?, decision.commits()) {
-                // The coordinator must keep its decision until the shard knows what it has prepared.
-                (None, true)
-                    if self.host.with_shard(shard, |it| it.machine().doubts_transaction(&transaction))? =>
-                {
-                    result = Err(Failure::unavailable("the transaction depends on a lost block"));
-                    continue;
-                }
                 (None, true) => continue,
                 (Some(writes), true) => writes,
                 // The shard has no capacity to record the abort. If the prepare arrives late, the resolver asks the
@@ -211,6 +203,7 @@ impl<H: Host> Finisher<H> {
             let proposal = self.host.propose(shard, ClientRequest::default(), operations, step, deadline);
             proposals.push((transaction, proposal));
         }
+        let mut result = Ok(());
         for (transaction, proposal) in proposals {
             match outcome_of(proposal).await {
                 Ok(_) => self.freezes.end(transaction, self.host.now()),

@@ -153,8 +153,10 @@ impl ShardReader {
         patience: Duration,
     ) -> Result<Option<(SetContent, u64)>, Failure> {
         let Reads { shard, scope, operations, ranges, deadline } = reads;
-        let confirm = |replica: &mut Replica| replica.confirm_leadership(self.runtime.now(), deadline);
-        let confirmed = self.replicas.with_replica(shard, confirm).ok_or_else(shard_left)?;
+        let confirmed = self.replicas.with_replica(shard, |replica| {
+            replica.confirm_reads(self.runtime.now(), deadline, operations, ranges.iter().map(|it| &it.range))
+        });
+        let confirmed = confirmed.ok_or_else(shard_left)?;
         let as_of = confirmed.await.map_err(|_| shard_left())??;
         let is_unlocked = self.await_writers(reads, patience).await?;
         // Nothing waits from here until the view is pinned, so the locks, the observer and the view have one state.
@@ -172,7 +174,7 @@ impl ShardReader {
             observer = self.begin_observer(shard, set).ok_or_else(shard_left)?;
         }
         let read = self.replicas.inspect(shard, |replica| {
-            let ownership = replica.led_machine()?.ownership();
+            let ownership = replica.readable_machine()?.ownership();
             let is_owned = scope.is_none_or(|part| ownership.owns(part))
                 && keys.iter().all(|key| ownership.owns_key(key));
             let scans = ranges.iter().filter(|it| !it.is_query()).map(|it| (&it.range, it.seen.keys));
@@ -191,7 +193,8 @@ impl ShardReader {
     /// Waits until no write lock covers the reads. Returns false as soon as a further transaction takes one.
     async fn await_writers(&self, reads: Reads<'_>, patience: Duration) -> Result<bool, Failure> {
         let writers = || {
-            let writers = self.replicas.inspect(reads.shard, |it| Some(reads.writers(it.led_machine()?)));
+            let writers =
+                self.replicas.inspect(reads.shard, |it| Some(reads.writers(it.readable_machine()?)));
             writers.flatten().ok_or_else(shard_left)
         };
         let until = self.runtime.now() + patience;

@@ -175,7 +175,7 @@ impl Deduplicator {
         }
         // The absence of an outcome proves something only if this shard would still have it.
         let verdict = self.replicas.inspect(shard, |replica| {
-            let machine = replica.machine().data().filter(|_| !replica.is_rewound()).ok_or_else(closed)?;
+            let machine = replica.machine().data().ok_or_else(closed)?;
             if !replica.source().owned.owns(HashRange::at(anchor)) {
                 return Err(Failure::not_owner());
             }

@@ -14,6 +14,7 @@ use bytes::Bytes;
 use krita_node_base::auth::{TOKEN_BYTES_MAX, TokenDigest};
 use krita_node_base::failure::Failure;
 use krita_node_base::jwt::{JwtError, JwtVerifier, has_form};
+use krita_node_base::tenant::Tenant;
 use krita_node_machine::versions::is_far_ahead;
 use krita_node_meta::change::MetaChange;
 use krita_node_meta::change_access::{AccessChange, USE_RECORD_INTERVAL_MS};
@@ -248,6 +249,15 @@ impl Authorizer {
     /// Whether the caller may see the keys of other clients' requests.
     pub fn sees_all_keys(&self, caller: &Caller) -> bool {
         self.authorize_everywhere(caller, Rights::READ).is_ok()
+    }
+
+    /// Like [`Self::sees_all_keys`], for a request that another core or node may have authorized.
+    pub fn tenant_sees_all_keys(&self, tenant: Tenant) -> bool {
+        let state = self.state.borrow();
+        let tokens = state.iter().flat_map(|state| state.tokens().values());
+        let mut digests = tokens.map(|token| TokenDigest::from_bytes(token.terms.digest));
+        tenant == Tenant::ADMIN
+            || digests.any(|it| Tenant::of_token(&it) == tenant && self.sees_all_keys(&Caller::Token(it)))
     }
 
     /// Returns a predicate that tells whether the caller may see an index, given the index's prefix. The caller needs

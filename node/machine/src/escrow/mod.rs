@@ -200,11 +200,6 @@ impl Escrow {
         self.adds >= SHARD_ADDS_MAX
     }
 
-    /// Whether the shard stays below its limit with this many further adds.
-    pub(crate) fn has_capacity_for(&self, adds: usize) -> bool {
-        self.adds + adds < SHARD_ADDS_MAX
-    }
-
     /// Records an add that is valid now. `stored` is the state of a key that has no account yet.
     fn reserve(&mut self, key: &[u8], stored: Option<Stored>, reservation: Reservation) {
         self.adds += 1;

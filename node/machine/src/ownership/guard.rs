@@ -26,9 +26,6 @@ impl Machine {
     /// [anchor](WriteCommand::anchor) and still remembers the outcome. `digest` is the digest of the current request; 0
     /// = unknown.
     pub fn remembered(&self, anchor: u64, request: RequestId, digest: u32) -> Option<Outcome> {
-        if self.doubts_request(request) {
-            return Some(Outcome::SessionUnknown);
-        }
         self.sessions.remembered(self.slice_of_owned(anchor)?, request, digest)
     }
 

@@ -10,8 +10,8 @@ use krita_engine::ByteReader;
 use crate::command::RequestId;
 use crate::sessions::remembered::Remembered;
 use crate::sessions::{
-    Admission, EXPIRED_PER_COMMAND, IDLE_MS, RESULT_BYTES_MAX, SEQUENCE_WINDOW, SESSION_TTL_MS, SESSIONS_MAX,
-    SessionRequest,
+    Admission, EXPIRED_PER_COMMAND, IDLE_MS, REGISTER_WINDOW_MAX_MS, RESULT_BYTES_MAX, SEQUENCE_WINDOW,
+    SESSION_TTL_MS, SESSIONS_MAX, SessionRequest,
 };
 use crate::{MachineError, Outcome, TRUNCATED};
 
@@ -56,10 +56,6 @@ impl Table {
 
     pub(super) fn last_used_ms(&self) -> Option<u64> {
         self.by_id.values().map(|session| session.last_used_ms).max()
-    }
-
-    pub(super) fn last_use_of(&self, session: u64) -> Option<u64> {
-        Some(self.by_id.get(&session)?.last_used_ms)
     }
 
     pub(super) fn knows(&self, session: u64) -> bool {
@@ -186,8 +182,10 @@ impl Table {
     }
 
     fn admit_unknown(&self, request: RequestId, now_ms: u64) -> Admission {
+        let until = request.register_until_ms;
+        let may_register = until != 0 && now_ms <= until && until - now_ms <= REGISTER_WINDOW_MAX_MS;
         let watermark = request.lowest_unacknowledged.max(1);
-        if !super::may_register(request, now_ms) || request.sequence < watermark {
+        if !may_register || request.sequence < watermark {
             return Admission::Respond(Outcome::SessionUnknown);
         }
         if request.sequence - watermark >= SEQUENCE_WINDOW {

@@ -9,7 +9,6 @@ use krita_proto::sharding::ShardNumber;
 use super::*;
 use crate::command::index::IndexStep;
 use crate::command::patch::PatchStep;
-use crate::command::receipt::{Receipt, ReceiptId, TokenTag};
 use crate::command::step::{Decision, TransactionId};
 use crate::command::transfer::{ImportBatch, Outgoing, TakeOver, TransferAction, TransferId, TransferStep};
 use crate::command::unique::Clearance;
@@ -413,22 +412,4 @@ fn failed_write_claims_nothing() {
     let outcome = shard
         .write(vec![Operation { condition: Condition::IfVersion(1), ..put("user/{a}/1", ANN) }], clearance);
     assert!(matches!(outcome, Outcome::ConditionFailed { .. }) && shard.claims.is_empty());
-}
-
-#[test]
-fn fence_in_doubt_affects_only_earlier_clearances() {
-    let mut shard = Shard::enforcing(Machine::new());
-    shard.machine.begin_fork();
-    let write = |key, clearance| {
-        let step = Step::Patch(PatchStep::Apply(Vec::new()));
-        let command = WriteCommand::of_step(NOW_MS, RequestId::default(), vec![put(key, ANN)], step);
-        command.unwrap().with_clearance(Some(clearance))
-    };
-    let old = shard.clearance();
-    let receipt = Receipt { id: ReceiptId([1; 16]), digest: 1, retain_ms: 1_000, token: TokenTag::NONE };
-    let lost = write("user/1", Clearance { moves_values: true, ..old }).with_receipt(receipt, 0);
-    assert!(!shard.machine.halts_fork(&lost, true));
-    shard.machine.apply_in_doubt(shard.machine.applied_index() + 1, &lost);
-    assert!(shard.machine.doubts_command(&write("user/1", old)));
-    assert!(!shard.machine.doubts_command(&write("user/1", shard.clearance())));
 }

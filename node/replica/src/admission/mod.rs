@@ -25,7 +25,7 @@ use krita_proto::feature::Feature;
 
 use crate::context::{Handles, ReplicaSet};
 use crate::replica::Replica;
-use crate::replica::damage::{lost_failure, stalled_failure};
+use crate::replica::damage::lost_failure;
 use crate::replica::proposer::Admitted;
 use crate::replication::disk_space::DiskSpaceMonitor;
 
@@ -85,6 +85,8 @@ impl Admission {
         operations: impl Operations<'a>,
     ) -> Result<Admitted, Failure> {
         self.check(replica, origin, operations.clone())?;
+        // A transaction that only reads passes the checks above, because it may need no entry.
+        check_not_stalled(replica)?;
         self.check_memory(replica, origin, operations.clone())?;
         check_index_entries(replica, operations)?;
         Ok(Admitted(()))
@@ -318,25 +320,19 @@ fn check_ownership(replica: &Replica, origin: Origin<'_>) -> Result<(), Failure>
 /// Refuses an operation that depends on a lost key, because its entry would stall the log. A blind put replaces one.
 #[inline]
 fn check_readable<'a>(replica: &Replica, mut operations: impl Operations<'a>) -> Result<(), Failure> {
-    if replica.damage.lost.is_empty() {
-        return Ok(());
+    if replica.stall().is_some() && operations.clone().any(KeyOperation::is_write) {
+        return check_not_stalled(replica);
     }
-    if operations.clone().any(|it| !is_blind(it) && replica.store().is_lost(replica.engine_shard(), &it.key))
-    {
-        return Err(lost_failure());
-    }
-    let may_be_locked = |key: &[u8]| replica.machine().data().is_some_and(|machine| machine.doubts_lock(key));
-    // Even a shared lock delays the expiry of its key.
-    let may_expire = replica.machine().has_deadlines();
-    if replica.is_fork_full() || operations.any(|it| (may_expire || it.is_write()) && may_be_locked(&it.key))
-    {
-        return Err(stalled_failure());
-    }
-    // Until then, a write of an unknown key would be admitted, and make its other keys unknown too.
-    if replica.damage.has_running_fork() && !replica.is_current() {
-        return Err(Failure::unavailable("the shard is checking which keys it can still write: retry"));
-    }
-    replica.stall_failure().map_or(Ok(()), Err)
+    let is_lost =
+        |it: &KeyOperation| !is_blind(it) && replica.store().is_lost(replica.engine_shard(), &it.key);
+    if !replica.damage.lost.is_empty() && operations.any(is_lost) { Err(lost_failure()) } else { Ok(()) }
+}
+
+/// Refuses an entry behind a stalled one. It could only time out, and reads of its keys would have to wait for it.
+#[inline]
+fn check_not_stalled(replica: &Replica) -> Result<(), Failure> {
+    let repairing = || Failure::unavailable("the shard is repairing a block that its log needs: retry");
+    replica.stall().map_or(Ok(()), |_| Err(replica.stall_failure().unwrap_or_else(repairing)))
 }
 
 /// Whether the operation replaces its key without reading it.

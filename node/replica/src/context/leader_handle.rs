@@ -127,9 +127,7 @@ impl LeaderTerm {
     }
 
     pub fn inspect<T>(&self, read: impl FnOnce(&Replica) -> T) -> Result<T, Failure> {
-        let read = |replica: &Replica| {
-            (replica.raft().term() == self.term && !replica.is_rewound()).then(|| read(replica))
-        };
+        let read = |replica: &Replica| (replica.raft().term() == self.term).then(|| read(replica));
         self.handle.replicas.inspect(self.shard, read).flatten().ok_or_else(deposed)
     }
 

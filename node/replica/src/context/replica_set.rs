@@ -197,9 +197,7 @@ impl ReplicaSet {
         let read = PendingRead { read: Read::Barrier(sender), deadline };
         self.with_replica(shard, |replica| replica.read(now, read))
             .ok_or_else(|| Failure::not_ready("the shard is not open on this node"))?;
-        let as_of = receiver.await.unwrap_or_else(|_| Err(Failure::unavailable("the shard was closed")))?;
-        self.inspect(shard, Replica::check_not_rewound).transpose()?;
-        Ok(as_of)
+        receiver.await.unwrap_or_else(|_| Err(Failure::unavailable("the shard was closed")))
     }
 
     /// Waits until a new leader has applied its predecessors' entries. Until then, it does not know all locks and

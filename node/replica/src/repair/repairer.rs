@@ -134,7 +134,7 @@ impl Repairer {
                 tracing::error!(%shard, entries = range, %corruption, "a part of the log is corrupt");
                 let last = entries.map_or(Index(0), |(_, last)| last);
                 let meta = self.replicas.with_replica(ShardNumber(shard.0), |replica| {
-                    if last.0 > replica.exact_applied().0 {
+                    if last.0 > replica.applied().0 {
                         self.errors.report(replica, &corruption);
                     }
                     replica.lifecycle().has_valid_state().then(|| replica.checkpoint())

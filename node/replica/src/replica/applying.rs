@@ -2,23 +2,34 @@
 //!
 //! Applying never waits for the disk. It stops before an entry that needs key state from the disk, and resumes
 //! once [`super::read_ahead`] has it. Other shards continue meanwhile.
+//!
+//! A command of a data shard passes these stages:
+//!
+//! | Stage | Job |
+//! |---|---|
+//! | 1. Screen | Replaces a command that the shard has [skipped](crate::repair::ranges), and holds a superseded one |
+//! | 2. Gather | Collects the state of the command's keys |
+//! | 3. Execute | Runs the state machine, which decides the outcome and the changes |
+//! | 4. Observe | Shows the changes to the components that follow them |
+//! | 5. Store | Writes the changes to the memtables |
+//! | 6. Respond | Completes the proposal, if this replica has made it |
+//!
+//! Only stages 1 and 2 can stop an entry, and a repeat of them is harmless. Nothing waits after them, so no request
+//! sees the machine and the store at different entries.
 
 use krita_engine::{BULK_DELETES_MIN, Change};
 use krita_node_base::events;
-use krita_node_base::failure::Failure;
 use krita_node_base::wire::Payload;
 use krita_node_machine::command::step::Step;
 use krita_node_machine::command::{WriteCommand, is_compressed};
-use krita_node_machine::{Machine, Outcome};
+use krita_node_machine::{Applied as Executed, Machine, Outcome};
 use krita_node_meta::replicated::decode_entry;
 use krita_raft::{Entry, EntryKind, Index, Position, Term};
 
 use crate::replica::Replica;
-use crate::replica::damage::{Stall, lost_failure, no_op};
 use crate::replica::expiry::LeaseTracker;
-use crate::replica::fork::{Verdict, record_replaced};
 use crate::replica::proposals::EntryOutcome;
-use crate::replica::read_ahead::{Fetched, ReadAhead, Wanted};
+use crate::replica::read_ahead::{Fetched, KeyState, ReadAhead, Wanted};
 use crate::replica::replier::Replier;
 use crate::replica::shard_machine::ShardMachine;
 use crate::replica::source::ReadSource;
@@ -91,7 +102,7 @@ impl Applier {
         self.apply_through = index;
     }
 
-    /// Continues with another state at `index`: a snapshot, a fork or the base of a fork.
+    /// Continues with the state of a snapshot at `index`.
     pub(super) fn skip_to(&mut self, index: Index) {
         self.apply_through = self.apply_through.max(index);
         // Discard the read-ahead, because any key state that is being fetched comes from the old state.
@@ -163,9 +174,7 @@ impl Replica {
             }
             self.state.applied = entry.index;
             self.state.applied_term = entry.term;
-            if self.damage.fork.is_none() {
-                self.state.hashes.record(entry.index.0, self.state.machine.state_hash());
-            }
+            self.state.hashes.record(entry.index.0, self.state.machine.state_hash());
             self.applier.read_ahead.entry_applied();
         }
         // If no entry was applied, keep the prefetched counter values: they may be for entries that have yet to be
@@ -174,9 +183,7 @@ impl Replica {
             if waits_for.is_none() {
                 self.applier.read_ahead.release_counters();
             }
-            if self.damage.fork.is_none() {
-                self.group.raft_mut().applied(self.state.applied);
-            }
+            self.group.raft_mut().applied(self.state.applied);
             self.decisions.forget_through(self.state.applied);
             let mut replier = Replier {
                 group: &mut self.group,
@@ -198,179 +205,23 @@ impl Replica {
         waits_for
     }
 
-    /// Notifies all that waits for an entry that a fork has applied without an outcome.
-    #[cold]
-    fn complete_in_doubt(&mut self, entry: &Entry<Payload>, command: &WriteCommand, changes: &[Change]) {
-        // It may have read what has just become unknown.
-        self.applier.read_ahead = ReadAhead::default();
-        self.blocked.request_retry();
-        self.subscriptions.notify_all();
-        if let Some(role) = &mut self.role {
-            role.observers.on_applied(&self.state.source.runtime, command, changes);
-            // A cut cannot include a commit whose writes are unknown.
-            role.cuts.cancel_all();
-        }
-        if let Some(proposal) = self.proposals.take(entry.term, entry.index) {
-            proposal.waiter.fail(Failure::unknown_outcome(lost_failure().message));
-        }
-    }
-
     /// Returns false, and applies nothing, if key state must be read first or the entry is held.
     fn apply_entry(&mut self, entry: &Entry<Payload>) -> Result<bool, String> {
-        let ShardState { machine, source, deadlines, key_count, applied_term, .. } = &mut self.state;
-        let (store, shard, read_ahead) = (&source.store, source.shard, &mut self.applier.read_ahead);
-        let (index, payload) = (krita_engine::Index(entry.index.0), &entry.payload.0);
+        let ShardState { machine, source, applied_term, .. } = &mut self.state;
+        let (shard, index, payload) = (source.shard, krita_engine::Index(entry.index.0), &entry.payload.0);
         let unknown = |error: &dyn std::fmt::Display| {
             format!("cannot decode log entry {} of shard {}: {error}", entry.index, shard.0)
         };
         let outcome = match (entry.kind, machine) {
-            (EntryKind::Command, ShardMachine::Keys(machine)) => {
-                let mut command = WriteCommand::decode(payload).map_err(|error| unknown(&error))?;
-                if self.damage.skipped == Some(entry.index) {
-                    command = no_op(entry.index, &command);
-                    // The skip is not durable yet, and another copy of the request may have been applied.
-                    if let Some(proposal) = self.proposals.take(entry.term, entry.index) {
-                        proposal.waiter.fail(Failure::unknown_outcome(lost_failure().message));
-                    }
-                }
-                let stall = self.damage.stall_at(entry.index).map(|(stall, _)| stall);
-                match self
-                    .damage
-                    .fork
-                    .as_mut()
-                    .map(|it| it.examine(machine, source, entry.index, &command, stall))
-                {
-                    None | Some(Verdict::Exact) => {}
-                    Some(Verdict::Halted) => return Ok(false),
-                    Some(Verdict::InDoubt(changes)) => {
-                        self.complete_in_doubt(entry, &command, &changes);
-                        return Ok(true);
-                    }
-                }
-                if matches!(command.step(), Some(Step::Adopt(chosen)) if *chosen != self.group.id().0)
-                    && entry.index > self.damage.adopted_at
-                {
-                    self.damage.record_stall(entry.index, Stall::Superseded, source.runtime.now());
-                    return Ok(false);
-                }
-                let (command, emptied) = match command.span().map(|_| read_ahead.expansion().cloned()) {
-                    None => (command, None),
-                    Some(Some(expansion)) => (expansion.command, expansion.emptied),
-                    Some(None) => return Ok(false),
-                };
-                let Some(mut versions) = read_ahead.state_for(store, shard, &command) else {
-                    return Ok(false);
-                };
-                let history = machine.history();
-                if !history.recordings().is_empty()
-                    && !read_ahead.add_touched(store, shard, &command, history, &mut versions)
-                {
-                    return Ok(false);
-                }
-                if !history.previous_recordings().is_empty()
-                    && !read_ahead.add_previous(store, shard, &command, history, &mut versions)
-                {
-                    return Ok(false);
-                }
-                if may_unblock(&command, machine) {
-                    self.blocked.request_retry();
-                }
-                let mut applied = machine.apply(entry.index.0, &command, &versions);
-                read_ahead.command_applied(&command);
-                read_ahead.observe(&applied.changes);
-                if self.damage.fork.is_some() {
-                    record_replaced(source, &applied.changes);
-                }
-                if machine.has_deadlines() {
-                    let (now, leases) = (|| source.runtime.now(), &source.leases);
-                    match command.step() {
-                        Some(Step::Transfer(step)) => {
-                            deadlines.observe_transfer(
-                                &step.action,
-                                &applied.changes,
-                                machine,
-                                leases,
-                                now(),
-                            );
-                        }
-                        Some(Step::CheckpointLeases { .. }) => {
-                            let position = Position { index: entry.index, term: entry.term };
-                            let proposed_by = self.startup.opened_after(position).unwrap_or_else(now);
-                            leases.borrow_mut().observe_checkpoint(
-                                machine.lease_clock(),
-                                entry.term,
-                                proposed_by,
-                            );
-                        }
-                        _ => deadlines.observe(&applied.changes, leases, now),
-                    }
-                }
-                if command.transfer().is_some() {
-                    key_count.observe(machine.ownership(), store.keys_estimate(shard));
-                }
-                self.subscriptions.notify(&applied.changes);
-                if let Some(role) = &mut self.role {
-                    role.queues.observe(&command, &applied);
-                    role.observers.on_applied(&source.runtime, &command, &applied.changes);
-                    role.usage.observe(source, &applied.changes);
-                }
-                if let Some(role) = &mut self.role
-                    && machine.indexes().last_write() == entry.index.0
-                    && !machine.indexes().is_cleaned_by_checkpoints()
-                {
-                    if entry.term == self.group.raft().term() {
-                        role.cleaning.record(source, machine.indexes(), &applied.changes);
-                    } else {
-                        // An earlier leader may have built an index between its writes, and a cleaning window would not
-                        // include those entries.
-                        role.cleaning.miss(machine.indexes());
-                    }
-                }
-                if is_compressed(payload) {
-                    store_inline(&mut applied.changes);
-                }
-                let is_bulk_delete = is_bulk_delete(&applied.changes);
-                // Clients read from the leader, so only the leader caches values.
-                let is_leader = self.role.is_some();
-                let changes = applied.changes.into_iter().map(|mut change| {
-                    if let Change::Put { should_cache, .. } = &mut change {
-                        *should_cache = is_leader;
-                    }
-                    change
-                });
-                let mut leading =
-                    command.imported_versions().chain(applied.sums.iter().map(|sum| sum.version));
-                let mut next_version = || krita_engine::Index(leading.next().unwrap_or(applied.version));
-                let changes = changes.map(|change| (next_version(), change));
-                match is_bulk_delete {
-                    true => store.apply_deletes(shard, index, changes, machine.index_derivation().as_deref()),
-                    false => store.apply_versioned(shard, index, changes),
-                }
-                if let (Some(keys), Outcome::Applied(results)) = (emptied, &applied.outcome) {
-                    assert!(results.iter().all(|result| result.existed), "each key of the span is deleted");
-                    store.record_emptied(shard, &keys);
-                }
-                let version_before = source.machine_version.replace(machine.version());
-                if command.step().is_some() {
-                    if matches!(command.step(), Some(Step::Adopt(_))) {
-                        store.reject_earlier_copies(shard);
-                    }
-                    source.set_ownership(Some(machine.ownership()));
-                    if let Some(role) = &mut self.role {
-                        role.usage.check_range(source);
-                        role.cuts.on_step(&self.state, entry.index, &command, &applied.sums, version_before);
-                        if applied.sums.iter().any(|sum| sum.version != applied.version) {
-                            tracing::trace!(name: events::HELD_ADDS_RELEASED, "released adds that escrow had held");
-                        }
-                    }
-                }
-                Some(EntryOutcome::Write(applied.outcome))
+            (EntryKind::Command, ShardMachine::Keys(_)) => {
+                let command = WriteCommand::decode(payload).map_err(|error| unknown(&error))?;
+                let Some(outcome) = self.apply_command(entry, command) else { return Ok(false) };
+                Some(EntryOutcome::Write(outcome))
             }
             (EntryKind::Command, ShardMachine::Meta(machine)) => {
                 let (command, annotation) = decode_entry(payload).map_err(|error| unknown(&error))?;
-                let outcome = machine.apply(entry.index.0, &command, annotation);
-                store.apply(shard, index, []);
-                Some(EntryOutcome::Meta(outcome))
+                source.store.apply(shard, index, []);
+                Some(EntryOutcome::Meta(machine.apply(entry.index.0, &command, annotation)))
             }
             (EntryKind::TermStart | EntryKind::Configuration, machine) => {
                 match machine {
@@ -381,22 +232,164 @@ impl Replica {
                     }
                     ShardMachine::Keys(_) => {}
                 }
-                store.apply(shard, index, []);
+                source.store.apply(shard, index, []);
                 None
             }
         };
+        // The response comes last, so that the client's next request finds the entry in the store.
+        debug_assert_eq!(self.store().applied(shard), Some(index), "the store has applied the entry");
+        self.respond(entry, outcome);
+        Ok(true)
+    }
+
+    /// Stages 1 to 5. Returns `None` if the entry must wait.
+    #[inline]
+    fn apply_command(&mut self, entry: &Entry<Payload>, command: WriteCommand) -> Option<Outcome> {
+        let position = Position { index: entry.index, term: entry.term };
+        let command = self.screen(position, command)?;
+        let ShardState { machine: ShardMachine::Keys(machine), source, .. } = &mut self.state else {
+            unreachable!("only a data shard has such commands")
+        };
+        let read_ahead = &mut self.applier.read_ahead;
+        let (command, emptied) = match command.span() {
+            None => (command, None),
+            Some(_) => read_ahead.expansion().map(|it| (it.command.clone(), it.emptied.clone()))?,
+        };
+        let keys = gather(read_ahead, source, machine, &command)?;
+
+        // This needs the locks from before the command.
+        if may_unblock(&command, machine) {
+            self.blocked.request_retry();
+        }
+        let mut applied = machine.apply(entry.index.0, &command, &keys);
+        read_ahead.command_applied(&command);
+        read_ahead.observe(&applied.changes);
+        // Observers come before the store, because some read what the changes replace.
+        self.observe_changes(position, &command, &applied);
+        if is_compressed(&entry.payload.0) {
+            store_inline(&mut applied.changes);
+        }
+        self.store_changes(entry.index, &command, &mut applied);
+        if let (Some(keys), Outcome::Applied(results)) = (emptied, &applied.outcome) {
+            assert!(results.iter().all(|result| result.existed), "each key of the span is deleted");
+            self.store().record_emptied(self.engine_shard(), &keys);
+        }
+        // A cut may pin a view here, so the store must have the changes.
+        self.publish(entry.index, &command, &applied);
+        Some(applied.outcome)
+    }
+
+    /// Stage 4.
+    #[inline]
+    fn observe_changes(&mut self, position: Position, command: &WriteCommand, applied: &Executed) {
+        let ShardState { machine, source, deadlines, key_count, .. } = &mut self.state;
+        let (machine, changes) = (machine.data().expect("a data shard"), &applied.changes);
+        if machine.has_deadlines() {
+            let (now, leases) = (|| source.runtime.now(), &source.leases);
+            match command.step() {
+                Some(Step::Transfer(step)) => {
+                    deadlines.observe_transfer(&step.action, changes, machine, leases, now());
+                }
+                Some(Step::CheckpointLeases { .. }) => {
+                    let proposed_by = self.startup.opened_after(position).unwrap_or_else(now);
+                    leases.borrow_mut().observe_checkpoint(machine.lease_clock(), position.term, proposed_by);
+                }
+                _ => deadlines.observe(changes, leases, now),
+            }
+        }
+        if command.transfer().is_some() {
+            key_count.observe(machine.ownership(), source.store.keys_estimate(source.shard));
+        }
+        self.subscriptions.notify(changes);
+        let Some(role) = &mut self.role else { return };
+        role.queues.observe(command, applied);
+        role.observers.on_applied(&source.runtime, command, changes);
+        role.usage.observe(source, changes);
+        let indexes = machine.indexes();
+        if indexes.last_write() == position.index.0 && !indexes.is_cleaned_by_checkpoints() {
+            // An earlier leader may have built an index between its writes, and a cleaning window would not include
+            // those entries.
+            match position.term == self.group.raft().term() {
+                true => role.cleaning.record(source, indexes, changes),
+                false => role.cleaning.miss(indexes),
+            }
+        }
+    }
+
+    /// Stage 5. Takes the changes out of `applied`.
+    #[inline]
+    fn store_changes(&self, index: Index, command: &WriteCommand, applied: &mut Executed) {
+        let (store, shard, index) = (self.store(), self.engine_shard(), krita_engine::Index(index.0));
+        let is_bulk_delete = is_bulk_delete(&applied.changes);
+        let mut leading = command.imported_versions().chain(applied.sums.iter().map(|sum| sum.version));
+        let changes = std::mem::take(&mut applied.changes).into_iter().map(|mut change| {
+            // Clients read from the leader, so only the leader caches values.
+            if let Change::Put { should_cache, .. } = &mut change {
+                *should_cache = self.role.is_some();
+            }
+            (krita_engine::Index(leading.next().unwrap_or(applied.version)), change)
+        });
+        if is_bulk_delete {
+            let derivation = self.state.machine.data().and_then(Machine::index_derivation);
+            store.apply_deletes(shard, index, changes, derivation.as_deref());
+        } else {
+            store.apply_versioned(shard, index, changes);
+        }
+    }
+
+    /// The end of stage 5: makes the machine's version and ownership known to the tasks that read the store.
+    #[inline]
+    fn publish(&mut self, index: Index, command: &WriteCommand, applied: &Executed) {
+        let (machine, source) = (self.state.machine.data().expect("a data shard"), &self.state.source);
+        let version_before = source.machine_version.replace(machine.version());
+        assert!(machine.version() >= version_before, "the version of a shard never decreases");
+        let Some(step) = command.step() else { return };
+        if matches!(step, Step::Adopt(_)) {
+            source.store.reject_earlier_copies(source.shard);
+        }
+        source.set_ownership(Some(machine.ownership()));
+        if let Some(role) = &mut self.role {
+            role.usage.check_range(source);
+            role.cuts.on_step(&self.state, index, command, &applied.sums, version_before);
+            if applied.sums.iter().any(|sum| sum.version != applied.version) {
+                tracing::trace!(name: events::HELD_ADDS_RELEASED, "released adds that escrow had held");
+            }
+        }
+    }
+
+    /// Stage 6.
+    #[inline]
+    fn respond(&mut self, entry: &Entry<Payload>, outcome: Option<EntryOutcome>) {
         let proposal = self.proposals.take(entry.term, entry.index);
+        let (versions, version) =
+            (self.state.source.peers.versions(), self.state.source.machine_version.get());
         // The version of a held marker must not reach clients: their writes would take other shards past the cut.
         if self.role.as_ref().map_or(proposal.is_some(), |role| entry.index < role.cuts.held_after()) {
-            self.state.source.peers.versions().observe(self.state.source.machine_version.get());
+            versions.observe(version);
         } else if self.role.is_none() {
-            self.state.source.peers.versions().follow(self.state.source.machine_version.get());
+            versions.follow(version);
         }
         if let Some(proposal) = proposal {
             self.replier().complete(proposal, &entry.payload, outcome);
         }
-        Ok(true)
     }
+}
+
+/// Stage 2. Returns all that the machine reads for the command, or `None` if some of it must be read from disk first.
+#[inline]
+fn gather<'a>(
+    read_ahead: &ReadAhead,
+    ReadSource { store, shard, .. }: &ReadSource,
+    machine: &Machine,
+    command: &'a WriteCommand,
+) -> Option<KeyState<'a>> {
+    let mut keys = read_ahead.state_for(store, *shard, command)?;
+    let history = machine.history();
+    let is_complete = (history.recordings().is_empty()
+        || read_ahead.add_touched(store, *shard, command, history, &mut keys))
+        && (history.previous_recordings().is_empty()
+            || read_ahead.add_previous(store, *shard, command, history, &mut keys));
+    is_complete.then_some(keys)
 }
 
 /// Makes puts independent of their entry's payload.

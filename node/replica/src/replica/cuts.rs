@@ -175,11 +175,6 @@ impl Cuts {
         self.update();
     }
 
-    pub(super) fn cancel_all(&mut self) {
-        self.cuts.clear();
-        self.update();
-    }
-
     pub fn is_holding(&self, id: u64) -> bool {
         self.cuts.iter().any(|cut| cut.plan.id == id && cut.is_holding())
     }

@@ -9,21 +9,17 @@ use krita_node_base::failure::Failure;
 use krita_node_machine::command::WriteCommand;
 use krita_node_machine::command::step::Step;
 use krita_proto::error::ErrorCode;
-use krita_proto::lost_range::space_name;
+use krita_proto::lost_range::{describe, space_name};
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
-use krita_raft::{Index, ReplicaId};
+use krita_raft::{Index, Position, ReplicaId};
 use krita_runtime::Instant;
 
 use crate::replica::Replica;
-use crate::replica::fork::{ADMITTED_BYTES_MAX, Fork};
 use crate::replica::unapplied::Unapplied;
 
 /// A repair or a skip ends a stall sooner than this.
 const LONG_STALL: Duration = Duration::from_secs(3);
-
-/// A skip is permanent, and a fork rules it out. So a leader that may skip the entry tries that for this long.
-const SKIP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A damaged member repeats its report with each round of repairs. The report that it is intact again may be lost.
 const REPORT_LIFETIME: Duration = Duration::from_secs(20);
@@ -61,10 +57,6 @@ pub(crate) struct Damage {
     pub(crate) adopted_at: Index,
     /// What the rest of the log may write, while this replica leads and is stalled by a lost block.
     pub(crate) unapplied: Option<Box<Unapplied>>,
-    /// `Some` while the applied state is a fork.
-    pub(crate) fork: Option<Box<Fork>>,
-    /// The last entry that a discarded fork had applied.
-    pub(super) forked_through: Index,
     /// When other members last reported that they are damaged.
     reports: BTreeMap<ReplicaId, Instant>,
 }
@@ -88,42 +80,14 @@ impl Damage {
     #[inline]
     pub(super) fn holds(&self, index: Index) -> bool {
         self.is_dropping
-            || self.fork.as_ref().is_some_and(|fork| fork.is_halted)
             || self.skipped.is_some_and(|skipped| index > skipped)
             || matches!(self.stall, Some((at, Stall::Superseded, _)) if at == index && at > self.adopted_at)
     }
 
-    /// Why the last attempt to apply this entry has failed, and since when.
-    #[inline]
-    pub(super) fn stall_at(&self, index: Index) -> Option<(Stall, Instant)> {
-        self.stall.filter(|(at, ..)| *at == index).map(|(_, stall, since)| (stall, since))
-    }
-
-    /// Whether a fork is applying the log.
-    pub(crate) fn has_running_fork(&self) -> bool {
-        self.fork.as_ref().is_some_and(|fork| !fork.is_halted)
-    }
-
-    /// Removes the fork, and all that refers to its state.
-    pub(super) fn take_fork(&mut self, applied: Index) -> Option<Box<Fork>> {
-        let fork = self.fork.take()?;
-        self.forked_through = self.forked_through.max(applied);
-        self.stall = None;
-        self.unapplied = None;
-        Some(fork)
-    }
-
-    pub(super) fn record_stall(&mut self, index: Index, stall: Stall, now: Instant) {
+    fn record_stall(&mut self, index: Index, stall: Stall, now: Instant) {
         let since = self.stall.filter(|(at, ..)| *at == index).map_or(now, |(.., since)| since);
         self.stall = Some((index, stall, since));
     }
-}
-
-/// What is applied in place of a skipped command. It has the same log time, on which promises to watches rely.
-#[cold]
-pub(super) fn no_op(index: Index, skipped: &WriteCommand) -> WriteCommand {
-    WriteCommand::of_step(skipped.log_time_ms(), Default::default(), Vec::new(), Step::Skip(index.0))
-        .expect("the step has no limits")
 }
 
 /// The error of a request that needs a lost block.
@@ -133,20 +97,13 @@ pub(crate) fn lost_failure() -> Failure {
     Failure::new(ErrorCode::Corruption, message)
 }
 
-/// The error of a request that depends on an entry that needs a lost block.
-pub(crate) fn stalled_failure() -> Failure {
-    let message = "the shard cannot apply its log: an entry needs a corrupt block that no replica can repair; see \
-                   `kritactl status`";
-    Failure::new(ErrorCode::Corruption, message)
-}
-
 pub(crate) fn range_to_wire(shard: ShardNumber, space: Space, keys: &KeyRange) -> v1::SpaceRange {
     let KeyRange { start, end } = keys.clone();
     v1::SpaceRange { shard: shard.0, space: space.0.into(), start, end: end.unwrap_or_default() }
 }
 
 impl Replica {
-    /// Why the entry after [`Self::exact_applied`] cannot be applied, if the last attempt has failed.
+    /// Why the entry after [`Self::applied`] cannot be applied, if the last attempt has failed.
     pub(crate) fn stall(&self) -> Option<Stall> {
         self.stall_since().map(|(stall, _)| stall)
     }
@@ -158,49 +115,63 @@ impl Replica {
         (self.source().runtime.now().since(since) >= LONG_STALL).then_some(stall)
     }
 
-    /// The stall, if this replica should start a fork because of it.
-    pub(crate) fn stall_to_fork(&self) -> Option<(Stall, Instant)> {
-        let next = self.applied().next();
-        let (stall, since) = self.stall_since()?;
-        let is_due = matches!(stall, Stall::Corrupt | Stall::Unreadable)
-            && self.is_leader()
-            && self.lifecycle.may_discard()
-            && self.damage.fork.is_none()
-            && self.damage.skipped.is_none()
-            && !self.damage.is_dropping
-            && !self.damage.lost.is_empty()
-            && (!self.may_skip(next) || self.source().runtime.now().since(since) >= SKIP_TIMEOUT);
-        is_due.then_some((stall, since))
-    }
-
     #[inline]
     fn stall_since(&self) -> Option<(Stall, Instant)> {
-        self.damage
-            .fork
-            .as_ref()
-            .map(|fork| fork.stall)
-            .or_else(|| self.damage.stall_at(self.applied().next()))
-    }
-
-    /// Whether a fork has no capacity for new writes.
-    pub(crate) fn is_fork_full(&self) -> bool {
-        self.store().fork_bytes(self.engine_shard()).is_some_and(|bytes| bytes >= ADMITTED_BYTES_MAX)
+        let (index, stall, since) = self.damage.stall?;
+        (index == self.applied().next()).then_some((stall, since))
     }
 
     pub(crate) fn record_stall(&mut self, stall: Stall, now: Instant) {
         self.damage.record_stall(self.applied().next(), stall, now);
     }
 
-    /// Whether this leader knows that no client has the outcome of an unapplied entry, or of a later one.
-    pub(crate) fn may_skip(&self, index: Index) -> bool {
-        self.damage.fork.is_none() && self.raft().term_of(index) == Some(self.raft().term())
+    /// Whether the next entry needs a block that no replica has.
+    #[inline]
+    pub fn needs_lost_block(&self) -> bool {
+        matches!(self.stall(), Some(Stall::Unreadable | Stall::Corrupt))
     }
 
-    /// The error for a request that would wait behind an entry that needs a lost block.
+    /// The error for a request that would wait behind such an entry, once a skip is no longer likely. It names no key.
     #[inline]
-    pub(crate) fn stall_failure(&self) -> Option<Failure> {
-        let needs_lost_block = matches!(self.long_stall()?, Stall::Unreadable | Stall::Corrupt);
-        (needs_lost_block && !self.damage.has_running_fork()).then(stalled_failure)
+    pub fn stall_failure(&self) -> Option<Failure> {
+        (self.needs_lost_block() && self.long_stall().is_some()).then(|| {
+            let shard = self.shard();
+            let message = format!(
+                "shard {shard} cannot apply its log, because an entry needs a lost range that no replica can repair; \
+                 see `kritactl status`, and run `kritactl shard drop-lost {shard}`"
+            );
+            Failure::new(ErrorCode::Corruption, message)
+        })
+    }
+
+    /// Adds the first lost range to such an error, for a client that may see all keys.
+    pub fn with_lost_range(&self, mut failure: Failure) -> Failure {
+        failure
+            .message
+            .extend(self.lost_ranges().next().map(|it| format!("; lost range: {}", describe(&it))));
+        failure
+    }
+
+    /// Returns what to apply for the next entry's command, or `None` if the entry must wait for a snapshot.
+    #[inline]
+    pub(super) fn screen(&mut self, entry: Position, command: WriteCommand) -> Option<WriteCommand> {
+        if self.damage.skipped == Some(entry.index) {
+            // The skip is not durable yet, and another copy of the request may have been applied.
+            if let Some(proposal) = self.proposals.take(entry.term, entry.index) {
+                proposal.waiter.fail(Failure::unknown_outcome(lost_failure().message));
+            }
+            // The no-op has the same log time, on which promises to watches rely.
+            let step = Step::Skip(entry.index.0);
+            let no_op = WriteCommand::of_step(command.log_time_ms(), Default::default(), Vec::new(), step);
+            return Some(no_op.expect("the step has no limits"));
+        }
+        if matches!(command.step(), Some(Step::Adopt(chosen)) if *chosen != self.id().0)
+            && entry.index > self.damage.adopted_at
+        {
+            self.record_stall(Stall::Superseded, self.source().runtime.now());
+            return None;
+        }
+        Some(command)
     }
 
     /// The first ranges that no replica can repair.
@@ -231,11 +202,7 @@ impl Replica {
             ));
         };
         let effect = match self.long_stall() {
-            Some(_) if !self.is_leader() => "its log needs them, so it serves only some requests",
-            Some(_) if self.damage.has_running_fork() && !self.is_fork_full() => {
-                "its log needs them, so it serves its other keys from memory, up to a limit"
-            }
-            Some(_) => "its log needs them, so it accepts no writes, and serves only some reads",
+            Some(_) => "its log needs them, so it accepts no writes, and serves only reads of other keys",
             None => "its other keys are served",
         };
         Some(format!(

@@ -102,7 +102,6 @@ impl Decisions {
         };
         let (decision, finish) = self.get(&writer, raft.term())?;
         let sum = match machine.escrow().has_account(key) {
-            true if machine.doubts_counter(key) => return None,
             true => Some(machine.escrow().sum_of_sole_add(key)?),
             false => None,
         };

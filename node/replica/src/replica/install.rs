@@ -35,7 +35,6 @@ impl Replica {
         if self.may_survey_after_restart() && self.would_lose_membership_change(meta.position) {
             return SnapshotOffer::Rejected;
         }
-        self.discard_fork();
         if self.has_state_through(meta.position.index) {
             return SnapshotOffer::NotNeeded;
         }
@@ -60,7 +59,7 @@ impl Replica {
 
     /// Whether a snapshot at `index` has nothing to add.
     pub(crate) fn has_state_through(&self, index: Index) -> bool {
-        self.exact_applied() >= index && !self.lifecycle.lacks_state()
+        self.state.applied >= index && !self.lifecycle.lacks_state()
     }
 
     /// Stops new writes to the shard. The store may switch to the snapshot once the pending ones have completed.

@@ -69,7 +69,14 @@ impl LeaderRole {
 impl Replica {
     /// Whether the replica has applied an entry of its current term, and so everything that earlier leaders committed.
     pub fn is_current(&self) -> bool {
-        self.state.applied_term == self.group.raft().term() && !self.is_rewound()
+        self.state.applied_term == self.group.raft().term()
+    }
+
+    /// The state machine for a read that [`Self::confirm_reads`] has confirmed. Unlike [`Self::led_machine`], it also
+    /// exists on a new leader whose log is stalled.
+    pub fn readable_machine(&self) -> Option<&Machine> {
+        self.led_machine()
+            .or_else(|| self.machine().data().filter(|_| self.is_leader() && self.needs_lost_block()))
     }
 
     /// The state machine, if this replica leads a data shard, is current, and may serve.

@@ -6,8 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use futures_channel::oneshot;
-use krita_node_api::request::Write;
+use krita_node_api::request::KeyOperation;
 use krita_node_base::failure::Failure;
+use krita_node_machine::command::step::KeyRange;
 use krita_raft::{Index, ReadError, ReadOutcome, ReadToken};
 use krita_runtime::Instant;
 
@@ -156,28 +157,37 @@ impl Replica {
     }
 
     /// Asks Raft to confirm a read, and serves the read once its index is applied.
-    pub fn read(&mut self, now: Instant, read: PendingRead) {
+    pub fn read(&mut self, now: Instant, mut read: PendingRead) {
+        if let Read::Scan { scan, .. } = &mut read.read
+            && self.needs_lost_block()
+            && !scan.of_moment
+        {
+            // The scan pins no view, because that could be read for other ranges.
+            scan.scan_id = 0;
+        }
         self.read_unless(now, read, |unapplied, read| match read {
             Read::Get { key, .. } => unapplied.may_write(key),
-            // A view that stays pinned may be read for other ranges.
-            Read::Scan { scan, .. } => {
-                scan.of_moment || scan.keep || unapplied.may_write_within(&scan.start, &scan.end)
-            }
-            Read::Range(_) | Read::Barrier(_) => true,
+            Read::Scan { scan, .. } => scan.of_moment || unapplied.may_write_within(&scan.start, &scan.end),
+            Read::Range(read) => unapplied.may_write_within(&read.range.start, &read.range.end),
+            Read::Barrier(_) => true,
         });
     }
 
-    /// Like [`Self::confirm_leadership`], but only for the keys of these gets, so it can succeed during a stall.
-    pub fn confirm_gets(
+    /// Like [`Self::confirm_leadership`], but only for these keys and ranges, so it can succeed during a stall.
+    pub fn confirm_reads<'a>(
         &mut self,
         now: Instant,
         deadline: Instant,
-        gets: &Write,
+        keys: &[KeyOperation],
+        ranges: impl IntoIterator<Item = &'a KeyRange>,
     ) -> oneshot::Receiver<Result<AsOf, Failure>> {
         let (sender, confirmed) = oneshot::channel();
-        self.read_unless(now, PendingRead { read: Read::Barrier(sender), deadline }, |unapplied, _| {
-            gets.transaction != 0 || gets.operations.iter().any(|get| unapplied.may_write(&get.key))
-        });
+        if let Some(read) = self.read_at_once(now, PendingRead { read: Read::Barrier(sender), deadline }) {
+            self.read_unless(now, read, |unapplied, _| {
+                keys.iter().any(|it| unapplied.may_write(&it.key))
+                    || ranges.into_iter().any(|it| unapplied.may_write_within(&it.start, &it.end))
+            });
+        }
         confirmed
     }
 
@@ -191,14 +201,15 @@ impl Replica {
         if let Some(failure) = self.lifecycle.stopped_failure() {
             return read.fail(failure);
         }
-        let Some(failure) = self.stall_failure() else {
-            self.reads.confirm(&mut self.group, now, read);
-            return;
-        };
         let origin = (self.raft().term(), self.state.applied);
         let unapplied = self.damage.unapplied.as_deref().filter(|it| it.origin == origin);
-        if unapplied.is_some_and(|it| depends(it, &read.read)) {
-            return read.fail(failure);
+        if !self.needs_lost_block() || unapplied.is_some_and(|it| depends(it, &read.read)) {
+            // A brief stall may yet end with a skip, so the read waits for it as usual.
+            if let Some(failure) = self.stall_failure() {
+                return read.fail(failure);
+            }
+            self.reads.confirm(&mut self.group, now, read);
+            return;
         }
         // With an earlier log time, a key that has expired could reappear.
         let is_complete = unapplied.is_some_and(|it| {

@@ -55,7 +55,6 @@ pub mod cuts;
 pub(crate) mod damage;
 mod decisions;
 pub mod expiry;
-pub(crate) mod fork;
 pub mod group;
 pub mod hashes;
 pub mod history;

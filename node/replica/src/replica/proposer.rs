@@ -22,7 +22,6 @@ use krita_raft::{Index, ProposeError, Term};
 use krita_runtime::Instant;
 
 use crate::replica::blocked::BlockedRequests;
-use crate::replica::damage::stalled_failure;
 use crate::replica::decisions::Decisions;
 use crate::replica::group::Group;
 use crate::replica::history::HistoryLeader;
@@ -116,9 +115,6 @@ impl Proposer<'_> {
             Ok(built) => built,
             Err(failure) => return responder.fail(&failure),
         };
-        if self.machine.data().is_some_and(|machine| machine.fork_refuses(&command)) {
-            return responder.fail(&stalled_failure());
-        }
         self.commit_above_floor(stamp, log_time_ms);
         match self.append(now, Payload(command.encode())) {
             Ok(at) => {
@@ -193,9 +189,6 @@ impl Proposer<'_> {
             Ok(command) => command,
             Err(error) => return waiter.fail(Failure::invalid(error.to_string())),
         };
-        if self.machine.data().is_some_and(|machine| machine.fork_refuses(&command)) {
-            return waiter.fail(stalled_failure());
-        }
         let may_compress = stamp.feature >= Feature::CompressedImports.version();
         match self
             .append(now, Payload(if may_compress { command.encode_compressed() } else { command.encode() }))

@@ -1,5 +1,5 @@
 //! Lets a leader serve reads while its log is stalled at an entry that needs a lost block. Owned by the replica;
-//! `repair::ranges` feeds it the log. It is the fallback while there is no [fork](super::fork), or that has halted.
+//! `repair::ranges` feeds it the log.
 //!
 //! # Why these reads are linearizable
 //!
@@ -17,7 +17,6 @@ use bytes::Bytes;
 use krita_engine::KeyRange;
 use krita_node_machine::command::WriteCommand;
 use krita_node_machine::command::step::Step;
-use krita_node_machine::fork::written_keys;
 use krita_raft::{Index, Term};
 
 /// Beyond about this much memory, every key counts as written.
@@ -64,7 +63,8 @@ impl Unapplied {
             self.bytes += range.start.len() + range.end.len() + KEY_OVERHEAD_BYTES;
             self.ranges.push(key_range(&range.start, &range.end));
         }
-        for key in written_keys(&command) {
+        let writes = command.operations().iter().filter(|it| it.action.is_write());
+        for key in writes.map(|it| &it.key).chain(command.due_keys().iter().map(|it| &it.key)) {
             // A slice would keep the whole entry in memory.
             if self.keys.insert(Bytes::copy_from_slice(key)) {
                 self.bytes += key.len() + KEY_OVERHEAD_BYTES;
@@ -86,7 +86,7 @@ impl Unapplied {
     }
 }
 
-pub(super) fn key_range(start: &[u8], end: &[u8]) -> KeyRange {
+fn key_range(start: &[u8], end: &[u8]) -> KeyRange {
     KeyRange {
         start: Bytes::copy_from_slice(start),
         end: (!end.is_empty()).then(|| Bytes::copy_from_slice(end)),

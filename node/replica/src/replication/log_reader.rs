@@ -152,7 +152,7 @@ impl LogReader {
                         replica.raft_mut().log_loaded(now, load.to, entries)
                     }
                     // The entries are applied, so a snapshot can replace them once a checkpoint covers them.
-                    Err(LoadError::Corrupt(reason)) if load.through <= replica.exact_applied() => {
+                    Err(LoadError::Corrupt(reason)) if load.through <= replica.applied() => {
                         tracing::error!(
                             shard = shard.0,
                             %reason,
@@ -183,7 +183,7 @@ impl LogReader {
     async fn checkpoint_through(&self, store: &Store, shard: ShardNumber, through: Index) {
         let exists = has_checkpoint_through(store, shard, through);
         let meta = self.replicas.inspect(shard, |replica| {
-            let is_possible = replica.lifecycle().has_valid_state() && through <= replica.exact_applied();
+            let is_possible = replica.lifecycle().has_valid_state() && through <= replica.applied();
             (is_possible && !exists).then(|| replica.checkpoint())
         });
         if let Some(meta) = meta.flatten()

@@ -291,9 +291,6 @@ impl ShardRead {
         replica: &mut Replica,
         stamp: Stamp,
     ) -> Result<Option<PinnedView>, Failure> {
-        if request.ranges.iter().any(|range| replica.has_history_in_doubt(&range.range)) {
-            return Err(Failure::unavailable("a change depends on a lost block; see `kritactl status`"));
-        }
         let mut history = replica.led_history()?;
         // Check ownership on every inspection, because the version promise made below would not hold for a sealed
         // range.

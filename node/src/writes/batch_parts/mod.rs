@@ -24,7 +24,6 @@ use krita_node_replica::replica::Replica;
 use krita_node_replica::replica::proposer::KeyClaim;
 use krita_node_replica::replica::reads::AsOf;
 use krita_proto::batch::Size;
-use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
@@ -126,15 +125,15 @@ impl<H: Host> PartExecutor<H> {
         deadline: Instant,
         responder: Responder,
     ) {
-        let mut confirmed = self.replicas.barrier(shard, self.runtime.now(), deadline).await;
-        // A lost block has stalled the log, but these keys may not depend on it.
-        if confirmed.as_ref().is_err_and(|failure| failure.code == ErrorCode::Corruption)
-            && let Some(pending) =
-                self.replicas.with_replica(shard, |it| it.confirm_gets(self.runtime.now(), deadline, &gets))
-            && let Ok(outcome) = pending.await
-        {
-            confirmed = outcome;
-        }
+        // If a lost block has stalled the log, plain gets need not wait for it.
+        let (now, is_plain) = (self.runtime.now(), gets.transaction == 0);
+        let independent = self.replicas.with_replica(shard, |it| {
+            (is_plain && it.needs_lost_block()).then(|| it.confirm_reads(now, deadline, &gets.operations, []))
+        });
+        let confirmed = match independent.flatten() {
+            Some(confirmed) => confirmed.await.unwrap_or_else(|_| Err(super::closed())),
+            None => self.replicas.barrier(shard, now, deadline).await,
+        };
         self.replicas.with_replica(shard, |replica| {
             if let Err(failure) = confirmed.and_then(|as_of| as_of.check(replica.source())) {
                 return responder.fail(&failure);

@@ -32,8 +32,13 @@ fn drop_keeps_the_keys_that_only_followers_can_read() {
 }
 
 #[test]
-fn other_keys_keep_working_while_replay_needs_a_lost_block() {
+fn other_keys_stay_readable_while_replay_needs_a_lost_block() {
     repair::stalled_replay(seeds::one().is_some()).unwrap_or_else(|error| panic!("{error}"));
+}
+
+#[test]
+fn writes_beside_a_lost_block_never_stall_the_log() {
+    repair::writes_beside_a_lost_block(seeds::one().is_some()).unwrap_or_else(|error| panic!("{error}"));
 }
 
 #[test]

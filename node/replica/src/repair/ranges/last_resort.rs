@@ -6,7 +6,7 @@
 //! bad block, after it has committed. The leader then commits [`Step::Skip`]. Each stalled replica finds that step
 //! ahead in its log, and applies the entry as a no-op. The leader does so only if it cannot take effect anywhere:
 //!
-//! - The entry is of its own term and in no fork, so no client has its outcome, and the shard may reject it.
+//! - The entry is of its own term, so no client has its outcome, and the shard may reject it.
 //! - Every other member is stalled at it by a checksum failure, or can pass it only with a snapshot. A read error does
 //!   not count, because it may pass on one member.
 //!
@@ -15,7 +15,8 @@
 //! replica whose block has become readable again in between.
 //!
 //! Any other entry that needs a lost block stalls the shard until the keys are dropped. After a restart, for example,
-//! the entry may have been acknowledged. The leader then serves from a [fork](crate::replica::fork).
+//! the entry may have been acknowledged. The leader then rejects writes, and serves the
+//! [reads that depend on no later entry](crate::replica::unapplied).
 //!
 //! # Dropping keys
 //!
@@ -36,7 +37,7 @@ use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_node_base::wire::kind_of;
 use krita_node_machine::command::WriteCommand;
-use krita_node_machine::command::step::{Decision, Step};
+use krita_node_machine::command::step::Step;
 use krita_node_machine::ownership::Stage;
 use krita_node_machine::{Machine, spaces};
 use krita_proto::feature::Feature;
@@ -83,7 +84,7 @@ impl RangeRepairer {
 impl Target {
     /// Skips the next entry if the log says so. On the leader, it first decides that.
     pub(super) async fn skip_lost_entry(&self, members: &Members) -> Result<(), Failure> {
-        if let Some(next) = self.inspect(|it| it.stall().map(|_| it.exact_applied().next()))?
+        if let Some(next) = self.inspect(|it| it.stall().map(|_| it.applied().next()))?
             && self.inspect(|it| it.damage.skipped.is_none())?
         {
             if self.inspect(|it| !it.damage.lost.is_empty())? {
@@ -96,8 +97,7 @@ impl Target {
                     index = next.0,
                     "skipping a write that needs a lost key"
                 );
-                self.change(Replica::discard_fork)?;
-                self.change(|it| it.damage.skipped = Some(next).filter(|next| *next > it.exact_applied()))?;
+                self.change(|it| it.damage.skipped = Some(next).filter(|next| *next > it.applied()))?;
             }
         }
         if let Some(skipped) = self.inspect(|it| it.damage.skipped)?
@@ -113,49 +113,10 @@ impl Target {
         Ok(())
     }
 
-    /// Starts or discards the fork, and maintains its fallback.
-    pub(super) async fn serve_past_stall(&self) -> Result<(), Failure> {
-        let is_deposed = |it: &Replica| {
-            it.damage.fork.as_ref().is_some_and(|fork| !it.is_leader() || fork.term != it.raft().term())
-        };
-        if self.inspect(is_deposed)? {
-            self.change(Replica::discard_fork)?;
-        }
-        let forked = match self.inspect(Replica::stall_to_fork)? {
-            Some(_) => self.checkpoint().await.and_then(|()| self.change(Replica::begin_fork)),
-            None => Ok(()),
-        };
-        self.release_locks_in_doubt()?;
-        self.list_unapplied().await.and(forked)
-    }
-
-    /// Ends the locks that decisions in doubt may have left on this shard. The next call repeats a lost proposal.
-    fn release_locks_in_doubt(&self) -> Result<(), Failure> {
-        let transactions: Vec<_> = self.inspect(|it| {
-            let machine = it.led_machine().filter(|_| it.damage.has_running_fork());
-            machine
-                .into_iter()
-                .flat_map(Machine::releasable_in_doubt)
-                .filter(|id| !it.is_finishing(id))
-                .collect()
-        })?;
-        for transaction in transactions {
-            let stamp = self.repairer.leader.stamp();
-            let step = Step::Finish { transaction, decision: Decision::Abort };
-            let deadline = stamp.now + APPLY_TIMEOUT;
-            self.change(|it| {
-                drop(it.proposer().propose_step(stamp, Default::default(), Vec::new(), step, deadline))
-            })?;
-        }
-        Ok(())
-    }
-
     /// Extends a stalled leader's [`Unapplied`] to the end of its log, and frees that of any other replica.
-    async fn list_unapplied(&self) -> Result<(), Failure> {
+    pub(super) async fn list_unapplied(&self) -> Result<(), Failure> {
         let origin = self.inspect(|it| {
-            let is_stalled = matches!(it.stall(), Some(Stall::Corrupt | Stall::Unreadable));
-            (is_stalled && it.is_leader() && !it.damage.has_running_fork())
-                .then(|| (it.raft().term(), it.applied()))
+            (it.needs_lost_block() && it.is_leader()).then(|| (it.raft().term(), it.applied()))
         })?;
         if self.inspect(|it| it.damage.unapplied.as_ref().map(|it| it.origin))? != origin {
             self.change(|it| it.damage.unapplied = origin.map(|origin| Box::new(Unapplied::new(origin))))?;
@@ -201,12 +162,12 @@ impl Target {
             let is_stuck = |peer: &v1::RepairReply| {
                 it.stall() == Some(Stall::Corrupt)
                     && peer.needs_lost_block
-                    && peer.applied_index == it.exact_applied().0
+                    && peer.applied_index == it.applied().0
             };
             it.is_leader()
-                && it.exact_applied().next() == index
-                && it.may_skip(index)
-                && matches!(it.stall(), Some(Stall::Corrupt | Stall::Unreadable))
+                && it.applied().next() == index
+                && it.raft().term_of(index) == Some(it.raft().term())
+                && it.needs_lost_block()
                 && self.others(it).iter().all(|node| {
                     members
                         .responding
@@ -256,7 +217,6 @@ impl Target {
         self.change(|it| it.damage.is_dropping = true)?;
         self.checkpoint().await?;
         let index = self.commit(Step::Adopt(self.id.0)).await?;
-        self.change(Replica::discard_fork)?;
         for (damaged, salvaged) in lost.iter().zip(&salvage.items) {
             self.store.drop_range(self.engine_shard(), damaged, salvaged).await.map_err(failed)?;
         }
@@ -284,15 +244,14 @@ impl Target {
         if !replica.is_leader() {
             return Err(replica.group().not_leader());
         }
-        let is_behind =
-            members.responding.iter().any(|(_, peer)| peer.applied_index > replica.exact_applied().0);
+        let is_behind = members.responding.iter().any(|(_, peer)| peer.applied_index > replica.applied().0);
         if replica.stall().is_some() && is_behind {
             return Err(Failure::unavailable(
                 "another replica has applied more, and is about to lead the shard",
             ));
         }
         // An entry of an earlier term may yet stall, and would be missing from the side effects.
-        let next_term = replica.raft().term_of(replica.exact_applied().next());
+        let next_term = replica.raft().term_of(replica.applied().next());
         if replica.stall().is_none() && next_term.is_some_and(|term| term != replica.raft().term()) {
             return Err(Failure::unavailable("the shard's leader is still replaying its log"));
         }

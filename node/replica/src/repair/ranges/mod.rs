@@ -188,9 +188,8 @@ impl Target {
         if let Some(DamagedRange { cause, .. }) = self.damaged().first() {
             tracing::error!(shard = self.shard.0, %cause, "a block is corrupt; repairing its key range");
         }
-        let situation = || {
-            self.inspect(|it| (it.stall().map(|stall| (it.exact_applied(), stall)), it.group().leader())).ok()
-        };
+        let situation =
+            || self.inspect(|it| (it.stall().map(|stall| (it.applied(), stall)), it.group().leader())).ok();
         let mut escalate_at = runtime.now() + ESCALATE_AFTER;
         let mut rounds = 0_u32;
         while !lifecycle.is_ending() {
@@ -205,7 +204,7 @@ impl Target {
                 drop(self.probe().await);
             }
             // After an error, the log is not read again until the next round.
-            let mut is_listing = self.serve_past_stall().await.is_ok();
+            let mut is_listing = self.list_unapplied().await.is_ok();
             let has_work = |it: &Replica| {
                 it.id() == self.id
                     && (it.stall() == Some(Stall::Superseded)
@@ -222,7 +221,7 @@ impl Target {
             let damaged = self.damaged();
             while runtime.now() < until && rounds > 0 {
                 runtime.sleep(POLL_INTERVAL).await;
-                is_listing = is_listing && self.serve_past_stall().await.is_ok();
+                is_listing = is_listing && self.list_unapplied().await.is_ok();
                 if situation() != before || self.damaged() != damaged {
                     rounds = 0;
                 }
@@ -310,11 +309,7 @@ impl Target {
                 tracing::error!(name: "data_loss", shard = self.shard.0, %cause, "a bad block has no copy");
             }
             if lost.iter().any(|it| !replica.damage.lost.contains(it)) {
-                replica.damage.lost_at = replica.exact_applied();
-            }
-            if lost != replica.damage.lost {
-                // A fork may have read a range that is now lost, or may lack one that is readable again.
-                replica.discard_fork();
+                replica.damage.lost_at = replica.applied();
             }
             self.store.set_lost(self.engine_shard(), &lost);
             replica.damage.lost = lost;
@@ -368,7 +363,7 @@ impl Target {
         Ok(v1::RepairRequest {
             range: Some(range_to_wire(self.shard, damaged.space, keys)),
             index_min: damaged.index_min.0,
-            index_max: self.inspect(|it| it.stall().map_or(u64::MAX, |_| it.exact_applied().0))?,
+            index_max: self.inspect(|it| it.stall().map_or(u64::MAX, |_| it.applied().0))?,
             filter: self.store.key_filter(self.engine_shard(), damaged),
             ..Default::default()
         })
@@ -394,7 +389,7 @@ impl Target {
             return Ok(false);
         }
         let is_stalled = has_only_log || stall.is_some();
-        let progress = |it: &Replica| if it.lifecycle().has_only_log { 0 } else { it.exact_applied().0 };
+        let progress = |it: &Replica| if it.lifecycle().has_only_log { 0 } else { it.applied().0 };
         let applied = self.inspect(progress)?;
         if self.inspect(Replica::is_leader)? {
             let is_better = |peer: &v1::RepairReply| match is_stalled {
@@ -468,7 +463,7 @@ impl Target {
 
     /// Waits briefly for the replica to apply an entry.
     async fn has_applied(&self, index: Index) -> bool {
-        self.wait_until(|it| it.exact_applied() >= index).await
+        self.wait_until(|it| it.applied() >= index).await
     }
 
     async fn wait_until(&self, holds: impl Fn(&Replica) -> bool) -> bool {
@@ -481,10 +476,6 @@ impl Target {
     }
 
     async fn checkpoint(&self) -> Result<(), Failure> {
-        // A fork starts at a checkpoint.
-        if self.inspect(|it| it.damage.fork.is_some())? {
-            return Ok(());
-        }
         self.repairer.checkpointer.checkpoint_now(&self.store, self.engine_shard()).await.map_err(failed)
     }
 

@@ -48,12 +48,11 @@ impl Target {
             self.send_snapshot(ReplicaId(request.snapshot_for), Index(request.index_min)).await?;
         }
         let progress = self.inspect(|it| v1::RepairReply {
-            applied_index: it.exact_applied().0,
+            applied_index: it.applied().0,
             last_index: it.raft().last_index().0,
             has_damage: !self.damaged().is_empty(),
             is_stalled: it.long_stall().is_some(),
-            needs_lost_block: it.stall() == Some(Stall::Corrupt)
-                && self.checkpoint_index() == it.exact_applied().0,
+            needs_lost_block: it.stall() == Some(Stall::Corrupt) && self.checkpoint_index() == it.applied().0,
             ..Default::default()
         })?;
         let Some(range) = &request.range else { return Ok(progress) };

@@ -38,7 +38,7 @@ impl Target {
     async fn affected_entries(&self, lost: &[DamagedRange]) -> Result<Vec<String>, Failure> {
         let mut lines = Vec::new();
         let Some(stall) = self.inspect(|it| it.stall())? else { return Ok(lines) };
-        let first = self.inspect(|it| it.exact_applied().next())?;
+        let first = self.inspect(|it| it.applied().next())?;
         let through = self.inspect(|it| it.raft().durable_through())?;
         // Commands name no internal keys, and only the replica that has dropped keys knew which.
         let affects_all = stall == Stall::Superseded || lost.iter().any(|it| it.space != Space::DATA);

@@ -199,10 +199,7 @@ impl ShardState {
     pub(super) fn is_obstacle(&self, obstacle: Obstacle) -> bool {
         match obstacle {
             Obstacle::LogTime(time_ms) => self.machine.log_time_ms() < time_ms,
-            Obstacle::Lock(holder) => {
-                self.machine.is_prepared(&holder)
-                    || self.machine.data().is_some_and(|it| it.doubts_prepare(&holder))
-            }
+            Obstacle::Lock(holder) => self.machine.is_prepared(&holder),
         }
     }
 
@@ -219,11 +216,7 @@ impl ShardState {
                 lock.map_or_else(now, |lock| (lock.at_ms, basis))
             }
         };
-        let mut locks = transactions.map(locks_of);
-        if let Some(in_doubt) = self.machine.data().and_then(Machine::locks_in_doubt) {
-            locks.get_or_insert_default().in_doubt = in_doubt;
-        }
-        ReadTime { evaluated_ms, basis, locks: locks.map(Rc::new) }
+        ReadTime { evaluated_ms, basis, locks: transactions.map(locks_of).map(Rc::new) }
     }
 }
 
@@ -276,9 +269,6 @@ impl Replica {
     /// Blocks a read until its obstacle is gone. If the obstacle is log time, a single entry advances it for all such
     /// reads.
     pub fn postpone(&mut self, stamp: Stamp, read: Blocked, postponed: Postponed) {
-        if self.is_rewound() {
-            return read.fail(self.group.not_leader());
-        }
         let proposed_ms = self.role.as_ref().map_or(0, |role| role.sweep_proposed_ms);
         if let Obstacle::LogTime(time_ms) = postponed.obstacle
             && time_ms > proposed_ms.max(self.state.machine.log_time_ms())

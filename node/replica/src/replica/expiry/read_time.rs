@@ -9,10 +9,8 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use krita_engine::Deadline;
-use krita_node_machine::command::WriteCommand;
 use krita_node_machine::command::step::{KeyRange, Step, TransactionId};
 use krita_node_machine::expiry::has_expired;
-use krita_node_machine::fork::locks_key;
 use krita_node_machine::transactions::{LockTime, Transactions};
 use krita_proto::ordering::CollectTree as _;
 
@@ -66,8 +64,6 @@ pub(super) struct LockTimes {
     keys: BTreeMap<Bytes, LockTime>,
     /// Range locks and freezes.
     ranges: Vec<(KeyRange, LockTime)>,
-    /// The prepares that a fork has in doubt.
-    pub(super) in_doubt: Vec<(LockTime, WriteCommand)>,
 }
 
 impl ReadTime {
@@ -110,17 +106,10 @@ impl ReadTime {
             return Err(self.postponed(Obstacle::LogTime(self.reached_ms())));
         }
         match self.locks.as_ref().and_then(|locks| locks.before(key, deadline)) {
-            None => self.check_locks_in_doubt(key, deadline).map(|()| false),
+            None => Ok(false),
             Some(_) if self.basis == Basis::Applied => Ok(true),
             Some(lock) => Err(self.postponed(Obstacle::Lock(lock.holder))),
         }
-    }
-
-    /// Fails if a lock in doubt may delay the key's expiry. The key is then not known to be live either.
-    fn check_locks_in_doubt(&self, key: &[u8], deadline: Deadline) -> Result<(), Postponed> {
-        let mut in_doubt = self.locks.iter().flat_map(|locks| &locks.in_doubt);
-        let found = in_doubt.find(|(lock, prepare)| lock.precedes(deadline) && locks_key(prepare, key));
-        found.map_or(Ok(()), |(lock, _)| Err(self.postponed(Obstacle::Lock(lock.holder))))
     }
 
     fn postponed(&self, obstacle: Obstacle) -> Postponed {
@@ -157,25 +146,5 @@ impl LockTimes {
         let mut ranges =
             self.ranges.iter().filter(|(range, lock)| lock.precedes(deadline) && range.contains(key));
         of_key.or_else(|| ranges.next().map(|(_, lock)| *lock))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use krita_node_machine::command::Operation;
-
-    use super::*;
-
-    #[test]
-    fn key_is_neither_live_nor_expired_under_an_earlier_lock_in_doubt() {
-        let holder = TransactionId::default();
-        let check = vec![Operation::check("read".into(), 1)];
-        let prepare = WriteCommand::of_step(5, Default::default(), check, Step::Prepare(holder)).unwrap();
-        let locks =
-            LockTimes { in_doubt: vec![(LockTime { at_ms: 5, holder }, prepare)], ..Default::default() };
-        let time = ReadTime { locks: Some(Rc::new(locks)), ..ReadTime::stale(9) };
-        let is_live = |key: &str, at_ms| time.is_live(key.as_bytes(), Deadline { at_ms, lease_ms: 0 }).ok();
-        assert_eq!([5, 7, 10].map(|at_ms| is_live("read", at_ms)), [Some(false), None, Some(true)]);
-        assert_eq!(is_live("other", 7), Some(false));
     }
 }

@@ -24,8 +24,9 @@ pub fn salvage(round: u64, shown: bool) -> Result<(), String> {
     run_script(round * ROUND as u64 + offset, shown, Trial::play_salvage)
 }
 
-/// All replicas must replay an acknowledged write that needs a lost block. The keys that it does not write must stay
-/// readable and writable, with the same versions after a restart and a drop. No older value of the others may show.
+/// All replicas must replay an acknowledged write that needs a lost block. The keys that no waiting entry writes must
+/// stay readable, and no older value of the others may show. New writes must be rejected at once. After the drop, the
+/// acknowledged writes behind that entry must have their results.
 ///
 /// # Errors
 /// As for [`super::run`].
@@ -33,8 +34,17 @@ pub fn stalled_replay(shown: bool) -> Result<(), String> {
     run_script(Circumstance::KeyLostEverywhere as u64, shown, Trial::play_stalled_replay)
 }
 
+/// All replicas have lost a block. Requests of every kind for other keys must not stall the log, whether or not the
+/// loss is known, and also when a restart replays them.
+///
+/// # Errors
+/// As for [`super::run`].
+pub fn writes_beside_a_lost_block(shown: bool) -> Result<(), String> {
+    run_script(Circumstance::KeyLostEverywhere as u64, shown, Trial::play_writes_beside_a_lost_block)
+}
+
 /// All replicas must replay transactions that need a lost block, which later becomes readable again. Reads and watches
-/// must then show those transactions, and the writes of the stall with their acknowledged versions.
+/// must then show those transactions.
 ///
 /// # Errors
 /// As for [`super::run`].
@@ -109,13 +119,14 @@ impl Trial {
         self.prepare();
         self.deadline = self.run.simulation.now() + HEALS_WITHIN;
         self.serve(&self.nodes());
-        let written = self.step("delete two keys after a checkpoint", async |client| {
+        let written = self.step("delete two keys after a checkpoint, and write others", async |client| {
             client.create_index(requests::INDEXED_PREFIX, Uniqueness::Global).await;
             client.write_run(0.0).await;
             let mut keys = client.keys_in(1);
             keys.retain(|key| client.documents.contains_key(key));
             let written = [keys[keys.len() * 3 / 4].clone(), keys[0].clone()];
             client.delete(&written).await;
+            client.use_each_feature(1).await;
             written
         });
         self.stop(&self.nodes());
@@ -127,34 +138,62 @@ impl Trial {
         let mut excused = self.client.as_ref().expect("no step is running").keys_in(1);
         excused
             .retain(|key| written.contains(key) || self.placed.iter().any(|(_, place)| place.may_lose(key)));
-        let excused = self.step("read and write during the stall", async move |client| {
-            client.keys.retain(|key| !excused.contains(key));
-            assert!(!client.keys_in(1).is_empty(), "one block covers all keys of the shard");
-            client.read().await;
-            for _ in 0..3 {
-                client.write(0.3).await;
+        let lost = excused.clone();
+        self.step("exclude the lost keys", async move |client| client.keys.retain(|key| !lost.contains(key)));
+        for _ in 0..2 {
+            let written = written.clone();
+            self.deadline = self.run.simulation.now() + HEALS_WITHIN;
+            self.step("read and write during the stall", async move |client| {
+                assert!(!client.keys_in(1).is_empty(), "one block covers all keys of the shard");
                 client.read().await;
-            }
-            client.use_each_feature(1).await;
-            excused
-        });
-        self.deadline = self.run.simulation.now() + HEALS_WITHIN;
-        self.stop(&self.nodes());
-        self.boot(&self.nodes());
-        self.step("write after a restart, and drop the lost keys", async move |client| {
-            client.read().await;
-            client.write(0.3).await;
-            client.get_each(8).await;
-            client.use_each_feature(2).await;
-            for key in written {
-                client.expect_unreadable(key).await;
-            }
+                client.get_each(8).await;
+                client.use_each_read().await;
+                client.expect_rejected_write().await;
+                for key in written {
+                    client.expect_unreadable(key).await;
+                }
+            });
+            self.stop(&self.nodes());
+            self.boot(&self.nodes());
+        }
+        self.step("drop the lost keys", async move |client| {
             drop_lost(client).await;
             client.take_back(excused).await;
             client.read().await;
-            client.use_each_feature(3).await;
+            client.use_each_feature(2).await;
         });
         self.check_replicas();
+    }
+
+    fn play_writes_beside_a_lost_block(&mut self) {
+        self.prepare();
+        self.deadline = self.run.simulation.now() + HEALS_WITHIN;
+        self.serve(&self.nodes());
+        let key = self.step("write a checkpoint", async |client| {
+            client.create_index(requests::INDEXED_PREFIX, Uniqueness::Global).await;
+            client.create_feed(Bytes::new()).await;
+            client.write_run(0.0).await;
+            let mut keys = client.keys_in(1);
+            keys.retain(|key| client.documents.contains_key(key));
+            keys.swap_remove(keys.len() * 3 / 4)
+        });
+        self.stop(&self.nodes());
+        for node in self.nodes() {
+            let newest = self.find_places(node).into_iter().find(|place| place.keys.contains(&key));
+            self.inject(node, newest.expect("every key is in a run"));
+        }
+        for round in 1..=3 {
+            let key = key.clone();
+            self.boot(&self.nodes());
+            self.deadline = self.run.simulation.now() + HEALS_WITHIN;
+            self.step("use the other keys", async move |client| {
+                if round == 2 {
+                    client.expect_unreadable(key).await;
+                }
+                client.use_each_feature(round).await;
+            });
+            self.stop(&self.nodes());
+        }
     }
 
     fn play_healed_stall(&mut self) {
@@ -196,13 +235,11 @@ impl Trial {
         let mut excused = self.client.as_ref().expect("no step is running").keys_in(1);
         excused
             .retain(|key| written.contains(key) || self.placed.iter().any(|(_, place)| place.may_lose(key)));
-        let (end, cursor) = watches[0].clone();
-        self.step("write and watch during the stall", async move |client| {
+        self.step("read during the stall", async move |client| {
             client.keys.retain(|key| !excused.contains(key));
             assert!(!client.keys_in(1).is_empty(), "one block covers all keys of the shard");
             client.read().await;
-            client.write(0.5).await;
-            client.check_history(&end, cursor).await;
+            client.expect_rejected_write().await;
             for key in written {
                 client.expect_unreadable(key).await;
             }
@@ -211,6 +248,7 @@ impl Trial {
         flip_bits(self);
         self.step("read and watch after the block has healed", async move |client| {
             client.read().await;
+            client.write(0.5).await;
             for (end, cursor) in watches {
                 client.check_history(&end, cursor).await;
             }

@@ -38,7 +38,10 @@ use crate::trace::{self, EventLog};
 use crate::{Counts, Run, checks};
 use admin::{await_feature, drop_lost, reports, reshard, scrub, start_scrub, statuses};
 use client::Client;
-pub use directed::{delayed_repair, healed_stall, salvage, stall_with_unreadable_log, stalled_replay};
+pub use directed::{
+    delayed_repair, healed_stall, salvage, stall_with_unreadable_log, stalled_replay,
+    writes_beside_a_lost_block,
+};
 use places::Place;
 use scenario::{Circumstance, Fault, SLICES, Scenario, Subject};
 

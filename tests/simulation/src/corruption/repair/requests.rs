@@ -1,5 +1,7 @@
 //! Sends each kind of request to keys of shard 1 that are far from its documents. Each round checks the earlier ones.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use krita_runtime::timeout;
 use krita_tests::data::key_on;
@@ -30,6 +32,36 @@ impl Client {
             let receive = format!("POST /v1/queues/q{queue}/receive?wait=1&visibility=600");
             let received = self.rest(&receive, "", "", 200).await;
             assert!(received.contains(&format!(r#""value":"{round}""#)), "{received}");
+        }
+    }
+
+    /// Reads two documents of shard 1 by a scan, a query and an atomic read.
+    pub(super) async fn use_each_read(&self) {
+        let keys = self.keys_in(1).into_iter().filter(|key| self.documents.contains_key(key));
+        let keys: Vec<String> = keys.take(2).map(|key| key.escape_ascii().to_string()).collect();
+        let gets: Vec<String> = keys.iter().map(|key| format!(r#"{{"get":{{"key":"{key}"}}}}"#)).collect();
+        let atomic = format!(r#"{{"atomic":true,"operations":[{}]}}"#, gets.join(","));
+        for (request, body) in [
+            (format!("GET /v1/scan?prefix={}", keys[0]), String::new()),
+            ("POST /v1/query".to_owned(), format!(r#"{{"prefix":"{}"}}"#, keys[0])),
+            ("POST /v1/batch".to_owned(), atomic),
+        ] {
+            let found = self.rest(&request, "", &body, 200).await;
+            let (version, _) = &self.documents[keys[0].as_bytes()];
+            assert!(found.contains(&version.to_string()), "{request} has returned {found}");
+        }
+    }
+
+    /// Requires a stalled shard 1 to reject a put at once, as not applied, and to say what to do.
+    pub(super) async fn expect_rejected_write(&self) {
+        let put = format!("PUT /v1/json/{}", name(INDEXED_PREFIX, 1, 9));
+        // During the first seconds of a stall, the put is only told to retry.
+        self.rest(&put, "", r#"{"id":"rejected"}"#, 500).await;
+        let began = self.lane.runtime.now();
+        let error = self.rest(&put, "", r#"{"id":"rejected"}"#, 500).await;
+        assert!(self.lane.runtime.now().since(began) < Duration::from_millis(500), "the rejection is slow");
+        for expected in ["attempt_not_applied", r#"keys from \"doc/"#, "kritactl shard drop-lost 1"] {
+            assert!(error.contains(expected), "{error}");
         }
     }
 
