@@ -40,6 +40,7 @@ pub mod ring;
 pub mod routing;
 pub mod settings;
 pub mod sharding;
+pub mod spread;
 pub mod stages;
 pub mod survey;
 pub mod text;
