@@ -89,7 +89,7 @@ export class Transactor {
       }
       if (!(outcome instanceof Conflict)) return outcome.result;
       conflict = outcome;
-      hasWaited = attempt.writes.size === 0 && number + 1 < READER_CONFLICTS_MIN;
+      hasWaited = attempt.writes.size + attempt.jobs.length === 0 && number + 1 < READER_CONFLICTS_MIN;
       token = locks.token ?? token;
       denials += Number(attempt.wasDenied);
       if (conflict.key !== undefined && attempt.writes.has(identity(conflict.key))) this.#markHot(conflict.key);

@@ -57,7 +57,7 @@ impl PartReplies {
         assert!(!parts.is_empty(), "the last part's response sends the reply");
         let reserved: usize =
             parts.iter().map(|part| ERROR_BYTES + RESULT_BYTES * part.operations.len()).sum();
-        let deadline = responder.deadline();
+        let (deadline, lost_range) = (responder.deadline(), responder.lost_range.clone());
         let state = State {
             replies: vec![v1::BatchPartReply::default(); parts.len()],
             missing: parts.len(),
@@ -68,7 +68,8 @@ impl PartReplies {
         };
         let replies = Rc::new(Self { served_by, memory, state: RefCell::new(state) });
         let responders = parts.iter().zip(0..).map(|(part, ticket)| {
-            let responder = Responder::new(replies.clone(), ticket, part.changes_data());
+            let mut responder = Responder::new(replies.clone(), ticket, part.changes_data());
+            responder.lost_range.clone_from(&lost_range);
             match deadline {
                 Some(deadline) => responder.until(deadline),
                 None => responder,

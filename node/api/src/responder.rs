@@ -97,6 +97,8 @@ pub struct Responder {
     /// The most bytes of values that the caller accepts; 0 = no limit.
     value_bytes_max: u32,
     permit: Option<Permit>,
+    /// The end of the message of a `Corruption` error. It names keys, so only a caller that may see all keys has it.
+    pub(crate) lost_range: Option<Rc<String>>,
 }
 
 impl Responder {
@@ -111,6 +113,7 @@ impl Responder {
             slice: SliceNumber::NONE,
             value_bytes_max: 0,
             permit: None,
+            lost_range: None,
         }
     }
 
@@ -150,6 +153,11 @@ impl Responder {
     pub fn for_slice(mut self, slice: SliceNumber) -> Self {
         self.slice = slice;
         self
+    }
+
+    /// Makes a `Corruption` error name this lost range. The caller must be allowed to see all keys.
+    pub fn name_lost_range(&mut self, range: &v1::SpaceRange) {
+        self.lost_range = Some(Rc::new(format!("; {}", krita_proto::lost_range::problem(range))));
     }
 
     /// Limits the bytes of values in the response; 0 = no limit. [`Self::reserve_space`] enforces the limit.
@@ -341,6 +349,9 @@ impl Responder {
     /// Responds with a failure.
     pub fn fail(self, failure: &Failure) {
         let mut error = failure.to_wire();
+        if let Some(range) = self.lost_range.as_ref().filter(|_| failure.code == ErrorCode::Corruption) {
+            error.message.push_str(range);
+        }
         if error.unique_index.is_some() {
             // A released client would take the real code for INTERNAL, and the outcome for unknown.
             error.code = ErrorCode::InvalidArgument as u32;

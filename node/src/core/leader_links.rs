@@ -1,5 +1,5 @@
-//! Sends this core's requests to the node that leads their shard. [`LeaderLinks::forward`] is the only way there, for
-//! the requests of clients and for the steps of transactions.
+//! Sends this core's requests to the node that leads their shard. The requests of clients and the steps of
+//! transactions all take [`LeaderLinks::forward`]. So does the part of a fan-out whose bundle has missed its leader.
 //!
 //! What a node believes about a leader is a hint: its replica may even have been removed without knowing it. So the
 //! sender follows the hints in the replies, and otherwise tries the shard's other nodes. It moves on only if a node has
@@ -117,7 +117,7 @@ impl LeaderLinks {
             Start::Voters => None,
         };
         let mut refusals = Refusals::default();
-        while let Some(node) = named.or_else(|| self.next_candidate(shard, &refusals)) {
+        while let Some(node) = named.or_else(|| self.next_candidate(shard, start, &refusals)) {
             let body = body(timeout);
             let sent = pin!(self.peers.forward(node, shard, kind, &body, timeout + RESPONSE_TIME));
             let Either::Left((response, _)) = select(sent, pin!(self.await_new_leader(shard, node))).await
@@ -149,11 +149,12 @@ impl LeaderLinks {
 
     /// The untried node that most likely knows the leader. Connected, live and healthy nodes come first. Among those,
     /// it is a voter in the map, a member from when the local replica was removed, or any node if the map is stale.
-    fn next_candidate(&self, shard: ShardNumber, refusals: &Refusals) -> Option<u32> {
+    fn next_candidate(&self, shard: ShardNumber, start: Start, refusals: &Refusals) -> Option<u32> {
         let (guard, peers) = (self.replicas.serving(), &self.peers);
         let serving = guard.as_ref()?;
         let departed = serving.departed.get(&shard).into_iter().flatten().copied();
-        let others = serving.cluster.others().map(|member| member.number);
+        // While a replica's leader is down, the nodes without a replica could only waste the request's time.
+        let others = serving.cluster.others().map(|member| member.number).filter(|_| start == Start::Voters);
         let nodes = serving.cluster.voting_nodes(shard).into_iter().chain(departed).chain(others);
         nodes.filter(|node| *node != serving.cluster.node_number && refusals.of(*node).is_none()).min_by_key(
             |node| {

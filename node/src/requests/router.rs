@@ -195,11 +195,6 @@ impl Core {
                 Some(_) | None => responder.fail(&failure),
             };
         }
-        if let Some(failure) = replica.stall_failure().filter(|_| request.changes_data()) {
-            // The pipeline would refuse the write too, but does not know who asks. The range consists of keys.
-            let sees_keys = self.authorizer.tenant_sees_all_keys(request.tenant);
-            return responder.fail(&if sees_keys { replica.with_lost_range(failure) } else { failure });
-        }
         self.serve_as_leader(replica, request, now, responder);
     }
 
@@ -219,6 +214,12 @@ impl Core {
             responder.has_permit() || !admission::is_client_write(&request),
             "no write of a client skips the governor"
         );
+        if replica.needs_lost_block()
+            && let Some(range) = replica.lost_ranges().next()
+            && self.authorizer.tenant_sees_all_keys(request.tenant)
+        {
+            responder.name_lost_range(&range);
+        }
         if request.has_span {
             self.tracer.begin_execution(&self.metrics, &mut request, &mut responder);
         }

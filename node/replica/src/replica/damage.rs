@@ -9,7 +9,7 @@ use krita_node_base::failure::Failure;
 use krita_node_machine::command::WriteCommand;
 use krita_node_machine::command::step::Step;
 use krita_proto::error::ErrorCode;
-use krita_proto::lost_range::{describe, space_name};
+use krita_proto::lost_range::space_name;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_raft::{Index, Position, ReplicaId};
@@ -133,7 +133,7 @@ impl Replica {
 
     /// The error for a request that would wait behind such an entry, once a skip is no longer likely. It names no key.
     #[inline]
-    pub fn stall_failure(&self) -> Option<Failure> {
+    pub(crate) fn stall_failure(&self) -> Option<Failure> {
         (self.needs_lost_block() && self.long_stall().is_some()).then(|| {
             let shard = self.shard();
             let message = format!(
@@ -142,14 +142,6 @@ impl Replica {
             );
             Failure::new(ErrorCode::Corruption, message)
         })
-    }
-
-    /// Adds the first lost range to such an error, for a client that may see all keys.
-    pub fn with_lost_range(&self, mut failure: Failure) -> Failure {
-        failure
-            .message
-            .extend(self.lost_ranges().next().map(|it| format!("; lost range: {}", describe(&it))));
-        failure
     }
 
     /// Returns what to apply for the next entry's command, or `None` if the entry must wait for a snapshot.

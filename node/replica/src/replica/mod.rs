@@ -165,6 +165,7 @@ impl Replica {
     #[inline]
     pub fn proposer(&mut self) -> Proposer<'_> {
         Proposer {
+            needs_lost_block: self.needs_lost_block(),
             group: &mut self.group,
             lifecycle: &self.lifecycle,
             machine: &self.state.machine,

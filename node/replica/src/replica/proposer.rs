@@ -63,6 +63,8 @@ pub struct Proposer<'a> {
     pub(super) group: &'a mut Group,
     pub(super) lifecycle: &'a ReplicaLifecycle,
     pub(super) machine: &'a ShardMachine,
+    /// Whether the next entry to apply needs a block that no replica has.
+    pub(super) needs_lost_block: bool,
     pub(super) load: &'a Load,
     pub(super) clock: &'a Cell<Clock>,
     /// The version above which clients' writes must commit.
@@ -152,6 +154,11 @@ impl Proposer<'_> {
     ) {
         if let Some(failure) = self.lifecycle.stopped_failure() {
             return waiter.fail(failure);
+        }
+        // Background tasks repeat their steps, which would make a stalled log grow without a bound.
+        if self.needs_lost_block && !matches!(step, Step::Skip(_) | Step::Adopt(_)) {
+            return waiter
+                .fail(Failure::unavailable("the shard's log needs a lost block; see `kritactl status`"));
         }
         let now = stamp.now;
         let log_time_ms = self.next_log_time_ms(stamp);

@@ -14,6 +14,8 @@ pub(super) struct Footprint {
     pub(super) read: BTreeSet<Bytes>,
     pub(super) written: BTreeSet<Bytes>,
     pub(super) ranges: Vec<KeyRange>,
+    /// Whether the last attempt has neither written a key nor used a queue.
+    pub(super) is_read_only: bool,
 }
 
 impl Footprint {

@@ -254,7 +254,7 @@ impl Transaction {
 
     /// Returns the error of a transaction that has run out of time. It names the last conflict, if that is the cause.
     pub fn timed_out(&self, now: Timestamp) -> Error {
-        if self.footprint.written.is_empty() && (1..READER_CONFLICTS_MIN).contains(&self.conflicts) {
+        if self.footprint.is_read_only && self.conflicts < READER_CONFLICTS_MIN {
             let message =
                 "the transaction timed out while it read: a node may be down or slow; see `kritactl status`";
             return Error::new(ErrorCode::DeadlineExceeded, message);
@@ -579,7 +579,7 @@ impl Transaction {
             // A query with a filter takes its own lock, because the next attempt may use another filter.
             ranges = attempt.unfiltered_ranges().collect();
         }
-        self.footprint = Footprint { read, written, ranges };
+        self.footprint = Footprint { read, written, ranges, is_read_only };
         if strategy != Strategy::Snapshot || !ring.is_some_and(|ring| self.footprint.is_inside_one_tag(ring))
         {
             return strategy;

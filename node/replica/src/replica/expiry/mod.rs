@@ -269,6 +269,10 @@ impl Replica {
     /// Blocks a read until its obstacle is gone. If the obstacle is log time, a single entry advances it for all such
     /// reads.
     pub fn postpone(&mut self, stamp: Stamp, read: Blocked, postponed: Postponed) {
+        // Only an entry can remove the obstacle.
+        if let Some(failure) = self.stall_failure() {
+            return read.fail(failure);
+        }
         let proposed_ms = self.role.as_ref().map_or(0, |role| role.sweep_proposed_ms);
         if let Obstacle::LogTime(time_ms) = postponed.obstacle
             && time_ms > proposed_ms.max(self.state.machine.log_time_ms())
