@@ -123,6 +123,8 @@ pub struct LinkState {
     pub problem: String,
     /// The number of the node through which the connection passes, unless it is direct.
     pub via_node: Option<u32>,
+    /// The highest feature version that the peer supports, according to its last handshake.
+    pub feature_max: u32,
     /// Connections made since the start.
     pub connections: u64,
     /// One-way messages that were dropped because there was no connection or its queue was full.
@@ -524,6 +526,7 @@ impl Inner {
             let mut state = self.state.borrow_mut();
             state.connected = true;
             state.via_node = detour.map(|detour| detour.via_node);
+            state.feature_max = reply.feature_version_max;
             state.connections += 1;
             state.problem.clear();
         }

@@ -202,6 +202,8 @@ features! {
     BoundedDeletes = 23,
     /// A coordinator passes on a participant's lack of capacity, and does not take it for an outage.
     ShedPrepares = 23,
+    /// With `balance_cores`, a node with one core adds one shard to the cluster, and not two.
+    ShardPerCore = 23,
 }
 
 /// The lowest feature version that this release supports.

@@ -14,6 +14,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use krita_proto::feature::Feature;
 use krita_proto::ordering::SortCold as _;
 use krita_proto::routing::SHARDS_MAX;
 use krita_proto::sharding::ShardNumber;
@@ -77,15 +78,19 @@ pub fn place(members: &[Candidate], shard_count: u32, replication_factor: u32) -
     table.into_placements(&members)
 }
 
-/// The number of shards with which a cluster starts if its members have these core counts: one per core, and at least
-/// two per node if each node holds only a part of the data. The planner wants the same number.
-pub fn shards_for_cores(cores: &[u32], replication_factor: u32) -> u32 {
-    let per_node_min = if cores.len() > replication_factor as usize { 2 } else { 1 };
+/// The number of shards with which a cluster starts if its members have these core counts, and all support this
+/// feature version: one per core. The planner wants the same number.
+///
+/// Without [`Feature::ShardPerCore`], there are at least two per node if each node holds only a part of the data.
+/// Stored cluster records depend on both rules.
+pub fn shards_for_cores(cores: &[u32], replication_factor: u32, feature: u32) -> u32 {
+    let is_paired = feature < Feature::ShardPerCore.version() && cores.len() > replication_factor as usize;
+    let per_node_min = if is_paired { 2 } else { 1 };
     cores.iter().fold(0, |sum: u32, cores| sum.saturating_add((*cores).max(per_node_min))).min(SHARDS_MAX)
 }
 
-/// Places [`shards_for_cores`] shards on the members 1, 2, ..., which have these core counts. A node runs shard n on
-/// core (n - 1) modulo its core count.
+/// Places the shards on the members 1, 2, ..., which have these core counts. A node runs shard n on core (n - 1) modulo
+/// its core count.
 ///
 /// Each shard is led by the first node on which that core leads the fewest shards. Its followers are at distances from
 /// the leader that depend on the core, so that a failed node's work spreads over many others. If the nodes are equal,
@@ -93,7 +98,7 @@ pub fn shards_for_cores(cores: &[u32], replication_factor: u32) -> u32 {
 ///
 /// # Panics
 /// If there are no members, or a core count is 0. A validated cluster record has neither.
-pub fn place_on_cores(cores: &[u32], replication_factor: u32) -> Vec<ShardPlacement> {
+pub fn place_on_cores(cores: &[u32], shard_count: u32, replication_factor: u32) -> Vec<ShardPlacement> {
     let members = cores.len();
     let followers = members.min(replication_factor as usize).saturating_sub(1);
     // The number of leaderships, by member and core.
@@ -113,7 +118,7 @@ pub fn place_on_cores(cores: &[u32], replication_factor: u32) -> Vec<ShardPlacem
         let holders = std::iter::once(leader).chain((0..followers).map(follower));
         ShardPlacement { shard, replicas: holders.map(replica).collect() }
     };
-    (1..=shards_for_cores(cores, replication_factor)).map(ShardNumber).map(place).collect()
+    (1..=shard_count).map(ShardNumber).map(place).collect()
 }
 
 /// A placement in progress. Members and shards are identified by their zero-based positions in sorted order.
@@ -319,7 +324,7 @@ mod tests {
 
     #[test]
     fn placement_on_cores_is_stable_across_releases() {
-        let text: Vec<String> = place_on_cores(&[2; 4], 3)
+        let text: Vec<String> = place_on_cores(&[2; 4], 8, 3)
             .iter()
             .map(|placement| {
                 placement.replicas.iter().map(|replica| replica.node_number.to_string()).collect()

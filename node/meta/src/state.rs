@@ -98,6 +98,8 @@ impl MetaState {
         // So have those of a cluster with hash tags. No node that lacks them may ever join it.
         let feature = if record.placement.uses_tags() { Feature::HashTags.version() } else { feature };
         let feature = if record.balances_cores() { Feature::CoreBalance.version() } else { feature };
+        // At a lower version, the planner would split the shards, and a node that rejects the record could join.
+        let feature = if record.needs_shard_per_core() { Feature::ShardPerCore.version() } else { feature };
         let mut members: BTreeMap<NodeNumber, Member> = record
             .members
             .iter()

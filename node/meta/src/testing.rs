@@ -93,14 +93,14 @@ pub fn record_with_cores(cores: &[u32], replication_factor: u32) -> ClusterRecor
     for member in &mut record.members {
         member.address = format!("node{:04}:7400", member.number);
     }
-    let auto_shards = Some(shards_for_cores(cores, record.replication_factor));
+    let auto_shards = Some(shards_for_cores(cores, record.replication_factor, FEATURE_MAX));
     ClusterRecord { auto_shards, founder_cores: cores.to_vec(), ..record }
 }
 
 /// The state of a newly formed cluster that balances its cores.
 pub fn formed_with_cores(cores: &[u32], replication_factor: u32) -> MetaState {
     let record = record_with_cores(cores, replication_factor);
-    MetaState::formed(&record, &place_on_cores(cores, record.replication_factor))
+    MetaState::formed(&record, &place_on_cores(cores, record.founding_shards(), record.replication_factor))
 }
 
 pub fn description(number: u32) -> NodeDescription {

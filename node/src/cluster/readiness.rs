@@ -81,8 +81,8 @@ fn decide(cores: &[CoreReport]) -> Readiness {
     }
 }
 
-/// The feature versions at which this release forms a cluster. No release ends at the second, so a cluster that has
-/// it is new.
+/// The feature versions from which a new cluster raises its version. No release ends at the second, so a cluster that
+/// has it is new.
 const STARTING_VERSIONS: [u32; 2] = [FEATURE_MIN, Feature::CoreBalance.version()];
 
 /// Whether a new cluster has yet to raise its feature version. `attainable` gives the version that it can reach.

@@ -25,8 +25,7 @@ fn shard_count_follows_new_nodes() {
 fn long_shard_count_adapts_when_nodes_join_and_leave() {
     resize_under_load(|cluster, client| {
         grow(cluster, client, 3, 3);
-        // With five nodes, each holds only a part of the data, so the cluster has two shards per node.
-        grow(cluster, client, 5, 10);
+        grow(cluster, client, 5, 5);
         decommission(cluster, [5, 4]);
         await_size(client, 3, 3);
         for setting in ["replication_factor", "meta_voters"] {

@@ -217,7 +217,7 @@ pub fn default_log(shard: ShardNumber, logs_total: u16) -> u16 {
 /// The initial placement of every data shard. All nodes compute the same result.
 pub fn placements(record: &ClusterRecord) -> Vec<ShardPlacement> {
     if record.balances_cores() {
-        return place_on_cores(&record.founder_cores, record.replication_factor);
+        return place_on_cores(&record.founder_cores, record.founding_shards(), record.replication_factor);
     }
     let candidates: Vec<Candidate> = record
         .members

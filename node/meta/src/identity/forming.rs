@@ -28,11 +28,13 @@
 //! Every release must derive the same state from the record, so it has only what all founders support. By default, a
 //! cluster starts at feature version 17, with 64 slices, one shard per core and hash tags. With a founder of version 15
 //! or 16 it starts at 15 with at most 64 shards, and with an older one it has 64. The log then raises the feature
-//! version, and founders briefly delay their clients until it has.
+//! version, and founders briefly delay their clients until it has. A cluster starts at version 23 if a release before
+//! that would derive more shards from its cores ([`ClusterRecord::needs_shard_per_core`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU32;
 
+use krita_proto::feature::Feature;
 use krita_proto::v1;
 
 use crate::identity::{ClusterId, ClusterRecord, ClusterState, Identity, MEMBERS_MAX, Member, NodeUuid};
@@ -59,6 +61,8 @@ pub struct FormingOptions {
     pub balances_cores: bool,
     /// Whether this node supports hash tags. The cluster has them only if all nodes do.
     pub supports_hash_tags: bool,
+    /// The highest feature version that this node supports.
+    pub feature_max: u32,
     /// The configured replication factor. It is capped at the number of nodes.
     pub replication_factor: u32,
 }
@@ -154,6 +158,7 @@ struct IdentifiedPeer {
     auto_shard_cores: Option<NonZeroU32>,
     balances_cores: bool,
     supports_hash_tags: bool,
+    feature_max: u32,
 }
 
 impl Forming {
@@ -258,12 +263,17 @@ impl Forming {
         self.seen.iter().filter(|(_, seen)| is_without(seen)).map(|(address, _)| address.clone()).collect()
     }
 
-    /// Handles the response to an `Identify`, or the error.
-    pub fn on_identify_reply(&mut self, address: &str, reply: Result<&v1::IdentifyReply, String>) {
+    /// Handles the response to an `Identify`, or the error. `feature_max` is from the peer's handshake.
+    pub fn on_identify_reply(
+        &mut self,
+        address: &str,
+        reply: Result<&v1::IdentifyReply, String>,
+        feature_max: u32,
+    ) {
         if !self.others().any(|other| other == address) {
             return;
         }
-        let seen = match reply.and_then(|reply| self.read_identity(address, reply)) {
+        let seen = match reply.and_then(|reply| self.read_identity(address, reply, feature_max)) {
             Ok(node) => PeerStatus::Node(node),
             Err(reason) => PeerStatus::Unavailable(reason),
         };
@@ -380,7 +390,8 @@ impl Forming {
             (1..).zip(&self.peers).map(|(number, address)| self.member(number, address)).collect();
         let replication_factor = self.replication_factor();
         let founder_cores = self.founder_cores();
-        let by_cores = founder_cores.as_ref().map(|cores| shards_for_cores(cores, replication_factor));
+        let by_cores =
+            founder_cores.as_ref().map(|cores| shards_for_cores(cores, replication_factor, self.feature()));
         let record = ClusterRecord {
             cluster_name: self.options.cluster_name.clone(),
             cluster_id,
@@ -459,6 +470,7 @@ impl Forming {
         }
         if (record.auto_shards.is_some() && options.auto_shard_cores.is_none())
             || (record.balances_cores() && !options.balances_cores)
+            || (record.needs_shard_per_core() && options.feature_max < Feature::ShardPerCore.version())
         {
             return Err(
                 "cannot shard automatically: it sets shards, or a lower feature_version_max".to_owned()
@@ -499,7 +511,12 @@ impl Forming {
         Ok(())
     }
 
-    fn read_identity(&self, address: &str, reply: &v1::IdentifyReply) -> Result<IdentifiedPeer, String> {
+    fn read_identity(
+        &self,
+        address: &str,
+        reply: &v1::IdentifyReply,
+        feature_max: u32,
+    ) -> Result<IdentifiedPeer, String> {
         let node = reply.node.as_ref().ok_or("its response does not identify the node")?;
         let node_uuid = NodeUuid::from_bytes(&node.node_uuid).ok_or("its response has no node UUID")?;
         if node_uuid == self.identity.node_uuid {
@@ -524,6 +541,7 @@ impl Forming {
             auto_shard_cores: NonZeroU32::new(reply.auto_shard_cores),
             balances_cores: reply.balances_cores,
             supports_hash_tags: reply.hash_tags,
+            feature_max,
             record,
         })
     }

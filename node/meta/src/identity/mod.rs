@@ -26,6 +26,7 @@ use std::path::{Path, PathBuf};
 
 use krita_node_base::twin_files;
 use krita_node_base::twin_files::Twins;
+use krita_proto::feature::{FEATURE_MIN, Feature};
 use krita_proto::placement::KeyPlacement;
 use krita_proto::v1;
 use krita_runtime::Runtime;
@@ -73,6 +74,10 @@ const JOINED: u8 = 2;
 
 /// The encoded `auto_shards` of a record with `founder_cores`. Releases that would ignore those cores reject it.
 const SHARDS_BY_CORES: u32 = u32::MAX;
+
+/// Replaces [`SHARDS_BY_CORES`] if the record [needs](ClusterRecord::needs_shard_per_core) [`Feature::ShardPerCore`].
+/// Releases that would derive more shards from the cores reject it.
+const SHARD_PER_CORE: u32 = u32::MAX - 1;
 
 const HEADER_BYTES: usize = 20;
 const FILE_BYTES_MAX: usize = 1024 * 1024;
@@ -135,6 +140,12 @@ impl ClusterRecord {
         !self.founder_cores.is_empty()
     }
 
+    /// Whether the cluster started with fewer shards than it would have without [`Feature::ShardPerCore`].
+    pub fn needs_shard_per_core(&self) -> bool {
+        let paired = shards_for_cores(&self.founder_cores, self.replication_factor, FEATURE_MIN);
+        self.founding_shards() < paired && self.balances_cores()
+    }
+
     /// The member whose data directory this is.
     pub fn member_by_uuid(&self, node_uuid: NodeUuid) -> Option<&Member> {
         self.members.iter().find(|member| member.node_uuid == node_uuid)
@@ -164,7 +175,9 @@ impl From<&ClusterRecord> for v1::ClusterRecord {
             members: record.members.iter().map(v1::Member::from).collect(),
             shard_count: record.shard_count,
             replication_factor: record.replication_factor,
-            auto_shards: if record.balances_cores() {
+            auto_shards: if record.needs_shard_per_core() {
+                SHARD_PER_CORE
+            } else if record.balances_cores() {
                 SHARDS_BY_CORES
             } else {
                 record.auto_shards.unwrap_or(0)
@@ -242,11 +255,13 @@ fn decode_auto_shards(message: &v1::ClusterRecord) -> Result<Option<u32>, Invali
     if cores.is_empty() && message.auto_shards <= message.shard_count {
         return Ok((message.auto_shards != 0).then_some(message.auto_shards));
     }
-    let is_valid = message.auto_shards == SHARDS_BY_CORES
+    let feature =
+        if message.auto_shards == SHARD_PER_CORE { Feature::ShardPerCore.version() } else { FEATURE_MIN };
+    let is_valid = matches!(message.auto_shards, SHARDS_BY_CORES | SHARD_PER_CORE)
         && cores.len() == message.members.len()
         && cores.iter().all(|cores| (1..=u32::from(u16::MAX)).contains(cores));
     match is_valid {
-        true => Ok(Some(shards_for_cores(cores, message.replication_factor))),
+        true => Ok(Some(shards_for_cores(cores, message.replication_factor, feature))),
         false => Err(InvalidRecord("initial numbers of shards or cores out of range")),
     }
 }

@@ -44,13 +44,18 @@ const NARROWEST_DIVISOR: u128 = 16;
 /// The most shards that one plan reports as waiting for permission to divide a slice.
 const WAITING_MAX: usize = 16;
 
-/// The minimum number of shards that a cluster should have: one per core. If each node holds only part of the data,
-/// there are at least two shards per node, or the nodes could not be balanced. Outages and drains do not change the
-/// number.
+/// The minimum number of shards that a cluster should have: one per core. Any more would make transactions span more
+/// shards, and batches smaller. Outages and drains do not change the number.
+///
+/// Without `balance_cores`, shards differ in width. If each node then holds only part of the data, there are at least
+/// two shards per node, or the nodes could not be balanced.
 pub fn shards_wanted(state: &MetaState) -> usize {
     let counts = |state| matches!(state, MemberState::Active | MemberState::Draining);
     let members = || state.members().filter(|member| counts(member.state));
-    let per_node_min = if members().count() > factor::target(state) { 2 } else { 1 };
+    // A leader of an earlier release would split what this one has merged.
+    let is_one_enough = state.settings().get(Setting::BalanceCores) == 1
+        && state.feature().0 >= Feature::ShardPerCore.version();
+    let per_node_min = if is_one_enough || members().count() <= factor::target(state) { 1 } else { 2 };
     members().map(|member| member.node.cores.max(per_node_min) as usize).sum::<usize>().max(1)
 }
 

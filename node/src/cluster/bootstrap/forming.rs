@@ -147,7 +147,8 @@ impl Bootstrap {
             RequestBody::Identify => {
                 let reply = link.request(&v1::Identify {}, deadline).await;
                 let reply = reply.as_ref().map_err(ToString::to_string);
-                self.with_forming(|forming| forming.on_identify_reply(&address, reply));
+                let feature_max = link.state().feature_max;
+                self.with_forming(|forming| forming.on_identify_reply(&address, reply, feature_max));
             }
             RequestBody::Form(form) => {
                 let reply = link.request(&form, deadline).await;

@@ -202,6 +202,7 @@ impl Bootstrap {
             auto_shard_cores: NonZeroU32::new(self.mesh.cores().into()).filter(|_| shards_automatically),
             balances_cores: config.feature_version_max >= Feature::CoreBalance.version(),
             supports_hash_tags: config.feature_version_max >= Feature::HashTags.version(),
+            feature_max: config.feature_version_max,
             replication_factor: config.replication_factor,
         };
         if stored.is_none() {

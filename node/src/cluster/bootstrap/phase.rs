@@ -112,6 +112,7 @@ mod tests {
             auto_shard_cores: None,
             balances_cores: false,
             supports_hash_tags: false,
+            feature_max: 1,
             replication_factor: 3,
         };
         let identity = Identity { node_id: "n4".to_owned(), node_uuid: uuid(4) };

@@ -89,10 +89,8 @@ pub fn grow_and_shrink(seed: u64, nodes: usize, report: impl Fn(&Size)) {
 fn resize(world: &World, nodes: usize, change: impl FnOnce()) -> Size {
     let (began, load) = (world.now(), world.begin_load(world.new_keys(CLIENTS, HashRange::ALL), PERIOD));
     change();
-    // Once each node holds only a part of the data, the cluster has two shards per node.
-    let shards = if nodes > FOUNDERS { 2 * nodes } else { nodes };
     let is_settled = |state: &v1::MetaSnapshot| {
-        (state.members.len(), owners(state).len()) == (nodes, shards)
+        (state.members.len(), owners(state).len()) == (nodes, nodes)
             && has_replicas(state, 3)
             && imbalance(state) <= IMBALANCE_MAX
     };
@@ -101,7 +99,14 @@ fn resize(world: &World, nodes: usize, change: impl FnOnce()) -> Size {
     world.end_load(&load);
     world.check_cold_keys(COLD_KEYS);
     let (took, longest_call) = (settled - began, load.longest(began, world.now()));
-    Size { nodes, shards, imbalance: imbalance(&state), took, longest_call, costs: costs::measure(world) }
+    Size {
+        nodes,
+        shards: nodes,
+        imbalance: imbalance(&state),
+        took,
+        longest_call,
+        costs: costs::measure(world),
+    }
 }
 
 /// Adds a fourth node to three founders of five cores each. Both sizes need shards that end inside slices.

@@ -31,6 +31,15 @@ impl Forming {
         self.peers.iter().map(cores).collect()
     }
 
+    /// The highest feature version that every node supports.
+    pub(super) fn feature(&self) -> u32 {
+        let others = self.others().map(|address| match self.seen.get(address) {
+            Some(PeerStatus::Node(node)) => node.feature_max,
+            Some(PeerStatus::Unavailable(_)) | None => 0,
+        });
+        others.fold(self.options.feature_max, u32::min)
+    }
+
     /// Hash tags, if every node supports them.
     pub(super) fn placement(&self) -> KeyPlacement {
         let supports = |address: &String| match self.seen.get(address) {

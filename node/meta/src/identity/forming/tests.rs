@@ -17,6 +17,7 @@ fn options(node: usize, nodes: usize) -> FormingOptions {
         auto_shard_cores: None,
         balances_cores: false,
         supports_hash_tags: false,
+        feature_max: Feature::ShardPerCore.version(),
         replication_factor: 3,
     }
 }
@@ -140,8 +141,13 @@ impl World {
         match message {
             Message::Call { from, identity, to, body } => self.call(from, &identity, to, body),
             Message::Identified { from, to, reply } => {
+                let feature_max = self.nodes[from].process.as_ref().map_or(0, |it| it.options.feature_max);
                 if let Some(process) = &mut self.nodes[to].process {
-                    process.on_identify_reply(&address(from), reply.as_ref().map_err(Clone::clone));
+                    process.on_identify_reply(
+                        &address(from),
+                        reply.as_ref().map_err(Clone::clone),
+                        feature_max,
+                    );
                 }
             }
             Message::Formed { from, to, reply } => {
@@ -576,6 +582,41 @@ fn record_with_cores_is_validated_and_cannot_be_misread_by_earlier_releases() {
     for founder_cores in [vec![], vec![1, 1], vec![1, 0, 1], vec![1, 1 << 16, 1]] {
         assert!(ClusterRecord::try_from(&v1::ClusterRecord { founder_cores, ..message.clone() }).is_err());
     }
+}
+
+#[test]
+fn one_core_nodes_start_with_one_shard_each_only_if_all_founders_support_that() {
+    for (older, shards) in [(None, 4), (Some(0), 8), (Some(3), 8)] {
+        let mut world = World::new(4);
+        for at in 0..4 {
+            let options = FormingOptions {
+                auto_shard_cores: NonZeroU32::new(1),
+                balances_cores: true,
+                feature_max: Feature::ShardPerCore.version() - u32::from(older == Some(at)),
+                ..options(at, 4)
+            };
+            world.nodes[at].process =
+                Some(Forming::new(options, identity(at, 0), None).expect("valid options"));
+        }
+        world.settle();
+        assert!(world.all_formed());
+        assert_eq!(world.finals[0].auto_shards, Some(shards), "{older:?}");
+    }
+}
+
+#[test]
+fn stored_record_of_one_core_nodes_keeps_its_number_of_shards() {
+    let record = crate::testing::record_with_cores(&[1; 5], 3);
+    let message = v1::ClusterRecord::from(&record);
+    assert_eq!(ClusterRecord::try_from(&message), Ok(record));
+    assert!(
+        (message.shard_count + 1..u32::MAX).contains(&message.auto_shards),
+        "earlier releases reject this"
+    );
+
+    let released = v1::ClusterRecord { auto_shards: u32::MAX, ..message };
+    let record = ClusterRecord::try_from(&released).unwrap();
+    assert_eq!((record.founding_shards(), v1::ClusterRecord::from(&record)), (10, released));
 }
 
 #[test]

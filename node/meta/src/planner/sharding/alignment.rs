@@ -8,12 +8,15 @@
 //! |---|---|---|
 //! | Split at a gap | There are fewer shards than cells. | One gap fewer |
 //! | Merge across a surplus boundary | There are more shards than cells, or a needed split waits. | One surplus fewer |
-//! | Shift of an anchor to its point | A shard is too wide. | That boundary never moves again |
+//! | Shift of an anchor to its point | A shard is too wide, or little remains. | That boundary never moves again |
 //! | Merge of a shard on crowded cores | Nothing else is needed. | The next split fills emptier cores |
 //!
 //! None of the first three undoes another, and the last lowers the sum of the squared numbers of shards per core. The
 //! grid does not depend on the placement of replicas or leaders. So alignment terminates. A boundary shifts by at most
-//! half a cell, and not at all while the shards are within the tolerance.
+//! half a cell.
+//!
+//! The grid's tolerance spares a cluster that adds a few cores from copying a quarter of its data. Once little remains
+//! to copy, all anchors shift, so that a cluster that has grown has the ranges of a new one, and the same throughput.
 
 use std::cmp::Reverse;
 use std::ops::Range;
@@ -32,6 +35,9 @@ use crate::{Setting, TransferCause, TransferPlan};
 
 /// With more shards per core than this, whole shards are fine enough units for balancing, and there is no grid.
 const SHARDS_PER_CORE_MAX: usize = 8;
+
+/// The alignment is completed if that moves at most this share of the ring.
+const REMAINING_SHARE_MAX: f64 = 0.125;
 
 /// The grid that the shards should lie on; `None` if they need no alignment.
 ///
@@ -134,13 +140,14 @@ impl<'g> Alignment<'g> {
     }
 
     fn shift_anchors(&self, policy: &mut Policy<'_, '_>) {
+        let is_nearly_aligned = self.is_nearly_aligned();
         for at in (1..self.owners.len()).filter(|at| self.is_anchor(*at)) {
             let (boundary, position) = (self.range(at).first(), self.grid.start(self.points[at]));
             let (source, target) = if boundary < position { (at, at - 1) } else { (at - 1, at) };
             let range = self.range(source);
             // A shard with a gap is too wide only until it has split.
             let is_too_wide = self.gaps(source).is_empty() && self.grid.is_too_wide(range);
-            if policy.slots == 0 || !(is_too_wide || self.divides_needlessly(at)) {
+            if policy.slots == 0 || !(is_too_wide || is_nearly_aligned || self.divides_needlessly(at)) {
                 continue;
             }
             // There are no two parts if the boundary is at its point already.
@@ -231,6 +238,14 @@ impl<'g> Alignment<'g> {
         [at - 1, at + 1]
             .into_iter()
             .all(|other| self.points[other] != point || distance(at) < distance(other))
+    }
+
+    /// Whether only shifts remain, and those move little data. No shift makes this false.
+    fn is_nearly_aligned(&self) -> bool {
+        let distance = |at: usize| u128::from(self.range(at).first().abs_diff(self.grid.start(at)));
+        let remaining = || (0..self.owners.len()).map(distance).sum::<u128>();
+        self.points.iter().copied().eq(0..=self.grid.cells())
+            && remaining() as f64 <= REMAINING_SHARE_MAX * HashRange::ALL.width() as f64
     }
 
     /// Whether a boundary is inside a slice, although the grid is not.

@@ -1,13 +1,16 @@
 //! The balance of cores in a cluster with `balance_cores`, with the default limits on moves. `KRITA_LONG=1`
 //! also resizes clusters with many cores, and grows one to 50 nodes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use krita_proto::feature::Feature;
 use krita_proto::placement::KeyPlacement;
+use krita_proto::ring::HashRange;
 
 use super::{Cluster, GIB, Model};
 use crate::identity::ClusterRecord;
 use crate::placement::place_on_cores;
+use crate::planner::sharding::shards_wanted;
 use crate::testing::{apply, formed_with_cores, record_with_cores, set_client_level};
 use crate::{
     Command, MetaState, NodeNumber, Setting, Shard, ShardNumber, TransferCause, Version, node_of, replica_id,
@@ -66,18 +69,70 @@ fn divides_a_slice(model: &Model) -> bool {
 #[test]
 fn new_cluster_is_even_from_the_start() {
     for (nodes, cores, shards) in
-        [(3, 1, 3), (5, 1, 10), (3, 16, 48), (3, 48, 144), (3, 64, 192), (50, 16, 800)]
+        [(3, 1, 3), (5, 1, 5), (6, 1, 6), (3, 16, 48), (3, 48, 144), (3, 64, 192), (50, 16, 800)]
     {
         let formed = formed_with_cores(&vec![cores; nodes as usize], 3);
         assert_even(&formed);
         assert_eq!((formed.map().ring().shard_count(), formed.rejects_old_clients()), (shards, false));
         assert_eq!(formed.map().ring().divides_a_slice(), cores > 1);
+        assert_eq!(shards_wanted(&formed), shards);
         assert_eq!(MetaState::decode(&formed.encode()).as_ref(), Ok(&formed));
         let model = new_cluster(nodes, cores);
         let is_unchanged = model.cluster.state.map().shards().skip(1).eq(formed.map().shards().skip(1));
         assert!(is_unchanged, "the planner changed {nodes} x {cores}");
         assert!(model.operations_max <= 4 * shards as u64, "{} operations", model.operations_max);
     }
+}
+
+/// The ranges in the order of the ring, and the distinct numbers of leaders and of replicas that the cores have.
+fn layout(state: &MetaState) -> (Vec<HashRange>, BTreeSet<(u32, u32)>) {
+    let mut cores: BTreeMap<(NodeNumber, u32), (u32, u32)> = BTreeMap::new();
+    for member in state.members() {
+        cores.extend((0..member.node.cores).map(|core| ((member.number, core), (0, 0))));
+    }
+    for (number, _) in state.map().ring().shards() {
+        let shard = state.map().shard(number).unwrap();
+        for node in shard.voters().map(|voter| voter.node()) {
+            let core = (number.0 - 1) % state.member(node).unwrap().node.cores;
+            let (leaders, replicas) = cores.get_mut(&(node, core)).unwrap();
+            *leaders += u32::from(node == node_of(shard.preferred_leader));
+            *replicas += 1;
+        }
+    }
+    (state.map().ring().shards().map(|(_, range)| range).collect(), cores.into_values().collect())
+}
+
+#[test]
+fn grown_cluster_has_the_layout_of_a_new_one() {
+    for cores in [1, 2, 8] {
+        for sizes in [&[6][..], &[4, 5, 6], &[5, 6], &[4, 8], &[9, 6]] {
+            let mut model = new_cluster(3, cores);
+            (model.bytes, model.load) = (GIB, 10_000);
+            sizes.iter().for_each(|nodes| resize(&mut model, *nodes, nodes * cores as usize));
+            let new = layout(&formed_with_cores(&vec![cores; sizes[sizes.len() - 1]], 3));
+            assert_eq!(new.1, [(1, 3)].into(), "each core leads one shard, and has three replicas");
+            assert_eq!(layout(&model.cluster.state), new, "{sizes:?} nodes with {cores} cores");
+        }
+    }
+}
+
+#[test]
+fn upgraded_one_core_nodes_merge_their_shards_only_at_the_new_feature_version() {
+    let record = ClusterRecord { auto_shards: Some(12), ..record_with_cores(&[1; 6], 3) };
+    let state = MetaState::formed(&record, &place_on_cores(&[1; 6], 12, 3));
+    let mixed = MetaState { feature: Feature::ShardPerCore.version() - 1, ..state.clone() };
+    assert_eq!(shards_wanted(&mixed), 12);
+    let model = Model::of(Cluster { state, ..Cluster::new(6, 1, 3) }, 1);
+    assert_eq!(layout(&model.cluster.state), layout(&formed_with_cores(&[1; 6], 3)));
+}
+
+#[test]
+fn one_core_nodes_in_three_zones_lead_one_shard_each() {
+    let mut model = new_cluster(6, 1);
+    (1..).zip(["a", "a", "b", "b", "c", "c"]).for_each(|(node, zone)| model.cluster.describe(node, zone, 1));
+    model.settle();
+    model.cluster.check_even(3);
+    assert_eq!(layout(&model.cluster.state).1, [(1, 3)].into());
 }
 
 #[test]
@@ -99,7 +154,7 @@ fn cores_stay_even_when_nodes_join_and_leave() {
 #[test]
 fn boundaries_return_to_slices_whenever_those_meet_the_tolerance() {
     let mut model = new_cluster(3, 1);
-    for (nodes, shards, divides) in [(5, 10, false), (10, 20, true), (16, 32, false), (3, 3, false)] {
+    for (nodes, shards, divides) in [(5, 5, false), (20, 20, true), (32, 32, false), (3, 3, false)] {
         resize(&mut model, nodes, shards);
         assert_eq!(divides_a_slice(&model), divides, "{nodes} nodes");
     }
@@ -148,7 +203,7 @@ fn alignment_does_not_undo_a_split_by_load() {
 #[test]
 fn huge_tag_does_not_double_the_shards_after_a_split_by_load() {
     let record = ClusterRecord { placement: KeyPlacement::HashTag, ..record_with_cores(&[4; 3], 3) };
-    let state = MetaState::formed(&record, &place_on_cores(&[4; 3], 3));
+    let state = MetaState::formed(&record, &place_on_cores(&[4; 3], 12, 3));
     let mut model = Model::of(Cluster { state, ..Cluster::new(3, 1, 3) }, 4);
     let width = model.cluster.state.map().ring().shards().next().unwrap().1.width() as u64;
     model.keys = (0..30).map(|key| (width / 30 * key + 1, (0, 1_000))).collect();
