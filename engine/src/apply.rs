@@ -48,11 +48,14 @@ impl Store {
         index: Index,
         changes: impl IntoIterator<Item = (Index, Change)>,
     ) {
+        let mut keys = 0;
         self.inner.apply_entry(shard, index, |shard, payload| {
             for (version, change) in changes {
                 self.inner.apply_change(shard, payload, version, change);
+                keys += 1;
             }
         });
+        self.inner.runtime.count_entry(keys);
     }
 
     /// Returns a key's version and deadline, if they are in memory.

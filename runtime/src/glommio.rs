@@ -80,6 +80,8 @@ struct CoreState {
     names: RefCell<BTreeMap<&'static str, u32>>,
     node: Arc<NodeState>,
     ephemeral_listens: std::cell::Cell<u32>,
+    /// The numbers of reported entries, and of their keys.
+    applied: std::cell::Cell<(u64, u64)>,
 }
 
 /// What the cores of a node share.
@@ -102,6 +104,7 @@ impl GlommioRuntime {
                 names: RefCell::new(BTreeMap::new()),
                 node,
                 ephemeral_listens: std::cell::Cell::new(0),
+                applied: std::cell::Cell::default(),
             }),
         }
     }
@@ -126,14 +129,23 @@ impl Backend for GlommioRuntime {
 
     fn core_statistics(&self) -> CoreStatistics {
         let health = self.beat().health();
+        let (entries, keys) = self.inner.applied.get();
         CoreStatistics {
             busy: self.inner.event_loop.busy(),
             cpu_time: clock::thread_cpu_time(),
             task_polls: self.inner.event_loop.tasks.polls(),
+            rounds: self.inner.event_loop.rounds.get(),
+            sends: network::SENDS.get(),
+            entries,
+            keys,
             beats: health.beats,
             stalls: health.stalls,
             stall_longest: health.stall_longest,
         }
+    }
+
+    fn count_entry(&self, keys: u64) {
+        self.inner.applied.update(|(entries, earlier_keys)| (entries + 1, earlier_keys + keys));
     }
 
     fn resident_bytes(&self) -> Option<u64> {

@@ -131,6 +131,10 @@ pub trait Backend: Clock + Disk + Network + Rng + Spawn {
     /// The statistics of this core's executor since it started.
     fn core_statistics(&self) -> CoreStatistics;
 
+    /// Reports that the running task has applied a log entry that changes this many keys. Production counts that work,
+    /// and the simulator, which cannot see what a task computes, charges [time](sim::CpuCosts) for it.
+    fn count_entry(&self, keys: u64);
+
     /// The resident memory of the process, if it is known. This never waits for a disk.
     fn resident_bytes(&self) -> Option<u64>;
 
@@ -138,7 +142,7 @@ pub trait Backend: Clock + Disk + Network + Rng + Spawn {
     fn io_choice(&self) -> Option<IoChoice>;
 }
 
-/// The statistics of a core's executor. All are 0 in the simulator.
+/// The statistics of a core's executor. The simulator has only the times.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 pub struct CoreStatistics {
     /// Time spent running tasks.
@@ -148,6 +152,14 @@ pub struct CoreStatistics {
     pub cpu_time: Duration,
     /// How many times a task was polled.
     pub task_polls: u64,
+    /// How many times the core polled for I/O, which it does between two rounds.
+    pub rounds: u64,
+    /// How many writes the core's sockets have accepted.
+    pub sends: u64,
+    /// The log entries that were [reported](Backend::count_entry).
+    pub entries: u64,
+    /// The keys that those entries have changed.
+    pub keys: u64,
     /// How many times the core answered its watchdog.
     pub beats: u64,
     /// How many times the core did not answer its watchdog in time.

@@ -118,7 +118,7 @@ use runtime::SimRuntime;
 use world::World;
 
 pub use control::{DiskControl, NameServer, NetworkControl};
-pub use cpu::CpuCosts;
+pub use cpu::{CpuCosts, CpuUsage};
 pub use options::{
     CrashOptions, DiskFaultOptions, DiskOptions, Latency, NetworkOptions, SimulationOptions, Survival,
 };
@@ -309,6 +309,13 @@ impl Simulation {
     /// the default, ends that.
     pub fn set_cpu_costs(&self, host: HostId, costs: Option<CpuCosts>) {
         self.world.host(host).cpu_costs.set(costs);
+    }
+
+    /// What each core of a host's node has done while the host had CPU costs.
+    pub fn cpu_usage(&self, host: HostId) -> Vec<CpuUsage> {
+        let host = self.world.host(host);
+        let cores = (0..=u16::MAX).map_while(|core| host.node_core(crate::CoreId(core)));
+        cores.map(|core| core.cpu.borrow().usage).collect()
     }
 
     /// The name of each task on a host, and the time at which it was started.

@@ -148,6 +148,11 @@ impl Scraper {
         self.metrics.queues.sample(&core, sample);
         overload::sample(&self.governor.statistics(), self.meta.state().as_deref(), &core, sample);
         sample.add(Id::CoreTasks, &[&core], usage.task_polls);
+        let work =
+            [("round", usage.rounds), ("send", usage.sends), ("entry", usage.entries), ("key", usage.keys)];
+        for (kind, count) in work {
+            sample.add(Id::CoreWork, &[&core, kind], count);
+        }
         sample.add(Id::CoreStalls, &[&core], usage.stalls);
         sample.add_fraction(Id::CoreStallLongest, &[&core], usage.stall_longest.as_secs_f64());
         sample.add(Id::Connections, &[&core], u64::from(self.metrics.connections_open.get()));

@@ -246,6 +246,10 @@ impl Backend for Encrypted {
         self.inner.core_statistics()
     }
 
+    fn count_entry(&self, keys: u64) {
+        self.inner.count_entry(keys);
+    }
+
     fn resident_bytes(&self) -> Option<u64> {
         self.inner.resident_bytes()
     }

@@ -32,6 +32,8 @@ pub(crate) struct EventLoop {
     pub(crate) reactor: Reactor,
     pub(crate) timers: Rc<Timers>,
     pub(crate) tasks: Rc<Tasks>,
+    /// How many times the driver has polled for I/O.
+    pub(crate) rounds: Cell<u64>,
     beat: Arc<CoreBeat>,
     spawner: Spawner,
     /// The time outside waits, up to the end of the last round.
@@ -62,6 +64,7 @@ impl Executor {
                 tasks: Rc::clone(&tasks),
                 beat: Arc::clone(beat),
                 spawner: scheduler.spawner(),
+                rounds: Cell::default(),
                 busy: Cell::default(),
             });
             let task = tasks.add(TaskClass::Foreground);
@@ -127,6 +130,7 @@ impl EventLoop {
                 busy_since = now;
                 self.beat
                     .within(name, || self.reactor.turn(if may_wait { until_timer } else { Duration::ZERO }));
+                self.rounds.update(|rounds| rounds + 1);
                 if may_wait {
                     now = clock::now();
                     busy_since = now;

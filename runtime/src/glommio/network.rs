@@ -3,6 +3,7 @@
 //! Accept and connect wait for readiness and then make the system call synchronously. So they are cancel-safe: dropping
 //! the future loses no connection.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::future::{Future, poll_fn};
@@ -36,6 +37,11 @@ const KEEPALIVE_PROBES: u32 = 3;
 
 /// How long to wait before accepting again when the process has no file descriptors left.
 const ACCEPT_RETRY: Duration = Duration::from_millis(20);
+
+thread_local! {
+    /// How many writes the sockets of this core have accepted.
+    pub(super) static SENDS: Cell<u64> = const { Cell::new(0) };
+}
 
 /// The listening sockets of one node. Each is bound once and shared by the cores, and closes when its last listener is
 /// dropped.
@@ -214,6 +220,7 @@ fn poll_send(
     context: &mut Context<'_>,
     mut send: impl FnMut() -> io::Result<usize>,
 ) -> Poll<io::Result<usize>> {
+    let mut send = || send().inspect(|_| SENDS.set(SENDS.get() + 1));
     match send() {
         Err(error) if error.kind() == io::ErrorKind::Interrupted => writable.poll_call(context, send),
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => {

@@ -1,14 +1,16 @@
 //! A CPU whose work takes time, so that a test can overload it.
 //!
 //! The simulator cannot see what a task computes, and real time would not replay. So it prices what a poll does to the
-//! outside world. Throughput depends on how tasks batch their work, so such a core also runs its tasks in the rounds of
-//! the production runtime instead of in a random order.
+//! outside world, and the log entries that it reports. Throughput depends on how tasks batch their work, so such a
+//! core also runs its tasks in the rounds of the production runtime instead of in a random order.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
+use std::ops::{AddAssign, Sub};
 use std::task::Poll;
 use std::time::Duration;
 
+use super::random::nanoseconds;
 use crate::rounds::Rounds;
 use crate::{Instant, TaskClass};
 
@@ -20,6 +22,16 @@ const ROUND_MAX: Duration = Duration::from_millis(10);
 pub struct CpuCosts {
     /// For each poll of a task.
     pub poll: Duration,
+    /// For each round of tasks, before which a real core polls for I/O.
+    pub round: Duration,
+    /// For each write to a socket.
+    pub send: Duration,
+    /// For each durable write, such as a batch of a log.
+    pub flush: Duration,
+    /// For each log entry that a replica [applies](crate::Backend::count_entry).
+    pub entry: Duration,
+    /// For each key that such an entry changes.
+    pub key: Duration,
     /// For the slice of a computation that ends with [`crate::Spawn::pause`].
     pub slice: Duration,
     /// For each byte that a task sends or receives.
@@ -31,20 +43,66 @@ pub struct CpuCosts {
     pub disk_slice_bytes: usize,
 }
 
-/// What the running task has done in its current poll.
-#[derive(Clone, Copy, Default)]
-pub(crate) struct Usage {
-    pub(crate) has_paused: bool,
-    pub(crate) network_bytes: usize,
-    pub(crate) disk_bytes: usize,
+/// Counts the things that have [`CpuCosts`], for one poll or for a core.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
+pub struct CpuUsage {
+    /// Polls of tasks.
+    pub polls: u64,
+    /// Rounds of tasks.
+    pub rounds: u64,
+    /// Writes to sockets.
+    pub sends: u64,
+    /// Durable writes.
+    pub flushes: u64,
+    /// Applied log entries.
+    pub entries: u64,
+    /// The keys that those have changed.
+    pub keys: u64,
+    /// Polls that ended with [`crate::Spawn::pause`].
+    pub slices: u64,
+    /// Bytes sent and received.
+    pub network_bytes: u64,
+    /// Bytes of durable writes, without padding.
+    pub disk_bytes: u64,
+}
+
+impl CpuUsage {
+    fn combine(self, other: Self, operator: impl Fn(u64, u64) -> u64) -> Self {
+        Self {
+            polls: operator(self.polls, other.polls),
+            rounds: operator(self.rounds, other.rounds),
+            sends: operator(self.sends, other.sends),
+            flushes: operator(self.flushes, other.flushes),
+            entries: operator(self.entries, other.entries),
+            keys: operator(self.keys, other.keys),
+            slices: operator(self.slices, other.slices),
+            network_bytes: operator(self.network_bytes, other.network_bytes),
+            disk_bytes: operator(self.disk_bytes, other.disk_bytes),
+        }
+    }
+}
+
+impl AddAssign for CpuUsage {
+    fn add_assign(&mut self, other: Self) {
+        *self = self.combine(other, |one, other| one + other);
+    }
+}
+
+impl Sub for CpuUsage {
+    type Output = Self;
+
+    fn sub(self, earlier: Self) -> Self {
+        self.combine(earlier, |now, earlier| now - earlier)
+    }
 }
 
 impl CpuCosts {
     /// Charges the running task for a durable write, and yields between its slices.
-    pub(crate) async fn charge_write(self, usage: &RefCell<Usage>, mut bytes: usize) {
+    pub(crate) async fn charge_write(self, usage: &RefCell<CpuUsage>, mut bytes: usize) {
+        usage.borrow_mut().flushes += 1;
         let slice = if self.disk_slice_bytes == 0 { bytes } else { self.disk_slice_bytes };
         poll_fn(|context| {
-            usage.borrow_mut().disk_bytes += bytes.min(slice);
+            usage.borrow_mut().disk_bytes += bytes.min(slice) as u64;
             bytes = bytes.saturating_sub(slice);
             if bytes == 0 {
                 return Poll::Ready(());
@@ -55,11 +113,20 @@ impl CpuCosts {
         .await;
     }
 
-    pub(crate) fn of(&self, usage: Usage) -> Duration {
-        self.poll
-            + self.slice * u32::from(usage.has_paused)
-            + self.network_byte * usage.network_bytes as u32
-            + self.disk_byte * usage.disk_bytes as u32
+    /// The time that this work takes.
+    pub fn of(&self, usage: CpuUsage) -> Duration {
+        let priced = [
+            (self.poll, usage.polls),
+            (self.round, usage.rounds),
+            (self.send, usage.sends),
+            (self.flush, usage.flushes),
+            (self.entry, usage.entries),
+            (self.key, usage.keys),
+            (self.slice, usage.slices),
+            (self.network_byte, usage.network_bytes),
+            (self.disk_byte, usage.disk_bytes),
+        ];
+        Duration::from_nanos(priced.into_iter().map(|(price, count)| nanoseconds(price) * count).sum())
     }
 }
 
@@ -73,12 +140,24 @@ pub(crate) struct Cpu {
     is_polling: bool,
     /// The time of all polls so far, which is also the clock of `rounds`.
     busy: Duration,
+    /// Whether no poll has paid for the current round yet.
+    is_round_new: bool,
+    /// What all polls so far have paid for.
+    pub(crate) usage: CpuUsage,
 }
 
 impl Default for Cpu {
     fn default() -> Self {
         let rounds = Rounds::new(ROUND_MAX, Instant::default());
-        Self { rounds, arrived: Vec::new(), next: None, is_polling: false, busy: Duration::ZERO }
+        Self {
+            rounds,
+            arrived: Vec::new(),
+            next: None,
+            is_polling: false,
+            busy: Duration::ZERO,
+            is_round_new: false,
+            usage: CpuUsage::default(),
+        }
     }
 }
 
@@ -99,10 +178,18 @@ impl Cpu {
     pub(crate) fn begin_poll(&mut self) -> Option<usize> {
         let task = self.next.take().or_else(|| {
             self.arrived.drain(..).for_each(|(task, class)| self.rounds.push(task, class));
+            self.is_round_new = true;
             self.rounds.begin(Instant::default() + self.busy)
         });
         self.is_polling = task.is_some();
         task
+    }
+
+    /// Records what a poll has done. Returns that, with the poll itself and the round that it has begun.
+    pub(crate) fn record(&mut self, work: CpuUsage) -> CpuUsage {
+        let usage = CpuUsage { polls: 1, rounds: std::mem::take(&mut self.is_round_new).into(), ..work };
+        self.usage += usage;
+        usage
     }
 
     pub(crate) fn end_poll(&mut self, took: Duration) {

@@ -12,7 +12,7 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
 use super::HostId;
-use super::cpu::{Cpu, Usage};
+use super::cpu::{Cpu, CpuCosts, CpuUsage};
 use super::host::Process;
 use super::random::{Random, nanoseconds};
 use super::world::{Event, World};
@@ -202,7 +202,7 @@ pub(crate) struct Executor {
     free: RefCell<Vec<u32>>,
     random: Random,
     pub(crate) woken: Arc<WokenList>,
-    pub(crate) usage: RefCell<Usage>,
+    pub(crate) usage: RefCell<CpuUsage>,
     recent: RefCell<VecDeque<(Rc<Core>, &'static str)>>,
 }
 
@@ -349,8 +349,9 @@ impl World {
             at = self.now() as f64 / 1e9
         );
         let outcome = span.in_scope(|| future.as_mut().poll(&mut Context::from_waker(&waker)));
-        let work =
-            core.process.host.cpu_costs.get().map_or(0, |costs| nanoseconds(costs.of(executor.usage.take())));
+        let price =
+            |costs: CpuCosts| nanoseconds(costs.of(core.cpu.borrow_mut().record(executor.usage.take())));
+        let work = core.process.host.cpu_costs.get().map_or(0, price);
         let took = executor.random.latency(self.options.poll_time) + work;
         core.free_at.set(self.now() + took);
         self.put_back(id, future, outcome);

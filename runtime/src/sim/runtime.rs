@@ -61,6 +61,12 @@ impl Backend for SimRuntime {
         CoreStatistics { busy, cpu_time: busy, ..CoreStatistics::default() }
     }
 
+    fn count_entry(&self, keys: u64) {
+        let mut usage = self.inner.world.executor.usage.borrow_mut();
+        usage.entries += 1;
+        usage.keys += keys;
+    }
+
     fn io_choice(&self) -> Option<crate::IoChoice> {
         None
     }
@@ -96,7 +102,7 @@ impl Spawn for SimRuntime {
     }
 
     fn pause(&self) -> OwnedFuture<()> {
-        self.inner.world.executor.usage.borrow_mut().has_paused = true;
+        self.inner.world.executor.usage.borrow_mut().slices = 1;
         Box::pin(Pause { paused: false })
     }
 

@@ -15,6 +15,7 @@ use async_trait::async_trait;
 use bytes::{Buf, Bytes};
 use futures_util::io::{AsyncRead, AsyncWrite};
 
+use super::cpu::CpuUsage;
 use super::executor::{Core, WokenList};
 use super::host::{Host, Process};
 use super::network::{Connection, Detached, End, ListenerEntry, Side};
@@ -83,7 +84,7 @@ impl AsyncRead for SimStream {
                 }
             }
             here.received_bytes -= filled;
-            self.world.executor.usage.borrow_mut().network_bytes += filled;
+            self.world.executor.usage.borrow_mut().network_bytes += filled as u64;
             if let Some(waker) = there.write_waker.take() {
                 waker.wake();
             }
@@ -120,7 +121,8 @@ impl AsyncWrite for SimStream {
         if length < bytes.len() {
             self.world.count(|statistics| statistics.short_writes += 1);
         }
-        self.world.executor.usage.borrow_mut().network_bytes += length;
+        *self.world.executor.usage.borrow_mut() +=
+            CpuUsage { sends: 1, network_bytes: length as u64, ..CpuUsage::default() };
         self.world.send_bytes(connection, self.side, Bytes::copy_from_slice(&bytes[..length]));
         Poll::Ready(Ok(length))
     }

@@ -71,8 +71,11 @@ fn two_cores(backend: IoBackend) -> NodeOptions {
 fn reading_the_core_statistics_does_not_reset_them(backend: IoBackend) {
     run(backend, async |runtime| {
         runtime.pause().await;
+        runtime.sleep(Duration::from_millis(1)).await;
+        runtime.count_entry(3);
         let (first, second) = (runtime.core_statistics(), runtime.core_statistics());
-        assert!(first.task_polls > 0);
+        assert!(first.task_polls > 0 && first.rounds > 0);
+        assert_eq!((second.entries, second.keys, second.sends), (1, 3, 0));
         assert_eq!((second.task_polls, second.busy), (first.task_polls, first.busy));
     });
 }

@@ -4,8 +4,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use futures_util::io::AsyncWriteExt as _;
-use krita_runtime::sim::{CpuCosts, Latency, Simulation, SimulationOptions};
-use krita_runtime::{BLOCK_SIZE, OpenOptions, Runtime, TaskClass};
+use krita_runtime::sim::{CpuCosts, CpuUsage, Latency, Simulation, SimulationOptions};
+use krita_runtime::{BLOCK_SIZE, Mesh, OpenOptions, Runtime, TaskClass};
 
 const MILLISECOND: Duration = Duration::from_millis(1);
 
@@ -57,6 +57,31 @@ fn bytes_take_time_but_padding_does_not() {
     });
     assert_eq!(simulation.runtime(host).core_statistics().cpu_time, 644 * MILLISECOND);
     assert_eq!(simulation.now().as_secs_f64().round(), 64.0);
+}
+
+#[test]
+fn node_pays_for_rounds_sends_flushes_entries_and_keys() {
+    let simulation = simulation();
+    let host = simulation.add_host("node");
+    let [round, send, flush, entry, key] = [1, 10, 100, 1_000, 10_000].map(|it| it * MILLISECOND);
+    let costs = CpuCosts { round, send, flush, entry, key, ..CpuCosts::default() };
+    simulation.set_cpu_costs(host, Some(costs));
+    simulation.boot(host, 1, |runtime: Runtime, _: Mesh<()>| async move {
+        let _listener = runtime.listen("0.0.0.0:80".parse().unwrap()).await.unwrap();
+        let mut stream = runtime.connect("node:80", 100 * MILLISECOND).await.unwrap();
+        stream.write_all(b"p").await.unwrap();
+        stream.write_all(b"q").await.unwrap();
+        let options = OpenOptions { write: true, create: true, durable_writes: true };
+        let file = runtime.open(Path::new("/log"), options).await.unwrap();
+        file.write_at(file.buffer(BLOCK_SIZE), 0).await.unwrap();
+        runtime.count_entry(3);
+        std::future::pending::<()>().await;
+    });
+    simulation.run_for(Duration::from_secs(60));
+    let [usage] = simulation.cpu_usage(host)[..] else { panic!("the node has one core") };
+    assert!(matches!(usage, CpuUsage { sends: 2, flushes: 1, entries: 1, keys: 3, .. }), "{usage:?}");
+    assert!(usage.rounds > 1 && usage.rounds == usage.polls, "one task has a round for each poll: {usage:?}");
+    assert_eq!(costs.of(usage), (31_120 + usage.rounds as u32) * MILLISECOND);
 }
 
 #[test]

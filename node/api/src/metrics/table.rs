@@ -277,6 +277,8 @@ metrics! {
         "Requests sent to a core of another node that had to pass them to the core that serves them.";
     CoreBusy, Counter, "krita_core_busy_seconds_total", ["core"], "Time the core's executor spent running tasks.";
     CoreTasks, Counter, "krita_core_task_polls_total", ["core"], "Task polls by the core's executor.";
+    CoreWork, Counter, "krita_core_work_total", ["core", "kind"],
+        "Work done. Kinds: round (a poll for I/O), send, entry (applied to a replica), key (changed by an entry).";
     CoreResponsive, Gauge, "krita_core_responsive", ["core"],
         "1 if the core responded to this scrape within a second. Otherwise the scrape repeats the core's last values.";
     CoreStalls, Counter, "krita_core_stalls_total", ["core"], "Times the core did not respond to its watchdog in time.";

@@ -117,6 +117,7 @@ impl Plan {
             network_byte: self.log_byte_time() / 32 / speed,
             disk_byte: self.log_byte_time() / speed,
             disk_slice_bytes: (LOG_SLICE * speed).div_duration_f64(self.log_byte_time()) as usize,
+            ..CpuCosts::default()
         }
     }
 
