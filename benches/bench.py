@@ -16,6 +16,7 @@ from options import add_server_options
 WORKLOADS = [
     "compare",
     "checkout",
+    "scaling",
     "matrix",
     "queries",
     "clients",

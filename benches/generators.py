@@ -2,7 +2,7 @@
 
 import json
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from subprocess import PIPE
 
 from machine import BenchmarkError, disk_name, run, spawn
@@ -29,12 +29,16 @@ def workload(cluster: Cluster, words: str) -> Round:
     return dict(scenario(cluster, f"{words} --quiet")["rows"][0])
 
 
+def application(cluster: Cluster, words: str) -> AbstractContextManager[Callable[[str], Round]]:
+    """Runs an application of krita-peers; see `serving`."""
+    return serving(cluster, [peers_program(cluster.options), *cluster.connection(), *words.split()], words)
+
+
 @contextmanager
-def application(cluster: Cluster, words: str) -> Iterator[Callable[[str], Round]]:
-    """Lets krita-peers load its data. Yields a function that runs one round, and verifies the data on exit."""
-    peers = [peers_program(cluster.options), *cluster.connection(), *words.split()]
+def serving(cluster: Cluster, generator: list[object], words: str) -> Iterator[Callable[[str], Round]]:
+    """Lets a generator load its data. Yields a function that runs one round, and verifies the data on exit."""
     failure = BenchmarkError(f"cannot run {words} on {cluster.name}: see the error above")
-    with spawn(*peers, stdin=PIPE, stdout=PIPE) as process:
+    with spawn(*generator, stdin=PIPE, stdout=PIPE) as process:
         assert process.stdin and process.stdout
         replies = process.stdout
 

@@ -6,7 +6,7 @@ from argparse import Namespace
 import charts
 from results import Round
 from turns import Contender, Load, compare
-from workloads.checkout import Case, Shop, intervals, measure, ratios
+from workloads.checkout import Case, Shop, intervals, measure, ratio
 
 
 def shop(best_clients: int, **rates: int) -> Shop:
@@ -15,15 +15,15 @@ def shop(best_clients: int, **rates: int) -> Shop:
 
 class Checkout(unittest.TestCase):
     def test_ratios_compare_the_best_variants_at_their_best_numbers_of_clients(self) -> None:
-        six = Case("krita", "tag-per-user", 6)
+        striped = Case("krita", "tag-per-stripe")
         shops = {
             Case("krita", "tag-per-user"): shop(16, uniform=400, hot=400),
-            six: shop(32, uniform=800, hot=600),
+            striped: shop(32, uniform=800, hot=600),
             Case("postgresql"): shop(8, uniform=200, hot=50, striped=300),
         }
         results = measure(shops, Namespace(clients=[8, 16, 32], rounds=1, seconds=1))
         assert [results["hot", case]["load"].clients for case in shops] == [16, 32, 8]
-        assert [ratios(results, merchants, six) for merchants in ("uniform", "hot")] == [[4, 2], [2, 1.5]]
+        assert [ratio(results, merchants, striped) for merchants in ("uniform", "hot")] == [4, 2]
 
     def test_striped_postgresql_takes_turns_with_hot_krita_at_its_best_commit_delay(self) -> None:
         calls = []

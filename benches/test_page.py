@@ -15,7 +15,7 @@ from pathlib import Path
 from machine import BenchmarkError
 from options import ROOT, add_server_options
 from results import print_table
-from workloads import compare, queries, tpcc
+from workloads import compare, queries, scaling, tpcc
 from workloads.checkout import Case
 from workloads.compare import reports
 from workloads.page import load, render, save
@@ -36,7 +36,7 @@ def printed(header: Sequence[str], rows: Iterable[Sequence[object]] = ()) -> str
 
 def example_page() -> str:
     """Renders made-up parts, in which stripes make PostgreSQL the faster system."""
-    rates = {Case("krita", "tag-per-user", nodes): nodes * 1000.0 for nodes in (3, 6)}
+    rates = {Case("krita", "tag-per-user"): 3000.0}
     rates |= {Case("krita", "tag-per-stripe"): 9000.0, Case("postgresql"): 1500.0}
     shops = [[merchants, *it] for merchants in ("uniform", "hot") for it in rates.items()]
     shop = printed(["Isolation"]) + printed(["Merchants", "System", RATE], [*shops, ["striped", "postgresql", 4000.0]])
@@ -47,6 +47,10 @@ def example_page() -> str:
         reports.print_tables({case: [{"ops_per_second": 1000, "p99_us": 1}] for case in reports.report_cases()})
     outputs = {
         **dict.fromkeys(["checkout", "quotas", "long"], shop),
+        "scaling": printed(
+            scaling.HEADER[:3],
+            ([it, name, 1000.0 * sum(nodes)] for it in scaling.CLIENTS for name, nodes in scaling.GROUPS.items()),
+        ),
         "tpcc": printed(["Between nodes", "System", "Isolation", "Totals", RATE], variants),
         "throughput": throughput.getvalue(),
         "queries": printed(
@@ -106,7 +110,7 @@ class Page(unittest.TestCase):
 
     def test_goals_compare_the_manuals_model_with_the_best_variant(self) -> None:
         goals = Table.find(example_page(), "Goal").rows
-        assert [it["Ratio"] for it in goals] == ["2.00", "0.75", "2.00", "0.75", "0.83", "0.83", "1.00", "2.00"]
+        assert [it["Ratio"] for it in goals] == ["2.00", "0.75", "2.00", "0.75", "0.83", "0.83", "1.00", "2.00", "2.00"]
         assert [it["Goal"] for it in goals[:3]] == ["1.5, met", "1.5, missed", "3, missed"]
 
     def test_losses_include_comparisons_without_a_goal(self) -> None:

@@ -4,6 +4,7 @@ import json
 import re
 import ssl
 import time
+from collections.abc import Callable
 from pathlib import Path
 from subprocess import Popen
 from typing import Any
@@ -45,6 +46,17 @@ class Krita(Cluster):
         """Returns the values of a metric by their labels."""
         text = self._request(host.endpoint, "GET", "/metrics?detail=shards")
         return {labels: float(value) for labels, value in re.findall(rf"^{name}({{.*}})? (\S+)$", text, re.MULTILINE)}
+
+    def totals(self, host: Host) -> Callable[[str, str], int]:
+        """Scrapes a node once. Returns a function that sums a counter's series whose labels contain a text."""
+        series = re.findall(r"^(\w+)({.*})? (\S+)$", self._request(host.endpoint, "GET", "/metrics"), re.MULTILINE)
+
+        def total(name: str, label: str) -> int:
+            if not (values := [int(value) for it, labels, value in series if it == name and label in labels]):
+                raise BenchmarkError(f"cannot find the metric {name} on {host.name}: measure a newer release")
+            return sum(values)
+
+        return total
 
     def is_leader(self, host: Host, shard: int = 0) -> bool:
         """Returns whether a node leads a shard."""

@@ -5,14 +5,13 @@ import os
 from argparse import ArgumentParser, Namespace
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
 import charts
 import turns
 from generators import application
-from hosts import NODES_MAX
 from machine import BenchmarkError
 from options import add_round_options, at_least, counts, log_versions, some_of
 from results import Round, log, print_table
@@ -47,10 +46,9 @@ class Case:
 
     system: str
     model: str = ""
-    nodes: int = 3
 
     def __str__(self) -> str:
-        return f"{self.system}, {self.model}, {self.nodes} nodes" if self.model else self.system
+        return f"{self.system}, {self.model}" if self.model else self.system
 
 
 # Runs one round, given the kind of merchants, the load and the seconds.
@@ -63,7 +61,6 @@ def add_options(parser: ArgumentParser) -> None:
     add_round_options(parser, SHOPS, rounds=5, seconds=5)
     add = parser.add_argument
     add("--models", type=some_of(MODELS), default=",".join(MODELS), help="Run Krita with these data models")
-    add("--nodes", type=counts, default="3", help="Run Krita on each of these numbers of nodes, from 3 to 6")
     add("--cpu", type=at_least(0), default=0, metavar="PERCENT", help="Limit each node to this share of one CPU")
     add("--orders", type=at_least(1000), default=1_000_000, help="Load this many orders")
     add("--clients", type=counts, default="8,16,32,64,128,256", help="Use the fastest of these numbers of clients")
@@ -76,7 +73,7 @@ def run(options: Namespace) -> None:
     log_versions(options)
     cases = [Case(name) for name in options.targets if name != "krita"]
     if "krita" in options.targets:
-        cases = [Case("krita", model, nodes) for model in options.models for nodes in options.nodes] + cases
+        cases = [Case("krita", model) for model in options.models] + cases
     cases = list(dict.fromkeys(cases))
     if options.long_seconds:
         results = _run_long(cases, options)
@@ -85,8 +82,8 @@ def run(options: Namespace) -> None:
             results = measure({case: stack.enter_context(_open(case, options, TUNING)) for case in cases}, options)
     print(f"Each node has {options.cpu}% of a CPU.\n" if options.cpu else "The nodes share all CPUs.\n")
     print_table(["System", "Isolation", "Connections"], ([name, *SHOPS[name]] for name in options.targets))
-    header = ["Merchants", "System", *COLUMNS.values(), "/ best PostgreSQL", "/ 3 nodes"]
-    print_table(header, ([*key, *map(it.get, COLUMNS), *ratios(results, *key)] for key, it in results.items()))
+    header = ["Merchants", "System", *COLUMNS.values(), "/ best PostgreSQL"]
+    print_table(header, ([*key, *map(it.get, COLUMNS), ratio(results, *key)] for key, it in results.items()))
 
 
 def measure(shops: Mapping[Case, Shop], options: Namespace) -> Results:
@@ -104,16 +101,11 @@ def measure(shops: Mapping[Case, Shop], options: Namespace) -> Results:
     return results
 
 
-def ratios(results: Results, merchants: str, case: Case) -> list[float | None]:
-    """Returns a rate relative to PostgreSQL's best variant for the same traffic, and to the same case on 3 nodes."""
-
-    def relative_to(*keys: tuple[str, Case]) -> float | None:
-        rates = [results[key]["per_second"] for key in keys if key in results]
-        return results[merchants, case]["per_second"] / max(rates) if rates else None
-
-    variants = next(it for it in RIVALS if merchants in it)
-    scale = relative_to((merchants, replace(case, nodes=3))) if case.nodes != 3 else None
-    return [relative_to(*((it, Case("postgresql")) for it in variants)), scale]
+def ratio(results: Results, merchants: str, case: Case) -> float | None:
+    """Returns a rate relative to PostgreSQL's best variant for the same traffic."""
+    rivals = ((variant, Case("postgresql")) for it in RIVALS if merchants in it for variant in it)
+    rates = [results[key]["per_second"] for key in rivals if key in results]
+    return results[merchants, case]["per_second"] / max(rates) if rates else None
 
 
 def intervals(timeline: list[int], seconds: int) -> list[tuple[float, float]]:
@@ -126,11 +118,9 @@ def intervals(timeline: list[int], seconds: int) -> list[tuple[float, float]]:
 def _check(options: Namespace) -> None:
     if max(options.clients) > CLIENTS_MAX:
         raise BenchmarkError(f"--clients must be at most {CLIENTS_MAX}")
-    if not all(3 <= nodes <= NODES_MAX for nodes in options.nodes):
-        raise BenchmarkError(f"--nodes must be from 3 to {NODES_MAX}")
     if options.chart and not options.long_seconds:
         raise BenchmarkError("cannot draw a chart without a long run: add --long-seconds")
-    available = (100 * len(os.sched_getaffinity(0)) - GENERATOR_CPU_PERCENT) // max(options.nodes)
+    available = (100 * len(os.sched_getaffinity(0)) - GENERATOR_CPU_PERCENT) // Setup.nodes
     if options.cpu > (limit := min(available, 100 * options.cores)):
         raise BenchmarkError(f"--cpu must be at most {limit}: this machine or --cores lets a node use no more")
 
@@ -139,7 +129,7 @@ def _check(options: Namespace) -> None:
 def _open(case: Case, options: Namespace, tuning: Mapping[str, Mapping[str, object]]) -> Iterator[Shop]:
     """Starts a cluster and loads the shop. Verifies the data on exit."""
     log(f"loading {case}")
-    setup = Setup(nodes=case.nodes, tls=True, settings=tuning.get(case.system, {}), cpu_percent=options.cpu)
+    setup = Setup(tls=True, settings=tuning.get(case.system, {}), cpu_percent=options.cpu)
     words = f"checkout --orders {options.orders} --clients {max(options.clients)} {MODELS.get(case.model, '')}"
     with launch(SYSTEMS[case.system], options, setup) as cluster:
         cluster.lift_cpu_quotas()

@@ -26,8 +26,9 @@ SMALL_SHOP = f"--orders 2000 --clients 16 {ONE_ROUND}"
 PARTS = {
     "checkout": Part(f"{CHECKOUT} --orders 500000 --seconds 4", SMALL_SHOP),
     "quotas": Part(
-        f"{CHECKOUT} --orders 100000 --cpu 20 --nodes 3,6 --clients 16,32,64,128,256 --rounds 3 --seconds 4", SMALL_SHOP
+        f"{CHECKOUT} --orders 100000 --cpu 20 --clients 16,32,64,128,256 --rounds 3 --seconds 4", SMALL_SHOP
     ),
+    "scaling": Part("scaling --cpu 10", f"--keys 1000 --clients 8 {ONE_ROUND}"),
     "long": Part(
         f"{CHECKOUT} --orders 500000 --models tag-per-user --seconds 4 --long-seconds 600",
         f"{SMALL_SHOP} --long-seconds 3",

@@ -8,12 +8,13 @@ from typing import NamedTuple
 
 from results import cell
 
+from workloads import scaling
 from workloads.page.origin import Origin
 from workloads.page.tables import Table
 
 RATE = "Per second"
 # The summary uses the data model that the manual teaches, whether or not it is the faster one.
-SHOP = "krita, tag-per-user, {} nodes"
+SHOP = "krita, tag-per-user"
 QUERIES = {
     "open-orders": "50 open orders by date",
     "last-orders": "A user's last 20 orders",
@@ -97,9 +98,9 @@ def page(saved: Mapping[str, Saved]) -> str:
         **saved["throughput"].origin,
         **{f"{name}_command": f"```sh\ncargo xtask bench {it.arguments}\n```" for name, it in saved.items()},
         **{f"{name}_remarks": it.remarks() for name, it in saved.items()},
-        **{name: saved[name].table(RATE) for name in ("checkout", "quotas", "long", "tpcc")},
+        **{name: saved[name].table(RATE) for name in ("checkout", "quotas", "scaling", "long", "tpcc")},
         **{name.lower(): saved["throughput"].table(name) for name in ("Puts", "Gets", "Transfers")},
-        "goals": _ratios([*(it for it in compared if it.goal), _scaling(saved["quotas"].table(RATE))], "Baseline"),
+        "goals": _ratios([*(it for it in compared if it.goal), *_scaling(saved["scaling"].table(RATE))], "Baseline"),
         "losses": _ratios(losses, "PostgreSQL") if losses else "There are none in this run.",
         "disclosures": saved["checkout"].table("Isolation"),
         "queries": _ratios((it._replace(goal=None) for it in _queries(saved["queries"].table(RATE))), "PostgreSQL"),
@@ -142,12 +143,13 @@ def comparisons(saved: Mapping[str, Saved]) -> Iterator[Comparison]:
 
 def _checkouts(table: Table, *variants: str) -> tuple[float, float]:
     postgresql = max(table.where(merchants, "postgresql").best(RATE) for merchants in variants)
-    return table.where(variants[0], SHOP.format(3)).best(RATE), postgresql
+    return table.where(variants[0], SHOP).best(RATE), postgresql
 
 
-def _scaling(table: Table) -> Comparison:
-    six, three = (table.where("uniform", SHOP.format(nodes)).best(RATE) for nodes in (6, 3))
-    return Comparison("Krita's uniform checkouts on 6 nodes, against 3 nodes", six, three, 1.7)
+def _scaling(table: Table) -> Iterator[Comparison]:
+    for workload, goal in ("transfers", 1.6), ("checkouts", 1.8):
+        six, three = (table.where(workload, it).best(RATE) for it in (scaling.LARGE, scaling.BASELINE))
+        yield Comparison(f"Krita's {workload} on 6 nodes, against 3 nodes", six, three, goal)
 
 
 def _queries(table: Table) -> Iterator[Comparison]:

@@ -193,7 +193,7 @@ fn run_writes_a_histogram_log_and_a_chart() {
 #[test]
 fn driver_passes_its_unit_tests() {
     let Some(tools) = python::tools() else { return };
-    for name in ["checkout", "compare", "overload", "page", "soak"] {
+    for name in ["checkout", "compare", "overload", "page", "scaling", "soak"] {
         let file = format!("benches/test_{name}.py");
         run(Command::new(tools.join("python")).arg(root().join(file)), &[]).expect(0);
     }
@@ -214,6 +214,23 @@ fn driver_measures_a_cluster_of_its_own_and_removes_it() {
     assert_eq!(rows[1]["target"], "krita-rest");
     assert!(rows[1]["server_memory_bytes"].as_f64() > Some(0.0), "{rows}");
     assert_eq!(directory.path().read_dir().expect("the directory is there").count(), 0);
+}
+
+#[test]
+#[ignore = "long suite"]
+fn long_driver_counts_the_work_of_each_cluster_size() {
+    let Some(tools) = python::tools() else { return };
+    let directory = TestDirectory::new("scaling");
+    let mut driver = Command::new(tools.join("python"));
+    driver.arg(root().join("benches/bench.py"));
+    driver.args("scaling --cpu 0 --clients 2 --keys 1000 --rounds 1 --seconds 1".split(' '));
+    driver.args(["--set=segment_bytes=4MiB", "--programs"]).arg(command_path("kritad").with_file_name(""));
+    driver.arg("--directory").arg(directory.path()).arg(format!("--base-port={}", free_ports(63)));
+    let output = String::from_utf8(run(&mut driver, &[]).expect(0).stdout).expect("it prints text");
+    let rows: Vec<&str> = output.lines().filter(|line| line.starts_with('|')).skip(2).collect();
+    assert_eq!(rows.len(), 9, "{output}");
+    // The columns after the range are counts, none of which can be zero.
+    assert!(rows.iter().flat_map(|row| row.split('|').skip(6)).all(|cell| cell.trim() != "0.00"), "{output}");
 }
 
 #[test]

@@ -36,6 +36,14 @@ pub(crate) struct Variant {
     has_query: bool,
 }
 
+impl Variant {
+    /// The data model of the manual.
+    #[allow(dead_code, reason = "benches/peers does not call it")]
+    pub(crate) fn of_manual() -> Self {
+        Self { has_tag_per_user: true, ..Self::default() }
+    }
+}
+
 pub(crate) struct KritaShop {
     admin: Client,
     storefront: Client,

@@ -102,10 +102,12 @@ pub(crate) struct Traffic {
     pub(crate) merchants: u64,
     /// The share of the checkouts that reuse a reference, and must be rejected.
     pub(crate) duplicate_percent: u64,
+    /// Whether customers also list their orders.
+    pub(crate) has_listings: bool,
 }
 
 impl Traffic {
-    pub(crate) const HOT: Self = Self { merchants: 1, duplicate_percent: 0 };
+    pub(crate) const HOT: Self = Self { merchants: 1, duplicate_percent: 0, has_listings: true };
     pub(crate) const UNIFORM: Self = Self { merchants: MERCHANTS, ..Self::HOT };
 }
 
@@ -198,6 +200,13 @@ impl<'a, S: Shop> Application<'a, S> {
         Ok(())
     }
 
+    /// Changes the number of workers.
+    #[allow(dead_code, reason = "benches/peers does not call it")]
+    pub(crate) async fn set_workers(&mut self, workers: usize) -> Result<()> {
+        self.workers = try_join_all((0..workers).map(|_| self.shop.connect(Role::Worker))).await?;
+        Ok(())
+    }
+
     /// Starts checkouts for `time`, and waits until each one's job has been processed exactly once.
     pub(crate) async fn run(&mut self, traffic: Traffic, time: Duration) -> Result<Round> {
         let (shop, model, began) = (self.shop, &self.model, Instant::now());
@@ -279,7 +288,7 @@ impl<S: Shop> Customer<S> {
                 model.jobs_sent.borrow_mut().push(id);
                 model.jobs_waiting.update(|jobs| jobs + 1);
             }
-            if id.is_multiple_of(CHECKOUTS_PER_LISTING) {
+            if traffic.has_listings && id.is_multiple_of(CHECKOUTS_PER_LISTING) {
                 model.listings_in_flight.update(|count| count + 1);
                 self.users[reader as usize % users].check_listing(shop, &mut self.session).await?;
                 model.listings_in_flight.update(|count| count - 1);
