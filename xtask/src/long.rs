@@ -72,8 +72,8 @@ const TESTS: [(&str, &str, &str); 20] = [
     ("rest", "Boundary values and random requests for every REST method", "test(/^rest::rest_data/)"),
     (
         "scale",
-        "Growth to 50 simulated nodes and 800 shards",
-        "test(/^(scale::shards_follow|growth::resizing)|sharding::cores::/)",
+        "Growth to 50 simulated nodes and 800 shards, and the throughput of 24 nodes",
+        "test(/^(scale::(shards_follow|throughput)|growth::resizing)|sharding::cores::/)",
     ),
     (
         "counts",

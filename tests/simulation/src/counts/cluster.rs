@@ -284,7 +284,7 @@ pub(super) fn address(node: HostId) -> String {
 }
 
 /// A world with exact clocks and constant delays, so that only the cluster's size makes a put slower.
-fn steady_world() -> SimulationOptions {
+pub(crate) fn steady_world() -> SimulationOptions {
     let micros = |micros| Latency::fixed(Duration::from_micros(micros));
     SimulationOptions {
         poll_time: micros(5),

@@ -28,6 +28,7 @@ mod watches;
 use std::fmt;
 use std::str::FromStr;
 
+pub(crate) use cluster::steady_world;
 use cluster::{Cluster, Idle};
 use operations::OperationCounts;
 use snapshots::PutLatencies;

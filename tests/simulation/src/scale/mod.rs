@@ -6,8 +6,12 @@
 //! - [`cores_stay_even`]: a node joins a cluster whose nodes have several cores.
 //! - [`pauses`]: how long calls wait during a split and a merge.
 //! - [`replication_factor_floats`]: two of five nodes are lost permanently.
+//! - [`throughput`]: the rates of saturated clusters. `shop` has their clients, and `prices` the speed of their CPUs.
 
 mod costs;
+mod prices;
+mod shop;
+pub mod throughput;
 mod world;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,6 +25,7 @@ use krita_proto::ring::HashRange;
 
 use crate::trace::{self, EventLog};
 pub use costs::{Cost, Costs};
+pub use shop::Workload;
 use world::{FOUNDERS, SLICES, World, owners};
 
 /// The number of keys that are written once, and must be intact after every change.

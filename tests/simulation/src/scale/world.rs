@@ -18,7 +18,7 @@ use kritaclient::core::call::CallKind;
 use kritaclient::core::message::{Request, Response};
 use kritaclient::{Error, RetryPolicy};
 
-use crate::client::{ClientOptions, Lane, Shared, node_status};
+use crate::client::{ClientOptions, Lane, Pool, Shared, node_status};
 use crate::cluster::CLUSTER_NAME;
 use crate::growth::{Load, Pace};
 use crate::placement::slice_of;
@@ -44,6 +44,7 @@ const COLD_VALUE_BYTES: usize = 500;
 pub(super) struct World {
     pub(super) simulation: Simulation,
     pub(super) client: HostId,
+    founders: usize,
     /// The number of cores of each node.
     cores: u16,
     /// The nodes' hosts, in the order of the numbers in the node IDs, which start at 1.
@@ -63,26 +64,31 @@ impl World {
     pub(super) fn form_with_cores(seed: u64, cores: u16) -> Self {
         // A lost packet delays its connection for up to 400 ms, which would hide the pauses that are measured.
         let network = NetworkOptions { loss_chance: 0.0, ..healthy_network() };
-        let simulation = Simulation::new(seed, SimulationOptions { network, ..SimulationOptions::default() });
+        Self::form_in(seed, SimulationOptions { network, ..SimulationOptions::default() }, FOUNDERS, cores)
+    }
+
+    pub(super) fn form_in(seed: u64, options: SimulationOptions, founders: usize, cores: u16) -> Self {
+        let simulation = Simulation::new(seed, options);
         let client = simulation.add_host("client");
         let world = Self {
             simulation,
             client,
+            founders,
             cores,
             hosts: RefCell::default(),
             lane: RefCell::new(None),
             keys_tried: Cell::new(0),
         };
-        (0..FOUNDERS).for_each(|_| world.add_node());
+        (0..founders).for_each(|_| world.add_node());
         world.lane.replace(Some(world.new_lane()));
         world
     }
 
     pub(super) fn add_node(&self) {
         let number = self.hosts.borrow().len() + 1;
-        let key = if number <= FOUNDERS { "peers" } else { "join" };
+        let key = if number <= self.founders { "peers" } else { "join" };
         let founders: String =
-            (1..=FOUNDERS).map(|it| format!("  - address: \"{}\"\n", address(it))).collect();
+            (1..=self.founders).map(|it| format!("  - address: \"{}\"\n", address(it))).collect();
         let config = process::config(&format!(
             "cluster_name: {CLUSTER_NAME}\nnode_id: node{number}\n{key}:\n{founders}data_directory: /data\n\
              port: 8080\nadvertised_address: \"{}\"\ninsecure: true\nsegment_bytes: 4MiB\n",
@@ -97,6 +103,15 @@ impl World {
             config,
             self.simulation.random().next(),
         );
+    }
+
+    pub(super) fn hosts(&self) -> Vec<HostId> {
+        self.hosts.borrow().clone()
+    }
+
+    /// The number of cores of all nodes.
+    pub(super) fn core_count(&self) -> u64 {
+        self.hosts.borrow().len() as u64 * u64::from(self.cores)
     }
 
     pub(super) fn kill(&self, member: &v1::MetaMember) {
@@ -117,12 +132,21 @@ impl World {
         let runtime = self.simulation.runtime(self.client);
         let options = Rc::new(ClientOptions {
             cluster_name: CLUSTER_NAME.to_owned(),
-            nodes: (1..=FOUNDERS).map(address).collect(),
+            nodes: (1..=self.founders).map(address).collect(),
             policy: RetryPolicy::default(),
             timeout: CALL_TIMEOUT,
         });
         let shared = Shared::new(&runtime);
         Lane::new(runtime, self.simulation.random(), options, shared)
+    }
+
+    /// A new client that has the shard map. Its siblings share one connection to each core.
+    pub(super) fn pooled_lane(&self) -> Lane {
+        let mut lane =
+            self.new_lane().pooled(Pool::new(self.simulation.runtime(self.client), "", BTreeMap::new()));
+        let read = lane.run(CallKind::Read, 1, Request::ClusterRead(v1::ClusterRead::default()));
+        self.simulation.drive(read).expect("the cluster is available");
+        lane
     }
 
     fn try_call(&self, kind: CallKind, slice: u32, request: Request) -> Result<Response, Error> {

@@ -1,9 +1,11 @@
 //! Clusters with automatic sharding: see `krita_simulation::scale`. `KRITA_LONG=1` grows the cluster to 50 nodes, and
-//! `KRITA_NODES` to any other number.
+//! `KRITA_NODES` to any other number. For the throughput, `KRITA_LONG=1` adds 24 nodes, and `KRITA_SIZES=3x8,24x8` runs
+//! every workload on other sizes.
 
 use std::time::Duration;
 
-use krita_simulation::scale::{self, Costs, Longest, Size};
+use krita_simulation::counts;
+use krita_simulation::scale::{self, Costs, Longest, Size, Workload, throughput};
 use krita_tests::seeds;
 
 /// During a transfer, the latency of calls outside the moved range may rise by at most this factor.
@@ -11,6 +13,56 @@ const SLOWDOWN_MAX: u32 = 3;
 
 /// How long a call may wait while its shard's leadership moves, including the client's backoff.
 const LEADER_TRANSFER_MAX: Duration = Duration::from_millis(200);
+
+/// The upper bounds for saturated clusters of one-core nodes: the workload, the nodes, the log entries and the sends
+/// per transaction, and the busiest core's CPU time relative to the mean. Lower a bound when its count falls.
+const LIMITS: [(Workload, u16, [f64; 3]); 6] = [
+    (Workload::Transfer, 3, [2.45, 0.6, 1.05]),
+    (Workload::Transfer, 6, [2.75, 1.35, 1.05]),
+    (Workload::Transfer, 24, [3.0, 2.9, 1.05]),
+    (Workload::Checkout, 3, [3.5, 1.85, 1.05]),
+    (Workload::Checkout, 6, [5.1, 4.3, 1.05]),
+    (Workload::Checkout, 24, [10.0, 15.5, 1.5]),
+];
+
+#[test]
+fn throughput_needs_few_entries_and_sends_and_loads_the_cores_evenly() {
+    let (sizes, workloads) = match seeds::environment("KRITA_SIZES") {
+        Some(sizes) => (sizes, &Workload::ALL[..]),
+        None => {
+            let sizes = if seeds::is_long() { "3x1,6x1,24x1" } else { "3x1,6x1" };
+            (sizes.to_owned(), &[Workload::Transfer, Workload::Checkout][..])
+        }
+    };
+    for seed in seeds::chosen(1..2) {
+        let sizes = sizes.split(',').map(|size| size.parse().unwrap_or_else(|error| panic!("{error}")));
+        let results: Vec<_> =
+            sizes.flat_map(|size| scale::logged(|| throughput::measure(seed, size, workloads))).collect();
+        println!("\n{}", throughput::table(&results));
+        for (workload, nodes, limits) in LIMITS {
+            let size = counts::Size { nodes, cores: 1 };
+            for result in results.iter().filter(|result| (result.workload, result.size) == (workload, size)) {
+                let found = [result.entries(), result.sends(), result.busiest];
+                let is_within =
+                    found.into_iter().zip(limits).all(|(found, limit)| 0.0 < found && found <= limit);
+                assert!(
+                    is_within,
+                    "seed {seed}: {workload} on {nodes} nodes: {found:.2?} exceeds {limits:?}"
+                );
+            }
+        }
+    }
+}
+
+#[test]
+fn grown_cluster_has_the_throughput_of_a_new_one() {
+    for seed in seeds::chosen(1..2) {
+        let results = scale::logged(|| throughput::new_and_grown(seed, 6, Workload::Transfer));
+        println!("\n{}", throughput::table(&results));
+        let [new, grown] = results.map(|result| result.per_second);
+        assert!(grown >= 0.9 * new, "seed {seed}: {grown:.0} transfers per second instead of {new:.0}");
+    }
+}
 
 #[test]
 fn shards_follow_the_nodes_and_stay_balanced() {
