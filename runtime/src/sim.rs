@@ -119,6 +119,7 @@ use world::World;
 
 pub use control::{DiskControl, NameServer, NetworkControl};
 pub use cpu::{CpuCosts, CpuUsage};
+pub use faults::FileFault;
 pub use options::{
     CrashOptions, DiskFaultOptions, DiskOptions, Latency, NetworkOptions, SimulationOptions, Survival,
 };

@@ -175,6 +175,12 @@ impl DiskControl {
         self.disk().unhang(&self.world);
     }
 
+    /// Gives a fault to all files whose path contains `part`, including future ones. It replaces the previous fault,
+    /// survives crashes, and ends with `None`.
+    pub fn set_file_fault(&self, part: &str, fault: Option<super::FileFault>) {
+        self.disk().set_file_fault(&self.world, fault.map(|fault| (part.to_owned(), fault)));
+    }
+
     /// The next `count` reads fail.
     pub fn fail_reads(&self, count: u32) {
         self.disk().faults.borrow_mut().failing_reads = count;

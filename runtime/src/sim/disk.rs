@@ -13,7 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::cpu::unpadded_length;
-use super::faults::{DiskFaults, Refusal};
+use super::faults::{DiskFaults, FileFault, Refusal};
 use super::host::Process;
 use super::options::{CrashOptions, DiskOptions};
 use super::random::Random;
@@ -42,6 +42,8 @@ pub(crate) struct DiskState {
     writing: RefCell<BTreeMap<u64, Write>>,
     /// Operations that are due but wait because the disk hangs.
     hung: RefCell<Vec<Action>>,
+    /// Reads that are due but wait because of [`FileFault::ReadsHang`].
+    hung_reads: RefCell<Vec<Action>>,
     locks: RefCell<Locks>,
 }
 
@@ -102,6 +104,7 @@ impl DiskState {
             generation: Cell::new(0),
             writing: RefCell::default(),
             hung: RefCell::default(),
+            hung_reads: RefCell::default(),
             locks: RefCell::default(),
         }
     }
@@ -112,6 +115,7 @@ impl DiskState {
         // Take the writes first, because dropping a completion removes its write from the list.
         let mut writing: Vec<_> = std::mem::take(&mut *self.writing.borrow_mut()).into_values().collect();
         self.hung.borrow_mut().clear();
+        self.hung_reads.borrow_mut().clear();
         *self.locks.borrow_mut() = Locks::default();
         // The file system is mounted again.
         self.faults.borrow_mut().read_only = false;
@@ -157,6 +161,14 @@ impl DiskState {
         self.faults.borrow_mut().hanging = false;
         for completion in std::mem::take(&mut *self.hung.borrow_mut()) {
             world.after(self.latency(Work::Write), completion);
+        }
+    }
+
+    /// Replaces the lasting fault of files, and lets the reads complete that the previous one has held up.
+    pub(crate) fn set_file_fault(&self, world: &World, fault: Option<(String, FileFault)>) {
+        self.faults.borrow_mut().of_files = fault;
+        for completion in self.hung_reads.take() {
+            world.after(self.latency(Work::Read), completion);
         }
     }
 
@@ -223,9 +235,19 @@ impl DiskAccess {
     }
 
     /// Runs `action` on the device after a delay, and returns its result.
-    async fn operate<T: 'static>(
+    fn operate<T: 'static>(
         &self,
         work: Work,
+        action: impl FnOnce(&Rc<DiskState>, &Rc<World>) -> io::Result<T> + 'static,
+    ) -> impl Future<Output = io::Result<T>> {
+        self.operate_on(work, None, action)
+    }
+
+    /// Like [`Self::operate`]. If the operation reads a file, that file's fault may hold it up.
+    async fn operate_on<T: 'static>(
+        &self,
+        work: Work,
+        read: Option<Rc<Inode>>,
         action: impl FnOnce(&Rc<DiskState>, &Rc<World>) -> io::Result<T> + 'static,
     ) -> io::Result<T> {
         if !self.process.alive.get() {
@@ -275,6 +297,8 @@ impl DiskAccess {
         self.world.after(self.disk().latency(work), move |world| {
             if host.disk.faults.borrow().hanging {
                 host.disk.hung.borrow_mut().push(Box::new(completion));
+            } else if read.is_some_and(|inode| host.disk.fault_of(&inode) == Some(FileFault::ReadsHang)) {
+                host.disk.hung_reads.borrow_mut().push(Box::new(completion));
             } else {
                 completion(world);
             }
@@ -310,6 +334,9 @@ impl DiskAccess {
                 match found {
                     Err(error) if error.kind() == io::ErrorKind::NotFound && options.create => {
                         disk.check_writable(world, path.parent())?;
+                        if let Some(FileFault::CreationsFail(number)) = disk.fault_at(&path) {
+                            return Err(io::Error::from_raw_os_error(number));
+                        }
                         disk.storage.borrow_mut().create_file(&path)
                     }
                     found => {
@@ -382,7 +409,7 @@ impl DiskAccess {
 
     pub(crate) async fn read_small_file(&self, path: PathBuf, length_max: usize) -> io::Result<Vec<u8>> {
         let inode = self.change(move |disk, _| disk.storage.borrow().file(&path)).await?;
-        self.operate(Work::Read, move |disk, world| {
+        self.operate_on(Work::Read, Some(Rc::clone(&inode)), move |disk, world| {
             disk.admit(world, Work::Read, Some(&inode))?;
             disk.check_readable(world, &inode, 0, length_max)?;
             if inode.length() > length_max as u64 {
@@ -554,7 +581,7 @@ impl DirectFile for SimFile {
         Box::pin(async move {
             let inode = Rc::clone(&file.inode);
             file.access
-                .operate(Work::Read, move |disk, world| {
+                .operate_on(Work::Read, Some(Rc::clone(&inode)), move |disk, world| {
                     disk.admit(world, Work::Read, Some(&inode))?;
                     disk.check_readable(world, &inode, position, length)?;
                     let bytes = inode.read(position, length);

@@ -12,6 +12,17 @@ use super::world::World;
 use super::write_fault::WriteFault;
 use crate::BLOCK_SIZE;
 
+/// A lasting fault of one kind of operation, while all others work.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum FileFault {
+    /// No read completes until the fault ends.
+    ReadsHang,
+    /// Reads fail with this error number.
+    ReadsFail(i32),
+    /// Creating a file fails with this error number.
+    CreationsFail(i32),
+}
+
 /// The faults that a test has switched on.
 #[derive(Default)]
 pub(crate) struct DiskFaults {
@@ -20,6 +31,8 @@ pub(crate) struct DiskFaults {
     pub(crate) hanging: bool,
     /// Counts hangs, so that the timer of an earlier hang does not end a later one.
     pub(crate) hangs: u64,
+    /// The fault of the files whose path contains a text.
+    pub(crate) of_files: Option<(String, FileFault)>,
     pub(crate) failing_reads: u32,
     pub(crate) failing_writes: u32,
     pub(crate) failing_syncs: u32,
@@ -75,6 +88,20 @@ fn forbidden_error() -> io::Error {
 }
 
 impl DiskState {
+    /// The lasting fault of the file at this path.
+    pub(crate) fn fault_at(&self, path: &Path) -> Option<FileFault> {
+        let faults = self.faults.borrow();
+        let (part, fault) = faults.of_files.as_ref()?;
+        path.to_string_lossy().contains(part).then_some(*fault)
+    }
+
+    /// The lasting fault of an open file. A file that has been removed has none.
+    pub(crate) fn fault_of(&self, inode: &Inode) -> Option<FileFault> {
+        // Finding the path is slow.
+        self.faults.borrow().of_files.as_ref()?;
+        self.fault_at(self.storage.borrow().path_of(inode)?)
+    }
+
     /// Whether a fault happens to this file by chance. Draws no random number if the chance is zero.
     pub(crate) fn draws_fault(&self, of: impl Fn(&DiskFaultOptions) -> f64, inode: Option<&Inode>) -> bool {
         let chance = of(&self.options.borrow().faults);
@@ -176,6 +203,10 @@ impl DiskState {
         position: u64,
         length: usize,
     ) -> io::Result<()> {
+        if let Some(FileFault::ReadsFail(number)) = self.fault_of(inode) {
+            world.count(|statistics| statistics.failed_reads += 1);
+            return Err(io::Error::from_raw_os_error(number));
+        }
         if self.draws_fault(|chances| chances.unreadable_block, Some(inode)) && position < inode.length() {
             let start = position - position % BLOCK_SIZE as u64;
             inode.make_unreadable(start..start + 1, ReadFault::UntilWritten);
