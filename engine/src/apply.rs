@@ -116,6 +116,8 @@ impl Inner {
             shard.entry(index).expect("an entry is durable here before it is applied").payload.clone();
         shard.apply(index);
         apply(shard, &payload);
+        drop(shards);
+        self.charge_memtables(payload.length());
     }
 
     #[inline]

@@ -11,6 +11,8 @@
 //! Each further level divides the rate by four, so writes settle at the rate that maintenance sustains. They never
 //! stop. The log itself must throttle, because no leader knows the backlog of its followers.
 //!
+//! A throttle does not bound the memtables while checkpoints fail. So at three budgets, the node stops applying.
+//!
 //! In format 7, each run after the twelfth counts threefold, so the log throttles from 15 runs on.
 //! Overwritten values count like 8 runs at 28% of the live size, and like 20 at 36%.
 
@@ -19,12 +21,18 @@ use std::time::Duration;
 use crate::index::YOUNG_MAX;
 use crate::inner::Inner;
 use crate::store::Store;
+use crate::types::ShardId;
 
 /// The log throttles writes once a key space has more runs.
 pub(crate) const RUNS_MAX: usize = 20;
 
 /// A smaller budget of the memtables makes checkpoints frequent, but delays no work.
 const MEMTABLE_BUDGET_MIN: usize = 16 << 20;
+
+/// The memtables are full at this many budgets.
+const MEMTABLE_BUDGETS_MAX: u64 = 3;
+/// A generous estimate of what an entry adds to the memtables, which holds until the next measurement.
+const MEMORY_PER_PAYLOAD_BYTE: u64 = 4;
 
 /// In budgets. Two are normal under load: one that a checkpoint writes, and one that fills meanwhile.
 const MEMTABLES: Scale = Scale { calm: 1.0, throttled: 2.0, worst: 2.75, level_max: 6.0 };
@@ -118,6 +126,18 @@ impl Store {
         self.inner.write_level.get() >= HEAVY_LEVEL
     }
 
+    /// Whether no entry should be applied until a checkpoint has freed memory. [`Self::backlog`] notices that it has.
+    #[inline]
+    pub fn has_full_memtables(&self) -> bool {
+        self.inner.memtable_space.get() == 0
+    }
+
+    /// How many bytes a shard's log has grown beyond the size at which a checkpoint is due.
+    pub fn overdue_log_bytes(&self, shard: ShardId) -> u64 {
+        let bytes = self.with(shard, |state| state.bytes_since_checkpoint).unwrap_or(0);
+        bytes.saturating_sub(self.inner.options.checkpoint_after_bytes)
+    }
+
     /// The total time for which the log has throttled entries. It is not the disk's time.
     pub fn throttled_time(&self) -> Duration {
         let [memtables, runs, garbage] = self.inner.statistics.borrow().throttled;
@@ -126,6 +146,21 @@ impl Store {
 }
 
 impl Inner {
+    /// Records a measurement of the memtables.
+    pub(crate) fn set_memtable_bytes(&self, bytes: u64) {
+        let budget = self.budgets.get().memtable.max(MEMTABLE_BUDGET_MIN) as u64;
+        self.memtable_space.set(budget.saturating_mul(MEMTABLE_BUDGETS_MAX).saturating_sub(bytes));
+    }
+
+    /// Accounts for an applied entry. A measurement visits every shard, so one is taken only near the limit.
+    #[inline]
+    pub(crate) fn charge_memtables(&self, payload_bytes: u64) {
+        self.memtable_space.update(|space| space.saturating_sub(payload_bytes * MEMORY_PER_PAYLOAD_BYTE));
+        if self.memtable_space.get() == 0 {
+            self.set_memtable_bytes(self.unwritten_bytes());
+        }
+    }
+
     pub(crate) fn backlog(&self) -> Backlog {
         let totals = self.shard_totals();
         let budget = self.budgets.get().memtable.max(MEMTABLE_BUDGET_MIN);

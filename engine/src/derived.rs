@@ -16,6 +16,7 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt as _};
+use krita_runtime::TaskClass;
 
 use crate::error::ReadError;
 use crate::format::checksum;
@@ -242,7 +243,7 @@ impl Cleaner {
         if let Some(value) = slot.inline_value(key) {
             return Some(self.derivation.entries_of(key, value));
         }
-        let (_, value) = self.inner.read_value(self.shard, key, &slot).await.ok()?;
+        let (_, value) = self.inner.read_value(self.shard, TaskClass::Background, key, &slot).await.ok()?;
         Some(self.derivation.entries_of(key, &value))
     }
 }

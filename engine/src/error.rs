@@ -26,7 +26,8 @@ pub(crate) fn lacks_descriptors(error: &io::Error) -> bool {
 }
 
 /// Linux's errors for an unreadable block: EIO, and ENODATA, EBADMSG, EILSEQ, EUCLEAN and EREMOTEIO, which some drivers
-/// and file systems return instead.
+/// and file systems return instead. Only these start a repair. A read that keeps failing stalls its replica with any
+/// error number.
 const UNREADABLE: [i32; 6] = [5, 61, 74, 84, 117, 121];
 
 /// Whether the device could not read a block. The cause may be a bad sector, or an outage that passes.

@@ -99,13 +99,9 @@ impl Inner {
         let now = self.runtime.now();
         let cached = self.totals_cached.get().filter(|(at, _)| now.since(*at) < TOTALS_CACHE_TTL);
         let (at, totals) = cached.unwrap_or_else(|| {
-            (
-                now,
-                ShardTotals {
-                    unwritten_bytes: self.unwritten_bytes(),
-                    mergeable_runs: mergeable_runs(self, now),
-                },
-            )
+            let unwritten_bytes = self.unwritten_bytes();
+            self.set_memtable_bytes(unwritten_bytes);
+            (now, ShardTotals { unwritten_bytes, mergeable_runs: mergeable_runs(self, now) })
         });
         self.totals_cached.set(Some((at, totals)));
         totals

@@ -3,10 +3,11 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::io;
+use std::path::Path;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use krita_runtime::{FailingTask, Notify, OpenOptions, TaskClass};
+use krita_runtime::{FailingTask, Notify, OpenOptions, Runtime, TaskClass};
 
 use crate::error::{Corruption, CorruptionReport, LogError, ReadError};
 use crate::gate::detached;
@@ -163,15 +164,9 @@ impl Store {
             return false;
         };
         let runtime = self.inner.runtime.clone();
-        let read = async move {
-            runtime.open(&file, OpenOptions::default()).await?.read_at(offset, length.max(1) as usize).await
-        };
+        let read = async move { read_again(&runtime, &file, offset, length as usize).await.is_ok() };
         let has_passed =
-            match detached(&self.inner.runtime, TaskClass::Foreground, "repeated read", read).await {
-                Some(Ok(_)) => true,
-                Some(Err(error)) => error.kind() == io::ErrorKind::NotFound,
-                None => false,
-            };
+            detached(&self.inner.runtime, TaskClass::Foreground, "repeated read", read).await == Some(true);
         if has_passed && let Some(state) = self.inner.shards.borrow().get(&shard) {
             // Merges avoid the runs that they could not read. If one is still unreadable, a merge marks it again.
             for run in state.run_files() {
@@ -279,6 +274,20 @@ impl Store {
         let repair = async move { repair(&inner, shard, key, slot, value, &done).await };
         self.detached(TaskClass::Background, "repair", repair).await?;
         Ok(is_repaired.get())
+    }
+}
+
+/// Opens a file anew and reads from it. A file that has been deleted counts as read. The future must not be dropped.
+pub(crate) async fn read_again(
+    runtime: &Runtime,
+    path: &Path,
+    position: u64,
+    length: usize,
+) -> io::Result<()> {
+    match runtime.open(path, OpenOptions::default()).await {
+        Ok(file) => file.read_at(position, length.max(1)).await.map(drop),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        Err(error) => Err(error),
     }
 }
 

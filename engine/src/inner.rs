@@ -99,6 +99,8 @@ pub(crate) struct Inner {
     pub(crate) totals_cached: Cell<Option<(Instant, ShardTotals)>>,
     /// The level of the backlog when the log last had something to write.
     pub(crate) write_level: Cell<f64>,
+    /// About how many more bytes the memtables may take. It is 0 only if a measurement has found them full.
+    pub(crate) memtable_space: Cell<u64>,
     /// The most bytes that one merge takes temporarily, if runs hold values.
     pub(crate) merge_bytes: Cell<u64>,
     /// The free bytes when the current step of a merge began.
@@ -181,6 +183,7 @@ impl Inner {
             available: Cell::new(u64::MAX),
             totals_cached: Cell::new(None),
             write_level: Cell::new(0.0),
+            memtable_space: Cell::new(u64::MAX),
             merge_bytes: Cell::new(0),
             step_began_with: Cell::new(None),
             installing: RefCell::default(),

@@ -6,11 +6,12 @@ use bytes::{Bytes, BytesMut};
 use krita_runtime::{ByteReader, TaskClass};
 
 use crate::cache::Lookup;
-use crate::error::{Corruption, IoFailure, ReadError};
+use crate::error::{Corruption, ReadError};
 use crate::gate::detached;
 use crate::index::{IndexView, PageLimits, Skipped};
 use crate::inner::Inner;
 use crate::range::{Direction, ScanPage, ScanRange};
+use crate::read_watch::ReadPlace;
 use crate::record::{self, RECORD_HEADER_BYTES, RecordHeader, RecordKind};
 use crate::segment::Segments;
 use crate::shard::EntryLocation;
@@ -40,12 +41,12 @@ impl Inner {
         }
     }
 
-    /// Reads exactly these bytes of a segment. The caller must pin the segment, and must not drop the future.
+    /// Reads exactly these bytes of a segment for a shard. The caller must pin the segment.
     pub(crate) async fn read_exact(
         &self,
-        segment: SegmentId,
-        offset: u32,
-        length: u32,
+        shard: ShardId,
+        class: TaskClass,
+        Extent { segment, offset, length }: Extent,
     ) -> Result<Bytes, ReadError> {
         let Some(file) = self.segments.borrow().used.get(&segment).cloned() else {
             if self.manifest.is_gone(segment) {
@@ -53,11 +54,9 @@ impl Inner {
             }
             return Err(self.corruption(segment, offset, format!("there is no file for {segment}")).into());
         };
-        let read = file.file.read_at(u64::from(offset), length as usize).await;
-        let bytes = read.map_err(|error| ReadError::Io {
-            file: Segments::path(&self.options.directory, file.number),
-            cause: IoFailure::of_read(&error, u64::from(offset), length as usize),
-        })?;
+        let path = Segments::path(&self.options.directory, file.number);
+        let place = ReadPlace { shard, path, position: offset.into(), length: length as usize };
+        let bytes = self.run_caches.reads.read(&self.runtime, class, &file.file, place).await?;
         if bytes.len() != length as usize {
             return Err(self.corruption(segment, offset, "the segment is too short".to_owned()).into());
         }
@@ -132,6 +131,7 @@ impl Inner {
     pub(crate) async fn read_value(
         &self,
         shard: ShardId,
+        class: TaskClass,
         key: &[u8],
         slot: &Slot,
     ) -> Result<(u32, Bytes), ReadError> {
@@ -142,13 +142,11 @@ impl Inner {
             SlotContent::InLog(region) => region.as_slice(),
         };
         let region = match extents {
-            [one] => self.read_exact(one.segment, one.offset, one.length).await?,
+            [one] => self.read_exact(shard, class, *one).await?,
             many => {
                 let mut all = BytesMut::new();
                 for extent in many {
-                    all.extend_from_slice(
-                        &self.read_exact(extent.segment, extent.offset, extent.length).await?,
-                    );
+                    all.extend_from_slice(&self.read_exact(shard, class, *extent).await?);
                 }
                 all.freeze()
             }
@@ -191,7 +189,7 @@ pub(crate) async fn value(
     let pin = inner.pins.pin(slot.extents().iter().map(|extent| extent.segment));
     // Box the future, so that its size is not added to every read, including cache hits.
     let read = Box::pin(async move {
-        let (_, value) = task.read_value(shard, &key, &slot).await?;
+        let (_, value) = task.read_value(shard, TaskClass::Foreground, &key, &slot).await?;
         task.cache.borrow_mut().insert(place, &value);
         drop(pin);
         Ok(value)
@@ -211,7 +209,7 @@ pub(crate) async fn uncached(
     let (task, slot, key) = (inner.clone(), slot.clone(), Bytes::copy_from_slice(key));
     let pin = inner.pins.pin(slot.extents().iter().map(|extent| extent.segment));
     let read = async move {
-        let read = task.read_value(shard, &key, &slot).await;
+        let read = task.read_value(shard, TaskClass::Background, &key, &slot).await;
         drop(pin);
         read
     };
@@ -334,7 +332,8 @@ async fn read_from_disk(
             end = next_end;
             count += 1;
         }
-        let run = inner.read_exact(first.extent.segment, start, end - start).await?;
+        let extent = Extent { segment: first.extent.segment, offset: start, length: end - start };
+        let run = inner.read_exact(shard, TaskClass::Foreground, extent).await?;
         let (together, others) = rest.split_at(count);
         for chunk in together {
             let at = (chunk.extent.offset - header_bytes - start) as usize;

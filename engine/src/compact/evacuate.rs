@@ -20,7 +20,7 @@ use std::ops::Bound;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use krita_runtime::{ByteReader, CollectTree as _, Instant, join_all};
+use krita_runtime::{ByteReader, CollectTree as _, Instant, TaskClass, join_all};
 
 use super::choose::{self, Candidate, WALK_ITEMS_PER_KEY};
 use super::scan::{Assembled, Assembly, SegmentScan, Step};
@@ -417,7 +417,9 @@ impl Pass {
         near: Vec<(Extent, LiveValue)>,
     ) -> Result<(), Failure> {
         self.slice_bytes += u64::from(end - start);
-        let Ok(bytes) = self.inner.read_exact(self.victim.segment, start, end - start).await else {
+        let Some(shard) = near.first().map(|(_, live)| live.shard) else { return Ok(()) };
+        let extent = Extent { segment: self.victim.segment, offset: start, length: end - start };
+        let Ok(bytes) = self.inner.read_exact(shard, TaskClass::Background, extent).await else {
             // The failure may affect only one value, so copy each separately.
             for (_, live) in near {
                 self.copy_alone(live).await?;
@@ -441,7 +443,7 @@ impl Pass {
 
     async fn copy_alone(&mut self, live: LiveValue) -> Result<(), Failure> {
         self.slice_bytes += live.slot.value_length();
-        match self.inner.read_value(live.shard, &live.key, &live.slot).await {
+        match self.inner.read_value(live.shard, TaskClass::Background, &live.key, &live.slot).await {
             Ok((_, value)) => self.move_value(live, &value).await,
             Err(error) => match error.into_corruption() {
                 Ok(corruption) => {

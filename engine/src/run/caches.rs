@@ -8,14 +8,17 @@ use bytes::Bytes;
 use super::codec::Decompressor;
 use super::windows::Windows;
 use crate::cache::{BlockCache, BlockKey};
+use crate::read_watch::ReadWatch;
 use crate::types::Space;
 
-/// The block cache, the read-ahead, and the budget of the filters.
+/// The block cache, the read-ahead, the reads in flight, and the budget of the filters.
 pub(crate) struct RunCaches {
     /// Decompressed blocks.
     blocks: RefCell<BlockCache>,
     pub(super) decompressor: RefCell<Decompressor>,
     pub(super) windows: Windows,
+    /// It also watches the reads of the log's segments.
+    pub(crate) reads: Rc<ReadWatch>,
     hits: Cell<u64>,
     misses: Cell<u64>,
     filter_bytes_max: usize,
@@ -33,6 +36,7 @@ impl RunCaches {
             blocks: RefCell::new(BlockCache::new(block_bytes)),
             decompressor: RefCell::default(),
             windows: Windows::default(),
+            reads: Rc::default(),
             hits: Cell::new(0),
             misses: Cell::new(0),
             filter_bytes_max: filter_bytes,

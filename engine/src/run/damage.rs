@@ -92,9 +92,14 @@ impl RunFile {
         places.any(|(start, length)| start < end && failed.offset < start + length as u64)
     }
 
+    /// Reads the first bytes of the file, without verifying them.
+    pub(crate) async fn read_head(&self) -> Result<Bytes, ReadError> {
+        self.source.read(TaskClass::Foreground, 0, BLOCK_SIZE).await
+    }
+
     /// Whether the device reads neither end of the file, which suggests an outage and not a bad sector.
     pub(crate) async fn is_unreachable(&self) -> bool {
-        matches!(self.source.read(TaskClass::Foreground, 0, BLOCK_SIZE).await, Err(ReadError::Io { .. }))
+        matches!(self.read_head().await, Err(ReadError::Io { .. }))
             && matches!(read_footer(&self.source, &self.record).await, Err(ReadError::Io { .. }))
     }
 

@@ -253,7 +253,7 @@ impl RunFile {
         caches: &Rc<RunCaches>,
         decode_predicate: DecodePredicate,
     ) -> Result<Rc<Self>, ReadError> {
-        let source = Source::open(runtime, directory, identity, &record).await?;
+        let source = Source::open(runtime, directory, identity, &record, caches.reads.clone()).await?;
         let (footer, footer_sum) = read_footer(&source, &record).await?;
         let seed = content_seed(identity.nonce, footer.salt);
         let filter_bytes = usize::try_from(footer.filter_bytes).ok().filter(|_| identity.uses_filter());

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::rc::Rc;
 
 use bytes::Bytes;
 use krita_runtime::{File, OpenOptions, Rate, Runtime, TaskClass};
@@ -9,7 +10,7 @@ use krita_runtime::{File, OpenOptions, Rate, Runtime, TaskClass};
 use super::envelope::{Checked, check, claimed_bytes};
 use super::{RunIdentity, RunRecord};
 use crate::error::{Corruption, IoFailure, ReadError};
-use crate::gate::detached;
+use crate::read_watch::{ReadPlace, ReadWatch};
 
 /// The read size of a sequential walk: several of the longest blocks.
 const WALK_BYTES: usize = 256 << 10;
@@ -20,6 +21,7 @@ const SLICE_BYTES: usize = 16 << 10;
 pub(super) struct Source {
     pub(super) runtime: Runtime,
     file: File,
+    reads: Rc<ReadWatch>,
     pub(super) path: PathBuf,
     pub(super) identity: RunIdentity,
 }
@@ -31,6 +33,7 @@ impl Source {
         directory: &Path,
         identity: RunIdentity,
         record: &RunRecord,
+        reads: Rc<ReadWatch>,
     ) -> Result<Self, ReadError> {
         let path = identity.path(directory);
         let file = match runtime.open(&path, OpenOptions::default()).await {
@@ -40,7 +43,7 @@ impl Source {
             }
             Err(error) => return Err(ReadError::Io { file: path, cause: (&error).into() }),
         };
-        let source = Self { runtime: runtime.clone(), file, path, identity };
+        let source = Self { runtime: runtime.clone(), file, reads, path, identity };
         let length = source.file.length().await.map_err(|error| source.failed((&error).into()))?;
         if length != record.length {
             let what = format!("the run has {length} bytes, but the manifest records {}", record.length);
@@ -65,9 +68,7 @@ impl Source {
         position: u64,
         length: usize,
     ) -> Result<Bytes, ReadError> {
-        let read = self.file.read_at(position, length);
-        let read = detached(&self.runtime, class, "run read", read).await.ok_or(ReadError::Closed)?;
-        let bytes = read.map_err(|error| self.failed(IoFailure::of_read(&error, position, length)))?;
+        let bytes = self.reads.read(&self.runtime, class, &self.file, self.place(position, length)).await?;
         if bytes.len() == length {
             Ok(bytes)
         } else {
@@ -81,9 +82,13 @@ impl Source {
         position: u64,
         length: usize,
     ) -> impl Future<Output = Option<Bytes>> + use<> {
-        let (runtime, read) = (self.runtime.clone(), Box::pin(self.file.read_at(position, length)));
-        let read: std::pin::Pin<Box<dyn Future<Output = io::Result<Bytes>>>> = read;
-        async move { detached(&runtime, TaskClass::Foreground, "run read-ahead", read).await?.ok() }
+        let (runtime, reads, file) = (self.runtime.clone(), self.reads.clone(), self.file.clone());
+        let place = self.place(position, length);
+        async move { reads.read(&runtime, TaskClass::Foreground, &file, place).await.ok() }
+    }
+
+    fn place(&self, position: u64, length: usize) -> ReadPlace {
+        ReadPlace { shard: self.identity.shard, path: self.path.clone(), position, length }
     }
 
     /// Verifies the block at the front of `bytes`, which was read from `position`.

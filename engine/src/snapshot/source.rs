@@ -278,7 +278,7 @@ async fn read_items(
     let mut items = Vec::with_capacity(chosen.len());
     let mut failed = None;
     for slice in chosen.chunks(READS_MAX) {
-        let reads = slice.iter().map(|(key, slot)| inner.read_value(shard, key, slot));
+        let reads = slice.iter().map(|(key, slot)| inner.read_value(shard, TaskClass::Background, key, slot));
         for ((key, slot), read) in slice.iter().zip(join_all(reads).await) {
             match read {
                 Ok((checksum, value)) => {

@@ -1,6 +1,7 @@
 //! Reads secondary key spaces: fixed views, lookups, scans and sizes.
 
 use bytes::Bytes;
+use krita_runtime::TaskClass;
 
 use super::KeySpace;
 use crate::error::ReadError;
@@ -132,7 +133,7 @@ impl SpaceView {
         let report = |error: &ReadError| inner.report_index(shard, error);
         let slot = self.index.get(key).await.inspect_err(report)?;
         let Some(slot) = slot.filter(|_| *key >= *self.floor) else { return Ok(None) };
-        Ok(Some(inner.read_value(shard, key, &slot).await.inspect_err(report)?.1))
+        Ok(Some(inner.read_value(shard, TaskClass::Foreground, key, &slot).await.inspect_err(report)?.1))
     }
 
     /// See [`crate::PinnedView::space_keys`].
@@ -173,7 +174,10 @@ impl SpaceView {
                 let found = cursor.next().await.inspect_err(report)?;
                 match found.filter(|(key, _)| is_before(key, next.or(end))) {
                     Some((key, Entry::Put(slot))) => {
-                        let (_, value) = inner.read_value(shard, &key, &slot).await.inspect_err(report)?;
+                        let (_, value) = inner
+                            .read_value(shard, TaskClass::Foreground, &key, &slot)
+                            .await
+                            .inspect_err(report)?;
                         bytes += key.len() + value.len();
                         items.push((key, value));
                     }
