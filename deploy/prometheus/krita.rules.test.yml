@@ -116,6 +116,24 @@ tests:
       - eval_time: 10m
         alertname: KritaNodeImpaired
 
+  - name: a replica that stays stalled, and one that stalls briefly
+    interval: 30s
+    input_series:
+      - series: 'krita_replica_stalled{job="krita", instance="lasting", shard="7", waits_for="read"}'
+        values: "1x8"
+      - series: 'krita_replica_stalled{job="krita", instance="brief", shard="7", waits_for="repair"}'
+        values: "1 stale"
+    alert_rule_test:
+      - eval_time: 1m
+        alertname: KritaReplicaStalled
+      - eval_time: 3m
+        alertname: KritaReplicaStalled
+        exp_alerts:
+          - exp_labels: { severity: page, job: krita, instance: lasting, shard: "7", waits_for: read }
+            exp_annotations:
+              summary: "Shard 7 is stalled on lasting (waits for: read)"
+              action: "Run kritactl status, which names the file or the error, and check that node's disk. Do not stop other nodes. The replica recovers by itself when the fault ends."
+
   - name: a link that keeps taking a detour, and one that took it once
     interval: 1m
     input_series:

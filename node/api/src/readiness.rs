@@ -8,6 +8,11 @@ pub enum Readiness {
     Ready,
     /// The node is starting, stopping or removed from its cluster, or one of its cores did not respond.
     NotRunning,
+    /// A replica makes no progress, and either another replica of its shard does, or most shards are unavailable.
+    Stalled {
+        shard: u32,
+        wait: Wait,
+    },
     /// Replicas are still applying the log that they found on disk.
     Replaying {
         shards: u32,
@@ -31,12 +36,54 @@ pub enum Readiness {
     StandbyLoading,
 }
 
+/// What a stalled replica waits for.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Wait {
+    Read,
+    Checkpoint,
+    Repair,
+    LogWrite,
+    /// Anything else that its next entry needs.
+    Entry,
+}
+
+impl Wait {
+    /// In the order of their discriminants.
+    pub const ALL: [Self; 5] = [Self::Read, Self::Checkpoint, Self::Repair, Self::LogWrite, Self::Entry];
+
+    /// The label in metrics.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Read => "read",
+            Self::Checkpoint => "checkpoint",
+            Self::Repair => "repair",
+            Self::LogWrite => "log_write",
+            Self::Entry => "entry",
+        }
+    }
+}
+
+impl fmt::Display for Wait {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Read => "a disk read",
+            Self::Checkpoint => "a checkpoint",
+            Self::Repair => "the repair of its data",
+            Self::LogWrite => "a write to its log",
+            Self::Entry => "the data of its next log entry",
+        })
+    }
+}
+
 impl fmt::Display for Readiness {
     /// The text includes no node name or address, because probes need no token.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Ready => write!(f, "ready"),
             Self::NotRunning => write!(f, "the node is starting, stopping, removed or unresponsive"),
+            Self::Stalled { shard, wait } => {
+                write!(f, "shard {shard} is stalled on this node, and waits for {wait}")
+            }
             Self::Replaying { shards } => write!(f, "replaying the log of {shards} shards"),
             Self::Unavailable { available, total } => {
                 write!(f, "only {available} of {total} shards are available")

@@ -4,6 +4,9 @@
 //! not need a leader for every shard: with two of five nodes down, some shards have no quorum, but taking the survivors
 //! out of service would make the other shards unreachable too.
 //!
+//! For the same reason, a stalled replica fails the check only if another replica of its shard makes progress. If none
+//! does, the shard merely counts as unavailable.
+//!
 //! Each core reports on its own shards, and the core that received the probe passes the reports to [`decide`].
 
 use std::collections::BTreeSet;
@@ -12,7 +15,7 @@ use std::time::Duration;
 
 use krita_node_api::context::messages::NodeRequest;
 use krita_node_api::context::{Lifecycle, LocalNode, MetaView};
-use krita_node_api::readiness::Readiness;
+use krita_node_api::readiness::{Readiness, Wait};
 use krita_node_meta::FEATURE_MIN;
 use krita_node_replica::context::{Handles, ReplicaSet, Serving};
 use krita_node_replica::peers::Peers;
@@ -54,6 +57,21 @@ pub(crate) struct CoreReport {
     is_impaired: bool,
     #[prost(bool, tag = "9")]
     is_standby_loading: bool,
+    #[prost(message, optional, tag = "10")]
+    stall: Option<StallReport>,
+}
+
+/// One of a core's stalled replicas.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+struct StallReport {
+    #[prost(uint32, tag = "1")]
+    shard: u32,
+    /// A position in [`Wait::ALL`].
+    #[prost(uint32, tag = "2")]
+    wait: u32,
+    /// Another replica of the shard makes progress.
+    #[prost(bool, tag = "3")]
+    is_alone: bool,
 }
 
 /// Derives the node's readiness from the reports of all its cores.
@@ -61,8 +79,11 @@ fn decide(cores: &[CoreReport]) -> Readiness {
     let sum = |count: fn(&CoreReport) -> u32| cores.iter().map(count).sum::<u32>();
     let (replaying, electing) = (sum(|core| core.replaying), sum(|core| core.electing));
     let (available, total) = (sum(|core| core.available), sum(|core| core.total));
+    let mut stalls = cores.iter().filter_map(|core| core.stall);
     if !cores.iter().all(|core| core.is_running) {
         Readiness::NotRunning
+    } else if let Some(stall) = stalls.find(|stall| stall.is_alone || 2 * available <= total) {
+        Readiness::Stalled { shard: stall.shard, wait: Wait::ALL[stall.wait as usize] }
     } else if replaying > 0 {
         Readiness::Replaying { shards: replaying }
     } else if electing > 0 {
@@ -160,6 +181,7 @@ impl ReadinessCheck {
             has_caught_up: self.catch_up.has_succeeded(),
             is_impaired: self.peers.health().impairment().is_some(),
             is_standby_loading: serving.cluster.state.standby.mode() == ClusterMode::Loading,
+            stall: stall_report(serving),
             ..Default::default()
         };
         let (cluster, now, reachable) = (&serving.cluster, self.runtime.now(), self.reachable_nodes(serving));
@@ -172,6 +194,7 @@ impl ReadinessCheck {
             };
             report.total += 1;
             match serving.replicas.get(shard).filter(|it| it.raft().configuration().is_voter(it.id())) {
+                Some(replica) if replica.progress().is_unavailable() => {}
                 Some(replica) if replica.group().is_led(now) => report.available += 1,
                 Some(replica) => {
                     report.electing += u32::from(replica.awaits_first_leader(now) && has_quorum())
@@ -241,6 +264,15 @@ impl ReadinessCheck {
     }
 }
 
+/// Prefers a replica that is stalled alone.
+fn stall_report(serving: &Serving) -> Option<StallReport> {
+    let stalls = serving.replicas.values().filter_map(|replica| {
+        let wait = replica.progress().stalled()?.wait as u32;
+        Some(StallReport { shard: replica.shard().0, wait, is_alone: replica.progress().is_stalled_alone() })
+    });
+    stalls.min_by_key(|stall| !stall.is_alone)
+}
+
 fn replaying(serving: &Serving) -> u32 {
     serving.replicas.values().map(|replica| u32::from(replica.is_replaying())).sum()
 }
@@ -264,6 +296,19 @@ mod tests {
     #[test]
     fn node_is_not_ready_until_every_core_runs() {
         assert_eq!(decide(&[core(32, 32), CoreReport::default()]), Readiness::NotRunning);
+    }
+
+    #[test]
+    fn stall_of_all_replicas_of_one_shard_leaves_the_nodes_ready() {
+        let stalled = |is_alone, available| {
+            let stall = Some(StallReport { shard: 7, wait: Wait::Checkpoint as u32, is_alone });
+            decide(&[CoreReport { stall, ..core(available, 4) }])
+        };
+        let named = Readiness::Stalled { shard: 7, wait: Wait::Checkpoint };
+        assert_eq!(
+            [stalled(true, 4), stalled(false, 3), stalled(false, 2)],
+            [named, Readiness::Ready, named]
+        );
     }
 
     #[test]

@@ -399,6 +399,9 @@ fn sample_shards(serving: &Serving, detail: bool, sample: &mut CoreSample) {
         // Until a follower responds, a new leader does not know how much of the log it has.
         let followers = status.followers.iter().filter(|it| it.is_member && it.matched.0 > 0);
         unreplicated += followers.map(|it| status.commit.0.saturating_sub(it.matched.0)).sum::<u64>();
+        if let Some(stalled) = replica.progress().stalled() {
+            sample.add(Id::ReplicaStalled, &[&replica.shard().to_string(), stalled.wait.name()], 1);
+        }
         if detail {
             sample_replica(replica, sample);
         }

@@ -272,6 +272,7 @@ impl StatusReporter {
                 reply.shards_with_leader += u32::from(replica.group().is_led(now) || !is_voter);
             }
             reply.problems.extend(replica.lifecycle().stop_reason().map(str::to_owned));
+            reply.problems.extend(replica.stall_problem());
             reply.problems.extend(replica.suspect_problem());
             reply.problems.extend(replica.damage_problem());
             reply

@@ -59,6 +59,9 @@ impl Core {
         if matches!(message.body, Body::Append { .. } | Body::Heartbeat { .. } | Body::Quiesce { .. }) {
             replica.group_mut().record_leader_contact(self.runtime.now());
         }
+        if replica.refuses_appends() && matches!(message.body, Body::Append { .. }) {
+            return;
+        }
         let verified = match replica.machine().meta_state() {
             Some(_) => verify_commands(&message).map_err(|error| error.to_string()),
             None => verify_values(&message).map_err(|error| error.to_string()),

@@ -85,6 +85,9 @@ impl Core {
             }
             if is_expire_due {
                 replica.expire(now);
+                if replica.has_regained_memory() {
+                    self.replicas.mark_dirty(replica);
+                }
             }
             if replica.lifecycle().is_install_superseded() {
                 superseded.push(replica.shard());

@@ -7,6 +7,7 @@ use krita_node_api::context::messages::Serve;
 use krita_node_api::topology::cluster::Cluster;
 use krita_node_base::failure::NodeFailure;
 use krita_node_replica::replication::health_monitor::HealthMonitor;
+use krita_node_replica::replication::stall_monitor::StallMonitor;
 use krita_node_replica::storage::size_sampler::sample_sizes;
 use krita_proto::condition;
 use krita_runtime::TaskClass;
@@ -117,6 +118,8 @@ impl Core {
         self.runtime.spawn(TaskClass::Foreground, "transactions", core.transactions.resolver.clone().run());
         self.sweeper.start();
         self.runtime.spawn(TaskClass::Foreground, "health", HealthMonitor::new(&self.handles()).run());
+        let stalls = StallMonitor::new(&self.handles(), self.replication.read_errors.clone());
+        self.runtime.spawn(TaskClass::Foreground, "stalls", stalls.run());
         self.runtime.spawn(TaskClass::Foreground, "quota-meter", Meter::new(&self.handles()).run());
         let return_reads = return_postponed_reads(&self.handles(), self.opener.postponed_reads());
         self.runtime.spawn(TaskClass::Foreground, "postponed-reads", return_reads);

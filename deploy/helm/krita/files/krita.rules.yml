@@ -33,6 +33,16 @@ groups:
           summary: "{{ $labels.instance }} is much slower than the other nodes"
           action: "Run kritactl status, which names the slow core or disk. Check the machine's CPU, disk and network. The node leads again by itself once it has recovered."
 
+      # A replica that stalls only while it leads recovers and relapses, so a short gap must not reset the alert.
+      - alert: KritaReplicaStalled
+        expr: max_over_time(krita_replica_stalled[1m]) > 0
+        for: 2m
+        labels:
+          severity: page
+        annotations:
+          summary: "Shard {{ $labels.shard }} is stalled on {{ $labels.instance }} (waits for: {{ $labels.waits_for }})"
+          action: "Run kritactl status, which names the file or the error, and check that node's disk. Do not stop other nodes. The replica recovers by itself when the fault ends."
+
       # An intermittent link returns to its direct path from time to time.
       - alert: KritaLinkDetoured
         expr: max_over_time(krita_peer_detours[2m]) > 0

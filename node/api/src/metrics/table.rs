@@ -189,6 +189,8 @@ metrics! {
     ShardsUnderReplicated, Gauge, "krita_shards_under_replicated", [], "Shards led by this node that have fewer up-to-date replicas than configured.";
     ShardsSuspect, Gauge, "krita_shards_suspect", [], "Replicas that may have lost acknowledged writes and are waiting for repair.";
     ShardsStopped, Gauge, "krita_shards_stopped", [], "Replicas that have stopped because of an unrecoverable error.";
+    ReplicaStalled, Gauge, "krita_replica_stalled", ["shard", "waits_for"],
+        "1 for each replica on this node that makes no progress. waits_for is read, checkpoint, repair, log_write or entry.";
     RaftTerms, Gauge, "krita_raft_terms", [], "Sum of the Raft terms of all replicas on this node. It increases with every election.";
     RaftUncommitted, Gauge, "krita_raft_uncommitted_entries", [], "Raft log entries that are not committed yet.";
     RaftUnreplicated, Gauge, "krita_raft_unreplicated_entries", [],

@@ -104,6 +104,7 @@ impl Admission {
         self.check_mode(replica, origin)?;
         check_ownership(replica, origin)?;
         check_readable(replica, operations.clone())?;
+        replica.check_progress()?;
         self.check_disk_space(replica, origin, operations.clone())?;
         self.check_quotas(origin)?;
         self.check_capacity(replica, origin)?;

@@ -115,7 +115,8 @@ impl Replica {
     pub fn apply(&mut self) -> Applied {
         let committed = self.applier.apply_through;
         let through = self.role.as_ref().map_or(committed, |role| committed.min(role.cuts.held_after()));
-        if self.applier.is_paused || !self.lifecycle.may_apply() || self.state.applied >= through {
+        let is_blocked = !self.has_memory_to_apply() || self.applier.is_paused || !self.lifecycle.may_apply();
+        if is_blocked || self.state.applied >= through {
             return if self.lifecycle.has_only_log { Applied::Held } else { Applied::All };
         }
         if self.damage.holds(self.state.applied.next()) {
@@ -130,7 +131,8 @@ impl Replica {
         self.applier.buffer = entries;
         if let Some(wanted) = wanted {
             Applied::Wait(wanted)
-        } else if self.state.applied == through || self.lifecycle.is_stopped() {
+        } else if self.state.applied == through || self.lifecycle.is_stopped() || !self.has_memory_to_apply()
+        {
             Applied::All
         } else if self.state.applied == slice_end || self.damage.holds(self.state.applied.next()) {
             Applied::More
@@ -150,7 +152,7 @@ impl Replica {
                 entry.index <= self.applier.apply_through,
                 "only committed and durable entries are applied"
             );
-            if self.damage.holds(entry.index) {
+            if self.damage.holds(entry.index) || !self.has_memory_to_apply() {
                 break;
             }
             match self.apply_entry(entry) {

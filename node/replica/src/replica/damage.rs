@@ -1,7 +1,6 @@
 //! What bad blocks mean for applying the log and for requests. Owned by the replica; `repair::ranges` drives it, and
 //! has the safety argument.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use krita_engine::{DamagedRange, KeyRange, Space};
@@ -12,7 +11,7 @@ use krita_proto::error::ErrorCode;
 use krita_proto::lost_range::space_name;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
-use krita_raft::{Index, Position, ReplicaId};
+use krita_raft::{Index, Position};
 use krita_runtime::Instant;
 
 use crate::replica::Replica;
@@ -20,9 +19,6 @@ use crate::replica::unapplied::Unapplied;
 
 /// A repair or a skip ends a stall sooner than this.
 const LONG_STALL: Duration = Duration::from_secs(3);
-
-/// A damaged member repeats its report with each round of repairs. The report that it is intact again may be lost.
-const REPORT_LIFETIME: Duration = Duration::from_secs(20);
 
 /// The most lost ranges of a shard that a status lists.
 const LISTED_MAX: usize = 16;
@@ -57,25 +53,9 @@ pub(crate) struct Damage {
     pub(crate) adopted_at: Index,
     /// What the rest of the log may write, while this replica leads and is stalled by a lost block.
     pub(crate) unapplied: Option<Box<Unapplied>>,
-    /// When other members last reported that they are damaged.
-    reports: BTreeMap<ReplicaId, Instant>,
 }
 
 impl Damage {
-    /// Records what a member's probe says about that member.
-    pub(crate) fn record_report(&mut self, probe: &v1::RepairRequest, now: Instant) {
-        let sender = ReplicaId(probe.sender);
-        self.reports.retain(|id, at| *id != sender && now.since(*at) < REPORT_LIFETIME);
-        if probe.is_sender_damaged {
-            self.reports.insert(sender, now);
-        }
-    }
-
-    /// Whether another member has no complete copy of the shard, whatever its log has.
-    pub(crate) fn is_reported_by(&self, member: ReplicaId, now: Instant) -> bool {
-        self.reports.get(&member).is_some_and(|at| now.since(*at) < REPORT_LIFETIME)
-    }
-
     /// Whether the entry must wait for a repair task.
     #[inline]
     pub(super) fn holds(&self, index: Index) -> bool {
@@ -203,23 +183,5 @@ impl Replica {
             space_name(lost.space.0.into()),
             lost.cause
         ))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn member_is_damaged_until_it_withdraws_its_report_or_the_report_expires() {
-        let probe =
-            |sender, is_sender_damaged| v1::RepairRequest { sender, is_sender_damaged, ..Default::default() };
-        let now = Instant::default();
-        let mut damage = Damage::default();
-        for report in [probe(1, true), probe(2, true), probe(2, false)] {
-            damage.record_report(&report, now);
-        }
-        assert_eq!([1, 2, 3].map(|id| damage.is_reported_by(ReplicaId(id), now)), [true, false, false]);
-        assert!(!damage.is_reported_by(ReplicaId(1), now + REPORT_LIFETIME));
     }
 }

@@ -10,6 +10,7 @@
 //! | [`ReplicaLifecycle`] | What the replica may do: whether it is stopped, suspect or installing a snapshot |
 //! | [`Applier`] | How far entries may be applied, and the key state that was read for them |
 //! | `Damage` | The entry that waits for a bad block, and the ranges that are lost |
+//! | [`Progress`] | Whether the replica is stalled, and what it waits for |
 //! | [`LogWrites`] | The writes to the log that are in flight |
 //! | [`Proposals`], [`PendingReads`], [`BlockedRequests`] | Requests that wait for a commit, a quorum or a lock |
 //! | `Decisions` | The transactions whose keys are released, although their finish is not applied yet |
@@ -35,6 +36,7 @@ use crate::replica::leader::LeaderRole;
 use crate::replica::lifecycle::ReplicaLifecycle;
 use crate::replica::linearizable::PendingReads;
 use crate::replica::log_writes::LogWrites;
+use crate::replica::progress::Progress;
 use crate::replica::proposals::Proposals;
 use crate::replica::proposer::Proposer;
 use crate::replica::replier::Replier;
@@ -71,6 +73,7 @@ pub mod owned;
 pub mod pages;
 pub mod parts;
 pub mod patch;
+pub mod progress;
 pub mod proposals;
 pub mod proposer;
 pub mod queues;
@@ -102,6 +105,7 @@ pub struct Replica {
     lifecycle: ReplicaLifecycle,
     applier: Applier,
     pub(crate) damage: Damage,
+    progress: Progress,
     proposals: Proposals,
     /// `Some` exactly while `group` names this replica as the leader.
     role: Option<LeaderRole>,
@@ -149,6 +153,7 @@ impl Replica {
             lifecycle: ReplicaLifecycle::new(parts.suspect_mark),
             applier: Applier::new(parts.applied),
             damage: Damage::default(),
+            progress: Progress::default(),
             proposals: Proposals::default(),
             role: None,
             transfer: TransferState::default(),

@@ -507,7 +507,10 @@ pub fn read_failure(error: &ReadError) -> Failure {
         ),
         ReadError::Lost(_) => super::damage::lost_failure(),
         ReadError::Closed => Failure::not_ready("the node is stopping"),
-        ReadError::Io { .. } | ReadError::UnknownShard(_) | ReadError::Compacted { .. } => {
+        ReadError::Io { .. } => {
+            Failure::unavailable(format!("cannot read a value at the moment: {error}; retry"))
+        }
+        ReadError::UnknownShard(_) | ReadError::Compacted { .. } => {
             Failure::new(ErrorCode::Internal, error.to_string())
         }
     }

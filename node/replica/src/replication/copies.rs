@@ -28,7 +28,7 @@ fn is_caught_up(matched: u64, commit: u64, bytes_of: impl Fn(u64) -> Option<u64>
 /// A shard's redundancy, as its leader sees it.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Copies {
-    /// The number of voters that are reachable, up to date and undamaged. The leader always counts.
+    /// The number of voters that are reachable, up to date, and neither stalled nor damaged. The leader always counts.
     pub current: u32,
     /// The number of voters that the shard should have.
     pub wanted: u32,
@@ -82,7 +82,6 @@ pub fn copies(peers: &Peers, view: &View, cluster: &Cluster, replica: &Replica) 
         return None;
     }
     let status = replica.raft().status();
-    let now = replica.source().runtime.now();
     let bytes_of = |index: u64| match index <= status.durable.0 {
         true => replica.store().entry_bytes(replica.engine_shard(), krita_engine::Index(index)),
         // The followers committed this entry before the leader flushed it, so its size is not known yet.
@@ -92,7 +91,7 @@ pub fn copies(peers: &Peers, view: &View, cluster: &Cluster, replica: &Replica) 
         let node = node_of(follower.id).0;
         // The replication mode is ignored: a quiescent leader does not probe after a reconnect.
         !follower.suspect
-            && !replica.damage.is_reported_by(follower.id, now)
+            && !replica.group().reports().is_unfit(follower.id)
             && is_caught_up(follower.matched.0, status.commit.0, bytes_of)
             && peers.is_connected(node)
             && !peers.is_silent_for_shard(node, replica.shard())

@@ -250,6 +250,7 @@ impl DiskSpaceMonitor {
                 && replica.raft().configuration().voters.contains(&follower.id)
                 && self.peers.is_connected(node)
                 && !self.peers.space_of(node, replica.shard()).is_full()
+                && !replica.group().is_less_fit(follower.id)
         });
         eligible
             .max_by_key(|follower| {

@@ -79,6 +79,7 @@ impl LeaderBalancer {
             let followers = replica.raft().status().followers;
             let is_healthy = |to: &ReplicaId| {
                 followers.iter().any(|follower| follower.id == *to && !follower.suspect)
+                    && !replica.group().is_less_fit(*to)
                     && is_active(cluster, *to)
                     && self.can_lead(replica, *to)
                     && !self.peers.health().is_impaired(node_of(*to).0)
@@ -135,9 +136,9 @@ impl LeaderBalancer {
             if to == replica.id() || transfers == TRANSFERS_MAX || now < replica.group().next_transfer_at() {
                 continue;
             }
-            // An impaired node passes the leadership on, and so does a damaged replica that has an intact peer.
+            // An impaired node passes the leadership on, and so does a stalled or damaged replica.
             let would_pass_on = self.peers.health().is_impaired(preferred)
-                || (replica.damage.is_reported_by(to, now) && !replica.has_incomplete_state());
+                || replica.group().reports().is_on_probation(to, now);
             // A drain must not wait for their recovery.
             if replica.group().is_ready_to_lead(to)
                 && self.can_lead(replica, to)

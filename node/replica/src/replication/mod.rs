@@ -40,6 +40,7 @@ mod retention;
 pub mod seed_receiver;
 pub mod snapshot_receiver;
 pub mod snapshot_sender;
+pub mod stall_monitor;
 pub mod suspects;
 #[cfg(test)]
 mod tests;

@@ -7,9 +7,9 @@
 //!
 //! | The read has failed for | The replica |
 //! |---|---|
-//! | less than `QUARANTINE_AFTER` | only retries what it could not read |
-//! | longer | gets a *provisional* mark, in memory. It is quarantined, so that another replica serves the shard. |
-//! | longer than `REPLACE_AFTER` | saves the mark and accepts a snapshot, but only if its leader can heal it |
+//! | less than `STALL_AFTER` | only retries what it could not read |
+//! | longer | is stalled, as with any other error, so `stall_monitor` moves its leadership |
+//! | longer than `REPLACE_AFTER` | is quarantined with a *provisional* mark, and copied if its leader can heal it |
 //!
 //! As soon as the read succeeds, a provisional mark is withdrawn. A group's only replica just keeps retrying.
 //!
@@ -41,7 +41,7 @@
 //! runtime, a report of corruption or lost writes replaces the mark.
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -49,7 +49,7 @@ use krita_engine::{Corruption, ShardId, Store};
 use krita_node_api::context::Lifecycle;
 use krita_proto::sharding::ShardNumber;
 use krita_raft::{ReplicaId, Suspicion};
-use krita_runtime::{Backoff, Runtime, TaskClass};
+use krita_runtime::{Backoff, Instant, Runtime, TaskClass};
 
 use crate::context::{Handles, ReplicaSet};
 use crate::replica::{Replica, raft_time};
@@ -58,11 +58,11 @@ use crate::replication::suspects::SuspectTracker;
 /// The pause before each repetition of a failed read.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_millis(500));
 
-/// About as long as a change of leader interrupts a shard.
-const QUARANTINE_AFTER: Duration = Duration::from_millis(300);
+/// About as long as any other fault takes to stall a replica.
+const STALL_AFTER: Duration = Duration::from_secs(2);
 
 /// A shorter outage is not worth a copy of the shard.
-const REPLACE_AFTER: Duration = Duration::from_secs(3);
+const REPLACE_AFTER: Duration = Duration::from_secs(4);
 
 /// Takes reports of state or log entries that a replica needs and cannot read.
 pub struct ReadErrors {
@@ -70,8 +70,9 @@ pub struct ReadErrors {
     lifecycle: Rc<Lifecycle>,
     replicas: Rc<ReplicaSet>,
     suspects: Rc<SuspectTracker>,
-    /// The replicas for which a task repeats a read. Their other errors are dropped, and recur if they are permanent.
-    repeating: RefCell<BTreeSet<ReplicaId>>,
+    /// The replicas for which a task repeats a read, since when, and its error. Their other errors are dropped, and
+    /// recur if they are permanent.
+    repeating: RefCell<BTreeMap<ReplicaId, (Instant, String)>>,
 }
 
 impl ReadErrors {
@@ -92,7 +93,10 @@ impl ReadErrors {
         if failed.unreadable_bytes.is_none() && !may_upgrade {
             return self.suspects.suspect_replica(replica, Suspicion::NeedsSnapshot, &failed.to_string());
         }
-        if !replica.lifecycle().is_quarantined() && self.repeating.borrow_mut().insert(replica.id()) {
+        if !replica.lifecycle().is_quarantined() && !self.repeating.borrow().contains_key(&replica.id()) {
+            // `is_for_read_error` recognizes this form after a restart.
+            let reason = format!("{}: {}", failed.file.display(), failed.what);
+            self.repeating.borrow_mut().insert(replica.id(), (self.runtime.now(), reason));
             let repeat =
                 self.clone().repeat(replica.store().clone(), replica.shard(), replica.id(), failed.clone());
             self.runtime.spawn(TaskClass::Foreground, "repeat-read", repeat);
@@ -103,11 +107,16 @@ impl ReadErrors {
         true
     }
 
+    /// The error of a read that has kept failing for long enough to stall its replica.
+    pub(crate) fn lasting_error(&self, id: ReplicaId) -> Option<String> {
+        let repeating = self.repeating.borrow();
+        let (began, reason) = repeating.get(&id)?;
+        (self.runtime.now().since(*began) >= STALL_AFTER).then(|| reason.clone())
+    }
+
     /// Repeats the read until it succeeds, or the replica no longer needs it.
     async fn repeat(self: Rc<Self>, store: Store, shard: ShardNumber, id: ReplicaId, failed: Corruption) {
-        let began = self.runtime.now();
-        // `is_for_read_error` recognizes this form after a restart.
-        let reason = format!("{}: {}", failed.file.display(), failed.what);
+        let (began, reason) = self.repeating.borrow()[&id].clone();
         let mut has_marked = failed.unreadable_bytes.is_none();
         let had_slices = store.has_slices();
         for attempt in (1..u32::MAX).take_while(|_| !self.lifecycle.is_ending()) {
@@ -128,7 +137,10 @@ impl ReadErrors {
                 }
                 match has_passed {
                     true => replica.withdraw_provisional_mark(),
-                    false => self.escalate(replica, self.runtime.now().since(began), &reason),
+                    false if self.runtime.now().since(began) >= REPLACE_AFTER => {
+                        self.replace(replica, &reason)
+                    }
+                    false => {}
                 }
                 has_marked = replica.lifecycle().has_provisional_mark();
                 !has_passed
@@ -140,12 +152,10 @@ impl ReadErrors {
         self.repeating.borrow_mut().remove(&id);
     }
 
-    fn escalate(&self, replica: &mut Replica, failing_for: Duration, reason: &str) {
-        if failing_for >= QUARANTINE_AFTER {
-            replica.mark_provisionally(raft_time(self.runtime.now()), reason);
-        }
+    fn replace(&self, replica: &mut Replica, reason: &str) {
+        replica.mark_provisionally(raft_time(self.runtime.now()), reason);
         // A replica accepts no snapshot until its mark is saved.
-        if failing_for >= REPLACE_AFTER && replica.can_be_healed() {
+        if replica.can_be_healed() {
             self.suspects.save_mark(replica);
         }
     }

@@ -1,8 +1,8 @@
 //! `kritactl doctor`: finds problems that would stop a node on this machine from starting or from reaching its peers.
 //!
 //! It checks the machine ([`machine`]), the certificates and the token ([`certificates`]), the connection to each peer
-//! ([`peers`]), and the connectivity that the nodes report among themselves ([`pairs`]). It also reports lost
-//! protection, and the [`security`] checklist. It needs no running node, and changes nothing.
+//! ([`peers`]), and the connectivity that the nodes report among themselves ([`pairs`]). It also reports the nodes'
+//! own problems, lost protection, and the [`security`] checklist. It needs no running node, and changes nothing.
 
 mod certificates;
 #[cfg(target_os = "linux")]
@@ -17,10 +17,12 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use krita_engine::reserve_bytes_for;
+use krita_proto::condition::own_problems;
 use krita_proto::paths::check_local;
 use krita_proto::pinning::Pinning;
 use krita_proto::protection::{Description, Protection, State};
 use krita_proto::settings::parse_bytes;
+use kritaclient::MemberHealth;
 use kritaclient::node_file::NodeFile;
 use serde_json::json;
 
@@ -250,6 +252,9 @@ pub(super) fn run(
     {
         show(check, print)?;
     }
+    for check in members.iter().flat_map(problems) {
+        show(check, print)?;
+    }
     let local = security::of_machine(&subject, node.as_ref());
     for check in local.into_iter().chain(security::of_cluster(client.as_ref(), &members)) {
         show(if requires_security { security::require(check) } else { check }, print)?;
@@ -267,6 +272,14 @@ fn configuration(found: Option<&Path>) -> Check {
             "specify the file with --config, or a profile with --profile",
         ),
     }
+}
+
+/// What a member reports of itself, such as a stalled replica. [`pairs`] covers the peers that it cannot reach.
+fn problems(member: &MemberHealth) -> impl Iterator<Item = Check> {
+    let problems = member.status.iter().flat_map(|status| own_problems(status, |_| true));
+    problems.map(|problem| {
+        Check::warning("problem", format!("{}: {problem}", member.node_id), "see the node's log")
+    })
 }
 
 /// `None` if the site is not meant to have any protection.

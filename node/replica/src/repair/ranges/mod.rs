@@ -4,9 +4,11 @@
 //! | The replica | Step |
 //! |---|---|
 //! | finds a peer with a suitable copy, which may be damaged elsewhere | It patches the range. |
-//! | leads, and a voter is intact or has applied more | It transfers the leadership. |
 //! | is *stalled*, because its next entry needs the range | It asks an intact leader for a Raft snapshot. |
 //! | learns from all members that none has a copy | The range is *lost*; see [`last_resort`]. |
+//!
+//! Meanwhile, `replication::stall_monitor` moves a damaged leader's leadership to a voter that is intact, or has
+//! applied more.
 //!
 //! A replica that could not open its state at all, but has its log, is stalled from the start. That covers shard 0.
 //! If the cause was a read error, each round first tries to open the state again.
@@ -60,9 +62,9 @@ use prost::Message as _;
 
 use crate::context::{Handles, LeaderHandle, ReplicaSet};
 use crate::peers::Peers;
+use crate::replica::Replica;
 use crate::replica::damage::{Stall, range_to_wire};
 use crate::replica::source::Counters;
-use crate::replica::{Replica, raft_time};
 use crate::replication::checkpointer::Checkpointer;
 use crate::replication::snapshot_receiver::item_from_wire;
 use crate::replication::snapshot_sender::SnapshotSender;
@@ -81,10 +83,10 @@ const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long to wait for entries that are committed, or about to be.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A leader that has not repaired itself within this time hands over. A follower then asks for a snapshot.
+/// A stalled follower that has not repaired itself within this time asks for a snapshot.
 const ESCALATE_AFTER: Duration = Duration::from_millis(500);
 
-/// The pause after either step, because both can interrupt the shard's writes.
+/// The pause after that request, because it can interrupt the shard's writes.
 const ESCALATE_AGAIN_AFTER: Duration = Duration::from_secs(2);
 
 /// Runs the repair tasks, and serves those of other nodes.
@@ -381,35 +383,20 @@ impl Target {
         Ok(end)
     }
 
-    /// Hands over, or asks for a snapshot, if that helps. Returns whether it has tried to.
+    /// Asks for a snapshot, if that helps. Returns whether it has tried to.
     async fn escalate(&self, members: &Members) -> Result<bool, Failure> {
         let has_only_log = self.inspect(|it| it.lifecycle().has_only_log)?;
-        let stall = self.inspect(Replica::stall)?;
-        if !has_only_log && stall != Some(Stall::Superseded) && self.damaged().is_empty() {
+        let is_stalled = |stall| stall == Stall::Superseded || !self.damaged().is_empty();
+        if !has_only_log && !self.inspect(Replica::stall)?.is_some_and(is_stalled) {
             return Ok(false);
         }
-        let is_stalled = has_only_log || stall.is_some();
         let progress = |it: &Replica| if it.lifecycle().has_only_log { 0 } else { it.applied().0 };
         let applied = self.inspect(progress)?;
-        if self.inspect(Replica::is_leader)? {
-            let is_better = |peer: &v1::RepairReply| match is_stalled {
-                true => peer.applied_index > applied,
-                false => !peer.has_damage && !peer.is_stalled,
-            };
-            let now = raft_time(self.repairer.runtime.now());
-            return self.change(|replica| {
-                members.responding.iter().filter(|(_, peer)| is_better(peer)).any(|(node, _)| {
-                    let to =
-                        replica.group().member_on(*node).filter(|to| replica.group().is_ready_to_lead(*to));
-                    to.is_some_and(|to| replica.raft_mut().transfer_leadership(now, to).is_ok())
-                })
-            });
-        }
         let leader = self.inspect(|it| it.group().leader_node())?;
         let can_send = |(node, peer): &&(u32, v1::RepairReply)| {
             Some(*node) == leader && !peer.has_damage && !peer.is_stalled && peer.applied_index > applied
         };
-        let Some((node, _)) = members.responding.iter().find(can_send).filter(|_| is_stalled) else {
+        let Some((node, _)) = members.responding.iter().find(can_send) else {
             return Ok(false);
         };
         let index_min = self.change(|it| it.raft_mut().await_snapshot())?.0;
@@ -442,7 +429,7 @@ impl Target {
 
     /// Asks all other members for their progress, and reports any damage to them. The most advanced comes first.
     async fn probe(&self) -> Result<Members, Failure> {
-        let read = |it: &Replica| (it.id() == self.id).then(|| (self.others(it), it.has_incomplete_state()));
+        let read = |it: &Replica| (it.id() == self.id).then(|| (self.others(it), it.is_unfit()));
         let (others, is_sender_damaged) =
             self.repairer.replicas.inspect(self.shard, read).flatten().ok_or_else(unusable)?;
         let request = v1::RepairRequest { sender: self.id.0, is_sender_damaged, ..Default::default() };

@@ -24,7 +24,10 @@ impl RangeRepairer {
         responder: Responder,
     ) {
         if request.sender != 0 {
-            self.replicas.with_replica(shard, |it| it.damage.record_report(&request, self.runtime.now()));
+            let (sender, now) = (ReplicaId(request.sender), self.runtime.now());
+            self.replicas.with_replica(shard, |it| {
+                it.group_mut().reports_mut().record(sender, request.is_sender_damaged, now);
+            });
         }
         let found = self.replicas.inspect(shard, |replica| {
             let lifecycle = replica.lifecycle();
@@ -106,11 +109,10 @@ impl Target {
 
     /// A follower appends nothing while it receives a snapshot, so damaged voters take turns to preserve the quorum.
     fn check_turn(&self, to: ReplicaId) -> Result<(), Failure> {
-        let RangeRepairer { runtime, snapshots, .. } = &*self.repairer;
+        let RangeRepairer { snapshots, .. } = &*self.repairer;
         let is_busy = self.inspect(|it| {
             let mut others = it.raft().configuration().all_voters().filter(|id| *id != to);
-            others
-                .any(|id| it.damage.is_reported_by(id, runtime.now()) && snapshots.is_sending(self.shard, id))
+            others.any(|id| it.group().reports().is_unfit(id) && snapshots.is_sending(self.shard, id))
         })?;
         match is_busy {
             true => Err(Failure::unavailable("another damaged voter is receiving a snapshot")),

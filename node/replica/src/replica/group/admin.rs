@@ -224,7 +224,10 @@ impl Group {
         // A follower that keeps up still lacks the entries in flight, which may be many.
         let may_begin = follower.is_none_or(|follower| follower.suspect || follower.is_caught_up);
         let is_voter = to != self.id && self.raft.configuration().voters.contains(&to);
-        if is_voter && !may_begin && status.transferring_to.is_none() && !self.is_ready_to_lead(to) {
+        if is_voter && self.is_less_fit(to) {
+            return Attempt::Wait(OrderOutcome::NotCaughtUp, format!("replica {to} is stalled or damaged"));
+        }
+        if is_voter && !may_begin && status.transferring_to.is_none() && !self.is_caught_up(to) {
             // A quiescent leader would not see the follower's progress.
             self.raft.wake(raft_time(now));
             return Attempt::Wait(
@@ -249,9 +252,14 @@ impl Group {
         }
     }
 
+    /// Whether a follower could take over quickly, and would keep the leadership.
+    pub fn is_ready_to_lead(&self, to: ReplicaId) -> bool {
+        self.is_caught_up(to) && !self.is_less_fit(to)
+    }
+
     /// Whether a follower could take over quickly. During a transfer, the shard accepts no writes until that follower
     /// has the whole log.
-    pub fn is_ready_to_lead(&self, to: ReplicaId) -> bool {
+    pub(crate) fn is_caught_up(&self, to: ReplicaId) -> bool {
         let status = self.raft.status();
         status.transferring_to.is_none()
             && status.followers.iter().any(|follower| {
@@ -271,7 +279,8 @@ impl Group {
                 replica_id: id.0,
                 node_number: node_of(id).0,
                 role: wire_role(role).into(),
-                caught_up: id == self.id || follower.is_some_and(|follower| follower.is_caught_up),
+                caught_up: id == self.id
+                    || follower.is_some_and(|it| it.is_caught_up && !self.is_less_fit(id)),
                 matched: if id == self.id {
                     status.durable.0
                 } else {

@@ -1,7 +1,7 @@
 //! A replica's Raft instance, and what it knows about the group's leader. Owned by the replica.
 //!
-//! Nothing here depends on the shard's data. `admin` changes the membership and the leader on request, and `removal`
-//! detects that the group has removed a replica.
+//! Nothing here depends on the shard's data. `admin` changes the membership and the leader on request, `removal`
+//! detects that the group has removed a replica, and `reports` knows which members should not lead.
 
 use std::time::Duration;
 
@@ -16,9 +16,11 @@ use krita_runtime::Instant;
 
 use crate::peers::Relation;
 use crate::replica::group::removal::RemovalWatch;
+use crate::replica::group::reports::Reports;
 
 pub mod admin;
 mod removal;
+mod reports;
 
 /// A group that has had no leader for less than this is not reported as leaderless, because a leadership transfer may
 /// be in progress.
@@ -34,6 +36,7 @@ pub struct Group {
     led_until: Option<Instant>,
     served_by: v1::ServedBy,
     removal_watch: RemovalWatch,
+    reports: Reports,
     /// The earliest time for an automatic leadership transfer. It is kept across terms, so that a re-elected replica
     /// does not repeat a failed transfer at once.
     next_transfer_at: Instant,
@@ -49,6 +52,7 @@ impl Group {
         let id = raft.status().id;
         Self {
             removal_watch: RemovalWatch::new(raft.applied_membership(), id, now),
+            reports: Reports::default(),
             shard,
             id,
             raft,
@@ -123,6 +127,19 @@ impl Group {
 
     pub(crate) fn delay_transfer_until(&mut self, at: Instant) {
         self.next_transfer_at = self.next_transfer_at.max(at);
+    }
+
+    pub(crate) fn reports(&self) -> &Reports {
+        &self.reports
+    }
+
+    pub(crate) fn reports_mut(&mut self) -> &mut Reports {
+        &mut self.reports
+    }
+
+    /// Whether a member would pass the leadership back, because it is unfit and this replica is not.
+    pub(crate) fn is_less_fit(&self, member: ReplicaId) -> bool {
+        self.reports.is_unfit(member) && !self.reports.is_unfit(self.id)
     }
 
     /// Whether this replica is the group's only voter.
