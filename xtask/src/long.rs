@@ -66,7 +66,7 @@ const TESTS: [(&str, &str, &str); 20] = [
     (
         "scenarios",
         "All fixed seeds for lasting faults, splits and merges, expiry, joins and packet loss",
-        "binary(clusters) & test(/^(liveness|sharding|expiry_watch|joining|gossip)::/)",
+        "binary(clusters) & test(/^(liveness|stalls|sharding|expiry_watch|joining|gossip)::/)",
     ),
     ("queries", "Random queries, compared with a model", "test(/^query::tests::differential/)"),
     ("rest", "Boundary values and random requests for every REST method", "test(/^rest::rest_data/)"),
@@ -95,7 +95,7 @@ const TESTS: [(&str, &str, &str); 20] = [
 ];
 
 /// The seeded simulations: a test program, a part of the tests' names, and a number of seeds that take a few minutes.
-const SIMULATIONS: [(&str, &str, u64); 18] = [
+const SIMULATIONS: [(&str, &str, u64); 19] = [
     ("clusters", "cluster::", 40),
     ("clusters", "moves::replicas_move", 20),
     ("clusters", "contention::", 60),
@@ -105,6 +105,7 @@ const SIMULATIONS: [(&str, &str, u64); 18] = [
     ("clusters", "unique::", 100),
     ("clusters", "liveness::", 100),
     ("clusters", "repair::", 150),
+    ("clusters", "stalls::", 100),
     ("clusters", "overload::", 28),
     ("clusters", "escrow::bounded", 100),
     ("clusters", "atomic_reads::reads_without", 2_000),

@@ -25,6 +25,8 @@ pub(crate) struct Cluster {
     pub(crate) feature_version_max: Cell<Option<u32>>,
     /// Overrides the default disk reserve on nodes that start after it is set.
     pub(crate) disk_reserve_bytes: Cell<Option<u64>>,
+    /// Overrides the default budget of the memtables on nodes that start after it is set.
+    pub(crate) memtable_bytes: Cell<Option<u64>>,
     pub(crate) encryption: Cell<Encryption>,
     random: Random,
 }
@@ -91,6 +93,7 @@ impl Cluster {
             snapshot_ttl: Cell::new(None),
             feature_version_max: Cell::new(None),
             disk_reserve_bytes: Cell::new(None),
+            memtable_bytes: Cell::new(None),
             encryption: Cell::new(Encryption::Off),
             random: simulation.random(),
         }
@@ -143,6 +146,7 @@ impl Cluster {
         config.block_cache_bytes = self.plan.block_cache_bytes;
         config.value_cache_bytes = self.plan.value_cache_bytes;
         config.disk_reserve_bytes = self.disk_reserve_bytes.get().unwrap_or(config.disk_reserve_bytes);
+        config.memtable_bytes = self.memtable_bytes.get().unwrap_or(config.memtable_bytes);
         config.snapshot_ttl = self.snapshot_ttl.get().unwrap_or(config.snapshot_ttl);
         config.feature_version_max = self.feature_version_max.get().unwrap_or(config.feature_version_max);
         let keys = match self.encryption.get() {

@@ -26,6 +26,7 @@
 //! - [`checkouts`]: escrow, unique indexes and queues in one transaction, on many shards.
 //! - [`queues`]: producers and workers of a queue, while shards split and merge.
 //! - [`liveness`]: those scenarios under a partial fault that does not end.
+//! - [`stalls`]: reads that hang or fail, and checkpoints that keep failing.
 //! - [`overload`]: a spike of several times the capacity, on CPUs whose work takes time.
 //! - [`round_trips`]: what operations and contended keys cost on a slow network.
 //! - [`quotas`]: storage quotas through failures, transfers and retries.
@@ -116,6 +117,7 @@ mod single_node;
 mod site;
 pub mod slow_reads;
 pub mod snapshot_cuts;
+pub mod stalls;
 mod tills;
 mod totals;
 pub(crate) mod trace;

@@ -45,6 +45,7 @@ mod sharding;
 mod shutdown;
 mod slow_reads;
 mod snapshot_cuts;
+mod stalls;
 mod unique;
 mod versions;
 mod watch_positions;
