@@ -204,6 +204,8 @@ features! {
     ShedPrepares = 23,
     /// With `balance_cores`, a node with one core adds one shard to the cluster, and not two.
     ShardPerCore = 23,
+    /// Shard 0 records the ids of changes, and applies each at most once.
+    ChangeIds = 23,
 }
 
 /// The lowest feature version that this release supports.

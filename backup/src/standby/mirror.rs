@@ -160,7 +160,7 @@ fn unenforced(indexes: impl Iterator<Item = (Option<BuildState>, String)>) -> Ve
 fn send(record: &mut StandbyRecord<'_>, change: Change) -> Result<(), Error> {
     let client = record.client();
     if has_feature(client, Feature::StandbyGuard)? {
-        let change = v1::ClusterChange { change: Some(change), timeout_ms: 0 };
+        let change = v1::ClusterChange { change: Some(change), timeout_ms: 0, id: None };
         return client.backup_step(Step::Mirror(change), record.epoch()).map(drop);
     }
     // The epoch does not protect this request, so check that the cluster has not been promoted.

@@ -300,7 +300,7 @@ impl Cluster {
     }
 
     /// Changes the cluster metadata through the first node that accepts the request. If a node does not respond, the
-    /// change is repeated on another node, unless that would generate a second secret.
+    /// change is repeated on another node with the same id, unless the lost response had a secret.
     pub(crate) async fn change_cluster(
         &self,
         change: Change,
@@ -312,23 +312,25 @@ impl Cluster {
             _ => false,
         };
         let unknown = |message| Error::new(ErrorCode::UnknownOutcome, message);
-        let (mut round, mut may_be_applied) = (Round::begin(timeout), false);
-        let failure = loop {
+        let (mut round, mut attempts) = (Round::begin(timeout), self.begin_change(change));
+        let failure = 'rounds: loop {
             let mut failed = None;
             let targets = self.informants();
             for target in &targets {
                 let Some(limit) = round.node_limit(targets.len()) else { break };
-                let timeout_ms = server_timeout_ms(milliseconds(limit));
-                let request =
-                    Request::ClusterChange(wire::ClusterChange { change: Some(change.clone()), timeout_ms });
+                let request = attempts.request(server_timeout_ms(milliseconds(limit)));
                 let recipient = self.admin_recipient(target);
                 let node_failure = match self.send_tracked(target, &recipient, request, limit).await {
                     Ok(Response::ClusterChange(reply)) => return Ok(reply),
                     Ok(other) => return Err(unexpected(&other)),
                     Err(node_failure) => node_failure,
                 };
-                may_be_applied |= node_failure.delivery == Delivery::Unknown;
-                if may_be_applied && makes_secret {
+                match node_failure.delivery {
+                    Delivery::Unknown => attempts.abandon(),
+                    Delivery::Outdated { log_time_ms } if attempts.renew(log_time_ms) => continue 'rounds,
+                    Delivery::Outdated { .. } | Delivery::Refused | Delivery::NotSent => {}
+                }
+                if attempts.may_be_applied() && makes_secret {
                     let error = node_failure.error;
                     return Err(unknown(format!(
                         "the token may now have a secret that was never returned; rotate it to get a new one: {error}"
@@ -349,7 +351,7 @@ impl Cluster {
             }
         };
         // The last node may have rejected the change because an earlier attempt had applied it.
-        Err(if may_be_applied {
+        Err(if attempts.may_be_applied() {
             unknown(format!("the change may have been applied: {failure}"))
         } else {
             failure

@@ -30,12 +30,14 @@ pub(crate) use self::parallel::in_parallel;
 use self::routing::{OnMismatch, Recipient, connection_timed_out};
 use self::tickets::{OpenTicket, Tickets};
 use crate::core::Timestamp;
+use crate::core::abandoned::ChangeAttempts;
 use crate::core::call::{Attempt, Call, CallKind, Next, Retry};
 use crate::core::message::{self, ServerError};
 use crate::core::retry::{RetryBudget, milliseconds};
 use crate::core::session::Sessions;
 use crate::core::topology::{Target, Topology};
 use crate::core::transaction::{Context, Exchange, HotKeys};
+use crate::core::wire::cluster_change::Change;
 use crate::core::wire::{Request, Response};
 use crate::error::{Error, Result};
 use crate::lifetime::Lifetime;
@@ -181,6 +183,13 @@ impl Cluster {
     /// Creates the retry state for a new call.
     pub(crate) fn call(&self, kind: CallKind, timeout: Option<Duration>) -> Call {
         Call::new(kind, self.options.retry, self.now(), self.timeout_ms(timeout))
+    }
+
+    /// Gives a change of the cluster metadata its id.
+    pub(crate) fn begin_change(&self, change: Change) -> ChangeAttempts {
+        let (Clocks { monotonic, wall }, mut state) = (self.clocks(), self.state());
+        let log_time_ms = Some(state.sessions.log_time_ms(monotonic)).filter(|time_ms| *time_ms != 0);
+        ChangeAttempts::new(change, log_time_ms.unwrap_or(milliseconds(wall)), state.random.next())
     }
 
     /// The shards in the current map, if there is one.
@@ -345,12 +354,12 @@ impl Cluster {
             let attempt_ms = self.attempt_ms(call, slice, request, bytes, now);
             let Some(attempt_ms) = attempt_ms else { return Err(call.abort(now)) };
             request.set_timeout_ms(server_timeout_ms(attempt_ms));
-            request.set_wait_ms(call.wait_ms(now));
             if let Request::Settle(settle) = &mut *request {
                 // Add the time since the previous attempt to the write's age.
                 let sent = self.clocks();
                 settle.age_ms += sent.since(last_sent.replace(sent).unwrap_or(sent));
             }
+            call.prepare(request, now, attempt_ms, || self.state().sessions.log_time_ms(now));
             let began = Instant::now();
             let attempt_timeout = AttemptTimeout {
                 began,
@@ -378,7 +387,9 @@ impl Cluster {
             match ended {
                 Ok(response) => {
                     self.succeeded(&target, &response, tickets.single());
-                    return Ok(response);
+                    if let Some(response) = call.conclude(request, response, now) {
+                        return Ok(response);
+                    }
                 }
                 Err(attempt) => {
                     self.record_failure(&target, &attempt, load);
@@ -582,6 +593,9 @@ impl Cluster {
         outcome.map_err(|attempt| {
             self.record_failure(&target, &attempt, Load::Unknown);
             let (delivery, error) = match attempt {
+                Attempt::Refused(error) if error.session_refused() => {
+                    (Delivery::Outdated { log_time_ms: error.message.log_time_ms }, error.to_error())
+                }
                 Attempt::Refused(error) => (Delivery::Refused, error.to_error()),
                 Attempt::NotSent(error) => (Delivery::NotSent, error),
                 Attempt::Lost(reason) => {
@@ -608,6 +622,8 @@ pub(crate) struct NodeFailure {
 pub(crate) enum Delivery {
     /// The node rejected it.
     Refused,
+    /// The cluster rejected the time in its id, and would accept this one.
+    Outdated { log_time_ms: u64 },
     /// It was not sent.
     NotSent,
     /// It was sent, but no response arrived.

@@ -29,6 +29,9 @@ pub trait Backend {
     /// Which shard owns which hash range, as far as this core knows. `None`: the core does not serve yet.
     fn ring(&self) -> Option<Arc<ShardRing>>;
 
+    /// The log time, against which the deadlines of attempts are checked.
+    fn now_ms(&self) -> u64;
+
     /// Whether a shard has been without a quorum for longer than a failover takes.
     fn is_lost(&self, shard: ShardNumber) -> bool;
 

@@ -24,6 +24,7 @@ use krita_proto::frame::{FrameKind, RequestMessage};
 use krita_proto::routing::PAGE_BYTES_MAX;
 use krita_proto::sharding::ShardRing;
 use krita_proto::trace_context::TraceContext;
+use krita_proto::v1;
 use krita_runtime::Runtime;
 use prost::Message as _;
 
@@ -313,6 +314,25 @@ impl Gateway {
     /// Executes a request once, with the node's own permissions. The handler must have authorized its client.
     pub(super) async fn execute_as_node<M: RequestMessage>(&self, request: &M) -> Result<M::Reply, Failure> {
         self.executor.execute(self.backend(), &Caller::Node, request).await
+    }
+
+    /// The reply to the change with this ID, if it has been applied. The retry of a removal needs it, because it no
+    /// longer finds what it would remove.
+    pub(super) async fn recall_change(
+        &self,
+        id: Option<v1::ChangeId>,
+    ) -> Result<Option<v1::ClusterChangeReply>, Failure> {
+        if id.is_none() {
+            return Ok(None);
+        }
+        // No job has the number 0, so only a recorded ID lets this dry run succeed.
+        let trial = v1::ClusterTrial { change: Some(v1::cluster_trial::Change::CancelJob(0)) };
+        let request =
+            v1::ClusterChange { change: Some(v1::cluster_change::Change::Trial(trial)), timeout_ms: 0, id };
+        match self.execute_as_node(&request).await {
+            Err(failure) if failure.code == ErrorCode::InvalidArgument => Ok(None),
+            reply => reply.map(Some),
+        }
     }
 
     /// Which shard owns which hash range, or an error if the core does not serve yet.

@@ -14,6 +14,7 @@
 
 mod admission;
 mod aggregating;
+mod attempts;
 mod audited_sink;
 pub mod backend;
 mod batch_audit;

@@ -26,6 +26,7 @@ use krita_proto::frame::FrameKind;
 use krita_runtime::{Instant, Notify, Runtime, TaskClass};
 use prost::Message as _;
 
+use crate::attempts;
 use crate::backend::Backend;
 use crate::executor::decode_failure;
 
@@ -156,7 +157,8 @@ impl LongPolls {
             return Err(backend.not_serving());
         }
         let mut poll = LongPoll::decode(received.kind, received.body, self.running.request_timeout())?;
-        if let Some(limit) = received.limit {
+        let left = attempts::admit_message(backend, received.kind, received.body)?;
+        if let Some(limit) = received.limit.into_iter().chain(left).min() {
             poll.limit_wait(limit.saturating_sub(TRANSPORT_MARGIN));
         }
         self.authorizer.authorize_receipt(&received.caller, received.body)?;

@@ -44,7 +44,7 @@ use crate::slice_view::{Adaptation, AdaptingSink};
 use crate::survey::Listers;
 use crate::throttle::{ChargingSink, Throttle, Unread};
 use crate::version_floors::Floors;
-use crate::{Handles, long_polls, slice_view};
+use crate::{Handles, attempts, long_polls, slice_view};
 
 /// How many frames of one connection are handled before its task yields.
 const FRAMES_PER_TURN: u32 = 64;
@@ -380,6 +380,10 @@ impl<B: Backend + PeerHandler> NativeFrontEnd<B> {
         }
         if LongPoll::has_kind(frame.kind) && session.peer.is_none() {
             return self.on_long_poll(session, &frame);
+        }
+        // A forwarded request keeps its deadline, so this also covers a delay between nodes.
+        if let Err(late) = attempts::admit_message(&self.backend, frame.kind, &frame.body) {
+            return self.responder(session, &frame, false).fail(&late);
         }
         if session.old_client.is_some()
             && slice_view::applies_to(frame.kind)

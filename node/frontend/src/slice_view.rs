@@ -236,7 +236,7 @@ mod tests {
 
     #[test]
     fn old_clients_command_for_a_data_shard_is_refused_if_shards_differ_from_slices() {
-        let change = |change| v1::ClusterChange { change: Some(change), timeout_ms: 0 };
+        let change = |change| v1::ClusterChange { change: Some(change), timeout_ms: 0, id: None };
         for (ring, shard, expected) in
             [(ring(), 2, true), (ring(), 0, false), (ShardRing::plain(4), 2, false)]
         {

@@ -308,6 +308,10 @@ impl FakeBackend {
 }
 
 impl Backend for Rc<FakeBackend> {
+    fn now_ms(&self) -> u64 {
+        Management::log_time_ms(self)
+    }
+
     fn is_lost(&self, shard: ShardNumber) -> bool {
         self.lost.get() == Some(shard)
     }

@@ -22,7 +22,23 @@ use crate::{
     Reason, Setting, Shard, ShardNumber, StartChange, Version,
 };
 
-/// A validated change request.
+/// A validated `ClusterChange`.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ChangeRequest {
+    /// The goal.
+    pub change: MetaChange,
+    /// What all attempts of the request have in common; see [`crate::change_ids`].
+    pub id: Option<v1::ChangeId>,
+}
+
+impl ChangeRequest {
+    /// Decodes and validates a request.
+    pub fn from_wire(wire: v1::ClusterChange) -> Result<Self, Failure> {
+        Ok(Self { id: wire.id, change: MetaChange::from_wire(wire)? })
+    }
+}
+
+/// A validated change.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum MetaChange {
     /// Sets a setting.
@@ -125,7 +141,7 @@ impl MetaChange {
             Wire::Retire(number) => Ok(Self::Member(NodeNumber(number), MemberState::Retired)),
             Wire::Trial(trial) => {
                 let trial = trial.change.ok_or_else(|| Failure::invalid("the dry run names no change"))?;
-                let change = v1::ClusterChange { change: Some(real_change(trial)), timeout_ms: 0 };
+                let change = v1::ClusterChange { change: Some(real_change(trial)), timeout_ms: 0, id: None };
                 Ok(Self::Trial(Box::new(Self::from_wire(change)?)))
             }
             Wire::CancelJob(number) => Ok(Self::Cancel(JobNumber(number))),
@@ -374,7 +390,7 @@ mod tests {
     use crate::testing::{apply, formed};
 
     fn wire(change: Wire) -> v1::ClusterChange {
-        v1::ClusterChange { change: Some(change), timeout_ms: 0 }
+        v1::ClusterChange { change: Some(change), timeout_ms: 0, id: None }
     }
 
     fn checked(change: Wire) -> MetaChange {

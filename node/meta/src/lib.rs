@@ -4,8 +4,8 @@
 //! feature version. Only [`Command`]s, the entries of shard 0's log, change it:
 //!
 //! - **Optimistic.** Every object has a [`Version`], the index of the command that last changed it. A command names the
-//!   version that it expects, and has no effect if that differs. There are no locks or sessions: a duplicate command is
-//!   refused.
+//!   version that it expects, and has no effect if that differs. There are no locks: a duplicate command is refused,
+//!   and so is a second command for one request ([`change_ids`]).
 //! - **Deterministic.** Applying a command uses no clock, randomness or hash order, so replicas that have applied the
 //!   same entries have the same state. Times in commands are log times.
 //! - **Strict.** A replica stops at a command that it does not understand, instead of skipping it ([`wire`]). A new
@@ -44,6 +44,7 @@ mod apply_transfers;
 pub(crate) mod archive;
 pub mod change;
 pub mod change_access;
+pub mod change_ids;
 mod command;
 pub mod driver;
 pub mod events;

@@ -50,6 +50,9 @@ pub enum Refusal {
         /// The current version; 0 = absent, or never changed.
         current: Version,
     },
+    /// The id of the command's request is not new. The sender should look it up.
+    #[error("another attempt of this change may have been applied")]
+    Repeated,
     /// The cluster has not enabled the feature yet.
     #[error(
         "this requires feature version {needed}, but the cluster is at {active}: upgrade every node and check \

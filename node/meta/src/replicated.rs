@@ -74,7 +74,10 @@ impl MetaMachine {
         annotation: Option<v1::MetaAnnotation>,
     ) -> Outcome {
         let state = Arc::make_mut(&mut self.state);
-        let outcome = state.apply(index, command);
+        let outcome = match annotation.as_ref().and_then(|annotation| annotation.change) {
+            Some(record) => state.apply_once(index, command, record),
+            None => state.apply(index, command),
+        };
         if let Some(annotation) = annotation {
             state.annotate(&outcome, annotation);
         }
@@ -191,7 +194,7 @@ mod tests {
 
     #[test]
     fn entry_round_trips_and_corruption_is_detected() {
-        for annotation in [None, Some(v1::MetaAnnotation { at_ms: 5, event: None })] {
+        for annotation in [None, Some(v1::MetaAnnotation { at_ms: 5, event: None, change: None })] {
             let payload = entry_of(&set(7, 0), annotation.as_ref());
             assert_eq!(decode_entry(&payload), Ok((set(7, 0), annotation)));
             assert!(regions_of(&payload).is_empty(), "the log finds no values in it");

@@ -15,6 +15,7 @@ use prost::Message;
 
 use crate::access::{AccessRole, Token};
 use crate::archive::Archive;
+use crate::change_ids::ChangeIds;
 use crate::events::EventLog;
 use crate::feeds::{Feed, Feeds};
 use crate::hash_tags::TagSwitch;
@@ -62,13 +63,17 @@ impl From<CommandError> for SnapshotError {
 impl MetaState {
     /// The state's bytes, at most [`META_BYTES_MAX`].
     pub fn encode(&self) -> Bytes {
-        let message = v1::MetaSnapshot { events: self.events.to_wire(), ..to_wire(self) };
+        let message = v1::MetaSnapshot {
+            events: self.events.to_wire(),
+            changes: self.change_ids.to_wire(),
+            ..to_wire(self)
+        };
         let bytes = self.with_backup_records(message).encode_to_vec();
         assert!(bytes.len() <= META_BYTES_MAX, "every list is bounded");
         bytes.into()
     }
 
-    /// The state as a message, without the events and the records of restores and of the standby.
+    /// The state as a message, without the events, the ids of changes, and the records of restores and of the standby.
     pub fn to_message(&self) -> v1::MetaSnapshot {
         to_wire(self)
     }
@@ -174,6 +179,7 @@ fn to_wire(state: &MetaState) -> v1::MetaSnapshot {
         restore: None,
         standby: None,
         record_slices: 0,
+        changes: Vec::new(),
     }
 }
 
@@ -242,6 +248,8 @@ fn from_wire(m: v1::MetaSnapshot) -> Result<MetaState, SnapshotError> {
         standby: StandbyRecord::from_wire(m.standby.unwrap_or_default())
             .ok_or(SnapshotError("its standby record is invalid"))?,
         record_slices: m.record_slices,
+        change_ids: ChangeIds::from_wire(m.changes)
+            .ok_or(SnapshotError("its change ids are too many or out of order"))?,
         feeds,
         quotas: Quotas::from_wire(m.quotas).ok_or(SnapshotError("its quotas are invalid"))?,
         recent_transfers: recent_transfers.ok_or(INVALID_TRANSFER)?,

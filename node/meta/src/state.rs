@@ -9,6 +9,7 @@ use krita_raft::ReplicaId;
 
 use crate::access::{AccessRole, Token};
 use crate::archive::Archive;
+use crate::change_ids::ChangeIds;
 use crate::command::Command;
 use crate::events::EventLog;
 use crate::feeds::{Feed, Feeds};
@@ -84,6 +85,8 @@ pub struct MetaState {
     pub recent_transfers: Vec<PastTransfer>,
     /// The state of the change to hash tags.
     pub tag_switch: TagSwitch,
+    /// The ids of the latest changes.
+    pub change_ids: ChangeIds,
 }
 
 impl MetaState {
@@ -159,6 +162,7 @@ impl MetaState {
             indexes: IndexCatalog::default(),
             recent_transfers: Vec::new(),
             tag_switch: TagSwitch::default(),
+            change_ids: ChangeIds::default(),
         }
     }
 

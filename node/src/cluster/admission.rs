@@ -81,6 +81,7 @@ impl Admission {
     async fn admit(&self, shards: &impl ShardRequests, join: v1::Join) -> Result<v1::JoinReply, Failure> {
         let change = v1::ClusterChange {
             change: join.join.map(Change::Join),
+            id: None,
             timeout_ms: LEADER_TIMEOUT.as_millis() as u32,
         };
         let number = shards.send_request(&change).await?.node_number;

@@ -30,7 +30,7 @@ pub(crate) fn annotation(
         };
         reason.clone_into(&mut event.reason);
     }
-    v1::MetaAnnotation { at_ms, event }
+    v1::MetaAnnotation { at_ms, event, change: None }
 }
 
 /// Logs the event of a command, if the command took effect. The log has it even before the cluster records events.

@@ -30,7 +30,16 @@ pub(crate) trait MetaGroup {
     ///
     /// # Errors
     /// The replica is not the leader, or the outcome is unknown.
-    async fn propose_command(&self, command: &Command) -> Result<Outcome, Failure>;
+    async fn propose_command(&self, command: &Command) -> Result<Outcome, Failure> {
+        self.propose_once(command, None).await
+    }
+
+    /// Like [`Self::propose_command`]. With a record, the command is applied by [`MetaState::apply_once`].
+    async fn propose_once(
+        &self,
+        command: &Command,
+        record: Option<v1::MetaChangeRecord>,
+    ) -> Result<Outcome, Failure>;
 
     /// The free space beyond the reserve on the fullest disk that could get a replica, as the leader has observed it.
     fn least_free_bytes(&self, state: &MetaState) -> Option<u64>;

@@ -2,19 +2,21 @@
 //! data shard, so this runs on core 0.
 //!
 //! A change states its goal without versions. The leader derives a conditional command from its current state, and
-//! derives it again if the state changes before the command is applied.
+//! derives it again if the state changes before the command is applied. A change with an id is applied at most once;
+//! see `repeats`.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
+use futures_util::lock::Mutex;
 use krita_net::gossip::Health;
 use krita_node_api::context::{MetaView, RunningConfig};
 use krita_node_api::topology::view::View;
 use krita_node_base::auth::{TOKEN_RANDOM_BYTES, Token};
 use krita_node_base::failure::Failure;
 use krita_node_base::rates::Ledger;
-use krita_node_meta::change::MetaChange;
+use krita_node_meta::change::{ChangeRequest, MetaChange};
 use krita_node_meta::change_access::AccessChange;
 use krita_node_meta::permissions::Permissions;
 use krita_node_meta::planner::admission;
@@ -32,6 +34,7 @@ use prost::Message;
 use crate::cluster::host::{MetaGroup, ShardRequests};
 use crate::cluster::leader_transfers::LeaderTransfers;
 use crate::cluster::meta_leader::planning::Rebalancer;
+use crate::cluster::repeats::{self, Attempt};
 use crate::cluster::tag_driver::TagDriver;
 use crate::cluster::version_floor;
 
@@ -61,6 +64,15 @@ pub(crate) struct MetaService {
     /// Set while a node is being admitted. Nodes join one at a time, because the checks for each must see the previous
     /// admission.
     is_admitting: Cell<bool>,
+    /// Held by a rebalance from the lookup of its id until that is recorded.
+    rebalancing: Mutex<()>,
+}
+
+/// The outcome of a change that consists of one command.
+struct Committed {
+    reply: v1::ClusterChangeReply,
+    /// Another attempt has made the change.
+    is_repeated: bool,
 }
 
 impl MetaService {
@@ -75,6 +87,7 @@ impl MetaService {
             tag_driver: Rc::new(TagDriver::new(handles)),
             rates: RefCell::default(),
             is_admitting: Cell::new(false),
+            rebalancing: Mutex::new(()),
         }
     }
 
@@ -119,17 +132,24 @@ impl MetaService {
     pub(crate) async fn change(
         &self,
         host: &(impl MetaGroup + ShardRequests),
-        mut change: MetaChange,
+        ChangeRequest { mut change, id }: ChangeRequest,
     ) -> Result<v1::ClusterChangeReply, Failure> {
         let mut secret = self.generate_secret(&mut change);
         let reply = match change {
-            MetaChange::Rebalance { dry_run } => self.rebalancer.rebalance(host, dry_run).await?,
+            MetaChange::Rebalance { dry_run: true } => self.rebalancer.rebalance(host, true).await?,
+            MetaChange::Rebalance { dry_run: false } => self.rebalance(host, id).await?,
             MetaChange::AdvanceVersions(floor) => {
                 version_floor::advance(host, floor).await?;
                 reply_of(Effect::Changed)
             }
             MetaChange::Setting(Setting::HashTags, 1) => {
-                self.tag_driver.enable(host, async || self.commit(host, &change).await).await?
+                let start = async || Ok(self.commit_once(host, &change, id).await?.reply);
+                let reply = self.tag_driver.enable(host, start).await?;
+                // Even a request that only found the check in progress must not start it again after a cancellation.
+                if let Attempt::First(Some(record)) = self.recall(host, id)? {
+                    repeats::record(host, record).await?;
+                }
+                reply
             }
             MetaChange::ReportRates(report) => {
                 let (_, state) = host
@@ -141,26 +161,35 @@ impl MetaService {
             }
             MetaChange::Lead(shard, node) => {
                 self.leader_transfers.check_target(node)?;
-                let reply = self.commit(host, &change).await?;
+                let reply = self.commit_once(host, &change, id).await?.reply;
+                // This moves the leadership to the current preferred leader, so a late attempt undoes nothing.
                 let has_moved = self.leader_transfers.complete(host, shard).await?;
                 v1::ClusterChangeReply { changed: reply.changed || has_moved, ..reply }
             }
 
             MetaChange::Join(_) => self.admit(host, &change).await?,
             MetaChange::Trial(_) => {
-                let reply = self.commit(host, &change).await?;
-                self.check_disk_space(host, &change).await?;
+                let Committed { reply, is_repeated } = self.commit_once(host, &change, id).await?;
+                if !is_repeated {
+                    self.check_disk_space(host, &change).await?;
+                }
                 reply
             }
             MetaChange::Access(ref access) => {
-                let reply = self.commit(host, &change).await?;
+                let Committed { reply, is_repeated } = self.commit_once(host, &change, id).await?;
                 // Such a token needs a unique digest, but no secret authenticates as it.
                 if host.local_state().is_some_and(|(state, _)| access.is_for_jwts(&state)) {
                     secret = None;
                 }
+                if is_repeated && secret.is_some() {
+                    return Err(Failure::unknown_outcome(
+                        "another attempt has made this change, and only its response has the secret: rotate the token \
+                         to get a new one",
+                    ));
+                }
                 reply
             }
-            change => self.commit(host, &change).await?,
+            change => self.commit_once(host, &change, id).await?.reply,
         };
         let local = host.local_state();
         Ok(v1::ClusterChangeReply {
@@ -196,12 +225,52 @@ impl MetaService {
         Ok(v1::BackupStepReply { state: Some(state), ..Default::default() })
     }
 
-    /// Executes a change that consists of one command.
+    /// Starts the steps of a new plan. They are several commands, so the id is recorded after the last.
+    async fn rebalance(
+        &self,
+        group: &impl MetaGroup,
+        id: Option<v1::ChangeId>,
+    ) -> Result<v1::ClusterChangeReply, Failure> {
+        let _turn = self.rebalancing.lock().await;
+        // No command will check the id, so the lookup must see the records of earlier leaders.
+        if id.is_some() {
+            group.read_barrier(self.runtime.now() + BARRIER_TIMEOUT).await?;
+        }
+        let record = match self.recall(group, id)? {
+            Attempt::First(record) => record,
+            Attempt::Repeated(reply) => return Ok(reply),
+        };
+        let reply = self.rebalancer.rebalance(group, false).await?;
+        if let Some(record) = record {
+            repeats::record(group, v1::MetaChangeRecord { changed: reply.changed, ..record }).await?;
+        }
+        Ok(reply)
+    }
+
+    fn recall(&self, group: &impl MetaGroup, id: Option<v1::ChangeId>) -> Result<Attempt, Failure> {
+        let (_, state) =
+            group.leader_state().ok_or_else(|| Failure::unavailable("the leader of shard 0 has changed"))?;
+        repeats::recall(&state, id, self.clock.now_ms())
+    }
+
+    /// Executes a change that consists of one command, and has no id.
     pub(super) async fn commit(
         &self,
         group: &impl MetaGroup,
         change: &MetaChange,
     ) -> Result<v1::ClusterChangeReply, Failure> {
+        Ok(self.commit_once(group, change, None).await?.reply)
+    }
+
+    /// Executes a change that consists of one command, unless another attempt with this id has done so.
+    async fn commit_once(
+        &self,
+        group: &impl MetaGroup,
+        change: &MetaChange,
+        id: Option<v1::ChangeId>,
+    ) -> Result<Committed, Failure> {
+        let (is_trial, first) =
+            (matches!(change, MetaChange::Trial(..)), |reply| Committed { reply, is_repeated: false });
         let mut last = Failure::unavailable("the cluster metadata changed concurrently too often: retry");
         let feature_deadline = self.runtime.now() + FEATURE_TIMEOUT;
         let (mut attempts, mut is_confirmed) = (0, false);
@@ -209,6 +278,10 @@ impl MetaService {
             let (_, state) = group
                 .leader_state()
                 .ok_or_else(|| Failure::unavailable("the leader of shard 0 has changed"))?;
+            let record = match repeats::recall(&state, id, self.clock.now_ms())? {
+                Attempt::First(record) => record.filter(|_| !is_trial),
+                Attempt::Repeated(reply) => return Ok(Committed { reply, is_repeated: true }),
+            };
             // Skip these checks if the cluster name is wrong, because the command's own rejection is then the more
             // useful error.
             if let MetaChange::Join(join) = change
@@ -225,7 +298,14 @@ impl MetaService {
                     is_confirmed = true;
                     continue;
                 }
-                return Ok(v1::ClusterChangeReply::default());
+                // There may be something to change by the time that a late attempt arrives.
+                if let Some(record) = record
+                    && !repeats::record(group, record).await?
+                {
+                    attempts += 1;
+                    continue;
+                }
+                return Ok(first(v1::ClusterChangeReply::default()));
             };
             if let Command::StartTransfer(StartTransfer { plan: TransferPlan::Split { node, .. }, .. }) =
                 &mut command
@@ -239,7 +319,7 @@ impl MetaService {
                 };
                 *node = resharding::emptiest_node(&state, is_healthy).unwrap_or(*node);
             }
-            if matches!(change, MetaChange::Trial(..)) {
+            if is_trial {
                 let apply = |()| MetaState::clone(&state).apply(state.applied_index() + 1, &command);
                 let tried = state.check_proposal(&command).and_then(apply);
                 tried.map_err(|refusal| refused(&refusal))?;
@@ -247,10 +327,12 @@ impl MetaService {
                 if let Command::StartTransfer(start) = &command {
                     reply.steps = resharding::steps(&state, start);
                 }
-                return Ok(reply);
+                return Ok(first(reply));
             }
-            match group.propose_command(&command).await? {
-                Ok(effect) => return Ok(reply_of(effect)),
+            match group.propose_once(&command, record).await? {
+                Ok(effect) => return Ok(first(reply_of(effect))),
+                // The next round finds the id. That happens at most once, so it need not count as an attempt.
+                Err(Refusal::Repeated) => {}
                 Err(refusal @ Refusal::Version { .. }) => {
                     last = refused(&refusal);
                     attempts += 1;

@@ -54,6 +54,7 @@ pub(crate) mod recent_metrics;
 pub(crate) mod recovery;
 pub(crate) mod refresh;
 pub(crate) mod rejoin;
+mod repeats;
 pub(crate) mod reports;
 pub(crate) mod scrape;
 pub(crate) mod status;

@@ -62,7 +62,8 @@ impl<H: ShardRequests> RateReporter<H> {
             return pause;
         }
         let report = v1::RateReport { node_number: cluster.node_number, tokens };
-        let change = v1::ClusterChange { change: Some(Change::ReportRates(report)), timeout_ms: TIMEOUT_MS };
+        let change =
+            v1::ClusterChange { change: Some(Change::ReportRates(report)), timeout_ms: TIMEOUT_MS, id: None };
         match self.shards.send_request(&change).await {
             Ok(reply) => {
                 record(None);

@@ -57,6 +57,7 @@ impl<H: ShardRequests> Reporter<H> {
             let change = v1::ClusterChange {
                 change: Some(Change::Describe(node_to_wire(&self.description))),
                 timeout_ms: DESCRIBE_TIMEOUT.as_millis() as u32,
+                id: None,
             };
             if let Err(failure) = self.shards.send_request(&change).await {
                 tracing::debug!(

@@ -113,11 +113,16 @@ impl MetaGroup for Rc<Core> {
         self.replicas.task_failures().record(self.runtime.now(), action, Some(shard.0), error);
     }
 
-    async fn propose_command(&self, command: &Command) -> Result<Outcome, Failure> {
+    async fn propose_once(
+        &self,
+        command: &Command,
+        record: Option<v1::MetaChangeRecord>,
+    ) -> Result<Outcome, Failure> {
         let now = self.runtime.now();
         let (gossip, now_ms) = (self.meta.gossip_view(), self.clock.now_ms());
         let propose = |replica: &mut Replica| {
             let annotation = events::annotation(replica.machine().meta_state()?, &gossip, command, now_ms);
+            let annotation = v1::MetaAnnotation { change: record, ..annotation };
             let outcome = replica.proposer().propose_meta(now, command, &annotation, now + PROPOSE_TIMEOUT);
             Some((outcome, annotation.event))
         };

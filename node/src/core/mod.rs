@@ -280,6 +280,7 @@ impl Core {
                 meta: meta.clone(),
                 metrics: metrics.clone(),
                 router: router.clone(),
+                stages: stages.clone(),
             }),
             replicas,
             clock,

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use krita_node_api::context::MetaView;
 use krita_node_api::metrics::CoreMetrics;
-use krita_node_api::request::{ClientRequest, ShardRequest, request_id};
+use krita_node_api::request::{ShardRequest, Write};
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_node_replica::context::{LogClock, ReplicaSet};
@@ -14,11 +14,11 @@ use krita_node_replica::replica::subscriptions::Subscription;
 use krita_proto::frame::FrameKind;
 use krita_proto::placement::KeyPlacement;
 use krita_proto::sharding::ShardNumber;
-use krita_proto::v1;
-use krita_runtime::{Notify, Runtime};
+use krita_runtime::{Instant, Notify, Runtime};
 
 use crate::changes::waiters::Host;
 use crate::core::router::RouterHandle;
+use crate::writes::Stages;
 
 /// The [`Host`] of a real core.
 #[derive(Clone)]
@@ -29,6 +29,7 @@ pub(crate) struct WaiterHost {
     pub(super) meta: Rc<MetaView>,
     pub(super) metrics: Rc<CoreMetrics>,
     pub(super) router: Rc<RouterHandle>,
+    pub(super) stages: Rc<Stages>,
 }
 
 impl Host for WaiterHost {
@@ -66,12 +67,13 @@ impl Host for WaiterHost {
         self.replicas.inspect(shard, |replica| replica.subscriptions().subscribe(key.clone(), wake.clone()))
     }
 
-    fn has_outcome(&self, shard: ShardNumber, key: &[u8], id: &v1::RequestId) -> bool {
-        let request = ClientRequest { id: request_id(id), ..ClientRequest::default() };
-        let anchor = self.replicas.placement(shard).position(key);
-        self.replicas
-            .inspect(shard, |replica| replica.state().remembered(anchor, request).is_some())
-            .unwrap_or(false)
+    async fn await_outcome(
+        &self,
+        shard: ShardNumber,
+        write: &Write,
+        deadline: Instant,
+    ) -> Result<bool, Failure> {
+        self.stages.deduplicator.await_outcome(shard, write, deadline).await
     }
 
     fn placement(&self, shard: ShardNumber) -> KeyPlacement {

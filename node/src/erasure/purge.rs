@@ -147,7 +147,7 @@ impl Purge<'_> {
         if state()?.has_deleted_prefixes() {
             let erase = v1::MetaRangeDeletion { erase_prefixes: true, ..Default::default() };
             let change = Some(v1::cluster_change::Change::RangeDeleted(erase));
-            host.send_request(&v1::ClusterChange { change, timeout_ms: 0 }).await?;
+            host.send_request(&v1::ClusterChange { change, timeout_ms: 0, id: None }).await?;
             self.barrier().await?;
         }
         Ok(state()?.applied_index())

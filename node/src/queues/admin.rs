@@ -34,6 +34,7 @@ use krita_runtime::{Instant, Runtime, join_all};
 use prost::Message as _;
 
 use crate::queues::Requests;
+use crate::queues::settings_cursor::SettingsCursor;
 use crate::queues::store::decode_job;
 
 /// How long, and at what interval, a request is retried while its shard has no leader.
@@ -42,6 +43,9 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(25);
 
 /// The timeout of one check of a queue's depth.
 const DEPTH_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// For how long the cursor of a change of settings is valid. A request with an older one returns a new one.
+const SETTINGS_CURSOR_MS: u64 = 20_000;
 
 /// The number of queues that a listing inspects at a time.
 const QUEUES_AT_ONCE: usize = 16;
@@ -180,6 +184,15 @@ impl<Q: Requests> Administrator<Q> {
 
     /// Commits a transaction of the node itself.
     pub(super) async fn transact(&self, operations: Vec<Kind>, deadline: Instant) -> Result<(), Failure> {
+        self.transact_once(operations, None, deadline).await
+    }
+
+    async fn transact_once(
+        &self,
+        operations: Vec<Kind>,
+        request_id: Option<v1::RequestId>,
+        deadline: Instant,
+    ) -> Result<(), Failure> {
         let operations: Vec<_> =
             operations.into_iter().map(|kind| v1::Operation { operation: Some(kind) }).collect();
         let anchor = for_routing(&operations).map_err(invalid)?.iter().find_map(v1::Operation::key).cloned();
@@ -191,6 +204,7 @@ impl<Q: Requests> Administrator<Q> {
                 shard,
                 position,
                 operations: operations.clone(),
+                request_id,
                 timeout_ms,
                 ..Default::default()
             })
@@ -251,14 +265,7 @@ impl<Q: Requests> Administrator<Q> {
         deadline: Instant,
     ) -> Result<v1::ChangeQueueReply, Failure> {
         let action = &match change {
-            Change::Configure(changed) => {
-                let settings =
-                    self.configure(queue, *changed, deadline).await?.or(v1::QueueSettings::DEFAULTS);
-                if changed.max_depth.is_some() {
-                    self.enforce_depth(queue, settings.max_depth()).await;
-                }
-                return Ok(v1::ChangeQueueReply { settings: Some(settings), ..Default::default() });
-            }
+            Change::Configure(changed) => return self.configure(queue, *changed, cursor, deadline).await,
             Change::Redrive(redrive) => Action::Redrive(redrive.clone()),
             Change::Purge(purge) => Action::Purge(*purge),
         };
@@ -324,35 +331,82 @@ impl<Q: Requests> Administrator<Q> {
         self.retry(deadline, |timeout_ms| Ok(v1::QueuePartition { timeout_ms, ..request.clone() })).await
     }
 
-    /// Merges `changed` into the stored settings, and writes the result to all partitions atomically.
+    /// Merges `changed` into the stored settings. If the request has a cursor that is no longer current, or asks for
+    /// one, it only returns a new cursor: this attempt may be a late one, and only its client knows.
     async fn configure(
         &self,
         queue: &str,
         changed: v1::QueueSettings,
+        cursor: &str,
         deadline: Instant,
-    ) -> Result<v1::QueueSettings, Failure> {
-        let keys: Vec<Bytes> = Layout::all(queue).map(|layout| layout.key(Area::Settings, "")).collect();
-        while self.runtime.now() < deadline {
-            let get = |timeout_ms| Ok(v1::Get { key: keys[0].clone(), timeout_ms, ..Default::default() });
-            let stored = self.retry(deadline, get).await?;
-            let before = v1::QueueSettings::decode(stored.value).ok().filter(|before| before.check().is_ok());
-            let settings = changed.or(before.unwrap_or_default());
-            let unchanged =
-                v1::Condition { condition: Some(v1::condition::Condition::IfVersion(stored.version)) };
-            let (value, mut condition) = (Bytes::from(settings.encode_to_vec()), Some(unchanged));
-            let puts = keys.iter().map(|key| {
-                Kind::Put(v1::OperationPut {
-                    key: key.clone(),
-                    value: value.clone(),
-                    condition: condition.take(),
-                })
-            });
-            match self.transact(puts.collect(), deadline).await {
-                Err(failure) if failure.code == ErrorCode::ConditionFailed => {}
-                result => return result.map(|()| settings),
+    ) -> Result<v1::ChangeQueueReply, Failure> {
+        let mut base = match cursor {
+            "" | START_CURSOR => None,
+            cursor => Some(SettingsCursor::decode(cursor).ok_or_else(invalid_cursor)?),
+        };
+        let mut now_ms = self.clock.now_ms();
+        let reply = |settings: v1::QueueSettings| v1::ChangeQueueReply {
+            settings: Some(settings.or(v1::QueueSettings::DEFAULTS)),
+            ..Default::default()
+        };
+        loop {
+            if let Some(base) = base {
+                let settings = changed.or(base.settings);
+                match self.write_settings(queue, settings, base, deadline).await {
+                    Ok(()) if changed.max_depth.is_none() => return Ok(reply(settings)),
+                    Ok(()) => {
+                        // A late attempt succeeds too, so the limit that it has written may no longer hold.
+                        let current =
+                            self.read_settings(queue, deadline).await.map_or(settings, |it| it.settings);
+                        self.enforce_depth(queue, current.or(v1::QueueSettings::DEFAULTS).max_depth()).await;
+                        return Ok(reply(settings));
+                    }
+                    Err(failure) if failure.code == ErrorCode::ConditionFailed => {}
+                    // The shard has rejected the session.
+                    Err(failure) if failure.log_time_ms != 0 => now_ms = failure.log_time_ms,
+                    Err(failure) => return Err(failure),
+                }
             }
+            let current = self.read_settings(queue, deadline).await?;
+            if !cursor.is_empty() {
+                let (session, register_until_ms) =
+                    (self.runtime.random_u64().max(1), now_ms + SETTINGS_CURSOR_MS);
+                let cursor = SettingsCursor { session, register_until_ms, ..current }.encode();
+                return Ok(v1::ChangeQueueReply { more: true, cursor, ..reply(current.settings) });
+            }
+            base = Some(current);
         }
-        Err(Failure::deadline())
+    }
+
+    /// The stored settings, as a cursor without a request id.
+    async fn read_settings(&self, queue: &str, deadline: Instant) -> Result<SettingsCursor, Failure> {
+        let key = Layout::new(queue, 0).key(Area::Settings, "");
+        let get = |timeout_ms| Ok(v1::Get { key: key.clone(), timeout_ms, ..Default::default() });
+        let v1::GetReply { value, version, .. } = self.retry(deadline, get).await?;
+        let settings = v1::QueueSettings::decode(value).ok().filter(|settings| settings.check().is_ok());
+        Ok(SettingsCursor {
+            settings: settings.unwrap_or_default(),
+            version,
+            session: 0,
+            register_until_ms: 0,
+        })
+    }
+
+    /// Writes settings to all partitions atomically, unless they have changed since `base`.
+    async fn write_settings(
+        &self,
+        queue: &str,
+        settings: v1::QueueSettings,
+        base: SettingsCursor,
+        deadline: Instant,
+    ) -> Result<(), Failure> {
+        let unchanged = v1::Condition { condition: Some(v1::condition::Condition::IfVersion(base.version)) };
+        let (value, mut condition) = (Bytes::from(settings.encode_to_vec()), Some(unchanged));
+        let puts = Layout::all(queue).map(|layout| {
+            let key = layout.key(Area::Settings, "");
+            Kind::Put(v1::OperationPut { key, value: value.clone(), condition: condition.take() })
+        });
+        self.transact_once(puts.collect(), base.request_id(), deadline).await
     }
 
     async fn list(

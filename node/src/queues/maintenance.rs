@@ -22,7 +22,7 @@ use crate::queues::store::{Cursor, Item, Store};
 /// only a job that is kept.
 const JOB_AREAS: [Area; 5] = [Area::Blocked, Area::New, Area::Ready, Area::Delayed, Area::Claimed];
 
-/// The areas without jobs: those that the deletion of a queue always empties, and those that kept jobs need.
+/// The areas without jobs: those that the deletion of a queue empties up to its bound, and those that kept jobs need.
 const OTHER_AREAS: [Area; 4] = [Area::Deduplication, Area::Settings, Area::Full, Area::Paused];
 const DEPENDENT_AREAS: [Area; 5] = [Area::Group, Area::Index, Area::Id, Area::Edit, Area::Alias];
 
@@ -96,7 +96,7 @@ pub(super) async fn purge(
     let (store, mut progress) = (partition.store, Progress::default());
     let mut deduplication_ids = Cursor::new(store.layout.range(Area::Deduplication, ""), 1);
     let has_deduplication = deduplication_ids.peek(store).await?.is_some();
-    let (mut has_kept, mut has_blocked) = (false, false);
+    let (mut has_kept, mut has_blocked, mut has_later_use, mut has_deleted) = (false, false, false, false);
     for area in areas_of(scope) {
         if has_kept && DEPENDENT_AREAS.contains(&area) {
             continue;
@@ -122,10 +122,12 @@ pub(super) async fn purge(
                     (has_kept, has_blocked) = (true, has_blocked || area == Area::Blocked);
                     continue;
                 }
-                // A job that is kept may hold this id.
-                if area == Area::Deduplication && has_kept && item.version >= before_version {
+                // These belong to the next queue with this name, if the request is a late attempt.
+                if OTHER_AREAS.contains(&area) && item.version >= before_version {
+                    has_later_use |= area == Area::Settings;
                     continue;
                 }
+                has_deleted = true;
                 allowance.spend(None);
                 jobs += u64::from(has_jobs);
                 // A stale front would distort the counts once blocked jobs are released. A current one costs a scan.
@@ -156,9 +158,14 @@ pub(super) async fn purge(
         }
     }
     if scope == v1::PurgeScope::Queue && !has_kept {
+        // A partition registers itself in the background, so even the deleted queue may have done so after the bound.
+        let registration = store.get(store.layout.registration()).await?;
+        has_later_use |= !has_deleted && registration.is_some_and(|it| it.version >= before_version);
         let mut plan = partition.plan()?;
         plan.counts = v1::QueueCounts::default();
-        plan.write(store.layout.registration(), Action::Delete, None);
+        if !has_later_use {
+            plan.write(store.layout.registration(), Action::Delete, None);
+        }
         partition.commit(plan).await?;
     }
     Ok(progress)

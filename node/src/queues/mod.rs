@@ -60,6 +60,7 @@ mod partition;
 mod plan;
 mod receivers;
 mod service;
+mod settings_cursor;
 mod store;
 #[cfg(test)]
 mod tests;

@@ -59,6 +59,10 @@ impl Router for Core {
 }
 
 impl Backend for CoreBackend {
+    fn now_ms(&self) -> u64 {
+        self.clock.now_ms()
+    }
+
     fn is_lost(&self, shard: ShardNumber) -> bool {
         let (view, now) = (self.meta.gossip_view(), self.runtime.now());
         self.replicas.cluster().is_some_and(|cluster| super::failover::is_lost(&cluster, &view, shard, now))

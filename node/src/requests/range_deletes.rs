@@ -44,7 +44,7 @@ pub(super) fn serve(core: &Rc<Core>, request: Rc<RangeDelete>, timeout: Duration
 /// Records a range delete as an event, or else in this node's log.
 async fn record(core: &Core, deletion: v1::MetaRangeDeletion) {
     let change = Some(v1::cluster_change::Change::RangeDeleted(deletion.clone()));
-    let change = v1::ClusterChange { change, timeout_ms: 0 };
+    let change = v1::ClusterChange { change, timeout_ms: 0, id: None };
     if core.meta.feature() < Feature::RangeDeleteEvents.version() || core.router.ask(&change).await.is_err() {
         let v1::MetaRangeDeletion { caller, start, deleted, complete, before_ms, .. } = deletion;
         let (key, restore_at) = (start.escape_ascii(), format_time_ms(before_ms));

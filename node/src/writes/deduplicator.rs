@@ -145,6 +145,20 @@ impl Deduplicator {
         self.replicas.inspect(shard, remembered).ok_or_else(closed)
     }
 
+    /// Waits for the other copies of a write, and returns whether one has left an outcome. The caller must have dropped
+    /// its registration.
+    pub(crate) async fn await_outcome(
+        &self,
+        shard: ShardNumber,
+        write: &Write,
+        deadline: Instant,
+    ) -> Result<bool, Failure> {
+        let placement = self.replicas.placement(shard);
+        let Some(identity) = write.identity(placement) else { return Ok(false) };
+        self.await_copies(shard, identity, deadline).await?;
+        Ok(self.outcome(shard, write.request(placement), write.anchor(placement)).await?.is_some())
+    }
+
     /// Decides the response to a request that the leader will not propose. That is the outcome of another copy if there
     /// is one, or an unknown outcome if such a copy is still in flight at the deadline. Only otherwise is it `failure`.
     ///

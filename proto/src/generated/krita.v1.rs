@@ -1557,8 +1557,8 @@ pub struct OperationExtend {
     pub visibility_ms: u32,
 }
 /// Claims jobs, and waits if none is ready. Any node serves it. It is a long poll, and returns as soon as it has a job.
-/// It is safe to repeat: the jobs of a lost reply are delivered again after their visibility timeout. Requires read and
-/// write permission on the queue.
+/// The jobs of a lost reply are delivered again after their visibility timeout, unless the request is withdrawn.
+/// Requires read and write permission on the queue.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReceiveJobs {
     #[prost(bytes = "bytes", tag = "1")]
@@ -1582,6 +1582,10 @@ pub struct ReceiveJobs {
     /// A new random number, with which `ChangeQueue.withdraw` can undo this request; 0 = none.
     #[prost(uint64, tag = "7")]
     pub receive_id: u64,
+    /// The log time at which the caller stops waiting for this attempt; 0 = unknown. The wait ends before then. A request
+    /// that arrives later fails with UNAVAILABLE, and with the node's time in `Error.log_time_ms`.
+    #[prost(uint64, tag = "8")]
+    pub attempt_deadline_ms: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReceiveJobsReply {
@@ -1720,7 +1724,8 @@ pub struct PeekJobsReply {
     #[prost(string, tag = "2")]
     pub cursor: ::prost::alloc::string::String,
 }
-/// Changes a queue. Any node serves it. It is safe to repeat. Requires read and write permission on the queue.
+/// Changes a queue. Any node serves it. With `cursor_first`, a request is safe to repeat. Requires read and write
+/// permission on the queue.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ChangeQueue {
     #[prost(bytes = "bytes", tag = "1")]
@@ -1728,8 +1733,7 @@ pub struct ChangeQueue {
     /// Timeout in milliseconds; 0 = the server's default.
     #[prost(uint32, tag = "5")]
     pub timeout_ms: u32,
-    /// Continues a redrive or a purge: the cursor of the previous reply. Empty = the jobs that exist when this request
-    /// arrives.
+    /// Continues the change: the cursor of the previous reply. Empty = the jobs that exist when this request arrives.
     #[prost(string, tag = "6")]
     pub cursor: ::prost::alloc::string::String,
     /// Instead of a change: the `receive_id` of a ReceiveJobs whose reply the caller will not use. It claims no more jobs,
@@ -1737,7 +1741,8 @@ pub struct ChangeQueue {
     #[prost(uint64, tag = "7")]
     pub withdraw: u64,
     /// If `cursor` is empty, only return a cursor for the jobs that exist now, so that no retry of the redrive or purge
-    /// includes later ones. Releases before 0.3.0 know this option only as the cursor "start".
+    /// includes later ones. The cursor of `configure` applies the change at most once. Releases before 0.3.0 know this
+    /// option only as the cursor "start".
     #[prost(bool, tag = "8")]
     pub cursor_first: bool,
     #[prost(oneof = "change_queue::Change", tags = "2, 3, 4")]
@@ -1773,10 +1778,10 @@ pub struct ChangeQueueReply {
     /// The number of jobs that this request redrove or deleted.
     #[prost(uint64, tag = "1")]
     pub jobs: u64,
-    /// The request ran out of time: send it again to continue.
+    /// The change is not complete: send the request again to continue.
     #[prost(bool, tag = "2")]
     pub more: bool,
-    /// After `configure`: the new settings. Every field is set.
+    /// After `configure`: the new settings, or with `more` the current ones. Every field is set.
     #[prost(message, optional, tag = "3")]
     pub settings: ::core::option::Option<QueueSettings>,
     /// With `more`, if the request had or asked for a cursor: that of the next request. Empty below feature version 21.
@@ -1904,9 +1909,9 @@ pub struct Error {
     /// The shard's leader, if this node knows it.
     #[prost(message, optional, tag = "6")]
     pub hint: ::core::option::Option<ServedBy>,
-    /// UNKNOWN_OUTCOME only. If nonzero, the shard rejected the session and *this* attempt was not applied, although
-    /// an earlier one may have been; the value is the shard's log time, which the client can use to open a new
-    /// session. If 0, this attempt may have been applied.
+    /// UNKNOWN_OUTCOME: if nonzero, the shard rejected the session and *this* attempt was not applied, although an
+    /// earlier one may have been; the value is the shard's log time, which the client can use to open a new session. If 0,
+    /// this attempt may have been applied. UNAVAILABLE: the node's log time, if the attempt arrived after its deadline.
     #[prost(uint64, tag = "7")]
     pub log_time_ms: u64,
     /// DEADLINE_EXCEEDED or OVERLOADED: the request failed while it waited for a lock on the key or range of
@@ -2200,6 +2205,9 @@ pub struct ShardOrder {
     /// ranges. Since feature version 22.
     #[prost(fixed64, optional, tag = "10")]
     pub drop_lost: ::core::option::Option<u64>,
+    /// As in ReceiveJobs.
+    #[prost(uint64, tag = "20")]
+    pub attempt_deadline_ms: u64,
     #[prost(oneof = "shard_order::Action", tags = "3, 4, 5, 6, 7, 9")]
     pub action: ::core::option::Option<shard_order::Action>,
 }
@@ -4384,6 +4392,31 @@ pub struct MetaAnnotation {
     /// The event to store if the command takes effect.
     #[prost(message, optional, tag = "2")]
     pub event: ::core::option::Option<ClusterEvent>,
+    /// The command is refused unless this id is new, and otherwise adds its effect to the record. From feature version 23.
+    #[prost(message, optional, tag = "3")]
+    pub change: ::core::option::Option<MetaChangeRecord>,
+}
+/// Identifies one change of the cluster metadata, in all its attempts.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChangeId {
+    /// About the log time of the first attempt. Shard 0 remembers the 1,024 ids with the latest times. It rejects an
+    /// earlier id, and one that is over 30 s ahead, with UNKNOWN_OUTCOME and a valid time in `Error.log_time_ms`.
+    #[prost(uint64, tag = "1")]
+    pub time_ms: u64,
+    #[prost(fixed64, tag = "2")]
+    pub random: u64,
+}
+/// The outcome of a change with an id. The fields are those of ChangeId and ClusterChangeReply.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MetaChangeRecord {
+    #[prost(uint64, tag = "1")]
+    pub time_ms: u64,
+    #[prost(fixed64, tag = "2")]
+    pub random: u64,
+    #[prost(bool, tag = "3")]
+    pub changed: bool,
+    #[prost(uint64, tag = "4")]
+    pub job: u64,
 }
 /// The cluster's events in a snapshot.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4516,6 +4549,9 @@ pub struct MetaSnapshot {
     /// cluster keeps that of its source, so that a retry finds its record.
     #[prost(uint32, tag = "72")]
     pub record_slices: u32,
+    /// Sorted by id. Not in the reply to a read. From feature version 23.
+    #[prost(message, repeated, tag = "100")]
+    pub changes: ::prost::alloc::vec::Vec<MetaChangeRecord>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MetaMember {
@@ -4839,13 +4875,17 @@ pub struct NodeRoundTrip {
     #[prost(uint32, tag = "3")]
     pub round_trip_us: u32,
 }
-/// Changes the cluster metadata. After any error other than UNKNOWN_OUTCOME, nothing was changed. After
-/// UNKNOWN_OUTCOME it is safe to retry: a running job is not started twice. Nodes are identified by node number.
+/// Changes the cluster metadata. After any error other than UNKNOWN_OUTCOME, this attempt has changed nothing. Nodes are
+/// identified by node number.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ClusterChange {
     /// Timeout in milliseconds; 0 = the server's default.
     #[prost(uint32, tag = "15")]
     pub timeout_ms: u32,
+    /// At most one request with this id is applied, and the others get its `changed` and `job`, even if they are dry runs.
+    /// It has no effect below feature version 23.
+    #[prost(message, optional, tag = "100")]
+    pub id: ::core::option::Option<ChangeId>,
     #[prost(
         oneof = "cluster_change::Change",
         tags = "1, 90, 2, 3, 4, 5, 11, 6, 7, 8, 9, 10, 12, 13, 14, 16, 17, 18, 19, 20, 21, 48, 49, 22, 23, 24, 52, 25, 26, 27, 44, 45, 28, 29, 30, 31, 40, 41, 70"
@@ -5208,6 +5248,9 @@ pub struct BackupStep {
     /// Timeout in milliseconds; 0 = the server's default.
     #[prost(uint32, tag = "15")]
     pub timeout_ms: u32,
+    /// As in ReceiveJobs.
+    #[prost(uint64, tag = "20")]
+    pub attempt_deadline_ms: u64,
     #[prost(oneof = "backup_step::Step", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10")]
     pub step: ::core::option::Option<backup_step::Step>,
 }

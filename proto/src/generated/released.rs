@@ -214,6 +214,13 @@ pub struct ListIndexesReply {
 }
 convert_message!(ListIndexesReply { indexes: repeated });
 frame_message!(ListIndexesReply);
+/// The released shape of [`crate::v1::MetaAnnotation`].
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MetaAnnotation {
+    #[prost(uint64, tag = "1")] pub at_ms: u64,
+    #[prost(message, optional, tag = "2")] pub event: Option<ClusterEvent>,
+}
+convert_message!(MetaAnnotation { at_ms, event });
 /// The released shape of [`crate::v1::MetaCommand`].
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MetaCommand {

@@ -65,7 +65,7 @@ fn records_of_shard_0_keep_their_encoding() {
     };
     check::<_, frozen::MetaSnapshot>(snapshot, b"\x08\x01\xb2\x04\0\xba\x04\0\xc0\x04\x08");
     let change = Some(v1::cluster_change::Change::RangeDeleted(Default::default()));
-    check::<_, frozen::ClusterChange>(v1::ClusterChange { change, timeout_ms: 0 }, b"\xb2\x04\0");
+    check::<_, frozen::ClusterChange>(v1::ClusterChange { change, timeout_ms: 0, id: None }, b"\xb2\x04\0");
 }
 
 #[test]

@@ -106,8 +106,11 @@ impl Sites {
     }
 
     fn change(&self, change: Change) {
-        let response =
-            self.call(Request::ClusterChange(v1::ClusterChange { change: Some(change), timeout_ms: 0 }));
+        let response = self.call(Request::ClusterChange(v1::ClusterChange {
+            change: Some(change),
+            timeout_ms: 0,
+            id: None,
+        }));
         assert!(matches!(response, Response::ClusterChange(_)), "{response:?}");
     }
 

@@ -12,7 +12,8 @@ impl Client {
     /// Executes a step. `standby_epoch` is 0 unless the caller has taken over the standby record.
     #[doc(hidden)]
     pub async fn backup_step(&self, step: Step, standby_epoch: u64) -> Result<v1::BackupStepReply> {
-        let request = Request::BackupStep(v1::BackupStep { step: Some(step), standby_epoch, timeout_ms: 0 });
+        let request =
+            Request::BackupStep(v1::BackupStep { step: Some(step), standby_epoch, ..Default::default() });
         let position = request.route().position(KeyPlacement::WholeKey).unwrap_or(0);
         let mut call = self.call(CallKind::Read, None);
         let slice =

@@ -10,8 +10,10 @@ use krita_proto::released::v1;
 use krita_proto::v1::ErrorOutcome;
 
 use crate::core::Timestamp;
+use crate::core::abandoned::{self, Remedy};
 use crate::core::message::ServerError;
 use crate::core::retry::{RetryPolicy, milliseconds};
+use crate::core::wire::{self, Request, Response};
 use crate::error::{Detail, Error};
 
 /// The number of consecutive redirects that are followed without a backoff. Further redirects suggest that the nodes
@@ -142,6 +144,10 @@ pub struct Call {
     last: Option<Error>,
     /// Appended to the error of a request that waited for a lock.
     contention_advice: Option<&'static str>,
+    /// What the latest attempt needs if it is abandoned.
+    remedy: Remedy,
+    /// The reply to an acquire whose request id is being settled.
+    refusal: Option<Box<wire::AcquireReply>>,
 }
 
 impl Call {
@@ -166,6 +172,8 @@ impl Call {
             is_continuation: false,
             last: None,
             contention_advice: None,
+            remedy: Remedy::Nothing,
+            refusal: None,
         }
     }
 
@@ -253,8 +261,55 @@ impl Call {
         self.last.as_ref()
     }
 
+    /// Completes the request of an attempt whose timeout is `attempt_ms`. `log_time_ms` is 0 if it is unknown.
+    #[doc(hidden)]
+    #[inline]
+    pub fn prepare(
+        &mut self,
+        request: &mut Request,
+        now: Timestamp,
+        attempt_ms: u64,
+        log_time_ms: impl FnOnce() -> u64,
+    ) {
+        let wait_ms = self.wait_ms(now);
+        request.set_wait_ms(wait_ms);
+        self.remedy = Remedy::prepare(request, now, attempt_ms + u64::from(wait_ms), log_time_ms);
+        if let (Request::Settle(settle), Some(_)) = (request, &self.refusal) {
+            settle.age_ms = settle.age_ms.max(now.since(self.began)).max(1);
+        }
+    }
+
+    /// Returns the call's result after a successful attempt. `None`: an abandoned attempt could still take effect, so
+    /// `request` has been replaced by one that prevents that. Continue the call with it.
+    #[doc(hidden)]
+    #[inline]
+    pub fn conclude(
+        &mut self,
+        request: &mut Request,
+        response: Response,
+        now: Timestamp,
+    ) -> Option<Response> {
+        if !self.is_ambiguous {
+            return Some(response);
+        }
+        match (&*request, response, self.refusal.take()) {
+            (Request::Acquire(acquire), Response::Acquire(reply), _) if !reply.acquired => {
+                (self.refusal, self.wait_until) = (Some(Box::new(reply)), self.wait_until.min(now));
+                *request = abandoned::settlement(acquire);
+                None
+            }
+            (_, Response::Settle(reply), Some(refusal)) => Some(abandoned::settled(*refusal, &reply)),
+            (_, response, _) => Some(response),
+        }
+    }
+
     /// Records a failed attempt and decides what to do next. `random` supplies the jitter.
     pub fn failed(&mut self, attempt: Attempt, now: Timestamp, random: u64) -> Next {
+        self.remedy = self.remedy.after(&attempt);
+        if self.remedy == Remedy::Withdraw {
+            let message = format!("the receive may have claimed jobs: {}", attempt.describe().0);
+            return Next::Fail(Error::new(ErrorCode::UnknownOutcome, message));
+        }
         self.attempts += 1;
         self.is_misrouted = false;
         self.met_overload = false;
@@ -537,7 +592,10 @@ impl Call {
         pause_ms
     }
 
-    fn retry(&mut self, retry: Retry, now: Timestamp) -> Next {
+    fn retry(&mut self, mut retry: Retry, now: Timestamp) -> Next {
+        if let Remedy::WaitUntil(expiry) = self.remedy {
+            retry.pause_ms = retry.pause_ms.max(expiry.since(now));
+        }
         self.is_exhausted = now.after(retry.pause_ms) >= self.deadline
             || self.pauses + self.brief_pauses > self.policy.retries_max;
         if self.is_exhausted { Next::Fail(self.abort(now)) } else { Next::Retry(retry) }

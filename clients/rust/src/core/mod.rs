@@ -20,6 +20,8 @@
 //! Nothing here uses a clock, a socket or a random source. Time and randomness are arguments, so every decision can be
 //! tested and replayed.
 
+#[doc(hidden)]
+pub mod abandoned;
 mod accessors;
 pub mod batch;
 pub mod call;

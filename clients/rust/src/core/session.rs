@@ -123,6 +123,8 @@ impl Session {
 #[derive(Debug, Default)]
 pub struct Sessions {
     clock: LogClock,
+    /// The latest report, even if it is not the highest.
+    latest: LogClock,
     /// A separate log time estimate for each slice whose shard has rejected a session. That shard's time may differ
     /// greatly from `clock`.
     shard_clocks: BTreeMap<u32, LogClock>,
@@ -134,6 +136,13 @@ impl Sessions {
     /// Records a log time reported by a server.
     pub fn learn_log_time(&mut self, log_time_ms: u64, now: Timestamp) {
         self.clock.learn(log_time_ms, now);
+        self.latest = LogClock { reported_ms: log_time_ms, at: now };
+    }
+
+    /// The log time by the latest report, or 0 if there is none. It is for deadlines, which a clock that was once ahead
+    /// must not extend forever.
+    pub fn log_time_ms(&self, now: Timestamp) -> u64 {
+        self.latest.estimate(now)
     }
 
     /// Allocates a sequence number for a write to a slice. Returns `None` if the window is full; try again after a

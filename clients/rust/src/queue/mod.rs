@@ -209,6 +209,7 @@ impl Queue {
     /// Like [`Queue::change`], in a call that has already changed this many jobs.
     async fn change_after(&self, mut jobs: u64, change: Change) -> Result<wire::ChangeQueueReply> {
         let (queue, cursor) = (checked_name(&self.name)?, START_CURSOR.to_owned());
+        let is_atomic = matches!(change, Change::Configure(_));
         let mut request = wire::ChangeQueue {
             queue,
             change: Some(change),
@@ -226,7 +227,7 @@ impl Queue {
                 response => response?,
             };
             // Even without a job so far, the next request can fail after it has changed some partitions.
-            has_begun = true;
+            has_begun = !is_atomic;
             let Response::ChangeQueue(reply) = response else { return Err(unexpected(&response)) };
             jobs += reply.jobs;
             if !reply.more {

@@ -5,11 +5,12 @@
 //! the poll, so cancelled waits do not accumulate polls.
 //!
 //! A program may exit before its last poll ends. So a receiver that is dropped or closed withdraws its polls, and the
-//! cluster releases their jobs.
+//! cluster releases their jobs. A poll that got no response is withdrawn too, because it may still claim jobs.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
+use krita_proto::error::ErrorCode;
 use krita_proto::placement::hash_tag;
 use krita_proto::queue::queue_prefix;
 use krita_proto::released::v1;
@@ -25,7 +26,7 @@ use crate::core::queue::{Job, JobUpdate, Nack, ReceiveOptions};
 use crate::core::retry::milliseconds;
 use crate::core::topology::Topology;
 use crate::core::wire::{self, Request, Response};
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::lifetime::{Resource, shutting_down};
 use crate::waiter::Waiter;
 
@@ -35,6 +36,11 @@ const POLL_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// The timeout of a withdrawal. After a failure, any jobs of the poll return after their visibility timeout.
 const WITHDRAW_TIMEOUT: Duration = Duration::from_millis(1_500);
+
+/// How many polls of one call are repeated at once after they got no response. A call that does not wait repeats them
+/// only if they have failed quickly.
+const REPEATS_MAX: u32 = 3;
+const QUICK_FAILURE: Duration = Duration::from_secs(1);
 
 /// A poll in flight.
 #[derive(Debug)]
@@ -51,12 +57,16 @@ impl Poll {
         // The lock is held until the release counts as in flight, so that a program that exits next waits for it.
         let mut sender = lock(&self.sender);
         if sender.take().is_some() {
-            let (queue, withdraw) = (self.queue.name.clone().into(), self.receive_id);
-            let request = Request::ChangeQueue(wire::ChangeQueue { queue, withdraw, ..Default::default() });
-            let cluster = self.queue.client.cluster().clone();
-            let withdrawal = async move { cluster.run_anywhere(request, Some(WITHDRAW_TIMEOUT)).await };
-            self.queue.client.cluster().lifetime.spawn_release(&self.runtime, withdrawal);
+            self.spawn_withdrawal();
         }
+    }
+
+    fn spawn_withdrawal(&self) {
+        let (queue, withdraw) = (self.queue.name.clone().into(), self.receive_id);
+        let request = Request::ChangeQueue(wire::ChangeQueue { queue, withdraw, ..Default::default() });
+        let cluster = self.queue.client.cluster().clone();
+        let withdrawal = async move { cluster.run_anywhere(request, Some(WITHDRAW_TIMEOUT)).await };
+        self.queue.client.cluster().lifetime.spawn_release(&self.runtime, withdrawal);
     }
 }
 
@@ -133,7 +143,8 @@ impl Receiver {
         if let Some(claimed) = prefetched.filter(|claimed| claimed.arrived.elapsed() < age_max) {
             return self.keep_surplus(claimed, limit);
         }
-        let mut waiter = Waiter::new(client, queue_prefix(&self.queue.name), wait);
+        let (mut waiter, mut repeats) = (Waiter::new(client, queue_prefix(&self.queue.name), wait), 0);
+        let began = Instant::now();
         loop {
             match self.next_response(request.clone(), &waiter).await {
                 Ok(claimed) if claimed.jobs.is_empty() && !waiter.remaining().is_zero() => {}
@@ -141,7 +152,15 @@ impl Receiver {
                 Err(error) => {
                     // This node may be cut off from the cluster.
                     self.choice = self.choice.wrapping_add(1);
-                    waiter.pause_after(error).await?;
+                    let has_time = !waiter.remaining().is_zero() || began.elapsed() < QUICK_FAILURE;
+                    match error {
+                        Error::UnknownOutcome(_) if has_time && repeats < REPEATS_MAX => repeats += 1,
+                        // The poll has been withdrawn, so it has no effect.
+                        Error::UnknownOutcome(detail) => {
+                            waiter.pause_after(Error::new(ErrorCode::Unavailable, detail.message)).await?;
+                        }
+                        error => waiter.pause_after(error).await?,
+                    }
                 }
             }
         }
@@ -169,6 +188,9 @@ impl Receiver {
             let result = poll(polling.queue.clone(), choice, request, timeout).await;
             // If the caller is gone, this drops the result, which releases its jobs.
             if let Some(sender) = lock(&polling.sender).take() {
+                if matches!(result, Err(Error::UnknownOutcome(_))) {
+                    polling.spawn_withdrawal();
+                }
                 drop(sender.send(result));
             }
         });

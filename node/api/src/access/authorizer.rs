@@ -16,8 +16,9 @@ use krita_node_base::failure::Failure;
 use krita_node_base::jwt::{JwtError, JwtVerifier, has_form};
 use krita_node_base::tenant::Tenant;
 use krita_node_machine::versions::is_far_ahead;
-use krita_node_meta::change::MetaChange;
+use krita_node_meta::change::{ChangeRequest, MetaChange};
 use krita_node_meta::change_access::{AccessChange, USE_RECORD_INTERVAL_MS};
+use krita_node_meta::change_ids::Standing;
 use krita_node_meta::permissions::{Access, KnownSecret, Permissions};
 use krita_node_meta::{MetaState, Rights};
 use krita_proto::error::ErrorCode;
@@ -399,8 +400,8 @@ impl Authorizer {
         permissions: &Permissions,
         request: &ShardRequest,
     ) -> Result<(), Failure> {
-        let ShardOperation::MetaChange(change) = &request.operation else { return Ok(()) };
-        let name = match &**change {
+        let ShardOperation::MetaChange(request) = &request.operation else { return Ok(()) };
+        let name = match &request.change {
             MetaChange::Access(AccessChange::SetRate(..)) => {
                 return check_everywhere(permissions, Rights::ADMINISTER);
             }
@@ -443,7 +444,7 @@ impl Authorizer {
                 restrict_meta_read(permissions, feature, request)
             }
             ShardOperation::MetaChange(change) => {
-                self.check_meta_change(permissions, change)?;
+                self.check_meta_change(permissions, &change.change, change.id)?;
                 apply_tenant_limits(permissions, request)
             }
             // The session ID cannot be guessed, so any client that knows it and has some write permission may settle
@@ -518,14 +519,23 @@ impl Authorizer {
         }
     }
 
-    fn check_meta_change(&self, permissions: &Permissions, change: &MetaChange) -> Result<(), Failure> {
+    fn check_meta_change(
+        &self,
+        permissions: &Permissions,
+        change: &MetaChange,
+        id: Option<v1::ChangeId>,
+    ) -> Result<(), Failure> {
         match change {
             MetaChange::Access(change) => {
                 let affected = self.state.borrow().as_ref().and_then(|state| change.affected_grants(state));
                 let is_admin_somewhere = permissions.with(Rights::ADMINISTER).next().is_some();
                 let is_admin_of_affected = affected.is_some_and(|grants| permissions.govern(grants.iter()));
+                // A retry of a removal finds nothing to compare the permissions with, and will change nothing.
+                let standing =
+                    self.state.borrow().as_ref().zip(id).map(|(state, id)| state.change_ids.standing(id));
+                let is_applied = matches!(standing, Some(Standing::Applied(_)));
                 match is_admin_somewhere
-                    && (is_admin_of_affected || permissions.may_everywhere(Rights::ADMINISTER))
+                    && (is_admin_of_affected || is_applied || permissions.may_everywhere(Rights::ADMINISTER))
                 {
                     true => Ok(()),
                     false => Err(denied("manage this role or token", permissions, Rights::ADMINISTER)),
@@ -539,7 +549,7 @@ impl Authorizer {
                 true => Ok(()),
                 false => Err(denied("manage an index with this prefix", permissions, Rights::ADMINISTER)),
             },
-            MetaChange::Trial(change) => self.check_meta_change(permissions, change),
+            MetaChange::Trial(change) => self.check_meta_change(permissions, change, None),
             // A retention of 0 disables continuous backup and its alert, which only an admin may do.
             MetaChange::SetArchive(1..) | MetaChange::ReportArchive(_) => {
                 check_everywhere(permissions, Rights::BACKUP)
@@ -671,7 +681,7 @@ fn apply_tenant_limits(permissions: &Permissions, request: &mut ShardRequest) ->
     {
         index.by_tenant = true;
         request.body = wire.encode_to_vec().into();
-        request.operation = ShardOperation::MetaChange(Box::new(MetaChange::from_wire(wire)?));
+        request.operation = ShardOperation::MetaChange(Box::new(ChangeRequest::from_wire(wire)?));
     }
     Ok(())
 }
@@ -862,7 +872,7 @@ mod tests {
             for change in [Change::CreateIndex(index.clone()), Change::DropIndex(index), Change::Trial(trial)]
             {
                 assert_eq!(
-                    authorize(token, &v1::ClusterChange { change: Some(change), timeout_ms: 0 }),
+                    authorize(token, &v1::ClusterChange { change: Some(change), timeout_ms: 0, id: None }),
                     expected
                 );
             }
@@ -876,7 +886,7 @@ mod tests {
             let (name, fields) = ("a".to_owned(), vec!["f".to_owned()]);
             let index =
                 v1::MetaIndex { name, prefix: "shop/".into(), fields, by_tenant, ..Default::default() };
-            v1::ClusterChange { change: Some(Change::CreateIndex(index)), timeout_ms: 0 }
+            v1::ClusterChange { change: Some(Change::CreateIndex(index)), timeout_ms: 0, id: None }
         };
         let (authorizer, mut request) = (authorizer(), shard_request(&index(false)));
         authorizer.authorize(&authorizer.authenticate("owner").unwrap(), &mut request).unwrap();
@@ -890,7 +900,7 @@ mod tests {
         let limited = with_rate(authorizer.state.borrow().as_ref().unwrap(), "owner", 10);
         let authorize = |change: &Change| {
             let mut request =
-                shard_request(&v1::ClusterChange { change: Some(change.clone()), timeout_ms: 0 });
+                shard_request(&v1::ClusterChange { change: Some(change.clone()), timeout_ms: 0, id: None });
             code(authorizer.authorize(&authorizer.authenticate("owner").unwrap(), &mut request))
         };
         let rotate =
@@ -913,7 +923,7 @@ mod tests {
         for change in [Change::Split(v1::ClusterSplit::default()), Change::Merge(v1::ClusterMerge::default())]
         {
             assert_eq!(
-                authorize("owner", &v1::ClusterChange { change: Some(change), timeout_ms: 0 }),
+                authorize("owner", &v1::ClusterChange { change: Some(change), timeout_ms: 0, id: None }),
                 DENIED
             );
         }

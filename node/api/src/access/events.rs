@@ -314,7 +314,7 @@ mod tests {
     use super::*;
 
     fn described(change: Change) -> (String, String, bool) {
-        let change = v1::ClusterChange { change: Some(change), timeout_ms: 0 };
+        let change = v1::ClusterChange { change: Some(change), timeout_ms: 0, id: None };
         let Described { event, changes } =
             describe(FrameKind::ClusterChange, &change.encode_to_vec().into(), None);
         (event.what, event.details, changes)

@@ -191,7 +191,7 @@ pub(super) fn check_token_change(
     operation: &ShardOperation,
 ) -> Result<(), Failure> {
     let change: &MetaChange = match operation {
-        ShardOperation::MetaChange(change) => change,
+        ShardOperation::MetaChange(request) => &request.change,
         ShardOperation::Backup(step) => {
             let BackupRequest::State(Some(change)) = &**step else { return Ok(()) };
             change

@@ -242,7 +242,7 @@ mod tests {
     #[test]
     fn only_nodes_may_report_a_range_delete() {
         let change = v1::cluster_change::Change::RangeDeleted(v1::MetaRangeDeletion::default());
-        let report = v1::ClusterChange { change: Some(change), timeout_ms: 0 };
+        let report = v1::ClusterChange { change: Some(change), timeout_ms: 0, id: None };
         assert!(shard_request(&report).is_between_nodes());
     }
 

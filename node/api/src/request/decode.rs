@@ -6,7 +6,7 @@ use bytes::Bytes;
 use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;
 use krita_node_machine::command::step::KeyRange;
-use krita_node_meta::change::MetaChange;
+use krita_node_meta::change::ChangeRequest;
 use krita_node_meta::order::Order;
 use krita_node_meta::recovery::Recovery;
 use krita_proto::counter::Addition;
@@ -383,7 +383,7 @@ fn decode_meta_read(body: &Bytes) -> Decoded {
 fn decode_meta_change(body: &Bytes) -> Decoded {
     let change = v1::ClusterChange::decode(body.clone()).map_err(malformed)?;
     let timeout_ms = change.timeout_ms;
-    let operation = ShardOperation::MetaChange(Box::new(MetaChange::from_wire(change)?));
+    let operation = ShardOperation::MetaChange(Box::new(ChangeRequest::from_wire(change)?));
     Ok(Checked::new(Route::META, operation, timeout_ms))
 }
 

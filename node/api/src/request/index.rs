@@ -72,7 +72,11 @@ mod tests {
             let fields = fields.iter().map(|field| (*field).to_owned()).collect();
             let index =
                 v1::MetaIndex { name: "i".into(), fields, unique: true, per_tag: true, ..Default::default() };
-            v1::ClusterChange { change: Some(v1::cluster_change::Change::CreateIndex(index)), timeout_ms: 0 }
+            v1::ClusterChange {
+                change: Some(v1::cluster_change::Change::CreateIndex(index)),
+                timeout_ms: 0,
+                id: None,
+            }
         };
         let both_forms = create(&["a", "{tag}"]);
         for request in [&create(&["a"]), &both_forms] {

@@ -48,7 +48,7 @@ use krita_node_machine::command::digest;
 use krita_node_machine::command::receipt::Receipt;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::command::unique::Clearance;
-use krita_node_meta::change::MetaChange;
+use krita_node_meta::change::ChangeRequest;
 use krita_node_meta::order::Order;
 use krita_node_meta::recovery::Recovery;
 
@@ -110,7 +110,7 @@ pub enum ShardOperation {
         read: Box<v1::ClusterRead>,
     },
     /// Change the cluster's metadata.
-    MetaChange(Box<MetaChange>),
+    MetaChange(Box<ChangeRequest>),
     /// Coordinate a transaction, which may span several shards.
     Transact(Box<Transaction>),
     /// Read keys for update, or release their locks.
@@ -370,7 +370,7 @@ impl ShardRequest {
     /// Whether only nodes, and not clients, may send this request.
     pub fn is_between_nodes(&self) -> bool {
         match &self.operation {
-            ShardOperation::MetaChange(change) => change.is_between_nodes(),
+            ShardOperation::MetaChange(request) => request.change.is_between_nodes(),
             ShardOperation::Step(_)
             | ShardOperation::Round(_)
             | ShardOperation::Transfer(_)

@@ -11,6 +11,7 @@ use krita_proto::v1::cluster_change::Change;
 use super::Call;
 use super::framing::{decode_request, frame, unary};
 use super::status::Status;
+use crate::attempts;
 
 /// `CreateIndex`.
 pub(super) async fn create(call: &Call, body: IncomingBody) -> Result<Response<OutgoingBody>, Status> {
@@ -41,6 +42,9 @@ pub(super) async fn remove(call: &Call, body: IncomingBody) -> Result<Response<O
     let listed = call.gateway.execute_within(&caller, &request, call.left()).await?.indexes;
     // Compare the names, because a request with an empty name lists all indexes.
     let Some(v1::IndexInfo { prefix, .. }) = listed.into_iter().find(|index| index.name == name) else {
+        if call.gateway.recall_change(attempts::change_id(&call.headers)?).await?.is_some() {
+            return Ok(done());
+        }
         let message = format!("there is no index {name:?}, or this token may not read its prefix");
         return Err(Failure::invalid(message).into());
     };
@@ -54,9 +58,14 @@ async fn execute(
     change: Change,
     timeout_ms: u32,
 ) -> Result<Response<OutgoingBody>, Status> {
-    let request = v1::ClusterChange { change: Some(change), timeout_ms };
+    let request =
+        v1::ClusterChange { change: Some(change), timeout_ms, id: attempts::change_id(&call.headers)? };
     call.gateway.execute_within(caller, &request, call.left()).await?;
+    Ok(done())
+}
+
+fn done() -> Response<OutgoingBody> {
     let mut response = unary(frame(&v1::IndexChangeReply {}));
     response.extensions_mut().insert(Done);
-    Ok(response)
+    response
 }

@@ -39,9 +39,9 @@ use self::status::Status;
 use crate::admission::too_many_connections;
 use crate::gateway::Gateway;
 use crate::http::origin;
-use crate::idempotency;
 use crate::routing::Routing;
 use crate::throttle::Unread;
+use crate::{attempts, idempotency};
 
 /// The name of Krita's own service.
 const KRITA_SERVICE: &str = "krita.v1.Krita";
@@ -163,11 +163,13 @@ pub(crate) async fn serve(gateway: Rc<Gateway>, request: Request<IncomingBody>) 
         response.headers_mut().insert(header::ALLOW, HeaderValue::from_static("POST"));
         return response;
     }
-    let mut floor = None;
+    let (mut floor, wants_time) = (None, attempts::wants_time(&head.headers));
     let outcome = async {
         framing::require_protobuf(&head.headers)?;
         let encoding = Encoding::of(&head.headers)?;
-        let deadline = framing::timeout(&head.headers)?.map(|timeout| gateway.runtime().now() + timeout);
+        let left = attempts::admit_request(gateway.backend(), &head.headers)?;
+        let timeout = framing::timeout(&head.headers)?.into_iter().chain(left).min();
+        let deadline = timeout.map(|timeout| gateway.runtime().now() + timeout);
         let routing = Routing::requested(&head.headers)?;
         floor = crate::version_floors::requested(&head.headers)?.map(|floor| Rc::new(Cell::new(Some(floor))));
         let call = Call {
@@ -191,6 +193,9 @@ pub(crate) async fn serve(gateway: Rc<Gateway>, request: Request<IncomingBody>) 
     let mut response = outcome.await.unwrap_or_else(|status: Status| status.trailers_only());
     if floor.is_some_and(|floor| floor.get().is_none()) {
         gateway.floors().report(response.headers_mut());
+    }
+    if wants_time {
+        attempts::report_time(gateway.backend(), response.headers_mut());
     }
     response
 }

@@ -27,6 +27,7 @@ use super::dry_run::{self, Action};
 use super::error::RestError;
 use super::kv::parse_json;
 use super::{Call, RequestBody, RestResult, response, shard_numbers};
+use crate::attempts;
 use crate::gateway::Gateway;
 use crate::monitoring::overview;
 use crate::monitoring::overview::Overview;
@@ -226,7 +227,15 @@ pub(crate) async fn send_change(
     call: &Call<'_>,
     change: Change,
 ) -> Result<v1::ClusterChangeReply, Failure> {
-    gateway.execute(&call.caller, &v1::ClusterChange { change: Some(change), timeout_ms: 0 }).await
+    let id = attempts::change_id(call.headers)?;
+    gateway.execute(&call.caller, &v1::ClusterChange { change: Some(change), timeout_ms: 0, id }).await
+}
+
+/// Replaces the "not found" of a removal with the response to the attempt that has removed the object.
+pub(super) async fn recall_removal(gateway: &Gateway, call: &Call<'_>, error: RestError) -> RestResult {
+    let id = attempts::change_id(call.headers)?.filter(|_| error.is_not_found());
+    let reply = gateway.recall_change(id).await?.ok_or(error)?;
+    Ok(response::ok(&Changed::from_wire(&reply)))
 }
 
 pub(crate) async fn apply_change(gateway: &Rc<Gateway>, call: &Call<'_>, change: Change) -> RestResult {

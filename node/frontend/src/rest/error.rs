@@ -157,6 +157,10 @@ impl RestError {
         }
     }
 
+    pub(crate) fn is_not_found(&self) -> bool {
+        self.status == Some(StatusCode::NOT_FOUND)
+    }
+
     /// Builds the HTTP response.
     pub(crate) fn response(&self) -> Response<OutgoingBody> {
         let status = self.status();

@@ -25,7 +25,8 @@ pub(crate) async fn acquire(gateway: &Gateway, call: &Call<'_>, body: &mut Reque
         timeout_ms: call.query.timeout_ms()?,
         value: kv::collect(body, LEASE_VALUE_BYTES_MAX).await?,
     };
-    let reply = gateway.execute(&call.caller, &request).await.map_err(|failure| call.key_error(failure))?;
+    let reply = gateway.execute_within(&call.caller, &request, call.limit).await;
+    let reply = reply.map_err(|failure| call.key_error(failure))?;
     let v1::AcquireReply { acquired, version, ticket, .. } = reply;
     if !acquired {
         // Respond with an error status, so that a script that checks only the status does not proceed.

@@ -40,9 +40,9 @@ use self::routes::{Access, Endpoint, Matched, Operation};
 use crate::admission::too_many_connections;
 use crate::gateway::{Gateway, TOKEN_HEADER};
 use crate::http::origin;
-use crate::idempotency;
 use crate::routing::Routing;
 use crate::throttle::Unread;
+use crate::{attempts, idempotency};
 
 mod access;
 mod access_routes;
@@ -105,6 +105,8 @@ pub(crate) struct Call<'a> {
     /// The caller has the monitor permission.
     pub(crate) may_monitor: bool,
     nulls: Nulls,
+    /// How long the client waited for the response when the request arrived, if it has stated a deadline.
+    limit: Option<Duration>,
 }
 
 impl Call<'_> {
@@ -163,6 +165,9 @@ pub(crate) async fn serve(gateway: Rc<Gateway>, request: Request<IncomingBody>) 
     }
     if floor.is_some() {
         gateway.floors().report(response.headers_mut());
+    }
+    if attempts::wants_time(&head.headers) {
+        attempts::report_time(gateway.backend(), response.headers_mut());
     }
     gateway.cors().add_headers(page, response.headers_mut());
     if head.method == Method::HEAD {
@@ -336,6 +341,7 @@ async fn handle(
     if let Some(floor) = *floor {
         gateway.floors().admit(floor).await;
     }
+    let limit = attempts::admit_request(gateway.backend(), headers)?;
     *routing = Routing::requested(headers)?;
     if let Some(routing) = routing {
         routing.attach_to(&mut caller);
@@ -370,8 +376,9 @@ async fn handle(
         true => idempotency::attach_key(gateway, caller, headers)?,
         false => caller,
     };
-    let call = Call { headers, query, path_text, caller, may_monitor, nulls: Nulls::requested(headers) };
-    let mut response = match operation.endpoint {
+    let call =
+        Call { headers, query, path_text, caller, may_monitor, nulls: Nulls::requested(headers), limit };
+    let result = match operation.endpoint {
         Endpoint::GetKey => kv::get(gateway, &call).await,
         Endpoint::PutKey => kv::put(gateway, &call, body).await,
         Endpoint::DeleteKey => kv::delete(gateway, &call).await,
@@ -448,7 +455,13 @@ async fn handle(
         Endpoint::Ready => health::ready(gateway, &call).await,
         Endpoint::NodeHealth => health::node(gateway, &call).await,
         Endpoint::ClusterHealth => health::cluster(gateway, &call).await,
-    }?;
+    };
+    let mut response = match result {
+        Err(error) if operation.method == "DELETE" && operation.endpoint.changes_metadata() => {
+            Box::pin(changes::recall_removal(gateway, &call, error)).await?
+        }
+        result => result?,
+    };
     call.nulls.warn(response.headers_mut());
     Ok(response)
 }

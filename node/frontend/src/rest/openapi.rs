@@ -22,6 +22,22 @@ const VERSION_FLOOR: Parameter = Parameter::header(
     "The highest floor or version that the client has received, or 0. A write commits above it.",
 );
 
+/// A parameter of every operation that may change something.
+const ATTEMPT_DEADLINE: Parameter = Parameter::header(
+    "Krita-Attempt-Deadline",
+    Kind::Pattern("^[0-9]{1,16}$", 1),
+    "The log time in milliseconds at which the client stops waiting for this attempt, or 0. A request that arrives \
+     later fails with 503. The response has the log time in Krita-Log-Time.",
+);
+
+/// A parameter of every operation that changes the cluster metadata.
+const CHANGE_ID: Parameter = Parameter::header(
+    "Krita-Change-Id",
+    Kind::Pattern("^[0-9]{1,13}-[0-9a-f]{1,16}$", 3),
+    "The current time in milliseconds, a hyphen and a random number. Requests with the same ID are applied at most \
+     once.",
+);
+
 #[derive(JsonSchema)]
 #[schemars(rename = "Anything")]
 pub(crate) struct Document(#[schemars(with = "Map<String, Value>")] Value);
@@ -176,8 +192,10 @@ fn operation_object(operation: &Operation, schemas: &mut Schemas) -> Value {
     object.insert("security".to_owned(), security);
     let floor = (operation.access == Access::Token).then_some(&VERSION_FLOOR);
     let ttl = operation.has_header(IDEMPOTENCY_KEY.name).then_some(&IDEMPOTENCY_TTL);
-    let parameters: Vec<Value> =
-        operation.parameters.iter().chain(floor).chain(ttl).map(parameter_object).collect();
+    let deadline = (!matches!(operation.method, "GET" | "HEAD")).then_some(&ATTEMPT_DEADLINE);
+    let change_id = operation.endpoint.changes_metadata().then_some(&CHANGE_ID);
+    let common = [floor, ttl, deadline, change_id].into_iter().flatten();
+    let parameters: Vec<Value> = operation.parameters.iter().chain(common).map(parameter_object).collect();
     if !parameters.is_empty() {
         object.insert("parameters".to_owned(), json!(parameters));
     }

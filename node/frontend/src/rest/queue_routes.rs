@@ -68,6 +68,12 @@ const CHANGE_CURSOR: Parameter = Parameter::query(
     "The cursor from the previous response. Begin with start, which only returns a cursor for the jobs that exist \
      now. Without a cursor, each request affects the jobs that exist when it arrives.",
 );
+const SETTINGS_CURSOR: Parameter = Parameter::query(
+    "cursor",
+    Kind::Pattern("^(start|([0-9a-f]{1,16}[.]){3}[A-Za-z0-9_-]*)$", 5),
+    "The cursor from the previous response. Begin with start, which only returns a cursor. Requests with the same \
+     cursor change the settings at most once.",
+);
 const JOB_ID: Parameter = Parameter {
     is_required: true,
     ..Parameter::query("id", Kind::Pattern(ID_PATTERN, ID_DIGITS), "The id that the send returned.")
@@ -136,6 +142,7 @@ const CONFIGURE: Operation = Operation {
     id: "configureQueue",
     summary: "Change the settings of a queue",
     description: "Changes the settings that the body names. Requires read and write permission.",
+    parameters: &[NAME, SETTINGS_CURSOR, TIMEOUT],
     body: &[Content::json::<QueueSettingsBody>()],
     responses: &[ResponseSpec::json::<QueueSettings>(200, "The new settings.")],
     errors: CHANGE_ERRORS,

@@ -90,7 +90,7 @@ pub(super) async fn serve(
     let reply = gateway.execute(&call.caller, &request).await?;
     let cursor = unless_empty(&reply.cursor).map(str::to_owned);
     Ok(match endpoint == QueueEndpoint::Configure {
-        true => done(&QueueSettings::from_wire(reply.settings)),
+        true => done(&QueueSettings::from_wire(reply.settings, cursor)),
         false => done(&QueueChanged { jobs: reply.jobs, more: reply.more, cursor }),
     })
 }
@@ -137,8 +137,10 @@ async fn receive(gateway: &Gateway, call: &Call<'_>, queue: Bytes) -> RestResult
         visibility_ms: visibility_ms(call.query.text("visibility")?)?,
         wait_ms: call.query.wait_ms()?.unwrap_or(0),
         timeout_ms: call.query.timeout_ms()?,
+        // The header has been checked.
+        attempt_deadline_ms: 0,
     };
-    let reply = gateway.execute(&call.caller, &request).await?;
+    let reply = gateway.execute_within(&call.caller, &request, call.limit).await?;
     Ok(response::ok(&QueueJobsReceived { jobs: reply.jobs.iter().map(QueueJob::from_wire).collect() }))
 }
 

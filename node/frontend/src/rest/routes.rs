@@ -100,6 +100,22 @@ pub(crate) enum Endpoint {
     ClusterHealth,
 }
 
+impl Endpoint {
+    /// Whether the handler sends a `ClusterChange`, and therefore takes a change ID.
+    pub(super) fn changes_metadata(self) -> bool {
+        use Endpoint as E;
+        matches!(self, E::Drain | E::Decommission | E::CallBack | E::Retire | E::Rebalance | E::PutSetting)
+            || matches!(
+                self,
+                E::MoveReplica | E::TransferLeader | E::SplitShard | E::MergeShard | E::CancelJob
+            )
+            || matches!(self, E::CreateRole | E::GrantToRole | E::RevokeFromRole | E::DeleteRole)
+            || matches!(self, E::CreateToken | E::RotateToken | E::RevokeToken | E::PutRate | E::DeleteRate)
+            || matches!(self, E::PutFeed | E::DeleteFeed | E::PutQuota | E::DeleteQuota)
+            || matches!(self, E::CreateIndex | E::DropIndex)
+    }
+}
+
 /// Which clients may call an operation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Access {

@@ -13,7 +13,7 @@ use super::routes::{Access, Endpoint, Location, Operation};
 use crate::idempotency::{KEY_HEADER, not_for_range_deletes};
 
 /// The conditional headers, which decide whether a write is applied. The request id header is not rejected like these,
-/// because programs and gateways attach one to every request, and repeating an admin command is safe.
+/// because programs and gateways attach one to every request.
 const CONDITION_HEADERS: [&str; 2] = ["If-Match", "If-None-Match"];
 
 /// Conditions that no operation takes as a header, although their names suggest it.

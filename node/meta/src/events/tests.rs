@@ -26,7 +26,10 @@ impl Leader {
 
     fn entry(&self, command: &Command) -> bytes::Bytes {
         let at_ms = self.now_ms();
-        entry_of(command, Some(&v1::MetaAnnotation { at_ms, event: describe(self.state(), command, at_ms) }))
+        entry_of(
+            command,
+            Some(&v1::MetaAnnotation { at_ms, event: describe(self.state(), command, at_ms), change: None }),
+        )
     }
 
     fn apply(&mut self, entry: &[u8]) -> Outcome {

@@ -30,7 +30,7 @@ use std::rc::{Rc, Weak};
 use bytes::Bytes;
 use futures_channel::oneshot;
 use krita_node_api::metrics::CoreMetrics;
-use krita_node_api::request::ShardRequest;
+use krita_node_api::request::{ShardRequest, Write};
 use krita_node_api::responder::{ReplySink, Responder};
 use krita_node_base::failure::Failure;
 use krita_node_base::quota::QuotaSlot;
@@ -39,7 +39,7 @@ use krita_proto::error::ErrorCode;
 use krita_proto::frame::{FrameKind, FrameMessage};
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
-use krita_runtime::{Notify, Runtime};
+use krita_runtime::{Instant, Notify, Runtime};
 
 mod parking;
 mod queue;
@@ -88,8 +88,13 @@ pub(crate) trait Host: Clone + 'static {
     /// Subscribes to a key of this core's replica. Returns `None` if the core has no replica of the shard.
     fn subscribe(&self, shard: ShardNumber, key: &Bytes, wake: &Notify) -> Option<Subscription>;
 
-    /// Whether this core's replica has recorded the outcome of a request with this id.
-    fn has_outcome(&self, shard: ShardNumber, key: &[u8], request_id: &v1::RequestId) -> bool;
+    /// Waits until no other copy of the write is in flight on this core, and returns whether one has left an outcome.
+    async fn await_outcome(
+        &self,
+        shard: ShardNumber,
+        write: &Write,
+        deadline: Instant,
+    ) -> Result<bool, Failure>;
 
     /// How the shard derives positions from keys.
     fn placement(&self, shard: ShardNumber) -> KeyPlacement;

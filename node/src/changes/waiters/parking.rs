@@ -190,27 +190,31 @@ impl<H: Host> Parking<H> {
     ) -> Result<v1::AcquireReply, Failure> {
         // Keep the queue entry until the outcome is known, so that later tickets do not propose as well.
         let place = self.enter(waiter, acquire.ticket);
+        let (write, mut registration) = (Write::of_grant(acquire, receipt), Some(registration));
         if !place.has_turn() {
             let KeyState { version, served_by, .. } = self.read(waiter).await?;
-            // The read has waited for the entries of earlier leaders, so a recorded outcome is visible now. A retry
-            // proceeds, and gets that outcome from its session.
-            let is_retry =
-                acquire.request_id.is_some_and(|id| self.host.has_outcome(waiter.shard, &waiter.key, &id));
-            if !(is_retry || (version == 0 && place.is_first())) {
-                return Ok(v1::AcquireReply {
-                    acquired: false,
-                    version: 0,
-                    ticket: place.ticket(),
-                    served_by,
-                });
+            if version != 0 || !place.is_first() {
+                // The waiter ahead may be a copy of this request, and then "not acquired" would leave the lease without
+                // a holder. The read has waited for the entries of earlier leaders, so every copy is known here. If one
+                // has an outcome, this one proceeds, and gets that outcome from the session or the idempotency record.
+                registration = None;
+                let deadline = self.host.runtime().now() + waiter.timeout;
+                if !self.host.await_outcome(waiter.shard, &write, deadline).await? {
+                    return Ok(v1::AcquireReply {
+                        acquired: false,
+                        version: 0,
+                        ticket: place.ticket(),
+                        served_by,
+                    });
+                }
             }
         }
         self.releases.dispatch(&waiter.key);
         if !waiter.responder.is_wanted() {
             return Err(abandoned());
         }
-        let write = ShardOperation::Write(Write::of_grant(acquire, receipt));
-        let request = local_request(waiter.shard, write, FrameKind::Put, waiter.timeout);
+        let request =
+            local_request(waiter.shard, ShardOperation::Write(write), FrameKind::Put, waiter.timeout);
         drop(registration);
         let v1::WriteReply { version, served_by, .. } =
             Exchange::begin(&self.host, request, &waiter.responder, None).response().await?;

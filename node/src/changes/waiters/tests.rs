@@ -123,8 +123,9 @@ impl Host for FakeHost {
         Some(self.shard.upgrade()?.subscriptions.subscribe(key.clone(), wake.clone()))
     }
 
-    fn has_outcome(&self, _: ShardNumber, _: &[u8], id: &v1::RequestId) -> bool {
-        self.shard.upgrade().unwrap().sessions.borrow().contains_key(&id.sequence)
+    async fn await_outcome(&self, _: ShardNumber, write: &Write, _: Instant) -> Result<bool, Failure> {
+        let id = write.request_id;
+        Ok(id.session != 0 && self.shard.upgrade().unwrap().sessions.borrow().contains_key(&id.sequence))
     }
 
     fn placement(&self, _: ShardNumber) -> KeyPlacement {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use futures_util::FutureExt as _;
 use krita_node_meta::access::TokenTerms;
-use krita_node_meta::change::MetaChange;
+use krita_node_meta::change::{ChangeRequest, MetaChange};
 use krita_node_meta::change_access::AccessChange;
 use krita_node_meta::testing::{description, raise_feature};
 use krita_node_meta::{Command, Grant, MemberState, NodeDescription, NodeNumber, Rights, Setting};
@@ -21,7 +21,8 @@ async fn lead_at_newest_feature(fixture: &Fixture, nodes: u8) {
 }
 
 async fn change(fixture: &Fixture, change: MetaChange) -> Result<v1::ClusterChangeReply, ErrorCode> {
-    MetaService::new(&fixture.handles()).change(&fixture.host, change).await.map_err(|failure| failure.code)
+    let request = ChangeRequest { change, id: None };
+    MetaService::new(&fixture.handles()).change(&fixture.host, request).await.map_err(|failure| failure.code)
 }
 
 async fn read_tokens(fixture: &Fixture, read: v1::ClusterRead) -> Vec<(String, bool)> {
@@ -142,7 +143,10 @@ fn nodes_join_one_at_a_time() {
     run(async |fixture| {
         fixture.lead(1).await;
         let service = MetaService::new(&fixture.handles());
-        let admit = |number| service.change(&fixture.host, MetaChange::Join(join(description(number))));
+        let admit = |number| {
+            let change = MetaChange::Join(join(description(number)));
+            service.change(&fixture.host, ChangeRequest { change, id: None })
+        };
         let gate = fixture.host.barrier_gate.lock().await;
         let mut first = pin!(admit(2));
         assert!(first.as_mut().now_or_never().is_none());
@@ -179,5 +183,27 @@ fn versions_are_advanced_in_every_data_shard() {
         lead_at_newest_feature(&fixture, 1).await;
         assert!(change(&fixture, MetaChange::AdvanceVersions(99)).await.unwrap().changed);
         assert_eq!(fixture.host.version_floors.take(), [(1, 99), (2, 99)].into());
+    });
+}
+
+#[test]
+fn attempts_of_one_change_apply_once_and_only_the_first_has_the_secret() {
+    run(async |fixture| {
+        lead_at_newest_feature(&fixture, 3).await;
+        let service = MetaService::new(&fixture.handles());
+        let attempt = async |change: MetaChange, time_ms: u64, random: u64| {
+            let id = Some(v1::ChangeId { time_ms, random });
+            service.change(&fixture.host, ChangeRequest { change, id }).await
+        };
+        let revoke = || MetaChange::Access(AccessChange::RevokeToken("app".to_owned()));
+        assert!(!attempt(create_token("app"), 1, 1).await.unwrap().secret.is_empty());
+        let repeated = attempt(create_token("app"), 1, 1).await.unwrap_err();
+        assert_eq!((repeated.code, repeated.log_time_ms), (ErrorCode::UnknownOutcome, 0));
+        assert!(attempt(revoke(), 1, 2).await.unwrap().changed);
+        attempt(create_token("app"), 1, 3).await.unwrap();
+        assert!(attempt(revoke(), 1, 2).await.unwrap().changed);
+        let ahead = attempt(revoke(), u64::MAX, 4).await.unwrap_err();
+        assert!(fixture.host.state().token("app").is_some());
+        assert!(attempt(revoke(), ahead.log_time_ms, 4).await.unwrap().changed);
     });
 }

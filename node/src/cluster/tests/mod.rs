@@ -175,12 +175,22 @@ impl MetaGroup for Rc<FakeHost> {
 
     fn record_attempt(&self, _: &'static str, _: ShardNumber, _: Option<&str>) {}
 
-    async fn propose_command(&self, command: &Command) -> Result<Outcome, Failure> {
+    async fn propose_once(
+        &self,
+        command: &Command,
+        record: Option<v1::MetaChangeRecord>,
+    ) -> Result<Outcome, Failure> {
         self.proposals.set(self.proposals.get() + 1);
         if let Some(competing) = self.competing.borrow_mut().pop() {
             self.apply(&competing).expect("the competing command wins");
         }
-        Ok(self.state().check_proposal(command).and_then(|()| self.apply(command)))
+        let checked = self.state().check_proposal(command);
+        Ok(checked.and_then(|()| {
+            let Some(record) = record else { return self.apply(command) };
+            let mut led = self.led.borrow_mut();
+            let state = Arc::make_mut(led.as_mut().expect("this node leads"));
+            state.apply_once(state.applied_index() + 1, command, record)
+        }))
     }
 }
 

@@ -401,7 +401,11 @@ impl MetaGroup for Rc<Fixture> {
 
     fn record_attempt(&self, _: &'static str, _: ShardNumber, _: Option<&str>) {}
 
-    async fn propose_command(&self, command: &Command) -> Result<meta::Outcome, Failure> {
+    async fn propose_once(
+        &self,
+        command: &Command,
+        _: Option<v1::MetaChangeRecord>,
+    ) -> Result<meta::Outcome, Failure> {
         self.sleep(MILLISECOND).await;
         Ok(self.change_metadata(|state| apply(state, command)))
     }

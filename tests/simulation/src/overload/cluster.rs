@@ -121,8 +121,11 @@ impl Cluster {
             Change::Setting(v1::ClusterSetting { setting: Setting::AutoShard.number(), value: 0 });
         let mut lane = self.client(ADMIN).lane();
         for change in [no_splits, token(FLOOD), token(QUIET)] {
-            let request =
-                wire::Request::ClusterChange(v1::ClusterChange { change: Some(change), timeout_ms: 0 });
+            let request = wire::Request::ClusterChange(v1::ClusterChange {
+                change: Some(change),
+                timeout_ms: 0,
+                id: None,
+            });
             self.simulation.drive(lane.read_wire(1, request)).expect("the cluster has formed");
         }
         // Every node must know the tokens.

@@ -335,7 +335,7 @@ fn flood_of_range_transactions_does_not_delay_those_of_another_token() {
 async fn set_rate(runtime: &Runtime, token: &str, rate: u32) {
     let change =
         v1::cluster_change::Change::SetTokenRate(v1::ClusterTokenRate { name: token.to_owned(), rate });
-    let change = v1::ClusterChange { change: Some(change), timeout_ms: 0 };
+    let change = v1::ClusterChange { change: Some(change), timeout_ms: 0, id: None };
     Client::new(runtime, 1, ADMIN).call(change).await.unwrap();
     runtime.sleep(Duration::from_secs(1)).await;
 }

@@ -377,10 +377,13 @@ pub(crate) struct QueueSettings {
     max_depth: u64,
     /// For how long a deduplication id is remembered; 0 = ids are ignored.
     deduplication_window_ms: u64,
+    /// Only after a change with a cursor: the settings are not changed yet, so repeat the request with this cursor.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cursor: Option<String>,
 }
 
 impl QueueSettings {
-    pub(crate) fn from_wire(settings: Option<v1::QueueSettings>) -> Self {
+    pub(crate) fn from_wire(settings: Option<v1::QueueSettings>, cursor: Option<String>) -> Self {
         let settings = settings.unwrap_or_default();
         Self {
             max_attempts: settings.max_attempts(),
@@ -388,6 +391,7 @@ impl QueueSettings {
             max_backoff_ms: settings.max_backoff_ms(),
             max_depth: settings.max_depth(),
             deduplication_window_ms: settings.deduplication_window_ms(),
+            cursor,
         }
     }
 }
@@ -426,7 +430,7 @@ impl<'a> Queue<'a> {
         let v1::QueueCounts { ready, delayed, blocked, in_flight, dead } = counts;
         Self {
             name: &info.name,
-            settings: QueueSettings::from_wire(info.settings),
+            settings: QueueSettings::from_wire(info.settings, None),
             counts: QueueCounts { ready, delayed, blocked, in_flight, dead },
             depth: counts.depth(),
             oldest_ready_age_ms: info.oldest_ready_age_ms,

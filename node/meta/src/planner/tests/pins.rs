@@ -19,7 +19,7 @@ fn pinned() -> Cluster {
         let command = crate::planner::pins::command(&cluster.state, shard, replica).unwrap();
         let event = describe(&cluster.state, &command, cluster.now_ms);
         let outcome = apply(&mut cluster.state, &command);
-        cluster.state.annotate(&outcome, v1::MetaAnnotation { at_ms: cluster.now_ms, event });
+        cluster.state.annotate(&outcome, v1::MetaAnnotation { at_ms: cluster.now_ms, event, change: None });
     }
     cluster
 }
