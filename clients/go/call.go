@@ -65,6 +65,9 @@ type call struct {
 	token  *credential // of the last attempt
 	sentAt time.Time   // of the last attempt
 
+	expiresAt      time.Time // from when nodes reject the last attempt
+	abandonedUntil time.Time // the same for the last attempt with an unknown outcome
+
 	failures       int
 	timeouts       int
 	previous       *Error
@@ -198,6 +201,7 @@ func (c *call) backOff(ctx context.Context, e *Error) error {
 		return e
 	}
 	if e.Outcome == OutcomeUnknown {
+		c.abandonedUntil = c.expiresAt
 		c.markUncertain()
 	}
 	if e = c.prepareRetry(ctx, e); e == nil {

@@ -25,6 +25,7 @@ type Client struct {
 	throttle  *throttle
 	puts      *putBatcher // nil with middleware, which must see the context of each put
 	floor     versionFloor
+	clock     logClock
 	hot       hotKeys
 	slow      chan struct{} // signals a slow response
 	tasks     *taskGroup

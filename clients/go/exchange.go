@@ -29,6 +29,8 @@ const (
 
 	maxResponseBytes = 512 << 20
 	floorHeader      = "Krita-Version-Floor"
+	deadlineHeader   = "Krita-Attempt-Deadline"
+	logTimeHeader    = "Krita-Log-Time"
 )
 
 type response struct {
@@ -41,7 +43,9 @@ type response struct {
 func (c *call) exchange(ctx context.Context) (*response, *Error) {
 	wait, timeout := c.timeLimits(ctx)
 	exchangeCtx, abort := context.WithCancel(ctx)
-	watchdog := time.AfterFunc(wait+timeout+2*responseGrace, abort)
+	limit := wait + timeout + 2*responseGrace
+	c.expiresAt = c.sentAt.Add(limit)
+	watchdog := time.AfterFunc(limit, abort)
 	defer watchdog.Stop()
 	resp := &response{node: c.node}
 	defer func() {
@@ -60,7 +64,7 @@ func (c *call) exchange(ctx context.Context) (*response, *Error) {
 	if err != nil {
 		return nil, errorf(ErrInvalidArgument, "cannot create the request: %w", err)
 	}
-	floor := c.setHeaders(req.Header)
+	floor := c.setHeaders(req.Header, limit)
 
 	head, err := c.client.transport.RoundTrip(req)
 	if obtained.Load() > 1 {
@@ -69,6 +73,7 @@ func (c *call) exchange(ctx context.Context) (*response, *Error) {
 	if err == nil {
 		resp.header = head.Header
 		c.client.floor.learn(head.Header, floor)
+		c.client.clock.learn(head.Header)
 		if c.stream && head.StatusCode == http.StatusOK {
 			resp.stream = &stream{body: head.Body, abort: abort}
 			return resp, nil
@@ -135,8 +140,8 @@ func (c *call) url(wait, timeout time.Duration) string {
 	return c.node + c.path + "?timeout_ms=" + strconv.FormatInt(timeout.Milliseconds(), 10) + rest
 }
 
-// setHeaders returns the version floor that it has set.
-func (c *call) setHeaders(h http.Header) (floor uint64) {
+// setHeaders returns the version floor that it has set. The attempt is abandoned after limit.
+func (c *call) setHeaders(h http.Header, limit time.Duration) (floor uint64) {
 	if c.token.secret != "" {
 		h.Set("Authorization", "Bearer "+c.token.secret)
 	}
@@ -158,10 +163,12 @@ func (c *call) setHeaders(h http.Header) (floor uint64) {
 	} else if v != nil {
 		h.Set("If-Match", `"`+strconv.FormatUint(uint64(*v), 10)+`"`)
 	}
-	// A read sends 0, which only asks for the node's floor.
+	// A read sends 0, which only asks for the node's floor and time.
+	var deadline int64
 	if c.method != http.MethodGet {
-		floor = c.client.floor.version.Load()
+		floor, deadline = c.client.floor.version.Load(), c.client.clock.after(limit)
 	}
+	h.Set(deadlineHeader, strconv.FormatInt(deadline, 10))
 	h.Set(floorHeader, strconv.FormatUint(floor, 10))
 	return floor
 }
@@ -224,4 +231,29 @@ func (f *versionFloor) learn(h http.Header, sent uint64) {
 	if err == nil && reported > 0 && !f.version.CompareAndSwap(sent, reported) {
 		f.observe(reported)
 	}
+}
+
+// A logClock estimates the cluster's time. Nodes reject an attempt that arrives after the client has abandoned it,
+// even if they have forgotten its idempotency key by then.
+type logClock struct{ last atomic.Pointer[logTime] }
+
+type logTime struct {
+	ms         int64
+	receivedAt time.Time
+}
+
+// learn takes the latest report, not the highest, because the cluster's clocks may have been set back.
+func (c *logClock) learn(h http.Header) {
+	if ms, err := strconv.ParseInt(h.Get(logTimeHeader), 10, 64); err == nil && ms > 0 {
+		c.last.Store(&logTime{ms, time.Now()})
+	}
+}
+
+// after returns the log time in milliseconds after d, or 0 if no node has reported its time.
+func (c *logClock) after(d time.Duration) int64 {
+	last := c.last.Load()
+	if last == nil {
+		return 0
+	}
+	return last.ms + (time.Since(last.receivedAt) + d).Milliseconds()
 }

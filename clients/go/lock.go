@@ -200,6 +200,7 @@ func (l lease) await(caller context.Context, until time.Time) (*Lock, error) {
 	req := l.request(http.MethodPost)
 	req.id = randomID()
 	req.accept = http.StatusConflict
+	var abandonedUntil time.Time
 	for started := time.Now(); caller.Err() == nil; {
 		var reply struct {
 			Version Version
@@ -207,8 +208,12 @@ func (l lease) await(caller context.Context, until time.Time) (*Lock, error) {
 		}
 		req.into = &reply
 		req.waitUntil = time.Now().Add(min(lockPoll, time.Until(until)))
-		if _, err := l.client.send(ctx, req); err != nil {
+		call := l.client.newCall(req)
+		if _, err := call.run(ctx); err != nil {
 			return nil, err
+		}
+		if call.abandonedUntil.After(abandonedUntil) {
+			abandonedUntil = call.abandonedUntil
 		}
 		if l.version = reply.Version; l.version != 0 {
 			if lock, err := l.hold(ctx, started); !errors.Is(err, ErrConditionFailed) {
@@ -216,11 +221,35 @@ func (l lease) await(caller context.Context, until time.Time) (*Lock, error) {
 			}
 			req.id = randomID() // The grant has already expired.
 		} else if !time.Now().Before(until) {
+			l.disown(req, abandonedUntil)
 			return nil, keyError(ErrLockHeld, l.key, "another holder has the lock")
 		}
 		req.query.Set("ticket", strconv.FormatUint(reply.Ticket, 10))
 	}
+	l.disown(req, abandonedUntil)
 	return nil, interrupted(caller)
+}
+
+// disown releases a grant to an abandoned attempt of req, once no such attempt can arrive any more. A refusal is not
+// recorded under the request's ID, so it does not prevent such a grant.
+func (l lease) disown(req request, abandonedUntil time.Time) {
+	if !time.Now().Before(abandonedUntil) {
+		return
+	}
+	l.client.tasks.start(func() {
+		select {
+		case <-time.After(time.Until(abandonedUntil)):
+		case <-l.client.tasks.closing.Done():
+		}
+		ctx, cancel := context.WithTimeout(context.Background(), cleanupTimeout)
+		defer cancel()
+		var reply struct{ Version Version }
+		req.into, req.waitUntil = &reply, time.Now()
+		if _, err := l.client.send(ctx, req); err == nil && reply.Version != 0 {
+			l.version = reply.Version
+			_, _ = l.client.send(ctx, l.request(http.MethodDelete))
+		}
+	})
 }
 
 // hold turns a grant into a Lock.

@@ -36,7 +36,7 @@ func (s script) RoundTrip(r *http.Request) (*http.Response, error) {
 			return nil, io.ErrUnexpectedEOF
 		}
 	}
-	header := http.Header{floorHeader: {"77"}}
+	header := http.Header{floorHeader: {"77"}, logTimeHeader: {"5000"}}
 	return &http.Response{StatusCode: status, Header: header, Body: io.NopCloser(strings.NewReader(body))}, nil
 }
 
@@ -476,4 +476,33 @@ func TestRetryLocksMatchesOrElseTheRange(t *testing.T) {
 			equal(t, filtered, want)
 		})
 	}
+}
+
+func TestWritesExpireWhenTheyAreAbandoned(t *testing.T) {
+	var deadlines []string
+	simulate(t, func(r *http.Request) (int, string) {
+		deadlines = append(deadlines, r.Header.Get(deadlineHeader))
+		return 200, `{"sum":1}`
+	}, func(t *testing.T, c *Client) {
+		time.Sleep(time.Second)
+		_, err := c.Add(t.Context(), "k", 1)
+		is(t, err, nil)
+		abandoned := 5*time.Second + time.Second + attemptLimit + 2*responseGrace
+		equal(t, deadlines, []string{fmt.Sprint(abandoned.Milliseconds())})
+	})
+}
+
+func TestGrantToAbandonedAttemptIsReleased(t *testing.T) {
+	var requests []string
+	simulate(t, func(r *http.Request) (int, string) {
+		requests = append(requests, r.Method+r.Header.Get("If-Match"))
+		at := len(requests) - 1
+		return []int{0, 409, 200, 200}[at], []string{"", `{"ticket":1}`, `{"version":7}`, "{}"}[at]
+	}, func(t *testing.T, c *Client) {
+		_, err := c.TryLock(t.Context(), "k", time.Minute)
+		is(t, err, ErrLockHeld)
+		time.Sleep(10 * time.Second)
+		synctest.Wait()
+		equal(t, requests, []string{"POST", "POST", "POST", `DELETE"7"`})
+	})
 }

@@ -1,9 +1,9 @@
 // Tokens, shards and the cluster's status. Reports have the fields of the REST API.
 
 import type { CallOptions } from './call.js';
+import { sendChange } from './changes.js';
 import type { Cluster, Request } from './cluster.js';
 import { type Data, checked, inBody, milliseconds, natural, segment } from './data.js';
-import { Inconclusive, OutcomeUnknown } from './errors.js';
 import type { Wire } from './transport.js';
 
 export interface TokenOptions extends CallOptions {
@@ -76,14 +76,14 @@ export class Admin {
 
   /** Limits a token to `rate` request units per second in the whole cluster. `null` removes the limit. */
   async setTokenRate(name: string, rate: number | null, options: CallOptions = {}): Promise<void> {
-    const request: Request = { method: 'DELETE', path: `/v1/tokens/${segment(name)}/rate`, untimed: true };
+    const request: Request = { method: 'DELETE', path: `/v1/tokens/${segment(name)}/rate` };
     const json = rate === null ? undefined : JSON.stringify({ rate: natural(rate, 'rate') });
-    await this.#cluster.fetch(options, json ? { ...request, method: 'PUT', json } : request);
+    await sendChange(this.#cluster, options, json ? { ...request, method: 'PUT', json } : request);
   }
 
   /** Revokes a token. All nodes reject it within seconds. */
   async revokeToken(name: string, options: CallOptions = {}): Promise<void> {
-    await this.#cluster.fetch(options, { method: 'DELETE', path: `/v1/tokens/${segment(name)}`, untimed: true });
+    await sendChange(this.#cluster, options, { method: 'DELETE', path: `/v1/tokens/${segment(name)}` });
   }
 
   /** Returns the health of every member, including those that do not respond. */
@@ -122,19 +122,9 @@ export class Admin {
     return (await this.#change<{ job: number | null }>(options, path, body)).job ?? undefined;
   }
 
-  /** Sends a request that has no request ID, and repeats it only while it is certainly not applied. */
+  /** Sends a change whose retry could not return its secret, or that an earlier release would apply again. */
   #change<T>(options: CallOptions, path: string, body: object): Promise<T> {
-    const request: Request = { method: 'POST', path, json: JSON.stringify(body), untimed: true, attemptMs: Infinity };
-    return this.#cluster.run(options, async (call) => {
-      await this.#cluster.ready(call);
-      for (;;) {
-        try {
-          return (await this.#cluster.attempt(call, request)).json<T>();
-        } catch (cause) {
-          if (!(cause instanceof Inconclusive)) await call.backOff(cause);
-          else throw new OutcomeUnknown(`the change may have been applied: ${cause.message}`, { cause });
-        }
-      }
-    });
+    const request: Request = { method: 'POST', path, json: JSON.stringify(body), attemptMs: Infinity };
+    return sendChange(this.#cluster, options, request, true);
   }
 }

@@ -61,6 +61,8 @@ export interface Request {
   attemptMs?: number;
   /** Makes the request a long poll, which waits at most until this time of `clock.now()`. */
   waitUntil?: number;
+  /** The request has no ID, so a node must reject an attempt that arrives after the client has abandoned it. */
+  expires?: boolean;
   /** Do not queue behind other requests: this one waits for long, or others wait for it. */
   unqueued?: boolean;
   /** The lane in which the request queues, even if its call is urgent. */
@@ -394,6 +396,8 @@ export class Cluster {
     const reply = await this.#await(call, node, exchange, complete, limitMs);
     this.#tokens.observe(reply.head.status);
     this.floor.learn(reply.head, floor);
+    const logTimeMs = request.expires ? Number(reply.head.header('krita-log-time')) : 0;
+    if (logTimeMs > 0) this.logTimeMs = logTimeMs;
     if (request.waitUntil === undefined) this.#nodes.observe(node, clock.now() - sentAt);
     const hint = request.routingKey && reply.head.header('krita-leader');
     if (hint) this.#routes?.learn(hint, node);
@@ -434,6 +438,8 @@ export class Cluster {
     const headers = { ...this.#headers, ...this.#tokens.headers, ...request.headers, ...extraHeaders };
     if (call.trace) Object.assign(headers, call.trace);
     const floor = this.floor.attach(request.method, headers);
+    const limitMs = waitMs + timeoutMs + GRACE_MS;
+    if (request.expires) headers['krita-attempt-deadline'] = String(this.logTimeMs + limitMs);
     const body = request.json ?? request.body;
     if (body !== undefined) headers['content-type'] = `application/${request.json ? 'json' : 'octet-stream'}`;
     let node = this.#nodes.current;
@@ -447,7 +453,7 @@ export class Cluster {
     }
     const url = node + request.path + (query.length > 0 ? `?${query.join('&')}` : '');
     const exchange = this.transport.send(url, { method: request.method, headers, body });
-    return { node, exchange, limitMs: waitMs + timeoutMs + GRACE_MS, floor, authorization: headers.authorization };
+    return { node, exchange, limitMs, floor, authorization: headers.authorization };
   }
 
   /** Waits for a step of an exchange. If that fails, ends the exchange and classifies the error. */

@@ -1,6 +1,7 @@
 // Secondary indexes: their definition and their state.
 
 import type { CallOptions } from './call.js';
+import { sendChange } from './changes.js';
 import { clock } from './clock.js';
 import type { Cluster, Request } from './cluster.js';
 import { type Data, checked, fromBase64, inBody, segment } from './data.js';
@@ -75,12 +76,7 @@ export class Indexes {
       unique: unique || undefined,
       per_tag: perTag || undefined,
     };
-    await this.#cluster.fetch(options, {
-      method: 'POST',
-      path: '/v1/indexes',
-      json: JSON.stringify(body),
-      untimed: true,
-    });
+    await sendChange(this.#cluster, options, { method: 'POST', path: '/v1/indexes', json: JSON.stringify(body) });
   }
 
   /**
@@ -112,7 +108,7 @@ export class Indexes {
 
   /** Drops an index. The data is not affected. */
   async drop(name: string, options: CallOptions = {}): Promise<void> {
-    await this.#cluster.fetch(options, { method: 'DELETE', path: pathOf(name), untimed: true });
+    await sendChange(this.#cluster, options, { method: 'DELETE', path: pathOf(name) });
   }
 }
 

@@ -127,8 +127,8 @@ export class Query<T = unknown> extends Results<Entry<T>, QueryPage<T>> {
 }
 
 /**
- * @internal Sends one request of a range delete, a purge or a redrive. The first, which has no `cursor`, only fixes the
- * keys that the change affects, so that no late attempt includes later ones.
+ * @internal Sends one request of a range delete, or of a change of a queue. The first, which has no `cursor`, only
+ * fixes what the change affects, so that no late attempt includes later writes.
  */
 export function fetchChange<T>(cluster: Cluster, options: CallOptions, request: Request, cursor?: string): Promise<T> {
   const send = (cursor?: string) => cluster.fetch<T>(options, { ...request, query: { ...request.query, cursor } });

@@ -212,7 +212,11 @@ export class Queue<T = unknown> {
     };
     const request: Request = { method: 'PATCH', path: this.#path, json: JSON.stringify(body) };
     try {
-      return settingsOf(await this.#cluster.fetch(options, request));
+      for (let cursor: string | undefined; ; ) {
+        const reply: Wire['QueueSettings'] = await fetchChange(this.#cluster, options, request, cursor);
+        if (!reply.cursor) return settingsOf(reply);
+        cursor = reply.cursor;
+      }
     } catch (error) {
       throwPartial(error, undefined, 'jobs were changed');
     }

@@ -9,7 +9,7 @@ import { Call, type CallOptions, onAbort } from './call.js';
 import { clock } from './clock.js';
 import type { Cluster, Request, Resource } from './cluster.js';
 import { milliseconds, natural, segment } from './data.js';
-import { RequestError } from './errors.js';
+import { Inconclusive, RequestError } from './errors.js';
 import { type Commit, Job, durationOf } from './job.js';
 import type { Wire } from './transport.js';
 
@@ -113,6 +113,7 @@ export class Claims<T> {
     const send = (added?: Request['query']) =>
       cluster.attempt(new Call(call.remainingMs, [cluster.closing], call.trace), {
         ...request,
+        expires: true,
         query: { ...this.#query, limit, ...added },
       });
     const sendToOldNode = async (error: unknown) => {
@@ -130,7 +131,7 @@ export class Claims<T> {
       return await call.race(polled);
     } catch (error) {
       polled.then((jobs) => this.release(jobs)).catch(() => undefined);
-      if (call.signals.some(({ aborted }) => aborted)) this.#withdraw(id);
+      if (error instanceof Inconclusive || call.signals.some(({ aborted }) => aborted)) this.#withdraw(id);
       throw error;
     }
   }

@@ -959,6 +959,7 @@ export interface components {
         };
         QueueSettings: {
             backoff_ms: number;
+            cursor?: string | null;
             deduplication_window_ms: number;
             max_attempts: number;
             max_backoff_ms: number;

@@ -200,6 +200,9 @@ export class Writer {
     const failed = new Map<Write<R>, KritaError>();
     writes.forEach((write, index) => {
       const outcome = outcomes[index] as R | KritaError;
+      // The refusal of a lease is not recorded, so it does not keep an earlier attempt from being granted.
+      const isRefusal = write.isUncertain && (outcome as { acquired?: boolean }).acquired === false;
+      if (isRefusal) return write.finish(this.unknown(write, 'an earlier attempt has no response'));
       if (!(outcome instanceof KritaError) || ruleOf(outcome).outcome === 'never_applied') return write.finish(outcome);
       const isAmbiguous = ruleOf(outcome).outcome !== 'attempt_not_applied';
       write.isUncertain ||= isSent && isAmbiguous && write.operation.isWrite;

@@ -38,6 +38,7 @@ final class Cluster {
     private final RetryBudget budget = new RetryBudget(System::nanoTime);
     /** The highest version seen. Writes commit above it, so watches and restores order them after those reads. */
     private final AtomicLong floor = new AtomicLong();
+    private final LogClock clock = new LogClock();
     /** Null until a node has responded. */
     private final AtomicReference<Deadline> nextDiscovery = new AtomicReference<>();
     private volatile String name;
@@ -120,7 +121,8 @@ final class Cluster {
         rediscoverIfDue();
         // A read sends 0, which only asks for the node's report.
         long sentFloor = request.isGet() ? 0 : floor.get();
-        Reply reply = exchange(request.toMessage(call, nodes.current(), headers(token, sentFloor)));
+        Reply reply = exchange(request.toMessage(call, nodes.current(), headers(token, sentFloor), clock));
+        clock.learn(reply);
         long reported = reply.number(FLOOR_HEADER);
         // A lower report refutes the floor that was sent: it stems from a cluster that had this address before.
         if (reported > 0 && !floor.compareAndSet(sentFloor, reported)) {

@@ -78,16 +78,13 @@ record Lease(Cluster cluster, Bytes key, long ttlMs, Duration timeout) {
                 }
                 request.parameter("ticket", response.path("ticket").asText());
             } while (!end.hasPassed());
+            if (write.isUncertain()) {
+                // A refusal is not recorded, so an abandoned attempt can be granted until it expires.
+                Background.schedule(request.lifetimeMsMax(call), () -> disown(request, write));
+            }
             return OptionalLong.empty();
         } catch (OutcomeUnknownException e) {
-            // Nobody will use a grant to this write, so others need not wait for its TTL.
-            request.pollUntil(Deadline.afterMs(0));
-            cluster.lifetime().cleanUp(() -> {
-                JsonNode response = write.send(cluster.urgentCall(timeout));
-                if (response.path("acquired").asBoolean()) {
-                    release(response.path("version").asLong());
-                }
-            });
+            disown(request, write);
             call.requireNotCanceled();
             NotAppliedException cause = (NotAppliedException) e.getCause();
             // Only a new write can use a rotated token, or outlast the time for resending.
@@ -96,6 +93,17 @@ record Lease(Cluster cluster, Bytes key, long ttlMs, Duration timeout) {
             }
             throw cause;
         }
+    }
+
+    /** Nobody will use a grant to this write, so others need not wait for its TTL. */
+    private void disown(Request request, Write write) {
+        request.pollUntil(Deadline.afterMs(0));
+        cluster.lifetime().cleanUp(() -> {
+            JsonNode response = write.send(cluster.urgentCall(timeout));
+            if (response.path("acquired").asBoolean()) {
+                release(response.path("version").asLong());
+            }
+        });
     }
 
     private Request request(String method) {

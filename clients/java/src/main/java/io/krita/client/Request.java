@@ -116,7 +116,12 @@ final class Request {
         return method.equals("GET");
     }
 
-    Transport.Message toMessage(Call call, String node, Map<String, String> clientHeaders) {
+    /** The longest time for which a node accepts one of the call's attempts so far. */
+    long lifetimeMsMax(Call call) {
+        return POLL_MS_MAX + call.attemptMs(attemptMs) + GRACE_MS;
+    }
+
+    Transport.Message toMessage(Call call, String node, Map<String, String> clientHeaders, LogClock clock) {
         long waitMs = pollEnd == null ? 0 : Math.min(POLL_MS_MAX, pollEnd.remainingMs());
         long timeoutMs = Math.max(1, Math.min(call.attemptMs(attemptMs), call.remainingMs() - waitMs));
         StringJoiner query = new StringJoiner("&", "?", "").setEmptyValue("");
@@ -130,6 +135,8 @@ final class Request {
         Map<String, String> all = new HashMap<>(clientHeaders);
         all.putAll(headers);
         long limitMs = waitMs + timeoutMs + GRACE_MS;
+        // A read sends 0, which only asks for the node's time.
+        all.put(LogClock.DEADLINE_HEADER, Long.toString(isGet() ? 0 : clock.after(limitMs)));
         return new Transport.Message(call, node, method, path + query, all, body, limitMs, silenceMs);
     }
 

@@ -47,7 +47,7 @@ final class Write {
         return failure.outcome() == Outcome.UNKNOWN || HAS_HIDDEN_RETRIES;
     }
 
-    private boolean isUncertain() {
+    boolean isUncertain() {
         return doubt != null;
     }
 

@@ -161,6 +161,17 @@ class RetryTest {
     }
 
     @Test
+    void writesExpireOnceTheLogTimeIsKnown() {
+        FakeCluster cluster = new FakeCluster(reply(200, "{}", "Krita-Log-Time", "1000000"), WRITTEN);
+        Krita db = cluster.connect();
+        IntStream.range(0, 2).forEach(number -> db.put("k", "v"));
+        List<String> deadlines = cluster.headers("Krita-Attempt-Deadline");
+        assertEquals("0", deadlines.get(0));
+        long deadline = Long.parseLong(deadlines.get(1));
+        assertTrue(deadline > 1_000_000 && deadline < 1_060_000, deadlines.toString());
+    }
+
+    @Test
     void interruptIsUnknownOnlyOnceTheWriteIsSent() {
         Krita db = new FakeCluster(message -> {
             throw new InterruptedException();
