@@ -25,6 +25,7 @@ use kritaclient::core::topology::{Target, Topology};
 use kritaclient::core::wire;
 use kritaclient::{Error, ErrorCode, KeyPlacement};
 
+use super::late_attempts::Tap;
 use super::link::Link;
 
 mod bundles;
@@ -63,6 +64,8 @@ pub(crate) struct Lane {
     links: BTreeMap<(String, Option<u16>), Link>,
     /// If set, these connections replace `links`.
     pool: Option<Rc<Pool>>,
+    /// If set, it sends the requests that it wants.
+    tap: Option<Rc<Tap>>,
     /// True if the shard map may be stale although calls succeed. The real client refreshes the map in the background.
     wants_map: bool,
     /// The request that settles the last write with an unknown outcome, and the time at which that write was first
@@ -112,6 +115,7 @@ impl Lane {
             shared,
             links,
             pool: None,
+            tap: None,
             wants_map: false,
             unsettled: None,
             snapshot: None,
@@ -121,6 +125,16 @@ impl Lane {
     /// Makes the lane use shared connections.
     pub(crate) fn pooled(self, pool: Rc<Pool>) -> Self {
         Self { pool: Some(pool), ..self }
+    }
+
+    /// Passes the lane's attempts through a tap.
+    pub(crate) fn tapped(self, tap: Rc<Tap>) -> Self {
+        Self { tap: Some(tap), ..self }
+    }
+
+    /// The client's estimate of the log time.
+    pub(crate) fn log_time_ms(&self) -> u64 {
+        self.shared.borrow().sessions.log_time_ms(self.now())
     }
 
     pub(crate) fn is_pooled(&self) -> bool {
@@ -207,7 +221,7 @@ impl Lane {
         self.run_wire(CallKind::Read, call, slice, request).await
     }
 
-    async fn run_wire(
+    pub(crate) async fn run_wire(
         &mut self,
         kind: CallKind,
         mut call: Call,
@@ -335,7 +349,9 @@ impl Lane {
         loop {
             let now = self.now();
             let Some(attempt_ms) = call.attempt_ms(now) else { return Err(call.give_up(now)) };
-            if let (wire::Request::Settle(settle), Some((_, sent_at))) = (&mut *request, &self.unsettled) {
+            if let (wire::Request::Settle(settle), Some((_, sent_at))) = (&mut *request, &self.unsettled)
+                && ticket.is_none()
+            {
                 // With the age of an earlier attempt, a newer leader would claim to have led since the write.
                 settle.age_ms = now.since(*sent_at).max(1);
             }
@@ -349,12 +365,14 @@ impl Lane {
                 topology.shard_target(owner, avoid, call.attempts(), now).expect("the map has a member")
             };
             request.set_timeout_ms(u32::try_from(attempt_ms - (attempt_ms / 8).min(200)).unwrap_or(1).max(1));
-            request.set_wait_ms(call.wait_ms(now));
+            call.prepare(request, now, attempt_ms, || self.log_time_ms());
             let limit = Duration::from_millis(attempt_ms + u64::from(call.wait_ms(now)));
             match self.attempt(&target, request, limit).await {
                 Ok(response) => {
                     self.succeeded(&target, &response, ticket.as_ref());
-                    return Ok(response);
+                    if let Some(response) = call.conclude(request, response, now) {
+                        return Ok(response);
+                    }
                 }
                 Err(attempt) => {
                     self.record_failure(&target, &attempt);
@@ -408,6 +426,9 @@ impl Lane {
         request: &wire::Request,
         limit: Duration,
     ) -> Result<wire::Response, Attempt> {
+        if let Some(tap) = self.tap.as_ref().filter(|tap| tap.wants(request)) {
+            return Box::pin(tap.send(&target.address, request, limit)).await;
+        }
         if let Some(pool) = &self.pool {
             return pool.call(target, request, limit).await;
         }

@@ -51,8 +51,14 @@ impl GrpcClient {
     /// Gives the next call a new idempotency key. `prefix` must be short, and differ from that of any other client.
     pub fn set_next_idempotency_key(&mut self, prefix: &[u8]) {
         let key = [prefix, format!("/{}", self.calls).as_bytes()].concat();
-        let length = u8::try_from(key.len()).expect("the key is short");
-        self.metadata = [&b"\x00\x0fidempotency-key"[..], &[length], &key].concat();
+        self.set_next_metadata("idempotency-key", &key);
+    }
+
+    /// Gives the next call one short metadata entry.
+    pub(crate) fn set_next_metadata(&mut self, name: &str, value: &[u8]) {
+        let length = |bytes: usize| [u8::try_from(bytes).expect("the entry is short")];
+        self.metadata =
+            [&[0][..], &length(name.len()), name.as_bytes(), &length(value.len()), value].concat();
     }
 
     /// Returns the response's message, or `None` if the call failed. All calls must use the same stream.

@@ -32,6 +32,7 @@
 //! - [`quotas`]: storage quotas through failures, transfers and retries.
 //! - [`hash_tags`]: turning on hash tags, and tags that outgrow a shard. `placement`: the slice of a key.
 //! - [`idempotency`]: REST callers that retry with idempotency keys.
+//! - [`late_attempts`]: every request that changes something, duplicated and delivered late.
 //! - [`operators`]: operator actions on a set of machines (`site`), checked by an external prober (`probes`).
 //! - [`gossip`]: failure detection. [`joining`]: nodes that join. [`growth`]: from three nodes to five and back.
 //!   [`failover`]: latency when a node dies. [`busy_move`]: a replica move under heavy writes.
@@ -84,6 +85,7 @@ pub mod idempotency;
 pub mod installing;
 pub mod isolated_reads;
 pub mod joining;
+pub mod late_attempts;
 mod link;
 pub mod links;
 mod lists;

@@ -99,7 +99,7 @@ impl Lane {
         self.run_attempts(&mut call, group.shard, &mut request, ticket).await.map(results_of)
     }
 
-    pub(super) fn new_call(&self, kind: CallKind) -> Call {
+    pub(crate) fn new_call(&self, kind: CallKind) -> Call {
         let timeout_ms = u64::try_from(self.options.timeout.as_millis()).unwrap_or(u64::MAX);
         Call::new(kind, self.options.policy, self.now(), timeout_ms)
     }

@@ -24,6 +24,7 @@ mod held_scans;
 mod http;
 mod idempotency;
 mod joining;
+mod late_attempts;
 mod limits;
 mod links;
 mod liveness;

@@ -1,0 +1,158 @@
+//! The cases of a queue's jobs, settings and maintenance.
+
+use std::time::Duration;
+
+use krita_proto::queue::START_CURSOR;
+use krita_proto::v1;
+use krita_proto::v1::change_queue::Change;
+use krita_proto::v1::operation::Operation;
+use kritaclient::ErrorCode;
+use kritaclient::core::wire::{Request, Response};
+
+use super::world::{HOUR_MS, World};
+
+pub(super) const QUEUE: &str = "jobs";
+
+pub(super) async fn run(world: &mut World) {
+    jobs(world).await;
+    maintenance(world).await;
+    settings(world).await;
+}
+
+async fn jobs(world: &mut World) {
+    world.arm();
+    send(world).await;
+    world.disarm();
+    let receipt = receive(world).await;
+    world.arm();
+    world.transact(vec![Operation::Ack(v1::OperationAck { queue: QUEUE.into(), receipt })]).await;
+    world.deliver("send and ack").await;
+
+    send(world).await;
+    world.arm();
+    let receipt = receive(world).await;
+    world.disarm();
+    send(world).await;
+    world.deliver("receive").await;
+
+    let extend =
+        |visibility_ms| v1::OperationExtend { queue: QUEUE.into(), receipt: receipt.clone(), visibility_ms };
+    world.arm();
+    world.transact(vec![Operation::Extend(extend(HOUR_MS))]).await;
+    world.disarm();
+    world.transact(vec![Operation::Extend(extend(2 * HOUR_MS))]).await;
+    world.deliver("extend").await;
+
+    world.arm();
+    nack(world, receipt, v1::NackAction::Release).await;
+    world.disarm();
+    receive(world).await;
+    world.deliver("nack").await;
+}
+
+async fn maintenance(world: &mut World) {
+    let add_dead_letter = async |world: &mut World| {
+        send(world).await;
+        let receipt = receive(world).await;
+        nack(world, receipt, v1::NackAction::DeadLetter).await;
+    };
+    for maintenance in [Change::Redrive(v1::QueueRedrive::default()), purge(v1::PurgeScope::DeadLetters)] {
+        add_dead_letter(world).await;
+        world.arm();
+        change(world, maintenance).await;
+        world.disarm();
+        add_dead_letter(world).await;
+        world.deliver("redrive or purge of dead letters").await;
+    }
+    for scope in [v1::PurgeScope::Jobs, v1::PurgeScope::Queue] {
+        world.arm();
+        change(world, purge(scope)).await;
+        world.disarm();
+        send(world).await;
+        world.deliver("purge").await;
+    }
+}
+
+async fn settings(world: &mut World) {
+    let configure = |attempts| {
+        Change::Configure(v1::QueueSettings { max_attempts: Some(attempts), ..Default::default() })
+    };
+    // The deletion returns the settings to what the call has found: none.
+    for later in [purge(v1::PurgeScope::Queue), configure(4)] {
+        world.arm();
+        assert_eq!(change(world, configure(3)).await.settings.and_then(|it| it.max_attempts), Some(3));
+        world.disarm();
+        change(world, later).await;
+        world.deliver("configure").await;
+    }
+    world.arm();
+    change(world, purge(v1::PurgeScope::Queue)).await;
+    world.disarm();
+    let unchanged = change(world, Change::Configure(v1::QueueSettings::default())).await;
+    assert_eq!(
+        unchanged.settings,
+        Some(v1::QueueSettings::DEFAULTS),
+        "the deletion has removed the settings"
+    );
+    change(world, configure(6)).await;
+    world.deliver("deletion of a queue").await;
+    // The mass deliveries must find a job to claim or to purge.
+    send(world).await;
+}
+
+pub(super) async fn send(world: &mut World) {
+    let id = format!("{:016x}{:016x}", world.lane.random.next(), world.lane.random.next());
+    world
+        .transact(vec![Operation::Send(v1::OperationSend { queue: QUEUE.into(), id, ..Default::default() })])
+        .await;
+    // The partition takes the job in after a moment.
+    world.runtime.sleep(Duration::from_millis(300)).await;
+}
+
+/// Claims a job as a `Receiver` does: a poll without a response is withdrawn, and replaced by a new one.
+async fn receive(world: &mut World) -> String {
+    for _ in 0..10 {
+        let (queue, receive_id) = (QUEUE.into(), world.lane.random.next().max(1));
+        let request = v1::ReceiveJobs { queue, visibility_ms: HOUR_MS, receive_id, ..Default::default() };
+        match world.lane.read_wire(1, Request::ReceiveJobs(request)).await {
+            Ok(Response::ReceiveJobs(reply)) if !reply.jobs.is_empty() => {
+                return reply.jobs[0].receipt.clone();
+            }
+            Ok(_) => world.runtime.sleep(Duration::from_millis(100)).await,
+            Err(error) => {
+                assert_eq!(error.code(), ErrorCode::UnknownOutcome, "{error}");
+                let withdrawal =
+                    v1::ChangeQueue { queue: QUEUE.into(), withdraw: receive_id, ..Default::default() };
+                world.arm();
+                world.call(Request::ChangeQueue(withdrawal)).await;
+                world.disarm();
+            }
+        }
+    }
+    panic!("the queue has no job");
+}
+
+async fn nack(world: &mut World, receipt: String, action: v1::NackAction) {
+    let nack =
+        v1::OperationNack { queue: QUEUE.into(), receipt, action: action as i32, ..Default::default() };
+    world.transact(vec![Operation::Nack(nack)]).await;
+}
+
+fn purge(scope: v1::PurgeScope) -> Change {
+    Change::Purge(v1::QueuePurge { scope: scope as i32 })
+}
+
+/// Follows the cursors of a change, as the client library does.
+async fn change(world: &mut World, change: Change) -> v1::ChangeQueueReply {
+    let (queue, cursor) = (QUEUE.into(), START_CURSOR.to_owned());
+    let mut request =
+        v1::ChangeQueue { queue, change: Some(change), cursor, cursor_first: true, ..Default::default() };
+    for _ in 0..10 {
+        match world.call(Request::ChangeQueue(request.clone())).await {
+            Response::ChangeQueue(reply) if reply.more => request.cursor = reply.cursor,
+            Response::ChangeQueue(reply) => return reply,
+            other => panic!("unexpected response: {other:?}"),
+        }
+    }
+    panic!("{request:?} does not end");
+}
