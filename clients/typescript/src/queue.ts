@@ -212,7 +212,7 @@ export class Queue<T = unknown> {
     };
     const request: Request = { method: 'PATCH', path: this.#path, json: JSON.stringify(body) };
     try {
-      for (let cursor: string | undefined; ; ) {
+      for (let cursor: string | undefined; ;) {
         const reply: Wire['QueueSettings'] = await fetchChange(this.#cluster, options, request, cursor);
         if (!reply.cursor) return settingsOf(reply);
         cursor = reply.cursor;

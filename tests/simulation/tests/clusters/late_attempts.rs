@@ -3,10 +3,10 @@
 use krita_simulation::late_attempts;
 use krita_tests::seeds;
 
-/// Any three consecutive seeds give every request each of the three faults.
+/// Any three consecutive seeds give every request each of the three faults. Seed 4 also evicts the change ids.
 #[test]
 fn late_and_duplicate_attempts_change_nothing() {
-    seeds::all(&seeds::chosen(1..=3), ("late_attempts::", "KRITA_SEED"), |seed| {
+    seeds::all(&seeds::chosen(2..=4), ("late_attempts::", "KRITA_SEED"), |seed| {
         late_attempts::run(*seed);
         Ok(())
     });
