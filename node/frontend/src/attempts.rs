@@ -79,13 +79,20 @@ pub(super) fn report_time(backend: &dyn Backend, response: &mut HeaderMap) {
 /// Parses the change ID of a REST or gRPC request.
 pub(super) fn change_id(headers: &HeaderMap) -> Result<Option<v1::ChangeId>, Failure> {
     let Some(value) = headers.get(CHANGE_HEADER) else { return Ok(None) };
-    let id = value.to_str().ok().and_then(|text| text.split_once('-')).and_then(|(time_ms, random)| {
-        Some(v1::ChangeId { time_ms: time_ms.parse().ok()?, random: u64::from_str_radix(random, 16).ok()? })
-    });
+    let is_plain = |text: &&str| text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f' | b'-'));
+    let parts = value.to_str().ok().filter(is_plain).and_then(|text| text.split_once('-'));
+    let id = parts.filter(|(time_ms, random)| time_ms.len() <= 13 && random.len() <= 16).and_then(
+        |(time_ms, random)| {
+            Some(v1::ChangeId {
+                time_ms: time_ms.parse().ok()?,
+                random: u64::from_str_radix(random, 16).ok()?,
+            })
+        },
+    );
     id.map(Some).ok_or_else(|| {
         Failure::invalid(
-            "the Krita-Change-Id header must be the time in milliseconds, a hyphen, and up to 16 random hexadecimal \
-             digits",
+            "the Krita-Change-Id header must be the time in milliseconds, a hyphen, and up to 16 random lowercase \
+             hexadecimal digits",
         )
     })
 }
@@ -100,7 +107,7 @@ mod tests {
             change_id(&HeaderMap::from_iter([(CHANGE_HEADER, HeaderValue::from_static(text))])).ok()
         };
         assert_eq!(parse("1700-ff"), Some(Some(v1::ChangeId { time_ms: 1_700, random: 255 })));
-        for text in ["", "1700", "1700-", "-ff", "ff-ff", "1-10000000000000000"] {
+        for text in ["", "1700", "1700-", "-ff", "ff-ff", "+1-f", "1-F", "1-10000000000000000"] {
             assert_eq!(parse(text), None, "{text}");
         }
     }

@@ -261,6 +261,8 @@ allow-extra-parameters = false
 "query.timeout_ms" = 20000
 # A generated value would make the long polls wait.
 "query.wait" = "0"
+# A generated deadline would have passed, to which a node correctly responds with 503.
+"header.Krita-Attempt-Deadline" = "0"
 
 # Generated requests can be invalid: headers with a pattern are truncated (`"1` for `"1"`), cursors are opaque, and keys
 # and their encoding, or prefixes and permissions, do not always match.
