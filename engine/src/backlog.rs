@@ -132,6 +132,12 @@ impl Store {
         self.inner.memtable_space.get() == 0
     }
 
+    /// Whether the memtables are within half a budget of that limit.
+    pub fn has_nearly_full_memtables(&self) -> bool {
+        self.inner.memtable_space.get()
+            < self.inner.budgets.get().memtable.max(MEMTABLE_BUDGET_MIN) as u64 / 2
+    }
+
     /// How many bytes a shard's log has grown beyond the size at which a checkpoint is due.
     pub fn overdue_log_bytes(&self, shard: ShardId) -> u64 {
         let bytes = self.with(shard, |state| state.bytes_since_checkpoint).unwrap_or(0);

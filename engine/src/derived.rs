@@ -18,7 +18,7 @@ use bytes::Bytes;
 use futures_util::stream::{self, StreamExt as _};
 use krita_runtime::TaskClass;
 
-use crate::error::ReadError;
+use crate::error::{LogError, ReadError};
 use crate::format::checksum;
 use crate::index::{IndexView, Memtable, MergeCursor};
 use crate::inner::Inner;
@@ -85,6 +85,7 @@ pub(crate) struct Cleaner {
     /// Tombstones for entries in the runs.
     for_flushed: Rc<Memtable>,
     work: Cell<u64>,
+    failed_read: RefCell<Option<ReadError>>,
 }
 
 impl Cleaner {
@@ -112,6 +113,7 @@ impl Cleaner {
             for_inserted: Rc::new(Memtable::new()),
             for_flushed: Rc::new(Memtable::new()),
             work: Cell::new(0),
+            failed_read: RefCell::default(),
         })
     }
 
@@ -121,10 +123,10 @@ impl Cleaner {
 
     /// Returns the tombstones to write above the space's frozen memtables. A short key can have many entries, so
     /// `spill` is called with those that do not fit into memory; they belong below the newest frozen memtable.
-    pub(crate) async fn run<E>(
+    pub(crate) async fn run(
         mut self,
-        mut spill: impl AsyncFnMut(Rc<Memtable>) -> Result<(), E>,
-    ) -> Result<[Rc<Memtable>; 2], E> {
+        mut spill: impl AsyncFnMut(Rc<Memtable>) -> Result<(), LogError>,
+    ) -> Result<[Rc<Memtable>; 2], LogError> {
         self.group_inserted().await;
         let mut changed = self.data.unflushed();
         loop {
@@ -140,8 +142,19 @@ impl Cleaner {
         }
         if let Err(error) = self.check_unknown().await {
             self.inner.report_index(self.shard, &error);
+            self.record_failure(&error);
         }
-        Ok([self.for_inserted, self.for_flushed])
+        match self.failed_read.take() {
+            Some(error) => Err(LogError::Io(format!("cannot check index entries: {error}"))),
+            None => Ok([self.for_inserted, self.for_flushed]),
+        }
+    }
+
+    /// No later checkpoint checks the same keys. So an error that may pass, such as a timeout, fails this one.
+    fn record_failure(&self, error: &ReadError) {
+        if let Err(error @ ReadError::Io { .. }) = error.clone().into_corruption() {
+            self.failed_read.replace(Some(error));
+        }
     }
 
     async fn group_inserted(&mut self) {
@@ -168,7 +181,7 @@ impl Cleaner {
         keys
     }
 
-    /// The entries of a changed key's previous value. A read error must not fail the checkpoint, because only a
+    /// The entries of a changed key's previous value. Corruption must not fail the checkpoint, because only a
     /// checkpoint makes the replacement of a corrupt value durable.
     async fn previous_entries(&self, key: &Bytes) -> Vec<Bytes> {
         let Some(change) = self.data.in_memtables(key).filter(|it| *it != Entry::Tombstone(CLEANED)) else {
@@ -231,7 +244,8 @@ impl Cleaner {
 
     /// The entries that the result of a lookup needs; `None` if the slot or its value is unreadable.
     async fn entries_of(&self, key: &[u8], slot: Result<Option<Slot>, ReadError>) -> Option<Vec<Bytes>> {
-        let Some(slot) = slot.inspect_err(|error| self.inner.report_index(self.shard, error)).ok()? else {
+        let slot = slot.inspect_err(|error| self.inner.report_index(self.shard, error));
+        let Some(slot) = slot.inspect_err(|error| self.record_failure(error)).ok()? else {
             return Some(Vec::new());
         };
         self.work.update(|work| work + KEY_WORK + slot.value_length());
@@ -243,7 +257,8 @@ impl Cleaner {
         if let Some(value) = slot.inline_value(key) {
             return Some(self.derivation.entries_of(key, value));
         }
-        let (_, value) = self.inner.read_value(self.shard, TaskClass::Background, key, &slot).await.ok()?;
+        let read = self.inner.read_value(self.shard, TaskClass::Background, key, &slot).await;
+        let (_, value) = read.inspect_err(|error| self.record_failure(error)).ok()?;
         Some(self.derivation.entries_of(key, &value))
     }
 }

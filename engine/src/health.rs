@@ -278,12 +278,7 @@ impl Store {
 }
 
 /// Opens a file anew and reads from it. A file that has been deleted counts as read. The future must not be dropped.
-pub(crate) async fn read_again(
-    runtime: &Runtime,
-    path: &Path,
-    position: u64,
-    length: usize,
-) -> io::Result<()> {
+async fn read_again(runtime: &Runtime, path: &Path, position: u64, length: usize) -> io::Result<()> {
     match runtime.open(path, OpenOptions::default()).await {
         Ok(file) => file.read_at(position, length.max(1)).await.map(drop),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),

@@ -11,20 +11,20 @@
 //!   requests that found it, which end when the replica stops leading.
 //!
 //! The errors of a bad sector do not count here. They are reported as corruption, and that repair repeats the read.
+//! A disk may retry such a sector for longer than the timeout, so a late error is kept for the caller's next attempt.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
-use krita_runtime::{File, Runtime, TaskClass};
+use krita_runtime::{DirectFile, File, Runtime, TaskClass};
 
 use crate::error::{IoFailure, ReadError, is_unreadable};
-use crate::health::read_again;
 use crate::store::Store;
 use crate::types::ShardId;
 
@@ -40,7 +40,10 @@ const READS_PER_ROUND_MIN: usize = 8;
 /// A shard starts no read while this many of its reads are in flight after their timeout.
 const ABANDONED_MAX: usize = 16;
 
-/// A repeated read that takes longer does not end its fault.
+/// The late error of a bad sector is kept for this many rounds.
+const BAD_SECTOR_ROUNDS: usize = 120;
+
+/// A repeated read that takes longer does not end its fault, unless it has waited behind others.
 const PROMPT: Duration = Duration::from_secs(1);
 
 /// The result of one round.
@@ -69,10 +72,13 @@ pub(crate) struct ReadWatch {
     next_number: Cell<u64>,
     /// The first unresolved fault of each shard.
     faults: RefCell<BTreeMap<ShardId, Fault>>,
+    /// The reads that have met a bad sector after their timeout, each with its error and its age in rounds.
+    bad_sectors: RefCell<Vec<(ReadPlace, ReadError, usize)>>,
     has_progress: Cell<bool>,
 }
 
 struct InFlight {
+    file: Weak<dyn DirectFile>,
     place: ReadPlace,
     rounds: usize,
     /// How many reads were in flight when this one began.
@@ -82,6 +88,8 @@ struct InFlight {
 }
 
 struct Fault {
+    /// The read is repeated on the same descriptor, because an error such as `ESTALE` belongs to that.
+    file: Weak<dyn DirectFile>,
     place: ReadPlace,
     /// `None` if the read has hung.
     error: Option<ReadError>,
@@ -119,14 +127,19 @@ impl ReadPlace {
         }
     }
 
+    fn covers(&self, other: &Self) -> bool {
+        let end = |it: &Self| it.position + it.length as u64;
+        self.path == other.path && self.position <= other.position && end(other) <= end(self)
+    }
+
     fn timed_out(&self) -> ReadError {
         self.failed(&io::Error::new(io::ErrorKind::TimedOut, "the disk does not complete reads"))
     }
 }
 
 impl Fault {
-    fn new(place: ReadPlace, error: Option<ReadError>) -> Self {
-        Self { place, error, rounds: 0, abandoned: 0, is_repeating: false }
+    fn new(file: Weak<dyn DirectFile>, place: ReadPlace, error: Option<ReadError>) -> Self {
+        Self { file, place, error, rounds: 0, abandoned: 0, is_repeating: false }
     }
 }
 
@@ -139,6 +152,10 @@ impl ReadWatch {
         file: &File,
         place: ReadPlace,
     ) -> Result<Bytes, ReadError> {
+        // A read of only a part of those bytes may succeed, so it goes to the disk.
+        if let Some((_, error, _)) = self.bad_sectors.borrow().iter().find(|(bad, ..)| place.covers(bad)) {
+            return Err(error.clone());
+        }
         if self.faults.borrow().get(&place.shard).is_some_and(|fault| fault.abandoned >= ABANDONED_MAX) {
             return Err(place.timed_out());
         }
@@ -146,22 +163,25 @@ impl ReadWatch {
         let read = file.read_at(place.position, place.length);
         let number = self.next_number.replace(self.next_number.get() + 1);
         let ahead = self.in_flight.borrow().len();
-        self.in_flight
-            .borrow_mut()
-            .insert(number, InFlight { place, rounds: 0, ahead, caller: Some(caller) });
+        self.in_flight.borrow_mut().insert(
+            number,
+            InFlight { file: Rc::downgrade(file), place, rounds: 0, ahead, caller: Some(caller) },
+        );
         let watch = self.clone();
         runtime.spawn(class, "disk read", async move { watch.complete(number, read.await) });
         result.await.unwrap_or(Err(ReadError::Closed))
     }
 
     fn complete(&self, number: u64, result: io::Result<Bytes>) {
-        let InFlight { place, caller, .. } =
+        let InFlight { file, place, caller, .. } =
             self.in_flight.borrow_mut().remove(&number).expect("a read completes once");
         let result = result.inspect(|_| self.has_progress.set(true)).map_err(|error| {
             let failed = place.failed(&error);
             if !is_unreadable(&error) {
                 let mut faults = self.faults.borrow_mut();
-                faults.entry(place.shard).or_insert_with(|| Fault::new(place, Some(failed.clone())));
+                faults.entry(place.shard).or_insert_with(|| Fault::new(file, place, Some(failed.clone())));
+            } else if caller.is_none() {
+                self.bad_sectors.borrow_mut().push((place, failed.clone(), 0));
             }
             failed
         });
@@ -171,6 +191,10 @@ impl ReadWatch {
 
     fn end_round(self: &Rc<Self>, runtime: &Runtime) -> ReadHealth {
         let hung = self.age_reads();
+        self.bad_sectors.borrow_mut().retain_mut(|(.., rounds)| {
+            *rounds += 1;
+            *rounds < BAD_SECTOR_ROUNDS
+        });
         let mut health = ReadHealth { has_progress: self.has_progress.take(), ..ReadHealth::default() };
         let mut due = Vec::new();
         for (shard, fault) in self.faults.borrow_mut().iter_mut() {
@@ -179,18 +203,18 @@ impl ReadWatch {
             if hung.contains_key(shard) {
                 fault.rounds = fault.rounds.max(STALL_ROUNDS);
             } else if !std::mem::replace(&mut fault.is_repeating, true) {
-                due.push(fault.place.clone());
+                due.push((fault.file.upgrade(), fault.place.clone()));
             }
             if fault.rounds >= STALL_ROUNDS {
                 let hangs = || format!("a read of {} hangs", fault.place.path.display());
                 health.faults.insert(*shard, fault.error.as_ref().map_or_else(hangs, ToString::to_string));
             }
         }
-        for place in due {
+        for (file, place) in due {
             runtime.spawn(
                 TaskClass::Foreground,
                 "repeated read",
-                self.clone().repeat(runtime.clone(), place),
+                self.clone().repeat(runtime.clone(), file, place),
             );
         }
         health
@@ -210,18 +234,24 @@ impl ReadWatch {
             if rounds >= STALL_ROUNDS {
                 *hung.entry(read.place.shard).or_default() += usize::from(read.caller.is_none());
                 let mut faults = self.faults.borrow_mut();
-                faults.entry(read.place.shard).or_insert_with(|| Fault::new(read.place.clone(), None));
+                faults
+                    .entry(read.place.shard)
+                    .or_insert_with(|| Fault::new(read.file.clone(), read.place.clone(), None));
             }
         }
         hung
     }
 
-    async fn repeat(self: Rc<Self>, runtime: Runtime, place: ReadPlace) {
-        let began = runtime.now();
-        let result = read_again(&runtime, &place.path, place.position, place.length).await;
-        let has_passed = result.err().is_none_or(|error| is_unreadable(&error));
+    /// `file` is `None` if it has been closed, which ends its fault.
+    async fn repeat(self: Rc<Self>, runtime: Runtime, file: Option<File>, place: ReadPlace) {
+        let queue_seconds = self.in_flight.borrow().len() / (2 * READS_PER_ROUND_MIN);
+        let due = runtime.now() + PROMPT + Duration::from_secs(queue_seconds as u64);
+        let result = match file {
+            Some(file) => file.read_at(place.position, place.length).await.map(drop),
+            None => Ok(()),
+        };
         let mut faults = self.faults.borrow_mut();
-        if has_passed && runtime.now().since(began) < PROMPT {
+        if result.map_or_else(|error| is_unreadable(&error), |()| runtime.now() < due) {
             faults.remove(&place.shard);
         } else if let Some(fault) = faults.get_mut(&place.shard) {
             fault.is_repeating = false;
@@ -303,6 +333,28 @@ mod tests {
     }
 
     #[test]
+    fn bad_sector_that_fails_after_the_timeout_is_reported_to_the_next_read() {
+        run(async |world| {
+            world.disk.set_file_fault("/", Some(FileFault::ReadsFail(5)));
+            world.disk.slow(ROUND * 20);
+            let (first, fault) = futures_util::future::join(world.read(), world.fault_after(45)).await;
+            assert!(first.unwrap_err().into_corruption().is_err() && fault.is_none());
+            assert!(world.read().await.unwrap_err().into_corruption().is_ok());
+        });
+    }
+
+    #[test]
+    fn fault_ends_when_its_file_is_closed() {
+        run(async |mut world| {
+            world.disk.set_file_fault("/run", Some(FileFault::ReadsFail(116)));
+            assert!(world.read().await.is_err() && world.fault_after(STALL_ROUNDS).await.is_some());
+            let options = OpenOptions { create: true, ..OpenOptions::default() };
+            world.file = world.runtime.open("/other".as_ref(), options).await.unwrap();
+            assert_eq!(world.fault_after(3).await, None);
+        });
+    }
+
+    #[test]
     fn disk_that_stays_very_slow_does_not_recover_between_its_reads() {
         run(async |world| {
             world.disk.slow(ROUND * 7);
@@ -313,13 +365,17 @@ mod tests {
 
     #[test]
     fn long_queue_that_advances_is_no_fault() {
+        run(async |World { file, .. }| long_queue_advances(&file));
+    }
+
+    fn long_queue_advances(file: &File) {
         let watch = ReadWatch::default();
         for ahead in 0..50 * READS_PER_ROUND_MIN {
             let place = ReadPlace { shard: SHARD, path: "/run".into(), position: 0, length: 1 };
-            watch
-                .in_flight
-                .borrow_mut()
-                .insert(ahead as u64, InFlight { place, rounds: 0, ahead, caller: None });
+            watch.in_flight.borrow_mut().insert(
+                ahead as u64,
+                InFlight { file: Rc::downgrade(file), place, rounds: 0, ahead, caller: None },
+            );
         }
         for number in 0..40 * READS_PER_ROUND_MIN {
             assert!(!number.is_multiple_of(READS_PER_ROUND_MIN) || watch.age_reads().is_empty());

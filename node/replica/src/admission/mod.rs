@@ -103,8 +103,12 @@ impl Admission {
         origin.check_features(self.meta.feature())?;
         self.check_mode(replica, origin)?;
         check_ownership(replica, origin)?;
+        if let Err(failure) = check_not_stalled(replica)
+            && operations.clone().any(KeyOperation::is_write)
+        {
+            return Err(failure);
+        }
         check_readable(replica, operations.clone())?;
-        replica.check_progress()?;
         self.check_disk_space(replica, origin, operations.clone())?;
         self.check_quotas(origin)?;
         self.check_capacity(replica, origin)?;
@@ -321,9 +325,6 @@ fn check_ownership(replica: &Replica, origin: Origin<'_>) -> Result<(), Failure>
 /// Refuses an operation that depends on a lost key, because its entry would stall the log. A blind put replaces one.
 #[inline]
 fn check_readable<'a>(replica: &Replica, mut operations: impl Operations<'a>) -> Result<(), Failure> {
-    if replica.stall().is_some() && operations.clone().any(KeyOperation::is_write) {
-        return check_not_stalled(replica);
-    }
     let is_lost =
         |it: &KeyOperation| !is_blind(it) && replica.store().is_lost(replica.engine_shard(), &it.key);
     if !replica.damage.lost.is_empty() && operations.any(is_lost) { Err(lost_failure()) } else { Ok(()) }
@@ -333,7 +334,10 @@ fn check_readable<'a>(replica: &Replica, mut operations: impl Operations<'a>) ->
 #[inline]
 fn check_not_stalled(replica: &Replica) -> Result<(), Failure> {
     let repairing = || Failure::unavailable("the shard is repairing a block that its log needs: retry");
-    replica.stall().map_or(Ok(()), |_| Err(replica.stall_failure().unwrap_or_else(repairing)))
+    match replica.stall() {
+        Some(_) => Err(replica.stall_failure().unwrap_or_else(repairing)),
+        None => replica.check_progress(),
+    }
 }
 
 /// Whether the operation replaces its key without reading it.

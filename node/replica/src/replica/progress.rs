@@ -175,8 +175,9 @@ impl Replica {
     pub(crate) fn check_progress(&self) -> Result<(), Failure> {
         let Some(Stalled { wait, .. }) = self.progress.stalled() else { return Ok(()) };
         let is_stuck = self.progress.is_stuck() && self.progress.applied == self.applied();
-        // A lost block has its own error, which names the remedy.
-        if self.needs_lost_block() || !(is_stuck || self.progress.is_log_full) {
+        // Reads wait for every committed entry, so the leader must stop before it lacks the memory to apply one.
+        let lacks_memory = *wait == Wait::Checkpoint && self.store().has_nearly_full_memtables();
+        if !(is_stuck || lacks_memory || self.progress.is_log_full) {
             return Ok(());
         }
         // The error goes to clients, so it names no file.
