@@ -203,7 +203,7 @@ impl Store {
             let _pass = gate.enter().await;
             match inner.shards.borrow().get(&shard) {
                 None => return Err(LogError::UnknownShard(shard)),
-                Some(state) if reason.is_none() && state.unread_floor.is_none() => state.check_intact()?,
+                Some(state) if reason.is_none() && state.unread_pin.is_none() => state.check_intact()?,
                 Some(_) => {}
             }
             let changes = || vec![ManifestChange::Suspect(shard, reason.clone())];

@@ -28,6 +28,7 @@ use crate::run::{RunCaches, RunIdentity};
 use crate::segment::{self, Pins, SegmentHeader, Segments};
 use crate::shard::{CheckpointFile, Shard};
 use crate::statistics::Statistics;
+use crate::stranded::{self, Stranded};
 use crate::types::{Budgets, Headroom, Index, LogPosition, Options, SegmentId, ShardId, Space};
 
 /// How often to check for free space while the next segment does not fit.
@@ -78,6 +79,7 @@ pub(crate) struct Inner {
     pub(crate) reclaiming: RefCell<Reclaiming>,
     pub(crate) compaction: RefCell<Compaction>,
     pub(crate) erasure: ErasureState,
+    pub(crate) stranded: Stranded,
     /// The epochs of the open index views.
     pub(crate) epochs: Rc<Epochs>,
     /// The oldest segment that each outgoing snapshot needs, and that each snapshot installation with entries on disk
@@ -171,6 +173,7 @@ impl Inner {
             reclaiming: RefCell::default(),
             compaction: RefCell::default(),
             erasure: ErasureState::default(),
+            stranded: Stranded::default(),
             epochs: parts.epochs,
             floors: RefCell::default(),
             cache,
@@ -528,6 +531,7 @@ pub(crate) async fn maintain(inner: Rc<Inner>) {
             let _ = inner.reclaim().await;
         }
         inner.compaction.borrow().wake.notify();
+        stranded::start_moves_if_due(&inner);
         let mut is_short = false;
         let spares = inner.spares_wanted();
         if inner.poisoned().is_none() && !inner.closed.get() && inner.segments.borrow().spare.len() < spares {

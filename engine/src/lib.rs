@@ -134,6 +134,7 @@ mod snapshot;
 mod spaces;
 mod statistics;
 mod store;
+mod stranded;
 mod submission;
 #[cfg(test)]
 mod tests_format;

@@ -44,8 +44,12 @@ pub(crate) enum Work {
     HardState(HardState),
     TruncateAfter(Index),
     Entry(EntryRecord),
-    /// An entry of a shard that is being installed. The callback receives its location.
-    StagedEntry(EntryRecord, Rc<dyn Fn(Index, EntryLocation)>),
+    /// An entry that does not change the shard yet: one of an installation, or a copy. `done` receives its location.
+    StagedEntry {
+        entry: EntryRecord,
+        kind: RecordKind,
+        done: Rc<dyn Fn(Index, EntryLocation)>,
+    },
     /// Relocated values, or values from a snapshot. `done` receives their location.
     Relocated {
         payload: Bytes,
@@ -59,7 +63,7 @@ pub(crate) enum Work {
 impl Work {
     fn payload(&self) -> Bytes {
         match self {
-            Self::Entry(entry) | Self::StagedEntry(entry, _) => entry.payload.clone(),
+            Self::Entry(entry) | Self::StagedEntry { entry, .. } => entry.payload.clone(),
             Self::Relocated { payload, .. } => payload.clone(),
             Self::HardState(state) => Bytes::copy_from_slice(&record::encode_hard_state(state)),
             Self::TruncateAfter(_) | Self::Barrier => Bytes::new(),
@@ -68,7 +72,7 @@ impl Work {
 
     fn payload_bytes(&self) -> usize {
         match self {
-            Self::Entry(entry) | Self::StagedEntry(entry, _) => entry.payload.len(),
+            Self::Entry(entry) | Self::StagedEntry { entry, .. } => entry.payload.len(),
             Self::Relocated { payload, .. } => payload.len(),
             Self::HardState(_) => HARD_STATE_BYTES,
             Self::TruncateAfter(_) | Self::Barrier => 0,
@@ -83,15 +87,14 @@ impl Work {
 
     /// Whether this work is an entry. An entry must not be written if an earlier entry of its shard failed.
     fn is_entry(&self) -> bool {
-        matches!(self, Self::Entry(_) | Self::StagedEntry(..))
+        matches!(self, Self::Entry(_) | Self::StagedEntry { .. })
     }
 
     /// Returns the record kind, entry kind, term and index of this work's record; `None` for a barrier.
     fn describe(&self) -> Option<(RecordKind, u8, Term, Index)> {
         match self {
-            Self::Entry(entry) | Self::StagedEntry(entry, _) => {
-                Some((RecordKind::Entry, entry.kind, entry.term, entry.index))
-            }
+            Self::Entry(entry) => Some((RecordKind::Entry, entry.kind, entry.term, entry.index)),
+            Self::StagedEntry { entry, kind, .. } => Some((*kind, entry.kind, entry.term, entry.index)),
             Self::Relocated { .. } => Some((RecordKind::Relocated, 0, Term(0), Index(0))),
             Self::HardState(state) => Some((RecordKind::HardState, 0, state.term, Index(0))),
             Self::TruncateAfter(index) => Some((RecordKind::Truncate, 0, Term(0), *index)),
@@ -254,8 +257,7 @@ impl Log {
             self.queue_bytes += work.payload_bytes() + RECORD_HEADER_BYTES;
             let submission = submission.clone();
             let space_limit = match &work {
-                Work::Entry(_) => space_limit,
-                Work::StagedEntry(..) => SpaceLimit::Ordinary,
+                Work::Entry(_) | Work::StagedEntry { .. } => space_limit,
                 Work::Relocated { space_limit, .. } => *space_limit,
                 Work::HardState(_) | Work::TruncateAfter(_) | Work::Barrier => SpaceLimit::Reserve,
             };
@@ -347,7 +349,7 @@ impl Log {
         items.fold(last, |last, item| match &item.work {
             Work::Entry(entry) => entry.index,
             Work::TruncateAfter(index) => last.min(*index),
-            Work::StagedEntry(..) | Work::Relocated { .. } | Work::HardState(_) | Work::Barrier => last,
+            Work::StagedEntry { .. } | Work::Relocated { .. } | Work::HardState(_) | Work::Barrier => last,
         })
     }
 
@@ -482,6 +484,7 @@ async fn write_batch(inner: &Rc<Inner>, is_throttled: bool, began: Instant) {
 /// Handles a failure to open the next segment. On a full disk, work that may use the reserve gets a segment from it;
 /// all other work fails.
 async fn handle_no_segment(inner: &Rc<Inner>, error: LogError) {
+    inner.stranded.cancel_any();
     let is_full = matches!(error, LogError::DiskFull(_));
     let some_left = is_full && inner.log.borrow_mut().fail_ordinary(&error);
     let failed = match some_left {
@@ -638,7 +641,7 @@ impl Inner {
         match work {
             Work::Barrier => {}
             Work::Relocated { done, .. } => done(payload),
-            Work::StagedEntry(entry, done) => {
+            Work::StagedEntry { entry, done, .. } => {
                 done(entry.index, EntryLocation { term: entry.term, kind: entry.kind, payload, place });
             }
             Work::HardState(state) => {

@@ -354,7 +354,10 @@ async fn read_from_disk(
                 offset: chunk.extent.offset - header_bytes,
                 segment: chunk.extent.segment,
             };
-            if record::decode(&record, inner.nonce()).is_none_or(|(header, _)| header != expected) {
+            let is_expected = |found: RecordHeader| {
+                found.kind.is_entry() && found == RecordHeader { kind: found.kind, ..expected }
+            };
+            if !record::decode(&record, inner.nonce()).is_some_and(|(found, _)| is_expected(found)) {
                 let what = format!("{shard}: the record of entry {} is corrupt", wanted.index);
                 let corruption = inner.corruption(expected.segment, expected.offset, what);
                 inner.report_entry(shard, wanted.index, &corruption);

@@ -145,8 +145,8 @@ impl Inner {
     }
 
     /// Counts the segments that neither a checkpoint nor compaction can free. These are the segments retained for a
-    /// snapshot in transit, a lagging replica or a replica's unapplied entries, and the dead or garbage-collected
-    /// segments that a reader has pinned.
+    /// snapshot in transit, a lagging replica, or a replica's unapplied entries or unread state, and the dead or
+    /// garbage-collected segments that a reader has pinned.
     pub(crate) fn kept_segments(&self) -> u64 {
         let head = self.log.borrow().head.segment;
         let shards = self.shards.borrow();
@@ -165,7 +165,13 @@ impl Inner {
             .chain(waiting)
             .fold(head, SegmentId::min);
         let retained = self.oldest_needed()..self.oldest_required();
-        let is_kept = |segment: &SegmentId| (from..head).contains(segment) || retained.contains(segment);
+        // All unread states have pinned the same segments.
+        let unread = shards.values().find_map(|shard| shard.unread_pin.as_ref());
+        let is_kept = |segment: &SegmentId| {
+            (from..head).contains(segment)
+                || retained.contains(segment)
+                || unread.is_some_and(|pin| pin.has(*segment))
+        };
         let reclaiming = self.reclaiming.borrow();
         let is_left = |segment: &SegmentId| {
             reclaiming.evacuated.contains_key(segment) || reclaiming.dead.contains_key(segment)

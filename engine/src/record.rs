@@ -24,10 +24,13 @@ pub(crate) enum RecordKind {
     HardState,
     /// Values that were moved or came with a snapshot; only slots point to them. See `packed`.
     Relocated,
+    /// A copy of an entry that the shard already has, or a chunk of one. It replaces nothing; see `stranded`.
+    CopiedEntry,
 }
 
 impl RecordKind {
-    pub(crate) const ALL: [Self; 4] = [Self::Entry, Self::Truncate, Self::HardState, Self::Relocated];
+    pub(crate) const ALL: [Self; 5] =
+        [Self::Entry, Self::Truncate, Self::HardState, Self::Relocated, Self::CopiedEntry];
 
     pub(crate) const fn code(self) -> u8 {
         match self {
@@ -35,7 +38,12 @@ impl RecordKind {
             Self::Truncate => 2,
             Self::HardState => 3,
             Self::Relocated => 4,
+            Self::CopiedEntry => 5,
         }
+    }
+
+    pub(crate) const fn is_entry(self) -> bool {
+        matches!(self, Self::Entry | Self::CopiedEntry)
     }
 
     fn from_code(code: u8) -> Option<Self> {

@@ -1,7 +1,7 @@
 //! Opens a shard's state late, after a read error kept recovery from opening it.
 //!
 //! Such an error may pass, so the manifest does not record it. Only the runs know which segments hold the shard's
-//! values, so the whole log is retained until the state is opened, replaced or removed.
+//! values, so all segments from before the start are retained until the state is opened, replaced or removed.
 
 use std::rc::Rc;
 
@@ -11,7 +11,7 @@ use crate::checkpoint;
 use crate::discard::Discard;
 use crate::error::{Corruption, CorruptionReport, ReadError};
 use crate::gate::detached;
-use crate::inner::{Floor, Inner};
+use crate::inner::Inner;
 use crate::manifest::{MetaLocation, ShardRecord};
 use crate::run::{self, Run, RunFile};
 use crate::shard::Shard;
@@ -24,7 +24,9 @@ impl Store {
     ///
     /// Below disk format 7, a failure is also reported as corruption, because only a suspect gets a snapshot there.
     pub async fn reopen_state(&self, shard: ShardId) -> Option<CheckpointMeta> {
-        if let Some(failed) = self.with(shard, |state| state.unread_floor.and(state.damaged.clone()))? {
+        if let Some(failed) =
+            self.with(shard, |state| state.unread_pin.as_ref().and(state.damaged.clone()))?
+        {
             // A bad sector costs one read per attempt, not those of all files.
             if self.repeat_read(shard, &failed).await {
                 self.open_state(shard).await?;
@@ -48,7 +50,7 @@ impl Store {
         let mut shards = inner.shards.borrow_mut();
         let state = shards.get_mut(&shard).filter(|state| !state.closing && state.discard == Discard::No)?;
         // A snapshot may have replaced the state meanwhile.
-        let floor = state.unread_floor?;
+        state.unread_pin.as_ref()?;
         match read {
             Ok((runs, meta)) => {
                 assert_eq!(state.applied, meta.applied, "nothing is applied without a state");
@@ -56,9 +58,8 @@ impl Store {
                 state.checkpoint = meta;
                 state.damaged = None;
                 state.runs_unread.clear();
-                state.unread_floor = None;
                 inner.retain_values(state);
-                inner.floors.borrow_mut().remove(&floor);
+                state.unread_pin = None;
                 inner.maintenance_wake.notify();
                 inner.merging_wake.notify();
                 inner.migration_wake.notify();
@@ -76,10 +77,7 @@ impl Inner {
         let segments = shard.index.files().flat_map(|run| run.segments().keys());
         segments.for_each(|segment| self.reclaiming.borrow_mut().point_to(*segment));
         if shard.is_unreadable() {
-            let segment = *self.segments.borrow().used.keys().next().expect("the head is in use");
-            let number = self.take_number();
-            self.floors.borrow_mut().insert(number, Floor { segment, snapshot_of: None, is_extended: false });
-            shard.unread_floor = Some(number);
+            shard.unread_pin = Some(self.staged.pin(self.segments.borrow().used.keys().copied()));
         }
     }
 }

@@ -86,7 +86,7 @@ impl Replaying {
                 self.loss.get_or_insert_with(|| PossibleLoss::new(corruption, place.sequence, false, image));
             loss.is_unprovable = true;
         }
-        if header.kind == RecordKind::Entry && header.length == header.total {
+        if header.kind.is_entry() && header.length == header.total {
             self.shard.keep_payload(header.index, place, payload, budget);
         }
         self.ahead_since = if self.shard.gap { self.ahead_since.or(Some(place.sequence)) } else { None };
@@ -119,7 +119,7 @@ impl Replaying {
                 self.loss.iter_mut().for_each(|loss| loss.truncated(header.index, bounds));
                 self.shard.replay_truncate(header.index);
             }
-            RecordKind::Entry => self.take_entry(header, place)?,
+            RecordKind::Entry | RecordKind::CopiedEntry => self.take_entry(header, place)?,
         }
         Ok(())
     }
@@ -151,6 +151,12 @@ impl Replaying {
         let Some(partial) = self.partial.take_if(|partial| partial.written == partial.header.total) else {
             return Ok(());
         };
+        // A copy is needed only if replay has started after its original. It removes no later entries, so it proves
+        // nothing about those in a gap, and it must not extend a log that the gap may have changed.
+        let is_in_doubt = self.loss.as_ref().is_some_and(|loss| !loss.is_proven);
+        if header.kind == RecordKind::CopiedEntry && (header.index <= self.shard.last() || is_in_doubt) {
+            return Ok(());
+        }
         let (bounds, before) = (self.bounds(), self.shard.term_at(header.index.previous()));
         self.loss.iter_mut().for_each(|loss| loss.entry(header.index, before == Some(header.term), bounds));
         let payload = Extents::from_vec(partial.extents);

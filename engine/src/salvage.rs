@@ -68,7 +68,7 @@ pub(crate) struct PossibleLoss {
     kept: VecDeque<EntryLocation>,
     /// Whether the hard state is newer than the last gap.
     pub(crate) is_hard_state_known: bool,
-    is_proven: bool,
+    pub(crate) is_proven: bool,
     /// The lowest unproven entry after the gap.
     first_unproven: Option<Index>,
     /// Set after an invalid record. No later record can prove the entries.

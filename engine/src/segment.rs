@@ -175,6 +175,10 @@ pub(crate) struct Pin {
 }
 
 impl Pin {
+    pub(crate) fn has(&self, segment: SegmentId) -> bool {
+        self.segments.contains(&segment)
+    }
+
     /// Adds a segment, unless the pin has it already.
     pub(crate) fn add(&mut self, segment: SegmentId) {
         if self.segments.insert(segment) {

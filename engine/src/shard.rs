@@ -103,8 +103,8 @@ pub(crate) struct Shard {
     pub(crate) damaged: Option<Corruption>,
     /// The runs of a corrupt checkpoint. Their files are deleted with the shard.
     pub(crate) runs_unread: Vec<RunRecord>,
-    /// The number of the floor that retains the log while the checkpoint may yet be opened; see `reopen`.
-    pub(crate) unread_floor: Option<u64>,
+    /// Retains the segments that may hold the values of a checkpoint that may yet be opened; see `reopen`.
+    pub(crate) unread_pin: Option<Pin>,
 }
 
 impl Store {
@@ -155,7 +155,7 @@ impl Shard {
             settled: Settled::default(),
             damaged: None,
             runs_unread: Vec::new(),
-            unread_floor: None,
+            unread_pin: None,
         }
     }
 
@@ -276,6 +276,16 @@ impl Shard {
         assert_eq!(index, self.last().next(), "entries have no gaps");
         self.bytes_since_checkpoint += entry.payload.length();
         self.entries.push_back(entry);
+    }
+
+    /// Points all entries after the checkpoint to their copies. Later entries follow those, so the locations stay in
+    /// log order.
+    pub(crate) fn use_copies(&mut self, copies: Vec<EntryLocation>) {
+        let checkpointed = (self.checkpoint.applied.next().0 - self.first.0) as usize;
+        for (entry, copy) in self.entries.range_mut(checkpointed..).zip(copies) {
+            assert_eq!((entry.term, entry.payload.length()), (copy.term, copy.payload.length()));
+            *entry = copy;
+        }
     }
 
     /// Returns a copy of the entries' locations, which recovery can later pass to [`Shard::restore`].

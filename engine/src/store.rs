@@ -551,12 +551,17 @@ fn to_work(inner: &Inner, batch: &Batch) -> Result<Vec<(ShardId, ReplicaId, Work
         let work = match change {
             &submission::Change::TruncateAfter(index) => {
                 assert!(index >= shard.applied, "an applied entry is never truncated");
+                inner.stranded.cancel(*id);
                 shard.last_queued = shard.last_queued.min(index);
                 Work::TruncateAfter(index)
             }
             submission::Change::Entry(entry) => {
                 assert!(entry.index > shard.applied, "an applied entry is never replaced");
                 assert!(entry.index <= shard.last_queued.next(), "the log has no gaps");
+                if entry.index <= shard.last_queued {
+                    inner.stranded.cancel(*id);
+                }
+                inner.stranded.record_queued(*id, entry);
                 shard.last_queued = entry.index;
                 Work::Entry(entry.clone())
             }
@@ -668,9 +673,7 @@ pub(crate) fn retire_files(inner: &Rc<Inner>, id: ShardId, shard: Shard) {
     for file in shard.run_files() {
         file.retire();
     }
-    if let Some(floor) = shard.unread_floor {
-        inner.floors.borrow_mut().remove(&floor);
-    }
+    inner.stranded.cancel(id);
     for unread in shard.runs_unread {
         let (task, identity) = (inner.clone(), inner.run_identity(id, unread.space, unread.number));
         inner.spawn(TaskClass::Background, "damaged run removal", async move {

@@ -95,6 +95,7 @@ fn documented_constants_match_the_code() {
             RecordKind::Truncate => "truncation",
             RecordKind::HardState => "hard state",
             RecordKind::Relocated => "relocated values",
+            RecordKind::CopiedEntry => "copied entry",
         };
         assert!(DOCUMENT.contains(&format!("| {} | {name} |", kind.code())), "{name}");
     }

@@ -200,6 +200,8 @@ features! {
     RangeRepair = 22,
     /// A range delete fixes a version bound before it deletes, and its cursors carry that bound.
     BoundedDeletes = 23,
+    /// A log can hold copies of the entries that a shard has not applied, so that their segments can be reused.
+    CopiedEntries = 23,
     /// A coordinator passes on a participant's lack of capacity, and does not take it for an outage.
     ShedPrepares = 23,
     /// With `balance_cores`, a node with one core adds one shard to the cluster, and not two.

@@ -288,7 +288,7 @@ impl Pass {
                         Some(items) => items.iter().for_each(|item| round.add(header.shard, &item.key)),
                         None => return Ok(false),
                     },
-                    RecordKind::Entry => match assembly.add(&header, &payload) {
+                    RecordKind::Entry | RecordKind::CopiedEntry => match assembly.add(&header, &payload) {
                         Assembled::More => {}
                         Assembled::Headless => {
                             walk.insert(header.shard);

@@ -64,7 +64,7 @@ impl RecordName {
 impl From<RecordKind> for RecordName {
     fn from(kind: RecordKind) -> Self {
         match kind {
-            RecordKind::Entry => Self::Entry,
+            RecordKind::Entry | RecordKind::CopiedEntry => Self::Entry,
             RecordKind::Truncate => Self::Truncation,
             RecordKind::HardState => Self::HardState,
             RecordKind::Relocated => Self::Relocated,

@@ -18,6 +18,7 @@ use crate::log::{SpaceLimit, Work};
 use crate::manifest::{ManifestChange, ReplayRecord, Settled, ShardRecord};
 use crate::packed::Packer;
 use crate::publish::{NewRun, io_error, keep_on_error, write_meta};
+use crate::record::RecordKind;
 use crate::run::{self, Entry, Placement, Run, RunFormat, RunIdentity, RunImport, RunRecord, RunWriter};
 use crate::segment::Pin;
 use crate::shard::{EntryLocation, Shard};
@@ -362,7 +363,11 @@ impl Installer {
             let entries = self.entries.clone();
             let done: Rc<dyn Fn(Index, EntryLocation)> =
                 Rc::new(move |index, place| entries.borrow_mut().push((index, place)));
-            works.push((self.shard, self.replica, Work::StagedEntry(entry, done)));
+            works.push((
+                self.shard,
+                self.replica,
+                Work::StagedEntry { entry, kind: RecordKind::Entry, done },
+            ));
         }
         self.submit(works).await
     }

@@ -209,11 +209,11 @@ fn state_opens_with_all_its_values_once_a_read_error_has_passed() {
             }
         };
         overwrite().await;
+        assert!(node.store.statistics().segments_recycled > 0, "only the older segments are retained");
         assert!(node.store.reopen_state(shard).await.is_none());
         disk.clear_read_faults(run);
         assert_eq!(node.store.reopen_state(shard).await.map(|meta| meta.applied), Some(Index(1)));
         overwrite().await;
-        assert!(node.store.statistics().segments_recycled > 0, "the log is no longer retained");
         node.check().await;
     });
 }

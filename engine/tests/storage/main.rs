@@ -26,4 +26,5 @@ mod retention;
 mod sizes;
 mod slices;
 mod spaces;
+mod stranded;
 mod tables;

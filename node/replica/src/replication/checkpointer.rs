@@ -144,6 +144,9 @@ impl Checkpointer {
         let store = self.replicas.serving().as_ref().map(|serving| serving.logs[log].store.clone());
         let Some(store) = store else { return Vec::new() };
         self.retain_entries(&store);
+        if self.meta.feature() >= Feature::CopiedEntries.version() {
+            store.enable_entry_copies();
+        }
         // After a failure, the next round retries. If the log is poisoned, the node shuts down.
         if let Some(upgraded) = self.upgrade_format(&store).await {
             self.replicas.task_failures().record(
