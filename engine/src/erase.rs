@@ -84,8 +84,8 @@ impl ErasureState {
 
 impl Store {
     /// How often the log has begun to take another replica's state: for a new shard, a Raft snapshot or the repair of a
-    /// range. That state can include deleted data, so an erasure holds only while this number stays the same. `None`
-    /// while a snapshot is being installed.
+    /// range, or has copied entries or a segment. Those can include deleted data, so an erasure holds only while this
+    /// number stays the same. `None` while a snapshot is being installed.
     pub fn imports(&self) -> Option<u64> {
         self.inner.installing.borrow().is_empty().then(|| self.inner.erasure.imports.get())
     }
@@ -105,17 +105,7 @@ impl Store {
         inner.make_spare(usize::MAX, SpaceLimit::Ordinary).await?;
         let spares = std::mem::take(&mut inner.segments.borrow_mut().spare);
         spares.into_iter().for_each(|file| inner.release_segment_file(file));
-        let is_head_old = || inner.erasure.is_old(&inner.log.borrow().head.file);
-        while is_head_old() {
-            inner.check_poison()?;
-            inner.check_reserve(SpaceLimit::Ordinary)?;
-            inner.make_spare(1, SpaceLimit::Ordinary).await?;
-            inner.erasure.wants_next_segment.set(is_head_old());
-            inner.log_wake.notify();
-            while inner.erasure.wants_next_segment.get() {
-                inner.runtime.sleep(POLL_INTERVAL).await;
-            }
-        }
+        inner.switch_segment_while(|| inner.erasure.is_old(&inner.log.borrow().head.file)).await?;
         let first_new = inner.log.borrow().head.segment;
         Ok(Erasure {
             store: self.clone(),
@@ -198,6 +188,24 @@ impl Drop for Erasure {
 }
 
 impl Inner {
+    /// Has the writer continue in the next segment, until `must_leave` is false for its head.
+    pub(crate) async fn switch_segment_while(
+        self: &Rc<Self>,
+        must_leave: impl Fn() -> bool,
+    ) -> Result<(), LogError> {
+        while must_leave() {
+            self.check_poison()?;
+            self.check_reserve(SpaceLimit::Ordinary)?;
+            self.make_spare(1, SpaceLimit::Ordinary).await?;
+            self.erasure.wants_next_segment.set(must_leave());
+            self.log_wake.notify();
+            while self.erasure.wants_next_segment.get() {
+                self.runtime.sleep(POLL_INTERVAL).await;
+            }
+        }
+        Ok(())
+    }
+
     /// Makes a free segment file a spare, or deletes it if it is from before an erasure or the current data key.
     pub(crate) fn release_segment_file(&self, file: SegmentFile) {
         if !self.erasure.is_old(&file) && !file.file.lacks_current_key() {

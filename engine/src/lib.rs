@@ -139,6 +139,7 @@ mod submission;
 #[cfg(test)]
 mod tests_format;
 mod types;
+mod unlinked;
 
 pub use backlog::{Backlog, BacklogCause};
 pub use bulk_delete::BULK_DELETES_MIN;

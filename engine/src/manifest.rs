@@ -427,8 +427,11 @@ impl Appender<'_> {
         let manifest = self.manifest;
         let next = manifest.state.borrow().next(manifest.identity);
         let path = Manifest::path(&manifest.directory, next.number);
+        // Later frames would not reach a copy that has replaced the file.
+        let identity = manifest.state.borrow().file.identity().ok();
         // Any error leads to a rewrite, which is safe because memory has the full state.
         if let Ok(file) = runtime.open(&path, OPEN).await
+            && file.identity().ok() == identity
             && can_append(&file, &path, &next).await
         {
             return Ok(true);

@@ -1,6 +1,7 @@
 //! Scrubbing: verifies everything that a log stores, and classifies corruption by what it affects.
 //!
 //! ```text
+//!   unlinked files ───────▶ written again from the open file; see `unlinked`
 //!   runs, metadata ───────▶ a shard's state
 //!   manifest ─────────────▶ rewritten from memory
 //!   segments: headers ────▶ rewritten
@@ -14,6 +15,7 @@
 use std::rc::{Rc, Weak};
 
 use bytes::{Bytes, BytesMut};
+use futures_channel::oneshot;
 use futures_util::future::LocalBoxFuture;
 use krita_runtime::{Rate, TaskClass};
 
@@ -32,6 +34,7 @@ use crate::salvage::write_header;
 use crate::segment::{SEGMENT_BODY, SegmentFile, SegmentHeader};
 use crate::store::Store;
 use crate::types::{Extent, Index, SegmentId, ShardId, Slot};
+use crate::unlinked;
 
 /// How many bytes are read at once.
 const SLICE_BYTES: usize = 256 << 10;
@@ -74,8 +77,9 @@ impl Store {
         Box::pin(async move {
             let (bytes_per_second, inner) = (bytes_per_second.max(1), self.inner.clone());
             let mut pass = ScrubPass { inner, bytes_per_second, corruptions: Vec::new(), ranges: Vec::new() };
-            pass.states().await;
             pass.manifest().await;
+            pass.unlinked_files().await;
+            pass.states().await;
             pass.segments().await;
             pass.entries().await;
             pass.values().await;
@@ -115,6 +119,30 @@ impl ScrubPass {
         self.inner.runtime.sleep(Rate::per_second(self.bytes_per_second).cost(bytes)).await;
     }
 
+    /// Restores the segments whose files were deleted or replaced, and reports such runs. This reads no data, so it
+    /// precedes the slow steps.
+    async fn unlinked_files(&mut self) {
+        let (inner, task) = (self.inner.clone(), self.inner.clone());
+        // The writer outlives this task, which may need it.
+        let (sender, restored) = oneshot::channel();
+        inner.spawn(TaskClass::Background, "segment restoration", async move {
+            unlinked::restore_segments(&task).await;
+            // This fails only if the scrub was canceled.
+            let _ = sender.send(());
+        });
+        let _ = restored.await;
+        for shard in self.shards() {
+            let files: Option<Vec<_>> =
+                inner.shards.borrow().get(&shard).map(|state| state.run_files().map(Rc::downgrade).collect());
+            // A replaced run keeps its file for as long as it is referenced.
+            for file in files.iter().flatten().filter_map(Weak::upgrade) {
+                if let Err(Ok(corruption)) = file.verify_name().await.map_err(ReadError::into_corruption) {
+                    self.found(CorruptionReport::State { shard, corruption }).await;
+                }
+            }
+        }
+    }
+
     /// Checks every shard's runs and metadata.
     async fn states(&mut self) {
         for shard in self.shards() {
@@ -135,8 +163,6 @@ impl ScrubPass {
             // A scrub is slow, and must not keep merges from deleting the files that it has yet to read.
             (state.run_files().map(Rc::downgrade).collect::<Vec<_>>(), state.file.clone())
         };
-        let directory = &inner.options.directory;
-        let names = inner.runtime.list_directory(directory).await;
         for run in runs.iter().filter_map(Weak::upgrade) {
             if let Err(error) = run.verify(Some(self.bytes_per_second)).await {
                 // Each file is repaired on its own, and one that cannot be must not hide the others.
@@ -147,27 +173,6 @@ impl ScrubPass {
                 inner.merging_wake.notify();
             }
             inner.statistics.borrow_mut().scrub_bytes += run.record().length;
-            let path = inner.run_identity(shard, run.record().space, run.record().number).path(directory);
-            let is_named = names
-                .as_ref()
-                .map_or(true, |names| names.iter().any(|name| name.file_name() == path.file_name()));
-            // If a merge has replaced the run in the meantime, its file may have been deleted.
-            let is_current = inner
-                .shards
-                .borrow()
-                .get(&shard)
-                .is_some_and(|state| state.run_files().any(|present| Rc::ptr_eq(present, &run)));
-            if !is_named && is_current {
-                let what = "the file of a run in use was deleted".to_owned();
-                return Err(Corruption {
-                    file: path,
-                    offset: 0,
-                    what,
-                    sequences: None,
-                    unreadable_bytes: None,
-                }
-                .into());
-            }
         }
         if let Some(file) = file {
             let identity = inner.checkpoint_identity(shard, file.record.number);

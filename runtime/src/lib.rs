@@ -294,6 +294,10 @@ pub trait DirectFile {
     /// The file's length in bytes.
     fn length(&self) -> OwnedFuture<io::Result<u64>>;
 
+    /// A number that two open files share only if they are the same file. A path can lose or change its file while
+    /// that is open.
+    fn identity(&self) -> io::Result<u128>;
+
     /// Whether encryption is on, but this file is plaintext or has an older data key. It must then get no new data.
     fn lacks_current_key(&self) -> bool {
         false

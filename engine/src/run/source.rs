@@ -10,6 +10,7 @@ use krita_runtime::{File, OpenOptions, Rate, Runtime, TaskClass};
 use super::envelope::{Checked, check, claimed_bytes};
 use super::{RunIdentity, RunRecord};
 use crate::error::{Corruption, IoFailure, ReadError};
+use crate::gate::detached;
 use crate::read_watch::{ReadPlace, ReadWatch};
 
 /// The read size of a sequential walk: several of the longest blocks.
@@ -50,6 +51,13 @@ impl Source {
             return Err(source.damaged(length.min(record.length), &what));
         }
         Ok(source)
+    }
+
+    /// Whether the path no longer names the open file. The future may be dropped.
+    pub(super) async fn is_unlinked(&self) -> bool {
+        let (runtime, path, file) = (self.runtime.clone(), self.path.clone(), self.file.clone());
+        let check = async move { crate::unlinked::is_unlinked(&runtime, &path, &file).await };
+        detached(&self.runtime, TaskClass::Background, "run lookup", check).await == Some(true)
     }
 
     /// The error for corruption at `offset` in this file.

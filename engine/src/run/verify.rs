@@ -23,6 +23,14 @@ struct Sums {
 }
 
 impl RunFile {
+    /// Fails if the file was deleted or replaced since it was opened. The future may be dropped.
+    pub(crate) async fn verify_name(&self) -> Result<(), ReadError> {
+        match self.source.is_unlinked().await {
+            true => Err(self.source.damaged(0, "the file of a run in use was deleted or replaced")),
+            false => Ok(()),
+        }
+    }
+
     /// Verifies the entire file in the background, at no more than `bytes_per_second`. The future may be dropped.
     pub(crate) async fn verify(self: &Rc<Self>, bytes_per_second: Option<u64>) -> Result<(), ReadError> {
         let (footer, footer_sum) = read_footer(&self.source, &self.record).await?;

@@ -28,3 +28,4 @@ mod slices;
 mod spaces;
 mod stranded;
 mod tables;
+mod unlinked;

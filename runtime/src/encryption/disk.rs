@@ -232,6 +232,10 @@ impl DirectFile for EncryptedFile {
         self.inner.length()
     }
 
+    fn identity(&self) -> io::Result<u128> {
+        self.inner.identity()
+    }
+
     fn lacks_current_key(&self) -> bool {
         self.lacks_current_key
     }

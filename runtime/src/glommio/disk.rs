@@ -78,6 +78,12 @@ impl DirectFile for GlommioFile {
     fn length(&self) -> OwnedFuture<io::Result<u64>> {
         Box::pin(std::future::ready(length_of(self.descriptor.as_raw_fd())))
     }
+
+    fn identity(&self) -> io::Result<u128> {
+        let status = status_of(self.descriptor.as_raw_fd())?;
+        // The types of both fields depend on the platform.
+        Ok(((status.st_dev as u128) << 64) | status.st_ino as u128)
+    }
 }
 
 /// Adds the action and the file to an error. The original stays its source, because the engine needs the error number
@@ -150,17 +156,20 @@ fn within(read: &[u8], start: u64, from: u64, to: u64) -> &[u8] {
     &read[first as usize..last as usize]
 }
 
-/// The length of an open file, looked up by descriptor because the path may name another file by now. `fstat` does not
-/// access the disk.
 fn length_of(descriptor: RawFd) -> io::Result<u64> {
+    u64::try_from(status_of(descriptor)?.st_size).map_err(io::Error::other)
+}
+
+/// The status of an open file, looked up by descriptor because the path may name another file by now. `fstat` does not
+/// access the disk.
+fn status_of(descriptor: RawFd) -> io::Result<libc::stat> {
     let mut status = MaybeUninit::<libc::stat>::uninit();
     // SAFETY: `status` is large enough, and the kernel keeps no reference to it.
     if unsafe { libc::fstat(descriptor, status.as_mut_ptr()) } != 0 {
         return Err(io::Error::last_os_error());
     }
     // SAFETY: fstat succeeded, so the structure is filled.
-    let status = unsafe { status.assume_init() };
-    u64::try_from(status.st_size).map_err(io::Error::other)
+    Ok(unsafe { status.assume_init() })
 }
 
 #[async_trait(?Send)]

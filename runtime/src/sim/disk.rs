@@ -604,4 +604,9 @@ impl DirectFile for SimFile {
             file.access.change(move |_, _| Ok(inode.length())).await
         })
     }
+
+    fn identity(&self) -> io::Result<u128> {
+        // Addresses differ between runs, but callers only test them for equality.
+        Ok(Rc::as_ptr(&self.inode).addr() as u128)
+    }
 }
