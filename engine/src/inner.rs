@@ -553,7 +553,8 @@ pub(crate) async fn maintain(inner: Rc<Inner>) {
         was_short = is_short;
         // A file system may release the space of a deleted run only once the removal is durable, and a full log creates
         // no file that would flush the directory. The node reports a full disk until the headroom is ample again.
-        let (now, is_stuck) = (inner.runtime.now(), is_short || inner.headroom() != Headroom::Ample);
+        let (now, is_stuck) =
+            (inner.runtime.now(), is_short || inner.is_disk_low.get() || inner.headroom() != Headroom::Ample);
         if !is_stuck {
             unflushed_since = None;
         } else if now.since(*unflushed_since.get_or_insert(now)) >= FULL_FLUSH_INTERVAL {

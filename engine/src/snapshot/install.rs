@@ -23,7 +23,7 @@ use crate::run::{self, Entry, Placement, Run, RunFormat, RunIdentity, RunImport,
 use crate::segment::Pin;
 use crate::shard::{EntryLocation, Shard};
 use crate::spaces;
-use crate::store::{close_shard, drain, reopen_on_error, retire_files};
+use crate::store::{Store, close_shard, drain, reopen_on_error, retire_files};
 use crate::types::{
     CheckpointMeta, EntryRecord, HardState, INLINE_VALUE_BYTES_MAX, Index, KEY_BYTES_MAX, LogPosition,
     PAYLOAD_BYTES_MAX, ReplicaId, SPACE_KEY_BYTES_MAX, ShardId, Slot, SlotContent, SnapshotItem, Space,
@@ -287,6 +287,16 @@ impl Staged {
         }
         self.runs.push(made);
         Ok(())
+    }
+}
+
+impl Store {
+    /// Measures the size of the largest snapshot that an [`Installer`] could write now, in bytes.
+    pub async fn space_for_snapshots(&self) -> u64 {
+        let inner = &self.inner;
+        let free = inner.runtime.available_bytes(&inner.options.directory).await.unwrap_or(u64::MAX);
+        let unchecked = u64::from(inner.segment_bytes()) / SPACE_CHECK_DIVISOR;
+        free.saturating_sub(inner.options.reserve_bytes + inner.unwritten_bytes()).max(unchecked)
     }
 }
 

@@ -14,6 +14,7 @@ use crate::predicate::KeyPredicate;
 use crate::range::ScanRange;
 use crate::run::{Entry, Run, RunExport, Use};
 use crate::segment::Pin;
+use crate::shard::Shard;
 use crate::types::{CheckpointMeta, ShardId, Slot, SnapshotItem, Space};
 
 /// The most bytes of large values that follow a space's files. Their keys, at most 32,768, are held in memory.
@@ -31,6 +32,7 @@ pub struct SnapshotSource {
     shard: ShardId,
     meta: CheckpointMeta,
     items_estimate: u64,
+    disk_bytes: u64,
     /// The segments to which the slots of the checkpoint's runs point.
     _pin: Pin,
     /// The key spaces that remain to be read. `None` after a read that failed or was dropped.
@@ -141,6 +143,7 @@ impl SnapshotSource {
             shard,
             meta: state.checkpoint.clone(),
             items_estimate: state.index.run_items_estimate(),
+            disk_bytes: disk_bytes(state),
             _pin: pin,
             runs: VecDeque::new(),
             sections,
@@ -164,6 +167,11 @@ impl SnapshotSource {
     /// About how many data keys there are; overwritten and deleted keys may count until runs are merged.
     pub fn items_estimate(&self) -> u64 {
         self.items_estimate
+    }
+
+    /// A low estimate of the disk space that the receiver needs.
+    pub fn disk_bytes(&self) -> u64 {
+        self.disk_bytes
     }
 
     /// Sends key spaces as files where that is possible, if they fit well into the receiver's `free_bytes`. Files cost
@@ -250,6 +258,21 @@ impl Drop for SnapshotSource {
         // A merge that did not fit beside the snapshot may fit now.
         self.inner.merging_wake.notify();
     }
+}
+
+/// See [`SnapshotSource::disk_bytes`]. A snapshot omits hidden values, so the files' size would be too high.
+fn disk_bytes(shard: &Shard) -> u64 {
+    let runs = || shard.index.runs().iter();
+    let in_log: u64 = runs().flat_map(|run| run.segments()).map(|(_, bytes)| bytes).sum();
+    let stored = in_log + runs().map(|run| run.bytes()).sum::<u64>();
+    let plain = in_log + runs().map(|run| run.plain_length()).sum::<u64>();
+    let live_share = (shard.index.bytes_estimate() as f64 / plain.max(1) as f64).min(1.0);
+    // Secondary spaces have no samples, so half of each is assumed to be live.
+    let secondary = shard.spaces.indexes().map(|(space, index)| {
+        let floor = shard.spaces.durable_floor(space);
+        index.runs().iter().map(|run| run.bytes().saturating_sub(run.bytes_below(&floor))).sum::<u64>()
+    });
+    (stored as f64 * live_share) as u64 + secondary.sum::<u64>() / 2
 }
 
 /// The next items of a section; empty at its end.

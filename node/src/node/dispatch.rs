@@ -99,6 +99,7 @@ impl Core {
             CoreMessage::Scraped(samples) => self.cluster.scraper.on_scraped(samples),
             CoreMessage::GossipView(view) => self.cluster.gossip.set_view(view),
             CoreMessage::PeerSummary(summary) => self.peers.set_summary(summary),
+            CoreMessage::SpaceRequested => self.replication.disk_space.request_space(),
             CoreMessage::Serve(serve) => self.begin_serving(serve),
             CoreMessage::Meta(state) => {
                 // A message that waited for a full queue can arrive after a newer one.

@@ -5933,6 +5933,9 @@ pub struct SnapshotBegin {
     /// The full length of that metadata; 0 = `machine` contains all of it. The rest is sent in the first chunks.
     #[prost(uint64, tag = "10")]
     pub machine_bytes: u64,
+    /// A low estimate of the disk space that the snapshot takes; 0 = unknown.
+    #[prost(uint64, tag = "11")]
+    pub disk_bytes: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SnapshotChunk {

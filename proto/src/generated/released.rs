@@ -468,6 +468,22 @@ pub struct ShardView {
 }
 convert_message!(ShardView { shard, configuration_index, configuration_term, members, leader, term, changing, outcome, reason, served_by, statistics });
 frame_message!(ShardView);
+/// The released shape of [`crate::v1::SnapshotBegin`].
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SnapshotBegin {
+    #[prost(uint32, tag = "1")] pub shard: u32,
+    #[prost(uint64, tag = "2")] pub from: u64,
+    #[prost(uint64, tag = "3")] pub to: u64,
+    #[prost(uint64, tag = "4")] pub term: u64,
+    #[prost(fixed64, tag = "5")] pub snapshot: u64,
+    #[prost(uint64, tag = "6")] pub index: u64,
+    #[prost(uint64, tag = "7")] pub index_term: u64,
+    #[prost(bytes = "bytes", tag = "8")] pub configuration: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "9")] pub machine: ::prost::bytes::Bytes,
+    #[prost(uint64, tag = "10")] pub machine_bytes: u64,
+}
+convert_message!(SnapshotBegin { shard, from, to, term, snapshot, index, index_term, configuration, machine, machine_bytes });
+frame_message!(SnapshotBegin);
 /// The released shape of [`crate::v1::SnapshotChunk`].
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SnapshotChunk {

@@ -1,4 +1,4 @@
-//! One disk of three fills up while the other nodes keep accepting writes. Each function is a test, and panics if it
+//! One disk fills up, or would, while the cluster keeps accepting writes. Each function is a test, and panics if it
 //! fails.
 
 use std::time::Duration;
@@ -60,6 +60,79 @@ pub fn follower_keeps_its_data_while_another_node_is_down(seed: u64) {
     assert_recovers(&scene, 7);
 }
 
+/// A snapshot that does not fit is refused before it is sent, the status says so, and it is sent once it fits.
+pub fn snapshot_waits_for_space(seed: u64) {
+    let scene = with_small_segments(seed, 3, SHARDS);
+    let disk = scene.simulation.disk(scene.cluster.nodes[SMALL].host);
+    scene.cluster.kill(SMALL);
+    put(&scene, 0, 0..KEYS);
+    // This leaves ample space by the measure of segments, but less than any shard has.
+    let before = disk.used_bytes();
+    disk.set_capacity(Some(before + (5 << 20)));
+    scene.simulation.run_for(2 * SECOND);
+    scene.cluster.boot_on(SMALL, 1);
+    for _ in 0..4_000 {
+        scene.simulation.run_for(SECOND / 200);
+        assert!(disk.used_bytes() < before + (1 << 20), "a snapshot is being written");
+    }
+    let problems = status(&scene).problems;
+    assert!(
+        problems.iter().any(|problem| problem.contains("needs at least 5 MiB of disk space")),
+        "{problems:?}"
+    );
+    disk.set_capacity(None);
+    assert_recovers(&scene, 1);
+}
+
+/// A shard that has lost its quorum with a write in flight does not keep its core's log from being reused.
+pub fn shard_without_a_quorum_retains_little(seed: u64) {
+    const SHARDS: u32 = 10;
+    let scene = with_small_segments(seed, 5, SHARDS);
+    scene.simulation.run_for(10 * SECOND);
+    let replicas: Vec<_> = (0..5).map(|position| status_of(&scene, position).shards).collect();
+    let has = |position: usize, shard| replicas[position].iter().any(|replica| replica.shard == shard);
+    let led = replicas[0].iter().find(|replica| replica.shard != 0 && replica.role == "leader");
+    let stuck = led.expect("each node leads a shard").shard;
+    let killed: Vec<usize> = (1..5).filter(|position| has(*position, stuck)).collect();
+    let busy =
+        (1..=SHARDS).find(|shard| has(0, *shard) && !killed.iter().all(|position| has(*position, *shard)));
+    let put_on = |shard, value| {
+        Request::Put(v1::Put { key: key_on("k", shard, SHARDS, 0), value, ..Default::default() })
+    };
+
+    write(&scene, 0, vec![put_on(stuck, "committed".into())]);
+    killed.iter().for_each(|position| scene.cluster.pause(*position));
+    let pending = put_on(stuck, "pending".into());
+    scene.on_node(0, async move |node| {
+        assert!(node.link.call(&node.runtime, &pending, SECOND).await.is_err())
+    });
+    killed.iter().for_each(|position| scene.cluster.kill(*position));
+    scene.simulation.run_for(5 * SECOND);
+    write(&scene, 0, vec![put_on(busy.expect("the shards are spread"), value(0)); 400]);
+    scene.simulation.run_for(2 * SECOND);
+    let used_bytes = scene.simulation.disk(scene.cluster.nodes[0].host).used_bytes();
+    assert!(used_bytes < 6 << 20, "{used_bytes} bytes are in use after 13 MB of overwrites");
+
+    // Only this node has the pending entry, so with one of the others it must win the election.
+    scene.cluster.power_cut(0);
+    [0, killed[0]].into_iter().for_each(|position| scene.cluster.boot_on(position, 1));
+    scene.simulation.run_for(10 * SECOND);
+    let get = Request::Get(v1::Get { key: key_on("k", stuck, SHARDS, 0), ..Default::default() });
+    let read = scene.on_node(0, async |node| call(node, get).await);
+    assert!(matches!(&read, Ok(Response::Get(reply)) if reply.value == "pending"), "{read:?}");
+}
+
+fn with_small_segments(seed: u64, nodes: usize, shards: u32) -> WatchCluster {
+    let mut scene = WatchCluster::new(seed, nodes, shards);
+    scene.cluster.plan.segment_bytes = 256 << 10;
+    scene.cluster.plan.checkpoint_after_bytes = 256 << 10;
+    scene.cluster.plan.inline_value_bytes = VALUE_BYTES as u64;
+    scene.cluster.plan.cores_max = 1;
+    scene.cluster.disk_reserve_bytes.set(Some(2 << 20));
+    scene.boot();
+    scene
+}
+
 fn overfill(seed: u64) -> WatchCluster {
     let mut scene = WatchCluster::new(seed, 3, SHARDS);
     scene.cluster.plan.segment_bytes = 256 << 10;
@@ -119,8 +192,12 @@ fn write(scene: &WatchCluster, position: usize, requests: Vec<Request>) {
 }
 
 fn status(scene: &WatchCluster) -> v1::NodeStatusReply {
+    status_of(scene, SMALL)
+}
+
+fn status_of(scene: &WatchCluster, position: usize) -> v1::NodeStatusReply {
     let request = Request::NodeStatus(v1::NodeStatus { shards: true, ..Default::default() });
-    match scene.on_node(SMALL, async |node| call(node, request).await) {
+    match scene.on_node(position, async |node| call(node, request).await) {
         Ok(Response::NodeStatus(status)) => *status,
         other => panic!("unexpected response to a status request: {other:?}"),
     }

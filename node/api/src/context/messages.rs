@@ -92,6 +92,8 @@ pub enum CoreMessage {
     GossipView(Arc<View>),
     /// What core 0 knows about the other members from its links.
     PeerSummary(Arc<PeerSummary>),
+    /// Another core lacks the disk space for a Raft snapshot.
+    SpaceRequested,
     /// Tells the core to open its logs and start serving. It is sent once the cluster is formed and each local shard is
     /// assigned to a log.
     Serve(Arc<Serve>),

@@ -35,6 +35,9 @@ const MEASURE_INTERVAL_AMPLE: Duration = Duration::from_secs(1);
 const TRANSFERS_MAX: usize = 16;
 const TRANSFER_RETRY: Duration = Duration::from_secs(2);
 
+/// For how long the logs free what they can after a request for space. A refused snapshot is offered again sooner.
+const REQUEST_LASTS: Duration = Duration::from_secs(6);
+
 /// Measures the local disk. The peers report their free space in their bursts.
 pub struct DiskSpaceMonitor {
     runtime: Runtime,
@@ -46,6 +49,7 @@ pub struct DiskSpaceMonitor {
     pending_bytes: Cell<u64>,
     /// Since when every measurement has found the disk full.
     full_since: Cell<Option<Instant>>,
+    requested_until: Cell<Instant>,
 }
 
 impl DiskSpaceMonitor {
@@ -64,7 +68,13 @@ impl DiskSpaceMonitor {
             peers,
             pending_bytes: Cell::new(0),
             full_since: Cell::new(None),
+            requested_until: Cell::default(),
         }
+    }
+
+    /// Makes the logs free as much space as on a nearly full disk, for a while.
+    pub fn request_space(&self) {
+        self.requested_until.set(self.runtime.now() + REQUEST_LASTS);
     }
 
     /// For how long the node's status has reported a full disk; zero if it does not.
@@ -136,7 +146,8 @@ impl DiskSpaceMonitor {
         while !self.lifecycle.is_ending() {
             let space = self.measure().await;
             self.peers.set_own_space(space);
-            self.for_each_log(|store| store.set_disk_low(!space.is_ample()));
+            let is_low = !space.is_ample() || self.runtime.now() < self.requested_until.get();
+            self.for_each_log(|store| store.set_disk_low(is_low));
             self.check_logs();
             if space.is_full() != self.full_since.get().is_some() {
                 self.full_since.set(space.is_full().then(|| self.runtime.now()));

@@ -40,6 +40,7 @@ mod retention;
 pub mod seed_receiver;
 pub mod snapshot_receiver;
 pub mod snapshot_sender;
+mod snapshot_space;
 pub mod stall_monitor;
 pub mod suspects;
 #[cfg(test)]
@@ -80,7 +81,7 @@ impl Replication {
             Rc::new(RaftTiming::new(runtime(), running(), replicas(), handles.mesh.clone(), peers()));
         let disk_space = Rc::new(DiskSpaceMonitor::new(runtime(), node(), lifecycle(), replicas(), peers()));
         let node_removal = Rc::new(NodeRemoval::new(runtime(), node(), replicas()));
-        let snapshot_receiver = Rc::new(SnapshotReceiver::new(runtime(), replicas()));
+        let snapshot_receiver = Rc::new(SnapshotReceiver::new(handles, disk_space.clone()));
         let snapshot_sender = Rc::new(SnapshotSender::new(runtime(), lifecycle(), replicas(), peers()));
         let (meta, metrics) = (handles.meta.clone(), handles.metrics.clone());
         let checkpointer =

@@ -125,8 +125,8 @@ impl Rebuilder {
         })
     }
 
-    /// Discards one replica whose snapshot would fit in its place. Each failed snapshot frees its space again, so the
-    /// disk does not stay full.
+    /// Discards one replica whose snapshot would fit in its place. A snapshot that does not fit is refused, so the disk
+    /// need not be full.
     fn discard_for_snapshot(&self, reports: &Reports) {
         let shards = self.receiver.lacking_space();
         let Config { disk_reserve_bytes, segment_bytes, .. } = *self.node.config();

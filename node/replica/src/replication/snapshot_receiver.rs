@@ -2,9 +2,11 @@
 //!
 //! The chunks are written next to the replica's current state, which the snapshot replaces atomically after the last
 //! one. A partial snapshot is kept for a while, so that the sender can resume after a lost connection.
+//! `snapshot_space` decides whether an offer fits on the disk.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -12,20 +14,25 @@ use bytes::{Bytes, BytesMut};
 use krita_engine::{
     CheckpointMeta, Deadline, Headroom, Installer, LogError, RunPart, ShardId, SnapshotItem, Space,
 };
+use krita_node_api::context::CoreMesh;
+use krita_node_api::context::messages::CoreMessage;
 use krita_node_api::responder::Responder;
 use krita_node_base::events;
 use krita_node_base::failure::Failure;
+use krita_proto::error::ErrorCode;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_raft::{Index, Membership, Position, ReplicaId, SnapshotMeta, Term};
 use krita_runtime::{Instant, Runtime, TaskClass, timeout};
 
-use crate::context::ReplicaSet;
 use crate::context::log_writer::engine_hard_state;
+use crate::context::{Handles, ReplicaSet};
 use crate::replica::install::SnapshotOffer;
-use crate::replica::raft_time;
 use crate::replica::shard_machine::{ShardMachine, ShardMachineError, machine_bytes_max};
+use crate::replica::{Replica, raft_time};
+use crate::replication::disk_space::DiskSpaceMonitor;
 use crate::replication::snapshot_sender::item_count;
+use crate::replication::snapshot_space::{Misfits, Target};
 
 /// The most snapshots that a core receives at a time.
 const INCOMING_MAX: usize = 16;
@@ -39,37 +46,24 @@ const WRITTEN_POLL: Duration = Duration::from_millis(20);
 /// On a full disk, a log write that has taken this long is assumed to wait for space.
 const BLOCKED_AFTER: Duration = Duration::from_secs(1);
 
-/// The pause between snapshots that do not fit. It outlasts a round of `rebuilder`, which needs an idle replica.
-const MISFIT_PAUSE: Duration = Duration::from_secs(8);
-
 /// Handles the snapshot requests of other nodes.
 pub struct SnapshotReceiver {
     runtime: Runtime,
     replicas: Rc<ReplicaSet>,
+    mesh: Rc<CoreMesh>,
+    disk_space: Rc<DiskSpaceMonitor>,
     /// The snapshots in progress, keyed by the sender's snapshot ID. The replica of each entry is in the receiving
     /// state.
     incoming: RefCell<BTreeMap<u64, Incoming>>,
-    misfits: RefCell<BTreeMap<ShardNumber, Misfits>>,
-}
-
-/// The snapshots of one replica that did not fit on the disk.
-struct Misfits {
-    /// The replica's applied index, which has not advanced since the first.
-    applied: Index,
-    count: u32,
-    last_at: Instant,
-}
-
-impl Misfits {
-    /// Compaction may free enough after a single failure.
-    fn are_repeated(&self) -> bool {
-        self.count > 1
-    }
+    misfits: RefCell<Misfits>,
 }
 
 /// A partially received snapshot.
 struct Incoming {
     shard: ShardNumber,
+    /// The disk space when the transfer began, and the sender's estimate of what it takes.
+    target: Target,
+    disk_bytes: u64,
     /// `None` while a chunk is being written.
     installer: Option<Installer>,
     meta: SnapshotMeta,
@@ -81,17 +75,22 @@ struct Incoming {
 }
 
 impl SnapshotReceiver {
-    pub fn new(runtime: Runtime, replicas: Rc<ReplicaSet>) -> Self {
-        Self { runtime, replicas, incoming: RefCell::default(), misfits: RefCell::default() }
+    pub fn new(handles: &Handles<'_>, disk_space: Rc<DiskSpaceMonitor>) -> Self {
+        Self {
+            runtime: handles.runtime.clone(),
+            replicas: handles.replicas.clone(),
+            mesh: handles.mesh.clone(),
+            disk_space,
+            incoming: RefCell::default(),
+            misfits: RefCell::default(),
+        }
     }
 
     /// The replicas that cannot catch up, because their snapshots do not fit next to their current state.
     pub(crate) fn lacking_space(&self) -> Vec<ShardNumber> {
-        let mut misfits = self.misfits.borrow_mut();
-        misfits.retain(|shard, Misfits { applied, .. }| {
-            self.replicas.inspect(*shard, |it| it.applied()) == Some(*applied)
-        });
-        misfits.iter().filter(|(_, it)| it.are_repeated()).map(|(shard, _)| *shard).collect()
+        self.misfits
+            .borrow_mut()
+            .lasting(self.runtime.now(), |shard| self.replicas.inspect(shard, Replica::applied))
     }
 
     /// Handles a leader's offer of a snapshot.
@@ -140,12 +139,11 @@ impl SnapshotReceiver {
         }
         let position = Position { index: Index(begin.index), term: Term(begin.index_term) };
         let meta = SnapshotMeta { position, membership };
+        let store = self.replicas.inspect(ShardNumber(begin.shard), |replica| replica.store().clone());
+        let free_bytes = store.ok_or_else(rejected)?.space_for_snapshots().await;
         self.abort_shards(&[ShardNumber(begin.shard)]);
         self.check_log(ShardNumber(begin.shard))?;
-        let is_paused = |it: &Misfits| it.are_repeated() && self.runtime.now() < it.last_at + MISFIT_PAUSE;
-        if self.misfits.borrow().get(&ShardNumber(begin.shard)).is_some_and(is_paused) {
-            return Err(Failure::unavailable("the snapshot does not fit on the replica's disk"));
-        }
+        let target = self.check_space(&begin, free_bytes)?;
         if self.incoming.borrow().len() >= INCOMING_MAX {
             return Err(Failure::shed("this core is already receiving the maximum number of snapshots"));
         }
@@ -162,9 +160,7 @@ impl SnapshotReceiver {
             Some((SnapshotOffer::NotNeeded, ..)) => {
                 return Ok(v1::SnapshotReply { accepted: 0, installed: true });
             }
-            Some((SnapshotOffer::Rejected, ..)) | None => {
-                return Err(Failure::unavailable("the replica rejected the snapshot"));
-            }
+            Some((SnapshotOffer::Rejected, ..)) | None => return Err(rejected()),
         };
         let installer =
             store.snapshot_installer(ShardId(begin.shard), krita_engine::ReplicaId(begin.to)).await;
@@ -184,6 +180,8 @@ impl SnapshotReceiver {
         };
         let incoming = Incoming {
             shard: ShardNumber(begin.shard),
+            target,
+            disk_bytes: begin.disk_bytes,
             installer: Some(installer),
             meta,
             checkpoint,
@@ -194,6 +192,37 @@ impl SnapshotReceiver {
         };
         self.incoming.borrow_mut().insert(begin.snapshot, incoming);
         Ok(v1::SnapshotReply::default())
+    }
+
+    /// Fails if the replica needs the snapshot, but that would not fit into `free_bytes`.
+    fn check_space(&self, begin: &v1::SnapshotBegin, free_bytes: u64) -> Result<Target, Failure> {
+        let shard = ShardNumber(begin.shard);
+        let about = self.replicas.inspect(shard, |replica| {
+            let is_needed =
+                replica.id() == ReplicaId(begin.to) && !replica.has_state_through(Index(begin.index));
+            (replica.applied(), is_needed)
+        });
+        let (applied, is_needed) = about.ok_or_else(rejected)?;
+        let target = Target { shard, applied, free_bytes };
+        if !is_needed {
+            return Ok(target);
+        }
+        let checked = self.misfits.borrow_mut().check(self.runtime.now(), target, begin.disk_bytes);
+        let promised =
+            self.incoming.borrow().values().map(|other| other.disk_bytes).fold(0, u64::saturating_add);
+        let reason = match checked {
+            Ok(()) if promised == 0 || promised.saturating_add(begin.disk_bytes) <= free_bytes => {
+                return Ok(target);
+            }
+            Ok(()) => "the snapshot does not fit beside those in progress".to_owned(),
+            Err(shortage) => {
+                self.disk_space.request_space();
+                self.mesh.broadcast(|| CoreMessage::SpaceRequested);
+                self.record_attempt(shard, Some(shortage));
+                format!("the snapshot does not fit: {shortage}")
+            }
+        };
+        Err(Failure::new(ErrorCode::ResourceExhausted, reason))
     }
 
     /// Writes one chunk of a snapshot. An error aborts the snapshot.
@@ -225,7 +254,7 @@ impl SnapshotReceiver {
 
     async fn write_chunk(&self, chunk: v1::SnapshotChunk) -> Result<v1::SnapshotReply, Failure> {
         let unknown = || Failure::invalid("no such snapshot is being received");
-        let (shard, mut installer) = {
+        let (target, mut installer) = {
             let mut incoming = self.incoming.borrow_mut();
             let incoming = incoming.get_mut(&chunk.snapshot).ok_or_else(unknown)?;
             if incoming.next_sequence != chunk.sequence {
@@ -241,10 +270,13 @@ impl SnapshotReceiver {
                 .installer
                 .take()
                 .ok_or_else(|| Failure::invalid("the previous snapshot chunk is still being processed"))?;
-            (incoming.shard, installer)
+            (incoming.target, installer)
         };
         let failed = |error: LogError| {
-            self.record_attempt(shard, Some(&error));
+            if matches!(error, LogError::DiskFull(_)) {
+                self.misfits.borrow_mut().record_overflow(self.runtime.now(), target);
+            }
+            self.record_attempt(target.shard, Some(&error));
             Failure::unavailable(error.to_string())
         };
         if !chunk.run_blocks.is_empty() {
@@ -272,7 +304,7 @@ impl SnapshotReceiver {
         installer: Installer,
         items_total: u64,
     ) -> Result<v1::SnapshotReply, Failure> {
-        let Incoming { shard, meta, mut checkpoint, machine, next_sequence, items, .. } = incoming;
+        let Incoming { shard, target, meta, mut checkpoint, machine, next_sequence, items, .. } = incoming;
         if items != items_total {
             self.abort_install(shard);
             return Err(Failure::invalid(format!("received {items} of {items_total} snapshot items")));
@@ -287,7 +319,11 @@ impl SnapshotReceiver {
             }
         };
         let index = meta.position.index.0;
-        self.replace_state(shard, installer, meta, checkpoint, machine).await?;
+        self.replace_state(shard, installer, meta, checkpoint, machine).await.inspect_err(|failure| {
+            if failure.code == ErrorCode::ResourceExhausted {
+                self.misfits.borrow_mut().record_overflow(self.runtime.now(), target);
+            }
+        })?;
         tracing::info!(name: events::SNAPSHOT_INSTALLED, shard = shard.0, index, items, "installed a snapshot");
         Ok(v1::SnapshotReply { accepted: next_sequence, installed: true })
     }
@@ -326,7 +362,7 @@ impl SnapshotReceiver {
         self.record_attempt(shard, finished.as_ref().err());
         if let Err(error) = finished {
             self.abort_install(shard);
-            return Err(Failure::unavailable(error.to_string()));
+            return Err(write_failure(&error));
         }
         let now = raft_time(self.runtime.now());
         self.replicas.with_replica(shard, |replica| replica.finish_install(now, machine, meta));
@@ -348,18 +384,7 @@ impl SnapshotReceiver {
         if is_blocked { Err(Failure::unavailable("the replica's disk is full")) } else { Ok(()) }
     }
 
-    fn record_attempt(&self, shard: ShardNumber, error: Option<&LogError>) {
-        if let (Some(LogError::DiskFull(_)), Some(applied)) =
-            (error, self.replicas.inspect(shard, |it| it.applied()))
-        {
-            let count = self
-                .misfits
-                .borrow()
-                .get(&shard)
-                .filter(|it| it.applied == applied)
-                .map_or(1, |it| it.count + 1);
-            self.misfits.borrow_mut().insert(shard, Misfits { applied, count, last_at: self.runtime.now() });
-        }
+    fn record_attempt(&self, shard: ShardNumber, error: Option<impl Display>) {
         self.replicas.task_failures().record(
             self.runtime.now(),
             "install a Raft snapshot",
@@ -423,6 +448,17 @@ impl MachineParts {
     fn is_complete(&self) -> bool {
         self.bytes.len() == self.bytes_total
     }
+}
+
+fn write_failure(error: &LogError) -> Failure {
+    match matches!(error, LogError::DiskFull(_)) {
+        true => Failure::new(ErrorCode::ResourceExhausted, error.to_string()),
+        false => Failure::unavailable(error.to_string()),
+    }
+}
+
+fn rejected() -> Failure {
+    Failure::unavailable("the replica rejected the snapshot")
 }
 
 fn undecodable_machine(error: ShardMachineError) -> Failure {

@@ -18,6 +18,7 @@ use krita_engine::{ReadError, ShardId, SnapshotItem, SnapshotSource, Store};
 use krita_net::RequestError;
 use krita_node_api::context::Lifecycle;
 use krita_node_meta::node_of;
+use krita_proto::error::ErrorCode;
 use krita_proto::routing::{PAGE_BYTES_MAX, VALUE_BYTES_MAX};
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
@@ -209,6 +210,7 @@ impl SnapshotSender {
             configuration: meta.configuration.clone(),
             machine: next_part(&mut machine),
             machine_bytes,
+            disk_bytes: source.disk_bytes(),
         };
         if is_urgent {
             source.retain_log();
@@ -220,12 +222,14 @@ impl SnapshotSender {
             items_estimate = source.items_estimate(),
             "sending a snapshot"
         );
-        let reply = self
-            .peers
-            .request(node, shard, &begin, CHUNK_TIMEOUT)
-            .await
-            .map_err(|error| error.to_string())?;
-        if reply.installed {
+        let reply = self.peers.request(node, shard, &begin, CHUNK_TIMEOUT).await;
+        // Even an ample disk may be too small. Without a pause, each heartbeat would repeat the offer.
+        if matches!(&reply, Err(RequestError::Refused(error)) if error.code == ErrorCode::ResourceExhausted as u32)
+            && space.is_ample()
+        {
+            self.runtime.sleep(RETRY_PAUSE).await;
+        }
+        if reply.map_err(|error| error.to_string())?.installed {
             return Ok(source);
         }
         let mut items_total = 0;

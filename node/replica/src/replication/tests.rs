@@ -141,6 +141,7 @@ impl Fixture {
             configuration: meta.configuration,
             machine: meta.machine,
             machine_bytes: 0,
+            disk_bytes: 0,
         };
         self.replication.snapshot_receiver.on_begin(begin, self.responses.responder());
         self.settle().await;

@@ -14,3 +14,15 @@ fn follower_recovers_after_deletes() {
 fn follower_keeps_its_data_while_another_node_is_down() {
     seeds::chosen(0..1).into_iter().for_each(scripts::follower_keeps_its_data_while_another_node_is_down);
 }
+
+#[test]
+fn snapshot_waits_for_space() {
+    seeds::chosen(seeds::sample(0..5, 1)).into_iter().for_each(scripts::snapshot_waits_for_space);
+}
+
+#[test]
+fn shard_without_a_quorum_retains_little() {
+    seeds::chosen(seeds::sample(0..5, 1))
+        .into_iter()
+        .for_each(scripts::shard_without_a_quorum_retains_little);
+}
