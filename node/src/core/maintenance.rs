@@ -59,6 +59,8 @@ mod tests {
     use krita_node_machine::command::Action;
     use krita_node_replica::context::LeaderHandle;
 
+    use krita_node_replica::replication::catch_up_pacer::CatchUpPacer;
+
     use super::*;
     use crate::expiry::tests::{SHARD, operation, run};
     use crate::writes::log_pressure::LogPressure;
@@ -96,7 +98,8 @@ mod tests {
             let disk_time = shard.context.replicas.serving().as_ref().unwrap().logs[0].write_time(now);
             let throttled = store.throttled_time();
             assert!(Duration::ZERO < disk_time && disk_time < throttled / 2, "{disk_time:?}, {throttled:?}");
-            let logs = LogPressure::new(&shard.context.handles());
+            let handles = shard.context.handles();
+            let logs = LogPressure::new(&handles, Rc::new(CatchUpPacer::new(&handles)));
             shard.write(operation("small", Action::Put("1".into()))).await;
             assert!(logs.hold(SHARD, 20_000).is_none() && logs.hold(SHARD, 20_000).is_some());
             assert_eq!(logs.bottleneck(SHARD), Resource::Maintenance);

@@ -28,7 +28,8 @@ impl Core {
     /// Starts the tasks that run until the core ends.
     pub(super) async fn start(self: &Rc<Self>) -> Result<(), NodeFailure> {
         self.router.connect(self);
-        self.governor.start(Rc::new(LogPressure::new(&self.handles())));
+        self.governor
+            .start(Rc::new(LogPressure::new(&self.handles(), self.replication.catch_up_pacer.clone())));
         let config = self.node.config();
         let address = config.bind_address;
         let listener = self.runtime.listen(address).await.map_err(|error| {

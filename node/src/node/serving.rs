@@ -97,6 +97,7 @@ impl Core {
         });
         self.runtime.spawn(TaskClass::Background, "checkpoint", self.replication.checkpointer.clone().run());
         self.runtime.spawn(TaskClass::Foreground, "disk-space", self.replication.disk_space.clone().run());
+        self.runtime.spawn(TaskClass::Foreground, "pace", self.replication.catch_up_pacer.clone().run());
         self.runtime.spawn(TaskClass::Background, "rebuild", self.replication.rebuilder.clone().run());
         self.runtime.spawn(TaskClass::Background, "memory", self.repair.lost_writes.clone().save_positions());
         let core = self.clone();

@@ -39,6 +39,9 @@ const FAN_OUT_UNITS: usize = 512;
 /// A receive also causes a claim and an ack, which the core's window does not hold back.
 const RECEIVE_UNITS: usize = 4;
 
+/// While a node catches up, a write of this many keys is paced like a large one.
+const BULK_UNITS: usize = 8;
+
 /// The lane of the work that concerns every shard.
 const WIDE: Lane = Lane { shard: META_SHARD, kind: Kind::Wide };
 
@@ -54,6 +57,12 @@ pub(super) enum Arrival {
 pub(super) fn admit(core: &Rc<Core>, arrival: Arrival, request: ShardRequest, mut responder: Responder) {
     if let Some(mut work) = describe(&core.replicas, &request) {
         work.has_begun |= request.forwarded || arrival == Arrival::OtherCore;
+        if work.units >= BULK_UNITS
+            && work.lane.kind == Kind::Write
+            && core.replication.catch_up_pacer.is_pacing()
+        {
+            work.lane.kind = Kind::LargeWrite;
+        }
         match core.governor.try_admit(&work) {
             Some(permit) => responder.hold(permit),
             None => return enqueue_request(core, work, arrival, request, responder),

@@ -8,6 +8,8 @@
 //! outcome. So large writes also wait here, where they can still be rejected, while a throttled log has enough to do.
 //!
 //! Each wait counts from the start of the log's previous large write, so an occasional one starts at once.
+//!
+//! Large writes also wait here for the [`CatchUpPacer`].
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -18,6 +20,7 @@ use krita_engine::Backlog;
 use krita_node_base::governor::{Resource, Storage};
 use krita_node_replica::context::{Handles, ReplicaSet};
 use krita_node_replica::replica::Replica;
+use krita_node_replica::replication::catch_up_pacer::CatchUpPacer;
 use krita_proto::sharding::ShardNumber;
 use krita_runtime::{Instant, Rate, Runtime};
 
@@ -38,6 +41,7 @@ const POLL_INTERVAL: Duration = Duration::from_micros(500);
 pub(crate) struct LogPressure {
     runtime: Runtime,
     replicas: Rc<ReplicaSet>,
+    pacer: Rc<CatchUpPacer>,
     /// When the previous large write started, and its bytes, by the position of its log.
     previous: RefCell<BTreeMap<usize, (Instant, usize)>>,
     /// When the uncommitted bytes were measured, and their sum with the large writes that have started since. Those
@@ -48,10 +52,11 @@ pub(crate) struct LogPressure {
 }
 
 impl LogPressure {
-    pub(crate) fn new(handles: &Handles<'_>) -> Self {
+    pub(crate) fn new(handles: &Handles<'_>, pacer: Rc<CatchUpPacer>) -> Self {
         Self {
             runtime: handles.runtime.clone(),
             replicas: handles.replicas.clone(),
+            pacer,
             previous: RefCell::default(),
             pending: Cell::default(),
             held: Cell::default(),
@@ -78,10 +83,8 @@ impl LogPressure {
         self.previous.borrow_mut().insert(log, (now, bytes));
         self.pending.update(|(measured_at, pending)| (measured_at, pending + bytes));
     }
-}
 
-impl Storage for LogPressure {
-    fn hold(&self, shard: ShardNumber, bytes: usize) -> Option<Duration> {
+    fn hold_for_log(&self, shard: ShardNumber, bytes: usize) -> Option<Duration> {
         // A write that this core only forwards waits at its leader.
         let of_leader =
             |it: &Replica| it.is_leader().then(|| (it.store().rests_until(), it.store().backlog()));
@@ -118,13 +121,19 @@ impl Storage for LogPressure {
         self.record_start(log, now, bytes);
         None
     }
+}
+
+impl Storage for LogPressure {
+    fn hold(&self, shard: ShardNumber, bytes: usize) -> Option<Duration> {
+        self.pacer.hold(shard, bytes, || self.hold_for_log(shard, bytes))
+    }
 
     fn bottleneck(&self, shard: ShardNumber) -> Resource {
         let held = self.held.get().filter(|(until, _)| self.runtime.now() < *until + HOLD_MAX);
         let of_replica = |replica: &Replica| {
             let status = replica.raft().status();
             let durable = replica.raft().durable_through();
-            if !replica.is_leader() {
+            if !replica.is_leader() || self.pacer.is_pacing() {
                 Resource::Replication
             } else if replica.store().backlog().level() > 1.0 {
                 Resource::Maintenance
@@ -154,7 +163,8 @@ mod tests {
     #[test]
     fn large_writes_wait_only_beside_small_ones_and_only_at_their_leader() {
         run(async |shard| {
-            let logs = LogPressure::new(&shard.context.handles());
+            let handles = shard.context.handles();
+            let logs = LogPressure::new(&handles, Rc::new(CatchUpPacer::new(&handles)));
             let are_held = |shard| [(); 3].map(|()| logs.hold(shard, MIB / 2).is_some());
             shard.write(operation("large", Action::Put(vec![0; MIB].into()))).await;
             assert_eq!(are_held(SHARD), [false; 3]);
@@ -170,7 +180,8 @@ mod tests {
     #[test]
     fn throttled_log_gets_large_writes_only_as_it_drains() {
         run(async |shard| {
-            let logs = LogPressure::new(&shard.context.handles());
+            let handles = shard.context.handles();
+            let logs = LogPressure::new(&handles, Rc::new(CatchUpPacer::new(&handles)));
             let are_held = || [(); 2].map(|()| logs.hold(SHARD, MIB / 2).is_some());
             let large = || vec![operation("large", Action::Put(vec![0; MIB / 2].into()))];
             throttle_log(&shard).await;
@@ -195,7 +206,8 @@ mod tests {
     #[test]
     fn stalled_log_is_named_and_holds_a_large_write_for_a_limited_time() {
         run(async |shard| {
-            let logs = LogPressure::new(&shard.context.handles());
+            let handles = shard.context.handles();
+            let logs = LogPressure::new(&handles, Rc::new(CatchUpPacer::new(&handles)));
             shard.write(operation("small", Action::Put("1".into()))).await;
             shard.log.set(Log::Stalled);
             assert_eq!(logs.hold(SHARD, MIB), None);

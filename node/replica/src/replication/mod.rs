@@ -7,6 +7,7 @@ use std::rc::Rc;
 
 use crate::context::Handles;
 use crate::replication::admin_commands::AdminCommands;
+use crate::replication::catch_up_pacer::CatchUpPacer;
 use crate::replication::checkpointer::Checkpointer;
 use crate::replication::disk_space::DiskSpaceMonitor;
 use crate::replication::group_commit::GroupCommit;
@@ -24,6 +25,7 @@ use crate::replication::timing::RaftTiming;
 use crate::storage::open::ReplicaOpener;
 
 pub mod admin_commands;
+pub mod catch_up_pacer;
 pub mod checkpointer;
 pub mod copies;
 pub mod disk_space;
@@ -50,6 +52,7 @@ pub mod timing;
 /// The replication components of one core.
 pub struct Replication {
     pub admin_commands: Rc<AdminCommands>,
+    pub catch_up_pacer: Rc<CatchUpPacer>,
     pub checkpointer: Rc<Checkpointer>,
     pub disk_space: Rc<DiskSpaceMonitor>,
     pub group_commit: Rc<GroupCommit>,
@@ -91,6 +94,7 @@ impl Replication {
         let leader_balancer = LeaderBalancer::new(runtime(), lifecycle(), running(), replicas(), peers());
         Self {
             admin_commands: Rc::new(AdminCommands::new(runtime(), replicas())),
+            catch_up_pacer: Rc::new(CatchUpPacer::new(handles)),
             checkpointer: Rc::new(checkpointer),
             group_commit: Rc::new(group_commit),
             leader_balancer: Rc::new(leader_balancer),

@@ -57,7 +57,7 @@ pub(super) struct Cluster {
     pub(super) simulation: Simulation,
     /// The runtime of all clients.
     pub(super) runtime: Runtime,
-    nodes: [HostId; 3],
+    pub(super) nodes: [HostId; 3],
 }
 
 /// A client that makes any number of calls at a time. It does not retry, so every rejection is visible.
@@ -85,16 +85,8 @@ impl Cluster {
         options.network.window_bytes_min = options.network.window_bytes_max;
         let simulation = Simulation::new(seed, options);
         let nodes = ["node1", "node2", "node3"].map(|name| simulation.add_host(name));
-        let peers = nodes.map(|node| format!("  - address: \"{}\"\n", address(node))).concat();
         for node in nodes {
-            let config = process::config(&format!(
-                "cluster_name: {CLUSTER_NAME}\nnode_id: node{}\npeers:\n{peers}data_directory: /data\n\
-                 advertised_address: \"{}\"\ninsecure: true\ntoken: {ADMIN}\nshards: {}\nsegment_bytes: 4MiB\n",
-                node.0 + 1,
-                address(node),
-                plan.shards,
-            ));
-            process::start_infallible(&simulation, node, plan.cores, config, simulation.random().next());
+            boot(&simulation, nodes, node, plan);
             if plan.bottleneck == Bottleneck::Distance {
                 for peer in nodes.into_iter().filter(|peer| *peer != node) {
                     simulation.network().set_link_latency(node, peer, Some(Latency::millis(20, 21)));
@@ -237,14 +229,42 @@ impl Cluster {
         })
     }
 
+    /// Starts a node that was killed.
+    pub(super) fn restart(&self, node: HostId, plan: &Plan) {
+        boot(&self.simulation, self.nodes, node, plan);
+    }
+
+    /// Whether a node is ready, and has caught up since it started.
+    pub(super) fn has_caught_up(&self, node: HostId) -> bool {
+        self.simulation
+            .drive(self.get(node, "/readyz?caught_up"))
+            .is_ok_and(|it| it.starts_with("HTTP/1.1 200"))
+    }
+
     async fn scrape(&self, node: HostId) -> std::io::Result<String> {
+        self.get(node, "/metrics").await
+    }
+
+    async fn get(&self, node: HostId, path: &str) -> std::io::Result<String> {
         let mut stream = self.runtime.connect(&address(node), TIMEOUT).await?;
         let request =
-            format!("GET /metrics HTTP/1.1\r\nhost: node\r\ntoken: {ADMIN}\r\nconnection: close\r\n\r\n");
+            format!("GET {path} HTTP/1.1\r\nhost: node\r\ntoken: {ADMIN}\r\nconnection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).await?;
         let mut response = String::new();
         stream.read_to_string(&mut response).await.map(|_| response)
     }
+}
+
+fn boot(simulation: &Simulation, nodes: [HostId; 3], node: HostId, plan: &Plan) {
+    let peers = nodes.map(|node| format!("  - address: \"{}\"\n", address(node))).concat();
+    let config = process::config(&format!(
+        "cluster_name: {CLUSTER_NAME}\nnode_id: node{}\npeers:\n{peers}data_directory: /data\n\
+         advertised_address: \"{}\"\ninsecure: true\ntoken: {ADMIN}\nshards: {}\nsegment_bytes: 4MiB\n",
+        node.0 + 1,
+        address(node),
+        plan.shards,
+    ));
+    process::start_infallible(simulation, node, plan.cores, config, simulation.random().next());
 }
 
 fn address(node: HostId) -> String {

@@ -8,7 +8,9 @@
 //! - `plan`: what the seed chooses. `cluster`: the nodes and their bottleneck.
 //! - `load`: the loops. `operations`: their requests, and the audit.
 //! - `rules`: the bounds on throughput and latency.
+//! - [`catch_up`]: a separate run, in which a node returns to a saturated cluster.
 
+pub mod catch_up;
 mod cluster;
 mod load;
 mod operations;

@@ -88,6 +88,20 @@ impl Plan {
         }
     }
 
+    /// Large writes on three equal nodes.
+    pub(super) fn import() -> Self {
+        Self {
+            name: "import",
+            kinds: &[Kind::LargePut],
+            bottleneck: Bottleneck::Cpus,
+            spike: SPIKES[0],
+            cores: 1,
+            shards: 6,
+            is_forwarded: false,
+            cancels: false,
+        }
+    }
+
     /// How many callers saturate the cluster in a closed loop.
     pub(super) fn callers(&self) -> usize {
         match self.kinds {

@@ -23,3 +23,17 @@ fn spike_costs_only_the_excess() {
         overload::run(*seed, seeds::one().is_some()).map(|figures| println!("{seed}: {figures}"))
     });
 }
+
+#[test]
+fn returning_node_catches_up_under_an_import() {
+    for seed in seeds::chosen(seeds::sample(2..6, 0).chain([0, 1])) {
+        println!("{seed}: {}", overload::catch_up::node_catches_up(seed));
+    }
+}
+
+#[test]
+fn returning_node_that_is_slow_limits_an_import_briefly() {
+    for seed in seeds::chosen(seeds::sample(0..4, 1)) {
+        println!("{seed}: {}", overload::catch_up::slow_node_limits_writes_briefly(seed));
+    }
+}

@@ -147,6 +147,11 @@ impl Health {
         self.observations.borrow().is_current(peer, now)
     }
 
+    /// Disregards how slow a node has been so far, because it has had more work than the others.
+    pub(crate) fn excuse(&self, node_number: u32) {
+        self.observations.borrow_mut().excuse(node_number);
+    }
+
     /// Forgets a node that has restarted, except for its distance.
     pub(super) fn forget(&self, node_number: u32) {
         self.observations.borrow_mut().forget(node_number);

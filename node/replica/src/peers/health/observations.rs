@@ -101,6 +101,12 @@ impl Observations {
         self.0.range(PeerCore::all_of(node_number)).any(|(_, it)| it.reports_impairment)
     }
 
+    pub(super) fn excuse(&mut self, node_number: u32) {
+        for (_, it) in self.0.range_mut(PeerCore::all_of(node_number)) {
+            (it.score, it.is_accused) = (0, false);
+        }
+    }
+
     pub(super) fn forget(&mut self, node_number: u32) {
         for (_, it) in self.0.range_mut(PeerCore::all_of(node_number)) {
             *it = Observed { responded_at: it.responded_at, fastest: it.fastest, ..Observed::default() };
@@ -227,6 +233,16 @@ mod tests {
         let mut observer = Observer::warm();
         let steps = [(3, 100), (1, 100), (7, 1), (1, 1)];
         assert_eq!(steps.map(|(seconds, ms)| observer.run(seconds, [ms, 1])), [false, true, true, false]);
+    }
+
+    #[test]
+    fn peer_is_not_accused_while_it_is_excused() {
+        let mut observer = Observer::warm();
+        for _ in 0..10 {
+            observer.observations.excuse(2);
+            assert!(!observer.run(2, [100, 1]));
+        }
+        assert!(observer.run(2, [100, 1]));
     }
 
     #[test]
