@@ -53,7 +53,9 @@ func (m mutation) operation(key string) operation {
 	if m.ifVersion != nil {
 		fields["if_version"] = *m.ifVersion
 	}
-	return keyOperation(string(m.kind), key, fields)
+	op := keyOperation(string(m.kind), key, fields)
+	op.size = len(m.value)
+	return op
 }
 
 // entry returns the state that a put or a delete leaves.

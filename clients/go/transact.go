@@ -166,9 +166,14 @@ func (c *Client) commitAttempt(tx *Tx, fence *Lock, ops []operation) error {
 		return nil
 	}
 	b := batch{Operations: ops, LockToken: tx.reads.lockToken}
-	// The coordinator's keys are not locked during the commit, so it should have the busiest one.
+	// The coordinator's keys are not locked during the commit, so it should have the busiest one, or
+	// else the largest value. With a range, they are locked anyway.
+	largest := slices.MaxFunc(ops, func(a, b operation) int { return cmp.Compare(a.size, b.size) })
+	hasRange := slices.ContainsFunc(ops, func(op operation) bool { return op.name == "check_range" })
 	if i := slices.IndexFunc(ops, func(op operation) bool { return op.writes() && c.hot.contains(op.key) }); i >= 0 {
 		b.Coordinator = []byte(ops[i].key)
+	} else if largest.size > 0 && !hasRange {
+		b.Coordinator = []byte(largest.key)
 	}
 	_, err := c.commit(tx.ctx, b)
 	if err == nil && slices.ContainsFunc(ops, operation.writes) {

@@ -18,6 +18,7 @@ type operation struct {
 	name   string
 	fields any
 	key    string // empty for a range or a job
+	size   int    // the length of a put's value
 
 	validates bool                // its failure means that something that was read has changed
 	settles   *Job                // the job whose claim it ends

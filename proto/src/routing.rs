@@ -3,6 +3,8 @@
 //!
 //! All of it is part of the protocol, so any change needs a new protocol version.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use twox_hash::XxHash3_64;
 
@@ -86,11 +88,47 @@ pub fn shard_of(key: &[u8], shard_count: u32) -> u32 {
     crate::ring::slice_of(key, shard_count)
 }
 
-/// Returns the key whose shard should coordinate a transaction. In order of preference, that is the key of the add most
-/// likely to be contended, the start of the first range, or the first key. Using the range makes transactions that
-/// scanned the same range queue on one shard.
+/// Returns the key whose shard should coordinate a transaction: the shard that gets the most bytes of values, or else
+/// the most writes. The coordinator neither locks its own keys nor sends their values to another shard.
 ///
-/// The choice depends only on the operations, so a retry reaches the session of the first attempt.
+/// `shard_of` identifies a key's shard. Operations on jobs must be replaced [for routing](crate::queue::for_routing).
+/// [`coordinator_key`] breaks a tie. It also decides if there is a range, because the coordinator then locks its keys.
+pub fn choose_coordinator<S: Ord>(
+    operations: &[v1::Operation],
+    shard_of: impl Fn(&[u8]) -> S,
+) -> Option<&Bytes> {
+    let preferred = coordinator_key(operations)?;
+    if operations.iter().any(|it| matches!(it.operation, Some(Operation::CheckRange(_)))) {
+        return Some(preferred);
+    }
+    let mut shards = BTreeMap::from([(shard_of(preferred), (0, 0, true, preferred))]);
+    for (key, value_bytes) in operations.iter().filter_map(written_data) {
+        let (bytes, writes, ..) = shards.entry(shard_of(key)).or_insert((0, 0, false, key));
+        (*bytes, *writes) = (*bytes + value_bytes, *writes + 1);
+    }
+    shards.into_values().max().map(|(.., key)| key)
+}
+
+/// The key of a write that draws the coordinator to its shard, and the size of its value. A write that can be placed on
+/// any shard must return `None`.
+fn written_data(operation: &v1::Operation) -> Option<(&Bytes, usize)> {
+    let value_bytes = match operation.operation.as_ref()? {
+        Operation::Put(put) => put.value.len(),
+        Operation::PutExpiring(put) => put.value.len(),
+        Operation::Patch(patch) => patch.patch.len(),
+        Operation::PatchExtended(patch) => patch.patch.len(),
+        Operation::Delete(_) | Operation::Add(_) | Operation::Touch(_) | Operation::Renew(_) => 0,
+        Operation::Get(_) | Operation::Check(_) | Operation::CheckRange(_) => return None,
+        Operation::Send(_) | Operation::Ack(_) | Operation::Nack(_) | Operation::Extend(_) => return None,
+    };
+    Some((operation.key()?, value_bytes))
+}
+
+/// Returns the key whose shard coordinates an HTTP request with a request ID or an idempotency key, unless it names
+/// one. In order of preference, that is the key of the add most likely to be contended, the start of the first range, or
+/// the first key. Using the range makes transactions that scanned the same range queue on one shard.
+///
+/// This rule can never change, because a retry must reach the record of the first attempt through a node of any release.
 pub fn coordinator_key(operations: &[v1::Operation]) -> Option<&Bytes> {
     let first_range_start = || {
         operations.iter().find_map(|operation| match &operation.operation {
@@ -257,6 +295,38 @@ mod tests {
             assert_eq!(coordinator_key(&operations[..=last]).unwrap(), expected);
         }
         assert_eq!(coordinator_key(&[]), None);
+    }
+
+    #[test]
+    fn shard_with_the_most_data_coordinates_in_any_order_of_the_operations() {
+        let add = |key: &'static str, delta| {
+            Operation::Add(v1::OperationAdd { key: key.into(), delta, ..Default::default() })
+        };
+        let put = |key: &'static str, bytes| {
+            Operation::Put(v1::OperationPut {
+                key: key.into(),
+                value: vec![0; bytes].into(),
+                condition: None,
+            })
+        };
+        let range =
+            Operation::CheckRange(v1::OperationCheckRange { start: "r".into(), ..Default::default() });
+        // The first letter of a key is its shard.
+        for (operations, expected) in [
+            (vec![add("f/a long key of a fee", 1), put("o/order", 1), add("p", -1)], b'o'),
+            (vec![put("a", 5), put("b/1", 3), put("b/2", 3), add("f", 1)], b'b'),
+            (vec![add("a/1", -1), add("a/2", -1), add("f", 2)], b'a'),
+            (vec![add("z/payer", -1), add("payee", 1)], b'p'),
+            (vec![put("a", 100), range], b'r'),
+        ] {
+            let mut operations: Vec<_> =
+                operations.into_iter().map(|it| v1::Operation { operation: Some(it) }).collect();
+            for _ in 0..operations.len() {
+                operations.rotate_left(1);
+                assert_eq!(choose_coordinator(&operations, |key| key[0]).unwrap()[0], expected);
+            }
+        }
+        assert_eq!(choose_coordinator(&[], |_| ()), None);
     }
 
     #[test]

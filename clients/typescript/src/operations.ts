@@ -68,6 +68,8 @@ export interface Encoded {
   isWrite: boolean;
   /** The operation checks a range that starts at `key`. */
   isRange?: boolean;
+  /** The length of a put's value. */
+  size?: number;
   /** The kind of an add. An increment is positive and has no bounds. */
   add?: 'increment' | 'other';
   /** The operation depends on a job that was read by its ID, so its failure is a conflict. */
@@ -126,7 +128,7 @@ export function encodeGet(key: Data): Encoded {
 /** @internal */
 export function encodePut(key: Data, value: Data, condition: Condition, expiry: ExpiryFields): Encoded {
   const put = Object.assign(inBody('key', key), inBody('value', value), conditionFields(condition), expiry);
-  return encoded(key, true, { put });
+  return { ...encoded(key, true, { put }), size: value.length };
 }
 
 /** @internal */
@@ -148,6 +150,12 @@ export function encodeAdd(key: Data, { delta, atLeast, atMost, ttl }: Addition, 
   const add = { ...inBody('key', key), delta, at_least: atLeast, at_most: atMost, ttl, return_value: returnsSum };
   const isIncrement = delta > 0 && atLeast === undefined && atMost === undefined;
   return { key, isWrite: true, add: isIncrement ? 'increment' : 'other', json: stringifyJson({ add }) };
+}
+
+/** @internal The put with the largest value, unless one of the operations checks a range. */
+export function largestPut(operations: Encoded[]): Encoded | undefined {
+  if (operations.some(({ isRange }) => isRange)) return undefined;
+  return operations.reduce<Encoded | undefined>((a, b) => ((b.size ?? 0) > (a?.size ?? 0) ? b : a), undefined);
 }
 
 /** @internal The key whose shard a node chooses to coordinate an atomic batch. A wrong guess costs only a hop. */

@@ -27,7 +27,7 @@ import {
 } from './errors.js';
 import type { Idempotent, Marker } from './idempotency.js';
 import type { Lock } from './lock.js';
-import { type Encoded, batchBody, coordinatorKey, encodeConditional } from './operations.js';
+import { type Encoded, batchBody, coordinatorKey, encodeConditional, largestPut } from './operations.js';
 import { ReadLocks } from './readlocks.js';
 import { Transaction } from './transaction.js';
 import type { Wire } from './transport.js';
@@ -104,15 +104,17 @@ export class Transactor {
   /** Sends an atomic batch, exactly once if it writes. */
   async commit(call: Call, operations: Encoded[], lockToken?: string): Promise<Wire['BatchResults']> {
     const writes = operations.filter(({ isWrite }) => isWrite);
-    // The coordinator's keys are not locked during the commit, so it should have the busiest one.
-    const hot = writes.find(({ key }) => this.#isHot(key));
-    const json = batchBody(operations, { atomic: true, lock_token: lockToken, ...inBody('coordinator_key', hot?.key) });
-    const routingKey = hot?.key ?? coordinatorKey(operations);
+    // The coordinator's keys are not locked during the commit, so it should have the busiest one, or else the largest
+    // value. With a range, they are locked anyway.
+    const main = writes.find(({ key }) => this.#isHot(key)) ?? largestPut(operations);
+    const named = inBody('coordinator_key', main?.key);
+    const json = batchBody(operations, { atomic: true, lock_token: lockToken, ...named });
+    const routingKey = main?.key ?? coordinatorKey(operations);
     const request: Request = { method: 'POST', path: '/v1/batch', json, routingKey, unqueued: lockToken !== undefined };
     call.isUrgent ||= writes.some(({ isOnClaim }) => isOnClaim);
     const [first] = writes;
     if (!first) return (await this.#cluster.send(call, request)).json();
-    const response: Promise<Wire['BatchResults']> = this.#writer.send(call, request, (hot ?? first).key, true);
+    const response: Promise<Wire['BatchResults']> = this.#writer.send(call, request, (main ?? first).key, true);
     for (const { onSend } of writes) onSend?.(response);
     return response;
   }

@@ -21,7 +21,7 @@ use krita_proto::frame::FrameKind;
 use krita_proto::placement::{KeyPlacement, hash_tag};
 use krita_proto::queue::for_routing;
 use krita_proto::ring::HashRange;
-use krita_proto::routing::{BATCH_OPERATIONS_MAX, ENTRY_BYTES_MAX, coordinator_key};
+use krita_proto::routing::{BATCH_OPERATIONS_MAX, ENTRY_BYTES_MAX, choose_coordinator, coordinator_key};
 use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};
 use krita_proto::v1;
 use krita_proto::v1::key_outcome::Outcome;
@@ -207,8 +207,11 @@ async fn transact(
     let slices: Vec<SliceNumber> = routed.iter().map(of_key).collect();
     let restored = idempotency::restored_slices(gateway, caller).map(|slices| slices.count);
     let slice_count = restored.unwrap_or(ring.slice_count());
-    let slice =
-        coordinator_slice(&routed, &coordinator_key, request_id.as_ref(), ring.placement(), slice_count);
+    // No retry must find a request that is not recorded, so its coordinator may depend on the ring and the release.
+    let is_free = coordinator_key.is_empty() && request_id.is_none() && caller.idempotency().is_none();
+    let chosen = is_free.then(|| choose_coordinator(&routed, |key| ring.shard_of(key))).flatten();
+    let named_key = chosen.unwrap_or(&coordinator_key);
+    let slice = coordinator_slice(&routed, named_key, request_id.as_ref(), ring.placement(), slice_count);
     // A settle finds the position of a tag by a key that the client names, and a client does not know the keys of jobs.
     let is_by_key =
         request_id.is_none_or(|id| id.coordinate_by_key && !operations.iter().any(v1::Operation::is_on_job));
@@ -593,6 +596,18 @@ mod tests {
             let id = atomic_id(id(7));
             assert_eq!((sent.shard, sent.request_id), (session_slice(&id, SHARD_COUNT).0, Some(id)));
             assert_eq!(sent.lock_owner, lock_owner);
+        });
+    }
+
+    #[test]
+    fn shard_with_the_most_data_coordinates_a_batch_that_is_not_recorded() {
+        run("", async |server| {
+            server.backend.respond(&v1::TransactReply::default());
+            let put = v1::OperationPut { key: key_on(1), value: "order".into(), condition: None };
+            let operations = vec![add_on(3, 5), v1::Operation { operation: Some(Kind::Put(put)) }];
+            let request = v1::KeyBatch { operations, atomic: true, ..Default::default() };
+            batch(&server.gateway(), &server.admin(), request, None).await.unwrap();
+            assert_eq!(server.backend.messages::<v1::Transact>()[0].shard, 1);
         });
     }
 

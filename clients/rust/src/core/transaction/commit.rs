@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use bytes::Bytes;
+use krita_proto::placement::KeyPlacement;
 use krita_proto::queue::{JOBS_MAX, JobHandle, for_routing};
 use krita_proto::released::v1;
 use krita_proto::released::v1::operation::Operation as Wire;
 use krita_proto::ring::Ring;
-use krita_proto::routing::coordinator_key;
+use krita_proto::routing::choose_coordinator;
 
 use super::exchange::Exchange;
 use super::hot_keys::HotKeys;
@@ -168,16 +169,19 @@ impl Commit {
         Ok(())
     }
 
-    /// Builds the request, and prefers the shard of the most contended key as the coordinator. The coordinator applies
-    /// its own writes without locking them, and earlier than the other shards.
+    /// Builds the request, and prefers the shard of the most contended key as the coordinator, and otherwise the one
+    /// with the most data. The coordinator applies its own writes without locking them, and before the other shards.
     pub(super) fn exchange(&mut self, locks: &Locks, hot_keys: &HotKeys, ring: Option<&Ring>) -> Exchange {
         let routed = for_routing(&self.operations).expect("the operations on jobs are valid");
+        // Without a ring, only the keys of one hash tag are known to share a shard.
+        let shard_of = |key: &[u8]| {
+            ring.map_or_else(|| KeyPlacement::HashTag.position(key), |it| it.shard_of(key).into())
+        };
         let locked = self.written_keys().filter(|key| locks.is_exclusive(key));
         let coordinator = locked
             .max_by_key(|key| (locks.waited_for(key), hot_keys.recency(key)))
             .or_else(|| hot_keys.most_recently_contended(self.written_keys()))
-            .or_else(|| increment_beside_put(&self.operations, ring?))
-            .or_else(|| coordinator_key(&routed))
+            .or_else(|| choose_coordinator(&routed, shard_of))
             .expect("the request is built once, and has an operation")
             .clone();
         // A commit without writes changes nothing, so it needs no request id and cannot have an unknown outcome.
@@ -224,19 +228,6 @@ impl Commit {
         self.operations.push(v1::Operation { operation: Some(operation) });
         self.subjects.push(subject);
     }
-}
-
-/// Returns the key of an increment on the shard of the first put, if there is one. Any increment is as likely to be
-/// contended as the first, but a participant would have to lock the put, and to log its value twice.
-fn increment_beside_put<'a>(operations: &'a [v1::Operation], ring: &Ring) -> Option<&'a Bytes> {
-    let is_put = |it: &&v1::Operation| matches!(it.operation, Some(Wire::Put(_) | Wire::PutExpiring(_)));
-    let shard = ring.shard_of(operations.iter().find(is_put)?.key()?);
-    operations.iter().find_map(|operation| match &operation.operation {
-        Some(Wire::Add(v1::OperationAdd { key, delta: 1.., at_least: None, at_most: None, .. })) => {
-            (ring.shard_of(key) == shard).then_some(key)
-        }
-        _ => None,
-    })
 }
 
 /// Encodes a write that requires its key to have `version`, if given.

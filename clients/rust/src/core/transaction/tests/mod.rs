@@ -461,7 +461,7 @@ fn adds_are_sent_without_reading() {
     driver.attempt().add(&Add::new("shop", 5));
     driver.attempt().put("receipt".into(), "5".into(), Condition::IfVersion(0));
     driver.returns();
-    assert_eq!(driver.request().0, slice_of(b"shop", 64));
+    assert_eq!(driver.request().0, slice_of(b"receipt", 64));
     driver.reject(ErrorCode::OutOfBounds, 0);
     driver.expect(&["commit ann-5>=0 receipt=5@0 shop+5", "OUT_OF_BOUNDS"]);
     assert!(matches!(driver.error(), Error::AddFailed { key, .. } if key == "ann"));
@@ -484,17 +484,13 @@ fn shard_of_a_contended_key_becomes_the_coordinator() {
 }
 
 #[test]
-fn increment_on_the_shard_of_a_put_becomes_the_coordinator() {
-    let mut orders = (0..).map(|number| Bytes::from(format!("order{number}")));
-    let order = orders.find(|key| slice_of(key, 64) == slice_of(b"shop", 64)).unwrap();
-    for (delta, coordinator) in [(5, &b"shop"[..]), (-5, b"fee")] {
-        let mut driver = Driver { ring: Ring::plain(64), ..Driver::new() };
-        driver.attempt().add(&Add::new("fee", 1));
-        driver.attempt().add(&Add::new("shop", delta));
-        driver.attempt().put(order.clone(), "1".into(), Condition::None);
-        driver.returns();
-        assert_eq!(driver.request().0, slice_of(coordinator, 64));
-    }
+fn shard_of_a_put_becomes_the_coordinator() {
+    let mut driver = Driver { ring: Ring::plain(64), ..Driver::new() };
+    driver.attempt().add(&Add::new("fee", 1));
+    driver.attempt().add(&Add::new("shop", 5));
+    driver.attempt().put("order".into(), "1".into(), Condition::None);
+    driver.returns();
+    assert_eq!(driver.request().0, slice_of(b"order", 64));
 }
 
 #[test]

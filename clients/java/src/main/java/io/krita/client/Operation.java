@@ -1,7 +1,9 @@
 package io.krita.client;
 
 import com.fasterxml.jackson.databind.node.ArrayNode;
+import com.fasterxml.jackson.databind.node.BinaryNode;
 import com.fasterxml.jackson.databind.node.ObjectNode;
+import java.util.Comparator;
 import java.util.List;
 import java.util.Locale;
 import java.util.Optional;
@@ -41,6 +43,19 @@ record Operation(Kind kind, Bytes key, ObjectNode fields) {
     static Optional<Operation> failed(List<Operation> operations, KritaException error) {
         int index = error.failure().details().path("operation").asInt(-1);
         return index >= 0 && index < operations.size() ? Optional.of(operations.get(index)) : Optional.empty();
+    }
+
+    /** Returns the put with the largest value, unless one of the operations checks a range. */
+    static Optional<Operation> largestPut(List<Operation> operations) {
+        if (operations.stream().anyMatch(it -> it.kind == Kind.CHECK_RANGE)) {
+            return Optional.empty();
+        }
+        return operations.stream().filter(it -> it.kind == Kind.PUT)
+                .max(Comparator.comparingInt(Operation::valueLength));
+    }
+
+    private int valueLength() {
+        return fields.get("value_base64") instanceof BinaryNode value ? value.binaryValue().length : 0;
     }
 
     boolean isCheck() {

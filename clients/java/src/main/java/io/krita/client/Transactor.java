@@ -233,9 +233,11 @@ final class Transactor {
         private JsonNode send(List<Operation> operations) {
             ObjectNode body = Operation.batch(operations).put("atomic", true);
             locks.token().ifPresent(token -> body.put("lock_token", token));
-            // The coordinator's keys are not locked during the commit, so it should have the busiest one.
+            // The coordinator's keys are not locked during the commit, so it should have the busiest one, or else the
+            // largest value. With a range, they are locked anyway.
             operations.stream().filter(it -> it.writesKey() && isHot(it.key())).findFirst()
-                    .ifPresent(hot -> body.put("coordinator_key_base64", hot.key().array()));
+                    .or(() -> Operation.largestPut(operations))
+                    .ifPresent(chosen -> body.put("coordinator_key_base64", chosen.key().array()));
             Request request = Request.post("batch", body);
             if (transaction.isReadOnly()) {
                 return source.cluster().fetch(call, request);
