@@ -467,6 +467,11 @@ impl Store {
         Ok(Installer::new(self.inner.clone(), shard, replica))
     }
 
+    /// See [`Options::inline_value_bytes`].
+    pub fn inline_value_bytes(&self) -> usize {
+        self.inner.options.inline_value_bytes
+    }
+
     /// Why the log is poisoned, if it is.
     pub fn poisoned(&self) -> Option<String> {
         self.inner.poisoned()

@@ -208,6 +208,8 @@ features! {
     ShardPerCore = 23,
     /// Shard 0 records the ids of changes, and applies each at most once.
     ChangeIds = 23,
+    /// The log entry that commits a prepared transaction does not repeat its values.
+    OmittedWrites = 23,
 }
 
 /// The lowest feature version that this release supports.

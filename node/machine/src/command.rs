@@ -27,6 +27,7 @@
 //!     42     2  number of operations, 1 to 10,000; a step may have none
 //!     44     -  the operations
 //!      -     -  for a step, optionally: a clearance (see `unique`)
+//!      -     1  for a step, optionally: 15 = the prepared writes are omitted (see `prepared`)
 //!      -     -  for a step: the step (see `step`); from format 4 on, then the digest of the whole request (4 bytes)
 //!      -    16  from format 6 on: the scope, as its first and last position
 //!      -    32  from format 7 on: the receipt (see `receipt`)
@@ -73,6 +74,7 @@ mod operation;
 pub mod parts;
 pub mod patch;
 pub mod predicate;
+mod prepared;
 mod reader;
 pub mod receipt;
 mod regions;
@@ -86,6 +88,7 @@ pub mod unique;
 pub use compression::is_compressed;
 pub use operation::{Action, Condition, Expiry, Operation, PutValue};
 pub(super) use operation::{decode_add_error, encode_add_error};
+use prepared::OMITS_PREPARED;
 pub(super) use reader::Reader;
 use receipt::{RECEIPT_BYTES, Receipt, allows_receipt, take_receipt};
 pub use regions::{
@@ -354,6 +357,8 @@ pub struct WriteCommand {
     receipt: Option<Box<Receipt>>,
     /// Only a step has one.
     clearance: Option<Box<Clearance>>,
+    /// Whether `operations` lacks writes that the step's transaction has prepared.
+    omits_prepared: bool,
 }
 
 impl WriteCommand {
@@ -426,14 +431,7 @@ impl WriteCommand {
         step: Option<Box<Step>>,
     ) -> Result<Self, CommandError> {
         check_limits(&operations, step.as_deref())?;
-        let mut position = HEADER_BYTES;
-        for operation in &mut operations {
-            let region = position + OPERATION_HEADER_BYTES + operation.key.len() + VALUE_LENGTH_BYTES;
-            position += operation.encoded_bytes();
-            if let Action::Put(put) | Action::PutExpiring(put, _) = &mut operation.action {
-                put.payload_offset = region as u32; // Within ENTRY_BYTES_MAX, as checked.
-            }
-        }
+        locate_values(&mut operations);
         Ok(Self {
             format: FORMAT_VERSION,
             log_time_ms,
@@ -444,6 +442,7 @@ impl WriteCommand {
             scope: None,
             receipt: None,
             clearance: None,
+            omits_prepared: false,
         })
     }
 
@@ -510,6 +509,7 @@ impl WriteCommand {
         HEADER_BYTES
             + self.operations.iter().map(Operation::encoded_bytes).sum::<usize>()
             + self.clearance.as_ref().map_or(0, |clearance| clearance.encoded_bytes())
+            + usize::from(self.omits_prepared)
             + self.step.as_ref().map_or(0, |step| step.encoded_bytes())
             + if self.has_request_digest() { DIGEST_BYTES } else { 0 }
             + self.scope.map_or(0, |_| RANGE_BYTES)
@@ -533,6 +533,9 @@ impl WriteCommand {
         }
         if let Some(step) = &self.step {
             self.clearance.iter().for_each(|clearance| clearance.encode(&mut out));
+            if self.omits_prepared {
+                out.put_u8(OMITS_PREPARED);
+            }
             step.encode(&mut out);
         }
         if self.has_request_digest() {
@@ -584,6 +587,10 @@ impl WriteCommand {
         }
         let has_clearance = kind == KIND_STEP && payload.get(reader.position()) == Some(&CLEARANCE);
         let clearance = if has_clearance { Some(Box::new(Clearance::decode(&mut reader)?)) } else { None };
+        let omits_prepared = kind == KIND_STEP && payload.get(reader.position()) == Some(&OMITS_PREPARED);
+        if omits_prepared {
+            reader.u8("marker of omitted writes")?;
+        }
         let step = if kind == KIND_STEP { Some(Box::new(Step::decode(&mut reader)?)) } else { None };
         let has_digest = step.is_some() && format >= FORMAT_STEP_HAS_DIGEST;
         let request_digest = if has_digest { reader.u32("digest of the request")? } else { 0 };
@@ -598,7 +605,18 @@ impl WriteCommand {
             return Err(CommandError::TrailingBytes(rest));
         }
         check_limits(&operations, step.as_deref())?;
-        Ok(Self { format, log_time_ms, request, operations, step, request_digest, scope, receipt, clearance })
+        Ok(Self {
+            format,
+            log_time_ms,
+            request,
+            operations,
+            step,
+            request_digest,
+            scope,
+            receipt,
+            clearance,
+            omits_prepared,
+        })
     }
 
     /// Checks every value against the checksum that was computed when it entered the cluster. A replica calls this on a
@@ -614,6 +632,18 @@ impl WriteCommand {
             }
         }
         Ok(())
+    }
+}
+
+/// Computes the offset of each value in the encoding of a command with these operations.
+fn locate_values(operations: &mut [Operation]) {
+    let mut position = HEADER_BYTES;
+    for operation in operations {
+        let region = position + OPERATION_HEADER_BYTES + operation.key.len() + VALUE_LENGTH_BYTES;
+        position += operation.encoded_bytes();
+        if let Action::Put(put) | Action::PutExpiring(put, _) = &mut operation.action {
+            put.payload_offset = region as u32; // A command has at most ENTRY_BYTES_MAX.
+        }
     }
 }
 

@@ -286,6 +286,10 @@ impl Machine {
     /// # Panics
     /// If `index` does not rise, or a key is newer than the entry: entries were applied out of order.
     pub fn apply(&mut self, index: u64, command: &WriteCommand, versions: &impl KeyVersions) -> Applied {
+        // A caller that reads keys ahead has restored the writes already.
+        let restored =
+            command.omits_prepared_writes().then(|| command.clone().with_prepared_writes(&self.transactions));
+        let command = restored.as_ref().unwrap_or(command);
         assert!(index > self.applied_index, "entry {index} after {}", self.applied_index);
         self.applied_index = index;
         self.log_time_ms = self.log_time_ms.max(command.log_time_ms());

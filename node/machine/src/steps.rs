@@ -158,6 +158,10 @@ impl Machine {
         if self.transactions.has_ended(&transaction, self.log_time_ms) {
             return Outcome::Over.alone();
         }
+        if command.omits_prepared_writes() {
+            // The writes could not be restored, so the transaction no longer has its locks here.
+            return Outcome::Over.alone();
+        }
         if transaction.escrow && self.writes_own_reservation(&transaction, command.operations()) {
             // No coordinator proposes this. The decision would apply a reserved add twice.
             return Outcome::Over.alone();

@@ -8,7 +8,7 @@
 //! 2. The coordinator **decides** in one entry, which checks and applies its own operations. This is the commit point:
 //!    at that instant every other part is locked, and its conditions hold.
 //! 3. The participants **finish**: they apply or discard the prepared writes, and unlock. Once all have finished, the
-//!    coordinator **forgets** the decision.
+//!    coordinator **forgets** the decision. The entry of a finish does not repeat the writes; see `command::prepared`.
 //!
 //! A transaction that has **scanned** prepares on the coordinator too, and on every shard that can have a key of its
 //! ranges. Each shard locks the ranges, and only then does its leader read them. The coordinator commits if they
@@ -201,15 +201,19 @@ impl Transactions {
         self.prepared.get(transaction).map_or(&[], WriteCommand::operations)
     }
 
-    /// The writes that the entry of a commit must carry, which excludes adds in escrow; `None` if the transaction is
+    /// The writes that the command of a commit must have, which excludes adds in escrow; `None` if the transaction is
     /// not prepared.
     pub fn prepared_writes(&self, transaction: &TransactionId) -> Option<Vec<Operation>> {
-        let command = self.prepared.get(transaction)?;
-        let writes = command
-            .operations()
-            .iter()
-            .filter(|operation| operation.action != Action::Check && !operation.action.is_add());
-        Some(writes.cloned().collect())
+        Some(self.writes_of(transaction)?.cloned().collect())
+    }
+
+    /// Like [`Self::prepared_writes`], without a copy.
+    pub(crate) fn writes_of<'a>(
+        &'a self,
+        transaction: &TransactionId,
+    ) -> Option<impl Iterator<Item = &'a Operation> + Clone + use<'a>> {
+        let operations = self.prepared.get(transaction)?.operations().iter();
+        Some(operations.filter(|operation| operation.action != Action::Check && !operation.action.is_add()))
     }
 
     /// The commits that some participant has not finished yet, each with its participants.

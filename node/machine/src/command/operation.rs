@@ -238,7 +238,7 @@ impl PutValue {
     }
 
     /// The offset in bytes of the region `[checksum u32][value]` in the encoded command. It is set once the operation
-    /// is part of a [`WriteCommand`](super::WriteCommand).
+    /// is part of a [`WriteCommand`](super::WriteCommand). It is 0 if the store cannot point to the value in the log.
     pub fn payload_offset(&self) -> u32 {
         self.payload_offset
     }
@@ -285,6 +285,14 @@ impl Operation {
         Self { key: Bytes::copy_from_slice(&self.key), condition: Condition::None, action }
     }
 
+    /// Marks the operation's value as one that the store must keep inline.
+    pub(super) fn outside_payload(mut self) -> Self {
+        if let Action::Put(put) | Action::PutExpiring(put, _) = &mut self.action {
+            put.payload_offset = 0;
+        }
+        self
+    }
+
     pub(super) fn encoded_bytes(&self) -> usize {
         OPERATION_HEADER_BYTES
             + self.key.len()
@@ -324,7 +332,10 @@ impl Operation {
         match &self.action {
             Action::Put(put) | Action::PutExpiring(put, _) => {
                 out.put_u32_le(put.value.len() as u32);
-                debug_assert_eq!(out.len(), put.payload_offset as usize);
+                debug_assert!(
+                    [0, out.len()].contains(&(put.payload_offset as usize)),
+                    "the offset is current"
+                );
                 out.put_u32_le(put.checksum);
                 out.put_slice(&put.value);
             }

@@ -187,6 +187,7 @@ impl WriteCommand {
                 scope: Some(HashRange::at(part.anchor)),
                 receipt: part.receipt.map(Box::new),
                 clearance: None,
+                omits_prepared: false,
             }
         })
     }

@@ -12,7 +12,8 @@
 //!               since feature version 17: 50 to 53: see `tags`; 62: see `parts`;
 //!               since feature version 18: 140 to 148: see `unique`; 150 and 151: see `transfer`; 110 = move jobs;
 //!               since feature version 22: 29: see `span`; 14 = like 9, followed by a `predicate` for each range;
-//!               23 = skip an entry, 24 = adopt a replica's state, each with a u64
+//!               23 = skip an entry, 24 = adopt a replica's state, each with a u64;
+//!               15 is no step: see `prepared`
 //!  10, 11 and 12:
 //!      1     8  the version, not 0; then 10 continues like commit and 11 like decide, eight bytes further on
 //!  prepare, commit, abort, decide, settle, freeze, prepare with ranges:

@@ -242,6 +242,7 @@ fn command_with_a_duplicate_key_is_rejected() {
     let refused = WriteCommand::new(0, RequestId::default(), operations);
     assert_eq!(refused, Err(CommandError::KeyTwice { operation: 2 }));
     let bytes = WriteCommand {
+        omits_prepared: false,
         format: FORMAT_VERSION,
         log_time_ms: 0,
         request: RequestId::default(),

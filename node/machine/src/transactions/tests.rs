@@ -417,3 +417,61 @@ fn read_only_flag_of_a_transaction_survives_a_restart() {
     assert!(is_prepared(&shard.step(vec![Operation::check("a".into(), 0)], Step::Prepare(reader))));
     assert_eq!(shard.machine.transactions().prepared().collect::<Vec<_>>(), [reader]);
 }
+
+/// A shard that has prepared a check, a put, a put of 9 bytes and a delete. Returns the writes too.
+fn prepared_for_commit() -> (Shard, Vec<Operation>) {
+    let mut shard = Shard::default();
+    shard.put("gone");
+    let long = Operation::put("long".into(), "too large".into(), Condition::None);
+    let writes = vec![put("short", Condition::None), long, Operation::delete("gone".into(), Condition::None)];
+    let operations = [&[Operation::check("read".into(), 0)], &writes[..]].concat();
+    let ranges = vec![KeyRange { start: "x".into(), end: "y".into() }];
+    let step = Step::PrepareRanges { transaction: transaction(1), ranges, predicates: Vec::new() };
+    assert!(is_prepared(&shard.step(operations, step)));
+    (shard, writes)
+}
+
+fn commits() -> [Step; 2] {
+    let transaction = transaction(1);
+    [Step::Finish { transaction, decision: Decision::Commit { version: 0 } }, decide(transaction)]
+}
+
+#[test]
+fn commit_that_omits_prepared_writes_has_the_effect_of_one_that_carries_them() {
+    for (step, (bytes_max, carried)) in
+        commits().into_iter().flat_map(|it| [(it.clone(), (8, 1)), (it, (9, 0))])
+    {
+        let ((mut omitting, writes), (mut carrying, _)) = (prepared_for_commit(), prepared_for_commit());
+        let whole = WriteCommand::of_step(NOW, RequestId::default(), writes, step).unwrap();
+        let short = whole.clone().without_prepared_writes(omitting.machine.transactions(), bytes_max);
+        assert_eq!(short.operations().len(), carried);
+        let restored = short.clone().with_prepared_writes(omitting.machine.transactions());
+        let is_in_entry = |it: &Operation| it.action.value().is_some_and(|put| put.payload_offset() != 0);
+        assert_eq!(restored.operations().iter().filter(|it| is_in_entry(it)).count(), carried);
+        assert_eq!(omitting.apply(&short), carrying.apply(&whole));
+        assert_eq!((&omitting.machine, &omitting.index.0), (&carrying.machine, &carrying.index.0));
+        assert_eq!(["short", "long", "gone"].map(|key| omitting.version(key)), [3, 3, 0]);
+    }
+}
+
+#[test]
+fn commit_carries_a_write_that_differs_from_the_prepared_one() {
+    let (shard, mut writes) = prepared_for_commit();
+    writes[0] = Operation::put("short".into(), "other".into(), Condition::None);
+    let shorten = |writes: &[Operation]| {
+        let whole = WriteCommand::of_step(NOW, RequestId::default(), writes.to_vec(), decide(transaction(1)));
+        whole.unwrap().without_prepared_writes(shard.machine.transactions(), 100).operations().len()
+    };
+    assert_eq!((shorten(&writes), shorten(&writes[1..])), (1, 2));
+}
+
+#[test]
+fn commit_that_omits_writes_changes_no_key_once_its_prepare_is_gone() {
+    for step in commits() {
+        let (shard, writes) = prepared_for_commit();
+        let whole = WriteCommand::of_step(NOW, RequestId::default(), writes, step).unwrap();
+        let mut unprepared = Shard::default();
+        let outcome = unprepared.apply(&whole.without_prepared_writes(shard.machine.transactions(), 8));
+        assert!(!is_applied(&outcome) && unprepared.index.0.is_empty(), "{outcome:?}");
+    }
+}

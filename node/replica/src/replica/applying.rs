@@ -254,7 +254,7 @@ impl Replica {
         };
         let read_ahead = &mut self.applier.read_ahead;
         let (command, emptied) = match command.span() {
-            None => (command, None),
+            None => (command.with_prepared_writes(machine.transactions()), None),
             Some(_) => read_ahead.expansion().map(|it| (it.command.clone(), it.emptied.clone()))?,
         };
         let keys = gather(read_ahead, source, machine, &command)?;
@@ -268,9 +268,7 @@ impl Replica {
         read_ahead.observe(&applied.changes);
         // Observers come before the store, because some read what the changes replace.
         self.observe_changes(position, &command, &applied);
-        if is_compressed(&entry.payload.0) {
-            store_inline(&mut applied.changes);
-        }
+        store_inline(&mut applied.changes, &entry.payload.0);
         self.store_changes(entry.index, &command, &mut applied);
         if let (Some(keys), Outcome::Applied(results)) = (emptied, &applied.outcome) {
             assert!(results.iter().all(|result| result.existed), "each key of the span is deleted");
@@ -394,10 +392,13 @@ fn gather<'a>(
     is_complete.then_some(keys)
 }
 
-/// Makes puts independent of their entry's payload.
-fn store_inline(changes: &mut [Change]) {
+/// Makes the puts whose values have no region in their entry's payload independent of it.
+#[inline]
+fn store_inline(changes: &mut [Change], payload: &[u8]) {
     for change in changes {
-        if let Change::Put { key, checksum, value, deadline, .. } = change.clone() {
+        if (is_compressed(payload) || matches!(change, Change::Put { payload_offset: 0, .. }))
+            && let Change::Put { key, checksum, value, deadline, .. } = change.clone()
+        {
             *change = Change::Computed { key, checksum, value, deadline };
         }
     }
@@ -416,7 +417,13 @@ fn plan_read(read_ahead: &mut ReadAhead, state: &ShardState, entries: &[Entry<Pa
     {
         return wanted;
     }
-    let first = read_ahead.expansion().map_or_else(|| entries[0].payload.0.clone(), |it| it.command.encode());
+    let restored = || {
+        let command =
+            WriteCommand::decode(&entries[0].payload.0).ok().filter(|it| it.omits_prepared_writes())?;
+        Some(command.with_prepared_writes(state.machine.transactions()?).encode())
+    };
+    let first = read_ahead.expansion().map(|it| it.command.encode()).or_else(restored);
+    let first = first.unwrap_or_else(|| entries[0].payload.0.clone());
     let commands = entries[1..].iter().filter(|entry| entry.kind == EntryKind::Command);
     let payloads = std::iter::once(&first).chain(commands.map(|entry| &entry.payload.0));
     let wanted = read_ahead.plan(state.store(), state.engine_shard(), payloads.clone());

@@ -174,6 +174,7 @@ impl Replica {
             group: &mut self.group,
             lifecycle: &self.lifecycle,
             machine: &self.state.machine,
+            store: &self.state.source.store,
             load: &self.state.source.load,
             clock: &self.state.source.clock,
             floor: self.state.source.peers.versions().floor(),

@@ -6,6 +6,7 @@
 use std::cell::Cell;
 
 use futures_channel::oneshot;
+use krita_engine::Store;
 use krita_node_api::request::{Action, ClientRequest, Condition, Identity, KeyOperation, Write, request_id};
 use krita_node_api::responder::Responder;
 use krita_node_base::clock::{Clock, LogTime};
@@ -65,6 +66,7 @@ pub struct Proposer<'a> {
     pub(super) machine: &'a ShardMachine,
     /// Whether the next entry to apply needs a block that no replica has.
     pub(super) needs_lost_block: bool,
+    pub(super) store: &'a Store,
     pub(super) load: &'a Load,
     pub(super) clock: &'a Cell<Clock>,
     /// The version above which clients' writes must commit.
@@ -195,6 +197,12 @@ impl Proposer<'_> {
         let command = match command.and_then(|command| command.at_feature(stamp.feature).for_one_entry()) {
             Ok(command) => command,
             Err(error) => return waiter.fail(Failure::invalid(error.to_string())),
+        };
+        let command = match self.machine.transactions() {
+            Some(transactions) if stamp.feature >= Feature::OmittedWrites.version() => {
+                command.without_prepared_writes(transactions, self.store.inline_value_bytes())
+            }
+            Some(_) | None => command,
         };
         let may_compress = stamp.feature >= Feature::CompressedImports.version();
         match self

@@ -220,6 +220,11 @@ pub fn has_unapplied_write(replica: &Replica, set: &ReadSet) -> bool {
         return count != 0;
     }
     let is_unrelated = |command: WriteCommand| {
+        // If the transaction is not prepared yet, its prepare is among these entries too.
+        let command = match replica.machine().transactions() {
+            Some(transactions) => command.with_prepared_writes(transactions),
+            None => command,
+        };
         !affects_unnamed_keys(&command)
             && !command
                 .operations()
