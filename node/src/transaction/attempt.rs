@@ -1,4 +1,16 @@
-//! One attempt of a transaction on its coordinator: prepare, decide, and start the second phase.
+//! One attempt of a transaction on its coordinator. [`super::coordinator`] owns the retries.
+//!
+//! | Stage | Job | Returns |
+//! |---|---|---|
+//! | 1. Deduplicate | Answers a retry from its session, and checks that this shard may coordinate | |
+//! | 2. Plan | Divides the operations among the shards | [`Plan`] |
+//! | 3. Admit | Checks limits, finds the unique values, and probes the shards that have failed before | [`Admitted`] |
+//! | 4. Choose | Selects the cheapest way that is safe. A read without locks ends here. | [`Strategy`] |
+//! | 5. Prepare | Locks the keys, claims the unique values, and checks the ranges | [`Commit`] |
+//! | 6. Decide | Proposes the deciding entry, and sends its outcome to the participants | |
+//!
+//! Stages 1 to 4 lock nothing, so their errors need no cleanup. From stage 5 on, the participants get a decision on
+//! every path, unless the deciding entry may still commit. They then ask for it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -35,7 +47,6 @@ use crate::transaction::outages::Outages;
 use crate::transaction::participant::Participant;
 use crate::transaction::prepare::{
     AttemptError, Part, Request, condition_failed, is_rejection, position_of, prepare_all, rejection_in,
-    split_by_shard,
 };
 use crate::transaction::query_checks::check_queries;
 use crate::transaction::query_locks::QueryLocks;
@@ -43,6 +54,7 @@ use crate::transaction::read_only;
 use crate::transaction::resolver::READ_WITHIN;
 use crate::transaction::shard_reader::Reads;
 use crate::transaction::snapshot_reads::SnapshotReads;
+use crate::transaction::strategy::{Facts, Plan, Strategy};
 use crate::transaction::unique_values::UniqueValues;
 use crate::transaction::wire::release_locks;
 
@@ -62,6 +74,13 @@ pub(super) struct Attempt<'a, H: Host> {
     pub(super) ring: &'a ShardRing,
 }
 
+/// The transaction is within the limits, and none of its shards is known to be unavailable.
+struct Admitted {
+    /// What the transaction frees under exceeded quotas.
+    credits: Vec<Credit>,
+    unique: UniqueValues,
+}
+
 /// What the deciding entry contains.
 struct Commit<H: Host> {
     operations: Vec<KeyOperation>,
@@ -77,108 +96,144 @@ struct Commit<H: Host> {
 
 impl<H: Host> Attempt<'_, H> {
     pub(super) async fn run(mut self) -> AttemptResult {
-        let Request { shard, ref transaction, .. } = *self.request;
-        let (session, anchor) = (self.session(), transaction.position);
         self.request.stages.enter("prepare");
-        let remembered = self
-            .host
-            .with_shard(shard, |shard| shard.machine().remembered(anchor, session.id, session.digest))?;
-        if let Some(outcome) = remembered {
+        if let Some(outcome) = self.deduplicate()? {
             return result_of(self.host, self.request, &outcome);
         }
-        // Only the shard that owns the session may coordinate. The client retries on that shard.
-        self.host.check_owns(shard, HashRange::at(anchor))?;
-        if self.ring.shard_at(anchor) != shard {
-            return Err(Failure::not_owner().into());
-        }
-        let needs_no_entry = read_only::is_eligible(self.host, transaction);
-        if transaction.is_atomic_read()
-            && self.is_inside_one_tag()
-            && !(needs_no_entry && self.meets_escrow())
-        {
-            // The keys are read by one batch, which is atomic without locks. It would stop adds in escrow.
+        let plan = Plan::new(&self.request.transaction, self.request.shard, self.ring);
+        let mut facts = self.facts(&plan);
+        // The rare strategies are boxed, so that they do not enlarge the future of the common one.
+        if Strategy::choose(facts) == Strategy::ReadBatch {
+            // A batch of gets has its own admission, which a shard with a stalled log still passes.
             return Box::pin(self.read(0)).await;
         }
-        let operations =
-            transaction.operations.iter().cloned().map(|(position, operation)| match operation.action {
-                Action::Get => (position, KeyOperation { action: Action::Check, ..operation }),
-                _ => (position, operation),
-            });
-        let mut parts = split_by_shard(operations, self.ring);
-        let own = parts.remove(&shard).unwrap_or_default();
-        let credits = match self.check(&own, &[]) {
+        let Admitted { credits, unique } = self.admit(&plan).await?;
+        facts.locks_unique_values = unique.needs_locks(self.request, &plan.own);
+        let strategy = match Strategy::choose(facts) {
+            Strategy::ReadUnlocked => match Box::pin(read_only::run(&self)).await {
+                Some(result) => return result,
+                None => self.fall_back_to_locks(facts),
+            },
+            strategy => strategy,
+        };
+        let (commit, participants) = self.prepare(strategy, plan, &unique).await?;
+        self.decide(commit, participants, &credits).await
+    }
+
+    /// Stage 1. Returns the outcome of an earlier copy of the request.
+    fn deduplicate(&self) -> Result<Option<Outcome>, Failure> {
+        let (shard, session, anchor) =
+            (self.request.shard, self.session(), self.request.transaction.position);
+        let remembered =
+            self.host.with_shard(shard, |it| it.machine().remembered(anchor, session.id, session.digest))?;
+        if remembered.is_none() {
+            // Only the shard that owns the session may coordinate. The client retries on that shard.
+            self.host.check_owns(shard, HashRange::at(anchor))?;
+            if self.ring.shard_at(anchor) != shard {
+                return Err(Failure::not_owner());
+            }
+        }
+        Ok(remembered)
+    }
+
+    /// Stage 3.
+    async fn admit(&self, plan: &Plan) -> Result<Admitted, AttemptError> {
+        let credits = match self.check(&plan.own, &[]) {
             Ok(()) => Vec::new(),
             Err(failure) if failure.code == ErrorCode::QuotaExceeded => {
                 let credits = Box::pin(read_credits(self.host, self.request, self.ring)).await?;
-                self.check(&own, &credits)?;
+                self.check(&plan.own, &credits)?;
                 credits
             }
             Err(failure) => return Err(failure.into()),
         };
-        for (_, scanned) in &transaction.ranges {
-            let positions = self.ring.placement().positions(&scanned.range.start, &scanned.range.end);
-            for (shard, _) in self.ring.parts(positions) {
-                parts.entry(shard).or_default();
-            }
-        }
         let unique = UniqueValues::of(self.host, self.request, self.ring).await?;
-        self.outages.check(&self, parts.keys().copied().chain(unique.shards(self.ring))).await?;
-        if needs_no_entry && self.request.is_optimistic() {
-            if let Some(result) = Box::pin(read_only::run(&self)).await {
-                return result;
-            }
-            // The reads have used up some of this attempt's time to live.
-            self.request.lost_races.update(|count| count + 1);
-            self.id.deadline_ms = self.id.deadline_ms.max(self.host.log_time_ms(shard) + ATTEMPT_TTL_MS);
-            self.request.stages.enter("prepare");
+        self.outages.check(self, plan.others.keys().copied().chain(unique.shards(self.ring))).await?;
+        Ok(Admitted { credits, unique })
+    }
+
+    /// The input of stage 4, except what stage 3 finds.
+    fn facts(&self, plan: &Plan) -> Facts {
+        let transaction = &self.request.transaction;
+        let reads_one_tag = transaction.is_atomic_read() && self.is_inside_one_tag();
+        Facts {
+            changes_data: transaction.changes_data(),
+            is_atomic_read: transaction.is_atomic_read(),
+            has_ranges: !transaction.ranges.is_empty(),
+            spans_shards: !plan.others.is_empty(),
+            reads_one_tag,
+            meets_escrow: reads_one_tag && self.meets_escrow(),
+            needs_no_entry: read_only::is_eligible(self.host, transaction),
+            has_unlocked_reads: self.host.reader().is_some(),
+            is_optimistic: self.request.is_optimistic(),
+            locks_unique_values: false,
         }
-        let is_one_entry = self.may_scan_in_one_entry(&parts) && !unique.needs_locks(self.request, &own);
-        let locks_own_keys = !transaction.ranges.is_empty() || unique.needs_locks(self.request, &own);
-        if locks_own_keys {
+    }
+
+    /// Continues an attempt whose reads without locks have failed.
+    fn fall_back_to_locks(&mut self, facts: Facts) -> Strategy {
+        self.request.lost_races.update(|count| count + 1);
+        // The reads have used up some of this attempt's time to live. No shard has stored its id yet.
+        let deadline_ms = self.host.log_time_ms(self.request.shard) + ATTEMPT_TTL_MS;
+        self.id.deadline_ms = self.id.deadline_ms.max(deadline_ms);
+        self.request.stages.enter("prepare");
+        Strategy::choose(Facts { is_optimistic: false, ..facts })
+    }
+
+    /// Stage 5. Also returns the shards that must learn the decision. After an error, it aborts them itself.
+    async fn prepare(
+        &mut self,
+        strategy: Strategy,
+        Plan { own, others: mut parts }: Plan,
+        unique: &UniqueValues,
+    ) -> Result<(Commit<H>, Vec<ShardNumber>), AttemptError> {
+        let Request { shard, ref transaction, .. } = *self.request;
+        assert!(!parts.contains_key(&shard), "the plan keeps the coordinator's part apart");
+        if strategy != Strategy::PrepareOthers {
+            // This is the last change of the id, which every step carries.
             self.id.escrow &= self.host.feature() >= Feature::PreparedEscrow.version()
                 && !self.request.adds_within_ranges();
         }
-        let is_distributed_read =
-            transaction.is_atomic_read() || (!transaction.changes_data() && !parts.is_empty());
-        let commit = match is_distributed_read || locks_own_keys {
-            true if is_one_entry => {
-                parts.clear();
-                Box::pin(self.scan_in_one_entry(&own, &unique)).await
+        let commit = match strategy {
+            Strategy::ReadBatch | Strategy::ReadUnlocked => unreachable!("{strategy:?} locks nothing"),
+            Strategy::ScanInOneEntry => {
+                assert!(parts.is_empty(), "one entry covers only one shard");
+                Box::pin(self.scan_in_one_entry(&own, unique)).await
             }
-            true => {
+            Strategy::PrepareEverywhere => {
                 if !own.is_empty() || !transaction.ranges.is_empty() {
                     parts.insert(shard, own.clone());
                 }
-                let writers =
-                    self.writers(&parts, |part| part.iter().any(|(_, operation)| operation.is_write()))?;
-                // Boxed, so that this future does not enlarge the future of the common case.
-                Box::pin(self.prepare_everywhere(&parts, &own, writers, &unique)).await
+                let writers = self.writers(&parts, |part| part.iter().any(|(_, it)| it.is_write()))?;
+                Box::pin(self.prepare_everywhere(&parts, &own, writers, unique)).await
             }
-            false => {
+            Strategy::PrepareOthers => {
+                assert!(transaction.ranges.is_empty(), "a range needs a lock on the coordinator's shard too");
                 let writers = self.writers(&parts, |_| true)?;
                 if !writers.is_empty() {
                     self.await_own_writers(&own).await?;
                 }
                 self.check_own_versions(&own, &writers)?;
-                self.prepare_others(&parts, &own, &[], writers, &unique).await
+                self.prepare_others(&parts, &own, &[], writers, unique).await
             }
         };
-        if let Err(error) = &commit {
-            self.outages.observe(self.host, parts.keys().copied().chain(unique.shards(self.ring)), error);
+        let participants: Vec<ShardNumber> = parts.into_keys().collect();
+        let error = match commit {
+            Ok(commit) => return Ok((commit, participants)),
+            Err(error) => error,
+        };
+        self.outages.observe(self.host, participants.iter().copied().chain(unique.shards(self.ring)), &error);
+        // Only the deciding entry could commit this attempt, so an abort needs no entry here.
+        self.finisher.broadcast(self.id, participants, Decision::Abort);
+        if matches!(error, AttemptError::Violation { .. })
+            && strategy == Strategy::PrepareOthers
+            && can_fail(&own)
+        {
+            // A failed condition or add takes precedence. Only locks show that none fails at the same time.
+            self.request.has_met_violation.set(true);
+            return Err(AttemptError::Retry(conflict()));
         }
-        let participants = parts.into_keys().collect();
-        match commit {
-            Ok(commit) => self.decide(commit, participants, &credits).await,
-            Err(error) => {
-                self.finisher.broadcast(self.id, participants, Decision::Abort);
-                if matches!(error, AttemptError::Violation { .. }) && !locks_own_keys && can_fail(&own) {
-                    // A failed condition or add takes precedence. Only locks show that none fails at the same time.
-                    self.request.has_met_violation.set(true);
-                    return Err(AttemptError::Retry(conflict()));
-                }
-                Err(error)
-            }
-        }
+        Err(error)
     }
 
     /// Releases the owner's advisory locks on the coordinator's shard, and in the background on `others`. If that
@@ -211,15 +266,6 @@ impl<H: Host> Attempt<'_, H> {
                 || ranges.any(|range| escrow.adds_within(range).next().is_some())
         });
         has_adds == Some(true)
-    }
-
-    fn may_scan_in_one_entry(&self, parts: &BTreeMap<ShardNumber, Part>) -> bool {
-        let Request { shard, transaction, .. } = self.request;
-        !transaction.ranges.is_empty()
-            && transaction.changes_data()
-            && parts.keys().all(|other| other == shard)
-            && self.request.is_optimistic()
-            && self.host.reader().is_some()
     }
 
     /// Checks the ranges of a transaction that involves only the coordinator's shard, without a prepare. The caller
@@ -464,7 +510,7 @@ impl<H: Host> Attempt<'_, H> {
         }
     }
 
-    /// Proposes the deciding entry, and delivers its outcome to the participants.
+    /// Stage 6.
     async fn decide(
         &self,
         commit: Commit<H>,
@@ -474,13 +520,15 @@ impl<H: Host> Attempt<'_, H> {
         self.request.stages.enter("decide");
         let Commit { operations, writers, above, clearance, guard, results } = commit;
         let (Request { shard, deadline, .. }, id) = (self.request, self.id);
+        // The shard keeps its decision until the writers have finished. Any other shard would be told "aborted".
+        assert!(!writers.contains(shard), "the decision itself finishes the coordinator's part");
+        assert!(writers.iter().all(|it| participants.binary_search(it).is_ok()), "every writer has prepared");
         let admitted = check_time_to_commit(self.request.began, self.host.now(), *deadline).and_then(|()| {
             self.host.admit(*shard, Origin::Coordinator(&self.request.transaction, credits), &operations)
         });
         let operations = match admitted {
             Ok(admitted) => admitted.convert(operations),
             Err(failure) => {
-                // Only the deciding entry could commit this attempt, so an abort needs no entry here.
                 self.finisher.broadcast(id, participants, Decision::Abort);
                 return Err(failure.into());
             }

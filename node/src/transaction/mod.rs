@@ -52,6 +52,7 @@ mod shard_reader;
 mod snapshot;
 mod snapshot_reads;
 pub(crate) mod snapshot_views;
+mod strategy;
 mod unique_values;
 mod wire;
 
