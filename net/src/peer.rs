@@ -254,6 +254,11 @@ impl PeerLink {
         self.send_one_way_with(M::KIND, message.encoded_len(), |body| message.encode_raw(body))
     }
 
+    /// Like [`PeerLink::send_one_way`], but waits while the first connection attempt is in progress.
+    pub async fn send_one_way_when_connected<M: FrameMessage>(&self, message: &M) -> bool {
+        self.inner.first_connection().await.is_ok() && self.send_one_way(message)
+    }
+
     /// Like [`PeerLink::send_one_way`], for a body of exactly `body_bytes` bytes that `write` appends.
     pub fn send_one_way_with(
         &self,

@@ -210,6 +210,8 @@ features! {
     ChangeIds = 23,
     /// The log entry that commits a prepared transaction does not repeat its values.
     OmittedWrites = 23,
+    /// Nodes exchange the steps of transactions in one-way batches.
+    StepBatches = 23,
 }
 
 /// The lowest feature version that this release supports.

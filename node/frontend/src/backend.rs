@@ -156,6 +156,9 @@ pub trait PeerHandler {
     /// Handles a batch of Raft messages from a member.
     fn on_raft_burst(&self, node_number: u32, frame: Frame);
 
+    /// Handles a batch of transaction steps from a member.
+    fn on_step_batch(&self, node_number: u32, frame: Frame);
+
     /// How to connect to a core of another member, on behalf of a peer. `None` if the node is not a member.
     fn locate_member(&self, node_number: u32, core: u16) -> Option<ConnectOptions>;
 

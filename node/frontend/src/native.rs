@@ -357,6 +357,12 @@ impl<B: Backend + PeerHandler> NativeFrontEnd<B> {
         if frame.kind == FrameKind::RaftBurst {
             return self.on_raft_burst(session, frame);
         }
+        if frame.kind == FrameKind::StepBatch {
+            if let Some(node_number) = self.member_number(session) {
+                self.backend.on_step_batch(node_number, frame);
+            }
+            return;
+        }
         if let (FrameKind::Gossip, Some(peer)) = (frame.kind, &session.peer) {
             return self.backend.on_gossip(&peer.identity, frame);
         }

@@ -469,6 +469,8 @@ impl PeerHandler for Rc<FakeBackend> {
 
     fn on_raft_burst(&self, _: u32, _: Frame) {}
 
+    fn on_step_batch(&self, _: u32, _: Frame) {}
+
     fn on_gossip(&self, _: &v1::NodeIdentity, _: Frame) {}
 
     fn on_peer_request(&self, _: &v1::NodeIdentity, _: Option<u32>, _: Frame, responder: Responder) {

@@ -22,7 +22,10 @@ impl Core {
     pub(crate) async fn emit_rounds(self: Rc<Self>) {
         loop {
             self.replicas.round_requested().await;
+            // Steps for this core's own shards join the round's entries, and votes leave with its Raft messages.
+            self.transactions.begin_round();
             self.emit();
+            self.transactions.end_round();
             if self.replicas.has_dirty() {
                 // A busy replica has more to do. Let the other tasks run first.
                 self.runtime.pause().await;

@@ -79,6 +79,7 @@ mod queue_host;
 pub(crate) mod router;
 pub(crate) mod shard_cores;
 mod step;
+mod step_links;
 mod tick;
 pub(crate) mod transaction_host;
 mod waiter_host;

@@ -113,7 +113,7 @@ impl Core {
             });
         }
         drop(guard);
-        self.transactions.resolver.tick(has_transactions);
+        self.transactions.tick(has_transactions, &news.lost);
         if is_expire_due {
             self.sweeper.tick(now);
             self.indexer.tick();

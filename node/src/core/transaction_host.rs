@@ -39,8 +39,9 @@ use krita_runtime::{Instant, Runtime};
 
 use crate::core::leader_links::{Envelope, LeaderLinks, Start};
 use crate::core::router::RouterHandle;
+use crate::core::step_links::StepLinks;
 use crate::transaction::claimant::Claiming;
-use crate::transaction::{Host, Proposal, Shard, ShardReader, part_moved, shard_left};
+use crate::transaction::{Address, Host, Proposal, Shard, ShardReader, part_moved, shard_left};
 use crate::writes::Stages;
 use crate::writes::conditions::{self, Mismatch};
 use crate::writes::deduplicator::Registration;
@@ -64,6 +65,7 @@ pub(crate) struct TransactionHost {
     stages: Rc<Stages>,
     router: Rc<RouterHandle>,
     links: Rc<LeaderLinks>,
+    step_links: Rc<StepLinks>,
 }
 
 impl TransactionHost {
@@ -86,6 +88,7 @@ impl TransactionHost {
             reader: Rc::new(ShardReader::new(handles.runtime.clone(), handles.replicas.clone())),
             stages,
             router,
+            step_links: Rc::new(StepLinks::new(handles, links.clone())),
             links,
         }
     }
@@ -320,6 +323,18 @@ impl Host for TransactionHost {
         }
         // Boxed, so that it does not enlarge the future of the common case.
         Box::pin(self.send(kind, body, Tenant::default())).await
+    }
+
+    fn leader_address(&self, shard: ShardNumber, hint: Option<u32>) -> Option<Address> {
+        self.step_links.leader_address(shard, hint)
+    }
+
+    fn send_batch(&self, to: Address, batch: v1::StepBatch) -> Result<(), Vec<v1::NumberedStep>> {
+        self.step_links.send(to, batch)
+    }
+
+    fn request_round(&self) {
+        self.replicas.request_round();
     }
 
     fn fan_out(

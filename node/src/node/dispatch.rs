@@ -90,6 +90,9 @@ impl Core {
             CoreMessage::Abandoned { from, tickets } => self.mesh.set_abandoned(from, tickets),
             CoreMessage::Leaders(row) => self.leader_links.table.learn(row),
             CoreMessage::Raft { node_number, messages } => self.step_messages(node_number, messages),
+            CoreMessage::Steps { node_number, batch } => {
+                peer_frames::receive_steps(self, node_number, *batch)
+            }
             CoreMessage::Promise { node_number, promise } => {
                 self.peers.set_promise(node_number, promise);
                 self.replication.timing.apply();

@@ -23,6 +23,7 @@ use crate::core::Core;
 use crate::requests::backend::CoreBackend;
 use crate::requests::queries;
 use crate::requests::router::MeshSink;
+use crate::transaction::Address;
 
 impl PeerHandler for CoreBackend {
     fn on_peer_hello(&self, peer: &v1::NodeIdentity) {
@@ -106,6 +107,15 @@ impl PeerHandler for CoreBackend {
         }
         detach_last_entries(&mut messages, frame.body.len());
         self.step_messages(node_number, messages);
+    }
+
+    fn on_step_batch(&self, node_number: u32, frame: Frame) {
+        match frame.decode() {
+            Ok(batch) => receive_steps(&self.0, Some(node_number), batch),
+            Err(error) => {
+                tracing::warn!(node_number, %error, "dropped a malformed batch of transaction steps")
+            }
+        }
     }
 
     fn locate_member(&self, node_number: u32, core: u16) -> Option<ConnectOptions> {
@@ -228,6 +238,19 @@ fn detach_last_entries(messages: &mut [wire::GroupMessage], burst_bytes: usize) 
             last.for_each(|entry| entry.payload.0 = Bytes::copy_from_slice(&entry.payload.0));
         }
     }
+}
+
+/// Passes a batch of transaction steps to the core that it names. `node_number` is its sender, if that is another node.
+pub(super) fn receive_steps(core: &Core, node_number: Option<u32>, batch: v1::StepBatch) {
+    let (Ok(from), Ok(to)) = (u16::try_from(batch.from_core), u16::try_from(batch.to_core)) else { return };
+    if to != core.runtime.core().0 && to < core.mesh.cores() {
+        // If the queue is full, the batch is lost, and its steps are sent again.
+        let _ = core.mesh.try_send(CoreId(to), CoreMessage::Steps { node_number, batch: Box::new(batch) });
+        return;
+    }
+    core.node.input().versions.observe(batch.latest_version);
+    let peer = node_number.map(|node_number| Address::Peer(PeerCore { node_number, core: from }));
+    core.transactions.receive(peer.unwrap_or(Address::Core(CoreId(from))), batch);
 }
 
 /// Serves another node's request that has entered this node at another core.

@@ -44,7 +44,7 @@ use crate::transaction::lock_manager::{
 };
 use crate::transaction::lock_queue::{Mode, Priority};
 use crate::transaction::outages::Outages;
-use crate::transaction::participant::Participant;
+use crate::transaction::outbox::Outbox;
 use crate::transaction::prepare::{
     AttemptError, Part, Request, condition_failed, is_rejection, position_of, prepare_all, rejection_in,
 };
@@ -65,7 +65,7 @@ pub(super) struct Attempt<'a, H: Host> {
     pub(super) host: &'a H,
     pub(super) locks: &'a Rc<LockManager<H>>,
     pub(super) finisher: &'a Rc<Finisher<H>>,
-    pub(super) participant: &'a Participant<H>,
+    pub(super) outbox: &'a Rc<Outbox<H>>,
     pub(super) outages: &'a Outages,
     pub(super) snapshots: &'a Rc<SnapshotReads<H>>,
     pub(super) request: &'a Request,
@@ -378,7 +378,7 @@ impl<H: Host> Attempt<'_, H> {
         let mut above = match parts.is_empty() {
             true => 0,
             false => {
-                prepare_all(self.host, self.participant, self.request, self.id, self.ring, parts, clearance)
+                prepare_all(self.host, self.outbox, self.request, self.id, self.ring, parts, clearance)
                     .await?
             }
         };
@@ -448,16 +448,9 @@ impl<H: Host> Attempt<'_, H> {
         unique: &UniqueValues,
     ) -> Result<Commit<H>, AttemptError> {
         let began = self.host.now();
-        let mut above = prepare_all(
-            self.host,
-            self.participant,
-            self.request,
-            self.id,
-            self.ring,
-            parts,
-            unique.clearance,
-        )
-        .await?;
+        let mut above =
+            prepare_all(self.host, self.outbox, self.request, self.id, self.ring, parts, unique.clearance)
+                .await?;
         if unique.needs_claims() {
             above = above.max(unique.claim(self.host, self.request).await?);
         }

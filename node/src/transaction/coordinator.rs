@@ -34,6 +34,7 @@ use crate::transaction::lanes::LaneBudget;
 use crate::transaction::lock_manager::{LockManager, conflict};
 use crate::transaction::lock_queue::Priority;
 use crate::transaction::outages::Outages;
+use crate::transaction::outbox::Outbox;
 use crate::transaction::participant::Participant;
 use crate::transaction::patches::run_with_patches;
 use crate::transaction::prepare::{AttemptError, AttemptIds, Request, condition_failed, is_rejection};
@@ -62,6 +63,7 @@ pub(crate) struct Coordinator<H: Host> {
     locks: Rc<LockManager<H>>,
     finisher: Rc<Finisher<H>>,
     participant: Rc<Participant<H>>,
+    outbox: Rc<Outbox<H>>,
     range_order: RangeOrder,
     outages: Outages,
     snapshots: Rc<SnapshotReads<H>>,
@@ -74,6 +76,7 @@ impl<H: Host> Coordinator<H> {
         locks: Rc<LockManager<H>>,
         finisher: Rc<Finisher<H>>,
         participant: Rc<Participant<H>>,
+        outbox: Rc<Outbox<H>>,
         snapshots: Rc<SnapshotReads<H>>,
     ) -> Self {
         Self {
@@ -81,6 +84,7 @@ impl<H: Host> Coordinator<H> {
             locks,
             finisher,
             participant,
+            outbox,
             range_order: RangeOrder::default(),
             outages: Outages::default(),
             snapshots,
@@ -247,7 +251,7 @@ impl<H: Host> Coordinator<H> {
     }
 
     async fn retry(&self, request: &Request) -> TransactResult {
-        let Self { host, locks, finisher, participant, outages, snapshots, .. } = self;
+        let Self { host, locks, finisher, participant, outbox, outages, snapshots, .. } = self;
         // An attempt checks this too, but only after it has replaced the patches by puts.
         Origin::Coordinator(&request.transaction, &[]).check_features(host.feature())?;
         let owner = request.transaction.lock_owner;
@@ -269,7 +273,7 @@ impl<H: Host> Coordinator<H> {
                 id.lane_doublings = self.lanes.doublings(&ring, request.shard, || host.now());
             }
             let attempt =
-                Attempt { host, locks, finisher, participant, outages, snapshots, request, id, ring: &ring };
+                Attempt { host, locks, finisher, outbox, outages, snapshots, request, id, ring: &ring };
             participant.begin_attempt(&id);
             let result = match request.transaction.has_patches() {
                 // Boxed, so that other transactions do not pay for the size of its future.

@@ -29,6 +29,7 @@ use krita_proto::v1;
 use krita_runtime::{Instant, Runtime};
 
 use crate::transaction::claimant::Claiming;
+use crate::transaction::outbox::Address;
 use crate::transaction::shard_reader::ShardReader;
 
 /// A data shard's replica on this core.
@@ -211,6 +212,16 @@ pub(crate) trait Host: Clone + 'static {
     /// Like [`Self::send`], for an encoded `TransactionStep` with this shard and timeout.
     async fn send_step(&self, shard: ShardNumber, body: Bytes, timeout: Duration) -> Result<Bytes, Failure>;
 
+    /// The core that seems to lead the shard; `None` if none is known, or a batch cannot reach it. `hint` is the node
+    /// that another has named as the leader.
+    fn leader_address(&self, shard: ShardNumber, hint: Option<u32>) -> Option<Address>;
+
+    /// Sends a batch to another core. If it has certainly not been sent, returns its steps.
+    fn send_batch(&self, to: Address, batch: v1::StepBatch) -> Result<(), Vec<v1::NumberedStep>>;
+
+    /// Makes the core end a round, once its ready tasks have run.
+    fn request_round(&self);
+
     /// Like [`Self::send`], for one of many requests that a task starts together. Those for one node share a bundle.
     async fn fan_out(&self, kind: FrameKind, body: Bytes, tenant: Tenant) -> Result<Bytes, Failure> {
         self.send(kind, body, tenant).await
@@ -311,10 +322,12 @@ impl<H: Host> HostExt for H {}
 
 /// Waits for the outcome of [`Host::propose`].
 pub(super) async fn outcome_of(proposal: Option<Proposal>) -> Result<Outcome, Failure> {
-    proposal
-        .ok_or_else(shard_left)?
-        .await
-        .unwrap_or_else(|_| Err(Failure::unknown_outcome("the shard was closed")))
+    proposal.ok_or_else(shard_left)?.await.unwrap_or_else(shard_closed)
+}
+
+/// The result of a [`Proposal`] whose sender was dropped.
+pub(super) fn shard_closed(_: oneshot::Canceled) -> Result<Outcome, Failure> {
+    Err(Failure::unknown_outcome("the shard was closed"))
 }
 
 pub(crate) fn shard_left() -> Failure {

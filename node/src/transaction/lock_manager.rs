@@ -234,6 +234,19 @@ impl<H: Host> LockManager<H> {
         self.acquire_while(request, Order::Strict, &Interest::default()).await
     }
 
+    /// Like [`Self::acquire`], if that would neither wait nor fail.
+    pub(super) fn try_acquire(self: &Rc<Self>, request: Request<'_>) -> Option<Guard<H>> {
+        let Request { shard, priority, claims, conditions, holding, .. } = request;
+        let claims = Rc::new(claims);
+        let guard = self.enqueue(shard, priority, claims.clone()).ok()?;
+        let is_free = |replica: &dyn Shard| {
+            replica.is_current()
+                && matches!(self.check(replica, &guard, &claims, conditions, holding), Ok(None))
+        };
+        self.host.inspect(shard, is_free)?.then(|| guard.set_state(State::Running))?;
+        Some(guard)
+    }
+
     /// Like [`Self::acquire`], but fails when the caller has gone. Unlike [`Interest::bound`], it adds no timer.
     pub(super) async fn acquire_while(
         self: &Rc<Self>,

@@ -5,6 +5,7 @@
 //! |---|---|
 //! | [`Coordinator`] | takes a client's transaction through prepare, decide and finish |
 //! | [`Participant`] | executes one step on a shard that this core leads |
+//! | `Outbox` | carries the prepares, votes and finishes of a round to other cores, in one batch for each |
 //! | [`LockManager`] | orders the requests that wait for keys, by wound-wait |
 //! | [`ReadForUpdate`] | grants advisory locks to read-modify-write transactions |
 //! | [`ShardReader`] | reads a shard without locks, for `read_only` and for scans that commit in one entry |
@@ -19,6 +20,9 @@
 //! here is durable: a new leader finds all that it needs in the shard's state machine.
 
 use std::rc::Rc;
+
+use krita_node_replica::peers::PeerCore;
+use krita_proto::v1;
 
 mod attempt;
 mod busy_keys;
@@ -35,6 +39,7 @@ mod listing;
 mod lock_manager;
 mod lock_queue;
 mod outages;
+mod outbox;
 mod participant;
 mod patches;
 mod prepare;
@@ -59,6 +64,7 @@ mod wire;
 pub(crate) use coordinator::Coordinator;
 pub(crate) use host::{Host, Proposal, Shard, part_moved, shard_left, timeout_ms};
 pub(crate) use lock_manager::{Adds, Guard, LockManager};
+pub(crate) use outbox::Address;
 pub(crate) use participant::Participant;
 pub(crate) use read_for_update::ReadForUpdate;
 pub(crate) use resolver::Resolver;
@@ -79,12 +85,14 @@ pub(crate) struct TransactionService<H: Host> {
     pub(crate) resolver: Rc<Resolver<H>>,
     pub(crate) snapshots: Rc<SnapshotCoordinator<H>>,
     pub(crate) snapshot_reads: Rc<SnapshotReads<H>>,
+    outbox: Rc<outbox::Outbox<H>>,
 }
 
 impl<H: Host> TransactionService<H> {
     pub(crate) fn new(host: H) -> Self {
         let freezes = Rc::<freezes::Freezes>::default();
-        let finisher = Rc::new(finisher::Finisher::new(host.clone(), freezes.clone()));
+        let outbox = Rc::new(outbox::Outbox::new(host.clone()));
+        let finisher = Rc::new(finisher::Finisher::new(host.clone(), outbox.clone(), freezes.clone()));
         let resolver = Rc::new(Resolver::new(host.clone(), finisher.clone()));
         let locks = Rc::new(LockManager::new(host.clone(), resolver.clone()));
         let participant = Rc::new(Participant::new(
@@ -92,6 +100,7 @@ impl<H: Host> TransactionService<H> {
             locks.clone(),
             finisher.clone(),
             resolver.clone(),
+            outbox.clone(),
             freezes.clone(),
         ));
         let snapshot_reads = Rc::new(SnapshotReads::new(host.clone()));
@@ -101,6 +110,7 @@ impl<H: Host> TransactionService<H> {
                 locks.clone(),
                 finisher.clone(),
                 participant.clone(),
+                outbox.clone(),
                 snapshot_reads.clone(),
             )),
             snapshot_reads,
@@ -109,7 +119,39 @@ impl<H: Host> TransactionService<H> {
             read_for_update: Rc::new(ReadForUpdate::new(host.clone(), locks.clone())),
             locks,
             resolver,
+            outbox,
             host,
         }
+    }
+
+    /// Executes the steps of a batch, and completes those that it responds to. The replicas must not be borrowed.
+    pub(crate) fn receive(&self, from: Address, batch: v1::StepBatch) {
+        batch.responses.into_iter().for_each(|response| self.outbox.on_response(response));
+        for v1::NumberedStep { number, body } in batch.steps {
+            self.participant.receive(outbox::Caller { address: from, number }, body);
+        }
+    }
+
+    /// Called before the core emits its replicas' output. Proposes the steps that it has for its own shards.
+    pub(crate) fn begin_round(&self) {
+        // A step can cause a response, but a response causes no step, so this ends.
+        while let Some(batch) = self.outbox.take_own() {
+            self.receive(Address::Here, batch);
+        }
+    }
+
+    /// Called after the core has applied the committed entries. Sends their votes, and the round's steps.
+    pub(crate) fn end_round(&self) {
+        self.participant.respond_to_applied();
+        self.begin_round();
+        self.outbox.flush();
+    }
+
+    /// `lost` are the cores whose connections have failed since the last tick.
+    pub(crate) fn tick(&self, has_transactions: bool, lost: &[PeerCore]) {
+        // A proposal can fail without a round, for example at its deadline.
+        self.participant.respond_to_applied();
+        self.outbox.tick(lost);
+        self.resolver.tick(has_transactions);
     }
 }

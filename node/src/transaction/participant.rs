@@ -1,11 +1,18 @@
 //! Executes the steps of two-phase commit on the shards that this core leads.
+//!
+//! A prepare or a finish from a batch is usually proposed at once, and answered in the round that applies it. Only a
+//! step that must wait for something else, or that arrives as a request, gets a task.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::rc::Rc;
+use std::time::Duration;
 
-use krita_node_api::request::transaction::{IfUndecided, ScannedRange, StepAction, StepRequest};
-use krita_node_api::request::{ClientRequest, KeyOperation};
+use bytes::Bytes;
+use krita_node_api::request::transaction::{
+    IfUndecided, ScannedRange, StepAction, StepRequest, step_from_wire,
+};
+use krita_node_api::request::{ClientRequest, KeyOperation, KeyOperationExt as _, malformed};
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_node_machine::Outcome;
@@ -20,22 +27,22 @@ use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_proto::v1::TransactionState;
-use krita_runtime::Instant;
+use krita_runtime::{Instant, TaskClass};
+use prost::Message as _;
 
 use crate::transaction::claimant::{Claiming, Verdict, claim};
 use crate::transaction::finisher::Finisher;
 use crate::transaction::freezes::{Freezes, is_frozen_first};
-use crate::transaction::host::{Host, HostExt as _, part_moved};
+use crate::transaction::host::{Host, HostExt as _, Proposal, part_moved, shard_closed, shard_left};
 use crate::transaction::listing::list_locks;
-use crate::transaction::lock_manager::{Adds, LockManager, Request, WaitError, claims_of};
+use crate::transaction::lock_manager::{Adds, Guard, LockManager, Request, WaitError, claims_of};
 use crate::transaction::lock_queue::Priority;
+use crate::transaction::outbox::{Caller, Outbox};
 use crate::transaction::query_locks::QueryLocks;
 use crate::transaction::resolver::Resolver;
 use crate::transaction::shard_reader::Reads;
 use crate::transaction::unique_values::{await_fences, has_values_per_tag};
-use crate::transaction::wire::step_reply;
-
-type StepResult = Result<v1::TransactionStepReply, Failure>;
+use crate::transaction::wire::{STEP_TIMEOUT, StepResult, step_reply};
 
 /// A transaction's operations and ranges on one shard.
 struct Part {
@@ -49,12 +56,33 @@ struct Part {
     narrows_queries: bool,
 }
 
+/// How a step from a batch has started.
+enum Start<H: Host> {
+    Done(StepResult),
+    /// A prepare holds its keys until its entry is applied.
+    Proposed(Proposal, Option<Guard<H>>),
+    MustWait(StepRequest),
+}
+
+/// A step without a task, whose entry is not applied yet.
+struct Proposed<H: Host> {
+    caller: Caller,
+    shard: ShardNumber,
+    transaction: TransactionId,
+    proposal: Proposal,
+    /// `None` for a finish.
+    guard: Option<Guard<H>>,
+}
+
 pub(crate) struct Participant<H: Host> {
     host: H,
     locks: Rc<LockManager<H>>,
     finisher: Rc<Finisher<H>>,
     resolver: Rc<Resolver<H>>,
+    outbox: Rc<Outbox<H>>,
     freezes: Rc<Freezes>,
+    /// Raft bounds the unapplied entries.
+    proposed: RefCell<Vec<Proposed<H>>>,
     /// The numbers of the attempts that this core's coordinator is working on.
     attempts: RefCell<BTreeSet<u64>>,
 }
@@ -65,9 +93,11 @@ impl<H: Host> Participant<H> {
         locks: Rc<LockManager<H>>,
         finisher: Rc<Finisher<H>>,
         resolver: Rc<Resolver<H>>,
+        outbox: Rc<Outbox<H>>,
         freezes: Rc<Freezes>,
     ) -> Self {
-        Self { host, locks, finisher, resolver, freezes, attempts: RefCell::default() }
+        let (proposed, attempts) = Default::default();
+        Self { host, locks, finisher, resolver, outbox, freezes, proposed, attempts }
     }
 
     /// Until [`Self::end_attempt`], a shard that asks about the attempt is told to wait for its decision.
@@ -90,14 +120,112 @@ impl<H: Host> Participant<H> {
         responder.result(self.step(shard, request, deadline).await);
     }
 
-    /// Executes one step. The future must run to its end, because a prepare holds its keys until it is applied.
-    pub(super) async fn step(
+    /// Starts an encoded step from a batch. The caller always gets a response.
+    pub(super) fn receive(self: &Rc<Self>, caller: Caller, body: Bytes) {
+        let decoded = v1::TransactionStep::decode(body).map_err(malformed).and_then(|message| {
+            let timeout = STEP_TIMEOUT.min(Duration::from_millis(message.timeout_ms.into()));
+            Ok((ShardNumber(message.shard), self.host.now() + timeout, step_from_wire(message)?))
+        });
+        let (shard, deadline, request) = match decoded {
+            Ok((shard, ..)) if !self.host.leads(shard) => {
+                return self.outbox.respond(caller, Err(self.outbox.not_leader(shard)));
+            }
+            Ok(decoded) => decoded,
+            Err(failure) => return self.outbox.respond(caller, Err(failure)),
+        };
+        let transaction = request.transaction;
+        match self.start(shard, request, deadline) {
+            Start::Done(result) => self.outbox.respond(caller, result),
+            Start::Proposed(proposal, guard) => {
+                self.proposed.borrow_mut().push(Proposed { caller, shard, transaction, proposal, guard });
+            }
+            Start::MustWait(request) => {
+                let participant = self.clone();
+                self.host.runtime().spawn(TaskClass::Foreground, "transaction-step", async move {
+                    participant.outbox.respond(caller, participant.step(shard, request, deadline).await);
+                });
+            }
+        }
+    }
+
+    /// Responds to the steps without a task whose entries are applied, or have failed.
+    pub(super) fn respond_to_applied(&self) {
+        self.proposed.borrow_mut().retain_mut(|Proposed { caller, shard, transaction, proposal, guard }| {
+            let Some(outcome) = proposal.try_recv().transpose() else { return true };
+            let result = match (outcome.unwrap_or_else(shard_closed), guard.is_some()) {
+                (Err(failure), _) => Err(failure),
+                (Ok(Outcome::Prepared { version }), true) => {
+                    Ok(step_reply(TransactionState::Prepared, version))
+                }
+                (Ok(rejected), true) => self.rejection(*shard, transaction, &rejected),
+                (Ok(_), false) => {
+                    self.freezes.end(*transaction, self.host.now());
+                    Ok(step_reply(TransactionState::Finished, 0))
+                }
+            };
+            if let Some(priority) = guard.take().map(|guard| guard.priority()) {
+                self.locks.release(*shard, priority);
+            }
+            self.outbox.respond(*caller, result);
+            false
+        });
+    }
+
+    /// Proposes a prepare or a finish if [`Self::step`] would do so without a wait.
+    fn start(&self, shard: ShardNumber, request: StepRequest, deadline: Instant) -> Start<H> {
+        let (transaction, priority) = (request.transaction, priority_of(&request));
+        let is_prepared =
+            || self.host.transactions(shard, |known| known.is_prepared(&transaction)) == Some(true);
+        let started = match &request.action {
+            // Without its prepare, a finish must wait until the shard has applied all earlier entries.
+            StepAction::Finish(decisions) if decisions.len() == 1 && is_prepared() => {
+                let proposal = self.finisher.propose(shard, transaction, decisions[0].1, deadline);
+                return proposal
+                    .map_or_else(|| Start::Done(Err(shard_left())), |it| Start::Proposed(it, None));
+            }
+            StepAction::Prepare { operations, ranges, clearance, .. }
+                if ranges.is_empty() && !operations.iter().any(KeyOperation::has_value_condition) =>
+            {
+                self.start_prepare(shard, (transaction, priority), operations, *clearance, deadline)
+            }
+            _ => Ok(None),
+        };
+        let start = started.unwrap_or_else(|failure| Some(Start::Done(Err(failure))));
+        if matches!(start, Some(Start::Done(_))) {
+            self.locks.release(shard, priority);
+        }
+        start.unwrap_or(Start::MustWait(request))
+    }
+
+    /// Does what [`Self::prepare`] does for keys that are free and need no read. Returns `None` for any others.
+    fn start_prepare(
         &self,
         shard: ShardNumber,
-        request: StepRequest,
+        (transaction, priority): (TransactionId, Priority),
+        operations: &[KeyOperation],
+        mut clearance: Option<Clearance>,
         deadline: Instant,
-    ) -> StepResult {
-        let transaction = request.transaction;
+    ) -> Result<Option<Start<H>>, Failure> {
+        if let Some(vote) = self.screen(shard, &transaction, None, operations, &[])? {
+            return Ok(Some(Start::Done(Ok(vote))));
+        }
+        if self.limit_clearance(shard, &mut clearance, operations)? {
+            return Ok(None);
+        }
+        let claims = claims_of(operations, [], Adds::of(&transaction));
+        let request =
+            Request { shard, priority, claims, conditions: operations, holding: Some(transaction), deadline };
+        let Some(guard) = self.locks.try_acquire(request) else { return Ok(None) };
+        let operations =
+            self.host.admit(shard, Origin::Participant, operations)?.convert(operations.iter().cloned());
+        let request = ClientRequest { clearance, ..ClientRequest::default() };
+        let proposal = self.host.propose(shard, request, operations, Step::Prepare(transaction), deadline);
+        Ok(Some(Start::Proposed(proposal.ok_or_else(shard_left)?, Some(guard))))
+    }
+
+    /// Executes one step. The future must run to its end, because a prepare holds its keys until it is applied.
+    async fn step(&self, shard: ShardNumber, request: StepRequest, deadline: Instant) -> StepResult {
+        let (transaction, priority) = (request.transaction, priority_of(&request));
         let scope = || self.scope_of(shard, request.hash_range);
         let finished = || step_reply(TransactionState::Finished, 0);
         match request.action {
@@ -108,8 +236,6 @@ impl<H: Host> Participant<H> {
                 Box::pin(reader.serve(reads, round)).await
             }
             StepAction::Prepare { operations, ranges, clearance, narrows_queries } => {
-                let id = if request.lock_owner == 0 { transaction.number } else { request.lock_owner };
-                let priority = Priority { began_ms: transaction.began_ms, id };
                 let scope = (!ranges.is_empty()).then(scope).transpose()?;
                 let part =
                     Part { transaction, priority, operations, ranges, scope, clearance, narrows_queries };
@@ -196,18 +322,9 @@ impl<H: Host> Participant<H> {
     async fn prepare(&self, shard: ShardNumber, part: Part, deadline: Instant) -> StepResult {
         let Part { transaction, priority, operations, ranges: scanned, scope, clearance, narrows_queries } =
             part;
-        self.check_owns(shard, scope, &operations)?;
-        if !self.host.admits(shard, &transaction) {
-            return self.vote_when_full();
-        }
-        if self.would_starve_scan(shard, &operations) {
-            return Ok(conflict());
-        }
-        self.host.check(shard, Origin::Participant, operations.iter())?;
         let ranges: Vec<KeyRange> = scanned.iter().map(|scanned| scanned.range.clone()).collect();
-        let locks = if ranges.is_empty() { NewLocks::Keys(&operations) } else { NewLocks::Span };
-        if self.would_prolong_lease(shard, &operations, &ranges) || self.would_delay_transfer(shard, locks) {
-            return Ok(conflict());
+        if let Some(vote) = self.screen(shard, &transaction, scope, &operations, &ranges)? {
+            return Ok(vote);
         }
         let mut query_locks = QueryLocks::default();
         if narrows_queries
@@ -268,6 +385,43 @@ impl<H: Host> Participant<H> {
         Ok(reply)
     }
 
+    /// Returns the vote of a prepare that must not even queue for its keys.
+    fn screen(
+        &self,
+        shard: ShardNumber,
+        transaction: &TransactionId,
+        scope: Option<HashRange>,
+        operations: &[KeyOperation],
+        ranges: &[KeyRange],
+    ) -> Result<Option<v1::TransactionStepReply>, Failure> {
+        self.check_owns(shard, scope, operations)?;
+        if !self.host.admits(shard, transaction) {
+            return self.vote_when_full().map(Some);
+        }
+        if self.would_starve_scan(shard, operations) {
+            return Ok(Some(conflict()));
+        }
+        self.host.check(shard, Origin::Participant, operations.iter())?;
+        let locks = if ranges.is_empty() { NewLocks::Keys(operations) } else { NewLocks::Span };
+        Ok((self.would_prolong_lease(shard, operations, ranges) || self.would_delay_transfer(shard, locks))
+            .then(conflict))
+    }
+
+    /// Limits a clearance to the indexes that the shard enforces. Returns whether it must check values per hash tag.
+    fn limit_clearance(
+        &self,
+        shard: ShardNumber,
+        clearance: &mut Option<Clearance>,
+        operations: &[KeyOperation],
+    ) -> Result<bool, Failure> {
+        let Some(Clearance { checked, .. }) = clearance else { return Ok(false) };
+        // The shard may start to enforce another index before it applies the prepare. Nothing has checked that one.
+        self.host.with_shard(shard, |shard| {
+            *checked = shard.machine().enforced().last_id().min(*checked);
+            has_values_per_tag(shard.machine(), operations.iter())
+        })
+    }
+
     /// Commits the prepare. Returns its outcome, and the values per hash tag that remain to be claimed under its locks.
     async fn lock(
         &self,
@@ -282,21 +436,14 @@ impl<H: Host> Participant<H> {
             self.host.execute(shard, ClientRequest { clearance, ..request }, operations, step, deadline).await
         };
         let (mut clearance, mut demands) = (request.clearance, Demands::default());
-        if let Some(Clearance { checked, .. }) = &mut clearance {
-            // The shard may start to enforce another index before it applies the prepare. Nothing has checked that one.
-            let is_per_tag = self.host.with_shard(shard, |shard| {
-                *checked = shard.machine().enforced().last_id().min(*checked);
-                has_values_per_tag(shard.machine(), operations.iter())
-            })?;
-            if is_per_tag {
-                await_fences(&self.host, shard, operations.iter(), deadline).await?;
-                let check = |claiming| Box::pin(self.host.check_per_tag(shard, &operations, claiming));
-                let (local, left) = check(Claiming::InEntry).await?;
-                let local = Some(Clearance { checked: *checked, ..local });
-                match execute(local, operations.clone(), step.clone()).await? {
-                    Outcome::LostRace => (_, demands) = check(Claiming::Separately).await?,
-                    outcome => return Ok((outcome, left)),
-                }
+        if self.limit_clearance(shard, &mut clearance, &operations)? {
+            await_fences(&self.host, shard, operations.iter(), deadline).await?;
+            let check = |claiming| Box::pin(self.host.check_per_tag(shard, &operations, claiming));
+            let (local, left) = check(Claiming::InEntry).await?;
+            let local = clearance.map(|Clearance { checked, .. }| Clearance { checked, ..local });
+            match execute(local, operations.clone(), step.clone()).await? {
+                Outcome::LostRace => (_, demands) = check(Claiming::Separately).await?,
+                outcome => return Ok((outcome, left)),
             }
         }
         Ok((execute(clearance, operations, step).await?, demands))
@@ -392,6 +539,11 @@ impl<H: Host> Participant<H> {
         let now = self.host.now();
         self.host.inspect(shard, |shard| shard.has_starving_scan(operations, now)) == Some(true)
     }
+}
+
+fn priority_of(request: &StepRequest) -> Priority {
+    let id = if request.lock_owner == 0 { request.transaction.number } else { request.lock_owner };
+    Priority { began_ms: request.transaction.began_ms, id }
 }
 
 /// The response to a prepare that did not get its keys.

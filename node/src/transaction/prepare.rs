@@ -2,12 +2,13 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 
 use futures_util::future::Either;
 use futures_util::stream::{self, FuturesUnordered, StreamExt as _};
 use krita_node_api::rejection::lock_timeout;
 use krita_node_api::request::KeyOperation;
-use krita_node_api::request::transaction::{Transaction, step_from_wire};
+use krita_node_api::request::transaction::Transaction;
 use krita_node_api::responder::Interest;
 use krita_node_api::tracer::StageRecorder;
 use krita_node_base::failure::Failure;
@@ -28,10 +29,10 @@ use krita_runtime::Instant;
 
 use crate::transaction::host::{Host, HostExt as _};
 use crate::transaction::lock_manager::conflict;
-use crate::transaction::participant::Participant;
+use crate::transaction::outbox::Outbox;
 use crate::transaction::query_checks::check_queries;
 use crate::transaction::wire::{
-    STEP_TIMEOUT, fan_out_step, is_lease, operation_to_wire, range_to_wire, send_step, step_message,
+    STEP_TIMEOUT, fan_out_step, is_lease, operation_to_wire, range_to_wire, step_message,
 };
 
 /// A transaction's operations on one shard, each with its position in the client's request.
@@ -183,7 +184,7 @@ impl From<Failure> for AttemptError {
 /// A vote to abort ends the phase at once, because other participants may wait for locks.
 pub(super) async fn prepare_all<'a, H: Host>(
     host: &H,
-    participant: &Participant<H>,
+    outbox: &Rc<Outbox<H>>,
     request: &Request,
     id: TransactionId,
     ring: &ShardRing,
@@ -216,16 +217,11 @@ pub(super) async fn prepare_all<'a, H: Host>(
         let hash_range = hash_ranges.get(shard).map(|range| range.to_wire());
         let message =
             v1::TransactionStep { lock_owner, hash_range, ..step_message(*shard, &id, step, timeout) };
-        // Other transactions send their steps alone, because a vote to abort could wait for the others of its bundle.
+        // A prepare with ranges goes to every shard and needs a task there, so those for one node share a bundle.
         async move {
             match hash_range {
-                Some(_) => (part, fan_out_step(host, message).await),
-                // A sole participant on this core needs no request. No other vote can end the phase and cancel it.
-                None if parts.len() == 1 && host.leads(*shard) => match step_from_wire(message) {
-                    Ok(step) => (part, Box::pin(participant.step(*shard, step, host.now() + timeout)).await),
-                    Err(failure) => (part, Err(failure)),
-                },
-                None => (part, send_step(host, message).await),
+                Some(_) => (part, Box::pin(fan_out_step(host, message)).await),
+                None => (part, outbox.call(message).await),
             }
         }
     };

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use krita_node_api::request::transaction::{ScannedRange, id_to_wire};
 use krita_node_api::request::{Action, Condition, KeyOperation};
 use krita_node_base::events;
@@ -23,6 +24,8 @@ use crate::transaction::host::{Host, timeout_ms};
 
 /// How long a shard may take for one step.
 pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub(super) type StepResult = Result<v1::TransactionStepReply, Failure>;
 
 pub(super) fn step_message(
     shard: ShardNumber,
@@ -52,15 +55,18 @@ pub(crate) fn step_message_for_part(
     }
 }
 
-/// Sends a step to its shard's leader, on any node.
+/// Sends a step to its shard's leader, on any node, as a request of its own.
 pub(crate) async fn send_step(
     host: &impl Host,
     step: v1::TransactionStep,
 ) -> Result<v1::TransactionStepReply, Failure> {
     tracing::trace!(name: events::TRANSACTION_STEP_SENT, shard = step.shard, "sending a transaction step");
     let (shard, timeout) = (ShardNumber(step.shard), Duration::from_millis(step.timeout_ms.into()));
-    let response = host.send_step(shard, step.encode_to_vec().into(), timeout).await?;
-    v1::TransactionStepReply::decode(response)
+    decode_reply(host.send_step(shard, step.encode_to_vec().into(), timeout).await?)
+}
+
+pub(super) fn decode_reply(body: Bytes) -> StepResult {
+    v1::TransactionStepReply::decode(body)
         .map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))
 }
 

@@ -280,6 +280,8 @@ kinds! {
     Tunnel = 118, Request;
     /// Stops a request whose caller has gone.
     CancelRequest = 119, OneWay;
+    /// Steps of transactions and their responses, from one core to another.
+    StepBatch = 120, OneWay;
 }
 
 impl std::fmt::Display for FrameKind {

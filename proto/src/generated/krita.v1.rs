@@ -6276,8 +6276,8 @@ pub struct TransactionStep {
     /// the shard's number.
     #[prost(message, optional, tag = "12")]
     pub hash_range: ::core::option::Option<HashRange>,
-    /// With `commit`: the decisions of further transactions, at most 255. An earlier release ignores them, so the sender
-    /// must check `more_finished` in the reply.
+    /// With `commit`: the decisions of further transactions, at most 255. Only releases up to feature version 22 send
+    /// them. They check `more_finished` in the reply.
     #[prost(message, repeated, tag = "74")]
     pub more_decisions: ::prost::alloc::vec::Vec<TransactionDecision>,
     #[prost(oneof = "transaction_step::Step", tags = "3, 4, 5, 7, 8, 10, 90")]
@@ -6310,6 +6310,43 @@ pub mod transaction_step {
         #[prost(uint64, tag = "90")]
         PassVersion(u64),
     }
+}
+/// The steps and the responses that one core has for another at the end of a round. It gets no reply, and may be lost.
+/// From feature version 23.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StepBatch {
+    #[prost(uint32, tag = "1")]
+    pub from_core: u32,
+    /// The core that receives the frame passes it on to this one.
+    #[prost(uint32, tag = "2")]
+    pub to_core: u32,
+    #[prost(message, repeated, tag = "3")]
+    pub steps: ::prost::alloc::vec::Vec<NumberedStep>,
+    /// The responses to steps of earlier batches from `to_core`.
+    #[prost(message, repeated, tag = "4")]
+    pub responses: ::prost::alloc::vec::Vec<StepResponse>,
+    /// With `responses`: the highest version that the sender knows, as in the reply to a forwarded request.
+    #[prost(uint64, tag = "5")]
+    pub latest_version: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NumberedStep {
+    /// Chosen by the sending core, and not reused after its restart.
+    #[prost(fixed64, tag = "1")]
+    pub number: u64,
+    /// An encoded TransactionStep.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub body: ::prost::bytes::Bytes,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StepResponse {
+    #[prost(fixed64, tag = "1")]
+    pub number: u64,
+    #[prost(bool, tag = "2")]
+    pub failed: bool,
+    /// An encoded Error if `failed` is set, and otherwise a TransactionStepReply.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub body: ::prost::bytes::Bytes,
 }
 /// The fields are those of a TransactionStep.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -63,6 +63,13 @@ pub enum CoreMessage {
     },
     /// Several [`CoreMessage::Request`]s and [`CoreMessage::Reply`]s of one round, in order.
     Batch(Vec<CoreMessage>),
+    /// Steps of transactions and their responses.
+    Steps {
+        /// The node that sent them, if it is another.
+        node_number: Option<u32>,
+        /// The steps and responses.
+        batch: Box<v1::StepBatch>,
+    },
     /// The leaders of the sender's replicas have changed.
     Leaders(Arc<CoreLeaders>),
     /// Raft messages that arrived at another core, for shards of this core.

@@ -242,7 +242,7 @@ impl ReplicaSet {
     }
 
     /// Requests a round although no replica is dirty.
-    pub(crate) fn request_round(&self) {
+    pub fn request_round(&self) {
         self.round.notify();
     }
 

@@ -11,6 +11,8 @@ use krita_net::RequestError;
 use krita_node_base::versions::NodeVersions;
 use krita_proto::frame::{Frame, FrameKind, RequestMessage};
 use krita_proto::sharding::ShardNumber;
+use krita_proto::v1;
+use krita_runtime::TaskClass;
 
 use crate::peers::directory::Directory;
 use crate::peers::express::LONG_BYTES;
@@ -87,6 +89,29 @@ impl Peers {
         let response = link.connection.forward(kind, body, self.runtime.now() + limit).await;
         self.versions().observe(link.connection.reported_version());
         response
+    }
+
+    /// Sends a batch on the link that a request for that core would take. If that is not possible now, returns the
+    /// steps. The responses then wait for the link, because a core may have had no reason to open it before.
+    pub fn send_steps(&self, to: PeerCore, mut batch: v1::StepBatch) -> Result<(), Vec<v1::NumberedStep>> {
+        let Ok(Route { link, .. }) = self.route(to.node_number, Some(to.core), 0) else {
+            return Err(batch.steps);
+        };
+        if !batch.responses.is_empty() {
+            batch.latest_version = self.versions().latest();
+        }
+        link.connection.request_probe();
+        if link.connection.send_one_way(&batch) {
+            return Ok(());
+        }
+        let steps = std::mem::take(&mut batch.steps);
+        if !batch.responses.is_empty() {
+            self.runtime.spawn(TaskClass::Foreground, "send-responses", async move {
+                // If this fails too, the other core sends its steps again.
+                link.connection.send_one_way_when_connected(&batch).await;
+            });
+        }
+        Err(steps)
     }
 
     /// The route of a request of this size to `core`; `None` means any core. A large request on a link that carries

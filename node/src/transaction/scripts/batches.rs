@@ -1,18 +1,22 @@
-//! Tests of batched decisions, which the scripts cannot show: they list entries, and not requests.
+//! Tests of how steps travel, which the scripts cannot show: they list entries, and not messages.
 
 use std::rc::Rc;
 use std::time::Duration;
 
+use krita_node_api::request::transaction::id_to_wire;
+use krita_node_base::tenant::Tenant;
 use krita_node_machine::command::step::{Decision, KeyRange, TransactionId};
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
+use krita_runtime::join_all;
 use krita_runtime::sim::{Simulation, SimulationOptions};
 
 use super::fake_cluster::FakeCluster;
 use super::{Client, operation};
 use crate::transaction::finisher::Finisher;
 use crate::transaction::host::{Host as _, HostExt as _};
-use crate::transaction::wire::{STEP_TIMEOUT, send_step, step_message};
+use crate::transaction::outbox::Outbox;
+use crate::transaction::wire::{STEP_TIMEOUT, send, send_step, step_message};
 
 const PARTICIPANT: ShardNumber = ShardNumber(2);
 const COMMIT: Decision = Decision::Commit { version: 0 };
@@ -37,31 +41,128 @@ async fn prepare(cluster: &Rc<FakeCluster>, number: u64) -> TransactionId {
     id
 }
 
-/// Commits two transactions and aborts one, all at once. Returns the number of requests that this took.
-async fn finish_three(cluster: &Rc<FakeCluster>) -> usize {
-    let ids = [prepare(cluster, 1).await, prepare(cluster, 2).await, prepare(cluster, 3).await];
-    cluster.shard(2).steps.set(0);
-    let finisher = Rc::new(Finisher::new(cluster.host(1), Rc::default()));
-    for (id, decision) in ids.into_iter().zip([COMMIT, Decision::Abort, COMMIT]) {
-        finisher.broadcast(id, vec![PARTICIPANT], decision);
-    }
-    cluster.runtime.sleep(Duration::from_millis(50)).await;
+/// Commits a transaction that puts its number on shard 1, its coordinator, and on the participant.
+async fn commit(cluster: &Rc<FakeCluster>, number: u64) {
+    let put =
+        |key: &str, shard| operation(&Client::default(), &format!("put:{key}{number}@{shard}={number}"));
+    let request = v1::Transact { shard: 1, operations: vec![put("a", 1), put("k", 2)], ..Default::default() };
+    send(&cluster.host(0), request, Tenant::default()).await.unwrap();
+}
+
+/// The values on the participant after a pause, by which it must have finished all transactions.
+async fn finished_values(cluster: &Rc<FakeCluster>, pause_ms: u64) -> String {
+    cluster.runtime.sleep(Duration::from_millis(pause_ms)).await;
     assert_eq!(cluster.host(2).transactions(PARTICIPANT, |known| known.prepared().count()), Some(0));
     let items = cluster.items(2, &KeyRange { start: "k".into(), end: "l".into() });
-    assert_eq!(items.iter().map(|item| &item.value[..]).collect::<Vec<_>>(), [b"1", b"3"]);
-    cluster.shard(2).steps.get()
+    items.iter().map(|item| item.value.escape_ascii().to_string()).collect()
+}
+
+fn decisions(cluster: &Rc<FakeCluster>) -> usize {
+    cluster.host(1).transactions(ShardNumber(1), |known| known.decided().count()).unwrap()
 }
 
 #[test]
-fn decisions_for_one_shard_share_a_request() {
-    run(async |cluster| assert_eq!(finish_three(&cluster).await, 1));
-}
-
-#[test]
-fn earlier_release_receives_each_decision_of_a_batch_again() {
+fn steps_of_a_round_share_a_batch_and_each_gets_its_response() {
     run(async |cluster| {
-        cluster.shard(2).is_earlier_release.set(true);
-        assert_eq!(finish_three(&cluster).await, 1 + 3);
+        let id = |number| TransactionId {
+            number,
+            deadline_ms: cluster.host(1).clock_ms() + 5_000,
+            ..Default::default()
+        };
+        let prepares =
+            ["put:k1@2=1", "add:k2@2=-1", "put:k3@2=3"].into_iter().zip(1..).map(|(word, number)| {
+                let part = v1::TransactionPart {
+                    operations: vec![operation(&Client::default(), word)],
+                    ..Default::default()
+                };
+                let step = step_message(
+                    PARTICIPANT,
+                    &id(number),
+                    v1::transaction_step::Step::Prepare(part),
+                    STEP_TIMEOUT,
+                );
+                cluster.service(1).outbox.call(step)
+            });
+        let votes = join_all(prepares).await;
+        assert_eq!(votes.iter().map(Result::is_ok).collect::<Vec<_>>(), [true, false, true]);
+        assert_eq!((cluster.shard(2).batches.get(), cluster.shard(2).requests.get()), (1, 0));
+    });
+}
+
+#[test]
+fn coordinator_forgets_its_decisions_without_a_request() {
+    run(async |cluster| {
+        join_all((1..=3).map(|number| commit(&cluster, number))).await;
+        assert_eq!(finished_values(&cluster, 50).await, "123");
+        assert_eq!((decisions(&cluster), cluster.shard(2).requests.get()), (0, 0));
+    });
+}
+
+#[test]
+fn step_is_sent_again_if_its_batch_or_its_response_is_lost() {
+    for shard in [1, 2] {
+        run(async move |cluster| {
+            cluster.shard(shard).loses_batches.set(true);
+            commit(&cluster, 1).await;
+            assert_eq!(finished_values(&cluster, 1_100).await, "1");
+            assert_eq!((decisions(&cluster), cluster.shard(2).requests.get()), (0, 2));
+        });
+    }
+}
+
+#[test]
+fn misdirected_step_is_sent_again_and_the_next_follows_the_hint() {
+    run(async |cluster| {
+        cluster.shard(2).seems_led_by.set(Some(3));
+        let began = cluster.runtime.now();
+        commit(&cluster, 1).await;
+        assert!(cluster.runtime.now().since(began) < Duration::from_millis(10));
+        assert_eq!(finished_values(&cluster, 50).await, "1");
+        assert_eq!((cluster.shard(3).batches.get(), cluster.shard(2).requests.get()), (1, 1));
+    });
+}
+
+#[test]
+fn coordinator_keeps_a_decision_that_a_participant_has_not_acknowledged() {
+    run(async |cluster| {
+        cluster.shard(1).is_stalled.set(true);
+        let cut = async {
+            cluster.runtime.sleep(Duration::from_millis(20)).await;
+            cluster.shard(2).is_cut_off.set(true);
+            cluster.shard(1).is_stalled.set(false);
+        };
+        futures_util::future::join(commit(&cluster, 1), cut).await;
+        cluster.runtime.sleep(Duration::from_secs(3)).await;
+        assert_eq!(decisions(&cluster), 1);
+        cluster.shard(2).is_cut_off.set(false);
+        assert_eq!(finished_values(&cluster, 100).await, "1");
+    });
+}
+
+#[test]
+fn leader_that_is_behind_acknowledges_no_commit_of_a_batch_without_its_prepare() {
+    run(async |cluster| {
+        cluster.shard(2).is_behind.set(true);
+        let commit = v1::transaction_step::Step::Commit(true);
+        let step = step_message(PARTICIPANT, &TransactionId::default(), commit, STEP_TIMEOUT);
+        assert!(cluster.service(1).outbox.call(step).await.is_err());
+    });
+}
+
+#[test]
+fn decisions_that_an_earlier_release_sends_in_one_request_are_all_applied() {
+    run(async |cluster| {
+        let ids = [prepare(&cluster, 1).await, prepare(&cluster, 2).await, prepare(&cluster, 3).await];
+        let more = [(&ids[1], false), (&ids[2], true)].map(|(id, commit)| v1::TransactionDecision {
+            transaction: Some(id_to_wire(id)),
+            commit,
+            commit_version: 0,
+        });
+        let first =
+            step_message(PARTICIPANT, &ids[0], v1::transaction_step::Step::Commit(true), STEP_TIMEOUT);
+        let reply = send_step(&cluster.host(1), v1::TransactionStep { more_decisions: more.into(), ..first });
+        assert_eq!(reply.await.unwrap().more_finished, 2);
+        assert_eq!(finished_values(&cluster, 0).await, "13");
     });
 }
 
@@ -71,7 +172,7 @@ fn leader_that_is_behind_finishes_only_what_it_has_prepared() {
         let known = prepare(&cluster, 1).await;
         let unknown = TransactionId { number: 2, ..known };
         cluster.shard(2).is_behind.set(true);
-        let finisher = Finisher::new(cluster.host(2), Rc::default());
+        let finisher = Finisher::new(cluster.host(2), Rc::new(Outbox::new(cluster.host(2))), Rc::default());
         let deadline = cluster.runtime.now() + STEP_TIMEOUT;
         assert!(finisher.finish(PARTICIPANT, &[(known, COMMIT), (unknown, COMMIT)], deadline).await.is_err());
         assert!(finisher.finish(PARTICIPANT, &[(known, COMMIT)], deadline).await.is_ok());

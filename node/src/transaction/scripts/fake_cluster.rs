@@ -11,8 +11,8 @@ use futures_channel::oneshot;
 use krita_engine::Change;
 use krita_net::{Lane, MemoryBudget, Reservation};
 use krita_node_api::metrics::CoreMetrics;
+use krita_node_api::request::transaction::ScannedRange;
 use krita_node_api::request::transaction::Transaction;
-use krita_node_api::request::transaction::{ScannedRange, StepAction};
 use krita_node_api::request::{
     ClientRequest, KeyOperation, KeyOperationExt as _, ShardOperation, ShardRequest,
 };
@@ -27,6 +27,7 @@ use krita_node_machine::{KeyVersions, Machine, Outcome, command};
 use krita_node_meta::FEATURE_MAX;
 use krita_node_replica::admission::{Operations, Origin};
 use krita_node_replica::context::testing::ADMITTED;
+use krita_node_replica::peers::PeerCore;
 use krita_node_replica::replica::proposer::Admitted;
 use krita_node_replica::replica::transfer::NewLocks;
 use krita_proto::frame::FrameKind;
@@ -41,7 +42,7 @@ use prost::Message as _;
 use crate::transaction::claimant::Claiming;
 use crate::transaction::host::{HostExt as _, outcome_of};
 use crate::transaction::wire::send;
-use crate::transaction::{Host, Proposal, Shard, ShardReader, TransactionService, settle_write};
+use crate::transaction::{Address, Host, Proposal, Shard, ShardReader, TransactionService, settle_write};
 
 mod transfers;
 
@@ -83,10 +84,13 @@ pub(super) struct FakeShard {
     pub(super) is_removed: Cell<bool>,
     /// The shard's leader cannot confirm that it has applied its predecessor's entries.
     pub(super) is_behind: Cell<bool>,
-    /// The shard runs a release that knows only one decision per step.
-    pub(super) is_earlier_release: Cell<bool>,
-    /// The number of steps that were sent to the shard.
-    pub(super) steps: Cell<usize>,
+    /// The batches that are sent to the shard are lost.
+    pub(super) loses_batches: Cell<bool>,
+    /// The other shards send their batches for this shard to that one.
+    pub(super) seems_led_by: Cell<Option<u32>>,
+    /// The numbers of batches with steps, and of steps as requests, that were sent to the shard.
+    pub(super) batches: Cell<usize>,
+    pub(super) requests: Cell<usize>,
     service: OnceCell<TransactionService<FakeHost>>,
 }
 
@@ -127,7 +131,7 @@ impl FakeCluster {
             cluster.runtime.spawn(TaskClass::Foreground, "resolver", service.resolver.clone().run());
         }
         cluster.every(COMMIT_TIME, Self::commit);
-        cluster.every(TICK, |cluster, number| cluster.service(number).resolver.tick(true));
+        cluster.every(TICK, |cluster, number| cluster.service(number).tick(true, &[]));
         cluster
     }
 
@@ -165,7 +169,7 @@ impl FakeCluster {
         items.map(item).collect()
     }
 
-    fn service(&self, number: u32) -> &TransactionService<FakeHost> {
+    pub(super) fn service(&self, number: u32) -> &TransactionService<FakeHost> {
         self.shard(number).service.get().expect("the cluster has started")
     }
 
@@ -207,6 +211,7 @@ impl FakeCluster {
             self.service(number).locks.on_unlock(ShardNumber(number));
             drop(proposer.send(Ok(applied.outcome)));
         }
+        self.service(number).end_round();
     }
 
     /// Does what the router and the replica do with a request.
@@ -217,12 +222,7 @@ impl FakeCluster {
             ShardOperation::Transact(transaction) => {
                 service.coordinator.clone().transact(shard, *transaction, deadline, responder).await;
             }
-            ShardOperation::Step(mut step) => {
-                if let StepAction::Finish(decisions) = &mut step.action
-                    && self.shard(shard.0).is_earlier_release.get()
-                {
-                    decisions.truncate(1);
-                }
+            ShardOperation::Step(step) => {
                 service.participant.clone().execute(shard, *step, deadline, responder).await
             }
             ShardOperation::Lock(lock) => {
@@ -296,6 +296,10 @@ pub(super) struct FakeHost {
 impl FakeHost {
     fn cluster(&self) -> Rc<FakeCluster> {
         self.cluster.upgrade().expect("the timers keep the cluster alive")
+    }
+
+    fn reaches(&self, other: u32) -> bool {
+        [self.number, other].iter().all(|end| !self.cluster().shard(*end).is_cut_off.get())
     }
 
     fn append(&self, command: WriteCommand) -> Proposal {
@@ -496,8 +500,43 @@ impl Host for FakeHost {
     }
 
     async fn send_step(&self, shard: ShardNumber, body: Bytes, _: Duration) -> Result<Bytes, Failure> {
-        self.cluster().shard(shard.0).steps.update(|steps| steps + 1);
+        self.cluster().shard(shard.0).requests.update(|requests| requests + 1);
         self.send(FrameKind::TransactionStep, body, Tenant::default()).await
+    }
+
+    fn leader_address(&self, shard: ShardNumber, hint: Option<u32>) -> Option<Address> {
+        if shard.0 == self.number {
+            return Some(Address::Here);
+        }
+        let cluster = self.cluster();
+        let wrong = cluster.shard(shard.0).seems_led_by.get().filter(|node| *node != self.number);
+        let node_number = hint.or(wrong).unwrap_or(shard.0);
+        let is_usable = self.reaches(node_number) && !cluster.shard(node_number).is_full.get();
+        is_usable.then_some(Address::Peer(PeerCore { node_number, core: 0 }))
+    }
+
+    fn send_batch(&self, to: Address, batch: v1::StepBatch) -> Result<(), Vec<v1::NumberedStep>> {
+        let Address::Peer(PeerCore { node_number: to, .. }) = to else { unreachable!("a node has one core") };
+        if !self.reaches(to) {
+            return Err(batch.steps);
+        }
+        let (cluster, from) = (self.cluster(), Address::Peer(PeerCore { node_number: self.number, core: 0 }));
+        cluster.shard(to).batches.update(|batches| batches + usize::from(!batch.steps.is_empty()));
+        if !cluster.shard(to).loses_batches.get() {
+            self.runtime.spawn(TaskClass::Foreground, "receive", async move {
+                cluster.service(to).receive(from, batch)
+            });
+        }
+        Ok(())
+    }
+
+    fn request_round(&self) {
+        let (cluster, number) = (self.cluster(), self.number);
+        self.runtime.spawn(
+            TaskClass::Foreground,
+            "round",
+            async move { cluster.service(number).end_round() },
+        );
     }
 
     async fn get(&self, batch: &v1::Batch) -> Result<v1::BatchReply, Failure> {
