@@ -58,6 +58,23 @@ impl Store {
         self.inner.runtime.count_entry(keys);
     }
 
+    /// Applies further changes of the entry that was applied last. The caller must not have yielded since, so that no
+    /// checkpoint or read sees only a part of the entry.
+    pub fn apply_more(
+        &self,
+        shard: ShardId,
+        index: Index,
+        changes: impl IntoIterator<Item = (Index, Change)>,
+    ) {
+        let mut shards = self.inner.shards.borrow_mut();
+        let shard = shards.get_mut(&shard).expect("entries are applied to shards of this log");
+        assert_eq!(index, shard.applied, "only the last entry can be continued");
+        let payload = shard.entry(index).expect("the entry has just been applied").payload.clone();
+        for (version, change) in changes {
+            self.inner.apply_change(shard, &payload, version, change);
+        }
+    }
+
     /// Returns a key's version and deadline, if they are in memory.
     pub fn state_now(&self, shard: ShardId, key: &[u8]) -> StateNow {
         match self.with(shard, |shard| shard.index.state_now(key).filter(|_| shard.damaged.is_none())) {

@@ -212,6 +212,8 @@ features! {
     OmittedWrites = 23,
     /// Nodes exchange the steps of transactions in one-way batches.
     StepBatches = 23,
+    /// The steps that a shard's leader proposes in one round share a log entry.
+    SharedEntries = 23,
 }
 
 /// The lowest feature version that this release supports.

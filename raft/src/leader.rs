@@ -125,6 +125,32 @@ impl Leader {
         Ok(self.append(core, EntryKind::Command, payload))
     }
 
+    pub(crate) fn amend<P: Payload>(
+        &mut self,
+        core: &mut Core<P>,
+        index: Index,
+        change: impl FnOnce(&P) -> Option<P>,
+    ) -> bool {
+        // Appends with entries are built only for a Ready, which also hands out the whole log.
+        let is_open = |entry: &&Entry<P>| entry.index == index && entry.kind == EntryKind::Command;
+        let entry = core.log.last_unhanded().filter(is_open).filter(|_| self.transfer.is_none());
+        let Some((entry, payload)) = entry.and_then(|entry| Some((entry, change(&entry.payload)?))) else {
+            return false;
+        };
+        let amended = Entry { term: entry.term, index, kind: entry.kind, payload };
+        let pending_bytes = self.pending_bytes - entry.cost() + amended.cost();
+        if pending_bytes > core.config.proposals_pending_bytes_max {
+            return false;
+        }
+        let (pending, cost) = self.pending.back_mut().expect("an entry that is not written is not committed");
+        assert_eq!(*pending, index, "the last entry is the last proposal");
+        (*cost, self.pending_bytes) = (amended.cost(), pending_bytes);
+        core.log.truncate(index.previous());
+        core.log.append(amended);
+        self.held_at = None;
+        true
+    }
+
     // ---- reads ---------------------------------------------------------------------------------------------
 
     pub(crate) fn read<P: Payload>(&mut self, core: &mut Core<P>, token: ReadToken) -> Result<(), ReadError> {

@@ -185,6 +185,11 @@ impl<P: Payload> Log<P> {
         self.handed < self.last || self.truncate_after.is_some()
     }
 
+    /// The last entry, unless it has been passed to the driver.
+    pub(crate) fn last_unhanded(&self) -> Option<&Entry<P>> {
+        self.window.back().filter(|_| self.handed < self.last)
+    }
+
     /// Takes the changes that have not been passed to the driver yet: a truncation, then entries.
     pub(crate) fn take_unhanded(&mut self) -> (Option<Index>, Vec<Entry<P>>) {
         // The window holds everything after `durable`, and so everything after `handed`, without gaps.

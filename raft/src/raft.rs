@@ -302,9 +302,18 @@ impl<P: Payload> Raft<P> {
         }
     }
 
+    /// Replaces the payload of this leader's last proposal by what `change` returns, if no [`Ready`] has had that entry
+    /// yet and a proposal would be accepted. Returns whether it did. Nothing outside has seen the earlier payload.
+    pub fn amend(&mut self, (term, index): (Term, Index), change: impl FnOnce(&P) -> Option<P>) -> bool {
+        match &mut self.role {
+            Role::Leader(leader) if term == self.core.term() => leader.amend(&mut self.core, index, change),
+            Role::Leader(_) | Role::Follower(_) | Role::Candidate(_) => false,
+        }
+    }
+
     /// Makes a leader hold back its appends, so that the entries proposed so far share one with later entries. The hold
-    /// ends with [`Raft::release_appends`], a new entry, a leadership transfer or the next heartbeat. To the other
-    /// members, it looks like a delay in the network.
+    /// ends with [`Raft::release_appends`], a new or amended entry, a leadership transfer or the next heartbeat. To the
+    /// other members, it looks like a delay in the network.
     pub fn hold_appends(&mut self) {
         if let Role::Leader(leader) = &mut self.role {
             leader.held_at = Some(self.core.log.last());

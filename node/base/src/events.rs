@@ -22,6 +22,8 @@ pub const INDEXES_SWEPT: &str = "indexes_swept";
 pub const TRANSACTION_STEP_SENT: &str = "transaction_step_sent";
 /// A step of a transaction waits for a busy log's write before it is replicated.
 pub const APPENDS_HELD: &str = "appends_held";
+/// A step of a transaction joined the log entry of an earlier one.
+pub const ENTRY_SHARED: &str = "entry_shared";
 /// A leader wrote committed adds that had waited in escrow for the end of another transaction.
 pub const HELD_ADDS_RELEASED: &str = "held_adds_released";
 /// A request for one round of a snapshot's cut was sent.

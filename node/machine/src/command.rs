@@ -18,6 +18,7 @@
 //!                 7 (15): like 6, with a receipt
 //!                 8 (20): only for writes: like 7, and it also claims the idempotency key
 //!                 9 (21): only for imports: after the log time, the command is compressed (see `compression`)
+//!                10 (23): not one command, but several steps that share an entry (see `shared`)
 //!      1     1  kind: 1 = write; 2 = step of a transaction, since feature version 5; others are reserved
 //!      2     8  log time of the leader, milliseconds since 1970
 //!     10     8  request id: session; 0 = the write is not deduplicated
@@ -78,6 +79,7 @@ mod prepared;
 mod reader;
 pub mod receipt;
 mod regions;
+mod shared;
 pub mod span;
 pub mod step;
 mod sweep;
@@ -95,6 +97,7 @@ pub use regions::{
     has_operations, is_sound_put, is_sound_step, log_time_of, regions_of, stores_values,
     writes_only_other_keys,
 };
+pub use shared::{Commands, SHARED_BYTES_MAX, commands_in, decode_commands, share_entry};
 use step::Step;
 pub use sweep::{DueKey, SWEEP_KEYS_MAX, Sweep};
 use transfer::{RANGE_BYTES, put_range, take_range};
@@ -127,6 +130,9 @@ const FORMAT_CLAIMING: u8 = 8;
 
 /// A format that wraps an import in another format.
 const FORMAT_COMPRESSED: u8 = 9;
+
+/// A format that wraps several steps in other formats.
+const FORMAT_SHARED: u8 = 10;
 
 /// The most operations in one command.
 pub const OPERATIONS_MAX: usize = BATCH_OPERATIONS_MAX;
@@ -190,7 +196,7 @@ pub struct RequestId {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum CommandError {
     /// The format is unknown: a newer version of Krita wrote the command.
-    #[error("command format {0} is not supported; this version supports formats up to {FORMAT_COMPRESSED}")]
+    #[error("command format {0} is not supported; this version supports formats up to {FORMAT_SHARED}")]
     UnknownFormat(u8),
     /// The command's kind is unknown: a newer version of Krita wrote it.
     #[error("command kind {0} is unknown to this version")]
@@ -253,6 +259,9 @@ pub enum CommandError {
     /// A step for unique indexes exceeds a limit, has a malformed claim, or has an operation that is not a check.
     #[error("the step for a unique index is invalid")]
     InvalidUniqueStep,
+    /// A shared entry is too long, or has commands that must not share one.
+    #[error("the commands of a shared log entry are invalid")]
+    InvalidSharedEntry,
     /// A hash range ends before it starts.
     #[error("a hash range is invalid")]
     InvalidHashRange,
@@ -325,6 +334,7 @@ impl CommandError {
             | Self::InvalidReceipt
             | Self::InvalidTagStep
             | Self::InvalidUniqueStep
+            | Self::InvalidSharedEntry
             | Self::InvalidHashRange
             | Self::Truncated(_)
             | Self::TrailingBytes(_)

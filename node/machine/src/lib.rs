@@ -160,6 +160,25 @@ pub struct Machine {
     fence: u64,
 }
 
+/// How much of one log entry has been applied.
+pub struct EntryCursor {
+    commands: u16,
+    /// The position of the entry's next item in the journal of a transfer.
+    journal: journal::JournalPosition,
+}
+
+impl EntryCursor {
+    /// The start of the entry at this log index.
+    pub fn new(index: u64) -> Self {
+        Self { commands: 0, journal: journal::JournalPosition { index, ordinal: 0 } }
+    }
+
+    /// The number of commands that have been applied.
+    pub fn commands(&self) -> u16 {
+        self.commands
+    }
+}
+
 /// What applying a command did.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Applied {
@@ -286,11 +305,26 @@ impl Machine {
     /// # Panics
     /// If `index` does not rise, or a key is newer than the entry: entries were applied out of order.
     pub fn apply(&mut self, index: u64, command: &WriteCommand, versions: &impl KeyVersions) -> Applied {
+        self.apply_next(&mut EntryCursor::new(index), command, versions)
+    }
+
+    /// Like [`Self::apply`], for the next command of an entry that may have several. `versions` must include the changes
+    /// of the earlier ones.
+    pub fn apply_next(
+        &mut self,
+        entry: &mut EntryCursor,
+        command: &WriteCommand,
+        versions: &impl KeyVersions,
+    ) -> Applied {
         // A caller that reads keys ahead has restored the writes already.
         let restored =
             command.omits_prepared_writes().then(|| command.clone().with_prepared_writes(&self.transactions));
         let command = restored.as_ref().unwrap_or(command);
-        assert!(index > self.applied_index, "entry {index} after {}", self.applied_index);
+        let index = entry.journal.index;
+        let is_in_order =
+            if entry.commands == 0 { index > self.applied_index } else { index == self.applied_index };
+        assert!(is_in_order, "entry {index} after {}", self.applied_index);
+        entry.commands += 1;
         self.applied_index = index;
         self.log_time_ms = self.log_time_ms.max(command.log_time_ms());
         self.transactions.expire(self.log_time_ms);
@@ -332,7 +366,11 @@ impl Machine {
         }
         self.record_outcome(command, versions, &mut applied);
         if let Stage::Offered(outgoing) = self.ownership.stage() {
-            journal::append(&mut applied.changes, index, self.placement().keys_in(outgoing.range));
+            journal::append(
+                &mut applied.changes,
+                &mut entry.journal,
+                self.placement().keys_in(outgoing.range),
+            );
         }
         applied
     }

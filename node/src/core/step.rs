@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use krita_node_api::context::messages::CoreMessage;
 use krita_node_api::metrics;
 use krita_node_base::wire::{GroupMessage, Payload};
-use krita_node_machine::command::{CommandError, WriteCommand, is_sound_put, is_sound_step};
+use krita_node_machine::command::{CommandError, WriteCommand, commands_in, is_sound_put, is_sound_step};
 use krita_node_meta as meta;
 use krita_node_meta::replicated::command_bytes;
 use krita_node_meta::{node_of, shard_of};
@@ -95,14 +95,14 @@ fn verify_commands(message: &Message<Payload>) -> Result<(), meta::CommandError>
 /// command from a newer version passes this check, and stops the state machine when it is applied.
 fn verify_values(message: &Message<Payload>) -> Result<(), CommandError> {
     let Body::Append { entries, .. } = &message.body else { return Ok(()) };
-    let commands = entries.iter().filter(|entry| entry.kind == EntryKind::Command);
-    // Most commands have one simple put, and need not be decoded.
-    for entry in commands.filter(|entry| !is_sound_put(&entry.payload.0) && !is_sound_step(&entry.payload.0))
-    {
-        match WriteCommand::decode(&entry.payload.0) {
-            Ok(command) => command.verify_values()?,
-            Err(error) if error.from_newer_version() => {}
-            Err(error) => return Err(error),
+    for Payload(payload) in entries.iter().filter(|it| it.kind == EntryKind::Command).map(|it| &it.payload) {
+        // Most commands have one simple put, and need not be decoded.
+        for command in commands_in(payload).filter(|it| !is_sound_put(it) && !is_sound_step(it)) {
+            match WriteCommand::decode(&payload.slice_ref(command)) {
+                Ok(command) => command.verify_values()?,
+                Err(error) if error.from_newer_version() => {}
+                Err(error) => return Err(error),
+            }
         }
     }
     Ok(())

@@ -30,6 +30,8 @@ mod cancellations;
 pub(crate) mod claimant;
 mod coordinator;
 mod credits;
+#[cfg(test)]
+mod entry_tests;
 mod finisher;
 mod freezes;
 mod gets;

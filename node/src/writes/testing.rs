@@ -104,6 +104,9 @@ impl Leader {
         let parts = PartExecutor::new(&handles, memory, stages.clone(), pipeline.clone(), &transactions);
         let claims_sent = RefCell::default();
         let leader = Rc::new(Self { shard, stages, claims_sent, transactions, unique, pipeline, parts });
+        let weak = Rc::downgrade(&leader);
+        let end_round = move || weak.upgrade().iter().for_each(|leader| leader.transactions.end_round());
+        leader.shard.end_round.get_or_init(|| Box::new(end_round));
         router.connect(&leader);
         leader
     }

@@ -341,8 +341,8 @@ fn requested_snapshot_must_cover_every_acknowledged_entry() {
     assert_eq!((follower.status().last, follower.status().suspect), (Index(4), None));
 }
 
-/// A leader whose followers have its whole log, and which then holds back the appends of two entries.
-fn leader_with_held_entries(now: Time) -> Raft<Vec<u8>> {
+/// A leader whose followers have its whole log.
+fn established_leader(now: Time) -> Raft<Vec<u8>> {
     let mut leader = three(1);
     leader.tick(now);
     drain(&mut leader, now);
@@ -353,6 +353,12 @@ fn leader_with_held_entries(now: Time) -> Raft<Vec<u8>> {
     for from in [2, 3] {
         leader.step(now, accepted(from, 1));
     }
+    leader
+}
+
+/// Such a leader, which then holds back the appends of two entries.
+fn leader_with_held_entries(now: Time) -> Raft<Vec<u8>> {
+    let mut leader = established_leader(now);
     for _ in 0..2 {
         leader.propose(now, Vec::new()).expect("it leads");
         leader.hold_appends();
@@ -382,4 +388,30 @@ fn held_entries_share_one_append_when_the_hold_ends() {
     assert_eq!(sent_after(|leader, now| assert!(leader.propose(now, Vec::new()).is_ok())), [3, 3]);
     assert_eq!(sent_after(|leader, now| leader.transfer_leadership(now, ReplicaId(2)).unwrap()), [2, 2]);
     assert_eq!(sent_after(|leader, now| leader.tick(Time(now.0 + 200 * MILLISECOND))), [2, 2]);
+}
+
+#[test]
+fn only_the_last_proposal_can_be_amended_and_only_until_it_is_handed_out() {
+    let now = Time(10_000 * MILLISECOND);
+    let mut leader = established_leader(now);
+    let extend = |payload: &Vec<u8>| Some([payload, &b"+"[..]].concat());
+    let [first, second] = [b"a", b"b"].map(|it| leader.propose(now, it.to_vec()).expect("it leads"));
+    let pending_bytes = leader.pending_bytes();
+    assert!(!leader.amend(first, extend) && !leader.amend((Term(0), second.1), extend));
+    assert!(leader.amend(second, extend));
+    assert_eq!(leader.pending_bytes(), pending_bytes + 1);
+    let payloads = |message: Message<Vec<u8>>| match message.body {
+        Body::Append { entries, .. } => {
+            Some(entries.into_iter().flat_map(|it| it.payload).collect::<Vec<_>>())
+        }
+        _ => None,
+    };
+    assert_eq!(
+        drain(&mut leader, now).into_iter().filter_map(payloads).collect::<Vec<_>>(),
+        [b"ab+", b"ab+"]
+    );
+    assert!(!leader.amend(second, extend), "the followers may have the entry");
+    let third = leader.propose(now, Vec::new()).expect("it leads");
+    leader.transfer_leadership(now, ReplicaId(2)).unwrap();
+    assert!(!leader.amend(third, extend), "a transfer rejects proposals");
 }

@@ -286,11 +286,10 @@ impl Operation {
     }
 
     /// Marks the operation's value as one that the store must keep inline.
-    pub(super) fn outside_payload(mut self) -> Self {
+    pub(super) fn store_inline(&mut self) {
         if let Action::Put(put) | Action::PutExpiring(put, _) = &mut self.action {
             put.payload_offset = 0;
         }
-        self
     }
 
     pub(super) fn encoded_bytes(&self) -> usize {

@@ -47,7 +47,11 @@ impl WriteCommand {
         let Some(prepared) = self.prepared_writes(transactions) else { return self };
         let mut carried = std::mem::take(&mut self.operations).into_iter().peekable();
         let merged = prepared.map(|write| {
-            carried.next_if(|own| own.key == write.key).unwrap_or_else(|| write.clone().outside_payload())
+            carried.next_if(|own| own.key == write.key).unwrap_or_else(|| {
+                let mut restored = write.clone();
+                restored.store_inline();
+                restored
+            })
         });
         Self { operations: merged.collect(), omits_prepared: false, ..self }
     }

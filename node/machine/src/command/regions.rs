@@ -8,11 +8,12 @@ use super::{
     CONDITION_NONE, DIGEST_BYTES, EXPIRY_BYTES, FORMAT_CLAIMING, FORMAT_CLOCKED, FORMAT_HAS_DIGEST,
     FORMAT_RECEIPT, FORMAT_SCOPED, FORMAT_VERSION, HEADER_BYTES, KIND_STEP, KIND_WRITE, OPERATION_ADD,
     OPERATION_ADD_EXPIRING, OPERATION_CHECK, OPERATION_DELETE, OPERATION_HEADER_BYTES, OPERATION_PUT,
-    OPERATION_PUT_EXPIRING, OPERATION_RENEW, OPERATION_TOUCH, VALUE_LENGTH_BYTES, step,
+    OPERATION_PUT_EXPIRING, OPERATION_RENEW, OPERATION_TOUCH, VALUE_LENGTH_BYTES, commands_in, step,
 };
 
 /// The locations of the keys and values of the puts in an encoded command. For a malformed payload, returns the
-/// locations before the first malformed operation. Every region is within the payload.
+/// locations before the first malformed operation. Every region is within the payload. A shared entry has
+/// none.
 pub fn regions_of(payload: &[u8]) -> Vec<KeyRegion> {
     operations_of(payload).filter_map(|(_, _, region)| region).collect()
 }
@@ -24,13 +25,13 @@ pub fn log_time_of(payload: &[u8]) -> u64 {
 
 /// Whether the payload has operations on keys, and is not a compressed import.
 pub fn has_operations(payload: &[u8]) -> bool {
-    operations_of(payload).next().is_some()
+    commands_in(payload).any(|command| operations_of(command).next().is_some())
 }
 
 /// Whether applying the payload may store a value; see [`super::Action::stores_value`].
 pub fn stores_values(payload: &[u8]) -> bool {
     super::is_compressed(payload)
-        || operations_of(payload).any(|(kind, _, _)| {
+        || commands_in(payload).flat_map(operations_of).any(|(kind, _, _)| {
             matches!(kind, OPERATION_PUT | OPERATION_PUT_EXPIRING | OPERATION_ADD | OPERATION_ADD_EXPIRING)
         })
 }

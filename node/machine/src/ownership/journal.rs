@@ -76,9 +76,9 @@ pub fn parse_item(item: &Bytes) -> Option<(JournalPosition, Journaled)> {
     }
 }
 
-/// Appends the items for the changes of the entry at `index`.
+/// Appends the items for the changes of a command, and advances `next` past them.
 #[inline(never)]
-pub(crate) fn append(changes: &mut Changes, index: u64, range: PlacedRange) {
+pub(crate) fn append(changes: &mut Changes, next: &mut JournalPosition, range: PlacedRange) {
     let keys = changes.iter().filter_map(changed_key).filter(|key| range.contains_key(key));
     let mut named: Vec<(Space, Bytes)> = keys.map(|key| (Space::DATA, key.clone())).collect();
     let changes_keys = !named.is_empty();
@@ -98,9 +98,9 @@ pub(crate) fn append(changes: &mut Changes, index: u64, range: PlacedRange) {
     if !changes_keys && !records.is_empty() {
         named.extend(records_in(range, changes).into_iter().map(|key| (HISTORY, key)));
     }
-    changes.extend((0..).zip(named).map(|(ordinal, (space, key))| {
+    changes.extend(named.into_iter().map(|(space, key)| {
         let mut item = Vec::with_capacity(POSITION_BYTES + 1 + key.len());
-        item.put_slice(&JournalPosition { index, ordinal }.key());
+        item.put_slice(&std::mem::replace(next, next.next()).key());
         item.put_u8(space.0);
         item.put_slice(&key);
         Change::Insert { space: JOURNAL, key: item.into(), value: Bytes::new() }

@@ -85,7 +85,7 @@ impl LeaderHandle {
 
     /// Like [`Self::propose`], but batches the step with others if the shard's log is busy. The entry could not be
     /// written here before the write in flight completes, so its replication waits for that too. All steps proposed
-    /// meanwhile then share one round, one append per follower, and one burst per peer. Another proposal ends the wait.
+    /// meanwhile then share one entry, one append per follower, and one burst per peer. Another proposal ends the wait.
     pub fn propose_batched(
         &self,
         shard: ShardNumber,

@@ -11,6 +11,7 @@ use std::time::Duration;
 use krita_engine::{Batch, LogMark, ShardId, Store};
 use krita_node_base::wire;
 use krita_node_base::wire::Payload;
+use krita_node_machine::command::commands_in;
 use krita_proto::ordering::CollectTree as _;
 use krita_proto::sharding::ShardNumber;
 use krita_raft::{Entry, HardState, Index, Message, ReadyNumber};
@@ -18,7 +19,7 @@ use krita_runtime::Instant;
 
 use crate::context::compaction::ManualCompaction;
 
-/// A log is busy if its current and its next write have this many entries. A few clients never reach that.
+/// A log is busy if its current and its next write have this many commands. A few clients never reach that.
 const BUSY_ENTRIES_MIN: usize = 8;
 
 /// A write's latency excludes this much for each byte, so that large values do not make a disk seem slow. It is 50
@@ -97,7 +98,7 @@ struct LaneState {
     readies: Vec<PendingReady>,
     /// Set while a write is in flight.
     writing_since: Option<DiskTimer>,
-    /// The numbers of entries in the next write and in the last one that began.
+    /// The numbers of entries in the next write and in the last one that began. A shared one counts once per command.
     next_entries: usize,
     writing_entries: usize,
 }
@@ -224,6 +225,7 @@ impl LogWriter {
         contents: BatchContents,
     ) {
         self.recent.bytes += entry.payload.0.len() as u64;
+        let commands = commands_in(&entry.payload.0).count();
         let record = krita_engine::EntryRecord {
             index: krita_engine::Index(entry.index.0),
             term: krita_engine::Term(entry.term.0),
@@ -232,7 +234,7 @@ impl LogWriter {
         };
         let lane = &mut self.lanes[lane as usize];
         lane.batch.entry(shard, record);
-        lane.next_entries += 1;
+        lane.next_entries += commands;
         lane.include(contents);
     }
 

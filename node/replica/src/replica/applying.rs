@@ -14,6 +14,8 @@
 //! | 5. Store | Writes the changes to the memtables |
 //! | 6. Respond | Completes the proposal, if this replica has made it |
 //!
+//! The commands of a shared entry pass stage 2 together, and then the later stages one after the other.
+//!
 //! Only stages 1 and 2 can stop an entry, and a repeat of them is harmless. Nothing waits after them, so no request
 //! sees the machine and the store at different entries.
 
@@ -21,15 +23,15 @@ use krita_engine::{BULK_DELETES_MIN, Change};
 use krita_node_base::events;
 use krita_node_base::wire::Payload;
 use krita_node_machine::command::step::Step;
-use krita_node_machine::command::{WriteCommand, is_compressed};
-use krita_node_machine::{Applied as Executed, Machine, Outcome};
+use krita_node_machine::command::{Commands, WriteCommand, decode_commands, is_compressed};
+use krita_node_machine::{Applied as Executed, EntryCursor, Machine, Outcome};
 use krita_node_meta::replicated::decode_entry;
 use krita_raft::{Entry, EntryKind, Index, Position, Term};
 
 use crate::replica::Replica;
 use crate::replica::expiry::LeaseTracker;
 use crate::replica::proposals::EntryOutcome;
-use crate::replica::read_ahead::{Fetched, KeyState, ReadAhead, Wanted};
+use crate::replica::read_ahead::{EarlierChanges, Fetched, KeyState, ReadAhead, Wanted};
 use crate::replica::replier::Replier;
 use crate::replica::shard_machine::ShardMachine;
 use crate::replica::source::ReadSource;
@@ -216,8 +218,14 @@ impl Replica {
         };
         let outcome = match (entry.kind, machine) {
             (EntryKind::Command, ShardMachine::Keys(_)) => {
-                let command = WriteCommand::decode(payload).map_err(|error| unknown(&error))?;
-                let Some(outcome) = self.apply_command(entry, command) else { return Ok(false) };
+                let mut commands = decode_commands(payload).map_err(|error| unknown(&error))?;
+                // A skip replaces all commands of the entry by one.
+                if commands.len() > 1 && self.damage.skipped != Some(entry.index) {
+                    return Ok(self.apply_shared(entry, commands).is_some());
+                }
+                let Some(outcome) = self.apply_command(entry, commands.swap_remove(0)) else {
+                    return Ok(false);
+                };
                 Some(EntryOutcome::Write(outcome))
             }
             (EntryKind::Command, ShardMachine::Meta(machine)) => {
@@ -240,7 +248,7 @@ impl Replica {
         };
         // The response comes last, so that the client's next request finds the entry in the store.
         debug_assert_eq!(self.store().applied(shard), Some(index), "the store has applied the entry");
-        self.respond(entry, outcome);
+        self.respond(entry, 0, outcome);
         Ok(true)
     }
 
@@ -249,34 +257,73 @@ impl Replica {
     fn apply_command(&mut self, entry: &Entry<Payload>, command: WriteCommand) -> Option<Outcome> {
         let position = Position { index: entry.index, term: entry.term };
         let command = self.screen(position, command)?;
-        let ShardState { machine: ShardMachine::Keys(machine), source, .. } = &mut self.state else {
-            unreachable!("only a data shard has such commands")
-        };
-        let read_ahead = &mut self.applier.read_ahead;
+        let (machine, read_ahead) =
+            (self.state.machine.data().expect("a data shard"), &self.applier.read_ahead);
         let (command, emptied) = match command.span() {
             None => (command.with_prepared_writes(machine.transactions()), None),
             Some(_) => read_ahead.expansion().map(|it| (it.command.clone(), it.emptied.clone()))?,
         };
-        let keys = gather(read_ahead, source, machine, &command)?;
-
-        // This needs the locks from before the command.
-        if may_unblock(&command, machine) {
-            self.blocked.request_retry();
-        }
-        let mut applied = machine.apply(entry.index.0, &command, &keys);
-        read_ahead.command_applied(&command);
-        read_ahead.observe(&applied.changes);
-        // Observers come before the store, because some read what the changes replace.
-        self.observe_changes(position, &command, &applied);
-        store_inline(&mut applied.changes, &entry.payload.0);
-        self.store_changes(entry.index, &command, &mut applied);
-        if let (Some(keys), Outcome::Applied(results)) = (emptied, &applied.outcome) {
+        let keys = gather(read_ahead, &self.state.source, machine, &command)?;
+        let outcome = self.execute(entry, &mut EntryCursor::new(entry.index.0), &command, &keys, None);
+        if let (Some(keys), Outcome::Applied(results)) = (emptied, &outcome) {
             assert!(results.iter().all(|result| result.existed), "each key of the span is deleted");
             self.store().record_emptied(self.engine_shard(), &keys);
         }
+        Some(outcome)
+    }
+
+    /// Stages 2 to 6 for a shared entry. Returns `None` if the entry must wait.
+    fn apply_shared(&mut self, entry: &Entry<Payload>, commands: Commands) -> Option<()> {
+        let machine = self.state.machine.data().expect("a data shard");
+        // A leader omits only writes whose prepare it has applied, so an earlier entry has that prepare.
+        let commands: Vec<_> =
+            commands.into_iter().map(|it| it.with_prepared_writes(machine.transactions())).collect();
+        let gathered =
+            commands.iter().map(|it| gather(&self.applier.read_ahead, &self.state.source, machine, it));
+        let gathered: Vec<KeyState<'_>> = gathered.collect::<Option<_>>()?;
+
+        let (mut cursor, mut earlier) = (EntryCursor::new(entry.index.0), EarlierChanges::default());
+        for (command, mut keys) in commands.iter().zip(gathered) {
+            earlier.update(&mut keys);
+            let position = cursor.commands();
+            let outcome = self.execute(entry, &mut cursor, command, &keys, Some(&mut earlier));
+            // Only tasks wait for steps, and none runs before the whole entry is applied.
+            self.respond(entry, position, Some(EntryOutcome::Write(outcome)));
+        }
+        Some(())
+    }
+
+    /// Stages 3 to 5, for the entry's next command. `earlier` collects the changes for the commands after it.
+    #[inline(always)]
+    fn execute(
+        &mut self,
+        entry: &Entry<Payload>,
+        cursor: &mut EntryCursor,
+        command: &WriteCommand,
+        keys: &KeyState<'_>,
+        earlier: Option<&mut EarlierChanges>,
+    ) -> Outcome {
+        let ShardMachine::Keys(machine) = &mut self.state.machine else {
+            unreachable!("only a data shard has such commands")
+        };
+        // This needs the locks from before the command.
+        if may_unblock(command, machine) {
+            self.blocked.request_retry();
+        }
+        let position = cursor.commands();
+        let mut applied = machine.apply_next(cursor, command, keys);
+        self.applier.read_ahead.command_applied(command);
+        self.applier.read_ahead.observe(&applied.changes);
+        if let Some(earlier) = earlier {
+            earlier.record(&applied);
+        }
+        // Observers come before the store, because some read what the changes replace.
+        self.observe_changes(Position { index: entry.index, term: entry.term }, command, &applied);
+        store_inline(&mut applied.changes, &entry.payload.0);
+        self.store_changes(entry.index, position, command, &mut applied);
         // A cut may pin a view here, so the store must have the changes.
-        self.publish(entry.index, &command, &applied);
-        Some(applied.outcome)
+        self.publish(entry.index, command, &applied);
+        applied.outcome
     }
 
     /// Stage 4.
@@ -318,7 +365,7 @@ impl Replica {
 
     /// Stage 5. Takes the changes out of `applied`.
     #[inline]
-    fn store_changes(&self, index: Index, command: &WriteCommand, applied: &mut Executed) {
+    fn store_changes(&self, index: Index, position: u16, command: &WriteCommand, applied: &mut Executed) {
         let (store, shard, index) = (self.store(), self.engine_shard(), krita_engine::Index(index.0));
         let is_bulk_delete = is_bulk_delete(&applied.changes);
         let mut leading = command.imported_versions().chain(applied.sums.iter().map(|sum| sum.version));
@@ -329,7 +376,9 @@ impl Replica {
             }
             (krita_engine::Index(leading.next().unwrap_or(applied.version)), change)
         });
-        if is_bulk_delete {
+        if position > 0 {
+            store.apply_more(shard, index, changes);
+        } else if is_bulk_delete {
             let derivation = self.state.machine.data().and_then(Machine::index_derivation);
             store.apply_deletes(shard, index, changes, derivation.as_deref());
         } else {
@@ -359,8 +408,8 @@ impl Replica {
 
     /// Stage 6.
     #[inline]
-    fn respond(&mut self, entry: &Entry<Payload>, outcome: Option<EntryOutcome>) {
-        let proposal = self.proposals.take(entry.term, entry.index);
+    fn respond(&mut self, entry: &Entry<Payload>, position: u16, outcome: Option<EntryOutcome>) {
+        let proposal = self.proposals.take(entry.term, entry.index, position);
         let (versions, version) =
             (self.state.source.peers.versions(), self.state.source.machine_version.get());
         // The version of a held marker must not reach clients: their writes would take other shards past the cut.
@@ -412,29 +461,28 @@ fn is_bulk_delete(changes: &[Change]) -> bool {
 
 /// Plans the read of the key state that `entries` need. The first of them cannot be applied without it.
 fn plan_read(read_ahead: &mut ReadAhead, state: &ShardState, entries: &[Entry<Payload>]) -> Wanted {
-    if let Some(machine) = state.machine.data()
-        && let Some(wanted) = read_ahead.plan_span(&entries[0].payload.0, machine.ownership())
-    {
+    let machine = state.machine.data().expect("only a data shard reads keys");
+    if let Some(wanted) = read_ahead.plan_span(&entries[0].payload.0, machine.ownership()) {
         return wanted;
     }
-    let restored = || {
-        let command =
-            WriteCommand::decode(&entries[0].payload.0).ok().filter(|it| it.omits_prepared_writes())?;
-        Some(command.with_prepared_writes(state.machine.transactions()?).encode())
+    let expanded = read_ahead.expansion().map(|it| Commands::from([it.command.clone()]));
+    let others =
+        entries[usize::from(expanded.is_some())..].iter().filter(|entry| entry.kind == EntryKind::Command);
+    // An entry that does not decode stops the replica when it is applied.
+    let decoded = others.map_while(|entry| decode_commands(&entry.payload.0).ok());
+    let restore = |commands: Commands| -> Commands {
+        commands.into_iter().map(|it| it.with_prepared_writes(machine.transactions())).collect()
     };
-    let first = read_ahead.expansion().map(|it| it.command.encode()).or_else(restored);
-    let first = first.unwrap_or_else(|| entries[0].payload.0.clone());
-    let commands = entries[1..].iter().filter(|entry| entry.kind == EntryKind::Command);
-    let payloads = std::iter::once(&first).chain(commands.map(|entry| &entry.payload.0));
-    let wanted = read_ahead.plan(state.store(), state.engine_shard(), payloads.clone());
+    let window = expanded.into_iter().chain(decoded.map(restore));
+    let wanted = read_ahead.plan(state.store(), state.engine_shard(), window.clone());
     // A bad block that only a later entry needs must not stop this one.
-    let payloads = payloads.take(if wanted.is_for_next_entry() { 1 } else { usize::MAX });
+    let window = window.take(if wanted.is_for_next_entry() { 1 } else { usize::MAX });
     let wanted = match state.history() {
-        Some(history) => wanted.with_previous(payloads.clone(), history),
+        Some(history) => wanted.with_previous(window.clone(), history),
         None => wanted,
     };
     match state.history() {
-        Some(history) if !history.recordings().is_empty() => wanted.with_touched(payloads, history),
+        Some(history) if !history.recordings().is_empty() => wanted.with_touched(window, history),
         Some(_) | None => wanted,
     }
 }

@@ -109,7 +109,8 @@ impl Replica {
         if !self.state.source.owned.current().owns(part) {
             return Err(Failure::range_moved(part));
         }
-        let unapplied = self.group.raft().last_index().0.saturating_sub(self.state.applied.0);
+        let entries = self.group.raft().last_index().0.saturating_sub(self.state.applied.0);
+        let unapplied = entries + self.proposals.joined();
         let skipped = unapplied.min(SKIPPING_ENTRIES_MAX) * (LANES - 1);
         Ok(CutClock {
             version: machine.version().max(role.cuts.last_version) + unapplied + skipped,

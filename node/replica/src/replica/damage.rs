@@ -129,9 +129,7 @@ impl Replica {
     pub(super) fn screen(&mut self, entry: Position, command: WriteCommand) -> Option<WriteCommand> {
         if self.damage.skipped == Some(entry.index) {
             // The skip is not durable yet, and another copy of the request may have been applied.
-            if let Some(proposal) = self.proposals.take(entry.term, entry.index) {
-                proposal.waiter.fail(Failure::unknown_outcome(lost_failure().message));
-            }
+            self.proposals.fail_entry(entry.index, &Failure::unknown_outcome(lost_failure().message));
             // The no-op has the same log time, on which promises to watches rely.
             let step = Step::Skip(entry.index.0);
             let no_op = WriteCommand::of_step(command.log_time_ms(), Default::default(), Vec::new(), step);

@@ -33,7 +33,7 @@ use bytes::Bytes;
 use krita_node_base::wire::Payload;
 use krita_node_machine::Machine;
 use krita_node_machine::command::step::{Decision, Step, TransactionId};
-use krita_node_machine::command::{Action, WriteCommand, is_compressed, writes_only_other_keys};
+use krita_node_machine::command::{Action, WriteCommand, commands_in, is_compressed, writes_only_other_keys};
 use krita_proto::counter;
 use krita_raft::{EntryKind, Index, Raft, Term};
 
@@ -172,14 +172,14 @@ fn may_write(
         if entry.kind != EntryKind::Command || bytes > SEARCHED_BYTES_MAX || is_compressed(payload) {
             return false;
         }
-        // Most entries need not be decoded. A span delete is not among them, because it has no operations.
-        if writes_only_other_keys(payload, is_wanted) {
-            return true;
-        }
-        WriteCommand::decode(payload).is_ok_and(|command| {
-            let mut writes = command.operations().iter().filter(|it| it.action.is_write());
-            matches!(command.step(), Some(Step::Finish { .. }))
-                || (command.span().is_none() && !writes.any(|write| is_wanted(&write.key[..])))
+        commands_in(payload).all(|command| {
+            // Most commands need not be decoded. A span delete is not among them, because it has no operations.
+            writes_only_other_keys(command, is_wanted)
+                || WriteCommand::decode(&payload.slice_ref(command)).is_ok_and(|command| {
+                    let mut writes = command.operations().iter().filter(|it| it.action.is_write());
+                    matches!(command.step(), Some(Step::Finish { .. }))
+                        || (command.span().is_none() && !writes.any(|write| is_wanted(&write.key[..])))
+                })
         })
     });
     // Entries that are no longer in memory are missing from the count too.

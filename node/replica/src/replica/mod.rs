@@ -13,6 +13,7 @@
 //! | [`Progress`] | Whether the replica is stalled, and what it waits for |
 //! | [`LogWrites`] | The writes to the log that are in flight |
 //! | [`Proposals`], [`PendingReads`], [`BlockedRequests`] | Requests that wait for a commit, a quorum or a lock |
+//! | `OpenEntry` | The entry that the further steps of this round may join |
 //! | `Decisions` | The transactions whose keys are released, although their finish is not applied yet |
 //! | [`LeaderRole`] | What exists only while the replica leads |
 //!
@@ -36,6 +37,7 @@ use crate::replica::leader::LeaderRole;
 use crate::replica::lifecycle::ReplicaLifecycle;
 use crate::replica::linearizable::PendingReads;
 use crate::replica::log_writes::LogWrites;
+use crate::replica::open_entry::OpenEntry;
 use crate::replica::progress::Progress;
 use crate::replica::proposals::Proposals;
 use crate::replica::proposer::Proposer;
@@ -69,6 +71,7 @@ pub mod lifecycle;
 mod linearizable;
 pub mod load;
 mod log_writes;
+mod open_entry;
 pub mod owned;
 pub mod pages;
 pub mod parts;
@@ -107,6 +110,7 @@ pub struct Replica {
     pub(crate) damage: Damage,
     progress: Progress,
     proposals: Proposals,
+    open_entry: Option<OpenEntry>,
     /// `Some` exactly while `group` names this replica as the leader.
     role: Option<LeaderRole>,
     transfer: TransferState,
@@ -155,6 +159,7 @@ impl Replica {
             damage: Damage::default(),
             progress: Progress::default(),
             proposals: Proposals::default(),
+            open_entry: None,
             role: None,
             transfer: TransferState::default(),
             reads: PendingReads::default(),
@@ -180,6 +185,7 @@ impl Replica {
             floor: self.state.source.peers.versions().floor(),
             log_time: &mut self.state.log_time,
             proposals: &mut self.proposals,
+            open_entry: &mut self.open_entry,
             blocked: &mut self.blocked,
             decisions: self
                 .role

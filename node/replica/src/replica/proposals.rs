@@ -39,6 +39,8 @@ pub struct Stamp {
 pub struct Proposal {
     index: Index,
     term: Term,
+    /// The command's position in its entry.
+    position: u16,
     deadline: Instant,
     proposed_at: Instant,
     /// When the write to this node's disk began and ended.
@@ -187,15 +189,29 @@ pub struct Proposals {
 
 impl Proposals {
     /// Adds a proposal that Raft has appended at this term and index.
-    pub fn push(&mut self, now: Instant, (term, index): (Term, Index), deadline: Instant, waiter: Waiter) {
+    #[inline]
+    pub fn push(&mut self, now: Instant, at: (Term, Index), deadline: Instant, waiter: Waiter) {
+        self.push_at(now, at, 0, deadline, waiter);
+    }
+
+    /// Like [`Self::push`], for the command at a position of the entry.
+    pub(super) fn push_at(
+        &mut self,
+        now: Instant,
+        (term, index): (Term, Index),
+        position: u16,
+        deadline: Instant,
+        waiter: Waiter,
+    ) {
         // These proposals are from an earlier term. This replica's log no longer has them, but another replica may
         // still commit them.
-        while self.waiting.back().is_some_and(|last| last.index >= index) {
+        while self.waiting.back().is_some_and(|last| (last.index, last.position) >= (index, position)) {
             let Some(lost) = self.waiting.pop_back() else { break };
             lost.waiter.fail(Failure::unknown_outcome("leadership was lost before the write was replicated"));
         }
         let (written, replicated_at) = (None, None);
-        let proposal = Proposal { index, term, deadline, proposed_at: now, written, replicated_at, waiter };
+        let proposal =
+            Proposal { index, term, position, deadline, proposed_at: now, written, replicated_at, waiter };
         self.waiting.push_back(proposal);
     }
 
@@ -217,24 +233,31 @@ impl Proposals {
         self.waiting.range_mut(..end).rev()
     }
 
-    /// Takes the proposal at the index that is being applied. If a different entry has replaced the proposed one, fails
-    /// the proposal as not applied.
-    pub fn take(&mut self, term: Term, index: Index) -> Option<Proposal> {
+    /// Takes the proposal of the command that is being applied. If a different entry has replaced the proposed one, fails
+    /// all its proposals as not applied.
+    pub fn take(&mut self, term: Term, index: Index, position: u16) -> Option<Proposal> {
         // No earlier proposal may remain. Otherwise a client could receive the outcome of another entry.
         assert!(
-            self.waiting.front().is_none_or(|first| first.index >= index),
-            "no proposed index is skipped"
+            self.waiting.front().is_none_or(|first| (first.index, first.position) >= (index, position)),
+            "no proposed command is skipped"
         );
-        if self.waiting.front().is_none_or(|first| first.index > index) {
-            return None;
+        if self.waiting.front().is_some_and(|first| first.index == index && first.term != term) {
+            let message = "a new leader replaced the write's log entry; this attempt was not applied";
+            self.fail_entry(index, &Failure::unavailable(message));
         }
-        let proposal = self.waiting.pop_front()?;
-        if proposal.term == term {
-            return Some(proposal);
+        self.waiting.pop_front_if(|first| (first.index, first.position) == (index, position))
+    }
+
+    /// Fails the proposals of an entry that is not applied as it was proposed.
+    pub(super) fn fail_entry(&mut self, index: Index, failure: &Failure) {
+        while let Some(proposal) = self.waiting.pop_front_if(|first| first.index == index) {
+            proposal.waiter.fail(failure.clone());
         }
-        let message = "a new leader replaced the write's log entry; this attempt was not applied";
-        proposal.waiter.fail(Failure::unavailable(message));
-        None
+    }
+
+    /// The number of unapplied commands that have joined the entry of another.
+    pub(super) fn joined(&self) -> u64 {
+        self.waiting.iter().filter(|proposal| proposal.position > 0).count() as u64
     }
 
     /// Called when a later term begins: limits the wait for the next leader's entries.
@@ -317,11 +340,27 @@ mod tests {
         let mut proposals = Proposals::default();
         let (mut first, mut second) = (propose(&mut proposals, 3, 7), propose(&mut proposals, 3, 8));
         proposals.shorten_deadlines(at(100));
-        assert!(proposals.take(Term(2), Index(6)).is_none(), "nothing was proposed at this index");
-        assert!(proposals.take(Term(3), Index(7)).is_some(), "the successor committed this entry");
-        assert!(proposals.take(Term(4), Index(8)).is_none());
+        assert!(proposals.take(Term(2), Index(6), 0).is_none(), "nothing was proposed at this index");
+        assert!(proposals.take(Term(3), Index(7), 0).is_some(), "the successor committed this entry");
+        assert!(proposals.take(Term(4), Index(8), 0).is_none());
         assert_eq!(failure(&mut second), Some(ErrorCode::Unavailable), "not applied, and never will be");
         assert!(first.try_recv().is_err(), "the caller of `take` has dropped the waiter");
+    }
+
+    #[test]
+    fn each_command_of_a_shared_entry_finds_its_own_proposal() {
+        let mut proposals = Proposals::default();
+        let mut replies =
+            [(7, 0, 100), (7, 1, 900), (8, 0, 900), (8, 1, 900)].map(|(index, position, ms)| {
+                let (sender, receiver) = oneshot::channel();
+                proposals.push_at(at(0), (Term(3), Index(index)), position, at(ms), Waiter::Meta(sender));
+                receiver
+            });
+        proposals.expire(at(100));
+        assert!(proposals.take(Term(3), Index(7), 0).is_none(), "it has expired");
+        assert!(proposals.take(Term(3), Index(7), 1).is_some());
+        assert!(proposals.take(Term(4), Index(8), 0).is_none());
+        assert!(replies[2..].iter_mut().all(|reply| failure(reply) == Some(ErrorCode::Unavailable)));
     }
 
     #[test]

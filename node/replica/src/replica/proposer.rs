@@ -10,6 +10,7 @@ use krita_engine::Store;
 use krita_node_api::request::{Action, ClientRequest, Condition, Identity, KeyOperation, Write, request_id};
 use krita_node_api::responder::Responder;
 use krita_node_base::clock::{Clock, LogTime};
+use krita_node_base::events;
 use krita_node_base::failure::Failure;
 use krita_node_base::wire::Payload;
 use krita_node_machine::command::WriteCommand;
@@ -28,6 +29,7 @@ use crate::replica::group::Group;
 use crate::replica::history::HistoryLeader;
 use crate::replica::lifecycle::ReplicaLifecycle;
 use crate::replica::load::Load;
+use crate::replica::open_entry::{OpenEntry, Share};
 use crate::replica::proposals::{Proposals, ReplyShape, Stamp, Waiter};
 use crate::replica::raft_time;
 use crate::replica::shard_machine::ShardMachine;
@@ -73,6 +75,7 @@ pub struct Proposer<'a> {
     pub(super) floor: u64,
     pub(super) log_time: &'a mut LogTime,
     pub(super) proposals: &'a mut Proposals,
+    pub(super) open_entry: &'a mut Option<OpenEntry>,
     pub(super) blocked: &'a mut BlockedRequests,
     /// `None` while a finish must not release its keys before it is applied.
     pub(super) decisions: Option<&'a mut Decisions>,
@@ -198,17 +201,19 @@ impl Proposer<'_> {
             Ok(command) => command,
             Err(error) => return waiter.fail(Failure::invalid(error.to_string())),
         };
+        let inline_bytes_max = self.store.inline_value_bytes();
+        let share = Share::of(&command, inline_bytes_max)
+            .filter(|_| stamp.feature >= Feature::SharedEntries.version());
         let command = match self.machine.transactions() {
             Some(transactions) if stamp.feature >= Feature::OmittedWrites.version() => {
-                command.without_prepared_writes(transactions, self.store.inline_value_bytes())
+                command.without_prepared_writes(transactions, inline_bytes_max)
             }
             Some(_) | None => command,
         };
         let may_compress = stamp.feature >= Feature::CompressedImports.version();
-        match self
-            .append(now, Payload(if may_compress { command.encode_compressed() } else { command.encode() }))
-        {
-            Ok(at) => {
+        let payload = Payload(if may_compress { command.encode_compressed() } else { command.encode() });
+        match self.append_step(now, log_time_ms, payload, share) {
+            Ok((at, position)) => {
                 self.log_time.proposed(now, log_time_ms);
                 if let Some(Step::Finish { transaction, decision }) = command.step()
                     && let Some(decisions) = &mut self.decisions
@@ -219,10 +224,31 @@ impl Proposer<'_> {
                 if is_load {
                     self.load.count_writes(command.operations());
                 }
-                self.proposals.push(now, at, deadline, waiter);
+                self.proposals.push_at(now, at, position, deadline, waiter);
             }
             Err(error) => waiter.fail(self.group.propose_failure(error)),
         }
+    }
+
+    /// Adds a step to the open entry, or else appends it. Returns its entry, and its position there.
+    fn append_step(
+        &mut self,
+        now: Instant,
+        log_time_ms: u64,
+        command: Payload,
+        share: Option<Share>,
+    ) -> Result<((Term, Index), u16), ProposeError> {
+        // A step that must follow an advance of the clock cannot join an earlier entry.
+        if let (Some(share), Some(open), Some(history)) = (&share, &mut *self.open_entry, &self.history)
+            && history.is_above_promises(log_time_ms)
+            && let Some(joined) = open.join(self.group.raft_mut(), share, &command.0)
+        {
+            tracing::trace!(name: events::ENTRY_SHARED, "a step joined an entry");
+            return Ok(joined);
+        }
+        let at = self.append(now, command)?;
+        *self.open_entry = share.map(|share| OpenEntry::new(at, share));
+        Ok((at, 0))
     }
 
     /// Proposes a command of the meta group. The receiver yields its outcome once it is applied.

@@ -19,7 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use krita_engine::{Deadline, ReadError, ShardId, Slot, StateNow, Store};
-use krita_node_machine::command::WriteCommand;
+use krita_node_machine::command::{Commands, WriteCommand};
 use krita_node_machine::history::Previous;
 use krita_node_machine::receipts::{Record, RecordKey};
 use krita_node_machine::{KeyVersions, needs_version};
@@ -28,10 +28,12 @@ use krita_proto::counter::{self, COUNTER_BYTES_MAX};
 use crate::replica::receipts::{read_record, record_in_memory};
 
 mod previous;
+mod shared;
 mod spans;
 mod touched;
 
 use previous::PreviousValues;
+pub use shared::EarlierChanges;
 pub use spans::Listing;
 use spans::{Expansion, WantedSpan};
 use touched::Touched;
@@ -179,26 +181,19 @@ impl ReadAhead {
         })
     }
 
-    /// Plans a read for the next commands. It covers a whole window in one round of I/O, or only the first command if a
+    /// Plans a read for the next entries. It covers a whole window in one round of I/O, or only the first entry if a
     /// window read has already been tried.
-    pub fn plan<'a>(
-        &mut self,
-        store: &Store,
-        shard: ShardId,
-        payloads: impl Iterator<Item = &'a Bytes>,
-    ) -> Wanted {
+    pub fn plan(&mut self, store: &Store, shard: ShardId, entries: impl Iterator<Item = Commands>) -> Wanted {
         self.attempts += 1;
         let is_alone = self.attempts > ATTEMPTS_MAX;
         let (scope, window) =
             if is_alone { (Scope::NextEntry, 1) } else { (Scope::Window, WINDOW_ENTRIES_MAX) };
         let (mut versions, mut counters, mut slots, mut bytes) = (Vec::new(), Vec::new(), Vec::new(), 0);
         let mut records = BTreeSet::new();
-        for payload in payloads.take(window) {
-            if bytes > WINDOW_KEY_BYTES_MAX {
+        for (starts_entry, command) in commands_of(entries.take(window)) {
+            if starts_entry && bytes > WINDOW_KEY_BYTES_MAX {
                 break;
             }
-            // An entry that does not decode stops the replica when it is applied.
-            let Ok(command) = WriteCommand::decode(payload) else { break };
             for operation in command.operations().iter().filter(|operation| needs_version(operation)) {
                 let key = &operation.key;
                 let version = store.state_now(shard, key);
@@ -358,6 +353,11 @@ impl KeyVersions for KeyState<'_> {
         let found = self.counters.binary_search_by_key(&position, |(position, _)| *position);
         self.counters[found.expect("the counter of each stored key of an add has been read")].1
     }
+}
+
+/// The commands of the entries, each with whether it is the first of its entry. A window must not end within an entry.
+fn commands_of(entries: impl Iterator<Item = Commands>) -> impl Iterator<Item = (bool, WriteCommand)> {
+    entries.flat_map(|commands| (0..).zip(commands).map(|(position, command)| (position == 0, command)))
 }
 
 fn find<T: Copy>(items: &Option<ByKey<T>>, key: &[u8]) -> Option<T> {

@@ -11,9 +11,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use krita_engine::Change;
 use krita_node_base::failure::Failure;
-use krita_node_machine::command::WriteCommand;
 use krita_node_machine::command::predicate::{Predicate, Written, key_hash};
 use krita_node_machine::command::step::{KeyRange, Step};
+use krita_node_machine::command::{WriteCommand, decode_commands};
 use krita_proto::ordering::CollectTree as _;
 use krita_proto::placement::PlacedRange;
 use krita_proto::routing::RangeDigest;
@@ -232,7 +232,8 @@ pub fn has_unapplied_write(replica: &Replica, set: &ReadSet) -> bool {
                 .any(|it| it.action.is_exclusive() && set.covers(&it.key, key_hash(&it.key), Written::by(it)))
     };
     let unrelated = replica.raft().entries(replica.applied().next(), last).filter(|entry| {
-        entry.kind != EntryKind::Command || WriteCommand::decode(&entry.payload.0).is_ok_and(is_unrelated)
+        entry.kind != EntryKind::Command
+            || decode_commands(&entry.payload.0).is_ok_and(|commands| commands.into_iter().all(is_unrelated))
     });
     // An entry that is no longer in memory counts as a write.
     unrelated.count() as u64 != count

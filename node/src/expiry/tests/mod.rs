@@ -2,7 +2,7 @@
 //! in tests that start it, so that the others see expired keys that are still stored. The tests of patches
 //! share the fixture.
 
-use std::cell::Cell;
+use std::cell::{Cell, OnceCell};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -50,6 +50,8 @@ pub(crate) struct Fixture {
     pub(crate) context: TestContext,
     pub(crate) replication: Replication,
     pub(crate) log: Cell<Log>,
+    /// Called after each round.
+    pub(crate) end_round: OnceCell<Box<dyn Fn()>>,
 }
 
 /// Whether the log writes its entries.
@@ -91,11 +93,17 @@ pub(crate) fn run(test: impl AsyncFnOnce(Rc<Fixture>) + 'static) {
         let replication = Replication::new(&context.handles(), context.opener.clone());
         let return_reads = return_postponed_reads(&context.handles(), context.opener.postponed_reads());
         context.runtime.spawn(TaskClass::Foreground, "postponed-reads", return_reads);
-        let fixture = Rc::new(Fixture { context, replication, log: Cell::new(Log::Running) });
+        let fixture = Rc::new(Fixture {
+            context,
+            replication,
+            log: Cell::new(Log::Running),
+            end_round: OnceCell::new(),
+        });
         let driven = fixture.clone();
         fixture.context.runtime.spawn(TaskClass::Foreground, "emit", async move {
             loop {
                 driven.emit();
+                driven.end_round.get().inspect(|end_round| end_round());
                 let round = driven.context.replicas.round_requested();
                 let _elapsed = timeout(&driven.context.runtime, Duration::from_millis(20), round).await;
             }

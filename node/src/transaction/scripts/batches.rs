@@ -160,8 +160,8 @@ fn decisions_that_an_earlier_release_sends_in_one_request_are_all_applied() {
         });
         let first =
             step_message(PARTICIPANT, &ids[0], v1::transaction_step::Step::Commit(true), STEP_TIMEOUT);
-        let reply = send_step(&cluster.host(1), v1::TransactionStep { more_decisions: more.into(), ..first });
-        assert_eq!(reply.await.unwrap().more_finished, 2);
+        let request = v1::TransactionStep { more_decisions: more.into(), ..first };
+        assert_eq!(send_step(&cluster.host(1), request).await.unwrap().more_finished, 2);
         assert_eq!(finished_values(&cluster, 0).await, "13");
     });
 }

@@ -261,6 +261,28 @@ fn import_is_rejected_if_it_is_a_duplicate_or_has_a_key_outside_the_range() {
 }
 
 #[test]
+fn commands_of_one_entry_have_distinct_journal_positions() {
+    let [mut source, mut target] = plain_shards();
+    begin(1, slice(1), &mut source, &mut target);
+    let mut entry = crate::EntryCursor::new(source.machine.applied_index() + 1);
+    let mut positions = Vec::new();
+    for key in keys_in::<2>(slice(1)) {
+        let applied = source.machine.apply_next(
+            &mut entry,
+            &write(RequestId::default(), vec![put(&key)]),
+            &source.engine,
+        );
+        positions.extend(applied.changes.iter().filter_map(|change| match change {
+            Change::Insert { space: JOURNAL, key, .. } => {
+                Some(crate::ownership::journal::parse_item(key)?.0.ordinal)
+            }
+            _ => None,
+        }));
+    }
+    assert_eq!(positions, [0, 1]);
+}
+
+#[test]
 fn journal_lists_each_change_in_the_offered_range_until_the_transfer_ends() {
     let [mut source, _] = plain_shards();
     let (low, high) = halves(slice(1));

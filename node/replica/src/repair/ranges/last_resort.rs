@@ -36,8 +36,8 @@ use krita_engine::{DamagedRange, EntryRecord, Space};
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_node_base::wire::kind_of;
-use krita_node_machine::command::WriteCommand;
 use krita_node_machine::command::step::Step;
+use krita_node_machine::command::{Commands, WriteCommand, decode_commands};
 use krita_node_machine::ownership::Stage;
 use krita_node_machine::{Machine, spaces};
 use krita_proto::feature::Feature;
@@ -131,7 +131,10 @@ impl Target {
                 let Some(unapplied) = &mut replica.damage.unapplied else { return };
                 for record in records.iter().filter(|it| kind_of(it.kind.into()) == Some(EntryKind::Command))
                 {
-                    unapplied.add(command_of(record));
+                    match commands_of(record) {
+                        Some(commands) => commands.into_iter().for_each(|it| unapplied.add(Some(it))),
+                        None => unapplied.add(None),
+                    }
                 }
                 unapplied.through = last;
             })?;
@@ -146,7 +149,12 @@ impl Target {
         let mut last = searched.map_or(index, |(_, last)| last);
         while last < through {
             let records = self.read_log(last.next(), through).await?;
-            if records.iter().filter_map(command_of).any(|it| it.step() == Some(&Step::Skip(index.0))) {
+            if records
+                .iter()
+                .filter_map(commands_of)
+                .flatten()
+                .any(|it| it.step() == Some(&Step::Skip(index.0)))
+            {
                 return Ok(true);
             }
             last = Index(records.last().ok_or_else(unusable)?.index.0);
@@ -178,8 +186,9 @@ impl Target {
         if !self.inspect(may_decide)? {
             return Ok(false);
         }
-        let command = self.read_log(index, index).await?.first().and_then(command_of);
-        if !command.is_some_and(|command| may_fail(&command)) || !self.inspect(may_decide)? {
+        let commands = self.read_log(index, index).await?.first().and_then(commands_of);
+        // A finish that is skipped with other steps leaves its locks, so the resolver proposes it again.
+        if !commands.is_some_and(|commands| commands.iter().any(may_fail)) || !self.inspect(may_decide)? {
             return Ok(false);
         }
         self.commit(Step::Skip(index.0)).await.map(|_| true)
@@ -304,9 +313,9 @@ impl Target {
     }
 }
 
-pub(super) fn command_of(record: &EntryRecord) -> Option<WriteCommand> {
+pub(super) fn commands_of(record: &EntryRecord) -> Option<Commands> {
     kind_of(record.kind.into()).filter(|kind| *kind == EntryKind::Command)?;
-    WriteCommand::decode(&record.payload).ok()
+    decode_commands(&record.payload).ok()
 }
 
 /// Whether a command's proposer copes with it having no effect. The commit of a prepared transaction, for example, must

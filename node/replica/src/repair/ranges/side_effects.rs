@@ -9,7 +9,7 @@ use krita_node_base::failure::Failure;
 use krita_node_machine::command::WriteCommand;
 use krita_raft::Index;
 
-use super::last_resort::command_of;
+use super::last_resort::commands_of;
 use super::{Target, unusable};
 use crate::replica::Replica;
 use crate::replica::damage::Stall;
@@ -64,12 +64,16 @@ impl Target {
                     ));
                     return Ok(lines);
                 }
-                let Some(command) = command_of(record) else { continue };
-                if index == first || affects_all || affected.is_used_by(&command) {
-                    let line =
-                        format!("log entry {} may change its outcome: {}", index.0, affected.add(&command));
-                    bytes += line.len();
-                    lines.push(line);
+                for command in commands_of(record).unwrap_or_default() {
+                    if index == first || affects_all || affected.is_used_by(&command) {
+                        let line = format!(
+                            "log entry {} may change its outcome: {}",
+                            index.0,
+                            affected.add(&command)
+                        );
+                        bytes += line.len();
+                        lines.push(line);
+                    }
                 }
             }
         }

@@ -152,7 +152,7 @@ impl<'a> LedHistory<'a> {
 }
 
 impl HistoryLeader {
-    /// Proposes a command of a data shard. The leader must propose every command through this method, which ensures
+    /// Proposes a command of a data shard. The leader must propose every entry through this method, which ensures
     /// that the command gets a version above all promises.
     #[inline]
     pub(super) fn propose(
@@ -165,6 +165,11 @@ impl HistoryLeader {
             None => raft.propose(raft_time(now), command),
             Some(promised) => self.propose_above(raft, now, promised, command),
         }
+    }
+
+    /// Whether a command with this log time gets a version above all promises without [`Self::propose`].
+    pub(super) fn is_above_promises(&self, log_time_ms: u64) -> bool {
+        self.promises.unlogged().is_none_or(|promised| version_at(log_time_ms) > promised)
     }
 
     /// Proposes a ceiling above the versions of the near future, unless the current one suffices.

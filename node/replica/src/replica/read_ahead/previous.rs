@@ -9,12 +9,12 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use krita_engine::{Change, ReadError, ShardId, StateNow, Store};
-use krita_node_machine::command::WriteCommand;
 use krita_node_machine::command::step::Step;
+use krita_node_machine::command::{Commands, WriteCommand};
 use krita_node_machine::history::{COPIED_VALUE_BYTES_MAX, History, Previous};
 use krita_proto::ordering::CollectTree as _;
 
-use super::{ByKey, KeyState, READS_AT_ONCE, ReadAhead, WINDOW_ENTRIES_MAX, Wanted};
+use super::{ByKey, KeyState, READS_AT_ONCE, ReadAhead, WINDOW_ENTRIES_MAX, Wanted, commands_of};
 
 /// The keys of one command get equal shares of this size. A window ends once its previous values could reach it.
 const PREVIOUS_BYTES_MAX: usize = 16 << 20;
@@ -70,24 +70,22 @@ impl ReadAhead {
 impl Wanted {
     /// Also reads the previous values that the history records for the next commands.
     #[must_use]
-    pub(crate) fn with_previous<'a>(
+    pub(crate) fn with_previous(
         mut self,
-        payloads: impl Iterator<Item = &'a Bytes>,
+        entries: impl Iterator<Item = Commands>,
         history: &History,
     ) -> Self {
         if history.previous_recordings().is_empty() {
             return self;
         }
         let mut bytes = 0;
-        for command in
-            payloads.take(WINDOW_ENTRIES_MAX).map_while(|payload| WriteCommand::decode(payload).ok())
-        {
+        for (starts_entry, command) in commands_of(entries.take(WINDOW_ENTRIES_MAX)) {
+            if starts_entry && bytes >= PREVIOUS_BYTES_MAX as u64 {
+                break;
+            }
             for (key, bytes_max) in changed_keys(&command, history) {
                 self.previous.push((key.clone(), bytes_max));
                 bytes += bytes_max;
-            }
-            if bytes >= PREVIOUS_BYTES_MAX as u64 {
-                break;
             }
         }
         // If a key is changed several times, keep the highest length limit.

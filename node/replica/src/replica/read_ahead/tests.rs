@@ -4,7 +4,7 @@ use krita_engine::{CheckpointMeta, EntryRecord, Index, LogId, Options, ReplicaId
 use krita_node_machine::command::history::HistoryStep;
 use krita_node_machine::command::receipt::{ReceiptId, ReceiptStep};
 use krita_node_machine::command::step::{KeyRange, Step};
-use krita_node_machine::command::{Condition, Operation, RequestId};
+use krita_node_machine::command::{Condition, Operation, RequestId, decode_commands};
 use krita_node_machine::history::COPIED_VALUE_BYTES_MAX;
 use krita_node_machine::{Machine, Outcome};
 use krita_proto::counter::{AddError, Addition};
@@ -78,7 +78,8 @@ impl Shard {
                     break state;
                 }
                 assert!(self.read_ahead.attempts <= ATTEMPTS_MAX, "the last attempt reads everything");
-                let payloads = entries[position..].iter().map(|entry| &entry.payload);
+                let payloads =
+                    entries[position..].iter().map(|entry| decode_commands(&entry.payload).unwrap());
                 let wanted = self.read_ahead.plan(&self.store, SHARD, payloads);
                 self.read_ahead.set_fetched(wanted.read(&self.store, SHARD).await?);
                 self.reads += 1;
@@ -116,7 +117,8 @@ impl Shard {
                     break state;
                 }
                 assert!(self.read_ahead.attempts <= ATTEMPTS_MAX, "the last attempt reads everything");
-                let payloads = entries[position..].iter().map(|entry| &entry.payload);
+                let payloads =
+                    entries[position..].iter().map(|entry| decode_commands(&entry.payload).unwrap());
                 let wanted = self.read_ahead.plan(&self.store, SHARD, payloads.clone());
                 let fetched = wanted.with_previous(payloads, history).read(&self.store, SHARD).await;
                 self.read_ahead.set_fetched(fetched.unwrap());
@@ -206,7 +208,8 @@ fn last_read_attempt_succeeds_without_the_store_caches() {
         let mut shard = Shard::with_cold_value(&context, "40").await;
         let command = WriteCommand::new(0, RequestId::default(), vec![decrement()]).unwrap();
         shard.read_ahead.attempts = ATTEMPTS_MAX;
-        let wanted = shard.read_ahead.plan(&shard.store, SHARD, [command.encode()].iter());
+        let wanted =
+            shard.read_ahead.plan(&shard.store, SHARD, [Commands::from([command.clone()])].into_iter());
         shard.read_ahead.set_fetched(wanted.read(&shard.store, SHARD).await.unwrap());
         let read_ahead = std::mem::take(&mut shard.read_ahead);
         let cold = shard.restart(&context).await;
@@ -237,7 +240,11 @@ fn record_is_read_again_after_a_command_that_names_it() {
             let sweep = WriteCommand::of_step(0, RequestId::default(), Vec::new(), step).unwrap();
             sweep.at_feature(Feature::WatchFilters.version())
         });
-        let wanted = read_ahead.plan(&store, SHARD, [first.encode(), other.encode()].iter());
+        let wanted = read_ahead.plan(
+            &store,
+            SHARD,
+            [&first, &other].map(|it| Commands::from([it.clone()])).into_iter(),
+        );
         read_ahead.set_fetched(wanted.read(&store, SHARD).await.unwrap());
         assert!(read_ahead.state_for(&store, SHARD, &first).is_some());
         read_ahead.command_applied(&first);

@@ -7,10 +7,10 @@
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use krita_engine::{ReadError, ShardId, Store};
-use krita_node_machine::command::{Action, WriteCommand};
+use krita_node_machine::command::{Action, Commands, WriteCommand};
 use krita_node_machine::history::History;
 
-use super::{ByKey, KeyState, READS_AT_ONCE, ReadAhead, WINDOW_ENTRIES_MAX, Wanted};
+use super::{ByKey, KeyState, READS_AT_ONCE, ReadAhead, WINDOW_ENTRIES_MAX, Wanted, commands_of};
 
 /// Unless the history is archived, the touches of one command get equal shares of this size. A window ends once its
 /// touched values could reach it.
@@ -58,21 +58,15 @@ impl ReadAhead {
 impl Wanted {
     /// Also reads the values that the history copies for the next commands.
     #[must_use]
-    pub(crate) fn with_touched<'a>(
-        mut self,
-        payloads: impl Iterator<Item = &'a Bytes>,
-        history: &History,
-    ) -> Self {
+    pub(crate) fn with_touched(mut self, entries: impl Iterator<Item = Commands>, history: &History) -> Self {
         let mut bytes = 0;
-        for command in
-            payloads.take(WINDOW_ENTRIES_MAX).map_while(|payload| WriteCommand::decode(payload).ok())
-        {
+        for (starts_entry, command) in commands_of(entries.take(WINDOW_ENTRIES_MAX)) {
+            if starts_entry && bytes >= TOUCHED_BYTES_MAX as u64 {
+                break;
+            }
             for (key, bytes_max) in recorded_touches(&command, history) {
                 self.touched.push((key.clone(), bytes_max));
                 bytes += bytes_max;
-            }
-            if bytes >= TOUCHED_BYTES_MAX as u64 {
-                break;
             }
         }
         // If a key is touched several times, keep the touch with the highest length limit.
