@@ -138,15 +138,18 @@ fn a_transaction_on_one_shard_costs_little_more_than_a_batch() {
     }
 }
 
-/// Without batching, a transfer's three entries take four Raft messages each. Measured under load: 2.6 messages and
-/// 0.7 requests.
+/// Alone, a transfer takes three entries with four Raft messages each. Measured with 16 clients: 1.9 entries and 4.0
+/// sends. With 64 clients: 0.66 entries, 2.2 Raft messages and 1.4 sends.
 #[test]
-fn transfers_share_messages_under_load_and_a_lone_one_never_waits() {
-    let busy = Stage { work: Work::Transfer, clients: 64, calls_each: 10 };
-    let counts = cost_counts::count(&[Stage { clients: 1, ..busy }, busy, Stage { clients: 16, ..busy }]);
+fn transfers_share_entries_and_sends_under_load_and_a_lone_one_never_waits() {
+    let transfers = [1, 64, 16].map(|clients| Stage { work: Work::Transfer, clients, calls_each: 10 });
+    let counts = cost_counts::count(&transfers);
     println!("{counts:#?}");
-    let (lone, busy) = (counts[0], counts[1]);
-    assert!(lone.joined_steps == 0.0 && busy.joined_steps > 0.0);
+    let (lone, busy, moderate) = (counts[0], counts[1], counts[2]);
+    assert!(lone.held_steps == 0.0 && lone.joined_steps == 0.0 && lone.raft_messages >= 8.0, "{lone:?}");
+    assert!(moderate.log_entries <= 2.3 && moderate.sends <= 4.5, "{moderate:?}");
+    assert!(busy.held_steps > 1.0 && busy.joined_steps > 2.0 && busy.log_entries <= 0.9, "{busy:?}");
+    assert!(busy.raft_messages <= 2.6 && busy.sends <= 1.65, "{busy:?}");
 }
 
 /// The workload that the next test measures. On its own, it checks only that the requests succeed.
