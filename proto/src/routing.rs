@@ -125,10 +125,10 @@ fn written_data(operation: &v1::Operation) -> Option<(&Bytes, usize)> {
 }
 
 /// Returns the key whose shard coordinates an HTTP request with a request ID or an idempotency key, unless it names
-/// one. In order of preference, that is the key of the add most likely to be contended, the start of the first range, or
-/// the first key. Using the range makes transactions that scanned the same range queue on one shard.
+/// one. In order of preference, that is the key of the add most likely to be contended, the start of the first range,
+/// or the first key. Using the range makes transactions that scanned the same range queue on one shard.
 ///
-/// This rule can never change, because a retry must reach the record of the first attempt through a node of any release.
+/// This rule can never change: a retry must reach the record of the first attempt through a node of any release.
 pub fn coordinator_key(operations: &[v1::Operation]) -> Option<&Bytes> {
     let first_range_start = || {
         operations.iter().find_map(|operation| match &operation.operation {

@@ -308,8 +308,8 @@ impl Machine {
         self.apply_next(&mut EntryCursor::new(index), command, versions)
     }
 
-    /// Like [`Self::apply`], for the next command of an entry that may have several. `versions` must include the changes
-    /// of the earlier ones.
+    /// Like [`Self::apply`], for the next command of an entry that may have several. `versions` must include the
+    /// changes of the earlier ones.
     pub fn apply_next(
         &mut self,
         entry: &mut EntryCursor,

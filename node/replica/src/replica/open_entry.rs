@@ -1,7 +1,7 @@
 //! Lets the steps that a leader proposes in one round share a log entry. Owned by the replica.
 //!
-//! The first step is an ordinary entry. Later ones are added to it until Raft hands it out, or another entry follows it.
-//! Every step is thus in the log from its proposal on, where all code that inspects unapplied entries finds it.
+//! The first step is an ordinary entry. Later ones are added to it until Raft hands it out, or another entry follows
+//! it. Every step is thus in the log from its proposal on, where all code that inspects unapplied entries finds it.
 
 use krita_node_base::wire::Payload;
 use krita_node_machine::command::{WriteCommand, share_entry};

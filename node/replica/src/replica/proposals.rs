@@ -233,8 +233,8 @@ impl Proposals {
         self.waiting.range_mut(..end).rev()
     }
 
-    /// Takes the proposal of the command that is being applied. If a different entry has replaced the proposed one, fails
-    /// all its proposals as not applied.
+    /// Takes the proposal of the command that is being applied. If a different entry has replaced the proposed one,
+    /// fails all its proposals as not applied.
     pub fn take(&mut self, term: Term, index: Index, position: u16) -> Option<Proposal> {
         // No earlier proposal may remain. Otherwise a client could receive the outcome of another entry.
         assert!(

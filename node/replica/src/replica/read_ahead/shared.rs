@@ -1,5 +1,5 @@
-//! Shows each command of a shared entry the changes of the commands before it. The state of all their keys was collected
-//! before the first was applied.
+//! Shows each command of a shared entry the changes of the commands before it. The state of all their keys was
+//! collected before the first was applied.
 
 use std::collections::BTreeMap;
 
